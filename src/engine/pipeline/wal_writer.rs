@@ -6,7 +6,12 @@
 //! durable too. A truncation or log reset waits for all in-flight writes and then for the
 //! superblock write. Until then, the freed space is not reused. A failed log write is fatal, so the
 //! stage reports it and stops.
+//!
+//! `appender.rs` has the path of a batch from its arrival to its acknowledgement. Start there, and
+//! then read [`WalWriter::turn`].
 
+mod appender;
+mod channels;
 #[cfg(any(test, feature = "testing"))]
 pub mod harness;
 mod in_flight;
@@ -20,90 +25,67 @@ mod superblock;
 mod tests;
 mod watermark;
 
-use std::collections::VecDeque;
-
-use in_flight::InFlight;
-use ops::{DiskOps, Op};
-use pacer::Pacer;
-use quorate_base::channel::{self, Rx, Tx};
+use quorate_base::channel::{Rx, Tx};
 use quorate_base::ports::{Disk, DiskEvent, DiskFault, Turn};
-use quorate_base::{Epoch, Index, Nanos};
+use quorate_base::{Block, Epoch, Index, Nanos};
+use quorate_wal::Log;
 use quorate_wal::message::{CheckpointPacing, WalIn, WalOut};
-use quorate_wal::{Batch, Log, PlacementError};
-use reads::Fetches;
-use repairs::Damage;
-use space::SpaceState;
-use superblock::{LogReset, SuperblockWriter};
-use watermark::Watermark;
 
-/// The stage stops accepting input when this many responses are waiting for a slot in the channel
-/// to the order stage.
-const OUTBOX_MAX: usize = 64;
+use self::appender::Appender;
+use self::channels::Channels;
+use self::ops::{DiskOps, Op};
+use self::pacer::Pacer;
+use self::reads::{FetchStep, Fetches};
+use self::repairs::Damage;
+use self::space::SegmentFiles;
+use self::superblock::{LogReset, SuperblockWriter, Truncation};
+use self::watermark::Watermark;
 
-/// With this many batches in flight, further batches are queued and then written together. On a
-/// disk that does fifty synced writes per second, a combined write of a hundred batches takes as
-/// long as a write of one batch.
-const SEPARATE_WRITES_MAX: usize = 16;
-
-/// How long to wait for the next attempt after a segment could not be created.
-const CREATE_RETRY_INTERVAL: Nanos = Nanos(1_000_000_000);
-
+/// The WAL stage. It receives requests and disk completions, and passes them to its parts.
 pub struct WalWriter {
     log: Log,
-    rx: Rx<WalIn>,
-    tx: Tx<WalOut>,
-    outbox: VecDeque<WalOut>,
-    /// A request that must wait for in-flight operations. It blocks all requests behind it.
-    blocked_request: Option<WalIn>,
-    /// Batches waiting to be written, because the disk is busy or the log is full. Other requests
-    /// overtake them for two reasons: a vote must be saved without waiting for a slow disk's
-    /// backlog, and a full log may need a later request to free space.
-    queue: VecDeque<(Epoch, Batch)>,
+    channels: Channels,
     ops: DiskOps,
-    in_flight: InFlight,
-    /// The highest index acknowledged to the order stage.
-    reported_index: Index,
-    writer_epoch: Epoch,
-    damage: Damage,
-    fetches: Fetches,
+    appender: Appender,
     watermark: Watermark,
+    superblock: SuperblockWriter,
+    fetches: Fetches,
+    damage: Damage,
+    segments: SegmentFiles,
     /// The log below this index is no longer needed. Its segments are recycled, except those from
     /// the first batch in flight onwards.
     recycle_below: Index,
-    superblock: SuperblockWriter,
-    space: SpaceState,
     /// Set while the checkpoint stage writes a checkpoint.
     pacer: Option<Pacer>,
     /// Whether a disk operation has completed since the last turn.
     has_events: bool,
-    /// Set at shutdown. The stage accepts no more input.
-    is_closing: bool,
-    /// Whether a log write has failed, which stops the stage.
-    has_failed: bool,
+    state: State,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    Running,
+    /// The node is shutting down, so the stage accepts no more input.
+    Closing,
+    /// A write has failed. The stage does nothing more.
+    Failed,
 }
 
 impl WalWriter {
     pub fn new(log: Log, rx: Rx<WalIn>, tx: Tx<WalOut>) -> WalWriter {
         WalWriter {
-            rx,
-            tx,
-            outbox: VecDeque::new(),
-            blocked_request: None,
-            queue: VecDeque::new(),
+            channels: Channels::new(rx, tx),
             ops: DiskOps::default(),
-            in_flight: InFlight::new(log.last_index()),
-            reported_index: log.durable(),
-            writer_epoch: Epoch(0),
-            damage: Damage::new(&log),
-            fetches: Fetches::default(),
+            appender: Appender::new(&log),
             watermark: Watermark::new(log.durable(), log.commit()),
-            recycle_below: Index(0),
             superblock: SuperblockWriter::default(),
-            space: SpaceState::default(),
+            fetches: Fetches::default(),
+            damage: Damage::new(&log),
+            segments: SegmentFiles::default(),
+            recycle_below: Index(0),
             pacer: None,
             has_events: false,
-            is_closing: false,
-            has_failed: false,
+            state: State::Running,
             log,
         }
     }
@@ -114,318 +96,222 @@ impl WalWriter {
 
     /// Whether there is anything to do in the next turn.
     pub fn has_work(&self) -> bool {
-        self.has_events
-            || !self.rx.is_empty()
-            || !self.outbox.is_empty() && self.tx.free_slots() > 0
-    }
-
-    /// Describes the work in progress.
-    pub fn describe_progress(&self) -> String {
-        let blocked_request: String =
-            format!("{:?}", self.blocked_request).chars().take(80).collect();
-        format!("store: waits with {blocked_request}; {}; {:?}", self.ops.describe(), self.pacer)
+        self.has_events || self.channels.has_work()
     }
 
     /// Whether no operation is in flight, and no request or response is queued.
     pub fn is_idle(&self) -> bool {
-        let has_requests =
-            self.blocked_request.is_some() || !self.queue.is_empty() || !self.rx.is_empty();
-        !has_requests && self.ops.is_empty() && self.outbox.is_empty()
+        self.channels.is_empty() && !self.appender.has_queued() && self.ops.is_empty()
     }
 
-    pub fn on_disk(&mut self, now: Nanos, event: DiskEvent, disk: &mut impl Disk) {
-        // Ignore the completion if its token is stale or the stage has already failed.
-        let Some(op) = self.ops.take(event.token()).filter(|_| !self.has_failed) else { return };
-        let had_events = std::mem::replace(&mut self.has_events, true);
-        match (op, event.into_result()) {
-            // Request a turn only after the last write of a batch, because there is nothing to
-            // acknowledge before that.
-            (Op::Append { fence, index }, Ok(_)) => {
-                self.has_events = self.on_appended(fence, index) || had_events
-            }
-            (Op::Watermark(durable), Ok(_)) => self.watermark.on_state_frame_written(durable),
-            (Op::Superblock, Ok(_)) => self.on_superblock_written(disk),
-            (Op::Repair(index), Ok(_)) => self.on_repaired(index),
-            (Op::CreateSegment, result) => self.on_created(now, result.map(|_| ()), disk),
-            (Op::RemoveSegment, result) => self.on_removed(result.err()),
-            (Op::Fetch(id), result) => self.on_fetched(id, result.ok().flatten(), disk),
-            (_, Err(fault)) => self.fail(fault),
-        }
+    /// Describes the work in progress.
+    pub fn describe_progress(&self) -> String {
+        let blocked_request = self.channels.describe_blocked();
+        format!("store: waits with {blocked_request}; {}; {:?}", self.ops.describe(), self.pacer)
     }
 
+    /// Handles the new requests, starts the writes that may begin, and sends the responses.
     pub fn turn(&mut self, now: Nanos, disk: &mut impl Disk) -> Turn {
         self.has_events = false;
-        if self.has_failed {
-            self.flush();
+        if self.state == State::Failed {
+            self.channels.flush();
             return Turn::IDLE;
         }
-        while self.outbox.len() < OUTBOX_MAX && !self.is_closing {
-            let Some(request) = self.blocked_request.take().or_else(|| self.rx.try_recv()) else {
-                break;
-            };
-            self.blocked_request = self.handle_request(request, disk);
-            if self.blocked_request.is_some() || self.has_failed {
-                break;
-            }
+
+        let is_running = self.state == State::Running;
+        if is_running {
+            self.handle_requests(disk);
         }
+
         self.recycle();
         self.write_queued(now, disk);
-        self.report_durable();
+        self.appender.report_durable(&self.log, &mut self.channels);
+
         self.ensure_spare_segment(now, disk);
-        self.reclaim(disk);
-        if !self.damage.repairs.is_empty() && !self.superblock.is_truncating() {
-            self.start_repairs(disk);
+        self.remove_unused_segment(disk);
+        if self.damage.has_repairs() && !self.superblock.is_truncating() {
+            self.damage.start_repairs(&mut self.log, &mut self.ops, disk);
         }
         let watermark_deadline = self.write_watermark_if_idle(now, disk);
         self.pace_checkpoint();
-        self.flush();
-        let retry_at =
-            if self.outbox.is_empty() { Nanos::MAX } else { now.plus(channel::RETRY_INTERVAL) };
-        let deadline = self.retry_at().min(watermark_deadline).min(retry_at);
-        let has_pending_work = !self.outbox.is_empty()
-            || self.blocked_request.is_none() && !self.rx.is_empty() && !self.is_closing;
-        Turn { has_more_work: has_pending_work && self.tx.free_slots() > 0, deadline }
-    }
 
-    /// Handles a request, or returns it if it must wait.
-    fn handle_request(&mut self, request: WalIn, disk: &mut impl Disk) -> Option<WalIn> {
-        match request {
-            WalIn::Append { epoch, batch } => self.queue.push_back((epoch, batch)),
-            WalIn::Committed(commit) => self.log.commit = self.log.commit.max(commit),
-            WalIn::SaveHardState(hard_state) => {
-                self.superblock.set_hard_state(hard_state, &self.log, &mut self.ops, disk);
-            }
-            WalIn::Truncate { .. } | WalIn::ResetLog { .. } if !self.is_drained() => {
-                return Some(request);
-            }
-            WalIn::Truncate { epoch, after } => {
-                self.writer_epoch = epoch;
-                self.queue.retain(|(_, batch)| batch.index() <= after);
-                // If the log on disk ends before `after`, only queued batches had to be dropped.
-                match self.log.last_index() < after {
-                    true => self.outbox.push_back(WalOut::Truncated { epoch, after }),
-                    false => self.superblock.truncate(epoch, after, &self.log, &mut self.ops, disk),
-                }
-            }
-            WalIn::ResetLog { epoch, base, config, config_index } => {
-                self.writer_epoch = epoch;
-                self.queue.clear();
-                let reset = LogReset { epoch, base, config, config_index };
-                self.superblock.reset(reset, &self.log, &mut self.ops, disk);
-            }
-            WalIn::Recycle { below } => {
-                let base = self.log.superblock().hard_state.base.index;
-                assert!(
-                    below <= self.superblock.pending_base().unwrap_or(base).next(),
-                    "recycling above the base"
-                );
-                self.recycle_below = below;
-            }
-            WalIn::LimitFiles(count) => self.log.limit_files(count),
-            WalIn::Reclaim => self.space.is_reclaiming = true,
-            WalIn::Repair { .. } if !self.can_accept_repair() => return Some(request),
-            WalIn::Repair { batch } => self.repair(batch, disk),
-            WalIn::Fetch { .. } if self.fetches.is_full() => return Some(request),
-            WalIn::Fetch { request_id, from, bytes } => self.fetch(request_id, from, bytes, disk),
-            WalIn::Pacing(CheckpointPacing::Begin {
-                attempt_id,
-                total_bytes,
-                log_allowance_bytes,
-            }) => {
-                let used_bytes = self.log.used_bytes();
-                let free_bytes = self.log.free_bytes(!self.is_growth_blocked());
-                self.pacer = Some(Pacer::new(
-                    attempt_id,
-                    total_bytes,
-                    log_allowance_bytes,
-                    used_bytes,
-                    free_bytes,
-                ));
-            }
-            WalIn::Pacing(CheckpointPacing::Written(bytes)) => {
-                self.pacer.iter_mut().for_each(|pacer| pacer.written_bytes = bytes)
-            }
-            WalIn::Pacing(CheckpointPacing::End) => self.pacer = None,
-        }
-        None
-    }
-
-    /// Tells the checkpoint stage when the growth of the log makes another extent of the checkpoint
-    /// due.
-    fn pace_checkpoint(&mut self) {
-        let Some(pacer) = &mut self.pacer else { return };
-        let bytes = pacer.due_bytes(self.log.used_bytes());
-        let extent_bytes = self.log.params().extent_bytes();
-        if bytes / extent_bytes > pacer.reported_due_bytes / extent_bytes {
-            pacer.reported_due_bytes = bytes;
-            self.outbox.push_back(WalOut::CheckpointDue { attempt_id: pacer.attempt_id, bytes });
+        self.channels.flush();
+        let retry_at = self.segments.retry_at().min(self.channels.retry_at(now));
+        Turn {
+            has_more_work: self.channels.can_continue(is_running),
+            deadline: retry_at.min(watermark_deadline),
         }
     }
 
-    /// Whether the log may be truncated or reset, which requires that no log or superblock write is
-    /// in flight. A late write could otherwise overwrite a reused slot.
-    fn is_drained(&self) -> bool {
-        self.in_flight.is_empty() && !self.ops.has_log_writes() && self.superblock.is_idle()
-    }
-
-    /// Recycles the log below `recycle_below`. Waits until the new base is durable, and spares the
-    /// segments that still have a write in flight. Such writes are possible because a snapshot may
-    /// cover a batch that a majority has stored but this disk has not.
-    fn recycle(&mut self) {
-        let first_in_flight = self.in_flight.first_index().unwrap_or(Index(u64::MAX));
-        if self.recycle_below > self.log.superblock().hard_state.base.index.next()
-            || self.recycle_below <= self.log.first_index()
-            || self.ops.has_old_segment_writes()
-            || self.superblock.is_truncating()
-        {
+    pub fn on_disk(&mut self, now: Nanos, event: DiskEvent, disk: &mut impl Disk) {
+        let Some(op) = self.ops.take(event.token()) else { return };
+        if self.state == State::Failed {
             return;
         }
-        let free_before = self.log.free_bytes(false);
-        self.log.recycle(self.recycle_below.min(first_in_flight));
-        assert!(self.log.first_index() <= first_in_flight, "a batch was recycled during its write");
-        self.pacer
-            .iter_mut()
-            .for_each(|pacer| pacer.log_free_bytes += self.log.free_bytes(false) - free_before);
-        if first_in_flight >= self.recycle_below {
-            self.recycle_below = Index(0);
-        }
-    }
 
-    /// Starts writing the queued batches in order, as far as the limits on the number and size of
-    /// batches in flight allow.
-    fn write_queued(&mut self, now: Nanos, disk: &mut impl Disk) {
-        // Do not append while a truncation or reset is pending, because it moves the end of the
-        // log.
-        let is_truncating =
-            matches!(self.blocked_request, Some(WalIn::Truncate { .. } | WalIn::ResetLog { .. }));
-        if is_truncating
-            || self.superblock.is_truncating()
-            || self.is_closing
-            || self.in_flight.len() >= SEPARATE_WRITES_MAX
-        {
-            return;
-        }
-        let params = *self.log.params();
-        // While a checkpoint is being written, the log may grow only in step with it. This many
-        // bytes may be appended now.
-        let mut appendable_bytes = self
-            .pacer
-            .as_ref()
-            .map_or(u64::MAX, |pacer| pacer.log_allowance(self.log.used_bytes()));
-        while let Some((_, batch)) = self.queue.front()
-            && appendable_bytes > 0
-            && self.in_flight.len() < params.window_batches as usize
-            && (self.in_flight.is_empty()
-                || self.in_flight.size_bytes() + batch.block().padded().len()
-                    <= params.window_bytes)
-        {
-            let (epoch, batch) = self.queue.pop_front().expect("checked above");
-            appendable_bytes = appendable_bytes.saturating_sub(batch.block().padded().len() as u64);
-            if self.append(epoch, &batch, disk).is_err() {
-                self.queue.push_front((epoch, batch));
-                return self.ensure_spare_segment(now, disk);
+        let had_events = std::mem::replace(&mut self.has_events, true);
+        match (op, event.into_result()) {
+            (Op::Append { fence, index }, Ok(_)) => {
+                let is_batch_written = self.appender.on_written(fence, index);
+                self.appender.advance_durable(&mut self.log, &self.damage);
+
+                // Request a turn only after the last write of a batch, because there is nothing to
+                // acknowledge before that.
+                self.has_events = is_batch_written || had_events;
             }
+            (Op::Watermark(durable), Ok(_)) => self.watermark.on_state_frame_written(durable),
+            (Op::Superblock, Ok(_)) => self.on_superblock_written(disk),
+            (Op::Repair(index), Ok(_)) => self.on_repair_written(index),
+            (Op::CreateSegment, Ok(_)) => self.on_segment_created(disk),
+            (Op::CreateSegment, Err(fault)) => self.segments.on_create_failed(now, fault),
+            (Op::RemoveSegment, result) => self.segments.on_removed(result.err()),
+            (Op::Fetch(id), result) => self.on_fetched(id, result.ok().flatten(), disk),
+            (_, Err(fault)) => self.fail(fault),
         }
-    }
-
-    fn append(
-        &mut self,
-        epoch: Epoch,
-        batch: &Batch,
-        disk: &mut impl Disk,
-    ) -> Result<(), PlacementError> {
-        let index = batch.index();
-        let bytes = batch.block().padded().len();
-        let writes = self.log.append(batch)?;
-        self.watermark.on_frame_started(self.log.commit());
-        self.writer_epoch = epoch;
-        let op = self.in_flight.push(index, epoch, bytes, writes.len());
-        self.pacer.iter_mut().for_each(|pacer| pacer.appended_bytes += batch.block().len() as u64);
-        for write in writes {
-            self.ops.write(op, write, disk);
-        }
-        Ok(())
-    }
-
-    /// Records a completed write of the batch at `index`. `fence` is the value of `InFlight::fence`
-    /// when the write began. Returns false if that batch still has writes in flight.
-    fn on_appended(&mut self, fence: u32, index: Index) -> bool {
-        let is_complete = self.in_flight.on_write(fence, index);
-        while let Some(epoch) = self.in_flight.pop_written() {
-            self.writer_epoch = epoch;
-        }
-        self.advance_durable();
-        is_complete
-    }
-
-    /// Advances the durable index, but stops before the first damaged slot, because an
-    /// acknowledgement covers all earlier batches.
-    fn advance_durable(&mut self) {
-        let written_index = self.in_flight.written_index();
-        assert!(
-            written_index <= self.log.last_index(),
-            "batch {written_index} is written, but is not in the log"
-        );
-        // A late fetch may find damage below the base. Nothing repairs it, because the checkpoint
-        // covers it.
-        let first_damaged = self
-            .damage
-            .unknown_slots
-            .range(self.log.superblock().hard_state.base.index.next()..)
-            .next();
-        let last_intact =
-            first_damaged.map_or(written_index, |damaged| damaged.prev().min(written_index));
-        self.log.durable = self.log.durable.max(last_intact);
-    }
-
-    fn report_durable(&mut self) {
-        if self.log.durable > self.reported_index {
-            self.reported_index = self.log.durable;
-            let epoch = self.writer_epoch;
-            let up_to = self.reported_index;
-            let used_bytes = self.log.used_bytes();
-            self.outbox.push_back(WalOut::Durable { epoch, up_to, used_bytes });
-        }
-    }
-
-    /// When no batch is in flight, writes a frame that records the durable index and the commit
-    /// index. Returns the time of the next check.
-    fn write_watermark_if_idle(&mut self, now: Nanos, disk: &mut impl Disk) -> Nanos {
-        let has_input = !self.is_closing && (self.blocked_request.is_some() || !self.rx.is_empty());
-        let is_idle = self.in_flight.is_empty() && !has_input;
-        if !is_idle
-            || self.superblock.is_truncating()
-            || self.ops.has_watermark_write()
-            || !self.log.has_segment()
-        {
-            return Nanos::MAX;
-        }
-        let Some(due_at) = self.watermark.due_at(now, self.log.durable, self.log.commit()) else {
-            return Nanos::MAX;
-        };
-        if now < due_at && !self.is_closing {
-            return due_at;
-        }
-        self.watermark.on_frame_started(self.log.commit());
-        let write = self.log.state_frame();
-        self.ops.write(Op::Watermark(self.log.durable), write, disk);
-        Nanos::MAX
     }
 
     /// Begins the shutdown. The stage then records the durable index on disk without the usual
     /// delay. Without that record, recovery would mistake later damage to the last batches for a
     /// torn tail and truncate them.
     pub fn close(&mut self) {
-        self.is_closing = true;
+        if self.state == State::Running {
+            self.state = State::Closing;
+        }
     }
 
     /// Whether no log write is in flight, and the disk records the current durable index.
     pub fn is_closed(&self) -> bool {
+        if self.state == State::Failed {
+            return true;
+        }
+
         let is_watermark_written = self.watermark.covers(self.log.durable)
             || !self.log.has_segment()
             || self.superblock.is_truncating();
-        self.has_failed
-            || self.in_flight.is_empty() && is_watermark_written && !self.ops.has_watermark_write()
+        !self.appender.is_writing() && is_watermark_written && !self.ops.has_watermark_write()
+    }
+
+    // Requests.
+
+    fn handle_requests(&mut self, disk: &mut impl Disk) {
+        while let Some(request) = self.channels.next_request() {
+            if self.must_wait(&request) {
+                self.channels.block(request);
+                return;
+            }
+            self.handle_request(request, disk);
+        }
+    }
+
+    /// Whether this request must wait for operations in flight.
+    fn must_wait(&self, request: &WalIn) -> bool {
+        match request {
+            WalIn::Truncate { .. } | WalIn::ResetLog { .. } => !self.is_drained(),
+            WalIn::Repair { .. } => {
+                self.damage.is_at_repair_limit(&self.ops) || self.superblock.is_truncating()
+            }
+            WalIn::Fetch { .. } => self.fetches.is_full(),
+            _ => false,
+        }
+    }
+
+    /// Whether the log may be truncated or reset, which requires that no log or superblock write is
+    /// in flight. A late write could otherwise overwrite a reused slot.
+    fn is_drained(&self) -> bool {
+        !self.appender.is_writing() && !self.ops.has_log_writes() && self.superblock.is_idle()
+    }
+
+    fn handle_request(&mut self, request: WalIn, disk: &mut impl Disk) {
+        match request {
+            WalIn::Append { epoch, batch } => self.appender.enqueue(epoch, batch),
+            WalIn::Committed(commit) => self.log.commit = self.log.commit.max(commit),
+            WalIn::SaveHardState(hard_state) => {
+                self.superblock.set_hard_state(hard_state);
+                self.write_superblock(disk);
+            }
+            WalIn::Truncate { epoch, after } => self.truncate(epoch, after, disk),
+            WalIn::ResetLog { epoch, base, config, config_index } => {
+                self.appender.drop_all_queued(epoch);
+                self.superblock.reset(LogReset { epoch, base, config, config_index }, &self.log);
+                self.write_superblock(disk);
+            }
+            WalIn::Recycle { below } => self.request_recycling(below),
+            WalIn::LimitFiles(count) => self.log.limit_files(count),
+            WalIn::Reclaim => self.segments.request_reclaim(),
+            WalIn::Repair { batch } => {
+                self.damage.repair(batch, &mut self.log, &mut self.ops, &mut self.channels, disk);
+            }
+            WalIn::Fetch { request_id, from, bytes } => self.fetch(request_id, from, bytes, disk),
+            WalIn::Pacing(pacing) => self.on_pacing(pacing),
+        }
+    }
+
+    fn truncate(&mut self, epoch: Epoch, after: Index, disk: &mut impl Disk) {
+        self.appender.drop_queued_after(epoch, after);
+
+        // If the log on disk ends before `after`, only queued batches had to be dropped.
+        if self.log.last_index() < after {
+            self.channels.respond(WalOut::Truncated { epoch, after });
+            return;
+        }
+
+        self.superblock.truncate(Truncation { epoch, after }, &self.log);
+        self.write_superblock(disk);
+    }
+
+    // Appends and the watermark.
+
+    fn write_queued(&mut self, now: Nanos, disk: &mut impl Disk) {
+        // Do not append while a truncation or reset is pending, because it moves the end of the
+        // log.
+        let is_truncating = self.channels.has_blocked_truncation() || self.superblock.is_truncating();
+        if is_truncating || self.state == State::Closing {
+            return;
+        }
+
+        let WalWriter { appender, log, watermark, pacer, ops, .. } = self;
+        let result = appender.write_queued(log, watermark, pacer.as_mut(), ops, disk);
+        if result.is_err() {
+            self.ensure_spare_segment(now, disk);
+        }
+    }
+
+    /// When no batch is in flight, writes a frame that records the durable index and the commit
+    /// index. Returns the time of the next check.
+    fn write_watermark_if_idle(&mut self, now: Nanos, disk: &mut impl Disk) -> Nanos {
+        let is_closing = self.state == State::Closing;
+        let has_input = !is_closing && self.channels.has_requests();
+        if has_input
+            || self.appender.is_writing()
+            || self.superblock.is_truncating()
+            || self.ops.has_watermark_write()
+            || !self.log.has_segment()
+        {
+            return Nanos::MAX;
+        }
+
+        let Some(due_at) = self.watermark.due_at(now, self.log.durable, self.log.commit()) else {
+            return Nanos::MAX;
+        };
+        if now < due_at && !is_closing {
+            return due_at;
+        }
+
+        self.watermark.on_frame_started(self.log.commit());
+        let write = self.log.state_frame();
+        self.ops.write(Op::Watermark(self.log.durable), write, disk);
+        Nanos::MAX
+    }
+
+    fn fail(&mut self, fault: DiskFault) {
+        self.state = State::Failed;
+        self.channels.report_failure(fault);
+    }
+
+    // The superblock.
+
+    fn write_superblock(&mut self, disk: &mut impl Disk) {
+        self.superblock.start(&self.log, &mut self.ops, disk);
     }
 
     fn on_superblock_written(&mut self, disk: &mut impl Disk) {
@@ -433,47 +319,159 @@ impl WalWriter {
             return;
         };
         self.log.set_superblock(superblock);
+
         if let Some(hard_state) = change.hard_state {
             self.damage.forget_up_to(hard_state.base.index);
-            self.advance_durable();
-            self.outbox.push_back(WalOut::HardStateSaved(hard_state));
+            self.appender.advance_durable(&mut self.log, &self.damage);
+            self.channels.respond(WalOut::HardStateSaved(hard_state));
         }
-        if let Some((epoch, after)) = change.truncation {
+        if let Some(Truncation { epoch, after }) = change.truncation {
             self.log.truncate(after);
             self.on_truncated();
-            self.outbox.push_back(WalOut::Truncated { epoch, after });
+            self.channels.respond(WalOut::Truncated { epoch, after });
         }
         if let Some(LogReset { epoch, base, .. }) = change.reset {
             self.log.restart(base);
             self.on_truncated();
-            self.outbox.push_back(WalOut::LogReset { epoch });
+            self.channels.respond(WalOut::LogReset { epoch });
         }
         if change.file_count.is_some() {
-            self.on_file_count_saved(disk);
+            self.segments.on_file_count_saved(&mut self.log, &mut self.ops, disk);
         }
-        self.superblock.start(&self.log, &mut self.ops, disk);
+
+        self.write_superblock(disk);
     }
 
     fn on_truncated(&mut self) {
-        self.in_flight.reset(self.log.last_index());
-        self.reported_index = self.log.durable;
+        self.appender.on_truncated(&self.log);
         self.watermark.reset(self.log.durable, self.log.commit());
         self.damage.on_truncated(&self.log);
     }
 
-    fn fail(&mut self, fault: DiskFault) {
-        self.has_failed = true;
-        self.blocked_request = None;
-        self.outbox.clear(); // The failure supersedes all unsent responses.
-        self.outbox.push_back(WalOut::Failed(fault));
-        self.flush();
+    // Reads and repairs.
+
+    fn fetch(&mut self, request_id: u64, from: Index, bytes: usize, disk: &mut impl Disk) {
+        let WalWriter { fetches, log, damage, appender, .. } = self;
+        let step = fetches.start(request_id, from, bytes, log, damage, appender);
+        self.continue_fetch(step, disk);
     }
 
-    fn flush(&mut self) {
-        while self.tx.free_slots() > 0
-            && let Some(response) = self.outbox.pop_front()
+    fn on_fetched(&mut self, id: u64, block: Option<Block>, disk: &mut impl Disk) {
+        let WalWriter { fetches, log, damage, appender, .. } = self;
+        if let Some(step) = fetches.on_read(id, block, log, damage, appender) {
+            self.continue_fetch(step, disk);
+        }
+    }
+
+    fn continue_fetch(&mut self, step: FetchStep, disk: &mut impl Disk) {
+        match step {
+            FetchStep::Read { id, file, offset, bytes } => {
+                self.ops.read(Op::Fetch(id), file, offset, bytes, disk);
+            }
+            FetchStep::Done { request_id, batches, damaged } => {
+                self.channels.respond(WalOut::Fetched { request_id, batches, damaged });
+            }
+        }
+    }
+
+    fn on_repair_written(&mut self, index: Index) {
+        // The batch's body or frame may still be in flight.
+        if self.ops.is_repairing(index) || !self.damage.complete_repair(index, &mut self.log) {
+            return;
+        }
+        self.appender.advance_durable(&mut self.log, &self.damage);
+        self.channels.respond(WalOut::Repaired { index });
+
+        // Report the durable index again, because the order stage lowered its own copy when it
+        // learned of the damage.
+        self.channels.respond(self.appender.acknowledgement(&self.log));
+    }
+
+    // Disk space.
+
+    fn request_recycling(&mut self, below: Index) {
+        let base = self.log.superblock().hard_state.base.index;
+        assert!(
+            below <= self.superblock.pending_base().unwrap_or(base).next(),
+            "recycling above the base"
+        );
+        self.recycle_below = below;
+    }
+
+    /// Recycles the log below `recycle_below`. Waits until the new base is durable, and spares the
+    /// segments that still have a write in flight. Such writes are possible because a snapshot may
+    /// cover a batch that a majority has stored but this disk has not.
+    fn recycle(&mut self) {
+        if self.recycle_below > self.log.superblock().hard_state.base.index.next()
+            || self.recycle_below <= self.log.first_index()
+            || self.ops.has_old_segment_writes()
+            || self.superblock.is_truncating()
         {
-            self.tx.send(response);
+            return;
+        }
+
+        let first_in_flight = self.appender.first_in_flight().unwrap_or(Index(u64::MAX));
+        let free_before = self.log.free_bytes(false);
+        self.log.recycle(self.recycle_below.min(first_in_flight));
+        assert!(self.log.first_index() <= first_in_flight, "a batch was recycled during its write");
+
+        if let Some(pacer) = &mut self.pacer {
+            pacer.on_recycled(self.log.free_bytes(false) - free_before);
+        }
+        if first_in_flight >= self.recycle_below {
+            self.recycle_below = Index(0);
+        }
+    }
+
+    fn ensure_spare_segment(&mut self, now: Nanos, disk: &mut impl Disk) {
+        self.segments.ensure_spare(now, &self.log, &mut self.ops, &mut self.channels, disk);
+    }
+
+    /// Records the new file in the superblock before its first use, so that recovery would notice
+    /// its loss.
+    fn on_segment_created(&mut self, disk: &mut impl Disk) {
+        self.superblock.set_file_count(self.log.next_file() + 1);
+        self.write_superblock(disk);
+    }
+
+    /// Starts removing the next unused segment file, if that was requested or the log has too many.
+    /// The file is removed once the superblock no longer counts it.
+    fn remove_unused_segment(&mut self, disk: &mut impl Disk) {
+        let is_pacing = self.pacer.is_some();
+        let is_closing = self.state == State::Closing;
+        if self.superblock.is_idle() && self.segments.shrink(&mut self.log, is_pacing, is_closing) {
+            self.superblock.set_file_count(self.log.next_file());
+            self.write_superblock(disk);
+        }
+    }
+
+    // The pace of checkpoints.
+
+    fn on_pacing(&mut self, pacing: CheckpointPacing) {
+        match pacing {
+            CheckpointPacing::Begin { attempt_id, total_bytes, log_allowance_bytes } => {
+                let used_bytes = self.log.used_bytes();
+                let free_bytes = self.log.free_bytes(self.segments.can_grow());
+                let pacer =
+                    Pacer::new(attempt_id, total_bytes, log_allowance_bytes, used_bytes, free_bytes);
+                self.pacer = Some(pacer);
+            }
+            CheckpointPacing::Written(bytes) => {
+                if let Some(pacer) = &mut self.pacer {
+                    pacer.set_written(bytes);
+                }
+            }
+            CheckpointPacing::End => self.pacer = None,
+        }
+    }
+
+    /// Tells the checkpoint stage when the growth of the log makes another extent of the checkpoint
+    /// due.
+    fn pace_checkpoint(&mut self) {
+        let Some(pacer) = &mut self.pacer else { return };
+        let extent_bytes = self.log.params().extent_bytes();
+        if let Some(message) = pacer.poll_due(self.log.used_bytes(), extent_bytes) {
+            self.channels.respond(message);
         }
     }
 }

@@ -44,7 +44,8 @@ pub fn batch(index: Index, prev: Chain, epoch: u64, bytes: usize) -> Batch {
 
 impl Harness {
     pub fn new(disk: TestDisk, params: &Params) -> Harness {
-        Harness::open(disk, params).0
+        let (harness, _) = Harness::open(disk, params);
+        harness
     }
 
     /// Starts a WAL stage on a new disk of a cluster with three voters.
@@ -64,25 +65,22 @@ impl Harness {
         let chain = last_header.map_or(log.start().chain, |header| header.chain);
         let next_index = log.last_index().next();
         let durable = log.durable();
+         
         let (tx, wal_rx) = channel(64);
         let (wal_tx, rx) = channel(64);
-        let wal = WalWriter::new(log, wal_rx, wal_tx);
-        let now = Nanos(1);
-        (
-            Harness {
-                wal,
-                disk,
-                tx,
-                rx,
-                hard_state,
-                now,
-                outputs: Vec::new(),
-                durable,
-                chain,
-                next_index,
-            },
-            report,
-        )
+        let harness = Harness {
+            wal: WalWriter::new(log, wal_rx, wal_tx),
+            disk,
+            tx,
+            rx,
+            hard_state,
+            now: Nanos(1),
+            outputs: Vec::new(),
+            durable,
+            chain,
+            next_index,
+        };
+        (harness, report)
     }
 
     pub fn turn(&mut self) {
@@ -90,6 +88,7 @@ impl Harness {
         self.wal.turn(self.now, &mut self.disk);
         self.now = self.now.plus(Nanos::from_millis(10));
         self.wal.turn(self.now, &mut self.disk);
+
         while let Some(out) = self.rx.try_recv() {
             if let WalOut::Durable { up_to, .. } = out {
                 self.durable = up_to;
@@ -160,6 +159,7 @@ impl Harness {
         for index in (self.wal.log.first_index().0..self.next_index.0).map(Index) {
             self.execute(WalIn::Fetch { request_id: 1, from: index, bytes: 1 });
         }
+
         let damaged = |out: &WalOut| {
             if let WalOut::Fetched { damaged, .. } = out { *damaged } else { None }
         };

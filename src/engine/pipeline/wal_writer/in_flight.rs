@@ -60,6 +60,7 @@ impl InFlight {
     pub fn push(&mut self, index: Index, epoch: Epoch, bytes: usize, pending_writes: usize) -> Op {
         let previous_index = self.batches.back().map_or(self.written_index, |batch| batch.index);
         assert_eq!(index, previous_index.next(), "the durable index would skip a batch");
+
         self.batches.push_back(InFlightBatch { index, epoch, bytes, pending_writes });
         self.bytes += bytes;
         Op::Append { fence: self.fence, index }
@@ -72,11 +73,13 @@ impl InFlight {
         if fence != self.fence {
             return true;
         }
+
         let position = self.first_index().and_then(|first| index.0.checked_sub(first.0));
         let Some(batch) = position.and_then(|position| self.batches.get_mut(position as usize))
         else {
             return true;
         };
+
         batch.pending_writes = batch.pending_writes.saturating_sub(1);
         batch.pending_writes == 0
     }
@@ -85,6 +88,7 @@ impl InFlight {
     pub fn pop_written(&mut self) -> Option<Epoch> {
         self.batches.front().filter(|batch| batch.pending_writes == 0)?;
         let batch = self.batches.pop_front()?;
+
         self.bytes -= batch.bytes;
         self.written_index = self.written_index.max(batch.index);
         Some(batch.epoch)

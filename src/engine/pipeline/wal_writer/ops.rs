@@ -26,8 +26,15 @@ pub enum Op {
 
 #[derive(Debug, Default)]
 pub struct DiskOps {
-    slots: Vec<(u32, Option<Op>)>,
+    slots: Vec<Slot>,
     free_slots: Vec<u32>,
+}
+
+#[derive(Debug, Default)]
+struct Slot {
+    /// The number of operations that have completed in this slot.
+    generation: u32,
+    op: Option<Op>,
 }
 
 impl DiskOps {
@@ -37,31 +44,31 @@ impl DiskOps {
 
     /// Lists the first few operations in flight, for diagnostics.
     pub fn describe(&self) -> String {
-        format!(
-            "in flight {:?}",
-            self.slots.iter().filter_map(|slot| slot.1).take(8).collect::<Vec<_>>()
-        )
+        let ops: Vec<Op> = self.slots.iter().filter_map(|slot| slot.op).take(8).collect();
+        format!("in flight {ops:?}")
     }
 
     /// Removes a completed operation. Returns `None` for a stale token.
     pub fn take(&mut self, token: u64) -> Option<Op> {
         let slot = token as u32;
         let generation = (token >> 32) as u32;
-        let entry = self.slots.get_mut(slot as usize).filter(|entry| entry.0 == generation)?;
-        let op = entry.1.take()?;
-        entry.0 = entry.0.wrapping_add(1);
+        let entry = self.slots.get_mut(slot as usize).filter(|entry| entry.generation == generation)?;
+        let op = entry.op.take()?;
+
+        entry.generation = entry.generation.wrapping_add(1);
         self.free_slots.push(slot);
         Some(op)
     }
 
     fn allocate_token(&mut self, op: Op) -> u64 {
         let slot = self.free_slots.pop().unwrap_or_else(|| {
-            self.slots.push((0, None));
+            self.slots.push(Slot::default());
             self.slots.len() as u32 - 1
         });
+
         let entry = &mut self.slots[slot as usize];
-        entry.1 = Some(op);
-        u64::from(entry.0) << 32 | u64::from(slot)
+        entry.op = Some(op);
+        u64::from(entry.generation) << 32 | u64::from(slot)
     }
 
     pub fn write(&mut self, op: Op, write: Write, disk: &mut impl Disk) {
@@ -92,7 +99,7 @@ impl DiskOps {
     }
 
     fn any(&self, predicate: impl Fn(Op) -> bool) -> bool {
-        self.slots.iter().any(|entry| entry.1.is_some_and(&predicate))
+        self.slots.iter().any(|entry| entry.op.is_some_and(&predicate))
     }
 
     /// Whether any in-flight write targets a segment that a truncation could free.

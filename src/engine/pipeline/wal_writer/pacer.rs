@@ -7,21 +7,24 @@
 //! clients' writes. If the disk cannot keep up, the log is throttled gradually instead of stalling
 //! when the budget runs out.
 
+use quorate_wal::message::WalOut;
+
+/// The progress of one checkpoint, and the growth of the log since it began.
 #[derive(Debug, Default)]
-pub(super) struct Pacer {
-    pub attempt_id: u32,
+pub struct Pacer {
+    attempt_id: u32,
     /// The last result of `due_bytes` that was sent to the checkpoint stage.
-    pub reported_due_bytes: u64,
+    reported_due_bytes: u64,
     /// The expected size of the checkpoint.
     total_bytes: u64,
-    pub written_bytes: u64,
+    written_bytes: u64,
     /// The checkpoint's log allowance, which limits `appended_bytes`. The padding of batches does
     /// not count, because it takes no time to replay.
     log_allowance_bytes: Option<u64>,
-    pub appended_bytes: u64,
+    appended_bytes: u64,
     /// The log's size when the checkpoint began. The log may grow by `log_free_bytes` from there.
     log_used_at_start: u64,
-    pub log_free_bytes: u64,
+    log_free_bytes: u64,
 }
 
 impl Pacer {
@@ -43,6 +46,29 @@ impl Pacer {
         }
     }
 
+    pub fn set_written(&mut self, checkpoint_bytes: u64) {
+        self.written_bytes = checkpoint_bytes;
+    }
+
+    pub fn on_appended(&mut self, batch_bytes: u64) {
+        self.appended_bytes += batch_bytes;
+    }
+
+    pub fn on_recycled(&mut self, freed_bytes: u64) {
+        self.log_free_bytes += freed_bytes;
+    }
+
+    /// Returns a message for the checkpoint stage if another extent has become due.
+    pub fn poll_due(&mut self, log_used_bytes: u64, extent_bytes: u64) -> Option<WalOut> {
+        let bytes = self.due_bytes(log_used_bytes);
+        if bytes / extent_bytes <= self.reported_due_bytes / extent_bytes {
+            return None;
+        }
+
+        self.reported_due_bytes = bytes;
+        Some(WalOut::CheckpointDue { attempt_id: self.attempt_id, bytes })
+    }
+
     /// Returns (limit, used bytes) for each limit on the growth of the log: its free space, and the
     /// allowance if there is one.
     fn budgets(&self, log_used_bytes: u64) -> impl Iterator<Item = (u128, u128)> {
@@ -59,8 +85,9 @@ impl Pacer {
     pub fn log_allowance(&self, log_used_bytes: u64) -> u64 {
         let written_bytes = u128::from(self.written_bytes);
         let total_bytes = u128::from(self.total_bytes);
+
         // Ignore a limit of zero, which would block all appends. A full log still has reserved
-        // segments, and `ensure_spare_segment` governs their use.
+        // segments, and `SegmentFiles` governs their use.
         let active_budgets = self
             .budgets(log_used_bytes)
             .filter(|(budget, _)| *budget > 0 && written_bytes < total_bytes);
@@ -71,11 +98,12 @@ impl Pacer {
     }
 
     /// How many bytes of the checkpoint should be written by now.
-    pub fn due_bytes(&self, log_used_bytes: u64) -> u64 {
+    fn due_bytes(&self, log_used_bytes: u64) -> u64 {
         let due_bytes = |(budget, used): (u128, u128)| {
             let bytes = (5 * used * u128::from(self.total_bytes)).checked_div(3 * budget);
             bytes.and_then(|bytes| u64::try_from(bytes).ok()).unwrap_or(u64::MAX)
         };
+
         // Whatever the budget, a checkpoint outruns the log. A slower one would lengthen the
         // replay, and enlarge the directory.
         self.budgets(log_used_bytes).map(due_bytes).fold(2 * self.appended_bytes, u64::max)

@@ -7,18 +7,19 @@ use quorate_base::ports::Disk;
 use quorate_wal::message::WalOut;
 use quorate_wal::{Batch, Log, PlacementError};
 
-use super::WalWriter;
-use super::ops::Op;
+use super::channels::Channels;
+use super::ops::{DiskOps, Op};
 
 /// The maximum number of repairs at a time.
 const REPAIRS_MAX: usize = 64;
 
+/// The damaged slots. Each repair belongs to one of them, and the log marks them as unknown too.
 #[derive(Debug)]
-pub(super) struct Damage {
+pub struct Damage {
     /// The slots above the log's base whose batches this disk has lost.
-    pub unknown_slots: BTreeSet<Index>,
+    unknown_slots: BTreeSet<Index>,
     /// Intact copies of lost batches. Each copy is kept until its rewrite is durable.
-    pub repairs: BTreeMap<Index, Batch>,
+    repairs: BTreeMap<Index, Batch>,
 }
 
 impl Damage {
@@ -43,63 +44,94 @@ impl Damage {
         self.unknown_slots.retain(|&index| log.slot(index).is_some());
         self.repairs.retain(|index, _| self.unknown_slots.contains(index));
     }
-}
 
-impl WalWriter {
-    pub(super) fn can_accept_repair(&self) -> bool {
-        let is_at_limit = self.damage.repairs.len() >= REPAIRS_MAX && self.ops.has_repairs();
-        !is_at_limit && !self.superblock.is_truncating()
+    pub fn contains(&self, index: Index) -> bool {
+        self.unknown_slots.contains(&index)
+    }
+
+    /// The first damaged slot after `index`.
+    pub fn first_after(&self, index: Index) -> Option<Index> {
+        self.unknown_slots.range(index.next()..).next().copied()
+    }
+
+    pub fn mark_unknown(&mut self, index: Index, log: &mut Log) {
+        self.unknown_slots.insert(index);
+        log.set_unknown(index);
+    }
+
+    /// Records that a read has returned the intact batch. Returns true if this clears the slot's
+    /// damage. A slot with a repair stays damaged until the repair is complete.
+    pub fn mark_readable(&mut self, index: Index, log: &mut Log) -> bool {
+        !self.has_repair(index) && self.mark_present(index, log)
+    }
+
+    fn mark_present(&mut self, index: Index, log: &mut Log) -> bool {
+        let was_unknown = self.unknown_slots.remove(&index);
+        if was_unknown {
+            log.set_present(index);
+        }
+        was_unknown
+    }
+
+    pub fn has_repairs(&self) -> bool {
+        !self.repairs.is_empty()
+    }
+
+    pub fn has_repair(&self, index: Index) -> bool {
+        self.repairs.contains_key(&index)
+    }
+
+    /// Whether another repair must wait for those in flight.
+    pub fn is_at_repair_limit(&self, ops: &DiskOps) -> bool {
+        self.repairs.len() >= REPAIRS_MAX && ops.has_repairs()
     }
 
     /// Starts to rewrite a damaged slot with `batch`, which is a peer's copy.
-    pub(super) fn repair(&mut self, batch: Batch, disk: &mut impl Disk) {
+    pub fn repair(
+        &mut self,
+        batch: Batch,
+        log: &mut Log,
+        ops: &mut DiskOps,
+        channels: &mut Channels,
+        disk: &mut impl Disk,
+    ) {
         let index = batch.index();
-        if !self.damage.unknown_slots.contains(&index) {
+        if !self.contains(index) {
             // The slot is already intact or has left the log. Report it as repaired only if the log
             // holds this very batch.
-            if self.log.slot(index).is_some_and(|slot| slot.header.as_ref() == Some(batch.header()))
-            {
-                self.outbox.push_back(WalOut::Repaired { index });
+            if log.slot(index).is_some_and(|slot| slot.header.as_ref() == Some(batch.header())) {
+                channels.respond(WalOut::Repaired { index });
             }
             return;
         }
-        if self.log.matches_slot(&batch) {
-            self.damage.repairs.insert(index, batch);
-            self.start_repairs(disk);
+
+        if log.matches_slot(&batch) {
+            self.repairs.insert(index, batch);
+            self.start_repairs(log, ops, disk);
         }
     }
 
     /// Starts the repairs whose disk location is known. If a batch's location depends on a
     /// neighbouring slot that is also lost, its repair is retried later.
-    pub(super) fn start_repairs(&mut self, disk: &mut impl Disk) {
-        for index in self.damage.repairs.keys().copied().collect::<Vec<_>>() {
-            if self.ops.is_repairing(index) {
+    pub fn start_repairs(&self, log: &mut Log, ops: &mut DiskOps, disk: &mut impl Disk) {
+        for (&index, batch) in &self.repairs {
+            if ops.is_repairing(index) {
                 continue;
             }
-            match self.log.repair(&self.damage.repairs[&index]) {
-                Ok(writes) => writes
-                    .into_iter()
-                    .for_each(|write| self.ops.write(Op::Repair(index), write, disk)),
-                Err(PlacementError::Full | PlacementError::NeighbourUnknown) => {}
+
+            let writes = match log.repair(batch) {
+                Ok(writes) => writes,
+                Err(PlacementError::Full | PlacementError::NeighbourUnknown) => continue,
+            };
+            for write in writes {
+                ops.write(Op::Repair(index), write, disk);
             }
         }
     }
 
-    pub(super) fn on_repaired(&mut self, index: Index) {
-        if self.ops.is_repairing(index) {
-            return; // The batch's body or frame is still in flight.
-        }
-        if self.damage.repairs.remove(&index).is_some() && self.damage.unknown_slots.remove(&index)
-        {
-            self.log.set_present(index);
-            self.advance_durable();
-            self.outbox.push_back(WalOut::Repaired { index });
-            // Report the durable index again, because the order stage lowered its own copy when it
-            // learned of the damage.
-            let epoch = self.writer_epoch;
-            let up_to = self.log.durable;
-            let used_bytes = self.log.used_bytes();
-            self.outbox.push_back(WalOut::Durable { epoch, up_to, used_bytes });
-        }
+    /// Records that all writes of a repair are durable. Returns false if the slot no longer needed
+    /// the repair.
+    pub fn complete_repair(&mut self, index: Index, log: &mut Log) -> bool {
+        self.repairs.remove(&index).is_some() && self.mark_present(index, log)
     }
 }

@@ -3,149 +3,172 @@
 
 use quorate_base::Nanos;
 use quorate_base::ports::{Disk, DiskFault, File};
+use quorate_wal::Log;
 use quorate_wal::message::WalOut;
 
-use super::{CREATE_RETRY_INTERVAL, Op, WalWriter};
+use super::channels::Channels;
+use super::ops::{DiskOps, Op};
 
+/// How long to wait for the next attempt after a segment could not be created.
+const CREATE_RETRY_INTERVAL: Nanos = Nanos(1_000_000_000);
+
+/// Creates and removes the log's segment files, one at a time. The superblock counts a file before
+/// the log uses it, and stops counting it before it is removed.
 #[derive(Debug, Default)]
-pub(super) struct SpaceState {
+pub struct SegmentFiles {
     /// Whether a segment file is being created or removed.
     is_resizing: bool,
     /// Whether unused segment files should be removed.
-    pub is_reclaiming: bool,
+    is_reclaiming: bool,
     /// When to retry, if the last attempt to create a segment failed.
     retry_at: Option<Nanos>,
     has_reported_log_full: bool,
     has_reported_disk_full: bool,
 }
 
-impl WalWriter {
+impl SegmentFiles {
     /// Creates the next segment before it is needed, and reports whether the log can take more
     /// writes.
-    pub(super) fn ensure_spare_segment(&mut self, now: Nanos, disk: &mut impl Disk) {
-        let (_, free_segments) = self.log.segment_counts();
-        let file_count = self.log.next_file();
-        let params = *self.log.params();
-        let reserved_segments = params.reserved_segments as usize;
-        let is_at_limit = file_count >= params.files_max();
-        if is_at_limit && free_segments > 0 {
-            self.space.retry_at = None; // No more segments are needed.
+    pub fn ensure_spare(
+        &mut self,
+        now: Nanos,
+        log: &Log,
+        ops: &mut DiskOps,
+        channels: &mut Channels,
+        disk: &mut impl Disk,
+    ) {
+        let supply = Supply::of(log);
+        if supply.is_at_file_limit && supply.has_free_segment {
+            self.retry_at = None; // No more segments are needed.
         }
-        let can_retry = self.space.retry_at.is_none_or(|retry_at| now >= retry_at);
+
+        if self.should_create(now, supply) {
+            self.is_resizing = true;
+            let file = File::Segment(log.next_file());
+            ops.create(Op::CreateSegment, file, log.params().segment_bytes, disk);
+        }
+
+        self.report_changes(supply, channels);
+    }
+
+    fn should_create(&self, now: Nanos, supply: Supply) -> bool {
         // Create a segment as soon as only the reserved segments are free. After a failure, keep
         // retrying to detect when the disk has space again.
-        let needs_segment = free_segments <= reserved_segments || self.space.retry_at.is_some();
+        let is_due = match self.retry_at {
+            Some(retry_at) => now >= retry_at,
+            None => supply.has_only_reserve,
+        };
+
         // Accepted batches must be written, so the file limit does not apply when no segment is
         // free. That can happen when several short epochs each append a batch before any of them
         // completes a snapshot.
-        if needs_segment
-            && !self.space.is_resizing
-            && can_retry
-            && (!is_at_limit || free_segments == 0)
-        {
-            self.space.is_resizing = true;
-            self.ops.create(
-                Op::CreateSegment,
-                File::Segment(file_count),
-                params.segment_bytes,
-                disk,
-            );
-        }
+        let is_allowed = !supply.is_at_file_limit || !supply.has_free_segment;
+        is_due && is_allowed && !self.is_resizing
+    }
+
+    fn report_changes(&mut self, supply: Supply, channels: &mut Channels) {
         // If no further segment can be created, reserve the last free segments for the batches that
         // are needed to free space: the first batch of an epoch, and batches that request a
         // snapshot. The log stays full while a retry is in progress.
-        let is_full =
-            free_segments <= reserved_segments && (is_at_limit || self.space.retry_at.is_some());
-        // Report each change, but keep the log marked as full until at least one segment is free.
-        if is_full != self.space.has_reported_log_full && (is_full || free_segments > 0) {
-            self.space.has_reported_log_full = is_full;
-            self.outbox.push_back(WalOut::LogFull(is_full));
+        let is_disk_full = !self.can_grow();
+        let is_log_full = supply.has_only_reserve && (supply.is_at_file_limit || is_disk_full);
+
+        // Keep the log marked as full until at least one segment is free.
+        if is_log_full != self.has_reported_log_full && (is_log_full || supply.has_free_segment) {
+            self.has_reported_log_full = is_log_full;
+            channels.respond(WalOut::LogFull(is_log_full));
         }
-        let is_disk_full = self.space.retry_at.is_some();
-        if is_disk_full != self.space.has_reported_disk_full {
-            self.space.has_reported_disk_full = is_disk_full;
-            self.outbox.push_back(WalOut::DiskFull(is_disk_full));
+        if is_disk_full != self.has_reported_disk_full {
+            self.has_reported_disk_full = is_disk_full;
+            channels.respond(WalOut::DiskFull(is_disk_full));
         }
     }
 
-    /// Whether the last attempt to create a segment failed.
-    pub(super) fn is_growth_blocked(&self) -> bool {
-        self.space.retry_at.is_some()
+    /// Returns false if the last attempt to create a segment failed.
+    pub fn can_grow(&self) -> bool {
+        self.retry_at.is_none()
     }
 
     /// When to retry creating a segment. Returns `Nanos::MAX` if the last attempt succeeded or an
     /// attempt is in flight.
-    pub(super) fn retry_at(&self) -> Nanos {
-        self.space.retry_at.filter(|_| !self.space.is_resizing).unwrap_or(Nanos::MAX)
+    pub fn retry_at(&self) -> Nanos {
+        self.retry_at.filter(|_| !self.is_resizing).unwrap_or(Nanos::MAX)
     }
 
-    pub(super) fn on_created(
-        &mut self,
-        now: Nanos,
-        result: Result<(), DiskFault>,
-        disk: &mut impl Disk,
-    ) {
-        match result {
-            // Record the file in the superblock before its first use, so that recovery would notice
-            // its loss.
-            Ok(()) => self.superblock.set_file_count(
-                self.log.next_file() + 1,
-                &self.log,
-                &mut self.ops,
-                disk,
-            ),
-            // The log continues in its existing segments; only the spare segment is missing.
-            Err(fault) => {
-                if self.space.retry_at.is_none() {
-                    tracing::warn!(
-                        "{fault}; the log continues in its existing segments; free some disk space"
-                    );
-                }
-                self.space.is_resizing = false;
-                self.space.retry_at = Some(now.plus(CREATE_RETRY_INTERVAL));
-            }
+    /// Schedules another attempt. Only the spare segment is missing, so the failure is not fatal.
+    pub fn on_create_failed(&mut self, now: Nanos, fault: DiskFault) {
+        if self.retry_at.is_none() {
+            tracing::warn!(
+                "{fault}; the log continues in its existing segments; free some disk space"
+            );
         }
+
+        self.is_resizing = false;
+        self.retry_at = Some(now.plus(CREATE_RETRY_INTERVAL));
     }
 
-    /// Starts removing the next unused segment file, if that was requested or the log has too many.
-    pub(super) fn reclaim(&mut self, disk: &mut impl Disk) {
+    /// Makes `shrink` give up segment files until none is unused.
+    pub fn request_reclaim(&mut self) {
+        self.is_reclaiming = true;
+    }
+
+    /// Takes an unused segment file out of the log, if that was requested or the log has too many.
+    /// If this returns true, the caller must save the new file count in the superblock.
+    pub fn shrink(&mut self, log: &mut Log, is_pacing: bool, is_closing: bool) -> bool {
         // A checkpoint's pacer counts on the free segments.
-        let is_requested = self.space.is_reclaiming && self.pacer.is_none();
-        let has_surplus = self.log.next_file() > self.log.params().files_max();
-        if (is_requested || has_surplus) && !self.space.is_resizing && self.superblock.is_idle() {
-            // On a full file system, the log might not get a segment back.
-            let has_shrunk = !self.is_growth_blocked() && !self.is_closing && self.log.shrink();
-            self.space.is_reclaiming &= has_shrunk;
-            if has_shrunk {
-                self.space.is_resizing = true;
-                self.superblock.set_file_count(
-                    self.log.next_file(),
-                    &self.log,
-                    &mut self.ops,
-                    disk,
-                );
-            }
+        let is_requested = self.is_reclaiming && !is_pacing;
+        let has_surplus = log.next_file() > log.params().files_max();
+        if self.is_resizing || !(is_requested || has_surplus) {
+            return false;
         }
+
+        // On a full file system, the log might not get a segment back.
+        let has_shrunk = self.can_grow() && !is_closing && log.shrink();
+        self.is_reclaiming &= has_shrunk;
+        self.is_resizing = has_shrunk;
+        has_shrunk
     }
 
-    pub(super) fn on_removed(&mut self, fault: Option<DiskFault>) {
-        self.space.is_resizing = false;
+    /// Uses the new segment file or removes the old one, now that the superblock has the new count.
+    pub fn on_file_count_saved(&mut self, log: &mut Log, ops: &mut DiskOps, disk: &mut impl Disk) {
+        if log.superblock().file_count == log.next_file() {
+            ops.remove(Op::RemoveSegment, File::Segment(log.next_file()), disk);
+            return;
+        }
+
+        log.add_file();
+        self.is_resizing = false;
+        self.retry_at = None;
+    }
+
+    pub fn on_removed(&mut self, fault: Option<DiskFault>) {
+        self.is_resizing = false;
         if let Some(fault) = fault {
             tracing::error!(
                 "{fault}; the log cannot grow while this unused file exists; remove it, or restart \
                  the node"
             );
-            self.space.is_reclaiming = false;
+            self.is_reclaiming = false;
         }
     }
+}
 
-    /// Uses the new segment file or removes the old one, now that the superblock has the new count.
-    pub(super) fn on_file_count_saved(&mut self, disk: &mut impl Disk) {
-        if self.log.superblock().file_count == self.log.next_file() {
-            return self.ops.remove(Op::RemoveSegment, File::Segment(self.log.next_file()), disk);
+/// How close the log is to running out of segments.
+#[derive(Clone, Copy)]
+struct Supply {
+    has_free_segment: bool,
+    /// Whether all free segments are reserved.
+    has_only_reserve: bool,
+    is_at_file_limit: bool,
+}
+
+impl Supply {
+    fn of(log: &Log) -> Supply {
+        let (_, free_segments) = log.segment_counts();
+        Supply {
+            has_free_segment: free_segments > 0,
+            has_only_reserve: free_segments <= log.params().reserved_segments as usize,
+            is_at_file_limit: log.next_file() >= log.params().files_max(),
         }
-        self.log.add_file();
-        self.space.is_resizing = false;
-        self.space.retry_at = None;
     }
 }

@@ -10,11 +10,19 @@ use quorate_wal::{Log, Superblock};
 
 use super::ops::{DiskOps, Op};
 
+/// Collects changes, which the next call of `start` writes. At most one write is in flight.
 #[derive(Debug, Default)]
 pub struct SuperblockWriter {
     /// The changes for the next write of the superblock.
     pending_change: Change,
     in_flight: Option<InFlightWrite>,
+}
+
+/// The removal of all batches above `after`.
+#[derive(Clone, Copy, Debug)]
+pub struct Truncation {
+    pub epoch: Epoch,
+    pub after: Index,
 }
 
 /// A reset of the log, so that it begins after the snapshot at `base`.
@@ -31,7 +39,7 @@ pub struct LogReset {
 #[derive(Debug, Default)]
 pub struct Change {
     pub hard_state: Option<HardState>,
-    pub truncation: Option<(Epoch, Index)>,
+    pub truncation: Option<Truncation>,
     pub reset: Option<LogReset>,
     /// The new number of segment files. A new segment may be used only once this count is durable.
     pub file_count: Option<u32>,
@@ -59,45 +67,21 @@ impl SuperblockWriter {
 
     /// The base index of the newest hard state that is not durable yet.
     pub fn pending_base(&self) -> Option<Index> {
-        let in_flight =
-            self.in_flight.as_ref().map(|in_flight| in_flight.superblock.hard_state.base.index);
-        self.pending_change
-            .hard_state
-            .as_ref()
-            .map(|hard_state| hard_state.base.index)
-            .or(in_flight)
+        let in_flight = self.in_flight.as_ref().map(|write| &write.superblock.hard_state);
+        let newest = self.pending_change.hard_state.as_ref().or(in_flight)?;
+        Some(newest.base.index)
     }
 
-    pub fn set_hard_state(
-        &mut self,
-        hard_state: HardState,
-        log: &Log,
-        ops: &mut DiskOps,
-        disk: &mut impl Disk,
-    ) {
+    pub fn set_hard_state(&mut self, hard_state: HardState) {
         self.pending_change.hard_state = Some(hard_state);
-        self.start(log, ops, disk);
     }
 
-    pub fn set_file_count(
-        &mut self,
-        file_count: u32,
-        log: &Log,
-        ops: &mut DiskOps,
-        disk: &mut impl Disk,
-    ) {
+    pub fn set_file_count(&mut self, file_count: u32) {
         self.pending_change.file_count = Some(file_count);
-        self.start(log, ops, disk);
     }
 
-    pub fn truncate(
-        &mut self,
-        epoch: Epoch,
-        after: Index,
-        log: &Log,
-        ops: &mut DiskOps,
-        disk: &mut impl Disk,
-    ) {
+    pub fn truncate(&mut self, truncation: Truncation, log: &Log) {
+        let after = truncation.after;
         assert!(
             after >= log.superblock().hard_state.commit,
             "truncating after {after} would remove committed batches"
@@ -107,17 +91,16 @@ impl SuperblockWriter {
             "truncating after {after}, the log ends at {}",
             log.last_index()
         );
-        self.pending_change.truncation = Some((epoch, after));
-        self.start(log, ops, disk);
+
+        self.pending_change.truncation = Some(truncation);
     }
 
-    pub fn reset(&mut self, reset: LogReset, log: &Log, ops: &mut DiskOps, disk: &mut impl Disk) {
+    pub fn reset(&mut self, reset: LogReset, log: &Log) {
         assert!(
             reset.base.index >= log.superblock().hard_state.base.index,
             "a reset must not lower the base"
         );
         self.pending_change.reset = Some(reset);
-        self.start(log, ops, disk);
     }
 
     /// Starts to write the next version of the superblock, if changes are pending and no write is
@@ -130,6 +113,7 @@ impl SuperblockWriter {
         if is_unchanged || self.in_flight.is_some() {
             return;
         }
+
         let change = std::mem::take(&mut self.pending_change);
         let superblock = next_superblock(log, &change);
         write_copy(&superblock, 0, ops, disk);
@@ -146,6 +130,7 @@ impl SuperblockWriter {
         let in_flight =
             self.in_flight.as_mut().expect("a superblock write completed, but none was pending");
         in_flight.copies_written += 1;
+
         if in_flight.copies_written == 1 {
             write_copy(&in_flight.superblock, 1, ops, disk);
             return None;
@@ -159,56 +144,65 @@ fn next_superblock(log: &Log, change: &Change) -> Superblock {
     let mut superblock = log.superblock().successor();
     superblock.recycled_index = log.start().index;
     superblock.watermark = log.watermark();
+    superblock.file_count = change.file_count.unwrap_or(superblock.file_count);
+
     if let Some(hard_state) = &change.hard_state {
-        let previous = &log.superblock().hard_state;
-        assert!(hard_state.promised >= previous.promised, "the promised epoch must not decrease");
-        assert!(hard_state.base.index >= previous.base.index, "the base must not decrease");
-        assert_eq!(
-            hard_state.boot, previous.boot,
-            "the boot count must not change while the store runs"
-        );
-        assert_eq!(hard_state.incarnation, previous.incarnation, "the incarnation must not change");
-        let commit_limit = match hard_state.base.index > previous.base.index {
-            // When the base advances, the commit index may reach the end of the log. The durable
-            // index may be too low, because damage below the new base holds it back until this
-            // write completes.
-            true => log.last_index().max(hard_state.base.index),
-            false => log.durable().max(hard_state.base.index).max(previous.commit),
-        };
-        assert!(
-            hard_state.commit <= commit_limit,
-            "commit {} is above this disk's durable head {commit_limit}",
-            hard_state.commit
-        );
+        check_hard_state(hard_state, log);
         superblock.hard_state = hard_state.clone();
     }
-    superblock.file_count = change.file_count.unwrap_or(superblock.file_count);
-    if let Some((_, after)) = change.truncation {
+    if let Some(Truncation { after, .. }) = change.truncation {
         superblock.begin_era(after);
         superblock.watermark = superblock.watermark.min(after);
     }
-    if let Some(LogReset { base, config, config_index, .. }) = &change.reset {
-        let base = *base;
-        superblock.hard_state.config = config.clone();
-        superblock.hard_state.config_index = *config_index;
-        superblock.hard_state.base_config = None;
-        superblock.begin_era(base.index);
-        superblock.watermark = base.index;
-        superblock.recycled_index = base.index;
-        superblock.hard_state.base = base;
-        superblock.hard_state.last_epoch = base.epoch;
-        superblock.hard_state.commit = superblock.hard_state.commit.max(base.index);
+    if let Some(reset) = &change.reset {
+        apply_reset(&mut superblock, reset);
     }
     superblock
 }
 
+/// Asserts that `hard_state` may follow the one on disk.
+fn check_hard_state(hard_state: &HardState, log: &Log) {
+    let previous = &log.superblock().hard_state;
+    assert!(hard_state.promised >= previous.promised, "the promised epoch must not decrease");
+    assert!(hard_state.base.index >= previous.base.index, "the base must not decrease");
+    assert_eq!(
+        hard_state.boot, previous.boot,
+        "the boot count must not change while the store runs"
+    );
+    assert_eq!(hard_state.incarnation, previous.incarnation, "the incarnation must not change");
+
+    let commit_limit = if hard_state.base.index > previous.base.index {
+        // When the base advances, the commit index may reach the end of the log. The durable index
+        // may be too low, because damage below the new base holds it back until this write
+        // completes.
+        log.last_index().max(hard_state.base.index)
+    } else {
+        log.durable().max(hard_state.base.index).max(previous.commit)
+    };
+    assert!(
+        hard_state.commit <= commit_limit,
+        "commit {} is above this disk's durable head {commit_limit}",
+        hard_state.commit
+    );
+}
+
+fn apply_reset(superblock: &mut Superblock, reset: &LogReset) {
+    superblock.hard_state.config = reset.config.clone();
+    superblock.hard_state.config_index = reset.config_index;
+    superblock.hard_state.base_config = None;
+
+    let base = reset.base;
+    superblock.begin_era(base.index);
+    superblock.watermark = base.index;
+    superblock.recycled_index = base.index;
+
+    superblock.hard_state.base = base;
+    superblock.hard_state.last_epoch = base.epoch;
+    superblock.hard_state.commit = superblock.hard_state.commit.max(base.index);
+}
+
 fn write_copy(superblock: &Superblock, position: usize, ops: &mut DiskOps, disk: &mut impl Disk) {
     let copy = superblock.target_copies()[position];
-    ops.write_at(
-        Op::Superblock,
-        File::Superblock,
-        Superblock::offset(copy),
-        superblock.encode(copy),
-        disk,
-    );
+    let block = superblock.encode(copy);
+    ops.write_at(Op::Superblock, File::Superblock, Superblock::offset(copy), block, disk);
 }

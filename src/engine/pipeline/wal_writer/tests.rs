@@ -9,7 +9,7 @@ use quorate_base::ports::File;
 use quorate_base::{Chain, Membership};
 use quorate_wal::message::{Base, HardState};
 use quorate_wal::test_disk::{DiskRequest, TestDisk};
-use quorate_wal::{ExpectedOwner, Params};
+use quorate_wal::{Batch, ExpectedOwner, Params};
 
 use super::harness::*;
 use super::*;
@@ -138,7 +138,8 @@ fn a_segment_that_is_still_written_to_is_not_recycled() {
     let location = harness.wal.log.location(Index(2)).unwrap();
     let is_stuck = |harness: &Harness, index: usize| {
         let body = (File::Segment(location.file), location.body_offset());
-        matches!(harness.disk.in_flight[index].1, DiskRequest::Write { file, offset, .. } if (file, offset) == body)
+        let (_, request) = &harness.disk.in_flight[index];
+        matches!(*request, DiskRequest::Write { file, offset, .. } if (file, offset) == body)
     };
     let complete_others = |harness: &mut Harness| {
         while let Some(index) =
@@ -204,7 +205,7 @@ fn a_failed_write_is_final() {
         let event = harness.disk.fail(index, "input/output error");
         harness.wal.on_disk(harness.now, event, &mut harness.disk);
         harness.settle();
-        assert!(has_failed(&harness) && harness.wal.has_failed);
+        assert!(has_failed(&harness) && harness.wal.state == State::Failed);
         assert_eq!(harness.durable, Index(0));
         let output_count = harness.outputs.len();
         harness.append_durably(1, 100);

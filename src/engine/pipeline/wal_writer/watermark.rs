@@ -44,6 +44,7 @@ impl Watermark {
         if self.covers(durable) && commit <= self.commit {
             return None;
         }
+
         if self.pending_indexes != (durable, commit) {
             self.pending_indexes = (durable, commit);
             self.due_at = now.plus(STATE_FRAME_DELAY);

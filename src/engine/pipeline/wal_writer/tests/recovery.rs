@@ -472,9 +472,11 @@ fn bad_directories_are_reported_and_left_unchanged() {
 
     let other_cluster = ClusterId(99);
     let error = open_error(&disk, ExpectedOwner { cluster: Some(other_cluster), node: None });
-    assert!(
-        matches!(error, OpenError::WrongCluster { file: File::Superblock, expected, .. } if expected == other_cluster)
-    );
+    assert!(matches!(
+        error,
+        OpenError::WrongCluster { file: File::Superblock, expected, .. }
+            if expected == other_cluster
+    ));
     let error = open_error(&disk, ExpectedOwner { cluster: None, node: Some(NodeId(2)) });
     assert!(matches!(error, OpenError::WrongNode { file: File::Superblock, .. }), "{error}");
 
