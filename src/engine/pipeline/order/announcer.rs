@@ -1,45 +1,50 @@
-//! The values that the order stage has last sent to the other stages.
+//! Tells the other stages about changes of the cluster.
 
 use std::mem::replace;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use quorate_base::{Epoch, Index, Membership, Nanos, NodeId, Role, Step};
 use quorate_replica::{ConfigVersion, Replica};
+use quorate_wal::message::WalIn;
 
-use crate::message::{ClusterView, Member};
+use super::channels::Channels;
+use crate::message::{ApplyIn, ClusterView, EdgeOut, Member};
+use crate::peer::{MemberList, PeerIn};
 
 /// The minimum interval between commit index updates to the WAL stage.
 const COMMIT_PERSIST_INTERVAL: Nanos = Nanos(100_000_000);
 
-/// Ensures that each change is announced once. The `update_*` methods record a value and return
-/// whether to announce it.
+/// Remembers the values that it has last sent, so that each change is announced once.
 #[derive(Debug, Default)]
-pub struct AnnouncedState {
+pub struct Announcer {
     /// The view last sent to the doors.
     cluster_view: Arc<ClusterView>,
-    /// The leader, epoch, feature level and configuration version that `cluster_view` was built
-    /// from.
-    view_inputs: Option<(Option<NodeId>, Epoch, u16, Option<ConfigVersion>)>,
+    view_inputs: Option<ViewInputs>,
     /// The value last sent to the edges in `EdgeOut::Serving`.
     is_serving: bool,
     /// The configuration version last sent to the peer stage.
     config: Option<ConfigVersion>,
-    /// Whether the newest configuration includes this node's incarnation.
-    is_member: bool,
-    /// The commit index last sent to the WAL stage, and when it was sent.
-    commit: (Index, Nanos),
+    /// The commit index last sent to the WAL stage.
+    commit: Index,
+    commit_sent_at: Nanos,
     /// Whether the apply stage knows the minimum index for local reads.
     are_local_reads_enabled: bool,
 }
 
-impl AnnouncedState {
+/// The values that a cluster view was built from.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct ViewInputs {
+    leader: Option<NodeId>,
+    epoch: Epoch,
+    level: u16,
+    config: Option<ConfigVersion>,
+}
+
+impl Announcer {
     /// Creates the initial state. `commit` is the commit index that was recovered from disk.
-    pub fn new(commit: Index) -> AnnouncedState {
-        AnnouncedState {
-            commit: (commit, Nanos(0)),
-            are_local_reads_enabled: commit.0 > 0,
-            ..AnnouncedState::default()
-        }
+    pub fn new(commit: Index) -> Announcer {
+        Announcer { commit, are_local_reads_enabled: commit > Index(0), ..Announcer::default() }
     }
 
     pub fn cluster_view(&self) -> &ClusterView {
@@ -50,54 +55,50 @@ impl AnnouncedState {
         self.is_serving
     }
 
-    pub fn is_member(&self) -> bool {
-        self.is_member
-    }
-
-    /// Records that local reads are enabled. Returns true if they were not, in which case the
-    /// caller must send `ApplyIn::MinReadIndex`.
-    pub fn enable_local_reads(&mut self) -> bool {
-        !replace(&mut self.are_local_reads_enabled, true)
-    }
-
-    pub fn update_serving(&mut self, is_serving: bool) -> bool {
-        replace(&mut self.is_serving, is_serving) != is_serving
-    }
-
-    pub fn update_config(&mut self, config: Option<ConfigVersion>) -> bool {
-        replace(&mut self.config, config) != config
-    }
-
-    /// Returns true if this node has just become a member.
-    pub fn update_membership(&mut self, is_member: bool) -> bool {
-        !replace(&mut self.is_member, is_member) && is_member
-    }
-
-    pub fn update_commit(&mut self, now: Nanos, commit: Index) -> bool {
-        let is_due = commit > self.commit.0 && now.since(self.commit.1) >= COMMIT_PERSIST_INTERVAL;
-        if is_due {
-            self.commit = (commit, now);
+    /// Delays local reads until this node has applied the commit index that it first learned from a
+    /// leader. Otherwise clients could mistake a new member's empty state for the cluster's state.
+    pub fn enable_local_reads(&mut self, replica: &Replica, channels: &mut Channels) {
+        if !replace(&mut self.are_local_reads_enabled, true) {
+            let index = replica.leader_commit().max(Index(1));
+            channels.send_to_apply(ApplyIn::MinReadIndex(index));
         }
-        is_due
     }
 
-    /// Updates the gauges in `ClusterView::live` in place. Returns a new cluster view if the
-    /// leader, epoch, feature level or configuration has changed.
-    pub fn update_cluster_view(
-        &mut self,
-        replica: &Replica,
-        level: u16,
-    ) -> Option<Arc<ClusterView>> {
+    /// Sends the commit index to the WAL stage, at most every 100 ms. The next write to the log
+    /// persists the index, so that this node knows it after a restart even without a leader.
+    pub fn announce_commit(&mut self, now: Nanos, replica: &Replica, channels: &mut Channels) {
+        let Some(commit) = replica.persistable_commit() else { return };
+        if commit <= self.commit || now.since(self.commit_sent_at) < COMMIT_PERSIST_INTERVAL {
+            return;
+        }
+
+        self.commit = commit;
+        self.commit_sent_at = now;
+        channels.send_to_wal(WalIn::Committed(commit));
+    }
+
+    pub fn announce_serving(&mut self, now: Nanos, replica: &Replica, channels: &mut Channels) {
+        let is_serving = replica.is_serving(now);
+        if replace(&mut self.is_serving, is_serving) != is_serving {
+            channels.notify_edges(|| EdgeOut::Serving(is_serving));
+        }
+    }
+
+    /// Updates the gauges in `ClusterView::live` in place. Sends a new cluster view if the leader,
+    /// epoch, feature level or configuration has changed.
+    pub fn announce_cluster_view(&mut self, level: u16, replica: &Replica, channels: &mut Channels) {
         let live_gauges = &self.cluster_view.live;
         live_gauges.leader_contact_at.set(replica.last_contact().0);
         live_gauges.followers.set(replica.peers_up() as u64);
+
         let leader = replica.leader();
         let epoch = replica.promised();
-        let view_inputs = Some((leader, epoch, level, self.config));
-        if self.view_inputs == view_inputs {
-            return None;
+        let inputs = ViewInputs { leader, epoch, level, config: self.config };
+        if self.view_inputs == Some(inputs) {
+            return;
         }
-        self.view_inputs = view_inputs;
+
+        self.view_inputs = Some(inputs);
         self.cluster_view = Arc::new(ClusterView {
             cluster: replica.cluster(),
             node_id: replica.node_id(),
@@ -107,8 +108,58 @@ impl AnnouncedState {
             members: member_infos(replica.config()),
             live: live_gauges.clone(),
         });
-        Some(self.cluster_view.clone())
+
+        channels.notify_edges(|| EdgeOut::ClusterView(self.cluster_view.clone()));
+        channels.send_to_apply(ApplyIn::ClusterView(self.cluster_view.clone()));
     }
+
+    /// Sends the members to the peer stage if the configuration has changed, and returns whether it
+    /// has.
+    pub fn announce_members(&mut self, replica: &Replica, channels: &mut Channels) -> bool {
+        let config = replica.config_version();
+        if replace(&mut self.config, config) == config {
+            return false;
+        }
+
+        channels.send_to_peer(PeerIn::Members {
+            peers: peer_addresses(replica),
+            local_addr: local_address(replica),
+            member_list: MemberList::from_replica(replica),
+            keys: replica.keys(),
+        });
+        true
+    }
+}
+
+/// The nodes to keep links to.
+fn peer_addresses(replica: &Replica) -> Vec<(NodeId, String)> {
+    let mut peers = Vec::new();
+    for member in replica.connect_targets() {
+        let address = &member.address;
+        if address.contains(':') {
+            peers.push((member.id, address.clone()));
+        } else {
+            tracing::error!(
+                node = %member.id,
+                address,
+                "this member's address is not of the form host:port"
+            );
+        }
+    }
+    peers
+}
+
+/// This node's address in the configuration.
+fn local_address(replica: &Replica) -> Option<SocketAddr> {
+    let address = &replica.config().member(replica.node_id())?.address;
+    if let Ok(address) = address.parse() {
+        return Some(address);
+    }
+
+    // If the address has a host name, announce only its port. The accepting peer sees this node's
+    // IP address on the connection.
+    let (_, port) = address.rsplit_once(':')?;
+    Some(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port.parse().ok()?))
 }
 
 /// Returns the member list for clients. A learner that will vote as soon as it has caught up is

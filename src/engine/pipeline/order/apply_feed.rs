@@ -1,16 +1,20 @@
 //! Feeds committed batches to the apply stage, from memory or, after a restart or a long lag, from
 //! disk.
 
-use quorate_base::channel::Tx;
-use quorate_base::{Index, Nanos, PAGE};
+use quorate_base::{Index, PAGE};
 use quorate_realms::loss::DropCommand;
+use quorate_replica::Replica;
 use quorate_replica::log::Log;
 use quorate_tables::Command;
 use quorate_wal::message::WalIn;
 use quorate_wal::{Batch, flag};
 
-use super::{APPLY_REQUEST_ID, Order};
+use super::channels::Channels;
+use super::limits::OrderLimits;
 use crate::message::ApplyIn;
+
+/// The request id of log reads for the local apply stage. Reads for a peer use the peer's node id.
+pub const APPLY_REQUEST_ID: u64 = 0;
 
 /// The maximum number of log reads in flight for the apply stage. Together they cover half of
 /// `OrderLimits::read_ahead_bytes`.
@@ -27,7 +31,7 @@ const RESERVED_SLOTS: usize = 8;
 #[derive(Debug, Default)]
 pub struct ApplyFeed {
     /// The last batch that the apply stage has reported as applied.
-    pub applied: Index,
+    applied: Index,
     /// The last batch that was sent to the apply stage.
     last_sent: Index,
     /// The last batch that was requested from the WAL stage.
@@ -40,10 +44,10 @@ pub struct ApplyFeed {
     fetches_in_flight: usize,
     /// Whether so many batches are queued or read ahead that the feed must wait until the apply
     /// stage makes progress.
-    pub is_at_limit: bool,
+    is_at_limit: bool,
     /// Whether the feed is paused, because the apply stage is loading a snapshot or waiting for
     /// one.
-    pub is_loading: bool,
+    is_loading: bool,
 }
 
 impl ApplyFeed {
@@ -58,6 +62,23 @@ impl ApplyFeed {
             is_loading: base.0 > 0,
             ..ApplyFeed::default()
         }
+    }
+
+    pub fn applied(&self) -> Index {
+        self.applied
+    }
+
+    pub fn is_at_limit(&self) -> bool {
+        self.is_at_limit
+    }
+
+    /// Whether the apply stage has no state yet, or is far behind.
+    pub fn is_catching_up(&self) -> bool {
+        self.is_loading || self.is_at_limit
+    }
+
+    pub fn set_loading(&mut self, is_loading: bool) {
+        self.is_loading = is_loading;
     }
 
     pub fn on_applied(&mut self, index: Index) {
@@ -85,35 +106,62 @@ impl ApplyFeed {
         }
     }
 
+    /// Sends the committed batches to the apply stage, as far as that stage has room for them.
+    /// Calls `on_sent` for each batch.
+    pub fn send_committed(
+        &mut self,
+        replica: &mut Replica,
+        limits: &OrderLimits,
+        channels: &mut Channels,
+        mut on_sent: impl FnMut(&Batch, &Log),
+    ) {
+        let log = replica.log();
+        let commit = replica.applicable_index();
+        let queue_bytes_max = QUEUE_LIMIT_FACTOR * limits.read_ahead_bytes;
+        self.is_at_limit = false;
+
+        let last_index = self.send_drops(log, commit, channels);
+        while self.last_sent < last_index
+            && !self.is_loading
+            && channels.free_apply_slots() > RESERVED_SLOTS
+        {
+            if log.bytes_between(self.applied, self.last_sent) >= queue_bytes_max {
+                self.is_at_limit = true;
+                break;
+            }
+
+            let batches = self.take_batches(log, last_index, limits.apply_batches_max);
+            if batches.is_empty() {
+                self.read_ahead(log, commit, limits.read_ahead_bytes, channels);
+                break;
+            }
+
+            batches.iter().for_each(|batch| on_sent(batch, log));
+            channels.send_to_apply(ApplyIn::Committed(batches));
+        }
+
+        self.evict(replica, commit, queue_bytes_max);
+    }
+
     /// Sends the committed drops ahead of their batches. Returns the index up to which batches may
     /// follow.
-    fn send_drops(
-        &mut self,
-        log: &Log,
-        commit: Index,
-        apply: &mut Tx<ApplyIn>,
-        wal: &mut Tx<WalIn>,
-    ) -> Index {
+    fn send_drops(&mut self, log: &Log, commit: Index, channels: &mut Channels) -> Index {
         self.last_searched = self.last_searched.max(self.last_sent);
         while self.last_searched < commit && !self.is_loading {
             let index = self.last_searched.next();
             let Some(header) = log.header(index) else { break };
+
             if header.flags & flag::DROP != 0 {
                 let Some(batch) = log.batch(index) else {
                     if self.fetches_in_flight == 0 && !log.is_unknown(index) {
-                        self.fetches_in_flight += 1;
-                        let bytes = (header.length as usize).next_multiple_of(PAGE);
-                        wal.send_or_queue(WalIn::Fetch {
-                            request_id: APPLY_REQUEST_ID,
-                            from: index,
-                            bytes,
-                        });
+                        self.fetch(index, padded_len(log, index), channels);
                     }
                     return self.last_sent;
                 };
+
                 let drops = Command::decode_all(batch.body())
                     .filter_map(|command| DropCommand::decode(&command));
-                drops.for_each(|command| apply.send_or_queue(ApplyIn::Drop(command)));
+                drops.for_each(|command| channels.send_to_apply(ApplyIn::Drop(command)));
             }
             self.last_searched = index;
         }
@@ -133,94 +181,79 @@ impl ApplyFeed {
     /// Reads up to `limit` bytes ahead of the apply stage, with several reads in flight to keep the
     /// disk busy. Batches that did not arrive because of damage or a truncation are requested again
     /// once no read is in flight.
-    fn read_ahead(&mut self, log: &Log, commit: Index, limit: usize, wal: &mut Tx<WalIn>) {
-        self.last_requested = if self.fetches_in_flight == 0 {
-            self.last_sent
-        } else {
-            self.last_requested.max(self.last_sent)
-        };
-        let padded_len = |index| {
-            log.header(index).map_or(PAGE, |header| (header.length as usize).next_multiple_of(PAGE))
-        };
-        let is_missing = |index| {
-            index > log.base().index
-                && log.batch(index).is_none()
-                && !log.is_unknown(index)
-                && index <= commit
-        };
-        let fetch_bytes = limit / (2 * FETCHES_MAX);
+    fn read_ahead(&mut self, log: &Log, commit: Index, limit: usize, channels: &mut Channels) {
+        if self.fetches_in_flight == 0 || self.last_requested < self.last_sent {
+            self.last_requested = self.last_sent;
+        }
+
         let mut read_ahead_bytes = log.bytes_between(self.applied, self.last_requested);
         while self.fetches_in_flight < FETCHES_MAX
             && read_ahead_bytes < limit
-            && is_missing(self.last_requested.next())
+            && needs_fetch(log, self.last_requested.next(), commit)
         {
-            let from = self.last_requested.next();
-            let mut bytes = 0;
-            while is_missing(self.last_requested.next())
-                && (bytes == 0 || bytes + padded_len(self.last_requested.next()) <= fetch_bytes)
-            {
-                self.last_requested = self.last_requested.next();
-                bytes += padded_len(self.last_requested);
-            }
-            read_ahead_bytes += bytes;
-            self.fetches_in_flight += 1;
-            wal.send_or_queue(WalIn::Fetch { request_id: APPLY_REQUEST_ID, from, bytes });
+            read_ahead_bytes += self.fetch_next(log, commit, limit / (2 * FETCHES_MAX), channels);
         }
         self.is_at_limit = read_ahead_bytes >= limit;
     }
-}
 
-impl Order {
-    pub(super) fn send_committed_batches(&mut self, now: Nanos) {
-        let feed = &mut self.apply_feed;
-        let log = self.replica.log();
-        let commit = self.replica.applicable_index();
-        feed.is_at_limit = false;
-        let last_index =
-            feed.send_drops(log, commit, &mut self.channels.apply.0, &mut self.channels.wal.0);
-        while feed.last_sent < last_index
-            && !feed.is_loading
-            && self.channels.apply.0.free_slots() > RESERVED_SLOTS
-        {
-            if log.bytes_between(feed.applied, feed.last_sent)
-                >= QUEUE_LIMIT_FACTOR * self.limits.read_ahead_bytes
-            {
-                feed.is_at_limit = true;
+    /// Requests as many of the next batches as fit into `max_bytes`, but at least one. Returns
+    /// their size.
+    fn fetch_next(
+        &mut self,
+        log: &Log,
+        commit: Index,
+        max_bytes: usize,
+        channels: &mut Channels,
+    ) -> usize {
+        let from = self.last_requested.next();
+        let mut bytes = 0;
+        while needs_fetch(log, self.last_requested.next(), commit) {
+            let batch_bytes = padded_len(log, self.last_requested.next());
+            if bytes > 0 && bytes + batch_bytes > max_bytes {
                 break;
             }
-            let batches = feed.take_batches(log, last_index, self.limits.apply_batches_max);
-            if batches.is_empty() {
-                feed.read_ahead(
-                    log,
-                    commit,
-                    self.limits.read_ahead_bytes,
-                    &mut self.channels.wal.0,
-                );
-                break;
-            }
-            for batch in &batches {
-                self.timings.on_sent_to_apply(now, batch.index());
-                if batch.has_flag(flag::SNAPSHOT) {
-                    self.snapshots.on_started(batch.index(), log.bytes_above(batch.index()));
-                }
-            }
-            self.channels.apply.0.send_or_queue(ApplyIn::Committed(batches));
+            self.last_requested = self.last_requested.next();
+            bytes += batch_bytes;
         }
-        self.replica.evict(feed.last_sent);
-        // The apply stage may fall far behind while it waits for the disk. To bound memory, drop
-        // the durable batches beyond the limit of `QUEUE_LIMIT_FACTOR` from the cache, and read
-        // them from disk later.
-        feed.last_evicted = feed.last_evicted.max(feed.last_sent);
-        while feed.last_evicted < commit.min(self.replica.durable()) {
-            feed.last_evicted = feed.last_evicted.next();
-            let waiting_bytes = self.replica.log().bytes_between(feed.last_sent, feed.last_evicted);
-            if waiting_bytes > QUEUE_LIMIT_FACTOR * self.limits.read_ahead_bytes
-                && feed.last_evicted > feed.last_requested
-            {
-                self.replica.evict_batch(feed.last_evicted);
+
+        self.fetch(from, bytes, channels);
+        bytes
+    }
+
+    fn fetch(&mut self, from: Index, bytes: usize, channels: &mut Channels) {
+        self.fetches_in_flight += 1;
+        channels.send_to_wal(WalIn::Fetch { request_id: APPLY_REQUEST_ID, from, bytes });
+    }
+
+    /// Releases the cached batches that the apply stage has received.
+    ///
+    /// That stage may fall far behind while it waits for the disk. To bound memory, this also drops
+    /// the durable batches beyond `waiting_bytes_max`. They are read from disk later.
+    fn evict(&mut self, replica: &mut Replica, commit: Index, waiting_bytes_max: usize) {
+        replica.evict(self.last_sent);
+
+        self.last_evicted = self.last_evicted.max(self.last_sent);
+        while self.last_evicted < commit.min(replica.durable()) {
+            self.last_evicted = self.last_evicted.next();
+            let waiting_bytes = replica.log().bytes_between(self.last_sent, self.last_evicted);
+            if waiting_bytes > waiting_bytes_max && self.last_evicted > self.last_requested {
+                replica.evict_batch(self.last_evicted);
             }
         }
     }
+}
+
+/// Whether the batch at `index` is committed, and is on this disk but not in memory.
+fn needs_fetch(log: &Log, index: Index, commit: Index) -> bool {
+    index > log.base().index
+        && log.batch(index).is_none()
+        && !log.is_unknown(index)
+        && index <= commit
+}
+
+/// The size on disk of the batch at `index`.
+fn padded_len(log: &Log, index: Index) -> usize {
+    log.header(index).map_or(PAGE, |header| (header.length as usize).next_multiple_of(PAGE))
 }
 
 #[cfg(test)]

@@ -32,22 +32,30 @@ impl Digests {
         if !reports.iter().any(|&(id, _)| id == from) {
             reports.push((from, digest));
         }
-        let local_digest =
-            reports.iter().find(|&&(id, _)| id == node_id).map(|&(_, digest)| digest);
-        let digests = reports.iter().map(|&(_, digest)| digest);
-        let differing_digests: Vec<u128> = digests
-            .filter(|digest| local_digest.is_some_and(|local_digest| local_digest != *digest))
-            .collect();
-        let is_outlier = reports.len() - differing_digests.len() == 1
-            && differing_digests.windows(2).all(|pair| pair[0] == pair[1]);
+        let verdict = judge(node_id, reports);
+
         while self.0.len() > RETAINED_INDEXES {
             self.0.pop_first();
         }
-        match differing_digests.len() {
-            0 => DigestVerdict::Consistent,
-            2.. if is_outlier => DigestVerdict::Outlier(differing_digests.len()),
-            _ => DigestVerdict::Mismatch,
-        }
+        verdict
+    }
+}
+
+/// Compares the digest of node `node_id` with the other reports for the same index.
+fn judge(node_id: NodeId, reports: &[(NodeId, u128)]) -> DigestVerdict {
+    let Some(&(_, local_digest)) = reports.iter().find(|&&(id, _)| id == node_id) else {
+        return DigestVerdict::Consistent;
+    };
+
+    let digests = reports.iter().map(|&(_, digest)| digest);
+    let differing: Vec<u128> = digests.filter(|digest| *digest != local_digest).collect();
+    let is_alone = reports.len() - differing.len() == 1;
+    let do_others_agree = differing.windows(2).all(|pair| pair[0] == pair[1]);
+
+    match differing.len() {
+        0 => DigestVerdict::Consistent,
+        2.. if is_alone && do_others_agree => DigestVerdict::Outlier(differing.len()),
+        _ => DigestVerdict::Mismatch,
     }
 }
 

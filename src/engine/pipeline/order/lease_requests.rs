@@ -8,9 +8,9 @@
 use std::collections::BTreeMap;
 
 use quorate_base::{Epoch, Nanos, NodeId};
-use quorate_replica::Msg;
+use quorate_replica::{Msg, Replica};
 
-use super::Order;
+use super::channels::Channels;
 use crate::message::{ApplyIn, EdgeOut, LeaseRequest};
 
 /// After this time, the edge gets an empty reply. That is the only way in which a request fails.
@@ -18,7 +18,7 @@ const TIMEOUT: Nanos = Nanos(250_000_000);
 
 #[derive(Debug)]
 struct Pending {
-    edge_id: usize,
+    edge_id: u8,
     tag: u64,
     deadline: Nanos,
     is_confirmed: bool,
@@ -30,79 +30,72 @@ struct Pending {
 pub struct LeaseRequests(BTreeMap<u64, Pending>);
 
 impl LeaseRequests {
+    pub fn insert(&mut self, now: Nanos, id: u64, edge_id: u8, tag: u64) {
+        let deadline = now.plus(TIMEOUT);
+        self.0.insert(id, Pending { edge_id, tag, deadline, is_confirmed: false, reply: None });
+    }
+
+    pub fn on_reply(&mut self, id: u64, reply: Vec<u8>, channels: &mut Channels) {
+        self.update(id, channels, |request| request.reply = Some(reply));
+    }
+
+    pub fn on_confirmed(&mut self, id: u64, channels: &mut Channels) {
+        self.update(id, channels, |request| request.is_confirmed = true);
+    }
+
+    /// Changes a pending request. The edge gets the leader's reply once both the reply and the
+    /// confirmation have arrived.
+    fn update(&mut self, id: u64, channels: &mut Channels, change: impl FnOnce(&mut Pending)) {
+        let Some(request) = self.0.get_mut(&id) else { return };
+        change(request);
+
+        if let Some(reply) = request.reply.take_if(|_| request.is_confirmed) {
+            channels.send_to_edge(request.edge_id, EdgeOut::LeaseReply { tag: request.tag, reply });
+            self.0.remove(&id);
+        }
+    }
+
+    pub fn expire(&mut self, now: Nanos, channels: &mut Channels) {
+        while self.deadline() <= now
+            && let Some((_, Pending { edge_id, tag, .. })) = self.0.pop_first()
+        {
+            channels.send_to_edge(edge_id, EdgeOut::LeaseReply { tag, reply: Vec::new() });
+        }
+    }
+
     pub fn deadline(&self) -> Nanos {
         self.0.first_key_value().map_or(Nanos::MAX, |(_, request)| request.deadline)
     }
 }
 
-impl Order {
-    pub(super) fn send_lease_request(
-        &mut self,
-        now: Nanos,
-        edge_id: usize,
-        tag: u64,
-        request: Vec<u8>,
-    ) {
-        let id = self.reads.allocate_id();
-        let epoch = self.replica.promised();
-        self.lease_requests.0.insert(
-            id,
-            Pending { edge_id, tag, deadline: now.plus(TIMEOUT), is_confirmed: false, reply: None },
-        );
-        match self.replica.leader() {
-            Some(leader) if leader == self.replica.node_id() => {
-                self.on_lease_request(now, leader, epoch, id, request)
-            }
-            Some(leader) => self.outbox.push((leader, Msg::LeaseRequest { epoch, id, request })),
-            None => return,
-        }
-        self.replica.read(now, id);
+/// Sends a request to the leader, if there is one, together with a read index request.
+pub fn send(now: Nanos, id: u64, request: Vec<u8>, replica: &mut Replica, channels: &mut Channels) {
+    let Some(leader) = replica.leader() else { return };
+    let epoch = replica.promised();
+
+    if leader == replica.node_id() {
+        accept(now, leader, epoch, id, request, replica, channels);
+    } else {
+        channels.send_to_node(leader, Msg::LeaseRequest { epoch, id, request });
+    }
+    replica.read(now, id);
+}
+
+/// Passes a request to the apply stage, which has the timers, if this node leads in `epoch`.
+pub fn accept(
+    now: Nanos,
+    from: NodeId,
+    epoch: Epoch,
+    id: u64,
+    bytes: Vec<u8>,
+    replica: &Replica,
+    channels: &mut Channels,
+) {
+    if replica.leader_epoch() != Some(epoch) {
+        return;
     }
 
-    pub(super) fn on_lease_request(
-        &mut self,
-        now: Nanos,
-        from: NodeId,
-        epoch: Epoch,
-        id: u64,
-        bytes: Vec<u8>,
-    ) {
-        if self.replica.leader_epoch() == Some(epoch) {
-            let time = self.replica.cluster_time(now);
-            let commit_index = self.replica.commit();
-            self.send_to_apply(ApplyIn::LeaseRequest(LeaseRequest {
-                from,
-                id,
-                time,
-                commit_index,
-                bytes,
-            }));
-        }
-    }
-
-    /// Records the leader's reply, or else the confirmation. The edge gets the reply once both have
-    /// arrived.
-    pub(super) fn advance_lease_request(&mut self, id: u64, reply: Option<Vec<u8>>) {
-        let Some(request) = self.lease_requests.0.get_mut(&id) else { return };
-        match reply {
-            Some(reply) => request.reply = Some(reply),
-            None => request.is_confirmed = true,
-        }
-        if let Some(reply) = request.reply.take_if(|_| request.is_confirmed) {
-            self.channels.edges[request.edge_id]
-                .tx
-                .send_or_queue(EdgeOut::LeaseReply { tag: request.tag, reply });
-            self.lease_requests.0.remove(&id);
-        }
-    }
-
-    pub(super) fn expire_lease_requests(&mut self, now: Nanos) {
-        while self.lease_requests.deadline() <= now
-            && let Some((_, Pending { edge_id, tag, .. })) = self.lease_requests.0.pop_first()
-        {
-            self.channels.edges[edge_id]
-                .tx
-                .send_or_queue(EdgeOut::LeaseReply { tag, reply: Vec::new() });
-        }
-    }
+    let time = replica.cluster_time(now);
+    let request = LeaseRequest { from, id, time, commit_index: replica.commit(), bytes };
+    channels.send_to_apply(ApplyIn::LeaseRequest(request));
 }

@@ -5,9 +5,11 @@
 use quorate_base::Nanos;
 use quorate_realms::core;
 use quorate_realms::machine::{OLDEST_LEVEL, STORAGE_LEVEL};
+use quorate_replica::Replica;
 use quorate_tables::{Envelope, RealmId};
 
-use super::Order;
+use super::limits::OrderLimits;
+use super::queue::ProposalQueue;
 
 /// The feature level. A leader proposes each level at most once in its epoch, and only after the
 /// previous level is applied.
@@ -15,7 +17,7 @@ use super::Order;
 pub struct FeatureLevel {
     /// The level of the applied state. It is below `OLDEST_LEVEL` while the state is loading, and
     /// at the beginning of the log.
-    pub applied: u16,
+    applied: u16,
     proposed: u16,
     has_proposed_limits: bool,
 }
@@ -35,6 +37,47 @@ impl FeatureLevel {
         self.has_proposed_limits = false;
     }
 
+    pub fn on_applied(&mut self, level: u16, replica: &mut Replica) {
+        tracing::info!(node = %replica.node_id(), "the cluster is at feature level {level}");
+        self.applied = level;
+        if level >= STORAGE_LEVEL {
+            replica.reject_old_releases();
+        }
+    }
+
+    /// Tells the replica the current level. The leader also queues the command for the next level,
+    /// and its work limits once per epoch.
+    pub fn raise(
+        &mut self,
+        now: Nanos,
+        limits: &OrderLimits,
+        replica: &mut Replica,
+        queue: &mut ProposalQueue,
+    ) {
+        replica.feature_level = self.current();
+
+        // Clients' commands are queued from the election on, so `OLDEST_LEVEL` cannot wait for the
+        // epoch's first commit.
+        let all_support = |next| replica.leader_epoch().is_some() && replica.all_support_level(next);
+        if replica.is_leader()
+            && let Some(command) = self.propose_next(all_support)
+        {
+            queue.push_internal(now, 1, command);
+        }
+
+        if let Some(limits) = limits.work_limits
+            && replica.leader_epoch().is_some()
+            && self.applied >= STORAGE_LEVEL
+            && !std::mem::replace(&mut self.has_proposed_limits, true)
+        {
+            let envelope =
+                Envelope { realm: RealmId::Core as u8, kind: core::SET_LIMITS, ..Envelope::default() };
+            let mut command = Vec::new();
+            envelope.write(&limits.encode(), &mut command);
+            queue.push_internal(now, 1, command);
+        }
+    }
+
     /// Returns the command that raises the level, if all members support the next level and it is
     /// not yet proposed.
     fn propose_next(&mut self, all_support: impl Fn(u16) -> bool) -> Option<Vec<u8>> {
@@ -44,6 +87,7 @@ impl FeatureLevel {
             return None;
         }
         self.proposed = next_level;
+
         let envelope = Envelope {
             realm: RealmId::Core as u8,
             kind: core::RAISE_LEVEL,
@@ -57,27 +101,3 @@ impl FeatureLevel {
     }
 }
 
-impl Order {
-    pub(super) fn raise_level(&mut self, now: Nanos) {
-        self.replica.feature_level = self.level.current();
-        // Clients' commands are queued from the election on, so `OLDEST_LEVEL` cannot wait for the
-        // epoch's first commit.
-        let all_support =
-            |next| self.replica.leader_epoch().is_some() && self.replica.all_support_level(next);
-        if self.replica.is_leader()
-            && let Some(command) = self.level.propose_next(all_support)
-        {
-            self.queue.push_internal(now, 1, command);
-        }
-        if let Some(limits) = self.limits.work_limits
-            && self.replica.leader_epoch().is_some()
-            && self.level.applied >= STORAGE_LEVEL
-            && !std::mem::replace(&mut self.level.has_proposed_limits, true)
-        {
-            let mut command = Vec::new();
-            Envelope { realm: RealmId::Core as u8, kind: core::SET_LIMITS, ..Envelope::default() }
-                .write(&limits.encode(), &mut command);
-            self.queue.push_internal(now, 1, command);
-        }
-    }
-}

@@ -1,142 +1,209 @@
-//! Proposes commands to the log, and requests read indexes for linearizable reads.
+//! Takes commands to the leader, and holds them there until they enter a batch.
 
-use quorate_base::{Index, Nanos};
-use quorate_realms::CurrentView;
-use quorate_replica::Msg;
-use quorate_wal::{BatchBuilder, flag};
+use quorate_base::{Epoch, Nanos};
+use quorate_replica::{Msg, Replica};
+use quorate_wal::BatchBuilder;
 
-use crate::message::{ApplyIn, EdgeOut, Reads};
-use crate::order::{Order, Proposal};
+use super::channels::Channels;
+use super::level::FeatureLevel;
+use super::limits::OrderLimits;
+use super::losses::Losses;
+use super::queue::{self, Proposal, ProposalQueue, UnappliedProposals};
+use crate::message::{LossReport, Proposals};
 
 /// The maximum bytes of commands in a batch that requests a snapshot while the log is full. Such a
 /// batch is proposed about once per second, so the space that the log reserves for these batches
 /// lasts many minutes.
 const FULL_LOG_BATCH_BYTES: usize = 32 << 10;
 
-impl Order {
+/// The commands that are on their way into the log. It keeps each command of a local edge until the
+/// command is applied, and sends all of them again, in order, whenever the leader may have missed
+/// one.
+#[derive(Debug)]
+pub struct Proposer {
+    /// Leader only: the commands for the next batches.
+    queue: ProposalQueue,
+    unapplied: UnappliedProposals,
+    losses: Losses,
+    level: FeatureLevel,
+    /// Whether the newest configuration includes this node's incarnation.
+    is_member: bool,
+    batch_bytes: usize,
+    timeout: Nanos,
+}
+
+impl Proposer {
+    pub fn new(limits: &OrderLimits) -> Proposer {
+        Proposer {
+            queue: ProposalQueue::default(),
+            unapplied: UnappliedProposals::default(),
+            losses: Losses::default(),
+            level: FeatureLevel::INITIAL,
+            is_member: false,
+            batch_bytes: limits.batch_bytes,
+            timeout: limits.proposal_timeout,
+        }
+    }
+
+    // The commands of clients.
+
+    /// Accepts the commands of a local edge.
+    pub fn on_proposals(
+        &mut self,
+        now: Nanos,
+        proposals: Proposals,
+        replica: &Replica,
+        channels: &mut Channels,
+    ) {
+        for proposal in queue::split_proposals(proposals, self.batch_bytes, now) {
+            self.unapplied.push(proposal.clone());
+            self.submit(proposal, replica, channels);
+        }
+    }
+
     /// Queues the proposal if this node is the leader, and otherwise forwards it to the leader.
-    pub(super) fn submit(&mut self, proposal: Proposal) {
-        let node_id = self.replica.node_id();
-        match self.replica.leader() {
-            Some(leader) if leader == node_id => self.admit(proposal),
+    fn submit(&mut self, proposal: Proposal, replica: &Replica, channels: &mut Channels) {
+        match replica.leader() {
+            Some(leader) if leader == replica.node_id() => self.admit(proposal),
             // Forward commands only if this node is a member. The leader would drop the commands of
             // a non-member, and would not notice the gap when later commands arrive.
-            Some(leader) if self.announced.is_member() => {
-                let epoch = self.replica.promised();
+            Some(leader) if self.is_member => {
+                let epoch = replica.promised();
                 let Proposal { origin, first_sequence, count, commands, .. } = proposal;
-                self.outbox.push((
-                    leader,
-                    Msg::Forward { epoch, origin, first_sequence, count, commands },
-                ));
+                let msg = Msg::Forward { epoch, origin, first_sequence, count, commands };
+                channels.send_to_node(leader, msg);
             }
             // `resubmit` sends the proposal once there is a leader and this node is a member.
             _ => {}
         }
     }
 
+    /// Accepts the commands that a follower has sent to the leader of `epoch`.
+    pub fn on_forwarded(&mut self, epoch: Epoch, proposal: Proposal, replica: &Replica) {
+        if epoch == replica.promised() && replica.is_leader() && proposal.is_well_formed() {
+            self.admit(proposal);
+        }
+    }
+
+    /// Leader only: queues the commands of clients.
+    fn admit(&mut self, mut proposal: Proposal) {
+        self.losses.reject_blocked(&mut proposal, self.level.current());
+        self.queue.admit(proposal);
+    }
+
     /// Resubmits, in order, all local proposals that are not yet applied. Old writes expire first,
     /// because their clients have probably timed out and gone on at another member.
-    pub(super) fn resubmit(&mut self, now: Nanos) {
-        self.unapplied.expire(now.since(self.limits.proposal_timeout));
+    pub fn resubmit(&mut self, now: Nanos, replica: &Replica, channels: &mut Channels) {
+        self.unapplied.expire(now.since(self.timeout));
         for proposal in self.unapplied.to_vec() {
-            self.submit(proposal);
+            self.submit(proposal, replica, channels);
         }
     }
 
-    pub(super) fn propose(&mut self, now: Nanos, wall_ms: u64) {
-        // Propose no ordinary batches while the log is nearly full. The log then accepts only a
-        // batch that requests a snapshot, because a snapshot lets it free space.
-        while !self.queue.is_empty()
-            && !self.disk_space.is_log_full
-            && !self.is_writing_final_checkpoint()
-            && self.replica.can_propose()
-            && self.timings.window.has_room(&self.limits, self.replica.uncommitted_count(), || {
-                self.replica.uncommitted_bytes()
-            })
-            && !self.replica.is_disk_backlogged()
-            && self.linger_deadline(now).is_none()
-        {
-            let queue_time = self.queue.oldest_wait(now);
-            let body =
-                self.queue.take_body(self.limits.batch_bytes, self.disk_space.rejects_writes);
-            let index =
-                self.replica.propose(now, wall_ms, body, 0).expect("`can_propose` was checked");
-            self.execute_effects(now);
-            self.timings.on_proposed(now, index, queue_time);
-        }
-        let needs_space = self.disk_space.is_log_full && self.can_snapshot_free_log();
-        let needs_snapshot =
-            needs_space || self.disk_space.is_exhausted() || self.replica.is_snapshot_requested();
-        if needs_snapshot
-            && self.snapshots.can_request(now, self.disk_space.is_exhausted())
-            // When the log is full, wait for in-flight batches to commit, because one of them may
-            // already request a snapshot.
-            && (!self.disk_space.is_log_full || self.replica.uncommitted_count() == 0)
-            && self.replica.can_propose()
-        {
-            self.snapshots.is_requested = true;
-            if self.disk_space.is_exhausted() {
-                // A majority had no space for the last snapshot or for more log. This snapshot
-                // probes whether space is available now.
-                self.snapshots.not_before = now.plus(self.disk_space.snapshot_backoff());
-            }
-            // If no disk has space for the snapshot either, no other batch can enter the log. This
-            // batch therefore also carries the queued commands. Those that add data are replaced
-            // with rejections, and the deletions shrink the next snapshot.
-            let includes_commands = self.disk_space.is_log_full
-                && self.disk_space.rejects_writes
-                && !self.queue.is_empty();
-            let body = if includes_commands {
-                self.queue.replace_with_rejections();
-                self.queue.take_body(FULL_LOG_BATCH_BYTES, true)
-            } else {
-                BatchBuilder::default()
-            };
-            self.replica
-                .propose(now, wall_ms, body, flag::SNAPSHOT)
-                .expect("`can_propose` was checked");
-            self.execute_effects(now);
+    /// Resubmits the local proposals if this node has just become a member. Until then, the leader
+    /// would have ignored them.
+    pub fn on_config_changed(&mut self, now: Nanos, replica: &Replica, channels: &mut Channels) {
+        let was_member = self.is_member;
+        self.is_member = replica.config().contains(replica.member_id());
+        if self.is_member && !was_member {
+            self.resubmit(now, replica, channels);
         }
     }
 
-    /// The time until which the queued commands wait to fill a batch, or `None` if they do not
-    /// wait.
-    pub(super) fn linger_deadline(&self, now: Nanos) -> Option<Nanos> {
-        self.queue.linger_deadline(now, self.timings.window.linger(&self.limits), || {
-            self.replica.uncommitted_bytes()
-        })
+    pub fn is_member(&self) -> bool {
+        self.is_member
     }
 
-    pub(super) fn request_read_index(&mut self, now: Nanos) {
-        if self.replica.leader().is_some() {
-            if self.reads.has_unsent() {
-                let (request_id, keep_alives) = self.reads.start_request();
-                self.send_keep_alives(now, keep_alives);
-                self.replica.read(now, request_id);
-            }
-            return;
-        }
-        for reads in self.reads.take_expired(now, self.limits.read_timeout) {
-            let tags = reads.items.iter().map(|item| item.tag).collect();
-            self.channels.edges[reads.edge_id as usize]
-                .tx
-                .send_or_queue(EdgeOut::ReadsFailed(tags));
-        }
+    /// Forgets an edge's commands up to the sequence number `up_to`.
+    pub fn on_applied(&mut self, edge_id: u8, up_to: u64) {
+        self.unapplied.on_applied(edge_id, up_to);
     }
 
-    /// Passes confirmed reads on. All reads of one realm take the same path, so they keep their
-    /// order.
-    pub(super) fn release_reads(&mut self, index: Index, mut reads: Vec<Reads>) {
-        for edge_reads in reads.iter_mut().filter(|reads| reads.wants_views) {
-            if let Some(reads) = edge_reads.extract(|item| CurrentView::covers(item.realm)) {
-                self.channels.edges[usize::from(reads.edge_id)]
-                    .tx
-                    .send_or_queue(EdgeOut::ReadAt { index, reads });
-            }
-        }
-        reads.retain(|reads| !reads.items.is_empty());
-        if !reads.is_empty() {
-            self.send_to_apply(ApplyIn::ReadAt { index, reads });
-        }
+    pub fn unapplied_count(&self) -> usize {
+        self.unapplied.len()
+    }
+
+    // The leader's batches.
+
+    /// Called when this node becomes the leader.
+    pub fn begin_epoch(&mut self) {
+        self.queue.clear();
+        self.level.begin_epoch();
+    }
+
+    /// Called when this node becomes a follower. The origins send their commands to the next
+    /// leader.
+    pub fn clear_queue(&mut self) {
+        self.queue.clear();
+    }
+
+    pub fn has_queued(&self) -> bool {
+        !self.queue.is_empty()
+    }
+
+    pub fn queued_count(&self) -> usize {
+        self.queue.len()
+    }
+
+    /// How long the oldest queued command has waited.
+    pub fn oldest_wait(&self, now: Nanos) -> Nanos {
+        self.queue.oldest_wait(now)
+    }
+
+    /// See `ProposalQueue::linger_deadline`.
+    pub fn linger_deadline(&self, now: Nanos, linger: Nanos, replica: &Replica) -> Option<Nanos> {
+        self.queue.linger_deadline(now, linger, || replica.uncommitted_bytes())
+    }
+
+    /// Dequeues the body of the next batch. If `rejects_writes` is true, commands that add data are
+    /// replaced with rejections.
+    pub fn take_batch(&mut self, rejects_writes: bool) -> BatchBuilder {
+        self.queue.take_body(self.batch_bytes, rejects_writes)
+    }
+
+    /// Dequeues a small body. Commands that add data are replaced with rejections, and the
+    /// deletions shrink the next snapshot.
+    pub fn take_batch_for_full_log(&mut self) -> BatchBuilder {
+        self.queue.replace_with_rejections();
+        self.queue.take_body(FULL_LOG_BATCH_BYTES, true)
+    }
+
+    // The leader's own commands.
+
+    pub fn on_timer_commands(
+        &mut self,
+        now: Nanos,
+        count: u32,
+        commands: Vec<u8>,
+        replica: &Replica,
+    ) {
+        self.losses.queue_timer_commands(now, count, commands, replica, &mut self.queue);
+    }
+
+    pub fn on_loss_report(&mut self, now: Nanos, report: LossReport, replica: &Replica) {
+        self.losses.on_report(now, report, replica, &mut self.queue);
+    }
+
+    pub fn loss_report(&self) -> &LossReport {
+        self.losses.report()
+    }
+
+    /// Whether old versions of keys are lost.
+    pub fn has_lost_history(&self) -> bool {
+        self.losses.includes_history()
+    }
+
+    /// The feature level as of this node's applied index.
+    pub fn level(&self) -> u16 {
+        self.level.current()
+    }
+
+    pub fn on_level_applied(&mut self, level: u16, replica: &mut Replica) {
+        self.level.on_applied(level, replica);
+    }
+
+    /// Queues the commands that raise the feature level and set the work limits, if they are due.
+    pub fn raise_level(&mut self, now: Nanos, limits: &OrderLimits, replica: &mut Replica) {
+        self.level.raise(now, limits, replica, &mut self.queue);
     }
 }

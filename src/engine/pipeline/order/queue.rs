@@ -49,6 +49,22 @@ impl Proposal {
             && rest.is_empty()
             && self.first_sequence < u64::MAX - u64::from(self.count)
     }
+
+    /// The sequence number that follows the last command.
+    fn end_sequence(&self) -> u64 {
+        self.first_sequence + u64::from(self.count)
+    }
+
+    /// Removes the commands before `sequence`.
+    fn skip_to(&mut self, sequence: u64) {
+        let skipped_count = (sequence - self.first_sequence) as u32;
+        let mut rest = &self.commands[..];
+        (0..skipped_count).for_each(|_| skip_command(&mut rest));
+
+        self.commands = Arc::new(rest.to_vec());
+        self.first_sequence = sequence;
+        self.count -= skipped_count;
+    }
 }
 
 /// The proposals of local clients that are not yet applied, in order per edge. They are resent to
@@ -66,7 +82,7 @@ impl UnappliedProposals {
     pub fn on_applied(&mut self, edge_id: u8, up_to: u64) {
         let Some(proposals) = self.0.get_mut(&edge_id) else { return };
         let is_applied =
-            |proposal: &Proposal| proposal.first_sequence + u64::from(proposal.count) <= up_to + 1;
+            |proposal: &Proposal| proposal.end_sequence() <= up_to + 1;
         while proposals.front().is_some_and(is_applied) {
             proposals.pop_front();
         }
@@ -138,22 +154,15 @@ impl ProposalQueue {
     pub fn admit(&mut self, mut proposal: Proposal) {
         let next_sequence =
             self.next_sequence.entry(proposal.origin).or_insert(proposal.first_sequence);
-        let end = proposal.first_sequence + u64::from(proposal.count);
+        let end = proposal.end_sequence();
         if proposal.first_sequence > *next_sequence || end <= *next_sequence {
             // The proposal is a duplicate, or follows a gap in the sequence numbers. A gap means
             // that the link broke, so the origin will resend everything.
             return;
         }
+         
         if proposal.first_sequence < *next_sequence {
-            let duplicate_count = (*next_sequence - proposal.first_sequence) as usize;
-            let mut rest = &proposal.commands[..];
-            (0..duplicate_count).for_each(|_| skip_command(&mut rest));
-            proposal = Proposal {
-                first_sequence: *next_sequence,
-                count: proposal.count - duplicate_count as u32,
-                commands: Arc::new(rest.to_vec()),
-                ..proposal
-            };
+            proposal.skip_to(*next_sequence);
         }
         *next_sequence = end;
         self.push(proposal);
@@ -164,19 +173,21 @@ impl ProposalQueue {
     fn push(&mut self, proposal: Proposal) {
         if proposal.commands.len() <= BODY_MAX {
             self.bytes += proposal.commands.len();
-            return self.proposals.push_back(proposal);
+            self.proposals.push_back(proposal);
+            return;
         }
-        for (first_sequence, Command { envelope, payload }) in
-            (proposal.first_sequence..).zip(Command::decode_all(&proposal.commands))
-        {
+
+        let commands = Command::decode_all(&proposal.commands);
+        for (first_sequence, Command { envelope, payload }) in (proposal.first_sequence..).zip(commands) {
             let mut command = Vec::new();
+            let result = Command::encode(envelope, &mut command, |out| out.extend_from_slice(payload));
             // Reject a single command that is too large. A follower of release 0.3.0 forwards
             // commands without checking their size.
-            if Command::encode(envelope, &mut command, |out| out.extend_from_slice(payload))
-                .is_err()
+            if result.is_err()
             {
                 reject::write_too_large(envelope, &mut command);
             }
+
             self.push(Proposal {
                 first_sequence,
                 count: 1,
@@ -201,6 +212,7 @@ impl ProposalQueue {
     ) -> Option<Nanos> {
         let oldest_arrival = self.proposals.front()?.arrived_at;
         let bytes = BATCH_HEADER_BYTES + self.bytes;
+
         let deadline = if should_linger(bytes, in_flight_bytes()) {
             oldest_arrival.plus(linger)
         } else if bytes < BURST_BYTES_MAX && self.shared_batches.count_ones() >= BURST_BATCHES_MIN {
@@ -223,24 +235,23 @@ impl ProposalQueue {
     }
 
     /// Dequeues the body of the next batch: as many proposals as fit into `max_bytes`, but at least
-    /// one. If `rejects_writes` is true, commands that add data are replaced with rejections.
+    /// one. The queue must not be empty. If `rejects_writes` is true, commands that add data are
+    /// replaced with rejections.
     pub fn take_body(&mut self, max_bytes: usize, rejects_writes: bool) -> BatchBuilder {
-        let mut bytes = 0;
-        let fits = |proposal: &&Proposal| {
-            bytes += proposal.commands.len();
-            bytes <= max_bytes
-        };
-        let count = self.proposals.iter().take_while(fits).count().max(1);
-        let body_bytes = self
-            .proposals
-            .iter()
-            .take(count)
-            .map(|proposal| proposal.commands.len())
-            .sum::<usize>();
+        let mut count = 0;
+        let mut body_bytes = 0;
+        for proposal in &self.proposals {
+            if count > 0 && body_bytes + proposal.commands.len() > max_bytes {
+                break;
+            }
+            count += 1;
+            body_bytes += proposal.commands.len();
+        }
         self.bytes -= body_bytes;
-        let arrival = |index: usize| self.proposals.get(index).map(|proposal| proposal.arrived_at);
-        self.shared_batches =
-            self.shared_batches << 1 | u32::from(arrival(0) != arrival(count - 1));
+
+        let is_shared = self.proposals[0].arrived_at != self.proposals[count - 1].arrived_at;
+        self.shared_batches = self.shared_batches << 1 | u32::from(is_shared);
+
         let mut body = BatchBuilder::with_capacity(BATCH_HEADER_BYTES + body_bytes);
         for proposal in self.proposals.drain(..count) {
             let rejections = rejects_writes
@@ -265,41 +276,38 @@ fn should_linger(bytes: usize, in_flight_bytes: usize) -> bool {
 pub fn split_proposals(input: Proposals, max_bytes: usize, arrived_at: Nanos) -> Vec<Proposal> {
     let Proposals { origin, first_sequence, count, commands } = input;
     if commands.len() <= max_bytes {
-        return vec![Proposal {
-            origin,
-            first_sequence,
-            count,
-            commands: Arc::new(commands),
-            arrived_at,
-        }];
+        let commands = Arc::new(commands);
+        return vec![Proposal { origin, first_sequence, count, commands, arrived_at }];
     }
+
     let mut proposals = Vec::new();
-    let mut next_sequence = first_sequence;
+    let mut first_sequence = first_sequence;
     let mut rest = &commands[..];
     while !rest.is_empty() {
-        // Take commands while they fit, and always at least one.
-        let start = rest;
-        let mut count = 0;
-        while !rest.is_empty() {
-            let mut after_command = rest;
-            skip_command(&mut after_command);
-            if count > 0 && start.len() - after_command.len() > max_bytes {
-                break;
-            }
-            rest = after_command;
-            count += 1;
-        }
-        let commands = Arc::new(start[..start.len() - rest.len()].to_vec());
-        proposals.push(Proposal {
-            origin,
-            first_sequence: next_sequence,
-            count,
-            commands,
-            arrived_at,
-        });
-        next_sequence += u64::from(count);
+        let (count, commands) = take_commands(&mut rest, max_bytes);
+        let commands = Arc::new(commands.to_vec());
+        proposals.push(Proposal { origin, first_sequence, count, commands, arrived_at });
+        first_sequence += u64::from(count);
     }
     proposals
+}
+
+/// Consumes as many commands as fit into `max_bytes`, but at least one. Returns their number and
+/// their bytes.
+fn take_commands<'a>(rest: &mut &'a [u8], max_bytes: usize) -> (u32, &'a [u8]) {
+    let start = *rest;
+    let mut count = 0;
+    while !rest.is_empty() {
+        let mut after_command = *rest;
+        skip_command(&mut after_command);
+        if count > 0 && start.len() - after_command.len() > max_bytes {
+            break;
+        }
+
+        *rest = after_command;
+        count += 1;
+    }
+    (count, &start[..start.len() - rest.len()])
 }
 
 fn skip_command(rest: &mut &[u8]) {

@@ -1,14 +1,182 @@
 //! Queues linearizable reads until the replica returns a read index for them. One read index
-//! request covers all reads that are waiting when it is sent.
+//! request covers all reads that are waiting when it is sent. Keep-alives and lease requests are
+//! here too, because a read index also confirms that the current leader has received them.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate_base::{BootCount, Nanos};
+use quorate_base::{BootCount, Index, Nanos, NodeId};
+use quorate_realms::CurrentView;
+use quorate_replica::{Msg, Replica};
 
-use crate::message::Reads;
+use super::channels::Channels;
+use super::lease_requests::{self, LeaseRequests};
+use crate::message::{self, ApplyIn, EdgeOut, Reads};
 
 /// The (realm, id) of sessions and leases to keep alive.
 type KeepAlives = Vec<(u8, u64)>;
+
+/// The requests of this node's edges that wait for a read index. Reads and lease requests draw
+/// their ids from one sequence, so each confirmation belongs to exactly one of them.
+#[derive(Debug)]
+pub struct LinearizableReads {
+    queue: ReadIndexQueue,
+    lease_requests: LeaseRequests,
+    /// Reads fail after this long without a leader.
+    timeout: Nanos,
+}
+
+impl LinearizableReads {
+    pub fn new(boot: BootCount, timeout: Nanos) -> LinearizableReads {
+        let queue = ReadIndexQueue::new(boot);
+        LinearizableReads { queue, lease_requests: LeaseRequests::default(), timeout }
+    }
+
+    /// Accepts the reads and the keep-alives of one turn.
+    pub fn submit(
+        &mut self,
+        now: Nanos,
+        reads: Vec<Reads>,
+        keep_alives: KeepAlives,
+        replica: &Replica,
+        channels: &mut Channels,
+    ) {
+        if reads.is_empty() {
+            send_keep_alives(now, keep_alives, replica, channels);
+        } else {
+            // The keep-alives are sent before each attempt to get a read index for these reads.
+            self.queue.push(now, reads, keep_alives);
+        }
+    }
+
+    /// Sends an edge's lease requests, each with its tag, to the leader.
+    pub fn send_lease_requests(
+        &mut self,
+        now: Nanos,
+        edge_id: u8,
+        requests: Vec<(u64, Vec<u8>)>,
+        replica: &mut Replica,
+        channels: &mut Channels,
+    ) {
+        for (tag, request) in requests {
+            let id = self.queue.ids.allocate();
+            self.lease_requests.insert(now, id, edge_id, tag);
+            lease_requests::send(now, id, request, replica, channels);
+        }
+    }
+
+    /// Requests a read index for the queued reads, and fails the requests that have timed out.
+    pub fn advance(&mut self, now: Nanos, replica: &mut Replica, channels: &mut Channels) {
+        if replica.leader().is_none() {
+            for reads in self.queue.take_expired(now, self.timeout) {
+                let tags = reads.items.iter().map(|item| item.tag).collect();
+                channels.send_to_edge(reads.edge_id, EdgeOut::ReadsFailed(tags));
+            }
+        } else if self.queue.has_unsent() {
+            let (request_id, keep_alives) = self.queue.start_request();
+            send_keep_alives(now, keep_alives, replica, channels);
+            replica.read(now, request_id);
+        }
+
+        self.lease_requests.expire(now, channels);
+    }
+
+    /// A quorum has confirmed `index` as the read index of request `id`.
+    pub fn on_confirmed(&mut self, id: u64, index: Index, channels: &mut Channels) {
+        self.lease_requests.on_confirmed(id, channels);
+        if let Some(reads) = self.queue.on_confirmed(id) {
+            release_reads(index, reads, channels);
+        }
+    }
+
+    pub fn on_failed(&mut self, id: u64) {
+        self.queue.on_failed(id);
+    }
+
+    pub fn on_lease_reply(&mut self, id: u64, reply: Vec<u8>, channels: &mut Channels) {
+        self.lease_requests.on_reply(id, reply, channels);
+    }
+
+    /// Whether any reads need a read index request.
+    pub fn has_unsent(&self) -> bool {
+        self.queue.has_unsent()
+    }
+
+    /// When the oldest lease request times out.
+    pub fn lease_deadline(&self) -> Nanos {
+        self.lease_requests.deadline()
+    }
+
+    /// The source of ids, which forwarded membership changes use too.
+    pub fn request_ids(&mut self) -> &mut RequestIds {
+        &mut self.queue.ids
+    }
+
+    pub fn describe(&self) -> String {
+        let in_flight = self.queue.requests_in_flight.len();
+        let unsent = self.queue.unsent_groups.len();
+        format!("{in_flight} read index requests, {unsent} reads without one")
+    }
+}
+
+/// Passes confirmed reads on. All reads of one realm take the same path, so they keep their order.
+fn release_reads(index: Index, mut reads: Vec<Reads>, channels: &mut Channels) {
+    for edge_reads in reads.iter_mut().filter(|reads| reads.wants_views) {
+        if let Some(reads) = edge_reads.extract(|item| CurrentView::covers(item.realm)) {
+            channels.send_to_edge(reads.edge_id, EdgeOut::ReadAt { index, reads });
+        }
+    }
+
+    reads.retain(|reads| !reads.items.is_empty());
+    if !reads.is_empty() {
+        channels.send_to_apply(ApplyIn::ReadAt { index, reads });
+    }
+}
+
+/// Forwards keep-alives for these sessions and leases to the leader.
+fn send_keep_alives(now: Nanos, ids: KeepAlives, replica: &Replica, channels: &mut Channels) {
+    if ids.is_empty() {
+        return;
+    }
+
+    match replica.leader() {
+        Some(leader) if leader == replica.node_id() => {
+            accept_keep_alives(now, leader, ids, replica, channels);
+        }
+        Some(leader) => channels.send_to_node(leader, Msg::KeepAlives { ids }),
+        None => {} // Drop the keep-alives: nothing expires while there is no leader.
+    }
+}
+
+/// Leader only: passes a node's keep-alives to the apply stage, which has the timers.
+pub fn accept_keep_alives(
+    now: Nanos,
+    from: NodeId,
+    ids: KeepAlives,
+    replica: &Replica,
+    channels: &mut Channels,
+) {
+    let time = replica.cluster_time(now);
+    let last_index = replica.last_index();
+    channels.send_to_apply(ApplyIn::KeepAlives(message::KeepAlives { from, time, last_index, ids }));
+}
+
+/// Numbers this node's requests to the leader. Each boot has its own range of ids, so that a late
+/// response to an earlier boot's request cannot confirm newer reads.
+#[derive(Debug)]
+pub struct RequestIds {
+    next_id: u64,
+}
+
+impl RequestIds {
+    fn new(boot: BootCount) -> RequestIds {
+        RequestIds { next_id: (boot.0 >> 8) << 40 }
+    }
+
+    pub fn allocate(&mut self) -> u64 {
+        self.next_id += 1;
+        self.next_id - 1
+    }
+}
 
 #[derive(Debug)]
 struct ReadGroup {
@@ -18,45 +186,37 @@ struct ReadGroup {
     queued_at: Nanos,
 }
 
+/// Returns reads in the order of their arrival, although read index requests may fail.
 #[derive(Debug)]
-pub struct ReadIndexQueue {
+struct ReadIndexQueue {
     /// Reads without a request in flight, because there is no leader or their request failed.
     /// Oldest first.
     unsent_groups: VecDeque<ReadGroup>,
     requests_in_flight: BTreeMap<u64, ReadGroup>,
-    next_id: u64,
+    ids: RequestIds,
 }
 
 impl ReadIndexQueue {
-    /// Creates an empty queue. The request ids are derived from `boot`, so that a late response to
-    /// an earlier boot's request cannot confirm newer reads.
-    pub fn new(boot: BootCount) -> ReadIndexQueue {
-        let next_id = (boot.0 >> 8) << 40; // Each boot gets its own range of ids.
+    fn new(boot: BootCount) -> ReadIndexQueue {
         ReadIndexQueue {
             unsent_groups: VecDeque::new(),
             requests_in_flight: BTreeMap::new(),
-            next_id,
+            ids: RequestIds::new(boot),
         }
     }
 
-    /// Returns a fresh id for a forwarded membership change or lease request.
-    pub fn allocate_id(&mut self) -> u64 {
-        self.next_id += 1;
-        self.next_id - 1
-    }
-
     /// Queues the reads and the keep-alives of one turn as a group.
-    pub fn push(&mut self, now: Nanos, reads: Vec<Reads>, keep_alives: KeepAlives) {
+    fn push(&mut self, now: Nanos, reads: Vec<Reads>, keep_alives: KeepAlives) {
         self.unsent_groups.push_back(ReadGroup { reads, keep_alives, queued_at: now });
     }
 
     /// Whether any reads need a read index request.
-    pub fn has_unsent(&self) -> bool {
+    fn has_unsent(&self) -> bool {
         !self.unsent_groups.is_empty()
     }
 
     /// Removes and returns the unsent reads that have waited longer than `timeout`.
-    pub fn take_expired(&mut self, now: Nanos, timeout: Nanos) -> Vec<Reads> {
+    fn take_expired(&mut self, now: Nanos, timeout: Nanos) -> Vec<Reads> {
         let expired_count = self
             .unsent_groups
             .iter()
@@ -68,7 +228,7 @@ impl ReadIndexQueue {
     /// Starts one read index request for all unsent reads. The caller must send the returned
     /// keep-alives to the leader first, on every attempt. A client that sends a keep-alive and then
     /// reads treats the response as proof that the leader received the keep-alive.
-    pub fn start_request(&mut self) -> (u64, KeepAlives) {
+    fn start_request(&mut self) -> (u64, KeepAlives) {
         let queued_at = self.unsent_groups.front().map_or(Nanos(0), |group| group.queued_at);
         let mut reads = Vec::new();
         let mut keep_alives = KeepAlives::new();
@@ -76,19 +236,20 @@ impl ReadIndexQueue {
             reads.extend(group.reads);
             keep_alives.extend(group.keep_alives);
         }
-        let request_id = self.next_id;
-        self.next_id += 1;
-        self.requests_in_flight
-            .insert(request_id, ReadGroup { reads, keep_alives: keep_alives.clone(), queued_at });
+
+        let request_id = self.ids.allocate();
+        let group = ReadGroup { reads, keep_alives: keep_alives.clone(), queued_at };
+        self.requests_in_flight.insert(request_id, group);
         (request_id, keep_alives)
     }
 
     /// Returns the reads of a confirmed request and of all earlier requests. A later read index is
     /// valid for earlier reads too, and this keeps the reads in arrival order.
-    pub fn on_confirmed(&mut self, request_id: u64) -> Option<Vec<Reads>> {
+    fn on_confirmed(&mut self, request_id: u64) -> Option<Vec<Reads>> {
         if !self.requests_in_flight.contains_key(&request_id) {
             return None;
         }
+
         let later_requests = self.requests_in_flight.split_off(&(request_id + 1));
         let confirmed_requests = std::mem::replace(&mut self.requests_in_flight, later_requests);
         Some(confirmed_requests.into_values().flat_map(|group| group.reads).collect())
@@ -97,19 +258,13 @@ impl ReadIndexQueue {
     /// Requeues the reads of a failed request and of all later requests, to preserve their order.
     /// Otherwise a later request could be confirmed first after a link breaks, and a session would
     /// match a response to the wrong read.
-    pub fn on_failed(&mut self, request_id: u64) {
+    fn on_failed(&mut self, request_id: u64) {
         if self.requests_in_flight.contains_key(&request_id) {
             let failed_requests = self.requests_in_flight.split_off(&request_id);
-            failed_requests
-                .into_values()
-                .rev()
-                .for_each(|group| self.unsent_groups.push_front(group));
+            for group in failed_requests.into_values().rev() {
+                self.unsent_groups.push_front(group);
+            }
         }
-    }
-
-    /// Returns (requests in flight, unsent read groups).
-    pub fn counts(&self) -> (usize, usize) {
-        (self.requests_in_flight.len(), self.unsent_groups.len())
     }
 }
 
@@ -179,6 +334,6 @@ mod tests {
         let request_ids = [10, 20].map(|tag| submit_read(&mut queue, tag));
         queue.on_failed(request_ids[0]);
         assert_eq!(tags(&queue.take_expired(Nanos(25), Nanos(10))), [10]);
-        assert_eq!(queue.counts(), (0, 1));
+        assert_eq!((queue.requests_in_flight.len(), queue.unsent_groups.len()), (0, 1));
     }
 }

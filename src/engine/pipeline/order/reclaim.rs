@@ -4,10 +4,9 @@
 //! log then moves to its first files, and another checkpoint frees the last ones.
 
 use quorate_base::Nanos;
-use quorate_checkpoint::message::CheckpointIn;
-use quorate_wal::message::WalIn;
+use quorate_checkpoint::volume::VolumeStats;
 
-use super::Order;
+use super::limits::OrderLimits;
 
 /// The number of rounds after the last progress. The last two request no checkpoint.
 const ROUNDS: u8 = 5;
@@ -23,8 +22,16 @@ const PROGRESS_DIVISOR: u64 = 64;
 /// The rounds that a client has requested run this many times faster.
 const REQUESTED_SPEEDUP: u64 = 20;
 
+/// The work that one check has found.
+pub struct ReclaimPlan {
+    pub needs_checkpoint: bool,
+    pub shrinks_log: bool,
+    pub shrinks_page_files: bool,
+}
+
+/// Counts down the rounds. They start again only after progress, a request, or a long pause.
 #[derive(Debug, Default)]
-pub(super) struct Reclaimer {
+pub struct Reclaimer {
     next_check_at: Nanos,
     check_count: u64,
     idle_intervals: u64,
@@ -32,7 +39,7 @@ pub(super) struct Reclaimer {
     is_requested: bool,
     /// Whether rounds are in progress. The log then keeps old batches only for members that need
     /// them.
-    pub is_active: bool,
+    is_active: bool,
     /// Whether the directory was larger than necessary at the last check.
     has_excess: bool,
     /// The applied bytes at the last check.
@@ -50,6 +57,54 @@ impl Reclaimer {
         self.remaining_rounds = ROUNDS;
     }
 
+    pub fn is_active(&self) -> bool {
+        self.is_active
+    }
+
+    pub fn is_check_due(&self, now: Nanos, volume: &VolumeStats) -> bool {
+        now >= self.next_check_at && volume.checkpoints.running_bytes.read() == 0
+    }
+
+    /// Measures the directory, and schedules the next check. `has_newest_checkpoint` says whether a
+    /// checkpoint covers the whole log.
+    pub fn plan(
+        &mut self,
+        now: Nanos,
+        volume: &VolumeStats,
+        state_bytes: u64,
+        limits: &OrderLimits,
+        has_newest_checkpoint: bool,
+    ) -> ReclaimPlan {
+        let counters = &volume.checkpoints;
+        let is_round_due = self.check(
+            volume.log_bytes.read(),
+            state_bytes,
+            counters.used_bytes.read(),
+            volume.used_bytes.read(),
+            limits.idle_disk_bytes,
+        );
+
+        let speedup = if self.is_requested { REQUESTED_SPEEDUP } else { 1 };
+        self.next_check_at = now.plus(Nanos(limits.reclaim_interval.0 / speedup));
+
+        // Only a checkpoint at a new index replaces a damaged extent, and an idle cluster adds no
+        // batches.
+        let can_rewrite = counters.damaged_extents.read() > 0
+            && counters.damaged_leaves.read() + counters.lost_ranges.read() == 0;
+        let needs_checkpoint = if is_round_due {
+            self.remaining_rounds >= 2
+        } else {
+            can_rewrite && has_newest_checkpoint
+        };
+
+        ReclaimPlan {
+            needs_checkpoint,
+            shrinks_log: is_round_due,
+            // A transfer or a backup may release an old checkpoint after the last round.
+            shrinks_page_files: is_round_due || self.has_excess,
+        }
+    }
+
     /// Returns whether a round is due.
     fn check(
         &mut self,
@@ -62,9 +117,11 @@ impl Reclaimer {
         let log_growth = log_bytes - std::mem::replace(&mut self.log_bytes, log_bytes);
         self.idle_intervals = if log_growth < IDLE_LOG_BYTES { self.idle_intervals + 1 } else { 0 };
         self.check_count += 1;
+
         let live_bytes = state_bytes + checkpoint_bytes;
-        let has_shrunk = std::mem::replace(&mut self.live_bytes, live_bytes)
-            >= live_bytes + idle_bytes / PROGRESS_DIVISOR;
+        let has_shrunk = self.live_bytes >= live_bytes + idle_bytes / PROGRESS_DIVISOR;
+        self.live_bytes = live_bytes;
+
         let has_become_idle = self.idle_intervals == IDLE_INTERVALS && !self.is_requested;
         if has_shrunk && self.idle_intervals > 0
             || has_become_idle
@@ -72,6 +129,7 @@ impl Reclaimer {
         {
             self.remaining_rounds = ROUNDS;
         }
+
         // A busy node needs its log and the space for several checkpoints.
         let needed_bytes = if self.idle_intervals >= IDLE_INTERVALS {
             2 * state_bytes + idle_bytes
@@ -79,54 +137,11 @@ impl Reclaimer {
             16 * state_bytes + 6 * idle_bytes
         };
         self.has_excess = directory_bytes > needed_bytes;
+
         self.is_requested &= self.remaining_rounds > 0;
         self.is_active = self.remaining_rounds > 0 && (self.is_requested || self.has_excess);
         self.remaining_rounds -= u8::from(self.is_active);
         self.is_active
-    }
-}
-
-impl Order {
-    pub(super) fn reclaim_space(&mut self, now: Nanos) {
-        let reclaimer = &mut self.reclaimer;
-        let volume = &self.disk_space.volume;
-        let is_catching_up = self.apply_feed.is_loading || self.apply_feed.is_at_limit;
-        if now < reclaimer.next_check_at
-            || volume.checkpoints.running_bytes.read() > 0
-            || is_catching_up
-        {
-            return;
-        }
-        let state_bytes = self.disk_space.state_size;
-        let checkpoint_bytes = volume.checkpoints.used_bytes.read();
-        let is_due = reclaimer.check(
-            volume.log_bytes.read(),
-            state_bytes,
-            checkpoint_bytes,
-            volume.used_bytes.read(),
-            self.limits.idle_disk_bytes,
-        );
-        let speedup = if reclaimer.is_requested { REQUESTED_SPEEDUP } else { 1 };
-        reclaimer.next_check_at = now.plus(Nanos(self.limits.reclaim_interval.0 / speedup));
-        // Only a checkpoint at a new index replaces a damaged extent, and an idle cluster adds no
-        // batches.
-        let counters = &volume.checkpoints;
-        let can_rewrite = counters.damaged_extents.read() > 0
-            && counters.damaged_leaves.read() + counters.lost_ranges.read() == 0;
-        if !is_due && can_rewrite && self.snapshots.newest() == self.replica.last_index() {
-            self.replica.request_new_snapshot();
-            self.execute_effects(now);
-        } else if is_due {
-            if reclaimer.remaining_rounds >= 2 {
-                self.replica.request_new_snapshot();
-            }
-            self.send_to_wal(WalIn::Reclaim);
-            self.execute_effects(now);
-        }
-        // A transfer or a backup may release an old checkpoint after the last round.
-        if is_due || self.reclaimer.has_excess || self.disk_space.do_pages_crowd_log() {
-            self.send_to_checkpoint(CheckpointIn::Reclaim);
-        }
     }
 }
 

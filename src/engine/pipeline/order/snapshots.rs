@@ -5,50 +5,69 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use quorate_base::{Index, Nanos};
-use quorate_checkpoint::message::LoadKind;
-use quorate_wal::message::Base;
+use quorate_checkpoint::message::CheckpointIn;
+use quorate_replica::Replica;
+use quorate_wal::flag;
+use quorate_wal::message::{Base, WalIn};
 use quorate_wal::pages::Root;
 
-use super::OrderLimits;
+use super::channels::Channels;
+use super::limits::OrderLimits;
 
 /// The next snapshot is due when the log has grown by this multiple of the last snapshot's size.
 const LOG_TO_SNAPSHOT_RATIO: u64 = 6;
 /// The growth of the log after which a cheap checkpoint is due.
 const EARLY_CHECKPOINT_BYTES: u64 = 48 << 20;
 
+/// At most one checkpoint is requested at a time, and at most one is proposed. The log and the
+/// checkpoints below a new base are released only after that base is durable.
 #[derive(Debug, Default)]
 pub struct SnapshotTracker {
     /// The roots of the sealed checkpoints, by index.
     roots: BTreeMap<Index, Arc<Root>>,
-    /// Checkpoints that the state can be loaded from at startup. The last element is tried first.
-    pub load_candidates: Vec<(Base, Arc<Root>, LoadKind)>,
     /// The cumulative bytes of log, as counted by the WAL stage.
     log_bytes: u64,
-    /// The index of each recent snapshot, and the value of `log_bytes` at that index.
-    log_positions: VecDeque<(Index, u64)>,
-    /// Leader only: whether a snapshot was proposed and has neither completed nor failed.
-    pub is_requested: bool,
+    /// Where the recent snapshots began, oldest first.
+    log_positions: VecDeque<LogPosition>,
     /// Whether a checkpoint was requested from the checkpoint stage and has not started yet.
     is_checkpoint_requested: bool,
+    /// Leader only: whether a snapshot was proposed and has neither completed nor failed.
+    is_proposed: bool,
     /// Whether this node's last checkpoint has failed.
-    pub has_failed: bool,
+    has_failed: bool,
     /// The earliest time to propose the next snapshot while snapshots fail, here or on a majority.
-    pub not_before: Nanos,
-    /// New bases that are not yet durable in the superblock, each with the snapshots that it makes
-    /// obsolete. Oldest first.
-    pending_rebases: VecDeque<(Base, Vec<Index>)>,
+    not_before: Nanos,
+    /// New bases that are not yet durable in the superblock, oldest first.
+    pending_rebases: VecDeque<Rebase>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct LogPosition {
+    index: Index,
+    /// The value of `SnapshotTracker::log_bytes` at `index`.
+    log_bytes: u64,
+}
+
+#[derive(Debug)]
+struct Rebase {
+    base: Index,
+    /// The snapshots that the new base makes obsolete.
+    obsolete: Vec<Index>,
+}
+
+/// The snapshot indexes up to which the log may be compacted.
+pub struct CompactionFloors {
+    /// Applies while a member lags.
+    pub lagging: Index,
+    /// Applies while a member fetches a snapshot.
+    pub transfer: Index,
 }
 
 impl SnapshotTracker {
-    /// Creates a tracker. `checkpoints` lists the loadable checkpoints, oldest first. `log_bytes`
-    /// is the size of the log above its base.
-    pub fn new(checkpoints: Vec<(Base, Arc<Root>)>, log_bytes: u64) -> SnapshotTracker {
+    /// Creates a tracker. `log_bytes` is the size of the log above its base.
+    pub fn new(checkpoints: &[(Base, Arc<Root>)], log_bytes: u64) -> SnapshotTracker {
         let roots = checkpoints.iter().map(|(base, root)| (base.index, root.clone())).collect();
-        let candidates =
-            |kind| checkpoints.iter().map(move |(base, root)| (*base, root.clone(), kind));
-        let load_candidates =
-            candidates(LoadKind::LastResort).chain(candidates(LoadKind::Local)).collect();
-        SnapshotTracker { roots, load_candidates, log_bytes, ..SnapshotTracker::default() }
+        SnapshotTracker { roots, log_bytes, ..SnapshotTracker::default() }
     }
 
     pub fn add(&mut self, root: Arc<Root>) {
@@ -68,70 +87,140 @@ impl SnapshotTracker {
         self.roots.last_key_value().map_or(Index(0), |(index, _)| *index)
     }
 
-    /// Whether a snapshot may be proposed now. The leader proposes one snapshot at a time. It backs
-    /// off only while snapshots fail, because the writes to a full log wait meanwhile.
-    pub fn can_request(&self, now: Nanos, is_space_exhausted: bool) -> bool {
-        let is_failing = self.has_failed || is_space_exhausted;
-        !self.is_requested && (!is_failing || now >= self.not_before)
-    }
+    // This node's checkpoints.
 
     /// Updates the cumulative size of the log. A decrease after a truncation is ignored.
     pub fn on_log_growth(&mut self, log_bytes: u64) {
         self.log_bytes = self.log_bytes.max(log_bytes);
     }
 
-    /// Records the start of a checkpoint at `index`. During replay, `bytes_above` bytes of log may
-    /// already follow it.
-    pub fn on_started(&mut self, index: Index, bytes_above: u64) {
-        self.is_checkpoint_requested = false;
-        if self.log_positions.back().is_none_or(|(last, _)| *last < index) {
-            self.log_positions.push_back((index, self.log_bytes.saturating_sub(bytes_above)));
+    pub fn request_checkpoint_if_due(
+        &mut self,
+        limits: &OrderLimits,
+        unsaved_bytes: u64,
+        channels: &mut Channels,
+    ) {
+        if self.is_checkpoint_requested || !self.is_due(limits, unsaved_bytes) {
+            return;
         }
-    }
 
-    /// Marks a checkpoint as requested, and returns the log index that the new checkpoint must
-    /// exceed. Returns `None` if a request is already pending.
-    pub fn request_checkpoint_once(&mut self) -> Option<Index> {
-        let last_started_index = self.log_positions.back().map_or(Index(0), |(index, _)| *index);
-        (!std::mem::replace(&mut self.is_checkpoint_requested, true))
-            .then_some(last_started_index.max(self.newest()))
+        self.is_checkpoint_requested = true;
+        let newer_than = self.last_start().index.max(self.newest());
+        channels.send_to_checkpoint(CheckpointIn::Checkpoint { newer_than });
     }
 
     /// Whether the log has grown enough since the last snapshot, so that another snapshot adds at
     /// most a third to the disk writes.
-    pub fn is_due(&self, limits: &OrderLimits, unsaved_bytes: u64) -> bool {
+    fn is_due(&self, limits: &OrderLimits, unsaved_bytes: u64) -> bool {
         let last_size = self.roots.last_key_value().map_or(0, |(_, root)| root.total_bytes());
+
         // The deduction keeps the directory of a small state below 1.5 GB. The log can span two
         // intervals, because its base moves only when a majority has a checkpoint at least as new.
         let scaled_bytes =
             (LOG_TO_SNAPSHOT_RATIO * last_size).saturating_sub(limits.snapshot_bytes / 4 * 3);
-        let threshold = limits.snapshot_bytes.max(scaled_bytes).min(limits.snapshot_bytes_max);
-        let threshold = threshold.min(limits.replay_bytes.max(last_size));
+        let max_bytes = limits.snapshot_bytes_max.min(limits.replay_bytes.max(last_size));
+        let mut threshold = limits.snapshot_bytes.max(scaled_bytes).min(max_bytes);
+
         // Small batches are mostly padding. A checkpoint that recycles their segments then costs
         // less than new segments.
         let is_cheap = unsaved_bytes <= EARLY_CHECKPOINT_BYTES / 4;
-        let threshold = if is_cheap {
-            threshold.min(EARLY_CHECKPOINT_BYTES.max(last_size / 4))
-        } else {
-            threshold
-        };
-        self.log_bytes - self.log_positions.back().map_or(0, |&(_, bytes)| bytes) > threshold
+        if is_cheap {
+            threshold = threshold.min(EARLY_CHECKPOINT_BYTES.max(last_size / 4));
+        }
+
+        self.growth_since(self.last_start()) > threshold
     }
 
-    /// Returns two snapshot indexes up to which the log may be compacted. The first applies while a
-    /// member lags, and the second while a member fetches a snapshot.
-    pub fn compaction_floors(&mut self, limits: &OrderLimits) -> (Index, Index) {
+    fn last_start(&self) -> LogPosition {
+        self.log_positions.back().copied().unwrap_or_default()
+    }
+
+    fn growth_since(&self, position: LogPosition) -> u64 {
+        self.log_bytes - position.log_bytes
+    }
+
+    /// Records the start of a checkpoint at `index`. During replay, `bytes_above` bytes of log may
+    /// already follow it.
+    pub fn on_started(&mut self, index: Index, bytes_above: u64) {
+        self.is_checkpoint_requested = false;
+        if self.log_positions.back().is_none_or(|last| last.index < index) {
+            let log_bytes = self.log_bytes.saturating_sub(bytes_above);
+            self.log_positions.push_back(LogPosition { index, log_bytes });
+        }
+    }
+
+    pub fn on_saved(&mut self, root: Arc<Root>) {
+        self.add(root);
+        self.is_proposed = false;
+        self.has_failed = false;
+    }
+
+    pub fn on_failed(&mut self, retry_at: Nanos) {
+        self.is_proposed = false;
+        self.has_failed = true;
+        self.back_off(retry_at);
+    }
+
+    // Snapshots that the leader asks all members for.
+
+    /// Whether a batch that asks all members for a snapshot can free space in the log. The log is
+    /// recycled only up to a snapshot that a majority has, so this node's own snapshot of the last
+    /// batch may not be enough.
+    pub fn could_free_log(&self, replica: &Replica) -> bool {
+        let last_index = replica.last_index();
+        let last_header = replica.log().header(last_index);
+        let were_members_asked =
+            last_header.is_some_and(|header| header.flags & flag::SNAPSHOT != 0);
+
+        !self.roots.contains_key(&last_index)
+            || replica.recyclable() < last_index && !were_members_asked
+    }
+
+    /// Whether a snapshot may be proposed now. The leader proposes one snapshot at a time. It backs
+    /// off only while snapshots fail, because the writes to a full log wait meanwhile.
+    pub fn can_propose(&self, now: Nanos, is_space_exhausted: bool) -> bool {
+        let is_failing = self.has_failed || is_space_exhausted;
+        !self.is_proposed && (!is_failing || now >= self.not_before)
+    }
+
+    pub fn on_proposed(&mut self) {
+        self.is_proposed = true;
+    }
+
+    pub fn is_proposed(&self) -> bool {
+        self.is_proposed
+    }
+
+    /// Allows a new proposal, because that of an earlier epoch may have been lost.
+    pub fn forget_proposal(&mut self) {
+        self.is_proposed = false;
+    }
+
+    /// Delays the next proposal, if snapshots are still failing by then.
+    pub fn back_off(&mut self, until: Nanos) {
+        self.not_before = until;
+    }
+
+    // Compaction of the log.
+
+    pub fn compaction_floors(&mut self, limits: &OrderLimits) -> CompactionFloors {
         while self.log_positions.len() > 1
-            && self.log_bytes - self.log_positions[0].1 > limits.transfer_retained_bytes
+            && self.growth_since(self.log_positions[0]) > limits.transfer_retained_bytes
         {
             self.log_positions.pop_front();
         }
-        let oldest_within = |bytes: u64| {
-            let fits = |&&(_, position): &&(Index, u64)| self.log_bytes - position <= bytes;
-            let oldest = self.log_positions.iter().find(fits).or(self.log_positions.back());
-            oldest.map_or(Index(0), |&(index, _)| index)
-        };
-        (oldest_within(limits.retained_bytes), oldest_within(limits.transfer_retained_bytes))
+
+        CompactionFloors {
+            lagging: self.oldest_within(limits.retained_bytes),
+            transfer: self.oldest_within(limits.transfer_retained_bytes),
+        }
+    }
+
+    /// The oldest snapshot that at most `bytes` of log follow, or else the newest one.
+    fn oldest_within(&self, bytes: u64) -> Index {
+        let mut positions = self.log_positions.iter().copied();
+        let oldest = positions.find(|position| self.growth_since(*position) <= bytes);
+        oldest.unwrap_or(self.last_start()).index
     }
 
     /// Records a pending move of the log's base. The `obsolete` snapshots are removed once the new
@@ -141,20 +230,25 @@ impl SnapshotTracker {
             obsolete.iter().all(|index| *index < base.index),
             "a checkpoint at or above the base would be removed"
         );
-        self.pending_rebases.push_back((base, obsolete));
+        self.pending_rebases.push_back(Rebase { base: base.index, obsolete });
     }
 
     pub fn is_rebasing(&self) -> bool {
         !self.pending_rebases.is_empty()
     }
 
-    /// Called once `base` is durable in the superblock. Returns the oldest pending base that is now
-    /// durable, with the snapshots that it makes obsolete.
-    pub fn complete_rebase(&mut self, base: Index) -> Option<(Base, Vec<Index>)> {
-        self.pending_rebases.front().filter(|(new_base, _)| new_base.index <= base)?;
-        let (new_base, obsolete) = self.pending_rebases.pop_front()?;
-        obsolete.iter().for_each(|index| self.remove(*index));
-        Some((new_base, obsolete))
+    /// Removes the log and the snapshots below `durable_base`. This is safe only once that base is
+    /// durable in the superblock.
+    pub fn recycle(&mut self, durable_base: Index, channels: &mut Channels) {
+        while self.pending_rebases.front().is_some_and(|rebase| rebase.base <= durable_base)
+            && let Some(rebase) = self.pending_rebases.pop_front()
+        {
+            channels.send_to_wal(WalIn::Recycle { below: rebase.base.next() });
+            for index in rebase.obsolete {
+                self.remove(index);
+                channels.send_to_checkpoint(CheckpointIn::RemoveRoot(index));
+            }
+        }
     }
 }
 
@@ -166,7 +260,7 @@ mod tests {
 
     #[test]
     fn only_a_cheap_checkpoint_comes_early() {
-        let tracker = SnapshotTracker::new(Vec::new(), 64 << 20);
+        let tracker = SnapshotTracker::new(&[], 64 << 20);
         let limits = OrderLimits::from_params(&Default::default());
         assert!(tracker.is_due(&limits, 2 << 20) && !tracker.is_due(&limits, 30 << 20));
     }

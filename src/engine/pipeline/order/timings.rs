@@ -1,7 +1,7 @@
 //! Measures how long batches take to commit, to reach the disk, and to be applied.
 
-use quorate_base::{Index, Nanos};
-use quorate_observe::{IoPacer, LatencyTracker, SharedHistogram, Trace, Traces};
+use quorate_base::{Index, Nanos, NodeId};
+use quorate_observe::{IoPacer, LatencyTracker, SharedHistogram, Trace, TraceQuery, Traces};
 use quorate_wal::{Batch, BatchHeader};
 
 use super::window::Window;
@@ -13,8 +13,8 @@ pub struct BatchTimings {
     commit: LatencyTracker,
     disk: LatencyTracker,
     apply: LatencyTracker,
-    pub traces: Traces,
-    pub window: Window,
+    traces: Traces,
+    window: Window,
     /// The last log index at startup. Replayed batches are not timed, because replay queues many at
     /// once and would skew the latencies.
     replay_end: Index,
@@ -36,6 +36,7 @@ impl BatchTimings {
             is_leader,
             ..Trace::default()
         };
+
         self.disk.begin(index.0, now);
         self.traces.begin(now, trace);
     }
@@ -51,6 +52,10 @@ impl BatchTimings {
         self.disk.end(up_to.0, now);
         self.traces.on_durable(now, up_to);
         self.window.on_durable(now, up_to);
+    }
+
+    pub fn on_follower_ack(&mut self, now: Nanos, follower: NodeId, durable: Index) {
+        self.traces.on_follower_ack(now, follower, durable);
     }
 
     pub fn on_committed(&mut self, now: Nanos, up_to: Index) {
@@ -88,11 +93,22 @@ impl BatchTimings {
             .map(|(name, tracker)| (name, tracker.published()))
     }
 
-    /// The index of the first batch that is not on this node's disk yet, and how long it has
-    /// waited.
-    pub fn disk_lag(&self, now: Nanos) -> (u64, Nanos) {
-        self.disk
-            .oldest()
-            .map_or((0, Nanos(0)), |(index, started_at)| (index, now.since(started_at)))
+    pub fn traces(&self, query: &TraceQuery) -> Vec<Trace> {
+        self.traces.query(query)
+    }
+
+    pub fn window(&self) -> &Window {
+        &self.window
+    }
+
+    /// The first batch that is not on this node's disk yet, and how long it has waited.
+    pub fn oldest_unwritten(&self, now: Nanos) -> Option<(Index, Nanos)> {
+        let (index, started_at) = self.disk.oldest()?;
+        Some((Index(index), now.since(started_at)))
+    }
+
+    /// How long the oldest unwritten batch has waited.
+    pub fn disk_lag(&self, now: Nanos) -> Nanos {
+        self.oldest_unwritten(now).map_or(Nanos(0), |(_, lag)| lag)
     }
 }

@@ -2,7 +2,7 @@
 
 use quorate_base::{Index, Nanos};
 
-use super::OrderLimits;
+use super::limits::OrderLimits;
 
 /// The maximum time that a batch waits for more commands while larger batches are in flight.
 const BATCH_LINGER: Nanos = Nanos(4_000_000);
@@ -55,11 +55,14 @@ impl Window {
     /// How long a small batch may wait for more commands. On a long link, this spreads most of the
     /// window over the round trip.
     pub fn linger(&self, limits: &OrderLimits) -> Nanos {
-        match self.scale() {
-            1 => BATCH_LINGER,
-            scale => Nanos(self.round_trip.0 / 4 * 5 / (limits.in_flight_max * scale))
-                .clamp(BATCH_INTERVAL_MIN, BATCH_LINGER),
+        let scale = self.scale();
+        if scale == 1 {
+            return BATCH_LINGER;
         }
+
+        let window_size = limits.in_flight_max * scale;
+        let interval = Nanos(self.round_trip.0 / 4 * 5 / window_size);
+        interval.clamp(BATCH_INTERVAL_MIN, BATCH_LINGER)
     }
 }
 

@@ -2,13 +2,17 @@
 //! channel.
 
 use quorate_base::channel::{Rx, channel};
-use quorate_base::{ClusterId, Epoch, Incarnation, Membership, NodeId};
-use quorate_replica::{Options, RecoveredState, Replica, Timing};
+use quorate_base::{ClusterId, Epoch, Incarnation, Membership, Nanos, NodeId};
+use quorate_replica::{Options, RecoveredState, Timing};
 use quorate_wal::message::HardState;
 use quorate_wal::{BatchBuilder, SlotState};
 
 use super::*;
-use crate::order::{OrderChannels, OrderLimits};
+use crate::order::{ChannelPair, Order, OrderChannels};
+
+fn unconnected<Out, In>() -> ChannelPair<Out, In> {
+    ChannelPair { tx: channel(16).0, rx: channel(16).1 }
+}
 
 /// Creates the order stage of a node in a three-node cluster, with `log` committed. Also returns
 /// the receivers of the apply and WAL stages.
@@ -40,12 +44,11 @@ fn order_with_log(log: &[Batch]) -> (Order, Rx<ApplyIn>, Rx<WalIn>) {
     let (to_apply, apply) = channel(16);
     let channels = OrderChannels {
         edges: vec![],
-        wal: (to_wal, channel(16).1),
-        apply: (to_apply, channel(16).1),
-        checkpoint: (channel(16).0, channel(16).1),
-        peer: (channel(16).0, channel(16).1),
-        admin_responses: channel(16).0,
-        admin_requests: channel(16).1,
+        wal: ChannelPair { tx: to_wal, ..unconnected() },
+        apply: ChannelPair { tx: to_apply, ..unconnected() },
+        checkpoint: unconnected(),
+        peer: unconnected(),
+        admin: unconnected(),
     };
     let replica = Replica::new(options, recovered, Nanos(0));
     (Order::new(replica, OrderLimits::default(), channels, vec![]), apply, wal)
