@@ -7,163 +7,86 @@
 //!
 //! The messages from each member reach the replica in the order in which they were sent, but some
 //! may be lost.
+//!
+//! `links.rs` has the outbound connections, and `inbounds.rs` the accepted ones. [`Peers`] passes
+//! network events to them, and decides which callers are admitted.
 
 mod auth;
 mod counters;
+mod dialer;
 mod dir_key;
 mod inbound;
+mod inbounds;
 mod key_lookups;
+mod latest_connections;
 mod link;
 mod link_stats;
+mod links;
+mod local_node;
 mod member_list;
 mod members;
+mod message;
 mod non_members;
 mod queries;
+mod query_server;
+mod reporter;
 mod secrets;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-pub use auth::Authenticator;
-pub use counters::PeerCounters;
-pub use dir_key::DirKey;
-use link_stats::LinkStats;
-pub use member_list::MemberList;
-pub use queries::{AdminQuery, CHALLENGE_PREFIX, Mailbox, PeerQuery, decode_response};
-use quorate_base::ports::{CloseReason, NameResolver, Net, NetEvent, Turn};
-use quorate_base::{BootCount, ClusterId, ConnId, Fingerprint, MemberId, Nanos, NodeId};
-use quorate_observe::{Audit, Throttle};
-use quorate_replica::{KeyReport, Msg, PeerState};
-pub use secrets::{Secrets, SecretsError};
+use quorate_base::channel::{Rx, Tx};
+use quorate_base::ports::{CloseReason, Listener, NameResolver, Net, NetEvent, Turn};
+use quorate_base::{BootCount, ClusterId, ConnId, Fingerprint, Identity, MemberId, Nanos, NodeId};
+use quorate_doors::Traffic;
+use quorate_observe::Buckets;
+use quorate_replica::{Hello, Msg, PeerState};
 
-use crate::peer::inbound::{Inbound, has_inbound_from};
-use crate::peer::key_lookups::KeyLookups;
-use crate::peer::link::{Link, LinkState};
-use crate::peer::non_members::NonMemberBudget;
-use crate::unauthenticated::UnauthenticatedPeers;
-use quorate_base::channel::{self, Rx, Tx};
+pub use self::auth::Authenticator;
+use self::auth::VerifiedHello;
+pub use self::counters::PeerCounters;
+use self::dialer::Dialer;
+pub use self::dir_key::DirKey;
+use self::inbound::{Inbound, Remote, Sender};
+use self::inbounds::Inbounds;
+use self::key_lookups::KeyLookups;
+use self::latest_connections::LatestConnections;
+use self::link::Handshake;
+use self::links::Links;
+use self::local_node::LocalNode;
+pub use self::member_list::MemberList;
+use self::members::Members;
+pub use self::message::{PeerIn, PeerOut};
+pub use self::queries::{CHALLENGE_PREFIX, PeerQuery, decode_response};
+use self::query_server::{AdminRelay, NOT_A_MEMBER_BODY, QueryProgress};
+pub use self::query_server::{AdminQuery, Mailbox};
+use self::reporter::Reporter;
+pub use self::secrets::{Secrets, SecretsError};
 
-/// A message from the order stage to the peer stage.
-#[derive(Debug)]
-pub enum PeerIn {
-    Send {
-        messages: Vec<(NodeId, Msg)>,
-        /// The state that this node reports in the hello message that opens each new link. The
-        /// state is at least as recent as `messages`.
-        peer_state: PeerState,
-        /// The number of `PeerOut::Up` events that the order stage had seen when it created
-        /// `messages`. See `Link::accepts`.
-        links_seen: u64,
-    },
-    /// The addresses of the nodes to keep links to, the member list for joining nodes, and the
-    /// members' keys.
-    Members {
-        peers: Vec<(NodeId, String)>,
-        local_addr: Option<SocketAddr>,
-        member_list: MemberList,
-        keys: Vec<(MemberId, Fingerprint)>,
-    },
-    /// Ask the trusted peers, and the nodes at these members' addresses, which public keys the
-    /// members have.
-    LookUpKeys(Vec<(NodeId, String)>),
-    /// Close the inbound connections from the given node.
-    Disconnect(NodeId),
-    /// Notify the other members that this node is shutting down.
-    Leave,
-}
-
-/// A message from the peer stage to the order stage.
-#[derive(Debug)]
-pub enum PeerOut {
-    Message {
-        from: MemberId,
-        key: Option<Fingerprint>,
-        msg: Msg,
-    },
-    Keys(KeyReport),
-    /// A node of this cluster has connected to this node; its messages follow.
-    Hello {
-        from: MemberId,
-        peer_state: PeerState,
-        /// The verified key of the peer's data directory, if it presented one.
-        key: Option<Fingerprint>,
-    },
-    Up(NodeId),
-    Down {
-        id: NodeId,
-        refused: bool,
-    },
-}
-
-/// The initial backoff after a failed dial.
-const REDIAL_DELAY: Nanos = Nanos(20_000_000);
-/// The maximum delay between dials. If a dial is still pending after this long, a second dial
-/// starts in parallel, in case the network has recovered. The first dial to succeed wins, however
-/// late, because the peer may be distant.
-const REDIAL_DELAY_MAX: Nanos = Nanos(250_000_000);
-/// How long the dialled node may take to prove that it has the cluster's secret.
-const AUTH_TIMEOUT: Nanos = Nanos(2_000_000_000);
-/// Replaces `AUTH_TIMEOUT` while the secret is optional and the peer has never sent a challenge.
-/// After this time, the link is used without a proof.
-const OPTIONAL_AUTH_TIMEOUT: Nanos = Nanos(200_000_000);
-/// The maximum number of links to nodes that connect to this node but are not in its configuration.
-const NON_MEMBER_LINKS_MAX: usize = 4;
-
-/// The maximum number of peer incarnations that `Peers::latest_connections` remembers.
-const INCARNATIONS_MAX: usize = 64;
-/// The maximum bytes queued for one peer. Above this limit the link is closed, and the replica
-/// resends what is still needed.
-const OUTBOX_BYTES_MAX: usize = 32 << 20;
-
+/// The peer stage.
 #[derive(Debug)]
 pub struct Peers {
-    member_id: MemberId,
-    cluster: ClusterId,
-    peer_state: PeerState,
-    /// This node's address in the configuration.
-    address: Option<SocketAddr>,
-    /// The listener's address, announced while the configuration does not list this node. A removed
-    /// member must stay reachable, because it may hold batches that others have lost.
-    listen_addr: Option<SocketAddr>,
-    links: BTreeMap<NodeId, Link>,
-    inbounds: BTreeMap<ConnId, Inbound>,
-    /// Inbound connections that have not identified themselves yet.
-    unauthenticated: UnauthenticatedPeers,
-    log_throttle: Throttle<Option<IpAddr>>,
-    /// Each peer's newest connection, as (peer, (boot count, connection sequence), key), most
-    /// recent peer last. An older connection is rejected, because it is stale or comes from a data
-    /// directory restored from an old copy.
-    latest_connections: Vec<(MemberId, (BootCount, u64), Option<Fingerprint>)>,
-    /// The number of outbound connections established in this boot.
-    connection_count: u64,
-    dial_count: u64,
-    links_opened: u64,
     rx: Rx<PeerIn>,
-    /// Inbound connections are paused while this channel has overflow messages.
-    tx: Tx<PeerOut>,
-    /// Whether output is waiting for a send in flight.
-    is_blocked_on_send: bool,
+    reporter: Reporter,
     /// Whether a network event has left work for the next turn.
     needs_turn: bool,
-    is_paused: bool,
+
+    // The nodes, and how they prove who they are.
+    local: LocalNode,
+    members: Members,
     auth: Authenticator,
-    /// The key that each member must authenticate with.
-    keys: Vec<(MemberId, Fingerprint)>,
+
+    // The connections that this node dials.
+    dialer: Dialer,
+    links: Links,
     lookups: KeyLookups,
-    non_member_budget: NonMemberBudget,
-    /// Resolves members' host names.
-    resolver: Option<Box<dyn NameResolver>>,
-    /// Whether certificates identify members by host instead of by node id.
-    verifies_by_host: bool,
-    member_list: MemberList,
-    /// The channels to and from the admin port. If `None`, queries for admin pages get no response.
-    mailbox: Option<Mailbox>,
-    audit: Audit,
-    counters: Arc<PeerCounters>,
-    pub stats: LinkStats,
+
+    // The connections that this node accepts.
+    inbounds: Inbounds,
+    latest_connections: LatestConnections,
+    admin: AdminRelay,
 }
 
 impl Peers {
@@ -175,37 +98,22 @@ impl Peers {
         tx: Tx<PeerOut>,
     ) -> Peers {
         Peers {
-            member_id,
-            cluster,
-            peer_state,
-            address: None,
-            listen_addr: None,
-            links: BTreeMap::new(),
-            inbounds: BTreeMap::new(),
-            unauthenticated: UnauthenticatedPeers::default(),
-            log_throttle: Throttle::default(),
-            latest_connections: Vec::new(),
-            connection_count: 0,
-            dial_count: 0,
-            links_opened: 0,
-            non_member_budget: NonMemberBudget::default(),
             rx,
-            tx,
-            is_blocked_on_send: false,
+            reporter: Reporter::new(tx),
             needs_turn: false,
-            is_paused: false,
+            local: LocalNode::new(member_id, cluster, peer_state),
+            members: Members::default(),
             auth: Authenticator::default(),
-            keys: Vec::new(),
+            dialer: Dialer::default(),
+            links: Links::default(),
             lookups: KeyLookups::default(),
-            resolver: None,
-            verifies_by_host: false,
-            member_list: MemberList::default(),
-            mailbox: None,
-            audit: Audit::default(),
-            counters: Arc::default(),
-            stats: LinkStats::default(),
+            inbounds: Inbounds::default(),
+            latest_connections: LatestConnections::default(),
+            admin: AdminRelay::default(),
         }
     }
+
+    // Settings.
 
     /// Sets the key with which this node signs its handshakes. The key belongs to its data
     /// directory. `salt` is random and new in each boot.
@@ -214,27 +122,114 @@ impl Peers {
         self.auth.secrets = previous.secrets;
     }
 
-    pub fn set_members(&mut self, member_list: MemberList, keys: Vec<(MemberId, Fingerprint)>) {
-        self.member_list = member_list;
-        self.keys = keys;
-    }
-
     /// Requires peers to prove that they have one of these secrets, unless the secrets are
     /// optional.
     pub fn set_secrets(&mut self, secrets: Secrets) {
         self.auth.secrets = Some(secrets);
     }
 
+    pub fn set_members(&mut self, member_list: MemberList, keys: Vec<(MemberId, Fingerprint)>) {
+        self.members.update(member_list, keys);
+    }
+
+    /// Makes certificates identify members by host instead of by node id.
+    pub fn enable_host_verification(&mut self) {
+        self.members.enable_host_verification();
+    }
+
     /// Sets the port to announce to other nodes. Those nodes take the IP address from this node's
     /// connections.
     pub fn set_listen_port(&mut self, port: u16) {
-        self.listen_addr = Some((Ipv4Addr::UNSPECIFIED, port).into());
+        self.local.set_listen_port(port);
     }
 
-    /// The counters for the metrics page. Any thread may read them.
-    pub fn counters(&self) -> Arc<PeerCounters> {
-        self.counters.clone()
+    /// Enables host names in member addresses.
+    pub fn set_resolver(&mut self, resolver: Box<dyn NameResolver>) {
+        self.dialer.set_resolver(resolver);
     }
+
+    /// Sets the addresses of the nodes that this node trusts to report the members' public keys.
+    pub fn set_trusted_peers(&mut self, addresses: Vec<String>) {
+        self.lookups.trust(addresses);
+    }
+
+    /// Like `set_trusted_peers`, but only until this node has joined. Later, the addresses may
+    /// belong to removed members.
+    pub fn set_join_peers(&mut self, addresses: Vec<String>) {
+        self.lookups.trust_until_joined(addresses);
+    }
+
+    /// Enables forwarding of other nodes' queries to the admin port.
+    pub fn set_mailbox(&mut self, mailbox: Mailbox) {
+        self.admin.set_mailbox(mailbox);
+    }
+
+    // The turn.
+
+    /// Whether there is anything to do in the next turn.
+    pub fn has_work(&self) -> bool {
+        self.needs_turn || self.has_pending_messages() || self.reporter.is_backlogged()
+    }
+
+    /// Whether a channel has input.
+    pub fn has_pending_messages(&self) -> bool {
+        !self.rx.is_empty() || self.admin.has_responses()
+    }
+
+    /// Sends the order stage's messages to the peers, and handles the timeouts of all connections.
+    pub fn turn(&mut self, now: Nanos, net: &mut impl Net) -> Turn {
+        self.needs_turn = false;
+        self.reporter.flush();
+        self.inbounds.set_paused(self.reporter.is_backlogged(), net);
+
+        self.admin.flush_audit(now);
+        while let Some((conn, body)) = self.admin.next_response() {
+            self.inbounds.respond(conn, &body, net);
+        }
+
+        while let Some(request) = self.rx.try_recv() {
+            self.on_request(now, request, net);
+        }
+        self.inbounds.close_expired(now, net);
+
+        let Peers { links, local, auth, dialer, reporter, .. } = self;
+        let links_turn = links.flush(now, local, auth.is_secret_optional(), dialer, reporter, net);
+        let timeout = self.lookups.expire(now, net).min(self.inbounds.handshake_deadline());
+        Turn {
+            has_more_work: links_turn.has_more_work || self.reporter.can_flush(),
+            deadline: links_turn.deadline.min(timeout).min(self.reporter.retry_at(now)),
+        }
+    }
+
+    fn on_request(&mut self, now: Nanos, request: PeerIn, net: &mut impl Net) {
+        match request {
+            PeerIn::Send { messages, peer_state, links_seen } => {
+                self.local.set_peer_state(peer_state);
+                for (to, msg) in &messages {
+                    self.links.enqueue(now, *to, msg, links_seen, &mut self.reporter);
+                }
+            }
+            PeerIn::Members { peers, local_addr, member_list, keys } => {
+                self.local.set_address(local_addr);
+                self.members.update(member_list, keys);
+                self.inbounds.close_wrong_keys(&self.members, net);
+                self.update_links(now, peers, net);
+            }
+            PeerIn::LookUpKeys(members) => self.look_up_keys(now, members, net),
+            PeerIn::Disconnect(id) => self.inbounds.close_node(id, net),
+            PeerIn::Leave => self.links.announce_shutdown(),
+        }
+    }
+
+    fn update_links(&mut self, now: Nanos, peers: Vec<(NodeId, String)>, net: &mut impl Net) {
+        self.links.update(now, peers, &self.local, &self.inbounds, &mut self.reporter, net);
+    }
+
+    fn look_up_keys(&mut self, now: Nanos, members: Vec<(NodeId, String)>, net: &mut impl Net) {
+        self.lookups.start(now, members, self.members.is_joining(), &mut self.dialer, net);
+    }
+
+    // Network events.
 
     /// Returns true if the event belongs to this stage, which owns the peer port's connections and
     /// the connections that it dialled.
@@ -242,133 +237,32 @@ impl Peers {
         // Received messages go to the order stage immediately, so they need no turn. A completed
         // send needs a turn only if output is queued, which `on_sent` checks.
         self.needs_turn |= match event {
-            NetEvent::Bytes { conn, .. } => {
-                self.inbounds.get(conn).is_none_or(|inbound| inbound.sender.is_none())
-            }
+            NetEvent::Bytes { conn, .. } => self.inbounds.sender(*conn).is_none(),
             NetEvent::Sent { .. } => false,
             _ => true,
         };
-        if self.on_lookup_event(event, net) {
+
+        let Peers { lookups, local, members, auth, reporter, .. } = self;
+        if lookups.on_net(event, local.cluster(), members, auth, reporter, net) {
             return true;
         }
+
         match event {
-            NetEvent::Accepted {
-                conn,
-                listener: quorate_base::ports::Listener::PEERS,
-                identity,
-                from,
-            } => {
-                let identity = identity.clone();
-                let address = Some(from.ip());
-                self.inbounds.insert(
-                    *conn,
-                    Inbound { identity, address, accepted_at: now, ..Inbound::default() },
-                );
-                if let Some(oldest) = self.unauthenticated.admit(now, *conn) {
-                    self.inbounds.remove(&oldest);
-                    net.close(oldest);
-                }
-                if self.is_paused {
-                    net.pause(*conn, true);
-                }
+            NetEvent::Accepted { conn, listener: Listener::PEERS, identity, from } => {
+                let remote = Remote { ip: Some(from.ip()), identity: identity.clone() };
+                self.inbounds.accept(now, *conn, remote, net);
             }
-            NetEvent::Dialled { token, conn, identity } => match self.node_by_token(*token) {
-                Some(id) if self.is_certificate_valid_for(identity.as_deref(), id, None) => {
-                    self.on_dialled(now, id, *conn, net)
-                }
-                Some(id) => {
-                    let subject = identity.as_ref().map(|identity| identity.subject.as_str());
-                    if let Some(suppressed) =
-                        self.log_throttle.record(now, "certificate", self.links[&id].ip())
-                    {
-                        tracing::warn!(%id, subject, suppressed, "the peer's certificate does not name the dialled node");
-                    }
-                    net.close(*conn);
-                    self.on_link_lost(now, id, false);
-                }
-                None => net.close(*conn),
-            },
+            NetEvent::Dialled { token, conn, identity } => {
+                self.on_dialled(now, *token, *conn, identity.as_deref(), net);
+            }
             NetEvent::DialFailed { token, reason } => {
                 let refused = *reason == CloseReason::Refused;
-                // Ignore the failure of a superseded dial, unless the error is "connection
-                // refused".
-                if let Some(id) = self
-                    .node_by_token(*token)
-                    .filter(|id| refused || self.is_latest_dial(*id, *token))
-                {
-                    self.on_link_lost(now, id, refused);
-                }
+                self.links.on_dial_failed(now, *token, refused, &self.local, &mut self.reporter);
             }
-            NetEvent::Bytes { conn, bytes } => {
-                self.counters.bytes_in.add(bytes.len() as u64);
-                self.stats.now = now;
-                let Some(entry) = self.inbounds.get_mut(conn) else {
-                    return self.on_challenge_bytes(now, *conn, bytes, net);
-                };
-                let mut inbound = std::mem::take(entry);
-                let known_sender = inbound.sender;
-                known_sender.inspect(|from| {
-                    self.stats.traffic[usize::from(from.id.0)].bytes_in.add(bytes.len() as u64)
-                });
-                let result = self.process_bytes(&mut inbound, bytes);
-                // If these bytes completed the sender's hello message, the replica now identifies
-                // the sender by the key in that message. Close the sender's older connections, even
-                // if an invalid message followed the hello.
-                if let Some(from) = inbound.sender.filter(|_| known_sender.is_none()) {
-                    self.unauthenticated.remove(*conn);
-                    self.redial_if_restarted(now, from, inbound.boot, net);
-                    self.close_older_connections(from, net);
-                }
-                match result {
-                    Ok(()) => {
-                        inbound.flush_reply(*conn, net);
-                        let admin_query = inbound.admin_query.take();
-                        let is_non_member =
-                            inbound.sender.is_some_and(|from| self.is_non_member(from));
-                        self.inbounds.insert(*conn, inbound);
-                        if is_non_member {
-                            self.evict_non_members(net);
-                        }
-                        admin_query
-                            .into_iter()
-                            .for_each(|admin_query| self.forward_to_admin(*conn, admin_query));
-                    }
-                    Err(reason) => {
-                        self.needs_turn = true;
-                        let address = inbound.address;
-                        let peer = inbound.sender;
-                        if let Some(suppressed) = self.log_throttle.record(now, reason, address) {
-                            tracing::warn!(
-                                ?address,
-                                ?peer,
-                                reason,
-                                suppressed,
-                                "closing a peer's connection"
-                            );
-                        }
-                        self.unauthenticated.remove(*conn);
-                        self.counters.malformed.add(1);
-                        self.inbounds.remove(conn);
-                        net.close(*conn);
-                        self.on_inbound_closed(&inbound, net);
-                    }
-                }
-            }
-            NetEvent::Closed { conn, .. } => {
-                if let Some(inbound) = self.inbounds.remove(conn) {
-                    self.unauthenticated.remove(*conn);
-                    self.on_inbound_closed(&inbound, net);
-                    return true;
-                }
-                let Some(id) = self.node_by_conn(*conn) else { return false };
-                self.on_link_lost(now, id, false);
-            }
+            NetEvent::Bytes { conn, bytes } => return self.on_bytes(now, *conn, bytes, net),
+            NetEvent::Closed { conn, .. } => return self.on_closed(now, *conn, net),
             NetEvent::Sent { conn, .. } => {
-                let Some(inbound) = self.inbounds.get_mut(conn) else {
-                    return self.node_by_conn(*conn).is_some();
-                };
-                inbound.is_sending = false;
-                inbound.flush_reply(*conn, net);
+                return self.inbounds.on_sent(*conn, net) || self.links.node_at(*conn).is_some();
             }
             NetEvent::Accepted { .. } | NetEvent::Datagrams { .. } => return false,
         }
@@ -377,254 +271,299 @@ impl Peers {
 
     /// Handles a completed send, and keeps its buffer for reuse.
     pub fn on_sent(&mut self, conn: ConnId, buffer: Vec<u8>) {
-        if let Some(link) = self.links.values_mut().find(|link| link.state.conn() == Some(conn)) {
-            link.is_sending = false;
-            link.spare_buffer = buffer;
-            self.needs_turn |= !link.outbox.is_empty();
+        self.needs_turn |= self.links.on_sent(conn, buffer);
+    }
+
+    fn on_dialled(
+        &mut self,
+        now: Nanos,
+        token: u64,
+        conn: ConnId,
+        identity: Option<&Identity>,
+        net: &mut impl Net,
+    ) {
+        let Peers { links, local, members, auth, reporter, .. } = self;
+        let Some(id) = links.node_dialled_with(token) else {
+            net.close(conn);
+            return;
+        };
+
+        if members.is_certificate_valid(identity, id, links.host(id), None) {
+            if links.send_hello(now, id, conn, local, auth, net) == Handshake::Complete {
+                links.activate(id, conn, Vec::new(), reporter);
+            }
+            return;
         }
-    }
 
-    fn node_by_conn(&self, conn: ConnId) -> Option<NodeId> {
-        self.links.iter().find(|(_, link)| link.state.conn() == Some(conn)).map(|(id, _)| *id)
-    }
-
-    /// The node that was dialled with this token, unless the dial is obsolete.
-    fn node_by_token(&self, token: u64) -> Option<NodeId> {
-        let id = NodeId(token as u8);
-        let state = self.links.get(&id)?.state;
-        matches!(state, LinkState::Dialling { first_token, .. } if first_token <= token)
-            .then_some(id)
-    }
-
-    fn is_latest_dial(&self, id: NodeId, token: u64) -> bool {
-        matches!(self.links[&id].state, LinkState::Dialling { last_token, .. } if last_token == token)
-    }
-
-    /// Marks the link to node `id` as up, and queues `initial_bytes` to be sent before any message.
-    fn activate_link(&mut self, id: NodeId, conn: ConnId, initial_bytes: Vec<u8>) {
-        self.stats.reset(id);
-        let link = self.links.get_mut(&id).expect("a dialled link exists");
-        link.state = LinkState::Up(conn);
-        link.handshake = None;
-        link.outbox = initial_bytes;
-        link.backoff = REDIAL_DELAY;
-        self.links_opened += 1;
-        link.up_event_number = self.links_opened;
-        self.notify_order(PeerOut::Up(id));
-    }
-
-    fn on_link_lost(&mut self, now: Nanos, id: NodeId, refused: bool) {
-        tracing::debug!(node = %self.member_id.id, peer = %id, refused, "link lost");
-        let link = self.links.get_mut(&id).expect("a known link");
-        let was_up = matches!(link.state, LinkState::Up(_));
-        link.handshake = None;
-        self.counters.links_lost.add(u64::from(was_up));
-        self.stats.traffic[usize::from(id.0)].links_lost.add(u64::from(was_up));
-        if self.peer_state.last_index.0 == 0
-            && !link.is_non_member
-            && self
-                .log_throttle
-                .record(now, "founder", Some(IpAddr::from([0, 0, 0, id.0])))
-                .is_some()
-        {
-            let address = &link.address;
-            tracing::info!(
-                "waiting for node {id} at {address}; a new cluster starts once all its founding \
-                 members run"
+        if let Some(suppressed) = reporter.throttle(now, "certificate", links.ip(id)) {
+            let subject = identity.map(|identity| identity.subject.as_str());
+            tracing::warn!(
+                %id,
+                subject,
+                suppressed,
+                "the peer's certificate does not name the dialled node"
             );
         }
-        link.schedule_redial(now);
-        link.outbox.clear();
-        link.is_sending = false;
-        if was_up || refused {
-            self.notify_order(PeerOut::Down { id, refused });
+        net.close(conn);
+        links.on_lost(now, id, false, local, reporter);
+    }
+
+    /// Returns false if the connection does not belong to this stage.
+    fn on_bytes(&mut self, now: Nanos, conn: ConnId, bytes: &[u8], net: &mut impl Net) -> bool {
+        if let Some(inbound) = self.inbounds.take(conn) {
+            self.on_inbound_bytes(now, conn, inbound, bytes, net);
+            return true;
         }
-    }
 
-    fn notify_order(&mut self, event: PeerOut) {
-        self.non_member_budget.message_count += 1;
-        self.tx.send_or_queue(event);
-    }
-
-    /// Whether there is anything to do in the next turn.
-    pub fn has_work(&self) -> bool {
-        self.needs_turn || self.has_pending_messages() || self.tx.has_overflow()
-    }
-
-    /// Whether a channel has input.
-    pub fn has_pending_messages(&self) -> bool {
-        !self.rx.is_empty()
-            || self.mailbox.as_ref().is_some_and(|mailbox| !mailbox.responses.is_empty())
-    }
-
-    pub fn turn(&mut self, now: Nanos, net: &mut impl Net) -> Turn {
-        self.needs_turn = false;
-        let is_backlogged = !self.tx.flush();
-        if is_backlogged != self.is_paused {
-            self.is_paused = is_backlogged;
-            self.inbounds.keys().for_each(|conn| net.pause(*conn, is_backlogged));
-        }
-        self.stats.now = now;
-        self.audit.flush(now);
-        self.send_admin_responses(net);
-        while let Some(message) = self.rx.try_recv() {
-            match message {
-                PeerIn::Send { messages, peer_state, links_seen } => {
-                    self.peer_state = peer_state;
-                    messages.iter().for_each(|(to, msg)| self.enqueue(*to, msg, links_seen));
-                }
-                PeerIn::Members { peers, local_addr, member_list, keys } => {
-                    self.address = local_addr;
-                    self.set_members(member_list, keys);
-                    self.close_wrong_key_connections(net);
-                    self.update_links(now, peers, net);
-                }
-                PeerIn::LookUpKeys(members) => self.look_up_keys(now, members, net),
-                PeerIn::Disconnect(id) => self.disconnect(id, net),
-                PeerIn::Leave => {
-                    let peer_ids: Vec<NodeId> = self.links.keys().copied().collect();
-                    peer_ids.into_iter().for_each(|id| self.enqueue(id, &Msg::ShuttingDown, 0));
-                }
-            }
-        }
-        while let Some(conn) = self.unauthenticated.pop_expired(now) {
-            self.inbounds.remove(&conn);
+        // On a link, the peer only ever sends a challenge.
+        let Peers { links, local, auth, reporter, .. } = self;
+        reporter.on_bytes_received(None, bytes.len());
+        let Some(id) = links.node_at(conn) else { return false };
+        if links.on_challenge_bytes(now, id, conn, bytes, auth, reporter).is_err() {
             net.close(conn);
+            links.on_lost(now, id, false, local, reporter);
         }
-        let turn = self.flush(now, net);
-        let retry_at =
-            if self.tx.has_overflow() { now.plus(channel::RETRY_INTERVAL) } else { Nanos::MAX };
-        let timeout = self.lookups.expire(now, net).min(self.unauthenticated.deadline());
-        Turn { deadline: turn.deadline.min(timeout).min(retry_at), ..turn }
+        true
     }
 
-    fn enqueue(&mut self, to: NodeId, msg: &Msg, links_seen: u64) {
-        if let Some(link) = self.links.get_mut(&to)
-            && link.accepts(msg, links_seen)
+    /// Returns false if the connection does not belong to this stage.
+    fn on_closed(&mut self, now: Nanos, conn: ConnId, net: &mut impl Net) -> bool {
+        if let Some(inbound) = self.inbounds.remove(conn) {
+            self.on_inbound_closed(&inbound, net);
+            return true;
+        }
+
+        let Some(id) = self.links.node_at(conn) else { return false };
+        self.links.on_lost(now, id, false, &self.local, &mut self.reporter);
+        true
+    }
+
+    // Accepted connections.
+
+    /// Processes input, and then puts `inbound` back into `inbounds` or closes it.
+    fn on_inbound_bytes(
+        &mut self,
+        now: Nanos,
+        conn: ConnId,
+        mut inbound: Inbound,
+        bytes: &[u8],
+        net: &mut impl Net,
+    ) {
+        let known_sender = inbound.sender();
+        self.reporter.on_bytes_received(known_sender.map(|sender| sender.node_id()), bytes.len());
+        let result = inbound.receive(bytes, |inbound, input| self.read_frames(now, inbound, input));
+
+        // If these bytes completed the sender's hello message, the replica now identifies the
+        // sender by the key in that message. Close the sender's older connections, even if an
+        // invalid message followed the hello.
+        if known_sender.is_none()
+            && let Some(sender) = inbound.sender()
         {
-            self.stats.on_sent(to, msg);
-            msg.encode(&mut link.outbox);
+            self.redial_if_restarted(now, sender, net);
+            self.inbounds.on_identified(conn, sender.member, net);
+        }
+
+        match result {
+            Ok(()) => self.keep_inbound(conn, inbound, net),
+            Err(reason) => self.reject_inbound(now, conn, &inbound, reason, net),
         }
     }
 
-    /// Starts one send per link with all its queued output. Also dials the links that are due, and
-    /// ends overdue handshakes.
-    fn flush(&mut self, now: Nanos, net: &mut impl Net) -> Turn {
-        let mut turn = Turn::IDLE;
-        let mut lost_links = Vec::new();
-        let mut unverified_links = Vec::new();
-        let is_secret_optional =
-            self.auth.secrets.as_ref().is_some_and(|secrets| secrets.is_optional);
-        for (id, link) in &mut self.links {
-            match link.state {
-                LinkState::Up(conn) if !link.is_sending && !link.outbox.is_empty() => {
-                    let buffer =
-                        std::mem::replace(&mut link.outbox, std::mem::take(&mut link.spare_buffer));
-                    link.outbox.clear();
-                    link.is_sending = true;
-                    self.counters.bytes_out.add(buffer.len() as u64);
-                    self.stats.traffic[usize::from(id.0)].bytes_out.add(buffer.len() as u64);
-                    net.send(conn, buffer);
-                }
-                LinkState::Up(conn) if link.outbox.len() > OUTBOX_BYTES_MAX => {
-                    net.close(conn);
-                    lost_links.push(*id);
-                }
-                LinkState::Down { dial_at: deadline }
-                | LinkState::Dialling { redial_at: deadline, .. }
-                    if deadline <= now =>
-                {
-                    self.dial_count += 1;
-                    // The low byte of a token is the node id. The higher bits make tokens increase
-                    // with each dial.
-                    let last_token = self.dial_count << 8 | u64::from(id.0);
-                    let first_token = if let LinkState::Dialling { first_token, .. } = link.state {
-                        first_token
-                    } else {
-                        last_token
-                    };
-                    let deadline = now.plus(REDIAL_DELAY_MAX);
-                    link.state =
-                        LinkState::Dialling { first_token, last_token, redial_at: deadline };
-                    turn.deadline = turn.deadline.min(deadline);
-                    // If the host name cannot be resolved yet, the dial is retried later, as for a
-                    // node that does not respond.
-                    if let Some(address) = members::resolve(self.resolver.as_deref(), &link.address)
-                    {
-                        net.dial(last_token, address);
-                    }
-                }
-                // While the secret is optional, accept a node that sends no proof, because it may
-                // not have the secret yet.
-                LinkState::Authenticating { conn, deadline }
-                    if deadline <= now && is_secret_optional =>
-                {
-                    unverified_links.push((*id, conn));
-                    turn.has_more_work = true;
-                }
-                LinkState::Authenticating { conn, deadline } if deadline <= now => {
-                    if let Some(suppressed) = self.log_throttle.record(now, "no proof", link.ip()) {
-                        tracing::warn!(peer = %id, address = %link.address, suppressed, "the peer \
-                            did not authenticate in time: it is still starting, or has another \
-                            --peer-secret");
-                    }
-                    net.close(conn);
-                    lost_links.push(*id);
-                }
-                LinkState::Down { dial_at: deadline }
-                | LinkState::Dialling { redial_at: deadline, .. }
-                | LinkState::Authenticating { deadline, .. } => {
-                    turn.deadline = turn.deadline.min(deadline);
-                }
-                _ => {}
-            }
+    /// Consumes the complete frames in `input`, and passes their messages to the order stage.
+    fn read_frames(
+        &mut self,
+        now: Nanos,
+        inbound: &mut Inbound,
+        input: &mut &[u8],
+    ) -> Result<(), &'static str> {
+        if inbound.sender().is_none() {
+            self.read_handshake(now, inbound, input)?;
         }
-        let mut up_count = 0;
-        let mut max_outbox_bytes = 0;
-        let mut is_blocked_on_send = false;
-        for (id, link) in &self.links {
-            let is_up = u64::from(matches!(link.state, LinkState::Up(_)));
-            let traffic = &self.stats.traffic[usize::from(id.0)];
-            if traffic.is_up.read() != is_up {
-                traffic.up_since.set(now.0);
-                traffic.is_up.set(is_up);
+        let Some(Sender { member, key, .. }) = inbound.sender() else { return Ok(()) };
+        let is_non_member = self.members.is_non_member(member);
+
+        loop {
+            let bytes_before = input.len();
+            let Some(msg) = Msg::decode(input)? else { return Ok(()) };
+            if is_non_member {
+                self.reporter.charge_non_member(&msg, bytes_before - input.len())?;
             }
-            up_count += is_up;
-            max_outbox_bytes = max_outbox_bytes.max(link.outbox.len());
-            is_blocked_on_send |= link.is_sending && !link.outbox.is_empty();
+            self.reporter.deliver(now, member, key, msg);
         }
-        self.is_blocked_on_send = is_blocked_on_send;
-        self.counters.links.set(self.links.len() as u64);
-        self.counters.links_up.set(up_count);
-        self.counters.outbox_bytes.set(max_outbox_bytes as u64);
-        self.counters.outbox_bytes_max.set(OUTBOX_BYTES_MAX as u64);
-        lost_links.into_iter().for_each(|id| self.on_link_lost(now, id, false));
-        unverified_links
-            .into_iter()
-            .for_each(|(id, conn)| self.activate_link(id, conn, Vec::new()));
-        turn.has_more_work |= self.tx.can_flush();
-        turn
     }
+
+    /// Consumes what precedes the messages: at most one query, and then a hello. Sets the sender of
+    /// `inbound` once the caller is admitted.
+    fn read_handshake(
+        &mut self,
+        now: Nanos,
+        inbound: &mut Inbound,
+        input: &mut &[u8],
+    ) -> Result<(), &'static str> {
+        match inbound.read_query(input, self.local.node_id(), &self.members, &mut self.auth)? {
+            QueryProgress::NoQuery => {}
+            QueryProgress::Incomplete => return Ok(()),
+            QueryProgress::Complete { query, signer } => self.on_query(now, inbound, query, signer),
+        }
+
+        let Peers { local, members, links, auth, .. } = self;
+        let check = |hello: &Hello, remote: &Remote| {
+            let id = hello.from.id;
+            let identity = remote.identity.as_deref();
+            if !members.is_certificate_valid(identity, id, links.host(id), remote.ip) {
+                return Err(
+                    "its certificate does not name the node that it claims to be, or that node's \
+                     host",
+                );
+            }
+            local.check_hello(hello)
+        };
+        let Some(verified) = inbound.read_hello(input, auth, check)? else { return Ok(()) };
+
+        self.admit(&verified, inbound.remote().effective_address(verified.hello.address))?;
+        inbound.identify(&verified);
+        Ok(())
+    }
+
+    /// Responds to a query, or leaves it for the admin port.
+    fn on_query(
+        &mut self,
+        now: Nanos,
+        inbound: &mut Inbound,
+        query: PeerQuery,
+        signer: Option<NodeId>,
+    ) {
+        let remote_ip = inbound.remote().ip;
+        match query {
+            PeerQuery::Members => {
+                let key = self.auth.fingerprint();
+                self.members.list().encode(self.local.cluster(), key, inbound.reply_buffer());
+            }
+            PeerQuery::Page(page) if signer.is_none() && self.members.requires_key(&page) => {
+                self.admin.audit_denial(now, remote_ip, &page);
+                queries::encode_response(NOT_A_MEMBER_BODY, inbound.reply_buffer());
+            }
+            PeerQuery::Page(page) => inbound.set_admin_query(AdminQuery { signer, remote_ip, page }),
+        }
+    }
+
+    /// Admits a peer, unless its key is wrong or its connection is stale. The peer listens at
+    /// `address`.
+    fn admit(
+        &mut self,
+        verified: &VerifiedHello,
+        address: Option<SocketAddr>,
+    ) -> Result<(), &'static str> {
+        let Hello { from, peer_state, .. } = verified.hello;
+        let key = verified.key;
+        if self.members.has_wrong_key(from, key) {
+            return Err(
+                "it claims to be a member, but does not have the key that the configuration \
+                 records for that member: if the file `key` of that member's data directory was \
+                 lost, format a new directory and replace the member",
+            );
+        }
+
+        self.latest_connections.record(verified, |member| self.inbounds.is_connected(member))?;
+        self.reporter.notify_order(PeerOut::Hello { from, peer_state, key });
+
+        // A peer that has just connected is probably reachable.
+        self.links.dial_now(from.id);
+        if let Some(address) = address {
+            self.links.link_to_non_member(from.id, address, key);
+        }
+        Ok(())
+    }
+
+    /// Replaces the link to a member that has restarted without closing its connections, for
+    /// example after a power loss. Until it timed out, the old link would lose all messages,
+    /// including the keep-alives of sessions.
+    fn redial_if_restarted(&mut self, now: Nanos, sender: Sender, net: &mut impl Net) {
+        if self.inbounds.has_earlier_boot(sender)
+            && !self.members.is_non_member(sender.member)
+            && let Some(conn) = self.links.conn(sender.node_id())
+        {
+            net.close(conn);
+            self.links.on_lost(now, sender.node_id(), false, &self.local, &mut self.reporter);
+        }
+    }
+
+    fn keep_inbound(&mut self, conn: ConnId, mut inbound: Inbound, net: &mut impl Net) {
+        inbound.flush_reply(conn, net);
+        let admin_query = inbound.take_admin_query();
+        let is_non_member = inbound.is_from(|sender| self.members.is_non_member(sender.member));
+        self.inbounds.put_back(conn, inbound);
+
+        if is_non_member {
+            while let Some(evicted) = self.inbounds.evict_non_member(&self.members, net) {
+                self.on_inbound_closed(&evicted, net);
+            }
+        }
+        if let Some(query) = admin_query {
+            self.admin.forward(conn, query);
+        }
+    }
+
+    fn reject_inbound(
+        &mut self,
+        now: Nanos,
+        conn: ConnId,
+        inbound: &Inbound,
+        reason: &'static str,
+        net: &mut impl Net,
+    ) {
+        self.needs_turn = true;
+        let peer = inbound.sender().map(|sender| sender.member);
+        self.reporter.on_invalid_input(now, inbound.remote().ip, peer, reason);
+
+        self.inbounds.remove(conn);
+        net.close(conn);
+        self.on_inbound_closed(inbound, net);
+    }
+
+    /// Removes the link to a non-member whose last connection has closed.
+    fn on_inbound_closed(&mut self, inbound: &Inbound, net: &mut impl Net) {
+        if let Some(sender) = inbound.sender()
+            && self.inbounds.find_sender(sender.node_id()).is_none()
+        {
+            self.links.remove_non_member(sender.node_id(), &mut self.reporter, net);
+        }
+    }
+
+    // Status.
 
     pub fn is_blocked_on_send(&self) -> bool {
-        self.is_blocked_on_send || self.lookups.is_blocked_on_send()
+        self.links.is_blocked_on_send() || self.lookups.is_blocked_on_send()
     }
 
     /// Whether the link to node `id` is up.
     pub fn is_link_up(&self, id: NodeId) -> bool {
-        self.links.get(&id).is_some_and(|link| matches!(link.state, LinkState::Up(_)))
+        self.links.is_up(id)
+    }
+
+    /// The boot count of this member's newest connection. A connection with a lower count is
+    /// rejected.
+    pub fn latest_boot(&self, member: MemberId) -> Option<BootCount> {
+        self.latest_connections.boot(member)
+    }
+
+    /// The counters for the metrics page. Any thread may read them.
+    pub fn counters(&self) -> Arc<PeerCounters> {
+        self.reporter.counters()
+    }
+
+    /// The traffic counters of each peer, indexed by node id. Any thread may read them.
+    pub fn traffic(&self) -> Arc<[Traffic]> {
+        self.reporter.traffic()
+    }
+
+    /// The round-trip histograms, indexed by node id. Any thread may read them.
+    pub fn round_trips(&self) -> Arc<[Buckets]> {
+        self.reporter.round_trips()
     }
 
     /// Describes the state of each link, for diagnostics.
     pub fn describe_links(&self) -> String {
-        let link = |(id, link): (&NodeId, &Link)| {
-            format!(
-                "{id}: {:?}, {} bytes wait, in flight {}",
-                link.state,
-                link.outbox.len(),
-                link.is_sending
-            )
-        };
-        self.links.iter().map(link).collect::<Vec<_>>().join("; ")
+        self.links.describe()
     }
 }

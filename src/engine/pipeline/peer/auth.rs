@@ -19,14 +19,12 @@
 
 use std::sync::Arc;
 
-use quorate_base::ports::Net;
-use quorate_base::{ClusterId, ConnId, Fingerprint, Nanos, NodeId};
+use quorate_base::{Fingerprint, NodeId};
 use quorate_replica::{Hello, KeySignature};
 use ring::hmac;
 
 use super::dir_key::{DirKey, verify_signature};
 use super::secrets::{Nonce, Secrets};
-use crate::peer::{AUTH_TIMEOUT, Inbound, LinkState, OPTIONAL_AUTH_TIMEOUT, Peers};
 
 const CHALLENGE_MAGIC: &[u8; 8] = b"quorate?";
 pub(super) const RESPONSE_MAGIC: &[u8; 8] = b"quorate!";
@@ -43,6 +41,34 @@ const CHALLENGE_LEN: usize = 72;
 /// bytes follows if the hello was signed.
 const RESPONSE_LEN: usize = 40;
 const SIGNATURE_LEN: usize = 64;
+
+const BAD_SIGNATURE: &str = "its signature does not match the key that it presents";
+
+/// A caller's hello, and the nonce that this node has challenged it with.
+#[derive(Debug)]
+pub(super) struct Challenge {
+    hello: Hello,
+    nonce: Nonce,
+}
+
+/// A hello whose proof and signature are valid.
+#[derive(Debug, PartialEq)]
+pub(super) struct VerifiedHello {
+    pub hello: Hello,
+    /// The fingerprint of the caller's key, if the caller has signed.
+    pub key: Option<Fingerprint>,
+}
+
+impl VerifiedHello {
+    /// Verifies the signature of a hello when no challenge follows.
+    pub fn from_signature(hello: Hello) -> Result<VerifiedHello, &'static str> {
+        let verify = |signed| {
+            verify_signature(&signed, "hello", &[&signed_bytes(&hello)]).ok_or(BAD_SIGNATURE)
+        };
+        let key = hello.signature.map(verify).transpose()?;
+        Ok(VerifiedHello { hello, key })
+    }
+}
 
 /// This node's credentials.
 #[derive(Debug)]
@@ -77,6 +103,16 @@ impl Authenticator {
         }
     }
 
+    /// The fingerprint of this node's key.
+    pub(super) fn fingerprint(&self) -> Option<Fingerprint> {
+        self.key.as_deref().map(DirKey::fingerprint)
+    }
+
+    /// Whether this node has a secret, but also accepts peers without one.
+    pub(super) fn is_secret_optional(&self) -> bool {
+        self.secrets.as_ref().is_some_and(|secrets| secrets.is_optional)
+    }
+
     /// Returns a nonce that never repeats and cannot be predicted.
     pub fn next_nonce(&mut self) -> Nonce {
         self.nonce_count += 1;
@@ -90,6 +126,8 @@ impl Authenticator {
         nonce[CALLEE_MAGIC.len()] = node_id.0;
         nonce
     }
+
+    // The caller's side.
 
     /// Adds the nonce and the signature to a hello.
     pub fn sign_hello(&mut self, mut hello: Hello) -> Hello {
@@ -109,30 +147,9 @@ impl Authenticator {
         self.add_signature(Hello { nonce: Some(nonce), ..hello })
     }
 
-    fn is_recipient(&self, hello: &Hello) -> bool {
-        let prefix = recipient_prefix(self.key.as_ref().map(|key| key.fingerprint()));
-        hello
-            .nonce
-            .is_none_or(|nonce| !nonce.starts_with(RECIPIENT_MAGIC) || nonce.starts_with(&prefix))
-    }
-
     fn add_signature(&self, mut hello: Hello) -> Hello {
         hello.signature = self.key.as_ref().map(|key| key.sign("hello", &[&signed_bytes(&hello)]));
         hello
-    }
-
-    /// Writes the challenge to a caller that has sent a nonce.
-    fn write_challenge(
-        secrets: &Secrets,
-        cluster: ClusterId,
-        peer_nonce: &Nonce,
-        local_nonce: &Nonce,
-        out: &mut Vec<u8>,
-    ) {
-        let proof = secrets.prove(b"called", &[&cluster.0.to_le_bytes(), peer_nonce, local_nonce]);
-        [CHALLENGE_MAGIC, &local_nonce[..], &proof]
-            .iter()
-            .for_each(|part| out.extend_from_slice(part));
     }
 
     /// Returns the response to `challenge`, and whether the callee's proof used this node's first
@@ -146,6 +163,7 @@ impl Authenticator {
         let (magic, rest) = challenge.split_at(8);
         let (peer_nonce, proof) = rest.split_at(32);
         let local_nonce = hello.nonce.as_ref().expect("a node with a secret shows a nonce");
+
         let parts: [&[u8]; 3] = [&hello.cluster.0.to_le_bytes(), local_nonce, peer_nonce];
         let matched_secret =
             self.secrets.as_ref().and_then(|secrets| secrets.verify(b"called", &parts, proof));
@@ -155,29 +173,73 @@ impl Authenticator {
         if peer_nonce.strip_prefix(CALLEE_MAGIC).is_some_and(|rest| rest[0] != hello.to.0) {
             return Err("the process at the dialled address has relayed the proof of another node");
         }
+
         let parts: [&[u8]; 3] = [local_nonce, peer_nonce, &hello.auth_input()];
         let mut response = [RESPONSE_MAGIC, &matched_secret.prove(b"caller", &parts)[..]].concat();
         response.extend(self.key.iter().flat_map(|key| key.sign("caller", &parts).signature));
         Ok(Some((response, matched_secret.is_first)))
     }
 
-    /// Consumes and verifies the response to the challenge that carried `local_nonce`. Returns
-    /// `Ok(None)` if more input is needed. Otherwise the inner `Option` holds the fingerprint of
-    /// the caller's key, if the caller has signed.
-    fn verify_response(
-        secrets: &Secrets,
-        hello: &Hello,
-        local_nonce: &Nonce,
+    // The callee's side.
+
+    /// Fails if the hello was signed with `sign_hello_for` for another node.
+    pub(super) fn check_recipient(&self, hello: &Hello) -> Result<(), &'static str> {
+        if let Some(nonce) = hello.nonce
+            && nonce.starts_with(RECIPIENT_MAGIC)
+            && !nonce.starts_with(&recipient_prefix(self.fingerprint()))
+        {
+            return Err(
+                "its hello is meant for a node with another key; check for another process with \
+                 this node's id",
+            );
+        }
+        Ok(())
+    }
+
+    /// Writes a challenge to `out` if both sides have a secret. Returns `Ok(None)` if the caller
+    /// needs no proof. The hello must name this cluster, and this node as the callee.
+    pub(super) fn challenge(
+        &mut self,
+        hello: Hello,
+        out: &mut Vec<u8>,
+    ) -> Result<Option<Challenge>, &'static str> {
+        let Some(secrets) = self.secrets.clone() else { return Ok(None) };
+        let peer_nonce = match hello.nonce {
+            Some(peer_nonce) => peer_nonce,
+            None if secrets.is_optional => return Ok(None),
+            None => {
+                return Err(
+                    "it does not offer to prove that it has the cluster's secret (--peer-secret)",
+                );
+            }
+        };
+
+        let nonce = self.callee_nonce(hello.to);
+        let proof = secrets.prove(b"called", &[&hello.cluster.0.to_le_bytes(), &peer_nonce, &nonce]);
+        out.extend_from_slice(CHALLENGE_MAGIC);
+        out.extend_from_slice(&nonce);
+        out.extend_from_slice(&proof);
+        Ok(Some(Challenge { hello, nonce }))
+    }
+
+    /// Consumes and verifies the response to a challenge. Returns `Ok(None)` if more input is
+    /// needed.
+    pub(super) fn verify_response(
+        &self,
+        Challenge { hello, nonce }: &Challenge,
         input: &mut &[u8],
-    ) -> Result<Option<Option<Fingerprint>>, &'static str> {
+    ) -> Result<Option<VerifiedHello>, &'static str> {
+        let secrets = self.secrets.as_ref().expect("a challenge requires a secret");
         let length = RESPONSE_LEN + hello.signature.map_or(0, |_| SIGNATURE_LEN);
         let Some((response, rest)) = input.split_at_checked(length) else { return Ok(None) };
+
         let (magic, proof) = response[..RESPONSE_LEN].split_at(8);
         let peer_nonce = hello.nonce.as_ref().expect("only a caller with a nonce is challenged");
-        let parts: [&[u8]; 3] = [peer_nonce, local_nonce, &hello.auth_input()];
+        let parts: [&[u8]; 3] = [peer_nonce, nonce, &hello.auth_input()];
         if magic != RESPONSE_MAGIC || secrets.verify(b"caller", &parts, proof).is_none() {
             return Err("it does not have this cluster's secret");
         }
+
         let key = match (&hello.signature, response[RESPONSE_LEN..].first_chunk()) {
             (Some(signed), Some(signature)) => {
                 let signed = KeySignature { signature: *signature, ..*signed };
@@ -185,170 +247,15 @@ impl Authenticator {
             }
             _ => None,
         };
+
         *input = rest;
-        Ok(Some(key))
+        Ok(Some(VerifiedHello { hello: *hello, key }))
     }
 }
-
-const BAD_SIGNATURE: &str = "its signature does not match the key that it presents";
 
 /// The bytes that a hello's signature covers.
 fn signed_bytes(hello: &Hello) -> Vec<u8> {
     [&hello.nonce.unwrap_or_default()[..], &hello.auth_input()].concat()
-}
-
-/// Verifies the signature of a hello when no challenge follows. Returns the fingerprint of the
-/// signing key, if the hello is signed.
-fn verify_hello(hello: &Hello) -> Result<Option<Fingerprint>, &'static str> {
-    let Some(signed) = &hello.signature else { return Ok(None) };
-    verify_signature(signed, "hello", &[&signed_bytes(hello)]).ok_or(BAD_SIGNATURE).map(Some)
-}
-
-impl Peers {
-    pub(super) fn on_dialled(&mut self, now: Nanos, id: NodeId, conn: ConnId, net: &mut impl Net) {
-        self.connection_count += 1;
-        let hello = Hello {
-            cluster: self.cluster,
-            from: self.member_id,
-            to: id,
-            peer_state: self.peer_state,
-            connection_seq: self.connection_count,
-            address: self.address.or(self.listen_addr),
-            nonce: None,
-            signature: None,
-        };
-        let link = self.links.get_mut(&id).expect("found by its token");
-        let hello = if link.is_non_member {
-            self.auth.sign_hello_for(hello, link.recipient)
-        } else {
-            self.auth.sign_hello(hello)
-        };
-        link.state = LinkState::Up(conn);
-        link.outbox.clear();
-        link.is_sending = true;
-        link.has_sent_address = self.address.is_some();
-        let mut buffer = std::mem::take(&mut link.spare_buffer);
-        buffer.clear();
-        hello.encode(&mut buffer);
-        net.send(conn, buffer);
-        if let Some(secrets) = &self.auth.secrets {
-            let timeout = if secrets.is_optional && !link.has_secret {
-                OPTIONAL_AUTH_TIMEOUT
-            } else {
-                AUTH_TIMEOUT
-            };
-            link.state = LinkState::Authenticating { conn, deadline: now.plus(timeout) };
-            link.handshake = Some((hello, Vec::new()));
-        } else {
-            self.activate_link(id, conn, Vec::new());
-        }
-    }
-
-    /// Handles bytes received on an outbound link, where the peer only ever sends a challenge.
-    /// Returns false if `conn` is not a link.
-    pub(super) fn on_challenge_bytes(
-        &mut self,
-        now: Nanos,
-        conn: ConnId,
-        bytes: &[u8],
-        net: &mut impl Net,
-    ) -> bool {
-        let Some(id) = self.node_by_conn(conn) else { return false };
-        let link = self.links.get_mut(&id).expect("found by its connection");
-        link.has_secret = true;
-        let Some((hello, challenge)) = &mut link.handshake else { return true };
-        challenge.extend_from_slice(bytes);
-        match self.auth.respond(hello, challenge) {
-            Ok(None) => {}
-            Ok(Some((response, is_first))) => {
-                if !is_first
-                    && let Some(suppressed) =
-                        self.log_throttle.record(now, "older secret", link.ip())
-                {
-                    tracing::warn!(peer = %id, address = link.address, suppressed, "the peer \
-                        authenticated with a later secret of this node's --peer-secret, not with \
-                        the first");
-                }
-                self.activate_link(id, conn, response);
-            }
-            Err(error) => {
-                if let Some(suppressed) = self.log_throttle.record(now, error, link.ip()) {
-                    tracing::warn!(peer = %id, address = link.address, error, suppressed, "a link is closed");
-                }
-                net.close(conn);
-                self.on_link_lost(now, id, false);
-            }
-        }
-        true
-    }
-
-    /// Reads and verifies the hello of a node that has dialled this node. Returns the hello and the
-    /// fingerprint of the caller's key, or `Ok(None)` if more input is needed.
-    pub(super) fn read_hello(
-        &mut self,
-        inbound: &mut Inbound,
-        input: &mut &[u8],
-    ) -> Result<Option<(Hello, Option<Fingerprint>)>, &'static str> {
-        // The first call reads the hello. If both sides have a secret, that call sends a challenge,
-        // and a later call reads the response.
-        if inbound.challenge.is_none() {
-            let Some(hello) = Hello::decode(input)? else { return Ok(None) };
-            if !self.is_certificate_valid_for(
-                inbound.identity.as_deref(),
-                hello.from.id,
-                inbound.address,
-            ) {
-                return Err(
-                    "its certificate does not name the node that it claims to be, or that node's \
-                     host",
-                );
-            }
-            if hello.cluster != self.cluster {
-                return Err("it belongs to another cluster");
-            }
-            if hello.from.id == self.member_id.id {
-                return Err(
-                    "it claims to be this node: another process runs with this node's id, stop it",
-                );
-            }
-            if hello.to != self.member_id.id {
-                return Err(
-                    "it expects another node at this address; check the members' addresses",
-                );
-            }
-            if !self.auth.is_recipient(&hello) {
-                return Err(
-                    "its hello is meant for a node with another key; check for another process \
-                     with this node's id",
-                );
-            }
-            let is_optional = self.auth.secrets.as_ref().is_none_or(|secrets| secrets.is_optional);
-            let peer_nonce = match hello.nonce.filter(|_| self.auth.secrets.is_some()) {
-                Some(peer_nonce) => peer_nonce,
-                None if is_optional => return Ok(Some((hello, verify_hello(&hello)?))),
-                None => {
-                    return Err("it does not offer to prove that it has the cluster's secret \
-                         (--peer-secret)");
-                }
-            };
-            let local_nonce = self.auth.callee_nonce(self.member_id.id);
-            let secrets = self.auth.secrets.as_ref().expect("a challenge requires a secret");
-            Authenticator::write_challenge(
-                secrets,
-                self.cluster,
-                &peer_nonce,
-                &local_nonce,
-                &mut inbound.reply,
-            );
-            inbound.challenge = Some((hello, local_nonce));
-        }
-        let (Some((hello, local_nonce)), Some(secrets)) = (&inbound.challenge, &self.auth.secrets)
-        else {
-            return Ok(None);
-        };
-        Ok(Authenticator::verify_response(secrets, hello, local_nonce, input)?
-            .map(|key| (*hello, key)))
-    }
 }
 
 #[cfg(test)]
@@ -373,29 +280,19 @@ mod tests {
     ) -> Result<(), &'static str> {
         let mut caller = authenticator(caller, 1);
         let mut callee = authenticator(callee, 2);
-        let mut hello = caller.sign_hello(hello(2, 3));
-        let local_nonce = callee.next_nonce();
-        let mut challenge = Vec::new();
-        let secrets = callee.secrets.as_ref().unwrap();
-        Authenticator::write_challenge(
-            secrets,
-            hello.cluster,
-            &hello.nonce.unwrap(),
-            &local_nonce,
-            &mut challenge,
-        );
-        assert_eq!(caller.respond(&hello, &challenge[..71]), Ok(None));
-        let (response, _) = caller.respond(&hello, &challenge)?.unwrap();
-        tamper(&mut hello);
-        assert_eq!(
-            Authenticator::verify_response(secrets, &hello, &local_nonce, &mut &response[..103]),
-            Ok(None)
-        );
+        let hello = caller.sign_hello(hello(2, 3));
+        let mut bytes = Vec::new();
+        let mut challenge = callee.challenge(hello, &mut bytes)?.expect("both have a secret");
+
+        assert_eq!(caller.respond(&hello, &bytes[..71]), Ok(None));
+        let (response, _) = caller.respond(&hello, &bytes)?.unwrap();
+
+        tamper(&mut challenge.hello);
+        assert_eq!(callee.verify_response(&challenge, &mut &response[..103]), Ok(None));
         let with_trailer = [&response[..], b"x"].concat();
         let mut input = &with_trailer[..];
-        let key = Authenticator::verify_response(secrets, &hello, &local_nonce, &mut input)?
-            .expect("a complete response");
-        assert_eq!((key, input), (caller.key.map(|key| key.fingerprint()), &b"x"[..]));
+        let verified = callee.verify_response(&challenge, &mut input)?.expect("a complete response");
+        assert_eq!((verified.key, input), (caller.fingerprint(), &b"x"[..]));
         Ok(())
     }
 
@@ -423,9 +320,10 @@ mod tests {
     fn a_hello_without_a_challenge_is_signed_as_a_whole() {
         let mut auth = Authenticator { secrets: None, ..authenticator(OLD_SECRET, 1) };
         let hello = auth.sign_hello(hello(2, 3));
-        assert_eq!(verify_hello(&hello), Ok(auth.key.map(|key| key.fingerprint())));
-        assert_eq!(verify_hello(&Hello { connection_seq: 4, ..hello }), Err(BAD_SIGNATURE));
-        assert_eq!(verify_hello(&Hello { signature: None, ..hello }), Ok(None));
+        let verify_hello = |hello| VerifiedHello::from_signature(hello).map(|verified| verified.key);
+        assert_eq!(verify_hello(hello), Ok(auth.fingerprint()));
+        assert_eq!(verify_hello(Hello { connection_seq: 4, ..hello }), Err(BAD_SIGNATURE));
+        assert_eq!(verify_hello(Hello { signature: None, ..hello }), Ok(None));
     }
 
     /// In each step of a rotation, some nodes already have the new list of secrets and other nodes

@@ -1,246 +1,190 @@
-//! Handles the connections that other nodes have dialled. This node receives messages on them.
+//! A connection that another node has dialled. This node receives messages on it.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use quorate_base::ports::Net;
 use quorate_base::{BootCount, ConnId, Fingerprint, Identity, MemberId, Nanos, NodeId};
-use quorate_replica::{FRAME_MAX, HELLO_MAX, Hello, Msg};
+use quorate_replica::{FRAME_MAX, HELLO_MAX, Hello};
 
-use super::link::LinkState;
-use super::queries::{AdminQuery, QueryState};
-use super::secrets::Nonce;
-use super::{INCARNATIONS_MAX, PeerOut, Peers, members};
+use super::auth::{Authenticator, Challenge, VerifiedHello};
+use super::members::Members;
+use super::query_server::{AdminQuery, QueryProgress, QueryState};
 
-/// A connection that a peer has dialled to send messages to this node.
+/// What the transport knows about a caller.
 #[derive(Debug, Default)]
-pub struct Inbound {
-    pub sender: Option<MemberId>,
+pub struct Remote {
+    pub ip: Option<IpAddr>,
+    /// The identity from the peer's certificate, or `None` if the connection is not encrypted.
+    pub identity: Option<Arc<Identity>>,
+}
+
+impl Remote {
+    /// Replaces an unspecified IP address with the connection's source address. A node whose
+    /// address is a host name announces only its port.
+    pub fn effective_address(&self, announced: Option<SocketAddr>) -> Option<SocketAddr> {
+        let announced = announced?;
+        let ip = self.ip.filter(|_| announced.ip().is_unspecified()).unwrap_or(announced.ip());
+        Some(SocketAddr::new(ip, announced.port()))
+    }
+}
+
+/// A caller whose hello was verified and admitted.
+#[derive(Clone, Copy, Debug)]
+pub struct Sender {
+    pub member: MemberId,
     pub boot: BootCount,
     /// The verified key of the peer's data directory.
     pub key: Option<Fingerprint>,
-    pub address: Option<IpAddr>,
-    /// The identity from the peer's certificate, or `None` if the connection is not encrypted.
-    pub identity: Option<Arc<Identity>>,
-    pub accepted_at: Nanos,
-    pub partial_frame: Vec<u8>,
-    /// The peer's hello, and the nonce that it was challenged with.
-    pub challenge: Option<(Hello, Nonce)>,
+}
+
+impl Sender {
+    pub fn node_id(self) -> NodeId {
+        self.member.id
+    }
+}
+
+/// An accepted connection. It has a sender only after a verified hello, and buffers at most one
+/// incomplete frame.
+#[derive(Debug, Default)]
+pub struct Inbound {
+    remote: Remote,
+    accepted_at: Nanos,
+    sender: Option<Sender>,
+    partial_frame: Vec<u8>,
+    /// The challenge that the caller must respond to.
+    challenge: Option<Challenge>,
     /// The state of the `PeerQuery`, if the peer has sent one instead of a hello.
-    pub query_state: QueryState,
+    query_state: QueryState,
     /// A query that has yet to be forwarded to the admin port.
-    pub admin_query: Option<AdminQuery>,
+    admin_query: Option<AdminQuery>,
     /// Output that waits for the send in flight to complete.
-    pub reply: Vec<u8>,
-    pub is_sending: bool,
+    reply: Vec<u8>,
+    is_sending: bool,
 }
 
 impl Inbound {
+    pub fn new(now: Nanos, remote: Remote) -> Inbound {
+        Inbound { remote, accepted_at: now, ..Inbound::default() }
+    }
+
+    pub fn remote(&self) -> &Remote {
+        &self.remote
+    }
+
+    pub fn accepted_at(&self) -> Nanos {
+        self.accepted_at
+    }
+
+    pub fn sender(&self) -> Option<Sender> {
+        self.sender
+    }
+
+    /// Whether the connection has a sender, and `predicate` selects it.
+    pub fn is_from(&self, predicate: impl FnOnce(Sender) -> bool) -> bool {
+        self.sender.is_some_and(predicate)
+    }
+
+    /// The memory for the incomplete frame.
+    pub fn buffer_bytes(&self) -> usize {
+        self.partial_frame.capacity()
+    }
+
+    // Input.
+
+    /// Passes the unread input to `consume`, and keeps what it leaves for the next call.
+    pub fn receive(
+        &mut self,
+        bytes: &[u8],
+        consume: impl FnOnce(&mut Inbound, &mut &[u8]) -> Result<(), &'static str>,
+    ) -> Result<(), &'static str> {
+        if self.partial_frame.is_empty() {
+            let mut input = bytes;
+            consume(self, &mut input)?;
+            self.partial_frame.extend_from_slice(input);
+        } else {
+            let mut buffer = std::mem::take(&mut self.partial_frame);
+            buffer.extend_from_slice(bytes);
+            let mut input = &buffer[..];
+            consume(self, &mut input)?;
+
+            let consumed = buffer.len() - input.len();
+            buffer.drain(..consumed);
+            self.partial_frame = buffer;
+        }
+
+        if self.partial_frame.len() > FRAME_MAX + HELLO_MAX {
+            return Err("a frame exceeds the size limit");
+        }
+        Ok(())
+    }
+
+    /// Reads and authenticates a query, if the caller sends one before its hello.
+    pub fn read_query(
+        &mut self,
+        input: &mut &[u8],
+        node_id: NodeId,
+        members: &Members,
+        auth: &mut Authenticator,
+    ) -> Result<QueryProgress, &'static str> {
+        let identity = self.remote.identity.as_deref();
+        self.query_state.read(input, identity, node_id, members, auth, &mut self.reply)
+    }
+
+    /// Reads and verifies the caller's hello. Returns `Ok(None)` if more input is needed. `check`
+    /// may reject the hello before any proof is verified.
+    ///
+    /// The first call reads the hello. If both sides have a secret, that call sends a challenge,
+    /// and a later call reads the response.
+    pub fn read_hello(
+        &mut self,
+        input: &mut &[u8],
+        auth: &mut Authenticator,
+        check: impl FnOnce(&Hello, &Remote) -> Result<(), &'static str>,
+    ) -> Result<Option<VerifiedHello>, &'static str> {
+        if let Some(challenge) = &self.challenge {
+            return auth.verify_response(challenge, input);
+        }
+
+        let Some(hello) = Hello::decode(input)? else { return Ok(None) };
+        check(&hello, &self.remote)?;
+        auth.check_recipient(&hello)?;
+
+        match auth.challenge(hello, &mut self.reply)? {
+            Some(challenge) => auth.verify_response(self.challenge.insert(challenge), input),
+            None => VerifiedHello::from_signature(hello).map(Some),
+        }
+    }
+
+    pub fn identify(&mut self, verified: &VerifiedHello) {
+        let Hello { from, peer_state, .. } = verified.hello;
+        self.sender = Some(Sender { member: from, boot: peer_state.boot, key: verified.key });
+    }
+
+    pub fn set_admin_query(&mut self, query: AdminQuery) {
+        self.admin_query = Some(query);
+    }
+
+    pub fn take_admin_query(&mut self) -> Option<AdminQuery> {
+        self.admin_query.take()
+    }
+
+    // Output.
+
+    /// The bytes for the next `flush_reply`.
+    pub fn reply_buffer(&mut self) -> &mut Vec<u8> {
+        &mut self.reply
+    }
+
     pub fn flush_reply(&mut self, conn: ConnId, net: &mut impl Net) {
         if !self.is_sending && !self.reply.is_empty() {
             self.is_sending = true;
             net.send(conn, std::mem::take(&mut self.reply));
         }
     }
-}
 
-fn has_wrong_key(
-    keys: &[(MemberId, Fingerprint)],
-    from: MemberId,
-    key: Option<Fingerprint>,
-) -> bool {
-    keys.iter().any(|(member, recorded_key)| *member == from && Some(*recorded_key) != key)
-}
-
-impl Peers {
-    pub(super) fn process_bytes(
-        &mut self,
-        inbound: &mut Inbound,
-        bytes: &[u8],
-    ) -> Result<(), &'static str> {
-        if inbound.partial_frame.is_empty() {
-            let mut input = bytes;
-            self.process_frames(inbound, &mut input)?;
-            inbound.partial_frame.extend_from_slice(input);
-        } else {
-            inbound.partial_frame.extend_from_slice(bytes);
-            let partial_frame = std::mem::take(&mut inbound.partial_frame);
-            let mut input = &partial_frame[..];
-            self.process_frames(inbound, &mut input)?;
-            let consumed = partial_frame.len() - input.len();
-            inbound.partial_frame = partial_frame;
-            inbound.partial_frame.drain(..consumed);
-        }
-        if inbound.partial_frame.len() > FRAME_MAX + HELLO_MAX {
-            Err("a frame exceeds the size limit")
-        } else {
-            Ok(())
-        }
+    pub fn on_sent(&mut self, conn: ConnId, net: &mut impl Net) {
+        self.is_sending = false;
+        self.flush_reply(conn, net);
     }
-
-    fn process_frames(
-        &mut self,
-        inbound: &mut Inbound,
-        input: &mut &[u8],
-    ) -> Result<(), &'static str> {
-        let from = match inbound.sender {
-            Some(from) => from,
-            None => {
-                if self.handle_query(inbound, input)? {
-                    return Ok(());
-                }
-                let Some((mut hello, key)) = self.read_hello(inbound, input)? else {
-                    return Ok(());
-                };
-                hello.address = hello
-                    .address
-                    .map(|announced| members::effective_address(announced, inbound.address));
-                self.admit(&hello, key)?;
-                inbound.sender = Some(hello.from);
-                inbound.boot = hello.peer_state.boot;
-                inbound.key = key;
-                hello.from
-            }
-        };
-        let is_non_member = self.is_non_member(from);
-        let mut remaining_bytes = input.len();
-        while let Some(msg) = Msg::decode(input)? {
-            if is_non_member {
-                self.charge_non_member(
-                    &msg,
-                    std::mem::replace(&mut remaining_bytes, input.len()) - input.len(),
-                )?;
-            }
-            self.stats.on_received(from.id, &msg);
-            self.notify_order(PeerOut::Message { from, key: inbound.key, msg });
-        }
-        Ok(())
-    }
-
-    /// Admits a peer, unless its key is wrong or its connection is stale. `key` is the key that the
-    /// peer authenticated with.
-    fn admit(&mut self, hello: &Hello, key: Option<Fingerprint>) -> Result<(), &'static str> {
-        if has_wrong_key(&self.keys, hello.from, key) {
-            return Err(
-                "it claims to be a member, but does not have the key that the configuration \
-                 records for that member: if the file `key` of that member's data directory was \
-                 lost, format a new directory and replace the member",
-            );
-        }
-        let connection_version = (hello.peer_state.boot, hello.connection_seq);
-        let existing_index =
-            self.latest_connections.iter().position(|(sender, ..)| *sender == hello.from);
-        // Reject a stale connection only if the newer connection had the same key. Otherwise an
-        // impostor with another key could lock the member out.
-        if existing_index.is_some_and(|index| {
-            connection_version < self.latest_connections[index].1
-                && key == self.latest_connections[index].2
-        }) {
-            return Err(
-                "it has a newer connection, or its data directory was restored from an old copy: \
-                 if it stays unreachable, format a new directory and replace the member",
-            );
-        }
-        // When the list is full, evict the oldest entry, preferring peers that are no longer
-        // connected.
-        let is_disconnected = |(sender, ..): &(MemberId, _, _)| {
-            !self.inbounds.values().any(|inbound| inbound.sender == Some(*sender))
-        };
-        let is_full = self.latest_connections.len() >= INCARNATIONS_MAX;
-        let evict_index = existing_index.or_else(|| {
-            is_full.then(|| self.latest_connections.iter().position(is_disconnected).unwrap_or(0))
-        });
-        if let Some(index) = evict_index {
-            self.latest_connections.remove(index);
-        }
-        self.latest_connections.push((hello.from, connection_version, key));
-        self.notify_order(PeerOut::Hello { from: hello.from, peer_state: hello.peer_state, key });
-        // A peer that has just connected is probably reachable, so dial it now.
-        if let Some(link) = self.links.get_mut(&hello.from.id)
-            && let LinkState::Down { dial_at } | LinkState::Dialling { redial_at: dial_at, .. } =
-                &mut link.state
-        {
-            *dial_at = Nanos(0);
-        }
-        if let Some(address) = hello.address {
-            self.link_to_non_member(hello.from.id, address, key);
-        }
-        Ok(())
-    }
-
-    /// The boot count of this member's newest connection. A connection with a lower count is
-    /// rejected.
-    pub fn latest_boot(&self, member: MemberId) -> Option<BootCount> {
-        self.latest_connections
-            .iter()
-            .find(|(sender, ..)| *sender == member)
-            .map(|(_, (boot, _), _)| *boot)
-    }
-
-    /// Replaces the link to a member that has restarted without closing its connections, for
-    /// example after a power loss. Until it timed out, the old link would lose all messages,
-    /// including the keep-alives of sessions.
-    pub(super) fn redial_if_restarted(
-        &mut self,
-        now: Nanos,
-        from: MemberId,
-        boot: BootCount,
-        net: &mut impl Net,
-    ) {
-        let has_stale_inbound =
-            self.inbounds.values().any(|old| old.sender == Some(from) && old.boot < boot);
-        if has_stale_inbound
-            && !self.is_non_member(from)
-            && let Some(conn) = self.links.get(&from.id).and_then(|link| link.state.conn())
-        {
-            net.close(conn);
-            self.on_link_lost(now, from.id, false);
-        }
-    }
-
-    /// Closes the earlier connections of a member that has connected again. Their remaining
-    /// messages would arrive after newer ones, and the promises of an election are valid only if
-    /// messages arrive in the order in which they were sent.
-    pub(super) fn close_older_connections(&mut self, from: MemberId, net: &mut impl Net) {
-        close_matching(&mut self.inbounds, net, |inbound| inbound.sender == Some(from));
-    }
-
-    /// Closes the connections whose peers did not authenticate with the key that is now recorded
-    /// for them. Such a connection was admitted before this node knew the key.
-    pub(super) fn close_wrong_key_connections(&mut self, net: &mut impl Net) {
-        close_matching(&mut self.inbounds, net, |inbound| {
-            inbound.sender.is_some_and(|from| has_wrong_key(&self.keys, from, inbound.key))
-        });
-    }
-
-    pub(super) fn disconnect(&mut self, id: NodeId, net: &mut impl Net) {
-        close_matching(&mut self.inbounds, net, |inbound| {
-            inbound.sender.is_some_and(|from| from.id == id)
-        });
-    }
-
-    pub(super) fn on_inbound_closed(&mut self, inbound: &Inbound, net: &mut impl Net) {
-        let Some(id) = inbound.sender.map(|from| from.id) else { return };
-        if has_inbound_from(&self.inbounds, id)
-            || !self.links.get(&id).is_some_and(|link| link.is_non_member)
-        {
-            return;
-        }
-        self.remove_link(id, net);
-    }
-}
-
-/// Closes and removes the connections that `predicate` selects.
-fn close_matching(
-    inbounds: &mut BTreeMap<ConnId, Inbound>,
-    net: &mut impl Net,
-    predicate: impl Fn(&Inbound) -> bool,
-) {
-    inbounds.extract_if(.., |_, inbound| predicate(inbound)).for_each(|(conn, _)| net.close(conn));
-}
-
-/// Whether node `id` has an inbound connection to this node.
-pub fn has_inbound_from(inbounds: &BTreeMap<ConnId, Inbound>, id: NodeId) -> bool {
-    inbounds.values().any(|inbound| inbound.sender.is_some_and(|from| from.id == id))
 }

@@ -5,7 +5,6 @@
 use std::sync::Arc;
 
 use quorate_base::{Epoch, Nanos, NodeId};
-use quorate_doors::Traffic;
 use quorate_observe::Buckets;
 use quorate_replica::{Append, Msg};
 
@@ -21,56 +20,57 @@ const BUCKET_BOUNDS: &[Nanos] = &{
     bounds
 };
 
+/// Times at most one probe to each node. Both lists are indexed by node id.
 #[derive(Debug)]
 pub struct LinkStats {
-    pub now: Nanos,
-    /// The outstanding probe of each node, as (epoch, read round, send time).
-    pending_probes: Vec<Option<(Epoch, u64, Nanos)>>,
+    pending_probes: Vec<Option<Probe>>,
     round_trips: Arc<[Buckets]>,
-    /// The traffic counters of each peer, indexed by node id. Any thread may read them.
-    pub traffic: Arc<[Traffic]>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Probe {
+    epoch: Epoch,
+    read_round: u64,
+    sent_at: Nanos,
 }
 
 impl Default for LinkStats {
     fn default() -> LinkStats {
-        let node_ids = 0..=usize::from(u8::MAX);
         LinkStats {
-            now: Nanos(0),
-            pending_probes: node_ids.clone().map(|_| None).collect(),
-            traffic: node_ids.clone().map(|_| Traffic::default()).collect(),
-            round_trips: node_ids.map(|_| Buckets::new(BUCKET_BOUNDS)).collect(),
+            pending_probes: (0..=u8::MAX).map(|_| None).collect(),
+            round_trips: (0..=u8::MAX).map(|_| Buckets::new(BUCKET_BOUNDS)).collect(),
         }
     }
 }
 
 impl LinkStats {
-    /// The round-trip histograms, indexed by node. Any thread may read them.
     pub fn round_trips(&self) -> Arc<[Buckets]> {
         self.round_trips.clone()
     }
 
-    pub fn on_sent(&mut self, to: NodeId, msg: &Msg) {
-        let Msg::Append(Append { epoch, read_round, needs_response: true, .. }) = msg else {
+    pub fn on_sent(&mut self, now: Nanos, to: NodeId, msg: &Msg) {
+        let Msg::Append(Append { epoch, read_round, needs_response: true, .. }) = *msg else {
             return;
         };
-        let pending_probe = &mut self.pending_probes[usize::from(to.0)];
+
         // Read rounds restart in each epoch, so replace a probe from an older epoch.
-        if pending_probe.is_none_or(|(sent_epoch, ..)| sent_epoch < *epoch) {
-            *pending_probe = Some((*epoch, *read_round, self.now));
+        let pending_probe = &mut self.pending_probes[usize::from(to.0)];
+        if pending_probe.is_none_or(|probe| probe.epoch < epoch) {
+            *pending_probe = Some(Probe { epoch, read_round, sent_at: now });
         }
     }
 
-    pub fn on_received(&mut self, from: NodeId, msg: &Msg) {
+    pub fn on_received(&mut self, now: Nanos, from: NodeId, msg: &Msg) {
         let (Msg::AppendResponse { epoch, read_round, .. }
-        | Msg::HeartbeatResponse { epoch, read_round, .. }) = msg
+        | Msg::HeartbeatResponse { epoch, read_round, .. }) = *msg
         else {
             return;
         };
-        let pending_probe = &mut self.pending_probes[usize::from(from.0)];
-        if let Some((.., sent_at)) = pending_probe
-            .take_if(|(sent_epoch, sent_round, _)| sent_epoch == epoch && read_round >= sent_round)
-        {
-            self.round_trips[usize::from(from.0)].record(self.now.since(sent_at));
+
+        let index = usize::from(from.0);
+        let is_answered = |probe: &mut Probe| probe.epoch == epoch && read_round >= probe.read_round;
+        if let Some(probe) = self.pending_probes[index].take_if(is_answered) {
+            self.round_trips[index].record(now.since(probe.sent_at));
         }
     }
 
@@ -90,19 +90,16 @@ mod tests {
         const PEER: NodeId = NodeId(2);
         let mut stats = LinkStats::default();
         let send = |stats: &mut LinkStats, time: u64, epoch: u64, read_round: u64| {
-            stats.now = Nanos(time);
             let append = Append {
                 epoch: Epoch(epoch),
                 read_round,
                 needs_response: true,
                 ..Append::default()
             };
-            stats.on_sent(PEER, &Msg::Append(append));
+            stats.on_sent(Nanos(time), PEER, &Msg::Append(append));
         };
         let receive = |stats: &mut LinkStats, time: u64, epoch: u64, read_round: u64| {
-            stats.now = Nanos(time);
-            stats.on_received(
-                PEER,
+            stats.on_received(Nanos(time), PEER,
                 &Msg::HeartbeatResponse { epoch: Epoch(epoch), read_round, lease_ms: 0 },
             );
             let (_, count, seconds) = Buckets::aggregate(stats.round_trips[2..3].iter());

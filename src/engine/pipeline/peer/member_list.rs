@@ -10,7 +10,7 @@ use super::queries;
 /// fingerprint, and whether its incarnation is known. This information is not enough to impersonate
 /// a member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct MemberList(pub Membership);
+pub struct MemberList(pub(super) Membership);
 
 /// The value that the encoded list shows in place of every known incarnation.
 const REDACTED_INCARNATION: Incarnation = Incarnation(1);
@@ -26,8 +26,8 @@ impl MemberList {
         }
     }
 
-    pub(super) fn is_joining(&self) -> bool {
-        self.0.members().is_empty()
+    pub(super) fn config(&self) -> &Membership {
+        &self.0
     }
 
     /// Encodes the response: `cluster u128 | membership | this node's key 16`. A node of release
@@ -40,12 +40,14 @@ impl MemberList {
                 ..member.clone()
             }
         };
+
         let mut body = cluster.0.to_le_bytes().to_vec();
         Membership::new(self.0.members().iter().map(redact).collect()).encode(&mut body);
         if !self.0.has_keys() {
             body.push(0); // The number of keys, which `Membership::encode` omits in this case.
         }
         body.extend(key.iter().flat_map(|key| key.0));
+
         queries::encode_response(&body, out);
     }
 
@@ -62,11 +64,9 @@ impl MemberList {
             body.split_first_chunk::<16>().ok_or(queries::NOT_A_QUORATE_NODE)?;
         let members = Membership::decode(&mut rest)
             .ok_or("its member list has a format that this build does not support")?;
-        Ok((
-            ClusterId(u128::from_le_bytes(*cluster)),
-            members,
-            rest.first_chunk().copied().map(Fingerprint),
-        ))
+        let key = rest.first_chunk().copied().map(Fingerprint);
+
+        Ok((ClusterId(u128::from_le_bytes(*cluster)), members, key))
     }
 }
 

@@ -87,9 +87,13 @@ fn parse(text: &[u8]) -> Result<Arc<[hmac::Key]>, SecretsError> {
     let lines =
         text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).filter(|line| !line.is_empty());
     let lines: Vec<&[u8]> = lines.collect();
-    match lines.iter().find(|line| line.len() < SECRET_LEN_MIN) {
-        _ if lines.is_empty() => Err(SecretsError::Empty),
-        Some(short_line) => Err(SecretsError::TooShort(short_line.len())),
-        None => Ok(lines.iter().map(|line| hmac::Key::new(hmac::HMAC_SHA256, line)).collect()),
+     
+    if lines.is_empty() {
+        return Err(SecretsError::Empty);
     }
+    if let Some(short_line) = lines.iter().find(|line| line.len() < SECRET_LEN_MIN) {
+        return Err(SecretsError::TooShort(short_line.len()));
+    }
+
+    Ok(lines.iter().map(|line| hmac::Key::new(hmac::HMAC_SHA256, line)).collect())
 }

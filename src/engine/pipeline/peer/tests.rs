@@ -1,10 +1,11 @@
 //! Tests the stage with a network that only records calls.
 
 use quorate_base::channel::channel;
-use quorate_base::ports::{Datagrams, Listener};
-use quorate_base::{Epoch, Identity, Incarnation, Index, Member, Membership, Role};
-use quorate_replica::Hello;
+use quorate_base::ports::Datagrams;
+use quorate_base::{Epoch, Incarnation, Index, Member, Membership, Role};
+use quorate_replica::KeyReport;
 
+use super::latest_connections::INCARNATIONS_MAX;
 use super::queries::MEMBERS_QUERY;
 use super::*;
 
@@ -125,6 +126,11 @@ impl Node {
     /// Adds node 2 at `address` to the nodes that the stage keeps links to.
     fn add_link(&mut self, address: &str) {
         self.peers.update_links(Nanos(1), vec![(NodeId(2), address.into())], &mut self.net);
+    }
+
+    /// Marks the link to node 2 as up, without a handshake.
+    fn activate_link(&mut self, slot: u32) {
+        self.peers.links.activate(NodeId(2), conn(slot), Vec::new(), &mut self.peers.reporter);
     }
 
     /// Records the keys of nodes 1 to `count` in the configuration.
@@ -278,10 +284,10 @@ fn new_connections_evict_only_unauthenticated_ones() {
     let mut node = Node::new(64);
     node.connect(0, &hello_bytes(2, 1));
     (1..=1_000).for_each(|slot| node.accept(slot));
-    assert!(node.peers.inbounds.len() < 100 && !node.net.closed.contains(&conn(0)));
+    assert!(node.peers.inbounds.conns().len() < 100 && !node.net.closed.contains(&conn(0)));
     node.receive(1_000, &hello_bytes(3, 1));
     assert_eq!(
-        node.peers.inbounds[&conn(1_000)].sender,
+        node.peers.inbounds.sender(conn(1_000)).map(|sender| sender.member),
         Some(member_id(3)),
         "a member is always accepted"
     );
@@ -446,12 +452,13 @@ fn a_new_link_forwards_no_commands_until_the_order_stage_has_seen_it() {
     let mut node = Node::new(64);
     let leader = NodeId(2);
     node.add_link(ADDRESS);
-    node.peers.activate_link(leader, conn(1), Vec::new());
+    node.activate_link(1);
     let (origin, commands) = Default::default();
     let forward = Msg::Forward { epoch: Epoch(1), origin, first_sequence: 5, count: 0, commands };
     for (links_seen, is_dropped) in [(0, true), (1, false)] {
-        node.peers.enqueue(leader, &forward, links_seen);
-        assert_eq!(node.peers.links[&leader].outbox.is_empty(), is_dropped);
+        node.peers.links.enqueue(Nanos(1), leader, &forward, links_seen, &mut node.peers.reporter);
+        node.turn(Nanos(1));
+        assert_eq!(node.net.sent.is_empty(), is_dropped);
     }
 }
 
@@ -461,9 +468,9 @@ fn a_new_link_forwards_no_commands_until_the_order_stage_has_seen_it() {
 fn the_link_to_a_member_is_replaced_when_the_member_restarts() {
     let mut node = Node::new(64);
     node.register_keys(2);
-    node.peers.keys.clear();
+    node.peers.set_members(node.peers.members.list().clone(), Vec::new());
     node.add_link(ADDRESS);
-    node.peers.activate_link(NodeId(2), conn(0), Vec::new());
+    node.activate_link(0);
     let impostor = MemberId { incarnation: Incarnation(9), ..member_id(2) };
     let cases = [
         (impostor, 1, true),
@@ -565,8 +572,8 @@ fn a_caller_without_its_key_is_disconnected_when_the_key_becomes_known() {
         node.connect(id.into(), &hello_bytes(id, 1));
     }
     node.register_keys(3);
-    node.peers.close_wrong_key_connections(&mut node.net);
-    assert_eq!(Vec::from_iter(node.peers.inbounds.keys().copied()), [conn(4)]);
+    node.peers.inbounds.close_wrong_keys(&node.peers.members, &mut node.net);
+    assert_eq!(node.peers.inbounds.conns(), [conn(4)]);
 }
 
 /// An attacker may listen at the port of a stopped member, and pass the caller's nonce on to a
@@ -610,7 +617,7 @@ fn non_members_have_limited_connections_and_memory() {
             while is_drained && node.events.try_recv().is_some() {}
         }
         assert_eq!(
-            (node.peers.inbounds.len(), node.net.closed.contains(&conn(2))),
+            (node.peers.inbounds.conns().len(), node.net.closed.contains(&conn(2))),
             (1 + expected_open, false)
         );
     }
@@ -623,11 +630,13 @@ fn a_hello_for_a_non_member_cannot_be_relayed_to_another_node() {
     for (caller_key, is_accepted) in [(Some(3), false), (None, false), (Some(1), true)] {
         let mut leader = Node::new(64);
         let mut joiner = Node::new(64);
-        leader.peers.member_id = member_id(2);
+        leader.peers.local = LocalNode::new(member_id(2), CLUSTER, PEER_STATE);
         leader.peers.auth.key = Some(dir_key(2));
         let fingerprint = caller_key.map(|id| dir_key(id).fingerprint());
-        leader.peers.link_to_non_member(NodeId(1), ADDRESS.parse().unwrap(), fingerprint);
-        leader.peers.on_dialled(Nanos(1), NodeId(1), conn(1), &mut leader.net);
+        leader.peers.links.link_to_non_member(NodeId(1), ADDRESS.parse().unwrap(), fingerprint);
+        leader.turn(Nanos(1));
+        let token = leader.net.dialled[0];
+        leader.on_net(NetEvent::Dialled { token, conn: conn(1), identity: None });
         joiner.peers.auth.key = Some(dir_key(1));
         joiner.connect(1, &leader.net.sent[0].1);
         assert_eq!(joiner.net.closed.is_empty(), is_accepted, "{caller_key:?}");
