@@ -57,12 +57,13 @@ impl MemoryAccount {
     pub fn usage_by_category(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let sum_category =
             |index: usize| self.edges.iter().map(|counters| counters[index].read()).sum();
-        let budgets =
-            [("forwarded", self.forward_budget.used()), ("handshakes", self.handshake_bytes())];
         let categories = CATEGORIES
             .into_iter()
             .enumerate()
             .map(move |(index, name)| (name, sum_category(index)));
+
+        let budgets =
+            [("forwarded", self.forward_budget.used()), ("handshakes", self.handshake_bytes())];
         categories.chain(budgets.map(|(name, bytes)| (name, bytes as u64)))
     }
 
@@ -108,6 +109,7 @@ impl MemoryAccount {
             .flat_map(|(_, bytes)| &bytes[..CONNECTION_CATEGORY_COUNT])
             .map(Counter::read)
             .sum();
+
         let free_bytes =
             self.connection_bytes().saturating_sub(used_bytes as usize + self.handshake_bytes());
         free_bytes.max(self.guaranteed_bytes(edge_index))
@@ -118,10 +120,9 @@ impl MemoryAccount {
     pub(crate) fn publish_connections(&self, edge_index: usize, usage: Usage) {
         let category_bytes =
             [usage.requests, usage.responses, usage.watches, usage.blocking_queries];
-        self.edges[edge_index]
-            .iter()
-            .zip(category_bytes)
-            .for_each(|(counter, bytes)| counter.set(bytes as u64));
+        for (counter, bytes) in self.edges[edge_index].iter().zip(category_bytes) {
+            counter.set(bytes as u64);
+        }
     }
 
     pub(crate) fn publish(
@@ -156,7 +157,8 @@ impl AbandonedReads {
     /// it reuses the tag, and the channel that carries the new read makes that store visible to the
     /// apply stage.
     pub(crate) fn set(&self, tag: u32, is_abandoned: bool) {
-        if let Some(flag) = self.0.get(tag as usize).filter(|_| self.contains(tag) != is_abandoned)
+        if let Some(flag) = self.0.get(tag as usize)
+            && flag.load(Ordering::Relaxed) != is_abandoned
         {
             flag.store(is_abandoned, Ordering::Relaxed);
         }

@@ -42,7 +42,8 @@ pub enum Endpoint {
 }
 
 impl Endpoint {
-    /// The name of this endpoint in the metrics of channels.
+    /// The name of this endpoint in the metrics of channels. Dashboards depend on these names, so
+    /// two of them differ from the names of their stages.
     pub fn name(self) -> String {
         match self {
             Endpoint::Stage(Stage::Wal) => "store".into(),
@@ -58,6 +59,7 @@ impl Endpoint {
             Endpoint::Stage(stage) => (stage, 0),
             Endpoint::Edge(ordinal) => (Stage::Edge, ordinal),
         };
+
         (0..loops.len())
             .filter(|&index| loops[index].runs(stage))
             .nth(ordinal)
@@ -74,6 +76,22 @@ pub enum PinPolicy {
     Auto,
     Yes,
     No,
+}
+
+impl PinPolicy {
+    fn applies_to(self, cores: usize, topology: &Topology) -> bool {
+        match self {
+            PinPolicy::Yes => true,
+            PinPolicy::No => false,
+            // Nodes that share their CPUs would all choose the same ones. A single loop runs best
+            // on any idle CPU.
+            PinPolicy::Auto => {
+                cores > 1
+                    && topology.quota.is_none()
+                    && (topology.default_cores()..=topology.cpus.len()).contains(&cores)
+            }
+        }
+    }
 }
 
 /// The maximum number of edges. An `Origin` stores the edge id in one byte, and half of the values
@@ -95,15 +113,52 @@ const KERNEL_RESERVE_CORES_MIN: usize = 16;
 /// two cores. The number of edges then grows with the cores, because parsing and system calls are
 /// most of the work, while ordering needs only one thread.
 pub fn layout(cores: usize, topology: &Topology, pin: PinPolicy) -> Vec<LoopSpec> {
-    use Stage::*;
-    let mut edge_count = match cores {
+    let serial_threads = serial_threads(cores);
+    let serial_count = serial_threads.len();
+    let is_pinned = pin.applies_to(cores, topology);
+    let (cpus, sibling_count) = cpus_by_preference(topology, cores);
+
+    let mut edge_count = edge_thread_count(cores);
+    if is_pinned && (ORDER_THREAD_CORES_MIN..=cpus.len()).contains(&cores) {
+        // Leave the siblings of apply and order idle, because these two stages limit the throughput
+        // of a large node.
+        let free_cpus = (cpus.len() - sibling_count).saturating_sub(serial_count);
+        edge_count = edge_count.min(free_cpus).max(1);
+    }
+
+    let cpu_at = |position: usize| is_pinned.then(|| cpus[position % cpus.len()]);
+    let mut loops = Vec::new();
+    for index in 0..edge_count {
+        let cpu = cpu_at(serial_count + index);
+        loops.push(LoopSpec { name: format!("edge-{index}"), stages: vec![Stage::Edge], cpu });
+    }
+    for (name, stages, position) in serial_threads {
+        loops.push(LoopSpec { name: name.into(), stages, cpu: cpu_at(position) });
+    }
+
+    // The checkpoint thread sleeps most of the time, so it gets no CPU of its own. The kernel runs
+    // it on the least busy CPU.
+    if cores >= CHECKPOINT_THREAD_CORES_MIN {
+        loops.push(LoopSpec { name: "storage".into(), stages: vec![Stage::Checkpoint], cpu: None });
+    }
+    loops
+}
+
+/// The number of threads that run only an edge.
+fn edge_thread_count(cores: usize) -> usize {
+    match cores {
         0..=2 => 0,
         3..ORDER_THREAD_CORES_MIN => cores - 2,
         ORDER_THREAD_CORES_MIN..KERNEL_RESERVE_CORES_MIN => cores - 3,
         _ => (cores - 6).min(EDGES_MAX),
-    };
-    // The number is the position of the thread's CPU in `cpus_by_preference`.
-    let serial_threads = match cores {
+    }
+}
+
+/// The threads of the stages that exist once. Each has a name, its stages, and the position of its
+/// CPU in `cpus_by_preference`.
+fn serial_threads(cores: usize) -> Vec<(&'static str, Vec<Stage>, usize)> {
+    use Stage::*;
+    match cores {
         0 | 1 => vec![("node", vec![Edge, Order, Wal, Peer, Apply, Checkpoint], 0)],
         2 => vec![
             ("order", vec![Edge, Order, Wal, Peer], 1),
@@ -120,44 +175,7 @@ pub fn layout(cores: usize, topology: &Topology, pin: PinPolicy) -> Vec<LoopSpec
             ("store", vec![Wal, Peer], 2),
             ("apply", vec![Apply], 0),
         ],
-    };
-    let is_pinned = match pin {
-        PinPolicy::Yes => true,
-        PinPolicy::No => false,
-        // Nodes that share their CPUs would all choose the same ones. A single loop runs best on
-        // any idle CPU.
-        PinPolicy::Auto => {
-            cores > 1
-                && topology.quota.is_none()
-                && (topology.default_cores()..=topology.cpus.len()).contains(&cores)
-        }
-    };
-    let serial_count = serial_threads.len();
-    let (cpus, sibling_count) = cpus_by_preference(topology, cores);
-    if is_pinned && (ORDER_THREAD_CORES_MIN..=cpus.len()).contains(&cores) {
-        // Leave the siblings of apply and order idle, because these two stages limit the throughput
-        // of a large node.
-        edge_count =
-            edge_count.min((cpus.len() - sibling_count).saturating_sub(serial_count)).max(1);
     }
-    let new_loop = |name: String, stages: Vec<Stage>, position: usize| LoopSpec {
-        name,
-        stages,
-        cpu: is_pinned.then(|| cpus[position % cpus.len()]),
-    };
-    let edges = (0..edge_count)
-        .map(|index| new_loop(format!("edge-{index}"), vec![Edge], serial_count + index));
-    let others = serial_threads
-        .into_iter()
-        .map(|(name, stages, position)| new_loop(name.into(), stages, position));
-    // The checkpoint thread sleeps most of the time, so it gets no CPU of its own. The kernel runs it
-    // on the least busy CPU.
-    let checkpoint = (cores >= CHECKPOINT_THREAD_CORES_MIN).then(|| LoopSpec {
-        name: "storage".into(),
-        stages: vec![Checkpoint],
-        cpu: None,
-    });
-    edges.chain(others).chain(checkpoint).collect()
 }
 
 /// Lists one CPU of each physical core, and then their siblings. The siblings of the first two CPUs
@@ -191,6 +209,7 @@ pub fn describe(loops: &[LoopSpec]) -> String {
         };
         let cpus =
             Vec::from_iter(group.iter().filter_map(|spec| Some(spec.cpu?.to_string()))).join(" ");
+
         match (group.len(), cpus.is_empty()) {
             (1, true) => name.to_owned(),
             (1, false) => format!("{name} on CPU {cpus}"),
@@ -198,5 +217,6 @@ pub fn describe(loops: &[LoopSpec]) -> String {
             (count, false) => format!("{count} {name}s on CPUs {cpus}"),
         }
     };
+
     Vec::from_iter(loops.chunk_by(|a, b| a.stages == b.stages).map(describe_group)).join(", ")
 }

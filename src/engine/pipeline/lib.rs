@@ -12,6 +12,9 @@
 //! | [`apply`] | applies committed batches to the state and serves the other reads |
 //! | [`checkpoint`](quorate_checkpoint) | writes checkpoints, and reads evicted leaves |
 //!
+//! A write is batched in `Order::propose_batches`, made durable in `wal_writer/appender.rs`, and
+//! committed once a majority has acknowledged it. The documentation of [`order`] lists each step.
+//!
 //! A stage is a plain struct: its `on_*` methods take input, and `turn` does a bounded amount of
 //! work. Stages send each other [`message`]s through bounded queues, the
 //! [channels](quorate_base::channel). They use no threads, sockets or files, so the simulator runs

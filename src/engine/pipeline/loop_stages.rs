@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use quorate_base::Nanos;
 use quorate_base::ports::{DiskEvent, NetEvent, Turn};
+use quorate_base::{Index, Nanos};
 use quorate_checkpoint::Storage;
 use quorate_doors::{NodeState, Servers};
 
@@ -37,9 +37,17 @@ pub struct LoopStages {
     /// The deadline of a shutdown in progress.
     stop_deadline: Option<Nanos>,
     is_done: bool,
-    /// The commit index, last index, applied index and edge activity at the last call of
-    /// `is_quiet`.
-    last_progress: [u64; 4],
+    /// The progress at the last call of `is_quiet`.
+    last_progress: Progress,
+}
+
+/// The counters of a loop's stages that heartbeats leave unchanged.
+#[derive(Clone, Copy, Default, PartialEq)]
+struct Progress {
+    commit: Index,
+    last_index: Index,
+    applied: Index,
+    edge_activity: u64,
 }
 
 impl LoopStages {
@@ -56,6 +64,7 @@ impl LoopStages {
         for (edge_id, edge) in edges.into_iter().enumerate() {
             stage_groups[Endpoint::Edge(edge_id).loop_index(loops)].edge = Some(edge);
         }
+
         let loop_index = |stage| Endpoint::Stage(stage).loop_index(loops);
         stage_groups[loop_index(Stage::Order)].order = Some(core.order);
         stage_groups[loop_index(Stage::Wal)].wal = Some(core.wal);
@@ -75,6 +84,32 @@ impl LoopStages {
     /// Whether the order stage has halted because of damaged data.
     pub fn is_data_damaged(&self) -> bool {
         self.order.as_ref().is_some_and(Order::is_data_damaged)
+    }
+
+    /// Continues a shutdown after a round whose result was `turn`.
+    fn advance_stop(&mut self, now: Nanos, deadline: Nanos, turn: Turn) -> Turn {
+        // The order stage transfers leadership first. The other loops keep running until the
+        // runtime stops them.
+        if self.order.as_ref().is_some_and(|order| !order.is_stopped(now)) {
+            self.stop_deadline = Some(now.plus(STOP_TIMEOUT));
+            return turn;
+        }
+
+        if let Some(wal) = &mut self.wal {
+            wal.close();
+        }
+        self.is_done |= self.wal.as_ref().is_none_or(WalWriter::is_closed) || now >= deadline;
+        Turn { has_more_work: !self.is_done, ..turn }
+    }
+
+    fn progress(&self) -> Progress {
+        let replica = self.order.as_ref().map(Order::replica);
+        Progress {
+            commit: replica.map_or(Index(0), |replica| replica.commit()),
+            last_index: replica.map_or(Index(0), |replica| replica.log().last_index()),
+            applied: self.apply.as_ref().map_or(Index(0), Apply::applied),
+            edge_activity: self.edge.as_ref().map_or(0, Edge::activity_count),
+        }
     }
 
     fn stages(&mut self) -> Stages<'_> {
@@ -108,6 +143,7 @@ impl StageGroup for LoopStages {
             self.last_turns = LastTurns::default(); // While stopping, run every stage in each turn.
         }
         let turn = self.stages().run_round(now, ports);
+
         if let (Some(doors), Some(apply)) = (&self.doors, &self.apply) {
             doors.observe(&NodeState {
                 now,
@@ -119,21 +155,11 @@ impl StageGroup for LoopStages {
             tracing::error!("stopping: {reason}");
             self.is_done = true;
         }
-        // The order stage transfers leadership first. The other loops keep running until the
-        // runtime stops them.
-        let can_stop = self.order.as_ref().is_none_or(|order| order.is_stopped(now));
-        let Some(deadline) = &mut self.stop_deadline else { return turn };
-        if !can_stop {
-            *deadline = now.plus(STOP_TIMEOUT);
-            return turn;
+
+        match self.stop_deadline {
+            Some(deadline) => self.advance_stop(now, deadline, turn),
+            None => turn,
         }
-        let deadline = *deadline;
-        let is_closed = self.wal.as_mut().is_none_or(|wal| {
-            wal.close();
-            wal.is_closed()
-        });
-        self.is_done |= is_closed || now >= deadline;
-        Turn { has_more_work: !self.is_done, ..turn }
     }
 
     fn is_quiet(&mut self) -> bool {
@@ -141,13 +167,8 @@ impl StageGroup for LoopStages {
             // Only the order stage knows whether the peers' messages were just heartbeats.
             return false;
         }
-        let (commit, last_index) = self.order.as_ref().map_or((0, 0), |order| {
-            let replica = order.replica();
-            (replica.commit().0, replica.log().last_index().0)
-        });
-        let applied = self.apply.as_ref().map_or(0, |apply| apply.applied().0);
-        let edge_activity = self.edge.as_ref().map_or(0, Edge::activity_count);
-        let progress = [commit, last_index, applied, edge_activity];
+
+        let progress = self.progress();
         let has_pending_requests = self.edge.as_ref().is_some_and(Edge::has_pending_requests);
         std::mem::replace(&mut self.last_progress, progress) == progress && !has_pending_requests
     }

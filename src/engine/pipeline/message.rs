@@ -123,12 +123,14 @@ impl Reads {
         if !self.items.iter().any(&is_selected) {
             return None;
         }
-        let [mut selected, empty] =
-            [(); 2].map(|()| Reads { edge_id: self.edge_id, ..Reads::default() });
-        let all = std::mem::replace(self, empty);
+
+        let edge_id = self.edge_id;
+        let all = std::mem::replace(self, Reads { edge_id, ..Reads::default() });
         if all.items.iter().all(&is_selected) {
             return Some(all);
         }
+
+        let mut selected = Reads { edge_id, ..Reads::default() };
         for (item, query) in all.iter() {
             if is_selected(&item) { selected.push(item, query) } else { self.push(item, query) }
         }

@@ -606,7 +606,14 @@ impl Order {
     }
 
     /// Handles a peer's request for part of a checkpoint delta. Transfers survive leader changes.
-    fn on_delta_request(&mut self, now: Nanos, to: NodeId, index: Index, since: Index, offset: u64) {
+    fn on_delta_request(
+        &mut self,
+        now: Nanos,
+        to: NodeId,
+        index: Index,
+        since: Index,
+        offset: u64,
+    ) {
         self.replica.on_fetch_progress(now, to, index);
 
         if let Some(root) = self.snapshots.root(index) {
@@ -806,7 +813,8 @@ impl Order {
                 member_changes::transfer_leadership(now, to, replica)
             }
             AdminRequest::ChangeMembers(steps) => {
-                let error = self.member_changes.begin_plan(now, wall_ms, id, steps, replica).err()?;
+                let error =
+                    self.member_changes.begin_plan(now, wall_ms, id, steps, replica).err()?;
                 AdminResponse::Rejected(error.to_string())
             }
             AdminRequest::Freeze(result_slot) => {
@@ -841,7 +849,13 @@ impl Order {
         replica.set_capacity(disk_space.capacity());
         if now >= disk_space.next_check_at() {
             repair::publish_sources(disk_space.volume(), replica);
-            disk_space.check(now, self.snapshots.is_proposed(), &mut self.limits, replica, channels);
+            disk_space.check(
+                now,
+                self.snapshots.is_proposed(),
+                &mut self.limits,
+                replica,
+                channels,
+            );
         }
         if let Some((index, lag)) = self.timings.oldest_unwritten(now) {
             self.health.warn_of_slow_disk(now, index, lag, replica);

@@ -60,8 +60,8 @@ pub use self::member_list::MemberList;
 use self::members::Members;
 pub use self::message::{PeerIn, PeerOut};
 pub use self::queries::{CHALLENGE_PREFIX, PeerQuery, decode_response};
-use self::query_server::{AdminRelay, NOT_A_MEMBER_BODY, QueryProgress};
 pub use self::query_server::{AdminQuery, Mailbox};
+use self::query_server::{AdminRelay, NOT_A_MEMBER_BODY, QueryProgress};
 use self::reporter::Reporter;
 pub use self::secrets::{Secrets, SecretsError};
 
@@ -443,7 +443,9 @@ impl Peers {
                 self.admin.audit_denial(now, remote_ip, &page);
                 queries::encode_response(NOT_A_MEMBER_BODY, inbound.reply_buffer());
             }
-            PeerQuery::Page(page) => inbound.set_admin_query(AdminQuery { signer, remote_ip, page }),
+            PeerQuery::Page(page) => {
+                inbound.set_admin_query(AdminQuery { signer, remote_ip, page })
+            }
         }
     }
 

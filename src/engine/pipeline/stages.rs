@@ -72,6 +72,7 @@ impl Stages<'_> {
         let is_client = event
             .conn()
             .is_some_and(|conn| self.edge.as_ref().is_some_and(|edge| edge.has_connection(conn)));
+
         if let Some(peers) = self.peers.filter(|_| !is_client)
             && peers.on_net(now, &event, ports)
         {
@@ -85,33 +86,30 @@ impl Stages<'_> {
 
     pub fn on_disk<P: Ports>(self, now: Nanos, event: DiskEvent, ports: &mut P) {
         const MESSAGE: &str = "a disk operation completes in the loop that has started it";
-        match Storage::owns(&event) {
-            true => self.checkpoint.expect(MESSAGE).on_disk(event),
-            false => self.wal.expect(MESSAGE).on_disk(now, event, ports),
+        if Storage::owns(&event) {
+            self.checkpoint.expect(MESSAGE).on_disk(event);
+        } else {
+            self.wal.expect(MESSAGE).on_disk(now, event, ports);
         }
     }
 
     /// Runs one round of the loop, visiting the stages in the order in which a write passes through
     /// them. The server, the simulator and `bench core` all use this function.
     ///
-    /// The WAL stage and edge stages run last, so that results go out in the same round. They also run
-    /// first if they have input for the order stage, which shortens a request's latency by one
+    /// The WAL stage and edge stages run last, so that results go out in the same round. They also
+    /// run first if they have input for the order stage, which shortens a request's latency by one
     /// round.
     pub fn run_round<P: Ports>(mut self, now: Nanos, ports: &mut P) -> Turn {
         let has_order_stage = self.order.is_some();
-        let edge_has_work =
-            has_order_stage && self.edge.as_ref().is_some_and(|edge| edge.has_work());
-        if edge_has_work {
+        let runs_edge_early = has_order_stage && self.edge_has_work();
+        if runs_edge_early {
             self.run_edge(now, ports);
         }
         if has_order_stage && self.wal.as_ref().is_some_and(|wal| wal.has_work()) {
             self.run_wal(now, ports);
         }
-        if let Some(order) = &mut self.order
-            && (order.has_work() || self.last_turns.order.is_due(now))
-        {
-            self.last_turns.order = order.turn(now, ports.wall_ms());
-        }
+        self.run_order(now, ports);
+
         // If the peers must act on the new messages, send them before the local writes and replies.
         // Messages that only announce a commit are less urgent, and are sent at the end of the
         // round.
@@ -120,25 +118,12 @@ impl Stages<'_> {
         if runs_peers_early {
             self.run_peers(now, ports);
         }
-        if let Some(checkpoint) = &mut self.checkpoint
-            && (checkpoint.has_work() || self.last_turns.checkpoint.is_due(now))
-        {
-            self.last_turns.checkpoint = checkpoint.turn(now, ports);
-        }
-        if let Some(apply) = &mut self.apply
-            && (apply.has_work() || self.last_turns.apply.is_due(now))
-        {
-            if self.wal.is_some() && apply.has_large_batch() {
-                // Start the next batches' writes and messages before this node spends time on
-                // applying the committed batches.
-                self.run_wal(now, ports);
-                ports.submit();
-            }
-            let apply = self.apply.as_mut().expect("checked above");
-            self.last_turns.apply = apply.turn(now);
-        }
+
+        self.run_checkpoint(now, ports);
+        self.run_apply(now, ports);
         self.run_wal(now, ports);
-        if !edge_has_work || self.edge.as_ref().is_some_and(|edge| edge.has_work()) {
+
+        if !runs_edge_early || self.edge_has_work() {
             self.run_edge(now, ports);
         }
         if !runs_peers_early {
@@ -147,11 +132,23 @@ impl Stages<'_> {
         self.next_turn()
     }
 
+    fn edge_has_work(&self) -> bool {
+        self.edge.as_ref().is_some_and(|edge| edge.has_work())
+    }
+
     fn run_edge<P: Ports>(&mut self, now: Nanos, ports: &mut P) {
         if let Some(edge) = &mut self.edge
             && (edge.has_work() || self.last_turns.edge.is_due(now))
         {
             self.last_turns.edge = edge.turn(now, ports);
+        }
+    }
+
+    fn run_order<P: Ports>(&mut self, now: Nanos, ports: &mut P) {
+        if let Some(order) = &mut self.order
+            && (order.has_work() || self.last_turns.order.is_due(now))
+        {
+            self.last_turns.order = order.turn(now, ports.wall_ms());
         }
     }
 
@@ -171,6 +168,31 @@ impl Stages<'_> {
         }
     }
 
+    fn run_checkpoint<P: Ports>(&mut self, now: Nanos, ports: &mut P) {
+        if let Some(checkpoint) = &mut self.checkpoint
+            && (checkpoint.has_work() || self.last_turns.checkpoint.is_due(now))
+        {
+            self.last_turns.checkpoint = checkpoint.turn(now, ports);
+        }
+    }
+
+    fn run_apply<P: Ports>(&mut self, now: Nanos, ports: &mut P) {
+        let Some(apply) = &mut self.apply else { return };
+        if !apply.has_work() && !self.last_turns.apply.is_due(now) {
+            return;
+        }
+
+        // Start the next batches' writes and messages before this node spends time on applying the
+        // committed batches.
+        if self.wal.is_some() && apply.has_large_batch() {
+            self.run_wal(now, ports);
+            ports.submit();
+        }
+
+        let apply = self.apply.as_mut().expect("checked above");
+        self.last_turns.apply = apply.turn(now);
+    }
+
     /// Combines the last results of all stages in this loop.
     fn next_turn(&self) -> Turn {
         let LastTurns { edge, order, wal, peers, apply, checkpoint } = *self.last_turns;
@@ -186,16 +208,18 @@ impl Stages<'_> {
         turns.into_iter().flatten().fold(Turn::IDLE, Turn::merge)
     }
 
-    /// Whether the order, apply, storage or peer stage has input. The check runs at the end of a
+    /// Whether the order, apply, checkpoint or peer stage has input. The check runs at the end of a
     /// round, because a stage that ran early may have received input since.
     fn has_pending_input(&self) -> bool {
         let Stages { order, peers, apply, checkpoint, .. } = self;
-        let has_input = order
-            .as_ref()
-            .is_some_and(|order| order.has_pending_messages() || order.can_resume_feed())
+        let order = order.as_deref();
+        if order.is_some_and(|order| order.halt_reason().is_some()) {
+            return false;
+        }
+
+        order.is_some_and(|order| order.has_pending_messages() || order.can_resume_feed())
             || apply.as_ref().is_some_and(|apply| apply.has_pending_messages())
             || checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.has_work())
-            || peers.as_ref().is_some_and(|peers| peers.has_pending_messages());
-        has_input && order.as_ref().is_none_or(|order| order.halt_reason().is_none())
+            || peers.as_ref().is_some_and(|peers| peers.has_pending_messages())
     }
 }

@@ -264,7 +264,8 @@ impl WalWriter {
     fn write_queued(&mut self, now: Nanos, disk: &mut impl Disk) {
         // Do not append while a truncation or reset is pending, because it moves the end of the
         // log.
-        let is_truncating = self.channels.has_blocked_truncation() || self.superblock.is_truncating();
+        let is_truncating =
+            self.channels.has_blocked_truncation() || self.superblock.is_truncating();
         if is_truncating || self.state == State::Closing {
             return;
         }
@@ -452,8 +453,13 @@ impl WalWriter {
             CheckpointPacing::Begin { attempt_id, total_bytes, log_allowance_bytes } => {
                 let used_bytes = self.log.used_bytes();
                 let free_bytes = self.log.free_bytes(self.segments.can_grow());
-                let pacer =
-                    Pacer::new(attempt_id, total_bytes, log_allowance_bytes, used_bytes, free_bytes);
+                let pacer = Pacer::new(
+                    attempt_id,
+                    total_bytes,
+                    log_allowance_bytes,
+                    used_bytes,
+                    free_bytes,
+                );
                 self.pacer = Some(pacer);
             }
             CheckpointPacing::Written(bytes) => {

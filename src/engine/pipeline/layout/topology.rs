@@ -46,10 +46,11 @@ impl Topology {
         let mut selected_count = 0;
         for numa_node in group_by(&self.cpus, |cpu| cpu.numa_node) {
             for cache in group_by(&numa_node, |cpu| cpu.cache) {
-                let cache_cores = group_by(&cache, |cpu| cpu.core);
-                cores
-                    .extend(cache_cores.iter().map(|core| core.iter().map(|cpu| cpu.id).collect()));
+                for core in group_by(&cache, |cpu| cpu.core) {
+                    cores.push(core.iter().map(|cpu| cpu.id).collect());
+                }
             }
+
             selected_count += numa_node.len();
             if selected_count >= cpu_count {
                 break;
@@ -64,6 +65,7 @@ impl Topology {
 fn group_by(cpus: &[Cpu], key: fn(&Cpu) -> usize) -> Vec<Vec<Cpu>> {
     let mut groups = BTreeMap::<usize, Vec<Cpu>>::new();
     cpus.iter().for_each(|cpu| groups.entry(key(cpu)).or_default().push(*cpu));
+
     let mut groups = Vec::from_iter(groups.into_values());
     groups.sort_by_key(|group| Reverse(group.len()));
     groups
@@ -76,6 +78,7 @@ impl fmt::Display for Topology {
         let caches = count(|cpu| cpu.cache);
         let numa_nodes = count(|cpu| cpu.numa_node);
         let cpus = self.cpus.len();
+
         write!(
             f,
             "{cpus} CPU(s) in {cores} core(s), {caches} last-level cache(s) and {numa_nodes} NUMA \

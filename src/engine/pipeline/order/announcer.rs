@@ -86,7 +86,12 @@ impl Announcer {
 
     /// Updates the gauges in `ClusterView::live` in place. Sends a new cluster view if the leader,
     /// epoch, feature level or configuration has changed.
-    pub fn announce_cluster_view(&mut self, level: u16, replica: &Replica, channels: &mut Channels) {
+    pub fn announce_cluster_view(
+        &mut self,
+        level: u16,
+        replica: &Replica,
+        channels: &mut Channels,
+    ) {
         let live_gauges = &self.cluster_view.live;
         live_gauges.leader_contact_at.set(replica.last_contact().0);
         live_gauges.followers.set(replica.peers_up() as u64);

@@ -58,7 +58,8 @@ impl FeatureLevel {
 
         // Clients' commands are queued from the election on, so `OLDEST_LEVEL` cannot wait for the
         // epoch's first commit.
-        let all_support = |next| replica.leader_epoch().is_some() && replica.all_support_level(next);
+        let all_support =
+            |next| replica.leader_epoch().is_some() && replica.all_support_level(next);
         if replica.is_leader()
             && let Some(command) = self.propose_next(all_support)
         {
@@ -70,8 +71,11 @@ impl FeatureLevel {
             && self.applied >= STORAGE_LEVEL
             && !std::mem::replace(&mut self.has_proposed_limits, true)
         {
-            let envelope =
-                Envelope { realm: RealmId::Core as u8, kind: core::SET_LIMITS, ..Envelope::default() };
+            let envelope = Envelope {
+                realm: RealmId::Core as u8,
+                kind: core::SET_LIMITS,
+                ..Envelope::default()
+            };
             let mut command = Vec::new();
             envelope.write(&limits.encode(), &mut command);
             queue.push_internal(now, 1, command);
@@ -100,4 +104,3 @@ impl FeatureLevel {
         Some(command)
     }
 }
-

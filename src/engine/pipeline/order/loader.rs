@@ -64,7 +64,8 @@ impl StateLoader {
     pub fn begin_receiving(&mut self, base: Base, channels: &mut Channels) {
         self.attempt_id += 1;
         self.receiving = Some(base.index);
-        channels.send_to_checkpoint(CheckpointIn::ReceiveDelta { attempt_id: self.attempt_id, base });
+        channels
+            .send_to_checkpoint(CheckpointIn::ReceiveDelta { attempt_id: self.attempt_id, base });
     }
 
     pub fn on_receive_event(
@@ -93,8 +94,10 @@ impl StateLoader {
 
     /// Ends the transfer, and returns its checkpoint.
     pub fn take_received(&mut self, base: Base) -> Load {
-        let root =
-            self.sealed_root.take().expect("the replica loads a checkpoint when its root is sealed");
+        let root = self
+            .sealed_root
+            .take()
+            .expect("the replica loads a checkpoint when its root is sealed");
         self.receiving = None;
         Load { base, root, kind: LoadKind::Received }
     }

@@ -254,7 +254,12 @@ fn forward_change(
 }
 
 /// Starts the change on the leader.
-fn begin_change(now: Nanos, wall_ms: u64, change: &MemberChange, replica: &mut Replica) -> Progress {
+fn begin_change(
+    now: Nanos,
+    wall_ms: u64,
+    change: &MemberChange,
+    replica: &mut Replica,
+) -> Progress {
     let config = replica.config();
     let steps = match change {
         MemberChange::TransferLeadership { node } => return begin_transfer(now, *node, replica),
@@ -267,7 +272,9 @@ fn begin_change(now: Nanos, wall_ms: u64, change: &MemberChange, replica: &mut R
             }
             Ok(plan_steps(replica.config(), to, replica.node_id()))
         }
-        MemberChange::Add { node, address, is_voter } => plan_addition(config, *node, address, *is_voter),
+        MemberChange::Add { node, address, is_voter } => {
+            plan_addition(config, *node, address, *is_voter)
+        }
         MemberChange::Promote { node } => plan_promotion(config, *node),
         MemberChange::UpdateAddress { node, address } => plan_new_address(config, *node, address),
         MemberChange::Remove { node } => {
@@ -339,7 +346,8 @@ fn plan_addition(config: &Membership, id: NodeId, address: &str, is_voter: bool)
     // Only one permanent learner is allowed. A learner whose promotion is already planned does not
     // count.
     let stays_learner = |member: &Member| {
-        member.role == Role::Learner && !config.plan.steps.contains(&Step::Promote { id: member.id })
+        member.role == Role::Learner
+            && !config.plan.steps.contains(&Step::Promote { id: member.id })
     };
     if !is_voter && config.members().iter().any(stays_learner) {
         return Err(ChangeOutcome::TooManyLearners);
@@ -405,7 +413,7 @@ fn plan_steps(config: &Membership, target: &[MemberInfo], node_id: NodeId) -> Ve
             promotions.push(Step::Promote { id });
         }
     }
-    
+
     let mut early_removals = Vec::new();
     let mut late_removals = Vec::new();
     for member in config.members() {

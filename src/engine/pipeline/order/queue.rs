@@ -81,8 +81,7 @@ impl UnappliedProposals {
     /// of that edge's last applied command.
     pub fn on_applied(&mut self, edge_id: u8, up_to: u64) {
         let Some(proposals) = self.0.get_mut(&edge_id) else { return };
-        let is_applied =
-            |proposal: &Proposal| proposal.end_sequence() <= up_to + 1;
+        let is_applied = |proposal: &Proposal| proposal.end_sequence() <= up_to + 1;
         while proposals.front().is_some_and(is_applied) {
             proposals.pop_front();
         }
@@ -160,7 +159,7 @@ impl ProposalQueue {
             // that the link broke, so the origin will resend everything.
             return;
         }
-         
+
         if proposal.first_sequence < *next_sequence {
             proposal.skip_to(*next_sequence);
         }
@@ -178,13 +177,15 @@ impl ProposalQueue {
         }
 
         let commands = Command::decode_all(&proposal.commands);
-        for (first_sequence, Command { envelope, payload }) in (proposal.first_sequence..).zip(commands) {
+        for (first_sequence, Command { envelope, payload }) in
+            (proposal.first_sequence..).zip(commands)
+        {
             let mut command = Vec::new();
-            let result = Command::encode(envelope, &mut command, |out| out.extend_from_slice(payload));
+            let result =
+                Command::encode(envelope, &mut command, |out| out.extend_from_slice(payload));
             // Reject a single command that is too large. A follower of release 0.3.0 forwards
             // commands without checking their size.
-            if result.is_err()
-            {
+            if result.is_err() {
                 reject::write_too_large(envelope, &mut command);
             }
 

@@ -157,7 +157,12 @@ pub fn accept_keep_alives(
 ) {
     let time = replica.cluster_time(now);
     let last_index = replica.last_index();
-    channels.send_to_apply(ApplyIn::KeepAlives(message::KeepAlives { from, time, last_index, ids }));
+    channels.send_to_apply(ApplyIn::KeepAlives(message::KeepAlives {
+        from,
+        time,
+        last_index,
+        ids,
+    }));
 }
 
 /// Numbers this node's requests to the leader. Each boot has its own range of ids, so that a late

@@ -215,7 +215,8 @@ impl Authenticator {
         };
 
         let nonce = self.callee_nonce(hello.to);
-        let proof = secrets.prove(b"called", &[&hello.cluster.0.to_le_bytes(), &peer_nonce, &nonce]);
+        let proof =
+            secrets.prove(b"called", &[&hello.cluster.0.to_le_bytes(), &peer_nonce, &nonce]);
         out.extend_from_slice(CHALLENGE_MAGIC);
         out.extend_from_slice(&nonce);
         out.extend_from_slice(&proof);
@@ -291,7 +292,8 @@ mod tests {
         assert_eq!(callee.verify_response(&challenge, &mut &response[..103]), Ok(None));
         let with_trailer = [&response[..], b"x"].concat();
         let mut input = &with_trailer[..];
-        let verified = callee.verify_response(&challenge, &mut input)?.expect("a complete response");
+        let verified =
+            callee.verify_response(&challenge, &mut input)?.expect("a complete response");
         assert_eq!((verified.key, input), (caller.fingerprint(), &b"x"[..]));
         Ok(())
     }
@@ -320,7 +322,8 @@ mod tests {
     fn a_hello_without_a_challenge_is_signed_as_a_whole() {
         let mut auth = Authenticator { secrets: None, ..authenticator(OLD_SECRET, 1) };
         let hello = auth.sign_hello(hello(2, 3));
-        let verify_hello = |hello| VerifiedHello::from_signature(hello).map(|verified| verified.key);
+        let verify_hello =
+            |hello| VerifiedHello::from_signature(hello).map(|verified| verified.key);
         assert_eq!(verify_hello(hello), Ok(auth.fingerprint()));
         assert_eq!(verify_hello(Hello { connection_seq: 4, ..hello }), Err(BAD_SIGNATURE));
         assert_eq!(verify_hello(Hello { signature: None, ..hello }), Ok(None));

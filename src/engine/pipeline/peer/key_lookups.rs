@@ -185,7 +185,8 @@ impl KeyLookup {
         if let Some(rest) = self.input.strip_prefix(CHALLENGE_PREFIX) {
             if let Some(nonce) = rest.first_chunk() {
                 let secrets = auth.secrets.as_ref();
-                self.output = PeerQuery::Members.challenge_response(NodeId(0), nonce, secrets, None);
+                self.output =
+                    PeerQuery::Members.challenge_response(NodeId(0), nonce, secrets, None);
                 self.input.clear();
             }
             return true;

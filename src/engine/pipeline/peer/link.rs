@@ -223,8 +223,7 @@ impl Link {
     /// connection therefore carries no commands until the order stage has noticed the connection
     /// and resent all pending commands.
     fn accepts(&self, msg: &Msg, links_seen: u64) -> bool {
-        self.is_up()
-            && (links_seen >= self.up_event_number || !matches!(msg, Msg::Forward { .. }))
+        self.is_up() && (links_seen >= self.up_event_number || !matches!(msg, Msg::Forward { .. }))
     }
 
     /// Returns all queued output, unless a send is in flight. The caller must send it.

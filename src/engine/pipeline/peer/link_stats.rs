@@ -68,7 +68,8 @@ impl LinkStats {
         };
 
         let index = usize::from(from.0);
-        let is_answered = |probe: &mut Probe| probe.epoch == epoch && read_round >= probe.read_round;
+        let is_answered =
+            |probe: &mut Probe| probe.epoch == epoch && read_round >= probe.read_round;
         if let Some(probe) = self.pending_probes[index].take_if(is_answered) {
             self.round_trips[index].record(now.since(probe.sent_at));
         }
@@ -99,7 +100,9 @@ mod tests {
             stats.on_sent(Nanos(time), PEER, &Msg::Append(append));
         };
         let receive = |stats: &mut LinkStats, time: u64, epoch: u64, read_round: u64| {
-            stats.on_received(Nanos(time), PEER,
+            stats.on_received(
+                Nanos(time),
+                PEER,
                 &Msg::HeartbeatResponse { epoch: Epoch(epoch), read_round, lease_ms: 0 },
             );
             let (_, count, seconds) = Buckets::aggregate(stats.round_trips[2..3].iter());

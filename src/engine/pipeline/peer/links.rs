@@ -318,7 +318,12 @@ impl Links {
 
     /// Keeps a link to a caller at the address in its hello, unless the configuration has an
     /// address for its id.
-    pub fn link_to_non_member(&mut self, id: NodeId, address: SocketAddr, key: Option<Fingerprint>) {
+    pub fn link_to_non_member(
+        &mut self,
+        id: NodeId,
+        address: SocketAddr,
+        key: Option<Fingerprint>,
+    ) {
         let address = address.to_string();
         if let Some(link) = self.links.get_mut(&id) {
             link.redirect(address, key);

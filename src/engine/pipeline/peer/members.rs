@@ -89,7 +89,12 @@ impl Members {
 
     /// Whether a certificate is valid for the node that was dialled at `address`. `id` is `None` if
     /// any node may respond there.
-    pub fn is_valid_responder(&self, identity: &Identity, id: Option<NodeId>, address: &str) -> bool {
+    pub fn is_valid_responder(
+        &self,
+        identity: &Identity,
+        id: Option<NodeId>,
+        address: &str,
+    ) -> bool {
         match id {
             _ if self.verifies_by_host => identity.matches_host(host_of(address)),
             Some(id) => identity.nodes.contains(&id),

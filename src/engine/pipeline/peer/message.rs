@@ -58,4 +58,3 @@ pub enum PeerOut {
         refused: bool,
     },
 }
-

@@ -3,7 +3,7 @@
 //! them.
 
 use std::collections::VecDeque;
- 
+
 use quorate_base::MEMBERS_MAX;
 use quorate_replica::{FRAME_MAX, Msg};
 

@@ -139,4 +139,3 @@ pub fn decode_response(input: &[u8]) -> Result<Option<&[u8]>, &'static str> {
     let length = u32::from_le_bytes([header[8], header[9], header[10], header[11]]) as usize;
     Ok(rest.get(..length))
 }
-

@@ -87,7 +87,7 @@ fn parse(text: &[u8]) -> Result<Arc<[hmac::Key]>, SecretsError> {
     let lines =
         text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).filter(|line| !line.is_empty());
     let lines: Vec<&[u8]> = lines.collect();
-     
+
     if lines.is_empty() {
         return Err(SecretsError::Empty);
     }

@@ -23,7 +23,7 @@ use super::watermark::Watermark;
 /// With this many batches in flight, further batches are queued and then written together. On a
 /// disk that does fifty synced writes per second, a combined write of a hundred batches takes as
 /// long as a write of one batch.
-const SEPARATE_WRITES_MAX: usize = 16;
+pub const SEPARATE_WRITES_MAX: usize = 16;
 
 /// The batches that are not durable yet. Their writes begin in the order of the log, and a batch is
 /// acknowledged only when it and all earlier batches are on disk and intact.

@@ -65,7 +65,7 @@ impl Harness {
         let chain = last_header.map_or(log.start().chain, |header| header.chain);
         let next_index = log.last_index().next();
         let durable = log.durable();
-         
+
         let (tx, wal_rx) = channel(64);
         let (wal_tx, rx) = channel(64);
         let harness = Harness {
@@ -84,7 +84,8 @@ impl Harness {
     }
 
     pub fn turn(&mut self) {
-        // Let time pass between two turns, so that an idle WAL stage records its durable index on disk.
+        // Let time pass between two turns, so that an idle WAL stage records its durable index on
+        // disk.
         self.wal.turn(self.now, &mut self.disk);
         self.now = self.now.plus(Nanos::from_millis(10));
         self.wal.turn(self.now, &mut self.disk);

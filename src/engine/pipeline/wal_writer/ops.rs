@@ -52,7 +52,8 @@ impl DiskOps {
     pub fn take(&mut self, token: u64) -> Option<Op> {
         let slot = token as u32;
         let generation = (token >> 32) as u32;
-        let entry = self.slots.get_mut(slot as usize).filter(|entry| entry.generation == generation)?;
+        let entry =
+            self.slots.get_mut(slot as usize).filter(|entry| entry.generation == generation)?;
         let op = entry.op.take()?;
 
         entry.generation = entry.generation.wrapping_add(1);

@@ -184,7 +184,7 @@ impl Fetch {
         let mut offset = 0;
         for header in &std::mem::take(&mut self.run_headers) {
             let index = header.index;
-            if !log.slot(index).is_some_and(|slot| slot.header.as_ref() == Some(header)) {
+            if log.slot(index).is_none_or(|slot| slot.header.as_ref() != Some(header)) {
                 return Verdict::Removed;
             }
 

@@ -160,8 +160,8 @@ fn a_segment_that_is_still_written_to_is_not_recycled() {
 }
 
 /// Queues a hard state whose base covers a damaged slot, and then replaces it with one that has a
-/// higher commit index. Checks that the WAL stage accepts this commit index, although the damage still
-/// holds back its durable index.
+/// higher commit index. Checks that the WAL stage accepts this commit index, although the damage
+/// still holds back its durable index.
 #[test]
 fn base_past_damage_allows_a_later_commit_index() {
     let mut harness = Harness::format(Params::tiny());
@@ -232,8 +232,8 @@ fn a_full_disk_is_reported_and_the_log_continues_in_the_spare_segment() {
     );
     harness.append_durably(1, 100); // This batch goes into the spare segment.
     assert_eq!(harness.durable, Index(5));
-    // The WAL stage retries every second. Until a retry succeeds, it must not report free space, not
-    // even during an attempt.
+    // The WAL stage retries every second. Until a retry succeeds, it must not report free space,
+    // not even during an attempt.
     harness.outputs.clear();
     for _ in 0..3 {
         harness.now = harness.now.plus(Nanos::from_millis(1_001));

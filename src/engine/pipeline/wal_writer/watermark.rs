@@ -1,8 +1,9 @@
 //! Decides when an idle log writes a state frame, which records the durable index (the watermark)
 //! and the commit index.
 //!
-//! The frame of the next batch would record the same indexes, so the WAL stage first waits briefly for
-//! another batch. Otherwise a sequential writer would cause three writes per batch instead of two.
+//! The frame of the next batch would record the same indexes, so the WAL stage first waits briefly
+//! for another batch. Otherwise a sequential writer would cause three writes per batch instead of
+//! two.
 
 use quorate_base::{Index, Nanos};
 

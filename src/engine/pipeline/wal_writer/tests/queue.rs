@@ -1,6 +1,7 @@
 //! Tests the queue of batches that wait for the disk.
 
 use super::*;
+use crate::wal_writer::appender::SEPARATE_WRITES_MAX;
 
 /// When the disk falls behind, queued batches are submitted together, and saving an election
 /// promise does not wait for any of them.

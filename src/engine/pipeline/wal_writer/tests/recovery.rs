@@ -155,7 +155,8 @@ impl World {
         harness.continue_after(after, self.log.last().map_or(self.start.chain, Batch::chain));
     }
 
-    /// Truncates the WAL stage's log in a new epoch and, like the order stage, waits for the response.
+    /// Truncates the WAL stage's log in a new epoch and, like the order stage, waits for the
+    /// response.
     fn truncate_wal(&mut self, harness: &mut Harness, after: Index) {
         self.epoch += 1;
         harness.tx.send(WalIn::Truncate { epoch: Epoch(self.epoch), after });
