@@ -70,18 +70,26 @@ impl Proposal {
 /// The proposals of local clients that are not yet applied, in order per edge. They are resent to
 /// every new leader.
 #[derive(Debug, Default)]
-pub struct UnappliedProposals(BTreeMap<u8, VecDeque<Proposal>>);
+pub struct UnappliedProposals(BTreeMap<u8, VecDeque<Unapplied>>);
+
+#[derive(Debug)]
+struct Unapplied {
+    proposal: Proposal,
+    /// Whether `expire` has replaced the writes already.
+    is_expired: bool,
+}
 
 impl UnappliedProposals {
     pub fn push(&mut self, proposal: Proposal) {
-        self.0.entry(proposal.origin.edge_id()).or_default().push_back(proposal);
+        let entries = self.0.entry(proposal.origin.edge_id()).or_default();
+        entries.push_back(Unapplied { proposal, is_expired: false });
     }
 
     /// Drops the proposals of `edge_id` that are fully applied, given `up_to`, the sequence number
     /// of that edge's last applied command.
     pub fn on_applied(&mut self, edge_id: u8, up_to: u64) {
         let Some(proposals) = self.0.get_mut(&edge_id) else { return };
-        let is_applied = |proposal: &Proposal| proposal.end_sequence() <= up_to + 1;
+        let is_applied = |entry: &Unapplied| entry.proposal.end_sequence() <= up_to + 1;
         while proposals.front().is_some_and(is_applied) {
             proposals.pop_front();
         }
@@ -91,15 +99,16 @@ impl UnappliedProposals {
     /// write is in the log already, it keeps its outcome, because its replacement is then a
     /// duplicate.
     pub fn expire(&mut self, cutoff: Nanos) {
-        for proposal in
-            self.0.values_mut().flatten().filter(|proposal| proposal.arrived_at < cutoff)
-        {
-            proposal.commands = Arc::new(reject::expire_commands(&proposal.commands));
+        for Unapplied { proposal, is_expired } in self.0.values_mut().flatten() {
+            if !*is_expired && proposal.arrived_at < cutoff {
+                proposal.commands = Arc::new(reject::expire_commands(&proposal.commands));
+                *is_expired = true;
+            }
         }
     }
 
     pub fn to_vec(&self) -> Vec<Proposal> {
-        self.0.values().flatten().cloned().collect()
+        self.0.values().flatten().map(|entry| entry.proposal.clone()).collect()
     }
 
     pub fn len(&self) -> usize {
@@ -399,6 +408,21 @@ mod tests {
             proposals.iter().flat_map(|proposal| proposal.commands.to_vec()).collect::<Vec<u8>>(),
             commands
         );
+    }
+
+    #[test]
+    fn an_old_proposal_is_encoded_only_once() {
+        let mut commands = Vec::new();
+        Envelope::default().write(&[0], &mut commands);
+        let input = Proposals { count: 1, commands, ..Proposals::default() };
+        let mut unapplied = UnappliedProposals::default();
+        unapplied.push(split_proposals(input, BODY_MAX, Nanos(0)).remove(0));
+
+        let [first, second] = [1, 2].map(|cutoff| {
+            unapplied.expire(Nanos(cutoff));
+            unapplied.to_vec().remove(0).commands
+        });
+        assert!(Arc::ptr_eq(&first, &second));
     }
 
     fn drain(queue: &mut ProposalQueue) -> u32 {
