@@ -36,7 +36,7 @@ pub fn read_blocking(
     bytes
 }
 
-/// Reads evicted leaves for tables and their views. The storage stage does not reuse the root's
+/// Reads evicted leaves for tables and their views. The checkpoint stage does not reuse the root's
 /// extents while this reader holds the root.
 struct BlockingLeafReader {
     root: Arc<Root>,
@@ -86,9 +86,7 @@ impl LeafReader for BlockingLeafReader {
             index: Index(self.volume.command_index.read()),
             offset: self.volume.command_offset.read(),
         };
-        self.reader.restart(
-            &format!("the checkpoint at {} is damaged: {error}", self.root.index),
-            (command.index.0 > 0).then_some(command),
-        );
+        let reason = format!("the checkpoint at {} is damaged: {error}", self.root.index);
+        self.reader.restart(&reason, (command.index > Index(0)).then_some(command));
     }
 }

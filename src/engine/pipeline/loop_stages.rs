@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quorate_base::ports::{DiskEvent, NetEvent, Turn};
 use quorate_base::{Index, Nanos};
-use quorate_checkpoint::Storage;
+use quorate_checkpoint::CheckpointStage;
 use quorate_doors::{NodeState, Servers};
 
 use crate::apply::Apply;
@@ -29,7 +29,7 @@ pub struct LoopStages {
     wal: Option<WalWriter>,
     peers: Option<Peers>,
     apply: Option<Apply>,
-    checkpoint: Option<Storage>,
+    checkpoint: Option<CheckpointStage>,
     last_turns: LastTurns,
     /// Set only in the apply stage's loop, which publishes the state and the cluster view to the
     /// doors.

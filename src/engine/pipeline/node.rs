@@ -8,7 +8,7 @@ use quorate_base::channel::{ChannelWaker, noop_waker};
 use quorate_base::ports::BlockingDisk;
 use quorate_base::{ClusterId, Index, MemberId, Nanos, NodeId};
 use quorate_checkpoint::snapshot_files::{self, SnapshotFiles};
-use quorate_checkpoint::{CheckpointConfig, CheckpointLimits, Storage};
+use quorate_checkpoint::{CheckpointConfig, CheckpointLimits, CheckpointStage};
 use quorate_realms::kv::PageSizes;
 use quorate_realms::machine::{ADVERTISED_LEVEL, Machine};
 use quorate_replica::{Options, PeerState, RecoveredState, Replica, Timing};
@@ -32,7 +32,7 @@ pub struct CoreStages {
     pub order: Order,
     pub wal: WalWriter,
     pub apply: Apply,
-    pub checkpoint: Storage,
+    pub checkpoint: CheckpointStage,
     pub last_turns: LastTurns,
 }
 
@@ -155,7 +155,7 @@ impl CoreStages {
         };
         let apply = new_apply(node, &hard_state, &log, tuning, config.clone(), channels.apply);
         let checkpoint =
-            Storage::new(config, cluster, files.pages, tuning.seed, channels.checkpoint);
+            CheckpointStage::new(config, cluster, files.pages, tuning.seed, channels.checkpoint);
 
         let member_id = MemberId { id: node, incarnation: hard_state.incarnation };
         let peer_state = PeerState {

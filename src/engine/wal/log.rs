@@ -85,7 +85,7 @@ pub enum PlacementError {
 #[derive(Debug)]
 pub struct Log {
     pub params: Params,
-    /// The superblock as it is on disk. `Store` replaces it when a newer generation is durable.
+    /// The superblock as it is on disk. `WalWriter` replaces it when a newer generation is durable.
     pub superblock: Superblock,
     /// The log position just before the first retained batch.
     pub start: Base,

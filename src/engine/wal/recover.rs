@@ -42,7 +42,7 @@ pub struct OpenedWal {
     pub node: NodeId,
     /// The hard state with the new boot count, which is already durable.
     pub hard_state: HardState,
-    /// The recovered log, to be passed to `Store::new`.
+    /// The recovered log, to be passed to `WalWriter::new`.
     pub log: Log,
     /// The indexes of all snapshot files, including incomplete ones. Use `snapshot::read_verified`
     /// to check a file.

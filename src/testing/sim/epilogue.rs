@@ -390,16 +390,14 @@ impl World {
             None => machine.disk.has_batch(lost_index, epoch),
             // On a running node, look only at the batch's location in the log, so that leftovers in
             // a reused segment do not count.
-            Some(process) => {
-                process.core.wal.log().location(lost_index).is_some_and(|location| {
-                    machine.disk.has_batch_at(
-                        File::Segment(location.file),
-                        location.page as usize,
-                        lost_index,
-                        epoch,
-                    )
-                })
-            }
+            Some(process) => process.core.wal.log().location(lost_index).is_some_and(|location| {
+                machine.disk.has_batch_at(
+                    File::Segment(location.file),
+                    location.page as usize,
+                    lost_index,
+                    epoch,
+                )
+            }),
         };
         lost_index > self.oracles.commit_index() && !self.machines.iter().any(has_batch)
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use quorate_base::channel::{
     ChannelWaker, DepthFn, Rx, Tx, channel, channel_with_waker, limit_bytes,
 };
-use quorate_checkpoint::StorageChannels;
+use quorate_checkpoint::CheckpointChannels;
 use quorate_checkpoint::message::{StateEvent, StateRequest};
 use quorate_wal::message::{WalIn, WalOut};
 
@@ -52,7 +52,7 @@ pub struct Wiring {
     pub order: OrderChannels,
     pub wal: ChannelPair<WalOut, WalIn>,
     pub apply: ApplyChannels,
-    pub checkpoint: StorageChannels,
+    pub checkpoint: CheckpointChannels,
     pub peer: ChannelPair<PeerOut, PeerIn>,
     pub edges: Vec<EdgeChannels>,
     pub admin: AdminChannels,
@@ -93,7 +93,7 @@ impl Wiring {
             storage: (apply_checkpoint.tx, apply_checkpoint.rx),
             edges: Vec::new(),
         };
-        let checkpoint = StorageChannels {
+        let checkpoint = CheckpointChannels {
             order: (checkpoint_order.tx, checkpoint_order.rx),
             apply: (checkpoint_apply.tx, checkpoint_apply.rx),
         };
