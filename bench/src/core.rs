@@ -1,6 +1,6 @@
-//! `bench core`: sends commands through the stages `order`, `store`, `peer` and `apply`, by default
-//! on three nodes. A load generator replaces the `edge` stage, so the result excludes the cost of
-//! doors and clients.
+//! `bench core`: sends commands through the stages `order`, `wal_writer`, `peer` and `apply`, by
+//! default on three nodes. A load generator replaces the `edge` stage, so the result excludes the
+//! cost of doors and clients.
 
 use std::net::TcpListener;
 use std::path::PathBuf;

@@ -22,7 +22,7 @@ pub enum Job {
     Remove { token: u64, file: File },
 }
 
-/// An event loop's handle to its file thread. The job queue needs no limit, because the `store`
+/// An event loop's handle to its file thread. The job queue needs no limit, because the WAL
 /// stage requests only a few operations per file.
 pub struct FileWorker {
     jobs: Sender<Job>,
