@@ -107,7 +107,7 @@ fn simulate(
     coverage: &mut Coverage,
 ) -> Result<u128> {
     let mut cluster =
-        SimCluster::new(quorate_sim::machine::CLUSTER, fixture::settings(), seed, false)?;
+        SimCluster::new(quorate_sim::host::CLUSTER, fixture::settings(), seed, false)?;
     let mut search = Search::new(&mut cluster, coverage, seed, protocols)?;
     for round in 0..rounds {
         if seed.is_multiple_of(2) && round % 4 == 1 {

@@ -20,8 +20,7 @@ use std::collections::BTreeMap;
 use anyhow::{Result, anyhow, bail, ensure};
 use consul::ConsulClient;
 use consul::host::ServiceHost;
-use consul::oracle::CatalogOracle;
-pub use consul::oracle::HOST_PORT;
+pub use consul::oracle::{CatalogOracle, HOST_PORT};
 use consul::watcher::Watcher;
 use etcd::EtcdClient;
 use etcd::contender::Contender;
@@ -39,6 +38,9 @@ use quorate_tables::RealmId;
 use shared::SharedState;
 use zk::ZkClient;
 
+use crate::cluster::Cluster;
+use crate::environment::Environment;
+use crate::event::Event;
 use crate::faults::SwarmConfig;
 use crate::net::{
     ClientSocket, DialState, FIRST_CONSUL_CLIENT, FIRST_ETCD_CLIENT, FIRST_ZK_CLIENT,
@@ -46,7 +48,6 @@ use crate::net::{
 };
 use crate::phases::Phase;
 use crate::stats::Stats;
-use crate::world::{Event, World};
 
 /// How long a client waits for a response before it tries another server.
 pub const RESPONSE_TIMEOUT: Nanos = Nanos(1_500_000_000);
@@ -86,7 +87,7 @@ struct ClientConn {
     input: Vec<u8>,
 }
 
-/// The protocol side of a simulated client. The world manages its connection.
+/// The protocol side of a simulated client. `Callers` manages its connection.
 trait ProtocolClient {
     fn conn(&mut self) -> &mut ClientConn;
 
@@ -144,6 +145,47 @@ impl ClientSlot {
         ClientSlot { client, socket: ClientSocket::new(caller_id(client_id)) }
     }
 
+    /// Connects, disconnects or sends requests.
+    fn step(&mut self, env: &mut Environment, shared: &mut SharedState) {
+        let now = env.now();
+        let phase = env.phase();
+        let ClientConn { client_id, should_close, waiting_since, .. } = *self.client.conn();
+
+        let rng = &mut self.client.conn().rng;
+        let should_dial = rng.chance(0.3);
+        let should_disconnect = phase == Phase::Faults && rng.chance(0.005);
+        let ignores_reply_target = rng.chance(0.1);
+
+        let is_overdue = now.since(waiting_since) > RESPONSE_TIMEOUT && self.client.is_waiting();
+        // A write's outcome becomes unknown only when its server fetches a snapshot, which takes
+        // longer than `RESPONSE_TIMEOUT`.
+        let has_no_timeout =
+            env.seed % 4 == 3 && (FIRST_CONSUL_CLIENT..FIRST_HOST).contains(&client_id);
+        let keeps_waiting = has_no_timeout && phase < Phase::Converging && self.client.is_waiting();
+
+        match self.socket.state {
+            DialState::Connected(_) if keeps_waiting => {}
+            DialState::Disconnected if should_dial => {
+                let target = *self.client.conn().rng.pick(&env.cluster.members());
+                env.log(|| format!("  caller {client_id} connects to node {target}"));
+                self.socket.dial(&mut env.net, target);
+            }
+            DialState::Dialling(_) if now.since(self.socket.dialled_at) > RESPONSE_TIMEOUT => {
+                self.socket.close(&mut env.net)
+            }
+            DialState::Connected(_) if is_overdue || should_disconnect || should_close => {
+                self.disconnect(&mut env.net, shared)
+            }
+            DialState::Connected(_) if self.client.conn().is_ready => {
+                // Clients slow down once the run has enough responses.
+                let is_active = phase < Phase::Converging
+                    && (shared.stats.native_replies < REPLY_TARGET || ignores_reply_target);
+                self.socket.send(&mut env.net, &self.client.next_requests(now, shared, is_active));
+            }
+            _ => {}
+        }
+    }
+
     fn disconnect(&mut self, net: &mut VirtualNet, shared: &mut SharedState) {
         self.socket.close(net);
         let conn = self.client.conn();
@@ -177,6 +219,7 @@ impl Callers {
         let mut swarm = SwarmConfig::random(rng);
         swarm.loses_all_copies = false;
         swarm.restores_old_disk = false;
+
         let command_bytes_max: u64 =
             *rng.pick(&[24 << 10, 24 << 10, 24 << 10, 64 << 10, 64 << 10, 1 << 20]);
         let params = &mut swarm.params;
@@ -188,63 +231,178 @@ impl Callers {
     }
 
     pub fn new(rng: &mut Rng, swarm: &SwarmConfig) -> Callers {
-        let command_bytes_max =
-            swarm.params.batch_max().min(quorate_doors::native::wire::BODY_MAX as usize + 512)
-                - 1024;
-        let mut workload = Workload {
-            bulk_count_max: if rng.chance(0.7) || !swarm.has_large_requests {
-                swarm.work_limits.map_or(0, |limits| 10 + 2 * u64::from(limits.tombstone_keys))
-            } else {
-                (command_bytes_max as u64 / 100).min(600)
-            },
-            command_bytes_max,
-            large_value_chance: if rng.chance(0.5) || !swarm.has_large_requests {
-                0.0
-            } else {
-                0.3
-            },
-            session_chance: *rng.pick(&[0.0, 0.5, 1.0]),
-            pipeline_depth: rng.between(1, 12) as usize,
-            has_keeper_requests: swarm.has_keeper_requests,
-            has_compactions: swarm.has_compactions,
-        };
-        if swarm.has_elections {
-            workload.pipeline_depth = 1;
-        }
-        let has_other_doors =
-            swarm.has_zk_clients || swarm.has_etcd_clients || swarm.has_consul_clients;
-        let native_count = match has_other_doors {
-            _ if swarm.has_elections => 0,
-            _ if swarm.has_lock_recipes => 2,
-            true => 2,
-            false => 4,
-        };
-        let zk_ids = if swarm.has_zk_clients { FIRST_ZK_CLIENT..FIRST_ZK_CLIENT + 4 } else { 0..0 };
-        let etcd_ids = match swarm.has_etcd_clients {
-            true if swarm.has_elections => FIRST_ETCD_CLIENT..OBSERVER + 1,
-            true => FIRST_ETCD_CLIENT..FIRST_ETCD_CLIENT + 4,
-            false => 0..0,
-        };
-        let consul_ids = match swarm.datacenter {
-            Some(_) => FIRST_AGENT..FIRST_REMOTE_CLIENT + 3,
-            None if swarm.has_consul_clients => FIRST_CONSUL_CLIENT..FIRST_AGENT,
-            None => 0..0,
-        };
-        let client_ids = (0..native_count).chain(zk_ids).chain(etcd_ids).chain(consul_ids);
-        let client_ids =
-            client_ids.chain(recipes::contender_ids().filter(|_| swarm.has_lock_recipes));
+        let workload = random_workload(rng, swarm);
+        let new_slot = |client_id| (client_id, ClientSlot::new(client_id, rng.fork(), swarm));
+        let slots = client_ids(swarm).map(new_slot).collect();
+
         Callers {
-            slots: client_ids
-                .map(|client_id| (client_id, ClientSlot::new(client_id, rng.fork(), swarm)))
-                .collect(),
+            slots,
             shared: SharedState::new(workload, swarm.is_calm),
             think_time_us: 1 << rng.between(10, 14),
             ..Callers::default()
         }
     }
 
-    pub fn machines(&self) -> impl Iterator<Item = usize> {
-        self.slots.keys().copied()
+    /// Starts the clients' machines, and schedules their first steps.
+    pub fn start(&self, env: &mut Environment) {
+        for &client_id in self.slots.keys() {
+            env.net.start(caller_id(client_id));
+            env.schedule(Nanos::from_millis(100), Event::Caller(client_id));
+        }
+    }
+
+    /// Runs one step of a client.
+    pub fn step(&mut self, env: &mut Environment, client_id: usize) {
+        let now = env.now();
+        env.net.now = now;
+        self.shared.catalog_oracle.power_lost_at = env.cluster.power_lost_at();
+
+        let slot = self.slots.get_mut(&client_id).expect("only existing clients have events");
+        env.fail_on_error(slot.client.check(now, &self.shared));
+
+        let pause_us = slot.client.conn().rng.between(self.think_time_us / 2, self.think_time_us);
+        slot.step(env, &mut self.shared);
+        env.schedule(Nanos(1_000 * pause_us), Event::Caller(client_id));
+    }
+
+    /// Delivers a network event to a client.
+    pub fn on_event(&mut self, env: &mut Environment, client_id: usize, event: OwnedNetEvent) {
+        let now = env.now();
+        let Callers { slots, shared, .. } = self;
+        let slot = slots.get_mut(&client_id).expect("each caller's host has a client");
+
+        match slot.socket.on_event(&mut env.net, event) {
+            Some(SocketEvent::Connected) => {
+                slot.client.conn().should_close = false;
+                slot.client.conn().waiting_since = now;
+                slot.socket.send(&mut env.net, &slot.client.connect(now, shared));
+            }
+            Some(SocketEvent::Received(bytes)) => match slot.client.receive(now, &bytes, shared) {
+                Err(error) => env.fail(error),
+                Ok(_) if slot.client.conn().should_close => slot.disconnect(&mut env.net, shared),
+                Ok(out) => slot.socket.send(&mut env.net, &out),
+            },
+            Some(SocketEvent::Closed) => {
+                env.log(|| format!("  caller {client_id} is disconnected"));
+                slot.disconnect(&mut env.net, shared);
+            }
+            None => {}
+        }
+    }
+
+    pub fn catalog_oracle(&mut self) -> &mut CatalogOracle {
+        &mut self.shared.catalog_oracle
+    }
+
+    /// Stops one server once `elapsed`, the time spent in `Phase::Converging`, exceeds
+    /// `OUTAGE_START`.
+    pub fn stop_one_server(&mut self, env: &mut Environment, elapsed: Nanos) {
+        if !checks_catalog(&env.swarm) || elapsed <= OUTAGE_START || self.has_tried_outage {
+            return;
+        }
+        self.has_tried_outage = true;
+
+        let members = env.cluster.members();
+        let is_intact =
+            env.cluster.replicas().all(|replica| replica.log().first_unknown().is_none());
+        if is_intact && members.len() > 2 {
+            let node = *env.fault_rng.pick(&members);
+            self.healthy_since.set(None);
+            self.stopped_server = Some((node, env.now()));
+            env.restart(node, OUTAGE_DURATION);
+        }
+    }
+
+    /// Since when the converging cluster has been healthy and undisturbed.
+    fn stable_since(&self, env: &Environment) -> Option<Nanos> {
+        let healthy_since = self.healthy_since.get().filter(|_| env.phase() == Phase::Converging);
+        healthy_since.map(|since| since.max(env.net.disturbed_at))
+    }
+
+    /// Updates the model with the batches that the node has started to apply.
+    pub fn update_model(&mut self, env: &mut Environment, node: NodeId) {
+        let Some(process) = &mut env.cluster[node].process else { return };
+        let batches = process.core.apply.take_recorded_batches();
+
+        let oracle = &mut self.shared.oracle;
+        let position_before = (oracle.model.revision, oracle.tree.zxid);
+        let result = batches.iter().try_for_each(|batch| oracle.apply_batch(batch));
+        if (oracle.model.revision, oracle.tree.zxid) > position_before {
+            self.changed_at = env.now();
+        }
+        env.fail_on_error(result);
+    }
+
+    /// Checks the invariants of the Consul catalog after a node's turn.
+    pub fn check_catalog(&mut self, env: &mut Environment, node: NodeId) {
+        if !checks_catalog(&env.swarm) {
+            return;
+        }
+        let Some(process) = &env.cluster[node].process else { return };
+        let stable_since = self.stable_since(env);
+        let stopped_server =
+            self.stopped_server.filter(|&(node, _)| !env.cluster[node].is_running());
+
+        let SharedState { catalog_oracle: oracle, consul: history, .. } = &mut self.shared;
+        oracle.stable_since = stable_since;
+        oracle.is_quiescing = env.phase() >= Phase::Converging;
+        oracle.server_stopped_at = stopped_server.map(|(_, since)| since);
+        if let Some(epoch) = process.replica().leader_epoch() {
+            oracle.on_leader(epoch, env.now());
+        }
+
+        let state = process.core.apply.machine().catalog_view(&[QUERY_STATE]);
+        let result = history.on_state(&state);
+        env.fail_on_error(result.and_then(|()| oracle.check_state(node, state, env.now())));
+    }
+
+    /// Checks the locks after a node's turn.
+    pub fn check_recipes(&mut self, env: &mut Environment, node: NodeId) {
+        if !env.swarm.has_lock_recipes {
+            return;
+        }
+        let Some(process) = &env.cluster[node].process else { return };
+
+        self.shared.recipes.stable_since = self.stable_since(env);
+        let shared = &mut self.shared;
+        shared.recipes.observe_catalog(process.core.apply.machine().catalog_view(&[QUERY_STATE]));
+
+        let result = shared.recipes.check(&shared.oracle.tree, env.now());
+        env.fail_on_error(result);
+    }
+
+    /// Describes why the callers keep the run from ending, or returns `None` if they do not.
+    pub fn busy_reason(&self, env: &Environment) -> Option<String> {
+        if self.healthy_since.get().is_none() {
+            // This function runs only while all members are healthy, so its first call marks the
+            // start of that period.
+            self.healthy_since.set(Some(env.now()));
+        }
+
+        let reason = self.slots.iter().find(|(_, slot)| slot.client.is_waiting());
+        let reason =
+            reason.map(|(client_id, _)| format!("client {client_id} is waiting for a response"));
+        let reason = reason.or_else(|| self.shared.catalog_oracle.busy_reason());
+        let reason = reason
+            .or_else(|| self.shared.recipes.busy_reason().filter(|_| env.swarm.has_lock_recipes));
+
+        // After `EVENT_DELAY_MAX`, an undelivered event counts as lost, and the run stops waiting
+        // for it.
+        let is_in_grace_period = env.now().since(self.changed_at) < EVENT_DELAY_MAX;
+        reason.or_else(|| self.missed_event().filter(|_| is_in_grace_period))
+    }
+
+    pub fn check_final_state(&self, cluster: &Cluster) -> Result<()> {
+        if let Some(missed_event) = self.missed_event() {
+            bail!("26: {missed_event}");
+        }
+
+        for (node, process) in cluster.processes() {
+            let state = process.core.apply.machine();
+            self.check_keys(node, |query, out| state.read(RealmId::Kv as u8, query, out))?;
+            self.check_tree(node, |query, out| state.read(RealmId::Tree as u8, query, out))?;
+        }
+        Ok(())
     }
 
     pub fn export_stats(&self, totals: &mut Stats) {
@@ -267,6 +425,7 @@ impl Callers {
         let tree = &self.shared.oracle.tree;
         let mut ids = AuthIdSet::default();
         ids.add(Scheme::Super, b"");
+
         for path in tree.paths() {
             for code in [op::GET_DATA, op::GET_CHILDREN, op::GET_ACL] {
                 let record = [&(path.len() as u32).to_be_bytes()[..], path, &[0]].concat();
@@ -296,6 +455,7 @@ impl Callers {
             let query = Query::Range(Range { key: start_key, end: vec![0], ..Range::default() });
             let mut out = Vec::new();
             read(&query.encode(), &mut out);
+
             let oracle = &self.shared.oracle;
             let (revision, next_key) = oracle
                 .check_read(&query, &out)
@@ -305,196 +465,63 @@ impl Callers {
                 revision == model_revision,
                 "10: node {node} is at revision {revision}, but the model is at {model_revision}"
             );
+
             let Some(next_key) = next_key else { return Ok(()) };
             start_key = next_key;
         }
     }
 }
 
-impl World {
-    /// The oracle for the Consul catalog, if this world has Consul clients.
-    pub(super) fn catalog_oracle(&mut self) -> Option<&mut CatalogOracle> {
-        let callers = self.callers.as_mut().filter(|_| self.swarm.has_consul_clients)?;
-        Some(&mut callers.shared.catalog_oracle)
-    }
+/// Whether the world's Consul clients use the catalog that `CatalogOracle` checks.
+fn checks_catalog(swarm: &SwarmConfig) -> bool {
+    swarm.has_consul_clients && swarm.datacenter.is_none()
+}
 
-    /// Stops one server once `elapsed`, the time spent in `Phase::Converging`, exceeds
-    /// `OUTAGE_START`.
-    pub(super) fn stop_one_server(&mut self, elapsed: Nanos) {
-        let is_due = self.swarm.has_consul_clients
-            && self.swarm.datacenter.is_none()
-            && elapsed > OUTAGE_START;
-        let Some(callers) =
-            self.callers.as_mut().filter(|callers| is_due && !callers.has_tried_outage)
-        else {
-            return;
-        };
-        callers.has_tried_outage = true;
-        let members = self.machines.members();
-        let is_intact =
-            self.machines.replicas().all(|replica| replica.log().first_unknown().is_none());
-        if is_intact && members.len() > 2 {
-            let node = *self.fault_rng.pick(&members);
-            callers.healthy_since.set(None);
-            callers.stopped_server = Some((node, self.now));
-            self.kill(node, false);
-            self.start_after(node, OUTAGE_DURATION);
-        }
-    }
+fn random_workload(rng: &mut Rng, swarm: &SwarmConfig) -> Workload {
+    let command_bytes_max =
+        swarm.params.batch_max().min(quorate_doors::native::wire::BODY_MAX as usize + 512) - 1024;
+    let mut workload = Workload {
+        bulk_count_max: if rng.chance(0.7) || !swarm.has_large_requests {
+            swarm.work_limits.map_or(0, |limits| 10 + 2 * u64::from(limits.tombstone_keys))
+        } else {
+            (command_bytes_max as u64 / 100).min(600)
+        },
+        command_bytes_max,
+        large_value_chance: if rng.chance(0.5) || !swarm.has_large_requests { 0.0 } else { 0.3 },
+        session_chance: *rng.pick(&[0.0, 0.5, 1.0]),
+        pipeline_depth: rng.between(1, 12) as usize,
+        has_keeper_requests: swarm.has_keeper_requests,
+        has_compactions: swarm.has_compactions,
+    };
 
-    /// Checks the invariants of the Consul catalog after a node's turn.
-    pub(super) fn check_catalog(&mut self, node: NodeId) {
-        let has_oracle = self.swarm.has_consul_clients && self.swarm.datacenter.is_none();
-        let Some(callers) = self.callers.as_mut().filter(|_| has_oracle) else { return };
-        let Some(process) = &self.machines[node].process else { return };
-        let healthy_since = callers.healthy_since.get().filter(|_| self.phase == Phase::Converging);
-        let stopped_server =
-            callers.stopped_server.filter(|&(node, _)| self.machines[node].process.is_none());
-        let oracle = &mut callers.shared.catalog_oracle;
-        oracle.stable_since = healthy_since.map(|since| since.max(self.net.disturbed_at));
-        oracle.is_quiescing = self.phase >= Phase::Converging;
-        oracle.server_stopped_at = stopped_server.map(|(_, since)| since);
-        if let Some(epoch) = process.replica().leader_epoch() {
-            oracle.on_leader(epoch, self.now);
-        }
-        let state = process.core.apply.machine().catalog_view(&[QUERY_STATE]);
-        if let Err(error) = callers
-            .shared
-            .consul
-            .on_state(&state)
-            .and_then(|()| oracle.check_state(node, state, self.now))
-        {
-            self.fail(error);
-        }
+    if swarm.has_elections {
+        workload.pipeline_depth = 1;
     }
+    workload
+}
 
-    /// Updates the model with the batches that the node has started to apply.
-    pub(super) fn update_model(&mut self, node: NodeId) {
-        let Some(callers) = &mut self.callers else { return };
-        let Some(process) = &mut self.machines[node].process else { return };
-        let batches = process.core.apply.take_recorded_batches();
-        let model_position = |callers: &Callers| {
-            (callers.shared.oracle.model.revision, callers.shared.oracle.tree.zxid)
-        };
-        let position_before = model_position(callers);
-        let result = batches.iter().try_for_each(|batch| callers.shared.oracle.apply_batch(batch));
-        if model_position(callers) > position_before {
-            callers.changed_at = self.now;
-        }
-        if let Err(error) = result {
-            self.fail(error);
-        }
-    }
+/// The ids of a world's callers. An id determines the kind of client.
+fn client_ids(swarm: &SwarmConfig) -> impl Iterator<Item = usize> {
+    let has_other_doors =
+        swarm.has_zk_clients || swarm.has_etcd_clients || swarm.has_consul_clients;
+    let native_count = match has_other_doors {
+        _ if swarm.has_elections => 0,
+        _ if swarm.has_lock_recipes => 2,
+        true => 2,
+        false => 4,
+    };
+    let zk_ids = if swarm.has_zk_clients { FIRST_ZK_CLIENT..FIRST_ZK_CLIENT + 4 } else { 0..0 };
+    let etcd_ids = match swarm.has_etcd_clients {
+        true if swarm.has_elections => FIRST_ETCD_CLIENT..OBSERVER + 1,
+        true => FIRST_ETCD_CLIENT..FIRST_ETCD_CLIENT + 4,
+        false => 0..0,
+    };
+    let consul_ids = match swarm.datacenter {
+        Some(_) => FIRST_AGENT..FIRST_REMOTE_CLIENT + 3,
+        None if swarm.has_consul_clients => FIRST_CONSUL_CLIENT..FIRST_AGENT,
+        None => 0..0,
+    };
 
-    /// Describes why the callers keep the run from ending, or returns `None` if they do not.
-    pub(super) fn callers_busy_reason(&self) -> Option<String> {
-        let callers = self.callers.as_ref()?;
-        if callers.healthy_since.get().is_none() {
-            // This function runs only while all members are healthy, so its first call marks the
-            // start of that period.
-            callers.healthy_since.set(Some(self.now));
-        }
-        let reason = callers.slots.iter().find(|(_, slot)| slot.client.is_waiting());
-        let reason =
-            reason.map(|(client_id, _)| format!("client {client_id} is waiting for a response"));
-        let reason = reason.or_else(|| callers.shared.catalog_oracle.busy_reason());
-        let reason = reason.or_else(|| {
-            callers.shared.recipes.busy_reason().filter(|_| self.swarm.has_lock_recipes)
-        });
-        // After `EVENT_DELAY_MAX`, an undelivered event counts as lost, and the run stops waiting
-        // for it.
-        let is_in_grace_period = self.now.since(callers.changed_at) < EVENT_DELAY_MAX;
-        reason.or_else(|| callers.missed_event().filter(|_| is_in_grace_period))
-    }
-
-    pub(super) fn check_callers(&self) -> Result<()> {
-        let Some(callers) = &self.callers else { return Ok(()) };
-        if let Some(missed_event) = callers.missed_event() {
-            bail!("26: {missed_event}");
-        }
-        for (node, process) in self.machines.processes() {
-            let state = process.core.apply.machine();
-            callers.check_keys(node, |query, out| state.read(RealmId::Kv as u8, query, out))?;
-            callers.check_tree(node, |query, out| state.read(RealmId::Tree as u8, query, out))?;
-        }
-        Ok(())
-    }
-
-    /// Runs one step of a client.
-    pub(super) fn step_caller(&mut self, client_id: usize) {
-        let Some(mut callers) = self.callers.take() else { return };
-        let now = self.now;
-        let members = self.machines.members();
-        let phase = self.phase;
-        self.net.now = now;
-        let Callers { slots, shared, think_time_us, .. } = &mut *callers;
-        let slot = slots.get_mut(&client_id).expect("only existing clients have events");
-        if let Err(error) = slot.client.check(now, shared) {
-            self.fail(error);
-        }
-        let should_close = slot.client.conn().should_close;
-        let rng = &mut slot.client.conn().rng;
-        let pause = Nanos(1_000 * rng.between(*think_time_us / 2, *think_time_us));
-        let should_dial = rng.chance(0.3);
-        let should_disconnect = phase == Phase::Faults && rng.chance(0.005);
-        let ignores_reply_target = rng.chance(0.1);
-        let is_overdue = now.since(slot.client.conn().waiting_since) > RESPONSE_TIMEOUT
-            && slot.client.is_waiting();
-        // A write's outcome becomes unknown only when its server fetches a snapshot, which takes
-        // longer than `RESPONSE_TIMEOUT`.
-        let has_no_timeout =
-            self.seed % 4 == 3 && (FIRST_CONSUL_CLIENT..FIRST_HOST).contains(&client_id);
-        let keeps_waiting = has_no_timeout && phase < Phase::Converging && slot.client.is_waiting();
-        match slot.socket.state {
-            DialState::Connected(_) if keeps_waiting => {}
-            DialState::Disconnected if should_dial => {
-                let target = *slot.client.conn().rng.pick(&members);
-                self.log(|| format!("  caller {client_id} connects to node {target}"));
-                slot.socket.dial(&mut self.net, target);
-            }
-            DialState::Dialling(_) if now.since(slot.socket.dialled_at) > RESPONSE_TIMEOUT => {
-                slot.socket.close(&mut self.net)
-            }
-            DialState::Connected(_) if is_overdue || should_disconnect || should_close => {
-                slot.disconnect(&mut self.net, shared)
-            }
-            DialState::Connected(_) if slot.client.conn().is_ready => {
-                // Clients slow down once the run has enough responses.
-                let is_active = phase < Phase::Converging
-                    && (shared.stats.native_replies < REPLY_TARGET || ignores_reply_target);
-                slot.socket.send(&mut self.net, &slot.client.next_requests(now, shared, is_active));
-            }
-            _ => {}
-        }
-        self.callers = Some(callers);
-        self.schedule(pause, Event::Caller(client_id));
-    }
-
-    /// Delivers a network event to a client.
-    pub(super) fn deliver_to_caller(&mut self, client_id: usize, event: OwnedNetEvent) {
-        let Some(mut callers) = self.callers.take() else { return };
-        let Callers { slots, shared, .. } = &mut *callers;
-        let slot = slots.get_mut(&client_id).expect("each caller's machine has a client");
-        match slot.socket.on_event(&mut self.net, event) {
-            Some(SocketEvent::Connected) => {
-                slot.client.conn().should_close = false;
-                slot.client.conn().waiting_since = self.now;
-                slot.socket.send(&mut self.net, &slot.client.connect(self.now, shared));
-            }
-            Some(SocketEvent::Received(bytes)) => match slot
-                .client
-                .receive(self.now, &bytes, shared)
-            {
-                Err(error) => self.fail(error),
-                Ok(_) if slot.client.conn().should_close => slot.disconnect(&mut self.net, shared),
-                Ok(out) => slot.socket.send(&mut self.net, &out),
-            },
-            Some(SocketEvent::Closed) => {
-                self.log(|| format!("  caller {client_id} is disconnected"));
-                slot.disconnect(&mut self.net, shared);
-            }
-            None => {}
-        }
-        self.callers = Some(callers);
-    }
+    let contender_ids = recipes::contender_ids().filter(|_| swarm.has_lock_recipes);
+    (0..native_count).chain(zk_ids).chain(etcd_ids).chain(consul_ids).chain(contender_ids)
 }

@@ -30,6 +30,12 @@ pub struct Request {
     pub sequence: u64,
 }
 
+impl Request {
+    fn reference(&self) -> RequestRef {
+        RequestRef { client: self.client, request_id: self.request_id }
+    }
+}
+
 /// Identifies a client and one of its requests.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestRef {
@@ -90,10 +96,28 @@ pub struct ClientOptions {
     pub retry_chance: f64,
 }
 
+impl ClientOptions {
+    /// Draws the parameters, including the number of clients if `count` is `None`.
+    pub fn random(rng: &mut Rng, count: Option<usize>) -> ClientOptions {
+        ClientOptions {
+            count: count.unwrap_or_else(|| rng.between(4, 24) as usize),
+            register_count: rng.between(1, 6) as u32,
+            read_chance: 0.1 + 0.6 * rng.next_f64(),
+            swap_chance: rng.next_f64(),
+            local_read_chance: 0.3 * rng.next_f64(),
+            think_time_us: 1 << rng.between(2, 14),
+            timeout: Nanos::from_millis(rng.between(200, 2_000)),
+            retry_chance: if rng.chance(0.5) { rng.next_f64() } else { 0.0 },
+        }
+    }
+}
+
 #[derive(Default)]
 pub struct Clients {
     clients: Vec<Client>,
     pub options: ClientOptions,
+    /// In the fault phase, clients start no operations before this time.
+    pub paused_until: Nanos,
     rng: Rng,
     next_value: u64,
     last_request_id: u64,
@@ -164,6 +188,7 @@ impl Clients {
                 ((!request.is_local).then(|| self.record_operation(now, &request)), request)
             }
         };
+
         let deadline = now.plus(self.options.timeout);
         self.clients[client].state = State::Waiting { operation, request, deadline };
         (Some(request), deadline)
@@ -189,6 +214,7 @@ impl Clients {
         self.last_request_id += 1;
         let request_id = self.last_request_id;
         let node = self.clients[client].node;
+
         if self.rng.chance(self.options.read_chance) {
             let is_local = self.rng.chance(self.options.local_read_chance);
             return Request {
@@ -201,6 +227,7 @@ impl Clients {
                 sequence: 0,
             };
         }
+
         self.next_value += 1;
         let to = self.next_value;
         let op = match self.rng.chance(self.options.swap_chance) {
@@ -262,6 +289,7 @@ impl Clients {
             RegisterOp::CompareAndSwap { from, to } if from == previous => to,
             _ => previous,
         };
+
         match operation {
             Some(operation) => {
                 self.history[operation].end = Some(now.0);
@@ -314,6 +342,7 @@ impl Clients {
     pub fn on_rejected(&mut self, client: usize, nodes: &[NodeId]) {
         let State::Waiting { operation, request, .. } = self.clients[client].state else { return };
         self.switch_node(client, nodes);
+
         match operation {
             // This was a retry, and the outcome of the earlier attempt is still unknown.
             Some(operation) if self.retried_ops.contains(&operation) => {
@@ -334,7 +363,8 @@ impl Clients {
 
     /// Whether the client still waits for this request.
     pub fn is_waiting_for(&self, target: RequestRef) -> bool {
-        matches!(self.clients[target.client].state, State::Waiting { request, .. } if request.request_id == target.request_id)
+        let state = self.clients[target.client].state;
+        matches!(state, State::Waiting { request, .. } if request.request_id == target.request_id)
     }
 
     /// Whether this client has a pending operation.
@@ -351,6 +381,7 @@ impl Clients {
             RegisterOp::Read => None,
         });
         let writes: BTreeMap<u64, &Operation> = writes.collect();
+
         for read in &self.local_reads {
             let previous_revision = last_revisions.entry((read.node, read.boot)).or_default();
             ensure!(
@@ -358,6 +389,7 @@ impl Clients {
                 "a local read went back in time: revision {previous_revision}, then {read:?}"
             );
             *previous_revision = read.revision;
+
             if read.value == 0 {
                 continue;
             }
@@ -382,7 +414,7 @@ pub struct InFlight {
     pub next_sequence: u64,
     pub commands: BTreeMap<u64, RequestRef>,
     pub reads: BTreeMap<u64, RequestRef>,
-    pub next_tag: u64,
+    next_tag: u64,
     pub stale_writes: StaleWrites,
 }
 
@@ -394,6 +426,22 @@ impl InFlight {
             next_tag: 1,
             ..InFlight::default()
         }
+    }
+
+    /// Records a read, and returns its tag.
+    pub fn begin_read(&mut self, request: &Request) -> u64 {
+        let tag = self.next_tag;
+        self.next_tag += 1;
+        self.reads.insert(tag, request.reference());
+        tag
+    }
+
+    /// Records a write, and returns its sequence number.
+    pub fn begin_write(&mut self, request: &Request) -> u64 {
+        let sequence = self.next_sequence;
+        self.next_sequence += 1;
+        self.commands.insert(sequence, request.reference());
+        sequence
     }
 
     /// All pending requests. They get no response if the process dies.

@@ -1,4 +1,4 @@
-//! Simulates machines with several cores (`--cores`). `layout` assigns a node's stages to threads.
+//! Simulates hosts with several cores (`--cores`). `layout` assigns a node's stages to threads.
 //! A thread becomes runnable when it is woken or its deadline passes. Runnable threads run in
 //! random order and with random delays, as on a busy kernel.
 
@@ -13,13 +13,6 @@ use quorate_pipeline::layout::{Endpoint, PinPolicy, Stage, Topology, layout};
 use quorate_pipeline::node::CoreStages;
 use quorate_pipeline::stage_group::Ports;
 use quorate_pipeline::stages::{LastTurns, Stages};
-use quorate_realms::WorkLimits;
-use quorate_realms::machine::STORAGE_LEVEL;
-
-use crate::callers::Callers;
-use crate::faults::SwarmConfig;
-use crate::run::Scenario;
-use crate::world::World;
 
 /// Probability that a runnable thread is skipped in one turn.
 const SKIP_CHANCE: f64 = 0.3;
@@ -64,10 +57,27 @@ impl SimThread {
     fn is_runnable(&self, now: Nanos) -> bool {
         self.waker.0.load(Ordering::Relaxed) && !self.is_delayed || self.deadline <= now
     }
+
+    fn runs(&self, stage: Stage) -> bool {
+        self.stages.contains(&stage)
+    }
+
+    /// Sometimes postpones the thread's turn, but never twice in a row. Returns whether it did.
+    fn maybe_delay(&mut self, now: Nanos, rng: &mut Rng) -> bool {
+        let may_delay = !self.is_delayed && !self.runs(Stage::Order) && !self.runs(Stage::Store);
+        self.is_delayed = may_delay && rng.chance(DELAY_CHANCE);
+
+        if self.is_delayed {
+            let is_stalled = !self.runs(Stage::Edge) && rng.chance(STALL_CHANCE);
+            let delay_max = if is_stalled { STALL_MAX } else { DELAY_MAX };
+            self.deadline = now.plus(Nanos(rng.between(1, delay_max.0)));
+        }
+        self.is_delayed
+    }
 }
 
 impl SimThreads {
-    /// Creates the threads for a machine with `cores` cores.
+    /// Creates the threads for a host with `cores` cores.
     pub fn new(cores: usize, virtual_edge_count: usize) -> SimThreads {
         let threads =
             layout(cores, &Topology::uniform(cores), PinPolicy::No).into_iter().map(|spec| {
@@ -132,119 +142,31 @@ impl SimThreads {
             let step = if is_reversed { self.threads.len() - 1 - step } else { step };
             let index = (first_index + step) % self.threads.len();
             let thread = &mut self.threads[index];
-            if thread.is_runnable(now) && !rng.chance(SKIP_CHANCE) {
-                let runs = |stage| thread.stages.contains(&stage);
-                let may_delay = !thread.is_delayed && !runs(Stage::Order) && !runs(Stage::Store);
-                thread.is_delayed = may_delay && rng.chance(DELAY_CHANCE);
-                if thread.is_delayed {
-                    let is_stalled = !runs(Stage::Edge) && rng.chance(STALL_CHANCE);
-                    thread.deadline = now.plus(Nanos(
-                        rng.between(1, if is_stalled { STALL_MAX } else { DELAY_MAX }.0),
-                    ));
-                    // A real turn takes time, and the views are closed from its first write on.
-                    if runs(Stage::Apply) && core.apply.has_work() {
-                        core.apply.close_views();
-                    }
-                    continue;
-                }
-                thread.waker.0.store(false, Ordering::Relaxed);
-                // An edge may be in the middle of its reads when the apply stage begins to write.
-                let is_overlapping = runs(Stage::Apply) && first_index != index;
-                let _held_view =
-                    edges.get(first_index).filter(|_| is_overlapping).map(Edge::hold_view);
-                let stages = Stages {
-                    last_turns: &mut thread.last_turns,
-                    ..core.stages(edges.get_mut(index))
-                }
-                .retain(&thread.stages);
-                let turn = stages.run_round(now, ports);
-                thread.deadline = if turn.has_more_work { now } else { turn.deadline };
+            if !thread.is_runnable(now) || rng.chance(SKIP_CHANCE) {
+                continue;
             }
+
+            let runs_apply = thread.runs(Stage::Apply);
+            if thread.maybe_delay(now, rng) {
+                // A real turn takes time, and the views are closed from its first write on.
+                if runs_apply && core.apply.has_work() {
+                    core.apply.close_views();
+                }
+                continue;
+            }
+
+            thread.waker.0.store(false, Ordering::Relaxed);
+            // An edge may be in the middle of its reads when the apply stage begins to write.
+            let is_overlapping = runs_apply && first_index != index;
+            let _held_view = edges.get(first_index).filter(|_| is_overlapping).map(Edge::hold_view);
+            let stages =
+                Stages { last_turns: &mut thread.last_turns, ..core.stages(edges.get_mut(index)) };
+            let turn = stages.retain(&thread.stages).run_round(now, ports);
+            thread.deadline = if turn.has_more_work { now } else { turn.deadline };
         }
+
         let deadline =
             self.threads.iter().map(|thread| thread.deadline).min().unwrap_or(Nanos::MAX);
         Turn { has_more_work: self.threads.iter().any(|thread| thread.is_runnable(now)), deadline }
-    }
-}
-
-impl World {
-    /// Creates a world with the clients of any door, on machines with two or five edges.
-    pub fn with_cores(seed: u64) -> World {
-        let mut rng = Rng::new(seed);
-        let mut world = match *rng.pick(&[
-            Scenario::Native,
-            Scenario::Native,
-            Scenario::Etcd,
-            Scenario::Consul,
-            Scenario::Sessions,
-        ]) {
-            Scenario::Sessions => World::with_session_clients(seed),
-            // These seeds add ZooKeeper clients, which depend most on the order of reads.
-            Scenario::Native => {
-                World::with_callers(seed.wrapping_mul(3).wrapping_add(2), Scenario::Native)
-            }
-            scenario => World::with_callers(seed, scenario),
-        };
-        assert!(
-            world.machines.processes().next().is_none(),
-            "the number of cores is set before a node starts"
-        );
-        world.swarm.cores = *rng.pick(&[2, 3, 4, 4, 8, 8]);
-        world
-    }
-
-    /// Like `with_cores`, but several times cheaper. Has only the doors that read from views, one
-    /// or three voters, few large requests, and a short, dense fault phase.
-    pub fn with_edges(seed: u64) -> World {
-        let mut rng = Rng::new(seed ^ 0xed6e << 32);
-        World::from_swarm_with_callers(seed, World::small_swarm(&mut rng), rng)
-    }
-
-    /// Like `with_edges`, for native and etcd clients. The deletion of a few keys counts as large,
-    /// and writes a range tombstone.
-    pub fn with_deletions(seed: u64) -> World {
-        let mut rng = Rng::new(seed ^ 0xde1 << 32);
-        let swarm = SwarmConfig {
-            work_limits: Some(WorkLimits {
-                tombstone_keys: *rng.pick(&[0, 1, 3, 10]),
-                ..WorkLimits::default()
-            }),
-            has_zk_clients: false,
-            cores: *rng.pick(&[1, 1, 1, 4]),
-            ..World::small_swarm(&mut rng)
-        };
-        let feature_level = swarm.feature_level.max(STORAGE_LEVEL - u16::from(swarm.has_upgrades));
-        World::from_swarm_with_callers(seed, SwarmConfig { feature_level, ..swarm }, rng)
-    }
-
-    pub fn with_keeper_requests(seed: u64) -> World {
-        let mut rng = Rng::new(seed ^ 0xc11c << 32);
-        let swarm = SwarmConfig {
-            has_keeper_requests: true,
-            has_zk_clients: true,
-            has_etcd_clients: false,
-            ..World::small_swarm(&mut rng)
-        };
-        World::from_swarm_with_callers(seed, swarm, rng)
-    }
-
-    pub(super) fn small_swarm(rng: &mut Rng) -> SwarmConfig {
-        let voter_count = *rng.pick(&[1, 3]);
-        let has_etcd_clients = rng.chance(0.3);
-        let is_small = |swarm: &SwarmConfig| {
-            swarm.voter_count == voter_count && swarm.params.segment_bytes < 1 << 20
-        };
-        SwarmConfig {
-            has_etcd_clients,
-            has_zk_clients: !has_etcd_clients,
-            cores: *rng.pick(&[2, 3, 4, 4, 8]),
-            fault_count: 10,
-            fault_interval_us: rng.between(40_000, 140_000),
-            fault_phase_max: Nanos::from_millis(2_000),
-            has_large_requests: rng.chance(0.1),
-            ..std::iter::repeat_with(|| Callers::random_swarm(rng))
-                .find(is_small)
-                .expect("the iterator never ends")
-        }
     }
 }

@@ -5,30 +5,21 @@
 use std::collections::BTreeMap;
 
 use quorate_base::ports::Net;
-use quorate_base::{ConnId, Nanos, NodeId, Rng};
-use quorate_doors::consul::datacenters::Datacenters;
+use quorate_base::{ConnId, Nanos};
 use quorate_doors::probe::{Event, Probe, Step};
 
-use crate::callers::Callers;
-use crate::faults::SwarmConfig;
-use crate::net::{OwnedNetEvent, address, caller_id};
-use crate::phases::Phase;
-use crate::world::World;
+use crate::host::outcalls;
+use crate::net::{OwnedNetEvent, VirtualNet, caller_id};
 
 /// The caller index of the gateway. No client of any world has it.
 pub const GATEWAY: usize = 46;
 
-thread_local! {
-    /// The calls that the doors have started. They have only a function pointer, as for probes.
-    static STARTED_CALLS: std::cell::RefCell<Vec<Probe>> = const { std::cell::RefCell::new(Vec::new()) };
-}
-
-/// The link between the datacenters.
+/// Makes the first datacenter's calls in the network of the second. Each call has at most one
+/// connection, and a deadline.
 #[derive(Default)]
-pub struct Wan {
-    remote: Option<Box<World>>,
-    /// The following fields are used in the remote world.
-    pub gateway_events: Vec<OwnedNetEvent>,
+pub struct Gateway {
+    /// The network events since the last step.
+    events: Vec<OwnedNetEvent>,
     /// The running calls, by the token of their last dial.
     calls: BTreeMap<u64, Call>,
     dial_count: u64,
@@ -40,64 +31,33 @@ struct Call {
     deadline: Nanos,
 }
 
-pub fn door_config(swarm: &SwarmConfig) -> Datacenters {
-    let servers = (1..=3)
-        .filter(|_| swarm.datacenter.is_some())
-        .map(|id| format!("dc2={}", address(NodeId(id))));
-    let mut datacenters = Datacenters::new(swarm.datacenter, &servers.collect::<Vec<_>>())
-        .expect("the list is valid");
-    datacenters.probe = Some(|call| STARTED_CALLS.with_borrow_mut(|calls| calls.push(call)));
-    datacenters
-}
-
-impl World {
-    pub fn with_datacenters(seed: u64) -> World {
-        let mut rng = Rng::new(seed ^ 0xdc << 32);
-        let [local, remote] = ["dc1", "dc2"].map(|name| SwarmConfig {
-            datacenter: Some(name),
-            has_consul_clients: true,
-            has_large_requests: false,
-            ..Callers::random_swarm(&mut rng)
-        });
-        let mut remote = World::from_swarm(seed, remote, rng.fork());
-        remote.net.start(caller_id(GATEWAY));
-        let mut world = World::from_swarm_with_callers(seed, local, rng);
-        world.wan.remote = Some(remote.into());
-        world
+impl Gateway {
+    /// Queues a network event until the next step.
+    pub fn on_event(&mut self, event: OwnedNetEvent) {
+        self.events.push(event);
     }
 
-    pub(super) fn step_remote_datacenter(&mut self) {
-        let Some(remote) = &mut self.wan.remote else { return };
-        remote.advance_to(self.now);
-        for probe in STARTED_CALLS.take() {
-            remote.continue_call(
-                0,
-                Call { probe, conn: None, deadline: Nanos::MAX },
-                Event::Started,
-            );
+    /// Begins the new calls, continues those that have events, and times out the overdue ones.
+    pub fn step(&mut self, net: &mut VirtualNet, now: Nanos) {
+        for probe in outcalls::take_remote_calls() {
+            let call = Call { probe, conn: None, deadline: Nanos::MAX };
+            self.continue_call(net, now, 0, call, Event::Started);
         }
-        std::mem::take(&mut remote.wan.gateway_events)
-            .iter()
-            .for_each(|event| remote.on_gateway_event(event));
-        let overdue_calls: Vec<_> =
-            remote.wan.calls.extract_if(.., |_, call| call.deadline <= self.now).collect();
-        for (token, call) in overdue_calls {
+
+        for event in std::mem::take(&mut self.events) {
+            self.handle_event(net, now, &event);
+        }
+
+        let overdue: Vec<_> = self.calls.extract_if(.., |_, call| call.deadline <= now).collect();
+        for (token, call) in overdue {
             let event = if call.conn.is_some() { Event::TimedOut } else { Event::Closed };
-            remote.continue_call(token, call, event);
+            self.continue_call(net, now, token, call, event);
         }
     }
 
-    pub(super) fn finish_remote_datacenter(&mut self) {
-        let Some(mut remote) = self.wan.remote.take() else { return };
-        if remote.phase != Phase::Finished {
-            remote.run();
-        }
-        remote.failure.iter().for_each(|failure| self.fail(format!("{failure} (in dc2)")));
-    }
-
-    fn on_gateway_event(&mut self, event: &OwnedNetEvent) {
+    fn handle_event(&mut self, net: &mut VirtualNet, now: Nanos, event: &OwnedNetEvent) {
         let token_of = |conn| {
-            self.wan.calls.iter().find(|(_, call)| call.conn == Some(conn)).map(|(token, _)| *token)
+            self.calls.iter().find(|(_, call)| call.conn == Some(conn)).map(|(token, _)| *token)
         };
         let (token, conn, event) = match *event {
             OwnedNetEvent::Dialled { token, conn } => (Some(token), Some(conn), Event::Connected),
@@ -108,29 +68,37 @@ impl World {
             OwnedNetEvent::Closed { conn, .. } => (token_of(conn), None, Event::Closed),
             _ => return,
         };
-        if let Some((token, call)) = token.and_then(|token| self.wan.calls.remove_entry(&token)) {
-            self.continue_call(token, Call { conn, ..call }, event);
+
+        if let Some((token, call)) = token.and_then(|token| self.calls.remove_entry(&token)) {
+            self.continue_call(net, now, token, Call { conn, ..call }, event);
         }
     }
 
-    fn continue_call(&mut self, mut token: u64, mut call: Call, event: Event<'_>) {
-        let mut net = self.net.for_node(caller_id(GATEWAY));
+    fn continue_call(
+        &mut self,
+        net: &mut VirtualNet,
+        now: Nanos,
+        mut token: u64,
+        mut call: Call,
+        event: Event<'_>,
+    ) {
+        let mut net = net.for_node(caller_id(GATEWAY));
         match call.probe.protocol.on_event(event) {
             Step::Send(bytes) => net.send(call.conn.expect("the call is connected"), bytes),
             Step::Receive => {}
             step => {
-                call.conn.take().into_iter().for_each(|conn| net.close(conn));
+                if let Some(conn) = call.conn.take() {
+                    net.close(conn);
+                }
                 let Step::Connect(server) = step else { return };
-                self.wan.dial_count += 1;
-                token = self.wan.dial_count;
-                net.dial(
-                    token,
-                    format!("{}:{}", server.host, server.port)
-                        .parse()
-                        .expect("the host is an address"),
-                );
+
+                self.dial_count += 1;
+                token = self.dial_count;
+                let address = format!("{}:{}", server.host, server.port);
+                net.dial(token, address.parse().expect("the host is an address"));
             }
         }
-        self.wan.calls.insert(token, Call { deadline: self.now.plus(call.probe.timeout), ..call });
+
+        self.calls.insert(token, Call { deadline: now.plus(call.probe.timeout), ..call });
     }
 }

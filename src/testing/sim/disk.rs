@@ -6,18 +6,29 @@
 //! corruption happens only where the `FaultAtlas` permits it. The atlas leaves an intact copy on
 //! enough nodes, so any loss of acknowledged data is a bug in the server.
 
+mod blocking;
+mod countdown;
+mod crash;
+mod extent_store;
+mod files;
+mod queue;
+#[cfg(test)]
+mod tests;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
+use countdown::CrashCountdown;
 use extent_store::{ExtentStore, Extents};
+use queue::{DiskOp, IoQueue};
 use quorate_base::ports::{Disk, DiskEvent, DiskFault, File};
 use quorate_base::{Block, BlockMut, Epoch, Index, Nanos, PAGE, Rng};
 use quorate_wal::{Batch, BatchHeader};
 
 use crate::atlas::FaultAtlas;
 use crate::durability::DurabilityRecord;
-use crate::faults::exponential;
+use crate::random::exponential;
 
 /// The size in bytes of a sector, the largest unit that is written atomically.
 pub const SECTOR: usize = 512;
@@ -115,16 +126,6 @@ impl DiskFaultStats {
     }
 }
 
-#[derive(Debug)]
-enum DiskOp {
-    Write { file: File, offset: u64, block: Block },
-    Read { file: File, offset: u64, len: usize },
-    Create { file: File, len: u64 },
-    Truncate { file: File, len: u64 },
-    Discard { file: File, range: Range<u64> },
-    Remove { file: File },
-}
-
 /// A point-in-time copy of a disk.
 #[derive(Clone, Debug)]
 pub struct DiskImage {
@@ -139,37 +140,21 @@ pub struct VirtualDisk {
     contents: BTreeMap<File, Vec<u8>>,
     /// The contents of a removed snapshot file, which the next snapshot reuses.
     spare_file: Option<Vec<u8>>,
-    /// The operations in flight, by id, each with its caller's token.
-    pending_ops: BTreeMap<u64, (u64, DiskOp)>,
-    /// Writes of a dead process that are still in flight, with the time at which each is persisted.
-    late_writes: Vec<(Nanos, File, u64, Block)>,
+    queue: IoQueue,
     /// Pages that cannot be read until they are written again.
     bad_pages: BTreeSet<(File, usize)>,
-    last_op_id: u64,
     rng: Rng,
     pub options: DiskOptions,
     pub atlas: FaultAtlas,
     pub fault_stats: DiskFaultStats,
     /// The current time. The world sets it before it runs the node.
     pub now: Nanos,
-    /// The completion time and id of each operation that the world has not scheduled yet.
-    pub outbox: Vec<(Nanos, u64)>,
-    /// If set, the number of further writes through `BlockingDisk` after which the machine dies.
-    /// This simulates a crash during recovery.
-    pub writes_until_crash: Option<u32>,
-    /// Whether the crash that `writes_until_crash` counts down to has happened. Every blocking read
-    /// and write then fails until the world restarts the node.
-    pub has_crashed: bool,
+    pub countdown: CrashCountdown,
     /// The oracles' record of the writes that the disk reported as durable.
     pub durability: DurabilityRecord,
     pub extent_store: Arc<ExtentStore>,
     /// Files that were corrupted at rest, possibly after the node verified them.
     pub corrupted_files: BTreeSet<File>,
-    /// The indexes of the root files that existed when the process started.
-    pub roots_at_start: Vec<Index>,
-    /// Describes a write in flight that overlapped another write, or whose file was removed. Such a
-    /// conflict is a bug in the server, because the operations could complete in either order.
-    pub write_conflict: Option<String>,
     /// A number that increases whenever the disk is replaced or restored from a copy.
     pub serial: u32,
     /// Whether failed and interrupted writes are persisted completely. The world sets this flag
@@ -193,8 +178,7 @@ impl VirtualDisk {
 
     /// Restores the disk from an old copy.
     pub fn restore(&mut self, image: DiskImage) {
-        self.pending_ops.clear();
-        self.late_writes.clear();
+        self.queue.clear();
         self.bad_pages.clear();
         self.contents = image.contents;
         *self.extent_store.extents() = image.extents;
@@ -238,6 +222,7 @@ impl VirtualDisk {
         let bytes =
             self.contents.get(&file).and_then(|image| image.get(page * PAGE..)).unwrap_or_default();
         let Ok(header) = BatchHeader::decode(bytes) else { return false };
+
         let length = header.length as usize;
         let is_intact = |body: &[u8]| Batch::verify(body).is_ok_and(|header| header.index == index);
         header.index == index
@@ -268,11 +253,9 @@ impl VirtualDisk {
     pub fn wipe(&mut self) {
         self.contents.clear();
         self.extent_store = Arc::default();
-        self.pending_ops.clear();
-        self.late_writes.clear();
+        self.queue.clear();
         self.bad_pages.clear();
-        self.writes_until_crash = None;
-        self.has_crashed = false;
+        self.countdown = CrashCountdown::default();
         self.durability.start_new_disk();
         self.atlas.durable_index = self.durability.durable_index;
         self.serial += 1;
@@ -307,6 +290,7 @@ impl VirtualDisk {
         if file.can_grow() && image.len() < offset as usize + bytes.len() {
             image.resize(offset as usize + bytes.len(), 0);
         }
+
         // The padding after a batch has no checksum and may be lost without harm.
         let significant_len =
             BatchHeader::decode(bytes).map_or(bytes.len(), |header| header.length as usize);
@@ -327,6 +311,7 @@ impl VirtualDisk {
                     == Some(significant_bytes);
             }
         }
+
         for page in offset as usize / PAGE..(offset as usize + bytes.len()) / PAGE {
             self.bad_pages.remove(&(file, page));
         }
@@ -352,6 +337,7 @@ impl VirtualDisk {
 
     fn start(&mut self, token: u64, op: DiskOp) {
         self.persist_late_writes(self.now);
+
         let mut latency_us = self.options.latency_min_us;
         latency_us += exponential(&mut self.rng, self.options.latency_mean_us);
         if let DiskOp::Write { block, .. } = &op {
@@ -362,6 +348,7 @@ impl VirtualDisk {
             self.fault_stats.stalls += 1;
             latency_us += self.rng.below(1_000_000);
         }
+
         let mut completes_at = self.now.plus(Nanos(latency_us * 1000));
         if let (Some(until), DiskOp::Write { file: File::Segment(_), .. }) =
             (self.options.delay_writes_until, &op)
@@ -369,15 +356,26 @@ impl VirtualDisk {
         {
             completes_at = completes_at.max(until);
         }
-        self.last_op_id += 1;
-        self.pending_ops.insert(self.last_op_id, (token, op));
-        self.outbox.push((completes_at, self.last_op_id));
+
+        self.queue.push(token, op, completes_at);
+    }
+
+    /// The completion time and id of each operation that has started since the last call.
+    pub fn take_started_ops(&mut self) -> Vec<(Nanos, u64)> {
+        self.queue.take_started_ops()
+    }
+
+    /// Describes a write in flight that overlapped another write, or whose file was removed. Such a
+    /// conflict is a bug in the server, because the operations could complete in either order.
+    pub fn write_conflict(&self) -> Option<&str> {
+        self.queue.conflict()
     }
 
     /// Completes an operation that is due. Returns `None` if a crash has cancelled it.
     pub fn complete(&mut self, op_id: u64) -> Option<DiskEvent> {
         self.persist_late_writes(self.now);
-        let (token, op) = self.pending_ops.remove(&op_id)?;
+        let (token, op) = self.queue.remove(op_id)?;
+
         Some(match op {
             DiskOp::Write { file, offset, block } => {
                 DiskEvent::Written { token, result: self.finish_write(file, offset, &block) }
@@ -420,42 +418,51 @@ impl VirtualDisk {
             self.persist_at_crash(file, offset, block);
             return Err(make_fault("input/output error"));
         }
-        match self.contents.get(&file) {
-            None => return Err(make_fault("no such file")),
-            Some(image) if file.can_grow() => {
-                let extra_bytes = (offset as usize + bytes.len()).saturating_sub(image.len());
-                if self.options.are_pages_full || !self.has_space(extra_bytes) {
-                    return Err(make_fault("no space left on device"));
-                }
-            }
-            Some(image) if offset as usize + bytes.len() > image.len() => {
-                return Err(make_fault("beyond the end of the file"));
-            }
-            Some(_) => {}
-        }
+
+        self.check_room(file, offset as usize + bytes.len()).map_err(make_fault)?;
         if let File::Pages(_) = file {
             self.extent_store.on_written(file, offset, block);
         }
+
+        if !self.maybe_lose_write(file, offset, bytes) {
+            self.persist(file, offset, bytes, |_| true);
+        }
+        Ok(())
+    }
+
+    /// Checks that a file exists, and that it reaches `end` or can grow that far.
+    fn check_room(&mut self, file: File, end: usize) -> Result<(), &'static str> {
+        let len = self.contents.get(&file).ok_or("no such file")?.len();
+        if file.can_grow() {
+            if self.options.are_pages_full || !self.has_space(end.saturating_sub(len)) {
+                return Err("no space left on device");
+            }
+        } else if end > len {
+            return Err("beyond the end of the file");
+        }
+        Ok(())
+    }
+
+    /// Sometimes loses a write, or persists it at the wrong location. Returns whether it did.
+    fn maybe_lose_write(&mut self, file: File, offset: u64, bytes: &[u8]) -> bool {
         let is_lost = self.rng.chance(self.options.lost_write_chance);
         let is_misdirected = self.rng.chance(self.options.misdirected_write_chance);
-        if (is_lost || is_misdirected) && self.can_lose(file, offset, bytes) {
-            self.record_durable(file, offset, bytes); // The node sees the write succeed.
-            if is_misdirected
-                && let Some((file, offset)) =
-                    self.random_damageable_range(file, offset, bytes.len())
-            {
-                self.fault_stats.misdirected_ops += 1;
-                self.corrupted_files.insert(file);
-                self.persist(file, offset, bytes, |_| true);
-                return Ok(());
-            }
-            if is_lost {
-                self.fault_stats.lost_writes += 1;
-                return Ok(());
-            }
+        if !(is_lost || is_misdirected) || !self.can_lose(file, offset, bytes) {
+            return false;
         }
-        self.persist(file, offset, bytes, |_| true);
-        Ok(())
+
+        self.record_durable(file, offset, bytes); // The node sees the write succeed.
+        if is_misdirected
+            && let Some((file, offset)) = self.random_damageable_range(file, offset, bytes.len())
+        {
+            self.fault_stats.misdirected_ops += 1;
+            self.corrupted_files.insert(file);
+            self.persist(file, offset, bytes, |_| true);
+            return true;
+        }
+
+        self.fault_stats.lost_writes += u64::from(is_lost);
+        is_lost
     }
 
     fn finish_read(&mut self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
@@ -465,6 +472,7 @@ impl VirtualDisk {
             .get(offset as usize..offset as usize + buf.len())
             .ok_or_else(|| make_fault("beyond the end of the file"))?;
         buf.copy_from_slice(stored_bytes);
+
         let pages = offset as usize / PAGE..(offset as usize + buf.len()) / PAGE;
         let is_unreadable = self.has_bad_page(file, pages);
         let is_injected_error = self.rng.chance(self.options.read_error_chance)
@@ -476,6 +484,7 @@ impl VirtualDisk {
             self.fault_stats.errors += 1;
             return Err(make_fault("input/output error"));
         }
+
         if self.rng.chance(self.options.misdirected_read_chance)
             && self.can_damage(file, offset, buf.len())
             && let Some((file, offset)) = self.random_damageable_range(file, offset, buf.len())
@@ -522,6 +531,7 @@ impl VirtualDisk {
             else {
                 continue;
             };
+
             let other_offset = self.rng.below(last_page as u64 + 1) * PAGE as u64;
             if (other_file, other_offset) != (file, offset)
                 && self.can_damage(other_file, other_offset, len)
@@ -530,17 +540,6 @@ impl VirtualDisk {
             }
         }
         None
-    }
-
-    /// Counts a blocking write against `writes_until_crash`. Returns true if the machine dies
-    /// during this write.
-    fn tick_crash_countdown(&mut self) -> bool {
-        match &mut self.writes_until_crash {
-            Some(0) => self.has_crashed = true,
-            Some(remaining) => *remaining -= 1,
-            None => {}
-        }
-        self.has_crashed
     }
 }
 
@@ -554,16 +553,6 @@ impl Disk for VirtualDisk {
             offset.is_multiple_of(PAGE as u64),
             "{file}: a direct write at {offset} is not aligned to a page"
         );
-        let end = offset + block.padded().len() as u64;
-        let overlaps = |op: &DiskOp| match op {
-            DiskOp::Write { file: other, offset: position, block } => {
-                *other == file && *position < end && offset < position + block.padded().len() as u64
-            }
-            _ => false,
-        };
-        if self.pending_ops.values().any(|(_, op)| overlaps(op)) {
-            self.write_conflict = Some(format!("{file} at offset {offset}"));
-        }
         self.start(token, DiskOp::Write { file, offset, block });
     }
 
@@ -590,18 +579,6 @@ impl Disk for VirtualDisk {
     }
 
     fn remove(&mut self, token: u64, file: File) {
-        let writes_to_file =
-            |op: &DiskOp| matches!(op, DiskOp::Write { file: other, .. } if *other == file);
-        if self.pending_ops.values().any(|(_, op)| writes_to_file(op)) {
-            self.write_conflict = Some(format!("{file}, which is removed"));
-        }
         self.start(token, DiskOp::Remove { file });
     }
 }
-
-mod blocking;
-mod crash;
-mod extent_store;
-mod files;
-#[cfg(test)]
-mod tests;

@@ -10,7 +10,6 @@ use quorate_realms::machine::{FEATURE_LEVEL, OLDEST_LEVEL};
 use quorate_wal::Params;
 
 use crate::disk::DiskOptions;
-use crate::elections::small_pages;
 use crate::net::NetOptions;
 
 macro_rules! fault_kinds {
@@ -184,6 +183,8 @@ pub struct SwarmConfig {
     pub has_secret: bool,
     /// Whether members sign their handshakes, which takes a fifth of a short world's time.
     pub has_signing_keys: bool,
+    /// Whether any clients speak a real protocol. The nodes then have real edges.
+    pub has_door_clients: bool,
     /// Whether the world has ZooKeeper clients in addition to native clients. Quotas are then
     /// enforced.
     pub has_zk_clients: bool,
@@ -221,12 +222,21 @@ pub struct SwarmConfig {
 /// time.
 pub const NO_MEMORY_SEEDS: std::ops::Range<u64> = 60_000_000..70_000_000;
 
-/// Draws from an exponential distribution with the given mean.
-pub fn exponential(rng: &mut Rng, mean: u64) -> u64 {
-    (-(1.0 - rng.next_f64()).ln() * mean as f64) as u64
+/// Draws page sizes at which a state of a few dozen keys needs several pages.
+pub fn small_pages(rng: &mut Rng) -> PageSizes {
+    PageSizes {
+        query_records: 1 << rng.between(1, 5),
+        compared_records: 1 << rng.between(0, 4),
+        event_bytes: 1 << rng.between(6, 12),
+    }
 }
 
 impl SwarmConfig {
+    /// The initial members.
+    pub fn founders(&self) -> impl Iterator<Item = NodeId> + use<> {
+        (1..=self.voter_count).map(NodeId)
+    }
+
     /// Gives a tenth of the worlds small disks, which the log and snapshots can fill during the
     /// fault phase.
     fn maybe_shrink_disks(mut self, rng: &mut Rng) -> SwarmConfig {
@@ -310,65 +320,20 @@ impl SwarmConfig {
         // Some choices use a separate generator, so that they do not shift the random sequence of
         // existing seeds.
         let mut side_rng = rng.clone();
-        let is_enabled = |&kind: &Fault| match kind {
-            Fault::CorruptSnapshot | Fault::IsolateLeaderSlowDisk | Fault::LateWrite => {
-                side_rng.chance(0.2)
-            }
-            Fault::LoseLastBatch => false,
-            _ => rng.chance(enabled_ratio),
-        };
-        let mut enabled_faults: Vec<Fault> =
-            Fault::ALL.iter().copied().filter(is_enabled).collect();
-        // Enable at least one kind of crash in every world.
-        if !enabled_faults.iter().any(|kind| matches!(kind, Fault::Crash | Fault::PowerLoss)) {
-            enabled_faults.push(*rng.pick(&[Fault::Crash, Fault::PowerLoss]));
-        }
+        let mut enabled_faults = random_faults(rng, &mut side_rng, enabled_ratio);
+
         let can_wipe = enabled_faults.contains(&Fault::Wipe) && voter_count > 1;
         let wipeable_node = can_wipe.then(|| NodeId(rng.between(1, u64::from(voter_count)) as u8));
         enabled_faults.retain(|&kind| can_wipe || kind != Fault::Wipe);
         if voter_count == 1 {
             enabled_faults.retain(|kind| !MULTI_VOTER_FAULTS.contains(kind));
         }
-        let mut disk_fault_chance = |chance: f64| if rng.chance(0.3) { chance } else { 0.0 };
-        let disk_options = DiskOptions {
-            lost_write_chance: disk_fault_chance(0.01),
-            misdirected_write_chance: disk_fault_chance(0.01),
-            misdirected_read_chance: disk_fault_chance(0.05),
-            flipped_read_chance: disk_fault_chance(0.05),
-            read_error_chance: disk_fault_chance(0.05),
-            write_error_chance: disk_fault_chance(0.000_5),
-            stall_chance: disk_fault_chance(0.000_5),
-            latency_min_us: rng.between(5, 100),
-            latency_mean_us: rng.between(20, 600),
-            tear_chance: rng.next_f64(),
-            ..DiskOptions::default()
-        };
-        let mut net_fault_chance = |chance: f64| if rng.chance(0.3) { chance } else { 0.0 };
-        let net_options = NetOptions {
-            loss_chance: net_fault_chance(0.01),
-            reset_chance: net_fault_chance(0.002),
-            bit_flip_chance: net_fault_chance(0.000_5),
-            delay_min_us: rng.between(5, 300),
-            delay_mean_us: rng.between(10, 2_000),
-        };
+
+        let disk_options = random_disk_options(rng);
+        let net_options = random_net_options(rng);
         let batch_bytes = 1 << rng.between(8, 14);
         let in_flight_max = rng.between(1, 6);
-        let window_batches = rng.between(2, 8) as u32;
-        // In some worlds the segments are tiny, so that the batches in flight or a few short epochs
-        // span several segments.
-        let slot_count = if rng.chance(0.5) { rng.between(2, 8) } else { rng.between(8, 20) };
-        let header_slots = 2 + slot_count as u32;
-        let body_pages = (slot_count + rng.between(0, 8)).max(batch_bytes as u64 / 4096 + 3);
-        let params = Params {
-            segment_bytes: (u64::from(header_slots) + body_pages) * 4096,
-            header_slots,
-            window_batches,
-            window_bytes: 64 << 10,
-            segments: 2,
-            segments_max: 64,
-            extra_segments: slot_count as u32 % 4 * 8,
-            reserved_segments: 1,
-        };
+        let params = random_log_params(rng, batch_bytes);
         let election_timeout_ms = rng.between(100, 400);
         SwarmConfig {
             voter_count,
@@ -400,6 +365,7 @@ impl SwarmConfig {
             has_outsiders: false,
             has_secret: false,
             has_signing_keys: true,
+            has_door_clients: false,
             has_zk_clients: false,
             has_keeper_requests: false,
             datacenter: None,
@@ -418,6 +384,75 @@ impl SwarmConfig {
             cores: 1,
             enabled_faults,
         }
+    }
+}
+
+/// Enables each kind of fault with the probability `enabled_ratio`, or with a fixed probability
+/// that it draws from `side_rng`.
+fn random_faults(rng: &mut Rng, side_rng: &mut Rng, enabled_ratio: f64) -> Vec<Fault> {
+    let is_enabled = |&kind: &Fault| match kind {
+        Fault::CorruptSnapshot | Fault::IsolateLeaderSlowDisk | Fault::LateWrite => {
+            side_rng.chance(0.2)
+        }
+        Fault::LoseLastBatch => false,
+        _ => rng.chance(enabled_ratio),
+    };
+    let mut enabled_faults: Vec<Fault> = Fault::ALL.iter().copied().filter(is_enabled).collect();
+
+    // Enable at least one kind of crash in every world.
+    if !enabled_faults.iter().any(|kind| matches!(kind, Fault::Crash | Fault::PowerLoss)) {
+        enabled_faults.push(*rng.pick(&[Fault::Crash, Fault::PowerLoss]));
+    }
+    enabled_faults
+}
+
+fn random_disk_options(rng: &mut Rng) -> DiskOptions {
+    let mut disk_fault_chance = |chance: f64| if rng.chance(0.3) { chance } else { 0.0 };
+
+    DiskOptions {
+        lost_write_chance: disk_fault_chance(0.01),
+        misdirected_write_chance: disk_fault_chance(0.01),
+        misdirected_read_chance: disk_fault_chance(0.05),
+        flipped_read_chance: disk_fault_chance(0.05),
+        read_error_chance: disk_fault_chance(0.05),
+        write_error_chance: disk_fault_chance(0.000_5),
+        stall_chance: disk_fault_chance(0.000_5),
+        latency_min_us: rng.between(5, 100),
+        latency_mean_us: rng.between(20, 600),
+        tear_chance: rng.next_f64(),
+        ..DiskOptions::default()
+    }
+}
+
+fn random_net_options(rng: &mut Rng) -> NetOptions {
+    let mut net_fault_chance = |chance: f64| if rng.chance(0.3) { chance } else { 0.0 };
+
+    NetOptions {
+        loss_chance: net_fault_chance(0.01),
+        reset_chance: net_fault_chance(0.002),
+        bit_flip_chance: net_fault_chance(0.000_5),
+        delay_min_us: rng.between(5, 300),
+        delay_mean_us: rng.between(10, 2_000),
+    }
+}
+
+fn random_log_params(rng: &mut Rng, batch_bytes: usize) -> Params {
+    let window_batches = rng.between(2, 8) as u32;
+    // In some worlds the segments are tiny, so that the batches in flight or a few short epochs
+    // span several segments.
+    let slot_count = if rng.chance(0.5) { rng.between(2, 8) } else { rng.between(8, 20) };
+    let header_slots = 2 + slot_count as u32;
+    let body_pages = (slot_count + rng.between(0, 8)).max(batch_bytes as u64 / 4096 + 3);
+
+    Params {
+        segment_bytes: (u64::from(header_slots) + body_pages) * 4096,
+        header_slots,
+        window_batches,
+        window_bytes: 64 << 10,
+        segments: 2,
+        segments_max: 64,
+        extra_segments: slot_count as u32 % 4 * 8,
+        reserved_segments: 1,
     }
 }
 

@@ -1,15 +1,20 @@
-//! A simulated machine: a disk, clocks, and at most one process, which runs the production stages
+//! A simulated computer: a disk, clocks, and at most one process, which runs the production stages
 //! on virtual ports.
 
-use std::collections::VecDeque;
-use std::net::SocketAddr;
-use std::ops::{Index, IndexMut};
-use std::sync::Arc;
+pub(crate) mod credentials;
+pub(crate) mod outcalls;
+mod scheduler;
 
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use credentials::FakeAdmin;
 use quorate_base::channel::noop_waker;
-use quorate_base::ports::{Datagrams, Disk, DiskEvent, File, Listener, Net, NetEvent, Turn};
+use quorate_base::ports::{Datagrams, Disk, File, Listener, Net, NetEvent, Turn};
 use quorate_base::{
-    Block, ChangeOutcome, ClusterId, ConnId, Incarnation, MemberId, Nanos, NodeId, Origin, Rng,
+    Block, BootCount, ChangeOutcome, ClusterId, ConnId, Incarnation, Index, MemberId, Nanos,
+    NodeId, Origin, Rng,
 };
 use quorate_checker::RegisterOp;
 use quorate_doors::etcd::{self, Etcd, JobQueue};
@@ -27,18 +32,17 @@ use quorate_realms::tree::Settings;
 use quorate_replica::Replica;
 use quorate_tables::{Envelope, RealmId};
 use quorate_wal::{self as wal, ExpectedOwner, OpenError, RecoveryReport};
+pub use scheduler::IoEvent;
+use scheduler::Scheduler;
 
-use crate::clients::{InFlight, Request, RequestRef};
+use crate::clients::{InFlight, Request};
 use crate::cores::SimThreads;
 use crate::disk::VirtualDisk;
 use crate::faults::SwarmConfig;
-use crate::impostors::{self, FakeAdmin};
 use crate::net::{
     DNS_CLIENT, FIRST_CONSUL_CLIENT, FIRST_ETCD_CLIENT, FIRST_ZK_CLIENT, NodeNet, OwnedNetEvent,
-    address, as_caller, as_session_client, node_at,
+    VirtualNet, address, as_caller, as_session_client, node_at,
 };
-use crate::probes;
-use crate::targeted_faults::ObservedState;
 
 pub const CLUSTER: ClusterId = ClusterId(0x51a7);
 
@@ -47,7 +51,7 @@ pub fn expected_owner(node: NodeId) -> ExpectedOwner {
     ExpectedOwner { cluster: Some(CLUSTER), node: Some(node) }
 }
 
-/// A machine's clocks. The monotonic clock can drift, and the wall clock can jump.
+/// A host's clocks. The monotonic clock can drift, and the wall clock can jump.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     /// The world's true time at the last change of `rate_per_mille`.
@@ -101,13 +105,6 @@ impl Clock {
     }
 }
 
-/// An I/O event for a process. Events are queued while the process is paused.
-#[derive(Debug)]
-pub enum IoEvent {
-    Net(OwnedNetEvent),
-    Disk(DiskEvent),
-}
-
 pub struct Process {
     pub core: CoreStages,
     pub in_flight: Vec<InFlight>,
@@ -117,7 +114,7 @@ pub struct Process {
     pub real_edges: Vec<Edge>,
     /// The number of accepted connections. The real edges get them in turn.
     accept_count: usize,
-    /// The simulated threads that run the stages, or `None` if the machine has only one core.
+    /// The simulated threads that run the stages, or `None` if the host has only one core.
     threads: Option<SimThreads>,
     pub admin: AdminChannels,
     /// Receives forwarded admin commands, if `SwarmConfig::has_outsiders` is set.
@@ -130,7 +127,7 @@ pub struct Process {
 }
 
 #[derive(Default)]
-pub struct Machine {
+pub struct Host {
     pub id: NodeId,
     /// The incarnation of the current disk.
     pub incarnation: Incarnation,
@@ -144,73 +141,18 @@ pub struct Machine {
     /// are dropped.
     pub boot: u64,
     pub clock: Clock,
-    pub paused_until: Nanos,
-    /// The factor by which each turn takes longer than normal.
-    pub slowdown_factor: u64,
-    /// When the next turn is due.
-    pub wake_at: Nanos,
-    /// The disk's error count when the current process started.
-    pub disk_errors_at_start: u64,
-    /// The number of consecutive turns that requested another turn immediately.
-    pub busy_turn_count: u32,
-    /// The events that arrived while the process was paused.
-    pub backlog: VecDeque<IoEvent>,
-    /// The replica's state when the traps (faults that wait for a trigger) were last checked.
-    pub observed_state: ObservedState,
+    pub scheduler: Scheduler,
     /// Whether the node is a member or is about to join. Such a node is restarted when it dies.
     pub should_run: bool,
     /// The highest feature level that the installed build supports, or 0 before the first start.
     pub max_level: u16,
-    /// The peer addresses of all machines, which the node uses as its `members` setting.
-    pub peer_addresses: Vec<String>,
+    /// The disk's error count when the current process started.
+    disk_errors_at_start: u64,
+    /// The indexes of the root files that existed when the current process started.
+    roots_at_start: Vec<Index>,
 }
 
-/// The machines of a world, indexed by node id.
-pub struct Machines(pub Vec<Machine>);
-
-impl Machines {
-    pub fn ids_where(&self, predicate: impl Fn(&Machine) -> bool) -> Vec<NodeId> {
-        self.iter().filter(|machine| predicate(machine)).map(|machine| machine.id).collect()
-    }
-
-    pub fn ids(&self) -> Vec<NodeId> {
-        self.ids_where(|_| true)
-    }
-
-    /// The nodes that are members or are about to join. Clients connect to these nodes.
-    pub fn members(&self) -> Vec<NodeId> {
-        self.ids_where(|machine| machine.should_run)
-    }
-
-    /// The running processes.
-    pub fn processes(&self) -> impl Iterator<Item = (NodeId, &Process)> {
-        self.iter().filter_map(|machine| Some((machine.id, machine.process.as_ref()?)))
-    }
-
-    pub fn replicas(&self) -> impl Iterator<Item = &Replica> {
-        self.iter().filter_map(Machine::replica)
-    }
-
-    pub fn iter(&self) -> std::slice::Iter<'_, Machine> {
-        self.0.iter()
-    }
-}
-
-impl Index<NodeId> for Machines {
-    type Output = Machine;
-
-    fn index(&self, node: NodeId) -> &Machine {
-        &self.0[usize::from(node.0) - 1]
-    }
-}
-
-impl IndexMut<NodeId> for Machines {
-    fn index_mut(&mut self, node: NodeId) -> &mut Machine {
-        &mut self.0[usize::from(node.0) - 1]
-    }
-}
-
-/// The I/O interfaces of one machine, borrowed for one call into its stages.
+/// The I/O interfaces of one host, borrowed for one call into its stages.
 pub struct VirtualPorts<'a> {
     pub disk: &'a mut VirtualDisk,
     pub net: NodeNet<'a>,
@@ -269,6 +211,7 @@ pub fn tuning(swarm: &SwarmConfig, seed: u64) -> Tuning {
     tuning.timing.heartbeat = Nanos::from_millis(swarm.heartbeat_ms);
     tuning.timing.election_timeout = Nanos::from_millis(swarm.election_timeout_ms);
     tuning.timing.lease = swarm.uses_lease;
+
     tuning.order.batch_bytes = swarm.batch_bytes;
     tuning.order.in_flight_max = swarm.in_flight_max;
     tuning.order.read_ahead_bytes = 4 * swarm.batch_bytes;
@@ -285,6 +228,7 @@ pub fn tuning(swarm: &SwarmConfig, seed: u64) -> Tuning {
     tuning.order.proposal_timeout = swarm.proposal_timeout;
     tuning.kv_page_sizes = swarm.page_sizes;
     tuning.order.log_params = swarm.params;
+
     tuning.checkpoints.spare_page_bytes = 8 << 10;
     tuning.window_bytes = 64 << 10;
     tuning.window_count = 8;
@@ -299,39 +243,83 @@ pub fn tuning(swarm: &SwarmConfig, seed: u64) -> Tuning {
     tuning
 }
 
-impl Machine {
-    pub fn new(id: NodeId, disk: VirtualDisk, uptime: Nanos) -> Machine {
+impl Host {
+    pub fn new(id: NodeId, disk: VirtualDisk, uptime: Nanos) -> Host {
         let clock = Clock { reading_at_change: uptime, ..Clock::default() };
-        Machine { id, disk, clock, slowdown_factor: 1, wake_at: Nanos::MAX, ..Machine::default() }
+        Host { id, disk, clock, ..Host::default() }
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.process.is_some()
     }
 
     pub fn replica(&self) -> Option<&Replica> {
         self.process.as_ref().map(Process::replica)
     }
 
-    /// Opens the data directory, connects the stages, and returns the recovery report. If
-    /// `has_doors` is set, the node also gets production edge stages with doors.
+    /// Describes the node's current activity.
+    pub fn describe_progress(&self) -> String {
+        self.process.as_ref().map(|process| process.core.describe_progress()).unwrap_or_default()
+    }
+
+    pub fn has_disk_failed_since_start(&self) -> bool {
+        self.disk.fault_stats.errors != self.disk_errors_at_start
+    }
+
+    /// Whether an earlier process wrote the root file at `index`.
+    pub fn had_root_at_start(&self, index: Index) -> bool {
+        self.roots_at_start.contains(&index)
+    }
+
+    /// Returns the process, if it is running, with the ports for one call into its stages.
+    pub fn process_with_ports<'a>(
+        &'a mut self,
+        now: Nanos,
+        net: &'a mut VirtualNet,
+    ) -> Option<(&'a mut Process, VirtualPorts<'a>)> {
+        let process = self.process.as_mut()?;
+        self.disk.now = now;
+        let wall_ms = self.clock.wall_ms(now);
+        Some((process, VirtualPorts { disk: &mut self.disk, net: net.for_node(self.id), wall_ms }))
+    }
+
+    /// Ends the process and its disk operations. Returns the process, if one was running.
+    pub fn kill(&mut self, now: Nanos, is_power_loss: bool) -> Option<Process> {
+        self.boot += 1;
+        self.scheduler.on_kill();
+
+        let process = self.process.take()?;
+        self.disk.now = now;
+        self.disk.crash(is_power_loss);
+        Some(process)
+    }
+
+    /// Opens the data directory, connects the stages, and returns the recovery report.
     pub fn open(
         &mut self,
         now: Nanos,
         swarm: &SwarmConfig,
         seed: u64,
-        has_doors: bool,
+        peer_addresses: Vec<String>,
     ) -> Result<RecoveryReport, OpenError> {
         self.disk.now = now;
         self.disk_errors_at_start = self.disk.fault_stats.errors;
-        self.disk.roots_at_start =
+        self.roots_at_start =
             self.disk.contents().keys().filter_map(|file| file.snapshot_index()).collect();
+
         let opened_log = wal::open(&mut self.disk, &swarm.params, expected_owner(self.id), seed)?;
         let report = opened_log.report.clone();
         let boot = opened_log.hard_state.boot;
         let local_now = self.clock.local(now);
         let tuning = Tuning { max_level: self.max_level, ..tuning(swarm, seed) };
+
+        let has_doors = swarm.has_door_clients || swarm.datacenter.is_some();
         let threads =
             (swarm.cores > 1).then(|| SimThreads::new(swarm.cores, usize::from(swarm.edge_count)));
         let real_edge_count =
             threads.as_ref().map_or(usize::from(has_doors), SimThreads::real_edge_count);
         let channel_count = usize::from(swarm.edge_count) + real_edge_count;
+
         let waker =
             |from, to| threads.as_ref().map_or_else(noop_waker, |threads| threads.waker(from, to));
         let (mut core, mut edges, admin) = CoreStages::with_wakers(
@@ -342,52 +330,72 @@ impl Machine {
             channel_count,
             waker,
         )?;
+
+        let fake_admin = self.configure_peers(&mut core, swarm, seed);
+        core.peers.set_join_peers(peer_addresses);
+        // Pauses halve the number of checkpoints in a world, so only some processes make them.
+        let is_paced = (boot.0 + u64::from(self.id.0)).is_multiple_of(3);
+        core.order.volume().pacer.is_disabled.store(!is_paced, Ordering::Relaxed);
+
+        let real_channels = edges.split_off(swarm.edge_count.into());
+        let in_flight =
+            (0..swarm.edge_count).map(|edge_id| InFlight::new(self.id, edge_id, boot)).collect();
+        self.process = Some(Process {
+            core,
+            in_flight,
+            edges,
+            real_edges: self.build_real_edges(real_channels, swarm, boot),
+            accept_count: 0,
+            threads,
+            admin,
+            fake_admin,
+            is_serving: false,
+            change_results: Vec::new(),
+        });
+        Ok(report)
+    }
+
+    /// Gives the peer stage its keys and its port. Returns the receiver of forwarded admin
+    /// commands, if the world has outsiders.
+    fn configure_peers(
+        &self,
+        core: &mut CoreStages,
+        swarm: &SwarmConfig,
+        seed: u64,
+    ) -> Option<FakeAdmin> {
         let member_id = MemberId { id: self.id, incarnation: self.incarnation };
         core.set_signing_key(
-            swarm.has_signing_keys.then(|| impostors::dir_key(member_id)),
+            swarm.has_signing_keys.then(|| credentials::dir_key(member_id)),
             [seed as u8; 32],
         );
         if swarm.has_secret {
-            core.peers.set_secrets(impostors::secrets());
+            core.peers.set_secrets(credentials::secrets());
         }
+
         let fake_admin = swarm.has_outsiders.then(|| {
             let (fake_admin, mailbox) = FakeAdmin::new();
             core.peers.set_mailbox(mailbox);
             fake_admin
         });
         core.peers.set_listen_port(address(self.id).port());
-        // Pauses halve the number of checkpoints in a world, so only some processes make them.
-        let is_paced = (boot.0 + u64::from(self.id.0)).is_multiple_of(3);
-        core.order
-            .volume()
-            .pacer
-            .is_disabled
-            .store(!is_paced, std::sync::atomic::Ordering::Relaxed);
-        core.peers.set_join_peers(self.peer_addresses.clone());
+        fake_admin
+    }
+
+    /// Builds the production edges. Their ids follow those of the virtual edges.
+    fn build_real_edges(
+        &self,
+        channels: Vec<EdgeChannels>,
+        swarm: &SwarmConfig,
+        boot: BootCount,
+    ) -> Vec<Edge> {
+        let channel_count = usize::from(swarm.edge_count) + channels.len();
         let zk_stats = Arc::new(ServerStats::new(channel_count as u8));
-        let real_edges = (swarm.edge_count..)
-            .zip(edges.split_off(swarm.edge_count.into()))
+        (swarm.edge_count..)
+            .zip(channels)
             .map(|(id, channels)| {
                 build_edge(Origin::new(self.id, id, boot), channels, swarm, zk_stats.clone())
             })
-            .collect();
-        let in_flight =
-            (0..swarm.edge_count).map(|edge_id| InFlight::new(self.id, edge_id, boot)).collect();
-        let is_serving = false;
-        let change_results = Vec::new();
-        self.process = Some(Process {
-            core,
-            in_flight,
-            edges,
-            real_edges,
-            accept_count: 0,
-            threads,
-            admin,
-            fake_admin,
-            is_serving,
-            change_results,
-        });
-        Ok(report)
+            .collect()
     }
 }
 
@@ -451,40 +459,11 @@ impl Process {
     /// effect, if the channel is full.
     pub fn submit(&mut self, request: &Request) -> bool {
         let edge_index = request.client % self.in_flight.len();
-        let request_ref = RequestRef { client: request.client, request_id: request.request_id };
         let in_flight = &mut self.in_flight[edge_index];
         let channels = &mut self.edges[edge_index];
+
         let (kind, payload) = match request.op {
-            RegisterOp::Read => {
-                let free_slots = if request.is_local {
-                    channels.to_apply.free_slots()
-                } else {
-                    channels.to_order.free_slots()
-                };
-                if free_slots == 0 {
-                    return false;
-                }
-                let tag = in_flight.next_tag;
-                in_flight.next_tag += 1;
-                in_flight.reads.insert(tag, request_ref);
-                let queries = register::encode_query(request.register);
-                let realm = RealmId::Register as u8;
-                let end = queries.len() as u32;
-                let item = ReadItem { tag, realm, end, ..ReadItem::default() };
-                let reads = Reads {
-                    edge_id: in_flight.origin.edge_id(),
-                    wants_views: false,
-                    items: vec![item],
-                    queries,
-                };
-                match request.is_local {
-                    true => channels.to_apply.send(reads),
-                    false => {
-                        channels.to_order.send(EdgeIn::Reads { reads, keep_alives: Vec::new() })
-                    }
-                }
-                return true;
-            }
+            RegisterOp::Read => return submit_read(in_flight, channels, request),
             RegisterOp::Write(value) => {
                 (register::WRITE, register::encode_write(request.register, value))
             }
@@ -492,28 +471,67 @@ impl Process {
                 (register::SWAP, register::encode_swap(request.register, from, to))
             }
         };
-        if channels.to_order.free_slots() == 0 {
-            return false;
-        }
-        let sequence = in_flight.next_sequence;
-        in_flight.next_sequence += 1;
-        in_flight.commands.insert(sequence, request_ref);
-        let envelope = Envelope {
-            realm: RealmId::Register as u8,
-            kind,
-            origin: in_flight.origin,
-            sequence,
-            session: if request.sequence > 0 { request.client as u64 + 1 } else { 0 },
-            request: request.sequence,
-            ..Envelope::default()
-        };
-        let mut commands = Vec::new();
-        envelope.write(&payload, &mut commands);
-        let proposals =
-            Proposals { origin: in_flight.origin, first_sequence: sequence, count: 1, commands };
-        channels.to_order.send(EdgeIn::Proposals(proposals));
-        true
+        submit_write(in_flight, channels, request, kind, &payload)
     }
+}
+
+fn submit_read(in_flight: &mut InFlight, channels: &mut EdgeChannels, request: &Request) -> bool {
+    let free_slots = if request.is_local {
+        channels.to_apply.free_slots()
+    } else {
+        channels.to_order.free_slots()
+    };
+    if free_slots == 0 {
+        return false;
+    }
+
+    let tag = in_flight.begin_read(request);
+    let queries = register::encode_query(request.register);
+    let realm = RealmId::Register as u8;
+    let end = queries.len() as u32;
+    let item = ReadItem { tag, realm, end, ..ReadItem::default() };
+    let reads = Reads {
+        edge_id: in_flight.origin.edge_id(),
+        wants_views: false,
+        items: vec![item],
+        queries,
+    };
+
+    match request.is_local {
+        true => channels.to_apply.send(reads),
+        false => channels.to_order.send(EdgeIn::Reads { reads, keep_alives: Vec::new() }),
+    }
+    true
+}
+
+fn submit_write(
+    in_flight: &mut InFlight,
+    channels: &mut EdgeChannels,
+    request: &Request,
+    kind: u8,
+    payload: &[u8],
+) -> bool {
+    if channels.to_order.free_slots() == 0 {
+        return false;
+    }
+
+    let sequence = in_flight.begin_write(request);
+    let envelope = Envelope {
+        realm: RealmId::Register as u8,
+        kind,
+        origin: in_flight.origin,
+        sequence,
+        session: if request.sequence > 0 { request.client as u64 + 1 } else { 0 },
+        request: request.sequence,
+        ..Envelope::default()
+    };
+    let mut commands = Vec::new();
+    envelope.write(payload, &mut commands);
+
+    let proposals =
+        Proposals { origin: in_flight.origin, first_sequence: sequence, count: 1, commands };
+    channels.to_order.send(EdgeIn::Proposals(proposals));
+    true
 }
 
 fn build_edge(
@@ -527,6 +545,7 @@ fn build_edge(
     let config =
         Config { timeout_ms: (100, 40_000), per_address_max: 0, settings, ..Config::default() };
     let zk = Zk::new(origin, Arc::new(config), zk_stats);
+
     let password_worker = JobQueue::new(4, usize::from(origin.edge_id()) + 1);
     // Leaders compact revisions older than this.
     let retention = Retention::Period(Nanos::from_millis(500).0);
@@ -535,11 +554,12 @@ fn build_edge(
     let config = etcd::Config { storage_policy: policy, ..etcd::Config::default() };
     let etcd =
         Etcd::new(origin.edge_id(), Arc::new(config), Arc::default(), Arc::new(password_worker));
+
     let native = Some(native::Native::default());
     let hooks = consul::ProcessHooks {
         stop: || {},
         reload: || {},
-        probe: probes::enqueue,
+        probe: outcalls::start_probe,
         wall_ms: || 0,
         read_file: |_| Err(String::new()),
     };
@@ -547,13 +567,14 @@ fn build_edge(
         seed: origin.0,
         hooks: Some(hooks),
         loopback_checks: true,
-        datacenters: crate::datacenters::door_config(swarm),
+        datacenters: outcalls::datacenters(swarm),
         ..consul::Config::default()
     };
     let consul = (swarm.has_consul_clients || swarm.has_lock_recipes).then(|| {
         consul::Consul::new(origin.edge_id() - swarm.edge_count, Arc::new(consul_config()))
     });
     let consul_dns = swarm.has_dns.then(|| consul::dns::Dns::new(Arc::default(), origin.0, || 0));
+
     let doors =
         Doors { native, zk: Some(zk), etcd: Some(etcd), consul, consul_dns, ..Doors::default() };
     Edge::new(origin, RequestLimits::default(), ConnectionLimits::default(), doors, channels)

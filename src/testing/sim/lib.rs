@@ -6,6 +6,15 @@
 //! derives every random choice from its seed. The same seed gives the same trace, byte for byte, so
 //! `quorate-sim --seed S --trace` replays a failure.
 //!
+//! The code has three layers, and none imports a higher one:
+//!
+//! - `Environment` holds what every world has: the `Timeline` with its clock and events, the
+//!   `Cluster` of hosts, the network, the clients of the register realm, and the oracles.
+//! - The actors work on the environment: `FaultInjector`, `DoorClients`, `Outsiders` and
+//!   `Epilogue`.
+//! - `World` passes each event to its actor, and ends the phases. `setup` builds the world of each
+//!   scenario.
+//!
 //! Terms used in this crate:
 //!
 //! - A *swarm* is the random set of faults and parameters that a seed selects, as in swarm testing.
@@ -20,19 +29,20 @@
 pub mod atlas;
 mod callers;
 mod clients;
-mod consensus;
+mod cluster;
 mod cores;
+mod data_loss;
 mod datacenters;
 pub mod disk;
+mod door_clients;
 mod durability;
-mod elections;
+mod environment;
 mod epilogue;
+mod event;
 mod faults;
 mod final_checks;
-mod impostors;
+pub mod host;
 mod inject;
-mod lifecycle;
-pub mod machine;
 #[cfg(test)]
 mod model_checker;
 pub mod net;
@@ -41,15 +51,20 @@ mod outsiders;
 mod phases;
 pub mod playground;
 mod probes;
+mod random;
+mod resources;
 pub mod run;
+pub mod scenario;
 mod service;
 mod sessions;
+mod setup;
 mod stale_writes;
 pub mod stats;
 mod storage;
-mod targeted_faults;
 #[cfg(test)]
 mod tests;
+mod timeline;
 mod trace_check;
+mod turn;
 mod world;
 mod zk_session;

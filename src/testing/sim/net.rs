@@ -21,7 +21,7 @@ pub use client_socket::{ClientSocket, DialState, SocketEvent};
 use quorate_base::ports::{CloseReason, Datagrams, Listener, Net};
 use quorate_base::{ConnId, Nanos, NodeId, Rng};
 
-use crate::faults::exponential;
+use crate::random::exponential;
 
 /// The links' delays and fault rates. All probabilities are per buffer sent.
 #[derive(Clone, Debug)]
@@ -241,6 +241,7 @@ impl VirtualNet {
         let host = self.hosts.entry(node).or_default();
         host.is_up = false;
         host.has_power = !is_power_loss;
+
         let node_ends: Vec<(u64, usize)> = self
             .ends_by_conn
             .iter()
@@ -272,12 +273,14 @@ impl VirtualNet {
         if link.is_cut == is_cut {
             return;
         }
+
         link.is_cut = is_cut;
         self.link_change_count += 1;
         link.generation += 1;
         let cut_generation = link.generation;
         self.record_disturbance(from);
         self.record_disturbance(to);
+
         for (pair_id, side) in self.ends_between(from, to) {
             if is_cut {
                 // Both sides eventually time out, because nothing that they send is acknowledged.
@@ -392,6 +395,7 @@ impl VirtualNet {
         let node = end.node;
         let conn = end.conn;
         self.ends_by_conn.remove(&(node, conn));
+
         let host = self.hosts.get_mut(&node).expect("a connection has a host");
         host.generations[conn.slot as usize] += 1;
         host.free_slots.push(conn.slot);
@@ -454,27 +458,7 @@ impl VirtualNet {
                 Some(event)
             }
             NetTask::Timeout { pair_id, side, cut_generation } => {
-                let ends = self.connections.get(&pair_id)?;
-                let a = ends[side].node;
-                let b = ends[1 - side].node;
-                let is_still_cut = [(a, b), (b, a)].iter().any(|direction| {
-                    self.links
-                        .get(direction)
-                        .is_some_and(|link| link.is_cut && link.generation == cut_generation)
-                });
-                if is_still_cut && self.connections[&pair_id][side].is_open {
-                    self.record_disturbance(a);
-                    self.record_disturbance(b);
-                    self.end_mut(pair_id, 1 - side).inbound.clear();
-                    let timeout = self.random_timeout(pair_id, 1 - side);
-                    self.schedule_disconnect(pair_id, 1 - side, CloseReason::Broken, timeout);
-                    return self.run_task(NetTask::Disconnected {
-                        pair_id,
-                        side,
-                        reason: CloseReason::Broken,
-                    });
-                }
-                None
+                self.time_out(pair_id, side, cut_generation)
             }
             NetTask::Datagram(id) => self.deliver_datagram(id),
             NetTask::Syn { from, token, to, boot } => self.handle_syn(from, token, to, boot),
@@ -491,6 +475,34 @@ impl VirtualNet {
         }
     }
 
+    /// Ends a connection whose link has stayed cut. The other side notices that later.
+    fn time_out(
+        &mut self,
+        pair_id: u64,
+        side: usize,
+        cut_generation: u64,
+    ) -> Option<(NodeId, OwnedNetEvent)> {
+        let ends = self.connections.get(&pair_id)?;
+        let a = ends[side].node;
+        let b = ends[1 - side].node;
+        let is_still_cut = [(a, b), (b, a)].iter().any(|direction| {
+            self.links
+                .get(direction)
+                .is_some_and(|link| link.is_cut && link.generation == cut_generation)
+        });
+        if !is_still_cut || !ends[side].is_open {
+            return None;
+        }
+
+        self.record_disturbance(a);
+        self.record_disturbance(b);
+        self.end_mut(pair_id, 1 - side).inbound.clear();
+        let timeout = self.random_timeout(pair_id, 1 - side);
+        self.schedule_disconnect(pair_id, 1 - side, CloseReason::Broken, timeout);
+
+        self.run_task(NetTask::Disconnected { pair_id, side, reason: CloseReason::Broken })
+    }
+
     fn arrive(&mut self, pair_id: u64, side: usize) -> Option<(NodeId, OwnedNetEvent)> {
         let now = self.now;
         let bit_flip_chance = self.options.bit_flip_chance;
@@ -498,6 +510,7 @@ impl VirtualNet {
         let from = ends[1 - side].node;
         let to = ends[side].node;
         let link = self.links.get(&(from, to)).copied().unwrap_or_default();
+
         // Client protocols have no checksums, so the bits of client traffic are never flipped. The
         // buffers of session clients are also never split.
         let is_session_client = as_session_client(from).or(as_session_client(to)).is_some();
@@ -508,6 +521,7 @@ impl VirtualNet {
             self.schedule_arrival(pair_id, side);
             return None;
         }
+
         let (due_at, mut bytes) = end.inbound.pop_front()?;
         // A read may return only part of a sent buffer.
         if bytes.len() > 1 && self.rng.chance(0.05) && !is_session_client {
@@ -518,6 +532,7 @@ impl VirtualNet {
             let bit = self.rng.below(bytes.len() as u64 * 8) as usize;
             bytes[bit / 8] ^= 1 << (bit % 8);
         }
+
         let event = (end.node, OwnedNetEvent::Bytes { conn: end.conn, bytes });
         self.schedule_arrival(pair_id, side);
         self.propagate_close(pair_id, 1 - side);
@@ -534,6 +549,7 @@ impl VirtualNet {
         if !self.hosts.get(&from).is_some_and(|host| host.is_up && host.boot == boot) {
             return None;
         }
+
         let target = node_at(to)?;
         let is_reachable = !self.is_cut(from, target) && !self.is_cut(target, from);
         let (is_up, has_power) =
@@ -546,6 +562,7 @@ impl VirtualNet {
             ));
             return None;
         }
+
         let reply_at = self.now.plus(self.random_delay());
         if !is_up || self.refusing_node == Some(target) {
             self.outbox.push((
@@ -554,6 +571,7 @@ impl VirtualNet {
             ));
             return None;
         }
+
         self.last_id += 1;
         let pair_id = self.last_id;
         let ends = [from, target].map(|node| Endpoint {
@@ -570,6 +588,7 @@ impl VirtualNet {
         for (side, end) in ends.iter().enumerate() {
             self.ends_by_conn.insert((end.node, end.conn), (pair_id, side));
         }
+
         let conn = ends[1].conn;
         self.connections.insert(pair_id, ends);
         self.outbox.push((reply_at, NetTask::SynAck { pair_id, token }));
@@ -591,6 +610,7 @@ impl Net for NodeNet<'_> {
         let is_reset = self.net.rng.chance(self.net.options.reset_chance);
         let stall =
             if is_lost { Nanos::from_millis(self.net.rng.between(200, 1000)) } else { Nanos(0) };
+
         let now = self.net.now;
         let ends = self
             .net
@@ -606,6 +626,7 @@ impl Net for NodeNet<'_> {
         assert!(!buffer.is_empty(), "{}: an empty send", self.node);
         let bytes = buffer.clone();
         local_end.send_buffer = Some(buffer);
+
         let remote_end = &mut ends[1 - side];
         if !remote_end.is_open || remote_end.is_broken {
             return; // The event that ends the connection is already scheduled.
@@ -614,10 +635,12 @@ impl Net for NodeNet<'_> {
         let due_at = earliest_arrival.max(now.plus(delay).plus(stall));
         let queued_bytes: usize = remote_end.inbound.iter().map(|(_, bytes)| bytes.len()).sum();
         remote_end.inbound.push_back((due_at, bytes));
+
         // If the window is full, the send completes only after delivery.
         let sent_at =
             if queued_bytes > WINDOW_BYTES { due_at.plus(delay) } else { now.plus(Nanos(2_000)) };
         self.net.outbox.push((sent_at, NetTask::SendComplete { pair_id, side }));
+
         if is_reset {
             self.net.break_pair(pair_id);
         } else {

@@ -3,23 +3,26 @@
 
 mod checkpoints;
 mod elections;
+mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 pub use checkpoints::decode_root;
 use elections::Elections;
 use quorate_base::ports::File;
-use quorate_base::{
-    Build, Chain, Epoch, Index, Member, MemberId, Membership, NodeId, PAGE, checksum,
-};
+use quorate_base::{Chain, Epoch, Index, Member, MemberId, Membership, Nanos, NodeId};
 use quorate_replica::{LastEntry, Replica};
-use quorate_wal::pages::Root;
-use quorate_wal::snapshot::Trailer;
 use quorate_wal::{Batch, BatchHeader, Log};
+use snapshots::SnapshotRecord;
 
+use crate::cluster::Cluster;
 use crate::disk::VirtualDisk;
-use crate::machine::{CLUSTER, Machines};
+use crate::host::Host;
+
+/// The lowest of the very high epochs that outsiders send. Real elections never reach it, so a node
+/// that promises such an epoch has accepted an outsider's message.
+pub const FORGED_EPOCH_MIN: u64 = 1 << 31;
 
 /// The oracles' record of one node, kept across restarts.
 #[derive(Clone, Debug, Default)]
@@ -34,16 +37,9 @@ struct NodeView {
     boot: u64,
     /// Whether the current process has not been checked yet.
     is_first_check: bool,
-    /// The index of the newest snapshot that the node has verified.
-    snapshot_index: Index,
-    /// The index of the newest snapshot that the node has reported to its peers.
-    announced_snapshot: Index,
+    snapshots: SnapshotRecord,
     /// The index of the newest checkpoint that `check_checkpoints` has examined.
     checkpoint_index: Index,
-    /// The completely written snapshot files that the node must keep until its state machine is
-    /// loaded. `None` once the state machine is loaded.
-    required_snapshots: Option<Vec<File>>,
-    has_had_state: bool,
     /// The furthest durable log position since the last truncation.
     highest_durable: LastEntry,
     /// The total number of truncations, snapshot installations and replaced slots at the last
@@ -112,27 +108,52 @@ impl Oracles {
             boot: view.boot,
             base: view.base,
             highest_durable: view.highest_durable,
-            announced_snapshot: view.announced_snapshot,
+            snapshots: view.snapshots.after_restart(),
             is_first_check: true,
             ..NodeView::default()
         };
     }
 
     /// Checks a node after its turn.
-    pub fn check_node(&mut self, replica: &Replica, machines: &Machines) -> Result<()> {
+    pub fn check_turn(&mut self, cluster: &Cluster, node: NodeId, now: Nanos) -> Result<()> {
+        let Host { process: Some(process), disk, .. } = &cluster[node] else { return Ok(()) };
+        let replica = process.replica();
+        self.check_replica(replica, cluster)?;
+        self.check_repairs(replica, process.core.store.log(), disk)?;
+        self.check_checkpoints(&process.core, disk)?;
+        replica.check_invariants().map_err(|error| anyhow!("A: node {node}: {error}"))?;
+
+        if let Some(conflict) = disk.write_conflict() {
+            bail!("7: node {node} writes to {conflict} while an earlier write to it is in flight");
+        }
+        if let Some(old_leader) = find_stale_leaseholder(cluster, replica, now) {
+            bail!("9: node {node} leads, but node {old_leader} still has a valid lease");
+        }
+
+        let epoch = replica.promised();
+        ensure!(
+            epoch.0 < FORGED_EPOCH_MIN,
+            "6: node {node} has promised epoch {epoch}, which came from a non-member"
+        );
+        Ok(())
+    }
+
+    fn check_replica(&mut self, replica: &Replica, cluster: &Cluster) -> Result<()> {
         let node_id = replica.node_id();
-        let own_disk = &machines[node_id].disk;
+        let own_disk = &cluster[node_id].disk;
+
         self.check_promise(replica, own_disk)?;
         self.record_members(replica);
         self.check_votes(replica, own_disk)?;
-        self.check_leadership(replica, machines)?;
+        self.check_leadership(replica, cluster)?;
         self.check_last_entry(replica)?;
-        self.check_match_indexes(replica, machines)?;
+        self.check_match_indexes(replica, cluster)?;
         self.check_durability(replica, own_disk)?;
-        self.check_commit(replica, machines)?;
+        self.check_commit(replica, cluster)?;
         self.check_config(replica)?;
         self.check_committed_retained(replica)?;
-        self.check_base(replica, machines)?;
+        self.check_base(replica, cluster)?;
+
         self.views.get_mut(&node_id).expect("checked above").is_first_check = false;
         Ok(())
     }
@@ -143,6 +164,7 @@ impl Oracles {
         let node_id = replica.node_id();
         let log = replica.log();
         let view = self.views.entry(node_id).or_default();
+
         let checked_index = view.durable_index.min(replica.durable()).max(log.base().index);
         for index in (checked_index.0 + 1..=replica.durable().0).map(Index) {
             let Some(chain) = log.chain(index) else {
@@ -156,6 +178,7 @@ impl Oracles {
             }
         }
         view.durable_index = replica.durable();
+
         // Include batches that a leader appended in the turn in which it stepped down.
         let checked_index = view.last_index.min(log.last_index()).max(log.base().index);
         for index in (checked_index.0 + 1..=log.last_index().0).map(Index) {
@@ -176,11 +199,10 @@ impl Oracles {
 
     /// Invariant 2: all nodes commit the same batches. Invariants 4, 8 and 16: a committed batch is
     /// durable on a majority of the configuration in force at its index.
-    fn check_commit(&mut self, replica: &Replica, machines: &Machines) -> Result<()> {
+    fn check_commit(&mut self, replica: &Replica, cluster: &Cluster) -> Result<()> {
         let node_id = replica.node_id();
         let log = replica.log();
         let prev_commit = self.views[&node_id].commit_index;
-        let checked_index = prev_commit.max(log.base().index);
         if replica.is_leader() && replica.commit() > prev_commit {
             let epoch = replica.promised();
             let commit_index = replica.commit();
@@ -193,57 +215,12 @@ impl Oracles {
                 );
             }
         }
+
+        let checked_index = prev_commit.max(log.base().index);
         for index in (checked_index.0 + 1..=replica.commit().0).map(Index) {
-            let (Some(chain), Some(epoch)) = (log.chain(index), log.epoch(index)) else {
-                bail!("2: node {node_id} commits the unknown batch {index}");
-            };
-            if let Some(&(committed_chain, committed_epoch)) =
-                self.committed_batches.get(index.0 as usize - 1)
-            {
-                if committed_chain != chain {
-                    bail!(
-                        "2: at {index} node {node_id} commits a batch of epoch {epoch}, \
-                         but one of epoch {committed_epoch} is committed"
-                    );
-                }
-                continue;
-            }
-            if self.commit_index().next() != index {
-                bail!(
-                    "2: node {node_id} commits {index}, but no node has committed {}",
-                    self.commit_index().next()
-                );
-            }
-            if !self.proposed_batches.contains(&(index, chain)) {
-                bail!(
-                    "3: at {index} node {node_id} commits a batch that no leader of epoch {epoch} \
-                     proposed"
-                );
-            }
-            let (_, config) = log.config_for(index);
-            let has_batch = |member: &&Member| {
-                let record = machines[member.id].disk.durability.for_member(member);
-                record.is_some_and(|record| record.has_batch(index, chain))
-                    || self.views.get(&member.id).is_some_and(|view| view.base >= index)
-            };
-            let copy_count = config.voters().filter(has_batch).count();
-            // A majority of a later configuration may have committed the batch.
-            let mut later_configs = log
-                .configs()
-                .iter()
-                .filter(|(log_index, _)| *log_index > index && *log_index <= replica.commit());
-            let has_later_quorum = later_configs
-                .any(|(_, config)| config.voters().filter(has_batch).count() >= config.majority());
-            if copy_count < config.majority() && !has_later_quorum {
-                let voter_count = config.voters().count();
-                bail!(
-                    "8: node {node_id} commits {index} of epoch {epoch}; {copy_count} of \
-                     {voter_count} voters have it on disk"
-                );
-            }
-            self.committed_batches.push((chain, epoch));
-            self.proposed_batches = self.proposed_batches.split_off(&(index, Chain(0)));
+            self.check_committed_batch(replica, cluster, index)?;
         }
+
         if log.base().index.0 > 0
             && let Some(chain) = self.chain(log.base().index)
             && chain != log.base().chain
@@ -253,8 +230,89 @@ impl Oracles {
                 log.base().index
             );
         }
+
         let view = self.views.get_mut(&node_id).expect("checked above");
         view.commit_index = view.commit_index.max(replica.commit());
+        Ok(())
+    }
+
+    /// Checks one batch that a node has committed. Records it if no node has committed it before.
+    fn check_committed_batch(
+        &mut self,
+        replica: &Replica,
+        cluster: &Cluster,
+        index: Index,
+    ) -> Result<()> {
+        let node_id = replica.node_id();
+        let log = replica.log();
+        let (Some(chain), Some(epoch)) = (log.chain(index), log.epoch(index)) else {
+            bail!("2: node {node_id} commits the unknown batch {index}");
+        };
+
+        if let Some(&(committed_chain, committed_epoch)) =
+            self.committed_batches.get(index.0 as usize - 1)
+        {
+            if committed_chain != chain {
+                bail!(
+                    "2: at {index} node {node_id} commits a batch of epoch {epoch}, \
+                         but one of epoch {committed_epoch} is committed"
+                );
+            }
+            return Ok(());
+        }
+
+        if self.commit_index().next() != index {
+            bail!(
+                "2: node {node_id} commits {index}, but no node has committed {}",
+                self.commit_index().next()
+            );
+        }
+        if !self.proposed_batches.contains(&(index, chain)) {
+            bail!(
+                "3: at {index} node {node_id} commits a batch that no leader of epoch {epoch} \
+                     proposed"
+            );
+        }
+        self.check_quorum(replica, cluster, index, chain, epoch)?;
+
+        self.committed_batches.push((chain, epoch));
+        self.proposed_batches = self.proposed_batches.split_off(&(index, Chain(0)));
+        Ok(())
+    }
+
+    /// Checks that a newly committed batch is durable on a majority.
+    fn check_quorum(
+        &self,
+        replica: &Replica,
+        cluster: &Cluster,
+        index: Index,
+        chain: Chain,
+        epoch: Epoch,
+    ) -> Result<()> {
+        let node_id = replica.node_id();
+        let log = replica.log();
+        let (_, config) = log.config_for(index);
+        let has_batch = |member: &&Member| {
+            let record = cluster[member.id].disk.durability.for_member(member);
+            record.is_some_and(|record| record.has_batch(index, chain))
+                || self.views.get(&member.id).is_some_and(|view| view.base >= index)
+        };
+        let copy_count = config.voters().filter(has_batch).count();
+
+        // A majority of a later configuration may have committed the batch.
+        let mut later_configs = log
+            .configs()
+            .iter()
+            .filter(|(log_index, _)| *log_index > index && *log_index <= replica.commit());
+        let has_later_quorum = later_configs
+            .any(|(_, config)| config.voters().filter(has_batch).count() >= config.majority());
+        if copy_count < config.majority() && !has_later_quorum {
+            let voter_count = config.voters().count();
+            bail!(
+                "8: node {node_id} commits {index} of epoch {epoch}; {copy_count} of \
+                     {voter_count} voters have it on disk"
+            );
+        }
         Ok(())
     }
 
@@ -272,6 +330,7 @@ impl Oracles {
                  {last_index}"
             );
         }
+
         if replica.is_leader()
             && self
                 .configs
@@ -280,6 +339,7 @@ impl Oracles {
         {
             self.configs.insert(config_index, log.config().clone());
         }
+
         let pending_count = log
             .configs()
             .iter()
@@ -307,12 +367,14 @@ impl Oracles {
             "5: node {node_id} held the committed batch {retained_index}, but its log now ends at \
              {last_index}"
         );
+
         if let Some(chain) = log.chain(view.retained_commit)
             && view.retained_commit > log.base().index
             && self.committed_batches[view.retained_commit.0 as usize - 1].0 != chain
         {
             bail!("5: node {node_id} replaced the committed batch {}", view.retained_commit);
         }
+
         // A base replaces the batches below it only after the superblock records that base (seed
         // 333 of `--native`).
         view.retained_commit = view
@@ -328,96 +390,34 @@ impl Oracles {
     }
 
     /// Invariant 20: the log is discarded only below a snapshot that a majority of the disks have.
-    fn check_base(&mut self, replica: &Replica, machines: &Machines) -> Result<()> {
+    fn check_base(&mut self, replica: &Replica, cluster: &Cluster) -> Result<()> {
         let node_id = replica.node_id();
-        let base = replica.log().base().index;
+        let host = &cluster[node_id];
+
         // Snapshot files sort last, so search the files in reverse order.
-        let disk = &machines[node_id].disk;
-        if let Some(newest) =
-            disk.contents().keys().rev().map_while(|file| file.snapshot_index()).max()
-        {
+        let files = host.disk.contents().keys().rev();
+        if let Some(newest) = files.map_while(|file| file.snapshot_index()).max() {
             let recorded_index = self.newest_snapshots.entry(node_id).or_default();
             *recorded_index = newest.max(*recorded_index);
         }
+
         let view = self.views.get_mut(&node_id).expect("checked above");
-        let contents = disk.contents();
-        let corrupted_files = &disk.corrupted_files;
-        if let Some(verified_index) = replica
-            .snapshots()
-            .last()
-            .map(|base| base.index)
-            .filter(|&index| index > view.snapshot_index)
-        {
-            view.snapshot_index = verified_index;
-            // A crash may have torn the last footer of a root that an earlier process wrote.
-            let may_use_half = disk.roots_at_start.contains(&verified_index);
-            let files = [File::Snapshot(verified_index), File::AltSnapshot(verified_index)];
-            let is_present = |file| {
-                corrupted_files.contains(file)
-                    || contents.get(file).is_some_and(|image| {
-                        is_intact(image) || may_use_half && has_intact_half(image)
-                    })
-            };
-            if !files.iter().any(is_present) {
-                bail!(
-                    "20: node {node_id} reports the incomplete snapshot at {verified_index} as \
-                     verified"
-                );
-            }
-        }
-        // After a restart, the log must still reach the snapshot that the node has announced. A
-        // leader that counted this snapshot may have discarded the log below it.
-        let last_index = replica.last_index();
-        let announced_index = view.announced_snapshot;
-        if view.is_first_check && last_index < announced_index {
-            bail!(
-                "20: node {node_id} announced a snapshot at {announced_index}, but its log now \
-                 ends at {last_index}"
-            );
-        }
-        if !replica.is_log_full() {
-            view.announced_snapshot = view.announced_snapshot.max(replica.snapshot_index());
-        }
-        let awaits_state =
-            (replica.is_loading_state() || replica.is_stateless()) && !replica.is_resetting_log();
-        // Only completely written snapshots are required. The node may delete partly fetched ones.
-        let snapshots =
-            contents.iter().rev().take_while(|(file, _)| file.snapshot_index().is_some());
-        // A node that has dropped its state to fetch a peer's state needs to keep only its newest
-        // snapshot.
-        view.has_had_state |= !replica.is_loading_state() && !replica.is_stateless();
-        let newest_index = view.snapshot_index;
-        let has_dropped_state = view.has_had_state;
-        let is_required =
-            |file: &File| !has_dropped_state || file.snapshot_index() == Some(newest_index);
-        let sealed_files = || {
-            snapshots
-                .filter(|(_, image)| is_sealed(image))
-                .map(|(file, _)| *file)
-                .filter(is_required)
-                .collect()
-        };
-        view.required_snapshots =
-            awaits_state.then(|| view.required_snapshots.take().unwrap_or_else(sealed_files));
-        let mut required_snapshots = view.required_snapshots.iter().flatten();
-        if let Some(deleted_file) = required_snapshots.find(|file| !contents.contains_key(file)) {
-            bail!("20: node {node_id} removed {deleted_file} before it had loaded a state");
-        }
-        let has_file = |index| {
-            [File::Snapshot(index), File::AltSnapshot(index)]
-                .iter()
-                .any(|file| contents.contains_key(file))
-        };
-        if base.0 > 0 && !replica.is_stateless() && !has_file(base) {
-            bail!("20: node {node_id} has its base at {base}, but no snapshot file for it");
-        }
+        view.snapshots.check(replica, host, view.is_first_check)?;
+
+        let base = replica.log().base().index;
         if base <= view.base {
             return Ok(());
         }
         view.base = base;
-        if base > replica.commit() || base > Index(self.committed_batches.len() as u64) {
+        self.check_new_base(replica, base)
+    }
+
+    fn check_new_base(&self, replica: &Replica, base: Index) -> Result<()> {
+        let node_id = replica.node_id();
+        if base > replica.commit() || base > self.commit_index() {
             bail!("20: node {node_id} has its base at {base}, which is not committed");
         }
+
         let has_snapshot = |member: &&Member| {
             self.newest_snapshots.get(&member.id).is_some_and(|newest_index| *newest_index >= base)
         };
@@ -428,9 +428,10 @@ impl Oracles {
             local_configs.chain(self.configs.range(config_index..).map(|(_, config)| config));
         let has_quorum =
             |config: &Membership| config.voters().filter(has_snapshot).count() >= config.majority();
+
         // A node may discard a damaged log that its own snapshot covers, because such a log is
         // useless and prevents the node from leading.
-        let was_damaged = view.damaged_slots.range(..=base).next().is_some();
+        let was_damaged = self.views[&node_id].damaged_slots.range(..=base).next().is_some();
         // Check only voters. A learner or a new node may not know the other members yet, and relies
         // on the leader.
         if replica.config().is_voter(replica.member_id())
@@ -469,15 +470,11 @@ impl Oracles {
 
     /// Invariant 18: a batch that the node considers repaired is intact on disk, unless the disk
     /// has had another fault since.
-    pub fn check_repairs(
-        &mut self,
-        replica: &Replica,
-        log: &Log,
-        disk: &VirtualDisk,
-    ) -> Result<()> {
+    fn check_repairs(&mut self, replica: &Replica, log: &Log, disk: &VirtualDisk) -> Result<()> {
         let node_id = replica.node_id();
         let fault_count = disk.fault_stats.total();
         let view = self.views.entry(node_id).or_default();
+
         let is_missing =
             |index: Index| replica.log().is_unknown(index) || replica.log().is_repairing(index);
         let repaired_slots: Vec<_> =
@@ -485,6 +482,7 @@ impl Oracles {
         for index in replica.log().all_missing() {
             view.damaged_slots.entry(index).or_insert(fault_count);
         }
+
         for (index, faults_before) in repaired_slots {
             let header = replica.log().header(index).filter(|_| faults_before == fault_count);
             if header.is_some_and(|header| is_corrupt(disk, log, index, header)) {
@@ -518,24 +516,12 @@ fn is_corrupt(disk: &VirtualDisk, log: &Log, index: Index, header: &BatchHeader)
     stored_bytes.and_then(|bytes| Batch::verify(bytes).ok()).as_ref() != Some(header)
 }
 
-fn decode_trailer(image: &[u8]) -> Option<Result<Option<Trailer>, (u16, Build)>> {
-    image.len().checked_sub(PAGE).map(|offset| Trailer::decode(&image[offset..]))
-}
-
-/// Whether a snapshot file was completely written. The file may have been damaged since, or may
-/// come from another build.
-fn is_sealed(image: &[u8]) -> bool {
-    !matches!(decode_trailer(image), None | Some(Ok(None)))
-}
-
-/// Whether a snapshot file's contents match the hash in its trailer.
-fn is_intact(image: &[u8]) -> bool {
-    let Some(Ok(Some(trailer))) = decode_trailer(image) else { return false };
-    image
-        .get(..trailer.length as usize)
-        .is_some_and(|data| checksum::hash128(data) == trailer.data_hash)
-}
-
-fn has_intact_half(image: &[u8]) -> bool {
-    image.chunks((image.len() / 2).max(1)).any(|half| Root::decode_half(CLUSTER, half).is_some())
+/// Finds an old leader whose lease is still valid although `leader` has committed in a later epoch.
+fn find_stale_leaseholder(cluster: &Cluster, leader: &Replica, now: Nanos) -> Option<NodeId> {
+    let epoch = leader.leader_epoch()?;
+    let has_stale_lease = |host: &&Host| {
+        let now = host.clock.local(now);
+        host.replica().is_some_and(|other| other.promised() < epoch && other.has_lease(now))
+    };
+    cluster.iter().find(has_stale_lease).map(|host| host.id)
 }

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::clients::Request;
 use crate::disk::DiskOptions;
 use crate::faults::SwarmConfig;
-use crate::machine::Process;
+use crate::host::Process;
 use crate::net::NetOptions;
 use crate::phases::Phase;
 use crate::world::World;
@@ -56,8 +56,9 @@ impl Playground {
             wipeable_node: None,
             ..SwarmConfig::random(&mut rng)
         };
-        let mut world = World::from_swarm(seed, swarm, rng);
-        world.enter_phase(Phase::Script);
+
+        let mut world = World::new(seed, swarm, rng);
+        world.env.enter_phase(Phase::Script);
         Playground { world, write_count: 0 }
     }
 
@@ -67,7 +68,7 @@ impl Playground {
 
     /// Sends the next value of a key to a node. That node forwards it to the leader.
     pub fn write(&mut self, node: NodeId, key: u32) {
-        let Some(process) = &mut self.world.machines[node].process else { return };
+        let Some(process) = &mut self.world.env.cluster[node].process else { return };
         self.write_count += 1;
         let op = RegisterOp::Write(self.write_count);
         let register = key % KEY_COUNT;
@@ -80,56 +81,61 @@ impl Playground {
             is_local: false,
             sequence: 0,
         });
-        self.world.wake(node, Nanos(0));
+        self.world.env.wake(node, Nanos(0));
     }
 
     pub fn toggle_process(&mut self, node: NodeId) {
-        match self.world.machines[node].process {
-            Some(_) => self.world.kill(node, false),
+        match self.world.env.cluster[node].process {
+            Some(_) => self.world.env.kill(node, false),
             None => self.world.start(node),
         }
     }
 
     pub fn toggle_link(&mut self, a: NodeId, b: NodeId) {
-        let is_cut = !self.world.net.is_cut(a, b);
-        self.world.net.set_cut(a, b, is_cut);
-        self.world.net.set_cut(b, a, is_cut);
+        let is_cut = !self.world.env.net.is_cut(a, b);
+        self.world.env.net.set_cut(a, b, is_cut);
+        self.world.env.net.set_cut(b, a, is_cut);
     }
 
     /// Flips a bit of the node's newest committed batch. Restarts the node, so that it has no copy
     /// in memory.
     pub fn damage(&mut self, node: NodeId) {
-        let machine = &mut self.world.machines[node];
-        let Some(process) = &machine.process else { return };
+        let host = &mut self.world.env.cluster[node];
+        let Some(process) = &host.process else { return };
         let index = process.replica().commit().min(process.replica().durable());
         let Some(location) = process.core.store.log().location(index) else { return };
-        machine.disk.flip_bit(File::Segment(location.file), location.body_offset(), 0);
-        self.world.kill(node, false);
+
+        host.disk.flip_bit(File::Segment(location.file), location.body_offset(), 0);
+        self.world.env.kill(node, false);
         self.world.start(node);
     }
 
     pub fn view(&self) -> Value {
-        let world = &self.world;
-        let ids = self.world.machines.members();
-        let end =
-            world.machines.replicas().map(|replica| replica.last_index().0).max().unwrap_or(0);
+        let env = &self.world.env;
+        let ids = env.cluster.members();
+        let end = env.cluster.replicas().map(|replica| replica.last_index().0).max().unwrap_or(0);
         let first_index = end.saturating_sub(SHOWN_BATCHES) + 1;
         let nodes = ids.iter().map(|id| {
-            world.machines[*id].process.as_ref().map(|process| node_view(process, first_index))
+            env.cluster[*id].process.as_ref().map(|process| node_view(process, first_index))
         });
+
         let links = ids.iter().flat_map(|a| ids.iter().map(move |b| (*a, *b)));
-        let cuts = links
-            .filter(|(a, b)| a < b && world.net.is_cut(*a, *b))
-            .map(|(a, b)| format!("{a}{b}"));
-        let messages = world.net.in_flight().filter(|(from, to, ..)| !world.net.is_cut(*from, *to)).map(
-            |(from, to, due_at, bytes)| {
-                let rest = due_at.since(world.now).as_millis().min(LINK_DELAY_MS) as f64 / LINK_DELAY_MS as f64;
-                json!({"from": from.0, "to": to.0, "progress": 1.0 - rest, "kind": message_kind(bytes)})
-            },
-        );
+        let cuts =
+            links.filter(|(a, b)| a < b && env.net.is_cut(*a, *b)).map(|(a, b)| format!("{a}{b}"));
+
+        let buffers = env.net.in_flight().filter(|(from, to, ..)| !env.net.is_cut(*from, *to));
+        let messages = buffers.map(|(from, to, due_at, bytes)| {
+            let remaining_ms = due_at.since(env.now()).as_millis().min(LINK_DELAY_MS);
+            let progress = 1.0 - remaining_ms as f64 / LINK_DELAY_MS as f64;
+            json!({"from": from.0, "to": to.0, "progress": progress, "kind": message_kind(bytes)})
+        });
+
         json!({
-            "nodes": Value::from_iter(nodes), "cuts": Value::from_iter(cuts), "messages": Value::from_iter(messages),
-            "checkedSteps": world.stats.checked_steps, "failure": world.failure,
+            "nodes": Value::from_iter(nodes),
+            "cuts": Value::from_iter(cuts),
+            "messages": Value::from_iter(messages),
+            "checkedSteps": env.stats.checked_steps,
+            "failure": env.failure(),
         })
     }
 }
@@ -148,6 +154,7 @@ fn node_view(process: &Process, first_index: u64) -> Value {
             states.iter().find(|(applies, _)| *applies).map_or("committed", |(_, name)| name);
         json!({"index": index.0, "epoch": log.epoch(index).map(|epoch| epoch.0), "state": state})
     });
+
     let values = (0..KEY_COUNT)
         .filter(|_| !replica.is_loading_state() && !replica.is_stateless())
         .map(|key| {
@@ -163,13 +170,15 @@ fn node_view(process: &Process, first_index: u64) -> Value {
                 0
             }
         });
+
     let role = match replica.is_leader() {
         true => "leader",
         false if replica.is_campaigning() => "candidate",
         false => "follower",
     };
     json!({
-        "role": role, "epoch": replica.promised().0, "commit": replica.commit().0, "end": log.last_index().0,
+        "role": role, "epoch": replica.promised().0, "commit": replica.commit().0,
+        "end": log.last_index().0,
         "log": Value::from_iter(batches), "values": Value::from_iter(values),
     })
 }

@@ -5,7 +5,7 @@ use std::fmt;
 use quorate_pipeline::node::CoreStages;
 use quorate_wal::RecoveryReport;
 
-use crate::run::Scenario;
+use crate::scenario::Scenario;
 
 macro_rules! stats {
     ($($(#[$doc:meta])* $field:ident,)*) => {
@@ -85,7 +85,7 @@ stats! {
     received_bytes,
     installs,
     /// How often a segment file was reused.
-segment_reuses,
+    segment_reuses,
     member_changes,
     /// Reads that failed because the leader stepped down before it had confirmed them.
     unconfirmed_reads,

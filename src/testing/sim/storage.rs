@@ -4,30 +4,24 @@
 
 mod client;
 pub mod damage;
-mod long_commands;
+pub mod long_commands;
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use anyhow::{Result, anyhow, ensure};
 use quorate_base::{Nanos, NodeId, Rng};
 use quorate_checkpoint::CheckpointLimits;
-use quorate_checkpoint::volume::VolumeStats;
 use quorate_realms::kv::ops::Op;
 use quorate_realms::machine::FEATURE_LEVEL;
 use quorate_wal::Params;
 
 use crate::faults::SwarmConfig;
-use crate::machine::Process;
+use crate::host::Process;
 use crate::net::NetOptions;
 use crate::phases::Phase;
+use crate::resources::{self, MEMORY_BUDGET};
 use crate::world::World;
 
-/// The memory budget beside a large state. It must hold several blocks of the history.
-const MEMORY_BUDGET: u64 = 3 << 20;
-/// Eviction begins above the budget, and the history is evicted in blocks of half this size.
-const MEMORY_TOLERANCE: u64 = 1 << 20;
 const LARGE_STATE_BYTES: u64 = 6 << 20;
 const DISK_LIMIT: u64 = 24 << 20;
 /// What a directory may take after everything is deleted: the smallest log, and two copies of the
@@ -35,97 +29,53 @@ const DISK_LIMIT: u64 = 24 << 20;
 const EMPTY_DIRECTORY_BYTES: u64 = 5 << 19;
 const STEP_TIMEOUT: Nanos = Nanos(60_000_000_000);
 
-thread_local! {
-    /// The memory of the node whose turn it is.
-    static MEMORY: RefCell<MemorySample> = RefCell::default();
-}
+pub fn new_world(seed: u64) -> World {
+    let mut rng = Rng::new(seed);
+    let mut swarm = SwarmConfig {
+        voter_count: *rng.pick(&[1, 3, 3, 3]),
+        cores: *rng.pick(&[1, 1, 4]),
+        params: Params { segment_bytes: 256 << 10, header_slots: 18, ..Params::tiny() },
+        disk_limit: Some(DISK_LIMIT),
+        net_options: NetOptions::default(),
+        snapshot_bytes: 1 << 20,
+        feature_level: FEATURE_LEVEL,
+        page_sizes: Default::default(),
+        proposal_timeout: Nanos::MAX,
+        has_upgrades: false,
+        restores_old_disk: false,
+        loses_all_copies: false,
+        ..SwarmConfig::random(&mut rng)
+    };
 
-/// A measurement from the start of a turn.
-#[derive(Default)]
-struct MemorySample {
-    resident_bytes: u64,
-    log_bytes: u64,
-    volume: Arc<VolumeStats>,
-}
+    swarm.disk_options.clear_faults();
+    swarm.disk_options.capacity = Some(DISK_LIMIT);
+    swarm.checkpoints.repair_timeout = CheckpointLimits::default().repair_timeout;
 
-impl MemorySample {
-    /// The real allocator's counter rises within a turn, so this adds the batches that the turn has
-    /// applied.
-    fn used_bytes(&self) -> u64 {
-        self.resident_bytes + self.volume.log_bytes.read() - self.log_bytes
-    }
-}
-
-impl World {
-    pub fn with_storage_limits(seed: u64) -> World {
-        let mut rng = Rng::new(seed);
-        let mut swarm = SwarmConfig {
-            voter_count: *rng.pick(&[1, 3, 3, 3]),
-            cores: *rng.pick(&[1, 1, 4]),
-            params: Params { segment_bytes: 256 << 10, header_slots: 18, ..Params::tiny() },
-            disk_limit: Some(DISK_LIMIT),
-            net_options: NetOptions::default(),
-            snapshot_bytes: 1 << 20,
-            feature_level: FEATURE_LEVEL,
-            page_sizes: Default::default(),
-            proposal_timeout: Nanos::MAX,
-            has_upgrades: false,
-            restores_old_disk: false,
-            loses_all_copies: false,
-            ..SwarmConfig::random(&mut rng)
+    if rng.chance(0.2) {
+        swarm.checkpoints = CheckpointLimits {
+            memory_budget: MEMORY_BUDGET,
+            memory_used: resources::memory_used,
+            dirty_bytes_max: MEMORY_BUDGET / 12,
+            ..CheckpointLimits::default()
         };
-        swarm.disk_options.clear_faults();
-        swarm.disk_options.capacity = Some(DISK_LIMIT);
-        swarm.checkpoints.repair_timeout = CheckpointLimits::default().repair_timeout;
-        if rng.chance(0.2) {
-            swarm.checkpoints = CheckpointLimits {
-                memory_budget: MEMORY_BUDGET,
-                memory_used: || MEMORY.with_borrow(MemorySample::used_bytes),
-                dirty_bytes_max: MEMORY_BUDGET / 12,
-                ..CheckpointLimits::default()
-            };
-        }
-        World::from_swarm(seed, swarm, rng)
     }
+    World::new(seed, swarm, rng)
+}
 
-    /// Reports the use of memory and disk space to a node, as the runtime does. Invariant 46: the
-    /// memory stays within the budget.
-    pub(super) fn measure_resources(&mut self, node: NodeId) {
-        let machine = &self.machines[node];
-        let (Some(disk_limit), Some(process)) = (self.swarm.disk_limit, &machine.process) else {
-            return;
-        };
-        let volume = process.core.order.volume();
-        volume.disk_limit.set(disk_limit);
-        volume.state_limit.set(machine.state_limit.unwrap_or(disk_limit / 5 * 2));
-        volume.used_bytes.set(machine.disk.allocated_bytes());
-        volume.page_limit.set(machine.page_limit.unwrap_or(disk_limit));
-        if self.swarm.checkpoints.memory_budget == MEMORY_BUDGET {
-            let resident_bytes = process.core.apply.machine().resident_bytes();
-            MEMORY.set(MemorySample { resident_bytes, log_bytes: volume.log_bytes.read(), volume });
-            if resident_bytes > MEMORY_BUDGET + MEMORY_TOLERANCE {
-                self.fail(format!(
-                    "46: node {node} holds {resident_bytes} bytes, and its budget is \
-                    {MEMORY_BUDGET}"
-                ));
-            }
-        }
-    }
+/// Runs the script in place of the fault phase. The disks stay limited afterwards.
+pub fn run_script(world: &mut World) {
+    world.env.enter_phase(Phase::Script);
 
-    /// Runs the script in place of the fault phase. The disks stay limited afterwards.
-    pub fn run_storage_script(&mut self) {
-        self.enter_phase(Phase::Script);
-        let mut rng = self.fault_rng.fork();
-        let is_large = self.swarm.checkpoints.memory_budget == MEMORY_BUDGET;
-        let value_bytes = if is_large { 16 << 10 } else { *rng.pick(&[100, 4_200]) };
-        let key_count =
-            if is_large { LARGE_STATE_BYTES / value_bytes } else { rng.between(10, 60) } as u16;
-        let mut script =
-            Script { world: self, rng, value_bytes, key_count, values: BTreeMap::new() };
-        match script.run(is_large) {
-            Ok(()) => self.enter_phase(Phase::Healing),
-            Err(error) => self.fail(error),
-        }
+    let mut rng = world.env.fault_rng.fork();
+    let is_large = world.env.swarm.checkpoints.memory_budget == MEMORY_BUDGET;
+    let value_bytes = if is_large { 16 << 10 } else { *rng.pick(&[100, 4_200]) };
+    let key_count =
+        if is_large { LARGE_STATE_BYTES / value_bytes } else { rng.between(10, 60) } as u16;
+
+    let mut script = Script { world, rng, value_bytes, key_count, values: BTreeMap::new() };
+    match script.run(is_large) {
+        Ok(()) => world.env.enter_phase(Phase::Healing),
+        Err(error) => world.env.fail(error),
     }
 }
 
@@ -143,11 +93,12 @@ impl Script<'_> {
         self.await_all("the feature level is raised", |process| {
             process.core.order.level() == FEATURE_LEVEL
         })?;
-        if self.world.swarm.work_limits.is_some() {
+        if self.world.env.swarm.work_limits.is_some() {
             return self.send_long_commands();
         }
-        self.world.stats.large_states += u64::from(is_large);
-        let has_peers = self.world.swarm.voter_count > 1;
+
+        self.world.env.stats.large_states += u64::from(is_large);
+        let has_peers = self.world.env.swarm.voter_count > 1;
         match self.rng.below(4) {
             0 if has_peers => self.transfer_from_damaged_members()?,
             1 if has_peers => self.fill_beside_full_disk()?,
@@ -155,6 +106,7 @@ impl Script<'_> {
             3 if has_peers => self.transfer_to_tight_disk(is_large)?,
             _ => self.fill()?,
         }
+
         for _ in 0..self.rng.between(1, 3) {
             for _ in 0..self.rng.below(20) {
                 let key = self.random_key();
@@ -166,10 +118,11 @@ impl Script<'_> {
                 number => self.damage_all_members(number % 2 == 0)?,
             }
         }
+
         if is_large && self.rng.chance(0.5) {
             self.overwrite_on_tight_disks()?;
         }
-        if self.world.swarm.cores > 1 {
+        if self.world.env.swarm.cores > 1 {
             self.open_many_watches()?;
         }
         self.delete_everything()
@@ -194,13 +147,14 @@ impl Script<'_> {
         let has_limit = self.rng.chance(0.5);
         let page_bytes =
             |script: &Self| script.process(follower).core.order.volume().page_bytes.read();
+
         // Stop the growth first, because the counter omits the extents of the last turn.
-        self.world.machines[follower].page_limit = Some(1);
+        self.world.env.cluster[follower].page_limit = Some(1);
         self.sleep(200)?;
         let limit =
             page_bytes(self) + self.rng.between(1, self.value_bytes * u64::from(self.key_count));
-        self.world.machines[follower].page_limit = has_limit.then_some(limit);
-        self.world.machines[follower].disk.options.are_pages_full = !has_limit;
+        self.world.env.cluster[follower].page_limit = has_limit.then_some(limit);
+        self.world.env.cluster[follower].disk.options.are_pages_full = !has_limit;
         self.fill()?;
         if has_limit {
             self.sleep(6_000)?; // Several checkpoints fail.
@@ -210,8 +164,9 @@ impl Script<'_> {
                 page_bytes(self)
             );
         }
-        self.world.machines[follower].page_limit = None;
-        self.world.machines[follower].disk.options.are_pages_full = false;
+
+        self.world.env.cluster[follower].page_limit = None;
+        self.world.env.cluster[follower].disk.options.are_pages_full = false;
         self.check_keys(None)
     }
 
@@ -222,7 +177,8 @@ impl Script<'_> {
         self.recycle_logs()?;
         let state_limit = LARGE_STATE_BYTES + self.rng.between(1, 8) * (LARGE_STATE_BYTES / 32);
         self.limit_states(Some(state_limit));
-        let absent = (self.world.swarm.voter_count > 1).then_some(self.follower()?);
+
+        let absent = (self.world.env.swarm.voter_count > 1).then_some(self.follower()?);
         for _ in 0..3 {
             absent.into_iter().for_each(|node| self.stop(node));
             for _ in 0..self.rng.below(u64::from(self.key_count) / 2) {
@@ -233,6 +189,7 @@ impl Script<'_> {
             absent.into_iter().for_each(|node| self.start(node));
             self.await_applied()?;
         }
+
         self.recycle_logs()?;
         self.limit_states(None);
         self.sleep(1_000)?; // The leader learns of the new limits.
@@ -242,20 +199,20 @@ impl Script<'_> {
     /// Gives the page files of all members the space that `DiskSpace::dense_state_limit` plans for
     /// this limit.
     fn limit_states(&mut self, state_limit: Option<u64>) {
-        for node in self.world.machines.members() {
-            self.world.machines[node].state_limit = state_limit;
-            self.world.machines[node].page_limit = state_limit.map(|bytes| bytes / 11 * 25);
+        for node in self.world.env.cluster.members() {
+            self.world.env.cluster[node].state_limit = state_limit;
+            self.world.env.cluster[node].page_limit = state_limit.map(|bytes| bytes / 11 * 25);
         }
     }
 
     fn stop(&mut self, node: NodeId) {
-        self.world.kill(node, false);
-        self.world.machines[node].should_run = false;
+        self.world.env.kill(node, false);
+        self.world.env.cluster[node].should_run = false;
     }
 
     fn start(&mut self, node: NodeId) {
-        self.world.machines[node].should_run = true;
-        self.world.start_after(node, Nanos(0));
+        self.world.env.cluster[node].should_run = true;
+        self.world.env.start_after(node, Nanos(0));
     }
 
     fn compact(&mut self) -> Result<()> {
@@ -270,15 +227,17 @@ impl Script<'_> {
         (0..self.key_count).step_by(8).try_for_each(|key| self.delete(key..key + 8))?;
         self.put(0)?;
         self.compact()?;
+
         self.wait("47: the directories shrink", |world| {
             world
-                .machines
+                .env
+                .cluster
                 .iter()
-                .all(|machine| machine.disk.allocated_bytes() <= EMPTY_DIRECTORY_BYTES)
+                .all(|host| host.disk.allocated_bytes() <= EMPTY_DIRECTORY_BYTES)
         })
         .map_err(|error| {
-            let sizes = self.world.machines.processes().map(|(node, process)| {
-                let disk = &self.world.machines[node].disk;
+            let sizes = self.world.env.cluster.processes().map(|(node, process)| {
+                let disk = &self.world.env.cluster[node].disk;
                 let core = &process.core;
                 (
                     disk.allocated_bytes(),
@@ -292,11 +251,11 @@ impl Script<'_> {
     }
 
     fn wait(&mut self, goal: &str, condition: impl Fn(&World) -> bool) -> Result<()> {
-        self.world.log(|| format!("waiting until {goal}"));
-        let deadline = self.world.now.plus(STEP_TIMEOUT);
+        self.world.env.log(|| format!("waiting until {goal}"));
+        let deadline = self.world.env.now().plus(STEP_TIMEOUT);
         while !condition(self.world) {
             ensure!(
-                self.world.step() && self.world.now < deadline,
+                self.world.step() && self.world.env.now() < deadline,
                 "{goal}: timed out; {}",
                 self.world.busy_reason()
             );
@@ -305,26 +264,28 @@ impl Script<'_> {
     }
 
     fn sleep(&mut self, millis: u64) -> Result<()> {
-        let end = self.world.now.plus(Nanos::from_millis(millis));
-        self.wait("the pause ends", |world| world.now >= end)
+        let end = self.world.env.now().plus(Nanos::from_millis(millis));
+        self.wait("the pause ends", |world| world.env.now() >= end)
     }
 
     /// Waits until `condition` holds on all members that the script has not stopped.
     fn await_all(&mut self, goal: &str, condition: impl Fn(&Process) -> bool) -> Result<()> {
         self.wait(goal, |world| {
-            world.machines.iter().all(|machine| {
-                !machine.should_run || machine.process.as_ref().is_some_and(&condition)
-            })
+            world
+                .env
+                .cluster
+                .iter()
+                .all(|host| !host.should_run || host.process.as_ref().is_some_and(&condition))
         })
     }
 
     fn process(&self, node: NodeId) -> &Process {
-        self.world.machines[node].process.as_ref().expect("the node is running")
+        self.world.env.cluster[node].process.as_ref().expect("the node is running")
     }
 
     fn leader(&mut self) -> Result<NodeId> {
-        self.wait("44: a leader is elected", |world| world.leader().is_some())?;
-        Ok(self.world.leader().expect("checked above"))
+        self.wait("44: a leader is elected", |world| world.env.cluster.leader().is_some())?;
+        Ok(self.world.env.cluster.leader().expect("checked above"))
     }
 
     fn follower(&mut self) -> Result<NodeId> {

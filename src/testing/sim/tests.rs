@@ -12,9 +12,10 @@ use quorate_wal as wal;
 
 use crate::disk::DiskOptions;
 use crate::faults::{Fault, SwarmConfig};
-use crate::machine::{CLUSTER, Process, expected_owner};
+use crate::host::{CLUSTER, Process, expected_owner};
 use crate::net::{self, NetOptions};
-use crate::run::{Scenario, run};
+use crate::run::run;
+use crate::scenario::Scenario;
 use crate::world::World;
 
 /// Creates a world with `voter_count` voters, whose only faults are jumps of the wall clock.
@@ -31,18 +32,18 @@ fn fault_free_world(seed: u64, voter_count: u8) -> World {
     // The tests wait for their writes, also across a restart of all members.
     swarm.proposal_timeout = Nanos::MAX;
     swarm.fault_count = u64::MAX; // The fault phase then lasts its full ten seconds.
-    World::from_swarm(seed, swarm, rng)
+    World::new(seed, swarm, rng)
 }
 
 /// Creates a fault-free world with three voters, and runs it until it has served 100 operations.
 fn serving_world(seed: u64) -> World {
     let mut world = fault_free_world(seed, 3);
-    run_until(&mut world, "clients are served", |world| world.clients.acked_count > 100);
+    run_until(&mut world, "clients are served", |world| world.env.clients.acked_count > 100);
     world
 }
 
 fn process_of(world: &World, node: NodeId) -> &Process {
-    world.machines[node].process.as_ref().expect("the process runs")
+    world.env.cluster[node].process.as_ref().expect("the process runs")
 }
 
 /// The index of the log's base in the node's superblock.
@@ -52,7 +53,7 @@ fn durable_base(process: &Process) -> Index {
 
 /// Limits the node's disk to its current size plus `free_bytes`.
 fn limit_disk(world: &mut World, node: NodeId, free_bytes: u64) {
-    let disk = &mut world.machines[node].disk;
+    let disk = &mut world.env.cluster[node].disk;
     let used_bytes = disk.contents().values().map(|bytes| bytes.len() as u64).sum::<u64>();
     disk.options.capacity = Some(used_bytes + free_bytes);
 }
@@ -62,19 +63,19 @@ fn run_until(world: &mut World, description: &str, condition: impl Fn(&World) ->
         assert!(
             world.step(),
             "the run ended while waiting for: {description}; {:?}",
-            world.failure
+            world.env.failure()
         );
     }
 }
 
 /// Sends a membership change to this node and waits for the result.
 fn change_members(world: &mut World, node: NodeId, change: MemberChange) -> ChangeOutcome {
-    let process = world.machines[node].process.as_mut().expect("the process runs");
+    let process = world.env.cluster[node].process.as_mut().expect("the process runs");
     process.change_results.clear();
     process.edges[0].to_order.send(EdgeIn::MemberChange { tag: 0, change });
-    world.wake(node, Nanos(0));
+    world.env.wake(node, Nanos(0));
     let first_outcome =
-        |world: &World| Some(world.machines[node].process.as_ref()?.change_results.first()?.1);
+        |world: &World| Some(world.env.cluster[node].process.as_ref()?.change_results.first()?.1);
     run_until(world, "the change has a result", |world| first_outcome(world).is_some());
     first_outcome(world).unwrap()
 }
@@ -85,7 +86,7 @@ fn change_members(world: &mut World, node: NodeId, change: MemberChange) -> Chan
 fn a_follower_reports_the_removal_of_the_leader() {
     for seed in 1..=4 {
         let mut world = serving_world(seed);
-        let leader = world.leader().expect("the cluster has a leader");
+        let leader = world.env.cluster.leader().expect("the cluster has a leader");
         let follower = NodeId(leader.0 % 3 + 1);
         let change = MemberChange::Remove { node: leader };
         assert_eq!(
@@ -110,12 +111,12 @@ fn a_ready_learner_can_be_promoted_immediately() {
             change_members(&mut world, NodeId(1), add_member(node_4, is_voter)),
             ChangeOutcome::Done
         );
-        world.machines[node_4].should_run = true;
-        world.format(node_4, Membership::default());
-        world.start_after(node_4, Nanos(0));
+        world.env.cluster[node_4].should_run = true;
+        world.env.format(node_4, Membership::default());
+        world.env.start_after(node_4, Nanos(0));
         run_until(&mut world, "the node is ready", |world| {
-            let Some(process) = &world.machines[node_4].process else { return false };
-            let status = process.core.order.status(world.now);
+            let Some(process) = &world.env.cluster[node_4].process else { return false };
+            let status = process.core.order.status(world.env.now());
             // This is the condition that `/readyz` checks.
             status.serving
                 && status.is_bootstrapped
@@ -140,9 +141,15 @@ fn a_ready_learner_can_be_promoted_immediately() {
 fn a_replica_whose_state_differs_is_quarantined() {
     let run_tampered = |seed| {
         let mut world = serving_world(seed);
-        world.machines[NodeId(2)].process.as_mut().expect("the process runs").core.apply.tamper();
+        world.env.cluster[NodeId(2)]
+            .process
+            .as_mut()
+            .expect("the process runs")
+            .core
+            .apply
+            .tamper();
         world.run();
-        world.failure.expect("the run fails")
+        world.env.failure().expect("the run fails").to_owned()
     };
     // Try several seeds. If a checkpoint comes before the nodes next compare their digests, the
     // simulator's own check (invariant 10) notices the difference first.
@@ -180,19 +187,19 @@ fn a_leader_whose_disk_fails_is_replaced() {
     for seed in 1..=8 {
         let mut world = fault_free_world(seed, 3);
         run_until(&mut world, "clients are served", |world| {
-            world.clients.acked_count > 100 && world.leader().is_some()
+            world.env.clients.acked_count > 100 && world.env.cluster.leader().is_some()
         });
-        let old_leader = world.leader().expect("the cluster has a leader");
-        world.machines[old_leader].disk.options.is_dead = true;
-        let start = world.now;
-        let election_timeout = Nanos::from_millis(world.swarm.election_timeout_ms);
-        run_until(&mut world, "the leader halts", |world| world.stats.halts == 1);
-        assert!(world.now.since(start) < Nanos(2 * election_timeout.0), "seed {seed}");
+        let old_leader = world.env.cluster.leader().expect("the cluster has a leader");
+        world.env.cluster[old_leader].disk.options.is_dead = true;
+        let start = world.env.now();
+        let election_timeout = Nanos::from_millis(world.env.swarm.election_timeout_ms);
+        run_until(&mut world, "the leader halts", |world| world.env.stats.halts == 1);
+        assert!(world.env.now().since(start) < Nanos(2 * election_timeout.0), "seed {seed}");
         run_until(&mut world, "another node leads", |world| {
-            world.leader().is_some_and(|leader| leader != old_leader)
+            world.env.cluster.leader().is_some_and(|leader| leader != old_leader)
         });
-        assert!(world.now.since(start) < Nanos(10 * 2 * election_timeout.0), "seed {seed}");
-        assert_eq!(world.failure, None, "seed {seed}");
+        assert!(world.env.now().since(start) < Nanos(10 * 2 * election_timeout.0), "seed {seed}");
+        assert_eq!(world.env.failure(), None, "seed {seed}");
     }
 }
 
@@ -202,17 +209,17 @@ fn a_leader_whose_disk_fails_is_replaced() {
 fn an_isolated_member_knows_its_commit_index() {
     for seed in 1..=8 {
         let mut world = serving_world(seed);
-        let deadline = world.now.plus(Nanos::from_millis(1_000));
-        world.clients_paused_until = deadline;
-        run_until(&mut world, "time passes", |world| world.now > deadline);
-        let commit_index = world.oracles.commit_index();
-        (1..=3).for_each(|id| world.kill(NodeId(id), seed % 2 == 0));
-        world.start_after(NodeId(2), Nanos::from_millis(10));
-        let deadline = world.now.plus(Nanos::from_millis(500));
-        run_until(&mut world, "the node has started", |world| world.now > deadline);
+        let deadline = world.env.now().plus(Nanos::from_millis(1_000));
+        world.env.clients.paused_until = deadline;
+        run_until(&mut world, "time passes", |world| world.env.now() > deadline);
+        let commit_index = world.env.oracles.commit_index();
+        (1..=3).for_each(|id| world.env.kill(NodeId(id), seed % 2 == 0));
+        world.env.start_after(NodeId(2), Nanos::from_millis(10));
+        let deadline = world.env.now().plus(Nanos::from_millis(500));
+        run_until(&mut world, "the node has started", |world| world.env.now() > deadline);
         let applied = process_of(&world, NodeId(2)).core.apply.applied();
         assert!(applied >= commit_index, "seed {seed}: {applied} of {commit_index}");
-        assert_eq!(world.leader(), None);
+        assert_eq!(world.env.cluster.leader(), None);
     }
 }
 
@@ -224,22 +231,22 @@ fn a_leader_whose_log_stays_full_is_replaced() {
     for seed in 1..=3 {
         let mut world = fault_free_world(seed, 3);
         run_until(&mut world, "clients are served", |world| {
-            world.clients.acked_count > 0 && world.leader().is_some()
+            world.env.clients.acked_count > 0 && world.env.cluster.leader().is_some()
         });
-        let old_leader = world.leader().expect("the cluster has a leader");
-        let free_bytes = world.swarm.params.segment_bytes - 4096;
+        let old_leader = world.env.cluster.leader().expect("the cluster has a leader");
+        let free_bytes = world.env.swarm.params.segment_bytes - 4096;
         limit_disk(&mut world, old_leader, free_bytes);
         let mut max_snapshots = 0;
-        let acked_before = world.clients.acked_count;
+        let acked_before = world.env.clients.acked_count;
         while world.step() {
             let snapshot_counts =
-                (1..=3).map(|id| world.machines[NodeId(id)].disk.snapshot_files().len());
+                (1..=3).map(|id| world.env.cluster[NodeId(id)].disk.snapshot_files().len());
             max_snapshots = snapshot_counts.fold(max_snapshots, usize::max);
         }
-        let served_ops = world.clients.acked_count - acked_before;
+        let served_ops = world.env.clients.acked_count - acked_before;
         assert!(served_ops > 2_000, "seed {seed}: {served_ops} operations in ten seconds");
         assert!(max_snapshots <= 5, "seed {seed}: {max_snapshots} snapshots on a disk");
-        assert_eq!(world.failure, None, "seed {seed}");
+        assert_eq!(world.env.failure(), None, "seed {seed}");
     }
 }
 
@@ -249,34 +256,35 @@ fn a_leader_whose_log_stays_full_is_replaced() {
 #[test]
 fn an_old_disk_copy_is_accepted_after_all_nodes_restart() {
     let serve_clients = |world: &mut World| {
-        let target_acks = world.clients.acked_count + 60;
-        run_until(world, "clients are served", |world| world.clients.acked_count > target_acks);
+        let target_acks = world.env.clients.acked_count + 60;
+        run_until(world, "clients are served", |world| world.env.clients.acked_count > target_acks);
     };
     for seed in 1..=6 {
         let mut world = fault_free_world(seed, 3);
         // Require no further faults or crashes, so that the fault phase ends once enough operations
         // are acknowledged.
-        world.swarm.fault_count = 0;
-        world.stats.crashes = 1;
+        world.env.swarm.fault_count = 0;
+        world.env.stats.crashes = 1;
         serve_clients(&mut world);
-        let disk_image = world.machines[NodeId(2)].disk.capture_image();
-        world.kill(NodeId(2), false);
-        world.start_after(NodeId(2), Nanos::from_millis(10));
+        let disk_image = world.env.cluster[NodeId(2)].disk.capture_image();
+        world.env.kill(NodeId(2), false);
+        world.env.start_after(NodeId(2), Nanos::from_millis(10));
         serve_clients(&mut world);
         // Restoring the old copy would otherwise destroy one of the only two copies of a committed
         // batch.
         run_until(&mut world, "both other nodes have the log of node 2", |world| {
-            let replicas = [1, 2, 3].map(|id| world.machines[NodeId(id)].replica());
-            matches!(replicas, [Some(one), Some(two), Some(three)] if one.durable().min(three.durable()) >= two.last_index())
+            let replicas = [1, 2, 3].map(|id| world.env.cluster[NodeId(id)].replica());
+            let [Some(one), Some(two), Some(three)] = replicas else { return false };
+            one.durable().min(three.durable()) >= two.last_index()
         });
-        (1..=3).for_each(|id| world.kill(NodeId(id), true));
-        world.oracles.forget(NodeId(2));
-        world.end_trace_check();
-        world.machines[NodeId(2)].disk.restore(disk_image);
-        (1..=3).for_each(|id| world.start_after(NodeId(id), Nanos::from_millis(10)));
+        (1..=3).for_each(|id| world.env.kill(NodeId(id), true));
+        world.env.oracles.forget(NodeId(2));
+        world.env.end_trace_check();
+        world.env.cluster[NodeId(2)].disk.restore(disk_image);
+        (1..=3).for_each(|id| world.env.start_after(NodeId(id), Nanos::from_millis(10)));
         serve_clients(&mut world);
         world.run();
-        assert_eq!(world.failure, None, "seed {seed}");
+        assert_eq!(world.env.failure(), None, "seed {seed}");
     }
 }
 
@@ -287,23 +295,28 @@ fn leadership_is_stable_when_all_disks_are_full() {
     for seed in 1..=3 {
         let mut world = fault_free_world(seed, 3);
         run_until(&mut world, "clients are served", |world| {
-            world.clients.acked_count > 0 && world.leader().is_some()
+            world.env.clients.acked_count > 0 && world.env.cluster.leader().is_some()
         });
         (1..=3).for_each(|id| limit_disk(&mut world, NodeId(id), 0));
         run_until(&mut world, "all logs are full", |world| {
-            world.machines.replicas().all(Replica::is_log_full)
+            world.env.cluster.replicas().all(Replica::is_log_full)
         });
         // A transfer may have begun while the last node still had space.
-        let settled_at = world.now.plus(Nanos::from_millis(100));
-        run_until(&mut world, "that transfer ends", |world| world.now > settled_at);
-        let highest_epoch = |world: &World| world.machines.replicas().map(Replica::promised).max();
+        let settled_at = world.env.now().plus(Nanos::from_millis(100));
+        run_until(&mut world, "that transfer ends", |world| world.env.now() > settled_at);
+        let highest_epoch =
+            |world: &World| world.env.cluster.replicas().map(Replica::promised).max();
         let epoch_before = highest_epoch(&world);
-        let deadline = world.now.plus(Nanos::from_millis(5_000));
-        let rejected_count = world.stats.rejected_disk_full;
-        run_until(&mut world, "time passes", |world| world.now > deadline);
-        assert_eq!((highest_epoch(&world), &world.failure), (epoch_before, &None), "seed {seed}");
+        let deadline = world.env.now().plus(Nanos::from_millis(5_000));
+        let rejected_count = world.env.stats.rejected_disk_full;
+        run_until(&mut world, "time passes", |world| world.env.now() > deadline);
+        assert_eq!(
+            (highest_epoch(&world), world.env.failure()),
+            (epoch_before, None),
+            "seed {seed}"
+        );
         assert!(
-            world.stats.rejected_disk_full > rejected_count,
+            world.env.stats.rejected_disk_full > rejected_count,
             "seed {seed}: no write was rejected"
         );
     }
@@ -319,10 +332,11 @@ fn a_cluster_without_an_electable_node_reports_it() {
         .find_map(|seed| world_with_data_loss(seed, [log_holder, snapshot_holder, lagging_node]))
         .expect("one of the seeds is suitable");
     world.run();
-    assert_eq!(world.failure, None);
-    assert_eq!((world.stats.election_deadlocks, world.leader()), (1, None));
+    assert_eq!(world.env.failure(), None);
+    assert_eq!((world.env.stats.election_deadlocks, world.env.cluster.leader()), (1, None));
     let report = world
-        .machines
+        .env
+        .cluster
         .replicas()
         .find_map(Replica::election_deadlock)
         .expect("a node reports the deadlock");
@@ -344,11 +358,11 @@ fn world_with_data_loss(
 ) -> Option<(World, Index)> {
     let mut world = fault_free_world(seed, 3);
     run_until(&mut world, "clients are served", |world| {
-        world.clients.acked_count > 100 && world.leader().is_some()
+        world.env.clients.acked_count > 100 && world.env.cluster.leader().is_some()
     });
-    world.kill(lagging_node, false); // A power loss could tear the node's last batches.
-    let lagging_last_index = world.machines[snapshot_holder].replica()?.last_index();
-    world.machines[log_holder].disk.options.latency_factor = 20;
+    world.env.kill(lagging_node, false); // A power loss could tear the node's last batches.
+    let lagging_last_index = world.env.cluster[snapshot_holder].replica()?.last_index();
+    world.env.cluster[log_holder].disk.options.latency_factor = 20;
     let base_of = |world: &World, node| durable_base(process_of(world, node));
     run_until(&mut world, "the two nodes must have different bases", |world| {
         base_of(world, log_holder) > lagging_last_index
@@ -356,12 +370,12 @@ fn world_with_data_loss(
     });
     let lost_index = base_of(&world, snapshot_holder);
     let location =
-        world.machines[log_holder].process.as_ref()?.core.store.log().location(lost_index)?;
-    world.kill(log_holder, true);
-    world.kill(snapshot_holder, true);
-    let disk = &mut world.machines[log_holder].disk;
+        world.env.cluster[log_holder].process.as_ref()?.core.store.log().location(lost_index)?;
+    world.env.kill(log_holder, true);
+    world.env.kill(snapshot_holder, true);
+    let disk = &mut world.env.cluster[log_holder].disk;
     disk.options.latency_factor = 1;
-    let recovery = wal::examine(disk, &world.swarm.params, expected_owner(log_holder)).ok()?;
+    let recovery = wal::examine(disk, &world.env.swarm.params, expected_owner(log_holder)).ok()?;
     let is_present = recovery.log.slot(lost_index).is_some_and(|slot| slot.is_present());
     disk.flip_bit(File::Segment(location.file), location.body_offset(), 0);
     // Damage the newer snapshots too, since any of them would repair the loss.
@@ -369,14 +383,14 @@ fn world_with_data_loss(
         (log_holder, recovery.superblock.hard_state.base.index.next()),
         (snapshot_holder, Index(0)),
     ] {
-        let disk = &mut world.machines[node].disk;
+        let disk = &mut world.env.cluster[node].disk;
         let newer_files =
             disk.snapshot_files().into_iter().filter(|file| file.snapshot_index() >= Some(from));
         newer_files.for_each(|file| disk.damage_root(file, 0, 0));
     }
     [log_holder, snapshot_holder, lagging_node]
         .into_iter()
-        .for_each(|node| world.start_after(node, Nanos::from_millis(10)));
+        .for_each(|node| world.env.start_after(node, Nanos::from_millis(10)));
     (recovery.superblock.hard_state.base.index < lost_index && is_present)
         .then_some((world, lost_index))
 }
@@ -388,13 +402,13 @@ fn a_single_voter_saves_a_membership_change_before_it_applies_it() {
     let [node, learner] = [1, 2].map(NodeId);
     for seed in 1..=4 {
         let mut world = fault_free_world(seed, 1);
-        run_until(&mut world, "clients are served", |world| world.clients.acked_count > 100);
+        run_until(&mut world, "clients are served", |world| world.env.clients.acked_count > 100);
         let change = MemberChange::Add {
             node: learner,
             address: net::address(learner).to_string(),
             is_voter: false,
         };
-        world.machines[node].process.as_mut().unwrap().edges[0]
+        world.env.cluster[node].process.as_mut().unwrap().edges[0]
             .to_order
             .send(EdgeIn::MemberChange { tag: 0, change });
         run_until(&mut world, "the change is applied", |world| {
@@ -407,10 +421,13 @@ fn a_single_voter_saves_a_membership_change_before_it_applies_it() {
                 .member(learner)
                 .is_some()
         });
-        world.kill(node, true);
-        let recovery =
-            wal::examine(&mut world.machines[node].disk, &world.swarm.params, expected_owner(node))
-                .unwrap();
+        world.env.kill(node, true);
+        let recovery = wal::examine(
+            &mut world.env.cluster[node].disk,
+            &world.env.swarm.params,
+            expected_owner(node),
+        )
+        .unwrap();
         assert!(recovery.superblock.hard_state.config.member(learner).is_some(), "seed {seed}");
     }
 }

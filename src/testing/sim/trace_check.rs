@@ -14,8 +14,6 @@ use quorate_spec::{
 };
 use quorate_wal::BatchHeader;
 
-use crate::world::World;
-
 pub struct TraceCheck {
     cluster: Cluster,
     /// The incarnations of each node, oldest first.
@@ -36,12 +34,12 @@ impl TraceCheck {
             voters[usize::from(member.id.0)] =
                 if member.incarnation == Incarnation::UNKNOWN { ANY_INCARNATION } else { 1 };
         }
-        let (incarnations, entries, step_count) = Default::default();
+
         TraceCheck {
             cluster: Cluster::new(voters.len(), voters),
-            incarnations,
-            entries,
-            step_count,
+            incarnations: BTreeMap::new(),
+            entries: BTreeMap::new(),
+            step_count: 0,
         }
     }
 
@@ -51,6 +49,30 @@ impl TraceCheck {
         if incarnations.len() > 1 {
             self.cluster.apply(member.id.0.into(), Step::ReplaceDisk);
         }
+    }
+
+    /// Checks the steps that a replica has recorded. With `is_start`, first checks its recovery.
+    pub fn check_steps(
+        &mut self,
+        replica: &Replica,
+        events: Vec<TraceEvent>,
+        is_start: bool,
+    ) -> Result<()> {
+        if is_start {
+            self.on_start(replica)?;
+        }
+        self.on_events(replica.node_id().0.into(), events)?;
+        self.compare(replica)
+    }
+
+    /// The number of steps that the specification has allowed.
+    pub fn step_count(&self) -> u64 {
+        self.step_count
+    }
+
+    /// The name of a safety property that does not hold, if there is one.
+    pub fn violated_property(&self) -> Option<&'static str> {
+        PROPERTIES.iter().find(|(_, holds)| !holds(&self.cluster)).map(|(name, _)| *name)
     }
 
     fn disk(&self, member: MemberId) -> Disk {
@@ -91,6 +113,7 @@ impl TraceCheck {
                 end and losses are {state:?}"
             )
         })?;
+
         self.step_count += 1;
         self.cluster.apply(id, step);
         Ok(())
@@ -107,6 +130,7 @@ impl TraceCheck {
                 self.cluster.nodes[id].log.continues(base_index, self.entry(base.chain)?);
             self.on_event(id, TraceEvent::Rebased { base, keeps_suffix })?;
         }
+
         let old_entries = &self.cluster.nodes[id].log.entries;
         let mut log = Log { entries: old_entries[..=base_index].into(), ..Log::default() };
         for index in (base.index.0 + 1..=found.last_index().0).map(Index) {
@@ -121,6 +145,7 @@ impl TraceCheck {
                 log.lost.insert(index.0 as usize, loss);
             }
         }
+
         self.take(id, Step::Restart(self.promise(replica), log))?;
         self.on_event(id, TraceEvent::Durable(replica.durable()))?;
         self.on_event(id, TraceEvent::Committed(replica.commit()))
@@ -138,6 +163,7 @@ impl TraceCheck {
             if !(is_campaign && matches!(event, TraceEvent::Promised(_))) {
                 self.on_event(id, event.clone())?;
             }
+
             if matches!(later, [TraceEvent::Sent, ..])
                 && self.cluster.nodes[id].outbox.len() > queued_count
             {
@@ -171,31 +197,9 @@ impl TraceCheck {
             TraceEvent::Damaged(index) => {
                 Step::Damage(index.0 as usize, Loss { is_torn: false, has_header: true })
             }
-            TraceEvent::Repaired(header) => {
-                match (header.index.0 as usize, self.entry(header.chain)?) {
-                    (index, entry)
-                        if self.cluster.check(id, &Step::Repair(index, entry)).is_ok() =>
-                    {
-                        Step::Repair(index, entry)
-                    }
-                    (index, entry) if node.role == Role::Candidate => {
-                        Step::Resolve(index, Some(entry))
-                    }
-                    (index, entry) => Step::Accept(index, entry),
-                }
-            }
+            TraceEvent::Repaired(header) => self.repair_step(id, header)?,
             TraceEvent::Durable(index) => Step::Flush(index.0 as usize),
-            TraceEvent::Committed(index) => match index.0 as usize {
-                // A checkpoint can tell a leader what an earlier leader has committed.
-                index
-                    if index < self.cluster.committed().len()
-                        && node.log.entries[index].epoch < node.promise.epoch =>
-                {
-                    Step::Learn(index)
-                }
-                index if node.role == Role::Leader => Step::Commit(index),
-                index => Step::Learn(index),
-            },
+            TraceEvent::Committed(index) => self.commit_step(id, index.0 as usize),
             TraceEvent::Rebased { base, keeps_suffix } => {
                 let index = base.index.0 as usize;
                 let is_committed =
@@ -206,12 +210,8 @@ impl TraceCheck {
             TraceEvent::ReadBegan(read_id) => Step::BeginRead(read_id),
             TraceEvent::ReadConfirmed { reader, id: read_id, index, has_lease } => {
                 let reader = usize::from(reader.id.0);
-                if !self
-                    .cluster
-                    .nodes
-                    .get(reader)
-                    .is_some_and(|reader| reader.reads.contains_key(&read_id))
-                {
+                let reader_node = self.cluster.nodes.get(reader);
+                if !reader_node.is_some_and(|node| node.reads.contains_key(&read_id)) {
                     return Ok(()); // The reader has restarted, so it cannot serve this read.
                 }
                 Step::ConfirmRead((reader, read_id), index.0 as usize, has_lease)
@@ -221,6 +221,34 @@ impl TraceCheck {
             }
         };
         self.take(id, step)
+    }
+
+    /// The step in which a node has replaced a lost batch.
+    fn repair_step(&self, id: usize, header: BatchHeader) -> Result<Step> {
+        let index = header.index.0 as usize;
+        let entry = self.entry(header.chain)?;
+
+        Ok(if self.cluster.check(id, &Step::Repair(index, entry)).is_ok() {
+            Step::Repair(index, entry)
+        } else if self.cluster.nodes[id].role == Role::Candidate {
+            Step::Resolve(index, Some(entry))
+        } else {
+            Step::Accept(index, entry)
+        })
+    }
+
+    /// The step in which a node has raised its commit index.
+    fn commit_step(&self, id: usize, index: usize) -> Step {
+        let node = &self.cluster.nodes[id];
+        // A checkpoint can tell a leader what an earlier leader has committed.
+        let is_earlier_commit = index < self.cluster.committed().len()
+            && node.log.entries[index].epoch < node.promise.epoch;
+
+        if node.role == Role::Leader && !is_earlier_commit {
+            Step::Commit(index)
+        } else {
+            Step::Learn(index)
+        }
     }
 
     fn on_append(
@@ -273,6 +301,7 @@ impl TraceCheck {
             }
             _ => return Ok(()),
         };
+
         ensure!(is_current, "sends {messages:?} with an epoch that it has not promised");
         messages.into_iter().try_for_each(|message| self.take(id, Step::Send(message)))
     }
@@ -302,6 +331,7 @@ impl TraceCheck {
             (replica.commit().0 as usize) < self.cluster.committed().len(),
             "has a commit index that no leader had"
         );
+
         // A joining node does not know the founders.
         if first_lost.is_none() && !replica.config().members().is_empty() {
             // A snapshot offer can bring a committed configuration that the log has not reached.
@@ -316,32 +346,5 @@ impl TraceCheck {
             ensure!(actual == expected, "has the voters {actual:?} instead of {expected:?}");
         }
         Ok(())
-    }
-}
-
-impl World {
-    /// Checks the steps that a node has taken since the previous call, or else its start.
-    pub(super) fn check_trace(&mut self, node: NodeId, is_start: bool) {
-        let Some(process) = &mut self.machines[node].process else { return };
-        let events = process.core.order.take_trace();
-        let Some(check) = &mut self.trace_check else { return };
-        let result = if is_start { check.on_start(process.replica()) } else { Ok(()) };
-        let result = result
-            .and_then(|()| check.on_events(node.0.into(), events))
-            .and_then(|()| check.compare(process.replica()));
-        self.stats.checked_steps = check.step_count;
-        if let Err(error) = result {
-            self.trace_check = None;
-            self.fail(format!("50: node {node} {error}"));
-        }
-    }
-
-    /// Evaluates the safety properties, and checks no further steps. The specification excludes
-    /// disks that go back in time.
-    pub(super) fn end_trace_check(&mut self) {
-        let Some(check) = self.trace_check.take() else { return };
-        if let Some((name, _)) = PROPERTIES.iter().find(|(_, holds)| !holds(&check.cluster)) {
-            self.fail(format!("50: the allowed steps violate \"{name}\""));
-        }
     }
 }

@@ -18,7 +18,9 @@ use quorate_base::{
 };
 use quorate_doors::etcd::{self, Etcd, JobQueue};
 use quorate_doors::exchange::MoverChannels;
-use quorate_doors::{Args, Host, NodeSettings, NodeState, Servers, consul, consul_dns, native, zk};
+use quorate_doors::{
+    Args, Doors, Host, NodeSettings, NodeState, Servers, consul, consul_dns, native, zk,
+};
 use quorate_pipeline::apply::Apply;
 use quorate_pipeline::edge::{ConnectionLimits, Edge};
 use quorate_pipeline::node::{AdminChannels, CoreStages, Tuning};
@@ -27,7 +29,7 @@ use quorate_pipeline::peer::{AdminQuery, DirKey, Mailbox, Secrets};
 use quorate_realms::Machine;
 use quorate_sim::atlas::FaultAtlas;
 use quorate_sim::disk::{self, VirtualDisk};
-use quorate_sim::machine::{VirtualPorts, with_event};
+use quorate_sim::host::{VirtualPorts, with_event};
 use quorate_sim::net::{NetTask, OwnedNetEvent, VirtualNet, address, caller_id};
 use quorate_wal::{self as wal, ExpectedOwner, Params};
 
@@ -100,6 +102,13 @@ fn wal_params() -> Params {
         segments_max: 16,
         ..Params::default()
     }
+}
+
+/// Creates the channels to a node's mover, and the flag that is set when the node wakes it.
+fn new_mover() -> (Arc<MoverChannels>, Arc<AtomicBool>) {
+    let is_woken = Arc::new(AtomicBool::new(false));
+    let woken_flag = is_woken.clone();
+    (Arc::new(MoverChannels::new(1, move || woken_flag.store(true, Ordering::Relaxed))), is_woken)
 }
 
 pub fn random() -> u64 {
@@ -189,6 +198,7 @@ impl SimCluster {
             random(),
         )?;
         let origin = Origin::new(id, 0, opened_wal.hard_state.boot);
+
         let tuning = Tuning {
             seed: random(),
             order: OrderLimits::from_params(&wal_params()),
@@ -202,54 +212,9 @@ impl SimCluster {
         let (responses, responses_rx) = channel(64);
         core.peers.set_mailbox(Mailbox { requests: requests_tx, responses: responses_rx });
 
-        let args = Args::from_toml(&self.settings.doors_toml).map_err(anyhow::Error::msg)?;
-        let data_dir = Path::new("data");
-        let doors = &args.per_door();
-        let node_settings =
-            NodeSettings { id, data_dir, peer: Some(address(id)), has_tls: false, doors };
-        let (addresses, mut configs) = args.validate(&node_settings).map_err(anyhow::Error::msg)?;
-        let stop = || panic!("a client has stopped a node");
-        let mover = self.has_movers.then(|| {
-            let is_woken = Arc::new(AtomicBool::new(false));
-            let woken_flag = is_woken.clone();
-            (
-                Arc::new(MoverChannels::new(1, move || woken_flag.store(true, Ordering::Relaxed))),
-                is_woken,
-            )
-        });
+        let mover = self.has_movers.then(new_mover);
         let channels = mover.as_ref().map(|(channels, _)| channels.clone());
-        configs.etcd.mover.clone_from(&channels);
-        let host = Host {
-            edge_count: 1,
-            wake_edges: Arc::new(|| ()),
-            now,
-            wall_ms: || WALL_MS,
-            random,
-            stop,
-            reload: || (),
-            probe: drop,
-            read_file,
-            forward_budget: Default::default(),
-            forward_threads: None,
-            check_threads: None,
-            mover: channels,
-        };
-        let servers = Servers::open(&configs, &addresses, &host).map_err(anyhow::Error::msg)?;
-        // A real server hashes passwords on a separate thread. Here `SimCluster::turn` hashes them,
-        // with the lowest bcrypt cost.
-        let passwords = Arc::new(JobQueue::new(4, 1));
-        let mut doors = servers.new_door(origin);
-        configs.etcd.has_v2 = true;
-        let door = doors.etcd.insert(Etcd::new(
-            0,
-            Arc::new(configs.etcd),
-            Arc::default(),
-            passwords.clone(),
-        ));
-        let metrics = [door.metrics()];
-        passwords.set_metrics_callback(Box::new(move |writer, _| {
-            etcd::metrics::write(writer, &metrics)
-        }));
+        let (servers, doors, passwords) = self.open_doors(id, origin, channels)?;
         let edge = Edge::new(
             origin,
             Default::default(),
@@ -267,6 +232,58 @@ impl SimCluster {
             _admin,
             mover,
         })
+    }
+
+    /// Opens the servers of all doors. Also returns their edge's doors, and the queue of passwords
+    /// to hash.
+    fn open_doors(
+        &self,
+        id: NodeId,
+        origin: Origin,
+        channels: Option<Arc<MoverChannels>>,
+    ) -> Result<(Servers, Doors, Arc<JobQueue>)> {
+        let args = Args::from_toml(&self.settings.doors_toml).map_err(anyhow::Error::msg)?;
+        let data_dir = Path::new("data");
+        let doors = &args.per_door();
+        let node_settings =
+            NodeSettings { id, data_dir, peer: Some(address(id)), has_tls: false, doors };
+        let (addresses, mut configs) = args.validate(&node_settings).map_err(anyhow::Error::msg)?;
+        configs.etcd.mover.clone_from(&channels);
+
+        let stop = || panic!("a client has stopped a node");
+        let host = Host {
+            edge_count: 1,
+            wake_edges: Arc::new(|| ()),
+            now: self.now,
+            wall_ms: || WALL_MS,
+            random,
+            stop,
+            reload: || (),
+            probe: drop,
+            read_file,
+            forward_budget: Default::default(),
+            forward_threads: None,
+            check_threads: None,
+            mover: channels,
+        };
+        let servers = Servers::open(&configs, &addresses, &host).map_err(anyhow::Error::msg)?;
+
+        // A real server hashes passwords on a separate thread. Here `SimCluster::turn` hashes them,
+        // with the lowest bcrypt cost.
+        let passwords = Arc::new(JobQueue::new(4, 1));
+        let mut doors = servers.new_door(origin);
+        configs.etcd.has_v2 = true;
+        let door = doors.etcd.insert(Etcd::new(
+            0,
+            Arc::new(configs.etcd),
+            Arc::default(),
+            passwords.clone(),
+        ));
+        let metrics = [door.metrics()];
+        passwords.set_metrics_callback(Box::new(move |writer, _| {
+            etcd::metrics::write(writer, &metrics)
+        }));
+        Ok((servers, doors, passwords))
     }
 
     /// Calls `action` with the node's process and I/O ports, and schedules the node's next turn.
@@ -393,8 +410,8 @@ impl SimCluster {
         let net_events = self.net.outbox.drain(..).map(|(due_at, task)| (due_at, Event::Net(task)));
         let disk_events = (1..).zip(&mut self.nodes).flat_map(|(id, node)| {
             node.disk
-                .outbox
-                .drain(..)
+                .take_started_ops()
+                .into_iter()
                 .map(move |(due_at, operation)| (due_at, Event::Disk(id, operation)))
         });
         for (due_at, event) in net_events.chain(disk_events) {

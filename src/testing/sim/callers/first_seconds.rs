@@ -18,13 +18,14 @@ use std::collections::{BTreeMap, VecDeque};
 
 use quorate_base::ports::Net;
 use quorate_base::{ConnId, Incarnation, Nanos, NodeId};
-use readers::{Door, Progress, Reader};
+pub use readers::Door;
+use readers::{Progress, Reader};
 
+use super::Callers;
+use crate::environment::Environment;
+use crate::event::Event;
 use crate::faults::{Fault, SwarmConfig};
-use crate::net::{DialState, OwnedNetEvent, address, caller_id};
-use crate::phases::Phase;
-use crate::run::Scenario;
-use crate::world::{Event, World};
+use crate::net::{DialState, OwnedNetEvent, address};
 
 /// The interval at which the nodes' progress is sampled, and at which new local reads begin.
 const SAMPLE_INTERVAL: Nanos = Nanos(20_000_000);
@@ -96,11 +97,13 @@ impl SwarmConfig {
             Wipe,
             Snapshot,
         ];
+
         self.enabled_faults.retain(|kind| allowed_faults.contains(kind));
         self.enabled_faults.extend([Crash, PowerLoss, CrashAll, CrashInRecovery]);
         self.disk_options.clear_faults();
         self.net_options.loss_chance = 0.0;
         self.net_options.reset_chance = 0.0;
+
         self.has_zk_clients = true;
         self.has_etcd_clients = true;
         self.has_consul_clients = true;
@@ -108,135 +111,78 @@ impl SwarmConfig {
     }
 }
 
-impl World {
-    pub fn with_first_seconds(seed: u64) -> World {
-        let mut world = World::with_callers(seed, Scenario::FirstSeconds);
-        world.first_seconds = Some(Box::default());
+impl FirstSeconds {
+    /// Slows the clients down, starts the readers' machines, and schedules the first sample.
+    pub fn start(env: &mut Environment, callers: &mut Callers) -> FirstSeconds {
         // These worlds have many clients and a long fault phase. A low request rate keeps them
         // fast.
-        world.clients.options.think_time_us = SAMPLE_INTERVAL.0 / 1_000;
-        world
-            .callers
-            .iter_mut()
-            .for_each(|callers| callers.think_time_us = SAMPLE_INTERVAL.0 / 1_000);
-        Door::ALL.into_iter().for_each(|door| world.net.start(door.machine()));
-        world.schedule(SAMPLE_INTERVAL, Event::FirstSeconds);
-        world
-    }
+        env.clients.options.think_time_us = SAMPLE_INTERVAL.0 / 1_000;
+        callers.think_time_us = SAMPLE_INTERVAL.0 / 1_000;
 
-    /// Runs `work` with the scenario's state temporarily moved out of the world. Returns `None` in
-    /// other scenarios.
-    fn with_scenario<T>(
-        &mut self,
-        work: impl FnOnce(&mut FirstSeconds, &mut World) -> T,
-    ) -> Option<T> {
-        let mut scenario = self.first_seconds.take()?;
-        self.net.now = self.now;
-        let result = work(&mut scenario, self);
-        self.first_seconds = Some(scenario);
-        Some(result)
+        Door::ALL.into_iter().for_each(|door| env.net.start(door.machine()));
+        env.schedule(SAMPLE_INTERVAL, Event::FirstSeconds);
+        FirstSeconds::default()
     }
 
     /// Sends clients to a node that has just started.
-    pub(crate) fn send_clients_to(&mut self, node: NodeId) {
-        self.with_scenario(|scenario, world| {
-            scenario.on_start(world, node);
-            scenario.begin_reads(world, node);
-            world.move_callers_to(node);
-            if world.fault_rng.chance(0.5) {
-                // Pause the node, so that connections and requests queue up in the kernel before
-                // its first turn.
-                world.machines[node].paused_until = world.now.plus(SAMPLE_INTERVAL);
-                let boot = world.machines[node].boot;
-                world.schedule(SAMPLE_INTERVAL, Event::Resume { node, boot });
-            }
-        });
-    }
+    pub fn on_node_started(&mut self, env: &mut Environment, callers: &mut Callers, node: NodeId) {
+        env.net.now = env.now();
+        self.record_start(env, node);
+        self.begin_reads(env, node);
+        move_callers_to(env, callers, node);
 
-    fn move_callers_to(&mut self, node: NodeId) {
-        let Some(callers) = &mut self.callers else { return };
-        for slot in callers.slots.values_mut() {
-            if self.phase == Phase::Faults && self.fault_rng.chance(0.4) {
-                if matches!(slot.socket.state, DialState::Connected(_)) {
-                    slot.disconnect(&mut self.net, &mut callers.shared);
-                }
-                slot.socket.dial(&mut self.net, node);
-            }
+        if env.fault_rng.chance(0.5) {
+            // Pause the node, so that connections and requests queue up in the kernel before its
+            // first turn.
+            env.pause(node, SAMPLE_INTERVAL);
         }
     }
 
-    pub(crate) fn step_first_seconds(&mut self) {
-        self.with_scenario(|scenario, world| {
-            scenario.expire_reads(world);
-            for node in world.machines.members() {
-                if scenario.sample(world, node).is_some_and(|age| age < STARTUP_PERIOD) {
-                    scenario.begin_reads(world, node);
-                }
+    pub fn step(&mut self, env: &mut Environment) {
+        env.net.now = env.now();
+        self.expire_reads(env);
+
+        for node in env.cluster.members() {
+            if self.sample(env, node).is_some_and(|age| age < STARTUP_PERIOD) {
+                self.begin_reads(env, node);
             }
-        });
-        self.schedule(SAMPLE_INTERVAL, Event::FirstSeconds);
+        }
+        env.schedule(SAMPLE_INTERVAL, Event::FirstSeconds);
     }
 
     /// Advances the scripted `Outage` when a random fault is due. Returns true if an outage is
     /// planned or in progress, in which case the random fault is skipped.
-    pub(crate) fn step_outage(&mut self) -> bool {
-        let is_active = self.with_scenario(|scenario, world| {
-            scenario.outage = match scenario.outage {
-                Outage::None if world.fault_rng.chance(0.15) => {
-                    Outage::BeginsAt(world.now.plus(Nanos(2 * SETTLE_TIME.0)))
-                }
-                Outage::BeginsAt(time) if time <= world.now => {
-                    Outage::EndsAt(world.kill_all_and_restart_one())
-                }
-                Outage::EndsAt(time) if time <= world.now => Outage::None,
-                unchanged => unchanged,
-            };
-            !matches!(scenario.outage, Outage::None)
-        });
-        is_active.unwrap_or(false)
-    }
+    pub fn step_outage(&mut self, env: &mut Environment) -> bool {
+        let now = env.now();
+        env.net.now = now;
 
-    /// Kills all members and restarts one. Returns the time at which the others restart.
-    fn kill_all_and_restart_one(&mut self) -> Nanos {
-        let members = self.machines.members();
-        let first_node = *self.fault_rng.pick(&members);
-        let is_power_loss = self.fault_rng.chance(0.5);
-        let downtime = READ_TIMEOUT.plus(Nanos::from_millis(self.fault_rng.between(100, 1_000)));
-        self.log(|| format!("all members are killed, and node {first_node} returns alone"));
-        self.stats.outages += 1;
-        for node in members {
-            self.kill(node, is_power_loss);
-            self.start_after(node, if node == first_node { SAMPLE_INTERVAL } else { downtime });
-        }
-        self.now.plus(downtime)
-    }
-
-    /// Delivers a network event to the reader or the ordinary client with this id.
-    pub(crate) fn deliver_to_reader_or_caller(&mut self, client_id: usize, event: OwnedNetEvent) {
-        let Some(door) = Door::ALL.into_iter().find(|door| door.machine() == caller_id(client_id))
-        else {
-            return self.deliver_to_caller(client_id, event);
+        self.outage = match self.outage {
+            Outage::None if env.fault_rng.chance(0.15) => {
+                Outage::BeginsAt(now.plus(Nanos(2 * SETTLE_TIME.0)))
+            }
+            Outage::BeginsAt(time) if time <= now => Outage::EndsAt(kill_all_and_restart_one(env)),
+            Outage::EndsAt(time) if time <= now => Outage::None,
+            unchanged => unchanged,
         };
-        self.with_scenario(|scenario, world| scenario.on_net_event(world, door, event));
+        !matches!(self.outage, Outage::None)
     }
-}
 
-impl FirstSeconds {
-    fn on_start(&mut self, world: &mut World, node: NodeId) {
-        let incarnation = world.machines[node].incarnation;
-        let boot = world.machines[node].boot;
+    fn record_start(&mut self, env: &Environment, node: NodeId) {
+        let incarnation = env.cluster[node].incarnation;
+        let boot = env.cluster[node].boot;
         let previous_record = self
             .nodes
             .remove(&node)
             .filter(|previous_record| previous_record.incarnation == incarnation);
         let own_progress = previous_record.map(|previous_record| previous_record.durable_progress);
+
         // A new member first catches up with a leader. Any other node may be that leader, so the
         // new member is required to have only the oldest durable state among the other nodes.
         let oldest_progress = self.nodes.values().map(|other| other.durable_progress).min();
         let record = NodeRecord {
             incarnation,
             boot,
-            started_at: world.now,
+            started_at: env.now(),
             recent_samples: VecDeque::new(),
             durable_progress: own_progress.unwrap_or_default(),
             min_progress: own_progress.or(oldest_progress).unwrap_or_default(),
@@ -246,22 +192,23 @@ impl FirstSeconds {
 
     /// Samples the state of a node. Returns the age of its process, or `None` if the node is not
     /// running.
-    fn sample(&mut self, world: &mut World, node: NodeId) -> Option<Nanos> {
-        let progress = Progress::from_apply(&world.machines[node].process.as_ref()?.core.apply);
+    fn sample(&mut self, env: &Environment, node: NodeId) -> Option<Nanos> {
+        let progress = Progress::from_apply(&env.cluster[node].process.as_ref()?.core.apply);
         let record = self.nodes.get_mut(&node)?;
         record.min_progress = record.min_progress.max(progress);
-        record.recent_samples.push_back((world.now, progress));
+        record.recent_samples.push_back((env.now(), progress));
+
         while let Some(&(time, progress)) = record.recent_samples.front()
-            && world.now.since(time) >= SETTLE_TIME
+            && env.now().since(time) >= SETTLE_TIME
         {
             record.durable_progress = record.durable_progress.max(progress);
             record.recent_samples.pop_front();
         }
-        Some(world.now.since(record.started_at))
+        Some(env.now().since(record.started_at))
     }
 
     /// Begins a read at each of the node's doors, unless a read is already pending there.
-    fn begin_reads(&mut self, world: &mut World, node: NodeId) {
+    fn begin_reads(&mut self, env: &mut Environment, node: NodeId) {
         let NodeRecord { boot, durable_progress, min_progress, .. } = self.nodes[&node];
         for door in Door::ALL {
             if self
@@ -276,67 +223,105 @@ impl FirstSeconds {
                     node,
                     boot,
                     conn: None,
-                    sent_at: world.now,
+                    sent_at: env.now(),
                     requires_response,
                     reader,
                 };
                 self.reads.insert(self.dial_count, read);
-                world.net.for_node(door.machine()).dial(self.dial_count, address(node));
+                env.net.for_node(door.machine()).dial(self.dial_count, address(node));
             }
         }
     }
 
-    fn expire_reads(&mut self, world: &mut World) {
-        let now = world.now;
+    fn expire_reads(&mut self, env: &mut Environment) {
+        let now = env.now();
         for (_, read) in self.reads.extract_if(.., |_, read| now.since(read.sent_at) > READ_TIMEOUT)
         {
             let node = read.node;
             let door = read.reader.door;
-            if read.requires_response && world.machines[node].boot == read.boot {
+            if read.requires_response && env.cluster[node].boot == read.boot {
                 let timeout_ms = READ_TIMEOUT.as_millis();
-                let status = world.describe_node(node);
-                world.fail(format!(
+                let status = env.cluster[node].describe_progress();
+                env.fail(format!(
                     "38: node {node} does not serve a local read ({door:?}) within {timeout_ms} \
                      ms: {status}"
                 ));
             }
-            read.conn.into_iter().for_each(|conn| world.net.for_node(door.machine()).close(conn));
+            read.conn.into_iter().for_each(|conn| env.net.for_node(door.machine()).close(conn));
         }
     }
 
     /// Handles a reader's network event. A read whose connection fails stays pending until it times
     /// out.
-    fn on_net_event(&mut self, world: &mut World, door: Door, event: OwnedNetEvent) -> Option<()> {
-        let uses_conn =
-            |read: &PendingRead, conn| (read.reader.door, read.conn) == (door, Some(conn));
+    pub fn on_event(
+        &mut self,
+        env: &mut Environment,
+        callers: &mut Callers,
+        door: Door,
+        event: OwnedNetEvent,
+    ) {
+        let mut net = env.net.for_node(door.machine());
         match event {
             OwnedNetEvent::Dialled { token, conn } => match self.reads.get_mut(&token) {
                 Some(read) => {
                     read.conn = Some(conn);
-                    world.net.for_node(door.machine()).send(conn, read.reader.request());
+                    net.send(conn, read.reader.request());
                 }
-                None => world.net.for_node(door.machine()).close(conn),
+                None => net.close(conn),
             },
             OwnedNetEvent::Closed { conn, .. } => {
-                self.reads.values_mut().find(|read| uses_conn(read, conn))?.conn = None
+                if let Some((_, read)) = self.find_read(door, conn) {
+                    read.conn = None;
+                }
             }
             OwnedNetEvent::Bytes { conn, bytes } => {
-                let (&token, read) =
-                    self.reads.iter_mut().find(|(_, read)| uses_conn(read, conn))?;
-                if let Err(error) =
-                    read.reader.receive(&bytes, &mut world.callers.as_mut()?.shared)?
-                {
-                    world.fail(format!("{error} ({door:?} reader of node {})", read.node));
-                }
-                let has_no_leader = world.machines[read.node]
-                    .replica()
-                    .is_some_and(|replica| replica.leader().is_none());
-                *door.counter(&mut world.stats) += u64::from(has_no_leader);
-                world.net.for_node(door.machine()).close(conn);
+                let Some((&token, read)) = self.find_read(door, conn) else { return };
+                let Some(result) = read.reader.receive(&bytes, &mut callers.shared) else { return };
+                net.close(conn);
+
+                let node = read.node;
                 self.reads.remove(&token);
+                if let Err(error) = result {
+                    env.fail(format!("{error} ({door:?} reader of node {node})"));
+                }
+
+                let replica = env.cluster[node].replica();
+                let has_no_leader = replica.is_some_and(|replica| replica.leader().is_none());
+                *door.counter(&mut env.stats) += u64::from(has_no_leader);
             }
             _ => {}
         }
-        Some(())
     }
+
+    /// The read that uses this connection, with its dial token.
+    fn find_read(&mut self, door: Door, conn: ConnId) -> Option<(&u64, &mut PendingRead)> {
+        self.reads.iter_mut().find(|(_, read)| read.reader.door == door && read.conn == Some(conn))
+    }
+}
+
+fn move_callers_to(env: &mut Environment, callers: &mut Callers, node: NodeId) {
+    for slot in callers.slots.values_mut() {
+        if env.is_fault_phase() && env.fault_rng.chance(0.4) {
+            if matches!(slot.socket.state, DialState::Connected(_)) {
+                slot.disconnect(&mut env.net, &mut callers.shared);
+            }
+            slot.socket.dial(&mut env.net, node);
+        }
+    }
+}
+
+/// Kills all members and restarts one. Returns the time at which the others restart.
+fn kill_all_and_restart_one(env: &mut Environment) -> Nanos {
+    let members = env.cluster.members();
+    let first_node = *env.fault_rng.pick(&members);
+    let is_power_loss = env.fault_rng.chance(0.5);
+    let downtime = READ_TIMEOUT.plus(Nanos::from_millis(env.fault_rng.between(100, 1_000)));
+
+    env.log(|| format!("all members are killed, and node {first_node} returns alone"));
+    env.stats.outages += 1;
+    for node in members {
+        env.kill(node, is_power_loss);
+        env.start_after(node, if node == first_node { SAMPLE_INTERVAL } else { downtime });
+    }
+    env.now().plus(downtime)
 }

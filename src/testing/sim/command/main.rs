@@ -6,7 +6,8 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use anyhow::{Result, anyhow};
-use quorate_sim::run::{self, RunResult, Scenario};
+use quorate_sim::run::{self, RunResult};
+use quorate_sim::scenario::Scenario;
 use quorate_sim::stats::Stats;
 
 /// Run virtual clusters with random faults derived from seeds, and check that they keep all

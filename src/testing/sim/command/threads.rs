@@ -6,7 +6,8 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::{panic, thread};
 
 use anyhow::{Result, anyhow};
-use quorate_sim::run::{self, RunResult, Scenario};
+use quorate_sim::run::{self, RunResult};
+use quorate_sim::scenario::Scenario;
 
 /// A seed with the result of its world, or with the message of a panic.
 type SeedResult = (u64, Result<RunResult>);

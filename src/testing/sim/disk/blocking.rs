@@ -20,7 +20,7 @@ impl BlockingDisk for VirtualDisk {
     }
 
     fn read(&mut self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
-        if self.has_crashed {
+        if self.countdown.has_crashed() {
             return Err(fault("read", file, offset, "the machine is down"));
         }
         self.finish_read(file, offset, buf)
@@ -31,24 +31,24 @@ impl BlockingDisk for VirtualDisk {
             offset.is_multiple_of(PAGE as u64),
             "{file}: a direct write at {offset} is not aligned to a page"
         );
-        if !self.has_crashed && self.tick_crash_countdown() {
+        if !self.countdown.has_crashed() && self.countdown.count_write() {
             self.persist_at_crash(file, offset, block);
         }
-        if self.has_crashed {
+        if self.countdown.has_crashed() {
             return Err(fault("write", file, offset, "the machine is down"));
         }
         self.finish_write(file, offset, block)
     }
 
     fn create(&mut self, file: File, len: u64) -> Result<(), DiskFault> {
-        if self.has_crashed || self.tick_crash_countdown() {
+        if self.countdown.has_crashed() || self.countdown.count_write() {
             return Err(fault("create", file, 0, "the machine is down"));
         }
         self.finish_create(file, len)
     }
 
     fn remove(&mut self, file: File) -> Result<(), DiskFault> {
-        if self.has_crashed || self.tick_crash_countdown() {
+        if self.countdown.has_crashed() || self.countdown.count_write() {
             return Err(fault("remove", file, 0, "the machine is down"));
         }
         self.contents.remove(&file);

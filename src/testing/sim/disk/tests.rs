@@ -19,7 +19,7 @@ fn a_write_is_invisible_until_it_completes() {
     let mut disk = new_disk(1);
     Disk::write(&mut disk, 7, File::Segment(0), 0, page(9));
     assert_eq!(disk.contents()[&File::Segment(0)][0], 0);
-    let (_, op_id) = disk.outbox.pop().unwrap();
+    let (_, op_id) = disk.take_started_ops().pop().unwrap();
     assert!(matches!(disk.complete(op_id), Some(DiskEvent::Written { token: 7, result: Ok(()) })));
     assert_eq!(disk.contents()[&File::Segment(0)][PAGE - 1], 9);
     assert!(disk.complete(op_id).is_none());
@@ -53,7 +53,7 @@ fn writes_complete_in_any_order() {
     for token in 0..20 {
         Disk::write(&mut disk, token, File::Segment(0), token % 4 * PAGE as u64, page(token as u8));
     }
-    assert!(!disk.outbox.is_sorted_by_key(|(completes_at, _)| *completes_at));
+    assert!(!disk.take_started_ops().is_sorted_by_key(|(completes_at, _)| *completes_at));
 }
 
 #[test]
@@ -64,24 +64,26 @@ fn later_writes_overtake_a_delayed_write() {
     (0..20).for_each(|token| {
         Disk::write(&mut disk, token, File::Segment(0), token % 8 * PAGE as u64, page(1))
     });
-    let delayed_count =
-        disk.outbox.iter().filter(|(completes_at, _)| *completes_at == delayed_until).count();
+    let delayed_count = disk
+        .take_started_ops()
+        .iter()
+        .filter(|(completes_at, _)| *completes_at == delayed_until)
+        .count();
     assert!((1..20).contains(&delayed_count), "only some writes must be delayed: {delayed_count}");
-    disk.outbox.clear();
     Disk::write(&mut disk, 20, File::Superblock, 0, page(2));
-    assert!(disk.outbox[0].0 < delayed_until, "a superblock write is not delayed");
+    assert!(disk.take_started_ops()[0].0 < delayed_until, "a superblock write is not delayed");
 }
 
 #[test]
 fn recovery_crashes_at_the_chosen_write() {
     let mut disk = new_disk(4);
-    disk.writes_until_crash = Some(2);
+    disk.countdown.start(2);
     for page_number in 0..5 {
         let result =
             BlockingDisk::write(&mut disk, File::Segment(0), page_number * PAGE as u64, &page(1));
         assert_eq!(result.is_ok(), page_number < 2);
     }
-    assert!(disk.has_crashed);
+    assert!(disk.countdown.has_crashed());
     disk.crash(true);
     BlockingDisk::write(&mut disk, File::Segment(0), 0, &page(1)).unwrap();
 }
@@ -107,9 +109,9 @@ fn overlapping_writes_in_flight_are_detected() {
     let mut disk = new_disk(6);
     Disk::write(&mut disk, 1, File::Segment(0), 0, page(1));
     Disk::write(&mut disk, 2, File::Segment(0), PAGE as u64, page(1));
-    assert_eq!(disk.write_conflict, None);
+    assert_eq!(disk.write_conflict(), None);
     Disk::write(&mut disk, 3, File::Segment(0), PAGE as u64, page(2));
-    assert!(disk.write_conflict.is_some());
+    assert!(disk.write_conflict().is_some());
 }
 
 #[test]

@@ -6,9 +6,9 @@ use anyhow::{Result, bail, ensure};
 use quorate_base::{Epoch, Incarnation, Index, Member, MemberId, NodeId, Role};
 use quorate_replica::{LastEntry, Replica};
 
+use crate::cluster::Cluster;
 use crate::disk::VirtualDisk;
 use crate::durability::DurabilityRecord;
-use crate::machine::Machines;
 use crate::oracles::Oracles;
 
 /// The record of all elections so far.
@@ -22,6 +22,24 @@ pub struct Elections {
     known_members: BTreeSet<MemberId>,
     /// The nodes whose incarnation no configuration has recorded yet.
     unbound_nodes: BTreeSet<NodeId>,
+}
+
+impl Elections {
+    /// Whether a configuration has named this node.
+    fn may_vote(&self, replica: &Replica) -> bool {
+        let node_id = replica.node_id();
+        // A learner whose incarnation is not recorded yet may vote. Its vote does not count until
+        // the log lists that incarnation as a voter (seed 2352).
+        let is_unbound_learner = |member: &Member| {
+            member.id == node_id
+                && member.role == Role::Learner
+                && member.incarnation == Incarnation::UNKNOWN
+        };
+
+        self.known_members.contains(&replica.member_id())
+            || self.unbound_nodes.contains(&node_id)
+            || replica.config().members().iter().any(is_unbound_learner)
+    }
 }
 
 impl Oracles {
@@ -39,6 +57,7 @@ impl Oracles {
             promised >= durable_promise,
             "6: node {node_id} has promised {promised}, but had saved {durable_promise}"
         );
+
         let boot = replica.boot().0;
         if view.is_first_check && boot <= view.boot {
             bail!("6: node {node_id} started with boot count {boot} after {}", view.boot);
@@ -56,6 +75,7 @@ impl Oracles {
             return;
         }
         view.config_version = config_version;
+
         for member in replica.log().configs().iter().flat_map(|(_, config)| config.members()) {
             if member.incarnation != Incarnation::UNKNOWN {
                 self.elections.known_members.insert(member.member_id());
@@ -68,6 +88,7 @@ impl Oracles {
                 self.elections.unbound_nodes.insert(member.id);
             }
         }
+
         let known_members = &self.elections.known_members;
         self.elections
             .unbound_nodes
@@ -80,60 +101,26 @@ impl Oracles {
     /// every batch that a majority holds.
     pub(super) fn check_votes(&mut self, replica: &Replica, own_disk: &VirtualDisk) -> Result<()> {
         let node_id = replica.node_id();
-        let log = replica.log();
-        let promised = replica.promised();
         if let Some((epoch, first, second)) = own_disk.durability.double_vote {
             bail!("6: node {node_id} voted for {first} and for {second} in epoch {epoch}");
         }
-        let last_index = log.last_index();
-        let actual_last_entry =
-            LastEntry { epoch: log.epoch(last_index).unwrap_or_default(), index: last_index };
-        if replica.is_campaigning()
-            && log.first_unknown().is_none()
-            && replica.last_entry() != actual_last_entry
-        {
-            let claimed_entry = replica.last_entry();
-            bail!(
-                "5: node {node_id} requests votes with {claimed_entry:?}, but its log ends with \
-                 {actual_last_entry:?}"
-            );
-        }
-        if self.views[&node_id].is_first_check {
-            // Forget candidacies that were not durable before the restart. No other node has seen
-            // them.
-            self.elections
-                .candidacies
-                .retain(|(epoch, id), _| *id != node_id || *epoch <= own_disk.durability.promised);
-        }
-        if let Some(epoch) = replica.candidate_epoch() {
-            self.elections.candidacies.entry((epoch, node_id)).or_insert(actual_last_entry);
-        }
+        self.check_candidacy(replica, own_disk)?;
+
         let view = self.views.get_mut(&node_id).expect("checked before");
-        let vote = replica.vote().map(|member_id| (promised, member_id));
+        let vote = replica.vote().map(|member_id| (replica.promised(), member_id));
         if std::mem::replace(&mut view.vote, vote) == vote || view.is_first_check {
             return Ok(());
         }
         let Some((epoch, candidate)) = vote else { return Ok(()) };
-        let known_members = &self.elections.known_members;
-        let unbound_nodes = &self.elections.unbound_nodes;
-        // A learner whose incarnation is not recorded yet may vote. Its vote does not count until
-        // the log lists that incarnation as a voter (seed 2352).
-        let is_unbound_learner = |member: &Member| {
-            member.id == node_id
-                && member.role == Role::Learner
-                && member.incarnation == Incarnation::UNKNOWN
-        };
-        let is_unbound_learner = replica.config().members().iter().any(is_unbound_learner);
-        if !known_members.contains(&replica.member_id())
-            && !unbound_nodes.contains(&node_id)
-            && !is_unbound_learner
-        {
+
+        if !self.elections.may_vote(replica) {
             bail!(
                 "6: node {} votes in epoch {epoch}, and no configuration names it: an earlier disk \
                  with its id may have voted, too",
                 replica.member_id()
             );
         }
+
         let candidacy = self.elections.candidacies.get(&(epoch, candidate.id));
         if let Some(&last_entry) =
             candidacy.filter(|last_entry| **last_entry < view.highest_durable)
@@ -148,13 +135,40 @@ impl Oracles {
         Ok(())
     }
 
+    /// Checks and records the last entry with which a node requests votes.
+    fn check_candidacy(&mut self, replica: &Replica, own_disk: &VirtualDisk) -> Result<()> {
+        let node_id = replica.node_id();
+        let log = replica.log();
+        let last_index = log.last_index();
+        let actual_last_entry =
+            LastEntry { epoch: log.epoch(last_index).unwrap_or_default(), index: last_index };
+        if replica.is_campaigning()
+            && log.first_unknown().is_none()
+            && replica.last_entry() != actual_last_entry
+        {
+            let claimed_entry = replica.last_entry();
+            bail!(
+                "5: node {node_id} requests votes with {claimed_entry:?}, but its log ends with \
+                 {actual_last_entry:?}"
+            );
+        }
+
+        if self.views[&node_id].is_first_check {
+            // Forget candidacies that were not durable before the restart. No other node has seen
+            // them.
+            self.elections
+                .candidacies
+                .retain(|(epoch, id), _| *id != node_id || *epoch <= own_disk.durability.promised);
+        }
+        if let Some(epoch) = replica.candidate_epoch() {
+            self.elections.candidacies.entry((epoch, node_id)).or_insert(actual_last_entry);
+        }
+        Ok(())
+    }
+
     /// Invariant 1: each epoch has at most one leader, and a majority of the voters have durably
     /// promised that epoch.
-    pub(super) fn check_leadership(
-        &mut self,
-        replica: &Replica,
-        machines: &Machines,
-    ) -> Result<()> {
+    pub(super) fn check_leadership(&mut self, replica: &Replica, cluster: &Cluster) -> Result<()> {
         // Include a leader that was elected and deposed in one turn, because its first batch may be
         // committed later.
         let node_id = replica.node_id();
@@ -166,11 +180,12 @@ impl Oracles {
             ensure!(other == node_id, "1: nodes {other} and {node_id} both lead epoch {epoch}");
             return Ok(());
         }
+
         // The leader's first batch does not change the membership, so the configuration is still
         // that of the election.
         let config = replica.config();
         let has_promised = |member: &&Member| {
-            let record = machines[member.id].disk.durability.for_member(member);
+            let record = cluster[member.id].disk.durability.for_member(member);
             record.is_some_and(|record| record.promised >= epoch)
         };
         let promise_count = config.voters().filter(has_promised).count();
@@ -178,6 +193,7 @@ impl Oracles {
             promise_count >= config.majority(),
             "1: node {node_id} leads epoch {epoch} with only {promise_count} durable promises"
         );
+
         self.elections.leaders.insert(epoch, node_id);
         Ok(())
     }
@@ -188,7 +204,7 @@ impl Oracles {
     pub(super) fn check_match_indexes(
         &mut self,
         replica: &Replica,
-        machines: &Machines,
+        cluster: &Cluster,
     ) -> Result<()> {
         let node_id = replica.node_id();
         let epoch = replica.promised();
@@ -201,8 +217,9 @@ impl Oracles {
             {
                 continue;
             }
+
             let peer = member_id.id;
-            let record = &machines[peer].disk.durability;
+            let record = &cluster[peer].disk.durability;
             let any_record = |predicate: &dyn Fn(&DurabilityRecord) -> bool| {
                 record.any_for_incarnation(member_id.incarnation, &predicate)
             };
@@ -212,6 +229,7 @@ impl Oracles {
                      promised {epoch}"
                 );
             }
+
             let base = self.views.get(&peer).map_or(Index(0), |view| view.base);
             let base = base.max(self.replaced_bases.get(&peer).copied().unwrap_or_default());
             let Some(chain) = log.chain(match_index).filter(|_| match_index > base) else {
@@ -240,6 +258,7 @@ impl Oracles {
             view.log_reset_count = log_reset_count;
             view.highest_durable = LastEntry::default();
         }
+
         let claimed_entry = replica.last_entry();
         let highest_durable = view.highest_durable;
         if claimed_entry < highest_durable && !replica.is_resetting_log() {
@@ -248,6 +267,7 @@ impl Oracles {
                  {highest_durable:?}"
             );
         }
+
         if let Some(last_epoch) = log.epoch(replica.durable()) {
             view.highest_durable =
                 highest_durable.max(LastEntry { epoch: last_epoch, index: replica.durable() });

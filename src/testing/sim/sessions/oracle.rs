@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 use anyhow::{Result, anyhow, bail};
 use quorate_base::{Epoch, Index, Nanos, NodeId};
 
+use crate::cluster::Cluster;
 use crate::faults::{Fault, SwarmConfig};
-use crate::machine::{Machine, Machines};
+use crate::host::Host;
 use crate::net::VirtualNet;
 use crate::oracles::Oracles;
 
@@ -112,20 +113,23 @@ impl SessionOracle {
         is_current_conn: bool,
         node: NodeId,
         now: Nanos,
-        machines: &Machines,
+        cluster: &Cluster,
         net: &VirtualNet,
     ) {
         let Some(record) = self.sessions.get_mut(&id) else { return };
         record.last_contact = now;
-        let process = machines[node].process.as_ref();
+
+        let process = cluster[node].process.as_ref();
         let Some(process) = process.filter(|process| is_current_conn && process.is_serving) else {
             return;
         };
         let replica = process.replica();
         let (Some(leader), epoch) = (replica.leader(), replica.promised()) else { return };
+
         let is_connected = leader == node || process.core.peers.is_link_up(leader);
-        let is_slow =
-            |id: NodeId| machines[id].slowdown_factor > 1 || machines[id].paused_until > now;
+        let is_slow = |id: NodeId| {
+            cluster[id].scheduler.slowdown_factor() > 1 || cluster[id].scheduler.is_paused(now)
+        };
         if is_connected && !is_slow(node) && !is_slow(leader) && !net.is_blocked(node, leader) {
             let disturbances = (net.disturbances(node), net.disturbances(leader));
             record.heartbeats.retain(|heartbeat| now.since(heartbeat.time) < self.timeout);
@@ -134,8 +138,8 @@ impl SessionOracle {
     }
 
     /// Whether a node with the newest state has this session.
-    pub fn is_alive(&self, id: u64, machines: &Machines) -> bool {
-        let trees = machines.processes().map(|(_, process)| process.core.apply.machine().tree());
+    pub fn is_alive(&self, id: u64, cluster: &Cluster) -> bool {
+        let trees = cluster.processes().map(|(_, process)| process.core.apply.machine().tree());
         id != 0 && trees.filter(|tree| tree.zxid() >= self.zxid).any(|tree| tree.has_session(id))
     }
 
@@ -143,28 +147,30 @@ impl SessionOracle {
     /// during the fault phase.
     pub fn check_node(
         &mut self,
-        machine: &Machine,
+        host: &Host,
         now: Nanos,
         stable_since: Option<Nanos>,
         oracles: &Oracles,
         net: &VirtualNet,
     ) -> Result<()> {
-        let Some(process) = &machine.process else { return Ok(()) };
+        let Some(process) = &host.process else { return Ok(()) };
         let replica = process.replica();
         let apply = &process.core.apply;
         if replica.is_leader() {
-            self.leaderships.entry(replica.promised()).or_insert((machine.id, now));
+            self.leaderships.entry(replica.promised()).or_insert((host.id, now));
             if process.core.order.is_log_full() {
                 self.log_full_at = now;
             }
         }
+
         let tree = apply.machine().tree();
         if tree.zxid() > self.zxid {
-            tree.check_invariants().map_err(|error| anyhow!("23: node {}: {error}", machine.id))?;
+            tree.check_invariants().map_err(|error| anyhow!("23: node {}: {error}", host.id))?;
             let first_index = self.index.next();
             let last_index = apply.applied().next();
             self.zxid = tree.zxid();
             self.index = apply.applied();
+
             let ended_sessions: Vec<u64> =
                 self.sessions.keys().copied().filter(|&id| !tree.has_session(id)).collect();
             for id in ended_sessions {
@@ -180,6 +186,7 @@ impl SessionOracle {
             }
             self.sessions.values_mut().for_each(|record| record.is_confirmed = true);
         }
+
         match stable_since {
             Some(stable_since) if replica.leader_epoch().is_some() => {
                 for (&id, record) in &mut self.sessions {
@@ -216,6 +223,7 @@ impl SessionOracle {
                  {event}"
             ))
         };
+
         if let Some((leader, since)) =
             leaderships.into_iter().flatten().min_by_key(|leadership| leadership.1)
             && now.since(since) < self.min_timeout
@@ -225,6 +233,7 @@ impl SessionOracle {
         if now.since(record.handshake_at) < self.min_timeout {
             return early_error("its handshake was sent", record.handshake_at);
         }
+
         let was_delivered = |heartbeat: &&Heartbeat| {
             let elapsed = now.since(heartbeat.time);
             epochs.iter().all(|epoch| *epoch == heartbeat.epoch)
@@ -268,6 +277,7 @@ impl SessionOracle {
             return;
         }
         self.link_change_count = net.link_change_count;
+
         for node in (1..=voter_count).map(NodeId) {
             let mut reachable_nodes = vec![node];
             let mut next_position = 0;
@@ -281,6 +291,7 @@ impl SessionOracle {
                     .collect();
                 reachable_nodes.extend(neighbours);
             }
+
             if reachable_nodes.len() * 2 > usize::from(voter_count) {
                 self.isolated_since.remove(&node);
             } else {
@@ -291,15 +302,15 @@ impl SessionOracle {
 
     /// Invariant 25: a node that has had time to notice that it cannot reach a majority sends
     /// nothing to clients.
-    pub fn check_silent_if_isolated(&self, machine: &Machine, now: Nanos) -> Result<()> {
-        let Some(&since) = self.isolated_since.get(&machine.id) else { return Ok(()) };
+    pub fn check_silent_if_isolated(&self, host: &Host, now: Nanos) -> Result<()> {
+        let Some(&since) = self.isolated_since.get(&host.id) else { return Ok(()) };
         let detection_delay = Nanos(self.election_timeout.0 * 3).plus(RESUME_GRACE);
-        let running_time = now.since(since.max(machine.paused_until));
-        if machine.slowdown_factor == 1
+        let running_time = now.since(since.max(host.scheduler.paused_until()));
+        if host.scheduler.slowdown_factor() == 1
             && now.since(since) > detection_delay
             && running_time > RESUME_GRACE
         {
-            let node = machine.id;
+            let node = host.id;
             let elapsed_ms = now.since(since).as_millis();
             bail!(
                 "25: node {node} has been partitioned for {elapsed_ms} ms, but still responds to \

@@ -15,7 +15,7 @@ use quorate_realms::{QueryBudget, Status, catalog};
 use quorate_tables::{Envelope, RealmId};
 
 use super::Script;
-use crate::machine::{IoEvent, Process};
+use crate::host::{IoEvent, Process};
 use crate::net::{OwnedNetEvent, address, caller_id};
 
 /// The script's ZooKeeper session.
@@ -33,7 +33,7 @@ impl Script<'_> {
         loop {
             let node = self.leader()?;
             let process =
-                self.world.machines[node].process.as_mut().expect("the leader is running");
+                self.world.env.cluster[node].process.as_mut().expect("the leader is running");
             let origin = process.in_flight[0].origin;
             let sequence = process.in_flight[0].next_sequence;
             let mut commands = Vec::new();
@@ -46,14 +46,14 @@ impl Script<'_> {
                 count: 1,
                 commands,
             }));
-            self.world.wake(node, Nanos(0));
+            self.world.env.wake(node, Nanos(0));
             let is_applied = |process: &Process| {
                 process.core.apply.machine().core().applied_sequence(origin) >= sequence
             };
             self.wait("44: a write is applied", |world| {
-                world.machines[node].process.as_ref().is_none_or(is_applied)
+                world.env.cluster[node].process.as_ref().is_none_or(is_applied)
             })?;
-            if self.world.machines[node].process.is_some() {
+            if self.world.env.cluster[node].process.is_some() {
                 return Ok(());
             }
         }
@@ -109,7 +109,7 @@ impl Script<'_> {
         const LIMIT_BYTES: usize = 256 << 10;
         const KEY_BYTES: usize = 4_000;
         let node = self.leader()?;
-        let edges = &mut self.world.machines[node]
+        let edges = &mut self.world.env.cluster[node]
             .process
             .as_mut()
             .expect("the leader is running")
@@ -161,7 +161,7 @@ impl Script<'_> {
             Query::Range(Range { key: key_bytes(key), revision, ..Range::default() }).encode();
         let mut reply = Vec::new();
         for _ in 0..1_000 {
-            let Some(process) = &self.world.machines[node].process else {
+            let Some(process) = &self.world.env.cluster[node].process else {
                 bail!("44: a read of key {key} stopped node {node}")
             };
             let mut budget = QueryBudget { visits: usize::MAX, resume: None };
@@ -187,7 +187,7 @@ impl Script<'_> {
             ops::SET_BUDGET,
             &quorate_realms::kv::BUDGET_DEFAULT.to_le_bytes(),
         )?; // This changes nothing.
-        let index = self.world.oracles.commit_index();
+        let index = self.world.env.oracles.commit_index();
         self.await_all("44: all members serve", |process| process.core.apply.applied() >= index)
     }
 
@@ -195,7 +195,7 @@ impl Script<'_> {
     /// `lost_key`.
     pub fn check_keys(&mut self, lost_key: Option<u16>) -> Result<()> {
         self.await_applied()?;
-        for node in self.world.machines.members() {
+        for node in self.world.env.cluster.members() {
             for (key, byte) in self.values.clone() {
                 let (status, body) = self.read(node, key, 0)?;
                 let record = [key_bytes(key), vec![byte; self.value_bytes as usize]].concat();

@@ -13,7 +13,7 @@ use quorate_wal::pages::{Root, locate};
 use super::Script;
 use super::client::key_bytes;
 use crate::disk::VirtualDisk;
-use crate::machine::{CLUSTER, Process};
+use crate::host::{CLUSTER, Process};
 
 const KEYS_TABLE: [u8; 2] = [RealmId::Kv as u8, 0];
 
@@ -62,17 +62,17 @@ impl Script<'_> {
     /// Makes all members drop their logs, and waits until no more checkpoints follow.
     pub(super) fn recycle_logs(&mut self) -> Result<()> {
         self.await_applied()?;
-        let index = self.world.oracles.commit_index();
+        let index = self.world.env.oracles.commit_index();
         let is_recycled = |process: &Process| process.replica().durable_base() >= index;
         for _ in 0..50 {
-            let nodes = self.world.machines.ids_where(|machine| {
-                machine.process.as_ref().is_some_and(|process| !is_recycled(process))
+            let nodes = self.world.env.cluster.ids_where(|host| {
+                host.process.as_ref().is_some_and(|process| !is_recycled(process))
             });
             if nodes.is_empty() {
                 break;
             }
-            nodes.into_iter().for_each(|node| self.world.defragment(node));
-            if self.world.machines.members().len() < self.world.swarm.voter_count.into() {
+            nodes.into_iter().for_each(|node| self.world.env.defragment(node));
+            if self.world.env.cluster.members().len() < self.world.env.swarm.voter_count.into() {
                 // The others retain some log for an absent member.
                 (0..40).try_for_each(|_| self.await_applied())?;
             }
@@ -84,12 +84,12 @@ impl Script<'_> {
     /// Damages all checkpoints of all members. If `stops` is set, they are down meanwhile, and
     /// their root files are damaged too.
     fn damage(&mut self, stops: bool, mut is_hit: impl FnMut(NodeId, &IndexedLeaf) -> bool) {
-        for node in self.world.machines.members() {
+        for node in self.world.env.cluster.members() {
             if stops {
-                self.world.kill(node, true);
-                self.world.start_after(node, Nanos::from_millis(self.rng.below(200)));
+                self.world.env.kill(node, true);
+                self.world.env.start_after(node, Nanos::from_millis(self.rng.below(200)));
             }
-            let disk = &mut self.world.machines[node].disk;
+            let disk = &mut self.world.env.cluster[node].disk;
             for file in disk.snapshot_files() {
                 damage_checkpoint(disk, file, |leaf| is_hit(node, leaf));
                 if stops && !disk.corrupted_files.contains(&file) {
@@ -102,10 +102,10 @@ impl Script<'_> {
     /// Damages random leaves, but spares each record on one member. The small tables have a copy in
     /// the index, and are not spared.
     fn damage_randomly(&mut self, stops: bool) {
-        let members = self.world.machines.members();
+        let members = self.world.env.cluster.members();
         let has_leaf_per_key = self.has_leaf_per_key();
         let mut rng = self.rng.fork();
-        let voter_count = self.world.swarm.voter_count;
+        let voter_count = self.world.env.swarm.voter_count;
         let key_chance = if has_leaf_per_key { 8.0 / f64::from(self.key_count) } else { 0.5 };
         self.damage(stops, |node, leaf| {
             // Damage may stay unnoticed until a later episode, so each record is always spared on
@@ -135,7 +135,8 @@ impl Script<'_> {
 
     fn received_bytes(&self) -> u64 {
         self.world
-            .machines
+            .env
+            .cluster
             .processes()
             .map(|(_, process)| process.core.order.volume().checkpoints.received_bytes.read())
             .sum()
@@ -146,11 +147,11 @@ impl Script<'_> {
     pub(super) fn damage_all_members(&mut self, stops: bool) -> Result<()> {
         self.recycle_logs()?;
         self.damage_randomly(stops);
-        self.world.stats.damage_rounds += 1;
-        let halts = self.world.stats.halts;
+        self.world.env.stats.damage_rounds += 1;
+        let halts = self.world.env.stats.halts;
         let received_bytes = self.received_bytes();
         self.check_keys(None)?;
-        ensure!(self.world.stats.halts == halts, "44: damage has restarted a node");
+        ensure!(self.world.env.stats.halts == halts, "44: damage has restarted a node");
         ensure!(
             stops || self.received_bytes() == received_bytes,
             "44: damage has made a node fetch a checkpoint"
@@ -165,7 +166,7 @@ impl Script<'_> {
         self.fill()?;
         self.recycle_logs()?;
         self.damage_randomly(false);
-        self.world.stats.damaged_transfers += 1;
+        self.world.env.stats.damaged_transfers += 1;
         self.start(node);
         self.await_applied()?;
         let received_bytes = self.received_bytes();
@@ -185,15 +186,15 @@ impl Script<'_> {
         let node = self.follower()?;
         let checkpoint_bytes = self.process(node).core.order.volume().checkpoints.used_bytes.read();
         let fits_whole = !is_large || self.rng.chance(0.5);
-        self.world.machines[node].page_limit = (!fits_whole).then_some(checkpoint_bytes / 2 * 3);
+        self.world.env.cluster[node].page_limit = (!fits_whole).then_some(checkpoint_bytes / 2 * 3);
         self.stop(node);
-        self.world.machines[node].state_limit = Some(checkpoint_bytes / 7 * 6);
+        self.world.env.cluster[node].state_limit = Some(checkpoint_bytes / 7 * 6);
         (0..self.key_count.min(64)).step_by(2).try_for_each(|key| self.put(key))?;
         self.recycle_logs()?;
         self.start(node);
         self.await_applied()?;
-        self.world.machines[node].state_limit = None;
-        self.world.machines[node].page_limit = None;
+        self.world.env.cluster[node].state_limit = None;
+        self.world.env.cluster[node].page_limit = None;
         // A small delta is complete before its first extents are durable.
         let is_whole = self.received_bytes() >= self.value_bytes * u64::from(self.key_count);
         ensure!(
@@ -243,14 +244,15 @@ impl Script<'_> {
 
     fn drop_losses(&mut self) -> Result<()> {
         let leader = self.leader()?;
-        let process = self.world.machines[leader].process.as_mut().expect("the leader is running");
+        let process =
+            self.world.env.cluster[leader].process.as_mut().expect("the leader is running");
         let LossReport { losses, blocked_command } =
             process.core.order.status(Nanos(0)).loss_report;
         let ranges = losses.into_iter().map(|loss| loss.range).collect();
         process.admin.requests.send((u64::MAX, AdminRequest::Drop(ranges, blocked_command)));
-        self.world.wake(leader, Nanos(0));
+        self.world.env.wake(leader, Nanos(0));
         self.await_all("45: the loss is dropped", |process| lost_count(process) == 0)?;
-        self.world.stats.dropped_losses += 1;
+        self.world.env.stats.dropped_losses += 1;
         if self.rng.chance(0.5) {
             self.damage(true, |_, _| false);
         }

@@ -3,7 +3,7 @@
 //! them.
 
 use anyhow::{Result, ensure};
-use quorate_base::{NodeId, Rng, work};
+use quorate_base::Rng;
 use quorate_checkpoint::CheckpointLimits;
 use quorate_realms::catalog::ops::Verb;
 use quorate_realms::catalog::records::Entry;
@@ -20,8 +20,6 @@ use crate::world::World;
 use crate::zk_session::{create_record, path_and_int_record};
 
 const ATOMIC_RECORDS_MAX: u32 = 200;
-/// A transaction of 40 deletions takes up to 13 turns. A visit to each record would take 25.
-const COMMAND_WORK_MAX: usize = 16 * work::TURN_BUDGET;
 /// The state consists of this many groups, and one command writes each group.
 const GROUP_COUNT: u32 = 500;
 const GROUP_RECORDS: u32 = 50;
@@ -30,32 +28,13 @@ fn group_keys(group: u32) -> impl Iterator<Item = Vec<u8>> {
     (0..GROUP_RECORDS).map(move |number| format!("/d/{group:03}-{number}").into())
 }
 
-impl World {
-    pub fn with_work_limit(seed: u64) -> World {
-        let mut swarm = World::with_storage_limits(seed).swarm;
-        swarm.work_limits =
-            Some(WorkLimits { atomic_records_max: ATOMIC_RECORDS_MAX, ..WorkLimits::default() });
-        // With evicted leaves, a turn may end before it has done its work.
-        swarm.checkpoints = CheckpointLimits::default();
-        World::from_swarm(seed, swarm, Rng::new(seed))
-    }
-
-    /// Invariant 48: under a limit, the work of a command does not depend on the size of the state.
-    pub(crate) fn check_command_work(&mut self, node: NodeId) {
-        let (Some(limits), Some(process)) = (self.swarm.work_limits, &self.machines[node].process)
-        else {
-            return;
-        };
-        self.stats.tombstones =
-            self.stats.tombstones.max(process.core.apply.machine().kv().tombstone_count() as u64);
-        if limits.atomic_records_max > 0
-            && process.core.apply.longest_command_work() > COMMAND_WORK_MAX
-        {
-            self.fail(format!(
-                "48: a command on node {node} takes more than {COMMAND_WORK_MAX} units of work"
-            ));
-        }
-    }
+pub fn new_world(seed: u64) -> World {
+    let mut swarm = super::new_world(seed).env.swarm;
+    swarm.work_limits =
+        Some(WorkLimits { atomic_records_max: ATOMIC_RECORDS_MAX, ..WorkLimits::default() });
+    // With evicted leaves, a turn may end before it has done its work.
+    swarm.checkpoints = CheckpointLimits::default();
+    World::new(seed, swarm, Rng::new(seed))
 }
 
 impl Script<'_> {
@@ -63,7 +42,7 @@ impl Script<'_> {
         self.await_all("the limit is set", |process| {
             process.core.apply.machine().core().limits.atomic_records_max > 0
         })?;
-        match self.world.seed % 4 {
+        match self.world.env.seed % 4 {
             0 => self.send_kv_commands(),
             1 => self.send_tree_commands(),
             2 => self.send_catalog_commands(),

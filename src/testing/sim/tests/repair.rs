@@ -12,10 +12,10 @@ use crate::storage::damage::damage_checkpoint;
 /// The index of the newest root on all disks, if that is the same.
 fn common_checkpoint(world: &World) -> Option<Index> {
     let newest_index = |node| {
-        let machine = &world.machines[NodeId(node)];
+        let host = &world.env.cluster[NodeId(node)];
         let index =
-            machine.replica().filter(|replica| replica.log().base().index.0 > 0)?.snapshot_index();
-        (machine.disk.snapshot_files().last() == Some(&File::Snapshot(index))).then_some(index)
+            host.replica().filter(|replica| replica.log().base().index.0 > 0)?.snapshot_index();
+        (host.disk.snapshot_files().last() == Some(&File::Snapshot(index))).then_some(index)
     };
     newest_index(1).filter(|_| (2..=3).all(|node| newest_index(node) == newest_index(1)))
 }
@@ -27,8 +27,8 @@ fn damage_all(
     mut is_lost: impl FnMut(NodeId, &IndexedLeaf) -> bool,
 ) {
     for node in [1, 2, 3].map(NodeId) {
-        world.kill(node, true);
-        let disk = &mut world.machines[node].disk;
+        world.env.kill(node, true);
+        let disk = &mut world.env.cluster[node].disk;
         damage_checkpoint(disk, File::Snapshot(index), |leaf| is_lost(node, leaf));
         // No older checkpoint may stand in.
         let older_roots =
@@ -40,7 +40,7 @@ fn damage_all(
 /// Submits a write of the `kv` realm to node 1, as the first command of an edge that does not
 /// exist.
 fn submit(world: &mut World, edge_id: u8, op: Op) {
-    let process = world.machines[NodeId(1)].process.as_mut().unwrap();
+    let process = world.env.cluster[NodeId(1)].process.as_mut().unwrap();
     let origin = quorate_base::Origin::new(NodeId(1), edge_id, process.core.order.replica().boot());
     let mut commands = Vec::new();
     Envelope {
@@ -57,11 +57,11 @@ fn submit(world: &mut World, edge_id: u8, op: Op) {
         count: 1,
         commands,
     }));
-    world.wake(NodeId(1), Nanos(0));
+    world.env.wake(NodeId(1), Nanos(0));
 }
 
 fn on_all(world: &World, condition: impl Fn(&Process) -> bool) -> bool {
-    world.machines.processes().filter(|(_, process)| condition(process)).count() == 3
+    world.env.cluster.processes().filter(|(_, process)| condition(process)).count() == 3
 }
 
 fn loss_report(process: &Process) -> LossReport {
@@ -82,17 +82,17 @@ fn members_drop_a_lost_leaf_at_the_same_position() {
         }
         let mut world = serving_world(seed);
         let mut rng = Rng::new(seed);
-        if world.swarm.feature_level < FEATURE_LEVEL || world.swarm.has_upgrades {
+        if world.env.swarm.feature_level < FEATURE_LEVEL || world.env.swarm.has_upgrades {
             continue;
         }
         (0..4).for_each(|key| submit(&mut world, 20 + key, put(key)));
         run_until(&mut world, "the keys exist", |world| {
             on_all(world, |process| key_count(process) == 4)
         });
-        let last_index = world.oracles.commit_index();
-        world.defragment(NodeId(1));
+        let last_index = world.env.oracles.commit_index();
+        world.env.defragment(NodeId(1));
         while common_checkpoint(&world) < Some(last_index)
-            && world.clients.acked_count < 1_000
+            && world.env.clients.acked_count < 1_000
             && world.step()
         {}
         let Some(index) = common_checkpoint(&world).filter(|index| *index >= last_index) else {
@@ -102,7 +102,7 @@ fn members_drop_a_lost_leaf_at_the_same_position() {
             continue; // A member would rebuild the leaf from its log.
         }
         damage_all(&mut world, index, |_, leaf| leaf.first_key() == b"k\x02");
-        (1..=3).for_each(|node| world.start_after(NodeId(node), Nanos(0)));
+        (1..=3).for_each(|node| world.env.start_after(NodeId(node), Nanos(0)));
         run_until(&mut world, "all members run", |world| on_all(world, |_| true));
         submit(&mut world, 20, put(2));
         let is_decided = |process: &Process| {
@@ -111,26 +111,26 @@ fn members_drop_a_lost_leaf_at_the_same_position() {
                 && (is_blocked || process.core.apply.applied().0 > index.0 + 100)
         };
         run_until(&mut world, &format!("world {seed} finds the loss"), |world| {
-            on_all(world, is_decided) && world.leader().is_some()
+            on_all(world, is_decided) && world.env.cluster.leader().is_some()
         });
 
-        let leader = world.leader().unwrap();
-        let process = world.machines[leader].process.as_mut().unwrap();
+        let leader = world.env.cluster.leader().unwrap();
+        let process = world.env.cluster[leader].process.as_mut().unwrap();
         let LossReport { losses, blocked_command } = loss_report(process);
         process
             .admin
             .requests
             .send((u64::MAX, AdminRequest::Drop(vec![losses[0].range.clone()], blocked_command)));
-        world.wake(leader, Nanos(0));
+        world.env.wake(leader, Nanos(0));
         run_until(&mut world, &format!("world {seed} drops it"), |world| {
             loss_report(process_of(world, leader)).losses.is_empty()
         });
         for node in [1, 2, 3].map(NodeId) {
             (0..rng.below(30)).for_each(|_| _ = world.step());
-            world.kill(node, false);
-            world.start_after(node, Nanos::from_millis(rng.below(20)));
+            world.env.kill(node, false);
+            world.env.start_after(node, Nanos::from_millis(rng.below(20)));
         }
-        let target_index = Index(world.oracles.commit_index().0 + 20);
+        let target_index = Index(world.env.oracles.commit_index().0 + 20);
         run_until(&mut world, &format!("world {seed} serves again"), |world| {
             on_all(world, |process| process.core.apply.applied() > target_index)
         });

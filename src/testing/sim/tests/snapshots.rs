@@ -13,7 +13,7 @@ const NODE_1: NodeId = NodeId(1);
 /// newer snapshot.
 fn world_with_two_snapshots(voter_count: u8) -> (World, Index, Index) {
     let snapshot_indexes = |world: &World| {
-        let process = world.machines[NODE_1].process.as_ref()?;
+        let process = world.env.cluster[NODE_1].process.as_ref()?;
         let base = durable_base(process);
         let newest_index = process.replica().snapshots().last()?.index;
         (base.0 > 0 && newest_index > base).then_some((base, newest_index))
@@ -26,7 +26,7 @@ fn world_with_two_snapshots(voter_count: u8) -> (World, Index, Index) {
             }
         }
         let (base, newest_index) = snapshot_indexes(&world)?;
-        world.kill(NODE_1, false);
+        world.env.kill(NODE_1, false);
         Some((world, base, newest_index))
     };
     (1..50).find_map(try_seed).expect("one of the seeds leads to two snapshots")
@@ -34,12 +34,12 @@ fn world_with_two_snapshots(voter_count: u8) -> (World, Index, Index) {
 
 /// Restarts node 1 and waits until it applies new batches and clients are served.
 fn restart_and_await_progress(world: &mut World) {
-    let commit_before = world.oracles.commit_index();
-    let target_acks = world.clients.acked_count + 50;
-    world.start_after(NODE_1, Nanos::from_millis(1));
+    let commit_before = world.env.oracles.commit_index();
+    let target_acks = world.env.clients.acked_count + 50;
+    world.env.start_after(NODE_1, Nanos::from_millis(1));
     run_until(world, "the node makes progress", |world| {
-        let process = world.machines[NODE_1].process.as_ref();
-        world.clients.acked_count > target_acks
+        let process = world.env.cluster[NODE_1].process.as_ref();
+        world.env.clients.acked_count > target_acks
             && process.is_some_and(|process| process.core.apply.applied() > commit_before)
     });
 }
@@ -50,9 +50,9 @@ fn restart_and_await_progress(world: &mut World) {
 fn a_sealed_snapshot_replaces_a_corrupt_one() {
     for voter_count in [1, 3] {
         let (mut world, base, newest_index) = world_with_two_snapshots(voter_count);
-        world.machines[NODE_1].disk.damage_root(File::Snapshot(base), 100, 3);
+        world.env.cluster[NODE_1].disk.damage_root(File::Snapshot(base), 100, 3);
         restart_and_await_progress(&mut world);
-        let replica_stats = world.machines[NODE_1].replica().expect("the process runs").stats;
+        let replica_stats = world.env.cluster[NODE_1].replica().expect("the process runs").stats;
         assert_eq!(
             (replica_stats.installs, replica_stats.refetches),
             (0, 0),
@@ -61,7 +61,7 @@ fn a_sealed_snapshot_replaces_a_corrupt_one() {
 
         // Conversely, the older snapshot and the log replace a damaged newer snapshot.
         let (mut world, _, _) = world_with_two_snapshots(voter_count);
-        world.machines[NODE_1].disk.damage_root(File::Snapshot(newest_index), 100, 3);
+        world.env.cluster[NODE_1].disk.damage_root(File::Snapshot(newest_index), 100, 3);
         restart_and_await_progress(&mut world);
     }
 }
@@ -71,8 +71,8 @@ fn a_sealed_snapshot_replaces_a_corrupt_one() {
 fn a_newer_snapshot_covers_a_damaged_batch() {
     for damages_newest in [false, true] {
         let (mut world, base, newest_index) = world_with_two_snapshots(1);
-        let disk = &mut world.machines[NODE_1].disk;
-        let log = wal::examine(disk, &world.swarm.params, expected_owner(NODE_1))
+        let disk = &mut world.env.cluster[NODE_1].disk;
+        let log = wal::examine(disk, &world.env.swarm.params, expected_owner(NODE_1))
             .expect("the log is intact")
             .log;
         for index in
@@ -91,7 +91,7 @@ fn a_newer_snapshot_covers_a_damaged_batch() {
 #[test]
 fn a_node_falls_back_to_the_older_checkpoint_and_builds_on_it() {
     let (mut world, base, newest_index) = world_with_two_snapshots(1);
-    let disk = &mut world.machines[NODE_1].disk;
+    let disk = &mut world.env.cluster[NODE_1].disk;
     let [old_root, new_root] = [base, newest_index].map(|index| {
         let snapshot_info =
             quorate_checkpoint::snapshot_files::read_info(disk, CLUSTER, File::Snapshot(index));
@@ -104,12 +104,12 @@ fn a_node_falls_back_to_the_older_checkpoint_and_builds_on_it() {
     }
     restart_and_await_progress(&mut world);
     run_until(&mut world, "a later checkpoint is the base", |world| {
-        world.machines[NODE_1]
+        world.env.cluster[NODE_1]
             .process
             .as_ref()
             .is_some_and(|process| durable_base(process) > newest_index)
     });
-    world.kill(NODE_1, false);
+    world.env.kill(NODE_1, false);
     restart_and_await_progress(&mut world);
 }
 
@@ -145,8 +145,8 @@ impl<D: BlockingDisk> BlockingDisk for FlakyDisk<'_, D> {
 #[test]
 fn a_failed_read_does_not_decide_between_two_files_of_a_snapshot() {
     let (mut world, base, _) = world_with_two_snapshots(1);
-    let disk = &mut world.machines[NODE_1].disk;
-    let log = wal::examine(disk, &world.swarm.params, expected_owner(NODE_1))
+    let disk = &mut world.env.cluster[NODE_1].disk;
+    let log = wal::examine(disk, &world.env.swarm.params, expected_owner(NODE_1))
         .expect("the log is intact")
         .log;
     let intact_file = File::Snapshot(base);
@@ -169,7 +169,7 @@ fn a_failed_read_does_not_decide_between_two_files_of_a_snapshot() {
 /// Sets the format version in the header at the start of a snapshot file, and updates the header's
 /// checksum.
 fn change_format(world: &mut World, file: File, version: u16) {
-    let disk = &mut world.machines[NODE_1].disk;
+    let disk = &mut world.env.cluster[NODE_1].disk;
     let old = disk.contents()[&file][..40].to_vec();
     let mut new = old.clone();
     new[4..6].copy_from_slice(&version.to_le_bytes());
@@ -187,19 +187,20 @@ fn change_format(world: &mut World, file: File, version: u16) {
 #[test]
 fn snapshot_of_another_build_is_kept_and_reported() {
     let (mut world, _, _) = world_with_two_snapshots(1);
-    let original_contents = world.machines[NODE_1].disk.contents().clone();
-    let files = world.machines[NODE_1].disk.snapshot_files();
+    let original_contents = world.env.cluster[NODE_1].disk.contents().clone();
+    let files = world.env.cluster[NODE_1].disk.snapshot_files();
     files.iter().for_each(|&file| change_format(&mut world, file, VERSION + 1));
-    let contents_before = world.machines[NODE_1].disk.contents().clone();
-    let error =
-        world.machines[NODE_1].open(world.now, &world.swarm, 1, false).unwrap_err().to_string();
+    let contents_before = world.env.cluster[NODE_1].disk.contents().clone();
+    let env = &mut world.env;
+    let result = env.cluster[NODE_1].open(env.timeline.now(), &env.swarm, 1, Vec::new());
+    let error = result.unwrap_err().to_string();
     let build_text = format!("written by quorate {}", env!("CARGO_PKG_VERSION"));
     for expected in
         [&format!("format {}", VERSION + 1), &format!("reads format {VERSION}"), &build_text]
     {
         assert!(error.contains(expected), "{error}");
     }
-    let contents_after = world.machines[NODE_1].disk.contents();
+    let contents_after = world.env.cluster[NODE_1].disk.contents();
     assert!(
         files.iter().all(|file| contents_before.get(file) == contents_after.get(file)),
         "the files must be unchanged"

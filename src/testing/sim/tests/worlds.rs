@@ -1,6 +1,7 @@
 //! A few random worlds of each kind. `scripts/test-system seeds` runs more.
 
-use crate::run::{Scenario, run};
+use crate::run::run;
+use crate::scenario::Scenario;
 
 /// Asserts that the worlds with the seeds 1 to `seed_count` violate no invariant.
 fn check(scenario: Scenario, seed_count: u64) {

@@ -5,7 +5,7 @@ use quorate_base::{NodeId, Rng};
 use quorate_codecs::etcd::{MemberId, MemberUpdateRequest, MoveLeaderRequest, rpc};
 use quorate_doors::etcd::member_id;
 
-use crate::machine::CLUSTER;
+use crate::host::CLUSTER;
 use crate::net::address;
 
 /// Generates a random gRPC path and request. Some requests refer to members that do not exist.

@@ -41,6 +41,11 @@ pub enum Door {
 impl Door {
     pub const ALL: [Door; 4] = [Door::Native, Door::Etcd, Door::Consul, Door::Dns];
 
+    /// The door whose reader has this caller index.
+    pub fn of_reader(client_id: usize) -> Option<Door> {
+        Door::ALL.into_iter().find(|door| door.machine() == caller_id(client_id))
+    }
+
     /// Returns the machine on which this door's reader runs. It is the last one in the range of
     /// client machines of this door.
     pub fn machine(self) -> NodeId {
