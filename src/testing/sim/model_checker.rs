@@ -177,6 +177,7 @@ impl Model {
             wiped_batches: Vec::new(),
             can_wipe: bounds.wipes > 0,
         };
+
         for a in 0..node_count {
             for b in (0..node_count).filter(|&b| b != a) {
                 model.members[a].replica.on_link_up(Nanos(1), NodeId(b as u8 + 1));
@@ -199,6 +200,7 @@ impl Model {
             for to in (0..node_count).filter(|&to| !self.links[node * node_count + to].is_empty()) {
                 actions.push(Action::Deliver { from: node, to });
             }
+
             let is_leader = member.replica.is_leader();
             if self.remaining_actions.timeouts > 0 && !(self.can_wipe && node + 1 == node_count) {
                 actions.push(Action::Timeout(node));
@@ -240,27 +242,7 @@ impl Model {
                 member.replica.on_message(member.now, from, msg);
                 self.process_effects(to)
             }
-            Action::Flush(node) => {
-                let member = &mut self.members[node];
-                match member.pending_writes.pop_front().expect("the action is enabled") {
-                    WalIn::Append { batch, .. } => {
-                        let index = batch.index();
-                        member.log.push(batch);
-                        assert_eq!(
-                            member.log.len() as u64,
-                            index.0,
-                            "the model's disk has no gaps"
-                        );
-                        member.replica.on_durable(member.now, index);
-                    }
-                    WalIn::Truncate { after, .. } => {
-                        member.log.truncate(after.0 as usize);
-                        member.replica.on_truncated(member.now, after);
-                    }
-                    other => unreachable!("{other:?} is never queued"),
-                }
-                self.process_effects(node)
-            }
+            Action::Flush(node) => self.flush(node),
             Action::SaveHardState(node) => {
                 let member = &mut self.members[node];
                 member.hard_state =
@@ -268,14 +250,7 @@ impl Model {
                 member.replica.on_hard_state_saved(member.now, &member.hard_state);
                 self.process_effects(node)
             }
-            Action::Timeout(node) => {
-                self.remaining_actions.timeouts -= 1;
-                let member = &mut self.members[node];
-                let now = member.now.plus(TIMING.election_timeout).plus(TIMING.election_timeout);
-                member.now = now.max(member.replica.deadline());
-                member.replica.on_tick(member.now);
-                self.process_effects(node)
-            }
+            Action::Timeout(node) => self.time_out(node),
             Action::SuspectLeader(node) => {
                 let member = &mut self.members[node];
                 member.suspects_leader = true;
@@ -289,76 +264,114 @@ impl Model {
                 member.replica.on_tick(member.now);
                 self.process_effects(node)
             }
-            Action::Propose(node) => {
-                self.remaining_actions.proposals -= 1;
-                let member = &mut self.members[node];
-                let mut body = BatchBuilder::default();
-                body.push(&[self.remaining_actions.proposals; 64], 1);
-                member
-                    .replica
-                    .propose(member.now, 0, body, 0)
-                    .map_err(|rejection| anyhow!("{rejection}"))?;
-                self.process_effects(node)
-            }
-            Action::ChangeMembers(node) => {
-                self.remaining_actions.changes -= 1;
-                // Toggle the highest-numbered other member between voter and learner, which changes
-                // the quorums.
-                let other = if node + 1 == node_count { node } else { node_count };
-                let other = NodeId(other as u8);
-                let config = self.members[node].replica.config();
-                let other = config.member(other).expect("members are never removed").clone();
-                let role = if other.role == Role::Voter { Role::Learner } else { Role::Voter };
-                // Use the incarnation of the member's current disk.
-                let incarnation = self.members[usize::from(other.id.0) - 1].replica.incarnation();
-                let config =
-                    config.with_member(quorate_base::Member { role, incarnation, ..other });
-                let member = &mut self.members[node];
-                let _ = member.replica.propose_config(member.now, 0, &config);
-                self.process_effects(node)
-            }
-            Action::Crash { node, persisted_writes } => {
-                self.remaining_actions.crashes -= 1;
-                let member = &mut self.members[node];
-                for request in
-                    std::mem::take(&mut member.pending_writes).into_iter().take(persisted_writes)
-                {
-                    match request {
-                        WalIn::Append { batch, .. } => member.log.push(batch),
-                        WalIn::Truncate { after, .. } => member.log.truncate(after.0 as usize),
-                        other => unreachable!("{other:?} is never queued"),
-                    }
-                }
-                member.restart(node);
-                // Supply the batches that the restarted replica would read from disk.
-                member.replica.on_fetched(member.now, 0, &member.log);
-                for other in (0..node_count).filter(|&other| other != node) {
-                    self.break_link(node, other)?;
-                }
-                self.process_effects(node)
-            }
-            Action::Wipe => {
-                self.remaining_actions.wipes -= 1;
-                let node = node_count - 1;
-                let member = &mut self.members[node];
-                let id = NodeId(node as u8 + 1);
-                self.wiped_batches.extend(member.log.drain(..).map(|batch| (id, batch.chain())));
-                // A disk that is formatted for joining has a new incarnation and no configuration.
-                member.hard_state = HardState {
-                    incarnation: Incarnation(100 + node_count as u64),
-                    ..HardState::default()
-                };
-                member.restart(node);
-                for other in 0..node {
-                    self.break_link(node, other)?;
-                }
-                self.process_effects(node)
-            }
+            Action::Propose(node) => self.propose(node),
+            Action::ChangeMembers(node) => self.change_members(node),
+            Action::Crash { node, persisted_writes } => self.crash(node, persisted_writes),
+            Action::Wipe => self.wipe(),
             Action::BreakLink { a, b } => {
                 self.remaining_actions.link_breaks -= 1;
                 self.break_link(a, b)
             }
         }
+    }
+
+    fn flush(&mut self, node: usize) -> Result<()> {
+        let member = &mut self.members[node];
+        match member.pending_writes.pop_front().expect("the action is enabled") {
+            WalIn::Append { batch, .. } => {
+                let index = batch.index();
+                member.log.push(batch);
+                assert_eq!(member.log.len() as u64, index.0, "the model's disk has no gaps");
+                member.replica.on_durable(member.now, index);
+            }
+            WalIn::Truncate { after, .. } => {
+                member.log.truncate(after.0 as usize);
+                member.replica.on_truncated(member.now, after);
+            }
+            other => unreachable!("{other:?} is never queued"),
+        }
+        self.process_effects(node)
+    }
+
+    fn time_out(&mut self, node: usize) -> Result<()> {
+        self.remaining_actions.timeouts -= 1;
+        let member = &mut self.members[node];
+        let now = member.now.plus(TIMING.election_timeout).plus(TIMING.election_timeout);
+        member.now = now.max(member.replica.deadline());
+        member.replica.on_tick(member.now);
+        self.process_effects(node)
+    }
+
+    fn propose(&mut self, node: usize) -> Result<()> {
+        self.remaining_actions.proposals -= 1;
+        let member = &mut self.members[node];
+        let mut body = BatchBuilder::default();
+        body.push(&[self.remaining_actions.proposals; 64], 1);
+        member
+            .replica
+            .propose(member.now, 0, body, 0)
+            .map_err(|rejection| anyhow!("{rejection}"))?;
+        self.process_effects(node)
+    }
+
+    fn change_members(&mut self, node: usize) -> Result<()> {
+        let node_count = self.members.len();
+        self.remaining_actions.changes -= 1;
+
+        // Toggle the highest-numbered other member between voter and learner, which changes
+        // the quorums.
+        let other = if node + 1 == node_count { node } else { node_count };
+        let other = NodeId(other as u8);
+        let config = self.members[node].replica.config();
+        let other = config.member(other).expect("members are never removed").clone();
+        let role = if other.role == Role::Voter { Role::Learner } else { Role::Voter };
+
+        // Use the incarnation of the member's current disk.
+        let incarnation = self.members[usize::from(other.id.0) - 1].replica.incarnation();
+        let config = config.with_member(quorate_base::Member { role, incarnation, ..other });
+        let member = &mut self.members[node];
+        let _ = member.replica.propose_config(member.now, 0, &config);
+        self.process_effects(node)
+    }
+
+    fn crash(&mut self, node: usize, persisted_writes: usize) -> Result<()> {
+        let node_count = self.members.len();
+        self.remaining_actions.crashes -= 1;
+        let member = &mut self.members[node];
+        for request in std::mem::take(&mut member.pending_writes).into_iter().take(persisted_writes)
+        {
+            match request {
+                WalIn::Append { batch, .. } => member.log.push(batch),
+                WalIn::Truncate { after, .. } => member.log.truncate(after.0 as usize),
+                other => unreachable!("{other:?} is never queued"),
+            }
+        }
+
+        member.restart(node);
+        // Supply the batches that the restarted replica would read from disk.
+        member.replica.on_fetched(member.now, 0, &member.log);
+        for other in (0..node_count).filter(|&other| other != node) {
+            self.break_link(node, other)?;
+        }
+        self.process_effects(node)
+    }
+
+    fn wipe(&mut self) -> Result<()> {
+        let node_count = self.members.len();
+        self.remaining_actions.wipes -= 1;
+        let node = node_count - 1;
+        let member = &mut self.members[node];
+        let id = NodeId(node as u8 + 1);
+        self.wiped_batches.extend(member.log.drain(..).map(|batch| (id, batch.chain())));
+
+        // A disk that is formatted for joining has a new incarnation and no configuration.
+        member.hard_state =
+            HardState { incarnation: Incarnation(100 + node_count as u64), ..HardState::default() };
+        member.restart(node);
+        for other in 0..node {
+            self.break_link(node, other)?;
+        }
+        self.process_effects(node)
     }
 
     fn break_link(&mut self, a: usize, b: usize) -> Result<()> {
@@ -381,6 +394,7 @@ impl Model {
         let now = self.members[node].now;
         self.members[node].replica.flush(now);
         let effects: Vec<Effect> = self.members[node].replica.poll_effects().collect();
+
         for effect in effects {
             let member = &mut self.members[node];
             match effect {
@@ -512,12 +526,14 @@ pub fn explore(bounds: Bounds) -> Result<Outcome> {
     let actions = model.actions();
     let mut stack = vec![(model, actions)];
     let mut path: Vec<Action> = Vec::new();
+
     while let Some((model, actions)) = stack.last_mut() {
         let Some(action) = actions.pop() else {
             stack.pop();
             path.pop();
             continue;
         };
+
         let mut next_model = model.clone();
         path.push(action);
         next_model.apply(action).map_err(|error| anyhow!("{error}; after {path:?}"))?;

@@ -67,16 +67,16 @@ impl ConsulClient {
         let value = STANDARD.encode(format!("{}-{}", self.conn.client_id, shared.next_id()));
         let min_index = shared.consul.min_index(&key);
         let seen_index = self.seen_indexes.get(&key).copied();
-        let txn_request =
-            |fields: Value| encode_request("PUT", "txn", &json!([{ "KV": fields }]).to_string());
         let read_request = |parameters: &str, min_index| {
             let bytes = encode_request("GET", &format!("kv/{key}{parameters}"), "");
             (PendingRequest::Read { key: key.clone(), min_index }, bytes)
         };
+
         if self.is_destroyed && self.conn.rng.chance(0.1) {
             self.session = None;
             self.is_destroyed = false;
         }
+
         match (self.conn.rng.below(100), &self.session) {
             (0..30, _) => {
                 let bytes = txn_request(json!({ "Verb": "set", "Key": key, "Value": value }));
@@ -90,40 +90,14 @@ impl ConsulClient {
                 (PendingRequest::Write { key, value, cas_index: Some(cas_index), min_index }, bytes)
             }
             (50..60, Some(session)) => {
-                let bytes = txn_request(
-                    json!({ "Verb": "lock", "Key": LOCK_KEY, "Value": value, "Session": session }),
-                );
-                (PendingRequest::Lock, bytes)
+                (PendingRequest::Lock, lock_request("lock", &value, session))
             }
             (60..65, Some(session)) => {
-                let bytes = txn_request(
-                    json!({ "Verb": "unlock", "Key": LOCK_KEY, "Value": value, "Session": session }),
-                );
-                (PendingRequest::Unlock, bytes)
+                (PendingRequest::Unlock, lock_request("unlock", &value, session))
             }
-            (65..71, Some(session)) => {
-                if let Some(ttl_state) = shared.catalog_oracle.sessions.get_mut(session) {
-                    ttl_state.renewed_at = now;
-                }
-                (
-                    PendingRequest::Renew,
-                    encode_request("PUT", &format!("session/renew/{session}"), ""),
-                )
-            }
-            (71, Some(session)) if !self.is_destroyed => {
-                if let Some(ttl_state) = shared.catalog_oracle.sessions.get_mut(session) {
-                    ttl_state.is_destroying = true;
-                }
-                (
-                    PendingRequest::DestroySession,
-                    encode_request("PUT", &format!("session/destroy/{session}"), ""),
-                )
-            }
-            (50..72, None) => {
-                let ttl = SESSION_TTL.0 / 1_000_000_000;
-                let body = json!({ "TTL": format!("{ttl}s"), "LockDelay": "1ms" }).to_string();
-                (PendingRequest::CreateSession, encode_request("PUT", "session/create", &body))
-            }
+            (65..71, Some(session)) => renew_session(session, now, shared),
+            (71, Some(session)) if !self.is_destroyed => destroy_session(session, shared),
+            (50..72, None) => create_session(),
             (72..80, _) => read_request("?stale", 0),
             (80..88, _) if seen_index.is_some() => {
                 read_request(&format!("?wait=1s&index={}", seen_index.unwrap_or(0)), min_index)
@@ -140,6 +114,7 @@ impl ConsulClient {
     ) -> Result<()> {
         let pending = self.pending.take().context("a response without a request")?;
         shared.stats.consul_replies += 1;
+
         if response.status >= 500 {
             match pending {
                 PendingRequest::Write { value, .. } if response.is_definite_failure() => {
@@ -150,11 +125,40 @@ impl ConsulClient {
             }
             return Ok(());
         }
-        let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
-        let kv_result = &body["Results"][0]["KV"];
-        let number_field = |fields: &Value, name: &str| fields[name].as_u64().unwrap_or_default();
+
         match (pending, response.status) {
-            (PendingRequest::Write { key, value, cas_index, min_index }, 200) => {
+            (pending, 200) => {
+                let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
+                self.on_success(now, pending, &body, shared)?;
+            }
+            (PendingRequest::Read { key, min_index: 1.. }, 404) => {
+                bail!("5: the acknowledged write of {key} is lost");
+            }
+            // `CatalogOracle` checks whether the session expired too early.
+            (PendingRequest::Renew, 404) => {
+                self.session = None;
+                self.is_destroyed = false;
+            }
+            (PendingRequest::Write { cas_index: Some(_), .. } | PendingRequest::Lock, 409) => {}
+            (PendingRequest::Read { .. }, 404) | (PendingRequest::Unlock, 409) => {}
+            (_, status) => {
+                bail!("12: unexpected response with status {status}: {}", response.text())
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles the body of a response with the status 200.
+    fn on_success(
+        &mut self,
+        now: Nanos,
+        pending: PendingRequest,
+        body: &Value,
+        shared: &mut SharedState,
+    ) -> Result<()> {
+        let kv_result = &body["Results"][0]["KV"];
+        match pending {
+            PendingRequest::Write { key, value, cas_index, min_index } => {
                 let index = number_field(kv_result, "ModifyIndex");
                 let is_first_swap = cas_index
                     .is_none_or(|from| shared.consul.successful_swaps.insert((key.clone(), from)));
@@ -162,7 +166,7 @@ impl ConsulClient {
                 shared.consul.observe(&key, index, &value, min_index + 1)?;
                 self.seen_indexes.insert(key, index);
             }
-            (PendingRequest::Read { key, min_index }, 200) => {
+            PendingRequest::Read { key, min_index } => {
                 let index = number_field(&body[0], "ModifyIndex");
                 shared.consul.observe(
                     &key,
@@ -172,13 +176,10 @@ impl ConsulClient {
                 )?;
                 self.seen_indexes.insert(key, index);
             }
-            (PendingRequest::Read { key, min_index: 1.. }, 404) => {
-                bail!("5: the acknowledged write of {key} is lost");
-            }
-            (PendingRequest::Lock | PendingRequest::Renew, 200) if self.is_destroyed => {
+            PendingRequest::Lock | PendingRequest::Renew if self.is_destroyed => {
                 bail!("22: a destroyed session is still usable");
             }
-            (PendingRequest::Lock, 200) => {
+            PendingRequest::Lock => {
                 let lock_index = number_field(kv_result, "LockIndex");
                 let session = self.session.clone().unwrap_or_default();
                 let holder =
@@ -188,7 +189,7 @@ impl ConsulClient {
                     "29: two sessions hold the lock with lock index {lock_index}"
                 );
             }
-            (PendingRequest::CreateSession, 200) => {
+            PendingRequest::CreateSession => {
                 let id = body["ID"].as_str().context("a session without an id")?;
                 shared
                     .catalog_oracle
@@ -196,27 +197,53 @@ impl ConsulClient {
                     .insert(id.into(), TtlState::new(SESSION_LIFETIME, self.sent_at));
                 self.session = Some(id.into());
             }
-            (PendingRequest::Renew, 200) => {
+            PendingRequest::Renew => {
                 let ttl_state =
                     self.session.as_ref().and_then(|id| shared.catalog_oracle.sessions.get_mut(id));
                 ttl_state
                     .into_iter()
                     .for_each(|ttl_state| ttl_state.on_renewal_acked(self.sent_at, now, true));
             }
-            // `CatalogOracle` checks whether the session expired too early.
-            (PendingRequest::Renew, 404) => {
-                self.session = None;
-                self.is_destroyed = false;
-            }
-            (PendingRequest::DestroySession, 200) => self.is_destroyed = true,
-            (PendingRequest::Write { cas_index: Some(_), .. } | PendingRequest::Lock, 409) => {}
-            (PendingRequest::Read { .. }, 404) | (PendingRequest::Unlock, 200 | 409) => {}
-            (_, status) => {
-                bail!("12: unexpected response with status {status}: {}", response.text())
-            }
+            PendingRequest::DestroySession => self.is_destroyed = true,
+            PendingRequest::Unlock => {}
         }
         Ok(())
     }
+}
+
+fn txn_request(fields: Value) -> Vec<u8> {
+    encode_request("PUT", "txn", &json!([{ "KV": fields }]).to_string())
+}
+
+fn lock_request(verb: &str, value: &str, session: &str) -> Vec<u8> {
+    txn_request(json!({ "Verb": verb, "Key": LOCK_KEY, "Value": value, "Session": session }))
+}
+
+fn renew_session(session: &str, now: Nanos, shared: &mut SharedState) -> (PendingRequest, Vec<u8>) {
+    if let Some(ttl_state) = shared.catalog_oracle.sessions.get_mut(session) {
+        ttl_state.renewed_at = now;
+    }
+    (PendingRequest::Renew, encode_request("PUT", &format!("session/renew/{session}"), ""))
+}
+
+fn destroy_session(session: &str, shared: &mut SharedState) -> (PendingRequest, Vec<u8>) {
+    if let Some(ttl_state) = shared.catalog_oracle.sessions.get_mut(session) {
+        ttl_state.is_destroying = true;
+    }
+    (
+        PendingRequest::DestroySession,
+        encode_request("PUT", &format!("session/destroy/{session}"), ""),
+    )
+}
+
+fn create_session() -> (PendingRequest, Vec<u8>) {
+    let ttl = SESSION_TTL.0 / 1_000_000_000;
+    let body = json!({ "TTL": format!("{ttl}s"), "LockDelay": "1ms" }).to_string();
+    (PendingRequest::CreateSession, encode_request("PUT", "session/create", &body))
+}
+
+fn number_field(fields: &Value, name: &str) -> u64 {
+    fields[name].as_u64().unwrap_or_default()
 }
 
 impl ProtocolClient for ConsulClient {

@@ -24,7 +24,7 @@ use quorate_codecs::protobuf::{Message, bytes_field};
 use quorate_doors::etcd::encode_command;
 use quorate_mover::translate::{encode_request, range_request};
 use quorate_realms::kv::model::generator::OpGenerator;
-use quorate_realms::kv::ops::{Delete, Grant, Op, Range, Sort, Step, flag};
+use quorate_realms::kv::ops::{Delete, Grant, Op, Range, Sort, Step, Txn, flag};
 use watch::Watch;
 
 use super::native_workload::HOT_KEYS_END;
@@ -128,21 +128,18 @@ impl EtcdClient {
         let revision = shared.acked_revision.max(1);
         let compacted = shared.oracle.model.compacted.min(revision);
         let choice = self.conn.rng.below(100);
-        let is_due = |deadline: Nanos| {
-            now.plus(Nanos(RENEW_RACE_WINDOW.0 / 8)) > deadline
-                && deadline.plus(RENEW_RACE_WINDOW) > now
-        };
-        if let Some((&lease, _)) =
-            self.lease_deadlines.iter().find(|(_, deadline)| is_due(**deadline))
+        if let Some(lease) = self.lease_near_deadline(now)
             && choice.is_multiple_of(4)
         {
             return self.renew(now, shared, out, lease);
         }
+
         let unique_id = shared.next_id();
         let rng = &mut self.conn.rng;
         let leases = &self.leases;
         let mut generator =
             OpGenerator { rng, compacted, revision, open_end: HOT_KEYS_END, leases };
+
         match choice {
             0..25 => {
                 let op = Op::Put(generator.put());
@@ -153,18 +150,7 @@ impl EtcdClient {
                 self.write(now, shared, out, RequestOp::DELETE_RANGE, &op);
             }
             32..50 => {
-                let mut txn = generator.txn();
-                for step in txn
-                    .nodes
-                    .iter_mut()
-                    .flat_map(|node| node.then.iter_mut().chain(&mut node.otherwise))
-                {
-                    if let Step::Range(range) = step {
-                        simplify_range(range);
-                        range.limit = 0;
-                        range.flags &= flag::COUNT_ONLY;
-                    }
-                }
+                let txn = random_txn(&mut generator);
                 self.write(now, shared, out, RequestOp::TXN, &Op::Txn(txn));
             }
             50..54 => {
@@ -180,71 +166,68 @@ impl EtcdClient {
                 self.renew(now, shared, out, lease);
             }
             66..72 if self.watches.len() + self.pending_watches.len() < WATCHES_MAX => {
-                let start_revision = match generator.rng.below(3) {
-                    0 => 0,
-                    1 => revision + generator.rng.below(3),
-                    _ => generator.rng.between(compacted.max(1), revision),
-                };
-                let (key, end) = match generator.rng.below(3) {
-                    0 => (vec![0], vec![0]),
-                    1 => (generator.key(), vec![]),
-                    _ => (b"k".to_vec(), b"l".to_vec()),
-                };
-                let watch =
-                    Watch::new(&shared.oracle, key, end, start_revision, generator.rng.below(16));
+                let watch = random_watch(&mut generator, shared);
                 self.watch(now, watch, out);
             }
-            72..74 => {
-                let Some((&id, watch)) =
-                    self.watches.iter_mut().find(|(_, watch)| !watch.is_cancelling)
-                else {
-                    return;
-                };
-                watch.is_cancelling = true;
-                let request = WatchRequest {
-                    cancel: Some(WatchCancelRequest { watch_id: id }),
-                    ..WatchRequest::default()
-                };
-                self.grpc.write_message(out, self.watch_stream, &request.encode_to_vec(), false);
-            }
-            74..80 if self.watch_stream != 0 => {
-                let request =
-                    WatchRequest { progress: Some(EmptyRequest {}), ..WatchRequest::default() };
-                self.grpc.write_message(out, self.watch_stream, &request.encode_to_vec(), false);
-            }
+            72..74 => self.cancel_watch(out),
+            74..80 if self.watch_stream != 0 => self.request_progress(out),
             80..82 => {
                 let (path, message) = members::random_request(generator.rng);
                 self.call(now, out, path, &message, PendingCall::Members);
             }
-            82..86 if !self.lock_key.is_empty() => {
-                let message =
-                    UnlockRequest { key: std::mem::take(&mut self.lock_key) }.encode_to_vec();
-                self.call(now, out, rpc::UNLOCK.path, &message, PendingCall::Unlock);
-            }
-            82..86 if !self.leases.is_empty() => {
-                let message = LockRequest {
-                    name: LOCK_NAME.into(),
-                    lease: *self.conn.rng.pick(&self.leases),
-                }
-                .encode_to_vec();
-                self.call(now, out, rpc::LOCK.path, &message, PendingCall::Lock);
-            }
+            82..86 if !self.lock_key.is_empty() => self.unlock(now, out),
+            82..86 if !self.leases.is_empty() => self.lock(now, out),
             86..89 if shared.workload.has_compactions => {
                 let put = Op::Put(generator.put());
                 self.delete_and_compact(now, shared, out, &put);
             }
             _ => {
-                let mut range = generator.range();
-                simplify_range(&mut range);
-                if self.conn.rng.chance(0.2) {
-                    // Read all keys, which may exceed the size of one response.
-                    range.key = vec![0];
-                    range.end = vec![0];
-                    range.limit = 0;
-                }
+                let range = random_range(&mut generator);
                 self.read(now, shared, out, range);
             }
         }
+    }
+
+    fn cancel_watch(&mut self, out: &mut Vec<u8>) {
+        let Some((&id, watch)) = self.watches.iter_mut().find(|(_, watch)| !watch.is_cancelling)
+        else {
+            return;
+        };
+        watch.is_cancelling = true;
+        let request = WatchRequest {
+            cancel: Some(WatchCancelRequest { watch_id: id }),
+            ..WatchRequest::default()
+        };
+        self.grpc.write_message(out, self.watch_stream, &request.encode_to_vec(), false);
+    }
+
+    fn request_progress(&mut self, out: &mut Vec<u8>) {
+        let request = WatchRequest { progress: Some(EmptyRequest {}), ..WatchRequest::default() };
+        self.grpc.write_message(out, self.watch_stream, &request.encode_to_vec(), false);
+    }
+
+    fn unlock(&mut self, now: Nanos, out: &mut Vec<u8>) {
+        let message = UnlockRequest { key: std::mem::take(&mut self.lock_key) }.encode_to_vec();
+        self.call(now, out, rpc::UNLOCK.path, &message, PendingCall::Unlock);
+    }
+
+    fn lock(&mut self, now: Nanos, out: &mut Vec<u8>) {
+        let message =
+            LockRequest { name: LOCK_NAME.into(), lease: *self.conn.rng.pick(&self.leases) }
+                .encode_to_vec();
+        self.call(now, out, rpc::LOCK.path, &message, PendingCall::Lock);
+    }
+
+    /// A lease whose renewal would race with its expiry.
+    fn lease_near_deadline(&self, now: Nanos) -> Option<u64> {
+        let is_due = |deadline: Nanos| {
+            now.plus(Nanos(RENEW_RACE_WINDOW.0 / 8)) > deadline
+                && deadline.plus(RENEW_RACE_WINDOW) > now
+        };
+        self.lease_deadlines
+            .iter()
+            .find(|(_, deadline)| is_due(**deadline))
+            .map(|(lease, _)| *lease)
     }
 
     fn write(
@@ -643,4 +626,45 @@ impl ProtocolClient for EtcdClient {
             abbreviate(missed_change)
         ))
     }
+}
+
+fn random_txn(generator: &mut OpGenerator<'_>) -> Txn {
+    let mut txn = generator.txn();
+    for step in
+        txn.nodes.iter_mut().flat_map(|node| node.then.iter_mut().chain(&mut node.otherwise))
+    {
+        if let Step::Range(range) = step {
+            simplify_range(range);
+            range.limit = 0;
+            range.flags &= flag::COUNT_ONLY;
+        }
+    }
+    txn
+}
+
+fn random_range(generator: &mut OpGenerator<'_>) -> Range {
+    let mut range = generator.range();
+    simplify_range(&mut range);
+    if generator.rng.chance(0.2) {
+        // Read all keys, which may exceed the size of one response.
+        range.key = vec![0];
+        range.end = vec![0];
+        range.limit = 0;
+    }
+    range
+}
+
+fn random_watch(generator: &mut OpGenerator<'_>, shared: &SharedState) -> Watch {
+    let OpGenerator { compacted, revision, .. } = *generator;
+    let start_revision = match generator.rng.below(3) {
+        0 => 0,
+        1 => revision + generator.rng.below(3),
+        _ => generator.rng.between(compacted.max(1), revision),
+    };
+    let (key, end) = match generator.rng.below(3) {
+        0 => (vec![0], vec![0]),
+        1 => (generator.key(), vec![]),
+        _ => (b"k".to_vec(), b"l".to_vec()),
+    };
+    Watch::new(&shared.oracle, key, end, start_revision, generator.rng.below(16))
 }

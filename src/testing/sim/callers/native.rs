@@ -127,33 +127,9 @@ impl NativeClient {
         let leases = &self.leases;
         let action =
             NativeGenerator { rng, workload, compacted, revision, leases }.generate(unique_id);
+
         match action {
-            NativeAction::Write(write) => {
-                let (payload_hash, bytes) = shared.encode_unique(write);
-                if self
-                    .pending_requests
-                    .values()
-                    .any(|pending| matches!(pending, PendingRequest::OpenSession))
-                    || bytes.len() > shared.workload.command_bytes_max + 200
-                {
-                    return;
-                }
-                let oldest_id = self.pending_requests.keys().next().copied().unwrap_or(u64::MAX);
-                let window_end = oldest_id.saturating_add(shared.workload.pipeline_depth as u64);
-                let request_id = match &mut self.session {
-                    // The session has its maximum number of writes in flight, so wait until the
-                    // oldest one completes.
-                    Some(session) if session.last_request + 1 >= window_end => return,
-                    Some(session) => {
-                        session.last_request += 1;
-                        session.last_request
-                    }
-                    None => self.next_request_id(),
-                };
-                let pending =
-                    PendingRequest::Write { payload_hash, write: bytes.clone(), is_retry: false };
-                self.send(now, RequestKind::Write, request_id, &bytes, pending);
-            }
+            NativeAction::Write(write) => self.write(now, shared, write),
             NativeAction::Read(query, is_linearizable) => {
                 self.read(now, shared, query, is_linearizable)
             }
@@ -185,6 +161,33 @@ impl NativeClient {
                 self.send_sessionless(now, RequestKind::Ping, &[], PendingRequest::Other)
             }
         }
+    }
+
+    fn write(&mut self, now: Nanos, shared: &mut SharedState, write: Write) {
+        let (payload_hash, bytes) = shared.encode_unique(write);
+        if self
+            .pending_requests
+            .values()
+            .any(|pending| matches!(pending, PendingRequest::OpenSession))
+            || bytes.len() > shared.workload.command_bytes_max + 200
+        {
+            return;
+        }
+
+        let oldest_id = self.pending_requests.keys().next().copied().unwrap_or(u64::MAX);
+        let window_end = oldest_id.saturating_add(shared.workload.pipeline_depth as u64);
+        let request_id = match &mut self.session {
+            // The session has its maximum number of writes in flight, so wait until the
+            // oldest one completes.
+            Some(session) if session.last_request + 1 >= window_end => return,
+            Some(session) => {
+                session.last_request += 1;
+                session.last_request
+            }
+            None => self.next_request_id(),
+        };
+        let pending = PendingRequest::Write { payload_hash, write: bytes.clone(), is_retry: false };
+        self.send(now, RequestKind::Write, request_id, &bytes, pending);
     }
 
     fn read(&mut self, now: Nanos, shared: &SharedState, query: Query, is_linearizable: bool) {
@@ -278,10 +281,12 @@ impl NativeClient {
             (Some(PendingRequest::OpenSession), Some(UnknownOutcome), _)
             // A node that has not yet recovered its users checks each write with a linearizable
             // read.
-            | (Some(PendingRequest::Write { .. } | PendingRequest::OpenSession), Some(Unconfirmed), _)
+            | (Some(PendingRequest::Write { .. }), Some(Unconfirmed), _)
+            | (Some(PendingRequest::OpenSession), Some(Unconfirmed), _)
             | (Some(PendingRequest::Watch(_)), Some(Unconfirmed), _)
             | (Some(PendingRequest::Read { is_linearizable: true, .. }), Some(Unconfirmed), _)
-            | (Some(PendingRequest::Read { is_linearizable: false, .. }), Some(ServerBehind), _) => {}
+            | (Some(PendingRequest::Read { is_linearizable: false, .. }), Some(ServerBehind), _) =>
+                {}
             (Some(PendingRequest::Write { write, .. }), _, Some(status))
                 if Write::open(&write).is_some_and(|write| write.check() == Err(status)) => {}
             (None, Some(BadRequestId), _) => {} // A watch ended before it was cancelled.

@@ -103,13 +103,7 @@ impl NativeGenerator<'_> {
             56..74 => {
                 NativeAction::Read(Query::Range(self.op_generator().range()), self.rng.chance(0.5))
             }
-            74..78 if has_folders => {
-                let (key, end) = folder_range(self.rng.below(FOLDER_COUNT));
-                let revision = if self.rng.chance(0.7) { 0 } else { self.revision };
-                let flags = if self.rng.chance(0.3) { flag::DESCEND } else { 0 };
-                let range = Range { key, end, revision, flags, ..Range::default() };
-                NativeAction::Read(Query::Range(range), self.rng.chance(0.5))
-            }
+            74..78 if has_folders => self.read_folder(),
             78..82 if !self.leases.is_empty() => {
                 let lease = *self.rng.pick(self.leases);
                 NativeAction::Read(
@@ -117,27 +111,37 @@ impl NativeGenerator<'_> {
                     true,
                 )
             }
-            82..90 => {
-                let (key, end) = match self.rng.below(4) {
-                    0 => (vec![0], vec![0]),
-                    1 => folder_range(self.rng.below(FOLDER_COUNT)),
-                    2 => (self.op_generator().key(), vec![]),
-                    _ => (b"k".to_vec(), HOT_KEYS_END.to_vec()),
-                };
-                let revision = match self.rng.below(3) {
-                    0 => 0,
-                    1 => self.revision + self.rng.below(3),
-                    _ => self.rng.between(self.compacted.max(1), self.revision.max(1)),
-                };
-                let flags = if self.rng.chance(0.3) { flag::PREV_KV } else { 0 };
-                NativeAction::Watch(HistoryQuery { key, end, revision, sub_revision: 0, flags })
-            }
+            82..90 => self.random_watch(),
             90..92 => NativeAction::Unwatch,
             92..97 if !self.leases.is_empty() => {
                 NativeAction::KeepAlive(*self.rng.pick(self.leases))
             }
             _ => NativeAction::Ping,
         }
+    }
+
+    fn read_folder(&mut self) -> NativeAction {
+        let (key, end) = folder_range(self.rng.below(FOLDER_COUNT));
+        let revision = if self.rng.chance(0.7) { 0 } else { self.revision };
+        let flags = if self.rng.chance(0.3) { flag::DESCEND } else { 0 };
+        let range = Range { key, end, revision, flags, ..Range::default() };
+        NativeAction::Read(Query::Range(range), self.rng.chance(0.5))
+    }
+
+    fn random_watch(&mut self) -> NativeAction {
+        let (key, end) = match self.rng.below(4) {
+            0 => (vec![0], vec![0]),
+            1 => folder_range(self.rng.below(FOLDER_COUNT)),
+            2 => (self.op_generator().key(), vec![]),
+            _ => (b"k".to_vec(), HOT_KEYS_END.to_vec()),
+        };
+        let revision = match self.rng.below(3) {
+            0 => 0,
+            1 => self.revision + self.rng.below(3),
+            _ => self.rng.between(self.compacted.max(1), self.revision.max(1)),
+        };
+        let flags = if self.rng.chance(0.3) { flag::PREV_KV } else { 0 };
+        NativeAction::Watch(HistoryQuery { key, end, revision, sub_revision: 0, flags })
     }
 
     /// Puts many keys in one request, sometimes with a lease.

@@ -339,10 +339,10 @@ impl ModelOracle {
             let result = self.model.apply(op);
             match (op, &result) {
                 (Op::Grant(grant), OpResult::Done) => {
-                    drop(self.lease_times.insert(grant.lease, (now, Nanos(0))))
+                    self.lease_times.insert(grant.lease, (now, Nanos(0)));
                 }
                 (Op::Revoke { lease }, OpResult::Deleted { .. }) => {
-                    drop(self.lease_times.remove(lease))
+                    self.lease_times.remove(lease);
                 }
                 _ => {}
             }
@@ -485,37 +485,10 @@ impl ModelOracle {
             revision <= model_revision,
             "12: a read returned revision {revision}, but the log ends at {model_revision}"
         );
-        let mismatch_error = |detail: String| {
-            Err(anyhow!("12: at revision {revision} {detail}: {}", abbreviate(query)))
-        };
+
         match (query, reply.status) {
             (Query::Range(range), Status::Ok) => {
-                let (actual, next_key) = decode::range(&reply)?;
-                let mut returned_range = range.clone();
-                returned_range.revision =
-                    if range.revision == 0 { revision } else { range.revision };
-                if !next_key.is_empty() {
-                    let bound = if is_descending(range) {
-                        &mut returned_range.key
-                    } else {
-                        &mut returned_range.end
-                    };
-                    *bound = next_key.to_vec();
-                }
-                let mut expected = self.model.range(&returned_range);
-                if let (OpResult::Range { is_complete, .. }, false) =
-                    (&mut expected, next_key.is_empty())
-                {
-                    *is_complete = false;
-                }
-                if actual != expected {
-                    let actual = abbreviate(&actual);
-                    let expected = abbreviate(&expected);
-                    return mismatch_error(format!(
-                        "a range returned {actual} instead of {expected}"
-                    ));
-                }
-                Ok((revision, (!next_key.is_empty()).then(|| next_key.to_vec())))
+                Ok((revision, self.check_range(query, range, &reply)?))
             }
             (Query::Range(range), Status::Compacted) if range.revision < self.model.compacted => {
                 Ok((revision, None))
@@ -524,26 +497,8 @@ impl ModelOracle {
                 Ok((revision, None))
             }
             (Query::Lease { lease, keys, .. }, Status::Ok) => {
-                let (header, records) = reply
-                    .body
-                    .split_first_chunk::<32>()
-                    .context("a lease response without a header")?;
-                let next_key_len =
-                    u32::from_le_bytes([header[28], header[29], header[30], header[31]]) as usize;
-                let records = decode::parse_records(&records[..records.len() - next_key_len])?;
-                let all_records = self.model.records_in(&[0], &[0], revision);
-                let mut attached_records =
-                    all_records.iter().filter(|record| record.lease == *lease);
-                let keys_match = records.iter().all(|record| {
-                    attached_records.next().is_some_and(|other| record.key == other.key)
-                });
-                if keys_match && (!keys || next_key_len > 0 || attached_records.next().is_none()) {
-                    return Ok((revision, None));
-                }
-                mismatch_error(format!(
-                    "a lease lists {} keys, which differ from its attached keys",
-                    records.len()
-                ))
+                self.check_lease_keys(query, *lease, *keys, &reply)?;
+                Ok((revision, None))
             }
             // Clients query only leases whose grant was acknowledged, so a missing lease must have
             // ended.
@@ -553,9 +508,79 @@ impl ModelOracle {
                 Ok((revision, None))
             }
             (Query::Leases { .. } | Query::Totals, Status::Ok) => Ok((revision, None)),
-            (_, status) => mismatch_error(format!("the status is {status:?}")),
+            (_, status) => read_mismatch(query, revision, format!("the status is {status:?}")),
         }
     }
+
+    /// Returns the key at which to continue, if the range is truncated.
+    fn check_range(
+        &self,
+        query: &Query,
+        range: &Range,
+        reply: &Reply<'_>,
+    ) -> Result<Option<Vec<u8>>> {
+        let revision = reply.revision;
+        let (actual, next_key) = decode::range(reply)?;
+
+        let mut returned_range = range.clone();
+        returned_range.revision = if range.revision == 0 { revision } else { range.revision };
+        if !next_key.is_empty() {
+            let bound = if is_descending(range) {
+                &mut returned_range.key
+            } else {
+                &mut returned_range.end
+            };
+            *bound = next_key.to_vec();
+        }
+
+        let mut expected = self.model.range(&returned_range);
+        if let (OpResult::Range { is_complete, .. }, false) = (&mut expected, next_key.is_empty()) {
+            *is_complete = false;
+        }
+        if actual != expected {
+            let actual = abbreviate(&actual);
+            let expected = abbreviate(&expected);
+            return read_mismatch(
+                query,
+                revision,
+                format!("a range returned {actual} instead of {expected}"),
+            );
+        }
+        Ok((!next_key.is_empty()).then(|| next_key.to_vec()))
+    }
+
+    fn check_lease_keys(
+        &self,
+        query: &Query,
+        lease: u64,
+        keys: bool,
+        reply: &Reply<'_>,
+    ) -> Result<()> {
+        let revision = reply.revision;
+        let (header, records) =
+            reply.body.split_first_chunk::<32>().context("a lease response without a header")?;
+        let next_key_len =
+            u32::from_le_bytes([header[28], header[29], header[30], header[31]]) as usize;
+        let records = decode::parse_records(&records[..records.len() - next_key_len])?;
+
+        let all_records = self.model.records_in(&[0], &[0], revision);
+        let mut attached_records = all_records.iter().filter(|record| record.lease == lease);
+        let keys_match = records
+            .iter()
+            .all(|record| attached_records.next().is_some_and(|other| record.key == other.key));
+        if keys_match && (!keys || next_key_len > 0 || attached_records.next().is_none()) {
+            return Ok(());
+        }
+        read_mismatch(
+            query,
+            revision,
+            format!("a lease lists {} keys, which differ from its attached keys", records.len()),
+        )
+    }
+}
+
+fn read_mismatch<T>(query: &Query, revision: u64, detail: String) -> Result<T> {
+    Err(anyhow!("12: at revision {revision} {detail}: {}", abbreviate(query)))
 }
 
 /// Decodes a write from the log, and returns it with the hash of the bytes that its client sent. A

@@ -49,6 +49,14 @@ enum PendingRequest {
     Other,
 }
 
+#[derive(Clone, Copy)]
+struct Response<'a> {
+    zxid: u64,
+    err: i32,
+    /// The error code and the body.
+    reply: &'a [u8],
+}
+
 /// Identifies a watch by its kind, whether it is persistent, and its path.
 type WatchKey = (WatchKind, bool, Vec<u8>);
 
@@ -248,11 +256,15 @@ impl ZkClient {
         if let PendingRequest::SetWatches(last_zxid) = pending {
             self.on_watches_restored(last_zxid, zxid, tree)?;
         }
-        let is_keeper_request = matches!(pending, PendingRequest::Read { code, .. } if keeper::is_op(code))
-            || matches!(pending, PendingRequest::Write { kind, .. } if keeper::is_op(opcode_of(kind)));
+
+        let is_keeper_request = match pending {
+            PendingRequest::Read { code, .. } => keeper::is_op(code),
+            PendingRequest::Write { kind, .. } => keeper::is_op(opcode_of(kind)),
+            _ => false,
+        };
         shared.stats.keeper_replies += u64::from(is_keeper_request && err == code::OK);
         self.check_events_delivered(zxid, tree)?;
-        self.check_reply(zxid, err, pending, reply, tree)?;
+        self.check_reply(pending, Response { zxid, err, reply }, tree)?;
         shared.acked_zxid = shared.acked_zxid.max(zxid);
         Ok(())
     }
@@ -261,116 +273,154 @@ impl ZkClient {
     /// has set.
     fn check_reply(
         &mut self,
-        zxid: u64,
-        err: i32,
         pending: PendingRequest,
-        reply: &[u8],
+        response: Response<'_>,
         tree: &Model,
     ) -> Result<()> {
-        let next_event_index = |watch_kind, path: &[u8]| {
-            tree.events(watch_kind, path).partition_point(|event| event.zxid <= zxid)
-        };
         match pending {
             PendingRequest::Write { kind, record, min_zxid } => {
-                let logged_write = tree.outcomes.get(&zxid).filter(|outcome| {
-                    let is_same_record = outcome
-                        .record_hash
-                        .is_none_or(|logged_hash| logged_hash == hash128(&record));
-                    is_same_record && (outcome.session, outcome.kind) == (self.session.id, kind)
-                });
-                // The server may answer a write that changes nothing without logging it. Check such
-                // a response like a linearizable read.
-                if logged_write.is_none_or(|outcome| outcome.reply != reply || zxid == min_zxid)
-                    && zxid >= min_zxid
-                    && kind != kind::CLOSE_SESSION
-                {
-                    let payload = [self.ids.bytes(), &record].concat();
-                    if tree
-                        .reply_without_change(kind, &payload, zxid)
-                        .is_some_and(|expected| expected == reply)
-                    {
-                        return Ok(());
-                    }
-                }
-                let Some(outcome) = logged_write else {
-                    bail!(
-                        "5: a write of kind {kind} returned zxid {zxid}, but is not in the log \
-                         there"
-                    )
-                };
-                if outcome.reply != reply || zxid <= min_zxid {
-                    bail!(
-                        "12: a write of kind {kind} at zxid {zxid} returned {}, but the model has \
-                         {}; {min_zxid} was seen before it was sent",
-                        abbreviate_bytes(reply),
-                        abbreviate_bytes(&outcome.reply)
-                    );
-                }
-                if kind == kind::CLOSE_SESSION {
-                    self.abandon_session();
-                    self.conn.should_close = true;
-                } else if matches!(i32::from(kind), op::CREATE | op::CREATE2) && err == code::OK {
-                    let path = Reader::new(&reply[4..]).bytes().ok().flatten().unwrap_or_default();
-                    self.remember_znode(path, 0);
-                }
+                self.check_write(kind, &record, min_zxid, response, tree)?;
             }
             PendingRequest::Read { code, record, watch, min_zxid } => {
-                let mut query = Vec::new();
-                Query {
-                    session: self.session.id,
-                    ids: self.ids.bytes(),
-                    opcode: code,
-                    record: &record,
-                }
-                .write(&mut query);
-                let expected = tree.read(&query, zxid);
-                if expected != reply || zxid < min_zxid {
-                    bail!(
-                        "12: operation {code} of {} returned {} at zxid {zxid}, but the model has \
-                         {}; {min_zxid} was seen before it was sent",
-                        record.escape_ascii(),
-                        abbreviate_bytes(reply),
-                        abbreviate_bytes(&expected)
-                    );
-                }
-                let path = Reader::new(&record).bytes().ok().flatten().unwrap_or_default();
-                let watch_kind = match code {
-                    op::GET_CHILDREN
-                    | op::GET_CHILDREN2
-                    | op::FILTERED_LIST
-                    | op::LIST_WITH_DATA => WatchKind::Children,
-                    _ => WatchKind::Data,
-                };
-                // A long listing that fails at a child's ACL may have set its watch. A new
-                // connection removes that doubt.
-                self.conn.should_close |= watch && err == code::NO_AUTH && keeper::is_op(code);
-                let was_missing = err == code::NO_NODE;
-                if watch && (err == code::OK || code == op::EXISTS && was_missing) {
-                    let cursor =
-                        WatchCursor { next_event: next_event_index(watch_kind, path), was_missing };
-                    self.watches.insert((watch_kind, false, path.to_vec()), cursor);
-                }
-                if err == code::OK {
-                    self.remember_from_reply(code, path, &reply[4..]);
-                }
+                self.check_read(code, &record, min_zxid, response, tree)?;
+                self.on_read(code, &record, watch, response, tree);
             }
             PendingRequest::PersistentWatch(path, is_recursive) => {
-                let kinds = if is_recursive {
-                    &[WatchKind::Recursive][..]
-                } else {
-                    &[WatchKind::Data, WatchKind::Children]
-                };
-                for &watch_kind in kinds {
-                    let cursor = WatchCursor {
-                        next_event: next_event_index(watch_kind, &path),
-                        was_missing: false,
-                    };
-                    self.watches.insert((watch_kind, true, path.clone()), cursor);
-                }
+                self.add_persistent_watch(&path, is_recursive, response.zxid, tree);
             }
             PendingRequest::SetWatches(_) | PendingRequest::Other => {}
         }
         Ok(())
+    }
+
+    fn check_write(
+        &mut self,
+        kind: u8,
+        record: &[u8],
+        min_zxid: u64,
+        response: Response<'_>,
+        tree: &Model,
+    ) -> Result<()> {
+        let Response { zxid, err, reply } = response;
+        let logged_write = tree.outcomes.get(&zxid).filter(|outcome| {
+            let is_same_record =
+                outcome.record_hash.is_none_or(|logged_hash| logged_hash == hash128(record));
+            is_same_record && (outcome.session, outcome.kind) == (self.session.id, kind)
+        });
+
+        // The server may answer a write that changes nothing without logging it. Check such
+        // a response like a linearizable read.
+        if logged_write.is_none_or(|outcome| outcome.reply != reply || zxid == min_zxid)
+            && zxid >= min_zxid
+            && kind != kind::CLOSE_SESSION
+        {
+            let payload = [self.ids.bytes(), record].concat();
+            if tree
+                .reply_without_change(kind, &payload, zxid)
+                .is_some_and(|expected| expected == reply)
+            {
+                return Ok(());
+            }
+        }
+
+        let Some(outcome) = logged_write else {
+            bail!(
+                "5: a write of kind {kind} returned zxid {zxid}, but is not in the log \
+                         there"
+            )
+        };
+        if outcome.reply != reply || zxid <= min_zxid {
+            bail!(
+                "12: a write of kind {kind} at zxid {zxid} returned {}, but the model has \
+                         {}; {min_zxid} was seen before it was sent",
+                abbreviate_bytes(reply),
+                abbreviate_bytes(&outcome.reply)
+            );
+        }
+
+        if kind == kind::CLOSE_SESSION {
+            self.abandon_session();
+            self.conn.should_close = true;
+        } else if matches!(i32::from(kind), op::CREATE | op::CREATE2) && err == code::OK {
+            let path = Reader::new(&reply[4..]).bytes().ok().flatten().unwrap_or_default();
+            self.remember_znode(path, 0);
+        }
+        Ok(())
+    }
+
+    fn check_read(
+        &self,
+        code: i32,
+        record: &[u8],
+        min_zxid: u64,
+        response: Response<'_>,
+        tree: &Model,
+    ) -> Result<()> {
+        let Response { zxid, reply, .. } = response;
+        let mut query = Vec::new();
+        Query { session: self.session.id, ids: self.ids.bytes(), opcode: code, record }
+            .write(&mut query);
+
+        let expected = tree.read(&query, zxid);
+        if expected != reply || zxid < min_zxid {
+            bail!(
+                "12: operation {code} of {} returned {} at zxid {zxid}, but the model has \
+                         {}; {min_zxid} was seen before it was sent",
+                record.escape_ascii(),
+                abbreviate_bytes(reply),
+                abbreviate_bytes(&expected)
+            );
+        }
+        Ok(())
+    }
+
+    /// Registers the watch that a read has set, and remembers the znodes that it has shown.
+    fn on_read(
+        &mut self,
+        code: i32,
+        record: &[u8],
+        watch: bool,
+        response: Response<'_>,
+        tree: &Model,
+    ) {
+        let Response { zxid, err, reply } = response;
+        let path = Reader::new(record).bytes().ok().flatten().unwrap_or_default();
+        let watch_kind = match code {
+            op::GET_CHILDREN | op::GET_CHILDREN2 | op::FILTERED_LIST | op::LIST_WITH_DATA => {
+                WatchKind::Children
+            }
+            _ => WatchKind::Data,
+        };
+
+        // A long listing that fails at a child's ACL may have set its watch. A new
+        // connection removes that doubt.
+        self.conn.should_close |= watch && err == code::NO_AUTH && keeper::is_op(code);
+        let was_missing = err == code::NO_NODE;
+        if watch && (err == code::OK || code == op::EXISTS && was_missing) {
+            let cursor = WatchCursor {
+                next_event: next_event_index(tree, watch_kind, path, zxid),
+                was_missing,
+            };
+            self.watches.insert((watch_kind, false, path.to_vec()), cursor);
+        }
+        if err == code::OK {
+            self.remember_from_reply(code, path, &reply[4..]);
+        }
+    }
+
+    fn add_persistent_watch(&mut self, path: &[u8], is_recursive: bool, zxid: u64, tree: &Model) {
+        let kinds = if is_recursive {
+            &[WatchKind::Recursive][..]
+        } else {
+            &[WatchKind::Data, WatchKind::Children]
+        };
+        for &watch_kind in kinds {
+            let cursor = WatchCursor {
+                next_event: next_event_index(tree, watch_kind, path, zxid),
+                was_missing: false,
+            };
+            self.watches.insert((watch_kind, true, path.to_vec()), cursor);
+        }
     }
 
     fn remember_znode(&mut self, path: &[u8], version: i32) {
@@ -507,6 +557,11 @@ const WATCH_LISTS: [(WatchKind, bool, bool); 5] = [
     (WatchKind::Data, true, false),
     (WatchKind::Recursive, true, false),
 ];
+
+/// The position of the first event after `zxid` in the list that `Model::events` returns.
+fn next_event_index(tree: &Model, watch_kind: WatchKind, path: &[u8], zxid: u64) -> usize {
+    tree.events(watch_kind, path).partition_point(|event| event.zxid <= zxid)
+}
 
 impl ProtocolClient for ZkClient {
     fn conn(&mut self) -> &mut ClientConn {

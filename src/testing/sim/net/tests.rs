@@ -109,9 +109,11 @@ fn close_follows_the_last_byte() {
     net.for_node(NodeId(1)).close(client_conn);
     let events = run(&mut net, Nanos::MAX);
     assert_eq!(received_bytes(&events), [1, 2, 3]);
-    assert!(
-        matches!(events.last(), Some((NodeId(2), OwnedNetEvent::Closed { conn, reason: CloseReason::Closed })) if *conn == server_conn)
-    );
+    assert!(matches!(
+        events.last(),
+        Some((NodeId(2), OwnedNetEvent::Closed { conn, reason: CloseReason::Closed }))
+            if *conn == server_conn
+    ));
 }
 
 #[test]

@@ -94,8 +94,10 @@ impl ServiceHost {
         let body = json!({
             "ID": id, "Name": name, "Port": port,
             "Checks": [
-                { "CheckID": ttl_check_id(id), "TTL": format!("{}ms", ttl.as_millis()), "Status": "passing" },
-                { "CheckID": tcp_check, "TCP": format!("localhost:{port}"), "Interval": "1s", "Status": "passing" }
+                { "CheckID": ttl_check_id(id), "TTL": format!("{}ms", ttl.as_millis()),
+                  "Status": "passing" },
+                { "CheckID": tcp_check, "TCP": format!("localhost:{port}"), "Interval": "1s",
+                  "Status": "passing" }
             ]
         });
         (
