@@ -5,7 +5,7 @@ use std::fs::File;
 use std::time::Duration;
 
 use quorate_base::{Rng, work};
-use quorate_calls::RandomClient;
+use quorate_calls::{Dictionary, RandomClient};
 use quorate_harness::fixture::{CATALOG_REQUESTS, MEMORY_BYTES, consul_put};
 use quorate_harness::{Event, Node, Protocol, Turn, cpu_time};
 
@@ -62,6 +62,34 @@ impl Meter {
 /// optimized build.
 pub fn nominal_time(amount: usize) -> Duration {
     Duration::from_nanos((amount * 500_000 / work::TURN_BUDGET) as u64)
+}
+
+fn repetitions(call: &Call) -> usize {
+    if call.uses_new_connections { call.repetitions.min(CONNECTIONS_MAX) } else { call.repetitions }
+}
+
+/// The generated requests that the node has not received yet.
+#[derive(Default)]
+struct RequestQueue {
+    events: Vec<Event>,
+    /// The requests that share the current connection.
+    pipelined_bytes: Vec<u8>,
+    queued_bytes: usize,
+}
+
+impl RequestQueue {
+    fn push(&mut self, call: &Call, slot: u32, is_first: bool, mut bytes: Vec<u8>) {
+        if call.is_stalled && (is_first || call.uses_new_connections) {
+            self.events.push(Event::Stall { slot });
+        }
+
+        self.queued_bytes += bytes.len();
+        match (call.uses_new_connections, call.protocol) {
+            (false, _) => self.pipelined_bytes.extend(bytes),
+            (true, Protocol::Dns) => self.events.push(Event::Datagram(bytes.split_off(2))),
+            (true, _) => self.events.push(Event::Bytes { slot, bytes }),
+        }
+    }
 }
 
 pub struct Execution<'a> {
@@ -181,15 +209,9 @@ impl<'a> Execution<'a> {
             .filter(|(slot, _)| self.node.is_open(*slot));
         let (mut slot, mut client) =
             open_client.unwrap_or_else(|| self.connect(protocol, is_anonymous));
-        let mut events = Vec::new();
-        let mut pipelined_bytes = Vec::new();
-        let mut queued_bytes = 0;
-        let repetitions = if call.uses_new_connections {
-            call.repetitions.min(CONNECTIONS_MAX)
-        } else {
-            call.repetitions
-        };
-        let text_bytes: usize = dict.texts.iter().map(Vec::len).sum();
+
+        let mut queue = RequestQueue::default();
+        let repetitions = repetitions(call);
         let mut handshake_bytes = self.cost.received_bytes;
         for index in 0..repetitions {
             if call.uses_new_connections && protocol != Protocol::Dns {
@@ -197,54 +219,21 @@ impl<'a> Execution<'a> {
                 (slot, client) = self.connect(protocol, is_anonymous);
                 handshake_bytes += self.cost.received_bytes - received_before;
             }
-            let mut bytes = Vec::new();
-            let start = cpu_time(libc::CLOCK_THREAD_CPUTIME_ID);
-            let name = client.write_call(
-                &mut Rng::new(call.seed),
-                &dict.advanced(index * dict.width.max(1)),
-                &mut bytes,
-            );
-            // Leave the connection's last request unfinished by dropping its last byte. The etcd
-            // client is exempt: it uses HTTP/2, and leaves each of its streams unfinished by
-            // itself.
-            let is_last_on_connection = call.uses_new_connections || index + 1 == repetitions;
-            if call.is_unfinished && protocol != Protocol::Etcd && is_last_on_connection {
-                bytes.pop();
-            }
-            if index == 0 {
-                self.cost.lacks_permission =
-                    self.node.has_auth && is_anonymous && needs_permission(protocol, &name);
-                self.begin_step(step, name, &bytes);
-            }
-            if call.is_stalled && (index == 0 || call.uses_new_connections) {
-                events.push(Event::Stall { slot });
-            }
-            self.cost.requests += 1;
-            self.cost.sent_bytes += bytes.len();
-            queued_bytes += bytes.len();
-            self.elapsed += match self.meter.is_repeatable {
-                true => Duration::from_nanos(
-                    (10 * bytes.len() + text_bytes + 2000 * dict.width.max(1)) as u64,
-                ),
-                false => cpu_time(libc::CLOCK_THREAD_CPUTIME_ID) - start,
-            };
-            match (call.uses_new_connections, protocol) {
-                (false, _) => pipelined_bytes.extend(bytes),
-                (true, Protocol::Dns) => events.push(Event::Datagram(bytes.split_off(2))),
-                (true, _) => events.push(Event::Bytes { slot, bytes }),
-            }
+
+            let bytes = self.generate_request(step, call, &dict, &mut *client, index);
+            queue.push(call, slot, index == 0, bytes);
+
             // Stop generating requests early enough to leave half of `TIME_BUDGET` for the node.
             let is_last = index + 1 == repetitions
                 || self.elapsed > time_budget(self.cost.peak_bytes) - TIME_BUDGET / 2;
-            if is_last || queued_bytes >= QUEUE_BYTES {
-                events.drain(..).for_each(|event| self.play(event));
-                self.send(slot, std::mem::take(&mut pipelined_bytes));
-                queued_bytes = 0;
+            if is_last || queue.queued_bytes >= QUEUE_BYTES {
+                self.flush(&mut queue, slot);
             }
             if is_last || self.has_ended || !self.node.is_open(slot) {
                 break;
             }
         }
+
         // An HTTP/1.1 request that waits, an unfinished request or a stalled client blocks the
         // connection, so the next step must open a new one.
         let is_blocked = matches!(protocol, Protocol::Consul | Protocol::Gateway)
@@ -258,6 +247,57 @@ impl<'a> Execution<'a> {
         if !is_blocked {
             self.clients.insert((protocol, is_anonymous), (slot, client));
         }
+    }
+
+    /// Generates one repetition of a call, and counts its cost. The first one begins the step.
+    fn generate_request(
+        &mut self,
+        step: &Step,
+        call: &Call,
+        dict: &Dictionary,
+        client: &mut dyn RandomClient,
+        index: usize,
+    ) -> Vec<u8> {
+        let Call { protocol, is_anonymous, .. } = *call;
+        let mut bytes = Vec::new();
+        let start = cpu_time(libc::CLOCK_THREAD_CPUTIME_ID);
+        let name = client.write_call(
+            &mut Rng::new(call.seed),
+            &dict.advanced(index * dict.width.max(1)),
+            &mut bytes,
+        );
+
+        // Leave the connection's last request unfinished by dropping its last byte. The etcd
+        // client is exempt: it uses HTTP/2, and leaves each of its streams unfinished by
+        // itself.
+        let is_last_on_connection = call.uses_new_connections || index + 1 == repetitions(call);
+        if call.is_unfinished && protocol != Protocol::Etcd && is_last_on_connection {
+            bytes.pop();
+        }
+        if index == 0 {
+            self.cost.lacks_permission =
+                self.node.has_auth && is_anonymous && needs_permission(protocol, &name);
+            self.begin_step(step, name, &bytes);
+        }
+
+        self.cost.requests += 1;
+        self.cost.sent_bytes += bytes.len();
+        self.elapsed += match self.meter.is_repeatable {
+            true => {
+                let text_bytes: usize = dict.texts.iter().map(Vec::len).sum();
+                Duration::from_nanos(
+                    (10 * bytes.len() + text_bytes + 2000 * dict.width.max(1)) as u64,
+                )
+            }
+            false => cpu_time(libc::CLOCK_THREAD_CPUTIME_ID) - start,
+        };
+        bytes
+    }
+
+    fn flush(&mut self, queue: &mut RequestQueue, slot: u32) {
+        queue.events.drain(..).for_each(|event| self.play(event));
+        self.send(slot, std::mem::take(&mut queue.pipelined_bytes));
+        queue.queued_bytes = 0;
     }
 
     /// Opens a connection and completes the protocol's handshake.

@@ -65,6 +65,25 @@ pub struct Outcome {
 }
 
 impl Outcome {
+    fn from_reports(initial_state: InitialState, reports: Vec<Report>) -> Outcome {
+        let mut outcome = Outcome::default();
+        outcome.program.initial_state = initial_state;
+        for report in reports {
+            match report {
+                Report::Started(step, name, sample) => {
+                    outcome.program.steps.push(step);
+                    outcome.costs.push(Cost { name, ..Cost::default() });
+                    outcome.request_samples.push(sample);
+                }
+                Report::Ended(cost) => {
+                    *outcome.costs.last_mut().expect("the step has begun") = cost
+                }
+                Report::Found(finding) => outcome.finding = Some(finding),
+            }
+        }
+        outcome
+    }
+
     fn signature(&self) -> Option<String> {
         Some(format!(
             "{}: {}",
@@ -259,60 +278,14 @@ impl Search<'_> {
     pub fn execute(&mut self, program: &Program, mode: Mode<'_>) -> Outcome {
         let setup = self.setup(program.initial_state);
         let mut node = self.nodes.remove(&setup).unwrap_or_else(|| Node::new(setup));
-        let run_in_child = |reporter: &child::Reporter| {
-            planted::set_enabled(!matches!(mode, Mode::WithoutBug));
-            let file = if let Mode::Record(file) = mode { Some(file) } else { None };
-            let step_timeout = match mode {
-                Mode::Survey(_) => Some(SURVEY_STEP_TIMEOUT),
-                Mode::Measure(time) => Some(time),
-                _ => None,
-            };
-            let meter = Meter { step_timeout, ..self.meter };
-            let mut execution = Execution::new(&mut node, meter, reporter, file);
-            if self.protocol.write_protocol() == Protocol::Consul {
-                execution.fill_catalog();
-            }
-            let steps = program
-                .steps
-                .iter()
-                .map_while(|step| (!execution.has_ended).then(|| (step, execution.step(step))));
-            let last_step = steps.fold(None, |_, step| Some(step));
-            match mode {
-                Mode::Probe(seed) => self.probe(
-                    &mut execution,
-                    program.initial_state,
-                    last_step,
-                    &mut Rng::new(seed),
-                ),
-                Mode::Survey(seed) => {
-                    self.send_survey(&mut execution, program.initial_state, &mut Rng::new(seed))
-                }
-                Mode::Flood(seed) => self.send_flood(&mut execution, &mut Rng::new(seed)),
-                _ => {}
-            }
-            execution
-                .violated_rule
-                .inspect(|rule| reporter.send(&Report::Found(Finding::Exceeded(*rule))));
-        };
+        let run_in_child =
+            |reporter: &child::Reporter| self.run_program(&mut node, program, mode, reporter);
         // SAFETY: the cost search starts no threads.
         let (reports, time) = unsafe { child::run(run_in_child) };
         self.nodes.insert(setup, node);
         self.children_cpu_time += time;
-        let mut outcome = Outcome::default();
-        outcome.program.initial_state = program.initial_state;
-        for report in reports {
-            match report {
-                Report::Started(step, name, sample) => {
-                    outcome.program.steps.push(step);
-                    outcome.costs.push(Cost { name, ..Cost::default() });
-                    outcome.request_samples.push(sample);
-                }
-                Report::Ended(cost) => {
-                    *outcome.costs.last_mut().expect("the step has begun") = cost
-                }
-                Report::Found(finding) => outcome.finding = Some(finding),
-            }
-        }
+        let outcome = Outcome::from_reports(program.initial_state, reports);
+
         // Executions that confirm a finding can result from timing noise. Do not count them, so
         // that they cannot change the course of a repeatable search.
         let is_confirmation = matches!(mode, Mode::Repeat | Mode::WithoutBug | Mode::Record(_));
@@ -324,6 +297,48 @@ impl Search<'_> {
                 FORK_TIME + outcome.costs.iter().map(|cost| cost.elapsed).sum::<Duration>();
         }
         outcome
+    }
+
+    /// The part of an execution that runs in the child process.
+    fn run_program(
+        &self,
+        node: &mut Node,
+        program: &Program,
+        mode: Mode<'_>,
+        reporter: &child::Reporter,
+    ) {
+        planted::set_enabled(!matches!(mode, Mode::WithoutBug));
+        let file = if let Mode::Record(file) = mode { Some(file) } else { None };
+        let step_timeout = match mode {
+            Mode::Survey(_) => Some(SURVEY_STEP_TIMEOUT),
+            Mode::Measure(time) => Some(time),
+            _ => None,
+        };
+        let meter = Meter { step_timeout, ..self.meter };
+        let mut execution = Execution::new(node, meter, reporter, file);
+        if self.protocol.write_protocol() == Protocol::Consul {
+            execution.fill_catalog();
+        }
+
+        let steps = program
+            .steps
+            .iter()
+            .map_while(|step| (!execution.has_ended).then(|| (step, execution.step(step))));
+        let last_step = steps.fold(None, |_, step| Some(step));
+        match mode {
+            Mode::Probe(seed) => {
+                self.probe(&mut execution, program.initial_state, last_step, &mut Rng::new(seed))
+            }
+            Mode::Survey(seed) => {
+                self.send_survey(&mut execution, program.initial_state, &mut Rng::new(seed))
+            }
+            Mode::Flood(seed) => self.send_flood(&mut execution, &mut Rng::new(seed)),
+            _ => {}
+        }
+
+        execution
+            .violated_rule
+            .inspect(|rule| reporter.send(&Report::Found(Finding::Exceeded(*rule))));
     }
 
     fn probe(

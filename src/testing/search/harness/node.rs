@@ -359,7 +359,8 @@ impl Node {
     }
 
     fn is_paused(&self, event: &Event) -> bool {
-        matches!(event, Event::Bytes { slot, .. } if self.ports.paused_conns.get(&self.conn(*slot)) == Some(&true))
+        let Event::Bytes { slot, .. } = event else { return false };
+        self.ports.paused_conns.get(&self.conn(*slot)) == Some(&true)
     }
 
     /// Takes up to about `ROUND_BYTES` of queued input for the next round. Bytes for paused

@@ -114,60 +114,21 @@ impl Client {
         clusters: &mut [SimCluster; 2],
         oracle: &mut Oracle,
     ) -> Result<()> {
-        if let Some((side, conn)) = self.connection {
-            let received_bytes = clusters[side].receive(conn);
-            let mut out = Vec::new();
-            let mut is_open = received_bytes.is_some();
-            for event in self.grpc.receive(&received_bytes.unwrap_or_default(), &mut out)? {
-                is_open &= self
-                    .on_grpc_event(now, event, oracle)
-                    .with_context(|| format!("client {}", self.id))?;
-            }
-            let is_timed_out = |(pending_call, sent_at, _): &(PendingCall, Nanos, _)| {
-                !matches!(pending_call, PendingCall::Watch) && now.since(*sent_at) > TIMEOUT
-            };
-            let has_failed = !is_open || self.pending_call.as_ref().is_some_and(is_timed_out);
-            if has_failed || self.pending_call.is_none() && self.rng.chance(0.001) {
-                clusters[side].close(conn);
-                self.connection = None;
-                self.pending_call = None;
-            }
-        }
+        self.receive(now, clusters, oracle)?;
         if self.pending_call.is_some()
             || now < self.next_call_at
             || self.role == Role::Watcher && !oracle.is_target_open
         {
             return Ok(());
         }
-        let (side, conn) = match self.connection {
-            Some(connection) => connection,
-            None => {
-                let uses_target =
-                    oracle.is_target_open && (self.role == Role::Watcher || self.rng.chance(0.7));
-                let side = if uses_target { TARGET } else { SOURCE };
-                let conn = clusters[side]
-                    .connect(self.rng.between(1, INITIAL_NODES.into()) as u8, Port::Etcd);
-                clusters[side].send(conn, &self.grpc.connect());
-                self.revision = if self.role == Role::Watcher { self.revision } else { 0 };
-                *self.connection.insert((side, conn))
-            }
-        };
+
+        let (side, conn) = self.connection.unwrap_or_else(|| self.connect(clusters, oracle));
         let (pending_call, (path, request)) = match self.role {
             Role::Writer => self.random_kv_call(oracle),
             Role::LeaseHolder => self.random_lease_call(),
-            Role::Watcher => {
-                let start_revision = if self.revision == 0 { 0 } else { self.revision + 1 };
-                let create_request = WatchCreateRequest {
-                    key: vec![0],
-                    range_end: vec![0],
-                    start_revision,
-                    ..Default::default()
-                };
-                let request =
-                    WatchRequest { create: Some(create_request), ..WatchRequest::default() };
-                (PendingCall::Watch, rpc::WATCH.encode(&request))
-            }
+            Role::Watcher => self.watch_call(),
         };
+
         let mut out = Vec::new();
         let stream = self.grpc.start_call(&mut out, path);
         self.grpc.write_message(&mut out, stream, &request, self.role != Role::Watcher);
@@ -175,6 +136,58 @@ impl Client {
         self.pending_call = Some((pending_call, now, Vec::new()));
         self.next_call_at = now.plus(Nanos::from_millis(self.rng.between(1, 40)));
         Ok(())
+    }
+
+    /// Handles the responses. Closes the connection after a failure, and sometimes without one.
+    fn receive(
+        &mut self,
+        now: Nanos,
+        clusters: &mut [SimCluster; 2],
+        oracle: &mut Oracle,
+    ) -> Result<()> {
+        let Some((side, conn)) = self.connection else { return Ok(()) };
+        let received_bytes = clusters[side].receive(conn);
+        let mut out = Vec::new();
+        let mut is_open = received_bytes.is_some();
+        for event in self.grpc.receive(&received_bytes.unwrap_or_default(), &mut out)? {
+            is_open &= self
+                .on_grpc_event(now, event, oracle)
+                .with_context(|| format!("client {}", self.id))?;
+        }
+
+        let is_timed_out = |(pending_call, sent_at, _): &(PendingCall, Nanos, _)| {
+            !matches!(pending_call, PendingCall::Watch) && now.since(*sent_at) > TIMEOUT
+        };
+        let has_failed = !is_open || self.pending_call.as_ref().is_some_and(is_timed_out);
+        if has_failed || self.pending_call.is_none() && self.rng.chance(0.001) {
+            clusters[side].close(conn);
+            self.connection = None;
+            self.pending_call = None;
+        }
+        Ok(())
+    }
+
+    fn connect(&mut self, clusters: &mut [SimCluster; 2], oracle: &Oracle) -> (usize, Conn) {
+        let uses_target =
+            oracle.is_target_open && (self.role == Role::Watcher || self.rng.chance(0.7));
+        let side = if uses_target { TARGET } else { SOURCE };
+        let conn =
+            clusters[side].connect(self.rng.between(1, INITIAL_NODES.into()) as u8, Port::Etcd);
+        clusters[side].send(conn, &self.grpc.connect());
+        self.revision = if self.role == Role::Watcher { self.revision } else { 0 };
+        *self.connection.insert((side, conn))
+    }
+
+    fn watch_call(&self) -> (PendingCall, Request) {
+        let start_revision = if self.revision == 0 { 0 } else { self.revision + 1 };
+        let create_request = WatchCreateRequest {
+            key: vec![0],
+            range_end: vec![0],
+            start_revision,
+            ..Default::default()
+        };
+        let request = WatchRequest { create: Some(create_request), ..WatchRequest::default() };
+        (PendingCall::Watch, rpc::WATCH.encode(&request))
     }
 
     fn next_value(&mut self) -> Vec<u8> {
@@ -258,51 +271,16 @@ impl Client {
                 let Some((pending_call, sent_at, response)) = pending_call.take() else {
                     return Ok(false);
                 };
-                let is_expired = text.contains("lease not found")
-                    || code == 0
-                        && matches!(pending_call, PendingCall::Renew)
-                        && number_in(&response, LeaseKeepAliveResponse::TTL) == 0;
-                if let Some((lease, expires_at)) = self.lease.take_if(|_| is_expired)
-                    && now < expires_at
-                {
-                    bail!(
-                        "lease {lease:x} has ended {} ms early",
-                        expires_at.since(now).as_millis()
-                    );
-                }
-                let revision = header_revision(&response);
-                let expires_at = sent_at.plus(Nanos::from_millis(TTL_S * 1000));
+                self.check_lease_end(now, &pending_call, code, &text, &response)?;
+
                 match pending_call {
-                    PendingCall::Write(value) if code == 0 => {
-                        self.revision = revision;
-                        oracle.on_acknowledged(revision, &value)?;
+                    _ if code == 0 => {
+                        self.on_success(now, pending_call, sent_at, &response, oracle)?
                     }
                     PendingCall::Write(value)
                         if REJECTIONS.iter().any(|rejection| text.contains(rejection)) =>
                     {
                         oracle.on_rejected(value)
-                    }
-                    _ if code != 0 => {}
-                    PendingCall::Read(min_revision) if revision < min_revision => {
-                        bail!(
-                            "a read shows revision {revision}, but {min_revision} was acknowledged \
-                             before it"
-                        );
-                    }
-                    PendingCall::Read(_) => oracle.count("reads served"),
-                    PendingCall::Grant => {
-                        self.lease =
-                            Some((number_in(&response, LeaseGrantResponse::ID), expires_at))
-                    }
-                    PendingCall::Renew => {
-                        oracle.count("renewals acknowledged");
-                        self.lease.iter_mut().for_each(|lease| lease.1 = expires_at);
-                        let pause_ms = if self.id.is_multiple_of(2) {
-                            20
-                        } else {
-                            self.rng.between(1, TTL_S * 900)
-                        };
-                        self.next_call_at = now.plus(Nanos::from_millis(pause_ms));
                     }
                     _ => {}
                 }
@@ -310,6 +288,64 @@ impl Client {
             }
             _ => Ok(true),
         }
+    }
+
+    /// Forgets a lease that a response shows to have ended, and checks that it has lasted its TTL.
+    fn check_lease_end(
+        &mut self,
+        now: Nanos,
+        pending_call: &PendingCall,
+        code: u8,
+        text: &str,
+        response: &[u8],
+    ) -> Result<()> {
+        let is_expired = text.contains("lease not found")
+            || code == 0
+                && matches!(pending_call, PendingCall::Renew)
+                && number_in(response, LeaseKeepAliveResponse::TTL) == 0;
+        if let Some((lease, expires_at)) = self.lease.take_if(|_| is_expired)
+            && now < expires_at
+        {
+            bail!("lease {lease:x} has ended {} ms early", expires_at.since(now).as_millis());
+        }
+        Ok(())
+    }
+
+    fn on_success(
+        &mut self,
+        now: Nanos,
+        pending_call: PendingCall,
+        sent_at: Nanos,
+        response: &[u8],
+        oracle: &mut Oracle,
+    ) -> Result<()> {
+        let revision = header_revision(response);
+        let expires_at = sent_at.plus(Nanos::from_millis(TTL_S * 1000));
+        match pending_call {
+            PendingCall::Write(value) => {
+                self.revision = revision;
+                oracle.on_acknowledged(revision, &value)?;
+            }
+            PendingCall::Read(min_revision) if revision < min_revision => {
+                bail!(
+                    "a read shows revision {revision}, but {min_revision} was acknowledged \
+                             before it"
+                );
+            }
+            PendingCall::Read(_) => oracle.count("reads served"),
+            PendingCall::Grant => {
+                self.lease = Some((number_in(response, LeaseGrantResponse::ID), expires_at))
+            }
+            PendingCall::Renew => {
+                oracle.count("renewals acknowledged");
+                self.lease.iter_mut().for_each(|lease| lease.1 = expires_at);
+                let pause_ms =
+                    if self.id.is_multiple_of(2) { 20 } else { self.rng.between(1, TTL_S * 900) };
+                self.next_call_at = now.plus(Nanos::from_millis(pause_ms));
+            }
+            _ => {}
+        }
+        Ok(())
     }
 
     fn on_events(&mut self, response: &[u8], oracle: &mut Oracle) -> Result<bool> {

@@ -215,10 +215,8 @@ impl Link {
         let mut forwarded_bytes =
             if self.is_grpc { Vec::new() } else { std::mem::take(&mut self.partial_frame) };
         while let Ok(Some(parsed_frame)) = parse_frame(&self.partial_frame) {
-            let has_events = parsed_frame.kind == frame::DATA
-                && matches!(parsed_frame.body.split_first_chunk::<5>(), Some(([_, length @ ..], message))
-if u32::from_be_bytes(*length) as usize == message.len()
-&& fields(message).any(|(field, _)| field == WatchResponse::EVENTS));
+            let has_events =
+                parsed_frame.kind == frame::DATA && is_event_message(parsed_frame.body);
             let frame = self.partial_frame.drain(..frame::HEADER_BYTES + parsed_frame.body.len());
             if !(has_events && std::mem::take(should_drop_event)) {
                 forwarded_bytes.extend(frame);
@@ -228,4 +226,11 @@ if u32::from_be_bytes(*length) as usize == message.len()
             self.inbound.push_back((arrives_at, Some(forwarded_bytes)));
         }
     }
+}
+
+/// Whether the body of a frame is exactly one gRPC message with watch events.
+fn is_event_message(body: &[u8]) -> bool {
+    let Some(([_, length @ ..], message)) = body.split_first_chunk::<5>() else { return false };
+    u32::from_be_bytes(*length) as usize == message.len()
+        && fields(message).any(|(field, _)| field == WatchResponse::EVENTS)
 }

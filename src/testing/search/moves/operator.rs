@@ -145,111 +145,124 @@ impl Operator<'_> {
     fn act(&mut self, action: Action) -> Result<()> {
         match action {
             Action::Switch => self.switch().map(drop),
-            Action::SwitchBesideLockHolder => {
-                let token = self.world.log_in_as_operator()?;
-                let (conn, _) = self.world.send(
-                    SOURCE,
-                    rpc::LEASE_KEEP_ALIVE.encode(&LeaseId { id: 1 }),
-                    &token,
-                    false,
-                );
-                self.world.idle(1100)?;
-                ensure!(!self.switch()?, "the switch ignores a keep-alive stream");
-                self.world.clusters[SOURCE].close(conn);
-                Ok(())
-            }
-            Action::AnyStep => {
-                let wrong_finish = MoveCommand::Finish { detach: self.is_leading() };
-                ensure!(!self.world.execute(wrong_finish)?, "{wrong_finish:?} succeeds");
-                let commands = [
-                    MoveCommand::BACK,
-                    MoveCommand::BACK,
-                    MoveCommand::Rehearse,
-                    MoveCommand::Start { restart: true },
-                ];
-                let command = *self.world.rng.pick(&commands);
-                self.world.execute(command).map(drop)
-            }
-            Action::Restore => {
-                // With enough writes, the revision does not reveal the restore.
-                let write_count = *self.world.rng.pick(&[0, 1, self.keys.len() + 2]);
-                self.replace_disks(self.backup.clone(), write_count)?;
-                self.expect_reaction()?;
-                if self.is_leading() { Ok(()) } else { self.reload() }
-            }
-            Action::ReplaceCluster => {
-                // A mover fences a strange cluster only where it has seen the source.
-                if self.is_rollback_lost {
-                    return Ok(());
-                }
-                let id = self.world.rng.between(10, 1 << 60);
-                self.replace_disks(new_cluster(id.into(), id, false)?.back_up(), 1)?;
-                self.expect_reaction()?;
-                ensure!(
-                    !self.world.execute(MoveCommand::Check)?,
-                    "the check accepts another cluster"
-                );
-                if !self.is_leading() {
-                    return self.reload();
-                }
-                self.replace_disks(self.backup.clone(), 0).and_then(|()| self.expect_reaction())
-            }
-            Action::LockOut => {
-                self.world.idle(2000)?; // The last seal is removed meanwhile.
-                let token = self.world.log_in_as_operator()?;
-                self.world
-                    .call(SOURCE, rpc::AUTH_DISABLE, &EmptyRequest {}, &token)?
-                    .map_err(Error::msg)?;
-                _ = self.world.call(
-                    SOURCE,
-                    rpc::USER_DELETE,
-                    &AuthNameRequest { name: "root".into() },
-                    "",
-                )?;
-                add_root(&mut self.world, "another")?;
-                self.world
-                    .call(SOURCE, rpc::AUTH_ENABLE, &EmptyRequest {}, "")?
-                    .map_err(Error::msg)?;
-                self.expect_reaction()?;
-                self.replace_disks(self.backup.clone(), 0)?;
-                self.world.idle(2500).and_then(|()| self.reload())
-            }
-            Action::RemoveSeal => {
-                let token = self.world.log_in_as_operator()?;
-                _ = self.world.call(SOURCE, rpc::AUTH_DISABLE, &EmptyRequest {}, &token)?;
-                self.expect_reaction()
-            }
-            Action::DisarmAlarms => {
-                let token = self.world.log_in_as_operator()?;
-                for alarm in self
-                    .world
-                    .call(SOURCE, rpc::ALARM, &AlarmRequest::default(), &token)?
-                    .map_err(Error::msg)?
-                    .alarms
-                {
-                    let request = AlarmRequest {
-                        action: AlarmAction::Deactivate.into(),
-                        member_id: alarm.member_id,
-                        alarm: alarm.alarm,
-                    };
-                    self.world.call(SOURCE, rpc::ALARM, &request, &token)?.map_err(Error::msg)?;
-                }
-                if self.is_rollback_lost { self.expect_reaction() } else { Ok(()) }
-            }
+            Action::SwitchBesideLockHolder => self.switch_beside_lock_holder(),
+            Action::AnyStep => self.run_any_step(),
+            Action::Restore => self.restore_source(),
+            Action::ReplaceCluster => self.replace_source(),
+            Action::LockOut => self.lock_out_movers(),
+            Action::RemoveSeal => self.remove_seal(),
+            Action::DisarmAlarms => self.disarm_alarms(),
             Action::AnonymousWrite => self.write_to_source(""),
             Action::WriteWithPassword => self
                 .world
                 .log_in(SOURCE, "root", PASSWORD)
                 .and_then(|token| self.write_to_source(&token)),
-            Action::RestartLeader => {
-                let node =
-                    self.world.clusters[TARGET].leader().context("the target has no leader")?;
-                [true, false].into_iter().try_for_each(|is_down| {
-                    self.world.set_fault(Fault::Kill { side: TARGET, node }, is_down)
-                })?;
-                self.world.idle(3000)
-            }
+            Action::RestartLeader => self.restart_leader(),
         }
+    }
+
+    fn switch_beside_lock_holder(&mut self) -> Result<()> {
+        let token = self.world.log_in_as_operator()?;
+        let (conn, _) = self.world.send(
+            SOURCE,
+            rpc::LEASE_KEEP_ALIVE.encode(&LeaseId { id: 1 }),
+            &token,
+            false,
+        );
+        self.world.idle(1100)?;
+        ensure!(!self.switch()?, "the switch ignores a keep-alive stream");
+        self.world.clusters[SOURCE].close(conn);
+        Ok(())
+    }
+
+    fn run_any_step(&mut self) -> Result<()> {
+        let wrong_finish = MoveCommand::Finish { detach: self.is_leading() };
+        ensure!(!self.world.execute(wrong_finish)?, "{wrong_finish:?} succeeds");
+
+        let commands = [
+            MoveCommand::BACK,
+            MoveCommand::BACK,
+            MoveCommand::Rehearse,
+            MoveCommand::Start { restart: true },
+        ];
+        let command = *self.world.rng.pick(&commands);
+        self.world.execute(command).map(drop)
+    }
+
+    fn restore_source(&mut self) -> Result<()> {
+        // With enough writes, the revision does not reveal the restore.
+        let write_count = *self.world.rng.pick(&[0, 1, self.keys.len() + 2]);
+        self.replace_disks(self.backup.clone(), write_count)?;
+        self.expect_reaction()?;
+        if self.is_leading() { Ok(()) } else { self.reload() }
+    }
+
+    fn replace_source(&mut self) -> Result<()> {
+        // A mover fences a strange cluster only where it has seen the source.
+        if self.is_rollback_lost {
+            return Ok(());
+        }
+
+        let id = self.world.rng.between(10, 1 << 60);
+        self.replace_disks(new_cluster(id.into(), id, false)?.back_up(), 1)?;
+        self.expect_reaction()?;
+        ensure!(!self.world.execute(MoveCommand::Check)?, "the check accepts another cluster");
+        if !self.is_leading() {
+            return self.reload();
+        }
+        self.replace_disks(self.backup.clone(), 0).and_then(|()| self.expect_reaction())
+    }
+
+    fn lock_out_movers(&mut self) -> Result<()> {
+        self.world.idle(2000)?; // The last seal is removed meanwhile.
+        let token = self.world.log_in_as_operator()?;
+        self.world
+            .call(SOURCE, rpc::AUTH_DISABLE, &EmptyRequest {}, &token)?
+            .map_err(Error::msg)?;
+        _ = self.world.call(
+            SOURCE,
+            rpc::USER_DELETE,
+            &AuthNameRequest { name: "root".into() },
+            "",
+        )?;
+
+        add_root(&mut self.world, "another")?;
+        self.world.call(SOURCE, rpc::AUTH_ENABLE, &EmptyRequest {}, "")?.map_err(Error::msg)?;
+        self.expect_reaction()?;
+        self.replace_disks(self.backup.clone(), 0)?;
+        self.world.idle(2500).and_then(|()| self.reload())
+    }
+
+    fn remove_seal(&mut self) -> Result<()> {
+        let token = self.world.log_in_as_operator()?;
+        _ = self.world.call(SOURCE, rpc::AUTH_DISABLE, &EmptyRequest {}, &token)?;
+        self.expect_reaction()
+    }
+
+    fn disarm_alarms(&mut self) -> Result<()> {
+        let token = self.world.log_in_as_operator()?;
+        for alarm in self
+            .world
+            .call(SOURCE, rpc::ALARM, &AlarmRequest::default(), &token)?
+            .map_err(Error::msg)?
+            .alarms
+        {
+            let request = AlarmRequest {
+                action: AlarmAction::Deactivate.into(),
+                member_id: alarm.member_id,
+                alarm: alarm.alarm,
+            };
+            self.world.call(SOURCE, rpc::ALARM, &request, &token)?.map_err(Error::msg)?;
+        }
+        if self.is_rollback_lost { self.expect_reaction() } else { Ok(()) }
+    }
+
+    fn restart_leader(&mut self) -> Result<()> {
+        let node = self.world.clusters[TARGET].leader().context("the target has no leader")?;
+        [true, false].into_iter().try_for_each(|is_down| {
+            self.world.set_fault(Fault::Kill { side: TARGET, node }, is_down)
+        })?;
+        self.world.idle(3000)
     }
 
     fn switch(&mut self) -> Result<bool> {

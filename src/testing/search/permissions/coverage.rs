@@ -79,7 +79,8 @@ impl fmt::Display for Coverage {
                 [format!("{protocol:?}"), format!("{role:?}")].map(|name| name.to_lowercase());
             writeln!(
                 f,
-                "{protocol:9}{role:10}{calls:>10}{sent_calls:10}{accepted:10}{rejected:10}{connections:12}{aborts:10}"
+                "{protocol:9}{role:10}{calls:>10}{sent_calls:10}{accepted:10}{rejected:10}\
+                 {connections:12}{aborts:10}"
             )?;
         }
         let Coverage {

@@ -129,7 +129,11 @@ impl Owner<'_> {
             elections.into_iter().zip(0x7a01..).chain([("vault/hidden", HIDDEN_LEASE)])
         {
             self.etcd("lease/grant", json!({ "ID": lease.to_string(), "TTL": 10_000_000 }))?;
-            let request = json!({ "name": base64(name), "lease": lease.to_string(), "value": base64(secret_of(name)) });
+            let request = json!({
+                "name": base64(name),
+                "lease": lease.to_string(),
+                "value": base64(secret_of(name)),
+            });
             self.etcd("election/campaign", request)?;
         }
         Ok(())
@@ -137,11 +141,24 @@ impl Owner<'_> {
 
     /// Writes a secret to an etcd key, and attaches the key to `lease` unless that is 0.
     pub fn put(&mut self, key: &str, lease: u64) -> Result<()> {
-        let put = json!({ "key": base64(key), "value": base64(secret_of(key)), "lease": lease.to_string() });
+        let put = json!({
+            "key": base64(key),
+            "value": base64(secret_of(key)),
+            "lease": lease.to_string(),
+        });
         self.etcd("kv/put", put).map(drop)
     }
 
     fn set_up_consul(&mut self) -> Result<()> {
+        self.set_up_consul_permissions()?;
+        for key in keys() {
+            self.consul("PUT", &format!("kv/{key}"), secret_of(&key).into())?;
+        }
+        self.set_up_catalog()?;
+        self.set_up_locks_and_queries()
+    }
+
+    fn set_up_consul_permissions(&mut self) -> Result<()> {
         for role in [Role::Guest, Role::Tenant, Role::Workload] {
             let Account { name, secret } = role.account();
             let mut rules = if role == Role::Tenant {
@@ -171,9 +188,10 @@ impl Owner<'_> {
             "acl/role",
             json!({ "Name": PRIVATE_ZONE, "Description": TENANT_SECRET }),
         )?;
-        for key in keys() {
-            self.consul("PUT", &format!("kv/{key}"), secret_of(&key).into())?;
-        }
+        Ok(())
+    }
+
+    fn set_up_catalog(&mut self) -> Result<()> {
         // Reading a service requires permissions on both the service and its node.
         let instances = [
             (PRIVATE_ZONE, PRIVATE_ZONE),
@@ -189,8 +207,15 @@ impl Owner<'_> {
             "catalog/register",
             json!({ "Node": PRIVATE_ZONE, "SkipNodeUpdate": true, "Check": node_check }),
         )?;
-        let service = json!({ "Name": PRIVATE_ZONE, "Tags": [SECRET], "Check": { "TTL": "1000h", "Name": SECRET } });
-        self.consul("PUT", "agent/service/register", service)?;
+        let service = json!({
+            "Name": PRIVATE_ZONE,
+            "Tags": [SECRET],
+            "Check": { "TTL": "1000h", "Name": SECRET },
+        });
+        self.consul("PUT", "agent/service/register", service).map(drop)
+    }
+
+    fn set_up_locks_and_queries(&mut self) -> Result<()> {
         for zone in [PRIVATE_ZONE, READ_ONLY_ZONE] {
             self.lock(zone, &format!("{zone}/lock"), "")?;
             let service = json!({ "Service": PRIVATE_ZONE, "IgnoreCheckIDs": [secret_of(zone)] });
@@ -211,8 +236,19 @@ impl Owner<'_> {
         let secret = secret_of(service);
         let registration = json!({
             "Node": node, "Address": "127.0.0.2", "NodeMeta": { "note": secret_of(node) },
-            "Service": { "Service": service, "Port": port, "Tags": [secret], "Address": format!("{secret}.invalid") },
-            "Check": { "CheckID": service, "Name": service, "ServiceID": service, "Status": "warning", "Output": secret },
+            "Service": {
+                "Service": service,
+                "Port": port,
+                "Tags": [secret],
+                "Address": format!("{secret}.invalid"),
+            },
+            "Check": {
+                "CheckID": service,
+                "Name": service,
+                "ServiceID": service,
+                "Status": "warning",
+                "Output": secret,
+            },
         });
         self.consul("PUT", "catalog/register", registration).map(drop)
     }
@@ -221,7 +257,13 @@ impl Owner<'_> {
     /// session ends.
     pub fn lock(&mut self, node: &str, key: &str, ttl: &str) -> Result<()> {
         let secret = secret_of(node);
-        let session = json!({ "Node": node, "Name": secret, "TTL": ttl, "Behavior": "delete", "NodeChecks": [] });
+        let session = json!({
+            "Node": node,
+            "Name": secret,
+            "TTL": ttl,
+            "Behavior": "delete",
+            "NodeChecks": [],
+        });
         let session = self.consul("PUT", "session/create", session)?;
         let path = format!("kv/{key}?acquire={}", session["ID"].as_str().unwrap_or_default());
         self.consul("PUT", &path, Value::from(secret)).map(drop)

@@ -73,8 +73,8 @@ pub fn etcd(keys: &Keys, headers: &str, revision: u64, rng: &mut Rng) -> Vec<Lis
     for start_revision in start_revisions(revision, rng) {
         let range_end = if rng.chance(0.5) { String::new() } else { format!("{}z", keys.watched) };
         let watch = json!({
-            "key": base64(&keys.watched), "range_end": base64(range_end), "start_revision": start_revision,
-            "prev_kv": rng.chance(0.5),
+            "key": base64(&keys.watched), "range_end": base64(range_end),
+            "start_revision": start_revision, "prev_kv": rng.chance(0.5),
         });
         listeners.push(call("watch", json!({ "create_request": watch })));
     }

@@ -151,7 +151,10 @@ impl<'a, 'b> Loan<'a, 'b> {
     }
 
     fn etcd_range(&self) -> Value {
-        json!({ "key": base64(format!("{}/", self.zone)), "range_end": base64(format!("{}0", self.zone)) })
+        json!({
+            "key": base64(format!("{}/", self.zone)),
+            "range_end": base64(format!("{}0", self.zone)),
+        })
     }
 
     fn grant_etcd_permission(&mut self, kind: &str) -> Result<Value> {
@@ -197,7 +200,10 @@ impl<'a, 'b> Loan<'a, 'b> {
 
     fn consul_policy(&self, access: &str) -> Value {
         let rule = |kind| format!("{kind}_prefix \"{}\" {{ policy = \"{access}\" }}\n", self.zone);
-        json!({ "Name": self.zone, "Rules": (["key", "node", "service", "event"].map(rule).concat()) })
+        json!({
+            "Name": self.zone,
+            "Rules": (["key", "node", "service", "event"].map(rule).concat()),
+        })
     }
 
     fn run_consul(&mut self) -> Result<()> {

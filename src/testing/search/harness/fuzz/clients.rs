@@ -153,6 +153,7 @@ impl Clients {
             connection,
             action == HANDSHAKE || (action, protocol) == (WRAPPED, Protocol::Zk),
         );
+
         let bytes = match (action, protocol) {
             (CLOSE, _) => return self.play(Event::Close { slot }),
             (STALL, _) => return self.play(Event::Stall { slot }),
@@ -167,20 +168,7 @@ impl Clients {
             (AUXILIARY, Protocol::Consul) => return self.server.respond_to_probe(argument, rest),
             (AUXILIARY, Protocol::Dns) => return self.respond_as_recursor(body),
             (RAW | HANDSHAKE, _) => body.into(),
-            (REPEAT, _) => {
-                let count = argument.min(self.repetitions_left);
-                self.repetitions_left -= count;
-                self.sequence += u32::from(count);
-                let build_request = |sequence| {
-                    let body = replace_first(
-                        rest,
-                        COUNTER_PLACEHOLDER,
-                        format!("{sequence:02x}").as_bytes(),
-                    );
-                    frames::frame(protocol, sequence, &body)
-                };
-                Vec::from_iter((sequence..self.sequence).map(build_request)).concat()
-            }
+            (REPEAT, _) => self.repeat_request(protocol, argument, rest),
             (LARGE_WRITE, _) => {
                 let size = (usize::from(argument).pow(2) * 8).min(self.large_bytes_left);
                 self.large_bytes_left -= size;
@@ -203,15 +191,32 @@ impl Clients {
                 )
             }
             (SPLIT, _) => {
-                let mut bytes = frames::frame(protocol, sequence, rest);
-                let second_part = bytes.split_off(bytes.len() * usize::from(argument) / 256);
-                self.play(Event::Bytes { slot, bytes });
-                self.play(Event::Run { millis: 0 });
-                second_part
+                self.send_first_part(slot, frames::frame(protocol, sequence, rest), argument)
             }
             _ => frames::frame(protocol, sequence, body),
         };
         self.play(Event::Bytes { slot, bytes });
+    }
+
+    fn repeat_request(&mut self, protocol: Protocol, count: u8, rest: &[u8]) -> Vec<u8> {
+        let sequence = self.sequence;
+        let count = count.min(self.repetitions_left);
+        self.repetitions_left -= count;
+        self.sequence += u32::from(count);
+        let build_request = |sequence| {
+            let body =
+                replace_first(rest, COUNTER_PLACEHOLDER, format!("{sequence:02x}").as_bytes());
+            frames::frame(protocol, sequence, &body)
+        };
+        Vec::from_iter((sequence..self.sequence).map(build_request)).concat()
+    }
+
+    /// Sends `share` 256ths of a request, and returns the rest.
+    fn send_first_part(&mut self, slot: u32, mut bytes: Vec<u8>, share: u8) -> Vec<u8> {
+        let second_part = bytes.split_off(bytes.len() * usize::from(share) / 256);
+        self.play(Event::Bytes { slot, bytes });
+        self.play(Event::Run { millis: 0 });
+        second_part
     }
 
     /// Acts as the upstream DNS server: sends `response` to the node, prefixed with the id of the

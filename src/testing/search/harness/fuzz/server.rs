@@ -11,7 +11,7 @@ use quorate_doors::consul::datacenters::Datacenters;
 use quorate_doors::probe::{self, Probe, Step};
 use quorate_doors::{Doors, NodeMetrics, NodeState, consul, consul_dns, etcd, native, zk};
 use quorate_pipeline::account::MemoryAccount;
-use quorate_pipeline::edge::{ConnectionLimits, Edge};
+use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::message::EdgeIn;
 use quorate_pipeline::node::CoreStages;
 use quorate_realms::catalog::permissions::{ANONYMOUS, Caller};
@@ -86,51 +86,10 @@ impl Server {
                     doors.etcd = Some(etcd_door(options, core, passwords));
                 }
             }
-            let account = Arc::new(MemoryAccount::new(
-                if options.has(LOW_MEMORY) { 1 << 20 } else { CLIENT_BYTES },
-                1,
-            ));
-            let mut edge_limits = account.edge_limits();
-            let mut limits =
-                ConnectionLimits { connections_max: 256, ..ConnectionLimits::default() };
-            if options.has(SMALL_LIMITS) {
-                edge_limits.writes = 8;
-                edge_limits.reads = 8;
-                edge_limits.keep_alives = 2;
-                limits.output_high_water_bytes = 1024;
-                limits.stall_timeout = Nanos::from_millis(5000);
-            }
-            let mut edge = Edge::new(origin, edge_limits, limits, doors, channels);
-            edge.set_account(account, 0);
-            edge
+            new_edge(options, origin, doors, channels)
         });
-        if options.has(SMALL_LIMITS) {
-            node.core.apply.set_read_budget(4);
-        }
-        if matches!(target, Target::Native | Target::Etcd) && options.has(AUTH_ENABLED) {
-            let role = if options.has(PRIVILEGED) { "root" } else { "a" }.into();
-            let auth_ops = [
-                AuthOp::UserChangePassword { name: USER.into(), hash: PASSWORD_HASH.into() },
-                AuthOp::UserGrant { name: USER.into(), role },
-                AuthOp::Enable { secret: [7; 32] },
-            ];
-            node.commit(RealmId::Kv, &auth_ops.map(|op| (ops::AUTH, op.encode())));
-        }
-        if options.has(LEARNER) {
-            let change = MemberChange::Add {
-                node: NodeId(2),
-                address: "192.0.2.2:7400".into(),
-                is_voter: false,
-            };
-            node.channels.to_order.send(EdgeIn::MemberChange { tag: 0, change });
-            node.play_all([]);
-        }
-        if target == Target::Consul {
-            let bytes = CATALOG_REQUESTS.map(|(path, body)| consul_put(path, body)).concat();
-            let connect =
-                Event::Connect { slot: 0, protocol: Protocol::Consul, is_anonymous: false };
-            node.play_all([connect, Event::Bytes { slot: 0, bytes }]);
-        }
+
+        prepare(&mut node, target, options);
         Server { node, zk_config, stats }
     }
 
@@ -186,6 +145,59 @@ impl Server {
     fn wake(&mut self) {
         self.node.core.last_turns = Default::default();
         self.node.play_all([Event::Run { millis: 100 }]);
+    }
+}
+
+fn new_edge(options: Options, origin: Origin, doors: Doors, channels: EdgeChannels) -> Edge {
+    let account = Arc::new(MemoryAccount::new(
+        if options.has(LOW_MEMORY) { 1 << 20 } else { CLIENT_BYTES },
+        1,
+    ));
+    let mut edge_limits = account.edge_limits();
+    let mut limits = ConnectionLimits { connections_max: 256, ..ConnectionLimits::default() };
+    if options.has(SMALL_LIMITS) {
+        edge_limits.writes = 8;
+        edge_limits.reads = 8;
+        edge_limits.keep_alives = 2;
+        limits.output_high_water_bytes = 1024;
+        limits.stall_timeout = Nanos::from_millis(5000);
+    }
+
+    let mut edge = Edge::new(origin, edge_limits, limits, doors, channels);
+    edge.set_account(account, 0);
+    edge
+}
+
+/// Gives a new node the settings, users, members and records that the options ask for.
+fn prepare(node: &mut Node, target: Target, options: Options) {
+    if options.has(SMALL_LIMITS) {
+        node.core.apply.set_read_budget(4);
+    }
+
+    if matches!(target, Target::Native | Target::Etcd) && options.has(AUTH_ENABLED) {
+        let role = if options.has(PRIVILEGED) { "root" } else { "a" }.into();
+        let auth_ops = [
+            AuthOp::UserChangePassword { name: USER.into(), hash: PASSWORD_HASH.into() },
+            AuthOp::UserGrant { name: USER.into(), role },
+            AuthOp::Enable { secret: [7; 32] },
+        ];
+        node.commit(RealmId::Kv, &auth_ops.map(|op| (ops::AUTH, op.encode())));
+    }
+
+    if options.has(LEARNER) {
+        let change = MemberChange::Add {
+            node: NodeId(2),
+            address: "192.0.2.2:7400".into(),
+            is_voter: false,
+        };
+        node.channels.to_order.send(EdgeIn::MemberChange { tag: 0, change });
+        node.play_all([]);
+    }
+
+    if target == Target::Consul {
+        let bytes = CATALOG_REQUESTS.map(|(path, body)| consul_put(path, body)).concat();
+        let connect = Event::Connect { slot: 0, protocol: Protocol::Consul, is_anonymous: false };
+        node.play_all([connect, Event::Bytes { slot: 0, bytes }]);
     }
 }
 
