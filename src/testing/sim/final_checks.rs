@@ -152,7 +152,7 @@ fn recover_twice(
             [&slots, &slots_after].map(|slots| slots.get(mismatch_position?));
         bail!(
             "21: two recoveries of node {node} differ: {} and {} slots, {slot_before:?} \
-                     and {slot_after:?}",
+             and {slot_after:?}",
             slots.len(),
             slots_after.len()
         );

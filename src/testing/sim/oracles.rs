@@ -255,7 +255,7 @@ impl Oracles {
             if committed_chain != chain {
                 bail!(
                     "2: at {index} node {node_id} commits a batch of epoch {epoch}, \
-                         but one of epoch {committed_epoch} is committed"
+                     but one of epoch {committed_epoch} is committed"
                 );
             }
             return Ok(());
@@ -270,7 +270,7 @@ impl Oracles {
         if !self.proposed_batches.contains(&(index, chain)) {
             bail!(
                 "3: at {index} node {node_id} commits a batch that no leader of epoch {epoch} \
-                     proposed"
+                 proposed"
             );
         }
         self.check_quorum(replica, cluster, index, chain, epoch)?;
@@ -310,7 +310,7 @@ impl Oracles {
             let voter_count = config.voters().count();
             bail!(
                 "8: node {node_id} commits {index} of epoch {epoch}; {copy_count} of \
-                     {voter_count} voters have it on disk"
+                 {voter_count} voters have it on disk"
             );
         }
         Ok(())

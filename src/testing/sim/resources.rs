@@ -61,7 +61,7 @@ pub fn measure(env: &mut Environment, node: NodeId) {
         if resident_bytes > MEMORY_BUDGET + MEMORY_TOLERANCE {
             env.fail(format!(
                 "46: node {node} holds {resident_bytes} bytes, and its budget is \
-                    {MEMORY_BUDGET}"
+                 {MEMORY_BUDGET}"
             ));
         }
     }

@@ -329,7 +329,7 @@ impl Client {
             PendingCall::Read(min_revision) if revision < min_revision => {
                 bail!(
                     "a read shows revision {revision}, but {min_revision} was acknowledged \
-                             before it"
+                     before it"
                 );
             }
             PendingCall::Read(_) => oracle.count("reads served"),

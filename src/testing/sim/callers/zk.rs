@@ -326,13 +326,13 @@ impl ZkClient {
         let Some(outcome) = logged_write else {
             bail!(
                 "5: a write of kind {kind} returned zxid {zxid}, but is not in the log \
-                         there"
+                 there"
             )
         };
         if outcome.reply != reply || zxid <= min_zxid {
             bail!(
                 "12: a write of kind {kind} at zxid {zxid} returned {}, but the model has \
-                         {}; {min_zxid} was seen before it was sent",
+                 {}; {min_zxid} was seen before it was sent",
                 abbreviate_bytes(reply),
                 abbreviate_bytes(&outcome.reply)
             );
@@ -365,7 +365,7 @@ impl ZkClient {
         if expected != reply || zxid < min_zxid {
             bail!(
                 "12: operation {code} of {} returned {} at zxid {zxid}, but the model has \
-                         {}; {min_zxid} was seen before it was sent",
+                 {}; {min_zxid} was seen before it was sent",
                 record.escape_ascii(),
                 abbreviate_bytes(reply),
                 abbreviate_bytes(&expected)

@@ -118,7 +118,7 @@ fn check_extents(node_id: NodeId, root: &Root, disk: &VirtualDisk) -> Result<()>
         let slot = extent.slot;
         bail!(
             "40: node {node_id} counts its checkpoint at {index}, but slot {slot} lacks \
-                     its extent"
+             its extent"
         );
     }
     Ok(())
