@@ -7,7 +7,7 @@ use std::sync::Arc;
 use quorate_base::{Nanos, Origin};
 use quorate_tables::{Command, ENVELOPE_BYTES, PAYLOAD_MAX};
 use quorate_wal::{BATCH_HEADER_BYTES, BATCH_MAX, BatchBuilder};
-use quorate_api::reject;
+use quorate_api::{Realms, reject};
 
 use crate::message::Proposals;
 
@@ -49,24 +49,47 @@ impl Proposal {
             && rest.is_empty()
             && self.first_sequence < u64::MAX - u64::from(self.count)
     }
+
+    /// The sequence number that follows the last command.
+    fn end_sequence(&self) -> u64 {
+        self.first_sequence + u64::from(self.count)
+    }
+
+    /// Removes the commands before `sequence`.
+    fn skip_to(&mut self, sequence: u64) {
+        let skipped_count = (sequence - self.first_sequence) as u32;
+        let mut rest = &self.commands[..];
+        (0..skipped_count).for_each(|_| skip_command(&mut rest));
+
+        self.commands = Arc::new(rest.to_vec());
+        self.first_sequence = sequence;
+        self.count -= skipped_count;
+    }
 }
 
 /// The proposals of local clients that are not yet applied, in order per edge. They are resent to
 /// every new leader.
 #[derive(Debug, Default)]
-pub struct UnappliedProposals(BTreeMap<u8, VecDeque<Proposal>>);
+pub struct UnappliedProposals(BTreeMap<u8, VecDeque<Unapplied>>);
+
+#[derive(Debug)]
+struct Unapplied {
+    proposal: Proposal,
+    /// Whether `expire` has replaced the writes already.
+    is_expired: bool,
+}
 
 impl UnappliedProposals {
     pub fn push(&mut self, proposal: Proposal) {
-        self.0.entry(proposal.origin.edge_id()).or_default().push_back(proposal);
+        let entries = self.0.entry(proposal.origin.edge_id()).or_default();
+        entries.push_back(Unapplied { proposal, is_expired: false });
     }
 
     /// Drops the proposals of `edge_id` that are fully applied, given `up_to`, the sequence number
     /// of that edge's last applied command.
     pub fn on_applied(&mut self, edge_id: u8, up_to: u64) {
         let Some(proposals) = self.0.get_mut(&edge_id) else { return };
-        let is_applied =
-            |proposal: &Proposal| proposal.first_sequence + u64::from(proposal.count) <= up_to + 1;
+        let is_applied = |entry: &Unapplied| entry.proposal.end_sequence() <= up_to + 1;
         while proposals.front().is_some_and(is_applied) {
             proposals.pop_front();
         }
@@ -75,16 +98,17 @@ impl UnappliedProposals {
     /// Replaces the writes that arrived before `cutoff` with entries that have no effect. If a
     /// write is in the log already, it keeps its outcome, because its replacement is then a
     /// duplicate.
-    pub fn expire(&mut self, cutoff: Nanos) {
-        for proposal in
-            self.0.values_mut().flatten().filter(|proposal| proposal.arrived_at < cutoff)
-        {
-            proposal.commands = Arc::new(reject::expire_commands(&proposal.commands));
+    pub fn expire(&mut self, realms: &Realms, cutoff: Nanos) {
+        for Unapplied { proposal, is_expired } in self.0.values_mut().flatten() {
+            if !*is_expired && proposal.arrived_at < cutoff {
+                proposal.commands = Arc::new(realms.expire_commands(&proposal.commands));
+                *is_expired = true;
+            }
         }
     }
 
     pub fn to_vec(&self) -> Vec<Proposal> {
-        self.0.values().flatten().cloned().collect()
+        self.0.values().flatten().map(|entry| entry.proposal.clone()).collect()
     }
 
     pub fn len(&self) -> usize {
@@ -96,6 +120,7 @@ impl UnappliedProposals {
 /// through the queue in sequence, without gaps or duplicates.
 #[derive(Debug, Default)]
 pub struct ProposalQueue {
+    realms: Realms,
     proposals: VecDeque<Proposal>,
     /// The size of the commands in `proposals`.
     bytes: usize,
@@ -106,6 +131,15 @@ pub struct ProposalQueue {
 }
 
 impl ProposalQueue {
+    pub fn new(realms: &Realms) -> ProposalQueue {
+        ProposalQueue { realms: realms.clone(), ..ProposalQueue::default() }
+    }
+
+    /// The realms, which decide what happens to the commands.
+    pub fn realms(&self) -> &Realms {
+        &self.realms
+    }
+
     pub fn len(&self) -> usize {
         self.proposals.len()
     }
@@ -138,22 +172,15 @@ impl ProposalQueue {
     pub fn admit(&mut self, mut proposal: Proposal) {
         let next_sequence =
             self.next_sequence.entry(proposal.origin).or_insert(proposal.first_sequence);
-        let end = proposal.first_sequence + u64::from(proposal.count);
+        let end = proposal.end_sequence();
         if proposal.first_sequence > *next_sequence || end <= *next_sequence {
             // The proposal is a duplicate, or follows a gap in the sequence numbers. A gap means
             // that the link broke, so the origin will resend everything.
             return;
         }
+
         if proposal.first_sequence < *next_sequence {
-            let duplicate_count = (*next_sequence - proposal.first_sequence) as usize;
-            let mut rest = &proposal.commands[..];
-            (0..duplicate_count).for_each(|_| skip_command(&mut rest));
-            proposal = Proposal {
-                first_sequence: *next_sequence,
-                count: proposal.count - duplicate_count as u32,
-                commands: Arc::new(rest.to_vec()),
-                ..proposal
-            };
+            proposal.skip_to(*next_sequence);
         }
         *next_sequence = end;
         self.push(proposal);
@@ -164,19 +191,23 @@ impl ProposalQueue {
     fn push(&mut self, proposal: Proposal) {
         if proposal.commands.len() <= BODY_MAX {
             self.bytes += proposal.commands.len();
-            return self.proposals.push_back(proposal);
+            self.proposals.push_back(proposal);
+            return;
         }
+
+        let commands = Command::decode_all(&proposal.commands);
         for (first_sequence, Command { envelope, payload }) in
-            (proposal.first_sequence..).zip(Command::decode_all(&proposal.commands))
+            (proposal.first_sequence..).zip(commands)
         {
             let mut command = Vec::new();
+            let result =
+                Command::encode(envelope, &mut command, |out| out.extend_from_slice(payload));
             // Reject a single command that is too large. A follower of release 0.3.0 forwards
             // commands without checking their size.
-            if Command::encode(envelope, &mut command, |out| out.extend_from_slice(payload))
-                .is_err()
-            {
+            if result.is_err() {
                 reject::write_too_large(envelope, &mut command);
             }
+
             self.push(Proposal {
                 first_sequence,
                 count: 1,
@@ -201,6 +232,7 @@ impl ProposalQueue {
     ) -> Option<Nanos> {
         let oldest_arrival = self.proposals.front()?.arrived_at;
         let bytes = BATCH_HEADER_BYTES + self.bytes;
+
         let deadline = if should_linger(bytes, in_flight_bytes()) {
             oldest_arrival.plus(linger)
         } else if bytes < BURST_BYTES_MAX && self.shared_batches.count_ones() >= BURST_BATCHES_MIN {
@@ -215,7 +247,7 @@ impl ProposalQueue {
     /// a deletion when the log is full.
     pub fn replace_with_rejections(&mut self) {
         for proposal in &mut self.proposals {
-            if let Some(rejections) = reject::reject_growing_commands(&proposal.commands) {
+            if let Some(rejections) = self.realms.reject_growing_commands(&proposal.commands) {
                 self.bytes = self.bytes + rejections.len() - proposal.commands.len();
                 proposal.commands = Arc::new(rejections);
             }
@@ -223,28 +255,27 @@ impl ProposalQueue {
     }
 
     /// Dequeues the body of the next batch: as many proposals as fit into `max_bytes`, but at least
-    /// one. If `rejects_writes` is true, commands that add data are replaced with rejections.
+    /// one. The queue must not be empty. If `rejects_writes` is true, commands that add data are
+    /// replaced with rejections.
     pub fn take_body(&mut self, max_bytes: usize, rejects_writes: bool) -> BatchBuilder {
-        let mut bytes = 0;
-        let fits = |proposal: &&Proposal| {
-            bytes += proposal.commands.len();
-            bytes <= max_bytes
-        };
-        let count = self.proposals.iter().take_while(fits).count().max(1);
-        let body_bytes = self
-            .proposals
-            .iter()
-            .take(count)
-            .map(|proposal| proposal.commands.len())
-            .sum::<usize>();
+        let mut count = 0;
+        let mut body_bytes = 0;
+        for proposal in &self.proposals {
+            if count > 0 && body_bytes + proposal.commands.len() > max_bytes {
+                break;
+            }
+            count += 1;
+            body_bytes += proposal.commands.len();
+        }
         self.bytes -= body_bytes;
-        let arrival = |index: usize| self.proposals.get(index).map(|proposal| proposal.arrived_at);
-        self.shared_batches =
-            self.shared_batches << 1 | u32::from(arrival(0) != arrival(count - 1));
+
+        let is_shared = self.proposals[0].arrived_at != self.proposals[count - 1].arrived_at;
+        self.shared_batches = self.shared_batches << 1 | u32::from(is_shared);
+
         let mut body = BatchBuilder::with_capacity(BATCH_HEADER_BYTES + body_bytes);
         for proposal in self.proposals.drain(..count) {
             let rejections = rejects_writes
-                .then(|| reject::reject_growing_commands(&proposal.commands))
+                .then(|| self.realms.reject_growing_commands(&proposal.commands))
                 .flatten();
             body.push(rejections.as_deref().unwrap_or(&proposal.commands), proposal.count);
         }
@@ -265,41 +296,38 @@ fn should_linger(bytes: usize, in_flight_bytes: usize) -> bool {
 pub fn split_proposals(input: Proposals, max_bytes: usize, arrived_at: Nanos) -> Vec<Proposal> {
     let Proposals { origin, first_sequence, count, commands } = input;
     if commands.len() <= max_bytes {
-        return vec![Proposal {
-            origin,
-            first_sequence,
-            count,
-            commands: Arc::new(commands),
-            arrived_at,
-        }];
+        let commands = Arc::new(commands);
+        return vec![Proposal { origin, first_sequence, count, commands, arrived_at }];
     }
+
     let mut proposals = Vec::new();
-    let mut next_sequence = first_sequence;
+    let mut first_sequence = first_sequence;
     let mut rest = &commands[..];
     while !rest.is_empty() {
-        // Take commands while they fit, and always at least one.
-        let start = rest;
-        let mut count = 0;
-        while !rest.is_empty() {
-            let mut after_command = rest;
-            skip_command(&mut after_command);
-            if count > 0 && start.len() - after_command.len() > max_bytes {
-                break;
-            }
-            rest = after_command;
-            count += 1;
-        }
-        let commands = Arc::new(start[..start.len() - rest.len()].to_vec());
-        proposals.push(Proposal {
-            origin,
-            first_sequence: next_sequence,
-            count,
-            commands,
-            arrived_at,
-        });
-        next_sequence += u64::from(count);
+        let (count, commands) = take_commands(&mut rest, max_bytes);
+        let commands = Arc::new(commands.to_vec());
+        proposals.push(Proposal { origin, first_sequence, count, commands, arrived_at });
+        first_sequence += u64::from(count);
     }
     proposals
+}
+
+/// Consumes as many commands as fit into `max_bytes`, but at least one. Returns their number and
+/// their bytes.
+fn take_commands<'a>(rest: &mut &'a [u8], max_bytes: usize) -> (u32, &'a [u8]) {
+    let start = *rest;
+    let mut count = 0;
+    while !rest.is_empty() {
+        let mut after_command = *rest;
+        skip_command(&mut after_command);
+        if count > 0 && start.len() - after_command.len() > max_bytes {
+            break;
+        }
+
+        *rest = after_command;
+        count += 1;
+    }
+    (count, &start[..start.len() - rest.len()])
 }
 
 fn skip_command(rest: &mut &[u8]) {
@@ -329,7 +357,7 @@ mod tests {
 
     #[test]
     fn the_size_of_a_batch_limits_its_wait() {
-        let mut queue = ProposalQueue::default();
+        let mut queue = ProposalQueue::new(&quorate_doors::realms());
         for (bytes, deadline) in [(LINGER_BYTES_MAX, None), (100, Some(BATCH_LINGER))] {
             let mut commands = Vec::new();
             Envelope::default().write(&vec![0; bytes], &mut commands);
@@ -342,7 +370,7 @@ mod tests {
 
     #[test]
     fn a_batch_waits_for_the_end_of_a_burst_only_while_there_are_many_writers() {
-        let mut queue = ProposalQueue::default();
+        let mut queue = ProposalQueue::new(&quorate_doors::realms());
         let mut deadline_after = |arrivals: &[u64]| {
             for arrival in arrivals {
                 let mut commands = Vec::new();
@@ -392,6 +420,21 @@ mod tests {
         );
     }
 
+    #[test]
+    fn an_old_proposal_is_encoded_only_once() {
+        let mut commands = Vec::new();
+        Envelope::default().write(&[0], &mut commands);
+        let input = Proposals { count: 1, commands, ..Proposals::default() };
+        let mut unapplied = UnappliedProposals::default();
+        unapplied.push(split_proposals(input, BODY_MAX, Nanos(0)).remove(0));
+
+        let [first, second] = [1, 2].map(|cutoff| {
+            unapplied.expire(&quorate_doors::realms(), Nanos(cutoff));
+            unapplied.to_vec().remove(0).commands
+        });
+        assert!(Arc::ptr_eq(&first, &second));
+    }
+
     fn drain(queue: &mut ProposalQueue) -> u32 {
         std::iter::from_fn(|| {
             (!queue.is_empty()).then(|| queue.take_body(512 << 10, false).count())
@@ -403,7 +446,7 @@ mod tests {
     /// can exceed the size of a batch.
     #[test]
     fn the_leaders_own_commands_are_split() {
-        let mut queue = ProposalQueue::default();
+        let mut queue = ProposalQueue::new(&quorate_doors::realms());
         let mut commands = Vec::new();
         (0..128).for_each(|_| Envelope::default().write(&[1; 32_000], &mut commands));
         queue.push_internal(Nanos(0), 128, commands);
@@ -416,7 +459,7 @@ mod tests {
     fn a_forwarded_command_that_no_batch_can_hold_is_rejected() {
         let mut commands = vec![0; ENVELOPE_BYTES + BATCH_MAX];
         commands[..4].copy_from_slice(&(BATCH_MAX as u32).to_le_bytes());
-        let mut queue = ProposalQueue::default();
+        let mut queue = ProposalQueue::new(&quorate_doors::realms());
         let commands = Arc::new(commands);
         queue.admit(Proposal {
             origin: Origin(1),
