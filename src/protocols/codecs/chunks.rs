@@ -27,6 +27,7 @@ pub fn take_chunk<'a>(input: &mut &'a [u8], len_max: usize) -> Result<Chunk<'a>,
         }
         _ => return error("a chunk does not begin with its length"),
     };
+
     if length == 0 {
         return match httparse::parse_headers(
             &input[header_len..],
@@ -42,9 +43,11 @@ pub fn take_chunk<'a>(input: &mut &'a [u8], len_max: usize) -> Result<Chunk<'a>,
             _ => error("the trailers after the last chunk are invalid"),
         };
     }
+
     if length > len_max as u64 {
         return error("the body is too large");
     }
+
     let end = header_len + length as usize;
     match input.get(end..end + 2) {
         None => Ok(Chunk::Incomplete(end + 2)),

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, VecDeque};
 use super::DecodeError;
 use super::hpack::{self, Decoder};
 use super::http2::{
-    INITIAL_WINDOW, PREFACE, WINDOW_MAX, error, frame, parse_frame, put_frame_header, put_reset,
-    put_settings, put_window_update, setting,
+    Frame, INITIAL_WINDOW, PREFACE, WINDOW_MAX, error, frame, parse_frame, put_frame_header,
+    put_reset, put_settings, put_window_update, setting,
 };
 
 #[derive(Debug)]
@@ -245,12 +245,13 @@ impl GrpcClient {
     ) -> Result<Vec<GrpcEvent>, GrpcError> {
         self.input.extend_from_slice(bytes);
         let input = std::mem::take(&mut self.input);
+
         let mut events = Vec::new();
         let mut rest = &input[..];
         while let Some(frame) = parse_frame(rest)? {
             rest = &rest[frame::HEADER_BYTES + frame.body.len()..];
             let stream = frame.stream;
-            let end_stream = frame.flags & frame::END_STREAM != 0;
+
             match frame.kind {
                 frame::SETTINGS if frame.flags & frame::ACK == 0 => {
                     put_frame_header(out, 0, frame::SETTINGS, frame::ACK, 0);
@@ -270,43 +271,60 @@ impl GrpcClient {
                     events.push(GrpcEvent::Ended(stream, RESET_STATUS, "reset".into()));
                 }
                 frame::GOAWAY => return Err(GrpcError::GoAway(frame.body.to_vec())),
-                frame::HEADERS => {
-                    let mut code = None;
-                    let mut text = String::new();
-                    let on_header = |name: &[u8], value: &[u8]| match name {
-                        b"grpc-status" => {
-                            code =
-                                std::str::from_utf8(value).ok().and_then(|code| code.parse().ok())
-                        }
-                        b"grpc-message" => text = String::from_utf8_lossy(value).into_owned(),
-                        _ => {}
-                    };
-                    self.header_decoder.decode(frame.content()?, on_header)?;
-                    if end_stream && self.calls.remove(&stream).is_some() {
-                        let code = code.ok_or(GrpcError::MissingStatus)?;
-                        events.push(GrpcEvent::Ended(stream, code, text));
-                    }
-                }
-                frame::DATA => {
-                    refill_window(out, 0, &mut self.unacked_bytes, frame.body.len());
-                    let Some(call) = self.calls.get_mut(&stream) else { continue };
-                    refill_window(out, stream, &mut call.unacked_bytes, frame.body.len());
-                    call.input.extend_from_slice(frame.content()?);
-                    while let Some((&[_compressed_flag, length @ ..], body)) =
-                        call.input.split_first_chunk::<5>()
-                    {
-                        let length = u32::from_be_bytes(length) as usize;
-                        let Some(message) = body.get(..length) else { break };
-                        events.push(GrpcEvent::Message(stream, message.to_vec()));
-                        call.input.drain(..5 + length);
-                    }
-                }
+                frame::HEADERS => events.extend(self.on_headers(&frame)?),
+                frame::DATA => self.on_data(&frame, out, &mut events)?,
                 _ => {}
             }
         }
+
         self.input = rest.to_vec();
         self.flush(out);
         Ok(events)
+    }
+
+    /// Returns the end of the call, if these headers are its trailers.
+    fn on_headers(&mut self, frame: &Frame<'_>) -> Result<Option<GrpcEvent>, GrpcError> {
+        let mut code = None;
+        let mut text = String::new();
+        let on_header = |name: &[u8], value: &[u8]| match name {
+            b"grpc-status" => {
+                code = std::str::from_utf8(value).ok().and_then(|code| code.parse().ok())
+            }
+            b"grpc-message" => text = String::from_utf8_lossy(value).into_owned(),
+            _ => {}
+        };
+        self.header_decoder.decode(frame.content()?, on_header)?;
+
+        let end_stream = frame.flags & frame::END_STREAM != 0;
+        if !end_stream || self.calls.remove(&frame.stream).is_none() {
+            return Ok(None);
+        }
+        let code = code.ok_or(GrpcError::MissingStatus)?;
+        Ok(Some(GrpcEvent::Ended(frame.stream, code, text)))
+    }
+
+    /// Adds a frame's data to its call, and an event for each complete message to `events`.
+    fn on_data(
+        &mut self,
+        frame: &Frame<'_>,
+        out: &mut Vec<u8>,
+        events: &mut Vec<GrpcEvent>,
+    ) -> Result<(), GrpcError> {
+        let stream = frame.stream;
+        refill_window(out, 0, &mut self.unacked_bytes, frame.body.len());
+        let Some(call) = self.calls.get_mut(&stream) else { return Ok(()) };
+        refill_window(out, stream, &mut call.unacked_bytes, frame.body.len());
+
+        call.input.extend_from_slice(frame.content()?);
+        while let Some((&[_compressed_flag, length @ ..], body)) =
+            call.input.split_first_chunk::<5>()
+        {
+            let length = u32::from_be_bytes(length) as usize;
+            let Some(message) = body.get(..length) else { break };
+            events.push(GrpcEvent::Message(stream, message.to_vec()));
+            call.input.drain(..5 + length);
+        }
+        Ok(())
     }
 }
 

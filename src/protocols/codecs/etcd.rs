@@ -12,16 +12,36 @@ use crate::schema::{enums, messages};
 enums! {
     EventType { Put = 0 "PUT", Delete = 1 "DELETE" }
     SortOrder { None = 0 "NONE", Ascend = 1 "ASCEND", Descend = 2 "DESCEND" }
-    SortTarget { Key = 0 "KEY", Version = 1 "VERSION", Create = 2 "CREATE", Mod = 3 "MOD", Value = 4 "VALUE" }
-    CompareResult { Equal = 0 "EQUAL", Greater = 1 "GREATER", Less = 2 "LESS", NotEqual = 3 "NOT_EQUAL" }
-    CompareTarget { Version = 0 "VERSION", Create = 1 "CREATE", Mod = 2 "MOD", Value = 3 "VALUE", Lease = 4 "LEASE" }
+    SortTarget {
+        Key = 0 "KEY",
+        Version = 1 "VERSION",
+        Create = 2 "CREATE",
+        Mod = 3 "MOD",
+        Value = 4 "VALUE",
+    }
+    CompareResult {
+        Equal = 0 "EQUAL",
+        Greater = 1 "GREATER",
+        Less = 2 "LESS",
+        NotEqual = 3 "NOT_EQUAL",
+    }
+    CompareTarget {
+        Version = 0 "VERSION",
+        Create = 1 "CREATE",
+        Mod = 2 "MOD",
+        Value = 3 "VALUE",
+        Lease = 4 "LEASE",
+    }
     FilterType { NoPut = 0 "NOPUT", NoDelete = 1 "NODELETE" }
     AlarmAction { Get = 0 "GET", Activate = 1 "ACTIVATE", Deactivate = 2 "DEACTIVATE" }
     AlarmType { None = 0 "NONE", NoSpace = 1 "NOSPACE", Corrupt = 2 "CORRUPT" }
     DowngradeAction { Validate = 0 "VALIDATE", Enable = 1 "ENABLE", Cancel = 2 "CANCEL" }
     PermissionType { Read = 0 "READ", Write = 1 "WRITE", ReadWrite = 2 "READWRITE" }
     ServingStatus {
-        Unknown = 0 "UNKNOWN", Serving = 1 "SERVING", NotServing = 2 "NOT_SERVING", ServiceUnknown = 3 "SERVICE_UNKNOWN",
+        Unknown = 0 "UNKNOWN",
+        Serving = 1 "SERVING",
+        NotServing = 2 "NOT_SERVING",
+        ServiceUnknown = 3 "SERVICE_UNKNOWN",
     }
 }
 
@@ -66,7 +86,12 @@ messages! {
         min_create_revision: as_u64 = 12 as MIN_CREATE_REVISION,
         max_create_revision: as_u64 = 13 as MAX_CREATE_REVISION,
     }
-    RangeResponse { header: ResponseHeader = 1, kvs: [KeyValue] = 2 as KVS, more: bool = 3 as MORE, count: as_u64 = 4 as COUNT }
+    RangeResponse {
+        header: ResponseHeader = 1,
+        kvs: [KeyValue] = 2 as KVS,
+        more: bool = 3 as MORE,
+        count: as_u64 = 4 as COUNT,
+    }
     RangeStreamResponse { range_response: RangeResponse = 1 as RANGE_RESPONSE }
     PutRequest {
         key: bytes = 1 as KEY,
@@ -77,8 +102,16 @@ messages! {
         ignore_lease: bool = 6 as IGNORE_LEASE,
     }
     PutResponse { header: ResponseHeader = 1, prev_kv: KeyValue = 2 as PREV_KV }
-    DeleteRangeRequest { key: bytes = 1 as KEY, range_end: bytes = 2 as RANGE_END, prev_kv: bool = 3 as PREV_KV }
-    DeleteRangeResponse { header: ResponseHeader = 1, deleted: as_u64 = 2 as DELETED, prev_kvs: [KeyValue] = 3 as PREV_KVS }
+    DeleteRangeRequest {
+        key: bytes = 1 as KEY,
+        range_end: bytes = 2 as RANGE_END,
+        prev_kv: bool = 3 as PREV_KV,
+    }
+    DeleteRangeResponse {
+        header: ResponseHeader = 1,
+        deleted: as_u64 = 2 as DELETED,
+        prev_kvs: [KeyValue] = 3 as PREV_KVS,
+    }
     Compare oneof(4, 8) {
         result: (enum CompareResult) = 1 as RESULT,
         target: (enum CompareTarget) = 2 as TARGET,
@@ -104,8 +137,16 @@ messages! {
         delete_range "response_delete_range": DeleteRangeResponse = 3 as DELETE_RANGE,
         txn "response_txn": TxnResponse = 4 as TXN,
     }
-    TxnRequest { compare: [Compare] = 1 as COMPARE, success: [RequestOp] = 2 as SUCCESS, failure: [RequestOp] = 3 as FAILURE }
-    TxnResponse { header: ResponseHeader = 1, succeeded: bool = 2 as SUCCEEDED, responses: [ResponseOp] = 3 as RESPONSES }
+    TxnRequest {
+        compare: [Compare] = 1 as COMPARE,
+        success: [RequestOp] = 2 as SUCCESS,
+        failure: [RequestOp] = 3 as FAILURE,
+    }
+    TxnResponse {
+        header: ResponseHeader = 1,
+        succeeded: bool = 2 as SUCCEEDED,
+        responses: [ResponseOp] = 3 as RESPONSES,
+    }
     CompactionRequest { revision: as_u64 = 1, physical: bool = 2 }
 }
 
@@ -137,7 +178,11 @@ messages! {
         fragment: bool = 7 as FRAGMENT,
         events: [Event] = 11 as EVENTS,
     }
-    Event { kind "type": (enum EventType) = 1 as TYPE, kv: KeyValue = 2 as KV, prev_kv: KeyValue = 3 as PREV_KV }
+    Event {
+        kind "type": (enum EventType) = 1 as TYPE,
+        kv: KeyValue = 2 as KV,
+        prev_kv: KeyValue = 3 as PREV_KV,
+    }
 }
 
 // The Lease service.
@@ -146,9 +191,16 @@ messages! {
     LeaseId { id "ID": as_u64 = 1 as ID }
     LeaseGrantRequest { ttl "TTL": as_u64 = 1 as TTL, id "ID": as_u64 = 2 as ID }
     LeaseGrantResponse {
-        header: ResponseHeader = 1, id "ID": as_u64 = 2 as ID, ttl "TTL": as_u64 = 3 as TTL, error: string = 4,
+        header: ResponseHeader = 1,
+        id "ID": as_u64 = 2 as ID,
+        ttl "TTL": as_u64 = 3 as TTL,
+        error: string = 4,
     }
-    LeaseKeepAliveResponse { header: ResponseHeader = 1, id "ID": as_u64 = 2 as ID, ttl "TTL": int64 = 3 as TTL }
+    LeaseKeepAliveResponse {
+        header: ResponseHeader = 1,
+        id "ID": as_u64 = 2 as ID,
+        ttl "TTL": int64 = 3 as TTL,
+    }
     LeaseTimeToLiveRequest { id "ID": as_u64 = 1 as ID, keys: bool = 2 as KEYS }
     LeaseTimeToLiveResponse {
         header: ResponseHeader = 1,
@@ -212,20 +264,38 @@ messages! {
         downgrade_info "downgradeInfo": DowngradeInfo = 13,
     }
     DowngradeInfo { enabled: bool = 1, target_version "targetVersion": string = 2 }
-    AlarmRequest { action: (enum AlarmAction) = 1, member_id "memberID": uint64 = 2, alarm: (enum AlarmType) = 3 }
+    AlarmRequest {
+        action: (enum AlarmAction) = 1,
+        member_id "memberID": uint64 = 2,
+        alarm: (enum AlarmType) = 3,
+    }
     AlarmMember { member_id "memberID": uint64 = 1, alarm: (enum AlarmType) = 2 }
     AlarmResponse { header: ResponseHeader = 1, alarms: [AlarmMember] = 2 }
     DowngradeRequest { action: (enum DowngradeAction) = 1, version: string = 2 }
     DowngradeResponse { header: ResponseHeader = 1, version: string = 2 }
     HashKvRequest { revision: as_u64 = 1 }
     /// This type also represents a `HashResponse`, which has only the first two fields.
-    HashKvResponse { header: ResponseHeader = 1, hash: uint32 = 2, compact_revision: int64 = 3, hash_revision: as_u64 = 4 }
-    SnapshotResponse { header: ResponseHeader = 1, remaining_bytes: uint64 = 2, blob: bytes = 3, version: string = 4 }
+    HashKvResponse {
+        header: ResponseHeader = 1,
+        hash: uint32 = 2,
+        compact_revision: int64 = 3,
+        hash_revision: as_u64 = 4,
+    }
+    SnapshotResponse {
+        header: ResponseHeader = 1,
+        remaining_bytes: uint64 = 2,
+        blob: bytes = 3,
+        version: string = 4,
+    }
 }
 
 // The Auth service.
 messages! {
-    AuthStatusResponse { header: ResponseHeader = 1, enabled: bool = 2, auth_revision "authRevision": uint64 = 3 }
+    AuthStatusResponse {
+        header: ResponseHeader = 1,
+        enabled: bool = 2,
+        auth_revision "authRevision": uint64 = 3,
+    }
     AuthenticateRequest { name: string = 1, password: string = 2 }
     AuthenticateResponse { header: ResponseHeader = 1, token: string = 2 as TOKEN }
     /// Represents etcd's `AuthUserGetRequest`, `AuthUserDeleteRequest` and `AuthRoleAddRequest`.
@@ -233,10 +303,17 @@ messages! {
     /// Represents etcd's `AuthRoleGetRequest` and `AuthRoleDeleteRequest`.
     AuthRoleRequest { role: string = 1 }
     AuthUserAddRequest {
-        name: string = 1, password: string = 2, options: UserAddOptions = 3, hashed_password "hashedPassword": string = 4,
+        name: string = 1,
+        password: string = 2,
+        options: UserAddOptions = 3,
+        hashed_password "hashedPassword": string = 4,
     }
     UserAddOptions { no_password: bool = 1 }
-    AuthUserChangePasswordRequest { name: string = 1, password: string = 2, hashed_password "hashedPassword": string = 3 }
+    AuthUserChangePasswordRequest {
+        name: string = 1,
+        password: string = 2,
+        hashed_password "hashedPassword": string = 3,
+    }
     AuthUserGrantRoleRequest { user: string = 1, role: string = 2 }
     AuthUserRevokeRoleRequest { name: string = 1, role: string = 2 }
     AuthUserListResponse { header: ResponseHeader = 1, users: [string] = 2 }
@@ -245,7 +322,11 @@ messages! {
     AuthRoleGetResponse { header: ResponseHeader = 1, perm: [Permission] = 2 }
     AuthRoleGrantPermissionRequest { name: string = 1, perm: Permission = 2 }
     AuthRoleRevokePermissionRequest { role: string = 1, key: bytes = 2, range_end: bytes = 3 }
-    Permission { perm_type "permType": (enum PermissionType) = 1, key: bytes = 2, range_end: bytes = 3 }
+    Permission {
+        perm_type "permType": (enum PermissionType) = 1,
+        key: bytes = 2,
+        range_end: bytes = 3,
+    }
 }
 
 // The records of etcd's data file.

@@ -79,6 +79,7 @@ impl Decoder {
                 let adds_to_table = first_byte & 0x40 != 0;
                 let index = take_int(&mut block, if adds_to_table { 6 } else { 4 })
                     .ok_or_else(|| decode_error("malformed index"))?;
+
                 let mut text = std::mem::take(&mut self.scratch);
                 text.clear();
                 match index {
@@ -89,6 +90,7 @@ impl Decoder {
                 let name_len = text.len();
                 take_string(&mut block, &mut text)
                     .ok_or_else(|| decode_error("malformed value"))?;
+
                 decoded_bytes += text.len() + ENTRY_OVERHEAD;
                 on_header(&text[..name_len], &text[name_len..]);
                 match adds_to_table {
@@ -96,6 +98,7 @@ impl Decoder {
                     false => self.scratch = text,
                 }
             }
+
             if decoded_bytes > decoded_max {
                 return Err(decode_error("the headers are too large"));
             }
@@ -246,6 +249,7 @@ fn huffman_decode(input: &[u8], out: &mut Vec<u8>) -> Option<()> {
             bit_buffer |= u64::from(byte) << (56 - bit_count);
             bit_count += 8;
         }
+
         // The Huffman code is canonical, so left-aligned codes increase with their length. The
         // first range that ends above the next 32 bits gives the length of the next code.
         let code = (bit_buffer >> 32) as u32;
@@ -258,6 +262,7 @@ fn huffman_decode(input: &[u8], out: &mut Vec<u8>) -> Option<()> {
             let padding = !(u64::MAX >> bit_count.min(63));
             return (bit_count < 8 && bit_buffer == padding).then_some(());
         };
+
         out.push(
             SYMBOLS[range.first_symbol + ((code - range.first) >> (32 - range.bits)) as usize],
         );

@@ -239,6 +239,7 @@ impl RequestReader {
         if body_len > body_max {
             return ParseResult::Invalid(413, "the request body is too large");
         }
+
         let is_complete = !is_chunked && bytes.len() >= head_len + body_len;
         if !is_complete
             && request.headers.has_token("expect", "100-continue")
@@ -247,6 +248,7 @@ impl RequestReader {
             self.has_sent_continue = true;
             out.extend_from_slice(CONTINUE);
         }
+
         let (end, body) = if is_chunked {
             match self.read_chunks(bytes, head_len, body_max) {
                 Ok(chunked_body) => (chunked_body.parsed_bytes, Cow::Owned(chunked_body.body)),
@@ -257,6 +259,7 @@ impl RequestReader {
         } else {
             return ParseResult::Incomplete(head_len + body_len);
         };
+
         self.has_sent_continue = false;
         *input = &bytes[end..];
         ParseResult::Complete(Request { body, ..request })
@@ -271,6 +274,7 @@ impl RequestReader {
         let new_body =
             || Box::new(ChunkedBody { parsed_bytes: head_len, ..ChunkedBody::default() });
         let chunked_body = self.chunked_body.get_or_insert_with(new_body);
+
         loop {
             let mut rest = &bytes[chunked_body.parsed_bytes..];
             match take_chunk(&mut rest, body_max - chunked_body.body.len()) {

@@ -126,6 +126,7 @@ fn encode_message(
     if remaining_depth == 0 {
         return Err(DecodeError("the request is nested too deeply".into()));
     }
+
     let mut seen_fields = 0u64;
     let mut has_oneof = false;
     for (name, value) in object {
@@ -133,18 +134,21 @@ fn encode_message(
         else {
             continue;
         };
+
         let field = &schema.fields[index];
         if seen_fields & 1 << index != 0 {
             // It appears in snake case and in camel case.
             return Err(DecodeError(format!("duplicate field {name:?}")));
         }
         seen_fields |= 1 << index;
+
         let is_in_oneof = schema.oneof.contains(&field.number) && !value.is_null();
         if is_in_oneof && std::mem::replace(&mut has_oneof, true) {
             return Err(DecodeError(format!(
                 "{name} cannot be set beside another field of the same oneof"
             )));
         }
+
         match value {
             Value::Null => {}
             Value::Array(items) if field.repeated => {
@@ -190,6 +194,7 @@ fn encode_field(
     let value_error = || invalid_value(field, value);
     // Encode default values too, because they matter in repeated fields and oneofs.
     let mut put_number = |number: u64| put_number_always(out, field.number, number);
+
     match field.kind {
         Kind::Signed => {
             let value = unquote(value).ok_or_else(value_error)?;
@@ -282,11 +287,13 @@ fn write_object(schema: &Schema, message: &[u8], out: &mut String) {
         let mut values =
             fields(message).filter(|(number, _)| *number == field.number).map(|entry| entry.1);
         let Some(first) = values.next() else { continue };
+
         out.extend([if out.ends_with('{') { "\"" } else { ",\"" }, field.name, "\":"]);
         if !field.repeated {
             write_value(field.kind, values.last().unwrap_or(first), out);
             continue;
         }
+
         out.push('[');
         let mut write_item = |value: protobuf::Value<'_>| {
             out.push_str(if out.ends_with('[') { "" } else { "," });
@@ -359,7 +366,13 @@ mod tests {
         {
             assert_eq!(convert(schema, &value).parse::<Value>().unwrap(), value);
         }
-        let lenient_input = json!({ "modRevision": -5, "key": "AP9", "target": "SING", "unknown": [1, 2], "value": null });
+        let lenient_input = json!({
+            "modRevision": -5,
+            "key": "AP9",
+            "target": "SING",
+            "unknown": [1, 2],
+            "value": null,
+        });
         assert_eq!(
             convert(Compare::schema(), &lenient_input),
             r#"{"key":"AP8=","mod_revision":"-5"}"#

@@ -6,9 +6,11 @@
 //!
 //! | area | modules |
 //! |---|---|
-//! | HTTP/1.1 | [`http1`] (server side), [`response`] (client side), [`chunks`], [`websocket`], [`gzip`] |
+//! | HTTP/1.1 | [`http1`] (server side), [`response`] (client side), [`chunks`] |
+//! | | [`websocket`], [`gzip`] |
 //! | HTTP/2 and gRPC | [`server`], [`client`], [`http2`] (frames), [`hpack`] (headers) |
-//! | protocol buffers | [`etcd`] (the messages), [`schema`], [`protobuf`] (field by field), [`json`] (the JSON mapping) |
+//! | protocol buffers | [`etcd`] (the messages), [`schema`], [`protobuf`] (field by field) |
+//! | | [`json`] (the JSON mapping) |
 //! | tokens | `jwt`, with the feature of that name |
 
 pub mod chunks;

@@ -77,6 +77,7 @@ impl<'a, const N: usize> Response<'a, N> {
             let text @ [_, ..] = self.header("content-length") else {
                 return Ok(BodyStatus::UntilClose);
             };
+
             let length = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
             let length = length.filter(|&length| length <= body_max);
             let length = length
@@ -87,6 +88,7 @@ impl<'a, const N: usize> Response<'a, N> {
             self.body = Cow::Borrowed(body);
             rest = tail;
         }
+
         *input = rest;
         Ok(BodyStatus::Complete)
     }

@@ -157,7 +157,9 @@ macro_rules! messages {
     ($(
         $(#[$attribute:meta])*
         $Name:ident $(oneof($first:tt, $last:tt))? {
-            $($field:ident $($proto_name:literal)?: $kind:tt = $number:tt $(as $CONSTANT:ident)?),* $(,)?
+            $(
+                $field:ident $($proto_name:literal)?: $kind:tt = $number:tt $(as $CONSTANT:ident)?
+            ),* $(,)?
         }
     )*) => {$(
         $crate::schema::message_struct!([$(#[$attribute])* $Name] {} $($field $number $kind)*);
@@ -196,7 +198,9 @@ macro_rules! messages {
     (@kind bool) => { $crate::schema::Kind::Bool };
     (@kind string) => { $crate::schema::Kind::Text };
     (@kind bytes) => { $crate::schema::Kind::Bytes };
-    (@kind $Message:ident) => { $crate::schema::Kind::Message(<$Message as $crate::schema::HasSchema>::schema) };
+    (@kind $Message:ident) => {
+        $crate::schema::Kind::Message(<$Message as $crate::schema::HasSchema>::schema)
+    };
 }
 
 /// Builds the struct for `messages!`. A macro cannot expand to a single struct field, so this macro
@@ -217,22 +221,40 @@ macro_rules! message_struct {
     (@type uint32 $state:tt) => { $crate::schema::message_struct!(@add (uint32) (u32) $state); };
     (@type bool $state:tt) => { $crate::schema::message_struct!(@add (bool) (bool) $state); };
     (@type string $state:tt) => { $crate::schema::message_struct!(@add (string) (String) $state); };
-    (@type bytes $state:tt) => { $crate::schema::message_struct!(@add (bytes = "vec") (Vec<u8>) $state); };
-    (@type (enum $Enum:ident) $state:tt) => { $crate::schema::message_struct!(@add (enumeration($Enum)) (i32) $state); };
-    (@type (optional as_u64) $state:tt) => { $crate::schema::message_struct!(@add (uint64, optional) (Option<u64>) $state); };
+    (@type bytes $state:tt) => {
+        $crate::schema::message_struct!(@add (bytes = "vec") (Vec<u8>) $state);
+    };
+    (@type (enum $Enum:ident) $state:tt) => {
+        $crate::schema::message_struct!(@add (enumeration($Enum)) (i32) $state);
+    };
+    (@type (optional as_u64) $state:tt) => {
+        $crate::schema::message_struct!(@add (uint64, optional) (Option<u64>) $state);
+    };
     (@type (optional bytes) $state:tt) => {
         $crate::schema::message_struct!(@add (bytes = "vec", optional) (Option<Vec<u8>>) $state);
     };
-    (@type [string] $state:tt) => { $crate::schema::message_struct!(@add (string, repeated) (Vec<String>) $state); };
-    (@type [bytes] $state:tt) => { $crate::schema::message_struct!(@add (bytes = "vec", repeated) (Vec<Vec<u8>>) $state); };
+    (@type [string] $state:tt) => {
+        $crate::schema::message_struct!(@add (string, repeated) (Vec<String>) $state);
+    };
+    (@type [bytes] $state:tt) => {
+        $crate::schema::message_struct!(@add (bytes = "vec", repeated) (Vec<Vec<u8>>) $state);
+    };
     (@type [(enum $Enum:ident)] $state:tt) => {
         $crate::schema::message_struct!(@add (enumeration($Enum), repeated) (Vec<i32>) $state);
     };
-    (@type [$Message:ident] $state:tt) => { $crate::schema::message_struct!(@add (message, repeated) (Vec<$Message>) $state); };
-    (@type $Message:ident $state:tt) => { $crate::schema::message_struct!(@add (message, optional) (Option<$Message>) $state); };
-    (@add ($($options:tt)*) ($($Type:tt)*) ($head:tt { $($done:tt)* } $field:ident $number:tt $($rest:tt)*)) => {
+    (@type [$Message:ident] $state:tt) => {
+        $crate::schema::message_struct!(@add (message, repeated) (Vec<$Message>) $state);
+    };
+    (@type $Message:ident $state:tt) => {
+        $crate::schema::message_struct!(@add (message, optional) (Option<$Message>) $state);
+    };
+    (
+        @add ($($options:tt)*) ($($Type:tt)*)
+        ($head:tt { $($done:tt)* } $field:ident $number:tt $($rest:tt)*)
+    ) => {
         $crate::schema::message_struct!(
-            $head { $($done)* #[prost($($options)*, tag = $number)] pub $field: $($Type)*, } $($rest)*
+            $head { $($done)* #[prost($($options)*, tag = $number)] pub $field: $($Type)*, }
+            $($rest)*
         );
     };
 }

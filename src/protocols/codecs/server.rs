@@ -205,12 +205,14 @@ impl<C> Server<C> {
             if prefix_len < PREFACE.len() {
                 return Ok(Event::Incomplete(PREFACE.len()));
             }
+
             *input = &input[prefix_len..];
             self.has_received_preface = true;
             let streams_setting = (setting::MAX_CONCURRENT_STREAMS, self.streams_max as u32);
             put_settings(out, &[(setting::INITIAL_WINDOW_SIZE, STREAM_WINDOW), streams_setting]);
             put_window_update(out, 0, CONNECTION_WINDOW - INITIAL_WINDOW);
         }
+
         loop {
             let Some(frame) = parse_frame(input)? else {
                 let length = input
@@ -234,6 +236,7 @@ impl<C> Server<C> {
         if self.header_block.is_some() && kind != frame::CONTINUATION {
             return Err(connection_error(error::PROTOCOL_ERROR, "a header block is interrupted"));
         }
+
         match kind {
             frame::HEADERS => {
                 if stream % 2 == 0 {
@@ -242,6 +245,7 @@ impl<C> Server<C> {
                         "client stream ids must be odd",
                     ));
                 }
+
                 let end_stream = flags & frame::END_STREAM != 0;
                 let bytes = frame.content()?;
                 if flags & frame::END_HEADERS != 0 {
@@ -249,25 +253,7 @@ impl<C> Server<C> {
                 }
                 self.header_block = Some(HeaderBlock { stream, end_stream, bytes: bytes.to_vec() });
             }
-            frame::CONTINUATION => {
-                let header_block =
-                    self.header_block.as_mut().filter(|header_block| header_block.stream == stream);
-                let header_block = header_block.ok_or_else(|| {
-                    connection_error(error::PROTOCOL_ERROR, "unexpected CONTINUATION")
-                })?;
-                if header_block.bytes.len() + body.len() > HEADER_BLOCK_MAX {
-                    return Err(connection_error(
-                        error::ENHANCE_YOUR_CALM,
-                        "the headers are too large",
-                    ));
-                }
-                header_block.bytes.extend_from_slice(body);
-                if flags & frame::END_HEADERS != 0 {
-                    let HeaderBlock { stream, end_stream, bytes } =
-                        self.header_block.take().expect("the block was checked above");
-                    return self.on_headers(stream, end_stream, &bytes, out);
-                }
-            }
+            frame::CONTINUATION => return self.on_continuation(frame, out),
             frame::DATA => return self.on_data(frame, out),
             frame::RST_STREAM => {
                 frame.read_u32(0)?;
@@ -288,29 +274,59 @@ impl<C> Server<C> {
                 put_frame_header(out, 8, frame::PING, frame::ACK, 0);
                 out.extend_from_slice(body);
             }
-            frame::WINDOW_UPDATE => {
-                let increment = i64::from(frame.read_u32(0)? & WINDOW_MAX);
-                let send_window = match self.stream_index(stream) {
-                    _ if stream == 0 => {
-                        self.send_window += increment;
-                        self.send_window
-                    }
-                    Some(index) => {
-                        self.streams[index].window_delta += increment;
-                        self.window_delta_max =
-                            self.window_delta_max.max(self.streams[index].window_delta);
-                        self.initial_stream_window + self.streams[index].window_delta
-                    }
-                    None => return Ok(None),
-                };
-                if send_window > i64::from(WINDOW_MAX) {
-                    return Err(WINDOW_OVERFLOW);
-                }
-                return Ok((self.blocked_stream_count > 0).then_some(Event::WindowUpdate));
-            }
+            frame::WINDOW_UPDATE => return self.on_window_update(frame),
             _ => {} // Ignore acknowledgements, PRIORITY, GOAWAY and unknown frame types.
         }
         Ok(None)
+    }
+
+    fn on_continuation<'a, H: HeaderSink>(
+        &mut self,
+        frame: Frame<'a>,
+        out: &mut Vec<u8>,
+    ) -> Result<Option<Event<'a, H>>, ConnectionError> {
+        let Frame { flags, stream, body, .. } = frame;
+        let header_block =
+            self.header_block.as_mut().filter(|header_block| header_block.stream == stream);
+        let header_block = header_block
+            .ok_or_else(|| connection_error(error::PROTOCOL_ERROR, "unexpected CONTINUATION"))?;
+
+        if header_block.bytes.len() + body.len() > HEADER_BLOCK_MAX {
+            return Err(connection_error(error::ENHANCE_YOUR_CALM, "the headers are too large"));
+        }
+        header_block.bytes.extend_from_slice(body);
+        if flags & frame::END_HEADERS == 0 {
+            return Ok(None);
+        }
+
+        let HeaderBlock { stream, end_stream, bytes } =
+            self.header_block.take().expect("the block was checked above");
+        self.on_headers(stream, end_stream, &bytes, out)
+    }
+
+    fn on_window_update<'a, H>(
+        &mut self,
+        frame: Frame<'a>,
+    ) -> Result<Option<Event<'a, H>>, ConnectionError> {
+        let stream = frame.stream;
+        let increment = i64::from(frame.read_u32(0)? & WINDOW_MAX);
+        let send_window = match self.stream_index(stream) {
+            _ if stream == 0 => {
+                self.send_window += increment;
+                self.send_window
+            }
+            Some(index) => {
+                self.streams[index].window_delta += increment;
+                self.window_delta_max = self.window_delta_max.max(self.streams[index].window_delta);
+                self.initial_stream_window + self.streams[index].window_delta
+            }
+            None => return Ok(None),
+        };
+
+        if send_window > i64::from(WINDOW_MAX) {
+            return Err(WINDOW_OVERFLOW);
+        }
+        Ok((self.blocked_stream_count > 0).then_some(Event::WindowUpdate))
     }
 
     fn on_headers<'a, H: HeaderSink>(
@@ -357,6 +373,7 @@ impl<C> Server<C> {
             ));
         }
         self.return_credit(length, out);
+
         let stream = frame.stream;
         let end_stream = frame.flags & frame::END_STREAM != 0;
         if stream == 0 || stream > self.last_stream_id {
@@ -368,12 +385,14 @@ impl<C> Server<C> {
         let bytes = frame
             .content()
             .map_err(|_| connection_error(error::PROTOCOL_ERROR, "padding exceeds the frame"))?;
+
         // The data was in flight when the stream closed.
         let Some(index) = self.stream_index(stream) else { return Ok(None) };
         let state = &mut self.streams[index];
         if std::mem::replace(&mut state.is_half_closed, end_stream) {
             return Err(connection_error(error::STREAM_CLOSED, "DATA after the end of a stream"));
         }
+
         state.pending_credit += length;
         if state.pending_credit > WINDOW_UPDATE_BYTES && !end_stream {
             put_window_update(out, stream, std::mem::take(&mut state.pending_credit) as u32);
@@ -540,10 +559,12 @@ impl<C> Server<C> {
             self.unsent_bytes += state.output.len() - old_len;
             return;
         }
+
         let start = out.len();
         put_frame_header(out, 0, frame::DATA, 0, stream);
         write(out);
         let length = out.len() - start - frame::HEADER_BYTES;
+
         let available_bytes =
             (self.send_window.min(self.initial_stream_window + state.window_delta).max(0) as usize)
                 .min(capacity);
@@ -553,6 +574,7 @@ impl<C> Server<C> {
             state.window_delta -= length as i64;
             return;
         }
+
         state.output.extend_from_slice(&out[start + frame::HEADER_BYTES..]);
         out.truncate(start);
         self.blocked_stream_count += 1;
@@ -628,12 +650,14 @@ impl<C> Server<C> {
             self.send_window -= length as i64;
             state.window_delta -= length as i64;
         }
+
         if state.unsent_bytes() > 0 {
             if state.sent_bytes > state.output.len() / 2 {
                 state.output.drain(..std::mem::take(&mut state.sent_bytes));
             }
             return;
         }
+
         self.meter.invalidate(state);
         state.output = Vec::new();
         state.sent_bytes = 0;

@@ -82,6 +82,7 @@ impl MessageReader {
         let opcode = first_byte & 0xf;
         let is_final = first_byte & FIN != 0;
         let length = usize::from(second_byte & !MASKED);
+
         if first_byte & 0x70 != 0 {
             return protocol_error("reserved bits are set");
         }
@@ -91,6 +92,7 @@ impl MessageReader {
         if opcode >= op::CLOSE && (!is_final || length > CONTROL_MAX) {
             return protocol_error("a control frame is fragmented or exceeds 125 bytes");
         }
+
         let extended_len = if length == 126 { 2 } else { 8 * usize::from(length == 127) };
         let Some((length_bytes, rest)) = rest.split_at_checked(extended_len) else {
             return Ok(Some(ReadResult::Incomplete(2 + extended_len)));
@@ -99,6 +101,7 @@ impl MessageReader {
             0 => length as u64,
             _ => length_bytes.iter().fold(0, |value, byte| value << 8 | u64::from(*byte)),
         };
+
         let buffered_len = self.message.as_ref().map_or(0, Vec::len);
         if length > (message_max - buffered_len) as u64 {
             return Err((close_code::TOO_BIG, "the message is too long"));
@@ -108,9 +111,21 @@ impl MessageReader {
         let Some((body, rest)) = rest.split_at_checked(4 + length) else {
             return Ok(Some(ReadResult::Incomplete(header_len + length)));
         };
+
         let (mask, body) = body.split_at(4);
         let body = body.iter().zip(mask.iter().cycle()).map(|(byte, mask)| byte ^ mask);
         *input = rest;
+
+        self.on_frame(opcode, is_final, body, out)
+    }
+
+    fn on_frame(
+        &mut self,
+        opcode: u8,
+        is_final: bool,
+        body: impl Iterator<Item = u8>,
+        out: &mut Vec<u8>,
+    ) -> Result<Option<ReadResult>, (u16, &'static str)> {
         match (opcode, &mut self.message) {
             (op::TEXT | op::BINARY, None) => self.message = Some(body.collect()),
             (op::CONTINUATION, Some(message)) => message.extend(body),
@@ -124,7 +139,7 @@ impl MessageReader {
                 put_frame(out, op::CLOSE, &status_code);
                 return Ok(Some(ReadResult::Close));
             }
-            _ => return protocol_error("unexpected opcode"),
+            _ => return Err((close_code::PROTOCOL, "unexpected opcode")),
         }
         Ok(if is_final { self.message.take().map(ReadResult::Message) } else { None })
     }

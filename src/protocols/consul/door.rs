@@ -24,15 +24,19 @@
 //! |---|---|
 //! | door | `server`, `consul`; `local`: the registrations of a client agent |
 //! | connections | `session` |
-//! | work shared by an edge | `edge`, `blocking_queries`, `long_response`, `renewals`, `refreshes`, `probes` (health checks) |
+//! | work shared by an edge | `edge`, `blocking_queries`, `long_response`, `renewals` |
+//! | | `refreshes`, `probes` (health checks) |
 //! | route table | `routes` |
-//! | handlers | `kv`, `txn`, `sessions`, `catalog`, `health`, `coordinates`, `events`, `agent`, `operator`, `status` |
-//! | | `acl`, `tokens`, `policies`, `identities`, `auth_methods`, `login`, `claims`, `archive`, `unsupported` |
+//! | handlers | `kv`, `txn`, `sessions`, `catalog`, `health`, `coordinates`, `events`, `agent` |
+//! | | `operator`, `status`, `archive`, `unsupported` |
+//! | | `acl`, `tokens`, `policies`, `identities`, `auth_methods`, `login`, `claims` |
 //! | | `queries`, `execute`, `prepared`, `query_permissions`, `query_templates` |
-//! | support for handlers | `prelude`, `permissions`, `host`, `lists`, `filter_fields`, `definitions` (of checks) |
-//! | | `instance_health` |
-//! | requests and responses | `request`, `context`, `reply`, `ops`, `progress`, `cursor`, `log_tail` |
-//! | basic types | `config`, `datacenters`, `pool`, `secrets`, `inbox`, `error`, `json`, `schema`, `records` |
+//! | support for handlers | `prelude`, `permissions`, `host`, `lists`, `filter_fields` |
+//! | | `definitions` (of checks), `instance_health` |
+//! | requests and responses | `request`, `context`, `reply`, `ops`, `progress`, `cursor` |
+//! | | `log_tail` |
+//! | basic types | `config`, `datacenters`, `pool`, `secrets`, `inbox`, `error`, `json`, `schema` |
+//! | | `records` |
 
 mod acl;
 mod agent;

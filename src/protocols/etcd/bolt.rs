@@ -4,7 +4,8 @@
 //!
 //! ```text
 //! file      pages of equal size; a snapshot ends with the SHA-256 of all preceding bytes
-//! pages     0 and 1 are meta pages, and the newer one is used; then branch, leaf, freelist and free pages in any order
+//! pages     0 and 1 are meta pages, and the newer one is used;
+//!           then branch, leaf, freelist and free pages in any order
 //! database  named buckets, each a B+ tree of pages with ascending keys
 //! ```
 //!

@@ -14,7 +14,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `leader` | on the leader: runs the tasks of the current phase |
-//! | `commands`, `switch`, `capacity`, `report`, `mailbox` | the operator's commands and the status report |
+//! | `commands`, `switch`, `capacity`, `report`, `mailbox` | the operator's commands and reports |
 //! | `load`, `follow`, `feed` | copy etcd's data while etcd is the primary |
 //! | `reverse_replication`, `replay`, `send` | replay this cluster's revisions on etcd |
 //! | `monitor`, `history`, `verification` | notice when etcd differs from what the mover expects |
@@ -121,6 +121,7 @@ impl Mover {
         // command whose outcome has arrived.
         let inbox = self.shared.channels.take_for_mover();
         self.shared.begin_turn(now, wall_ms);
+
         for message in inbox {
             match message {
                 ToMover::Relay { edge_index, request_id, request } => {
@@ -138,6 +139,7 @@ impl Mover {
                 response => self.shared.on_response(response),
             }
         }
+
         let context = &mut Context::from_waker(Waker::noop());
         let deadline = self.shared.poll_until_idle(|| {
             let free_slots = (RELAYS_MAX - self.relays.len()).min(self.queued_relays.len());
@@ -145,6 +147,7 @@ impl Mover {
             self.relays.retain_mut(|relay| relay.as_mut().poll(context).is_pending());
             let _ = self.main_task.as_mut().poll(context); // The main task never completes.
         });
+
         let can_start_relay = !self.queued_relays.is_empty() && self.relays.len() < RELAYS_MAX;
         (
             self.shared.links.borrow_mut().take_requests(),

@@ -46,6 +46,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 pub use local_sessions::LocalSessionMode;
+use quorate_api::door::{
+    ClientInfo, Consumed, Cx, Door, HasDoorId, ListenerSpec, Outcome, ReadResult, RevokedViews,
+    SessionAccess, TlsMode, Usage, WriteHeader,
+};
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos, Origin};
 use quorate_observe::Audit;
@@ -56,14 +60,13 @@ pub use session::Session;
 pub use stats::{EdgeStats, Mode, ServerStats};
 use watches::{WatchKind, Watches};
 pub use wire::{DEFAULT_FRAME_MAX, FRAME_LIMIT};
-use quorate_api::door::{ClientInfo, Consumed, Cx, Door, HasDoorId, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess, TlsMode, Usage, WriteHeader};
 
 pub use crate::realm::acl::IDS_MAX;
+use crate::realm::acl::{self, Scheme, perm};
+use crate::realm::changes::{self, Change};
 use crate::realm::ops::kind;
 use crate::realm::read::event;
-use crate::realm::{Tree, Settings, config, paths};
-use crate::realm::acl::{Scheme, perm, self};
-use crate::realm::changes::{Change, self};
+use crate::realm::{Settings, Tree, config, paths};
 
 /// The listeners for ZooKeeper clients, without and with TLS.
 pub const PLAIN_LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 0 };
@@ -274,6 +277,7 @@ impl Zk {
             }
             _ => return true,
         };
+
         if !std::mem::replace(&mut self.is_notifying, true) {
             let kind = if for_parent { WatchKind::Child } else { WatchKind::Data };
             self.watches.fire(kind, path, &mut self.recipients);
@@ -289,6 +293,7 @@ impl Zk {
                 wire::write_event(&mut self.event, zxid as i64, event_type, path);
             }
         }
+
         // Each recipient needs an ACL check, which counts towards the turn's work budget. Checking
         // one byte of an ACL costs as much as copying 8 bytes.
         let acl_cost = if acl == acl::OPEN { 0 } else { 8 * acl.len() };
@@ -303,6 +308,7 @@ impl Zk {
                 }
             });
         }
+
         self.is_notifying = false;
         true
     }
@@ -481,15 +487,18 @@ impl Door for Zk {
         let zxid = self.observe_reply(bytes);
         let (_, mut changes) = changes::parse(bytes);
         changes.offset = changes.offset.max(self.changes_offset);
+
         loop {
             self.changes_offset = changes.offset;
             let Some(change) = changes.next() else { break };
             if !self.is_notifying && !sessions.has_budget(0) {
                 return false;
             }
+
             if matches!(change, Change::DataChanged { path: config::PATH, .. }) {
                 self.poll_reconfigs(sessions, |_| true);
             }
+
             match change {
                 Change::SessionEnded { session } => {
                     self.disconnect_session(session, "the session has ended", sessions)
@@ -517,6 +526,7 @@ impl Door for Zk {
                 }
             }
         }
+
         self.changes_offset = 0;
         true
     }

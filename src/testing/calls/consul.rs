@@ -35,6 +35,7 @@ impl RandomClient for ConsulClient {
         let route_count = ROUTES.len() as u64;
         let index = rng.below(route_count).min(rng.below(2 * route_count));
         let Route { method, path, .. } = ROUTES[dict.call_index.unwrap_or(index as usize)];
+
         // If no template matches the route, use a random one.
         let fallback_template = rng.pick(TEMPLATES);
         let name = &path["/v1/".len()..];
@@ -42,6 +43,7 @@ impl RandomClient for ConsulClient {
             .iter()
             .find(|template| name.starts_with(template.prefix))
             .unwrap_or(fallback_template);
+
         let mut target = path.to_owned();
         if path.ends_with('/') {
             target += &escape(
@@ -53,12 +55,14 @@ impl RandomClient for ConsulClient {
         {
             target.extend([if index == 0 { "?" } else { "&" }, parameter]);
         }
+
         let has_body = matches!(method, "PUT" | "POST");
         let body = match has_body.then(|| values::random_value(route_template.body, rng, dict)) {
             None => String::new(),
             Some(Value::String(text)) => text,
             Some(json) => json.to_string(),
         };
+
         let mut headers = String::new();
         if !self.account.secret.is_empty() {
             let header = rng.pick(&["X-Consul-Token:", "Authorization: Bearer"]);
@@ -67,6 +71,7 @@ impl RandomClient for ConsulClient {
         if dict.is_compressed {
             headers += "Accept-Encoding: gzip\r\n";
         }
+
         out.extend_from_slice(format_request(method, &target, &headers, &body).as_bytes());
         format!("{method} {path}")
     }

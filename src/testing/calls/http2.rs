@@ -71,6 +71,7 @@ impl RandomClient for FrameClient {
         // round-robin order.
         let stream_count = self.streams_opened.max(1);
         let mut stream = 2 * rng.pick(&[0, stream_count - 1, self.frames_sent % stream_count]) + 1;
+
         match name {
             "RST_STREAM" => put_reset(out, stream, etcd::CANCEL),
             "SETTINGS" => {

@@ -78,6 +78,7 @@ impl RandomClient for NativeClient {
             .and_then(|index| request_kinds().nth(index))
             .unwrap_or_else(|| *rng.pick(&weighted_kinds));
         let request_id = self.next_request_id(kind);
+
         let body = match kind {
             RequestKind::Hello => {
                 Hello { session: dict.number(rng), ttl_ms: 0, last_seen_revision: 0 }
@@ -108,6 +109,7 @@ impl RandomClient for NativeClient {
             }
             RequestKind::Ping => dict.text(rng).to_vec(),
         };
+
         let flags = if request_id.is_multiple_of(2) {
             wire::ARCHIVED | wire::CONFIRMED | wire::PROGRESS
         } else {
@@ -212,7 +214,10 @@ fn random_op(rng: &mut Rng, dict: &Dictionary) -> Op {
             add_node(rng, dict, &mut nodes);
             Op::Txn(Txn { nodes })
         },
-        Op::Grant(_) => Op::Grant(Grant { lease: random_optional(rng, dict), ttl_s: random_number(rng, dict) }),
+        Op::Grant(_) => Op::Grant(Grant {
+            lease: random_optional(rng, dict),
+            ttl_s: random_number(rng, dict),
+        }),
         Op::Revoke { .. } => Op::Revoke { lease: dict.number(rng) },
         Op::Compact { .. } => Op::Compact { revision: random_number(rng, dict) },
     }

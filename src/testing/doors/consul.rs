@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 
+use quorate_api::Member;
 use quorate_base::{ConnId, NodeId};
 use quorate_doors::consul::permissions::AclMode;
 use quorate_doors::consul::secrets::Secrets;
@@ -10,7 +11,6 @@ use quorate_doors::probe::Probe;
 use quorate_doors::{ClusterView, RequestLimits, etcd};
 use quorate_pipeline::message::EdgeOut;
 use serde_json::Value;
-use quorate_api::Member;
 
 use crate::world::World;
 
@@ -140,9 +140,8 @@ fn keys_are_written_and_read() {
     let (mut world, conn) = setup();
     assert_eq!(call(&mut world, conn, "PUT /v1/kv/a?flags=7", "hello").1, "true");
     let (status, body, index) = call(&mut world, conn, "GET /v1/kv/a", "");
-    let entry = format!(
-        r#"[{{"LockIndex":0,"Key":"a","Flags":7,"Value":"aGVsbG8=","CreateIndex":{index},"ModifyIndex":{index}}}]"#
-    );
+    let indexes = format!(r#""CreateIndex":{index},"ModifyIndex":{index}"#);
+    let entry = format!(r#"[{{"LockIndex":0,"Key":"a","Flags":7,"Value":"aGVsbG8=",{indexes}}}]"#);
     assert_eq!((status, body), (200, entry));
     assert_eq!(call(&mut world, conn, "PUT /v1/kv/a?cas=1", "x").1, "false");
     assert_eq!(call(&mut world, conn, "GET /v1/kv/b", "").0, 404);

@@ -122,6 +122,7 @@ impl Predicate {
         let field_type = type_at_path(fields, &path)?;
         let coercion_error =
             || Reason::WrongType { value: value.clone(), selector: selector.clone() };
+
         let condition = match (operator, field_type) {
             (Operator::Equal, FieldType::Text) => Condition::Equal(value.into()),
             (Operator::Equal, FieldType::Integer) => {
@@ -146,6 +147,7 @@ impl Predicate {
                 });
             }
         };
+
         Ok(Predicate { path, fields, condition, is_negated })
     }
 

@@ -75,12 +75,14 @@ impl Parser<'_> {
                     None => return self.syntax_error("\"=\", \"{\" or a label"),
                 }
             };
+
             let label_count = labels.len();
             let value = labels
                 .into_iter()
                 .rev()
                 .fold(value, |value, label| Map::from_iter([(label, value)]).into());
             insert_item(&mut items, name, value, label_count);
+
             self.skip_whitespace()?;
             self.input.consume(",");
         }
@@ -102,6 +104,7 @@ impl Parser<'_> {
         if remaining_depth == 0 {
             return self.syntax_error("less nesting");
         }
+
         let rest = self.input.rest();
         if rest.starts_with('"') {
             return self.parse_string().map(Value::from);
@@ -120,6 +123,7 @@ impl Parser<'_> {
         if self.input.consume("[") {
             return self.parse_list(remaining_depth - 1);
         }
+
         let end = rest
             .find(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '+' | '-' | '.'))
             .unwrap_or(rest.len());
@@ -134,6 +138,7 @@ impl Parser<'_> {
                 "a value: a quoted string, a number, true, false, a list or an object",
             );
         };
+
         self.input.position += end;
         Ok(value)
     }
@@ -242,7 +247,10 @@ mod tests {
             Value::from(parse(rules).unwrap()),
             json!({
                 "node_prefix": {"": {"policy": "read"}}, "service_prefix": {"": {"policy": "read"}},
-                "key": {"app/a": {"policy": "write"}, "app/b": {"policy": "deny", "intentions": "read"}},
+                "key": {
+                    "app/a": {"policy": "write"},
+                    "app/b": {"policy": "deny", "intentions": "read"},
+                },
                 "operator": "read",
             })
         );
@@ -254,7 +262,10 @@ mod tests {
             Value::from(parse(config_file).unwrap()),
             json!({
                 "ports": {"http": 8500, "dns": -1},
-                "service": [{"name": "web"}, {"name": "db", "tags": ["a", "b"], "weight": 0.5, "on": true}],
+                "service": [
+                    {"name": "web"},
+                    {"name": "db", "tags": ["a", "b"], "weight": 0.5, "on": true},
+                ],
                 "note": "two\n  lines\n", "quoted.key": "a \"b\" \u{e9}", "hex": 31,
             })
         );

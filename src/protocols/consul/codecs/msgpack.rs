@@ -68,6 +68,7 @@ impl<'a> Reader<'a> {
         if self.value_count > VALUES_MAX {
             return Err(ParseError::Invalid("a MessagePack value has too many elements"));
         }
+
         let tag = self.read_bytes(1)?[0];
         let length = self.read_length(tag)?;
         Ok(match tag {

@@ -115,6 +115,7 @@ fn put_records(
 ) -> Rcode {
     let Config { domain, datacenter, node_ttl, .. } = config;
     let rtype = question.rtype;
+
     match (&question.lookup, result) {
         (Lookup::Address(ip), _) => {
             let section =
@@ -123,15 +124,7 @@ fn put_records(
         }
         (_, LookupResult::Instances { instances, ttl }) if !instances.is_empty() => {
             if rtype == Rtype::SRV {
-                let mut added_records = BTreeSet::new();
-                for instance in instances {
-                    let Instance { host, address, port, .. } = instance;
-                    if added_records.insert((&host.node, address, port))
-                        && !put_srv(response, instance, *ttl, config)
-                    {
-                        break;
-                    }
-                }
+                put_srv_records(response, instances, *ttl, config);
             } else {
                 put_addresses(response, rtype, instances, *ttl);
             }
@@ -152,11 +145,7 @@ fn put_records(
             let kind =
                 if matches!(result, LookupResult::ReverseNode(_)) { "node" } else { "service" };
             let target = format!("{name}.{kind}.{datacenter}.{domain}");
-            response.add(|response| {
-                response
-                    .put(Answer, Owner::Question, Rtype::PTR, 0, |out| put_name(out, &target))
-                    .map(drop)
-            });
+            put_pointer(response, &target);
             if rtype == Rtype::SOA {
                 put_soa(response, Authority, config, serial);
             }
@@ -167,18 +156,7 @@ fn put_records(
                 put_soa(response, Answer, config, serial);
             }
             for host in hosts.iter().take(SERVERS_MAX) {
-                let server = format!("{}.node.{datacenter}.{domain}", host.node);
-                response.add(|response| {
-                    response.put(section, Owner::Name(domain), Rtype::NS, *node_ttl, |out| {
-                        put_name(out, &server)
-                    })?;
-                    match host.address.parse() {
-                        Ok(ip) => {
-                            response.put_address(Additional, Owner::Name(&server), *node_ttl, ip)
-                        }
-                        Err(_) => Some(()),
-                    }
-                });
+                put_server(response, section, host, config);
             }
         }
         (_, LookupResult::Instances { .. } | LookupResult::NotFound) => {
@@ -187,6 +165,27 @@ fn put_records(
         }
     }
     Rcode::NOERROR
+}
+
+fn put_pointer(response: &mut ResponseBuilder<'_>, target: &str) {
+    response.add(|response| {
+        response.put(Answer, Owner::Question, Rtype::PTR, 0, |out| put_name(out, target)).map(drop)
+    });
+}
+
+/// Adds a server's NS record and its address.
+fn put_server(response: &mut ResponseBuilder<'_>, section: Section, host: &Host, config: &Config) {
+    let Config { domain, datacenter, node_ttl, .. } = config;
+    let server = format!("{}.node.{datacenter}.{domain}", host.node);
+    response.add(|response| {
+        response.put(section, Owner::Name(domain), Rtype::NS, *node_ttl, |out| {
+            put_name(out, &server)
+        })?;
+        match host.address.parse() {
+            Ok(ip) => response.put_address(Additional, Owner::Name(&server), *node_ttl, ip),
+            Err(_) => Some(()),
+        }
+    });
 }
 
 fn put_soa(response: &mut ResponseBuilder<'_>, section: Section, config: &Config, serial: u32) {
@@ -230,6 +229,24 @@ fn put_addresses(
     }
 }
 
+/// Adds one SRV record for each distinct node, address and port, until the response is full.
+fn put_srv_records(
+    response: &mut ResponseBuilder<'_>,
+    instances: &[&Instance],
+    ttl: u32,
+    config: &Config,
+) {
+    let mut added_records = BTreeSet::new();
+    for instance in instances {
+        let Instance { host, address, port, .. } = instance;
+        if added_records.insert((&host.node, address, port))
+            && !put_srv(response, instance, ttl, config)
+        {
+            break;
+        }
+    }
+}
+
 /// Adds an instance's SRV record and the additional records of its target. Returns false if the
 /// response is full.
 fn put_srv(
@@ -251,6 +268,7 @@ fn put_srv(
         Some(_) => format!("{}.node.{datacenter}.{domain}", host.node),
         None => instance.effective_address().into(),
     };
+
     response.add(|response| {
         let write_data = |out: &mut Vec<u8>| {
             [1, *weight, *port]

@@ -5,9 +5,12 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use quorate_api::door::{
+    Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, SessionAccess, StopReason,
+    TlsMode, Usage,
+};
 use quorate_base::ports::{Datagrams, Endpoints, Listener};
 use quorate_base::{ConnId, Identity, Nanos, Rng};
-use quorate_api::door::{Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, SessionAccess, StopReason, TlsMode, Usage};
 
 use super::answer::{
     build_response, cname_target, truncated_response, wants_addresses, with_cname_target,
@@ -20,8 +23,8 @@ use super::remote::{self, RemoteResolver};
 use super::resolver::Resolver;
 use super::session::{LISTENER, Session};
 use super::types::{Config, Lookup, LookupResult};
-use crate::realm::{QUERY_STATE, State};
 use crate::door::ops::read_catalog;
+use crate::realm::{QUERY_STATE, State};
 
 /// The maximum number of datagrams waiting for the catalog. Further datagrams are dropped, and
 /// their clients retry.
@@ -93,6 +96,7 @@ impl Dns {
         if let LookupResult::Instances { instances, .. } = &result {
             cx.spend(instances.len() * quorate_base::work::RECORD_COST / 4);
         }
+
         let config = &self.config;
         let calls = match (&question.lookup, &result, state) {
             (Lookup::Remote(datacenter, lookup), ..) => {
@@ -114,9 +118,11 @@ impl Dns {
             Some(_) => question.fail(),
             None => {}
         }
+
         if config.recursors.is_empty() {
             return Some(build_response(&question, &result, config, serial));
         }
+
         let is_external = matches!(
             (&question.lookup, &result),
             (Lookup::External | Lookup::Reverse(_), LookupResult::NotFound)
@@ -130,6 +136,7 @@ impl Dns {
         if !is_external && alias.is_none() {
             return Some(build_response(&question, &result, config, serial));
         }
+
         let pending = PendingQuery::new(question, destination, alias);
         let outcome = self.recursors.forward(cx, &config.recursors, pending);
         outcome.err().map(|pending| self.failure_response(pending))
@@ -270,6 +277,7 @@ impl Door for Dns {
             let Some((message, tail)) = tail.split_at_checked(length) else {
                 break StopReason::NeedBytes(2 + length);
             };
+
             if !cx.can_admit() {
                 break StopReason::NoPermits;
             }

@@ -190,11 +190,13 @@ impl<'a> ResponseBuilder<'a> {
             is_truncated,
             ..
         } = self;
+
         later_sections.iter().for_each(|records| out.extend_from_slice(records));
         if let Some(options) = &question.edns_record {
             out.extend_from_slice(options);
             record_counts[2] += 1;
         }
+
         let query = question.bytes();
         out[..2].copy_from_slice(&query[..2]);
         out[2] = RESPONSE | query[2] & 1; // Echo the RD (recursion desired) flag.

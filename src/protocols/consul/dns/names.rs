@@ -44,6 +44,7 @@ fn parse_subdomain(labels: &[String], rtype: Rtype, config: &Config) -> Option<L
     } else {
         (&labels[..kind_index], &*labels[kind_index])
     };
+
     let suffix = &labels[kind_index + 1..];
     let datacenter = match suffix {
         [] => &config.datacenter,
@@ -51,10 +52,12 @@ fn parse_subdomain(labels: &[String], rtype: Rtype, config: &Config) -> Option<L
         [name, word] if word == "dc" => name,
         _ => return None,
     };
+
     let is_local = datacenter.eq_ignore_ascii_case(&config.datacenter);
     (is_local || config.datacenters.remote_names().any(|other| other == datacenter))
         .then_some(())?;
     let last_label = prefix.last()?;
+
     // Recognize `_NAME._PROTOCOL`, the form of RFC 2782. The protocol is treated as a tag, except
     // that `_tcp` means no tag.
     let srv_labels = match prefix {

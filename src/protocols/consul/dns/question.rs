@@ -48,11 +48,13 @@ impl Question {
         if header.qr() {
             return Err(InvalidQuery::Ignore);
         }
+
         let (Ok(question), Some((size, edns_record))) =
             (message.sole_question(), parse_edns(&message))
         else {
             return Err(InvalidQuery::Respond(error_header(head, Rcode::FORMERR)));
         };
+
         let rtype = question.qtype();
         let class = question.qclass();
         let name: Name<Vec<u8>> = question.qname().to_name();
@@ -63,6 +65,7 @@ impl Question {
             Opcode::QUERY => names::parse(&name, rtype, config),
             _ => return Err(InvalidQuery::Respond(error_header(head, Rcode::NOTIMP))),
         };
+
         Ok(Question {
             message,
             name,
@@ -96,21 +99,25 @@ fn parse_edns(message: &Message<Vec<u8>>) -> Option<(u16, Option<Vec<u8>>)> {
     const CLIENT_SUBNET_OPTION: [u8; 2] = [0, 8];
     /// The offset of the options in an OPT record.
     const OPTIONS_OFFSET: usize = 11;
+
     let counts = message.header_counts();
     if counts.ancount() > 1 || counts.nscount() > 1 || counts.arcount() > 2 {
         return None;
     }
+
     let mut result = (512, None);
     for record in message.additional().ok()? {
         let record = record.ok()?.into_record::<UnknownRecordData<_>>().ok()??;
         if record.rtype() != Rtype::OPT {
             continue;
         }
+
         let size = record.class().to_int();
         // An empty OPT record (RFC 6891) consists of the root name, type 41, the UDP size, the
         // extended flags and the data length.
         let mut opt_record = vec![0, 0, 41, 0, 0, 0, 0, 0, 0, 0, 0];
         opt_record[3..5].copy_from_slice(&size.to_be_bytes());
+
         let mut rest: &[u8] = record.data().data();
         while !rest.is_empty() {
             let (head, tail) = rest.split_first_chunk::<4>()?;
@@ -128,6 +135,7 @@ fn parse_edns(message: &Message<Vec<u8>>) -> Option<(u16, Option<Vec<u8>>)> {
                 opt_record.extend_from_slice(address);
             }
         }
+
         let length = (opt_record.len() - OPTIONS_OFFSET) as u16;
         opt_record[9..11].copy_from_slice(&length.to_be_bytes());
         if std::mem::replace(&mut result, (size.clamp(512, DATAGRAM_MAX), Some(opt_record)))

@@ -9,9 +9,9 @@ use super::answer::build_response;
 use super::question::Question;
 use super::recursors::Destination;
 use super::types::{Config, Host, Instance, Lookup, LookupResult};
-use crate::realm::State;
 use crate::door::datacenters::{CallHandle, CallPlan};
 use crate::door::prepared::{PreparedQuery, REMOTE_EXECUTE};
+use crate::realm::State;
 
 /// The query parameters of a remote lookup. They limit the number of instances and let any server
 /// respond.
@@ -24,7 +24,12 @@ const PENDING_MAX: usize = 256;
 pub fn lookup_calls(datacenter: &str, lookup: &Lookup, config: &Config) -> Option<CallPlan> {
     let (request_line, body) = match lookup {
         Lookup::Service { name, tag } => {
-            let query = json!({"Service": {"Service": name, "Tags": tag.as_slice(), "OnlyPassing": config.only_passing}});
+            let service = json!({
+                "Service": name,
+                "Tags": tag.as_slice(),
+                "OnlyPassing": config.only_passing,
+            });
+            let query = json!({"Service": service});
             (REMOTE_EXECUTE.into(), query.to_string())
         }
         // A slash in the name could redirect the call to another endpoint.
@@ -37,6 +42,7 @@ pub fn lookup_calls(datacenter: &str, lookup: &Lookup, config: &Config) -> Optio
         }
         _ => return None,
     };
+
     let token = config.token.get();
     let headers = [("X-Consul-Token", &*token)];
     let call = config.datacenters.build_call(
@@ -45,6 +51,7 @@ pub fn lookup_calls(datacenter: &str, lookup: &Lookup, config: &Config) -> Optio
         &headers,
         body.as_bytes(),
     )?;
+
     Some(CallPlan {
         queue: [call].into(),
         is_read_only: true,
@@ -126,6 +133,7 @@ fn response_from_json(question: &Question, json: &Value, config: &Config, serial
     let parse_host = |node: &Value| {
         Host::new(&to_text(&node["Node"]), &to_text(&node["Address"]), &node["Meta"])
     };
+
     let service = to_text(&json["Service"]);
     let parse_instance = |row: &Value| {
         let has_warning = row["Checks"]
@@ -135,15 +143,18 @@ fn response_from_json(question: &Question, json: &Value, config: &Config, serial
             .any(|check| check["Status"] == "warning");
         Instance::new(parse_host(&row["Node"]), &service, &row["Service"], has_warning)
     };
+
     let instances: Vec<Instance> =
         json["Nodes"].as_array().into_iter().flatten().map(parse_instance).collect();
     let ttl = parse_duration_or_zero(&to_text(&json["DNS"]["TTL"]))
         .map_or_else(|_| config.service_ttl(&service), |ttl| (ttl.0 / 1_000_000_000) as u32);
+
     let result = if json["Node"].is_object() {
         LookupResult::Node(parse_host(&json["Node"]))
     } else {
         LookupResult::Instances { instances: instances.iter().collect(), ttl }
     };
+
     let datacenter = match (json["Datacenter"].as_str(), &question.lookup) {
         (Some(name), _) => name.into(),
         (None, Lookup::Remote(name, _)) => name.clone(),

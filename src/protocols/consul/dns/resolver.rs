@@ -6,15 +6,16 @@ use quorate_base::{Nanos, Rng, parse_duration_or_zero};
 use serde_json::Value;
 
 use super::types::{Config, Host, Instance, Lookup, LookupResult};
-use crate::realm::acl::AclKind;
-use crate::realm::records::{Node, Service};
-use crate::realm::rules::{Access, Resource};
-use crate::realm::topics::Topic;
-use crate::realm::{SERVER_SERVICE, State};
 use crate::door::coordinates::Point;
 use crate::door::instance_health::{HealthReader, InstanceHealth};
 use crate::door::prepared::PreparedQuery;
 use crate::door::records::parse_fields;
+use crate::realm::acl::AclKind;
+use crate::realm::permissions::Authorizer;
+use crate::realm::records::{Node, Service};
+use crate::realm::rules::{Access, Resource};
+use crate::realm::topics::Topic;
+use crate::realm::{SERVER_SERVICE, State};
 
 /// The maximum number of cached names.
 const CACHED_NAMES_MAX: usize = 1000;
@@ -67,26 +68,16 @@ impl Resolver {
             Lookup::PreparedQuery(name) => PreparedQuery::find(state, name).ok().flatten(),
             _ => None,
         };
-        let mut caller = config.caller;
-        if let Some(caller) = &mut caller
-            && let secret = prepared_query
-                .as_ref()
-                .and_then(PreparedQuery::token)
-                .map_or_else(|| config.token.get(), String::from)
-            && !secret.is_empty()
-        {
-            let Some(token) = state.grant_id_by_name(AclKind::Token, &secret) else {
-                return LookupResult::NotFound;
-            };
-            caller.token = token;
-        }
-        let Ok(authorizer) = state.authorizer(caller) else { return LookupResult::NotFound };
+        let Some(authorizer) = authorizer(prepared_query.as_ref(), state, config) else {
+            return LookupResult::NotFound;
+        };
         let can_read = |node: &str, service: &str| {
             authorizer.allows(Resource::Node, Access::ToRead, node.as_bytes())
                 && (service.is_empty()
                     || authorizer.allows(Resource::Service, Access::ToRead, service.as_bytes()))
         };
         let is_visible = |instance: &&Instance| can_read(&instance.host.node, &instance.service);
+
         match lookup {
             Lookup::Service { name, tag } => {
                 let has_tag =
@@ -109,19 +100,7 @@ impl Resolver {
                 None => LookupResult::NotFound,
             },
             Lookup::Reverse(address) => {
-                let address = address.to_string();
-                if let Some(node) =
-                    state.node_by_address(&address).filter(|node| can_read(node.name, ""))
-                {
-                    return LookupResult::ReverseNode(node.name.into());
-                }
-                match self
-                    .reverse_lookup(&address, state, now)
-                    .filter(|(node, service)| can_read(node, service))
-                {
-                    Some((_, service)) => LookupResult::ReverseService(service.clone()),
-                    None => LookupResult::NotFound,
-                }
+                self.resolve_address(&address.to_string(), state, now, can_read)
             }
             Lookup::PreparedQuery(name) => {
                 let Some(prepared_query) = prepared_query else { return LookupResult::NotFound };
@@ -135,6 +114,25 @@ impl Resolver {
             | Lookup::NonExistent
             | Lookup::External
             | Lookup::Rejected(_) => LookupResult::NotFound,
+        }
+    }
+
+    /// Finds the node that has this address, or else the service.
+    fn resolve_address(
+        &mut self,
+        address: &str,
+        state: &State,
+        now: Nanos,
+        can_read: impl Fn(&str, &str) -> bool,
+    ) -> LookupResult<'_> {
+        if let Some(node) = state.node_by_address(address).filter(|node| can_read(node.name, "")) {
+            return LookupResult::ReverseNode(node.name.into());
+        }
+
+        let instance = self.reverse_lookup(address, state, now);
+        match instance.filter(|(node, service)| can_read(node, service)) {
+            Some((_, service)) => LookupResult::ReverseService(service.clone()),
+            None => LookupResult::NotFound,
         }
     }
 
@@ -239,6 +237,24 @@ impl Resolver {
         }
         self.by_address.value.get(address)
     }
+}
+
+/// Returns the permissions for a lookup, or `None` if its token is invalid. A prepared query's
+/// token takes precedence over the configured one.
+fn authorizer<'a>(
+    prepared_query: Option<&PreparedQuery<'_>>,
+    state: &'a State,
+    config: &Config,
+) -> Option<Authorizer<'a>> {
+    let mut caller = config.caller;
+    if let Some(caller) = &mut caller {
+        let query_token = prepared_query.and_then(PreparedQuery::token);
+        let secret = query_token.map_or_else(|| config.token.get(), String::from);
+        if !secret.is_empty() {
+            caller.token = state.grant_id_by_name(AclKind::Token, &secret)?;
+        }
+    }
+    state.authorizer(caller).ok()
 }
 
 /// Returns the cached instances of a name, rebuilding them if necessary. `build` also returns how

@@ -1,19 +1,19 @@
 //! `/v1/acl/`: policies, roles and tokens.
 
-use serde_json::{Map, Value, json};
 use quorate_observe::date;
+use serde_json::{Map, Value, json};
 
-use crate::realm::acl::AclKind;
-use crate::realm::fields::FieldReader;
-use crate::realm::ops::OpResult;
-use crate::realm::records::{Grant, Id};
-use crate::realm::{ACL_NOT_FOUND, format_uuid};
 use crate::door::config::AclMode;
 use crate::door::identities::identity_rules;
 use crate::door::policies::compile;
 use crate::door::prelude::*;
 use crate::door::records::{REDACTED, parse_fields, parse_uuid};
 use crate::door::schema::hashed_body;
+use crate::realm::acl::AclKind;
+use crate::realm::fields::FieldReader;
+use crate::realm::ops::OpResult;
+use crate::realm::records::{Grant, Id};
+use crate::realm::{ACL_NOT_FOUND, format_uuid};
 
 pub fn kind_name(kind: AclKind) -> &'static str {
     ["policy", "role", "token"][kind as usize]
@@ -66,6 +66,7 @@ pub fn put_record(
     if kind != AclKind::BindingRule {
         object.text(name_field, if kind == AclKind::Token { secret } else { grant.name });
     }
+
     object.raw_fields(grant.body);
     let mut linked_names = FieldReader(linked_names);
     for (name, ids) in [("Policies", grant.policies), ("Roles", grant.roles)] {
@@ -79,6 +80,7 @@ pub fn put_record(
             put_value(object.field(name), &links.into());
         }
     }
+
     if grant.expires_ms > 0 {
         object.text("ExpirationTime", &date::format(grant.expires_ms));
     }
@@ -104,6 +106,7 @@ pub fn list(
 ) -> ReadResult {
     let kind = route_kind(request);
     ready!(reply.block_on_topic(request, state, Topic::Grants));
+
     let param = |name| request.non_empty_param(name);
     let has_link = |name, ids: &[u8]| {
         param(name).is_none_or(|id| {
@@ -123,12 +126,14 @@ pub fn list(
                 })
             })
     };
+
     let include_secret = context.can_read_secrets();
     let mut records: Vec<_> =
         state.grants(kind).filter(|(_, grant)| matches_filter(grant)).collect();
     if kind != AclKind::Token {
         records.sort_by_key(|(_, grant)| grant.name);
     }
+
     put_list(&mut reply.body, records, |out, (id, grant)| {
         let mut body = String::new();
         if kind == AclKind::Policy {
@@ -209,9 +214,12 @@ fn put_expanded(out: &mut Vec<u8>, context: &Context<'_>, state: &State, token: 
     put_records(out, AclKind::Policy, policies.collect());
     out.extend_from_slice(b",\"ExpandedRoles\":");
     put_records(out, AclKind::Role, roles);
+
     let default_policy = if context.config.acl_mode == AclMode::Allow { "allow" } else { "deny" };
     let extra_fields = json!({
-        "NamespaceDefaultPolicyIDs": null, "NamespaceDefaultRoleIDs": null, "AgentACLDefaultPolicy": default_policy,
+        "NamespaceDefaultPolicyIDs": null,
+        "NamespaceDefaultRoleIDs": null,
+        "AgentACLDefaultPolicy": default_policy,
         "AgentACLDownPolicy": "extend-cache", "ResolvedByAgent": context.local_name(),
     });
     out.push(b',');
@@ -280,9 +288,11 @@ pub fn parse_request(
         }
         Err(error) => return Err(bad_request(format!("{title} decoding failed: {error}"))),
     };
+
     let id_field = if kind == AclKind::Token { "AccessorID" } else { "ID" };
     let body_id = schema::text(&object, id_field).map_err(server_error)?;
     let path = request.key_text();
+
     if path.is_empty() {
         if kind != AclKind::Token && !body_id.is_empty() {
             return Err(bad_request(format!(
@@ -292,6 +302,7 @@ pub fn parse_request(
         }
         return Ok((object, None));
     }
+
     if !body_id.is_empty() && body_id != path {
         let label = if kind == AclKind::Token { "Token Accessor" } else { title };
         return Err(bad_request(format!("{label} ID in URL and payload do not match")));
@@ -347,6 +358,7 @@ pub fn put(request: &Request, context: &Context<'_>, state: &State, ops: &mut Op
         |id| server_error(format!("cannot find {} {}", kind_name(kind), format_uuid(&id)));
     let old_record =
         id.map(|id| state.grant(kind, &id).ok_or_else(|| not_found(id))).transpose()?;
+
     if name.is_empty() {
         return Err(server_error(format!("Invalid {title}: no Name is set")));
     }
@@ -359,6 +371,7 @@ pub fn put(request: &Request, context: &Context<'_>, state: &State, ops: &mut Op
             )));
         }
     }
+
     let (schema, rules, policies) = match kind {
         AclKind::Policy => (
             schema::POLICY,
@@ -370,6 +383,7 @@ pub fn put(request: &Request, context: &Context<'_>, state: &State, ops: &mut Op
             (schema::ROLE, identity_rules(&fields, "role", context.datacenter()), policies)
         }
     };
+
     let mut rules = rules.map_err(server_error)?;
     if !applies_in(&fields, context.datacenter()).map_err(server_error)? {
         rules.clear();
@@ -381,6 +395,7 @@ pub fn put(request: &Request, context: &Context<'_>, state: &State, ops: &mut Op
             "Changing the Rules for the builtin {name} policy is not permitted"
         )));
     }
+
     let body = hashed_body(schema, &fields.clone().into(), &[name.as_bytes(), &policies])
         .map_err(server_error)?;
     let grant = Grant { name, rules: &rules, policies: &policies, body: &body, ..Grant::default() };

@@ -12,14 +12,14 @@ use std::sync::atomic::Ordering;
 
 use quorate_api::Member;
 
-use crate::realm::SERF_CHECK_ID;
-use crate::realm::records::{CRITICAL, Node};
-use crate::realm::tables::TableId;
 use crate::door::config::{AclMode, VERSION};
 use crate::door::prelude::*;
 use crate::door::records::parse_fields;
 use crate::door::request::Via;
 use crate::door::{filter_fields, host};
+use crate::realm::SERF_CHECK_ID;
+use crate::realm::records::{CRITICAL, Node};
+use crate::realm::tables::TableId;
 
 /// The member status codes of Serf, Consul's gossip library.
 const ALIVE: u64 = 1;
@@ -75,6 +75,7 @@ fn put_member(
         address: &address,
         ..Node::default()
     });
+
     let has_left = host::has_left(state, node.name);
     let status = match member.node == context.cluster_view.node_id
         || state.server_timer(node.name).is_some()
@@ -84,6 +85,7 @@ fn put_member(
         false if has_left || registered_node.is_none() => LEFT,
         false => FAILED,
     };
+
     let mut object = ObjectWriter::begin(out);
     object.text(
         "Name",
@@ -91,6 +93,7 @@ fn put_member(
     );
     object.text("Addr", node.address);
     object.number("Port", port.into());
+
     let mut tags = ObjectWriter::begin(object.field("Tags"));
     let build = format!("{VERSION}:");
     let port = port.to_string();
@@ -108,10 +111,12 @@ fn put_member(
         ("vsn_min", "2"),
     ]);
     tags.end();
+
     object.number("Status", status);
-    object.raw_fields(
-        r#""ProtocolMin":1,"ProtocolMax":5,"ProtocolCur":2,"DelegateMin":2,"DelegateMax":5,"DelegateCur":4"#,
-    );
+    object.raw_fields(concat!(
+        r#""ProtocolMin":1,"ProtocolMax":5,"ProtocolCur":2,"DelegateMin":2,"DelegateMax":5,"#,
+        r#""DelegateCur":4"#,
+    ));
     object.end();
 }
 
@@ -127,6 +132,7 @@ pub fn read_self(
         address: &host.address,
         ..Node::default()
     });
+
     let mut object = ObjectWriter::begin(&mut reply.body);
     let mut config = ObjectWriter::begin(object.field("Config"));
     config.text("Datacenter", context.datacenter());
@@ -138,6 +144,7 @@ pub fn read_self(
     config.text("Version", VERSION);
     config.text("BuildDate", "1970-01-01T00:00:01Z");
     config.end();
+
     // `consul debug` fails without this field.
     object.raw("DebugConfig", r#"{"EnableDebug":false}"#);
     object.raw("Coord", r#"{"Vec":[0,0,0,0,0,0,0,0],"Error":1.5,"Adjustment":0,"Height":0.00001}"#);
@@ -147,6 +154,7 @@ pub fn read_self(
         }
         None => put_client_member(object.field("Member"), context, &node, state),
     }
+
     let is_server = !matches!(request.via, Via::Agent(_));
     let is_leader = is_server && context.cluster_view.is_leader();
     object.raw(

@@ -3,13 +3,13 @@
 
 use quorate_base::checksum::hash128;
 
-use crate::realm::acl::AclKind;
-use crate::realm::records::{Grant, Id};
-use crate::realm::{ACL_NOT_FOUND, format_uuid};
 use crate::door::acl::{belongs_to_method, find_record, put_record, respond_with_record};
 use crate::door::claims::{BindingRule, Verifier};
 use crate::door::prelude::*;
 use crate::door::records::{parse_fields, parse_uuid};
+use crate::realm::acl::AclKind;
+use crate::realm::records::{Grant, Id};
+use crate::realm::{ACL_NOT_FOUND, format_uuid};
 
 /// The maximum size in bytes of an auth method or a binding rule. Any client can make a server
 /// parse these records by attempting a login.
@@ -61,6 +61,7 @@ pub fn put_method(request: &Request, _: &Context<'_>, state: &State, ops: &mut O
         name if path.is_empty() || name == path => name,
         _ => return Err(bad_request("AuthMethod Name in URL and payload do not match")),
     };
+
     let is_valid_name = name.len() <= 128 && has_simple_chars(name);
     let ttl_s = schema::parse_duration(schema::get(&object, "MaxTokenTTL"))
         .map(|ttl| ttl.0 / 1_000_000_000);
@@ -78,6 +79,7 @@ pub fn put_method(request: &Request, _: &Context<'_>, state: &State, ops: &mut O
     if !error.is_empty() {
         return Err(server_error(format!("Invalid Auth Method: {error}")));
     }
+
     let body = schema::normalize(schema::AUTH_METHOD, &object).map_err(server_error)?;
     let verb = if find_method(state, name).is_some() { Verb::Set } else { Verb::Cas };
     ops.push(&Op::Grant(
@@ -146,16 +148,19 @@ pub fn put_rule(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops
             (Verb::Set, id)
         }
     };
+
     let name = schema::text(&object, "AuthMethod").map_err(server_error)?;
     let auth_method = find_method(state, name)
         .ok_or_else(|| server_error(format!("cannot find auth method with name {name:?}")))?;
     let validation = Verifier::new(&parse_fields(auth_method.body))
         .and_then(|verifier| BindingRule::new(&object)?.validate(&verifier));
     validation.map_err(|error| server_error(format!("Invalid Binding Rule: {error}")))?;
+
     if verb == Verb::Cas && grants_of_method(state, AclKind::BindingRule, name).count() >= RULES_MAX
     {
         return Err(server_error(format!("an auth method may have {RULES_MAX} binding rules")));
     }
+
     let body = schema::normalize(schema::BINDING_RULE, &object).map_err(server_error)?;
     require_unchanged(&auth_method, ops);
     let name = &format_uuid(&id);

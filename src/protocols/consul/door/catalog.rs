@@ -2,12 +2,13 @@
 
 use serde_json::Value;
 
-use crate::realm::records::{Check, Node, Service};
-use crate::realm::tables::{NAME_MAX, TableId, key};
 use crate::door::definitions::{CheckDefinition, Registrant};
+use crate::door::lists::RowWriter;
 use crate::door::prelude::*;
 use crate::door::records::{parse_fields, parse_uuid, put_instance, put_node, put_service};
 use crate::door::{coordinates, filter_fields};
+use crate::realm::records::{Check, Node, Service};
+use crate::realm::tables::{NAME_MAX, TableId, key};
 
 pub fn datacenters(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadResult {
     let names = [context.datacenter()].into_iter().chain(context.config.datacenters.remote_names());
@@ -79,26 +80,31 @@ pub fn services(
         index = index.max(state.topic_index(Topic::Nodes));
     }
     ready!(reply.block_on(request, index, &notifications));
+
     let source = ListSource::by_names(state, TableId::Instances, &[]);
-    reply.list_enclosed(request, filter_fields::INSTANCE, &source, (b"{", b"}"), |rows, row_key, _| {
+    let render = |rows: &mut RowWriter<'_>, row_key: &[u8], _: &[u8]| {
         let instance = state.instance(row_key).filter(|(node, _)| matches_node_meta(request, node));
-        if let Some((node, service)) =
-            instance.filter(|(_, service)| context.can_read(Resource::Service, service.name))
+        if let Some((node, service)) = instance
+&& context.can_read(Resource::Service, service.name)
             // A filter can test a node's fields, so its result could reveal them. Therefore skip
             // the nodes that the caller may not read.
-            && (!is_filtered || context.can_read(Resource::Node, node.name) && rows.accepts(|out| put_instance(out, &node, &service)))
+&& (!is_filtered || context.can_read(Resource::Node, node.name))
+&& (!is_filtered || rows.accepts(|out| put_instance(out, &node, &service)))
         {
             rows.tags.entry(service.name.into()).or_default().extend(parse_tags(&service));
         }
+
         // At the last instance of a service, write one row with the tags of all its instances.
-        let service_prefix = &row_key[..row_key.iter().position(|byte| *byte == 0).map_or(0, |offset| offset + 1)];
+        let name_end = row_key.iter().position(|byte| *byte == 0);
+        let service_prefix = &row_key[..name_end.map_or(0, |offset| offset + 1)];
         let next_row = state.table(TableId::Instances).first_from(&[row_key, &[0]].concat());
         if next_row.is_none_or(|(next_key, _)| !next_key.starts_with(service_prefix)) {
             for (name, tags) in std::mem::take(rows.tags) {
                 rows.add_summary(&name, |out| put_list(out, &tags, |out, tag| put_text(out, tag)));
             }
         }
-    })
+    };
+    reply.list_enclosed(request, filter_fields::INSTANCE, &source, (b"{", b"}"), render)
 }
 
 pub fn service(
@@ -316,15 +322,18 @@ pub fn put_registration(
     let name = schema::text(&object, "Node").map_err(decode_error)?.to_owned();
     let address = schema::text(&object, "Address").map_err(decode_error)?.to_owned();
     let skip_node_update = schema::get(&object, "SkipNodeUpdate").as_bool().unwrap_or(false);
+
     if name.is_empty() {
         return Err(server_error("Must provide node"));
     }
     if address.is_empty() && !skip_node_update {
         return Err(server_error("Must provide address if SkipNodeUpdate is not set"));
     }
+
     if !skip_node_update {
         push_node_op(Verb::Set, &mut object, datacenter, ops)?;
     }
+
     if let Value::Object(service) = schema::get(&object, "Service") {
         let parts = ServiceParts::parse(service, "Service")?;
         if parts.name.is_empty() {
@@ -335,6 +344,7 @@ pub fn put_registration(
         }
         ops.push(&Op::Service(Verb::Set, &name, parts.record()));
     }
+
     for check in schema::checks(&object) {
         let parts = CheckParts::parse(check, registrant)?;
         ops.push(&Op::Check(Verb::Set, &name, parts.record(check)?));

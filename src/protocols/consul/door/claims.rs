@@ -4,14 +4,14 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quorate_base::Nanos;
-use serde_json::{Value, json};
 use quorate_codecs::jwt::{ALGORITHMS, Token, public_key};
+use serde_json::{Value, json};
 
 use crate::codecs::filter::FieldType::{Map as MapOf, StringList, Text};
 use crate::codecs::filter::{Fields, Filter};
 use crate::door::identities::is_valid_identity;
 use crate::door::json::JsonObject;
-use crate::door::schema::{as_list, string_list, text, self};
+use crate::door::schema::{self, as_list, string_list, text};
 
 /// The maximum number of public keys of an auth method. A login may have to try every key.
 const KEYS_MAX: usize = 8;
@@ -54,6 +54,7 @@ impl Verifier {
             string_list(config, name)
                 .map(|items| Vec::from_iter(items.into_iter().flatten().map(String::from)))
         };
+
         if !text(config, "JWKSURL")?.is_empty() || !text(config, "OIDCDiscoveryURL")?.is_empty() {
             return Err(
                 "this server does not fetch keys; put them into JWTValidationPubKeys".into()
@@ -65,6 +66,7 @@ impl Verifier {
         let keys = keys.ok_or(format!(
             "JWTValidationPubKeys must have 1 to {KEYS_MAX} keys in the form BEGIN PUBLIC KEY"
         ))?;
+
         let algorithms = Some(read_list("JWTSupportedAlgs")?)
             .filter(|items| !items.is_empty())
             .unwrap_or(vec!["RS256".into()]);
@@ -74,6 +76,7 @@ impl Verifier {
         {
             return Err(format!("Invalid supported algorithm: {name}"));
         }
+
         let read_mappings =
             |name| schema::get(config, name).as_object().cloned().unwrap_or_default();
         let read_leeway = |name, default| match schema::get(config, name) {
@@ -85,6 +88,7 @@ impl Verifier {
                 }
             }
         };
+
         Ok(Verifier {
             keys,
             algorithms,
@@ -225,6 +229,7 @@ impl<'a> BindingRule<'a> {
                 break;
             }
         }
+
         if !is_valid_identity(&if self.kind == "role" {
             name.to_ascii_lowercase()
         } else {

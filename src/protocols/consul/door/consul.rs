@@ -4,17 +4,23 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use quorate_api::door::{
+    ClientInfo, Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews,
+    SessionAccess, TlsMode, Usage,
+};
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos};
 use quorate_tables::RealmId;
-use quorate_api::door::{ClientInfo, Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess, TlsMode, Usage};
 
 use crate::door::blocking_queries::SharedResult;
 use crate::door::config::Config;
 use crate::door::edge::EdgeState;
 use crate::door::error::{ApiError, LEADERSHIP_LOST, server_error};
 use crate::door::long_response::LongResponse;
-use crate::door::ops::{ApplyResult, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REFRESH, TOKEN_REGISTRATION, TOKEN_RENEWALS, abort_restore, read_catalog, write_ops};
+use crate::door::ops::{
+    ApplyResult, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REFRESH,
+    TOKEN_REGISTRATION, TOKEN_RENEWALS, abort_restore, read_catalog, write_ops,
+};
 use crate::door::probes::Maintainer;
 use crate::door::progress::Progress;
 use crate::door::reply::NodeStatus;
@@ -92,6 +98,7 @@ impl Consul {
                     return;
                 }
             }
+
             if let Some((group_id, long_response)) = self.shared_response.take() {
                 self.step_group(group_id, long_response, sessions);
                 if !sessions.has_budget(0) {
@@ -99,6 +106,7 @@ impl Consul {
                 }
                 continue;
             }
+
             let Some(state) = self.state.clone() else { return };
             let Some((group_id, mut request)) = self.edge.blocking_queries.next_group() else {
                 break;
@@ -107,6 +115,7 @@ impl Consul {
             self.shared_response =
                 Some((group_id, LongResponse::new(request.into(), state, Nanos(0))));
         }
+
         self.state = None;
         self.edge.blocking_queries.is_replaced = false;
     }
@@ -133,12 +142,14 @@ impl Consul {
                 }
                 _ => {}
             }
+
             let queries = &mut self.edge.blocking_queries;
             // An error ends the wait of all connections, because its index may be lower than those
             // that they have seen.
             let index =
                 long_response.reply.index().filter(|_| !queries.is_replaced && outcome.is_ok());
             let recipients = queries.release(group_id, index);
+
             let result = match outcome {
                 Ok(Progress::Continue) => {
                     SharedResult::State(long_response.request, long_response.state)
@@ -160,6 +171,7 @@ impl Consul {
                     SharedResult::Response(response.into())
                 }
             };
+
             cx.spend(long_response.reply.body.len());
             self.delivery = Some(Delivery { group_id, result, recipients });
         });
@@ -295,7 +307,12 @@ impl Door for Consul {
     ) {
         let new_id = self.edge.generate_id();
         if let Some(maintainer) = self.maintainer.as_mut().filter(|_| token == TOKEN_MAINTAINER) {
-            return maintainer.on_state(response.view().as_ref(), new_id, &self.edge.config, sessions);
+            return maintainer.on_state(
+                response.view().as_ref(),
+                new_id,
+                &self.edge.config,
+                sessions,
+            );
         }
         self.is_reading = false;
         match response.view() {

@@ -6,13 +6,15 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
+use quorate_api::door::probe::{
+    AddressPolicy, Endpoint, Event, Probe, ProbeProtocol, Step, TlsOptions,
+};
+use quorate_api::door::{Budget, Charge};
 use quorate_base::Nanos;
 use quorate_base::checksum::hash64;
 use quorate_codecs::http1::{put_body, put_header};
 use quorate_codecs::response::{BodyStatus, HEADERS_MAX, take_head};
 use serde_json::Value;
-use quorate_api::door::probe::{AddressPolicy, Endpoint, Event, Probe, ProbeProtocol, Step, TlsOptions};
-use quorate_api::door::{Budget, Charge};
 
 use crate::door::pool::{Slot, SlotPool};
 
@@ -150,6 +152,7 @@ impl Datacenters {
     pub fn new(local_name: Option<&str>, entries: &[String]) -> Result<Datacenters, ParseError> {
         let local_name = parse_name(local_name.unwrap_or(DEFAULT_NAME))?;
         let mut remotes = Vec::<RemoteDatacenter>::new();
+
         for entry in entries {
             let (datacenter, address) =
                 entry.split_once('=').ok_or_else(|| ParseError::Entry(entry.clone()))?;
@@ -159,12 +162,14 @@ impl Datacenters {
                 Some(address) => host_and_port(address, 8501)?,
                 None => host_and_port(address.trim_start_matches("http://"), 8500)?,
             };
+
             let server = Endpoint {
                 host,
                 port,
                 is_udp: false,
                 tls: https_address.map(|_| TlsOptions::default()),
             };
+
             match remotes.iter_mut().find(|remote| remote.name == name) {
                 Some(remote) => remote.servers.push(server),
                 None if name == local_name => {}
@@ -175,6 +180,7 @@ impl Datacenters {
                 }),
             }
         }
+
         Ok(Datacenters {
             local_name,
             remotes: remotes.into_iter().map(Arc::new).collect(),
@@ -229,10 +235,12 @@ impl Datacenters {
     /// handle completes at once without a response.
     pub fn start(&self, calls: CallPlan, token: &str, client_ip: IpAddr, now: Nanos) -> CallHandle {
         let handle = CallHandle { response: Arc::default(), started_at: now };
+
         let accounts =
             [token, &client_ip.to_canonical().to_string()].map(|name| hash64(name.as_bytes()));
         let request_bytes = calls.queue.iter().map(|call| call.bytes.len()).sum::<usize>();
         let mut request_charge = self.budget.charge();
+
         if let Some((probe, _slot)) = self.probe.zip(self.slots.try_acquire(accounts))
             && request_charge.grow_to(RAW_MEMORY_FACTOR * request_bytes)
         {
@@ -248,6 +256,7 @@ impl Datacenters {
                 _request_charge: request_charge,
                 _slot,
             };
+
             let policy = AddressPolicy { allows_all: true, ..AddressPolicy::default() };
             let on_done = Box::new(|_: &'static str, _: String| {});
             probe(Probe {

@@ -5,7 +5,7 @@ use quorate_base::Nanos;
 use serde_json::Value;
 
 use crate::door::json::JsonObject;
-use crate::door::schema::{format_duration, parse_duration, self};
+use crate::door::schema::{self, format_duration, parse_duration};
 
 /// The maximum stored size of a check's output, in bytes.
 pub const OUTPUT_MAX: usize = 4096;
@@ -86,10 +86,12 @@ impl CheckDefinition {
                 .map(|duration| duration.0)
                 .ok_or_else(|| format!("time: invalid duration {value}"))
         };
+
         let interval = read_duration_ns("Interval")?;
         let timeout = read_duration_ns("Timeout")?;
         let ttl = read_duration_ns("TTL")?;
         let probe = PROBE_FIELDS.iter().find(|(name, _)| is_set(schema::get(object, name)));
+
         let is_alias =
             ["AliasNode", "AliasService"].iter().any(|name| is_set(schema::get(object, name)));
         let read_number = |name| schema::get(object, name).as_u64().unwrap_or(0);
@@ -112,22 +114,22 @@ impl CheckDefinition {
         if !error.is_empty() {
             return Err(error.into());
         }
+
         let kind = match (probe, is_alias) {
             (Some((_, kind)), _) => kind,
             (None, true) => "alias",
             (None, false) => "ttl",
         };
-        let deregister_after = read_duration_ns("DeregisterCriticalServiceAfter")?;
+        let deregister_after = match read_duration_ns("DeregisterCriticalServiceAfter")? {
+            0 => 0,
+            delay_ns => delay_ns.max(DEREGISTER_AFTER_MIN_NS),
+        };
         Ok(CheckDefinition {
             kind,
             interval: Nanos(interval),
             timeout: Nanos(timeout),
             ttl,
-            deregister_after: if deregister_after == 0 {
-                0
-            } else {
-                deregister_after.max(DEREGISTER_AFTER_MIN_NS)
-            },
+            deregister_after,
             probe: match kind {
                 "ttl" | "docker" | "os_service" => String::new(),
                 _ => probe_settings(object, kind, interval)?,

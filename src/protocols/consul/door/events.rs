@@ -4,10 +4,10 @@
 use quorate_base::work;
 
 use crate::codecs::pattern;
-use crate::realm::format_uuid;
-use crate::realm::records::{Event, Id};
 use crate::door::json::put_base64;
 use crate::door::prelude::*;
+use crate::realm::format_uuid;
+use crate::realm::records::{Event, Id};
 
 /// The maximum total size in bytes of an event's name, payload and filters. Consul has the same
 /// limit.
@@ -40,9 +40,11 @@ fn with_event<T>(
     let name = request.required_name("Missing name")?;
     let [node, service, tag] =
         ["node", "service", "tag"].map(|name| request.param(name).unwrap_or_default());
+
     if !tag.is_empty() && service.is_empty() {
         return Err(bad_request("Cannot provide tag filter without service filter"));
     }
+
     let size = name.len() + request.body.len() + node.len() + service.len() + tag.len();
     if size > EVENT_MAX {
         let text = format!(
@@ -55,6 +57,7 @@ fn with_event<T>(
         pattern::compile(text)
             .map_err(|error| server_error(format!("Invalid {kind} filter: {error}")))?;
     }
+
     let payload = if request.body.is_empty() {
         "null".into()
     } else {

@@ -3,12 +3,12 @@
 
 use quorate_base::checksum::hash64;
 
-use crate::realm::tables::TableId;
 use crate::door::coordinates::Point;
 use crate::door::health::put_health;
 use crate::door::prelude::*;
 use crate::door::prepared::{META, PreparedQuery};
 use crate::door::records::parse_fields;
+use crate::realm::tables::TableId;
 
 /// The maximum size in bytes of a query that another datacenter sends. It is small because the
 /// query is parsed again in each turn.
@@ -48,19 +48,13 @@ pub fn execute(
         |token| Context::new(context.config, context.cluster_view).with_token(token, state);
     let query_context = prepared_query.token().map(with_token).transpose()?;
     let context = query_context.as_ref().unwrap_or(context);
+
     let limit = request.non_empty_param("limit").unwrap_or("0".into());
     let invalid_limit =
         |_| server_error(format!("Bad limit: strconv.Atoi: parsing {limit:?}: invalid syntax"));
     let limit: i64 = limit.parse().map_err(invalid_limit)?;
-    let near = request.non_empty_param("near").unwrap_or(prepared_query.near().into());
-    let near = match &*near {
-        "_agent" => context.host(request, state).name,
-        "_ip" => state
-            .node_by_address(&request.client_ip().to_string())
-            .map_or("", |node| node.name)
-            .into(),
-        near => near.into(),
-    };
+
+    let near = nearest_node(request, context, state, prepared_query);
     let origin = Point::for_node(state, &near);
     let source = ListSource::by_names(state, TableId::Instances, &[prepared_query.service()]);
     let mut health_reader = prepared_query.health_reader();
@@ -81,6 +75,7 @@ pub fn execute(
     if limit > 0 {
         reply.truncate_rows(limit as usize);
     }
+
     let params = || format!("limit={limit}{}", if request.is_stale { "&stale" } else { "" });
     let is_empty = reply.last_rank().is_none();
     let calls = is_empty
@@ -92,20 +87,49 @@ pub fn execute(
         .as_ref()
         .map_or(request.number_param("failovers")?.unwrap_or(0), |calls| calls.queue.len() as u64);
 
-    let mut head = b"{\"Service\":".to_vec();
-    let mut tail = b"],\"DNS\":{\"TTL\":".to_vec();
-    put_text(&mut head, prepared_query.service());
-    head.extend_from_slice(b",\"Nodes\":[");
-    put_text(&mut tail, prepared_query.ttl());
-    let datacenter = context.datacenter();
-    let trailer = format!(
-        r#"}},"Datacenter":"{datacenter}","PeerName":"","Failovers":{failover_count},{META}}}"#
-    );
-    tail.extend_from_slice(trailer.as_bytes());
+    let (head, tail) = envelope(prepared_query, context.datacenter(), failover_count);
+
     ready!(reply.list_enclosed(request, &[], &source, (&head, &tail), |rows, key, _| {
         if let Some((node, service)) = state.instance(key) {
             rows.add(|out| put_health(out, state, &node, &service));
         }
     })?);
     Ok(calls.map_or(Progress::Done, |calls| Progress::Forward(calls.into())))
+}
+
+/// The name of the node from which distances are measured. It is empty if there is none.
+fn nearest_node(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    prepared_query: &PreparedQuery<'_>,
+) -> String {
+    let near = request.non_empty_param("near").unwrap_or(prepared_query.near().into());
+    match &*near {
+        "_agent" => context.host(request, state).name,
+        "_ip" => state
+            .node_by_address(&request.client_ip().to_string())
+            .map_or("", |node| node.name)
+            .into(),
+        near => near.into(),
+    }
+}
+
+/// The JSON text before and after the list of instances.
+fn envelope(
+    prepared_query: &PreparedQuery<'_>,
+    datacenter: &str,
+    failover_count: u64,
+) -> (Vec<u8>, Vec<u8>) {
+    let mut head = b"{\"Service\":".to_vec();
+    put_text(&mut head, prepared_query.service());
+    head.extend_from_slice(b",\"Nodes\":[");
+
+    let mut tail = b"],\"DNS\":{\"TTL\":".to_vec();
+    put_text(&mut tail, prepared_query.ttl());
+    let trailer = format!(
+        r#"}},"Datacenter":"{datacenter}","PeerName":"","Failovers":{failover_count},{META}}}"#
+    );
+    tail.extend_from_slice(trailer.as_bytes());
+    (head, tail)
 }

@@ -5,16 +5,12 @@
 
 use std::net::IpAddr;
 
+use quorate_api::Member;
+use quorate_api::door::{ClusterView, secret};
 use quorate_base::checksum::{hash64, hash128};
 use quorate_base::{ClusterId, NodeId};
 use serde_json::Value;
-use quorate_api::door::{ClusterView, secret};
-use quorate_api::Member;
 
-use crate::realm::ops::{Op, Verb};
-use crate::realm::records::{Check, Coordinate, Node, Service};
-use crate::realm::rules::{Access, Resource};
-use crate::realm::{SERF_CHECK_ID, SERVER_SERVICE, State, format_uuid};
 use crate::door::config::{AclMode, VERSION};
 use crate::door::context::Context;
 use crate::door::definitions::Registrant;
@@ -22,6 +18,10 @@ use crate::door::error::ApiError;
 use crate::door::json::JsonObject;
 use crate::door::ops::Ops;
 use crate::door::request::{Request, Via};
+use crate::realm::ops::{Op, Verb};
+use crate::realm::records::{Check, Coordinate, Node, Service};
+use crate::realm::rules::{Access, Resource};
+use crate::realm::{SERF_CHECK_ID, SERVER_SERVICE, State, format_uuid};
 
 /// The network coordinate that a server has until a client updates it.
 pub const DEFAULT_COORDINATE: &str =
@@ -229,7 +229,10 @@ pub fn split_address(address: &str) -> (String, u16) {
 
 /// Builds a passing `serfHealth` check, the check that reports whether a host is reachable.
 pub fn serf_health_check<'a>(output: &'a str, probe: &'a str) -> Check<'a> {
-    let body = r#""Name":"Serf Health Status","Notes":"","Type":"","Interval":"","Timeout":"","ExposedPort":0,"Definition":{}"#;
+    let body = concat!(
+        r#""Name":"Serf Health Status","Notes":"","Type":"","Interval":"","Timeout":"","#,
+        r#""ExposedPort":0,"Definition":{}"#,
+    );
     Check { id: SERF_CHECK_ID, status: "passing", output, probe, body, ..Check::default() }
 }
 
@@ -255,10 +258,11 @@ pub fn node_body(datacenter: &str, address: &str, meta: &JsonObject) -> String {
     let mut meta = meta.clone();
     let address = Value::from(address);
     meta.insert("consul-network-segment".into(), "".into());
-    format!(
-        r#""Datacenter":"{datacenter}","TaggedAddresses":{{"lan":{address},"lan_{family}":{address},"wan":{address},"wan_{family}":{address}}},"Meta":{}"#,
-        Value::from(meta)
-    )
+    let tagged_addresses = format!(
+        r#"{{"lan":{address},"lan_{family}":{address},"wan":{address},"wan_{family}":{address}}}"#
+    );
+    let meta = Value::from(meta);
+    format!(r#""Datacenter":"{datacenter}","TaggedAddresses":{tagged_addresses},"Meta":{meta}"#)
 }
 
 /// Calls `f` with the record that this server's node should have.
@@ -280,26 +284,33 @@ pub fn register(context: &Context<'_>, ops: &mut Ops) {
     let name = context.local_name();
     let (_, port) =
         split_address(context.cluster_view.local_member().map_or("", |member| &member.address));
+
     with_local_node(context, |node| ops.push(&Op::Node(Verb::Set, node)));
     ops.push(&Op::Check(
         Verb::Set,
         &name,
         serf_health_check(ALIVE_OUTPUT, r#""Kind":"host","Local":true"#),
     ));
+
     // If the configuration sets the node's id, store the member's UUID in the service metadata, so
     // that `Context::member_node` can still find the node.
     let member_field = match context.config.node_id {
         Some(_) => format!(r#""member":"{}","#, member_uuid(*cluster, *node_id)),
         None => String::new(),
     };
-    let body = format!(
-        r#""Address":"","Meta":{{{member_field}"raft_version":"3","version":"{VERSION}"}},"Port":{port},"Weights":{{"Passing":1,"Warning":1}},"EnableTagOverride":false,"Proxy":{{"Mode":"","MeshGateway":{{}},"Expose":{{}}}},"Connect":{{}},"PeerName":"""#
+    let meta = format!(r#"{{{member_field}"raft_version":"3","version":"{VERSION}"}}"#);
+    let defaults = concat!(
+        r#""Weights":{"Passing":1,"Warning":1},"EnableTagOverride":false,"#,
+        r#""Proxy":{"Mode":"","MeshGateway":{},"Expose":{}},"Connect":{},"PeerName":"""#,
     );
+    let body = format!(r#""Address":"","Meta":{meta},"Port":{port},{defaults}"#);
+
     ops.push(&Op::SetCoordinate(Coordinate {
         node: &name,
         body: DEFAULT_COORDINATE,
         ..Coordinate::default()
     }));
+
     let service = Service {
         id: SERVER_SERVICE,
         name: SERVER_SERVICE,

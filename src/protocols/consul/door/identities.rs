@@ -70,7 +70,10 @@ service "{{.Name}}" { policy = "write" }"#,
 ];
 
 /// The JSON schema of the variables, for templates that take a name.
-const VARIABLES_SCHEMA: &str = r#"{"type":"object","properties":{"name":{"type":"string","minLength":1}},"required":["name"]}"#;
+const VARIABLES_SCHEMA: &str = concat!(
+    r#"{"type":"object","properties":{"name":{"type":"string","minLength":1}},"#,
+    r#""required":["name"]}"#,
+);
 
 impl Template {
     fn find(name: &str) -> Result<&'static Template, String> {
@@ -97,7 +100,12 @@ impl Template {
 
     fn to_json(&self) -> Value {
         let schema = if self.needs_name() { VARIABLES_SCHEMA } else { "" };
-        json!({ "TemplateName": self.name, "Schema": schema, "Template": self.text, "Description": self.description })
+        json!({
+            "TemplateName": self.name,
+            "Schema": schema,
+            "Template": self.text,
+            "Description": self.description,
+        })
     }
 }
 
@@ -126,6 +134,7 @@ pub fn identity_rules(
         _ => Ok(()),
     };
     let hint = "Only lowercase alphanumeric characters, '-' and '_' are allowed";
+
     let mut bindings = Vec::new();
     for identity in entries("ServiceIdentities") {
         let name = schema::text(identity, "ServiceName")?;
@@ -139,6 +148,7 @@ pub fn identity_rules(
             schema::string_list(identity, "Datacenters")?.unwrap_or_default(),
         ));
     }
+
     for identity in entries("NodeIdentities") {
         let name = schema::text(identity, "NodeName")?;
         let node_datacenter = schema::text(identity, "Datacenter")?;
@@ -149,6 +159,7 @@ pub fn identity_rules(
         }
         bindings.push((NODE_TEMPLATE, name, vec![node_datacenter]));
     }
+
     for policy in entries("TemplatedPolicies") {
         let variables =
             schema::get(policy, "TemplateVariables").as_object().unwrap_or(&empty_object);
@@ -159,11 +170,22 @@ pub fn identity_rules(
             datacenters,
         ));
     }
+
     if bindings.len() > IDENTITIES_MAX {
         return Err(format!(
             "A {owner} has at most {IDENTITIES_MAX} identities and templated policies; use a policy"
         ));
     }
+
+    compile_bindings(bindings, datacenter)
+}
+
+/// Compiles the templates that apply in `datacenter`. Each binding consists of a template, the name
+/// to fill in, and the datacenters to which it is limited.
+fn compile_bindings(
+    bindings: Vec<(&str, &str, Vec<&str>)>,
+    datacenter: &str,
+) -> Result<Vec<u8>, String> {
     let mut rules = Vec::new();
     for (template, name, datacenters) in bindings {
         let text = Template::find(template)?.render(name)?;
@@ -227,9 +249,14 @@ mod tests {
             assert_eq!(is_valid_identity(name), is_valid, "{name}");
         }
         let object = json!({
-            "ServiceIdentities": [{ "ServiceName": "web" }, { "ServiceName": "db", "Datacenters": ["elsewhere"] }],
+            "ServiceIdentities": [
+                { "ServiceName": "web" },
+                { "ServiceName": "db", "Datacenters": ["elsewhere"] },
+            ],
             "NodeIdentities": [{ "NodeName": "n1", "Datacenter": "dc1" }],
-            "TemplatedPolicies": [{ "TemplateName": "builtin/api-gateway", "TemplateVariables": { "Name": "gate" } }],
+            "TemplatedPolicies": [
+                { "TemplateName": "builtin/api-gateway", "TemplateVariables": { "Name": "gate" } },
+            ],
         });
         let rules = identity_rules(object.as_object().unwrap(), "token", "dc1").unwrap();
         let write_rules = Rule::decode_all(&rules).filter(|rule| rule.level == AccessLevel::Write);

@@ -181,6 +181,7 @@ impl Indenter {
                 out.push(byte);
                 continue;
             }
+
             let follows_open_bracket = std::mem::take(&mut self.is_after_open_bracket);
             let is_closing = matches!(byte, b'}' | b']');
             self.depth -= usize::from(is_closing);
@@ -189,6 +190,7 @@ impl Indenter {
             if follows_open_bracket != is_closing {
                 self.begin_line(out);
             }
+
             out.push(byte);
             match byte {
                 b'{' | b'[' => {
@@ -200,6 +202,7 @@ impl Indenter {
                 _ => self.in_string = byte == b'"',
             }
         }
+
         if is_last {
             out.push(b'\n');
         }

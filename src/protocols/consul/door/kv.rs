@@ -2,10 +2,10 @@
 
 use quorate_base::parse_duration_or_zero;
 
-use crate::realm::records::Entry;
 use crate::door::lists::prefix_end;
 use crate::door::prelude::*;
 use crate::door::records::{parse_uuid, put_entry};
+use crate::realm::records::Entry;
 
 /// The maximum size of a value in bytes.
 pub const VALUE_MAX: usize = 512 << 10;
@@ -20,6 +20,7 @@ pub fn get(
     if request.has_param("keys") {
         return list_keys(request, context, state, reply);
     }
+
     if request.has_param("recurse") {
         if request.has_param("since") {
             return list_changes(request, context, state, reply);
@@ -35,6 +36,7 @@ pub fn get(
             entry.iter().for_each(|entry| rows.add(|out| put_entry(out, key, entry)));
         });
     }
+
     if key.is_empty() {
         return Err(missing_key_error());
     }
@@ -45,6 +47,7 @@ pub fn get(
         return Ok(Progress::Done);
     };
     ready!(reply.block_on(request, entry.modify, &[Notification::Key(key)]));
+
     if request.has_param("raw") {
         reply.content_type = "text/plain";
         reply.add_header("X-Content-Type-Options", "nosniff");
@@ -82,6 +85,7 @@ fn block_on_prefix(
             || state.entries(prefix, b"").next().is_some();
         return (progress, has_keys);
     }
+
     let inspect = |key: &[u8], record: &[u8]| {
         Some((Entry::open(record)?.modify, context.can_read(Resource::Key, key)))
     };
@@ -90,6 +94,7 @@ fn block_on_prefix(
     else {
         return (Progress::Continue, false);
     };
+
     // Deleting an enclosing tree leaves no key under the prefix, so any key there is newer than
     // that deletion.
     let newest_index =
@@ -99,6 +104,7 @@ fn block_on_prefix(
         0 => state.topic_index(Topic::Keys),
         index => index,
     };
+
     // A query on an empty folder also wakes on changes in sibling folders. Spring Cloud relies on
     // this behaviour: it blocks on each of its folders in turn for a minute, and most of them are
     // empty.
@@ -134,6 +140,7 @@ fn list_changes(
         // Paging could skip changes that share the last row's index.
         request.check_exclusive(&["since", param])?;
     }
+
     let prefix = request.key();
     let since = request.number_param("since")?.unwrap_or(0);
     if since > 0 && since < state.reaped_index() {
@@ -144,6 +151,7 @@ fn list_changes(
         );
         return Err(ApiError::new(410, text));
     }
+
     let is_selected =
         |is_tree: bool, key: &[u8]| key.starts_with(prefix) || is_tree && prefix.starts_with(key);
     let deletions = state.deletions(since).filter(|(_, is_tree, key)| is_selected(*is_tree, key));
@@ -153,16 +161,19 @@ fn list_changes(
         let record = [&index.to_le_bytes()[..], &[u8::from(is_tree)]].concat();
         ((0.0, index << 1), key, record)
     }));
+
     let source = ListSource::keys(state, prefix);
     ready!(reply.sort(&source, |key| {
         let modify_index = state.entry(key)?.modify;
         (modify_index > since).then_some((0.0, modify_index << 1 | 1))
     }));
+
     let last_index = reply.last_rank().map_or(since, |(_, rank)| rank >> 1);
     ready!(reply.block_on(request, last_index, &[Notification::Tree(prefix)]));
     // Report the store's latest index, so that the client's next request covers as little history
     // as possible.
     reply.set_index(state.topic_index(Topic::Keys).max(1));
+
     reply.list(request, &[], &source, |rows, key, record| {
         if !context.can_read(Resource::Key, key) {
             return;
@@ -197,6 +208,7 @@ fn list_keys(
         reply.status = 404;
         return Ok(Progress::Done);
     }
+
     let separator = request
         .param("separator")
         .or_else(|| request.param("seperator"))
@@ -206,6 +218,7 @@ fn list_keys(
         if !context.can_read(Resource::Key, key) {
             return;
         }
+
         let mut parts = key[prefix.len()..].windows(separator.len().max(1));
         let end = if separator.is_empty() {
             None
@@ -227,6 +240,7 @@ pub fn put(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
     request.check_exclusive(&["cas", "acquire", "release"])?;
     let flags = request.number_param("flags")?.unwrap_or(0);
     let cas = request.number_param("cas")?;
+
     if request.body.len() > VALUE_MAX {
         let text = format!(
             "Request body({} bytes) too large, max size: {VALUE_MAX} bytes. See \
@@ -235,6 +249,7 @@ pub fn put(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
         );
         return Err(ApiError::new(413, text));
     }
+
     let mut entry =
         Entry { flags, modify: cas.unwrap_or(0), value: &request.body, ..Entry::default() };
     let mut verb = if cas.is_some() { Verb::Cas } else { Verb::Set };
@@ -246,6 +261,7 @@ pub fn put(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
         entry.session = parse_uuid(&session).or((!session.is_empty()).then_some([0; 16]));
     }
     ops.push(&Op::Key(verb, request.key(), entry));
+
     if let Some(ttl) = request.non_empty_param("ttl") {
         let invalid_ttl =
             || bad_request(format!("Invalid ttl {ttl:?}: expected a duration such as 30s"));
@@ -253,6 +269,7 @@ pub fn put(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
             parse_duration_or_zero(&ttl).ok().filter(|ttl| ttl.0 > 0).ok_or_else(invalid_ttl)?;
         ops.push(&Op::SetKeyTtl(request.key(), ttl.0));
     }
+
     Ok(WritePlan::Commit(if verb == Verb::Set {
         respond_unconditional
     } else {

@@ -11,14 +11,14 @@ use std::ops::Bound;
 use quorate_tables::Table;
 
 use crate::codecs::filter::{Fields, Filter};
-use crate::realm::State;
-use crate::realm::tables::{TableId, key};
 use crate::door::cursor::{ListCursor, Rank, SortedRow};
 use crate::door::error::server_error;
 use crate::door::json::put_text;
 use crate::door::progress::{Progress, ReadResult};
 use crate::door::reply::Reply;
 use crate::door::request::Request;
+use crate::realm::State;
+use crate::realm::tables::{TableId, key};
 
 /// The maximum number of records that one turn converts to JSON rows. Each row may also read a few
 /// related records.
@@ -74,7 +74,95 @@ impl<'a> ListSource<'a> {
     }
 }
 
+/// Limits the rows and bytes that a list produces in one turn.
+struct TurnLimit {
+    remaining_rows: usize,
+    start_bytes: usize,
+}
+
+impl TurnLimit {
+    fn new(start_bytes: usize) -> TurnLimit {
+        TurnLimit { remaining_rows: ROWS_PER_TURN, start_bytes }
+    }
+
+    /// Counts another row, or returns false if that row must wait for the next turn. The list has
+    /// written or filtered `bytes` bytes so far.
+    fn admit_row(&mut self, bytes: usize, table: &Table) -> bool {
+        if self.remaining_rows == 0
+            || bytes - self.start_bytes >= BYTES_PER_TURN
+            || table.should_pause()
+        {
+            return false;
+        }
+        self.remaining_rows -= 1;
+        true
+    }
+}
+
 impl ListCursor {
+    /// Writes the next of the sorted rows. Returns false if some remain for the next turn.
+    fn add_sorted_rows(
+        &mut self,
+        body: &mut Vec<u8>,
+        source: &ListSource<'_>,
+        turn: &mut TurnLimit,
+        render: &mut impl FnMut(&mut RowWriter<'_>, &[u8], &[u8]),
+    ) -> bool {
+        let limit = source.limit.unwrap_or(u64::MAX);
+        while let Some(SortedRow { key: row_key, record, .. }) =
+            self.sorted_rows.get_mut(self.sorted_position)
+            && self.row_count < limit
+        {
+            if !turn.admit_row(body.len() + self.matched_bytes, source.table) {
+                return false;
+            }
+
+            self.sorted_position += 1;
+            let row_key = std::mem::take(row_key);
+            let record = record.take();
+            let record = record.as_deref().or_else(|| source.table.get(&row_key));
+            record.map(|record| self.add(body, &row_key, record, render));
+        }
+        true
+    }
+
+    /// Writes the next rows in the order of the table, unless the list is sorted. Returns false if
+    /// some remain for the next turn.
+    fn add_table_rows(
+        &mut self,
+        body: &mut Vec<u8>,
+        source: &ListSource<'_>,
+        turn: &mut TurnLimit,
+        render: &mut impl FnMut(&mut RowWriter<'_>, &[u8], &[u8]),
+    ) -> bool {
+        let limit = source.limit.unwrap_or(u64::MAX);
+        let mut key = Vec::new();
+
+        // Restart the table scan at `next_key` each time `render` asks to skip a prefix.
+        'seek: while !self.is_sorted {
+            for (table_key, record) in source.table.ascend(Bound::Included(&self.next_key)) {
+                if !table_key.starts_with(&source.prefix) || self.row_count == limit {
+                    break 'seek;
+                }
+                if !turn.admit_row(body.len() + self.matched_bytes, source.table) {
+                    self.next_key = table_key.to_vec();
+                    return false;
+                }
+
+                table_key.copy_to(&mut key);
+                if let Some(prefix) = self.add(body, &key, record, render) {
+                    self.next_key = prefix_end(&prefix);
+                    match self.next_key.is_empty() {
+                        true => break 'seek,
+                        false => continue 'seek,
+                    }
+                }
+            }
+            break;
+        }
+        true
+    }
+
     /// Calls `render` to write the rows of one record. Returns `RowWriter::skip_prefix`, if
     /// `render` has set it.
     fn add(
@@ -206,52 +294,14 @@ impl Reply {
             cursor.next_key.clone_from((&source.prefix).max(&source.start_key));
             body.extend_from_slice(head);
         }
-        let mut remaining_rows = ROWS_PER_TURN;
-        let mut key = Vec::new();
-        let start_bytes = body.len() + cursor.matched_bytes;
-        let limit = source.limit.unwrap_or(u64::MAX);
-        while let Some(SortedRow { key: row_key, record, .. }) =
-            cursor.sorted_rows.get_mut(cursor.sorted_position)
-            && cursor.row_count < limit
+
+        let mut turn = TurnLimit::new(body.len() + cursor.matched_bytes);
+        if !cursor.add_sorted_rows(body, source, &mut turn, &mut render)
+            || !cursor.add_table_rows(body, source, &mut turn, &mut render)
         {
-            if remaining_rows == 0
-                || body.len() + cursor.matched_bytes - start_bytes >= BYTES_PER_TURN
-                || source.table.should_pause()
-            {
-                return Ok(Progress::Continue);
-            }
-            remaining_rows -= 1;
-            cursor.sorted_position += 1;
-            let row_key = std::mem::take(row_key);
-            let record = record.take();
-            let record = record.as_deref().or_else(|| source.table.get(&row_key));
-            record.map(|record| cursor.add(body, &row_key, record, &mut render));
+            return Ok(Progress::Continue);
         }
-        // Restart the table scan at `next_key` each time `render` asks to skip a prefix.
-        'seek: while !cursor.is_sorted {
-            for (table_key, record) in source.table.ascend(Bound::Included(&cursor.next_key)) {
-                if !table_key.starts_with(&source.prefix) || cursor.row_count == limit {
-                    break 'seek;
-                }
-                if remaining_rows == 0
-                    || body.len() + cursor.matched_bytes - start_bytes >= BYTES_PER_TURN
-                    || source.table.should_pause()
-                {
-                    cursor.next_key = table_key.to_vec();
-                    return Ok(Progress::Continue);
-                }
-                remaining_rows -= 1;
-                table_key.copy_to(&mut key);
-                if let Some(prefix) = cursor.add(body, &key, record, &mut render) {
-                    cursor.next_key = prefix_end(&prefix);
-                    match cursor.next_key.is_empty() {
-                        true => break 'seek,
-                        false => continue 'seek,
-                    }
-                }
-            }
-            break;
-        }
+
         body.extend_from_slice(tail);
         Ok(Progress::Done)
     }

@@ -3,11 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::realm::ACL_NOT_FOUND;
-use crate::realm::acl::AclKind;
-use crate::realm::records::Grant;
 use crate::door::acl::respond_with_record;
 use crate::door::auth_methods::{find_method, grants_of_method, require_unchanged};
 use crate::door::claims::{BindingRule, Verifier};
@@ -15,8 +12,42 @@ use crate::door::identities::identity_rules;
 use crate::door::prelude::*;
 use crate::door::records::parse_fields;
 use crate::door::schema::hashed_body;
+use crate::realm::ACL_NOT_FOUND;
+use crate::realm::acl::AclKind;
+use crate::realm::records::{Grant, Id};
 
 const BODY_MAX: usize = 64 << 10;
+
+/// The identities and roles that the binding rules of an auth method grant to a login.
+struct Bindings {
+    services: BTreeSet<String>,
+    nodes: BTreeSet<String>,
+    roles: BTreeSet<Id>,
+}
+
+impl Bindings {
+    fn find(state: &State, method: &str, claims: &Value) -> Result<Bindings, ApiError> {
+        let mut services = BTreeSet::new();
+        let mut nodes = BTreeSet::new();
+        let mut roles = BTreeSet::new();
+
+        for (_, rule) in grants_of_method(state, AclKind::BindingRule, method) {
+            let rule = parse_fields(rule.body);
+            // Skip rules that this server cannot evaluate. A restored snapshot may contain them.
+            let Some(rule) = BindingRule::new(&rule).ok().filter(|rule| rule.matches(claims))
+            else {
+                continue;
+            };
+            let name = rule.render_name(claims).map_err(server_error)?;
+            match rule.kind {
+                "service" => services.extend([name]),
+                "node" => nodes.extend([name]),
+                _ => roles.extend(state.grant_id_by_name(AclKind::Role, &name)),
+            }
+        }
+        Ok(Bindings { services, nodes, roles })
+    }
+}
 
 pub fn login(
     request: &Request,
@@ -27,11 +58,13 @@ pub fn login(
     if request.body.len() > BODY_MAX {
         return Err(ApiError::new(413, format!("a login may have {BODY_MAX} bytes")));
     }
+
     let object = decode(&request.body)?;
     let name = schema::text(&object, "AuthMethod").map_err(server_error)?;
     let method = find_method(state, name).ok_or_else(|| {
         ApiError::new(403, format!("{ACL_NOT_FOUND}: auth method {name:?} not found"))
     })?;
+
     let method_fields = parse_fields(method.body);
     let now_ms = context.wall_ms();
     let bearer_token = schema::text(&object, "BearerToken").map_err(server_error)?;
@@ -39,30 +72,19 @@ pub fn login(
         .and_then(|verifier| verifier.verify(bearer_token, now_ms))
         .map_err(server_error)?;
 
-    let mut services = BTreeSet::new();
-    let mut nodes = BTreeSet::new();
-    let mut roles = BTreeSet::new();
-    for (_, rule) in grants_of_method(state, AclKind::BindingRule, name) {
-        let rule = parse_fields(rule.body);
-        // Skip rules that this server cannot evaluate. A restored snapshot may contain them.
-        let Some(rule) = BindingRule::new(&rule).ok().filter(|rule| rule.matches(&claims)) else {
-            continue;
-        };
-        let name = rule.render_name(&claims).map_err(server_error)?;
-        match rule.kind {
-            "service" => services.extend([name]),
-            "node" => nodes.extend([name]),
-            _ => roles.extend(state.grant_id_by_name(AclKind::Role, &name)),
-        }
-    }
+    let Bindings { services, nodes, roles } = Bindings::find(state, name, &claims)?;
     if services.is_empty() && nodes.is_empty() && roles.is_empty() {
         return Err(ApiError::new(403, "Permission denied"));
     }
+
     let meta = schema::get(&object, "Meta").as_object().filter(|meta| !meta.is_empty());
+    let meta_text = meta.map(|meta| format!(": {}", json!(meta))).unwrap_or_default();
+    let service_identity = |name| json!({"ServiceName": name});
+    let node_identity = |name| json!({"NodeName": name, "Datacenter": context.datacenter()});
     let token = json!({
-        "Description": format!("token created via login{}", meta.map(|meta| format!(": {}", json!(meta))).unwrap_or_default()),
-        "ServiceIdentities": services.iter().map(|name| json!({"ServiceName": name})).collect::<Vec<_>>(),
-        "NodeIdentities": nodes.iter().map(|name| json!({"NodeName": name, "Datacenter": context.datacenter()})).collect::<Vec<_>>(),
+        "Description": format!("token created via login{meta_text}"),
+        "ServiceIdentities": Vec::from_iter(services.iter().map(service_identity)),
+        "NodeIdentities": Vec::from_iter(nodes.iter().map(node_identity)),
         "Local": schema::text(&method_fields, "TokenLocality") != Ok("global"),
         "AuthMethod": name,
     });
@@ -70,6 +92,7 @@ pub fn login(
     let rules = identity_rules(fields, "token", context.datacenter()).map_err(server_error)?;
     let roles: Vec<u8> = roles.into_iter().flatten().collect();
     let body = hashed_body(schema::TOKEN, &token, &[&roles]).map_err(server_error)?;
+
     let secret = context.config.secrets.derive(&ops.new_id);
     let ttl =
         schema::parse_duration(schema::get(&method_fields, "MaxTokenTTL")).unwrap_or_default().0;

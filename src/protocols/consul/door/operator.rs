@@ -1,15 +1,15 @@
 //! `/v1/operator/`: the Raft configuration, autopilot and the keyring.
 
+use quorate_api::Member;
 use quorate_base::{ChangeOutcome, MemberChange, NodeId};
 use serde_json::Map;
-use quorate_api::Member;
 
-use crate::realm::SERF_CHECK_ID;
-use crate::realm::records::{AutopilotConfig, CRITICAL};
 use crate::door::config::VERSION;
 use crate::door::error::LEADERSHIP_LOST;
 use crate::door::host::{display_address, member_uuid};
 use crate::door::prelude::*;
+use crate::realm::SERF_CHECK_ID;
+use crate::realm::records::{AutopilotConfig, CRITICAL};
 
 struct Server<'a> {
     id: String,
@@ -122,6 +122,7 @@ pub fn autopilot_state(
     object.bool("Healthy", is_healthy);
     object.number("FailureTolerance", failure_tolerance);
     object.number("OptimisticFailureTolerance", failure_tolerance);
+
     let mut by_id = ObjectWriter::begin(object.field("Servers"));
     for server in &servers {
         let kind = if server.member.is_voter { "voter" } else { "non-voter" };
@@ -134,6 +135,7 @@ pub fn autopilot_state(
         entry.end();
     }
     by_id.end();
+
     object.text(
         "Leader",
         servers.iter().find(|server| server.is_leader).map_or("", |leader| &leader.id),

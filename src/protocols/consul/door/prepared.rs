@@ -4,14 +4,14 @@
 use quorate_base::Nanos;
 use serde_json::{Value, json};
 
-use crate::realm::State;
-use crate::realm::records::{Id, Node, Query, Service};
 use crate::door::datacenters::{CallPlan, Datacenters};
 use crate::door::error::{ApiError, server_error};
 use crate::door::instance_health::HealthReader;
 use crate::door::json::{JsonObject, put_value, to_json_text};
 use crate::door::query_templates::TemplateScope;
 use crate::door::records::{parse_fields, parse_uuid, put_query};
+use crate::realm::State;
+use crate::realm::records::{Id, Node, Query, Service};
 
 pub const NOT_FOUND: &str = "Query not found";
 /// The internal endpoint that executes a query definition sent in the request body.
@@ -19,7 +19,10 @@ pub const REMOTE_EXECUTE: &str = "POST /v1/internal/query/execute";
 const FAILOVER_TIMEOUT: Nanos = Nanos(4_000_000_000);
 
 /// The constant JSON fields that end the response to `execute` and `explain`.
-pub const META: &str = r#""Index":1,"LastContact":0,"KnownLeader":true,"ConsistencyLevel":"leader","NotModified":false,"Backend":0,"ResultsFilteredByACLs":false"#;
+pub const META: &str = concat!(
+    r#""Index":1,"LastContact":0,"KnownLeader":true,"ConsistencyLevel":"leader","#,
+    r#""NotModified":false,"Backend":0,"ResultsFilteredByACLs":false"#,
+);
 
 /// A prepared query that has been looked up. If it is a template, its variables are filled in.
 pub struct PreparedQuery<'a> {
@@ -75,6 +78,7 @@ impl<'a> PreparedQuery<'a> {
         let configured_names = failover_list("Datacenters")
             .chain(failover_list("Targets").map(|target| &target["Datacenter"]))
             .filter_map(Value::as_str);
+
         let mut names: Vec<&str> = Vec::new();
         for name in nearest_names
             .chain(configured_names)
@@ -85,6 +89,7 @@ impl<'a> PreparedQuery<'a> {
             }
         }
         names.first()?;
+
         let body = json!({"Service": self.body["Service"], "DNS": self.body["DNS"]}).to_string();
         let headers = [("X-Consul-Token", self.token().unwrap_or(token))];
         let calls = names.iter().zip(1..).filter_map(|(datacenter, attempt)| {

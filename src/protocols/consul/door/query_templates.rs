@@ -61,12 +61,14 @@ impl<'a> TemplateScope<'a> {
                 rest = after;
                 continue;
             }
+
             let format_error = || {
                 format!(
                     "Bad format '{text}' in Service: only names and match(N) are allowed in ${{}}"
                 )
             };
             let (expression, after) = after.split_once('}').ok_or_else(format_error)?;
+
             out.push_str(before);
             let value = self.value(expression.trim()).ok_or_else(format_error)?;
             self.expanded_bytes.set(self.expanded_bytes.get() + value.len());
@@ -107,12 +109,20 @@ mod tests {
         let scope = TemplateScope::new(&template, "geo-", "geo-db-main-eu").unwrap();
         let mut service = json!({
             "Service": "${match(1)}",
-            "Tags": ["${match( 2 )}", "${match(9)}", "a ${name.suffix}, ${name.prefix}, ${name.full}", "$${x}"],
+            "Tags": [
+                "${match( 2 )}",
+                "${match(9)}",
+                "a ${name.suffix}, ${name.prefix}, ${name.full}",
+                "$${x}",
+            ],
         });
         scope.render_all(&mut service).unwrap();
         assert_eq!(
             service,
-            json!({"Service": "db-main", "Tags": ["eu", "", "a db-main-eu, geo-, geo-db-main-eu", "${x}"]})
+            json!({
+                "Service": "db-main",
+                "Tags": ["eu", "", "a db-main-eu, geo-, geo-db-main-eu", "${x}"],
+            })
         );
         assert!(
             scope.render_all(&mut json!("${nix}")).unwrap_err().starts_with("Bad format '${nix}'")

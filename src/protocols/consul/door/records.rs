@@ -2,9 +2,9 @@
 
 use serde_json::{Map, Value};
 
+use crate::door::json::{JsonObject, ObjectWriter, put_base64, put_decimal, put_text, put_value};
 use crate::realm::records::{CRITICAL, Check, Entry, Id, Node, Query, Service, Session};
 use crate::realm::{SERF_CHECK_ID, format_uuid};
-use crate::door::json::{JsonObject, ObjectWriter, put_base64, put_decimal, put_text, put_value};
 
 /// Shown in place of a secret to callers who may not write ACLs.
 pub const REDACTED: &str = "<hidden>";
@@ -87,9 +87,11 @@ pub fn put_instance(out: &mut Vec<u8>, node: &Node<'_>, service: &Service<'_>) {
     object.text("ID", node.id);
     object.text("Node", node.name);
     object.text("Address", node.address);
+
     for (name, value) in parse_fields(node.body) {
         put_value(object.field(if name == "Meta" { "NodeMeta" } else { &name }), &value);
     }
+
     object.text("ServiceID", service.id);
     object.text("ServiceName", service.name);
     object.raw("ServiceTags", service.tags);
@@ -101,6 +103,7 @@ pub fn put_instance(out: &mut Vec<u8>, node: &Node<'_>, service: &Service<'_>) {
         ("SocketPath", "".into()),
         ("Meta", Map::new().into()),
     ];
+
     for (name, default) in defaults {
         let value = service_fields.entry(name).or_insert(Value::Null);
         if value.is_null() {
@@ -111,6 +114,7 @@ pub fn put_instance(out: &mut Vec<u8>, node: &Node<'_>, service: &Service<'_>) {
     for (name, value) in service_fields {
         put_value(object.field(&format!("Service{name}")), &value);
     }
+
     object.end_with_indexes(service.create, service.modify);
 }
 

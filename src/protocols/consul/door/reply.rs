@@ -2,14 +2,12 @@
 
 use std::borrow::Cow;
 
+use quorate_api::door::ClusterView;
 use quorate_base::Nanos;
 use quorate_codecs::chunks::{LAST_CHUNK, put_chunk};
 use quorate_codecs::gzip::{Compressor, GzipStream};
 use quorate_codecs::http1;
-use quorate_api::door::ClusterView;
 
-use crate::realm::State;
-use crate::realm::topics::{Notification, Topic};
 use crate::door::config::AclMode;
 use crate::door::context::Context;
 use crate::door::cursor::{ArchiveCursor, ListCursor};
@@ -17,6 +15,8 @@ use crate::door::error::{ApiError, PLAIN_TEXT, put_api_headers};
 use crate::door::json::{Indenter, put_decimal};
 use crate::door::progress::Progress;
 use crate::door::request::Request;
+use crate::realm::State;
+use crate::realm::topics::{Notification, Topic};
 
 const JSON: &str = "application/json";
 
@@ -334,6 +334,7 @@ impl Reply {
             };
             http1::put_header(out, "X-Consul-Effective-Consistency", level.as_bytes());
         }
+
         out.extend_from_slice(b"X-Consul-Index: ");
         put_decimal(out, index);
         let known_leader: &[u8] = if cluster_view.leader.is_some() { b"true" } else { b"false" };
@@ -348,6 +349,7 @@ impl Reply {
                 0
             },
         );
+
         out.extend_from_slice(b"\r\nX-Consul-Query-Backend: blocking-query\r\n");
         if request.is_cached() {
             out.extend_from_slice(b"X-Cache: HIT\r\nAge: 0\r\n");

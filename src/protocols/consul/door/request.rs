@@ -3,14 +3,14 @@
 use std::borrow::Cow;
 use std::net::IpAddr;
 
-use quorate_base::{Nanos, parse_duration_or_zero};
-use quorate_codecs::http1::{self, Headers, accepts_gzip, percent_decode};
 use quorate_api::door::Consistency;
 use quorate_api::door::probe::CHECK_HEADER;
+use quorate_base::{Nanos, parse_duration_or_zero};
+use quorate_codecs::http1::{self, Headers, accepts_gzip, percent_decode};
 
-use crate::realm::rules::{Access, Resource};
 use crate::door::datacenters::FORWARDED_HEADER;
 use crate::door::error::{ApiError, bad_request, server_error};
+use crate::realm::rules::{Access, Resource};
 
 /// The upper limit for the `?wait` parameter of a blocking query.
 const WAIT_MAX: Nanos = Nanos(600_000_000_000);
@@ -236,6 +236,7 @@ impl Request {
         if !is_clean(&path) {
             return Err(ApiError::redirect(&clean_path(&path), query));
         }
+
         let route = find_route(http.method, &path)?;
         let key_offset = route.path.len();
         let accepts_gzip = accepts_gzip(http.headers);
@@ -243,6 +244,7 @@ impl Request {
         let accepts_text = http.headers.get("accept").starts_with(b"text/plain");
         let query = query.to_owned();
         let body = http.body.into_owned();
+
         let mut request = Request {
             route,
             needs_state: false,
@@ -271,6 +273,7 @@ impl Request {
             accepts_text,
             reset_timer: 0,
         };
+
         let query_token = request.non_empty_param("token").map(Cow::into_owned);
         request.token =
             query_token.unwrap_or_else(|| token_from_headers(http.headers).into_owned());

@@ -359,6 +359,7 @@ fn put_field(
         }
         OmitEmpty(_) | WithDefault(..) => unreachable!("the caller unwraps these kinds"),
     };
+
     let empty_object = Map::new();
     match (kind, value) {
         (NumberOr(default), Value::Null) => out.extend_from_slice(default.to_string().as_bytes()),

@@ -9,10 +9,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 pub use input::{BODY_MAX, CROSS_SITE_ERROR};
+use quorate_api::door::{Cx, HasDoorId, RevokedViews, UNSENT_BYTES_MAX, Usage};
 use quorate_base::Nanos;
 use quorate_codecs::gzip::Compressor;
 use quorate_codecs::http1::{RequestReader, insert_close_header};
-use quorate_api::door::{UNSENT_BYTES_MAX, Cx, HasDoorId, RevokedViews, Usage};
 
 use crate::door::archive::restore::{Restore, UploadHead};
 use crate::door::blocking_queries::BlockingQueries;
@@ -129,6 +129,7 @@ impl Session {
                 (2 * forwarded.1.memory_bytes(), forwarded.2.memory_bytes())
             }
         };
+
         let blocking_queries = self.group().map_or(0, |group| blocking_queries.memory_bytes(group));
         Usage {
             requests: request_bytes + self.request_reader.memory_bytes(),
@@ -139,7 +140,8 @@ impl Session {
     }
 
     pub(crate) fn holds_revoked_view(&self, revoked: &RevokedViews) -> bool {
-        matches!(&self.pending, Pending::LongResponse(response) if revoked.contains(&response.state))
+        let Pending::LongResponse(response) = &self.pending else { return false };
+        revoked.contains(&response.state)
     }
 
     fn respond(

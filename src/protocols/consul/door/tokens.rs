@@ -1,20 +1,24 @@
 //! `/v1/acl/token` and related endpoints, including the ACL bootstrap.
 
-use serde_json::{Value, json};
+use quorate_base::Nanos;
 use quorate_observe::date;
+use serde_json::{Value, json};
 
+use crate::door::acl::{
+    find_record, is_builtin, kind_name, parse_request, put_record, required_id, resolve_links,
+    respond_with_record, route_kind,
+};
+use crate::door::config::{AclMode, Config};
+use crate::door::identities::identity_rules;
+use crate::door::policies::{self, MANAGEMENT_POLICY_ID};
+use crate::door::prelude::*;
+use crate::door::records::{parse_fields, parse_uuid};
+use crate::door::schema::hashed_body;
 use crate::realm::acl::AclKind;
 use crate::realm::fields::FieldReader;
 use crate::realm::ops::OpResult;
 use crate::realm::records::{Grant, Id};
 use crate::realm::{ACL_NOT_FOUND, format_uuid};
-use crate::door::acl::{find_record, is_builtin, kind_name, parse_request, put_record, required_id, resolve_links, respond_with_record, route_kind};
-use crate::door::config::{AclMode, Config};
-use crate::door::identities::identity_rules;
-use crate::door::policies::{MANAGEMENT_POLICY_ID, self};
-use crate::door::prelude::*;
-use crate::door::records::{parse_fields, parse_uuid};
-use crate::door::schema::hashed_body;
 
 /// Creates, updates or clones a token.
 pub fn put_token(
@@ -26,6 +30,7 @@ pub fn put_token(
     if let Some(path) = request.key().strip_suffix(b"/clone") {
         return clone_token(request, path, context, state, ops);
     }
+
     let (fields, id) = parse_request(request, AclKind::Token)?;
     let text = |name| schema::text(&fields, name).map_err(server_error);
     let accessor = text("AccessorID")?;
@@ -33,15 +38,11 @@ pub fn put_token(
     let not_found = |id| server_error(format!("Cannot find token {:?}", format_uuid(&id)));
     let old_token =
         id.map(|id| state.grant(AclKind::Token, &id).ok_or_else(|| not_found(id))).transpose()?;
+
     let policies = resolve_links(state, AclKind::Policy, &fields, "Policies")?;
     let roles = resolve_links(state, AclKind::Role, &fields, "Roles")?;
     let rules = identity_rules(&fields, "token", context.datacenter()).map_err(server_error)?;
-    // Ignore the client's `AuthMethod` and keep the stored value, because only a login may set it.
-    let mut body_fields = fields.clone();
-    let method = old_token.and_then(|old_token| parse_fields(old_token.body).remove("AuthMethod"));
-    body_fields.insert("AuthMethod".into(), method.unwrap_or_default());
-    let body = hashed_body(schema::TOKEN, &body_fields.into(), &[&policies, &roles])
-        .map_err(server_error)?;
+    let body = token_body(&fields, old_token, &[&policies, &roles])?;
     let grant = Grant {
         policies: &policies,
         roles: &roles,
@@ -49,6 +50,7 @@ pub fn put_token(
         body: &body,
         ..Grant::default()
     };
+
     let expires_ms = match text("ExpirationTime")? {
         "" => 0,
         time => date::parse(time)
@@ -56,19 +58,13 @@ pub fn put_token(
     };
     let ttl = schema::parse_duration(schema::get(&fields, "ExpirationTTL"))
         .ok_or_else(|| server_error("invalid ExpirationTTL"))?;
+
     if let (Some(id), Some(old_token)) = (id, old_token) {
-        if !secret.is_empty() && secret != old_token.name {
-            return Err(server_error("Changing a token's SecretID is not permitted"));
-        }
-        if ttl.0 > 0 || expires_ms > 0 && expires_ms != old_token.expires_ms {
-            return Err(server_error(format!(
-                "Cannot change expiration time of {}",
-                format_uuid(&id)
-            )));
-        }
+        check_update(&id, &old_token, secret, ttl, expires_ms)?;
         ops.push(&Op::Grant(Verb::Set, AclKind::Token, id, grant));
         return Ok(WritePlan::Commit(respond_with_record));
     }
+
     if ttl.0 > 0 && expires_ms > 0 {
         return Err(server_error("Token Expiration TTL and Expiration Time cannot both be set"));
     }
@@ -81,13 +77,39 @@ pub fn put_token(
         "" => context.config.secrets.derive(&ops.new_id),
         secret => format_uuid(&validate_chosen_id("SecretID", secret, state)?),
     };
-    ops.push(&Op::Grant(
-        Verb::Cas,
-        AclKind::Token,
-        id,
-        Grant { name: &secret, expires_ms, ttl: ttl.0, ..grant },
-    ));
+    let grant = Grant { name: &secret, expires_ms, ttl: ttl.0, ..grant };
+    ops.push(&Op::Grant(Verb::Cas, AclKind::Token, id, grant));
     Ok(WritePlan::Commit(respond_with_record))
+}
+
+/// Builds a token's stored body. It ignores the client's `AuthMethod` and keeps the stored value,
+/// because only a login may set it.
+fn token_body(
+    fields: &JsonObject,
+    old_token: Option<Grant<'_>>,
+    links: &[&[u8]],
+) -> Result<String, ApiError> {
+    let mut body_fields = fields.clone();
+    let method = old_token.and_then(|old_token| parse_fields(old_token.body).remove("AuthMethod"));
+    body_fields.insert("AuthMethod".into(), method.unwrap_or_default());
+    hashed_body(schema::TOKEN, &body_fields.into(), links).map_err(server_error)
+}
+
+/// Rejects an update that would change a token's secret or its expiration time.
+fn check_update(
+    id: &Id,
+    old_token: &Grant<'_>,
+    secret: &str,
+    ttl: Nanos,
+    expires_ms: u64,
+) -> Result<(), ApiError> {
+    if !secret.is_empty() && secret != old_token.name {
+        return Err(server_error("Changing a token's SecretID is not permitted"));
+    }
+    if ttl.0 > 0 || expires_ms > 0 && expires_ms != old_token.expires_ms {
+        return Err(server_error(format!("Cannot change expiration time of {}", format_uuid(id))));
+    }
+    Ok(())
 }
 
 /// Validates an accessor id or a secret that the client has chosen for a new token.
@@ -264,8 +286,15 @@ pub fn authorize(
 pub fn replication(_: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResult {
     let zero_time = "0001-01-01T00:00:00Z";
     let status = json!({
-        "Enabled": false, "Running": false, "SourceDatacenter": "", "ReplicationType": "", "ReplicatedIndex": 0,
-        "ReplicatedRoleIndex": 0, "ReplicatedTokenIndex": 0, "LastSuccess": zero_time, "LastError": zero_time,
+        "Enabled": false,
+        "Running": false,
+        "SourceDatacenter": "",
+        "ReplicationType": "",
+        "ReplicatedIndex": 0,
+        "ReplicatedRoleIndex": 0,
+        "ReplicatedTokenIndex": 0,
+        "LastSuccess": zero_time,
+        "LastError": zero_time,
         "LastErrorMessage": "",
     });
     put_value(&mut reply.body, &status);

@@ -5,10 +5,6 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
-use crate::realm::execute_read;
-use crate::realm::fields::FieldReader;
-use crate::realm::ops::OpResult;
-use crate::realm::records::{Check, Entry, Node, Service};
 use crate::door::catalog::{CheckParts, ServiceParts};
 use crate::door::cursor::ListCursor;
 use crate::door::definitions::Registrant;
@@ -16,6 +12,10 @@ use crate::door::kv::VALUE_MAX;
 use crate::door::lists::{BYTES_PER_TURN, SCANS_PER_TURN};
 use crate::door::prelude::*;
 use crate::door::records::{parse_uuid, put_check, put_entry, put_node, put_service};
+use crate::realm::execute_read;
+use crate::realm::fields::FieldReader;
+use crate::realm::ops::OpResult;
+use crate::realm::records::{Check, Entry, Node, Service};
 
 const OPS_MAX: usize = 128;
 
@@ -67,17 +67,20 @@ fn parse_ops(
         Err(_) if request.body.is_empty() => return Err(parse_error("EOF".into())),
         Err(error) => return Err(parse_error(error.to_string())),
     };
+
     if items.len() > OPS_MAX {
         let text =
             format!("Transaction contains too many operations ({} > {OPS_MAX})", items.len());
         return Err(ApiError::new(413, text));
     }
+
     let mut is_read_only = true;
     let mut failures = Vec::new();
     for (index, item) in items.iter().enumerate() {
         let object = item
             .as_object()
             .ok_or_else(|| parse_error("json: an operation is not an object".into()))?;
+
         let kinds = ["KV", "Node", "Service", "Check"];
         let kind =
             kinds.into_iter().find_map(|kind| Some((kind, schema::get(object, kind).as_object()?)));
@@ -86,6 +89,7 @@ fn parse_ops(
                 object.keys().next().map(|name| format!("json: unknown field {name:?}"));
             return Err(parse_error(unknown_field.unwrap_or("no operation specified".into())));
         };
+
         let verb_name = schema::text(fields, "Verb").map_err(parse_error)?;
         let Some(verb) = parse_verb(verb_name)
             .filter(|verb| kind == "KV" || *verb as u8 <= Verb::DeleteCas as u8)
@@ -93,6 +97,7 @@ fn parse_ops(
             failures.push((index as u32, format!("unknown {kind} verb {verb_name:?}")));
             continue;
         };
+
         is_read_only &= verb.is_read_only();
         let result = match kind {
             "KV" => parse_key_op(verb, fields, ops)?,
@@ -240,6 +245,7 @@ pub fn run_read_only(
         parse_ops(request, context, &mut ops)?;
         reply.add_header("X-Consul-Knownleader", "true");
         reply.add_header("X-Consul-Lastcontact", "0");
+
         let mut fields = FieldReader(&ops.payload);
         let mut failures = Vec::new();
         for (index, op) in (0..).zip(std::iter::from_fn(|| Op::take(&mut fields))) {
@@ -256,10 +262,12 @@ pub fn run_read_only(
             put_failures(reply, failures.iter().map(|(index, error)| (*index, &error[..])));
             return end_read_only(request, reply);
         }
+
         reply.cursor.ops = ops.payload;
         reply.cursor.has_started = true;
         reply.body.extend_from_slice(b"{\"Results\":[");
     }
+
     let progress = put_next_results(context, state, reply);
     reply.cursor.has_filtered |= context.authorizer.has_filtered();
     ready!(progress);
@@ -278,6 +286,7 @@ fn put_next_results(context: &Context<'_>, state: &State, reply: &mut Reply) -> 
         *row_count += 1;
         put_result(body, result);
     };
+
     let mut fields = FieldReader(&ops[*op_offset..]);
     let len_max = body.len() + BYTES_PER_TURN;
     let mut visits = 0;
@@ -303,6 +312,7 @@ fn put_next_results(context: &Context<'_>, state: &State, reply: &mut Reply) -> 
             let _ =
                 execute_read(state, &context.authorizer, &op, |result| append_result(body, result));
         }
+
         *op_offset = ops.len() - fields.0.len();
     }
     *work += visits * quorate_base::work::RECORD_COST;
@@ -310,8 +320,11 @@ fn put_next_results(context: &Context<'_>, state: &State, reply: &mut Reply) -> 
 }
 
 fn end_read_only(request: &Request, reply: &mut Reply) -> ReadResult {
-    let trailer = br#","Index":1,"LastContact":0,"KnownLeader":true,"ConsistencyLevel":"","NotModified":false,"Backend":0,"ResultsFilteredByACLs":"#;
-    reply.body.extend_from_slice(trailer);
+    let trailer = concat!(
+        r#","Index":1,"LastContact":0,"KnownLeader":true,"ConsistencyLevel":"","#,
+        r#""NotModified":false,"Backend":0,"ResultsFilteredByACLs":"#,
+    );
+    reply.body.extend_from_slice(trailer.as_bytes());
     reply.put_bool(reply.cursor.has_filtered && !request.token.is_empty());
     reply.body.push(b'}');
     Ok(Progress::Done)

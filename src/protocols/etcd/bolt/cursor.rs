@@ -143,6 +143,7 @@ impl<'a, S: Source> Cursor<'a, S> {
             if self.is_inline && (element.is_bucket || !page.is_leaf) {
                 return Err(self.corruption(id, Corruption::NestedInInlineBucket));
             }
+
             // Check that the keys ascend. Branch keys take part, which ensures that all keys of a
             // child page lie between its key in the branch and the branch's next key.
             let key = &page.bytes[element.key.clone()];
@@ -150,6 +151,7 @@ impl<'a, S: Source> Cursor<'a, S> {
                 let reason = Corruption::KeyOutOfOrder(key.to_vec());
                 return Err(self.corruption(id, reason));
             }
+
             self.last_key.clear();
             self.last_key.extend_from_slice(key);
             self.is_last_key_in_leaf = page.is_leaf;
@@ -157,6 +159,7 @@ impl<'a, S: Source> Cursor<'a, S> {
                 self.current_element = element;
                 return Ok(true);
             }
+
             let child = self.load_page(id, element.child)?;
             if child.is_empty() {
                 return Err(self.corruption(child.id, Corruption::EmptyPage));

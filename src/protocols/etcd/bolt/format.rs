@@ -1,11 +1,12 @@
 //! The format of pages in the file. All numbers are little-endian.
 //!
 //! ```text
-//! page     id u64 | kind u16 | count u16 | overflow u32 | elements | their keys and values, in the same order
+//! page     id u64 | kind u16 | count u16 | overflow u32 | elements
+//!          | their keys and values, in the same order
 //! leaf     flags u32 | position u32 | key length u32 | value length u32
 //! branch   position u32 | key length u32 | page id u64
-//! meta     magic u32 | version u32 | page size u32 | flags u32 | root bucket | freelist u64 | pages u64 | txid u64
-//!          | FNV-1a u64 of the preceding bytes
+//! meta     magic u32 | version u32 | page size u32 | flags u32 | root bucket | freelist u64
+//!          | pages u64 | txid u64 | FNV-1a u64 of the preceding bytes
 //! bucket   root page id u64 | sequence u64; if the root is 0, an inline page follows
 //! ```
 //!

@@ -111,12 +111,14 @@ impl HashKv {
                     HashStep::Done(self.crc)
                 };
             };
+
             let [is_deletion, is_superseded] =
                 [IS_DELETION, IS_SUPERSEDED].map(|flag| summary.value_len_and_flags & flag != 0);
             let value_len = (summary.value_len_and_flags >> FLAG_BITS) as usize;
             bytes += (STEP_BYTES / 1000).max(value_len);
             let (main, sub) = self.next_position.max((summary.key.0, summary.key.2.into()));
             self.next_position = (main, sub + 1);
+
             // If no key exists at the hashed revision, etcd also hashes the superseded versions
             // that it still stores.
             if !is_superseded || !self.has_live_key {

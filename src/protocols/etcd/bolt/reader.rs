@@ -136,6 +136,7 @@ fn newest_meta(source: &mut impl Source, length: u64) -> Result<Meta, Error> {
             Err(error) => Err(Error::Read { offset, length: META_BYTES, error }),
         }
     };
+
     // The second meta page follows the first, so its offset equals the page size.
     let error = match read(0)? {
         Ok(first_meta) => {
@@ -146,6 +147,7 @@ fn newest_meta(source: &mut impl Source, length: u64) -> Result<Meta, Error> {
         }
         Err(error) => error,
     };
+
     // The page size is unknown without the first meta page, so try all sizes.
     for page_size in (10..=24).map(|bits| 1 << bits) {
         if let Ok(second_meta) = read(page_size)?

@@ -112,6 +112,7 @@ impl PageBuilder {
         let content_len: usize =
             elements.iter().map(|element| element.key_len + element.value_len).sum();
         let size_bytes = HEADER_BYTES + ELEMENT_BYTES * count + content_len;
+
         let id = pages.add_page(kind, count, size_bytes, |out| {
             let mut position = ELEMENT_BYTES * count;
             for element in elements {
@@ -128,6 +129,7 @@ impl PageBuilder {
             }
             out.extend_from_slice(&self.contents[..content_len]);
         });
+
         self.size_bytes -= size_bytes - HEADER_BYTES;
         self.fitting_count = 0;
         self.elements.drain(..count);

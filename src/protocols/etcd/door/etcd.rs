@@ -2,18 +2,23 @@
 
 use std::net::SocketAddr;
 
+use quorate_api::door::{
+    ClientInfo, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess,
+    TlsMode, Usage,
+};
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos};
-use quorate_tables::RealmId;
-use quorate_api::door::{ClientInfo, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess, TlsMode, Usage};
 use quorate_kv::Kv;
+use quorate_tables::RealmId;
 
-use crate::exchange::ToMover;
-use crate::door::realm::{TOKEN_IGNORED, TOKEN_LEASE, TOKEN_MOVER, TOKEN_RECIPE_KEY, TOKEN_V2_API, announce, reply_of};
+use crate::door::realm::{
+    TOKEN_IGNORED, TOKEN_LEASE, TOKEN_MOVER, TOKEN_RECIPE_KEY, TOKEN_V2_API, announce, reply_of,
+};
 use crate::door::services::status;
 use crate::door::state::edge::Etcd;
 use crate::door::state::relays::Caller;
 use crate::door::state::session::Session;
+use crate::exchange::ToMover;
 use crate::v2::V2;
 
 /// The maximum number of steps that one turn spends on removing the watches of closed connections.
@@ -80,8 +85,11 @@ impl Door for Etcd {
         token: u64,
         outcome: Outcome<'_>,
     ) {
-        if !matches!(outcome, Outcome::Done { reply, .. } if self.try_forward_call(cx.conn, token, reply))
-        {
+        let is_forwarded = match outcome {
+            Outcome::Done { reply, .. } => self.try_forward_call(cx.conn, token, reply),
+            Outcome::Unknown => false,
+        };
+        if !is_forwarded {
             session.on_outcome(self, cx, token, outcome);
         }
     }
@@ -166,26 +174,31 @@ impl Door for Etcd {
         if self.renewals.deadline() <= now {
             sessions.with_door_context(|cx| self.renewals.flush(cx));
         }
+
         while !self.orphaned_keys.is_empty() && sessions.has_budget(0) {
             let Some(orphan) = self.orphaned_keys.pop() else { break };
             sessions.with_door_context(|cx| self.delete_orphan(cx, orphan));
         }
+
         let has_jwt = self.config.jwt.is_some();
         for (caller, result) in self.passwords.take_results(self.edge_index) {
             sessions.with_session(caller.conn, |session, cx| {
                 session.on_job_done(cx, caller.stream, result, has_jwt)
             });
         }
+
         for (caller, _) in
             self.config.scan_queue.iter().flat_map(|queue| queue.take_results(self.edge_index))
         {
             sessions
                 .with_session(caller.conn, |session, cx| session.on_scan_step(cx, caller.stream));
         }
+
         while self.v2_waiters.has_woken() && sessions.has_budget(0) {
             let Some((conn, stream)) = self.v2_waiters.pop_woken() else { break };
             sessions.with_session(conn, |session, cx| session.poll_v2_watch(cx, stream));
         }
+
         for _ in 0..CLEANUPS_PER_TURN {
             if !self.watches.has_pending_cleanup() || !sessions.has_budget(0) {
                 break;

@@ -1,15 +1,17 @@
 //! Routes a session's events: client input, replies of the realms, and timers.
 
+use quorate_api::door::{Consumed, Cx, Outcome, ReadResult, StopReason};
 use quorate_base::{ConnId, Nanos};
 use quorate_codecs::http2::PREFACE;
 use quorate_codecs::server::Event;
-use quorate_api::door::{Consumed, Cx, Outcome, ReadResult, StopReason};
 use quorate_kv::watch;
 
-use crate::door::codec::grpc::{NO_LEADER, TIMED_OUT, code, rpc_error};
+use crate::door::codec::grpc::{NO_LEADER, Rejection, TIMED_OUT, code, rpc_error};
 use crate::door::codec::http1::{Http1, HttpRequest};
 use crate::door::codec::methods::RequestHeaders;
-use crate::door::realm::{TOKEN_IGNORED, TOKEN_LOGIN, TOKEN_PRECHECK, TOKEN_PROBE, TOKEN_RESOLVE, TOKEN_V2_API, reply_of};
+use crate::door::realm::{
+    TOKEN_IGNORED, TOKEN_LOGIN, TOKEN_PRECHECK, TOKEN_PROBE, TOKEN_RESOLVE, TOKEN_V2_API, reply_of,
+};
 use crate::door::respond::output_capacity;
 use crate::door::services::watch::TOKEN_WATCH_MASK;
 use crate::door::state::call::{Phase, orphaned_key};
@@ -30,13 +32,12 @@ impl Session {
             if is_grpc && prefix_len < 3 {
                 return Consumed { bytes: 0, stop: StopReason::NeedBytes(3) };
             }
-            let http1 = (!is_grpc).then(Http1::default);
-            self.conn = Some(Box::new(Connection::new(http1, door.metrics.clone())));
-            self.conn().server.streams_max = door.config.streams_max;
+            self.open_connection(door, is_grpc);
         }
         if self.conn().http1.is_some() {
             return self.on_http1(door, cx, bytes);
         }
+
         let mut rest = bytes;
         let mut has_window_update = false;
         let stop_reason = loop {
@@ -45,25 +46,9 @@ impl Session {
             }
             match self.conn().server.next_event::<RequestHeaders>(&mut rest, cx.out()) {
                 Ok(Event::Incomplete(bytes)) => break StopReason::NeedBytes(bytes),
-                Ok(Event::Request { stream, mut headers, end_stream }) => match headers.as_http() {
-                    // This listener does not serve gRPC. The empty request matches no route, so the
-                    // client gets a 404.
-                    None if !self.serves_calls() => {
-                        self.on_http_head(door, cx, stream, HttpRequest::default(), end_stream)
-                    }
-                    None => {
-                        self.on_request(door, cx, stream, headers, end_stream);
-                        if end_stream {
-                            self.on_data(door, cx, stream, &[], end_stream);
-                        }
-                    }
-                    Some(request) => {
-                        self.on_http_head(door, cx, stream, request, end_stream);
-                        if end_stream {
-                            self.on_body(door, cx, stream, &[], end_stream);
-                        }
-                    }
-                },
+                Ok(Event::Request { stream, headers, end_stream }) => {
+                    self.on_stream_opened(door, cx, stream, headers, end_stream)
+                }
                 Ok(Event::Data { stream, bytes, end_stream }) if self.is_http(stream) => {
                     self.on_body(door, cx, stream, bytes, end_stream);
                 }
@@ -81,10 +66,47 @@ impl Session {
                 }
             }
         };
+
         if has_window_update {
             self.flush(door, cx);
         }
         Consumed { bytes: bytes.len() - rest.len(), stop: stop_reason }
+    }
+
+    fn open_connection(&mut self, door: &Etcd, is_grpc: bool) {
+        let http1 = (!is_grpc).then(Http1::default);
+        self.conn = Some(Box::new(Connection::new(http1, door.metrics.clone())));
+        self.conn().server.streams_max = door.config.streams_max;
+    }
+
+    /// Starts a gRPC call or a plain HTTP request on a new HTTP/2 stream.
+    fn on_stream_opened(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        mut headers: RequestHeaders,
+        end_stream: bool,
+    ) {
+        match headers.as_http() {
+            // This listener does not serve gRPC. The empty request matches no route, so the
+            // client gets a 404.
+            None if !self.serves_calls() => {
+                self.on_http_head(door, cx, stream, HttpRequest::default(), end_stream)
+            }
+            None => {
+                self.on_request(door, cx, stream, headers, end_stream);
+                if end_stream {
+                    self.on_data(door, cx, stream, &[], end_stream);
+                }
+            }
+            Some(request) => {
+                self.on_http_head(door, cx, stream, request, end_stream);
+                if end_stream {
+                    self.on_body(door, cx, stream, &[], end_stream);
+                }
+            }
+        }
     }
 
     /// Sends buffered output as far as flow control allows, then resumes the calls and watches that
@@ -155,6 +177,7 @@ impl Session {
         if token & TOKEN_WATCH_MASK != 0 {
             return self.on_watch_totals(door, cx, token, reply_bytes.unwrap_or_default());
         }
+
         let stream = token as u32;
         if token & TOKEN_PROBE != 0 {
             return self.on_probe_read(door, cx, stream, reply_bytes);
@@ -165,6 +188,7 @@ impl Session {
         if token & TOKEN_RESOLVE != 0 {
             return self.on_lookup(door, cx, stream, token & TOKEN_PRECHECK != 0, reply_bytes);
         }
+
         let result = match read_result {
             ReadResult::Reply(reply) if token & TOKEN_PRECHECK != 0 => {
                 self.on_precheck(door, cx, stream, reply)
@@ -177,9 +201,11 @@ impl Session {
             ReadResult::MemberChange(outcome) => {
                 self.on_member_change_result(door, cx, stream, outcome)
             }
-            ReadResult::Unconfirmed
-            | ReadResult::Borrowed(_) | ReadResult::Copied(_) => Err(TIMED_OUT),
+            ReadResult::Unconfirmed | ReadResult::Borrowed(_) | ReadResult::Copied(_) => {
+                Err(TIMED_OUT)
+            }
         };
+
         if let Err(rejection) = result {
             self.fail(door, cx, stream, &rejection);
         }
@@ -205,6 +231,7 @@ impl Session {
         let conn = self.conn();
         let is_leader_lost =
             now.since(conn.leaderless_since) >= NO_LEADER_TIMEOUT && !cx.is_serving;
+
         let mut next_deadline = Nanos::MAX;
         let mut expired_calls = Vec::new();
         let mut call_count = 0;
@@ -212,10 +239,8 @@ impl Session {
         for (stream, call) in conn.server.calls_mut() {
             call_count += 1;
             if call.deadline <= now && call.has_client_deadline {
-                expired_calls.push((
-                    stream,
-                    rpc_error(code::DEADLINE_EXCEEDED, "context deadline exceeded"),
-                ));
+                let rejection = rpc_error(code::DEADLINE_EXCEEDED, "context deadline exceeded");
+                expired_calls.push((stream, rejection));
             } else if call.deadline <= now {
                 expired_calls.push((stream, TIMED_OUT));
             } else if is_leader_lost && call.requires_leader {
@@ -238,13 +263,24 @@ impl Session {
                     next_deadline.min(scan.release_if_stalled(now).unwrap_or(Nanos::MAX));
             }
         }
+
         // This function visits every call, so a connection with many calls runs it less often. The
         // minimum interval is 1 ms per 256 calls, which is 39 ms for 10,000 calls.
         conn.next_timeout = next_deadline.max(now.plus(Nanos::from_millis(call_count / 256)));
         cx.spend(call_count as usize * quorate_base::work::RECORD_COST / 8);
+
         if let Some(stream) = queued_hash {
             self.retry_hash(door, cx, stream);
         }
+        self.fail_expired_calls(door, cx, expired_calls);
+    }
+
+    fn fail_expired_calls(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        expired_calls: Vec<(u32, Rejection)>,
+    ) {
         for (stream, rejection) in expired_calls {
             if self.conn().server.is_response_complete(stream) {
                 continue;

@@ -3,20 +3,20 @@
 //! Each request is an ordinary call, with an additional `HttpStream` that determines how its
 //! messages are read and written.
 
+use quorate_api::door::{Consistency, Consumed, Cx, StopReason};
 use quorate_base::host_of;
 use quorate_codecs::schema::Schema;
 use quorate_codecs::websocket::ReadResult;
 use quorate_codecs::{DecodeError, json};
-use serde_json::json;
-use quorate_api::door::{Consistency, Consumed, Cx, StopReason};
 use quorate_kv::ops;
+use serde_json::json;
 
-use crate::door::codec::grpc::{code, rpc_error, self};
+use crate::door::codec::grpc::{self, code, rpc_error};
 use crate::door::codec::http1::{BODY_MAX, HttpRequest, ParseResult, cors_headers};
 use crate::door::codec::methods::{Method, RequestHeaders};
 use crate::door::codec::probes::Probe;
 use crate::door::codec::records::{Header, member_id};
-use crate::door::codec::schema::{GatewayRoute, self};
+use crate::door::codec::schema::{self, GatewayRoute};
 use crate::door::config::{CLIENT_PLAIN_LISTENER, VERSION, cluster_version};
 use crate::door::jobs::Job;
 use crate::door::metrics::Scrape;
@@ -59,6 +59,7 @@ fn find_route(cx: &Cx<'_>, verb: &str, target: &str) -> Route {
     let error_route = |status, code: u8, text: &str| {
         Route::Immediate(status, JSON, json!({ "code": code, "message": text }).to_string())
     };
+
     if verb == "OPTIONS" {
         return Route::Immediate(200, TEXT, String::new());
     }
@@ -71,9 +72,11 @@ fn find_route(cx: &Cx<'_>, verb: &str, target: &str) -> Route {
             None => error_route(404, code::NOT_FOUND, "Not Found"),
         };
     }
+
     if path.starts_with("/v2/") {
         return Route::V2(V2Request::new(verb, target).into());
     }
+
     let route = match path {
         "/version" => {
             let version = cluster_version();
@@ -114,6 +117,7 @@ impl Session {
             if conn.awaits_permit(cx) {
                 break StopReason::NoPermits;
             }
+
             let stream = conn.last_http1_stream;
             let is_busy = conn.server.call_mut(stream).is_some();
             let Some(http1) = &mut conn.http1 else { unreachable!("the connection uses HTTP/1.1") };
@@ -128,12 +132,14 @@ impl Session {
                 }
                 continue;
             }
+
             if is_busy {
                 break StopReason::SessionBusy;
             }
             if !cx.can_admit() {
                 break StopReason::NoPermits;
             }
+
             match http1.take_request(&mut rest, cx.out()) {
                 ParseResult::Incomplete(bytes) => break StopReason::NeedBytes(bytes),
                 ParseResult::Complete(mut request) => {
@@ -224,6 +230,7 @@ impl Session {
         if conn.server.call_mut(stream).is_none() {
             return;
         }
+
         let Some(HttpStream { route, body, .. }) = conn.http_streams.get_mut(&stream) else {
             return;
         };
@@ -232,6 +239,7 @@ impl Session {
             Route::V2(_) => None,
             _ => return,
         };
+
         if body.len() + bytes.len() > BODY_MAX {
             return self.reject(
                 cx,
@@ -239,15 +247,18 @@ impl Session {
                 &rpc_error(code::RESOURCE_EXHAUSTED, "the request body exceeds 4 MiB"),
             );
         }
+
         body.extend_from_slice(bytes);
         if !is_last && !is_websocket {
             return;
         }
+
         let body = std::mem::take(body);
         conn.needs_permit |= call.is_none() && !cx.can_admit();
         let Some(GatewayRoute { method, request, .. }) = call else {
             return self.execute_v2(door, cx, stream, &body);
         };
+
         // Estimate the number of JSON values by counting punctuation. etcd's keys and values cannot
         // distort the count, because they are in base64.
         let value_count = body.iter().filter(|byte| matches!(byte, b',' | b'[' | b'{')).count();
@@ -257,6 +268,7 @@ impl Session {
             );
             return self.fail(door, cx, stream, &rpc_error(code::INVALID_ARGUMENT, text));
         }
+
         match json_to_grpc(request, &body, method.is_bidi_stream()) {
             // On a WebSocket, a streaming method stays open for more messages.
             Ok(content) => {

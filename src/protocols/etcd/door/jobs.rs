@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, OnceLock, Weak};
 
 use quorate_base::ConnId;
-use quorate_observe::MetricsWriter;
 use quorate_kv::ReadView;
+use quorate_observe::MetricsWriter;
 
 use crate::door::metrics::Scrape;
 use crate::door::state::history_scan::HistoryPass;
@@ -179,6 +179,7 @@ impl JobQueue {
             }
         };
         drop(tasks);
+
         let result = match &*job {
             Job::Hash { password } => {
                 bcrypt::hash(password, self.cost).ok().map(String::into_bytes)
@@ -201,6 +202,7 @@ impl JobQueue {
                 Some(writer.finish().into_bytes())
             }
         };
+
         let completions = &self.completions[usize::from(caller.edge_index)];
         completions.results.lock().expect("the lock is not poisoned").push((caller, result));
         completions.has_results.store(true, Ordering::Release);

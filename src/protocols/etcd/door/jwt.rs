@@ -8,6 +8,7 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quorate_base::parse_duration;
+use quorate_codecs::jwt::{Token, fixed_width_signature, public_key};
 use ring::hmac;
 use rustls::SignatureScheme;
 use rustls::crypto::ring::sign::any_supported_type;
@@ -16,7 +17,6 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer};
 use rustls::server::ParsedCertificate;
 use rustls::sign::SigningKey;
 use serde_json::{Value, json};
-use quorate_codecs::jwt::{Token, fixed_width_signature, public_key};
 
 /// The parsed form of `jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +34,11 @@ pub enum JwtError {
     UnknownTokenKind(String),
     #[error("unknown option {0:?}; use sign-method, pub-key, priv-key or ttl")]
     UnknownOption(String),
-    #[error("unknown sign-method {:?}; use one of {}", .0, Vec::from_iter(method_names()).join(", "))]
+    #[error(
+        "unknown sign-method {:?}; use one of {}",
+        .0,
+        Vec::from_iter(method_names()).join(", ")
+    )]
     UnknownMethod(String),
     #[error("invalid ttl {0:?}; use a duration such as 5m")]
     InvalidTtl(String),
@@ -108,12 +112,14 @@ impl JwtOptions {
             Some("jwt") => {}
             _ => return Err(JwtError::UnknownTokenKind(text.into())),
         }
+
         let mut options = JwtOptions {
             method: "",
             public_key_path: None,
             private_key_path: None,
             ttl_s: DEFAULT_TTL_S,
         };
+
         for part in parts {
             let (key, value) = part.split_once('=').unwrap_or((part, ""));
             match key {
@@ -130,6 +136,7 @@ impl JwtOptions {
                 _ => return Err(JwtError::UnknownOption(key.into())),
             }
         }
+
         if options.method.is_empty() {
             return Err(JwtError::MissingMethod);
         }
@@ -164,10 +171,12 @@ impl Jwt {
             let key = Key::Secret(hmac::Key::new(*algorithm, private_pem.unwrap_or_default()));
             return Ok(Jwt { method, key, ttl_s, clock });
         }
+
         let &(_, scheme) = ASYMMETRIC_METHODS
             .iter()
             .find(|(name, _)| *name == method)
             .expect("the method is known");
+
         let private_key = private_pem.map(|pem| {
             let key = PrivateKeyDer::from_pem_slice(pem).map_err(JwtError::UnreadablePrivateKey)?;
             let key = any_supported_type(&key).map_err(JwtError::UnsupportedPrivateKey)?;
@@ -175,6 +184,7 @@ impl Jwt {
             if supports_scheme { Ok(key) } else { Err(JwtError::WrongKeyType(method)) }
         });
         let private_key = private_key.transpose()?;
+
         let derived_key = private_key.as_ref().and_then(|key| public_key(&key.public_key()?));
         let configured_key = public_pem.map(|pem| {
             let read_certificate_key = || {
@@ -185,6 +195,7 @@ impl Jwt {
                 SubjectPublicKeyInfoDer::from_pem_slice(pem).ok().or_else(read_certificate_key);
             key_info.and_then(|key_info| public_key(&key_info)).ok_or(JwtError::UnreadablePublicKey)
         });
+
         let public_key = match (derived_key, configured_key.transpose()?) {
             (Some(derived_key), Some(configured_key)) if derived_key != configured_key => {
                 return Err(JwtError::KeyMismatch);
@@ -193,6 +204,7 @@ impl Jwt {
                 derived_key.or(configured_key).ok_or(JwtError::MissingPrivateKey)?
             }
         };
+
         let private_key = private_key.map(|key| (key, scheme));
         let key = Key::Pair { public_key, private_key };
         Ok(Jwt { method, key, ttl_s, clock })
@@ -200,7 +212,11 @@ impl Jwt {
 
     /// Issues a token. Returns `None` if there is no private key.
     pub fn sign(&self, username: &str, revision: u64) -> Option<Vec<u8>> {
-        let claims = json!({ "username": username, "revision": revision, "exp": (self.clock)() / 1000 + self.ttl_s });
+        let claims = json!({
+            "username": username,
+            "revision": revision,
+            "exp": (self.clock)() / 1000 + self.ttl_s,
+        });
         let header = json!({ "alg": self.method, "typ": "JWT" });
         let encode = |value: &Value| URL_SAFE_NO_PAD.encode(value.to_string());
         let signing_input = format!("{}.{}", encode(&header), encode(&claims));
@@ -311,7 +327,13 @@ mod tests {
     }
 
     /// A token issued by etcd 3.7.3 with the RSA key of these tests.
-    const ETCD_TOKEN: &str = "eyJhbGciOiJSUzI1NiIsInR5cCI6IkpXVCJ9.eyJleHAiOjE3OTc4MjM2MjYsInJldmlzaW9uIjo4LCJ1c2VybmFtZSI6InJvb3QifQ.KJBVI1pCObwWOOdCgtX_-kgW9bLyqCEP4cQVlVDc21CB_CJ10vAgyrkYJMK6VvHMkXaKG1djFvE_2z-ZNx8TxNPpzRYTC0gUu1-68ld8JVnAubVZD22lEHon8D_IiPRGBJn-bSf_rd8rHtOOkKsAjH-LZfARKgNzl7hkug2AuEYYXwFgr6VmLMfO8-jPaTJ5_4nMJ_3hg3JeDHIvWM6-tlXNiDc-g1Qig6kOGNSLM_yecfqtUp_x7n-7s_D9rCtsQCpTTXzPN6dOYcfOOFcnwtlPWKmGHtSygIqmMRraDHIgcroZj-yZRUbfqYfzXSw7i4M4xUoPRDTW63JyrVutvQ";
+    const ETCD_TOKEN: &str = "\
+        eyJhbGciOiJSUzI1NiIsInR5cCI6IkpXVCJ9.eyJleHAiOjE3OTc4MjM2MjYsInJldmlzaW9uIjo4LCJ1c2VybmF\
+        tZSI6InJvb3QifQ.KJBVI1pCObwWOOdCgtX_-kgW9bLyqCEP4cQVlVDc21CB_CJ10vAgyrkYJMK6VvHMkXaKG1dj\
+        FvE_2z-ZNx8TxNPpzRYTC0gUu1-68ld8JVnAubVZD22lEHon8D_IiPRGBJn-bSf_rd8rHtOOkKsAjH-LZfARKgNz\
+        l7hkug2AuEYYXwFgr6VmLMfO8-jPaTJ5_4nMJ_3hg3JeDHIvWM6-tlXNiDc-g1Qig6kOGNSLM_yecfqtUp_x7n-7\
+        s_D9rCtsQCpTTXzPN6dOYcfOOFcnwtlPWKmGHtSygIqmMRraDHIgcroZj-yZRUbfqYfzXSw7i4M4xUoPRDTW63Jy\
+        rVutvQ";
 
     #[test]
     fn verifies_token_issued_by_etcd() {

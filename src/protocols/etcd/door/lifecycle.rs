@@ -1,16 +1,18 @@
 //! The lifecycle of a gRPC call: headers, authentication, messages, backpressure and cancellation.
 
+use quorate_api::door::{Consistency, Cx, PENDING_LISTS_MAX};
 use quorate_base::Nanos;
 use quorate_codecs::etcd::RangeRequest;
 use quorate_codecs::protobuf::bytes_field;
-use quorate_api::door::{Consistency, Cx, PENDING_LISTS_MAX};
-use quorate_kv::ops::AuthOp;
 use quorate_frames::reply::{Reply, Status};
 use quorate_kv::KvStatus;
+use quorate_kv::ops::AuthOp;
 
-use crate::door::codec::grpc::{AUTH_OLD_REVISION, COMMON_NAME_IGNORED, NO_LEADER, Rejection, TIMED_OUT, code, rpc_error, self};
+use crate::door::codec::grpc::{
+    self, AUTH_OLD_REVISION, COMMON_NAME_IGNORED, NO_LEADER, Rejection, TIMED_OUT, code, rpc_error,
+};
 use crate::door::codec::methods::{Method, RequestHeaders};
-use crate::door::jwt::{Claims, self};
+use crate::door::jwt::{self, Claims};
 use crate::door::realm::{TOKEN_PRECHECK, TOKEN_RESOLVE, auth_command, kv_write, request_view};
 use crate::door::services::auth::decode_user;
 use crate::door::state::call::{Call, Phase, Request, orphaned_key};
@@ -33,6 +35,15 @@ const DECOMPRESSOR_COST: usize = 16 << 10;
 /// The server's timeout for a unary call.
 const REQUEST_TIMEOUT: Nanos = Nanos(7_000_000_000);
 
+/// The call on which a message has arrived.
+#[derive(Clone, Copy)]
+struct Sender {
+    stream: u32,
+    method: Method,
+    user: u32,
+    accepts_gzip: bool,
+}
+
 impl Session {
     pub(crate) fn on_request(
         &mut self,
@@ -49,9 +60,11 @@ impl Session {
         };
         let has_client_deadline = request.timeout.is_some_and(|duration| duration <= timeout);
         let deadline = cx.now.plus(request.timeout.unwrap_or(timeout).min(timeout));
+
         let method = request.method.unwrap_or(Method::Health);
         let (user, lookup) = self.identify(door, cx, stream, method, request.token.as_deref());
         let token = lookup.is_some().then(|| request.token.take().unwrap_or_default());
+
         let conn = self.conn();
         let call = Call {
             method,
@@ -74,12 +87,10 @@ impl Session {
         };
         conn.server.open(stream, end_stream, call);
         if let Some(error) = request.take_error() {
-            return conn.server.finish(
-                stream,
-                &error.rejection.headers(error.http_status),
-                cx.out(),
-            );
+            let trailers = error.rejection.headers(error.http_status);
+            return conn.server.finish(stream, &trailers, cx.out());
         }
+
         if conn.is_grpc_call(stream) {
             conn.metrics.on_call_start(method);
         }
@@ -87,20 +98,23 @@ impl Session {
             return self.reject(cx, stream, &NO_LEADER);
         }
         if let Some(op) = lookup {
-            self.conn().needs_permit |= !cx.can_admit();
-            let precheck_bit =
-                if matches!(op, AuthOp::ResolveToken { .. }) { TOKEN_PRECHECK } else { 0 };
-            cx.precheck(
-                &auth_command(0),
-                TOKEN_RESOLVE | precheck_bit | u64::from(stream),
-                &op.encode(),
-            );
+            self.look_up_user(cx, stream, &op);
         }
+
         let conn = self.conn();
         if deadline < conn.next_timeout {
             conn.next_timeout = deadline;
             self.set_alarm(cx);
         }
+    }
+
+    /// Asks the realm for the user of a call. `on_user_resolved` resumes the call.
+    fn look_up_user(&mut self, cx: &mut Cx<'_>, stream: u32, op: &AuthOp) {
+        self.conn().needs_permit |= !cx.can_admit();
+        let precheck_bit =
+            if matches!(op, AuthOp::ResolveToken { .. }) { TOKEN_PRECHECK } else { 0 };
+        let token = TOKEN_RESOLVE | precheck_bit | u64::from(stream);
+        cx.precheck(&auth_command(0), token, &op.encode());
     }
 
     pub(crate) fn on_data(
@@ -121,13 +135,14 @@ impl Session {
             call.is_half_closed |= end_stream;
             return;
         }
+
         let method = call.method;
-        let is_stream = call.method.is_bidi_stream();
-        let accepts_gzip = call.accepts_gzip;
+        let is_stream = method.is_bidi_stream();
         if !matches!(call.phase, Phase::Receiving) {
             return; // The request is already running. This frame only ends the stream.
         }
-        let user = call.user;
+        let sender = Sender { stream, method, user: call.user, accepts_gzip: call.accepts_gzip };
+
         let mut buffer = std::mem::take(&mut call.message);
         if !buffer.is_empty() {
             buffer.extend_from_slice(bytes);
@@ -138,41 +153,17 @@ impl Session {
                 grpc::ParseResult::Incomplete(length)
                     if length > MESSAGE_MAX + grpc::PREFIX_BYTES =>
                 {
-                    let length = length - grpc::PREFIX_BYTES;
-                    let text = format!(
-                        "grpc: received message larger than max ({length} vs. {MESSAGE_MAX})"
-                    );
-                    return self.fail(door, cx, stream, &rpc_error(code::RESOURCE_EXHAUSTED, text));
+                    return self.fail(door, cx, stream, &message_too_large(length));
                 }
                 grpc::ParseResult::Incomplete(_) => break,
                 grpc::ParseResult::Complete(0, message) => {
                     self.on_message(door, cx, stream, method, message)
                 }
                 grpc::ParseResult::Complete(compression_flag, message) => {
-                    let is_allowed = user != 0 || !cx.cluster_view().is_auth_enabled();
-                    let size_max = INLINE_DECOMPRESS_MAX.min(DECOMPRESS_RATIO_MAX * message.len());
-                    cx.spend(DECOMPRESSOR_COST);
-                    match grpc::decompress(compression_flag, accepts_gzip, message, size_max) {
-                        Ok(message) => {
-                            cx.spend(message.len());
-                            self.on_message(door, cx, stream, method, &message);
-                        }
-                        Err(rejection)
-                            if rejection.code != code::RESOURCE_EXHAUSTED
-                                || is_stream
-                                || method.is_public() =>
-                        {
-                            return self.fail(door, cx, stream, &rejection);
-                        }
-                        Err(_) if is_allowed => {
-                            self.park_message(stream, message, Phase::Compressed);
-                            cx.alarm_when_admitted();
-                        }
-                        Err(_) => {
-                            cx.precheck(&kv_write(user), TOKEN_PRECHECK | u64::from(stream), &[]);
-                            self.store_request(stream, message);
-                            self.set_phase(stream, Phase::Authorizing { is_compressed: true });
-                        }
+                    if let Err(rejection) =
+                        self.on_compressed(door, cx, sender, compression_flag, message)
+                    {
+                        return self.fail(door, cx, stream, &rejection);
                     }
                 }
             }
@@ -180,11 +171,59 @@ impl Session {
                 return;
             }
         }
+
         let remainder = (rest.len() != buffer.len()).then(|| rest.to_vec());
         let Some(call) = self.call(stream) else { return };
         call.message = remainder.unwrap_or(buffer);
-        match method {
-            _ if !end_stream => {}
+        if end_stream {
+            self.on_end_of_requests(door, cx, stream);
+        }
+    }
+
+    /// Decompresses and handles a small message. Defers a large one, if its call can wait.
+    fn on_compressed(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        sender: Sender,
+        compression_flag: u8,
+        message: &[u8],
+    ) -> Result<(), Rejection> {
+        let Sender { stream, method, user, accepts_gzip } = sender;
+        let is_allowed = user != 0 || !cx.cluster_view().is_auth_enabled();
+        let size_max = INLINE_DECOMPRESS_MAX.min(DECOMPRESS_RATIO_MAX * message.len());
+        cx.spend(DECOMPRESSOR_COST);
+
+        match grpc::decompress(compression_flag, accepts_gzip, message, size_max) {
+            Ok(message) => {
+                cx.spend(message.len());
+                self.on_message(door, cx, stream, method, &message);
+            }
+            Err(rejection)
+                if rejection.code != code::RESOURCE_EXHAUSTED
+                    || method.is_bidi_stream()
+                    || method.is_public() =>
+            {
+                return Err(rejection);
+            }
+            Err(_) if is_allowed => {
+                self.park_message(stream, message, Phase::Compressed);
+                cx.alarm_when_admitted();
+            }
+            Err(_) => {
+                cx.precheck(&kv_write(user), TOKEN_PRECHECK | u64::from(stream), &[]);
+                self.store_request(stream, message);
+                self.set_phase(stream, Phase::Authorizing { is_compressed: true });
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles the end of a call's input, unless a unary call has already received its request.
+    fn on_end_of_requests(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32) {
+        let Some(call) = self.call(stream) else { return };
+        let is_stream = call.method.is_bidi_stream();
+        match call.method {
             _ if !is_stream || !call.message.is_empty() => {
                 let rejection = grpc::eof_error(is_stream, call.message.len());
                 self.fail(door, cx, stream, &rejection);
@@ -224,6 +263,7 @@ impl Session {
             }
             return;
         }
+
         let conn = self.conn();
         conn.needs_permit |= method.is_bidi_stream() && !is_admitted;
         conn.metrics.on_request(method, message.len());
@@ -300,6 +340,7 @@ impl Session {
         if has_certificate && user != 0 {
             return self.reject(cx, stream, &COMMON_NAME_IGNORED);
         }
+
         let Some(call) = self.call(stream) else { return };
         match (call.token.take(), &mut self.cert_user) {
             (Some(token), _) if !token.is_empty() => {
@@ -329,6 +370,7 @@ impl Session {
             }
             _ => {}
         }
+
         let Some(call) = self.call(stream) else { return };
         call.user = user;
         let bytes = std::mem::take(&mut call.message);
@@ -346,6 +388,7 @@ impl Session {
             if !cx.can_admit() || cx.has_spent_turn() {
                 return cx.alarm_when_admitted();
             }
+
             let Some(stream) = conn.parked_streams.pop_front() else { return };
             let Some(call) = conn.server.call_mut(stream) else { continue };
             if matches!(call.phase, Phase::RangeScan(_) | Phase::HistoryScan(_)) {
@@ -356,6 +399,7 @@ impl Session {
                 }
                 continue;
             }
+
             let method = call.method;
             let message = std::mem::take(&mut call.message);
             let phase = std::mem::replace(&mut call.phase, Phase::Receiving);
@@ -384,4 +428,11 @@ impl Session {
         }
         conn.ready_scans.push_back(stream);
     }
+}
+
+/// The error for a message whose frame has `length` bytes, including the prefix.
+fn message_too_large(length: usize) -> Rejection {
+    let length = length - grpc::PREFIX_BYTES;
+    let text = format!("grpc: received message larger than max ({length} vs. {MESSAGE_MAX})");
+    rpc_error(code::RESOURCE_EXHAUSTED, text)
 }

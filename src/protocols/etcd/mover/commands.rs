@@ -8,9 +8,9 @@ use quorate_kv::ops::AuthSnapshot;
 
 use crate::mover::error::{Error, Result};
 use crate::mover::mailbox::MoveCommand;
-use crate::mover::{ms, capacity, fence, leases, load, monitor, report, switch, verification};
 use crate::mover::shared::{Shared, join_all};
 use crate::mover::source::MemberStatus;
+use crate::mover::{capacity, fence, leases, load, monitor, ms, report, switch, verification};
 
 /// The reason with which `finish` closes the rollback.
 pub const FINISHING: &str = "the move is being finished";
@@ -40,6 +40,7 @@ async fn execute(shared: &Shared, command: MoveCommand) -> Result<Option<Nanos>>
         };
         shared.timeout(ms(5000), wait_for_claim).await.ok_or(Error::NotClaimed)?;
     }
+
     let phase = shared.move_state().phase;
     match (command, phase) {
         (MoveCommand::Check, _) => _ = check(shared, command).await?,
@@ -82,8 +83,9 @@ async fn check(shared: &Shared, command: MoveCommand) -> Result<u64> {
             Err(error) => problems.push(format!("{}: {error}", servers[index].url())),
         }
     }
-    let voters = || statuses.iter().filter(|(_, status)| !status.is_learner);
-    let Some(&(first_voter, MemberStatus { cluster_id, .. })) = voters().next() else {
+
+    let mut voters = statuses.iter().filter(|(_, status)| !status.is_learner);
+    let Some(&(first_voter, MemberStatus { cluster_id, .. })) = voters.clone().next() else {
         return Err(Error::Blocked(problems));
     };
     if statuses.iter().any(|(_, status)| status.cluster_id == shared.applied().cluster_id) {
@@ -93,10 +95,54 @@ async fn check(shared: &Shared, command: MoveCommand) -> Result<u64> {
     if is_thorough && expected_id != 0 && cluster_id != expected_id {
         return Err(Error::OtherCluster { cluster_id, expected_id });
     }
+
     let revision = shared.source_revision(first_voter).await?;
+    problems.extend(check_voters(shared, &statuses, cluster_id, revision, is_thorough).await);
+    note_missing_members(shared, first_voter, &statuses).await?;
+    if voters.any(|(_, status)| status.is_too_old()) {
+        return Err(Error::Blocked(problems)); // Such a member lacks the calls below.
+    }
+
+    if shared.auth_status(first_voter).await?.enabled && !shared.move_state().is_sealed {
+        shared.mailbox.add_note(
+            "authentication is on: close etcd's client port to other clients before the switch",
+        );
+    }
+
+    fence::lift(shared, first_voter, 0).await?;
+    if is_thorough && matches!(shared.move_state().phase, Phase::None | Phase::Following) {
+        let note = capacity::measure(shared, first_voter).await;
+        shared.mailbox.add_note(
+            note.unwrap_or_else(|error| format!("etcd's speed cannot be measured: {error}")),
+        );
+    }
+
+    problems.extend(
+        monitor::alarm(shared)
+            .filter(|alarm| is_thorough && !report::alarms(shared).contains(alarm)),
+    );
+    problems.extend(report::alarms(shared));
+    if has_own_data(shared) {
+        problems.push(
+            "this cluster has keys, leases or users of its own; move into a new cluster".into(),
+        );
+    }
+    if problems.is_empty() { Ok(cluster_id) } else { Err(Error::Blocked(problems)) }
+}
+
+/// Checks each voter's release and cluster id. If `is_thorough` is set, also compares their hashes
+/// at `revision`. Returns the problems.
+async fn check_voters(
+    shared: &Shared,
+    statuses: &[(usize, MemberStatus)],
+    cluster_id: u64,
+    revision: u64,
+    is_thorough: bool,
+) -> Vec<String> {
+    let mut problems = Vec::new();
     let mut hashes = Vec::new();
-    for (member, status) in voters() {
-        let url = servers[*member].url();
+    for (member, status) in statuses.iter().filter(|(_, status)| !status.is_learner) {
+        let url = shared.config.servers[*member].url();
         let MemberStatus { id, version, db_size, .. } = status;
         if status.is_too_old() {
             let advice = "upgrade it to 3.5 or later, or use `quorate import etcd`";
@@ -120,6 +166,7 @@ async fn check(shared: &Shared, command: MoveCommand) -> Result<u64> {
             hashes.extend(hash);
         }
     }
+
     if is_thorough && statuses.iter().any(|(_, status)| status.db_size > HASHED_BYTES_MAX) {
         shared.mailbox.add_note(
             "the members' hashes were not compared, because a member applies no writes while it \
@@ -132,8 +179,16 @@ async fn check(shared: &Shared, command: MoveCommand) -> Result<u64> {
     }) {
         problems.push("etcd's members hold different data: repair that cluster first".into());
     }
-    let member_list =
-        shared.call(first_voter, rpc::MEMBER_LIST, &MemberListRequest::default()).await?;
+    problems
+}
+
+/// Adds a note for each member that etcd lists but whose status is unknown.
+async fn note_missing_members(
+    shared: &Shared,
+    voter: usize,
+    statuses: &[(usize, MemberStatus)],
+) -> Result<()> {
+    let member_list = shared.call(voter, rpc::MEMBER_LIST, &MemberListRequest::default()).await?;
     for Member { id, .. } in member_list.members {
         if statuses.iter().all(|(_, status)| status.id != id) {
             shared.mailbox.add_note(format!(
@@ -142,38 +197,16 @@ async fn check(shared: &Shared, command: MoveCommand) -> Result<u64> {
             ));
         }
     }
-    if voters().any(|(_, status)| status.is_too_old()) {
-        return Err(Error::Blocked(problems)); // Such a member lacks the calls below.
-    }
-    if shared.auth_status(first_voter).await?.enabled && !shared.move_state().is_sealed {
-        shared.mailbox.add_note(
-            "authentication is on: close etcd's client port to other clients before the switch",
-        );
-    }
-    fence::lift(shared, first_voter, 0).await?;
-    if is_thorough && matches!(shared.move_state().phase, Phase::None | Phase::Following) {
-        let note = capacity::measure(shared, first_voter).await;
-        shared.mailbox.add_note(
-            note.unwrap_or_else(|error| format!("etcd's speed cannot be measured: {error}")),
-        );
-    }
-    problems.extend(
-        monitor::alarm(shared)
-            .filter(|alarm| is_thorough && !report::alarms(shared).contains(alarm)),
-    );
-    problems.extend(report::alarms(shared));
+    Ok(())
+}
+
+/// Whether this cluster has keys, leases or users that no move has copied.
+fn has_own_data(shared: &Shared) -> bool {
     let applied_state = shared.applied();
-    let state = shared.move_state();
-    if state.phase == Phase::None
+    shared.move_state().phase == Phase::None
         && (applied_state.revision > 1
             || applied_state.leases > 0
             || applied_state.auth_revision > 1)
-    {
-        problems.push(
-            "this cluster has keys, leases or users of its own; move into a new cluster".into(),
-        );
-    }
-    if problems.is_empty() { Ok(cluster_id) } else { Err(Error::Blocked(problems)) }
 }
 
 async fn start(shared: &Shared, restart: bool) -> Result<()> {

@@ -9,8 +9,8 @@ use quorate_base::Nanos;
 use quorate_codecs::etcd::{RangeRequest, RangeResponse, header_revision, rpc};
 use quorate_codecs::protobuf::Message;
 use quorate_codecs::schema::decode_untrusted;
-use serde_json::{Value, json};
 use quorate_kv::move_state::{Comparison, MoveOp};
+use serde_json::{Value, json};
 
 use crate::mover::ms;
 use crate::mover::shared::Shared;
@@ -56,6 +56,7 @@ pub async fn run(shared: &Shared) {
                 samples.results.skipped += 1;
                 continue;
             };
+
             samples.results.reads += 1;
             if let Some(mut mismatch) = mismatch {
                 mismatch["wall_ms"] = shared.wall_ms.get().into();
@@ -65,6 +66,7 @@ pub async fn run(shared: &Shared) {
             }
         }
     };
+
     let record_results = async {
         loop {
             shared.wait_until(|| shared.samples.borrow().results != Comparison::default()).await;
@@ -120,6 +122,7 @@ fn find_mismatch(
     {
         return None;
     }
+
     let index = local_response
         .kvs
         .iter()
@@ -138,8 +141,14 @@ fn find_mismatch(
             })
         });
         let revision = response.header.unwrap_or_default().revision;
-        json!({ "revision": revision, "count": response.count, "more": response.more, "record": record })
+        json!({
+            "revision": revision,
+            "count": response.count,
+            "more": response.more,
+            "record": record,
+        })
     };
+
     Some(json!({
         "key": preview(&request.key),
         "end": preview(&request.range_end),
@@ -182,6 +191,7 @@ mod tests {
             [revision_and_value("quorate"), revision_and_value("etcd")],
             [(Some(7), Some("new")), (Some(9), Some("old"))]
         );
-        assert!(find_mismatch(&request, &local_response, &response(9, &["same"])).unwrap()["etcd"]["record"].is_null());
+        let mismatch = find_mismatch(&request, &local_response, &response(9, &["same"])).unwrap();
+        assert!(mismatch["etcd"]["record"].is_null());
     }
 }

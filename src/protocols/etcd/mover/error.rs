@@ -4,8 +4,8 @@ use std::io;
 use std::rc::Rc;
 
 use quorate_base::Nanos;
-use quorate_kv::ops::KEY_MAX;
 use quorate_frames::reply::Status;
+use quorate_kv::ops::KEY_MAX;
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -131,7 +131,10 @@ pub enum Error {
     UsersChanged,
     #[error("etcd is {0} revisions behind; lower the load until it has caught up")]
     Backlog(u64),
-    #[error("it has not completed within {} ms; try again, or raise --max-pause-ms", .0.as_millis())]
+    #[error(
+        "it has not completed within {} ms; try again, or raise --max-pause-ms",
+        .0.as_millis()
+    )]
     PauseExceeded(Nanos),
     #[error("{0}; see `quorate move status` for what has taken effect")]
     Interrupted(Box<Error>),

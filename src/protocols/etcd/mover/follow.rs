@@ -9,11 +9,11 @@ use quorate_kv::move_state::{MoveOp, Phase};
 
 use crate::mover::error::{Error, Result};
 use crate::mover::feed::Feed;
-use crate::mover::{ms, fence, history, leases, verification};
-use crate::mover::load::{ChangeBatcher, self};
+use crate::mover::load::{self, ChangeBatcher};
 use crate::mover::shared::Shared;
 use crate::mover::source::{CALL_TIMEOUT, PROBE_KEY, probe_request};
 use crate::mover::translate::event_record;
+use crate::mover::{fence, history, leases, ms, verification};
 
 /// The watch is reopened if the copy lags and makes no progress for this long.
 const STALL_TIMEOUT: Nanos = ms(3000);
@@ -24,69 +24,79 @@ const LINGER_PER_REVISION: Nanos = ms(1);
 const LINGER_MAX: Nanos = ms(10);
 
 pub async fn run(shared: &Shared) {
-    let watch_task = shared.run_periodically("following", ms(0), async || {
-        let feed = shared.leader.borrow_mut().feed.take();
-        let member = match &feed {
-            Some(feed) => feed.member,
-            None => shared.wait_for(|| shared.best_member().ok()).await,
-        };
-        let result = or(watch(shared, member, feed), detect_stall(shared, member)).await;
-        if let Err(error @ Error::ChangeTooLarge { .. }) = &result {
-            // If this fails, the next attempt reports it.
-            let _ = shared.report_surprise(error.to_string()).await;
-        }
-        let leader = &mut *shared.leader.borrow_mut();
-        leader.watch_member = None;
-        // Behind a proxy, the end of the watch may be the only sign of a restore. The seal ends the
-        // watch too.
-        leader.restart_count += u64::from(!shared.move_state().is_sealed);
-        result
-    });
+    let watch_task = shared.run_periodically("following", ms(0), || follow_one_member(shared));
     let lag_task =
         shared.run_periodically("reading etcd's revision", ms(200), || measure_lag(shared));
-    let lease_task = shared.run_periodically("copying leases", ms(1000), async || {
-        let member = shared.best_member()?;
-        let start = shared.now();
-        let guard = shared.copy_lock.lock(shared).await;
-        leases::copy(shared, member).await?;
-        drop(guard);
-        // Back off in proportion to the time taken, so that listing many leases does not keep etcd
-        // busy.
-        shared.sleep(Nanos(shared.now().since(start).0.min(CALL_TIMEOUT.0) * 10)).await;
-        Ok(())
-    });
+    let lease_task = shared.run_periodically("copying leases", ms(1000), || copy_leases(shared));
     let compaction_task = shared.run_periodically("copying compactions", ms(500), async || {
         let _guard = shared.copy_lock.lock(shared).await;
         copy_compaction(shared, shared.best_member()?).await
     });
-    let user_task = shared.run_periodically("copying users", ms(1000), async || {
-        let member = shared.best_member()?;
-        if !shared.move_state().is_sealed
-            && !has_same_users(shared, member).await?
-            && shared.move_state().phase == Phase::Following
-        {
-            let result = load::copy_users(shared, member).await;
-            match &result {
-                Err(Error::Call(error)) if error.is_denial() => shared.record_denial(),
-                Err(error @ (Error::Spool(_) | Error::UsersTooLarge { .. })) => {
-                    shared
-                        .report_surprise(format!(
-                            "etcd's users have changed, and cannot be copied: {error}"
-                        ))
-                        .await?
-                }
-                _ => {}
-            }
-            result?;
-        }
-        shared.leader.borrow_mut().findings.denials = None;
-        Ok(())
-    });
+    let user_task =
+        shared.run_periodically("copying users", ms(1000), || copy_changed_users(shared));
+
     or(
         or(watch_task, lag_task),
         or(or(lease_task, compaction_task), or(user_task, reopen_source(shared))),
     )
     .await;
+}
+
+/// Watches one member of etcd until the watch ends or stalls.
+async fn follow_one_member(shared: &Shared) -> Result<()> {
+    let feed = shared.leader.borrow_mut().feed.take();
+    let member = match &feed {
+        Some(feed) => feed.member,
+        None => shared.wait_for(|| shared.best_member().ok()).await,
+    };
+
+    let result = or(watch(shared, member, feed), detect_stall(shared, member)).await;
+    if let Err(error @ Error::ChangeTooLarge { .. }) = &result {
+        // If this fails, the next attempt reports it.
+        let _ = shared.report_surprise(error.to_string()).await;
+    }
+
+    let leader = &mut *shared.leader.borrow_mut();
+    leader.watch_member = None;
+    // Behind a proxy, the end of the watch may be the only sign of a restore. The seal ends the
+    // watch too.
+    leader.restart_count += u64::from(!shared.move_state().is_sealed);
+    result
+}
+
+async fn copy_leases(shared: &Shared) -> Result<()> {
+    let member = shared.best_member()?;
+    let start = shared.now();
+    let guard = shared.copy_lock.lock(shared).await;
+    leases::copy(shared, member).await?;
+    drop(guard);
+
+    // Back off in proportion to the time taken, so that listing many leases does not keep etcd
+    // busy.
+    shared.sleep(Nanos(shared.now().since(start).0.min(CALL_TIMEOUT.0) * 10)).await;
+    Ok(())
+}
+
+async fn copy_changed_users(shared: &Shared) -> Result<()> {
+    let member = shared.best_member()?;
+    if !shared.move_state().is_sealed
+        && !has_same_users(shared, member).await?
+        && shared.move_state().phase == Phase::Following
+    {
+        let result = load::copy_users(shared, member).await;
+        match &result {
+            Err(Error::Call(error)) if error.is_denial() => shared.record_denial(),
+            Err(error @ (Error::Spool(_) | Error::UsersTooLarge { .. })) => {
+                let reason = format!("etcd's users have changed, and cannot be copied: {error}");
+                shared.report_surprise(reason).await?
+            }
+            _ => {}
+        }
+        result?;
+    }
+
+    shared.leader.borrow_mut().findings.denials = None;
+    Ok(())
 }
 
 /// Removes the fences, the seal and the seal lock that earlier switches have left on etcd.
@@ -116,6 +126,98 @@ struct Position {
     index: u32,
 }
 
+/// Turns the events of one watch into commands for the log. The commands hold each change that the
+/// copy lacks once, in etcd's order.
+struct EventCopier<'a> {
+    shared: &'a Shared,
+    batcher: ChangeBatcher<'a>,
+    /// The first change that the copy lacked when the watch began.
+    first_missing: Position,
+    /// The position of the next event.
+    next_position: Position,
+    complete_revision: u64,
+    // Where the last proposed command ends: the last complete revision, and the number of changes
+    // that it has of the next revision.
+    proposed_end: (u64, u32),
+}
+
+impl<'a> EventCopier<'a> {
+    fn new(shared: &'a Shared, revision: u64, applied_changes: u32) -> EventCopier<'a> {
+        EventCopier {
+            shared,
+            batcher: ChangeBatcher::default(),
+            first_missing: Position { revision: revision + 1, index: applied_changes },
+            next_position: Position { revision: revision + 1, index: 0 },
+            complete_revision: revision,
+            proposed_end: (revision, applied_changes),
+        }
+    }
+
+    /// Collects the events of a response from `url`, and proposes each command that becomes full.
+    async fn add(&mut self, response: &WatchResponse, url: &str) -> Result<()> {
+        let first_missing = self.first_missing;
+        // A watch that began before the load repeats some revisions of the snapshot.
+        let records = response.events.iter().map(event_record);
+        for record in records.filter(|record| record.mod_revision >= first_missing.revision) {
+            if record.mod_revision == self.next_position.revision + 1 {
+                self.end_revision();
+            }
+            if record.mod_revision != self.next_position.revision {
+                return Err(Error::RevisionGap {
+                    url: url.into(),
+                    revision: record.mod_revision,
+                    previous: self.complete_revision,
+                });
+            }
+
+            let Position { revision, index } = self.next_position;
+            let change = KeyChange::new((revision, index), record);
+            // The watch restarts at the beginning of a revision, so skip the changes that the copy
+            // already has.
+            if revision > first_missing.revision || index >= first_missing.index {
+                if self.batcher.is_full_for(&change)? {
+                    self.propose().await?;
+                }
+                self.batcher.push(&change);
+            }
+            self.next_position.index += 1;
+        }
+
+        // A response contains only complete revisions, unless it is a fragment.
+        if !response.fragment {
+            self.end_revision();
+        }
+        Ok(())
+    }
+
+    /// Marks the current revision as complete, if it has any events.
+    fn end_revision(&mut self) {
+        if self.next_position.index > 0 {
+            self.complete_revision = self.next_position.revision;
+            self.next_position = Position { revision: self.complete_revision + 1, index: 0 };
+        }
+    }
+
+    /// Whether changes are collected, and they end with a complete revision.
+    fn has_complete_batch(&self) -> bool {
+        !self.batcher.is_empty() && self.next_position.index == 0
+    }
+
+    async fn propose(&mut self) -> Result<()> {
+        let complete_revision = self.complete_revision;
+        let end = (complete_revision, self.next_position.index);
+        let after = std::mem::replace(&mut self.proposed_end, end);
+        let make_command = |changes| MoveOp::Follow { after, changes, complete_revision };
+        self.batcher.propose(self.shared, make_command).await
+    }
+
+    /// Returns only if a proposed command fails.
+    async fn wait_for_failure<T>(&mut self) -> Result<T> {
+        self.batcher.wait_for_pending(0).await?;
+        std::future::pending().await
+    }
+}
+
 /// Watches all keys on an etcd member and applies the events to the local copy, until the watch
 /// fails.
 async fn watch(shared: &Shared, member: usize, feed: Option<Feed>) -> Result<()> {
@@ -127,34 +229,21 @@ async fn watch(shared: &Shared, member: usize, feed: Option<Feed>) -> Result<()>
     let is_uninterrupted = feed.is_some() || verification::is_connection_verified(shared, member);
     let mut feed = feed.unwrap_or_else(|| Feed::open(shared, member, revision + 1));
     if !is_uninterrupted && !history::is_equal(shared, member, revision, revision).await? {
-        return shared
-            .report_surprise(format!(
-                "etcd has another history up to revision {revision}: it was restored"
-            ))
-            .await;
+        let reason = format!("etcd has another history up to revision {revision}: it was restored");
+        return shared.report_surprise(reason).await;
     }
+
     let applied_changes = shared.move_state().partial_changes;
     shared.leader.borrow_mut().resume_revision = revision + u64::from(applied_changes > 0);
     let mut last_proposed_revision = revision;
-    let mut next_position = Position { revision: revision + 1, index: 0 };
-    let mut batcher = ChangeBatcher::default();
-    let mut complete_revision = revision;
-    // Where the last proposed command ends: the last complete revision, and the number of changes
-    // that it has of the next revision.
-    let mut proposed_end = (revision, applied_changes);
-    let mut make_command = |complete_revision: u64, partial_changes: u32| {
-        let after = std::mem::replace(&mut proposed_end, (complete_revision, partial_changes));
-        move |changes| MoveOp::Follow { after, changes, complete_revision }
-    };
+    let mut copier = EventCopier::new(shared, revision, applied_changes);
+
     loop {
-        let proposal_failure = async {
-            batcher.wait_for_pending(0).await?;
-            std::future::pending().await
-        };
-        let response = or(feed.next(shared), proposal_failure).await?;
+        let response = or(feed.next(shared), copier.wait_for_failure()).await?;
         let call = &feed.call;
+
         if response.compact_revision != 0 {
-            let revision = complete_revision + 1;
+            let revision = copier.complete_revision + 1;
             tracing::warn!(
                 "move: etcd has compacted revision {revision} before it was copied, so it is \
                  loaded again"
@@ -168,49 +257,18 @@ async fn watch(shared: &Shared, member: usize, feed: Option<Feed>) -> Result<()>
                 reason: response.cancel_reason,
             });
         }
+
         if response.created {
             shared.leader.borrow_mut().watch_member = Some(member);
             shared.clear_error("following");
         }
-        // A watch that began before the load repeats some revisions of the snapshot.
-        for record in
-            response.events.iter().map(event_record).filter(|record| record.mod_revision > revision)
-        {
-            if record.mod_revision == next_position.revision + 1 && next_position.index > 0 {
-                complete_revision = next_position.revision;
-                next_position = Position { revision: record.mod_revision, index: 0 };
-            }
-            if record.mod_revision != next_position.revision {
-                let url = call.url.clone();
-                return Err(Error::RevisionGap {
-                    url,
-                    revision: record.mod_revision,
-                    previous: complete_revision,
-                });
-            }
-            let change = KeyChange::new((record.mod_revision, next_position.index), record);
-            // The watch restarts at the beginning of a revision, so skip the changes that the copy
-            // already has.
-            if next_position.revision > revision + 1 || next_position.index >= applied_changes {
-                if batcher.is_full_for(&change)? {
-                    batcher
-                        .propose(shared, make_command(complete_revision, next_position.index))
-                        .await?;
-                }
-                batcher.push(&change);
-            }
-            next_position.index += 1;
-        }
-        // A response contains only complete revisions, unless it is a fragment.
-        if !response.fragment && next_position.index > 0 {
-            complete_revision = next_position.revision;
-            next_position = Position { revision: next_position.revision + 1, index: 0 };
-        }
+        copier.add(&response, &call.url).await?;
+
         // Collect more changes into the same command while further responses are waiting.
-        if !feed.has_response() && !batcher.is_empty() && next_position.index == 0 {
-            batcher.propose(shared, make_command(complete_revision, 0)).await?;
-            let revision_count = complete_revision
-                - std::mem::replace(&mut last_proposed_revision, complete_revision);
+        if !feed.has_response() && copier.has_complete_batch() {
+            copier.propose().await?;
+            let revision_count = copier.complete_revision - last_proposed_revision;
+            last_proposed_revision = copier.complete_revision;
             let linger =
                 Nanos(LINGER_PER_REVISION.0 * revision_count.saturating_sub(1)).min(LINGER_MAX);
             feed.call.pause_input(true);

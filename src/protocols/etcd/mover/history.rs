@@ -49,6 +49,7 @@ async fn compare(
     let view = shared.read_view().await?;
     let mut start =
         trusted_revision.saturating_sub(OVERLAP).max(view.compacted().min(trusted_revision)).max(1);
+
     let etcd_hash = loop {
         if start >= last_revision {
             return Ok(true);
@@ -58,6 +59,7 @@ async fn compare(
             Events::Compacted(revision) => start = revision.max(start + 1),
         }
     };
+
     let mut hasher = DefaultHasher::new();
     let mut cursor = view.walk_after(start);
     let mut is_past_end = false;
@@ -67,6 +69,7 @@ async fn compare(
                 true => is_past_end = true,
                 false => add_change(&mut hasher, change),
             });
+
         match view.error() {
             Some(_) => return Err(Error::UnreadableHistory),
             None if is_done || is_past_end => return Ok(hasher.finish() == etcd_hash),

@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 
 use futures_lite::future::or;
 use quorate_base::Nanos;
-use tracing::Instrument;
 use quorate_kv::move_state::Phase;
+use tracing::Instrument;
 
 use crate::mover::error::{Error, Result};
-use crate::mover::{ms, commands, fence, follow, leases, load, monitor, reverse_replication, verification};
 use crate::mover::shared::{LeaderState, Shared};
+use crate::mover::{
+    commands, fence, follow, leases, load, monitor, ms, reverse_replication, verification,
+};
 
 /// A group of phases that run the same tasks. The tasks restart whenever the mode changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,6 +115,7 @@ async fn run_modes(shared: &Shared) {
                 ..LeaderState::default()
             };
         }
+
         let phase = crate::mover::report::phase_name(shared.move_state().phase);
         tracing::info!("move: {phase}");
         let monitor_task = async {
@@ -122,6 +125,7 @@ async fn run_modes(shared: &Shared) {
                 monitor::run(shared).await
             }
         };
+
         let span = tracing::error_span!("move", %phase);
         or(
             shared.wait_until(|| current_mode(shared) != mode),
@@ -138,6 +142,7 @@ async fn run_mode(shared: &Shared, mode: Mode) {
         shared.count_clients(2).await;
         Ok(())
     });
+
     match mode {
         Mode::Idle => std::future::pending().await,
         Mode::Diverged => follow::reopen_source(shared).await,

@@ -57,9 +57,11 @@ pub async fn copy(shared: &Shared, member: usize) -> Result<BTreeSet<u64>> {
             shared.read_view().await?.leases().map(|(lease, _)| lease).collect()
         }
     };
+
     let mut etcd_leases = list(shared, member).await?;
     let mut changes: Vec<(u64, u64)> =
         local_leases.difference(&etcd_leases).map(|lease| (*lease, 0)).collect();
+
     for chunk in
         etcd_leases.difference(&local_leases).copied().collect::<Vec<_>>().chunks(CALLS_MAX)
     {
@@ -75,6 +77,7 @@ pub async fn copy(shared: &Shared, member: usize) -> Result<BTreeSet<u64>> {
             }
         }
     }
+
     commit(shared, &changes).await?;
     shared.leader.borrow_mut().copied_leases = Some(etcd_leases.clone());
     Ok(etcd_leases)
@@ -172,6 +175,7 @@ pub async fn renew(
         let responses = responses.iter().map(|response| shared.decode(member, response));
         responses.collect::<Result<Vec<LeaseKeepAliveResponse>, _>>()
     };
+
     let mut ttls = Vec::new();
     let mut result = Ok(());
     for round in leases.chunks(LEASES_PER_STREAM * STREAMS_MAX) {

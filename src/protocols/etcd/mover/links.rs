@@ -117,6 +117,7 @@ impl Link {
                 None
             }
         };
+
         let (_, stream) = find_largest(WRITE_RESPONSES_MAX, &|partial, input| {
             if input.is_write { partial } else { 0 }
         })
@@ -125,6 +126,7 @@ impl Link {
                 partial + input.unread_bytes + input.messages.len() * size_of::<Vec<u8>>()
             })
         })?;
+
         grpc.cancel(&mut self.out, stream);
         Some(GrpcEvent::Ended(
             stream,
@@ -250,6 +252,7 @@ impl Links {
     pub fn on_bytes(&mut self, now: Nanos, id: LinkId, bytes: &[u8]) {
         let Some(link) = self.by_id.get_mut(&id) else { return };
         link.last_received_at = now;
+
         let events = match &mut link.grpc {
             Some(grpc) => grpc.receive(bytes, &mut link.out),
             None => Ok(vec![GrpcEvent::Message(0, bytes.to_vec())]),
@@ -258,6 +261,7 @@ impl Links {
             Ok(events) => events,
             Err(error) => return self.close(id, &error.to_string()),
         };
+
         events.extend(link.cancel_largest_call());
         for event in events {
             match event {

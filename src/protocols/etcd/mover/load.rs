@@ -10,12 +10,12 @@ use quorate_kv::ops::{KEY_MAX, reply_flag};
 use quorate_kv::{KeyChange, put_change};
 
 use crate::bolt::Database;
-use crate::bolt::records::{Change, self};
+use crate::bolt::records::{self, Change};
 use crate::mover::error::{Error, Result};
 use crate::mover::feed::Feed;
-use crate::mover::{leases, ms};
 use crate::mover::shared::{CommitReply, LoadProgress, Shared};
-use crate::mover::snapshot::{ChecksumVerifier, Spool, self};
+use crate::mover::snapshot::{self, ChecksumVerifier, Spool};
+use crate::mover::{leases, ms};
 
 /// The maximum number of changes and of bytes in one command, which keep the time to apply it
 /// short. A command with a single change may exceed `BYTES_MAX`.
@@ -111,6 +111,7 @@ async fn copy_snapshot(shared: &Shared, member: usize) -> Result<MoveOp> {
     shared.clear_error("loading");
     commit_users(shared, &mut database).await?;
     leases::commit(shared, &snapshot::read_leases(&mut database)?).await?;
+
     let mut batcher = ChangeBatcher::default();
     let mut revision = 1;
     let mut bytes = 0;
@@ -129,6 +130,7 @@ async fn copy_snapshot(shared: &Shared, member: usize) -> Result<MoveOp> {
             }
         }
     }
+
     batcher.propose(shared, |changes| MoveOp::Load { changes }).await?;
     batcher.wait_for_pending(0).await?;
     let compacted = snapshot::read_compact_revision(&mut database)?;

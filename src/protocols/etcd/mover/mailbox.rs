@@ -88,6 +88,7 @@ impl MoveCommand {
             Some(Ok(millis @ 1..=4000)) => Nanos::from_millis(millis),
             Some(_) => return Err(CommandError::InvalidPause),
         };
+
         Ok(match name {
             "check" => MoveCommand::Check,
             "start" => MoveCommand::Start { restart: has_flag("reload") },

@@ -96,6 +96,7 @@ async fn check_revision(shared: &Shared) -> Result<()> {
     if shared.move_state().close_reason.is_some() {
         return Ok(()); // `fence::keep_final` reads the revision.
     }
+
     let is_following = shared.move_state().is_following();
     let is_leading = shared.move_state().is_reverse_replicating();
     // The mover cannot copy the change that has locked it out, so the copy would grant access that
@@ -109,6 +110,7 @@ async fn check_revision(shared: &Shared) -> Result<()> {
             .report_surprise(format!("etcd no longer admits this cluster: {CREDENTIALS_ADVICE}"))
             .await;
     }
+
     let known_revision = match is_following {
         true => shared.applied().revision,
         false => shared
@@ -117,6 +119,7 @@ async fn check_revision(shared: &Shared) -> Result<()> {
             .replicated_revision
             .unwrap_or(shared.move_state().replicated_revision),
     };
+
     let member = shared.best_member()?;
     let revision = match shared.source_revision(member).await {
         Err(error) if error.contains("corrupt cluster") => {
@@ -124,6 +127,7 @@ async fn check_revision(shared: &Shared) -> Result<()> {
         } // A fence stops reads too.
         result => result?,
     };
+
     shared.confirm("revision");
     if revision < known_revision {
         let reason = format!(
@@ -132,6 +136,7 @@ async fn check_revision(shared: &Shared) -> Result<()> {
         );
         return shared.report_surprise(reason).await;
     }
+
     // The published state may lag behind the revisions that were sent, so ask the log.
     if is_leading
         && revision > shared.applied().revision
@@ -152,10 +157,12 @@ pub async fn check_seal(shared: &Shared) -> Result<()> {
     if shared.move_state().close_reason.is_some() {
         return Ok(());
     }
+
     let member = shared.best_member()?;
     let is_leading = shared.move_state().is_reverse_replicating();
     let was_sealed = shared.move_state().is_sealed;
     let status = shared.auth_status(member).await?;
+
     if is_leading {
         if !status.enabled {
             return shared
@@ -179,6 +186,7 @@ pub async fn check_seal(shared: &Shared) -> Result<()> {
             shared.leader.borrow_mut().findings.users = users;
         }
     }
+
     shared.confirm("seal");
     Ok(())
 }

@@ -11,15 +11,15 @@ use quorate_codecs::etcd::{
     LeaseId, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, header_revision, rpc,
 };
 use quorate_codecs::protobuf::Message;
-use quorate_kv::move_state::{ForwardedRequest, Phase, QUERY};
-use quorate_kv::ops::{ArchivedQuery, GuardedPut, Op, PlainPut, Query, Write, self};
 use quorate_frames::reply::Status;
+use quorate_kv::move_state::{ForwardedRequest, Phase, QUERY};
+use quorate_kv::ops::{self, ArchivedQuery, GuardedPut, Op, PlainPut, Query, Write};
 
 use crate::exchange::RelayResult;
 use crate::mover::error::CallError;
 use crate::mover::ms;
 use crate::mover::shared::Shared;
-use crate::mover::translate::{build_reply, put_u64s, self};
+use crate::mover::translate::{self, build_reply, put_u64s};
 
 /// The maximum time that a request waits while etcd is unreachable.
 const DISCONNECTED_WAIT_MAX: Nanos = ms(1000);
@@ -108,6 +108,7 @@ impl Relay<'_> {
             let ready_member = || shared.best_member().ok().filter(|_| is_following());
             let member =
                 shared.wait_for(|| self.abort_result().map(Err).or(ready_member().map(Ok))).await?;
+
             let switches = shared.applied().move_state.switches;
             // Send the mover's token only if authentication was enabled when the realm permitted
             // the request. Otherwise a delayed request could take effect after a switch has locked
@@ -117,6 +118,7 @@ impl Relay<'_> {
                 Ok(responses) => return Ok(SourceResponse { responses, switches }),
                 Err(failure) => failure,
             };
+
             if let Some(status) = translate::status_for_error(&failure.text) {
                 return Err(rejection(status));
             }
@@ -124,6 +126,7 @@ impl Relay<'_> {
             if !can_retry && !was_not_executed(&failure) {
                 return Err(RelayResult::Unknown);
             }
+
             if is_auth_enabled && failure.needs_login() {
                 // The status report shows a failed login.
                 let _ = shared.log_in(member, &token, failure).await;
@@ -141,6 +144,7 @@ impl Relay<'_> {
             _ => Write::decode(payload).and_then(|mut write| write.ops.pop()),
         };
         let op = op.ok_or_else(|| rejection(Status::Malformed))?;
+
         let (path, request) = translate::encode_request(&op);
         let local_revision = shared.applied().revision;
         let SourceResponse { responses, switches } = self.send(path, &[&request]).await?;
@@ -150,6 +154,7 @@ impl Relay<'_> {
             // etcd was restored, and the leader has not noticed that yet.
             return Err(RelayResult::Unknown);
         }
+
         let compact_revision = if let Op::Compact { revision } = op { revision } else { 0 };
         // Acknowledge the write only once the local copy has its revision. If this cluster has
         // become the primary meanwhile, it has etcd's revisions only up to `switch_revision`, and a
@@ -166,6 +171,7 @@ impl Relay<'_> {
                 }
             }
         };
+
         match shared.timeout(WAIT_MAX, shared.wait_for(is_copied)).await {
             Some(true) => Ok(RelayResult::Reply(translate::translate_response(&op, &response))),
             _ => Err(RelayResult::Unknown),
@@ -181,6 +187,7 @@ impl Relay<'_> {
             .iter()
             .map(|word| u64::from_le_bytes(*word))
             .collect();
+
         // Each renewal consists of two words: a lease id, and the result of the realm's permission
         // check.
         let renewals = words.as_chunks::<2>().0;
@@ -190,6 +197,7 @@ impl Relay<'_> {
             .map(|[lease, _]| *lease);
         let requests: Vec<Vec<u8>> = leases.map(|id| LeaseId { id }.encode_to_vec()).collect();
         let requests: Vec<&[u8]> = requests.iter().map(Vec::as_slice).collect();
+
         let path = rpc::LEASE_KEEP_ALIVE.path;
         let responses = if requests.is_empty() {
             Vec::new()
@@ -199,10 +207,12 @@ impl Relay<'_> {
         if responses.len() != requests.len() {
             return Err(RelayResult::Unknown);
         }
+
         let responses =
             responses.iter().map(|response| LeaseKeepAliveResponse::decode(&response[..]));
         let responses: Vec<_> =
             responses.collect::<Result<_, _>>().map_err(|_| RelayResult::Unknown)?;
+
         let mut ttls = responses.iter().map(|response| response.ttl.max(0) as u64);
         let ttl_or_denial = |&[_, permission]: &[u64; 2]| {
             if permission == ops::DENIED { Some(permission) } else { ttls.next() }

@@ -47,6 +47,47 @@ pub struct OrderGuards {
     last_deletion: Option<KeyRevision>,
 }
 
+impl OrderGuards {
+    /// Returns the compares for revision `number`, and its `ReplayRequest::required_revision`.
+    fn take_compares(&mut self, number: u64, first_key: KeyRevision) -> (Vec<Compare>, u64) {
+        let put_revision = self.last_put.as_ref().map_or(0, |put| put.revision);
+        let deletion = self.last_deletion.take().filter(|_| put_revision + 1 < number);
+        // The compare for a deleted key also succeeds before that key was created. So wait until
+        // etcd has confirmed the creation, unless the compare for the last put already implies it.
+        let create_revision = deletion.as_ref().map_or(0, |deletion| deletion.revision);
+        let required_revision = if create_revision > put_revision { create_revision } else { 0 };
+
+        let deletion_guard = deletion.map(|deletion| KeyRevision { revision: 0, ..deletion });
+        let guards = [self.last_put.clone(), deletion_guard, Some(first_key)];
+        let op = CompareOp::Equal;
+        let to_compare = |KeyRevision { key, revision }| Compare {
+            key,
+            end: Vec::new(),
+            op,
+            target: Target::Mod(revision),
+        };
+        (guards.into_iter().flatten().map(to_compare).collect(), required_revision)
+    }
+
+    /// Updates the guards with the steps of revision `number`.
+    fn record(&mut self, number: u64, steps: &[Step], deleted_create_revision: u64) {
+        for step in steps {
+            match step {
+                Step::Put(put) => {
+                    self.last_put = Some(KeyRevision { key: put.key.clone(), revision: number })
+                }
+                Step::Delete(delete) => drop(self.last_put.take_if(|put| put.key == delete.key)),
+                _ => {}
+            }
+        }
+
+        if let Some(Step::Delete(delete)) = steps.last() {
+            let key = delete.key.clone();
+            self.last_deletion = Some(KeyRevision { key, revision: deleted_create_revision });
+        }
+    }
+}
+
 /// The changes of one revision.
 #[derive(Default)]
 pub struct RevisionChanges {
@@ -167,43 +208,11 @@ impl RevisionChanges {
         let RevisionChanges {
             number, mut steps, first_key, revoked_lease, has_duplicate_key, ..
         } = self;
-        let put_revision = order_guards.last_put.as_ref().map_or(0, |put| put.revision);
-        let deletion = order_guards.last_deletion.take().filter(|_| put_revision + 1 < number);
-        // The compare for a deleted key also succeeds before that key was created. So wait until
-        // etcd has confirmed the creation, unless the compare for the last put already implies it.
-        let create_revision = deletion.as_ref().map_or(0, |deletion| deletion.revision);
-        let required_revision = if create_revision > put_revision { create_revision } else { 0 };
-        let deletion_guard = deletion.map(|deletion| KeyRevision { revision: 0, ..deletion });
-        let guards = [order_guards.last_put.clone(), deletion_guard, Some(first_key)];
-        let op = CompareOp::Equal;
-        let to_compare = |KeyRevision { key, revision }| Compare {
-            key,
-            end: Vec::new(),
-            op,
-            target: Target::Mod(revision),
-        };
-        let mut nodes = vec![Node {
-            compares: guards.into_iter().flatten().map(to_compare).collect(),
-            ..Node::default()
-        }];
-        for step in &steps {
-            match step {
-                Step::Put(put) => {
-                    order_guards.last_put =
-                        Some(KeyRevision { key: put.key.clone(), revision: number })
-                }
-                Step::Delete(delete) => {
-                    drop(order_guards.last_put.take_if(|put| put.key == delete.key))
-                }
-                _ => {}
-            }
-        }
-        if let Some(Step::Delete(delete)) = steps.last() {
-            order_guards.last_deletion = Some(KeyRevision {
-                key: delete.key.clone(),
-                revision: self.deleted_create_revision,
-            });
-        }
+        let (compares, required_revision) = order_guards.take_compares(number, first_key);
+        order_guards.record(number, &steps, self.deleted_create_revision);
+
+        let mut nodes = vec![Node { compares, ..Node::default() }];
+
         if has_duplicate_key {
             // etcd accepts a duplicate key only in separate nested transactions.
             steps = nest_steps(steps, 1, &mut nodes);
@@ -213,6 +222,7 @@ impl RevisionChanges {
         while steps.len() > STEPS_PER_LEVEL {
             steps = nest_steps(steps, STEPS_PER_LEVEL, &mut nodes);
         }
+
         let is_small = nodes.len() == 1 && steps.len() <= JOINED_STEPS_MAX;
         nodes[0].then = steps;
         let ((path, request), required_revision) = match encode_request(&Op::Txn(Txn { nodes })) {
@@ -252,6 +262,7 @@ fn merge_deletions(steps: Vec<Step>, view: &ReadView, previous_revision: u64) ->
         |step: &Step| if let Step::Delete(delete) = step { Some(delete.key.clone()) } else { None };
     let is_ascending =
         |a: &Step, b: &Step| matches!((a, b), (Step::Delete(a), Step::Delete(b)) if a.key < b.key);
+
     // A stack of the runs still to be examined. A run that does not form one range is split in
     // half.
     let mut runs: Vec<&[Step]> = steps.chunk_by(is_ascending).rev().collect();
@@ -263,10 +274,12 @@ fn merge_deletions(steps: Vec<Step>, view: &ReadView, previous_revision: u64) ->
             merged_steps.extend_from_slice(run);
             continue;
         };
+
         let end = [&last_key[..], &[0]].concat();
         let has_put = put_keys
             .get(put_keys.partition_point(|put| **put < *key))
             .is_some_and(|put| **put < *end);
+
         // Limit how many entries `count` may visit, because a range that contains other keys may be
         // huge.
         let mut visit_budget = 8 * run.len();

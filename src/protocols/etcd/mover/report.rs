@@ -1,13 +1,13 @@
 //! The status report for operators, and the conditions that block the next step of the move.
 
 use quorate_base::Nanos;
-use serde_json::{Value, json};
 use quorate_kv::move_state::{Phase, Verification};
+use serde_json::{Value, json};
 
 use crate::mover::mailbox::{MoveCommand, Overrides};
 use crate::mover::shared::{LoadProgress, Shared};
 use crate::mover::source::{ClientCounts, SEAL_USER};
-use crate::mover::{verification, monitor, ms};
+use crate::mover::{monitor, ms, verification};
 
 /// The replication lag from which the report no longer shows the health as green.
 const LAG_MAX: Nanos = ms(1000);
@@ -19,6 +19,16 @@ const LAG_HISTORY_MAX: usize = 300;
 pub struct Blocker {
     pub text: String,
     pub kind: BlockerKind,
+}
+
+impl Blocker {
+    fn permanent(text: impl Into<String>) -> Blocker {
+        Blocker { text: text.into(), kind: BlockerKind::Permanent }
+    }
+
+    fn transient(text: impl Into<String>) -> Blocker {
+        Blocker { text: text.into(), kind: BlockerKind::Transient }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -73,114 +83,114 @@ pub fn pending_verification(shared: &Shared) -> Option<&'static str> {
 
 /// Returns the reasons why a switch, a rehearsal or a rollback cannot begin.
 pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
-    use BlockerKind::{Permanent, Transient, Unverified};
     let state = shared.move_state();
-    let applied_state = shared.applied();
-    let mut blockers = Vec::new();
-    let mut add_blocker = |kind, text: &str| blockers.push(Blocker { text: text.to_owned(), kind });
     if let (MoveCommand::Back { .. }, Some(reason)) = (command, &state.close_reason) {
-        add_blocker(
-            Permanent,
-            &format!(
-                "rollback is no longer possible: {reason}. Use `quorate export etcd` to return"
-            ),
-        );
-        return blockers;
+        return vec![Blocker::permanent(format!(
+            "rollback is no longer possible: {reason}. Use `quorate export etcd` to return"
+        ))];
     }
-    if let Some(Verification { failure: Some(reason), .. }) = verification::last_result(shared) {
-        add_blocker(
-            Permanent,
-            &format!("verification has failed: {reason}. Run `quorate move start --reload`"),
-        );
-    } else if let Some(reason) = pending_verification(shared) {
-        add_blocker(Unverified, reason);
-    }
-    match (shared.best_member(), lag(shared)) {
-        (Err(error), _) => add_blocker(Transient, &error.to_string()),
-        (_, None) => add_blocker(Transient, "the lag has not been measured yet"),
-        // A rollback slows the writes down until etcd has caught up.
-        (_, Some(lag)) if lag > SWITCH_LAG_MAX && state.is_following() => {
-            add_blocker(Transient, &format!("the lag is {} ms; lower the load", lag.as_millis()))
-        }
-        _ => {}
-    }
-    alarms(shared).iter().for_each(|alarm| add_blocker(Permanent, alarm));
+
+    let mut blockers = Vec::from_iter(verification_blocker(shared));
+    blockers.extend(lag_blocker(shared));
+    blockers.extend(alarms(shared).into_iter().map(Blocker::permanent));
     if matches!(command, MoveCommand::Back { .. }) {
         return blockers;
     }
+
     if state.is_sealed {
-        add_blocker(Transient, "etcd is still sealed from the last switch");
+        blockers.push(Blocker::transient("etcd is still sealed from the last switch"));
     }
     let MoveCommand::Switch { overrides, .. } = command else { return blockers };
-    let Overrides { ignore_clients, is_port_closed, has_no_root_cert } = overrides;
-    if applied_state.is_nearly_full {
+
+    if shared.applied().is_nearly_full {
         let advice = "compact etcd, or raise --etcd-retention and --etcd-quota";
-        add_blocker(
-            Permanent,
-            &format!("the history or the data is near this cluster's limit: {advice}"),
-        );
+        let text = format!("the history or the data is near this cluster's limit: {advice}");
+        blockers.push(Blocker::permanent(text));
     }
-    if applied_state.is_auth_enabled && !is_port_closed {
+    add_access_blockers(shared, overrides, &mut blockers);
+    if !overrides.ignore_clients {
+        add_client_blockers(shared, &mut blockers);
+    }
+    blockers
+}
+
+fn verification_blocker(shared: &Shared) -> Option<Blocker> {
+    if let Some(Verification { failure: Some(reason), .. }) = verification::last_result(shared) {
+        let text = format!("verification has failed: {reason}. Run `quorate move start --reload`");
+        return Some(Blocker::permanent(text));
+    }
+    let reason = pending_verification(shared)?;
+    Some(Blocker { text: reason.into(), kind: BlockerKind::Unverified })
+}
+
+fn lag_blocker(shared: &Shared) -> Option<Blocker> {
+    let text = match (shared.best_member(), lag(shared)) {
+        (Err(error), _) => error.to_string(),
+        (_, None) => "the lag has not been measured yet".into(),
+        // A rollback slows the writes down until etcd has caught up.
+        (_, Some(lag)) if lag > SWITCH_LAG_MAX && shared.move_state().is_following() => {
+            format!("the lag is {} ms; lower the load", lag.as_millis())
+        }
+        _ => return None,
+    };
+    Some(Blocker::transient(text))
+}
+
+/// Adds a blocker for each way in which a client could still write to etcd after the switch.
+fn add_access_blockers(shared: &Shared, overrides: Overrides, blockers: &mut Vec<Blocker>) {
+    if overrides.is_port_closed {
+        return;
+    }
+
+    let is_auth_enabled = shared.applied().is_auth_enabled;
+    if is_auth_enabled {
         let advice = "close its client port to them, and pass --port-closed";
-        add_blocker(
-            Permanent,
-            &format!("etcd's users could write there after the switch: {advice}"),
-        );
+        let text = format!("etcd's users could write there after the switch: {advice}");
+        blockers.push(Blocker::permanent(text));
     }
+
     let users = shared.leader.borrow().findings.users.join(", ");
-    if !users.is_empty() && !is_port_closed {
+    if !users.is_empty() {
         let advice = "delete them, or close etcd's client port and pass --port-closed";
-        add_blocker(
-            Permanent,
-            &format!("the seal would admit etcd's users ({}): {advice}", users.escape_debug()),
-        );
+        let text =
+            format!("the seal would admit etcd's users ({}): {advice}", users.escape_debug());
+        blockers.push(Blocker::permanent(text));
     }
+
     // etcd cannot enable authentication without the user `root`, and it takes a certificate's
     // common name as the user.
-    if shared.config.has_client_cert
-        && !applied_state.is_auth_enabled
-        && !is_port_closed
-        && !has_no_root_cert
-    {
+    if shared.config.has_client_cert && !is_auth_enabled && !overrides.has_no_root_cert {
         let advice = "make sure that no other client has one, and pass --no-root-cert";
-        add_blocker(
-            Permanent,
-            &format!("the seal would admit a certificate with the common name `root`: {advice}"),
-        );
+        let text =
+            format!("the seal would admit a certificate with the common name `root`: {advice}");
+        blockers.push(Blocker::permanent(text));
     }
-    if ignore_clients {
-        return blockers;
-    }
+}
+
+/// Adds a blocker for each member of etcd that may still have clients.
+fn add_client_blockers(shared: &Shared, blockers: &mut Vec<Blocker>) {
     for (server, member) in shared.config.servers.iter().zip(shared.members.borrow().iter()) {
         let url = server.url();
         match member.client_counts {
             Some(ClientCounts { watches: 0, keep_alives: 0 }) => {}
-            Some(ClientCounts { watches: 0, keep_alives }) => add_blocker(
-                Permanent,
-                &format!(
+            Some(ClientCounts { watches: 0, keep_alives }) => {
+                blockers.push(Blocker::permanent(format!(
                     "{url} has {keep_alives} keep-alive streams, whose clients may hold locks: \
                      move them, or pass --ignore-clients"
-                ),
-            ),
-            Some(ClientCounts { watches, .. }) => add_blocker(
-                Permanent,
-                &format!(
-                    "{url} has {watches} watches of other clients: move them, or pass \
-                     --ignore-clients"
-                ),
-            ),
-            None if !member.is_counted => {
-                add_blocker(Transient, &format!("the clients of {url} have not been counted yet"))
+                )))
             }
-            None => add_blocker(
-                Permanent,
-                &format!(
-                    "{url} shows no metrics, so its clients are unknown: pass --ignore-clients"
-                ),
-            ),
+            Some(ClientCounts { watches, .. }) => blockers.push(Blocker::permanent(format!(
+                "{url} has {watches} watches of other clients: move them, or pass \
+                     --ignore-clients"
+            ))),
+            None if !member.is_counted => blockers.push(Blocker::transient(format!(
+                "the clients of {url} have not been counted yet"
+            ))),
+            None => blockers.push(Blocker::permanent(format!(
+                "{url} shows no metrics, so its clients are unknown: pass --ignore-clients"
+            ))),
         }
     }
-    blockers
 }
 
 /// Publishes the report to the mailbox periodically, and whenever the phase or the leadership
@@ -249,6 +259,49 @@ fn members(shared: &Shared) -> Vec<Value> {
     entries.collect()
 }
 
+/// The health as a colour. `age_ms` is the age of the last verification.
+fn health(
+    shared: &Shared,
+    age_ms: Option<u64>,
+    lag: Option<Nanos>,
+    has_alarm: bool,
+) -> &'static str {
+    let state = shared.move_state();
+    if state.close_reason.is_some() || state.failure().is_some() {
+        return "red";
+    }
+
+    let is_healthy = age_ms.is_some_and(|age| age <= 2 * verification::interval_ms(shared))
+        && lag.is_some_and(|lag| lag < LAG_MAX)
+        && shared.best_member().is_ok()
+        && !has_alarm
+        && (shared.applied().leader_epoch.is_none() || !verification::is_missing(shared));
+    if is_healthy { "green" } else { "yellow" }
+}
+
+/// The number of revisions by which the secondary cluster is behind the primary, if known.
+fn lag_revisions(shared: &Shared) -> Option<u64> {
+    let local_revision = shared.applied().revision;
+    if !shared.move_state().is_following() {
+        return Some(local_revision.saturating_sub(shared.leader.borrow().replicated_revision?));
+    }
+
+    let members = shared.members.borrow();
+    let revisions = members.iter().filter_map(|member| Some(member.status.as_ref().ok()?.revision));
+    Some(revisions.max()?.saturating_sub(local_revision))
+}
+
+/// The errors of the periodic tasks, one on each line.
+fn task_errors(shared: &Shared) -> String {
+    let leader = shared.leader.borrow();
+    // Many tasks may fail for one reason.
+    let mut seen_reasons = std::collections::BTreeSet::new();
+    let task_errors = leader.task_errors.iter().filter(|(_, reason)| seen_reasons.insert(*reason));
+    let errors: Vec<String> =
+        task_errors.map(|(task, reason)| format!("{task}: {reason}")).collect();
+    errors.join("\n")
+}
+
 fn report(shared: &Shared) -> Value {
     let state = shared.move_state();
     let applied_state = shared.applied();
@@ -271,6 +324,7 @@ fn report(shared: &Shared) -> Value {
     } else {
         (reasons, Vec::new())
     };
+
     let verification = verification::last_result(shared);
     let alarm = monitor::alarm(shared);
     let age_ms = verification
@@ -281,45 +335,25 @@ fn report(shared: &Shared) -> Value {
         .checked_at
         .iter()
         .map(|(fact, time)| (*fact, shared.now().since(*time).as_millis()));
-    let has_failed = state.close_reason.is_some() || state.failure().is_some();
-    let is_healthy = age_ms.is_some_and(|age| age <= 2 * verification::interval_ms(shared))
-        && lag.is_some_and(|lag| lag < LAG_MAX)
-        && shared.best_member().is_ok()
-        && alarm.is_none()
-        && (applied_state.leader_epoch.is_none() || !verification::is_missing(shared));
-    let etcd_revision = shared
-        .members
-        .borrow()
-        .iter()
-        .filter_map(|member| Some(member.status.as_ref().ok()?.revision))
-        .max();
-    let lag_revisions = match state.is_following() {
-        true => {
-            etcd_revision.map(|etcd_revision| etcd_revision.saturating_sub(applied_state.revision))
-        }
-        false => leader
-            .replicated_revision
-            .map(|revision| applied_state.revision.saturating_sub(revision)),
-    };
-    // Many tasks may fail for one reason.
-    let mut seen_reasons = std::collections::BTreeSet::new();
-    let task_errors = leader.task_errors.iter().filter(|(_, reason)| seen_reasons.insert(*reason));
-    let errors: Vec<String> =
-        task_errors.map(|(task, reason)| format!("{task}: {reason}")).collect();
     let LoadProgress { step, bytes, total_bytes } = leader.load_progress;
     let has_switched = matches!(state.phase, Phase::Leading | Phase::Returning);
+
     json!({
         "from": "etcd",
         "phase": phase_name(state.phase),
         "primary": primary,
-        "health": if has_failed { "red" } else if is_healthy { "green" } else { "yellow" },
+        "health": health(shared, age_ms, lag, alarm.is_some()),
         "revision": applied_state.revision,
         "compacted": applied_state.compacted,
         "keys": applied_state.keys,
         "leases": applied_state.leases,
         "bytes": applied_state.bytes,
         "members": members(shared),
-        "lag": { "ms": lag.map(Nanos::as_millis), "revisions": lag_revisions, "history": leader.lag_history },
+        "lag": {
+            "ms": lag.map(Nanos::as_millis),
+            "revisions": lag_revisions(shared),
+            "history": leader.lag_history,
+        },
         "alarm": alarm,
         "ages_ms": Value::from_iter(ages.chain(age_ms.map(|age| ("hash", age)))),
         "verification": verification.as_ref().map(|verification| json!({
@@ -328,13 +362,17 @@ fn report(shared: &Shared) -> Value {
             "equal": verification.failure.is_none(),
             "failure": verification.failure,
         })),
-        "load": (state.phase == Phase::Loading).then(|| json!({ "step": step, "bytes": bytes, "total": total_bytes })),
+        "load": (state.phase == Phase::Loading).then(|| json!({
+            "step": step,
+            "bytes": bytes,
+            "total": total_bytes,
+        })),
         "rollback": has_switched.then(|| json!({
             "possible": state.close_reason.is_none(),
             "reason": state.close_reason,
             "blockers": rollback_blockers,
         })),
-        "errors": errors.join("\n"),
+        "errors": task_errors(shared),
         "compare": {
             "one_in": state.sample_interval,
             "reads": applied_state.comparison.reads,

@@ -11,10 +11,10 @@ use quorate_kv::ReadView;
 use quorate_kv::move_state::MoveOp;
 
 use crate::mover::error::{Error, Result};
-use crate::mover::{ms, fence, follow, history, leases, monitor, verification};
 use crate::mover::replay::{OrderGuards, ReplayRequest, RevisionChanges};
 use crate::mover::send::{QueuedRequest, Sender};
 use crate::mover::shared::{LeaseSync, Shared};
+use crate::mover::{fence, follow, history, leases, monitor, ms, verification};
 
 /// The maximum number and total size of the queued requests that etcd has not confirmed yet.
 const QUEUE_MAX: usize = 128;
@@ -38,6 +38,7 @@ pub async fn run(shared: &Shared) {
         }
         fence::lift(shared, member, fence_count).await
     });
+
     let replication_task = shared.run_periodically("replicating to etcd", ms(0), async || {
         let member = shared
             .wait_for(|| shared.best_member().ok().filter(|_| shared.move_state().is_sealed))
@@ -50,11 +51,13 @@ pub async fn run(shared: &Shared) {
             result => result,
         }
     });
+
     let lag_task = shared.run_periodically("", ms(200), async || {
         let revision = shared.applied().revision;
         shared.record_lag(|| shared.leader.borrow().replicated_revision >= Some(revision)).await;
         Ok(())
     });
+
     let progress_task = shared.run_periodically("recording etcd's revision", ms(500), async || {
         let revision = shared.leader.borrow().replicated_revision.unwrap_or(0);
         if revision > shared.move_state().replicated_revision {
@@ -62,11 +65,13 @@ pub async fn run(shared: &Shared) {
         }
         Ok(())
     });
+
     // Copy any compaction that etcd runs on its own, because verification compares hashes, which
     // agree only if both clusters have the same compaction revision.
     let compaction_task = shared.run_periodically("copying compactions", ms(1000), async || {
         follow::copy_compaction(shared, shared.best_member()?).await
     });
+
     or(
         or(fence_task, or(replication_task, compaction_task)),
         or(or(lag_task, progress_task), verification::run(shared)),
@@ -119,6 +124,7 @@ impl ReverseReplicator<'_> {
             shared.leader.borrow().lease_sync_requests
                 > shared.leader.borrow().last_lease_sync.request
         };
+
         loop {
             let has_work = || {
                 shared.applied().revision > last_queued_revision
@@ -126,12 +132,14 @@ impl ReverseReplicator<'_> {
                     || shared.is_past(next_sync_at)
             };
             shared.wait_until(has_work).await;
+
             let sync_request = shared.leader.borrow().lease_sync_requests;
             let start = shared.now();
             let must_sync = is_sync_requested() || next_sync_at <= start;
             let view = shared.read_view().await?;
             self.enqueue_revisions(&view, last_queued_revision, &mut guards).await?;
             last_queued_revision = view.revision();
+
             if must_sync {
                 shared.wait_until(|| self.queue.borrow().is_empty()).await;
                 let start = shared.now();
@@ -149,6 +157,7 @@ impl ReverseReplicator<'_> {
                     .now()
                     .plus(LEASE_SYNC_INTERVAL.max(Nanos(shared.now().since(start).0 * 10)));
             }
+
             drop(view);
             shared.wait_until(|| shared.is_past(start.plus(VIEW_INTERVAL_MIN))).await;
         }
@@ -170,6 +179,7 @@ impl ReverseReplicator<'_> {
         let mut open_request = None::<ReplayRequest>;
         let has_capacity =
             || self.queue.borrow().len() < QUEUE_MAX && self.queued_bytes.get() < QUEUE_BYTES_MAX;
+
         while !is_done {
             is_done = view.walk(&mut cursor, &mut 256, |change| {
                 if revisions.last().is_none_or(|last| last.number != change.revision.0) {
@@ -180,11 +190,13 @@ impl ReverseReplicator<'_> {
             if view.error().is_some() {
                 return Err(Error::UnreadableHistory);
             }
+
             // Hold back the last revision, because the next slice of the walk may add changes to
             // it.
             let complete_count = revisions.len().saturating_sub(usize::from(!is_done));
             let leases = revisions[..complete_count].iter().flat_map(RevisionChanges::leases);
             leases::grant(shared, self.member, view, leases).await?;
+
             for revision in revisions.drain(..complete_count) {
                 if revision.number != next_revision {
                     break;
@@ -200,10 +212,12 @@ impl ReverseReplicator<'_> {
                 }
                 next_revision += 1;
             }
+
             if !is_done {
                 shared.yield_now().await;
             }
         }
+
         open_request.into_iter().for_each(|request| self.push(request));
         if next_revision <= view.revision() {
             return Err(Error::Diverged(format!(

@@ -104,10 +104,12 @@ impl<'a> Sender<'a> {
             self.collect_responses(entry)?;
             in_flight_count += entry.calls.len();
         }
+
         while let Some(entry) = queue.front().filter(|entry| entry.unconfirmed_count == 0) {
             freed_bytes += entry.replay.request.len();
             queue.pop_front();
         }
+
         // A request that was sent in an earlier round blocks all later requests until its calls
         // have completed.
         let next_entry = queue.iter_mut().find(|entry| {
@@ -131,6 +133,7 @@ impl<'a> Sender<'a> {
                 (1..entry.unconfirmed_count).map(|_| shared.start_call(member, &spec)).collect();
             self.echo = Some(shared.start_call(member, &ECHO));
             entry.calls.push(shared.start_call(member, &spec));
+
             entry.sent_at = shared.now();
             entry.round = self.round;
         }

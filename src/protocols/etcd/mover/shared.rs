@@ -10,9 +10,9 @@ use std::task::Poll;
 
 use futures_lite::future::or;
 use quorate_base::Nanos;
+use quorate_frames::reply::{Reply, Status};
 use quorate_kv::ReadView;
 use quorate_kv::move_state::{MoveOp, MoveState};
-use quorate_frames::reply::{Reply, Status};
 
 use crate::exchange::{AppliedState, MoverChannels, ToEdge, ToMover};
 use crate::mover::compare::Samples;
@@ -327,12 +327,14 @@ impl Shared {
         let is_claim = *command == MoveOp::Claim;
         let payload = command.encode(owner);
         let response = self.call_edge(|id| ToEdge::Write { id, payload });
+
         async move {
             let bytes =
                 if let ToMover::Outcome { reply, .. } = response.await { reply } else { None };
             let reply = bytes.as_deref().and_then(|mut bytes| Reply::decode(&mut bytes));
             let move_state = reply.and_then(|reply| MoveState::decode(reply.body));
             move_state.iter().for_each(|move_state| self.update_move_state(move_state));
+
             let leader = &mut *self.leader.borrow_mut();
             match (reply, move_state) {
                 (Some(Reply { status: Status::DiskFull, .. }), _) => {

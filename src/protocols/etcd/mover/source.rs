@@ -204,6 +204,7 @@ impl Shared {
                 .start_call(member, &CallSpec { path, messages, token, timeout: Some(timeout) });
             self.wait_for(|| call.take_result()).await
         };
+
         let member_url = || self.config.servers[member].url().into();
         // etcd never responds to a request that it forwarded to a failed leader, so give up soon
         // after a leader change.
@@ -224,6 +225,7 @@ impl Shared {
                 text: "etcd's leader has changed during the request".into(),
             })
         };
+
         self.timeout(timeout, or(attempt, leader_change)).await.unwrap_or_else(|| {
             self.links.borrow_mut().close_if_silent(self.now(), member);
             Err(CallError::timed_out(member_url()))
@@ -380,6 +382,7 @@ impl Shared {
                 _ => true,
             }
         };
+
         let poll_member = async |member: usize| {
             loop {
                 self.wait_until(is_needed).await;
@@ -394,6 +397,7 @@ impl Shared {
                 .await;
             }
         };
+
         join_all((0..self.config.servers.len()).map(poll_member)).await;
     }
 
@@ -410,6 +414,7 @@ impl Shared {
                 let Some(counts) = page.flatten().as_deref().and_then(parse_client_counts) else {
                     break;
                 };
+
                 let own_watch_count = u64::from(self.leader.borrow().watch_member == Some(member));
                 let lowest = lowest.get_or_insert(counts);
                 lowest.watches = lowest.watches.min(counts.watches.saturating_sub(own_watch_count));
@@ -419,11 +424,13 @@ impl Shared {
                 }
                 self.sleep(ms(20)).await;
             }
+
             let member = &mut self.members.borrow_mut()[member];
             member.client_counts = lowest;
             member.is_counted = is_counted;
             lowest.is_some()
         };
+
         if !join_all((0..self.config.servers.len()).map(count_member_clients))
             .await
             .contains(&false)

@@ -6,9 +6,9 @@ use quorate_kv::move_state::MoveOp;
 
 use crate::mover::error::{Error, Result};
 use crate::mover::mailbox::MoveCommand;
-use crate::mover::{ms, fence, follow, leases, monitor, verification};
-use crate::mover::report::{BlockerKind, self};
+use crate::mover::report::{self, BlockerKind};
 use crate::mover::shared::Shared;
+use crate::mover::{fence, follow, leases, monitor, ms, verification};
 
 /// The maximum time that a command waits for the temporary conditions that block it to clear (see
 /// `report::find_blockers`).
@@ -68,6 +68,7 @@ async fn hold_until_caught_up(shared: &Shared, hold_time: Nanos) -> Result<Nanos
             .replicated_revision
             .unwrap_or(shared.move_state().replicated_revision)
     };
+
     let mut first_pause = None;
     let mut caught_up_at = None;
     loop {
@@ -90,6 +91,7 @@ async fn hold_until_caught_up(shared: &Shared, hold_time: Nanos) -> Result<Nanos
             shared.sleep(ms(100)).await;
             continue;
         };
+
         abort(shared).await?;
         let (first_start, first_backlog) = *first_pause.get_or_insert_with(|| {
             let millis = hold_time.as_millis();
@@ -98,6 +100,7 @@ async fn hold_until_caught_up(shared: &Shared, hold_time: Nanos) -> Result<Nanos
             ));
             (start, backlog)
         });
+
         let elapsed = start.since(first_start);
         let progress = first_backlog.saturating_sub(backlog);
         if elapsed > THROTTLE_TRIAL
@@ -105,6 +108,7 @@ async fn hold_until_caught_up(shared: &Shared, hold_time: Nanos) -> Result<Nanos
         {
             return Err(Error::Backlog(backlog));
         }
+
         // Let the held writes pass, and few others.
         shared.timeout(ms(100), shared.wait_until(|| shared.applied().revision > revision)).await;
         let revision_max = revision + replicated_revision().saturating_sub(start_revision) / 8;
@@ -155,6 +159,7 @@ pub async fn switch(shared: &Shared, command: MoveCommand) -> Result<Nanos> {
     } else {
         PREPARATION_TIMEOUT
     };
+
     timed_step(shared, "checking etcd", async {
         // Count last, because the wait for the other conditions can be long.
         wait_until_unblocked(shared, MoveCommand::Rehearse).await?;
@@ -167,6 +172,7 @@ pub async fn switch(shared: &Shared, command: MoveCommand) -> Result<Nanos> {
         wait_until_unblocked(shared, command).await
     })
     .await?;
+
     let _guard = shared.copy_lock.lock(shared).await;
     let result = take_over(shared, shared.best_member()?, is_real_switch, pause_max).await;
     if shared.move_state().is_following() {
@@ -178,6 +184,7 @@ pub async fn switch(shared: &Shared, command: MoveCommand) -> Result<Nanos> {
             let _ = fence::unseal(shared).await;
         }
     }
+
     if !is_real_switch {
         for blocker in report::find_blockers(shared, MoveCommand::SWITCH) {
             shared.mailbox.add_note(blocker.text);
@@ -202,25 +209,12 @@ async fn take_over(
     if needs_seal {
         timed_step(shared, "preparing the seal", fence::prepare_seal(shared, member)).await?;
     }
+
     // Renew the leases before raising the fence. Otherwise some might expire behind the fence, and
     // etcd would revoke them as soon as the fence is lifted.
-    timed_step(
-        shared,
-        if is_real_switch { "renewing all leases" } else { "copying all leases" },
-        async {
-            follow::copy_compaction(shared, member).await?;
-            let etcd_leases = leases::copy(shared, member).await?;
-            if is_real_switch {
-                leases::keep_alive(shared, &etcd_leases);
-                shared
-                    .timeout(PREPARATION_TIMEOUT, leases::await_renewals(shared))
-                    .await
-                    .ok_or(Error::SourceTimeout)?;
-            }
-            Ok(())
-        },
-    )
-    .await?;
+    let step = if is_real_switch { "renewing all leases" } else { "copying all leases" };
+    timed_step(shared, step, prepare_leases(shared, member, is_real_switch)).await?;
+
     let start = shared.now();
     with_writes_paused(shared, start, pause_max, async {
         let first_op = if is_real_switch { MoveOp::Fence } else { MoveOp::GetState };
@@ -229,31 +223,18 @@ async fn take_over(
         let revision = if is_real_switch {
             timed_step(shared, "fencing etcd", fence::raise(shared, member, fence_number)).await?
         } else {
-            timed_step(
-                shared,
-                "reading from etcd in place of the fence",
-                fence::dry_run(shared, member),
-            )
-            .await?
+            let step = "reading from etcd in place of the fence";
+            timed_step(shared, step, fence::dry_run(shared, member)).await?
         };
+
         timed_step(shared, &format!("catching up to revision {revision}"), async {
             shared.wait_until(|| shared.applied().revision >= revision).await;
             Ok(())
         })
         .await?;
-        timed_step(shared, "copying the last leases", async {
-            let etcd_leases = leases::copy(shared, member).await?;
-            if is_real_switch {
-                leases::keep_alive(shared, &etcd_leases);
-            }
-            follow::copy_compaction(shared, member).await?;
-            if follow::has_same_users(shared, member).await? {
-                Ok(())
-            } else {
-                Err(Error::UsersChanged)
-            }
-        })
-        .await?;
+        let last_copy = copy_last_leases(shared, member, is_real_switch);
+        timed_step(shared, "copying the last leases", last_copy).await?;
+
         if verification::verified_connection(shared, member) != Some(connection) {
             return Err(Error::NotVerified);
         }
@@ -264,6 +245,7 @@ async fn take_over(
                 return Err(Error::NotVerified);
             }
         }
+
         let final_op =
             if is_real_switch { MoveOp::TakeOver { revision } } else { MoveOp::GetState };
         timed_step(shared, "taking over", shared.commit(&final_op)).await.map(drop)
@@ -272,11 +254,37 @@ async fn take_over(
     Ok(shared.now().since(start))
 }
 
+/// Copies etcd's leases. A real switch also renews them.
+async fn prepare_leases(shared: &Shared, member: usize, is_real_switch: bool) -> Result<()> {
+    follow::copy_compaction(shared, member).await?;
+    let etcd_leases = leases::copy(shared, member).await?;
+    if is_real_switch {
+        leases::keep_alive(shared, &etcd_leases);
+        shared
+            .timeout(PREPARATION_TIMEOUT, leases::await_renewals(shared))
+            .await
+            .ok_or(Error::SourceTimeout)?;
+    }
+    Ok(())
+}
+
+/// Copies what the watch does not deliver, and checks that etcd's users have not changed.
+async fn copy_last_leases(shared: &Shared, member: usize, is_real_switch: bool) -> Result<()> {
+    let etcd_leases = leases::copy(shared, member).await?;
+    if is_real_switch {
+        leases::keep_alive(shared, &etcd_leases);
+    }
+
+    follow::copy_compaction(shared, member).await?;
+    if follow::has_same_users(shared, member).await? { Ok(()) } else { Err(Error::UsersChanged) }
+}
+
 /// Makes etcd the primary again. Returns the duration of the write pause.
 pub async fn switch_back(shared: &Shared, pause_max: Nanos) -> Result<Nanos> {
     timed_step(shared, "checking etcd", wait_until_unblocked(shared, MoveCommand::BACK)).await?;
     let catch_up = hold_until_caught_up(shared, Nanos(pause_max.0 / 9 * 5));
     let start = timed_step(shared, "waiting for etcd to catch up", catch_up).await?;
+
     with_writes_paused(shared, start, pause_max, async {
         let member = shared.best_member()?;
         let revision = timed_step(shared, "sending the last changes and leases", async {
@@ -298,6 +306,7 @@ pub async fn switch_back(shared: &Shared, pause_max: Nanos) -> Result<Nanos> {
         .await
     })
     .await?;
+
     let result = timed_step(shared, "opening etcd to clients", async {
         fence::disable_auth(shared, shared.best_member()?).await
     })

@@ -4,9 +4,12 @@
 //! before, but different contents. A restore closes all connections, so a verification is valid
 //! only while the connections that existed at its start stay open.
 
+use std::sync::Arc;
+
 use futures_lite::future::try_zip;
 use quorate_base::Nanos;
 use quorate_codecs::etcd::{HashKvRequest, HashKvResponse, rpc};
+use quorate_kv::ReadView;
 use quorate_kv::move_state::{MoveOp, Verification};
 
 use crate::door::ViewHasher;
@@ -174,16 +177,12 @@ async fn verify(shared: &Shared) -> Result<()> {
     if revision < compact_revision || !has_compacted_to(shared, member, compact_revision).await? {
         return Ok(()); // One cluster has a compaction that the other has not copied yet.
     }
+
     // If `revision` is the compaction revision, ask for the current revision (0) instead. Otherwise
     // etcd would return the hash that it stored during that compaction.
     let requested_revision = if revision == compact_revision { 0 } else { revision };
-    // A member applies no writes while it hashes. So ask only one, and spare the member to which
-    // the movers send their requests.
-    let others = Vec::from_iter(members.into_iter().filter(|other| *other != member));
-    let member = others
-        .get((shared.services.random)() as usize % others.len().max(1))
-        .copied()
-        .unwrap_or(member);
+    let member = choose_hashing_member(shared, members, member);
+
     let etcd_task = async {
         let start = shared.now();
         let hash = fetch_hash(shared, member, requested_revision).await?;
@@ -194,16 +193,8 @@ async fn verify(shared: &Shared) -> Result<()> {
             Err(Error::CompactionsDiffer)
         }
     };
-    let local_task = async move {
-        let mut hasher = ViewHasher::new(&view, revision, HASH_BYTES_MAX);
-        loop {
-            match (hasher.step(&view), view.error()) {
-                (_, Some(error)) => return Err(Error::Unreadable(error.to_string())),
-                (Some(hash), _) => return Ok(hash),
-                (None, _) => shared.yield_now().await,
-            }
-        }
-    };
+    let local_task = hash_view(shared, view, revision);
+
     shared.leader.borrow_mut().is_verifying = true;
     let ((etcd_hash, stall), local_hash) = try_zip(etcd_task, local_task).await?;
     if etcd_hash != local_hash {
@@ -214,10 +205,30 @@ async fn verify(shared: &Shared) -> Result<()> {
         );
         return shared.report_surprise(reason).await;
     }
+
     if shared.leader.borrow().restart_count == restart_count {
         shared.commit(&MoveOp::Verified { revision, failure: None }).await?;
         let result = Verification { revision, wall_ms: shared.wall_ms.get(), failure: None };
         shared.leader.borrow_mut().verified = Some(Verified { result, stall, connections });
     }
     Ok(())
+}
+
+/// A member applies no writes while it hashes. So the mover asks only one, and spares
+/// `best_member`, to which the movers send their requests.
+fn choose_hashing_member(shared: &Shared, members: Vec<usize>, best_member: usize) -> usize {
+    let others = Vec::from_iter(members.into_iter().filter(|other| *other != best_member));
+    let index = (shared.services.random)() as usize % others.len().max(1);
+    others.get(index).copied().unwrap_or(best_member)
+}
+
+async fn hash_view(shared: &Shared, view: Arc<ReadView>, revision: u64) -> Result<u32> {
+    let mut hasher = ViewHasher::new(&view, revision, HASH_BYTES_MAX);
+    loop {
+        match (hasher.step(&view), view.error()) {
+            (_, Some(error)) => return Err(Error::Unreadable(error.to_string())),
+            (Some(hash), _) => return Ok(hash),
+            (None, _) => shared.yield_now().await,
+        }
+    }
 }

@@ -174,6 +174,7 @@ pub(crate) trait Calls {
         if range.revision == 0 {
             range.revision = result.revision;
         }
+
         while let Some(from) = result.next.take() {
             if range.sort == Sort::Key {
                 let bound = if is_descending { &mut range.end } else { &mut range.key };
@@ -184,6 +185,7 @@ pub(crate) trait Calls {
             } else {
                 range.key = from; // Each page is sorted separately, so all pages must be fetched.
             }
+
             let page = self.range_once(&range).await?;
             result.count += page.count;
             result.kvs.extend(page.kvs);
@@ -193,6 +195,7 @@ pub(crate) trait Calls {
                 result.next = None;
             }
         }
+
         match range.sort {
             Sort::Key => {}
             Sort::Version => result.kvs.sort_by_key(|kv| kv.version),
@@ -203,6 +206,7 @@ pub(crate) trait Calls {
         if range.sort != Sort::Key && is_descending {
             result.kvs.reverse();
         }
+
         if limit > 0 && result.kvs.len() > limit {
             result.kvs.truncate(limit);
             result.more = true;

@@ -8,7 +8,8 @@
 //! let mut client = Client::connect(Config::new(["127.0.0.1:7411"]))?;
 //! client.put(b"greeting", b"hello")?;
 //! let kv: &ArchivedKv = client.get_ref(b"greeting")?.expect("it was just written");
-//! assert_eq!(kv.value.as_slice(), b"hello"); // No copy and no allocation. `kv` is valid until the next call.
+//! // No copy and no allocation. `kv` is valid until the next call.
+//! assert_eq!(kv.value.as_slice(), b"hello");
 //! # Ok::<(), quorate_client::Error>(())
 //! ```
 //!
@@ -34,7 +35,8 @@
 //! let mut pipe = Pipe::connect(Config::new(["127.0.0.1:7411"]).exactly_once(Session::default()))?;
 //! let mut requests = Vec::new();
 //! for n in 0..1000 {
-//!     let put = Put { key: format!("key-{n}").into_bytes(), value: b"value".to_vec(), ..Put::default() };
+//!     let key = format!("key-{n}").into_bytes();
+//!     let put = Put { key, value: b"value".to_vec(), ..Put::default() };
 //!     requests.push(pipe.start_write(&[Op::Put(put)])?);
 //! }
 //! for request in requests {
@@ -50,7 +52,8 @@
 //!
 //! # async fn example() -> Result<(), quorate_client::Error> {
 //! let client = AsyncClient::connect(Config::new(["127.0.0.1:7411"])).await?;
-//! let mut watch = client.watch(HistoryQuery { key: b"greeting".to_vec(), ..HistoryQuery::default() }).await?;
+//! let query = HistoryQuery { key: b"greeting".to_vec(), ..HistoryQuery::default() };
+//! let mut watch = client.watch(query).await?;
 //! let revision = client.put(b"greeting", b"hello").await?;
 //! assert_eq!(watch.changes().await?.revision, revision);
 //! # Ok(())

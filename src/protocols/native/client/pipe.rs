@@ -453,6 +453,7 @@ impl Pipe {
                 self.on_ping_response(is_result, progress);
                 continue;
             }
+
             if is_result
                 && self
                     .pending_requests
@@ -471,6 +472,7 @@ impl Pipe {
                     break;
                 }
             }
+
             let body = body.to_vec();
             self.on_frame(&header, body);
         }

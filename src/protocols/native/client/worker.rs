@@ -89,6 +89,7 @@ pub(crate) async fn spawn(config: Config) -> Result<Handle, Error> {
         wake_writer,
         is_woken: is_woken.clone(),
     };
+
     let (reply, connect_result) = oneshot::channel();
     let run = move || match Pipe::connect(config) {
         Err(error) => drop(reply.send(Err(error))),
@@ -109,6 +110,7 @@ pub(crate) async fn spawn(config: Config) -> Result<Handle, Error> {
             .run();
         }
     };
+
     std::thread::Builder::new().name("quorate-client".into()).spawn(run).map_err(thread_error)?;
     connect_result.await?.map(|()| handle)
 }
@@ -256,21 +258,25 @@ impl Worker {
             self.pipe.next_health_check(),
         ];
         let deadline = deadlines.into_iter().flatten().min();
+
         let can_start = !self.queued_requests.is_empty() && self.pipe.has_capacity();
         let timeout = match self.pipe.stream().is_none() || self.pipe.has_output() || can_start {
             true => Some(Duration::ZERO),
             false => deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())),
         };
+
         let mut poll_fds = vec![PollFd::new(&self.wake_reader, PollFlags::IN)];
         poll_fds.extend(self.pipe.stream().map(|stream| PollFd::new(stream, PollFlags::IN)));
         let spin_time = self.pipe.config.busy_poll.min(timeout.unwrap_or(Duration::MAX));
         crate::connection::spin(&mut poll_fds, spin_time);
         let timeout = timeout.map(|timeout| timeout - spin_time);
+
         // If `poll` is interrupted, no descriptor is ready and the main loop calls `wait` again.
         let _ = poll(
             &mut poll_fds,
             timeout.and_then(|timeout| Timespec::try_from(timeout).ok()).as_ref(),
         );
+
         let [is_woken, is_readable] = [0, 1]
             .map(|index| poll_fds.get(index).is_some_and(|source| !source.revents().is_empty()));
         if is_woken {

@@ -130,8 +130,10 @@ pub fn write_range(out: &mut Vec<u8>, key: &[u8], end: &[u8], params: &RangePara
     let start = out.len();
     out.extend_from_slice(key);
     out.extend_from_slice(end);
+
     let root = out.len();
     out.resize(root + size_of::<ArchivedQuery>(), 0);
+
     let range_offset = root + TAG_BYTES;
     write_vec_header(out, range_offset + offset_of!(ArchivedRange, key), start, key.len());
     write_vec_header(
@@ -145,6 +147,7 @@ pub fn write_range(out: &mut Vec<u8>, key: &[u8], end: &[u8], params: &RangePara
         range_offset + offset_of!(ArchivedRange, revision),
         &params.revision.to_le_bytes(),
     );
+
     write_at(out, range_offset + offset_of!(ArchivedRange, limit), &params.limit.to_le_bytes());
     write_at(out, range_offset + offset_of!(ArchivedRange, flags), &params.flags.to_le_bytes());
     write_at(out, range_offset + offset_of!(ArchivedRange, min_mod), &params.min_mod.to_le_bytes());

@@ -161,6 +161,7 @@ impl<'a> FoundRef<'a> {
             write(record.value);
             data_len += record.key.len() + record.value.len();
         });
+
         let mut key_position = 0;
         let mut position = data_len;
         self.for_each_record(|record| {
@@ -192,7 +193,14 @@ impl<'a> FoundRef<'a> {
             key_position = value_position + record.value.len();
             position += kv.len();
         });
+
         write(self.next);
+        write(&self.archive_root(data_len, position));
+    }
+
+    /// The root of the archive. Its records start at `data_len`, and its next key at `position`.
+    #[inline]
+    fn archive_root(&self, data_len: usize, position: usize) -> [u8; size_of::<ArchivedFound>()] {
         let mut root = [0; size_of::<ArchivedFound>()];
         let root_position = position + self.next.len();
         let kv_count = (position - data_len) / size_of::<ArchivedKv>();
@@ -207,7 +215,8 @@ impl<'a> FoundRef<'a> {
             self.next.len(),
         );
         root[offset_of!(ArchivedFound, more)] = self.more.into();
-        write(&root);
+
+        root
     }
 
     pub fn to_archive(&self) -> Vec<u8> {

@@ -11,21 +11,24 @@
 //! ```text
 //! Put         records: the previous version, if requested and present
 //! Delete      deleted u64 | records: the previous versions, if requested
-//! Range       count u64 | records u32 | next u32 | records | continuation key (`next` bytes; empty if complete)
+//! Range       count u64 | records u32 | next u32 | records
+//!             | continuation key (`next` bytes; empty if complete)
 //! Txn         flags bit 0: it succeeded | one reply per executed step, nested ones likewise
 //! Grant       lease u64 | ttl_s u64
 //! Revoke      deleted u64
 //! Compact     nothing
 //! History     next revision u64 | next sub u32 | zero u32 | groups
-//! Lease       lease u64 | granted_s u64 | left_ms u64 | keys u32 | next u32 | records without values | next key
+//! Lease       lease u64 | granted_s u64 | left_ms u64 | keys u32 | next u32
+//!             | records without values | next key
 //! Leases      count u64 | leases u64 each (with the flag `PARTIAL`, continue after the last lease)
-//! Totals      compacted u64 | keys u64 | history bytes u64 | budget u64 | leases u64 | bytes of the keys u64 | bytes of all
-//!             versions u64 | quota u64 | downgrade u64 | alarms: kind u64, member u64 each
+//! Totals      compacted u64 | keys u64 | history bytes u64 | budget u64 | leases u64
+//!             | bytes of the keys u64 | bytes of all versions u64 | quota u64 | downgrade u64
+//!             | alarms: kind u64, member u64 each
 //! ```
 //! A record is one version of a key. Its size is always a multiple of 8 bytes:
 //! ```text
-//! 0 mod u64 | 8 create u64 | 16 version u64 | 24 lease u64 | 32 key length u16 | 34 flags u16 | 36 value length u32
-//! 40 key | value | zeros
+//! 0 mod u64 | 8 create u64 | 16 version u64 | 24 lease u64
+//! 32 key length u16 | 34 flags u16 | 36 value length u32 | 40 key | value | zeros
 //! ```
 //! **Changes** are sent to watchers and returned by `HistoryQuery`. They consist of one group of
 //! events per revision, in order:

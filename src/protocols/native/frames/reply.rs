@@ -1,7 +1,8 @@
 //! The header that all replies of the native protocol share.
 //!
 //! ```text
-//! 0 status u16 | 2 flags u16 | 4 body length u32 | 8 revision u64: the realm's revision at the time of the reply
+//! 0 status u16 | 2 flags u16 | 4 body length u32
+//! 8 revision u64: the realm's revision at the time of the reply
 //! ```
 //! All numbers are little-endian, and the body follows the header. An error reply has no body,
 //! except that a `Status::Moved` reply may contain a copy of the request, and a `Status::Lost`
@@ -181,6 +182,7 @@ impl Status {
             TooManyRecords,
             Diverged,
         ];
+
         ALL.into_iter().find(|status| *status as u16 == code)
     }
 }

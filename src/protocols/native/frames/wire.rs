@@ -12,7 +12,7 @@
 //! | `Read`, `ReadLocal` | `ops::Query`, an archive | `Reply`, or `Found` (see `ARCHIVED`) |
 //! | `OpenSession` | `OpenSession` | `Reply` with the session's id |
 //! | `CloseSession` | session u64 | `Reply` |
-//! | `Watch` | `ops::HistoryQuery`, an archive; revision 0: from now on | `Reply` without a body, then `Event`s |
+//! | `Watch` | `ops::HistoryQuery`, an archive; revision 0: now | an empty `Reply`, then `Event`s |
 //! | `CancelWatch` | request id of the `Watch`, u64 | `WatchEnded` with that id |
 //! | `KeepAlive` | lease u64 | `Reply` to a query for that lease (see `CONFIRMED`) |
 //! | `Ping` | anything | `Pong` |

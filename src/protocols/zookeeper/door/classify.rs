@@ -1,6 +1,6 @@
 //! Validates request records, and decides which requests can be pending together.
 
-use crate::realm::acl::{AuthIds, self};
+use crate::realm::acl::{self, AuthIds};
 use crate::realm::jute::{DecodeError, Reader};
 use crate::realm::keeper::{ListRequest, scans_subtree};
 use crate::realm::ops::{Change, MultiOp, MultiOps, WatchedPath, op};
@@ -106,6 +106,7 @@ pub fn classify(opcode: i32, record: &[u8], ids: AuthIds<'_>) -> Result<RequestK
     let mut reader = Reader::new(record);
     // ACLs are never evicted, so a small request must not expand to many large ones.
     let mut acl_bytes = 2048 + 8 * record.len();
+
     match opcode {
         op::PING => return Ok(RequestKind::Ping),
         op::AUTH => return Ok(RequestKind::Auth),
@@ -138,27 +139,7 @@ pub fn classify(opcode: i32, record: &[u8], ids: AuthIds<'_>) -> Result<RequestK
             reader.i64()?;
         }
         op::MULTI => {
-            let mut has_reads = false;
-            let mut is_acl_too_long = false;
-            let mut has_scan = false;
-            for part in MultiOps::new(record) {
-                match part? {
-                    MultiOp::Change(change) => {
-                        is_acl_too_long |= has_oversized_acl(&change, ids, &mut acl_bytes);
-                        has_scan |= scans_subtree(&change);
-                    }
-                    _ => has_reads = true,
-                }
-            }
-            if has_reads {
-                return Err(DecodeError::BadMultiOp(op::GET_DATA));
-            }
-            if is_acl_too_long {
-                return Ok(RequestKind::AclTooLong);
-            }
-            if has_scan {
-                return Ok(RequestKind::Scan);
-            }
+            return classify_multi(record, ids, acl_bytes);
         }
         op::MULTI_READ => {
             if !MultiOps::check(record)? && MultiOps::new(record).next().is_some() {
@@ -188,4 +169,34 @@ pub fn classify(opcode: i32, record: &[u8], ids: AuthIds<'_>) -> Result<RequestK
         _ => return Ok(RequestKind::Unknown),
     }
     Ok(RequestKind::Realm)
+}
+
+fn classify_multi(
+    record: &[u8],
+    ids: AuthIds<'_>,
+    mut acl_bytes: usize,
+) -> Result<RequestKind, DecodeError> {
+    let mut has_reads = false;
+    let mut is_acl_too_long = false;
+    let mut has_scan = false;
+    for part in MultiOps::new(record) {
+        match part? {
+            MultiOp::Change(change) => {
+                is_acl_too_long |= has_oversized_acl(&change, ids, &mut acl_bytes);
+                has_scan |= scans_subtree(&change);
+            }
+            _ => has_reads = true,
+        }
+    }
+
+    if has_reads {
+        return Err(DecodeError::BadMultiOp(op::GET_DATA));
+    }
+    Ok(if is_acl_too_long {
+        RequestKind::AclTooLong
+    } else if has_scan {
+        RequestKind::Scan
+    } else {
+        RequestKind::Realm
+    })
 }

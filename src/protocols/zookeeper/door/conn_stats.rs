@@ -170,11 +170,13 @@ impl ConnStats {
             self.packets_received.get(),
             self.packets_sent.get()
         );
+
         if is_detailed && has_session {
             let (min, mean, max) = self.latencies_ms();
             let _ = write!(
                 text,
-                ",sid=0x{:x},lop={},est={},to={},lcxid=0x{:x},lzxid=0x{:x},lresp={},llat={},minlat={min},avglat={mean},maxlat={max}",
+                ",sid=0x{:x},lop={},est={},to={},lcxid=0x{:x},lzxid=0x{:x},lresp={},llat={},\
+                 minlat={min},avglat={mean},maxlat={max}",
                 self.session.get(),
                 op_abbreviation(self.last_request.opcode.get() as i64),
                 self.accepted_at_ms.wrapping_add(wall_offset_ms),
@@ -185,6 +187,7 @@ impl ConnStats {
                 self.last_request.latency_us.get() / 1000,
             );
         }
+
         text.push_str(")\n");
     }
 

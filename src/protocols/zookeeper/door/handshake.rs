@@ -1,18 +1,18 @@
 //! A connection's first request: a four-letter word, or the handshake, which opens or resumes a
 //! session.
 
-use quorate_base::Nanos;
 use quorate_api::door::{Consistency, Cx, WriteHeader};
 use quorate_api::level::LIMITS_LEVEL;
+use quorate_base::Nanos;
 
 use super::local_sessions::{LocalSessionMode, Scope};
 use super::passwords::Password;
 use super::session::{Phase, Session};
 use super::{Zk, idle_timeout, wire, words, write_header};
+use crate::realm::Tree;
 use crate::realm::jute::Reader;
 use crate::realm::ops::{code, kind};
 use crate::realm::read::{Query, internal_op};
-use crate::realm::Tree;
 
 const LIST_POLL_INTERVAL: Nanos = Nanos(5_000_000);
 
@@ -33,10 +33,12 @@ impl Session {
             );
             return cx.close("a four-letter word that is not allowed");
         }
+
         if let Some(text) = words::immediate_response(word, door, cx.is_serving) {
             cx.out().extend_from_slice(text.as_bytes());
             return cx.close("a four-letter word");
         }
+
         self.phase = Phase::FourLetterWord(word);
         if matches!(word, words::Word::Wchc | words::Word::Wchp) {
             door.request_watch_lists();
@@ -67,6 +69,7 @@ impl Session {
         if !cx.is_serving {
             return cx.close("this node has no leader with a quorum");
         }
+
         let (min_ms, max_ms) = door.config.timeout_ms;
         self.timeout_ms = request.timeout_ms.max(min_ms).min(max_ms);
         self.last_zxid = request.last_zxid;
@@ -76,10 +79,12 @@ impl Session {
             0 => cx.cluster_view().level >= LIMITS_LEVEL,
             id => password != wire::password(id),
         };
+
         self.phase = Phase::Opening;
         if !needs_secret || door.passwords.has_secret() {
             return self.open_or_resume(door, cx, request.session, password);
         }
+
         door.passwords.pending_handshakes.insert(cx.conn, (request.session, password));
         if request.session == 0 {
             let header = WriteHeader { feature: LIMITS_LEVEL, ..write_header(kind::SECRET, 0) };
@@ -124,6 +129,7 @@ impl Session {
             }
             return;
         }
+
         // Anyone can compute a password that is derived from the session id alone, as in ZooKeeper.
         // Such a password must not displace a connection whose password is derived from the
         // cluster's secret.
@@ -132,6 +138,7 @@ impl Session {
             Some(has_secret) if has_secret || !needs_secret => self.has_secret = has_secret,
             _ => return self.reject_password(door, cx),
         }
+
         // Close the session's previous connection on this edge, so that it sees no results of later
         // requests.
         if let Some((old_conn, _)) = door.conns.insert(id, (cx.conn, self.has_secret))
@@ -139,6 +146,7 @@ impl Session {
         {
             cx.evict(old_conn, "the session has a new connection");
         }
+
         if has_local_sessions && self.open_local(door, cx, id) {
             return;
         }
@@ -176,20 +184,24 @@ impl Session {
             (Ok(code::AUTH_FAILED), _) => return self.reject_password(door, cx),
             _ => return self.reject_session(cx, "the session is unknown"),
         };
+
         if self.is_lost {
             return cx.close("the session has moved to another connection");
         }
+
         self.id = id;
         door.conns.insert(self.id, (cx.conn, self.has_secret));
         door.session_ids.insert(cx.conn, self.id);
         self.stats.set_session(self.id, self.timeout_ms);
         self.stats.packets_sent.add(1);
+
         if self.last_zxid > zxid as i64 {
             // The client has seen a zxid that this cluster has not reached. Either the client
             // belongs to another cluster, or this cluster's state is older than the state that the
             // client saw.
             return cx.close("the client is ahead of this cluster");
         }
+
         let password = door.passwords.derive(self.id, self.has_secret);
         wire::write_connect_response(
             cx.out(),

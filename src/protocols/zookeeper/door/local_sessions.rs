@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
-use quorate_base::{Nanos, NodeId};
 use quorate_api::door::{Consistency, Cx};
+use quorate_base::{Nanos, NodeId};
 
 use super::session::{Phase, Session};
 use super::{Zk, write_header};
@@ -171,7 +171,8 @@ fn creates_ephemeral(opcode: i32, record: &[u8]) -> bool {
         op::MULTI => MultiOps::new(record)
             .any(|part| matches!(part, Ok(MultiOp::Change(change)) if is_ephemeral(&change))),
         _ if is_plain_create(opcode) => {
-            matches!(Change::read(opcode, &mut Reader::new(record)), Ok(Some(change)) if is_ephemeral(&change))
+            let change = Change::read(opcode, &mut Reader::new(record));
+            matches!(change, Ok(Some(change)) if is_ephemeral(&change))
         }
         _ => false,
     }

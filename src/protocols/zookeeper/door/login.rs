@@ -1,7 +1,7 @@
 //! Authenticates a connection with auth packets or SASL, and enforces the required schemes.
 
-use quorate_base::Nanos;
 use quorate_api::door::Cx;
+use quorate_base::Nanos;
 
 use super::Zk;
 use super::audit::log_success;
@@ -26,6 +26,7 @@ impl Session {
         else {
             return false;
         };
+
         let address = self.stats.remote_addr.ip().to_canonical().to_string();
         let super_digest = door.config.super_digest.as_deref();
         let scheme = scheme.unwrap_or_default();
@@ -37,6 +38,7 @@ impl Session {
             super_digest,
             &mut self.ids,
         );
+
         match result {
             AuthResult::Accepted => {}
             AuthResult::Superuser => {
@@ -67,6 +69,7 @@ impl Session {
             body.put_nullable(None);
             return (code::OK, body);
         };
+
         let token = Reader::new(record).bytes().ok().flatten().unwrap_or_default();
         let result = match self.nonce.take() {
             None if token.is_empty() => {
@@ -78,6 +81,7 @@ impl Session {
             None => Err("a response without a challenge"),
             Some(nonce) => users.verify(&nonce, token),
         };
+
         let is_super = |user: &str| door.config.sasl_super.as_deref() == Some(user);
         match result {
             Ok(SaslSuccess { user, reply }) if self.ids.add(Scheme::Sasl, user.as_bytes()) => {

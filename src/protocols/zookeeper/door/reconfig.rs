@@ -4,8 +4,8 @@
 //! change to the leader. It responds with `/zookeeper/config` once that znode shows the change. The
 //! connection's other requests wait meanwhile.
 
-use quorate_base::{ChangeOutcome, MEMBERS_MAX, MemberChange, MemberInfo, Nanos};
 use quorate_api::door::{Consistency, Cx, ReadResult, SessionAccess};
+use quorate_base::{ChangeOutcome, MEMBERS_MAX, MemberChange, MemberInfo, Nanos};
 
 use super::audit::log_success;
 use super::session::Session;
@@ -81,6 +81,7 @@ impl Reconfig {
         let Some((servers, version)) = data.and_then(parse_config) else {
             return Action::Reject(code::UNIMPLEMENTED);
         };
+
         let from: Vec<MemberInfo> = servers.iter().map(member_info).collect();
         if let Some(to) = &self.target {
             return match from == *to {
@@ -89,9 +90,11 @@ impl Reconfig {
                 false => Action::Reject(code::NEW_CONFIG_NO_QUORUM),
             };
         }
+
         if self.version != -1 && self.version != version {
             return Action::Reject(code::BAD_VERSION);
         }
+
         match self.target_servers(servers) {
             Err(error_code) => Action::Reject(error_code),
             Ok(_) if !is_allowed => Action::Reject(code::NO_AUTH),
@@ -133,6 +136,7 @@ impl Reconfig {
         if [&self.joining, &self.leaving, &self.members].into_iter().flatten().any(is_too_long) {
             return Err(bad_arguments);
         }
+
         let split_list = |text: &Option<String>| -> Vec<String> {
             let text = text.as_deref().unwrap_or_default();
             let parts = text.split([',', '\n']).map(str::trim).filter(|part| !part.is_empty());
@@ -140,6 +144,7 @@ impl Reconfig {
         };
         let is_full_list = self.members.is_some();
         let additions = split_list(if is_full_list { &self.members } else { &self.joining });
+
         if is_full_list {
             servers.clear();
         } else {
@@ -148,6 +153,7 @@ impl Reconfig {
                 servers.retain(|server| i64::from(server.id.0) != id);
             }
         }
+
         for text in additions {
             let (key, value) = text.split_once('=').ok_or(bad_arguments)?;
             if is_full_list && key.trim() == "version" {
@@ -163,6 +169,7 @@ impl Reconfig {
             }
             servers.push(server);
         }
+
         servers.sort_by_key(|server| server.id);
         let voter_count = servers.iter().filter(|server| server.is_voter).count();
         if is_full_list && voter_count == 0 && !servers.is_empty() {
@@ -218,6 +225,7 @@ impl Session {
             ReadResult::MemberChange(outcome) => change.on_change_outcome(cx.now, outcome),
             _ => Action::Disconnect,
         };
+
         let error = match action {
             Action::ReadConfig => return self.read_config(cx),
             Action::Propose(change) => return cx.change_members(change, 0),
@@ -226,6 +234,7 @@ impl Session {
             Action::Reply => None,
             Action::Reject(error_code) => Some(error_code),
         };
+
         let xid = self.complete_front(door, cx.now).xid;
         match (error, response) {
             (None, ReadResult::Reply(reply)) => {

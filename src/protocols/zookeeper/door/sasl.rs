@@ -68,6 +68,7 @@ impl Users {
         ) else {
             return Err("the response lacks a required field");
         };
+
         if get_directive("nonce") != Some(nonce) || get_directive("nc") != Some("00000001") {
             return Err("a response to another challenge");
         }
@@ -77,6 +78,7 @@ impl Users {
         if !matches!(get_directive("qop"), None | Some("auth")) {
             return Err("SASL integrity and encryption are not supported");
         }
+
         let password = self.passwords.get(user).ok_or("no such user")?;
         let secret = [
             encode_latin1(user),
@@ -91,6 +93,7 @@ impl Users {
             ha1.extend_from_slice(format!(":{authzid}").as_bytes());
         }
         let ha1 = hex::encode(Md5::digest(&ha1));
+
         let compute_digest = |method: &str| {
             let ha2 = hex::encode(Md5::digest(format!("{method}:{uri}")));
             hex::encode(Md5::digest(format!("{ha1}:{nonce}:00000001:{cnonce}:auth:{ha2}")))
@@ -98,6 +101,7 @@ impl Users {
         if !constant_time_eq(compute_digest("AUTHENTICATE").as_bytes(), client_digest.as_bytes()) {
             return Err("a wrong password");
         }
+
         Ok(SaslSuccess {
             user: user.to_owned(),
             reply: format!("rspauth={}", compute_digest("")).into_bytes(),
@@ -137,10 +141,12 @@ fn parse_directives(response: &[u8]) -> Option<BTreeMap<String, String>> {
                 &quoted[end + 1..]
             }
         };
+
         // Reject duplicate keys.
         if directives.insert(key.trim().to_ascii_lowercase(), value).is_some() {
             return None;
         }
+
         rest = rest.trim_start();
         rest = if rest.is_empty() { rest } else { rest.strip_prefix(',')?.trim_start() };
     }

@@ -9,8 +9,10 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 
+use quorate_api::door::{
+    Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason, UNSENT_BYTES_MAX,
+};
 use quorate_base::Nanos;
-use quorate_api::door::{UNSENT_BYTES_MAX, Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason};
 
 use super::classify::{
     RequestClass, RequestKind, class_of, classify, is_list, is_watch_op, watched_path,
@@ -112,6 +114,7 @@ impl Session {
         cx.set_alarm(cx.now.plus(HANDSHAKE_TIMEOUT));
         let mut ids = AuthIdSet::default();
         ids.add(Scheme::Ip, remote_addr.ip().to_canonical().to_string().as_bytes());
+
         Session {
             phase: Phase::AwaitingHandshake,
             id: 0,
@@ -178,7 +181,8 @@ impl Session {
                 consumed_bytes = bytes.len();
                 break StopReason::SessionBusy;
             }
-            let frame = match wire::take_frame(rest, door.config.frame_max) {
+
+            let (body, size) = match wire::take_frame(rest, door.config.frame_max) {
                 Err(_) => {
                     cx.close("invalid frame length");
                     continue;
@@ -186,25 +190,19 @@ impl Session {
                 Ok(None) => break StopReason::NeedBytes(wire::frame_size(rest)),
                 Ok(Some(frame)) => frame,
             };
+
             let is_output_full = cx.out_len() + self.queued_output_len() >= UNSENT_BYTES_MAX;
             if is_output_full {
                 cx.alarm_when_drained();
             }
-            let is_queue_full = self.queue.len() >= QUEUED_REQUESTS_MAX
-                || self.request_bytes >= QUEUED_BYTES_MAX
-                || self.in_flight_list_count as usize >= PENDING_LISTS_MAX
-                || self.precheck.blocks_input()
-                || self.is_at_long_read_limit();
-            if is_output_full
-                || matches!(self.phase, Phase::Opening | Phase::FourLetterWord(_))
-                || is_queue_full
-            {
+            let is_waiting = matches!(self.phase, Phase::Opening | Phase::FourLetterWord(_));
+            if is_output_full || is_waiting || self.is_queue_full() {
                 break StopReason::SessionBusy;
             }
             if !cx.can_admit() {
                 break StopReason::NoPermits;
             }
-            let (body, size) = frame;
+
             consumed_bytes += size;
             self.stats.packets_received.add(1);
             match self.phase {
@@ -212,6 +210,7 @@ impl Session {
                 _ => self.on_request(door, cx, body),
             }
         };
+
         if consumed_bytes > 0 && self.phase == Phase::Open {
             self.last_received_at = cx.now;
             if self.scope == Scope::Global {
@@ -221,11 +220,20 @@ impl Session {
         Consumed { bytes: consumed_bytes, stop: stop_reason }
     }
 
+    fn is_queue_full(&self) -> bool {
+        self.queue.len() >= QUEUED_REQUESTS_MAX
+            || self.request_bytes >= QUEUED_BYTES_MAX
+            || self.in_flight_list_count as usize >= PENDING_LISTS_MAX
+            || self.precheck.blocks_input()
+            || self.is_at_long_read_limit()
+    }
+
     fn on_request(&mut self, door: &mut Zk, cx: &mut Cx<'_>, body: &[u8]) {
         door.edge_stats().packets_received.add(1);
         let Ok((header, record)) = wire::RequestHeader::split(body) else {
             return cx.close("the request header is incomplete");
         };
+
         let is_login = matches!(header.opcode, op::AUTH | op::SASL);
         let is_authenticated = is_login || self.has_required_auth(door);
         if header.opcode == op::PING
@@ -235,8 +243,9 @@ impl Session {
         {
             return self.on_ping(door, cx, header.xid);
         }
+
         door.edge_stats().outstanding_requests.add(1);
-        let mut request = QueuedRequest {
+        let request = QueuedRequest {
             xid: header.xid,
             opcode: header.opcode,
             received_at: cx.now,
@@ -244,47 +253,44 @@ impl Session {
             state: RequestState::Disconnect,
             is_scan: false,
         };
+        self.enqueue(door, cx, request, record, is_authenticated);
+    }
+
+    /// Queues a request. Issues it at once if it goes to the realm and nothing holds it back.
+    fn enqueue(
+        &mut self,
+        door: &mut Zk,
+        cx: &mut Cx<'_>,
+        mut request: QueuedRequest,
+        record: &[u8],
+        is_authenticated: bool,
+    ) {
+        let opcode = request.opcode;
         let ready_state =
             |err, close_after| RequestState::Ready { err, body: Vec::new(), close_after };
         let flags_response =
-            keeper::feature_flags_response(header.opcode, record).filter(|_| door.config.keeper);
-        let state = match classify(header.opcode, record, self.ids()) {
+            keeper::feature_flags_response(opcode, record).filter(|_| door.config.keeper);
+
+        let state = match classify(opcode, record, self.ids()) {
             _ if !is_authenticated => {
-                door.log_denial(
-                    self,
-                    cx.now,
-                    op::name(header.opcode),
-                    b"",
-                    "zk-required-auth is not satisfied",
-                );
+                let reason = "zk-required-auth is not satisfied";
+                door.log_denial(self, cx.now, op::name(opcode), b"", reason);
                 ready_state(code::AUTH_REQUIRED, true)
             }
             Ok(_) if flags_response.is_some() => {
                 self.is_keeper = true;
-                RequestState::Ready {
-                    err: code::OK,
-                    body: flags_response.unwrap_or_default(),
-                    close_after: false,
-                }
+                let body = flags_response.unwrap_or_default();
+                RequestState::Ready { err: code::OK, body, close_after: false }
             }
             Ok(RequestKind::TooManyWatches) => ready_state(code::BAD_ARGUMENTS, false),
-            Ok(RequestKind::Realm)
-                if header.opcode == op::CLOSE_SESSION && self.scope == Scope::Local =>
-            {
+            Ok(RequestKind::Realm) if opcode == op::CLOSE_SESSION && self.scope == Scope::Local => {
                 door.stats.local_sessions.close(self.id);
                 ready_state(code::OK, true)
             }
             Ok(request_kind @ (RequestKind::Realm | RequestKind::Scan)) => {
                 request.is_scan = matches!(request_kind, RequestKind::Scan);
-                if self.scope == Scope::Local {
-                    self.upgrade_if_needed(door, cx, header.opcode, record);
-                }
-                let is_held = self.hold_for_precheck(door, cx, header.opcode) || request.is_scan;
-                if self.issued_count == self.queue.len()
-                    && self.can_issue(header.opcode)
-                    && !is_held
-                {
-                    let state = self.issue(cx, header.opcode, record, false);
+                if self.prepare_for_realm(door, cx, &request, record) {
+                    let state = self.issue(cx, opcode, record, false);
                     self.push(QueuedRequest { state, ..request });
                     self.issued_count += 1;
                     return;
@@ -314,12 +320,29 @@ impl Session {
                 ready_state(code::MARSHALLING_ERROR, false)
             }
         };
+
         if matches!(state, RequestState::Ready { close_after: true, .. } | RequestState::Disconnect)
         {
             self.phase = Phase::Closing;
         }
         self.push(QueuedRequest { state, ..request });
         self.process_queue(door, cx);
+    }
+
+    /// Upgrades a local session and queues a precheck, if the request needs them. Returns whether
+    /// the request can be issued at once.
+    fn prepare_for_realm(
+        &mut self,
+        door: &mut Zk,
+        cx: &mut Cx<'_>,
+        request: &QueuedRequest,
+        record: &[u8],
+    ) -> bool {
+        if self.scope == Scope::Local {
+            self.upgrade_if_needed(door, cx, request.opcode, record);
+        }
+        let is_held = self.hold_for_precheck(door, cx, request.opcode) || request.is_scan;
+        self.issued_count == self.queue.len() && self.can_issue(request.opcode) && !is_held
     }
 
     fn push(&mut self, request: QueuedRequest) {
@@ -390,36 +413,45 @@ impl Session {
         }
         self.in_flight_count += 1;
         self.in_flight_list_count += u32::from(is_list(opcode));
-        if class == RequestClass::Reconfig {
-            self.read_config(cx);
-            return RequestState::Reconfig(Box::new(Reconfig::new(
-                record,
-                cx.now,
-                self.timeout_ms,
-            )));
-        }
-        if class == RequestClass::Write {
-            self.write_guard = self.owner_token.upgrade();
-            if self.close_if_replaced(cx) {
-                return RequestState::Issued(None);
+
+        match class {
+            RequestClass::Reconfig => {
+                self.read_config(cx);
+                RequestState::Reconfig(Box::new(Reconfig::new(record, cx.now, self.timeout_ms)))
             }
-            let kind = if opcode == op::CLOSE_SESSION { kind::CLOSE_SESSION } else { opcode as u8 };
-            let header = write_header(kind, self.replicated_id());
-            if opcode == op::CLOSE_SESSION {
-                self.phase = Phase::Closing;
+            RequestClass::Write => {
+                self.issue_write(cx, opcode, record, is_scan);
+                RequestState::Issued(None)
             }
-            let write_payload = |out: &mut Vec<u8>| {
-                if opcode != op::CLOSE_SESSION {
-                    out.extend_from_slice(self.ids.bytes());
-                    out.extend_from_slice(record);
-                }
-            };
-            self.last_write_sequence = match is_scan {
-                true => cx.write_for_door::<Session>(&header, scans::SCAN_TOKEN, write_payload),
-                false => cx.write(&header, 0, write_payload),
-            };
-            return RequestState::Issued(None);
+            RequestClass::Read | RequestClass::Quorum => self.issue_read(cx, opcode, record),
         }
+    }
+
+    fn issue_write(&mut self, cx: &mut Cx<'_>, opcode: i32, record: &[u8], is_scan: bool) {
+        self.write_guard = self.owner_token.upgrade();
+        if self.close_if_replaced(cx) {
+            return;
+        }
+
+        let kind = if opcode == op::CLOSE_SESSION { kind::CLOSE_SESSION } else { opcode as u8 };
+        let header = write_header(kind, self.replicated_id());
+        if opcode == op::CLOSE_SESSION {
+            self.phase = Phase::Closing;
+        }
+
+        let write_payload = |out: &mut Vec<u8>| {
+            if opcode != op::CLOSE_SESSION {
+                out.extend_from_slice(self.ids.bytes());
+                out.extend_from_slice(record);
+            }
+        };
+        self.last_write_sequence = match is_scan {
+            true => cx.write_for_door::<Session>(&header, scans::SCAN_TOKEN, write_payload),
+            false => cx.write(&header, 0, write_payload),
+        };
+    }
+
+    fn issue_read(&mut self, cx: &mut Cx<'_>, opcode: i32, record: &[u8]) -> RequestState {
         if matches!(opcode, op::SET_WATCHES | op::SET_WATCHES2) {
             let chunks = watch_ops::split_set_watches(record);
             chunks
@@ -429,6 +461,7 @@ impl Session {
             self.unissued_chunk_count = chunks.len().saturating_sub(CHUNKS_IN_FLIGHT_MAX) as u32;
             return RequestState::SetWatches(chunks);
         }
+
         let is_keeper_multi = opcode == op::MULTI_READ && self.is_keeper;
         self.issue_query(
             cx,
@@ -451,9 +484,7 @@ impl Session {
         let query = Query { session: self.id, ids: self.ids.bytes(), opcode, record };
         match self.in_flight_class == RequestClass::Quorum {
             true => cx.read(Tree::ID, Consistency::Linearizable, 0, |out| query.write(out)),
-            false => {
-                cx.read_after(Tree::ID, self.last_write_sequence, 0, |out| query.write(out))
-            }
+            false => cx.read_after(Tree::ID, self.last_write_sequence, 0, |out| query.write(out)),
         }
     }
 
@@ -498,18 +529,21 @@ impl Session {
         let ReadResult::Reply(reply) = result else {
             return cx.close("no quorum confirmed a read");
         };
+
         if self.phase == Phase::Opening {
             return self.on_handshake_reply(door, cx, reply);
         }
         if self.precheck == PrecheckState::Pending {
             return self.on_precheck(door, cx, reply);
         }
+
         let zxid = door.observe_reply(reply);
         if let Phase::FourLetterWord(word) = self.phase {
             words::write_response(word, door, zxid, &reply[12..], cx.out());
             return cx.close("a four-letter word");
         }
         self.last_reply_zxid = zxid;
+
         if let Some(QueuedRequest { state: RequestState::SetWatches(chunks), opcode, .. }) =
             self.queue.front_mut()
         {
@@ -528,6 +562,7 @@ impl Session {
             }
             return;
         }
+
         let request = self.complete_front(door, cx.now);
         let reply = door.audit_reply(self, cx.now, request.opcode, reply);
         if let RequestState::Issued(Some(watch_target)) = request.state {
@@ -590,6 +625,7 @@ impl Session {
             self.begin_precheck(cx);
             return false;
         }
+
         let can_issue = !is_watch_op(opcode) && self.can_issue(opcode);
         // A scan that has taken the node's lock must be issued, so the connection must remain the
         // session's owner until then.
@@ -598,6 +634,7 @@ impl Session {
         if self.close_if_replaced(cx) {
             return false;
         }
+
         let next_request = &mut self.queue[self.issued_count];
         match &mut next_request.state {
             RequestState::Issued(_) | RequestState::SetWatches(_) | RequestState::Reconfig(_) => {
@@ -647,6 +684,7 @@ impl Session {
                 unreachable!("the request is pending")
             }
         };
+
         let zxid = match request.opcode {
             op::AUTH | op::SASL => 0,
             _ if err == code::AUTH_REQUIRED => 0,
@@ -657,6 +695,7 @@ impl Session {
             _ if self.in_flight_count > 0 => self.last_reply_zxid as i64,
             _ => door.zxid as i64,
         };
+
         wire::write_response(self.out(cx), request.xid, zxid, err, &body);
         if close_after {
             self.close_after_output(cx, "a request that ends the connection");

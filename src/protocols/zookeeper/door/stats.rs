@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex};
 
-use quorate_base::ConnId;
 use quorate_api::door::{ConnectionCounts, NodeState};
+use quorate_base::ConnId;
 
 use super::conn_stats::{ConnStats, Counter, Latencies};
 use super::listings::{Dump, Listings};
@@ -169,6 +169,7 @@ impl ServerStats {
             });
             self.mode.store(mode as u8, Ordering::Relaxed);
         }
+
         let tree = state.machine.realm::<Tree>();
         let [nodes, ephemerals, bytes, sessions] = tree.stats();
         self.tree.zxid.set(tree.zxid());
@@ -176,6 +177,7 @@ impl ServerStats {
         self.tree.ephemerals.set(ephemerals);
         self.tree.bytes.set(bytes);
         self.tree.sessions.set(sessions);
+
         self.listings.dump.fill(self.listings.last_dump_request(), || {
             let to_text = |path: &[u8]| String::from_utf8_lossy(path).into_owned();
             let ephemerals =

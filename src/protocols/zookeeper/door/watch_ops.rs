@@ -29,6 +29,7 @@ pub(super) fn split_set_watches(record: &[u8]) -> VecDeque<Vec<u8>> {
     let (since_zxid, vectors) = record.split_at(8);
     let mut reader = Reader::new(vectors);
     let mut chunks = VecDeque::new();
+
     for index in 0..VECTOR_COUNT {
         let Ok(vector) = reader.string_vector() else { break };
         let mut paths = strings(vector).peekable();
@@ -49,6 +50,7 @@ pub(super) fn split_set_watches(record: &[u8]) -> VecDeque<Vec<u8>> {
             chunks.push_back(chunk);
         }
     }
+
     if chunks.is_empty() {
         chunks.push_back(record.to_vec());
     }
@@ -71,6 +73,7 @@ impl Session {
         };
         // As in ZooKeeper, a null path is accepted and never fires.
         let path = path.unwrap_or(b"\0");
+
         let conn = cx.conn;
         let watches = &mut door.watches;
         if opcode == op::ADD_WATCH {
@@ -85,6 +88,7 @@ impl Session {
             door.update_watch_stats();
             return (code::OK, vec![0; 4]);
         }
+
         // The watch tables and modes that each of ZooKeeper's `WatcherType` values covers.
         let targets: &[(WatchKind, u8)] = match watch_type {
             1 => &[(WatchKind::Child, mode::ONCE)],
@@ -94,6 +98,7 @@ impl Session {
             5 => &[(WatchKind::Data, mode::RECURSIVE)],
             _ => return (code::MARSHALLING_ERROR, Vec::new()),
         };
+
         let mut has_watch = false;
         for &(kind, modes) in targets {
             has_watch |= match opcode {
@@ -118,6 +123,7 @@ impl Session {
     ) {
         let mut reader = Reader::new(record);
         let _last_zxid = reader.i64();
+
         let tables: &[(WatchKind, u8)] = &[
             (WatchKind::Data, mode::ONCE),
             (WatchKind::Data, mode::ONCE),
@@ -127,6 +133,7 @@ impl Session {
         ];
         let vector_count = if opcode == op::SET_WATCHES2 { 5 } else { 3 };
         let mut missed_events = missed_events.iter();
+
         for &(kind, modes) in &tables[..vector_count] {
             let Ok(vector) = reader.string_vector() else { return };
             for path in strings(vector) {
@@ -142,6 +149,7 @@ impl Session {
                 }
             }
         }
+
         door.update_watch_stats();
     }
 }

@@ -311,6 +311,7 @@ impl Watches {
         if old_modes == modes {
             return;
         }
+
         match (old_modes & mode::RECURSIVE != 0, modes & mode::RECURSIVE != 0) {
             (false, true) => *self.recursive_counts.entry(path.len()).or_default() += 1,
             (true, false) => {
@@ -323,10 +324,12 @@ impl Watches {
             }
             _ => {}
         }
+
         let table =
             if kind == WatchKind::Data { &mut self.data_table } else { &mut self.child_table };
         table.count += usize::from(old_modes == 0);
         table.count -= usize::from(modes == 0);
+
         if modes != 0 {
             let conn_path = self.by_conn.get(conn).and_then(|paths| paths.get(path));
             // All watchers of a path share one copy of it.
@@ -336,6 +339,7 @@ impl Watches {
             self.by_conn.insert(conn, shared_path.clone());
             return table.set(shared_path, conn, modes);
         }
+
         table.clear(path, conn);
         if self.data_table.modes(path, conn) == 0 && self.child_table.modes(path, conn) == 0 {
             self.by_conn.remove(conn, path);
@@ -393,6 +397,7 @@ impl Watches {
             WatchKind::Data => (&mut self.data_table, &self.child_table),
             WatchKind::Child => (&mut self.child_table, &self.data_table),
         };
+
         if let Some(watchers) = table.paths.get_mut(path) {
             // Collect and remove the watchers in one pass, because there may be thousands of them.
             let other_watchers = other_table.paths.get(path);
@@ -410,6 +415,7 @@ impl Watches {
             }
             table.count -= removed_count;
         }
+
         if kind == WatchKind::Data && !self.recursive_counts.is_empty() {
             self.fire_recursive(path, recipients);
             let mut conns = recipients.split_off(start);

@@ -45,9 +45,9 @@ macro_rules! words {
 }
 
 words! {
-    Ruok "ruok", Srvr "srvr", Stat "stat", Mntr "mntr", Conf "conf", Cons "cons", Crst "crst", Srst "srst",
-    Dump "dump", Envi "envi", Wchs "wchs", Wchc "wchc", Wchp "wchp", Isro "isro", Dirs "dirs", Hash "hash",
-    Gtmk "gtmk", Stmk "stmk",
+    Ruok "ruok", Srvr "srvr", Stat "stat", Mntr "mntr", Conf "conf", Cons "cons",
+    Crst "crst", Srst "srst", Dump "dump", Envi "envi", Wchs "wchs", Wchc "wchc",
+    Wchp "wchp", Isro "isro", Dirs "dirs", Hash "hash", Gtmk "gtmk", Stmk "stmk",
 }
 
 /// The response to a word, or `None` if it needs data from the realm or from other edges.
@@ -123,6 +123,7 @@ pub fn write_response(word: Word, door: &Zk, zxid: u64, body: &[u8], out: &mut V
     let ephemeral_count = read_stat(1);
     let tree_size_bytes = read_stat(2);
     let session_count = read_stat(3);
+
     let mut text = String::new();
     match word {
         Word::Srvr | Word::Stat => {
@@ -163,6 +164,7 @@ pub fn write_response(word: Word, door: &Zk, zxid: u64, body: &[u8], out: &mut V
         }
         _ => unreachable!("the other words need no query"),
     }
+
     out.extend_from_slice(text.as_bytes());
 }
 
@@ -204,6 +206,7 @@ pub fn monitor_values(
     let (mean, max) = stats.latency_ms();
     let mut values: Vec<(&'static str, Value)> =
         vec![("version", VERSION.into()), ("server_state", stats.mode().name().into())];
+
     let counters = [
         ("ephemerals_count", ephemeral_count),
         ("num_alive_connections", stats.sum(|edge| &edge.connections)),
@@ -223,6 +226,7 @@ pub fn monitor_values(
     ];
     values.extend(counters.map(|(key, value)| (key, value.into())));
     values.insert(4, ("avg_latency", round_mean(mean)));
+
     if stats.ensemble.voters.get() > 1 {
         values.push(("quorum_size", stats.ensemble.voters.get().into()));
     }

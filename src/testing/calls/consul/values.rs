@@ -84,6 +84,7 @@ fn fill_placeholder(kind: &str, rng: &mut Rng, dict: &Dictionary) -> String {
         }
         parts.join(separator)
     };
+
     let template = match kind {
         "word" => return pick_word(false, rng, dict).unwrap_or_default(),
         "id" => return pick_word(true, rng, dict).unwrap_or(BUILT_IN_ID.into()),
@@ -107,9 +108,10 @@ fn fill_placeholder(kind: &str, rng: &mut Rng, dict: &Dictionary) -> String {
         "status" => "passing|passing|warning|critical",
         "verb" => "get|set|set|cas|delete|delete-cas",
         "resource" => "key|service|node|session|query|event|agent",
-        "rule" => {
-            r#"<resource> "<word>" { policy = "<access>" }|<resource>_prefix "<word>" { policy = "<access>" }"#
-        }
+        "rule" => concat!(
+            r#"<resource> "<word>" { policy = "<access>" }|"#,
+            r#"<resource>_prefix "<word>" { policy = "<access>" }"#,
+        ),
         "access" => "read|write|deny",
         "test" => {
             "<field> == `<word>`|<field> != `<word>`|<field> matches `<pattern>`|`<word>` in \

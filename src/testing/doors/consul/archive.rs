@@ -2,11 +2,11 @@
 
 use std::io::Write;
 
-use quorate_doors::consul::archive::{ArchiveReader, Importer};
-use quorate_consul::codecs::msgpack::Value;
 use quorate_base::tar;
+use quorate_consul::codecs::msgpack::Value;
 use quorate_consul::realm::tables::TableId;
 use quorate_consul::realm::{Catalog, QUERY_STATE};
+use quorate_doors::consul::archive::{ArchiveReader, Importer};
 
 use super::*;
 
@@ -43,8 +43,10 @@ fn a_snapshot_restores_all_data_in_another_cluster_and_keeps_its_servers() {
         call(&mut source, conn, "PUT /v1/session/create", r#"{"TTL":"30s"}"#).1[7..43].to_string();
     call(&mut source, conn, "PUT /v1/kv/a/1?flags=3", "one");
     call(&mut source, conn, &format!("PUT /v1/kv/a/lock?acquire={session}"), "mine");
-    let registration = r#"{"Node":"n","Address":"10.0.0.9","NodeMeta":{"x":"y"},"Service":{"Service":"web","Port":80},
-        "Check":{"CheckID":"c","ServiceID":"web","Status":"passing","Definition":{"Interval":"10s","HTTP":"http://x"}}}"#;
+    let registration = r#"{"Node":"n","Address":"10.0.0.9","NodeMeta":{"x":"y"},
+        "Service":{"Service":"web","Port":80},
+        "Check":{"CheckID":"c","ServiceID":"web","Status":"passing",
+            "Definition":{"Interval":"10s","HTTP":"http://x"}}}"#;
     assert_eq!(call(&mut source, conn, "PUT /v1/catalog/register", registration).1, "true");
     call(&mut source, conn, "POST /v1/query", r#"{"Name":"q","Service":{"Service":"web"}}"#);
     let paths = [
@@ -82,9 +84,8 @@ fn a_snapshot_restores_all_data_in_another_cluster_and_keeps_its_servers() {
 fn the_name_of_a_former_server_can_be_reused() {
     let (mut world, conn) = setup();
     let node_json = |id: u8, extra_fields: &str| {
-        format!(
-            r#"{{"Node":"old","Address":"10.0.0.{id}","ID":"00000000-0000-0000-0000-00000000000{id}"{extra_fields}}}"#
-        )
+        let uuid = format!("00000000-0000-0000-0000-00000000000{id}");
+        format!(r#"{{"Node":"old","Address":"10.0.0.{id}","ID":"{uuid}"{extra_fields}}}"#)
     };
     let server_fields =
         r#","Service":{"Service":"consul"},"Check":{"CheckID":"serfHealth","Status":"passing"}"#;

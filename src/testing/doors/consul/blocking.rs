@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use quorate_api::core::RAISE_LEVEL;
+use quorate_api::level::LOCKS_LEVEL;
 use quorate_base::Rng;
 use quorate_tables::{Envelope, RealmId};
 use serde_json::json;
-use quorate_api::core::RAISE_LEVEL;
-use quorate_api::level::LOCKS_LEVEL;
 
 use super::lists::put_keys;
 use super::*;
@@ -138,7 +138,12 @@ impl Writer {
             }
             22 => {
                 let behavior = rng.pick(&["release", "delete"]);
-                let body = json!({"Node": node, "NodeChecks": [], "LockDelay": "0s", "Behavior": behavior});
+                let body = json!({
+                    "Node": node,
+                    "NodeChecks": [],
+                    "LockDelay": "0s",
+                    "Behavior": behavior,
+                });
                 ("PUT /v1/session/create".into(), body)
             }
             23 => (format!("PUT /v1/session/destroy/{session}"), Value::Null),
@@ -204,8 +209,7 @@ impl Waiter {
 }
 
 fn raise_level(world: &mut World, level: u16) {
-    let envelope =
-        Envelope { realm: RealmId::CORE, kind: RAISE_LEVEL, ..Envelope::default() };
+    let envelope = Envelope { realm: RealmId::CORE, kind: RAISE_LEVEL, ..Envelope::default() };
     world.apply_command(envelope, &level.to_le_bytes());
 }
 
@@ -271,7 +275,12 @@ fn a_check_that_moves_to_another_service_wakes_its_old_service() {
         raise_level(&mut world, level);
         let register = |world: &mut World, service: &str| {
             let check = json!({"CheckID": "c", "ServiceID": service});
-            let body = json!({"Node": "n", "Address": "10.0.0.1", "Service": {"Service": service}, "Check": check});
+            let body = json!({
+                "Node": "n",
+                "Address": "10.0.0.1",
+                "Service": {"Service": service},
+                "Check": check,
+            });
             assert_eq!(
                 call(world, writer, "PUT /v1/catalog/register", &body.to_string()).1,
                 "true"

@@ -1,9 +1,9 @@
 //! Tests of patterns and registrations that once took the memory or the time of the whole node.
 
 use quorate_codecs::http1::percent_encode;
-use serde_json::json;
 use quorate_consul::codecs::pattern;
 use quorate_consul::realm::Catalog;
+use serde_json::json;
 
 use super::probes::wait_for_probes;
 use super::*;
@@ -84,8 +84,9 @@ fn register(world: &mut World, conn: ConnId, field: &str, records: Value) {
 fn register_node_checks(world: &mut World, conn: ConnId, status: &str, count: usize) {
     let ids: Vec<usize> = (0..count).collect();
     for ids in ids.chunks(1000) {
-        let checks =
-            ids.iter().map(|id| json!({"CheckID": format!("check-{id:05}"), "Name": id.to_string(), "Status": status}));
+        let checks = ids.iter().map(|id| {
+            json!({"CheckID": format!("check-{id:05}"), "Name": id.to_string(), "Status": status})
+        });
         register(world, conn, "Checks", checks.collect());
     }
 }
@@ -94,7 +95,13 @@ fn register_node_checks(world: &mut World, conn: ConnId, status: &str, count: us
 fn aliases_of_many_checks_are_evaluated_in_short_turns() {
     let (mut world, conn) = setup();
     register_node_checks(&mut world, conn, "warning", 5000);
-    let alias = |id| json!({"CheckID": format!("alias-{id}"), "Status": "passing", "Definition": {"AliasNode": "n"}});
+    let alias = |id| {
+        json!({
+            "CheckID": format!("alias-{id}"),
+            "Status": "passing",
+            "Definition": {"AliasNode": "n"},
+        })
+    };
     register(&mut world, conn, "Checks", (0..40).map(alias).collect());
 
     world.cost = Default::default();

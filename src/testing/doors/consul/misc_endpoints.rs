@@ -10,7 +10,8 @@ fn register_web_instances(world: &mut World, conn: ConnId) {
         [("a", "eu", "passing"), ("b", "us", "warning"), ("c", "eu", "critical")]
     {
         let body = format!(
-            r#"{{"Node":"{node}","Address":"10.0.0.1","Service":{{"Service":"web","Tags":["{tag}"]}},
+            r#"{{"Node":"{node}","Address":"10.0.0.1",
+            "Service":{{"Service":"web","Tags":["{tag}"]}},
             "Check":{{"CheckID":"x","ServiceID":"web","Status":"{status}"}}}}"#
         );
         assert_eq!(call(world, conn, "PUT /v1/catalog/register", &body).1, "true");
@@ -102,11 +103,16 @@ fn lists_are_sorted_by_distance() {
     let mut call = |request: &str, body: &str| call(&mut world, conn, request, body);
     for (node, coordinate) in [("a", 3), ("b", 1)] {
         let body = format!(
-            r#"{{"Node":"{node}","Coord":{{"Vec":[{coordinate},0,0,0,0,0,0,0],"Error":1.5,"Adjustment":0,"Height":1e-5}}}}"#
+            r#"{{"Node":"{node}",
+            "Coord":{{"Vec":[{coordinate},0,0,0,0,0,0,0],"Error":1.5,"Adjustment":0,"Height":1e-5}}
+            }}"#
         );
         assert_eq!(call("PUT /v1/coordinate/update", &body).0, 200);
     }
-    let coordinate = r#"[{"Node":"b","Segment":"","Coord":{"Vec":[1,0,0,0,0,0,0,0],"Error":1.5,"Adjustment":0,"Height":0.00001}}]"#;
+    let coordinate = concat!(
+        r#"[{"Node":"b","Segment":"","Coord":{"Vec":[1,0,0,0,0,0,0,0],"Error":1.5,"#,
+        r#""Adjustment":0,"Height":0.00001}}]"#,
+    );
     assert_eq!(call("GET /v1/coordinate/node/b", "").1, coordinate);
     assert_eq!(
         (call("GET /v1/coordinate/node/c", "").0, call("GET /v1/coordinate/node/x", "").0),

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 
 use quorate_base::ConnId;
-use quorate_doors::consul::permissions::*;
-use quorate_doors::consul::routes::{ROUTES, Route};
 use quorate_consul::codecs::pattern;
 use quorate_consul::realm::ACL_NOT_FOUND;
+use quorate_doors::consul::permissions::*;
+use quorate_doors::consul::routes::{ROUTES, Route};
 
 use super::{acl_config, connect, parse, parse_json, receive, setup_with};
 use crate::world::World;
@@ -20,8 +20,10 @@ const OTHER_TOKEN: &str = "22222222-2222-2222-2222-222222222222";
 
 const COORDINATE: &str = r#"{"Node":"node-1","Coord":{"Vec":[1,0,0,0,0,0,0,0]}}"#;
 
-const AUTH_METHOD: &str = r#"{"Name":"jwt","Type":"jwt","Config":{"JWTValidationPubKeys":
-    ["-----BEGIN PUBLIC KEY-----\nMCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=\n-----END PUBLIC KEY-----"]}}"#;
+const AUTH_METHOD: &str = concat!(
+    r#"{"Name":"jwt","Type":"jwt","Config":{"JWTValidationPubKeys":["-----BEGIN PUBLIC KEY-----\n"#,
+    r#"MCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=\n-----END PUBLIC KEY-----"]}}"#,
+);
 const BINDING_RULE: &str = r#"{"AuthMethod":"jwt","BindType":"service","BindName":"web"}"#;
 
 /// The method, path, example argument and example body of routes. A name in braces is replaced by

@@ -62,7 +62,8 @@ fn a_check_is_probed_every_interval_and_its_result_is_written() {
 #[test]
 fn a_status_set_by_a_client_lasts_until_the_next_probe() {
     let (mut world, conn) = setup();
-    let body = r#"{"Node":"m","Address":"10.0.0.9","Check":{"CheckID":"c","Name":"c","Status":"passing",
+    let body = r#"{"Node":"m","Address":"10.0.0.9",
+        "Check":{"CheckID":"c","Name":"c","Status":"passing",
         "Definition":{"TCP":"10.0.0.9:1","Interval":"5s"}}}"#;
     for _ in 0..2 {
         let (code, _, _) = call(&mut world, conn, "PUT /v1/catalog/register", body);

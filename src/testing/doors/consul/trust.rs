@@ -1,6 +1,8 @@
 //! Tests that privileges come from tokens, and that a single client cannot exhaust a shared pool.
 
 use quorate_base::{ConnId, Rng};
+use quorate_consul::realm::permissions::{ANONYMOUS, Caller};
+use quorate_consul::realm::{Catalog, QUERY_STATE};
 use quorate_doors::consul::datacenters::Datacenters;
 use quorate_doors::consul::local::{Change, Registry};
 use quorate_doors::consul::permissions::AclMode;
@@ -8,8 +10,6 @@ use quorate_doors::consul::secrets::Secrets;
 use quorate_doors::consul::{Config, dns};
 use quorate_doors::probe::{Event, Step};
 use serde_json::json;
-use quorate_consul::realm::permissions::{ANONYMOUS, Caller};
-use quorate_consul::realm::{Catalog, QUERY_STATE};
 
 use super::probes::wait_for_probes;
 use super::{PROBES, config, connect, parse, receive, setup, setup_with};
@@ -110,7 +110,10 @@ fn a_request_from_a_health_check_is_not_local() {
         world.client_address = "10.0.0.7:1".parse().unwrap();
         let remote_conn = connect(&mut world, 2);
         let check = json!({
-            "Name": "first", "HTTP": "http://10.0.0.1:8501/v1/agent/check/register", "Method": "PUT", "Body": body,
+            "Name": "first",
+            "HTTP": "http://10.0.0.1:8501/v1/agent/check/register",
+            "Method": "PUT",
+            "Body": body,
             "Header": headers, "Interval": "1s",
         });
         assert_eq!(call(&mut world, remote_conn, "", REGISTER, &check.to_string()).0, 200);
@@ -168,7 +171,11 @@ fn a_client_with_many_slow_checks_leaves_threads_for_others() {
     let register = |world: &mut World, token: &str, index: u32| {
         let definition =
             json!({ "TCP": format!("10.0.0.9:{index}"), "Interval": "1s", "Timeout": "1h" });
-        let body = json!({ "Node": format!("n{index}"), "Address": "10.0.0.9", "Check": { "Name": "c", "Definition": definition } });
+        let body = json!({
+            "Node": format!("n{index}"),
+            "Address": "10.0.0.9",
+            "Check": { "Name": "c", "Definition": definition },
+        });
         assert_eq!(call(world, conn, token, "PUT /v1/catalog/register", &body.to_string()).0, 200);
     };
     (1..=300).for_each(|index| register(&mut world, TENANT, index));
@@ -244,7 +251,10 @@ fn a_prepared_query_runs_with_its_own_token() {
             world.now,
             &mut Rng::new(1),
         );
-        let has_instances = matches!(result, dns::LookupResult::Instances { instances, .. } if !instances.is_empty());
+        let has_instances = matches!(
+            result,
+            dns::LookupResult::Instances { instances, .. } if !instances.is_empty()
+        );
         assert_eq!(has_instances, expected.1, "{name} in DNS");
     }
 }
@@ -255,9 +265,8 @@ fn a_prepared_query_runs_with_its_own_token() {
 fn a_deeply_nested_service_does_not_keep_an_agent_from_starting() {
     let service =
         format!(r#"{{"Name":"web","Tags":["\"[["],"x":{}{}}}"#, "[".repeat(126), "]".repeat(126));
-    let saved_json = format!(
-        r#"{{"services":{{"web":{{"body":{service},"token":"","is_of_file":false}}}},"checks":{{}}}}"#
-    );
+    let entry = format!(r#"{{"body":{service},"token":"","is_of_file":false}}"#);
+    let saved_json = format!(r#"{{"services":{{"web":{entry}}},"checks":{{}}}}"#);
     assert!(
         Registry::load(saved_json.as_bytes(), false)
             .unwrap()
@@ -316,7 +325,10 @@ fn a_deny_rule_protects_a_record_under_every_spelling() {
     for service in [json!({ "Service": "vault", "Tags": ["secret"] }), json!({ "Service": "web" })]
     {
         let registration = json!({
-            "Node": "vault", "Address": "10.0.0.1", "NodeMeta": { "note": "secret" }, "Service": service,
+            "Node": "vault",
+            "Address": "10.0.0.1",
+            "NodeMeta": { "note": "secret" },
+            "Service": service,
             "Check": { "CheckID": "disk", "Status": "passing", "Output": "secret" },
         });
         assert_eq!(

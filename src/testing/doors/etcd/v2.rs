@@ -54,7 +54,10 @@ fn keys_are_written_listed_and_compared() {
         "0",
         r#"{"cause":"/a","errorCode":100,"index":0,"message":"Key not found"}"#,
     );
-    let text = r#"{"action":"set","node":{"modifiedIndex":1,"createdIndex":1,"key":"/a/b c","value":"x+y z"}}"#;
+    let text = concat!(
+        r#"{"action":"set","node":{"modifiedIndex":1,"createdIndex":1,"key":"/a/b c","#,
+        r#""value":"x+y z"}}"#,
+    );
     check("PUT /v2/keys/a/b%20c?ttl=", "value=x%2By+z", 201, "1", text);
     let node =
         r#"{"modifiedIndex":2,"createdIndex":2,"key":"/a/00000000000000000002","value":"1"}"#;
@@ -72,9 +75,9 @@ fn keys_are_written_listed_and_compared() {
     check("PUT /v2/keys/a/b%20c?prevIndex=1&noValueOnSuccess=true", "value=y", 200, "3", text);
 
     let swapped_node = r#"{"modifiedIndex":3,"createdIndex":1,"key":"/a/b c","value":"y"}"#;
-    let dir = format!(
-        r#"{{"modifiedIndex":1,"createdIndex":1,"key":"/a","dir":true,"nodes":[{node},{swapped_node}]}}"#
-    );
+    let nodes = format!("[{node},{swapped_node}]");
+    let dir =
+        format!(r#"{{"modifiedIndex":1,"createdIndex":1,"key":"/a","dir":true,"nodes":{nodes}}}"#);
     let text = format!(r#"{{"action":"get","node":{{"dir":true,"nodes":[{dir}]}}}}"#);
     check("GET /v2/keys/?recursive=true&quorum=true", "", 200, "3", &text);
 
@@ -87,9 +90,15 @@ fn keys_are_written_listed_and_compared() {
     );
     let text = r#"{"cause":"/","errorCode":107,"index":3,"message":"Root is read only"}"#;
     check("DELETE /v2/keys/?recursive=true", "", 400, "3", text);
-    let text = r#"{"cause":"invalid value for \"ttl\"","errorCode":202,"index":0,"message":"The given TTL in POST form is not a number"}"#;
+    let text = concat!(
+        r#"{"cause":"invalid value for \"ttl\"","errorCode":202,"index":0,"#,
+        r#""message":"The given TTL in POST form is not a number"}"#,
+    );
     check("PUT /v2/keys/a?ttl=x", "", 400, "0", text);
-    let text = r#"{"cause":"invalid URL escape \"%4\"","errorCode":210,"index":0,"message":"Invalid POST form"}"#;
+    let text = concat!(
+        r#"{"cause":"invalid URL escape \"%4\"","errorCode":210,"index":0,"#,
+        r#""message":"Invalid POST form"}"#,
+    );
     check("GET /v2/keys/%4", "", 400, "0", text);
     check("PATCH /v2/keys/a", "", 405, "", "Method Not Allowed");
     check("GET /v2/nothing", "", 404, "", "404 page not found");

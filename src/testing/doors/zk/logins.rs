@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use md5::{Digest, Md5};
+use quorate_api::level::OLDEST_LEVEL;
 use quorate_doors::zk::sasl::Users;
 use quorate_doors::zk::{Config, ServerStats};
-use quorate_api::level::OLDEST_LEVEL;
 use quorate_zookeeper::realm::acl::Scheme;
 use quorate_zookeeper::realm::jute::Reader;
 use quorate_zookeeper::realm::ops::{code, op};
@@ -38,7 +38,9 @@ fn digest_response(user: &str, password: &str, nonce: &str, authzid: Option<&str
     let digest = md5(format!("{}:{nonce}:00000001:abc:auth:{a2_hash}", md5(&a1)).as_bytes());
     let authzid = authzid.map_or(String::new(), |id| format!(",authzid=\"{id}\""));
     format!(
-        "charset=utf-8,username=\"{user}\",realm=\"zk-sasl-md5\",nonce=\"{nonce}\",nc=00000001,cnonce=\"abc\",digest-uri=\"zookeeper/zk-sasl-md5\",maxbuf=65536,response={digest},qop=auth{authzid}"
+        "charset=utf-8,username=\"{user}\",realm=\"zk-sasl-md5\",nonce=\"{nonce}\",nc=00000001,\
+         cnonce=\"abc\",digest-uri=\"zookeeper/zk-sasl-md5\",maxbuf=65536,response={digest},\
+         qop=auth{authzid}"
     )
 }
 

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use quorate_api::level::OLDEST_LEVEL;
 use quorate_base::{BootCount, ConnId, Nanos, NodeId, Origin};
 use quorate_doors::zk::{Config, ServerStats, wire};
 use quorate_pipeline::message::EdgeOut;
 use quorate_tables::Envelope;
-use quorate_api::level::OLDEST_LEVEL;
 use quorate_zookeeper::realm::jute::{Reader, Stat};
 use quorate_zookeeper::realm::ops::{code, kind, op};
 
@@ -344,8 +344,8 @@ fn a_connection_is_listed_with_its_statistics() {
     world.send_bytes(conn, b"cons");
     let listing = String::from_utf8(world.take_output(conn).0).unwrap();
     let line = format!(
-        " \
-         /10.0.0.7:999[1](queued=0,recved=2,sent=2,sid=0x{:x},lop=GETC,est=0,to=10000,lcxid=0x1,lzxid=0x1,lresp=0,llat=0,minlat=0,avglat=0,maxlat=0)\n",
+        " /10.0.0.7:999[1](queued=0,recved=2,sent=2,sid=0x{:x},lop=GETC,est=0,to=10000,lcxid=0x1,\
+         lzxid=0x1,lresp=0,llat=0,minlat=0,avglat=0,maxlat=0)\n",
         client.session
     );
     assert!(listing.starts_with(&line), "{listing}\n{line}");

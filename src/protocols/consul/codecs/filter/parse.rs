@@ -189,6 +189,7 @@ impl Parser<'_> {
                 return Ok((Operator::Equal, is_negated));
             }
         }
+
         self.input.position = start;
         for (words, operator, is_negated) in [
             (&["contains"][..], Operator::In, false),
@@ -200,6 +201,7 @@ impl Parser<'_> {
                 return Ok((operator, is_negated));
             }
         }
+
         for (word, is_negated) in [("empty", false), ("not", true)] {
             if self.consume_keywords(&["is"])
                 && self.input.consume(word)
@@ -209,6 +211,7 @@ impl Parser<'_> {
             }
             self.input.position = start;
         }
+
         self.syntax_error("an operator: ==, !=, in, contains, matches, is empty")
     }
 

@@ -3,9 +3,6 @@
 use quorate_base::Nanos;
 use serde_json::json;
 
-use crate::realm::SERF_CHECK_ID;
-use crate::realm::records::Check;
-use crate::realm::tables::TableId;
 use crate::door::definitions::{CheckDefinition, OUTPUT_MAX};
 use crate::door::filter_fields;
 use crate::door::host::Host;
@@ -13,6 +10,9 @@ use crate::door::prelude::*;
 use crate::door::records::put_check;
 use crate::door::request::Via;
 use crate::door::schema::format_duration;
+use crate::realm::SERF_CHECK_ID;
+use crate::realm::records::Check;
+use crate::realm::tables::TableId;
 
 pub fn is_valid_status(status: &str) -> bool {
     matches!(status, "passing" | "warning" | "critical")
@@ -46,6 +46,7 @@ impl CheckRegistration<'_> {
         let name = text("Name")?;
         let notes = text("Notes")?;
         let status = text("Status")?;
+
         let definition = definition.registered_by(context.registrant(request).for_host(host));
         let CheckDefinition { kind, interval, timeout, ttl, deregister_after, .. } = definition;
         // A client agent runs its own probes, so the catalog stores no probe settings for its
@@ -55,10 +56,18 @@ impl CheckRegistration<'_> {
             require_supported_kind(kind, request, context, host)?;
         }
         let probe = if is_agent_probe { "" } else { &definition.probe };
+
         let interval = format_duration(interval);
         let timeout = format_duration(timeout);
-        let fields = json!({"Name": name, "Notes": notes, "Type": kind, "Interval": interval, "Timeout": timeout});
+        let fields = json!({
+            "Name": name,
+            "Notes": notes,
+            "Type": kind,
+            "Interval": interval,
+            "Timeout": timeout,
+        });
         let body = &schema::normalize_value(schema::CHECK, &fields).map_err(decode_error)?;
+
         let status = if status.is_empty() { "critical" } else { status };
         let (status, output) =
             state.check(&host.name, id).map_or((status, ""), |old| (old.status, old.output));

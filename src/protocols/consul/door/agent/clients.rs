@@ -7,10 +7,10 @@
 use serde_json::json;
 
 use super::services::validate_meta;
+use crate::door::host::{self, ALIVE_OUTPUT};
+use crate::door::prelude::*;
 use crate::realm::SERF_CHECK_ID;
 use crate::realm::records::{Check, Node};
-use crate::door::host::{ALIVE_OUTPUT, self};
-use crate::door::prelude::*;
 
 /// An agent counts as dead after this many nanoseconds without a heartbeat.
 const HEARTBEAT_TTL_NS: u64 = 10_000_000_000;
@@ -47,6 +47,7 @@ pub fn heartbeat(
     let text = |name| schema::text(&object, name).map_err(decode_error);
     let name = text("Node")?;
     let client_ip = request.client_ip().to_canonical().to_string();
+
     // A timer reset is not logged, so the realm never checks its permission. The handler must do
     // so.
     context.require(Resource::Node, Access::ToWrite, state.stored_name(name))?;
@@ -56,10 +57,12 @@ pub fn heartbeat(
             format!("{name} is the name of a server; give the agent another node_name"),
         ));
     }
+
     let meta = schema::get(&object, "Meta").as_object().cloned().unwrap_or_default();
     if let Some(error) = validate_meta(&meta).or_else(|| schema::node_body(&object).err()) {
         return Err(bad_request(format!("node_meta is invalid: {error}")));
     }
+
     let address =
         Some(text("Address")?).filter(|address| !address.is_empty()).unwrap_or(&client_ip);
     let body = host::node_body(context.datacenter(), address, &meta);
@@ -67,6 +70,7 @@ pub fn heartbeat(
     let check = Check { ttl: HEARTBEAT_TTL_NS, ..host::serf_health_check(ALIVE_OUTPUT, "") };
     ops.push(&Op::Node(Verb::Set, node));
     ops.push(&Op::Check(Verb::Set, name, check));
+
     let is_unchanged = state.node(name).is_some_and(|old| old.same_content(&node))
         && serf_check(state, name).is_some_and(|old| old.same_content(&check));
     Ok(match state.check_ttl_timer(name, SERF_CHECK_ID).filter(|_| is_unchanged) {

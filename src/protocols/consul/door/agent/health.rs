@@ -2,11 +2,11 @@
 //! for load balancers.
 
 use super::services::{self, NODE_MAINTENANCE, SERVICE_MAINTENANCE};
-use crate::realm::SERF_CHECK_ID;
-use crate::realm::records::{Check, Service};
 use crate::door::health;
 use crate::door::prelude::*;
 use crate::door::records::parse_fields;
+use crate::realm::SERF_CHECK_ID;
+use crate::realm::records::{Check, Service};
 
 /// The health of a check or a service, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -182,7 +182,11 @@ pub fn by_name(
 }
 
 /// The `Definition` of every check in these responses. It is always empty.
-const EMPTY_DEFINITION: &str = r#"{"Interval":"0s","Timeout":"0s","DeregisterCriticalServiceAfter":"0s","HTTP":"","Header":null,"Method":"","Body":"","TLSServerName":"","TLSSkipVerify":false,"TCP":"","UDP":"","GRPC":"","OSService":"","GRPCUseTLS":false}"#;
+const EMPTY_DEFINITION: &str = concat!(
+    r#"{"Interval":"0s","Timeout":"0s","DeregisterCriticalServiceAfter":"0s","HTTP":"","#,
+    r#""Header":null,"Method":"","Body":"","TLSServerName":"","TLSSkipVerify":false,"TCP":"","#,
+    r#""UDP":"","GRPC":"","OSService":"","GRPCUseTLS":false}"#,
+);
 
 fn put_check(out: &mut Vec<u8>, node: &str, check: &Check<'_>, service: &str, tags: &str) {
     let body = parse_fields(check.body);

@@ -8,15 +8,15 @@ use serde_json::{Map, json};
 
 use super::checks::{CheckRegistration, is_valid_status};
 use crate::codecs::filter::parse_bool;
-use crate::realm::SERVER_SERVICE;
-use crate::realm::records::{Check, Service};
-use crate::realm::tables::{TableId, key};
 use crate::door::catalog::ServiceParts;
 use crate::door::definitions::CheckDefinition;
 use crate::door::filter_fields;
 use crate::door::host::Host;
 use crate::door::prelude::*;
 use crate::door::records::parse_fields;
+use crate::realm::SERVER_SERVICE;
+use crate::realm::records::{Check, Service};
+use crate::realm::tables::{TableId, key};
 
 /// The maximum number of checks in one service registration. They are all parsed in one turn, so
 /// the limit bounds that turn's work.
@@ -38,11 +38,13 @@ impl Registration {
         if schema::get(&service, "Meta").is_null() {
             service.insert("Meta".into(), Map::new().into());
         }
+
         if schema::text(&service, "Name").map_err(decode_error)?.is_empty() {
             return Err(bad_request("Missing service name"));
         }
         validate_and_complete(&mut service).map_err(bad_request)?;
         let parts = ServiceParts::parse(&service, "Name")?;
+
         let check_specs: Vec<_> =
             schema::checks(&service).filter(|check| !check.is_empty()).collect();
         if check_specs.len() > CHECKS_MAX {
@@ -52,6 +54,7 @@ impl Registration {
             );
             return Err(ApiError::new(413, text));
         }
+
         let mut checks = Vec::new();
         for (index, check) in check_specs.iter().enumerate() {
             let definition = CheckDefinition::parse(check)
@@ -60,6 +63,7 @@ impl Registration {
             if !text("Status")?.is_empty() && !is_valid_status(text("Status")?) {
                 return Err(bad_request("Status for checks must 'passing', 'warning', 'critical'"));
             }
+
             let suffix =
                 if check_specs.len() == 1 { String::new() } else { format!(":{}", index + 1) };
             let mut named_check = (*check).clone();
@@ -75,6 +79,7 @@ impl Registration {
             }
             checks.push((named_check, definition));
         }
+
         Ok(Registration { service, checks })
     }
 }
@@ -90,6 +95,7 @@ pub fn register(
     let host = context.agent_host(request, state)?;
     host.register(ops);
     ops.push(&Op::Service(Verb::Set, &host.name, parts.record()));
+
     let mut check_ids = Vec::new();
     // Unlike a standalone check, a check inside a service definition shows an unset duration as an
     // empty string.
@@ -108,6 +114,7 @@ pub fn register(
         registration.push(request, context, &host, state, ops)?;
         check_ids.push(id.to_owned());
     }
+
     if request.param("replace-existing-checks").is_some_and(|value| matches!(&*value, "" | "true"))
     {
         let is_stale =
@@ -144,13 +151,16 @@ fn validate_and_complete(service: &mut JsonObject) -> Result<(), String> {
             }
         }
     }
+
     if let Some(error) = schema::get(service, "Meta").as_object().and_then(validate_meta) {
         return Err(format!("Invalid Service Meta: {error}"));
     }
+
     let Ok(address) = schema::text(service, "Address")?.parse::<IpAddr>() else { return Ok(()) };
     if address.is_unspecified() {
         return Err("Invalid service address".into());
     }
+
     let mut tagged_addresses =
         schema::get(service, "TaggedAddresses").as_object().cloned().unwrap_or_default();
     let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
@@ -236,6 +246,7 @@ fn set_maintenance(
         id => ("service", format!("{SERVICE_MAINTENANCE}{id}")),
     };
     let check = Check { id: &id, service, status: "critical", ..Check::default() };
+
     match (parse_enable(request)?, state.check(&host.name, &id)) {
         (true, None) => {
             let default_reason = format!(
@@ -248,7 +259,11 @@ fn set_maintenance(
             } else {
                 "Service Maintenance Mode"
             };
-            let fields = json!({"Name": name, "Notes": reason.unwrap_or(default_reason.into()), "Type": "maintenance"});
+            let fields = json!({
+                "Name": name,
+                "Notes": reason.unwrap_or(default_reason.into()),
+                "Type": "maintenance",
+            });
             let body = schema::normalize_value(schema::CHECK, &fields).map_err(decode_error)?;
             host.register(ops);
             ops.push(&Op::Check(Verb::Set, &host.name, Check { body: &body, ..check }));

@@ -4,8 +4,8 @@
 use std::path::Path;
 
 use quorate_base::Nanos;
+use quorate_observe::{SharedHistogram, date};
 use serde_json::{Value, json};
-use quorate_observe::{date, SharedHistogram};
 
 use crate::door::prelude::*;
 
@@ -33,36 +33,38 @@ pub fn host_info(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadR
     let [total_bytes, available_bytes, free_bytes] =
         ["MemTotal", "MemAvailable", "MemFree"].map(|name| find_size_bytes(&meminfo, name));
     let used_bytes = total_bytes.saturating_sub(available_bytes);
-    let processors: Vec<Value> = read_file(context, "/proc/cpuinfo")
-        .split("\n\n")
-        .enumerate()
-        .map(|(index, text)| {
-            let flags: Vec<&str> = find_value(text, "flags").split(' ').collect();
-            json!({
-                "cpu": index, "vendorId": find_value(text, "vendor_id"), "family": find_value(text, "cpu family"),
-                "model": find_value(text, "model"), "modelName": find_value(text, "model name"), "cores": 1,
-                "mhz": find_value(text, "cpu MHz").parse().unwrap_or(0.0), "flags": flags,
-            })
-        })
-        .collect();
+    let used_percent =
+        if total_bytes > 0 { used_bytes as f64 * 100.0 / total_bytes as f64 } else { 0.0 };
+
+    let processors = processors(context);
+
     let os_release = read_file(context, "/etc/os-release");
     let uptime = read_file(context, "/proc/uptime");
     let uptime_s =
         uptime.split('.').next().and_then(|seconds| seconds.parse().ok()).unwrap_or(0u64);
     let now_ms = context.wall_ms();
+
     let info = json!({
         "Memory": {
-            "total": total_bytes, "available": available_bytes, "free": free_bytes, "used": used_bytes,
-            "usedPercent": if total_bytes > 0 { used_bytes as f64 * 100.0 / total_bytes as f64 } else { 0.0 },
-            "buffers": find_size_bytes(&meminfo, "Buffers"), "cached": find_size_bytes(&meminfo, "Cached"),
-            "swapTotal": find_size_bytes(&meminfo, "SwapTotal"), "swapFree": find_size_bytes(&meminfo, "SwapFree"),
+            "total": total_bytes,
+            "available": available_bytes,
+            "free": free_bytes,
+            "used": used_bytes,
+            "usedPercent": used_percent,
+            "buffers": find_size_bytes(&meminfo, "Buffers"),
+            "cached": find_size_bytes(&meminfo, "Cached"),
+            "swapTotal": find_size_bytes(&meminfo, "SwapTotal"),
+            "swapFree": find_size_bytes(&meminfo, "SwapFree"),
         },
         "CPU": processors,
         "Host": {
             "hostname": read_file(context, "/proc/sys/kernel/hostname"), "uptime": uptime_s,
-            "bootTime": (now_ms / 1000).saturating_sub(uptime_s), "os": "linux", "platform": find_value(&os_release, "ID"),
+            "bootTime": (now_ms / 1000).saturating_sub(uptime_s),
+            "os": "linux",
+            "platform": find_value(&os_release, "ID"),
             "platformVersion": find_value(&os_release, "VERSION_ID"),
-            "kernelVersion": read_file(context, "/proc/sys/kernel/osrelease"), "kernelArch": std::env::consts::ARCH,
+            "kernelVersion": read_file(context, "/proc/sys/kernel/osrelease"),
+            "kernelArch": std::env::consts::ARCH,
         },
         "Disk": null,
         "CollectionTime": now_ms * 1_000_000,
@@ -70,6 +72,26 @@ pub fn host_info(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadR
     });
     put_value(&mut reply.body, &info);
     Ok(Progress::Done)
+}
+
+fn processors(context: &Context<'_>) -> Vec<Value> {
+    read_file(context, "/proc/cpuinfo")
+        .split("\n\n")
+        .enumerate()
+        .map(|(index, text)| {
+            let flags: Vec<&str> = find_value(text, "flags").split(' ').collect();
+            json!({
+                "cpu": index,
+                "vendorId": find_value(text, "vendor_id"),
+                "family": find_value(text, "cpu family"),
+                "model": find_value(text, "model"),
+                "modelName": find_value(text, "model name"),
+                "cores": 1,
+                "mhz": find_value(text, "cpu MHz").parse().unwrap_or(0.0),
+                "flags": flags,
+            })
+        })
+        .collect()
 }
 
 fn gauge(name: &str, value: u64) -> Value {
@@ -81,9 +103,15 @@ fn sample(name: &str, histogram: &SharedHistogram) -> Value {
     let histogram = histogram.read();
     let to_ms = |nanos: f64| nanos / 1e6;
     json!({
-        "Name": format!("consul.{name}"), "Count": histogram.len(), "Sum": to_ms(histogram.mean() * histogram.len() as f64),
-        "Rate": 0.0, "Min": to_ms(histogram.min() as f64), "Max": to_ms(histogram.max() as f64), "Mean": to_ms(histogram.mean()),
-        "Stddev": to_ms(histogram.stdev()), "Labels": {},
+        "Name": format!("consul.{name}"),
+        "Count": histogram.len(),
+        "Sum": to_ms(histogram.mean() * histogram.len() as f64),
+        "Rate": 0.0,
+        "Min": to_ms(histogram.min() as f64),
+        "Max": to_ms(histogram.max() as f64),
+        "Mean": to_ms(histogram.mean()),
+        "Stddev": to_ms(histogram.stdev()),
+        "Labels": {},
     })
 }
 
@@ -113,6 +141,7 @@ pub fn metrics(
             server's metrics are at /metrics of its admin port";
         return Err(ApiError::new(415, text));
     }
+
     let cluster_view = context.cluster_view;
     let [node_count, instance_count, session_count, key_count] = state.counts();
     let process_status = read_file(context, "/proc/self/status");
@@ -128,6 +157,7 @@ pub fn metrics(
         gauge("state.nodes", node_count),
         gauge("state.service_instances", instance_count),
     ];
+
     let metrics = context.config.metrics.get();
     let samples = metrics.map(|metrics| {
         [
@@ -136,11 +166,15 @@ pub fn metrics(
         ]
         .to_vec()
     });
+
     let now_ms = context.wall_ms();
     let interval_ms = METRICS_INTERVAL.0 / 1_000_000;
     let timestamp = date::format(now_ms / interval_ms * interval_ms)[..19].replace('T', " ");
     let report = json!({
-        "Timestamp": format!("{timestamp} +0000 UTC"), "Gauges": gauges, "Points": [], "Counters": [],
+        "Timestamp": format!("{timestamp} +0000 UTC"),
+        "Gauges": gauges,
+        "Points": [],
+        "Counters": [],
         "Samples": samples.unwrap_or_default(),
     });
     put_value(&mut reply.body, &report);

@@ -3,21 +3,21 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::{Map, Value as Json};
 use quorate_observe::date;
+use serde_json::{Map, Value as Json};
 
 use super::format::{number_field, string_field};
 use crate::codecs::msgpack::{Value, put_json, put_map_header, put_raw};
-use crate::realm::State;
-use crate::realm::acl::AclKind;
-use crate::realm::ops::{Op, Verb};
-use crate::realm::records::{Grant, Id};
 use crate::door::identities::identity_rules;
 use crate::door::ops::Ops;
 use crate::door::policies::compile;
 use crate::door::records::parse_uuid;
+use crate::door::schema::{self, hashed_body};
 use crate::door::{acl, auth_methods};
-use crate::door::schema::{hashed_body, self};
+use crate::realm::State;
+use crate::realm::acl::AclKind;
+use crate::realm::ops::{Op, Verb};
+use crate::realm::records::{Grant, Id};
 
 /// The number of seconds between the start of year 1, from which Go counts time, and the Unix
 /// epoch.
@@ -84,12 +84,14 @@ pub fn import(kind: AclKind, value: &Value<'_>, datacenter: &str, ops: &mut Ops)
         AclKind::Token => parse_uuid(text("AccessorID"))?,
         _ => parse_uuid(text("ID"))?,
     };
+
     let collect_linked_ids = |name: &str| -> Vec<u8> {
         let items = object[name].as_array().into_iter().flatten();
         items.filter_map(|link| parse_uuid(string_field(link, "ID"))).flatten().collect()
     };
     let policies = collect_linked_ids("Policies");
     let roles = collect_linked_ids("Roles");
+
     let (schema, name, rules) = match kind {
         AclKind::Policy if !acl::applies_in(fields, datacenter).ok()? => {
             (schema::POLICY, text("Name"), Ok(Vec::new()))
@@ -102,6 +104,7 @@ pub fn import(kind: AclKind, value: &Value<'_>, datacenter: &str, ops: &mut Ops)
         AclKind::AuthMethod => (schema::AUTH_METHOD, text("Name"), Ok(Vec::new())),
         AclKind::BindingRule => (schema::BINDING_RULE, text("ID"), Ok(Vec::new())),
     };
+
     let body = match kind {
         AclKind::AuthMethod | AclKind::BindingRule => schema::normalize(schema, fields),
         _ => hashed_body(schema, &object, &[&policies, &roles]),
@@ -109,6 +112,7 @@ pub fn import(kind: AclKind, value: &Value<'_>, datacenter: &str, ops: &mut Ops)
     let rules = &rules.ok()?;
     let body = &body.ok()?;
     let expires_ms = decode_go_time(value.get("ExpirationTime").as_bytes()).unwrap_or(0);
+
     ops.push(&Op::SetIndexes(
         number_field(&object, "CreateIndex"),
         number_field(&object, "ModifyIndex"),
@@ -142,7 +146,10 @@ mod tests {
     #[test]
     fn a_restored_policy_has_rules_only_in_its_datacenters() {
         let policy = serde_json::json!({
-            "ID": "11111111-1111-1111-1111-111111111111", "Name": "p", "Rules": "acl = \"write\"", "Datacenters": ["dc2"],
+            "ID": "11111111-1111-1111-1111-111111111111",
+            "Name": "p",
+            "Rules": "acl = \"write\"",
+            "Datacenters": ["dc2"],
         });
         let mut bytes = Vec::new();
         put_json(&mut bytes, &policy);

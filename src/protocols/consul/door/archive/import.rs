@@ -12,9 +12,6 @@ use super::format::{
     string_field,
 };
 use crate::codecs::msgpack::Value;
-use crate::realm::ops::{Op, Verb};
-use crate::realm::records::{AutopilotConfig, Entry};
-use crate::realm::{SERF_CHECK_ID, SERVER_SERVICE};
 use crate::door::catalog::put_registration;
 use crate::door::coordinates::put_coordinate;
 use crate::door::definitions::Registrant;
@@ -24,6 +21,9 @@ use crate::door::queries::put_definition;
 use crate::door::records::parse_uuid;
 use crate::door::schema;
 use crate::door::sessions::with_session;
+use crate::realm::ops::{Op, Verb};
+use crate::realm::records::{AutopilotConfig, Entry};
+use crate::realm::{SERF_CHECK_ID, SERVER_SERVICE};
 
 /// The maximum size in bytes of a chunk of operations. The command that stages a chunk also holds
 /// two numbers.
@@ -110,6 +110,7 @@ impl Importer {
             35..=40 => "peers",
             _ => "others",
         };
+
         let record_start = self.ops.payload.len();
         // The catalog stores the service or check of a registration without the object that
         // encloses it.
@@ -123,6 +124,7 @@ impl Importer {
             None if kind == KEY => self.import_key(value),
             None => self.import_object(kind, value.to_json()),
         };
+
         let fits = self.end_record(record_start);
         let counts = if is_converted && fits { &mut self.imported } else { &mut self.skipped };
         *counts.entry(label).or_default() += 1;
@@ -230,6 +232,7 @@ impl Importer {
         let record = if nested_field.is_empty() { &value } else { &value[nested_field] };
         let create = number_field(record, "CreateIndex");
         let modify = number_field(record, "ModifyIndex");
+
         let is_server_record = match nested_field {
             "Service" => string_field(record, "ID") == SERVER_SERVICE,
             "Check" => {
@@ -239,6 +242,7 @@ impl Importer {
             }
             _ => is_server && self.has_registered_servers,
         };
+
         if is_server_record {
             if nested_field == "Service" && !(is_server && self.has_registered_servers) {
                 self.set_indexes(create, modify);
@@ -246,6 +250,7 @@ impl Importer {
             }
             return false;
         }
+
         let Some(object) = value.as_object_mut() else { return false };
         // Consul's snapshots hold service mesh settings even for services outside the mesh. Drop
         // them, because the API does not show them.
@@ -254,10 +259,12 @@ impl Importer {
             let is_plain = schema::text(service, "Kind") == Ok("") && !is_native;
             service.retain(|name, _| !is_plain || !["Proxy", "Connect"].contains(&&**name));
         }
+
         object.insert("SkipNodeUpdate".into(), (!nested_field.is_empty()).into());
         if is_server {
             object.remove("ID"); // The server has a different id in this cluster.
         }
+
         self.set_indexes(create, modify);
         put_registration(
             std::mem::take(object),

@@ -4,9 +4,9 @@
 use std::io::Write;
 
 use flate2::write::GzDecoder;
+use quorate_base::tar::{self, BLOCK_BYTES};
 use quorate_codecs::DecodeError;
 use ring::digest::{Context, SHA256};
-use quorate_base::tar::{BLOCK_BYTES, self};
 
 use super::import::Importer;
 use crate::codecs::msgpack::Value;
@@ -134,6 +134,7 @@ impl ArchiveReader {
                 }
             }
         }
+
         self.buffer = if self.has_ended { Vec::new() } else { rest.to_vec() };
         Ok(())
     }
@@ -179,12 +180,14 @@ impl ArchiveReader {
             let Some(value) = Value::take(&mut after_value).map_err(ArchiveError::Record)? else {
                 break;
             };
+
             match std::mem::replace(&mut self.has_read_header, true) {
                 true => self.importer.import_record(kind, &value),
                 false => self.importer.observe_index(value.get("LastIndex").as_u64()),
             }
             rest = after_value;
         }
+
         if rest.len() > RECORD_MAX {
             return Err(ArchiveError::RecordTooLarge);
         }

@@ -4,21 +4,23 @@
 
 use std::ops::Bound;
 
+use quorate_base::tar;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
-use quorate_base::tar;
 
 use super::acl_records;
 use super::format::{AUTOPILOT, COORDINATES, INDEX, KEY, QUERY, REGISTRATION, SESSION};
 use crate::codecs::msgpack::{put_json, put_list_header, put_map_header, put_number, put_raw};
-use crate::realm::format_uuid;
-use crate::realm::records::{Check, Coordinate, Entry, Grant, Node, Query, Service, Session};
-use crate::realm::tables::TableId;
 use crate::door::cursor::ArchiveCursor;
 use crate::door::host::{display_address, member_uuid};
 use crate::door::prelude::*;
-use crate::door::records::{parse_fields, put_check, put_node, put_query, put_service, put_session};
+use crate::door::records::{
+    parse_fields, put_check, put_node, put_query, put_service, put_session,
+};
 use crate::door::schema::parse_duration;
+use crate::realm::format_uuid;
+use crate::realm::records::{Check, Coordinate, Entry, Grant, Node, Query, Service, Session};
+use crate::realm::tables::TableId;
 
 /// The maximum number of records written in one turn.
 const RECORDS_PER_TURN: usize = 250;
@@ -65,12 +67,14 @@ impl ArchiveCursor {
         if is_first && self.is_measured {
             self.put_meta(context, state, &mut part);
         }
+
         let start = part.len();
         if is_first {
             put_map_header(&mut part, 1);
             put_raw(&mut part, b"LastIndex");
             put_number(&mut part, state.index());
         }
+
         let is_last = self.put_records(state, &mut part);
         if !self.is_measured {
             self.state_bytes += part.len() as u64;
@@ -81,6 +85,7 @@ impl ArchiveCursor {
             }
             return false;
         }
+
         self.hasher.update(&part[start..]);
         if is_last {
             part.resize(part.len() + tar::padding(self.state_bytes), 0);
@@ -89,6 +94,7 @@ impl ArchiveCursor {
             put_file(&mut part, "SHA256SUMS", self.checksums.as_bytes());
             part.extend_from_slice(&tar::END_MARKER);
         }
+
         self.gzip.put(&mut self.compressor, &part, is_last, out);
         is_last
     }
@@ -98,7 +104,11 @@ impl ArchiveCursor {
         let cluster_view = context.cluster_view;
         let server_json = |member: &quorate_api::Member| {
             let id = member_uuid(cluster_view.cluster, member.node);
-            json!({"Suffrage": u8::from(!member.is_voter), "ID": id, "Address": display_address(member)})
+            json!({
+                "Suffrage": u8::from(!member.is_voter),
+                "ID": id,
+                "Address": display_address(member),
+            })
         };
         let servers: Vec<Value> = cluster_view.members.iter().map(server_json).collect();
         let meta = json!({
@@ -133,6 +143,7 @@ impl ArchiveCursor {
             self.table_index += 1;
             self.next_key = Vec::new();
         }
+
         if let Some(autopilot) = state.autopilot_config() {
             let mut config = parse_fields(autopilot.body);
             for name in ["LastContactThreshold", "ServerStabilizationTime"] {
@@ -144,6 +155,7 @@ impl ArchiveCursor {
             out.push(AUTOPILOT);
             put_json(out, &config.into());
         }
+
         for (name, topic) in INDEXES {
             out.push(INDEX);
             put_json(out, &json!({"Key": name, "Value": state.topic_index(*topic).max(1)}));
@@ -177,6 +189,7 @@ fn put_record(out: &mut Vec<u8>, state: &State, table: TableId, key: &[u8], reco
         let name = key.split(|byte| *byte == 0).next().unwrap_or_default();
         state.node(std::str::from_utf8(name).unwrap_or_default()).unwrap_or_default()
     };
+
     let (kind, value) = match table {
         TableId::Keys => return put_key(out, key, &Entry::open(record).unwrap_or_default()),
         TableId::Grants => {
@@ -197,13 +210,7 @@ fn put_record(out: &mut Vec<u8>, state: &State, table: TableId, key: &[u8], reco
             let check = Check::open(record).unwrap_or_default();
             let service = state.service(node.name, check.service).unwrap_or_default();
             fields["Check"] = to_json(|out| put_check(out, node.name, &check, &service));
-            if let Some(definition) = fields["Check"]["Definition"].as_object_mut() {
-                for name in ["Interval", "Timeout", "DeregisterCriticalServiceAfter", "TTL"] {
-                    definition.entry(name).and_modify(|text| {
-                        *text = parse_duration(text).unwrap_or_default().0.into()
-                    });
-                }
-            }
+            convert_durations(&mut fields["Check"]);
             (REGISTRATION, fields)
         }
         TableId::Coordinates => {
@@ -225,8 +232,20 @@ fn put_record(out: &mut Vec<u8>, state: &State, table: TableId, key: &[u8], reco
             (QUERY, to_json(|out| put_query(out, id, &query)))
         }
     };
+
     out.push(kind);
     put_json(out, &value);
+}
+
+/// Rewrites the durations in a check's definition as nanoseconds, which is how Consul stores them.
+fn convert_durations(check: &mut Value) {
+    if let Some(definition) = check["Definition"].as_object_mut() {
+        for name in ["Interval", "Timeout", "DeregisterCriticalServiceAfter", "TTL"] {
+            definition
+                .entry(name)
+                .and_modify(|text| *text = parse_duration(text).unwrap_or_default().0.into());
+        }
+    }
 }
 
 /// Writes a key-value entry as MessagePack. Other records are converted through JSON, but JSON

@@ -3,22 +3,22 @@
 
 use std::collections::BTreeMap;
 
+use quorate_api::door::probe::{AddressPolicy, Probe};
 use quorate_base::Nanos;
 use quorate_base::checksum::hash64;
 use quorate_codecs::http1::percent_encode;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use quorate_api::door::probe::{AddressPolicy, Probe};
 
 use super::change::{Change, is_script};
 use super::depth::without_deep_values;
-use crate::realm::records::{CRITICAL, self};
 use crate::door::agent::services::{NODE_MAINTENANCE, SERVICE_MAINTENANCE};
 use crate::door::definitions::{CheckDefinition, Registrant};
 use crate::door::json::JsonObject;
 use crate::door::probes::plan::ProbePlan;
 use crate::door::probes::tracker::{CheckTracker, ProbeSlots};
 use crate::door::schema;
+use crate::realm::records::{self, CRITICAL};
 
 /// A `PUT` request that the agent must send to a server.
 #[derive(Debug, PartialEq)]
@@ -180,6 +180,7 @@ impl Registry {
                 return drop(self.checks.remove(&id.to_ascii_lowercase()));
             }
         };
+
         for body in checks {
             let mut new_check = Entry { body, ..new_entry() };
             let id = new_check.text("CheckID").to_ascii_lowercase();
@@ -283,8 +284,36 @@ impl Registry {
     pub fn reconcile(&mut self, node: &str, services: &Value, checks: &Value) -> Vec<Call> {
         let services = index_by_id(services);
         let checks = index_by_id(checks);
-        // Do not re-register a service that the servers removed because of
-        // `DeregisterCriticalServiceAfter`.
+
+        self.remove_expired_services(&services);
+        self.compare_checks(&checks);
+
+        let mut calls = self.register_services(&services);
+        for check in self.checks.values_mut() {
+            if !std::mem::replace(&mut check.is_sent, true) && check.belongs_to("") {
+                let body = check.body.clone().into();
+                calls.push(check.call("/v1/agent/check/register".into(), body));
+            }
+        }
+
+        let deregistration = |field: &str, id: &str| Call {
+            path: "/v1/catalog/deregister".into(),
+            token: None,
+            body: json!({"Node": node, field: id}),
+        };
+        let is_maintenance =
+            |id: &str| id == NODE_MAINTENANCE || id.starts_with(SERVICE_MAINTENANCE);
+        let unknown_services = services.keys().filter(|id| !self.services.contains_key(*id));
+        calls.extend(unknown_services.map(|id| deregistration("ServiceID", id)));
+        let unknown_checks =
+            checks.keys().filter(|id| !self.checks.contains_key(*id) && !is_maintenance(id));
+        calls.extend(unknown_checks.map(|id| deregistration("CheckID", id)));
+        calls
+    }
+
+    /// Forgets the services that the servers removed because of `DeregisterCriticalServiceAfter`,
+    /// so that they are not registered again.
+    fn remove_expired_services(&mut self, services: &BTreeMap<String, &Value>) {
         let has_expired = |check: &&Entry| {
             check.is_critical
                 && CheckDefinition::parse(&check.body)
@@ -298,6 +327,10 @@ impl Registry {
         for id in expired_ids.filter(|id| !services.contains_key(id)).collect::<Vec<_>>() {
             self.put(Change::DeregisterService(id), Entry::default);
         }
+    }
+
+    /// Marks a check as unsent if the catalog lacks it, and its result if the catalog has another.
+    fn compare_checks(&mut self, checks: &BTreeMap<String, &Value>) {
         for (id, check) in &mut self.checks {
             let status = checks.get(id).and_then(|row| row["Status"].as_str());
             check.is_sent &= status.is_some();
@@ -306,6 +339,10 @@ impl Registry {
                 *is_unsent |= status != Some(recorded_status)
             });
         }
+    }
+
+    /// Returns a registration for each service that differs from the catalog's.
+    fn register_services(&mut self, services: &BTreeMap<String, &Value>) -> Vec<Call> {
         let mut calls = Vec::new();
         for (id, service) in &mut self.services {
             let mut catalog_row = services.get(id).map(|row| (*row).clone());
@@ -313,6 +350,7 @@ impl Registry {
                 let tags = row["Tags"].take();
                 service.body.insert("Tags".into(), tags);
             }
+
             let service_checks: Vec<&Entry> =
                 self.checks.values().filter(|check| check.belongs_to(id)).collect();
             let is_intact = catalog_row.as_ref().is_some_and(|row| match &service.synced_row {
@@ -323,6 +361,7 @@ impl Registry {
                 service.is_sent && is_intact && service_checks.iter().all(|check| check.is_sent);
             service.is_sent = true;
             service.synced_row = catalog_row.filter(|_| is_synced);
+
             if !is_synced {
                 // Register the service and its checks in one call, because a service without checks
                 // would appear healthy.
@@ -332,28 +371,6 @@ impl Registry {
                 calls.push(service.call("/v1/agent/service/register".into(), body));
             }
         }
-        for check in self.checks.values_mut() {
-            if !std::mem::replace(&mut check.is_sent, true) && check.belongs_to("") {
-                calls
-                    .push(check.call("/v1/agent/check/register".into(), check.body.clone().into()));
-            }
-        }
-        let deregistration = |field: &str, id: &str| Call {
-            path: "/v1/catalog/deregister".into(),
-            token: None,
-            body: json!({"Node": node, field: id}),
-        };
-        let is_maintenance =
-            |id: &str| id == NODE_MAINTENANCE || id.starts_with(SERVICE_MAINTENANCE);
-        calls.extend(
-            services
-                .keys()
-                .filter(|id| !self.services.contains_key(*id))
-                .map(|id| deregistration("ServiceID", id)),
-        );
-        let unknown_checks =
-            checks.keys().filter(|id| !self.checks.contains_key(*id) && !is_maintenance(id));
-        calls.extend(unknown_checks.map(|id| deregistration("CheckID", id)));
         calls
     }
 }

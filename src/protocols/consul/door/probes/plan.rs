@@ -1,9 +1,9 @@
 //! Parses a probe's settings from the check's record.
 
+use quorate_api::door::probe::Endpoint;
 use quorate_base::Nanos;
 use quorate_base::checksum::hash64;
 use serde_json::Value;
-use quorate_api::door::probe::Endpoint;
 
 use super::http::{HttpProbe, Url, split_host_port, tls_settings};
 use super::protocols::Protocol;
@@ -74,32 +74,42 @@ fn parse_headers(object: &JsonObject) -> Vec<(String, String)> {
     headers
 }
 
-impl ProbePlan {
-    /// Parses the JSON fields in `probe`. `node` and `address` are the name and address of the
-    /// check's node. `is_local_node` is true if that node is this server's.
-    pub fn parse(probe: &str, node: &str, address: &str, is_local_node: bool) -> ProbePlan {
-        let object = parse_fields(probe);
-        let read_text = |name: &str| text(&object, name).unwrap_or_default().to_owned();
-        let read_flag = |name| object.get(name).is_some_and(|value| *value == true);
-        let read_duration =
-            |name| parse_duration(object.get(name).unwrap_or(&Value::Null)).unwrap_or_default();
-        let read_number = |name| object.get(name).and_then(Value::as_u64).unwrap_or(0);
-        let kind = read_text("Kind");
-        let is_local = read_flag("Local");
-        let host_override = |host: &str| {
-            (is_localhost(host) && !(is_local && is_local_node)).then(|| address.to_owned())
-        };
-        let server_name = read_text("TLSServerName");
-        let skip_verify = read_flag("TLSSkipVerify");
+/// The JSON fields of a probe. A missing or malformed field reads as its zero value.
+struct Settings(JsonObject);
+
+impl Settings {
+    fn text(&self, name: &str) -> String {
+        text(&self.0, name).unwrap_or_default().to_owned()
+    }
+
+    fn flag(&self, name: &str) -> bool {
+        self.0.get(name).is_some_and(|value| *value == true)
+    }
+
+    fn duration(&self, name: &str) -> Nanos {
+        parse_duration(self.0.get(name).unwrap_or(&Value::Null)).unwrap_or_default()
+    }
+
+    fn number(&self, name: &str) -> Option<u64> {
+        self.0.get(name).and_then(Value::as_u64)
+    }
+
+    /// `address` is that of the check's node. `host_override` returns the host to connect to in
+    /// place of a given one, if there is any.
+    fn protocol(&self, address: &str, host_override: impl Fn(&str) -> Option<String>) -> Protocol {
+        let kind = self.text("Kind");
+        let server_name = self.text("TLSServerName");
+        let skip_verify = self.flag("TLSSkipVerify");
         let target = match &kind[..] {
-            "http" | "tcp" | "udp" | "grpc" | "h2ping" => read_text(&kind.to_ascii_uppercase()),
+            "http" | "tcp" | "udp" | "grpc" | "h2ping" => self.text(&kind.to_ascii_uppercase()),
             "host" => format!("{address}:{HOST_PORT}"),
             _ => String::new(),
         };
+
         let (host, port) =
             split_host_port(target.split('/').next().unwrap_or_default(), 0).unwrap_or_default();
-        let is_tls = kind == "grpc" && read_flag("GRPCUseTLS")
-            || kind == "h2ping" && read_flag("H2PingUseTLS");
+        let is_tls = kind == "grpc" && self.flag("GRPCUseTLS")
+            || kind == "h2ping" && self.flag("H2PingUseTLS");
         let tls = tls_settings(is_tls, &server_name, skip_verify, true);
         let destination = Endpoint {
             host: host_override(&host).unwrap_or(host),
@@ -107,60 +117,62 @@ impl ProbePlan {
             is_udp: kind == "udp",
             tls,
         };
-        let method = Some(read_text("Method")).filter(|method| !method.is_empty());
+
+        let method = Some(self.text("Method")).filter(|method| !method.is_empty());
         let http = HttpProbe {
             method: method.unwrap_or("GET".into()),
-            headers: parse_headers(&object),
-            body: read_text("Body"),
-            disable_redirects: read_flag("DisableRedirects"),
+            headers: parse_headers(&self.0),
+            body: self.text("Body"),
+            disable_redirects: self.flag("DisableRedirects"),
             host_override: Url::parse(&target).and_then(|url| host_override(&url.host)),
             url: target.clone(),
             server_name,
             skip_verify,
             ..HttpProbe::default()
         };
-        let args = string_list(&object, "Args").ok().flatten().unwrap_or_default();
-        let default_timeout = if kind == "script" { SCRIPT_TIMEOUT } else { DEFAULT_TIMEOUT };
-        let timeout = Some(read_duration("Timeout"))
-            .filter(|timeout| timeout.0 > 0)
-            .unwrap_or(default_timeout);
-        let alias = (kind == "alias").then(|| {
-            let alias_node = read_text("AliasNode");
-            (
-                if alias_node.is_empty() { node.into() } else { alias_node },
-                read_text("AliasService"),
-            )
-        });
-        let warning_threshold = read_number("FailuresBeforeWarning");
-        let critical_threshold = read_number("FailuresBeforeCritical");
-        let endpoint = match Url::parse(&target) {
+
+        let args = string_list(&self.0, "Args").ok().flatten().unwrap_or_default();
+        let args = args.into_iter().map(Into::into).collect();
+        Protocol { kind, target, args, http, destination }
+    }
+}
+
+impl ProbePlan {
+    /// Parses the JSON fields in `probe`. `node` and `address` are the name and address of the
+    /// check's node. `is_local_node` is true if that node is this server's.
+    pub fn parse(probe: &str, node: &str, address: &str, is_local_node: bool) -> ProbePlan {
+        let settings = Settings(parse_fields(probe));
+        let is_local = settings.flag("Local");
+        let host_override = |host: &str| {
+            (is_localhost(host) && !(is_local && is_local_node)).then(|| address.to_owned())
+        };
+        let protocol = settings.protocol(address, host_override);
+        let Protocol { kind, target, args, destination, .. } = &protocol;
+        let endpoint = match Url::parse(target) {
             Some(url) => (host_override(&url.host).unwrap_or(url.host), url.port),
             None => (destination.host.clone(), destination.port),
         };
+
+        let default_timeout = if kind == "script" { SCRIPT_TIMEOUT } else { DEFAULT_TIMEOUT };
+        let timeout = Some(settings.duration("Timeout")).filter(|timeout| timeout.0 > 0);
+        let alias = (kind == "alias").then(|| {
+            let alias_node = Some(settings.text("AliasNode")).filter(|name| !name.is_empty());
+            (alias_node.unwrap_or_else(|| node.into()), settings.text("AliasService"))
+        });
+        let warning_threshold = settings.number("FailuresBeforeWarning").filter(|count| *count > 0);
+        let critical_threshold = settings.number("FailuresBeforeCritical").unwrap_or(0);
+
         ProbePlan {
-            client: object
-                .get("Client")
-                .and_then(Value::as_u64)
-                .unwrap_or_else(|| hash64(node.as_bytes())),
+            client: settings.number("Client").unwrap_or_else(|| hash64(node.as_bytes())),
             target: hash64(format!("{endpoint:?} {:?}", args.first()).as_bytes()),
-            interval: if kind == "host" { HOST_INTERVAL } else { read_duration("Interval") },
-            timeout,
+            interval: if kind == "host" { HOST_INTERVAL } else { settings.duration("Interval") },
+            timeout: timeout.unwrap_or(default_timeout),
             is_local,
-            success_threshold: read_number("SuccessBeforePassing"),
-            warning_threshold: if warning_threshold == 0 {
-                critical_threshold
-            } else {
-                warning_threshold
-            },
+            success_threshold: settings.number("SuccessBeforePassing").unwrap_or(0),
+            warning_threshold: warning_threshold.unwrap_or(critical_threshold),
             critical_threshold,
             alias,
-            protocol: Protocol {
-                args: args.into_iter().map(Into::into).collect(),
-                kind,
-                target,
-                http,
-                destination,
-            },
+            protocol,
         }
     }
 }

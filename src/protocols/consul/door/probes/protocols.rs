@@ -1,15 +1,15 @@
 //! The exchange with a check's target for each protocol, and the status that results from it.
 
+use quorate_api::door::probe::{Endpoint, Event, ProbeProtocol, Step};
 use quorate_codecs::client::{GrpcClient, GrpcEvent};
 use quorate_codecs::etcd::{HealthCheckRequest, HealthCheckResponse, ServingStatus, rpc};
 use quorate_codecs::http2::{PREFACE, frame, parse_frame, put_frame_header, put_settings};
 use quorate_codecs::protobuf::Message;
-use quorate_api::door::probe::{Endpoint, Event, ProbeProtocol, Step};
 
 use super::http::{HttpProbe, tail};
-use crate::realm::records::{CRITICAL, PASSING};
 use crate::door::host::ALIVE_OUTPUT;
 use crate::door::records::UNREACHABLE_OUTPUT;
+use crate::realm::records::{CRITICAL, PASSING};
 
 const WARNING: &str = "warning";
 
@@ -129,6 +129,7 @@ impl ProbeProtocol for GrpcHealth {
                 let (address, service) = self.target.split_once('/').unwrap_or((&self.target, ""));
                 self.client.authority = address.into();
                 let mut out = self.client.connect();
+
                 let request = HealthCheckRequest { service: service.into() };
                 self.client.call(&mut out, rpc::HEALTH_CHECK.path, &request.encode_to_vec());
                 Step::Send(out)
@@ -140,6 +141,7 @@ impl ProbeProtocol for GrpcHealth {
                         "rpc error: code = ResourceExhausted desc = the response is too large",
                     );
                 }
+
                 let mut out = Vec::new();
                 match self.client.receive(bytes, &mut out) {
                     Err(error) => critical(error.to_string()),
@@ -198,6 +200,7 @@ impl ProbeProtocol for H2Ping {
                         Ok(None) => break,
                     }
                 }
+
                 self.input = rest.to_vec();
                 Step::Receive
             }

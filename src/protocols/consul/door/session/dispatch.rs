@@ -3,29 +3,30 @@
 
 use std::sync::Arc;
 
+use quorate_api::door::{Consistency, Cx, UNSENT_BYTES_MAX};
 use quorate_base::{Nanos, work};
 use quorate_codecs::chunks::put_chunk;
 use quorate_tables::PAYLOAD_MAX;
-use quorate_api::door::{UNSENT_BYTES_MAX, Consistency, Cx};
 
 use super::{Pending, Session};
-use crate::realm::ops::Op;
-use crate::realm::rules::Resource;
-use crate::realm::{ACL_NOT_FOUND, QUERY_AND_WATCH, QUERY_STATE, State};
 use crate::door::archive::restore::Restore;
-use crate::door::config::AclMode;
+use crate::door::config::{AclMode, Config};
 use crate::door::context::Context;
 use crate::door::edge::EdgeState;
 use crate::door::error::{ApiError, NO_LEADER, bad_request, server_error};
 use crate::door::lists::SLICE_WORK;
-use crate::door::long_response::{LongResponse, SLOW_READER_TIMEOUT};
+use crate::door::long_response::{LongResponse, SLOW_READER_TIMEOUT, run_step};
 use crate::door::ops::{ApplyResult, Ops, WritePlan, WriteResult, read_catalog, write_ops};
 use crate::door::progress::{Progress, ReadResult};
 use crate::door::records::parse_uuid;
 use crate::door::reply::{NodeStatus, Reply};
-use crate::door::request::Request;
+use crate::door::request::{Permission, Request};
+use crate::door::routes::{self, Action};
 use crate::door::{log_tail, permissions};
-use crate::door::routes::{Action, self};
+use crate::realm::ops::Op;
+use crate::realm::records::Id;
+use crate::realm::rules::Resource;
+use crate::realm::{ACL_NOT_FOUND, QUERY_AND_WATCH, QUERY_STATE, State};
 
 /// How long a request waits for a leader.
 const LEADER_TIMEOUT: Nanos = Nanos(7_000_000_000);
@@ -39,6 +40,49 @@ pub const JSON_BYTE_COST: usize = work::RECORD_COST / 2;
 /// The maximum memory in bytes that a parsed JSON body may use.
 pub const PARSED_MAX: usize = 8 << 20;
 
+/// Charges the turn for parsing a request's JSON body. Fails if the body has too many values.
+fn charge_for_json(cx: &mut Cx<'_>, request: &Request) -> Result<(), ApiError> {
+    if request.route.path == "/v1/kv/" {
+        return Ok(());
+    }
+
+    cx.spend(request.body.len() * JSON_BYTE_COST);
+    if crate::door::json::parsed_size(&request.body) > PARSED_MAX {
+        return Err(bad_request("the request has too many JSON values; split it"));
+    }
+    Ok(())
+}
+
+/// Whether a request may renew the session that it names.
+enum RenewalCheck {
+    Permitted(Id),
+    Denied(ApiError),
+    /// The id is not a UUID, so no session has it.
+    NotFound(ApiError),
+    Malformed(ApiError),
+}
+
+fn check_renewal(
+    request: &Request,
+    context: &Context<'_>,
+    state: Option<&Arc<State>>,
+) -> RenewalCheck {
+    let id = match request.required_name("Missing session").map(parse_uuid) {
+        Ok(Some(id)) => id,
+        Ok(None) => {
+            let text = format!("Session id '{}' not found", request.key_text());
+            return RenewalCheck::NotFound(ApiError::new(404, text));
+        }
+        Err(error) => return RenewalCheck::Malformed(error),
+    };
+
+    // Renewing a session needs the same permission as destroying it.
+    match state.map(|state| state.authorize(&context.authorizer, &Op::DestroySession(id))) {
+        Some(Err(error)) => RenewalCheck::Denied(ApiError::new(403, error)),
+        _ => RenewalCheck::Permitted(id),
+    }
+}
+
 impl Session {
     pub(super) fn dispatch(
         &mut self,
@@ -49,6 +93,7 @@ impl Session {
         if self.acl_mode == AclMode::Off && request.route.path.starts_with("/v1/acl/") {
             return self.reject(cx, &ApiError::new(401, "ACL support disabled"));
         }
+
         let consistency =
             match request.consistency_level(cx.cluster_view().time_since_leader_contact(cx.now)) {
                 Ok(_) if request.is_retry => Consistency::Linearizable,
@@ -56,15 +101,17 @@ impl Session {
                 Err(error) => return self.reject(cx, &error),
             };
         request.is_stale = consistency == Consistency::Local;
+
         let action = routes::action(&request);
         let is_local = matches!(action, Action::Read(_)) && consistency == Consistency::Local;
         if !is_local && !matches!(action, Action::Local(_)) && !cx.is_serving {
             return self.wait_for_leader(cx, request);
         }
+
         // If ACLs are enabled, the permission check needs a read of the state. Only a public route
         // with a `Local` handler skips that read.
-        let is_public =
-            request.route.permission.0 == Resource::Public && matches!(action, Action::Local(_));
+        let Permission(resource, _) = request.route.permission;
+        let is_public = resource == Resource::Public && matches!(action, Action::Local(_));
         match action {
             Action::Read(_) => self.read_state(cx, request, consistency),
             Action::Restore if request.has_param("stale") => {
@@ -83,9 +130,7 @@ impl Session {
             }
             // Handlers for user events compile regular expressions. Reading the state first moves
             // that work to the delivery of read results, where the turn's work budget is enforced.
-            _ if request.route.permission.0 == Resource::Event => {
-                self.read_state(cx, request, Consistency::Local)
-            }
+            _ if resource == Resource::Event => self.read_state(cx, request, Consistency::Local),
             _ => self.run_handler(edge, cx, request, None),
         }
     }
@@ -141,6 +186,7 @@ impl Session {
                     if !request.is_retry {
                         return self.retry_linearizable(cx, request);
                     }
+
                     let apply_result = ApplyResult {
                         succeeded: true,
                         body: &denials,
@@ -151,6 +197,7 @@ impl Session {
                         respond(&request, &apply_result, &mut reply).map(|()| Progress::Done);
                     return self.finish(edge, cx, request, reply, result);
                 }
+
                 write_ops(cx, 0, &ops.payload);
                 self.pending = Pending::Outcome(request, respond);
             }
@@ -185,23 +232,12 @@ impl Session {
         let needs_id =
             request.route.path != "/v1/kv/" && !matches!(action, Action::Read(_) | Action::Renew);
         let new_id = if needs_id { edge.generate_id() } else { [0; 16] };
-        if request.route.path != "/v1/kv/" {
-            cx.spend(request.body.len() * JSON_BYTE_COST);
-            if crate::door::json::parsed_size(&request.body) > PARSED_MAX {
-                return self
-                    .reject(cx, &bad_request("the request has too many JSON values; split it"));
-            }
+
+        if let Err(error) = charge_for_json(cx, &request) {
+            return self.reject(cx, &error);
         }
-        if self.has_sent_token
-            && !cx.is_authenticated()
-            && state.is_some_and(|state| permissions::has_own_token(&request, &edge.config, state))
-        {
-            cx.mark_authenticated();
-        }
-        let authorization = match state {
-            Some(state) => permissions::authorize(&request, &edge.config, cx.cluster_view(), state),
-            None => Ok(Context::new(&edge.config, cx.cluster_view())),
-        };
+
+        let authorization = self.authorize(&edge.config, cx, &request, state);
         let is_write = matches!(action, Action::Refresh(_) | Action::Write(_));
         let context = match authorization {
             Ok(context) => context,
@@ -212,6 +248,7 @@ impl Session {
             }
             Err(error) => return self.reject(cx, &error),
         };
+
         let mut reply = Reply::default();
         let mut ops = Ops::new(new_id, context.caller);
         match (action, state) {
@@ -220,22 +257,12 @@ impl Session {
                 self.finish(edge, cx, request, reply, result);
             }
             (Action::Read(handler), Some(state)) => {
-                let result = crate::door::long_response::run_step(
-                    state,
-                    &mut reply,
-                    false,
-                    context.caller.is_some(),
-                    |state, reply| handler(&request, &context, state, reply),
-                );
+                let has_caller = context.caller.is_some();
+                let result = run_step(state, &mut reply, false, has_caller, |state, reply| {
+                    handler(&request, &context, state, reply)
+                });
                 reply.report_filtered(&request, &context);
-                cx.spend(std::mem::take(&mut reply.work));
-                if let Ok(Progress::Continue) = result {
-                    cx.spend(SLICE_WORK);
-                    let mut long_response = LongResponse::new(request, state.clone(), cx.now);
-                    long_response.reply = reply;
-                    return self.queue_long_response(edge, cx, long_response.into());
-                }
-                self.finish(edge, cx, request, reply, result);
+                self.on_first_read_step(edge, cx, request, state, reply, result);
             }
             (Action::Write(handler), _) => {
                 let write_plan = handler(&request, &context, &mut ops);
@@ -252,26 +279,18 @@ impl Session {
                 }
                 self.submit_write(edge, cx, request, &ops, write_plan, Some(state));
             }
-            (Action::Renew, _) => match request.required_name("Missing session").map(parse_uuid) {
-                Ok(Some(id)) => {
-                    // Renewing a session needs the same permission as destroying it.
-                    match state
-                        .map(|state| state.authorize(&context.authorizer, &Op::DestroySession(id)))
-                    {
-                        Some(Err(_)) if !request.is_retry => {
-                            return self.retry_linearizable(cx, request);
-                        }
-                        Some(Err(error)) => return self.reject(cx, &ApiError::new(403, error)),
-                        _ => {}
-                    }
+            (Action::Renew, _) => match check_renewal(&request, &context, state) {
+                RenewalCheck::Permitted(id) => {
                     edge.renewals.push(cx.conn, context.caller, id);
                     self.pending = Pending::Renewal(request);
                 }
-                Ok(None) => {
-                    let id = request.key_text();
-                    self.reject(cx, &ApiError::new(404, format!("Session id '{id}' not found")));
+                RenewalCheck::Denied(_) if !request.is_retry => {
+                    self.retry_linearizable(cx, request)
                 }
-                Err(error) => self.finish(edge, cx, request, reply, Err(error)),
+                RenewalCheck::Denied(error) | RenewalCheck::NotFound(error) => {
+                    self.reject(cx, &error)
+                }
+                RenewalCheck::Malformed(error) => self.finish(edge, cx, request, reply, Err(error)),
             },
             (Action::Members(handler), _) => match handler(&request, &context) {
                 Ok(change) => {
@@ -298,6 +317,48 @@ impl Session {
                 unreachable!("these actions always read the state")
             }
         }
+    }
+
+    /// Checks the permission that the request's route needs. A valid token also marks the connection
+    /// as authenticated.
+    fn authorize<'a>(
+        &self,
+        config: &'a Config,
+        cx: &'a mut Cx<'_>,
+        request: &Request,
+        state: Option<&'a Arc<State>>,
+    ) -> Result<Context<'a>, ApiError> {
+        if self.has_sent_token
+            && !cx.is_authenticated()
+            && state.is_some_and(|state| permissions::has_own_token(request, config, state))
+        {
+            cx.mark_authenticated();
+        }
+
+        match state {
+            Some(state) => permissions::authorize(request, config, cx.cluster_view(), state),
+            None => Ok(Context::new(config, cx.cluster_view())),
+        }
+    }
+
+    /// Finishes a read, or queues it if its handler needs more turns.
+    fn on_first_read_step(
+        &mut self,
+        edge: &mut EdgeState,
+        cx: &mut Cx<'_>,
+        request: Box<Request>,
+        state: &Arc<State>,
+        mut reply: Reply,
+        result: ReadResult,
+    ) {
+        cx.spend(std::mem::take(&mut reply.work));
+        if let Ok(Progress::Continue) = result {
+            cx.spend(SLICE_WORK);
+            let mut long_response = LongResponse::new(request, state.clone(), cx.now);
+            long_response.reply = reply;
+            return self.queue_long_response(edge, cx, long_response.into());
+        }
+        self.finish(edge, cx, request, reply, result);
     }
 
     /// Acts on a handler's result: responds, starts a stream, or parks a blocking query.
@@ -331,6 +392,7 @@ impl Session {
                     ^ u64::from(cx.conn.slot).wrapping_mul(0x9e37_79b9_7f4a_7c15))
                     % (wait.0 / 16).max(1);
                 let deadline = request.received_at.plus(wait).plus(Nanos(jitter));
+
                 cx.set_alarm(deadline);
                 request.was_missing = reply.is_missing;
                 let group = edge.blocking_queries.join(*request, &notifications, cx.conn);
@@ -378,6 +440,7 @@ impl Session {
             Pending::LongResponse(long_response) => long_response,
             other => return self.pending = other,
         };
+
         if cx.out_len() > UNSENT_BYTES_MAX {
             let deadline = long_response.started_at.plus(SLOW_READER_TIMEOUT);
             if cx.now >= deadline {
@@ -387,6 +450,7 @@ impl Session {
             cx.alarm_when_drained();
             return self.pending = Pending::LongResponse(long_response);
         }
+
         let result = long_response.step(&edge.config, cx.cluster_view());
         cx.spend(SLICE_WORK + std::mem::take(&mut long_response.reply.work));
         let is_last = !matches!(result, Ok(Progress::Continue));
@@ -400,6 +464,7 @@ impl Session {
                 .into_iter()
                 .for_each(|group| edge.blocking_queries.wake_group(group));
         }
+
         if result.is_err() {
             return cx.close("the rest of the response cannot be read");
         }
@@ -417,6 +482,7 @@ impl Session {
                 self.add_close_header(out, start);
             }
         }
+
         if is_last {
             return self.finish_request(cx);
         }

@@ -1,8 +1,8 @@
 //! Forwards requests to the servers of remote datacenters.
 
+use quorate_api::door::Cx;
 use quorate_base::Nanos;
 use quorate_codecs::http1::{put_body, put_status};
-use quorate_api::door::Cx;
 
 use super::dispatch::{JSON_BYTE_COST, PARSED_MAX};
 use super::{Pending, Session};
@@ -56,6 +56,7 @@ impl Session {
             return self
                 .reject(cx, &bad_request("restore a snapshot at a server of its own datacenter"));
         }
+
         let headers = [
             ("X-Consul-Token", &*request.token),
             ("Accept-Encoding", if request.accepts_gzip { "gzip" } else { "" }),
@@ -71,6 +72,7 @@ impl Session {
         let Some(call) = call.filter(|_| request.via != Via::Datacenter) else {
             return self.reject(cx, &server_error("No path to datacenter"));
         };
+
         let wait_ns = request
             .wait_timeout()
             .ok()

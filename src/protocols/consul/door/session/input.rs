@@ -1,9 +1,9 @@
 //! The events of a connection: bytes from the client, results from the pipeline, and alarms.
 
+use quorate_api::door::{Consistency, Consumed, Cx, Outcome, ReadResult, StopReason};
 use quorate_base::Nanos;
 use quorate_codecs::gzip::Compressor;
 use quorate_codecs::http1::{EMPTY_HEADERS, ParseResult, take_head};
-use quorate_api::door::{Consistency, Consumed, Cx, Outcome, ReadResult, StopReason};
 
 use super::{Pending, READ_TIMEOUT, Session, forward};
 use crate::codecs::pattern;
@@ -48,6 +48,7 @@ impl Session {
             if !cx.can_admit() {
                 break StopReason::NoPermits;
             }
+
             let mut headers = EMPTY_HEADERS;
             let is_archive = rest.starts_with(SNAPSHOT_UPLOAD_PREFIX);
             let (parse_result, length) = if is_archive {
@@ -67,28 +68,38 @@ impl Session {
                     self.reject_and_close(cx, &ApiError::new(status, text))
                 }
                 ParseResult::Complete(request) => {
-                    self.request_started_at = Nanos(0);
                     // Like Consul, this door does not offer keep-alive to HTTP/1.0 clients.
                     let wants_close = request.should_close || request.is_http10;
                     self.upload = is_archive.then_some(UploadHead { length, wants_close });
                     // If the upload fails early, close the connection, so that its body is not
                     // parsed as requests.
                     self.should_close = wants_close || is_archive;
-                    if self.acl_mode == AclMode::Off
-                        && self.remote_ip.is_loopback()
-                        && is_cross_site(request.headers)
-                    {
-                        self.reject(cx, &ApiError::new(403, CROSS_SITE_ERROR));
-                        continue;
-                    }
-                    match Request::new(request, self.remote_ip, cx.now, routes::find) {
-                        Ok(request) => self.route(edge, cx, request.into()),
-                        Err(error) => self.reject(cx, &error),
-                    }
+                    self.on_request(edge, cx, request);
                 }
             }
         };
         Consumed { bytes: bytes.len() - rest.len(), stop }
+    }
+
+    fn on_request(
+        &mut self,
+        edge: &mut EdgeState,
+        cx: &mut Cx<'_>,
+        request: quorate_codecs::http1::Request<'_, '_>,
+    ) {
+        self.request_started_at = Nanos(0);
+
+        if self.acl_mode == AclMode::Off
+            && self.remote_ip.is_loopback()
+            && is_cross_site(request.headers)
+        {
+            return self.reject(cx, &ApiError::new(403, CROSS_SITE_ERROR));
+        }
+
+        match Request::new(request, self.remote_ip, cx.now, routes::find) {
+            Ok(request) => self.route(edge, cx, request.into()),
+            Err(error) => self.reject(cx, &error),
+        }
     }
 
     fn route(&mut self, edge: &mut EdgeState, cx: &mut Cx<'_>, mut request: Box<Request>) {

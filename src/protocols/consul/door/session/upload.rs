@@ -5,14 +5,14 @@ use quorate_api::door::{Cx, Outcome, StopReason};
 use quorate_frames::reply;
 
 use super::{Pending, READ_TIMEOUT, Session};
-use crate::realm::fields::FieldWriter;
-use crate::realm::ops::{CONDITION_FAILED, RESTORE, STAGE_RESTORE};
-use crate::realm::restore::encode_stage_restore;
 use crate::door::archive::restore::{Restore, RestoreStep};
 use crate::door::edge::EdgeState;
 use crate::door::error::{ApiError, LEADERSHIP_LOST, server_error};
 use crate::door::ops::{abort_restore, catalog_header};
 use crate::door::reply::Reply;
+use crate::realm::fields::FieldWriter;
+use crate::realm::ops::{CONDITION_FAILED, RESTORE, STAGE_RESTORE};
+use crate::realm::restore::encode_stage_restore;
 
 /// An upload must deliver this many bytes in every `READ_TIMEOUT`.
 const PROGRESS_BYTES_MIN: usize = 64 << 10;
@@ -35,23 +35,21 @@ impl Session {
                 return None;
             }
         };
+
         let mut submit_command = |kind, write_payload: &dyn Fn(&mut Vec<u8>)| {
             cx.write(&catalog_header(kind), 0, |out| write_payload(out));
             Some(StopReason::SessionBusy)
         };
+
         let id = restore.id;
         let slice_index = restore.slice_count;
         let input_len = rest.len();
         let step = restore.next_step(rest);
         restore.consumed_bytes += input_len - rest.len();
+
         let stop = match step {
             Ok(RestoreStep::NeedInput) => {
-                restore.received_bytes = restore.consumed_bytes + rest.len();
-                if restore.last_checked_bytes.is_none() {
-                    restore.last_checked_bytes = Some(restore.received_bytes);
-                    cx.set_alarm(cx.now.plus(READ_TIMEOUT));
-                }
-                self.pending = Pending::Restoring(restore);
+                self.await_input(cx, restore, rest.len());
                 return Some(StopReason::NeedBytes(rest.len() + 1));
             }
             Ok(RestoreStep::Stage(ops)) => submit_command(STAGE_RESTORE, &|out| {
@@ -76,6 +74,7 @@ impl Session {
                 return Some(StopReason::SessionBusy);
             }
         };
+
         if restore.is_complete {
             self.should_close = restore.wants_close;
         }
@@ -83,6 +82,16 @@ impl Session {
         restore.slice_count += 1;
         self.pending = Pending::Staged(restore);
         stop
+    }
+
+    /// Waits for more of the archive. `buffered_len` bytes have arrived but cannot be parsed yet.
+    fn await_input(&mut self, cx: &mut Cx<'_>, mut restore: Box<Restore>, buffered_len: usize) {
+        restore.received_bytes = restore.consumed_bytes + buffered_len;
+        if restore.last_checked_bytes.is_none() {
+            restore.last_checked_bytes = Some(restore.received_bytes);
+            cx.set_alarm(cx.now.plus(READ_TIMEOUT));
+        }
+        self.pending = Pending::Restoring(restore);
     }
 
     /// Responds with an error and discards the staged records.
@@ -117,7 +126,11 @@ impl Session {
         restore: Box<Restore>,
         outcome: Outcome<'_>,
     ) {
-        let error: String = match outcome.reply().and_then(reply::Reply::parse).map(|reply| (reply.status, reply.flags)) {
+        let error: String = match outcome
+            .reply()
+            .and_then(reply::Reply::parse)
+            .map(|reply| (reply.status, reply.flags))
+        {
             Some((reply::Status::Ok, flags)) if flags & CONDITION_FAILED == 0 => {
                 if restore.is_replacing {
                     return self.respond(

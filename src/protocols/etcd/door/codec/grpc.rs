@@ -97,7 +97,8 @@ rejections! {
     NOT_STARTED FAILED_PRECONDITION "re-configuration failed due to not enough started members"
     UNHEALTHY UNAVAILABLE "unhealthy cluster"
     NOT_A_LEARNER FAILED_PRECONDITION "can only promote a learner member"
-    LEARNER_NOT_READY FAILED_PRECONDITION "can only promote a learner member which is in sync with leader"
+    LEARNER_NOT_READY FAILED_PRECONDITION
+        "can only promote a learner member which is in sync with leader"
     TOO_MANY_LEARNERS FAILED_PRECONDITION "too many learner members in cluster"
     NOT_LEADER FAILED_PRECONDITION "not leader"
     BAD_TRANSFEREE FAILED_PRECONDITION "bad leader transferee"
@@ -275,6 +276,7 @@ pub fn decompress(
         let text = "grpc: compressed flag set with identity or empty encoding";
         return Err(rpc_error(code::INTERNAL, text));
     }
+
     let mut out = Vec::new();
     let result =
         flate2::read::GzDecoder::new(message).take(size_max as u64 + 1).read_to_end(&mut out);

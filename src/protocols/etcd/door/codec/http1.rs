@@ -83,9 +83,11 @@ impl Http1 {
                     return ParseResult::Invalid(status, message);
                 }
             };
+
         self.is_chunked = false;
         self.should_close = should_close;
         self.is_http10 = is_http10;
+
         let header_text = |name| {
             headers.get_all(name).next().map(|value| String::from_utf8_lossy(value).into_owned())
         };
@@ -97,6 +99,7 @@ impl Http1 {
             host: header_text("host"),
             body: body.into_owned(),
         };
+
         if headers.has_token("upgrade", "websocket") && target.starts_with("/v3/") {
             let Some(token) = accept_websocket(headers, out) else {
                 return ParseResult::Invalid(
@@ -122,6 +125,7 @@ impl Http1 {
         if self.websocket.is_some() {
             return;
         }
+
         self.is_chunked = length.is_none() && !self.is_http10;
         self.should_close |= length.is_none() && self.is_http10;
         let head = format!(
@@ -129,6 +133,7 @@ impl Http1 {
             reason_phrase(status)
         );
         out.extend_from_slice(head.as_bytes());
+
         match length {
             Some(length) => {
                 out.extend_from_slice(format!("Content-Length: {length}\r\n").as_bytes())
@@ -136,11 +141,13 @@ impl Http1 {
             None if self.is_chunked => out.extend_from_slice(b"Transfer-Encoding: chunked\r\n"),
             None => {}
         }
+
         match (self.should_close, self.is_http10) {
             (true, _) => out.extend_from_slice(b"Connection: close\r\n"),
             (false, true) => out.extend_from_slice(b"Connection: keep-alive\r\n"),
             (false, false) => {}
         }
+
         headers.iter().for_each(|(name, value)| {
             out.extend_from_slice(format!("{name}: {value}\r\n").as_bytes())
         });

@@ -29,25 +29,33 @@ macro_rules! methods {
 }
 
 methods! {
-    "etcdserverpb.KV" { Put "Put" Range "Range" Txn "Txn" DeleteRange "DeleteRange" Compact "Compact" RangeStream "RangeStream" }
+    "etcdserverpb.KV" {
+        Put "Put" Range "Range" Txn "Txn" DeleteRange "DeleteRange" Compact "Compact"
+        RangeStream "RangeStream"
+    }
     "etcdserverpb.Watch" { Watch "Watch" }
     "etcdserverpb.Lease" {
-        KeepAlive "LeaseKeepAlive" Grant "LeaseGrant" Revoke "LeaseRevoke" TimeToLive "LeaseTimeToLive" Leases "LeaseLeases"
+        KeepAlive "LeaseKeepAlive" Grant "LeaseGrant" Revoke "LeaseRevoke"
+        TimeToLive "LeaseTimeToLive" Leases "LeaseLeases"
     }
     "v3lockpb.Lock" { Lock "Lock" Unlock "Unlock" }
     "v3electionpb.Election" {
         Campaign "Campaign" Proclaim "Proclaim" Leader "Leader" Observe "Observe" Resign "Resign"
     }
     "etcdserverpb.Cluster" {
-        MemberList "MemberList" MemberAdd "MemberAdd" MemberRemove "MemberRemove" MemberUpdate "MemberUpdate"
-        MemberPromote "MemberPromote"
+        MemberList "MemberList" MemberAdd "MemberAdd" MemberRemove "MemberRemove"
+        MemberUpdate "MemberUpdate" MemberPromote "MemberPromote"
     }
-    "etcdserverpb.Maintenance" { Status "Status" Alarm "Alarm" Defragment "Defragment" Hash "Hash" HashKv "HashKV"
-        Snapshot "Snapshot" Downgrade "Downgrade" MoveLeader "MoveLeader" }
+    "etcdserverpb.Maintenance" {
+        Status "Status" Alarm "Alarm" Defragment "Defragment" Hash "Hash" HashKv "HashKV"
+        Snapshot "Snapshot" Downgrade "Downgrade" MoveLeader "MoveLeader"
+    }
     "etcdserverpb.Auth" {
-        AuthEnable "AuthEnable" AuthDisable "AuthDisable" AuthStatus "AuthStatus" Authenticate "Authenticate"
+        AuthEnable "AuthEnable" AuthDisable "AuthDisable" AuthStatus "AuthStatus"
+        Authenticate "Authenticate"
         UserAdd "UserAdd" UserGet "UserGet" UserList "UserList" UserDelete "UserDelete"
-        UserChangePassword "UserChangePassword" UserGrantRole "UserGrantRole" UserRevokeRole "UserRevokeRole"
+        UserChangePassword "UserChangePassword" UserGrantRole "UserGrantRole"
+        UserRevokeRole "UserRevokeRole"
         RoleAdd "RoleAdd" RoleGet "RoleGet" RoleList "RoleList" RoleDelete "RoleDelete"
         RoleGrantPermission "RoleGrantPermission" RoleRevokePermission "RoleRevokePermission"
     }

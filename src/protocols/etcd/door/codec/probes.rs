@@ -29,6 +29,7 @@ impl Probe {
             let pairs = query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
             pairs.filter(move |(key, _)| *key == name).map(|(_, value)| value).collect::<Vec<_>>()
         };
+
         if path == "/health" {
             let check = if query_values("serializable").first() == Some(&"true") {
                 SERIALIZABLE_READ
@@ -43,12 +44,14 @@ impl Probe {
                 endpoint: "health",
             });
         }
+
         let (endpoint, all_checks, rest) =
             match (path.strip_prefix("/livez"), path.strip_prefix("/readyz")) {
                 (Some(rest), _) => ("livez", LIVEZ_CHECKS, rest),
                 (_, Some(rest)) => ("readyz", READYZ_CHECKS, rest),
                 _ => return None,
             };
+
         let excluded_checks = query_values("exclude");
         let checks: Vec<_> = match rest {
             "" => {
@@ -76,6 +79,7 @@ impl Probe {
     ) -> (u16, &'static str, String) {
         let read_succeeded = alarms.is_some();
         let alarms = alarms.unwrap_or_default();
+
         if self.endpoint == "health" {
             let is_included =
                 |name: &&&str| !self.excluded_alarms.iter().any(|alarm| alarm == **name);
@@ -89,6 +93,7 @@ impl Probe {
             let text = format!(r#"{{"health":"{}","reason":"{reason}"}}"#, reason.is_empty());
             return (status, "application/json", text);
         }
+
         let is_voter = cluster_view
             .members
             .iter()
@@ -99,10 +104,12 @@ impl Probe {
             NON_LEARNER if !is_voter => Some("this member is a learner"),
             _ => None,
         };
+
         let format_line = |name: &&str| match failure_reason(name) {
             Some(reason) => format!("[-]{name} failed: {reason}\n"),
             None => format!("[+]{name} ok\n"),
         };
+
         self.checks
             .iter()
             .for_each(|name| record_result(self.endpoint, name, failure_reason(name).is_none()));

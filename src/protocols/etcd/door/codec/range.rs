@@ -3,13 +3,13 @@
 //! The realm returns records only in key order, so this module sorts them if the client asks for
 //! another order.
 
+use quorate_api::door::Consistency;
 use quorate_codecs::etcd::{RangeRequest, RangeResponse, SortOrder, SortTarget};
 use quorate_codecs::protobuf::{Fields, fields, put_number};
 use quorate_codecs::schema::InvalidMessage;
-use quorate_api::door::Consistency;
-use quorate_kv::ops::{KEY_MAX, RangeParams, Record, flag, self};
+use quorate_kv::ops::{self, KEY_MAX, RangeParams, Record, flag};
 
-use crate::door::codec::grpc::{BAD_SORT, EMPTY_KEY, RpcResult, TOO_LARGE, code, rpc_error, self};
+use crate::door::codec::grpc::{self, BAD_SORT, EMPTY_KEY, RpcResult, TOO_LARGE, code, rpc_error};
 use crate::door::codec::records::put_record;
 
 /// Fails if `reader` stopped at a malformed field.
@@ -56,6 +56,7 @@ pub fn parse(message: &[u8]) -> RpcResult<(&[u8], &[u8], RangeOptions)> {
     let mut options = RangeOptions::default();
     let mut sort_order = 0;
     let mut sort_target = 0;
+
     let mut reader = fields(message);
     for (number, value) in &mut reader {
         let is_set = value.number() != 0;
@@ -77,6 +78,7 @@ pub fn parse(message: &[u8]) -> RpcResult<(&[u8], &[u8], RangeOptions)> {
             _ => {}
         }
     }
+
     check_parsed(&reader)?;
     check_key(key)?;
     options.sort_order = sort_order.try_into().map_err(|_| BAD_SORT)?;

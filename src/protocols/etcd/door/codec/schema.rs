@@ -19,7 +19,9 @@ macro_rules! paths {
 
         /// Finds the route for a path under `/v3` or `/v3beta`.
         pub fn call(path: &str) -> Option<GatewayRoute> {
-            let path = ["/v3", "/v3beta"].iter().find_map(|version| path.strip_prefix(version)?.strip_prefix('/'));
+            let path = ["/v3", "/v3beta"]
+                .iter()
+                .find_map(|version| path.strip_prefix(version)?.strip_prefix('/'));
             Some(match path? {
                 $($($path)|+ => GatewayRoute {
                     method: Method::$Method,
@@ -50,7 +52,8 @@ paths! {
     "lease/grant" => Grant(LeaseGrantRequest) -> LeaseGrantResponse,
     "lease/revoke" | "kv/lease/revoke" => Revoke(LeaseId) -> EmptyResponse,
     "lease/keepalive" => KeepAlive(LeaseId) -> LeaseKeepAliveResponse,
-    "lease/timetolive" | "kv/lease/timetolive" => TimeToLive(LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse,
+    "lease/timetolive" | "kv/lease/timetolive" =>
+        TimeToLive(LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse,
     "lease/leases" | "kv/lease/leases" => Leases(EmptyRequest) -> LeaseLeasesResponse,
     "lock/lock" => Lock(LockRequest) -> LockResponse,
     "lock/unlock" => Unlock(UnlockRequest) -> EmptyResponse,

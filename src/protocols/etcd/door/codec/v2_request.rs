@@ -1,7 +1,7 @@
 //! Parses the key requests of the v2 API: a path, and parameters in the URL and the body.
 
-use crate::v2::ops::{Action, Change, PATH_MAX, Query, QueryKind, flag};
 use crate::door::codec::v2_response::{V2Error, code};
+use crate::v2::ops::{Action, Change, PATH_MAX, Query, QueryKind, flag};
 
 /// The maximum number of components in a key's path. It bounds the size of a write, because a write
 /// creates all missing ancestors of the key and stores each with its full path.
@@ -150,6 +150,7 @@ pub fn parse(verb: &str, path: &str, query: &str, body: &[u8]) -> Result<KeyRequ
     let has_form = matches!(verb, "PUT" | "POST");
     let form = Form::parse([if has_form { body } else { b"" }, query.as_bytes()])?;
     let path = normalize_path(path)?;
+
     let prev_index = form.get_u64("prevIndex", code::INDEX_NAN)?;
     let wait_index = form.get_u64("waitIndex", code::INDEX_NAN)?;
     let is_recursive = form.is_true("recursive")?;
@@ -158,6 +159,7 @@ pub fn parse(verb: &str, path: &str, query: &str, body: &[u8]) -> Result<KeyRequ
     let is_dir = form.is_true("dir")?;
     let is_quorum_read = form.is_true("quorum")?;
     let is_stream = form.is_true("stream")?;
+
     if is_wait && verb != "GET" {
         return Err(V2Error::new(
             code::INVALID_FIELD,
@@ -168,48 +170,59 @@ pub fn parse(verb: &str, path: &str, query: &str, body: &[u8]) -> Result<KeyRequ
     if prev_value == Some(b"") {
         return Err(V2Error::new(code::PREV_VALUE_REQUIRED, "\"prevValue\" cannot be empty"));
     }
+
     let omits_node = form.is_true("noValueOnSuccess")?;
     let has_ttl = form.get("ttl").is_some_and(|ttl| !ttl.is_empty());
     let ttl_s = if has_ttl { Some(form.get_u64("ttl", code::TTL_NAN)?) } else { None };
     let prev_exist = form.get_bool("prevExist")?;
     let is_refresh = form.is_true("refresh")?;
     let value = form.get("value").unwrap_or_default();
+    check_refresh(is_refresh, value, ttl_s)?;
+
+    let flag_if = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+    let flags = flag_if(is_dir, flag::DIR) | flag_if(is_recursive, flag::RECURSIVE);
+    match verb {
+        "GET" if is_wait => return Ok(KeyRequest::Wait { path, flags, wait_index, is_stream }),
+        "GET" => return Ok(KeyRequest::Get { path, flags, is_quorum_read }),
+        "HEAD" => return Ok(KeyRequest::Get { path, flags, is_quorum_read: false }),
+        _ => {}
+    }
+
+    let has_condition = prev_index > 0 || prev_value.is_some();
+    let refresh_flag = flag_if(is_refresh, flag::REFRESH);
+    let (action, action_flags) = choose_action(verb, prev_exist, has_condition, refresh_flag);
+    let flags = flags | action_flags;
+    let prev_value = prev_value.unwrap_or_default();
+    let mut payload = Vec::new();
+    Change { action, flags, ttl_s, path: &path, value, prev_index, prev_value }
+        .encode(&mut payload);
+    Ok(KeyRequest::Write { payload, omits_node })
+}
+
+fn check_refresh(is_refresh: bool, value: &[u8], ttl_s: Option<u64>) -> Result<(), V2Error> {
     if is_refresh && !value.is_empty() {
         return Err(V2Error::new(code::REFRESH_VALUE, "A value was provided on a refresh"));
     }
     if is_refresh && ttl_s.is_none() {
         return Err(V2Error::new(code::REFRESH_TTL_REQUIRED, "No TTL value set"));
     }
+    Ok(())
+}
 
-    let flag_if = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
-    let flags = flag_if(is_dir, flag::DIR) | flag_if(is_recursive, flag::RECURSIVE);
-    let has_condition = prev_index > 0 || prev_value.is_some();
-    let (action, flags) = match (verb, prev_exist) {
-        ("GET" | "HEAD", _) if is_wait => {
-            return Ok(KeyRequest::Wait { path, flags, wait_index, is_stream });
-        }
-        ("GET" | "HEAD", _) => {
-            return Ok(KeyRequest::Get {
-                path,
-                flags,
-                is_quorum_read: is_quorum_read && verb == "GET",
-            });
-        }
-        ("POST", _) => (Action::Create, flags | flag::IN_ORDER),
-        ("PUT", Some(false)) => (Action::Create, flags),
-        ("PUT", Some(true)) if !has_condition => {
-            (Action::Update, flags | flag_if(is_refresh, flag::REFRESH))
-        }
-        ("PUT", _) if has_condition => {
-            (Action::CompareAndSwap, flags | flag_if(is_refresh, flag::REFRESH))
-        }
-        ("PUT", _) => (Action::Set, flags | flag_if(is_refresh, flag::REFRESH)),
-        _ if has_condition => (Action::CompareAndDelete, flags),
-        _ => (Action::Delete, flags),
-    };
-    let prev_value = prev_value.unwrap_or_default();
-    let mut payload = Vec::new();
-    Change { action, flags, ttl_s, path: &path, value, prev_index, prev_value }
-        .encode(&mut payload);
-    Ok(KeyRequest::Write { payload, omits_node })
+/// Returns the action of a write, and the flags that go with it.
+fn choose_action(
+    verb: &str,
+    prev_exist: Option<bool>,
+    has_condition: bool,
+    refresh_flag: u8,
+) -> (Action, u8) {
+    match (verb, prev_exist) {
+        ("POST", _) => (Action::Create, flag::IN_ORDER),
+        ("PUT", Some(false)) => (Action::Create, 0),
+        ("PUT", _) if has_condition => (Action::CompareAndSwap, refresh_flag),
+        ("PUT", Some(true)) => (Action::Update, refresh_flag),
+        ("PUT", None) => (Action::Set, refresh_flag),
+        _ if has_condition => (Action::CompareAndDelete, 0),
+        _ => (Action::Delete, 0),
+    }
 }

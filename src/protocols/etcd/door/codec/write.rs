@@ -6,11 +6,17 @@ use quorate_codecs::etcd::{
     TxnResponse,
 };
 use quorate_codecs::protobuf::{Value, fields, put_message, put_number, repeated_field};
-use quorate_kv::ops::{Compare, CompareOp, Delete, Grant, GuardedPut, Node, Op, Put, PutRef, RangeResult, Record, Step, TTL_S_MAX, TXN_MAX, Target, Txn, flag, reply_flag, self};
 use quorate_frames::reply::Reply;
+use quorate_kv::ops::{
+    self, Compare, CompareOp, Delete, Grant, GuardedPut, Node, Op, Put, PutRef, RangeResult,
+    Record, Step, TTL_S_MAX, TXN_MAX, Target, Txn, flag, reply_flag,
+};
 
-use crate::door::codec::grpc::{KEY_NOT_FOUND, LEASE_PROVIDED, LEASE_TOO_LONG, RpcResult, TOO_MANY_OPS, VALUE_PROVIDED, code, rpc_error};
-use crate::door::codec::range::{RangeOptions, check_key, check_parsed, self};
+use crate::door::codec::grpc::{
+    KEY_NOT_FOUND, LEASE_PROVIDED, LEASE_TOO_LONG, RpcResult, TOO_MANY_OPS, VALUE_PROVIDED, code,
+    rpc_error,
+};
+use crate::door::codec::range::{self, RangeOptions, check_key, check_parsed};
 use crate::door::codec::records::{put_record, put_revision};
 
 pub fn parse_put(message: &[u8]) -> RpcResult<PutRef<'_>> {
@@ -83,8 +89,10 @@ pub fn parse_guarded(message: &[u8]) -> Option<GuardedPut<'_>> {
             return None;
         }
     }
+
     let (RequestOp::PUT, put) = parse_oneof(then?)? else { return None };
     let put = parse_put(put).ok()?;
+
     let mut compare_key = &[][..];
     let mut target = 0;
     let mut revision = 0;
@@ -101,6 +109,7 @@ pub fn parse_guarded(message: &[u8]) -> Option<GuardedPut<'_>> {
     if compare_key != put.key || target != CompareTarget::Mod as u64 || (revision as i64) < 0 {
         return None;
     }
+
     let get_on_failure = match otherwise.map(parse_oneof) {
         None => false,
         Some(Some((RequestOp::RANGE, get))) => {
@@ -115,6 +124,7 @@ pub fn parse_guarded(message: &[u8]) -> Option<GuardedPut<'_>> {
         }
         Some(_) => return None,
     };
+
     let is_valid = reader.is_valid() && compare_fields.is_valid();
     is_valid.then_some(GuardedPut { put, revision, get_on_failure })
 }
@@ -137,12 +147,14 @@ fn parse_node(
         }
     }
     check_parsed(&reader)?;
+
     let nested_ops_max =
         ops_max.checked_sub(field_counts.into_iter().max().unwrap_or(0)).ok_or(TOO_MANY_OPS)?;
     *step_count += field_counts[1..].iter().sum::<usize>();
     if *step_count > ops::TXN_STEPS_MAX {
         return Err(TOO_MANY_OPS);
     }
+
     let index = nodes.len();
     nodes.push(Node::default());
     for compare in repeated_field(message, TxnRequest::COMPARE) {
@@ -192,29 +204,46 @@ fn parse_compare(message: &[u8]) -> RpcResult<Compare> {
     let mut end = &[][..];
     let mut result = 0;
     let mut target = 0;
-    let mut operand = (0, Value::Varint(0));
+    let mut operand_field = 0;
+    let mut operand = Value::Varint(0);
     let mut reader = fields(message);
     for (number, value) in &mut reader {
         match number {
             etcd::Compare::RESULT => result = value.number() as i32,
             etcd::Compare::TARGET => target = value.number() as i32,
             etcd::Compare::KEY => key = value.bytes(),
-            etcd::Compare::VERSION..=etcd::Compare::LEASE => operand = (number, value),
+            etcd::Compare::VERSION..=etcd::Compare::LEASE => {
+                operand_field = number;
+                operand = value;
+            }
             etcd::Compare::RANGE_END => end = value.bytes(),
             _ => {}
         }
     }
     check_parsed(&reader)?;
     check_key(key)?;
+
     // Each comparison target has its own variant in the operand's `oneof`. An operand in another
     // variant counts as zero.
-    let value_in = |field| if operand.0 == field { operand.1 } else { Value::Varint(0) };
+    let value_in = |field| if operand_field == field { operand } else { Value::Varint(0) };
+    let (op, target) = translate_compare(result, target, value_in);
+    Ok(Compare { key: key.to_vec(), end: end.to_vec(), op, target })
+}
+
+/// Translates etcd's codes for an operator and a target. `value_in` returns the operand that a
+/// field holds.
+fn translate_compare<'a>(
+    result: i32,
+    target: i32,
+    value_in: impl Fn(u64) -> Value<'a>,
+) -> (CompareOp, Target) {
     let op = CompareResult::try_from(result).map(|result| match result {
         CompareResult::Equal => CompareOp::Equal,
         CompareResult::Greater => CompareOp::Greater,
         CompareResult::Less => CompareOp::Less,
         CompareResult::NotEqual => CompareOp::NotEqual,
     });
+
     // Versions and revisions are never negative, so a negative operand gives the same result for
     // every key.
     let unsigned_compare =
@@ -224,7 +253,8 @@ fn parse_compare(message: &[u8]) -> RpcResult<Compare> {
             }
             number => (op, make_target(number)),
         };
-    let (op, target) = match (op, CompareTarget::try_from(target)) {
+
+    match (op, CompareTarget::try_from(target)) {
         // A comparison with an unknown operator is true, except that a comparison of values is
         // false for a missing key.
         (Err(_), Ok(CompareTarget::Value)) => (CompareOp::NotEqual, Target::Version(0)),
@@ -245,8 +275,7 @@ fn parse_compare(message: &[u8]) -> RpcResult<Compare> {
             (op, Target::Lease(value_in(etcd::Compare::LEASE).number()))
         }
         (Ok(op), Err(_)) => constant_compare(op == CompareOp::Equal),
-    };
-    Ok(Compare { key: key.to_vec(), end: end.to_vec(), op, target })
+    }
 }
 
 /// Builds a comparison that always yields `result`, by comparing with a version that no key has.
@@ -388,8 +417,8 @@ fn write_op_response(out: &mut Vec<u8>, op_field: u64, request: &[u8], step: &Re
 mod tests {
     use quorate_base::Rng;
     use quorate_codecs::protobuf::put_bytes;
+    use quorate_frames::reply::{self, Status};
     use quorate_kv::ops::{RECORD_HEADER_BYTES, Write};
-    use quorate_frames::reply::{Status, self};
 
     use super::*;
 

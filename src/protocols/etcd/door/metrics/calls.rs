@@ -70,11 +70,21 @@ pub fn write(writer: &mut MetricsWriter, edges: &[Arc<EdgeMetrics>]) {
         let label = [("edge", &*index.to_string())];
         edge.limits.all().for_each(|metric| writer.metric("etcd", metric, &label));
     }
+
     let edges = AllEdges(edges);
+    write_totals(writer, &edges);
+    write_gauges(writer, &edges);
+    write_durations(writer, &edges);
+    write_methods(writer, &edges);
+    write_probes(writer, &edges);
+}
+
+fn write_totals(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
     let count_successes = |method| edges.finished_count(method, 0);
     let (buckets, read_count, _) = Buckets::aggregate(edges.durations(Method::Range, true));
-    let slow_reads = read_count
-        - buckets.iter().find(|bucket| bucket.0 >= 0.5).map_or(read_count, |bucket| bucket.1);
+    let fast_bucket = buckets.iter().find(|(bound_s, _)| *bound_s >= 0.5);
+    let slow_reads = read_count - fast_bucket.map_or(read_count, |(_, count)| *count);
+
     let mut write_total = |name: &str, help, value: u64| {
         writer.unprefixed(Kind::Total, &format!("etcd_{name}"), help, &[], value)
     };
@@ -118,7 +128,9 @@ pub fn write(writer: &mut MetricsWriter, edges: &[Arc<EdgeMetrics>]) {
         "Promotions by this member's clients.",
         promotion_count,
     );
+}
 
+fn write_gauges(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
     let read_methods =
         [Method::Range, Method::RangeStream, Method::Hash, Method::HashKv, Method::Snapshot];
     let open_reads = read_methods.map(|method| edges.in_flight_count(method)).iter().sum();
@@ -137,9 +149,6 @@ pub fn write(writer: &mut MetricsWriter, edges: &[Arc<EdgeMetrics>]) {
     ] {
         writer.unprefixed_gauge(&format!("etcd_{name}"), help, value);
     }
-    write_durations(writer, &edges);
-    write_methods(writer, &edges);
-    write_probes(writer, &edges);
 }
 
 fn write_durations(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
@@ -172,6 +181,7 @@ fn write_durations(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
             );
         }
     }
+
     for (method, name) in DURATION_METRICS {
         writer.cumulative_histogram(
             name,
@@ -190,8 +200,8 @@ fn write_methods(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
             _ if method.is_server_stream() => "server_stream",
             _ => "unary",
         };
-        let mut labels =
-            vec![("grpc_method", name), ("grpc_service", service), ("grpc_type", kind)];
+        let labels = [("grpc_method", name), ("grpc_service", service), ("grpc_type", kind)];
+
         let started_count = edges.started_count(method);
         request_counts[usize::from(kind != "unary")] += started_count;
         let messages_received = edges.method_sum(method, |calls| &calls.messages_received);
@@ -206,35 +216,46 @@ fn write_methods(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
         ] {
             writer.unprefixed(Kind::Total, name, help, &labels, value);
         }
-        if started_count == 0 {
-            continue; // Series for unused methods would fill most of the page.
-        }
-        let durations = edges.durations(method, true).chain(edges.durations(method, false));
-        writer.merged_histogram(
-            "grpc_server_handling_seconds",
-            "Duration of calls.",
-            &labels,
-            durations,
-        );
-        labels.insert(0, ("grpc_code", ""));
-        for (code, name) in CODE_NAMES.iter().enumerate() {
-            labels[0].1 = name;
-            let count = edges.finished_count(method, code);
-            writer.unprefixed(
-                Kind::Total,
-                "grpc_server_handled_total",
-                "Calls completed.",
-                &labels,
-                count,
-            );
+
+        // Series for unused methods would fill most of the page.
+        if started_count > 0 {
+            write_finished_calls(writer, edges, method, &labels);
         }
     }
+
     for (kind, count) in ["unary", "stream"].into_iter().zip(request_counts) {
         let labels = [("client_api_version", "unknown"), ("type", kind)];
         writer.unprefixed(
             Kind::Total,
             "etcd_server_client_requests_total",
             "Calls of clients.",
+            &labels,
+            count,
+        );
+    }
+}
+
+fn write_finished_calls(
+    writer: &mut MetricsWriter,
+    edges: &AllEdges<'_>,
+    method: Method,
+    labels: &[(&str, &str)],
+) {
+    let durations = edges.durations(method, true).chain(edges.durations(method, false));
+    writer.merged_histogram(
+        "grpc_server_handling_seconds",
+        "Duration of calls.",
+        labels,
+        durations,
+    );
+
+    for (code, name) in CODE_NAMES.iter().enumerate() {
+        let labels = [&[("grpc_code", *name)], labels].concat();
+        let count = edges.finished_count(method, code);
+        writer.unprefixed(
+            Kind::Total,
+            "grpc_server_handled_total",
+            "Calls completed.",
             &labels,
             count,
         );
@@ -251,6 +272,7 @@ fn write_probes(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
             total.fail_count += results.fail_count;
         }
     }
+
     for ((endpoint, check), CheckResults { has_last_check_passed, pass_count, fail_count }) in
         totals
     {
@@ -269,6 +291,7 @@ fn write_probes(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
             );
             continue;
         }
+
         let labels = [("name", check), ("type", endpoint)];
         let help = "1 if the check passed last.";
         writer.unprefixed(

@@ -1,10 +1,10 @@
 //! The metrics of the state, the pipeline and the links to peers.
 
-use quorate_base::NodeId;
-use quorate_observe::{Buckets, Kind, MetricsWriter};
 use quorate_api::door::{ClusterView, NodeMetrics};
-use quorate_kv::activity::{Activity, TTL_BUCKETS};
+use quorate_base::NodeId;
 use quorate_frames::reply::Reply;
+use quorate_kv::activity::{Activity, TTL_BUCKETS};
+use quorate_observe::{Buckets, Kind, MetricsWriter};
 
 use crate::door::codec::records::{Header, member_id};
 use crate::door::config::{VERSION, cluster_version};
@@ -83,6 +83,7 @@ impl Scrape {
         ] {
             writer.unprefixed(Kind::Gauge, name, help, &[label], 1);
         }
+
         let size = self.db_size_bytes;
         for (name, help, value) in [
             ("server_has_leader", "1 if this node has a leader.", u64::from(self.has_leader)),
@@ -146,6 +147,7 @@ pub fn write_activity(writer: &mut MetricsWriter, activity: &Activity, auth_revi
     ] {
         writer.unprefixed(Kind::Total, &format!("etcd_{name}"), help, &[], value);
     }
+
     writer.unprefixed_gauge(
         "etcd_debugging_mvcc_total_put_size_in_bytes",
         "Bytes of all puts.",
@@ -156,6 +158,7 @@ pub fn write_activity(writer: &mut MetricsWriter, activity: &Activity, auth_revi
         "The revision of users and roles.",
         auth_revision,
     );
+
     let bucket_at =
         |index: usize| ((1u64 << index) as f64, activity.leases_granted[..=index].iter().sum());
     let ttl_histogram =
@@ -172,6 +175,15 @@ pub fn write_activity(writer: &mut MetricsWriter, activity: &Activity, auth_revi
 /// database, so it reports the latency of applying a batch as the backend's commit duration. The
 /// WAL write and fsync durations are equal, because every write to the log is synced.
 pub fn write_node(writer: &mut MetricsWriter, node: &NodeMetrics, scrape: &Scrape) {
+    write_latencies(writer, node);
+    write_pipeline_totals(writer, node);
+    ALWAYS_ZERO_METRICS
+        .iter()
+        .for_each(|(kind, name, help)| writer.unprefixed(*kind, name, help, &[], 0));
+    scrape.nodes.iter().for_each(|id| write_peer(writer, node, scrape, *id));
+}
+
+fn write_latencies(writer: &mut MetricsWriter, node: &NodeMetrics) {
     for name in ["etcd_disk_wal_fsync_duration_seconds", "etcd_disk_wal_write_duration_seconds"] {
         writer.unprefixed_latency(
             name,
@@ -185,6 +197,7 @@ pub fn write_node(writer: &mut MetricsWriter, node: &NodeMetrics, scrape: &Scrap
         commit_help,
         &node.apply_latency,
     );
+
     for name in [
         "etcd_debugging_snap_save_total_duration_seconds",
         "etcd_snap_db_save_total_duration_seconds",
@@ -197,10 +210,14 @@ pub fn write_node(writer: &mut MetricsWriter, node: &NodeMetrics, scrape: &Scrap
             durations,
         );
     }
+}
+
+fn write_pipeline_totals(writer: &mut MetricsWriter, node: &NodeMetrics) {
     let totals = (node.totals)();
     let apply_latency = node.apply_latency.read();
     let slow_apply_count = apply_latency.len() - apply_latency.count_between(0, 100_000_000);
     let is_receiving_state = totals.is_receiving_state.into();
+
     for (kind, name, help, value) in [
         (Kind::Gauge, "server_proposals_pending", "Pending writes.", totals.writes_pending),
         (
@@ -236,10 +253,6 @@ pub fn write_node(writer: &mut MetricsWriter, node: &NodeMetrics, scrape: &Scrap
     ] {
         writer.unprefixed(kind, &format!("etcd_{name}"), help, &[], value);
     }
-    ALWAYS_ZERO_METRICS
-        .iter()
-        .for_each(|(kind, name, help)| writer.unprefixed(*kind, name, help, &[], 0));
-    scrape.nodes.iter().for_each(|id| write_peer(writer, node, scrape, *id));
 }
 
 fn write_peer(writer: &mut MetricsWriter, node: &NodeMetrics, scrape: &Scrape, id: NodeId) {
@@ -254,13 +267,22 @@ fn write_peer(writer: &mut MetricsWriter, node: &NodeMetrics, scrape: &Scrape, i
         &link_labels,
         1,
     );
-    if peer_id == local_id {
-        return;
+
+    if peer_id != local_id {
+        write_link(writer, node, id, &peer_id, link_labels);
     }
-    let traffic = &node.traffic[usize::from(id.0)];
+}
+
+fn write_link(
+    writer: &mut MetricsWriter,
+    node: &NodeMetrics,
+    id: NodeId,
+    peer_id: &str,
+    link_labels: [(&str, &str); 2],
+) {
     let round_trips = Buckets::aggregate(std::iter::once(&node.round_trips[usize::from(id.0)]));
-    let to_label = [("To", &*peer_id)];
-    let from_label = [("From", &*peer_id)];
+    let to_label = [("To", peer_id)];
+    let from_label = [("From", peer_id)];
     let help = "Round-trip time from the leader to a member.";
     writer.cumulative_histogram(
         "etcd_network_peer_round_trip_time_seconds",
@@ -268,6 +290,8 @@ fn write_peer(writer: &mut MetricsWriter, node: &NodeMetrics, scrape: &Scrape, i
         &to_label,
         round_trips,
     );
+
+    let traffic = &node.traffic[usize::from(id.0)];
     for (kind, name, help, labels, value) in [
         (Kind::Gauge, "active_peers", "1 while the link is up.", &link_labels[..], &traffic.is_up),
         (

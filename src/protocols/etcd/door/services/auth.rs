@@ -1,5 +1,6 @@
 //! The Auth service, and authentication of calls by token or client certificate.
 
+use quorate_api::door::Cx;
 use quorate_codecs::etcd::{
     self, AuthNameRequest, AuthRoleGetResponse, AuthRoleGrantPermissionRequest,
     AuthRoleListResponse, AuthRoleRequest, AuthRoleRevokePermissionRequest, AuthStatusResponse,
@@ -8,9 +9,8 @@ use quorate_codecs::etcd::{
     PermissionType,
 };
 use quorate_codecs::protobuf::put_fields;
-use quorate_api::door::Cx;
-use quorate_kv::ops::{AuthOp, Permission};
 use quorate_frames::reply::{Reply, Status};
+use quorate_kv::ops::{AuthOp, Permission};
 
 use crate::door::codec::grpc::{RpcResult, TOO_LARGE, TOO_MANY_REQUESTS, code, decode, rpc_error};
 use crate::door::codec::methods::Method;
@@ -126,6 +126,7 @@ impl Session {
             Some(http_stream) if !http_stream.is_call() => return (0, None),
             http_stream => http_stream.is_some(),
         };
+
         match (&self.cert_user, token) {
             (Some(cert_user), token) if is_gateway_call || token.is_none() => {
                 if !is_gateway_call && (method.is_public() || cx.now < cert_user.expires_at) {
@@ -281,6 +282,7 @@ pub fn put_reply(out: &mut Vec<u8>, method: Method, mut body: &[u8]) {
     let header = None;
     let mut take_names =
         || Vec::from_iter(std::iter::from_fn(|| take_string(&mut body).map(to_text)));
+
     match method {
         Method::UserList => put_fields(out, &AuthUserListResponse { header, users: take_names() }),
         Method::UserGet | Method::RoleList => {

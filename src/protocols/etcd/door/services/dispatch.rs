@@ -2,32 +2,37 @@
 
 use std::sync::Arc;
 
+use quorate_api::core;
+use quorate_api::door::{Consistency, Cx, WriteHeader};
+use quorate_api::level::STORAGE_LEVEL;
 use quorate_codecs::etcd::{
     CompactionRequest, HashKvRequest, LeaseGrantResponse, LeaseId, LeaseLeasesResponse,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, MemberListRequest, MemberListResponse,
 };
 use quorate_codecs::protobuf::{number_in, put_field, put_message, put_number, repeated_field};
-use quorate_tables::RealmId;
-use quorate_api::door::{Consistency, Cx, WriteHeader};
-use quorate_api::core;
-use quorate_api::level::STORAGE_LEVEL;
 use quorate_frames::reply::{Reply, Status};
+use quorate_kv::ops::{self, Op, PutRef, Query, RangeResult, Record, reply_flag};
 use quorate_kv::{Kv, ReadView, lease_requests};
-use quorate_kv::ops::{Op, PutRef, Query, RangeResult, Record, reply_flag, self};
+use quorate_tables::RealmId;
 
-use crate::exchange::ToMover;
-use crate::door::codec::{cluster, schema, write};
-use crate::door::codec::grpc::{RpcResult, TOO_LARGE, TOO_MANY_REQUESTS, code, decode, rpc_error, self};
+use crate::door::codec::grpc::{
+    self, RpcResult, TOO_LARGE, TOO_MANY_REQUESTS, code, decode, rpc_error,
+};
 use crate::door::codec::methods::Method;
-use crate::door::codec::range::{RangeOptions, self};
+use crate::door::codec::range::{self, RangeOptions};
 use crate::door::codec::records::Header;
-use crate::door::realm::{TOKEN_IGNORED, TOKEN_LEASE, kv_command, kv_write, malformed_reply, ok_reply, propose, read, request_full_view, request_view};
+use crate::door::codec::{cluster, schema, write};
+use crate::door::realm::{
+    TOKEN_IGNORED, TOKEN_LEASE, kv_command, kv_write, malformed_reply, ok_reply, propose, read,
+    request_full_view, request_view,
+};
 use crate::door::services::{auth, election, lock, members, status};
 use crate::door::state::call::{Phase, Request};
 use crate::door::state::edge::Etcd;
 use crate::door::state::history_scan::{HashPermit, HistoryScan};
 use crate::door::state::range_scan::{Pass, RangeScan};
 use crate::door::state::session::Session;
+use crate::exchange::ToMover;
 
 /// The maximum size of a request that changes keys, in bytes.
 const REQUEST_MAX: usize = 3 << 19;
@@ -47,36 +52,10 @@ impl Session {
         let token = u64::from(stream);
         let mut phase = Phase::Pending;
         validate(method, message)?;
+
         match method {
-            Method::Put => {
-                let put @ PutRef { key, value, lease, flags } = write::parse_put(message)?;
-                check_size(message)?;
-                let header = kv_write(cx.user);
-                match ops::PlainPut::new(put, cx.cluster_view().level) {
-                    Some(put) => door.relays.write(
-                        cx,
-                        &WriteHeader { kind: ops::PUT, ..header },
-                        token,
-                        |out| put.write(out),
-                    ),
-                    None => door.relays.write(cx, &header, token, |out| {
-                        ops::write_put(out, key, value, lease, flags)
-                    }),
-                }
-            }
-            Method::Range => {
-                let (key, end, mut options) = range::parse(message)?;
-                options.is_sampled = door.relays.should_sample();
-                let consistency = options.consistency();
-                let params = options.range_params();
-                cx.read(Kv::ID, consistency, token, |out| {
-                    ops::write_range(out, key, end, &params)
-                });
-                phase = Phase::Range(options);
-                if !end.is_empty() || options.is_sampled {
-                    self.store_request(stream, message);
-                }
-            }
+            Method::Put => submit_put(door, cx, token, message)?,
+            Method::Range => phase = self.start_range(door, cx, request)?,
             Method::RangeStream => {
                 let (key, end, options) = range::parse(message)?;
                 options.check_streamable()?;
@@ -84,24 +63,7 @@ impl Session {
                 self.store_request(stream, message);
             }
             Method::DeleteRange => propose(cx, token, Op::Delete(write::parse_delete(message)?))?,
-            Method::Txn => match write::parse_guarded(message) {
-                Some(guarded_put) => {
-                    check_size(message)?;
-                    let header = WriteHeader { kind: ops::UPDATE, ..kv_write(cx.user) };
-                    door.relays.write(cx, &header, token, |out| guarded_put.write(out));
-                    phase = Phase::GuardedPut;
-                }
-                None => {
-                    let mut step_count = 0;
-                    let txn = write::parse_txn(message, &mut step_count);
-                    cx.spend(step_count * quorate_base::work::COMMAND_COST);
-                    let payload = write::encode(Op::Txn(txn?))?;
-                    check_size(message)?;
-                    let header = kv_write(cx.user);
-                    door.relays.write(cx, &header, token, |out| out.extend_from_slice(&payload));
-                    self.store_request(stream, message);
-                }
-            },
+            Method::Txn => phase = self.submit_txn(door, cx, request)?,
             Method::Compact => {
                 let revision = decode::<CompactionRequest>(message)?.revision as i64;
                 propose(cx, token, Op::Compact { revision: revision.max(0) as u64 })?;
@@ -125,19 +87,7 @@ impl Session {
                 self.on_watch_message(door, cx, stream, message);
                 return Ok(());
             }
-            Method::MemberList => {
-                let is_linearizable = decode::<MemberListRequest>(message)?.linearizable;
-                let consistency =
-                    if is_linearizable { Consistency::Linearizable } else { Consistency::Local };
-                // Only authenticated users may list members. To check the user, query lease 0,
-                // which never exists.
-                read(
-                    cx,
-                    consistency,
-                    token,
-                    Query::Lease { lease: 0, keys: false, from: Vec::new() },
-                );
-            }
+            Method::MemberList => start_member_list(cx, token, message)?,
             _ if method.is_member_change() => {
                 members::validate(method, message)?;
                 // Only root may change the membership. To check the user, request a read view of
@@ -174,8 +124,57 @@ impl Session {
             }
             _ => self.execute_auth(door, cx, request)?,
         }
+
         self.set_phase(stream, phase);
         Ok(())
+    }
+
+    fn start_range(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        request: Request<'_>,
+    ) -> RpcResult<Phase> {
+        let Request { stream, message, .. } = request;
+        let (key, end, mut options) = range::parse(message)?;
+        options.is_sampled = door.relays.should_sample();
+        let consistency = options.consistency();
+        let params = options.range_params();
+        cx.read(Kv::ID, consistency, u64::from(stream), |out| {
+            ops::write_range(out, key, end, &params)
+        });
+
+        if !end.is_empty() || options.is_sampled {
+            self.store_request(stream, message);
+        }
+        Ok(Phase::Range(options))
+    }
+
+    fn submit_txn(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        request: Request<'_>,
+    ) -> RpcResult<Phase> {
+        let Request { stream, message, .. } = request;
+        let token = u64::from(stream);
+        if let Some(guarded_put) = write::parse_guarded(message) {
+            check_size(message)?;
+            let header = WriteHeader { kind: ops::UPDATE, ..kv_write(cx.user) };
+            door.relays.write(cx, &header, token, |out| guarded_put.write(out));
+            return Ok(Phase::GuardedPut);
+        }
+
+        let mut step_count = 0;
+        let txn = write::parse_txn(message, &mut step_count);
+        cx.spend(step_count * quorate_base::work::COMMAND_COST);
+        let payload = write::encode(Op::Txn(txn?))?;
+        check_size(message)?;
+
+        let header = kv_write(cx.user);
+        door.relays.write(cx, &header, token, |out| out.extend_from_slice(&payload));
+        self.store_request(stream, message);
+        Ok(Phase::Pending)
     }
 
     /// Handles the realm's reply to a write.
@@ -193,6 +192,7 @@ impl Session {
         if method == Method::Authenticate && !is_login {
             return self.on_stored_hash(door, cx, stream, reply.body);
         }
+
         let request = std::mem::take(&mut call.message);
         let phase = std::mem::replace(&mut call.phase, Phase::Pending);
         let is_guarded = matches!(phase, Phase::GuardedPut);
@@ -203,18 +203,9 @@ impl Session {
             cx.user = call.user;
             return self.on_lease_granted(door, cx, stream, *contender, &reply);
         }
-        if method == Method::Proclaim && reply.flags & reply_flag::SUCCEEDED == 0 {
-            return Err(rpc_error(code::UNKNOWN, "election: not leader"));
-        }
-        // etcd's `DeleteRange` and `Txn` responses cannot mark a result as truncated, so return an
-        // error.
-        if method == Method::DeleteRange && reply.flags & reply_flag::PARTIAL != 0
-            || method == Method::Txn && write::is_txn_partial(&request, &reply)
-        {
-            let text = "the request took effect, but its result is too large to return; read large \
-                ranges with Range";
-            return Err(rpc_error(code::RESOURCE_EXHAUSTED, text));
-        }
+
+        check_write_result(method, &request, &reply)?;
+
         let jwt = door.config.jwt.as_ref().filter(|_| method == Method::Authenticate);
         let signed_token = jwt.map(|jwt| auth::issue_jwt(cx, jwt, &request, &reply)).transpose()?;
         let header = Header::new(cx.cluster_view());
@@ -225,12 +216,7 @@ impl Session {
                 Method::DeleteRange => write::write_delete_response(out, &reply),
                 Method::Txn if is_guarded => write::write_guarded_response(out, &reply),
                 Method::Txn => write::write_txn_response(out, &request, &reply),
-                Method::Grant => {
-                    let (words, _) = reply.body.as_chunks::<8>();
-                    let mut words = words.iter().map(|word| u64::from_le_bytes(*word));
-                    put_number(out, LeaseGrantResponse::ID, words.next().unwrap_or(0));
-                    put_number(out, LeaseGrantResponse::TTL, words.next().unwrap_or(0));
-                }
+                Method::Grant => put_granted_lease(out, reply.body),
                 Method::Revoke
                 | Method::Compact
                 | Method::Unlock
@@ -256,6 +242,7 @@ impl Session {
         let Some(call) = self.call(stream) else { return Ok(()) };
         let method = call.method;
         cx.user = call.user; // The call may continue with another query.
+
         match std::mem::replace(&mut call.phase, Phase::Pending) {
             Phase::Range(options) => self.on_range(door, cx, stream, options, bytes),
             Phase::Contending(contender) => self.on_queue_page(door, cx, stream, contender, bytes),
@@ -373,9 +360,7 @@ impl Session {
         // All renewals are in the log. An empty command advances the realm's clock, so that the
         // query reports the current time.
         let write_sequence = cx.write(&kv_command(ops::RENEW), TOKEN_IGNORED | token, |_| {});
-        cx.read_after(Kv::ID, write_sequence, token, |out| {
-            out.extend_from_slice(&query.encode())
-        });
+        cx.read_after(Kv::ID, write_sequence, token, |out| out.extend_from_slice(&query.encode()));
     }
 
     /// Continues a call when the read view that it requested arrives.
@@ -393,6 +378,7 @@ impl Session {
             self.set_alarm(cx);
             return Ok(());
         }
+
         let method = call.method;
         let message = std::mem::take(&mut call.message);
         let scan_phase = match method {
@@ -423,18 +409,9 @@ impl Session {
                 self.respond(cx, stream, |_| {}); // etcd sends no header here.
                 return Ok(());
             }
-            _ => {
-                let (key, end, options) = range::parse(&message)?;
-                let pass = match method {
-                    Method::RangeStream => Pass::Stream,
-                    _ if self.is_http(stream) => Pass::Json,
-                    _ => Pass::Measure,
-                };
-                Phase::RangeScan(
-                    RangeScan::new(view.clone(), key, end, options, cx.now, pass)?.into(),
-                )
-            }
+            _ => self.begin_range_scan(cx, Request { stream, method, message: &message }, view)?,
         };
+
         if let Phase::HistoryScan(_) = scan_phase {
             // Use up the budget of this turn, because a snapshot starts by copying all leases and
             // users.
@@ -445,6 +422,22 @@ impl Session {
         Ok(())
     }
 
+    fn begin_range_scan(
+        &mut self,
+        cx: &Cx<'_>,
+        request: Request<'_>,
+        view: &Arc<ReadView>,
+    ) -> RpcResult<Phase> {
+        let (key, end, options) = range::parse(request.message)?;
+        let pass = match request.method {
+            Method::RangeStream => Pass::Stream,
+            _ if self.is_http(request.stream) => Pass::Json,
+            _ => Pass::Measure,
+        };
+        let scan = RangeScan::new(view.clone(), key, end, options, cx.now, pass)?;
+        Ok(Phase::RangeScan(scan.into()))
+    }
+
     /// Handles a reply with a lease's remaining time and one page of its keys.
     fn on_lease(&mut self, cx: &mut Cx<'_>, stream: u32, mut bytes: &[u8]) -> RpcResult {
         let Some(call) = self.call(stream) else { return Ok(()) };
@@ -452,6 +445,7 @@ impl Session {
         let reply = Reply::decode(&mut bytes).ok_or(malformed_reply())?;
         let header = Header::new(cx.cluster_view());
         let lease = number_in(&request, LeaseTimeToLiveRequest::ID);
+
         match reply.status {
             Status::Ok => {}
             Status::LeaseNotFound => {
@@ -466,6 +460,7 @@ impl Session {
             }
             status => return Err(status.into()),
         }
+
         let (fixed_fields, rest) = reply.body.split_first_chunk::<32>().ok_or(malformed_reply())?;
         let [_, granted_s, remaining_ms, packed_counts] =
             std::array::from_fn(|index| u64::from_le_bytes(fixed_fields.as_chunks().0[index]));
@@ -476,6 +471,7 @@ impl Session {
         // Collect the keys by appending them to the stored request, under an unused field number.
         Record::decode_all(records)
             .for_each(|record| put_field(&mut request, KEYS_FIELD, record.key));
+
         if reply.flags & reply_flag::PARTIAL != 0 {
             read(
                 cx,
@@ -486,6 +482,7 @@ impl Session {
             self.store_request(stream, &request);
             return Ok(());
         }
+
         self.respond(cx, stream, |out| {
             header.put(out, reply.revision);
             put_number(out, LeaseTimeToLiveResponse::ID, lease);
@@ -502,6 +499,7 @@ impl Session {
     fn on_leases(&mut self, cx: &mut Cx<'_>, stream: u32, bytes: &[u8]) -> RpcResult {
         let reply = ok_reply(bytes)?;
         let Some(call) = self.call(stream) else { return Ok(()) };
+
         let (words, _) = reply.body.as_chunks::<8>();
         let leases = words.get(1..).unwrap_or_default();
         for lease in leases {
@@ -509,6 +507,7 @@ impl Session {
                 put_number(out, LeaseId::ID, u64::from_le_bytes(*lease))
             });
         }
+
         if reply.flags & reply_flag::PARTIAL != 0
             && let Some(last_lease) = leases.last()
         {
@@ -520,6 +519,7 @@ impl Session {
             );
             return Ok(());
         }
+
         let header = Header::new(cx.cluster_view());
         let leases_bytes = std::mem::take(&mut call.message);
         self.respond(cx, stream, |out| {
@@ -528,6 +528,57 @@ impl Session {
         });
         Ok(())
     }
+}
+
+fn submit_put(door: &mut Etcd, cx: &mut Cx<'_>, token: u64, message: &[u8]) -> RpcResult {
+    let put @ PutRef { key, value, lease, flags } = write::parse_put(message)?;
+    check_size(message)?;
+
+    let header = kv_write(cx.user);
+    match ops::PlainPut::new(put, cx.cluster_view().level) {
+        Some(put) => {
+            door.relays
+                .write(cx, &WriteHeader { kind: ops::PUT, ..header }, token, |out| put.write(out))
+        }
+        None => door
+            .relays
+            .write(cx, &header, token, |out| ops::write_put(out, key, value, lease, flags)),
+    }
+    Ok(())
+}
+
+fn start_member_list(cx: &mut Cx<'_>, token: u64, message: &[u8]) -> RpcResult {
+    let is_linearizable = decode::<MemberListRequest>(message)?.linearizable;
+    let consistency = if is_linearizable { Consistency::Linearizable } else { Consistency::Local };
+    // Only authenticated users may list members. To check the user, query lease 0, which never
+    // exists.
+    read(cx, consistency, token, Query::Lease { lease: 0, keys: false, from: Vec::new() });
+    Ok(())
+}
+
+/// Fails if a write's reply must be reported as an error, although the realm has executed it.
+fn check_write_result(method: Method, request: &[u8], reply: &Reply<'_>) -> RpcResult {
+    if method == Method::Proclaim && reply.flags & reply_flag::SUCCEEDED == 0 {
+        return Err(rpc_error(code::UNKNOWN, "election: not leader"));
+    }
+
+    // etcd's `DeleteRange` and `Txn` responses cannot mark a result as truncated, so return an
+    // error.
+    if method == Method::DeleteRange && reply.flags & reply_flag::PARTIAL != 0
+        || method == Method::Txn && write::is_txn_partial(request, reply)
+    {
+        let text = "the request took effect, but its result is too large to return; read large \
+                ranges with Range";
+        return Err(rpc_error(code::RESOURCE_EXHAUSTED, text));
+    }
+    Ok(())
+}
+
+fn put_granted_lease(out: &mut Vec<u8>, body: &[u8]) {
+    let (words, _) = body.as_chunks::<8>();
+    let mut words = words.iter().map(|word| u64::from_le_bytes(*word));
+    put_number(out, LeaseGrantResponse::ID, words.next().unwrap_or(0));
+    put_number(out, LeaseGrantResponse::TTL, words.next().unwrap_or(0));
 }
 
 /// The field number under which `on_lease` collects a lease's keys in the stored request.

@@ -6,13 +6,13 @@
 //! calls running and bounds the buffered output. A JSON response needs no length, so the gateway
 //! scans the range only once.
 
+use quorate_api::door::{Cx, UNSENT_BYTES_MAX};
+use quorate_api::loss::Unreadable;
 use quorate_base::Nanos;
 use quorate_codecs::etcd::{RangeResponse, RangeStreamResponse};
 use quorate_codecs::json;
 use quorate_codecs::protobuf::put_message;
 use quorate_codecs::schema::HasSchema;
-use quorate_api::door::{Cx, UNSENT_BYTES_MAX};
-use quorate_api::loss::Unreadable;
 use quorate_kv::KvStatus;
 
 use crate::door::codec::grpc::{TIMED_OUT, code, rpc_error};
@@ -45,6 +45,7 @@ impl Session {
         let unsent_bytes = conn.server.stream_unsent_bytes(stream) + cx.out_len();
         let is_congested = conn.is_congested(cx);
         let Some(call) = conn.server.call_mut(stream) else { return };
+
         let mut scan = match std::mem::replace(&mut call.phase, Phase::Pending) {
             Phase::RangeScan(scan) => scan,
             Phase::HistoryScan(history_scan) => {
@@ -52,6 +53,7 @@ impl Session {
             }
             _ => return,
         };
+
         if cx.now.since(scan.started_at) > SCAN_TIMEOUT {
             return self.reject(cx, stream, &TIMED_OUT);
         }
@@ -64,6 +66,7 @@ impl Session {
             call.phase = Phase::RangeScan(scan);
             return self.park(cx, stream);
         }
+
         let is_finished = match scan.pass {
             _ if scan.is_sorting => {
                 scan.sort_part();
@@ -75,6 +78,7 @@ impl Session {
             Pass::Write => self.write_part(cx, stream, &mut scan),
             Pass::Stream => self.stream_part(cx, stream, &mut scan),
         };
+
         if let Some(error) = scan.view.as_ref().and_then(|view| view.error()) {
             return self.reject_unreadable(cx, stream, error);
         }
@@ -104,11 +108,13 @@ impl Session {
                 length += scratch.len();
                 scratch.len()
             });
+
         scan.encoded_len += length as u64;
         cx.spend(length);
         if !is_last {
             return false;
         }
+
         let mut head = Vec::new();
         let mut tail = Vec::new();
         Header::new(cx.cluster_view()).put(&mut head, scan.revision);
@@ -120,12 +126,14 @@ impl Session {
             self.reject(cx, stream, &rpc_error(code::RESOURCE_EXHAUSTED, text));
             return true;
         }
+
         self.conn().metrics.on_response(Method::Range);
         self.send_data(cx, stream, |out| {
             out.push(0);
             out.extend_from_slice(&(length as u32).to_be_bytes());
             out.extend_from_slice(&head);
         });
+
         scan.tail = tail;
         scan.pass = Pass::Write;
         scan.resume_key = None;
@@ -157,6 +165,7 @@ impl Session {
         if !has_records && !is_last {
             return false;
         }
+
         if is_first {
             Header::new(cx.cluster_view()).put(&mut part, scan.revision);
         }
@@ -167,6 +176,7 @@ impl Session {
             self.respond(cx, stream, |out| out.append(&mut part));
             return true;
         }
+
         let mut text = json::from_protobuf(RangeResponse::schema(), &part);
         cx.spend(text.len() * JSON_BYTE_COST);
         match (is_first, has_records) {
@@ -178,6 +188,7 @@ impl Session {
         if !is_last {
             text.truncate(text.len() - "]}".len());
         }
+
         match &self.conn().http1 {
             Some(http1) if http1.websocket.is_some() => quorate_codecs::websocket::put_fragment(
                 cx.out(),
@@ -187,6 +198,7 @@ impl Session {
             ),
             _ => self.send_http_chunk(cx, stream, text.as_bytes()),
         }
+
         if is_last {
             self.conn().record_call_end(Some(cx.now), stream, code::OK);
             self.finish_http(cx, stream);

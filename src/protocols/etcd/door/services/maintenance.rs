@@ -1,10 +1,10 @@
 //! The `Hash`, `HashKV` and `Snapshot` calls. A worker thread scans a read view in steps, at the
 //! client's pace.
 
+use quorate_api::door::{Cx, UNSENT_BYTES_MAX};
 use quorate_base::Nanos;
 use quorate_codecs::etcd::{HashKvResponse, SnapshotResponse};
 use quorate_codecs::protobuf::put_fields;
-use quorate_api::door::{Cx, UNSENT_BYTES_MAX};
 use quorate_kv::ReadView;
 
 use crate::bolt::Writer;
@@ -15,7 +15,9 @@ use crate::door::jobs::Caller;
 use crate::door::realm::request_full_view;
 use crate::door::state::call::Phase;
 use crate::door::state::edge::Etcd;
-use crate::door::state::history_scan::{HASH_POLL_INTERVAL, HashPermit, HistoryPass, HistoryScan, SnapshotExport, compact_revision};
+use crate::door::state::history_scan::{
+    HASH_POLL_INTERVAL, HashPermit, HistoryPass, HistoryScan, SnapshotExport, compact_revision,
+};
 use crate::door::state::session::Session;
 
 const HASH_RESTARTS_MAX: u8 = 3;
@@ -38,6 +40,7 @@ impl Session {
         if let Some(error) = scan.view.error() {
             return self.reject_unreadable(cx, stream, error);
         }
+
         let mut pass = scan.pass();
         match std::mem::take(&mut *pass) {
             HistoryPass::Hashed { hash, revision } => {
@@ -49,6 +52,7 @@ impl Session {
             _ if scan.is_revoked => return self.restart_hash(cx, stream),
             unfinished => *pass = unfinished,
         }
+
         if let HistoryPass::Write(export, writer) = &mut *pass {
             let ready_len = writer.output().len() / CHUNK_SIZE * CHUNK_SIZE;
             self.send_chunks(cx, stream, export, writer.output().drain(..ready_len).as_slice());
@@ -56,6 +60,7 @@ impl Session {
         let memory_bytes = pass.memory_bytes();
         drop(pass);
         scan.memory_bytes = memory_bytes;
+
         let caller = Caller { edge_index: door.edge_index, conn: cx.conn, stream };
         match &door.config.scan_queue {
             // A hash has no output yet, and must not keep its permit while the client is slow.
@@ -69,6 +74,7 @@ impl Session {
                 self.conn().ready_scans.push_back(stream);
             }
         }
+
         self.set_phase(stream, Phase::HistoryScan(scan));
     }
 

@@ -1,16 +1,16 @@
 //! Membership changes and leadership transfer.
 
+use quorate_api::Member;
+use quorate_api::core::Announcement;
+use quorate_api::door::{ClusterView, Cx};
 use quorate_base::{self as base, ChangeOutcome, MemberChange, Nanos, NodeId};
 use quorate_codecs::etcd::{
     EmptyResponse, MemberAddRequest, MemberAddResponse, MemberId, MemberListResponse,
     MemberUpdateRequest, MoveLeaderRequest,
 };
-use quorate_api::door::{ClusterView, Cx};
-use quorate_api::Member;
-use quorate_api::core::Announcement;
 
 use crate::door::codec::cluster;
-use crate::door::codec::grpc::{RpcResult, decode, self};
+use crate::door::codec::grpc::{self, RpcResult, decode};
 use crate::door::codec::methods::Method;
 use crate::door::codec::records::{Header, member_id};
 use crate::door::state::call::{PendingChange, Phase};
@@ -68,6 +68,7 @@ fn parse_change(
             is_voter: !is_learner,
         });
     }
+
     if method == Method::MoveLeader && cluster_view.leader != Some(cluster_view.node_id) {
         return Err(grpc::NOT_LEADER);
     }
@@ -76,6 +77,7 @@ fn parse_change(
         Method::MemberUpdate => decode::<MemberUpdateRequest>(message)?.id,
         _ => decode::<MemberId>(message)?.id,
     };
+
     let cluster = Header::new(cluster_view).cluster;
     let member = cluster_view.members.iter().find(|member| member_id(cluster, member.node.0) == id);
     let Some(&Member { node, .. }) = member else {
@@ -85,6 +87,7 @@ fn parse_change(
             grpc::MEMBER_NOT_FOUND
         });
     };
+
     Ok(match method {
         Method::MemberRemove => MemberChange::Remove { node },
         Method::MemberPromote => MemberChange::Promote { node },
@@ -185,6 +188,7 @@ impl Session {
         else {
             return Ok(());
         };
+
         match outcome {
             ChangeOutcome::Done => {}
             ChangeOutcome::Unknown
@@ -207,11 +211,13 @@ impl Session {
             }
             ChangeOutcome::CannotLead => return Err(grpc::BAD_TRANSFEREE),
         }
+
         let PendingChange { change, announcements } = *pending_change;
         let mut cluster_view = cx.cluster_view().clone();
         apply_change(&mut cluster_view.members, &change);
         let members = cluster::members(&cluster_view, door.config.peer_scheme(), &announcements);
         let header = Header::new(&cluster_view).to_message(0);
+
         match change {
             MemberChange::TransferLeadership { .. } => {
                 self.respond_with(cx, stream, &EmptyResponse { header })

@@ -5,17 +5,19 @@
 //! precheck, the user's later writes on the same connection skip it, until a call is denied or a
 //! user or role changes.
 
+use quorate_api::door::{Cx, WriteHeader};
 use quorate_base::Nanos;
 use quorate_codecs::etcd::{LeaseId, RequestOp};
 use quorate_codecs::protobuf::number_in;
-use quorate_api::door::{Cx, WriteHeader};
+use quorate_kv::ops::{self, Op};
 use quorate_kv::{KvStatus, PrecheckResult};
-use quorate_kv::ops::{Op, self};
 
 use crate::door::codec::grpc::{BAD_TOKEN, RpcResult};
 use crate::door::codec::methods::Method;
 use crate::door::codec::write;
-use crate::door::realm::{TOKEN_PRECHECK, TOKEN_RESOLVE, auth_command, kv_write, malformed_reply, ok_reply};
+use crate::door::realm::{
+    TOKEN_PRECHECK, TOKEN_RESOLVE, auth_command, kv_write, malformed_reply, ok_reply,
+};
 use crate::door::services::dispatch::{check_size, validate};
 use crate::door::services::{auth, election, lock, status};
 use crate::door::state::call::{Phase, Request};
@@ -89,6 +91,7 @@ impl Session {
             _ if method.sets_password() => true,
             _ => method.is_auth_method() && cx.cluster_view().is_auth_enabled(),
         };
+
         if !needs_precheck {
             return self.execute(door, cx, request);
         }
@@ -99,6 +102,7 @@ impl Session {
                 (message.len() / 5).min(ops::TXN_STEPS_MAX) * quorate_base::work::COMMAND_COST,
             );
         }
+
         let (kind, payload) = build_command(door, method, message)?;
         cx.precheck(
             &WriteHeader { kind, ..kv_write(cx.user) },
@@ -149,6 +153,7 @@ impl Session {
             }
             PrecheckResult::Permitted => {}
         }
+
         let can_skip = self.can_skip_precheck(cx);
         let Some(call) = self.call(stream) else { return Ok(()) };
         if let Phase::Authorizing { is_compressed } = call.phase {
@@ -161,6 +166,7 @@ impl Session {
             cx.alarm_when_admitted();
             return Ok(());
         }
+
         while let Some(lease) = call.unchecked_renewals.pop_front() {
             door.renewals.push(cx.conn, stream, lease, cx.user);
             if !can_skip && let Some(&next_lease) = call.unchecked_renewals.front() {

@@ -1,13 +1,13 @@
 //! Status, alarms, quota, downgrades, and gRPC's health service.
 
+use quorate_api::door::{Cx, WriteHeader};
 use quorate_codecs::etcd::{
     AlarmAction, AlarmMember, AlarmRequest, AlarmResponse, DowngradeAction, DowngradeInfo,
     DowngradeRequest, DowngradeResponse, HealthCheckRequest, HealthCheckResponse, HealthListEntry,
     HealthListResponse, ServingStatus, StatusResponse,
 };
 use quorate_codecs::protobuf::put_fields;
-use quorate_api::door::{Cx, WriteHeader};
-use quorate_kv::ops::{Alarm, MaintenanceOp, StoragePolicy, self};
+use quorate_kv::ops::{self, Alarm, MaintenanceOp, StoragePolicy};
 
 use crate::door::codec::grpc::{BAD_TARGET, BAD_TARGET_FORMAT, RpcResult, code, decode, rpc_error};
 use crate::door::codec::methods::Method;
@@ -89,11 +89,13 @@ impl Session {
             [Totals::DB_SIZE, Totals::QUOTA, Totals::DOWNGRADE_MINOR]
                 .map(|index| totals.word(index));
         let size = size.max(1); // etcdctl divides by the size.
+
         let is_learner = cluster_view
             .members
             .iter()
             .any(|member| member.node == cluster_view.node_id && !member.is_voter);
         let leader = cluster_view.leader.map_or(0, |leader| member_id(header.cluster, leader.0));
+
         let mut errors = Vec::from_iter((leader == 0).then(|| "etcdserver: no leader".to_owned()));
         for Alarm { kind, member } in totals.alarms() {
             let name = ALARMS
@@ -104,10 +106,12 @@ impl Session {
                 if member == 0 { String::new() } else { format!("memberID:{member} ") };
             errors.push(format!("{member_prefix}alarm:{name}"));
         }
+
         let downgrade_info = match downgrade_minor {
             0 => DowngradeInfo::default(),
             minor => DowngradeInfo { enabled: true, target_version: format!("3.{minor}.0") },
         };
+
         let response = StatusResponse {
             header: header.to_message(reply.revision),
             version: VERSION.into(),

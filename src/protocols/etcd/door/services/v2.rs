@@ -1,23 +1,23 @@
 //! etcd's v2 HTTP API: keys, members and statistics. Its keys live in a separate realm.
 
+use quorate_api::core;
+use quorate_api::door::{ClusterView, Consistency, Cx, UNSENT_BYTES_MAX, WriteHeader};
 use quorate_base::{ConnId, NodeId};
+use quorate_frames::reply::{Reply, Status};
 use quorate_tables::RealmId;
 use serde_json::{Value, json};
-use quorate_api::door::{UNSENT_BYTES_MAX, ClusterView, Consistency, Cx, WriteHeader};
-use quorate_api::core;
-use quorate_frames::reply::{Reply, Status};
 
-use crate::v2::ops::{Event, Query, QueryKind, flag, kind, reply_flag};
 use crate::door::codec::http1::ExtraHeader;
 use crate::door::codec::records::{Header, member_id};
-use crate::door::codec::v2_request::{KeyRequest, self};
-use crate::door::codec::v2_response::{V2Error, self};
+use crate::door::codec::v2_request::{self, KeyRequest};
+use crate::door::codec::v2_response::{self, V2Error};
 use crate::door::realm::{TOKEN_IGNORED, TOKEN_V2_API, kv_command};
 use crate::door::respond::{JSON, STREAMED_JSON, TEXT, cluster_header};
 use crate::door::state::edge::Etcd;
 use crate::door::state::http::V2Request;
 use crate::door::state::session::Session;
-use crate::v2::{V2, ActionCounts};
+use crate::v2::ops::{Event, Query, QueryKind, flag, kind, reply_flag};
+use crate::v2::{ActionCounts, V2};
 
 fn v2_write(kind: u8) -> WriteHeader {
     WriteHeader { realm: V2::ID, ..kv_command(kind) }
@@ -43,6 +43,7 @@ impl Session {
         let path = path.trim_end_matches('/');
         let key =
             path.strip_prefix("/v2/keys").filter(|key| key.is_empty() || key.starts_with('/'));
+
         let is_allowed = match path {
             _ if key.is_some() => matches!(&method[..], "GET" | "HEAD" | "PUT" | "POST" | "DELETE"),
             "/v2/machines" => matches!(&method[..], "GET" | "HEAD"),
@@ -51,15 +52,18 @@ impl Session {
         if !is_allowed {
             return self.respond_http(cx, stream, 405, TEXT, "Method Not Allowed\n");
         }
+
         let token = TOKEN_V2_API | u64::from(stream);
         let Some(key) = key else { return self.execute_v2_info(door, cx, stream, path) };
         if !cx.can_admit() {
             return self.abort_v2(cx, stream, "etcdserver: too many requests");
         }
+
         let request = match v2_request::parse(&method, key, query, body) {
             Ok(request) => request,
             Err(error) => return self.fail_v2(cx, stream, &error),
         };
+
         match (&request, request.query(0)) {
             (KeyRequest::Write { payload, .. }, _) => {
                 cx.write(&v2_write(kind::CHANGE), token, |out| out.extend_from_slice(payload));
@@ -67,11 +71,10 @@ impl Session {
             (KeyRequest::Get { is_quorum_read: true, .. }, Some(query)) => {
                 cx.read(V2::ID, Consistency::Linearizable, token, |out| query.encode(out));
             }
-            (_, Some(query)) => {
-                cx.read(V2::ID, Consistency::Local, token, |out| query.encode(out))
-            }
+            (_, Some(query)) => cx.read(V2::ID, Consistency::Local, token, |out| query.encode(out)),
             (_, None) => {}
         }
+
         if let Some(v2) = self.v2_request(stream) {
             v2.request = Some(request);
         }
@@ -83,6 +86,7 @@ impl Session {
         let local_id = cluster_view.node_id;
         let leader = cluster_view.leader;
         let token = TOKEN_V2_API | u64::from(stream);
+
         match path {
             "/v2/machines" | "/v2/members" | "/v2/members/leader" => {
                 self.v2_request(stream).into_iter().for_each(|v2| v2.target = path.into());
@@ -102,11 +106,12 @@ impl Session {
             }
             "/v2/stats/self" => {
                 let is_leader = leader == Some(local_id);
+                let leader_id = leader.map(|leader| member_id_text(cluster_view, leader));
                 let stats = json!({
                     "name": door.config.name.clone().unwrap_or_else(|| format!("node-{local_id}")),
                     "id": member_id_text(cluster_view, local_id),
                     "state": if is_leader { "StateLeader" } else { "StateFollower" },
-                    "leaderInfo": { "leader": leader.map(|leader| member_id_text(cluster_view, leader)).unwrap_or_default() },
+                    "leaderInfo": { "leader": leader_id.unwrap_or_default() },
                 });
                 self.respond_http(cx, stream, 200, JSON, &stats.to_string());
             }
@@ -137,6 +142,7 @@ impl Session {
         let Some(bytes) = bytes else {
             return self.abort_v2(cx, stream, "etcdserver: request timed out");
         };
+
         let reply = match Reply::decode(&mut &bytes[..]) {
             Some(reply) if reply.status == Status::Ok => reply,
             reply => {
@@ -144,6 +150,7 @@ impl Session {
                 return self.abort_v2(cx, stream, &reason);
             }
         };
+
         let Some(request) = request else {
             let target = std::mem::take(target);
             return self.send_v2_info(door, cx, stream, &target, &reply);
@@ -154,18 +161,16 @@ impl Session {
             let error = V2Error { code: u16::from_le_bytes(*code), cause, index: reply.revision };
             return self.fail_v2(cx, stream, &error);
         }
+
         let event = Event::decode(reply.body);
         match request {
             KeyRequest::Get { flags, .. } if reply.flags & reply_flag::NEEDS_CLOCK != 0 => {
                 *flags |= flag::AFTER_CLOCK;
                 let query = request.query(0).expect("a read has a query");
                 let write_sequence = cx.write(&v2_write(kind::CLOCK), TOKEN_IGNORED, |_| {});
-                cx.read_after(
-                    V2::ID,
-                    write_sequence,
-                    TOKEN_V2_API | u64::from(stream),
-                    |out| query.encode(out),
-                );
+                cx.read_after(V2::ID, write_sequence, TOKEN_V2_API | u64::from(stream), |out| {
+                    query.encode(out)
+                });
             }
             KeyRequest::Wait { .. } => self.on_event(door, cx, stream, &reply, event),
             request => {
@@ -243,6 +248,7 @@ impl Session {
         let cluster_view = cx.cluster_view();
         let members = v2_response::members(cluster_view, door.config.peer_scheme(), reply.body);
         let leader = cluster_view.leader.map(|leader| member_id_text(cluster_view, leader));
+
         match path {
             "/v2/machines" => {
                 let urls = members

@@ -1,17 +1,17 @@
 //! The Watch service. One stream carries many watches, each with an id that is unique on that
 //! stream.
 
+use quorate_api::door::{Consistency, Cx, UNSENT_BYTES_MAX};
 use quorate_base::Nanos;
 use quorate_codecs::etcd::{self, WatchCancelRequest, WatchCreateRequest, WatchResponse};
 use quorate_codecs::protobuf::{
     Value, fields, number_in, put_bytes, put_message, put_number, put_prefix, take_varint,
 };
-use quorate_kv::watch::{Events, HistoryPage, WatchRequest, WatchSet, Watcher};
-use quorate_api::door::{UNSENT_BYTES_MAX, Consistency, Cx};
-use quorate_kv::ops::{KEY_MAX, Record, self};
 use quorate_frames::reply::{Reply, Status};
+use quorate_kv::ops::{self, KEY_MAX, Record};
+use quorate_kv::watch::{Events, HistoryPage, WatchRequest, WatchSet, Watcher};
 
-use crate::door::codec::grpc::{RpcResult, code, rpc_error, self};
+use crate::door::codec::grpc::{self, RpcResult, code, rpc_error};
 use crate::door::codec::methods::Method;
 use crate::door::codec::records::{Header, put_event};
 use crate::door::realm::read;
@@ -69,6 +69,7 @@ impl Session {
                 (etcd::WatchRequest::CREATE..=etcd::WatchRequest::PROGRESS).contains(number)
             })
             .last();
+
         match variant {
             Some((etcd::WatchRequest::CREATE, create)) => {
                 self.create_watch(door, cx, stream, parse_create(create.bytes()))
@@ -107,6 +108,7 @@ impl Session {
         let CreateRequest { key, end, start_revision, prev_kv, mut watch } = create;
         let key = if key.is_empty() { &[0] } else { key };
         let watches = &mut self.conn().watches;
+
         let error = if start_revision < 0 {
             "etcdserver: mvcc: required revision has been compacted"
         } else if !end.is_empty() && end != [0] && key >= end {
@@ -124,6 +126,7 @@ impl Session {
                 DeferredResponse::Canceled { stream, id: -1, created: true, reason: error.into() },
             );
         }
+
         if watch.id == 0 {
             let Connection { server, watches, .. } = self.conn();
             let Some(call) = server.call_mut(stream) else { return };
@@ -133,11 +136,13 @@ impl Session {
             watch.id = call.next_watch_id;
             call.next_watch_id += 1;
         }
+
         let watches = &mut self.conn().watches;
         if watch.progress_notify && watches.next_progress_at == Nanos(0) {
             watches.next_progress_at = cx.now.plus(door.config.progress_interval);
             self.set_alarm(cx);
         }
+
         let revision = start_revision as u64;
         let request = WatchRequest {
             key,
@@ -257,6 +262,7 @@ impl Session {
         else {
             return;
         };
+
         if token & TOKEN_COMPACTED != 0 {
             let Some(watch) = self.drop_watch(token & !TOKEN_COMPACTED) else { return };
             let compact_revision =
@@ -266,42 +272,53 @@ impl Session {
                 put_number(out, WatchResponse::COMPACT_REVISION, compact_revision);
             });
         }
+
         if token & TOKEN_DEFERRED != 0 {
-            match self.conn().watches.deferred_responses.pop_front() {
-                Some(DeferredResponse::Canceled { stream, id, created, reason }) => {
-                    self.send_watch_response(cx, stream, revision, id, |out| {
-                        put_number(out, WatchResponse::CREATED, u64::from(created));
-                        put_number(out, WatchResponse::CANCELED, 1);
-                        put_bytes(out, WatchResponse::CANCEL_REASON, reason.as_bytes());
-                    });
-                }
-                Some(DeferredResponse::Progress { stream, last_number }) => {
-                    // The client takes the revision as the progress of every watch whose creation
-                    // has been confirmed, even after its progress request. So send the response
-                    // only if all those watches have caught up.
-                    let watches = &self.conn().watches;
-                    let is_covered = |watch_number: &u64| {
-                        *watch_number <= last_number || watches.by_number[watch_number].is_created
-                    };
-                    let watch_numbers: Vec<u64> =
-                        watches.watch_numbers(stream).filter(is_covered).collect();
-                    let is_live = |watch_number: &u64| {
-                        door.watches.is_live(&self.watch_set, *watch_number, revision)
-                    };
-                    if !watch_numbers.is_empty() && watch_numbers.iter().all(is_live) {
-                        self.send_watch_response(cx, stream, revision, -1, |_| {});
-                    }
-                }
-                None => {}
-            }
-            return;
+            return self.send_deferred_response(door, cx, revision);
         }
+
+        self.notify_idle_watches(door, cx, revision);
+    }
+
+    fn send_deferred_response(&mut self, door: &Etcd, cx: &mut Cx<'_>, revision: u64) {
+        match self.conn().watches.deferred_responses.pop_front() {
+            Some(DeferredResponse::Canceled { stream, id, created, reason }) => {
+                self.send_watch_response(cx, stream, revision, id, |out| {
+                    put_number(out, WatchResponse::CREATED, u64::from(created));
+                    put_number(out, WatchResponse::CANCELED, 1);
+                    put_bytes(out, WatchResponse::CANCEL_REASON, reason.as_bytes());
+                });
+            }
+            Some(DeferredResponse::Progress { stream, last_number }) => {
+                // The client takes the revision as the progress of every watch whose creation
+                // has been confirmed, even after its progress request. So send the response
+                // only if all those watches have caught up.
+                let watches = &self.conn().watches;
+                let is_covered = |watch_number: &u64| {
+                    *watch_number <= last_number || watches.by_number[watch_number].is_created
+                };
+                let watch_numbers: Vec<u64> =
+                    watches.watch_numbers(stream).filter(is_covered).collect();
+                let is_live = |watch_number: &u64| {
+                    door.watches.is_live(&self.watch_set, *watch_number, revision)
+                };
+                if !watch_numbers.is_empty() && watch_numbers.iter().all(is_live) {
+                    self.send_watch_response(cx, stream, revision, -1, |_| {});
+                }
+            }
+            None => {}
+        }
+    }
+
+    /// Reports progress to each watch that asks for it and has had no events since the last report.
+    fn notify_idle_watches(&mut self, door: &Etcd, cx: &mut Cx<'_>, revision: u64) {
         let mut idle_watches = Vec::new();
         for (watch_number, watch) in &mut self.conn().watches.by_number {
             if watch.progress_notify && std::mem::replace(&mut watch.is_idle, true) {
                 idle_watches.push((*watch_number, watch.stream, watch.id));
             }
         }
+
         for (watch_number, stream, id) in idle_watches {
             if door.watches.is_live(&self.watch_set, watch_number, revision) {
                 self.send_watch_response(cx, stream, revision, id, |_| {});
@@ -339,9 +356,11 @@ impl Session {
         let stream = watch.stream;
         let id = watch.id;
         let fragment = watch.fragment;
+
         if watch.is_internal {
             return self.on_internal_events(cx, stream, events);
         }
+
         let mut event_count = 0;
         let mut rest = events.inspect(|_| event_count += 1).peekable();
         while rest.peek().is_some() {
@@ -359,6 +378,7 @@ impl Session {
                 put_number(out, WatchResponse::FRAGMENT, u64::from(has_more));
             });
         }
+
         self.conn().metrics.events.add(event_count);
     }
 }
@@ -467,6 +487,7 @@ impl Watcher for Session {
         let Some(watch) = watches.by_number.get_mut(&watch_number) else { return };
         let mut events_buffer = std::mem::take(&mut watch.buffered_events);
         watches.buffered_bytes -= events_buffer.capacity();
+
         for group in page.iter() {
             let mut rest = group.bytes;
             while let Some((event, prev_kv)) = Record::decode_event(&mut rest) {
@@ -477,12 +498,14 @@ impl Watcher for Session {
                 }
             }
         }
+
         if page.sub_revision > 0 {
             watches.buffered_bytes += events_buffer.capacity();
             // Wait for the remaining events: a revision is never split.
             watch.buffered_events = events_buffer;
             return;
         }
+
         self.send_events(
             cx,
             watch_number,

@@ -4,14 +4,14 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use quorate_api::door::Cx;
 use quorate_base::Nanos;
 use quorate_codecs::etcd::{self, Lease, Role, User, UserAddOptions};
-use quorate_api::door::Cx;
 use quorate_kv::ops::{Permission, Record};
 use quorate_kv::{HistoryCursor, KeyChange, ReadView, UnorderedCursor};
 
+use crate::bolt::records::{self, Change, Pair, Revision, Stored};
 use crate::bolt::{HashKv, HashStep, LayoutPlanner, Writer};
-use crate::bolt::records::{Change, Pair, Revision, Stored, self};
 use crate::door::codec::cluster;
 use crate::door::codec::grpc::RpcResult;
 use crate::door::config::{Config, cluster_version};
@@ -275,6 +275,7 @@ impl SnapshotExport {
                 .to_entry()
         });
         let roles = auth.roles().map(|(name, permissions)| encode_role(name, permissions));
+
         let cluster_view = cx.cluster_view();
         // The snapshot has the current storage version unless a downgrade is enabled. Only in that
         // case can an older etcd open it.
@@ -289,11 +290,13 @@ impl SnapshotExport {
             storage_version: storage_version.clone(),
         };
         let versions = records::Cluster { version: storage_version.clone(), downgrade: None };
+
         let mut leases: Vec<Pair> =
             view.leases().map(|(id, ttl)| Lease { id, ttl, remaining_ttl: 0 }.to_entry()).collect();
         leases.sort();
         let mut members = cluster::members_bucket(cluster_view);
         members.sort();
+
         SnapshotExport {
             cursor: HistoryCursor::default(),
             leading_buckets: vec![

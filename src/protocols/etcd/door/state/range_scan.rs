@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use quorate_api::door::UNSENT_BYTES_MAX;
 use quorate_base::Nanos;
 use quorate_codecs::etcd::RangeResponse;
 use quorate_codecs::protobuf::put_number;
-use quorate_api::door::UNSENT_BYTES_MAX;
 use quorate_kv::ops::{RangeParams, Record, flag};
 use quorate_kv::{ReadView, continuation_key, remaining_range};
 
@@ -147,6 +147,7 @@ impl RangeScan {
         let is_count_only = self.options.count_only;
         let is_write_pass = self.pass == Pass::Write;
         let mut emitted_bytes = 0;
+
         // `overflow_key` is the key at which the output reached `bytes_max`. From `count_start_key`
         // on, records are counted but not emitted.
         let mut overflow_key = None;
@@ -156,6 +157,7 @@ impl RangeScan {
         let has_filters = self.params.has_filters();
         let range =
             remaining_range(&self.key, &self.end, is_descending, self.resume_key.as_deref());
+
         let mut next_key = view.scan(range, &self.params, &mut budget, |record, is_match| {
             let is_included = is_match && !is_count_only && self.returned_count < limit;
             if is_included && emitted_bytes >= bytes_max {
@@ -175,6 +177,7 @@ impl RangeScan {
             // The `Measure` pass has already counted the rest.
             !(is_write_pass && self.returned_count == limit)
         });
+
         if let Some(count_start_key) = count_start_key {
             let range =
                 remaining_range(&self.key, &self.end, is_descending, Some(&count_start_key));
@@ -182,6 +185,7 @@ impl RangeScan {
             self.count += count;
             next_key = resume_key;
         }
+
         self.resume_key = overflow_key.or(next_key);
         self.resume_key.is_none()
     }

@@ -1,7 +1,7 @@
 //! Memory accounting for a connection.
 
-use quorate_codecs::server::MemoryUsage;
 use quorate_api::door::{RevokedViews, Usage};
+use quorate_codecs::server::MemoryUsage;
 
 use crate::door::codec::http1::Http1;
 use crate::door::state::call::{Call, Phase};
@@ -69,6 +69,7 @@ fn call_memory(call: &Call) -> MemoryUsage {
         + call.token.as_ref().map_or(0, Vec::capacity)
         + call.unchecked_renewals.capacity() * size_of::<u64>()
         + call.pending_renewals as usize * 2 * size_of::<Renewal>();
+
     match &call.phase {
         Phase::RangeScan(scan) => MemoryUsage { input, output: scan.memory_bytes() },
         Phase::HistoryScan(scan) => MemoryUsage { input, output: SCAN_BYTES + scan.memory_bytes },

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use quorate_base::ports::Datagrams;
-use quorate_doors::consul;
 use quorate_consul::realm::Catalog;
+use quorate_doors::consul;
 
 use super::*;
 use crate::consul::{SECOND, call as http, setup, world};
@@ -66,13 +66,17 @@ fn world_with_instances() -> World {
         (
             "b",
             "10.0.0.2",
-            r#"{"Service":"web","Address":"10.1.1.2","Port":81,"Weights":{"Passing":5,"Warning":2}}"#,
+            concat!(
+                r#"{"Service":"web","Address":"10.1.1.2","Port":81,"Weights":{"Passing":5,"#,
+                r#""Warning":2}}"#,
+            ),
         ),
         ("c", "10.0.0.3", r#"{"Service":"web","Port":82}"#),
     ] {
         let status = if node == "c" { "critical" } else { "warning" };
         let body = format!(
-            r#"{{"Node":"{node}","Address":"{address}","Service":{service},"Check":{{"CheckID":"k","ServiceID":"web","Status":"{status}"}}}}"#
+            r#"{{"Node":"{node}","Address":"{address}","Service":{service},
+            "Check":{{"CheckID":"k","ServiceID":"web","Status":"{status}"}}}}"#
         );
         assert_eq!(http(&mut world, conn, "PUT /v1/catalog/register", &body).1, "true");
     }
@@ -136,8 +140,14 @@ fn prepared_queries_are_executed_by_name() {
         assert_eq!(http(&mut world, conn, "PUT /v1/coordinate/update", &body).0, 200);
     }
     for body in [
-        r#"{"Name":"all","Service":{"Service":"web","Near":"here","IgnoreCheckIDs":["k"]},"DNS":{"TTL":"7s"}}"#,
-        r#"{"Name":"eu","Template":{"Type":"name_prefix_match"},"Service":{"Service":"${name.suffix}","Tags":["eu"]}}"#,
+        concat!(
+            r#"{"Name":"all","Service":{"Service":"web","Near":"here","IgnoreCheckIDs":["k"]},"#,
+            r#""DNS":{"TTL":"7s"}}"#,
+        ),
+        concat!(
+            r#"{"Name":"eu","Template":{"Type":"name_prefix_match"},"#,
+            r#""Service":{"Service":"${name.suffix}","Tags":["eu"]}}"#,
+        ),
     ] {
         assert_eq!(http(&mut world, conn, "POST /v1/query", body).0, 200);
     }
