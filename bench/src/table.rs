@@ -125,7 +125,7 @@ fn bench_puts(
     keys: impl Iterator<Item = u64>,
     wants_reply: bool,
 ) {
-    let envelope = Envelope { realm: 1, kind: ops::WRITE, ..Envelope::default() };
+    let envelope = Envelope { realm: Kv::ID, kind: ops::WRITE, ..Envelope::default() };
     let ctx = ApplyContext { ticks: Nanos(1), ..ApplyContext::default() };
     let mut effects = Effects::new(wants_reply);
     let mut total_ns = 0;
@@ -174,7 +174,7 @@ fn bench_kv(args: &Args) {
         }
     });
     let revision = kv.revision();
-    let envelope = Envelope { realm: 1, kind: ops::WRITE, ..Envelope::default() };
+    let envelope = Envelope { realm: Kv::ID, kind: ops::WRITE, ..Envelope::default() };
     let compact_payload = Op::Compact { revision }.encode();
     let mut effects = Effects::default();
     let apply = |kv: &mut Kv, kind, payload: &[u8], effects: &mut Effects| {

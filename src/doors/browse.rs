@@ -51,9 +51,9 @@ pub struct Browser {
 /// copy each table leaf that they change.
 #[derive(Clone)]
 pub struct StateView {
-    tree: Arc<realms::tree::ReadView>,
+    tree: Arc<quorate_zookeeper::realm::ReadView>,
     keys: Arc<kv::ReadView>,
-    catalog: Arc<realms::catalog::State>,
+    catalog: Arc<quorate_consul::realm::State>,
     /// The result of a scan of the ephemeral znodes. Only the pages in `EPHEMERAL_PAGES` request a
     /// scan.
     ephemerals: Option<Arc<EphemeralScan>>,

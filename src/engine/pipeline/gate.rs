@@ -14,7 +14,6 @@ use std::sync::{Arc, Mutex, Weak};
 
 use quorate_base::{Index, Nanos};
 use quorate_api::{CurrentViews, Machine};
-use quorate_doors::kv::Kv;
 
 /// After an edge has asked for views, it gets them for this long.
 pub const SUBSCRIPTION_TIME: Nanos = Nanos(20_000_000);
@@ -97,6 +96,7 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
     use std::sync::mpsc::{self, TryRecvError};
 
+    use quorate_doors::kv::Kv;
     use quorate_doors::kv::ops::{RangeParams, RangeResult, self};
     use quorate_doors::frames::reply::Reply;
     use quorate_api::{ApplyContext, Effects, QueryBudget};

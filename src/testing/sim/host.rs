@@ -578,7 +578,7 @@ fn build_edge(
     let consul = (swarm.has_consul_clients || swarm.has_lock_recipes).then(|| {
         consul::Consul::new(origin.edge_id() - swarm.edge_count, Arc::new(consul_config()))
     });
-    let consul_dns = swarm.has_dns.then(|| consul::dns::Dns::new(Arc::default(), origin.0, || 0));
+    let consul_dns = swarm.has_dns.then(|| quorate_consul::dns::Dns::new(Arc::default(), origin.0, || 0));
 
     let doors =
         Doors { native, zk: Some(zk), etcd: Some(etcd), consul, consul_dns, ..Doors::default() };
@@ -592,7 +592,7 @@ pub fn with_event<R>(event: OwnedNetEvent, handler: impl FnOnce(NetEvent<'_>) ->
             let client = node_at(from).unwrap_or_default();
             let listener = match as_caller(client) {
                 _ if as_session_client(client).is_some() => zk::PLAIN_LISTENER,
-                Some(DNS_CLIENT) => consul::dns::LISTENER,
+                Some(DNS_CLIENT) => quorate_consul::dns::LISTENER,
                 Some(FIRST_CONSUL_CLIENT..) => consul::LISTENER,
                 Some(FIRST_ETCD_CLIENT..) => etcd::CLIENT_LISTENER,
                 Some(FIRST_ZK_CLIENT..) => zk::PLAIN_LISTENER,

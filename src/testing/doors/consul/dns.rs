@@ -9,8 +9,8 @@ use domain::base::{Message, MessageBuilder, Name};
 use domain::rdata::AllRecordData;
 pub use door::door;
 use quorate_base::ports::Listener;
-use quorate_doors::consul::dns::answer::build_response;
-use quorate_doors::consul::dns::*;
+use quorate_consul::dns::answer::build_response;
+use quorate_consul::dns::*;
 
 fn question(name: &str, rtype: Rtype, size: Option<u16>) -> Question {
     let mut builder = MessageBuilder::new_vec().question();

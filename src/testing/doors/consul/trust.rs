@@ -5,11 +5,12 @@ use quorate_doors::consul::datacenters::Datacenters;
 use quorate_doors::consul::local::{Change, Registry};
 use quorate_doors::consul::permissions::AclMode;
 use quorate_doors::consul::secrets::Secrets;
-use quorate_doors::consul::{Config, dns};
 use quorate_doors::probe::{Event, Step};
 use serde_json::json;
 use quorate_consul::realm::permissions::{ANONYMOUS, Caller};
 use quorate_consul::realm::{Catalog, QUERY_STATE};
+use quorate_doors::consul::Config;
+use quorate_consul::dns;
 
 use super::probes::wait_for_probes;
 use super::{PROBES, config, connect, parse, receive, setup, setup_with};

@@ -6,6 +6,7 @@ use quorate_doors::native::wire::{self, ErrorCode, RequestKind, ResponseKind};
 use quorate_pipeline::message::EdgeOut;
 use quorate_kv::ops::{Grant, Op, Query};
 use quorate_frames::reply::{Reply, Status};
+use quorate_kv::Kv;
 
 use crate::world::World;
 
@@ -48,7 +49,7 @@ fn response_code(world: &mut World, conn: ConnId) -> u16 {
 fn has_lease(world: &World) -> bool {
     let mut reply = Vec::new();
     world.machine().read(
-        1,
+        Kv::ID,
         &Query::Lease { lease: LEASE, keys: false, from: Vec::new() }.encode(),
         &mut reply,
     );

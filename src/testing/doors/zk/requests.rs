@@ -9,6 +9,7 @@ use quorate_tables::Envelope;
 use quorate_api::level::OLDEST_LEVEL;
 use quorate_zookeeper::realm::jute::{Reader, Stat};
 use quorate_zookeeper::realm::ops::{code, kind, op};
+use quorate_zookeeper::realm::Tree;
 
 use super::malformed::call_in_new_session;
 use super::records::*;
@@ -282,7 +283,7 @@ fn resuming_a_session_with_its_password_closes_the_old_connection() {
     payload.extend_from_slice(&5000i32.to_be_bytes());
     let origin = Origin::new(NodeId(2), 0, BootCount(1));
     let envelope = Envelope {
-        realm: 2,
+        realm: Tree::ID,
         kind: kind::ATTACH_SESSION,
         origin,
         sequence: 1,
@@ -355,7 +356,7 @@ fn a_connection_is_listed_with_its_statistics() {
 /// idle timeout has no effect.
 fn expire_session(world: &mut World, session: u64) {
     let edge_time = std::mem::replace(&mut world.now, Nanos::from_millis(20_000));
-    let envelope = Envelope { realm: 2, kind: kind::EXPIRE_SESSION, ..Envelope::default() };
+    let envelope = Envelope { realm: Tree::ID, kind: kind::EXPIRE_SESSION, ..Envelope::default() };
     world.apply_command(envelope, &session.to_be_bytes());
     world.now = edge_time;
 }

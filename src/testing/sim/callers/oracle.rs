@@ -173,7 +173,7 @@ impl ModelOracle {
         let id = payload.try_into().map_or(0, u64::from_le_bytes);
         match command.envelope.kind {
             core::OPEN_SESSION => {
-                let Some(open) = core::OpenSession::decode(payload) else { return Ok(()) };
+                let Some(open) = quorate_frames::OpenSession::decode(payload) else { return Ok(()) };
                 self.session_count += 1;
                 let ttl = Nanos::from_millis(
                     open.ttl_ms.clamp(core::TTL_MS_MIN, core::TTL_MS_MAX).into(),

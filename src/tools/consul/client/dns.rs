@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use quorate_doors::consul::dns::answer::build_response;
-use quorate_doors::consul::dns::question::HEADER_LEN;
-use quorate_doors::consul::dns::{Config, InvalidQuery, Lookup, LookupResult, Question};
+use quorate_consul::dns::answer::build_response;
+use quorate_consul::dns::question::HEADER_LEN;
+use quorate_consul::dns::{Config, InvalidQuery, Lookup, LookupResult, Question};
 
 use super::connections::Connection;
 use super::{Agent, spawn_limited};

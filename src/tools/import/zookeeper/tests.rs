@@ -4,7 +4,6 @@
 
 use std::path::{Path, PathBuf};
 
-use quorate_api::Realm;
 use quorate_zookeeper::realm::Tree;
 use quorate_zookeeper::realm::acl::{AuthIdSet, Scheme};
 use quorate_zookeeper::realm::jute::{Reader, Stat, Write, strings};

@@ -1,6 +1,6 @@
 //! Tests with malformed and abusive DNS messages.
 
-use quorate_doors::consul::dns::question::HEADER_LEN;
+use quorate_consul::dns::question::HEADER_LEN;
 
 use super::*;
 
