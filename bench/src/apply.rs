@@ -3,14 +3,14 @@
 //! snapshots.
 
 use anyhow::{Context, Result};
+use quorate_api::{ApplyContext, ApplyResult, Effects, Machine, StateSize};
 use quorate_base::{Index, Nanos, Origin, Rng};
+use quorate_kv::ops::{Op, Put, Write};
+use quorate_kv::{self as kv, Kv};
 use quorate_pipeline::apply::COMMANDS_PER_TURN;
 use quorate_runtime as runtime;
 use quorate_tables::snapshot::{EncodeStep, SnapshotEncoder};
-use quorate_kv::ops::{Op, Put, Write};
 use quorate_tables::{Command, Envelope};
-use quorate_kv::{Kv, self as kv};
-use quorate_api::{StateSize, ApplyResult, Machine, ApplyContext, Effects};
 
 use crate::cpu_time;
 

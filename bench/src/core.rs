@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use quorate_api::register::{self, Registers};
 use quorate_base::ports::{DiskEvent, Listener, NetEvent, Turn};
 use quorate_base::{
     BootCount, ClusterId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Role,
@@ -19,9 +20,8 @@ use quorate_pipeline::node::{CoreStages, Tuning};
 use quorate_pipeline::stage_group::{Ports, StageGroup};
 use quorate_runtime::config::Runtime;
 use quorate_runtime::{self as runtime, DataDir, FileDisk, LoopSetup, LoopWaker};
-use quorate_wal::{ExpectedOwner, Params, format, open};
 use quorate_tables::Envelope;
-use quorate_api::register::{Registers, self};
+use quorate_wal::{ExpectedOwner, Params, format, open};
 
 use crate::cpu_time;
 
@@ -164,9 +164,15 @@ pub fn run(args: Args) -> Result<()> {
             let origin = Origin::new(id, 0, wal.hard_state.boot);
             let mut tuning = Tuning { seed: u64::from(id.0), ..Tuning::default() };
             tuning.order.in_flight_max = in_flight;
-            let (core, mut edge_channels, _admin) =
-                CoreStages::new(runtime::now(), wal, &mut disk, &tuning, &quorate_doors::realms(), 1)
-                    .expect("the stages start");
+            let (core, mut edge_channels, _admin) = CoreStages::new(
+                runtime::now(),
+                wal,
+                &mut disk,
+                &tuning,
+                &quorate_doors::realms(),
+                1,
+            )
+            .expect("the stages start");
             let waker = LoopWaker::new().expect("an eventfd");
             let setup = LoopSetup {
                 listeners: vec![(Listener::PEERS, listener)],

@@ -4,12 +4,12 @@ use std::hint::black_box;
 use std::time::Instant;
 
 use anyhow::{Context, Result};
+use quorate_api::{ApplyContext, Effects, Progress, Realm};
 use quorate_base::{Index, Nanos, Rng};
+use quorate_kv::Kv;
+use quorate_kv::ops::{self, Op, Put, Query, Range};
 use quorate_tables::snapshot::{EncodeStep, LoadedPart, Loader, SnapshotEncoder};
 use quorate_tables::{Command, Envelope, History, Table};
-use quorate_kv::Kv;
-use quorate_kv::ops::{Op, Put, Query, Range, self};
-use quorate_api::{ApplyContext, Effects, Progress, Realm};
 
 #[derive(clap::Args)]
 pub struct Args {

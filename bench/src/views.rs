@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use crossbeam::queue::ArrayQueue;
+use quorate_api::Realm;
 use quorate_base::Rng;
+use quorate_kv::Kv;
 use quorate_runtime as runtime;
 use quorate_tables::Table;
-use quorate_api::Realm;
-use quorate_kv::Kv;
 
 use crate::apply::{self, ApplyHarness};
 use crate::cpu_time;

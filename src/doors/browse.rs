@@ -22,12 +22,12 @@ use std::sync::{Arc, Mutex};
 
 use ephemerals::{EphemeralScan, EphemeralScanner};
 use quorate_codecs::http1::percent_decode;
+use quorate_consul::realm::{Catalog, QUERY_STATE};
+use quorate_kv::{self as kv, Kv};
+use quorate_zookeeper::realm::Tree;
 use serde_json::{Value, json};
 pub use sessions::SessionRef;
 pub use top::TopN;
-use quorate_kv::{Kv, self as kv};
-use quorate_zookeeper::realm::Tree;
-use quorate_consul::realm::{QUERY_STATE, Catalog};
 
 use super::NodeState;
 
@@ -88,7 +88,8 @@ impl Browser {
             let catalog = machine.realm::<Catalog>().view(&[QUERY_STATE]);
             let tree = Arc::new(machine.realm::<Tree>().admin_view());
             let ephemerals = self.scanner.take();
-            let view = StateView { tree, keys: machine.realm::<Kv>().read_view(), catalog, ephemerals };
+            let view =
+                StateView { tree, keys: machine.realm::<Kv>().read_view(), catalog, ephemerals };
             *latest_view = (last_request_id, Some(view));
         }
     }

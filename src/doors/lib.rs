@@ -2,8 +2,8 @@
 //! none of them directly.
 //!
 //! Start with [`Doors`], the doors of one edge, and [`Servers`], their node-wide parts.
-//! [`realms()`] lists the realms behind them. The crate re-exports the interface that doors implement
-//! (`quorate_api::door`), and each door's own module.
+//! [`realms()`] lists the realms behind them. The crate re-exports the interface that doors
+//! implement (`quorate_api::door`), and each door's own module.
 
 #[macro_use]
 mod dispatch;
@@ -20,16 +20,16 @@ pub use all::{
     AllSessions, AnySession, Args, Configs, Doors, DowncastSession, NAMES, Servers, door_index,
     listener, listeners,
 };
+pub use browse::{SessionRef, StateView, TopN};
+pub use quorate_api::door::*;
+pub use quorate_consul::{dns as consul_dns, door as consul};
+pub use quorate_etcd::door as etcd;
 pub use quorate_frames as frames;
 pub use quorate_kv as kv;
-pub use quorate_zookeeper::realm as tree;
-pub use realms::{RealmSettings, realms};
-pub use browse::{SessionRef, StateView, TopN};
-pub use quorate_consul::{door as consul, dns as consul_dns};
-pub use quorate_api::door::*;
-pub use quorate_etcd::door as etcd;
 pub use quorate_native::door as native;
 pub use quorate_zookeeper::door as zk;
+pub use quorate_zookeeper::realm as tree;
+pub use realms::{RealmSettings, realms};
 
 // ZooKeeper's protocol has no error for an oversized request, so each frame that its door accepts
 // must fit into a command.

@@ -9,7 +9,7 @@ use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Origin};
 use quorate_frames::reply::{Reply, Status};
 use quorate_kv::Kv;
-use quorate_kv::ops::{Op, Put, Query, Range, RangeResult, self};
+use quorate_kv::ops::{self, Op, Put, Query, Range, RangeResult};
 
 use super::{
     Consistency, Consumed, Cx, Door, HasDoorId, Host, ListenAddresses, ListenerSpec, NodeSettings,
@@ -192,9 +192,9 @@ impl super::Server for Server {
 
 #[cfg(test)]
 mod tests {
+    use quorate_api::{ApplyContext, Effects, Machine};
     use quorate_base::{BootCount, Index, Nanos, NodeId};
     use quorate_tables::Command;
-    use quorate_api::{ApplyContext, Effects, Machine};
 
     use super::*;
     use crate::{Doors, Link, PendingRequests};

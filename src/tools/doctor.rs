@@ -15,12 +15,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 pub use ports::{has_socket, listening_sockets};
+use quorate_observe::date;
 use quorate_runtime::admin::json;
 use quorate_runtime::config::Config;
 use quorate_runtime::{self as runtime, DataDir, DirError, admin};
 use quorate_tls as tls;
 use serde_json::{Value, json};
-use quorate_observe::date;
 
 use crate::tools::config_file::ConfigArgs;
 use crate::tools::http::{self, AdminEndpoint};

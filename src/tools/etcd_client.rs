@@ -11,8 +11,8 @@ use quorate_base::host_of;
 use quorate_codecs::client::{GrpcClient, GrpcEvent};
 use quorate_codecs::etcd::{AuthenticateRequest, EmptyRequest, Rpc, SnapshotResponse, rpc};
 use quorate_codecs::protobuf::Message;
-use quorate_tls::{self as tls, Socket};
 use quorate_etcd::mover::snapshot::ChecksumVerifier;
+use quorate_tls::{self as tls, Socket};
 
 /// The timeout for connecting and for each read.
 const IO_TIMEOUT: Duration = Duration::from_secs(30);

@@ -5,9 +5,9 @@ mod etcd;
 mod zookeeper;
 
 use anyhow::Result;
+use quorate_api::Machine;
 use quorate_base::Index;
 use quorate_runtime::config::Config;
-use quorate_api::Machine;
 
 use crate::tools::config_file;
 use crate::tools::snapshot_chunks::SnapshotChunks;

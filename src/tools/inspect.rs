@@ -51,7 +51,9 @@ fn describe_checkpoint(
         return true;
     };
     let load_result =
-        quorate_checkpoint::load( &quorate_doors::realms(),base, &root, |file, offset, buf| disk.read(file, offset, buf));
+        quorate_checkpoint::load(&quorate_doors::realms(), base, &root, |file, offset, buf| {
+            disk.read(file, offset, buf)
+        });
     let verdict = load_result
         .as_ref()
         .map_or_else(|error| format!("it cannot be loaded: {error}"), |_| "intact".into());

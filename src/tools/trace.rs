@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use quorate_observe::date;
 use quorate_runtime::admin::json;
 use serde_json::Value;
-use quorate_observe::date;
 
 use crate::tools::http;
 use crate::tools::nodes::{AdminTargets, unreachable_error};

@@ -20,12 +20,12 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use payloads::{SECRET, USER_ADD, multi};
+use quorate_zookeeper::realm::acl::OPEN;
+use quorate_zookeeper::realm::ops::op;
 use serde_json::{Value, json};
 use testkit::etcd::{EtcdClient, PUT, RANGE, Status, encode_pair};
 use testkit::zk::{ZkClient, record};
 use testkit::{Cluster, Node, env_or, http, quorate, wait_for};
-use quorate_zookeeper::realm::acl::OPEN;
-use quorate_zookeeper::realm::ops::op;
 
 const PEAK_MAX_KIB: u64 = 320 << 10;
 const VALUE_BYTES: usize = 500_000;

@@ -5,14 +5,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, Error, Pipe};
+use quorate_frames::reply::Status;
+use quorate_zookeeper::realm::ops::{code, op};
 use testkit::node::await_agreement;
 use testkit::slow_disk::SlowDisk;
 use testkit::small_disk::SmallDisk;
 use testkit::writers::{WriterPool, audit};
 use testkit::zk::{self, ZkClient};
 use testkit::{Cluster, Node, env_or, put_op, wait_for};
-use quorate_frames::reply::Status;
-use quorate_zookeeper::realm::ops::{code, op};
 
 use crate::checkpoints::checkpoint_counter;
 

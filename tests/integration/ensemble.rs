@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use quorate_zookeeper::realm::jute::Write as _;
+use quorate_zookeeper::realm::ops::op;
 use testkit::zk::{ZkClient, data_of};
 use testkit::{
     Process, assert_contains, free_port, quorate, run_ok, temp_dir, wait_for, wait_for_ok,
 };
-use quorate_zookeeper::realm::jute::Write as _;
-use quorate_zookeeper::realm::ops::op;
 
 /// The digest of `super:test`, as in ZooKeeper's own manual.
 const SUPER_DIGEST: &str = "super:D/InIHSb7yEEbrWz8b9l71RjZJU=";

@@ -5,13 +5,13 @@ use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use quorate_client::{Error, Status};
+use quorate_kv::ops::{Grant, Op, Put, flag};
+use quorate_zookeeper::realm::ops::op;
 use rustix::process::Resource;
 use serde_json::{Value, json};
 use testkit::http::Response;
 use testkit::zk::{self, ZkClient};
 use testkit::{Server, TempDir, quorate, temp_dir, wait_for, wait_for_ok};
-use quorate_kv::ops::{Grant, Op, Put, flag};
-use quorate_zookeeper::realm::ops::op;
 
 use crate::attacks::payloads::{SECRET, multi};
 use crate::startup::with_limit;

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use quorate_client::{Error, Status};
+use quorate_kv::ops::{Delete, Grant, Op, Put, Range};
 use testkit::etcd::{EtcdClient, RANGE, encode_pair};
 use testkit::zk::{self, ZkClient};
 use testkit::{
     Cluster, Node, Server, TempDir, assert_contains, path_str, quorate, run, run_ok, temp_dir,
     wait_for, wait_until,
 };
-use quorate_kv::ops::{Delete, Grant, Op, Put, Range};
 
 use crate::checkpoints::checkpoint_counter;
 use crate::storage::{call_consul, damage_values, recycle_log, value, write_values};

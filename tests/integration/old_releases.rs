@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use quorate_api::level::FEATURE_LEVEL;
 use quorate_client::{Client, Grant, Put, Range, Session};
 use testkit::zk::ZkClient;
 use testkit::{Server, TempDir, path_str, put_op, quorate, run_ok, temp_dir, wait_for};
-use quorate_api::level::FEATURE_LEVEL;
 
 /// The number of keys in an archived directory. `write_archived_data` writes each key twice, with a
 /// snapshot between the two rounds.

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 
 use quorate_client::{Client, Pipe};
 use quorate_doors::native::wire::{self, Hello, RequestKind};
-use testkit::zk::{self, ZkClient};
-use testkit::{Cluster, Node, TIMEOUT, put_op, quorate};
 use quorate_kv::ops::HistoryQuery;
 use quorate_zookeeper::realm::acl::OPEN;
 use quorate_zookeeper::realm::ops::op;
+use testkit::zk::{self, ZkClient};
+use testkit::{Cluster, Node, TIMEOUT, put_op, quorate};
 
 /// How much a node's memory may grow while the stalled watchers are connected.
 const GROWTH_MAX_MIB: u64 = 256;

@@ -6,9 +6,9 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::time::Duration;
 
 use quorate_client::Client;
+use quorate_kv::ops::{Delete, Range};
 use testkit::etcd::{EtcdClient, RANGE, encode_pair};
 use testkit::{Cluster, Node, Server, poll_until, put_op, quorate, temp_dir, wait_until};
-use quorate_kv::ops::{Delete, Range};
 
 use crate::checkpoints::{checkpoint_counter, make_checkpoint};
 

@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 
 use quorate_base::Rng;
 use quorate_client::Client;
+use quorate_kv::ops::{Delete, Grant, HistoryQuery, Put, Range};
 use serde_json::json;
 use testkit::{
     Cluster, Node, Server, env_or, poll_until, put_op, quorate, temp_dir, wait_for_ok, wait_until,
 };
-use quorate_kv::ops::{Delete, Grant, HistoryQuery, Put, Range};
 
 use crate::checkpoints::{checkpoint_counter, make_checkpoint};
 use crate::storage::{directory_mb, page_files, recycle_log, value};

@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, Config};
+use quorate_kv::ops::{Delete, Grant, Op, Put};
 use rustix::process::Signal;
 use testkit::etcd::EtcdClient;
 use testkit::zk::{self, ZkClient};
 use testkit::{Cluster, Server, put_op, quorate, run_failing, temp_dir, wait_until};
-use quorate_kv::ops::{Delete, Grant, Op, Put};
 
 const LEASE: u8 = 7;
 

@@ -6,8 +6,16 @@ use std::path::{Path, PathBuf};
 /// APIs that cause nondeterminism. Only the code under `IO_PATHS` may use them.
 const NONDETERMINISTIC_APIS: &[&str] =
     &["Instant::now", "SystemTime::now", "std::fs::", "std::thread::", "std::net::Tcp", "HashMap"];
-const IO_PATHS: &[&str] =
-    &["engine/runtime", "engine/tls", "protocols/native/client", "testing/search", "testing/sim/command", "testing/doors", "tools", "main.rs"];
+const IO_PATHS: &[&str] = &[
+    "engine/runtime",
+    "engine/tls",
+    "protocols/native/client",
+    "testing/search",
+    "testing/sim/command",
+    "testing/doors",
+    "tools",
+    "main.rs",
+];
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
@@ -61,7 +69,9 @@ fn dependencies(folder: &str) -> BTreeSet<String> {
     let manifest: toml::Table = std::fs::read_to_string(path).unwrap().parse().unwrap();
 
     let sections = ["dependencies", "dev-dependencies"].into_iter();
-    let names = sections.filter_map(|section| manifest.get(section)?.as_table()).flat_map(|table| table.keys());
+    let names = sections
+        .filter_map(|section| manifest.get(section)?.as_table())
+        .flat_map(|table| table.keys());
     names.filter_map(|name| Some(name.strip_prefix("quorate-")?.to_owned())).collect()
 }
 

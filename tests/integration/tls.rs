@@ -15,13 +15,13 @@ use quorate_base::{BootCount, ClusterId, Epoch, Incarnation, Index, MemberId, No
 use quorate_client::{Client, Config, Pipe, Tls};
 use quorate_replica::{Hello, PeerState};
 use quorate_tls::Socket;
+use quorate_zookeeper::realm::ops::op;
 use testkit::certificates::{Authority, Credentials};
 use testkit::zk::{self, ZkClient};
 use testkit::{
     Node, Server, TIMEOUT, TlsConfig, assert_contains, http, path_str, put_op, quorate, run,
     run_failing, temp_dir, wait_for,
 };
-use quorate_zookeeper::realm::ops::op;
 
 /// Configures a single node with a certificate from `authority`. Returns the node and its
 /// certificate.

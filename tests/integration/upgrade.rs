@@ -10,11 +10,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::Command;
 
+use quorate_api::level::{FEATURE_LEVEL, STORAGE_LEVEL, TEST_FEATURE_LEVEL};
 use quorate_client::{Compare, CompareOp, Error, Node, Put, Step, Target, Txn};
 use testkit::etcd::EtcdClient;
 use testkit::writers::{WriterPool, audit};
 use testkit::{Cluster, path_str, put_op, wait_for, wait_until};
-use quorate_api::level::{FEATURE_LEVEL, STORAGE_LEVEL, TEST_FEATURE_LEVEL};
 
 const HELD_LEVEL_BUILD: &str = "QUORATE_NEW with a held level";
 

@@ -10,9 +10,9 @@ use quorate_base::{ConnId, Index, Nanos};
 use quorate_doors::native::wire::{
     self, BODY_MAX, ParseResult, RequestKind, ResponseKind, Welcome,
 };
-use quorate_pipeline::stage_group::{Ports, StageGroup};
+use quorate_frames::reply::{self, Status};
 use quorate_kv::ops::Record;
-use quorate_frames::reply::{Status, self};
+use quorate_pipeline::stage_group::{Ports, StageGroup};
 
 use super::LEADER;
 use super::links::{self, Links, MessageKind};

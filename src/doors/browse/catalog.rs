@@ -3,10 +3,10 @@
 
 use std::ops::Bound;
 
-use serde_json::{Value, json};
 use quorate_consul::realm::State;
 use quorate_consul::realm::records::{Check, Entry, Node, PASSING, Service};
 use quorate_consul::realm::tables::{TableId, key};
+use serde_json::{Value, json};
 
 use super::{PageQuery, ROWS_MAX, page_json, to_latin1, value_json};
 

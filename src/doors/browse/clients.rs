@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Value, json};
 use quorate_consul::realm::format_uuid;
 use quorate_consul::realm::tables::TableId;
 use quorate_kv as kv;
 use quorate_kv::ops::RangeParams;
 use quorate_zookeeper::realm::NodeKind;
+use serde_json::{Value, json};
 
 use super::ephemerals::{EphemeralScan, LockQueues, add_contender, parse_lock_path};
 use super::{PageQuery, ROWS_MAX, StateView, TopN, to_latin1};

@@ -1,8 +1,8 @@
 //! Pages for the keys of the native and etcd doors.
 
-use serde_json::{Value, json};
 use quorate_kv::ReadView;
 use quorate_kv::ops::{RangeParams, Record};
+use serde_json::{Value, json};
 
 use super::{PageQuery, ROWS_MAX, kubernetes, page_json, to_latin1, value_json};
 

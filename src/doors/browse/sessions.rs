@@ -4,10 +4,10 @@
 use quorate_consul::realm::ops::Op as CatalogOp;
 use quorate_consul::realm::permissions::Caller;
 use quorate_consul::realm::records::Id;
+use quorate_consul::realm::{self as catalog, Catalog, format_uuid};
 use quorate_kv::Kv;
-use quorate_consul::realm::{Catalog, format_uuid, self as catalog};
-use quorate_zookeeper::realm::{Tree, self as tree};
-use quorate_kv::ops::{Op, self};
+use quorate_kv::ops::{self, Op};
+use quorate_zookeeper::realm::{self as tree, Tree};
 
 use super::StateView;
 use crate::WriteHeader;

@@ -1,16 +1,16 @@
+use quorate_api::{ApplyContext, ApplyResult, Effects, Machine, core};
 use quorate_base::Nanos;
-use quorate_tables::{Command, Envelope, RealmId};
 use quorate_consul::realm::acl::AclKind;
 use quorate_consul::realm::ops::{Op as CatalogOp, Verb, WRITE};
 use quorate_consul::realm::permissions::Caller;
+use quorate_consul::realm::{Catalog, records};
+use quorate_kv::Kv;
+use quorate_kv::ops::{self, AuthOp, Op, Put};
+use quorate_tables::{Command, Envelope, RealmId};
+use quorate_zookeeper::realm::Tree;
+use quorate_zookeeper::realm::acl::{self, AuthIdSet};
 use quorate_zookeeper::realm::jute::Write as _;
 use quorate_zookeeper::realm::ops::{kind, op};
-use quorate_api::{ApplyContext, ApplyResult, Effects, Machine, core};
-use quorate_kv::Kv;
-use quorate_consul::realm::{Catalog, records};
-use quorate_zookeeper::realm::Tree;
-use quorate_kv::ops::{AuthOp, Op, Put, self};
-use quorate_zookeeper::realm::acl::{AuthIdSet, self};
 
 use super::*;
 use crate::ClusterView;

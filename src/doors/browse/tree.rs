@@ -1,10 +1,10 @@
 //! Pages for a znode's details and for its children.
 
-use serde_json::{Value, json};
 use quorate_observe::date;
 use quorate_zookeeper::realm::acl::{entries, perm};
 use quorate_zookeeper::realm::jute::AclEntry;
 use quorate_zookeeper::realm::{NodeKind, ReadView};
+use serde_json::{Value, json};
 
 use super::{PageQuery, ROWS_MAX, page_json, to_latin1, value_json};
 

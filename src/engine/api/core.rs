@@ -29,7 +29,8 @@ use quorate_tables::{Command, Table};
 use records::{decode_u64, tag, tagged_key};
 use reply::Status;
 pub use sessions::{
-    RESULT_MAX, RequestState, SESSIONS_MAX, TOTAL_RESULT_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN, WINDOW_MAX,
+    RESULT_MAX, RequestState, SESSIONS_MAX, TOTAL_RESULT_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN,
+    WINDOW_MAX,
 };
 use sessions::{SessionOptions, Sessions};
 

@@ -354,4 +354,3 @@ pub trait Door {
     /// return a time in the past.
     fn on_deadline(&mut self, now: Nanos, sessions: &mut impl SessionAccess<Self::Session>) {}
 }
-

@@ -146,7 +146,8 @@ impl Machine {
         effects: &mut Effects,
     ) -> Result<ApplyResult, HaltError> {
         let Envelope { realm, session, request, origin, sequence, .. } = command.envelope;
-        let is_exactly_once = self.exactly_once_realm == Some(realm) && session != 0 && request != 0;
+        let is_exactly_once =
+            self.exactly_once_realm == Some(realm) && session != 0 && request != 0;
 
         if self.busy_realm.is_none() {
             // The result of an exactly-once request is replicated state, so every replica must

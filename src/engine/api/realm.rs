@@ -14,9 +14,9 @@ use current_view::CurrentView;
 use gauges::Gauges;
 use leader::LeaderTasks;
 use paging::Paging;
+use query::{Query, QueryBudget, QueryStep};
 use quorate_base::MemberInfo;
 use quorate_tables::{Command, History, Table};
-use query::{Query, QueryBudget, QueryStep};
 
 use crate::core::{RequestState, reply};
 use crate::reject;

@@ -138,9 +138,8 @@ impl Realms {
     /// Whether the command is likely to need one of the lost ranges.
     pub fn is_blocked(&self, command: &Command<'_>, losses: &[Loss]) -> bool {
         let Some(spec) = self.spec_unless_rejected(command) else { return false };
-        let blocks = |loss: &Loss| {
-            loss.range.realm() == spec.id && (spec.is_blocked_by)(command, loss)
-        };
+        let blocks =
+            |loss: &Loss| loss.range.realm() == spec.id && (spec.is_blocked_by)(command, loss);
         losses.iter().any(blocks)
     }
 

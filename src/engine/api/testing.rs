@@ -129,7 +129,7 @@ impl MemoryDisk {
         let mut index = CheckpointIndex::new(EXTENT_BYTES);
         let mut saved_tables = SavedTables::default();
         let mut bytes = Vec::new();
-        
+
         let mut writer = CheckpointWriter::begin(
             &mut index,
             saved_tables.begin_checkpoint(&mut parts),
@@ -147,7 +147,7 @@ impl MemoryDisk {
                 _ => {}
             }
         }
-        
+
         let disk = Arc::new(MemoryDisk { bytes, bytes_read: 0.into() });
         let mut cold = ColdLeaves::default();
         saved_tables.commit(&mut parts, Some(disk.clone()));

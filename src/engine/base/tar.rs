@@ -48,12 +48,10 @@ pub fn read_header(header: &[u8; BLOCK_BYTES]) -> Result<Option<(String, u64)>, 
         let end = field.iter().position(|byte| *byte == 0).unwrap_or(field.len());
         String::from_utf8_lossy(&field[..end]).trim().to_string()
     };
-    
+
     let size = match header[124] {
         0x80 => u64::from_be_bytes(header[128..136].try_into().expect("8 bytes")),
-        _ => {
-            u64::from_str_radix(&field_text(&header[124..136]), 8).map_err(|_| InvalidHeader)?
-        }
+        _ => u64::from_str_radix(&field_text(&header[124..136]), 8).map_err(|_| InvalidHeader)?,
     };
     // The checksum is computed as if its own field held eight spaces.
     let byte_sum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use quorate_api::Realms;
 use quorate_base::Nanos;
 use quorate_base::ports::PageReader;
-use quorate_api::Realms;
 
 use crate::message::StateProgress;
 use crate::volume::VolumeStats;
@@ -114,6 +114,12 @@ impl Default for CheckpointConfig {
     fn default() -> CheckpointConfig {
         let limits = CheckpointLimits::default();
         let extent_bytes = quorate_wal::pages::EXTENT_MAX;
-        CheckpointConfig { realms: Realms::default(), limits, extent_bytes, volume: VolumeStats::unlimited(), reader: None }
+        CheckpointConfig {
+            realms: Realms::default(),
+            limits,
+            extent_bytes,
+            volume: VolumeStats::unlimited(),
+            reader: None,
+        }
     }
 }

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use quorate_api::level::OLDEST_LEVEL;
+use quorate_api::{Machine, Realms};
 use quorate_base::ports::{BlockingDisk, DiskFault, File};
 use quorate_base::{Block, BlockMut, ClusterId, Index, checksum};
 use quorate_tables::checkpoint::{
@@ -14,8 +16,6 @@ use quorate_tables::snapshot::{Loader, SnapshotError};
 use quorate_wal::message::Base;
 use quorate_wal::pages::{Extent, Root, locate, slots_per_file};
 use quorate_wal::snapshot::{self, SnapshotFileError, Trailer, round_up_to_page};
-use quorate_api::level::OLDEST_LEVEL;
-use quorate_api::{Realms, Machine};
 
 /// The size of one read from a snapshot file.
 const READ_BYTES: u64 = 1 << 20;
@@ -75,7 +75,10 @@ impl Conversion {
         let root = Root { index, extent_bytes, extents: Vec::new(), manifest: Vec::new() };
         Ok(Conversion {
             loader: Loader::new(index),
-            converter: SnapshotConverter::new(index.0, Machine::new(realms).tables_at(feature_level)),
+            converter: SnapshotConverter::new(
+                index.0,
+                Machine::new(realms).tables_at(feature_level),
+            ),
             writer: ExtentWriter { receiver, root, page_files, next_slot },
         })
     }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use quorate_api::{InconsistentState, Machine, Realms};
 use quorate_base::ports::{DiskFault, File};
 use quorate_tables::checkpoint::{
     CheckpointIndex, CheckpointOpener, CorruptionError, LeafMode, LeafReader, OpenedCheckpoint,
@@ -10,7 +11,6 @@ use quorate_tables::checkpoint::{
 use quorate_tables::snapshot::LoadedPart;
 use quorate_wal::message::Base;
 use quorate_wal::pages::Root;
-use quorate_api::{Realms, InconsistentState, Machine};
 
 use crate::CheckpointConfig;
 use crate::blocking_reads::read_blocking;
@@ -93,7 +93,8 @@ impl Load {
         }
 
         let root = self.reads.root.clone();
-        let (state, index) = build_state(&cx.config.realms, self.base, *opener, cx.config.leaf_reader(&root))?;
+        let (state, index) =
+            build_state(&cx.config.realms, self.base, *opener, cx.config.leaf_reader(&root))?;
         Ok(Some(LoadedCheckpoint { state, index, root }))
     }
 

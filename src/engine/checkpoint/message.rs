@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use quorate_api::Machine;
 use quorate_base::{Index, NodeId};
 use quorate_tables::PrefetchSet;
 use quorate_tables::checkpoint::{
@@ -17,7 +18,6 @@ use quorate_tables::history::SavedBlocks;
 use quorate_tables::table::{DirtyStats, LeafRequest};
 use quorate_wal::message::{Base, CheckpointPacing};
 use quorate_wal::pages::Root;
-use quorate_api::Machine;
 
 use crate::LoadError;
 

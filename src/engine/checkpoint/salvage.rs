@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use quorate_api::{Machine, Realms};
 use quorate_base::PAGE;
 use quorate_base::ports::PageReader;
 use quorate_tables::checkpoint::{
@@ -13,7 +14,6 @@ use quorate_tables::checkpoint::{
 use quorate_tables::loss::LostRange;
 use quorate_wal::message::Base;
 use quorate_wal::pages::Root;
-use quorate_api::{Realms, Machine};
 
 use crate::loader::{build_state, open};
 use crate::{LoadError, read_blocking};

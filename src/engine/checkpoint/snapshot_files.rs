@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use quorate_api::Realms;
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{BlockMut, Build, ClusterId, Index, PAGE};
 use quorate_tables::snapshot as state;
@@ -13,7 +14,6 @@ use quorate_wal::message::Base;
 use quorate_wal::pages::{self, Root};
 use quorate_wal::snapshot::{self, SealedSnapshot, SnapshotFileError};
 use quorate_wal::{Log, OpenError};
-use quorate_api::Realms;
 
 use crate::convert::{self, ConvertError};
 

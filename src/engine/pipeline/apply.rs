@@ -286,7 +286,9 @@ impl Apply {
         let can_resume_requests =
             self.cx.checkpoint.has_deferred_requests() && !self.cx.machine.may_roll_back();
         Turn {
-            has_more_work: next_collection_at <= self.cx.now || has_paging_work || can_resume_requests,
+            has_more_work: next_collection_at <= self.cx.now
+                || has_paging_work
+                || can_resume_requests,
             deadline: next_collection_at.min(next_release_at),
         }
     }
@@ -345,8 +347,9 @@ impl Apply {
     /// Sends the queued messages. Returns the time at which to try again, if anything still waits.
     fn flush_channels(&mut self) -> Nanos {
         let is_flushed = self.cx.order.flush() & self.cx.checkpoint.flush();
-        let has_requests =
-            !self.cx.batches.is_empty() || self.reads.blocks_commands() || self.has_servable_reads();
+        let has_requests = !self.cx.batches.is_empty()
+            || self.reads.blocks_commands()
+            || self.has_servable_reads();
 
         let is_waiting = has_requests && self.cx.is_serving()
             || !is_flushed
@@ -499,7 +502,10 @@ impl Apply {
         // Count commands that read a leaf which `request_leaves` did not predict. If
         // `has_sent_early` is set, the queries that waited for this command have also run and may
         // have caused that read, so it is not counted.
-        if leaves.is_exact && !self.has_sent_early && self.cx.machine.read_cache_len() > loads_before {
+        if leaves.is_exact
+            && !self.has_sent_early
+            && self.cx.machine.read_cache_len() > loads_before
+        {
             self.cx.config.volume.checkpoints.prefetch_misses.add(1);
         }
         step

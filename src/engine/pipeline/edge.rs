@@ -22,14 +22,17 @@ pub use admin::{ConnectionInfo, ConnectionList, EdgeAdminHandle, EdgeCommand, So
 use connections::Connections;
 pub use counters::Counters;
 pub use limits::ConnectionLimits;
+use quorate_api::Realms;
+use quorate_base::channel::{self, Rx, Tx};
 use quorate_base::ports::{Net, NetEvent, Turn};
 use quorate_base::{ConnId, Nanos, Origin};
+use quorate_doors::{
+    CommandBatch, Consistency, Doors, INTERNAL_SLOT, NAMES, Outcome, PendingWrite, QueryBatch,
+    ReadItem, ReadResult, RequestLimits, Requester,
+};
 use quorate_observe::{Latency, SharedHistogram};
 use quorate_tables::RealmId;
 use reads::ReadQueue;
-use quorate_base::channel::{self, Rx, Tx};
-use quorate_api::Realms;
-use quorate_doors::{CommandBatch, PendingWrite, Consistency, Doors, INTERNAL_SLOT, NAMES, Outcome, QueryBatch, ReadItem, ReadResult, RequestLimits, Requester};
 
 use crate::account::{AbandonedReads, MemoryAccount};
 use crate::message::{EdgeIn, EdgeOut, Outcomes, Proposals, ReadResponses, Reads};
@@ -410,8 +413,7 @@ impl Edge {
                 return false;
             }
             let changes = &outcomes.changes.bytes[start_offset(items, *index)..end as usize];
-            if !self.doors.on_changes(outcomes.index, realm, changes, &mut self.connections)
-            {
+            if !self.doors.on_changes(outcomes.index, realm, changes, &mut self.connections) {
                 return false;
             }
             *index += 1;
@@ -444,7 +446,10 @@ impl Edge {
         while self.connections.pending.writes.oldest_sequence() < sequence
             && self.connections.pending.writes.count() > 0
         {
-            self.complete_write(self.connections.pending.writes.oldest_sequence(), Outcome::Unknown);
+            self.complete_write(
+                self.connections.pending.writes.oldest_sequence(),
+                Outcome::Unknown,
+            );
         }
     }
 
@@ -453,7 +458,8 @@ impl Edge {
             Outcome::Done { .. } => self.connections.counters.writes.add(1),
             Outcome::Unknown => self.connections.counters.writes_unknown.add(1),
         }
-        let PendingWrite { conn, token, started_at, .. } = self.connections.pending.writes.complete(sequence);
+        let PendingWrite { conn, token, started_at, .. } =
+            self.connections.pending.writes.complete(sequence);
         self.record_latency(conn, WRITE_OP_INDEX, started_at);
         let doors = &mut self.doors;
         if conn.slot == INTERNAL_SLOT {
@@ -529,7 +535,8 @@ impl Edge {
             self.connections.log_timeout(conn, "no majority of the members has confirmed the read");
         }
 
-        let op = if consistency == Consistency::Local { LOCAL_READ_OP_INDEX } else { READ_OP_INDEX };
+        let op =
+            if consistency == Consistency::Local { LOCAL_READ_OP_INDEX } else { READ_OP_INDEX };
         self.record_latency(conn, op, started_at);
         self.connections.counters.reads.add(1);
     }
@@ -560,7 +567,8 @@ impl Edge {
                 return;
             }
             let CommandBatch { first_sequence, count, commands } = pending.writes.take_unsent();
-            let proposals = Proposals { origin: pending.writes.origin(), first_sequence, count, commands };
+            let proposals =
+                Proposals { origin: pending.writes.origin(), first_sequence, count, commands };
             self.channels.to_order.send(EdgeIn::Proposals(proposals));
         }
         if self.channels.to_order.free_slots() > 0 && pending.for_order.take_defragment() {
@@ -586,12 +594,11 @@ impl Edge {
             if self.channels.to_order.free_slots() == 0 {
                 return;
             }
-            
+
             let reads = take_reads(items, bytes, self.edge_id, true);
-            self.channels.to_order.send(EdgeIn::Reads {
-                reads,
-                keep_alives: pending.for_order.take_keep_alives(),
-            });
+            self.channels
+                .to_order
+                .send(EdgeIn::Reads { reads, keep_alives: pending.for_order.take_keep_alives() });
         }
         self.is_backpressured = !self.reads.forwarded.items.is_empty();
     }

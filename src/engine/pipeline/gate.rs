@@ -12,8 +12,8 @@
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex, Weak};
 
-use quorate_base::{Index, Nanos};
 use quorate_api::{CurrentViews, Machine};
+use quorate_base::{Index, Nanos};
 
 /// After an edge has asked for views, it gets them for this long.
 pub const SUBSCRIPTION_TIME: Nanos = Nanos(20_000_000);
@@ -96,10 +96,10 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
     use std::sync::mpsc::{self, TryRecvError};
 
-    use quorate_doors::kv::Kv;
-    use quorate_doors::kv::ops::{RangeParams, RangeResult, self};
-    use quorate_doors::frames::reply::Reply;
     use quorate_api::{ApplyContext, Effects, QueryBudget};
+    use quorate_doors::frames::reply::Reply;
+    use quorate_doors::kv::Kv;
+    use quorate_doors::kv::ops::{self, RangeParams, RangeResult};
     use quorate_tables::{Command, Envelope};
 
     use super::*;
@@ -107,8 +107,7 @@ mod tests {
     fn put(machine: &mut Machine, value: u64) {
         let mut payload = Vec::new();
         ops::write_put(&mut payload, b"k", &value.to_le_bytes(), 0, 0);
-        let envelope =
-            Envelope { realm: Kv::ID, kind: ops::WRITE, ..Envelope::default() };
+        let envelope = Envelope { realm: Kv::ID, kind: ops::WRITE, ..Envelope::default() };
         let command = Command { envelope, payload: &payload };
         let _ = machine
             .apply(&ApplyContext::default(), &command, false, &mut Effects::default())
@@ -120,7 +119,11 @@ mod tests {
         let mut buffer = Vec::new();
         ops::write_range(&mut query, b"k", b"", &RangeParams::default());
         let view = view.get(Kv::ID).unwrap();
-        assert!(view.read(&quorate_api::Query::new(&query), &mut QueryBudget::default(), &mut buffer));
+        assert!(view.read(
+            &quorate_api::Query::new(&query),
+            &mut QueryBudget::default(),
+            &mut buffer
+        ));
         let record =
             RangeResult::parse(Reply::parse(&buffer).unwrap().body).unwrap().first().unwrap();
         u64::from_le_bytes(record.value.try_into().unwrap())

@@ -3,20 +3,20 @@
 
 use std::sync::Arc;
 
+pub use quorate_api::Member;
+use quorate_api::loss::{CommandPosition, DropCommand, Loss, LostRange};
+use quorate_api::{HaltError, View};
 use quorate_base::{
     BootCount, ChangeOutcome, ClusterId, Epoch, Incarnation, Index, MemberChange, Membership,
     Nanos, NodeId, Origin,
 };
 pub use quorate_doors::{ClusterView, ReadItem};
 use quorate_observe::{Trace, TraceQuery};
+use quorate_tables::RealmId;
 use quorate_tables::snapshot::{SizeCalculator, SnapshotEncoder};
 use quorate_tables::table::PREFETCH_KEYS_MAX;
 use quorate_wal::Batch;
 use quorate_wal::message::Base;
-pub use quorate_api::Member;
-use quorate_api::loss::{CommandPosition, DropCommand, Loss, LostRange};
-use quorate_api::{View, HaltError};
-use quorate_tables::RealmId;
 
 use crate::gate::ViewHandle;
 

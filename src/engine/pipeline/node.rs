@@ -4,6 +4,8 @@ mod wiring;
 
 use std::sync::Arc;
 
+use quorate_api::level::ADVERTISED_LEVEL;
+use quorate_api::{Machine, Realms};
 use quorate_base::channel::{ChannelWaker, noop_waker};
 use quorate_base::ports::BlockingDisk;
 use quorate_base::{ClusterId, Index, MemberId, Nanos, NodeId};
@@ -12,8 +14,6 @@ use quorate_checkpoint::{CheckpointConfig, CheckpointLimits, CheckpointStage};
 use quorate_replica::{Options, PeerState, RecoveredState, Replica, Timing};
 use quorate_wal::message::HardState;
 use quorate_wal::{Batch, Log, OpenError, OpenedWal, flag};
-use quorate_api::level::ADVERTISED_LEVEL;
-use quorate_api::{Realms, Machine};
 
 pub use self::wiring::AdminChannels;
 use self::wiring::Wiring;

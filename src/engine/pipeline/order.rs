@@ -45,6 +45,7 @@ mod window;
 
 use std::sync::Arc;
 
+use quorate_api::Realms;
 use quorate_base::ports::Turn;
 use quorate_base::{Epoch, Fingerprint, Index, MemberId, Nanos, NodeId, channel};
 use quorate_checkpoint::LoadError;
@@ -55,7 +56,6 @@ use quorate_replica::{Effect, Msg, PART_BYTES, Replica};
 use quorate_wal::message::{Base, WalIn, WalOut};
 use quorate_wal::pages::Root;
 use quorate_wal::{Batch, BatchBuilder, flag};
-use quorate_api::Realms;
 
 use self::announcer::Announcer;
 use self::apply_feed::{APPLY_REQUEST_ID, ApplyFeed};

@@ -12,8 +12,7 @@ pub fn config_batch(config: &Membership) -> BatchBuilder {
     let mut payload = Vec::new();
     config.encode(&mut payload);
     let mut command = Vec::new();
-    let envelope =
-        Envelope { realm: RealmId::CORE, kind: CONFIG_KIND, ..Envelope::default() };
+    let envelope = Envelope { realm: RealmId::CORE, kind: CONFIG_KIND, ..Envelope::default() };
     envelope.write(&payload, &mut command);
     let mut builder = BatchBuilder::default();
     builder.push(&command, 1);

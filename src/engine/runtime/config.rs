@@ -10,6 +10,7 @@ use std::path::PathBuf;
 pub use certificates::{ClientAuth, HostTls};
 use clap::Args as _;
 pub use permissions::SharedPermissions;
+use quorate_api::level::OLDEST_LEVEL;
 use quorate_base::keys;
 use quorate_base::keys::config_error;
 pub use quorate_base::keys::{ConfigError, Listen, Size};
@@ -19,7 +20,6 @@ use quorate_doors::{self as doors, NodeSettings, TlsMode, listener};
 pub use quorate_pipeline::layout::Topology;
 use quorate_pipeline::layout::{self, LoopSpec, PinPolicy};
 use quorate_tls as tls;
-use quorate_api::level::OLDEST_LEVEL;
 
 /// The I/O runtime of the event loops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]

@@ -74,7 +74,9 @@ fn format_with_checkpoint(
     let params = disk_space::for_new_directory(config)?.params();
     let convert_error =
         |error| StartError::Convert { dir: config.data_dir.display().to_string(), error };
-    let mut conversion = Conversion::new(&mut disk, &quorate_doors::realms(),
+    let mut conversion = Conversion::new(
+        &mut disk,
+        &quorate_doors::realms(),
         index,
         params.extent_bytes(),
         quorate_api::level::FEATURE_LEVEL,

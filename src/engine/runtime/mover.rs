@@ -16,11 +16,11 @@ use quorate_base::keys::{ConfigError, config_error};
 use quorate_base::{Nanos, host_of};
 use quorate_checkpoint::DiskReservation;
 use quorate_checkpoint::volume::VolumeStats;
+use quorate_etcd::exchange::MoverChannels;
+use quorate_etcd::mover::{Endpoint, IoRequest, LinkId, Mailbox, Mover, Services, Spool};
 use quorate_tls::{self as tls, Socket, TlsError};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::ClientConfig;
-use quorate_etcd::exchange::MoverChannels;
-use quorate_etcd::mover::{Endpoint, IoRequest, LinkId, Mailbox, Mover, Services, Spool};
 
 use crate::config::MoveConfig;
 use crate::dir::usage::TEMP_FILE_BYTES;

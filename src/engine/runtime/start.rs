@@ -182,7 +182,7 @@ pub fn host(edge_wakers: Vec<Arc<LoopWaker>>) -> Host {
         reload: crate::reload::request,
         probe: probes::start,
         read_file: read,
-        
+
         forward_budget: Default::default(),
         forward_threads: Some(crate::thread_quota::FORWARDS.size()),
         check_threads: Some(crate::thread_quota::CHECKS.size()),

@@ -58,17 +58,20 @@ use std::sync::Arc;
 use acl::AclKind;
 pub use errors::{ACL_NOT_FOUND, format_uuid};
 use execution::Execution;
+use quorate_api::level::STORAGE_LEVEL;
+use quorate_api::loss::{KeyStyle, Loss, LostRange};
+use quorate_api::{
+    ApplyContext, Effects, InconsistentState, LeaderTasks, Paging, Progress, Query, QueryBudget,
+    QueryStep, Realm, RealmSpec, View,
+};
 use quorate_base::Nanos;
+use quorate_frames::reply::{self, Status};
 use quorate_tables::checkpoint::SummaryFn;
+use quorate_tables::{Command, PrefetchSet, RealmId, Table, Timers};
 pub use read_ops::execute_read;
 use records::Session;
 pub use state::State;
 use tables::TableId;
-use quorate_frames::reply::{Status, self};
-use quorate_api::{LeaderTasks, Paging, Query, QueryStep, RealmSpec, View, ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Realm};
-use quorate_api::level::STORAGE_LEVEL;
-use quorate_api::loss::{KeyStyle, Loss, LostRange};
-use quorate_tables::{RealmId, Command, PrefetchSet, Table, Timers};
 
 /// The id of the check that reports whether a node's host is reachable.
 pub const SERF_CHECK_ID: &str = "serfHealth";
@@ -103,7 +106,9 @@ impl Catalog {
     /// Describes the realm to the engine.
     pub fn spec() -> RealmSpec {
         RealmSpec {
-            rejection_count: |command| ops::no_space_reply_count(command.envelope.kind, command.payload),
+            rejection_count: |command| {
+                ops::no_space_reply_count(command.envelope.kind, command.payload)
+            },
             can_expire: |kind| kind == ops::WRITE,
             is_blocked_by: paging::is_blocked_by,
             key_style: KeyStyle { noun: "Consul keys", ..KeyStyle::default() },

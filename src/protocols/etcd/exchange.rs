@@ -7,9 +7,9 @@
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use quorate_api::door::NodeState;
 use quorate_base::Epoch;
 use quorate_kv::move_state::{Comparison, MoveState, Phase};
-use quorate_api::door::NodeState;
 use quorate_kv::{Kv, ReadView};
 
 /// A summary of the node's applied state, published for the mover.

@@ -17,10 +17,13 @@ use std::cell::Cell;
 use std::ops::Bound;
 
 use ops::{Action, Change, Node, kind, reply_flag};
+use quorate_api::{
+    ApplyContext, Effects, InconsistentState, LeaderTasks, Progress, Query, QueryBudget, QueryStep,
+    Realm, RealmSpec,
+};
 use quorate_base::{Nanos, work};
-use quorate_frames::reply::{Status, self};
-use quorate_api::{LeaderTasks, Query, QueryStep, RealmSpec, ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Realm};
-use quorate_tables::{RealmId, Command, Table};
+use quorate_frames::reply::{self, Status};
+use quorate_tables::{Command, RealmId, Table};
 
 const NODES: usize = 0;
 const EXPIRIES: usize = 1;
@@ -87,7 +90,9 @@ impl V2 {
     /// Describes the realm to the engine.
     pub fn spec() -> RealmSpec {
         RealmSpec {
-            rejection_count: |command| ops::adds_data(command.envelope.kind, command.payload).into(),
+            rejection_count: |command| {
+                ops::adds_data(command.envelope.kind, command.payload).into()
+            },
             can_expire: |kind| kind == kind::CHANGE,
             first_level: 2,
             ..RealmSpec::new(V2::ID, "v2", V2::default)

@@ -72,22 +72,25 @@ pub use import::KvImporter;
 pub use limits::PageSizes;
 use maintenance::{Maintenance, Retention};
 use move_state::{MOVE, MoveState};
+pub use precheck::PrecheckResult;
+use quorate_api::core::{self, RequestState};
+use quorate_api::loss::{Loss, LostRange, Unreadable};
+use quorate_api::{
+    ApplyContext, CurrentView, Effects, Gauges, InconsistentState, LeaderTasks, NodeEvent, Paging,
+    Progress, Query, QueryBudget, QueryStep, Realm, View, WorkLimits, reject,
+};
 use quorate_base::{Nanos, work};
+use quorate_frames::fast_path;
+use quorate_frames::reply::{self, Status};
 use quorate_tables::checkpoint::SummaryFn;
 use quorate_tables::table::PREFETCH_KEYS_MAX;
 use quorate_tables::{Command, History, PrefetchSet, Table, Timers};
 pub use read::{continuation_key, remaining_range};
 pub use read_view::ReadView;
-pub use precheck::PrecheckResult;
 pub use spec::Settings;
 pub use status::KvStatus;
 use store::{KEYS, LEASES, META, Store};
 pub use unordered::UnorderedCursor;
-use quorate_frames::fast_path;
-use quorate_frames::reply::{Status, self};
-use quorate_api::{CurrentView, Gauges, LeaderTasks, NodeEvent, Paging, Query, QueryStep, View, reject, ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Realm, WorkLimits};
-use quorate_api::core::{RequestState, self};
-use quorate_api::loss::{Loss, LostRange, Unreadable};
 
 /// The maximum number of records that one turn may visit.
 pub const VISITS_PER_TURN: usize = 1_000;

@@ -21,12 +21,12 @@ use std::collections::VecDeque;
 use events::Hit;
 pub use events::{Events, HistoryPage};
 pub use interval_tree::{Handle, IntervalTree};
+use quorate_api::door::{Consistency, Cx, SessionAccess, UNSENT_BYTES_MAX};
 use quorate_base::{ConnId, work};
 use quorate_frames::reply::{Reply, Status};
-use quorate_api::door::{UNSENT_BYTES_MAX, Consistency, Cx, SessionAccess};
 
 use crate::realm::Kv;
-use crate::realm::ops::{EventGroup, Record, self};
+use crate::realm::ops::{self, EventGroup, Record};
 
 /// The maximum number of watches per edge. `WATCHES_PER_CONN_MAX` is the limit per connection.
 const WATCHES_MAX: usize = 200_000;

@@ -18,17 +18,20 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use exactly_once::PendingOpen;
+use quorate_api::door::{
+    ClientInfo, ConnectionCounts, Consumed, Cx, Door, HasDoorId, ListenerSpec, Outcome, ReadResult,
+    SessionAccess, TlsMode, Usage,
+};
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos};
 pub use quorate_frames::wire;
+use quorate_kv::Kv;
+use quorate_kv::watch::Watches;
 use quorate_tables::RealmId;
 pub use server::{Args, Config, Server};
 pub use session::Session;
 use sessions::SessionRegistry;
 use wire::ResponseKind;
-use quorate_kv::watch::Watches;
-use quorate_api::door::{ClientInfo, ConnectionCounts, Consumed, Cx, Door, HasDoorId, ListenerSpec, Outcome, ReadResult, SessionAccess, TlsMode, Usage};
-use quorate_kv::Kv;
 
 /// This door's only listener.
 pub const LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 0 };

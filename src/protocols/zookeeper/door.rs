@@ -46,6 +46,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 pub use local_sessions::LocalSessionMode;
+use quorate_api::door::{
+    ClientInfo, Consumed, Cx, Door, HasDoorId, ListenerSpec, Outcome, ReadResult, RevokedViews,
+    SessionAccess, TlsMode, Usage, WriteHeader,
+};
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos, Origin};
 use quorate_observe::Audit;
@@ -56,14 +60,13 @@ pub use session::Session;
 pub use stats::{EdgeStats, Mode, ServerStats};
 use watches::{WatchKind, Watches};
 pub use wire::{DEFAULT_FRAME_MAX, FRAME_LIMIT};
-use quorate_api::door::{ClientInfo, Consumed, Cx, Door, HasDoorId, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess, TlsMode, Usage, WriteHeader};
 
 pub use crate::realm::acl::IDS_MAX;
+use crate::realm::acl::{self, Scheme, perm};
+use crate::realm::changes::{self, Change};
 use crate::realm::ops::kind;
 use crate::realm::read::event;
-use crate::realm::{Tree, Settings, config, paths};
-use crate::realm::acl::{Scheme, perm, self};
-use crate::realm::changes::{Change, self};
+use crate::realm::{Settings, Tree, config, paths};
 
 /// The listeners for ZooKeeper clients, without and with TLS.
 pub const PLAIN_LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 0 };

@@ -44,15 +44,18 @@ use std::ops::Bound;
 use current_nodes::CurrentNodes;
 pub use node::{Node, NodeKind};
 use ops::kind;
+use quorate_api::loss::{KeyStyle, Loss, LostRange, Unreadable};
+use quorate_api::{
+    ApplyContext, CurrentView, Effects, Gauges, InconsistentState, LeaderTasks, Member, NodeEvent,
+    Paging, Progress, Query, QueryBudget, QueryStep, Realm, RealmSpec, View,
+};
 use quorate_base::Nanos;
 use quorate_tables::checkpoint::SummaryFn;
+use quorate_tables::{Command, PrefetchSet, RealmId, Table};
 pub use read_view::ReadView;
 use session::Sessions;
 pub use store::PATH_MAX;
 use store::{Store, table};
-use quorate_api::{CurrentView, Gauges, LeaderTasks, NodeEvent, Paging, Query, QueryStep, RealmSpec, View, ApplyContext, Effects, InconsistentState, Member, Progress, QueryBudget, Realm};
-use quorate_api::loss::{KeyStyle, Loss, LostRange, Unreadable};
-use quorate_tables::{RealmId, Command, PrefetchSet, Table};
 
 /// The feature level that adds `sasl` entries in ACLs.
 const SASL_LEVEL: u16 = 2;
@@ -152,7 +155,9 @@ impl Tree {
     /// TTL znodes once per `reap_interval`.
     pub fn spec(reap_interval: Nanos) -> RealmSpec {
         RealmSpec {
-            rejection_count: |command| ops::adds_data(command.envelope.kind, command.payload).into(),
+            rejection_count: |command| {
+                ops::adds_data(command.envelope.kind, command.payload).into()
+            },
             // The writes of a session must take effect without gaps, and the tree itself rejects
             // them once the session has moved.
             can_expire: |_| false,

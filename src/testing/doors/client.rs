@@ -338,7 +338,11 @@ fn async_tasks_share_a_connection_that_breaks() {
     for revision in 2..202 {
         assert_eq!(block_on(watch.changes()).unwrap().revision, revision);
     }
-    assert_eq!(server.shutdown().machine().realm::<Kv>().revision(), 201, "each write took effect once");
+    assert_eq!(
+        server.shutdown().machine().realm::<Kv>().revision(),
+        201,
+        "each write took effect once"
+    );
 }
 
 #[test]

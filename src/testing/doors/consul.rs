@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 
+use quorate_api::Member;
 use quorate_base::{ConnId, NodeId};
 use quorate_doors::consul::permissions::AclMode;
 use quorate_doors::consul::secrets::Secrets;
@@ -10,7 +11,6 @@ use quorate_doors::probe::Probe;
 use quorate_doors::{ClusterView, RequestLimits, etcd};
 use quorate_pipeline::message::EdgeOut;
 use serde_json::Value;
-use quorate_api::Member;
 
 use crate::world::World;
 

@@ -11,23 +11,23 @@ use std::sync::Arc;
 
 pub use cost::Cost;
 use net::FakeNet;
+use quorate_api::{Machine, View, WeakView};
 use quorate_base::channel::{Rx, Tx, channel};
 use quorate_base::ports::{CloseReason, Datagrams, Listener, NetEvent};
 use quorate_base::{
     BootCount, Chain, ChangeOutcome, ClusterId, ConnId, Epoch, Identity, Index, MemberChange,
     Nanos, NodeId, Origin, Rng,
 };
+use quorate_doors::etcd::{self, Etcd, JobQueue, metrics};
 use quorate_doors::native::wire::{self, Header, Hello, ParseResult, RequestKind};
+use quorate_doors::{Doors, RequestLimits, consul, native, zk};
+use quorate_kv::{Kv, ops};
 use quorate_pipeline::apply::{Apply, ApplyChannels};
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::message::{ApplyIn, ApplyOut, EdgeIn, EdgeOut, Proposals, Reads};
+use quorate_tables::{Command, Envelope};
 use quorate_wal::message::Base;
 use quorate_wal::{BatchBuilder, flag};
-use quorate_tables::{Command, Envelope};
-use quorate_kv::{Kv, ops};
-use quorate_doors::{Doors, RequestLimits, consul, native, zk};
-use quorate_doors::etcd::{Etcd, JobQueue, metrics, self};
-use quorate_api::{View, WeakView, Machine};
 
 /// The maximum number of exactly-once sessions per client address.
 pub const SESSIONS_MAX: u32 = 100;
@@ -141,7 +141,14 @@ impl World {
         };
 
         let mut world = World {
-            edge: Edge::new(origin, limits, ConnectionLimits::default(), doors, &quorate_doors::realms(), edge_channels),
+            edge: Edge::new(
+                origin,
+                limits,
+                ConnectionLimits::default(),
+                doors,
+                &quorate_doors::realms(),
+                edge_channels,
+            ),
             apply_stage: Apply::new(
                 Machine::new(&quorate_doors::realms()),
                 NODE,

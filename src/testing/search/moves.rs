@@ -17,8 +17,8 @@ use movers::Movers;
 use oracle::Oracle;
 use quorate_base::{ClusterId, Nanos, Rng};
 use quorate_etcd::mover::{MoveCommand, Overrides};
-use quorate_kv::move_state::{MoveState, Phase};
 use quorate_kv::Kv;
+use quorate_kv::move_state::{MoveState, Phase};
 
 use crate::cluster::simulated::SimCluster;
 use crate::cluster::{Cluster, INITIAL_NODES, Settings, common_digest};

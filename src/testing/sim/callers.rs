@@ -29,15 +29,15 @@ use native::NativeClient;
 use native_workload::Workload;
 use oracle::abbreviate_bytes;
 use quorate_base::{Nanos, NodeId, Rng};
-use shared::SharedState;
-use zk::ZkClient;
+use quorate_consul::realm::{Catalog, QUERY_STATE};
+use quorate_kv::Kv;
 use quorate_kv::ops::{Query, Range};
+use quorate_zookeeper::realm::Tree;
 use quorate_zookeeper::realm::acl::{AuthIdSet, Scheme};
 use quorate_zookeeper::realm::ops::op;
 use quorate_zookeeper::realm::read::Query as TreeQuery;
-use quorate_zookeeper::realm::Tree;
-use quorate_consul::realm::{Catalog, QUERY_STATE};
-use quorate_kv::Kv;
+use shared::SharedState;
+use zk::ZkClient;
 
 use crate::cluster::Cluster;
 use crate::environment::Environment;
@@ -366,7 +366,9 @@ impl Callers {
 
         self.shared.recipes.stable_since = self.stable_since(env);
         let shared = &mut self.shared;
-        shared.recipes.observe_catalog(process.core.apply.machine().realm::<Catalog>().view(&[QUERY_STATE]));
+        shared
+            .recipes
+            .observe_catalog(process.core.apply.machine().realm::<Catalog>().view(&[QUERY_STATE]));
 
         let result = shared.recipes.check(&shared.oracle.tree, env.now());
         env.fail_on_error(result);

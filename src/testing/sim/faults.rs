@@ -3,11 +3,11 @@
 //! Some bugs appear only when other faults are absent, so each seed enables a random subset of the
 //! faults (swarm testing).
 
+use quorate_api::level::{FEATURE_LEVEL, OLDEST_LEVEL};
 use quorate_base::{Nanos, NodeId, Rng};
 use quorate_checkpoint::CheckpointLimits;
-use quorate_wal::Params;
 use quorate_kv::PageSizes;
-use quorate_api::level::{FEATURE_LEVEL, OLDEST_LEVEL};
+use quorate_wal::Params;
 
 use crate::disk::DiskOptions;
 use crate::net::NetOptions;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use credentials::FakeAdmin;
+use quorate_api::register::{self, Registers};
 use quorate_base::channel::noop_waker;
 use quorate_base::ports::{Datagrams, Disk, File, Listener, Net, NetEvent, Turn};
 use quorate_base::{
@@ -20,6 +21,7 @@ use quorate_checker::RegisterOp;
 use quorate_doors::etcd::{self, Etcd, JobQueue};
 use quorate_doors::zk::{self, Config, ServerStats, Zk};
 use quorate_doors::{Doors, RequestLimits, consul, native};
+use quorate_kv::ops::{Retention, StoragePolicy};
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::layout::Stage;
 use quorate_pipeline::message::{EdgeIn, Proposals, ReadItem, Reads};
@@ -27,13 +29,11 @@ use quorate_pipeline::node::{AdminChannels, CoreStages, Tuning};
 use quorate_pipeline::order::OrderLimits;
 use quorate_pipeline::stage_group::Ports;
 use quorate_replica::Replica;
+use quorate_tables::Envelope;
 use quorate_wal::{self as wal, ExpectedOwner, OpenError, RecoveryReport};
+use quorate_zookeeper::realm::Settings;
 pub use scheduler::IoEvent;
 use scheduler::Scheduler;
-use quorate_kv::ops::{Retention, StoragePolicy};
-use quorate_zookeeper::realm::Settings;
-use quorate_tables::Envelope;
-use quorate_api::register::{Registers, self};
 
 use crate::clients::{InFlight, Request};
 use crate::cores::SimThreads;
@@ -331,7 +331,8 @@ impl Host {
             local_now,
             opened_log,
             &mut self.disk,
-            &tuning, &realms(swarm),
+            &tuning,
+            &realms(swarm),
             channel_count,
             waker,
         )?;
@@ -578,11 +579,19 @@ fn build_edge(
     let consul = (swarm.has_consul_clients || swarm.has_lock_recipes).then(|| {
         consul::Consul::new(origin.edge_id() - swarm.edge_count, Arc::new(consul_config()))
     });
-    let consul_dns = swarm.has_dns.then(|| quorate_consul::dns::Dns::new(Arc::default(), origin.0, || 0));
+    let consul_dns =
+        swarm.has_dns.then(|| quorate_consul::dns::Dns::new(Arc::default(), origin.0, || 0));
 
     let doors =
         Doors { native, zk: Some(zk), etcd: Some(etcd), consul, consul_dns, ..Doors::default() };
-    Edge::new(origin, RequestLimits::default(), ConnectionLimits::default(), doors, &quorate_doors::realms(), channels)
+    Edge::new(
+        origin,
+        RequestLimits::default(),
+        ConnectionLimits::default(),
+        doors,
+        &quorate_doors::realms(),
+        channels,
+    )
 }
 
 /// Converts `event` to a `NetEvent` that borrows the bytes, and calls `handler` with the result.

@@ -1,6 +1,8 @@
 //! A slow world whose clients and faults are the reader of the page in `web`. All oracles and the
 //! trace check stay on.
 
+use quorate_api::level::FEATURE_LEVEL;
+use quorate_api::register::{self, Registers, Reply};
 use quorate_base::ports::File;
 use quorate_base::{Index, Nanos, NodeId, Rng};
 use quorate_checker::RegisterOp;
@@ -8,8 +10,6 @@ use quorate_checkpoint::CheckpointLimits;
 use quorate_replica::Msg;
 use quorate_wal::Params;
 use serde_json::{Value, json};
-use quorate_api::level::FEATURE_LEVEL;
-use quorate_api::register::{Registers, Reply, self};
 
 use crate::clients::Request;
 use crate::disk::DiskOptions;

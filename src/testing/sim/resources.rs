@@ -74,8 +74,10 @@ pub fn check_command_work(env: &mut Environment, node: NodeId) {
         return;
     };
 
-    env.stats.tombstones =
-        env.stats.tombstones.max(process.core.apply.machine().realm::<Kv>().tombstone_count() as u64);
+    env.stats.tombstones = env
+        .stats
+        .tombstones
+        .max(process.core.apply.machine().realm::<Kv>().tombstone_count() as u64);
 
     if limits.atomic_records_max > 0 && process.core.apply.longest_command_work() > COMMAND_WORK_MAX
     {

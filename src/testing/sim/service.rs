@@ -2,9 +2,9 @@
 //! the clients.
 
 use anyhow::{Result, bail};
+use quorate_api::register::Reply;
 use quorate_base::{Nanos, NodeId};
 use quorate_pipeline::message::{EdgeOut, Outcomes};
-use quorate_api::register::Reply;
 
 use crate::clients::{InFlight, RequestRef};
 use crate::environment::Environment;

@@ -1,11 +1,11 @@
 //! Builds the world of each scenario. Most scenarios salt their seeds, so that their worlds differ
 //! from those of the others.
 
+use quorate_api::WorkLimits;
+use quorate_api::level::{FEATURE_LEVEL, STORAGE_LEVEL};
 use quorate_base::{Nanos, Rng};
 use quorate_checkpoint::CheckpointLimits;
-use quorate_api::WorkLimits;
 use quorate_kv::PageSizes;
-use quorate_api::level::{FEATURE_LEVEL, STORAGE_LEVEL};
 
 use crate::callers::Callers;
 use crate::disk::DiskOptions;

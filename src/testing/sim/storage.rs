@@ -9,12 +9,12 @@ pub mod long_commands;
 use std::collections::BTreeMap;
 
 use anyhow::{Result, anyhow, ensure};
+use quorate_api::level::FEATURE_LEVEL;
 use quorate_base::{Nanos, NodeId, Rng};
 use quorate_checkpoint::CheckpointLimits;
-use quorate_wal::Params;
-use quorate_kv::ops::Op;
-use quorate_api::level::FEATURE_LEVEL;
 use quorate_kv::Kv;
+use quorate_kv::ops::Op;
+use quorate_wal::Params;
 
 use crate::faults::SwarmConfig;
 use crate::host::Process;

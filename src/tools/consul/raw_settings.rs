@@ -5,8 +5,8 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use serde_json::{Map, Value};
 use quorate_consul::codecs::hcl;
+use serde_json::{Map, Value};
 
 use super::keys::{self, Effect, Key};
 use super::settings::Settings;

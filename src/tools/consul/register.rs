@@ -9,12 +9,12 @@ use std::path::PathBuf;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use quorate_consul::realm::ACL_NOT_FOUND;
 use quorate_doors::consul::local::ADMIN_TOKEN_HEADER;
 use quorate_doors::consul::secrets::SharedToken;
 use quorate_runtime::http_client::{self, HttpRequest, Limits};
 use quorate_tls::Socket;
 use serde_json::Value;
-use quorate_consul::realm::ACL_NOT_FOUND;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(500);

@@ -5,9 +5,9 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use quorate_base::tar;
 use quorate_runtime::config::Config;
 use serde_json::{Value, json};
-use quorate_base::tar;
 
 use super::secrets::Redactor;
 use crate::tools::private_file;

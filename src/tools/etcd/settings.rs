@@ -8,9 +8,9 @@ use quorate_base::checksum::hash128;
 use quorate_base::ports::Listener;
 use quorate_base::{ClusterId, MEMBERS_MAX, Nanos, NodeId, parse_duration};
 use quorate_doors::{etcd, native};
+use quorate_kv::ops::{Retention, StoragePolicy};
 use quorate_runtime::config::{self, Config, HostTls, Listen};
 use quorate_tls::{self as tls, AllowedNames};
-use quorate_kv::ops::{Retention, StoragePolicy};
 
 use crate::tools::etcd::urls::{self, Url};
 

@@ -10,11 +10,11 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use quorate_doors::consul::archive::{ArchiveReader, Importer};
-use quorate_doors::consul::default_node_name;
 use quorate_api::Machine;
 use quorate_consul::realm::Catalog;
 use quorate_consul::realm::restore::CatalogImporter;
+use quorate_doors::consul::archive::{ArchiveReader, Importer};
+use quorate_doors::consul::default_node_name;
 
 use crate::tools::config_file::ConfigArgs;
 
@@ -40,7 +40,8 @@ pub fn run(args: Args) -> Result<()> {
         Importer::new(&config.doors.consul.datacenters.local_name, servers, false, args.sessions);
     let (catalog, importer) =
         read_snapshot(&args.file, importer).with_context(|| args.file.display().to_string())?;
-    let ready_message = super::create_data_dir(&config, Machine::with_realm(&quorate_doors::realms(), catalog))?;
+    let ready_message =
+        super::create_data_dir(&config, Machine::with_realm(&quorate_doors::realms(), catalog))?;
     println!("{} up to index {}", format_counts(&importer.imported), importer.last_index);
     if !importer.skipped.is_empty() {
         println!("skipped as unsupported: {}", format_counts(&importer.skipped));

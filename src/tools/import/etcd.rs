@@ -11,16 +11,16 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
+use quorate_api::Machine;
 use quorate_base::ClusterId;
+use quorate_etcd::bolt::records::{self, Change};
+use quorate_etcd::bolt::{Database, Error, Source};
+use quorate_etcd::mover::{Spool, snapshot};
+use quorate_kv::{Kv, KvImporter};
 use quorate_runtime as runtime;
 use quorate_runtime::config;
 use quorate_runtime::mover::{self, TempFile};
 use ring::hmac;
-use quorate_etcd::bolt::{Database, Error, Source};
-use quorate_etcd::bolt::records::{Change, self};
-use quorate_etcd::mover::{Spool, snapshot};
-use quorate_api::Machine;
-use quorate_kv::{Kv, KvImporter};
 
 use crate::tools::config_file::ConfigArgs;
 use crate::tools::etcd_client::EtcdClient;
@@ -102,7 +102,8 @@ pub fn run(mut args: Args) -> Result<()> {
         }
     };
     let revision = kv.revision();
-    let ready_message = super::create_data_dir(&config, Machine::with_realm(&quorate_doors::realms(), kv))?;
+    let ready_message =
+        super::create_data_dir(&config, Machine::with_realm(&quorate_doors::realms(), kv))?;
     println!(
         "{changes} changes up to revision {revision}, {leases} leases and {users} users; \
          {ready_message}"

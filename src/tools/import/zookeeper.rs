@@ -64,7 +64,8 @@ pub fn run(args: Args) -> Result<()> {
     let sessions = state.sessions.len();
     let zxid = state.zxid;
     let tree = state.into_tree().map_err(|error| anyhow!("{}: {error}", args.datadir.display()))?;
-    let ready_message = super::create_data_dir(&config, Machine::with_realm(&quorate_doors::realms(), tree))?;
+    let ready_message =
+        super::create_data_dir(&config, Machine::with_realm(&quorate_doors::realms(), tree))?;
     println!("{nodes} nodes and {sessions} sessions as of zxid 0x{zxid:x}; {ready_message}");
     Ok(())
 }

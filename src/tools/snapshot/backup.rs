@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use quorate_base::{Nanos, parse_duration};
+use quorate_observe::date;
 use quorate_runtime as runtime;
 use quorate_wal::snapshot::Trailer;
-use quorate_observe::date;
 
 use super::save;
 use crate::tools::nodes::AdminTargets;

@@ -9,16 +9,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow, bail};
+use quorate_api::loss::{CommandPosition, DropCommand};
+use quorate_api::{ApplyContext, ApplyResult, Effects, Machine};
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{Block, BlockMut, ClusterId, Index};
 use quorate_checkpoint::snapshot_files;
+use quorate_observe::date;
 use quorate_runtime::{DataDir, FileDisk};
 use quorate_tables::Command;
 use quorate_wal::message::Base;
 use quorate_wal::{Batch, ExpectedOwner, Params, RecoveryPlan, examine, flag, snapshot};
-use quorate_observe::date;
-use quorate_api::loss::{CommandPosition, DropCommand};
-use quorate_api::{ApplyResult, ApplyContext, Effects, Machine};
 
 use super::standalone::{self, StandaloneFile};
 use super::{publish, temp_path_for};
@@ -152,9 +152,12 @@ fn newest_state(
             continue;
         };
         let load_result = match root {
-            Some(root) => quorate_checkpoint::load( &quorate_doors::realms(),base, &root, |file, offset, buf| {
-                disk.read(file, offset, buf)
-            })
+            Some(root) => quorate_checkpoint::load(
+                &quorate_doors::realms(),
+                base,
+                &root,
+                |file, offset, buf| disk.read(file, offset, buf),
+            )
             .with_context(|| format!("cannot load {file}")),
             None => standalone::load(&dir.join(file.to_string())).map(|(_, _, machine)| machine),
         };

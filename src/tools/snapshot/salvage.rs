@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow};
+use quorate_api::Machine;
 use quorate_base::Index;
 use quorate_base::ports::File;
 use quorate_checkpoint::salvage::{self, Salvaged};
@@ -14,7 +15,6 @@ use quorate_runtime::{DataDir, FileDisk};
 use quorate_tables::Command;
 use quorate_wal::message::Base;
 use quorate_wal::{ExpectedOwner, Params, RecoveryPlan, examine};
-use quorate_api::Machine;
 
 use super::{replay, temp_path_for};
 use crate::tools::error::Hint;
@@ -99,8 +99,12 @@ fn best_state(dir: &Arc<DataDir>, recovery: &RecoveryPlan) -> Result<(Base, Salv
             .count();
         (lost_batches, state.lost_ranges.len())
     };
-    let empty_state =
-        || (Base::default(), Salvaged { machine: Machine::new(&quorate_doors::realms()), lost_ranges: Vec::new() });
+    let empty_state = || {
+        (
+            Base::default(),
+            Salvaged { machine: Machine::new(&quorate_doors::realms()), lost_ranges: Vec::new() },
+        )
+    };
     let mut best = (log.first_index() <= Index(1)).then(empty_state);
     let mut error = anyhow!("no checkpoint has an intact root file");
     for file in recovery
@@ -114,7 +118,9 @@ fn best_state(dir: &Arc<DataDir>, recovery: &RecoveryPlan) -> Result<(Base, Salv
         else {
             continue;
         };
-        match salvage::load( &quorate_doors::realms(),base, root, dir.clone()).map(|state| (base, state)) {
+        match salvage::load(&quorate_doors::realms(), base, root, dir.clone())
+            .map(|state| (base, state))
+        {
             Ok(state) if cost(&state) == (0, 0) => return Ok(state),
             Ok(state) => best = best.into_iter().chain([state]).min_by_key(cost),
             Err(load_error) => {

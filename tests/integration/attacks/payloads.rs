@@ -13,12 +13,12 @@ use quorate_codecs::etcd::{RangeRequest, SortTarget};
 use quorate_codecs::hpack;
 use quorate_codecs::http2::{frame, put_frame_header};
 use quorate_codecs::protobuf::Message;
+use quorate_zookeeper::realm::jute::Write as _;
+use quorate_zookeeper::realm::ops::op;
 use serde_json::json;
 use testkit::connection::consul_request;
 use testkit::etcd::{LOGIN, PUT, RANGE, encode_pair};
 use testkit::zk::{ZkClient, record};
-use quorate_zookeeper::realm::jute::Write as _;
-use quorate_zookeeper::realm::ops::op;
 
 pub const USER_ADD: &str = "/etcdserverpb.Auth/UserAdd";
 

@@ -4,15 +4,15 @@
 use std::path::PathBuf;
 use std::time::SystemTime;
 
+use quorate_api::level::TEST_FEATURE_LEVEL;
+use quorate_api::{ApplyContext, Effects, Machine, core};
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{ClusterId, Index};
+use quorate_observe::date;
 use quorate_tables::command::{Command, Envelope, RealmId};
 use quorate_tables::snapshot::EncodeStep;
 use quorate_wal::message::Base;
 use quorate_wal::test_disk::TestDisk;
-use quorate_observe::date;
-use quorate_api::level::TEST_FEATURE_LEVEL;
-use quorate_api::{ApplyContext, Effects, Machine, core};
 
 use super::*;
 

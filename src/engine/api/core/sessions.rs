@@ -115,7 +115,8 @@ impl Sessions {
 
     pub fn find(&self, id: u64, request: u64) -> RequestState<'_> {
         let session = self.sessions.get(&id);
-        session.map_or(RequestState::Rejected(Status::SessionExpired), |session| session.find(request))
+        session
+            .map_or(RequestState::Rejected(Status::SessionExpired), |session| session.find(request))
     }
 
     pub fn renew_and_find(&mut self, id: u64, request: u64, now: Nanos) -> RequestState<'_> {

@@ -62,7 +62,7 @@ impl Charge {
             let reserve = if may_use_reserve { 0 } else { limit_bytes / 8 };
             Some(used_bytes + extra_bytes).filter(|sum| *sum <= limit_bytes - reserve)
         };
-        
+
         let fits = extra_bytes == 0
             || used_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, try_add).is_ok();
         if fits {

@@ -156,7 +156,8 @@ impl<'a> Cx<'a> {
         after_sequence: u64,
         query: impl FnOnce(&mut Vec<u8>),
     ) {
-        let size_bytes = self.pending.reads.push(realm, requester, self.user, after_sequence, query);
+        let size_bytes =
+            self.pending.reads.push(realm, requester, self.user, after_sequence, query);
         self.link.read_window.on_read(size_bytes);
     }
 

@@ -149,14 +149,14 @@ mod tests {
         let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending);
         assert_eq!(cx.write(&PUT, 70, |p| p.extend_from_slice(b"abc")), 1);
         assert_eq!(cx.write(&PUT, 71, |_| {}), 2);
-        
+
         let batch = pending.writes.take_unsent();
         assert_eq!((batch.first_sequence, batch.count), (1, 2));
         let commands: Vec<_> = Command::decode_all(&batch.commands)
             .map(|c| (c.envelope.sequence, c.payload.to_vec()))
             .collect();
         assert_eq!(commands, [(1, b"abc".to_vec()), (2, vec![])]);
-        
+
         let first_write = pending.writes.complete(1);
         assert_eq!((first_write.conn, first_write.token), (conn, 70));
         assert_eq!(pending.writes.oldest_sequence(), 2);

@@ -28,8 +28,8 @@ pub trait LeaderTasks {
         false
     }
 
-    /// Answers `Cx::request_lease`, and subtracts the cost from `visits`. `now` is the time at which
-    /// the request has arrived. Such a request names no realm, so the first reply counts.
+    /// Answers `Cx::request_lease`, and subtracts the cost from `visits`. `now` is the time at
+    /// which the request has arrived. Such a request names no realm, so the first reply counts.
     fn serve_lease_request(
         &mut self,
         request: &[u8],

@@ -4,14 +4,15 @@
 //! that histories can be checked. The realm stores the reply to each session's latest request and
 //! returns it again for a retry.
 
-
 use quorate_tables::checkpoint::SummaryFn;
 use quorate_tables::table::ScanRange;
 use quorate_tables::{Command, Envelope, PrefetchSet, RealmId, Table};
 
 use crate::level::TEST_FEATURE_LEVEL;
 use crate::loss::Unreadable;
-use crate::{ApplyContext, Effects, Paging, Progress, Query, QueryBudget, QueryStep, Realm, RealmSpec};
+use crate::{
+    ApplyContext, Effects, Paging, Progress, Query, QueryBudget, QueryStep, Realm, RealmSpec,
+};
 
 pub const WRITE: u8 = 1;
 pub const SWAP: u8 = 2;
@@ -178,7 +179,7 @@ impl Registers {
             }
             _ => return Reply::Malformed,
         };
-        
+
         let key = Registers::register_key(register);
         let previous = self.get_u64(&key);
         let mut revision = self.revision();
@@ -274,13 +275,8 @@ mod tests {
     use super::*;
 
     fn run(realm: &mut Registers, session: u64, request: u64, kind: u8, payload: &[u8]) -> Reply {
-        let envelope = Envelope {
-            realm: Registers::ID,
-            kind,
-            session,
-            request,
-            ..Envelope::default()
-        };
+        let envelope =
+            Envelope { realm: Registers::ID, kind, session, request, ..Envelope::default() };
         let mut effects = Effects::default();
         let _ = realm.apply(&ApplyContext::default(), &Command { envelope, payload }, &mut effects);
         Reply::decode(&effects.reply).unwrap()

@@ -1,12 +1,12 @@
 //! Tests the conversion of a data directory that holds a snapshot instead of a checkpoint.
 
+use quorate_api::register::{self, Registers};
+use quorate_api::{ApplyContext, Effects};
 use quorate_base::{BootCount, Chain, Epoch, Incarnation, MemberId, Membership, Nanos, NodeId};
 use quorate_tables::snapshot::EncodeStep;
+use quorate_tables::{Command, Envelope};
 use quorate_wal::test_disk::TestDisk;
 use quorate_wal::{ExpectedOwner, OpenError, Params};
-use quorate_tables::{Command, Envelope};
-use quorate_api::{ApplyContext, Effects};
-use quorate_api::register::{Registers, self};
 
 use super::*;
 use crate::snapshot_files;
@@ -24,7 +24,8 @@ fn directory_with_snapshot(register_count: u32) -> (TestDisk, u128) {
     let mut machine = Machine::new(&realms());
     let mut disk = TestDisk::default();
     for n in 0..register_count {
-        let envelope = Envelope { realm: Registers::ID, kind: register::WRITE, ..Envelope::default() };
+        let envelope =
+            Envelope { realm: Registers::ID, kind: register::WRITE, ..Envelope::default() };
         let command = Command { envelope, payload: &register::encode_write(n, n.into()) };
         _ = machine
             .apply(&ApplyContext::default(), &command, false, &mut Effects::default())
@@ -61,7 +62,9 @@ fn scan_like_startup(disk: &mut TestDisk) -> Result<Option<u128>, OpenError> {
     let newest = snapshot_files::scan(disk, &realms(), CLUSTER, &log)?.usable.pop();
     Ok(newest.map(|(base, root)| {
         assert_eq!(base, BASE);
-        crate::load(&realms(), base, &root, |file, offset, buf| disk.read(file, offset, buf)).unwrap().digest()
+        crate::load(&realms(), base, &root, |file, offset, buf| disk.read(file, offset, buf))
+            .unwrap()
+            .digest()
     }))
 }
 

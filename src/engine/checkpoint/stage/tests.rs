@@ -1,12 +1,12 @@
 use std::sync::Arc;
 
+use quorate_api::Machine;
 use quorate_base::Index;
 use quorate_base::channel::channel;
 use quorate_tables::checkpoint::SavedTables;
 use quorate_wal::message::Base;
 use quorate_wal::pages::Root;
 use quorate_wal::test_disk::TestDisk;
-use quorate_api::Machine;
 
 use super::*;
 use crate::message::StateProgress;

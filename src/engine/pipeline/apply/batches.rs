@@ -112,7 +112,8 @@ impl BatchQueue {
     /// Starts or continues the first batch.
     pub fn begin(&mut self, batch: &Batch) {
         assert_eq!(batch.index(), self.applied().next(), "batches are applied in order");
-        if let Some(recorded) = self.recorded.as_mut().filter(|_| self.cursor.prefetch_offset == 0) {
+        if let Some(recorded) = self.recorded.as_mut().filter(|_| self.cursor.prefetch_offset == 0)
+        {
             recorded.push(batch.clone());
         }
     }

@@ -59,8 +59,11 @@ impl Replay {
             return false;
         }
 
-        self.replayed_bytes =
-            if batch.has_flag(flag::SNAPSHOT) { 0 } else { self.replayed_bytes + size_bytes(batch) };
+        self.replayed_bytes = if batch.has_flag(flag::SNAPSHOT) {
+            0
+        } else {
+            self.replayed_bytes + size_bytes(batch)
+        };
         batch.index() == self.last_index
             && self.replayed_bytes > self.threshold_bytes.max(cx.machine.update_size_estimate() / 4)
     }

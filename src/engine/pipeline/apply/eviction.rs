@@ -73,7 +73,12 @@ impl Eviction {
     }
 
     /// Evicts the oldest blocks of the history if necessary. Returns true if more may follow.
-    pub fn evict_history(&mut self, cx: &mut Context, paging: &Paging, views: &IssuedViews) -> bool {
+    pub fn evict_history(
+        &mut self,
+        cx: &mut Context,
+        paging: &Paging,
+        views: &IssuedViews,
+    ) -> bool {
         if self.spill_wait.is_some_and(|wait| cx.now < wait.retry_at) {
             return false;
         }

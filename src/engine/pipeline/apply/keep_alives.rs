@@ -3,8 +3,8 @@
 
 use std::collections::VecDeque;
 
-use quorate_base::{Index, Nanos};
 use quorate_api::Machine;
+use quorate_base::{Index, Nanos};
 use quorate_tables::RealmId;
 
 use crate::message::KeepAlives;

@@ -22,8 +22,8 @@ const DROP_RETRY_INTERVAL: Nanos = Nanos(1_000_000_000);
 /// Lets the response to the operator leave before a drop restarts the node.
 const RESTART_DELAY: Nanos = Nanos(500_000_000);
 
-/// The lost ranges, and the commands that must wait because of them. A drop takes effect at the same
-/// position in the log on all members.
+/// The lost ranges, and the commands that must wait because of them. A drop takes effect at the
+/// same position in the log on all members.
 #[derive(Default)]
 pub(super) struct Losses {
     /// `None` until the checkpoint stage has examined the damage that the load of this state has

@@ -108,7 +108,11 @@ impl Paging {
     // Commands.
 
     /// Requests the evicted leaves that a command needs. Returns `None` if the command must wait.
-    pub fn prepare_command(&mut self, cx: &Context, command: &Command<'_>) -> Option<CommandLeaves> {
+    pub fn prepare_command(
+        &mut self,
+        cx: &Context,
+        command: &Command<'_>,
+    ) -> Option<CommandLeaves> {
         let must_follow_reads = self.has_resumed_reads() && !cx.machine.is_partially_applied();
         if self.blocks(Waiter::Command) || must_follow_reads {
             return None;
@@ -318,7 +322,10 @@ impl LeafRequests {
         if self.unsent.is_empty() && self.unsent_urgent.is_empty() {
             return None;
         }
-        Some(StateEvent::Want { leaves: take(&mut self.unsent), urgent: take(&mut self.unsent_urgent) })
+        Some(StateEvent::Want {
+            leaves: take(&mut self.unsent),
+            urgent: take(&mut self.unsent_urgent),
+        })
     }
 
     /// Records the arrival of a leaf. Returns false if it was not requested.
@@ -366,7 +373,8 @@ impl ParkedReads {
     }
 
     fn resume(&mut self, offset: u64) {
-        for ParkedRead { edge_id, item, query } in self.waiting.remove(&offset).unwrap_or_default() {
+        for ParkedRead { edge_id, item, query } in self.waiting.remove(&offset).unwrap_or_default()
+        {
             self.waiting_count -= 1;
 
             let position = self.resumed.iter().position(|reads| reads.edge_id == edge_id);

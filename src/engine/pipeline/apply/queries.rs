@@ -210,7 +210,8 @@ impl QueryRunner {
             return Ok(QueryStep::Done);
         }
 
-        let query = Query { door_visits_per_turn: Some(self.records_per_turn), ..item.query(query) };
+        let query =
+            Query { door_visits_per_turn: Some(self.records_per_turn), ..item.query(query) };
         cx.machine.query(item.realm, &query, &mut self.budget, &mut self.responses.bytes)
     }
 

@@ -125,8 +125,8 @@ impl ReadScheduler {
         true
     }
 
-    /// Records that an edge's writes up to `sequence` are applied. Returns true if reads have waited
-    /// for that.
+    /// Records that an edge's writes up to `sequence` are applied. Returns true if reads have
+    /// waited for that.
     #[inline]
     pub fn on_write_applied(&mut self, edge_id: u8, sequence: u64) -> bool {
         let deferred = &mut self.deferred[usize::from(edge_id)];

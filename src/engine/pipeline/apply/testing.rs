@@ -1,9 +1,9 @@
 //! Hooks of the apply stage for tests and the simulator.
 
-use quorate_wal::Batch;
-use quorate_tables::{Command, Envelope};
-use quorate_api::register::{Registers, self};
+use quorate_api::register::{self, Registers};
 use quorate_api::{ApplyContext, Machine};
+use quorate_tables::{Command, Envelope};
+use quorate_wal::Batch;
 
 use super::Apply;
 
@@ -11,11 +11,8 @@ impl Apply {
     /// Applies a command that is not in the log, so that this node's state diverges from the other
     /// replicas.
     pub fn tamper(&mut self) {
-        let envelope = Envelope {
-            realm: Registers::ID,
-            kind: register::WRITE,
-            ..Envelope::default()
-        };
+        let envelope =
+            Envelope { realm: Registers::ID, kind: register::WRITE, ..Envelope::default() };
         let command = Command { envelope, payload: &register::encode_write(0, u64::MAX) };
         let ctx = ApplyContext {
             index: self.applied(),
@@ -23,7 +20,7 @@ impl Apply {
             ticks: self.leader.ticks(),
             ..ApplyContext::default()
         };
-        
+
         let result = self.outcomes.run(&mut self.cx.machine, &ctx, &command);
         let _ = result.expect("a command of this release");
     }

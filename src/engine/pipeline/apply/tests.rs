@@ -1,19 +1,19 @@
 //! Tests the apply stage in isolation. The harness holds the other end of each channel.
 
+use quorate_api::{Effects, Progress, QueryBudget, core};
+use quorate_base::channel::{Rx, Tx, channel};
 use quorate_base::{Chain, ClusterId, Epoch};
-use quorate_wal::BatchBuilder;
+use quorate_doors::frames::OpenSession;
 use quorate_doors::kv::ops::{Op, Put, WRITE, Write};
+use quorate_doors::kv::{self, Kv, KvStatus};
+use quorate_doors::tree;
+use quorate_doors::tree::Tree;
+use quorate_doors::tree::acl::{self, AuthIdSet};
 use quorate_doors::tree::jute::Write as _;
 use quorate_doors::tree::ops::{kind, op};
 use quorate_doors::tree::read::Query;
-use quorate_doors::tree::Tree;
-use quorate_doors::tree::acl::{AuthIdSet, self};
-use quorate_doors::tree;
-use quorate_doors::kv::{KvStatus, Kv, self};
-use quorate_base::channel::{Rx, Tx, channel};
-use quorate_api::{Effects, Progress, QueryBudget, core};
 use quorate_tables::{Envelope, RealmId};
-use quorate_doors::frames::OpenSession;
+use quorate_wal::BatchBuilder;
 
 use super::*;
 use crate::message::{EdgeOut, KeepAlives, ReadItem, Reads};
@@ -29,12 +29,7 @@ struct Harness {
 
 /// The envelope of a command from the only edge of node 1.
 fn envelope(realm: RealmId, kind: u8) -> Envelope {
-    Envelope {
-        realm,
-        kind,
-        origin: Origin::new(NodeId(1), 0, BootCount(1)),
-        ..Envelope::default()
-    }
+    Envelope { realm, kind, origin: Origin::new(NodeId(1), 0, BootCount(1)), ..Envelope::default() }
 }
 
 fn seconds(count: u64) -> Nanos {
@@ -74,7 +69,14 @@ impl Harness {
             storage: (to_storage, from_storage),
             edges: vec![(edge_out, edge_in)],
         };
-        let apply = Apply::new(Machine::new(&quorate_doors::realms()), node, BootCount(1), Base::default(), 1024, channels);
+        let apply = Apply::new(
+            Machine::new(&quorate_doors::realms()),
+            node,
+            BootCount(1),
+            Base::default(),
+            1024,
+            channels,
+        );
         Harness {
             apply,
             order: (to_apply, order_rx),
@@ -157,10 +159,8 @@ impl Harness {
 
     fn open_session(&mut self, ticks: Nanos) -> u64 {
         // Apply the command to a scratch state machine to learn the session id.
-        let envelope = Envelope {
-            sequence: self.next_sequence,
-            ..envelope(Tree::ID, kind::OPEN_SESSION)
-        };
+        let envelope =
+            Envelope { sequence: self.next_sequence, ..envelope(Tree::ID, kind::OPEN_SESSION) };
         let payload = 10_000i32.to_be_bytes();
         let mut effects = Effects::new(true);
         let ctx = ApplyContext { index: Index(1), wall_ms: 7, ticks, ..ApplyContext::default() };
@@ -340,10 +340,7 @@ fn keep_alives_wait_until_their_session_is_applied() {
     // Once all batches are applied, an unknown session is reported as expired.
     harness.order.0.send(keep_alive(session + 1, seconds(5), harness.last_index));
     harness.apply.turn(Nanos(0));
-    assert_eq!(
-        take_unknown_sessions(&mut harness),
-        [(from, vec![(Tree::ID.0, session + 1)])]
-    );
+    assert_eq!(take_unknown_sessions(&mut harness), [(from, vec![(Tree::ID.0, session + 1)])]);
 }
 
 /// The leader applies the opening of a session only after its timeout has passed, and has more
@@ -516,8 +513,7 @@ fn no_write_waits_for_a_long_listing() {
     let reply = &mut Vec::new();
     let mut turn_count = 1;
     let view = responses.view(0).unwrap().downcast::<tree::ReadView>().unwrap();
-    while view.read_step(&responses.bytes, cursor, reply) == Progress::Pending
-    {
+    while view.read_step(&responses.bytes, cursor, reply) == Progress::Pending {
         turn_count += 1;
     }
     assert!(turn_count > 10 && reply[12..16] == 200i32.to_be_bytes(), "{turn_count} turns");

@@ -7,9 +7,9 @@ use std::net::SocketAddr;
 use quorate_base::channel::{Rx, Tx, channel};
 use quorate_base::ports::{CloseReason, Datagrams, Listener, Net, NetEvent, Turn};
 use quorate_base::{BootCount, ConnId, Index, Nanos, NodeId, Origin, SendBuffer};
+use quorate_doors::kv::ops::{Op, Put};
 use quorate_doors::native::wire::{self, Hello, ParseResult, RequestKind};
 use quorate_doors::{Doors, RequestLimits, native};
-use quorate_doors::kv::ops::{Op, Put};
 
 use crate::edge::{ConnectionLimits, Edge, EdgeChannels};
 use crate::message::{EdgeIn, EdgeOut, Outcomes, Proposals, Reads};
@@ -106,7 +106,8 @@ impl Harness {
             Origin::new(NodeId(1), 2, BootCount(7)),
             request_limits,
             limits,
-            doors, &quorate_doors::realms(),
+            doors,
+            &quorate_doors::realms(),
             channels,
         );
         let (net, received) = Default::default();

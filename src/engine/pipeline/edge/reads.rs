@@ -12,10 +12,10 @@
 
 use std::mem::{swap, take};
 
+use quorate_api::{CurrentViews, QueryBudget, Realms};
 use quorate_base::{ConnId, Index, Nanos, work};
+use quorate_doors::{Consistency, QueryBatch, ReadItem, ReadResult, Requester};
 use quorate_tables::table::PREFETCH_KEYS_MAX;
-use quorate_api::{CurrentViews, Realms, QueryBudget};
-use quorate_doors::{Requester, Consistency, QueryBatch, ReadItem, ReadResult};
 
 use super::Edge;
 use crate::gate::{SUBSCRIPTION_TIME, ViewHandle};
@@ -218,7 +218,8 @@ impl Edge {
         work_limit: usize,
     ) -> Route {
         let Some(&mut order) = self.connections.read_order(conn) else { return Route::Apply };
-        let follows_write = item.after_sequence >= self.connections.pending.writes.oldest_sequence();
+        let follows_write =
+            item.after_sequence >= self.connections.pending.writes.oldest_sequence();
         if order.route == Route::Apply || follows_write {
             return Route::Apply;
         }

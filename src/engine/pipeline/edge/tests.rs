@@ -1,10 +1,10 @@
 //! Tests the edge stage with a fake network. The tests hold the other end of each channel.
 
+use quorate_doors::kv::Kv;
+use quorate_doors::kv::ops::{Query, Range};
 use quorate_doors::native::wire::{self, RequestKind, ResponseKind};
 use quorate_doors::{WriteHeader, native, zk};
 use quorate_tables::Command;
-use quorate_doors::kv::ops::{Query, Range};
-use quorate_doors::kv::Kv;
 
 use super::harness::{Harness, conn, frame, put};
 use super::*;
@@ -331,14 +331,8 @@ fn operators_see_the_most_expensive_clients() {
     );
 
     admin_handle.send(EdgeCommand::Disconnect(conn(1_700)));
-    let header = WriteHeader {
-        realm: Kv::ID,
-        kind: 1,
-        feature: 0,
-        principal: 0,
-        session: 0,
-        request: 0,
-    };
+    let header =
+        WriteHeader { realm: Kv::ID, kind: 1, feature: 0, principal: 0, session: 0, request: 0 };
     admin_handle.send(EdgeCommand::Write(header, b"payload".to_vec()));
     while harness.order.try_recv().is_some() {}
     harness.turn();

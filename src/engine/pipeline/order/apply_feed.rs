@@ -1,13 +1,13 @@
 //! Feeds committed batches to the apply stage, from memory or, after a restart or a long lag, from
 //! disk.
 
+use quorate_api::loss::DropCommand;
 use quorate_base::{Index, PAGE};
 use quorate_replica::Replica;
 use quorate_replica::log::Log;
 use quorate_tables::Command;
 use quorate_wal::message::WalIn;
 use quorate_wal::{Batch, flag};
-use quorate_api::loss::DropCommand;
 
 use super::channels::Channels;
 use super::limits::OrderLimits;

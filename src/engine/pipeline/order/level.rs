@@ -2,11 +2,11 @@
 //! Until then every build behaves like the oldest build, so a cluster can be upgraded node by node,
 //! and downgraded if necessary.
 
+use quorate_api::core;
+use quorate_api::level::{OLDEST_LEVEL, STORAGE_LEVEL};
 use quorate_base::Nanos;
 use quorate_replica::Replica;
 use quorate_tables::{Envelope, RealmId};
-use quorate_api::core;
-use quorate_api::level::{OLDEST_LEVEL, STORAGE_LEVEL};
 
 use super::limits::OrderLimits;
 use super::queue::ProposalQueue;
@@ -71,11 +71,8 @@ impl FeatureLevel {
             && self.applied >= STORAGE_LEVEL
             && !std::mem::replace(&mut self.has_proposed_limits, true)
         {
-            let envelope = Envelope {
-                realm: RealmId::CORE,
-                kind: core::SET_LIMITS,
-                ..Envelope::default()
-            };
+            let envelope =
+                Envelope { realm: RealmId::CORE, kind: core::SET_LIMITS, ..Envelope::default() };
             let mut command = Vec::new();
             envelope.write(&limits.encode(), &mut command);
             queue.push_internal(now, 1, command);

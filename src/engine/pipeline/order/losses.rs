@@ -3,13 +3,13 @@
 
 use std::collections::BTreeSet;
 
+use quorate_api::Realms;
+use quorate_api::level::STORAGE_LEVEL;
+use quorate_api::loss::{CommandPosition, DropCommand, LostRange};
 use quorate_base::{Epoch, Nanos};
 use quorate_replica::Replica;
 use quorate_tables::Command;
 use quorate_wal::{BatchBuilder, flag};
-use quorate_api::loss::{CommandPosition, DropCommand, LostRange};
-use quorate_api::level::STORAGE_LEVEL;
-use quorate_api::Realms;
 
 use super::queue::{Proposal, ProposalQueue};
 use crate::message::{AdminResponse, LossReport};

@@ -1,9 +1,9 @@
 //! Takes commands to the leader, and holds them there until they enter a batch.
 
+use quorate_api::Realms;
 use quorate_base::{Epoch, Nanos};
 use quorate_replica::{Msg, Replica};
 use quorate_wal::BatchBuilder;
-use quorate_api::Realms;
 
 use super::channels::Channels;
 use super::level::FeatureLevel;

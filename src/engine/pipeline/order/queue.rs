@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use quorate_api::{Realms, reject};
 use quorate_base::{Nanos, Origin};
 use quorate_tables::{Command, ENVELOPE_BYTES, PAYLOAD_MAX};
 use quorate_wal::{BATCH_HEADER_BYTES, BATCH_MAX, BatchBuilder};
-use quorate_api::{Realms, reject};
 
 use crate::message::Proposals;
 

@@ -4,9 +4,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use quorate_api::Realms;
 use quorate_base::{BootCount, Index, Nanos, NodeId};
 use quorate_replica::{Msg, Replica};
-use quorate_api::Realms;
 
 use super::channels::Channels;
 use super::lease_requests::{self, LeaseRequests};
@@ -29,7 +29,12 @@ pub struct LinearizableReads {
 impl LinearizableReads {
     pub fn new(realms: &Realms, boot: BootCount, timeout: Nanos) -> LinearizableReads {
         let queue = ReadIndexQueue::new(boot);
-        LinearizableReads { realms: realms.clone(), queue, lease_requests: LeaseRequests::default(), timeout }
+        LinearizableReads {
+            realms: realms.clone(),
+            queue,
+            lease_requests: LeaseRequests::default(),
+            timeout,
+        }
     }
 
     /// Accepts the reads and the keep-alives of one turn.

@@ -1,8 +1,8 @@
 //! This node's status, as `/metrics` shows it.
 
+use quorate_observe::{MetricsWriter, date};
 use quorate_pipeline::message::Status;
 use quorate_tls::CertInfo;
-use quorate_observe::{date, MetricsWriter};
 
 /// Writes the node's status as Prometheus metrics.
 pub fn write_gauges(text: &mut MetricsWriter, status: &Status) {

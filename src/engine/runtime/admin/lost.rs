@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
+use quorate_api::loss::{self, CommandPosition, LostRange, OnDamage};
 use quorate_base::{Index, NodeId, checksum};
 use quorate_pipeline::message::{AdminRequest, Status};
 use serde_json::{Value, json};
-use quorate_api::loss::{CommandPosition, LostRange, OnDamage, self};
 
 use super::Backend;
 use super::http::{self, Reply};

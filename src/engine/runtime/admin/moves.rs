@@ -1,7 +1,7 @@
 //! The admin requests for a live move from etcd. The mover on the leader handles them.
 
-use serde_json::{Value, json};
 use quorate_etcd::mover::MoveCommand;
+use serde_json::{Value, json};
 
 use super::Backend;
 use super::http::Reply;

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use quorate_base::{Member, NodeId, Role, host_of};
+use quorate_observe::date;
 use quorate_pipeline::message::Status;
 use serde_json::{Value, json};
-use quorate_observe::date;
 
 use super::findings;
 use super::latencies::merge_histograms;

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use quorate_api::{Realms, WorkLimits};
 use quorate_base::channel::{ChannelWaker, noop_waker};
 use quorate_base::ports::Listener;
 use quorate_base::{Nanos, Origin};
@@ -19,7 +20,6 @@ use quorate_pipeline::order::OrderLimits;
 use quorate_pipeline::peer::{DirKey, Peers};
 use quorate_replica::Replica;
 use quorate_wal::Params;
-use quorate_api::{Realms, WorkLimits};
 
 use super::Storage;
 use super::security::Security;
@@ -90,7 +90,9 @@ impl<'a> Node<'a> {
                     clock::now(),
                     wal,
                     &mut disk,
-                    &tuning, &realms, edge_count,
+                    &tuning,
+                    &realms,
+                    edge_count,
                     channel_waker,
                 )
             })
@@ -112,13 +114,13 @@ impl<'a> Node<'a> {
         };
         let account = Arc::new(MemoryAccount::new(tuning.client_bytes, edge_count));
         let host = Host {
-            
             forward_budget: account.forward_budget.clone(),
             ..start::host(wakers[..edge_count].to_vec())
         };
         let doors = open_doors(config, &host, mover.as_ref())?;
         let balancers = Balancer::for_edges(&wakers[..edge_count], start::clients_max(config));
-        let edges = build_edges(edge_channels, &balancers, core.order.replica(), &doors, &realms, &account);
+        let edges =
+            build_edges(edge_channels, &balancers, core.order.replica(), &doors, &realms, &account);
         core.apply.set_abandoned_reads(edges.iter().map(Edge::abandoned_reads).collect());
         let edge_counters = edges.iter().map(Edge::counters).collect();
         doors.set_node_metrics(&Arc::new(metric_sources::node_metrics(
@@ -352,7 +354,7 @@ fn tuning(config: &Config, params: &Params, memory_budget: u64) -> Tuning {
         tuning.order.proposal_timeout.0.max(3 * config.election_timeout.0);
     tuning.timing.lease = config.lease_reads;
     tuning.level_cap = config.hold_feature_level;
-    
+
     budget::apply(memory_budget, &mut tuning);
     tuning.checkpoints.sleep = sleep;
     tuning.order.replay_bytes = config.replay_bytes.unwrap_or(tuning.order.replay_bytes);
@@ -402,12 +404,16 @@ fn configure_peers(
     Ok(())
 }
 
-fn open_doors(config: &Config, host: &Host, mover: Option<&PreparedMover>) -> Result<Servers, StartError> {
+fn open_doors(
+    config: &Config,
+    host: &Host,
+    mover: Option<&PreparedMover>,
+) -> Result<Servers, StartError> {
     // A Unix socket has no IP address, so the doors see it as a loopback listener.
     let unix_listeners =
         config.listen_unix.iter().map(|(door, _)| (*door, ([127, 0, 0, 1], 0).into()));
     let listeners: Vec<_> = config.listen.iter().copied().chain(unix_listeners).collect();
-    
+
     let mut configs = config.doors.clone();
     configs.etcd.mover = mover.map(|mover| mover.channels.clone());
     Ok(Servers::open(&configs, &listeners, host)?)
@@ -427,8 +433,14 @@ fn build_edges(
             connections_max: balancers[index].connections_max(),
             ..Default::default()
         };
-        let mut edge =
-            Edge::new(origin, account.edge_limits(), limits, doors.new_door(origin), realms, channels);
+        let mut edge = Edge::new(
+            origin,
+            account.edge_limits(),
+            limits,
+            doors.new_door(origin),
+            realms,
+            channels,
+        );
         edge.set_account(account.clone(), index);
         edge
     };

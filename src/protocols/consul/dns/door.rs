@@ -5,9 +5,12 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use quorate_api::door::{
+    Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, SessionAccess, StopReason,
+    TlsMode, Usage,
+};
 use quorate_base::ports::{Datagrams, Endpoints, Listener};
 use quorate_base::{ConnId, Identity, Nanos, Rng};
-use quorate_api::door::{Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, SessionAccess, StopReason, TlsMode, Usage};
 
 use super::answer::{
     build_response, cname_target, truncated_response, wants_addresses, with_cname_target,
@@ -20,8 +23,8 @@ use super::remote::{self, RemoteResolver};
 use super::resolver::Resolver;
 use super::session::{LISTENER, Session};
 use super::types::{Config, Lookup, LookupResult};
-use crate::realm::{QUERY_STATE, State};
 use crate::door::ops::read_catalog;
+use crate::realm::{QUERY_STATE, State};
 
 /// The maximum number of datagrams waiting for the catalog. Further datagrams are dropped, and
 /// their clients retry.

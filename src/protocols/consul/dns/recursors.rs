@@ -5,10 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use domain::base::iana::{Rcode, Rtype};
 use domain::base::{Message, MessageBuilder, Name};
+use quorate_api::door::{Cx, HasDoorId};
 use quorate_base::ports::{Endpoints, Listener};
 use quorate_base::{ConnId, Nanos};
 use ring::hmac;
-use quorate_api::door::{Cx, HasDoorId};
 
 use super::answer::Alias;
 use super::question::{DATAGRAM_MAX, Question};

@@ -9,9 +9,9 @@ use super::answer::build_response;
 use super::question::Question;
 use super::recursors::Destination;
 use super::types::{Config, Host, Instance, Lookup, LookupResult};
-use crate::realm::State;
 use crate::door::datacenters::{CallHandle, CallPlan};
 use crate::door::prepared::{PreparedQuery, REMOTE_EXECUTE};
+use crate::realm::State;
 
 /// The query parameters of a remote lookup. They limit the number of instances and let any server
 /// respond.

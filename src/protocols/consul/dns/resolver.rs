@@ -6,15 +6,15 @@ use quorate_base::{Nanos, Rng, parse_duration_or_zero};
 use serde_json::Value;
 
 use super::types::{Config, Host, Instance, Lookup, LookupResult};
+use crate::door::coordinates::Point;
+use crate::door::instance_health::{HealthReader, InstanceHealth};
+use crate::door::prepared::PreparedQuery;
+use crate::door::records::parse_fields;
 use crate::realm::acl::AclKind;
 use crate::realm::records::{Node, Service};
 use crate::realm::rules::{Access, Resource};
 use crate::realm::topics::Topic;
 use crate::realm::{SERVER_SERVICE, State};
-use crate::door::coordinates::Point;
-use crate::door::instance_health::{HealthReader, InstanceHealth};
-use crate::door::prepared::PreparedQuery;
-use crate::door::records::parse_fields;
 
 /// The maximum number of cached names.
 const CACHED_NAMES_MAX: usize = 1000;

@@ -3,16 +3,16 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use quorate_api::door::{Host, ListenAddresses, NodeSettings};
 use quorate_base::keys::{ConfigError, Listen, config_error};
 use quorate_base::{Origin, keys};
-use quorate_api::door::{Host, ListenAddresses, NodeSettings};
 
 use super::door::Dns;
 use super::rate::RateLimiter;
 use super::session::LISTENER;
 use super::types::Config;
-use crate::realm::permissions::{ANONYMOUS, Caller};
 use crate::door::config::AclMode;
+use crate::realm::permissions::{ANONYMOUS, Caller};
 
 keys! {
     /// The settings of the DNS door.
@@ -93,7 +93,8 @@ impl quorate_api::door::Server for Server {
                 .map(parse_recursor)
                 .collect::<Result<_, _>>()?,
             rate_limit: args.consul_dns_rate_limit.unwrap_or(0),
-            caller: match node.args_of::<crate::door::server::Args>().consul_acl.unwrap_or_default() {
+            caller: match node.args_of::<crate::door::server::Args>().consul_acl.unwrap_or_default()
+            {
                 AclMode::Off => None,
                 acl_mode => {
                     Some(Caller { token: ANONYMOUS, default_allow: acl_mode == AclMode::Allow })

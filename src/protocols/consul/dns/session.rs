@@ -2,9 +2,9 @@
 
 use std::net::IpAddr;
 
+use quorate_api::door::{Cx, HasDoorId};
 use quorate_base::Nanos;
 use quorate_base::ports::Listener;
-use quorate_api::door::{Cx, HasDoorId};
 
 use super::question::Question;
 

@@ -5,9 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 use domain::base::iana::Rcode;
 use serde_json::Value;
 
-use crate::realm::permissions::Caller;
-use crate::door::datacenters::{Datacenters, self};
+use crate::door::datacenters::{self, Datacenters};
 use crate::door::secrets::SharedToken;
+use crate::realm::permissions::Caller;
 
 /// The configuration of the DNS door.
 #[derive(Clone, Debug)]

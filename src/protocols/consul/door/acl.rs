@@ -1,19 +1,19 @@
 //! `/v1/acl/`: policies, roles and tokens.
 
-use serde_json::{Map, Value, json};
 use quorate_observe::date;
+use serde_json::{Map, Value, json};
 
-use crate::realm::acl::AclKind;
-use crate::realm::fields::FieldReader;
-use crate::realm::ops::OpResult;
-use crate::realm::records::{Grant, Id};
-use crate::realm::{ACL_NOT_FOUND, format_uuid};
 use crate::door::config::AclMode;
 use crate::door::identities::identity_rules;
 use crate::door::policies::compile;
 use crate::door::prelude::*;
 use crate::door::records::{REDACTED, parse_fields, parse_uuid};
 use crate::door::schema::hashed_body;
+use crate::realm::acl::AclKind;
+use crate::realm::fields::FieldReader;
+use crate::realm::ops::OpResult;
+use crate::realm::records::{Grant, Id};
+use crate::realm::{ACL_NOT_FOUND, format_uuid};
 
 pub fn kind_name(kind: AclKind) -> &'static str {
     ["policy", "role", "token"][kind as usize]

@@ -12,14 +12,14 @@ use std::sync::atomic::Ordering;
 
 use quorate_api::Member;
 
-use crate::realm::SERF_CHECK_ID;
-use crate::realm::records::{CRITICAL, Node};
-use crate::realm::tables::TableId;
 use crate::door::config::{AclMode, VERSION};
 use crate::door::prelude::*;
 use crate::door::records::parse_fields;
 use crate::door::request::Via;
 use crate::door::{filter_fields, host};
+use crate::realm::SERF_CHECK_ID;
+use crate::realm::records::{CRITICAL, Node};
+use crate::realm::tables::TableId;
 
 /// The member status codes of Serf, Consul's gossip library.
 const ALIVE: u64 = 1;

@@ -3,13 +3,13 @@
 
 use quorate_base::checksum::hash128;
 
-use crate::realm::acl::AclKind;
-use crate::realm::records::{Grant, Id};
-use crate::realm::{ACL_NOT_FOUND, format_uuid};
 use crate::door::acl::{belongs_to_method, find_record, put_record, respond_with_record};
 use crate::door::claims::{BindingRule, Verifier};
 use crate::door::prelude::*;
 use crate::door::records::{parse_fields, parse_uuid};
+use crate::realm::acl::AclKind;
+use crate::realm::records::{Grant, Id};
+use crate::realm::{ACL_NOT_FOUND, format_uuid};
 
 /// The maximum size in bytes of an auth method or a binding rule. Any client can make a server
 /// parse these records by attempting a login.

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use quorate_base::ConnId;
 use quorate_kv::watch::{Handle, IntervalTree};
 
-use crate::realm::State;
-use crate::realm::topics::Notification;
 use crate::door::lists::prefix_end;
 use crate::door::request::Request;
+use crate::realm::State;
+use crate::realm::topics::Notification;
 
 #[derive(Default)]
 pub struct BlockingQueries {
@@ -222,9 +222,13 @@ mod tests {
             should_close: false,
             is_http10: false,
         };
-        let request =
-            Request::new(request, IpAddr::from([127, 0, 0, 1]), Nanos(0), crate::door::routes::find)
-                .unwrap();
+        let request = Request::new(
+            request,
+            IpAddr::from([127, 0, 0, 1]),
+            Nanos(0),
+            crate::door::routes::find,
+        )
+        .unwrap();
         let mut encoded_change = Vec::new();
         Notification::Key(b"a").write(&mut encoded_change);
         let mut queries = BlockingQueries::default();

@@ -2,12 +2,12 @@
 
 use serde_json::Value;
 
-use crate::realm::records::{Check, Node, Service};
-use crate::realm::tables::{NAME_MAX, TableId, key};
 use crate::door::definitions::{CheckDefinition, Registrant};
 use crate::door::prelude::*;
 use crate::door::records::{parse_fields, parse_uuid, put_instance, put_node, put_service};
 use crate::door::{coordinates, filter_fields};
+use crate::realm::records::{Check, Node, Service};
+use crate::realm::tables::{NAME_MAX, TableId, key};
 
 pub fn datacenters(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadResult {
     let names = [context.datacenter()].into_iter().chain(context.config.datacenters.remote_names());

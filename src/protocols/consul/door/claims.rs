@@ -4,14 +4,14 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quorate_base::Nanos;
-use serde_json::{Value, json};
 use quorate_codecs::jwt::{ALGORITHMS, Token, public_key};
+use serde_json::{Value, json};
 
 use crate::codecs::filter::FieldType::{Map as MapOf, StringList, Text};
 use crate::codecs::filter::{Fields, Filter};
 use crate::door::identities::is_valid_identity;
 use crate::door::json::JsonObject;
-use crate::door::schema::{as_list, string_list, text, self};
+use crate::door::schema::{self, as_list, string_list, text};
 
 /// The maximum number of public keys of an auth method. A login may have to try every key.
 const KEYS_MAX: usize = 8;

@@ -4,17 +4,23 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use quorate_api::door::{
+    ClientInfo, Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews,
+    SessionAccess, TlsMode, Usage,
+};
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos};
 use quorate_tables::RealmId;
-use quorate_api::door::{ClientInfo, Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess, TlsMode, Usage};
 
 use crate::door::blocking_queries::SharedResult;
 use crate::door::config::Config;
 use crate::door::edge::EdgeState;
 use crate::door::error::{ApiError, LEADERSHIP_LOST, server_error};
 use crate::door::long_response::LongResponse;
-use crate::door::ops::{ApplyResult, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REFRESH, TOKEN_REGISTRATION, TOKEN_RENEWALS, abort_restore, read_catalog, write_ops};
+use crate::door::ops::{
+    ApplyResult, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REFRESH,
+    TOKEN_REGISTRATION, TOKEN_RENEWALS, abort_restore, read_catalog, write_ops,
+};
 use crate::door::probes::Maintainer;
 use crate::door::progress::Progress;
 use crate::door::reply::NodeStatus;
@@ -295,7 +301,12 @@ impl Door for Consul {
     ) {
         let new_id = self.edge.generate_id();
         if let Some(maintainer) = self.maintainer.as_mut().filter(|_| token == TOKEN_MAINTAINER) {
-            return maintainer.on_state(response.view().as_ref(), new_id, &self.edge.config, sessions);
+            return maintainer.on_state(
+                response.view().as_ref(),
+                new_id,
+                &self.edge.config,
+                sessions,
+            );
         }
         self.is_reading = false;
         match response.view() {

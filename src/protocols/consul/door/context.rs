@@ -3,12 +3,12 @@
 
 use quorate_api::door::ClusterView;
 
+use crate::door::config::{AclMode, Config};
+use crate::door::error::ApiError;
 use crate::realm::acl::AclKind;
 use crate::realm::permissions::{ANONYMOUS, Authorizer, Caller};
 use crate::realm::rules::{Access, Resource};
 use crate::realm::{ACL_NOT_FOUND, State};
-use crate::door::config::{AclMode, Config};
-use crate::door::error::ApiError;
 
 /// A handler's view of the node and of the caller's permissions.
 pub struct Context<'a> {

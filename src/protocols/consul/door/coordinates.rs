@@ -3,10 +3,10 @@
 
 use serde_json::Value;
 
+use crate::door::prelude::*;
 use crate::realm::SERVER_SERVICE;
 use crate::realm::records::Coordinate;
 use crate::realm::tables::TableId;
-use crate::door::prelude::*;
 
 /// The number of dimensions of the coordinates that Consul's agents compute.
 const DIMENSIONS: usize = 8;

@@ -6,13 +6,15 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
+use quorate_api::door::probe::{
+    AddressPolicy, Endpoint, Event, Probe, ProbeProtocol, Step, TlsOptions,
+};
+use quorate_api::door::{Budget, Charge};
 use quorate_base::Nanos;
 use quorate_base::checksum::hash64;
 use quorate_codecs::http1::{put_body, put_header};
 use quorate_codecs::response::{BodyStatus, HEADERS_MAX, take_head};
 use serde_json::Value;
-use quorate_api::door::probe::{AddressPolicy, Endpoint, Event, Probe, ProbeProtocol, Step, TlsOptions};
-use quorate_api::door::{Budget, Charge};
 
 use crate::door::pool::{Slot, SlotPool};
 

@@ -5,7 +5,7 @@ use quorate_base::Nanos;
 use serde_json::Value;
 
 use crate::door::json::JsonObject;
-use crate::door::schema::{format_duration, parse_duration, self};
+use crate::door::schema::{self, format_duration, parse_duration};
 
 /// The maximum stored size of a check's output, in bytes.
 pub const OUTPUT_MAX: usize = 4096;

@@ -4,10 +4,10 @@
 use quorate_base::work;
 
 use crate::codecs::pattern;
-use crate::realm::format_uuid;
-use crate::realm::records::{Event, Id};
 use crate::door::json::put_base64;
 use crate::door::prelude::*;
+use crate::realm::format_uuid;
+use crate::realm::records::{Event, Id};
 
 /// The maximum total size in bytes of an event's name, payload and filters. Consul has the same
 /// limit.

@@ -3,12 +3,12 @@
 
 use quorate_base::checksum::hash64;
 
-use crate::realm::tables::TableId;
 use crate::door::coordinates::Point;
 use crate::door::health::put_health;
 use crate::door::prelude::*;
 use crate::door::prepared::{META, PreparedQuery};
 use crate::door::records::parse_fields;
+use crate::realm::tables::TableId;
 
 /// The maximum size in bytes of a query that another datacenter sends. It is small because the
 /// query is parsed again in each turn.

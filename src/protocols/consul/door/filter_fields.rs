@@ -1,7 +1,7 @@
 //! The fields that a `?filter` expression may refer to, for each kind of row.
 
+use crate::codecs::filter::FieldType::{self, Bool, Integer, List, Map, StringList, Struct, Text};
 use crate::codecs::filter::Fields;
-use crate::codecs::filter::FieldType::{Bool, Integer, List, Map, StringList, Struct, Text, self};
 
 const ADDRESSES: FieldType = Map(&Struct(&[("Address", Text), ("Port", Integer)]));
 const WEIGHTS: FieldType = Struct(&[("Passing", Integer), ("Warning", Integer)]);

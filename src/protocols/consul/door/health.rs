@@ -1,14 +1,14 @@
 //! `/v1/health/`: checks, and service instances with their checks.
 
 use crate::codecs::filter::parse_bool;
-use crate::realm::records::{Check, Node, Service};
-use crate::realm::tables::{TableId, key};
 use crate::door::catalog::{matches_node_meta, matches_tags};
 use crate::door::instance_health::HealthReader;
 use crate::door::lists::RowWriter;
 use crate::door::prelude::*;
 use crate::door::records::{put_check, put_node, put_service};
 use crate::door::{coordinates, filter_fields};
+use crate::realm::records::{Check, Node, Service};
+use crate::realm::tables::{TableId, key};
 
 /// Adds a row for the check, if the caller may read its node and its service.
 fn add_check(

@@ -5,16 +5,12 @@
 
 use std::net::IpAddr;
 
+use quorate_api::Member;
+use quorate_api::door::{ClusterView, secret};
 use quorate_base::checksum::{hash64, hash128};
 use quorate_base::{ClusterId, NodeId};
 use serde_json::Value;
-use quorate_api::door::{ClusterView, secret};
-use quorate_api::Member;
 
-use crate::realm::ops::{Op, Verb};
-use crate::realm::records::{Check, Coordinate, Node, Service};
-use crate::realm::rules::{Access, Resource};
-use crate::realm::{SERF_CHECK_ID, SERVER_SERVICE, State, format_uuid};
 use crate::door::config::{AclMode, VERSION};
 use crate::door::context::Context;
 use crate::door::definitions::Registrant;
@@ -22,6 +18,10 @@ use crate::door::error::ApiError;
 use crate::door::json::JsonObject;
 use crate::door::ops::Ops;
 use crate::door::request::{Request, Via};
+use crate::realm::ops::{Op, Verb};
+use crate::realm::records::{Check, Coordinate, Node, Service};
+use crate::realm::rules::{Access, Resource};
+use crate::realm::{SERF_CHECK_ID, SERVER_SERVICE, State, format_uuid};
 
 /// The network coordinate that a server has until a client updates it.
 pub const DEFAULT_COORDINATE: &str =

@@ -2,10 +2,10 @@
 
 use quorate_base::parse_duration_or_zero;
 
-use crate::realm::records::Entry;
 use crate::door::lists::prefix_end;
 use crate::door::prelude::*;
 use crate::door::records::{parse_uuid, put_entry};
+use crate::realm::records::Entry;
 
 /// The maximum size of a value in bytes.
 pub const VALUE_MAX: usize = 512 << 10;

@@ -11,14 +11,14 @@ use std::ops::Bound;
 use quorate_tables::Table;
 
 use crate::codecs::filter::{Fields, Filter};
-use crate::realm::State;
-use crate::realm::tables::{TableId, key};
 use crate::door::cursor::{ListCursor, Rank, SortedRow};
 use crate::door::error::server_error;
 use crate::door::json::put_text;
 use crate::door::progress::{Progress, ReadResult};
 use crate::door::reply::Reply;
 use crate::door::request::Request;
+use crate::realm::State;
+use crate::realm::tables::{TableId, key};
 
 /// The maximum number of records that one turn converts to JSON rows. Each row may also read a few
 /// related records.

@@ -12,5 +12,7 @@ pub use registry::{Call, Registry};
 
 pub use crate::door::agent::parse_token_update;
 pub use crate::door::error::{ApiError, NO_LEADER};
-pub use crate::door::request::{ADMIN_TOKEN_HEADER, AGENT_HEADER, is_cross_site, origin_form, token_from_headers};
+pub use crate::door::request::{
+    ADMIN_TOKEN_HEADER, AGENT_HEADER, is_cross_site, origin_form, token_from_headers,
+};
 pub use crate::door::session::{BODY_MAX, CROSS_SITE_ERROR};

@@ -5,9 +5,6 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 
-use crate::realm::ACL_NOT_FOUND;
-use crate::realm::acl::AclKind;
-use crate::realm::records::Grant;
 use crate::door::acl::respond_with_record;
 use crate::door::auth_methods::{find_method, grants_of_method, require_unchanged};
 use crate::door::claims::{BindingRule, Verifier};
@@ -15,6 +12,9 @@ use crate::door::identities::identity_rules;
 use crate::door::prelude::*;
 use crate::door::records::parse_fields;
 use crate::door::schema::hashed_body;
+use crate::realm::ACL_NOT_FOUND;
+use crate::realm::acl::AclKind;
+use crate::realm::records::Grant;
 
 const BODY_MAX: usize = 64 << 10;
 

@@ -3,18 +3,18 @@
 
 use std::sync::Arc;
 
-use quorate_base::Nanos;
 use quorate_api::door::ClusterView;
 use quorate_api::loss::Unreadable;
+use quorate_base::Nanos;
 
-use crate::realm::State;
 use crate::door::config::Config;
 use crate::door::error::ApiError;
 use crate::door::permissions;
 use crate::door::progress::{Progress, ReadResult};
 use crate::door::reply::{Encoding, Reply};
 use crate::door::request::Request;
-use crate::door::routes::{Action, self};
+use crate::door::routes::{self, Action};
+use crate::realm::State;
 
 /// A client is disconnected if its response takes longer than this, because the response keeps an
 /// old state in memory.

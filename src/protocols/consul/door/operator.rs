@@ -1,15 +1,15 @@
 //! `/v1/operator/`: the Raft configuration, autopilot and the keyring.
 
+use quorate_api::Member;
 use quorate_base::{ChangeOutcome, MemberChange, NodeId};
 use serde_json::Map;
-use quorate_api::Member;
 
-use crate::realm::SERF_CHECK_ID;
-use crate::realm::records::{AutopilotConfig, CRITICAL};
 use crate::door::config::VERSION;
 use crate::door::error::LEADERSHIP_LOST;
 use crate::door::host::{display_address, member_uuid};
 use crate::door::prelude::*;
+use crate::realm::SERF_CHECK_ID;
+use crate::realm::records::{AutopilotConfig, CRITICAL};
 
 struct Server<'a> {
     id: String,

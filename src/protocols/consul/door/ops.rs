@@ -1,18 +1,18 @@
 //! Catalog writes: the operations that a request appends to the log, and their result.
 
 use quorate_api::door::{Consistency, Cx, WriteHeader};
-use quorate_frames::reply::{Status, self};
+use quorate_frames::reply::{self, Status};
 use quorate_tables::PAYLOAD_MAX;
 
-use crate::realm::fields::FieldReader;
-use crate::realm::permissions::Caller;
-use crate::realm::records::Id;
-use crate::realm::restore::encode_stage_restore;
 use crate::door::error::{ApiError, server_error};
 use crate::door::reply::Reply;
 use crate::door::request::Request;
-use crate::realm::{Catalog, ACL_NOT_FOUND, format_uuid};
-use crate::realm::ops::{CONDITION_FAILED, Op, REJECTED, RESULTS_DROPPED, self};
+use crate::realm::fields::FieldReader;
+use crate::realm::ops::{self, CONDITION_FAILED, Op, REJECTED, RESULTS_DROPPED};
+use crate::realm::permissions::Caller;
+use crate::realm::records::Id;
+use crate::realm::restore::encode_stage_restore;
+use crate::realm::{ACL_NOT_FOUND, Catalog, format_uuid};
 
 // The values of the `token` argument of `Cx::write` that identify the outcomes of the door's own
 // writes.

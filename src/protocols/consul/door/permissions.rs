@@ -4,16 +4,16 @@
 
 use quorate_api::door::ClusterView;
 
-use crate::realm::State;
-use crate::realm::acl::AclKind;
-use crate::realm::permissions::ANONYMOUS;
+pub use crate::door::config::AclMode;
 use crate::door::config::Config;
 use crate::door::context::Context;
 use crate::door::error::ApiError;
-use crate::door::request::Request;
-pub use crate::realm::rules::{Access, Resource};
-pub use crate::door::config::AclMode;
 pub use crate::door::request::Permission;
+use crate::door::request::Request;
+use crate::realm::State;
+use crate::realm::acl::AclKind;
+use crate::realm::permissions::ANONYMOUS;
+pub use crate::realm::rules::{Access, Resource};
 
 /// A write's JSON body that exceeds this many bytes is parsed only if the caller has at least one
 /// permission that the request could use.

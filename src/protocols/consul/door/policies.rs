@@ -3,13 +3,13 @@
 use serde_json::{Value, json};
 
 use crate::codecs::hcl;
+use crate::door::ops::Ops;
+use crate::door::schema::{self, as_list, hashed_body};
 use crate::realm::acl::AclKind;
 use crate::realm::ops::{Op, Verb};
 use crate::realm::permissions::{ANONYMOUS, reserved_id};
 use crate::realm::records::{Grant, Id};
 use crate::realm::rules::{AccessLevel, Resource, Rule};
-use crate::door::ops::Ops;
-use crate::door::schema::{as_list, hashed_body, self};
 
 /// The id of `global-management`, the policy that allows everything.
 pub const MANAGEMENT_POLICY_ID: Id = reserved_id(1);

@@ -4,14 +4,14 @@
 use quorate_base::Nanos;
 use serde_json::{Value, json};
 
-use crate::realm::State;
-use crate::realm::records::{Id, Node, Query, Service};
 use crate::door::datacenters::{CallPlan, Datacenters};
 use crate::door::error::{ApiError, server_error};
 use crate::door::instance_health::HealthReader;
 use crate::door::json::{JsonObject, put_value, to_json_text};
 use crate::door::query_templates::TemplateScope;
 use crate::door::records::{parse_fields, parse_uuid, put_query};
+use crate::realm::State;
+use crate::realm::records::{Id, Node, Query, Service};
 
 pub const NOT_FOUND: &str = "Query not found";
 /// The internal endpoint that executes a query definition sent in the request body.

@@ -19,24 +19,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorate_base::Nanos;
-use quorate_base::checksum::hash128;
 use quorate_api::door::probe::AddressPolicy;
 use quorate_api::door::{Consistency, Cx, SessionAccess};
+use quorate_base::Nanos;
+use quorate_base::checksum::hash128;
 
 use self::alias::AliasScan;
 use self::plan::ProbePlan;
 use self::tracker::{CheckTracker, ProbeSlots};
-use crate::realm::ops::Op;
-use crate::realm::owners::owners;
-use crate::realm::records::{Check, Id, Node};
-use crate::realm::topics::Topic;
 use crate::door::config::{AclMode, Config};
 use crate::door::context::Context;
 use crate::door::definitions::OUTPUT_MAX;
 use crate::door::inbox::ProbeResult;
-use crate::door::ops::{Ops, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REGISTRATION, read_catalog, write_ops};
+use crate::door::ops::{
+    Ops, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REGISTRATION, read_catalog,
+    write_ops,
+};
 use crate::door::{host, tokens};
+use crate::realm::ops::Op;
+use crate::realm::owners::owners;
+use crate::realm::records::{Check, Id, Node};
+use crate::realm::topics::Topic;
 use crate::realm::{Catalog, QUERY_STATE, State};
 
 /// The interval at which the server reads the catalog and sends a heartbeat. A server counts as

@@ -3,13 +3,13 @@
 use quorate_base::parse_duration_or_zero;
 use serde_json::Map;
 
-use crate::realm::records::{Id, Query};
-use crate::realm::tables::TableId;
 use crate::door::execute::execute;
 use crate::door::prelude::*;
 use crate::door::prepared::{META, NOT_FOUND, PreparedQuery, render_template};
 use crate::door::query_permissions;
 use crate::door::records::{REDACTED, parse_fields, parse_uuid};
+use crate::realm::records::{Id, Query};
+use crate::realm::tables::TableId;
 
 pub fn list(
     request: &Request,

@@ -4,13 +4,13 @@
 
 use serde_json::Value;
 
-use crate::realm::records::{Id, Query};
-use crate::realm::rules::{Access, Resource};
 use crate::door::context::Context;
 use crate::door::error::ApiError;
 use crate::door::json::JsonObject;
 use crate::door::records::{REDACTED, parse_fields, put_query};
 use crate::door::schema;
+use crate::realm::records::{Id, Query};
+use crate::realm::rules::{Access, Resource};
 
 /// Returns the name that ACL rules apply to, or `None` for an unnamed query. A template's empty
 /// name counts as a name, because it matches all names.

@@ -2,9 +2,9 @@
 
 use serde_json::{Map, Value};
 
+use crate::door::json::{JsonObject, ObjectWriter, put_base64, put_decimal, put_text, put_value};
 use crate::realm::records::{CRITICAL, Check, Entry, Id, Node, Query, Service, Session};
 use crate::realm::{SERF_CHECK_ID, format_uuid};
-use crate::door::json::{JsonObject, ObjectWriter, put_base64, put_decimal, put_text, put_value};
 
 /// Shown in place of a secret to callers who may not write ACLs.
 pub const REDACTED: &str = "<hidden>";

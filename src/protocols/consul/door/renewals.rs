@@ -3,18 +3,18 @@
 
 use std::collections::VecDeque;
 
-use quorate_base::{ConnId, Nanos};
 use quorate_api::door::{Cx, Outcome};
+use quorate_base::{ConnId, Nanos};
 use quorate_frames::reply::Status;
 
-use crate::realm::fields::FieldReader;
-use crate::realm::permissions::Caller;
-use crate::realm::{format_uuid, ops, records};
 use crate::door::error::ApiError;
 use crate::door::json::put_list;
 use crate::door::ops::{TOKEN_RENEWALS, catalog_header};
 use crate::door::records::put_session;
 use crate::door::reply::Reply;
+use crate::realm::fields::FieldReader;
+use crate::realm::permissions::Caller;
+use crate::realm::{format_uuid, ops, records};
 
 /// The minimum interval between two renewal commands, unless renewals are left over from a full
 /// batch.
@@ -68,7 +68,10 @@ impl RenewalBatcher {
         mut respond: impl FnMut(ConnId, Option<Reply>),
     ) {
         let batch = self.in_flight.pop_front().unwrap_or_default();
-        let result = outcome.reply().and_then(quorate_frames::reply::Reply::parse).filter(|reply| reply.status == Status::Ok);
+        let result = outcome
+            .reply()
+            .and_then(quorate_frames::reply::Reply::parse)
+            .filter(|reply| reply.status == Status::Ok);
         let mut fields = FieldReader(result.map_or(&[], |result| result.body));
         for Renewal { conn, id, .. } in batch {
             // In the realm's reply, each renewal starts with a byte: 1 for renewed, 2 for denied,

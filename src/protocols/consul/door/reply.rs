@@ -2,14 +2,12 @@
 
 use std::borrow::Cow;
 
+use quorate_api::door::ClusterView;
 use quorate_base::Nanos;
 use quorate_codecs::chunks::{LAST_CHUNK, put_chunk};
 use quorate_codecs::gzip::{Compressor, GzipStream};
 use quorate_codecs::http1;
-use quorate_api::door::ClusterView;
 
-use crate::realm::State;
-use crate::realm::topics::{Notification, Topic};
 use crate::door::config::AclMode;
 use crate::door::context::Context;
 use crate::door::cursor::{ArchiveCursor, ListCursor};
@@ -17,6 +15,8 @@ use crate::door::error::{ApiError, PLAIN_TEXT, put_api_headers};
 use crate::door::json::{Indenter, put_decimal};
 use crate::door::progress::Progress;
 use crate::door::request::Request;
+use crate::realm::State;
+use crate::realm::topics::{Notification, Topic};
 
 const JSON: &str = "application/json";
 

@@ -5,17 +5,22 @@
 
 use quorate_base::MemberChange;
 
-use crate::realm::State;
-use crate::realm::rules::Access::*;
-use crate::realm::rules::Resource::*;
-use crate::door::{acl, archive, auth_methods, catalog, coordinates, events, execute, health, identities, kv, login, operator, queries, sessions, status, tokens, txn, unsupported};
-use crate::door::agent::{checks, clients, health as agent_health, monitor, services, telemetry, self};
+use crate::door::agent::{
+    self, checks, clients, health as agent_health, monitor, services, telemetry,
+};
 use crate::door::context::Context;
 use crate::door::error::ApiError;
 use crate::door::ops::{Ops, WriteResult};
 use crate::door::progress::ReadResult;
 use crate::door::reply::Reply;
 use crate::door::request::{Endpoint, Permission, Request};
+use crate::door::{
+    acl, archive, auth_methods, catalog, coordinates, events, execute, health, identities, kv,
+    login, operator, queries, sessions, status, tokens, txn, unsupported,
+};
+use crate::realm::State;
+use crate::realm::rules::Access::*;
+use crate::realm::rules::Resource::*;
 
 #[derive(Debug)]
 pub struct Route {

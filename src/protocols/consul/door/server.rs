@@ -4,15 +4,15 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use quorate_api::door::probe::Cidr;
+use quorate_api::door::{HasDoorId, Host, ListenAddresses, NodeMetrics, NodeSettings, Worker};
 use quorate_base::keys::{ConfigError, Listen, config_error, default_conns_per_address};
 use quorate_base::ports::Listener;
 use quorate_base::{Origin, keys};
-use quorate_api::door::probe::Cidr;
-use quorate_api::door::{HasDoorId, Host, ListenAddresses, NodeMetrics, NodeSettings, Worker};
 
 use crate::door::config::{AclMode, Config, ProcessHooks};
-use crate::door::datacenters::Datacenters;
 use crate::door::consul::Consul;
+use crate::door::datacenters::Datacenters;
 use crate::door::session::Session;
 
 pub const LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 0 };

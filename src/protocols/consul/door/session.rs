@@ -9,10 +9,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 pub use input::{BODY_MAX, CROSS_SITE_ERROR};
+use quorate_api::door::{Cx, HasDoorId, RevokedViews, UNSENT_BYTES_MAX, Usage};
 use quorate_base::Nanos;
 use quorate_codecs::gzip::Compressor;
 use quorate_codecs::http1::{RequestReader, insert_close_header};
-use quorate_api::door::{UNSENT_BYTES_MAX, Cx, HasDoorId, RevokedViews, Usage};
 
 use crate::door::archive::restore::{Restore, UploadHead};
 use crate::door::blocking_queries::BlockingQueries;

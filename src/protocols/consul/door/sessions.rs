@@ -3,12 +3,12 @@
 use quorate_base::{Nanos, parse_duration_or_zero};
 use serde_json::{Map, Value, json};
 
+use crate::door::prelude::*;
+use crate::door::records::{parse_uuid, put_session};
 use crate::realm::SERF_CHECK_ID;
 use crate::realm::fields::FieldWriter;
 use crate::realm::records::Session;
 use crate::realm::tables::TableId;
-use crate::door::prelude::*;
-use crate::door::records::{parse_uuid, put_session};
 
 const SECOND: u64 = 1_000_000_000;
 const LOCK_DELAY_MAX: u64 = 60 * SECOND;

@@ -1,20 +1,23 @@
 //! `/v1/acl/token` and related endpoints, including the ACL bootstrap.
 
-use serde_json::{Value, json};
 use quorate_observe::date;
+use serde_json::{Value, json};
 
+use crate::door::acl::{
+    find_record, is_builtin, kind_name, parse_request, put_record, required_id, resolve_links,
+    respond_with_record, route_kind,
+};
+use crate::door::config::{AclMode, Config};
+use crate::door::identities::identity_rules;
+use crate::door::policies::{self, MANAGEMENT_POLICY_ID};
+use crate::door::prelude::*;
+use crate::door::records::{parse_fields, parse_uuid};
+use crate::door::schema::hashed_body;
 use crate::realm::acl::AclKind;
 use crate::realm::fields::FieldReader;
 use crate::realm::ops::OpResult;
 use crate::realm::records::{Grant, Id};
 use crate::realm::{ACL_NOT_FOUND, format_uuid};
-use crate::door::acl::{find_record, is_builtin, kind_name, parse_request, put_record, required_id, resolve_links, respond_with_record, route_kind};
-use crate::door::config::{AclMode, Config};
-use crate::door::identities::identity_rules;
-use crate::door::policies::{MANAGEMENT_POLICY_ID, self};
-use crate::door::prelude::*;
-use crate::door::records::{parse_fields, parse_uuid};
-use crate::door::schema::hashed_body;
 
 /// Creates, updates or clones a token.
 pub fn put_token(

@@ -5,10 +5,6 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
-use crate::realm::execute_read;
-use crate::realm::fields::FieldReader;
-use crate::realm::ops::OpResult;
-use crate::realm::records::{Check, Entry, Node, Service};
 use crate::door::catalog::{CheckParts, ServiceParts};
 use crate::door::cursor::ListCursor;
 use crate::door::definitions::Registrant;
@@ -16,6 +12,10 @@ use crate::door::kv::VALUE_MAX;
 use crate::door::lists::{BYTES_PER_TURN, SCANS_PER_TURN};
 use crate::door::prelude::*;
 use crate::door::records::{parse_uuid, put_check, put_entry, put_node, put_service};
+use crate::realm::execute_read;
+use crate::realm::fields::FieldReader;
+use crate::realm::ops::OpResult;
+use crate::realm::records::{Check, Entry, Node, Service};
 
 const OPS_MAX: usize = 128;
 

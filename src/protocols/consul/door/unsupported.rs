@@ -1,8 +1,8 @@
 //! Endpoints of unsupported features: the service mesh, its configuration entries, and peering.
 //! They respond as if these features were disabled, so that clients continue without them.
 
-use crate::realm::tables::key;
 use crate::door::prelude::*;
+use crate::realm::tables::key;
 
 pub fn mesh_disabled(_: &Request, _: &Context<'_>, _: &mut Reply) -> ReadResult {
     Err(server_error("Connect must be enabled in order to use this endpoint"))

@@ -4,10 +4,10 @@
 
 use std::sync::Arc;
 
-use quorate_base::Nanos;
-use quorate_tables::Table;
-use quorate_frames::reply::{Status, self};
 use quorate_api::{ApplyContext, Effects, Progress};
+use quorate_base::Nanos;
+use quorate_frames::reply::{self, Status};
+use quorate_tables::Table;
 
 use super::errors::condition_failed;
 use super::fields::FieldReader;

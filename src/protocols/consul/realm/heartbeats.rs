@@ -4,8 +4,8 @@
 //! a new id whenever a command restarts it. The command that reports a timeout names the timer's
 //! id, so it has no effect if a restart was applied first.
 
-use quorate_base::Nanos;
 use quorate_api::{Effects, Progress};
+use quorate_base::Nanos;
 
 use super::execution::OpOutcome;
 use super::fields::FieldReader;

@@ -1,8 +1,8 @@
 //! Handles keys that are evicted or lost. All other tables of the realm stay in memory.
 
+use quorate_api::loss::{self, KeyRange, Loss, LostRange, OnDamage, REVISION_JUMP, Unreadable};
 use quorate_tables::Command;
 use quorate_tables::loss::awaits_repair;
-use quorate_api::loss::{KeyRange, Loss, LostRange, OnDamage, REVISION_JUMP, Unreadable, self};
 
 use super::execution::{Step, session_timer_id};
 use super::fields::FieldReader;

@@ -1,9 +1,9 @@
 //! Restores the catalog from a Consul snapshot. Operations are staged in a separate table, and one
 //! command then rebuilds the catalog from them. Readers see the old state until that command ends.
 
-use quorate_tables::{Table, Timers};
-use quorate_frames::reply::{Status, self};
 use quorate_api::{ApplyContext, Effects, Progress};
+use quorate_frames::reply::{self, Status};
+use quorate_tables::{Table, Timers};
 
 use super::acl::AclKind;
 use super::execution::{STEPS_PER_TURN, Step, steps_to_work};

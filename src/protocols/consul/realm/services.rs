@@ -1,7 +1,7 @@
 //! Operations on service instances and checks.
 
-use quorate_base::checksum::hash64;
 use quorate_api::level::LOCKS_LEVEL;
+use quorate_base::checksum::hash64;
 
 use super::execution::{OpError, OpOutcome, Step};
 use super::ops::{OpResult, Verb};

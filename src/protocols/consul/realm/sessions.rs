@@ -5,9 +5,9 @@
 //! leader knew of, and has no effect after a newer renewal. An acknowledged renewal is therefore
 //! never lost.
 
-use quorate_base::Nanos;
-use quorate_frames::reply::{Status, self};
 use quorate_api::{Effects, Progress};
+use quorate_base::Nanos;
+use quorate_frames::reply::{self, Status};
 
 use super::Catalog;
 use super::acl::AclKind;

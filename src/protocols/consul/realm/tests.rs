@@ -3,8 +3,8 @@
 mod limits;
 mod permissions;
 
+use quorate_api::{ApplyResult, Machine, Realms, core};
 use quorate_tables::{Envelope, RealmId};
-use quorate_api::{Realms, core, ApplyResult, Machine};
 
 use super::ops::{CONDITION_FAILED, FLAG_TXN, Op, REJECTED, Verb, WRITE};
 use super::permissions::Caller;
@@ -34,8 +34,12 @@ impl Harness {
 
     /// Creates a harness in which no reader has subscribed to changes.
     fn unwatched() -> Harness {
-        let mut harness =
-            Harness { machine: Machine::new(&Realms::new([Catalog::spec()])), now: SECOND, changes: Vec::new(), turns: 0 };
+        let mut harness = Harness {
+            machine: Machine::new(&Realms::new([Catalog::spec()])),
+            now: SECOND,
+            changes: Vec::new(),
+            turns: 0,
+        };
         harness.raise_level(quorate_api::level::OLDEST_LEVEL);
         harness.write(&[Op::Node(
             Verb::Set,
@@ -108,10 +112,7 @@ impl Harness {
 }
 
 fn catalog_command(kind: u8, payload: &[u8]) -> Command<'_> {
-    Command {
-        envelope: Envelope { realm: Catalog::ID, kind, ..Envelope::default() },
-        payload,
-    }
+    Command { envelope: Envelope { realm: Catalog::ID, kind, ..Envelope::default() }, payload }
 }
 
 fn key_op<'a>(verb: Verb, key: &'a str, value: &'a str) -> Op<'a> {
@@ -297,7 +298,10 @@ fn a_query_that_arrives_between_two_turns_is_reevaluated_after_the_command() {
     let command = catalog_command(WRITE, &payload);
     let mut effects = Effects::new(true);
     assert_eq!(harness.apply_turn(&command, &mut effects), ApplyResult::Pending);
-    assert_eq!(harness.machine.realm::<Catalog>().view(&[QUERY_AND_WATCH]).entries(b"a/", b"").count(), 1_000);
+    assert_eq!(
+        harness.machine.realm::<Catalog>().view(&[QUERY_AND_WATCH]).entries(b"a/", b"").count(),
+        1_000
+    );
     while harness.apply_turn(&command, &mut effects) == ApplyResult::Pending {}
     assert!(
         Notification::decode_all(&effects.changes)
@@ -393,10 +397,7 @@ fn an_unrefreshed_check_turns_critical_and_its_service_is_eventually_removed() {
     assert!(harness.due_commands().is_empty(), "it was refreshed, and nothing was written");
     harness.now += SECOND;
     let stale_expiries = harness.due_commands();
-    assert!(
-        !harness.machine.keep_alive(Catalog::ID, timer, Nanos(harness.now)),
-        "too late"
-    );
+    assert!(!harness.machine.keep_alive(Catalog::ID, timer, Nanos(harness.now)), "too late");
     harness.write(&[Op::CheckStatus("n1", check)]);
     harness.command(ops::HEARTBEAT_MISSED, &stale_expiries[0]);
     assert_eq!(harness.state().check("n1", "c").unwrap().status, "passing", "a refresh came first");

@@ -2,14 +2,14 @@
 
 use std::sync::{Arc, OnceLock};
 
+use quorate_api::door::NodeMetrics;
 use quorate_base::ports::Listener;
 use quorate_base::{Nanos, host_of};
-use quorate_api::door::NodeMetrics;
 use quorate_kv::ops::StoragePolicy;
 
-use crate::exchange::MoverChannels;
 use crate::door::jwt::{Jwt, JwtOptions};
 use crate::door::state::users::IdleTokens;
+use crate::exchange::MoverChannels;
 
 /// This door's id, which must be unique among all doors.
 pub const DOOR_ID: u32 = 2;

@@ -2,18 +2,23 @@
 
 use std::net::SocketAddr;
 
+use quorate_api::door::{
+    ClientInfo, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess,
+    TlsMode, Usage,
+};
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos};
-use quorate_tables::RealmId;
-use quorate_api::door::{ClientInfo, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess, TlsMode, Usage};
 use quorate_kv::Kv;
+use quorate_tables::RealmId;
 
-use crate::exchange::ToMover;
-use crate::door::realm::{TOKEN_IGNORED, TOKEN_LEASE, TOKEN_MOVER, TOKEN_RECIPE_KEY, TOKEN_V2_API, announce, reply_of};
+use crate::door::realm::{
+    TOKEN_IGNORED, TOKEN_LEASE, TOKEN_MOVER, TOKEN_RECIPE_KEY, TOKEN_V2_API, announce, reply_of,
+};
 use crate::door::services::status;
 use crate::door::state::edge::Etcd;
 use crate::door::state::relays::Caller;
 use crate::door::state::session::Session;
+use crate::exchange::ToMover;
 use crate::v2::V2;
 
 /// The maximum number of steps that one turn spends on removing the watches of closed connections.

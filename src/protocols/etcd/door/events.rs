@@ -1,15 +1,17 @@
 //! Routes a session's events: client input, replies of the realms, and timers.
 
+use quorate_api::door::{Consumed, Cx, Outcome, ReadResult, StopReason};
 use quorate_base::{ConnId, Nanos};
 use quorate_codecs::http2::PREFACE;
 use quorate_codecs::server::Event;
-use quorate_api::door::{Consumed, Cx, Outcome, ReadResult, StopReason};
 use quorate_kv::watch;
 
 use crate::door::codec::grpc::{NO_LEADER, TIMED_OUT, code, rpc_error};
 use crate::door::codec::http1::{Http1, HttpRequest};
 use crate::door::codec::methods::RequestHeaders;
-use crate::door::realm::{TOKEN_IGNORED, TOKEN_LOGIN, TOKEN_PRECHECK, TOKEN_PROBE, TOKEN_RESOLVE, TOKEN_V2_API, reply_of};
+use crate::door::realm::{
+    TOKEN_IGNORED, TOKEN_LOGIN, TOKEN_PRECHECK, TOKEN_PROBE, TOKEN_RESOLVE, TOKEN_V2_API, reply_of,
+};
 use crate::door::respond::output_capacity;
 use crate::door::services::watch::TOKEN_WATCH_MASK;
 use crate::door::state::call::{Phase, orphaned_key};
@@ -177,8 +179,9 @@ impl Session {
             ReadResult::MemberChange(outcome) => {
                 self.on_member_change_result(door, cx, stream, outcome)
             }
-            ReadResult::Unconfirmed
-            | ReadResult::Borrowed(_) | ReadResult::Copied(_) => Err(TIMED_OUT),
+            ReadResult::Unconfirmed | ReadResult::Borrowed(_) | ReadResult::Copied(_) => {
+                Err(TIMED_OUT)
+            }
         };
         if let Err(rejection) = result {
             self.fail(door, cx, stream, &rejection);

@@ -2,18 +2,18 @@
 //! The door passes the requests to the mover and delivers their results as if they came from the
 //! realm, so the services need no code for a move.
 
-use quorate_base::Index;
 use quorate_api::door::{Consistency, Cx, Outcome, ReadResult, SessionAccess, WriteHeader};
-use quorate_kv::move_state::{ForwardedRequest, MOVE, QUERY};
+use quorate_base::Index;
 use quorate_frames::reply::{Reply, Status};
 use quorate_kv::Kv;
-use quorate_kv::ops::{INTERNAL_USER, self};
+use quorate_kv::move_state::{ForwardedRequest, MOVE, QUERY};
+use quorate_kv::ops::{self, INTERNAL_USER};
 
-use crate::exchange::{RelayResult, ToEdge, ToMover};
 use crate::door::realm::{TOKEN_MOVER, kv_command, request_full_view};
 use crate::door::state::edge::Etcd;
 use crate::door::state::relays::Caller;
 use crate::door::state::session::Session;
+use crate::exchange::{RelayResult, ToEdge, ToMover};
 
 impl Etcd {
     /// Forwards the request to the mover if `reply` has the status `Moved`. Returns true if the

@@ -3,20 +3,20 @@
 //! Each request is an ordinary call, with an additional `HttpStream` that determines how its
 //! messages are read and written.
 
+use quorate_api::door::{Consistency, Consumed, Cx, StopReason};
 use quorate_base::host_of;
 use quorate_codecs::schema::Schema;
 use quorate_codecs::websocket::ReadResult;
 use quorate_codecs::{DecodeError, json};
-use serde_json::json;
-use quorate_api::door::{Consistency, Consumed, Cx, StopReason};
 use quorate_kv::ops;
+use serde_json::json;
 
-use crate::door::codec::grpc::{code, rpc_error, self};
+use crate::door::codec::grpc::{self, code, rpc_error};
 use crate::door::codec::http1::{BODY_MAX, HttpRequest, ParseResult, cors_headers};
 use crate::door::codec::methods::{Method, RequestHeaders};
 use crate::door::codec::probes::Probe;
 use crate::door::codec::records::{Header, member_id};
-use crate::door::codec::schema::{GatewayRoute, self};
+use crate::door::codec::schema::{self, GatewayRoute};
 use crate::door::config::{CLIENT_PLAIN_LISTENER, VERSION, cluster_version};
 use crate::door::jobs::Job;
 use crate::door::metrics::Scrape;

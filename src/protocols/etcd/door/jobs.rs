@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, OnceLock, Weak};
 
 use quorate_base::ConnId;
-use quorate_observe::MetricsWriter;
 use quorate_kv::ReadView;
+use quorate_observe::MetricsWriter;
 
 use crate::door::metrics::Scrape;
 use crate::door::state::history_scan::HistoryPass;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quorate_base::parse_duration;
+use quorate_codecs::jwt::{Token, fixed_width_signature, public_key};
 use ring::hmac;
 use rustls::SignatureScheme;
 use rustls::crypto::ring::sign::any_supported_type;
@@ -16,7 +17,6 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer};
 use rustls::server::ParsedCertificate;
 use rustls::sign::SigningKey;
 use serde_json::{Value, json};
-use quorate_codecs::jwt::{Token, fixed_width_signature, public_key};
 
 /// The parsed form of `jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m`.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,16 +1,18 @@
 //! The lifecycle of a gRPC call: headers, authentication, messages, backpressure and cancellation.
 
+use quorate_api::door::{Consistency, Cx, PENDING_LISTS_MAX};
 use quorate_base::Nanos;
 use quorate_codecs::etcd::RangeRequest;
 use quorate_codecs::protobuf::bytes_field;
-use quorate_api::door::{Consistency, Cx, PENDING_LISTS_MAX};
-use quorate_kv::ops::AuthOp;
 use quorate_frames::reply::{Reply, Status};
 use quorate_kv::KvStatus;
+use quorate_kv::ops::AuthOp;
 
-use crate::door::codec::grpc::{AUTH_OLD_REVISION, COMMON_NAME_IGNORED, NO_LEADER, Rejection, TIMED_OUT, code, rpc_error, self};
+use crate::door::codec::grpc::{
+    self, AUTH_OLD_REVISION, COMMON_NAME_IGNORED, NO_LEADER, Rejection, TIMED_OUT, code, rpc_error,
+};
 use crate::door::codec::methods::{Method, RequestHeaders};
-use crate::door::jwt::{Claims, self};
+use crate::door::jwt::{self, Claims};
 use crate::door::realm::{TOKEN_PRECHECK, TOKEN_RESOLVE, auth_command, kv_write, request_view};
 use crate::door::services::auth::decode_user;
 use crate::door::state::call::{Call, Phase, Request, orphaned_key};

@@ -4,12 +4,12 @@
 //! hold the stream id, and the higher bits select the function that handles the reply. These tokens
 //! are unrelated to auth tokens.
 
-use quorate_tables::RealmId;
+use quorate_api::core::{self, Announcement};
 use quorate_api::door::{Consistency, Cx, Outcome, WriteHeader};
-use quorate_api::core::{Announcement, self};
 use quorate_frames::reply::{Reply, Status};
 use quorate_kv::Kv;
-use quorate_kv::ops::{Alarm, Op, Query, alarm, self};
+use quorate_kv::ops::{self, Alarm, Op, Query, alarm};
+use quorate_tables::RealmId;
 
 use crate::door::codec::grpc::{Rejection, RpcResult, code, rpc_error};
 use crate::door::codec::write;

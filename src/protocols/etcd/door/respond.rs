@@ -1,16 +1,16 @@
 //! Writes responses and errors in the protocol of the request: gRPC, or plain HTTP/1.1 or HTTP/2.
 
+use quorate_api::door::{Cx, UNSENT_BYTES_MAX};
 use quorate_base::Nanos;
 use quorate_codecs::protobuf::{Message, put_fields};
 use quorate_codecs::{hpack, json};
 use serde_json::json;
-use quorate_api::door::{Cx, UNSENT_BYTES_MAX};
 
-use crate::door::codec::grpc::{Rejection, USER_EMPTY, code, self};
+use crate::door::codec::grpc::{self, Rejection, USER_EMPTY, code};
 use crate::door::codec::http1::{ExtraHeader, ResponseHead};
 use crate::door::codec::methods::Method;
 use crate::door::codec::records::Header;
-use crate::door::codec::v2_response::{V2Error, self};
+use crate::door::codec::v2_response::{self, V2Error};
 use crate::door::state::call::Phase;
 use crate::door::state::http::{HttpStream, Route, V2Request};
 use crate::door::state::session::Session;

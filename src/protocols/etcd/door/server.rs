@@ -5,17 +5,19 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::{Arc, Mutex};
 
+use quorate_api::door::{
+    ConnectionCounts, Host, ListenAddresses, NodeMetrics, NodeSettings, NodeState, Worker,
+};
 use quorate_base::keys::{ConfigError, Listen, Size, config_error, default_conns_per_address};
 use quorate_base::{Origin, keys};
-use quorate_api::door::{ConnectionCounts, Host, ListenAddresses, NodeMetrics, NodeSettings, NodeState, Worker};
+use quorate_kv::Kv;
 use quorate_kv::activity::Activity;
 use quorate_kv::ops::{Retention, StoragePolicy};
-use quorate_kv::Kv;
 
 use crate::door::config::{CLIENT_LISTENER, Config};
 use crate::door::jobs::JobQueue;
 use crate::door::jwt::{Jwt, JwtOptions};
-use crate::door::metrics::{EdgeMetrics, self};
+use crate::door::metrics::{self, EdgeMetrics};
 use crate::door::state::edge::Etcd;
 
 /// How much history is kept: `budget`, `all`, a time such as 10h, 30m or 5s, or a number of
@@ -158,11 +160,7 @@ impl quorate_api::door::Server for Server {
     }
 
     fn open(config: &Config, host: &Host) -> Result<Server, ConfigError> {
-        let mut config = Config {
-            
-            forward_budget: host.forward_budget.clone(),
-            ..config.clone()
-        };
+        let mut config = Config { forward_budget: host.forward_budget.clone(), ..config.clone() };
         let jwt = config.jwt_options.as_ref().map(|options| load_jwt(options, host)).transpose();
         config.jwt = jwt?.map(Arc::new);
         config

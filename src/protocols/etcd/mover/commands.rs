@@ -8,9 +8,9 @@ use quorate_kv::ops::AuthSnapshot;
 
 use crate::mover::error::{Error, Result};
 use crate::mover::mailbox::MoveCommand;
-use crate::mover::{ms, capacity, fence, leases, load, monitor, report, switch, verification};
 use crate::mover::shared::{Shared, join_all};
 use crate::mover::source::MemberStatus;
+use crate::mover::{capacity, fence, leases, load, monitor, ms, report, switch, verification};
 
 /// The reason with which `finish` closes the rollback.
 pub const FINISHING: &str = "the move is being finished";

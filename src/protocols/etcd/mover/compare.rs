@@ -9,8 +9,8 @@ use quorate_base::Nanos;
 use quorate_codecs::etcd::{RangeRequest, RangeResponse, header_revision, rpc};
 use quorate_codecs::protobuf::Message;
 use quorate_codecs::schema::decode_untrusted;
-use serde_json::{Value, json};
 use quorate_kv::move_state::{Comparison, MoveOp};
+use serde_json::{Value, json};
 
 use crate::mover::ms;
 use crate::mover::shared::Shared;

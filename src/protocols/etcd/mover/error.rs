@@ -4,8 +4,8 @@ use std::io;
 use std::rc::Rc;
 
 use quorate_base::Nanos;
-use quorate_kv::ops::KEY_MAX;
 use quorate_frames::reply::Status;
+use quorate_kv::ops::KEY_MAX;
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 

@@ -20,9 +20,9 @@ use quorate_codecs::etcd::{
 use quorate_kv::move_state::MoveOp;
 
 use crate::mover::error::{Error, Result};
-use crate::mover::{leases, ms};
 use crate::mover::shared::Shared;
 use crate::mover::source::{SEAL_USER, SourceMember};
+use crate::mover::{leases, ms};
 
 /// The seal lock is a role without permissions. Its name is this prefix and the id of the cluster
 /// that holds it.

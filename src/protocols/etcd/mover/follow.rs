@@ -9,11 +9,11 @@ use quorate_kv::move_state::{MoveOp, Phase};
 
 use crate::mover::error::{Error, Result};
 use crate::mover::feed::Feed;
-use crate::mover::{ms, fence, history, leases, verification};
-use crate::mover::load::{ChangeBatcher, self};
+use crate::mover::load::{self, ChangeBatcher};
 use crate::mover::shared::Shared;
 use crate::mover::source::{CALL_TIMEOUT, PROBE_KEY, probe_request};
 use crate::mover::translate::event_record;
+use crate::mover::{fence, history, leases, ms, verification};
 
 /// The watch is reopened if the copy lags and makes no progress for this long.
 const STALL_TIMEOUT: Nanos = ms(3000);

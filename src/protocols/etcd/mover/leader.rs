@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 
 use futures_lite::future::or;
 use quorate_base::Nanos;
-use tracing::Instrument;
 use quorate_kv::move_state::Phase;
+use tracing::Instrument;
 
 use crate::mover::error::{Error, Result};
-use crate::mover::{ms, commands, fence, follow, leases, load, monitor, reverse_replication, verification};
 use crate::mover::shared::{LeaderState, Shared};
+use crate::mover::{
+    commands, fence, follow, leases, load, monitor, ms, reverse_replication, verification,
+};
 
 /// A group of phases that run the same tasks. The tasks restart whenever the mode changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

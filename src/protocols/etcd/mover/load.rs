@@ -10,12 +10,12 @@ use quorate_kv::ops::{KEY_MAX, reply_flag};
 use quorate_kv::{KeyChange, put_change};
 
 use crate::bolt::Database;
-use crate::bolt::records::{Change, self};
+use crate::bolt::records::{self, Change};
 use crate::mover::error::{Error, Result};
 use crate::mover::feed::Feed;
-use crate::mover::{leases, ms};
 use crate::mover::shared::{CommitReply, LoadProgress, Shared};
-use crate::mover::snapshot::{ChecksumVerifier, Spool, self};
+use crate::mover::snapshot::{self, ChecksumVerifier, Spool};
+use crate::mover::{leases, ms};
 
 /// The maximum number of changes and of bytes in one command, which keep the time to apply it
 /// short. A command with a single change may exceed `BYTES_MAX`.

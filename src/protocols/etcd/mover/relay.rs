@@ -11,15 +11,15 @@ use quorate_codecs::etcd::{
     LeaseId, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, header_revision, rpc,
 };
 use quorate_codecs::protobuf::Message;
-use quorate_kv::move_state::{ForwardedRequest, Phase, QUERY};
-use quorate_kv::ops::{ArchivedQuery, GuardedPut, Op, PlainPut, Query, Write, self};
 use quorate_frames::reply::Status;
+use quorate_kv::move_state::{ForwardedRequest, Phase, QUERY};
+use quorate_kv::ops::{self, ArchivedQuery, GuardedPut, Op, PlainPut, Query, Write};
 
 use crate::exchange::RelayResult;
 use crate::mover::error::CallError;
 use crate::mover::ms;
 use crate::mover::shared::Shared;
-use crate::mover::translate::{build_reply, put_u64s, self};
+use crate::mover::translate::{self, build_reply, put_u64s};
 
 /// The maximum time that a request waits while etcd is unreachable.
 const DISCONNECTED_WAIT_MAX: Nanos = ms(1000);

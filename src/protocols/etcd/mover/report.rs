@@ -1,13 +1,13 @@
 //! The status report for operators, and the conditions that block the next step of the move.
 
 use quorate_base::Nanos;
-use serde_json::{Value, json};
 use quorate_kv::move_state::{Phase, Verification};
+use serde_json::{Value, json};
 
 use crate::mover::mailbox::{MoveCommand, Overrides};
 use crate::mover::shared::{LoadProgress, Shared};
 use crate::mover::source::{ClientCounts, SEAL_USER};
-use crate::mover::{verification, monitor, ms};
+use crate::mover::{monitor, ms, verification};
 
 /// The replication lag from which the report no longer shows the health as green.
 const LAG_MAX: Nanos = ms(1000);

@@ -11,10 +11,10 @@ use quorate_kv::ReadView;
 use quorate_kv::move_state::MoveOp;
 
 use crate::mover::error::{Error, Result};
-use crate::mover::{ms, fence, follow, history, leases, monitor, verification};
 use crate::mover::replay::{OrderGuards, ReplayRequest, RevisionChanges};
 use crate::mover::send::{QueuedRequest, Sender};
 use crate::mover::shared::{LeaseSync, Shared};
+use crate::mover::{fence, follow, history, leases, monitor, ms, verification};
 
 /// The maximum number and total size of the queued requests that etcd has not confirmed yet.
 const QUEUE_MAX: usize = 128;

@@ -10,9 +10,9 @@ use std::task::Poll;
 
 use futures_lite::future::or;
 use quorate_base::Nanos;
+use quorate_frames::reply::{Reply, Status};
 use quorate_kv::ReadView;
 use quorate_kv::move_state::{MoveOp, MoveState};
-use quorate_frames::reply::{Reply, Status};
 
 use crate::exchange::{AppliedState, MoverChannels, ToEdge, ToMover};
 use crate::mover::compare::Samples;

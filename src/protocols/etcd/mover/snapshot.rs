@@ -3,12 +3,12 @@
 use std::io;
 
 use quorate_codecs::etcd::{Lease, Role, User};
-use ring::digest::{Context, SHA256};
 use quorate_kv::KeyChange;
 use quorate_kv::ops::{AuthSnapshot, Record};
+use ring::digest::{Context, SHA256};
 
+use crate::bolt::records::{self, Change, Meta, Stored};
 use crate::bolt::{Database, Error, Source};
-use crate::bolt::records::{Change, Meta, Stored, self};
 use crate::door::to_realm_permission;
 
 /// The length of the checksum at the end of a snapshot.

@@ -6,9 +6,9 @@ use quorate_kv::move_state::MoveOp;
 
 use crate::mover::error::{Error, Result};
 use crate::mover::mailbox::MoveCommand;
-use crate::mover::{ms, fence, follow, leases, monitor, verification};
-use crate::mover::report::{BlockerKind, self};
+use crate::mover::report::{self, BlockerKind};
 use crate::mover::shared::Shared;
+use crate::mover::{fence, follow, leases, monitor, ms, verification};
 
 /// The maximum time that a command waits for the temporary conditions that block it to clear (see
 /// `report::find_blockers`).

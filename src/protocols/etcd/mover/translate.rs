@@ -12,8 +12,10 @@ use quorate_codecs::etcd::{
     RangeResponse, RequestOp, ResponseOp, SortOrder, TxnRequest, TxnResponse, header_revision, rpc,
 };
 use quorate_codecs::protobuf::{fields, number_in, repeated_field};
-use quorate_kv::ops::{Compare, CompareOp, Delete, Op, Put, Range, Record, Step, Target, Txn, flag, reply_flag};
-use quorate_frames::reply::{Status, self};
+use quorate_frames::reply::{self, Status};
+use quorate_kv::ops::{
+    Compare, CompareOp, Delete, Op, Put, Range, Record, Step, Target, Txn, flag, reply_flag,
+};
 
 use crate::door::Rejection;
 

@@ -1,8 +1,8 @@
 //! Applies changes. Errors are checked in the same order as in etcd 3.5.
 
-use quorate_base::Nanos;
-use quorate_frames::reply::{Status, self};
 use quorate_api::{ApplyContext, Effects};
+use quorate_base::Nanos;
+use quorate_frames::reply::{self, Status};
 
 use super::ops::{self, Action, Change, Event, Node, NodeKind, code, flag};
 use super::{

@@ -2,8 +2,8 @@
 
 use std::ops::Bound;
 
-use quorate_frames::reply::{Status, self};
 use quorate_api::{Progress, QueryBudget, QueryCursor};
+use quorate_frames::reply::{self, Status};
 
 use super::ops::{self, Action, Event, Query, QueryKind, flag, reply_flag};
 use super::{EVENTS, NODES, V2, key_to_path, path_to_key, write_error};

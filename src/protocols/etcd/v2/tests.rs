@@ -1,6 +1,6 @@
-use quorate_base::Nanos;
 use quorate_api::testing::{apply_all_turns, command, due_commands};
-use quorate_api::{LeaderTasks, ApplyContext, Effects, Progress, QueryBudget, Realm};
+use quorate_api::{ApplyContext, Effects, LeaderTasks, Progress, QueryBudget, Realm};
+use quorate_base::Nanos;
 
 use super::ops::{Action, Change, Event, Query, QueryKind, code, flag, kind, reply_flag};
 use super::{EVENTS_MAX, V2};

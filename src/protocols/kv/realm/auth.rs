@@ -11,13 +11,13 @@ mod lookups;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use quorate_api::Effects;
 use quorate_base::{Nanos, work};
+use quorate_frames::reply::{self, Status};
 use quorate_tables::Table;
 use ring::hmac;
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
-use quorate_api::Effects;
-use quorate_frames::reply::{Status, self};
 
 use super::Kv;
 use super::move_state::Phase;

@@ -1,8 +1,8 @@
 //! Compacts the history, and decides when the leader proposes that.
 
-use quorate_base::Nanos;
 use quorate_api::Effects;
 use quorate_api::level::STORAGE_LEVEL;
+use quorate_base::Nanos;
 use quorate_frames::reply::Status;
 
 use super::maintenance::{Retention, alarm};

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use quorate_frames::fast_path;
 use quorate_api::{BorrowedReply, CurrentView, QueryBudget};
 use quorate_base::{SendBuffer, SharedBytes};
+use quorate_frames::fast_path;
 
 use super::auth::Auth;
 use super::ops::{self, ArchivedQuery, ArchivedRange, FoundRef, Query};
@@ -55,7 +55,8 @@ impl CurrentKeys {
         let (record, page) = self.store.tables[KEYS].get_resident(key)?;
         let version = record.and_then(|record| self.store.current_version(key, record));
 
-        let found = FoundRef::single(self.store.revision, version.map(|version| version.record(key)));
+        let found =
+            FoundRef::single(self.store.revision, version.map(|version| version.record(key)));
         Some(FoundReply { found, page: Some(page) })
     }
 }

@@ -2,8 +2,8 @@
 //! one by one.
 
 use quorate_api::level::STORAGE_LEVEL;
-use quorate_frames::reply::{Status, self};
 use quorate_api::{BYTES_PER_VISIT, Effects, Progress};
+use quorate_frames::reply::{self, Status};
 
 use super::execution::{Execution, PlanItem, ScanState};
 use super::lease::attachment_key;

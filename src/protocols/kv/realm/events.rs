@@ -1,7 +1,7 @@
 //! Reads the events of past revisions for watches.
 
+use quorate_frames::reply::{self, Status};
 use quorate_tables::table::ScanRange;
-use quorate_frames::reply::{Status, self};
 
 use super::ops::{ArchivedHistoryQuery, PREV_KV, in_range, reply_flag};
 use super::read::RESPONSE_BYTES_MAX;

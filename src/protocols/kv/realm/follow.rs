@@ -3,10 +3,10 @@
 
 use std::ops::Bound;
 
-use quorate_base::{Nanos, work};
-use quorate_tables::History;
-use quorate_frames::reply::Status;
 use quorate_api::{ApplyContext, Effects};
+use quorate_base::{Nanos, work};
+use quorate_frames::reply::Status;
+use quorate_tables::History;
 
 use super::changes::KeyChange;
 use super::lease::{LeaseRecord, ttl_nanos};

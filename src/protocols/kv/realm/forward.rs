@@ -2,9 +2,9 @@
 //! permissions of a client's write or linearizable read, but does not execute it. The reply has the
 //! status `Moved` and repeats the request, so that the door can send it to the source.
 
-use quorate_tables::Command;
 use quorate_api::Effects;
-use quorate_frames::reply::{Status, self};
+use quorate_frames::reply::{self, Status};
+use quorate_tables::Command;
 
 use super::Kv;
 use super::auth::INTERNAL_USER;

@@ -4,9 +4,9 @@
 //! hold its key three times. The doors recognise such transactions and propose `ops::UPDATE`
 //! instead, which is half as long and faster to execute. The reply equals that of the transaction.
 
-use quorate_tables::Command;
-use quorate_frames::reply::{Status, self};
 use quorate_api::{Effects, Progress};
+use quorate_frames::reply::{self, Status};
+use quorate_tables::Command;
 
 use super::execution::Execution;
 use super::ops::{

@@ -5,10 +5,10 @@
 
 use std::collections::btree_map::Entry;
 
-use quorate_base::{Nanos, work};
-use quorate_tables::Table;
-use quorate_frames::reply::{Status, self};
 use quorate_api::{Effects, Progress};
+use quorate_base::{Nanos, work};
+use quorate_frames::reply::{self, Status};
+use quorate_tables::Table;
 
 use super::maintenance::alarm;
 use super::move_state::ForwardedRequest;

@@ -1,8 +1,8 @@
 //! The requests about leases that the leader answers from its timers, without the log.
 
-use quorate_base::Nanos;
 use quorate_api::Progress;
-use quorate_frames::reply::{Status, self};
+use quorate_base::Nanos;
+use quorate_frames::reply::{self, Status};
 
 use super::permissions::LeaseChecks;
 use super::{Kv, VISITS_PER_TURN, ops};

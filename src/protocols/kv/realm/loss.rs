@@ -2,9 +2,9 @@
 
 use std::ops::Bound;
 
+use quorate_api::loss::{KeyRange, Loss, LostRange, REVISION_JUMP};
 use quorate_tables::table::ScanRange;
 use quorate_tables::{Command, Table};
-use quorate_api::loss::{KeyRange, Loss, LostRange, REVISION_JUMP};
 
 use super::Kv;
 use super::ops::{self, ArchivedOp, ArchivedStep, GuardedPut, Write};

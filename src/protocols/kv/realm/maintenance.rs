@@ -4,12 +4,12 @@
 //! the same writes. Free disk space is not replicated, so the leader checks it before a command
 //! enters the log.
 
+use quorate_api::level::{LIMITS_LEVEL, OLDEST_LEVEL, STORAGE_LEVEL};
 use quorate_base::Nanos;
+use quorate_frames::reply::{self, Status};
 use quorate_tables::Table;
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
-use quorate_api::level::{LIMITS_LEVEL, OLDEST_LEVEL, STORAGE_LEVEL};
-use quorate_frames::reply::{Status, self};
 
 use super::Kv;
 use super::auth::INTERNAL_USER;

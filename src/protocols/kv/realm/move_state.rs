@@ -3,12 +3,12 @@
 //!
 //! While the source cluster is the primary, only `MOVE` commands change the realm.
 
+use quorate_api::{ApplyContext, Effects};
 use quorate_base::{Nanos, work};
+use quorate_frames::reply::{self, Status};
 use quorate_tables::Table;
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
-use quorate_frames::reply::{Status, self};
-use quorate_api::{ApplyContext, Effects};
 
 use super::Kv;
 use super::auth::AuthSnapshot;

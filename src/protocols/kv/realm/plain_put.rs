@@ -3,10 +3,10 @@
 //! The disk's bandwidth often limits writes. The doors therefore propose `ops::PUT`, which is 33
 //! bytes shorter than the equivalent `ops::WRITE`, and has the same effects and reply.
 
-use quorate_tables::Command;
 use quorate_api::level::STORAGE_LEVEL;
-use quorate_frames::reply::Status;
 use quorate_api::{Effects, Progress};
+use quorate_frames::reply::Status;
+use quorate_tables::Command;
 
 use super::ops::{ArchivedOp, ArchivedWrite, Op, Put, PutRef};
 use super::{Kv, visits_to_work};

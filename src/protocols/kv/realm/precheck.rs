@@ -1,14 +1,14 @@
 //! Answers `Cx::precheck`: runs the permission checks of a command without executing it.
 
-use rkyv::rancor::Failure;
-use quorate_frames::reply::{Status, self};
 use quorate_api::QueryBudget;
-use quorate_api::core::{RequestState, self};
-use quorate_tables::{RealmId, Command};
+use quorate_api::core::{self, RequestState};
+use quorate_frames::reply::{self, Status};
+use quorate_tables::{Command, RealmId};
+use rkyv::rancor::Failure;
 
+use super::ops::{self, AuthOp, MaintenanceOp, Write};
 use super::permissions::{LeaseChecks, UserPermissions};
-use super::{to_status, Kv, VISITS_PER_TURN};
-use super::ops::{AuthOp, MaintenanceOp, Write, self};
+use super::{Kv, VISITS_PER_TURN, to_status};
 
 /// The cost of verifying a token, in record visits.
 const AUTH_LOOKUP_VISITS: usize = 16;
@@ -85,7 +85,9 @@ impl Kv {
         match request {
             _ if !self.auth.is_enabled() => Ok(PrecheckResult::Permitted),
             _ if envelope.session == 0 => Err(Status::UserEmpty),
-            RequestState::Rejected(core::reply::Status::SessionExpired) => Err(Status::SessionExpired),
+            RequestState::Rejected(core::reply::Status::SessionExpired) => {
+                Err(Status::SessionExpired)
+            }
             _ if is_close => Ok(PrecheckResult::Permitted),
             RequestState::Cached(result) => Ok(PrecheckResult::Reply(result)),
             RequestState::Rejected(status) => Err(to_status(status)),

@@ -2,7 +2,7 @@
 
 use std::ops::Bound;
 
-use quorate_frames::reply::{Status, self};
+use quorate_frames::reply::{self, Status};
 
 use super::Kv;
 use super::maintenance::{Maintenance, write_alarms};

@@ -6,9 +6,9 @@ use std::fmt;
 use std::ops::Bound;
 use std::sync::{Arc, OnceLock};
 
-use quorate_tables::table::ScanRange;
-use quorate_api::loss::{OnDamage, Unreadable, self};
+use quorate_api::loss::{self, OnDamage, Unreadable};
 use quorate_frames::reply::Status;
+use quorate_tables::table::ScanRange;
 
 use super::Kv;
 use super::auth::Auth;

@@ -7,9 +7,9 @@
 
 use std::sync::Arc;
 
+use quorate_frames::reply::Status;
 use quorate_tables::table::ScanRange;
 use quorate_tables::{History, Key, Table, TableKey};
-use quorate_frames::reply::Status;
 
 use super::ops::in_range;
 use super::tombstones::{Tombstone, Tombstones, records_in, scan_range};

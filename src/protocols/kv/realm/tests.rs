@@ -9,19 +9,19 @@ mod walks;
 
 use std::rc::Rc;
 
-use quorate_base::Rng;
-use quorate_tables::Envelope;
 use quorate_api::level::{FEATURE_LEVEL, LIMITS_LEVEL, OLDEST_LEVEL};
-use quorate_frames::reply::Reply;
 use quorate_api::testing::{apply_all_turns, command, copy_tables, due_commands};
+use quorate_base::Rng;
+use quorate_frames::reply::Reply;
+use quorate_tables::Envelope;
 
 use super::model::decode::{self, to_model_record};
 use super::model::generator::OpGenerator;
 use super::model::{Model, ModelRecord, OpResult};
+use super::ops::Query;
 use super::ops::*;
 use super::*;
 use crate::decode_reply;
-use super::ops::Query;
 
 fn at_level(level: u16) -> ApplyContext {
     ApplyContext { level, ..ApplyContext::default() }

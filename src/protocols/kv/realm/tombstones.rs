@@ -14,10 +14,10 @@ mod index;
 use std::ops::{Bound, Deref};
 use std::sync::{Arc, Mutex};
 
+use quorate_api::BYTES_PER_VISIT;
 use quorate_base::Nanos;
 use quorate_tables::table::ScanRange;
 use quorate_tables::{Key, Table};
-use quorate_api::BYTES_PER_VISIT;
 
 use super::store::{KEYS, META, Store, table_key};
 use super::version::{append_tombstone, split_record};

@@ -5,10 +5,10 @@
 //! when the turn has visited its maximum number of records. Readers do not see partial results,
 //! because the store's revision advances only at the end.
 
-use quorate_tables::Command;
+use quorate_api::loss::{self, OnDamage, Unreadable};
 use quorate_api::{ApplyContext, BYTES_PER_VISIT, Effects, Progress};
-use quorate_api::loss::{OnDamage, Unreadable, self};
-use quorate_frames::reply::{Status, self};
+use quorate_frames::reply::{self, Status};
+use quorate_tables::Command;
 
 use super::Kv;
 use super::execution::{Execution, PlanItem, ScanState};

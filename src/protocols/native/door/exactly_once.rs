@@ -4,12 +4,12 @@
 //! command therefore goes to the door instead of the connection. The door closes the new session if
 //! the client is gone.
 
-use quorate_base::{ConnId, Nanos};
-use quorate_tables::RealmId;
-use quorate_api::door::{Cx, Outcome, SessionAccess, WriteHeader};
 use quorate_api::core;
+use quorate_api::door::{Cx, Outcome, SessionAccess, WriteHeader};
+use quorate_base::{ConnId, Nanos};
 use quorate_frames::OpenSession;
 use quorate_frames::reply::{Reply, Status};
+use quorate_tables::RealmId;
 
 use super::Native;
 use super::rejection::Rejection;
@@ -122,7 +122,8 @@ impl Native {
 /// Returns the new session's id and its TTL in milliseconds, or `None` if the command failed or its
 /// outcome is unknown.
 fn parse_open_reply(outcome: Outcome<'_>) -> Option<(u64, u32)> {
-    let body = outcome.reply().and_then(Reply::parse).filter(|reply| reply.status == Status::Ok)?.body;
+    let body =
+        outcome.reply().and_then(Reply::parse).filter(|reply| reply.status == Status::Ok)?.body;
     let (id, open_bytes) = body.split_first_chunk::<8>()?;
     Some((u64::from_le_bytes(*id), OpenSession::decode(open_bytes)?.ttl_ms))
 }

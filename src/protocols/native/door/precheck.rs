@@ -3,15 +3,15 @@
 //! the door therefore checks each write first. The frame stays in the connection's input during the
 //! check, which keeps the writes in order.
 
-use quorate_api::door::{Cx, WriteHeader};
 use quorate_api::core;
+use quorate_api::door::{Cx, WriteHeader};
 use quorate_frames::reply::{Reply, Status};
-use quorate_kv::{KvStatus, Kv, ops, PrecheckResult};
+use quorate_kv::{Kv, KvStatus, PrecheckResult, ops};
 
 use crate::door::exactly_once::core_header;
 use crate::door::rejection::send_error;
 use crate::door::session::{PRECHECK_TOKEN, PrecheckState, Session};
-use crate::door::wire::{ErrorCode, Header, RequestKind, ResponseKind, self};
+use crate::door::wire::{self, ErrorCode, Header, RequestKind, ResponseKind};
 
 impl Session {
     /// Starts the permission check if this frame needs one before it is logged. Returns true while

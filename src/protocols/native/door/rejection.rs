@@ -6,7 +6,7 @@ use std::io::Write as _;
 use quorate_api::door::Cx;
 use quorate_frames::reply::Status;
 
-use crate::door::wire::{ErrorCode, ResponseKind, self};
+use crate::door::wire::{self, ErrorCode, ResponseKind};
 
 /// Why the door or the realm rejected a frame.
 pub(super) enum Rejection {

@@ -6,12 +6,12 @@
 
 use quorate_api::door::{Cx, WriteHeader};
 use quorate_api::level::STORAGE_LEVEL;
-use quorate_frames::reply::{Reply, Status, self};
-use quorate_kv::{KvStatus, Kv, lease_requests, ops};
+use quorate_frames::reply::{self, Reply, Status};
+use quorate_kv::{Kv, KvStatus, lease_requests, ops};
 
 use crate::door::rejection::{Rejection, send_error};
 use crate::door::session::Session;
-use crate::door::wire::{ErrorCode, ResponseKind, self};
+use crate::door::wire::{self, ErrorCode, ResponseKind};
 
 /// A connection with this many pending renewals must wait with further requests.
 pub(super) const PENDING_RENEWALS_MAX: usize = 128;

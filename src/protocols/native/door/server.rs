@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use quorate_api::core;
+use quorate_api::door::{ConnectionCounts, Host, ListenAddresses, NodeSettings};
 use quorate_base::Origin;
 use quorate_base::keys;
 use quorate_base::keys::{ConfigError, default_conns_per_address};
-use quorate_api::door::{ConnectionCounts, Host, ListenAddresses, NodeSettings};
-use quorate_api::core;
 
 use super::sessions::SessionRegistry;
 use super::{LISTENER, Native};

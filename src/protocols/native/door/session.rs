@@ -2,19 +2,24 @@
 
 use std::net::IpAddr;
 
+use quorate_api::door::{
+    Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason,
+    UNSENT_BYTES_MAX, WriteHeader,
+};
 use quorate_base::{Nanos, work};
+use quorate_frames::reply::{self, Reply, Status};
+use quorate_kv::ops::{self, GuardedPut, PlainPut, Record};
+use quorate_kv::watch::{self, Events, HistoryPage, WatchRequest, WatchSet, Watcher};
+use quorate_kv::{FoundReply, Kv};
 use quorate_tables::RealmId;
 use rkyv::rancor::Failure;
-use quorate_api::door::{UNSENT_BYTES_MAX, Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason, WriteHeader};
-use quorate_frames::reply::{Reply, Status, self};
-use quorate_kv::{FoundReply, Kv};
-use quorate_kv::watch::{Events, HistoryPage, WatchRequest, WatchSet, Watcher, self};
-use quorate_kv::ops::{GuardedPut, PlainPut, Record, self};
 
 use crate::door::Native;
 use crate::door::rejection::{Rejection, send_error};
 use crate::door::renewals::{PENDING_RENEWALS_MAX, Renewal};
-use crate::door::wire::{ErrorCode, Header, Hello, ParseResult, REQUEST_MAX, RequestKind, ResponseKind, Welcome, self};
+use crate::door::wire::{
+    self, ErrorCode, Header, Hello, ParseResult, REQUEST_MAX, RequestKind, ResponseKind, Welcome,
+};
 
 /// One connection's state. Keep it small, because a node may have many idle connections.
 #[derive(Debug)]
@@ -323,9 +328,7 @@ impl Session {
             return Ok(());
         }
         let query = ops::Query::Lease { lease, keys: false, from: Vec::new() }.encode();
-        cx.read(Kv::ID, Consistency::Linearizable, request_id, |out| {
-            out.extend_from_slice(&query)
-        });
+        cx.read(Kv::ID, Consistency::Linearizable, request_id, |out| out.extend_from_slice(&query));
         Ok(())
     }
 

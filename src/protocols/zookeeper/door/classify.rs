@@ -1,6 +1,6 @@
 //! Validates request records, and decides which requests can be pending together.
 
-use crate::realm::acl::{AuthIds, self};
+use crate::realm::acl::{self, AuthIds};
 use crate::realm::jute::{DecodeError, Reader};
 use crate::realm::keeper::{ListRequest, scans_subtree};
 use crate::realm::ops::{Change, MultiOp, MultiOps, WatchedPath, op};

@@ -1,18 +1,18 @@
 //! A connection's first request: a four-letter word, or the handshake, which opens or resumes a
 //! session.
 
-use quorate_base::Nanos;
 use quorate_api::door::{Consistency, Cx, WriteHeader};
 use quorate_api::level::LIMITS_LEVEL;
+use quorate_base::Nanos;
 
 use super::local_sessions::{LocalSessionMode, Scope};
 use super::passwords::Password;
 use super::session::{Phase, Session};
 use super::{Zk, idle_timeout, wire, words, write_header};
+use crate::realm::Tree;
 use crate::realm::jute::Reader;
 use crate::realm::ops::{code, kind};
 use crate::realm::read::{Query, internal_op};
-use crate::realm::Tree;
 
 const LIST_POLL_INTERVAL: Nanos = Nanos(5_000_000);
 

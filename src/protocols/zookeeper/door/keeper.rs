@@ -4,7 +4,7 @@ use quorate_base::ConnId;
 
 use super::Zk;
 use super::watches::{WatchKind, mode};
-use crate::realm::jute::{Reader, Stat, Write, self};
+use crate::realm::jute::{self, Reader, Stat, Write};
 use crate::realm::ops::{MultiOp, MultiOps, WatchedPath, code, op};
 
 /// ClickHouse reads this znode after its handshake. The znode is not stored in the tree.

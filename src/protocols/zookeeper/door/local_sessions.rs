@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
-use quorate_base::{Nanos, NodeId};
 use quorate_api::door::{Consistency, Cx};
+use quorate_base::{Nanos, NodeId};
 
 use super::session::{Phase, Session};
 use super::{Zk, write_header};

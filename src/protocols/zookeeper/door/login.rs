@@ -1,7 +1,7 @@
 //! Authenticates a connection with auth packets or SASL, and enforces the required schemes.
 
-use quorate_base::Nanos;
 use quorate_api::door::Cx;
+use quorate_base::Nanos;
 
 use super::Zk;
 use super::audit::log_success;

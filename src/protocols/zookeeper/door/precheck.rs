@@ -6,8 +6,8 @@
 //! earlier requests, because they may grant the permission. Meanwhile the door reads no later
 //! request, so the write stays the last item of the queue.
 
-use quorate_base::Nanos;
 use quorate_api::door::{Consistency, Cx};
+use quorate_base::Nanos;
 
 use super::classify::RequestClass;
 use super::queue::{QueuedRequest, RequestState};
@@ -39,7 +39,8 @@ impl Session {
     #[inline]
     pub(super) fn hold_for_precheck(&mut self, door: &Zk, cx: &Cx<'_>, opcode: i32) -> bool {
         let must_hold = self.precheck == PrecheckState::Needed
-            && (door.has_denied_write || cx.cluster_view().live.gauges(Tree::ID).get(HAS_ACLS_GAUGE) != 0)
+            && (door.has_denied_write
+                || cx.cluster_view().live.gauges(Tree::ID).get(HAS_ACLS_GAUGE) != 0)
             && self.class_of(opcode) == RequestClass::Write
             && opcode != op::CLOSE_SESSION;
         if must_hold {

@@ -4,8 +4,8 @@
 //! change to the leader. It responds with `/zookeeper/config` once that znode shows the change. The
 //! connection's other requests wait meanwhile.
 
-use quorate_base::{ChangeOutcome, MEMBERS_MAX, MemberChange, MemberInfo, Nanos};
 use quorate_api::door::{Consistency, Cx, ReadResult, SessionAccess};
+use quorate_base::{ChangeOutcome, MEMBERS_MAX, MemberChange, MemberInfo, Nanos};
 
 use super::audit::log_success;
 use super::session::Session;

@@ -7,8 +7,8 @@ use std::ops::Bound;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 
-use quorate_base::ConnId;
 use quorate_api::door::{Outcome, SessionAccess};
+use quorate_base::ConnId;
 
 use super::{Session, Zk};
 

@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use quorate_api::door::{Host, ListenAddresses, NodeSettings, NodeState, Page};
 use quorate_base::keys;
 use quorate_base::keys::{ConfigError, Listen, config_error};
 use quorate_base::{Nanos, Origin, Permission};
 use quorate_observe::MetricsWriter;
-use quorate_api::door::{Host, ListenAddresses, NodeSettings, NodeState, Page};
 
 use super::sasl::Users;
 use super::{

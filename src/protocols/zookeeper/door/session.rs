@@ -9,8 +9,10 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 
+use quorate_api::door::{
+    Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason, UNSENT_BYTES_MAX,
+};
 use quorate_base::Nanos;
-use quorate_api::door::{UNSENT_BYTES_MAX, Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason};
 
 use super::classify::{
     RequestClass, RequestKind, class_of, classify, is_list, is_watch_op, watched_path,
@@ -451,9 +453,7 @@ impl Session {
         let query = Query { session: self.id, ids: self.ids.bytes(), opcode, record };
         match self.in_flight_class == RequestClass::Quorum {
             true => cx.read(Tree::ID, Consistency::Linearizable, 0, |out| query.write(out)),
-            false => {
-                cx.read_after(Tree::ID, self.last_write_sequence, 0, |out| query.write(out))
-            }
+            false => cx.read_after(Tree::ID, self.last_write_sequence, 0, |out| query.write(out)),
         }
     }
 

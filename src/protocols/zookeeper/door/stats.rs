@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex};
 
-use quorate_base::ConnId;
 use quorate_api::door::{ConnectionCounts, NodeState};
+use quorate_base::ConnId;
 
 use super::conn_stats::{ConnStats, Counter, Latencies};
 use super::listings::{Dump, Listings};

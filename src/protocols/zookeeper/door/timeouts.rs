@@ -5,8 +5,8 @@
 //! and lets their requests wait. Pings wait too, because a response would imply that the session is
 //! alive.
 
-use quorate_base::Nanos;
 use quorate_api::door::Cx;
+use quorate_base::Nanos;
 
 use crate::door::session::{Phase, Session};
 use crate::door::words::Word;

@@ -1,7 +1,7 @@
 //! Frames, handshakes, headers and events of the ZooKeeper protocol. The tree realm encodes the
 //! records of operations.
 
-use crate::realm::jute::{Reader, Write, self};
+use crate::realm::jute::{self, Reader, Write};
 
 /// The default limit on a frame's body in bytes, the same as ZooKeeper's.
 pub const DEFAULT_FRAME_MAX: u32 = 0xf_ffff;

@@ -1,8 +1,8 @@
 //! Executes commands: parses the payload, updates the tree, and writes the reply and the changes.
 
+use quorate_api::{ApplyContext, Effects, Progress};
 use quorate_base::{Nanos, Origin};
 use quorate_tables::{Command, Envelope};
-use quorate_api::{ApplyContext, Effects, Progress};
 
 use super::acl::{self, AuthIds, perm};
 use super::changes::{AclOffsets, Change as Event};

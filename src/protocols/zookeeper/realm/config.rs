@@ -4,8 +4,8 @@
 //! with the current members, and proposes new text if they differ. In a cluster of one the znode
 //! stays empty, as on a standalone ZooKeeper server.
 
-use quorate_base::NodeId;
 use quorate_api::{ApplyContext, Effects, Member};
+use quorate_base::NodeId;
 
 use super::Tree;
 use super::changes::Change as Event;
@@ -25,8 +25,6 @@ impl Tree {
         self.members = members;
         self.is_config_stale = true;
     }
-
-    
 
     pub(super) fn announce(&mut self, node: NodeId, address: &[u8]) {
         let meta = &mut self.store.tables[table::META];
@@ -89,10 +87,10 @@ impl Tree {
 
 #[cfg(test)]
 mod tests {
-    use quorate_base::{Nanos, Origin};
-    use quorate_tables::{Command, Envelope};
     use quorate_api::LeaderTasks;
     use quorate_api::testing::{apply_all_turns, due_commands};
+    use quorate_base::{Nanos, Origin};
+    use quorate_tables::{Command, Envelope};
 
     use super::*;
     use crate::realm::ops::kind;

@@ -1,6 +1,6 @@
 //! The realm's `CurrentView`, from which the edges serve short reads of znodes.
 
-use quorate_api::{CurrentView, Query, Progress, QueryBudget, Realm};
+use quorate_api::{CurrentView, Progress, Query, QueryBudget, Realm};
 
 use super::Tree;
 use super::ops::op;

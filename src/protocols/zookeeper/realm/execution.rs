@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use quorate_tables::Command;
 use quorate_api::{ApplyContext, Effects};
+use quorate_tables::Command;
 
 use super::apply::RequestContext;
 use super::changes::Change as Event;

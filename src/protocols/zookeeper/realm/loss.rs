@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_tables::Command;
 use quorate_api::loss::{KeyRange, Loss};
+use quorate_tables::Command;
 
 use super::jute::Write;
 use super::node::{Node, NodeMeta};

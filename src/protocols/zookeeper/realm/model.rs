@@ -8,10 +8,10 @@ mod unlogged;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use quorate_api::ApplyContext;
 use quorate_base::Nanos;
 use quorate_base::checksum::hash128;
 use quorate_tables::{Command, Envelope};
-use quorate_api::ApplyContext;
 
 use super::acl::{self, AuthIds, perm};
 use super::jute::{Reader, Stat, Write};

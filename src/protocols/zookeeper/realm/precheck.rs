@@ -3,8 +3,8 @@
 //! write with such a change is logged. Any other write fails or changes nothing, so the precheck
 //! returns the reply that applying it would give.
 
-use quorate_base::Nanos;
 use quorate_api::{BYTES_PER_VISIT, QueryCursor};
+use quorate_base::Nanos;
 
 use super::acl::{self, AuthIds, perm};
 use super::apply::RequestContext;

@@ -5,8 +5,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use quorate_api::loss::{self, OnDamage, Unreadable};
 use quorate_api::{Progress, QueryBudget};
-use quorate_api::loss::{OnDamage, Unreadable, self};
 
 use super::Tree;
 use super::node::Node;
@@ -44,7 +44,11 @@ pub(super) fn is_listing(opcode: i32) -> bool {
 
 impl Tree {
     /// Returns a view on which to run this query, or `None` if the operation cannot run on a view.
-    pub(super) fn view_for_query(&self, query: &[u8], visits_per_turn: usize) -> Option<Arc<ReadView>> {
+    pub(super) fn view_for_query(
+        &self,
+        query: &[u8],
+        visits_per_turn: usize,
+    ) -> Option<Arc<ReadView>> {
         is_listing(Tree::query_opcode(query)?)
             .then(|| Arc::new(ReadView { visits_per_turn, ..self.admin_view() }))
     }

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use quorate_tables::{Key, Table};
 use quorate_api::{BYTES_PER_VISIT, QueryCursor};
+use quorate_tables::{Key, Table};
 
 use super::node::{Node, NodeKind, NodeMeta};
 use super::{acl, paths, quota, work};

@@ -5,10 +5,10 @@ mod random;
 mod work;
 mod world;
 
-use quorate_base::Nanos;
-use world::*;
 use quorate_api::LeaderTasks;
 use quorate_api::testing::due_commands;
+use quorate_base::Nanos;
+use world::*;
 
 use super::acl::{self, Scheme, perm};
 use super::jute::{Reader, Stat, Write};

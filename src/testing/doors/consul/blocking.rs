@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use quorate_api::core::RAISE_LEVEL;
+use quorate_api::level::LOCKS_LEVEL;
 use quorate_base::Rng;
 use quorate_tables::{Envelope, RealmId};
 use serde_json::json;
-use quorate_api::core::RAISE_LEVEL;
-use quorate_api::level::LOCKS_LEVEL;
 
 use super::lists::put_keys;
 use super::*;
@@ -204,8 +204,7 @@ impl Waiter {
 }
 
 fn raise_level(world: &mut World, level: u16) {
-    let envelope =
-        Envelope { realm: RealmId::CORE, kind: RAISE_LEVEL, ..Envelope::default() };
+    let envelope = Envelope { realm: RealmId::CORE, kind: RAISE_LEVEL, ..Envelope::default() };
     world.apply_command(envelope, &level.to_le_bytes());
 }
 

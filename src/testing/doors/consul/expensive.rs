@@ -1,9 +1,9 @@
 //! Tests of patterns and registrations that once took the memory or the time of the whole node.
 
 use quorate_codecs::http1::percent_encode;
-use serde_json::json;
 use quorate_consul::codecs::pattern;
 use quorate_consul::realm::Catalog;
+use serde_json::json;
 
 use super::probes::wait_for_probes;
 use super::*;

@@ -1,16 +1,16 @@
 //! Tests that privileges come from tokens, and that a single client cannot exhaust a shared pool.
 
 use quorate_base::{ConnId, Rng};
+use quorate_consul::dns;
+use quorate_consul::realm::permissions::{ANONYMOUS, Caller};
+use quorate_consul::realm::{Catalog, QUERY_STATE};
+use quorate_doors::consul::Config;
 use quorate_doors::consul::datacenters::Datacenters;
 use quorate_doors::consul::local::{Change, Registry};
 use quorate_doors::consul::permissions::AclMode;
 use quorate_doors::consul::secrets::Secrets;
 use quorate_doors::probe::{Event, Step};
 use serde_json::json;
-use quorate_consul::realm::permissions::{ANONYMOUS, Caller};
-use quorate_consul::realm::{Catalog, QUERY_STATE};
-use quorate_doors::consul::Config;
-use quorate_consul::dns;
 
 use super::probes::wait_for_probes;
 use super::{PROBES, config, connect, parse, receive, setup, setup_with};

@@ -1,9 +1,9 @@
 //! Tests of locks and elections, mostly with clients that disconnect or lack permissions.
 
 use quorate_codecs::protobuf::{bytes_field, number_in};
+use quorate_kv::Kv;
 use quorate_kv::ops::{Op, Put, WRITE};
 use quorate_tables::Envelope;
-use quorate_kv::Kv;
 
 use super::http::post;
 use super::users::enable_auth;

@@ -3,8 +3,8 @@
 use quorate_codecs::protobuf::{fields, number_in};
 use quorate_codecs::response::{BodyStatus, HEADERS_MAX, take_head};
 use quorate_doors::RevokedViews;
-use serde_json::Value;
 use quorate_kv::ops::{Op, Put};
+use serde_json::Value;
 
 use super::http::post;
 use super::*;

@@ -3,8 +3,8 @@
 
 use quorate_codecs::protobuf::{bytes_field, number_in, put_field};
 use quorate_doors::native::wire::{ErrorCode, Hello, RequestKind, ResponseKind};
-use quorate_frames::reply::Status;
 use quorate_frames::OpenSession;
+use quorate_frames::reply::Status;
 use quorate_kv::ops::{Op, Put};
 
 use super::resource_usage::publish_auth_enabled;

@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
+use quorate_api::Realm;
 use quorate_codecs::gzip::{Compressor, GzipStream};
 use quorate_codecs::hpack;
 use quorate_codecs::http2::{frame, put_frame_header};
 use quorate_doors::ClusterView;
 use quorate_kv::Kv;
-use quorate_api::Realm;
 
 use super::users::enable_auth;
 use super::*;

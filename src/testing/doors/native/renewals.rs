@@ -3,10 +3,10 @@
 use quorate_base::{ConnId, Nanos};
 use quorate_doors::RequestLimits;
 use quorate_doors::native::wire::{self, ErrorCode, RequestKind, ResponseKind};
-use quorate_pipeline::message::EdgeOut;
-use quorate_kv::ops::{Grant, Op, Query};
 use quorate_frames::reply::{Reply, Status};
 use quorate_kv::Kv;
+use quorate_kv::ops::{Grant, Op, Query};
+use quorate_pipeline::message::EdgeOut;
 
 use crate::world::World;
 

@@ -1,10 +1,10 @@
 //! Tests of the per-address limit on exactly-once sessions.
 
+use quorate_api::core::TTL_MS_MAX;
 use quorate_base::ConnId;
 use quorate_doors::RequestLimits;
 use quorate_doors::native::wire::{self, RequestKind, ResponseKind};
 use quorate_frames::OpenSession;
-use quorate_api::core::TTL_MS_MAX;
 
 use crate::world::{SESSIONS_MAX, World};
 

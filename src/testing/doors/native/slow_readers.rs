@@ -3,8 +3,8 @@
 use quorate_base::ConnId;
 use quorate_doors::RequestLimits;
 use quorate_doors::native::wire::{self, RequestKind, ResponseKind};
-use quorate_pipeline::account::{DEFAULT_LIMIT, MemoryAccount};
 use quorate_kv::ops::{EventGroup, HistoryQuery, Op, Put, Query, Range};
+use quorate_pipeline::account::{DEFAULT_LIMIT, MemoryAccount};
 
 use crate::world::World;
 

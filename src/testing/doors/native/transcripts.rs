@@ -9,10 +9,12 @@ use quorate_base::{ConnId, Nanos};
 use quorate_client::responses;
 use quorate_doors::RequestLimits;
 use quorate_doors::native::wire::{self, Hello, RequestKind, ResponseKind};
-use quorate_pipeline::message::EdgeOut;
 use quorate_frames::OpenSession;
-use quorate_kv::ops::{Delete, EventGroup, Grant, HistoryQuery, Op, Put, Query, Range, Record, flag, self};
 use quorate_frames::reply::Reply;
+use quorate_kv::ops::{
+    self, Delete, EventGroup, Grant, HistoryQuery, Op, Put, Query, Range, Record, flag,
+};
+use quorate_pipeline::message::EdgeOut;
 
 use crate::world::World;
 

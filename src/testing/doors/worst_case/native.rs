@@ -2,8 +2,11 @@
 
 use quorate_base::{ConnId, Nanos};
 use quorate_doors::native::wire::{self, RequestKind};
-use quorate_kv::ops::{Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Sort, Step, Target, Txn, Write, flag};
 use quorate_kv::Kv;
+use quorate_kv::ops::{
+    Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Sort, Step,
+    Target, Txn, Write, flag,
+};
 
 use super::{Case, Harness};
 

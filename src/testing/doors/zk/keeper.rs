@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use quorate_doors::zk::{Config, ServerStats};
 use quorate_api::level::OLDEST_LEVEL;
+use quorate_doors::zk::{Config, ServerStats};
+use quorate_zookeeper::realm::Tree;
 use quorate_zookeeper::realm::jute::{Reader, Stat, Write};
 use quorate_zookeeper::realm::ops::{code, op};
-use quorate_zookeeper::realm::Tree;
 
 use super::records::*;
 use super::requests::{Client, Frame, watch_events, world_with_client};

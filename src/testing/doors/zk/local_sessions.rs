@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use quorate_doors::zk::{Config, LocalSessionMode, ServerStats, wire};
 use quorate_api::level::OLDEST_LEVEL;
-use quorate_zookeeper::realm::ops::{code, op};
+use quorate_doors::zk::{Config, LocalSessionMode, ServerStats, wire};
 use quorate_zookeeper::realm::Tree;
+use quorate_zookeeper::realm::ops::{code, op};
 
 use super::records::*;
 use super::requests::Client;
@@ -100,5 +100,8 @@ fn a_local_session_that_moves_to_another_edge_loses_its_old_connection() {
     );
     client.send(&mut old_edge, op::CREATE, &create_record("/late"));
     old_edge.run_until_idle();
-    assert_eq!((old_edge.take_output(client.conn).1, old_edge.machine().realm::<Tree>().zxid()), (true, 0));
+    assert_eq!(
+        (old_edge.take_output(client.conn).1, old_edge.machine().realm::<Tree>().zxid()),
+        (true, 0)
+    );
 }

@@ -2,10 +2,10 @@
 
 use quorate_base::{ChangeOutcome, MemberChange, Nanos, NodeId};
 use quorate_doors::zk::Config;
-use quorate_zookeeper::realm::jute::{Reader, Write};
-use quorate_zookeeper::realm::ops::{code, kind, op};
 use quorate_tables::Envelope;
 use quorate_zookeeper::realm::Tree;
+use quorate_zookeeper::realm::jute::{Reader, Write};
+use quorate_zookeeper::realm::ops::{code, kind, op};
 
 use super::records::*;
 use super::requests::Client;
@@ -26,8 +26,7 @@ fn world() -> World {
 
 /// Applies the leader's command that updates `/zookeeper/config`.
 fn apply_config(world: &mut World, text: &str) {
-    let envelope =
-        Envelope { realm: Tree::ID, kind: kind::CONFIG, ..Envelope::default() };
+    let envelope = Envelope { realm: Tree::ID, kind: kind::CONFIG, ..Envelope::default() };
     world.apply_command(envelope, text.as_bytes());
 }
 

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use quorate_doors::zk::{Config, LocalSessionMode, ServerStats, wire};
-use quorate_tables::snapshot::{EncodeStep, Loader};
 use quorate_api::Machine;
 use quorate_api::level::LIMITS_LEVEL;
+use quorate_doors::zk::{Config, LocalSessionMode, ServerStats, wire};
+use quorate_tables::snapshot::{EncodeStep, Loader};
 use quorate_zookeeper::realm::Tree;
 use quorate_zookeeper::realm::ops::op;
 

@@ -3,13 +3,13 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use quorate_api::core;
+use quorate_api::level::OLDEST_LEVEL;
 use quorate_base::{ConnId, Nanos};
 use quorate_doors::ClusterView;
 use quorate_doors::zk::{Config, PLAIN_LISTENER, ServerStats, Zk};
 use quorate_pipeline::message::EdgeOut;
 use quorate_tables::{Envelope, RealmId};
-use quorate_api::core;
-use quorate_api::level::OLDEST_LEVEL;
 
 use crate::world::World;
 

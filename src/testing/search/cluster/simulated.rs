@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
+use quorate_api::Machine;
 use quorate_base::channel::{Rx, Tx, channel};
 use quorate_base::ports::{Listener, Net, NetEvent};
 use quorate_base::{
@@ -20,6 +21,8 @@ use quorate_doors::etcd::{self, Etcd, JobQueue};
 use quorate_doors::{
     Args, Doors, Host, NodeSettings, NodeState, Servers, consul, consul_dns, native, zk,
 };
+use quorate_etcd::exchange::MoverChannels;
+use quorate_kv::Kv;
 use quorate_pipeline::apply::Apply;
 use quorate_pipeline::edge::{ConnectionLimits, Edge};
 use quorate_pipeline::node::{AdminChannels, CoreStages, Tuning};
@@ -30,9 +33,6 @@ use quorate_sim::disk::{self, VirtualDisk};
 use quorate_sim::host::{VirtualPorts, with_event};
 use quorate_sim::net::{NetTask, OwnedNetEvent, VirtualNet, address, caller_id};
 use quorate_wal::{self as wal, ExpectedOwner, Params};
-use quorate_etcd::exchange::MoverChannels;
-use quorate_api::Machine;
-use quorate_kv::Kv;
 
 use super::{Buffers, Cluster, Conn, INITIAL_NODES, Port, Settings};
 
@@ -205,7 +205,8 @@ impl SimCluster {
             order: OrderLimits::from_params(&wal_params()),
             ..Tuning::default()
         };
-        let (mut core, mut edges, _admin) = CoreStages::new(now, opened_wal, disk, &tuning, &quorate_doors::realms(), 1)?;
+        let (mut core, mut edges, _admin) =
+            CoreStages::new(now, opened_wal, disk, &tuning, &quorate_doors::realms(), 1)?;
         core.set_signing_key(Some(key), std::array::from_fn(|_| random() as u8));
         core.peers.set_secrets(Secrets::new(self.settings.peer_secret.as_bytes(), false)?);
         core.peers.set_listen_port(address(id).port());
@@ -220,7 +221,8 @@ impl SimCluster {
             origin,
             Default::default(),
             ConnectionLimits::default(),
-            doors, &quorate_doors::realms(),
+            doors,
+            &quorate_doors::realms(),
             edges.remove(0),
         );
         Ok(Process {
@@ -265,7 +267,6 @@ impl SimCluster {
             forward_budget: Default::default(),
             forward_threads: None,
             check_threads: None,
-            
         };
         let servers = Servers::open(&configs, &addresses, &host).map_err(anyhow::Error::msg)?;
 

@@ -9,9 +9,23 @@ use regex::Regex;
 
 /// The code that serves requests, relative to `src`.
 const SOURCES: [&str; 17] = [
-    "doors", "engine/api", "engine/base", "engine/pipeline", "engine/tables", "engine/wal", "protocols/codecs", "protocols/consul",
-    "protocols/etcd/door", "protocols/etcd/door.rs", "protocols/etcd/v2", "protocols/etcd/v2.rs", "protocols/kv", "protocols/native/door", "protocols/native/door.rs",
-    "protocols/native/frames", "protocols/zookeeper",
+    "doors",
+    "engine/api",
+    "engine/base",
+    "engine/pipeline",
+    "engine/tables",
+    "engine/wal",
+    "protocols/codecs",
+    "protocols/consul",
+    "protocols/etcd/door",
+    "protocols/etcd/door.rs",
+    "protocols/etcd/v2",
+    "protocols/etcd/v2.rs",
+    "protocols/kv",
+    "protocols/native/door",
+    "protocols/native/door.rs",
+    "protocols/native/frames",
+    "protocols/zookeeper",
 ];
 
 /// Returns a random number from 1 to `max`. Each order of magnitude is equally likely.
@@ -31,8 +45,9 @@ impl SizeGenerator {
     pub fn from_source(max: usize) -> SizeGenerator {
         let pattern = Regex::new(r"const [A-Z0-9_]+: (?:usize|[ui][0-9]+) = ([^;]+);")
             .expect("a valid pattern");
-        let mut paths =
-            SOURCES.map(|name| Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(name)).to_vec();
+        let mut paths = SOURCES
+            .map(|name| Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(name))
+            .to_vec();
         let mut constants = BTreeSet::new();
         while let Some(path) = paths.pop() {
             if let Ok(entries) = path.read_dir() {

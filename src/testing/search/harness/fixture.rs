@@ -9,12 +9,12 @@ use quorate_base::{
 use quorate_calls::{self as calls, Account, RandomClient};
 use quorate_doors::probe::Probe;
 use quorate_doors::{Doors, consul, consul_dns, etcd, native, zk};
+use quorate_kv::ops::{self, AuthOp, Grant, Op, Permission};
 use quorate_pipeline::account::MemoryAccount;
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::node::{CoreStages, Tuning};
 use quorate_pipeline::order::OrderLimits;
 use quorate_wal::{ExpectedOwner, Params};
-use quorate_kv::ops::{AuthOp, Grant, Op, Permission, self};
 
 pub const CLUSTER: ClusterId = ClusterId(1);
 pub const LOCAL_MEMBER: MemberId = MemberId { id: NodeId(1), incarnation: Incarnation(1) };
@@ -173,7 +173,8 @@ pub(crate) fn build_core(
         tuning.timing.heartbeat = Nanos::from_millis(300);
     }
     let (core, channels, _) =
-        CoreStages::new(now, opened_wal, disk, &tuning, &quorate_doors::realms(), 2).expect("an empty log");
+        CoreStages::new(now, opened_wal, disk, &tuning, &quorate_doors::realms(), 2)
+            .expect("an empty log");
     (core, channels.try_into().unwrap_or_else(|_| unreachable!("there are two edges")))
 }
 
@@ -212,8 +213,14 @@ pub(crate) fn build_edge(
         ..Doors::default()
     };
     let account = Arc::new(MemoryAccount::new(CLIENT_BYTES, 1));
-    let mut edge =
-        Edge::new(origin, account.edge_limits(), ConnectionLimits::default(), doors, &quorate_doors::realms(), channels);
+    let mut edge = Edge::new(
+        origin,
+        account.edge_limits(),
+        ConnectionLimits::default(),
+        doors,
+        &quorate_doors::realms(),
+        channels,
+    );
     edge.set_account(account, 0);
     edge
 }

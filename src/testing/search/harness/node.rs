@@ -6,17 +6,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_api::level::ADVERTISED_LEVEL;
 use quorate_base::ports::{self, CloseReason, Datagrams, NetEvent};
 use quorate_base::{ConnId, Identity, Nanos, Origin};
 use quorate_doors::etcd::JobQueue;
+use quorate_kv::Kv;
 use quorate_pipeline::edge::{Edge, EdgeChannels};
 use quorate_pipeline::layout::Stage;
 use quorate_pipeline::message::{EdgeIn, EdgeOut, Proposals};
 use quorate_pipeline::node::CoreStages;
 use quorate_pipeline::stages::LastTurns;
 use quorate_tables::{Envelope, RealmId};
-use quorate_api::level::ADVERTISED_LEVEL;
-use quorate_kv::Kv;
 
 use crate::fixture::{self, Protocol, Setup};
 use crate::heap;
@@ -221,13 +221,7 @@ impl Node {
         let first_sequence = self.submitted_commands + 1;
         let mut commands = Vec::new();
         for (sequence, (kind, payload)) in (first_sequence..).zip(payloads) {
-            let envelope = Envelope {
-                realm,
-                kind: *kind,
-                origin,
-                sequence,
-                ..Envelope::default()
-            };
+            let envelope = Envelope { realm, kind: *kind, origin, sequence, ..Envelope::default() };
             envelope.write(payload, &mut commands);
             self.submitted_commands = sequence;
         }

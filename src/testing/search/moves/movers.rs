@@ -8,8 +8,10 @@ use quorate_base::Nanos;
 use quorate_codecs::etcd::WatchResponse;
 use quorate_codecs::http2::{frame, parse_frame};
 use quorate_codecs::protobuf::fields;
+use quorate_etcd::mover::{
+    Config, Endpoint, IoRequest, LinkId, Mailbox, MoveCommand, Mover, Services, Spool,
+};
 use serde_json::Value;
-use quorate_etcd::mover::{Config, Endpoint, IoRequest, LinkId, Mailbox, MoveCommand, Mover, Services, Spool};
 
 use super::TARGET;
 use crate::cluster::simulated::{self, SimCluster, WALL_MS};

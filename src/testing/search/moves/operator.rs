@@ -6,9 +6,9 @@ use quorate_codecs::etcd::{
     AlarmAction, AlarmRequest, AuthNameRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
     EmptyRequest, LeaseId, RangeRequest, rpc,
 };
-use quorate_sim::disk::DiskImage;
 use quorate_etcd::mover::{MoveCommand, Overrides};
 use quorate_kv::move_state::Phase;
+use quorate_sim::disk::DiskImage;
 
 use super::requests::PASSWORD;
 use super::{Fault, Nanos, SOURCE, TARGET, TARGET_ID, World, clients, new_cluster};

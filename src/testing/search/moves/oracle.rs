@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, anyhow, bail, ensure};
-use quorate_kv::move_state::Phase;
 use quorate_kv::Kv;
+use quorate_kv::move_state::Phase;
 
 use super::TARGET;
 use crate::cluster::simulated::SimCluster;

@@ -6,9 +6,9 @@ use anyhow::{Result, ensure};
 use quorate_codecs::client::{GrpcClient, GrpcEvent};
 use quorate_codecs::etcd::{AuthenticateRequest, Rpc, rpc};
 use quorate_codecs::protobuf::Message;
-use serde_json::Value;
 use quorate_etcd::mover::MoveCommand;
 use quorate_kv::Kv;
+use serde_json::Value;
 
 use super::{Nanos, SOURCE, TARGET, TIMEOUT, World, clients};
 use crate::cluster::{Cluster, Conn, INITIAL_NODES, Port};
@@ -21,7 +21,12 @@ pub type Response<T> = std::result::Result<T, String>;
 
 impl World<'_> {
     pub(super) fn target_has_key(&self, key: &str) -> bool {
-        self.clusters[TARGET].newest_state().realm::<Kv>().read_view().record(key.as_bytes()).is_some()
+        self.clusters[TARGET]
+            .newest_state()
+            .realm::<Kv>()
+            .read_view()
+            .record(key.as_bytes())
+            .is_some()
     }
 
     /// Advances the simulation without the random clients and their oracle.

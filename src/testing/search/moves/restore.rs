@@ -4,8 +4,8 @@
 
 use anyhow::{Context, Result, ensure};
 use quorate_etcd::mover::{MoveCommand, Overrides};
-use quorate_kv::move_state::Phase;
 use quorate_kv::Kv;
+use quorate_kv::move_state::Phase;
 
 use super::{Fault, SOURCE, SWITCH, TARGET, TIMEOUT, World};
 use crate::cluster::INITIAL_NODES;
@@ -98,8 +98,12 @@ impl World<'_> {
         let result = self.put(SOURCE, key, "")?;
         // A write may time out and still take effect, for example if its node catches up by a
         // snapshot.
-        let has_key =
-            self.clusters[SOURCE].newest_state().realm::<Kv>().read_view().record(key.as_bytes()).is_some();
+        let has_key = self.clusters[SOURCE]
+            .newest_state()
+            .realm::<Kv>()
+            .read_view()
+            .record(key.as_bytes())
+            .is_some();
         ensure!(has_key, "the source cluster rejects the key `{key}`: {result:?}");
         Ok(())
     }

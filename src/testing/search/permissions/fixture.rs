@@ -3,9 +3,9 @@
 use anyhow::{Result, anyhow, ensure};
 use quorate_calls::Account;
 use quorate_calls::zk::put_acl_entries;
-use serde_json::{Value, json};
 use quorate_zookeeper::realm::jute::Write;
 use quorate_zookeeper::realm::ops::{code, op};
+use serde_json::{Value, json};
 
 use super::owner::Owner;
 use super::roles::{

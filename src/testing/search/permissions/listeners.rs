@@ -6,9 +6,9 @@ use quorate_calls::responses::format_request;
 use quorate_doors::zk::wire::write_frame;
 use quorate_frames::ops::HistoryQuery;
 use quorate_frames::wire::{Hello, RequestKind, put_frame};
-use serde_json::{Value, json};
 use quorate_zookeeper::realm::jute::Write;
 use quorate_zookeeper::realm::ops::op;
+use serde_json::{Value, json};
 
 use super::owner::zk_handshake;
 use super::roles::{Role, SECRET, base64};

@@ -7,9 +7,9 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, bail, ensure};
 use quorate_base::Rng;
 use quorate_calls::zk::put_acl_entries;
-use serde_json::{Value, json};
 use quorate_zookeeper::realm::jute::Write;
 use quorate_zookeeper::realm::ops::op;
+use serde_json::{Value, json};
 
 use super::MEMBERS;
 use super::fixture::{ZK_ALL, ZK_READ};

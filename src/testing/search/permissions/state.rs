@@ -8,9 +8,9 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use quorate_base::Rng;
 use quorate_calls::Dictionary;
 use quorate_calls::responses::percent_encode;
-use serde_json::{Value, json};
-use quorate_zookeeper::realm::jute::{Reader, Stat, self};
+use quorate_zookeeper::realm::jute::{self, Reader, Stat};
 use quorate_zookeeper::realm::ops::op;
+use serde_json::{Value, json};
 
 use super::owner::Owner;
 use super::roles::{

@@ -22,10 +22,10 @@ use quorate_codecs::etcd::{
 };
 use quorate_codecs::protobuf::{Message, bytes_field};
 use quorate_doors::etcd::encode_command;
-use watch::Watch;
 use quorate_etcd::mover::translate::{encode_request, range_request};
 use quorate_kv::model::generator::OpGenerator;
 use quorate_kv::ops::{Delete, Grant, Op, Range, Sort, Step, Txn, flag};
+use watch::Watch;
 
 use super::native_workload::HOT_KEYS_END;
 use super::oracle::abbreviate;

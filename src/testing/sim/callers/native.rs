@@ -11,10 +11,10 @@ use quorate_base::Nanos;
 use quorate_doors::native::wire::{
     self, ErrorCode, Header, Hello, ParseResult, RequestKind, ResponseKind,
 };
-use watch::Watch;
 use quorate_frames::OpenSession;
-use quorate_kv::ops::{Query, Write, reply_flag, self};
-use quorate_frames::reply::{Reply, Status, self};
+use quorate_frames::reply::{self, Reply, Status};
+use quorate_kv::ops::{self, Query, Write, reply_flag};
+use watch::Watch;
 
 use super::native_workload::{NativeAction, NativeGenerator};
 use super::oracle::{abbreviate, is_descending};

@@ -8,17 +8,17 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use quorate_api::{ApplyContext, core};
 use quorate_base::checksum::hash128;
 use quorate_base::{BootCount, Index, Nanos, NodeId, Origin};
-use quorate_tables::{Command, RealmId};
-use quorate_wal::{Batch, flag};
-use rkyv::rancor::Failure;
-use quorate_api::{core, ApplyContext};
-use quorate_kv::model::{Model, ModelRecord, OpResult, decode};
 use quorate_frames::reply::{Reply, Status};
 use quorate_kv::Kv;
-use quorate_zookeeper::realm::{Tree, self as tree};
-use quorate_kv::ops::{GuardedPut, Op, PlainPut, Query, Range, Write, self};
+use quorate_kv::model::{Model, ModelRecord, OpResult, decode};
+use quorate_kv::ops::{self, GuardedPut, Op, PlainPut, Query, Range, Write};
+use quorate_tables::{Command, RealmId};
+use quorate_wal::{Batch, flag};
+use quorate_zookeeper::realm::{self as tree, Tree};
+use rkyv::rancor::Failure;
 
 /// The expected result of a write.
 struct ExpectedWrite {
@@ -173,7 +173,9 @@ impl ModelOracle {
         let id = payload.try_into().map_or(0, u64::from_le_bytes);
         match command.envelope.kind {
             core::OPEN_SESSION => {
-                let Some(open) = quorate_frames::OpenSession::decode(payload) else { return Ok(()) };
+                let Some(open) = quorate_frames::OpenSession::decode(payload) else {
+                    return Ok(());
+                };
                 self.session_count += 1;
                 let ttl = Nanos::from_millis(
                     open.ttl_ms.clamp(core::TTL_MS_MIN, core::TTL_MS_MAX).into(),

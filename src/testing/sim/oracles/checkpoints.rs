@@ -5,12 +5,12 @@
 use std::ops::Bound;
 
 use anyhow::{Result, anyhow, bail};
+use quorate_api::register::Registers;
 use quorate_base::checksum::hash64;
 use quorate_base::{Index, NodeId};
 use quorate_pipeline::node::CoreStages;
 use quorate_tables::Table;
 use quorate_wal::pages::{Root, locate};
-use quorate_api::register::Registers;
 
 use super::Oracles;
 use super::snapshots::{files_at, is_intact};
@@ -68,9 +68,12 @@ impl Oracles {
         }
 
         let Some(root) = root_at(disk, newest_base.index) else { return Ok(()) };
-        let load_result = quorate_checkpoint::load( &quorate_doors::realms(),newest_base, &root, |file, offset, buf| {
-            disk.extent_store.read_intact(file, offset, buf)
-        });
+        let load_result = quorate_checkpoint::load(
+            &quorate_doors::realms(),
+            newest_base,
+            &root,
+            |file, offset, buf| disk.extent_store.read_intact(file, offset, buf),
+        );
         let mut machine = load_result.map_err(|error| anyhow!("39: node {node_id}: {error}"))?;
         self.check_digest(node_id, newest_base.index, machine.digest())
     }

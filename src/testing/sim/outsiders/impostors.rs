@@ -4,13 +4,13 @@
 
 use std::collections::BTreeMap;
 
+use quorate_api::level::LIMITS_LEVEL;
 use quorate_base::ports::Net;
 use quorate_base::{ConnId, Epoch, Incarnation, Index, Member, MemberId, Membership, NodeId, Role};
 use quorate_pipeline::peer::{
     AdminQuery, Authenticator, CHALLENGE_PREFIX, PeerQuery, decode_response,
 };
 use quorate_replica::{Hello, Msg, Replica};
-use quorate_api::level::LIMITS_LEVEL;
 
 use crate::environment::Environment;
 use crate::host::Host;

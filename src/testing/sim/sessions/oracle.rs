@@ -140,7 +140,8 @@ impl SessionOracle {
 
     /// Whether a node with the newest state has this session.
     pub fn is_alive(&self, id: u64, cluster: &Cluster) -> bool {
-        let trees = cluster.processes().map(|(_, process)| process.core.apply.machine().realm::<Tree>());
+        let trees =
+            cluster.processes().map(|(_, process)| process.core.apply.machine().realm::<Tree>());
         id != 0 && trees.filter(|tree| tree.zxid() >= self.zxid).any(|tree| tree.has_session(id))
     }
 

@@ -3,19 +3,19 @@
 use std::sync::Arc;
 
 use anyhow::{Result, bail, ensure};
+use quorate_api::QueryBudget;
 use quorate_base::{ConnId, Nanos, NodeId};
+use quorate_consul::realm::ops::Verb;
+use quorate_consul::realm::records::Entry;
+use quorate_consul::realm::{self as catalog, Catalog};
 use quorate_doors::native::wire::{Hello, RequestKind, put_frame};
+use quorate_frames::reply::{Reply, Status};
+use quorate_kv::Kv;
+use quorate_kv::ops::{self, Delete, HistoryQuery, Op, Put, Query, Range};
 use quorate_pipeline::account::MemoryAccount;
 use quorate_pipeline::message::{EdgeIn, Proposals};
 use quorate_tables::{Envelope, RealmId};
-use quorate_consul::realm::ops::Verb;
-use quorate_consul::realm::records::Entry;
-use quorate_frames::reply::{Reply, Status};
-use quorate_api::QueryBudget;
-use quorate_kv::Kv;
-use quorate_consul::realm::{Catalog, self as catalog};
 use quorate_zookeeper::realm::Tree;
-use quorate_kv::ops::{Delete, HistoryQuery, Op, Put, Query, Range, self};
 
 use super::Script;
 use crate::host::{IoEvent, Process};
@@ -172,7 +172,8 @@ impl Script<'_> {
                 .core
                 .apply
                 .machine()
-                .query(Kv::ID, &quorate_api::Query::new(&query), &mut budget, &mut reply).is_ok()
+                .query(Kv::ID, &quorate_api::Query::new(&query), &mut budget, &mut reply)
+                .is_ok()
             {
                 let Reply { status, body, .. } =
                     Reply::decode(&mut &reply[..]).expect("the reply is complete");
@@ -184,11 +185,7 @@ impl Script<'_> {
     }
 
     pub fn await_applied(&mut self) -> Result<()> {
-        self.submit(
-            Kv::ID,
-            ops::SET_BUDGET,
-            &quorate_kv::BUDGET_DEFAULT.to_le_bytes(),
-        )?; // This changes nothing.
+        self.submit(Kv::ID, ops::SET_BUDGET, &quorate_kv::BUDGET_DEFAULT.to_le_bytes())?; // This changes nothing.
         let index = self.world.env.oracles.commit_index();
         self.await_all("44: all members serve", |process| process.core.apply.applied() >= index)
     }

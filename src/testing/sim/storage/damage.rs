@@ -4,11 +4,11 @@ use anyhow::{Result, ensure};
 use quorate_base::checksum::hash64;
 use quorate_base::ports::File;
 use quorate_base::{Nanos, NodeId};
+use quorate_frames::reply::Status;
+use quorate_kv::Kv;
 use quorate_pipeline::message::{AdminRequest, LossReport};
 use quorate_tables::checkpoint::{IndexScan, IndexedLeaf, ReadTask};
 use quorate_wal::pages::{Root, locate};
-use quorate_frames::reply::Status;
-use quorate_kv::Kv;
 
 use super::Script;
 use super::client::key_bytes;

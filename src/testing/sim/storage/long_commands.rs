@@ -3,17 +3,19 @@
 //! them.
 
 use anyhow::{Result, ensure};
+use quorate_api::WorkLimits;
 use quorate_base::Rng;
 use quorate_checkpoint::CheckpointLimits;
 use quorate_consul::realm::ops::Verb;
 use quorate_consul::realm::records::Entry;
-use quorate_zookeeper::realm::ops::{kind, op};
-use quorate_api::WorkLimits;
-use quorate_etcd::v2::{V2, self};
-use quorate_zookeeper::realm::{Tree, self as tree};
-use quorate_consul::realm::{Catalog, self as catalog};
+use quorate_consul::realm::{self as catalog, Catalog};
+use quorate_etcd::v2::{self, V2};
 use quorate_kv::Kv;
-use quorate_kv::ops::{Compare, CompareOp, Delete, Grant, Node, Op, Put, Range, Sort, Step, Target, Txn, Write, self};
+use quorate_kv::ops::{
+    self, Compare, CompareOp, Delete, Grant, Node, Op, Put, Range, Sort, Step, Target, Txn, Write,
+};
+use quorate_zookeeper::realm::ops::{kind, op};
+use quorate_zookeeper::realm::{self as tree, Tree};
 
 use super::Script;
 use super::client::SESSION;

@@ -1,11 +1,11 @@
 //! Damages the checkpoints of all members at once.
 
-use quorate_pipeline::message::{AdminRequest, LossReport, Proposals};
-use quorate_tables::checkpoint::IndexedLeaf;
 use quorate_api::level::FEATURE_LEVEL;
-use quorate_tables::Envelope;
 use quorate_kv::Kv;
-use quorate_kv::ops::{Op, Put, self};
+use quorate_kv::ops::{self, Op, Put};
+use quorate_pipeline::message::{AdminRequest, LossReport, Proposals};
+use quorate_tables::Envelope;
+use quorate_tables::checkpoint::IndexedLeaf;
 
 use super::*;
 use crate::storage::damage::damage_checkpoint;
@@ -44,14 +44,8 @@ fn submit(world: &mut World, edge_id: u8, op: Op) {
     let process = world.env.cluster[NodeId(1)].process.as_mut().unwrap();
     let origin = quorate_base::Origin::new(NodeId(1), edge_id, process.core.order.replica().boot());
     let mut commands = Vec::new();
-    Envelope {
-        realm: Kv::ID,
-        kind: ops::WRITE,
-        origin,
-        sequence: 1,
-        ..Envelope::default()
-    }
-    .write(&op.encode(), &mut commands);
+    Envelope { realm: Kv::ID, kind: ops::WRITE, origin, sequence: 1, ..Envelope::default() }
+        .write(&op.encode(), &mut commands);
     process.edges[0].to_order.send_or_queue(EdgeIn::Proposals(Proposals {
         origin,
         first_sequence: 1,

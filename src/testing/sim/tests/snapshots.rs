@@ -155,7 +155,8 @@ fn a_failed_read_does_not_decide_between_two_files_of_a_snapshot() {
     disk.contents_mut().insert(damaged_file, copy);
     disk.damage_root(damaged_file, 100, 3);
     let scan_result = quorate_checkpoint::snapshot_files::scan(
-        &mut FlakyDisk(disk, Some(intact_file)), &quorate_doors::realms(),
+        &mut FlakyDisk(disk, Some(intact_file)),
+        &quorate_doors::realms(),
         CLUSTER,
         &log,
     );

@@ -59,7 +59,12 @@ pub struct Requester {
 }
 
 impl Requester {
-    pub(crate) fn new(conn: ConnId, token: u64, started_at: Nanos, consistency: Consistency) -> Requester {
+    pub(crate) fn new(
+        conn: ConnId,
+        token: u64,
+        started_at: Nanos,
+        consistency: Consistency,
+    ) -> Requester {
         Requester { conn, token, started_at, consistency, is_forwarded: false, is_in_place: false }
     }
 }
@@ -178,7 +183,12 @@ impl PendingReads {
         let requester = Some(requester);
         if self.first_free_slot == NO_SLOT {
             let index = self.slots.len() as u64;
-            self.slots.push(ReadSlot { generation: 0, next_free: NO_SLOT, size_bytes: 0, requester });
+            self.slots.push(ReadSlot {
+                generation: 0,
+                next_free: NO_SLOT,
+                size_bytes: 0,
+                requester,
+            });
             return index;
         }
 
@@ -200,7 +210,8 @@ impl PendingReads {
     pub fn complete(&mut self, tag: u64) -> Option<Requester> {
         let index = tag as u32;
         let generation = (tag >> 32) as u32;
-        let slot = self.slots.get_mut(index as usize).filter(|slot| slot.generation == generation)?;
+        let slot =
+            self.slots.get_mut(index as usize).filter(|slot| slot.generation == generation)?;
         let requester = slot.requester.take()?;
 
         slot.generation = slot.generation.wrapping_add(1);

@@ -1,11 +1,11 @@
 //! Tests of an edge with a real gate. The test takes the part of the apply stage.
 
+use quorate_api::{ApplyContext, Effects, Machine, Realm};
 use quorate_base::ports::NetEvent;
+use quorate_doors::kv::Kv;
+use quorate_doors::kv::ops::{self, AuthOp, Found, Query, Range};
 use quorate_doors::native::wire::{self, RequestKind};
 use quorate_tables::{Command, Envelope};
-use quorate_doors::kv::Kv;
-use quorate_doors::kv::ops::{AuthOp, Found, Query, Range, self};
-use quorate_api::{Realm, ApplyContext, Effects, Machine};
 
 use super::*;
 use crate::edge::harness::{Harness, conn, frame, put};
@@ -47,10 +47,8 @@ impl Node {
     }
 
     fn apply(&mut self, kind: u8, payload: &[u8]) {
-        let command = Command {
-            envelope: Envelope { realm: Kv::ID, kind, ..Envelope::default() },
-            payload,
-        };
+        let command =
+            Command { envelope: Envelope { realm: Kv::ID, kind, ..Envelope::default() }, payload };
         let _ = self
             .gate
             .apply(&ApplyContext::default(), &command, false, &mut Effects::default())

@@ -3,9 +3,6 @@
 use quorate_base::Nanos;
 use serde_json::json;
 
-use crate::realm::SERF_CHECK_ID;
-use crate::realm::records::Check;
-use crate::realm::tables::TableId;
 use crate::door::definitions::{CheckDefinition, OUTPUT_MAX};
 use crate::door::filter_fields;
 use crate::door::host::Host;
@@ -13,6 +10,9 @@ use crate::door::prelude::*;
 use crate::door::records::put_check;
 use crate::door::request::Via;
 use crate::door::schema::format_duration;
+use crate::realm::SERF_CHECK_ID;
+use crate::realm::records::Check;
+use crate::realm::tables::TableId;
 
 pub fn is_valid_status(status: &str) -> bool {
     matches!(status, "passing" | "warning" | "critical")

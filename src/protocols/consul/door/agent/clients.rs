@@ -7,10 +7,10 @@
 use serde_json::json;
 
 use super::services::validate_meta;
+use crate::door::host::{self, ALIVE_OUTPUT};
+use crate::door::prelude::*;
 use crate::realm::SERF_CHECK_ID;
 use crate::realm::records::{Check, Node};
-use crate::door::host::{ALIVE_OUTPUT, self};
-use crate::door::prelude::*;
 
 /// An agent counts as dead after this many nanoseconds without a heartbeat.
 const HEARTBEAT_TTL_NS: u64 = 10_000_000_000;

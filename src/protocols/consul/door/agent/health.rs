@@ -2,11 +2,11 @@
 //! for load balancers.
 
 use super::services::{self, NODE_MAINTENANCE, SERVICE_MAINTENANCE};
-use crate::realm::SERF_CHECK_ID;
-use crate::realm::records::{Check, Service};
 use crate::door::health;
 use crate::door::prelude::*;
 use crate::door::records::parse_fields;
+use crate::realm::SERF_CHECK_ID;
+use crate::realm::records::{Check, Service};
 
 /// The health of a check or a service, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -8,15 +8,15 @@ use serde_json::{Map, json};
 
 use super::checks::{CheckRegistration, is_valid_status};
 use crate::codecs::filter::parse_bool;
-use crate::realm::SERVER_SERVICE;
-use crate::realm::records::{Check, Service};
-use crate::realm::tables::{TableId, key};
 use crate::door::catalog::ServiceParts;
 use crate::door::definitions::CheckDefinition;
 use crate::door::filter_fields;
 use crate::door::host::Host;
 use crate::door::prelude::*;
 use crate::door::records::parse_fields;
+use crate::realm::SERVER_SERVICE;
+use crate::realm::records::{Check, Service};
+use crate::realm::tables::{TableId, key};
 
 /// The maximum number of checks in one service registration. They are all parsed in one turn, so
 /// the limit bounds that turn's work.

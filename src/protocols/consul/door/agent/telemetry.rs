@@ -4,8 +4,8 @@
 use std::path::Path;
 
 use quorate_base::Nanos;
+use quorate_observe::{SharedHistogram, date};
 use serde_json::{Value, json};
-use quorate_observe::{date, SharedHistogram};
 
 use crate::door::prelude::*;
 

@@ -3,21 +3,21 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::{Map, Value as Json};
 use quorate_observe::date;
+use serde_json::{Map, Value as Json};
 
 use super::format::{number_field, string_field};
 use crate::codecs::msgpack::{Value, put_json, put_map_header, put_raw};
-use crate::realm::State;
-use crate::realm::acl::AclKind;
-use crate::realm::ops::{Op, Verb};
-use crate::realm::records::{Grant, Id};
 use crate::door::identities::identity_rules;
 use crate::door::ops::Ops;
 use crate::door::policies::compile;
 use crate::door::records::parse_uuid;
+use crate::door::schema::{self, hashed_body};
 use crate::door::{acl, auth_methods};
-use crate::door::schema::{hashed_body, self};
+use crate::realm::State;
+use crate::realm::acl::AclKind;
+use crate::realm::ops::{Op, Verb};
+use crate::realm::records::{Grant, Id};
 
 /// The number of seconds between the start of year 1, from which Go counts time, and the Unix
 /// epoch.

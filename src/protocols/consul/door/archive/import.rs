@@ -12,9 +12,6 @@ use super::format::{
     string_field,
 };
 use crate::codecs::msgpack::Value;
-use crate::realm::ops::{Op, Verb};
-use crate::realm::records::{AutopilotConfig, Entry};
-use crate::realm::{SERF_CHECK_ID, SERVER_SERVICE};
 use crate::door::catalog::put_registration;
 use crate::door::coordinates::put_coordinate;
 use crate::door::definitions::Registrant;
@@ -24,6 +21,9 @@ use crate::door::queries::put_definition;
 use crate::door::records::parse_uuid;
 use crate::door::schema;
 use crate::door::sessions::with_session;
+use crate::realm::ops::{Op, Verb};
+use crate::realm::records::{AutopilotConfig, Entry};
+use crate::realm::{SERF_CHECK_ID, SERVER_SERVICE};
 
 /// The maximum size in bytes of a chunk of operations. The command that stages a chunk also holds
 /// two numbers.

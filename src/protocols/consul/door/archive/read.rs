@@ -4,9 +4,9 @@
 use std::io::Write;
 
 use flate2::write::GzDecoder;
+use quorate_base::tar::{self, BLOCK_BYTES};
 use quorate_codecs::DecodeError;
 use ring::digest::{Context, SHA256};
-use quorate_base::tar::{BLOCK_BYTES, self};
 
 use super::import::Importer;
 use crate::codecs::msgpack::Value;

@@ -6,11 +6,11 @@ use quorate_codecs::chunks::{Chunk, take_chunk};
 
 use super::import::Importer;
 use super::read::ArchiveReader;
-use crate::realm::State;
-use crate::realm::records::Id;
 use crate::door::context::Context;
 use crate::door::error::{ApiError, server_error};
 use crate::door::request::Request;
+use crate::realm::State;
+use crate::realm::records::Id;
 
 /// The target size of the operations staged by one command.
 const SLICE_BYTES: usize = 128 << 10;

@@ -4,21 +4,23 @@
 
 use std::ops::Bound;
 
+use quorate_base::tar;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
-use quorate_base::tar;
 
 use super::acl_records;
 use super::format::{AUTOPILOT, COORDINATES, INDEX, KEY, QUERY, REGISTRATION, SESSION};
 use crate::codecs::msgpack::{put_json, put_list_header, put_map_header, put_number, put_raw};
-use crate::realm::format_uuid;
-use crate::realm::records::{Check, Coordinate, Entry, Grant, Node, Query, Service, Session};
-use crate::realm::tables::TableId;
 use crate::door::cursor::ArchiveCursor;
 use crate::door::host::{display_address, member_uuid};
 use crate::door::prelude::*;
-use crate::door::records::{parse_fields, put_check, put_node, put_query, put_service, put_session};
+use crate::door::records::{
+    parse_fields, put_check, put_node, put_query, put_service, put_session,
+};
 use crate::door::schema::parse_duration;
+use crate::realm::format_uuid;
+use crate::realm::records::{Check, Coordinate, Entry, Grant, Node, Query, Service, Session};
+use crate::realm::tables::TableId;
 
 /// The maximum number of records written in one turn.
 const RECORDS_PER_TURN: usize = 250;

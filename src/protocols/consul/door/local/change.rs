@@ -7,7 +7,7 @@ use crate::door::catalog::ServiceParts;
 use crate::door::definitions::CheckDefinition;
 use crate::door::error::{ApiError, decode_error};
 use crate::door::json::JsonObject;
-use crate::door::schema::{decode, self};
+use crate::door::schema::{self, decode};
 
 #[derive(Clone, Debug)]
 pub enum Change {

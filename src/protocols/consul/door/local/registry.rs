@@ -3,22 +3,22 @@
 
 use std::collections::BTreeMap;
 
+use quorate_api::door::probe::{AddressPolicy, Probe};
 use quorate_base::Nanos;
 use quorate_base::checksum::hash64;
 use quorate_codecs::http1::percent_encode;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use quorate_api::door::probe::{AddressPolicy, Probe};
 
 use super::change::{Change, is_script};
 use super::depth::without_deep_values;
-use crate::realm::records::{CRITICAL, self};
 use crate::door::agent::services::{NODE_MAINTENANCE, SERVICE_MAINTENANCE};
 use crate::door::definitions::{CheckDefinition, Registrant};
 use crate::door::json::JsonObject;
 use crate::door::probes::plan::ProbePlan;
 use crate::door::probes::tracker::{CheckTracker, ProbeSlots};
 use crate::door::schema;
+use crate::realm::records::{self, CRITICAL};
 
 /// A `PUT` request that the agent must send to a server.
 #[derive(Debug, PartialEq)]

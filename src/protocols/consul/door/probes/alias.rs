@@ -11,10 +11,10 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
+use crate::door::records::parse_fields;
 use crate::realm::State;
 use crate::realm::records::{CRITICAL, Check, PASSING};
 use crate::realm::tables::{TableId, key};
-use crate::door::records::parse_fields;
 
 const WARNING: &str = "warning";
 

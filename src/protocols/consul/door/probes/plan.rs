@@ -1,9 +1,9 @@
 //! Parses a probe's settings from the check's record.
 
+use quorate_api::door::probe::Endpoint;
 use quorate_base::Nanos;
 use quorate_base::checksum::hash64;
 use serde_json::Value;
-use quorate_api::door::probe::Endpoint;
 
 use super::http::{HttpProbe, Url, split_host_port, tls_settings};
 use super::protocols::Protocol;

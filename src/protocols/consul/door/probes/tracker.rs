@@ -1,14 +1,14 @@
 //! Tracks one check that this server runs, and decides which of its probe results must be written
 //! to the catalog.
 
+use quorate_api::door::probe::{AddressPolicy, CancelGuard, Probe, RUNNING_MAX};
 use quorate_base::Nanos;
 use quorate_base::checksum::hash64;
-use quorate_api::door::probe::{AddressPolicy, CancelGuard, Probe, RUNNING_MAX};
 
 use super::plan::ProbePlan;
-use crate::realm::records::{CRITICAL, Check};
 use crate::door::host::ALIVE_OUTPUT;
 use crate::door::pool::SlotPool;
+use crate::realm::records::{CRITICAL, Check};
 
 /// The minimum interval between writes that change only a check's output and not its status.
 const OUTPUT_SYNC_INTERVAL: Nanos = Nanos(300_000_000_000);

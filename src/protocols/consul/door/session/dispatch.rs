@@ -3,15 +3,12 @@
 
 use std::sync::Arc;
 
+use quorate_api::door::{Consistency, Cx, UNSENT_BYTES_MAX};
 use quorate_base::{Nanos, work};
 use quorate_codecs::chunks::put_chunk;
 use quorate_tables::PAYLOAD_MAX;
-use quorate_api::door::{UNSENT_BYTES_MAX, Consistency, Cx};
 
 use super::{Pending, Session};
-use crate::realm::ops::Op;
-use crate::realm::rules::Resource;
-use crate::realm::{ACL_NOT_FOUND, QUERY_AND_WATCH, QUERY_STATE, State};
 use crate::door::archive::restore::Restore;
 use crate::door::config::AclMode;
 use crate::door::context::Context;
@@ -24,8 +21,11 @@ use crate::door::progress::{Progress, ReadResult};
 use crate::door::records::parse_uuid;
 use crate::door::reply::{NodeStatus, Reply};
 use crate::door::request::Request;
+use crate::door::routes::{self, Action};
 use crate::door::{log_tail, permissions};
-use crate::door::routes::{Action, self};
+use crate::realm::ops::Op;
+use crate::realm::rules::Resource;
+use crate::realm::{ACL_NOT_FOUND, QUERY_AND_WATCH, QUERY_STATE, State};
 
 /// How long a request waits for a leader.
 const LEADER_TIMEOUT: Nanos = Nanos(7_000_000_000);

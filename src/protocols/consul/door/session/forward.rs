@@ -1,8 +1,8 @@
 //! Forwards requests to the servers of remote datacenters.
 
+use quorate_api::door::Cx;
 use quorate_base::Nanos;
 use quorate_codecs::http1::{put_body, put_status};
-use quorate_api::door::Cx;
 
 use super::dispatch::{JSON_BYTE_COST, PARSED_MAX};
 use super::{Pending, Session};

@@ -1,9 +1,9 @@
 //! The events of a connection: bytes from the client, results from the pipeline, and alarms.
 
+use quorate_api::door::{Consistency, Consumed, Cx, Outcome, ReadResult, StopReason};
 use quorate_base::Nanos;
 use quorate_codecs::gzip::Compressor;
 use quorate_codecs::http1::{EMPTY_HEADERS, ParseResult, take_head};
-use quorate_api::door::{Consistency, Consumed, Cx, Outcome, ReadResult, StopReason};
 
 use super::{Pending, READ_TIMEOUT, Session, forward};
 use crate::codecs::pattern;

@@ -5,14 +5,14 @@ use quorate_api::door::{Cx, Outcome, StopReason};
 use quorate_frames::reply;
 
 use super::{Pending, READ_TIMEOUT, Session};
-use crate::realm::fields::FieldWriter;
-use crate::realm::ops::{CONDITION_FAILED, RESTORE, STAGE_RESTORE};
-use crate::realm::restore::encode_stage_restore;
 use crate::door::archive::restore::{Restore, RestoreStep};
 use crate::door::edge::EdgeState;
 use crate::door::error::{ApiError, LEADERSHIP_LOST, server_error};
 use crate::door::ops::{abort_restore, catalog_header};
 use crate::door::reply::Reply;
+use crate::realm::fields::FieldWriter;
+use crate::realm::ops::{CONDITION_FAILED, RESTORE, STAGE_RESTORE};
+use crate::realm::restore::encode_stage_restore;
 
 /// An upload must deliver this many bytes in every `READ_TIMEOUT`.
 const PROGRESS_BYTES_MIN: usize = 64 << 10;
@@ -117,7 +117,11 @@ impl Session {
         restore: Box<Restore>,
         outcome: Outcome<'_>,
     ) {
-        let error: String = match outcome.reply().and_then(reply::Reply::parse).map(|reply| (reply.status, reply.flags)) {
+        let error: String = match outcome
+            .reply()
+            .and_then(reply::Reply::parse)
+            .map(|reply| (reply.status, reply.flags))
+        {
             Some((reply::Status::Ok, flags)) if flags & CONDITION_FAILED == 0 => {
                 if restore.is_replacing {
                     return self.respond(

@@ -108,8 +108,7 @@ fn the_sessions_of_a_node_share_the_atomic_limit() {
     let mut harness = harness_with_keys(0, "");
     let limits = quorate_api::WorkLimits { atomic_records_max: 4, ..Default::default() };
     harness.raise_level(quorate_api::level::STORAGE_LEVEL);
-    let envelope =
-        Envelope { realm: RealmId::CORE, kind: core::SET_LIMITS, ..Envelope::default() };
+    let envelope = Envelope { realm: RealmId::CORE, kind: core::SET_LIMITS, ..Envelope::default() };
     _ = harness
         .apply_turn(&Command { envelope, payload: &limits.encode() }, &mut Effects::default());
     let mut is_accepted = |op| harness.write_with_flags(0, &[op]).0 & REJECTED == 0;

@@ -1,11 +1,11 @@
 //! Encodes the cluster's members for responses and snapshots.
 
-use quorate_codecs::etcd;
-use quorate_api::door::ClusterView;
 use quorate_api::Member;
 use quorate_api::core::Announcement;
+use quorate_api::door::ClusterView;
+use quorate_codecs::etcd;
 
-use crate::bolt::records::{Pair, self};
+use crate::bolt::records::{self, Pair};
 use crate::door::codec::records::{Header, member_id};
 
 /// Describes all members. `scheme` is the scheme of their peer URLs. `announcements` is the core

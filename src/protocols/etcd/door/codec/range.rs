@@ -3,13 +3,13 @@
 //! The realm returns records only in key order, so this module sorts them if the client asks for
 //! another order.
 
+use quorate_api::door::Consistency;
 use quorate_codecs::etcd::{RangeRequest, RangeResponse, SortOrder, SortTarget};
 use quorate_codecs::protobuf::{Fields, fields, put_number};
 use quorate_codecs::schema::InvalidMessage;
-use quorate_api::door::Consistency;
-use quorate_kv::ops::{KEY_MAX, RangeParams, Record, flag, self};
+use quorate_kv::ops::{self, KEY_MAX, RangeParams, Record, flag};
 
-use crate::door::codec::grpc::{BAD_SORT, EMPTY_KEY, RpcResult, TOO_LARGE, code, rpc_error, self};
+use crate::door::codec::grpc::{self, BAD_SORT, EMPTY_KEY, RpcResult, TOO_LARGE, code, rpc_error};
 use crate::door::codec::records::put_record;
 
 /// Fails if `reader` stopped at a malformed field.

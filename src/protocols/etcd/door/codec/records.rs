@@ -1,10 +1,10 @@
 //! Encodes response headers, key-value records and events.
 
+use quorate_api::door::ClusterView;
 use quorate_codecs::etcd::{EmptyResponse, Event, EventType, KeyValue, ResponseHeader};
 use quorate_codecs::protobuf::{
     bytes_len, number_len, put_bytes, put_message, put_number, put_prefix,
 };
-use quorate_api::door::ClusterView;
 use quorate_kv::ops::Record;
 
 /// The fields of a `ResponseHeader` that identify the responding member.

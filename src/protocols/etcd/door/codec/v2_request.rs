@@ -1,7 +1,7 @@
 //! Parses the key requests of the v2 API: a path, and parameters in the URL and the body.
 
-use crate::v2::ops::{Action, Change, PATH_MAX, Query, QueryKind, flag};
 use crate::door::codec::v2_response::{V2Error, code};
+use crate::v2::ops::{Action, Change, PATH_MAX, Query, QueryKind, flag};
 
 /// The maximum number of components in a key's path. It bounds the size of a write, because a write
 /// creates all missing ancestors of the key and stores each with its full path.

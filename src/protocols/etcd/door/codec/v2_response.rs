@@ -2,14 +2,14 @@
 
 use std::fmt::Write;
 
-use serde_json::{Value, json};
-use quorate_observe::date;
-use quorate_codecs::etcd;
 use quorate_api::door::ClusterView;
+use quorate_codecs::etcd;
+use quorate_observe::date;
+use serde_json::{Value, json};
 
+use crate::door::codec::cluster;
 use crate::v2::ActionCounts;
 use crate::v2::ops::{ACTIONS, Action, Event, Node, NodeKind, strip_ancestor};
-use crate::door::codec::cluster;
 
 /// The error codes of the v2 API.
 pub mod code {

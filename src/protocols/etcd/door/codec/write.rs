@@ -6,11 +6,17 @@ use quorate_codecs::etcd::{
     TxnResponse,
 };
 use quorate_codecs::protobuf::{Value, fields, put_message, put_number, repeated_field};
-use quorate_kv::ops::{Compare, CompareOp, Delete, Grant, GuardedPut, Node, Op, Put, PutRef, RangeResult, Record, Step, TTL_S_MAX, TXN_MAX, Target, Txn, flag, reply_flag, self};
 use quorate_frames::reply::Reply;
+use quorate_kv::ops::{
+    self, Compare, CompareOp, Delete, Grant, GuardedPut, Node, Op, Put, PutRef, RangeResult,
+    Record, Step, TTL_S_MAX, TXN_MAX, Target, Txn, flag, reply_flag,
+};
 
-use crate::door::codec::grpc::{KEY_NOT_FOUND, LEASE_PROVIDED, LEASE_TOO_LONG, RpcResult, TOO_MANY_OPS, VALUE_PROVIDED, code, rpc_error};
-use crate::door::codec::range::{RangeOptions, check_key, check_parsed, self};
+use crate::door::codec::grpc::{
+    KEY_NOT_FOUND, LEASE_PROVIDED, LEASE_TOO_LONG, RpcResult, TOO_MANY_OPS, VALUE_PROVIDED, code,
+    rpc_error,
+};
+use crate::door::codec::range::{self, RangeOptions, check_key, check_parsed};
 use crate::door::codec::records::{put_record, put_revision};
 
 pub fn parse_put(message: &[u8]) -> RpcResult<PutRef<'_>> {
@@ -388,8 +394,8 @@ fn write_op_response(out: &mut Vec<u8>, op_field: u64, request: &[u8], step: &Re
 mod tests {
     use quorate_base::Rng;
     use quorate_codecs::protobuf::put_bytes;
+    use quorate_frames::reply::{self, Status};
     use quorate_kv::ops::{RECORD_HEADER_BYTES, Write};
-    use quorate_frames::reply::{Status, self};
 
     use super::*;
 

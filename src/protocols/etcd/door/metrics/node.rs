@@ -1,10 +1,10 @@
 //! The metrics of the state, the pipeline and the links to peers.
 
-use quorate_base::NodeId;
-use quorate_observe::{Buckets, Kind, MetricsWriter};
 use quorate_api::door::{ClusterView, NodeMetrics};
-use quorate_kv::activity::{Activity, TTL_BUCKETS};
+use quorate_base::NodeId;
 use quorate_frames::reply::Reply;
+use quorate_kv::activity::{Activity, TTL_BUCKETS};
+use quorate_observe::{Buckets, Kind, MetricsWriter};
 
 use crate::door::codec::records::{Header, member_id};
 use crate::door::config::{VERSION, cluster_version};

@@ -1,5 +1,6 @@
 //! The Auth service, and authentication of calls by token or client certificate.
 
+use quorate_api::door::Cx;
 use quorate_codecs::etcd::{
     self, AuthNameRequest, AuthRoleGetResponse, AuthRoleGrantPermissionRequest,
     AuthRoleListResponse, AuthRoleRequest, AuthRoleRevokePermissionRequest, AuthStatusResponse,
@@ -8,9 +9,8 @@ use quorate_codecs::etcd::{
     PermissionType,
 };
 use quorate_codecs::protobuf::put_fields;
-use quorate_api::door::Cx;
-use quorate_kv::ops::{AuthOp, Permission};
 use quorate_frames::reply::{Reply, Status};
+use quorate_kv::ops::{AuthOp, Permission};
 
 use crate::door::codec::grpc::{RpcResult, TOO_LARGE, TOO_MANY_REQUESTS, code, decode, rpc_error};
 use crate::door::codec::methods::Method;

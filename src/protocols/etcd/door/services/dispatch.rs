@@ -2,32 +2,37 @@
 
 use std::sync::Arc;
 
+use quorate_api::core;
+use quorate_api::door::{Consistency, Cx, WriteHeader};
+use quorate_api::level::STORAGE_LEVEL;
 use quorate_codecs::etcd::{
     CompactionRequest, HashKvRequest, LeaseGrantResponse, LeaseId, LeaseLeasesResponse,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, MemberListRequest, MemberListResponse,
 };
 use quorate_codecs::protobuf::{number_in, put_field, put_message, put_number, repeated_field};
-use quorate_tables::RealmId;
-use quorate_api::door::{Consistency, Cx, WriteHeader};
-use quorate_api::core;
-use quorate_api::level::STORAGE_LEVEL;
 use quorate_frames::reply::{Reply, Status};
+use quorate_kv::ops::{self, Op, PutRef, Query, RangeResult, Record, reply_flag};
 use quorate_kv::{Kv, ReadView, lease_requests};
-use quorate_kv::ops::{Op, PutRef, Query, RangeResult, Record, reply_flag, self};
+use quorate_tables::RealmId;
 
-use crate::exchange::ToMover;
-use crate::door::codec::{cluster, schema, write};
-use crate::door::codec::grpc::{RpcResult, TOO_LARGE, TOO_MANY_REQUESTS, code, decode, rpc_error, self};
+use crate::door::codec::grpc::{
+    self, RpcResult, TOO_LARGE, TOO_MANY_REQUESTS, code, decode, rpc_error,
+};
 use crate::door::codec::methods::Method;
-use crate::door::codec::range::{RangeOptions, self};
+use crate::door::codec::range::{self, RangeOptions};
 use crate::door::codec::records::Header;
-use crate::door::realm::{TOKEN_IGNORED, TOKEN_LEASE, kv_command, kv_write, malformed_reply, ok_reply, propose, read, request_full_view, request_view};
+use crate::door::codec::{cluster, schema, write};
+use crate::door::realm::{
+    TOKEN_IGNORED, TOKEN_LEASE, kv_command, kv_write, malformed_reply, ok_reply, propose, read,
+    request_full_view, request_view,
+};
 use crate::door::services::{auth, election, lock, members, status};
 use crate::door::state::call::{Phase, Request};
 use crate::door::state::edge::Etcd;
 use crate::door::state::history_scan::{HashPermit, HistoryScan};
 use crate::door::state::range_scan::{Pass, RangeScan};
 use crate::door::state::session::Session;
+use crate::exchange::ToMover;
 
 /// The maximum size of a request that changes keys, in bytes.
 const REQUEST_MAX: usize = 3 << 19;
@@ -69,9 +74,7 @@ impl Session {
                 options.is_sampled = door.relays.should_sample();
                 let consistency = options.consistency();
                 let params = options.range_params();
-                cx.read(Kv::ID, consistency, token, |out| {
-                    ops::write_range(out, key, end, &params)
-                });
+                cx.read(Kv::ID, consistency, token, |out| ops::write_range(out, key, end, &params));
                 phase = Phase::Range(options);
                 if !end.is_empty() || options.is_sampled {
                     self.store_request(stream, message);
@@ -373,9 +376,7 @@ impl Session {
         // All renewals are in the log. An empty command advances the realm's clock, so that the
         // query reports the current time.
         let write_sequence = cx.write(&kv_command(ops::RENEW), TOKEN_IGNORED | token, |_| {});
-        cx.read_after(Kv::ID, write_sequence, token, |out| {
-            out.extend_from_slice(&query.encode())
-        });
+        cx.read_after(Kv::ID, write_sequence, token, |out| out.extend_from_slice(&query.encode()));
     }
 
     /// Continues a call when the read view that it requested arrives.

@@ -5,11 +5,11 @@
 //! follows the changes under the election's prefix, and sends each value of the leader. When the
 //! leader's key is deleted, it searches again at that revision.
 
+use quorate_api::door::Cx;
 use quorate_codecs::etcd::{
     Event, EventType, KeyValue, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
 };
 use quorate_codecs::protobuf::{bytes_field, number_in, put_field};
-use quorate_api::door::Cx;
 use quorate_kv::ops::{Delete, Op, Put, RangeParams, Record, Step};
 
 use crate::door::codec::grpc::{RpcResult, code, decode, rpc_error};
@@ -18,7 +18,9 @@ use crate::door::codec::range::check_key;
 use crate::door::codec::records::{Header, put_record};
 use crate::door::state::call::{Phase, Request};
 use crate::door::state::edge::Etcd;
-use crate::door::state::recipe::{LeaderSearch, Observer, PrefixScan, is_created_at, prefix_range, txn_if};
+use crate::door::state::recipe::{
+    LeaderSearch, Observer, PrefixScan, is_created_at, prefix_range, txn_if,
+};
 use crate::door::state::session::Session;
 
 /// An observer that is more than this many revisions behind when a leader's key is deleted skips to

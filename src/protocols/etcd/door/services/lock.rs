@@ -14,24 +14,32 @@
 //! 3. The door deletes a call's key only if the call created that key, or if an older key existed
 //!    at the call's claim. In any other case, an earlier call may hold the lock with that key.
 
+use quorate_api::door::{Consistency, Cx, Outcome, SessionAccess};
 use quorate_codecs::etcd::{
     CampaignRequest, CampaignResponse, LeaderKey, LockRequest, LockResponse, UnlockRequest,
 };
 use quorate_codecs::protobuf::Message;
-use quorate_api::door::{Consistency, Cx, Outcome, SessionAccess};
 use quorate_frames::reply::{Reply, Status};
 use quorate_kv::Kv;
-use quorate_kv::ops::{CompareOp, Delete, Grant, Node, Op, Put, RangeParams, RangeResult, Record, Step, Target, Txn, flag, reply_flag, self};
+use quorate_kv::ops::{
+    self, CompareOp, Delete, Grant, Node, Op, Put, RangeParams, RangeResult, Record, Step, Target,
+    Txn, flag, reply_flag,
+};
 
 use crate::door::codec::grpc::{Rejection, RpcResult, TIMED_OUT, code, decode, rpc_error};
 use crate::door::codec::methods::Method;
 use crate::door::codec::range::check_key;
 use crate::door::codec::records::Header;
 use crate::door::codec::write;
-use crate::door::realm::{TOKEN_RECIPE_KEY, kv_write, malformed_reply, ok_reply, propose, reply_of};
+use crate::door::realm::{
+    TOKEN_RECIPE_KEY, kv_write, malformed_reply, ok_reply, propose, reply_of,
+};
 use crate::door::state::call::{Phase, Request};
 use crate::door::state::edge::Etcd;
-use crate::door::state::recipe::{Contender, ContenderStep, KeyWrite, OrphanedKey, Predecessor, PrefixScan, QueuePosition, compare, is_created_at, txn_if};
+use crate::door::state::recipe::{
+    Contender, ContenderStep, KeyWrite, OrphanedKey, Predecessor, PrefixScan, QueuePosition,
+    compare, is_created_at, txn_if,
+};
 use crate::door::state::session::Session;
 
 /// The TTL of the lease that the door grants when the client supplies none.

@@ -6,13 +6,13 @@
 //! calls running and bounds the buffered output. A JSON response needs no length, so the gateway
 //! scans the range only once.
 
+use quorate_api::door::{Cx, UNSENT_BYTES_MAX};
+use quorate_api::loss::Unreadable;
 use quorate_base::Nanos;
 use quorate_codecs::etcd::{RangeResponse, RangeStreamResponse};
 use quorate_codecs::json;
 use quorate_codecs::protobuf::put_message;
 use quorate_codecs::schema::HasSchema;
-use quorate_api::door::{Cx, UNSENT_BYTES_MAX};
-use quorate_api::loss::Unreadable;
 use quorate_kv::KvStatus;
 
 use crate::door::codec::grpc::{TIMED_OUT, code, rpc_error};

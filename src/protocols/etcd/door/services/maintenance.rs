@@ -1,10 +1,10 @@
 //! The `Hash`, `HashKV` and `Snapshot` calls. A worker thread scans a read view in steps, at the
 //! client's pace.
 
+use quorate_api::door::{Cx, UNSENT_BYTES_MAX};
 use quorate_base::Nanos;
 use quorate_codecs::etcd::{HashKvResponse, SnapshotResponse};
 use quorate_codecs::protobuf::put_fields;
-use quorate_api::door::{Cx, UNSENT_BYTES_MAX};
 use quorate_kv::ReadView;
 
 use crate::bolt::Writer;
@@ -15,7 +15,9 @@ use crate::door::jobs::Caller;
 use crate::door::realm::request_full_view;
 use crate::door::state::call::Phase;
 use crate::door::state::edge::Etcd;
-use crate::door::state::history_scan::{HASH_POLL_INTERVAL, HashPermit, HistoryPass, HistoryScan, SnapshotExport, compact_revision};
+use crate::door::state::history_scan::{
+    HASH_POLL_INTERVAL, HashPermit, HistoryPass, HistoryScan, SnapshotExport, compact_revision,
+};
 use crate::door::state::session::Session;
 
 const HASH_RESTARTS_MAX: u8 = 3;

@@ -1,16 +1,16 @@
 //! Membership changes and leadership transfer.
 
+use quorate_api::Member;
+use quorate_api::core::Announcement;
+use quorate_api::door::{ClusterView, Cx};
 use quorate_base::{self as base, ChangeOutcome, MemberChange, Nanos, NodeId};
 use quorate_codecs::etcd::{
     EmptyResponse, MemberAddRequest, MemberAddResponse, MemberId, MemberListResponse,
     MemberUpdateRequest, MoveLeaderRequest,
 };
-use quorate_api::door::{ClusterView, Cx};
-use quorate_api::Member;
-use quorate_api::core::Announcement;
 
 use crate::door::codec::cluster;
-use crate::door::codec::grpc::{RpcResult, decode, self};
+use crate::door::codec::grpc::{self, RpcResult, decode};
 use crate::door::codec::methods::Method;
 use crate::door::codec::records::{Header, member_id};
 use crate::door::state::call::{PendingChange, Phase};

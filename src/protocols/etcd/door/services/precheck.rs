@@ -5,17 +5,19 @@
 //! precheck, the user's later writes on the same connection skip it, until a call is denied or a
 //! user or role changes.
 
+use quorate_api::door::{Cx, WriteHeader};
 use quorate_base::Nanos;
 use quorate_codecs::etcd::{LeaseId, RequestOp};
 use quorate_codecs::protobuf::number_in;
-use quorate_api::door::{Cx, WriteHeader};
+use quorate_kv::ops::{self, Op};
 use quorate_kv::{KvStatus, PrecheckResult};
-use quorate_kv::ops::{Op, self};
 
 use crate::door::codec::grpc::{BAD_TOKEN, RpcResult};
 use crate::door::codec::methods::Method;
 use crate::door::codec::write;
-use crate::door::realm::{TOKEN_PRECHECK, TOKEN_RESOLVE, auth_command, kv_write, malformed_reply, ok_reply};
+use crate::door::realm::{
+    TOKEN_PRECHECK, TOKEN_RESOLVE, auth_command, kv_write, malformed_reply, ok_reply,
+};
 use crate::door::services::dispatch::{check_size, validate};
 use crate::door::services::{auth, election, lock, status};
 use crate::door::state::call::{Phase, Request};

@@ -1,12 +1,12 @@
 //! Responds to lease renewals. `state::renewals` batches them.
 
+use quorate_api::door::{Cx, Outcome, SessionAccess};
 use quorate_codecs::etcd::LeaseKeepAliveResponse;
 use quorate_codecs::protobuf::put_number;
-use quorate_api::door::{Cx, Outcome, SessionAccess};
 use quorate_frames::reply::Reply;
 use quorate_kv::{KvStatus, ops};
 
-use crate::door::codec::grpc::{TIMED_OUT, self};
+use crate::door::codec::grpc::{self, TIMED_OUT};
 use crate::door::codec::records::Header;
 use crate::door::realm::{ok_reply, reply_of};
 use crate::door::state::renewals::{Renewal, RenewalBatcher};
@@ -32,9 +32,7 @@ impl RenewalBatcher {
             Ok(mut reply) => {
                 // The leader may be ahead, and a later local read must not show an older revision
                 // than this response.
-                sessions.with_door_context(|cx| {
-                    reply.revision = cx.cluster_view().kv_revision()
-                });
+                sessions.with_door_context(|cx| reply.revision = cx.cluster_view().kv_revision());
                 RenewalBatcher::respond(
                     std::mem::take(&mut self.requested_batch),
                     Some(reply),

@@ -1,13 +1,13 @@
 //! Status, alarms, quota, downgrades, and gRPC's health service.
 
+use quorate_api::door::{Cx, WriteHeader};
 use quorate_codecs::etcd::{
     AlarmAction, AlarmMember, AlarmRequest, AlarmResponse, DowngradeAction, DowngradeInfo,
     DowngradeRequest, DowngradeResponse, HealthCheckRequest, HealthCheckResponse, HealthListEntry,
     HealthListResponse, ServingStatus, StatusResponse,
 };
 use quorate_codecs::protobuf::put_fields;
-use quorate_api::door::{Cx, WriteHeader};
-use quorate_kv::ops::{Alarm, MaintenanceOp, StoragePolicy, self};
+use quorate_kv::ops::{self, Alarm, MaintenanceOp, StoragePolicy};
 
 use crate::door::codec::grpc::{BAD_TARGET, BAD_TARGET_FORMAT, RpcResult, code, decode, rpc_error};
 use crate::door::codec::methods::Method;

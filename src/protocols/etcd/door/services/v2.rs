@@ -1,23 +1,23 @@
 //! etcd's v2 HTTP API: keys, members and statistics. Its keys live in a separate realm.
 
+use quorate_api::core;
+use quorate_api::door::{ClusterView, Consistency, Cx, UNSENT_BYTES_MAX, WriteHeader};
 use quorate_base::{ConnId, NodeId};
+use quorate_frames::reply::{Reply, Status};
 use quorate_tables::RealmId;
 use serde_json::{Value, json};
-use quorate_api::door::{UNSENT_BYTES_MAX, ClusterView, Consistency, Cx, WriteHeader};
-use quorate_api::core;
-use quorate_frames::reply::{Reply, Status};
 
-use crate::v2::ops::{Event, Query, QueryKind, flag, kind, reply_flag};
 use crate::door::codec::http1::ExtraHeader;
 use crate::door::codec::records::{Header, member_id};
-use crate::door::codec::v2_request::{KeyRequest, self};
-use crate::door::codec::v2_response::{V2Error, self};
+use crate::door::codec::v2_request::{self, KeyRequest};
+use crate::door::codec::v2_response::{self, V2Error};
 use crate::door::realm::{TOKEN_IGNORED, TOKEN_V2_API, kv_command};
 use crate::door::respond::{JSON, STREAMED_JSON, TEXT, cluster_header};
 use crate::door::state::edge::Etcd;
 use crate::door::state::http::V2Request;
 use crate::door::state::session::Session;
-use crate::v2::{V2, ActionCounts};
+use crate::v2::ops::{Event, Query, QueryKind, flag, kind, reply_flag};
+use crate::v2::{ActionCounts, V2};
 
 fn v2_write(kind: u8) -> WriteHeader {
     WriteHeader { realm: V2::ID, ..kv_command(kind) }
@@ -67,9 +67,7 @@ impl Session {
             (KeyRequest::Get { is_quorum_read: true, .. }, Some(query)) => {
                 cx.read(V2::ID, Consistency::Linearizable, token, |out| query.encode(out));
             }
-            (_, Some(query)) => {
-                cx.read(V2::ID, Consistency::Local, token, |out| query.encode(out))
-            }
+            (_, Some(query)) => cx.read(V2::ID, Consistency::Local, token, |out| query.encode(out)),
             (_, None) => {}
         }
         if let Some(v2) = self.v2_request(stream) {
@@ -160,12 +158,9 @@ impl Session {
                 *flags |= flag::AFTER_CLOCK;
                 let query = request.query(0).expect("a read has a query");
                 let write_sequence = cx.write(&v2_write(kind::CLOCK), TOKEN_IGNORED, |_| {});
-                cx.read_after(
-                    V2::ID,
-                    write_sequence,
-                    TOKEN_V2_API | u64::from(stream),
-                    |out| query.encode(out),
-                );
+                cx.read_after(V2::ID, write_sequence, TOKEN_V2_API | u64::from(stream), |out| {
+                    query.encode(out)
+                });
             }
             KeyRequest::Wait { .. } => self.on_event(door, cx, stream, &reply, event),
             request => {

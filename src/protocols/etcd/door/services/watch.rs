@@ -1,17 +1,17 @@
 //! The Watch service. One stream carries many watches, each with an id that is unique on that
 //! stream.
 
+use quorate_api::door::{Consistency, Cx, UNSENT_BYTES_MAX};
 use quorate_base::Nanos;
 use quorate_codecs::etcd::{self, WatchCancelRequest, WatchCreateRequest, WatchResponse};
 use quorate_codecs::protobuf::{
     Value, fields, number_in, put_bytes, put_message, put_number, put_prefix, take_varint,
 };
-use quorate_kv::watch::{Events, HistoryPage, WatchRequest, WatchSet, Watcher};
-use quorate_api::door::{UNSENT_BYTES_MAX, Consistency, Cx};
-use quorate_kv::ops::{KEY_MAX, Record, self};
 use quorate_frames::reply::{Reply, Status};
+use quorate_kv::ops::{self, KEY_MAX, Record};
+use quorate_kv::watch::{Events, HistoryPage, WatchRequest, WatchSet, Watcher};
 
-use crate::door::codec::grpc::{RpcResult, code, rpc_error, self};
+use crate::door::codec::grpc::{self, RpcResult, code, rpc_error};
 use crate::door::codec::methods::Method;
 use crate::door::codec::records::{Header, put_event};
 use crate::door::realm::read;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_base::Epoch;
 use quorate_api::door::ConnectionCounts;
+use quorate_base::Epoch;
 use quorate_kv::watch::Watches;
 
 use crate::door::config::Config;

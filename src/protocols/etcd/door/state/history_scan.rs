@@ -4,14 +4,14 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use quorate_api::door::Cx;
 use quorate_base::Nanos;
 use quorate_codecs::etcd::{self, Lease, Role, User, UserAddOptions};
-use quorate_api::door::Cx;
 use quorate_kv::ops::{Permission, Record};
 use quorate_kv::{HistoryCursor, KeyChange, ReadView, UnorderedCursor};
 
+use crate::bolt::records::{self, Change, Pair, Revision, Stored};
 use crate::bolt::{HashKv, HashStep, LayoutPlanner, Writer};
-use crate::bolt::records::{Change, Pair, Revision, Stored, self};
 use crate::door::codec::cluster;
 use crate::door::codec::grpc::RpcResult;
 use crate::door::config::{Config, cluster_version};

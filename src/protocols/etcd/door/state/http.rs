@@ -2,12 +2,12 @@
 
 use quorate_base::ConnId;
 
-use crate::v2::ops::flag;
 use crate::door::codec::http1::ExtraHeader;
 use crate::door::codec::probes::Probe;
 use crate::door::codec::schema::GatewayRoute;
 use crate::door::codec::v2_request::KeyRequest;
 use crate::door::state::v2_waiters::Waiter;
+use crate::v2::ops::flag;
 
 /// The state of a plain HTTP request.
 pub(crate) struct HttpStream {

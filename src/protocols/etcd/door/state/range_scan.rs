@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use quorate_api::door::UNSENT_BYTES_MAX;
 use quorate_base::Nanos;
 use quorate_codecs::etcd::RangeResponse;
 use quorate_codecs::protobuf::put_number;
-use quorate_api::door::UNSENT_BYTES_MAX;
 use quorate_kv::ops::{RangeParams, Record, flag};
 use quorate_kv::{ReadView, continuation_key, remaining_range};
 

@@ -3,11 +3,13 @@
 //!
 //! The modules `services::lock` and `services::election` describe the calls.
 
-use quorate_base::ConnId;
 use quorate_api::door::{Consistency, Cx};
+use quorate_base::ConnId;
 use quorate_frames::reply::{Reply, Status};
 use quorate_kv::Kv;
-use quorate_kv::ops::{Compare, CompareOp, Node, Op, RangeParams, RangeResult, Step, Target, Txn, self};
+use quorate_kv::ops::{
+    self, Compare, CompareOp, Node, Op, RangeParams, RangeResult, Step, Target, Txn,
+};
 
 use crate::door::codec::grpc::RpcResult;
 use crate::door::realm::{malformed_reply, ok_reply};

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use quorate_base::ConnId;
 use quorate_api::door::{Budget, Charge, Cx, WriteHeader};
+use quorate_base::ConnId;
 use quorate_kv::move_state::ForwardedRequest;
 
 use crate::exchange::{MoverChannels, ToEdge, ToMover};

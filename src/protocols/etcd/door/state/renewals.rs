@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use quorate_base::{ConnId, Nanos};
 use quorate_api::door::Cx;
-use quorate_kv::{lease_requests, ops};
 use quorate_api::level::STORAGE_LEVEL;
+use quorate_base::{ConnId, Nanos};
+use quorate_kv::{lease_requests, ops};
 
 use crate::door::realm::{TOKEN_LEASE, kv_command};
 

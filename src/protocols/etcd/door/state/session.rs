@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use quorate_api::door::{Cx, HasDoorId, UNSENT_BYTES_MAX};
 use quorate_base::ports::Listener;
 use quorate_base::{Identity, Nanos};
 use quorate_codecs::server::Server;
-use quorate_api::door::{UNSENT_BYTES_MAX, Cx, HasDoorId};
 use quorate_kv::watch::WatchSet;
 
 use crate::door::codec::http1::Http1;

@@ -1,7 +1,7 @@
 //! Memory accounting for a connection.
 
-use quorate_codecs::server::MemoryUsage;
 use quorate_api::door::{RevokedViews, Usage};
+use quorate_codecs::server::MemoryUsage;
 
 use crate::door::codec::http1::Http1;
 use crate::door::state::call::{Call, Phase};

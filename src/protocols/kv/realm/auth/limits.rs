@@ -1,9 +1,9 @@
 //! The size limits of users and roles. A command is checked against these limits before it changes
 //! anything.
 
-use quorate_tables::TableKey;
 use quorate_api::level::LIMITS_LEVEL;
 use quorate_frames::reply::Status;
+use quorate_tables::TableKey;
 
 use super::{Auth, AuthOp, AuthSnapshot, Permission, record_key, tag};
 
@@ -70,8 +70,8 @@ mod tests {
     use quorate_api::testing::{apply_all_turns, command};
 
     use super::*;
-    use crate::realm::{Kv, ops};
     use crate::decode_reply;
+    use crate::realm::{Kv, ops};
 
     #[test]
     fn a_role_cannot_grow_without_bound() {

@@ -75,8 +75,9 @@ impl EvictedKv {
     fn query(&mut self, query: &Query) {
         let label = format!("{query:?}");
         let query = query.encode();
-        let request_leaves =
-            |kv: &Kv, prefetch: &mut PrefetchSet| _ = kv.request_query_leaves(&quorate_api::Query::new(&query), prefetch);
+        let request_leaves = |kv: &Kv, prefetch: &mut PrefetchSet| {
+            _ = kv.request_query_leaves(&quorate_api::Query::new(&query), prefetch)
+        };
         self.run_turn(&label, request_leaves, |kv| kv.read(&query, &mut Vec::new()));
     }
 }

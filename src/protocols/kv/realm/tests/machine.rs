@@ -10,7 +10,9 @@ use quorate_frames::reply::{Reply, Status};
 use quorate_tables::{Command, Envelope, RealmId};
 
 use crate::decode_reply;
-use crate::realm::ops::{self, Delete, Grant, Node, Op, Put, Query, Range, RangeResult, Step, Txn, Write};
+use crate::realm::ops::{
+    self, Delete, Grant, Node, Op, Put, Query, Range, RangeResult, Step, Txn, Write,
+};
 use crate::realm::{Kv, Settings, to_status};
 
 fn realms() -> Realms {
@@ -20,8 +22,17 @@ fn realms() -> Realms {
 #[test]
 fn the_statuses_of_the_core_realm_are_native_statuses() {
     use core::reply::Status::*;
-    let statuses =
-        [Ok, Malformed, SessionExpired, Stale, ResultLost, TooManySessions, DiskFull, TooLarge, Lost];
+    let statuses = [
+        Ok,
+        Malformed,
+        SessionExpired,
+        Stale,
+        ResultLost,
+        TooManySessions,
+        DiskFull,
+        TooLarge,
+        Lost,
+    ];
     for status in statuses {
         assert_eq!(format!("{:?}", to_status(status)), format!("{status:?}"));
     }
@@ -53,8 +64,7 @@ fn open_session(machine: &mut Machine, window: u16) -> u64 {
 fn a_retried_request_gets_its_first_result() {
     let mut machine = Machine::new(&realms());
     let session = open_session(&mut machine, 2);
-    let request_envelope =
-        |request| Envelope { session, request, ..envelope(Kv::ID, ops::WRITE) };
+    let request_envelope = |request| Envelope { session, request, ..envelope(Kv::ID, ops::WRITE) };
     let first_reply = write(&mut machine, request_envelope(1), 10).1;
     let second_reply = write(&mut machine, request_envelope(2), 20).1;
     assert_eq!(write(&mut machine, request_envelope(1), 10).1, first_reply);
@@ -166,8 +176,8 @@ fn the_leader_compacts_although_authentication_is_on() {
     let mut machine = Machine::new(&realms());
     let raise_level = envelope(RealmId::CORE, core::RAISE_LEVEL);
     let _ = apply(&mut machine, raise_level, &FEATURE_LEVEL.to_le_bytes()).unwrap();
-    let _ = apply(&mut machine, envelope(Kv::ID, ops::SET_BUDGET), &10_000u64.to_le_bytes())
-        .unwrap();
+    let _ =
+        apply(&mut machine, envelope(Kv::ID, ops::SET_BUDGET), &10_000u64.to_le_bytes()).unwrap();
     while machine.realm::<Kv>().history_bytes().0 < 8_000 {
         let _ = write(&mut machine, envelope(Kv::ID, ops::WRITE), 1);
     }
@@ -184,7 +194,9 @@ fn the_leader_compacts_although_authentication_is_on() {
     machine.poll_due_commands(Nanos(1), 10, &mut commands);
     Command::decode_all(&commands)
         .for_each(|command| drop(apply(&mut machine, command.envelope, command.payload)));
-    assert!(machine.realm::<Kv>().is_auth_enabled() && machine.realm::<Kv>().compact_revision() > 0);
+    assert!(
+        machine.realm::<Kv>().is_auth_enabled() && machine.realm::<Kv>().compact_revision() > 0
+    );
 }
 
 fn put(key: &[u8]) -> Op {
@@ -194,13 +206,8 @@ fn put(key: &[u8]) -> Op {
 fn encode_write(ops: Vec<Op>, sequence: u64) -> Vec<u8> {
     let mut out = Vec::new();
     let origin = quorate_base::Origin(1);
-    let envelope = Envelope {
-        realm: Kv::ID,
-        kind: ops::WRITE,
-        origin,
-        sequence,
-        ..Envelope::default()
-    };
+    let envelope =
+        Envelope { realm: Kv::ID, kind: ops::WRITE, origin, sequence, ..Envelope::default() };
     envelope.write(&Write { ops }.encode(), &mut out);
     out
 }
@@ -232,8 +239,11 @@ fn commands_that_add_data_are_recognized() {
 fn an_expired_command_has_no_effect_and_leaves_no_gap() {
     let mut machine = Machine::new(&realms());
     let mut effects = Effects::default();
-    let commands =
-        [realms().expire_commands(&encode_write(vec![put(b"a")], 1)), encode_write(vec![put(b"b")], 2)].concat();
+    let commands = [
+        realms().expire_commands(&encode_write(vec![put(b"a")], 1)),
+        encode_write(vec![put(b"b")], 2),
+    ]
+    .concat();
 
     for (command, revision) in Command::decode_all(&commands).zip([1, 2]) {
         let result = machine.apply(&ApplyContext::default(), &command, true, &mut effects);
@@ -251,15 +261,15 @@ fn command_after_a_rejection_is_executed() {
     let mut run = |commands: &[u8]| {
         let mut effects = Effects::default();
         let command = Command::decode_all(commands).next().unwrap();
-        let result =
-            machine.apply(&ApplyContext::default(), &command, true, &mut effects).unwrap();
+        let result = machine.apply(&ApplyContext::default(), &command, true, &mut effects).unwrap();
         assert_eq!(result, ApplyResult::Done);
         let mut rest = &effects.reply[..];
         let statuses: Vec<_> =
             std::iter::from_fn(|| Reply::decode(&mut rest)).map(|reply| reply.status).collect();
         (statuses, machine.realm::<Kv>().revision())
     };
-    let rejection = realms().reject_growing_commands(&encode_write(vec![put(b"a"), put(b"b")], 1)).unwrap();
+    let rejection =
+        realms().reject_growing_commands(&encode_write(vec![put(b"a"), put(b"b")], 1)).unwrap();
     assert_eq!(run(&rejection), (vec![Status::DiskFull; 2], 1));
     assert_eq!(run(&encode_write(vec![put(b"a")], 2)), (vec![Status::Ok], 2));
 }

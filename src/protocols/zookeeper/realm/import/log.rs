@@ -7,7 +7,7 @@
 //! ```
 
 use super::{CONTAINER_OWNER, ImportError, TTL_OWNER_MASK, acl_or_open, adler32};
-use crate::realm::jute::{DecodeError, Reader, strings, self};
+use crate::realm::jute::{self, DecodeError, Reader, strings};
 use crate::realm::ops::op;
 
 const MAGIC: i32 = i32::from_be_bytes(*b"ZKLG");

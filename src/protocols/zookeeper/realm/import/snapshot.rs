@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::{ImportError, ImportState, Node, acl_or_open, adler32};
-use crate::realm::jute::{Reader, self};
+use crate::realm::jute::{self, Reader};
 
 pub const MAGIC: i32 = i32::from_be_bytes(*b"ZKSN");
 pub const VERSION: i32 = 2;

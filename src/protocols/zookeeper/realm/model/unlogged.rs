@@ -1,9 +1,9 @@
 //! Computes the reply that a write must get if its precheck (see `tree::precheck`) answers it
 //! without logging it.
 
+use quorate_api::ApplyContext;
 use quorate_base::{Nanos, Origin};
 use quorate_tables::{Command, Envelope};
-use quorate_api::ApplyContext;
 
 use super::{Model, Session};
 

@@ -1,12 +1,12 @@
 //! Tests requests for large znodes whose leaves have been evicted to the disk.
 
-use quorate_api::testing::MemoryDisk;
 use quorate_api::Realm;
+use quorate_api::testing::MemoryDisk;
 
 use super::world::{World, create_record, digest, versioned_record};
+use crate::realm::acl;
 use crate::realm::jute::Write;
 use crate::realm::ops::{kind, op};
-use crate::realm::acl;
 use crate::realm::store::table::NODES;
 
 fn paths() -> impl Iterator<Item = String> {

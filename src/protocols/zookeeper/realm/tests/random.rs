@@ -1,8 +1,8 @@
 //! Applies random commands, and checks that replicas stay equal and the tree stays consistent.
 
-use quorate_base::Rng;
 use quorate_api::testing::copy_tables;
 use quorate_api::{QueryCursor, Realm};
+use quorate_base::Rng;
 
 use super::super::acl;
 use super::super::ops::op;

@@ -1,8 +1,8 @@
 //! Test helpers: a tree with one client, and encoders for requests.
 
+use quorate_api::{ApplyContext, Effects, Paging, Progress, QueryBudget, Realm};
 use quorate_base::{BootCount, Index, Nanos, NodeId, Origin};
 use quorate_tables::{Command, Envelope, Table};
-use quorate_api::{Paging, ApplyContext, Effects, Progress, QueryBudget, Realm};
 
 use super::super::Tree;
 use super::super::acl::{self, AuthIdSet, Scheme};

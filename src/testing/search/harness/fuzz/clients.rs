@@ -1,9 +1,9 @@
 //! The clients of the fuzz targets that test the doors. Connections 0 and 1 have credentials, and
 //! connections 2 and 3 have none.
 
+use quorate_api::register::{self, Registers};
 use quorate_base::Rng;
 use quorate_base::ports::{Datagrams, NetEvent};
-use quorate_api::register::{Registers, self};
 
 use super::frames::ID_PLACEHOLDER;
 use super::server::{RECURSOR, Server};

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
 
+use quorate_api::register::{self, Registers};
 use quorate_base::channel::{Rx, channel};
 use quorate_base::ports::{CloseReason, Listener, NetEvent};
 use quorate_base::{
@@ -16,9 +17,8 @@ use quorate_pipeline::node::{AdminChannels, CoreStages, Tuning};
 use quorate_pipeline::order::OrderLimits;
 use quorate_pipeline::peer::{AdminQuery, DirKey, Mailbox, Secrets};
 use quorate_replica::Replica;
-use quorate_wal::{ExpectedOwner, Params};
 use quorate_tables::Envelope;
-use quorate_api::register::{Registers, self};
+use quorate_wal::{ExpectedOwner, Params};
 
 use crate::fixture::CLUSTER;
 use crate::ports::MemoryPorts;
@@ -79,8 +79,15 @@ impl Process {
             cache_bytes: 1024,
             ..Tuning::default()
         };
-        let (mut core, mut channels, admin) =
-            CoreStages::new(ports.now, opened_wal, &mut ports, &tuning, &quorate_doors::realms(), 1).expect("an intact log");
+        let (mut core, mut channels, admin) = CoreStages::new(
+            ports.now,
+            opened_wal,
+            &mut ports,
+            &tuning,
+            &quorate_doors::realms(),
+            1,
+        )
+        .expect("an intact log");
         let (requests, page_requests) = channel(1);
         core.set_signing_key(Some(KEYS[index].clone()), [index as u8; 32]);
         core.peers.set_secrets(SECRETS.clone());
@@ -110,11 +117,8 @@ impl Process {
     }
 
     pub fn write(&mut self, register: u32) {
-        let envelope = Envelope {
-            realm: Registers::ID,
-            kind: register::WRITE,
-            ..Envelope::default()
-        };
+        let envelope =
+            Envelope { realm: Registers::ID, kind: register::WRITE, ..Envelope::default() };
         self.submit(envelope, &register::encode_write(register, 1));
     }
 

@@ -1,9 +1,11 @@
 //! Converts between protocol requests and the bodies of fuzz records. A body is a request without
 //! its length fields.
 
+use quorate_base::{Rng, tar};
 use quorate_calls::{Dictionary, etcd};
 use quorate_codecs::etcd::PutRequest;
 use quorate_codecs::gzip::{Compressor, GzipStream};
+use quorate_codecs::hpack;
 use quorate_codecs::http2::{frame, put_frame_header};
 use quorate_codecs::protobuf::put_fields;
 use quorate_doors::etcd::methods::METHODS;
@@ -11,8 +13,6 @@ use quorate_doors::zk;
 use quorate_frames::ops::{Op, Put, Write};
 use quorate_frames::wire::{HEADER_BYTES, RequestKind, put_frame};
 use ring::digest::{SHA256, digest};
-use quorate_codecs::hpack;
-use quorate_base::{tar, Rng};
 
 use super::split_once;
 use crate::Protocol;

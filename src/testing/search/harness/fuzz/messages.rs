@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use quorate_api::level::ADVERTISED_LEVEL;
 use quorate_base::checksum::crc32c;
 use quorate_base::{
     BootCount, Chain, Epoch, Index, MemberChange, Membership, Nanos, NodeId, Origin, Rng,
@@ -10,7 +11,6 @@ use quorate_replica::{Append, Hello, LogPosition, Msg, PeerState, Replica};
 use quorate_tables::Command;
 use quorate_wal::message::Base;
 use quorate_wal::{Batch, BatchBuilder};
-use quorate_api::level::ADVERTISED_LEVEL;
 
 use super::cluster::{address, member, member_id};
 use super::{Options, Record, Target, clients};

@@ -11,13 +11,13 @@
 
 use std::collections::BTreeMap;
 
+use quorate_api::level::ADVERTISED_LEVEL;
+use quorate_api::register::Registers;
 use quorate_base::{Epoch, Index, Rng, Step};
 use quorate_pipeline::message::AdminRequest;
 use quorate_pipeline::peer::{Authenticator, CHALLENGE_PREFIX, PeerQuery};
 use quorate_replica::{Hello, Msg};
 use quorate_tables::Command;
-use quorate_api::level::ADVERTISED_LEVEL;
-use quorate_api::register::Registers;
 
 use super::cluster::{CALLEE, CALLER, Cluster, KEYS, Process, SECRETS, member_id};
 use super::messages::{self, encode, frame};
@@ -151,7 +151,8 @@ impl Execution {
 
     /// Checks that all members apply a new write and have the same state afterwards.
     fn check_agreement(&mut self) {
-        let revision = |process: &Process| process.core.apply.machine().realm::<Registers>().revision();
+        let revision =
+            |process: &Process| process.core.apply.machine().realm::<Registers>().revision();
         let revision_before = self.cluster.processes.iter().map(revision).max().unwrap_or(0);
         self.cluster.isolate(None);
         self.cluster.processes[0].write(0);

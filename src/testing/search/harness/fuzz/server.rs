@@ -7,18 +7,18 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use quorate_base::{MemberChange, Nanos, NodeId, Origin};
+use quorate_consul::realm::permissions::{ANONYMOUS, Caller};
 use quorate_doors::consul::datacenters::Datacenters;
 use quorate_doors::probe::{self, Probe, Step};
 use quorate_doors::{Doors, NodeMetrics, NodeState, consul, consul_dns, etcd, native, zk};
+use quorate_kv::Kv;
+use quorate_kv::ops::{self, AuthOp};
 use quorate_pipeline::account::MemoryAccount;
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::message::EdgeIn;
 use quorate_pipeline::node::CoreStages;
-use quorate_consul::realm::permissions::{ANONYMOUS, Caller};
 use quorate_zookeeper::realm::Settings;
 use quorate_zookeeper::realm::acl::Scheme;
-use quorate_kv::Kv;
-use quorate_kv::ops::{AuthOp, self};
 
 use super::{Options, Target};
 use crate::fixture::{
@@ -163,7 +163,8 @@ fn new_edge(options: Options, origin: Origin, doors: Doors, channels: EdgeChanne
         limits.stall_timeout = Nanos::from_millis(5000);
     }
 
-    let mut edge = Edge::new(origin, edge_limits, limits, doors, &quorate_doors::realms(), channels);
+    let mut edge =
+        Edge::new(origin, edge_limits, limits, doors, &quorate_doors::realms(), channels);
     edge.set_account(account, 0);
     edge
 }

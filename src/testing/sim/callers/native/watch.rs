@@ -1,10 +1,10 @@
 //! Checks the events of a native watch against the model.
 
 use anyhow::{Result, bail, ensure};
+use quorate_frames::reply::Status;
 use quorate_kv::model::ModelRecord;
 use quorate_kv::model::decode::to_model_record;
-use quorate_kv::ops::{EventGroup, HistoryQuery, Record, self};
-use quorate_frames::reply::Status;
+use quorate_kv::ops::{self, EventGroup, HistoryQuery, Record};
 
 use crate::callers::oracle::abbreviate;
 use crate::callers::shared::SharedState;
