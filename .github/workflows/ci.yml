@@ -20,7 +20,7 @@ jobs:
       - uses: actions/checkout@v5
       - run: rustup update stable && rustup default stable
       - run: cargo test --locked
-      - run: scripts/test-system lints
+      - run: scripts/test-system lints extended
 
   # Signed packages need the maintainer's key, and come from scripts/release.
   release:

@@ -2,8 +2,8 @@
 //! with `cargo test --test integration MODULE::`.
 //!
 //! The reason in a test's `ignore` attribute says how to run it. If the reason begins with "needs
-//! root", use `scripts/test-system root`. If it begins with "manual", the test has its own command.
-//! `scripts/test-system ignored` runs all other ignored tests.
+//! root" or "extended", use `scripts/test-system root` or `extended`. If it begins with "manual",
+//! the test has its own command. `scripts/test-system ignored` runs all other ignored tests.
 
 mod admin_port;
 mod attacks;
