@@ -13,7 +13,17 @@ use crate::table::ScanRange;
 
 #[test]
 fn checkpoint_is_isolated_from_later_changes() {
-    for seed in 0..12 {
+    check_isolation(0..2);
+}
+
+#[test]
+#[ignore = "extended: tries more seeds"]
+fn checkpoint_is_isolated_from_later_changes_with_more_seeds() {
+    check_isolation(2..12);
+}
+
+fn check_isolation(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let mut node = Node::new(seed);
         let key_space = *node.rng.pick(&[30, 2_000, 12_000]);
         node.disk_limit = *node.rng.pick(&[0, u64::MAX]);

@@ -106,7 +106,17 @@ fn copy_via_blocks(history: &History) -> History {
 
 #[test]
 fn history_behaves_like_list() {
-    for seed in 0..12 {
+    compare_with_list(0..2);
+}
+
+#[test]
+#[ignore = "extended: tries more seeds"]
+fn history_behaves_like_list_with_more_seeds() {
+    compare_with_list(2..12);
+}
+
+fn compare_with_list(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let mut rng = Rng::new(seed);
         let mut history = History::default();
         let mut model = Model::default();

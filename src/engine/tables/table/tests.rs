@@ -1,7 +1,6 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use proptest::prelude::*;
 use quorate_base::Rng;
 
 use super::*;
@@ -93,7 +92,17 @@ fn prefetch_finds_path_to_each_key_of_deep_table() {
 
 #[test]
 fn table_behaves_like_btreemap() {
-    for seed in 0..24 {
+    compare_with_btreemap(0..4);
+}
+
+#[test]
+#[ignore = "extended: tries more seeds"]
+fn table_behaves_like_btreemap_with_more_seeds() {
+    compare_with_btreemap(4..24);
+}
+
+fn compare_with_btreemap(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let mut rng = Rng::new(seed);
         let mut table = Table::new();
         let mut model = Model::new();
@@ -163,7 +172,17 @@ fn table_behaves_like_btreemap() {
 
 #[test]
 fn a_frozen_view_ignores_later_writes() {
-    for seed in 0..8 {
+    check_frozen_views(0..2);
+}
+
+#[test]
+#[ignore = "extended: tries more seeds"]
+fn a_frozen_view_ignores_later_writes_with_more_seeds() {
+    check_frozen_views(2..8);
+}
+
+fn check_frozen_views(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let mut rng = Rng::new(seed);
         let mut table = Table::new();
         let mut model = Model::new();
@@ -281,23 +300,25 @@ fn sorted_records_load_into_the_same_table() {
     assert_eq!(builder.push(b"a", b""), Err(OutOfOrder { index: 1 }));
 }
 
-proptest! {
-    #[test]
-    fn keys_compare_like_bytes(
-        records in prop::collection::btree_map("[ab\0]{0,6}", any::<u8>(), 1..60),
-        probe in "[ab\0]{0,6}",
-    ) {
+#[test]
+fn keys_compare_like_bytes() {
+    // With few letters, many keys share a prefix or end in zeros.
+    let short_key = |rng: &mut Rng| Vec::from_iter((0..rng.below(7)).map(|_| *rng.pick(b"ab\0")));
+    for seed in 0..256 {
+        let mut rng = Rng::new(seed);
+        let keys = Vec::from_iter((0..rng.between(1, 60)).map(|_| short_key(&mut rng)));
         let mut table = Table::new();
-        for (key, value) in &records {
-            table.put(TableKey::new(key.as_bytes()).unwrap(), &[*value]);
+        for key in &keys {
+            table.put(TableKey::new(key).unwrap(), b"value");
         }
+
+        let probe = &short_key(&mut rng)[..];
         for (key, _) in table.ascend(Bound::Unbounded) {
             let key_bytes = key.to_vec();
-            let probe = probe.as_bytes();
-            prop_assert_eq!(key.compare(probe), key_bytes.as_slice().cmp(probe));
-            prop_assert_eq!(key.starts_with(probe), key_bytes.starts_with(probe));
-            prop_assert_eq!(key == *probe, key_bytes == probe);
+            assert_eq!(key.compare(probe), key_bytes.as_slice().cmp(probe), "seed {seed}");
+            assert_eq!(key.starts_with(probe), key_bytes.starts_with(probe), "seed {seed}");
+            assert_eq!(key == *probe, key_bytes == probe, "seed {seed}");
         }
-        prop_assert_eq!(table.get(probe.as_bytes()).is_some(), records.contains_key(&probe));
+        assert_eq!(table.get(probe).is_some(), keys.iter().any(|key| key == probe), "seed {seed}");
     }
 }

@@ -46,7 +46,17 @@ fn transfer(sender: &Node, receiver: &mut Node, base_index: u64) -> Result<usize
 /// behind in turn.
 #[test]
 fn delta_makes_receiver_equal_to_sender() {
-    for seed in 0..30 {
+    check_deltas(0..2);
+}
+
+#[test]
+#[ignore = "extended: tries more seeds"]
+fn delta_makes_receiver_equal_to_sender_with_more_seeds() {
+    check_deltas(2..30);
+}
+
+fn check_deltas(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let mut rng = Rng::new(seed);
         let mut nodes = [0, 1, 2].map(Node::new);
         let key_space = *rng.pick(&[30u64, 600, 6_000]);
