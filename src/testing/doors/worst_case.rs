@@ -105,6 +105,7 @@ fn cases() -> impl Iterator<Item = &'static Case> {
 }
 
 #[test]
+#[ignore = "extended: builds a large state for each case"]
 fn long_requests_are_split_into_many_turns() {
     let mut failures = Vec::new();
     for case in cases() {

@@ -50,8 +50,15 @@ mod tests {
     /// replayed.
     #[test]
     fn a_seed_gives_the_same_run_twice() {
+        let hash_of = |scenario, seed| run(scenario, seed, false).hash;
+        assert_eq!(hash_of(Scenario::Keeper, 1), hash_of(Scenario::Keeper, 1));
+        assert_ne!(hash_of(Scenario::Consensus, 1), hash_of(Scenario::Consensus, 2));
+    }
+
+    #[test]
+    #[ignore = "extended: runs 20 worlds"]
+    fn worlds_of_many_kinds_give_the_same_run_twice() {
         assert_deterministic(1..=1);
-        assert_ne!(run(Scenario::Plain, 1, false).hash, run(Scenario::Plain, 2, false).hash);
     }
 
     #[test]

@@ -40,6 +40,7 @@ fn clients_cannot_take_the_slots_reserved_for_peers() {
 /// A peer that stops reading must not be treated as dead. Its kernel still sends acknowledgements,
 /// although it keeps the receive window closed for longer than the timeout for unacknowledged data.
 #[test]
+#[ignore = "extended: outlasts a timeout with each runtime"]
 fn a_peer_that_is_only_slow_keeps_its_link() {
     for runtime in RUNTIMES {
         let (harness, peer_address) = start_with_peer_listener(runtime, TestStage::default(), 2);

@@ -285,6 +285,7 @@ fn resetting_a_stream_drops_its_pending_output() {
 /// Regression test: each reset used to shift all later streams, so a buffer full of resets blocked
 /// the edge for 0.1 s.
 #[test]
+#[ignore = "extended: measures time"]
 fn thousands_of_streams_are_reset_as_fast_as_one() {
     let mut server = Server::<[u64; 40]>::default();
     let start = std::time::Instant::now();

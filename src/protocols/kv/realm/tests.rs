@@ -164,7 +164,17 @@ fn digests(kv: &mut Kv) -> Vec<u128> {
 
 #[test]
 fn realm_matches_model() {
-    for seed in 0..60 {
+    compare_with_model(0..15);
+}
+
+#[test]
+#[ignore = "extended: tries more seeds"]
+fn realm_matches_model_with_more_seeds() {
+    compare_with_model(15..60);
+}
+
+fn compare_with_model(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let mut rng = Rng::new(seed);
         let mut kv = Kv::new();
         let mut model = Model::new();

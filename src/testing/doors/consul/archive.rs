@@ -133,6 +133,7 @@ fn malformed_snapshot_records_are_skipped() {
 /// Checks that a long record is not parsed again from its start whenever another part of it
 /// arrives.
 #[test]
+#[ignore = "extended: measures time"]
 fn a_long_record_is_parsed_in_linear_time() {
     let state = [&[0x80, 2, 0xdd, 0, 8, 0, 0][..], &vec![0; 0x8_0000 - 1]].concat();
     let mut text = Vec::new();

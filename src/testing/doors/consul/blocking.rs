@@ -253,6 +253,12 @@ fn find_missed_changes(seed: u64, step_count: usize) {
 
 #[test]
 fn every_change_of_a_result_wakes_its_query_and_raises_its_index() {
+    find_missed_changes(1, 60);
+}
+
+#[test]
+#[ignore = "extended: makes 500 random changes"]
+fn no_query_misses_a_change_in_a_long_run() {
     find_missed_changes(1, 500);
 }
 

@@ -50,6 +50,7 @@ fn ambiguous_framing_closes_the_connection() {
 /// Checks that a request head that arrives in parts is not parsed again for every byte, which would
 /// stall the edge for a second or more.
 #[test]
+#[ignore = "extended: measures time"]
 fn a_split_head_is_parsed_only_a_few_times() {
     let mut world = world();
     let start = std::time::Instant::now();

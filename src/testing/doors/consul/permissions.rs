@@ -185,10 +185,13 @@ impl Fixture {
         let (status, response) = Fixture::call_route_raw(rules, route);
         // Ignore fields that depend on the token: only callers who may write ACLs see secrets, and
         // the hash covers the rules under test.
-        let variable_fields = regex::Regex::new(r#""(SecretID|Token|Hash)":"[^"]*""#).unwrap();
+        static VARIABLE_FIELDS: std::sync::LazyLock<regex::Regex> =
+            std::sync::LazyLock::new(|| {
+                regex::Regex::new(r#""(SecretID|Token|Hash)":"[^"]*""#).unwrap()
+            });
         // Ignore the body of a snapshot, because it contains the rules under test.
         let response = if route.path == "/v1/snapshot" { "" } else { &response };
-        (status, variable_fields.replace_all(response, "").into())
+        (status, VARIABLE_FIELDS.replace_all(response, "").into())
     }
 
     fn call_route_raw(rules: &str, route: &Route) -> (u16, String) {
@@ -238,9 +241,19 @@ fn rules_except(missing_resource: Resource, level: &str) -> String {
 }
 
 #[test]
+fn some_routes_need_exactly_their_listed_permissions() {
+    check_listed_permissions(ROUTES.iter().step_by(20));
+}
+
+#[test]
+#[ignore = "extended: starts a dozen nodes for each route"]
 fn every_route_needs_exactly_its_listed_permissions() {
+    check_listed_permissions(ROUTES.iter());
+}
+
+fn check_listed_permissions<'a>(routes: impl Iterator<Item = &'a Route>) {
     let mut failures = Vec::new();
-    for route in ROUTES {
+    for route in routes {
         let Permission(resource, access) = route.permission;
         let has_prefix = |path: &str| resource != Resource::Public && route.path.starts_with(path);
         let extra_resources = EXTRA_RESOURCES
@@ -353,8 +366,22 @@ fn hidden_rows_are_reported_to_callers_with_a_token() {
 
 #[test]
 fn secrets_are_hidden_from_callers_who_may_not_write_acls() {
+    check_secrets_are_hidden(|route| {
+        let has_secrets =
+            ["/v1/acl/token", "/v1/query"].iter().any(|path| route.path.starts_with(path));
+        route.method == "GET" && has_secrets
+    });
+}
+
+#[test]
+#[ignore = "extended: starts two nodes for each route"]
+fn no_route_reveals_a_secret() {
+    check_secrets_are_hidden(|_| true);
+}
+
+fn check_secrets_are_hidden(is_selected: fn(&Route) -> bool) {
     for rules in [rules_except(Resource::Acl, "write"), rules_except(Resource::Public, "read")] {
-        for route in ROUTES {
+        for route in ROUTES.iter().filter(|route| is_selected(route)) {
             let (_, response) = Fixture::call_route_raw(&rules, route);
             assert!(!response.contains(OTHER_TOKEN), "{} {}: {response}", route.method, route.path);
         }

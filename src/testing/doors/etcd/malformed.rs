@@ -59,7 +59,17 @@ fn random_input(rng: &mut Rng) -> Vec<u8> {
 
 #[test]
 fn random_bytes_do_not_crash_the_door() {
-    for seed in 0..400 {
+    send_random_bytes(0..40);
+}
+
+#[test]
+#[ignore = "extended: tries more seeds"]
+fn random_bytes_do_not_crash_the_door_with_more_seeds() {
+    send_random_bytes(40..400);
+}
+
+fn send_random_bytes(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let mut rng = Rng::new(seed);
         let mut world = world();
         let mut bystander = Client::new(&mut world, 9);
@@ -80,6 +90,7 @@ fn random_bytes_do_not_crash_the_door() {
 /// Checks that the door does not copy the whole partial message for each frame. A megabyte in
 /// four-byte frames would then block the edge for about 30 seconds.
 #[test]
+#[ignore = "extended: measures time"]
 fn a_message_in_many_frames_takes_linear_time() {
     let (mut world, mut client) = setup();
     let message = pair(b"k", &[7; 1 << 20]);

@@ -17,7 +17,17 @@ use crate::world::{World, native_frame};
 
 #[test]
 fn random_bytes_do_not_crash_the_door() {
-    for seed in 0..300 {
+    send_random_bytes(0..50);
+}
+
+#[test]
+#[ignore = "extended: tries more seeds"]
+fn random_bytes_do_not_crash_the_door_with_more_seeds() {
+    send_random_bytes(50..300);
+}
+
+fn send_random_bytes(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let mut rng = Rng::new(seed);
         let mut world = World::new(RequestLimits {
             writes: 1 + rng.below(20) as usize,
@@ -189,7 +199,17 @@ impl Client {
 /// sees every revision once, in order.
 #[test]
 fn writes_and_events_happen_exactly_once() {
-    for seed in 0..150 {
+    check_exactly_once(0..15);
+}
+
+#[test]
+#[ignore = "extended: tries more seeds"]
+fn writes_and_events_happen_exactly_once_with_more_seeds() {
+    check_exactly_once(15..150);
+}
+
+fn check_exactly_once(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let mut rng = Rng::new(seed);
         let mut world = World::new(RequestLimits {
             writes: 1 + rng.below(12) as usize,

@@ -148,14 +148,25 @@ mod tests {
     use super::Target;
 
     #[test]
+    fn the_node_survives_a_sample_of_the_corpus() {
+        replay_corpus(20);
+    }
+
+    #[test]
+    #[ignore = "extended: replays all inputs"]
     fn the_node_survives_the_corpus() {
+        replay_corpus(1);
+    }
+
+    fn replay_corpus(stride: usize) {
         for target in [Target::Native, Target::Zk, Target::Etcd, Target::Consul, Target::Peer] {
             let name = format!("tests/fuzz/corpus/{target:?}.gz").to_lowercase();
             let file =
                 std::fs::File::open(format!("{}/../../../../{name}", env!("CARGO_MANIFEST_DIR")))
                     .unwrap();
-            for (number, line) in
-                (1..).zip(BufReader::new(flate2::read::GzDecoder::new(file)).lines())
+            for (number, line) in (1..)
+                .zip(BufReader::new(flate2::read::GzDecoder::new(file)).lines())
+                .step_by(stride)
             {
                 let input = hex::decode(line.unwrap()).unwrap();
                 assert!(

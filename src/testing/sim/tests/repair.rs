@@ -65,6 +65,7 @@ fn loss_report(process: &Process) -> LossReport {
 
 /// A put of the lost key races with the discovery of the loss, and crashes race with the drop.
 #[test]
+#[ignore = "extended: searches dozens of worlds"]
 fn members_drop_a_lost_leaf_at_the_same_position() {
     let put =
         |key: u8| Op::Put(Put { key: vec![b'k', key], value: vec![key; 2500], ..Put::default() });

@@ -1,93 +1,129 @@
-//! A few random worlds of each kind. `scripts/test-system seeds` runs more.
+//! At least one random world of each kind. `scripts/test-system seeds` runs more.
 
 use crate::run::run;
 use crate::scenario::Scenario;
 
-/// Asserts that the worlds with the seeds 1 to `seed_count` violate no invariant.
-fn check(scenario: Scenario, seed_count: u64) {
-    for seed in 1..=seed_count {
+/// Asserts that the worlds with these seeds violate no invariant.
+fn check(scenario: Scenario, seeds: std::ops::RangeInclusive<u64>) {
+    for seed in seeds {
         assert_eq!(run(scenario, seed, false).failure, None, "{scenario:?}, seed {seed}");
     }
 }
 
 #[test]
 fn plain() {
-    check(Scenario::Plain, 8);
+    check(Scenario::Plain, 1..=2);
 }
 
 #[test]
 fn consensus() {
-    check(Scenario::Consensus, 20);
+    check(Scenario::Consensus, 1..=4);
 }
 
 #[test]
 fn zookeeper_sessions() {
-    check(Scenario::Sessions, 3);
+    check(Scenario::Sessions, 1..=1);
 }
 
 #[test]
 fn native_clients() {
-    check(Scenario::Native, 3);
+    check(Scenario::Native, 1..=1);
 }
 
 #[test]
 fn etcd_clients() {
-    check(Scenario::Etcd, 3);
+    check(Scenario::Etcd, 1..=1);
 }
 
 #[test]
 fn consul_clients() {
-    check(Scenario::Consul, 3);
+    check(Scenario::Consul, 6..=6); // The earlier seeds give much longer worlds.
 }
 
 #[test]
 fn several_cores() {
-    check(Scenario::Cores, 3);
+    check(Scenario::Cores, 6..=6); // The earlier seeds give much longer worlds.
 }
 
 #[test]
 fn unauthenticated_peers() {
-    check(Scenario::Outsiders, 3);
+    check(Scenario::Outsiders, 1..=1);
 }
 
 #[test]
 fn clients_at_startup() {
-    check(Scenario::FirstSeconds, 2);
+    check(Scenario::FirstSeconds, 1..=1);
 }
 
 #[test]
 fn storage() {
-    check(Scenario::Storage, 8);
+    check(Scenario::Storage, 1..=1);
 }
 
 #[test]
 fn deletions() {
-    check(Scenario::Deletions, 10);
+    check(Scenario::Deletions, 1..=3);
 }
 
 #[test]
 fn etcd_locks_and_elections() {
-    check(Scenario::Elections, 3);
+    check(Scenario::Elections, 1..=1);
 }
 
 #[test]
 fn long_commands() {
-    check(Scenario::LongCommands, 4);
+    check(Scenario::LongCommands, 1..=1);
 }
 
 #[test]
 fn keeper_requests() {
-    check(Scenario::Keeper, 3);
+    check(Scenario::Keeper, 1..=1);
 }
 
 #[test]
 fn agents_and_datacenters() {
-    check(Scenario::Datacenters, 2);
+    check(Scenario::Datacenters, 1..=1);
 }
 
 #[test]
 fn lock_recipes() {
-    check(Scenario::Recipes, 2);
+    check(Scenario::Recipes, 1..=1);
+}
+
+#[test]
+#[ignore = "extended: runs more worlds"]
+fn more_worlds_of_the_engine() {
+    check(Scenario::Plain, 3..=8);
+    check(Scenario::Consensus, 5..=20);
+    check(Scenario::Outsiders, 2..=3);
+    check(Scenario::Storage, 2..=8);
+    check(Scenario::Deletions, 4..=10);
+    check(Scenario::LongCommands, 2..=4);
+}
+
+#[test]
+#[ignore = "extended: runs more worlds"]
+fn more_worlds_of_each_protocol() {
+    check(Scenario::Sessions, 2..=3);
+    check(Scenario::Native, 2..=3);
+    check(Scenario::Etcd, 2..=3);
+    check(Scenario::Consul, 1..=3);
+    check(Scenario::Keeper, 2..=3);
+}
+
+#[test]
+#[ignore = "extended: runs more worlds"]
+fn more_worlds_of_several_protocols() {
+    check(Scenario::Cores, 1..=3);
+    check(Scenario::FirstSeconds, 2..=2);
+}
+
+#[test]
+#[ignore = "extended: runs more worlds"]
+fn more_worlds_with_locks_and_agents() {
+    check(Scenario::Elections, 2..=3);
+    check(Scenario::Datacenters, 2..=2);
+    check(Scenario::Recipes, 2..=2);
 }
 
 #[test]

@@ -23,11 +23,21 @@ fn install_meta(page: &mut [u8], meta: Meta) {
 /// Random corruption must not make the reader panic or loop forever.
 #[test]
 fn random_damage_is_reported_or_harmless() {
+    read_damaged_files(200);
+}
+
+#[test]
+#[ignore = "extended: damages more files"]
+fn random_damage_is_reported_or_harmless_in_more_files() {
+    read_damaged_files(4_000);
+}
+
+fn read_damaged_files(count: u32) {
     let files =
         [UNCOMPACTED_DB, COMPACTED_ONCE_DB, COMPACTED_TWICE_DB, NESTED_DB].map(load_fixture);
     let mut rng = Rng::new(11);
     let mut detected_count = 0;
-    for _ in 0..4_000 {
+    for _ in 0..count {
         let mut file = rng.pick(&files).clone();
         // Remove the checksum, which would detect every change.
         file.truncate(file.len() / 1024 * 1024);
@@ -56,7 +66,10 @@ fn random_damage_is_reported_or_harmless() {
         }
         detected_count += u32::from(read_all(&file).is_err());
     }
-    assert!(detected_count > 1_000, "{detected_count} of 4000 files were found to be damaged");
+    assert!(
+        detected_count > count / 4,
+        "{detected_count} of {count} files were found to be damaged"
+    );
 }
 
 #[test]

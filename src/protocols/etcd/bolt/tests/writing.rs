@@ -36,12 +36,20 @@ fn all_buckets_may_be_empty() {
 /// Tests key counts near the points at which the tree gains a page or a level.
 #[test]
 fn trees_grow_level_by_level() {
-    let make_pairs = |count: u32| (0..count).map(|n| (n.to_be_bytes().to_vec(), vec![0; 500]));
-    for count in (1..30).chain(1_400..1_480) {
-        assert_round_trip(vec![bucket("a", make_pairs(count)), bucket("b", make_pairs(3))]);
-    }
+    (1..30).chain([1_480]).for_each(assert_tree_round_trips);
+}
+
+#[test]
+#[ignore = "extended: writes 80 large files"]
+fn large_trees_grow_level_by_level() {
+    (1_400..1_480).for_each(assert_tree_round_trips);
     // This tree has three levels of branches.
-    assert_round_trip(vec![bucket("a", make_pairs(200_000))]);
+    assert_tree_round_trips(200_000);
+}
+
+fn assert_tree_round_trips(key_count: u32) {
+    let make_pairs = |count: u32| (0..count).map(|n| (n.to_be_bytes().to_vec(), vec![0; 500]));
+    assert_round_trip(vec![bucket("a", make_pairs(key_count)), bucket("b", make_pairs(3))]);
 }
 
 #[test]
@@ -171,6 +179,7 @@ fn sample_state(key_count: u64) -> Buckets {
 
 /// Buckets may be written in any order. The file lists them sorted by name.
 #[test]
+#[ignore = "extended: writes and hashes 10,000 keys"]
 fn buckets_are_sorted_by_name() {
     let mut buckets = sample_state(10_000);
     let file = write_database(&buckets);

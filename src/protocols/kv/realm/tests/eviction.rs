@@ -125,7 +125,17 @@ fn random_op(rng: &mut Rng) -> Op {
 
 #[test]
 fn every_turn_of_a_long_command_prefetches_its_leaves() {
-    for seed in 0..100 {
+    check_prefetching_of_commands(0..6);
+}
+
+#[test]
+#[ignore = "extended: tries more seeds"]
+fn every_turn_of_a_long_command_prefetches_its_leaves_with_more_seeds() {
+    check_prefetching_of_commands(6..100);
+}
+
+fn check_prefetching_of_commands(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let mut node = EvictedKv::new();
         let op = random_op(&mut Rng::new(seed));
         let label = format!("{op:?}");
@@ -142,7 +152,17 @@ fn every_turn_of_a_long_command_prefetches_its_leaves() {
 
 #[test]
 fn query_prefetches_its_leaves() {
-    for seed in 0..40 {
+    check_prefetching_of_queries(0..4);
+}
+
+#[test]
+#[ignore = "extended: tries more seeds"]
+fn query_prefetches_its_leaves_with_more_seeds() {
+    check_prefetching_of_queries(4..40);
+}
+
+fn check_prefetching_of_queries(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let mut node = EvictedKv::new();
         let mut rng = Rng::new(seed);
         let lease = Query::Lease { lease: LEASE, keys: true, from: key(2_000) };
@@ -237,6 +257,7 @@ fn exists(key: Vec<u8>, end: Vec<u8>) -> Compare {
 }
 
 #[test]
+#[ignore = "extended: builds ten states of 20 MiB"]
 fn a_turn_of_a_write_reads_few_large_records() {
     let read =
         |key, end| Step::Range(Range { key, end, flags: flag::KEYS_ONLY, ..Range::default() });
@@ -256,6 +277,7 @@ fn a_turn_of_a_write_reads_few_large_records() {
 }
 
 #[test]
+#[ignore = "extended: builds 28 large states"]
 fn pauses_for_the_disk_do_not_change_the_result_of_a_write() {
     let limit = (VISITS_PER_TURN + ops::TXN_STEPS_MAX) as u64;
     let boundary_txns = [limit, limit + 1].map(|end| txn(vec![exists(key(0), key(end))], vec![]));

@@ -40,7 +40,17 @@ fn export(kv: &Kv) -> Vec<String> {
 
 #[test]
 fn random_operations_have_the_same_results() {
-    for seed in 0..100 {
+    compare_random_operations(0..9);
+}
+
+#[test]
+#[ignore = "extended: tries more seeds"]
+fn random_operations_have_the_same_results_with_more_seeds() {
+    compare_random_operations(9..100);
+}
+
+fn compare_random_operations(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let mut rng = Rng::new(seed);
         let threshold = seed as u32 % 3;
         let mut kv = Kv::new();

@@ -106,6 +106,7 @@ fn assert_even_steps(kv: &Kv) {
 
 /// A step of a walk stays short even if each key has thousands of versions.
 #[test]
+#[ignore = "extended: measures time"]
 fn many_versions_cause_no_long_step() {
     let mut kv = Kv::new();
     write(&mut kv, 0..100, 8);
@@ -116,6 +117,7 @@ fn many_versions_cause_no_long_step() {
 
 /// The sorting of many keys by revision is spread over the steps of a walk.
 #[test]
+#[ignore = "extended: measures time"]
 fn many_keys_cause_no_long_step() {
     let mut kv = Kv::new();
     write(&mut kv, (0..200_000u32).map(|n| n.wrapping_mul(0x9e37_79b1)), 8);

@@ -34,6 +34,7 @@ fn compare_with_resident<R: PartialEq>(request: impl Fn(&mut World) -> R) {
 }
 
 #[test]
+#[ignore = "extended: builds eight large states"]
 fn a_turn_of_a_write_reads_few_large_znodes() {
     compare_with_resident(|world| {
         world.multi(&Vec::from_iter(paths().map(|path| (op::CHECK, versioned_record(&path, 0)))))

@@ -4,12 +4,17 @@
 
 use super::*;
 
-/// Flips the bits `mask` of each byte on the disk in turn, and calls `check` with the damaged disk
-/// and the place of the damage.
-fn flip_each_byte(disk: &TestDisk, mask: u8, mut check: impl FnMut(&mut TestDisk, &str)) {
+/// Flips the bits `mask` of one byte after the other, `stride` bytes apart. Calls `check` with the
+/// damaged disk and the place of the damage.
+fn flip_bytes(
+    disk: &TestDisk,
+    stride: usize,
+    mask: u8,
+    mut check: impl FnMut(&mut TestDisk, &str),
+) {
     let mut corrupted_disk = disk.clone();
     for (&file, bytes) in &disk.files {
-        for offset in 0..bytes.len() {
+        for offset in (0..bytes.len()).step_by(stride) {
             corrupted_disk.files.get_mut(&file).unwrap()[offset] ^= mask;
             check(&mut corrupted_disk, &format!("{file} byte {offset}"));
             corrupted_disk.files.get_mut(&file).unwrap()[offset] ^= mask;
@@ -19,21 +24,44 @@ fn flip_each_byte(disk: &TestDisk, mask: u8, mut check: impl FnMut(&mut TestDisk
 
 #[test]
 fn no_flipped_byte_causes_silent_loss() {
+    check_flips_in_a_cluster(17);
+}
+
+#[test]
+#[ignore = "extended: flips every byte"]
+fn no_flipped_byte_causes_silent_loss_at_any_offset() {
+    check_flips_in_a_cluster(1);
+}
+
+fn check_flips_in_a_cluster(stride: usize) {
     let params = smallest_params();
     let (disk, batches) = durable_log(3, &params, 5, 1500);
     let mut unknown_count = 0;
-    flip_each_byte(&disk, 0x20, |disk, context| {
+    flip_bytes(&disk, stride, 0x20, |disk, context| {
         unknown_count += assert_no_silent_loss(disk, &params, &batches, context)
     });
-    assert!(unknown_count > 5 * 1500, "flips in bodies make their slots unknown: {unknown_count}");
+    assert!(
+        unknown_count > 5 * (1500 / stride),
+        "flips in bodies make their slots unknown: {unknown_count}"
+    );
 }
 
 #[test]
 fn a_single_node_never_loses_data_silently_to_a_flipped_byte() {
+    check_flips_in_a_single_node(17);
+}
+
+#[test]
+#[ignore = "extended: flips every byte"]
+fn a_single_node_never_loses_data_silently_to_a_flipped_byte_at_any_offset() {
+    check_flips_in_a_single_node(1);
+}
+
+fn check_flips_in_a_single_node(stride: usize) {
     let params = smallest_params();
     let (disk, batches) = durable_log(1, &params, 4, 300);
     let mut failed_open_count = 0;
-    flip_each_byte(&disk, 1, |disk, context| {
+    flip_bytes(&disk, stride, 1, |disk, context| {
         match examine(disk, &params, ExpectedOwner::default()) {
             Ok(recovered) => {
                 assert_eq!(recovered.log.last_index(), Index(4), "{context}");
@@ -49,7 +77,7 @@ fn a_single_node_never_loses_data_silently_to_a_flipped_byte() {
             Err(error) => panic!("{context}: {error}"),
         }
     });
-    assert!(failed_open_count > 4 * 300, "{failed_open_count}");
+    assert!(failed_open_count > 4 * (300 / stride), "{failed_open_count}");
 }
 
 #[test]
