@@ -2,7 +2,7 @@
 //! callers get, and what the audit log records. Also tests that slow clients do not block other
 //! clients.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -165,6 +165,7 @@ fn each_call_requires_its_permission() {
 
 /// Health probes must get a prompt response while many clients send their requests very slowly.
 #[test]
+#[ignore = "extended: outlasts a timeout of ten seconds, and limits a latency"]
 fn slow_connections_do_not_delay_probes() {
     let tmp = temp_dir();
     let mut node = new_server(tmp.path());
@@ -197,7 +198,7 @@ fn slow_connections_do_not_delay_probes() {
     // timeout, so it must be closed.
     for mut stream in slow_streams {
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        let is_open = matches!(stream.read(&mut [0; 64]), Err(e) if e.kind() == std::io::ErrorKind::WouldBlock);
+        let is_open = stream.read(&mut [0; 64]).is_err_and(|e| e.kind() == ErrorKind::WouldBlock);
         assert!(!is_open, "a slow connection is still open");
     }
 }

@@ -7,7 +7,8 @@
 //! idle machine. Both print one line of JSON.
 //!
 //! ```sh
-//! QUORATE_PROGRAM=target/dist/quorate cargo test --test integration -- --ignored --nocapture do_not_delay_a_well
+//! QUORATE_PROGRAM=target/dist/quorate cargo test --test integration -- \
+//!     --ignored --nocapture do_not_delay_a_well
 //! ```
 //!
 //! `QUORATE_SECONDS` sets the duration, `QUORATE_VALUES_MIB` sets the total size of the values
@@ -130,7 +131,13 @@ fn measure_latency(client: &mut EtcdClient, deadline: Instant) -> Value {
     sorted_latencies.sort_unstable();
     let percentile =
         |percent: usize| sorted_latencies[(sorted_latencies.len() * percent).div_ceil(100) - 1];
-    json!({"p50_us": percentile(50), "p99_us": percentile(99), "max_us": percentile(100), "errors": errors, "latencies_us": latencies})
+    json!({
+        "p50_us": percentile(50),
+        "p99_us": percentile(99),
+        "max_us": percentile(100),
+        "errors": errors,
+        "latencies_us": latencies,
+    })
 }
 
 fn highest_metrics(node: &Node, deadline: Instant) -> BTreeMap<String, u64> {

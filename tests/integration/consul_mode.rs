@@ -1,10 +1,9 @@
 //! Tests of `quorate consul agent` as a drop-in replacement for Consul.
 
 use std::os::unix::net::UnixStream;
-use std::time::Duration;
 
 use serde_json::json;
-use testkit::{Process, Signal, http, quorate, temp_dir, wait_for};
+use testkit::{Process, Signal, http, quorate, temp_dir, wait_for, wait_until};
 
 /// Checks that a reload adds and removes services according to the agent's configuration files, and
 /// that an invalid file changes nothing.
@@ -47,7 +46,11 @@ fn a_reload_reads_the_configuration_directory_again() {
 
     std::fs::write(config_path("web"), "{").unwrap();
     node.signal(Signal::HUP);
-    std::thread::sleep(Duration::from_millis(500));
+    wait_until("the node rejects the file", || {
+        std::fs::read_to_string(data.join("log"))
+            .unwrap()
+            .contains("keeps using the previous files")
+    });
     await_services("", r#"{"consul":[],"db":[],"web":[]}"#);
     std::fs::remove_file(config_path("web")).unwrap();
     node.signal(Signal::HUP);

@@ -216,7 +216,7 @@ fn longest_idle_stall(
 #[ignore = "needs root and cgroups"]
 fn a_slow_follower_disk_does_not_slow_its_clients() {
     const SECONDS: u64 = 8;
-    let mut cluster = Cluster::start();
+    let mut cluster = Cluster::start_large();
     let slow_id = cluster.follower();
     let _disk = SlowDisk::throttle(&cluster.node(slow_id).data, cluster.node(slow_id).pid, 50)
         .expect("cgroups can limit writes");

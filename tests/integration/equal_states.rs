@@ -142,27 +142,42 @@ fn a_restore_through_the_consul_port_leaves_the_members_equal() {
     cluster.compare_states("catching up");
 }
 
-/// Starts a node on the archived data directory of each earlier release, adds two members, and
-/// checks that all three states are equal.
+/// The releases whose data directories are archived, oldest first.
+fn archived_releases() -> Vec<String> {
+    let list = fs::read_to_string(source_path("tests/old/releases")).unwrap();
+    list.lines().map(|line| line.split(' ').next().unwrap().to_owned()).collect()
+}
+
 #[test]
 fn members_that_join_a_directory_of_an_earlier_release_get_its_state() {
-    for line in fs::read_to_string(source_path("tests/old/releases")).unwrap().lines() {
-        let version = line.split(' ').next().unwrap();
-        let mut cluster = TestCluster::new(&format!("a directory of {version}"));
-        let archive = source_path(&format!("tests/old/{version}.tar.gz"));
-        run_ok(Command::new("tar").args([
-            "-xzf",
-            path_str(&archive),
-            "-C",
-            path_str(&cluster.dir.join(".")),
-        ]));
-        fs::rename(cluster.dir.join("data"), cluster.dir.join("node-1")).unwrap();
-        // The node reads both from its data directory.
-        cluster.member(1).unset("cluster").unset("members");
-        cluster.start(&[1]);
-        cluster.join(2);
-        cluster.change_members(&["promote", "2"]);
-        cluster.join(3);
-        check_restart(&mut cluster);
+    check_join_of_archived_directory(archived_releases().last().unwrap());
+}
+
+#[test]
+#[ignore = "extended: starts a cluster for each release"]
+fn members_can_join_the_directories_of_all_older_releases() {
+    for version in archived_releases().iter().rev().skip(1) {
+        check_join_of_archived_directory(version);
     }
+}
+
+/// Starts a node on the archived data directory of a release, adds two members, and checks that all
+/// three states are equal.
+fn check_join_of_archived_directory(version: &str) {
+    let mut cluster = TestCluster::new(&format!("a directory of {version}"));
+    let archive = source_path(&format!("tests/old/{version}.tar.gz"));
+    run_ok(Command::new("tar").args([
+        "-xzf",
+        path_str(&archive),
+        "-C",
+        path_str(&cluster.dir.join(".")),
+    ]));
+    fs::rename(cluster.dir.join("data"), cluster.dir.join("node-1")).unwrap();
+    // The node reads both from its data directory.
+    cluster.member(1).unset("cluster").unset("members");
+    cluster.start(&[1]);
+    cluster.join(2);
+    cluster.change_members(&["promote", "2"]);
+    cluster.join(3);
+    check_restart(&mut cluster);
 }

@@ -8,7 +8,6 @@ use std::net::SocketAddr;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use quorate_tls as tls;
 use serde_json::{Value, json};
@@ -17,7 +16,7 @@ use testkit::http::{self, Response};
 use testkit::seccomp::forbid_io_uring;
 use testkit::{
     Process, TIMEOUT, TlsConfig, assert_contains, free_port, program, quorate, run_failing, run_ok,
-    temp_dir, wait_for,
+    temp_dir, wait_for, wait_until,
 };
 
 /// Starts a node that logs to a file beside its data directory.
@@ -309,8 +308,10 @@ fn peer_certificates_must_match_their_hosts() {
     };
     let _first = run(a, &valid_cert);
     let impostor = run(b, &wrong_cert);
-    std::thread::sleep(Duration::from_secs(3));
-    assert!(put(a.client_addr, None).is_none(), "a certificate for another host was accepted");
+    wait_until("the links in both directions are rejected", || {
+        let log = std::fs::read_to_string(tmp.join("a.log")).unwrap();
+        log.contains("does not name the dialled node") && log.contains("or that node's host")
+    });
     drop(impostor);
     let _second = run(b, &valid_cert);
     cluster.iter().for_each(|member| await_write(member.client_addr, None));

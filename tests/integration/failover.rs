@@ -63,10 +63,15 @@ fn consul_writes_survive_a_leader_kill() {
 #[test]
 fn a_write_that_has_waited_long_for_a_leader_expires() {
     let cluster = Cluster::start();
-    let survivor = cluster.follower();
+    check_expiry_of_a_waiting_write(&cluster, cluster.follower());
+}
+
+/// Lets a write time out at `survivor` while the other members are down, and checks that it has no
+/// effect after they have returned.
+pub fn check_expiry_of_a_waiting_write(cluster: &Cluster, survivor: u64) {
     let others = Vec::from_iter([1, 2, 3].into_iter().filter(|id| *id != survivor));
     let mut client = EtcdClient::connect(cluster.node(survivor).address("etcd"), None).unwrap();
-    client.put(b"key", b"first").unwrap();
+    wait_for("the first write", || client.put(b"key", b"first").ok());
 
     cluster.kill(&others);
     client.grpc.timeout = "4S".into();

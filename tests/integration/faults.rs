@@ -15,7 +15,7 @@ use testkit::writers::{WriterPool, audit};
 use testkit::zk::ZkClient;
 use testkit::{
     Cluster, Signal, TIMEOUT, assert_contains, env_or, path_str, poll_until, quorate, run, run_ok,
-    signal, wait_for, wait_until,
+    signal, wait_for,
 };
 
 fn sleep_ms(millis: u64) {
@@ -26,7 +26,13 @@ fn sleep_ms(millis: u64) {
 /// write is lost.
 #[test]
 fn acknowledged_writes_survive_kills() {
-    kill_in_turn(Cluster::start(), env_or("QUORATE_ROUNDS", 6));
+    kill_in_turn(Cluster::start(), env_or("QUORATE_ROUNDS", 3));
+}
+
+#[test]
+#[ignore = "extended: runs more rounds"]
+fn acknowledged_writes_survive_repeated_kills() {
+    kill_in_turn(Cluster::start(), 6);
 }
 
 /// Checks that SIGKILL also loses no acknowledged write when io_uring is blocked, as it is in
@@ -97,7 +103,16 @@ fn kill_in_turn(mut cluster: Cluster, rounds: u64) {
 /// resumes, it must not return stale data, and no acknowledged write may be lost.
 #[test]
 fn a_frozen_leader_is_replaced_and_comes_back_as_a_follower() {
-    let rounds = env_or("QUORATE_ROUNDS", 6).div_ceil(3);
+    freeze_leaders(env_or("QUORATE_ROUNDS", 3).div_ceil(3));
+}
+
+#[test]
+#[ignore = "extended: runs more rounds"]
+fn the_successor_of_a_frozen_leader_is_replaced_too() {
+    freeze_leaders(2);
+}
+
+fn freeze_leaders(rounds: u64) {
     let seed = env_or("QUORATE_SEED", 2);
     let mut rng = Rng::new(seed);
     let mut cluster = Cluster::start();
@@ -123,7 +138,7 @@ fn a_frozen_leader_is_replaced_and_comes_back_as_a_follower() {
             failover_client.put(marker_key.as_bytes(), b"before").ok()
         });
 
-        signal(frozen_node.pid, Signal::STOP);
+        frozen_node.pause();
         let frozen_at = Instant::now();
         let new_leader = wait_for("a new leader", || cluster.leader_among(&other_ids));
         let election_time = frozen_at.elapsed();
@@ -206,7 +221,7 @@ fn a_flipped_byte_is_repaired_from_the_others() {
 #[ignore = "needs root and loop devices"]
 fn a_full_disk_stops_one_node_only() {
     let seed = env_or("QUORATE_SEED", 4);
-    let mut cluster = Cluster::start();
+    let mut cluster = Cluster::start_large();
     let victim = cluster.follower();
     cluster.set_step(format!("giving node {victim} a small disk"));
     cluster.kill(&[victim]);
@@ -280,9 +295,7 @@ fn a_replaced_disk_votes_again_once_the_log_records_it() {
 /// its leadership.
 fn fill_disk(cluster: &Cluster, victim: u64, is_leader: bool) -> bool {
     if is_leader {
-        // Retry the transfer. The node has just restarted, and it cannot become the leader until it
-        // has caught up.
-        wait_until("the node leads", || ensure_leader(cluster, victim));
+        cluster.make_leader(victim);
     }
     let errors_before = disk_full_count(cluster, victim);
     cluster.disks[0].fill();
@@ -301,17 +314,6 @@ fn fill_disk(cluster: &Cluster, victim: u64, is_leader: bool) -> bool {
         (has_stepped_down || has_failed).then_some(has_stepped_down)
     });
     outcome.expect("the log fills the disk")
-}
-
-/// Returns whether node `id` is the leader. If another node leads, requests a leadership transfer
-/// to node `id`.
-fn ensure_leader(cluster: &Cluster, id: u64) -> bool {
-    let is_leader = cluster.leader() == id;
-    if !is_leader {
-        cluster.transfer_to(id);
-        sleep_ms(200);
-    }
-    is_leader
 }
 
 /// Counts the disk-full errors in a node's output. A follower reports one when it cannot append to

@@ -9,7 +9,7 @@ use quorate_base::checksum;
 use testkit::{CLUSTER_ID, Server, assert_contains, run_failing, run_ok, temp_dir};
 
 fn format_command(dir: &Path) -> Command {
-    Server::new(dir).command(&["format", "--cluster", CLUSTER_ID])
+    Server::new(dir).command(&["format", "--cluster", CLUSTER_ID, "--disk", "200M"])
 }
 
 /// The length and hash of every file in `dir`, except for the lock file and the admin token.

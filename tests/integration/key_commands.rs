@@ -59,7 +59,11 @@ fn key_commands_work_from_a_shell() {
     let events = String::from_utf8(watch.wait_with_output().unwrap().stdout).unwrap();
     assert_eq!(events, "put\tdir/b\tfrom standard input\nput\tdir/c\t2\ndel\tdir/c\n");
 
-    let swap_txn = r#"{"if":[{"key":"a","value":"one"}],"then":[{"put":"a","value":"two"}],"else":[{"get":"a"}]}"#;
+    let swap_txn = r#"{
+        "if": [{"key": "a", "value": "one"}],
+        "then": [{"put": "a", "value": "two"}],
+        "else": [{"get": "a"}]
+    }"#;
     assert_eq!(shell.run("txn", swap_txn).1, 0);
     let (output, status) = shell.run("txn", swap_txn);
     assert!(status == 3 && output.contains(r#""value":"two""#), "{output}");

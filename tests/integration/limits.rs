@@ -35,7 +35,7 @@ fn start_consul_server(dir: &TempDir) -> Server {
 }
 
 fn call(server: &Server, token: &str, call: &str, body: &Value) -> Response {
-    let stream = testkit::connect(server.address("consul"), None, Duration::from_secs(20)).unwrap();
+    let stream = testkit::connect(server.address("consul"), None, testkit::TIMEOUT).unwrap();
     testkit::http::request_on(
         stream,
         call,
@@ -98,7 +98,12 @@ fn a_check_has_few_headers() {
     let dir = temp_dir();
     let server = start_consul_server(&dir);
     for (count, status) in [(64, 200), (65, 400)] {
-        let check = json!({ "Name": "c", "HTTP": "http://127.0.0.1:9", "Interval": "1h", "Header": { "a": vec![""; count] } });
+        let check = json!({
+            "Name": "c",
+            "HTTP": "http://127.0.0.1:9",
+            "Interval": "1h",
+            "Header": { "a": vec![""; count] },
+        });
         assert_eq!(call(&server, SECRET, "PUT /v1/agent/check/register", &check).status, status);
     }
 }
@@ -115,7 +120,7 @@ fn anonymous_consul_writes_are_not_logged() {
         "PUT /v1/session/create",
         &json!({ "Node": "db", "Checks": [], "NodeChecks": [] }),
     );
-    let query = json!({ "Session": serde_json::from_slice::<Value>(&session.body).unwrap()["ID"], "Service": { "Service": "web" } });
+    let query = json!({ "Session": session.json()["ID"], "Service": { "Service": "web" } });
     assert_eq!(call(&server, SECRET, "POST /v1/query", &query).status, 200);
     let txn = json!([{ "Node": { "Verb": "set", "Node": node } }]);
     let logged_counts =

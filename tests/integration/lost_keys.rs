@@ -156,6 +156,7 @@ fn a_single_node_serves_all_keys_without_their_history() {
 }
 
 #[test]
+#[ignore = "extended: outlasts a lease of eight seconds"]
 fn the_expiry_of_a_lost_key_waits_for_the_drop() {
     let dir = temp_dir();
     let mut server = start_server(&dir);

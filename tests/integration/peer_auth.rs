@@ -10,7 +10,7 @@ use quorate_pipeline::peer::{DirKey, MemberList, PeerQuery, Secrets};
 use quorate_runtime::{QueryTarget, query_peer};
 use serde_json::Value;
 use testkit::zk::ZkClient;
-use testkit::{Cluster, Node, TIMEOUT, poll_until, wait_until};
+use testkit::{Cluster, Node, TIMEOUT, poll_until, wait_for, wait_for_ok, wait_until};
 
 fn members_of(cluster: &Cluster, id: u64) -> Vec<Value> {
     cluster.node(id).status()["members"].as_array().cloned().unwrap_or_default()
@@ -45,8 +45,7 @@ fn query(node: &Node, secret: &[u8], key: Option<&DirKey>, query: &PeerQuery) ->
 fn a_removed_member_cannot_remove_others() {
     let mut cluster = Cluster::start();
     await_keys(&cluster, 3);
-    cluster.transfer_to(1);
-    wait_until("node 1 leads", || cluster.leader() == 1);
+    cluster.make_leader(1);
     let leader = cluster.node(1);
     let secret = std::fs::read(cluster.dir.join("peer.secret")).unwrap();
     let query_as = |data: &Path, page: &str| -> Value {
@@ -55,7 +54,7 @@ fn a_removed_member_cannot_remove_others() {
     };
     cluster.set_step("removing node 3");
     // A new leader must commit before it changes the members.
-    leader.client().put(b"key", b"").unwrap();
+    wait_for_ok("a write", || leader.client().put(b"key", b""));
     let removed_dir = cluster.node(3).data;
     assert_eq!(query_as(&removed_dir, "node")["status"]["node"], 1, "it is a member still");
     let response = cluster.node(1).admin("DELETE /member/3").unwrap();
@@ -112,7 +111,7 @@ fn the_secret_is_replaced_and_no_client_notices() {
             let is_stopping = &is_stopping;
             let write_count = &write_count;
             scope.spawn(move || {
-                let mut zk_client = ZkClient::connect(*address).expect("it serves");
+                let mut zk_client = wait_for("a session", || ZkClient::connect(*address));
                 for index in (0..).take_while(|_| !is_stopping.load(Ordering::Relaxed)) {
                     let result = zk_client.create(&format!("/of-{id}-{index}"), "");
                     assert_eq!(result, Some(0), "a client of node {} lost its connection", id + 1);

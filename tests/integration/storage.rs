@@ -231,6 +231,7 @@ fn consul_keys_are_evicted() {
 /// Each batch takes a large aligned block for a while, and leaves a few small records that stay.
 /// These records used to keep glibc from reusing the blocks.
 #[test]
+#[ignore = "extended: writes 400 MB"]
 fn the_heap_does_not_grow_with_the_number_of_batches() {
     let dir = temp_dir();
     let mut server = Server::new(&dir.join("node"));

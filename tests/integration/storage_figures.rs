@@ -1,7 +1,8 @@
 //! Measures the promises of storage at full size. Each test prints its figures as a line of JSON.
 //!
 //! ```text
-//! QUORATE_PROGRAM=target/release/quorate cargo test --test integration -- --ignored --nocapture storage_figures
+//! QUORATE_PROGRAM=target/release/quorate cargo test --test integration -- \
+//!     --ignored --nocapture storage_figures
 //! ```
 
 use std::io::Write;
@@ -113,7 +114,8 @@ fn members_recover_from_rounds_of_random_damage() {
     }
     let figures = json!({
         "state_mb": state_mb, "rounds": rounds, "flipped_bits": damaged_count,
-        "repaired_leaves": repaired_count, "repair_bytes": repair_bytes, "checkpoint_bytes_received": received_bytes,
+        "repaired_leaves": repaired_count, "repair_bytes": repair_bytes,
+        "checkpoint_bytes_received": received_bytes,
     });
     println!("{figures}");
     assert!(repaired_count > 0 && received_bytes == 0);
@@ -142,7 +144,13 @@ fn deleting_a_million_evicted_values_keeps_the_budget() {
     let size_mb = directory_mb(&server);
     println!(
         "{}",
-        json!({ "budget_mib": 256, "peak_mib": peak_mib, "next_put_ms": put_ms, "directory_mb": size_mb, "after_s": start.elapsed().as_secs() })
+        json!({
+            "budget_mib": 256,
+            "peak_mib": peak_mib,
+            "next_put_ms": put_ms,
+            "directory_mb": size_mb,
+            "after_s": start.elapsed().as_secs(),
+        })
     );
     assert!(peak_mib <= 294 && size_mb <= 300);
 }
@@ -251,7 +259,13 @@ fn the_state_takes_two_fifths_of_the_disk() {
     }
     println!(
         "{}",
-        json!({ "limit_mb": LIMIT_MB, "keys": key_count, "checkpoint_mb": checkpoint_mb, "disk": disk_status, "peak_directory_mb": peak_mb })
+        json!({
+            "limit_mb": LIMIT_MB,
+            "keys": key_count,
+            "checkpoint_mb": checkpoint_mb,
+            "disk": disk_status,
+            "peak_directory_mb": peak_mb,
+        })
     );
     assert!(peak_mb <= LIMIT_MB);
 }
@@ -384,7 +398,12 @@ fn a_spilled_deletion_keeps_both_limits() {
     let peak_mib = server.memory_kib("VmHWM") >> 10;
     println!(
         "{}",
-        json!({ "keys": KEY_COUNT, "peak_directory_mb": peak_mb, "peak_spill_mb": peak_spill_mb, "peak_mib": peak_mib })
+        json!({
+            "keys": KEY_COUNT,
+            "peak_directory_mb": peak_mb,
+            "peak_spill_mb": peak_spill_mb,
+            "peak_mib": peak_mib,
+        })
     );
     assert!(peak_spill_mb > 250 && peak_mb <= 1_000 && peak_mib <= 147);
     assert!(!server.log().contains("ERROR"), "{}", server.log());

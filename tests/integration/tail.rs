@@ -7,7 +7,7 @@ use quorate_kv::ops::{Delete, Grant, Op, Put};
 use rustix::process::Signal;
 use testkit::etcd::EtcdClient;
 use testkit::zk::{self, ZkClient};
-use testkit::{Cluster, Server, put_op, quorate, run_failing, temp_dir, wait_until};
+use testkit::{Cluster, Node, Server, put_op, quorate, run_failing, temp_dir, wait_until};
 
 const LEASE: u8 = 7;
 
@@ -61,6 +61,7 @@ fn the_limit_outlives_its_flag_and_allows_large_ranges() {
 }
 
 #[test]
+#[ignore = "extended: creates 60,000 znodes, and compares two durations"]
 fn local_reads_continue_during_a_recursive_removal() {
     const CREATE: i32 = 1;
     const REMOVE_RECURSIVE: i32 = 503;
@@ -113,6 +114,7 @@ fn busy_polling_needs_a_cpu_for_each_loop() {
 }
 
 #[test]
+#[ignore = "extended: hashes 20,000 keys 60 times"]
 fn concurrent_hashes_keep_the_memory_budget() {
     let dir = temp_dir();
     let mut server = Server::new(&dir.join("node"));
@@ -124,8 +126,7 @@ fn concurrent_hashes_keep_the_memory_budget() {
     let peak_kib = server.memory_kib("VmHWM");
     std::thread::scope(|scope| {
         for _ in 0..60 {
-            let stream =
-                testkit::connect(server.address("etcd"), None, Duration::from_secs(60)).unwrap();
+            let stream = testkit::connect(server.address("etcd"), None, testkit::TIMEOUT).unwrap();
             let hash = || {
                 testkit::http::request_on(stream, "POST /v3/maintenance/hashkv", "", b"{}").unwrap()
             };
@@ -146,8 +147,7 @@ fn a_compaction_empties_a_lease_whose_keys_were_deleted_last() {
     let revision = (0..50).map(|number| client.put(&[b'k', number], b"").unwrap()).max().unwrap();
     client.delete_range(Delete { key: b"k".into(), end: b"l".into(), flags: 0 }).unwrap();
     client.compact(revision + 1).unwrap();
-    testkit::poll_until(Duration::from_secs(40), || attach(&mut client, b"c").then_some(()))
-        .unwrap();
+    wait_until("the lease accepts another key", || attach(&mut client, b"c"));
 }
 
 #[test]
@@ -156,21 +156,15 @@ fn a_leader_without_a_quorum_acknowledges_no_renewal() {
     let leader = cluster.node(cluster.leader());
     wait_until("renewals bypass the log", || leader.status()["level"].as_u64() >= Some(5));
     grant(&mut leader.client(), 600);
-    let signal_followers = |signal| {
-        cluster
-            .nodes()
-            .iter()
-            .filter(|node| node.id != leader.id)
-            .for_each(|node| testkit::signal(node.pid, signal))
-    };
+    let followers = Vec::from_iter(cluster.nodes().into_iter().filter(|node| node.id != leader.id));
     let mut etcd = EtcdClient::connect(leader.address("etcd"), None).unwrap();
-    signal_followers(Signal::STOP);
-    std::thread::sleep(Duration::from_millis(20));
+
+    followers.iter().for_each(Node::pause);
     let renewal = std::thread::spawn(move || {
         etcd.call("/etcdserverpb.Lease/LeaseKeepAlive", &[8, LEASE]).is_ok()
     });
     std::thread::sleep(Duration::from_secs(1));
     let is_acknowledged = renewal.is_finished() && renewal.join().unwrap();
-    signal_followers(Signal::CONT);
+    followers.iter().for_each(|node| testkit::signal(node.pid, Signal::CONT));
     assert!(!is_acknowledged);
 }

@@ -20,7 +20,7 @@ use testkit::certificates::{Authority, Credentials};
 use testkit::zk::{self, ZkClient};
 use testkit::{
     Node, Server, TIMEOUT, TlsConfig, assert_contains, http, path_str, put_op, quorate, run,
-    run_failing, temp_dir, wait_for,
+    run_failing, temp_dir, wait_for, wait_for_ok,
 };
 
 /// Configures a single node with a certificate from `authority`. Returns the node and its
@@ -34,7 +34,7 @@ fn new_server(dir: &Path, authority: &Authority) -> (Server, Credentials) {
 
 /// Completes a TLS handshake, and returns the session and its socket separately.
 fn handshake(address: SocketAddr, config: &TlsConfig) -> (rustls::ClientConnection, TcpStream) {
-    let socket = testkit::connect(address, Some(config), Duration::from_secs(20)).unwrap();
+    let socket = testkit::connect(address, Some(config), TIMEOUT).unwrap();
     let Socket::Tls(parts) = socket else { unreachable!("the connection uses TLS") };
     let (mut session, mut stream) = *parts;
     session.complete_io(&mut stream).unwrap();
@@ -78,6 +78,11 @@ fn connect(
     Ok(client)
 }
 
+/// Connects a client that the node must accept. Retries, because the node may have no leader yet.
+fn await_client(node: &Node, ca: &Path, identity: &Credentials) -> Client {
+    wait_for_ok("an accepted client", || connect(node, ca, Some(identity), TIMEOUT))
+}
+
 /// Checks that a znode whose ACL lists a certificate's subject is accessible only to the client
 /// with that certificate.
 fn check_x509_acls(mut ann: ZkClient, mut bob: ZkClient) {
@@ -112,14 +117,9 @@ fn check_doors_with_tls(runtime: &str) {
     let foreign_cert = untrusted_ca.issue("stranger", "/CN=stranger", &["127.0.0.1"], 10);
     let (mut node, _) = new_server(dir, &trusted_ca);
     node.listen("zk-tls").set("runtime", runtime).spawn();
-    // Open a connection that sends nothing. Its handshake timeout runs during the other checks, and
-    // the node must have closed it by the end.
-    let mut silent_stream =
-        wait_for("a listener", || TcpStream::connect(node.address("native")).ok());
 
     // An accepted client can send small, large and pipelined requests.
-    let mut client =
-        connect(&node, &trusted_ca.ca, Some(&ann_cert), TIMEOUT).expect("a good certificate");
+    let mut client = await_client(&node, &trusted_ca.ca, &ann_cert);
     let large_value = vec![b'v'; 900_000];
     client.put(b"long", &large_value).unwrap();
     assert_eq!(client.get(b"long").unwrap().unwrap().value, large_value);
@@ -193,12 +193,6 @@ fn check_doors_with_tls(runtime: &str) {
         ann_session,
         ZkClient::connect_with(address, Some(&trusted_ca.client_config(Some(&bob_cert)))).unwrap(),
     );
-
-    silent_stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    // The node may send a TLS alert before it closes the connection.
-    if let Err(error) = silent_stream.read_to_end(&mut Vec::new()) {
-        assert_eq!(error.kind(), ErrorKind::ConnectionReset, "a silent connection is still open");
-    }
 }
 
 #[test]
@@ -215,6 +209,27 @@ fn tls_works_with_epoll() {
 #[cfg(feature = "glommio")]
 fn tls_works_with_glommio() {
     check_doors_with_tls("glommio");
+    check_handshake_timeout("glommio");
+}
+
+fn check_handshake_timeout(runtime: &str) {
+    let dir = &temp_dir();
+    let (mut node, _) = new_server(dir, &Authority::new(dir, "ours"));
+    node.set("runtime", runtime).spawn();
+
+    let stream = wait_for("a listener", || TcpStream::connect(node.address("native")).ok());
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    assert!(is_closed(&stream), "a silent connection is still open with {runtime}");
+    node.check().unwrap();
+}
+
+#[test]
+#[ignore = "extended: waits for the handshake timeout"]
+fn a_silent_connection_is_closed() {
+    std::thread::scope(|threads| {
+        threads.spawn(|| check_handshake_timeout("io_uring"));
+        check_handshake_timeout("epoll");
+    });
 }
 
 #[test]
@@ -224,7 +239,7 @@ fn an_openssl_client_is_served() {
     let authority = Authority::new(tmp.path(), "ours");
     let (mut node, credentials) = new_server(tmp.path(), &authority);
     node.listen("zk-tls").spawn();
-    connect(&node, &authority.ca, Some(&credentials), TIMEOUT).unwrap();
+    await_client(&node, &authority.ca, &credentials);
     let mut openssl = Command::new("openssl");
     openssl.args([
         "s_client",
@@ -288,9 +303,7 @@ fn peers_authenticate_each_other() {
     let (mut nodes, credentials) = new_cluster(dir, &authority);
     nodes.iter_mut().for_each(Server::spawn);
     let ann_cert = authority.issue("ann", "/CN=ann", &["127.0.0.1"], 10);
-    let connect_to = |node: &Node| {
-        connect(node, &authority.ca, Some(&ann_cert), TIMEOUT).expect("the node serves")
-    };
+    let connect_to = |node: &Node| await_client(node, &authority.ca, &ann_cert);
     // Retry, because requests fail during elections, which are more frequent on a slow machine.
     let put = |client: &mut Client, key: &str| {
         wait_for("a response", || client.put(key.as_bytes(), &[b'v'; 2_000]).ok());

@@ -12,9 +12,10 @@ use std::process::Command;
 
 use quorate_api::level::{FEATURE_LEVEL, STORAGE_LEVEL, TEST_FEATURE_LEVEL};
 use quorate_client::{Compare, CompareOp, Error, Node, Put, Step, Target, Txn};
-use testkit::etcd::EtcdClient;
 use testkit::writers::{WriterPool, audit};
 use testkit::{Cluster, path_str, put_op, wait_for, wait_until};
+
+use crate::failover::check_expiry_of_a_waiting_write;
 
 const HELD_LEVEL_BUILD: &str = "QUORATE_NEW with a held level";
 
@@ -149,21 +150,8 @@ fn start_mixed_cluster() -> Cluster {
 #[ignore = "manual: scripts/upgrade"]
 fn older_members_accept_the_entry_of_an_expired_write() {
     let cluster = start_mixed_cluster();
-    wait_until("an older member leads", || {
-        cluster.transfer_to(1);
-        cluster.leader() == 1
-    });
-    let mut client = EtcdClient::connect(cluster.node(3).address("etcd"), None).unwrap();
-    wait_for("the first write", || client.put(b"key", b"first").ok());
-
-    cluster.kill(&[1, 2]);
-    client.grpc.timeout = "4S".into();
-    client.put(b"key", b"stale").unwrap_err();
-    cluster.restart_and_wait(&[1, 2]);
-
-    wait_for("a later write", || client.put(b"other", b"value").ok());
-    assert_eq!(wait_for("a read", || client.get(b"key").ok()), b"first");
-    cluster.assert_equal_states();
+    cluster.make_leader(1);
+    check_expiry_of_a_waiting_write(&cluster, 3);
 }
 
 #[test]

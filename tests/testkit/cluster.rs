@@ -14,6 +14,9 @@ use crate::{
     signal, temp_dir, wait_for, wait_for_ok, wait_until,
 };
 
+/// How long `Cluster::make_leader` waits for a transfer before it requests another.
+const TRANSFER_TIME: Duration = Duration::from_millis(500);
+
 /// A running cluster. The order of the fields matters: the processes must end before the file
 /// systems are unmounted, and those before the directory is removed.
 pub struct Cluster {
@@ -26,8 +29,14 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts three nodes.
+    /// Starts three nodes with 1 GB of disk space each. A node fills its first segments with zeros,
+    /// and this limit keeps them small.
     pub fn start() -> Cluster {
+        Cluster::start_with(quorate(&[]), &["--disk", "3G"])
+    }
+
+    /// Starts three nodes that may use all free disk space.
+    pub fn start_large() -> Cluster {
         Cluster::start_with(quorate(&[]), &[])
     }
 
@@ -163,6 +172,14 @@ impl Cluster {
     /// Requests a leadership transfer to node `id`. The leader may reject the request.
     pub fn transfer_to(&self, id: u64) {
         self.node(self.leader()).admin(&format!("POST /transfer?to={id}"));
+    }
+
+    /// Requests transfers until node `id` leads.
+    pub fn make_leader(&self, id: u64) {
+        wait_until(&format!("node {id} leads"), || {
+            self.transfer_to(id);
+            poll_until(TRANSFER_TIME, || self.leader_among(&[id])).is_some()
+        });
     }
 }
 

@@ -20,8 +20,13 @@ pub fn assert_equal_states(nodes: &[Node], step: &str) -> PathBuf {
         // Wait only briefly before requesting another checkpoint, because a change of leader can
         // lose the request.
         poll_until(TIMEOUT / 20, || {
-            let downloads: Vec<_> =
-                nodes.iter().map(|node| download(node, min_index)).collect::<Option<_>>()?;
+            let has_checkpoint =
+                |node: &Node| node.status()["snapshot"].as_u64() >= Some(min_index);
+            if !nodes.iter().all(has_checkpoint) {
+                return None;
+            }
+
+            let downloads = download_at_once(nodes)?;
             downloads
                 .iter()
                 .all(|(_, trailer)| trailer.index == downloads[0].1.index)
@@ -47,8 +52,16 @@ pub fn assert_equal_digests(snapshots: &[(PathBuf, Trailer)], step: &str) {
     );
 }
 
-fn download(node: &Node, min_index: u64) -> Option<(PathBuf, Trailer)> {
-    node.status()["snapshot"].as_u64().filter(|index| *index >= min_index)?;
+/// The index can advance ten times a second without any client, for example while a lease runs
+/// out. On a busy machine, downloads in sequence would then never have the same index.
+fn download_at_once(nodes: &[Node]) -> Option<Vec<(PathBuf, Trailer)>> {
+    std::thread::scope(|scope| {
+        let threads = Vec::from_iter(nodes.iter().map(|node| scope.spawn(move || download(node))));
+        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
+    })
+}
+
+fn download(node: &Node) -> Option<(PathBuf, Trailer)> {
     let file = node.data.with_extension("saved");
     std::fs::write(&file, node.admin("GET /snapshot")?.body).unwrap();
     trailer(&file).map(|trailer| (file, trailer))

@@ -5,7 +5,8 @@
 //! generate load and check every response.
 //!
 //! Timing on test machines is unreliable, so a test should wait for a condition with [`wait_for`]
-//! instead of sleeping for a fixed time.
+//! instead of sleeping for a fixed time. It may sleep to outlast a lease, or to give a forbidden
+//! event the chance to happen, because a slow machine cannot make such a test fail.
 
 pub mod certificates;
 pub mod cluster;

@@ -1,6 +1,7 @@
 //! A running node as a test sees it: its addresses, and ways to query its status and its output.
 
 use std::collections::BTreeMap;
+use std::fs::{self, DirEntry};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -8,7 +9,7 @@ use quorate_client::{Client, Config};
 use serde_json::Value;
 
 use crate::http::{self, Response};
-use crate::{TIMEOUT, poll_until, wait_for, wait_for_ok};
+use crate::{Signal, TIMEOUT, poll_until, signal, wait_for, wait_for_ok, wait_until};
 
 #[derive(Clone, Debug)]
 pub struct Node {
@@ -65,12 +66,26 @@ impl Node {
     /// Whether the node's process is running. A zombie, or another process that has reused the pid,
     /// does not count.
     pub fn is_running(&self) -> bool {
-        let command_line = std::fs::read(format!("/proc/{}/cmdline", self.pid)).unwrap_or_default();
+        let command_line = fs::read(format!("/proc/{}/cmdline", self.pid)).unwrap_or_default();
         String::from_utf8_lossy(&command_line).contains(&*self.data.to_string_lossy())
     }
 
+    /// Sends SIGSTOP, and waits until the node's threads have stopped.
+    pub fn pause(&self) {
+        signal(self.pid, Signal::STOP);
+
+        let has_stopped = |thread: DirEntry| match fs::read_to_string(thread.path().join("stat")) {
+            // The kernel's io_uring workers run none of the node's code.
+            Ok(stat) => stat.contains(") T ") || stat.contains("(iou-"),
+            Err(_) => true, // The thread has exited.
+        };
+        wait_until("the node has stopped", || {
+            fs::read_dir(format!("/proc/{}/task", self.pid)).unwrap().flatten().all(has_stopped)
+        });
+    }
+
     pub fn log(&self) -> String {
-        std::fs::read_to_string(self.data.with_extension("log")).unwrap_or_default()
+        fs::read_to_string(self.data.with_extension("log")).unwrap_or_default()
     }
 
     pub fn log_tail(&self) -> String {
@@ -93,8 +108,7 @@ impl Node {
     /// Reads a memory field, such as `VmRSS`, from the process's `/proc/PID/status`. The result is
     /// in KiB.
     pub fn memory_kib(&self, field: &str) -> u64 {
-        let status =
-            std::fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default();
+        let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default();
         let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
         line.expect("the node is running").trim().trim_end_matches(" kB").parse().unwrap()
     }
@@ -116,7 +130,11 @@ pub fn await_agreement(nodes: &[Node]) {
     };
     wait_for_ok("agreement on the applied index, commit index, damaged batches and leader", || {
         let states: Vec<_> = nodes.iter().map(read_state).collect();
-        let is_settled = matches!(states[0], [Some(applied), Some(commit), Some(0), Some(_)] if applied == commit);
+        let [applied, commit, damaged_batches, leader] = states[0];
+        let is_settled = applied.is_some()
+            && applied == commit
+            && damaged_batches == Some(0)
+            && leader.is_some();
         if is_settled && states.iter().all(|state| *state == states[0]) {
             Ok(())
         } else {

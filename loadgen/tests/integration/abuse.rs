@@ -89,7 +89,7 @@ fn remote_server_is_rejected() {
 #[test]
 #[ignore = "slow: runs twelve attacks of six seconds"]
 fn quorate_withstands_each_attack() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_large();
     let mut failures = Vec::new();
     for target in ["native", "zk"] {
         for flags in ATTACKS {

@@ -79,7 +79,7 @@ impl NullServer {
         NullServer { process, address }
     }
 
-    /// Waits until the server has used 100 ms of CPU time, which shows that loadgen has begun to
+    /// Waits until the server has used some more CPU time, which shows that loadgen has begun to
     /// send requests.
     pub fn await_load(&self) {
         let cpu_ticks = || {
@@ -88,6 +88,7 @@ impl NullServer {
             let fields = stat.rsplit_once(") ").map_or("", |(_, rest)| rest).split(' ');
             fields.skip(11).take(2).filter_map(|field| field.parse::<u64>().ok()).sum::<u64>()
         };
-        wait_until("the server receives requests", || cpu_ticks() >= 10);
+        let ticks_before = cpu_ticks();
+        wait_until("the server receives requests", || cpu_ticks() >= ticks_before + 3);
     }
 }

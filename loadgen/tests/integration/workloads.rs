@@ -591,7 +591,7 @@ fn each_listed_workload_has_a_case() {
 #[ignore = "slow: runs 70 workloads, and needs curl and jq"]
 fn each_workload_has_its_request_mix() {
     let filter = &std::env::var("QUORATE_CASE").unwrap_or_default();
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_large();
     let consul = NullServer::start("consul");
     let failures = Mutex::new(Vec::new());
     let check = |case: &Case| {

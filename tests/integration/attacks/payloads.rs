@@ -176,7 +176,9 @@ fn etcd_attacks(token: &[u8]) -> AttackSpecs {
 }
 
 fn consul_attacks() -> AttackSpecs {
-    let node = json!({"Node": "n".repeat(4000), "Address": "127.0.0.1", "Checks": vec![json!({"Name": "c"}); 600]});
+    let node = json!({"Node": "n".repeat(4000), "Address": "127.0.0.1", "Checks": vec![json!({
+        "Name": "c"}); 600],
+    });
     let query = json!({"Name": "q".repeat(33_000), "Service": {"Service": "web"}});
     let tree_txn = |prefix: &str, last_verb: &str| {
         let mut ops = vec![json!({"KV": {"Verb": "get-tree", "Key": prefix}}); 127];

@@ -3,6 +3,7 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
+use std::time::{Duration, Instant};
 
 use super::*;
 
@@ -103,8 +104,8 @@ fn idle_tokens_expire_and_streams_are_limited() {
     assert_eq!(settings[15..], [0, 3, 0, 0, 0, 77]);
 
     let log_in = enable_auth(addr);
-    let used_token = log_in();
     let idle_token = log_in();
+    let used_token = log_in();
     let is_accepted = |token: &str| {
         let header = format!("Authorization: {token}\r\n");
         http::request(addr, None, "POST /v3/kv/range", &header, br#"{"key":"YQ=="}"#)
@@ -112,7 +113,9 @@ fn idle_tokens_expire_and_streams_are_limited() {
             .status
             == 200
     };
-    for _ in 0..25 {
+    // Asking whether the idle token has expired would renew it, so the test outlasts its TTL.
+    let started_at = Instant::now();
+    while started_at.elapsed() < Duration::from_secs(5) {
         assert!(is_accepted(&used_token));
         std::thread::sleep(Duration::from_millis(200));
     }

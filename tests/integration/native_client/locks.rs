@@ -9,7 +9,7 @@ use quorate_codecs::etcd::{LockRequest, LockResponse, UnlockRequest, rpc};
 use quorate_codecs::protobuf::Message;
 use testkit::etcd::EtcdClient;
 use testkit::freezing_proxy::FreezingProxy;
-use testkit::{Cluster, Signal, TIMEOUT, put_op, signal, wait_for_ok, wait_until};
+use testkit::{Cluster, TIMEOUT, put_op, wait_for_ok, wait_until};
 
 use super::{LONG_TTL, SingleNode, config_of};
 
@@ -21,6 +21,7 @@ fn is_free(client: &mut Client, name: &[u8]) -> bool {
 }
 
 #[test]
+#[ignore = "extended: outlasts two leases of six seconds"]
 fn a_holder_reports_its_loss_before_its_lease_expires() {
     let node = SingleNode::start();
     let proxy = FreezingProxy::start(node.address());
@@ -250,7 +251,7 @@ fn a_lock_survives_the_failure_of_its_server() {
         Client::connect(config_of(nodes.iter().map(|node| node.address("native")))).unwrap();
     let lock = client.lock(b"job", Duration::from_secs(16)).unwrap();
 
-    signal(nodes[0].pid, Signal::STOP);
+    nodes[0].pause();
     let paused_at = Instant::now();
     wait_until("a renewal at another server", || {
         assert_eq!(lock.check(), Ok(()));

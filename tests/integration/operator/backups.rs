@@ -44,8 +44,11 @@ fn backups_fail_over_to_another_member() {
     let backup_before_kill = await_newer_than(&first_backup);
     cluster.set_step(format!("killing node {queried_id}, which serves the backups"));
     cluster.kill(&[queried_id]);
-    let backup_after_kill = await_newer_than(&await_newer_than(&backup_before_kill));
-    assert!(run_ok(&["snapshot", "verify", path_str(&backup_after_kill)]).contains("intact"));
+    let backup_after_kill = await_newer_than(&backup_before_kill);
+    // The command soon removes each backup, so verify a link to one.
+    let link = cluster.dir.join("link");
+    wait_for_ok("a link", || std::fs::hard_link(await_newer_than(&backup_after_kill), &link));
+    assert!(run_ok(&["snapshot", "verify", path_str(&link)]).contains("intact"));
     wait_until("old backups are removed", || {
         backup_files(&folder).len() <= 2 && !first_backup.exists()
     });
@@ -53,7 +56,7 @@ fn backups_fail_over_to_another_member() {
     cluster.set_step("piping a backup to a command");
     let copy = cluster.dir.join("copy");
     let command = format!("cat >{} && echo $QUORATE_BACKUP", copy.display());
-    let leader_admin = cluster.node(cluster.leader_among(&[1, 2, 3]).unwrap_or(1)).admin_address();
+    let leader_admin = cluster.node(cluster.leader()).admin_address();
     let output = retry_until_output(
         &["snapshot", "save", "--to-command", &command, "--admin", &leader_admin],
         "quorate-",

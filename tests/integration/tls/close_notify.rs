@@ -8,7 +8,7 @@ fn bytes_after_close_notify_do_not_hang_a_listener() {
     let authority = Authority::new(tmp.path(), "ours");
     let (mut node, credentials) = new_server(tmp.path(), &authority);
     node.spawn();
-    connect(&node, &authority.ca, Some(&credentials), TIMEOUT).unwrap();
+    await_client(&node, &authority.ca, &credentials);
     for listener in ["native", "admin"] {
         let (mut session, mut stream) =
             handshake(node.address(listener), &authority.client_config(Some(&credentials)));

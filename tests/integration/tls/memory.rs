@@ -1,5 +1,7 @@
 //! Tests that the buffers of TLS sessions count against the memory limit for clients.
 
+use testkit::{poll_until, wait_until};
+
 use super::*;
 
 #[test]
@@ -8,7 +10,7 @@ fn incomplete_handshakes_and_records_count_towards_the_memory_for_clients() {
     let authority = Authority::new(tmp.path(), "ours");
     let (mut node, credentials) = new_server(tmp.path(), &authority);
     node.set("memory", "128M").spawn();
-    connect(&node, &authority.ca, Some(&credentials), TIMEOUT).unwrap();
+    await_client(&node, &authority.ca, &credentials);
     let native = node.address("native");
     let admin = node.address("admin");
     let config = authority.client_config(Some(&credentials));
@@ -23,25 +25,21 @@ fn incomplete_handshakes_and_records_count_towards_the_memory_for_clients() {
         stream
     };
     let streams = Vec::from_iter((0..100).map(start_handshake));
-    connect(&node, &authority.ca, Some(&credentials), TIMEOUT).unwrap();
+    await_client(&node, &authority.ca, &credentials);
     // Wait for less than the handshake timeout, so that a closed connection can only be due to the
     // memory limit.
-    let has_closed = |_| {
-        std::thread::sleep(Duration::from_millis(100));
-        streams.iter().any(is_closed)
-    };
-    assert!((0..30).any(has_closed), "all {} connections are open", streams.len());
+    let closed = poll_until(Duration::from_secs(8), || streams.iter().position(is_closed));
+    assert!(closed.is_some(), "all {} connections are open", streams.len());
+
     let start_session = |_| {
         let (_, mut stream) = handshake(native, &config);
         let _ = stream.write_all(&[&[23, 3, 3, 0x40, 0], &[0; 16_000][..]].concat());
         stream
     };
     let _sessions = Vec::from_iter((0..10).map(start_session));
-    let is_counted = |_| {
-        std::thread::sleep(Duration::from_millis(100));
+    wait_until("the sessions and their incomplete records are counted", || {
         let page = http::request(admin, Some(&config), "GET /metrics", "", b"").unwrap().text();
         let line = page.lines().find(|line| line.contains(r#"category="requests""#)).expect(&page);
         line.rsplit(' ').next().unwrap().parse::<f64>().unwrap() > 320_000.0
-    };
-    assert!((0..30).any(is_counted), "the sessions and their incomplete records are not counted");
+    });
 }

@@ -25,11 +25,12 @@ fn reloaded_files_apply_to_new_connections_and_invalid_files_are_ignored() {
             .unwrap()
             .text()
     };
-    let connect_as = |credentials: &Credentials| {
-        connect(&node, &authority.ca, Some(credentials), Duration::from_secs(2))
+    let connect_as = |credentials: &Credentials| await_client(&node, &authority.ca, credentials);
+    // A rejected client retries until its timeout.
+    let is_rejected = |credentials: &Credentials| {
+        connect(&node, &authority.ca, Some(credentials), Duration::from_millis(500)).is_err()
     };
-    let mut clients = [&ann_cert, &bob_cert]
-        .map(|credentials| connect(&node, &authority.ca, Some(credentials), TIMEOUT).unwrap());
+    let mut clients = [&ann_cert, &bob_cert].map(connect_as);
     let mut assert_all_served =
         || clients.iter_mut().for_each(|client| client.put(b"key", b"value").map(drop).unwrap());
     assert!(fetch_status().contains("CN=server"));
@@ -47,12 +48,13 @@ fn reloaded_files_apply_to_new_connections_and_invalid_files_are_ignored() {
 
     // After the revocation, Bob's new connections are rejected, but his existing connection stays
     // open.
-    connect_as(&bob_cert).unwrap();
+    connect_as(&bob_cert);
     authority.revoke(Some(&bob_cert));
     signal(node.pid, Signal::HUP);
-    wait_for("a rejected connection", || connect_as(&bob_cert).err());
-    node.await_log("has been revoked");
-    connect_as(&ann_cert).unwrap();
+    wait_until("the node rejects the certificate", || {
+        is_rejected(&bob_cert) && node.log().contains("has been revoked")
+    });
+    connect_as(&ann_cert);
     assert_all_served();
 
     // The node logs an error for a truncated revocation list, and keeps using the previous list.
@@ -63,8 +65,8 @@ fn reloaded_files_apply_to_new_connections_and_invalid_files_are_ignored() {
         "{}",
         node.log()
     );
-    assert!(connect_as(&bob_cert).is_err(), "the list that was read before is forgotten");
-    connect_as(&ann_cert).unwrap();
+    assert!(is_rejected(&bob_cert), "the list that was read before is forgotten");
+    connect_as(&ann_cert);
     assert_all_served();
     let response = fetch_status();
     let (_, reload_errors) =
@@ -84,15 +86,13 @@ fn a_member_with_a_revoked_certificate_is_disconnected_until_it_gets_a_new_one()
     let (mut nodes, credentials) = new_cluster(dir, &authority);
     let crl = authority.revoke(None);
     nodes.iter_mut().for_each(|node| node.set("tls-crl", crl.display()).spawn());
-    let mut third_client =
-        connect(&nodes[2], &authority.ca, Some(&credentials[0]), TIMEOUT).unwrap();
+    let mut third_client = await_client(&nodes[2], &authority.ca, &credentials[0]);
     wait_for("a write", || third_client.put(b"before", b"").ok());
 
     authority.revoke(Some(&credentials[2]));
     nodes[0].await_log("closing a link to a peer");
     nodes[1].await_log("closing a link to a peer");
-    let mut first_client =
-        connect(&nodes[0], &authority.ca, Some(&credentials[0]), TIMEOUT).unwrap();
+    let mut first_client = await_client(&nodes[0], &authority.ca, &credentials[0]);
     wait_for("a write without the third node", || first_client.put(b"without", b"").ok());
     assert!(third_client.get(b"without").is_err(), "it still belongs to a majority");
 
