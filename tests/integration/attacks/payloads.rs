@@ -13,12 +13,12 @@ use quorate_codecs::etcd::{RangeRequest, SortTarget};
 use quorate_codecs::hpack;
 use quorate_codecs::http2::{frame, put_frame_header};
 use quorate_codecs::protobuf::Message;
+use quorate_zookeeper::realm::jute::Write as _;
+use quorate_zookeeper::realm::ops::op;
 use serde_json::json;
 use testkit::connection::consul_request;
 use testkit::etcd::{LOGIN, PUT, RANGE, encode_pair};
 use testkit::zk::{ZkClient, record};
-use quorate_zookeeper::realm::jute::Write as _;
-use quorate_zookeeper::realm::ops::op;
 
 pub const USER_ADD: &str = "/etcdserverpb.Auth/UserAdd";
 
@@ -176,7 +176,9 @@ fn etcd_attacks(token: &[u8]) -> AttackSpecs {
 }
 
 fn consul_attacks() -> AttackSpecs {
-    let node = json!({"Node": "n".repeat(4000), "Address": "127.0.0.1", "Checks": vec![json!({"Name": "c"}); 600]});
+    let node = json!({"Node": "n".repeat(4000), "Address": "127.0.0.1", "Checks": vec![json!({
+        "Name": "c"}); 600],
+    });
     let query = json!({"Name": "q".repeat(33_000), "Service": {"Service": "web"}});
     let tree_txn = |prefix: &str, last_verb: &str| {
         let mut ops = vec![json!({"KV": {"Verb": "get-tree", "Key": prefix}}); 127];

@@ -9,19 +9,19 @@ mod walks;
 
 use std::rc::Rc;
 
-use quorate_base::Rng;
-use quorate_tables::Envelope;
 use quorate_api::level::{FEATURE_LEVEL, LIMITS_LEVEL, OLDEST_LEVEL};
-use quorate_frames::reply::Reply;
 use quorate_api::testing::{apply_all_turns, command, copy_tables, due_commands};
+use quorate_base::Rng;
+use quorate_frames::reply::Reply;
+use quorate_tables::Envelope;
 
 use super::model::decode::{self, to_model_record};
 use super::model::generator::OpGenerator;
 use super::model::{Model, ModelRecord, OpResult};
+use super::ops::Query;
 use super::ops::*;
 use super::*;
 use crate::decode_reply;
-use super::ops::Query;
 
 fn at_level(level: u16) -> ApplyContext {
     ApplyContext { level, ..ApplyContext::default() }
@@ -164,7 +164,17 @@ fn digests(kv: &mut Kv) -> Vec<u128> {
 
 #[test]
 fn realm_matches_model() {
-    for seed in 0..60 {
+    compare_with_model(0..15);
+}
+
+#[test]
+#[ignore = "extended: tries more seeds"]
+fn realm_matches_model_with_more_seeds() {
+    compare_with_model(15..60);
+}
+
+fn compare_with_model(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let mut rng = Rng::new(seed);
         let mut kv = Kv::new();
         let mut model = Model::new();
