@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering;
 use quorate_api::Member;
 
 use crate::door::config::{AclMode, VERSION};
+use crate::door::cursor::Rank;
 use crate::door::prelude::*;
 use crate::door::records::parse_fields;
 use crate::door::request::Via;
@@ -39,12 +40,14 @@ pub fn members(
         let name = context.member_name(member.node, state);
         let mut row = Vec::new();
         put_member(&mut row, context, member, state, is_wan);
-        context.can_read(Resource::Node, name).then_some(((0.0, index), Vec::new(), row))
+        let rank = Rank { distance: 0.0, order: index };
+        context.can_read(Resource::Node, name).then_some((rank, Vec::new(), row))
     });
     reply.add_extra_rows(servers);
     let source = ListSource::by_names(state, TableId::Nodes, &[]);
     ready!(reply.sort(&source, |key| {
-        clients::serf_check(state, source.node_name(key)).filter(|_| !is_wan).map(|_| (1.0, 0))
+        let check = clients::serf_check(state, source.node_name(key)).filter(|_| !is_wan);
+        check.map(|_| Rank { distance: 1.0, order: 0 })
     }));
     reply.list(request, filter_fields::MEMBER, &source, |rows, key, record| match key {
         [] => rows.add(|out| out.extend_from_slice(record)),
@@ -68,7 +71,7 @@ fn put_member(
 ) {
     let id = host::member_uuid(context.cluster_view.cluster, member.node);
     let default_name = host::default_node_name(member.node);
-    let (address, port) = host::split_address(&member.address);
+    let host::HostPort { host: address, port } = host::split_address(&member.address);
     let registered_node = context.member_node(member.node, state);
     let node = registered_node.unwrap_or(Node {
         name: &default_name,
@@ -206,12 +209,12 @@ pub fn reload(_: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResult {
 /// belongs to a member.
 pub fn join(request: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResult {
     let text = request.key_text();
-    let (target_host, _) = host::split_address(&text);
+    let target_host = host::split_address(&text).host;
     if context
         .cluster_view
         .members
         .iter()
-        .any(|member| host::split_address(&member.address).0 == target_host)
+        .any(|member| host::split_address(&member.address).host == target_host)
     {
         return Ok(Progress::Done);
     }

@@ -85,11 +85,11 @@ pub fn services(
     let render = |rows: &mut RowWriter<'_>, row_key: &[u8], _: &[u8]| {
         let instance = state.instance(row_key).filter(|(node, _)| matches_node_meta(request, node));
         if let Some((node, service)) = instance
-&& context.can_read(Resource::Service, service.name)
+            && context.can_read(Resource::Service, service.name)
             // A filter can test a node's fields, so its result could reveal them. Therefore skip
             // the nodes that the caller may not read.
-&& (!is_filtered || context.can_read(Resource::Node, node.name))
-&& (!is_filtered || rows.accepts(|out| put_instance(out, &node, &service)))
+            && (!is_filtered || context.can_read(Resource::Node, node.name))
+            && (!is_filtered || rows.accepts(|out| put_instance(out, &node, &service)))
         {
             rows.tags.entry(service.name.into()).or_default().extend(parse_tags(&service));
         }

@@ -3,6 +3,7 @@
 
 use serde_json::Value;
 
+use crate::door::cursor::Rank;
 use crate::door::prelude::*;
 use crate::realm::SERVER_SERVICE;
 use crate::realm::records::Coordinate;
@@ -84,7 +85,9 @@ pub fn sort_by_distance(
         node = context.host(request, state).name.into();
     }
     let Some(origin) = Point::for_node(state, &node) else { return Progress::Done };
-    reply.sort(source, |key| Some((origin.distance(state, source.node_name(key)), 0)))
+    reply.sort(source, |key| {
+        Some(Rank { distance: origin.distance(state, source.node_name(key)), order: 0 })
+    })
 }
 
 fn write_json(out: &mut Vec<u8>, coordinate: &Coordinate<'_>) {

@@ -1,6 +1,7 @@
 //! The cursors with which a `Reply` resumes its work in the next turn. The modules `lists` and
 //! `archive::save` advance them.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_codecs::gzip::{Compressor, GzipStream};
@@ -68,9 +69,19 @@ pub struct SortedRow {
     pub record: Option<Vec<u8>>,
 }
 
-/// The key by which rows are sorted in ascending order: a distance, followed by a number that
-/// breaks ties.
-pub type Rank = (f64, u64);
+/// The key by which rows are sorted in ascending order.
+#[derive(Clone, Copy, Debug)]
+pub struct Rank {
+    pub distance: f64,
+    /// Orders the rows that have the same distance.
+    pub order: u64,
+}
+
+impl Rank {
+    pub fn total_cmp(&self, other: &Rank) -> Ordering {
+        self.distance.total_cmp(&other.distance).then(self.order.cmp(&other.order))
+    }
+}
 
 /// The progress of a snapshot archive that is written over several turns.
 pub struct ArchiveCursor {

@@ -4,6 +4,7 @@
 use quorate_base::checksum::hash64;
 
 use crate::door::coordinates::Point;
+use crate::door::cursor::Rank;
 use crate::door::health::put_health;
 use crate::door::prelude::*;
 use crate::door::prepared::{META, PreparedQuery};
@@ -70,7 +71,8 @@ pub fn execute(
             Some(origin) => origin.distance(state, node.name),
             None => 0.0,
         };
-        Some((distance, hash64(&[&request.received_at.0.to_le_bytes(), key].concat())))
+        let order = hash64(&[&request.received_at.0.to_le_bytes(), key].concat());
+        Some(Rank { distance, order })
     }));
     if limit > 0 {
         reply.truncate_rows(limit as usize);
@@ -88,7 +90,6 @@ pub fn execute(
         .map_or(request.number_param("failovers")?.unwrap_or(0), |calls| calls.queue.len() as u64);
 
     let (head, tail) = envelope(prepared_query, context.datacenter(), failover_count);
-
     ready!(reply.list_enclosed(request, &[], &source, (&head, &tail), |rows, key, _| {
         if let Some((node, service)) = state.instance(key) {
             rows.add(|out| put_health(out, state, &node, &service));

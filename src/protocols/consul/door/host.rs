@@ -198,7 +198,7 @@ impl Context<'_> {
     fn local_address(&self) -> String {
         self.cluster_view
             .local_member()
-            .map_or("127.0.0.1".into(), |member| split_address(&member.address).0)
+            .map_or("127.0.0.1".into(), |member| split_address(&member.address).host)
     }
 }
 
@@ -219,12 +219,18 @@ pub fn display_address(member: &Member) -> &str {
     if member.address.is_empty() { "127.0.0.1:8300" } else { &member.address }
 }
 
+pub struct HostPort {
+    pub host: String,
+    pub port: u16,
+}
+
 /// Splits a member's address into host and port. An empty address, which a single-node cluster may
 /// have, yields `127.0.0.1` and port 0.
-pub fn split_address(address: &str) -> (String, u16) {
+pub fn split_address(address: &str) -> HostPort {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     let host = host.trim_matches(['[', ']']);
-    (if host.is_empty() { "127.0.0.1" } else { host }.into(), port.parse().unwrap_or(0))
+    let host = if host.is_empty() { "127.0.0.1" } else { host };
+    HostPort { host: host.into(), port: port.parse().unwrap_or(0) }
 }
 
 /// Builds a passing `serfHealth` check, the check that reports whether a host is reachable.
@@ -282,7 +288,7 @@ pub fn with_local_node<T>(context: &Context<'_>, f: impl FnOnce(Node<'_>) -> T) 
 pub fn register(context: &Context<'_>, ops: &mut Ops) {
     let ClusterView { cluster, node_id, .. } = context.cluster_view;
     let name = context.local_name();
-    let (_, port) =
+    let HostPort { port, .. } =
         split_address(context.cluster_view.local_member().map_or("", |member| &member.address));
 
     with_local_node(context, |node| ops.push(&Op::Node(Verb::Set, node)));

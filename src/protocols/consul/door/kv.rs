@@ -2,6 +2,7 @@
 
 use quorate_base::parse_duration_or_zero;
 
+use crate::door::cursor::Rank;
 use crate::door::lists::prefix_end;
 use crate::door::prelude::*;
 use crate::door::records::{parse_uuid, put_entry};
@@ -159,16 +160,16 @@ fn list_changes(
     // after the deletion.
     reply.add_extra_rows(deletions.map(|(index, is_tree, key)| {
         let record = [&index.to_le_bytes()[..], &[u8::from(is_tree)]].concat();
-        ((0.0, index << 1), key, record)
+        (Rank { distance: 0.0, order: index << 1 }, key, record)
     }));
 
     let source = ListSource::keys(state, prefix);
     ready!(reply.sort(&source, |key| {
         let modify_index = state.entry(key)?.modify;
-        (modify_index > since).then_some((0.0, modify_index << 1 | 1))
+        (modify_index > since).then_some(Rank { distance: 0.0, order: modify_index << 1 | 1 })
     }));
 
-    let last_index = reply.last_rank().map_or(since, |(_, rank)| rank >> 1);
+    let last_index = reply.last_rank().map_or(since, |rank| rank.order >> 1);
     ready!(reply.block_on(request, last_index, &[Notification::Tree(prefix)]));
     // Report the store's latest index, so that the client's next request covers as little history
     // as possible.

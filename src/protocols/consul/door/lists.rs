@@ -334,7 +334,7 @@ impl Reply {
                 record: None,
             }));
         }
-        sorted_rows.sort_by(|a, b| a.rank.0.total_cmp(&b.rank.0).then(a.rank.1.cmp(&b.rank.1)));
+        sorted_rows.sort_by(|a, b| a.rank.total_cmp(&b.rank));
         *is_sorted = true;
         Progress::Done
     }

@@ -86,8 +86,16 @@ enum Pending {
     Staged(Box<Restore>),
     /// Waiting to send the next part of a streaming response.
     Repeat(Box<Request>),
-    /// Waiting for a remote datacenter. The `Reply` is sent if that datacenter does not respond.
-    Forwarded(Box<(CallHandle, Request, Reply)>),
+    /// Waiting for a remote datacenter.
+    Forwarded(Box<Forwarded>),
+}
+
+/// A request that waits for a call to another datacenter.
+struct Forwarded {
+    handle: CallHandle,
+    request: Request,
+    /// The reply to send if the call yields no response.
+    fallback: Reply,
 }
 
 impl Session {
@@ -126,7 +134,7 @@ impl Session {
             }
             // Count the request twice, because the call to the other datacenter holds a copy of it.
             Pending::Forwarded(forwarded) => {
-                (2 * forwarded.1.memory_bytes(), forwarded.2.memory_bytes())
+                (2 * forwarded.request.memory_bytes(), forwarded.fallback.memory_bytes())
             }
         };
 

@@ -11,7 +11,7 @@
 mod sorter;
 
 use quorate_base::checksum::{crc32c, crc32c_append};
-use sorter::{SerialNumber, Sorter, Summary};
+use sorter::{SerialNumber, SortKey, Sorter, Summary};
 
 use super::records::{Change, KEY, Revision};
 
@@ -78,8 +78,7 @@ impl HashKv {
     /// revision. `order` sorts the changes of one revision. Their sub-revisions are raised where
     /// they would otherwise not increase.
     pub fn add(&mut self, change: &Change<'_>, order: u64, is_newest: bool) {
-        let key @ (revision, ..) =
-            (change.revision.main, SerialNumber(order as u32), change.revision.sub as u32);
+        let revision = change.revision.main;
         // Skip a deletion at the compacted revision, because old etcd releases remove it and new
         // releases keep it.
         if revision > self.revision || change.is_deletion && Some(revision) == self.compact_revision
@@ -87,6 +86,12 @@ impl HashKv {
             return;
         }
         self.has_live_key |= is_newest;
+
+        let key = SortKey {
+            revision,
+            order: SerialNumber(order as u32),
+            sub_revision: change.revision.sub as u32,
+        };
         if !self.summaries.covers(key) {
             return;
         }
@@ -116,7 +121,8 @@ impl HashKv {
                 [IS_DELETION, IS_SUPERSEDED].map(|flag| summary.value_len_and_flags & flag != 0);
             let value_len = (summary.value_len_and_flags >> FLAG_BITS) as usize;
             bytes += (STEP_BYTES / 1000).max(value_len);
-            let (main, sub) = self.next_position.max((summary.key.0, summary.key.2.into()));
+            let SortKey { revision, sub_revision, .. } = summary.key;
+            let (main, sub) = self.next_position.max((revision, sub_revision.into()));
             self.next_position = (main, sub + 1);
 
             // If no key exists at the hashed revision, etcd also hashes the superseded versions

@@ -10,6 +10,7 @@ mod calls;
 mod node;
 
 use std::collections::BTreeMap;
+use std::ops::Index;
 use std::sync::Mutex;
 
 pub use calls::write;
@@ -100,6 +101,15 @@ struct CheckResults {
 #[derive(Debug)]
 struct CallMetrics([MethodMetrics; METHODS.len()]);
 
+impl Index<Method> for CallMetrics {
+    type Output = MethodMetrics;
+
+    #[inline]
+    fn index(&self, method: Method) -> &MethodMetrics {
+        &self.0[method as usize]
+    }
+}
+
 /// The counters of one method.
 #[derive(Debug)]
 struct MethodMetrics {
@@ -126,17 +136,17 @@ impl Default for CallMetrics {
 
 impl EdgeMetrics {
     pub fn on_call_start(&self, method: Method) {
-        self.calls.0[method as usize].calls_started.add(1);
+        self.calls[method].calls_started.add(1);
         self.limits.streams.set(self.limits.streams.read() + 1);
     }
 
     pub fn on_request(&self, method: Method, size_bytes: usize) {
         self.received_bytes.add(size_bytes as u64);
-        self.calls.0[method as usize].messages_received.add(1);
+        self.calls[method].messages_received.add(1);
     }
 
     pub fn on_response(&self, method: Method) {
-        self.calls.0[method as usize].messages_sent.add(1);
+        self.calls[method].messages_sent.add(1);
     }
 
     pub fn on_probe(&self, endpoint: &'static str, check: &'static str, has_passed: bool) {
@@ -149,10 +159,9 @@ impl EdgeMetrics {
 
     pub fn on_call_end(&self, method: Method, code: u8, duration: Option<Nanos>) {
         if let Some(duration) = duration {
-            self.calls.0[method as usize].durations[usize::from(code == code::OK)].record(duration);
+            self.calls[method].durations[usize::from(code == code::OK)].record(duration);
         }
-        self.calls.0[method as usize].calls_finished[usize::from(code).min(CODE_NAMES.len() - 1)]
-            .add(1);
+        self.calls[method].calls_finished[usize::from(code).min(CODE_NAMES.len() - 1)].add(1);
         self.limits.streams.set(self.limits.streams.read().saturating_sub(1));
     }
 }

@@ -235,7 +235,8 @@ pub async fn unseal(shared: &Shared) -> Result<()> {
     }
     let member = shared.best_member()?;
     disable_auth(shared, member).await?;
-    leases::renew(shared, member, &Vec::from_iter(leases::list(shared, member).await?)).await.1?;
+    let etcd_leases = Vec::from_iter(leases::list(shared, member).await?);
+    leases::renew(shared, member, &etcd_leases).await.result?;
     if !shared.move_state().password.is_empty() {
         // Delete the user `root` if the mover has created it. etcd cannot enable authentication
         // without that user, so a delayed attempt of a deposed leader to seal etcd will fail.

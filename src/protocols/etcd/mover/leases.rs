@@ -145,7 +145,7 @@ pub async fn renew_due(shared: &Shared) -> Result<()> {
     if due_leases.is_empty() {
         return Ok(());
     }
-    let (ttls, result) = renew(shared, shared.best_member()?, &due_leases).await;
+    let Renewed { ttls, result } = renew(shared, shared.best_member()?, &due_leases).await;
     let renewals = &mut shared.leader.borrow_mut().lease_renewals;
     for (lease, ttl_s) in ttls {
         if let Some(renew_at) = renewals.as_mut().and_then(|renewals| renewals.get_mut(&lease)) {
@@ -159,13 +159,15 @@ pub async fn renew_due(shared: &Shared) -> Result<()> {
     result
 }
 
-/// Renews leases on etcd. Returns the id and TTL from each response, and the first error. A TTL of
-/// 0 means that the lease has ended.
-pub async fn renew(
-    shared: &Shared,
-    member: usize,
-    leases: &[u64],
-) -> (Vec<(u64, u64)>, Result<()>) {
+pub struct Renewed {
+    /// The id and TTL from each response. A TTL of 0 means that the lease has ended.
+    ttls: Vec<(u64, u64)>,
+    /// The first error, if there was one.
+    pub result: Result<()>,
+}
+
+/// Renews leases on etcd.
+pub async fn renew(shared: &Shared, member: usize, leases: &[u64]) -> Renewed {
     let renew_chunk = async |chunk: &[u64]| {
         let requests: Vec<Vec<u8>> =
             chunk.iter().map(|&id| LeaseId { id }.encode_to_vec()).collect();
@@ -193,7 +195,7 @@ pub async fn renew(
             break;
         }
     }
-    (ttls, result)
+    Renewed { ttls, result }
 }
 
 /// Grants each of `leases` on etcd, unless etcd already has it.

@@ -28,11 +28,17 @@ pub struct Findings {
     started_at: Option<Nanos>,
     /// The times of the first and the last denied call since the copy's users were known to be
     /// current.
-    pub denials: Option<(Nanos, Nanos)>,
+    pub denials: Option<Denials>,
     /// etcd's users while its authentication is off. The seal would admit them.
     pub users: Vec<String>,
     /// The revision of etcd's users and roles under the seal.
     auth_revision: Option<u64>,
+}
+
+#[derive(Clone, Copy)]
+pub struct Denials {
+    first: Nanos,
+    last: Nanos,
 }
 
 impl Shared {
@@ -41,8 +47,9 @@ impl Shared {
     }
 
     pub fn record_denial(&self) {
-        self.leader.borrow_mut().findings.denials.get_or_insert((self.now(), self.now())).1 =
-            self.now();
+        let now = self.now();
+        let denials = &mut self.leader.borrow_mut().findings.denials;
+        denials.get_or_insert(Denials { first: now, last: now }).last = now;
     }
 
     /// Records that etcd differs from this cluster. A copy then stops serving, and a primary fences
@@ -104,7 +111,7 @@ async fn check_revision(shared: &Shared) -> Result<()> {
     let denials = shared.leader.borrow().findings.denials;
     if is_following
         && !shared.move_state().is_diverged()
-        && denials.is_some_and(|(first, last)| last.since(first) > DENIAL_MAX)
+        && denials.is_some_and(|Denials { first, last }| last.since(first) > DENIAL_MAX)
     {
         return shared
             .report_surprise(format!("etcd no longer admits this cluster: {CREDENTIALS_ADVICE}"))

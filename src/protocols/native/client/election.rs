@@ -120,7 +120,7 @@ pub(crate) async fn proclaim(
         lease.keeper.while_kept(claim.try_put(&lease.keeper.recipes, value)).await??;
         // The value differs if an earlier call, which timed out or was dropped, has changed the key
         // first.
-        if claim.0.value == value {
+        if claim.kv.value == value {
             return Ok(());
         }
     }

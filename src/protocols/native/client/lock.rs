@@ -34,7 +34,9 @@ pub struct AsyncLock {
 }
 
 /// A contender's key, as it was last seen.
-pub(crate) struct Claim(pub Kv);
+pub(crate) struct Claim {
+    pub kv: Kv,
+}
 
 /// What a client contends for.
 pub(crate) struct Contest<'a> {
@@ -94,19 +96,19 @@ impl AsyncKeptLease {
     async fn queue_up(&self, contest: &Contest<'_>) -> Result<Option<Claim>, Error> {
         let recipes = &self.keeper.recipes;
         let claim = self.create_key(contest).await?;
-        recipes.background.spawn(guard_key(self.keeper.clone(), claim.0.clone()));
+        recipes.background.spawn(guard_key(self.keeper.clone(), claim.kv.clone()));
 
         if !recipes.await_turn(contest, claim.token()).await? {
             return Ok(None);
         }
         // The older keys are gone for good. If this key exists now, it is the oldest.
-        recipes.find(&claim.0).await?.ok_or(Loss::Revoked)?;
+        recipes.find(&claim.kv).await?.ok_or(Loss::Revoked)?;
         Ok(Some(claim))
     }
 
     async fn create_key(&self, contest: &Contest<'_>) -> Result<Claim, Error> {
         let key = [contest.name, format!("/{:x}", self.id()).as_bytes()].concat();
-        let mut claim = Claim(Kv { key, lease: self.id(), ..Kv::default() });
+        let mut claim = Claim { kv: Kv { key, lease: self.id(), ..Kv::default() } };
         // An absent key compares as revision 0. If the key exists, an earlier attempt of this call
         // has created it.
         claim.try_put(&self.keeper.recipes, contest.value).await?;
@@ -181,7 +183,7 @@ async fn guard_key(keeper: Arc<Keeper>, kv: Kv) {
 
 impl Claim {
     pub fn token(&self) -> u64 {
-        self.0.created
+        self.kv.created
     }
 
     pub fn fence(&self) -> Compare {
@@ -189,13 +191,13 @@ impl Claim {
     }
 
     fn has(&self, target: Target) -> Compare {
-        Compare { key: self.0.key.clone(), end: Vec::new(), op: CompareOp::Equal, target }
+        Compare { key: self.kv.key.clone(), end: Vec::new(), op: CompareOp::Equal, target }
     }
 
     /// Sets the key's value, unless the key has changed since it was last seen. A delayed copy of
     /// this write thus has no effect. In both cases, the claim learns the current state of the key.
     pub async fn try_put(&mut self, recipes: &Recipes, value: &[u8]) -> Result<(), Error> {
-        let Kv { key, lease, modified, .. } = &self.0;
+        let Kv { key, lease, modified, .. } = &self.kv;
         let put =
             Step::Put(Put { key: key.clone(), value: value.to_vec(), lease: *lease, flags: 0 });
         let get = Step::Range(Range { key: key.clone(), ..Range::default() });
@@ -214,7 +216,7 @@ impl Claim {
         };
 
         let is_same_key = |kv: &Kv| self.token() == 0 || kv.created == self.token();
-        self.0 = found.kvs.pop().filter(is_same_key).ok_or(Loss::Revoked)?;
+        self.kv = found.kvs.pop().filter(is_same_key).ok_or(Loss::Revoked)?;
         Ok(())
     }
 }
@@ -235,7 +237,7 @@ impl AsyncLock {
 
     /// The key that represents this holder.
     pub fn key(&self) -> &[u8] {
-        &self.claim.0.key
+        &self.claim.kv.key
     }
 
     /// The lock's own lease. Keys that are attached to it are deleted together with the lock.

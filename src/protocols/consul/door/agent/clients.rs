@@ -25,7 +25,7 @@ pub fn server_info(_: &Request, context: &Context<'_>, reply: &mut Reply) -> Rea
         .cluster_view
         .members
         .iter()
-        .map(|member| host::split_address(&member.address).0)
+        .map(|member| host::split_address(&member.address).host)
         .collect();
     let info = json!({
         "Datacenter": context.datacenter(), "HasLeader": context.cluster_view.leader.is_some(),

@@ -92,7 +92,7 @@ impl AliasScan {
     /// ignored. Returns `None` if the caller must try again in the next turn.
     pub fn evaluate(
         &mut self,
-        alias_key: (&str, &str),
+        (alias_node, alias_id): (&str, &str),
         node: &str,
         service: &str,
     ) -> Option<(&'static str, String)> {
@@ -111,7 +111,7 @@ impl AliasScan {
         let prefixes = [self.summarize(node, "")?, self.summarize(node, service)?];
         let summaries = prefixes.map(|prefix| &self.summaries[&prefix]);
         let is_other = |id: &&String| {
-            !(id.eq_ignore_ascii_case(alias_key.1) && node.eq_ignore_ascii_case(alias_key.0))
+            !(id.eq_ignore_ascii_case(alias_id) && node.eq_ignore_ascii_case(alias_node))
         };
         let critical = summaries.iter().flat_map(|summary| &summary.first_critical).find(is_other);
         let warning = summaries.iter().flat_map(|summary| &summary.last_warning).rfind(is_other);

@@ -8,7 +8,7 @@ use quorate_base::{Nanos, work};
 use quorate_codecs::chunks::put_chunk;
 use quorate_tables::PAYLOAD_MAX;
 
-use super::{Pending, Session};
+use super::{Forwarded, Pending, Session};
 use crate::door::archive::restore::Restore;
 use crate::door::config::{AclMode, Config};
 use crate::door::context::Context;
@@ -250,17 +250,18 @@ impl Session {
         };
 
         let mut reply = Reply::default();
-        let mut ops = Ops::new(new_id, context.caller);
+        let caller = context.caller;
+        let mut ops = Ops::new(new_id, caller);
         match (action, state) {
             (Action::Local(handler), _) => {
                 let result = handler(&request, &context, &mut reply);
                 self.finish(edge, cx, request, reply, result);
             }
             (Action::Read(handler), Some(state)) => {
-                let has_caller = context.caller.is_some();
-                let result = run_step(state, &mut reply, false, has_caller, |state, reply| {
-                    handler(&request, &context, state, reply)
-                });
+                let result =
+                    run_step(state, &mut reply, false, caller.is_some(), |state, reply| {
+                        handler(&request, &context, state, reply)
+                    });
                 reply.report_filtered(&request, &context);
                 self.on_first_read_step(edge, cx, request, state, reply, result);
             }
@@ -281,7 +282,7 @@ impl Session {
             }
             (Action::Renew, _) => match check_renewal(&request, &context, state) {
                 RenewalCheck::Permitted(id) => {
-                    edge.renewals.push(cx.conn, context.caller, id);
+                    edge.renewals.push(cx.conn, caller, id);
                     self.pending = Pending::Renewal(request);
                 }
                 RenewalCheck::Denied(_) if !request.is_retry => {
@@ -319,8 +320,8 @@ impl Session {
         }
     }
 
-    /// Checks the permission that the request's route needs. A valid token also marks the connection
-    /// as authenticated.
+    /// Checks the permission that the request's route needs. A valid token also marks the
+    /// connection as authenticated.
     fn authorize<'a>(
         &self,
         config: &'a Config,
@@ -383,7 +384,8 @@ impl Session {
             Ok(Progress::Forward(calls)) => {
                 let handle =
                     edge.config.datacenters.start(*calls, &request.token, self.remote_ip, cx.now);
-                return self.await_forwarded(edge, cx, Box::new((handle, *request, reply)));
+                let forwarded = Forwarded { handle, request: *request, fallback: reply };
+                return self.await_forwarded(edge, cx, forwarded.into());
             }
             Ok(Progress::Wait(notifications)) => {
                 let wait = request.wait_timeout().unwrap_or(LEADER_TIMEOUT);

@@ -5,12 +5,11 @@ use quorate_base::Nanos;
 use quorate_codecs::http1::{put_body, put_status};
 
 use super::dispatch::{JSON_BYTE_COST, PARSED_MAX};
-use super::{Pending, Session};
-use crate::door::datacenters::{CallHandle, CallPlan, Datacenters};
+use super::{Forwarded, Pending, Session};
+use crate::door::datacenters::{CallPlan, Datacenters};
 use crate::door::edge::EdgeState;
 use crate::door::error::{bad_request, server_error};
 use crate::door::progress::Progress;
-use crate::door::reply::Reply;
 use crate::door::request::{Request, Via};
 use crate::door::schema;
 
@@ -89,15 +88,15 @@ impl Session {
         &mut self,
         edge: &mut EdgeState,
         cx: &mut Cx<'_>,
-        forwarded_request: Box<(CallHandle, Request, Reply)>,
+        forwarded: Box<Forwarded>,
     ) {
-        let (handle, request, reply) = &*forwarded_request;
+        let Forwarded { handle, request, fallback } = &*forwarded;
         match handle.poll(cx.now) {
             Err(next_poll) => {
                 cx.set_alarm(next_poll);
-                self.pending = Pending::Forwarded(forwarded_request);
+                self.pending = Pending::Forwarded(forwarded);
             }
-            Ok(None) => self.respond(cx, request, reply, &mut edge.compressor),
+            Ok(None) => self.respond(cx, request, fallback, &mut edge.compressor),
             Ok(Some(remote_response)) => {
                 let mut response = Vec::new();
                 put_status(&mut response, remote_response.status);

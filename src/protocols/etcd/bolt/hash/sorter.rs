@@ -9,8 +9,14 @@ use quorate_codecs::protobuf::{put_varint, take_varint};
 
 const RUN_LEN_MAX: usize = 16 << 10;
 
-/// The revision, the argument `order` of `HashKv::add`, and the sub-revision.
-pub type SortKey = (u64, SerialNumber, u32);
+/// The position of a change. The fields are compared in this order.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SortKey {
+    pub revision: u64,
+    /// The argument `order` of `HashKv::add`.
+    pub order: SerialNumber,
+    pub sub_revision: u32,
+}
 
 /// The low half of a number. Two of them compare correctly if they differ by less than 2^31, as the
 /// changes of one revision do.
@@ -38,10 +44,10 @@ pub struct Summary {
 
 impl Summary {
     fn encode_after(&self, previous: &Summary, out: &mut Vec<u8>) {
-        let (revision, order, sub_revision) = self.key;
-        put_varint(out, revision - previous.key.0);
+        let SortKey { revision, order, sub_revision } = self.key;
+        put_varint(out, revision - previous.key.revision);
         for number in
-            [order.0.wrapping_sub(previous.key.1.0), sub_revision, self.value_len_and_flags]
+            [order.0.wrapping_sub(previous.key.order.0), sub_revision, self.value_len_and_flags]
         {
             put_varint(out, number.into());
         }
@@ -49,12 +55,13 @@ impl Summary {
     }
 
     fn decode_next(&self, input: &mut &[u8]) -> Option<Summary> {
-        let revision = self.key.0 + take_varint(input)?;
-        let order = SerialNumber(self.key.1.0.wrapping_add(take_varint(input)? as u32));
+        let revision = self.key.revision + take_varint(input)?;
+        let order = SerialNumber(self.key.order.0.wrapping_add(take_varint(input)? as u32));
         let sub_revision = take_varint(input)? as u32;
         let value_len_and_flags = take_varint(input)? as u32;
         let value_crc = u32::from_le_bytes(input.split_off(..4)?.try_into().ok()?);
-        Some(Summary { key: (revision, order, sub_revision), value_crc, value_len_and_flags })
+        let key = SortKey { revision, order, sub_revision };
+        Some(Summary { key, value_crc, value_len_and_flags })
     }
 }
 
@@ -163,8 +170,11 @@ mod tests {
     fn any_order_is_sorted_within_the_memory() {
         const COUNT: u32 = 10_000;
         let summary = |number: u32| {
-            let key =
-                (u64::from(1 + number / 2), SerialNumber(number.wrapping_sub(77)), number % 2);
+            let key = SortKey {
+                revision: u64::from(1 + number / 2),
+                order: SerialNumber(number.wrapping_sub(77)),
+                sub_revision: number % 2,
+            };
             Summary { key, value_crc: !number, value_len_and_flags: 4_000 }
         };
         for (stride, bytes_max, passes_max) in

@@ -36,7 +36,7 @@ impl AllEdges<'_> {
     }
 
     fn method_sum(&self, method: Method, counter: impl Fn(&MethodMetrics) -> &Counter) -> u64 {
-        self.sum(|edge| counter(&edge.calls.0[method as usize]))
+        self.sum(|edge| counter(&edge.calls[method]))
     }
 
     fn started_count(&self, method: Method) -> u64 {
@@ -58,9 +58,7 @@ impl AllEdges<'_> {
         method: Method,
         has_succeeded: bool,
     ) -> impl Iterator<Item = &Buckets> + Clone {
-        self.0
-            .iter()
-            .map(move |edge| &edge.calls.0[method as usize].durations[usize::from(has_succeeded)])
+        self.0.iter().map(move |edge| &edge.calls[method].durations[usize::from(has_succeeded)])
     }
 }
 

@@ -95,7 +95,7 @@ fn call_memory(call: &Call) -> MemoryUsage {
 
 fn http_memory(stream: &HttpStream) -> usize {
     let header_bytes: usize =
-        stream.headers.iter().map(|header| size_of_val(header) + header.1.len()).sum();
+        stream.headers.iter().map(|header @ (_, value)| size_of_val(header) + value.len()).sum();
     let route_bytes = if let Route::V2(v2) = &stream.route { v2.memory_bytes() } else { 0 };
     2 * size_of::<HttpStream>() + stream.body.capacity() + header_bytes + route_bytes
 }

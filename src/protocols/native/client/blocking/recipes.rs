@@ -147,7 +147,7 @@ impl Lock {
 
     /// The key that represents this holder.
     pub fn key(&self) -> &[u8] {
-        &self.claim.0.key
+        &self.claim.kv.key
     }
 
     /// See [`AsyncLock::lease`].
