@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Records a fresh ZooKeeper's responses to a fixed conversation: capture.py HOST:PORT > src/protocols/zookeeper/door/golden/talk.txt
+"""Records a fresh ZooKeeper's responses to a fixed conversation: capture.py HOST:PORT >
+src/protocols/zookeeper/door/golden/talk.txt
 
-`>` marks requests and `<` responses, in hexadecimal. Data that the server generates (session ids, passwords,
-times) is written as `..`.
-"""
+`>` marks requests and `<` responses, in hexadecimal. Data that the server generates (session ids,
+passwords, times) is written as `..`."""
 
 import sys
 
@@ -11,13 +11,21 @@ import jute
 from jute import acl, buf, i32, i64, vector
 
 OPEN = acl([(31, "world", "anyone")])
-WITH_STAT = {jute.CREATE2, jute.EXISTS, jute.GET_DATA, jute.SET_DATA, jute.GET_CHILDREN2, jute.GET_ACL, jute.SET_ACL,
-             jute.CREATE_CONTAINER, jute.CREATE_TTL}
+WITH_STAT = {
+    jute.CREATE2,
+    jute.EXISTS,
+    jute.GET_DATA,
+    jute.SET_DATA,
+    jute.GET_CHILDREN2,
+    jute.GET_ACL,
+    jute.SET_ACL,
+    jute.CREATE_CONTAINER,
+    jute.CREATE_TTL,
+}
 
 
 def part(code, record):
     return i32(code) + b"\0" + i32(-1) + record
-
 
 
 END = i32(-1) + b"\1" + i32(-1)
@@ -45,19 +53,40 @@ TALK = [
     (jute.SET_ACL, buf("/g/a") + acl([(1, "world", "anyone"), (31, "ip", "10.0.0.0/8")]) + i32(0)),
     (jute.GET_ACL, buf("/zookeeper/config")),
     (jute.GET_CHILDREN, buf("/g/c") + b"\1"),
-    (jute.MULTI, part(jute.CREATE, buf("/g/m") + buf(b"") + OPEN + i32(0)) + part(jute.CHECK, buf("/g/m") + i32(0))
-     + part(jute.DELETE, buf("/g/m") + i32(0)) + END),
-    (jute.MULTI, part(jute.CREATE, buf("/g/m") + buf(b"") + OPEN + i32(0)) + part(jute.CHECK, buf("/g/m") + i32(7))
-     + part(jute.DELETE, buf("/g/m") + i32(0)) + END),
+    (
+        jute.MULTI,
+        part(jute.CREATE, buf("/g/m") + buf(b"") + OPEN + i32(0))
+        + part(jute.CHECK, buf("/g/m") + i32(0))
+        + part(jute.DELETE, buf("/g/m") + i32(0))
+        + END,
+    ),
+    (
+        jute.MULTI,
+        part(jute.CREATE, buf("/g/m") + buf(b"") + OPEN + i32(0))
+        + part(jute.CHECK, buf("/g/m") + i32(7))
+        + part(jute.DELETE, buf("/g/m") + i32(0))
+        + END,
+    ),
     (jute.MULTI, END),
-    (jute.MULTI_READ, part(jute.GET_CHILDREN, buf("/g/c") + b"\0") + part(jute.GET_DATA, buf("/none") + b"\0") + END),
+    (
+        jute.MULTI_READ,
+        part(jute.GET_CHILDREN, buf("/g/c") + b"\0")
+        + part(jute.GET_DATA, buf("/none") + b"\0")
+        + END,
+    ),
     (jute.ADD_WATCH, buf("/g") + i32(1)),
     (jute.CHECK_WATCHES, buf("/g") + i32(5)),
     (jute.REMOVE_WATCHES, buf("/g") + i32(2)),
     (jute.DELETE, buf("/g/a") + i32(3)),
     (jute.DELETE, buf("/g/a") + i32(-1)),
     (jute.DELETE, buf("/zookeeper") + i32(-1)),
-    (jute.SET_WATCHES, i64(1) + vector([buf("/g"), buf("/gone")]) + vector([buf("/later")]) + vector([buf("/none")])),
+    (
+        jute.SET_WATCHES,
+        i64(1)
+        + vector([buf("/g"), buf("/gone")])
+        + vector([buf("/later")])
+        + vector([buf("/none")]),
+    ),
     (jute.GET_ALL_CHILDREN_NUMBER, buf("/g")),
     (jute.GET_EPHEMERALS, buf("/")),
     (jute.SYNC, buf("/g")),
@@ -72,14 +101,18 @@ TALK = [
 ]
 
 
-
 def masked(data, spans):
-    return "".join(".." if any(a <= at < b for a, b in spans) else f"{byte:02x}" for at, byte in enumerate(data))
+    return "".join(
+        ".." if any(a <= at < b for a, b in spans) else f"{byte:02x}"
+        for at, byte in enumerate(data)
+    )
 
 
 def main():
     conn = jute.Conn(sys.argv[1], timeout_ms=10000)
-    print("# A conversation with ZooKeeper 3.9.5, one server, extendedTypesEnabled. Made by tests/interop/capture.py.")
+    print(
+        "# A conversation with ZooKeeper 3.9.5, one server, extendedTypesEnabled. Made by tests/interop/capture.py."
+    )
     connect = i32(0) + i64(0) + i32(10000) + i64(0) + buf(bytes(16)) + b"\0"
     print("> " + buf(connect).hex())
     answer = i32(0) + i32(conn.timeout_ms) + i64(conn.session) + buf(conn.password) + b"\0"

@@ -6,8 +6,8 @@ usage: differ.py LEFT RIGHT [--ops N] [--seed N] [--aged N] [--differences N]
 LEFT and RIGHT are the HOST:PORT of two servers without other clients; one of them is usually a real
 ZooKeeper with extendedTypesEnabled=true. Generated values are normalized: zxids are compared as
 offsets from the run's first, session ids by their client, and times by equality. Lists whose
-order is unspecified are sorted. Exits with 1 at the first difference, and prints how to reproduce it.
-"""
+order is unspecified are sorted. Exits with 1 at the first difference, and prints how to reproduce
+it."""
 
 import argparse
 import random
@@ -20,8 +20,23 @@ OPEN = [(31, "world", "anyone")]
 SESSIONS = 3
 NODES_PER_MULTI = 500
 NO_AUTH = -102
-WRITES = (jute.CREATE, jute.CREATE2, jute.CREATE_CONTAINER, jute.CREATE_TTL, jute.DELETE, jute.SET_DATA, jute.SET_ACL, jute.RECONFIG)
-ANSWERED_BY_EDGE = (jute.PING, jute.ADD_WATCH, jute.CHECK_WATCHES, jute.REMOVE_WATCHES, jute.WHO_AM_I)
+WRITES = (
+    jute.CREATE,
+    jute.CREATE2,
+    jute.CREATE_CONTAINER,
+    jute.CREATE_TTL,
+    jute.DELETE,
+    jute.SET_DATA,
+    jute.SET_ACL,
+    jute.RECONFIG,
+)
+ANSWERED_BY_EDGE = (
+    jute.PING,
+    jute.ADD_WATCH,
+    jute.CHECK_WATCHES,
+    jute.REMOVE_WATCHES,
+    jute.WHO_AM_I,
+)
 
 # Intended differences, each with its reason. `allowed` below applies them.
 KNOWN = """
@@ -75,7 +90,9 @@ class Side:
         conn = Conn(self.address, session=session, password=password, last_zxid=last_zxid)
         self.conns[at] = conn
         if conn.session:
-            self.who[conn.session] = f"session {len(self.who)}" if session == 0 else self.who[session]
+            self.who[conn.session] = (
+                f"session {len(self.who)}" if session == 0 else self.who[session]
+            )
         return self.owner(conn.session), conn.timeout_ms
 
 
@@ -119,7 +136,10 @@ READERS = {
     jute.SET_DATA: read_stat,
     jute.SET_ACL: read_stat,
     # In ZooKeeper, hashing determines the order of the ids that `auth` expands to.
-    jute.GET_ACL: lambda s, b: (sorted((b.i32(), b.buf(), b.buf()) for _ in range(b.i32())), read_stat(s, b)),
+    jute.GET_ACL: lambda s, b: (
+        sorted((b.i32(), b.buf(), b.buf()) for _ in range(b.i32())),
+        read_stat(s, b),
+    ),
     jute.GET_CHILDREN: read_strings,
     jute.GET_CHILDREN2: lambda s, b: (read_strings(s, b), read_stat(s, b)),
     jute.GET_EPHEMERALS: read_strings,
@@ -156,12 +176,32 @@ class Script:
     def path(self):
         rng = self.rng
         if rng.random() < 0.04:
-            return rng.choice([
-                "", "/", "x", "x/y", self.root + "/", self.root + "//a", self.root + "/.", self.root + "/../a", "//",
-                self.root + "/a\0", self.root + "/\u0001", self.root + "/\u00e4", self.root + "/\ue000",
-                self.root + "/\U0001f600", self.root + "/\u0085", "/zookeeper", "/zookeeper/config", "/zookeeper/quota",
-                "/zookeeper/none", None, "//a", self.root + "/a/\u4e2d",
-            ])
+            return rng.choice(
+                [
+                    "",
+                    "/",
+                    "x",
+                    "x/y",
+                    self.root + "/",
+                    self.root + "//a",
+                    self.root + "/.",
+                    self.root + "/../a",
+                    "//",
+                    self.root + "/a\0",
+                    self.root + "/\u0001",
+                    self.root + "/\u00e4",
+                    self.root + "/\ue000",
+                    self.root + "/\U0001f600",
+                    self.root + "/\u0085",
+                    "/zookeeper",
+                    "/zookeeper/config",
+                    "/zookeeper/quota",
+                    "/zookeeper/none",
+                    None,
+                    "//a",
+                    self.root + "/a/\u4e2d",
+                ]
+            )
         depth = rng.choice([0, 1, 1, 1, 2, 2, 2, 3])
         return self.root + "".join("/" + rng.choice("abc") for _ in range(depth))
 
@@ -172,27 +212,63 @@ class Script:
         rng = self.rng
         if rng.random() < 0.75:
             return OPEN
-        return rng.choice([
-            None, [], [(1, "world", "anyone")], OPEN + OPEN, [(31, "auth", "")], [(31, "auth", ""), (1, "world", "anyone")],
-            [(31, "digest", "u0:no")], [(31, "digest", "bad")], [(3, "digest", "a:b:c")], [(31, "ip", "127.0.0.1")],
-            [(31, "ip", "10.0.0.0/8"), (1, "world", "anyone")], [(31, "ip", "127.0.0.0/33")], [(31, "ip", "nonsense")],
-            [(31, "nosuch", "x")], [(31, "world", "nobody")], [(0, "world", "anyone")], [(31, "super", "")],
-            [(31, None, "x")], [(31, "digest", "u0:")], [(31, "digest", ":x")], [(19, "world", "anyone")],
-            [(15, "world", "anyone"), (31, "auth", "x")], [(31, "world", None)], [(31, "sasl", "x")],
-        ])
+        return rng.choice(
+            [
+                None,
+                [],
+                [(1, "world", "anyone")],
+                OPEN + OPEN,
+                [(31, "auth", "")],
+                [(31, "auth", ""), (1, "world", "anyone")],
+                [(31, "digest", "u0:no")],
+                [(31, "digest", "bad")],
+                [(3, "digest", "a:b:c")],
+                [(31, "ip", "127.0.0.1")],
+                [(31, "ip", "10.0.0.0/8"), (1, "world", "anyone")],
+                [(31, "ip", "127.0.0.0/33")],
+                [(31, "ip", "nonsense")],
+                [(31, "nosuch", "x")],
+                [(31, "world", "nobody")],
+                [(0, "world", "anyone")],
+                [(31, "super", "")],
+                [(31, None, "x")],
+                [(31, "digest", "u0:")],
+                [(31, "digest", ":x")],
+                [(19, "world", "anyone")],
+                [(15, "world", "anyone"), (31, "auth", "x")],
+                [(31, "world", None)],
+                [(31, "sasl", "x")],
+            ]
+        )
 
     def version(self):
         return self.rng.choice([-1, -1, -1, 0, 0, 1, 2, 3, -2, 7])
 
     def flags(self):
-        return self.rng.choice([0, 0, 0, 0, 0, 1, 1, 2, 2, 3, 4, -1, 7, 99]) if self.rng.random() < 0.5 else 0
+        return (
+            self.rng.choice([0, 0, 0, 0, 0, 1, 1, 2, 2, 3, 4, -1, 7, 99])
+            if self.rng.random() < 0.5
+            else 0
+        )
 
     def create(self, code):
         record = buf(self.path()) + buf(self.data()) + acl(self.acl())
         if code == jute.CREATE_TTL:
             rng = self.rng
-            # Flags without a TTL and a TTL of -1 together make the reference die when it applies them.
-            flags, ttl = rng.choice([(5, 1 << 30), (5, 1 << 30), (6, 1 << 30), (5, 0), (6, -1), (5, 1 << 40), (5, (1 << 40) - 1), (0, 7)])
+            # Flags without a TTL and a TTL of -1 together make the reference die when it applies
+            # them.
+            flags, ttl = rng.choice(
+                [
+                    (5, 1 << 30),
+                    (5, 1 << 30),
+                    (6, 1 << 30),
+                    (5, 0),
+                    (6, -1),
+                    (5, 1 << 40),
+                    (5, (1 << 40) - 1),
+                    (0, 7),
+                ]
+            )
             return record + i32(flags) + i64(ttl)
         if code == jute.CREATE_CONTAINER:
             return record + i32(self.rng.choice([4, 4, 4, 0, 2]))
@@ -200,7 +276,13 @@ class Script:
 
     def part(self):
         """One operation of a write multi."""
-        code = self.rng.choice([jute.CREATE] * 4 + [jute.CREATE2] * 2 + [jute.DELETE] * 2 + [jute.SET_DATA] * 2 + [jute.CHECK, jute.CREATE_CONTAINER])
+        code = self.rng.choice(
+            [jute.CREATE] * 4
+            + [jute.CREATE2] * 2
+            + [jute.DELETE] * 2
+            + [jute.SET_DATA] * 2
+            + [jute.CHECK, jute.CREATE_CONTAINER]
+        )
         return code, self.record(code)
 
     def record(self, code):
@@ -238,7 +320,10 @@ class Script:
         if code in (jute.SET_WATCHES, jute.SET_WATCHES2):
             vectors = 5 if code == jute.SET_WATCHES2 else 3
             since = rng.choice([0, 1 << 62])
-            paths = [vector([buf(self.path() or "/a") for _ in range(rng.randrange(3))]) for _ in range(vectors)]
+            paths = [
+                vector([buf(self.path() or "/a") for _ in range(rng.randrange(3))])
+                for _ in range(vectors)
+            ]
             return i64(since) + b"".join(paths)
         return b""
 
@@ -257,18 +342,50 @@ class Script:
             scheme = rng.choice(["digest", "digest", "digest", "ip", "nosuch"])
             return at, "call", jute.AUTH, i32(0) + buf(scheme) + buf(user), -4
         if dice < 0.020:
-            code = rng.choice([jute.CREATE, jute.DELETE, jute.SET_DATA, jute.GET_DATA, jute.EXISTS, jute.SET_ACL, jute.MULTI])
+            code = rng.choice(
+                [
+                    jute.CREATE,
+                    jute.DELETE,
+                    jute.SET_DATA,
+                    jute.GET_DATA,
+                    jute.EXISTS,
+                    jute.SET_ACL,
+                    jute.MULTI,
+                ]
+            )
             # Too short by its last field, which is a number or flag in all of these.
             record = self.record(code)
             return at, "call", code, record[:-1], None
         if dice < 0.022:
             return at, "call", jute.PING, b"", -2
         code = rng.choices(
-            [jute.CREATE, jute.CREATE2, jute.CREATE_CONTAINER, jute.CREATE_TTL, jute.DELETE, jute.SET_DATA, jute.SET_ACL,
-             jute.MULTI, jute.EXISTS, jute.GET_DATA, jute.GET_CHILDREN, jute.GET_CHILDREN2, jute.GET_ACL, jute.MULTI_READ,
-             jute.GET_EPHEMERALS, jute.GET_ALL_CHILDREN_NUMBER, jute.SYNC, jute.ADD_WATCH, jute.REMOVE_WATCHES,
-             jute.CHECK_WATCHES, jute.SET_WATCHES, jute.SET_WATCHES2, jute.WHO_AM_I],
-            [14, 8, 2, 2, 14, 12, 3, 12, 6, 6, 5, 3, 2, 3, 1, 1, 1, 2, 1, 1, 1, 1, 0.3])[0]
+            [
+                jute.CREATE,
+                jute.CREATE2,
+                jute.CREATE_CONTAINER,
+                jute.CREATE_TTL,
+                jute.DELETE,
+                jute.SET_DATA,
+                jute.SET_ACL,
+                jute.MULTI,
+                jute.EXISTS,
+                jute.GET_DATA,
+                jute.GET_CHILDREN,
+                jute.GET_CHILDREN2,
+                jute.GET_ACL,
+                jute.MULTI_READ,
+                jute.GET_EPHEMERALS,
+                jute.GET_ALL_CHILDREN_NUMBER,
+                jute.SYNC,
+                jute.ADD_WATCH,
+                jute.REMOVE_WATCHES,
+                jute.CHECK_WATCHES,
+                jute.SET_WATCHES,
+                jute.SET_WATCHES2,
+                jute.WHO_AM_I,
+            ],
+            [14, 8, 2, 2, 14, 12, 3, 12, 6, 6, 5, 3, 2, 3, 1, 1, 1, 2, 1, 1, 1, 1, 0.3],
+        )[0]
         return at, "call", code, self.record(code), None
 
 
@@ -292,13 +409,21 @@ class Differ:
             self.same(f"open {at}", self.both(lambda side: side.open(at)))
         for side in self.sides:
             for path in (self.script.top, self.script.root):
-                zxid, err, _ = side.conns[0].call(jute.CREATE, buf(path) + buf(b"") + acl(OPEN) + i32(0))
+                zxid, err, _ = side.conns[0].call(
+                    jute.CREATE, buf(path) + buf(b"") + acl(OPEN) + i32(0)
+                )
                 if err:
-                    sys.exit(f"differ: {side.address} has {path} already; take another seed or a fresh server")
+                    sys.exit(
+                        f"differ: {side.address} has {path} already; take another seed or a fresh server"
+                    )
             side.bases = [(0, zxid)]
-        stats = self.both(lambda side: side.conns[0].call(jute.EXISTS, buf("/") + b"\0")[2].stat()["cversion"])
+        stats = self.both(
+            lambda side: side.conns[0].call(jute.EXISTS, buf("/") + b"\0")[2].stat()["cversion"]
+        )
         if stats[0] != stats[1]:
-            print(f"differ: note: the servers' roots have seen different children ({stats}); use fresh ones")
+            print(
+                f"differ: note: the servers' roots have seen different children ({stats}); use fresh ones"
+            )
 
     def age(self, count):
         """Creates and deletes znodes whose names lie between those that the run uses."""
@@ -311,7 +436,9 @@ class Differ:
 
     def same(self, what, pair):
         if pair[0] != pair[1]:
-            print(f"differ: DIFFERENCE at {what}\n  {self.sides[0].address}: {pair[0]}\n  {self.sides[1].address}: {pair[1]}")
+            print(
+                f"differ: DIFFERENCE at {what}\n  {self.sides[0].address}: {pair[0]}\n  {self.sides[1].address}: {pair[1]}"
+            )
             self.differences += 1
             if self.differences >= self.most:
                 raise SystemExit(1)
@@ -323,7 +450,9 @@ class Differ:
             record = self.readable(at, record)
         if what == "call":
             xids = self.both(lambda side: side.conns[at].send(code, record, xid))
-            heard = self.allowed(code, [hear(side, at, code, sent) for side, sent in zip(self.sides, xids)])
+            heard = self.allowed(
+                code, [hear(side, at, code, sent) for side, sent in zip(self.sides, xids)]
+            )
             self.same(label, heard)
             self.calls += 1
             if heard[0] == ("closed",) or heard[0][1] in (-6, -115):
@@ -332,7 +461,9 @@ class Differ:
                 self.come_back(label, at)
         elif what == "renew":
             xids = self.both(lambda side: side.conns[at].send(jute.CLOSE))
-            self.same(label, [hear(side, at, jute.CLOSE, sent) for side, sent in zip(self.sides, xids)])
+            self.same(
+                label, [hear(side, at, jute.CLOSE, sent) for side, sent in zip(self.sides, xids)]
+            )
             self.same(label, self.both(lambda side: is_closed(side.conns[at])))
             self.settle(label, skip=at)
             self.same(label, self.both(lambda side: side.open(at)))
@@ -347,8 +478,13 @@ class Differ:
         since = body.i64()
         while body.rest():
             paths = [body.buf() for _ in range(body.i32())]
-            errors = [self.both(lambda side: side.conns[at].call(jute.GET_DATA, buf(path) + b"\0")[1]) for path in paths]
-            kept.append(vector([buf(path) for path, pair in zip(paths, errors) if NO_AUTH not in pair]))
+            errors = [
+                self.both(lambda side: side.conns[at].call(jute.GET_DATA, buf(path) + b"\0")[1])
+                for path in paths
+            ]
+            kept.append(
+                vector([buf(path) for path, pair in zip(paths, errors) if NO_AUTH not in pair])
+            )
         return i64(since) + b"".join(kept)
 
     def allowed(self, code, heard):
@@ -359,7 +495,11 @@ class Differ:
         may_be_unlogged = code == jute.MULTI or code in WRITES and left[1] != 0
         if left[1] == right[1] == -5 or may_be_unlogged and abs(left[0] - right[0]) == 1:
             # Only the next write reveals each server's current zxid.
-            zxids = self.both(lambda side: side.conns[0].call(jute.SET_DATA, buf(self.script.top) + buf(b"") + i32(-1))[0])
+            zxids = self.both(
+                lambda side: side.conns[0].call(
+                    jute.SET_DATA, buf(self.script.top) + buf(b"") + i32(-1)
+                )[0]
+            )
             left_at, right_at = (side.zxid(zxid) for side, zxid in zip(self.sides, zxids))
             if left_at != right_at:
                 self.sides[1].slip(zxids[1] - 1, right_at - left_at)
@@ -370,20 +510,28 @@ class Differ:
 
     def come_back(self, label, at):
         """Re-attaches the session with its password, as a client does after a lost connection."""
+
         def back(side):
             old = side.conns[at]
             old.close()
             return side.open(at, old.session, old.password)
+
         self.same(label + " (return)", self.both(back))
 
     def settle(self, label, skip=None):
-        """Compares events after a ping on each connection, whose reply follows all earlier events."""
+        """Compares events after a ping on each connection, whose reply follows all earlier
+        events."""
         for at in range(SESSIONS):
             if at == skip:
                 continue
             self.both(lambda side: side.conns[at].send(jute.PING, b"", -2))
-            self.same(f"{label}: ping {at}", [hear(side, at, jute.PING, -2)[1:] for side in self.sides])
-            events = [sorted((side.zxid(e[0]),) + e[1:] for e in side.conns[at].events) for side in self.sides]
+            self.same(
+                f"{label}: ping {at}", [hear(side, at, jute.PING, -2)[1:] for side in self.sides]
+            )
+            events = [
+                sorted((side.zxid(e[0]),) + e[1:] for e in side.conns[at].events)
+                for side in self.sides
+            ]
             raw = [[e[2:] for e in side.conns[at].events] for side in self.sides]
             self.events += len(raw[0])
             self.same(f"{label}: events of {at}", events)
@@ -392,7 +540,8 @@ class Differ:
 
 
 def create_and_delete(address, paths, is_ephemeral):
-    """Creates znodes in a new session, and deletes them by a request or with the session. Returns the last zxid."""
+    """Creates znodes in a new session, and deletes them by a request or with the session. Returns
+    the last zxid."""
     conn = Conn(address)
 
     def multi(code, records):
@@ -424,7 +573,9 @@ def main():
     parser.add_argument("right")
     parser.add_argument("--ops", type=int, default=20000)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--aged", type=int, default=0, help="first create and delete so many znodes")
+    parser.add_argument(
+        "--aged", type=int, default=0, help="first create and delete so many znodes"
+    )
     parser.add_argument("--differences", type=int, default=1, help="go on until so many were found")
     args = parser.parse_args()
     differ = Differ(args.left, args.right, args.seed, args.differences)
@@ -434,7 +585,9 @@ def main():
         for n in range(args.ops):
             differ.step(n)
     except SystemExit:
-        print(f"differ: again: differ.py {args.left} {args.right} --seed {args.seed} --ops {n + 1} --aged {args.aged} (on fresh servers)")
+        print(
+            f"differ: again: differ.py {args.left} {args.right} --seed {args.seed} --ops {n + 1} --aged {args.aged} (on fresh servers)"
+        )
         raise
     print(f"differ: {differ.calls} operations and {differ.events} events alike, seed {args.seed}")
 

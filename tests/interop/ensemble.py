@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Tests real clients against servers configured by ZooKeeper's own files: ensemble.py QUORATE
 
-Three servers from `zoo.cfg`, `myid` and a JAAS file. kazoo logs in by SASL, and grows and shrinks the ensemble; where ZKCLI names
-the command of zkCli, that does, too."""
+Three servers from `zoo.cfg`, `myid` and a JAAS file. kazoo logs in by SASL, and grows and shrinks
+the ensemble; where ZKCLI names the command of zkCli, that does, too."""
 
 import logging
 import os
@@ -53,7 +53,10 @@ class Ensemble:
         self.quorate, self.root, self.processes = quorate, root, []
         clients, peers = free_ports(4), free_ports(4)
         self.clients = [f"127.0.0.1:{port}" for port in clients]
-        self.lines = [f"server.{n + 1}=127.0.0.1:{peer}:{peer + 1};{clients[n]}" for n, peer in enumerate(peers)]
+        self.lines = [
+            f"server.{n + 1}=127.0.0.1:{peer}:{peer + 1};{clients[n]}"
+            for n, peer in enumerate(peers)
+        ]
         with open(f"{root}/jaas.conf", "w") as file:
             file.write(JAAS)
 
@@ -64,19 +67,46 @@ class Ensemble:
             file.write(f"{nth + 1}\n")
         with open(home + "/zoo.cfg", "w") as file:
             host, port = self.clients[nth].split(":")
-            file.write("\n".join([
-                "tickTime=2000", "initLimit=10", "syncLimit=5", f"dataDir={home}/data", f"clientPort={port}", f"clientPortAddress={host}",
-                "reconfigEnabled=true", "superUser=super", "authProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider",
-                *self.lines[:count],
-            ]) + "\n")
-        subprocess.run([self.quorate, "format", *join, "--zoo-cfg", home + "/zoo.cfg"], check=True, stdout=subprocess.DEVNULL)
-        command = [self.quorate, "serve", "--zoo-cfg", home + "/zoo.cfg", "--zk-sasl", f"{self.root}/jaas.conf"]
+            file.write(
+                "\n".join(
+                    [
+                        "tickTime=2000",
+                        "initLimit=10",
+                        "syncLimit=5",
+                        f"dataDir={home}/data",
+                        f"clientPort={port}",
+                        f"clientPortAddress={host}",
+                        "reconfigEnabled=true",
+                        "superUser=super",
+                        "authProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider",
+                        *self.lines[:count],
+                    ]
+                )
+                + "\n"
+            )
+        subprocess.run(
+            [self.quorate, "format", *join, "--zoo-cfg", home + "/zoo.cfg"],
+            check=True,
+            stdout=subprocess.DEVNULL,
+        )
+        command = [
+            self.quorate,
+            "serve",
+            "--zoo-cfg",
+            home + "/zoo.cfg",
+            "--zk-sasl",
+            f"{self.root}/jaas.conf",
+        ]
         with open(home + "/log", "w") as log:
             self.processes.append(subprocess.Popen(command, stdout=log, stderr=log))
 
     def client(self, user=None, password=None, at=None):
         options = {"mechanism": "DIGEST-MD5", "username": user, "password": password}
-        client = KazooClient(hosts=at or ",".join(self.clients[:3]), timeout=20, sasl_options=options if user else None)
+        client = KazooClient(
+            hosts=at or ",".join(self.clients[:3]),
+            timeout=20,
+            sasl_options=options if user else None,
+        )
         client.start(timeout=PATIENCE)
         return client
 
@@ -131,7 +161,11 @@ def members(ensemble):
         java, *rest = shlex.split(os.environ["ZKCLI"])
         command = [java, *shlex.split(options), *rest, "-server", ensemble.clients[3]]
         said = subprocess.run(
-            command, input=f"config\nreconfig -remove {leaves}\nconfig -c\nquit\n", text=True, capture_output=True, timeout=PATIENCE,
+            command,
+            input=f"config\nreconfig -remove {leaves}\nconfig -c\nquit\n",
+            text=True,
+            capture_output=True,
+            timeout=PATIENCE,
         )
         said = said.stdout + said.stderr
         assert "Committed new configuration:" in said and "Exception" not in said, said

@@ -1,12 +1,13 @@
 #!/usr/bin/env python3
-"""Compares reconfiguration and authentication between ZooKeeper and quorate, started from the same files.
+"""Compares reconfiguration and authentication between ZooKeeper and quorate, started from the same
+files.
 
 usage: ensemble_differ.py members|logins|demand LEFT RIGHT [--seed N] [--ops N]
 
-LEFT and RIGHT are HOST:PORT. `members` reconfigures the unstarted observers 4 and 5 as the super user, and sends invalid
-changes; it needs three servers with reconfigEnabled. `logins` tests SASL and ACLs that name its users; `demand`
-needs enforce.auth.schemes=sasl,digest. Users are super:admin and bob:secret. Exits with 1 at the first difference.
-"""
+LEFT and RIGHT are HOST:PORT. `members` reconfigures the unstarted observers 4 and 5 as the super
+user, and sends invalid changes; it needs three servers with reconfigEnabled. `logins` tests SASL
+and ACLs that name its users; `demand` needs enforce.auth.schemes=sasl,digest. Users are super:admin
+and bob:secret. Exits with 1 at the first difference."""
 
 import argparse
 import hashlib
@@ -68,14 +69,25 @@ class Digest:
 
     def response(self, challenge):
         fields = dict(re.findall(r'([\w-]+)="?([^",]*)"?', challenge.decode()))
-        said = {"username": self.user, "realm": fields["realm"], "nonce": fields["nonce"], "nc": "00000001", "cnonce": "c",
-                "digest-uri": "zookeeper/zk-sasl-md5", "qop": "auth"} | self.said
+        said = {
+            "username": self.user,
+            "realm": fields["realm"],
+            "nonce": fields["nonce"],
+            "nc": "00000001",
+            "cnonce": "c",
+            "digest-uri": "zookeeper/zk-sasl-md5",
+            "qop": "auth",
+        } | self.said
         md5 = lambda text: hashlib.md5(text).hexdigest().encode()
         secret = hashlib.md5(f"{self.user}:{fields['realm']}:{self.password}".encode()).digest()
         first = md5(secret + f":{fields['nonce']}:c".encode())
         second = md5(b"AUTHENTICATE:" + said["digest-uri"].encode())
-        proof = md5(b":".join([first, fields["nonce"].encode(), b"00000001", b"c", b"auth", second]))
-        quoted = ",".join(f'{key}="{value}"' for key, value in said.items() if key not in ("nc", "qop"))
+        proof = md5(
+            b":".join([first, fields["nonce"].encode(), b"00000001", b"c", b"auth", second])
+        )
+        quoted = ",".join(
+            f'{key}="{value}"' for key, value in said.items() if key not in ("nc", "qop")
+        )
         return f"charset=utf-8,{quoted},nc={said['nc']},qop={said['qop']},response={proof.decode()}".encode()
 
 
@@ -96,7 +108,11 @@ def login(conn, digest):
 
 
 def who(conn):
-    return outcome(conn, jute.WHO_AM_I, read=lambda body: sorted((body.buf(), body.buf()) for _ in range(body.i32())))
+    return outcome(
+        conn,
+        jute.WHO_AM_I,
+        read=lambda body: sorted((body.buf(), body.buf()) for _ in range(body.i32())),
+    )
 
 
 def config_of(body):
@@ -112,32 +128,58 @@ def members(addresses, rng, ops):
         assert conn.call(jute.AUTH, SUPER, -4)[1] == 0
     strangers = [Conn(address) for address in addresses]
     joining = [
-        None, "", "server.4=127.0.0.1:1004:1005:observer;1006", "server.5=127.0.0.1:1007:1008:observer;1009",
-        "server.4=127.0.0.1:1014:1015:observer;1016", "5=127.0.0.1:1007:1008:observer;1009",
-        "server.4=127.0.0.1:1004:1005:observer", "server.4=127.0.0.1:1004;1005", "server.4", "x=y=z", "server.4=127.0.0.1:a:b:observer;1",
-        "server.4=127.0.0.1:1004:1005:leader;1006", "server.4=127.0.0.1:1004:1005:observer;1006,server.5=127.0.0.1:1007:1008:observer;1009",
+        None,
+        "",
+        "server.4=127.0.0.1:1004:1005:observer;1006",
+        "server.5=127.0.0.1:1007:1008:observer;1009",
+        "server.4=127.0.0.1:1014:1015:observer;1016",
+        "5=127.0.0.1:1007:1008:observer;1009",
+        "server.4=127.0.0.1:1004:1005:observer",
+        "server.4=127.0.0.1:1004;1005",
+        "server.4",
+        "x=y=z",
+        "server.4=127.0.0.1:a:b:observer;1",
+        "server.4=127.0.0.1:1004:1005:leader;1006",
+        "server.4=127.0.0.1:1004:1005:observer;1006,server.5=127.0.0.1:1007:1008:observer;1009",
     ]
     leaving = [None, None, None, "", "4", "5", "4,5", "7", "x", "1,2"]
     before = None
     for n in range(ops):
         new = rng.choice([None] * 12 + ["", "server.1=127.0.0.1:1:2:observer;3", "nonsense"])
-        version = rng.choice([-1, -1, -1, -1, 1, 0x7fffffff])
+        version = rng.choice([-1, -1, -1, -1, 1, 0x7FFFFFFF])
         record = buf(rng.choice(joining)) + buf(rng.choice(leaving)) + buf(new) + i64(version)
         asked = strangers if rng.random() < 0.1 else conns
-        yield f"reconfig {n}: {record} of {before}", [outcome(conn, jute.RECONFIG, record, config_of) for conn in asked]
-        before = [conn.call(jute.GET_DATA, buf("/zookeeper/config") + b"\0")[2].buf() for conn in conns]
-        yield f"the configuration after {n}", [
-            outcome(conn, jute.GET_DATA, buf("/zookeeper/config") + b"\0", config_of)[1] for conn in conns
+        yield (
+            f"reconfig {n}: {record} of {before}",
+            [outcome(conn, jute.RECONFIG, record, config_of) for conn in asked],
+        )
+        before = [
+            conn.call(jute.GET_DATA, buf("/zookeeper/config") + b"\0")[2].buf() for conn in conns
         ]
+        yield (
+            f"the configuration after {n}",
+            [
+                outcome(conn, jute.GET_DATA, buf("/zookeeper/config") + b"\0", config_of)[1]
+                for conn in conns
+            ],
+        )
 
 
 def logins(addresses, rng, ops):
     ways = [
-        Digest("bob", "secret"), Digest("super", "admin"), Digest("bob", "no"), Digest("eve", "secret"),
-        Digest("bob", "secret", nonce="x"), Digest("bob", "secret", realm="x"),
-        Digest("bob", "secret", qop="auth-int"), Digest("bob", "secret", **{"digest-uri": "imap/zk-sasl-md5"}),
+        Digest("bob", "secret"),
+        Digest("super", "admin"),
+        Digest("bob", "no"),
+        Digest("eve", "secret"),
+        Digest("bob", "secret", nonce="x"),
+        Digest("bob", "secret", realm="x"),
+        Digest("bob", "secret", qop="auth-int"),
+        Digest("bob", "secret", **{"digest-uri": "imap/zk-sasl-md5"}),
     ]
-    lists = [[(31, "sasl", name)] for name in ("bob", "eve", "super", "bob/host@REALM", "a@b@c", "a/b/c@d", "", "a/b/c")]
+    lists = [
+        [(31, "sasl", name)]
+        for name in ("bob", "eve", "super", "bob/host@REALM", "a@b@c", "a/b/c@d", "", "a/b/c")
+    ]
     lists += [[(31, "auth", "")], [(1, "sasl", "bob"), (31, "sasl", "super")], ANY]
     for n, way in enumerate(ways):
         pair = [Conn(address) for address in addresses]
@@ -148,7 +190,10 @@ def logins(addresses, rng, ops):
         owner, other = ([Conn(address) for address in addresses] for _ in range(2))
         yield "login", [login(conn, way) for conn in owner]
         record = buf(path) + buf("x") + acl(entries) + i32(0)
-        yield f"create with {entries} by {way.user}", [outcome(conn, jute.CREATE, record) for conn in owner]
+        yield (
+            f"create with {entries} by {way.user}",
+            [outcome(conn, jute.CREATE, record) for conn in owner],
+        )
         if rng.random() < 0.7:
             way = rng.choice(ways[:2])
             yield "login", [login(conn, way) for conn in other]
@@ -160,15 +205,25 @@ def logins(addresses, rng, ops):
 
 
 def demand(addresses, rng, ops):
-    for what, code, record in [("ping", jute.PING, b""), ("exists", jute.EXISTS, buf("/") + b"\0"), ("an unknown one", 99, b"")]:
+    for what, code, record in [
+        ("ping", jute.PING, b""),
+        ("exists", jute.EXISTS, buf("/") + b"\0"),
+        ("an unknown one", 99, b""),
+    ]:
         pair = [Conn(address) for address in addresses]
-        yield f"{what} without a login", [(outcome(conn, code, record), closed(conn)) for conn in pair]
+        yield (
+            f"{what} without a login",
+            [(outcome(conn, code, record), closed(conn)) for conn in pair],
+        )
     for way in (Digest("bob", "secret"), Digest("bob", "no")):
         pair = [Conn(address) for address in addresses]
         yield "login", [login(conn, way) for conn in pair]
         yield "who he is", [who(conn) for conn in pair]
     pair = [Conn(address) for address in addresses]
-    yield "digest", [conn.call(jute.AUTH, i32(0) + buf("digest") + buf("a:b"), -4)[1] for conn in pair]
+    yield (
+        "digest",
+        [conn.call(jute.AUTH, i32(0) + buf("digest") + buf("a:b"), -4)[1] for conn in pair],
+    )
     yield "who it is", [who(conn) for conn in pair]
 
 
@@ -186,7 +241,9 @@ def main():
     for what, (left, right) in part([args.left, args.right], random.Random(args.seed), args.ops):
         count += 1
         if left != right:
-            sys.exit(f"ensemble_differ: DIFFERENCE at {what}\n  {args.left}: {left}\n  {args.right}: {right}")
+            sys.exit(
+                f"ensemble_differ: DIFFERENCE at {what}\n  {args.left}: {left}\n  {args.right}: {right}"
+            )
     print(f"ensemble_differ: {args.part}: {count} answers alike, seed {args.seed}")
 
 

@@ -1,8 +1,9 @@
 """Disposable hosts. Each boots systemd in its own root and has an address on an isolated network.
 
-A root is an in-memory overlay on an unchanged directory, by default this machine's root. All processes and mounts
-disappear with the process that started them. Requires root and a kernel with overlayfs.
-"""
+A root is an in-memory overlay on an unchanged directory, by default this machine's root. All
+processes and mounts disappear with the process that started them. Requires root and a kernel with
+overlayfs."""
+
 import contextlib
 import os
 import pathlib
@@ -17,8 +18,8 @@ INSIDE = "QUORATE_HOSTS"
 PATIENCE = 60
 LONGEST = 180
 
-# A minimal container runtime: a root with /proc, /sys and some devices, and systemd as process 1. `basic` does not wait
-# for hardware.
+# A minimal container runtime: a root with /proc, /sys and some devices, and systemd as process 1.
+# `basic` does not wait for hardware.
 BOOT = r"""
 set -e
 mount -t tmpfs none "$WORK"; mkdir "$WORK"/{upper,work,root}
@@ -51,7 +52,8 @@ cd "$root"; pivot_root . .; umount -l .; cd /
 exec env -i container=test PATH=/usr/sbin:/usr/bin /lib/systemd/systemd --unit=bare.target --show-status=0
 """
 
-# Runs commands from files and prints `done` after each file. Failed lines are recorded in /run/wrong.
+# Runs commands from files and prints `done` after each file. Failed lines are recorded in
+# /run/wrong.
 SHELL = r"""
 export HOME=/root TERM=dumb DEBIAN_FRONTEND=noninteractive; cd; set -mE
 trap '[[ $BASH_COMMAND == ". /run/step"* ]] || echo "line $LINENO: ${BASH_COMMAND%%$'"'\n'"'*}" >>/run/wrong' ERR
@@ -73,8 +75,20 @@ def isolate():
     if not groups:
         sys.exit("hosts: takes a mounted cgroup2, for systemd")
     group = pathlib.Path(tempfile.mkdtemp(prefix="quorate-hosts-", dir=groups))
-    inner = ["setpriv", "--pdeathsig", "KILL", "unshare", "--fork", "--kill-child", "--pid", "--mount-proc", "--mount",
-             "--net", sys.executable, *sys.argv]
+    inner = [
+        "setpriv",
+        "--pdeathsig",
+        "KILL",
+        "unshare",
+        "--fork",
+        "--kill-child",
+        "--pid",
+        "--mount-proc",
+        "--mount",
+        "--net",
+        sys.executable,
+        *sys.argv,
+    ]
     try:
         status = subprocess.run(inner, env=os.environ | {INSIDE: str(group)}).returncode
     finally:
@@ -83,7 +97,8 @@ def isolate():
 
 
 def clear(group):
-    """Removes the cgroups. It retries, because the kernel takes a moment to notice that they are empty."""
+    """Removes the cgroups. It retries, because the kernel takes a moment to notice that they are
+    empty."""
     for _ in range(50):
         for folder, _, _ in os.walk(group, topdown=False):
             with contextlib.suppress(OSError):
@@ -97,14 +112,19 @@ def wire(pid, address):
     """Assigns an address to a process's network namespace. The first call creates the network."""
     Host.started += 1
     if Host.started == 1:
-        command("ip link set lo up; ip link add lan type bridge; ip link set lan up; ip addr add 10.0.0.254/24 dev lan")
+        command(
+            "ip link set lo up; ip link add lan type bridge; ip link set lan up; ip addr add 10.0.0.254/24 dev lan"
+        )
     cable = f"cable{Host.started}"
-    command(f"ip link add {cable} type veth peer name eth0 netns {pid}; ip link set {cable} master lan up; "
-            f"nsenter -t {pid} -n sh -c 'ip link set lo up; ip addr add {address}/24 dev eth0; ip link set eth0 up'")
+    command(
+        f"ip link add {cable} type veth peer name eth0 netns {pid}; ip link set {cable} master lan up; "
+        f"nsenter -t {pid} -n sh -c 'ip link set lo up; ip addr add {address}/24 dev eth0; ip link set eth0 up'"
+    )
 
 
 class Host:
-    """`address` is its own; `names` says what others are called, as lines of /etc/hosts. Folders in `shown` are this machine's."""
+    """`address` is its own; `names` says what others are called, as lines of /etc/hosts. Folders in
+    `shown` are this machine's."""
 
     started = 0
 
@@ -114,11 +134,21 @@ class Host:
         group, work = pathlib.Path(os.environ[INSIDE], own), pathlib.Path("/mnt", own)
         group.mkdir()
         work.mkdir()
-        environment = os.environ | {"WORK": str(work), "LOWER": str(lower), "NAME": name, "NAMES": names,
-                                    "SHOWN": "\n".join(map(str, shown)), "BOOT": BOOT}
-        join = (f'echo 0 >{group}/cgroup.procs; exec unshare --mount --uts --ipc --net --pid --cgroup --fork --kill-child '
-                'bash -c "$BOOT"')
-        self.booted = subprocess.Popen(["bash", "-c", join], env=environment, stdin=subprocess.DEVNULL)
+        environment = os.environ | {
+            "WORK": str(work),
+            "LOWER": str(lower),
+            "NAME": name,
+            "NAMES": names,
+            "SHOWN": "\n".join(map(str, shown)),
+            "BOOT": BOOT,
+        }
+        join = (
+            f"echo 0 >{group}/cgroup.procs; exec unshare --mount --uts --ipc --net --pid --cgroup --fork --kill-child "
+            'bash -c "$BOOT"'
+        )
+        self.booted = subprocess.Popen(
+            ["bash", "-c", join], env=environment, stdin=subprocess.DEVNULL
+        )
         children = pathlib.Path(f"/proc/{self.booted.pid}/task/{self.booted.pid}/children")
         self.pid = until(lambda: children.read_text().strip())
         wire(self.pid, address)
@@ -126,7 +156,9 @@ class Host:
         until(lambda: (self.root / "run/systemd/private").exists())
         enter = ["nsenter", "-t", self.pid, "-a", "-r", "-w", "bash", "--norc"]
         pipe = subprocess.PIPE
-        self.shell = subprocess.Popen(enter, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, text=True)
+        self.shell = subprocess.Popen(
+            enter, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, text=True
+        )
         self.shell.stdin.write(SHELL)
 
     def _do(self, verb):
@@ -144,21 +176,25 @@ class Host:
             (self.root / "run/step").write_text(text)
             self._do("step")
             wrong = self.root / "run/wrong"
-            return (self.root / "run/said").read_text(errors="replace"), wrong.read_text() if wrong.exists() else ""
+            return (self.root / "run/said").read_text(
+                errors="replace"
+            ), wrong.read_text() if wrong.exists() else ""
 
     def stay(self, text, word):
-        """Runs commands in the background until `interrupt`. Returns once they have printed `word`."""
+        """Runs commands in the background until `interrupt`. Returns once they have printed
+        `word`."""
         with self.lock:
             (self.root / "run/stays").write_text(text)
             self._do("stay")
             said = lambda: (self.root / "run/stays.said").read_text(errors="replace")
-            return until(lambda: word in (now := said()) and now, lambda: f"never said {word!r}: {said()}")
+            return until(
+                lambda: word in (now := said()) and now, lambda: f"never said {word!r}: {said()}"
+            )
 
     def interrupt(self):
         """Sends Ctrl-C to the background commands."""
         with self.lock:
             self._do("interrupt")
-
 
     def stop(self):
         """Kills all processes of the host."""

@@ -3,10 +3,9 @@
 
 usage: import_data.py HOST:PORT [--more N]
 
-One line for each node: path, data and ACL in hexadecimal, the numbers of its Stat. A session with ephemerals stays
-open, so kill the server instead of stopping it. `quorate import zookeeper` must produce the same lines, which
-`--print` shows for any server.
-"""
+One line for each node: path, data and ACL in hexadecimal, the numbers of its Stat. A session with
+ephemerals stays open, so kill the server instead of stopping it. `quorate import zookeeper` must
+produce the same lines, which `--print` shows for any server."""
 
 import argparse
 import sys
@@ -33,7 +32,10 @@ def write(conn, other, more):
     conn.call(jute.DELETE, buf("/app/n4") + i32(-1))
     conn.call(jute.AUTH, i32(0) + buf("digest") + buf("u:p"), -4)
     create(conn, "/mine", b"secret", entries=[(31, "auth", ""), (1, "world", "anyone")])
-    conn.call(jute.SET_ACL, buf("/app/n5") + acl([(1, "world", "anyone"), (31, "digest", "u:x")]) + i32(-1))
+    conn.call(
+        jute.SET_ACL,
+        buf("/app/n5") + acl([(1, "world", "anyone"), (31, "digest", "u:x")]) + i32(-1),
+    )
     create(conn, "/box", b"c", flags=4, code=jute.CREATE_CONTAINER)
     create(conn, "/box/in", b"")
     create(conn, "/brief", b"t", flags=5, code=jute.CREATE_TTL, ttl=3600000)
@@ -45,8 +47,13 @@ def write(conn, other, more):
     part = lambda code, record: i32(code) + b"\0" + i32(-1) + record
     end = i32(-1) + b"\1" + i32(-1)
     made = part(jute.CREATE, buf("/app/m") + buf(b"multi") + acl(OPEN) + i32(0))
-    conn.call(jute.MULTI, made + part(jute.SET_DATA, buf("/app/n2") + buf(b"third") + i32(-1)) + end)
-    conn.call(jute.MULTI, part(jute.DELETE, buf("/app/m") + i32(-1)) + part(jute.CHECK, buf("/none") + i32(-1)) + end)
+    conn.call(
+        jute.MULTI, made + part(jute.SET_DATA, buf("/app/n2") + buf(b"third") + i32(-1)) + end
+    )
+    conn.call(
+        jute.MULTI,
+        part(jute.DELETE, buf("/app/m") + i32(-1)) + part(jute.CHECK, buf("/none") + i32(-1)) + end,
+    )
     for n in range(more):
         create(conn, f"/app/n0/{n:06}", b"v" * (n % 100))
     other.call(jute.CLOSE)
@@ -59,7 +66,9 @@ def show(conn, path="/"):
     stat = conn.call(jute.EXISTS, buf(path) + b"\0")[2].stat()
     _, err, body = conn.call(jute.GET_ACL, buf(path))
     entries = [(body.i32(), body.buf(), body.buf()) for _ in range(body.i32())]
-    print(path, data, acl([(p, s.decode(), i.decode()) for p, s, i in entries]).hex(), *stat.values())
+    print(
+        path, data, acl([(p, s.decode(), i.decode()) for p, s, i in entries]).hex(), *stat.values()
+    )
     children = conn.call(jute.GET_CHILDREN, buf(path) + b"\0")[2]
     for name in sorted(children.buf() for _ in range(children.i32())):
         show(conn, path.rstrip("/") + "/" + name.decode())

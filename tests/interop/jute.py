@@ -6,12 +6,31 @@ import struct
 CREATE, DELETE, EXISTS, GET_DATA, SET_DATA, GET_ACL, SET_ACL, GET_CHILDREN, SYNC = range(1, 10)
 PING, GET_CHILDREN2, CHECK, MULTI, CREATE2, RECONFIG, CHECK_WATCHES, REMOVE_WATCHES = range(11, 19)
 CREATE_CONTAINER, DELETE_CONTAINER, CREATE_TTL, MULTI_READ = 19, 20, 21, 22
-AUTH, SET_WATCHES, SASL, GET_EPHEMERALS, GET_ALL_CHILDREN_NUMBER, SET_WATCHES2, ADD_WATCH, WHO_AM_I = range(100, 108)
+(
+    AUTH,
+    SET_WATCHES,
+    SASL,
+    GET_EPHEMERALS,
+    GET_ALL_CHILDREN_NUMBER,
+    SET_WATCHES2,
+    ADD_WATCH,
+    WHO_AM_I,
+) = range(100, 108)
 CLOSE = -11
 
 STAT = struct.Struct(">qqqqiiiqiiq")
 STAT_FIELDS = (
-    "czxid", "mzxid", "ctime", "mtime", "version", "cversion", "aversion", "owner", "length", "children", "pzxid",
+    "czxid",
+    "mzxid",
+    "ctime",
+    "mtime",
+    "version",
+    "cversion",
+    "aversion",
+    "owner",
+    "length",
+    "children",
+    "pzxid",
 )
 
 
@@ -42,7 +61,8 @@ def acl(entries):
 
 
 def utf8(path):
-    """Converts a path to standard UTF-8. Java encodes characters beyond the basic plane as two surrogates."""
+    """Converts a path to standard UTF-8. Java encodes characters beyond the basic plane as two
+    surrogates."""
     halves = path.decode("utf-8", "surrogatepass").encode("utf-16", "surrogatepass")
     return halves.decode("utf-16", "replace").encode()
 
@@ -70,14 +90,14 @@ class Body:
         if length == -1:
             return None
         self.at += length
-        return bytes(self.data[self.at - length:self.at])
+        return bytes(self.data[self.at - length : self.at])
 
     def stat(self):
         self.at += STAT.size
         return dict(zip(STAT_FIELDS, STAT.unpack_from(self.data, self.at - STAT.size)))
 
     def rest(self):
-        return bytes(self.data[self.at:])
+        return bytes(self.data[self.at :])
 
 
 class Closed(Exception):
@@ -87,7 +107,15 @@ class Closed(Exception):
 class Conn:
     """One connection. `events` collects its watch events."""
 
-    def __init__(self, address, timeout_ms=30000, session=0, password=bytes(16), last_zxid=0, socket_timeout=30):
+    def __init__(
+        self,
+        address,
+        timeout_ms=30000,
+        session=0,
+        password=bytes(16),
+        last_zxid=0,
+        socket_timeout=30,
+    ):
         host, port = address.rsplit(":", 1)
         self.sock = socket.create_connection((host, int(port)), timeout=socket_timeout)
         self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -110,7 +138,7 @@ class Conn:
                 raise Closed()
             self.input += more
         length = struct.unpack_from(">i", self.input)[0]
-        body, self.input = self.input[4:4 + length], self.input[4 + length:]
+        body, self.input = self.input[4 : 4 + length], self.input[4 + length :]
         return body
 
     def send(self, code, record=b"", xid=None):

@@ -13,7 +13,13 @@ import uuid
 
 from kazoo.client import KazooClient, KazooState
 from kazoo.exceptions import (
-    BadVersionError, NoAuthError, NodeExistsError, NoNodeError, NotEmptyError, RolledBackError, RuntimeInconsistency,
+    BadVersionError,
+    NoAuthError,
+    NodeExistsError,
+    NoNodeError,
+    NotEmptyError,
+    RolledBackError,
+    RuntimeInconsistency,
 )
 from kazoo.protocol.states import EventType
 from kazoo.security import make_digest_acl
@@ -63,7 +69,8 @@ def eventually(check):
 
 
 def catch_up(client):
-    """Syncs the client, because its server may lag behind writes that other clients have completed."""
+    """Syncs the client, because its server may lag behind writes that other clients have
+    completed."""
     client.sync("/")
     return client
 
@@ -130,7 +137,9 @@ def nodes(world):
     assert stat.czxid == stat.mzxid == k.exists(made).czxid
     names = [k.create(world.root + "/s-", sequence=True) for _ in range(3)]
     assert [int(name[-10:]) for name in names] == [2, 3, 4]
-    assert sorted(k.get_children(world.root)) == sorted(["n", "stat"] + [name.rsplit("/", 1)[1] for name in names])
+    assert sorted(k.get_children(world.root)) == sorted(
+        ["n", "stat"] + [name.rsplit("/", 1)[1] for name in names]
+    )
     k.create(world.root + "/null", None)
     assert k.get(world.root + "/null")[0] is None
     assert k.get_children(world.root, include_data=True)[1].numChildren == 6
@@ -148,7 +157,9 @@ def transactions(world):
     t.check(world.root + "/a", 1)
     t.delete(world.root + "/a/b")
     results = t.commit()
-    assert results[0] == world.root + "/a" and results[2].version == 1 and results[3:] == [True, True], results
+    assert (
+        results[0] == world.root + "/a" and results[2].version == 1 and results[3:] == [True, True]
+    ), results
     t = k.transaction()
     t.create(world.root + "/c")
     t.check(world.root + "/a", 9)
@@ -203,7 +214,11 @@ def access(world):
     owner.create(world.root + "/mine", b"s", acl=[make_digest_acl("user", "secret", all=True)])
     assert owner.get(world.root + "/mine")[0] == b"s"
     catch_up(k)
-    for f in (lambda: k.get(world.root + "/mine"), lambda: k.create(world.root + "/mine/x"), lambda: k.get_acls(world.root + "/mine")):
+    for f in (
+        lambda: k.get(world.root + "/mine"),
+        lambda: k.create(world.root + "/mine/x"),
+        lambda: k.get_acls(world.root + "/mine"),
+    ):
         try:
             f()
         except NoAuthError:
@@ -269,9 +284,12 @@ def semaphores(world):
 def elections(world):
     clients = [world.client() for _ in range(3)]
     led = []
-    together(*[
-        lambda c=c, n=n: c.Election(world.root + "/vote", str(n)).run(led.append, n) for n, c in enumerate(clients)
-    ])
+    together(
+        *[
+            lambda c=c, n=n: c.Election(world.root + "/vote", str(n)).run(led.append, n)
+            for n, c in enumerate(clients)
+        ]
+    )
     assert sorted(led) == [0, 1, 2]
 
 
@@ -375,7 +393,8 @@ def commands(world):
 
 @test
 def over_a_killed_server(world):
-    """Needs the servers' pids: CLUSTER=.../cluster.json of `quorate dev`. The last test, as it kills one of them."""
+    """Needs the servers' pids: CLUSTER=.../cluster.json of `quorate dev`. The last test, as it
+    kills one of them."""
     if "CLUSTER" not in os.environ:
         return
     with open(os.environ["CLUSTER"]) as file:
@@ -393,12 +412,16 @@ def over_a_killed_server(world):
     os.kill(pids[f"{host}:{port}"], signal.SIGKILL)
     eventually(lambda: KazooState.SUSPENDED in states)
     eventually(lambda: k.state == KazooState.CONNECTED)
-    assert KazooState.LOST not in states and k.client_id[0] == session, "the same session, elsewhere"
+    assert KazooState.LOST not in states and k.client_id[0] == session, (
+        "the same session, elsewhere"
+    )
     assert k.exists(world.root + "/mine").ephemeralOwner == session
     eventually(lambda: other.state == KazooState.CONNECTED)
     other.retry(other.set, world.root, b"1")
     eventually(lambda: b"1" in seen)
-    assert not other.Lock(world.root + "-lock", "other").acquire(blocking=False), "the lock is still held"
+    assert not other.Lock(world.root + "-lock", "other").acquire(blocking=False), (
+        "the lock is still held"
+    )
     lock.release()
     k.delete(world.root + "-lock", recursive=True)
 

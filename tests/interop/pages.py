@@ -3,11 +3,10 @@
 
 usage: pages.py ZK ZK_ADMIN OURS OURS_ADMIN     (each HOST:PORT; `scripts/pages` starts both)
 
-Both get the same setup: a session with an ephemeral node, and one that watches it. Then every page that either server
-lists is fetched. Keys and value types must match at every depth; the values themselves are not compared.
-Keys that are ids, times or paths count as equal. Exits with 1 if anything differs that is not
-listed here with its reason.
-"""
+Both get the same setup: a session with an ephemeral node, and one that watches it. Then every page
+that either server lists is fetched. Keys and value types must match at every depth; the values
+themselves are not compared. Keys that are ids, times or paths count as equal. Exits with 1 if
+anything differs that is not listed here with its reason."""
 
 import json
 import os
@@ -20,13 +19,17 @@ import urllib.request
 import jute
 from jute import Closed, Conn, acl, buf, i32
 
-# Pages that quorate omits or answers with a pointer elsewhere: `quorate snapshot` saves and restores, and there are
-# no traces to mask.
+# Pages that quorate omits or answers with a pointer elsewhere: `quorate snapshot` saves and
+# restores, and there are no traces to mask.
 ELSEWHERE = {"last_snapshot", "voting_view", "set_trace_mask", "snapshot", "restore"}
 # Keys that only ZooKeeper has: the page, the key's path and the reason.
 LACKS = [
     ("monitor", r".*", "queues between the reference's processors, its caches, its JVM"),
-    ("environment", r"(java|user|jvm|host|zookeeper|os\.memory)\..*", "there is no Java, nor its heap"),
+    (
+        "environment",
+        r"(java|user|jvm|host|zookeeper|os\.memory)\..*",
+        "there is no Java, nor its heap",
+    ),
     ("environment", r"os\.version", "not known to a door"),
     ("system_properties", r".*", "there is no Java"),
     ("hash", r"digests\..*", "the tree's digest is another function here"),
@@ -65,13 +68,15 @@ def session(address):
 
 def names(admin):
     """The pages in the list."""
-    return set(re.findall(r'/commands/([a-z_]+)', fetch(admin, "/commands")))
+    return set(re.findall(r"/commands/([a-z_]+)", fetch(admin, "/commands")))
 
 
 def kind(value):
     if isinstance(value, bool):
         return "bool"
-    return {int: "number", float: "number", str: "text", type(None): "null"}.get(type(value), type(value).__name__)
+    return {int: "number", float: "number", str: "text", type(None): "null"}.get(
+        type(value), type(value).__name__
+    )
 
 
 def shape(value, at=""):
@@ -99,7 +104,9 @@ def main():
     held = []
     for address in (zk, ours):
         owner, watcher = session(address), session(address)
-        made = owner.call(jute.CREATE, buf("/pages") + buf("x") + acl([(31, "world", "anyone")]) + i32(1))
+        made = owner.call(
+            jute.CREATE, buf("/pages") + buf("x") + acl([(31, "world", "anyone")]) + i32(1)
+        )
         seen = watcher.call(jute.GET_DATA, buf("/pages") + b"\x01")
         assert made[1] == 0 and seen[1] == 0, (address, made, seen)
         held += [owner, watcher]
@@ -111,7 +118,9 @@ def main():
     for page in sorted(ours_listed - theirs_listed):
         wrong.append(f"{page}: only ours lists it")
     for page in sorted(theirs_listed & ours_listed - ELSEWHERE):
-        left, right = (shape(json.loads(fetch(at, f"/commands/{page}"))) for at in (zk_admin, ours_admin))
+        left, right = (
+            shape(json.loads(fetch(at, f"/commands/{page}"))) for at in (zk_admin, ours_admin)
+        )
         compared += 1
         for key in sorted(left.keys() | right.keys()):
             keys += 1

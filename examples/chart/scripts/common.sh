@@ -50,11 +50,13 @@ patiently() {
   done
 }
 
-# etcd HOST:PORT PATH OBJECT: calls etcd's JSON gateway. OBJECT is a filter for jq, so no password is on a command line.
+# etcd HOST:PORT PATH OBJECT: calls etcd's JSON gateway. OBJECT is a filter for jq, so no password
+# is on a command line.
 etcd() { jq -n "$3" | http --fail-with-body $curl_keys --data @- "$scheme://$1/v3/$2"; }
 root_login='{name: "root", password: env.ROOT_PASSWORD}'
 
-# is_protected HOST:PORT: succeeds if etcd's authentication is on. The gateway then refuses certificates with a common name.
+# is_protected HOST:PORT: succeeds if etcd's authentication is on. The gateway then refuses
+# certificates with a common name.
 is_protected() {
   case $(etcd "$1" auth/authenticate "$root_login" 2>&1) in
     *'"token"'* | *'authentication failed'* | *CommonName*) return 0 ;;

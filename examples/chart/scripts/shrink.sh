@@ -1,5 +1,5 @@
-# Runs before an upgrade or a rollback. It removes the members above the new replicaCount, WANTED, while their pods still run.
-# The remaining members therefore keep a majority at every step.
+# Runs before an upgrade or a rollback. It removes the members above the new replicaCount, WANTED,
+# while their pods still run. The remaining members therefore keep a majority at every step.
 . /etc/quorate/common.sh
 
 # Removes one member. Succeeds when the leader has committed a configuration without any of them.
@@ -20,7 +20,8 @@ shrink() {
   leader=$(leader_status) && [ "$(get "$last as [\$epoch, \$last] | .epoch == \$epoch and .commit >= \$last" "$leader")" = true ]
 }
 
-# The file still has the old replicaCount. An upgrade that removes no pod must go ahead without a leader: it may be the repair.
+# The file still has the old replicaCount. An upgrade that removes no pod must go ahead without a
+# leader: it may be the repair.
 if [ "$WANTED" -ge "$(replicas)" ]; then
   shrink || true
 else

@@ -1,8 +1,10 @@
-# The command of a member's container. It prepares an empty volume, starts the server, and makes the node a voter.
+# The command of a member's container. It prepares an empty volume, starts the server, and makes the
+# node a voter.
 #
-# An empty volume either founds the cluster or joins it. The ConfigMap FULLNAME-founders records the one volume with which each
-# founder may found the cluster. That record outlives all volumes, so a lost volume can never found a second cluster.
-# A volume that joins is a new incarnation of its node. It has no vote until a majority has committed its promotion.
+# An empty volume either founds the cluster or joins it. The ConfigMap FULLNAME-founders records the
+# one volume with which each founder may found the cluster. That record outlives all volumes, so a
+# lost volume can never found a second cluster. A volume that joins is a new incarnation of its
+# node. It has no vote until a majority has committed its promotion.
 . /etc/quorate/common.sh
 trap 'exit 1' TERM # Process 1 ignores signals that it does not handle.
 
@@ -32,14 +34,16 @@ decide() {
     say "this volume is empty, and waits for a leader to join. If most volumes are lost, restore a backup (docs/helm.md)"
     return 1
   fi
-  # The resourceVersion makes the change fail if another pod was faster, so all founders agree on their number.
+  # The resourceVersion makes the change fail if another pod was faster, so all founders agree on
+  # their number.
   claim=$(get "{metadata: {resourceVersion: .metadata.resourceVersion}, data: {count: \"$founders\", node$node: \"$ticket\"}}" \
     "$said") || return
   record --request PATCH --header 'Content-Type: application/merge-patch+json' --data "$claim" >/dev/null ||
     { say "the ConfigMap $FULLNAME-founders was not changed; trying again. After error 409, another pod was faster"; return 1; }
 }
 
-# Makes the data directory under another name, so that an interrupted attempt can simply be repeated.
+# Makes the data directory under another name, so that an interrupted attempt can simply be
+# repeated.
 prepare() {
   # The ticket names this volume in the record until the directory is complete.
   [ -s $volume/ticket ] || { cat /proc/sys/kernel/random/uuid >$volume/ticket; sync $volume/ticket $volume; }
@@ -62,7 +66,8 @@ prepare() {
   sync $volume
 }
 
-# Compares this node's status with the leader's. Only a leader that is as recent as this node can show that it was removed.
+# Compares this node's status with the leader's. Only a leader that is as recent as this node can
+# show that it was removed.
 POSITION='
   . as [$own, $leader]
   | ($leader.members | map(select(.id == $own.node and (.incarnation // $own.incarnation) == $own.incarnation))[0]) as $me
@@ -92,7 +97,8 @@ advance() {
   return 1
 }
 
-# Enables etcd's authentication, unless it is on. An earlier attempt may have done some of the steps.
+# Enables etcd's authentication, unless it is on. An earlier attempt may have done some of the
+# steps.
 protect() {
   local at="$(host "$node"):$ETCD_PORT"
   is_protected "$at" && return
@@ -102,7 +108,8 @@ protect() {
   etcd "$at" auth/enable '{}' && say "etcd's authentication is enabled"
 }
 
-# This ends once the node votes. A member that is removed later stays out until its container starts again.
+# This ends once the node votes. A member that is removed later stays out until its container starts
+# again.
 settle() {
   until advance; do sleep 1; done
   say "node $node is a voter"
@@ -117,7 +124,8 @@ fi
 [ -d $volume/data ] || prepare
 rm -f $volume/ticket
 sync $volume
-# The other pods confirm the members' keys to a joining node. The node trusts their addresses only until it has joined.
+# The other pods confirm the members' keys to a joining node. The node trusts their addresses only
+# until it has joined.
 if [ -s $volume/joining ]; then
   settings="$settings --cluster $(cat $volume/joining)"
   for peer in $(seq $(($(replicas) > node ? $(replicas) : node))); do
@@ -125,5 +133,6 @@ if [ -s $volume/joining ]; then
   done
 fi
 settle &
-# The server becomes process 1 and receives the kubelet's TERM. A leader then hands over before it stops.
+# The server becomes process 1 and receives the kubelet's TERM. A leader then hands over before it
+# stops.
 exec quorate serve $settings --data $volume/data

@@ -1,5 +1,6 @@
-"""Tests the dashboard on an empty cluster, a busy one, and one whose leader dies while its page is open. Each page is
-checked at three widths, in light and dark mode. It must not overflow sideways or cause browser errors."""
+"""Tests the dashboard on an empty cluster, a busy one, and one whose leader dies while its page is
+open. Each page is checked at three widths, in light and dark mode. It must not overflow sideways or
+cause browser errors."""
 
 import base64
 import contextlib
@@ -39,10 +40,21 @@ def fill(node):
         group.commit()
     zk.create("/lock", b"\x00\x01\xff", ephemeral=True)
     for nth in range(300):
-        key, value = (base64.b64encode(text.encode()).decode() for text in (f"/registry/pods/{nth:03}", f"pod {nth}"))
-        assert ask(node["etcd"], "POST", "/v3/kv/put", json.dumps({"key": key, "value": value}))[0] == 200
-    service = {"Name": "web", "ID": "web-1", "Port": 80, "Tags": ["blue"],
-               "Check": {"Name": "alive", "TTL": "1h", "Status": "critical", "Notes": ""}}
+        key, value = (
+            base64.b64encode(text.encode()).decode()
+            for text in (f"/registry/pods/{nth:03}", f"pod {nth}")
+        )
+        assert (
+            ask(node["etcd"], "POST", "/v3/kv/put", json.dumps({"key": key, "value": value}))[0]
+            == 200
+        )
+    service = {
+        "Name": "web",
+        "ID": "web-1",
+        "Port": 80,
+        "Tags": ["blue"],
+        "Check": {"Name": "alive", "TTL": "1h", "Status": "critical", "Notes": ""},
+    }
     assert ask(node["consul"], "PUT", "/v1/agent/service/register", json.dumps(service))[0] == 200
     assert ask(node["consul"], "PUT", "/v1/kv/app/colour", "green")[0] == 200
 
@@ -71,7 +83,9 @@ def main(program, shots=None):
         browser.driver.get(home + "#/operate")
         browser.sees("Changes need the admin token")
         browser.driver.get(f"{home}#token={TOKEN}")
-        browser.sees("and all is well", "3 of 3 members", "No client requests", "pages not in memory")
+        browser.sees(
+            "and all is well", "3 of 3 members", "No client requests", "pages not in memory"
+        )
         browser.look("empty-overview")
         browser.driver.get(home + "#/data")
         browser.sees("zookeeper", "czxid", "world:anyone")
@@ -80,12 +94,17 @@ def main(program, shots=None):
         fill(nodes[0])
         browser.driver.get(home + "#/")
         browser.sees("ZooKeeper", "local reads", "p99.9")
-        time.sleep(20 if shots or os.environ.get("SAVE") else 2)  # Collect some history for screenshots.
+        # Collect some history for screenshots.
+        time.sleep(20 if shots or os.environ.get("SAVE") else 2)
         browser.look("busy-overview")
         browser.driver.get(home + "#/latency/zk/write")
-        browser.sees("A write takes", "the leader’s disk", "ZooKeeper writes", "Until it is applied")
+        browser.sees(
+            "A write takes", "the leader’s disk", "ZooKeeper writes", "Until it is applied"
+        )
         browser.driver.find_element(By.TAG_NAME, "canvas").send_keys(Keys.ARROW_LEFT)
-        browser.sees("a second, half within", "The slowest batches of the last hour", "of which, ms")
+        browser.sees(
+            "a second, half within", "The slowest batches of the last hour", "of which, ms"
+        )
         browser.look("busy-latency")
         pages(browser, home)
         changes.history(browser, home, nodes[0])
@@ -101,10 +120,19 @@ def main(program, shots=None):
         browser.driver.get(f"http://{leading['admin']}/")
         browser.sees(f"live from node {leader}")
         os.kill(leading["pid"], signal.SIGKILL)
-        browser.sees(f"since node {leader} stopped responding", f"Node {leader} is unreachable", "one more voter", seconds=15)
+        browser.sees(
+            f"since node {leader} stopped responding",
+            f"Node {leader} is unreachable",
+            "one more voter",
+            seconds=15,
+        )
         assert leading["admin"] not in browser.driver.current_url
         browser.look("broken-overview")
-        follower = next(node for node in nodes if node["id"] != leader and node["admin"] not in browser.driver.current_url)
+        follower = next(
+            node
+            for node in nodes
+            if node["id"] != leader and node["admin"] not in browser.driver.current_url
+        )
         os.kill(follower["pid"], signal.SIGKILL)
         browser.sees("1 of 3 voters respond", "nothing can be written", seconds=15)
         browser.look("lost-overview")
@@ -170,7 +198,9 @@ def strangers(admin):
     port = admin.split(":")[1]
     script = {"X-Quorate": "dashboard"}
     assert ask(admin, "POST", "/transfer", Origin="http://evil.example", **script)[0] == 403
-    assert ask(admin, "POST", "/transfer", Origin=f"http://{admin}")[0] == 403, "a form has no such header"
+    assert ask(admin, "POST", "/transfer", Origin=f"http://{admin}")[0] == 403, (
+        "a form has no such header"
+    )
     assert ask(admin, "DELETE", "/session/1", Origin=f"http://{admin}", **script)[0] == 404
     assert ask(admin, "GET", "/status", Host=f"evil.example:{port}")[0] == 403
     assert ask(admin, "GET", "/status", Host=f"localhost:{port}")[0] == 200

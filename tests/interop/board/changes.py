@@ -1,4 +1,5 @@
-"""Tests the pages for clients, key history and operations. Every change must ask for confirmation."""
+"""Tests the pages for clients, key history and operations. Every change must ask for
+confirmation."""
 
 import base64
 import json
@@ -15,7 +16,10 @@ SCRIPT = "<script>"
 
 
 def etcd(node, call, **fields):
-    coded = {key: base64.b64encode(value).decode() if isinstance(value, bytes) else value for key, value in fields.items()}
+    coded = {
+        key: base64.b64encode(value).decode() if isinstance(value, bytes) else value
+        for key, value in fields.items()
+    }
     status, body = ask(node["etcd"], "POST", f"/v3/{call}", json.dumps(coded))
     assert status == 200, body
     return json.loads(body)
@@ -42,7 +46,9 @@ def history(browser, home, node):
     browser.sees('"replicas": 1')
     lines = driver.execute_async_script(
         "const [before, after, done] = arguments; import('/dashboard/diff.js').then(({ diff }) => done(diff(before, after)))",
-        ["a", "b", "c", "d"], ["a", "c", "x", "d"])
+        ["a", "b", "c", "d"],
+        ["a", "c", "x", "d"],
+    )
     assert lines == [[" ", "a"], ["-", "b"], [" ", "c"], ["+", "x"], [" ", "d"]], lines
 
     metadata = field(1, b"web-0") + field(3, b"shop")
@@ -55,7 +61,8 @@ def history(browser, home, node):
 
 
 def clients(browser, home, nodes):
-    """Two clients on different nodes compete for a lock. Ending the holder's session by button passes the lock on."""
+    """Two clients on different nodes compete for a lock. Ending the holder's session by button
+    passes the lock on."""
     driver, node = browser.driver, nodes[0]
     holder, waiter = KazooClient(node["zk"]), KazooClient(nodes[1]["zk"])
     lost, acquired = threading.Event(), threading.Event()
@@ -64,7 +71,9 @@ def clients(browser, home, nodes):
     waiter.start()
     path = f"/jobs/{SCRIPT}"
     holder.Lock(path).acquire()
-    threading.Thread(target=lambda: waiter.Lock(path).acquire() and acquired.set(), daemon=True).start()
+    threading.Thread(
+        target=lambda: waiter.Lock(path).acquire() and acquired.set(), daemon=True
+    ).start()
 
     driver.get(home + "#/clients")
     browser.sees("requests/s", "ZooKeeper", "connections in all")
@@ -104,12 +113,17 @@ def clients(browser, home, nodes):
     browser.press("End the connection", "dialog")
     browser.sees("has closed the connection")
     browser.press("Close", "dialog")
-    within(10, "the client comes back", lambda: waiter._connection._socket.getsockname()[1] != port and waiter.exists("/jobs"))
+    within(
+        10,
+        "the client comes back",
+        lambda: waiter._connection._socket.getsockname()[1] != port and waiter.exists("/jobs"),
+    )
     waiter.stop()
 
 
 def operate(browser, home, admin):
-    """Leadership transfer, membership changes and snapshots each explain their effect and wait for confirmation."""
+    """Leadership transfer, membership changes and snapshots each explain their effect and wait for
+    confirmation."""
     driver = browser.driver
     cluster = lambda: json.loads(ask(admin, "GET", "/cluster")[1])
     leader = cluster()["leader"]
@@ -137,7 +151,9 @@ def operate(browser, home, admin):
     browser.sees("Node 4 is a member.")
     browser.press("Close", "dialog")
     browser.press("Promote: node 4")
-    browser.sees("From then on each write needs 3 of 4 voters: if one of them fails, nothing can be written.")
+    browser.sees(
+        "From then on each write needs 3 of 4 voters: if one of them fails, nothing can be written."
+    )
     browser.press("Promote", "dialog")
     browser.sees("Not done:")
     browser.complaints()  # Discard Chromium's log entry for the refusal.
@@ -157,7 +173,7 @@ def operate(browser, home, admin):
     browser.press("Close", "dialog")
     browser.sees("Download the newest", seconds=30)
     link = driver.find_element(By.LINK_TEXT, "Download the newest").get_attribute("href")
-    assert len(ask(admin, "GET", link[link.index("/snapshot"):], Authorization="")[1]) > 1000
+    assert len(ask(admin, "GET", link[link.index("/snapshot") :], Authorization="")[1]) > 1000
 
 
 def reader(browser, cluster, id):
@@ -174,7 +190,12 @@ def reader(browser, cluster, id):
     assert not buttons, [button.text for button in buttons]
     browser.look("reader-operate")
     own = {"Origin": f"http://{admin}", "X-Quorate": "dashboard"}
-    for method, path in [("POST", "/transfer?to=1"), ("POST", "/snapshot"), ("DELETE", "/member/1"), ("DELETE", "/session/1")]:
+    for method, path in [
+        ("POST", "/transfer?to=1"),
+        ("POST", "/snapshot"),
+        ("DELETE", "/member/1"),
+        ("DELETE", "/session/1"),
+    ]:
         assert ask(admin, method, path, **own)[0] == 403, path
     browser.driver.get(f"http://{admin}/#/clients")
     browser.sees("has permission to read all data")
@@ -186,8 +207,12 @@ def reader(browser, cluster, id):
 
 def survive(browser, cluster):
     """Each page fails over to another member when its node dies."""
-    for path, words in [("clients/sessions", "ephemeral nodes"), ("data/keys", "/registry/pods/000"), ("operate", "Add a member"),
-                        ("latency", "ZooKeeper writes")]:
+    for path, words in [
+        ("clients/sessions", "ephemeral nodes"),
+        ("data/keys", "/registry/pods/000"),
+        ("operate", "Add a member"),
+        ("latency", "ZooKeeper writes"),
+    ]:
         id = json.loads(ask(cluster.nodes()[0]["admin"], "GET", "/cluster")[1])["leader"]
         admin = next(node["admin"] for node in cluster.nodes() if node["id"] == id)
         browser.driver.get(f"http://{admin}/#/{path}?token={TOKEN}")
@@ -195,6 +220,8 @@ def survive(browser, cluster):
         cluster.kill(id)
         browser.sees(f"since node {id} stopped responding", words, seconds=20)
         # On a busy machine the page may also skip a node that responds late.
-        moved = lambda: admin not in browser.driver.current_url and f"#/{path}" in browser.driver.current_url
+        moved = lambda: (
+            admin not in browser.driver.current_url and f"#/{path}" in browser.driver.current_url
+        )
         within(10, f"{path} at another node", moved)
         cluster.restart(id)

@@ -18,9 +18,18 @@ TOKEN = os.environ["QUORATE_ADMIN_TOKEN"] = secrets.token_hex(16)
 WIDTHS = {"wide": 1280, "middle": 800, "phone": 390}
 DOCS = pathlib.Path(__file__).resolve().parents[3] / "docs"
 # The screenshots that are kept in the repository, named as in `look`.
-KEPT = {"busy-overview-wide-light", "busy-overview-phone-dark", "busy-znode-wide-light", "busy-latency-wide-light",
-        "broken-overview-wide-light", "following-move-wide-light",
-        "site-latency-wide-light", "site-index-middle-dark", "site-failover-phone-light", "site-state-open-phone-dark"}
+KEPT = {
+    "busy-overview-wide-light",
+    "busy-overview-phone-dark",
+    "busy-znode-wide-light",
+    "busy-latency-wide-light",
+    "broken-overview-wide-light",
+    "following-move-wide-light",
+    "site-latency-wide-light",
+    "site-index-middle-dark",
+    "site-failover-phone-light",
+    "site-state-open-phone-dark",
+}
 
 
 def within(seconds, what, check):
@@ -60,8 +69,23 @@ class Cluster:
     def restart(self, id):
         """Restarts a node and waits until the cluster is healthy."""
         command = [self.program, "dev", "restart", str(id), "--data", str(self.data)]
-        within(10, f"node {id} starts", lambda: subprocess.run(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL).returncode == 0)
-        within(60, "all is well", lambda: json.loads(ask(self.nodes()[0]["admin"], "GET", "/cluster")[1])["findings"] == [])
+        within(
+            10,
+            f"node {id} starts",
+            lambda: (
+                subprocess.run(
+                    command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+                ).returncode
+                == 0
+            ),
+        )
+        within(
+            60,
+            "all is well",
+            lambda: (
+                json.loads(ask(self.nodes()[0]["admin"], "GET", "/cluster")[1])["findings"] == []
+            ),
+        )
 
     def stop(self):
         self.process.send_signal(signal.SIGTERM)
@@ -70,7 +94,12 @@ class Cluster:
 
 def ask(address, method, path, body=None, **headers):
     connection = http.client.HTTPConnection(address, timeout=10)
-    connection.request(method, path, body, headers if path.startswith("/v") else {"Authorization": f"Bearer {TOKEN}", **headers})
+    connection.request(
+        method,
+        path,
+        body,
+        headers if path.startswith("/v") else {"Authorization": f"Bearer {TOKEN}", **headers},
+    )
     answer = connection.getresponse()
     return answer.status, answer.read()
 
@@ -106,17 +135,25 @@ class Browser:
     def press(self, text, where="main"):
         """Clicks a button, found by its text or its aria-label."""
         path = f"//{where}//button[normalize-space()='{text}' or @aria-label='{text}']"
-        within(10, f"a button {text!r}", lambda: self.driver.find_element(By.XPATH, path).click() is None)
+        within(
+            10,
+            f"a button {text!r}",
+            lambda: self.driver.find_element(By.XPATH, path).click() is None,
+        )
 
     def complaints(self):
-        """Returns the browser's errors, such as blocked scripts, except those caused by a killed node."""
+        """Returns the browser's errors, such as blocked scripts, except those caused by a killed
+        node."""
         said = (entry["message"] for entry in self.driver.get_log("browser"))
         return [line for line in said if "net::ERR_" not in line and "503" not in line]
 
     def look(self, name, inspect=None):
-        """Checks at every width that the current page does not overflow. `inspect` returns further faults of a view."""
+        """Checks at every width that the current page does not overflow. `inspect` returns further
+        faults of a view."""
         for width, pixels in WIDTHS.items():
-            for scheme in ("light", "dark") if inspect or self.shots or os.environ.get("SAVE") else ("light",):
+            for scheme in (
+                ("light", "dark") if inspect or self.shots or os.environ.get("SAVE") else ("light",)
+            ):
                 media = {"features": [{"name": "prefers-color-scheme", "value": scheme}]}
                 self.driver.execute_cdp_cmd("Emulation.setEmulatedMedia", media)
                 size = {"width": pixels, "height": 860, "deviceScaleFactor": 1, "mobile": False}

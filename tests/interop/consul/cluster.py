@@ -1,4 +1,5 @@
-"""Kills and restarts the servers of `quorate dev`. Needs CLUSTER=FILE, the path of its cluster.json."""
+"""Kills and restarts the servers of `quorate dev`. Needs CLUSTER=FILE, the path of its
+cluster.json."""
 
 import json
 import os

@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Patroni and PostgreSQL behind client agents, while each server is dead for a minute: failover.py QUORATE. Requires root.
+"""Patroni and PostgreSQL behind client agents, while each server is dead for a minute: failover.py
+QUORATE. Requires root.
 
-Three application hosts run agents. Two of them run PostgreSQL, and the third inserts rows at the address that DNS names as the
-primary. The test prints one line of JSON for each server.
-"""
+Three application hosts run agents. Two of them run PostgreSQL, and the third inserts rows at the
+address that DNS names as the primary. The test prints one line of JSON for each server."""
 
 import glob
 import json
@@ -26,31 +26,57 @@ def start_patroni(lan, host):
     os.mkdir(home)
     shutil.chown(home, "postgres")
     settings = {
-        "scope": "db", "name": "db-" + host.address[-1], "consul": {"host": "127.0.0.1:8500", "register_service": True},
+        "scope": "db",
+        "name": "db-" + host.address[-1],
+        "consul": {"host": "127.0.0.1:8500", "register_service": True},
         "restapi": {"listen": host.address + ":8008", "connect_address": host.address + ":8008"},
-        "bootstrap": {"dcs": {"ttl": 30, "loop_wait": 10, "retry_timeout": 10}},  # Patroni's defaults.
+        # Patroni's defaults.
+        "bootstrap": {"dcs": {"ttl": 30, "loop_wait": 10, "retry_timeout": 10}},
         "postgresql": {
-            "listen": host.address + ":5432", "connect_address": host.address + ":5432", "data_dir": home + "/data",
-            "bin_dir": max(glob.glob("/usr/lib/postgresql/*/bin")), "pgpass": home + "/pgpass",
-            "parameters": {"unix_socket_directories": home}, "pg_hba": ["host all,replication all all trust"],
-            "authentication": {"superuser": {"username": "postgres"}, "replication": {"username": "replicator"}},
+            "listen": host.address + ":5432",
+            "connect_address": host.address + ":5432",
+            "data_dir": home + "/data",
+            "bin_dir": max(glob.glob("/usr/lib/postgresql/*/bin")),
+            "pgpass": home + "/pgpass",
+            "parameters": {"unix_socket_directories": home},
+            "pg_hba": ["host all,replication all all trust"],
+            "authentication": {
+                "superuser": {"username": "postgres"},
+                "replication": {"username": "replicator"},
+            },
         },
     }
     # Root's packages may be out of reach for the user postgres, so it keeps the right to read them.
-    as_postgres = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups", "--inh-caps=+dac_read_search",
-                   "--ambient-caps=+dac_read_search"]
-    host.patroni = lan.start(host, *as_postgres, sys.executable, "-m", "patroni", host.write("patroni.yml", settings))
+    as_postgres = [
+        "setpriv",
+        "--reuid=postgres",
+        "--regid=postgres",
+        "--clear-groups",
+        "--inh-caps=+dac_read_search",
+        "--ambient-caps=+dac_read_search",
+    ]
+    host.patroni = lan.start(
+        host, *as_postgres, sys.executable, "-m", "patroni", host.write("patroni.yml", settings)
+    )
 
 
 def primary(client):
     with client.inside():
-        response = dns.query.udp(dns.message.make_query("primary.db.service.consul", "A"), "127.0.0.1", port=8600, timeout=10)
+        response = dns.query.udp(
+            dns.message.make_query("primary.db.service.consul", "A"),
+            "127.0.0.1",
+            port=8600,
+            timeout=10,
+        )
     return response.answer and response.answer[0][0].address
 
 
 def roles(host):
     members = host.ask("GET /cluster", port=8008, at=host.address).body or {}
-    return [(member["name"], member["state"], member.get("timeline")) for member in members.get("members", [])]
+    return [
+        (member["name"], member["state"], member.get("timeline"))
+        for member in members.get("members", [])
+    ]
 
 
 @check
@@ -75,15 +101,29 @@ def no_failover(lan):
         beats = [time.time()]
         while beats[-1] < beats[0] + DOWN:
             assert primary(client) == first.address
-            database.execute("insert into beats values (%s)", [beats[-1]])  # A demotion would close this connection.
+            # A demotion would close this connection.
+            database.execute("insert into beats values (%s)", [beats[-1]])
             time.sleep(0.1)
             beats.append(time.time())
         lan.serve(server)
-        eventually(lambda: server.ask("GET /v1/kv/service/db/leader", at=server.address).status == 200)
+        eventually(
+            lambda: server.ask("GET /v1/kv/service/db/leader", at=server.address).status == 200
+        )
         assert client.must("GET /v1/kv/service/db/leader") == lock and roles(second) == steady
         gap = max(after - before for before, after in zip(beats, beats[1:]))
-        print(json.dumps({"server": server.address, "was_leader": was_leader, "down_s": DOWN, "inserts": len(beats) - 1,
-                          "longest_gap_ms": round(gap * 1000), "members": roles(first)}), flush=True)
+        print(
+            json.dumps(
+                {
+                    "server": server.address,
+                    "was_leader": was_leader,
+                    "down_s": DOWN,
+                    "inserts": len(beats) - 1,
+                    "longest_gap_ms": round(gap * 1000),
+                    "members": roles(first),
+                }
+            ),
+            flush=True,
+        )
 
 
 def end(lan):

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
-"""Tests client hosts, simulated by network namespaces: hosts.py QUORATE [CHECK...]. Requires root."""
+"""Tests client hosts, simulated by network namespaces: hosts.py QUORATE [CHECK...]. Requires
+root."""
 
 import os
 import sys
@@ -54,7 +55,9 @@ class World:
 
     def healthy(self):
         """The addresses of the nodes with healthy instances, as seen from another host."""
-        found = self.ask(self.servers[1], lambda client: client.health.service("web", passing=True))[1]
+        found = self.ask(
+            self.servers[1], lambda client: client.health.service("web", passing=True)
+        )[1]
         return sorted(entry["Node"]["Address"] for entry in found)
 
     def serve(self, host):
@@ -62,7 +65,9 @@ class World:
 
     def register(self, host):
         probe = consul.Check.http("http://localhost:8000/", "500ms")
-        assert self.ask(host, lambda client: client.agent.service.register("web", port=8000, check=probe))
+        assert self.ask(
+            host, lambda client: client.agent.service.register("web", port=8000, check=probe)
+        )
 
 
 @check
@@ -94,12 +99,18 @@ def has_leader(world):
 
 @check
 def dead_host(world):
-    """A disconnected host and its services turn critical after ten seconds, and recover when it reconnects."""
+    """A disconnected host and its services turn critical after ten seconds, and recover when it
+    reconnects."""
     both, began = [world.a.address, world.b.address], time.time()
     eventually(lambda: world.healthy() == both)
-    status = lambda: world.ask(world.servers[2], lambda client: [
-        found["Status"] for found in client.health.node("ip-" + world.b.address.replace(".", "-"))[1]
-        if found["CheckID"] == "serfHealth"])
+    status = lambda: world.ask(
+        world.servers[2],
+        lambda client: [
+            found["Status"]
+            for found in client.health.node("ip-" + world.b.address.replace(".", "-"))[1]
+            if found["CheckID"] == "serfHealth"
+        ],
+    )
     eventually(lambda: status() == ["passing"])
     world.b.plug(False)
     began = time.time()
@@ -122,7 +133,10 @@ def haproxy(world):
         """The set of backends that respond to ten requests."""
         try:
             with world.a.inside():
-                asked = [urllib.request.urlopen("http://127.0.0.1:9000/name", timeout=PATIENCE) for _ in range(10)]
+                asked = [
+                    urllib.request.urlopen("http://127.0.0.1:9000/name", timeout=PATIENCE)
+                    for _ in range(10)
+                ]
                 return {answer.read().decode() for answer in asked}
         except OSError:
             return None

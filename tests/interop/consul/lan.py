@@ -1,4 +1,5 @@
-"""Hosts that are network namespaces on one bridge, and a server of ours on three of them. Needs root and the command `ip`."""
+"""Hosts that are network namespaces on one bridge, and a server of ours on three of them. Needs
+root and the command `ip`."""
 
 import collections
 import contextlib
@@ -27,11 +28,28 @@ def enter(namespace):
 
 class Host:
     def __init__(self, lan, nth):
-        self.space, self.cable, self.address = "%s-%d" % (lan.tag, nth), "port%d" % nth, "10.77.0.%d" % nth
+        self.space, self.cable, self.address = (
+            "%s-%d" % (lan.tag, nth),
+            "port%d" % nth,
+            "10.77.0.%d" % nth,
+        )
         self.switch, self.dir = lan.tag, os.path.join(lan.dir, str(nth))
         os.mkdir(self.dir)
         ip("netns", "add", self.space)
-        ip("-n", self.switch, "link", "add", self.cable, "type", "veth", "peer", "name", "eth0", "netns", self.space)
+        ip(
+            "-n",
+            self.switch,
+            "link",
+            "add",
+            self.cable,
+            "type",
+            "veth",
+            "peer",
+            "name",
+            "eth0",
+            "netns",
+            self.space,
+        )
         ip("-n", self.switch, "link", "set", self.cable, "master", "bridge", "up")
         ip("-n", self.space, "addr", "add", self.address + "/24", "dev", "eth0")
         ip("-n", self.space, "link", "set", "eth0", "up")
@@ -51,7 +69,9 @@ class Host:
 
     def start(self, *command, **options):
         with self.inside(), open(os.path.join(self.dir, "log"), "a") as log:
-            return subprocess.Popen(command, stdout=log, stderr=log, stdin=subprocess.DEVNULL, cwd=self.dir, **options)
+            return subprocess.Popen(
+                command, stdout=log, stderr=log, stdin=subprocess.DEVNULL, cwd=self.dir, **options
+            )
 
     def write(self, name, content):
         """Writes a value as JSON, and returns the file's path."""
@@ -60,10 +80,18 @@ class Host:
         return file.name
 
     def ask(self, request, body=None, token="", port=8500, at="127.0.0.1"):
-        """Sends a request such as `GET /v1/kv/a` from this host. The status is 0 if nothing listens."""
-        with self.inside(), contextlib.closing(http.client.HTTPConnection(at, port, timeout=40)) as link:
+        """Sends a request such as `GET /v1/kv/a` from this host. The status is 0 if nothing
+        listens."""
+        with (
+            self.inside(),
+            contextlib.closing(http.client.HTTPConnection(at, port, timeout=40)) as link,
+        ):
             try:
-                link.request(*request.split(), None if body is None else json.dumps(body), {"X-Consul-Token": token})
+                link.request(
+                    *request.split(),
+                    None if body is None else json.dumps(body),
+                    {"X-Consul-Token": token},
+                )
                 response = link.getresponse()
             except ConnectionRefusedError:
                 return Answer(0, None, {})
@@ -89,7 +117,10 @@ class Lan:
             ip("-n", self.tag, "link", "set", "bridge", "up")
             self.hosts = [Host(self, nth + 1) for nth in range(SERVERS + hosts)]
             self.servers = self.hosts[:SERVERS]
-            for name, text in [("secret", "known to the three of this test"), ("more.toml", 'cores = 1\npin = "no"\ndisk = "300M"')]:
+            for name, text in [
+                ("secret", "known to the three of this test"),
+                ("more.toml", 'cores = 1\npin = "no"\ndisk = "300M"'),
+            ]:
                 with open(os.path.join(self.dir, name), "w") as file:
                     file.write(text)
             for server in self.servers:
@@ -100,19 +131,37 @@ class Lan:
 
     def consul(self, host, *flags):
         """Starts `quorate consul agent`. The process becomes the host's `consul`."""
-        host.consul = self.start(host, self.quorate, "consul", "agent", "-bind", host.address, "-data-dir", "data", *flags)
+        host.consul = self.start(
+            host,
+            self.quorate,
+            "consul",
+            "agent",
+            "-bind",
+            host.address,
+            "-data-dir",
+            "data",
+            *flags,
+        )
 
     def serve_alone(self, host, *flags):
-        self.consul(host, "-server", "-client", host.address, "-quorate-config", "../more.toml", *flags)
+        self.consul(
+            host, "-server", "-client", host.address, "-quorate-config", "../more.toml", *flags
+        )
 
     def serve(self, server):
-        members = ",".join("%d=%s:8300" % (nth + 1, host.address) for nth, host in enumerate(self.servers))
+        members = ",".join(
+            "%d=%s:8300" % (nth + 1, host.address) for nth, host in enumerate(self.servers)
+        )
         file = server.write("server.json", self.settings)
-        self.serve_alone(server, "-members", members, "-peer-secret", "../secret", "-config-file", file)
+        self.serve_alone(
+            server, "-members", members, "-peer-secret", "../secret", "-config-file", file
+        )
 
     def join(self, host, *flags):
         """Starts a client agent that knows only the first server."""
-        self.consul(host, "-node", "app-" + host.address[-1], "-retry-join", self.servers[0].address, *flags)
+        self.consul(
+            host, "-node", "app-" + host.address[-1], "-retry-join", self.servers[0].address, *flags
+        )
 
     def start(self, host, *command, **options):
         process = host.start(*command, **options)

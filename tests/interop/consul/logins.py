@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
-"""Tests agents' tokens and logins with JWTs, in network namespaces: logins.py QUORATE [CHECK...]. Requires root."""
+"""Tests agents' tokens and logins with JWTs, in network namespaces: logins.py QUORATE [CHECK...].
+Requires root."""
 
 import base64
 import json
@@ -25,7 +26,9 @@ class World:
     def __init__(self, quorate):
         self.lan = Lan(quorate, hosts=1, settings={"acl": ACL})
         self.app = self.lan.hosts[-1]
-        self.lan.join(self.app, "-config-file", self.app.write("agent.json", {"acl": {"enabled": True}}))
+        self.lan.join(
+            self.app, "-config-file", self.app.write("agent.json", {"acl": {"enabled": True}})
+        )
         for key in ("issuer", "forger"):
             self.openssl("genpkey", "-quiet", "-algorithm", "RSA", "-out", key)
 
@@ -37,9 +40,22 @@ class World:
         return subprocess.check_output(["openssl", *words], input=data, cwd=self.lan.dir)
 
     def jwt(self, key="issuer", algorithm="RS256", **claims):
-        claims = {"iss": "idp", "aud": "consul", "iat": time.time(), "sub": "Web", "groups": ["apps"], **claims}
-        signed = ".".join(encode(json.dumps(part).encode()) for part in ({"alg": algorithm}, claims))
-        return signed + "." + encode(self.openssl("dgst", "-sha256", "-sign", key, data=signed.encode()))
+        claims = {
+            "iss": "idp",
+            "aud": "consul",
+            "iat": time.time(),
+            "sub": "Web",
+            "groups": ["apps"],
+            **claims,
+        }
+        signed = ".".join(
+            encode(json.dumps(part).encode()) for part in ({"alg": algorithm}, claims)
+        )
+        return (
+            signed
+            + "."
+            + encode(self.openssl("dgst", "-sha256", "-sign", key, data=signed.encode()))
+        )
 
     def token(self, name, rules):
         self.app.must("PUT /v1/acl/policy", {"Name": name, "Rules": rules}, ROOT)
@@ -50,11 +66,17 @@ class World:
 def agent_tokens(world):
     """An agent needs a token to appear. Its default token applies only to requests without one."""
     app = world.app
-    own, reader = world.token("own", 'node "app-4" { policy = "write" }'), world.token("reader", 'key "a" { policy = "read" }')
+    own, reader = (
+        world.token("own", 'node "app-4" { policy = "write" }'),
+        world.token("reader", 'key "a" { policy = "read" }'),
+    )
     assert app.must("GET /v1/catalog/node/app-4", token=ROOT) is None
     for token in ("", own):
         for request in ("token/default", "reload", "leave", "service/register"):
-            assert app.ask("PUT /v1/agent/" + request, {"Name": "web", "Token": ROOT}, token).status == 403, request
+            assert (
+                app.ask("PUT /v1/agent/" + request, {"Name": "web", "Token": ROOT}, token).status
+                == 403
+            ), request
     app.must("PUT /v1/agent/token/agent", {"Token": own}, ROOT)
     eventually(lambda: app.must("GET /v1/catalog/node/app-4", token=ROOT))
     assert app.must("GET /v1/agent/services", token=ROOT) == {}
@@ -64,19 +86,36 @@ def agent_tokens(world):
     assert (app.ask("GET /v1/kv/a").status, app.ask("GET /v1/kv/a", token=own).status) == (200, 403)
 
     server = world.lan.servers[0]
-    assert app.ask("GET /v1/kv/a", at=server.address).status == 403, "the agent's token is not the server's"
+    assert app.ask("GET /v1/kv/a", at=server.address).status == 403, (
+        "the agent's token is not the server's"
+    )
     app.must("PUT /v1/agent/token/default", {"Token": reader}, ROOT, at=server.address)
     app.must("GET /v1/kv/a", at=server.address)
 
 
 @check
 def login(world):
-    """A valid JWT buys the rights of its binding rule. They end with a logout, or with the auth method."""
+    """A valid JWT buys the rights of its binding rule. They end with a logout, or with the auth
+    method."""
     app, key = world.app, world.openssl("pkey", "-in", "issuer", "-pubout").decode()
-    config = {"JWTValidationPubKeys": [key], "BoundIssuer": "idp", "BoundAudiences": ["consul"],
-              "ClaimMappings": {"sub": "name"}, "ListClaimMappings": {"groups": "groups"}}
-    app.must("PUT /v1/acl/auth-method", {"Name": "idp", "Type": "jwt", "MaxTokenTTL": "5m", "Config": config}, ROOT)
-    rule = {"AuthMethod": "idp", "Selector": "apps in list.groups", "BindType": "service", "BindName": "${value.name}"}
+    config = {
+        "JWTValidationPubKeys": [key],
+        "BoundIssuer": "idp",
+        "BoundAudiences": ["consul"],
+        "ClaimMappings": {"sub": "name"},
+        "ListClaimMappings": {"groups": "groups"},
+    }
+    app.must(
+        "PUT /v1/acl/auth-method",
+        {"Name": "idp", "Type": "jwt", "MaxTokenTTL": "5m", "Config": config},
+        ROOT,
+    )
+    rule = {
+        "AuthMethod": "idp",
+        "Selector": "apps in list.groups",
+        "BindType": "service",
+        "BindName": "${value.name}",
+    }
     app.must("PUT /v1/acl/binding-rule", rule, ROOT)
 
     def log_in(bearer):
@@ -85,8 +124,16 @@ def login(world):
     def register(name, token):
         return app.ask("PUT /v1/agent/service/register", {"Name": name}, token["SecretID"]).status
 
-    for wrong in [{"key": "forger"}, {"algorithm": "none"}, {"iss": "other"}, {"aud": "other"}, {"exp": time.time() - 600},
-                  {"nbf": time.time() + 600}, {"groups": ["guests"]}, {"sub": 'a" { policy = "write" } acl = "write'}]:
+    for wrong in [
+        {"key": "forger"},
+        {"algorithm": "none"},
+        {"iss": "other"},
+        {"aud": "other"},
+        {"exp": time.time() - 600},
+        {"nbf": time.time() + 600},
+        {"groups": ["guests"]},
+        {"sub": 'a" { policy = "write" } acl = "write'},
+    ]:
         assert log_in(world.jwt(**wrong)).status in (403, 500), wrong
     first, second = log_in(world.jwt()).body, log_in(world.jwt()).body
     assert first["ServiceIdentities"] == [{"ServiceName": "web"}] and first["ExpirationTime"], first

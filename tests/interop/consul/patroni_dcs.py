@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
-"""Tests Patroni's use of Consul, without PostgreSQL: patroni_dcs.py HOST:PORT[,HOST:PORT...] [CHECK...]"""
+"""Tests Patroni's use of Consul, without PostgreSQL: patroni_dcs.py HOST:PORT[,HOST:PORT...]
+[CHECK...]"""
 
 import http.server
 import json
@@ -27,10 +28,19 @@ class World:
         self.scope = "interop-" + uuid.uuid4().hex
 
     def node(self, name, host=None, scope=None):
-        dcs = get_dcs({
-            "scope": scope or self.scope, "name": name, "ttl": TTL, "loop_wait": 1, "retry_timeout": 10,
-            "consul": {"host": host or HOSTS[ord(name[0]) % len(HOSTS)], "register_service": True},
-        })
+        dcs = get_dcs(
+            {
+                "scope": scope or self.scope,
+                "name": name,
+                "ttl": TTL,
+                "loop_wait": 1,
+                "retry_timeout": 10,
+                "consul": {
+                    "host": host or HOSTS[ord(name[0]) % len(HOSTS)],
+                    "register_service": True,
+                },
+            }
+        )
         assert isinstance(dcs, Consul)
         dcs.watch(None, 0)  # The first watch returns at once, because Patroni has just set its TTL.
         return dcs
@@ -38,7 +48,12 @@ class World:
 
 def member(dcs, role="replica", api="http://127.0.0.1/patroni"):
     dcs.get_cluster()
-    data = {"conn_url": "postgres://127.0.0.1:5432/x", "api_url": api, "state": "running", "role": role}
+    data = {
+        "conn_url": "postgres://127.0.0.1:5432/x",
+        "api_url": api,
+        "state": "running",
+        "role": role,
+    }
     assert dcs.touch_member(data)
 
 
@@ -57,7 +72,11 @@ def bootstrap(world):
     assert a.take_leader()
     member(a, "primary"), member(b)
     found = b.get_cluster()
-    assert found.initialize == "7000000000000000001" and found.leader.name == "a" and len(found.members) == 2
+    assert (
+        found.initialize == "7000000000000000001"
+        and found.leader.name == "a"
+        and len(found.members) == 2
+    )
     assert found.config.data == {"ttl": TTL} and found.leader.member.data["role"] == "primary"
     assert a.cancel_initialization() and not b.get_cluster().initialize
     assert a.delete_cluster() and b.get_cluster().is_empty()
@@ -65,7 +84,8 @@ def bootstrap(world):
 
 @check
 def leader_lock(world):
-    """A renewed lock outlives its TTL. A lock that is not renewed is lost, and can be acquired again."""
+    """A renewed lock outlives its TTL. A lock that is not renewed is lost, and can be acquired
+    again."""
     a, b = world.node("a"), world.node("b")
     silent, rival = [world.node(name, scope=world.scope + "-2") for name in ("silent", "rival")]
     for holder, other in ((a, b), (silent, rival)):
@@ -99,7 +119,9 @@ def failover_and_config(world):
     assert (asked.leader, asked.candidate) == ("a", "b")
     assert b.manual_failover("", "", version=asked.version) and not a.get_cluster().failover
     assert a.write_sync_state("a", ["b"], 1, version=None) and b.get_cluster().sync.leader == "a"
-    assert b.delete_sync_state(version=b.get_cluster().sync.version) and a.get_cluster().sync.is_empty
+    assert (
+        b.delete_sync_state(version=b.get_cluster().sync.version) and a.get_cluster().sync.is_empty
+    )
     assert a.set_history_value('[[1, 100, "why"]]') and b.get_cluster().history
 
 
@@ -130,12 +152,15 @@ class Api(http.server.BaseHTTPRequestHandler):
 
 @check
 def service(world):
-    """Nodes register as a service whose check probes their API. The primary has the tag `primary`."""
+    """Nodes register as a service whose check probes their API. The primary has the tag
+    `primary`."""
     api = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Api)
     threading.Thread(target=api.serve_forever, daemon=True).start()
     a = world.node("a")
     member(a, "primary", "http://127.0.0.1:%d/patroni" % api.server_port)
-    found = eventually(lambda: a._client.health.service(world.scope, passing=True, tag="primary")[1])
+    found = eventually(
+        lambda: a._client.health.service(world.scope, passing=True, tag="primary")[1]
+    )
     assert (found[0]["Service"]["ID"], found[0]["Service"]["Port"]) == (world.scope + "/a", 5432)
     assert a.touch_member({**a.get_cluster().members[0].data, "state": "stopped"})
     assert a._client.catalog.service(world.scope)[1] == []
@@ -143,7 +168,8 @@ def service(world):
 
 @check
 def killed(world):
-    """The lock keeps its holder when the Consul leader dies, and when the server that both nodes use dies."""
+    """The lock keeps its holder when the Consul leader dies, and when the server that both nodes
+    use dies."""
     if not cluster.is_known():
         raise LeftOut("no CLUSTER names the servers")
     with_leader = world.node("a")._client.status.leader()

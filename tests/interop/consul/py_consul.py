@@ -27,16 +27,27 @@ def keys(world):
     index, nothing = c.kv.get(key)
     assert nothing is None
     found = []
-    waiter = threading.Thread(target=lambda: found.append(world.client(1).kv.get(key, index=index, wait="20s")))
+    waiter = threading.Thread(
+        target=lambda: found.append(world.client(1).kv.get(key, index=index, wait="20s"))
+    )
     waiter.start()
     assert c.kv.put(key, b"\x00\xff", flags=2**64 - 1)
     waiter.join()
     assert found[0][1]["Value"] == b"\x00\xff" and found[0][1]["Flags"] == 2**64 - 1, found
     index = found[0][1]["ModifyIndex"]
-    assert c.kv.put(key, "1", cas=index) and not c.kv.put(key, "2", cas=index) and not c.kv.put(key, "2", cas=0)
+    assert (
+        c.kv.put(key, "1", cas=index)
+        and not c.kv.put(key, "2", cas=index)
+        and not c.kv.put(key, "2", cas=0)
+    )
     assert c.kv.put(world.scope + "/empty", None)
-    assert c.kv.get(world.scope + "/", keys=True, separator="/")[1] == [world.scope + "/a b/", world.scope + "/empty"]
-    values = [pair["Value"] for pair in c.kv.get(world.scope, recurse=True, consistency="consistent")[1]]
+    assert c.kv.get(world.scope + "/", keys=True, separator="/")[1] == [
+        world.scope + "/a b/",
+        world.scope + "/empty",
+    ]
+    values = [
+        pair["Value"] for pair in c.kv.get(world.scope, recurse=True, consistency="consistent")[1]
+    ]
     assert values == [b"1", None], values
     assert c.kv.delete(world.scope, recurse=True) and c.kv.get(world.scope, recurse=True)[1] is None
 
@@ -45,7 +56,10 @@ def keys(world):
 def transactions(world):
     c = world.client()
     value = base64.b64encode(b"1").decode()
-    steps = [{"KV": {"Verb": "set", "Key": world.scope, "Value": value}}, {"KV": {"Verb": "get", "Key": world.scope}}]
+    steps = [
+        {"KV": {"Verb": "set", "Key": world.scope, "Value": value}},
+        {"KV": {"Verb": "get", "Key": world.scope}},
+    ]
     results = c.txn.put(steps)["Results"]
     assert results[1]["KV"]["Value"] == value, results
     wrong = [{"KV": {"Verb": "check-not-exists", "Key": world.scope}}]
@@ -57,11 +71,19 @@ def transactions(world):
 def locks(world):
     """Two sessions compete for a lock."""
     c, other = world.client(), world.client(1)
-    mine, theirs = [client.session.create(world.scope, ttl=10, lock_delay=0) for client in (c, other)]
-    assert c.kv.put(world.scope, "mine", acquire=mine) and not other.kv.put(world.scope, "theirs", acquire=theirs)
-    assert c.session.renew(mine)["ID"] == mine and other.session.info(mine)[1]["Name"] == world.scope
+    mine, theirs = [
+        client.session.create(world.scope, ttl=10, lock_delay=0) for client in (c, other)
+    ]
+    assert c.kv.put(world.scope, "mine", acquire=mine) and not other.kv.put(
+        world.scope, "theirs", acquire=theirs
+    )
+    assert (
+        c.session.renew(mine)["ID"] == mine and other.session.info(mine)[1]["Name"] == world.scope
+    )
     assert {mine, theirs} <= {session["ID"] for session in c.session.list()[1]}
-    assert c.kv.put(world.scope, "done", release=mine) and other.kv.put(world.scope, "theirs", acquire=theirs)
+    assert c.kv.put(world.scope, "done", release=mine) and other.kv.put(
+        world.scope, "theirs", acquire=theirs
+    )
     assert c.session.destroy(mine) and other.session.destroy(theirs)
     assert "Session" not in c.kv.get(world.scope)[1]
     fails(consul.NotFound, lambda: c.session.renew(mine))
@@ -74,10 +96,15 @@ def services(world):
     """A service is registered, updated, discovered, put into maintenance and deregistered."""
     c, other, name = world.client(), world.client(1), world.scope
     ttl = consul.Check.ttl("10s")
-    assert c.agent.service.register(name, service_id=name + "/1", port=80, tags=["a", "b"], check=ttl, meta={"k": "v"})
+    assert c.agent.service.register(
+        name, service_id=name + "/1", port=80, tags=["a", "b"], check=ttl, meta={"k": "v"}
+    )
 
     def healthy(**options):
-        return [entry["Service"]["ID"] for entry in other.health.service(name, passing=True, **options)[1]]
+        return [
+            entry["Service"]["ID"]
+            for entry in other.health.service(name, passing=True, **options)[1]
+        ]
 
     assert healthy() == [] and c.agent.checks()["service:" + name + "/1"]["Status"] == "critical"
     assert c.agent.check.ttl_pass("service:" + name + "/1", "fine")
@@ -111,7 +138,9 @@ def catalog(world):
 def events_and_status(world):
     c = world.client()
     assert c.event.fire(world.scope, "payload")["Name"] == world.scope
-    assert eventually(lambda: world.client(1).event.list(world.scope)[1])[0]["Payload"] == b"payload"
+    assert (
+        eventually(lambda: world.client(1).event.list(world.scope)[1])[0]["Payload"] == b"payload"
+    )
     assert c.status.leader() in c.status.peers()
     config = c.agent.self()["Config"]
     assert config["Datacenter"] in c.catalog.datacenters() and len(c.agent.members()) == len(HOSTS)

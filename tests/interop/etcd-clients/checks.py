@@ -70,5 +70,7 @@ def count_failures(part, world, names):
         except Exception as why:
             failed += 1
             traceback.print_exc()
-            print("FAILED %s %s: %s" % (part, f.__name__, str(why) or type(why).__name__), flush=True)
+            print(
+                "FAILED %s %s: %s" % (part, f.__name__, str(why) or type(why).__name__), flush=True
+            )
     return failed

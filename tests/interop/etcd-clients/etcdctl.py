@@ -30,14 +30,27 @@ class World:
 
 
 def command(words, endpoints=None):
-    return [ETCDCTL, "--endpoints", endpoints or HOSTS, "--command-timeout", "%ss" % PATIENCE, *map(str, words)]
+    return [
+        ETCDCTL,
+        "--endpoints",
+        endpoints or HOSTS,
+        "--command-timeout",
+        "%ss" % PATIENCE,
+        *map(str, words),
+    ]
 
 
 def ctl(*words, given="", endpoints=None):
     """Runs a command and returns its output lines."""
-    done = subprocess.run(command(words, endpoints), input=given, capture_output=True, text=True, timeout=2 * PATIENCE)
+    done = subprocess.run(
+        command(words, endpoints), input=given, capture_output=True, text=True, timeout=2 * PATIENCE
+    )
     if done.returncode:
-        said = [line for line in (done.stdout + done.stderr).splitlines() if not line.startswith('{"level"')]
+        said = [
+            line
+            for line in (done.stdout + done.stderr).splitlines()
+            if not line.startswith('{"level"')
+        ]
         raise Failed("etcdctl %s: %s" % (" ".join(map(str, words)), "\n".join(said)))
     return done.stdout.splitlines()
 
@@ -65,7 +78,12 @@ class Running:
     def __init__(self, *words, endpoints=None):
         self.output = tempfile.TemporaryFile("w+")
         self.process = subprocess.Popen(
-            command(words, endpoints), stdin=subprocess.PIPE, stdout=self.output, stderr=subprocess.STDOUT, text=True)
+            command(words, endpoints),
+            stdin=subprocess.PIPE,
+            stdout=self.output,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
 
     def lines(self):
         self.output.seek(0)
@@ -77,9 +95,11 @@ class Running:
 
     def wait_for(self, *wanted):
         """Waits until these lines have been printed in order. Other lines may come between them."""
+
         def came():
             rest = iter(self.lines())
             return all(any(re.search(want, line) for line in rest) for want in wanted)
+
         try:
             eventually(came)
         except AssertionError:
@@ -105,17 +125,37 @@ def put_get_del(world):
     same(ctl("get", a), [a, "2"])
     same(ctl("get", a, "--print-value-only"), ["2"])
     same(ctl("get", world.root, "--prefix", "--keys-only"), [a, "", b, ""])
-    same(ctl("get", world.root, "--prefix", "--order", "DESCEND", "--sort-by", "VALUE"), [b, "from stdin", a, "2"])
-    same(ctl("get", world.root, "--prefix", "--order", "ASCEND", "--sort-by", "MODIFY", "--limit", 1), [b, "from stdin"])
+    same(
+        ctl("get", world.root, "--prefix", "--order", "DESCEND", "--sort-by", "VALUE"),
+        [b, "from stdin", a, "2"],
+    )
+    same(
+        ctl(
+            "get", world.root, "--prefix", "--order", "ASCEND", "--sort-by", "MODIFY", "--limit", 1
+        ),
+        [b, "from stdin"],
+    )
     same(ctl("get", a, c, "--consistency", "s")[0], a)
     same(ctl("get", "--from-key", b, "--limit", 1), [b, "from stdin"])
     same(ctl("get", c), [])
     found = data("get", a)
     revision = found["header"]["revision"]
-    same((found["count"], found["kvs"][0]["version"], base64.b64decode(found["kvs"][0]["value"])), (1, 3, b"2"))
+    same(
+        (found["count"], found["kvs"][0]["version"], base64.b64decode(found["kvs"][0]["value"])),
+        (1, 3, b"2"),
+    )
     same(ctl("get", a, "--rev", found["kvs"][0]["create_revision"]), [a, "1"])
-    refused("etcdserver: mvcc: required revision is a future revision", "get", a, "--rev", revision + 1000)
-    fields = dict(line.split(" : ") for line in ctl("get", world.root, "--prefix", "--count-only", "-w", "fields"))
+    refused(
+        "etcdserver: mvcc: required revision is a future revision",
+        "get",
+        a,
+        "--rev",
+        revision + 1000,
+    )
+    fields = dict(
+        line.split(" : ")
+        for line in ctl("get", world.root, "--prefix", "--count-only", "-w", "fields")
+    )
     same((fields['"Count"'], fields['"More"']), ("2", "false"))
     same(ctl("del", a, "--prev-kv"), ["1", a, "2"])
     same(ctl("del", a), ["0"])
@@ -131,7 +171,12 @@ def get_as_stream(world):
         value.write("x" * 100_000)
         for n in range(30):
             value.seek(0)
-            subprocess.run(command(["put", world.key("%02d" % n)]), stdin=value, stdout=subprocess.DEVNULL, check=True)
+            subprocess.run(
+                command(["put", world.key("%02d" % n)]),
+                stdin=value,
+                stdout=subprocess.DEVNULL,
+                check=True,
+            )
     lines = ctl("get", world.root, "--prefix", "--stream")
     same(lines[::2], [world.key("%02d" % n) for n in range(30)])
     same(set(lines[1::2]), {"x" * 100_000})
@@ -144,21 +189,58 @@ def txn(world):
     same(ctl("txn", given=ask), ["SUCCESS", "", "OK", "", a, "1"])
     same(ctl("txn", given=ask), ["FAILURE", "", a, "1", "", "1"])
     ctl("put", a, "1")
-    ask = 'value("%s") = "1"\nversion("%s") < "2"\nmod("%s") > "1"\n\nput %s "two words"\n\n\n' % (a, a, a, b)
+    ask = 'value("%s") = "1"\nversion("%s") < "2"\nmod("%s") > "1"\n\nput %s "two words"\n\n\n' % (
+        a,
+        a,
+        a,
+        b,
+    )
     same(ctl("txn", given=ask), ["SUCCESS", "", "OK"])
     same(ctl("get", b, "--print-value-only"), ["two words"])
-    refused("etcdserver: duplicate key given in txn request", "txn", given="\nput %s 1\nput %s 2\n\n\n" % (a, a))
+    refused(
+        "etcdserver: duplicate key given in txn request",
+        "txn",
+        given="\nput %s 1\nput %s 2\n\n\n" % (a, a),
+    )
 
 
 @check
 def watch(world):
     a, b = world.key("a"), world.key("b")
     first = data("put", a, "1")["header"]["revision"]
-    with Running("watch", world.root, "--prefix", "--rev", first, "--prev-kv") as every, \
-            Running("watch", "--progress-notify", a, "--rev", first, "--", "sh", "-c", "echo $ETCD_WATCH_EVENT_TYPE $ETCD_WATCH_KEY") as told, \
-            Running("watch", "-i") as asked:
+    with (
+        Running("watch", world.root, "--prefix", "--rev", first, "--prev-kv") as every,
+        Running(
+            "watch",
+            "--progress-notify",
+            a,
+            "--rev",
+            first,
+            "--",
+            "sh",
+            "-c",
+            "echo $ETCD_WATCH_EVENT_TYPE $ETCD_WATCH_KEY",
+        ) as told,
+        Running("watch", "-i") as asked,
+    ):
         ctl("put", b, "2"), ctl("put", a, "3"), ctl("del", a)
-        every.wait_for("^PUT$", a, "^1$", "^PUT$", b, "^2$", "^PUT$", a, "^1$", a, "^3$", "^DELETE$", a, "^3$", a)
+        every.wait_for(
+            "^PUT$",
+            a,
+            "^1$",
+            "^PUT$",
+            b,
+            "^2$",
+            "^PUT$",
+            a,
+            "^1$",
+            a,
+            "^3$",
+            "^DELETE$",
+            a,
+            "^3$",
+            a,
+        )
         told.wait_for("PUT.*%s" % a, "PUT.*%s" % a, "DELETE.*%s" % a)
         asked.say("watch %s --rev %s" % (a, first))
         asked.wait_for("^PUT$", a, "^1$", "^DELETE$")
@@ -173,7 +255,11 @@ def lease(world):
     ctl("put", world.key("a"), "1", "--lease", id)
     same(ctl("put", world.key("a"), "2", "--ignore-lease"), ["OK"])
     told = ctl("lease", "timetolive", id, "--keys")[0]
-    assert re.fullmatch(r"lease %s granted with TTL\(100s\), remaining\((100|9\d)s\), attached keys\(\[%sa\]\)" % (id, world.root), told), told
+    assert re.fullmatch(
+        r"lease %s granted with TTL\(100s\), remaining\((100|9\d)s\), attached keys\(\[%sa\]\)"
+        % (id, world.root),
+        told,
+    ), told
     listed = ctl("lease", "list")
     assert re.fullmatch(r"found \d+ leases", listed[0]) and id in listed[1:], listed
     same(ctl("lease", "keep-alive", "--once", id), ["lease %s keepalived with TTL(100)" % id])
@@ -225,7 +311,13 @@ def compaction_and_defrag(world):
     old = data("put", world.key("a"), "1")["header"]["revision"]
     new = data("put", world.key("a"), "2")["header"]["revision"]
     same(ctl("compaction", new, "--physical"), ["compacted revision %s" % new])
-    refused("etcdserver: mvcc: required revision has been compacted", "get", world.key("a"), "--rev", old)
+    refused(
+        "etcdserver: mvcc: required revision has been compacted",
+        "get",
+        world.key("a"),
+        "--rev",
+        old,
+    )
     refused("etcdserver: mvcc: required revision has been compacted", "compaction", old)
     with Running("watch", world.key("a"), "--rev", old) as late:
         late.wait_for("required revision has been compacted")
@@ -249,8 +341,17 @@ def endpoints(world):
 def hashkv(world):
     revision = data("put", world.key("a"), "1")["header"]["revision"]
     for endpoint in HOSTS.split(","):
-        ctl("get", world.key("a"), endpoints=endpoint)  # Ensures that this member has applied the write.
-    same(len({one["HashKV"]["hash"] for one in data("endpoint", "hashkv", "--cluster", "--rev", revision)}), 1)
+        # Ensures that this member has applied the write.
+        ctl("get", world.key("a"), endpoints=endpoint)
+    same(
+        len(
+            {
+                one["HashKV"]["hash"]
+                for one in data("endpoint", "hashkv", "--cluster", "--rev", revision)
+            }
+        ),
+        1,
+    )
 
 
 @check
@@ -258,7 +359,9 @@ def member_list(world):
     for line in ctl("member", "list"):
         id, state, name, peers, clients, learner = line.split(", ")
         assert int(id, 16) and state == "started" and name and learner == "false", line
-        assert re.fullmatch(r"https?://.*:\d+", peers) and re.fullmatch(r"https?://.*:\d+", clients), line
+        assert re.fullmatch(r"https?://.*:\d+", peers) and re.fullmatch(
+            r"https?://.*:\d+", clients
+        ), line
 
 
 @check
@@ -268,11 +371,24 @@ def member_changes(world):
     said = ctl("member", "add", name, "--learner", "--peer-urls", url)
     id = re.match(r"Member ([0-9a-f]+) added (as learner )?to cluster", said[0]).group(1)
     try:
-        assert 'ETCD_INITIAL_CLUSTER_STATE="existing"' in said and 'ETCD_NAME="%s"' % name in said, said
+        assert (
+            'ETCD_INITIAL_CLUSTER_STATE="existing"' in said and 'ETCD_NAME="%s"' % name in said
+        ), said
         refused("already exist", "member", "add", "other", "--peer-urls", url)
-        refused("can only promote a learner member which is in sync with leader", "member", "promote", id)
-        assert "updated in cluster" in ctl("member", "update", id, "--peer-urls", "http://127.0.0.1:2")[0]
-        assert any(line.startswith("%s, unstarted, , http://127.0.0.1:2, , true" % id) for line in ctl("member", "list"))
+        refused(
+            "can only promote a learner member which is in sync with leader",
+            "member",
+            "promote",
+            id,
+        )
+        assert (
+            "updated in cluster"
+            in ctl("member", "update", id, "--peer-urls", "http://127.0.0.1:2")[0]
+        )
+        assert any(
+            line.startswith("%s, unstarted, , http://127.0.0.1:2, , true" % id)
+            for line in ctl("member", "list")
+        )
     finally:
         assert "removed from cluster" in ctl("member", "remove", id)[0]
     refused("etcdserver: member not found", "member", "remove", id)
@@ -288,7 +404,12 @@ def move_leader(world):
     next_one = next(id for id in ids if id != leader)
     told = ctl("move-leader", "%x" % next_one, endpoints=ids[leader])
     same(told, ["Leadership transferred from %x to %x" % (leader, next_one)])
-    eventually(lambda: {one["Status"]["leader"] for one in data("endpoint", "status", "--cluster")} == {next_one})
+    eventually(
+        lambda: (
+            {one["Status"]["leader"] for one in data("endpoint", "status", "--cluster")}
+            == {next_one}
+        )
+    )
 
 
 @check
@@ -296,7 +417,9 @@ def snapshot(world):
     ctl("put", world.key("a"), "1")
     with tempfile.TemporaryDirectory() as folder:
         file = os.path.join(folder, "snapshot.db")
-        assert "Snapshot saved at" in " ".join(ctl("snapshot", "save", file, endpoints=HOSTS.split(",")[0]))
+        assert "Snapshot saved at" in " ".join(
+            ctl("snapshot", "save", file, endpoints=HOSTS.split(",")[0])
+        )
         with open(file, "rb") as saved:
             whole = saved.read()
         same(len(whole) % 512, 32)
@@ -332,10 +455,16 @@ def auth_status(world):
 def users_and_roles(world):
     user, role = "u" + uuid.uuid4().hex, "r" + uuid.uuid4().hex
     same(ctl("role", "add", role), ["Role %s created" % role])
-    same(ctl("role", "grant-permission", role, "readwrite", world.root, "--prefix"), ["Role %s updated" % role])
+    same(
+        ctl("role", "grant-permission", role, "readwrite", world.root, "--prefix"),
+        ["Role %s updated" % role],
+    )
     same(ctl("role", "grant-permission", role, "read", "k"), ["Role %s updated" % role])
     assert any(world.root in line for line in ctl("role", "get", role))
-    same(ctl("role", "revoke-permission", role, "k"), ["Permission of key k is revoked from role %s" % role])
+    same(
+        ctl("role", "revoke-permission", role, "k"),
+        ["Permission of key k is revoked from role %s" % role],
+    )
     same(ctl("user", "add", user + ":secret"), ["User %s created" % user])
     refused("etcdserver: user name already exists", "user", "add", user + ":secret")
     same(ctl("user", "grant-role", user, role), ["Role %s is granted to user %s" % (role, user)])
@@ -350,8 +479,13 @@ def users_and_roles(world):
         refused("etcdserver: user name is empty", "get", "a")
         same(ctl("--user", user + ":other", "put", world.key("a"), "1"), ["OK"])
         refused("etcdserver: permission denied", "--user", user + ":other", "put", "a", "1")
-        refused("etcdserver: authentication failed", "--user", user + ":wrong", "get", world.key("a"))
-        same(ctl("--user", "root:root", "user", "revoke-role", user, role), ["Role %s is revoked from user %s" % (role, user)])
+        refused(
+            "etcdserver: authentication failed", "--user", user + ":wrong", "get", world.key("a")
+        )
+        same(
+            ctl("--user", "root:root", "user", "revoke-role", user, role),
+            ["Role %s is revoked from user %s" % (role, user)],
+        )
         refused("etcdserver: permission denied", "--user", user + ":other", "get", world.key("a"))
     finally:
         same(ctl("--user", "root:root", "auth", "disable"), ["Authentication Disabled"])
@@ -361,6 +495,8 @@ def users_and_roles(world):
 
 if __name__ == "__main__":
     ETCDCTL, HOSTS = sys.argv[1:3]
-    version = subprocess.run([ETCDCTL, "version"], capture_output=True, text=True, check=True).stdout.split()[2]
+    version = subprocess.run(
+        [ETCDCTL, "version"], capture_output=True, text=True, check=True
+    ).stdout.split()[2]
     VERSION = tuple(int(part) for part in version.split("."))
     run_all("etcdctl-" + version, World, sys.argv[3:])

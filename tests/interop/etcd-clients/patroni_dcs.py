@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
-"""Tests Patroni's use of etcd, without PostgreSQL: patroni_dcs.py HOST:PORT[,HOST:PORT...] [CHECK...]"""
+"""Tests Patroni's use of etcd, without PostgreSQL: patroni_dcs.py HOST:PORT[,HOST:PORT...]
+[CHECK...]"""
 
 import json
 import logging
@@ -28,16 +29,27 @@ class World:
         urllib.request.urlopen(request, timeout=PATIENCE).close()
 
     def node(self, name):
-        dcs = get_dcs({
-            "scope": self.scope, "name": name, "ttl": TTL, "loop_wait": 1, "retry_timeout": 5,
-            "etcd3": {"hosts": ",".join(HOSTS)},
-        })
+        dcs = get_dcs(
+            {
+                "scope": self.scope,
+                "name": name,
+                "ttl": TTL,
+                "loop_wait": 1,
+                "retry_timeout": 5,
+                "etcd3": {"hosts": ",".join(HOSTS)},
+            }
+        )
         assert isinstance(dcs, Etcd3)
         return dcs
 
 
 def member(dcs, role="replica"):
-    data = {"conn_url": "postgres://127.0.0.1/x", "api_url": "http://127.0.0.1/patroni", "state": "running", "role": role}
+    data = {
+        "conn_url": "postgres://127.0.0.1/x",
+        "api_url": "http://127.0.0.1/patroni",
+        "state": "running",
+        "role": role,
+    }
     assert dcs.touch_member(data)
 
 
@@ -98,14 +110,17 @@ def leader_lost(world):
         b.refresh_lease()
     assert time.time() - began > TTL - 1, "it ended early"
     assert b.attempt_to_acquire_leader()
-    assert not a.attempt_to_acquire_leader(), "the old leader finds its lease gone, and the lock taken"
+    assert not a.attempt_to_acquire_leader(), (
+        "the old leader finds its lease gone, and the lock taken"
+    )
     assert eventually(lambda: leader_of(a)).name == "b"
     assert b.update_leader(b.get_cluster(), 3000)
 
 
 @check
 def lost_lease(world):
-    """A leader whose lease has vanished reacquires its lock with a new lease, in one nested transaction."""
+    """A leader whose lease has vanished reacquires its lock with a new lease, in one nested
+    transaction."""
     a, b = world.node("a"), world.node("b")
     member(a)
     assert a.attempt_to_acquire_leader()

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
-"""python-etcd, which speaks version 2, against a server: python_etcd2.py HOST:PORT[,HOST:PORT...] [CHECK...]"""
+"""python-etcd, which speaks version 2, against a server: python_etcd2.py HOST:PORT[,HOST:PORT...]
+[CHECK...]"""
 
 import itertools
 import sys
@@ -36,7 +37,11 @@ def keys(world):
     fails(etcd.EtcdCompareFailed, lambda: c.write(key, "three", prevIndex=first.modifiedIndex))
     fails(etcd.EtcdAlreadyExist, lambda: c.write(key, "three", prevExist=False))
     found = c.read(key, quorum=True)
-    assert (found.value, found.modifiedIndex, found.createdIndex) == ("two", second.modifiedIndex, first.modifiedIndex)
+    assert (found.value, found.modifiedIndex, found.createdIndex) == (
+        "two",
+        second.modifiedIndex,
+        first.modifiedIndex,
+    )
     found.value = "four"
     assert c.update(found).value == "four"
     fails(etcd.EtcdCompareFailed, lambda: c.delete(key, prevValue="two"))
@@ -55,7 +60,9 @@ def directories(world):
     fails(etcd.EtcdDirNotEmpty, lambda: c.delete(world.root + "/sub", dir=True))
     found = c.read(world.root, recursive=True, sorted=True)
     assert [leaf.key for leaf in found.leaves] == names + [world.root + "/sub/deep/x"]
-    assert [child.value for child in c.read(world.root + "/queue", sorted=True).children] == ["job %d" % n for n in range(5)]
+    assert [child.value for child in c.read(world.root + "/queue", sorted=True).children] == [
+        "job %d" % n for n in range(5)
+    ]
     c.delete(world.root, recursive=True)
     assert world.root not in [child.key for child in c.read("/").children]
 
@@ -80,8 +87,10 @@ def watches(world):
     first = c.write(world.root + "/a", "0")
 
     def listen():
-        for event in world.client().eternal_watch(world.root, index=first.modifiedIndex + 1, recursive=True):
-            heard.append((event.key[len(world.root):], event.value))
+        for event in world.client().eternal_watch(
+            world.root, index=first.modifiedIndex + 1, recursive=True
+        ):
+            heard.append((event.key[len(world.root) :], event.value))
 
     threading.Thread(target=listen, daemon=True).start()
     wanted = []

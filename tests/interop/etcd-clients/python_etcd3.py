@@ -58,7 +58,10 @@ def keys(world):
     assert (second.prev_kv.value, second.prev_kv.version) == (b"one", 1)
     value, meta = c.get(key)
     assert (value, meta.version, meta.mod_revision) == (b"two", 2, second.header.revision)
-    assert meta.create_revision == first.header.revision and meta.response_header.revision >= meta.mod_revision
+    assert (
+        meta.create_revision == first.header.revision
+        and meta.response_header.revision >= meta.mod_revision
+    )
     binary = bytes(range(256))
     c.put(key, binary)
     assert c.get(key, serializable=True)[0] == binary
@@ -66,7 +69,10 @@ def keys(world):
     assert (gone.deleted, gone.prev_kvs[0].value, gone.prev_kvs[0].version) == (1, binary, 3)
     assert not c.delete(key) and other.get(key) == (None, None)
     why = fails(grpc.RpcError, lambda: c.put("", "x"))
-    assert (why.code(), why.details()) == (grpc.StatusCode.INVALID_ARGUMENT, "etcdserver: key is not provided")
+    assert (why.code(), why.details()) == (
+        grpc.StatusCode.INVALID_ARGUMENT,
+        "etcdserver: key is not provided",
+    )
 
 
 @check
@@ -93,16 +99,26 @@ def transactions(world):
     assert c.replace(a, "1", "2") and not c.replace(a, "1", "3")
     _, meta = c.get(a)
     done, answers = c.transaction(
-        compare=[t.value(a) == "2", t.version(a) > 1, t.version(a) != 7, t.mod(a) == meta.mod_revision, t.create(b) == 0],
+        compare=[
+            t.value(a) == "2",
+            t.version(a) > 1,
+            t.version(a) != 7,
+            t.mod(a) == meta.mod_revision,
+            t.create(b) == 0,
+        ],
         success=[t.put(b, "3"), t.get(a), t.delete(a), t.get(a)],
         failure=[t.get(a)],
     )
     assert done and [value for value, _ in answers[1]] == [b"2"], answers
     assert answers[2].response_delete_range.deleted == 1 and answers[3] == []
     done, answers = c.transaction(compare=[t.value(a) == "2"], success=[], failure=[t.get(b)])
-    assert not done and [value for value, _ in answers[0]] == [b"3"], "a value that is missing equals nothing"
+    assert not done and [value for value, _ in answers[0]] == [b"3"], (
+        "a value that is missing equals nothing"
+    )
     inner = t.txn(compare=[t.version(b) == 1], success=[t.put(b, "4")], failure=[])
-    done, answers = c.transaction(compare=[t.version(world.root, range_end=world.root + "z") > 0], success=[inner], failure=[])
+    done, answers = c.transaction(
+        compare=[t.version(world.root, range_end=world.root + "z") > 0], success=[inner], failure=[]
+    )
     assert done and answers[0].response_txn.succeeded and c.get(b)[0] == b"4"
     why = fails(grpc.RpcError, lambda: c.transaction([], [t.put(a, "1"), t.put(a, "2")], []))
     assert why.details() == "etcdserver: duplicate key given in txn request", why
@@ -155,7 +171,9 @@ def said_all(world):
     assert [answer.TTL for answer in answers] == [30] * 3
     lease.revoke()
     create = etcd3.etcdrpc.WatchCreateRequest(key=world.root.encode())
-    answers = etcd3.etcdrpc.WatchStub(c.channel).Watch(iter([etcd3.etcdrpc.WatchRequest(create_request=create)]), PATIENCE)
+    answers = etcd3.etcdrpc.WatchStub(c.channel).Watch(
+        iter([etcd3.etcdrpc.WatchRequest(create_request=create)]), PATIENCE
+    )
     assert next(answers).created
     c.put(world.root, "1")
     assert next(answers).events[0].kv.value == b"1"
@@ -168,7 +186,10 @@ def compaction(world):
     old = c.put(world.root + "a", "1").header.revision
     new = c.put(world.root + "a", "2").header.revision
     c.compact(new, physical=True)
-    why = fails(etcd3.exceptions.RevisionCompactedError, lambda: next(c.watch(world.root + "a", start_revision=old)[0]))
+    why = fails(
+        etcd3.exceptions.RevisionCompactedError,
+        lambda: next(c.watch(world.root + "a", start_revision=old)[0]),
+    )
     assert why.compacted_revision >= new
     why = fails(grpc.RpcError, lambda: c.compact(old))
     assert why.details() == "etcdserver: mvcc: required revision has been compacted", why
@@ -186,11 +207,17 @@ def leases(world):
     assert sorted(lease.keys) == [(world.root + "a").encode(), (world.root + "b").encode()]
     assert [answer.TTL for answer in lease.refresh()] == [30]
     lease.revoke()
-    assert other.get(world.root + "a") == (None, None) and other.get(world.root + "b") == (None, None)
+    assert other.get(world.root + "a") == (None, None) and other.get(world.root + "b") == (
+        None,
+        None,
+    )
     assert [answer.TTL for answer in lease.refresh()] == [0], "a lease that is gone is no error"
     assert lease.remaining_ttl == -1
     why = fails(grpc.RpcError, lambda: c.put(world.root + "a", "1", lease=lease))
-    assert (why.code(), why.details()) == (grpc.StatusCode.NOT_FOUND, "etcdserver: requested lease not found")
+    assert (why.code(), why.details()) == (
+        grpc.StatusCode.NOT_FOUND,
+        "etcdserver: requested lease not found",
+    )
     fails(grpc.RpcError, lease.revoke)
     chosen = uuid.uuid4().int >> 66
     assert c.lease(10, lease_id=chosen).id == chosen
@@ -255,7 +282,9 @@ def locks(world):
 def members_and_status(world):
     c = world.client()
     members = list(c.members)
-    assert len(members) >= len(HOSTS) and all(member.name and member.client_urls for member in members)
+    assert len(members) >= len(HOSTS) and all(
+        member.name and member.client_urls for member in members
+    )
     for member in members:
         host, port = member.client_urls[0].split("//")[1].rsplit(":", 1)
         status = etcd3.client(host=host, port=int(port), timeout=PATIENCE).status()
@@ -278,7 +307,10 @@ def store_hash(world):
 def users(world):
     """Logging in fails with etcd's error if authentication is disabled."""
     host, port = HOSTS[0].rsplit(":", 1)
-    why = fails(grpc.RpcError, lambda: etcd3.client(host=host, port=int(port), user="u", password="p", timeout=PATIENCE))
+    why = fails(
+        grpc.RpcError,
+        lambda: etcd3.client(host=host, port=int(port), user="u", password="p", timeout=PATIENCE),
+    )
     assert why.code() == grpc.StatusCode.FAILED_PRECONDITION
     assert why.details() == "etcdserver: authentication is not enabled", why
 

@@ -3,9 +3,9 @@
 
 usage: web.py gateway|v2 ETCD OURS [--ops N] [--seed N]
 
-`gateway` asks /v3 of etcd 3.7, `v2` asks /v2/keys of an etcd 3.5 that was started with --enable-v2. Both servers must be fresh.
-KNOWN lists what is not compared or not sent, and why. Ends with 1 at the first difference.
-"""
+`gateway` asks /v3 of etcd 3.7, `v2` asks /v2/keys of an etcd 3.5 that was started with --enable-v2.
+Both servers must be fresh. KNOWN lists what is not compared or not sent, and why. Ends with 1 at
+the first difference."""
 
 import argparse
 import base64
@@ -86,7 +86,21 @@ def same(what, left, right):
 class Keys:
     """Version 2."""
 
-    PATHS = ["", "/a", "/a/b", "/a/b/c", "/a/_h", "/a/_h/x", "/b", "/b/q r", "/ab", "/b/ü", "/_top", "/a//b/", "/c/d/e/f"]
+    PATHS = [
+        "",
+        "/a",
+        "/a/b",
+        "/a/b/c",
+        "/a/_h",
+        "/a/_h/x",
+        "/b",
+        "/b/q r",
+        "/ab",
+        "/b/ü",
+        "/_top",
+        "/a//b/",
+        "/c/d/e/f",
+    ]
     VALUES = ["", "x", "y", "a b&c=d", "é<", "long" * 300]
 
     def __init__(self, sides, rng):
@@ -117,7 +131,11 @@ class Keys:
             if "key" in out:
                 out["key"] = name(out["key"])
             if "cause" in out:
-                out["cause"] = re.sub(r"(?<![#\d])\d+(?!\d)", lambda n: "%d" % (int(n[0]) - side.start), name(out["cause"]))
+                out["cause"] = re.sub(
+                    r"(?<![#\d])\d+(?!\d)",
+                    lambda n: "%d" % (int(n[0]) - side.start),
+                    name(out["cause"]),
+                )
             if "expiration" in out:
                 out["expiration"], out["ttl"] = True, "%s" % (out.get("ttl", 0) > 50)
             return out
@@ -125,7 +143,8 @@ class Keys:
         return walk(found)
 
     def both(self, verb, path, form, indexes):
-        """`form` goes into the URL or the body; `indexes` are parameters that count from each server's start."""
+        """`form` goes into the URL or the body; `indexes` are parameters that count from each
+        server's start."""
         answers = []
         in_body = verb in ("PUT", "POST") and self.rng.random() < 0.8
         for side in self.sides:
@@ -134,10 +153,14 @@ class Keys:
             kind = {"Content-Type": "application/x-www-form-urlencoded"}
             asked = (target, text, kind) if in_body else (target + "?" + text, None, None)
             status, headers, body = side.ask(verb, *asked)
-            if status in (301, 307):  # Go's router redirects to the clean path; quorate accepts either.
+            # Go's router redirects to the clean path; quorate accepts either.
+            if status in (301, 307):
                 status, headers, body = side.ask(verb, re.sub("//+", "/", asked[0]), *asked[1:])
             index = int(headers["X-Etcd-Index"] or 0)
-            has_term = [headers[name] is not None for name in ("X-Raft-Index", "X-Raft-Term", "X-Etcd-Cluster-Id")]
+            has_term = [
+                headers[name] is not None
+                for name in ("X-Raft-Index", "X-Raft-Term", "X-Etcd-Cluster-Id")
+            ]
             answers.append((status, index and index - side.start, has_term, self.plain(side, body)))
         what = "%s %s %s %s" % (verb, path, form, indexes)
         same(what, *answers)
@@ -153,7 +176,9 @@ class Keys:
             if rng.random() < chance:
                 form[name] = rng.choice(values)
 
-        verb = rng.choices(["GET", "PUT", "POST", "DELETE", "HEAD", "wait", "expire"], [30, 50, 8, 14, 1, 4, 0.2])[0]
+        verb = rng.choices(
+            ["GET", "PUT", "POST", "DELETE", "HEAD", "wait", "expire"], [30, 50, 8, 14, 1, 4, 0.2]
+        )[0]
         if verb == "wait":
             return self.wait(path)
         if verb == "expire":
@@ -163,7 +188,14 @@ class Keys:
         maybe(0.25, "dir", "true", "true", "false")
         if verb != "GET":
             maybe(0.9, "value", *self.VALUES)
-            maybe(0.12, "prevExist", "true", "false", "true", "maybe" if rng.random() < 0.1 else "false")
+            maybe(
+                0.12,
+                "prevExist",
+                "true",
+                "false",
+                "true",
+                "maybe" if rng.random() < 0.1 else "false",
+            )
             maybe(0.12, "prevValue", "x", "y", "x", "")
             maybe(0.1, "ttl", "", "100", "200", "x" if rng.random() < 0.1 else "100")
             maybe(0.05, "refresh", "true", "false")
@@ -175,7 +207,12 @@ class Keys:
         if verb == "DELETE" and self.waits:
             form.pop("recursive", None)
             form.pop("dir", None)
-        if verb == "PUT" and form.get("prevExist") == "true" and not form.get("value") and form.get("refresh") != "true":
+        if (
+            verb == "PUT"
+            and form.get("prevExist") == "true"
+            and not form.get("value")
+            and form.get("refresh") != "true"
+        ):
             form["value"] = "x"  # Otherwise this might update a directory's TTL.
         if form.get("refresh") == "true" and form.get("prevExist") == "true":
             form.pop("prevExist")
@@ -199,12 +236,17 @@ class Keys:
         heard = []
         for side in self.sides:
             more = {} if since is None else {"waitIndex": since + side.start}
-            heard.append(Heard(side, "/v2/keys" + quote(path) + "?" + urlencode(dict(form, **more)), self.plain))
+            heard.append(
+                Heard(
+                    side, "/v2/keys" + quote(path) + "?" + urlencode(dict(form, **more)), self.plain
+                )
+            )
         same(what, *[one.head for one in heard])
         return [what, heard, 12]
 
     def collect(self):
-        """Compares the events that the watchers have received. Each watcher is closed after a few steps."""
+        """Compares the events that the watchers have received. Each watcher is closed after a few
+        steps."""
         for wait in self.waits:
             what, heard, _ = wait
             until = time.time() + 5
@@ -289,9 +331,14 @@ class Gateway:
         if end is not None:
             out["range_end" if rng.random() < 0.5 else "rangeEnd"] = self.text(end)
         for name, values in (
-            ("limit", [1, "2", "0"]), ("revision", [self.now, str(max(1, self.now - 3)), self.now + 5]),
-            ("sort_order", ["ASCEND", "DESCEND", 1, "NONE"]), ("sort_target", ["KEY", "VERSION", "MOD", 4]),
-            ("serializable", [True, False]), ("keys_only", [True]), ("count_only", [True]), ("min_mod_revision", ["3"]),
+            ("limit", [1, "2", "0"]),
+            ("revision", [self.now, str(max(1, self.now - 3)), self.now + 5]),
+            ("sort_order", ["ASCEND", "DESCEND", 1, "NONE"]),
+            ("sort_target", ["KEY", "VERSION", "MOD", 4]),
+            ("serializable", [True, False]),
+            ("keys_only", [True]),
+            ("count_only", [True]),
+            ("min_mod_revision", ["3"]),
         ):
             if rng.random() < 0.12:
                 out[name] = rng.choice(values)
@@ -304,7 +351,10 @@ class Gateway:
 
     def put(self):
         rng = self.rng
-        out = {"key": self.text(rng.choice(self.KEYS)), "value": self.text(rng.choice([b"", b"v", b"<&>", b"w" * 200]))}
+        out = {
+            "key": self.text(rng.choice(self.KEYS)),
+            "value": self.text(rng.choice([b"", b"v", b"<&>", b"w" * 200])),
+        }
         for name in (rng.choice(["prev_kv", "prevKv"]), "ignore_value"):
             if rng.random() < 0.08:
                 out[name] = True
@@ -314,42 +364,70 @@ class Gateway:
 
     def delete(self):
         out = self.range()
-        return {key: value for key, value in out.items() if key in ("key", "range_end", "rangeEnd")} | {"prev_kv": True}
+        return {
+            key: value for key, value in out.items() if key in ("key", "range_end", "rangeEnd")
+        } | {"prev_kv": True}
 
     def grant(self):
         return {"TTL": "500", "ID": self.rng.choice(["77", 5, "78"])}
 
     def txn(self):
         rng = self.rng
-        compare = {"key": self.text(rng.choice(self.KEYS[:-1])), "target": rng.choice(["VERSION", "MOD", "CREATE", "VALUE"]),
-                   "result": rng.choice(["EQUAL", "GREATER", "LESS", "NOT_EQUAL"])}
-        of = {"VERSION": "version", "MOD": "mod_revision", "CREATE": "create_revision", "VALUE": "value"}[compare["target"]]
+        compare = {
+            "key": self.text(rng.choice(self.KEYS[:-1])),
+            "target": rng.choice(["VERSION", "MOD", "CREATE", "VALUE"]),
+            "result": rng.choice(["EQUAL", "GREATER", "LESS", "NOT_EQUAL"]),
+        }
+        of = {
+            "VERSION": "version",
+            "MOD": "mod_revision",
+            "CREATE": "create_revision",
+            "VALUE": "value",
+        }[compare["target"]]
         compare[of] = self.text(b"v") if of == "value" else rng.choice(["0", "1", str(self.now)])
 
         def op():
-            return rng.choice([lambda: {"request_put": self.put()}, lambda: {"requestRange": self.range()},
-                               lambda: {"request_delete_range": self.delete()}])()
+            return rng.choice(
+                [
+                    lambda: {"request_put": self.put()},
+                    lambda: {"requestRange": self.range()},
+                    lambda: {"request_delete_range": self.delete()},
+                ]
+            )()
 
-        return {"compare": [compare][: rng.randint(0, 1)], "success": [op() for _ in range(rng.randint(0, 2))],
-                "failure": [op() for _ in range(rng.randint(0, 2))]}
+        return {
+            "compare": [compare][: rng.randint(0, 1)],
+            "success": [op() for _ in range(rng.randint(0, 2))],
+            "failure": [op() for _ in range(rng.randint(0, 2))],
+        }
 
     def step(self):
         rng = self.rng
         path, make = rng.choices(
-            [("/v3/kv/put", self.put), ("/v3/kv/range", self.range), ("/v3/kv/deleterange", self.delete), ("/v3/kv/txn", self.txn),
-             ("/v3/kv/compaction", lambda: {"revision": str(rng.randint(0, self.now + 1))}),
-             ("/v3/lease/grant", self.grant),
-             ("/v3/lease/revoke", lambda: {"ID": rng.choice(["77", 5, "78"])}),
-             ("/v3/kv/lease/revoke", lambda: {"ID": "5"}),
-             ("/v3/lease/timetolive", lambda: {"ID": "99"}), ("/v3/lease/keepalive", lambda: {"ID": rng.choice(["77", "99"])}),
-             ("/v3/auth/status", dict), ("/v3/auth/user/get", lambda: {"name": "nobody"}), ("/v3/auth/enable", dict),
-             ("/v3/auth/authenticate", lambda: {"name": "a", "password": "b"}), ("/v3/nothing", dict),
-             ("/v3/cluster/member/remove", lambda: {"ID": "12"})],
-            [30, 25, 8, 25, 0.5, 2, 1, 1, 1, 2, 1, 1, 0.5, 0.5, 0.5, 0.5])[0]
+            [
+                ("/v3/kv/put", self.put),
+                ("/v3/kv/range", self.range),
+                ("/v3/kv/deleterange", self.delete),
+                ("/v3/kv/txn", self.txn),
+                ("/v3/kv/compaction", lambda: {"revision": str(rng.randint(0, self.now + 1))}),
+                ("/v3/lease/grant", self.grant),
+                ("/v3/lease/revoke", lambda: {"ID": rng.choice(["77", 5, "78"])}),
+                ("/v3/kv/lease/revoke", lambda: {"ID": "5"}),
+                ("/v3/lease/timetolive", lambda: {"ID": "99"}),
+                ("/v3/lease/keepalive", lambda: {"ID": rng.choice(["77", "99"])}),
+                ("/v3/auth/status", dict),
+                ("/v3/auth/user/get", lambda: {"name": "nobody"}),
+                ("/v3/auth/enable", dict),
+                ("/v3/auth/authenticate", lambda: {"name": "a", "password": "b"}),
+                ("/v3/nothing", dict),
+                ("/v3/cluster/member/remove", lambda: {"ID": "12"}),
+            ],
+            [30, 25, 8, 25, 0.5, 2, 1, 1, 1, 2, 1, 1, 0.5, 0.5, 0.5, 0.5],
+        )[0]
         text = json.dumps(make())
         if rng.random() < 0.04 and path.startswith("/v3/kv"):
             at = rng.randrange(len(text))
-            text = text[:at] + rng.choice(["", "}", '"', "[", "0", "nul"]) + text[at + 1:]
+            text = text[:at] + rng.choice(["", "}", '"', "[", "0", "nul"]) + text[at + 1 :]
         self.both(path, text, "POST" if rng.random() < 0.99 else rng.choice(["GET", "PUT", "HEAD"]))
 
 
@@ -360,14 +438,21 @@ def main():
     parser.add_argument("--ops", type=int, default=5000)
     parser.add_argument("--seed", type=int, default=1)
     said = parser.parse_args()
-    world = {"gateway": Gateway, "v2": Keys}[said.what]([Side(at) for at in said.sides], random.Random(said.seed))
+    world = {"gateway": Gateway, "v2": Keys}[said.what](
+        [Side(at) for at in said.sides], random.Random(said.seed)
+    )
     began = time.time()
     for step in range(said.ops):
         try:
             world.step()
         except Difference as why:
-            sys.exit("web.py: DIFFERENCE, %s, seed %d, step %d: %s" % (said.what, said.seed, step, why))
-    print("web.py: %s, %d requests compared in %.0f s, seed %d, differences: 0" % (said.what, said.ops, time.time() - began, said.seed))
+            sys.exit(
+                "web.py: DIFFERENCE, %s, seed %d, step %d: %s" % (said.what, said.seed, step, why)
+            )
+    print(
+        "web.py: %s, %d requests compared in %.0f s, seed %d, differences: 0"
+        % (said.what, said.ops, time.time() - began, said.seed)
+    )
 
 
 if __name__ == "__main__":

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
-"""Checks the raw files of a run, and writes their summary to README.md in the same folder: check.py FOLDER
+"""Checks the raw files of a run, and writes their summary to README.md in the same folder: check.py
+FOLDER
 
 All times are microseconds of one machine's clock. README.md beside this file defines the checks.
 """
@@ -14,7 +15,8 @@ from typing import NamedTuple
 
 SECOND = 1_000_000
 FREE_WAIT_LIMIT = 5 * SECOND
-# A lock may rightly stay with one owner for the longest fault, the expiry of a lease and a holder that lingers.
+# A lock may rightly stay with one owner for the longest fault, the expiry of a lease and a holder
+# that lingers.
 STANDSTILL_LIMIT = 120 * SECOND
 CLOCK_STEP_LIMIT_SECONDS = 0.005
 
@@ -63,7 +65,9 @@ def proven_holds(events):
             grants[event.contender] = event
         elif event.kind == "release":
             grant = grants.pop(event.contender)
-            holds.append(Hold(grant.time, int(event.fields[0]), event.contender, int(grant.fields[0])))
+            holds.append(
+                Hold(grant.time, int(event.fields[0]), event.contender, int(grant.fields[0]))
+            )
     return sorted(hold for hold in holds if hold.end >= hold.start)
 
 
@@ -79,16 +83,20 @@ def overlapping_holds(holds):
 
 def falling_tokens(holds):
     known = [hold for hold in holds if hold.token]
-    return [(first, second) for first, second in zip(known, known[1:]) if second.token <= first.token]
+    return [
+        (first, second) for first, second in zip(known, known[1:]) if second.token <= first.token
+    ]
 
 
 def has_quorum(member, faulty_hosts):
-    """Whether a member runs and reaches another one. `any` stands for whichever member the client chooses."""
+    """Whether a member runs and reaches another one. `any` stands for whichever member the client
+    chooses."""
     return len(faulty_hosts) < 2 and member.split(":")[0] not in faulty_hosts
 
 
 def longest_free_wait(events):
-    """The longest time that one contender waited at members with a quorum, without any sign that its lock was taken."""
+    """The longest time that one contender waited at members with a quorum, without any sign that
+    its lock was taken."""
     waiting = {}  # The lease and the member of each contender that waits.
     waited = Counter()
     holders, faulty_hosts = set(), ()
@@ -128,6 +136,7 @@ def longest_standstill(events, start):
 
 def check_lock(lock, events, start, verdict):
     """Adds the findings for one lock to the verdict. The events are in the order of their times."""
+
     def violation(time, text):
         verdict.violations.append(f"{lock} at {(time - start) / SECOND:.3f} s: {text}")
 
@@ -139,7 +148,10 @@ def check_lock(lock, events, start, verdict):
 
     for first, second in overlapping_holds(holds):
         verdict.overlaps += 1
-        violation(second.start, f"contenders {first.contender} and {second.contender} both hold the lock with live leases")
+        violation(
+            second.start,
+            f"contenders {first.contender} and {second.contender} both hold the lock with live leases",
+        )
 
     for first, second in falling_tokens(holds):
         verdict.falling_tokens += 1
@@ -148,7 +160,10 @@ def check_lock(lock, events, start, verdict):
     wait = longest_free_wait(events)
     verdict.longest_free_wait = max(verdict.longest_free_wait, wait.length)
     if wait.length >= FREE_WAIT_LIMIT:
-        violation(wait.end, f"contender {wait.contender} has waited {wait.length / SECOND:.1f} s for the free lock")
+        violation(
+            wait.end,
+            f"contender {wait.contender} has waited {wait.length / SECOND:.1f} s for the free lock",
+        )
 
     standstill = longest_standstill(events, start)
     verdict.longest_standstill = max(verdict.longest_standstill, standstill)
@@ -163,7 +178,10 @@ def read_events(folder, run, client):
 
     common = [Event(until, "end")]
     for fault in run["faults"]:
-        common += [Event(fault["from"], "faulty", fields=tuple(fault["hosts"])), Event(fault["until"], "faulty")]
+        common += [
+            Event(fault["from"], "faulty", fields=tuple(fault["hosts"])),
+            Event(fault["until"], "faulty"),
+        ]
 
     events = {lock: list(common) for lock in locks}
     with lzma.open(folder / f"{client}.txt.xz", "rt") as file:
@@ -175,7 +193,9 @@ def read_events(folder, run, client):
             events[lock].append(Event(int(time), "owner", fields=(owner,)))
 
     def in_order(events):
-        return sorted((event for event in events if event.time <= until), key=lambda event: event.time)
+        return sorted(
+            (event for event in events if event.time <= until), key=lambda event: event.time
+        )
 
     return {lock: in_order(events) for lock, events in events.items()}
 
@@ -186,7 +206,9 @@ def check_client(folder, run, client):
         check_lock(lock, events, run["from"], verdict)
 
     if verdict.acquisitions < run["acquisitions"]:
-        verdict.violations.append(f"{client}: only {verdict.acquisitions} of {run['acquisitions']} acquisitions")
+        verdict.violations.append(
+            f"{client}: only {verdict.acquisitions} of {run['acquisitions']} acquisitions"
+        )
     return verdict
 
 
@@ -196,11 +218,27 @@ def table(header, rows):
 
 
 def client_table(verdicts):
-    header = ["client", "acquisitions", "without a proven lease", "interrupted attempts", "two holders", "tokens out of order",
-              "longest wait for a free lock", "longest time without an acquisition"]
+    header = [
+        "client",
+        "acquisitions",
+        "without a proven lease",
+        "interrupted attempts",
+        "two holders",
+        "tokens out of order",
+        "longest wait for a free lock",
+        "longest time without an acquisition",
+    ]
     rows = [
-        [client, f"{verdict.acquisitions:,}", verdict.unproven, verdict.failed_attempts, verdict.overlaps, verdict.falling_tokens,
-         f"{verdict.longest_free_wait / SECOND:.2f} s", f"{verdict.longest_standstill / SECOND:.1f} s"]
+        [
+            client,
+            f"{verdict.acquisitions:,}",
+            verdict.unproven,
+            verdict.failed_attempts,
+            verdict.overlaps,
+            verdict.falling_tokens,
+            f"{verdict.longest_free_wait / SECOND:.2f} s",
+            f"{verdict.longest_standstill / SECOND:.1f} s",
+        ]
         for client, verdict in verdicts.items()
     ]
     return table(header, rows)
@@ -212,7 +250,9 @@ def fault_table(faults):
         selected = [fault for fault in faults if fault["kind"] == kind]
         seconds = [(fault["until"] - fault["from"]) / SECOND for fault in selected]
         leader_count = sum(fault["hits_leader"] for fault in selected)
-        rows.append([kind, len(selected), leader_count, f"{min(seconds):.1f} s", f"{max(seconds):.1f} s"])
+        rows.append(
+            [kind, len(selected), leader_count, f"{min(seconds):.1f} s", f"{max(seconds):.1f} s"]
+        )
     return table(["fault", "count", "of the leader", "shortest", "longest"], rows)
 
 
@@ -221,9 +261,13 @@ def summarize(folder):
     run = json.loads((folder / "run.json").read_text())
     verdicts = {client: check_client(folder, run, client) for client in run["clients"]}
 
-    violations = [violation for verdict in verdicts.values() for violation in verdict.violations[:10]]
+    violations = [
+        violation for verdict in verdicts.values() for violation in verdict.violations[:10]
+    ]
     if abs(run["clock_step_seconds"]) > CLOCK_STEP_LIMIT_SECONDS:
-        violations.append(f"the clock was set by {run['clock_step_seconds']} s during the run; repeat it")
+        violations.append(
+            f"the clock was set by {run['clock_step_seconds']} s during the run; repeat it"
+        )
 
     paragraphs = [
         "# Locks of real clients under faults",
@@ -233,7 +277,9 @@ def summarize(folder):
         f"{(run['until'] - run['from']) / SECOND:.0f} s. The seed was {run['seed']}.",
         client_table(verdicts),
         fault_table(run["faults"]),
-        "\n".join(["**The run failed.**\n", *(f"- {text}" for text in violations)]) if violations else "All checks passed.",
+        "\n".join(["**The run failed.**\n", *(f"- {text}" for text in violations)])
+        if violations
+        else "All checks passed.",
     ]
     text = "\n\n".join(paragraphs) + "\n"
     (folder / "README.md").write_text(text)

@@ -23,7 +23,8 @@ def is_isolated():
 
 
 def isolate():
-    """Runs this program again in new namespaces. Its processes and networks then disappear with it."""
+    """Runs this program again in new namespaces. Its processes and networks then disappear with
+    it."""
     if not is_isolated():
         unshare = ["unshare", "--fork", "--kill-child", "--pid", "--mount-proc", "--mount", "--net"]
         command = ["setpriv", "--pdeathsig", "KILL", *unshare, sys.executable, *sys.argv]
@@ -32,7 +33,8 @@ def isolate():
     os.makedirs("/run/netns", exist_ok=True)
     subprocess.run(["mount", "-t", "tmpfs", "none", "/run/netns"], check=True)
     ip("link set lo up")
-    ip("link add lan address 02:00:00:00:00:01 type bridge")  # Otherwise the address changes with the ports.
+    # Otherwise the address changes with the ports.
+    ip("link add lan address 02:00:00:00:00:01 type bridge")
     ip(f"addr add {CLIENT_HOST}/24 dev lan")
     ip("link set lan up")
 
@@ -64,22 +66,40 @@ class Member:
     def format(self, common_settings):
         settings = {"node": self.number, "data": str(self.config.with_suffix(""))} | common_settings
         settings |= {listener: self.address(listener) for listener in PORTS}
-        self.config.write_text("".join(f"{key} = {json.dumps(value)}\n" for key, value in settings.items()))
-        subprocess.run([self.quorate, "format", "--config", self.config], check=True, stdout=subprocess.DEVNULL)
+        self.config.write_text(
+            "".join(f"{key} = {json.dumps(value)}\n" for key, value in settings.items())
+        )
+        subprocess.run(
+            [self.quorate, "format", "--config", self.config], check=True, stdout=subprocess.DEVNULL
+        )
 
     def start(self):
-        command = ["ip", "netns", "exec", self.namespace, self.quorate, "serve", "--config", self.config]
+        command = [
+            "ip",
+            "netns",
+            "exec",
+            self.namespace,
+            self.quorate,
+            "serve",
+            "--config",
+            self.config,
+        ]
         with open(self.log, "a") as log:
             self.process = subprocess.Popen(command, stdout=log, stderr=log)
 
     def check_running(self):
         if self.process.poll() is not None:
-            raise RuntimeError(f"member {self.number} has exited with status {self.process.returncode}; see {self.log}")
+            raise RuntimeError(
+                f"member {self.number} has exited with status {self.process.returncode}; see {self.log}"
+            )
 
     def await_listening(self):
         for _ in range(600):
             self.check_running()
-            with contextlib.suppress(OSError), socket.create_connection((self.host, PORTS["etcd"]), timeout=1):
+            with (
+                contextlib.suppress(OSError),
+                socket.create_connection((self.host, PORTS["etcd"]), timeout=1),
+            ):
                 return
             time.sleep(0.1)
         raise RuntimeError(f"member {self.number} does not listen; see {self.log}")
@@ -151,7 +171,10 @@ class Cluster:
     def partition(self, targets):
         """Cuts the targets off from the other members. Clients still reach them."""
         others = [member for member in self.members if member not in targets]
-        with drop_packets(targets, [member.host for member in others]), drop_packets(others, [member.host for member in targets]):
+        with (
+            drop_packets(targets, [member.host for member in others]),
+            drop_packets(others, [member.host for member in targets]),
+        ):
             yield
 
     @contextlib.contextmanager

@@ -1,4 +1,5 @@
-"""Linearizable reads of a lock's owner: the lease or session that has the lock, or is first in its queue. None means nobody."""
+"""Linearizable reads of a lock's owner: the lease or session that has the lock, or is first in its
+queue. None means nobody."""
 
 import base64
 import contextlib
@@ -30,7 +31,9 @@ def consul_owner(member, lock):
 
 
 def zookeeper_owner(member, lock):
-    with contextlib.closing(jute.Conn(member.address("zk"), timeout_ms=4000, socket_timeout=1)) as conn:
+    with contextlib.closing(
+        jute.Conn(member.address("zk"), timeout_ms=4000, socket_timeout=1)
+    ) as conn:
         conn.call(jute.SYNC, jute.buf("/"))
         _, error, body = conn.call(jute.GET_CHILDREN, jute.buf(f"/{lock}") + b"\0")
         names = [] if error else [body.buf().decode() for _ in range(body.i32())]

@@ -1,4 +1,5 @@
-"""consul-template renders a prefix of keys to a file. One client adds keys and waits until each is in the file."""
+"""consul-template renders a prefix of keys to a file. One client adds keys and waits until each is
+in the file."""
 
 import packages
 from harness import Product
@@ -10,7 +11,12 @@ VERSION = "0.41.1"
 def start(world):
     program = packages.go("consul-template", "github.com/hashicorp/consul-template", VERSION)
     template = world.file("template", '{{ range ls "app" }}{{ .Value }}\n{{ end }}')
-    world.spawn("consul-template", program, f"-consul-addr={world.consul_address()}", f"-template={template}:rendered")
+    world.spawn(
+        "consul-template",
+        program,
+        f"-consul-addr={world.consul_address()}",
+        f"-template={template}:rendered",
+    )
 
     def rendered():
         return {int(line) for line in (world.directory / "rendered").read_text().split()}

@@ -1,4 +1,5 @@
-"""kube-apiserver stores its objects in quorate. A client creates ConfigMaps, and watches them in one request."""
+"""kube-apiserver stores its objects in quorate. A client creates ConfigMaps, and watches them in
+one request."""
 
 import json
 import re
@@ -13,14 +14,25 @@ from world import http, until
 
 
 def start(world):
-    server = packages.conda("kubernetes-1.34", "kubernetes-server=1.34", "kubernetes-client=1.34") / "kube-apiserver"
+    server = (
+        packages.conda("kubernetes-1.34", "kubernetes-server=1.34", "kubernetes-client=1.34")
+        / "kube-apiserver"
+    )
     port, key = world.port(), world.directory / "accounts.key"
     subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, capture_output=True)
     world.spawn(
-        "apiserver", server, "--etcd-servers=" + ",".join(f"http://{address}" for address in world.addresses("etcd")),
-        "--bind-address=127.0.0.1", f"--secure-port={port}", "--cert-dir=certificates", "--advertise-address=192.0.2.1",
-        "--endpoint-reconciler-type=none", "--service-cluster-ip-range=10.96.0.0/24", "--service-account-issuer=test",
-        f"--service-account-key-file={key}", f"--service-account-signing-key-file={key}",
+        "apiserver",
+        server,
+        "--etcd-servers=" + ",".join(f"http://{address}" for address in world.addresses("etcd")),
+        "--bind-address=127.0.0.1",
+        f"--secure-port={port}",
+        "--cert-dir=certificates",
+        "--advertise-address=192.0.2.1",
+        "--endpoint-reconciler-type=none",
+        "--service-cluster-ip-range=10.96.0.0/24",
+        "--service-account-issuer=test",
+        f"--service-account-key-file={key}",
+        f"--service-account-signing-key-file={key}",
         f"--token-auth-file={world.file('tokens', 'secret,admin,1,system:masters')}",
     )
     base, headers = f"https://127.0.0.1:{port}", {"Authorization": "Bearer secret"}
@@ -32,16 +44,24 @@ def start(world):
         return http(base + path, body, headers=headers, context=context, timeout=70)
 
     until(lambda: api("/readyz") and api("/api/v1/namespaces/default"))
-    stream = urllib.request.urlopen(urllib.request.Request(f"{base}{maps}?watch=1", headers=headers), context=context)
+    stream = urllib.request.urlopen(
+        urllib.request.Request(f"{base}{maps}?watch=1", headers=headers), context=context
+    )
     events = []
-    watcher = threading.Thread(target=lambda: events.extend(json.loads(line) for line in stream), daemon=True)
+    watcher = threading.Thread(
+        target=lambda: events.extend(json.loads(line) for line in stream), daemon=True
+    )
     watcher.start()
 
     def create(number):
         api(maps, {"metadata": {"name": str(number)}, "data": {"key": "value"}})
 
     def watched():
-        return [int(event["object"]["metadata"]["name"]) for event in list(events) if event["type"] == "ADDED"]
+        return [
+            int(event["object"]["metadata"]["name"])
+            for event in list(events)
+            if event["type"] == "ADDED"
+        ]
 
     def found(acknowledged):
         until(lambda: max(acknowledged["create"]) in watched() or not watcher.is_alive(), 10)
@@ -49,7 +69,14 @@ def start(world):
         return {"create": listed & set(watched()) if watcher.is_alive() else listed}
 
     def cache_loads():
-        return sum(map(int, re.findall(r"(?m)^apiserver_watch_cache_initializations_total\S* (\d+)", api("/metrics"))))
+        return sum(
+            map(
+                int,
+                re.findall(
+                    r"(?m)^apiserver_watch_cache_initializations_total\S* (\d+)", api("/metrics")
+                ),
+            )
+        )
 
     def notes():
         return {

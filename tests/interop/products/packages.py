@@ -1,4 +1,5 @@
-"""Installs the products in $QUORATE_PEERS, or in ~/.cache/quorate-peers, with the usual package clients."""
+"""Installs the products in $QUORATE_PEERS, or in ~/.cache/quorate-peers, with the usual package
+clients."""
 
 import os
 import shutil
@@ -20,7 +21,17 @@ def conda(name, *packages):
     """Returns the directory with the programs of these packages of conda-forge."""
     home = CACHE / name
     if not (home / "bin").is_dir():
-        command = [need("micromamba", "micromamba"), "create", "-q", "-y", "-p", home, "--override-channels", "-c", "conda-forge"]
+        command = [
+            need("micromamba", "micromamba"),
+            "create",
+            "-q",
+            "-y",
+            "-p",
+            home,
+            "--override-channels",
+            "-c",
+            "conda-forge",
+        ]
         subprocess.run([*command, *packages], check=True)
     return home / "bin"
 
@@ -36,7 +47,8 @@ def python(name, *requirements):
 
 
 def go(name, module, version):
-    """Returns the program of a Go module. `go install` would reject a module that has replace directives."""
+    """Returns the program of a Go module. `go install` would reject a module that has replace
+    directives."""
     home = CACHE / f"{name}-{version}"
     if not (home / name).exists():
         home.mkdir(parents=True, exist_ok=True)
@@ -53,10 +65,19 @@ def maven(name, *artifacts):
         shutil.rmtree(home, ignore_errors=True)
         home.mkdir(parents=True)
         names = "<groupId>{}</groupId><artifactId>{}</artifactId><version>{}</version>"
-        needed = "".join(f"<dependency>{names.format(*artifact.split(':'))}</dependency>" for artifact in artifacts)
+        needed = "".join(
+            f"<dependency>{names.format(*artifact.split(':'))}</dependency>"
+            for artifact in artifacts
+        )
         project = f"<modelVersion>4.0.0</modelVersion>{names.format('quorate', 'peer', 1)}<dependencies>{needed}</dependencies>"
         (home / "pom.xml").write_text(f"<project>{project}</project>\n")
-        command = [need("mvn", "Maven"), "-q", "-B", "dependency:copy-dependencies", "-DoutputDirectory=lib"]
+        command = [
+            need("mvn", "Maven"),
+            "-q",
+            "-B",
+            "dependency:copy-dependencies",
+            "-DoutputDirectory=lib",
+        ]
         subprocess.run(command, cwd=home, check=True)
         (home / "installed").touch()
     return f"{home}/lib/*"

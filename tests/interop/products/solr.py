@@ -1,4 +1,5 @@
-"""Two nodes of SolrCloud with a replica each. Clients create aliases, which are in a znode, index documents, and search."""
+"""Two nodes of SolrCloud with a replica each. Clients create aliases, which are in a znode, index
+documents, and search."""
 
 import io
 import json
@@ -25,13 +26,17 @@ SCHEMA = """<schema name="test" version="1.7">
 
 
 def start(world):
-    artifacts = [f"org.apache.solr:{name}:{VERSION}" for name in ("solr-core", "solr-test-framework")]
+    artifacts = [
+        f"org.apache.solr:{name}:{VERSION}" for name in ("solr-core", "solr-test-framework")
+    ]
     java = world.compile(packages.maven(f"solr-{VERSION}", *artifacts), "SolrNode.java")
     java += ["-DzkHost=" + ",".join(world.addresses("zk")), "-Dlog4j2.level=INFO"]
     ports = [world.port(), world.port()]
 
     def solr(path, body=None, node=0, **options):
-        return json.loads(http(f"http://127.0.0.1:{ports[node]}/solr/{path}", body, timeout=70, **options))
+        return json.loads(
+            http(f"http://127.0.0.1:{ports[node]}/solr/{path}", body, timeout=70, **options)
+        )
 
     def admin(action, node=0):
         return solr(f"admin/collections?action={action}", node=node)
@@ -39,13 +44,25 @@ def start(world):
     # The first node becomes the overseer, and receives all requests.
     for node, port in enumerate(ports):
         home = world.file(f"solr-{node}/solr.xml", NODE).parent
-        world.spawn(f"solr-{node}", *java, f"-DhostPort={port}", f"-Dsolr.install.dir={home}", "SolrNode", home, port)
+        world.spawn(
+            f"solr-{node}",
+            *java,
+            f"-DhostPort={port}",
+            f"-Dsolr.install.dir={home}",
+            "SolrNode",
+            home,
+            port,
+        )
         until(lambda: len(admin("CLUSTERSTATUS", node)["cluster"]["live_nodes"]) == node + 1)
     archive = io.BytesIO()
     with zipfile.ZipFile(archive, "w") as files:
         files.writestr("solrconfig.xml", CONFIGURATION)
         files.writestr("schema.xml", SCHEMA)
-    solr("admin/configs?action=UPLOAD&name=test", archive.getvalue(), headers={"Content-Type": "application/octet-stream"})
+    solr(
+        "admin/configs?action=UPLOAD&name=test",
+        archive.getvalue(),
+        headers={"Content-Type": "application/octet-stream"},
+    )
     admin("CREATE&name=test&numShards=1&replicationFactor=2&collection.configName=test")
 
     def documents(node):
@@ -58,7 +75,9 @@ def start(world):
         return {"index": documents(0) & documents(1), "create alias": aliases}
 
     def notes():
-        replicas = admin("CLUSTERSTATUS")["cluster"]["collections"]["test"]["shards"]["shard1"]["replicas"]
+        replicas = admin("CLUSTERSTATUS")["cluster"]["collections"]["test"]["shards"]["shard1"][
+            "replicas"
+        ]
         return {
             "replicas": [replica["state"] for replica in replicas.values()],
             "overseer_elections": world.count_in_logs(r"Overseer \(id=.*\) starting"),

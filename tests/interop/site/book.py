@@ -1,4 +1,5 @@
-"""Uses the site of `scripts/site` with the keyboard alone, and opens it in three widths, in light and dark mode."""
+"""Uses the site of `scripts/site` with the keyboard alone, and opens it in three widths, in light
+and dark mode."""
 
 import pathlib
 import sys
@@ -33,8 +34,12 @@ def press(text):
 
 
 def has_scheme(_, scheme):
-    is_dark = evaluate("+getComputedStyle(document.querySelector('main')).color.match(/\\d+/)[0]") > 128
-    return [] if is_dark == (scheme == "dark") else [f"the colours are not those of the {scheme} mode"]
+    is_dark = (
+        evaluate("+getComputedStyle(document.querySelector('main')).color.match(/\\d+/)[0]") > 128
+    )
+    return (
+        [] if is_dark == (scheme == "dark") else [f"the colours are not those of the {scheme} mode"]
+    )
 
 
 def reloads_with_scheme(_, scheme):
@@ -47,7 +52,9 @@ def check_book():
         visit(f"{page}.html")
         browser.look(f"book-{page.split('/')[0]}", reloads_with_scheme)
     type_keys("s")
-    within(20, "the search has the focus", lambda: evaluate("document.activeElement.type") == "search")
+    within(
+        20, "the search has the focus", lambda: evaluate("document.activeElement.type") == "search"
+    )
     type_keys("incarnation")
     browser.sees("search results for 'incarnation'")
     visit("index.html")
@@ -56,7 +63,9 @@ def check_book():
 
 
 def check_stories():
-    for name, texts in evaluate("Object.entries(STORIES).map(([name, scenes]) => [name, scenes.map(scene => scene.text)])"):
+    for name, texts in evaluate(
+        "Object.entries(STORIES).map(([name, scenes]) => [name, scenes.map(scene => scene.text)])"
+    ):
         for number, text in enumerate(texts):
             press("Next" if number else name)
             browser.sees(text)

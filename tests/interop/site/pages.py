@@ -9,10 +9,12 @@ from world import DOCS, Browser
 
 PAGES = ["index", "latency", "connections", "state", "failover"]
 
-# The charts ask for Arial. A Linux without it, and without a substitute, takes DejaVu Sans, which is much wider.
+# The charts ask for Arial. A Linux without it, and without a substitute, takes DejaVu Sans, which
+# is much wider.
 FONTS = ["Liberation Sans", "DejaVu Sans"]
 
-# Returns the texts of charts that are too small in the given font, leave their chart, or overlap another text.
+# Returns the texts of charts that are too small in the given font, leave their chart, or overlap
+# another text.
 UNREADABLE = """
 const wrong = [], font = document.head.appendChild(document.createElement("style"));
 font.textContent = `svg text { font-family: "${arguments[0]}" !important }`;
@@ -40,7 +42,9 @@ return [of("body", "backgroundColor"), of(".card", "fill"), of("svg text", "fill
 
 
 def inspect(driver, scheme):
-    wrong = [f"{fault} in {font}" for font in FONTS for fault in driver.execute_script(UNREADABLE, font)]
+    wrong = [
+        f"{fault} in {font}" for font in FONTS for fault in driver.execute_script(UNREADABLE, font)
+    ]
     page, chart, text = (value < 128 for value in driver.execute_script(BRIGHTNESS))
     if not (page == chart == (scheme == "dark") != text):
         wrong.append(f"the colours are not those of the {scheme} mode")
@@ -50,15 +54,23 @@ def inspect(driver, scheme):
 def main(loadgen, shots=None):
     for font in FONTS:
         if not subprocess.check_output(["fc-list", font]):
-            raise SystemExit(f"the font {font} is missing; install the packages fonts-liberation and fonts-dejavu-core")
+            raise SystemExit(
+                f"the font {font} is missing; install the packages fonts-liberation and fonts-dejavu-core"
+            )
     with tempfile.TemporaryDirectory() as site:
-        subprocess.run([loadgen, "report", "--site", site, DOCS.parent / "results"], check=True, stdout=subprocess.DEVNULL)
+        subprocess.run(
+            [loadgen, "report", "--site", site, DOCS.parent / "results"],
+            check=True,
+            stdout=subprocess.DEVNULL,
+        )
         browser = Browser(shots)
         try:
             for page in PAGES:
                 browser.driver.get(pathlib.Path(site, f"{page}.html").as_uri())
                 browser.look(f"site-{page}")
-                browser.driver.execute_script("document.querySelectorAll('details').forEach(one => one.open = true)")
+                browser.driver.execute_script(
+                    "document.querySelectorAll('details').forEach(one => one.open = true)"
+                )
                 browser.look(f"site-{page}-open", inspect)
         finally:
             browser.driver.quit()

@@ -1,9 +1,10 @@
-"""Stands in for the scheduler, the kubelet, the container runtime, the volume driver and the cluster's DNS.
+"""Stands in for the scheduler, the kubelet, the container runtime, the volume driver and the
+cluster's DNS.
 
-It runs every pod that the API server has. A pod gets its own network with a new address, the image's read-only root, and the
-volumes, variables, command and user of its specification. Only the readiness probe runs. Nothing enforces network policies,
-limits or seccomp profiles.
-"""
+It runs every pod that the API server has. A pod gets its own network with a new address, the
+image's read-only root, and the volumes, variables, command and user of its specification. Only the
+readiness probe runs. Nothing enforces network policies, limits or seccomp profiles."""
+
 import base64
 import contextlib
 import itertools
@@ -40,7 +41,7 @@ exec env -i PATH=/usr/bin "${variables[@]}" setpriv --no-new-privs /usr/sbin/chr
 
 def unpack(file):
     with tarfile.open(file) as image:
-        manifest, = json.load(image.extractfile("manifest.json"))
+        (manifest,) = json.load(image.extractfile("manifest.json"))
         for layer in manifest["Layers"]:
             with tarfile.open(fileobj=image.extractfile(layer)) as content:
                 content.extractall(IMAGE)
@@ -49,7 +50,9 @@ def unpack(file):
 def network(address):
     """Starts a process that holds a new network namespace with this address."""
     pause = subprocess.Popen(["unshare", "--net", "sleep", "infinity"])
-    hosts.until(lambda: os.stat(f"/proc/{pause.pid}/ns/net").st_ino != os.stat("/proc/self/ns/net").st_ino)
+    hosts.until(
+        lambda: os.stat(f"/proc/{pause.pid}/ns/net").st_ino != os.stat("/proc/self/ns/net").st_ino
+    )
     hosts.wire(pause.pid, address)
     return pause
 
@@ -61,36 +64,63 @@ class Pod:
         self.api, self.meta, self.spec = api, seen["metadata"], seen["spec"]
         self.name, self.space = self.meta["name"], f"namespaces/{self.meta['namespace']}"
         self.path = f"{self.space}/pods/{self.name}"
-        self.container, = self.spec["containers"]
+        (self.container,) = self.spec["containers"]
         self.work = pathlib.Path("/mnt/pods", self.meta["uid"])
         self.work.mkdir(parents=True)
         (self.work / "log").touch()
         self.address = f"10.0.0.{next(Pod.numbers)}"
         self.pause = network(self.address)
-        self.volumes, self.process, self.reported, self.deadline, self.is_ready = {}, None, None, None, False
-        api.call("POST", f"{self.path}/binding", {"metadata": {"name": self.name}, "target": {"name": "host"}})
+        self.volumes, self.process, self.reported, self.deadline, self.is_ready = (
+            {},
+            None,
+            None,
+            None,
+            False,
+        )
+        api.call(
+            "POST",
+            f"{self.path}/binding",
+            {"metadata": {"name": self.name}, "target": {"name": "host"}},
+        )
 
     def log(self):
         return (self.work / "log").read_text()
 
     def secret(self, name):
-        return {key: base64.b64decode(value).decode()
-                for key, value in self.api.call("GET", f"{self.space}/secrets/{name}")["data"].items()}
+        return {
+            key: base64.b64decode(value).decode()
+            for key, value in self.api.call("GET", f"{self.space}/secrets/{name}")["data"].items()
+        }
 
     def files(self, volume):
         if "configMap" in volume:
-            return self.api.call("GET", f"{self.space}/configmaps/{volume['configMap']['name']}")["data"]
+            return self.api.call("GET", f"{self.space}/configmaps/{volume['configMap']['name']}")[
+                "data"
+            ]
         if "secret" in volume:
             data = self.secret(volume["secret"]["secretName"])
-            return {item["path"]: data[item["key"]] for item in volume["secret"].get("items", [])} or data
+            return {
+                item["path"]: data[item["key"]] for item in volume["secret"].get("items", [])
+            } or data
         assert "projected" in volume, volume
-        token = self.api.call("POST", f"{self.space}/serviceaccounts/{self.spec['serviceAccountName']}/token", {"spec": {}})
-        return {"token": token["status"]["token"], "ca.crt": control.AUTHORITY.read_text(), "namespace": self.meta["namespace"]}
+        token = self.api.call(
+            "POST",
+            f"{self.space}/serviceaccounts/{self.spec['serviceAccountName']}/token",
+            {"spec": {}},
+        )
+        return {
+            "token": token["status"]["token"],
+            "ca.crt": control.AUTHORITY.read_text(),
+            "namespace": self.meta["namespace"],
+        }
 
     def mount(self, volume):
         """Fills the volume's folder. A claim has one folder, which is empty at first."""
         if "persistentVolumeClaim" in volume:
-            claim = self.api.call("GET", f"{self.space}/persistentvolumeclaims/{volume['persistentVolumeClaim']['claimName']}")
+            claim = self.api.call(
+                "GET",
+                f"{self.space}/persistentvolumeclaims/{volume['persistentVolumeClaim']['claimName']}",
+            )
             folder, files = pathlib.Path("/mnt/claims", claim["metadata"]["uid"]), {}
         else:
             folder, files = self.work / "volumes" / volume["name"], self.files(volume)
@@ -110,34 +140,68 @@ class Pod:
         source = variable.get("valueFrom", {})
         if "secretKeyRef" in source:
             return self.secret(source["secretKeyRef"]["name"])[source["secretKeyRef"]["key"]]
-        return self.meta[source["fieldRef"]["fieldPath"].removeprefix("metadata.")] if source else variable["value"]
+        return (
+            self.meta[source["fieldRef"]["fieldPath"].removeprefix("metadata.")]
+            if source
+            else variable["value"]
+        )
 
     def start(self):
         for volume in self.spec["volumes"]:
             self.mount(volume)
         variables = {one["name"]: self.variable(one) for one in self.container["env"]}
-        variables |= {"KUBERNETES_SERVICE_HOST": control.ADDRESS, "KUBERNETES_SERVICE_PORT": control.PORT}
+        variables |= {
+            "KUBERNETES_SERVICE_HOST": control.ADDRESS,
+            "KUBERNETES_SERVICE_PORT": control.PORT,
+        }
         user = self.container["securityContext"]
         settings = {
             "WORK": str(self.work),
             "USER_GROUP": f"{user['runAsUser']}:{user['runAsGroup']}",
             "VARIABLES": "\n".join(f"{name}={value}" for name, value in variables.items()),
-            "MOUNTS": "\n".join(f"{self.volumes[one['name']]} {one['mountPath']} {'ro' if one.get('readOnly') else 'rw'}"
-                                for one in self.container["volumeMounts"]),
+            "MOUNTS": "\n".join(
+                f"{self.volumes[one['name']]} {one['mountPath']} {'ro' if one.get('readOnly') else 'rw'}"
+                for one in self.container["volumeMounts"]
+            ),
         }
-        enter = ["nsenter", "-t", str(self.pause.pid), "--net", "unshare", "--mount", "--pid", "--fork", "--kill-child",
-                 "bash", "-c", ENTER, "pod", *self.container["command"]]
+        enter = [
+            "nsenter",
+            "-t",
+            str(self.pause.pid),
+            "--net",
+            "unshare",
+            "--mount",
+            "--pid",
+            "--fork",
+            "--kill-child",
+            "bash",
+            "-c",
+            ENTER,
+            "pod",
+            *self.container["command"],
+        ]
         with open(self.work / "log", "a") as log:
-            self.process = subprocess.Popen(enter, env=os.environ | settings, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            self.process = subprocess.Popen(
+                enter, env=os.environ | settings, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            )
         self.started = time.monotonic()
 
     def signal(self, number):
         """Signals the container's process 1."""
         with contextlib.suppress(OSError, ValueError):
-            os.kill(int(pathlib.Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text()), number)
+            os.kill(
+                int(
+                    pathlib.Path(
+                        f"/proc/{self.process.pid}/task/{self.process.pid}/children"
+                    ).read_text()
+                ),
+                number,
+            )
 
     def port(self, name):
-        return next(port["containerPort"] for port in self.container["ports"] if port["name"] == name)
+        return next(
+            port["containerPort"] for port in self.container["ports"] if port["name"] == name
+        )
 
     def probe(self):
         if "readinessProbe" not in self.container:
@@ -145,14 +209,24 @@ class Pod:
         get = self.container["readinessProbe"]["httpGet"]
         url = f"{get['scheme'].lower()}://{self.address}:{self.port(get['port'])}{get['path']}"
         try:
-            return urllib.request.urlopen(url, timeout=2, context=ssl._create_unverified_context()).status == 200
+            return (
+                urllib.request.urlopen(
+                    url, timeout=2, context=ssl._create_unverified_context()
+                ).status
+                == 200
+            )
         except OSError:
             return False
 
     def tend(self):
         """Starts the container, or starts it again, and reports its state."""
         restarts = self.spec["restartPolicy"] == "Always"
-        if not self.process or restarts and self.process.poll() is not None and time.monotonic() > self.started + 2:
+        if (
+            not self.process
+            or restarts
+            and self.process.poll() is not None
+            and time.monotonic() > self.started + 2
+        ):
             self.start()
         code = self.process.poll()
         self.is_ready = code is None and self.probe()
@@ -160,7 +234,9 @@ class Pod:
         if (phase, self.is_ready) != self.reported:
             now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
             ready = {"type": "Ready", "status": str(self.is_ready), "lastTransitionTime": now}
-            self.api.call("PATCH", f"{self.path}/status", {"status": {"phase": phase, "conditions": [ready]}})
+            self.api.call(
+                "PATCH", f"{self.path}/status", {"status": {"phase": phase, "conditions": [ready]}}
+            )
             self.reported = phase, self.is_ready
 
     def stop(self, grace):
@@ -174,7 +250,11 @@ class Pod:
                 self.signal(signal.SIGKILL)
             return False
         self.pause.kill()
-        self.api.call("DELETE", self.path, {"gracePeriodSeconds": 0, "preconditions": {"uid": self.meta["uid"]}})
+        self.api.call(
+            "DELETE",
+            self.path,
+            {"gracePeriodSeconds": 0, "preconditions": {"uid": self.meta["uid"]}},
+        )
         return True
 
 
@@ -198,11 +278,17 @@ class Kubelet:
     def turn(self):
         for claim in self.api.call("GET", "persistentvolumeclaims")["items"]:
             if claim["status"]["phase"] == "Pending":
-                path = "namespaces/{namespace}/persistentvolumeclaims/{name}/status".format(**claim["metadata"])
+                path = "namespaces/{namespace}/persistentvolumeclaims/{name}/status".format(
+                    **claim["metadata"]
+                )
                 self.api.call("PATCH", path, {"status": {"phase": "Bound"}})
         seen = {pod["metadata"]["uid"]: pod for pod in self.api.call("GET", "pods")["items"]}
         for uid, pod in seen.items():
-            if uid not in self.pods and uid not in self.ended and pod["metadata"]["name"] not in self.held:
+            if (
+                uid not in self.pods
+                and uid not in self.ended
+                and pod["metadata"]["name"] not in self.held
+            ):
                 self.pods[uid] = Pod(self.api, pod)
         self.publish_names()
         for uid, pod in list(self.pods.items()):
@@ -213,19 +299,30 @@ class Kubelet:
                 self.ended[uid] = self.pods.pop(uid)
 
     def publish_names(self):
-        """A headless service names each of its pods. Another service is the first of its ready pods."""
+        """A headless service names each of its pods. Another service is the first of its ready
+        pods."""
         lines = ["127.0.0.1 localhost"]
         for service in self.api.call("GET", "services")["items"]:
             meta, spec = service["metadata"], service["spec"]
             name = f"{meta['name']}.{meta['namespace']}.svc.cluster.local"
-            pods = [pod for pod in self.pods.values() if "selector" in spec and pod.meta["namespace"] == meta["namespace"]
-                    and spec["selector"].items() <= pod.meta["labels"].items()
-                    and (pod.is_ready or spec.get("publishNotReadyAddresses"))]
+            pods = [
+                pod
+                for pod in self.pods.values()
+                if "selector" in spec
+                and pod.meta["namespace"] == meta["namespace"]
+                and spec["selector"].items() <= pod.meta["labels"].items()
+                and (pod.is_ready or spec.get("publishNotReadyAddresses"))
+            ]
             if spec["clusterIP"] == "None":
-                lines += [f"{pod.address} {pod.spec['hostname']}.{name}" for pod in pods if pod.spec["subdomain"] == meta["name"]]
+                lines += [
+                    f"{pod.address} {pod.spec['hostname']}.{name}"
+                    for pod in pods
+                    if pod.spec["subdomain"] == meta["name"]
+                ]
             else:
                 lines += [f"{pod.address} {name}" for pod in pods[:1]]
-        with open(NAMES, "r+") as file:  # The pods have mounted this file, so it must change in place.
+        # The pods have mounted this file, so it must change in place.
+        with open(NAMES, "r+") as file:
             file.write("\n".join(lines).ljust(4095, "\n") + "\n")
 
     def pod(self, name):
