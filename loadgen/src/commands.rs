@@ -5,7 +5,7 @@ pub mod args;
 mod cluster;
 pub mod compare;
 mod folder;
-mod job;
+mod kubernetes;
 pub mod ladder;
 mod measure;
 mod suite;
@@ -65,12 +65,15 @@ fn run_command(mut args: args::RunArgs) -> Result<Exit, Failure> {
         // The servers' names and the certificates exist only in the pods.
         let target = TargetArgs { target: args.target.target, ..TargetArgs::default() };
         let plan = Plan::from_args(&target, &args.measure.load_args()).or_exit(Exit::Usage)?;
-        println!("{:#}", job::manifest(image, if plan.job.is_some() { 0 } else { plan.procs }));
+        println!(
+            "{:#}",
+            kubernetes::manifest(image, if plan.job.is_some() { 0 } else { plan.procs })
+        );
         return Ok(Exit::Success);
     }
     let _cluster = connect(&mut args.target, &args.hosts)?;
     if let Some(address) = &args.job_coordinator {
-        match job::join(address, &args.target.credentials).or_exit(Exit::CannotConnect)? {
+        match kubernetes::join(address, &args.target.credentials).or_exit(Exit::CannotConnect)? {
             Some(pods) => args.target.load_hosts = pods,
             None => return Ok(Exit::Success),
         }

@@ -2,7 +2,7 @@
 //!
 //! `commands` implements the command line, and `plan` holds the validated parameters of a run.
 //! `load` runs the plan with one engine per thread. An engine takes operations from a source, sends
-//! them with a protocol from `wire`, and records their outcomes. `jobs` contains the multi-step
+//! them with a protocol from `drivers`, and records their outcomes. `jobs` contains the multi-step
 //! workloads. `hosts` reaches other machines, `cluster` starts the servers, `check` verifies
 //! histories, and `results` stores measurements and renders reports. `null` contains servers that
 //! return constant responses. `tidy.rs` lists the modules in layers, and checks that each module
@@ -12,6 +12,7 @@ mod check;
 mod clock;
 mod cluster;
 mod commands;
+mod drivers;
 mod hosts;
 mod jobs;
 mod load;
@@ -22,6 +23,5 @@ mod sessions;
 #[cfg(test)]
 mod tidy;
 mod types;
-mod wire;
 
 pub use commands::{args::Cli, main};

@@ -12,9 +12,9 @@ use std::net::TcpListener;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::drivers::poll::{Poll, ReadyEvent};
+use crate::drivers::socket::{BufferedSocket, DEFAULT_BUFFER_BYTES, FillResult};
 use crate::types::Protocol;
-use crate::wire::poll::{Poll, ReadyEvent};
-use crate::wire::socket::{BufferedSocket, DEFAULT_BUFFER_BYTES, FillResult};
 
 /// The server's side of a protocol, for one connection.
 pub trait Responder {

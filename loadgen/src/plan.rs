@@ -18,13 +18,13 @@ use crate::clock::{MILLI, SECOND, unique_run_id};
 use crate::cluster::file::read_cluster;
 pub use crate::cluster::file::resolve;
 use crate::cluster::leader::Node;
+use crate::drivers::security::{Credentials, SecurityConfig};
+use crate::drivers::{RequestSpec, STAMP_LEN};
 use crate::hosts::inventory::LoadHosts;
 use crate::hosts::{Host, Process};
 use crate::plan::keys::Distribution;
 use crate::plan::workload::{Scale, WorkloadKind};
 use crate::types::{DnsRecordType, FaultKind, Job, Protocol, ReadMode, ServerSelection, WriteKind};
-use crate::wire::security::{Credentials, SecurityConfig};
-use crate::wire::{RequestSpec, STAMP_LEN};
 
 const KEY_DIGITS: usize = 8;
 const CONNS_MAX: usize = 100_000;
@@ -397,7 +397,7 @@ impl Plan {
             bail!("--target {} supports only plain writes", self.target.name());
         }
         if self.target == Protocol::Frames
-            && (self.key_size, self.value_size) != crate::wire::rivals::FRAME_SIZES
+            && (self.key_size, self.value_size) != crate::drivers::rivals::FRAME_SIZES
         {
             bail!("--target frames needs --key-size 16 --value-size 100");
         }

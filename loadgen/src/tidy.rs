@@ -7,7 +7,7 @@ use std::path::Path;
 /// Each module may import only the modules that precede it in this list, so that there is no cycle.
 /// Tests may import anything.
 const LAYERS: [&str; 13] = [
-    "types", "clock", "wire", "null", "check", "hosts", "cluster", "plan", "load", "results",
+    "types", "clock", "drivers", "null", "check", "hosts", "cluster", "plan", "load", "results",
     "jobs", "sessions", "commands",
 ];
 

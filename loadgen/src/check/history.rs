@@ -6,8 +6,8 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use crate::drivers::{FinishedOp, OpKind, Verdict};
 use crate::types::ReadMode;
-use crate::wire::{FinishedOp, OpKind, Verdict};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

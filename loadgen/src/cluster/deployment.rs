@@ -12,11 +12,11 @@ use tempfile::TempDir;
 
 use super::leader::Node;
 use super::system::{PORTS_PER_NODE, System};
+use crate::drivers::security::Credentials;
 use crate::hosts::inventory::Inventory;
 use crate::hosts::link::last_lines;
 use crate::hosts::{Process, Script, in_parallel, quote};
 use crate::types::Protocol;
-use crate::wire::security::Credentials;
 
 /// `members FORMAT` prints a line for each node, in which `$id`, `$address` and `$port` are
 /// replaced.

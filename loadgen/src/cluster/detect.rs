@@ -10,8 +10,8 @@ use quorate_frames::wire::{self, Hello, RequestKind, ResponseKind};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
+use crate::drivers::http2::{PREFACE, frame, put_settings};
 use crate::types::Protocol;
-use crate::wire::http2::{PREFACE, frame, put_settings};
 
 const TIMEOUT: Duration = Duration::from_millis(700);
 const RESPONSE_MAX: usize = 64 << 10;

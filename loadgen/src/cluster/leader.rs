@@ -10,10 +10,10 @@ use quorate_codecs::response::read_to_close;
 use quorate_tls::Socket;
 use serde_json::Value;
 
+use crate::drivers::consul::agent::token_header;
+use crate::drivers::security::SecurityConfig;
 use crate::hosts::Process;
 use crate::types::Protocol;
-use crate::wire::consul::agent::token_header;
-use crate::wire::security::SecurityConfig;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);

@@ -6,10 +6,10 @@ use anyhow::{Context, Result, anyhow};
 use clap::{Args, Parser, Subcommand};
 
 use crate::commands::ladder::Objective;
+use crate::drivers::security::Credentials;
 use crate::hosts::inventory::HostArgs;
 use crate::plan::args::{FaultArgs, LoadArgs, TargetArgs};
 use crate::types::Protocol;
-use crate::wire::security::Credentials;
 
 /// Benchmarks ZooKeeper, etcd, Consul and quorate over their own protocols.
 #[derive(Parser, Debug)]

@@ -9,6 +9,7 @@ use super::args::LoadLine;
 use crate::cluster::deployment::Deployment;
 use crate::cluster::leader::is_leader;
 use crate::cluster::system::System;
+use crate::drivers::OpKind;
 use crate::hosts::inventory::Inventory;
 use crate::hosts::link::last_lines;
 use crate::load::observer::NoopObserver;
@@ -17,7 +18,6 @@ use crate::load::{probe, run};
 use crate::plan::Plan;
 use crate::plan::args::TargetArgs;
 use crate::types::{Exit, Failure, OrExit, Protocol};
-use crate::wire::OpKind;
 
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 

@@ -19,13 +19,13 @@ use super::folder::{ResultsDir, write_text};
 use super::measure::{Outcome, measure, measure_with};
 use crate::cluster::deployment::Deployment;
 use crate::cluster::system::{NODES_MAX, PORTS_PER_NODE, System};
+use crate::drivers::security::Credentials;
 use crate::hosts::Host;
 use crate::hosts::inventory::{HostArgs, Inventory, LoadHosts};
 use crate::plan::args::TargetArgs;
 use crate::plan::{Plan, workload};
 use crate::results::report::{self, Summary, VERDICTS_FILE};
 use crate::types::{Exit, Failure, FaultKind, Job, OrExit, Protocol};
-use crate::wire::security::Credentials;
 
 /// Without `--max-regression`, smaller changes count as no difference.
 const DEFAULT_TOLERANCE_PERCENT: f64 = 5.0;

@@ -9,6 +9,7 @@ use serde_json::{Map, Value};
 
 use super::{JobResult, millis};
 use crate::clock::{Clock, SECOND};
+use crate::drivers::OpKind;
 use crate::load::error::RunError;
 use crate::load::fault;
 use crate::load::observer::NoopObserver;
@@ -16,7 +17,6 @@ use crate::load::probe;
 use crate::load::record::histogram;
 use crate::load::run;
 use crate::plan::Plan;
-use crate::wire::OpKind;
 
 const RESTART_TIMEOUT: u64 = fault::RESTART_TIMEOUT.as_secs() * SECOND;
 const FILL_DEPTH: usize = 32;

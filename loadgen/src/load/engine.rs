@@ -13,13 +13,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use link::{FREE_SLOT, Link, Slot, State};
 
 use crate::clock::{Clock, MILLI, SECOND};
+use crate::drivers::poll::{Poll, ReadyEvent};
+use crate::drivers::security::TlsConfig;
+use crate::drivers::socket::{BufferedSocket, DEFAULT_BUFFER_BYTES, FillResult};
+use crate::drivers::{Completion, Driver, FinishedOp, Op, RequestSpec, Verdict};
 use crate::load::record::{CODE_CONNECTION_LOST, CODE_MALFORMED, CODE_TIMEOUT, CODE_UNANSWERED};
 use crate::load::recorder::Recorder;
 use crate::load::source::{NextOp, Source};
-use crate::wire::poll::{Poll, ReadyEvent};
-use crate::wire::security::TlsConfig;
-use crate::wire::socket::{BufferedSocket, DEFAULT_BUFFER_BYTES, FillResult};
-use crate::wire::{Completion, Driver, FinishedOp, Op, RequestSpec, Verdict};
 
 /// The minimum number of slots per connection, so that even a single client can pipeline the
 /// creation of its keys.

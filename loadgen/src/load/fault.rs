@@ -12,13 +12,13 @@ use rustix::process::Signal;
 use serde::Serialize;
 
 use crate::cluster::leader::{Node, find_leader};
+use crate::drivers::{Op, OpKind};
 use crate::hosts::agent::Request;
 use crate::hosts::{Process, in_parallel};
 use crate::load::probe;
 use crate::load::shared::stop_flag;
 use crate::plan::{Fault, Plan};
 use crate::types::FaultKind;
-use crate::wire::{Op, OpKind};
 
 /// How long to wait for a restarted server to serve requests. Loading some gigabytes can take
 /// minutes.

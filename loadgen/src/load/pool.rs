@@ -12,10 +12,10 @@ use std::io;
 use std::net::SocketAddr;
 
 use crate::clock::{Clock, MILLI, SECOND};
-use crate::wire::DecodeError;
-use crate::wire::poll::{Poll, ReadyEvent};
-use crate::wire::security::SecurityConfig;
-use crate::wire::socket::{BufferedSocket, FillResult};
+use crate::drivers::DecodeError;
+use crate::drivers::poll::{Poll, ReadyEvent};
+use crate::drivers::security::SecurityConfig;
+use crate::drivers::socket::{BufferedSocket, FillResult};
 
 /// The maximum number of concurrent handshakes. The limit keeps a server's short accept backlog
 /// from overflowing.
@@ -146,7 +146,7 @@ impl ClientSettings {
     }
 }
 
-/// The client side of a protocol for one connection. Unlike `wire::Driver`, which is built for
+/// The client side of a protocol for one connection. Unlike `drivers::Driver`, which is built for
 /// throughput, it supports sessions, watches and locks.
 pub trait ClientProtocol {
     /// Whether a watch must be set again after it has fired.

@@ -9,19 +9,19 @@ use serde_json::json;
 
 use crate::clock::{Clock, SECOND};
 use crate::cluster::leader::exchange;
+use crate::drivers::consul::ConsulDriver;
+use crate::drivers::dns::DnsDriver;
+use crate::drivers::etcd::EtcdDriver;
+use crate::drivers::native::NativeDriver;
+use crate::drivers::rivals::{FrameDriver, NatsDriver};
+use crate::drivers::zk::ZkDriver;
+use crate::drivers::{Driver, Op, OpKind};
 use crate::load::engine::{Engine, EngineSettings};
 use crate::load::error::RunError;
 use crate::load::recorder::Recorder;
 use crate::load::source::OpList;
 use crate::plan::Plan;
 use crate::types::{Protocol, ReadMode};
-use crate::wire::consul::ConsulDriver;
-use crate::wire::dns::DnsDriver;
-use crate::wire::etcd::EtcdDriver;
-use crate::wire::native::NativeDriver;
-use crate::wire::rivals::{FrameDriver, NatsDriver};
-use crate::wire::zk::ZkDriver;
-use crate::wire::{Driver, Op, OpKind};
 
 const TIMEOUT: u64 = SECOND;
 

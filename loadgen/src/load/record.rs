@@ -9,8 +9,8 @@ use hdrhistogram::Histogram;
 use hdrhistogram::serialization::{Deserializer, Serializer, V2Serializer};
 use serde::{Deserialize, Serialize};
 
+use crate::drivers::codes;
 use crate::types::Protocol;
-use crate::wire::codes;
 
 /// Creates a histogram of nanoseconds that covers 1 us to 1 h with three significant digits.
 pub fn histogram() -> Histogram<u64> {

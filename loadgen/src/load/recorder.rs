@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::check::history::HistoryWriter;
 use crate::clock::SECOND;
+use crate::drivers::{FinishedOp, Op, OpKind, Verdict};
 use crate::load::record::{CODE_UNSENT, GapTracker, OpStats, Stats, record};
 use crate::load::tail::SlowestWrites;
-use crate::wire::{FinishedOp, Op, OpKind, Verdict};
 
 /// One thread's measurements for one second.
 #[derive(Serialize, Deserialize)]

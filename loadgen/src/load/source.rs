@@ -3,10 +3,10 @@
 
 use quorate_base::Rng;
 
+use crate::drivers::{Op, OpKind};
 use crate::plan::RateSegment;
 use crate::plan::keys::KeyPicker;
 use crate::types::WriteKind;
-use crate::wire::{Op, OpKind};
 
 #[derive(Clone, Copy, Debug)]
 pub enum NextOp {

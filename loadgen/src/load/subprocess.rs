@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::check::history::{HistoryEntry, HistoryWriter};
 use crate::clock::{Clock, MILLI, wall_time};
+use crate::drivers::security::Credentials;
 use crate::hosts::inventory::LoadHosts;
 use crate::hosts::link::Link;
 use crate::hosts::{Host, in_parallel};
@@ -25,7 +26,6 @@ use crate::load::recorder::SecondReport;
 use crate::load::shared::stop_flag;
 use crate::load::worker::{RunContext, SETUP_STEPS, history_part_path};
 use crate::plan::Plan;
-use crate::wire::security::Credentials;
 
 /// The clocks are compared in this many round trips, and the shortest one counts.
 const CLOCK_PROBES: usize = 10;

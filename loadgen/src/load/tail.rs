@@ -13,11 +13,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::{Clock, MILLI, unique_run_id};
 use crate::cluster::leader::get_json;
+use crate::drivers::FinishedOp;
 use crate::hosts::procfs;
 use crate::load::record::Stats;
 use crate::load::shared::stop_flag;
 use crate::plan::Plan;
-use crate::wire::FinishedOp;
 
 /// A thread keeps this many of its slowest writes, a hundredth of 26 million.
 const WRITES_MAX: usize = 1 << 18;

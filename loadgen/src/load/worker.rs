@@ -13,6 +13,9 @@ use quorate_base::Rng;
 use crate::check::history::HistoryWriter;
 use crate::clock::{Clock, SECOND};
 use crate::cluster::detect;
+use crate::drivers::{
+    Driver, Op, OpKind, RequestSpec, Verdict, consul, dns, etcd, native, rivals, zk,
+};
 use crate::load::engine::{Engine, EngineSettings};
 use crate::load::error::RunError;
 use crate::load::record::{GapTracker, code_name};
@@ -24,9 +27,6 @@ use crate::load::source::{
 use crate::plan::Plan;
 use crate::plan::keys::KeyPicker;
 use crate::types::Protocol;
-use crate::wire::{
-    Driver, Op, OpKind, RequestSpec, Verdict, consul, dns, etcd, native, rivals, zk,
-};
 
 const CONNECT_TIMEOUT: u64 = 5 * SECOND;
 /// How long after the end of the measurement window an overdue operation may still be sent.

@@ -1,7 +1,7 @@
 //! A null Consul server with constant responses.
 
 use super::Responder;
-use crate::wire::consul::find_bytes;
+use crate::drivers::consul::find_bytes;
 
 const PUT_RESPONSE: &[u8] =
     b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 4\r\n\r\ntrue";

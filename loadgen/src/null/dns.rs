@@ -3,7 +3,7 @@
 use std::io;
 use std::net::UdpSocket;
 
-use crate::wire::dns::RESPONSE_BYTES_MAX;
+use crate::drivers::dns::RESPONSE_BYTES_MAX;
 
 const HEADER_LEN: usize = 12;
 const ANSWER_COUNT: u8 = 10;

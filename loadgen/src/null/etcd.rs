@@ -7,11 +7,11 @@ use quorate_codecs::etcd::{
 };
 
 use super::Responder;
-use crate::wire::http2::{
+use crate::drivers::http2::{
     INITIAL_WINDOW, PREFACE, WINDOW_MAX, frame, parse_frame, put_frame_header, put_settings,
     put_window_update, setting,
 };
-use crate::wire::protobuf::{Message, Value, fields, put_field};
+use crate::drivers::protobuf::{Message, Value, fields, put_field};
 
 /// The HPACK encoding of `:status: 200` and `content-type: application/grpc`.
 const RESPONSE_HEADERS: &[u8] = b"\x88\x0f\x10\x10application/grpc";

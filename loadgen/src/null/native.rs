@@ -6,7 +6,7 @@ use quorate_frames::wire::{
 };
 
 use super::Responder;
-use crate::wire::native::{put_reply, range_body};
+use crate::drivers::native::{put_reply, range_body};
 
 pub struct NativeResponder {
     has_seen_op: bool,

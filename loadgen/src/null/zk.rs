@@ -1,7 +1,7 @@
 //! A null ZooKeeper server with constant responses.
 
 use super::Responder;
-use crate::wire::zk::session::{
+use crate::drivers::zk::session::{
     CLOSE, CREATE, CREATE2, DELETE, EXISTS, GET_CHILDREN, GET_DATA, PING, SET_DATA, SYNC,
     end_frame, i32_at, put_bytes, put_i32, put_i64, take_frame,
 };

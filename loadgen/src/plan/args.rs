@@ -6,13 +6,13 @@ use clap::Args;
 
 use crate::cluster::leader::Node;
 use crate::cluster::system::System;
+use crate::drivers::security::Credentials;
 use crate::hosts::SshArgs;
 use crate::hosts::inventory::LoadHosts;
 use crate::plan::Phase;
 use crate::plan::keys::Distribution;
 use crate::plan::workload::Scale;
 use crate::types::{DnsRecordType, FaultKind, Protocol, ReadMode, ServerSelection};
-use crate::wire::security::Credentials;
 
 /// Flags for fault injection.
 #[derive(Args, Clone, Debug)]

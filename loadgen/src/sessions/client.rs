@@ -5,8 +5,8 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use crate::clock::{Clock, MILLI};
-use crate::wire::security::SecurityConfig;
-use crate::wire::zk::session::{PING, Session, XID_PING, i32_at};
+use crate::drivers::security::SecurityConfig;
+use crate::drivers::zk::session::{PING, Session, XID_PING, i32_at};
 
 const PING_REPLY_LEN: usize = 20;
 const FRAME_MAX: usize = 1 << 20;

@@ -13,11 +13,11 @@ use serde::Serialize;
 use super::AbuseKind;
 use super::traffic::AttackTraffic;
 use crate::clock::{Clock, MILLI, SECOND};
+use crate::drivers::poll::{Poll, ReadyEvent};
+use crate::drivers::socket::{BufferedSocket, FillResult};
 use crate::load::pool::{ClientProtocol, ClientSettings, Event};
 use crate::plan::Plan;
 use crate::types::Protocol;
-use crate::wire::poll::{Poll, ReadyEvent};
-use crate::wire::socket::{BufferedSocket, FillResult};
 
 const BUFFER_BYTES: usize = 1 << 10;
 /// How far the attacker may fall behind its schedule. It skips actions that are overdue by more

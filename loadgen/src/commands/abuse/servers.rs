@@ -3,10 +3,10 @@
 use serde::Serialize;
 
 use crate::cluster::leader::{Node, exchange, get_json, http_get};
+use crate::drivers::security::SecurityConfig;
 use crate::hosts::Process;
 use crate::plan::Plan;
 use crate::types::Protocol;
-use crate::wire::security::SecurityConfig;
 
 /// One server's resident memory in MB.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]

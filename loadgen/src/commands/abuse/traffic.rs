@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use quorate_base::Rng;
 
+use crate::drivers::RequestSpec;
+use crate::drivers::zk::session::{begin_frame, end_frame, put_bytes, put_i32};
 use crate::load::pool::{ClientProtocol, MultiOp, Request};
 use crate::plan::Plan;
 use crate::types::Protocol;
-use crate::wire::RequestSpec;
-use crate::wire::zk::session::{begin_frame, end_frame, put_bytes, put_i32};
 
 /// All requests share one tag, because responses are only counted.
 const TAG: u32 = 1;

@@ -1,7 +1,7 @@
 //! The engine's per-connection state, including the outstanding operations.
 
-use crate::wire::socket::BufferedSocket;
-use crate::wire::{Op, OpKind};
+use crate::drivers::socket::BufferedSocket;
+use crate::drivers::{Op, OpKind};
 
 /// Holds one outstanding operation. The slot's index is the tag that the driver returns with the
 /// response.

@@ -6,12 +6,12 @@ use std::sync::mpsc::channel;
 use std::thread;
 
 use super::*;
+use crate::drivers::OpKind;
+use crate::drivers::consul::ConsulDriver;
+use crate::drivers::native::NativeDriver;
 use crate::load::source::OpList;
 use crate::null;
 use crate::types::Protocol;
-use crate::wire::OpKind;
-use crate::wire::consul::ConsulDriver;
-use crate::wire::native::NativeDriver;
 
 fn engine<D: Driver>(listener: &TcpListener, protocol: Protocol, conns: usize) -> Engine<D> {
     let settings = EngineSettings {

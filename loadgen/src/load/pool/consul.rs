@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use super::{
     ClientProtocol, ClientSettings, Event, LOCK_HELD, MultiOp, Request, WATCH_KEY_MISSING,
 };
-use crate::wire::DecodeError;
-use crate::wire::consul::agent::AgentConnection;
+use crate::drivers::DecodeError;
+use crate::drivers::consul::agent::AgentConnection;
 
 /// The TTL of a session in seconds. A connection with a blocking query cannot renew its session, so
 /// the TTL must be longer than the run.

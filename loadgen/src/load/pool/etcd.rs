@@ -15,14 +15,14 @@ use super::{
     ClientProtocol, ClientSettings, Event, LOCK_HELD, MultiOp, NO_TAG, REVISION_MISMATCH, Request,
     prefix_range,
 };
-use crate::wire::etcd::connection::{GrpcConnection, StreamEvent};
-use crate::wire::etcd::txn::{self, ExpectedRevision};
-use crate::wire::headers::HeaderField;
-use crate::wire::protobuf::{
+use crate::drivers::etcd::connection::{GrpcConnection, StreamEvent};
+use crate::drivers::etcd::txn::{self, ExpectedRevision};
+use crate::drivers::headers::HeaderField;
+use crate::drivers::protobuf::{
     Value, bytes_field, fields, number_in, put_bytes, put_field, put_message, put_number,
     put_number_always, repeated_field,
 };
-use crate::wire::{DecodeError, DecodeResult};
+use crate::drivers::{DecodeError, DecodeResult};
 
 /// The gRPC status code NOT_FOUND. It is also reported for the renewal of an expired lease.
 pub const NOT_FOUND: i32 = 5;

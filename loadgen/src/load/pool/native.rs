@@ -14,9 +14,9 @@ use super::{
     ClientProtocol, ClientSettings, Event, LOCK_HELD, MultiOp, NO_TAG, REVISION_MISMATCH, Request,
     prefix_range,
 };
-use crate::wire::DecodeError;
-use crate::wire::native::read_kind;
-use crate::wire::native::{Connection, conflicting_revision};
+use crate::drivers::DecodeError;
+use crate::drivers::native::read_kind;
+use crate::drivers::native::{Connection, conflicting_revision};
 
 /// The lowest request id that a watch can have. Other requests use their 32-bit tag as the id.
 const FIRST_WATCH_ID: u64 = 1 << 32;
@@ -242,7 +242,7 @@ mod tests {
     use quorate_frames::ops::{ArchivedOp, Write};
 
     use super::*;
-    use crate::wire::native::tests::{conflict_body, reply_frame};
+    use crate::drivers::native::tests::{conflict_body, reply_frame};
 
     fn connected_client() -> NativeClient {
         NativeClient {

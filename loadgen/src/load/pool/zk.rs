@@ -4,8 +4,8 @@
 use std::collections::VecDeque;
 
 use super::{ClientProtocol, ClientSettings, Event, MultiOp, Request};
-use crate::wire::DecodeError;
-use crate::wire::zk::session::{
+use crate::drivers::DecodeError;
+use crate::drivers::zk::session::{
     CLOSE, CREATE, DELETE, EPHEMERAL, EXISTS, GET_CHILDREN, GET_DATA, MULTI, MULTI_READ,
     PERSISTENT, PING, Reply, SET_DATA, Session, XID_NOTIFICATION, XID_PING, begin_frame, end_frame,
     i32_at, put_acl, put_bytes, put_i32,
@@ -188,7 +188,7 @@ impl ZkClient {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::zk::tests::reply;
+    use crate::drivers::zk::tests::reply;
 
     #[test]
     fn a_multi_fails_with_the_code_of_the_failed_operation() {

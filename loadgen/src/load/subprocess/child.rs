@@ -14,6 +14,7 @@ use anyhow::{Context, Result, bail};
 use super::{ChildConfig, ChildMessage, POD_TIMEOUT, ParentMessage};
 use crate::check::verify;
 use crate::clock::{Clock, MILLI, SECOND, monotonic_now, wall_time};
+use crate::drivers::security::{Credentials, SecurityConfig};
 use crate::hosts::link::Link;
 use crate::hosts::procfs::process_cpu_us;
 use crate::load::error::RunError;
@@ -21,7 +22,6 @@ use crate::load::record::GapTracker;
 use crate::load::recorder::SecondReport;
 use crate::load::shared::SharedState;
 use crate::load::worker::{RunContext, SETUP_STEPS, history_part_path, spawn_workers};
-use crate::wire::security::{Credentials, SecurityConfig};
 
 /// How often the main thread looks for an interrupt. Its delays also show pauses of the whole
 /// process.

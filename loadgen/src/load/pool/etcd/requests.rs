@@ -7,10 +7,10 @@ use quorate_codecs::etcd::{
 };
 
 use super::{EtcdClient, ResponseKind, WatchMode, put_range};
+use crate::drivers::etcd::txn::{self, ExpectedRevision};
+use crate::drivers::headers::HeaderField;
+use crate::drivers::protobuf::{bytes_field, number_in, put_field, put_number_always};
 use crate::load::pool::{Event, prefix_range};
-use crate::wire::etcd::txn::{self, ExpectedRevision};
-use crate::wire::headers::HeaderField;
-use crate::wire::protobuf::{bytes_field, number_in, put_field, put_number_always};
 
 #[derive(Clone, Copy, Debug)]
 pub enum EtcdRequest<'a> {

@@ -2,7 +2,7 @@
 
 use super::requests::EtcdRequest;
 use super::*;
-use crate::wire::etcd::tests::{
+use crate::drivers::etcd::tests::{
     CAS_FAILED, CAS_SUCCEEDED, data_frame as message, ok_trailers as trailers,
 };
 

@@ -6,9 +6,9 @@ use std::net::TcpListener;
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
+use crate::drivers::security::Credentials;
 use crate::hosts::inventory::LoadHosts;
 use crate::load::subprocess::child;
-use crate::wire::security::Credentials;
 
 const NAME: &str = "loadgen";
 const PORT: u16 = 7500;

@@ -20,8 +20,8 @@ use std::sync::atomic::AtomicU64;
 
 pub use quorate_codecs::{DecodeError, http2, protobuf};
 
+use crate::drivers::security::SecurityConfig;
 use crate::types::{DnsRecordType, Protocol, ReadMode};
-use crate::wire::security::SecurityConfig;
 
 pub type DecodeResult<T> = Result<T, DecodeError>;
 

@@ -5,8 +5,8 @@ use std::io::Write;
 
 use quorate_codecs::response::{Response, take_response};
 
-use crate::wire::DecodeError;
-use crate::wire::security::SecurityConfig;
+use crate::drivers::DecodeError;
+use crate::drivers::security::SecurityConfig;
 
 const BODY_MAX: usize = 16 << 20;
 

@@ -186,8 +186,8 @@ fn stamp_after(body: &[u8], name: &[u8]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::drivers::tests::outcomes;
     use crate::types::Protocol;
-    use crate::wire::tests::outcomes;
 
     fn driver() -> ConsulDriver {
         let spec = RequestSpec::for_test(Protocol::Consul, "k", 3, 10);

@@ -8,9 +8,9 @@ use std::os::fd::OwnedFd;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use rustls::ClientConnection;
 
-use crate::wire::dns::RESPONSE_BYTES_MAX;
-use crate::wire::poll::Poll;
-use crate::wire::security::TlsConfig;
+use crate::drivers::dns::RESPONSE_BYTES_MAX;
+use crate::drivers::poll::Poll;
+use crate::drivers::security::TlsConfig;
 
 pub const DEFAULT_BUFFER_BYTES: usize = 32 << 10;
 const FREE_SPACE_MIN: usize = 1 << 10;

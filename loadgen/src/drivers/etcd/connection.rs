@@ -8,16 +8,16 @@ use std::collections::VecDeque;
 
 use quorate_codecs::etcd::{AuthenticateRequest, AuthenticateResponse};
 
-use crate::types::Protocol;
-use crate::wire::grpc::grpc_status;
-use crate::wire::headers::{HeaderEncoder, HeaderField};
-use crate::wire::http2::{
+use crate::drivers::grpc::grpc_status;
+use crate::drivers::headers::{HeaderEncoder, HeaderField};
+use crate::drivers::http2::{
     Frame, INITIAL_WINDOW, PREFACE, WINDOW_MAX, frame, parse_frame, put_frame_header, put_settings,
     put_window_update, setting,
 };
-use crate::wire::protobuf::{Message, Value, fields};
-use crate::wire::security::SecurityConfig;
-use crate::wire::{DecodeError, codes};
+use crate::drivers::protobuf::{Message, Value, fields};
+use crate::drivers::security::SecurityConfig;
+use crate::drivers::{DecodeError, codes};
+use crate::types::Protocol;
 
 /// The number of received bytes after which the client sends a WINDOW_UPDATE.
 const WINDOW_REFILL_BYTES: u32 = 1 << 29;

@@ -5,7 +5,7 @@ use quorate_codecs::etcd::{
     header_revision,
 };
 
-use crate::wire::protobuf::{bytes_field, number_in, put_field, put_number_always};
+use crate::drivers::protobuf::{bytes_field, number_in, put_field, put_number_always};
 
 /// The expected create revision or mod revision of a key.
 #[derive(Clone, Copy)]

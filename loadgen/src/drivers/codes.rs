@@ -2,8 +2,8 @@
 
 use quorate_frames::wire::ErrorCode;
 
+use crate::drivers::dns::INCOMPLETE_RESPONSE;
 use crate::types::Protocol;
-use crate::wire::dns::INCOMPLETE_RESPONSE;
 
 /// ZooKeeper's `KeeperException.Code`.
 const ZK_CODES: [(i32, &str); 24] = [

@@ -1,8 +1,8 @@
 //! ZooKeeper's framing, and a session that can resume on a new connection. Both the driver and the
 //! client pool use them.
 
-use crate::wire::DecodeError;
-use crate::wire::security::SecurityConfig;
+use crate::drivers::DecodeError;
+use crate::drivers::security::SecurityConfig;
 
 pub const CREATE: i32 = 1;
 pub const DELETE: i32 = 2;

@@ -3,12 +3,12 @@
 use std::sync::atomic::AtomicU64;
 
 use super::*;
-use crate::types::Protocol;
-use crate::wire::grpc::GRPC_STATUS_HUFFMAN;
-use crate::wire::http2::{
+use crate::drivers::grpc::GRPC_STATUS_HUFFMAN;
+use crate::drivers::http2::{
     INITIAL_WINDOW, frame, parse_frame, put_frame_header, put_settings, setting,
 };
-use crate::wire::tests::outcomes;
+use crate::drivers::tests::outcomes;
+use crate::types::Protocol;
 
 /// The encoded response to a failed transaction at revision 20. It contains one record, with mod
 /// revision 9.

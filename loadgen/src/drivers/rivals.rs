@@ -128,7 +128,7 @@ mod tests {
             MSG i.2 1 12\r\n{";
         assert_eq!(driver.decode(input, &mut out, &mut completions), Ok(input.len() - 15));
         assert_eq!(
-            crate::wire::tests::outcomes(&completions),
+            crate::drivers::tests::outcomes(&completions),
             [(7, Verdict::Ok, 0, 0), (8, Verdict::Unknown(1), 0, 0)]
         );
         assert_eq!(out, b"PONG\r\n");

@@ -562,6 +562,6 @@ pub mod tests {
             (0, Verdict::Unknown(ErrorCode::UnknownOutcome as i32), 0, 0),
             (1, Verdict::Failed(ErrorCode::Unconfirmed as i32), 0, 0),
         ];
-        assert_eq!(crate::wire::tests::outcomes(&completions), expected);
+        assert_eq!(crate::drivers::tests::outcomes(&completions), expected);
     }
 }
