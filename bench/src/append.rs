@@ -69,6 +69,7 @@ pub fn run(args: Args) -> Result<()> {
         .custom_flags(libc::O_DIRECT)
         .open(&path)
         .with_context(error_context)?;
+
     let file_bytes = args.mib << 20;
     let zeros = BlockMut::zeroed(1 << 20).freeze();
     for offset in (0..file_bytes).step_by(1 << 20) {
@@ -112,34 +113,33 @@ fn measure(
     mode: SyncMode,
     secs: f64,
 ) -> io::Result<Measurement> {
+    let blocks: Vec<Block> =
+        (0..depth).map(|slot| Block::from_slice(&vec![slot as u8 + 1; write_bytes])).collect();
     let mut ring: IoUring = IoUring::builder()
         .setup_single_issuer()
         .setup_defer_taskrun()
         .setup_coop_taskrun()
         .build(32)?;
-    let blocks: Vec<Block> =
-        (0..depth).map(|slot| Block::from_slice(&vec![slot as u8 + 1; write_bytes])).collect();
     if mode == SyncMode::DsyncFixed {
-        let iovecs: Vec<libc::iovec> = blocks
-            .iter()
-            .map(|block| libc::iovec {
-                iov_base: block.padded().as_ptr() as *mut _,
-                iov_len: write_bytes,
-            })
-            .collect();
+        let to_iovec = |block: &Block| libc::iovec {
+            iov_base: block.padded().as_ptr() as *mut _,
+            iov_len: write_bytes,
+        };
+        let iovecs = Vec::from_iter(blocks.iter().map(to_iovec));
         // SAFETY: `blocks` outlives the ring's use of its buffers, because this function waits for
         // every write to complete.
         unsafe { ring.submitter().register_buffers(&iovecs)? };
         ring.submitter().register_files(&[file.as_raw_fd()])?;
     }
+
     let mut latency_us = Histogram::new_with_bounds(1, 60_000_000_000, 3).expect("3 digits");
     let start = Instant::now();
     let cpu_before = cpu_time::process();
+
     let mut offset = 0;
     let end = start + Duration::from_secs_f64(secs);
     let mut start_times = vec![start; depth as usize];
     let mut free_slots: Vec<u64> = (0..u64::from(depth)).collect();
-    let mut in_flight = 0;
     loop {
         while Instant::now() < end
             && let Some(slot) = free_slots.pop()
@@ -147,33 +147,40 @@ fn measure(
             start_times[slot as usize] = Instant::now();
             push_write(&mut ring, mode, slot, file, &blocks[slot as usize], offset);
             offset = (offset + write_bytes as u64) % file_bytes;
-            in_flight += 1;
         }
-        if in_flight == 0 {
+        if free_slots.len() == blocks.len() {
             break;
         }
-        ring.submit_and_wait(1)?;
-        let completions: Vec<_> =
-            ring.completion().map(|entry| (entry.user_data(), entry.result())).collect();
-        for (user_data, result) in completions {
-            if result < 0 {
-                return Err(io::Error::from_raw_os_error(-result));
-            }
-            if user_data == LINKED_WRITE_TOKEN {
-                continue;
-            }
+
+        for slot in wait_for_writes(&mut ring, mode, write_bytes)? {
+            latency_us.saturating_record(start_times[slot as usize].elapsed().as_micros() as u64);
+            free_slots.push(slot);
+        }
+    }
+
+    let cpu_us = (cpu_time::process() - cpu_before).as_secs_f64() * 1e6;
+    Ok(Measurement { latency_us, secs: start.elapsed().as_secs_f64(), cpu_us })
+}
+
+/// Submits the queued writes, waits for a completion, and returns the slots that are now durable.
+fn wait_for_writes(ring: &mut IoUring, mode: SyncMode, write_bytes: usize) -> io::Result<Vec<u64>> {
+    ring.submit_and_wait(1)?;
+
+    let mut slots = Vec::new();
+    for entry in ring.completion() {
+        let result = entry.result();
+        if result < 0 {
+            return Err(io::Error::from_raw_os_error(-result));
+        }
+        if entry.user_data() != LINKED_WRITE_TOKEN {
             assert!(
                 mode == SyncMode::Linked || result as usize == write_bytes,
                 "short write: {result} of {write_bytes}"
             );
-            latency_us
-                .saturating_record(start_times[user_data as usize].elapsed().as_micros() as u64);
-            free_slots.push(user_data);
-            in_flight -= 1;
+            slots.push(entry.user_data());
         }
     }
-    let cpu_us = (cpu_time::process() - cpu_before).as_secs_f64() * 1e6;
-    Ok(Measurement { latency_us, secs: start.elapsed().as_secs_f64(), cpu_us })
+    Ok(slots)
 }
 
 /// The `user_data` of the write in a linked write-and-sync pair. Only the completion of the sync is

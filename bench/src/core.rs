@@ -65,11 +65,13 @@ impl BenchNode {
             }
         }
         while self.channels.from_order.try_recv().is_some() {}
+
         let free_slots =
             self.outstanding_max - (self.sent_count - self.completed_count.load(Ordering::Relaxed));
         if free_slots == 0 || self.channels.to_order.free_slots() == 0 {
             return;
         }
+
         let first_sequence = self.sent_count + 1;
         let mut commands = Vec::with_capacity(free_slots as usize * (self.payload.len() + 64));
         for _ in 0..free_slots {
@@ -83,6 +85,7 @@ impl BenchNode {
             };
             envelope.write(&self.payload, &mut commands);
         }
+
         let proposals =
             Proposals { origin: self.origin, first_sequence, count: free_slots as u32, commands };
         self.channels.to_order.send(EdgeIn::Proposals(proposals));
@@ -139,73 +142,25 @@ pub fn run(args: Args) -> Result<()> {
         ));
     }
     let membership = Membership::new(members);
-    let stop_flag = Arc::new(AtomicBool::new(false));
-    let mut completed_counts = Vec::new();
+
+    let shared = Arc::new(Shared {
+        completed_counts: listeners.iter().map(|_| Arc::default()).collect(),
+        stop_flag: Arc::default(),
+        membership,
+        args,
+    });
     let mut threads = Vec::new();
-    for (index, listener) in listeners.into_iter().enumerate() {
-        let id = NodeId(index as u8 + 1);
-        let completed_count = Arc::new(AtomicU64::new(0));
-        completed_counts.push(completed_count.clone());
-        let stop_flag = stop_flag.clone();
-        let membership = membership.clone();
-        let path = args.data.join(format!("node-{id}"));
-        let node_count = u64::from(args.nodes);
-        let payload_bytes = args.bytes;
-        let in_flight = args.in_flight;
-        let outstanding_max = args.outstanding / node_count;
+    for (id, listener) in (1u8..).zip(listeners) {
+        let shared = shared.clone();
         threads.push(std::thread::spawn(move || {
-            let dir = Arc::new(DataDir::open(&path).expect("data directory"));
-            let mut disk = FileDisk::new(dir.clone());
-            let params = Params::default();
-            let member = MemberId { id, incarnation: Incarnation(id.0.into()) };
-            format(&mut disk, ClusterId(1), member, membership, BootCount(0), &params)
-                .expect("format");
-            let wal = open(&mut disk, &params, ExpectedOwner::default(), 0).expect("open");
-            let origin = Origin::new(id, 0, wal.hard_state.boot);
-            let mut tuning = Tuning { seed: u64::from(id.0), ..Tuning::default() };
-            tuning.order.in_flight_max = in_flight;
-            let (core, mut edge_channels, _admin) =
-                CoreStages::new(runtime::now(), wal, &mut disk, &tuning, 1)
-                    .expect("the stages start");
-            let waker = LoopWaker::new().expect("an eventfd");
-            let setup = LoopSetup {
-                listeners: vec![(Listener::PEERS, listener)],
-                dir: Some(dir),
-                ..LoopSetup::new(waker)
-            };
-            let mut payload = register::encode_write(7, 7);
-            payload.resize(payload_bytes, 0);
-            let channels = edge_channels.remove(0);
-            let node = BenchNode {
-                core,
-                channels,
-                origin,
-                sent_count: 0,
-                completed_count,
-                stop_flag,
-                outstanding_max,
-                payload,
-                is_finished: false,
-            };
-            let node = runtime::run(Runtime::IoUring, setup, node).expect("loop");
-            node.core.order.status(runtime::now())
+            run_node(NodeId(id), listener, &shared).core.order.status(runtime::now())
         }));
     }
-    let total_completed =
-        || completed_counts.iter().map(|count| count.load(Ordering::Relaxed)).sum::<u64>();
-    let start = Instant::now();
-    while total_completed() == 0 && start.elapsed() < Duration::from_secs(10) {
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    std::thread::sleep(Duration::from_secs(1));
-    let ops_before = total_completed();
-    let cpu_before = cpu_time::process();
-    let start = Instant::now();
-    std::thread::sleep(Duration::from_secs(args.secs));
-    let ops = total_completed() - ops_before;
-    let cpu_secs = (cpu_time::process() - cpu_before).as_secs_f64();
-    let secs = start.elapsed().as_secs_f64();
+
+    let Shared { args, stop_flag, .. } = &*shared;
+    let (commands_per_s, cpu_per_command) = shared.measure();
     stop_flag.store(true, Ordering::Relaxed);
+
     let mut batch_count = 0;
     for thread in threads {
         let status = thread.join().expect("node thread");
@@ -214,15 +169,86 @@ pub fn run(args: Args) -> Result<()> {
             bail!("a node halted: {error}");
         }
     }
-    println!(
-        "{:.0} commands/s, {:.2} us CPU each over all nodes",
-        ops as f64 / secs,
-        cpu_secs * 1e6 / ops as f64
-    );
-    println!(
-        "{batch_count} batches in all, {:.0} commands each",
-        total_completed() as f64 / batch_count as f64
-    );
+
+    let cpu_us = cpu_per_command.as_secs_f64() * 1e6;
+    let batch_size = shared.total_completed() as f64 / batch_count as f64;
+    println!("{commands_per_s:.0} commands/s, {cpu_us:.2} us CPU each over all nodes");
+    println!("{batch_count} batches in all, {batch_size:.0} commands each");
     std::fs::remove_dir_all(&args.data)
         .with_context(|| format!("cannot remove {}", args.data.display()))
+}
+
+/// What the main thread shares with the nodes.
+struct Shared {
+    args: Args,
+    membership: Membership,
+    /// The number of commands that each node has completed.
+    completed_counts: Vec<Arc<AtomicU64>>,
+    stop_flag: Arc<AtomicBool>,
+}
+
+impl Shared {
+    fn total_completed(&self) -> u64 {
+        self.completed_counts.iter().map(|count| count.load(Ordering::Relaxed)).sum()
+    }
+
+    /// Waits until the cluster has served for a second. Then returns the commands per second, and
+    /// the CPU time of each.
+    fn measure(&self) -> (f64, Duration) {
+        let start = Instant::now();
+        while self.total_completed() == 0 && start.elapsed() < Duration::from_secs(10) {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        std::thread::sleep(Duration::from_secs(1));
+
+        let ops_before = self.total_completed();
+        let cpu_before = cpu_time::process();
+        let start = Instant::now();
+        std::thread::sleep(Duration::from_secs(self.args.secs));
+
+        let ops = (self.total_completed() - ops_before) as f64;
+        let cpu = cpu_time::process() - cpu_before;
+        (ops / start.elapsed().as_secs_f64(), cpu.div_f64(ops.max(1.0)))
+    }
+}
+
+/// Formats a node's log and runs the node until the stop flag is set.
+fn run_node(id: NodeId, listener: TcpListener, shared: &Shared) -> BenchNode {
+    let args = &shared.args;
+    let path = args.data.join(format!("node-{id}"));
+    let dir = Arc::new(DataDir::open(&path).expect("data directory"));
+    let mut disk = FileDisk::new(dir.clone());
+
+    let params = Params::default();
+    let member = MemberId { id, incarnation: Incarnation(id.0.into()) };
+    let membership = shared.membership.clone();
+    format(&mut disk, ClusterId(1), member, membership, BootCount(0), &params).expect("format");
+    let wal = open(&mut disk, &params, ExpectedOwner::default(), 0).expect("open");
+    let origin = Origin::new(id, 0, wal.hard_state.boot);
+
+    let mut tuning = Tuning { seed: u64::from(id.0), ..Tuning::default() };
+    tuning.order.in_flight_max = args.in_flight;
+    let (core, mut edge_channels, _admin) =
+        CoreStages::new(runtime::now(), wal, &mut disk, &tuning, 1).expect("the stages start");
+
+    let mut payload = register::encode_write(7, 7);
+    payload.resize(args.bytes, 0);
+    let node = BenchNode {
+        core,
+        channels: edge_channels.remove(0),
+        origin,
+        sent_count: 0,
+        completed_count: shared.completed_counts[usize::from(id.0) - 1].clone(),
+        stop_flag: shared.stop_flag.clone(),
+        outstanding_max: args.outstanding / u64::from(args.nodes),
+        payload,
+        is_finished: false,
+    };
+
+    let setup = LoopSetup {
+        listeners: vec![(Listener::PEERS, listener)],
+        dir: Some(dir),
+        ..LoopSetup::new(LoopWaker::new().expect("an eventfd"))
+    };
+    runtime::run(Runtime::IoUring, setup, node).expect("loop")
 }

@@ -9,7 +9,6 @@ mod echo;
 mod fuzz;
 mod hollow;
 mod table;
-mod views;
 mod wal;
 
 use clap::{Parser, Subcommand};
@@ -35,8 +34,6 @@ enum Command {
     Echo(echo::Args),
     /// Apply puts to the state machine alone.
     Apply(apply::Args),
-    /// Apply puts while another core reads from views between the batches.
-    Views(views::Args),
     /// Run three nodes that do the minimum work for a durable write, as a baseline for the server.
     Hollow(hollow::Args),
     /// Send commands through three nodes without doors, to measure the cost of consensus, log and
@@ -58,7 +55,6 @@ fn main() {
         Command::Append(args) => append::run(args),
         Command::Echo(args) => echo::run(args),
         Command::Apply(args) => apply::run(args),
-        Command::Views(args) => views::run(args),
         Command::Hollow(args) => hollow::run(args),
         Command::Core(args) => core::run(args),
         Command::Seal(args) => wal::seal(args),

@@ -62,6 +62,7 @@ fn bench_table(args: &Args) {
     time_each("table: put, new, random keys", key_count, |index| {
         _ = table.put(&key(index), &value)
     });
+
     let mut rng = Rng::new(1);
     time_each("table: get, random keys", key_count, |_| {
         _ = black_box(table.get(&key(rng.below(key_count))))
@@ -76,6 +77,7 @@ fn bench_table(args: &Args) {
             .sum();
         black_box(total_bytes);
     });
+
     let mut max_us = 0;
     let frozen_table = table.freeze();
     time_each("table: put, replacing, while frozen", key_count, |_| {
@@ -85,6 +87,16 @@ fn bench_table(args: &Args) {
     });
     println!("{:44} {max_us:8} us", "  the longest of them");
     drop(frozen_table);
+
+    bench_snapshot(&mut table, key_count);
+
+    let mut ascending_table = Table::new();
+    time_each("table: put, new, ascending keys", key_count, |index| {
+        _ = ascending_table.put(&index.to_be_bytes(), &value)
+    });
+}
+
+fn bench_snapshot(table: &mut Table, key_count: u64) {
     let mut encoder = SnapshotEncoder::new(Index(1), vec![(1, 0, table.freeze().into())]);
     let mut loader = Loader::new(Index(1));
     let mut chunks = Vec::new();
@@ -97,6 +109,7 @@ fn bench_table(args: &Args) {
             }
         }
     });
+
     time_total("snapshot: load, per record", key_count, || {
         for block in &chunks {
             loader.feed(block.padded()).expect("just written");
@@ -106,10 +119,6 @@ fn bench_table(args: &Args) {
         unreachable!("a table")
     };
     assert_eq!(loaded_table.digest(), table.digest());
-    let mut ascending_table = Table::new();
-    time_each("table: put, new, ascending keys", key_count, |index| {
-        _ = ascending_table.put(&index.to_be_bytes(), &value)
-    });
 }
 
 fn payload(index: u64, value: &[u8]) -> Vec<u8> {
@@ -128,6 +137,7 @@ fn bench_puts(
     let envelope = Envelope { realm: 1, kind: ops::WRITE, ..Envelope::default() };
     let ctx = ApplyContext { ticks: Nanos(1), ..ApplyContext::default() };
     let mut effects = Effects::new(wants_reply);
+
     let mut total_ns = 0;
     let mut count = 0u64;
     let mut max_us = 0;

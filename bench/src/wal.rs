@@ -49,6 +49,7 @@ pub fn seal(args: SealArgs) -> Result<()> {
     let record_count = args.batch / record.len();
     let batch_bytes = record_count * record.len();
     let data = vec![5u8; batch_bytes];
+
     let mut seal_rates = Vec::new();
     let mut checksum_rates = Vec::new();
     for _ in 0..5 {
@@ -68,10 +69,12 @@ pub fn seal(args: SealArgs) -> Result<()> {
             black_box(checksum::crc32c(black_box(&data)));
         }));
     }
+
     seal_rates.sort_by(f64::total_cmp);
     checksum_rates.sort_by(f64::total_cmp);
     let seal_gb_per_s = seal_rates[2] / 1e9;
     let crc_gb_per_s = checksum_rates[2] / 1e9;
+
     println!(
         "batch of {batch_bytes} bytes, records of {} bytes (padded to {}), median of 5",
         args.record,
@@ -159,19 +162,48 @@ impl Disk for MemoryDisk {
 /// recover that log.
 pub fn recover(args: RecoverArgs) -> Result<()> {
     let params = Params { segments_max: 4096, ..Params::default() };
+    let (mut disk, batch_count) = write_log(&args, &params)?;
+    let image_bytes: usize = disk.files.values().map(Vec::len).sum();
+
+    let mut recovery_secs = Vec::new();
+    for _ in 0..3 {
+        let start = Instant::now();
+        let opened_wal = wal::open(&mut disk, &params, ExpectedOwner::default(), 0)?;
+        recovery_secs.push(start.elapsed().as_secs_f64());
+
+        let report = &opened_wal.report;
+        if report.present_slots != batch_count as u64 || !report.unknown_slots.is_empty() {
+            bail!("{batch_count} batches were written, recovery found {report:?}");
+        }
+    }
+    recovery_secs.sort_by(f64::total_cmp);
+
+    let image_mib = image_bytes >> 20;
+    println!(
+        "{batch_count} batches of {} bytes, {image_mib} MiB of segments in memory",
+        args.batch
+    );
+    println!("opened in {:.3} s (median of 3, worst {:.3} s)", recovery_secs[1], recovery_secs[2]);
+    Ok(())
+}
+
+/// Returns a disk with a log of the requested size, and the number of its batches.
+fn write_log(args: &RecoverArgs, params: &Params) -> Result<(MemoryDisk, usize)> {
     let mut disk = MemoryDisk::default();
     let member = MemberId { id: NodeId(1), incarnation: Incarnation(1) };
-    wal::format(&mut disk, CLUSTER, member, Membership::with_voters(3), BootCount(0), &params)?;
-    let opened_wal = wal::open(&mut disk, &params, ExpectedOwner::default(), 0)?;
+    wal::format(&mut disk, CLUSTER, member, Membership::with_voters(3), BootCount(0), params)?;
+    let opened_wal = wal::open(&mut disk, params, ExpectedOwner::default(), 0)?;
     let (mut to_store, store_input) = channel(64);
     let (store_output, mut from_store) = channel(64);
     let mut store = Store::new(opened_wal.log, store_input, store_output);
+
     let body = vec![3u8; args.batch.next_multiple_of(16) - wal::BATCH_HEADER_BYTES];
     let mut previous_chain = Chain(0);
     let mut index = Index(1);
     let mut durable_index = Index(0);
     let batch_count =
         (args.mib << 20) / (body.len() + wal::BATCH_HEADER_BYTES).next_multiple_of(PAGE);
+
     while durable_index.0 < batch_count as u64 {
         while to_store.free_slots() > 1 && index.0 <= batch_count as u64 {
             let mut builder = BatchBuilder::with_capacity(args.batch);
@@ -195,24 +227,6 @@ pub fn recover(args: RecoverArgs) -> Result<()> {
         }
     }
     drop(store);
-    let image_bytes: usize = disk.files.values().map(Vec::len).sum();
-    let mut recovery_secs = Vec::new();
-    for _ in 0..3 {
-        let start = Instant::now();
-        let opened_wal = wal::open(&mut disk, &params, ExpectedOwner::default(), 0)?;
-        recovery_secs.push(start.elapsed().as_secs_f64());
-        if opened_wal.report.present_slots != batch_count as u64
-            || !opened_wal.report.unknown_slots.is_empty()
-        {
-            bail!("{batch_count} batches were written, recovery found {:?}", opened_wal.report);
-        }
-    }
-    recovery_secs.sort_by(f64::total_cmp);
-    println!(
-        "{batch_count} batches of {} bytes, {} MiB of segments in memory",
-        args.batch,
-        image_bytes >> 20
-    );
-    println!("opened in {:.3} s (median of 3, worst {:.3} s)", recovery_secs[1], recovery_secs[2]);
-    Ok(())
+
+    Ok((disk, batch_count))
 }

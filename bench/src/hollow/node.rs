@@ -113,6 +113,7 @@ impl Node {
             joined_bytes.extend_from_slice(bytes);
             rest = &joined_bytes;
         }
+
         if self.peers.iter().any(|peer| peer.conn == conn) {
             while let Some((kind, number, payload)) = links::take_frame(&mut rest) {
                 self.on_peer(conn, kind, number, payload, ports);
@@ -125,6 +126,7 @@ impl Node {
         } else {
             self.take_frames(conn, &mut rest);
         }
+
         let rest = rest.to_vec();
         if let Some(partial_frame) = self.links.partial_frame(conn) {
             *partial_frame = rest;
@@ -137,6 +139,7 @@ impl Node {
             let Ok(ParseResult::Frame(header, body)) = wire::take_frame(rest, BODY_MAX) else {
                 return;
             };
+
             match RequestKind::from_byte(header.kind) {
                 Some(RequestKind::Write) => {
                     let frame = &frame_start[..wire::HEADER_BYTES + body.len()];
@@ -267,6 +270,7 @@ impl Node {
                 count += command_count;
                 self.chunks.pop_front();
             }
+
             let block =
                 self.log.seal(&self.proposals[offset..offset + batch_bytes], count, now, ports);
             offset += batch_bytes;
@@ -359,6 +363,7 @@ impl StageGroup for Node {
                 std::fs::write(path, "").expect("the data directory is there");
             }
         }
+
         if self.is_leader() {
             self.advance_commit();
             self.propose(now, ports);
@@ -369,6 +374,7 @@ impl StageGroup for Node {
             self.proposals = proposals;
             self.proposals.clear();
         }
+
         self.respond_to_writes();
         self.start_read_round();
         self.links.flush(ports);
