@@ -1,13 +1,15 @@
 //! Runs the subcommands and determines their exit codes.
 
-pub mod abuse;
-pub mod args;
+mod abuse;
+mod args;
 mod cluster;
-pub mod compare;
+mod compare;
 mod folder;
 mod kubernetes;
-pub mod ladder;
+mod ladder;
 mod measure;
+mod outcome;
+mod start;
 mod suite;
 
 use std::io::{self, Write};
@@ -15,18 +17,65 @@ use std::net::{TcpListener, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use args::Command;
-use serde_json::{Value, json};
+use args::{EnvArgs, NullArgs, RunArgs, VerifyArgs};
+use clap::{Parser, Subcommand};
+use outcome::print_result;
+use serde_json::json;
 
 use crate::check::{export, verify};
 use crate::cluster::deployment::Deployment;
+use crate::cluster::file::resolve;
 use crate::hosts::inventory::{HostArgs, Inventory};
 use crate::hosts::link::Link;
 use crate::load::subprocess::child;
-use crate::plan::Plan;
+use crate::null;
 use crate::plan::args::TargetArgs;
+use crate::plan::{Plan, catalogue};
 use crate::results;
-use crate::types::{Exit, Failure, OrExit};
+use crate::types::{Exit, Failure, OrExit, Protocol};
+
+/// Benchmarks ZooKeeper, etcd, Consul and quorate over their own protocols.
+#[derive(Parser, Debug)]
+#[command(name = "loadgen", version, after_help = EXIT_CODES)]
+pub struct Cli {
+    #[command(subcommand)]
+    pub command: Command,
+}
+
+const EXIT_CODES: &str = "Exit codes: 0 success, 1 a check failed, 2 usage error, 3 cannot \
+    connect, 4 partial run (the measurements so far are printed), 5 invalid run (late sends, or \
+    the client was the bottleneck), 6 a regression or a missed target, 7 the noise is too large to \
+    rule out a regression";
+
+#[derive(Subcommand, Debug)]
+pub enum Command {
+    /// Run a workload against a cluster and measure it
+    Run(Box<RunArgs>),
+    /// List the named workloads, with their sources and published results
+    List,
+    /// Compare two systems, or two versions of one, in interleaved runs, with a confidence interval
+    Compare(Box<compare::CompareArgs>),
+    /// Run the systems, workloads and rounds of a TOML file, and write a report
+    Suite(Box<suite::SuiteArgs>),
+    /// Generate tables, charts or a static site from raw result files
+    Report(results::report::ReportArgs),
+    /// Print this machine's properties, in the format of env.json in a results directory
+    Env(EnvArgs),
+    /// Check a stored history again, or convert it for another checker
+    Verify(VerifyArgs),
+    /// Start a system with fresh data, and keep it running until Ctrl-C
+    Start(Box<start::StartArgs>),
+    /// Run abusive clients and measure their impact on well-behaved clients
+    Abuse(Box<abuse::AbuseArgs>),
+    /// Run a null server with constant valid responses, to find the client's maximum rate
+    Null(NullArgs),
+    /// Run as a child process of a run with --procs or --hosts
+    #[command(hide = true)]
+    Worker,
+    /// Start and watch servers for a loadgen on another host
+    #[command(hide = true)]
+    Agent,
+}
 
 pub fn main(command: Command) -> Result<Exit, Failure> {
     match command {
@@ -37,14 +86,16 @@ pub fn main(command: Command) -> Result<Exit, Failure> {
         }
         Command::Suite(args) => return suite::run_command(&args),
         Command::Compare(args) => return compare::run_command(&args),
+        Command::Start(args) => return start::run_command(&args),
         Command::Report(args) => return results::report::run_command(&args),
         Command::Verify(args) => return verify_command(&args),
         Command::Null(args) => return null_command(&args),
-        Command::List => print!("{}", crate::plan::workload::list()),
+        Command::List => print!("{}", catalogue::list()),
         Command::Env(args) => println!("{:#}", crate::hosts::env::describe(&args.data)),
-        Command::Idle(args) => print!("{}", crate::sessions::run(&args).or_exit(Exit::Partial)?),
-        Command::Worker => child::serve(Link::new(io::stdin(), io::stdout()), &Default::default())
-            .or_exit(Exit::Usage)?,
+        Command::Worker => {
+            let link = Link::new(io::stdin(), io::stdout());
+            child::serve(link, &Default::default()).or_exit(Exit::Usage)?;
+        }
         Command::Agent => crate::hosts::agent::serve(),
     }
     Ok(Exit::Success)
@@ -60,17 +111,11 @@ fn connect(target: &mut TargetArgs, hosts: &HostArgs) -> Result<Option<Deploymen
     Ok(cluster)
 }
 
-fn run_command(mut args: args::RunArgs) -> Result<Exit, Failure> {
+fn run_command(mut args: RunArgs) -> Result<Exit, Failure> {
     if let Some(image) = &args.print_job {
-        // The servers' names and the certificates exist only in the pods.
-        let target = TargetArgs { target: args.target.target, ..TargetArgs::default() };
-        let plan = Plan::from_args(&target, &args.measure.load_args()).or_exit(Exit::Usage)?;
-        println!(
-            "{:#}",
-            kubernetes::manifest(image, if plan.job.is_some() { 0 } else { plan.procs })
-        );
-        return Ok(Exit::Success);
+        return print_job(image, &args);
     }
+
     let _cluster = connect(&mut args.target, &args.hosts)?;
     if let Some(address) = &args.job_coordinator {
         match kubernetes::join(address, &args.target.credentials).or_exit(Exit::CannotConnect)? {
@@ -78,46 +123,52 @@ fn run_command(mut args: args::RunArgs) -> Result<Exit, Failure> {
             None => return Ok(Exit::Success),
         }
     }
+
     let outcome = measure::measure(&args.target, &args.measure, args.results.as_deref())?;
     print_result(args.json, &outcome.json, &outcome.text);
     Ok(outcome.exit)
 }
 
-fn print_result(wants_json: bool, json: &Value, text: &str) {
-    if wants_json { println!("{json}") } else { print!("{text}") }
+fn print_job(image: &str, args: &RunArgs) -> Result<Exit, Failure> {
+    // The servers' names and the certificates exist only in the pods.
+    let target = TargetArgs { target: args.target.target, ..TargetArgs::default() };
+    let plan = Plan::from_args(&target, &args.measure.load_args()).or_exit(Exit::Usage)?;
+
+    let worker_count = if plan.job().is_some() { 0 } else { plan.clients().procs() };
+    println!("{:#}", kubernetes::manifest(image, worker_count));
+    Ok(Exit::Success)
 }
 
-fn verify_command(args: &args::VerifyArgs) -> Result<Exit, Failure> {
+fn verify_command(args: &VerifyArgs) -> Result<Exit, Failure> {
     let entries = verify::load(&args.file).or_exit(Exit::Usage)?;
     if let Some(format) = args.export {
         let result = export::write(entries, format, io::BufWriter::new(io::stdout().lock()));
-        return result
-            .context("cannot write the history")
-            .map(|()| Exit::Success)
-            .or_exit(Exit::Partial);
+        result.context("cannot write the history").or_exit(Exit::Partial)?;
+        return Ok(Exit::Success);
     }
+
     let report = verify::verify(entries);
     print_result(args.json, &json!(report), &report.to_text());
     Ok(if report.passed() { Exit::Success } else { Exit::CheckFailed })
 }
 
-fn null_command(args: &args::NullArgs) -> Result<Exit, Failure> {
-    let address = crate::plan::resolve(&args.listen).or_exit(Exit::Usage)?;
+fn null_command(args: &NullArgs) -> Result<Exit, Failure> {
+    let address = resolve(&args.listen).or_exit(Exit::Usage)?;
     let bind_context = || format!("cannot bind --listen {address}");
-    if args.protocol == crate::types::Protocol::Dns {
+    if args.protocol == Protocol::Dns {
         let socket = UdpSocket::bind(address).with_context(bind_context).or_exit(Exit::Usage)?;
         println!("listening on {}", socket.local_addr().or_exit(Exit::Usage)?);
-        return crate::null::dns::serve(&socket).map(|()| Exit::Success).or_exit(Exit::Partial);
+        return null::dns::serve(&socket).map(|()| Exit::Success).or_exit(Exit::Partial);
     }
+
     let listener = TcpListener::bind(address).with_context(bind_context).or_exit(Exit::Usage)?;
-    let address = listener.local_addr().or_exit(Exit::Usage)?;
-    println!("listening on {address}");
-    let _ = std::io::stdout().flush();
-    let stall =
-        args.stall_at.zip(args.stall_ms).map(|(start_secs, duration_ms)| crate::null::Stall {
-            start_after: Duration::from_secs_f64(start_secs),
-            duration: Duration::from_millis(duration_ms),
-        });
-    crate::null::serve(args.protocol, listener, args.value_size, stall).or_exit(Exit::Partial)?;
+    println!("listening on {}", listener.local_addr().or_exit(Exit::Usage)?);
+    let _ = io::stdout().flush();
+
+    let stall = args.stall_at.zip(args.stall_ms).map(|(start_secs, duration_ms)| null::Stall {
+        start_after: Duration::from_secs_f64(start_secs),
+        duration: Duration::from_millis(duration_ms),
+    });
+    null::serve(args.protocol, listener, args.value_size, stall).or_exit(Exit::Partial)?;
     Ok(Exit::Success)
 }

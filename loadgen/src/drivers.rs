@@ -16,7 +16,7 @@ pub mod socket;
 pub mod zk;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 pub use quorate_codecs::{DecodeError, http2, protobuf};
 
@@ -46,6 +46,12 @@ pub enum OpKind {
     Scan,
 }
 
+impl OpKind {
+    pub fn is_read(self) -> bool {
+        matches!(self, OpKind::Read | OpKind::VerifyRead | OpKind::Scan)
+    }
+}
+
 /// The state of a read-modify-write or compare-and-swap, which is kept across its requests.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RmwState {
@@ -64,12 +70,6 @@ impl RmwState {
     /// Returns the operation to send for a retry.
     pub fn op(&self, kind: OpKind) -> Op {
         Op { kind, key: self.key, stamp: self.stamp }
-    }
-}
-
-impl OpKind {
-    pub fn is_read(self) -> bool {
-        matches!(self, OpKind::Read | OpKind::VerifyRead | OpKind::Scan)
     }
 }
 
@@ -158,10 +158,18 @@ impl RequestSpec {
         self.prefix.len() + self.key_digits
     }
 
+    /// Remembers a revision of `key` for later compare-and-swaps, if the workload uses them.
+    pub fn note_revision(&self, key: u64, revision: u64) {
+        if let Some(seen_revision) = self.seen_revisions.get(key as usize) {
+            seen_revision.fetch_max(revision, Ordering::Relaxed);
+        }
+    }
+
     pub fn push_key(&self, key: u64, out: &mut Vec<u8>) {
         out.extend_from_slice(self.prefix.as_bytes());
         let start = out.len();
         out.resize(start + self.key_digits, b'0');
+
         let mut rest = key;
         let mut offset = out.len();
         while rest > 0 && offset > start {

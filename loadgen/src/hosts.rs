@@ -11,19 +11,8 @@ pub mod inventory;
 pub mod link;
 mod process;
 pub mod procfs;
+mod shell;
 
 pub use host::{Host, SshArgs};
-pub use process::{Process, Sample, Script};
-
-/// Calls `task` for all items at once, so that the round trips to the hosts overlap.
-pub fn in_parallel<T: Sync, R: Send>(items: &[T], task: impl Fn(&T) -> R + Sync) -> Vec<R> {
-    std::thread::scope(|scope| {
-        let threads = Vec::from_iter(items.iter().map(|item| scope.spawn(|| task(item))));
-        threads.into_iter().map(|thread| thread.join().expect("the task does not panic")).collect()
-    })
-}
-
-/// Quotes a word for `sh`.
-pub fn quote(word: &str) -> String {
-    format!("'{}'", word.replace('\'', r"'\''"))
-}
+pub use process::{Process, Sample, Script, UsageChange};
+pub use shell::{in_parallel, quote};

@@ -19,9 +19,8 @@ mod load;
 mod null;
 mod plan;
 mod results;
-mod sessions;
 #[cfg(test)]
 mod tidy;
 mod types;
 
-pub use commands::{args::Cli, main};
+pub use commands::{Cli, main};

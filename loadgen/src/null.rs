@@ -5,34 +5,50 @@ mod consul;
 pub mod dns;
 mod etcd;
 mod native;
+mod responder;
 mod zk;
 
-use std::io;
 use std::net::TcpListener;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
+
+use responder::Responder;
 
 use crate::drivers::poll::{Poll, ReadyEvent};
 use crate::drivers::socket::{BufferedSocket, DEFAULT_BUFFER_BYTES, FillResult};
 use crate::types::Protocol;
-
-/// The server's side of a protocol, for one connection.
-pub trait Responder {
-    fn new(value_size: usize) -> Self;
-
-    /// Appends the responses to the requests in `input`. Returns the number of bytes consumed, or
-    /// `None` to close the connection.
-    fn respond(&mut self, input: &[u8], out: &mut Vec<u8>) -> Option<usize>;
-
-    /// Whether the connection has received an operation beyond the handshake.
-    fn has_seen_op(&self) -> bool;
-}
 
 #[derive(Clone, Copy, Debug)]
 pub struct Stall {
     /// The time from the first operation to the start of the stall.
     pub start_after: Duration,
     pub duration: Duration,
+}
+
+/// A stall that has not happened yet.
+struct PendingStall {
+    stall: Option<Stall>,
+    first_op_at: Option<Instant>,
+}
+
+impl PendingStall {
+    fn on_op(&mut self) {
+        self.first_op_at.get_or_insert_with(Instant::now);
+    }
+
+    fn time_left(&self) -> Option<Duration> {
+        let start_after = self.stall?.start_after;
+        Some(start_after.saturating_sub(self.first_op_at?.elapsed()))
+    }
+
+    /// Blocks the whole server if the stall is due, as a long garbage collection pause would.
+    fn run_if_due(&mut self) {
+        if self.time_left() == Some(Duration::ZERO)
+            && let Some(stall) = self.stall.take()
+        {
+            thread::sleep(stall.duration);
+        }
+    }
 }
 
 pub fn serve(
@@ -69,35 +85,25 @@ fn serve_with<A: Responder>(
     listener.set_nonblocking(true)?;
     let mut poll = Poll::open()?;
     poll.add(&listener, LISTENER_TOKEN, false)?;
+
     let mut connections: Vec<Option<Connection<A>>> = Vec::new();
     let mut ready_events: Vec<ReadyEvent> = Vec::new();
-    let mut stall = stall.map(|stall| (stall, None::<Instant>));
+    let mut stall = PendingStall { stall, first_op_at: None };
     loop {
-        let timeout = stall.and_then(|(stall, first_op_at)| {
-            Some((first_op_at? + stall.start_after).saturating_duration_since(Instant::now()))
-        });
-        poll.wait(timeout.map(|wait| wait.as_nanos() as u64), &mut ready_events)?;
-        if let Some((pending_stall, Some(first_op_at))) = stall
-            && first_op_at.elapsed() >= pending_stall.start_after
-        {
-            // Block the whole server, as a long garbage collection pause would.
-            thread::sleep(pending_stall.duration);
-            stall = None;
-        }
+        poll.wait(stall.time_left().map(|time| time.as_nanos() as u64), &mut ready_events)?;
+        stall.run_if_due();
+
         for event in ready_events.drain(..) {
             if event.token == LISTENER_TOKEN {
                 accept(&listener, &poll, &mut connections, value_size)?;
                 continue;
             }
+
             let Some(conn) = connections[event.token].as_mut() else { continue };
             if !handle_event(conn, &poll, event) {
                 connections[event.token] = None;
-                continue;
-            }
-            if let Some((_, first_op_at @ None)) = &mut stall
-                && conn.responder.has_seen_op()
-            {
-                *first_op_at = Some(Instant::now());
+            } else if conn.responder.has_seen_op() {
+                stall.on_op();
             }
         }
     }
@@ -132,6 +138,7 @@ fn handle_event<A: Responder>(conn: &mut Connection<A>, poll: &Poll, event: Read
             Ok(FillResult::Closed) | Err(_) => return false,
         }
     }
+
     let Ok(is_flushed) = conn.socket.flush() else { return false };
     if is_flushed != conn.wants_write {
         return true;

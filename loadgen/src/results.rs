@@ -1,15 +1,17 @@
 //! Writes the results directory of a run: `result.json`, HdrHistogram logs, percentile tables for
 //! plotting, and a per-second time series. Files are written once and never edited.
 
+pub mod metrics;
 pub mod output;
+pub mod problems;
 pub mod redact;
 pub mod report;
+pub mod text;
 
 use std::fmt::Write as _;
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
+use std::{fs, io};
 
 use anyhow::{Result, anyhow, bail};
 use base64::Engine;
@@ -18,10 +20,9 @@ use hdrhistogram::Histogram;
 use hdrhistogram::serialization::{Deserializer, Serializer, V2DeflateSerializer};
 use serde_json::Value;
 
-use crate::hosts::procfs::Usage;
 use crate::load::measurement::Measurement;
 use crate::load::packed::PackedHistograms;
-use crate::load::record::unpack_into;
+use crate::load::usage::SecondUsage;
 use crate::plan::Plan;
 use crate::results::redact::PathRedactor;
 
@@ -32,6 +33,7 @@ pub fn prepare_dir(dir: &Path) -> Result<()> {
     if dir.join("result.json").exists() {
         bail!("{dir_name} already contains a result; pass another --results");
     }
+
     let probe_path = dir.join(".probe");
     let check_writable = || {
         fs::create_dir_all(dir)?;
@@ -50,6 +52,7 @@ pub fn write_result(dir: &Path, result: &Value) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     let temp_path = dir.join(".result.json");
     let result = PathRedactor::from_env().redact_json(result);
+
     let write_result = fs::write(&temp_path, serde_json::to_string_pretty(&result)? + "\n");
     let rename_result = write_result.and_then(|()| fs::rename(&temp_path, dir.join("result.json")));
     rename_result.inspect_err(|_| {
@@ -57,19 +60,11 @@ pub fn write_result(dir: &Path, result: &Value) -> io::Result<()> {
     })
 }
 
-/// Merges the read and write latency histograms of several seconds.
-pub fn merged_latency<'a>(seconds: impl Iterator<Item = &'a PackedHistograms>) -> Histogram<u64> {
-    let mut merged_histogram = crate::load::record::histogram();
-    for bytes in seconds.flat_map(|packed| [&packed.read_latency, &packed.write_latency]) {
-        unpack_into(bytes, &mut merged_histogram);
-    }
-    merged_histogram
-}
-
 pub fn write(dir: &Path, plan: &Plan, measurement: &Measurement, result: &Value) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     fs::write(dir.join("series.csv"), series_csv(measurement))?;
-    let total = &measurement.total;
+
+    let total = measurement.ops.total();
     type Selector = fn(&PackedHistograms) -> &Vec<u8>;
     let outputs: [(&str, &Histogram<u64>, Selector); 4] = [
         ("lat-read", &total.read.latency, |packed| &packed.read_latency),
@@ -81,13 +76,12 @@ pub fn write(dir: &Path, plan: &Plan, measurement: &Measurement, result: &Value)
         if histogram.is_empty() {
             continue;
         }
-        let intervals = measurement
-            .histograms
-            .iter()
-            .map(|(second, packed)| (*second, select(packed).as_slice()));
+        let seconds = measurement.ops.histograms().iter();
+        let intervals = seconds.map(|(second, packed)| (*second, select(packed).as_slice()));
         fs::write(dir.join(format!("{name}.hlog")), histogram_log(intervals, plan)?)?;
         fs::write(dir.join(format!("{name}.hgrm")), format_percentiles(histogram))?;
     }
+
     if let Some(ceiling) = &measurement.ceiling {
         fs::write(dir.join("null-server.json"), serde_json::to_string_pretty(ceiling)? + "\n")?;
     }
@@ -104,13 +98,13 @@ pub fn write_job(dir: &Path, result: &Value, latency: &Histogram<u64>) -> io::Re
 }
 
 fn series_csv(measurement: &Measurement) -> String {
-    let mut text =
-        "second,ops,errors,p50_us,p99_us,max_us,server_cpu_us,server_rss_kb,server_disk_bytes,flushes,loopback_bytes,stolen_us\n"
-            .to_string();
-    let mut previous_usage = Usage::sum(measurement.servers.iter().map(|(_, before, _)| before));
-    let seconds =
-        measurement.series.iter().zip(&measurement.server_series).zip(&measurement.machine_series);
-    for ((second, usage), machine) in seconds {
+    let mut text = "second,ops,errors,p50_us,p99_us,max_us,server_cpu_us,server_rss_kb,\
+         server_disk_bytes,flushes,loopback_bytes,stolen_us\n"
+        .to_string();
+
+    let mut previous_usage = measurement.usage.at_start();
+    let seconds = measurement.ops.seconds().iter().zip(measurement.usage.seconds());
+    for (second, SecondUsage { servers: usage, machines: machine }) in seconds {
         let _ = writeln!(
             text,
             "{},{},{},{:.1},{:.1},{:.1},{},{},{},{},{},{}",
@@ -140,13 +134,15 @@ fn histogram_log<'a>(
 ) -> io::Result<Vec<u8>> {
     let now =
         SystemTime::now().duration_since(UNIX_EPOCH).map_or(0.0, |elapsed| elapsed.as_secs_f64());
-    let start = now - plan.secs as f64;
+    let start = now - plan.schedule().secs() as f64;
     let mut text = format!(
         "#[Nanoseconds from {} start]\n#[Histogram log format version 1.3]\n\
          #[StartTime: {start:.3} (seconds since epoch)]\n\
-         \"StartTimestamp\",\"Interval_Length\",\"Interval_Max\",\"Interval_Compressed_Histogram\"\n",
-        if plan.is_open_loop() { "intended" } else { "actual" }
+         \"StartTimestamp\",\"Interval_Length\",\"Interval_Max\",\
+         \"Interval_Compressed_Histogram\"\n",
+        if plan.schedule().is_open_loop() { "intended" } else { "actual" }
     );
+
     let mut serializer = V2DeflateSerializer::new();
     for (second, packed) in intervals.filter(|(_, packed)| !packed.is_empty()) {
         let histogram: Histogram<u64> = Deserializer::new()
@@ -156,12 +152,9 @@ fn histogram_log<'a>(
         serializer
             .serialize(&histogram, &mut bytes)
             .map_err(|error| io::Error::other(error.to_string()))?;
-        let _ = writeln!(
-            text,
-            "{second}.000,1.000,{:.3},{}",
-            histogram.max() as f64 / 1e6,
-            BASE64_STANDARD.encode(&bytes)
-        );
+
+        let max_ms = histogram.max() as f64 / 1e6;
+        let _ = writeln!(text, "{second}.000,1.000,{max_ms:.3},{}", BASE64_STANDARD.encode(&bytes));
     }
     Ok(text.into_bytes())
 }
@@ -172,6 +165,7 @@ fn format_percentiles(histogram: &Histogram<u64>) -> String {
         "{:>12} {:>14} {:>10} {:>14}\n\n",
         "Value", "Percentile", "TotalCount", "1/(1-Percentile)"
     );
+
     let mut count = 0;
     for step in histogram.iter_quantiles(5) {
         count += step.count_since_last_iteration();
@@ -184,6 +178,7 @@ fn format_percentiles(histogram: &Histogram<u64>) -> String {
             "{value:>12.3} {quantile:>14.12} {count:>10} {inverse_tail_fraction:>14}"
         );
     }
+
     let _ = writeln!(
         text,
         "#[Mean    = {:>12.3}, StdDeviation   = {:>12.3}]\n#[Max     = {:>12.3}, Total count    = \

@@ -6,9 +6,9 @@ use std::path::Path;
 
 /// Each module may import only the modules that precede it in this list, so that there is no cycle.
 /// Tests may import anything.
-const LAYERS: [&str; 13] = [
+const LAYERS: [&str; 12] = [
     "types", "clock", "drivers", "null", "check", "hosts", "cluster", "plan", "load", "results",
-    "jobs", "sessions", "commands",
+    "jobs", "commands",
 ];
 
 fn check_imports(path: &Path, layer: usize, violations: &mut Vec<String>) {
@@ -21,19 +21,18 @@ fn check_imports(path: &Path, layer: usize, violations: &mut Vec<String>) {
     if path.file_name().is_some_and(|name| name == "tests.rs") {
         return;
     }
+
     let text = fs::read_to_string(path).expect("a source");
     let non_test_code = text.split("#[cfg(test)]\n").next().unwrap_or_default();
     let code: String = non_test_code.lines().filter_map(|line| line.split("//").next()).collect();
+
+    let importer = LAYERS[layer];
     for import in code.split("crate::").skip(1) {
         // A braced import of several modules yields an empty name and is reported as a violation.
         let name =
             import.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default();
         if !LAYERS[..=layer].contains(&name) {
-            violations.push(format!(
-                "{}: {} may not import {name:?}",
-                path.display(),
-                LAYERS[layer]
-            ));
+            violations.push(format!("{}: {importer} may not import {name:?}", path.display()));
         }
     }
 }

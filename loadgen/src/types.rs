@@ -143,6 +143,8 @@ pub enum Job {
     /// Measures the time until all watchers of one key are notified.
     Fanout,
     SessionChurn,
+    /// Many sessions that send nothing but keep-alives.
+    IdleSessions,
     /// Simultaneous expiry of many ZooKeeper sessions.
     SessionExpiry,
     /// A cold start of all servers.
@@ -209,7 +211,8 @@ impl Job {
             Job::Create | Job::Restart => 1024,
             Job::Fanout => 256,
             Job::WatchLatency => 32,
-            Job::SessionChurn | Job::SessionExpiry | Job::KeepAlive | Job::ReconnectStorm => 0,
+            Job::SessionChurn | Job::IdleSessions | Job::SessionExpiry => 0,
+            Job::KeepAlive | Job::ReconnectStorm => 0,
             Job::LockChain | Job::LockHerd | Job::Election | Job::KeeperRead | Job::KeeperWrite => {
                 16
             }
@@ -281,6 +284,7 @@ impl Job {
             ),
             _ => return None,
         };
+
         (!is_supported).then_some(reason)
     }
 }

@@ -37,13 +37,17 @@ fn write_operations(entries: &[HistoryEntry], out: &mut impl Write) -> io::Resul
             Outcome::Unknown if is_write => i64::MAX as u64,
             _ => continue,
         };
+
         let (written, read) = if is_write { (entry.value, 0) } else { (0, entry.value) };
         let input = json!({ "Key": entry.key, "IsWrite": is_write, "Value": written });
-        writeln!(
-            out,
-            "{}",
-            json!({ "ClientId": entry.client, "Input": input, "Output": read, "Call": entry.start_ns, "Return": end })
-        )?;
+        let operation = json!({
+            "ClientId": entry.client,
+            "Input": input,
+            "Output": read,
+            "Call": entry.start_ns,
+            "Return": end,
+        });
+        writeln!(out, "{operation}")?;
     }
     Ok(())
 }
@@ -56,10 +60,11 @@ fn write_events(entries: &[HistoryEntry], out: &mut impl Write) -> io::Result<()
         .enumerate()
         .flat_map(|(id, entry)| [(entry.start_ns, false, id), (entry.end_ns, true, id)]);
     let mut events = Vec::from_iter(events);
+    events.sort_unstable();
+
     let mut processes = vec![0; entries.len()];
     let mut idle_processes = Vec::new();
     let mut new_processes = 0u64..;
-    events.sort_unstable();
     for (index, (time, is_end, id)) in events.into_iter().enumerate() {
         let HistoryEntry { op, key, value, outcome, .. } = entries[id];
         let process = &mut processes[id];
@@ -70,16 +75,16 @@ fn write_events(entries: &[HistoryEntry], out: &mut impl Write) -> io::Result<()
             Outcome::Unknown if op == HistoryOp::Write => "info",
             _ => "fail",
         };
+
         match kind {
             "invoke" => {
-                *process = idle_processes
-                    .pop()
-                    .or_else(|| new_processes.next())
-                    .expect("the range has no end")
+                let free_process = idle_processes.pop().or_else(|| new_processes.next());
+                *process = free_process.expect("the range has no end");
             }
             "info" => {}
             _ => idle_processes.push(*process),
         }
+
         let value =
             if op == HistoryOp::Write || kind == "ok" { value.to_string() } else { "nil".into() };
         writeln!(

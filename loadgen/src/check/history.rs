@@ -59,36 +59,36 @@ impl HistoryWriter {
     }
 
     pub fn on_end(&mut self, finished_op: &FinishedOp) {
-        let entry = HistoryEntry {
-            client: finished_op.client,
-            op: match finished_op.op.kind {
-                OpKind::Write => HistoryOp::Write,
-                OpKind::Read => self.read_op,
-                OpKind::VerifyRead => HistoryOp::Read,
-                // The history records only plain reads and writes. It can omit the creation of the
-                // keys, because every initial value is overwritten before the first read.
-                OpKind::CreateRoot
-                | OpKind::Create
-                | OpKind::Rmw
-                | OpKind::CompareAndSwap
-                | OpKind::Scan => return,
-            },
-            key: finished_op.op.key,
-            value: if finished_op.op.kind.is_read() {
-                finished_op.stamp
-            } else {
-                finished_op.op.stamp
-            },
-            start_ns: finished_op.sent_at,
-            end_ns: finished_op.finished_at,
-            outcome: match finished_op.verdict {
-                Verdict::Ok => Outcome::Ok,
-                Verdict::Failed(_) | Verdict::Retry(_) => Outcome::Fail,
-                Verdict::Unknown(_) => Outcome::Unknown,
-            },
-            revision: finished_op.revision,
+        let FinishedOp { client, op, sent_at, finished_at, verdict, revision, stamp, .. } =
+            *finished_op;
+        let history_op = match op.kind {
+            OpKind::Write => HistoryOp::Write,
+            OpKind::Read => self.read_op,
+            OpKind::VerifyRead => HistoryOp::Read,
+            // The history records only plain reads and writes. It can omit the creation of the
+            // keys, because every initial value is overwritten before the first read.
+            OpKind::CreateRoot
+            | OpKind::Create
+            | OpKind::Rmw
+            | OpKind::CompareAndSwap
+            | OpKind::Scan => return,
         };
-        self.push(&entry);
+        let outcome = match verdict {
+            Verdict::Ok => Outcome::Ok,
+            Verdict::Failed(_) | Verdict::Retry(_) => Outcome::Fail,
+            Verdict::Unknown(_) => Outcome::Unknown,
+        };
+
+        self.push(&HistoryEntry {
+            client,
+            op: history_op,
+            key: op.key,
+            value: if op.kind.is_read() { stamp } else { op.stamp },
+            start_ns: sent_at,
+            end_ns: finished_at,
+            outcome,
+            revision,
+        });
     }
 
     pub fn push(&mut self, entry: &HistoryEntry) {

@@ -21,6 +21,7 @@ fn to_operation(entry: &HistoryEntry) -> Option<Operation> {
         (HistoryOp::Read, Outcome::Ok) => (RegisterOp::Read, Some(entry.value)),
         _ => return None,
     };
+
     let end = (entry.outcome == Outcome::Ok).then_some(entry.end_ns);
     let reply = end.map(|_| Reply { previous: read_value, revision: entry.revision });
     Some(Operation {

@@ -51,20 +51,16 @@ impl Report {
     }
 
     pub fn to_text(&self) -> String {
+        let Report { writes, reads, unknown_outcomes, keys, searched_keys, undecided_keys, .. } =
+            self;
+        let verdict = match self.violations {
+            0 => "passed".into(),
+            count => format!("FAILED, {count} violations"),
+        };
+
         let mut text = format!(
-            "history: {} writes, {} reads, {} unknown, {} keys; {} keys searched in full, {} \
-             undecided: {}\n",
-            self.writes,
-            self.reads,
-            self.unknown_outcomes,
-            self.keys,
-            self.searched_keys,
-            self.undecided_keys,
-            if self.passed() {
-                "passed".into()
-            } else {
-                format!("FAILED, {} violations", self.violations)
-            }
+            "history: {writes} writes, {reads} reads, {unknown_outcomes} unknown, {keys} keys; \
+             {searched_keys} keys searched in full, {undecided_keys} undecided: {verdict}\n"
         );
         for example in &self.examples {
             text.push_str(&format!("  {example}\n"));
@@ -76,6 +72,7 @@ impl Report {
 /// Reads a history file. A parse error includes the line number.
 pub fn load(path: &Path) -> Result<Vec<HistoryEntry>> {
     let file = File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
+
     let mut entries = Vec::new();
     for (index, text) in BufReader::new(file).lines().enumerate() {
         let location = || format!("{}, line {}", path.display(), index + 1);
@@ -83,6 +80,7 @@ pub fn load(path: &Path) -> Result<Vec<HistoryEntry>> {
         if text.is_empty() {
             continue;
         }
+
         let entry: HistoryEntry = serde_json::from_str(&text)
             .with_context(|| format!("{} is not a history line", location()))?;
         if entry.end_ns < entry.start_ns {
@@ -102,30 +100,36 @@ pub fn verify(mut entries: Vec<HistoryEntry>) -> Report {
             _ => report.reads += 1,
         }
     }
+
     infer_revisions(&mut entries);
     check_write_order(&entries, &mut report);
     check_sessions(&mut entries, &mut report);
+
     entries.sort_by_key(|entry| (entry.key, entry.start_ns));
     let mut key_histories: Vec<&[HistoryEntry]> = entries.chunk_by(|a, b| a.key == b.key).collect();
     report.keys = key_histories.len() as u64;
     for key_history in &key_histories {
         check_key(key_history, &mut report);
     }
+
     key_histories.sort_by_key(|key_history| std::cmp::Reverse(key_history.len()));
     for key_history in key_histories.into_iter().take(SEARCHED_KEYS_MAX) {
-        report.searched_keys += 1;
-        match search::check_key_history(&truncate_history(key_history)).map_err(|error| *error) {
-            Ok(()) => {}
-            Err(CheckError::SearchLimitReached { .. }) => report.undecided_keys += 1,
-            Err(_) => {
-                let key = key_history[0].key;
-                report.add_violation(|| {
-                    format!("key {key}: no order of its operations is linearizable")
-                });
-            }
-        }
+        search_key(key_history, &mut report);
     }
     report
+}
+
+/// Searches for a linearizable order of the first operations of one key.
+fn search_key(entries: &[HistoryEntry], report: &mut Report) {
+    let key = entries[0].key;
+    report.searched_keys += 1;
+
+    match search::check_key_history(&truncate_history(entries)).map_err(|error| *error) {
+        Ok(()) => {}
+        Err(CheckError::SearchLimitReached { .. }) => report.undecided_keys += 1,
+        Err(_) => report
+            .add_violation(|| format!("key {key}: no order of its operations is linearizable")),
+    }
 }
 
 /// Whether the operation succeeded and reported a revision.
@@ -143,6 +147,7 @@ fn find_regressions<'a>(
     let mut entries_by_end: Vec<&HistoryEntry> = predecessors.collect();
     entries_by_end.sort_by_key(|entry| entry.end_ns);
     let mut entries_by_end = entries_by_end.into_iter().peekable();
+
     let mut newest_entry = None::<&HistoryEntry>;
     let mut regressions = Vec::new();
     for entry in entries_by_start {
@@ -154,11 +159,11 @@ fn find_regressions<'a>(
                 newest_entry = Some(predecessor);
             }
         }
-        regressions.extend(
-            newest_entry
-                .filter(|newest_entry| newest_entry.revision > entry.revision)
-                .map(|newest_entry| (entry, newest_entry)),
-        );
+        if let Some(newest_entry) = newest_entry
+            && newest_entry.revision > entry.revision
+        {
+            regressions.push((entry, newest_entry));
+        }
     }
     regressions
 }
@@ -169,6 +174,7 @@ fn infer_revisions(entries: &mut [HistoryEntry]) {
     let reads = entries.iter().filter(has_revision).filter(|entry| entry.op != HistoryOp::Write);
     let revisions: HashMap<(u64, u64), u64> =
         reads.map(|read| ((read.key, read.value), read.revision)).collect();
+
     for write in
         entries.iter_mut().filter(|entry| entry.op == HistoryOp::Write && entry.revision == 0)
     {
@@ -182,6 +188,7 @@ fn infer_revisions(entries: &mut [HistoryEntry]) {
 fn check_write_order(entries: &[HistoryEntry], report: &mut Report) {
     let writes = entries.iter().filter(has_revision).filter(|entry| entry.op == HistoryOp::Write);
     let mut writes_by_start: Vec<&HistoryEntry> = writes.clone().collect();
+
     let mut writes_by_revision = writes_by_start.clone();
     writes_by_revision.sort_by_key(|entry| entry.revision);
     for pair in writes_by_revision.windows(2).filter(|pair| pair[0].revision == pair[1].revision) {
@@ -192,6 +199,7 @@ fn check_write_order(entries: &[HistoryEntry], report: &mut Report) {
             )
         });
     }
+
     writes_by_start.sort_by_key(|entry| entry.start_ns);
     for (entry, earlier_entry) in find_regressions(writes_by_start.into_iter(), writes) {
         report.add_violation(|| {
@@ -222,34 +230,37 @@ fn check_key(entries: &[HistoryEntry], report: &mut Report) {
         .filter(|entry| entry.op == HistoryOp::Write)
         .map(|entry| (entry.value, entry))
         .collect();
-    for read in
-        entries.iter().filter(|entry| entry.op != HistoryOp::Write && entry.outcome == Outcome::Ok)
-    {
-        if read.value == 0 {
-            continue; // `check_read_freshness` checks reads of a missing key.
-        }
-        match writes.get(&read.value) {
-            None => report.add_violation(|| {
+
+    // `check_read_freshness` checks reads of a missing key.
+    let is_read_of_value = |entry: &&HistoryEntry| {
+        entry.op != HistoryOp::Write && entry.outcome == Outcome::Ok && entry.value != 0
+    };
+    for read in entries.iter().filter(is_read_of_value) {
+        let Some(write) = writes.get(&read.value) else {
+            report.add_violation(|| {
                 format!("a read returned a value that was never written: {read:?}")
-            }),
-            Some(write) if write.outcome == Outcome::Fail => {
-                report
-                    .add_violation(|| format!("a rejected write was read: {read:?} and {write:?}"));
-            }
-            Some(write) if write.start_ns > read.end_ns => {
-                report.add_violation(|| {
-                    format!("read before it was written: {read:?} and {write:?}")
-                });
-            }
-            Some(write)
-                if write.revision > 0 && read.revision > 0 && write.revision != read.revision =>
-            {
-                report.add_violation(|| format!("revisions differ: {read:?} and {write:?}"));
-            }
-            Some(_) => {}
+            });
+            continue;
+        };
+        if let Some(mismatch) = find_mismatch(read, write) {
+            report.add_violation(|| format!("{mismatch}: {read:?} and {write:?}"));
         }
     }
+
     check_read_freshness(entries, report);
+}
+
+/// Describes why `read` cannot have returned the value of `write`.
+fn find_mismatch(read: &HistoryEntry, write: &HistoryEntry) -> Option<&'static str> {
+    if write.outcome == Outcome::Fail {
+        Some("a rejected write was read")
+    } else if write.start_ns > read.end_ns {
+        Some("read before it was written")
+    } else if write.revision > 0 && read.revision > 0 && write.revision != read.revision {
+        Some("revisions differ")
+    } else {
+        None
+    }
 }
 
 /// Checks that a linearizable read returns at least the highest revision that was acknowledged
@@ -262,6 +273,7 @@ fn check_read_freshness(entries: &[HistoryEntry], report: &mut Report) {
     // A read of a missing key has revision 0. A read that returned a value without a revision
     // cannot be checked.
     let reads = reads.filter(|read| read.revision > 0 || read.value == 0);
+
     for (read, earlier_entry) in find_regressions(reads, predecessors) {
         report.add_violation(|| {
             format!("lost or stale: {read:?} does not reflect {earlier_entry:?}")
@@ -275,6 +287,7 @@ fn truncate_history(entries: &[HistoryEntry]) -> Vec<HistoryEntry> {
     let Some(cutoff_ns) = entries.get(SEARCHED_OPS_MAX).map(|entry| entry.start_ns) else {
         return entries.to_vec();
     };
+
     let mut prefix = entries[..SEARCHED_OPS_MAX].to_vec();
     prefix.retain(|entry| entry.op == HistoryOp::Write || entry.end_ns < cutoff_ns);
     for entry in

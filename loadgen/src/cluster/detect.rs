@@ -16,6 +16,10 @@ use crate::types::Protocol;
 const TIMEOUT: Duration = Duration::from_millis(700);
 const RESPONSE_MAX: usize = 64 << 10;
 
+// The types of the TLS records with which a server may respond.
+const TLS_ALERT: u8 = 0x15;
+const TLS_HANDSHAKE: u8 = 0x16;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DetectedService {
     Protocol(Protocol),
@@ -26,28 +30,20 @@ enum DetectedService {
 /// Detects which protocol `server` speaks. If that explains the connection error `error`, appends a
 /// hint to it.
 pub fn explain(error: String, server: SocketAddr, expected: Protocol, uses_tls: bool) -> String {
-    match detect_service(server) {
+    let hint = match detect_service(server) {
         Some(DetectedService::Protocol(detected)) if uses_tls => {
-            format!(
-                "{error}; it speaks {} without TLS: leave --tls-ca out",
-                protocol_name(detected)
-            )
+            format!("it speaks {} without TLS: leave --tls-ca out", protocol_name(detected))
         }
         Some(DetectedService::Protocol(detected)) if detected != expected => {
-            format!(
-                "{error}; {} answers there: pass --target {}",
-                protocol_name(detected),
-                detected.name()
-            )
+            format!("{} answers there: pass --target {}", protocol_name(detected), detected.name())
         }
-        Some(DetectedService::Tls) if !uses_tls => {
-            format!("{error}; the port speaks TLS: pass --tls-ca FILE")
-        }
+        Some(DetectedService::Tls) if !uses_tls => "the port speaks TLS: pass --tls-ca FILE".into(),
         Some(DetectedService::Http) if !uses_tls => {
-            format!("{error}; the port serves HTTP, but is neither etcd nor Consul")
+            "the port serves HTTP, but is neither etcd nor Consul".into()
         }
-        _ => error,
-    }
+        _ => return error,
+    };
+    format!("{error}; {hint}")
 }
 
 fn protocol_name(protocol: Protocol) -> &'static str {
@@ -61,55 +57,68 @@ fn protocol_name(protocol: Protocol) -> &'static str {
     }
 }
 
+/// Tries one protocol after the other. Like the functions that it calls, it returns `None` as soon
+/// as a connection fails.
 fn detect_service(server: SocketAddr) -> Option<DetectedService> {
-    let get = |path: &str| {
-        let request =
-            format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
-        send_probe(server, request.as_bytes(), |response| response.len() >= RESPONSE_MAX)
-    };
-    let response = get("/version")?;
+    let response = probe_http(server, "/version")?;
     let text = String::from_utf8_lossy(&response);
-    if response.starts_with(&[0x15, 3]) || text.contains("HTTP request to an HTTPS server") {
+    if response.starts_with(&[TLS_ALERT, 3]) || text.contains("HTTP request to an HTTPS server") {
         return Some(DetectedService::Tls);
     }
-    if text.starts_with("HTTP/1.") {
+
+    let protocol = if text.starts_with("HTTP/1.") {
         if text.contains("etcdserver") {
-            return Some(DetectedService::Protocol(Protocol::Etcd));
-        }
-        let is_consul = get("/v1/status/leader")?.starts_with(b"HTTP/1.1 200");
-        return Some(if is_consul {
-            DetectedService::Protocol(Protocol::Consul)
+            Protocol::Etcd
+        } else if probe_http(server, "/v1/status/leader")?.starts_with(b"HTTP/1.1 200") {
+            Protocol::Consul
         } else {
-            DetectedService::Http
-        });
-    }
-    let zk_response = send_probe(server, b"srvr", |_| false)?;
-    if zk_response.starts_with(b"Zookeeper version")
-        || zk_response.starts_with(b"srvr is not executed")
-    {
-        return Some(DetectedService::Protocol(Protocol::Zk));
-    }
+            return Some(DetectedService::Http);
+        }
+    } else if speaks_zk(server)? {
+        Protocol::Zk
+    } else if speaks_native(server)? {
+        Protocol::Native
+    } else if speaks_http2(server)? {
+        Protocol::Etcd
+    } else {
+        return speaks_tls(server)?.then_some(DetectedService::Tls);
+    };
+    Some(DetectedService::Protocol(protocol))
+}
+
+fn probe_http(server: SocketAddr, path: &str) -> Option<Vec<u8>> {
+    let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
+    send_probe(server, request.as_bytes(), |response| response.len() >= RESPONSE_MAX)
+}
+
+fn speaks_zk(server: SocketAddr) -> Option<bool> {
+    let response = send_probe(server, b"srvr", |_| false)?;
+    Some(
+        response.starts_with(b"Zookeeper version") || response.starts_with(b"srvr is not executed"),
+    )
+}
+
+fn speaks_native(server: SocketAddr) -> Option<bool> {
     let mut hello = Vec::new();
     wire::put_frame(&mut hello, RequestKind::Hello as u8, 0, &Hello::default().encode());
-    let native_response =
-        send_probe(server, &hello, |response| response.len() >= wire::HEADER_BYTES)?;
-    if native_response.len() >= wire::HEADER_BYTES
-        && native_response[5] == ResponseKind::Welcome as u8
-    {
-        return Some(DetectedService::Protocol(Protocol::Native));
-    }
+
+    let has_header = |response: &[u8]| response.len() >= wire::HEADER_BYTES;
+    let response = send_probe(server, &hello, has_header)?;
+    Some(has_header(&response) && response[5] == ResponseKind::Welcome as u8)
+}
+
+fn speaks_http2(server: SocketAddr) -> Option<bool> {
     let mut hello = PREFACE.to_vec();
     put_settings(&mut hello, &[]);
-    let etcd_response =
-        send_probe(server, &hello, |response| response.len() >= frame::HEADER_BYTES)?;
-    if etcd_response.len() >= frame::HEADER_BYTES
-        && etcd_response[3] == frame::SETTINGS
-        && etcd_response[5..9] == [0; 4]
-    {
-        return Some(DetectedService::Protocol(Protocol::Etcd));
-    }
-    let tls_response = send_probe(server, &client_hello()?, |response| response.len() >= 5)?;
-    matches!(tls_response[..], [0x15 | 0x16, 3, ..]).then_some(DetectedService::Tls)
+
+    let has_header = |response: &[u8]| response.len() >= frame::HEADER_BYTES;
+    let response = send_probe(server, &hello, has_header)?;
+    Some(has_header(&response) && response[3] == frame::SETTINGS && response[5..9] == [0; 4])
+}
+
+fn speaks_tls(server: SocketAddr) -> Option<bool> {
+    let response = send_probe(server, &client_hello()?, |response| response.len() >= 5)?;
+    Some(matches!(response[..], [TLS_ALERT | TLS_HANDSHAKE, 3, ..]))
 }
 
 /// Builds a TLS ClientHello. The message does not depend on the trusted roots, so the root store is
@@ -119,6 +128,7 @@ fn client_hello() -> Option<Vec<u8>> {
     let config =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().ok()?;
     let config = config.with_root_certificates(RootCertStore::empty()).with_no_client_auth();
+
     let name = ServerName::try_from("localhost").ok()?;
     let mut hello = Vec::new();
     ClientConnection::new(Arc::new(config), name).ok()?.write_tls(&mut hello).ok()?;
@@ -138,6 +148,7 @@ fn send_probe(
     if stream.write_all(request).is_err() {
         return Some(response);
     }
+
     let deadline = Instant::now() + TIMEOUT;
     let mut buf = [0; 4096];
     while Instant::now() < deadline && !is_complete(&response) {

@@ -3,6 +3,7 @@
 use std::fs;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow, bail};
 use serde_json::Value;
@@ -31,37 +32,46 @@ pub fn read_cluster(
         serde_json::from_str(&text).with_context(|| format!("{file_name} is not JSON"))?;
     let entries =
         json["nodes"].as_array().with_context(|| format!("{file_name} has no list \"nodes\""))?;
+
+    let connect = |entry: &Value| match entry["host"].as_str() {
+        Some(name) => Host::connect(Some(name), ssh),
+        None => Ok(Host::local()),
+    };
     let mut nodes = Vec::new();
     let mut processes = Vec::new();
-    let connect = |node: &Value| {
-        node["host"]
-            .as_str()
-            .map_or_else(|| Ok(Host::local()), |name| Host::connect(Some(name), ssh))
-    };
-    for (node, host) in entries.iter().zip(in_parallel(entries, connect)) {
-        // The data of a local server is assumed to be on the disk of this file.
-        let host = host?;
-        let data_dir = node["data"]
-            .as_str()
-            .map(PathBuf::from)
-            .or(node["host"].is_null().then(|| file.into()));
-        let process = node["pid"]
-            .as_u64()
-            .filter(|pid| *pid > 0)
-            .map(|pid| Process::existing(host, pid as u32, data_dir));
+    for (entry, host) in entries.iter().zip(in_parallel(entries, connect)) {
+        let process = read_process(entry, host?, file);
         processes.extend(process.clone());
-        if let Some(address) = node[target.cluster_file_key()].as_str() {
-            let address_of = |key: &str| node[key].as_str().map(resolve).transpose();
-            let admin = address_of("admin")?;
-            let agent = address_of(Protocol::Consul.cluster_file_key())?;
-            let id = node["id"].as_u64().unwrap_or(0);
-            nodes.push(Node { id, process, address: resolve(address)?, admin, agent });
-        }
+        nodes.extend(read_node(entry, target, process)?);
     }
+
     if nodes.is_empty() {
         bail!("{file_name} has no node with an address for \"{}\"", target.cluster_file_key());
     }
     Ok((nodes, processes))
+}
+
+fn read_process(entry: &Value, host: Arc<Host>, file: &Path) -> Option<Process> {
+    let pid = entry["pid"].as_u64().filter(|pid| *pid > 0)?;
+
+    // The data of a local server is assumed to be on the disk of the cluster file.
+    let default_dir = entry["host"].is_null().then(|| file.into());
+    let data_dir = entry["data"].as_str().map(PathBuf::from).or(default_dir);
+    Some(Process::existing(host, pid as u32, data_dir))
+}
+
+/// Returns `None` if the node has no address for the protocol `target`.
+fn read_node(entry: &Value, target: Protocol, process: Option<Process>) -> Result<Option<Node>> {
+    let address_of = |key: &str| entry[key].as_str().map(resolve).transpose();
+    let Some(address) = address_of(target.cluster_file_key())? else { return Ok(None) };
+
+    Ok(Some(Node {
+        id: entry["id"].as_u64().unwrap_or(0),
+        process,
+        address,
+        admin: address_of("admin")?,
+        agent: address_of(Protocol::Consul.cluster_file_key())?,
+    }))
 }
 
 #[cfg(test)]

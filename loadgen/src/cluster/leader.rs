@@ -45,6 +45,7 @@ pub fn find_leader(target: Protocol, nodes: &[Node], security: &SecurityConfig) 
     if let [node] = nodes {
         return Ok(node.clone());
     }
+
     let deadline = Instant::now() + ELECTION_TIMEOUT;
     loop {
         if let Some(node) = nodes.iter().find(|node| is_leader(target, node, security)) {
@@ -64,14 +65,9 @@ pub fn is_leader(target: Protocol, node: &Node, security: &SecurityConfig) -> bo
         return process.is_running() && process.run(test).is_ok();
     }
     if let Some(admin) = node.admin {
-        // Try TLS first, because a client port may use TLS while the admin port does not.
-        let configs = [security.tls.clone(), None]
-            .map(|tls| SecurityConfig { tls, ..SecurityConfig::default() });
-        let mut configs = configs.iter().skip(security.tls.is_none().into());
-        return configs
-            .find_map(|config| get_json(admin, "/status", config))
-            .is_some_and(|status| status["leader"] == node.id);
+        return admin_status(admin, security).is_some_and(|status| status["leader"] == node.id);
     }
+
     let is_consul_leader = |agent| {
         get_json(agent, "/v1/agent/self", security)
             .is_some_and(|json| json["Stats"]["consul"]["leader"] == "true")
@@ -85,6 +81,36 @@ pub fn is_leader(target: Protocol, node: &Node, security: &SecurityConfig) -> bo
         Protocol::Dns => node.agent.is_some_and(is_consul_leader),
         Protocol::Native | Protocol::Nats | Protocol::Frames => false,
     }
+}
+
+/// Whether a node without TLS serves as part of a cluster that has a leader. The question changes
+/// nothing in the node's state.
+pub fn has_leader(target: Protocol, node: &Node) -> bool {
+    let security = &SecurityConfig::default();
+    if let Some(admin) = node.admin {
+        let leader = admin_status(admin, security).and_then(|status| status["leader"].as_u64());
+        return leader.is_some_and(|id| id > 0);
+    }
+
+    match target {
+        Protocol::Zk => {
+            exchange(node.address, b"srvr", security).is_some_and(|text| text.contains("Mode: "))
+        }
+        Protocol::Etcd => {
+            get_json(node.address, "/health", security).is_some_and(|json| json["health"] == "true")
+        }
+        Protocol::Consul => {
+            get_json(node.address, "/v1/status/leader", security).is_some_and(|leader| leader != "")
+        }
+        _ => TcpStream::connect_timeout(&node.address, TIMEOUT).is_ok(),
+    }
+}
+
+/// Tries TLS first, because a client port may use TLS while the admin port does not.
+fn admin_status(admin: SocketAddr, security: &SecurityConfig) -> Option<Value> {
+    let get =
+        |tls| get_json(admin, "/status", &SecurityConfig { tls, ..SecurityConfig::default() });
+    security.tls.clone().and_then(|tls| get(Some(tls))).or_else(|| get(None))
 }
 
 pub fn get_json(address: SocketAddr, path: &str, security: &SecurityConfig) -> Option<Value> {
@@ -105,6 +131,7 @@ pub fn http_get(address: SocketAddr, path: &str, security: &SecurityConfig) -> O
 pub fn exchange(address: SocketAddr, request: &[u8], security: &SecurityConfig) -> Option<String> {
     let stream = TcpStream::connect_timeout(&address, TIMEOUT).ok()?;
     stream.set_read_timeout(Some(TIMEOUT)).ok()?;
+
     let (name, tls) = match &security.tls {
         Some(tls) => (tls.server_name(address).to_str().into_owned(), Some(&tls.no_alpn_config)),
         None => (String::new(), None),
@@ -112,6 +139,7 @@ pub fn exchange(address: SocketAddr, request: &[u8], security: &SecurityConfig) 
     let mut socket = Socket::new(stream, &name, tls).ok()?;
     socket.write_all(request).ok()?;
     socket.flush_tls().ok()?;
+
     let mut response = Vec::new();
     // Some servers close a TLS connection without notice.
     let result = socket.take(RESPONSE_MAX).read_to_end(&mut response);

@@ -52,6 +52,7 @@ pub fn expand_dirs(text: &str) -> String {
     let user_cache =
         var("XDG_CACHE_HOME").unwrap_or_else(|| var("HOME").unwrap_or_default() + "/.cache");
     let program = std::env::current_exe().unwrap_or_default();
+
     text.replace("{cache}", &var("QUORATE_PEERS").unwrap_or(user_cache + "/quorate-peers"))
         .replace("{bin}", &program.parent().unwrap_or(Path::new(".")).to_string_lossy())
 }
@@ -64,9 +65,9 @@ impl Catalogue {
         let file: BTreeMap<String, Vec<Table>> =
             toml::from_str(BUILT_IN_SYSTEMS).expect("the file is valid");
         let mut catalogue = Catalogue(Vec::new());
-        file.into_values()
-            .flatten()
-            .for_each(|table| _ = catalogue.add(table).expect("the system is valid"));
+        for table in file.into_values().flatten() {
+            catalogue.add(table).expect("the system is valid");
+        }
         catalogue
     }
 
@@ -84,10 +85,12 @@ impl Catalogue {
             }
         };
         fields.extend(table);
+
         let mut system: System =
             fields.clone().try_into().with_context(|| format!("system {name}"))?;
         system.program = expand_dirs(&system.program.to_string_lossy()).into();
         system.ports.entry(system.protocol.cluster_file_key().into()).or_insert(0);
+
         ensure!(
             system.ports.values().all(|port| *port < PORTS_PER_NODE),
             "system {name}: ports are offsets from 0 to 9"
@@ -96,6 +99,7 @@ impl Catalogue {
             (1..=NODES_MAX).contains(&system.nodes),
             "system {name}: nodes must be from 1 to {NODES_MAX}"
         );
+
         self.0.push(fields);
         Ok(system)
     }
@@ -105,8 +109,8 @@ impl System {
     /// Parses `NAME` or `NAME@PROGRAM`.
     pub fn parse(text: &str) -> Result<System> {
         let fields = ["name", "program"].into_iter().zip(text.splitn(2, '@'));
-        let system = Catalogue::built_in()
-            .add(fields.map(|(key, value)| (key.into(), value.into())).collect())?;
+        let table = fields.map(|(key, value)| (key.into(), value.into())).collect();
+        let system = Catalogue::built_in().add(table)?;
         system.check_installed().map(|()| system)
     }
 

@@ -1,58 +1,16 @@
-//! Command-line arguments.
+//! The command-line arguments of `run`, which `compare` and `suite` share, and of the small
+//! commands.
 
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, anyhow};
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, Parser};
 
 use crate::commands::ladder::Objective;
 use crate::drivers::security::Credentials;
 use crate::hosts::inventory::HostArgs;
 use crate::plan::args::{FaultArgs, LoadArgs, TargetArgs};
 use crate::types::Protocol;
-
-/// Benchmarks ZooKeeper, etcd, Consul and quorate over their own protocols.
-#[derive(Parser, Debug)]
-#[command(name = "loadgen", version, after_help = EXIT_CODES)]
-pub struct Cli {
-    #[command(subcommand)]
-    pub command: Command,
-}
-
-const EXIT_CODES: &str = "Exit codes: 0 success, 1 a check failed, 2 usage error, 3 cannot \
-    connect, 4 partial run (the measurements so far are printed), 5 invalid run (late sends, or \
-    the client was the bottleneck), 6 a regression or a missed target, 7 the noise is too large to \
-    rule out a regression";
-
-#[derive(Subcommand, Debug)]
-pub enum Command {
-    /// Run a workload against a cluster and measure it
-    Run(Box<RunArgs>),
-    /// List the named workloads, with their sources and published results
-    List,
-    /// Compare two systems, or two versions of one, in interleaved runs, with a confidence interval
-    Compare(Box<super::compare::CompareArgs>),
-    /// Run the systems, workloads and rounds of a TOML file, and write a report
-    Suite(Box<super::suite::SuiteArgs>),
-    /// Generate tables, charts or a static site from raw result files
-    Report(crate::results::report::ReportArgs),
-    /// Print this machine's properties, in the format of env.json in a results directory
-    Env(EnvArgs),
-    /// Check a stored history again, or convert it for another checker
-    Verify(VerifyArgs),
-    /// Measure the cost of thousands of idle ZooKeeper sessions
-    Idle(Box<crate::sessions::IdleArgs>),
-    /// Run abusive clients and measure their impact on well-behaved clients
-    Abuse(Box<crate::commands::abuse::AbuseArgs>),
-    /// Run a null server with constant valid responses, to find the client's maximum rate
-    Null(NullArgs),
-    /// Run as a child process of a run with --procs or --hosts
-    #[command(hide = true)]
-    Worker,
-    /// Start and watch servers for a loadgen on another host
-    #[command(hide = true)]
-    Agent,
-}
 
 #[derive(Args, Clone, Debug)]
 pub struct RunArgs {
@@ -71,7 +29,9 @@ pub struct RunArgs {
     pub hosts: HostArgs,
     /// Run nothing, but print a Kubernetes Job with this image, in which --procs pods generate the
     /// load
-    #[arg(long, value_name = "IMAGE", conflicts_with_all = ["hosts", "inventory", "system", "cluster", "user", "token", "results"])]
+    #[arg(long, value_name = "IMAGE")]
+    #[arg(conflicts_with_all = ["hosts", "inventory", "system", "cluster"])]
+    #[arg(conflicts_with_all = ["user", "token", "results"])]
     pub print_job: Option<String>,
     /// The address of the first pod of that Job
     #[arg(long, hide = true)]
@@ -94,15 +54,9 @@ pub struct LoadLine {
 pub fn parse_flags<T: Parser>(flags: &str) -> Result<T> {
     let words = shlex::split(flags).with_context(|| format!("{flags:?} has an unclosed quote"))?;
     T::try_parse_from([String::new()].into_iter().chain(words)).map_err(|error| {
-        anyhow!(
-            "{}",
-            error
-                .to_string()
-                .trim_start_matches("error: ")
-                .split("\n\nUsage")
-                .next()
-                .unwrap_or_default()
-        )
+        let text = error.to_string();
+        let reason = text.split("\n\nUsage").next().unwrap_or_default();
+        anyhow!("{}", reason.trim_start_matches("error: "))
     })
 }
 
@@ -110,21 +64,14 @@ impl LoadLine {
     pub fn parse_for(protocol: Protocol, flags: &str) -> Result<(TargetArgs, MeasureArgs)> {
         let LoadLine { target, credentials, mut measure } = parse_flags(flags)?;
         let target = target.or(Some(protocol));
-        if let Some(prefix) = measure
-            .load
-            .prefix
-            .as_mut()
-            .filter(|prefix| target == Some(Protocol::Zk) && !prefix.starts_with('/'))
+
+        if target == Some(Protocol::Zk)
+            && let Some(prefix) = &mut measure.load.prefix
+            && !prefix.starts_with('/')
         {
             prefix.insert(0, '/');
         }
         Ok((TargetArgs { target, credentials, ..TargetArgs::default() }, measure))
-    }
-}
-
-impl MeasureArgs {
-    pub fn load_args(&self) -> LoadArgs {
-        LoadArgs { is_ladder: self.ladder.is_some(), ..self.load.clone() }
     }
 }
 
@@ -150,8 +97,15 @@ pub struct MeasureArgs {
 
     /// Find the highest rate that meets this objective, such as p99<=5ms. Runs a closed loop first,
     /// then open loops at fractions of its rate
-    #[arg(long, value_name = "OBJECTIVE", conflicts_with_all = ["rate", "phases", "check", "fault", "fault_cmd", "ceiling"])]
+    #[arg(long, value_name = "OBJECTIVE")]
+    #[arg(conflicts_with_all = ["rate", "phases", "check", "fault", "fault_cmd", "ceiling"])]
     pub ladder: Option<Objective>,
+}
+
+impl MeasureArgs {
+    pub fn load_args(&self) -> LoadArgs {
+        LoadArgs { is_ladder: self.ladder.is_some(), ..self.load.clone() }
+    }
 }
 
 #[derive(Args, Debug)]

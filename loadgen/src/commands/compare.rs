@@ -16,14 +16,15 @@ use verdict::{Ratio, Verdict};
 use super::args::MeasureArgs;
 use super::cluster;
 use super::folder::{ResultsDir, write_text};
-use super::measure::{Outcome, measure, measure_with};
+use super::measure::{measure, measure_with};
+use super::outcome::{Outcome, print_result};
 use crate::cluster::deployment::Deployment;
 use crate::cluster::system::{NODES_MAX, PORTS_PER_NODE, System};
 use crate::drivers::security::Credentials;
 use crate::hosts::Host;
 use crate::hosts::inventory::{HostArgs, Inventory, LoadHosts};
 use crate::plan::args::TargetArgs;
-use crate::plan::{Plan, workload};
+use crate::plan::{Plan, catalogue};
 use crate::results::report::{self, Summary, VERDICTS_FILE};
 use crate::types::{Exit, Failure, FaultKind, Job, OrExit, Protocol};
 
@@ -113,39 +114,44 @@ impl CompareArgs {
             TargetArgs { credentials: self.credentials.clone(), ..TargetArgs::default() };
         let running = text.split_once('=').filter(|(name, _)| !name.contains('@'));
         if let Some((name, _)) = running {
-            target.target = Some(
-                Protocol::from_str(name, true)
-                    .map_err(|_| anyhow!("{name} is not a known protocol"))?,
-            );
+            let protocol = Protocol::from_str(name, true);
+            target.target = Some(protocol.map_err(|_| anyhow!("{name} is not a known protocol"))?);
         } else {
             let system = System::parse(text)?;
-            target.system =
-                Some(System { tls: self.tls, nodes: self.nodes.unwrap_or(system.nodes), ..system });
+            let nodes = self.nodes.unwrap_or(system.nodes);
+            target.system = Some(System { tls: self.tls, nodes, ..system });
         }
+
         let plan = Plan::from_args(&target, &self.measure.load_args())?;
         ensure!(
-            !self.together || plan.job.is_none() && plan.default_fault.is_none(),
+            !self.together || plan.job().is_none() && plan.faults().default_kind().is_none(),
             "--together supports only read/write workloads without faults"
         );
-        let is_temporary = matches!(
-            self.measure.fault.fault.or(plan.default_fault),
-            None | Some(FaultKind::Pause | FaultKind::Partition)
-        );
-        let kills = !is_temporary || matches!(plan.job, Some(Job::Restart | Job::ReconnectStorm));
-        ensure!(
-            running.is_none() || !kills,
-            "this load kills servers, so loadgen must start them; name a system instead of {text}"
-        );
-        ensure!(
-            running.is_none() || !self.tls,
-            "--tls is for systems that loadgen starts; pass --tls-ca for {text}"
-        );
-        target.cluster = running.map(|(_, file)| file.into());
-        Ok(Side {
-            label: target.system.as_ref().map_or(plan.target.name(), |system| &system.name).into(),
-            target,
-            plan,
-        })
+        if let Some((_, file)) = running {
+            ensure!(
+                !self.kills_servers(&plan),
+                "this load kills servers, so loadgen must start them; name a system instead of \
+                 {text}"
+            );
+            ensure!(
+                !self.tls,
+                "--tls is for systems that loadgen starts; pass --tls-ca for {text}"
+            );
+            target.cluster = Some(file.into());
+        }
+
+        let label =
+            target.system.as_ref().map_or(plan.protocol().name(), |system| &system.name).into();
+        Ok(Side { label, target, plan })
+    }
+
+    fn fault_kind(&self, plan: &Plan) -> Option<FaultKind> {
+        self.measure.fault.fault.or(plan.faults().default_kind())
+    }
+
+    fn kills_servers(&self, plan: &Plan) -> bool {
+        !matches!(self.fault_kind(plan), None | Some(FaultKind::Pause | FaultKind::Partition))
+            || matches!(plan.job(), Some(Job::Restart | Job::ReconnectStorm))
     }
 
     fn sides(&self) -> Result<[Side; 2]> {
@@ -167,6 +173,7 @@ impl CompareArgs {
                 dir.display()
             );
         }
+
         let [mut a, mut b] = [self.side(&self.a)?, self.side(&self.b)?];
         if a.label == b.label {
             a.label += "-a";
@@ -183,14 +190,29 @@ impl CompareArgs {
         self.measure.load.workload.as_deref().unwrap_or("load")
     }
 
+    /// The contents of `series.json`.
+    fn series(&self, [a, b]: &[Side; 2]) -> Value {
+        let [a, b] = [&a.label, &b.label];
+        let name = self.workload();
+        let description =
+            catalogue::find(name).map_or("custom workload", |workload| workload.description);
+
+        json!({
+            "title": format!("{a} against {b}: {name}"),
+            "about": format!("A is {a}, B is {b}; runs {}.", self.order()),
+            "systems": [a, b],
+            "workloads": [{ "name": name, "of": name, "what": description }],
+        })
+    }
+
     /// The figures that decide the exit status.
     fn deciding_figures(&self, plan: &Plan) -> Vec<&str> {
         match self.max_regression {
             None => Vec::new(),
             _ if !self.figures.is_empty() => self.figures.iter().map(String::as_str).collect(),
-            _ if self.measure.fault.fault.or(plan.default_fault).is_some() => vec!["max_gap_ms"],
+            _ if self.fault_kind(plan).is_some() => vec!["max_gap_ms"],
             _ if self.measure.ladder.is_some() => vec!["within_per_s"],
-            _ => vec![if plan.is_open_loop() { "p99_us" } else { "ops_per_s" }],
+            _ => vec![if plan.schedule().is_open_loop() { "p99_us" } else { "ops_per_s" }],
         }
     }
 }
@@ -212,21 +234,10 @@ pub fn run_command(args: &CompareArgs) -> Result<Exit, Failure> {
         // Each load gets a process of its own, so that its CPU time can be measured.
         inventory.load = LoadHosts::Listed(vec![Host::local()]);
     }
-    let a = &sides[0].label;
-    let b = &sides[1].label;
-    let name = args.workload();
-    let description =
-        workload::find(name).map_or("custom workload", |workload| workload.description);
-    let series = json!({
-        "title": format!("{a} against {b}: {name}"), "about": format!("A is {a}, B is {b}; runs {}.", args.order()),
-        "systems": [a, b], "workloads": [{ "name": name, "of": name, "what": description }],
-    });
-    let folder = args
-        .results
-        .as_deref()
-        .map(|dir| ResultsDir::open(dir, series, &inventory))
-        .transpose()
-        .or_exit(Exit::Usage)?;
+
+    let open_folder = |dir| ResultsDir::open(dir, args.series(&sides), &inventory);
+    let folder = args.results.as_deref().map(open_folder).transpose().or_exit(Exit::Usage)?;
+
     let mut comparison =
         Comparison { args, sides, inventory, folder, pairs: Vec::new(), exit: Exit::Success };
     let abort_reason = match (0..args.pairs).try_for_each(|_| comparison.run_pair()) {
@@ -234,6 +245,13 @@ pub fn run_command(args: &CompareArgs) -> Result<Exit, Failure> {
         result => result.err().map(|failure| format!("{:#}", failure.error)),
     };
     comparison.finish(abort_reason).or_exit(Exit::Partial)
+}
+
+/// The comparison of one metric.
+struct Figure {
+    metric: &'static str,
+    verdict: Option<Verdict>,
+    row: Value,
 }
 
 /// A side whose servers are running.
@@ -253,6 +271,7 @@ impl Comparison<'_> {
             false => [self.run_alone(first)?, self.run_alone(1 - first)?],
         };
         cluster::check_interrupt()?;
+
         outcomes.rotate_left(first);
         self.exit = outcomes.iter().fold(self.exit, |exit, outcome| exit.or_worse(outcome.exit));
         self.pairs.push(outcomes.map(|outcome| outcome.json));
@@ -266,16 +285,17 @@ impl Comparison<'_> {
             first_port: self.inventory.first_port + port_offset,
             ..self.inventory.clone()
         };
+
         let cluster =
             target.system.as_ref().map(|system| cluster::start(system, &inventory)).transpose()?;
         if let Some((folder, cluster)) = self.folder.as_mut().zip(cluster.as_ref()) {
             folder.add_version(label, cluster).or_exit(Exit::Partial)?;
         }
+
         let target = cluster::attach(target, &inventory, cluster.as_ref()).or_exit(Exit::Usage)?;
-        let dir = self
-            .folder
-            .as_ref()
-            .map(|folder| folder.run_dir(self.args.workload(), label, self.pairs.len() + 1));
+        let round = self.pairs.len() + 1;
+        let dir =
+            self.folder.as_ref().map(|folder| folder.run_dir(self.args.workload(), label, round));
         Ok(PreparedRun { target, dir, _cluster: cluster })
     }
 
@@ -285,12 +305,10 @@ impl Comparison<'_> {
     }
 
     fn run_together(&mut self, first: usize, second: usize) -> Result<[Outcome; 2], Failure> {
-        let port_offset = self.sides[first]
-            .target
-            .system
-            .as_ref()
-            .map_or(0, |system| system.nodes * PORTS_PER_NODE);
+        let first_system = self.sides[first].target.system.as_ref();
+        let port_offset = first_system.map_or(0, |system| system.nodes * PORTS_PER_NODE);
         let runs = [self.prepare(first, 0)?, self.prepare(second, port_offset)?];
+
         let args = &self.args.measure;
         let measure = |run: &PreparedRun, mut gate: StartGate| {
             measure_with(&run.target, args, run.dir.as_deref(), &mut gate)
@@ -302,16 +320,13 @@ impl Comparison<'_> {
         })
     }
 
-    fn figure(
-        &self,
-        metric: &str,
-        is_higher_better: Option<bool>,
-    ) -> Option<(Value, Option<Verdict>)> {
+    fn figure(&self, metric: &'static str, is_higher_better: Option<bool>) -> Option<Figure> {
         let value_of = |result: &Value| result[metric].as_f64().filter(|value| *value > 0.0);
         let (a, b): (Vec<f64>, Vec<f64>) =
             self.pairs.iter().filter_map(|[a, b]| value_of(a).zip(value_of(b))).unzip();
         let ratios = Vec::from_iter(a.iter().zip(&b).map(|(a, b)| a / b));
         let ratio = Ratio::from_pairs(&ratios);
+
         let tolerance = self.args.max_regression.unwrap_or(DEFAULT_TOLERANCE_PERCENT);
         // The runs without a value may have been the worst ones.
         let is_complete = ratios.len() == self.pairs.len();
@@ -322,11 +337,18 @@ impl Comparison<'_> {
                 Verdict::Unknown
             }
         });
+
         let row = json!({
-            "figure": metric, "a": Summary::from_values(&a)?.median, "b": Summary::from_values(&b)?.median, "ratio": ratio.mean,
-            "low": ratio.low, "high": ratio.high, "ratios": ratios, "verdict": verdict,
+            "figure": metric,
+            "a": Summary::from_values(&a)?.median,
+            "b": Summary::from_values(&b)?.median,
+            "ratio": ratio.mean,
+            "low": ratio.low,
+            "high": ratio.high,
+            "ratios": ratios,
+            "verdict": verdict,
         });
-        Some((row, verdict))
+        Some(Figure { metric, verdict, row })
     }
 
     /// Describes the first run with each kind of problem.
@@ -346,53 +368,65 @@ impl Comparison<'_> {
     }
 
     fn finish(self, abort_reason: Option<String>) -> Result<Exit> {
-        let args = self.args;
+        let figures =
+            METRICS.iter().filter_map(|(metric, direction)| self.figure(metric, *direction));
+        let figures = Vec::from_iter(figures);
+
         let mut notes = Vec::from_iter(self.problems());
-        let figures = Vec::from_iter(
-            METRICS.iter().filter_map(|(metric, direction)| self.figure(metric, *direction)),
-        );
         let mut exit = self.exit.or_worse(Exit::for_run(abort_reason.is_some(), false));
-        for name in args.deciding_figures(&self.sides[0].plan) {
-            let (code, text) = match figures
-                .iter()
-                .find(|(row, _)| row["figure"] == name)
-                .and_then(|figure| figure.1)
-            {
-                Some(Verdict::Worse) => (Exit::Regression, "**regression**"),
-                Some(Verdict::Unknown) => {
-                    (Exit::CannotTell, "**cannot tell**; use more --pairs or quieter machines")
-                }
-                None => (
-                    Exit::CannotTell,
-                    "**cannot tell**, because the runs lack this figure; pass --figures",
-                ),
-                Some(_) => (Exit::Success, "no regression"),
-            };
-            notes.push(format!(
-                "{name}, with a limit of {} %: {text}.",
-                args.max_regression.unwrap_or_default()
-            ));
+        let limit = self.args.max_regression.unwrap_or_default();
+        for name in self.args.deciding_figures(&self.sides[0].plan) {
+            let figure = figures.iter().find(|figure| figure.metric == name);
+            let (code, text) = judge(figure.and_then(|figure| figure.verdict));
+            notes.push(format!("{name}, with a limit of {limit} %: {text}."));
             exit = exit.or_worse(code);
         }
-        let rows = Vec::from_iter(figures.into_iter().map(|(row, _)| row));
-        let verdicts = json!({ "figures": rows, "notes": notes, "invalid": self.exit == Exit::Invalid, "partial": abort_reason });
-        let a = &args.a;
-        let b = &args.b;
+
+        self.publish(&json!({
+            "figures": Vec::from_iter(figures.into_iter().map(|figure| figure.row)),
+            "notes": notes,
+            "invalid": self.exit == Exit::Invalid,
+            "partial": abort_reason,
+        }))?;
+        Ok(exit)
+    }
+
+    /// Prints the verdicts, and writes them to the files that the flags name.
+    fn publish(&self, verdicts: &Value) -> Result<()> {
+        let args @ CompareArgs { a, b, .. } = self.args;
         let count = self.pairs.len();
-        let secs = self.sides[0].plan.secs;
+        let secs = self.sides[0].plan.schedule().secs();
         let text = format!(
             "A is `{a}`, B is `{b}`: {count} pairs of {secs} s, {}.\n\n{}",
             args.order(),
-            report::verdicts_table(&verdicts)
+            report::verdicts_table(verdicts)
         );
+
         let mut json = verdicts.clone();
         json["pairs"] = self.pairs.iter().map(|[a, b]| json!({ "a": a, "b": b })).collect();
-        super::print_result(args.json, &json, &text);
-        args.summary.iter().try_for_each(|path| write_text(path, &text))?;
+        print_result(args.json, &json, &text);
+
+        if let Some(path) = &args.summary {
+            write_text(path, &text)?;
+        }
         if let Some(folder) = &self.folder {
-            folder.write(VERDICTS_FILE, &verdicts)?;
+            folder.write(VERDICTS_FILE, verdicts)?;
             report::write_folder(&folder.dir)?;
         }
-        Ok(exit)
+        Ok(())
+    }
+}
+
+/// Returns the exit code and the explanation for the verdict on a deciding figure.
+fn judge(verdict: Option<Verdict>) -> (Exit, &'static str) {
+    match verdict {
+        Some(Verdict::Worse) => (Exit::Regression, "**regression**"),
+        Some(Verdict::Unknown) => {
+            (Exit::CannotTell, "**cannot tell**; use more --pairs or quieter machines")
+        }
+        Some(_) => (Exit::Success, "no regression"),
+        None => {
+            (Exit::CannotTell, "**cannot tell**, because the runs lack this figure; pass --figures")
+        }
     }
 }

@@ -23,16 +23,19 @@ impl ResultsDir {
     /// Creates the folder, or continues it. `series` lists the planned measurements.
     pub fn open(dir: &Path, mut series: Value, inventory: &Inventory) -> Result<ResultsDir> {
         results::prepare_dir(dir)?;
+
         let mut versions = read_json(&dir.join("versions.json"))
             .unwrap_or(json!({ "loadgen": env!("CARGO_PKG_VERSION") }));
         // `scripts/build` leaves this file beside the programs.
         if let Ok(commit) = fs::read_to_string(expand_dirs("{bin}/commit")) {
             versions["commit"] = commit.trim().into();
         }
+
         let words = std::env::args()
             .skip(1)
             .map(|word| if word.contains(' ') { quote(&word) } else { word });
         series["command"] = format!("loadgen {}", Vec::from_iter(words).join(" ")).into();
+
         let folder = ResultsDir { dir: dir.into(), versions };
         folder.write("series.json", &series)?;
         folder.write("env.json", &inventory.describe()?)?;
@@ -51,10 +54,8 @@ impl ResultsDir {
     }
 
     pub fn write(&self, name: &str, value: &Value) -> Result<()> {
-        write_text(
-            &self.dir.join(name),
-            &format!("{:#}\n", PathRedactor::from_env().redact_json(value)),
-        )
+        let value = PathRedactor::from_env().redact_json(value);
+        write_text(&self.dir.join(name), &format!("{value:#}\n"))
     }
 }
 

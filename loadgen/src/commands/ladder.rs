@@ -11,7 +11,7 @@ use anyhow::{Result, anyhow};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::measure::Outcome;
+use super::outcome::Outcome;
 use crate::clock::MILLI;
 use crate::load::error::RunError;
 use crate::load::measurement::Measurement;
@@ -19,7 +19,10 @@ use crate::load::observer::RunObserver;
 use crate::load::run;
 use crate::plan::Plan;
 use crate::results;
-use crate::results::output;
+use crate::results::metrics::round;
+use crate::results::output::run_json;
+use crate::results::problems::{find_problems, min_sustained_rate};
+use crate::results::text::format_reasons;
 use crate::types::{Exit, LADDER_FRACTIONS};
 
 const BISECTION_STEPS: usize = 3;
@@ -37,32 +40,56 @@ impl FromStr for Objective {
     type Err = anyhow::Error;
 
     fn from_str(text: &str) -> Result<Objective> {
-        let syntax_error =
-            || anyhow!("{text:?} is not an objective such as p99<=5ms or max<=100ms");
-        let (percentile, limit) = text.split_once("<=").ok_or_else(syntax_error)?;
-        let quantile = match percentile.trim() {
-            "max" => 1.0,
-            percentile => {
-                percentile
-                    .strip_prefix('p')
-                    .and_then(|text| text.parse::<f64>().ok())
-                    .ok_or_else(syntax_error)?
-                    / 100.0
-            }
+        let parse = |(percentile, limit): (&str, &str)| {
+            Some(Objective {
+                text: text.replace(' ', ""),
+                quantile: parse_quantile(percentile.trim())?,
+                max_latency_ns: parse_latency(limit.trim())?,
+            })
         };
-        let limit = limit.trim();
-        let digits = limit.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
-        let unit_ns = match &limit[digits.len()..] {
-            "us" => 1e3,
-            "ms" => 1e6,
-            "s" => 1e9,
-            _ => return Err(syntax_error()),
-        };
-        let limit_ns = digits.trim().parse::<f64>().map_err(|_| syntax_error())? * unit_ns;
-        if !(0.0..=1.0).contains(&quantile) || limit_ns < 1e3 || !limit_ns.is_finite() {
-            return Err(syntax_error());
+        let objective = text.split_once("<=").and_then(parse);
+        objective
+            .ok_or_else(|| anyhow!("{text:?} is not an objective such as p99<=5ms or max<=100ms"))
+    }
+}
+
+fn parse_quantile(text: &str) -> Option<f64> {
+    let percent = if text == "max" { 100.0 } else { text.strip_prefix('p')?.parse().ok()? };
+    (0.0..=100.0).contains(&percent).then_some(percent / 100.0)
+}
+
+/// Parses a time of at least a microsecond, and returns it in nanoseconds.
+fn parse_latency(text: &str) -> Option<u64> {
+    let digits = text.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
+    let unit_ns = match &text[digits.len()..] {
+        "us" => 1e3,
+        "ms" => 1e6,
+        "s" => 1e9,
+        _ => return None,
+    };
+
+    let nanos = digits.trim().parse::<f64>().ok()? * unit_ns;
+    (nanos >= 1e3 && nanos.is_finite()).then_some(nanos as u64)
+}
+
+impl Objective {
+    /// Returns the reasons why a run at `rate` misses this objective.
+    fn misses(&self, rate: f64, measurement: &Measurement) -> Vec<String> {
+        let stats = measurement.ops.total().combined();
+        let latency = stats.latency.value_at_quantile(self.quantile);
+        let achieved_rate = stats.successes as f64 / measurement.secs;
+
+        let mut misses = Vec::new();
+        if latency > self.max_latency_ns {
+            misses.push(format!("{:.2} ms", latency as f64 / MILLI as f64));
         }
-        Ok(Objective { text: text.replace(' ', ""), quantile, max_latency_ns: limit_ns as u64 })
+        if stats.errors > 0 {
+            misses.push(format!("{} errors", stats.errors));
+        }
+        if achieved_rate < min_sustained_rate(rate, measurement.secs, self.max_latency_ns) {
+            misses.push(format!("{achieved_rate:.0}/s of {rate:.0}/s"));
+        }
+        misses
     }
 }
 
@@ -75,72 +102,144 @@ struct RateStep {
     is_invalid: bool,
 }
 
+impl RateStep {
+    fn to_json(&self) -> Value {
+        json!({
+            "rate": self.rate,
+            "kept": self.misses.is_empty(),
+            "misses": self.misses,
+            "result": self.json,
+        })
+    }
+
+    fn to_row(&self) -> String {
+        let [ops, p50, p99, p999] = ["ops_per_s", "p50_us", "p99_us", "p999_us"]
+            .map(|field| self.json[field].as_f64().unwrap_or(0.0));
+        let verdict = if self.is_invalid {
+            format!("INVALID: {}", self.json["invalid"][0].as_str().unwrap_or_default())
+        } else if self.misses.is_empty() {
+            "met".into()
+        } else {
+            format!("missed: {}", self.misses.join(", "))
+        };
+
+        let rate = self.rate;
+        format!("{rate:>12.0} {ops:>12.0} {p50:>10.0} {p99:>10.0} {p999:>10.0}  {verdict}\n")
+    }
+}
+
+/// The runs of one search so far.
+struct Ladder<'a> {
+    plan: &'a Plan,
+    objective: &'a Objective,
+    dir: Option<&'a Path>,
+    run_count: usize,
+    steps: Vec<RateStep>,
+    partial_reasons: Vec<String>,
+}
+
 pub fn find_max_rate(
     plan: &Plan,
     objective: &Objective,
     dir: Option<&Path>,
     observer: &mut dyn RunObserver,
 ) -> Result<Outcome, RunError> {
-    let closed_loop_measurement = run::run(plan, None, observer)?;
-    let max_rate = closed_loop_measurement.total.successes() as f64 * plan.batch as f64
-        / closed_loop_measurement.secs;
-    let mut partial_reasons = output::find_problems(plan, &closed_loop_measurement).partial_reasons;
-    let closed_loop_json = output::run_json(plan, &closed_loop_measurement, None);
-    let mut steps: Vec<RateStep> = Vec::new();
-    let mut step_number = 0;
-    let mut save_step =
-        |plan: &Plan, measurement: &Measurement, json: &Value, name: &str| -> Option<String> {
-            step_number += 1;
-            let dir = dir?.join("steps").join(format!("{step_number:02}-{name}"));
-            results::write(&dir, plan, measurement, json)
-                .err()
-                .map(|error| format!("{}: {error}", dir.display()))
-        };
-    partial_reasons.extend(save_step(plan, &closed_loop_measurement, &closed_loop_json, "closed"));
-    let try_rate = |rate: f64| -> Option<bool> {
-        if !partial_reasons.is_empty() || rate == 0.0 {
+    let closed_loop = run::run(plan, None, observer)?;
+    let max_rate = closed_loop.ops.total().successes() as f64 * plan.ops().batch_size() as f64
+        / closed_loop.secs;
+
+    let partial_reasons = find_problems(plan, &closed_loop).partial_reasons;
+    let mut ladder =
+        Ladder { plan, objective, dir, run_count: 0, steps: Vec::new(), partial_reasons };
+    let closed_loop_json = ladder.save("closed", plan, &closed_loop);
+
+    let passing_rate = search(max_rate, |rate| ladder.try_rate(rate, observer));
+    ladder.steps.sort_by(|a, b| a.rate.total_cmp(&b.rate));
+    Ok(ladder.report(max_rate, passing_rate, closed_loop_json))
+}
+
+impl Ladder<'_> {
+    /// Writes the files of a run if there is a results directory, and returns the run's result.
+    fn save(&mut self, name: &str, plan: &Plan, measurement: &Measurement) -> Value {
+        let json = run_json(plan, measurement, None);
+        self.run_count += 1;
+
+        if let Some(dir) = self.dir {
+            let dir = dir.join("steps").join(format!("{:02}-{name}", self.run_count));
+            if let Err(error) = results::write(&dir, plan, measurement, &json) {
+                self.partial_reasons.push(format!("{}: {error}", dir.display()));
+            }
+        }
+        json
+    }
+
+    /// Returns whether an open loop at `rate` meets the objective, or `None` to end the search.
+    fn try_rate(&mut self, rate: f64, observer: &mut dyn RunObserver) -> Option<bool> {
+        if !self.partial_reasons.is_empty() || rate == 0.0 {
             return None;
         }
-        let step_plan = Plan { rate, preload: false, ..plan.clone() };
-        let measurement = match run::run(&step_plan, None, observer) {
+
+        let plan = self.plan.at_rate(rate);
+        let measurement = match run::run(&plan, None, observer) {
             Ok(measurement) => measurement,
             Err(error) => {
-                partial_reasons.push(format!("at {rate:.0}/s: {error}"));
+                self.partial_reasons.push(format!("at {rate:.0}/s: {error}"));
                 return None;
             }
         };
-        let problems = output::find_problems(&step_plan, &measurement);
-        let json = output::run_json(&step_plan, &measurement, None);
-        partial_reasons.extend(save_step(&step_plan, &measurement, &json, &format!("{rate:.0}")));
-        let should_stop = !measurement.notes.is_empty();
-        partial_reasons.extend(problems.partial_reasons);
-        let mut misses = Vec::new();
-        let stats = measurement.total.combined();
-        let latency = stats.latency.value_at_quantile(objective.quantile);
-        if latency > objective.max_latency_ns {
-            misses.push(format!("{:.2} ms", latency as f64 / MILLI as f64));
-        }
-        if stats.errors > 0 {
-            misses.push(format!("{} errors", stats.errors));
-        }
-        let achieved_rate = stats.successes as f64 / measurement.secs;
-        if achieved_rate
-            < output::min_sustained_rate(rate, measurement.secs, objective.max_latency_ns)
-        {
-            misses.push(format!("{achieved_rate:.0}/s of {rate:.0}/s"));
-        }
+
+        let json = self.save(&format!("{rate:.0}"), &plan, &measurement);
+        let problems = find_problems(&plan, &measurement);
+        self.partial_reasons.extend(problems.partial_reasons);
+
+        let misses = self.objective.misses(rate, &measurement);
         let meets_objective = misses.is_empty();
-        steps.push(RateStep {
-            rate,
-            json,
-            misses,
-            is_invalid: !problems.invalid_reasons.is_empty(),
+        let is_invalid = !problems.invalid_reasons.is_empty();
+        self.steps.push(RateStep { rate, json, misses, is_invalid });
+        measurement.incidents.notes().is_empty().then_some(meets_objective)
+    }
+
+    fn report(&self, max_rate: f64, passing_rate: f64, closed_loop_json: Value) -> Outcome {
+        // A run in which loadgen itself was too slow invalidates the result only if the result
+        // depends on that run.
+        let deciding_rate = passing_rate.max(max_rate * LADDER_FRACTIONS[0]);
+        let is_invalid =
+            self.steps.iter().any(|step| step.is_invalid && step.rate <= deciding_rate);
+        let invalid_reasons = Vec::from_iter(is_invalid.then(|| INVALID_REASON.to_string()));
+
+        let text = self.format_table(max_rate, passing_rate)
+            + &format_reasons("INVALID", &invalid_reasons)
+            + &format_reasons("PARTIAL", &self.partial_reasons);
+        let json = json!({
+            "objective": self.objective,
+            "closed_ops_per_s": round(max_rate),
+            "within_per_s": (passing_rate > 0.0).then(|| round(passing_rate)),
+            "invalid": invalid_reasons,
+            "partial": self.partial_reasons,
+            "steps": Vec::from_iter(self.steps.iter().map(RateStep::to_json)),
+            "closed": closed_loop_json,
+            "plan": self.plan,
         });
-        (!should_stop).then_some(meets_objective)
-    };
-    let passing_rate = search(max_rate, try_rate);
-    steps.sort_by(|a, b| a.rate.total_cmp(&b.rate));
-    Ok(report(plan, objective, max_rate, passing_rate, steps, closed_loop_json, partial_reasons))
+        Outcome { json, text, exit: Exit::for_run(!self.partial_reasons.is_empty(), is_invalid) }
+    }
+
+    fn format_table(&self, max_rate: f64, passing_rate: f64) -> String {
+        let secs = self.plan.schedule().secs();
+        let mut text = format!("closed loop: {max_rate:.0} ops/s; open loops of {secs} s each:\n");
+        let _ = writeln!(
+            text,
+            "{:>12} {:>12} {:>10} {:>10} {:>10}",
+            "rate/s", "ops/s", "p50 us", "p99 us", "p99.9 us"
+        );
+        text.extend(self.steps.iter().map(RateStep::to_row));
+
+        let objective = &self.objective.text;
+        if passing_rate > 0.0 {
+            text + &format!("highest rate found that meets {objective}: {passing_rate:.0}/s\n")
+        } else {
+            text + &format!("no tested rate meets {objective}\n")
+        }
+    }
 }
 
 /// Returns the highest rate for which `try_rate` has returned true, or 0. A result of `None` ends
@@ -158,6 +257,7 @@ fn search(max_rate: f64, mut try_rate: impl FnMut(f64) -> Option<bool>) -> f64 {
             None => return passing_rate,
         }
     }
+
     for _ in 0..BISECTION_STEPS {
         let rate = round_rate(f64::midpoint(passing_rate, failing_rate.unwrap_or(max_rate)));
         match try_rate(rate) {
@@ -172,67 +272,6 @@ fn search(max_rate: f64, mut try_rate: impl FnMut(f64) -> Option<bool>) -> f64 {
 /// Rounds a rate before it is tried, so that the reported rate equals the tested rate.
 fn round_rate(rate: f64) -> f64 {
     (rate * 1000.0).round() / 1000.0
-}
-
-fn report(
-    plan: &Plan,
-    objective: &Objective,
-    max_rate: f64,
-    passing_rate: f64,
-    steps: Vec<RateStep>,
-    closed_loop_json: Value,
-    partial_reasons: Vec<String>,
-) -> Outcome {
-    let mut text =
-        format!("closed loop: {max_rate:.0} ops/s; open loops of {} s each:\n", plan.secs);
-    let _ = writeln!(
-        text,
-        "{:>12} {:>12} {:>10} {:>10} {:>10}",
-        "rate/s", "ops/s", "p50 us", "p99 us", "p99.9 us"
-    );
-    let mut steps_json = Vec::new();
-    for step in &steps {
-        let [rate, p50, p99, p999] = ["ops_per_s", "p50_us", "p99_us", "p999_us"]
-            .map(|field| step.json[field].as_f64().unwrap_or(0.0));
-        let verdict = match (step.misses.is_empty(), step.is_invalid) {
-            (_, true) => {
-                format!("INVALID: {}", step.json["invalid"][0].as_str().unwrap_or_default())
-            }
-            (true, _) => "met".into(),
-            (false, _) => format!("missed: {}", step.misses.join(", ")),
-        };
-        let _ = writeln!(
-            text,
-            "{:>12.0} {rate:>12.0} {p50:>10.0} {p99:>10.0} {p999:>10.0}  {verdict}",
-            step.rate
-        );
-        steps_json.push(
-            json!({ "rate": step.rate, "kept": step.misses.is_empty(), "misses": step.misses,
-            "result": step.json }),
-        );
-    }
-    // A run in which loadgen itself was too slow invalidates the result only if the result depends
-    // on that run.
-    let is_invalid = steps.iter().any(|step| {
-        step.is_invalid && step.rate <= passing_rate.max(max_rate * LADDER_FRACTIONS[0])
-    });
-    let best_rate = if passing_rate > 0.0 { output::round(passing_rate) } else { Value::Null };
-    let _ = match passing_rate > 0.0 {
-        true => {
-            writeln!(text, "highest rate found that meets {}: {passing_rate:.0}/s", objective.text)
-        }
-        false => writeln!(text, "no tested rate meets {}", objective.text),
-    };
-    if is_invalid {
-        let _ = writeln!(text, "INVALID: {INVALID_REASON}");
-    }
-    text += &output::format_reasons("PARTIAL", &partial_reasons);
-    let invalid_reasons = Vec::from_iter(is_invalid.then_some(INVALID_REASON));
-    let json = json!({
-        "objective": objective, "closed_ops_per_s": output::round(max_rate), "within_per_s": best_rate,
-        "invalid": invalid_reasons, "partial": partial_reasons, "steps": steps_json, "closed": closed_loop_json, "plan": plan,
-    });
-    Outcome { json, text, exit: Exit::for_run(!partial_reasons.is_empty(), is_invalid) }
 }
 
 #[cfg(test)]
@@ -250,7 +289,7 @@ mod tests {
     fn the_required_rate_allows_for_requests_in_flight_at_the_end() {
         let required_rate = |text: &str, secs| {
             let objective: Objective = text.parse().expect("an objective");
-            output::min_sustained_rate(1000.0, secs, objective.max_latency_ns)
+            min_sustained_rate(1000.0, secs, objective.max_latency_ns)
         };
         assert!((required_rate("p99<=5ms", 1.0) - 985.0).abs() < 1e-6);
         assert!((required_rate("p99<=5ms", 10.0) - 989.5).abs() < 1e-6);
@@ -261,7 +300,7 @@ mod tests {
     #[test]
     fn the_reported_rate_equals_the_tested_rate() {
         for rate in [12_345.0 * 0.7, 8_643.0 * 0.9625, 77_777.0 * 0.98125] {
-            assert_eq!(output::round(round_rate(rate)).as_f64(), Some(round_rate(rate)));
+            assert_eq!(round(round_rate(rate)).as_f64(), Some(round_rate(rate)));
         }
     }
 

@@ -9,7 +9,7 @@ mod programs;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use file::{Suite, Variant, Workload};
 use programs::Programs;
 use serde_json::{Value, json};
@@ -18,13 +18,15 @@ use super::abuse;
 use super::args::parse_flags;
 use super::cluster::{self, check_interrupt};
 use super::folder::{ResultsDir, run_dir, write_text};
-use super::measure::{Outcome, measure};
+use super::measure::measure;
+use super::outcome::Outcome;
 use crate::cluster::deployment::Deployment;
 use crate::cluster::system::System;
 use crate::hosts::inventory::{HostArgs, Inventory};
 use crate::hosts::{in_parallel, quote};
 use crate::load::fault::{run_on_servers, run_shell};
-use crate::results::output::format_cells;
+use crate::results::redact::PathRedactor;
+use crate::results::text::format_cells;
 use crate::results::{self, report};
 use crate::types::{Exit, Failure, OrExit};
 
@@ -65,39 +67,42 @@ impl SuiteArgs {
     fn read_suite(&self) -> Result<(Suite, String)> {
         let flags = Vec::from_iter(self.flags.iter().map(|flag| quote(flag))).join(" ");
         let suite = Suite::read(&self.file, flags.clone())?;
+        self.check_selection(&suite)?;
+
+        let text = format!("# Overriding flags: {flags}\n{}", fs::read_to_string(&self.file)?);
+        let text = PathRedactor::from_env().redact_text(&text);
+        self.check_results_dir(&text)?;
+        Ok((suite, text))
+    }
+
+    fn check_selection(&self, suite: &Suite) -> Result<()> {
         for name in &self.systems {
-            ensure!(
-                suite.systems.iter().any(|system| system.name == *name),
-                "--systems: the suite has no {name}"
-            );
+            let exists = suite.systems.iter().any(|system| system.name == *name);
+            ensure!(exists, "--systems: the suite has no {name}");
         }
         for word in &self.workloads {
-            ensure!(
-                suite.rows().any(|(name, _)| name.contains(word)),
-                "--workloads: no name contains {word:?}"
-            );
+            let exists = suite.rows().any(|(name, _)| name.contains(word));
+            ensure!(exists, "--workloads: no name contains {word:?}");
         }
-        suite
-            .systems
-            .iter()
-            .filter(|system| self.selects_system(system))
-            .try_for_each(System::check_installed)?;
-        let text = format!("# Overriding flags: {flags}\n{}", fs::read_to_string(&self.file)?);
-        let text = results::redact::PathRedactor::from_env().redact_text(&text);
-        let is_same =
-            fs::read_to_string(self.results.join("suite.toml")).is_ok_and(|saved| saved == text);
+
+        let mut systems = suite.systems.iter().filter(|system| self.selects_system(system));
+        systems.try_for_each(System::check_installed)
+    }
+
+    /// Checks that the folder is new, or continues the measurements that `suite_text` identifies.
+    fn check_results_dir(&self, suite_text: &str) -> Result<()> {
+        let dir = self.results.display();
+        let is_archived = self.results.join("runs.tar.gz").exists();
+        ensure!(!is_archived, "{dir} is archived; pass another --results");
+
+        let saved_text = fs::read_to_string(self.results.join("suite.toml"));
+        let is_same = saved_text.is_ok_and(|text| text == suite_text);
         let is_new = !self.results.join("runs").exists();
         ensure!(
-            !self.results.join("runs.tar.gz").exists(),
-            "{} is archived; pass another --results",
-            self.results.display()
-        );
-        ensure!(
             is_same || is_new,
-            "{} has results of another suite or other flags; pass another --results",
-            self.results.display()
+            "{dir} has results of another suite or other flags; pass another --results"
         );
-        Ok((suite, text))
+        Ok(())
     }
 
     /// Returns the labels of the runs that already have a result. Fails if other programs have
@@ -105,24 +110,20 @@ impl SuiteArgs {
     fn find_reusable_runs(&self, suite: &Suite, programs: &Programs) -> Result<Vec<String>> {
         let mut labels = Vec::new();
         for (name, workload) in suite.rows() {
-            let rounds = 1..=workload.rounds.unwrap_or(suite.rounds);
-            for (round, system) in
-                rounds.flat_map(|round| suite.systems.iter().map(move |system| (round, system)))
-            {
-                let Some(result) =
-                    finished_result(&run_dir(&self.results, &name, &system.name, round))
-                else {
-                    continue;
-                };
+            for round in 1..=workload.rounds.unwrap_or(suite.rounds) {
+                for system in &suite.systems {
+                    let dir = run_dir(&self.results, &name, &system.name, round);
+                    let Some(result) = finished_result(&dir) else { continue };
 
-                let label = run_label(&name, system, round);
-                programs.check_result(system, &result).map_err(|error| {
-                    anyhow!(
-                        "{} has a result for {label}, but {error}; pass another --results",
-                        self.results.display()
-                    )
-                })?;
-                labels.push(label);
+                    let label = run_label(&name, system, round);
+                    if let Err(error) = programs.check_result(system, &result) {
+                        let dir = self.results.display();
+                        bail!(
+                            "{dir} has a result for {label}, but {error}; pass another --results"
+                        );
+                    }
+                    labels.push(label);
+                }
             }
         }
         Ok(labels)
@@ -142,23 +143,24 @@ pub fn run_command(args: &SuiteArgs) -> Result<Exit, Failure> {
     let (suite, text) = args.read_suite().or_exit(Exit::Usage)?;
     let programs = Programs::read(&suite.systems).or_exit(Exit::Usage)?;
     let reused_runs = args.find_reusable_runs(&suite, &programs).or_exit(Exit::Usage)?;
+
     let inventory = Inventory::connect(&args.hosts, true)?;
-    if inventory.network_command.is_none()
-        && suite.variants.iter().any(|variant| variant.rtt_ms + variant.loss_percent > 0.0)
-    {
-        return Err(anyhow!(
-            "the suite sets the network, so it needs an --inventory with a `network` command"
-        ))
-        .or_exit(Exit::Usage);
+    if inventory.network_command.is_none() && suite.variants.iter().any(Variant::sets_network) {
+        let reason =
+            "the suite sets the network, so it needs an --inventory with a `network` command";
+        return Err(anyhow!(reason)).or_exit(Exit::Usage);
     }
+
     let folder =
         ResultsDir::open(&args.results, suite.series(), &inventory).or_exit(Exit::Usage)?;
     write_text(&args.results.join("suite.toml"), &text).or_exit(Exit::Usage)?;
+
     let mut runner =
         Runner { args, suite: &suite, programs, inventory, folder, exit: Exit::Success };
     let result = runner.run_rounds().and(runner.set_network(&Variant::default()));
     let summary = report::write_folder(&args.results).or_exit(Exit::Partial);
     let (targets, exit) = result.and(summary)?;
+
     print!("{targets}");
     reused_runs.iter().for_each(|label| println!("Reused from an earlier command: {label}"));
     println!("The report is {}.", args.results.join("README.md").display());
@@ -167,11 +169,20 @@ pub fn run_command(args: &SuiteArgs) -> Result<Exit, Failure> {
 
 /// The largest number that a script prints on any node.
 fn read_figure(name: &str, script: &str, cluster: &Deployment) -> Result<f64> {
-    run_on_servers(name, script, &cluster.processes())?.iter().try_fold(f64::MIN, |max, text| {
-        Ok(max.max(text.trim().parse().with_context(|| {
-            format!("the script of {name} printed {text:?}, which is no number")
-        })?))
-    })
+    let mut max = f64::MIN;
+    for text in run_on_servers(name, script, &cluster.processes())? {
+        let context = || format!("the script of {name} printed {text:?}, which is no number");
+        max = max.max(text.trim().parse().with_context(context)?);
+    }
+    Ok(max)
+}
+
+/// One workload on a running cluster.
+struct Run<'a> {
+    workload: &'a Workload,
+    variant: &'a Variant,
+    cluster: &'a Deployment,
+    dir: &'a Path,
 }
 
 struct Runner<'a> {
@@ -192,14 +203,10 @@ impl Runner<'_> {
         let mut systems = Vec::from_iter(
             self.suite.systems.iter().filter(|system| self.args.selects_system(system)),
         );
-        for round in 1..=self
-            .suite
-            .workloads
-            .iter()
-            .map(|workload| self.rounds_of(workload))
-            .max()
-            .unwrap_or(0)
-        {
+        let round_counts = self.suite.workloads.iter().map(|workload| self.rounds_of(workload));
+        let round_count = round_counts.max().unwrap_or(0);
+
+        for round in 1..=round_count {
             for variant in &self.suite.variants {
                 systems.iter().try_for_each(|system| self.run_system(system, variant, round))?;
             }
@@ -230,26 +237,21 @@ impl Runner<'_> {
             {
                 continue;
             }
-            let is_new = reusable_cluster.is_none() || workload.new_cluster;
-            let cluster = match reusable_cluster.take().filter(|_| !workload.new_cluster) {
+
+            let reused_cluster = reusable_cluster.take().filter(|_| !workload.new_cluster);
+            let is_new = reused_cluster.is_none();
+            let cluster = match reused_cluster {
                 Some(cluster) => cluster,
-                None => {
-                    self.programs.check_unchanged(system).or_exit(Exit::Partial)?;
-                    self.set_network(variant)?;
-                    let warmup_secs = if workload.new_cluster { 0 } else { system.warmup_secs };
-                    let system = System {
-                        nodes: variant.nodes.unwrap_or(system.nodes),
-                        warmup_secs,
-                        ..system.clone()
-                    };
-                    cluster::start(&system, &self.inventory)?
-                }
+                None => self.start_cluster(system, variant, workload)?,
             };
             self.folder.add_version(&system.name, &cluster).or_exit(Exit::Partial)?;
+
             _ = fs::remove_dir_all(&dir);
             results::prepare_dir(&dir).or_exit(Exit::Partial)?;
-            let result = self.run_workload(workload, variant, &cluster, is_new, &dir);
+            let run = Run { workload, variant, cluster: &cluster, dir: &dir };
+            let result = self.run_workload(&run, is_new);
             check_interrupt().inspect_err(|_| _ = fs::remove_dir_all(&dir))?;
+
             let label = run_label(&name, system, round);
             let is_healthy = self.save(&label, result, &cluster, &dir).or_exit(Exit::Partial)?;
             reusable_cluster = Some(cluster).filter(|cluster| {
@@ -259,69 +261,83 @@ impl Runner<'_> {
         Ok(())
     }
 
-    fn run_workload(
+    fn start_cluster(
         &self,
-        workload: &Workload,
+        system: &System,
         variant: &Variant,
-        cluster: &Deployment,
-        is_new_cluster: bool,
-        dir: &Path,
-    ) -> Result<Outcome> {
-        let run = |flags: &str, results: Option<&Path>| {
-            let flags = format!(
-                "{} {}",
-                variant.flags,
-                flags.replace("{run}", &quote(&dir.to_string_lossy()))
-            );
-            let (target, args) = self.suite.load(&cluster.system, &flags)?;
-            let target = cluster::attach(&target, &self.inventory, Some(cluster))?;
-            match workload.abuse.as_ref().filter(|_| results.is_some()) {
-                Some(attack) => abuse::measure(&parse_flags(attack)?, &target, &args.load, results),
-                None => measure(&target, &args, results),
-            }
-            .map_err(|failure| failure.error)
-        };
-        let mut flags = workload.flags.clone();
-        if let Some(rate) = &workload.rate {
-            let source = self.folder.run_dir(
-                &variant.row_name(&rate.workload),
-                rate.system.as_ref().unwrap_or(&cluster.system.name),
-                1,
-            );
-            let throughput = report::read_json(&source.join("result.json"))?["ops_per_s"]
-                .as_f64()
-                .filter(|rate| *rate > 0.0);
-            flags += &format!(
-                " --rate {}",
-                (rate.fraction * throughput.context("the source of the rate has no throughput")?)
-                    .ceil()
-            );
-        }
+        workload: &Workload,
+    ) -> Result<Deployment, Failure> {
+        self.programs.check_unchanged(system).or_exit(Exit::Partial)?;
+        self.set_network(variant)?;
+
+        let nodes = variant.nodes.unwrap_or(system.nodes);
+        let warmup_secs = if workload.new_cluster { 0 } else { system.warmup_secs };
+        cluster::start(&System { nodes, warmup_secs, ..system.clone() }, &self.inventory)
+    }
+
+    fn run_workload(&self, run: &Run<'_>, is_new_cluster: bool) -> Result<Outcome> {
+        let &Run { workload, cluster, .. } = run;
+        let flags = self.main_flags(run)?;
+
         for step in self.suite.prepare.iter().filter(|_| is_new_cluster).chain(&workload.before) {
             match step.strip_prefix('@') {
                 Some(script) => {
                     _ = run_on_servers("a preparing script", script, &cluster.processes())?
                 }
-                None => _ = run(step, None)?,
+                None => _ = self.run_load(run, step, None)?,
             }
         }
-        let loads = Vec::from_iter(
-            [(&flags, Some(dir))]
-                .into_iter()
-                .chain(workload.beside.iter().map(|flags| (flags, None))),
-        );
-        let mut outcomes = in_parallel(&loads, |(flags, results)| run(flags, *results)).into_iter();
+
+        let mut outcome = self.run_loads(run, &flags)?;
+        outcome.json["startup_ms"] = json!(cluster.startup_time.as_millis() as u64);
+        for (name, script) in &workload.figures {
+            outcome.json[name] = json!(read_figure(name, script, cluster)?);
+        }
+        Ok(outcome)
+    }
+
+    /// The workload's flags, with its rate if that depends on an earlier run.
+    fn main_flags(&self, run: &Run<'_>) -> Result<String> {
+        let Workload { flags, rate, .. } = run.workload;
+        let Some(rate) = rate else { return Ok(flags.clone()) };
+
+        let system = rate.system.as_ref().unwrap_or(&run.cluster.system.name);
+        let source_dir = self.folder.run_dir(&run.variant.row_name(&rate.workload), system, 1);
+        let source = report::read_json(&source_dir.join("result.json"))?;
+        let throughput = source["ops_per_s"].as_f64().filter(|rate| *rate > 0.0);
+        let throughput = throughput.context("the source of the rate has no throughput")?;
+
+        Ok(format!("{flags} --rate {}", (rate.fraction * throughput).ceil()))
+    }
+
+    /// Runs the main load and those of `beside` at the same time, and merges their outcomes.
+    fn run_loads(&self, run: &Run<'_>, main_flags: &str) -> Result<Outcome> {
+        let mut loads = vec![(main_flags, Some(run.dir))];
+        loads.extend(run.workload.beside.iter().map(|flags| (flags.as_str(), None)));
+        let mut outcomes =
+            in_parallel(&loads, |(flags, results)| self.run_load(run, flags, *results)).into_iter();
+
         let mut outcome = outcomes.next().expect("there is a main load")?;
         for (number, other) in (1..).zip(outcomes) {
             let other = other.with_context(|| format!("load {number} of `beside`"))?;
             outcome.json[format!("beside-{number}")] = other.json;
             outcome.exit = outcome.exit.or_worse(other.exit);
         }
-        outcome.json["startup_ms"] = json!(cluster.startup_time.as_millis() as u64);
-        for (name, script) in &workload.figures {
-            outcome.json[name] = json!(read_figure(name, script, cluster)?);
-        }
         Ok(outcome)
+    }
+
+    /// Only the main load has a `results` folder, and only it is attacked.
+    fn run_load(&self, run: &Run<'_>, flags: &str, results: Option<&Path>) -> Result<Outcome> {
+        let flags = flags.replace("{run}", &quote(&run.dir.to_string_lossy()));
+        let flags = format!("{} {flags}", run.variant.flags);
+        let (target, args) = self.suite.load(&run.cluster.system, &flags)?;
+        let target = cluster::attach(&target, &self.inventory, Some(run.cluster))?;
+
+        let outcome = match run.workload.abuse.as_ref().filter(|_| results.is_some()) {
+            Some(attack) => abuse::measure(&parse_flags(attack)?, &target, &args.load, results),
+            None => measure(&target, &args, results),
+        };
+        outcome.map_err(|failure| failure.error)
     }
 
     /// Stores the result or the failure of a run. Returns whether the cluster is fit for another
@@ -335,13 +351,7 @@ impl Runner<'_> {
     ) -> Result<bool> {
         let exit = match result {
             Ok(Outcome { mut json, exit, .. }) => {
-                let [rate, p50, p99] = format_cells(
-                    json.get("closed").unwrap_or(&json),
-                    ["ops_per_s", "p50_us", "p99_us"],
-                );
-                let remark =
-                    if exit == Exit::Success { String::new() } else { format!(" ({exit:?})") };
-                eprintln!("{label}: {rate} ops/s, p50 {p50} us, p99 {p99} us{remark}");
+                print_summary(label, &json, exit);
                 json["exit"] = json!(exit as u8);
                 json["sha256"] = self.programs.to_json(&cluster.system);
                 results::write_result(dir, &json)
@@ -355,13 +365,23 @@ impl Runner<'_> {
                 Exit::Partial
             }
         };
+
         self.exit = self.exit.or_worse(exit);
         if matches!(exit, Exit::Success | Exit::Invalid) {
             return Ok(true);
         }
-        (1..)
-            .zip(cluster.logs())
-            .try_for_each(|(id, log)| write_text(&dir.join(format!("server-{id}.log")), &log))
-            .map(|()| false)
+
+        for (id, log) in (1..).zip(cluster.logs()) {
+            write_text(&dir.join(format!("server-{id}.log")), &log)?;
+        }
+        Ok(false)
     }
+}
+
+fn print_summary(label: &str, result: &Value, exit: Exit) {
+    // The summary of a ladder is that of its closed loop.
+    let result = result.get("closed").unwrap_or(result);
+    let [rate, p50, p99] = format_cells(result, ["ops_per_s", "p50_us", "p99_us"]);
+    let remark = if exit == Exit::Success { String::new() } else { format!(" ({exit:?})") };
+    eprintln!("{label}: {rate} ops/s, p50 {p50} us, p99 {p99} us{remark}");
 }

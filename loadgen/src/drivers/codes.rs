@@ -73,7 +73,8 @@ const DNS_CODES: [(i32, &str); 5] = [
 
 pub fn describe(protocol: Protocol, code: i32) -> Option<String> {
     let look_up = |table: &[(i32, &str)]| {
-        table.iter().find(|entry| entry.0 == code).map(|entry| entry.1.into())
+        let (_, description) = table.iter().find(|(known_code, _)| *known_code == code)?;
+        Some((*description).into())
     };
     match protocol {
         Protocol::Zk => look_up(&ZK_CODES),

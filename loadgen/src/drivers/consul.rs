@@ -49,6 +49,7 @@ impl Driver for ConsulDriver {
         if !op.kind.is_read() && op.kind != OpKind::Rmw {
             return self.put(op, None, tag, out);
         }
+
         out.extend_from_slice(b"GET /v1/kv/");
         self.spec.push_key(op.key, out);
         if op.kind == OpKind::Scan {
@@ -64,6 +65,7 @@ impl Driver for ConsulDriver {
             (_, ReadMode::Local) => b"?stale",
             (_, ReadMode::Leased) => b"",
         });
+
         self.agent.finish_request((tag, op.kind), None, out);
     }
 
@@ -84,6 +86,7 @@ impl Driver for ConsulDriver {
                     ..completion
                 });
             }
+
             if response.should_close() {
                 let status = response.status;
                 return Err(DecodeError(format!(
@@ -119,6 +122,7 @@ impl ConsulDriver {
             self.rmw_states[tag as usize].is_writing = true;
             return false;
         }
+
         if body.starts_with(b"true") {
             return true;
         }
@@ -140,6 +144,7 @@ impl ConsulDriver {
             500..=599 => Verdict::Unknown(code),
             _ => Verdict::Failed(code),
         };
+
         let mut completion = Completion::new(tag, verdict);
         if status == 200 && self.spec.records_history {
             if kind.is_read() {
@@ -262,7 +267,10 @@ mod tests {
         for (tag, kind) in requests {
             consul.encode(&Op { kind, key: 1, stamp: 5 }, tag, &mut out);
         }
-        let json = r#"[{"LockIndex":0,"Key":"k001","Flags":0,"Value":"TQAAAAAAAAB2dg==","CreateIndex":9,"ModifyIndex":31}]"#;
+        let json = concat!(
+            r#"[{"LockIndex":0,"Key":"k001","Flags":0,"Value":"TQAAAAAAAAB2dg==","#,
+            r#""CreateIndex":9,"ModifyIndex":31}]"#
+        );
         let (first_chunk, second_chunk) = json.split_at(20);
         let responses = format!(
             "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\ntrueHTTP/1.1 200 OK\r\nTransfer-Encoding: \

@@ -36,20 +36,13 @@ impl Driver for DnsDriver {
             query.extend_from_slice(label.as_bytes());
         }
         query.extend_from_slice(&[0, 0, spec.dns_record_type.type_code(), 0, 1]);
-        let [size_high_byte, size_low_byte] = RESPONSE_BYTES_MAX.to_be_bytes();
-        query.extend_from_slice(&[
-            0,
-            0,
-            OPT_RECORD_TYPE,
-            size_high_byte,
-            size_low_byte,
-            0,
-            0,
-            0,
-            0,
-            0,
-            0,
-        ]);
+
+        // The EDNS record has an empty name, and the response size in place of its class. Its TTL
+        // and its data are empty.
+        query.extend_from_slice(&[0, 0, OPT_RECORD_TYPE]);
+        query.extend_from_slice(&RESPONSE_BYTES_MAX.to_be_bytes());
+        query.extend_from_slice(&[0; 6]);
+
         let length = query.len() - 2;
         query[..2].copy_from_slice(&(length as u16).to_be_bytes());
         DnsDriver { query, depth, is_ready: false }
@@ -87,19 +80,23 @@ impl Driver for DnsDriver {
             else {
                 return Err(DecodeError("the response is not a DNS message".into()));
             };
+
             let tag = usize::from(u16::from_be_bytes([header[0], header[1]]));
             self.is_ready = true;
             if tag < self.depth {
-                let is_complete = header[2] & TRUNCATED_FLAG == 0 && header[6..8] != [0, 0];
-                let verdict = match i32::from(header[3] & 15) {
-                    0 if is_complete => Verdict::Ok,
-                    0 => Verdict::Failed(INCOMPLETE_RESPONSE),
-                    code => Verdict::Failed(code),
-                };
-                completions.push(Completion::new(tag as u32, verdict));
+                completions.push(Completion::new(tag as u32, verdict_of(header)));
             }
         }
         Ok(input.len() - rest.len())
+    }
+}
+
+fn verdict_of(header: &[u8; HEADER_LEN]) -> Verdict {
+    let is_complete = header[2] & TRUNCATED_FLAG == 0 && header[6..8] != [0, 0];
+    match i32::from(header[3] & 15) {
+        0 if is_complete => Verdict::Ok,
+        0 => Verdict::Failed(INCOMPLETE_RESPONSE),
+        code => Verdict::Failed(code),
     }
 }
 
@@ -127,7 +124,8 @@ mod tests {
         let mut out = Vec::new();
         let mut completions = Vec::new();
         dns.encode(&Op { kind: OpKind::Read, key: 0, stamp: 0 }, 3, &mut out);
-        let expected = b"\0\x2f\0\x03\x01\0\0\x01\0\0\0\0\0\x01\x03web\x07service\x06consul\0\0\x21\0\x01\0\0\x29\x10\0\0\0\0\0\0\0";
+        let expected = b"\0\x2f\0\x03\x01\0\0\x01\0\0\0\0\0\x01\x03web\x07service\x06consul\
+            \0\0\x21\0\x01\0\0\x29\x10\0\0\0\0\0\0\0";
         assert_eq!(out, expected);
         let response = |id: u8, flags: [u8; 2], count: u8| {
             [0, 12, 0, id, flags[0], flags[1], 0, 1, 0, count, 0, 0, 0, 0]

@@ -39,14 +39,20 @@ struct Call {
     rmw: RmwState,
 }
 
+/// An entry of `EtcdDriver::streams`. A free entry has the stream id 0.
+#[derive(Clone, Copy, Default)]
+struct OpenStream {
+    id: u32,
+    tag: u32,
+}
+
 pub struct EtcdDriver {
     spec: Arc<RequestSpec>,
     /// Whether response bodies are parsed rather than only counted.
     parses_responses: bool,
     calls: Vec<Call>,
-    /// A hash table with the stream id and the tag of each outstanding call, indexed by
-    /// `stream_slot`. A free entry has stream id 0.
-    streams: Vec<(u32, u32)>,
+    /// A hash table with the stream of each outstanding call, indexed by `stream_slot`.
+    streams: Vec<OpenStream>,
     connection: GrpcConnection,
     message: Vec<u8>,
 }
@@ -57,7 +63,7 @@ impl Driver for EtcdDriver {
             spec: spec.clone(),
             parses_responses: spec.records_history || !spec.seen_revisions.is_empty(),
             calls: vec![Call::default(); depth],
-            streams: vec![(0, 0); (depth * 4).next_power_of_two()],
+            streams: vec![OpenStream::default(); (depth * 4).next_power_of_two()],
             connection: GrpcConnection::new(&spec.security, spec.value.len() + spec.key_len() + 32),
             message: Vec::with_capacity(spec.value.len() + spec.key_len() + 32),
         }
@@ -65,7 +71,7 @@ impl Driver for EtcdDriver {
 
     fn handshake(&mut self, out: &mut Vec<u8>) {
         self.calls.iter_mut().for_each(|call| call.kind = None);
-        self.streams.fill((0, 0));
+        self.streams.fill(OpenStream::default());
         self.connection.handshake(out);
     }
 
@@ -77,11 +83,13 @@ impl Driver for EtcdDriver {
         let call = &mut self.calls[tag as usize];
         call.kind = Some(op.kind);
         call.rmw = RmwState::new(op);
+
         if op.kind == OpKind::CompareAndSwap {
             let revision = self.spec.seen_revisions[op.key as usize].load(Ordering::Relaxed);
             self.encode_cas(op.key, op.stamp, revision, true);
             return self.send(HeaderField::Txn, tag, out);
         }
+
         self.encode_message(op);
         let is_read = op.kind.is_read() || op.kind == OpKind::Rmw;
         self.send(if is_read { HeaderField::Range } else { HeaderField::Put }, tag, out);
@@ -96,14 +104,7 @@ impl Driver for EtcdDriver {
         let mut rest = input;
         while let Some(event) = self.connection.next_event(&mut rest, out)? {
             match event {
-                StreamEvent::Data(stream, bytes) => {
-                    if let Some((_, tag)) = self.find_call(stream)
-                        && (self.parses_responses
-                            || self.calls[tag as usize].kind == Some(OpKind::Rmw))
-                    {
-                        self.calls[tag as usize].message.extend_from_slice(bytes);
-                    }
-                }
+                StreamEvent::Data(stream, bytes) => self.on_data(stream, bytes),
                 StreamEvent::Ended(stream, code) => {
                     self.finish_call(stream, verdict_of(code), out, completions)
                 }
@@ -124,13 +125,14 @@ impl EtcdDriver {
     /// Sends `self.message` on a new stream. Skips stream ids whose entry in `streams` is in use.
     /// That is rare, because the table has at least four entries per outstanding call.
     fn send(&mut self, method: HeaderField, tag: u32, out: &mut Vec<u8>) {
-        while self.streams[self.stream_slot(self.connection.next_stream_id)].0 != 0 {
+        while self.streams[self.stream_slot(self.connection.next_stream_id)].id != 0 {
             self.connection.next_stream_id += 2;
         }
+
         self.calls[tag as usize].message.clear();
         let stream = self.connection.call(method, &self.message, true, out);
         let slot = self.stream_slot(stream);
-        self.streams[slot] = (stream, tag);
+        self.streams[slot] = OpenStream { id: stream, tag };
     }
 
     fn stream_slot(&self, stream: u32) -> usize {
@@ -139,7 +141,16 @@ impl EtcdDriver {
 
     fn find_call(&self, stream: u32) -> Option<(usize, u32)> {
         let slot = self.stream_slot(stream);
-        (stream != 0 && self.streams[slot].0 == stream).then_some((slot, self.streams[slot].1))
+        let OpenStream { id, tag } = self.streams[slot];
+        (stream != 0 && id == stream).then_some((slot, tag))
+    }
+
+    fn on_data(&mut self, stream: u32, bytes: &[u8]) {
+        let Some((_, tag)) = self.find_call(stream) else { return };
+        let call = &mut self.calls[tag as usize];
+        if self.parses_responses || call.kind == Some(OpKind::Rmw) {
+            call.message.extend_from_slice(bytes);
+        }
     }
 
     /// Handles a response within a read-modify-write. Returns true if the key is now written, and
@@ -156,9 +167,10 @@ impl EtcdDriver {
             self.calls[tag as usize].rmw.retries = rmw.retries + 1;
             return false;
         }
+
         call.kind = Some(OpKind::Rmw);
         call.rmw.is_writing = true;
-        let (revision, _) = parse_response(OpKind::Read, response);
+        let revision = parse_response(OpKind::Read, response).revision;
         self.encode_cas(rmw.key, rmw.stamp, revision, false);
         self.send(HeaderField::Txn, tag, out);
         false
@@ -170,11 +182,11 @@ impl EtcdDriver {
         let call = &self.calls[tag as usize];
         let rmw = call.rmw;
         let response = call.message.get(5..).unwrap_or_default();
-        self.spec.seen_revisions[rmw.key as usize]
-            .fetch_max(txn::revision(response), Ordering::Relaxed);
+        self.spec.note_revision(rmw.key, txn::revision(response));
         if txn::succeeded(response) {
             return true;
         }
+
         self.encode(&rmw.op(OpKind::CompareAndSwap), tag, out);
         self.calls[tag as usize].rmw.retries = rmw.retries + 1;
         false
@@ -187,6 +199,7 @@ impl EtcdDriver {
         let mut value = Vec::new();
         self.spec.push_key(key, &mut key_bytes);
         self.spec.push_value(stamp, &mut value);
+
         let mut get_op = Vec::new();
         let mut put_op = Vec::new();
         put_field(&mut get_op, RangeRequest::KEY, &key_bytes);
@@ -194,15 +207,11 @@ impl EtcdDriver {
         put_field(&mut put_op, PutRequest::VALUE, &value);
         let get_op =
             if get_on_failure { txn::encode_op(RequestOp::RANGE, &get_op) } else { Vec::new() };
-        self.message.clear();
         let put_op = txn::encode_op(RequestOp::PUT, &put_op);
-        txn::encode_cas(
-            &mut self.message,
-            &key_bytes,
-            ExpectedRevision::Modified(revision),
-            &put_op,
-            &get_op,
-        );
+
+        let expected = ExpectedRevision::Modified(revision);
+        self.message.clear();
+        txn::encode_cas(&mut self.message, &key_bytes, expected, &put_op, &get_op);
     }
 
     fn encode_message(&mut self, op: &Op) {
@@ -211,6 +220,7 @@ impl EtcdDriver {
         // A range request uses the same field number for its key.
         put_prefix(message, PutRequest::KEY, self.spec.key_len());
         self.spec.push_key(op.key, message);
+
         if !op.kind.is_read() && op.kind != OpKind::Rmw {
             put_prefix(message, PutRequest::VALUE, self.spec.value.len());
             self.spec.push_value(op.stamp, message);
@@ -233,28 +243,29 @@ impl EtcdDriver {
         completions: &mut Vec<Completion>,
     ) {
         let Some((slot, tag)) = self.find_call(stream) else { return };
-        self.streams[slot] = (0, 0);
+        self.streams[slot] = OpenStream::default();
         let call = &mut self.calls[tag as usize];
         let Some(kind) = call.kind.take() else { return };
         let mut completion = Completion { tag, verdict, revision: 0, stamp: call.rmw.retries };
-        if verdict == Verdict::Ok && kind == OpKind::Rmw {
-            if !self.on_rmw(tag, out) {
-                return;
+
+        let is_finished = match kind {
+            _ if verdict != Verdict::Ok => true,
+            OpKind::Rmw => self.on_rmw(tag, out),
+            OpKind::CompareAndSwap => self.on_cas(tag, out),
+            _ if self.parses_responses => {
+                let value = parse_response(kind, call.message.get(5..).unwrap_or_default());
+                completion.revision = value.revision;
+                completion.stamp = value.stamp;
+                if kind == OpKind::Create {
+                    self.spec.note_revision(call.rmw.key, value.revision);
+                }
+                true
             }
-        } else if verdict == Verdict::Ok && kind == OpKind::CompareAndSwap {
-            if !self.on_cas(tag, out) {
-                return;
-            }
-        } else if verdict == Verdict::Ok && self.parses_responses {
-            let (revision, stamp) = parse_response(kind, call.message.get(5..).unwrap_or_default());
-            completion = Completion { revision, stamp, ..completion };
-            if let (OpKind::Create, Some(seen_revision)) =
-                (kind, self.spec.seen_revisions.get(call.rmw.key as usize))
-            {
-                seen_revision.fetch_max(completion.revision, Ordering::Relaxed);
-            }
+            _ => true,
+        };
+        if is_finished {
+            completions.push(completion);
         }
-        completions.push(completion);
     }
 }
 
@@ -268,8 +279,14 @@ fn verdict_of(code: i32) -> Verdict {
     }
 }
 
-/// Returns the revision that was written or read, and the stamp of the value that was read.
-fn parse_response(kind: OpKind, message: &[u8]) -> (u64, u64) {
+/// The value that a call has written or read.
+struct StoredValue {
+    revision: u64,
+    /// Only a read reports the stamp.
+    stamp: u64,
+}
+
+fn parse_response(kind: OpKind, message: &[u8]) -> StoredValue {
     let mut revision = 0;
     let mut stamp = 0;
     for (field, value) in fields(message) {
@@ -289,7 +306,8 @@ fn parse_response(kind: OpKind, message: &[u8]) -> (u64, u64) {
             _ => {}
         }
     }
-    (revision, stamp)
+
+    StoredValue { revision, stamp }
 }
 
 #[cfg(test)]

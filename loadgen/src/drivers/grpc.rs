@@ -26,25 +26,29 @@ pub fn grpc_status(mut block: &[u8]) -> Result<i32, DecodeError> {
             take_int(&mut block, 5).ok_or_else(parse_error)?;
             continue;
         }
+
         let prefix_bits = if first_byte & 0x40 != 0 { 6 } else { 4 };
-        let name_index = take_int(&mut block, prefix_bits).ok_or_else(parse_error)?;
-        let is_status = if name_index == 0 {
-            let (is_huffman, bytes) = take_raw_string(&mut block).ok_or_else(parse_error)?;
-            bytes == if is_huffman { &GRPC_STATUS_HUFFMAN[..] } else { GRPC_STATUS }
-        } else {
-            false
-        };
+        let is_status = take_name(&mut block, prefix_bits).ok_or_else(parse_error)?;
         let (is_huffman, value) = take_raw_string(&mut block).ok_or_else(parse_error)?;
         if is_status {
-            code = if is_huffman {
-                huffman_digit(value)
-            } else {
-                std::str::from_utf8(value).ok().and_then(|text| text.parse().ok())
-            }
-            .ok_or_else(parse_error)?;
+            code = parse_code(is_huffman, value).ok_or_else(parse_error)?;
         }
     }
     Ok(code)
+}
+
+/// Takes the name of a literal field from `block`, and returns whether it is `grpc-status`.
+fn take_name(block: &mut &[u8], prefix_bits: u32) -> Option<bool> {
+    if take_int(block, prefix_bits)? != 0 {
+        return Some(false); // The name is in the static table.
+    }
+
+    let (is_huffman, name) = take_raw_string(block)?;
+    Some(name == if is_huffman { &GRPC_STATUS_HUFFMAN[..] } else { GRPC_STATUS })
+}
+
+fn parse_code(is_huffman: bool, value: &[u8]) -> Option<i32> {
+    if is_huffman { huffman_digit(value) } else { std::str::from_utf8(value).ok()?.parse().ok() }
 }
 
 /// Decodes a single Huffman-coded digit. Servers send two digits uncompressed, because Huffman

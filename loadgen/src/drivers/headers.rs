@@ -74,6 +74,7 @@ impl HeaderEncoder {
         self.block.clear();
         // Write `:method` (POST) and `:scheme` (https or http) as indexes into the static table.
         self.block.extend_from_slice(&[0x83, if self.is_tls { 0x87 } else { 0x86 }]);
+
         let fields = [
             path,
             HeaderField::Authority,
@@ -86,6 +87,7 @@ impl HeaderEncoder {
                 field.write(false, &self.token, &mut self.block);
                 continue;
             }
+
             match self.table_positions[field as usize] {
                 // The newest entry of the dynamic table has index 62.
                 Some(index) => {
@@ -120,6 +122,7 @@ impl HeaderField {
             HeaderField::Watch => (&[0x44], &[0x04], b"/etcdserverpb.Watch/Watch"),
             HeaderField::Token => (b"\x40\x05token", b"\x00\x05token", token),
         };
+
         let name = if should_index { indexed_name } else { literal_name };
         block.extend_from_slice(name);
         put_string(block, value);

@@ -50,6 +50,7 @@ impl Template {
             frame
         };
         let flip = |bytes: &[u8]| bytes.iter().map(|byte| !byte).collect::<Vec<u8>>();
+
         let key = vec![0; spec.key_len()];
         let value = &spec.value;
         let frame = frame_of(&key, value, 0);
@@ -90,11 +91,10 @@ impl Connection {
                     return Ok(Some((header, body)));
                 }
                 Ok(ParseResult::Frame(header, body)) => {
-                    if header.kind != ResponseKind::Welcome as u8 || Welcome::decode(body).is_none()
-                    {
-                        return Err(DecodeError(
-                            "the response is not in quorate's native protocol".into(),
-                        ));
+                    let is_welcome = header.kind == ResponseKind::Welcome as u8;
+                    if !is_welcome || Welcome::decode(body).is_none() {
+                        let reason = "the response is not in quorate's native protocol";
+                        return Err(DecodeError(reason.into()));
                     }
                     self.is_ready = true;
                 }
@@ -128,6 +128,7 @@ impl Driver for NativeDriver {
         let encode_cas_request = |key: &[u8], value: &[u8], revision| {
             encode_cas(key.into(), value.into(), revision, true)
         };
+
         NativeDriver {
             write_template: Template::new(RequestKind::Write, spec, encode_write),
             read_template: Template::new(
@@ -160,25 +161,10 @@ impl Driver for NativeDriver {
             OpKind::Read | OpKind::Rmw => &self.read_template,
             OpKind::VerifyRead => &self.verify_read_template,
             OpKind::CompareAndSwap => &self.cas_template,
-            OpKind::Scan => {
-                self.key_buffer.clear();
-                self.spec.push_key(op.key, &mut self.key_buffer);
-                let range = Range {
-                    key: self.key_buffer.clone(),
-                    end: vec![0],
-                    limit: op.stamp as u32,
-                    ..Range::default()
-                };
-                let kind = read_kind(self.spec.read_mode == ReadMode::Local);
-                return wire::put_frame(
-                    out,
-                    kind as u8,
-                    u64::from(tag),
-                    &Query::Range(range).encode(),
-                );
-            }
+            OpKind::Scan => return self.encode_scan(op, tag, out),
         };
         self.rmw_states[tag as usize] = RmwState::new(op);
+
         let start = out.len();
         out.extend_from_slice(&template.frame);
         let frame = &mut out[start..];
@@ -186,6 +172,7 @@ impl Driver for NativeDriver {
             frame[6..8].copy_from_slice(&wire::ARCHIVED.to_le_bytes());
         }
         frame[8..16].copy_from_slice(&u64::from(tag).to_le_bytes());
+
         for (index, &offset) in template.key_offsets.iter().enumerate() {
             self.key_buffer.clear();
             // In a batch of writes, the key numbers after the first wrap around at
@@ -197,6 +184,7 @@ impl Driver for NativeDriver {
             self.spec.push_key(key, &mut self.key_buffer);
             frame[offset..offset + self.key_buffer.len()].copy_from_slice(&self.key_buffer);
         }
+
         if let Some(offset) = template.revision_offset {
             let seen_revision = self.spec.seen_revisions[op.key as usize].load(Ordering::Relaxed);
             frame[offset..offset + 8].copy_from_slice(&seen_revision.to_le_bytes());
@@ -227,6 +215,15 @@ impl Driver for NativeDriver {
 }
 
 impl NativeDriver {
+    /// A scan has no template, because its limit varies.
+    fn encode_scan(&self, op: &Op, tag: u32, out: &mut Vec<u8>) {
+        let mut range = Range { end: vec![0], limit: op.stamp as u32, ..Range::default() };
+        self.spec.push_key(op.key, &mut range.key);
+
+        let kind = read_kind(self.spec.read_mode == ReadMode::Local);
+        wire::put_frame(out, kind as u8, u64::from(tag), &Query::Range(range).encode());
+    }
+
     /// Handles a response. Returns `None` if the operation continues with another request.
     fn on_frame(
         &mut self,
@@ -239,53 +236,68 @@ impl NativeDriver {
         };
         let tag = header.request_id as u32;
         let kind = *self.op_kinds.get(header.request_id as usize).ok_or_else(unexpected_reply)?;
+
+        match ResponseKind::from_byte(header.kind) {
+            Some(ResponseKind::Reply) => {
+                let reply = Reply::decode(&mut { body });
+                let reply = reply.ok_or_else(|| DecodeError("malformed reply".into()))?;
+                Ok(self.on_reply(tag, kind, &reply, out))
+            }
+            Some(ResponseKind::Found) => self.on_found(tag, body).map(Some),
+            Some(ResponseKind::Error) => Ok(Some(Completion::new(tag, error_verdict(body)))),
+            _ => Err(DecodeError(format!("an unexpected frame of kind {}", header.kind))),
+        }
+    }
+
+    fn on_reply(
+        &mut self,
+        tag: u32,
+        kind: OpKind,
+        reply: &Reply<'_>,
+        out: &mut Vec<u8>,
+    ) -> Option<Completion> {
         let mut completion = Completion::new(tag, Verdict::Ok);
-        if header.kind == ResponseKind::Reply as u8 {
-            let mut rest = body;
-            let reply =
-                Reply::decode(&mut rest).ok_or_else(|| DecodeError("malformed reply".into()))?;
-            completion.revision = reply.revision;
-            if reply.status != Status::Ok {
-                completion.verdict = Verdict::Failed(reply.status as i32);
-            } else if matches!(kind, OpKind::Rmw | OpKind::CompareAndSwap) {
-                let is_written = if kind == OpKind::Rmw {
-                    self.on_rmw(tag, &reply, out)
-                } else {
-                    self.on_cas(tag, &reply, out)
+        completion.revision = reply.revision;
+
+        match kind {
+            _ if reply.status != Status::Ok => {
+                completion.verdict = Verdict::Failed(reply.status as i32)
+            }
+            OpKind::Rmw | OpKind::CompareAndSwap => {
+                let is_written = match kind {
+                    OpKind::Rmw => self.on_rmw(tag, reply, out),
+                    _ => self.on_cas(tag, reply, out),
                 };
                 if !is_written {
-                    return Ok(None);
+                    return None;
                 }
                 completion.stamp = self.rmw_states[tag as usize].retries;
-            } else if let (OpKind::Create, Some(seen_revision)) =
-                (kind, self.spec.seen_revisions.get(self.rmw_states[tag as usize].key as usize))
-            {
-                seen_revision.fetch_max(reply.revision, Ordering::Relaxed);
-            } else if kind.is_read() && self.spec.records_history {
+            }
+            OpKind::Create => {
+                self.spec.note_revision(self.rmw_states[tag as usize].key, reply.revision)
+            }
+            _ if kind.is_read() && self.spec.records_history => {
                 // The history needs the key's revision, not the store's revision from the reply
                 // header.
                 let record = first_record(reply.body);
                 completion.revision = record.map_or(0, |record| record.mod_revision);
                 completion.stamp = record.map_or(0, |record| stamp_of(record.value));
             }
-        } else if header.kind == ResponseKind::Found as u8 {
-            let found = Found::open(body).ok_or_else(|| DecodeError("malformed archive".into()))?;
-            completion.revision = found.revision.to_native();
-            if self.spec.records_history {
-                completion.revision = found.kvs.first().map_or(0, |kv| kv.modified.to_native());
-                completion.stamp = found.kvs.first().map_or(0, |kv| stamp_of(&kv.value));
-            }
-        } else if header.kind == ResponseKind::Error as u8 {
-            let code = body.first_chunk().map_or(0, |code| u16::from_le_bytes(*code));
-            completion.verdict = if code == ErrorCode::UnknownOutcome as u16 {
-                Verdict::Unknown(i32::from(code))
-            } else {
-                Verdict::Failed(i32::from(code))
-            };
-        } else {
-            return Err(DecodeError(format!("an unexpected frame of kind {}", header.kind)));
+            _ => {}
         }
-        Ok(Some(completion))
+        Some(completion)
+    }
+
+    fn on_found(&self, tag: u32, body: &[u8]) -> DecodeResult<Completion> {
+        let found = Found::open(body).ok_or_else(|| DecodeError("malformed archive".into()))?;
+
+        let mut completion = Completion::new(tag, Verdict::Ok);
+        completion.revision = found.revision.to_native();
+        if self.spec.records_history {
+            completion.revision = found.kvs.first().map_or(0, |kv| kv.modified.to_native());
+            completion.stamp = found.kvs.first().map_or(0, |kv| stamp_of(&kv.value));
+        }
+        Ok(completion)
     }
 
     /// Handles a reply within a read-modify-write. Returns true if the key is now written, and
@@ -295,16 +307,14 @@ impl NativeDriver {
         if rmw.is_writing {
             return self.retry_on_conflict(OpKind::Rmw, tag, reply, out);
         }
+
         let mut key = Vec::new();
         let mut value = Vec::new();
         self.spec.push_key(rmw.key, &mut key);
         self.spec.push_value(rmw.stamp, &mut value);
-        let body = encode_cas(
-            key,
-            value,
-            first_record(reply.body).map_or(0, |record| record.mod_revision),
-            false,
-        );
+
+        let revision = first_record(reply.body).map_or(0, |record| record.mod_revision);
+        let body = encode_cas(key, value, revision, false);
         wire::put_frame(out, RequestKind::Write as u8, u64::from(tag), &body);
         self.rmw_states[tag as usize].is_writing = true;
         false
@@ -318,8 +328,7 @@ impl NativeDriver {
         } else {
             conflicting_revision(reply)
         };
-        self.spec.seen_revisions[self.rmw_states[tag as usize].key as usize]
-            .fetch_max(revision, Ordering::Relaxed);
+        self.spec.note_revision(self.rmw_states[tag as usize].key, revision);
         self.retry_on_conflict(OpKind::CompareAndSwap, tag, reply, out)
     }
 
@@ -339,6 +348,15 @@ impl NativeDriver {
         self.encode(&rmw.op(kind), tag, out);
         self.rmw_states[tag as usize].retries = rmw.retries + 1;
         false
+    }
+}
+
+fn error_verdict(body: &[u8]) -> Verdict {
+    let code = body.first_chunk().map_or(0, |code| u16::from_le_bytes(*code));
+    if code == ErrorCode::UnknownOutcome as u16 {
+        Verdict::Unknown(code.into())
+    } else {
+        Verdict::Failed(code.into())
     }
 }
 

@@ -37,21 +37,13 @@ impl Poll {
     }
 
     pub fn add(&self, socket: impl AsFd, token: usize, wants_write: bool) -> io::Result<()> {
-        Ok(epoll::add(
-            &self.epoll,
-            socket,
-            epoll::EventData::new_u64(token as u64),
-            interest_flags(wants_write),
-        )?)
+        let data = epoll::EventData::new_u64(token as u64);
+        Ok(epoll::add(&self.epoll, socket, data, interest_flags(wants_write))?)
     }
 
     pub fn modify(&self, socket: impl AsFd, token: usize, wants_write: bool) -> io::Result<()> {
-        Ok(epoll::modify(
-            &self.epoll,
-            socket,
-            epoll::EventData::new_u64(token as u64),
-            interest_flags(wants_write),
-        )?)
+        let data = epoll::EventData::new_u64(token as u64);
+        Ok(epoll::modify(&self.epoll, socket, data, interest_flags(wants_write))?)
     }
 
     /// Changes the socket's registration so that only hang-ups and errors are reported.
@@ -71,16 +63,15 @@ impl Poll {
             tv_sec: (ns / 1_000_000_000) as i64,
             tv_nsec: (ns % 1_000_000_000) as _,
         });
+
         self.events.clear();
-        match epoll::wait(
-            &self.epoll,
-            rustix::buffer::spare_capacity(&mut self.events),
-            timeout.as_ref(),
-        ) {
+        let buffer = rustix::buffer::spare_capacity(&mut self.events);
+        match epoll::wait(&self.epoll, buffer, timeout.as_ref()) {
             Ok(_) => {}
             Err(Errno::INTR) => return Ok(()),
             Err(other) => return Err(other.into()),
         }
+
         for event in &self.events {
             let flags = event.flags;
             let is_broken = flags.intersects(epoll::EventFlags::ERR | epoll::EventFlags::HUP);

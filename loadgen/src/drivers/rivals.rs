@@ -91,12 +91,11 @@ impl Driver for NatsDriver {
             let mut tail = &rest[end + 1..];
             let mut words = line.split_ascii_whitespace();
             let error = || DecodeError(format!("NATS sent {:?}", line.trim()));
+
             match words.next() {
                 Some("MSG") => {
-                    let tag = words
-                        .next()
-                        .and_then(|subject| subject.rsplit('.').next()?.parse().ok())
-                        .ok_or_else(error)?;
+                    let tag = words.next().and_then(|subject| subject.rsplit('.').next());
+                    let tag = tag.and_then(|tag| tag.parse().ok()).ok_or_else(error)?;
                     let len: u32 =
                         words.last().and_then(|word| word.parse().ok()).ok_or_else(error)?;
                     let Some(body) = tail.split_off(..len as usize + 2) else { break };

@@ -38,6 +38,29 @@ pub struct Credentials {
     pub token: Option<String>,
 }
 
+impl Credentials {
+    /// The value of `--user`, or that of its variable if `target` has users.
+    fn user_for(&self, target: Protocol) -> Option<String> {
+        let has_users = matches!(target, Protocol::Zk | Protocol::Etcd);
+        self.user.clone().or_else(|| env_var("LOADGEN_USER").filter(|_| has_users))
+    }
+
+    /// The value of `--token`, or that of its variable if `target` has tokens.
+    fn token_for(&self, target: Protocol) -> Option<String> {
+        let has_tokens = target == Protocol::Consul;
+        self.token.clone().or_else(|| env_var("LOADGEN_TOKEN").filter(|_| has_tokens))
+    }
+}
+
+fn env_var(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+fn split_user(user: &str) -> Result<(String, String)> {
+    let (name, password) = user.split_once(':').context("--user must be NAME:PASSWORD")?;
+    Ok((name.into(), password.into()))
+}
+
 #[derive(Clone, Default)]
 pub struct SecurityConfig {
     pub tls: Option<TlsConfig>,
@@ -67,35 +90,21 @@ impl SecurityConfig {
         target: Protocol,
         servers: &[(String, SocketAddr)],
     ) -> Result<SecurityConfig> {
-        let from_env = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
-        let takes_user = matches!(target, Protocol::Zk | Protocol::Etcd);
-        let user =
-            args.user.clone().or_else(|| takes_user.then(|| from_env("LOADGEN_USER")).flatten());
-        let token = args.token.clone();
-        let token = token
-            .or_else(|| (target == Protocol::Consul).then(|| from_env("LOADGEN_TOKEN")).flatten());
-        if user.is_some() && !takes_user {
-            match target {
-                Protocol::Consul => bail!("--user is for zk and etcd; Consul takes --token"),
-                _ => {
-                    bail!("--user is for zk and etcd; native clients authenticate with --tls-cert")
-                }
-            }
+        let user = args.user_for(target);
+        let token = args.token_for(target);
+        match target {
+            Protocol::Zk | Protocol::Etcd => {}
+            _ if user.is_none() => {}
+            Protocol::Consul => bail!("--user is for zk and etcd; Consul takes --token"),
+            _ => bail!("--user is for zk and etcd; native clients authenticate with --tls-cert"),
         }
         if token.is_some() && target != Protocol::Consul {
             bail!("--token is only for Consul; zk and etcd take --user NAME:PASSWORD");
         }
-        let user = user
-            .as_deref()
-            .map(|user| user.split_once(':').context("--user must be NAME:PASSWORD"));
-        let user =
-            user.transpose()?.map(|(name, password)| (name.to_string(), password.to_string()));
-        let tls = args
-            .tls_ca
-            .as_ref()
-            .map(|ca| TlsConfig::load(ca, args, target, servers))
-            .transpose()?;
-        Ok(SecurityConfig { tls, user, token })
+
+        let user = user.as_deref().map(split_user).transpose()?;
+        let tls = args.tls_ca.as_ref().map(|ca| TlsConfig::load(ca, args, target, servers));
+        Ok(SecurityConfig { tls: tls.transpose()?, user, token })
     }
 }
 
@@ -114,6 +123,7 @@ impl TlsConfig {
             Protocol::Consul => vec![b"http/1.1".to_vec()],
             _ => Vec::new(),
         };
+
         let parse_name = |text: &str| {
             ServerName::try_from(text.to_string())
                 .with_context(|| format!("{text} is not a valid TLS server name"))
@@ -124,6 +134,7 @@ impl TlsConfig {
         };
         let server_names =
             servers.iter().map(|(server, address)| Ok((*address, parse_name(&host_of(server))?)));
+
         Ok(TlsConfig {
             config: Arc::new(config),
             no_alpn_config,
@@ -135,11 +146,8 @@ impl TlsConfig {
     pub fn server_name(&self, server: SocketAddr) -> ServerName<'static> {
         let listed_name =
             self.server_names.iter().find(|(address, _)| *address == server).map(|(_, name)| name);
-        self.name_override
-            .as_ref()
-            .or(listed_name)
-            .cloned()
-            .unwrap_or_else(|| ServerName::from(server.ip()))
+        let name = self.name_override.as_ref().or(listed_name);
+        name.cloned().unwrap_or_else(|| ServerName::from(server.ip()))
     }
 
     pub fn new_session(&self, server: SocketAddr) -> io::Result<ClientConnection> {

@@ -110,25 +110,11 @@ impl BufferedSocket {
     /// Reads from the socket once. If more input remains, level-triggered epoll reports the socket
     /// again.
     pub fn fill(&mut self) -> io::Result<FillResult> {
-        let min_space = if self.is_datagram {
-            PREFIX_LEN + usize::from(RESPONSE_BYTES_MAX)
-        } else {
-            FREE_SPACE_MIN
-        };
-        if self.read_pos == self.write_pos {
-            self.read_pos = 0;
-            self.write_pos = 0;
-        } else if self.input.len() - self.write_pos < min_space {
-            self.input.copy_within(self.read_pos..self.write_pos, 0);
-            self.write_pos -= self.read_pos;
-            self.read_pos = 0;
-            if self.input.len() - self.write_pos < min_space {
-                self.input.resize(self.input.len() * 2, 0);
-            }
-        }
+        self.make_room();
         if self.tls.is_some() {
             return self.fill_tls();
         }
+
         let prefix_len = if self.is_datagram { PREFIX_LEN } else { 0 };
         match self.stream.read(&mut self.input[self.write_pos + prefix_len..]) {
             Ok(0) if !self.is_datagram => Ok(FillResult::Closed),
@@ -146,6 +132,27 @@ impl BufferedSocket {
         }
     }
 
+    /// Frees enough of the input buffer for a datagram, or for a read of a useful size.
+    fn make_room(&mut self) {
+        let min_space = if self.is_datagram {
+            PREFIX_LEN + usize::from(RESPONSE_BYTES_MAX)
+        } else {
+            FREE_SPACE_MIN
+        };
+
+        if self.read_pos == self.write_pos {
+            self.read_pos = 0;
+            self.write_pos = 0;
+        } else if self.input.len() - self.write_pos < min_space {
+            self.input.copy_within(self.read_pos..self.write_pos, 0);
+            self.write_pos -= self.read_pos;
+            self.read_pos = 0;
+            if self.input.len() - self.write_pos < min_space {
+                self.input.resize(self.input.len() * 2, 0);
+            }
+        }
+    }
+
     /// Reads from the socket and drains all decrypted data, because epoll cannot report data that
     /// the TLS session has buffered.
     fn fill_tls(&mut self) -> io::Result<FillResult> {
@@ -157,6 +164,7 @@ impl BufferedSocket {
             Err(error) if is_retryable(&error) => return Ok(FillResult::WouldBlock),
             Err(error) => return Err(error),
         }
+
         let tls_result = tls.process_new_packets();
         // Send any pending messages of the TLS handshake. Bytes that the socket does not accept now
         // go out with the next request.
@@ -171,11 +179,31 @@ impl BufferedSocket {
         tls_result.map_err(|error| {
             io::Error::other(format!("TLS: {}", quorate_tls::describe_error(&error)))
         })?;
+
+        let was_cut_in_handshake = is_closed && tls.is_handshaking();
+        let plaintext_len = self.take_plaintext()?;
+        if was_cut_in_handshake {
+            return Err(io::Error::other(
+                "the server closed the connection during the TLS handshake",
+            ));
+        }
+
+        match plaintext_len {
+            1.. => Ok(FillResult::Data),
+            0 if is_closed => Ok(FillResult::Closed),
+            0 => Ok(FillResult::WouldBlock),
+        }
+    }
+
+    /// Moves all decrypted data into the input buffer, and returns its length.
+    fn take_plaintext(&mut self) -> io::Result<usize> {
+        let tls = self.tls.as_mut().expect("checked by the caller");
         let start = self.write_pos;
         loop {
             if self.input.len() - self.write_pos < FREE_SPACE_MIN {
                 self.input.resize(self.input.len() * 2, 0);
             }
+
             match tls.reader().read(&mut self.input[self.write_pos..]) {
                 Ok(0) => break,
                 Ok(count) => self.write_pos += count,
@@ -184,16 +212,7 @@ impl BufferedSocket {
                 Err(error) => return Err(error),
             }
         }
-        if is_closed && tls.is_handshaking() {
-            return Err(io::Error::other(
-                "the server closed the connection during the TLS handshake",
-            ));
-        }
-        match self.write_pos > start {
-            true => Ok(FillResult::Data),
-            false if is_closed => Ok(FillResult::Closed),
-            false => Ok(FillResult::WouldBlock),
-        }
+        Ok(self.write_pos - start)
     }
 
     /// Returns the unconsumed input and the output buffer.
@@ -226,6 +245,7 @@ impl BufferedSocket {
             }
             return Ok(true);
         }
+
         while self.sent_bytes < self.out.len() {
             let (prefix_len, rest) = match &self.out[self.sent_bytes..] {
                 [high, low, rest @ ..] if self.is_datagram => {
@@ -244,6 +264,7 @@ impl BufferedSocket {
                 Err(error) => return Err(error),
             }
         }
+
         self.out.clear();
         self.sent_bytes = 0;
         Ok(true)

@@ -81,6 +81,7 @@ impl Driver for ZkDriver {
     fn encode(&mut self, op: &Op, tag: u32, out: &mut Vec<u8>) {
         let xid = tag as i32;
         self.op_kinds[tag as usize] = op.kind;
+
         let frame = match op.kind {
             OpKind::CreateRoot => {
                 let frame = begin_frame(out, xid, CREATE);
@@ -105,29 +106,11 @@ impl Driver for ZkDriver {
             }
             OpKind::Read | OpKind::VerifyRead => {
                 if op.kind == OpKind::VerifyRead || self.spec.read_mode == ReadMode::Linearizable {
-                    let sync_frame = begin_frame(out, xid | SYNC_BIT, SYNC);
-                    self.put_path(op.key, out);
-                    end_frame(out, sync_frame);
+                    self.put_sync(op.key, xid, out);
                 }
                 self.begin_get_data(op.key, xid, out)
             }
-            // A scan reads the znodes and also lists their parent's children. loadgen already knows
-            // the names, but a real client would have to list them.
-            OpKind::Scan => {
-                let xid = xid | SCAN_BIT;
-                self.scans[tag as usize] =
-                    ScanState { remaining_replies: op.stamp as u32 + 1, verdict: Verdict::Ok };
-                for index in 0..op.stamp {
-                    let frame =
-                        self.begin_get_data((op.key + index) % self.spec.key_count, xid, out);
-                    end_frame(out, frame);
-                }
-                let frame = begin_frame(out, xid, GET_CHILDREN);
-                let depth = ZkDriver::root_count(&self.spec).checked_sub(1);
-                put_bytes(out, depth.map_or(b"/", |depth| nth_parent(&self.spec.prefix, depth)));
-                out.push(0);
-                frame
-            }
+            OpKind::Scan => return self.encode_scan(op, tag, out),
             OpKind::CompareAndSwap => {
                 unreachable!("the plan rejects this operation for this protocol")
             }
@@ -169,6 +152,31 @@ impl ZkDriver {
         self.spec.push_value(stamp, out);
     }
 
+    fn put_sync(&self, key: u64, read_xid: i32, out: &mut Vec<u8>) {
+        let frame = begin_frame(out, read_xid | SYNC_BIT, SYNC);
+        self.put_path(key, out);
+        end_frame(out, frame);
+    }
+
+    /// A scan reads the znodes and also lists their parent's children. loadgen already knows the
+    /// names, but a real client would have to list them.
+    fn encode_scan(&mut self, op: &Op, tag: u32, out: &mut Vec<u8>) {
+        let xid = tag as i32 | SCAN_BIT;
+        self.scans[tag as usize] =
+            ScanState { remaining_replies: op.stamp as u32 + 1, verdict: Verdict::Ok };
+
+        for index in 0..op.stamp {
+            let frame = self.begin_get_data((op.key + index) % self.spec.key_count, xid, out);
+            end_frame(out, frame);
+        }
+
+        let frame = begin_frame(out, xid, GET_CHILDREN);
+        let depth = ZkDriver::root_count(&self.spec).checked_sub(1);
+        put_bytes(out, depth.map_or(b"/", |depth| nth_parent(&self.spec.prefix, depth)));
+        out.push(0);
+        end_frame(out, frame);
+    }
+
     /// Handles a reply. Returns a completion if no further reply belongs to the same operation.
     fn on_reply(
         &mut self,
@@ -178,6 +186,7 @@ impl ZkDriver {
         let Reply { xid, err, body } = *reply;
         let unexpected_reply =
             || DecodeError(format!("a reply to xid {xid}, which was never sent"));
+
         if xid < 0 {
             return Ok(None); // Ignore the reply to a ping.
         }
@@ -187,23 +196,23 @@ impl ZkDriver {
             }
             return Ok(None);
         }
+
         if xid & SCAN_BIT != 0 {
             let tag = (xid & !SCAN_BIT) as u32;
-            let scan = self
-                .scans
-                .get_mut(tag as usize)
-                .filter(|scan| scan.remaining_replies > 0)
-                .ok_or_else(unexpected_reply)?;
+            let scan = self.scans.get_mut(tag as usize).filter(|scan| scan.remaining_replies > 0);
+            let scan = scan.ok_or_else(unexpected_reply)?;
             scan.remaining_replies -= 1;
             if scan.verdict == Verdict::Ok {
                 scan.verdict = verdict_of(OpKind::Scan, err);
             }
             return Ok((scan.remaining_replies == 0).then(|| Completion::new(tag, scan.verdict)));
         }
+
         let kind = *self.op_kinds.get(xid as usize).ok_or_else(unexpected_reply)?;
         if kind == OpKind::Rmw {
             return self.on_rmw(reply, out);
         }
+
         let mut completion = Completion::new(xid as u32, verdict_of(kind, err));
         if let Some(index) = self.failed_syncs.iter().position(|&failed_xid| failed_xid == xid) {
             self.failed_syncs.swap_remove(index);
@@ -227,10 +236,12 @@ impl ZkDriver {
     fn on_rmw(&mut self, reply: &Reply<'_>, out: &mut Vec<u8>) -> DecodeResult<Option<Completion>> {
         let Reply { xid, err, body } = *reply;
         let rmw = self.rmw_states[xid as usize];
+
         if err == 0 && !rmw.is_writing {
             let short_body_error =
                 || DecodeError(format!("the body of a read has {} bytes, too few", body.len()));
             let (_, stat) = split_data_and_stat(body).ok_or_else(short_body_error)?;
+
             let frame = begin_frame(out, xid, SET_DATA);
             self.put_path(rmw.key, out);
             self.put_value(rmw.stamp, out);
@@ -244,12 +255,8 @@ impl ZkDriver {
                 RmwState { is_writing: false, retries: rmw.retries + 1, ..rmw };
         } else {
             let verdict = verdict_of(OpKind::Write, err);
-            return Ok(Some(Completion {
-                tag: xid as u32,
-                verdict,
-                revision: 0,
-                stamp: rmw.retries,
-            }));
+            let completion = Completion::new(xid as u32, verdict);
+            return Ok(Some(Completion { stamp: rmw.retries, ..completion }));
         }
         Ok(None)
     }
@@ -301,7 +308,7 @@ fn mzxid(stat: &[u8]) -> u64 {
 fn nth_parent(prefix: &str, index: u64) -> &[u8] {
     let slash =
         prefix.bytes().enumerate().skip(1).filter(|&(_, byte)| byte == b'/').nth(index as usize);
-    let end = slash.expect("the index is below `root_count`").0;
+    let (end, _) = slash.expect("the index is below `root_count`");
     &prefix.as_bytes()[..end]
 }
 

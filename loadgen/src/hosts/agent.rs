@@ -76,32 +76,17 @@ impl Agent {
                 let disk = dir.as_deref().and_then(procfs::device_id);
                 json!((procfs::usage(pid), MachineStats::now(disk.as_deref())))
             }
-            Request::IsRunning(pid) => {
-                // A zombie whose threads have all ended has released its ports and files.
-                let status = procfs::read(format!("/proc/{pid}/status"));
-                let [state, threads] =
-                    ["State:", "Threads:"].map(|label| procfs::first_word_after(&status, label));
-                json!(state.is_some() && (state, threads) != (Some("Z"), Some("1")))
-            }
+            Request::IsRunning(pid) => json!(procfs::is_running(pid)),
             Request::Signal(pid, signal) => {
-                let target = i32::try_from(pid)
-                    .ok()
-                    .and_then(Pid::from_raw)
-                    .zip(Signal::from_named_raw(signal));
-                let (target, signal) = target.context("the server's pid is unknown")?;
-                kill_process(target, signal)
-                    .with_context(|| format!("cannot signal process {pid}"))?;
+                send_signal(pid, signal)?;
                 Value::Null
             }
             Request::Run(script) => json!(run(&script, is_abandoned)?),
             Request::Spawn(script) => {
-                let mut command = Command::new("sh");
-                command
-                    .args(["-c", &format!("{WATCHDOG}\n{script}")])
-                    .process_group(0)
-                    .stdin(Stdio::piped());
-                let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
-                json!(self.children.entry(child.id()).or_insert(child).id())
+                let child = spawn(&script)?;
+                let pid = child.id();
+                self.children.insert(pid, child);
+                json!(pid)
             }
             Request::Stop(pid) => {
                 self.children.remove(&pid).into_iter().for_each(stop);
@@ -111,20 +96,35 @@ impl Agent {
     }
 }
 
-fn run(script: &str, mut is_abandoned: impl FnMut() -> bool) -> Result<String> {
+fn send_signal(pid: u32, signal: i32) -> Result<()> {
+    let process = i32::try_from(pid).ok().and_then(Pid::from_raw);
+    let signal = Signal::from_named_raw(signal);
+    let (process, signal) = process.zip(signal).context("the server's pid is unknown")?;
+    kill_process(process, signal).with_context(|| format!("cannot signal process {pid}"))
+}
+
+/// The script gets a process group of its own, so that `stop` reaches all its children.
+fn shell(script: &str) -> Command {
     let mut command = Command::new("sh");
+    command.args(["-c", script]).process_group(0);
     command
-        .args(["-c", script])
-        .process_group(0)
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
+}
+
+fn spawn(script: &str) -> io::Result<Child> {
+    let mut command = shell(&format!("{WATCHDOG}\n{script}"));
+    command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()
+}
+
+fn run(script: &str, mut is_abandoned: impl FnMut() -> bool) -> Result<String> {
+    let mut command = shell(script);
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn()?;
     let start = Instant::now();
     let readers = [
         read_output(child.stdout.take().expect("piped")),
         read_output(child.stderr.take().expect("piped")),
     ];
+
     while !readers.iter().all(JoinHandle::is_finished) || child.try_wait()?.is_none() {
         if is_abandoned() || start.elapsed() > SCRIPT_TIMEOUT {
             stop(child);
@@ -136,6 +136,7 @@ fn run(script: &str, mut is_abandoned: impl FnMut() -> bool) -> Result<String> {
         }
         thread::sleep(Duration::from_millis(2));
     }
+
     let status = child.wait()?;
     let [output, errors] = readers.map(|reader| reader.join().unwrap_or_default());
     ensure!(status.success(), "{} ({status})", last_lines(&errors));
@@ -163,5 +164,6 @@ pub fn serve() {
             .handle(request, || link.is_interrupted() || link.has_ended.load(Ordering::Relaxed));
         link.send(&response.map_err(|error| format!("{error:#}")));
     }
+
     agent.children.into_values().for_each(stop);
 }

@@ -36,26 +36,11 @@ const SYSCTLS: [&str; 9] = [
 ];
 
 pub fn describe(data_dir: &Path) -> Value {
-    let cpu_info = read("/proc/cpuinfo");
-    let cpu_field = |name: &str| {
-        cpu_info
-            .lines()
-            .find_map(|line| Some(line.strip_prefix(name)?.trim_start().strip_prefix(':')?.trim()))
-    };
-    let flags = cpu_field("flags").unwrap_or_default();
+    let sysctl = |name: &str| (name.to_string(), json!(read(format!("/proc/sys/{name}"))));
     json!({
         "kernel": read("/proc/sys/kernel/osrelease"),
         "boot_options": boot_options(&read("/proc/cmdline")),
-        "cpu": {
-            "model": cpu_field("model name"),
-            "online": std::thread::available_parallelism().map(usize::from).ok(),
-            "mhz": cpu_field("cpu MHz"),
-            "cache": cpu_field("cache size"),
-            "virtual": flags.split(' ').any(|flag| flag == "hypervisor"),
-            "smt": read("/sys/devices/system/cpu/smt/active"),
-            "governor": read("/sys/devices/system/cpu/cpu0/cpufreq/scaling_governor"),
-            "mitigations": mitigations(),
-        },
+        "cpu": cpu_info(),
         "memory_kb": meminfo_kb("MemTotal:"),
         "swap_kb": meminfo_kb("SwapTotal:"),
         "numa_nodes": read("/sys/devices/system/node/online"),
@@ -63,10 +48,32 @@ pub fn describe(data_dir: &Path) -> Value {
         "clock_source": read("/sys/devices/system/clocksource/clocksource0/current_clocksource"),
         "disk": disk_info(data_dir),
         "limits": limits(&read("/proc/self/limits")),
-        "sysctls": SYSCTLS.iter().map(|name| ((*name).to_string(), json!(read(format!("/proc/sys/{name}")))))
-            .collect::<Map<_, _>>(),
-        "container": { "cpu": read("/sys/fs/cgroup/cpu.max"), "memory": read("/sys/fs/cgroup/memory.max") },
+        "sysctls": Map::from_iter(SYSCTLS.map(sysctl)),
+        "container": {
+            "cpu": read("/sys/fs/cgroup/cpu.max"),
+            "memory": read("/sys/fs/cgroup/memory.max"),
+        },
         "cpu_time_stolen_percent": steal_percent(&read("/proc/stat")),
+    })
+}
+
+fn cpu_info() -> Value {
+    let text = read("/proc/cpuinfo");
+    let field = |name: &str| {
+        text.lines()
+            .find_map(|line| Some(line.strip_prefix(name)?.trim_start().strip_prefix(':')?.trim()))
+    };
+    let flags = field("flags").unwrap_or_default();
+
+    json!({
+        "model": field("model name"),
+        "online": std::thread::available_parallelism().map(usize::from).ok(),
+        "mhz": field("cpu MHz"),
+        "cache": field("cache size"),
+        "virtual": flags.split(' ').any(|flag| flag == "hypervisor"),
+        "smt": read("/sys/devices/system/cpu/smt/active"),
+        "governor": read("/sys/devices/system/cpu/cpu0/cpufreq/scaling_governor"),
+        "mitigations": mitigations(),
     })
 }
 
@@ -95,6 +102,7 @@ fn disk_info(data_dir: &Path) -> Value {
     let Some(device_id) = procfs::device_id(data_dir) else {
         return json!({ "file_system": mount_info(data_dir) });
     };
+
     let device_path = format!("/sys/dev/block/{device_id}");
     // A partition has no `queue` directory, so use that of its disk.
     let disk_path = if Path::new(&device_path).join("queue").exists() {
@@ -102,10 +110,12 @@ fn disk_info(data_dir: &Path) -> Value {
     } else {
         format!("{device_path}/..")
     };
+
+    let sectors = read(format!("{disk_path}/size")).parse::<u64>().ok();
     let read_queue_setting = |name: &str| read(format!("{disk_path}/queue/{name}"));
     json!({
         "model": read(format!("{disk_path}/device/model")),
-        "size_bytes": read(format!("{disk_path}/size")).parse::<u64>().ok().map(|sectors| sectors * 512),
+        "size_bytes": sectors.map(|sectors| sectors * 512),
         "rotational": read_queue_setting("rotational"),
         "write_cache": read_queue_setting("write_cache"),
         "fua": read_queue_setting("fua"),
@@ -132,21 +142,20 @@ fn mount_info(data_dir: &Path) -> Value {
 
 fn limits(text: &str) -> Value {
     let soft_limit = |name: &str| procfs::first_word_after(text, name);
-    json!({ "open_files": soft_limit("Max open files"), "locked_memory_bytes": soft_limit("Max locked memory") })
+    json!({
+        "open_files": soft_limit("Max open files"),
+        "locked_memory_bytes": soft_limit("Max locked memory"),
+    })
 }
 
 /// The percentage of CPU time since boot that the hypervisor gave to other guests.
 fn steal_percent(stat: &str) -> Option<f64> {
-    let fields: Vec<f64> = stat
-        .lines()
-        .next()?
-        .split_whitespace()
-        .skip(1)
-        .filter_map(|word| word.parse().ok())
-        .collect();
-    let total_ticks: f64 = fields.iter().take(8).sum();
-    (total_ticks > 0.0)
-        .then(|| (fields.get(7).copied().unwrap_or(0.0) / total_ticks * 10_000.0).round() / 100.0)
+    let words = stat.lines().next()?.split_whitespace().skip(1);
+    let ticks: Vec<f64> = words.filter_map(|word| word.parse().ok()).collect();
+
+    let total_ticks: f64 = ticks.iter().take(8).sum();
+    let stolen_ticks = ticks.get(7).copied().unwrap_or(0.0);
+    (total_ticks > 0.0).then(|| (stolen_ticks / total_ticks * 10_000.0).round() / 100.0)
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::agent::{Agent, Facts, Request};
 use super::link::{Link, last_lines};
-use super::quote;
+use super::shell::quote;
 
 /// ssh must never ask a question or wait forever. Earlier options override these.
 const SSH_OPTIONS: [&str; 4] =
@@ -79,18 +79,16 @@ impl Host {
         if let Some(name) = destination {
             let ssh = shlex::split(args.ssh.as_deref().unwrap_or("ssh"))
                 .context("--ssh has an unclosed quote")?;
-            host.shell = ssh
-                .into_iter()
-                .chain(SSH_OPTIONS.into_iter().chain(["--", name]).map(Into::into))
-                .collect();
+            host.shell = ssh;
+            host.shell.extend(SSH_OPTIONS.into_iter().chain(["--", name]).map(String::from));
             host.name = name.into();
             host.is_remote = true;
             installed_program = args.remote_loadgen.clone();
         }
+
         let link = host.start_agent(installed_program, args.data.as_deref().unwrap_or("."));
-        host.agent = Some(Mutex::new(
-            link.with_context(|| format!("cannot start loadgen on {}", host.name))?,
-        ));
+        let link = link.with_context(|| format!("cannot start loadgen on {}", host.name))?;
+        host.agent = Some(Mutex::new(link));
         host.facts = host.call(Request::Facts)?;
         Ok(Arc::new(host))
     }
@@ -101,6 +99,7 @@ impl Host {
              \"$dir\"' EXIT; trap exit HUP TERM PIPE; cd \"$dir\"",
             quote(parent_dir)
         );
+
         if let Some(program) = installed_program {
             let script = format!(
                 "{setup}; {0} help agent >/dev/null 2>&1 || {0} --version; {0} agent",
@@ -108,6 +107,7 @@ impl Host {
             );
             return Link::spawn(self.command(&script), io::empty());
         }
+
         let program = File::open("/proc/self/exe")?;
         let script = format!(
             "{setup}; head -c {} >loadgen; chmod +x loadgen; ./loadgen agent",
@@ -131,9 +131,8 @@ impl Host {
             Some(agent) => {
                 let mut agent = agent.lock().expect("not poisoned");
                 agent.send(&request);
-                agent
-                    .receive::<Result<Value, String>>()
-                    .and_then(|response| response.map_err(|error| anyhow!(error)))
+                let response = agent.receive::<Result<Value, String>>();
+                response.and_then(|response| response.map_err(|error| anyhow!(error)))
             }
         };
         Ok(serde_json::from_value(response.with_context(|| format!("on {}", self.name))?)?)
@@ -150,24 +149,31 @@ impl Host {
     pub fn upload(&self, path: &Path) -> Result<String> {
         let path =
             path.canonicalize().with_context(|| format!("cannot read {}", path.display()))?;
-        let mut copies = self.copies.lock().expect("not poisoned");
-        if !self.is_remote || copies.contains_key(&path) {
-            return Ok(copies.get(&path).cloned().unwrap_or(path.display().to_string()));
+        if !self.is_remote {
+            return Ok(path.display().to_string());
         }
+
+        let mut copies = self.copies.lock().expect("not poisoned");
+        if let Some(remote_path) = copies.get(&path) {
+            return Ok(remote_path.clone());
+        }
+
+        let remote_dir = format!("{}/files-{}", self.facts.dir, copies.len());
+        let remote_path = self.copy_into(&path, &remote_dir)?;
+        copies.insert(path, remote_path.clone());
+        Ok(remote_path)
+    }
+
+    fn copy_into(&self, path: &Path, remote_dir: &str) -> Result<String> {
         let (parent, name) =
             path.parent().zip(path.file_name()).context("cannot copy the root directory")?;
-        let dir = format!("{}/files-{}", self.facts.dir, copies.len());
-        let mut tar = Command::new("tar");
-        let mut tar = tar
-            .arg("-chC")
-            .arg(parent)
-            .arg("--")
-            .arg(name)
-            .stdout(Stdio::piped())
-            .spawn()
-            .context("cannot run tar")?;
-        let script = format!("mkdir -p {0} && tar -xmoC {0}", quote(&dir));
+        let mut pack = Command::new("tar");
+        pack.arg("-chC").arg(parent).arg("--").arg(name).stdout(Stdio::piped());
+        let mut tar = pack.spawn().context("cannot run tar")?;
+
+        let script = format!("mkdir -p {0} && tar -xmoC {0}", quote(remote_dir));
         let output = self.command(&script).stdin(tar.stdout.take().expect("piped")).output()?;
+
         let errors = last_lines(&String::from_utf8_lossy(&output.stderr));
         ensure!(
             tar.wait()?.success() && output.status.success(),
@@ -175,6 +181,6 @@ impl Host {
             path.display(),
             self.name
         );
-        Ok(copies.entry(path.clone()).or_insert(format!("{dir}/{}", name.display())).clone())
+        Ok(format!("{remote_dir}/{}", name.display()))
     }
 }

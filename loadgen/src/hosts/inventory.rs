@@ -1,5 +1,6 @@
 //! The machines of a measurement: those that run servers, and those that generate load.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, TcpListener, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,7 +9,8 @@ use anyhow::{Context, Result};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::{Host, SshArgs, in_parallel};
+use super::host::{Host, SshArgs};
+use super::shell::in_parallel;
 use crate::types::{Exit, Failure, OrExit};
 
 #[derive(clap::Args, Clone, Debug, Default)]
@@ -21,7 +23,8 @@ pub struct HostArgs {
     #[arg(long, value_name = "FILE")]
     pub inventory: Option<PathBuf>,
     /// The first port of the servers that loadgen starts. Each node takes ten
-    #[arg(long, value_name = "PORT", default_value_t = 25600, value_parser = clap::value_parser!(u16).range(1..64500))]
+    #[arg(long, value_name = "PORT", default_value_t = 25600)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..64500))]
     pub first_port: u16,
     #[command(flatten)]
     pub ssh: SshArgs,
@@ -90,20 +93,21 @@ impl Inventory {
         let InventoryFile { ssh, data, mut servers, load, network } = file.unwrap_or_default();
         let flags = args.ssh.clone();
         let ssh = SshArgs { ssh: flags.ssh.or(ssh), data: flags.data.or(data), ..flags };
+
         servers.retain(|_| starts_servers);
         let addresses: Vec<_> =
             servers.iter().map(ServerEntry::address).collect::<Result<_>>().or_exit(Exit::Usage)?;
+
         let load = if args.hosts.is_empty() { &load } else { &args.hosts };
         let names = Vec::from_iter(servers.iter().map(|server| &server.host).chain(load));
         let hosts = in_parallel(&names, |name| Host::connect(Some(name), &ssh));
         let mut hosts: Vec<_> =
             hosts.into_iter().collect::<Result<_>>().or_exit(Exit::CannotConnect)?;
+
         let mut servers = Vec::from_iter(hosts.drain(..addresses.len()).zip(addresses));
         if starts_servers && servers.is_empty() {
-            servers.push((
-                Host::connect(None, &ssh).or_exit(Exit::CannotConnect)?,
-                Ipv4Addr::LOCALHOST.into(),
-            ));
+            let local_host = Host::connect(None, &ssh).or_exit(Exit::CannotConnect)?;
+            servers.push((local_host, Ipv4Addr::LOCALHOST.into()));
         }
         let load = if hosts.is_empty() { LoadHosts::Local } else { LoadHosts::Listed(hosts) };
         Ok(Inventory { servers, load, network_command: network, first_port: args.first_port, ssh })
@@ -115,11 +119,10 @@ impl Inventory {
         let load_hosts =
             if let LoadHosts::Listed(hosts) = &self.load { &hosts[..] } else { &local_host };
         let hosts = Vec::from_iter(self.servers.iter().map(|(host, _)| host).chain(load_hosts));
+        let machines = BTreeSet::from_iter(hosts.iter().map(|host| &host.facts.boot_id));
+
         let mut env: serde_json::Value = hosts[0].call(super::agent::Request::Describe)?;
-        env["machines"] =
-            std::collections::BTreeSet::from_iter(hosts.iter().map(|host| &host.facts.boot_id))
-                .len()
-                .into();
+        env["machines"] = machines.len().into();
         Ok(env)
     }
 }

@@ -6,7 +6,7 @@ use std::net::{Shutdown, TcpStream};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -44,6 +44,21 @@ fn write_line(writer: &Writer, line: &str) -> io::Result<()> {
     writer.write_all(format!("{line}\n").as_bytes()).and_then(|()| writer.flush())
 }
 
+/// Passes the lines of `reader` to `sender`, until the input ends or a line is too long.
+fn read_lines(reader: impl Read, sender: &SyncSender<String>) {
+    let mut reader = BufReader::new(reader);
+    while let Some(Ok(line)) = reader.by_ref().take(LINE_BYTES_MAX).lines().next()
+        && line.len() < LINE_BYTES_MAX as usize
+    {
+        if line.is_empty() {
+            // Heartbeats must not fill the pipe of an idle link.
+            _ = sender.try_send(line);
+        } else {
+            _ = sender.send(line);
+        }
+    }
+}
+
 /// The last lines of a program's output, for an error message.
 pub fn last_lines(output: &str) -> String {
     let lines = Vec::from_iter(output.lines().map(str::trim).filter(|line| !line.is_empty()));
@@ -56,19 +71,10 @@ impl Link {
         let has_ended = Arc::new(AtomicBool::new(false));
         let end_flag = has_ended.clone();
         thread::spawn(move || {
-            let mut reader = BufReader::new(reader);
-            while let Some(Ok(line)) = reader.by_ref().take(LINE_BYTES_MAX).lines().next()
-                && line.len() < LINE_BYTES_MAX as usize
-            {
-                // Heartbeats must not fill the pipe of an idle link.
-                _ = if line.is_empty() {
-                    sender.try_send(line).is_ok()
-                } else {
-                    sender.send(line).is_ok()
-                };
-            }
+            read_lines(reader, &sender);
             end_flag.store(true, Ordering::Relaxed);
         });
+
         Link {
             writer: Some(Arc::new(Mutex::new(Box::new(writer)))),
             lines,
@@ -97,9 +103,11 @@ impl Link {
         let mut child = command
             .spawn()
             .with_context(|| format!("cannot run {}", command.get_program().display()))?;
+
         let mut input = child.stdin.take().expect("piped");
         let errors = child.stderr.take().expect("piped");
         let errors = thread::spawn(|| last_lines(&io::read_to_string(errors).unwrap_or_default()));
+
         // If this fails, the command's own message is more useful.
         _ = io::copy(&mut preamble, &mut input);
         let mut link = Link::new(child.stdout.take().expect("piped"), input);
@@ -161,11 +169,9 @@ impl Link {
     /// silent.
     pub fn is_interrupted(&mut self) -> bool {
         let last_line_at = self.last_polled_line_at.get_or_insert_with(Instant::now);
-        let has_message = self
-            .lines
-            .try_iter()
-            .inspect(|_| *last_line_at = Instant::now())
-            .any(|line| !line.is_empty());
+        let mut lines = self.lines.try_iter().inspect(|_| *last_line_at = Instant::now());
+        let has_message = lines.any(|line| !line.is_empty());
+
         if last_line_at.elapsed() > SILENCE_MAX {
             self.close(Duration::ZERO);
         }
@@ -175,17 +181,17 @@ impl Link {
     fn next_line(&mut self) -> Result<String> {
         ensure!(self.writer.is_some(), "the connection was lost earlier");
         self.last_polled_line_at = None;
+
         match self.lines.recv_timeout(SILENCE_MAX) {
             Ok(line) => Ok(line),
             Err(RecvTimeoutError::Timeout) => {
                 self.close(Duration::ZERO);
                 bail!("it has been silent for {} s", SILENCE_MAX.as_secs())
             }
-            Err(RecvTimeoutError::Disconnected) => Err(anyhow!(
-                self.close(SILENCE_MAX)
-                    .filter(|text| !text.is_empty())
-                    .unwrap_or("it has exited".into())
-            )),
+            Err(RecvTimeoutError::Disconnected) => {
+                let errors = self.close(SILENCE_MAX).filter(|text| !text.is_empty());
+                Err(anyhow!(errors.unwrap_or("it has exited".into())))
+            }
         }
     }
 
@@ -193,11 +199,13 @@ impl Link {
     fn close(&mut self, timeout: Duration) -> Option<String> {
         self.writer = None;
         self.socket.iter().for_each(|socket| _ = socket.shutdown(Shutdown::Both));
+
         let (mut child, errors) = self.child.take()?;
         let start = Instant::now();
         while !errors.is_finished() && start.elapsed() < timeout {
             thread::sleep(Duration::from_millis(2));
         }
+
         _ = (child.kill(), child.wait());
         errors.is_finished().then(|| errors.join().ok()).flatten()
     }

@@ -9,8 +9,9 @@ use anyhow::{Context, Result};
 use rustix::process::Signal;
 
 use super::agent::Request;
+use super::host::Host;
 use super::procfs::{MachineStats, Usage};
-use super::{Host, in_parallel};
+use super::shell::in_parallel;
 
 /// The shell code for a server that loadgen has started.
 #[derive(Debug)]
@@ -74,11 +75,34 @@ impl Process {
     }
 
     pub fn usage(&self) -> Option<Usage> {
-        self.sample().ok()?.0
+        let (usage, _) = self.sample().ok()?;
+        usage
     }
 
     fn sample(&self) -> Result<(Option<Usage>, MachineStats)> {
         self.host.call(Request::Sample(self.pid(), self.data_dir.clone()))
+    }
+}
+
+/// A server's resource usage at two points in time.
+#[derive(Clone, Copy, Debug)]
+pub struct UsageChange {
+    pub pid: u32,
+    pub before: Usage,
+    pub after: Usage,
+}
+
+impl UsageChange {
+    pub fn cpu_us(&self) -> u64 {
+        self.after.cpu_since(&self.before)
+    }
+
+    pub fn disk_write_bytes(&self) -> u64 {
+        self.after.disk_write_bytes.saturating_sub(self.before.disk_write_bytes)
+    }
+
+    pub fn context_switches(&self) -> u64 {
+        self.after.context_switches.saturating_sub(self.before.context_switches)
     }
 }
 
@@ -98,6 +122,7 @@ impl Sample {
         if processes.is_empty() {
             return Sample { machines: MachineStats::now(None), ..Sample::default() };
         }
+
         let mut sample = Sample::default();
         let mut machines = BTreeMap::new();
         for (process, result) in processes.iter().zip(in_parallel(processes, Process::sample)) {
@@ -107,19 +132,18 @@ impl Sample {
             sample.servers.push(usage);
             machines.insert(&process.host.facts.boot_id, machine);
         }
+
         sample.machines = machines.into_values().fold(MachineStats::default(), MachineStats::plus);
         sample
     }
 
-    /// Returns each server's pid with its earlier and its current usage.
-    pub fn servers_since(
-        &self,
-        before: &Sample,
-        processes: &[Process],
-    ) -> Vec<(u32, Usage, Usage)> {
-        let servers = processes.iter().zip(&before.servers).zip(&self.servers);
-        servers
-            .filter_map(|((process, before), after)| Some((process.pid(), (*before)?, (*after)?)))
-            .collect()
+    /// Returns the change for each server that is in both samples.
+    pub fn servers_since(&self, earlier: &Sample, processes: &[Process]) -> Vec<UsageChange> {
+        let change = |(index, process): (usize, &Process)| {
+            let before = earlier.servers[index]?;
+            let after = self.servers[index]?;
+            Some(UsageChange { pid: process.pid(), before, after })
+        };
+        processes.iter().enumerate().filter_map(change).collect()
     }
 }

@@ -42,6 +42,7 @@ pub fn usage(pid: u32) -> Option<Usage> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let mut usage = Usage { cpu_us: cpu_us(&stat)?, ..Usage::default() };
     usage.rss_kb = parse_field(&read(format!("/proc/{pid}/status")), "VmRSS:");
+
     // Sum over all threads, because the process-level files count only the main thread.
     let mut run_time_ns = 0;
     for task in fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten() {
@@ -54,10 +55,19 @@ pub fn usage(pid: u32) -> Option<Usage> {
     // Take the larger of the two CPU times. The one from `schedstat` has nanosecond precision, but
     // only the one from `stat` includes threads that have exited.
     usage.cpu_us = usage.cpu_us.max(run_time_ns / 1000);
+
     let io_stats = read(format!("/proc/{pid}/io"));
     usage.disk_write_bytes = parse_field(&io_stats, "write_bytes:")
         .saturating_sub(parse_field(&io_stats, "cancelled_write_bytes:"));
     Some(usage)
+}
+
+/// A zombie whose threads have all ended does not count, because it has released its ports and
+/// files.
+pub fn is_running(pid: u32) -> bool {
+    let status = read(format!("/proc/{pid}/status"));
+    let Some(state) = first_word_after(&status, "State:") else { return false };
+    state != "Z" || first_word_after(&status, "Threads:") != Some("1")
 }
 
 /// Returns the sum of user and system time from the text of `/proc/PID/stat`. The process name may
@@ -104,14 +114,11 @@ impl MachineStats {
     pub fn now(disk: Option<&str>) -> MachineStats {
         let disk_stat =
             disk.map(|disk| read(format!("/sys/dev/block/{disk}/stat"))).unwrap_or_default();
-        let field = |index| {
-            disk_stat
-                .split_whitespace()
-                .nth(index)
-                .and_then(|word| word.parse().ok())
-                .unwrap_or(0u64)
-        };
+        let fields = Vec::from_iter(disk_stat.split_whitespace());
+        let field =
+            |index: usize| fields.get(index).and_then(|word| word.parse().ok()).unwrap_or(0u64);
         let stat = read("/proc/stat");
+
         MachineStats {
             disk_writes: field(4),
             disk_write_bytes: field(6) * 512,

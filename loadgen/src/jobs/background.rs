@@ -3,10 +3,12 @@
 
 use hdrhistogram::Histogram;
 
-use super::JobContext;
+use super::context::JobContext;
+use super::result::JobResult;
 use crate::clock::MILLI;
 use crate::load::pool::{ClientEvent, ClientPool, ClientProtocol, Event, Request};
 use crate::load::record::{histogram, record};
+use crate::results::metrics::{Metrics, millis};
 
 const WRITE_INTERVAL: u64 = MILLI;
 /// The request tag of the first background write. Jobs must use lower tags for their own requests.
@@ -19,20 +21,20 @@ pub struct BackgroundWriter {
     sent_count: u64,
     completed_count: u64,
     /// Writes that were due before this time are not measured.
-    pub measure_from: u64,
-    pub latency: Histogram<u64>,
-    pub errors: u64,
+    measure_from: u64,
+    latency: Histogram<u64>,
+    errors: u64,
 }
 
 impl BackgroundWriter {
-    pub fn new(client: usize, key: &str, start: u64) -> BackgroundWriter {
+    pub fn new(client: usize, key: &str, start: u64, measure_from: u64) -> BackgroundWriter {
         BackgroundWriter {
             client,
             key: key.into(),
             start,
             sent_count: 0,
             completed_count: 0,
-            measure_from: 0,
+            measure_from,
             latency: histogram(),
             errors: 0,
         }
@@ -57,6 +59,7 @@ impl BackgroundWriter {
         if client_event.client != self.client {
             return;
         }
+
         self.completed_count += 1;
         let due_time = self.due_time(u64::from(tag - FIRST_TAG));
         if due_time >= self.measure_from {
@@ -68,7 +71,7 @@ impl BackgroundWriter {
     /// Waits for the outstanding writes, so that the slowest writes are measured too. Writes that
     /// time out count as errors.
     pub fn drain<T: ClientProtocol>(&mut self, ctx: &mut JobContext<'_, T>) {
-        let deadline = ctx.clock.now() + ctx.plan.timeout_ns();
+        let deadline = ctx.clock.now() + ctx.plan.clients().timeout_ns();
         if self.completed_count < self.sent_count {
             let _ = ctx.run_until(deadline, |_, client_event| {
                 self.on_event(&client_event);
@@ -76,5 +79,12 @@ impl BackgroundWriter {
             });
         }
         self.errors += self.sent_count - self.completed_count;
+    }
+
+    /// Completes a job's result with the latency and the errors of the writes.
+    pub fn into_result(self, mut metrics: Metrics, problems: Vec<String>) -> JobResult {
+        metrics.set("stall_ms", millis(self.latency.max()));
+        metrics.set("errors", self.errors);
+        JobResult { metrics, latency: self.latency, problems }
     }
 }

@@ -2,17 +2,19 @@
 //! sessions that expire although their owner renews them.
 
 use std::collections::HashSet;
+use std::ops::Range;
 
-use serde_json::Map;
+use hdrhistogram::Histogram;
 
-use super::leases::renew_on_schedule;
-use super::{CONNECT_TIMEOUT, JobContext, JobResult, SESSION_MS};
+use super::context::{CONNECT_TIMEOUT, JobContext, SESSION_MS};
+use super::renewals::{Renewal, renew_on_schedule};
+use super::result::JobResult;
 use crate::clock::{MILLI, SECOND, unique_run_id};
 use crate::load::error::RunError;
-use crate::load::pool::consul::ConsulRequest;
-use crate::load::pool::{ClientPool, ClientProtocol, Event, Request};
+use crate::load::pool::{ClientEvent, ClientPool, ClientProtocol, ConsulRequest, Event, Request};
 use crate::load::record::{histogram, record};
 use crate::plan::Plan;
+use crate::results::metrics::Metrics;
 
 /// The TTL of a check. A check is renewed three times per TTL.
 const TTL_S: u64 = 30;
@@ -32,22 +34,19 @@ struct Checks {
 impl Checks {
     fn register(
         ctx: &mut JobContext<'_, impl ClientProtocol>,
-        first_client: usize,
+        client_range: Range<usize>,
         ttl_s: u64,
     ) -> Result<Checks, RunError> {
         let service = format!("loadgen-{}", unique_run_id());
-        let count = ctx.plan.client_count();
-        let mut clients = vec![first_client; count];
+        let count = ctx.plan.clients().count();
+
+        let mut clients = vec![client_range.start; count];
         let send = |pool: &mut ClientPool<_>, client, index: usize, tag| {
             clients[index] = client;
             let id = format!("{service}-{index}");
-            pool.send(
-                client,
-                Request::Consul(ConsulRequest::Register { service: &service, id: &id, ttl_s }),
-                tag,
-            );
+            let request = ConsulRequest::Register { service: &service, id: &id, ttl_s };
+            pool.send(client, Request::Consul(request), tag);
         };
-        let client_range = first_client..first_client + ctx.plan.conns;
         ctx.run_batch_with_retries(
             client_range,
             count,
@@ -60,11 +59,8 @@ impl Checks {
 
     fn renew<T: ClientProtocol>(&self, pool: &mut ClientPool<T>, index: usize, tag: u32) {
         let id = format!("{}-{index}", self.service);
-        pool.send(
-            self.clients[index],
-            Request::Consul(ConsulRequest::UpdateCheck { id: &id, is_healthy: true }),
-            tag,
-        );
+        let request = ConsulRequest::UpdateCheck { id: &id, is_healthy: true };
+        pool.send(self.clients[index], Request::Consul(request), tag);
     }
 
     /// Asks the server of client 0 for the number of passing checks.
@@ -99,6 +95,7 @@ impl Checks {
             let id = format!("{}-{index}", self.service);
             ctx.pool.send(client, Request::Consul(ConsulRequest::Deregister(&id)), index as u32);
         }
+
         let mut remaining_responses = self.clients.len();
         let _ = ctx.run_until(ctx.clock.now() + CATALOG_TIMEOUT, |_, client_event| {
             remaining_responses -= usize::from(matches!(client_event.event, Event::Done { .. }));
@@ -109,17 +106,15 @@ impl Checks {
 
 pub fn run_renewals<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let mut ctx = JobContext::<T>::connect(plan, SESSION_MS)?;
-    let checks = Checks::register(&mut ctx, 0, TTL_S)?;
+    let checks = Checks::register(&mut ctx, 0..plan.clients().conns(), TTL_S)?;
     checks.wait_until_passing(&mut ctx)?;
-    let parse_renewal = |event| match event {
-        Event::Done { tag, code, .. } => Some((tag as usize, code == 0)),
-        _ => None,
-    };
+
     let send = |pool: &mut ClientPool<T>, index| checks.renew(pool, index, index as u32);
-    let mut result = renew_on_schedule(&mut ctx, RENEW_INTERVAL, send, parse_renewal)?;
+    let mut result = renew_on_schedule(&mut ctx, RENEW_INTERVAL, send, Renewal::from_tag)?;
+
     if result.problems.is_empty() {
         let critical_count = checks.clients.len() as i64 - checks.count_passing(&mut ctx)?;
-        result.metrics.insert("critical".into(), critical_count.into());
+        result.metrics.set("critical", critical_count);
         checks.deregister(&mut ctx);
     }
     Ok(result)
@@ -136,88 +131,133 @@ const TAG_POLL: u32 = 3;
 /// meant to run while the leader fails, with its clients connected to the surviving servers.
 pub fn run_failover<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
-    let clock = ctx.clock;
-    let first_poller = ctx.connect_clients(plan.servers.len())?;
-    let pollers = first_poller..first_poller + plan.servers.len();
-    let first_client = ctx.connect_clients(plan.conns)?;
+    let pollers = ctx.connect_clients(plan.servers().addresses().len())?;
+    let clients = ctx.connect_clients(plan.clients().conns())?;
+
     let create_session = Request::Consul(ConsulRequest::CreateSession(SHORT_TTL_S));
-    ctx.send_all(
-        first_client..first_client + plan.conns,
-        create_session,
-        CONNECT_TIMEOUT,
-        "sessions could not be opened",
-    )?;
-    let checks = Checks::register(&mut ctx, first_client, SHORT_TTL_S)?;
-    let start = clock.now();
-    let count = plan.client_count();
-    let deadline = start + plan.secs * SECOND;
-    let mut renewal_count = 0;
-    let mut poll_rounds = 0;
-    let mut redial_count = 0u64;
-    let mut ended_sessions = HashSet::new();
-    let mut lost_checks = 0u64;
-    let mut min_passing_checks = count as i64;
-    let mut poll_count = 0u64;
-    let mut latency = histogram();
-    // Agents sync their checks to the catalog with a delay. So ignore the polls of a server until
-    // it has reported all checks as passing once.
-    let mut synced_pollers = HashSet::new();
-    while clock.now() < deadline {
-        let now = clock.now();
-        while start + renewal_count * SECOND / count as u64 <= now {
-            let index = renewal_count as usize % count;
-            checks.renew(&mut ctx.pool, index, TAG_CHECK);
-            if index < plan.conns {
-                ctx.pool.send(first_client + index, Request::KeepAlive, TAG_SESSION);
-            }
-            renewal_count += 1;
-        }
-        if start + poll_rounds * POLL_INTERVAL <= now {
-            let count_request = Request::Consul(ConsulRequest::CountPassing(&checks.service));
-            pollers.clone().for_each(|client| ctx.pool.send(client, count_request, TAG_POLL));
-            poll_rounds += 1;
-        }
+    ctx.send_all(clients.clone(), create_session, CONNECT_TIMEOUT, "sessions could not be opened")?;
+    let checks = Checks::register(&mut ctx, clients.clone(), SHORT_TTL_S)?;
+
+    let start = ctx.clock.now();
+    let mut failover = Failover::new(&checks, clients, pollers, start);
+    while ctx.clock.now() < start + plan.schedule().secs() * SECOND {
+        let now = ctx.clock.now();
+        failover.send_due(&mut ctx.pool, now);
         for client_event in ctx.poll(now + 10 * MILLI)? {
-            match client_event.event {
-                Event::Disconnected => {
-                    redial_count += 1;
-                    ctx.pool.redial(client_event.client, ctx.pool.server(client_event.client));
-                }
-                // Only status 404 means that the session has ended. A server without a leader
-                // responds with 500, and the session is simply renewed again later.
-                Event::Done { tag: TAG_SESSION, code: 404, .. } => {
-                    drop(ended_sessions.insert(client_event.client))
-                }
-                Event::Done { tag: TAG_CHECK, code: 404, .. } => lost_checks += 1,
-                Event::Done { tag: TAG_POLL, code: 0, value } => {
-                    if value == count as i64 {
-                        synced_pollers.insert(client_event.client);
-                    }
-                    if !synced_pollers.contains(&client_event.client) {
-                        continue;
-                    }
-                    poll_count += 1;
-                    min_passing_checks = min_passing_checks.min(value);
-                    record(
-                        &mut latency,
-                        client_event.time.saturating_sub(start + (poll_rounds - 1) * POLL_INTERVAL),
-                    );
-                }
-                _ => {}
-            }
+            failover.on_event(&mut ctx.pool, client_event);
         }
     }
+
     checks.deregister(&mut ctx);
-    let flapped_checks = (count as i64 - min_passing_checks) as u64 + lost_checks;
-    let mut metrics = Map::new();
-    metrics.insert("looks".into(), poll_count.into());
-    metrics.insert("sessions_ended_early".into(), ended_sessions.len().into());
-    metrics.insert("checks_flapped".into(), flapped_checks.into());
-    metrics.insert("redials".into(), redial_count.into());
-    metrics.insert("errors".into(), (ended_sessions.len() as u64 + flapped_checks).into());
-    let is_unsynced = synced_pollers.len() < plan.servers.len();
-    let problems = Vec::from_iter(
-        is_unsynced.then(|| "not every server had seen all checks before the end".into()),
-    );
-    Ok(JobResult { metrics, latency, problems })
+    Ok(failover.into_result())
+}
+
+/// The clients of `run_failover`, and what they have seen.
+struct Failover<'a> {
+    checks: &'a Checks,
+    /// The clients that own a session each.
+    clients: Range<usize>,
+    /// One client for each server. It polls the number of passing checks.
+    pollers: Range<usize>,
+    /// Agents sync their checks to the catalog with a delay. So the polls of a server count only
+    /// after it has reported all checks as passing once.
+    synced_pollers: HashSet<usize>,
+    start: u64,
+    renewal_count: u64,
+    poll_rounds: u64,
+    poll_latency: Histogram<u64>,
+    min_passing_checks: i64,
+    lost_checks: u64,
+    ended_sessions: HashSet<usize>,
+    redial_count: u64,
+}
+
+impl Failover<'_> {
+    fn new(
+        checks: &Checks,
+        clients: Range<usize>,
+        pollers: Range<usize>,
+        start: u64,
+    ) -> Failover<'_> {
+        Failover {
+            checks,
+            clients,
+            pollers,
+            synced_pollers: HashSet::new(),
+            start,
+            renewal_count: 0,
+            poll_rounds: 0,
+            poll_latency: histogram(),
+            min_passing_checks: checks.clients.len() as i64,
+            lost_checks: 0,
+            ended_sessions: HashSet::new(),
+            redial_count: 0,
+        }
+    }
+
+    fn send_due<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, now: u64) {
+        let check_count = self.checks.clients.len();
+        while self.start + self.renewal_count * SECOND / check_count as u64 <= now {
+            let index = self.renewal_count as usize % check_count;
+            self.checks.renew(pool, index, TAG_CHECK);
+            if index < self.clients.len() {
+                pool.send(self.clients.start + index, Request::KeepAlive, TAG_SESSION);
+            }
+            self.renewal_count += 1;
+        }
+
+        if self.start + self.poll_rounds * POLL_INTERVAL <= now {
+            let request = Request::Consul(ConsulRequest::CountPassing(&self.checks.service));
+            self.pollers.clone().for_each(|client| pool.send(client, request, TAG_POLL));
+            self.poll_rounds += 1;
+        }
+    }
+
+    fn on_event<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, client_event: ClientEvent) {
+        let ClientEvent { client, event, time } = client_event;
+        match event {
+            Event::Disconnected => {
+                self.redial_count += 1;
+                pool.redial(client, pool.server(client));
+            }
+            // Only status 404 means that the session has ended. A server without a leader responds
+            // with 500, and the session is simply renewed again later.
+            Event::Done { tag: TAG_SESSION, code: 404, .. } => {
+                _ = self.ended_sessions.insert(client)
+            }
+            Event::Done { tag: TAG_CHECK, code: 404, .. } => self.lost_checks += 1,
+            Event::Done { tag: TAG_POLL, code: 0, value } => self.on_poll(client, value, time),
+            _ => {}
+        }
+    }
+
+    fn on_poll(&mut self, poller: usize, passing_checks: i64, now: u64) {
+        if passing_checks == self.checks.clients.len() as i64 {
+            self.synced_pollers.insert(poller);
+        }
+
+        if self.synced_pollers.contains(&poller) {
+            self.min_passing_checks = self.min_passing_checks.min(passing_checks);
+            let due_at = self.start + (self.poll_rounds - 1) * POLL_INTERVAL;
+            record(&mut self.poll_latency, now.saturating_sub(due_at));
+        }
+    }
+
+    fn into_result(self) -> JobResult {
+        let failed_checks = self.checks.clients.len() as i64 - self.min_passing_checks;
+        let flapped_checks = failed_checks as u64 + self.lost_checks;
+
+        let mut metrics = Metrics::default();
+        metrics.set("looks", self.poll_latency.len());
+        metrics.set("sessions_ended_early", self.ended_sessions.len());
+        metrics.set("checks_flapped", flapped_checks);
+        metrics.set("redials", self.redial_count);
+        metrics.set("errors", self.ended_sessions.len() as u64 + flapped_checks);
+
+        let mut problems = Vec::new();
+        if self.synced_pollers.len() < self.pollers.len() {
+            problems.push("not every server had seen all checks before the end".into());
+        }
+        JobResult { metrics, latency: self.poll_latency, problems }
+    }
 }

@@ -4,13 +4,18 @@ use std::ops::Range;
 
 use hdrhistogram::Histogram;
 
-use super::{CONNECT_TIMEOUT, NODE_EXISTS};
-use crate::clock::{Clock, MILLI};
+use crate::clock::{Clock, MILLI, SECOND};
 use crate::load::error::RunError;
 use crate::load::pool::{ClientEvent, ClientPool, ClientProtocol, ClientSettings, Event, Request};
 use crate::load::record::{code_name, histogram, record};
 use crate::plan::Plan;
 use crate::types::Protocol;
+
+pub const CONNECT_TIMEOUT: u64 = 120 * SECOND;
+pub const SESSION_MS: u32 = 30_000;
+/// ZooKeeper's error code for a znode that already exists. Jobs accept it as a success when they
+/// create their keys.
+pub const NODE_EXISTS: i32 = -110;
 
 /// The maximum number of attempts for a request that must succeed.
 const ATTEMPTS_MAX: usize = 10;
@@ -51,54 +56,54 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
     pub fn new(plan: &'a Plan, session_ms: u32) -> Result<JobContext<'a, T>, RunError> {
         let clock = Clock::start();
         let settings = ClientSettings {
-            value: vec![b'v'; plan.value_size],
+            value: vec![b'v'; plan.keys().value_size()],
             session_ms,
-            security: plan.security.clone(),
+            security: plan.servers().security().clone(),
         };
-        Ok(JobContext {
-            plan,
-            clock,
-            pool: ClientPool::new(clock, settings).map_err(RunError::epoll)?,
-        })
+        let pool = ClientPool::new(clock, settings).map_err(RunError::epoll)?;
+        Ok(JobContext { plan, clock, pool })
     }
 
-    /// Like `new`, but also connects the plan's clients. Their indexes are `0..plan.conns`.
+    /// Like `new`, but also connects the plan's clients. Their indexes are `own_clients`.
     pub fn connect(plan: &'a Plan, session_ms: u32) -> Result<JobContext<'a, T>, RunError> {
         let mut ctx = JobContext::new(plan, session_ms)?;
-        ctx.connect_clients(plan.conns)?;
+        ctx.connect_clients(plan.clients().conns())?;
         Ok(ctx)
     }
 
-    /// Connects `count` clients, spread evenly over the servers. Returns the index of the first
-    /// client.
-    pub fn connect_clients(&mut self, count: usize) -> Result<usize, RunError> {
-        let servers = &self.plan.servers;
-        let first_client = (0..count)
-            .map(|index| self.pool.add(servers[index % servers.len()]))
-            .min()
-            .unwrap_or(0);
+    /// The indexes of the clients that `connect` has connected.
+    pub fn own_clients(&self) -> Range<usize> {
+        0..self.plan.clients().conns()
+    }
+
+    /// Connects one more client, and returns its index.
+    pub fn connect_client(&mut self) -> Result<usize, RunError> {
+        Ok(self.connect_clients(1)?.start)
+    }
+
+    /// Connects `count` more clients, spread evenly over the servers. Returns their indexes.
+    pub fn connect_clients(&mut self, count: usize) -> Result<Range<usize>, RunError> {
+        let servers = self.plan.servers();
+        let indexes = (0..count).map(|index| self.pool.add(servers.address_for(index)));
+        let first_client = indexes.min().unwrap_or(0);
+
         let mut remaining_handshakes = count;
-        let result = self.run_until(self.clock.now() + CONNECT_TIMEOUT, |_, client_event| {
-            remaining_handshakes -= usize::from(client_event.event == Event::Ready);
-            if client_event.event == Event::Disconnected {
-                Err(())
-            } else {
-                Ok(remaining_handshakes == 0)
-            }
+        let deadline = self.clock.now() + CONNECT_TIMEOUT;
+        let result = self.run_until(deadline, |_, ClientEvent { event, .. }| {
+            remaining_handshakes -= usize::from(event == Event::Ready);
+            if event == Event::Disconnected { Err(()) } else { Ok(remaining_handshakes == 0) }
         });
-        result.map(|()| first_client).map_err(handshake_error)
+        result.map(|()| first_client..first_client + count).map_err(handshake_error)
     }
 
     /// Waits until a reconnecting client has finished its handshake.
     pub fn wait_until_ready(&mut self, client: usize) -> Result<(), RunError> {
-        let result =
-            self.run_until(self.clock.now() + self.plan.timeout_ns(), |_, client_event| {
-                match client_event.event {
-                    Event::Ready if client_event.client == client => Ok(true),
-                    Event::Disconnected if client_event.client == client => Err(()),
-                    _ => Ok(false),
-                }
-            });
+        let deadline = self.clock.now() + self.plan.clients().timeout_ns();
+        let result = self.run_until(deadline, |_, client_event| match client_event.event {
+            Event::Ready if client_event.client == client => Ok(true),
+            Event::Disconnected if client_event.client == client => Err(()),
+            _ => Ok(false),
+        });
         result.map_err(handshake_error)
     }
 
@@ -123,28 +128,28 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
     ) -> Result<(), RunError> {
         const TAG: u32 = 0x7fff_0002;
         let mut remaining_responses = 0;
-        let mut error_code = 0;
         for client in clients {
             self.pool.send(client, request, TAG);
             remaining_responses += 1;
         }
-        let result =
-            self.run_until(self.clock.now() + timeout, |_, client_event| {
-                match client_event.event {
-                    Event::Done { tag: TAG, code, .. } => {
-                        error_code = code;
-                        remaining_responses -= 1;
-                        if code == 0 { Ok(remaining_responses == 0) } else { Err(()) }
-                    }
-                    Event::Disconnected => Err(()),
-                    _ => Ok(false),
-                }
-            });
+
+        let mut error_code = 0;
+        let deadline = self.clock.now() + timeout;
+        let result = self.run_until(deadline, |_, client_event| match client_event.event {
+            Event::Done { tag: TAG, code, .. } => {
+                error_code = code;
+                remaining_responses -= 1;
+                if code == 0 { Ok(remaining_responses == 0) } else { Err(()) }
+            }
+            Event::Disconnected => Err(()),
+            _ => Ok(false),
+        });
+
         result.map_err(|error| {
             let reason = if error_code == 0 {
                 error.to_string()
             } else {
-                code_name(self.plan.target, error_code)
+                code_name(self.plan.protocol(), error_code)
             };
             RunError::Prepare(format!("{remaining_responses} {description}: {reason}"))
         })
@@ -165,9 +170,9 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         mut on_event: impl FnMut(&mut ClientPool<T>, ClientEvent) -> Result<bool, ()>,
     ) -> Result<(), WaitError> {
         loop {
-            for client_event in
-                self.poll(deadline).map_err(|error| WaitError::Failed(error.to_string()))?
-            {
+            let events =
+                self.poll(deadline).map_err(|error| WaitError::Failed(error.to_string()))?;
+            for client_event in events {
                 match on_event(&mut self.pool, client_event) {
                     Ok(false) => {}
                     // Drop the other events of this poll. They belong to the step of the job that
@@ -176,10 +181,16 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
                     Err(()) => return Err(WaitError::Failed(self.pool.take_error())),
                 }
             }
+
             if self.clock.now() >= deadline {
                 return Err(WaitError::TimedOut);
             }
         }
+    }
+
+    /// Describes the connection that was lost last, as a problem of the job.
+    pub fn lost_connection(&mut self) -> String {
+        format!("a client lost its connection: {}", self.pool.take_error())
     }
 
     /// Waits for `nanos` nanoseconds while the pool keeps sending heartbeats. Discards all events.
@@ -191,8 +202,9 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
     fn exchange(&mut self, client: usize, request: Request<'_>) -> Result<(i32, i64), WaitError> {
         const TAG: u32 = 0x7fff_0001;
         self.pool.send(client, request, TAG);
+
         let mut response = (0, 0);
-        self.run_until(self.clock.now() + self.plan.timeout_ns(), |_, client_event| {
+        self.run_until(self.clock.now() + self.plan.clients().timeout_ns(), |_, client_event| {
             match client_event.event {
                 Event::Done { tag: TAG, code, value } if client_event.client == client => {
                     response = (code, value);
@@ -216,7 +228,7 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         match self.exchange(client, request) {
             Ok((0 | NODE_EXISTS, _)) => Ok(()),
             Ok((code, _)) => {
-                let code = code_name(self.plan.target, code);
+                let code = code_name(self.plan.protocol(), code);
                 Err(RunError::Prepare(format!(
                     "cannot {description}: the server responded with {code}"
                 )))
@@ -244,20 +256,22 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
     ) -> Result<BatchResult, RunError> {
         let clock = self.clock;
         let mut sent_at = Vec::with_capacity(count);
-        let mut remaining_responses = count;
-        let mut result =
-            BatchResult { failed_indexes: Vec::new(), notifications: 0, latency: histogram() };
         let mut send_next = |pool: &mut ClientPool<T>, client: usize, sent_at: &mut Vec<u64>| {
             if sent_at.len() < count {
                 sent_at.push(clock.now());
                 send(pool, client, sent_at.len() - 1);
             }
         };
+
         let initial_count = in_flight_max.saturating_mul(clients.len()).min(count);
         for client in clients.cycle().take(initial_count) {
             send_next(&mut self.pool, client, &mut sent_at);
         }
-        let mut deadline = clock.now() + self.plan.timeout_ns();
+
+        let mut result =
+            BatchResult { failed_indexes: Vec::new(), notifications: 0, latency: histogram() };
+        let mut remaining_responses = count;
+        let mut deadline = clock.now() + self.plan.clients().timeout_ns();
         while remaining_responses > 0 {
             let to_run_error = move |error: String| {
                 RunError::Prepare(format!("{remaining_responses} of {count} requests: {error}"))
@@ -265,6 +279,7 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
             if clock.now() >= deadline {
                 return Err(to_run_error("timed out".into()));
             }
+
             // Handle all polled events, because a watch notification may follow the last response.
             for client_event in self.poll(deadline)? {
                 match client_event.event {
@@ -274,7 +289,7 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
                             result.failed_indexes.push(tag as usize);
                         }
                         remaining_responses -= 1;
-                        deadline = client_event.time + self.plan.timeout_ns();
+                        deadline = client_event.time + self.plan.clients().timeout_ns();
                         send_next(&mut self.pool, client_event.client, &mut sent_at);
                     }
                     Event::WatchFired => result.notifications += 1,
@@ -303,6 +318,7 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
             };
             let result =
                 self.run_batch(clients.clone(), pending_indexes.len(), in_flight_max, send_one)?;
+
             pending_indexes =
                 result.failed_indexes.into_iter().map(|index| pending_indexes[index]).collect();
             if pending_indexes.is_empty() {
@@ -310,13 +326,14 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
             }
             self.pause(RETRY_PAUSE);
         }
+
         Err(RunError::Prepare(format!(
             "{} of {count} {description} in {ATTEMPTS_MAX} attempts",
             pending_indexes.len()
         )))
     }
 
-    /// Creates `count` keys through the clients `0..plan.conns`, with at most `in_flight_max`
+    /// Creates `count` keys through `own_clients`, with at most `in_flight_max`
     /// outstanding requests per client. `key_at` maps an index to the name of a key.
     pub fn create_keys(
         &mut self,
@@ -325,10 +342,10 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         key_at: impl Fn(usize) -> String,
     ) -> Result<(), RunError> {
         let create = |pool: &mut ClientPool<T>, client, index, tag| {
-            pool.send(client, Request::Create { key: &key_at(index), is_ephemeral: false }, tag);
+            pool.send(client, Request::create(&key_at(index)), tag);
         };
         self.run_batch_with_retries(
-            0..self.plan.conns,
+            self.own_clients(),
             count,
             in_flight_max,
             create,
@@ -339,14 +356,9 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
     /// Returns the parent path of the job's keys. With ZooKeeper, client 0 also creates the znode
     /// at that path.
     pub fn create_root(&mut self) -> Result<String, RunError> {
-        let root =
-            self.plan.prefix.rsplit_once('/').map_or("loadgen", |(root, _)| root).to_string();
-        if self.plan.target == Protocol::Zk {
-            self.call(
-                0,
-                Request::Create { key: &root, is_ephemeral: false },
-                "create the parent of the keys",
-            )?;
+        let root = self.plan.keys().parent().unwrap_or("loadgen").to_string();
+        if self.plan.protocol() == Protocol::Zk {
+            self.call(0, Request::create(&root), "create the parent of the keys")?;
         }
         Ok(root)
     }

@@ -2,15 +2,17 @@
 //! their ephemeral keys alive. Instances leave and rejoin. The job measures how long it takes until
 //! the subscriber is notified, and what the heartbeats cost.
 
-use serde_json::Value;
+use hdrhistogram::Histogram;
 
-use super::{JobContext, JobResult, Window};
+use super::context::JobContext;
+use super::meter::Window;
+use super::result::JobResult;
 use crate::clock::{SECOND, unique_run_id};
 use crate::load::error::RunError;
-use crate::load::pool::{ClientProtocol, Event, Request};
+use crate::load::pool::{ClientEvent, ClientPool, ClientProtocol, Event, Request};
 use crate::load::record::{histogram, record};
 use crate::plan::Plan;
-use crate::results::output::{histogram_json, round};
+use crate::results::metrics::{Metrics, round};
 use crate::types::Protocol;
 
 const INSTANCES_PER_SERVICE: usize = 10;
@@ -26,145 +28,235 @@ const TAG_WATCH: u32 = 2;
 const TAG_HEARTBEAT: u32 = 3;
 const TAG_LEAVE: u32 = 4;
 
-fn join_request(key: &str) -> Request<'_> {
-    Request::Create { key, is_ephemeral: true }
-}
-
 fn watch_request(key: &str) -> Request<'_> {
     Request::WatchPrefix { key, is_one_shot: false }
 }
 
-pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
-    let service_count = plan.conns.div_ceil(INSTANCES_PER_SERVICE);
-    let mut ctx = JobContext::<T>::connect(plan, TTL_MS)?;
-    let clock = ctx.clock;
-    let root = ctx.create_root()?;
-    let run_id = unique_run_id();
-    let service_key = |index: usize| format!("{root}/service-{run_id}-{index:05}");
-    if plan.target == Protocol::Zk {
-        for index in 0..service_count {
-            ctx.call(
-                0,
-                Request::Create { key: &service_key(index), is_ephemeral: false },
-                "create a service",
-            )?;
+/// The names of the keys. Instance `i` belongs to service `i % service_count`.
+struct Registry {
+    prefix: String,
+    service_count: usize,
+}
+
+impl Registry {
+    /// Creates the services, and lets each of the context's own clients join one.
+    fn fill<T: ClientProtocol>(ctx: &mut JobContext<'_, T>) -> Result<Registry, RunError> {
+        let instances = ctx.own_clients();
+        let count = instances.len();
+        let registry = Registry {
+            prefix: format!("{}/service-{}", ctx.create_root()?, unique_run_id()),
+            service_count: count.div_ceil(INSTANCES_PER_SERVICE),
+        };
+
+        if ctx.plan.protocol() == Protocol::Zk {
+            for service in 0..registry.service_count {
+                ctx.call(0, Request::create(&registry.service_key(service)), "create a service")?;
+            }
+        }
+
+        ctx.open_sessions(instances.clone())?;
+        let result = ctx.run_batch(instances, count, 1, |pool, client, index| {
+            pool.send(
+                client,
+                Request::create_ephemeral(&registry.instance_key(client)),
+                index as u32,
+            )
+        })?;
+        match result.failed_indexes.len() {
+            0 => Ok(registry),
+            failures => {
+                Err(RunError::Prepare(format!("{failures} of {count} instances could not join")))
+            }
         }
     }
-    ctx.open_sessions(0..plan.conns)?;
-    let instance_key =
-        |index: usize| format!("{}/instance-{index:06}", service_key(index % service_count));
-    let result = ctx.run_batch(0..plan.conns, plan.conns, 1, |pool, client, index| {
-        pool.send(client, join_request(&instance_key(client)), index as u32)
-    })?;
-    if let failure_count @ 1.. = result.failed_indexes.len() {
-        return Err(RunError::Prepare(format!(
-            "{failure_count} of {} instances could not join",
-            plan.conns
-        )));
+
+    fn service_key(&self, service: usize) -> String {
+        format!("{}-{service:05}", self.prefix)
     }
-    let first_watcher = ctx.connect_clients(service_count)?;
-    for index in 0..service_count {
-        ctx.pool.send(first_watcher + index, watch_request(&service_key(index)), TAG_WATCH);
+
+    fn instance_key(&self, instance: usize) -> String {
+        format!("{}/instance-{instance:06}", self.service_key(instance % self.service_count))
     }
+}
+
+/// The instances send their heartbeats in turn, evenly spread over `HEARTBEAT_INTERVAL`.
+struct Heartbeats {
+    due_at: Vec<u64>,
+    sent_at: Vec<u64>,
+    next_client: usize,
+    latency: Histogram<u64>,
+}
+
+impl Heartbeats {
+    fn new(count: usize, start: u64) -> Heartbeats {
+        let first_due_at = |index| start + HEARTBEAT_INTERVAL * index as u64 / count as u64;
+        Heartbeats {
+            due_at: (0..count).map(first_due_at).collect(),
+            sent_at: vec![0; count],
+            next_client: 0,
+            latency: histogram(),
+        }
+    }
+
+    /// Returns the due time of the next heartbeat.
+    fn send_due<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, now: u64) -> u64 {
+        while self.due_at[self.next_client] <= now {
+            let client = self.next_client;
+            self.sent_at[client] = now;
+            self.due_at[client] += HEARTBEAT_INTERVAL;
+            pool.send(client, Request::KeepAlive, TAG_HEARTBEAT);
+            self.next_client = (client + 1) % self.due_at.len();
+        }
+        self.due_at[self.next_client]
+    }
+
+    fn on_response(&mut self, client: usize, now: u64, window_start: u64) {
+        let sent_at = self.sent_at[client];
+        if sent_at >= window_start {
+            record(&mut self.latency, now - sent_at);
+        }
+    }
+}
+
+/// The instances leave and rejoin in turn: the first instance of every service, then the second of
+/// every service, and so on.
+struct Changes {
+    is_registered: Vec<bool>,
+    /// For each service, the time of the oldest change that its subscriber has not yet been
+    /// notified of.
+    unnotified_since: Vec<Option<u64>>,
+    count: usize,
+    merged_count: u64,
+    next_at: u64,
+    /// The times from a change to its notification.
+    latency: Histogram<u64>,
+}
+
+impl Changes {
+    fn new(instance_count: usize, service_count: usize, start: u64) -> Changes {
+        Changes {
+            is_registered: vec![true; instance_count],
+            unnotified_since: vec![None; service_count],
+            count: 0,
+            merged_count: 0,
+            next_at: start,
+            latency: histogram(),
+        }
+    }
+
+    /// Returns the due time of the next change.
+    fn send_due<T: ClientProtocol>(
+        &mut self,
+        pool: &mut ClientPool<T>,
+        registry: &Registry,
+        now: u64,
+    ) -> u64 {
+        while self.next_at <= now {
+            let instance = self.count % self.is_registered.len();
+            let oldest_change_at = &mut self.unnotified_since[instance % registry.service_count];
+            self.merged_count += u64::from(oldest_change_at.is_some());
+            oldest_change_at.get_or_insert(self.next_at);
+
+            let key = registry.instance_key(instance);
+            if self.is_registered[instance] {
+                pool.send(instance, Request::Delete(&key), TAG_LEAVE);
+            } else {
+                pool.send(instance, Request::create_ephemeral(&key), TAG_JOIN);
+            }
+
+            self.is_registered[instance] = !self.is_registered[instance];
+            self.count += 1;
+            self.next_at += SECOND / CHANGES_PER_S;
+        }
+        self.next_at
+    }
+
+    fn on_notification(&mut self, service: usize, now: u64, window_start: u64) {
+        if let Some(changed_at) = self.unnotified_since[service].take()
+            && changed_at >= window_start
+        {
+            record(&mut self.latency, now - changed_at);
+        }
+    }
+
+    /// Describes the subscribers that have waited for over a second at the end, if there are any.
+    fn problem(&self, end: u64) -> Option<String> {
+        let change_times = self.unnotified_since.iter().flatten();
+        let count = change_times.filter(|changed_at| **changed_at + SECOND < end).count();
+        (count > 0).then(|| format!("{count} subscribers were not notified within a second"))
+    }
+}
+
+pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
+    let mut ctx = JobContext::<T>::connect(plan, TTL_MS)?;
+    let registry = Registry::fill(&mut ctx)?;
+    let subscribers = ctx.connect_clients(registry.service_count)?;
+    let subscribe = |pool: &mut ClientPool<T>, client: usize| {
+        let key = registry.service_key(client - subscribers.start);
+        pool.send(client, watch_request(&key), TAG_WATCH);
+    };
+    subscribers.clone().for_each(|client| subscribe(&mut ctx.pool, client));
     ctx.pause(SETTLE_TIME);
 
-    let mut window = Window::new(plan, clock);
-    let start = window.warmup_start;
-    // For each service, the time of the oldest change that its subscriber has not yet been notified
-    // of.
-    let mut unnotified_since: Vec<Option<u64>> = vec![None; service_count];
-    let mut is_registered = vec![true; plan.conns];
-    let mut heartbeat_due_at: Vec<u64> = (0..plan.conns as u64)
-        .map(|index| start + HEARTBEAT_INTERVAL * index / plan.conns as u64)
-        .collect();
-    let mut heartbeat_sent_at = vec![0; plan.conns];
-    let mut latency = histogram();
-    let mut heartbeat_latency = histogram();
-    let mut notifications = 0u64;
-    let mut change_count = 0u64;
-    let mut merged_changes = 0u64;
+    let mut window = Window::new(plan, ctx.clock);
+    let mut heartbeats = Heartbeats::new(plan.clients().conns(), window.warmup_start);
+    let mut changes =
+        Changes::new(plan.clients().conns(), registry.service_count, window.warmup_start);
     let mut errors = 0u64;
-    let mut next_change_at = start;
-    let mut next_heartbeat_client = 0;
-    let mut problems = Vec::new();
-    'window: while clock.now() < window.end {
-        let now = clock.now();
+    let mut problem = None;
+    'window: while ctx.clock.now() < window.end {
+        let now = ctx.clock.now();
         window.advance(now);
-        while heartbeat_due_at[next_heartbeat_client] <= now {
-            heartbeat_sent_at[next_heartbeat_client] = now;
-            heartbeat_due_at[next_heartbeat_client] += HEARTBEAT_INTERVAL;
-            ctx.pool.send(next_heartbeat_client, Request::KeepAlive, TAG_HEARTBEAT);
-            next_heartbeat_client = (next_heartbeat_client + 1) % plan.conns;
-        }
-        while next_change_at <= now {
-            // Take the instances in turn: the first instance of every service, then the second of
-            // every service, and so on.
-            let index = change_count as usize % plan.conns;
-            change_count += 1;
-            let oldest_change_at = &mut unnotified_since[index % service_count];
-            merged_changes += u64::from(oldest_change_at.is_some());
-            oldest_change_at.get_or_insert(next_change_at);
-            next_change_at += SECOND / CHANGES_PER_S;
-            let key = instance_key(index);
-            let (request, tag) = if is_registered[index] {
-                (Request::Delete(&key), TAG_LEAVE)
-            } else {
-                (join_request(&key), TAG_JOIN)
-            };
-            is_registered[index] = !is_registered[index];
-            ctx.pool.send(index, request, tag);
-        }
-        for client_event in
-            ctx.poll(next_change_at.min(heartbeat_due_at[next_heartbeat_client]).min(window.end))?
-        {
-            match client_event.event {
-                Event::WatchFired if client_event.client >= first_watcher => {
-                    let index = client_event.client - first_watcher;
-                    if let Some(sent_at) = unnotified_since[index].take()
-                        && sent_at >= window.start
-                    {
-                        record(&mut latency, client_event.time - sent_at);
-                        notifications += 1;
-                    }
+        let next_heartbeat_at = heartbeats.send_due(&mut ctx.pool, now);
+        let next_change_at = changes.send_due(&mut ctx.pool, &registry, now);
+
+        let deadline = next_change_at.min(next_heartbeat_at).min(window.end);
+        for ClientEvent { client, event, time } in ctx.poll(deadline)? {
+            match event {
+                Event::WatchFired if subscribers.contains(&client) => {
+                    changes.on_notification(client - subscribers.start, time, window.start);
                     if T::HAS_ONE_SHOT_WATCHES {
-                        ctx.pool.send(
-                            client_event.client,
-                            watch_request(&service_key(index)),
-                            TAG_WATCH,
-                        );
+                        subscribe(&mut ctx.pool, client);
                     }
                 }
-                Event::Done { tag: TAG_HEARTBEAT, code, .. } => {
-                    let sent_at = heartbeat_sent_at[client_event.client];
-                    if sent_at >= window.start {
-                        record(&mut heartbeat_latency, client_event.time - sent_at);
+                Event::Done { tag, code, .. } => {
+                    if tag == TAG_HEARTBEAT {
+                        heartbeats.on_response(client, time, window.start);
                     }
                     errors += u64::from(code != 0);
                 }
-                Event::Done { code, .. } => errors += u64::from(code != 0),
                 Event::Disconnected => {
-                    problems
-                        .push(format!("a client lost its connection: {}", ctx.pool.take_error()));
+                    problem = Some(ctx.lost_connection());
                     break 'window;
                 }
                 _ => {}
             }
         }
     }
-    let unnotified_count =
-        unnotified_since.iter().flatten().filter(|sent_at| **sent_at + SECOND < window.end).count();
+
+    let problems = Vec::from_iter(problem.or_else(|| changes.problem(window.end)));
+    let metrics = metrics(plan, window, &heartbeats, &changes, errors);
+    Ok(JobResult { metrics, latency: changes.latency, problems })
+}
+
+fn metrics(
+    plan: &Plan,
+    window: Window<'_>,
+    heartbeats: &Heartbeats,
+    changes: &Changes,
+    errors: u64,
+) -> Metrics {
+    let rate =
+        |latency: &Histogram<u64>| round(latency.len() as f64 / plan.schedule().secs() as f64);
+    let mut heartbeat_metrics = Metrics::from_latency(&heartbeats.latency);
+    heartbeat_metrics.set("ops_per_s", rate(&heartbeats.latency));
+
     // The cost per operation includes the heartbeats, but the throughput counts only notifications.
-    let mut metrics = window.finish(notifications + heartbeat_latency.len(), errors);
-    if unnotified_count > 0 && problems.is_empty() {
-        problems.push(format!("{unnotified_count} subscribers were not notified within a second"));
-    }
-    let mut heartbeat_json = histogram_json(&heartbeat_latency);
-    heartbeat_json
-        .insert("ops_per_s".into(), round(heartbeat_latency.len() as f64 / plan.secs as f64));
-    metrics.insert("heartbeat".into(), Value::Object(heartbeat_json));
-    metrics.insert("ops_per_s".into(), round(notifications as f64 / plan.secs as f64));
-    metrics.insert("changes_per_s".into(), CHANGES_PER_S.into());
-    metrics.insert("services".into(), service_count.into());
-    metrics.insert("merged".into(), merged_changes.into());
-    Ok(JobResult { metrics, latency, problems })
+    let mut metrics = window.finish(changes.latency.len() + heartbeats.latency.len(), errors);
+    metrics.set("ops_per_s", rate(&changes.latency));
+    metrics.set("heartbeat", heartbeat_metrics);
+    metrics.set("changes_per_s", CHANGES_PER_S);
+    metrics.set("services", changes.unnotified_since.len());
+    metrics.set("merged", changes.merged_count);
+    metrics
 }

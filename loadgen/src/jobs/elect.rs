@@ -4,8 +4,9 @@
 
 use std::collections::HashSet;
 
-use super::context::WaitError;
-use super::{JobContext, JobResult, UsageMeter, median, millis};
+use super::context::{JobContext, WaitError};
+use super::meter::UsageMeter;
+use super::result::{JobResult, median};
 use crate::clock::{MILLI, SECOND, unique_run_id};
 use crate::load::error::RunError;
 use crate::load::pool::{
@@ -13,6 +14,7 @@ use crate::load::pool::{
 };
 use crate::load::record::{histogram, record};
 use crate::plan::Plan;
+use crate::results::metrics::millis;
 use crate::types::Protocol;
 
 const SESSION_MS: u32 = 5_000;
@@ -64,12 +66,12 @@ impl Election {
     }
 
     /// Waits until one candidate holds the lock and all other candidates watch it. Returns the
-    /// holder, and the time at which the last candidate learned that the lock is held.
+    /// holder.
     fn wait_for_leader<T: ClientProtocol>(
         &mut self,
         ctx: &mut JobContext<'_, T>,
         candidates: &[usize],
-    ) -> Result<(usize, u64), RunError> {
+    ) -> Result<usize, RunError> {
         let result = ctx.run_until(ctx.clock.now() + ELECTION_TIMEOUT, |pool, client_event| {
             self.on_event(pool, client_event)?;
             let is_settled = |client: &usize| {
@@ -80,8 +82,9 @@ impl Election {
                 .all(|client| self.informed_clients.contains(client) && is_settled(client));
             Ok(self.holder.is_some() && are_all_informed)
         });
+
         match (result, self.holder) {
-            (Ok(()), Some(holder)) => Ok((holder, self.last_informed_at)),
+            (Ok(()), Some(holder)) => Ok(holder),
             (Err(WaitError::Failed(error)), _) => {
                 Err(RunError::Prepare(format!("a candidate lost its connection: {error}")))
             }
@@ -93,71 +96,117 @@ impl Election {
             }
         }
     }
+
+    /// Waits until a candidate other than `holder` leads, and returns it.
+    fn wait_for_successor<T: ClientProtocol>(
+        &mut self,
+        ctx: &mut JobContext<'_, T>,
+        holder: usize,
+    ) -> Result<usize, RunError> {
+        self.holder = None;
+        self.informed_clients.clear();
+        let candidates = Vec::from_iter(ctx.own_clients().filter(|client| *client != holder));
+        self.wait_for_leader(ctx, &candidates)
+    }
+
+    /// Lets the holder release the lock, and returns its successor.
+    fn resign<T: ClientProtocol>(
+        &mut self,
+        ctx: &mut JobContext<'_, T>,
+        holder: usize,
+        handovers: &mut Handovers,
+    ) -> Result<usize, RunError> {
+        let start = ctx.clock.now();
+        ctx.pool.send(holder, Request::Delete(&self.key), TAG_RESIGN);
+
+        let successor = self.wait_for_successor(ctx, holder)?;
+        handovers.after_resignation.push(self.last_informed_at - start);
+        Ok(successor)
+    }
+
+    /// Disconnects the holder, and returns its successor. The holder then gets a new session.
+    fn crash<T: ClientProtocol>(
+        &mut self,
+        ctx: &mut JobContext<'_, T>,
+        holder: usize,
+        handovers: &mut Handovers,
+    ) -> Result<usize, RunError> {
+        let start = ctx.clock.now();
+        let expires_at = ctx.pool.last_send_at(holder) + u64::from(SESSION_MS) * MILLI;
+        ctx.pool.disconnect(holder);
+
+        let successor = self.wait_for_successor(ctx, holder)?;
+        handovers.after_crash.push(self.last_informed_at - start);
+        handovers.after_expiry.push(self.last_informed_at.saturating_sub(expires_at));
+
+        ctx.pool.reset_session(holder);
+        ctx.wait_until_ready(holder)?;
+        ctx.open_sessions(holder..holder + 1)?;
+        Ok(successor)
+    }
+}
+
+/// The times from the end of one leader until all candidates knew the next.
+#[derive(Default)]
+struct Handovers {
+    after_resignation: Vec<u64>,
+    after_crash: Vec<u64>,
+    /// The same crashes, counted from the time at which the holder's session was due to expire.
+    after_expiry: Vec<u64>,
+}
+
+impl Handovers {
+    fn into_result(mut self, meter: UsageMeter<'_>) -> JobResult {
+        let count = self.after_resignation.len() + self.after_crash.len();
+        let mut metrics = meter.stop(count as u64);
+        metrics.set("elections", count);
+        metrics.set("resigned_ms", millis(median(&mut self.after_resignation)));
+        if !self.after_crash.is_empty() {
+            metrics.set("died_ms", millis(median(&mut self.after_crash)));
+            metrics.set("after_due_ms", millis(median(&mut self.after_expiry)));
+            metrics.set("session_ms", SESSION_MS);
+        }
+
+        let mut latency = histogram();
+        self.after_resignation.iter().for_each(|time| record(&mut latency, *time));
+        JobResult { metrics, latency, problems: Vec::new() }
+    }
 }
 
 pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let mut ctx = JobContext::<T>::connect(plan, SESSION_MS)?;
-    let clock = ctx.clock;
     let key = format!("{}/elect-{}", ctx.create_root()?, unique_run_id());
-    ctx.open_sessions(0..plan.conns)?;
-    let candidates: Vec<usize> = (0..plan.conns).collect();
+    ctx.open_sessions(ctx.own_clients())?;
+
+    let candidates = Vec::from_iter(ctx.own_clients());
     let mut election = Election { key, ..Election::default() };
-    candidates
-        .iter()
-        .for_each(|&client| ctx.pool.send(client, Request::Acquire(&election.key), TAG_ACQUIRE));
-    let mut holder = election.wait_for_leader(&mut ctx, &candidates)?.0;
-    let meter = UsageMeter::start(plan, clock);
-    let mut resign_failover_times = Vec::new();
-    let mut crash_failover_times = Vec::new();
-    let mut expiry_delays = Vec::new();
-    let mut latency = histogram();
-    let deadline = clock.now() + plan.secs * SECOND;
+    for &client in &candidates {
+        ctx.pool.send(client, Request::Acquire(&election.key), TAG_ACQUIRE);
+    }
+    let mut holder = election.wait_for_leader(&mut ctx, &candidates)?;
+
     // A Consul session cannot be renewed on a connection with a pending watch, so crashes are not
     // tested with Consul.
-    let can_crash = plan.target != Protocol::Consul;
-    while clock.now() < deadline
-        || resign_failover_times.is_empty()
-        || (can_crash && crash_failover_times.is_empty())
+    let can_crash = plan.protocol() != Protocol::Consul;
+    let meter = UsageMeter::start(plan, ctx.clock);
+    let deadline = ctx.clock.now() + plan.schedule().secs() * SECOND;
+    let mut handovers = Handovers::default();
+    while ctx.clock.now() < deadline
+        || handovers.after_resignation.is_empty()
+        || (can_crash && handovers.after_crash.is_empty())
     {
-        let should_crash = can_crash && resign_failover_times.len() > crash_failover_times.len();
-        let start = clock.now();
-        let expires_at = ctx.pool.last_send_at(holder) + u64::from(SESSION_MS) * MILLI;
-        let other_candidates: Vec<usize> =
-            candidates.iter().copied().filter(|client| *client != holder).collect();
-        election.holder = None;
-        election.informed_clients.clear();
-        if should_crash {
-            ctx.pool.disconnect(holder);
-        } else {
-            ctx.pool.send(holder, Request::Delete(&election.key), TAG_RESIGN);
-        }
-        let (next_holder, last_informed_at) =
-            election.wait_for_leader(&mut ctx, &other_candidates)?;
-        if should_crash {
-            crash_failover_times.push(last_informed_at - start);
-            expiry_delays.push(last_informed_at.saturating_sub(expires_at));
-            ctx.pool.reset_session(holder);
-            ctx.wait_until_ready(holder)?;
-            ctx.open_sessions(holder..holder + 1)?;
-        } else {
-            record(&mut latency, last_informed_at - start);
-            resign_failover_times.push(last_informed_at - start);
-        }
+        let next_holder =
+            if can_crash && handovers.after_resignation.len() > handovers.after_crash.len() {
+                election.crash(&mut ctx, holder, &mut handovers)?
+            } else {
+                election.resign(&mut ctx, holder, &mut handovers)?
+            };
+
         // The former holder becomes a candidate again.
         ctx.pool.send(holder, Request::Acquire(&election.key), TAG_ACQUIRE);
         election.wait_for_leader(&mut ctx, &candidates)?;
         holder = next_holder;
     }
-    let mut metrics = meter.stop((resign_failover_times.len() + crash_failover_times.len()) as u64);
-    metrics.insert(
-        "elections".into(),
-        (resign_failover_times.len() + crash_failover_times.len()).into(),
-    );
-    metrics.insert("resigned_ms".into(), millis(median(&mut resign_failover_times)));
-    if !crash_failover_times.is_empty() {
-        metrics.insert("died_ms".into(), millis(median(&mut crash_failover_times)));
-        metrics.insert("after_due_ms".into(), millis(median(&mut expiry_delays)));
-        metrics.insert("session_ms".into(), SESSION_MS.into());
-    }
-    Ok(JobResult { metrics, latency, problems: Vec::new() })
+
+    Ok(handovers.into_result(meter))
 }

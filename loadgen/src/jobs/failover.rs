@@ -5,16 +5,18 @@
 
 use std::collections::HashSet;
 
-use serde_json::Map;
+use hdrhistogram::Histogram;
 
+use super::context::{JobContext, SESSION_MS};
 use super::leases::Leases;
-use super::{JobContext, JobResult, SESSION_MS};
+use super::renewals::Renewal;
+use super::result::JobResult;
 use crate::clock::{MILLI, SECOND, unique_run_id};
 use crate::load::error::RunError;
-use crate::load::pool::etcd::requests::EtcdRequest;
-use crate::load::pool::{ClientPool, ClientProtocol, Event, Request};
+use crate::load::pool::{ClientEvent, ClientPool, ClientProtocol, EtcdRequest, Event, Request};
 use crate::load::record::{histogram, record};
 use crate::plan::Plan;
+use crate::results::metrics::Metrics;
 
 const TTL_S: u64 = 5;
 const RENEW_INTERVAL: u64 = SECOND;
@@ -54,119 +56,194 @@ impl Watcher {
     }
 }
 
-pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
-    let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
-    let clock = ctx.clock;
-    let writer = ctx.connect_clients(1)?;
-    let servers = plan.servers.clone();
-    let prefix = format!("{}/failover-{}", ctx.create_root()?, unique_run_id());
-    let mut watchers: Vec<Watcher> = servers.iter().map(|_| Watcher::default()).collect();
-    let first_watcher = ctx.connect_clients(servers.len())?;
-    for (index, watcher) in watchers.iter_mut().enumerate() {
-        let request = Request::Etcd(EtcdRequest::WatchFrom { prefix: &prefix, revision: 0 });
-        watcher.revision = ctx.query_number(first_watcher + index, request)? as u64;
-    }
-    let first_client = ctx.connect_clients(plan.conns)?;
-    let leases = Leases::grant(&mut ctx, first_client, TTL_S)?;
-    let attach = |index: usize| EtcdRequest::AttachKeys {
-        prefix: &prefix,
-        first_key_number: index as u64,
-        count: 1,
-        lease: leases.id(index),
-    };
-    leases.request_each(&mut ctx, "leases could not be bound to a key", attach)?;
+/// The clients of the job, and what they have seen.
+struct Failover<'a> {
+    plan: &'a Plan,
+    prefix: String,
+    start: u64,
+    writer: usize,
+    write_count: u64,
+    acked_keys: HashSet<u64>,
+    first_watcher: usize,
+    watchers: Vec<Watcher>,
+    renewer: Renewer,
+    early_expiries: u64,
+    redial_count: u64,
+    /// The times from a write to its notifications.
+    latency: Histogram<u64>,
+}
 
-    let lease_count = plan.client_count();
-    let start = clock.now();
-    let window_end = start + plan.secs * SECOND;
-    // For each lease: when its oldest unanswered renewal was sent, and until when its last
-    // acknowledged renewal keeps it alive.
-    let mut renewal_sent_at = vec![None; lease_count];
-    let mut valid_until = vec![start; lease_count];
-    let mut write_count = 0;
-    let mut renewal_count = 0;
-    let mut acked_keys = HashSet::new();
-    let mut early_expiries = 0u64;
-    let mut redial_count = 0u64;
-    let mut latency = histogram();
-    loop {
-        let now = clock.now();
-        let is_drained = || watchers.iter().all(|watcher| acked_keys.is_subset(&watcher.seen_keys));
-        if now > window_end + DRAIN_TIMEOUT || now > window_end + SECOND && is_drained() {
-            break;
+/// Renews the leases in turn, and knows until when each of them must exist.
+struct Renewer {
+    leases: Leases,
+    start: u64,
+    renewal_count: u64,
+    /// For each lease, when its oldest unanswered renewal was sent.
+    sent_at: Vec<Option<u64>>,
+    /// For each lease, until when its last acknowledged renewal keeps it alive.
+    valid_until: Vec<u64>,
+}
+
+impl Renewer {
+    fn new(leases: Leases, count: usize, start: u64) -> Renewer {
+        let valid_until = vec![start; count];
+        Renewer { leases, start, renewal_count: 0, sent_at: vec![None; count], valid_until }
+    }
+
+    fn send_due<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, now: u64) {
+        let count = self.sent_at.len();
+        while self.start + self.renewal_count * RENEW_INTERVAL / count as u64 <= now {
+            let index = self.renewal_count as usize % count;
+            self.sent_at[index].get_or_insert(now);
+            self.leases.renew(pool, index);
+            self.renewal_count += 1;
         }
-        while now < window_end && start + write_count * WRITE_INTERVAL <= now {
-            let key = format!("{prefix}/{:010}", FIRST_WRITE_KEY + write_count);
-            ctx.pool.send(writer, Request::Put(&key), FIRST_WRITE_KEY as u32 + write_count as u32);
-            write_count += 1;
+    }
+
+    fn on_event(&mut self, event: Event) {
+        if let Some(Renewal { index, is_alive: true }) = self.leases.parse_renewal(event)
+            && let Some(sent_at) = self.sent_at[index].take()
+        {
+            self.valid_until[index] = sent_at + TTL_S * SECOND;
         }
-        while start + renewal_count * RENEW_INTERVAL / lease_count as u64 <= now {
-            let index = renewal_count as usize % lease_count;
-            renewal_sent_at[index] = renewal_sent_at[index].or(Some(now));
-            leases.renew(&mut ctx.pool, index);
-            renewal_count += 1;
+    }
+
+    fn must_exist(&self, index: usize, time: u64) -> bool {
+        self.valid_until.get(index).is_some_and(|valid_until| time < *valid_until)
+    }
+}
+
+impl<'a> Failover<'a> {
+    /// Connects the clients, sets the watches, and grants the leases with one key each.
+    fn prepare<T: ClientProtocol>(ctx: &mut JobContext<'a, T>) -> Result<Failover<'a>, RunError> {
+        let plan = ctx.plan;
+        let writer = ctx.connect_client()?;
+        let prefix = format!("{}/failover-{}", ctx.create_root()?, unique_run_id());
+
+        let watching_clients = ctx.connect_clients(plan.servers().addresses().len())?;
+        let mut watchers = Vec::new();
+        for client in watching_clients.clone() {
+            let request = Request::Etcd(EtcdRequest::WatchFrom { prefix: &prefix, revision: 0 });
+            let revision = ctx.query_number(client, request)? as u64;
+            watchers.push(Watcher { revision, ..Watcher::default() });
         }
-        for client_event in ctx.poll(now + MILLI)? {
-            let watcher_index = client_event
-                .client
-                .checked_sub(first_watcher)
-                .filter(|index| *index < watchers.len());
-            match client_event.event {
-                Event::Disconnected => {
-                    let current_server = ctx.pool.server(client_event.client);
-                    let index =
-                        servers.iter().position(|server| *server == current_server).unwrap_or(0);
-                    redial_count += 1;
-                    ctx.pool.redial(client_event.client, servers[(index + 1) % servers.len()]);
-                }
-                Event::Ready => {
-                    if let Some(index) = watcher_index {
-                        watchers[index].resume_watch(&mut ctx.pool, client_event.client, &prefix);
-                    }
-                }
-                Event::KeyChanged { key_number, revision, is_deleted } => {
-                    let Some(index) = watcher_index else { continue };
-                    let watcher = &mut watchers[index];
-                    watcher.duplicates += u64::from(revision < watcher.revision);
-                    watcher.revision = revision.max(watcher.revision);
-                    if is_deleted {
-                        let expiry = valid_until.get(key_number as usize).copied().unwrap_or(0);
-                        early_expiries += u64::from(client_event.time < expiry);
-                    } else if !watcher.seen_keys.insert(key_number) {
-                        watcher.duplicates += 1;
-                    } else if let Some(index) = key_number.checked_sub(FIRST_WRITE_KEY) {
-                        record(
-                            &mut latency,
-                            client_event.time.saturating_sub(start + index * WRITE_INTERVAL),
-                        );
-                    }
-                }
-                Event::Done { tag, code: 0, .. }
-                    if u64::from(tag) >= FIRST_WRITE_KEY && client_event.client == writer =>
-                {
-                    acked_keys.insert(u64::from(tag));
-                }
-                event => {
-                    if let Some((index, true)) = leases.parse_renewal(event)
-                        && let Some(sent_at) = renewal_sent_at[index].take()
-                    {
-                        valid_until[index] = sent_at + TTL_S * SECOND;
-                    }
+
+        let clients = ctx.connect_clients(plan.clients().conns())?;
+        let leases = Leases::grant(ctx, clients, TTL_S)?;
+        let attach = |index: usize| EtcdRequest::AttachKeys {
+            prefix: &prefix,
+            first_key_number: index as u64,
+            count: 1,
+            lease: leases.id(index),
+        };
+        leases.request_each(ctx, "leases could not be bound to a key", attach)?;
+
+        let start = ctx.clock.now();
+        Ok(Failover {
+            plan,
+            prefix,
+            start,
+            writer,
+            write_count: 0,
+            acked_keys: HashSet::new(),
+            first_watcher: watching_clients.start,
+            watchers,
+            renewer: Renewer::new(leases, plan.clients().count(), start),
+            early_expiries: 0,
+            redial_count: 0,
+            latency: histogram(),
+        })
+    }
+
+    fn send_due_writes<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, now: u64) {
+        while self.start + self.write_count * WRITE_INTERVAL <= now {
+            let key_number = FIRST_WRITE_KEY + self.write_count;
+            let key = format!("{}/{key_number:010}", self.prefix);
+            pool.send(self.writer, Request::Put(&key), key_number as u32);
+            self.write_count += 1;
+        }
+    }
+
+    /// Whether every watcher has seen every acknowledged write.
+    fn is_drained(&self) -> bool {
+        self.watchers.iter().all(|watcher| self.acked_keys.is_subset(&watcher.seen_keys))
+    }
+
+    fn on_event<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, client_event: ClientEvent) {
+        let ClientEvent { client, event, time } = client_event;
+        let watcher_index = client.checked_sub(self.first_watcher);
+        let watcher = watcher_index.and_then(|index| self.watchers.get_mut(index));
+
+        match (event, watcher) {
+            (Event::Disconnected, _) => self.move_to_next_server(pool, client),
+            (Event::Ready, Some(watcher)) => watcher.resume_watch(pool, client, &self.prefix),
+            (Event::KeyChanged { key_number, revision, is_deleted }, Some(watcher)) => {
+                watcher.duplicates += u64::from(revision < watcher.revision);
+                watcher.revision = revision.max(watcher.revision);
+
+                if is_deleted {
+                    self.early_expiries +=
+                        u64::from(self.renewer.must_exist(key_number as usize, time));
+                } else if !watcher.seen_keys.insert(key_number) {
+                    watcher.duplicates += 1;
+                } else if let Some(index) = key_number.checked_sub(FIRST_WRITE_KEY) {
+                    let due_at = self.start + index * WRITE_INTERVAL;
+                    record(&mut self.latency, time.saturating_sub(due_at));
                 }
             }
+            (Event::Done { tag, code: 0, .. }, _)
+                if client == self.writer && u64::from(tag) >= FIRST_WRITE_KEY =>
+            {
+                self.acked_keys.insert(tag.into());
+            }
+            _ => self.renewer.on_event(event),
         }
     }
-    let missed_count: usize =
-        watchers.iter().map(|watcher| watcher.missed_events(&acked_keys)).sum();
-    let duplicates: u64 = watchers.iter().map(|watcher| watcher.duplicates).sum();
-    let mut metrics = Map::new();
-    metrics.insert("acknowledged".into(), acked_keys.len().into());
-    metrics.insert("missed_events".into(), missed_count.into());
-    metrics.insert("repeated_events".into(), duplicates.into());
-    metrics.insert("leases_ended_early".into(), early_expiries.into());
-    metrics.insert("redials".into(), redial_count.into());
-    metrics.insert("errors".into(), (missed_count as u64 + duplicates + early_expiries).into());
-    let problems =
-        Vec::from_iter(acked_keys.is_empty().then(|| "no write was acknowledged".into()));
-    Ok(JobResult { metrics, latency, problems })
+
+    fn move_to_next_server<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, client: usize) {
+        let servers = self.plan.servers();
+        let current_server = pool.server(client);
+        let position = servers.addresses().iter().position(|server| *server == current_server);
+
+        pool.redial(client, servers.address_for(position.unwrap_or(0) + 1));
+        self.redial_count += 1;
+    }
+
+    fn into_result(self) -> JobResult {
+        let missed_count: usize =
+            self.watchers.iter().map(|watcher| watcher.missed_events(&self.acked_keys)).sum();
+        let duplicates: u64 = self.watchers.iter().map(|watcher| watcher.duplicates).sum();
+
+        let mut metrics = Metrics::default();
+        metrics.set("acknowledged", self.acked_keys.len());
+        metrics.set("missed_events", missed_count);
+        metrics.set("repeated_events", duplicates);
+        metrics.set("leases_ended_early", self.early_expiries);
+        metrics.set("redials", self.redial_count);
+        metrics.set("errors", missed_count as u64 + duplicates + self.early_expiries);
+
+        let problem = self.acked_keys.is_empty().then(|| "no write was acknowledged".into());
+        JobResult { metrics, latency: self.latency, problems: Vec::from_iter(problem) }
+    }
+}
+
+pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
+    let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
+    let mut failover = Failover::prepare(&mut ctx)?;
+    let end = failover.start + plan.schedule().secs() * SECOND;
+
+    loop {
+        let now = ctx.clock.now();
+        if now > end + DRAIN_TIMEOUT || (now > end + SECOND && failover.is_drained()) {
+            return Ok(failover.into_result());
+        }
+
+        if now < end {
+            failover.send_due_writes(&mut ctx.pool, now);
+        }
+        failover.renewer.send_due(&mut ctx.pool, now);
+        for client_event in ctx.poll(now + MILLI)? {
+            failover.on_event(&mut ctx.pool, client_event);
+        }
+    }
 }

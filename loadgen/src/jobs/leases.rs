@@ -4,13 +4,15 @@
 use std::ops::Range;
 
 use super::background::BackgroundWriter;
-use super::{JobContext, JobResult, SESSION_MS, UsageMeter, Window, millis};
+use super::context::{JobContext, SESSION_MS};
+use super::meter::UsageMeter;
+use super::renewals::{Renewal, renew_on_schedule};
+use super::result::JobResult;
 use crate::clock::{SECOND, unique_run_id};
 use crate::load::error::RunError;
-use crate::load::pool::etcd::requests::EtcdRequest;
-use crate::load::pool::{ClientPool, ClientProtocol, Event, Request};
-use crate::load::record::{histogram, record};
+use crate::load::pool::{ClientPool, ClientProtocol, EtcdRequest, Event, Request};
 use crate::plan::Plan;
+use crate::results::metrics::{Metrics, millis};
 
 /// The request tag of lease renewals. Other requests use the lease's index as their tag, which is
 /// always lower.
@@ -30,14 +32,14 @@ pub struct Leases {
 impl Leases {
     pub fn grant<T: ClientProtocol>(
         ctx: &mut JobContext<'_, T>,
-        first_client: usize,
+        clients: Range<usize>,
         ttl_s: u64,
     ) -> Result<Leases, RunError> {
         let clock = ctx.clock;
-        let mut requested_at = vec![0; ctx.plan.client_count()];
-        let clients = first_client..first_client + ctx.plan.conns;
+        let mut requested_at = vec![0; ctx.plan.clients().count()];
         let leases =
             Leases { base_id: unique_run_id(), requested_at: requested_at.clone(), clients };
+
         leases.request_each(ctx, "leases could not be granted", |index| {
             requested_at[index] = clock.now();
             EtcdRequest::Grant { lease: leases.id(index), ttl_s }
@@ -83,12 +85,31 @@ impl Leases {
         pool.send(client, Request::Etcd(EtcdRequest::Renew(self.id(index))), TAG_RENEW);
     }
 
-    /// If `event` is the response to a renewal, returns the lease's index and whether the lease is
-    /// still alive.
-    pub fn parse_renewal(&self, event: Event) -> Option<(usize, bool)> {
+    /// Returns `None` unless `event` is the response to the renewal of one of these leases.
+    pub fn parse_renewal(&self, event: Event) -> Option<Renewal> {
         let Event::Done { tag: TAG_RENEW, code, value: id } = event else { return None };
         let index = (id as u64).checked_sub(self.base_id)? as usize;
-        (index < self.requested_at.len()).then_some((index, code == 0))
+        (index < self.requested_at.len()).then_some(Renewal { index, is_alive: code == 0 })
+    }
+
+    /// Attaches `keys_per_lease` keys below `prefix` to each lease. The keys are numbered in the
+    /// order of the leases.
+    fn attach_keys<T: ClientProtocol>(
+        &self,
+        ctx: &mut JobContext<'_, T>,
+        prefix: &str,
+        keys_per_lease: u64,
+    ) -> Result<(), RunError> {
+        for offset in (0..keys_per_lease).step_by(KEYS_PER_TXN as usize) {
+            let attach = |index: usize| EtcdRequest::AttachKeys {
+                prefix,
+                first_key_number: index as u64 * keys_per_lease + offset,
+                count: KEYS_PER_TXN.min(keys_per_lease - offset),
+                lease: self.id(index),
+            };
+            self.request_each(ctx, "leases could not be bound to keys", attach)?;
+        }
+        Ok(())
     }
 }
 
@@ -98,78 +119,17 @@ const RENEWAL_TTL_S: u64 = 9;
 
 pub fn run_renewals<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let mut ctx = JobContext::<T>::connect(plan, SESSION_MS)?;
-    let leases = Leases::grant(&mut ctx, 0, RENEWAL_TTL_S)?;
+    let leases = Leases::grant(&mut ctx, 0..plan.clients().conns(), RENEWAL_TTL_S)?;
+
     let send = |pool: &mut ClientPool<T>, index| leases.renew(pool, index);
     let mut result =
         renew_on_schedule(&mut ctx, RENEW_INTERVAL, send, |event| leases.parse_renewal(event))?;
-    result.metrics.insert("leases".into(), plan.client_count().into());
+    result.metrics.set("leases", plan.clients().count());
+
     if result.problems.is_empty() {
         leases.revoke(&mut ctx);
     }
     Ok(result)
-}
-
-/// Renews each client's lease or health check every `interval` nanoseconds. `parse_renewal`
-/// returns, for the response to a renewal, the index of the lease or check and whether it is still
-/// alive.
-pub(super) fn renew_on_schedule<T: ClientProtocol>(
-    ctx: &mut JobContext<'_, T>,
-    interval: u64,
-    renew: impl Fn(&mut ClientPool<T>, usize),
-    parse_renewal: impl Fn(Event) -> Option<(usize, bool)>,
-) -> Result<JobResult, RunError> {
-    let plan = ctx.plan;
-    let clock = ctx.clock;
-    let count = plan.client_count();
-    let mut window = Window::new(plan, clock);
-    let start = window.warmup_start;
-    let due_time = |index: u64| start + index * interval / count as u64;
-    // The due time of each client's outstanding renewal.
-    let mut pending_due_times = vec![None; count];
-    let mut next_renewal = 0;
-    let mut latency = histogram();
-    let mut renewal_count = 0u64;
-    let mut errors = 0u64;
-    let mut problems = Vec::new();
-    'window: while clock.now() < window.end {
-        let now = clock.now();
-        window.advance(now);
-        while due_time(next_renewal) <= now {
-            let index = next_renewal as usize % count;
-            pending_due_times[index] = pending_due_times[index].or(Some(due_time(next_renewal)));
-            renew(&mut ctx.pool, index);
-            next_renewal += 1;
-        }
-        for client_event in ctx.poll(due_time(next_renewal).min(window.end))? {
-            if client_event.event == Event::Disconnected {
-                problems.push(format!("a connection was lost: {}", ctx.pool.take_error()));
-                break 'window;
-            }
-            let Some((index, is_alive)) = parse_renewal(client_event.event) else { continue };
-            if let Some(due_at) = pending_due_times[index].take()
-                && due_at >= window.start
-            {
-                record(&mut latency, client_event.time - due_at);
-                renewal_count += u64::from(is_alive);
-                errors += u64::from(!is_alive);
-            }
-        }
-    }
-    // A renewal that has been pending for over a second counts as an error, with its age as its
-    // latency.
-    let now = clock.now();
-    for due_at in pending_due_times
-        .iter()
-        .flatten()
-        .filter(|due_at| **due_at >= window.start && **due_at + SECOND < now)
-    {
-        record(&mut latency, now - due_at);
-        errors += 1;
-    }
-    if errors > 0 {
-        problems.push(format!("{errors} renewals failed or timed out"));
-    }
-    Ok(JobResult { metrics: window.finish(renewal_count, errors), latency, problems })
 }
 
 /// The number of keys that one transaction attaches to a lease. By default, etcd accepts at most
@@ -179,87 +139,96 @@ const KEYS_PER_TXN: u64 = 100;
 const EXPIRY_TTL_S: u64 = 15;
 const DELETION_TIMEOUT: u64 = 60 * SECOND;
 
+/// Compares the deletion of each key with the time at which its lease is due to expire.
+struct Deletions {
+    due_times: Vec<u64>,
+    keys_per_lease: u64,
+    count: u64,
+    early_count: u64,
+    max_early: u64,
+    max_late: u64,
+}
+
+impl Deletions {
+    fn new(leases: &Leases, keys_per_lease: u64) -> Deletions {
+        let due_times =
+            leases.requested_at.iter().map(|time| time + EXPIRY_TTL_S * SECOND).collect();
+        Deletions { due_times, keys_per_lease, count: 0, early_count: 0, max_early: 0, max_late: 0 }
+    }
+
+    fn remaining_keys(&self) -> u64 {
+        self.due_times.len() as u64 * self.keys_per_lease - self.count
+    }
+
+    fn add(&mut self, key_number: u64, now: u64) {
+        let due_at = self.due_times[(key_number / self.keys_per_lease) as usize];
+        self.count += 1;
+        self.early_count += u64::from(now < due_at);
+        self.max_early = self.max_early.max(due_at.saturating_sub(now));
+        self.max_late = self.max_late.max(now.saturating_sub(due_at));
+    }
+
+    fn metrics(&self, meter: UsageMeter<'_>) -> Metrics {
+        let mut metrics = meter.stop(self.count);
+        if self.remaining_keys() == 0 {
+            metrics.set("gone_after_due_ms", millis(self.max_late));
+        }
+        metrics.set("first_early_ms", millis(self.max_early));
+        metrics.set("early", self.early_count);
+        metrics.set("leases", self.due_times.len());
+        metrics
+    }
+
+    fn problem(&self) -> Option<String> {
+        let count = self.remaining_keys();
+        let secs = DELETION_TIMEOUT / SECOND;
+        (count > 0).then(|| format!("{count} keys still exist {secs} s after their leases expired"))
+    }
+}
+
 pub fn run_expiry<T: ClientProtocol>(
     plan: &Plan,
     keys_per_lease: u64,
 ) -> Result<JobResult, RunError> {
     let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
-    let clock = ctx.clock;
-    let writer = ctx.connect_clients(2)?;
+    let writer = ctx.connect_clients(2)?.start;
     let watcher = writer + 1;
     let root = ctx.create_root()?;
     let prefix = format!("{root}/expiry-{}", unique_run_id());
-    let key = format!("{root}/background");
-    let first_client = ctx.connect_clients(plan.conns)?;
-    let leases = Leases::grant(&mut ctx, first_client, EXPIRY_TTL_S)?;
-    for offset in (0..keys_per_lease).step_by(KEYS_PER_TXN as usize) {
-        let attach = |index: usize| {
-            let first_key_number = index as u64 * keys_per_lease + offset;
-            let lease = leases.id(index);
-            EtcdRequest::AttachKeys {
-                prefix: &prefix,
-                first_key_number,
-                count: KEYS_PER_TXN.min(keys_per_lease - offset),
-                lease,
-            }
-        };
-        leases.request_each(&mut ctx, "leases could not be bound to keys", attach)?;
-    }
-    ctx.call(
-        watcher,
-        Request::Etcd(EtcdRequest::WatchFrom { prefix: &prefix, revision: 0 }),
-        "watch the keys",
-    )?;
 
-    let count = plan.client_count();
-    let due_time = |index: u64| leases.requested_at[index as usize] + EXPIRY_TTL_S * SECOND;
-    let expiries = || (0..count as u64).map(due_time);
-    let first_expiry = expiries().min().unwrap_or(0);
-    let last_expiry = expiries().max().unwrap_or(0);
+    let clients = ctx.connect_clients(plan.clients().conns())?;
+    let leases = Leases::grant(&mut ctx, clients, EXPIRY_TTL_S)?;
+    leases.attach_keys(&mut ctx, &prefix, keys_per_lease)?;
+    let watch = EtcdRequest::WatchFrom { prefix: &prefix, revision: 0 };
+    ctx.call(watcher, Request::Etcd(watch), "watch the keys")?;
+
+    let clock = ctx.clock;
+    let mut deletions = Deletions::new(&leases, keys_per_lease);
+    let first_expiry = deletions.due_times.iter().copied().min().unwrap_or(0);
+    let last_expiry = deletions.due_times.iter().copied().max().unwrap_or(0);
     if clock.now() > first_expiry {
-        return Err(RunError::Prepare(
-            "leases expired before all keys were attached: lower --clients".into(),
-        ));
+        let reason = "leases expired before all keys were attached: lower --clients";
+        return Err(RunError::Prepare(reason.into()));
     }
     ctx.pause(first_expiry.saturating_sub(clock.now() + SECOND));
-    let mut background_writer = BackgroundWriter::new(writer, &key, clock.now());
-    background_writer.measure_from = first_expiry;
+
+    let key = format!("{root}/background");
+    let mut background_writer = BackgroundWriter::new(writer, &key, clock.now(), first_expiry);
     let meter = UsageMeter::start(plan, clock);
-    let mut remaining_keys = count as u64 * keys_per_lease;
-    let mut early_count = 0u64;
-    let mut max_late_ns = 0;
-    let mut max_early_ns = 0;
-    while remaining_keys > 0 && clock.now() < last_expiry + DELETION_TIMEOUT {
+    while deletions.remaining_keys() > 0 && clock.now() < last_expiry + DELETION_TIMEOUT {
         let next_write_at = background_writer.send_due(&mut ctx.pool, clock.now());
         for client_event in ctx.poll(next_write_at)? {
             match client_event.event {
                 Event::KeyChanged { key_number, is_deleted: true, .. } => {
-                    let due_time = due_time(key_number / keys_per_lease);
-                    remaining_keys -= 1;
-                    early_count += u64::from(client_event.time < due_time);
-                    max_early_ns = max_early_ns.max(due_time.saturating_sub(client_event.time));
-                    max_late_ns = max_late_ns.max(client_event.time.saturating_sub(due_time));
+                    deletions.add(key_number, client_event.time)
                 }
                 Event::Disconnected => return Err(RunError::Prepare(ctx.pool.take_error())),
                 _ => background_writer.on_event(&client_event),
             }
         }
     }
-    let mut problems = Vec::new();
     background_writer.drain(&mut ctx);
-    let mut metrics = meter.stop(count as u64 * keys_per_lease - remaining_keys);
-    if remaining_keys == 0 {
-        metrics.insert("gone_after_due_ms".into(), millis(max_late_ns));
-    } else {
-        problems.push(format!(
-            "{remaining_keys} keys still exist {} s after their leases expired",
-            DELETION_TIMEOUT / SECOND
-        ));
-    }
-    metrics.insert("first_early_ms".into(), millis(max_early_ns));
-    metrics.insert("early".into(), early_count.into());
-    metrics.insert("leases".into(), count.into());
-    metrics.insert("stall_ms".into(), millis(background_writer.latency.max()));
-    metrics.insert("errors".into(), background_writer.errors.into());
-    Ok(JobResult { metrics, latency: background_writer.latency, problems })
+
+    let problems = Vec::from_iter(deletions.problem());
+    Ok(background_writer.into_result(deletions.metrics(meter), problems))
 }

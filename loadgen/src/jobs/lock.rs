@@ -2,16 +2,19 @@
 //! release wakes one contender. In the herd variant, all contenders watch the same key, so a
 //! release wakes all of them.
 
-use super::context::{WaitError, connection_problems};
-use super::{JobContext, JobResult, SESSION_MS, Window};
+use hdrhistogram::Histogram;
+
+use super::context::{JobContext, SESSION_MS, WaitError, connection_problems};
+use super::meter::Window;
+use super::result::JobResult;
 use crate::clock::unique_run_id;
 use crate::load::error::RunError;
 use crate::load::pool::{
-    ClientEvent, ClientProtocol, Event, LOCK_HELD, Request, WATCH_KEY_MISSING,
+    ClientEvent, ClientPool, ClientProtocol, Event, LOCK_HELD, Request, WATCH_KEY_MISSING,
 };
 use crate::load::record::{histogram, record};
 use crate::plan::Plan;
-use crate::results::output::round;
+use crate::results::metrics::round;
 
 const TAG_ENQUEUE: u32 = 1;
 const TAG_WATCH: u32 = 2;
@@ -25,7 +28,7 @@ struct HandoverStats<'a> {
     errors: u64,
     /// For each handover, how long the new holder had waited.
     wait_times: Vec<u64>,
-    latency: hdrhistogram::Histogram<u64>,
+    latency: Histogram<u64>,
 }
 
 impl HandoverStats<'_> {
@@ -55,17 +58,15 @@ impl HandoverStats<'_> {
 
     fn into_result(self, result: Result<(), WaitError>) -> JobResult {
         let handover_count = self.wait_times.len() as u64;
-        let mut metrics = self.window.finish(handover_count, self.errors);
-        metrics.insert(
-            "asked_per_handover".into(),
-            round(self.request_count as f64 / handover_count.max(1) as f64),
-        );
-        let mean_wait = self.wait_times.iter().sum::<u64>() as f64 / handover_count.max(1) as f64;
+        let per_handover = |total: u64| total as f64 / handover_count.max(1) as f64;
+        let mean_wait = per_handover(self.wait_times.iter().sum());
         let max_wait = self.wait_times.iter().max().copied().unwrap_or(0) as f64;
-        metrics.insert(
-            "max_wait_over_mean".into(),
-            round(if mean_wait > 0.0 { max_wait / mean_wait } else { 0.0 }),
-        );
+        let unfairness = if mean_wait > 0.0 { max_wait / mean_wait } else { 0.0 };
+
+        let mut metrics = self.window.finish(handover_count, self.errors);
+        metrics.set("asked_per_handover", round(per_handover(self.request_count)));
+        metrics.set("max_wait_over_mean", round(unfairness));
+
         let mut problems = connection_problems(result);
         if handover_count == 0 {
             problems.push("the lock was never handed over".into());
@@ -142,6 +143,7 @@ impl LockQueue {
     fn on_event(&mut self, index: usize, event: Event, now: u64) -> LockAction {
         let contender = &mut self.contenders[index];
         let is_next = contender.sequence == self.released_sequence + 1;
+
         match event {
             Event::Done { tag: TAG_ENQUEUE | TAG_WATCH, .. } if is_next && self.is_key_deleted => {
                 LockAction::Acquire(index)
@@ -183,7 +185,7 @@ fn connect_contenders<T: ClientProtocol>(
 ) -> Result<(JobContext<'_, T>, String), RunError> {
     let mut ctx = JobContext::<T>::connect(plan, SESSION_MS)?;
     let root = ctx.create_root()?;
-    ctx.open_sessions(0..plan.conns)?;
+    ctx.open_sessions(ctx.own_clients())?;
     Ok((ctx, root))
 }
 
@@ -191,15 +193,14 @@ pub fn run_chain<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> 
     let (mut ctx, root) = connect_contenders::<T>(plan)?;
     let clock = ctx.clock;
     let key = |sequence: u64| format!("{root}/chain-{sequence:010}");
-    let mut queue = LockQueue::new(plan.conns, unique_run_id(), clock.now());
-    for index in 0..plan.conns {
-        let sequence = queue.enqueue(index, clock.now());
-        ctx.pool.send(
-            index,
-            Request::Create { key: &key(sequence), is_ephemeral: true },
-            TAG_ENQUEUE,
-        );
-    }
+    let join = |pool: &mut ClientPool<T>, queue: &mut LockQueue, client| {
+        let sequence = queue.enqueue(client, clock.now());
+        pool.send(client, Request::create_ephemeral(&key(sequence)), TAG_ENQUEUE);
+    };
+
+    let mut queue = LockQueue::new(plan.clients().conns(), unique_run_id(), clock.now());
+    ctx.own_clients().for_each(|client| join(&mut ctx.pool, &mut queue, client));
+
     let mut stats = HandoverStats::new(Window::new(plan, clock));
     let result = ctx.run_until(stats.window.end, |pool, ClientEvent { client, event, time }| {
         stats.advance(time);
@@ -213,20 +214,13 @@ pub fn run_chain<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> 
             Event::Disconnected => return Err(()),
             _ => {}
         }
+
         match queue.on_event(client, event, time) {
             LockAction::Acquire(index) => {
                 stats.on_handover(time, queue.released_at, queue.contenders[index].waiting_since);
-                pool.send(
-                    index,
-                    Request::Delete(&key(queue.release(index, clock.now()))),
-                    TAG_RELEASE,
-                );
-                let next_key = key(queue.enqueue(index, clock.now()));
-                pool.send(
-                    index,
-                    Request::Create { key: &next_key, is_ephemeral: true },
-                    TAG_ENQUEUE,
-                );
+                let sequence = queue.release(index, clock.now());
+                pool.send(index, Request::Delete(&key(sequence)), TAG_RELEASE);
+                join(pool, &mut queue, index);
                 stats.request_count += 3;
             }
             LockAction::Watch => {
@@ -239,61 +233,102 @@ pub fn run_chain<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> 
         }
         Ok(false)
     });
+
     Ok(stats.into_result(result))
 }
 
-pub fn run_herd<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
-    let (mut ctx, root) = connect_contenders::<T>(plan)?;
-    let key = format!("{root}/herd-{}", unique_run_id());
-    let clock = ctx.clock;
-    let mut stats = HandoverStats::new(Window::new(plan, clock));
-    let mut holder = None;
-    let mut released_at = clock.now();
-    let mut is_watching = vec![false; plan.conns];
-    let mut waiting_since = vec![clock.now(); plan.conns];
-    for client in 0..plan.conns {
-        ctx.pool.send(client, Request::Acquire(&key), TAG_ACQUIRE);
+/// The contenders in the `LockHerd` job.
+struct Herd {
+    key: String,
+    holder: Option<usize>,
+    released_at: u64,
+    is_watching: Vec<bool>,
+    waiting_since: Vec<u64>,
+}
+
+impl Herd {
+    fn acquire<T: ClientProtocol>(&self, pool: &mut ClientPool<T>, client: usize) {
+        pool.send(client, Request::Acquire(&self.key), TAG_ACQUIRE);
     }
-    let result = ctx.run_until(stats.window.end, |pool, ClientEvent { client, event, time }| {
-        stats.advance(time);
+
+    fn on_event<T: ClientProtocol>(
+        &mut self,
+        pool: &mut ClientPool<T>,
+        ClientEvent { client, event, time }: ClientEvent,
+        stats: &mut HandoverStats<'_>,
+    ) {
         match event {
             Event::Done { tag: TAG_ACQUIRE, code: 0, .. } => {
-                holder = Some(client);
-                stats.on_handover(time, released_at, waiting_since[client]);
-                waiting_since[client] = time;
+                self.holder = Some(client);
+                stats.on_handover(time, self.released_at, self.waiting_since[client]);
+                self.waiting_since[client] = time;
             }
             Event::Done { tag: TAG_ACQUIRE, code: LOCK_HELD, .. } => {
                 stats.request_count += 1;
-                pool.send(client, Request::WatchOnce(&key), TAG_WATCH);
+                pool.send(client, Request::WatchOnce(&self.key), TAG_WATCH);
             }
-            Event::Done { tag: TAG_WATCH, code: 0, .. } => is_watching[client] = true,
+            Event::Done { tag: TAG_WATCH, code: 0, .. } => self.is_watching[client] = true,
             // The watch has failed, because the holder released the lock after this client's
             // attempt to acquire it.
             Event::Done { tag: TAG_WATCH, .. } => {
                 stats.request_count += 1;
-                pool.send(client, Request::Acquire(&key), TAG_ACQUIRE);
+                self.acquire(pool, client);
             }
             Event::WatchFired => {
                 stats.request_count += 1;
-                is_watching[client] = false;
-                pool.send(client, Request::Acquire(&key), TAG_ACQUIRE);
+                self.is_watching[client] = false;
+                self.acquire(pool, client);
             }
             Event::Done { code, .. } => stats.errors += u64::from(code != 0),
-            Event::Disconnected => return Err(()),
             _ => {}
         }
-        // Release the lock only when all other contenders are watching, so that every release wakes
-        // the same number of them.
-        if let Some(client) = holder
-            && is_watching.iter().filter(|is_watching| **is_watching).count() + 1 == plan.conns
-        {
-            holder = None;
-            released_at = clock.now();
-            is_watching.fill(false);
-            stats.request_count += 2;
-            pool.send(client, Request::Delete(&key), TAG_RELEASE);
-            pool.send(client, Request::Acquire(&key), TAG_ACQUIRE);
+    }
+
+    /// Releases the lock if all other contenders are watching, so that every release wakes the same
+    /// number of them.
+    fn release_if_all_wait<T: ClientProtocol>(
+        &mut self,
+        pool: &mut ClientPool<T>,
+        stats: &mut HandoverStats<'_>,
+    ) {
+        let Some(holder) = self.holder else { return };
+        let watcher_count = self.is_watching.iter().filter(|is_watching| **is_watching).count();
+        if watcher_count + 1 != self.is_watching.len() {
+            return;
         }
+
+        self.holder = None;
+        self.released_at = pool.clock.now();
+        self.is_watching.fill(false);
+
+        stats.request_count += 2;
+        pool.send(holder, Request::Delete(&self.key), TAG_RELEASE);
+        self.acquire(pool, holder);
+    }
+}
+
+pub fn run_herd<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
+    let (mut ctx, root) = connect_contenders::<T>(plan)?;
+    let mut stats = HandoverStats::new(Window::new(plan, ctx.clock));
+
+    let now = ctx.clock.now();
+    let mut herd = Herd {
+        key: format!("{root}/herd-{}", unique_run_id()),
+        holder: None,
+        released_at: now,
+        is_watching: vec![false; plan.clients().conns()],
+        waiting_since: vec![now; plan.clients().conns()],
+    };
+    ctx.own_clients().for_each(|client| herd.acquire(&mut ctx.pool, client));
+
+    let result = ctx.run_until(stats.window.end, |pool, client_event| {
+        stats.advance(client_event.time);
+        if client_event.event == Event::Disconnected {
+            return Err(());
+        }
+
+        herd.on_event(pool, client_event, &mut stats);
+        herd.release_if_all_wait(pool, &mut stats);
         Ok(false)
     });
     Ok(stats.into_result(result))

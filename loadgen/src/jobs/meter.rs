@@ -1,11 +1,13 @@
 //! The measurement window of a job, and the resource usage within it.
 
-use serde_json::{Map, Value};
+use std::ops::Range;
 
-use crate::clock::{Clock, SECOND};
-use crate::hosts::{Sample, procfs};
+use crate::clock::Clock;
+use crate::hosts::{Sample, UsageChange, procfs};
+use crate::jobs::result::JobResult;
+use crate::load::record::OpStats;
 use crate::plan::Plan;
-use crate::results::output::{add_machine_metrics, per_op, round, server_json};
+use crate::results::metrics::{Metrics, per_op, round};
 
 /// Measures the resource usage of the servers, the client and the machine between two points in
 /// time.
@@ -22,7 +24,7 @@ impl UsageMeter<'_> {
         UsageMeter {
             plan,
             clock,
-            first_sample: Sample::take(&plan.processes),
+            first_sample: Sample::take(plan.servers().processes()),
             client_cpu_before_us: procfs::process_cpu_us(),
             start: clock.now(),
         }
@@ -30,26 +32,22 @@ impl UsageMeter<'_> {
 
     /// Returns the usage since the meter was started as metrics. `ops` is the number of operations,
     /// for the costs per operation.
-    pub fn stop(self, ops: u64) -> Map<String, Value> {
+    pub fn stop(self, ops: u64) -> Metrics {
         let secs = (self.clock.now() - self.start) as f64 / 1e9;
-        let mut metrics = Map::new();
-        let sample = Sample::take(&self.plan.processes);
-        let usages = sample.servers_since(&self.first_sample, &self.plan.processes);
-        if !usages.is_empty() {
-            let cpu_us: u64 = usages.iter().map(|(_, before, after)| after.cpu_since(before)).sum();
-            metrics.insert("server_cpu_us_per_op".into(), per_op(cpu_us, ops));
-            metrics.insert("server_cpu_percent".into(), round(cpu_us as f64 / 1e4 / secs));
+        let processes = self.plan.servers().processes();
+        let sample = Sample::take(processes);
+        let servers = sample.servers_since(&self.first_sample, processes);
+        let client_cpu_us = procfs::process_cpu_us() - self.client_cpu_before_us;
+
+        let mut metrics = Metrics::default();
+        if !servers.is_empty() {
+            let cpu_us: u64 = servers.iter().map(UsageChange::cpu_us).sum();
+            metrics.set("server_cpu_us_per_op", per_op(cpu_us, ops));
+            metrics.set("server_cpu_percent", round(cpu_us as f64 / 1e4 / secs));
         }
-        metrics.insert(
-            "client_cpu_us_per_op".into(),
-            per_op(procfs::process_cpu_us() - self.client_cpu_before_us, ops),
-        );
-        metrics.insert("servers".into(), usages.iter().map(server_json).collect());
-        add_machine_metrics(
-            &sample.machines.since(&self.first_sample.machines),
-            secs,
-            &mut metrics,
-        );
+        metrics.set("client_cpu_us_per_op", per_op(client_cpu_us, ops));
+        metrics.add_servers(&servers);
+        metrics.add_machines(&sample.machines.since(&self.first_sample.machines), secs);
         metrics
     }
 }
@@ -68,8 +66,8 @@ impl Window<'_> {
     /// Creates a window whose warm-up begins now.
     pub fn new(plan: &Plan, clock: Clock) -> Window<'_> {
         let warmup_start = clock.now();
-        let start = warmup_start + plan.warmup * SECOND;
-        Window { plan, clock, warmup_start, start, end: start + plan.secs * SECOND, meter: None }
+        let Range { start, end } = plan.schedule().window(warmup_start);
+        Window { plan, clock, warmup_start, start, end, meter: None }
     }
 
     pub fn contains(&self, time: u64) -> bool {
@@ -88,10 +86,16 @@ impl Window<'_> {
 
     /// Returns the metrics that all jobs with a window report: the resource usage, the throughput
     /// and the error count.
-    pub fn finish(self, ops: u64, errors: u64) -> Map<String, Value> {
+    pub fn finish(self, ops: u64, errors: u64) -> Metrics {
         let mut metrics = self.meter.map(|meter| meter.stop(ops)).unwrap_or_default();
-        metrics.insert("ops_per_s".into(), round(ops as f64 / self.plan.secs as f64));
-        metrics.insert("errors".into(), errors.into());
+        metrics.set("ops_per_s", round(ops as f64 / self.plan.schedule().secs() as f64));
+        metrics.set("errors", errors);
         metrics
+    }
+
+    /// Like `finish`, for a job whose operations are all in `stats`.
+    pub fn into_result(self, stats: OpStats, problems: Vec<String>) -> JobResult {
+        let metrics = self.finish(stats.successes, stats.errors);
+        JobResult { metrics, latency: stats.latency, problems }
     }
 }

@@ -1,27 +1,22 @@
 //! Closed-loop workloads that mix several kinds of requests. Each client has one request in flight,
 //! and the workload chooses the next request.
 
-mod catalog;
-mod events;
-mod keeper;
-mod kube;
-mod txn;
+pub mod catalog;
+pub mod events;
+pub mod keeper;
+pub mod kube;
+pub mod txn;
 
-pub use catalog::CatalogWorkload;
-pub use events::EventsWorkload;
-pub use keeper::KeeperWorkload;
-pub use kube::KubeWorkload;
 use quorate_base::Rng;
-use serde_json::Value;
-pub use txn::TxnWorkload;
 
-use super::context::connection_problems;
-use super::{JobContext, JobResult, SESSION_MS, Window};
+use super::context::{JobContext, SESSION_MS, connection_problems};
+use super::meter::Window;
+use super::result::JobResult;
 use crate::load::error::RunError;
 use crate::load::pool::{ClientEvent, ClientPool, ClientProtocol, Event};
-use crate::load::record::{OpStats, code_name, record};
+use crate::load::record::{OpStats, code_name};
 use crate::plan::Plan;
-use crate::results::output::summary_json;
+use crate::results::metrics::Metrics;
 
 /// The tag of the one request that a client has in flight.
 const TAG_REQUEST: u32 = 1;
@@ -83,19 +78,37 @@ fn pick_weighted(rng: &mut Rng, weights: &[u64]) -> usize {
     index.expect("the sample is below the total weight")
 }
 
+/// The operation that a client has in flight.
+#[derive(Clone, Copy)]
+struct PendingOp {
+    sent_at: u64,
+    /// An index into `OP_NAMES`.
+    kind: usize,
+}
+
+#[derive(Default)]
+struct MixStats {
+    by_kind: Vec<OpStats>,
+    retries: u64,
+    notifications: u64,
+    last_error: Option<i32>,
+}
+
 pub fn run<T: ClientProtocol, M: MixedWorkload<T>>(plan: &Plan) -> Result<JobResult, RunError> {
     let mut ctx = JobContext::<T>::connect(plan, SESSION_MS)?;
     let mut workload = M::prepare(&mut ctx)?;
-    let clock = ctx.clock;
-    let mut window = Window::new(plan, clock);
-    // The send time and the kind of each client's outstanding operation.
-    let mut pending_ops: Vec<(u64, usize)> = (0..plan.conns)
-        .map(|client| (clock.now(), workload.send_next(&mut ctx.pool, client)))
-        .collect();
-    let mut op_stats = vec![OpStats::default(); M::OP_NAMES.len()];
-    let mut retries = 0u64;
-    let mut notifications = 0u64;
-    let mut last_error = None;
+    let start_op = |workload: &mut M, pool: &mut ClientPool<T>, client| PendingOp {
+        sent_at: pool.clock.now(),
+        kind: workload.send_next(pool, client),
+    };
+
+    let mut window = Window::new(plan, ctx.clock);
+    let mut pending_ops = Vec::from_iter(
+        ctx.own_clients().map(|client| start_op(&mut workload, &mut ctx.pool, client)),
+    );
+    let by_kind = vec![OpStats::default(); M::OP_NAMES.len()];
+    let mut stats = MixStats { by_kind, ..MixStats::default() };
+
     let result = ctx.run_until(window.end, |pool, ClientEvent { client, event, time }| {
         window.advance(time);
         let is_in_window = window.contains(time);
@@ -103,22 +116,21 @@ pub fn run<T: ClientProtocol, M: MixedWorkload<T>>(plan: &Plan) -> Result<JobRes
             Event::Done { tag: TAG_REQUEST, code, value } => {
                 let outcome = workload.on_done(pool, client, code, value);
                 if outcome == Outcome::Retry {
-                    retries += u64::from(is_in_window);
+                    stats.retries += u64::from(is_in_window);
                     return Ok(false);
                 }
-                let (sent_at, kind) = pending_ops[client];
+
+                let PendingOp { sent_at, kind } = pending_ops[client];
                 if is_in_window {
-                    record(&mut op_stats[kind].latency, time - sent_at);
-                    op_stats[kind].successes += u64::from(outcome == Outcome::Done);
-                    op_stats[kind].errors += u64::from(outcome == Outcome::Failed);
+                    stats.by_kind[kind].add(time - sent_at, outcome == Outcome::Done);
                 }
                 if outcome == Outcome::Failed {
-                    last_error = Some(code);
+                    stats.last_error = Some(code);
                 }
-                pending_ops[client] = (clock.now(), workload.send_next(pool, client));
+                pending_ops[client] = start_op(&mut workload, pool, client);
             }
             Event::WatchFired => {
-                notifications += u64::from(is_in_window);
+                stats.notifications += u64::from(is_in_window);
                 workload.on_watch_fired(client);
             }
             Event::Disconnected => return Err(()),
@@ -126,23 +138,35 @@ pub fn run<T: ClientProtocol, M: MixedWorkload<T>>(plan: &Plan) -> Result<JobRes
         }
         Ok(false)
     });
-    let total_stats = OpStats::sum(&op_stats);
-    let mut metrics = window.finish(total_stats.successes, total_stats.errors);
-    let to_json = |stats: &OpStats| Value::Object(summary_json(stats, plan.secs));
-    metrics.extend(
-        M::OP_NAMES.iter().zip(&op_stats).map(|(name, stats)| (name.to_string(), to_json(stats))),
-    );
-    if M::WRITE_KIND_COUNT > 0 {
-        metrics.insert("writes".into(), to_json(&OpStats::sum(&op_stats[..M::WRITE_KIND_COUNT])));
-    }
-    metrics.insert("retries".into(), retries.into());
-    metrics.insert("notifications".into(), notifications.into());
-    let mut problems = connection_problems(result);
-    if total_stats.successes == 0 {
+
+    Ok(report::<T, M>(plan, window, stats, connection_problems(result)))
+}
+
+fn report<T: ClientProtocol, M: MixedWorkload<T>>(
+    plan: &Plan,
+    window: Window<'_>,
+    stats: MixStats,
+    mut problems: Vec<String>,
+) -> JobResult {
+    let total = OpStats::sum(&stats.by_kind);
+    if total.successes == 0 {
         problems.push("no operation succeeded".into());
     }
-    if let Some(code) = last_error {
-        metrics.insert("last_error".into(), code_name(plan.target, code).into());
+    let mut result = window.into_result(total, problems);
+
+    let metrics = &mut result.metrics;
+    let summarize = |op_stats: &OpStats| Metrics::from_op_stats(op_stats, plan.schedule().secs());
+    for (name, op_stats) in M::OP_NAMES.iter().zip(&stats.by_kind) {
+        metrics.set(name, summarize(op_stats));
     }
-    Ok(JobResult { metrics, latency: total_stats.latency, problems })
+    if M::WRITE_KIND_COUNT > 0 {
+        metrics.set("writes", summarize(&OpStats::sum(&stats.by_kind[..M::WRITE_KIND_COUNT])));
+    }
+
+    metrics.set("retries", stats.retries);
+    metrics.set("notifications", stats.notifications);
+    if let Some(code) = stats.last_error {
+        metrics.set("last_error", code_name(plan.protocol(), code));
+    }
+    result
 }

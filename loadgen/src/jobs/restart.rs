@@ -2,84 +2,90 @@
 //! the page cache if permitted, and runs the user's restart command. It reports the time until the
 //! first successful read and write.
 
+use std::thread;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use serde_json::{Map, Value};
 
-use super::{JobResult, millis};
+use super::result::JobResult;
 use crate::clock::{Clock, SECOND};
 use crate::drivers::OpKind;
+use crate::hosts::{Process, UsageChange};
 use crate::load::error::RunError;
-use crate::load::fault;
 use crate::load::observer::NoopObserver;
-use crate::load::probe;
 use crate::load::record::histogram;
-use crate::load::run;
+use crate::load::{fault, probe, run};
 use crate::plan::Plan;
+use crate::results::metrics::{Metrics, millis};
 
 const RESTART_TIMEOUT: u64 = fault::RESTART_TIMEOUT.as_secs() * SECOND;
 const FILL_DEPTH: usize = 32;
-const FILL_KEYS: u64 = 10_000;
 
 pub fn run(plan: &Plan) -> Result<JobResult, RunError> {
-    let fill_plan = Plan {
-        job: None,
-        depth: FILL_DEPTH,
-        keys: FILL_KEYS,
-        reads: 0.0,
-        warmup: 0,
-        ..plan.clone()
-    };
-    let fill_result = run::run(&fill_plan, None, &mut NoopObserver)?;
-    let log_bytes: u64 = fill_result
-        .servers
-        .iter()
-        .map(|(_, before, after)| after.disk_write_bytes - before.disk_write_bytes)
-        .sum();
-    if let Some(command) = &plan.snapshot_cmd {
-        fault::run_command("--snapshot-cmd", command, &plan.processes).map_err(RunError::local)?;
+    let fill = run::run(&plan.for_filling(FILL_DEPTH), None, &mut NoopObserver)?;
+    let processes = plan.servers().processes();
+    if let Some(command) = plan.faults().snapshot_cmd() {
+        fault::run_command("--snapshot-cmd", command, processes).map_err(RunError::local)?;
     }
-    // A failure means that the process has already exited.
-    plan.processes.iter().for_each(|process| _ = process.signal(Signal::KILL));
-    std::thread::sleep(Duration::from_millis(500));
-    let is_cache_cold = plan
-        .processes
-        .iter()
-        .all(|process| process.run("echo 3 >/proc/sys/vm/drop_caches").is_ok());
+    let is_cache_cold = kill_and_drop_caches(processes);
 
     let clock = Clock::start();
-    let command = plan.restart_cmd.clone();
-    let processes = plan.processes.clone();
-    let restart = std::thread::spawn(move || fault::restart(command.as_deref(), &processes, None));
-    let probe_plan = Plan { keys: 1, ..plan.clone() };
-    let mut first_read_at = 0;
-    let mut first_write_at = 0;
-    let mut attempts = 0u64;
-    while clock.now() < RESTART_TIMEOUT && (first_read_at == 0 || first_write_at == 0) {
-        attempts += 1;
-        if first_read_at == 0 && probe::is_serving(&probe_plan, OpKind::Read) {
-            first_read_at = clock.now();
-        }
-        if first_write_at == 0 && probe::is_serving(&probe_plan, OpKind::Write) {
-            first_write_at = clock.now();
-        }
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    let error = restart.join().expect("the thread does not panic").err();
-    let mut problems = Vec::from_iter(error.map(|error| format!("{error:#}")));
-    let mut metrics = Map::new();
+    let restart_cmd = plan.faults().restart_cmd();
+    let (recovery, restart_result) = thread::scope(|scope| {
+        let restart = scope.spawn(|| fault::restart(restart_cmd, processes, None));
+        (Recovery::watch(plan, clock), restart.join().expect("the thread does not panic"))
+    });
+
+    let mut metrics = Metrics::default();
+    let mut problems = Vec::from_iter(restart_result.err().map(|error| format!("{error:#}")));
+    let Recovery { first_read_at, first_write_at, attempts } = recovery;
     for (name, time) in [("reads_after_ms", first_read_at), ("writes_after_ms", first_write_at)] {
-        if time == 0 {
-            problems.push(format!("{name}: no success within {} s", RESTART_TIMEOUT / SECOND));
-        } else {
-            metrics.insert(name.into(), millis(time));
+        match time {
+            Some(time) => metrics.set(name, millis(time)),
+            None => {
+                problems.push(format!("{name}: no success within {} s", RESTART_TIMEOUT / SECOND))
+            }
         }
     }
-    metrics.insert("written_ops".into(), fill_result.total.write.successes.into());
-    metrics.insert("written_bytes_all_servers".into(), log_bytes.into());
-    metrics.insert("cold".into(), Value::Bool(is_cache_cold));
-    metrics.insert("tries".into(), attempts.into());
-    metrics.insert("errors".into(), fill_result.total.errors().into());
+
+    let log_bytes: u64 = fill.usage.servers().iter().map(UsageChange::disk_write_bytes).sum();
+    metrics.set("written_ops", fill.ops.total().write.successes);
+    metrics.set("written_bytes_all_servers", log_bytes);
+    metrics.set("cold", is_cache_cold);
+    metrics.set("tries", attempts);
+    metrics.set("errors", fill.ops.total().errors());
     Ok(JobResult { metrics, latency: histogram(), problems })
+}
+
+/// Returns whether the page caches of all hosts are now empty.
+fn kill_and_drop_caches(processes: &[Process]) -> bool {
+    // A failure means that the process has already exited.
+    processes.iter().for_each(|process| _ = process.signal(Signal::KILL));
+    thread::sleep(Duration::from_millis(500));
+    processes.iter().all(|process| process.run("echo 3 >/proc/sys/vm/drop_caches").is_ok())
+}
+
+/// When the restarted servers first served each kind of request.
+#[derive(Default)]
+struct Recovery {
+    first_read_at: Option<u64>,
+    first_write_at: Option<u64>,
+    attempts: u64,
+}
+
+impl Recovery {
+    fn watch(plan: &Plan, clock: Clock) -> Recovery {
+        let probe = |kind| probe::is_serving(plan, kind).then(|| clock.now());
+
+        let mut recovery = Recovery::default();
+        while clock.now() < RESTART_TIMEOUT
+            && (recovery.first_read_at.is_none() || recovery.first_write_at.is_none())
+        {
+            recovery.attempts += 1;
+            recovery.first_read_at = recovery.first_read_at.or_else(|| probe(OpKind::Read));
+            recovery.first_write_at = recovery.first_write_at.or_else(|| probe(OpKind::Write));
+            thread::sleep(Duration::from_millis(5));
+        }
+        recovery
+    }
 }

@@ -3,80 +3,104 @@
 
 use rustix::process::Signal;
 
-use super::{JobContext, JobResult, SESSION_MS, UsageMeter, millis};
+use super::context::{JobContext, SESSION_MS};
+use super::meter::UsageMeter;
+use super::result::JobResult;
 use crate::clock::SECOND;
-use crate::cluster::leader::find_leader;
+use crate::cluster::leader::Node;
 use crate::load::error::RunError;
-use crate::load::pool::{ClientProtocol, Event, Request};
+use crate::load::pool::{ClientEvent, ClientProtocol, Event, Request};
 use crate::load::record::{histogram, record};
 use crate::plan::Plan;
+use crate::results::metrics::millis;
 
 const TAG_KEEP_ALIVE: u32 = 1;
 const RECONNECT_TIMEOUT: u64 = 60 * SECOND;
 
 pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
-    let leader = find_leader(plan.target, &plan.nodes, &plan.security)
-        .map_err(|error| RunError::Prepare(format!("{error:#}")))?;
-    let follower = plan.nodes.iter().find(|node| node.id != leader.id && node.process.is_some());
-    let victim = follower
-        .ok_or_else(|| RunError::Prepare("the cluster file has no pid of a follower".into()))?
-        .clone();
+    let victim = find_follower(plan)?;
     let mut ctx = JobContext::<T>::connect(plan, SESSION_MS)?;
-    let clock = ctx.clock;
-    ctx.open_sessions(0..plan.conns)?;
-    ctx.pause(plan.warmup * SECOND);
+    ctx.open_sessions(ctx.own_clients())?;
+    ctx.pause(plan.schedule().warmup_secs() * SECOND);
+
     let affected_count =
-        (0..plan.conns).filter(|client| ctx.pool.server(*client) == victim.address).count();
-    let other_servers: Vec<_> =
-        plan.servers.iter().copied().filter(|server| *server != victim.address).collect();
+        ctx.own_clients().filter(|client| ctx.pool.server(*client) == victim.address).count();
+    let mut other_servers = plan.servers().addresses().to_vec();
+    other_servers.retain(|server| *server != victim.address);
     if affected_count == 0 || other_servers.is_empty() {
-        return Err(RunError::Prepare(
-            "the follower has no clients, or it is the only server".into(),
-        ));
+        let reason = "the follower has no clients, or it is the only server";
+        return Err(RunError::Prepare(reason.into()));
     }
-    let meter = UsageMeter::start(plan, clock);
+
+    let meter = UsageMeter::start(plan, ctx.clock);
     victim.process().and_then(|process| process.signal(Signal::KILL)).map_err(RunError::local)?;
-    let killed_at = clock.now();
-    let mut latency = histogram();
-    let mut reconnected_count = 0usize;
-    let mut lost_sessions = 0u64;
-    let mut redial_count = 0u64;
-    let mut reconnect_times = Vec::new();
-    let _ = ctx.run_until(killed_at + RECONNECT_TIMEOUT, |pool, client_event| {
-        match client_event.event {
+    let killed_at = ctx.clock.now();
+
+    let mut storm = Storm { affected_count, ..Storm::default() };
+    let deadline = killed_at + RECONNECT_TIMEOUT;
+    let _ = ctx.run_until(deadline, |pool, ClientEvent { client, event, time }| {
+        match event {
             Event::Disconnected => {
-                redial_count += 1;
+                storm.redial_count += 1;
                 pool.redial(
-                    client_event.client,
-                    other_servers
-                        [(client_event.client + redial_count as usize) % other_servers.len()],
+                    client,
+                    other_servers[(client + storm.redial_count) % other_servers.len()],
                 );
             }
-            Event::Ready => pool.send(client_event.client, Request::KeepAlive, TAG_KEEP_ALIVE),
+            Event::Ready => pool.send(client, Request::KeepAlive, TAG_KEEP_ALIVE),
             Event::Done { tag: TAG_KEEP_ALIVE, code, .. } => {
-                lost_sessions += u64::from(code != 0);
-                reconnected_count += 1;
-                record(&mut latency, client_event.time - killed_at);
-                reconnect_times.push(client_event.time - killed_at);
+                storm.lost_sessions += u64::from(code != 0);
+                storm.reconnect_times.push(time - killed_at);
             }
             _ => {}
         }
-        Ok(reconnected_count == affected_count)
+        Ok(storm.reconnect_times.len() == affected_count)
     });
-    reconnect_times.sort_unstable();
-    let mut metrics = meter.stop(reconnected_count as u64);
-    metrics.insert("held".into(), affected_count.into());
-    metrics.insert("sessions_lost".into(), lost_sessions.into());
-    metrics.insert("redials".into(), redial_count.into());
-    let mut problems = Vec::new();
-    match reconnect_times.get((affected_count * 99).div_ceil(100) - 1) {
-        Some(&time) => drop(metrics.insert("back_99_ms".into(), millis(time))),
-        None => problems.push(format!(
-            "{} of {affected_count} clients did not reconnect within {} s",
-            affected_count - reconnected_count,
-            RECONNECT_TIMEOUT / SECOND
-        )),
+
+    Ok(storm.into_result(meter))
+}
+
+/// Returns a follower that loadgen can kill.
+fn find_follower(plan: &Plan) -> Result<&Node, RunError> {
+    let leader =
+        plan.servers().find_leader().map_err(|error| RunError::Prepare(format!("{error:#}")))?;
+    let follower =
+        plan.servers().nodes().iter().find(|node| node.id != leader.id && node.process.is_some());
+    follower.ok_or_else(|| RunError::Prepare("the cluster file has no pid of a follower".into()))
+}
+
+/// What became of the clients of the killed follower.
+#[derive(Default)]
+struct Storm {
+    affected_count: usize,
+    /// For each client that is back, the time from the kill to its first response.
+    reconnect_times: Vec<u64>,
+    redial_count: usize,
+    lost_sessions: u64,
+}
+
+impl Storm {
+    fn into_result(self, meter: UsageMeter<'_>) -> JobResult {
+        let Storm { affected_count, mut reconnect_times, redial_count, lost_sessions } = self;
+        let mut metrics = meter.stop(reconnect_times.len() as u64);
+        metrics.set("held", affected_count);
+        metrics.set("sessions_lost", lost_sessions);
+        metrics.set("redials", redial_count);
+        metrics.set("errors", lost_sessions);
+
+        let mut problems = Vec::new();
+        reconnect_times.sort_unstable();
+        match reconnect_times.get((affected_count * 99).div_ceil(100) - 1) {
+            Some(&time) => metrics.set("back_99_ms", millis(time)),
+            None => problems.push(format!(
+                "{} of {affected_count} clients did not reconnect within {} s",
+                affected_count - reconnect_times.len(),
+                RECONNECT_TIMEOUT / SECOND
+            )),
+        }
+
+        let mut latency = histogram();
+        reconnect_times.iter().for_each(|time| record(&mut latency, *time));
+        JobResult { metrics, latency, problems }
     }
-    metrics.insert("errors".into(), lost_sessions.into());
-    Ok(JobResult { metrics, latency, problems })
 }

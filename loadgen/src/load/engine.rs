@@ -2,21 +2,29 @@
 //! takes operations from a `Source` and reports their outcomes to the `Recorder`. It does not
 //! allocate per operation.
 
+mod idle_links;
 mod link;
+mod poller;
+mod slots;
+mod timers;
 
-use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use link::{FREE_SLOT, Link, Slot, State};
+use idle_links::IdleLinks;
+use link::{Link, State};
+use poller::Poller;
+use slots::PendingOp;
+use timers::{Retry, Timers};
 
 use crate::clock::{Clock, MILLI, SECOND};
-use crate::drivers::poll::{Poll, ReadyEvent};
+use crate::drivers::poll::ReadyEvent;
 use crate::drivers::security::TlsConfig;
 use crate::drivers::socket::{BufferedSocket, DEFAULT_BUFFER_BYTES, FillResult};
-use crate::drivers::{Completion, Driver, FinishedOp, Op, RequestSpec, Verdict};
+use crate::drivers::{Completion, DecodeError, Driver, FinishedOp, Op, RequestSpec, Verdict};
 use crate::load::record::{CODE_CONNECTION_LOST, CODE_MALFORMED, CODE_TIMEOUT, CODE_UNANSWERED};
 use crate::load::recorder::Recorder;
 use crate::load::source::{NextOp, Source};
@@ -27,25 +35,15 @@ const SLOTS_MIN: usize = 64;
 /// A send counts as late if loadgen delays it by more than this time. Late sends mean that the
 /// client is too slow.
 const LATE_THRESHOLD: u64 = MILLI;
-/// The maximum number of connections over which an open loop spreads the operations that are due at
-/// once. Each connection costs a system call, so using more connections would delay later sends.
-/// The next iteration uses the next group of connections.
-const CONNS_PER_TURN: usize = 64;
-const HEARTBEAT_INTERVAL: u64 = 8 * SECOND;
-const BACKOFF_MAX: u64 = 100 * MILLI;
-/// The delay before a rejected operation is retried.
-const RETRY_PAUSE: u64 = 10 * MILLI;
 /// How long an interrupted run waits for outstanding operations.
 const STOP_TIMEOUT: u64 = SECOND;
 
 pub struct EngineSettings {
     pub servers: Vec<SocketAddr>,
     pub tls: Option<TlsConfig>,
-    /// The number of connections that this thread opens.
-    pub conns: usize,
-    /// The index of this thread's first connection among those of all threads. A connection's index
+    /// The indexes of this thread's connections among those of all threads. A connection's index
     /// selects its initial server.
-    pub first_conn: usize,
+    pub conns: Range<usize>,
     /// The maximum number of outstanding operations per connection.
     pub depth: usize,
     pub timeout: u64,
@@ -61,35 +59,34 @@ pub struct ServerError {
     pub reason: String,
 }
 
+/// The reason why `Engine::issue` has stopped sending.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pause {
+    SlotsBusy,
+    /// The next operation is due at this time.
+    Until(u64),
+    Exhausted,
+}
+
 pub struct Engine<D> {
     clock: Clock,
-    poll: Poll,
     settings: EngineSettings,
+    poller: Poller,
+    timers: Timers,
     links: Vec<Link<D>>,
+    idle_links: IdleLinks,
+    /// The indexes of the links that have unflushed output.
+    dirty_links: Vec<usize>,
     /// The current limit on outstanding operations per connection. It is raised while the keys are
     /// created before the run.
     depth: usize,
-    /// The indexes of the links that have a free slot, in the order in which they are used.
-    idle_links: VecDeque<usize>,
-    /// The indexes of the links that have unflushed output.
-    dirty_links: Vec<usize>,
     outstanding_op_count: usize,
-    /// The last time at which a slot became free after all slots had been busy.
-    unblocked_at: u64,
-    /// The rejected operations that wait for a retry, as (retry time, link index, link generation,
-    /// slot index).
-    retry_queue: VecDeque<(u64, usize, u32, u32)>,
-    next_timeout_check_at: u64,
-    next_reconnect_at: u64,
-    ready_events: Vec<ReadyEvent>,
+    /// The number of operations that have ended, with any outcome.
+    finished_op_count: u64,
     completions: Vec<Completion>,
     last_error: Option<ServerError>,
     has_protocol_mismatch: bool,
-    /// The number of operations that have ended, with any outcome.
-    finished_op_count: u64,
-    pub recorder: Recorder,
-    /// How long the thread spins before it sleeps.
-    pub busy_poll: u64,
+    recorder: Recorder,
 }
 
 impl<D: Driver> Engine<D> {
@@ -103,29 +100,36 @@ impl<D: Driver> Engine<D> {
         let new_link = |id: usize| {
             Link::new(id as u32, D::new(spec, slot_count), id % settings.servers.len(), slot_count)
         };
-        let links =
-            (settings.first_conn..settings.first_conn + settings.conns).map(new_link).collect();
+
         Ok(Engine {
             clock,
-            poll: Poll::open()?,
-            depth: settings.depth,
-            settings,
-            links,
-            idle_links: VecDeque::new(),
+            poller: Poller::open()?,
+            timers: Timers::default(),
+            links: settings.conns.clone().map(new_link).collect(),
+            idle_links: IdleLinks::new(settings.conns.len()),
             dirty_links: Vec::new(),
+            depth: settings.depth,
             outstanding_op_count: 0,
-            unblocked_at: 0,
-            retry_queue: VecDeque::new(),
-            next_timeout_check_at: 0,
-            next_reconnect_at: 0,
-            ready_events: Vec::new(),
+            finished_op_count: 0,
             completions: Vec::new(),
             last_error: None,
             has_protocol_mismatch: false,
-            finished_op_count: 0,
             recorder,
-            busy_poll: 0,
+            settings,
         })
+    }
+
+    pub fn recorder(&mut self) -> &mut Recorder {
+        &mut self.recorder
+    }
+
+    /// Sets how long the thread spins before it sleeps.
+    pub fn set_busy_poll(&mut self, nanos: u64) {
+        self.poller.set_busy_poll(nanos);
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.settings.stop_flag.load(Ordering::Relaxed)
     }
 
     /// Opens all connections and waits until they are ready.
@@ -137,17 +141,16 @@ impl<D: Driver> Engine<D> {
             if self.links.iter().all(|link| link.state == State::Ready) {
                 return Ok(());
             }
-            if self.has_protocol_mismatch
-                || now >= deadline
-                || self.settings.stop_flag.load(Ordering::Relaxed)
-            {
+            if self.has_protocol_mismatch || now >= deadline || self.is_stopped() {
                 return Err(self.last_error.take().unwrap_or_else(|| self.unresponsive_error()));
             }
-            if let Err(error) = self.turn(deadline) {
-                return Err(ServerError {
-                    server: self.settings.servers[0],
-                    reason: format!("epoll: {error}"),
-                });
+
+            if let Err(error) = self.wait(deadline) {
+                let server = self.settings.servers[0];
+                return Err(ServerError { server, reason: format!("epoll: {error}") });
+            }
+            while let Some(event) = self.poller.next_event() {
+                self.on_ready(event);
             }
         }
     }
@@ -174,41 +177,40 @@ impl<D: Driver> Engine<D> {
         &mut self,
         source: &mut S,
         issue_until: u64,
-        give_up_at: u64,
+        mut give_up_at: u64,
     ) -> io::Result<()> {
         let mut is_exhausted = false;
-        let mut give_up_at = give_up_at;
         loop {
             let now = self.clock.now();
             self.run_timers(now);
-            if !is_exhausted && self.settings.stop_flag.load(Ordering::Relaxed) {
+            if !is_exhausted && self.is_stopped() {
                 is_exhausted = true;
                 give_up_at = give_up_at.min(now + STOP_TIMEOUT);
             }
+
             let mut wake_at = issue_until;
             if !is_exhausted {
                 is_exhausted = now >= issue_until;
                 match self.issue(source, now) {
-                    NextOp::Exhausted => is_exhausted = true,
-                    NextOp::WaitUntil(time) => wake_at = wake_at.min(time),
-                    NextOp::Op(..) => {}
+                    Pause::Exhausted => is_exhausted = true,
+                    Pause::Until(time) => wake_at = wake_at.min(time),
+                    Pause::SlotsBusy => {}
                 }
             }
             if (is_exhausted && self.outstanding_op_count == 0) || now >= give_up_at {
                 return Ok(());
             }
+
             self.wait(if is_exhausted { give_up_at } else { wake_at.min(give_up_at) })?;
-            let mut ready_events = std::mem::take(&mut self.ready_events);
-            for event in ready_events.drain(..) {
+            while let Some(event) = self.poller.next_event() {
                 if let Some(now) = self.on_ready(event)
                     && !S::IS_OPEN_LOOP
                     && !is_exhausted
                 {
                     // A closed loop sends the next operation before it handles other connections.
-                    is_exhausted = matches!(self.issue(source, now), NextOp::Exhausted);
+                    is_exhausted = self.issue(source, now) == Pause::Exhausted;
                 }
             }
-            self.ready_events = ready_events;
         }
     }
 
@@ -217,89 +219,46 @@ impl<D: Driver> Engine<D> {
     pub fn abandon(&mut self) {
         let now = self.clock.now();
         for index in 0..self.links.len() {
-            if self.links[index].in_flight > 0 {
+            if self.links[index].slots.in_flight() > 0 {
                 self.on_disconnect(index, now, CODE_UNANSWERED);
             }
         }
     }
 
-    fn turn(&mut self, deadline: u64) -> io::Result<()> {
-        self.wait(deadline)?;
-        for event in std::mem::take(&mut self.ready_events) {
-            self.on_ready(event);
-        }
-        Ok(())
-    }
-
+    /// Waits for the sockets until `deadline`, or until a timer is due.
     fn wait(&mut self, deadline: u64) -> io::Result<()> {
-        let next_resend_at = self.retry_queue.front().map_or(u64::MAX, |(time, ..)| *time);
-        let deadline = deadline
-            .min(self.next_timeout_check_at)
-            .min(self.next_reconnect_at)
-            .min(self.recorder.next_tick())
-            .min(next_resend_at);
-        let mut now = self.clock.now();
-        let spin_until = deadline.min(now + self.busy_poll);
-        while now < spin_until {
-            self.poll.wait(Some(0), &mut self.ready_events)?;
-            if !self.ready_events.is_empty() {
-                return Ok(());
-            }
-            now = self.clock.now();
-        }
-        self.poll.wait(Some(deadline.saturating_sub(now)), &mut self.ready_events)
+        let next_timer_at = self.timers.next_deadline().min(self.recorder.next_tick());
+        self.poller.wait(self.clock, deadline.min(next_timer_at))
     }
 
-    /// Sends operations while slots are free. Returns a placeholder `NextOp::Op` if all slots are
-    /// busy. Otherwise returns the last result of `source`.
-    fn issue<S: Source>(&mut self, source: &mut S, now: u64) -> NextOp {
-        let mut last_result = NextOp::Op(FREE_SLOT.op, 0);
-        let mut queue_position = 0;
-        let mut used_link_count = 0;
-        // A closed loop fills the first link of the queue before it uses the next. An open loop
-        // goes round-robin over the first `CONNS_PER_TURN` links, and afterwards moves the links
-        // that it used to the end of the queue.
-        while let Some(&index) = self.idle_links.get(queue_position) {
-            let link = &mut self.links[index];
-            if link.state != State::Ready || link.in_flight >= self.depth {
-                link.is_in_idle_queue = false;
-                self.idle_links.remove(queue_position);
-                queue_position =
-                    if queue_position < self.idle_links.len() { queue_position } else { 0 };
+    /// Sends operations for as long as one is due and a slot is free.
+    fn issue<S: Source>(&mut self, source: &mut S, now: u64) -> Pause {
+        let pause = loop {
+            let Some(index) = self.idle_links.current() else { break Pause::SlotsBusy };
+            if !self.links[index].has_room(self.depth) {
+                self.idle_links.remove_current();
                 continue;
             }
-            match source.next(now) {
-                NextOp::Op(op, intended_at) => {
-                    self.send(
-                        index,
-                        op,
-                        intended_at,
-                        now,
-                        S::IS_OPEN_LOOP.then(|| source.due_at(intended_at)),
-                    );
-                    if S::IS_OPEN_LOOP {
-                        queue_position += 1;
-                        used_link_count = used_link_count.max(queue_position);
-                        queue_position =
-                            if queue_position < self.idle_links.len().min(CONNS_PER_TURN) {
-                                queue_position
-                            } else {
-                                0
-                            };
-                    }
-                }
-                other => {
-                    last_result = other;
-                    break;
-                }
+
+            let (op, intended_at) = match source.next(now) {
+                NextOp::Op(op, intended_at) => (op, intended_at),
+                NextOp::WaitUntil(time) => break Pause::Until(time),
+                NextOp::Exhausted => break Pause::Exhausted,
+            };
+
+            let due_at = S::IS_OPEN_LOOP.then(|| source.due_at(intended_at));
+            self.send(index, op, intended_at, now, due_at);
+            if S::IS_OPEN_LOOP {
+                self.idle_links.advance();
             }
-        }
-        self.idle_links.rotate_left(used_link_count.min(self.idle_links.len()));
+        };
+        self.idle_links.end_turn();
+
         while let Some(index) = self.dirty_links.pop() {
             self.links[index].is_dirty = false;
             self.flush(index, now);
         }
-        last_result
+        pause
     }
 
     /// Encodes an operation into the output buffer of the link at `index`. `intended_at` is the
@@ -307,28 +266,23 @@ impl<D: Driver> Engine<D> {
     /// should have been sent.
     fn send(&mut self, index: usize, op: Op, intended_at: u64, now: u64, due_at: Option<u64>) {
         let link = &mut self.links[index];
-        let socket = link.socket.as_mut().expect("a ready link has a socket");
-        let tag = link.free_slots.pop().expect("the link has a free slot");
-        link.slots[tag as usize] =
-            Slot { op, intended_at, sent_at: now, last_sent_at: now, is_busy: true };
-        if link.in_flight == 0 {
-            link.oldest_sent_at = now;
-        }
-        link.in_flight += 1;
+        let tag = link.slots.insert(op, intended_at, now);
         link.last_send_at = now;
         self.outstanding_op_count += 1;
+
+        let socket = link.socket.as_mut().expect("a ready link has a socket");
         link.driver.encode(&op, tag, &mut socket.out);
         if !link.is_dirty {
             link.is_dirty = true;
             self.dirty_links.push(index);
         }
+
         // If all slots were busy when the operation became due, the delay is the server's fault.
         // Otherwise it is loadgen's.
-        let was_queued = due_at.is_some_and(|due_at| self.unblocked_at > due_at);
-        let is_late = due_at.is_some_and(|due_at| {
-            now.saturating_sub(due_at.max(self.unblocked_at)) > LATE_THRESHOLD
-        });
-        self.recorder.on_send(intended_at, was_queued, is_late);
+        let unblocked_at = self.idle_links.unblocked_at();
+        let was_queued = due_at.is_some_and(|due_at| unblocked_at > due_at);
+        let own_delay = due_at.map_or(0, |due_at| now.saturating_sub(due_at.max(unblocked_at)));
+        self.recorder.on_send(intended_at, was_queued, own_delay > LATE_THRESHOLD);
     }
 
     fn flush(&mut self, index: usize, now: u64) {
@@ -340,10 +294,11 @@ impl<D: Driver> Engine<D> {
                 return self.fail_link(index, now, CODE_CONNECTION_LOST, error.to_string());
             }
         };
+
         if is_flushed == link.wants_write {
             link.wants_write = !is_flushed;
             let token = poll_token(index, link.generation);
-            if let Err(error) = self.poll.modify(socket.stream(), token, !is_flushed) {
+            if let Err(error) = self.poller.registry().modify(socket.stream(), token, !is_flushed) {
                 self.fail_link(index, now, CODE_CONNECTION_LOST, error.to_string());
             }
         }
@@ -353,16 +308,17 @@ impl<D: Driver> Engine<D> {
     /// the time of that read.
     fn on_ready(&mut self, event: ReadyEvent) -> Option<u64> {
         let index = event.token & 0xffff_ffff;
-        if self.links[index].generation as usize != event.token >> 32
-            || self.links[index].socket.is_none()
-        {
+        let link = &self.links[index];
+        if link.generation as usize != event.token >> 32 || link.socket.is_none() {
             return None;
         }
-        if matches!(self.links[index].state, State::Connecting { .. }) {
+
+        if matches!(link.state, State::Connecting { .. }) {
             self.start_handshake(index);
             return None;
         }
-        if event.is_writable && self.links[index].wants_write {
+
+        if event.is_writable && link.wants_write {
             let now = self.clock.now();
             self.flush(index, now);
         }
@@ -376,9 +332,11 @@ impl<D: Driver> Engine<D> {
         if let Err(error) = socket.check_connected() {
             return self.fail_link(index, now, CODE_CONNECTION_LOST, error.to_string());
         }
+
         link.driver.handshake(&mut socket.out);
         link.state = State::Handshaking { since: now };
-        // `reconnect` registered the socket for writability. `flush` updates the registration.
+
+        // `dial` registered the socket for writability. `flush` updates the registration.
         link.wants_write = true;
         self.flush(index, now);
         self.check_ready(index);
@@ -398,20 +356,15 @@ impl<D: Driver> Engine<D> {
 
     fn receive(&mut self, index: usize) -> Option<u64> {
         let link = &mut self.links[index];
-        let socket = link.socket.as_mut()?;
-        let read_result = socket.fill();
+        let read_result = link.socket.as_mut()?.fill();
         let now = self.clock.now();
+
         match read_result {
-            Ok(FillResult::Data) => {}
+            Ok(FillResult::Data) => self.decode(index, now),
             Ok(FillResult::WouldBlock) => return None,
             Ok(FillResult::Closed) => {
-                self.fail_link(
-                    index,
-                    now,
-                    CODE_CONNECTION_LOST,
-                    "the server closed the connection".into(),
-                );
-                return Some(now);
+                let reason = "the server closed the connection".into();
+                self.fail_link(index, now, CODE_CONNECTION_LOST, reason);
             }
             Err(error) => {
                 // A TLS error in the first handshake is fatal, because an untrusted certificate
@@ -419,174 +372,165 @@ impl<D: Driver> Engine<D> {
                 let is_tls_error = error.kind() == io::ErrorKind::Other;
                 self.has_protocol_mismatch |= is_tls_error && link.is_first_handshake();
                 self.fail_link(index, now, CODE_CONNECTION_LOST, error.to_string());
-                return Some(now);
             }
         }
+        Some(now)
+    }
+
+    /// Decodes a link's input, and finishes the operations that it answers.
+    fn decode(&mut self, index: usize, now: u64) {
+        let link = &mut self.links[index];
+        let socket = link.socket.as_mut().expect("the socket has just received data");
         let (input, out) = socket.buffers();
         match link.driver.decode(input, out, &mut self.completions) {
             Ok(consumed_bytes) => socket.consume(consumed_bytes),
-            Err(error) => {
+            Err(DecodeError(reason)) => {
                 self.has_protocol_mismatch |= link.is_first_handshake();
                 self.completions.clear();
-                self.fail_link(index, now, CODE_MALFORMED, error.0);
-                return Some(now);
+                return self.fail_link(index, now, CODE_MALFORMED, reason);
             }
         }
         let needs_flush = socket.has_output() && !link.wants_write;
+
         let mut completions = std::mem::take(&mut self.completions);
         for completion in completions.drain(..) {
             self.finish(index, completion, now);
         }
         self.completions = completions;
+
         if needs_flush {
             self.flush(index, now);
         }
         self.check_ready(index);
         self.mark_idle(index);
-        Some(now)
     }
 
     fn finish(&mut self, index: usize, completion: Completion, now: u64) {
+        let Completion { tag, verdict, revision, stamp } = completion;
         let link = &mut self.links[index];
-        let slot = &mut link.slots[completion.tag as usize];
-        if !slot.is_busy {
-            return;
-        }
-        if let Verdict::Retry(code) = completion.verdict {
-            self.recorder.on_rejection(slot.intended_at);
-            self.retry_queue.push_back((now + RETRY_PAUSE, index, link.generation, completion.tag));
-            let server = self.settings.servers[link.server_index];
+        let Some(PendingOp { op, intended_at, sent_at, .. }) = link.slots.get(tag) else { return };
+
+        if let Verdict::Retry(code) = verdict {
+            self.recorder.on_rejection(intended_at);
+            self.timers
+                .add_retry(Retry { link_index: index, generation: link.generation, tag }, now);
             self.last_error.get_or_insert_with(|| ServerError {
-                server,
+                server: self.settings.servers[link.server_index],
                 reason: format!("the server rejected a request with code {code}"),
             });
             return;
         }
-        slot.is_busy = false;
-        self.finished_op_count += 1;
-        link.in_flight -= 1;
-        link.free_slots.push(completion.tag);
+
+        link.slots.remove(tag);
         self.outstanding_op_count -= 1;
+        self.finished_op_count += 1;
         self.recorder.on_end(&FinishedOp {
             client: link.id,
-            op: slot.op,
-            intended_at: slot.intended_at,
-            sent_at: slot.sent_at,
+            op,
+            intended_at,
+            sent_at,
             finished_at: now,
-            verdict: completion.verdict,
-            revision: completion.revision,
-            stamp: completion.stamp,
+            verdict,
+            revision,
+            stamp,
         });
     }
 
     /// Adds a link to `idle_links` if it is ready and has a free slot.
     fn mark_idle(&mut self, index: usize) {
-        let link = &mut self.links[index];
-        if link.state == State::Ready && link.in_flight < self.depth && !link.is_in_idle_queue {
-            if self.idle_links.is_empty() {
-                self.unblocked_at = self.clock.now();
-            }
-            link.is_in_idle_queue = true;
-            self.idle_links.push_back(index);
+        if self.links[index].has_room(self.depth) {
+            self.idle_links.insert(index, self.clock);
         }
     }
 
     fn fail_link(&mut self, index: usize, now: u64, code: i32, reason: String) {
-        self.last_error = Some(ServerError {
-            server: self.settings.servers[self.links[index].server_index],
-            reason,
-        });
+        let server = self.settings.servers[self.links[index].server_index];
+        self.last_error = Some(ServerError { server, reason });
         self.on_disconnect(index, now, code);
     }
 
     /// Finishes the link's outstanding operations with an unknown outcome, and schedules a
     /// reconnect to the next server.
     fn on_disconnect(&mut self, index: usize, now: u64, code: i32) {
-        for tag in 0..self.links[index].slots.len() {
-            if self.links[index].slots[tag].is_busy {
-                self.finish(index, Completion::new(tag as u32, Verdict::Unknown(code)), now);
-            }
+        for tag in self.links[index].slots.tags() {
+            self.finish(index, Completion::new(tag, Verdict::Unknown(code)), now);
         }
         self.recorder.on_disconnect();
+
         let link = &mut self.links[index];
         if let Some(socket) = link.socket.take() {
             self.recorder.on_bytes(socket.bytes_in, socket.bytes_out);
         }
-        link.state = State::Down { retry_at: now + link.backoff };
-        link.backoff = (link.backoff * 2).clamp(MILLI, BACKOFF_MAX);
-        link.server_index = (link.server_index + 1) % self.settings.servers.len();
-        self.next_reconnect_at = self.next_reconnect_at.min(now);
+        link.back_off(now, self.settings.servers.len());
+        self.timers.reconnect_by(now);
     }
 
     fn run_timers(&mut self, now: u64) {
         if now >= self.recorder.next_tick() {
-            for link in &mut self.links {
-                if let Some(socket) = &mut link.socket {
-                    self.recorder.on_bytes(
-                        std::mem::take(&mut socket.bytes_in),
-                        std::mem::take(&mut socket.bytes_out),
-                    );
-                }
-            }
-            self.recorder.tick(now);
+            self.end_second(now);
         }
-        if now >= self.next_reconnect_at {
+        if self.timers.poll_reconnect(now) {
             self.reconnect(now);
         }
-        self.resend_rejected(now);
-        if now >= self.next_timeout_check_at {
-            self.next_timeout_check_at =
-                now + (self.settings.timeout / 50).clamp(MILLI, 50 * MILLI);
+        while let Some(retry) = self.timers.poll_retry(now) {
+            self.resend(retry, now);
+        }
+        if self.timers.poll_timeout_check(now, self.settings.timeout) {
             self.check_timeouts(now);
         }
     }
 
-    /// Resends the rejected operations that are due, each on its original connection if that
-    /// connection is still open.
-    fn resend_rejected(&mut self, now: u64) {
-        while let Some(&(due_at, index, generation, tag)) = self.retry_queue.front()
-            && due_at <= now
-        {
-            self.retry_queue.pop_front();
-            let link = &mut self.links[index];
-            let slot = &mut link.slots[tag as usize];
-            if link.generation != generation || link.state != State::Ready || !slot.is_busy {
-                continue;
-            }
-            let Some(socket) = link.socket.as_mut() else { continue };
-            slot.last_sent_at = now;
-            link.last_send_at = now;
-            link.driver.encode(&slot.op, tag, &mut socket.out);
-            self.flush(index, now);
+    fn end_second(&mut self, now: u64) {
+        for socket in self.links.iter_mut().filter_map(|link| link.socket.as_mut()) {
+            let bytes_in = std::mem::take(&mut socket.bytes_in);
+            let bytes_out = std::mem::take(&mut socket.bytes_out);
+            self.recorder.on_bytes(bytes_in, bytes_out);
         }
+        self.recorder.tick(now);
+    }
+
+    /// Sends a rejected operation again, if its connection is still open.
+    fn resend(&mut self, Retry { link_index, generation, tag }: Retry, now: u64) {
+        let link = &mut self.links[link_index];
+        if link.generation != generation || link.state != State::Ready {
+            return;
+        }
+        let Some(socket) = link.socket.as_mut() else { return };
+        let Some(op) = link.slots.resend(tag, now) else { return };
+
+        link.last_send_at = now;
+        link.driver.encode(&op, tag, &mut socket.out);
+        self.flush(link_index, now);
     }
 
     fn reconnect(&mut self, now: u64) {
-        self.next_reconnect_at = u64::MAX;
         for index in 0..self.links.len() {
-            let link = &mut self.links[index];
-            let State::Down { retry_at } = link.state else { continue };
-            if retry_at > now {
-                self.next_reconnect_at = self.next_reconnect_at.min(retry_at);
-                continue;
+            match self.links[index].state {
+                State::Down { retry_at } if retry_at > now => self.timers.reconnect_by(retry_at),
+                State::Down { .. } => self.dial(index, now),
+                _ => {}
             }
-            link.generation = link.generation.wrapping_add(1);
-            let tls = self.settings.tls.as_ref();
-            let server = self.settings.servers[link.server_index];
-            let socket = if D::USES_DATAGRAMS {
-                BufferedSocket::connect_udp(server)
-            } else {
-                BufferedSocket::connect(server, tls, DEFAULT_BUFFER_BYTES)
-            };
-            match socket
-                .and_then(|socket| socket.register(&self.poll, poll_token(index, link.generation)))
-            {
-                Ok(socket) => {
-                    link.socket = Some(socket);
-                    link.state = State::Connecting { since: now };
-                }
-                Err(error) => self.fail_link(index, now, CODE_CONNECTION_LOST, error.to_string()),
+        }
+    }
+
+    fn dial(&mut self, index: usize, now: u64) {
+        let link = &mut self.links[index];
+        link.generation = link.generation.wrapping_add(1);
+        let token = poll_token(index, link.generation);
+
+        let server = self.settings.servers[link.server_index];
+        let socket = if D::USES_DATAGRAMS {
+            BufferedSocket::connect_udp(server)
+        } else {
+            BufferedSocket::connect(server, self.settings.tls.as_ref(), DEFAULT_BUFFER_BYTES)
+        };
+
+        match socket.and_then(|socket| socket.register(self.poller.registry(), token)) {
+            Ok(socket) => {
+                link.socket = Some(socket);
+                link.state = State::Connecting { since: now };
             }
+            Err(error) => self.fail_link(index, now, CODE_CONNECTION_LOST, error.to_string()),
         }
     }
 
@@ -594,22 +538,10 @@ impl<D: Driver> Engine<D> {
         let timeout = self.settings.timeout;
         for index in 0..self.links.len() {
             let link = &mut self.links[index];
-            let is_overdue = match link.state {
-                State::Down { .. } => false,
-                State::Connecting { since } | State::Handshaking { since } => now - since > timeout,
-                State::Ready => link.is_overdue(now, timeout),
-            };
-            if is_overdue {
-                self.fail_link(
-                    index,
-                    now,
-                    CODE_TIMEOUT,
-                    format!("no response within {} ms", timeout / MILLI),
-                );
-            } else if link.state == State::Ready
-                && link.in_flight == 0
-                && now - link.last_send_at > HEARTBEAT_INTERVAL
-            {
+            if link.is_overdue(now, timeout) {
+                let reason = format!("no response within {} ms", timeout / MILLI);
+                self.fail_link(index, now, CODE_TIMEOUT, reason);
+            } else if link.needs_heartbeat(now) {
                 link.last_send_at = now;
                 if let Some(socket) = link.socket.as_mut() {
                     link.driver.heartbeat(&mut socket.out);

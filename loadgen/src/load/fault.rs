@@ -2,7 +2,6 @@
 //! servers, or runs a user-supplied command.
 
 use std::process::{Command, Stdio};
-use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -11,13 +10,15 @@ use clap::ValueEnum;
 use rustix::process::Signal;
 use serde::Serialize;
 
-use crate::cluster::leader::{Node, find_leader};
+use crate::clock::wall_time;
+use crate::cluster::leader::Node;
 use crate::drivers::{Op, OpKind};
 use crate::hosts::agent::Request;
 use crate::hosts::{Process, in_parallel};
 use crate::load::probe;
-use crate::load::shared::stop_flag;
-use crate::plan::{Fault, Plan};
+use crate::load::shared::is_interrupted;
+use crate::plan::Plan;
+use crate::plan::faults::Fault;
 use crate::types::FaultKind;
 
 /// How long to wait for a restarted server to serve requests. Loading some gigabytes can take
@@ -59,41 +60,43 @@ pub fn inject(fault: &Fault, plan: &Plan, at_s: f64) -> Result<FaultReport> {
 fn apply_fault(fault: &Fault, plan: &Plan) -> Result<FaultReport> {
     let mut report = FaultReport { kind: "command".into(), ..FaultReport::default() };
     if let Some(command) = &fault.command {
-        run_command("--fault-cmd", command, &plan.processes)?;
+        run_command("--fault-cmd", command, plan.servers().processes())?;
         return Ok(report);
     }
-    let fault_kind = fault.kind.expect("a fault has a kind or a command");
-    report.kind = fault_kind.to_possible_value().expect("no variant is skipped").get_name().into();
-    let leader = find_leader(plan.target, &plan.nodes, &plan.security)?;
-    let followers = plan.nodes.iter().filter(|node| node.id != leader.id);
+
+    let kind = fault.kind.expect("a fault has a kind or a command");
+    report.kind = kind.to_possible_value().expect("no variant is skipped").get_name().into();
+    let leader = plan.servers().find_leader()?;
+    let mut followers = plan.servers().nodes().iter().filter(|node| node.id != leader.id);
+    let pause = Duration::from_secs_f64(fault.pause_secs);
+
     let start = Instant::now();
-    match fault_kind {
+    match kind {
         FaultKind::Kill => send_signal(&leader, Signal::KILL)?,
         FaultKind::Pause => {
             send_signal(&leader, Signal::STOP)?;
-            thread::sleep(Duration::from_secs_f64(fault.pause_secs));
+            thread::sleep(pause);
             send_signal(&leader, Signal::CONT)?;
         }
-        FaultKind::Partition => partition(&leader, &plan.nodes, fault.pause_secs)?,
+        FaultKind::Partition => partition(&leader, plan.servers().nodes(), pause)?,
         FaultKind::Mixed => report.count = Some(inject_in_turn(fault, plan)?),
         FaultKind::RollingRestart | FaultKind::RollingKill => {
+            let signal = if kind == FaultKind::RollingKill { Signal::KILL } else { Signal::TERM };
             for node in followers.chain([&leader]) {
-                send_signal(
-                    node,
-                    if fault_kind == FaultKind::RollingKill { Signal::KILL } else { Signal::TERM },
-                )?;
+                send_signal(node, signal)?;
                 restart_node(plan, node)?;
             }
         }
         FaultKind::FollowerOutage => {
-            let node = followers.into_iter().next().context("there is no follower")?;
+            let node = followers.next().context("there is no follower")?;
             send_signal(node, Signal::KILL)?;
-            thread::sleep(Duration::from_secs_f64(fault.pause_secs));
+            thread::sleep(pause);
             report.catch_up_ms = Some(measure_catch_up(plan, node)?);
             report.node = Some(node.id);
         }
     }
-    if fault_kind.needs_restart() {
+
+    if kind.needs_restart() {
         report.recovery_ms = Some(start.elapsed().as_secs_f64() * 1e3);
     } else {
         report.node = Some(leader.id);
@@ -109,6 +112,7 @@ pub fn run_shell(flag: &str, command: &str, node: Option<u64>) -> Result<()> {
     if let Some(node) = node {
         shell.env("LOADGEN_NODE", node.to_string());
     }
+
     let status = shell.status().with_context(|| format!("cannot run {flag}"))?;
     ensure!(status.success(), "{flag} ended with {status}");
     Ok(())
@@ -155,19 +159,22 @@ fn send_signal(node: &Node, signal: Signal) -> Result<()> {
 /// Returns the number of faults. The end of the window has none, so that the keys can be read back.
 fn inject_in_turn(fault: &Fault, plan: &Plan) -> Result<usize> {
     ensure!(
-        plan.restart_cmd.is_none(),
+        plan.faults().restart_cmd().is_none(),
         "--fault mixed needs servers that loadgen has started; use --system or a suite"
     );
+
     let start = Instant::now();
     let pause = Duration::from_secs_f64(fault.pause_secs);
+    let has_time = || {
+        (start.elapsed() + 3 * pause).as_secs_f64() < plan.schedule().secs() as f64 - fault.at_secs
+    };
+
     let mut count = 0;
-    let has_time =
-        || (start.elapsed() + 3 * pause).as_secs_f64() < plan.secs as f64 - fault.at_secs;
-    while has_time() && !stop_flag().load(Ordering::Relaxed) {
+    while has_time() && !is_interrupted() {
         let kind = [FaultKind::Kill, FaultKind::Pause, FaultKind::Partition][count % 3];
         let victim = apply_fault(&Fault { kind: Some(kind), ..fault.clone() }, plan)?.node;
-        if let Some(node) =
-            plan.nodes.iter().find(|node| kind == FaultKind::Kill && Some(node.id) == victim)
+        if kind == FaultKind::Kill
+            && let Some(node) = plan.servers().nodes().iter().find(|node| Some(node.id) == victim)
         {
             thread::sleep(pause);
             restart_node(plan, node)?;
@@ -180,38 +187,35 @@ fn inject_in_turn(fault: &Fault, plan: &Plan) -> Result<usize> {
 
 /// Drops all packets between a node and the others. The kernel removes the rules when `nft` exits,
 /// so they cannot stay behind.
-fn partition(node: &Node, nodes: &[Node], secs: f64) -> Result<()> {
-    let others = Vec::from_iter(
-        nodes
-            .iter()
-            .filter(|other| other.id != node.id)
-            .map(|other| other.address.ip().to_string()),
-    );
-    let is_alone =
-        !others.contains(&node.address.ip().to_string()) && !node.address.ip().is_loopback();
+fn partition(node: &Node, nodes: &[Node], duration: Duration) -> Result<()> {
+    let ip = node.address.ip();
+    let others = nodes.iter().filter(|other| other.id != node.id);
+    let other_ips = Vec::from_iter(others.map(|other| other.address.ip().to_string()));
+    let is_alone = !other_ips.contains(&ip.to_string()) && !ip.is_loopback();
     ensure!(is_alone, "a partition needs a host for each server; see scripts/lab");
+
+    let set = other_ips.join(", ");
     let chain = |hook, field| {
         format!(
-            "chain {hook} {{ type filter hook {hook} priority 0; ip {field} {{ {} }} drop; }};",
-            others.join(", ")
+            "chain {hook} {{ type filter hook {hook} priority 0; ip {field} {{ {set} }} drop; }};"
         )
     };
-    let rules = format!(
-        "table ip loadgen {{ flags owner; {} {} }}",
-        chain("input", "saddr"),
-        chain("output", "daddr")
-    );
+    let input_chain = chain("input", "saddr");
+    let output_chain = chain("output", "daddr");
+    let rules = format!("table ip loadgen {{ flags owner; {input_chain} {output_chain} }}");
+
     let host = &node.process()?.host;
     let pid =
         host.call(Request::Spawn(format!("{{ echo '{rules}'; sleep infinity; }} | nft -i")))?;
-    thread::sleep(Duration::from_secs_f64(secs));
+    thread::sleep(duration);
+
     let result = host.call::<String>(Request::Run("nft list table ip loadgen".into()));
     result.context("a partition needs root and nft").and(host.call(Request::Stop(pid)))
 }
 
 /// Starts a killed node again, with the user's command if there is one.
-pub fn start_node(plan: &Plan, node: &Node) -> Result<()> {
-    restart(plan.restart_cmd.as_deref(), node.process.as_slice(), Some(node.id))
+fn start_node(plan: &Plan, node: &Node) -> Result<()> {
+    restart(plan.faults().restart_cmd(), node.process.as_slice(), Some(node.id))
 }
 
 /// Waits for a node's process to exit, restarts the node, and waits until it serves reads.
@@ -220,9 +224,10 @@ fn restart_node(plan: &Plan, node: &Node) -> Result<()> {
     while node.process()?.is_running() && Instant::now() < deadline {
         thread::sleep(Duration::from_millis(20));
     }
+
     start_node(plan, node)?;
     while Instant::now() < deadline {
-        if probe::is_serving(&probe::single_server_plan(plan, node.address), OpKind::Read) {
+        if probe::is_serving(&plan.for_server(node.address), OpKind::Read) {
             return Ok(());
         }
         thread::sleep(Duration::from_millis(20));
@@ -233,29 +238,28 @@ fn restart_node(plan: &Plan, node: &Node) -> Result<()> {
 /// Writes a marker key through another node, restarts `node`, and waits until `node` has the key.
 /// Returns the elapsed milliseconds.
 fn measure_catch_up(plan: &Plan, node: &Node) -> Result<f64> {
-    let other_node = plan
-        .nodes
-        .iter()
-        .find(|other_node| other_node.id != node.id)
-        .context("the cluster has only one server")?;
+    let other_node = plan.servers().nodes().iter().find(|other| other.id != node.id);
+    let other_node = other_node.context("the cluster has only one server")?;
     let start = Instant::now();
+
     // Use the current time as the value's stamp, because no earlier run can have written it.
-    let stamp = crate::clock::wall_time();
-    let marker = Op { kind: OpKind::Write, key: plan.keys, stamp };
-    let other_plan = probe::single_server_plan(plan, other_node.address);
+    let stamp = wall_time();
+    let marker = Op { kind: OpKind::Write, key: plan.keys().count(), stamp };
+    let other_plan = plan.for_server(other_node.address);
     probe::run_op(&other_plan, Op { kind: OpKind::Create, ..marker });
     probe::run_op(&other_plan, marker)
         .context("cannot write the key that is used to check whether a node has caught up")?;
+
     let own_plan = plan.clone();
     let own_node = node.clone();
     let restart_thread = thread::spawn(move || start_node(&own_plan, &own_node));
-    let node_plan = probe::single_server_plan(plan, node.address);
+
+    let node_plan = plan.for_server(node.address);
     let read_marker = Op { kind: OpKind::Read, ..marker };
     while start.elapsed() < RESTART_TIMEOUT {
         if probe::run_op(&node_plan, read_marker) == Some(marker.stamp) {
-            restart_thread
-                .join()
-                .map_err(|_| anyhow!("the thread of --restart-cmd panicked"))??;
+            let restart_result = restart_thread.join();
+            restart_result.map_err(|_| anyhow!("the thread of --restart-cmd panicked"))??;
             return Ok(start.elapsed().as_secs_f64() * 1e3);
         }
         thread::sleep(Duration::from_millis(5));

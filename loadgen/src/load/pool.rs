@@ -5,174 +5,30 @@
 pub mod consul;
 pub mod etcd;
 pub mod native;
+mod protocol;
 pub mod zk;
 
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 
+use protocol::NO_TAG;
+pub use protocol::{
+    ClientProtocol, ClientSettings, ConsulRequest, EtcdRequest, Event, LOCK_HELD, MultiOp,
+    REVISION_MISMATCH, Request, WATCH_KEY_MISSING,
+};
+
 use crate::clock::{Clock, MILLI, SECOND};
 use crate::drivers::DecodeError;
 use crate::drivers::poll::{Poll, ReadyEvent};
-use crate::drivers::security::SecurityConfig;
 use crate::drivers::socket::{BufferedSocket, FillResult};
 
 /// The maximum number of concurrent handshakes. The limit keeps a server's short accept backlog
 /// from overflowing.
 const HANDSHAKES_MAX: usize = 48;
 const BUFFER_BYTES: usize = 2 << 10;
+const CLOSED_BY_SERVER: &str = "the server closed the connection";
 const HEARTBEAT_SCAN_INTERVAL: u64 = 100 * MILLI;
-
-#[derive(Clone, Copy, Debug)]
-pub enum Request<'a> {
-    /// Opens the lease or session that owns ephemeral keys. A ZooKeeper connection already has a
-    /// session, so its client sends a ping instead.
-    OpenSession,
-    /// Renews the lease or session.
-    KeepAlive,
-    /// Creates a key. An ephemeral key requires a prior `OpenSession`.
-    Create {
-        key: &'a str,
-        is_ephemeral: bool,
-    },
-    Put(&'a str),
-    Delete(&'a str),
-    /// Creates an ephemeral key. Fails with `LOCK_HELD` if the key exists.
-    Acquire(&'a str),
-    /// Reports every change of this key, or only the next change if
-    /// `ClientProtocol::HAS_ONE_SHOT_WATCHES` is true.
-    Watch(&'a str),
-    /// Reports the next change of this key, once.
-    WatchOnce(&'a str),
-    /// Reports changes of the keys that begin with `key/`, or only the next change if `is_one_shot`
-    /// is set.
-    WatchPrefix {
-        key: &'a str,
-        is_one_shot: bool,
-    },
-    /// Reads a key at `revision`, where 0 means the latest. With `is_stale`, the contacted server
-    /// reads its local state.
-    Get {
-        key: &'a str,
-        revision: u64,
-        is_stale: bool,
-    },
-    /// Lists the keys that begin with `prefix/`. ZooKeeper and Consul return all names. The other
-    /// protocols return at most `limit` records.
-    List {
-        prefix: &'a str,
-        limit: u32,
-        is_stale: bool,
-    },
-    /// Several operations in one request.
-    Multi(&'a [MultiOp<'a>]),
-    /// Puts or deletes a key if it is still at `revision`, where 0 means that the key must not
-    /// exist. Otherwise fails with `REVISION_MISMATCH` and reports the key's current revision. Only
-    /// etcd and the native protocol support this request.
-    CompareAndSwap {
-        key: &'a str,
-        revision: u64,
-        is_put: bool,
-    },
-    /// Counts the children of the given znode. Only ZooKeeper supports this request.
-    Count(&'a str),
-    /// Requests that only etcd has.
-    Etcd(etcd::requests::EtcdRequest<'a>),
-    /// Requests that only Consul has.
-    Consul(consul::ConsulRequest<'a>),
-    /// Ends the session.
-    CloseSession,
-}
-
-/// An operation within `Request::Multi`.
-#[derive(Clone, Copy, Debug)]
-pub enum MultiOp<'a> {
-    Get(&'a str),
-    Create(&'a str),
-    Put(&'a str),
-    /// Reads at most the given number of records, starting at the given key. ZooKeeper and Consul
-    /// read only that key.
-    Page(&'a str, u32),
-}
-
-/// Returns the start and the exclusive end of the range of keys that begin with `key/`.
-fn prefix_range(key: &str) -> (Vec<u8>, Vec<u8>) {
-    (format!("{key}/").into_bytes(), format!("{key}0").into_bytes())
-}
-
-/// The tag of requests whose response is ignored. A tag is a number that the caller chooses, and
-/// that `Event::Done` returns.
-pub const NO_TAG: u32 = u32::MAX;
-
-/// The error code of an `Acquire` if another client holds the lock.
-pub const LOCK_HELD: i32 = -110;
-/// The error code of a `WatchOnce` if the key does not exist. The watch will not report the key's
-/// creation.
-pub const WATCH_KEY_MISSING: i32 = 404;
-/// The error code of a `CompareAndSwap` if the key does not have the expected revision.
-pub const REVISION_MISMATCH: i32 = -103;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Event {
-    /// The handshake is complete, and the client can send requests.
-    Ready,
-    /// The request that was sent with `tag` has completed. `code` is 0 on success, and `value` is
-    /// the numeric result, if any.
-    Done { tag: u32, code: i32, value: i64 },
-    /// A watched key has changed.
-    WatchFired,
-    /// An event of an `EtcdRequest::WatchFrom` watch. `key_number` is the numeric suffix of the
-    /// key.
-    KeyChanged { key_number: u64, revision: u64, is_deleted: bool },
-    /// The connection was lost. The pool does not reconnect automatically.
-    Disconnected,
-}
-
-#[derive(Clone, Debug)]
-pub struct ClientSettings {
-    pub value: Vec<u8>,
-    pub session_ms: u32,
-    pub security: SecurityConfig,
-}
-
-#[cfg(test)]
-impl ClientSettings {
-    fn for_test() -> ClientSettings {
-        ClientSettings {
-            value: b"v".to_vec(),
-            session_ms: 9000,
-            security: SecurityConfig::default(),
-        }
-    }
-}
-
-/// The client side of a protocol for one connection. Unlike `drivers::Driver`, which is built for
-/// throughput, it supports sessions, watches and locks.
-pub trait ClientProtocol {
-    /// Whether a watch must be set again after it has fired.
-    const HAS_ONE_SHOT_WATCHES: bool;
-    /// Whether the server reports each change separately. If not, one notification may cover
-    /// several changes.
-    const REPORTS_EVERY_CHANGE: bool;
-
-    fn new(settings: &ClientSettings) -> Self;
-
-    fn handshake(&mut self, out: &mut Vec<u8>);
-
-    fn encode(&mut self, request: Request<'_>, tag: u32, out: &mut Vec<u8>);
-
-    /// Decodes `input` into `events` and returns the number of bytes consumed.
-    fn decode(
-        &mut self,
-        input: &[u8],
-        out: &mut Vec<u8>,
-        events: &mut Vec<Event>,
-    ) -> Result<usize, DecodeError>;
-
-    /// Writes a message that keeps the connection alive, and also the client's lease or session if
-    /// it has one.
-    fn heartbeat(&mut self, _out: &mut Vec<u8>) {}
-}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
@@ -304,8 +160,10 @@ impl<T: ClientProtocol> ClientPool<T> {
             self.next_heartbeat_scan_at = now + HEARTBEAT_SCAN_INTERVAL;
             self.send_heartbeats(now);
         }
+
         let timeout = deadline.min(self.next_heartbeat_scan_at).saturating_sub(self.clock.now());
         self.poll.wait(Some(timeout), &mut self.ready_events)?;
+
         let mut ready_events = std::mem::take(&mut self.ready_events);
         for event in ready_events.drain(..) {
             self.on_ready(event, events);
@@ -319,10 +177,12 @@ impl<T: ClientProtocol> ClientPool<T> {
             && let Some(index) = self.dial_queue.pop_front()
         {
             let client = &mut self.clients[index];
+
             let tls = self.settings.security.tls.as_ref();
             let result = BufferedSocket::connect(client.server, tls, BUFFER_BYTES);
             self.handshake_count += 1;
             client.state = State::Connecting;
+
             match result.and_then(|socket| socket.register(&self.poll, index)) {
                 Ok(socket) => client.socket = Some(socket),
                 Err(error) => self.on_disconnect(index, error.to_string(), events),
@@ -333,12 +193,12 @@ impl<T: ClientProtocol> ClientPool<T> {
     /// Sends a heartbeat on each connection that has been idle for a third of the session timeout
     /// or for 8 seconds, whichever is shorter.
     fn send_heartbeats(&mut self, now: u64) {
-        let interval = u64::from(self.settings.session_ms) * MILLI / 3;
+        let interval = (u64::from(self.settings.session_ms) * MILLI / 3).min(8 * SECOND);
         for index in 0..self.clients.len() {
             let client = &mut self.clients[index];
+            let idle_time = now.saturating_sub(client.last_send_at);
             if client.state == State::Ready
-                && now.saturating_sub(client.last_send_at) + HEARTBEAT_SCAN_INTERVAL
-                    > interval.min(8 * SECOND)
+                && idle_time + HEARTBEAT_SCAN_INTERVAL > interval
                 && let Some(socket) = &mut client.socket
             {
                 client.protocol.heartbeat(&mut socket.out);
@@ -352,6 +212,7 @@ impl<T: ClientProtocol> ClientPool<T> {
         let client = &mut self.clients[index];
         let Some(socket) = &mut client.socket else { return };
         client.last_send_at = self.clock.now();
+
         // Ignore a write error, because the next read detects the broken socket.
         let is_flushed = socket.flush().unwrap_or(true);
         if is_flushed == client.wants_write {
@@ -364,6 +225,7 @@ impl<T: ClientProtocol> ClientPool<T> {
         let index = event.token;
         let client = &mut self.clients[index];
         let Some(socket) = &mut client.socket else { return };
+
         if client.state == State::Connecting {
             if let Err(error) = socket.check_connected() {
                 return self.on_disconnect(index, error.to_string(), events);
@@ -373,39 +235,43 @@ impl<T: ClientProtocol> ClientPool<T> {
             client.wants_write = true; // `dial` registered the socket for writability.
             return self.flush(index);
         }
+
         if !event.is_writable && !event.is_readable {
-            return self.on_disconnect(index, "the server closed the connection".into(), events);
+            return self.on_disconnect(index, CLOSED_BY_SERVER.into(), events);
         }
         if event.is_writable && client.wants_write {
             self.flush(index);
         }
-        if !event.is_readable {
-            return;
-        }
-        let Some(socket) = &mut self.clients[index].socket else { return };
-        match socket.fill() {
-            Ok(FillResult::Data) => self.receive(index, events),
-            Ok(FillResult::WouldBlock) => {}
-            Ok(FillResult::Closed) => {
-                self.on_disconnect(index, "the server closed the connection".into(), events)
-            }
-            Err(error) => self.on_disconnect(index, error.to_string(), events),
+        if event.is_readable {
+            self.receive(index, events);
         }
     }
 
     fn receive(&mut self, index: usize, events: &mut Vec<ClientEvent>) {
+        let Some(socket) = &mut self.clients[index].socket else { return };
+        match socket.fill() {
+            Ok(FillResult::Data) => self.decode(index, events),
+            Ok(FillResult::WouldBlock) => {}
+            Ok(FillResult::Closed) => self.on_disconnect(index, CLOSED_BY_SERVER.into(), events),
+            Err(error) => self.on_disconnect(index, error.to_string(), events),
+        }
+    }
+
+    fn decode(&mut self, index: usize, events: &mut Vec<ClientEvent>) {
         let now = self.clock.now();
         let client = &mut self.clients[index];
         let Some(socket) = &mut client.socket else { return };
+
         let (input, out) = socket.buffers();
         match client.protocol.decode(input, out, &mut self.events) {
             Ok(consumed_bytes) => socket.consume(consumed_bytes),
-            Err(error) => {
+            Err(DecodeError(reason)) => {
                 self.events.clear();
-                return self.on_disconnect(index, error.0, events);
+                return self.on_disconnect(index, reason, events);
             }
         }
         let needs_flush = socket.has_output() && !client.wants_write;
+
         let mut decoded_events = std::mem::take(&mut self.events);
         for event in decoded_events.drain(..) {
             if matches!(event, Event::Done { tag: NO_TAG, .. }) {
@@ -418,6 +284,7 @@ impl<T: ClientProtocol> ClientPool<T> {
             events.push(ClientEvent { client: index, event, time: now });
         }
         self.events = decoded_events;
+
         if needs_flush {
             self.flush(index);
         }

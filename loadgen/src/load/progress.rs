@@ -46,34 +46,32 @@ impl RunObserver for Progress {
             self.interval_stats = Stats::default();
         }
         self.errors += stats.errors();
+
         if self.is_terminal {
             eprint!("\r\x1b[K{}", format_line(plan, elapsed_secs, stats, 1, self.errors));
             let _ = io::stderr().flush();
             return;
         }
+
         self.interval_stats.merge(stats);
         if elapsed_secs.is_multiple_of(LOG_INTERVAL_SECS) {
+            let stats = std::mem::take(&mut self.interval_stats);
             eprintln!(
                 "{}",
-                format_line(
-                    plan,
-                    elapsed_secs,
-                    &self.interval_stats,
-                    LOG_INTERVAL_SECS,
-                    self.errors
-                )
+                format_line(plan, elapsed_secs, &stats, LOG_INTERVAL_SECS, self.errors)
             );
-            self.interval_stats = Stats::default();
         }
     }
 }
 
 fn format_line(plan: &Plan, elapsed_secs: u64, stats: &Stats, secs: u64, errors: u64) -> String {
-    let combined_stats = stats.combined();
-    let (second, total_secs, label) = match elapsed_secs.checked_sub(plan.warmup + 1) {
-        Some(_) => (elapsed_secs - plan.warmup, plan.secs, ""),
-        None => (elapsed_secs, plan.warmup, " warm-up"),
+    let warmup_secs = plan.schedule().warmup_secs();
+    let (second, total_secs, label) = match elapsed_secs > warmup_secs {
+        true => (elapsed_secs - warmup_secs, plan.schedule().secs(), ""),
+        false => (elapsed_secs, warmup_secs, " warm-up"),
     };
+
+    let combined_stats = stats.combined();
     format!(
         "{second:>4} s of {total_secs}{label}  {:>10} ops/s  p50 {:>8.0} us  p99 {:>8.0} us  \
          {errors} errors",

@@ -2,14 +2,13 @@
 //! merges those of all threads.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use hdrhistogram::Histogram;
 use hdrhistogram::serialization::{Deserializer, Serializer, V2Serializer};
 use serde::{Deserialize, Serialize};
 
 use crate::drivers::codes;
+use crate::load::slowest::SlowWrite;
 use crate::types::Protocol;
 
 /// Creates a histogram of nanoseconds that covers 1 us to 1 h with three significant digits.
@@ -64,6 +63,13 @@ impl Default for OpStats {
 }
 
 impl OpStats {
+    /// Records the latency and the outcome of one operation.
+    pub fn add(&mut self, latency: u64, has_succeeded: bool) {
+        record(&mut self.latency, latency);
+        self.successes += u64::from(has_succeeded);
+        self.errors += u64::from(!has_succeeded);
+    }
+
     pub fn merge(&mut self, other: &OpStats) {
         self.latency.add(&other.latency).expect("same bounds");
         self.service_time.add(&other.service_time).expect("same bounds");
@@ -105,7 +111,7 @@ pub struct Stats {
     /// constants below.
     pub error_codes: BTreeMap<i32, u64>,
     /// Only with `--explain`.
-    pub slow_writes: Vec<super::tail::SlowWrite>,
+    pub slow_writes: Vec<SlowWrite>,
 }
 
 pub const CODE_TIMEOUT: i32 = -1_000_001;
@@ -133,6 +139,7 @@ impl Stats {
         self.slow_writes.extend(&other.slow_writes);
         self.read.merge(&other.read);
         self.write.merge(&other.write);
+
         self.late_sends += other.late_sends;
         self.queued_sends += other.queued_sends;
         self.sends += other.sends;
@@ -142,6 +149,7 @@ impl Stats {
         self.rejections += other.rejections;
         self.bytes_in += other.bytes_in;
         self.bytes_out += other.bytes_out;
+
         for (&code, &count) in &other.error_codes {
             *self.error_codes.entry(code).or_default() += count;
         }
@@ -149,6 +157,11 @@ impl Stats {
 
     pub fn combined(&self) -> OpStats {
         OpStats::sum([&self.read, &self.write])
+    }
+
+    /// The fraction of the sends that were late.
+    pub fn late_fraction(&self) -> f64 {
+        self.late_sends as f64 / self.sends.max(1) as f64
     }
 
     pub fn successes(&self) -> u64 {
@@ -184,77 +197,9 @@ mod hex_histogram {
     }
 }
 
-/// Tracks write gaps, the intervals in which no thread had a write acknowledged.
-#[derive(Debug, Default)]
-pub struct GapTracker {
-    last_write_at: AtomicU64,
-    longest_gap: AtomicU64,
-    /// The start time of the longest gap.
-    longest_gap_start: AtomicU64,
-    /// The start and end times of all gaps longer than `RECORDED_GAP_MIN`, or `None` if only the
-    /// longest gap is tracked.
-    gaps: Option<Mutex<Vec<(u64, u64)>>>,
-}
-
-impl GapTracker {
-    /// The threshold in nanoseconds above which a gap is added to `gaps`.
-    pub const RECORDED_GAP_MIN: u64 = 200_000;
-
-    pub fn recording_all_gaps() -> GapTracker {
-        GapTracker { gaps: Some(Mutex::default()), ..GapTracker::default() }
-    }
-
-    pub fn recorded_gaps(&self) -> Vec<(u64, u64)> {
-        let mut gaps = self
-            .gaps
-            .as_ref()
-            .map_or(Vec::new(), |gaps| gaps.lock().expect("not poisoned").clone());
-        gaps.sort_unstable();
-        gaps
-    }
-
-    /// Ends the current gap and starts the next. Called when a write is acknowledged, and when the
-    /// measurement window begins and ends.
-    pub fn on_write(&self, now: u64) {
-        // Threads may report out of order. `fetch_max` keeps `last_write_at` monotonic, so exactly
-        // one thread sees each gap.
-        let previous_write_at = self.last_write_at.fetch_max(now, Ordering::Relaxed);
-        if previous_write_at == 0 || now <= previous_write_at {
-            return;
-        }
-        if let Some(gaps) = &self.gaps
-            && now - previous_write_at > GapTracker::RECORDED_GAP_MIN
-        {
-            gaps.lock().expect("not poisoned").push((previous_write_at, now));
-        }
-        if self.longest_gap.fetch_max(now - previous_write_at, Ordering::Relaxed)
-            < now - previous_write_at
-        {
-            self.longest_gap_start.store(previous_write_at, Ordering::Relaxed);
-        }
-    }
-
-    pub fn longest_gap(&self) -> u64 {
-        self.longest_gap.load(Ordering::Relaxed)
-    }
-
-    pub fn longest_gap_start(&self) -> u64 {
-        self.longest_gap_start.load(Ordering::Relaxed)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn tracks_the_longest_gap_and_its_start() {
-        let tracker = GapTracker::default();
-        for now in [100, 130, 900, 950] {
-            tracker.on_write(now);
-        }
-        assert_eq!((tracker.longest_gap(), tracker.longest_gap_start()), (770, 130));
-    }
 
     #[test]
     fn stats_round_trip_through_serialization() {

@@ -3,6 +3,8 @@
 //! second in which it finished. An operation that never finishes counts as a failure, with its age
 //! as its latency.
 
+use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
@@ -11,8 +13,9 @@ use serde::{Deserialize, Serialize};
 use crate::check::history::HistoryWriter;
 use crate::clock::SECOND;
 use crate::drivers::{FinishedOp, Op, OpKind, Verdict};
-use crate::load::record::{CODE_UNSENT, GapTracker, OpStats, Stats, record};
-use crate::load::tail::SlowestWrites;
+use crate::load::gaps::GapTracker;
+use crate::load::record::{CODE_UNSENT, OpStats, Stats, record};
+use crate::load::slowest::SlowestWrites;
 
 /// One thread's measurements for one second.
 #[derive(Serialize, Deserialize)]
@@ -31,7 +34,7 @@ pub struct FailedOp {
 
 pub struct Recorder {
     stats: Box<Stats>,
-    window: (u64, u64),
+    window: Range<u64>,
     next_tick: u64,
     second_start: u64,
     reports: Sender<SecondReport>,
@@ -39,14 +42,11 @@ pub struct Recorder {
     /// In an open loop, the service time (from the actual send) is recorded in addition to the
     /// latency (from the intended start).
     is_open_loop: bool,
-    pub history_writer: Option<HistoryWriter>,
-    /// The failed operations. They are collected only for unmeasured operations, and the field is
-    /// `None` otherwise.
-    pub failures: Option<Vec<FailedOp>>,
-    /// The stamp of the last finished operation. For a read, the stamp is the number that
-    /// identifies the returned value. It is updated only while `failures` is `Some`.
-    pub last_stamp: u64,
-    pub slowest_writes: Option<SlowestWrites>,
+    history_writer: Option<HistoryWriter>,
+    /// `None` except between `collect_failures` and `take_failures`.
+    failures: Option<Vec<FailedOp>>,
+    last_stamp: u64,
+    slowest_writes: Option<SlowestWrites>,
 }
 
 impl Recorder {
@@ -58,7 +58,7 @@ impl Recorder {
     ) -> Recorder {
         Recorder {
             stats: Box::default(),
-            window: (u64::MAX, u64::MAX),
+            window: Range::default(),
             next_tick: u64::MAX,
             second_start: 0,
             reports,
@@ -71,10 +71,34 @@ impl Recorder {
         }
     }
 
-    /// Starts recording one report per second from `warmup_start`. `window` holds the start and end
-    /// times of the measurement window, which must start a whole number of seconds after
-    /// `warmup_start`.
-    pub fn begin(&mut self, warmup_start: u64, window: (u64, u64)) {
+    /// Starts to collect the operations that fail. It is meant for unmeasured operations.
+    pub fn collect_failures(&mut self) {
+        self.failures = Some(Vec::new());
+    }
+
+    pub fn take_failures(&mut self) -> Vec<FailedOp> {
+        self.failures.take().unwrap_or_default()
+    }
+
+    /// The stamp of the last operation that finished while failures were collected. For a read, the
+    /// stamp is the number that identifies the returned value.
+    pub fn last_stamp(&self) -> u64 {
+        self.last_stamp
+    }
+
+    /// Makes the last report include the slowest writes of the window.
+    pub fn keep_slowest_writes(&mut self) {
+        self.slowest_writes = Some(SlowestWrites::default());
+    }
+
+    /// Closes the history file, if there is one.
+    pub fn finish_history(&mut self) -> io::Result<()> {
+        self.history_writer.take().map_or(Ok(()), HistoryWriter::finish)
+    }
+
+    /// Starts recording one report per second from `warmup_start`. The measurement window must
+    /// start a whole number of seconds after that time.
+    pub fn begin(&mut self, warmup_start: u64, window: Range<u64>) {
         self.window = window;
         self.second_start = warmup_start;
         self.next_tick = warmup_start + SECOND;
@@ -86,7 +110,7 @@ impl Recorder {
     }
 
     fn in_window(&self, time: u64) -> bool {
-        (self.window.0..self.window.1).contains(&time)
+        self.window.contains(&time)
     }
 
     pub fn on_send(&mut self, intended_at: u64, was_queued: bool, is_late: bool) {
@@ -98,43 +122,49 @@ impl Recorder {
     }
 
     pub fn on_end(&mut self, finished_op: &FinishedOp) {
+        let &FinishedOp { op, verdict, stamp, .. } = finished_op;
         if let Some(failures) = &mut self.failures {
-            self.last_stamp = finished_op.stamp;
-            if finished_op.verdict != Verdict::Ok {
-                failures.push(FailedOp { op: finished_op.op, verdict: finished_op.verdict });
+            self.last_stamp = stamp;
+            if verdict != Verdict::Ok {
+                failures.push(FailedOp { op, verdict });
             }
         }
         if let Some(history_writer) = &mut self.history_writer {
             history_writer.on_end(finished_op);
         }
-        let began_in_window = self.in_window(finished_op.intended_at);
-        let ended_in_window = self.in_window(finished_op.finished_at);
-        let op_stats = stats_for(&mut self.stats, finished_op.op.kind);
-        if began_in_window {
-            self.slowest_writes.iter_mut().for_each(|writes| writes.add(finished_op));
-            record(
-                &mut op_stats.latency,
-                finished_op.finished_at.saturating_sub(finished_op.intended_at),
-            );
-            if self.is_open_loop {
-                record(&mut op_stats.service_time, finished_op.finished_at - finished_op.sent_at);
+
+        if self.in_window(finished_op.intended_at) {
+            self.measure(finished_op);
+        }
+
+        if verdict == Verdict::Ok {
+            // Count successes during the warm-up too. The progress line shows the warm-up's rate,
+            // although its latencies are not recorded.
+            stats_for(&mut self.stats, op.kind).successes += 1;
+            if !op.kind.is_read() && self.in_window(finished_op.finished_at) {
+                self.gap_tracker.on_write(finished_op.finished_at);
             }
         }
+    }
+
+    /// Records the latency, the retries and the error of an operation that began in the window.
+    fn measure(&mut self, finished_op: &FinishedOp) {
+        let &FinishedOp { op, intended_at, sent_at, finished_at, .. } = finished_op;
+        if let Some(slowest_writes) = &mut self.slowest_writes {
+            slowest_writes.add(finished_op);
+        }
+
+        let op_stats = stats_for(&mut self.stats, op.kind);
+        record(&mut op_stats.latency, finished_at.saturating_sub(intended_at));
+        if self.is_open_loop {
+            record(&mut op_stats.service_time, finished_at - sent_at);
+        }
+
         match finished_op.verdict {
-            Verdict::Ok => {
-                // Count successes during the warm-up too. The progress line shows the warm-up's
-                // rate, although its latencies are not recorded.
-                op_stats.successes += 1;
-                if began_in_window
-                    && matches!(finished_op.op.kind, OpKind::Rmw | OpKind::CompareAndSwap)
-                {
-                    self.stats.retries += finished_op.stamp;
-                }
-                if ended_in_window && !finished_op.op.kind.is_read() {
-                    self.gap_tracker.on_write(finished_op.finished_at);
-                }
+            Verdict::Ok if matches!(op.kind, OpKind::Rmw | OpKind::CompareAndSwap) => {
+                self.stats.retries += finished_op.stamp;
             }
-            Verdict::Failed(code) | Verdict::Unknown(code) if began_in_window => {
+            Verdict::Failed(code) | Verdict::Unknown(code) => {
                 op_stats.errors += 1;
                 *self.stats.error_codes.entry(code).or_default() += 1;
             }
@@ -177,7 +207,7 @@ impl Recorder {
     }
 
     /// Sends the statistics collected since the previous report to the main thread.
-    pub fn flush(&mut self) {
+    fn flush(&mut self) {
         let stats = std::mem::take(&mut self.stats);
         // Ignore a send error, because the main thread drops the receiver only when the whole run
         // has failed.
@@ -189,7 +219,7 @@ impl Recorder {
             self.slowest_writes.take().map(SlowestWrites::into_vec).unwrap_or_default();
         self.flush();
         self.next_tick = u64::MAX;
-        self.window = (u64::MAX, u64::MAX);
+        self.window = Range::default();
     }
 }
 
@@ -221,7 +251,7 @@ mod tests {
     fn an_operation_belongs_to_the_window_by_its_intended_start() {
         let (sender, receiver) = channel();
         let mut recorder = Recorder::new(true, sender, Arc::default(), None);
-        recorder.begin(0, (SECOND, 2 * SECOND));
+        recorder.begin(0, SECOND..2 * SECOND);
         // This operation starts during the warm-up.
         recorder.on_end(&finished_op(SECOND - 1, SECOND + 5, Verdict::Ok));
         recorder.on_end(&finished_op(SECOND + 1, SECOND + 1_000_000, Verdict::Ok));

@@ -1,48 +1,37 @@
 //! Coordinates one run: connect, preload the keys, warm up, measure, and wait for late responses.
 
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, channel};
-use std::thread;
+use std::thread::{self, JoinHandle};
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, ensure};
 
 use crate::clock::{Clock, MILLI, SECOND};
-use crate::cluster::leader::find_leader;
-use crate::hosts::Sample;
-use crate::hosts::procfs::{self, Usage};
+use crate::hosts::procfs;
 use crate::load::aggregator::Aggregator;
 use crate::load::error::RunError;
-use crate::load::fault;
+use crate::load::fault::{self, FaultReport};
+use crate::load::gaps::{GapTracker, WriteGaps};
+use crate::load::incidents::Incidents;
 use crate::load::measurement::Measurement;
 use crate::load::observer::RunObserver;
 use crate::load::probe;
-use crate::load::record::GapTracker;
 use crate::load::recorder::SecondReport;
-use crate::load::shared::{SharedState, stop_flag};
+use crate::load::shared::{SharedState, is_interrupted, stop_flag};
 use crate::load::subprocess::ProcessPool;
-use crate::load::tail;
-use crate::load::watchers::WatcherPool;
+use crate::load::tail::{self, StealSample};
+use crate::load::usage::UsageSampler;
+use crate::load::watchers::{WatcherPool, WatcherStats};
 use crate::load::worker::{RunContext, SETUP_STEPS, history_part_path, spawn_workers};
 use crate::plan::Plan;
-use crate::types::{Protocol, ServerSelection};
+use crate::types::Protocol;
 
-fn sleep_unless_stopped(clock: Clock, deadline: u64, is_stopped: &impl Fn() -> bool) {
+fn sleep_unless_stopped(clock: Clock, deadline: u64, is_stopped: impl Fn() -> bool) {
     while clock.now() < deadline && !is_stopped() {
         clock.sleep_until(deadline.min(clock.now() + 50 * MILLI));
     }
-}
-
-/// Restricts `plan.servers` to the leader or to the followers, if the plan requests that.
-pub fn choose_servers(mut plan: Plan) -> Result<Plan> {
-    if plan.spread != ServerSelection::All && plan.servers.len() > 1 {
-        plan.nodes = plan.all_nodes();
-        let leader = find_leader(plan.target, &plan.nodes, &plan.security)?.address;
-        plan.servers
-            .retain(|&address| (address == leader) == (plan.spread == ServerSelection::Leader));
-    }
-    Ok(plan)
 }
 
 /// Runs the plan. If `history_path` is given, each thread records its history in a file whose name
@@ -52,29 +41,29 @@ pub fn run(
     history_path: Option<&Path>,
     observer: &mut dyn RunObserver,
 ) -> Result<Measurement, RunError> {
-    if plan.target == Protocol::Dns && plan.preload {
+    if plan.protocol() == Protocol::Dns && plan.keys().needs_preload() {
         probe::register_instances(plan)?;
-        return run(&Plan { preload: false, ..plan.clone() }, history_path, observer);
+        return run(&plan.without_preload(), history_path, observer);
     }
+
     let clock = Clock::start();
-    let gap_tracker = Arc::new(if plan.fault.is_some() {
-        GapTracker::recording_all_gaps()
-    } else {
-        GapTracker::default()
-    });
-    let (report_sender, reports) = channel();
     let processes =
         ProcessPool::spawn(plan, clock).map_err(|error| RunError::Connect(format!("{error:#}")))?;
-    let shared = SharedState::new(
-        1 + if processes.is_some() { plan.procs } else { plan.threads },
-        stop_flag(),
-    );
-    let context =
-        RunContext { plan, history_path, clock, gap_tracker: &gap_tracker, shared: &shared };
+    let thread_count =
+        if processes.is_some() { plan.clients().procs() } else { plan.clients().threads() };
+
+    let gap_tracker = &Arc::new(match plan.faults().fault() {
+        Some(_) => GapTracker::recording_all_gaps(),
+        None => GapTracker::default(),
+    });
+    let shared = &SharedState::new(1 + thread_count, stop_flag());
+    let context = RunContext { plan, history_path, clock, gap_tracker, shared };
+
+    let (report_sender, reports) = channel();
     let measurement = thread::scope(|scope| {
         match &processes {
             Some(processes) => processes.spawn_proxies(scope, context, &report_sender),
-            None => spawn_workers(scope, context, 0..plan.threads, &report_sender),
+            None => spawn_workers(scope, context, 0..plan.clients().threads(), &report_sender),
         }
         drop(report_sender);
         coordinate(context, &reports, processes.as_ref(), observer)
@@ -85,169 +74,206 @@ pub fn run(
 }
 
 /// Coordinates the run from the main thread. Returns `None` on failure, with the error in
-/// `shared.error`.
+/// `SharedState`.
 fn coordinate(
-    RunContext { plan, history_path, clock, gap_tracker, shared }: RunContext<'_>,
+    run: RunContext<'_>,
     reports: &Receiver<SecondReport>,
     processes: Option<&ProcessPool>,
     observer: &mut dyn RunObserver,
 ) -> Option<Measurement> {
-    for _ in 0..SETUP_STEPS {
-        if !shared.finish_step(Ok(())) {
-            return None;
-        }
+    let RunContext { plan, clock, gap_tracker, shared, .. } = run;
+    if !(0..SETUP_STEPS).all(|_| shared.finish_step(Ok(()))) {
+        return None;
     }
-    let watchers = WatcherPool::start(plan, clock);
-    observer.on_ready();
-    let warmup_start = clock.now()
-        + processes.map_or(20 * MILLI, |pool| 100 * MILLI + 2 * pool.longest_round_trip);
-    let start = warmup_start + plan.warmup * SECOND;
-    let end = warmup_start + (plan.warmup + plan.secs) * SECOND;
-    gap_tracker.on_write(start);
-    shared.warmup_start.store(warmup_start, Ordering::SeqCst);
-    let (watchers, watchers_result) = match watchers {
+    let (watchers, watchers_result) = match WatcherPool::start(plan, clock) {
         Ok(watchers) => (watchers, Ok(())),
         Err(error) => (None, Err(error)),
     };
+    observer.on_ready();
+
+    let lead_time =
+        processes.map_or(20 * MILLI, |pool| 100 * MILLI + 2 * pool.longest_round_trip());
+    let warmup_start = clock.now() + lead_time;
+    let window = plan.schedule().window(warmup_start);
+    gap_tracker.on_write(window.start);
+    shared.set_warmup_start(warmup_start);
     if !shared.finish_step(watchers_result) {
         return None;
     }
     if let Some(watchers) = &watchers {
-        watchers.set_window(start, end);
+        watchers.set_window(window.start, window.end);
     }
 
-    let mut aggregator = Aggregator::new(plan, warmup_start);
-    let is_stopped = || shared.stop_flag.load(Ordering::Relaxed);
-    for second in 1..=plan.warmup {
-        sleep_unless_stopped(clock, warmup_start + second * SECOND, &is_stopped);
-        aggregator.drain(reports, observer);
+    let aggregator = Aggregator::new(plan, warmup_start);
+    let mut coordinator =
+        Coordinator { run, reports, processes, observer, watchers, aggregator, window };
+    coordinator.follow_warmup(warmup_start);
+    coordinator.measure()
+}
+
+/// The main thread of a run whose load has begun.
+struct Coordinator<'a> {
+    run: RunContext<'a>,
+    reports: &'a Receiver<SecondReport>,
+    processes: Option<&'a ProcessPool>,
+    observer: &'a mut dyn RunObserver,
+    watchers: Option<WatcherPool>,
+    aggregator: Aggregator<'a>,
+    window: Range<u64>,
+}
+
+impl Coordinator<'_> {
+    fn sleep_until(&self, deadline: u64) {
+        sleep_unless_stopped(self.run.clock, deadline, || self.run.shared.is_stopped());
     }
-    sleep_unless_stopped(clock, start, &is_stopped);
-    let first_sample = Sample::take(&plan.processes);
-    let client_cpu_before = procfs::process_cpu_us();
-    let steal_sampler =
-        plan.explain.then(|| thread::spawn(move || tail::sample_stolen_time(clock, end)));
-    let fault = plan.fault.clone().map(|fault| {
-        let plan = plan.clone();
-        thread::spawn(move || {
-            let is_stopped = || stop_flag().load(Ordering::Relaxed);
-            sleep_unless_stopped(clock, start + (fault.at_secs * 1e9) as u64, &is_stopped);
-            anyhow::ensure!(!is_stopped(), "the run was interrupted");
-            fault::inject(&fault, &plan, (clock.now() - start) as f64 / 1e9)
+
+    fn follow_warmup(&mut self, warmup_start: u64) {
+        for second in 1..=self.run.plan.schedule().warmup_secs() {
+            self.sleep_until(warmup_start + second * SECOND);
+            self.aggregator.drain(self.reports, self.observer);
+        }
+        self.sleep_until(self.window.start);
+    }
+
+    fn measure(mut self) -> Option<Measurement> {
+        let RunContext { plan, history_path, clock, shared, .. } = self.run;
+        let mut sampler = UsageSampler::start(plan.servers().processes());
+        let cpu_before_us = procfs::process_cpu_us();
+        let steal_thread = self.spawn_steal_sampler();
+        let fault_thread = self.spawn_fault_injector();
+
+        self.follow_window(&mut sampler);
+        let own_cpu_us = procfs::process_cpu_us() - cpu_before_us;
+        self.end_window()?;
+
+        let Coordinator { reports, processes, observer, watchers, aggregator, window, .. } = self;
+        let ops = aggregator.finish(reports, observer);
+        let watcher_stats = watchers.map(WatcherPool::stop);
+        note_failures(shared, watcher_stats.as_ref());
+
+        let tail = steal_thread.and_then(|thread| thread.join().ok()).and_then(|samples| {
+            let causes = tail::explain(plan, clock, &window, ops.total(), &samples);
+            causes.map_err(|error| shared.add_note(error.to_string())).ok()
+        });
+        let incidents = shared.take_incidents();
+        warn_if_not_realtime(&incidents);
+
+        let (write_gaps, client_cpu_us, part_count) = match processes {
+            Some(pool) => (pool.write_gaps(window.start), pool.cpu_us(), plan.clients().procs()),
+            None => {
+                let gaps = WriteGaps::from_tracker(self.run.gap_tracker, window.start);
+                (gaps, own_cpu_us, plan.clients().threads())
+            }
+        };
+        let part_path = |part| Some(history_part_path(history_path?, part));
+
+        Some(Measurement {
+            secs: (window.end - window.start) as f64 / 1e9,
+            ops,
+            write_gaps,
+            usage: sampler.finish(),
+            client_cpu_us,
+            workers: processes.map(ProcessPool::reports).unwrap_or_default(),
+            fault: fault_thread.map(join_fault_injector),
+            watcher_stats,
+            tail: tail.unwrap_or_default(),
+            ceiling: None,
+            history_files: (0..part_count).filter_map(part_path).collect(),
+            incidents,
         })
-    });
-    let mut server_series = Vec::new();
-    let mut machine_series = Vec::new();
-    let mut sample = first_sample.clone();
-    for second in 1..=plan.secs {
-        sleep_unless_stopped(clock, start + second * SECOND, &is_stopped);
-        let previous = std::mem::replace(&mut sample, Sample::take(&plan.processes));
-        // Keep the last sample of a server that has died.
-        sample
-            .servers
-            .iter_mut()
-            .zip(previous.servers)
-            .for_each(|(usage, previous)| *usage = usage.or(previous));
-        server_series.push(Usage::sum(sample.servers.iter().flatten()));
-        machine_series.push(sample.machines.since(&previous.machines));
-        if is_stopped() {
-            break;
+    }
+
+    fn spawn_steal_sampler(&self) -> Option<JoinHandle<Vec<StealSample>>> {
+        let RunContext { plan, clock, .. } = self.run;
+        let end = self.window.end;
+        plan.explains_tail().then(|| thread::spawn(move || tail::sample_stolen_time(clock, end)))
+    }
+
+    fn spawn_fault_injector(&self) -> Option<JoinHandle<Result<FaultReport>>> {
+        let RunContext { plan, clock, .. } = self.run;
+        let fault = plan.faults().fault()?.clone();
+        let plan = plan.clone();
+        let start = self.window.start;
+
+        Some(thread::spawn(move || {
+            sleep_unless_stopped(clock, start + (fault.at_secs * 1e9) as u64, is_interrupted);
+            ensure!(!is_interrupted(), "the run was interrupted");
+            fault::inject(&fault, &plan, (clock.now() - start) as f64 / 1e9)
+        }))
+    }
+
+    fn follow_window(&mut self, sampler: &mut UsageSampler<'_>) {
+        let RunContext { plan, shared, .. } = self.run;
+        for second in 1..=plan.schedule().secs() {
+            self.sleep_until(self.window.start + second * SECOND);
+            sampler.end_second();
+            if shared.is_stopped() {
+                break;
+            }
+            if second < plan.schedule().secs() {
+                self.aggregator.drain(self.reports, self.observer);
+            }
         }
-        if second < plan.secs {
-            aggregator.drain(reports, observer);
+
+        if let Some(error) = sampler.error() {
+            shared.add_note(format!("a server's usage is unknown: {error}"));
         }
     }
-    let own_cpu_us = procfs::process_cpu_us() - client_cpu_before;
-    sample
-        .error
-        .iter()
-        .for_each(|error| shared.add_note(format!("a server's usage is unknown: {error}")));
-    let now = clock.now();
-    if is_stopped() && now < end {
-        if now < start + MILLI {
-            shared.set_error(RunError::Local(
-                "the run was interrupted before anything was measured".into(),
-            ));
-            return None;
+
+    /// Shortens the window if the run was interrupted. Returns `None` if nothing was measured.
+    fn end_window(&mut self) -> Option<()> {
+        let RunContext { plan, clock, gap_tracker, shared, .. } = self.run;
+        let start = self.window.start;
+        let now = clock.now();
+
+        if shared.is_stopped() && now < self.window.end {
+            if now < start + MILLI {
+                let reason = "the run was interrupted before anything was measured";
+                shared.set_error(RunError::Local(reason.into()));
+                return None;
+            }
+            if let Some(watchers) = &self.watchers {
+                watchers.set_window(start, now);
+            }
+
+            let elapsed_secs = (now - start) as f64 / 1e9;
+            let secs = plan.schedule().secs();
+            shared.add_note(format!("the run was interrupted after {elapsed_secs:.1} of {secs} s"));
         }
-        if let Some(watchers) = &watchers {
-            watchers.set_window(start, now);
-        }
-        shared.add_note(format!(
-            "the run was interrupted after {:.1} of {} s",
-            (now - start) as f64 / 1e9,
-            plan.secs
-        ));
+
+        self.window.end = self.window.end.min(now);
+        gap_tracker.on_write(self.window.end);
+        Some(())
     }
-    let end = end.min(now);
-    gap_tracker.on_write(end);
-    // The channel closes once all threads have finished waiting for late responses.
-    while let Ok(report) = reports.recv() {
-        aggregator.add(report, observer);
-    }
-    aggregator.finish(observer);
-    let (longest_gap, gap_start) = processes.map_or(
-        (gap_tracker.longest_gap(), gap_tracker.longest_gap_start()),
-        ProcessPool::longest_gap,
-    );
-    let watcher_stats = watchers.map(WatcherPool::stop);
-    if let Some(message) =
-        watcher_stats.as_ref().and_then(|watcher_stats| watcher_stats.error.as_ref())
-    {
-        shared.add_note(format!("a watcher failed: {message}"));
+}
+
+fn note_failures(shared: &SharedState, watcher_stats: Option<&WatcherStats>) {
+    if let Some(WatcherStats { error: Some(error), .. }) = watcher_stats {
+        shared.add_note(format!("a watcher failed: {error}"));
     }
     if let Some(error) = shared.take_error() {
         shared.add_note(format!("a load thread failed: {error}"));
     }
-    let explain =
-        |samples: Vec<_>| tail::explain(plan, clock, (start, end), &aggregator.total, &samples);
-    let tail = steal_sampler.and_then(|thread| {
-        explain(thread.join().ok()?).map_err(|error| shared.add_note(error.to_string())).ok()
-    });
-    if let Some(error) = &*shared.realtime_error.lock().expect("not poisoned") {
+}
+
+fn warn_if_not_realtime(incidents: &Incidents) {
+    if let Some(error) = incidents.realtime_error() {
         eprintln!(
             "loadgen: --realtime has no effect ({error}); run as root, or allow it with `ulimit -r \
              1`"
         );
     }
-    let notes = std::mem::take(&mut *shared.notes.lock().expect("not poisoned"));
-    let workers = processes.map(ProcessPool::reports).unwrap_or_default();
-    Some(Measurement {
-        secs: (end - start) as f64 / 1e9,
-        total: aggregator.total,
-        phases: aggregator.phases,
-        series: aggregator.series,
-        histograms: aggregator.histograms,
-        max_gap: (plan.reads < 100.0).then_some(longest_gap),
-        max_gap_start: gap_start.saturating_sub(start),
-        write_gaps: processes.map_or_else(|| gap_tracker.recorded_gaps(), ProcessPool::gaps),
-        servers: sample.servers_since(&first_sample, &plan.processes),
-        server_series,
-        client_cpu_us: processes
-            .map_or(own_cpu_us, |_| workers.iter().map(|worker| worker.cpu_us).sum()),
-        workers,
-        machine: sample.machines.since(&first_sample.machines),
-        machine_series,
-        fault: fault.map(|thread| {
-            thread.join().unwrap_or_else(|_| Err(anyhow!("the fault injection thread panicked")))
-        }),
-        watcher_stats,
-        tail: tail.unwrap_or_default(),
-        ceiling: None,
-        history_files: (0..processes.map_or(plan.threads, |_| plan.procs))
-            .filter_map(|thread| Some(history_part_path(history_path?, thread)))
-            .collect(),
-        last_error: shared.last_error.lock().expect("not poisoned").take(),
-        realtime_error: shared.realtime_error.lock().expect("not poisoned").take(),
-        notes,
-    })
+}
+
+fn join_fault_injector(thread: JoinHandle<Result<FaultReport>>) -> Result<FaultReport> {
+    thread.join().unwrap_or_else(|_| Err(anyhow!("the fault injection thread panicked")))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::load::observer::NoopObserver;
-    use crate::results::output::find_problems;
+    use crate::results::problems::find_problems;
 
     #[test]
     fn an_error_of_a_load_thread_makes_the_result_partial() {

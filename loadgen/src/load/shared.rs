@@ -1,11 +1,12 @@
 //! Synchronizes the threads of a run, and stops them on a signal.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Barrier, Mutex, OnceLock};
+use std::sync::{Arc, Barrier, Mutex, MutexGuard, OnceLock};
 
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 use crate::load::error::RunError;
+use crate::load::incidents::Incidents;
 
 /// Returns the flag that SIGINT and SIGTERM set. The run then ends early and keeps its
 /// measurements. A second signal exits immediately.
@@ -23,16 +24,19 @@ pub fn stop_flag() -> Arc<AtomicBool> {
     FLAG.get_or_init(install_handlers).clone()
 }
 
+/// Whether SIGINT or SIGTERM has arrived.
+pub fn is_interrupted() -> bool {
+    stop_flag().load(Ordering::Relaxed)
+}
+
 /// State that the threads of a run share.
 pub struct SharedState {
     barrier: Barrier,
     has_failed: AtomicBool,
     error: Mutex<Option<RunError>>,
-    pub warmup_start: AtomicU64,
-    pub stop_flag: Arc<AtomicBool>,
-    pub last_error: Mutex<Option<String>>,
-    pub realtime_error: Mutex<Option<String>>,
-    pub notes: Mutex<Vec<String>>,
+    warmup_start: AtomicU64,
+    stop_flag: Arc<AtomicBool>,
+    incidents: Mutex<Incidents>,
 }
 
 impl SharedState {
@@ -43,9 +47,7 @@ impl SharedState {
             error: Mutex::new(None),
             warmup_start: AtomicU64::new(0),
             stop_flag,
-            last_error: Mutex::new(None),
-            realtime_error: Mutex::new(None),
-            notes: Mutex::new(Vec::new()),
+            incidents: Mutex::default(),
         }
     }
 
@@ -65,8 +67,10 @@ impl SharedState {
     ) -> bool {
         self.record_error(result);
         self.barrier.wait();
+
         self.record_error(on_all_arrived(!self.has_failed.load(Ordering::SeqCst)));
         self.barrier.wait();
+
         let should_continue = !self.has_failed.load(Ordering::SeqCst);
         // No participant may fail the next step until all participants have read the flag.
         self.barrier.wait();
@@ -89,7 +93,37 @@ impl SharedState {
         self.error.lock().expect("not poisoned").take()
     }
 
+    /// The start of the warm-up. The main thread sets it before the last step of the set-up.
+    pub fn warmup_start(&self) -> u64 {
+        self.warmup_start.load(Ordering::SeqCst)
+    }
+
+    pub fn set_warmup_start(&self, time: u64) {
+        self.warmup_start.store(time, Ordering::SeqCst);
+    }
+
+    /// The flag that ends the run early.
+    pub fn stop_flag(&self) -> Arc<AtomicBool> {
+        self.stop_flag.clone()
+    }
+
+    pub fn stop(&self) {
+        self.stop_flag.store(true, Ordering::Relaxed);
+    }
+
+    pub fn is_stopped(&self) -> bool {
+        self.stop_flag.load(Ordering::Relaxed)
+    }
+
+    pub fn incidents(&self) -> MutexGuard<'_, Incidents> {
+        self.incidents.lock().expect("not poisoned")
+    }
+
     pub fn add_note(&self, note: String) {
-        self.notes.lock().expect("not poisoned").push(note);
+        self.incidents().add_note(note);
+    }
+
+    pub fn take_incidents(&self) -> Incidents {
+        std::mem::take(&mut self.incidents())
     }
 }

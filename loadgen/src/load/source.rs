@@ -4,8 +4,8 @@
 use quorate_base::Rng;
 
 use crate::drivers::{Op, OpKind};
-use crate::plan::RateSegment;
 use crate::plan::keys::KeyPicker;
+use crate::plan::schedule::RateSegment;
 use crate::types::WriteKind;
 
 #[derive(Clone, Copy, Debug)]
@@ -108,22 +108,25 @@ impl OpGenerator {
     /// existed before the run. A read gets a key at a random distance before this generator's
     /// newest completed insert.
     fn pick_inserted_key(&mut self, is_read: bool) -> u64 {
+        let preloaded_count = self.picker.key_count();
+        let inserted_key = |index: u64| preloaded_count + index * self.shard_count + self.shard;
         if !is_read {
             self.insert_count += 1;
-            return self.picker.key_count()
-                + (self.insert_count - 1) * self.shard_count
-                + self.shard;
+            return inserted_key(self.insert_count - 1);
         }
+
         let rank = self.picker.rank(&mut self.rng);
-        match self.insert_count.saturating_sub(self.pending_inserts_max).checked_sub(rank + 1) {
-            Some(index) => self.picker.key_count() + index * self.shard_count + self.shard,
-            None => self.picker.key_count() - 1 - rank % self.picker.key_count(),
+        let completed_count = self.insert_count.saturating_sub(self.pending_inserts_max);
+        match completed_count.checked_sub(rank + 1) {
+            Some(index) => inserted_key(index),
+            None => preloaded_count - 1 - rank % preloaded_count,
         }
     }
 
     fn generate(&mut self) -> Op {
         let is_read =
             self.read_ratio > 0.0 && (self.read_ratio >= 1.0 || self.rng.chance(self.read_ratio));
+
         let key = match self.write_kind {
             WriteKind::Insert => self.pick_inserted_key(is_read),
             WriteKind::ScanInsert if !is_read => self.pick_inserted_key(false),
@@ -136,16 +139,16 @@ impl OpGenerator {
             }
         };
         if is_read {
-            Op { kind: OpKind::Read, key, stamp: 0 }
-        } else {
-            let kind = match self.write_kind {
-                WriteKind::Update => OpKind::Write,
-                WriteKind::Insert | WriteKind::ScanInsert => OpKind::Create,
-                WriteKind::Rmw => OpKind::Rmw,
-                WriteKind::CompareAndSwap => OpKind::CompareAndSwap,
-            };
-            Op { kind, key, stamp: self.stamp_generator.next() }
+            return Op { kind: OpKind::Read, key, stamp: 0 };
         }
+
+        let kind = match self.write_kind {
+            WriteKind::Update => OpKind::Write,
+            WriteKind::Insert | WriteKind::ScanInsert => OpKind::Create,
+            WriteKind::Rmw => OpKind::Rmw,
+            WriteKind::CompareAndSwap => OpKind::CompareAndSwap,
+        };
+        Op { kind, key, stamp: self.stamp_generator.next() }
     }
 }
 
@@ -227,9 +230,11 @@ impl Source for OpenLoop {
             self.next_start = self.next_start.min(intended_at as f64);
             self.rate_segments.pop();
         };
+
         if self.due_at(intended_at) > now {
             return NextOp::WaitUntil(self.due_at(intended_at));
         }
+
         self.next_start += if self.is_poisson {
             -(1.0 - self.pacing_rng.next_f64()).ln() * interval
         } else {
@@ -244,9 +249,20 @@ impl Source for OpenLoop {
 }
 
 /// A fixed list of operations, sent as fast as the connections accept them.
-pub struct OpList<I>(pub I);
+pub struct OpList(std::vec::IntoIter<Op>);
 
-impl<I: Iterator<Item = Op>> Source for OpList<I> {
+impl OpList {
+    pub fn new(ops: Vec<Op>) -> OpList {
+        OpList(ops.into_iter())
+    }
+
+    /// The first operation that has not been sent.
+    pub fn peek(&self) -> Option<&Op> {
+        self.0.as_slice().first()
+    }
+}
+
+impl Source for OpList {
     const IS_OPEN_LOOP: bool = false;
 
     fn next(&mut self, now: u64) -> NextOp {

@@ -4,57 +4,23 @@
 //! of slow batches.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::atomic::Ordering;
+use std::ops::Range;
 
 use anyhow::{Context, Result};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
-use crate::clock::{Clock, MILLI, unique_run_id};
+use crate::clock::{Clock, MILLI, wall_time};
 use crate::cluster::leader::get_json;
-use crate::drivers::FinishedOp;
 use crate::hosts::procfs;
 use crate::load::record::Stats;
-use crate::load::shared::stop_flag;
+use crate::load::shared::is_interrupted;
+use crate::load::slowest::SlowWrite;
 use crate::plan::Plan;
 
-/// A thread keeps this many of its slowest writes, a hundredth of 26 million.
-const WRITES_MAX: usize = 1 << 18;
 /// The kernel reports stolen time in steps of this length.
 const SAMPLE_INTERVAL: u64 = 10 * MILLI;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct SlowWrite {
-    latency: u64,
-    intended_at: u64,
-    sent_at: u64,
-}
-
-#[derive(Default)]
-pub struct SlowestWrites(BinaryHeap<Reverse<SlowWrite>>);
-
-impl SlowestWrites {
-    pub fn add(&mut self, &FinishedOp { op, intended_at, sent_at, finished_at, .. }: &FinishedOp) {
-        let write = Reverse(SlowWrite {
-            latency: finished_at.saturating_sub(intended_at),
-            intended_at,
-            sent_at,
-        });
-        if op.kind.is_read() {
-            return;
-        }
-        if self.0.len() < WRITES_MAX {
-            self.0.push(write);
-        } else if let Some(mut fastest) = self.0.peek_mut().filter(|fastest| write < **fastest) {
-            *fastest = write;
-        }
-    }
-
-    pub fn into_vec(self) -> Vec<SlowWrite> {
-        self.0.into_iter().map(|write| write.0).collect()
-    }
-}
 
 #[derive(Debug, Default, Serialize)]
 pub struct Cause {
@@ -89,111 +55,127 @@ struct Batch {
     tasks: Vec<String>,
 }
 
-/// Returns times, each with the stolen time per CPU up to then.
-pub fn sample_stolen_time(clock: Clock, end: u64) -> Vec<(u64, u64)> {
+impl Batch {
+    /// Names the step of the batch that took longest.
+    fn bottleneck(&self) -> &'static str {
+        match self.longest_step.as_str() {
+            "queue" => "proposal queue",
+            "apply" => "apply queue",
+            "follower" => "follower's disk or link",
+            _ => "disk",
+        }
+    }
+}
+
+/// The stolen time per CPU up to `time`.
+pub struct StealSample {
+    time: u64,
+    stolen: u64,
+}
+
+pub fn sample_stolen_time(clock: Clock, end: u64) -> Vec<StealSample> {
     let mut samples = Vec::new();
-    while clock.now() < end + SAMPLE_INTERVAL && !stop_flag().load(Ordering::Relaxed) {
+    while clock.now() < end + SAMPLE_INTERVAL && !is_interrupted() {
         let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
         let cpu_count =
             stat.lines().skip(1).take_while(|line| line.starts_with("cpu")).count().max(1);
-        samples.push((clock.now(), 1000 * procfs::stolen_us(&stat) / cpu_count as u64));
+        let stolen = 1000 * procfs::stolen_us(&stat) / cpu_count as u64;
+
+        samples.push(StealSample { time: clock.now(), stolen });
         clock.sleep_until(clock.now() + SAMPLE_INTERVAL);
     }
     samples
 }
 
 fn fetch_batches(plan: &Plan, clock: Clock) -> Option<Vec<Batch>> {
-    let wall_at_zero = 1000 * unique_run_id() - clock.now();
+    let wall_at_zero = wall_time() - clock.now();
+
     let mut batches = Vec::new();
-    for node in plan.all_nodes() {
+    for node in plan.servers().all_nodes() {
         let timeline = get_json(node.admin?, "/trace?select=timeline", &Default::default())?;
-        for (start_ms, micros, is_leader, longest_step, tasks) in
-            serde_json::from_value::<Vec<(u64, u64, _, _, _)>>(timeline).ok()?
-        {
-            let start = (start_ms * MILLI).checked_sub(wall_at_zero);
-            batches.extend(start.map(|start| Batch {
-                start,
-                duration: 1000 * micros,
-                is_leader,
-                longest_step,
-                tasks,
-            }));
+        let rows: Vec<(u64, u64, _, _, _)> = serde_json::from_value(timeline).ok()?;
+        for (start_ms, duration_us, is_leader, longest_step, tasks) in rows {
+            let Some(start) = (start_ms * MILLI).checked_sub(wall_at_zero) else { continue };
+            let duration = 1000 * duration_us;
+            batches.push(Batch { start, duration, is_leader, longest_step, tasks });
         }
     }
+
     batches.sort_by_key(|batch| batch.start);
     Some(batches)
 }
 
+/// The time that the host has stolen between the samples that enclose `period`.
+fn stolen_in(period: Range<u64>, samples: &[StealSample]) -> Option<u64> {
+    let count_until = |time| samples.partition_point(|sample| sample.time <= time);
+    let before = samples.get(count_until(period.start).saturating_sub(1))?;
+    let after = samples.get(count_until(period.end))?;
+    Some(after.stolen - before.stolen)
+}
+
 /// Names the first cause that explains a third of a write's latency.
-fn attribute<'a>(write: &SlowWrite, batches: &'a [Batch], stolen_times: &[(u64, u64)]) -> &'a str {
+fn attribute<'a>(write: &SlowWrite, batches: &'a [Batch], samples: &[StealSample]) -> &'a str {
     let start = write.intended_at;
     let end = write.intended_at + write.latency;
     let explains = |time| 3 * time >= write.latency;
-    let [first, last] =
-        [start, end].map(|time| stolen_times.partition_point(|sample| sample.0 <= time));
-    if stolen_times
-        .get(first.saturating_sub(1))
-        .zip(stolen_times.get(last))
-        .is_some_and(|(from, to)| explains(to.1 - from.1))
-    {
+    if stolen_in(start..end, samples).is_some_and(explains) {
         return "host";
     }
+
     let overlap = |batch: &Batch| {
         end.min(batch.start + batch.duration).saturating_sub(start.max(batch.start))
     };
-    let batches = batches[..batches.partition_point(|batch| batch.start < end)]
-        .iter()
-        .filter(|batch| explains(overlap(batch)));
-    match batches.clone().filter(|batch| batch.is_leader).max_by_key(|batch| overlap(batch)) {
-        Some(leader) => batches.filter_map(|batch| batch.tasks.first()).min().map_or_else(
-            || match &leader.longest_step[..] {
-                "queue" => "proposal queue",
-                "apply" => "apply queue",
-                "follower" => "follower's disk or link",
-                _ => "disk",
-            },
-            String::as_str,
-        ),
+    let earlier_batches = &batches[..batches.partition_point(|batch| batch.start < end)];
+    let suspects = earlier_batches.iter().filter(|batch| explains(overlap(batch)));
+
+    match suspects.clone().filter(|batch| batch.is_leader).max_by_key(|batch| overlap(batch)) {
+        Some(leader) => {
+            let task = suspects.filter_map(|batch| batch.tasks.first()).min();
+            task.map_or(leader.bottleneck(), String::as_str)
+        }
         None if explains(write.sent_at.saturating_sub(start)) => "client",
         None => "socket or run queue",
     }
 }
 
+/// The percentage of the intervals of 20 ms in which `task` was at work, if it ever was. Only the
+/// intervals with a slow batch count.
+fn active_percent(task: &str, batches: &[&Batch]) -> Option<u64> {
+    const INTERVAL: u64 = 20 * MILLI;
+    let intervals = batches.chunk_by(|a, b| a.start / INTERVAL == b.start / INTERVAL);
+    let has_task = |batch: &&Batch| batch.tasks.iter().any(|name| name == task);
+
+    let active_count = intervals.clone().filter(|batches| batches.iter().any(has_task)).count();
+    (active_count > 0).then(|| (100 * active_count / intervals.count()) as u64)
+}
+
 pub fn explain(
     plan: &Plan,
     clock: Clock,
-    (start, end): (u64, u64),
+    window: &Range<u64>,
     stats: &Stats,
-    stolen_times: &[(u64, u64)],
+    samples: &[StealSample],
 ) -> Result<Vec<Cause>> {
     let batches = fetch_batches(plan, clock).context(
         "--explain cannot read the servers' traces; pass --cluster of a quorate cluster",
     )?;
-    let [p99, p999] = [0.99, 0.999].map(|quantile| stats.write.latency.value_at_quantile(quantile));
+
+    let p99 = stats.write.latency.value_at_quantile(0.99);
+    let p999 = stats.write.latency.value_at_quantile(0.999);
     let mut causes = BTreeMap::<&str, Cause>::new();
     for write in stats.slow_writes.iter().filter(|write| write.latency > p99) {
-        let cause = causes.entry(attribute(write, &batches, stolen_times)).or_default();
+        let cause = causes.entry(attribute(write, &batches, samples)).or_default();
         cause.above_p99 += 1;
         cause.above_p999 += u64::from(write.latency > p999);
         cause.max_us = cause.max_us.max(write.latency / 1000);
     }
+
     let measured_batches =
-        Vec::from_iter(batches.iter().filter(|batch| (start..end).contains(&batch.start)));
-    let intervals = Vec::from_iter(
-        measured_batches.chunk_by(|a, b| a.start / (20 * MILLI) == b.start / (20 * MILLI)),
-    );
-    let mut causes = Vec::from_iter(causes.into_iter().map(|(name, cause)| {
-        let count = intervals
-            .iter()
-            .filter(|interval| {
-                interval.iter().flat_map(|batch| &batch.tasks).any(|task| task == name)
-            })
-            .count();
-        Cause {
-            cause: name.into(),
-            active_percent: (count > 0).then(|| (100 * count / intervals.len()) as u64),
-            ..cause
-        }
+        Vec::from_iter(batches.iter().filter(|batch| window.contains(&batch.start)));
+    let mut causes = Vec::from_iter(causes.into_iter().map(|(name, cause)| Cause {
+        cause: name.into(),
+        active_percent: active_percent(name, &measured_batches),
+        ..cause
     }));
     causes.sort_by_key(|cause| Reverse(cause.above_p99));
     Ok(causes)
@@ -223,7 +205,8 @@ mod tests {
                 attribute(
                     &SlowWrite { latency: 30, intended_at, sent_at: intended_at + delay },
                     &batches,
-                    &[(0, 0), (40, 10), (999, 10)],
+                    &[(0, 0), (40, 10), (999, 10)]
+                        .map(|(time, stolen)| StealSample { time, stolen }),
                 )
             });
         assert_eq!(causes, ["host", "disk", "checkpoint", "client", "socket or run queue"]);

@@ -42,8 +42,8 @@ impl WatcherPool {
     /// Connects the plan's watchers, if it has any, and waits until all their watches are
     /// established.
     pub fn start(plan: &Plan, clock: Clock) -> Result<Option<WatcherPool>, RunError> {
-        match plan.target {
-            _ if plan.watchers == 0 => Ok(None),
+        match plan.protocol() {
+            _ if plan.clients().watchers() == 0 => Ok(None),
             Protocol::Native => WatcherPool::spawn::<NativeClient>(plan, clock).map(Some),
             Protocol::Etcd => WatcherPool::spawn::<EtcdClient>(plan, clock).map(Some),
             other => Err(RunError::Prepare(format!("{other:?} does not support prefix watches"))),
@@ -55,6 +55,7 @@ impl WatcherPool {
         let plan = plan.clone();
         let thread_window = window.clone();
         let (ready_tx, ready_rx) = channel();
+
         // The pool is not `Send`, so the new thread creates it.
         let thread = thread::spawn(move || match connect_watchers::<T>(&plan, clock) {
             Ok(mut pool) => {
@@ -66,6 +67,7 @@ impl WatcherPool {
                 WatcherStats::default()
             }
         });
+
         let thread_died = |_| Err(RunError::Local("the watchers' thread panicked".into()));
         ready_rx.recv().unwrap_or_else(thread_died).map(|()| WatcherPool { window, thread })
     }
@@ -94,12 +96,15 @@ fn connect_watchers<T: ClientProtocol>(
     let settings = ClientSettings {
         value: Vec::new(),
         session_ms: SESSION_MS,
-        security: plan.security.clone(),
+        security: plan.servers().security().clone(),
     };
     let mut pool = ClientPool::<T>::new(clock, settings).map_err(RunError::epoll)?;
-    (0..plan.watchers).for_each(|index| _ = pool.add(plan.servers[index % plan.servers.len()]));
-    let key_dir = plan.prefix.rsplit_once('/').map_or("", |(key_dir, _)| key_dir);
-    let mut remaining_watches = plan.watchers;
+    for index in 0..plan.clients().watchers() {
+        pool.add(plan.servers().address_for(index));
+    }
+
+    let key_dir = plan.keys().parent().unwrap_or_default();
+    let mut remaining_watches = plan.clients().watchers();
     let mut events = Vec::new();
     let deadline = clock.now() + SETUP_TIMEOUT;
     while remaining_watches > 0 {
@@ -116,10 +121,10 @@ fn connect_watchers<T: ClientProtocol>(
                 _ => {}
             }
         }
+
         if clock.now() >= deadline {
-            return Err(RunError::Prepare(format!(
-                "{remaining_watches} watches were not established in time"
-            )));
+            let reason = format!("{remaining_watches} watches were not established in time");
+            return Err(RunError::Prepare(reason));
         }
     }
     Ok(pool)
@@ -132,6 +137,7 @@ fn count_events<T: ClientProtocol>(pool: &mut ClientPool<T>, window: &Window) ->
         if let Err(error) = pool.turn(pool.clock.now() + POLL_INTERVAL, &mut events) {
             stats.error = Some(error.to_string());
         }
+
         let start = window.start.load(Ordering::Relaxed);
         let end = window.end.load(Ordering::Relaxed);
         for ClientEvent { event, time, .. } in events.drain(..) {

@@ -4,7 +4,6 @@
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
 use std::thread::Scope;
 
@@ -18,14 +17,14 @@ use crate::drivers::{
 };
 use crate::load::engine::{Engine, EngineSettings};
 use crate::load::error::RunError;
-use crate::load::record::{GapTracker, code_name};
-use crate::load::recorder::{Recorder, SecondReport};
+use crate::load::gaps::GapTracker;
+use crate::load::record::code_name;
+use crate::load::recorder::{FailedOp, Recorder, SecondReport};
 use crate::load::shared::SharedState;
 use crate::load::source::{
     ClosedLoop, NextOp, OpGenerator, OpList, OpenLoop, Source, StampGenerator,
 };
 use crate::plan::Plan;
-use crate::plan::keys::KeyPicker;
 use crate::types::Protocol;
 
 const CONNECT_TIMEOUT: u64 = 5 * SECOND;
@@ -62,7 +61,7 @@ pub fn spawn_workers<'a>(
     threads: Range<usize>,
     reports: &Sender<SecondReport>,
 ) {
-    let run_thread = match run.plan.target {
+    let run_thread = match run.plan.protocol() {
         Protocol::Zk => run_worker::<zk::ZkDriver>,
         Protocol::Native => run_worker::<native::NativeDriver>,
         Protocol::Etcd => run_worker::<etcd::EtcdDriver>,
@@ -71,6 +70,7 @@ pub fn spawn_workers<'a>(
         Protocol::Nats => run_worker::<rivals::NatsDriver>,
         Protocol::Frames => run_worker::<rivals::FrameDriver>,
     };
+
     for thread in threads {
         let reports = reports.clone();
         scope.spawn(move || run_thread(run, thread, reports));
@@ -86,9 +86,11 @@ fn run_worker<D: Driver>(run: RunContext<'_>, thread: usize, reports: Sender<Sec
             return;
         }
     };
+
     let is_prepared = shared.finish_step(Ok(()))
         && shared.finish_step(worker.prepare_roots())
         && shared.finish_step(worker.prepare_keys());
+
     // Take part in one more step, which ends when the main thread has chosen the start time.
     if is_prepared
         && shared.finish_step(Ok(()))
@@ -104,6 +106,7 @@ fn raise_priority() -> Result<(), String> {
     let output =
         std::process::Command::new("chrt").args(["--fifo", "--pid", "1", &thread_id]).output();
     let output = output.map_err(|error| format!("cannot run chrt: {error}"))?;
+
     if output.status.success() {
         Ok(())
     } else {
@@ -127,41 +130,40 @@ impl<'a, D: Driver> Worker<'a, D> {
         reports: Sender<SecondReport>,
     ) -> Result<Worker<'a, D>, RunError> {
         let RunContext { plan, history_path, clock, gap_tracker, shared } = run;
-        let history_writer = history_path.map(|path| history_part_path(path, thread)).map(|path| {
-            HistoryWriter::create(&path, plan.read_mode)
+        let create_history = |path| {
+            let path = history_part_path(path, thread);
+            HistoryWriter::create(&path, plan.ops().read_mode())
                 .map_err(|error| RunError::Local(format!("{}: {error}", path.display())))
-        });
-        let recorder = Recorder::new(
-            plan.is_open_loop(),
-            reports,
-            gap_tracker.clone(),
-            history_writer.transpose()?,
-        );
+        };
+        let history_writer = history_path.map(create_history).transpose()?;
+        let is_open_loop = plan.schedule().is_open_loop();
+        let recorder = Recorder::new(is_open_loop, reports, gap_tracker.clone(), history_writer);
+
         let spec = plan.request_spec(history_path.is_some());
-        let first_conn = |index: usize| plan.conns * index / plan.total_threads();
         let settings = EngineSettings {
-            servers: plan.servers.clone(),
-            tls: plan.security.tls.clone(),
-            conns: first_conn(thread + 1) - first_conn(thread),
-            first_conn: first_conn(thread),
-            depth: plan.depth,
-            timeout: plan.timeout_ns(),
-            stop_flag: shared.stop_flag.clone(),
+            servers: plan.servers().addresses().to_vec(),
+            tls: plan.servers().security().tls.clone(),
+            conns: plan.clients().conns_of(thread),
+            depth: plan.clients().depth(),
+            timeout: plan.clients().timeout_ns(),
+            stop_flag: shared.stop_flag(),
         };
         let mut engine = Engine::new(clock, settings, &spec, recorder).map_err(RunError::epoll)?;
-        engine.connect(CONNECT_TIMEOUT).map_err(|error| {
-            RunError::Connect(detect::explain(
+
+        if let Err(error) = engine.connect(CONNECT_TIMEOUT) {
+            let text = detect::explain(
                 error.to_string(),
                 error.server,
-                plan.target,
-                plan.security.tls.is_some(),
-            ))
-        })?;
+                plan.protocol(),
+                plan.servers().uses_tls(),
+            );
+            return Err(RunError::Connect(text));
+        }
         Ok(Worker { plan, spec, clock, thread, engine })
     }
 
     fn prepare_roots(&mut self) -> Result<(), RunError> {
-        if !self.plan.preload || self.thread > 0 {
+        if !self.plan.keys().needs_preload() || self.thread > 0 {
             return Ok(());
         }
         (0..D::root_count(&self.spec))
@@ -171,12 +173,14 @@ impl<'a, D: Driver> Worker<'a, D> {
     /// Creates this thread's share of the keys. If a history is recorded, each key is also
     /// overwritten, so that every value read has a write in the history.
     fn prepare_keys(&mut self) -> Result<(), RunError> {
-        if !self.plan.preload || self.plan.is_insert_only() {
+        if !self.plan.keys().needs_preload() || self.plan.ops().is_insert_only() {
             return Ok(());
         }
+
         self.run_on_own_keys(OpKind::Create, || 0)?;
         if self.spec.records_history {
-            let mut stamp_generator = StampGenerator::new(self.thread + self.plan.total_threads());
+            let mut stamp_generator =
+                StampGenerator::new(self.thread + self.plan.clients().total_threads());
             self.run_on_own_keys(OpKind::Write, || stamp_generator.next())?;
         }
         Ok(())
@@ -188,119 +192,159 @@ impl<'a, D: Driver> Worker<'a, D> {
         kind: OpKind,
         mut next_stamp: impl FnMut() -> u64,
     ) -> Result<(), RunError> {
-        let own_keys = (self.thread as u64..self.plan.keys).step_by(self.plan.total_threads());
+        let own_keys = (self.thread as u64..self.plan.keys().count())
+            .step_by(self.plan.clients().total_threads());
         self.run_ops(own_keys.map(|key| Op { kind, key, stamp: next_stamp() }).collect())
     }
 
     /// Runs unmeasured operations that must all succeed. Operations with an unknown outcome are
     /// retried.
     fn run_ops(&mut self, mut ops: Vec<Op>) -> Result<(), RunError> {
-        let engine = &mut self.engine;
-        engine.set_depth(None);
-        let timeout = self.plan.timeout_ns() + SECOND;
+        self.engine.set_depth(None);
         for _ in 0..PREPARE_ATTEMPTS_MAX {
-            engine.recorder.failures = Some(Vec::new());
-            let mut source = OpList(ops.into_iter().peekable());
-            // The timeout limits the time without progress, not the total time.
-            loop {
-                let finished_before = engine.finished_op_count();
-                engine
-                    .run(&mut source, u64::MAX, self.clock.now() + timeout)
-                    .map_err(RunError::epoll)?;
-                if source.0.peek().is_none() || engine.finished_op_count() == finished_before {
-                    break;
+            let failures = self.attempt(OpList::new(ops))?;
+            match failures.first() {
+                None => return Ok(()),
+                Some(&FailedOp { op, verdict: Verdict::Failed(code) }) => {
+                    return Err(self.rejection_error(op, code));
                 }
-            }
-            if let Some(op) = source.0.next() {
-                let error = engine.last_error().unwrap_or("no response".into());
-                return Err(RunError::Prepare(format!(
-                    "key {} could not be prepared; {error}",
-                    op.key
-                )));
-            }
-            engine.abandon();
-            let failures = engine.recorder.failures.take().expect("set above");
-            let Some(first_failure) = failures.first() else { return Ok(()) };
-            if let Verdict::Failed(code) = first_failure.verdict {
-                let action = match first_failure.op.kind {
-                    OpKind::CreateRoot => "create the parent of the keys".into(),
-                    OpKind::VerifyRead => format!("read key {}", first_failure.op.key),
-                    _ => format!("write key {}", first_failure.op.key),
-                };
-                let code = code_name(self.plan.target, code);
-                return Err(RunError::Prepare(format!(
-                    "cannot {action}: the server responded with {code}"
-                )));
+                Some(_) => {}
             }
             ops = failures.iter().map(|failure| StampGenerator::restamp(failure.op)).collect();
         }
-        let error = engine.last_error().unwrap_or("no response".into());
+
+        let error = self.last_error();
         Err(RunError::Prepare(format!(
             "keys could not be created in {PREPARE_ATTEMPTS_MAX} attempts; last: {error}"
         )))
     }
 
+    /// Sends each operation once, and returns those that failed.
+    fn attempt(&mut self, mut source: OpList) -> Result<Vec<FailedOp>, RunError> {
+        self.engine.recorder().collect_failures();
+
+        // The timeout limits the time without progress, not the total time.
+        let timeout = self.plan.clients().timeout_ns() + SECOND;
+        loop {
+            let finished_before = self.engine.finished_op_count();
+            let give_up_at = self.clock.now() + timeout;
+            self.engine.run(&mut source, u64::MAX, give_up_at).map_err(RunError::epoll)?;
+
+            let Some(Op { key, .. }) = source.peek() else { break };
+            if self.engine.finished_op_count() == finished_before {
+                let error = self.last_error();
+                return Err(RunError::Prepare(format!("key {key} could not be prepared; {error}")));
+            }
+        }
+
+        self.engine.abandon();
+        Ok(self.engine.recorder().take_failures())
+    }
+
+    fn rejection_error(&self, op: Op, code: i32) -> RunError {
+        let action = match op.kind {
+            OpKind::CreateRoot => "create the parent of the keys".into(),
+            OpKind::VerifyRead => format!("read key {}", op.key),
+            _ => format!("write key {}", op.key),
+        };
+        let code = code_name(self.plan.protocol(), code);
+        RunError::Prepare(format!("cannot {action}: the server responded with {code}"))
+    }
+
+    fn last_error(&self) -> String {
+        self.engine.last_error().unwrap_or("no response".into())
+    }
+
     fn measure(&mut self, shared: &SharedState) -> Result<(), RunError> {
         let plan = self.plan;
-        let warmup_start = shared.warmup_start.load(Ordering::SeqCst);
-        let window_start = warmup_start + plan.warmup * SECOND;
-        let window_end = window_start + plan.secs * SECOND;
-        let mut seed_rng = Rng::new(plan.seed);
-        let mut rng = (0..=self.thread).map(|_| seed_rng.fork()).last().expect("at least one");
+        let clients = plan.clients();
+        let warmup_start = shared.warmup_start();
+        let window = plan.schedule().window(warmup_start);
+
+        let mut rng = self.thread_rng();
         let pacing_rng = rng.fork();
-        let shard = self.thread as u64;
-        let shard_count = plan.total_threads() as u64;
-        let picker = KeyPicker::new(plan.dist, plan.keys, shard, shard_count);
-        let generator = OpGenerator::new(rng, picker, plan.reads, StampGenerator::new(self.thread));
-        let generator =
-            generator.with_writes(plan.writes, shard, shard_count, plan.client_count() as u64);
-        self.engine.set_depth(Some(plan.depth));
-        self.engine.busy_poll = 1_000 * u64::from(plan.busy_poll_us);
-        self.engine.recorder.slowest_writes = plan.explain.then(Default::default);
-        self.engine.recorder.begin(warmup_start, (window_start, window_end));
-        if plan.realtime
-            && plan.is_open_loop()
+        let generator = self.generator(rng);
+
+        self.engine.set_depth(Some(clients.depth()));
+        self.engine.set_busy_poll(clients.busy_poll_ns());
+        if plan.explains_tail() {
+            self.engine.recorder().keep_slowest_writes();
+        }
+        self.engine.recorder().begin(warmup_start, window.clone());
+        if clients.wants_realtime()
+            && plan.schedule().is_open_loop()
             && let Err(error) = raise_priority()
         {
-            *shared.realtime_error.lock().expect("not poisoned") = Some(error);
+            shared.incidents().on_realtime_error(error);
         }
+
         self.clock.sleep_until(warmup_start);
-        if plan.is_open_loop() {
-            // The threads take turns in one common schedule.
-            let segments = plan.rate_segments(warmup_start);
-            let start = warmup_start
-                + (segments[0].interval * (shard as f64 + 0.5) / shard_count as f64) as u64;
-            let source = OpenLoop::new(generator, pacing_rng, segments, plan.poisson, start);
-            let mut source = source.with_tick(1_000 * u64::from(plan.tick_us));
-            self.run_source(
-                &mut source,
-                window_end + UNSENT_GRACE_PERIOD.min(plan.timeout_ns()),
-                window_end,
-            )?;
+        if plan.schedule().is_open_loop() {
+            let mut source = self.open_loop(generator, pacing_rng, warmup_start);
+            let issue_until = window.end + UNSENT_GRACE_PERIOD.min(clients.timeout_ns());
+            self.run_source(&mut source, issue_until, window.end)?;
         } else {
-            self.run_source(
-                &mut ClosedLoop { generator, until: window_end },
-                window_end,
-                window_end,
-            )?;
+            let mut source = ClosedLoop { generator, until: window.end };
+            self.run_source(&mut source, window.end, window.end)?;
         }
-        self.engine.recorder.end();
+
+        self.engine.recorder().end();
         if let Some(error) = self.engine.last_error() {
-            *shared.last_error.lock().expect("not poisoned") = Some(error);
+            shared.incidents().on_connection_error(error);
         }
-        // Read all keys back to expose lost writes. A failure here only adds a note to the result,
-        // because the measurements remain valid even if the history is incomplete.
+        self.finish_history(shared);
+        Ok(())
+    }
+
+    /// Derives this thread's random numbers from the seed of the run.
+    fn thread_rng(&self) -> Rng {
+        let mut seed_rng = Rng::new(self.plan.seed());
+        (0..=self.thread).map(|_| seed_rng.fork()).last().expect("at least one")
+    }
+
+    fn generator(&self, rng: Rng) -> OpGenerator {
+        let plan = self.plan;
+        let shard = self.thread as u64;
+        let shard_count = plan.clients().total_threads() as u64;
+        let picker = plan.keys().picker(shard, shard_count);
+
+        let generator = OpGenerator::new(
+            rng,
+            picker,
+            plan.ops().read_percent(),
+            StampGenerator::new(self.thread),
+        );
+        generator.with_writes(
+            plan.ops().write_kind(),
+            shard,
+            shard_count,
+            plan.clients().count() as u64,
+        )
+    }
+
+    fn open_loop(&self, generator: OpGenerator, pacing_rng: Rng, warmup_start: u64) -> OpenLoop {
+        let schedule = self.plan.schedule();
+        let thread_count = self.plan.clients().total_threads();
+        let segments = schedule.rate_segments(warmup_start, thread_count);
+
+        // The threads take turns in one common schedule.
+        let offset = segments[0].interval * (self.thread as f64 + 0.5) / thread_count as f64;
+        let start = warmup_start + offset as u64;
+        let source = OpenLoop::new(generator, pacing_rng, segments, schedule.is_poisson(), start);
+        source.with_tick(1_000 * schedule.tick_us())
+    }
+
+    /// Reads all keys back to expose lost writes, and closes the history. A failure only adds a
+    /// note to the result, because the measurements remain valid even if the history is incomplete.
+    fn finish_history(&mut self, shared: &SharedState) {
         if self.spec.records_history
             && let Err(error) = self.run_on_own_keys(OpKind::VerifyRead, || 0)
         {
             shared.add_note(format!("the keys could not be read back: {error}"));
         }
-        if let Some(Err(error)) =
-            self.engine.recorder.history_writer.take().map(HistoryWriter::finish)
-        {
+        if let Err(error) = self.engine.recorder().finish_history() {
             shared.add_note(format!("the history is incomplete: {error}"));
         }
-        Ok(())
     }
 
     fn run_source<S: Source>(
@@ -309,12 +353,12 @@ impl<'a, D: Driver> Worker<'a, D> {
         issue_until: u64,
         window_end: u64,
     ) -> Result<(), RunError> {
-        self.engine
-            .run(source, issue_until, window_end + self.plan.timeout_ns())
-            .map_err(RunError::epoll)?;
+        let give_up_at = window_end + self.plan.clients().timeout_ns();
+        self.engine.run(source, issue_until, give_up_at).map_err(RunError::epoll)?;
         self.engine.abandon();
+
         while let NextOp::Op(op, intended_at) = source.next(u64::MAX) {
-            self.engine.recorder.on_unsent(&op, intended_at, self.clock.now());
+            self.engine.recorder().on_unsent(&op, intended_at, self.clock.now());
         }
         Ok(())
     }

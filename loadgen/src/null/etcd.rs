@@ -6,9 +6,9 @@ use quorate_codecs::etcd::{
     TxnResponse,
 };
 
-use super::Responder;
+use super::responder::Responder;
 use crate::drivers::http2::{
-    INITIAL_WINDOW, PREFACE, WINDOW_MAX, frame, parse_frame, put_frame_header, put_settings,
+    Frame, INITIAL_WINDOW, PREFACE, WINDOW_MAX, frame, parse_frame, put_frame_header, put_settings,
     put_window_update, setting,
 };
 use crate::drivers::protobuf::{Message, Value, fields, put_field};
@@ -30,12 +30,14 @@ impl Responder for EtcdResponder {
     fn new(value_size: usize) -> EtcdResponder {
         let header =
             Some(ResponseHeader { cluster_id: 1, member_id: 2, revision: 3, raft_term: 4 });
+
         // One message serves as the response to puts, transactions and authentications. `succeeded`
         // and `token` have the same field number, but a client ignores the field with the wrong
         // wire type. A client that sent a put ignores both fields.
         let mut put_response =
             TxnResponse { header, succeeded: true, responses: Vec::new() }.encode_to_vec();
         put_field(&mut put_response, AuthenticateResponse::TOKEN, b"t");
+
         let value = vec![b'v'; value_size];
         let record = KeyValue {
             key: "k".into(),
@@ -47,6 +49,7 @@ impl Responder for EtcdResponder {
         };
         let range_response =
             RangeResponse { header, kvs: vec![record], more: false, count: 1 }.encode_to_vec();
+
         EtcdResponder {
             is_handshake_done: false,
             has_seen_op: false,
@@ -65,6 +68,7 @@ impl Responder for EtcdResponder {
             if !input.starts_with(PREFACE) {
                 return None;
             }
+
             consumed_bytes = PREFACE.len();
             self.is_handshake_done = true;
             put_settings(
@@ -73,28 +77,10 @@ impl Responder for EtcdResponder {
             );
             put_window_update(out, 0, WINDOW_MAX - INITIAL_WINDOW);
         }
+
         while let Some(frame) = parse_frame(&input[consumed_bytes..]).ok()? {
             consumed_bytes += frame::HEADER_BYTES + frame.body.len();
-            match frame.kind {
-                frame::DATA => {
-                    self.received_bytes += frame.body.len() as u32;
-                    if self.received_bytes > WINDOW_REFILL_BYTES {
-                        put_window_update(out, 0, self.received_bytes);
-                        self.received_bytes = 0;
-                    }
-                    if frame.flags & frame::END_STREAM != 0 {
-                        self.write_response(frame.stream, frame.content().ok()?, out);
-                    }
-                }
-                frame::SETTINGS if frame.flags & frame::ACK == 0 => {
-                    put_frame_header(out, 0, frame::SETTINGS, frame::ACK, 0)
-                }
-                frame::PING if frame.flags & frame::ACK == 0 => {
-                    put_frame_header(out, frame.body.len(), frame::PING, frame::ACK, 0);
-                    out.extend_from_slice(frame.body);
-                }
-                _ => {}
-            }
+            self.on_frame(&frame, out)?;
         }
         Some(consumed_bytes)
     }
@@ -105,8 +91,33 @@ impl Responder for EtcdResponder {
 }
 
 impl EtcdResponder {
+    fn on_frame(&mut self, frame: &Frame<'_>, out: &mut Vec<u8>) -> Option<()> {
+        match frame.kind {
+            frame::DATA => {
+                self.received_bytes += frame.body.len() as u32;
+                if self.received_bytes > WINDOW_REFILL_BYTES {
+                    put_window_update(out, 0, self.received_bytes);
+                    self.received_bytes = 0;
+                }
+                if frame.flags & frame::END_STREAM != 0 {
+                    self.write_response(frame.stream, frame.content().ok()?, out);
+                }
+            }
+            frame::SETTINGS if frame.flags & frame::ACK == 0 => {
+                put_frame_header(out, 0, frame::SETTINGS, frame::ACK, 0)
+            }
+            frame::PING if frame.flags & frame::ACK == 0 => {
+                put_frame_header(out, frame.body.len(), frame::PING, frame::ACK, 0);
+                out.extend_from_slice(frame.body);
+            }
+            _ => {}
+        }
+        Some(())
+    }
+
     fn write_response(&mut self, stream: u32, message: &[u8], out: &mut Vec<u8>) {
         self.has_seen_op = true;
+
         // A range request has a key and no value. `message` is only the request's last frame. The
         // last frame of a long put does not begin with a key, so such a put is not mistaken for a
         // range request.
@@ -114,19 +125,15 @@ impl EtcdResponder {
         let is_range = matches!(request_fields.next(), Some((RangeRequest::KEY, Value::Bytes(_))))
             && !matches!(request_fields.next(), Some((PutRequest::VALUE, _)));
         let message = if is_range { &self.range_response } else { &self.put_response };
+
         put_frame_header(out, RESPONSE_HEADERS.len(), frame::HEADERS, frame::END_HEADERS, stream);
         out.extend_from_slice(RESPONSE_HEADERS);
         for chunk in message.chunks(frame::SIZE_MAX) {
             put_frame_header(out, chunk.len(), frame::DATA, 0, stream);
             out.extend_from_slice(chunk);
         }
-        put_frame_header(
-            out,
-            TRAILERS.len(),
-            frame::HEADERS,
-            frame::END_HEADERS | frame::END_STREAM,
-            stream,
-        );
+        let flags = frame::END_HEADERS | frame::END_STREAM;
+        put_frame_header(out, TRAILERS.len(), frame::HEADERS, flags, stream);
         out.extend_from_slice(TRAILERS);
     }
 }

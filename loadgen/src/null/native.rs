@@ -5,7 +5,7 @@ use quorate_frames::wire::{
     self, BODY_MAX, Hello, ParseResult, RequestKind, ResponseKind, Welcome,
 };
 
-use super::Responder;
+use super::responder::Responder;
 use crate::drivers::native::{put_reply, range_body};
 
 pub struct NativeResponder {
@@ -31,47 +31,48 @@ impl Responder for NativeResponder {
                 ParseResult::Incomplete(_) => return Some(input.len() - rest.len()),
                 ParseResult::Frame(header, body) => (header, body),
             };
-            match RequestKind::from_byte(header.kind)? {
-                RequestKind::Hello => {
-                    Hello::decode(body)?;
-                    let welcome = Welcome { body_max: BODY_MAX };
-                    wire::put_frame(
-                        out,
-                        ResponseKind::Welcome as u8,
-                        header.request_id,
-                        &welcome.encode(),
-                    );
-                }
-                RequestKind::Write => {
-                    self.has_seen_op = true;
-                    self.revision += 1;
-                    // Report success, so that every conditional write appears to have passed its
-                    // comparisons.
-                    wire::put_frame_with(
-                        out,
-                        ResponseKind::Reply as u8,
-                        header.request_id,
-                        |out| put_reply(out, reply_flag::SUCCEEDED, self.revision, &[]),
-                    );
-                }
-                RequestKind::Read | RequestKind::ReadLocal => {
-                    self.has_seen_op = true;
-                    wire::put_frame_with(
-                        out,
-                        ResponseKind::Reply as u8,
-                        header.request_id,
-                        |out| put_reply(out, 0, self.revision, &self.range_body),
-                    );
-                }
-                RequestKind::Ping => {
-                    wire::put_frame(out, ResponseKind::Pong as u8, header.request_id, &[])
-                }
-                _ => return None,
-            }
+            self.on_request(RequestKind::from_byte(header.kind)?, header.request_id, body, out)?;
         }
     }
 
     fn has_seen_op(&self) -> bool {
         self.has_seen_op
+    }
+}
+
+impl NativeResponder {
+    fn on_request(
+        &mut self,
+        kind: RequestKind,
+        id: u64,
+        body: &[u8],
+        out: &mut Vec<u8>,
+    ) -> Option<()> {
+        match kind {
+            RequestKind::Hello => {
+                Hello::decode(body)?;
+                let welcome = Welcome { body_max: BODY_MAX };
+                wire::put_frame(out, ResponseKind::Welcome as u8, id, &welcome.encode());
+            }
+            RequestKind::Write => {
+                self.has_seen_op = true;
+                self.revision += 1;
+                // Report success, so that every conditional write appears to have passed its
+                // comparisons.
+                self.reply(id, reply_flag::SUCCEEDED, &[], out);
+            }
+            RequestKind::Read | RequestKind::ReadLocal => {
+                self.has_seen_op = true;
+                self.reply(id, 0, &self.range_body, out);
+            }
+            RequestKind::Ping => wire::put_frame(out, ResponseKind::Pong as u8, id, &[]),
+            _ => return None,
+        }
+        Some(())
+    }
+
+    fn reply(&self, id: u64, flags: u16, body: &[u8], out: &mut Vec<u8>) {
+        let put_body = |out: &mut Vec<u8>| put_reply(out, flags, self.revision, body);
+        wire::put_frame_with(out, ResponseKind::Reply as u8, id, put_body);
     }
 }

@@ -1,6 +1,6 @@
 //! A null ZooKeeper server with constant responses.
 
-use super::Responder;
+use super::responder::Responder;
 use crate::drivers::zk::session::{
     CLOSE, CREATE, CREATE2, DELETE, EXISTS, GET_CHILDREN, GET_DATA, PING, SET_DATA, SYNC,
     end_frame, i32_at, put_bytes, put_i32, put_i64, take_frame,
@@ -52,6 +52,7 @@ impl ZkResponder {
         if frame.len() < 44 {
             return None;
         }
+
         let start = out.len();
         put_i32(out, 0);
         put_i32(out, 0);
@@ -62,6 +63,7 @@ impl ZkResponder {
             out.push(0);
         }
         end_frame(out, start);
+
         self.is_handshake_done = true;
         Some(())
     }
@@ -76,12 +78,14 @@ impl ZkResponder {
             let length = u32::from_be_bytes(frame.get(8..12)?.try_into().ok()?) as usize;
             frame.get(12..12 + length)
         };
+
         let start = out.len();
         put_i32(out, 0);
         put_i32(out, xid);
         self.zxid += 1;
         put_i64(out, self.zxid);
         put_i32(out, 0);
+
         match kind {
             CREATE | SYNC => put_bytes(out, path()?),
             CREATE2 => {
@@ -97,6 +101,7 @@ impl ZkResponder {
             DELETE | PING | CLOSE => {}
             _ => return None,
         }
+
         self.has_seen_op |= kind != PING;
         end_frame(out, start);
         Some(())

@@ -1,18 +1,45 @@
 //! The command-line flags from which a `Plan` is built.
 
 use std::path::PathBuf;
+use std::str::FromStr;
 
+use anyhow::Context;
+use anyhow::Result;
 use clap::Args;
+use serde::{Deserialize, Serialize};
 
 use crate::cluster::leader::Node;
 use crate::cluster::system::System;
 use crate::drivers::security::Credentials;
 use crate::hosts::SshArgs;
 use crate::hosts::inventory::LoadHosts;
-use crate::plan::Phase;
 use crate::plan::keys::Distribution;
-use crate::plan::workload::Scale;
-use crate::types::{DnsRecordType, FaultKind, Protocol, ReadMode, ServerSelection};
+use crate::plan::workload::{LoadSpec, Scale};
+use crate::types::{DnsRecordType, FaultKind, Job, Protocol, ReadMode, ServerSelection};
+
+/// The error if one of these flags is 0.
+pub(super) const ZERO_FLAG_ERROR: &str = "--keys, --secs and --timeout-ms must be at least 1";
+
+/// A segment of the measurement window with its own request rate.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Phase {
+    pub secs: u64,
+    pub rate: f64,
+}
+
+impl FromStr for Phase {
+    type Err = anyhow::Error;
+
+    fn from_str(text: &str) -> Result<Phase> {
+        let parse = |(secs, rate): (&str, &str)| {
+            Some(Phase { secs: secs.parse().ok()?, rate: rate.parse().ok()? })
+        };
+        let is_valid = |phase: &Phase| phase.secs > 0 && phase.rate > 0.0 && phase.rate.is_finite();
+
+        let phase = text.split_once('@').and_then(parse).filter(is_valid);
+        phase.with_context(|| format!("{text:?} is not SECONDS@RATE, such as 10@5000"))
+    }
+}
 
 /// Flags for fault injection.
 #[derive(Args, Clone, Debug)]
@@ -39,16 +66,6 @@ pub struct FaultArgs {
     pub restart_cmd: Option<String>,
 }
 
-impl TargetArgs {
-    pub fn protocol(&self) -> Protocol {
-        self.system
-            .as_ref()
-            .map(|system| system.protocol)
-            .or(self.target)
-            .expect("the command line has one of them")
-    }
-}
-
 /// Flags that select the servers under test.
 #[derive(Args, Clone, Debug, Default)]
 pub struct TargetArgs {
@@ -57,14 +74,16 @@ pub struct TargetArgs {
     pub target: Option<Protocol>,
     /// Start this system with fresh data: quorate-native, quorate-zk, quorate-etcd, quorate-consul,
     /// zookeeper, etcd or consul. NAME@PROGRAM selects its binary
-    #[arg(long, value_name = "NAME", value_parser = System::parse, conflicts_with_all = ["target", "cluster", "servers"])]
+    #[arg(long, value_name = "NAME", value_parser = System::parse)]
+    #[arg(conflicts_with_all = ["target", "cluster", "servers"])]
     pub system: Option<System>,
 
-    /// A cluster.json with addresses and pids, as written by `quorate dev` and `scripts/peers`
+    /// A cluster.json with addresses and pids, as written by `quorate dev` and `loadgen start`
     #[arg(long, value_name = "FILE", conflicts_with_all = ["servers", "pids"])]
     pub cluster: Option<PathBuf>,
     /// Addresses, separated by commas; clients are spread evenly over them
-    #[arg(long, value_name = "LIST", required_unless_present_any = ["cluster", "system"], value_delimiter = ',')]
+    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    #[arg(required_unless_present_any = ["cluster", "system"])]
     pub servers: Vec<String>,
     /// The servers' process ids, to measure their CPU
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
@@ -82,11 +101,19 @@ pub struct TargetArgs {
     pub ssh: SshArgs,
 }
 
+impl TargetArgs {
+    pub fn protocol(&self) -> Protocol {
+        let system_protocol = self.system.as_ref().map(|system| system.protocol);
+        system_protocol.or(self.target).expect("the command line has one of them")
+    }
+}
+
 /// Flags that describe the load.
 #[derive(Args, Clone, Debug)]
 pub struct LoadArgs {
     /// A predefined workload, instead of the individual load flags (see `loadgen list`)
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["conns", "depth", "keys", "value_size", "dist"])]
+    #[arg(long, value_name = "NAME")]
+    #[arg(conflicts_with_all = ["conns", "depth", "keys", "value_size", "dist"])]
     pub workload: Option<String>,
     /// Size of the workload
     #[arg(long, value_enum, default_value_t = Scale::Small, requires = "workload")]
@@ -121,7 +148,8 @@ pub struct LoadArgs {
     pub rate: f64,
     /// A sequence of open-loop rates. For example, 10@5000,5@20000 runs ten seconds at 5,000/s,
     /// then five at 20,000/s
-    #[arg(long, value_name = "SECS@RATE,...", value_delimiter = ',', conflicts_with_all = ["rate", "secs"])]
+    #[arg(long, value_name = "SECS@RATE,...", value_delimiter = ',')]
+    #[arg(conflicts_with_all = ["rate", "secs"])]
     pub phases: Vec<Phase>,
     /// Use Poisson arrivals instead of constant intervals (open loop only)
     #[arg(long)]
@@ -190,4 +218,34 @@ pub struct LoadArgs {
     /// Whether `--ladder` will choose the rates.
     #[arg(skip)]
     pub is_ladder: bool,
+}
+
+impl LoadArgs {
+    /// Replaces the flags that a predefined read/write workload determines.
+    pub(super) fn apply_load(&mut self, load: LoadSpec) {
+        let load = load.scaled(self.scale);
+        self.depth = load.depth;
+        self.keys = load.keys;
+        self.value_size = load.value_size;
+        self.dist = load.dist;
+        self.reads = load.reads.unwrap_or(self.reads);
+
+        // For the other settings, the command line takes precedence.
+        self.conns = self.clients.unwrap_or(load.conns);
+        self.key_size = self.key_size.or(load.key_size);
+        self.watchers = self.watchers.or(load.watchers);
+        self.read_mode = self.read_mode.or(load.read_mode);
+        self.spread = self.spread.or(Some(load.spread));
+        if self.rate == 0.0 && self.phases.is_empty() {
+            self.rate = load.rate;
+        }
+    }
+
+    /// Replaces the flags that a scripted workload determines.
+    pub(super) fn apply_job(&mut self, job: Job, default_clients: usize) {
+        let clients = self.clients.unwrap_or(default_clients);
+        self.conns = self.connections.unwrap_or(job.default_connections(clients)).max(1);
+        self.depth = clients.div_ceil(self.conns);
+        self.value_size = job.value_size();
+    }
 }

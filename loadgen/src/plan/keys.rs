@@ -47,12 +47,14 @@ impl Zipf {
     fn rank(&self, rng: &mut Rng) -> u64 {
         let uniform_sample = rng.next_f64();
         let scaled_sample = uniform_sample * self.zeta;
+
         if scaled_sample < 1.0 {
             return 0;
         }
         if scaled_sample < self.zeta2 {
             return 1.min(self.item_count - 1);
         }
+
         let rank =
             self.item_count as f64 * (self.eta * uniform_sample - self.eta + 1.0).powf(self.alpha);
         (rank as u64).min(self.item_count - 1)

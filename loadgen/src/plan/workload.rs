@@ -2,13 +2,9 @@
 //! benchmark. The published results are not comparable with new measurements, because they come
 //! from much older hardware.
 
-use std::fmt::Write;
-
-use anyhow::{Context, Result};
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-use crate::plan::catalogue::WORKLOADS;
 use crate::plan::keys::Distribution;
 use crate::types::{FaultKind, Job, ReadMode, ServerSelection, WriteKind};
 
@@ -51,6 +47,33 @@ pub enum WorkloadKind {
     LoadSpec(LoadSpec),
     /// A scripted workload, and its default number of clients.
     Job(Job, usize),
+}
+
+impl WorkloadKind {
+    /// Describes the number of clients and keys at both scales.
+    pub fn describe_size(self) -> String {
+        let full = match self {
+            WorkloadKind::LoadSpec(load) => load,
+            WorkloadKind::Job(_, clients) => {
+                return format!("{clients} clients by default (--clients)");
+            }
+        };
+        let small = full.scaled(Scale::Small);
+        let describe = |load: LoadSpec| {
+            format!("{} connections x {}, {} keys", load.conns, load.depth, load.keys)
+        };
+
+        if full.writes == WriteKind::Insert && full.reads == Some(0.0) {
+            format!(
+                "small: {} connections x {}; full: {}; every write creates a new key",
+                small.conns, small.depth, full.conns
+            )
+        } else if full.ignores_scale {
+            format!("small: {}; full: the same", describe(small))
+        } else {
+            format!("small: {}; full: {}", describe(small), describe(full))
+        }
+    }
 }
 
 pub struct Workload {
@@ -119,88 +142,5 @@ impl LoadSpec {
             self.keys = self.keys.div_ceil(10);
         }
         self
-    }
-}
-
-pub fn find(name: &str) -> Result<&'static Workload> {
-    let workload = WORKLOADS.iter().find(|workload| workload.name == name);
-    workload
-        .with_context(|| format!("there is no workload {name}; `loadgen list` shows all workloads"))
-}
-
-pub fn list() -> String {
-    let mut text = String::new();
-    for workload in WORKLOADS {
-        let _ = writeln!(text, "{}\n    {}", workload.name, workload.description);
-        let describe_size = |scale: Scale, load: LoadSpec| {
-            let load = load.scaled(scale);
-            let name = format!("{scale:?}").to_lowercase();
-            format!("{name}: {} connections x {}, {} keys", load.conns, load.depth, load.keys)
-        };
-        let _ = match workload.kind {
-            WorkloadKind::Job(_, clients) => {
-                writeln!(text, "    {clients} clients by default (--clients)")
-            }
-            WorkloadKind::LoadSpec(load)
-                if load.writes == WriteKind::Insert && load.reads == Some(0.0) =>
-            {
-                let small_load = load.scaled(Scale::Small);
-                let small_conns = small_load.conns;
-                let full_conns = load.conns;
-                let depth = load.depth;
-                writeln!(
-                    text,
-                    "    small: {small_conns} connections x {depth}; full: {full_conns}; every \
-                     write creates a new key"
-                )
-            }
-            WorkloadKind::LoadSpec(load) if load.ignores_scale => {
-                writeln!(text, "    {}; full: the same", describe_size(Scale::Small, load))
-            }
-            WorkloadKind::LoadSpec(load) => {
-                writeln!(
-                    text,
-                    "    {}; {}",
-                    describe_size(Scale::Small, load),
-                    describe_size(Scale::Full, load)
-                )
-            }
-        };
-        let _ = writeln!(
-            text,
-            "    source: {}; published: {}",
-            workload.source,
-            workload.published_results.unwrap_or("-")
-        );
-    }
-    text
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn names_are_unique_and_the_small_scale_is_a_tenth() {
-        for (index, workload) in WORKLOADS.iter().enumerate() {
-            assert!(
-                WORKLOADS[index + 1..].iter().all(|other| other.name != workload.name),
-                "{}",
-                workload.name
-            );
-        }
-        let small_load = |name: &str| match find(name).expect("it is in the catalogue").kind {
-            WorkloadKind::LoadSpec(load) => load.scaled(Scale::Small),
-            other => panic!("{other:?}"),
-        };
-        let ratio_load = small_load("zk10-ratio");
-        assert_eq!((ratio_load.conns, ratio_load.depth, ratio_load.keys), (25, 100, 1000));
-        assert_eq!((small_load("etcd-put-1").conns, small_load("failover-kill").conns), (1, 9));
-        assert!(find("nothing").is_err_and(|error| error.to_string().contains("no workload")));
-        let text = list();
-        assert!(text.contains(
-            "    small: 25 connections x 100, 1000 keys; full: 250 connections x 100, 10000 keys\n"
-        ));
-        assert!(text.contains("discover\n"));
     }
 }

@@ -13,11 +13,8 @@ pub struct PathRedactor(Vec<(String, &'static str)>);
 impl PathRedactor {
     pub fn from_env() -> PathRedactor {
         let home = env::var_os("HOME").map(PathBuf::from);
-        PathRedactor::new([
-            (env::current_dir().ok(), "."),
-            (home, "~"),
-            (Some(env::temp_dir()), "TMP"),
-        ])
+        let temp_dir = Some(env::temp_dir());
+        PathRedactor::new([(env::current_dir().ok(), "."), (home, "~"), (temp_dir, "TMP")])
     }
 
     fn new(folders: impl IntoIterator<Item = (Option<PathBuf>, &'static str)>) -> PathRedactor {
@@ -66,9 +63,11 @@ fn replace_path(text: &str, path: &str, replacement: &str) -> String {
         let before = &rest[..offset];
         let after = &rest[offset + path.len()..];
         output.push_str(before);
+
         let starts_at_boundary =
             !output.bytes().next_back().is_some_and(|byte| is_name_byte(byte) || byte == b'/');
         let ends_at_boundary = !after.bytes().next().is_some_and(is_name_byte);
+
         rest = after;
         match (starts_at_boundary && ends_at_boundary, after.strip_prefix('/')) {
             (false, _) => output.push_str(path),
@@ -88,11 +87,10 @@ fn hide_secrets(text: &str) -> String {
             let start = text.len() - value.len();
             let delimiters: &[char] =
                 if text[..start].ends_with('\'') { &['\''] } else { &[' ', '"', '\n'] };
+            let end = start + value.find(delimiters).unwrap_or(value.len());
+
             if start > offset + flag.len() {
-                text.replace_range(
-                    start..start + value.find(delimiters).unwrap_or(value.len()),
-                    "SECRET",
-                );
+                text.replace_range(start..end, "SECRET");
             }
         }
     }

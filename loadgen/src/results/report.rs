@@ -3,6 +3,7 @@
 //! `site` writes the static site with the charts from `plot`.
 
 mod axis;
+mod files;
 mod folder;
 mod headlines;
 mod index;
@@ -16,10 +17,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use clap::Args;
 use clap::builder::ArgPredicate;
-pub use folder::{Claim, Summary, VERDICTS_FILE, read_json};
-pub use tables::verdicts_table;
+use files::ReportFiles;
+use folder::ResultsFolder;
 
 use crate::types::{Exit, Failure, OrExit};
+
+pub use folder::{Claim, Summary, VERDICTS_FILE, read_json};
+pub use tables::verdicts_table;
 
 #[derive(Args, Debug)]
 pub struct ReportArgs {
@@ -42,6 +46,16 @@ pub struct ReportArgs {
     pub check: bool,
 }
 
+impl ReportArgs {
+    /// Whether the command prints the name of a file that it has written.
+    fn announces(&self, path: &Path) -> bool {
+        match &self.site {
+            Some(out) => path == out.join("index.html"),
+            None => path.extension().is_none_or(|kind| kind != "svg"),
+        }
+    }
+}
+
 pub fn run_command(args: &ReportArgs) -> Result<Exit, Failure> {
     let dir = args.dir.as_deref().expect("clap requires it, or gives the default");
     let output = match &args.site {
@@ -50,31 +64,24 @@ pub fn run_command(args: &ReportArgs) -> Result<Exit, Failure> {
         None => generate(dir),
     };
     let ReportFiles { files, read_errors } = output.or_exit(Exit::Usage)?;
+
     let mut stale_files = Vec::new();
     for (path, contents) in files {
-        if args.check {
-            if fs::read(&path).ok().as_ref() != Some(&contents) {
-                stale_files.push(path.display().to_string());
-            }
-        } else {
-            let result = path
-                .parent()
-                .map_or(Ok(()), fs::create_dir_all)
-                .and_then(|()| fs::write(&path, contents));
-            result
-                .with_context(|| format!("cannot write {}", path.display()))
-                .or_exit(Exit::Partial)?;
-            let is_page = |out: &PathBuf| path == out.join("index.html");
-            if args.site.as_ref().map_or(path.extension().is_none_or(|kind| kind != "svg"), is_page)
-            {
+        if !args.check {
+            write_file(&path, &contents).or_exit(Exit::Partial)?;
+            if args.announces(&path) {
                 println!("{}", path.display());
             }
+        } else if fs::read(&path).ok() != Some(contents) {
+            stale_files.push(path.display().to_string());
         }
     }
+
     read_errors.iter().for_each(|error| eprintln!("loadgen: {error}"));
     if stale_files.is_empty() {
         return Ok(if read_errors.is_empty() { Exit::Success } else { Exit::Partial });
     }
+
     let names = stale_files.join(", ");
     eprintln!(
         "loadgen: these files do not match the raw results: {names}; run `loadgen report` again"
@@ -82,60 +89,40 @@ pub fn run_command(args: &ReportArgs) -> Result<Exit, Failure> {
     Ok(Exit::CheckFailed)
 }
 
-/// The generated files with their contents, and the errors from reading raw files.
-struct ReportFiles {
-    files: Vec<(PathBuf, Vec<u8>)>,
-    read_errors: Vec<String>,
-}
-
-impl ReportFiles {
-    fn from_texts(texts: Vec<(PathBuf, String)>, read_errors: Vec<String>) -> ReportFiles {
-        ReportFiles {
-            files: texts.into_iter().map(|(path, text)| (path, text.into_bytes())).collect(),
-            read_errors,
-        }
-    }
+fn write_file(path: &Path, contents: &[u8]) -> Result<()> {
+    let result = path.parent().map_or(Ok(()), fs::create_dir_all);
+    let result = result.and_then(|()| fs::write(path, contents));
+    result.with_context(|| format!("cannot write {}", path.display()))
 }
 
 fn generate(dir: &Path) -> Result<ReportFiles> {
-    let folder = folder::ResultsFolder::read(dir)?;
-    Ok(ReportFiles::from_texts(folder_files(&folder), folder.read_errors))
-}
-
-/// The README of a folder, and the charts of its ladders.
-fn folder_files(folder: &folder::ResultsFolder) -> Vec<(PathBuf, String)> {
-    let mut readme = tables::readme(folder);
-    let mut files = Vec::new();
-    for (number, (title, svg)) in (1..).zip(site::ladder_charts(folder)) {
-        readme += &format!("\n![{title}](ladder-{number}.svg)\n");
-        files.push((folder.path.join(format!("ladder-{number}.svg")), svg));
-    }
-    files.push((folder.path.join("README.md"), readme));
-    files
+    let mut output = ReportFiles::default();
+    index::add_folder(&ResultsFolder::read(dir)?, &mut output);
+    Ok(output)
 }
 
 /// Writes the report of a folder. Returns the table of its targets, and the exit code that its runs
 /// and targets deserve.
 pub fn write_folder(dir: &Path) -> Result<(String, Exit)> {
-    let folder = folder::ResultsFolder::read(dir)?;
-    for (path, text) in folder_files(&folder) {
-        fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
+    let folder = ResultsFolder::read(dir)?;
+    let mut output = ReportFiles::default();
+    index::add_folder(&folder, &mut output);
+    for (path, contents) in output.files {
+        write_file(&path, &contents)?;
     }
-    let has_run_with = |exit: &Exit| {
-        folder.cells.iter().flat_map(|cell| &cell.runs).any(|run| run.result["exit"] == *exit as u8)
-    };
-    let exit = [Exit::CheckFailed, Exit::Partial, Exit::Invalid].into_iter().find(has_run_with);
-    let targets = if folder.series.claims.is_empty() {
-        String::new()
-    } else {
-        tables::claims_table(&folder) + "\n"
-    };
-    Ok((
-        targets,
-        exit.unwrap_or(if tables::misses_target(&folder) {
-            Exit::Regression
-        } else {
-            Exit::Success
-        }),
-    ))
+
+    let has_targets = !folder.series.claims.is_empty();
+    let targets = if has_targets { tables::claims_table(&folder) + "\n" } else { String::new() };
+    Ok((targets, deserved_exit(&folder)))
+}
+
+fn deserved_exit(folder: &ResultsFolder) -> Exit {
+    let runs = || folder.cells.iter().flat_map(|cell| &cell.runs);
+    let has_run_with = |exit: &Exit| runs().any(|run| run.result["exit"] == *exit as u8);
+
+    match [Exit::CheckFailed, Exit::Partial, Exit::Invalid].into_iter().find(has_run_with) {
+        Some(exit) => exit,
+        None if tables::misses_target(folder) => Exit::Regression,
+        None => Exit::Success,
+    }
 }

@@ -236,7 +236,10 @@ fn results_are_printed_when_the_disk_is_full() {
 #[test]
 fn a_corrupt_history_names_the_line() {
     let file = tempfile::NamedTempFile::new().expect("scratch");
-    let line = r#"{"client":1,"op":"write","key":1,"value":5,"start_ns":1,"end_ns":2,"outcome":"ok","revision":1}"#;
+    let line = concat!(
+        r#"{"client":1,"op":"write","key":1,"value":5,"#,
+        r#""start_ns":1,"end_ns":2,"outcome":"ok","revision":1}"#
+    );
     fs::write(file.path(), format!("{line}\n{}\n", &line[..40])).expect("written");
     let output =
         Command::new(LOADGEN).arg("verify").arg(file.path()).output().expect("loadgen runs");

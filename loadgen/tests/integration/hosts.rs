@@ -9,8 +9,12 @@ use crate::{LOADGEN, NullServer, assert_output, json, run};
 /// `$run` begins a command.
 fn in_lab(script: &str) -> Output {
     let script = format!(
-        r#"run="$0 run --inventory /run/lab/inventory.toml --system null --warmup 0 --keys 100 --conns 6 --rate 3000"
-        await_worker() {{ timeout 60 sh -c "until ssh -F /run/lab/ssh load-2 pgrep -f 'loadgen.worke[r]'; do :; done" >&2; sleep 2; }}
+        r#"run="$0 run --inventory /run/lab/inventory.toml --system null"
+        run+=" --warmup 0 --keys 100 --conns 6 --rate 3000"
+        await_worker() {{
+            local find_worker="ssh -F /run/lab/ssh load-2 pgrep -f 'loadgen.worke[r]'"
+            timeout 60 sh -c "until $find_worker; do :; done" >&2; sleep 2
+        }}
         signal_worker() {{ ssh -F /run/lab/ssh load-2 pkill -$1 -f 'loadgen.worke[r]'; }}
         {script}
         status=$?
@@ -37,7 +41,8 @@ fn in_lab(script: &str) -> Output {
 fn a_stall_has_its_weight_in_the_merged_histogram() {
     let result = json(&in_lab(
         r#"$0 null --protocol native --listen 10.77.0.254:7411 --stall-at 2 --stall-ms 200 >&2 &
-        ${run/--system null/--target native --servers 10.77.0.254:7411} --secs 4 --realtime --json; kill $!"#,
+        ${run/--system null/--target native --servers 10.77.0.254:7411} \
+            --secs 4 --realtime --json; kill $!"#,
     ));
     assert_eq!(
         (&result["samples"], &result["workers"][2]["sends"]),

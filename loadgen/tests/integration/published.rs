@@ -65,9 +65,10 @@ fn a_user_command_is_stored_without_its_local_paths() {
 #[test]
 fn scripts_redact_local_paths() {
     let common_script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/benches/common");
-    let script =
-        ". \"$0\"; scratch=$PWD/target/measure.x data=$scratch/data out=/elsewhere/o bin=/elsewhere/bin HOME=/home/me
-        plain <<<\"$bin/quorate dev --data $data; cp $PWD/README.md $out/x $scratch/y; ls $PWD /home/me/z\"";
+    let script = ". \"$0\"; scratch=$PWD/target/measure.x data=$scratch/data
+        out=/elsewhere/o bin=/elsewhere/bin HOME=/home/me
+        plain <<<\"$bin/quorate dev --data $data; cp $PWD/README.md $out/x $scratch/y; \
+        ls $PWD /home/me/z\"";
     let output =
         Command::new("bash").args(["-c", script]).arg(common_script).output().expect("bash runs");
     let stdout = String::from_utf8_lossy(&output.stdout);

@@ -138,7 +138,8 @@ fn compare_and_report(flags: &[&str], order: &str) {
     let servers = ["zk", "consul"].map(|protocol| {
         let null_server = NullServer::start(protocol);
         let file = scratch_dir.path().join(format!("{protocol}.json"));
-        let node = serde_json::json!({ "id": 1, "pid": (null_server.process.pid()), protocol: (null_server.address) });
+        let pid = null_server.process.pid();
+        let node = serde_json::json!({ "id": 1, "pid": pid, protocol: (null_server.address) });
         let cluster = serde_json::json!({ "nodes": [node] });
         std::fs::write(&file, cluster.to_string()).expect("written");
         (null_server, format!("{protocol}={}", file.display()))

@@ -42,7 +42,8 @@ fn write_series(dir: &Path, versions: &Value) {
             for round in 1..=3 {
                 let fault = if name == "kill" { json!({ "what": "kill" }) } else { Value::Null };
                 let result = json!({
-                    "plan": { "conns": conns, "depth": 1, "value_size": size, "fault": fault }, "fault": fault,
+                    "plan": { "conns": conns, "depth": 1, "value_size": size, "fault": fault },
+                    "fault": fault,
                     "ops_per_s": conns * round * 100 / slowdown, "max_gap_ms": 7 * round * slowdown,
                     "invalid": if slowdown == 1 { json!([]) } else { json!(["late"]) },
                 });
@@ -78,7 +79,8 @@ fn project() -> tempfile::TempDir {
     write(&results_dir.join("3-state/env.json"), env());
     write(&results_dir.join("3-state/versions.json"), json!({ "commit": "aaa111" }));
     for (keys, rate) in [(500_000, 4321), (2_000_000, 1234)] {
-        let result = json!({ "plan": { "keys": keys, "value_size": 1000 }, "ops_per_s": rate, "max_gap_ms": 5 });
+        let plan = json!({ "keys": keys, "value_size": 1000 });
+        let result = json!({ "plan": plan, "ops_per_s": rate, "max_gap_ms": 5 });
         write(&results_dir.join(format!("3-state/runs/{keys}/quorate/1/result.json")), result);
     }
     let output = report(scratch_dir.path(), &["--site", "site"]);

@@ -81,7 +81,10 @@ fn a_killed_loadgen_leaves_no_server_and_no_data() {
 fn a_killed_loadgen_leaves_no_script() {
     let dir = tempfile::tempdir().unwrap();
     let is_up = || TcpStream::connect("127.0.0.1:25771").is_ok();
-    let script = r#"prepare = ['@timeout --foreground 200 "$PROGRAM" null --protocol zk --listen 127.0.0.1:25771']"#;
+    let script = concat!(
+        r#"prepare = ['@timeout --foreground 200 "$PROGRAM" null "#,
+        "--protocol zk --listen 127.0.0.1:25771']"
+    );
     fs::write(dir.path().join("s.toml"), format!("{SUITE}{script}")).unwrap();
     let args = "suite s.toml --results out --first-port 25770".split(' ');
     let mut loadgen = Process::spawn(Command::new(LOADGEN).current_dir(&dir).args(args));

@@ -10,7 +10,7 @@ use quorate_base::Rng;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
 
-use super::AbuseKind;
+use super::args::AbuseKind;
 use super::traffic::AttackTraffic;
 use crate::clock::{Clock, MILLI, SECOND};
 use crate::drivers::poll::{Poll, ReadyEvent};
@@ -23,6 +23,8 @@ const BUFFER_BYTES: usize = 1 << 10;
 /// How far the attacker may fall behind its schedule. It skips actions that are overdue by more
 /// than this time.
 const LAG_MAX: u64 = 100 * MILLI;
+/// The attacker checks at least this often whether it should stop.
+const SLEEP_MAX: u64 = 20 * MILLI;
 /// File descriptors reserved for uses other than connections.
 const RESERVED_FILES: usize = 100;
 
@@ -43,15 +45,15 @@ impl AttackConfig {
     pub fn new(kind: AbuseKind, connections: usize, dial_rate: f64, plan: &Plan) -> AttackConfig {
         AttackConfig {
             kind,
-            target: plan.target,
-            servers: plan.servers.clone(),
+            target: plan.protocol(),
+            servers: plan.servers().addresses().to_vec(),
             connections,
             dial_rate,
-            seed: plan.seed,
+            seed: plan.seed(),
             settings: ClientSettings {
                 value: b"v".to_vec(),
                 session_ms: 30_000,
-                security: plan.security.clone(),
+                security: plan.servers().security().clone(),
             },
             traffic: AttackTraffic::new(plan),
         }
@@ -85,6 +87,7 @@ pub fn raise_file_limit(connections: usize) -> Result<()> {
     if limit.current.is_none_or(|current| current >= required_files) {
         return Ok(());
     }
+
     let new_limit = Rlimit {
         current: Some(required_files),
         maximum: limit.maximum.map(|hard_limit| hard_limit.max(required_files)),
@@ -141,7 +144,23 @@ pub struct Attacker<T> {
 impl<T: ClientProtocol> Attacker<T> {
     /// Runs the attack until `should_stop` returns true.
     pub fn run(config: AttackConfig, should_stop: impl Fn() -> bool) -> io::Result<AttackStats> {
-        let mut attacker = Attacker::<T> {
+        let mut attacker = Attacker::<T>::new(config)?;
+        let mut ready_events = Vec::new();
+        while !should_stop() {
+            attacker.run_timers();
+            attacker.poll.wait(Some(attacker.time_to_next_timer()), &mut ready_events)?;
+            // A slot that is freed here is not reused before the next iteration, so no event
+            // reaches the wrong connection.
+            ready_events.drain(..).for_each(|event| attacker.on_ready(event));
+        }
+
+        attacker.stats.final_connections = attacker.open_count();
+        (0..attacker.slots.len()).for_each(|slot| attacker.close(slot));
+        Ok(attacker.stats)
+    }
+
+    fn new(config: AttackConfig) -> io::Result<Attacker<T>> {
+        Ok(Attacker {
             clock: Clock::start(),
             poll: Poll::open()?,
             rng: Rng::new(config.seed ^ 0x6d6f62),
@@ -155,24 +174,12 @@ impl<T: ClientProtocol> Attacker<T> {
             events: Vec::new(),
             stats: AttackStats::default(),
             config,
-        };
-        let mut ready_events: Vec<ReadyEvent> = Vec::new();
-        while !should_stop() {
-            attacker.run_timers();
-            let deadline = attacker
-                .next_dial_at
-                .min(attacker.next_slow_send_at)
-                .min(attacker.clock.now() + 20 * MILLI);
-            attacker
-                .poll
-                .wait(Some(deadline.saturating_sub(attacker.clock.now())), &mut ready_events)?;
-            // A slot that is freed here is not reused before the next iteration, so no event
-            // reaches the wrong connection.
-            ready_events.drain(..).for_each(|event| attacker.on_ready(event));
-        }
-        attacker.stats.final_connections = attacker.open_count();
-        (0..attacker.slots.len()).for_each(|slot| attacker.close(slot));
-        Ok(attacker.stats)
+        })
+    }
+
+    fn time_to_next_timer(&self) -> u64 {
+        let next_timer_at = self.next_dial_at.min(self.next_slow_send_at);
+        next_timer_at.saturating_sub(self.clock.now()).min(SLEEP_MAX)
     }
 
     fn open_count(&self) -> usize {
@@ -187,10 +194,12 @@ impl<T: ClientProtocol> Attacker<T> {
             self.next_dial_at += interval;
             self.dial();
         }
+
         if !matches!(self.config.kind, AbuseKind::Slow | AbuseKind::NoRead) {
             self.next_slow_send_at = u64::MAX;
             return;
         }
+
         self.next_slow_send_at = self.next_slow_send_at.max(now.saturating_sub(LAG_MAX));
         while self.next_slow_send_at <= now {
             self.next_slow_send_at += SECOND / self.slots.len() as u64;
@@ -206,9 +215,11 @@ impl<T: ClientProtocol> Attacker<T> {
             self.oldest_slot = (self.oldest_slot + 1) % self.slots.len();
         }
         let Some(slot) = self.free_slots.pop_front() else { return };
+
         let server = self.config.servers[self.dial_count as usize % self.config.servers.len()];
         let sends_handshake = self.dial_count as usize / self.config.servers.len() % 2 == 1;
         self.dial_count += 1;
+
         let tls = self.config.settings.security.tls.as_ref();
         let Ok(socket) = BufferedSocket::connect(server, tls, BUFFER_BYTES)
             .and_then(|socket| socket.register(&self.poll, slot))
@@ -216,6 +227,7 @@ impl<T: ClientProtocol> Attacker<T> {
             self.stats.refused_connections += 1;
             return self.free_slots.push_back(slot);
         };
+
         let protocol = T::new(&self.config.settings);
         let state = State::Dialling;
         self.slots[slot] = Some(Connection {
@@ -254,6 +266,7 @@ impl<T: ClientProtocol> Attacker<T> {
             }
             State::Open => {}
         }
+
         if event.is_writable {
             self.flush(slot);
         }
@@ -271,6 +284,7 @@ impl<T: ClientProtocol> Attacker<T> {
             return;
         };
         *state = State::Open;
+
         let traffic = &self.config.traffic;
         match self.config.kind {
             AbuseKind::Slow => {
@@ -293,6 +307,7 @@ impl<T: ClientProtocol> Attacker<T> {
                 self.flush(slot);
             }
         }
+
         if self.config.kind == AbuseKind::Flood {
             self.close(slot);
         }
@@ -313,7 +328,8 @@ impl<T: ClientProtocol> Attacker<T> {
             Ok(FillResult::Data)
                 if matches!(self.config.kind, AbuseKind::Slow | AbuseKind::Malformed) =>
             {
-                let count = conn.socket.buffers().0.len();
+                let (input, _) = conn.socket.buffers();
+                let count = input.len();
                 conn.socket.consume(count);
             }
             Ok(FillResult::Data) => self.handle_input(slot),
@@ -330,6 +346,7 @@ impl<T: ClientProtocol> Attacker<T> {
         let Some(Connection { protocol, socket, state, .. }) = &mut self.slots[slot] else {
             return;
         };
+
         let (input, out) = socket.buffers();
         let Ok(consumed_bytes) = protocol.decode(input, out, &mut self.events) else {
             self.events.clear();
@@ -337,6 +354,7 @@ impl<T: ClientProtocol> Attacker<T> {
             return self.close(slot);
         };
         socket.consume(consumed_bytes);
+
         let mut should_stall = false;
         for event in self.events.drain(..) {
             if let Event::Done { code, .. } = event {
@@ -349,15 +367,13 @@ impl<T: ClientProtocol> Attacker<T> {
                     should_stall = true;
                 }
                 (AbuseKind::Expensive, Event::Ready | Event::Done { .. }) => {
-                    self.config.traffic.send_expensive(
-                        protocol,
-                        self.rng.next_u64(),
-                        &mut socket.out,
-                    );
+                    let random = self.rng.next_u64();
+                    self.config.traffic.send_expensive(protocol, random, &mut socket.out);
                 }
                 _ => {}
             }
         }
+
         if should_stall {
             *state = State::Stalled;
             let _ = self.poll.watch_close_only(socket.stream(), slot);
@@ -375,6 +391,7 @@ impl<T: ClientProtocol> Attacker<T> {
         else {
             return;
         };
+
         match (self.config.kind, *state) {
             (AbuseKind::Slow, State::Open) => {
                 if *sent_bytes == slow_request.len() {

@@ -36,16 +36,14 @@ pub struct Report {
 
 impl ServerMonitor {
     pub fn new(plan: &Plan) -> ServerMonitor {
-        let memory = plan
-            .processes
-            .iter()
-            .map(|process| MemoryUsage { pid: process.pid(), ..MemoryUsage::default() })
-            .collect();
+        let unsampled =
+            |process: &Process| MemoryUsage { pid: process.pid(), ..MemoryUsage::default() };
+        let memory = plan.servers().processes().iter().map(unsampled).collect();
         ServerMonitor {
-            target: plan.target,
-            nodes: plan.all_nodes(),
-            processes: plan.processes.clone(),
-            security: plan.security.clone(),
+            target: plan.protocol(),
+            nodes: plan.servers().all_nodes(),
+            processes: plan.servers().processes().to_vec(),
+            security: plan.servers().security().clone(),
             memory,
             term_before_attack: None,
         }
@@ -71,10 +69,8 @@ impl ServerMonitor {
     }
 
     pub fn report(self) -> Report {
-        let elections = self
-            .term_before_attack
-            .zip(self.newest_term())
-            .map(|(before, after)| after.saturating_sub(before));
+        let terms = self.term_before_attack.zip(self.newest_term());
+        let elections = terms.map(|(before, after)| after.saturating_sub(before));
         Report { memory: self.memory, elections }
     }
 
@@ -88,14 +84,13 @@ fn fetch_term(target: Protocol, node: &Node, security: &SecurityConfig) -> Optio
     if let Some(admin) = node.admin {
         return get_json(admin, "/status", &SecurityConfig::default())?["epoch"].as_u64();
     }
+
     match target {
         Protocol::Zk => zk_epoch(&exchange(node.address, b"srvr", security)?),
         Protocol::Etcd => etcd_leader_changes(&http_get(node.address, "/metrics", security)?),
         Protocol::Consul => {
-            get_json(node.address, "/v1/agent/self", security)?["Stats"]["raft"]["term"]
-                .as_str()?
-                .parse()
-                .ok()
+            let agent = get_json(node.address, "/v1/agent/self", security)?;
+            agent["Stats"]["raft"]["term"].as_str()?.parse().ok()
         }
         _ => None,
     }

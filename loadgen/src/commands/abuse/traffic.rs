@@ -39,26 +39,28 @@ pub struct AttackTraffic {
 impl AttackTraffic {
     pub fn new(plan: &Plan) -> AttackTraffic {
         let spec = plan.request_spec(false);
-        let parent = plan.prefix.rsplit_once('/').map_or("", |(parent, _)| parent);
+        let parent = plan.keys().parent().unwrap_or_default();
         let workload_key = |index: u64| {
             let mut key = Vec::new();
-            spec.push_key(index % plan.keys, &mut key);
+            spec.push_key(index % plan.keys().count(), &mut key);
             String::from_utf8(key).expect("a prefix and digits")
         };
         let key_len =
-            if plan.target == Protocol::Native { NATIVE_LONG_KEY_LEN } else { LONG_KEY_LEN };
+            if plan.protocol() == Protocol::Native { NATIVE_LONG_KEY_LEN } else { LONG_KEY_LEN };
         let long_key = |index: u64| format!("{parent}/{index:0>key_len$}");
-        let (read_keys, write_keys) = match plan.target {
-            // These counts keep a request below ZooKeeper's limit of 1 MiB.
-            Protocol::Zk => (
-                (0..20_000).map(workload_key).collect(),
-                (0..plan.keys.min(10_000)).map(workload_key).collect(),
-            ),
-            Protocol::Native | Protocol::Etcd => {
-                ((0..128).map(workload_key).collect(), (0..128).map(long_key).collect())
-            }
-            _ => ((0..64).map(workload_key).collect(), (0..64).map(long_key).collect()),
+
+        let read_count = match plan.protocol() {
+            // The counts for ZooKeeper keep a request below its limit of 1 MiB.
+            Protocol::Zk => 20_000,
+            Protocol::Native | Protocol::Etcd => 128,
+            _ => 64,
         };
+        let read_keys = (0..read_count).map(workload_key).collect();
+        let write_keys = match plan.protocol() {
+            Protocol::Zk => (0..plan.keys().count().min(10_000)).map(workload_key).collect(),
+            _ => (0..read_count).map(long_key).collect(),
+        };
+
         let key = format!("{parent}/attacker");
         let parent = if parent.is_empty() { "/" } else { parent }.to_string();
         AttackTraffic { spec, parent, key, read_keys, write_keys }
@@ -81,11 +83,8 @@ impl AttackTraffic {
     }
 
     pub fn send_list(&self, protocol: &mut impl ClientProtocol, out: &mut Vec<u8>) {
-        protocol.encode(
-            Request::List { prefix: &self.parent, limit: 1000, is_stale: true },
-            TAG,
-            out,
-        );
+        let request = Request::List { prefix: &self.parent, limit: 1000, is_stale: true };
+        protocol.encode(request, TAG, out);
     }
 
     /// Encodes one of three expensive requests, which `random` selects: a list of all keys, or a
@@ -98,11 +97,8 @@ impl AttackTraffic {
     ) {
         let ops: Vec<MultiOp<'_>> = match random % 3 {
             0 => {
-                return protocol.encode(
-                    Request::List { prefix: &self.parent, limit: 0, is_stale: false },
-                    TAG,
-                    out,
-                );
+                let request = Request::List { prefix: &self.parent, limit: 0, is_stale: false };
+                return protocol.encode(request, TAG, out);
             }
             1 => self.read_keys.iter().map(|key| MultiOp::Get(key)).collect(),
             _ => self.write_keys.iter().map(|key| MultiOp::Put(key)).collect(),
@@ -120,6 +116,7 @@ impl AttackTraffic {
         let start = out.len();
         self.send_get(protocol, out);
         let length = out.len() - start;
+
         let mut corrupt_byte =
             |rng: &mut Rng| out[start + rng.below(length as u64) as usize] = rng.next_u64() as u8;
         match rng.below(4) {

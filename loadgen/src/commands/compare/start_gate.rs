@@ -15,10 +15,11 @@ pub struct StartGate {
 
 impl StartGate {
     pub fn pair() -> [StartGate; 2] {
-        let [first, second] = [channel(), channel()];
+        let (first_sender, first_receiver) = channel();
+        let (second_sender, second_receiver) = channel();
         [
-            StartGate { own: Some(first.0), other: second.1 },
-            StartGate { own: Some(second.0), other: first.1 },
+            StartGate { own: Some(first_sender), other: second_receiver },
+            StartGate { own: Some(second_sender), other: first_receiver },
         ]
     }
 }

@@ -26,6 +26,7 @@ impl Ratio {
         let count = ratios.len() as f64;
         let mean = logs.clone().sum::<f64>() / count;
         let variance = logs.map(|log| (log - mean).powi(2)).sum::<f64>() / (count - 1.0);
+
         let margin = match ratios.len() {
             ..PAIRS_MIN => f64::INFINITY,
             len => t_quantile(len - 1) * (variance / count).sqrt(),

@@ -4,16 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::cluster::system::{Catalogue, NODES_MAX, System};
-use crate::commands::abuse::AttackArgs;
+use crate::commands::abuse::args::AttackArgs;
 use crate::commands::args::{LoadLine, MeasureArgs, parse_flags};
 use crate::hosts::inventory::read_toml;
 use crate::plan::args::TargetArgs;
-use crate::plan::{Plan, workload};
+use crate::plan::{Plan, catalogue};
 use crate::results::report::Claim;
 
 #[derive(Deserialize)]
@@ -83,6 +83,16 @@ pub struct Variant {
 }
 
 impl Variant {
+    pub fn sets_network(&self) -> bool {
+        self.rtt_ms + self.loss_percent > 0.0
+    }
+
+    fn is_valid(&self) -> bool {
+        self.nodes.is_none_or(|count| (1..=NODES_MAX).contains(&count))
+            && self.rtt_ms >= 0.0
+            && (0.0..100.0).contains(&self.loss_percent)
+    }
+
     pub fn row_name(&self, workload: &str) -> String {
         if self.name.is_empty() { workload.into() } else { format!("{workload}-{}", self.name) }
     }
@@ -94,25 +104,39 @@ impl Workload {
     }
 }
 
-/// The names become directories.
-fn check_names<'a>(kind: &str, names: impl Iterator<Item = &'a String>) -> Result<Vec<&'a String>> {
-    let names = Vec::from_iter(names);
-    let mut seen = BTreeSet::new();
-    ensure!(!names.is_empty(), "the suite has no {kind}");
-    for name in &names {
-        let is_valid = name.starts_with(char::is_alphanumeric)
-            && name.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
-        ensure!(is_valid, "{kind} {name:?}: a name consists of letters, digits, '-', '_' and '.'");
-        ensure!(seen.insert(*name), "{kind} {name:?} appears twice");
-    }
-    Ok(names)
+/// The names of a suite's systems or workloads. They are unique and can name directories.
+struct Names<'a> {
+    kind: &'static str,
+    names: Vec<&'a String>,
 }
 
-fn position(kind: &str, name: &String, names: &[&String]) -> Result<usize> {
-    names
-        .iter()
-        .position(|other| *other == name)
-        .with_context(|| format!("there is no {kind} {name:?}; the suite has {names:?}"))
+impl<'a> Names<'a> {
+    fn new(kind: &'static str, names: impl Iterator<Item = &'a String>) -> Result<Names<'a>> {
+        let names = Vec::from_iter(names);
+        ensure!(!names.is_empty(), "the suite has no {kind}");
+
+        let mut seen = BTreeSet::new();
+        for name in &names {
+            let is_valid = name.starts_with(char::is_alphanumeric)
+                && name.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
+            ensure!(
+                is_valid,
+                "{kind} {name:?}: a name consists of letters, digits, '-', '_' and '.'"
+            );
+            ensure!(seen.insert(*name), "{kind} {name:?} appears twice");
+        }
+        Ok(Names { kind, names })
+    }
+
+    fn position(&self, name: &String) -> Result<usize> {
+        let Names { kind, names } = self;
+        let position = names.iter().position(|other| *other == name);
+        position.with_context(|| format!("there is no {kind} {name:?}; the suite has {names:?}"))
+    }
+
+    fn check_known<'b>(&self, names: impl IntoIterator<Item = &'b String>) -> Result<()> {
+        names.into_iter().try_for_each(|name| self.position(name).map(drop))
+    }
 }
 
 impl Suite {
@@ -121,13 +145,13 @@ impl Suite {
         let mut catalogue = Catalogue::built_in();
         for table in std::mem::take(&mut suite.system_tables) {
             let system = catalogue.add(table).with_context(|| path.display().to_string())?;
-            suite
-                .systems
-                .push(System { program: path.with_file_name("").join(&system.program), ..system });
+            let program = path.with_file_name("").join(&system.program);
+            suite.systems.push(System { program, ..system });
         }
         if suite.variants.is_empty() {
             suite.variants.push(Variant::default());
         }
+
         suite.validate().with_context(|| path.display().to_string()).map(|()| suite)
     }
 
@@ -146,67 +170,60 @@ impl Suite {
     }
 
     fn validate(&self) -> Result<()> {
-        let systems = check_names("system", self.systems.iter().map(|system| &system.name))?;
+        let systems = Names::new("system", self.systems.iter().map(|system| &system.name))?;
         let workloads =
-            check_names("workload", self.workloads.iter().map(|workload| &workload.name))?;
+            Names::new("workload", self.workloads.iter().map(|workload| &workload.name))?;
         let row_names = Vec::from_iter(self.rows().map(|(name, _)| name));
-        let rows = check_names("workload", row_names.iter())?;
+        let rows = Names::new("workload", row_names.iter())?;
+
         ensure!(self.rounds > 0, "rounds must be at least 1");
-        for Variant { name, nodes, rtt_ms, loss_percent, .. } in &self.variants {
-            let is_valid =
-                nodes.is_none_or(|count| (1..=NODES_MAX).contains(&count)) && *rtt_ms >= 0.0;
-            ensure!(
-                is_valid && (0.0..100.0).contains(loss_percent),
-                "variant {name:?}: nodes, rtt_ms or loss_percent is out of range"
-            );
+        if let Some(Variant { name, .. }) = self.variants.iter().find(|variant| !variant.is_valid())
+        {
+            bail!("variant {name:?}: nodes, rtt_ms or loss_percent is out of range");
         }
-        for (index, workload) in self.workloads.iter().enumerate() {
-            workload
-                .systems
-                .iter()
-                .flatten()
-                .try_for_each(|name| position("system", name, &systems).map(drop))?;
-            for (rank, system) in
-                self.systems.iter().enumerate().filter(|(_, system)| workload.runs_on(system))
-            {
+
+        for workload in &self.workloads {
+            systems.check_known(workload.systems.iter().flatten())?;
+            for system in self.systems.iter().filter(|system| workload.runs_on(system)) {
                 let context = || format!("workload {:?} on {}", workload.name, system.name);
                 if let Some(rate) = &workload.rate {
-                    let source =
-                        position("system", rate.system.as_ref().unwrap_or(&system.name), &systems)?;
-                    let is_earlier =
-                        (source, position("workload", &rate.workload, &workloads)?) < (rank, index);
+                    // A system runs all its workloads before the next system begins.
+                    let rank = |system, workload| {
+                        anyhow::Ok((systems.position(system)?, workloads.position(workload)?))
+                    };
+                    let source_rank =
+                        rank(rate.system.as_ref().unwrap_or(&system.name), &rate.workload)?;
                     ensure!(
-                        is_earlier && rate.fraction > 0.0,
+                        source_rank < rank(&system.name, &workload.name)? && rate.fraction > 0.0,
                         "{}: its rate must be a fraction of an earlier row",
                         context()
                     );
                 }
-                let flags =
-                    workload.flags.clone() + workload.rate.as_ref().map_or("", |_| " --rate 1");
-                let steps = self
-                    .prepare
-                    .iter()
-                    .chain(&workload.before)
-                    .filter(|step| !step.starts_with('@'));
-                for flags in steps.chain(&workload.beside).chain([&flags]) {
-                    let check = |variant: &Variant| {
-                        self.check_flags(system, &format!("{} {flags}", variant.flags))
-                    };
-                    self.variants.iter().try_for_each(check).with_context(context)?;
-                }
-                workload
-                    .abuse
-                    .as_deref()
-                    .map(parse_flags::<AttackArgs>)
-                    .transpose()
-                    .with_context(context)?;
+                self.check_loads(workload, system).with_context(context)?;
             }
         }
+
         for target in &self.targets {
-            let mut names = target.baseline_system.iter().chain([&target.system]);
-            names.try_for_each(|name| position("system", name, &systems).map(drop))?;
-            let mut names = target.baseline_workload.iter().chain([&target.workload]);
-            names.try_for_each(|name| position("workload", name, &rows).map(drop))?;
+            systems.check_known(target.baseline_system.iter().chain([&target.system]))?;
+            rows.check_known(target.baseline_workload.iter().chain([&target.workload]))?;
+        }
+        Ok(())
+    }
+
+    /// Checks the flags of everything that a workload runs, in all variants.
+    fn check_loads(&self, workload: &Workload, system: &System) -> Result<()> {
+        let main_flags =
+            workload.flags.clone() + workload.rate.as_ref().map_or("", |_| " --rate 1");
+        let steps =
+            self.prepare.iter().chain(&workload.before).filter(|step| !step.starts_with('@'));
+        for flags in steps.chain(&workload.beside).chain([&main_flags]) {
+            for variant in &self.variants {
+                self.check_flags(system, &format!("{} {flags}", variant.flags))?;
+            }
+        }
+
+        if let Some(attack) = &workload.abuse {
+            parse_flags::<AttackArgs>(attack)?;
         }
         Ok(())
     }
@@ -219,7 +236,8 @@ impl Suite {
             "the system has no port for {}",
             protocol.name()
         );
-        let secs = Plan::from_args(&target, &args.load_args())?.secs;
+
+        let secs = Plan::from_args(&target, &args.load_args())?.schedule().secs();
         ensure!(
             args.fault.fault_at.is_none_or(|time| time < secs as f64),
             "--fault-at lies outside of the window of {secs} s"
@@ -229,20 +247,23 @@ impl Suite {
 
     /// The contents of `series.json`.
     pub fn series(&self) -> Value {
-        let workloads = Vec::from_iter(self.rows().map(|(name, Workload { what, flags, .. })| {
-            let base = self
-                .load(&self.systems[0], flags)
-                .ok()
-                .and_then(|(_, args)| args.load.workload)
-                .unwrap_or_default();
-            let what = what
-                .as_deref()
-                .or(workload::find(&base).ok().map(|base| base.description))
-                .unwrap_or(flags);
-            json!({ "name": name, "of": base, "what": what })
-        }));
-        let systems = Vec::from_iter(self.systems.iter().map(|system| &system.name));
-        json!({ "title": self.title, "about": self.about, "systems": systems, "workloads": workloads, "claims": self.targets })
+        let workloads = self.rows().map(|(name, workload)| self.describe_row(&name, workload));
+        json!({
+            "title": self.title,
+            "about": self.about,
+            "systems": Vec::from_iter(self.systems.iter().map(|system| &system.name)),
+            "workloads": Vec::from_iter(workloads),
+            "claims": self.targets,
+        })
+    }
+
+    fn describe_row(&self, name: &str, Workload { what, flags, .. }: &Workload) -> Value {
+        let load = self.load(&self.systems[0], flags).ok();
+        let base = load.and_then(|(_, args)| args.load.workload).unwrap_or_default();
+        let base_description = catalogue::find(&base).ok().map(|base| base.description);
+
+        let what = what.as_deref().or(base_description).unwrap_or(flags);
+        json!({ "name": name, "of": base, "what": what })
     }
 }
 

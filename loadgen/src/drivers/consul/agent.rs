@@ -59,12 +59,12 @@ impl<T> AgentConnection<T> {
     ) -> Result<Option<(T, Response<'a>)>, DecodeError> {
         while let Some(response) = take_response(input, BODY_MAX)? {
             if self.is_ready {
-                let unexpected_response_error = || DecodeError("an unexpected response".into());
-                return Ok(Some((
-                    self.pending_requests.pop_front().ok_or_else(unexpected_response_error)?,
-                    response,
-                )));
+                let context = self.pending_requests.pop_front();
+                let context =
+                    context.ok_or_else(|| DecodeError("an unexpected response".into()))?;
+                return Ok(Some((context, response)));
             }
+
             if response.status != 200 {
                 let status = response.status;
                 return Err(DecodeError(format!(

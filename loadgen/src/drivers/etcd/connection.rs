@@ -78,6 +78,7 @@ impl GrpcConnection {
     /// Resets the state and writes the HTTP/2 preface and settings of a new connection.
     pub fn handshake(&mut self, out: &mut Vec<u8>) {
         *self = GrpcConnection::new(&self.security, self.max_message_len);
+
         out.extend_from_slice(PREFACE);
         let settings = [
             (setting::HEADER_TABLE_SIZE, 0),
@@ -122,11 +123,13 @@ impl GrpcConnection {
         self.message.extend_from_slice(&(message.len() as u32).to_be_bytes());
         self.message.extend_from_slice(message);
         let flow_bytes = self.message.len();
+
         // HPACK blocks must reach the server in encoding order, so a blocked message also blocks
         // all later messages.
         let must_wait = !self.blocked_messages.is_empty() || self.send_window < flow_bytes as i64;
         let mut deferred_frames = Vec::new();
         let out = if must_wait { &mut deferred_frames } else { out };
+
         if opens_stream {
             let block = self.header_encoder.block();
             put_frame_header(out, block.len(), frame::HEADERS, frame::END_HEADERS, stream);
@@ -138,6 +141,7 @@ impl GrpcConnection {
             put_frame_header(out, chunk.len(), frame::DATA, flags, stream);
             out.extend_from_slice(chunk);
         }
+
         if must_wait {
             self.blocked_messages.push_back((deferred_frames, flow_bytes));
         } else {
@@ -175,34 +179,14 @@ impl GrpcConnection {
         let continuation_error =
             || DecodeError("header blocks that span several frames are not supported".into());
         match frame.kind {
-            frame::DATA => {
-                self.received_bytes += frame.body.len() as u32;
-                if self.received_bytes >= WINDOW_REFILL_BYTES {
-                    put_window_update(out, 0, self.received_bytes);
-                    self.received_bytes = 0;
-                }
-                match &mut self.auth_call {
-                    Some((stream, token)) if *stream == frame.stream => {
-                        token.extend_from_slice(frame.content()?)
-                    }
-                    _ => return Ok(Some(StreamEvent::Data(frame.stream, frame.content()?))),
-                }
-            }
+            frame::DATA => return self.on_data(frame, out),
             frame::HEADERS if frame.flags & frame::END_HEADERS == 0 => {
                 return Err(continuation_error());
             }
             // Only the trailers, which have END_STREAM, carry the status. The initial headers are
             // ignored.
             frame::HEADERS if frame.flags & frame::END_STREAM != 0 => {
-                let block = frame.content()?;
-                let code = if block == self.success_trailers { 0 } else { grpc_status(block)? };
-                if code == 0 && self.success_trailers.is_empty() {
-                    self.success_trailers.extend_from_slice(block);
-                }
-                match self.auth_call.take_if(|(stream, _)| *stream == frame.stream) {
-                    Some((_, response)) => self.on_authenticated(code, &response)?,
-                    None => return Ok(Some(StreamEvent::Ended(frame.stream, code))),
-                }
+                return self.on_trailers(frame);
             }
             frame::RST_STREAM => {
                 return Ok(Some(StreamEvent::Reset(frame.stream, frame.read_u32(0)? as i32)));
@@ -220,19 +204,60 @@ impl GrpcConnection {
                 )));
             }
             frame::WINDOW_UPDATE if frame.stream == 0 => {
-                self.send_window += i64::from(frame.read_u32(0)?);
-                while let Some((frames, flow_bytes)) = self.blocked_messages.front()
-                    && self.send_window >= *flow_bytes as i64
-                {
-                    self.send_window -= *flow_bytes as i64;
-                    out.extend_from_slice(frames);
-                    self.blocked_messages.pop_front();
-                }
+                self.on_window_update(frame.read_u32(0)?, out)
             }
             frame::CONTINUATION => return Err(continuation_error()),
             _ => {}
         }
         Ok(None)
+    }
+
+    fn on_data<'a>(
+        &mut self,
+        frame: &Frame<'a>,
+        out: &mut Vec<u8>,
+    ) -> Result<Option<StreamEvent<'a>>, DecodeError> {
+        self.received_bytes += frame.body.len() as u32;
+        if self.received_bytes >= WINDOW_REFILL_BYTES {
+            put_window_update(out, 0, self.received_bytes);
+            self.received_bytes = 0;
+        }
+
+        match &mut self.auth_call {
+            Some((stream, response)) if *stream == frame.stream => {
+                response.extend_from_slice(frame.content()?);
+                Ok(None)
+            }
+            _ => Ok(Some(StreamEvent::Data(frame.stream, frame.content()?))),
+        }
+    }
+
+    fn on_trailers<'a>(
+        &mut self,
+        frame: &Frame<'a>,
+    ) -> Result<Option<StreamEvent<'a>>, DecodeError> {
+        let block = frame.content()?;
+        let code = if block == self.success_trailers { 0 } else { grpc_status(block)? };
+        if code == 0 && self.success_trailers.is_empty() {
+            self.success_trailers.extend_from_slice(block);
+        }
+
+        match self.auth_call.take_if(|(stream, _)| *stream == frame.stream) {
+            Some((_, response)) => self.on_authenticated(code, &response).map(|()| None),
+            None => Ok(Some(StreamEvent::Ended(frame.stream, code))),
+        }
+    }
+
+    /// Widens the connection's window, and sends the blocked messages that now fit.
+    fn on_window_update(&mut self, increment: u32, out: &mut Vec<u8>) {
+        self.send_window += i64::from(increment);
+        while let Some((frames, flow_bytes)) = self.blocked_messages.front()
+            && self.send_window >= *flow_bytes as i64
+        {
+            self.send_window -= *flow_bytes as i64;
+            out.extend_from_slice(frames);
+            self.blocked_messages.pop_front();
+        }
     }
 
     fn on_settings(&mut self, frame: &Frame<'_>, out: &mut Vec<u8>) -> Result<(), DecodeError> {
@@ -251,6 +276,7 @@ impl GrpcConnection {
             }
         }
         put_frame_header(out, 0, frame::SETTINGS, frame::ACK, 0);
+
         match self.security.user.clone() {
             // Authenticate first. The connection becomes ready only when the response delivers the
             // token.
@@ -276,6 +302,7 @@ impl GrpcConnection {
                 "the server refuses --user with code {code} ({description})"
             )));
         }
+
         let token = parse_token(response).ok_or_else(|| DecodeError("malformed token".into()))?;
         self.header_encoder.set_token(token);
         self.is_ready = true;

@@ -33,10 +33,12 @@ pub fn encode_cas(
             (CompareTarget::Mod, Compare::MOD_REVISION, revision)
         }
     };
+
     let mut compare = Vec::new();
     put_number_always(&mut compare, Compare::TARGET, target as u64);
     put_field(&mut compare, Compare::KEY, key);
     put_number_always(&mut compare, field, revision);
+
     put_field(message, TxnRequest::COMPARE, &compare);
     put_field(message, TxnRequest::SUCCESS, on_success);
     if !on_failure.is_empty() {

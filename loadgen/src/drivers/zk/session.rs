@@ -66,6 +66,7 @@ impl Session {
     pub fn handshake(&mut self, out: &mut Vec<u8>) {
         self.is_handshake_done = false;
         self.is_ready = false;
+
         put_i32(out, 45);
         put_i32(out, 0);
         put_i64(out, self.last_zxid);
@@ -92,6 +93,7 @@ impl Session {
                     "a reply of {length} bytes, the header alone has {REPLY_HEADER_LEN}"
                 )));
             }
+
             let xid = i32_at(frame, 0);
             let err = i32_at(frame, 12);
             self.last_zxid = self.last_zxid.max(i64_at(frame, 4));
@@ -119,6 +121,7 @@ impl Session {
             self.password = [0; 16];
             return Err(DecodeError("the session has expired".into()));
         }
+
         self.id = i64_at(frame, 8);
         self.password.copy_from_slice(&frame[20..36]);
         self.is_handshake_done = true;

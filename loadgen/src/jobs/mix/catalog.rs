@@ -2,10 +2,9 @@
 //! Consul's catalog.
 
 use super::{MixedWorkload, TAG_REQUEST};
-use crate::jobs::JobContext;
+use crate::jobs::context::JobContext;
 use crate::load::error::RunError;
-use crate::load::pool::consul::ConsulRequest;
-use crate::load::pool::{ClientPool, ClientProtocol, Request};
+use crate::load::pool::{ClientPool, ClientProtocol, ConsulRequest, Request};
 use crate::types::Job;
 
 pub struct CatalogWorkload {
@@ -18,8 +17,11 @@ impl<T: ClientProtocol> MixedWorkload<T> for CatalogWorkload {
     const OP_NAMES: &'static [&'static str] = &["register", "deregister"];
 
     fn prepare(ctx: &mut JobContext<'_, T>) -> Result<CatalogWorkload, RunError> {
-        let checks_per_instance = usize::from(ctx.plan.job == Some(Job::CatalogWithChecks));
-        Ok(CatalogWorkload { checks_per_instance, is_registered: vec![false; ctx.plan.conns] })
+        let checks_per_instance = usize::from(ctx.plan.job() == Some(Job::CatalogWithChecks));
+        Ok(CatalogWorkload {
+            checks_per_instance,
+            is_registered: vec![false; ctx.plan.clients().conns()],
+        })
     }
 
     fn send_next(&mut self, pool: &mut ClientPool<T>, client: usize) -> usize {
@@ -35,6 +37,7 @@ impl<T: ClientProtocol> MixedWorkload<T> for CatalogWorkload {
                 check_count: self.checks_per_instance,
             }
         };
+
         pool.send(client, Request::Consul(request), TAG_REQUEST);
         self.is_registered[client] = !is_registered;
         usize::from(is_registered)

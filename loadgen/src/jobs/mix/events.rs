@@ -3,10 +3,9 @@
 
 use super::{MixedWorkload, Outcome, TAG_REQUEST};
 use crate::clock::{Clock, SECOND, unique_run_id};
-use crate::jobs::JobContext;
+use crate::jobs::context::JobContext;
 use crate::load::error::RunError;
-use crate::load::pool::etcd::requests::EtcdRequest;
-use crate::load::pool::{ClientPool, ClientProtocol, Request};
+use crate::load::pool::{ClientPool, ClientProtocol, EtcdRequest, Request};
 
 const TTL_S: u64 = 3600;
 const EVENTS_PER_LEASE: u64 = 1000;
@@ -34,6 +33,7 @@ impl EventsWorkload {
         );
         self.event_count += 1;
         self.events_on_lease += 1;
+
         let create = EtcdRequest::Create { key: &key, lease: self.run_id + self.lease_index };
         pool.send(client, Request::Etcd(create), TAG_REQUEST);
     }
@@ -45,13 +45,11 @@ impl<T: ClientProtocol> MixedWorkload<T> for EventsWorkload {
     fn prepare(ctx: &mut JobContext<'_, T>) -> Result<EventsWorkload, RunError> {
         let root = ctx.create_root()?;
         let run_id = unique_run_id();
-        ctx.call(
-            0,
-            Request::Etcd(EtcdRequest::Grant { lease: run_id, ttl_s: TTL_S }),
-            "grant a lease",
-        )?;
+        let grant = EtcdRequest::Grant { lease: run_id, ttl_s: TTL_S };
+        ctx.call(0, Request::Etcd(grant), "grant a lease")?;
+
         let clock = ctx.clock;
-        let granted_at = ctx.clock.now();
+        let granted_at = clock.now();
         Ok(EventsWorkload {
             root,
             clock,
@@ -70,11 +68,8 @@ impl<T: ClientProtocol> MixedWorkload<T> for EventsWorkload {
         if needs_new_lease && self.granting_client.is_none() {
             self.granting_client = Some(client);
             let lease = self.run_id + self.lease_index + 1;
-            pool.send(
-                client,
-                Request::Etcd(EtcdRequest::Grant { lease, ttl_s: TTL_S }),
-                TAG_REQUEST,
-            );
+            let grant = EtcdRequest::Grant { lease, ttl_s: TTL_S };
+            pool.send(client, Request::Etcd(grant), TAG_REQUEST);
         } else {
             self.create(pool, client);
         }
@@ -91,12 +86,14 @@ impl<T: ClientProtocol> MixedWorkload<T> for EventsWorkload {
         if self.granting_client != Some(client) {
             return Outcome::from_code(code);
         }
+
         self.granting_client = None;
         if code == 0 {
             self.lease_index += 1;
             self.events_on_lease = 0;
             self.granted_at = self.clock.now();
         }
+
         self.create(pool, client);
         Outcome::Retry
     }

@@ -9,7 +9,7 @@ use quorate_base::Rng;
 
 use super::{MixedWorkload, Outcome, TAG_REQUEST, pick_weighted};
 use crate::clock::unique_run_id;
-use crate::jobs::{JobContext, NODE_EXISTS};
+use crate::jobs::context::{JobContext, NODE_EXISTS};
 use crate::load::error::RunError;
 use crate::load::pool::{ClientPool, ClientProtocol, MultiOp, Request};
 use crate::types::Job;
@@ -33,6 +33,18 @@ const READ_HEAVY: Profile =
 const WRITE_HEAVY: Profile =
     Profile { weights: [20, 5, 5, 70], name_len: 50, has_write_multis: true };
 
+// The indexes into `OP_NAMES` and `Profile::weights`. The last kind is the multi request.
+const LIST: usize = 0;
+const CREATE: usize = 1;
+const SET: usize = 2;
+
+/// A write within a multi request.
+#[derive(PartialEq)]
+enum Write {
+    Create(String),
+    Put(String),
+}
+
 pub struct KeeperWorkload {
     profile: Profile,
     root: String,
@@ -44,18 +56,56 @@ pub struct KeeperWorkload {
 }
 
 impl KeeperWorkload {
-    fn random_node(&mut self) -> String {
-        format!(
-            "{}/dir-{}/node-{}",
-            self.root,
-            self.rng.below(TREE_WIDTH),
-            self.rng.below(TREE_WIDTH)
-        )
+    fn random_dir(&mut self) -> String {
+        format!("{}/dir-{}", self.root, self.rng.below(TREE_WIDTH))
     }
 
-    fn next_name(&mut self, dir: &str) -> String {
+    fn random_node(&mut self) -> String {
+        let dir = self.random_dir();
+        format!("{dir}/node-{}", self.rng.below(TREE_WIDTH))
+    }
+
+    fn new_key_in(&mut self, dir: &str) -> String {
         self.next_id += 1;
-        format!("{}/{dir}/{:0width$}", self.root, self.next_id, width = self.profile.name_len)
+        format!("{dir}/{:0width$}", self.next_id, width = self.profile.name_len)
+    }
+
+    fn create_or_remove<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, client: usize) {
+        if self.rng.chance(REMOVE_PROBABILITY)
+            && let Some(key) = self.created_keys[client].pop_front()
+        {
+            return pool.send(client, Request::Delete(&key), TAG_REQUEST);
+        }
+
+        let dir = self.random_dir();
+        let key = self.new_key_in(&dir);
+        pool.send(client, Request::create(&key), TAG_REQUEST);
+        self.pending_creates[client] = Some(key);
+    }
+
+    fn random_write(&mut self) -> Write {
+        if self.rng.chance(0.5) {
+            Write::Create(self.new_key_in(&format!("{}/multi", self.root)))
+        } else {
+            Write::Put(self.random_node())
+        }
+    }
+
+    fn write_multi<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, client: usize) {
+        let mut writes = vec![self.random_write(), self.random_write()];
+        writes.dedup(); // etcd and Consul reject duplicate keys in a transaction.
+
+        let ops = Vec::from_iter(writes.iter().map(|write| match write {
+            Write::Create(key) => MultiOp::Create(key),
+            Write::Put(key) => MultiOp::Put(key),
+        }));
+        pool.send(client, Request::Multi(&ops), TAG_REQUEST);
+    }
+
+    fn read_multi<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, client: usize) {
+        let keys = Vec::from_iter((0..GETS_PER_MULTI).map(|_| self.random_node()));
+        let ops = Vec::from_iter(keys.iter().map(|key| MultiOp::Get(key)));
+        pool.send(client, Request::Multi(&ops), TAG_REQUEST);
     }
 }
 
@@ -71,72 +121,37 @@ impl<T: ClientProtocol> MixedWorkload<T> for KeeperWorkload {
             tree_keys.push(format!("{root}/dir-{dir}"));
             tree_keys.extend((0..TREE_WIDTH).map(|node| format!("{root}/dir-{dir}/node-{node}")));
         }
+
         for key in &tree_keys {
-            ctx.call(0, Request::Create { key, is_ephemeral: false }, "create the tree")?;
+            ctx.call(0, Request::create(key), "create the tree")?;
         }
+
         Ok(KeeperWorkload {
-            profile: if ctx.plan.job == Some(Job::KeeperWrite) { WRITE_HEAVY } else { READ_HEAVY },
+            profile: if ctx.plan.job() == Some(Job::KeeperWrite) {
+                WRITE_HEAVY
+            } else {
+                READ_HEAVY
+            },
             root,
-            rng: Rng::new(ctx.plan.seed),
+            rng: Rng::new(ctx.plan.seed()),
             next_id: 0,
-            created_keys: vec![VecDeque::new(); ctx.plan.conns],
-            pending_creates: vec![None; ctx.plan.conns],
+            created_keys: vec![VecDeque::new(); ctx.plan.clients().conns()],
+            pending_creates: vec![None; ctx.plan.clients().conns()],
         })
     }
 
     fn send_next(&mut self, pool: &mut ClientPool<T>, client: usize) -> usize {
         let kind = pick_weighted(&mut self.rng, &self.profile.weights);
         match kind {
-            0 => {
-                let dir = format!("{}/dir-{}", self.root, self.rng.below(TREE_WIDTH));
-                pool.send(
-                    client,
-                    Request::List { prefix: &dir, limit: 0, is_stale: false },
-                    TAG_REQUEST,
-                );
+            LIST => {
+                let request =
+                    Request::List { prefix: &self.random_dir(), limit: 0, is_stale: false };
+                pool.send(client, request, TAG_REQUEST);
             }
-            1 => {
-                if self.rng.chance(REMOVE_PROBABILITY)
-                    && let Some(key) = self.created_keys[client].pop_front()
-                {
-                    pool.send(client, Request::Delete(&key), TAG_REQUEST);
-                } else {
-                    let dir = format!("dir-{}", self.rng.below(TREE_WIDTH));
-                    let key = self.next_name(&dir);
-                    pool.send(
-                        client,
-                        Request::Create { key: &key, is_ephemeral: false },
-                        TAG_REQUEST,
-                    );
-                    self.pending_creates[client] = Some(key);
-                }
-            }
-            2 => pool.send(client, Request::Put(&self.random_node()), TAG_REQUEST),
-            _ if self.profile.has_write_multis => {
-                let writes: Vec<(bool, String)> = (0..2)
-                    .map(|_| match self.rng.chance(0.5) {
-                        true => (true, self.next_name("multi")),
-                        false => (false, self.random_node()),
-                    })
-                    .collect();
-                let mut ops: Vec<MultiOp<'_>> = writes
-                    .iter()
-                    .map(
-                        |(is_create, key)| {
-                            if *is_create { MultiOp::Create(key) } else { MultiOp::Put(key) }
-                        },
-                    )
-                    .collect();
-                if writes[0].1 == writes[1].1 {
-                    ops.truncate(1); // etcd and Consul reject duplicate keys in a transaction.
-                }
-                pool.send(client, Request::Multi(&ops), TAG_REQUEST);
-            }
-            _ => {
-                let keys: Vec<String> = (0..GETS_PER_MULTI).map(|_| self.random_node()).collect();
-                let ops: Vec<MultiOp<'_>> = keys.iter().map(|key| MultiOp::Get(key)).collect();
-                pool.send(client, Request::Multi(&ops), TAG_REQUEST);
-            }
+            CREATE => self.create_or_remove(pool, client),
+            SET => pool.send(client, Request::Put(&self.random_node()), TAG_REQUEST),
+            _ if self.profile.has_write_multis => self.write_multi(pool, client),
+            _ => self.read_multi(pool, client),
         }
         kind
     }

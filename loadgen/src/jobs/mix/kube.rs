@@ -7,7 +7,7 @@
 use quorate_base::Rng;
 
 use super::{MixedWorkload, Outcome, TAG_REQUEST, TAG_WATCH, pick_weighted};
-use crate::jobs::JobContext;
+use crate::jobs::context::JobContext;
 use crate::load::error::RunError;
 use crate::load::pool::{ClientPool, ClientProtocol, REVISION_MISMATCH, Request};
 use crate::types::Job;
@@ -16,6 +16,12 @@ use crate::types::Job;
 const SMALL_SCALE_OBJECTS: u64 = 1000;
 const NAMESPACE_COUNT: u64 = 10;
 const PAGE_SIZE: u32 = 500;
+
+// The indexes into `OP_NAMES`. The first kind is the update.
+const DELETE: usize = 1;
+const CREATE: usize = 2;
+const LIST: usize = 3;
+const GET: usize = 4;
 
 pub struct KubeWorkload {
     /// The relative weights of update, delete and create.
@@ -48,6 +54,7 @@ impl KubeWorkload {
         let matching_object = (start..count)
             .chain(0..start)
             .find(|object| (self.revisions[*object] > 0) == should_exist);
+
         if matching_object.is_none() && !should_exist {
             self.revisions.push(0);
         }
@@ -62,11 +69,8 @@ impl KubeWorkload {
         is_put: bool,
     ) {
         let revision = self.revisions[object] as u64;
-        pool.send(
-            client,
-            Request::CompareAndSwap { key: &self.key(object), revision, is_put },
-            TAG_REQUEST,
-        );
+        let request = Request::CompareAndSwap { key: &self.key(object), revision, is_put };
+        pool.send(client, request, TAG_REQUEST);
         self.pending_writes[client] = Some((object, is_put));
     }
 
@@ -76,31 +80,25 @@ impl KubeWorkload {
         let prefix = self.namespace(namespace);
         let object = self.pick_object(true);
         let key = self.key(object);
+
         let sample = self.rng.below(100);
-        let is_stale = matches!(sample, 93..);
-        match sample {
-            0..80 | 93..98 => {
-                pool.send(
-                    client,
-                    Request::List { prefix: &prefix, limit: PAGE_SIZE, is_stale },
-                    TAG_REQUEST,
-                );
-                // After a linearizable list, the client watches the prefix until the first change.
-                if !is_stale && !std::mem::replace(&mut self.is_watching[client], true) {
-                    pool.send(
-                        client,
-                        Request::WatchPrefix { key: &prefix, is_one_shot: true },
-                        TAG_WATCH,
-                    );
-                }
-                3
-            }
-            _ => {
-                let revision = if sample < 88 { self.latest_revision as u64 } else { 0 };
-                pool.send(client, Request::Get { key: &key, revision, is_stale }, TAG_REQUEST);
-                4
-            }
+        let is_stale = sample >= 93;
+        let is_list = matches!(sample, 0..80 | 93..98);
+
+        if !is_list {
+            let revision = if sample < 88 { self.latest_revision as u64 } else { 0 };
+            pool.send(client, Request::Get { key: &key, revision, is_stale }, TAG_REQUEST);
+            return GET;
         }
+
+        let list = Request::List { prefix: &prefix, limit: PAGE_SIZE, is_stale };
+        pool.send(client, list, TAG_REQUEST);
+        // After a linearizable list, the client watches the prefix until the first change.
+        if !is_stale && !self.is_watching[client] {
+            self.is_watching[client] = true;
+            pool.send(client, Request::WatchPrefix { key: &prefix, is_one_shot: true }, TAG_WATCH);
+        }
+        LIST
     }
 }
 
@@ -111,18 +109,19 @@ impl<T: ClientProtocol> MixedWorkload<T> for KubeWorkload {
     fn prepare(ctx: &mut JobContext<'_, T>) -> Result<KubeWorkload, RunError> {
         let plan = ctx.plan;
         let object_count = plan.scale_up(SMALL_SCALE_OBJECTS) as usize;
-        let is_churn = plan.job == Some(Job::KubeChurn);
+        let is_churn = plan.job() == Some(Job::KubeChurn);
         let mut workload = KubeWorkload {
             write_weights: if is_churn { [0, 40, 60] } else { [90, 5, 5] },
             has_readers: !is_churn,
             root: ctx.create_root()?,
-            rng: Rng::new(plan.seed),
+            rng: Rng::new(plan.seed()),
             revisions: vec![0; object_count],
-            pending_writes: vec![None; plan.conns],
-            is_watching: vec![false; plan.conns],
+            pending_writes: vec![None; plan.clients().conns()],
+            is_watching: vec![false; plan.clients().conns()],
             latest_revision: 0,
         };
         ctx.create_keys(object_count, 1, |object| workload.key(object))?;
+
         // Learn each object's revision from a conditional write that is meant to fail, because the
         // failure returns the current revision.
         for object in 0..object_count {
@@ -141,9 +140,10 @@ impl<T: ClientProtocol> MixedWorkload<T> for KubeWorkload {
         if self.has_readers && client % 2 == 1 {
             return self.read(pool, client);
         }
+
         let kind = pick_weighted(&mut self.rng, &self.write_weights);
-        let object = self.pick_object(kind != 2);
-        self.write(pool, client, object, kind != 1);
+        let object = self.pick_object(kind != CREATE);
+        self.write(pool, client, object, kind != DELETE);
         kind
     }
 
@@ -157,6 +157,7 @@ impl<T: ClientProtocol> MixedWorkload<T> for KubeWorkload {
         let Some((object, is_put)) = self.pending_writes[client].take() else {
             return Outcome::from_code(code);
         };
+
         match code {
             0 => {
                 self.revisions[object] = if is_put { value } else { 0 };

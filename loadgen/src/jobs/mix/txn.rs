@@ -4,7 +4,7 @@
 use quorate_base::Rng;
 
 use super::{MixedWorkload, TAG_REQUEST};
-use crate::jobs::JobContext;
+use crate::jobs::context::JobContext;
 use crate::load::error::RunError;
 use crate::load::pool::{ClientPool, ClientProtocol, MultiOp, Request};
 use crate::types::Job;
@@ -33,18 +33,20 @@ impl<T: ClientProtocol> MixedWorkload<T> for TxnWorkload {
 
     fn prepare(ctx: &mut JobContext<'_, T>) -> Result<TxnWorkload, RunError> {
         let plan = ctx.plan;
-        let read_ratio = match plan.job {
+        let read_ratio = match plan.job() {
             Some(Job::TxnPut) => 0.0,
-            _ if plan.reads > 0.0 => plan.reads / 100.0,
+            _ if plan.ops().read_percent() > 0.0 => plan.ops().read_percent() / 100.0,
             _ => 0.5,
         };
+
         let root = ctx.create_root()?;
         let workload = TxnWorkload {
             root,
-            rng: Rng::new(plan.seed),
+            rng: Rng::new(plan.seed()),
             key_count: plan.scale_up(SMALL_SCALE_KEYS),
             read_ratio,
         };
+
         // Preload the keys only if the workload reads them.
         if read_ratio > 0.0 {
             ctx.create_keys(workload.key_count as usize, 1, |index| workload.key(index as u64))?;

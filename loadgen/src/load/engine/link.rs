@@ -1,28 +1,11 @@
-//! The engine's per-connection state, including the outstanding operations.
+//! The engine's per-connection state.
 
+use super::slots::Slots;
+use crate::clock::{MILLI, SECOND};
 use crate::drivers::socket::BufferedSocket;
-use crate::drivers::{Op, OpKind};
 
-/// Holds one outstanding operation. The slot's index is the tag that the driver returns with the
-/// response.
-#[derive(Clone, Copy, Debug)]
-pub struct Slot {
-    pub op: Op,
-    pub intended_at: u64,
-    pub sent_at: u64,
-    /// The time of the latest send. It differs from `sent_at` if the operation was rejected and
-    /// retried.
-    pub last_sent_at: u64,
-    pub is_busy: bool,
-}
-
-pub const FREE_SLOT: Slot = Slot {
-    op: Op { kind: OpKind::Read, key: 0, stamp: 0 },
-    intended_at: 0,
-    sent_at: 0,
-    last_sent_at: 0,
-    is_busy: false,
-};
+const HEARTBEAT_INTERVAL: u64 = 8 * SECOND;
+const BACKOFF_MAX: u64 = 100 * MILLI;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
@@ -43,16 +26,11 @@ pub struct Link<D> {
     /// Incremented on every connection attempt, so that stale events from an earlier socket can be
     /// ignored.
     pub generation: u32,
-    pub slots: Vec<Slot>,
-    pub free_slots: Vec<u32>,
-    pub in_flight: usize,
-    pub is_in_idle_queue: bool,
+    pub slots: Slots,
     pub is_dirty: bool,
     pub wants_write: bool,
     pub backoff: u64,
     pub last_send_at: u64,
-    /// A lower bound on the send times of the outstanding operations.
-    pub oldest_sent_at: u64,
 }
 
 impl<D> Link<D> {
@@ -64,28 +42,39 @@ impl<D> Link<D> {
             state: State::Down { retry_at: 0 },
             server_index,
             generation: 0,
-            slots: vec![FREE_SLOT; slot_count],
-            free_slots: (0..slot_count as u32).rev().collect(),
-            in_flight: 0,
-            is_in_idle_queue: false,
+            slots: Slots::new(slot_count),
             is_dirty: false,
             wants_write: false,
             backoff: 0,
             last_send_at: 0,
-            oldest_sent_at: 0,
         }
     }
 
-    /// Returns whether an outstanding operation has timed out. Scans the slots only if
-    /// `oldest_sent_at` is older than the timeout.
+    /// Whether the link is ready and has fewer than `depth` outstanding operations.
+    pub fn has_room(&self, depth: usize) -> bool {
+        self.state == State::Ready && self.slots.in_flight() < depth
+    }
+
+    /// Whether the connection attempt, the handshake or an operation has timed out.
     pub fn is_overdue(&mut self, now: u64, timeout: u64) -> bool {
-        if self.in_flight == 0 || now.saturating_sub(self.oldest_sent_at) <= timeout {
-            return false;
+        match self.state {
+            State::Down { .. } => false,
+            State::Connecting { since } | State::Handshaking { since } => now - since > timeout,
+            State::Ready => self.slots.is_overdue(now, timeout),
         }
-        let send_times =
-            self.slots.iter().filter(|slot| slot.is_busy).map(|slot| slot.last_sent_at);
-        self.oldest_sent_at = send_times.min().unwrap_or(now);
-        now.saturating_sub(self.oldest_sent_at) > timeout
+    }
+
+    pub fn needs_heartbeat(&self, now: u64) -> bool {
+        self.state == State::Ready
+            && self.slots.in_flight() == 0
+            && now - self.last_send_at > HEARTBEAT_INTERVAL
+    }
+
+    /// Marks the link as down. After a pause, it will try the next of `server_count` servers.
+    pub fn back_off(&mut self, now: u64, server_count: usize) {
+        self.state = State::Down { retry_at: now + self.backoff };
+        self.backoff = (self.backoff * 2).clamp(MILLI, BACKOFF_MAX);
+        self.server_index = (self.server_index + 1) % server_count;
     }
 
     pub fn is_first_handshake(&self) -> bool {

@@ -5,6 +5,7 @@ use std::net::TcpListener;
 use std::sync::mpsc::channel;
 use std::thread;
 
+use super::timers::RETRY_PAUSE;
 use super::*;
 use crate::drivers::OpKind;
 use crate::drivers::consul::ConsulDriver;
@@ -17,14 +18,13 @@ fn engine<D: Driver>(listener: &TcpListener, protocol: Protocol, conns: usize) -
     let settings = EngineSettings {
         servers: vec![listener.local_addr().expect("bound")],
         tls: None,
-        conns,
-        first_conn: 0,
+        conns: 0..conns,
         depth: 64,
         timeout: 60 * SECOND,
         stop_flag: Arc::default(),
     };
     let mut recorder = Recorder::new(true, channel().0, Arc::default(), None);
-    recorder.failures = Some(Vec::new());
+    recorder.collect_failures();
     let spec = Arc::new(RequestSpec::for_test(protocol, "loadgen/k", 8, 8));
     Engine::new(Clock::start(), settings, &spec, recorder).expect("epoll")
 }
@@ -54,7 +54,7 @@ fn due_requests_rotate_over_groups_of_connections() {
     engine.connect(60 * SECOND).expect("all handshakes complete");
     engine.set_depth(Some(64));
     let in_flight = |engine: &Engine<NativeDriver>| {
-        engine.links.iter().map(|link| link.in_flight).collect::<Vec<_>>()
+        engine.links.iter().map(|link| link.slots.in_flight()).collect::<Vec<_>>()
     };
     let links_with = |counts: &[usize], expected: usize| {
         counts.iter().filter(|in_flight| **in_flight == expected).count()
@@ -113,15 +113,12 @@ fn no_leader_rejection_is_retried_and_not_counted_as_an_error() {
     });
     engine.connect(60 * SECOND).expect("the handshake completes");
     let start = engine.clock.now();
-    engine.recorder.begin(start, (start, u64::MAX));
-    let mut source = OpList([Op { kind: OpKind::Write, key: 1, stamp: 1 }].into_iter());
+    engine.recorder.begin(start, start..u64::MAX);
+    let mut source = OpList::new(vec![Op { kind: OpKind::Write, key: 1, stamp: 1 }]);
     engine.run(&mut source, u64::MAX, start + 60 * SECOND).expect("the engine runs");
     assert_eq!((engine.outstanding_op_count, engine.finished_op_count()), (0, 1));
-    assert!(
-        engine.recorder.failures.as_ref().is_some_and(Vec::is_empty),
-        "{:?}",
-        engine.recorder.failures
-    );
+    let failures = engine.recorder.take_failures();
+    assert!(failures.is_empty(), "{failures:?}");
     assert!(engine.clock.now() - start >= 2 * RETRY_PAUSE, "the engine pauses before each retry");
     assert!(engine.last_error().is_some_and(|error| error.contains("500")));
     drop(server);

@@ -6,10 +6,12 @@ use std::io::Write;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use quorate_codecs::response::Response;
 use serde_json::{Value, json};
 
-use super::{
-    ClientProtocol, ClientSettings, Event, LOCK_HELD, MultiOp, Request, WATCH_KEY_MISSING,
+use super::protocol::{
+    ClientProtocol, ClientSettings, ConsulRequest, Event, LOCK_HELD, MultiOp, Request,
+    WATCH_KEY_MISSING,
 };
 use crate::drivers::DecodeError;
 use crate::drivers::consul::agent::AgentConnection;
@@ -41,38 +43,79 @@ enum ResponseKind {
     },
 }
 
-/// Consul-specific requests for services, health checks and sessions.
-#[derive(Clone, Copy, Debug)]
-pub enum ConsulRequest<'a> {
-    /// Adds a service instance on `node` to the catalog. It has `check_count` health checks, all of
-    /// which are passing.
-    CatalogRegister {
-        node: &'a str,
-        service: &'a str,
-        id: &'a str,
-        check_count: usize,
-    },
-    /// Removes a node from the catalog, with all its services.
-    CatalogDeregister(&'a str),
-    /// Registers a service instance with the contacted agent. Its health check must be updated at
-    /// least every `ttl_s` seconds.
-    Register {
-        service: &'a str,
-        id: &'a str,
-        ttl_s: u64,
-    },
-    Deregister(&'a str),
-    /// Sets the health check of the service instance `id` to passing or failing.
-    UpdateCheck {
-        id: &'a str,
-        is_healthy: bool,
-    },
-    /// Watches the health of a service.
-    WatchHealth(&'a str),
-    /// Counts the healthy instances of a service, using a stale read.
-    CountPassing(&'a str),
-    /// Like `Request::OpenSession`, with a TTL in seconds.
-    CreateSession(u64),
+/// An HTTP request, and how to read its response. `path` follows `/v1/`.
+struct Call {
+    method: &'static str,
+    path: String,
+    body: Option<Vec<u8>>,
+    kind: ResponseKind,
+}
+
+impl Call {
+    fn get(path: String, kind: ResponseKind) -> Call {
+        Call { method: "GET", path, body: None, kind }
+    }
+
+    fn put(path: String, body: Vec<u8>, kind: ResponseKind) -> Call {
+        Call { method: "PUT", path, body: Some(body), kind }
+    }
+
+    fn put_json(path: &str, body: Value) -> Call {
+        Call::put(path.into(), body.to_string().into(), ResponseKind::Plain)
+    }
+
+    fn watch(path: String, is_one_shot: bool) -> Call {
+        Call::get(path.clone(), ResponseKind::InitialQuery { path, is_one_shot })
+    }
+
+    fn for_consul_request(request: ConsulRequest<'_>) -> Call {
+        match request {
+            ConsulRequest::CatalogRegister { node, service, id, check_count } => {
+                Call::put_json("catalog/register", catalog_entry(node, service, id, check_count))
+            }
+            ConsulRequest::CatalogDeregister(name) => {
+                Call::put_json("catalog/deregister", json!({ "Node": name }))
+            }
+            ConsulRequest::Register { service, id, ttl_s } => {
+                let check = json!({ "TTL": format!("{ttl_s}s"), "Status": "passing" });
+                let body = json!({ "Name": service, "ID": id, "Port": 80, "Check": check });
+                Call::put_json("agent/service/register", body)
+            }
+            ConsulRequest::Deregister(id) => {
+                Call::put(format!("agent/service/deregister/{id}"), Vec::new(), ResponseKind::Plain)
+            }
+            ConsulRequest::UpdateCheck { id, is_healthy } => {
+                let verb = if is_healthy { "pass" } else { "fail" };
+                let path = format!("agent/check/{verb}/service:{id}");
+                Call::put(path, Vec::new(), ResponseKind::Renewal)
+            }
+            ConsulRequest::WatchHealth(service) => {
+                Call::watch(format!("health/service/{service}?passing"), false)
+            }
+            ConsulRequest::CountPassing(service) => {
+                Call::get(format!("health/service/{service}?passing&stale"), ResponseKind::Count)
+            }
+            ConsulRequest::CreateSession(ttl_s) => {
+                // Set `LockDelay` to 0, so that a lock is free as soon as its session ends.
+                let ttl = format!("{ttl_s}s");
+                let body = json!({ "TTL": ttl, "Behavior": "delete", "LockDelay": "0s" });
+                Call { kind: ResponseKind::Session, ..Call::put_json("session/create", body) }
+            }
+        }
+    }
+}
+
+fn catalog_entry(node: &str, service: &str, id: &str, check_count: usize) -> Value {
+    let check = |index: usize| {
+        let name = format!("{id}:{index}");
+        json!({ "Name": name, "CheckID": name, "ServiceID": id, "Status": "passing" })
+    };
+    json!({
+        "Node": node,
+        "Address": "10.0.0.1",
+        "Service": { "Service": service, "ID": id, "Port": 80 },
+        "Checks": Vec::from_iter((0..check_count).map(check)),
+    })
 }
 
 pub struct ConsulClient {
@@ -95,118 +138,8 @@ impl ClientProtocol for ConsulClient {
     }
 
     fn encode(&mut self, request: Request<'_>, tag: u32, out: &mut Vec<u8>) {
-        let get = |path: String| ("GET", path, None, ResponseKind::Plain);
-        let put = |path: String, body: Vec<u8>, kind| ("PUT", path, Some(body), kind);
-        let watch = |path: String, is_one_shot| {
-            ("GET", path.clone(), None, ResponseKind::InitialQuery { path, is_one_shot })
-        };
-        let put_json = |path: &str, body: Value| {
-            put(path.into(), body.to_string().into(), ResponseKind::Plain)
-        };
-        let (method, path, body, kind) = match request {
-            Request::OpenSession => {
-                return self.encode(
-                    Request::Consul(ConsulRequest::CreateSession(SESSION_TTL_S)),
-                    tag,
-                    out,
-                );
-            }
-            Request::KeepAlive => {
-                put(format!("session/renew/{}", self.session), Vec::new(), ResponseKind::Renewal)
-            }
-            Request::Create { key, is_ephemeral: true } | Request::Acquire(key) => put(
-                format!("kv/{key}?acquire={}", self.session),
-                self.value.clone(),
-                ResponseKind::Boolean,
-            ),
-            Request::Create { key, is_ephemeral: false } | Request::Put(key) => {
-                // Flip a bit, because writing an unchanged value would not wake blocking queries.
-                if let Some(first_byte) = self.value.first_mut() {
-                    *first_byte ^= 1;
-                }
-                put(format!("kv/{key}"), self.value.clone(), ResponseKind::Plain)
-            }
-            Request::Delete(key) => ("DELETE", format!("kv/{key}"), None, ResponseKind::Plain),
-            Request::Watch(key) | Request::WatchOnce(key) => {
-                watch(format!("kv/{key}"), matches!(request, Request::WatchOnce(_)))
-            }
-            Request::WatchPrefix { key, is_one_shot } => {
-                watch(format!("kv/{key}/?recurse"), is_one_shot)
-            }
-            Request::Get { key, is_stale, .. } => {
-                get(format!("kv/{key}{}", if is_stale { "?stale" } else { "" }))
-            }
-            Request::List { prefix, is_stale, .. } => {
-                get(format!("kv/{prefix}/?keys{}", if is_stale { "&stale" } else { "" }))
-            }
-            Request::Multi(ops) => {
-                let value = BASE64_STANDARD.encode(&self.value);
-                let to_json = |op: &MultiOp<'_>| match *op {
-                    MultiOp::Get(key) | MultiOp::Page(key, _) => {
-                        json!({ "KV": { "Verb": "get", "Key": key } })
-                    }
-                    MultiOp::Create(key) | MultiOp::Put(key) => {
-                        json!({ "KV": { "Verb": "set", "Key": key, "Value": value } })
-                    }
-                };
-                put_json("txn", ops.iter().map(to_json).collect())
-            }
-            Request::Consul(request) => match request {
-                ConsulRequest::CatalogRegister { node, service, id, check_count } => {
-                    let check = |index: usize| {
-                        let name = format!("{id}:{index}");
-                        json!({ "Name": name, "CheckID": name, "ServiceID": id, "Status": "passing" })
-                    };
-                    let checks: Vec<Value> = (0..check_count).map(check).collect();
-                    let service = json!({ "Service": service, "ID": id, "Port": 80 });
-                    let body = json!({ "Node": node, "Address": "10.0.0.1", "Service": service, "Checks": checks });
-                    put_json("catalog/register", body)
-                }
-                ConsulRequest::CatalogDeregister(name) => {
-                    put_json("catalog/deregister", json!({ "Node": name }))
-                }
-                ConsulRequest::Register { service, id, ttl_s } => {
-                    let check = json!({ "TTL": format!("{ttl_s}s"), "Status": "passing" });
-                    put_json(
-                        "agent/service/register",
-                        json!({ "Name": service, "ID": id, "Port": 80, "Check": check }),
-                    )
-                }
-                ConsulRequest::Deregister(id) => {
-                    put(format!("agent/service/deregister/{id}"), Vec::new(), ResponseKind::Plain)
-                }
-                ConsulRequest::UpdateCheck { id, is_healthy } => {
-                    let verb = if is_healthy { "pass" } else { "fail" };
-                    put(
-                        format!("agent/check/{verb}/service:{id}"),
-                        Vec::new(),
-                        ResponseKind::Renewal,
-                    )
-                }
-                ConsulRequest::WatchHealth(service) => {
-                    watch(format!("health/service/{service}?passing"), false)
-                }
-                ConsulRequest::CountPassing(service) => (
-                    "GET",
-                    format!("health/service/{service}?passing&stale"),
-                    None,
-                    ResponseKind::Count,
-                ),
-                ConsulRequest::CreateSession(ttl_s) => {
-                    // Set `LockDelay` to 0, so that a lock is free as soon as its session ends.
-                    let body = json!({ "TTL": format!("{ttl_s}s"), "Behavior": "delete", "LockDelay": "0s" });
-                    put("session/create".into(), body.to_string().into(), ResponseKind::Session)
-                }
-            },
-            // This client does not support these requests. The validation of the plan rejects jobs
-            // that need them.
-            Request::CompareAndSwap { .. }
-            | Request::Count(_)
-            | Request::CloseSession
-            | Request::Etcd(_) => {
-                return;
-            }
-        };
+        let Some(Call { method, path, body, kind }) = self.call_for(request) else { return };
+
         let _ = write!(out, "{method} /v1/{path}");
         self.agent.finish_request((tag, kind), body.as_ref().map(Vec::len), out);
         out.extend_from_slice(&body.unwrap_or_default());
@@ -221,58 +154,9 @@ impl ClientProtocol for ConsulClient {
         let mut rest = input;
         let was_ready = self.agent.is_ready;
         while let Some(((tag, kind), response)) = self.agent.next_response(&mut rest)? {
-            let status = response.status;
-            let code = if matches!(status, 200 | 404) { 0 } else { i32::from(status) };
-            let parse_index = || {
-                let text =
-                    std::str::from_utf8(response.header("x-consul-index")).unwrap_or_default();
-                text.parse().unwrap_or(0)
-            };
-            let done = |code| Event::Done { tag, code, value: 0 };
-            events.push(match kind {
-                ResponseKind::Plain => done(code),
-                ResponseKind::Renewal => done(if status == 200 { 0 } else { i32::from(status) }),
-                ResponseKind::Count => {
-                    let list: Option<Value> = serde_json::from_slice(&response.body).ok();
-                    let value = list
-                        .and_then(|list| Some(list.as_array()?.len()))
-                        .map_or(-1, |count| count as i64);
-                    Event::Done { tag, code, value }
-                }
-                ResponseKind::Session => {
-                    let response: Option<Value> = serde_json::from_slice(&response.body).ok();
-                    let id = response.as_ref().and_then(|response| response["ID"].as_str());
-                    self.session = id.unwrap_or_default().into();
-                    done(if self.session.is_empty() { i32::from(status) } else { 0 })
-                }
-                ResponseKind::Boolean if code == 0 && !response.body.starts_with(b"true") => {
-                    done(LOCK_HELD)
-                }
-                ResponseKind::Boolean => done(code),
-                ResponseKind::InitialQuery { path, .. }
-                | ResponseKind::BlockingQuery { path, .. }
-                    if code != 0 =>
-                {
-                    return Err(DecodeError(format!("a query of {path} returned status {status}")));
-                }
-                // A blocking query for a missing key could wait forever, and block all later
-                // requests.
-                ResponseKind::InitialQuery { path, is_one_shot: true }
-                    if status == 404 && !path.contains('?') =>
-                {
-                    done(WATCH_KEY_MISSING)
-                }
-                ResponseKind::InitialQuery { path, is_one_shot } => {
-                    self.send_blocking_query(tag, path, is_one_shot, parse_index(), out);
-                    done(0)
-                }
-                ResponseKind::BlockingQuery { is_one_shot: true, .. } => Event::WatchFired,
-                ResponseKind::BlockingQuery { path, is_one_shot } => {
-                    self.send_blocking_query(tag, path, is_one_shot, parse_index(), out);
-                    Event::WatchFired
-                }
-            });
+            events.push(self.on_response(tag, kind, &response, out)?);
         }
+
         if !was_ready && self.agent.is_ready {
             events.push(Event::Ready);
         }
@@ -281,21 +165,138 @@ impl ClientProtocol for ConsulClient {
 }
 
 impl ConsulClient {
+    fn call_for(&mut self, request: Request<'_>) -> Option<Call> {
+        Some(match request {
+            Request::OpenSession => {
+                Call::for_consul_request(ConsulRequest::CreateSession(SESSION_TTL_S))
+            }
+            Request::KeepAlive => {
+                let path = format!("session/renew/{}", self.session);
+                Call::put(path, Vec::new(), ResponseKind::Renewal)
+            }
+            Request::Create { key, is_ephemeral: true } | Request::Acquire(key) => {
+                let path = format!("kv/{key}?acquire={}", self.session);
+                Call::put(path, self.value.clone(), ResponseKind::Boolean)
+            }
+            Request::Create { key, is_ephemeral: false } | Request::Put(key) => {
+                Call::put(format!("kv/{key}"), self.next_value(), ResponseKind::Plain)
+            }
+            Request::Delete(key) => {
+                let path = format!("kv/{key}");
+                Call { method: "DELETE", path, body: None, kind: ResponseKind::Plain }
+            }
+            Request::Watch(key) => Call::watch(format!("kv/{key}"), false),
+            Request::WatchOnce(key) => Call::watch(format!("kv/{key}"), true),
+            Request::WatchPrefix { key, is_one_shot } => {
+                Call::watch(format!("kv/{key}/?recurse"), is_one_shot)
+            }
+            Request::Get { key, is_stale, .. } => {
+                let query = if is_stale { "?stale" } else { "" };
+                Call::get(format!("kv/{key}{query}"), ResponseKind::Plain)
+            }
+            Request::List { prefix, is_stale, .. } => {
+                let query = if is_stale { "?keys&stale" } else { "?keys" };
+                Call::get(format!("kv/{prefix}/{query}"), ResponseKind::Plain)
+            }
+            Request::Multi(ops) => Call::put_json("txn", self.txn_body(ops)),
+            Request::Consul(request) => Call::for_consul_request(request),
+            // This client does not support these requests. The validation of the plan rejects jobs
+            // that need them.
+            Request::CompareAndSwap { .. }
+            | Request::Count(_)
+            | Request::CloseSession
+            | Request::Etcd(_) => return None,
+        })
+    }
+
+    /// Flips a bit of the value, because writing an unchanged value would not wake blocking
+    /// queries.
+    fn next_value(&mut self) -> Vec<u8> {
+        if let Some(first_byte) = self.value.first_mut() {
+            *first_byte ^= 1;
+        }
+        self.value.clone()
+    }
+
+    fn txn_body(&self, ops: &[MultiOp<'_>]) -> Value {
+        let value = BASE64_STANDARD.encode(&self.value);
+        let to_json = |op: &MultiOp<'_>| match *op {
+            MultiOp::Get(key) | MultiOp::Page(key, _) => {
+                json!({ "KV": { "Verb": "get", "Key": key } })
+            }
+            MultiOp::Create(key) | MultiOp::Put(key) => {
+                json!({ "KV": { "Verb": "set", "Key": key, "Value": value } })
+            }
+        };
+        ops.iter().map(to_json).collect()
+    }
+
+    fn on_response(
+        &mut self,
+        tag: u32,
+        kind: ResponseKind,
+        response: &Response<'_>,
+        out: &mut Vec<u8>,
+    ) -> Result<Event, DecodeError> {
+        let status = i32::from(response.status);
+        let code = if matches!(status, 200 | 404) { 0 } else { status };
+        let done = |code| Event::Done { tag, code, value: 0 };
+        let json_body = || serde_json::from_slice::<Value>(&response.body).unwrap_or_default();
+
+        Ok(match kind {
+            ResponseKind::Plain => done(code),
+            ResponseKind::Renewal => done(if status == 200 { 0 } else { status }),
+            ResponseKind::Count => {
+                let value = json_body().as_array().map_or(-1, |list| list.len() as i64);
+                Event::Done { tag, code, value }
+            }
+            ResponseKind::Session => {
+                self.session = json_body()["ID"].as_str().unwrap_or_default().into();
+                done(if self.session.is_empty() { status } else { 0 })
+            }
+            ResponseKind::Boolean if code == 0 && !response.body.starts_with(b"true") => {
+                done(LOCK_HELD)
+            }
+            ResponseKind::Boolean => done(code),
+            ResponseKind::InitialQuery { path, .. } | ResponseKind::BlockingQuery { path, .. }
+                if code != 0 =>
+            {
+                return Err(DecodeError(format!("a query of {path} returned status {status}")));
+            }
+            // A blocking query for a missing key could wait forever, and block all later requests.
+            ResponseKind::InitialQuery { path, is_one_shot: true }
+                if status == 404 && !path.contains('?') =>
+            {
+                done(WATCH_KEY_MISSING)
+            }
+            ResponseKind::InitialQuery { path, is_one_shot } => {
+                self.send_blocking_query(tag, path, is_one_shot, response, out);
+                done(0)
+            }
+            ResponseKind::BlockingQuery { is_one_shot: true, .. } => Event::WatchFired,
+            ResponseKind::BlockingQuery { path, is_one_shot } => {
+                self.send_blocking_query(tag, path, is_one_shot, response, out);
+                Event::WatchFired
+            }
+        })
+    }
+
+    /// Sends a query that waits for a change after the state that `previous` has shown.
     fn send_blocking_query(
         &mut self,
         tag: u32,
         path: String,
         is_one_shot: bool,
-        index: u64,
+        previous: &Response<'_>,
         out: &mut Vec<u8>,
     ) {
+        let index = std::str::from_utf8(previous.header("x-consul-index")).unwrap_or_default();
+        let index: u64 = index.parse().unwrap_or(0);
+
         let separator = if path.contains('?') { '&' } else { '?' };
         let _ = write!(out, "GET /v1/{path}{separator}index={index}&wait=10m");
-        self.agent.finish_request(
-            (tag, ResponseKind::BlockingQuery { path, is_one_shot }),
-            None,
-            out,
-        );
+        let kind = ResponseKind::BlockingQuery { path, is_one_shot };
+        self.agent.finish_request((tag, kind), None, out);
     }
 }
 

@@ -1,31 +1,28 @@
 //! The pool's etcd client. Each connection carries unary calls, one watch stream and one lease
 //! keep-alive stream.
 
-pub mod requests;
+mod messages;
 
 use std::collections::{HashMap, VecDeque};
 
+use messages::WatchSummary;
 use quorate_codecs::etcd::{
-    DeleteRangeRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseId, LeaseKeepAliveResponse,
-    PutRequest, RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, TxnRequest,
-    WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse, header_revision,
+    LeaseGrantResponse, LeaseKeepAliveResponse, RangeResponse, RangeStreamResponse, WatchResponse,
+    header_revision,
 };
 
-use super::{
-    ClientProtocol, ClientSettings, Event, LOCK_HELD, MultiOp, NO_TAG, REVISION_MISMATCH, Request,
-    prefix_range,
+use super::protocol::{
+    ClientProtocol, ClientSettings, EtcdRequest, Event, LOCK_HELD, NO_TAG, REVISION_MISMATCH,
+    Request, prefix_range,
 };
 use crate::drivers::etcd::connection::{GrpcConnection, StreamEvent};
 use crate::drivers::etcd::txn::{self, ExpectedRevision};
 use crate::drivers::headers::HeaderField;
-use crate::drivers::protobuf::{
-    Value, bytes_field, fields, number_in, put_bytes, put_field, put_message, put_number,
-    put_number_always, repeated_field,
-};
+use crate::drivers::protobuf::{bytes_field, number_in, repeated_field};
 use crate::drivers::{DecodeError, DecodeResult};
 
 /// The gRPC status code NOT_FOUND. It is also reported for the renewal of an expired lease.
-pub const NOT_FOUND: i32 = 5;
+const NOT_FOUND: i32 = 5;
 
 /// Selects how the response to a call is parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +57,12 @@ enum WatchMode {
     Once,
     /// The client reports every event with its key and revision.
     Detailed,
+}
+
+impl WatchMode {
+    fn of(request: Request<'_>) -> WatchMode {
+        if request.is_one_shot_watch() { WatchMode::Once } else { WatchMode::Continuous }
+    }
 }
 
 /// A long-lived bidirectional gRPC stream.
@@ -111,106 +114,54 @@ impl ClientProtocol for EtcdClient {
     }
 
     fn encode(&mut self, request: Request<'_>, tag: u32, out: &mut Vec<u8>) {
-        let mut message = Vec::new();
-        let (method, kind) = match request {
+        let value = &self.settings.value;
+        let (method, kind, message) = match request {
             Request::OpenSession => {
-                put_number(
-                    &mut message,
-                    LeaseGrantRequest::TTL,
-                    u64::from(self.settings.session_ms).div_ceil(1000),
-                );
-                (HeaderField::Grant, ResponseKind::Grant)
+                let ttl_s = u64::from(self.settings.session_ms).div_ceil(1000);
+                (HeaderField::Grant, ResponseKind::Grant, messages::grant(ttl_s, None))
             }
             Request::KeepAlive => return self.renew(self.lease, tag, out),
             Request::Create { key, is_ephemeral: true } => {
-                self.encode_put(&mut message, key, self.lease);
-                (HeaderField::Put, ResponseKind::Plain)
+                (HeaderField::Put, ResponseKind::Plain, messages::put(key, value, self.lease))
             }
             Request::Create { key, is_ephemeral: false } | Request::Put(key) => {
-                self.encode_put(&mut message, key, 0);
-                (HeaderField::Put, ResponseKind::Plain)
+                (HeaderField::Put, ResponseKind::Plain, messages::put(key, value, 0))
             }
             Request::Acquire(key) => {
-                let on_success = self.encode_put_op(key, self.lease);
-                txn::encode_cas(
-                    &mut message,
-                    key.as_bytes(),
-                    ExpectedRevision::Created(0),
-                    &on_success,
-                    &[],
-                );
-                (HeaderField::Txn, ResponseKind::Lock)
+                let message =
+                    messages::put_if(key, value, self.lease, ExpectedRevision::Created(0));
+                (HeaderField::Txn, ResponseKind::Lock, message)
             }
             Request::Delete(key) => {
-                put_field(&mut message, DeleteRangeRequest::KEY, key.as_bytes());
-                (HeaderField::Delete, ResponseKind::Plain)
+                (HeaderField::Delete, ResponseKind::Plain, messages::delete(key))
             }
-            Request::Watch(key) | Request::WatchOnce(key) | Request::WatchPrefix { key, .. } => {
-                let mut create_request = Vec::new();
-                if matches!(request, Request::WatchPrefix { .. }) {
-                    let (start, end) = prefix_range(key);
-                    put_field(&mut create_request, WatchCreateRequest::KEY, &start);
-                    put_field(&mut create_request, WatchCreateRequest::RANGE_END, &end);
-                } else {
-                    put_field(&mut create_request, WatchCreateRequest::KEY, key.as_bytes());
-                }
-                put_field(&mut message, WatchRequest::CREATE, &create_request);
-                let is_one_shot = matches!(
-                    request,
-                    Request::WatchOnce(_) | Request::WatchPrefix { is_one_shot: true, .. }
-                );
-                self.watch_stream.pending_requests.push_back((
-                    tag,
-                    if is_one_shot { WatchMode::Once } else { WatchMode::Continuous },
-                ));
-                return self.send_on_stream(HeaderField::Watch, &message, out);
+            Request::Watch(key) | Request::WatchOnce(key) => {
+                return self.watch(tag, WatchMode::of(request), &messages::watch_key(key), out);
+            }
+            Request::WatchPrefix { key, .. } => {
+                let message = messages::watch_prefix(key, None);
+                return self.watch(tag, WatchMode::of(request), &message, out);
             }
             Request::Get { key, revision, is_stale } => {
-                put_range(&mut message, key.as_bytes(), &[], 0, revision, is_stale);
-                (HeaderField::Range, ResponseKind::Plain)
+                let message = messages::range(key.as_bytes(), &[], 0, revision, is_stale);
+                (HeaderField::Range, ResponseKind::Plain, message)
             }
-            Request::List { prefix: key, limit, is_stale } => {
-                let (start, end) = prefix_range(key);
-                put_range(&mut message, &start, &end, limit, 0, is_stale);
-                (HeaderField::Range, ResponseKind::Plain)
+            Request::List { prefix, limit, is_stale } => {
+                (HeaderField::Range, ResponseKind::Plain, messages::list(prefix, limit, is_stale))
             }
             Request::Multi(ops) => {
-                ops.iter().for_each(|op| {
-                    put_field(&mut message, TxnRequest::SUCCESS, &self.encode_txn_op(op))
-                });
-                (HeaderField::Txn, ResponseKind::Plain)
+                (HeaderField::Txn, ResponseKind::Plain, messages::multi(ops, value))
             }
             Request::CompareAndSwap { key, revision, is_put } => {
-                let mut delete_request = Vec::new();
-                put_field(&mut delete_request, DeleteRangeRequest::KEY, key.as_bytes());
-                let on_success = if is_put {
-                    self.encode_put_op(key, 0)
-                } else {
-                    txn::encode_op(RequestOp::DELETE_RANGE, &delete_request)
-                };
-                let get_op = self.encode_txn_op(&MultiOp::Get(key));
-                txn::encode_cas(
-                    &mut message,
-                    key.as_bytes(),
-                    ExpectedRevision::Modified(revision),
-                    &on_success,
-                    &get_op,
-                );
-                (HeaderField::Txn, ResponseKind::CompareAndSwap)
+                let message = messages::compare_and_swap(key, is_put.then_some(value), revision);
+                (HeaderField::Txn, ResponseKind::CompareAndSwap, message)
             }
-            Request::Etcd(request) => {
-                match self.encode_etcd_request(request, tag, &mut message, out) {
-                    Some(call) => call,
-                    None => return,
-                }
-            }
+            Request::Etcd(request) => return self.encode_etcd_request(request, tag, out),
             // This client does not support these requests. The validation of the plan rejects jobs
             // that need them.
             Request::Consul(_) | Request::Count(_) | Request::CloseSession => return,
         };
-        let stream = self.connection.call(method, &message, true, out);
-        self.pending_calls
-            .insert(stream, Call { tag, kind, response: Vec::new(), record_count: 0 });
+        self.call(method, kind, tag, &message, out);
     }
 
     fn decode(
@@ -230,6 +181,7 @@ impl ClientProtocol for EtcdClient {
                 }
             }
         }
+
         if !was_ready && self.connection.is_ready {
             events.push(Event::Ready);
         }
@@ -240,6 +192,7 @@ impl ClientProtocol for EtcdClient {
         if self.lease > 0 {
             return self.encode(Request::KeepAlive, NO_TAG, out);
         }
+
         // gRPC servers close a connection whose client sends pings while no stream is open.
         if !self.pending_calls.is_empty()
             || self.watch_stream.stream_id > 0
@@ -264,37 +217,65 @@ impl EtcdClient {
         stream.stream_id = self.connection.call(method, message, false, out);
     }
 
-    fn renew(&mut self, lease: u64, tag: u32, out: &mut Vec<u8>) {
-        let mut message = Vec::new();
-        put_number_always(&mut message, LeaseId::ID, lease);
-        self.keep_alive_stream.pending_requests.push_back((tag, WatchMode::Continuous));
-        self.send_on_stream(HeaderField::KeepAlive, &message, out);
-    }
-
-    /// Encodes `op` as a RequestOp of a transaction.
-    fn encode_txn_op(&self, op: &MultiOp<'_>) -> Vec<u8> {
-        let mut range = Vec::new();
-        match *op {
-            MultiOp::Get(key) => put_range(&mut range, key.as_bytes(), &[], 0, 0, false),
-            MultiOp::Page(key, limit) => {
-                put_range(&mut range, key.as_bytes(), &[0], limit, 0, false)
+    fn encode_etcd_request(&mut self, request: EtcdRequest<'_>, tag: u32, out: &mut Vec<u8>) {
+        let value = &self.settings.value;
+        let (method, kind, message) = match request {
+            EtcdRequest::Grant { lease, ttl_s } => {
+                (HeaderField::Grant, ResponseKind::GrantedTtl, messages::grant(ttl_s, Some(lease)))
             }
-            MultiOp::Create(key) | MultiOp::Put(key) => return self.encode_put_op(key, 0),
-        }
-        txn::encode_op(RequestOp::RANGE, &range)
+            EtcdRequest::Renew(lease) => return self.renew(lease, tag, out),
+            EtcdRequest::Revoke(lease) => {
+                (HeaderField::Revoke, ResponseKind::Plain, messages::lease_id(lease))
+            }
+            EtcdRequest::AttachKeys { prefix, first_key_number, count, lease } => {
+                let numbers = first_key_number..first_key_number + count;
+                let message = messages::put_numbered(prefix, numbers, value, lease);
+                (HeaderField::Txn, ResponseKind::Plain, message)
+            }
+            EtcdRequest::Create { key, lease } => {
+                let message = messages::put_if(key, value, lease, ExpectedRevision::Modified(0));
+                (HeaderField::Txn, ResponseKind::Lock, message)
+            }
+            EtcdRequest::WatchFrom { prefix, revision } => {
+                let message = messages::watch_prefix(prefix, Some(revision));
+                return self.watch(tag, WatchMode::Detailed, &message, out);
+            }
+            EtcdRequest::ListStream(prefix) => {
+                let kind = ResponseKind::Records { is_streamed: true };
+                (HeaderField::RangeStream, kind, messages::list(prefix, 0, false))
+            }
+            EtcdRequest::ListPage { prefix, start, limit, is_first } => {
+                let revision = if is_first { 0 } else { self.page_revision };
+                let end = prefix_range(prefix).end;
+                let message = messages::range(start.as_bytes(), &end, limit, revision, false);
+                (HeaderField::Range, ResponseKind::Records { is_streamed: false }, message)
+            }
+        };
+        self.call(method, kind, tag, &message, out);
     }
 
-    /// Encodes a put as a RequestOp of a transaction.
-    fn encode_put_op(&self, key: &str, lease: u64) -> Vec<u8> {
-        let mut put = Vec::new();
-        self.encode_put(&mut put, key, lease);
-        txn::encode_op(RequestOp::PUT, &put)
+    /// Starts a unary call.
+    fn call(
+        &mut self,
+        method: HeaderField,
+        kind: ResponseKind,
+        tag: u32,
+        message: &[u8],
+        out: &mut Vec<u8>,
+    ) {
+        let stream = self.connection.call(method, message, true, out);
+        let call = Call { tag, kind, response: Vec::new(), record_count: 0 };
+        self.pending_calls.insert(stream, call);
     }
 
-    fn encode_put(&self, message: &mut Vec<u8>, key: &str, lease: u64) {
-        put_field(message, PutRequest::KEY, key.as_bytes());
-        put_field(message, PutRequest::VALUE, &self.settings.value);
-        put_number(message, PutRequest::LEASE, lease);
+    fn watch(&mut self, tag: u32, mode: WatchMode, message: &[u8], out: &mut Vec<u8>) {
+        self.watch_stream.pending_requests.push_back((tag, mode));
+        self.send_on_stream(HeaderField::Watch, message, out);
+    }
+
+    fn renew(&mut self, lease: u64, tag: u32, out: &mut Vec<u8>) {
+        self.keep_alive_stream.pending_requests.push_back((tag, WatchMode::Continuous));
+        self.send_on_stream(HeaderField::KeepAlive, &messages::lease_id(lease), out);
     }
 
     fn on_data(
@@ -312,35 +293,37 @@ impl EtcdClient {
         } else if stream == self.keep_alive_stream.stream_id {
             self.keep_alive_stream.partial_message.extend_from_slice(content);
             while let Some(message) = take_message(&mut self.keep_alive_stream.partial_message) {
-                let lease = number_in(&message, LeaseKeepAliveResponse::ID) as i64;
-                let ttl = number_in(&message, LeaseKeepAliveResponse::TTL);
-                if let Some((tag, _)) = self.keep_alive_stream.pending_requests.pop_front() {
-                    events.push(Event::Done {
-                        tag,
-                        code: if ttl > 0 { 0 } else { NOT_FOUND },
-                        value: lease,
-                    });
-                }
+                events.extend(self.on_renewal(&message));
             }
-        } else if let Some(call) = self.pending_calls.get_mut(&stream)
-            && call.kind != ResponseKind::Plain
-        {
-            call.response.extend_from_slice(content);
-            if let ResponseKind::Records { is_streamed } = call.kind {
-                while let Some(message) = take_message(&mut call.response) {
-                    let range = if is_streamed {
-                        bytes_field(&message, RangeStreamResponse::RANGE_RESPONSE)
-                    } else {
-                        &message
-                    };
-                    if !is_streamed {
-                        self.page_revision = header_revision(range);
-                    }
-                    call.record_count += repeated_field(range, RangeResponse::KVS).count() as u64;
-                }
-            }
+        } else {
+            self.on_call_data(stream, content);
         }
         Ok(())
+    }
+
+    fn on_renewal(&mut self, message: &[u8]) -> Option<Event> {
+        let (tag, _) = self.keep_alive_stream.pending_requests.pop_front()?;
+        let lease = number_in(message, LeaseKeepAliveResponse::ID) as i64;
+        let ttl = number_in(message, LeaseKeepAliveResponse::TTL);
+        Some(Event::Done { tag, code: if ttl > 0 { 0 } else { NOT_FOUND }, value: lease })
+    }
+
+    fn on_call_data(&mut self, stream: u32, content: &[u8]) {
+        let Some(call) = self.pending_calls.get_mut(&stream) else { return };
+        if call.kind != ResponseKind::Plain {
+            call.response.extend_from_slice(content);
+        }
+
+        let ResponseKind::Records { is_streamed } = call.kind else { return };
+        while let Some(message) = take_message(&mut call.response) {
+            let range = if is_streamed {
+                bytes_field(&message, RangeStreamResponse::RANGE_RESPONSE)
+            } else {
+                self.page_revision = header_revision(&message);
+                &message
+            };
+            call.record_count += repeated_field(range, RangeResponse::KVS).count() as u64;
+        }
     }
 
     /// Completes the call on `stream` with the gRPC status `code`.
@@ -354,6 +337,7 @@ impl EtcdClient {
             return Err(DecodeError("the server ended a stream of watches or leases".into()));
         }
         let Some(call) = self.pending_calls.remove(&stream) else { return Ok(()) };
+
         let message = call.response.get(5..).unwrap_or_default();
         let number = |field| number_in(message, field);
         let mut value = 0;
@@ -368,6 +352,7 @@ impl EtcdClient {
             ResponseKind::Lock if code == 0 && !txn::succeeded(message) => code = LOCK_HELD,
             _ => {}
         }
+
         events.push(Event::Done { tag: call.tag, code, value });
         Ok(())
     }
@@ -378,19 +363,8 @@ impl EtcdClient {
         out: &mut Vec<u8>,
         events: &mut Vec<Event>,
     ) -> DecodeResult<()> {
-        let mut watch_id = 0;
-        let mut is_created = false;
-        let mut is_cancelled = false;
-        let mut event_count = 0;
-        for (field, value) in fields(message) {
-            match (field, value) {
-                (WatchResponse::WATCH_ID, value) => watch_id = value.number(),
-                (WatchResponse::CREATED, Value::Varint(1)) => is_created = true,
-                (WatchResponse::CANCELED, Value::Varint(1)) => is_cancelled = true,
-                (WatchResponse::EVENTS, Value::Bytes(_)) => event_count += 1,
-                _ => {}
-            }
-        }
+        let WatchSummary { watch_id, is_created, is_cancelled, event_count } =
+            WatchSummary::parse(message);
         if is_created && let Some((tag, mode)) = self.watch_stream.pending_requests.pop_front() {
             self.watches.insert(watch_id, mode);
             let value = header_revision(message) as i64;
@@ -402,34 +376,22 @@ impl EtcdClient {
         if event_count == 0 {
             return Ok(());
         }
+
         match self.watches.get(&watch_id) {
             Some(WatchMode::Once) => {
                 self.watches.remove(&watch_id);
-                let mut message = Vec::new();
-                put_message(&mut message, WatchRequest::CANCEL, |out| {
-                    put_number_always(out, WatchCancelRequest::WATCH_ID, watch_id)
-                });
-                self.connection.send_message(self.watch_stream.stream_id, &message, out);
+                self.send_on_stream(HeaderField::Watch, &messages::cancel_watch(watch_id), out);
                 events.push(Event::WatchFired);
             }
             Some(WatchMode::Continuous) => {
                 events.extend((0..event_count).map(|_| Event::WatchFired))
             }
             Some(WatchMode::Detailed) => events
-                .extend(repeated_field(message, WatchResponse::EVENTS).map(requests::parse_event)),
+                .extend(repeated_field(message, WatchResponse::EVENTS).map(messages::parse_event)),
             None => {} // The server sent these events before it saw the cancellation.
         }
         Ok(())
     }
-}
-
-/// Encodes a range request. Apart from the key, fields that are zero or empty are omitted.
-fn put_range(out: &mut Vec<u8>, key: &[u8], end: &[u8], limit: u32, revision: u64, is_stale: bool) {
-    put_field(out, RangeRequest::KEY, key);
-    put_bytes(out, RangeRequest::RANGE_END, end);
-    put_number(out, RangeRequest::LIMIT, limit.into());
-    put_number(out, RangeRequest::REVISION, revision);
-    put_number(out, RangeRequest::SERIALIZABLE, is_stale.into());
 }
 
 /// Removes the first complete gRPC message from a stream's buffer and returns it.

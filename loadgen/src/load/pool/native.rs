@@ -10,23 +10,28 @@ use quorate_frames::ops::{
 use quorate_frames::reply::{Reply, Status};
 use quorate_frames::wire::{self, RequestKind as Kind, ResponseKind};
 
-use super::{
+use super::protocol::{
     ClientProtocol, ClientSettings, Event, LOCK_HELD, MultiOp, NO_TAG, REVISION_MISMATCH, Request,
     prefix_range,
 };
 use crate::drivers::DecodeError;
-use crate::drivers::native::read_kind;
-use crate::drivers::native::{Connection, conflicting_revision};
+use crate::drivers::native::{Connection, conflicting_revision, read_kind};
 
 /// The lowest request id that a watch can have. Other requests use their 32-bit tag as the id.
 const FIRST_WATCH_ID: u64 = 1 << 32;
+
+#[derive(Clone, Copy)]
+struct Watch {
+    tag: u32,
+    is_one_shot: bool,
+}
 
 pub struct NativeClient {
     settings: ClientSettings,
     connection: Connection,
     next_watch_id: u64,
-    /// The active watches by request id, each with its tag and whether it is one-shot.
-    watches: HashMap<u64, (u32, bool)>,
+    /// The active watches by request id.
+    watches: HashMap<u64, Watch>,
     lease: u64,
     /// The tags of pending lease grants, lock attempts and compare-and-swaps, whose replies need
     /// further parsing.
@@ -61,24 +66,6 @@ impl ClientProtocol for NativeClient {
     }
 
     fn encode(&mut self, request: Request<'_>, tag: u32, out: &mut Vec<u8>) {
-        let put = |key: &str, lease| Put {
-            key: key.into(),
-            value: self.settings.value.clone(),
-            lease,
-            flags: 0,
-        };
-        let get = |key: &str| Step::Range(Range { key: key.into(), ..Range::default() });
-        let delete = |key: &str| Delete { key: key.into(), ..Delete::default() };
-        let compare_equal = |key: &str, target| Compare {
-            key: key.into(),
-            end: Vec::new(),
-            op: CompareOp::Equal,
-            target,
-        };
-        let txn = |compares, then, otherwise| {
-            (Kind::Write, Op::Txn(Txn { nodes: vec![Node { compares, then, otherwise }] }).encode())
-        };
-        let mut request_id = u64::from(tag);
         let (kind, body) = match request {
             Request::OpenSession => {
                 self.grant_tags.push(tag);
@@ -87,69 +74,42 @@ impl ClientProtocol for NativeClient {
             }
             Request::KeepAlive => (Kind::KeepAlive, self.lease.to_le_bytes().to_vec()),
             Request::Create { key, is_ephemeral: true } => {
-                (Kind::Write, Op::Put(put(key, self.lease)).encode())
+                (Kind::Write, Op::Put(self.put(key, self.lease)).encode())
             }
             Request::Create { key, is_ephemeral: false } | Request::Put(key) => {
-                (Kind::Write, Op::Put(put(key, 0)).encode())
+                (Kind::Write, Op::Put(self.put(key, 0)).encode())
             }
             Request::Acquire(key) => {
                 self.lock_tags.push(tag);
-                txn(
-                    vec![compare_equal(key, Target::Create(0))],
-                    vec![Step::Put(put(key, self.lease))],
-                    Vec::new(),
-                )
+                (Kind::Write, self.encode_acquire(key))
             }
             Request::Delete(key) => (Kind::Write, Op::Delete(delete(key)).encode()),
-            Request::Watch(key) | Request::WatchOnce(key) | Request::WatchPrefix { key, .. } => {
-                request_id = self.next_watch_id;
-                self.next_watch_id += 1;
-                let is_one_shot = matches!(
-                    request,
-                    Request::WatchOnce(_) | Request::WatchPrefix { is_one_shot: true, .. }
-                );
-                self.watches.insert(request_id, (tag, is_one_shot));
-                let (key, end) = match request {
-                    Request::WatchPrefix { .. } => prefix_range(key),
-                    _ => (key.into(), Vec::new()),
-                };
-                (Kind::Watch, HistoryQuery { key, end, ..HistoryQuery::default() }.encode())
+            Request::Watch(key) | Request::WatchOnce(key) => {
+                return self.watch(tag, request.is_one_shot_watch(), key.into(), Vec::new(), out);
+            }
+            Request::WatchPrefix { key, is_one_shot } => {
+                let keys = prefix_range(key);
+                return self.watch(tag, is_one_shot, keys.start, keys.end, out);
             }
             Request::Get { key, revision, is_stale } => {
-                let range = Range { key: key.into(), revision, ..Range::default() };
+                (read_kind(is_stale), Query::Range(Range { revision, ..get(key) }).encode())
+            }
+            Request::List { prefix, limit, is_stale } => {
+                let keys = prefix_range(prefix);
+                let range = Range { key: keys.start, end: keys.end, limit, ..Range::default() };
                 (read_kind(is_stale), Query::Range(range).encode())
             }
-            Request::List { prefix: key, limit, is_stale } => {
-                let (key, end) = prefix_range(key);
-                (
-                    read_kind(is_stale),
-                    Query::Range(Range { key, end, limit, ..Range::default() }).encode(),
-                )
-            }
-            Request::Multi(ops) => {
-                let to_step = |op: &MultiOp<'_>| match *op {
-                    MultiOp::Get(key) => get(key),
-                    MultiOp::Page(key, limit) => Step::Range(Range {
-                        key: key.into(),
-                        end: vec![0],
-                        limit,
-                        ..Range::default()
-                    }),
-                    MultiOp::Create(key) | MultiOp::Put(key) => Step::Put(put(key, 0)),
-                };
-                txn(Vec::new(), ops.iter().map(to_step).collect(), Vec::new())
-            }
+            Request::Multi(ops) => (Kind::Write, self.encode_multi(ops)),
             Request::CompareAndSwap { key, revision, is_put } => {
                 self.cas_tags.push(tag);
-                let write = if is_put { Step::Put(put(key, 0)) } else { Step::Delete(delete(key)) };
-                txn(vec![compare_equal(key, Target::Mod(revision))], vec![write], vec![get(key)])
+                (Kind::Write, self.encode_cas(key, revision, is_put))
             }
             // This client does not support these requests. The validation of the plan rejects jobs
             // that need them.
             Request::Consul(_) | Request::Etcd(_) => return,
             Request::Count(_) | Request::CloseSession => (Kind::Ping, Vec::new()),
         };
-        wire::put_frame(out, kind as u8, request_id, &body);
+        wire::put_frame(out, kind as u8, tag.into(), &body);
     }
 
     fn decode(
@@ -161,42 +121,9 @@ impl ClientProtocol for NativeClient {
         let mut rest = input;
         let was_ready = self.connection.is_ready;
         while let Some((header, body)) = self.connection.next_frame(&mut rest)? {
-            let watch = self.watches.get(&header.request_id).copied();
-            let tag = watch.map_or(header.request_id as u32, |(tag, _)| tag);
-            match ResponseKind::from_byte(header.kind) {
-                Some(ResponseKind::Reply) => {
-                    let reply = Reply::decode(&mut { body })
-                        .ok_or_else(|| DecodeError("malformed reply".into()))?;
-                    let (code, value) = self.on_reply(tag, &reply);
-                    events.push(Event::Done { tag, code, value });
-                }
-                Some(ResponseKind::Error) => {
-                    let code =
-                        body.first_chunk().map_or(-1, |code| i32::from(u16::from_le_bytes(*code)));
-                    events.push(Event::Done { tag, code, value: 0 });
-                }
-                Some(ResponseKind::Event) => match watch {
-                    Some((_, true)) => {
-                        self.watches.remove(&header.request_id);
-                        let watch_id = header.request_id.to_le_bytes();
-                        wire::put_frame(out, Kind::CancelWatch as u8, 0, &watch_id);
-                        events.push(Event::WatchFired);
-                    }
-                    Some((_, false)) => events.push(Event::WatchFired),
-                    None => {} // The server sent this event before it saw the cancellation.
-                },
-                Some(ResponseKind::WatchEnded) if watch.is_none() => {}
-                Some(ResponseKind::WatchEnded) => {
-                    return Err(DecodeError("the server ended a watch".into()));
-                }
-                Some(ResponseKind::LeaseExpired) => {}
-                _ => {
-                    return Err(DecodeError(
-                        "the response is not in quorate's native protocol".into(),
-                    ));
-                }
-            }
+            events.extend(self.on_frame(&header, body, out)?);
         }
+
         if !was_ready && self.connection.is_ready {
             events.push(Event::Ready);
         }
@@ -212,6 +139,84 @@ impl ClientProtocol for NativeClient {
 }
 
 impl NativeClient {
+    fn put(&self, key: &str, lease: u64) -> Put {
+        Put { key: key.into(), value: self.settings.value.clone(), lease, flags: 0 }
+    }
+
+    fn encode_acquire(&self, key: &str) -> Vec<u8> {
+        let compares = vec![compare_equal(key, Target::Create(0))];
+        encode_txn(compares, vec![Step::Put(self.put(key, self.lease))], Vec::new())
+    }
+
+    fn encode_multi(&self, ops: &[MultiOp<'_>]) -> Vec<u8> {
+        let to_step = |op: &MultiOp<'_>| match *op {
+            MultiOp::Get(key) => Step::Range(get(key)),
+            MultiOp::Page(key, limit) => Step::Range(Range { end: vec![0], limit, ..get(key) }),
+            MultiOp::Create(key) | MultiOp::Put(key) => Step::Put(self.put(key, 0)),
+        };
+        encode_txn(Vec::new(), ops.iter().map(to_step).collect(), Vec::new())
+    }
+
+    fn encode_cas(&self, key: &str, revision: u64, is_put: bool) -> Vec<u8> {
+        let compares = vec![compare_equal(key, Target::Mod(revision))];
+        let write = if is_put { Step::Put(self.put(key, 0)) } else { Step::Delete(delete(key)) };
+        encode_txn(compares, vec![write], vec![Step::Range(get(key))])
+    }
+
+    fn watch(
+        &mut self,
+        tag: u32,
+        is_one_shot: bool,
+        key: Vec<u8>,
+        end: Vec<u8>,
+        out: &mut Vec<u8>,
+    ) {
+        let request_id = self.next_watch_id;
+        self.next_watch_id += 1;
+        self.watches.insert(request_id, Watch { tag, is_one_shot });
+
+        let query = HistoryQuery { key, end, ..HistoryQuery::default() };
+        wire::put_frame(out, Kind::Watch as u8, request_id, &query.encode());
+    }
+
+    fn on_frame(
+        &mut self,
+        header: &wire::Header,
+        mut body: &[u8],
+        out: &mut Vec<u8>,
+    ) -> Result<Option<Event>, DecodeError> {
+        let watch = self.watches.get(&header.request_id).copied();
+        let tag = watch.map_or(header.request_id as u32, |watch| watch.tag);
+
+        match ResponseKind::from_byte(header.kind) {
+            Some(ResponseKind::Reply) => {
+                let reply = Reply::decode(&mut body);
+                let reply = reply.ok_or_else(|| DecodeError("malformed reply".into()))?;
+                let (code, value) = self.on_reply(tag, &reply);
+                Ok(Some(Event::Done { tag, code, value }))
+            }
+            Some(ResponseKind::Error) => {
+                let code = body.first_chunk().map_or(-1, |code| u16::from_le_bytes(*code).into());
+                Ok(Some(Event::Done { tag, code, value: 0 }))
+            }
+            Some(ResponseKind::Event) => {
+                // The server may have sent this event before it saw the cancellation.
+                let Some(watch) = watch else { return Ok(None) };
+                if watch.is_one_shot {
+                    self.watches.remove(&header.request_id);
+                    let watch_id = header.request_id.to_le_bytes();
+                    wire::put_frame(out, Kind::CancelWatch as u8, 0, &watch_id);
+                }
+                Ok(Some(Event::WatchFired))
+            }
+            Some(ResponseKind::WatchEnded) if watch.is_some() => {
+                Err(DecodeError("the server ended a watch".into()))
+            }
+            Some(ResponseKind::WatchEnded | ResponseKind::LeaseExpired) => Ok(None),
+            _ => Err(DecodeError("the response is not in quorate's native protocol".into())),
+        }
+    }
+
     /// Returns the result code and the revision of a reply. For a failed compare-and-swap, it
     /// returns the key's current revision.
     fn on_reply(&mut self, tag: u32, reply: &Reply<'_>) -> (i32, i64) {
@@ -221,6 +226,7 @@ impl NativeClient {
         if reply.status != Status::Ok {
             return (reply.status as i32, 0);
         }
+
         let has_failed = reply.flags & flags::SUCCEEDED == 0;
         if is_cas && has_failed {
             return (REVISION_MISMATCH, conflicting_revision(reply) as i64);
@@ -230,6 +236,22 @@ impl NativeClient {
         }
         (if is_lock && has_failed { LOCK_HELD } else { 0 }, reply.revision as i64)
     }
+}
+
+fn get(key: &str) -> Range {
+    Range { key: key.into(), ..Range::default() }
+}
+
+fn delete(key: &str) -> Delete {
+    Delete { key: key.into(), ..Delete::default() }
+}
+
+fn compare_equal(key: &str, target: Target) -> Compare {
+    Compare { key: key.into(), end: Vec::new(), op: CompareOp::Equal, target }
+}
+
+fn encode_txn(compares: Vec<Compare>, then: Vec<Step>, otherwise: Vec<Step>) -> Vec<u8> {
+    Op::Txn(Txn { nodes: vec![Node { compares, then, otherwise }] }).encode()
 }
 
 fn remove_tag(tags: &mut Vec<u32>, tag: u32) -> bool {

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use super::{ClientProtocol, ClientSettings, Event, MultiOp, Request};
+use super::protocol::{ClientProtocol, ClientSettings, Event, MultiOp, Request};
 use crate::drivers::DecodeError;
 use crate::drivers::zk::session::{
     CLOSE, CREATE, DELETE, EPHEMERAL, EXISTS, GET_CHILDREN, GET_DATA, MULTI, MULTI_READ,
@@ -62,29 +62,9 @@ impl ClientProtocol for ZkClient {
             Request::CloseSession => CLOSE,
         };
         self.pending_requests.push_back((tag, kind));
+
         let frame = begin_frame(out, tag as i32, kind);
-        match request {
-            Request::Acquire(key) => self.put_create(key, EPHEMERAL, out),
-            Request::Create { key, is_ephemeral } => {
-                self.put_create(key, if is_ephemeral { EPHEMERAL } else { PERSISTENT }, out)
-            }
-            Request::Put(key) => self.put_set_data(key, out),
-            Request::Delete(key) => {
-                put_bytes(out, key.as_bytes());
-                put_i32(out, ANY_VERSION);
-            }
-            Request::Watch(key) | Request::WatchOnce(key) | Request::WatchPrefix { key, .. } => {
-                put_read(key, true, out)
-            }
-            Request::Get { key, .. } | Request::List { prefix: key, .. } | Request::Count(key) => {
-                put_read(key, false, out)
-            }
-            Request::Multi(ops) => {
-                ops.iter().for_each(|op| self.put_multi_op(op, out));
-                put_multi_header(-1, true, out);
-            }
-            _ => {}
-        }
+        self.put_body(request, out);
         end_frame(out, frame);
     }
 
@@ -96,28 +76,18 @@ impl ClientProtocol for ZkClient {
     ) -> Result<usize, DecodeError> {
         let mut rest = input;
         let was_ready = self.session.is_ready;
-        while let Some(Reply { xid, err: mut code, body }) = self.session.next_reply(&mut rest)? {
-            match xid {
+        while let Some(reply) = self.session.next_reply(&mut rest)? {
+            match reply.xid {
                 XID_PING => {
                     if let Some(tag) = self.pings.pop_front().flatten() {
                         events.push(Event::Done { tag, code: 0, value: 0 });
                     }
                 }
                 XID_NOTIFICATION => events.push(Event::WatchFired),
-                _ => {
-                    let unexpected_reply = || DecodeError("an unexpected reply".into());
-                    let (tag, kind) =
-                        self.pending_requests.pop_front().ok_or_else(unexpected_reply)?;
-                    if code == 0 && kind == MULTI {
-                        code = first_error(body);
-                    }
-                    let has_stat = kind == EXISTS && body.len() >= NUM_CHILDREN_OFFSET + 4;
-                    let value =
-                        if has_stat { i64::from(i32_at(body, NUM_CHILDREN_OFFSET)) } else { 0 };
-                    events.push(Event::Done { tag, code, value });
-                }
+                _ => events.push(self.on_reply(&reply)?),
             }
         }
+
         if !was_ready && self.session.is_ready {
             events.push(Event::Ready);
         }
@@ -152,6 +122,41 @@ fn first_error(body: &[u8]) -> i32 {
 }
 
 impl ZkClient {
+    fn on_reply(&mut self, &Reply { err, body, .. }: &Reply<'_>) -> Result<Event, DecodeError> {
+        let request = self.pending_requests.pop_front();
+        let (tag, kind) = request.ok_or_else(|| DecodeError("an unexpected reply".into()))?;
+
+        let code = if err == 0 && kind == MULTI { first_error(body) } else { err };
+        let has_stat = kind == EXISTS && body.len() >= NUM_CHILDREN_OFFSET + 4;
+        let value = if has_stat { i64::from(i32_at(body, NUM_CHILDREN_OFFSET)) } else { 0 };
+        Ok(Event::Done { tag, code, value })
+    }
+
+    fn put_body(&self, request: Request<'_>, out: &mut Vec<u8>) {
+        match request {
+            Request::Acquire(key) | Request::Create { key, is_ephemeral: true } => {
+                self.put_create(key, EPHEMERAL, out)
+            }
+            Request::Create { key, is_ephemeral: false } => self.put_create(key, PERSISTENT, out),
+            Request::Put(key) => self.put_set_data(key, out),
+            Request::Delete(key) => {
+                put_bytes(out, key.as_bytes());
+                put_i32(out, ANY_VERSION);
+            }
+            Request::Watch(key) | Request::WatchOnce(key) | Request::WatchPrefix { key, .. } => {
+                put_read(key, true, out)
+            }
+            Request::Get { key, .. } | Request::List { prefix: key, .. } | Request::Count(key) => {
+                put_read(key, false, out)
+            }
+            Request::Multi(ops) => {
+                ops.iter().for_each(|op| self.put_multi_op(op, out));
+                put_multi_header(-1, true, out);
+            }
+            _ => {}
+        }
+    }
+
     fn put_multi_op(&self, op: &MultiOp<'_>, out: &mut Vec<u8>) {
         let (kind, key) = match *op {
             MultiOp::Get(key) | MultiOp::Page(key, _) => (GET_DATA, key),

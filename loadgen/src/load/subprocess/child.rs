@@ -2,23 +2,23 @@
 
 use std::net::TcpStream;
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use tempfile::TempDir;
 
-use super::{ChildConfig, ChildMessage, POD_TIMEOUT, ParentMessage};
+use super::messages::{ChildConfig, ChildMessage, POD_TIMEOUT, ParentMessage};
 use crate::check::verify;
-use crate::clock::{Clock, MILLI, SECOND, monotonic_now, wall_time};
-use crate::drivers::security::{Credentials, SecurityConfig};
+use crate::clock::{Clock, MILLI, monotonic_now, wall_time};
+use crate::drivers::security::Credentials;
 use crate::hosts::link::Link;
 use crate::hosts::procfs::process_cpu_us;
 use crate::load::error::RunError;
-use crate::load::record::GapTracker;
+use crate::load::gaps::GapTracker;
 use crate::load::recorder::SecondReport;
 use crate::load::shared::SharedState;
 use crate::load::worker::{RunContext, SETUP_STEPS, history_part_path, spawn_workers};
@@ -56,29 +56,14 @@ pub fn serve(link: Link, own_credentials: &Credentials) -> Result<()> {
             }
             ParentMessage::Configure(mut config) => {
                 let credentials = config.credentials.as_ref().unwrap_or(own_credentials);
-                config.plan.security =
-                    SecurityConfig::load(credentials, config.plan.target, &config.server_names)?;
-                let dir = config
-                    .records_history
-                    .then(tempfile::tempdir)
-                    .transpose()
-                    .context("cannot store the history")?;
-                let path = dir.as_ref().map(|dir| dir.path().join("history"));
-                let threads =
-                    config.index * config.plan.threads..(config.index + 1) * config.plan.threads;
-                run_threads(&config, threads.clone(), path.as_deref(), &mut link);
-                history = path.map(|path| (dir, path, threads));
+                config.plan.reload_security(credentials, &config.server_names)?;
+
+                history = config.records_history.then(|| History::create(&config)).transpose()?;
+                let history_path = history.as_ref().map(History::path);
+                run_threads(&config, history_path.as_deref(), &mut link);
             }
             ParentMessage::SendHistory => {
-                let (_dir, path, threads) = history.take().context("no history was recorded")?;
-                for thread in threads {
-                    for entries in verify::load(&history_part_path(&path, thread))?
-                        .chunks(HISTORY_ENTRIES_PER_MESSAGE)
-                    {
-                        link.send(&ChildMessage::History(entries.to_vec()));
-                    }
-                }
-                link.send(&ChildMessage::History(Vec::new()));
+                history.take().context("no history was recorded")?.send(&link)?;
             }
             _ => {}
         }
@@ -86,38 +71,106 @@ pub fn serve(link: Link, own_credentials: &Credentials) -> Result<()> {
     Ok(())
 }
 
-fn run_threads(
-    config: &ChildConfig,
+/// The temporary files in which the threads of this process record their operations.
+struct History {
+    dir: TempDir,
     threads: Range<usize>,
-    history_path: Option<&Path>,
-    link: &mut Link,
-) {
+}
+
+impl History {
+    fn create(config: &ChildConfig) -> Result<History> {
+        let dir = tempfile::tempdir().context("cannot store the history")?;
+        Ok(History { dir, threads: config.threads() })
+    }
+
+    fn path(&self) -> PathBuf {
+        self.dir.path().join("history")
+    }
+
+    fn send(&self, link: &Link) -> Result<()> {
+        for thread in self.threads.clone() {
+            let entries = verify::load(&history_part_path(&self.path(), thread))?;
+            for part in entries.chunks(HISTORY_ENTRIES_PER_MESSAGE) {
+                link.send(&ChildMessage::History(part.to_vec()));
+            }
+        }
+
+        link.send(&ChildMessage::History(Vec::new()));
+        Ok(())
+    }
+}
+
+fn run_threads(config: &ChildConfig, history_path: Option<&Path>, link: &mut Link) {
     let plan = &config.plan;
     let clock = Clock::from_epoch(config.epoch);
-    let shared = &SharedState::new(plan.threads + 1, link.has_ended.clone());
+    let shared = &SharedState::new(plan.clients().threads() + 1, link.has_ended.clone());
     let gap_tracker = &Arc::new(GapTracker::recording_all_gaps());
-    let (sender, seconds) = channel();
     let run = RunContext { plan, history_path, clock, gap_tracker, shared };
-    let cancelled = || RunError::Local("the coordinator has ended the run".into());
+
+    let (sender, seconds) = channel();
     thread::scope(|scope| {
-        spawn_workers(scope, run, threads, &sender);
+        spawn_workers(scope, run, config.threads(), &sender);
         drop(sender);
-        let is_set_up = (0..SETUP_STEPS).all(|_| {
-            shared.finish_step_with(Ok(()), |_| {
-                link.send(
-                    &shared.take_error().map_or(ChildMessage::StepDone, ChildMessage::Failed),
-                );
-                link.receive::<ParentMessage>().map(drop).map_err(|_| cancelled())
-            })
-        });
-        match is_set_up.then(|| link.receive()) {
-            Some(Ok(ParentMessage::Begin { warmup_start })) => {
-                measure(run, warmup_start, &seconds, link)
-            }
-            Some(_) => _ = shared.finish_step(Err(cancelled())),
-            None => {}
+        if !(0..SETUP_STEPS).all(|_| finish_step(shared, link)) {
+            return;
+        }
+
+        match link.receive() {
+            Ok(ParentMessage::Begin { warmup_start }) => measure(run, warmup_start, &seconds, link),
+            _ => _ = shared.finish_step(Err(cancelled())),
         }
     });
+}
+
+/// Waits for this process's threads, reports their result, and waits for the other workers.
+fn finish_step(shared: &SharedState, link: &mut Link) -> bool {
+    shared.finish_step_with(Ok(()), |_| {
+        link.send(&shared.take_error().map_or(ChildMessage::StepDone, ChildMessage::Failed));
+        link.receive::<ParentMessage>().map(drop).map_err(|_| cancelled())
+    })
+}
+
+fn cancelled() -> RunError {
+    RunError::Local("the coordinator has ended the run".into())
+}
+
+/// Measures the CPU time and the pauses of this process within the window.
+struct SelfMonitor {
+    window: Range<u64>,
+    cpu_at_start: Option<u64>,
+    cpu_at_end: Option<u64>,
+    /// The time for which the next call of `on_wake` is planned.
+    wake_at: u64,
+    longest_pause: u64,
+}
+
+impl SelfMonitor {
+    fn new(window: Range<u64>) -> SelfMonitor {
+        let wake_at = window.start;
+        SelfMonitor { window, cpu_at_start: None, cpu_at_end: None, wake_at, longest_pause: 0 }
+    }
+
+    /// Returns how long the thread may sleep before it calls this again.
+    fn on_wake(&mut self, now: u64) -> Duration {
+        let Range { start, end } = self.window;
+        let pause = now.min(end).saturating_sub(self.wake_at.max(start));
+        self.longest_pause = self.longest_pause.max(pause);
+
+        self.wake_at = now + POLL_INTERVAL;
+        for (time, cpu_us) in [(start, &mut self.cpu_at_start), (end, &mut self.cpu_at_end)] {
+            if now < time {
+                self.wake_at = self.wake_at.min(time);
+            } else {
+                cpu_us.get_or_insert_with(process_cpu_us);
+            }
+        }
+        Duration::from_nanos(self.wake_at - now)
+    }
+
+    fn cpu_us(&self) -> u64 {
+        let Some(cpu_at_start) = self.cpu_at_start else { return 0 };
+        self.cpu_at_end.unwrap_or_else(process_cpu_us) - cpu_at_start
+    }
 }
 
 fn measure(
@@ -127,40 +180,31 @@ fn measure(
     link: &mut Link,
 ) {
     let RunContext { plan, clock, gap_tracker, shared, .. } = run;
-    let start = warmup_start + plan.warmup * SECOND;
-    let end = warmup_start + (plan.warmup + plan.secs) * SECOND;
-    gap_tracker.on_write(start);
-    shared.warmup_start.store(warmup_start, Ordering::SeqCst);
+    let window = plan.schedule().window(warmup_start);
+    gap_tracker.on_write(window.start);
+    shared.set_warmup_start(warmup_start);
     shared.finish_step(Ok(()));
-    let mut cpu_at_start = None;
-    let mut cpu_at_end = None;
-    let mut longest_pause = 0;
-    let mut wake_at = start;
+
+    let mut monitor = SelfMonitor::new(window.clone());
     loop {
-        let now = clock.now();
-        longest_pause = now.min(end).saturating_sub(wake_at.max(start)).max(longest_pause);
-        wake_at = now + POLL_INTERVAL;
-        for (time, cpu_us) in [(start, &mut cpu_at_start), (end, &mut cpu_at_end)] {
-            match now < time {
-                true => wake_at = wake_at.min(time),
-                false => _ = cpu_us.get_or_insert_with(process_cpu_us),
-            }
-        }
-        match seconds.recv_timeout(Duration::from_nanos(wake_at - now)) {
+        match seconds.recv_timeout(monitor.on_wake(clock.now())) {
             Ok(second) => link.send(&ChildMessage::SecondReport(second)),
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => break,
         }
-        shared.stop_flag.fetch_or(link.is_interrupted(), Ordering::Relaxed);
+        if link.is_interrupted() {
+            shared.stop();
+        }
     }
-    gap_tracker.on_write(end.min(clock.now()));
-    shared.take_error().into_iter().for_each(|error| shared.add_note(error.to_string()));
+
+    gap_tracker.on_write(window.end.min(clock.now()));
+    if let Some(error) = shared.take_error() {
+        shared.add_note(error.to_string());
+    }
     link.send(&ChildMessage::Ended {
         gaps: gap_tracker.recorded_gaps(),
-        last_error: shared.last_error.lock().expect("not poisoned").take(),
-        realtime_error: shared.realtime_error.lock().expect("not poisoned").take(),
-        notes: std::mem::take(&mut *shared.notes.lock().expect("not poisoned")),
-        cpu_us: cpu_at_start.map_or(0, |cpu_us| cpu_at_end.unwrap_or_else(process_cpu_us) - cpu_us),
-        longest_pause,
+        incidents: shared.take_incidents(),
+        cpu_us: monitor.cpu_us(),
+        longest_pause: monitor.longest_pause,
     });
 }

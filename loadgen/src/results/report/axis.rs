@@ -39,6 +39,7 @@ impl Axis {
         if low > high {
             return None;
         }
+
         let (low, high) = match scale {
             Scale::Linear => {
                 let low = low.min(0.0);
@@ -70,11 +71,10 @@ impl Axis {
             Scale::Linear => {
                 let raw_step = (self.high - self.low) / 5.0;
                 let unit = 10f64.powf(raw_step.log10().floor());
-                let step = [1.0, 2.0, 5.0, 10.0]
-                    .map(|factor| factor * unit)
-                    .into_iter()
-                    .find(|step| *step >= raw_step);
-                let step = step.unwrap_or(raw_step);
+                let round_steps = [1.0, 2.0, 5.0, 10.0].map(|factor| factor * unit);
+                let step =
+                    round_steps.into_iter().find(|step| *step >= raw_step).unwrap_or(raw_step);
+
                 let first_index = (self.low / step).ceil() as i64;
                 (first_index..)
                     .map(|index| index as f64 * step)
@@ -96,6 +96,7 @@ impl Axis {
         let numeric_ticks: Vec<_> =
             self.ticks().into_iter().map(|tick| (tick, format_short(tick))).collect();
         let ticks = if ticks.is_empty() { &numeric_ticks[..] } else { ticks };
+
         let mut previous_label_end = f64::MIN;
         for (tick, text) in
             ticks.iter().filter(|(tick, _)| (self.low..=self.high * 1.002).contains(tick))
@@ -113,6 +114,7 @@ impl Axis {
                 previous_label_end = position + half_width + 2.0;
             }
         }
+
         draw_label(((self.start + self.end) / 2.0, bottom + 33.0), "middle", name, svg);
     }
 

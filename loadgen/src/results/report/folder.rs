@@ -110,65 +110,48 @@ impl ResultsFolder {
                 path.display()
             );
         }
+
         let series = read_json(&path.join("series.json"))?;
         let series: Series = serde_json::from_value(series)
             .with_context(|| path.join("series.json").display().to_string())?;
+
+        let verdicts_path = path.join(VERDICTS_FILE);
         let mut folder = ResultsFolder {
             path: path.to_path_buf(),
             env: read_json(&path.join("env.json"))?,
             versions: read_json(&path.join("versions.json"))?,
             cells: Vec::new(),
-            verdicts: path
-                .join(VERDICTS_FILE)
-                .exists()
-                .then(|| read_json(&path.join(VERDICTS_FILE)))
-                .transpose()?,
+            verdicts: verdicts_path.exists().then(|| read_json(&verdicts_path)).transpose()?,
             read_errors: Vec::new(),
             unpacked_archive: UnpackedArchive::open(path)?.map(Rc::new),
             series,
         };
-        let path = folder.file_path("");
+
+        let root = folder.file_path("");
         for workload in &folder.series.workloads {
             for system in &folder.series.systems {
-                let relative_path = format!("runs/{}/{system}", workload.name);
-                let workload = workload.name.clone();
-                let system = system.clone();
-                let mut cell =
-                    Cell { workload, system, runs: Vec::new(), failed_rounds: Vec::new() };
-                for round in list_dir(&path.join(&relative_path)) {
-                    let file = format!("{relative_path}/{round}/result.json");
-                    match read_json(&path.join(&file)) {
-                        Ok(result) => cell.runs.push(Run { path: file, round, result }),
-                        Err(error) if path.join(&file).exists() => {
-                            folder.read_errors.push(format!("{error:#}"))
-                        }
-                        // The run started but never finished. It counts as failed only if it left a
-                        // `failed.txt`.
-                        Err(_) => {
-                            let log = fs::read_to_string(
-                                path.join(&relative_path).join(&round).join("failed.txt"),
-                            );
-                            let last_line = log
-                                .ok()
-                                .and_then(|log| Some(log.trim().lines().last()?.to_string()));
-                            cell.failed_rounds
-                                .extend(last_line.map(|last_line| (round, last_line)));
-                        }
-                    }
-                }
-                folder.cells.push(cell);
+                folder.cells.push(Cell::read(
+                    &root,
+                    &workload.name,
+                    system,
+                    &mut folder.read_errors,
+                ));
             }
         }
         Ok(folder)
     }
 
+    /// The last component of the folder's path. It begins with the date, so names sort by age.
+    pub fn name(&self) -> String {
+        let path = std::path::absolute(&self.path).unwrap_or_else(|_| self.path.clone());
+        path.file_name().map_or("results".into(), |name| name.to_string_lossy().into_owned())
+    }
+
     /// Resolves a path that is relative to the results folder. If `runs` is archived, the result
     /// points into the unpacked copy.
     pub fn file_path(&self, relative_path: &str) -> PathBuf {
-        self.unpacked_archive
-            .as_ref()
-            .map_or(&self.path, |unpacked_archive| &unpacked_archive.0)
-            .join(relative_path)
+        let root = self.unpacked_archive.as_ref().map_or(&self.path, |archive| &archive.dir);
+        root.join(relative_path)
     }
 
     /// Reads the latency percentiles (the spectrum) of a run's `op_name` operations. A point (x, y)
@@ -199,6 +182,31 @@ pub const VERDICTS_FILE: &str = "compare.json";
 pub const NOISE_ROUNDS: [&str; 2] = ["noise-1", "noise-2"];
 
 impl Cell {
+    /// Reads all rounds below `root`. A corrupt result is skipped and described in `errors`.
+    fn read(root: &Path, workload: &str, system: &str, errors: &mut Vec<String>) -> Cell {
+        let dir = format!("runs/{workload}/{system}");
+        let mut runs = Vec::new();
+        let mut failed_rounds = Vec::new();
+        for round in list_dir(&root.join(&dir)) {
+            let path = format!("{dir}/{round}/result.json");
+            let file = root.join(&path);
+            match read_json(&file) {
+                Ok(result) => runs.push(Run { path, round, result }),
+                Err(error) if file.exists() => errors.push(format!("{error:#}")),
+                // The run started but never finished. It counts as failed only if it left a
+                // `failed.txt`.
+                Err(_) => {
+                    let log =
+                        fs::read_to_string(file.with_file_name("failed.txt")).unwrap_or_default();
+                    failed_rounds
+                        .extend(log.trim().lines().last().map(|line| (round, line.into())));
+                }
+            }
+        }
+
+        Cell { workload: workload.into(), system: system.into(), runs, failed_rounds }
+    }
+
     pub fn rounds(&self) -> impl Iterator<Item = &Run> {
         self.runs.iter().filter(|run| !NOISE_ROUNDS.contains(&run.round.as_str()))
     }
@@ -221,7 +229,9 @@ impl Run {
 
 /// A temporary directory with the contents of `runs.tar.gz`. It is removed on drop.
 #[derive(Debug)]
-struct UnpackedArchive(PathBuf);
+struct UnpackedArchive {
+    dir: PathBuf,
+}
 
 impl UnpackedArchive {
     fn open(path: &Path) -> Result<Option<UnpackedArchive>> {
@@ -229,19 +239,17 @@ impl UnpackedArchive {
         if path.join("runs").exists() || !archive.exists() {
             return Ok(None);
         }
+
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let index = COUNT.fetch_add(1, Ordering::Relaxed);
-        let unpacked_archive = UnpackedArchive(
-            std::env::temp_dir().join(format!("loadgen-report-{}-{index}", std::process::id())),
-        );
-        fs::create_dir_all(&unpacked_archive.0)
-            .with_context(|| format!("cannot create {}", unpacked_archive.0.display()))?;
-        let tar_result = Command::new("tar")
-            .arg("-xzf")
-            .arg(&archive)
-            .arg("-C")
-            .arg(&unpacked_archive.0)
-            .status();
+        let dir =
+            std::env::temp_dir().join(format!("loadgen-report-{}-{index}", std::process::id()));
+        fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        let unpacked_archive = UnpackedArchive { dir };
+
+        let mut tar = Command::new("tar");
+        let tar_result =
+            tar.arg("-xzf").arg(&archive).arg("-C").arg(&unpacked_archive.dir).status();
         let status = tar_result
             .with_context(|| format!("cannot run `tar` to unpack {}", archive.display()))?;
         ensure!(status.success(), "tar cannot unpack {} ({status})", archive.display());
@@ -251,7 +259,7 @@ impl UnpackedArchive {
 
 impl Drop for UnpackedArchive {
     fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
+        let _ = fs::remove_dir_all(&self.dir);
     }
 }
 
@@ -284,6 +292,7 @@ impl Summary {
     pub fn from_values(values: &[f64]) -> Option<Summary> {
         let mut values = values.to_vec();
         values.sort_by(f64::total_cmp);
+
         let middle = values.len() / 2;
         let median = match values.len() {
             0 => return None,

@@ -57,6 +57,7 @@ impl Headlines {
             let folder = folder.with_context(|| {
                 format!("headlines.json names {}, which does not exist", row.folder)
             })?;
+
             let quorate_median = row.median(folder, true)?;
             let rival_median = row.median(folder, false)?;
             let link = format!("results/{}/README.md#{}", row.folder, row.workload);
@@ -67,6 +68,7 @@ impl Headlines {
             )?;
             machines.insert(describe_hardware(&folder.env));
         }
+
         for machine in machines {
             writeln!(text, "\nMachine: {machine}.")?;
         }
@@ -85,6 +87,7 @@ impl Row {
         let summary = systems.find_map(|system| {
             Summary::from_values(&folder.cell(&self.workload, system)?.metric_values(&self.metric))
         });
+
         let summary = summary.with_context(|| {
             let Row { folder, metric, workload, .. } = self;
             format!(

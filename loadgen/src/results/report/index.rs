@@ -1,5 +1,5 @@
-//! Generates `results/README.md`, and the table in the project's README.md, from the raw files of
-//! all folders.
+//! Generates the README.md of each results folder. From all folders, it also generates
+//! `results/README.md` and the table in the project's README.md.
 
 use std::fmt::Write;
 use std::fs;
@@ -7,11 +7,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-use super::ReportFiles;
 use super::axis::escape;
+use super::files::ReportFiles;
 use super::folder::ResultsFolder;
 use super::headlines::Headlines;
-use super::{site, tables};
+use super::site::{self, ChartFile};
+use super::tables;
 
 const FIGURES_BEGIN: &str = "<!-- figures: made by `loadgen report --claims results` -->";
 const FIGURES_END: &str = "<!-- end of figures -->";
@@ -25,32 +26,43 @@ pub fn generate(dir: &Path) -> Result<ReportFiles> {
     let folders =
         series_paths.iter().map(|path| ResultsFolder::read(path)).collect::<Result<Vec<_>>>()?;
     let headlines = Headlines::read(dir)?;
-    let mut files = Vec::new();
+
+    let mut output = ReportFiles::default();
     let mut intro = String::new();
-    for (file, title, svg) in site::readme_charts(&folders) {
-        writeln!(intro, "<img src=\"{file}\" alt=\"{}\" align=\"top\">", escape(&title))?;
-        files.push((dir.join(file), svg));
+    for ChartFile { name, title, svg } in site::readme_charts(&folders) {
+        writeln!(intro, "<img src=\"{name}\" alt=\"{}\" align=\"top\">", escape(&title))?;
+        output.add(dir.join(name), svg);
     }
     if !headlines.notes.is_empty() {
         writeln!(intro, "\n{}", headlines.notes.join("\n"))?;
     }
-    files.push((
-        dir.join("README.md"),
-        overview(&intro, &folders) + &list_other_folders(&other_paths),
-    ));
+    output
+        .add(dir.join("README.md"), overview(&intro, &folders) + &list_other_folders(&other_paths));
+
     let parent_readme =
         fs::canonicalize(dir).ok().and_then(|dir| Some(dir.parent()?.join("README.md")));
     if let Some(readme) = parent_readme.filter(|readme| readme.exists()) {
         let text = fs::read_to_string(&readme)
             .with_context(|| format!("cannot read {}", readme.display()))?;
-        files
-            .extend(replace_figures(&text, &headlines.table(&folders)?).map(|text| (readme, text)));
+        if let Some(text) = replace_figures(&text, &headlines.table(&folders)?) {
+            output.add(readme, text);
+        }
     }
-    for folder in &folders {
-        files.extend(super::folder_files(folder));
+
+    folders.iter().for_each(|folder| add_folder(folder, &mut output));
+    Ok(output)
+}
+
+/// Adds the README of a folder, the charts of its ladders, and its errors.
+pub fn add_folder(folder: &ResultsFolder, output: &mut ReportFiles) {
+    let mut readme = tables::readme(folder);
+    for ChartFile { name, title, svg } in site::ladder_charts(folder) {
+        readme += &format!("\n![{title}]({name})\n");
+        output.add(folder.path.join(name), svg);
     }
-    let read_errors = folders.into_iter().flat_map(|folder| folder.read_errors).collect();
-    Ok(ReportFiles::from_texts(files, read_errors))
+
+    output.add(folder.path.join("README.md"), readme);
+    output.read_errors.extend_from_slice(&folder.read_errors);
 }
 
 /// Describes the commit and the machine on which a folder was measured.
@@ -69,9 +81,11 @@ fn overview(intro: &str, folders: &[ResultsFolder]) -> String {
     if folders.is_empty() {
         text.push_str("\nNothing is published yet.\n");
     }
+
     for folder in folders {
-        let name = site::folder_name(&folder.path);
+        let name = folder.name();
         let _ = writeln!(text, "\n## [{}]({name}/README.md)\n", folder.series.title);
+
         let run_count: usize = folder.cells.iter().map(|cell| cell.runs.len()).sum();
         let command = &folder.series.command;
         let date = &folder.series.date;

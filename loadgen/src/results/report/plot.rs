@@ -48,35 +48,27 @@ impl Chart {
     /// Draws the chart. The legend is added at the bottom, so the drawing is taller than `height`.
     /// Returns `None` if the chart has no data.
     pub fn draw(&self, width: f64, height: f64) -> Option<Drawing> {
+        let (x_name, x_scale) = self.x_axis;
+        let (y_name, y_scale) = self.y_axis;
         let all_points = || self.lines.iter().flat_map(|line| &line.points);
-        let x_axis = Axis::fit(
-            self.x_axis.1,
-            all_points().map(|point| point.0),
-            MARGIN_LEFT,
-            width - MARGIN_RIGHT,
-        )?;
-        let y_axis = Axis::fit(
-            self.y_axis.1,
-            all_points().map(|point| point.1),
-            height - MARGIN_BOTTOM,
-            MARGIN_TOP,
-        )?;
+        let x_values = all_points().map(|&(x, _)| x);
+        let y_values = all_points().map(|&(_, y)| y);
+        let x_axis = Axis::fit(x_scale, x_values, MARGIN_LEFT, width - MARGIN_RIGHT)?;
+        let y_axis = Axis::fit(y_scale, y_values, height - MARGIN_BOTTOM, MARGIN_TOP)?;
+
         let mut body = String::new();
-        x_axis.draw_horizontal(self.x_axis.0, &self.ticks, (y_axis.end, y_axis.start), &mut body);
-        y_axis.draw_vertical(self.y_axis.0, (x_axis.start, x_axis.end), &mut body);
+        x_axis.draw_horizontal(x_name, &self.ticks, (y_axis.end, y_axis.start), &mut body);
+        y_axis.draw_vertical(y_name, (x_axis.start, x_axis.end), &mut body);
+
+        let position = |&(x, y): &(f64, f64)| (x_axis.position(x), y_axis.position(y));
         for line in &self.lines {
-            let points: Vec<_> = line
-                .points
-                .iter()
-                .map(|point| (x_axis.position(point.0), y_axis.position(point.1)))
-                .collect();
+            let points = Vec::from_iter(line.points.iter().map(position));
             line.stroke(&points, &mut body);
-            if line.line_style == LineStyle::Points
-                || (line.line_style != LineStyle::Faint && points.len() < 24)
-            {
+            if line.has_dots() {
                 points.iter().for_each(|point| line.dot(*point, &mut body));
             }
         }
+
         let height = self.legend(width, height, &mut body);
         Some(Drawing { body, height })
     }
@@ -91,6 +83,7 @@ impl Chart {
                 left = MARGIN;
                 top += LEGEND_ROW_HEIGHT;
             }
+
             line.stroke(&[(left, top + 6.0), (left + 20.0, top + 6.0)], svg);
             if line.line_style == LineStyle::Points {
                 line.dot((left + 10.0, top + 6.0), svg);
@@ -109,6 +102,18 @@ impl Chart {
 }
 
 impl Line {
+    pub fn faint(colour: &'static str, points: Vec<(f64, f64)>) -> Line {
+        Line { name: String::new(), colour, points, line_style: LineStyle::Faint }
+    }
+
+    fn has_dots(&self) -> bool {
+        match self.line_style {
+            LineStyle::Points => true,
+            LineStyle::Faint => false,
+            LineStyle::Solid | LineStyle::Dashed => self.points.len() < 24,
+        }
+    }
+
     fn stroke(&self, points: &[(f64, f64)], svg: &mut String) {
         let style = match self.line_style {
             LineStyle::Points => return,
@@ -116,6 +121,7 @@ impl Line {
             LineStyle::Dashed => "stroke-width=\"2\" stroke-dasharray=\"8 3\"",
             LineStyle::Faint => "stroke-width=\"1.2\" opacity=\".45\"",
         };
+
         let coordinates: Vec<String> =
             points.iter().map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
         let colour = self.colour;

@@ -5,78 +5,38 @@
 mod figure;
 mod html;
 mod runs;
+mod section;
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::{self, Path, PathBuf};
+use std::path::{self, Path};
 
 use anyhow::{Context, Result, bail};
 use figure::{Figure, Topic};
+use section::{Section, featured_figure};
 
-use super::ReportFiles;
+use super::files::ReportFiles;
 use super::folder::{self, ResultsFolder};
 
-/// The files that describe a whole results folder. Those that exist are copied to the site.
-const METADATA_FILES: [&str; 6] =
-    ["README.md", "env.json", "versions.json", "series.json", "commands.sh", "runs.tar.gz"];
-
-/// One results folder and its charts.
-struct Section {
-    /// The folder's name. It begins with the date, so names sort by age.
-    name: String,
-    path: PathBuf,
-    title: String,
-    description: String,
-    figures: Vec<Figure>,
+/// A chart that a README.md embeds.
+pub struct ChartFile {
+    pub name: String,
+    pub title: String,
+    pub svg: String,
 }
 
-impl Section {
-    fn from_folder(folder: &ResultsFolder) -> Section {
-        let name = folder_name(&folder.path);
-        let title = folder.series.title.clone();
-        let description = folder.series.description.clone();
-        Section {
-            figures: runs::figures(folder, &name),
-            name,
-            path: folder.path.clone(),
-            title,
-            description,
-        }
-    }
-
-    fn figures(&self, topic: Topic) -> impl Iterator<Item = &Figure> {
-        self.figures.iter().filter(move |figure| figure.topic == topic)
-    }
-
-    fn metadata_files(&self) -> impl Iterator<Item = &'static str> {
-        METADATA_FILES.into_iter().filter(|file| self.path.join(file).exists())
+impl ChartFile {
+    fn new(name: String, figure: &Figure) -> ChartFile {
+        ChartFile { name, title: figure.title.clone(), svg: figure.standalone_svg() }
     }
 }
 
-pub fn folder_name(path: &Path) -> String {
-    let path = path::absolute(path).unwrap_or_else(|_| path.into());
-    path.file_name().map_or("results".into(), |name| name.to_string_lossy().into_owned())
-}
-
-/// Selects the chart that the overview shows for a topic. This is the newest chart with
-/// `is_representative`, or the newest chart if there is none. The measured values do not affect the
-/// choice.
-fn featured_figure(sections: &[Section], topic: Topic) -> Option<(&Section, &Figure)> {
-    let candidates = || {
-        sections
-            .iter()
-            .rev()
-            .flat_map(|section| section.figures(topic).map(move |figure| (section, figure)))
-    };
-    candidates().find(|(_, figure)| figure.is_representative).or_else(|| candidates().next())
-}
-
-/// Returns the file name, title and SVG of each chart in `results/README.md`.
-pub fn readme_charts(folders: &[ResultsFolder]) -> Vec<(String, String, String)> {
+/// Returns the charts in `results/README.md`.
+pub fn readme_charts(folders: &[ResultsFolder]) -> Vec<ChartFile> {
     let sections: Vec<Section> = folders.iter().map(Section::from_folder).collect();
     let chart = |topic: Topic| {
         let (_, figure) = featured_figure(&sections, topic)?;
-        Some((format!("{}.svg", topic.slug()), figure.title.clone(), figure.standalone_svg()))
+        Some(ChartFile::new(format!("{}.svg", topic.slug()), figure))
     };
     [Topic::Load, Topic::Latency, Topic::Failover].into_iter().filter_map(chart).collect()
 }
@@ -91,10 +51,11 @@ pub fn generate(dir: &Path, out: &Path) -> Result<ReportFiles> {
             "--site {out} would write into the results in {dir}; name another folder for the site"
         );
     }
+
     let mut paths = vec![dir.to_path_buf()];
     paths.extend(folder::list_dir(dir).iter().map(|name| dir.join(name)));
     let mut sections = Vec::new();
-    let mut output = ReportFiles { files: Vec::new(), read_errors: Vec::new() };
+    let mut output = ReportFiles::default();
     for path in paths {
         if path.join("series.json").exists() {
             let mut folder = ResultsFolder::read(&path)?;
@@ -104,6 +65,7 @@ pub fn generate(dir: &Path, out: &Path) -> Result<ReportFiles> {
             sections.push(section);
         }
     }
+
     if sections.iter().all(|section| section.figures.is_empty()) {
         bail!(
             "{} has no results to draw; name the folder of `loadgen compare --results`, or one \
@@ -111,9 +73,10 @@ pub fn generate(dir: &Path, out: &Path) -> Result<ReportFiles> {
             dir.display()
         );
     }
-    output.files.extend(
-        html::pages(&sections).into_iter().map(|(name, page)| (out.join(name), page.into())),
-    );
+
+    for (name, page) in html::pages(&sections) {
+        output.add(out.join(name), page);
+    }
     Ok(output)
 }
 
@@ -127,27 +90,27 @@ fn copy_raw_files(
     if section.figures.is_empty() {
         return Ok(());
     }
+
     let rows = section.figures.iter().flat_map(|figure| &figure.rows);
     let chart_files: BTreeSet<&str> =
         rows.flat_map(|row| &row.files).map(|(_, file)| file.as_str()).collect();
     let metadata = section.metadata_files().map(|file| (file, section.path.join(file)));
+
     for (file, source) in
         chart_files.into_iter().map(|file| (file, folder.file_path(file))).chain(metadata)
     {
         let bytes =
             fs::read(&source).with_context(|| format!("cannot read {}", source.display()))?;
-        output.files.push((out.join(html::raw_path(section, file)), bytes));
+        output.add(out.join(html::raw_path(section, file)), bytes);
     }
     Ok(())
 }
 
-/// Returns the title and the SVG text of each chart of latency over throughput.
-pub fn ladder_charts(folder: &ResultsFolder) -> Vec<(String, String)> {
-    let figures =
-        runs::figures(folder, &folder.path.file_name().unwrap_or_default().to_string_lossy())
-            .into_iter();
-    figures
-        .filter(|figure| figure.topic == Topic::Load)
-        .map(|figure| (figure.title.clone(), figure.standalone_svg()))
-        .collect()
+/// Returns a folder's charts of latency over throughput.
+pub fn ladder_charts(folder: &ResultsFolder) -> Vec<ChartFile> {
+    let name = folder.path.file_name().unwrap_or_default().to_string_lossy();
+    let figures = runs::figures(folder, &name);
+
+    let ladders = (1..).zip(figures.iter().filter(|figure| figure.topic == Topic::Load));
+    ladders.map(|(number, figure)| ChartFile::new(format!("ladder-{number}.svg"), figure)).collect()
 }

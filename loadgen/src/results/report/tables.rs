@@ -6,8 +6,10 @@ use std::fmt::Write;
 
 use serde_json::Value;
 
-use super::folder::{Cell, Claim, NOISE_ROUNDS, ResultsFolder, Summary};
-use crate::plan::workload;
+use super::folder::{Cell, Claim, NOISE_ROUNDS, ResultsFolder, Series, Summary, Workload};
+use crate::load::ceiling::CLIENT_BOUND_FRACTION;
+use crate::plan::{catalogue, workload};
+use crate::results::report::folder::Run;
 
 /// The table columns, as (field in `result.json`, heading, divisor that converts the value to the
 /// heading's unit). A column is shown only if some run has that field.
@@ -51,84 +53,85 @@ const COLUMNS: [(&str, &str, f64); 36] = [
 ];
 
 pub fn readme(folder: &ResultsFolder) -> String {
-    let series = &folder.series;
-    let mut text = format!("# {}\n\n", series.title);
-    for paragraph in [
-        series.description.as_str(),
-        &describe_machine(&folder.env),
-        &format_versions(&folder.versions),
-    ] {
-        if !paragraph.is_empty() {
-            let _ = writeln!(text, "{paragraph}\n");
-        }
-    }
-    let _ = writeln!(
-        text,
-        "Made by `{}`{}{}; every figure is the median of its rounds with the least and the \
-         greatest beside it, from the raw files in `runs` or `runs.tar.gz`. `loadgen report` \
-         regenerates this page.\n",
-        series.command,
-        if series.date.is_empty() { "" } else { " on " },
-        series.date,
-    );
-    if !series.claims.is_empty() {
+    let mut text = format_intro(folder);
+    if !folder.series.claims.is_empty() {
         let _ = writeln!(text, "## Wanted and measured\n\n{}", claims_table(folder));
     }
     if let Some(comparison) = &folder.verdicts {
         let _ = writeln!(text, "## A over B\n\n{}", verdicts_table(comparison));
     }
-    text.push_str("## Rows\n\n");
-    text.push_str(LEGEND);
-    if folder.cells.iter().any(|cell| cell_flags(cell).contains(FLAG_RATE_SHORTFALL)) {
-        text.push_str(
-            "Mark `b`: an open loop whose servers did less than it asked for; latencies are of a \
-             queue that grows.\n",
-        );
-    }
-    if folder
-        .cells
-        .iter()
-        .any(|cell| cell.rounds().any(|run| run.result["stolen_percent"].is_number()))
-    {
-        text.push_str(STEAL_NOTE);
-    }
-    let mut unmeasured_workloads = Vec::new();
-    for workload in &series.workloads {
-        let cells: Vec<&Cell> = cells_with_runs(folder, &workload.name).collect();
-        if cells.is_empty() {
-            unmeasured_workloads.push(workload.name.as_str());
-            continue;
-        }
-        let _ = writeln!(text, "\n### {}\n\n{}.", workload.name, workload.description);
-        if let Ok(workload::Workload { published_results: Some(results), source, .. }) =
-            workload::find(&workload.base)
-        {
-            let _ = writeln!(text, "Published: {results} ({source}).");
-        }
-        let _ = write!(text, "\n{}", format_table(&cells));
-        for cell in cells {
-            for (round, last_line) in &cell.failed_rounds {
-                let _ = writeln!(
-                    text,
-                    "\n{}, round {round}: failed, `{}`.",
-                    cell.system,
-                    last_line.replace('`', "'")
-                );
-            }
+
+    write_legend(folder, &mut text);
+    let mut unmeasured = Vec::new();
+    for workload in &folder.series.workloads {
+        match &Vec::from_iter(cells_with_runs(folder, &workload.name))[..] {
+            [] => unmeasured.push(workload.name.as_str()),
+            cells => write_workload(workload, cells, &mut text),
         }
     }
-    if !unmeasured_workloads.is_empty() {
-        let _ =
-            writeln!(text, "\nNot measured in this folder: {}.", unmeasured_workloads.join(", "));
+    if !unmeasured.is_empty() {
+        let _ = writeln!(text, "\nNot measured in this folder: {}.", unmeasured.join(", "));
     }
+
     if !folder.read_errors.is_empty() {
         text.push_str("\n## Files that could not be read\n\n");
+        let folder_prefix = format!("{}/", folder.path.display());
         for error in &folder.read_errors {
-            let _ =
-                writeln!(text, "- {}", error.replace(&format!("{}/", folder.path.display()), ""));
+            let _ = writeln!(text, "- {}", error.replace(&folder_prefix, ""));
         }
     }
     text
+}
+
+fn format_intro(folder: &ResultsFolder) -> String {
+    let Series { title, description, command, date, .. } = &folder.series;
+    let mut text = format!("# {title}\n\n");
+    for paragraph in
+        [description, &describe_machine(&folder.env), &format_versions(&folder.versions)]
+    {
+        if !paragraph.is_empty() {
+            let _ = writeln!(text, "{paragraph}\n");
+        }
+    }
+
+    let preposition = if date.is_empty() { "" } else { " on " };
+    let _ = writeln!(
+        text,
+        "Made by `{command}`{preposition}{date}; every figure is the median of its rounds with the \
+         least and the greatest beside it, from the raw files in `runs` or `runs.tar.gz`. `loadgen \
+         report` regenerates this page.\n"
+    );
+    text
+}
+
+fn write_legend(folder: &ResultsFolder, text: &mut String) {
+    text.push_str("## Rows\n\n");
+    text.push_str(LEGEND);
+
+    if folder.cells.iter().any(|cell| cell_flags(cell).contains(FLAG_RATE_SHORTFALL)) {
+        text.push_str(SHORTFALL_NOTE);
+    }
+    let mut runs = folder.cells.iter().flat_map(Cell::rounds);
+    if runs.any(|run| run.result["stolen_percent"].is_number()) {
+        text.push_str(STEAL_NOTE);
+    }
+}
+
+fn write_workload(workload: &Workload, cells: &[&Cell], text: &mut String) {
+    let _ = writeln!(text, "\n### {}\n\n{}.", workload.name, workload.description);
+    if let Ok(workload::Workload { published_results: Some(results), source, .. }) =
+        catalogue::find(&workload.base)
+    {
+        let _ = writeln!(text, "Published: {results} ({source}).");
+    }
+    let _ = write!(text, "\n{}", format_table(cells));
+
+    for Cell { system, failed_rounds, .. } in cells {
+        for (round, last_line) in failed_rounds {
+            let reason = last_line.replace('`', "'");
+            let _ = writeln!(text, "\n{system}, round {round}: failed, `{reason}`.");
+        }
+    }
 }
 
 /// Returns a workload's cells that have at least one run, successful or failed. A cell holds the
@@ -149,6 +152,9 @@ const LEGEND: &str = "Closed loops measure capacity: their latencies are service
     one system, one right behind the other, and their ratio. CPU is that of all servers. Flushes, \
     disk and loopback are those of their whole machines.\n";
 
+const SHORTFALL_NOTE: &str = "Mark `b`: an open loop whose servers did less than it asked for; \
+    latencies are of a queue that grows.\n";
+
 const STEAL_NOTE: &str = "CPU stolen: the share of this machine's CPU time that its host withheld \
     while programs had work to do. Nothing runs in such a moment, neither servers nor client, so \
     in a row with more than a few percent the tails are the host's.\n";
@@ -162,14 +168,14 @@ pub fn cell_flags(cell: &Cell) -> String {
     let has_entries = |field: &'static str| {
         move |result: &Value| result[field].as_array().is_some_and(|list| !list.is_empty())
     };
+
     // The ceiling is loadgen's rate against a null server. Only one round measures it, so compare
     // all rounds with that value.
     let ceiling = cell.runs.iter().find_map(|run| run.metric("ceiling/ops_per_s"));
     let is_client_bound = ceiling.is_some_and(|ceiling| {
-        cell.metric_values("ops_per_s")
-            .iter()
-            .any(|ops| *ops > ceiling * crate::load::ceiling::CLIENT_BOUND_FRACTION)
+        cell.metric_values("ops_per_s").iter().any(|ops| *ops > ceiling * CLIENT_BOUND_FRACTION)
     });
+
     let conditions = [
         ('c', is_client_bound),
         ('!', any_round(&has_entries("invalid"))),
@@ -186,24 +192,24 @@ fn format_table(cells: &[&Cell]) -> String {
         values.any(|value| value > 0.0 || field != "errors")
     };
     let columns: Vec<_> = COLUMNS.iter().filter(|(field, ..)| is_shown(field)).collect();
+
     let headings: String = columns.iter().map(|(_, heading, _)| format!(" {heading} |")).collect();
     let mut text = format!(
         "| system | marks | rounds x s |{headings}\n|---|---|---|{}\n",
         "---:|".repeat(columns.len())
     );
+
     for cell in cells {
         let secs = cell.runs.first().and_then(|run| run.metric("plan/secs").or(run.metric("secs")));
         let rounds = cell.rounds().count();
         let secs = secs.map_or("-".into(), format_number);
         let _ = write!(text, "| {} | {} | {rounds} x {secs} |", cell.system, cell_flags(cell));
+
         for (field, _, divisor) in &columns {
             let values: Vec<f64> =
                 cell.metric_values(field).iter().map(|value| value / divisor).collect();
-            let _ = write!(
-                text,
-                " {} |",
-                Summary::from_values(&values).map_or("-".into(), format_summary)
-            );
+            let summary = Summary::from_values(&values).map_or("-".into(), format_summary);
+            let _ = write!(text, " {summary} |");
         }
         text.push('\n');
         if let Some(noise) = format_noise(cell) {
@@ -220,6 +226,7 @@ pub fn verdicts_table(comparison: &Value) -> String {
             "| {metric:<20} | {a:>10} | {b:>10} | {ratio:>6} | {interval:>16} | {verdict:<13} |\n"
         )
     };
+
     let mut text =
         format_row(["figure", "A median", "B median", "A/B", "99 % interval", "verdict"]);
     text += &format_row(["---", "--:", "--:", "--:", "--:", "---"]);
@@ -233,6 +240,7 @@ pub fn verdicts_table(comparison: &Value) -> String {
             ["figure", "verdict"].map(|field| row[field].as_str().unwrap_or_default());
         text += &format_row([metric, a, b, ratio, interval, verdict]);
     }
+
     for note in comparison["notes"].as_array().into_iter().flatten().filter_map(Value::as_str) {
         let _ = writeln!(text, "\n{note}");
     }
@@ -271,32 +279,35 @@ fn evaluate_claim(folder: &ResultsFolder, claim: &Claim) -> ClaimOutcome {
     let baseline =
         claim.baseline_system.as_ref().and_then(|system| folder.cell(baseline_workload, system));
     let baseline_metric = claim.baseline_metric.as_ref().unwrap_or(&claim.metric);
-    let values: Vec<f64> = match (&claim.baseline_system, cell, baseline) {
-        (None, Some(cell), _) => cell.metric_values(&claim.metric),
-        // Pair the runs by round, because runs of the same round were measured back to back.
-        (Some(_), Some(cell), Some(baseline)) => cell
-            .rounds()
-            .filter_map(|run| {
-                let baseline_run = baseline.rounds().find(|other| other.round == run.round)?;
-                let denominator =
-                    baseline_run.metric(baseline_metric).filter(|value| *value > 0.0)?;
-                Some(run.metric(&claim.metric)? / denominator)
-            })
-            .collect(),
-        _ => Vec::new(),
+
+    // Pair the runs by round, because runs of the same round were measured back to back.
+    let ratio_of = |run: &Run| {
+        let baseline_run = baseline?.rounds().find(|other| other.round == run.round)?;
+        let denominator = baseline_run.metric(baseline_metric).filter(|value| *value > 0.0)?;
+        Some(run.metric(&claim.metric)? / denominator)
+    };
+    let values = match (cell, &claim.baseline_system) {
+        (Some(cell), None) => cell.metric_values(&claim.metric),
+        (Some(cell), Some(_)) => cell.rounds().filter_map(ratio_of).collect(),
+        (None, _) => Vec::new(),
     };
     let ratio = Summary::from_values(&values);
-    let has_target =
-        claim.min_median.is_some() || claim.max_median.is_some() || claim.max_per_round.is_some();
-    let is_met = ratio.filter(|_| has_target).map(|ratio| {
-        claim.min_median.is_none_or(|min| ratio.median >= min)
-            && claim.max_median.is_none_or(|max| ratio.median <= max)
-            && claim.max_per_round.is_none_or(|max| ratio.max <= max)
-    });
+    let is_met = ratio.and_then(|ratio| meets_target(claim, ratio));
+
     let mut flags: String = [cell, baseline].into_iter().flatten().map(cell_flags).collect();
     let mut seen_flags = HashSet::new();
     flags.retain(|flag| seen_flags.insert(flag));
     ClaimOutcome { ratio, is_met, flags }
+}
+
+/// Returns `None` if the claim sets no bound.
+fn meets_target(claim: &Claim, measured: Summary) -> Option<bool> {
+    let checks = [
+        claim.min_median.map(|min| measured.median >= min),
+        claim.max_median.map(|max| measured.median <= max),
+        claim.max_per_round.map(|max| measured.max <= max),
+    ];
+    checks.into_iter().flatten().reduce(|a, b| a && b)
 }
 
 /// Whether a target is missed, or names a figure that its runs do not have.
@@ -314,12 +325,9 @@ pub fn claims_table(folder: &ResultsFolder) -> String {
     let mut text =
         "| what | wanted | measured (least to greatest) | | marks |\n|---|---|---|---|---|\n"
             .to_string();
-    for claim in folder
-        .series
-        .claims
-        .iter()
-        .filter(|claim| cells_with_runs(folder, &claim.workload).next().is_some())
-    {
+
+    let is_measured = |claim: &&Claim| cells_with_runs(folder, &claim.workload).next().is_some();
+    for claim in folder.series.claims.iter().filter(is_measured) {
         let ClaimOutcome { ratio, is_met, flags } = evaluate_claim(folder, claim);
         let target = format_target(claim);
         let ratio = ratio.map_or("not measured".into(), format_ratio);
@@ -370,20 +378,9 @@ pub fn format_summary(summary: Summary) -> String {
 pub fn format_number(value: f64) -> String {
     let magnitude = value.abs();
     if magnitude >= 1000.0 {
-        let digits = format!("{value:.0}");
-        let mut text = String::new();
-        for (index, digit) in digits.chars().enumerate() {
-            if index > 0
-                && digit.is_ascii_digit()
-                && (digits.len() - index) % 3 == 0
-                && !text.ends_with('-')
-            {
-                text.push(',');
-            }
-            text.push(digit);
-        }
-        return text;
+        return format_with_separators(value);
     }
+
     let decimals = match magnitude {
         _ if value.fract() == 0.0 => 0,
         100.0.. => 0,
@@ -392,6 +389,18 @@ pub fn format_number(value: f64) -> String {
         _ => 3,
     };
     format!("{value:.decimals$}")
+}
+
+fn format_with_separators(value: f64) -> String {
+    let digits = format!("{:.0}", value.abs());
+    let mut text = String::from(if value < 0.0 { "-" } else { "" });
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && digit.is_ascii_digit() && (digits.len() - index).is_multiple_of(3) {
+            text.push(',');
+        }
+        text.push(digit);
+    }
+    text
 }
 
 fn describe_machine(env: &Value) -> String {
@@ -413,15 +422,16 @@ pub fn describe_hardware(env: &Value) -> String {
         Some(other) => other.to_string(),
     };
     let memory_gib = env["memory_kb"].as_f64().unwrap_or(0.0) / 1024.0 / 1024.0;
+    // Include the frequency, because a hypervisor may report the same model name for several CPU
+    // generations.
+    let mhz = field("/cpu/mhz").parse::<f64>();
+    let frequency = mhz.map_or(String::new(), |mhz| format!(" at {:.2} GHz", mhz / 1000.0));
+
     format!(
-        "{} cores of {}{}{}, {memory_gib:.0} GiB, Linux {}, {} on a disk with a {} cache{}",
+        "{} cores of {}{frequency}{}, {memory_gib:.0} GiB, Linux {}, {} on a disk with a {} \
+         cache{}",
         field("/cpu/online"),
         field("/cpu/model"),
-        // Include the frequency, because a hypervisor may report the same model name for several
-        // CPU generations.
-        field("/cpu/mhz")
-            .parse::<f64>()
-            .map_or(String::new(), |mhz| format!(" at {:.2} GHz", mhz / 1000.0)),
         if env["cpu"]["virtual"] == true { " (virtual)" } else { "" },
         field("/kernel"),
         field("/disk/file_system/type"),
@@ -435,18 +445,15 @@ fn format_versions(versions: &Value) -> String {
     let format_entry = |(name, value): (&String, &Value)| match value {
         Value::String(version) => Some(format!("{name} {version}")),
         Value::Object(fields) => {
-            let runtime = fields
-                .get("runtime")
-                .and_then(Value::as_str)
-                .map(|runtime| format!(" ({runtime})"));
-            Some(format!(
-                "{name} {}{}",
-                fields.get("version")?.as_str()?,
-                runtime.unwrap_or_default()
-            ))
+            let version = fields.get("version")?.as_str()?;
+            match fields.get("runtime").and_then(Value::as_str) {
+                Some(runtime) => Some(format!("{name} {version} ({runtime})")),
+                None => Some(format!("{name} {version}")),
+            }
         }
         _ => None,
     };
+
     let list: Vec<String> = entries.iter().filter_map(format_entry).collect();
     format!("Versions: {}.", list.join(", "))
 }
@@ -471,10 +478,15 @@ mod tests {
         let path = dir.path();
         write(path, "env.json", &json!({ "kernel": "6.18", "cpu": { "model": "X", "online": 2 } }));
         write(path, "versions.json", &json!({ "quorate": "0.1" }));
-        let claim = json!({ "what": "throughput", "workload": "w", "figure": "ops_per_s", "system": "a",
-            "over": "b", "least": 12 });
+        let claim = json!({
+            "what": "throughput", "workload": "w", "figure": "ops_per_s",
+            "system": "a", "over": "b", "least": 12,
+        });
         let workload = json!({ "name": "w", "what": "writes", "of": "etcd-put-1" });
-        let series = json!({ "title": "T", "command": "c", "systems": ["a", "b"], "workloads": [workload], "claims": [claim] });
+        let series = json!({
+            "title": "T", "command": "c", "systems": ["a", "b"],
+            "workloads": [workload], "claims": [claim],
+        });
         write(path, "series.json", &series);
         for (round, a, b) in [("1", 1000, 100), ("2", 1300, 100), ("3", 1200, 80)] {
             let ceiling = if round == "1" { json!({ "ops_per_s": 2500 }) } else { Value::Null };

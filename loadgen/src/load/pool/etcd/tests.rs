@@ -1,6 +1,5 @@
 //! Tests the pool's etcd client against canned responses.
 
-use super::requests::EtcdRequest;
 use super::*;
 use crate::drivers::etcd::tests::{
     CAS_FAILED, CAS_SUCCEEDED, data_frame as message, ok_trailers as trailers,

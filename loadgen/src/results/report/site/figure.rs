@@ -19,7 +19,9 @@ const TITLE_LINE_CHARS: usize = 40;
 const NOTE_LINE_CHARS: usize = 56;
 
 /// The CSS for both inline and standalone charts.
-pub const STYLE: &str = ".chart{--card:#f6f7f7;--ink:#1b2324;--soft:#5a6769;--rule:#dde2e2}@media(prefers-color-scheme:dark){.chart{--card:#1c2324;--ink:#e4eaea;--soft:#9dabad;--rule:#364142}}.chart \
+pub const STYLE: &str = ".chart{--card:#f6f7f7;--ink:#1b2324;--soft:#5a6769;\
+    --rule:#dde2e2}@media(prefers-color-scheme:dark){.chart{\
+    --card:#1c2324;--ink:#e4eaea;--soft:#9dabad;--rule:#364142}}.chart \
     .card{fill:var(--card)}.chart .grid{stroke:var(--rule)}.chart text{font:12px \
     Arial,Helvetica,sans-serif;fill:var(--ink)}.chart .title{font-size:14px;font-weight:700}.chart \
     .note{font-size:11px;fill:var(--soft)}";
@@ -109,6 +111,7 @@ impl Figure {
         for note in self.notes.iter().filter(|note| !note.is_empty()) {
             draw_paragraph(note, "note", (NOTE_LINE_CHARS, 14.0), &mut top, &mut body);
         }
+
         let height = top + 12.0;
         let title = escape(&self.title);
         format!(
@@ -137,6 +140,7 @@ fn draw_paragraph(
             _ => lines.push(word.into()),
         }
     }
+
     for line in lines {
         *top += line_height;
         let _ = writeln!(
@@ -175,11 +179,13 @@ pub fn style(systems: &[String], system: &str) -> (&'static str, LineStyle) {
     if let Some((_, colour)) = PEER_COLOURS.iter().find(|(peer, _)| *peer == system) {
         return (*colour, LineStyle::Dashed);
     }
+
     let is_quorate = |name: &str| name.starts_with("quorate");
     let is_same_group = |name: &&String| {
         is_quorate(name) == is_quorate(system) && PEER_COLOURS.iter().all(|(peer, _)| peer != name)
     };
     let index = systems.iter().filter(is_same_group).position(|name| name == system).unwrap_or(0);
+
     if is_quorate(system) {
         (QUORATE_COLOURS[index % QUORATE_COLOURS.len()], LineStyle::Solid)
     } else {
@@ -211,6 +217,7 @@ pub fn dot_plot(axis_label: &str, rows: &[DotRow]) -> Option<Drawing> {
     const BAND_HEIGHT: f64 = 30.0;
     let values = rows.iter().flat_map(|row| row.values.iter().copied());
     let x_axis = Axis::fit(Scale::Log, values, 2.0 * MARGIN, WIDTH - 2.0 * MARGIN)?;
+
     let mut body = String::new();
     let bottom = rows.len() as f64 * ROW_HEIGHT;
     for (index, row) in rows.iter().enumerate() {
@@ -221,6 +228,7 @@ pub fn dot_plot(axis_label: &str, rows: &[DotRow]) -> Option<Drawing> {
             top - 7.0,
             escape(&row.label)
         );
+
         x_axis.draw_band((top, top + BAND_HEIGHT), &mut body);
         for (run, value) in row.values.iter().enumerate() {
             // Draw each run's dot slightly below that of the previous run, so that equal values do
@@ -234,6 +242,7 @@ pub fn dot_plot(axis_label: &str, rows: &[DotRow]) -> Option<Drawing> {
             );
         }
     }
+
     x_axis.draw_horizontal(axis_label, &[], (bottom, bottom), &mut body);
     Some(Drawing { body, height: bottom + 42.0 })
 }

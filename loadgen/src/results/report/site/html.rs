@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use super::figure::{self, Figure, Topic};
-use super::{Section, featured_figure};
+use super::section::{Section, featured_figure};
 use crate::results::report::axis::escape;
 
 const STYLE: &str = include_str!("style.css");
@@ -12,42 +12,48 @@ const INTRO: &str = "Each chart names the commit and the machine of its data, an
     files. Compare systems only within one chart, because different charts may come from different \
     builds and machines.";
 
-/// Returns a topic's menu label, heading and description.
-fn topic_texts(topic: Topic) -> (&'static str, &'static str, &'static str) {
+struct TopicTexts {
+    /// The entry in the menu.
+    label: &'static str,
+    heading: &'static str,
+    description: &'static str,
+}
+
+fn topic_texts(topic: Topic) -> TopicTexts {
     match topic {
-        Topic::Load => (
-            "Load",
-            "Latency over throughput",
-            "Each dot is an open loop at one rate. Lower and further to the right is better. Both \
-             axes are logarithmic.",
-        ),
-        Topic::Latency => (
-            "Latency",
-            "Latency spectra",
-            "A curve shows the time within which a given percentage of the requests ended. The \
-             slowest requests are on the right. Lower is better. Both axes are logarithmic. Only \
-             an open loop gives all systems the same load. The tables show the medians of the \
-             rounds.",
-        ),
-        Topic::Connections => (
-            "Connections",
-            "Throughput over connections",
-            "Each connection sends a new request when it receives a response. Higher is better. \
-             Both axes are logarithmic.",
-        ),
-        Topic::State => (
-            "State",
-            "Throughput over the size of the state",
-            "The charts show what a larger state costs in writes a second, and in the longest time \
-             without an acknowledged write. The size is on a logarithmic axis.",
-        ),
-        Topic::Failover => (
-            "Failover",
-            "The gap after a leader's death",
-            "The leader is killed or stopped while clients write. The gap is the longest time in \
-             which no client gets an acknowledgement. Further left is better. The axis is \
-             logarithmic.",
-        ),
+        Topic::Load => TopicTexts {
+            label: "Load",
+            heading: "Latency over throughput",
+            description: "Each dot is an open loop at one rate. Lower and further to the right is \
+                better. Both axes are logarithmic.",
+        },
+        Topic::Latency => TopicTexts {
+            label: "Latency",
+            heading: "Latency spectra",
+            description: "A curve shows the time within which a given percentage of the requests \
+                ended. The slowest requests are on the right. Lower is better. Both axes are \
+                logarithmic. Only an open loop gives all systems the same load. The tables show \
+                the medians of the rounds.",
+        },
+        Topic::Connections => TopicTexts {
+            label: "Connections",
+            heading: "Throughput over connections",
+            description: "Each connection sends a new request when it receives a response. Higher \
+                is better. Both axes are logarithmic.",
+        },
+        Topic::State => TopicTexts {
+            label: "State",
+            heading: "Throughput over the size of the state",
+            description: "The charts show what a larger state costs in writes a second, and in the \
+                longest time without an acknowledged write. The size is on a logarithmic axis.",
+        },
+        Topic::Failover => TopicTexts {
+            label: "Failover",
+            heading: "The gap after a leader's death",
+            description: "The leader is killed or stopped while clients write. The gap is the \
+                longest time in which no client gets an acknowledgement. Further left is better. \
+                The axis is logarithmic.",
+        },
     }
 }
 
@@ -60,28 +66,16 @@ pub fn raw_path(section: &Section, file: &str) -> String {
 pub fn pages(sections: &[Section]) -> Vec<(String, String)> {
     let featured_figures: Vec<_> =
         Topic::ALL.into_iter().filter_map(|topic| featured_figure(sections, topic)).collect();
+    let topics = featured_figures.iter().map(|(_, figure)| figure.topic);
     let mut menu = vec![("index", "Overview")];
-    menu.extend(
-        featured_figures
-            .iter()
-            .map(|(_, figure)| (figure.topic.slug(), topic_texts(figure.topic).0)),
-    );
-    let mut pages = vec![render_page(
-        "index",
-        "Measurements",
-        INTRO,
-        &menu,
-        &render_overview(sections, &featured_figures),
-    )];
-    for topic in featured_figures.iter().map(|(_, figure)| figure.topic) {
-        let (_, heading, description) = topic_texts(topic);
-        pages.push(render_page(
-            topic.slug(),
-            heading,
-            description,
-            &menu,
-            &render_folders(sections, topic),
-        ));
+    menu.extend(topics.clone().map(|topic| (topic.slug(), topic_texts(topic).label)));
+
+    let overview = render_overview(sections, &featured_figures);
+    let mut pages = vec![render_page("index", "Measurements", INTRO, &menu, &overview)];
+    for topic in topics {
+        let TopicTexts { heading, description, .. } = topic_texts(topic);
+        let folders = render_folders(sections, topic);
+        pages.push(render_page(topic.slug(), heading, description, &menu, &folders));
     }
     pages
 }
@@ -100,6 +94,7 @@ fn render_page(
         )
     };
     let menu = menu.iter().map(link).collect::<String>();
+
     let chart_style = figure::STYLE;
     let html = format!(
         "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
@@ -119,7 +114,7 @@ fn render_overview(sections: &[Section], featured_figures: &[(&Section, &Figure)
         let count: usize =
             sections.iter().map(|section| section.figures(figure.topic).count()).sum();
         let slug = figure.topic.slug();
-        let label = topic_texts(figure.topic).0;
+        let label = topic_texts(figure.topic).label;
         let _ = writeln!(
             html,
             "<section>\n<h2>{label} <a href=\"{slug}.html\">{}</a></h2>\n{}</section>",
@@ -153,6 +148,7 @@ fn render_folders(sections: &[Section], topic: Topic) -> String {
     const EXPANDED_MAX: usize = 24;
     let is_short =
         sections.iter().flat_map(|section| section.figures(topic)).count() <= EXPANDED_MAX;
+
     let mut html = String::new();
     for section in sections.iter().rev() {
         let charts: Vec<String> =
@@ -160,6 +156,7 @@ fn render_folders(sections: &[Section], topic: Topic) -> String {
         if charts.is_empty() {
             continue;
         }
+
         let open_attribute = if is_short || html.is_empty() { " open" } else { "" };
         let _ = writeln!(
             html,
@@ -183,6 +180,7 @@ fn render_chart(section: &Section, figure: &Figure) -> String {
             raw_path(section, file).replace('%', "%25").replace('#', "%23").replace('?', "%3F");
         format!("<a href=\"{}\">{}</a> ", escape(&address), escape(label))
     };
+
     let header: String = figure.columns.iter().map(|column| format!("<th>{column}</th>")).collect();
     let mut table = format!("<tr>{header}<th>raw</th></tr>\n");
     for row in &figure.rows {
@@ -191,6 +189,7 @@ fn render_chart(section: &Section, figure: &Figure) -> String {
         let files: String = row.files.iter().map(|(label, file)| link(label, file)).collect();
         let _ = writeln!(table, "<tr>{cells}<td class=\"files\">{files}</td></tr>");
     }
+
     let metadata_links: String = section.metadata_files().map(|file| link(file, file)).collect();
     format!(
         "<figure>\n{}<details>\n<summary>Figures and raw files</summary>\n<div \

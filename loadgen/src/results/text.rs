@@ -1,0 +1,178 @@
+//! Formats the result of a run as a text table.
+
+use std::fmt::Write;
+
+use serde_json::Value;
+
+use crate::check::verify::Report;
+use crate::load::fault::FaultReport;
+use crate::load::measurement::{Ceiling, Measurement};
+use crate::load::subprocess::WorkerReport;
+use crate::plan::Plan;
+use crate::plan::schedule::Schedule;
+use crate::results::output::run_json;
+use crate::results::problems::{find_problems, is_client_bound};
+
+pub fn format_table(plan: &Plan, measurement: &Measurement, report: Option<&Report>) -> String {
+    let json = run_json(plan, measurement, report);
+    let mut text = format_heading(plan);
+    write_latencies(&json, &mut text);
+    write_phases(&json, &mut text);
+    write_costs_and_errors(&json, &mut text);
+    write_client_notes(plan, measurement, &mut text);
+    if let Some(fault) = measurement.injected_fault() {
+        write_fault(fault, &json, &mut text);
+    }
+    if let Some(report) = report {
+        text += &report.to_text();
+    }
+
+    let problems = find_problems(plan, measurement);
+    text += &format_reasons("BEHIND", &problems.shortfalls);
+    text += &format_reasons("INVALID", &problems.invalid_reasons);
+    text + &format_reasons("PARTIAL", &problems.partial_reasons)
+}
+
+fn format_heading(plan: &Plan) -> String {
+    format!(
+        "{:?}, {} x {} on {} server(s), {} keys, {} B values, {} % reads ({:?}), {} s; {}\n",
+        plan.protocol(),
+        plan.clients().conns(),
+        plan.clients().depth(),
+        plan.servers().addresses().len(),
+        plan.keys().count(),
+        plan.keys().value_size(),
+        plan.ops().read_percent(),
+        plan.ops().read_mode(),
+        plan.schedule().secs(),
+        describe_schedule(plan.schedule())
+    )
+}
+
+fn describe_schedule(schedule: &Schedule) -> String {
+    if !schedule.is_open_loop() {
+        return "closed loop: latencies are service times".into();
+    }
+
+    let rates = match schedule.phases() {
+        [] => vec![format!("{}/s", schedule.rate())],
+        phases => phases.iter().map(|phase| format!("{}/s", phase.rate)).collect(),
+    };
+    let mut text = format!("open loop at {}", rates.join(", then "));
+    if schedule.is_poisson() {
+        text += ", Poisson";
+    }
+    if schedule.tick_us() > 0 {
+        text += &format!(", sent every {} us", schedule.tick_us());
+    }
+    text
+}
+
+fn write_latencies(json: &Value, text: &mut String) {
+    let mut write_row =
+        |name: &str, [rate, p50, p99, p999, max, service_p99, errors]: [&str; 7]| {
+            let _ = writeln!(
+                text,
+                "{name:<6} {rate:>12} {p50:>10} {p99:>10} {p999:>10} {max:>10} {service_p99:>10} \
+             {errors:>8}"
+            );
+        };
+    write_row("", ["ops/s", "p50 us", "p99 us", "p99.9 us", "max us", "svc p99 us", "errors"]);
+
+    let fields = ["ops_per_s", "p50_us", "p99_us", "p999_us", "max_us", "service_p99_us", "errors"];
+    for (name, row) in [("all", json), ("read", &json["read"]), ("write", &json["write"])] {
+        if name == "all" || row["samples"] != 0 {
+            write_row(name, format_cells(row, fields).each_ref().map(String::as_str));
+        }
+    }
+}
+
+fn write_phases(json: &Value, text: &mut String) {
+    for phase in json["phases"].as_array().into_iter().flatten() {
+        let [secs, rate, ops, p50, p99, errors] =
+            format_cells(phase, ["secs", "rate", "ops_per_s", "p50_us", "p99_us", "errors"]);
+        let _ = writeln!(
+            text,
+            "{secs:>3} s at {rate:>9}/s: {ops:>9} ops/s, p50 {p50} us, p99 {p99} us, {errors} \
+             errors"
+        );
+    }
+}
+
+fn write_costs_and_errors(json: &Value, text: &mut String) {
+    let _ = writeln!(
+        text,
+        "CPU per op: servers {} us, client {} us ({} cores); longest time without an acknowledged \
+         write: {} ms",
+        format_metric(&json["server_cpu_us_per_op"]),
+        format_metric(&json["client_cpu_us_per_op"]),
+        format_metric(&json["client_cores"]),
+        format_metric(&json["max_gap_ms"])
+    );
+
+    if let Some(codes) = json["error_codes"].as_object()
+        && !codes.is_empty()
+    {
+        let items = Vec::from_iter(codes.iter().map(|(name, count)| format!("{name} {count}")));
+        let _ = writeln!(text, "errors: {}", items.join(", "));
+    }
+}
+
+fn write_client_notes(plan: &Plan, measurement: &Measurement, text: &mut String) {
+    for WorkerReport { host, clock_offset_us, clock_error_us, .. } in &measurement.workers {
+        let _ = writeln!(
+            text,
+            "worker on {host}: clock offset {clock_offset_us} us, known to {clock_error_us} us"
+        );
+    }
+    for cause in &measurement.tail {
+        let _ = writeln!(text, "above the p99: {cause}");
+    }
+    if let count @ 1.. = measurement.ops.total().rejections {
+        let _ = writeln!(text, "rejected for lack of a leader, and retried: {count}");
+    }
+
+    if let Some(Ceiling { ops_per_s, .. }) = measurement.ceiling {
+        let warning = match is_client_bound(plan, measurement) {
+            Some(true) => "; CLIENT-BOUND: less than twice what was measured",
+            _ => "",
+        };
+        let _ = writeln!(text, "this client against a null server: {ops_per_s:.0} ops/s{warning}");
+    }
+}
+
+fn write_fault(fault: &FaultReport, json: &Value, text: &mut String) {
+    let node = fault.node.map(|node| format!(" of node {node}")).unwrap_or_default();
+    let _ = writeln!(
+        text,
+        "{}{node} at {:.2} s; p99.9 before {} us, after {} us; {} ms unavailable (write gaps \
+         above 100 ms)",
+        fault.kind,
+        fault.at_s,
+        format_metric(&json["p999_before_us"]),
+        format_metric(&json["p999_after_us"]),
+        format_metric(&json["unavailable_ms"])
+    );
+
+    if let Some(recovery_ms) = fault.recovery_ms {
+        let _ = writeln!(text, "all servers back after {recovery_ms:.0} ms");
+    }
+    if let Some(catch_up_ms) = fault.catch_up_ms {
+        let _ = writeln!(text, "in sync after {catch_up_ms:.0} ms");
+    }
+}
+
+fn format_metric(value: &Value) -> String {
+    value.as_f64().map_or("-".into(), |value| format!("{value:.2}"))
+}
+
+/// Formats the given fields of `object` as whole numbers for a table. A missing field is shown as a
+/// dash.
+pub fn format_cells<const N: usize>(object: &Value, fields: [&str; N]) -> [String; N] {
+    fields.map(|field| object[field].as_f64().map_or("-".into(), |number| format!("{number:.0}")))
+}
+
+/// Formats each reason on its own line, after `label`.
+pub fn format_reasons(label: &str, reasons: &[String]) -> String {
+    reasons.iter().map(|reason| format!("{label}: {reason}\n")).collect()
+}
