@@ -18,6 +18,7 @@ pub mod config;
 #[cfg(test)]
 mod contract;
 mod datagrams;
+mod deadlines;
 mod descriptors;
 mod dir;
 pub mod disk_space;
@@ -34,6 +35,7 @@ mod kernel;
 mod key_ring;
 mod late_writes;
 mod link_monitor;
+mod loop_threads;
 mod memory;
 mod metric_sources;
 pub mod mover;

@@ -71,7 +71,7 @@ impl Machine {
         &self.registers
     }
 
-    /// Whether an unfinished command may undo changes to leaves, even those that the storage stage
+    /// Whether an unfinished command may undo changes to leaves, even those that the checkpoint stage
     /// has requested.
     pub fn may_roll_back(&self) -> bool {
         self.catalog.may_roll_back()

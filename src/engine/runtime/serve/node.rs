@@ -29,11 +29,12 @@ use crate::balancer::Balancer;
 use crate::config::{Config, Runtime};
 use crate::entropy::{random, random_bytes};
 use crate::exit::LoopError;
+use crate::loop_threads::LoopThreads;
 use crate::mover::PreparedMover;
 use crate::resolver::Resolver;
 use crate::start::{self, Listeners};
 use crate::start_error::{StartError, wal_error};
-use crate::threads::{self, LoopThreads};
+use crate::threads;
 use crate::tls_layer::TlsLayer;
 use crate::{DataDir, LoopSetup, LoopWaker, budget, clock, disk_space, memory, metric_sources};
 
@@ -309,10 +310,10 @@ impl<'a> Node<'a> {
                 |_| spec.runs(Stage::Edge),
                 |socket| socket.try_clone(),
             )?,
-            dir: (spec.runs(Stage::Store) || spec.runs(Stage::Storage)).then(|| self.dir.clone()),
+            dir: (spec.runs(Stage::Wal) || spec.runs(Stage::Checkpoint)).then(|| self.dir.clone()),
             counters: self.counters[index].clone(),
             buffer_count: start::buffer_count(runtime, self.config.loops.len()),
-            busy_poll: if spec.stages == [Stage::Storage] {
+            busy_poll: if spec.stages == [Stage::Checkpoint] {
                 Nanos(0)
             } else {
                 self.config.busy_poll
