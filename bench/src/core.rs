@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use quorate_api::register::{self, Registers};
 use quorate_base::ports::{DiskEvent, Listener, NetEvent, Turn};
 use quorate_base::{
     BootCount, ClusterId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Role,
@@ -17,10 +18,9 @@ use quorate_pipeline::edge::EdgeChannels;
 use quorate_pipeline::message::{EdgeIn, EdgeOut, Proposals};
 use quorate_pipeline::node::{CoreStages, Tuning};
 use quorate_pipeline::stage_group::{Ports, StageGroup};
-use quorate_realms::register;
 use quorate_runtime::config::Runtime;
 use quorate_runtime::{self as runtime, DataDir, FileDisk, LoopSetup, LoopWaker};
-use quorate_tables::{Envelope, RealmId};
+use quorate_tables::Envelope;
 use quorate_wal::{ExpectedOwner, Params, format, open};
 
 use crate::cpu_time;
@@ -77,7 +77,7 @@ impl BenchNode {
         for _ in 0..free_slots {
             self.sent_count += 1;
             let envelope = Envelope {
-                realm: RealmId::Register as u8,
+                realm: Registers::ID,
                 kind: register::WRITE,
                 origin: self.origin,
                 sequence: self.sent_count,
@@ -229,7 +229,8 @@ fn run_node(id: NodeId, listener: TcpListener, shared: &Shared) -> BenchNode {
     let mut tuning = Tuning { seed: u64::from(id.0), ..Tuning::default() };
     tuning.order.in_flight_max = args.in_flight;
     let (core, mut edge_channels, _admin) =
-        CoreStages::new(runtime::now(), wal, &mut disk, &tuning, 1).expect("the stages start");
+        CoreStages::new(runtime::now(), wal, &mut disk, &tuning, &quorate_doors::realms(), 1)
+            .expect("the stages start");
 
     let mut payload = register::encode_write(7, 7);
     payload.resize(args.bytes, 0);

@@ -4,10 +4,10 @@ use std::hint::black_box;
 use std::time::Instant;
 
 use anyhow::{Context, Result};
+use quorate_api::{ApplyContext, Effects, Progress, Realm};
 use quorate_base::{Index, Nanos, Rng};
-use quorate_realms::kv::Kv;
-use quorate_realms::kv::ops::{self, Op, Put, Query, Range};
-use quorate_realms::{ApplyContext, Effects, Progress, Realm};
+use quorate_kv::Kv;
+use quorate_kv::ops::{self, Op, Put, Query, Range};
 use quorate_tables::snapshot::{EncodeStep, LoadedPart, Loader, SnapshotEncoder};
 use quorate_tables::{Command, Envelope, History, Table};
 
@@ -134,7 +134,7 @@ fn bench_puts(
     keys: impl Iterator<Item = u64>,
     wants_reply: bool,
 ) {
-    let envelope = Envelope { realm: 1, kind: ops::WRITE, ..Envelope::default() };
+    let envelope = Envelope { realm: Kv::ID, kind: ops::WRITE, ..Envelope::default() };
     let ctx = ApplyContext { ticks: Nanos(1), ..ApplyContext::default() };
     let mut effects = Effects::new(wants_reply);
 
@@ -184,7 +184,7 @@ fn bench_kv(args: &Args) {
         }
     });
     let revision = kv.revision();
-    let envelope = Envelope { realm: 1, kind: ops::WRITE, ..Envelope::default() };
+    let envelope = Envelope { realm: Kv::ID, kind: ops::WRITE, ..Envelope::default() };
     let compact_payload = Op::Compact { revision }.encode();
     let mut effects = Effects::default();
     let apply = |kv: &mut Kv, kind, payload: &[u8], effects: &mut Effects| {

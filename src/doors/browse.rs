@@ -22,7 +22,9 @@ use std::sync::{Arc, Mutex};
 
 use ephemerals::{EphemeralScan, EphemeralScanner};
 use quorate_codecs::http1::percent_decode;
-use quorate_realms::{self as realms, kv};
+use quorate_consul::realm::{Catalog, QUERY_STATE};
+use quorate_kv::{self as kv, Kv};
+use quorate_zookeeper::realm::Tree;
 use serde_json::{Value, json};
 pub use sessions::SessionRef;
 pub use top::TopN;
@@ -49,9 +51,9 @@ pub struct Browser {
 /// copy each table leaf that they change.
 #[derive(Clone)]
 pub struct StateView {
-    tree: Arc<realms::tree::ReadView>,
+    tree: Arc<quorate_zookeeper::realm::ReadView>,
     keys: Arc<kv::ReadView>,
-    catalog: Arc<realms::catalog::State>,
+    catalog: Arc<quorate_consul::realm::State>,
     /// The result of a scan of the ephemeral znodes. Only the pages in `EPHEMERAL_PAGES` request a
     /// scan.
     ephemerals: Option<Arc<EphemeralScan>>,
@@ -76,17 +78,18 @@ impl Browser {
     /// so it must be fast.
     pub fn observe(&self, state: &NodeState<'_>) {
         let machine = state.machine;
-        self.alarms.observe(machine.kv());
+        self.alarms.observe(machine.realm::<Kv>());
         let last_request_id = self.last_request_id.load(Ordering::Acquire);
-        if self.scanner.poll(machine.tree())
+        if self.scanner.poll(machine.realm::<Tree>())
             && let Ok(mut latest_view) = self.latest_view.try_lock()
             && latest_view.0 != last_request_id
             && !machine.is_partially_applied()
         {
-            let catalog = machine.catalog_view(&[realms::catalog::QUERY_STATE]);
-            let tree = Arc::new(machine.tree().admin_view());
+            let catalog = machine.realm::<Catalog>().view(&[QUERY_STATE]);
+            let tree = Arc::new(machine.realm::<Tree>().admin_view());
             let ephemerals = self.scanner.take();
-            let view = StateView { tree, keys: machine.kv().read_view(), catalog, ephemerals };
+            let view =
+                StateView { tree, keys: machine.realm::<Kv>().read_view(), catalog, ephemerals };
             *latest_view = (last_request_id, Some(view));
         }
     }

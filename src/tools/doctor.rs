@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 pub use ports::{has_socket, listening_sockets};
-use quorate_codecs::date;
+use quorate_observe::date;
 use quorate_runtime::admin::json;
 use quorate_runtime::config::Config;
 use quorate_runtime::{self as runtime, DataDir, DirError, admin};

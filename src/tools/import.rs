@@ -5,8 +5,8 @@ mod etcd;
 mod zookeeper;
 
 use anyhow::Result;
+use quorate_api::Machine;
 use quorate_base::Index;
-use quorate_realms::Machine;
 use quorate_runtime::config::Config;
 
 use crate::tools::config_file;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use quorate_codecs::date;
+use quorate_observe::date;
 use quorate_runtime::admin::json;
 use serde_json::Value;
 

@@ -20,8 +20,8 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use payloads::{SECRET, USER_ADD, multi};
-use quorate_realms::tree::acl::OPEN;
-use quorate_realms::tree::ops::op;
+use quorate_zookeeper::realm::acl::OPEN;
+use quorate_zookeeper::realm::ops::op;
 use serde_json::{Value, json};
 use testkit::etcd::{EtcdClient, PUT, RANGE, Status, encode_pair};
 use testkit::zk::{ZkClient, record};

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use quorate_realms::tree::jute::Write as _;
-use quorate_realms::tree::ops::op;
+use quorate_zookeeper::realm::jute::Write as _;
+use quorate_zookeeper::realm::ops::op;
 use testkit::zk::{ZkClient, data_of};
 use testkit::{
     Process, assert_contains, free_port, quorate, run_ok, temp_dir, wait_for, wait_for_ok,

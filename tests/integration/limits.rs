@@ -5,8 +5,8 @@ use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use quorate_client::{Error, Status};
-use quorate_realms::kv::ops::{Grant, Op, Put, flag};
-use quorate_realms::tree::ops::op;
+use quorate_kv::ops::{Grant, Op, Put, flag};
+use quorate_zookeeper::realm::ops::op;
 use rustix::process::Resource;
 use serde_json::{Value, json};
 use testkit::http::Response;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_client::{Error, Status};
-use quorate_realms::kv::ops::{Delete, Grant, Op, Put, Range};
+use quorate_kv::ops::{Delete, Grant, Op, Put, Range};
 use testkit::etcd::{EtcdClient, RANGE, encode_pair};
 use testkit::zk::{self, ZkClient};
 use testkit::{

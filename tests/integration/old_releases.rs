@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use quorate_api::level::FEATURE_LEVEL;
 use quorate_client::{Client, Grant, Put, Range, Session};
-use quorate_realms::machine::FEATURE_LEVEL;
 use testkit::zk::ZkClient;
 use testkit::{Server, TempDir, path_str, put_op, quorate, run_ok, temp_dir, wait_for};
 

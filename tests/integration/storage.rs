@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_realms::kv::ops::{Delete, Range};
+use quorate_kv::ops::{Delete, Range};
 use testkit::etcd::{EtcdClient, RANGE, encode_pair};
 use testkit::{Cluster, Node, Server, poll_until, put_op, quorate, temp_dir, wait_until};
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use quorate_base::Rng;
 use quorate_client::Client;
-use quorate_realms::kv::ops::{Delete, Grant, HistoryQuery, Put, Range};
+use quorate_kv::ops::{Delete, Grant, HistoryQuery, Put, Range};
 use serde_json::json;
 use testkit::{
     Cluster, Node, Server, env_or, poll_until, put_op, quorate, temp_dir, wait_for_ok, wait_until,

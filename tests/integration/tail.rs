@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, Config};
-use quorate_realms::kv::ops::{Delete, Grant, Op, Put};
+use quorate_kv::ops::{Delete, Grant, Op, Put};
 use rustix::process::Signal;
 use testkit::etcd::EtcdClient;
 use testkit::zk::{self, ZkClient};

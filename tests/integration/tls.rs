@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use quorate_base::{BootCount, ClusterId, Epoch, Incarnation, Index, MemberId, NodeId};
 use quorate_client::{Client, Config, Pipe, Tls};
-use quorate_realms::tree::ops::op;
 use quorate_replica::{Hello, PeerState};
 use quorate_tls::Socket;
+use quorate_zookeeper::realm::ops::op;
 use testkit::certificates::{Authority, Credentials};
 use testkit::zk::{self, ZkClient};
 use testkit::{

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use quorate_api::Realms;
 use quorate_base::Nanos;
 use quorate_base::ports::PageReader;
 
@@ -101,6 +102,8 @@ impl Default for CheckpointLimits {
 /// The settings and shared handles that the checkpoint stage and the apply stage both use.
 #[derive(Clone)]
 pub struct CheckpointConfig {
+    /// The realms of each state that is loaded.
+    pub realms: Realms,
     pub limits: CheckpointLimits,
     pub extent_bytes: u64,
     pub volume: Arc<VolumeStats>,
@@ -111,6 +114,12 @@ impl Default for CheckpointConfig {
     fn default() -> CheckpointConfig {
         let limits = CheckpointLimits::default();
         let extent_bytes = quorate_wal::pages::EXTENT_MAX;
-        CheckpointConfig { limits, extent_bytes, volume: VolumeStats::unlimited(), reader: None }
+        CheckpointConfig {
+            realms: Realms::default(),
+            limits,
+            extent_bytes,
+            volume: VolumeStats::unlimited(),
+            reader: None,
+        }
     }
 }

@@ -5,9 +5,10 @@
 
 use std::collections::BTreeSet;
 
+use quorate_api::level::OLDEST_LEVEL;
+use quorate_api::{Machine, Realms};
 use quorate_base::ports::{BlockingDisk, DiskFault, File};
 use quorate_base::{Block, BlockMut, ClusterId, Index, checksum};
-use quorate_realms::machine::{Machine, OLDEST_LEVEL};
 use quorate_tables::checkpoint::{
     CheckpointIndex, CorruptionError, DeltaReceiver, ReceiveStep, SnapshotConverter,
 };
@@ -55,6 +56,7 @@ impl Conversion {
     /// on can open the result.
     pub fn new(
         disk: &mut impl BlockingDisk,
+        realms: &Realms,
         index: Index,
         extent_bytes: u64,
         feature_level: u16,
@@ -73,7 +75,10 @@ impl Conversion {
         let root = Root { index, extent_bytes, extents: Vec::new(), manifest: Vec::new() };
         Ok(Conversion {
             loader: Loader::new(index),
-            converter: SnapshotConverter::new(index.0, Machine::new().tables_at(feature_level)),
+            converter: SnapshotConverter::new(
+                index.0,
+                Machine::new(realms).tables_at(feature_level),
+            ),
             writer: ExtentWriter { receiver, root, page_files, next_slot },
         })
     }
@@ -172,13 +177,14 @@ impl ExtentWriter {
 /// either the snapshot or a complete checkpoint.
 pub fn replace_snapshot_file(
     disk: &mut impl BlockingDisk,
+    realms: &Realms,
     cluster: ClusterId,
     file: File,
     base: Base,
     extent_bytes: u64,
 ) -> Result<(), ConvertError> {
     let trailer = snapshot::inspect(disk, cluster, file)?.trailer;
-    let mut conversion = Conversion::new(disk, base.index, extent_bytes, OLDEST_LEVEL)?;
+    let mut conversion = Conversion::new(disk, realms, base.index, extent_bytes, OLDEST_LEVEL)?;
     conversion.feed_file(disk, &trailer, |disk, offset, buf| disk.read(file, offset, buf))?;
 
     let root_file = if let File::Snapshot(index) = file {

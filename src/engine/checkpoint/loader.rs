@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
+use quorate_api::{InconsistentState, Machine, Realms};
 use quorate_base::ports::{DiskFault, File};
-use quorate_realms::InconsistentState;
-use quorate_realms::machine::Machine;
 use quorate_tables::checkpoint::{
     CheckpointIndex, CheckpointOpener, CorruptionError, LeafMode, LeafReader, OpenedCheckpoint,
     ReadRequest, ReadTask,
@@ -94,7 +93,8 @@ impl Load {
         }
 
         let root = self.reads.root.clone();
-        let (state, index) = build_state(self.base, *opener, cx.config.leaf_reader(&root))?;
+        let (state, index) =
+            build_state(&cx.config.realms, self.base, *opener, cx.config.leaf_reader(&root))?;
         Ok(Some(LoadedCheckpoint { state, index, root }))
     }
 
@@ -132,6 +132,7 @@ pub(crate) fn open(root: &Root, leaf_mode: LeafMode) -> Result<CheckpointOpener,
 }
 
 pub(crate) fn build_state(
+    realms: &Realms,
     base: Base,
     opener: CheckpointOpener,
     leaf_reader: Option<Arc<dyn LeafReader>>,
@@ -151,13 +152,14 @@ pub(crate) fn build_state(
             LoadedPart::History(history) => history.attach(checkpoint.saved_blocks(leaf_reader)),
         }
     }
-    let mut machine = Machine::new();
+    let mut machine = Machine::new(realms);
     machine.install(parts)?;
     Ok((LoadedState { base, machine, saved_tables }, checkpoint))
 }
 
 /// Reads and verifies the whole checkpoint with blocking calls. Tools and tests use this function.
 pub fn load(
+    realms: &Realms,
     base: Base,
     root: &Root,
     mut read: impl FnMut(File, u64, &mut [u8]) -> Result<(), DiskFault>,
@@ -175,7 +177,7 @@ pub fn load(
         }
 
         if !opener.has_work() {
-            let (state, _) = build_state(base, opener, None)?;
+            let (state, _) = build_state(realms, base, opener, None)?;
             return Ok(state.machine);
         }
         opener.step()?;

@@ -7,8 +7,8 @@
 
 use std::sync::Arc;
 
+use quorate_api::Machine;
 use quorate_base::{Index, NodeId};
-use quorate_realms::Machine;
 use quorate_tables::PrefetchSet;
 use quorate_tables::checkpoint::{
     ChangedLeaves, CheckpointStart, ColdLeaves, FoundLeaves, IndexedLeaf, LeafReader, LoadedLeaves,

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use quorate_api::{Machine, Realms};
 use quorate_base::PAGE;
 use quorate_base::ports::PageReader;
-use quorate_realms::Machine;
 use quorate_tables::checkpoint::{
     CheckpointOpener, CorruptionError, IndexScan, IndexedLeaf, LeafMode, LeafReader, ReadRequest,
     ReadTask,
@@ -103,6 +103,7 @@ impl LenientReader {
 
 /// Fails if both copies of the index are damaged, or a large table that cannot be evicted.
 pub fn load(
+    realms: &Realms,
     base: Base,
     root: Arc<Root>,
     pages: Arc<dyn PageReader>,
@@ -119,7 +120,7 @@ pub fn load(
     reader.scan(|leaf, _| {
         leaves.extend(opener.lost_offsets.contains(&leaf.offset()).then(|| leaf.clone()))
     })?;
-    let (state, _) = build_state(base, opener, Some(reader))?;
+    let (state, _) = build_state(realms, base, opener, Some(reader))?;
 
     let machine = state.machine;
     let lost_ranges = leaves

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use quorate_api::Realms;
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{BlockMut, Build, ClusterId, Index, PAGE};
 use quorate_tables::snapshot as state;
@@ -68,6 +69,7 @@ impl SnapshotFiles {
 /// snapshot but no checkpoint, converts that snapshot.
 pub fn scan(
     disk: &mut impl BlockingDisk,
+    realms: &Realms,
     cluster: ClusterId,
     log: &Log,
 ) -> Result<SnapshotFiles, OpenError> {
@@ -79,7 +81,7 @@ pub fn scan(
     for &(file, base) in snapshot_files.snapshots.iter().rev() {
         tracing::info!("converting {file} into a checkpoint");
         let extent_bytes = log.params().extent_bytes();
-        match convert::replace_snapshot_file(disk, cluster, file, base, extent_bytes) {
+        match convert::replace_snapshot_file(disk, realms, cluster, file, base, extent_bytes) {
             Ok(()) => break,
             // An unreadable or damaged snapshot does not prevent the start, because a peer can
             // supply the state.

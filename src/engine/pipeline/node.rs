@@ -4,13 +4,13 @@ mod wiring;
 
 use std::sync::Arc;
 
+use quorate_api::level::ADVERTISED_LEVEL;
+use quorate_api::{Machine, Realms};
 use quorate_base::channel::{ChannelWaker, noop_waker};
 use quorate_base::ports::BlockingDisk;
 use quorate_base::{ClusterId, Index, MemberId, Nanos, NodeId};
 use quorate_checkpoint::snapshot_files::{self, SnapshotFiles};
 use quorate_checkpoint::{CheckpointConfig, CheckpointLimits, CheckpointStage};
-use quorate_realms::kv::PageSizes;
-use quorate_realms::machine::{ADVERTISED_LEVEL, Machine};
 use quorate_replica::{Options, PeerState, RecoveredState, Replica, Timing};
 use quorate_wal::message::HardState;
 use quorate_wal::{Batch, Log, OpenError, OpenedWal, flag};
@@ -52,15 +52,8 @@ pub struct Tuning {
     pub cache_bytes: usize,
     /// The maximum memory that the node holds on behalf of clients.
     pub client_bytes: usize,
-    /// If set, the leader compacts the kv realm automatically and keeps at most this many bytes of
-    /// history.
-    pub kv_auto_compaction: Option<u64>,
-    pub kv_page_sizes: PageSizes,
     /// The maximum number of records that the apply stage visits for reads per turn.
     pub read_records_per_turn: usize,
-    /// How often the leader looks for containers and TTL nodes of the tree realm that are due for
-    /// removal.
-    pub reap_interval: Nanos,
     /// The number of batches between two comparisons of the replicas' digests.
     pub digest_interval: u64,
     pub seed: u64,
@@ -81,10 +74,7 @@ impl Default for Tuning {
             pending_bytes: 64 << 20,
             cache_bytes: 16 << 20,
             client_bytes: account::DEFAULT_LIMIT,
-            kv_auto_compaction: Some(u64::MAX),
-            kv_page_sizes: PageSizes::default(),
-            read_records_per_turn: crate::apply::reads::READ_RECORDS_PER_TURN,
-            reap_interval: Nanos::from_millis(60_000),
+            read_records_per_turn: crate::apply::READ_RECORDS_PER_TURN,
             digest_interval: 1024,
             seed: 0,
             max_level: ADVERTISED_LEVEL,
@@ -122,9 +112,10 @@ impl CoreStages {
         opened: OpenedWal,
         disk: &mut impl BlockingDisk,
         tuning: &Tuning,
+        realms: &Realms,
         edge_count: usize,
     ) -> Result<(CoreStages, Vec<edge::EdgeChannels>, AdminChannels), OpenError> {
-        CoreStages::with_wakers(now, opened, disk, tuning, edge_count, |_, _| noop_waker())
+        CoreStages::with_wakers(now, opened, disk, tuning, realms, edge_count, |_, _| noop_waker())
     }
 
     /// Like `new`, for stages on several threads. `waker(from, to)` returns a waker for the loop of
@@ -134,20 +125,22 @@ impl CoreStages {
         opened: OpenedWal,
         disk: &mut impl BlockingDisk,
         tuning: &Tuning,
+        realms: &Realms,
         edge_count: usize,
         waker: impl Fn(Endpoint, Endpoint) -> Arc<dyn ChannelWaker>,
     ) -> Result<(CoreStages, Vec<edge::EdgeChannels>, AdminChannels), OpenError> {
         let OpenedWal { cluster, node, hard_state, log, report, .. } = opened;
         let configs = read_configs(&log, hard_state.base.index, disk)?;
-        let files = snapshot_files::scan(disk, cluster, &log)?;
+        let files = snapshot_files::scan(disk, realms, cluster, &log)?;
         let recovered = recovered_state(&hard_state, &log, configs, &files);
         let channels = Wiring::new(edge_count, tuning.client_bytes, waker);
 
         let mut replica = Replica::new(tuning.replica_options(cluster, node), recovered, now);
         replica.stats.bad_superblocks = report.bad_superblocks;
-        let order = Order::new(replica, tuning.order, channels.order, files.usable);
+        let order = Order::new(replica, realms, tuning.order, channels.order, files.usable);
 
         let config = CheckpointConfig {
+            realms: realms.clone(),
             limits: tuning.checkpoints,
             extent_bytes: log.params().extent_bytes(),
             volume: order.volume(),
@@ -262,11 +255,8 @@ fn new_apply(
     config: CheckpointConfig,
     channels: ApplyChannels,
 ) -> Apply {
-    let mut machine = Machine::new();
+    let mut machine = Machine::new(&config.realms);
     machine.set_max_level(tuning.max_level);
-    machine.kv_mut().set_auto_compact_limit(tuning.kv_auto_compaction);
-    machine.kv_mut().page_sizes = tuning.kv_page_sizes;
-    machine.set_reap_interval(tuning.reap_interval);
 
     let HardState { boot, base, commit, .. } = *hard_state;
     let mut apply = Apply::new(machine, node, boot, base, tuning.digest_interval, channels);

@@ -45,6 +45,7 @@ mod window;
 
 use std::sync::Arc;
 
+use quorate_api::Realms;
 use quorate_base::ports::Turn;
 use quorate_base::{Epoch, Fingerprint, Index, MemberId, Nanos, NodeId, channel};
 use quorate_checkpoint::LoadError;
@@ -112,6 +113,7 @@ impl Order {
     /// oldest first.
     pub fn new(
         replica: Replica,
+        realms: &Realms,
         limits: OrderLimits,
         channels: OrderChannels,
         checkpoints: Vec<(Base, Arc<Root>)>,
@@ -122,8 +124,8 @@ impl Order {
             effects: Vec::new(),
             limits,
             channels: Channels::new(channels),
-            proposer: Proposer::new(&limits),
-            reads: LinearizableReads::new(replica.boot(), limits.read_timeout),
+            proposer: Proposer::new(realms, &limits),
+            reads: LinearizableReads::new(realms, replica.boot(), limits.read_timeout),
             member_changes: MemberChanges::new(limits.read_timeout),
             apply_feed: ApplyFeed::new(base.index),
             snapshots: SnapshotTracker::new(&checkpoints, log.bytes_above(base.index)),

@@ -76,9 +76,10 @@ fn format_with_checkpoint(
         |error| StartError::Convert { dir: config.data_dir.display().to_string(), error };
     let mut conversion = Conversion::new(
         &mut disk,
+        &quorate_doors::realms(),
         index,
         params.extent_bytes(),
-        quorate_realms::machine::FEATURE_LEVEL,
+        quorate_api::level::FEATURE_LEVEL,
     )?;
     let base = feed(&mut conversion, &mut disk, cluster).map_err(convert_error)?;
     conversion.finish(&mut disk, cluster, File::Snapshot(index), base).map_err(convert_error)?;

@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 
+use quorate_api::Member;
 use quorate_base::{ConnId, NodeId};
 use quorate_doors::consul::permissions::AclMode;
 use quorate_doors::consul::secrets::Secrets;
@@ -9,7 +10,6 @@ use quorate_doors::consul::{Config, LISTENER, ProcessHooks};
 use quorate_doors::probe::Probe;
 use quorate_doors::{ClusterView, RequestLimits, etcd};
 use quorate_pipeline::message::EdgeOut;
-use quorate_realms::Member;
 use serde_json::Value;
 
 use crate::world::World;

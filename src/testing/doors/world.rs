@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 pub use cost::Cost;
 use net::FakeNet;
+use quorate_api::{Machine, View, WeakView};
 use quorate_base::channel::{Rx, Tx, channel};
 use quorate_base::ports::{CloseReason, Datagrams, Listener, NetEvent};
 use quorate_base::{
@@ -19,13 +20,12 @@ use quorate_base::{
 };
 use quorate_doors::etcd::{self, Etcd, JobQueue, metrics};
 use quorate_doors::native::wire::{self, Header, Hello, ParseResult, RequestKind};
-use quorate_doors::{Doors, RequestLimits, WeakView, consul, native, zk};
+use quorate_doors::{Doors, RequestLimits, consul, native, zk};
+use quorate_kv::{Kv, ops};
 use quorate_pipeline::apply::{Apply, ApplyChannels};
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::message::{ApplyIn, ApplyOut, EdgeIn, EdgeOut, Proposals, Reads};
-use quorate_realms::Machine;
-use quorate_realms::kv::ops;
-use quorate_tables::{Command, Envelope, RealmId};
+use quorate_tables::{Command, Envelope};
 use quorate_wal::message::Base;
 use quorate_wal::{BatchBuilder, flag};
 
@@ -61,7 +61,7 @@ pub struct World {
     /// `member_change_outcome`.
     pub member_changes: Vec<MemberChange>,
     pub member_change_outcome: ChangeOutcome,
-    /// Weak references to all read views of the kv realm that were sent to the edge.
+    /// Weak references to all read views that were sent to the edge.
     pub views: Vec<WeakView>,
     pub cost: Cost,
     /// The bytes sent to each connection.
@@ -141,9 +141,16 @@ impl World {
         };
 
         let mut world = World {
-            edge: Edge::new(origin, limits, ConnectionLimits::default(), doors, edge_channels),
+            edge: Edge::new(
+                origin,
+                limits,
+                ConnectionLimits::default(),
+                doors,
+                &quorate_doors::realms(),
+                edge_channels,
+            ),
             apply_stage: Apply::new(
-                Machine::new(),
+                Machine::new(&quorate_doors::realms()),
                 NODE,
                 BOOT,
                 Base::default(),
@@ -305,9 +312,9 @@ impl World {
                 // There is no leader, so the door has to use the log.
                 EdgeIn::LeaseRequests(requests) => {
                     let mut reply = Vec::new();
-                    quorate_realms::reply::write_status(
+                    quorate_frames::reply::write_status(
                         &mut reply,
-                        quorate_realms::Status::Stale,
+                        quorate_frames::reply::Status::Stale,
                         0,
                     );
                     requests.into_iter().for_each(|(tag, _)| {
@@ -357,7 +364,7 @@ impl World {
     /// a snapshot.
     pub fn install_snapshot(&mut self, write: &[u8]) {
         self.commit_command(
-            Envelope { realm: RealmId::Kv as u8, kind: ops::WRITE, ..Envelope::default() },
+            Envelope { realm: Kv::ID, kind: ops::WRITE, ..Envelope::default() },
             write,
         );
         while self.apply_turn() {}
@@ -409,9 +416,8 @@ impl World {
             while let Some(message) = self.channels.apply_responses.try_recv() {
                 is_busy = true;
                 if let EdgeOut::ReadResponses(responses) = &message {
-                    self.views.extend(
-                        responses.kv_views.iter().map(|(_, view)| Arc::downgrade(view) as _),
-                    );
+                    let views = (0..responses.items.len()).filter_map(|item| responses.view(item));
+                    self.views.extend(views.map(View::downgrade));
                 }
                 self.channels.apply_to_edge.send_or_queue(message);
             }

@@ -29,12 +29,13 @@ use native::NativeClient;
 use native_workload::Workload;
 use oracle::abbreviate_bytes;
 use quorate_base::{Nanos, NodeId, Rng};
-use quorate_realms::catalog::QUERY_STATE;
-use quorate_realms::kv::ops::{Query, Range};
-use quorate_realms::tree::acl::{AuthIdSet, Scheme};
-use quorate_realms::tree::ops::op;
-use quorate_realms::tree::read::Query as TreeQuery;
-use quorate_tables::RealmId;
+use quorate_consul::realm::{Catalog, QUERY_STATE};
+use quorate_kv::Kv;
+use quorate_kv::ops::{Query, Range};
+use quorate_zookeeper::realm::Tree;
+use quorate_zookeeper::realm::acl::{AuthIdSet, Scheme};
+use quorate_zookeeper::realm::ops::op;
+use quorate_zookeeper::realm::read::Query as TreeQuery;
 use shared::SharedState;
 use zk::ZkClient;
 
@@ -351,7 +352,7 @@ impl Callers {
             oracle.on_leader(epoch, env.now());
         }
 
-        let state = process.core.apply.machine().catalog_view(&[QUERY_STATE]);
+        let state = process.core.apply.machine().realm::<Catalog>().view(&[QUERY_STATE]);
         let result = history.on_state(&state);
         env.fail_on_error(result.and_then(|()| oracle.check_state(node, state, env.now())));
     }
@@ -365,7 +366,9 @@ impl Callers {
 
         self.shared.recipes.stable_since = self.stable_since(env);
         let shared = &mut self.shared;
-        shared.recipes.observe_catalog(process.core.apply.machine().catalog_view(&[QUERY_STATE]));
+        shared
+            .recipes
+            .observe_catalog(process.core.apply.machine().realm::<Catalog>().view(&[QUERY_STATE]));
 
         let result = shared.recipes.check(&shared.oracle.tree, env.now());
         env.fail_on_error(result);
@@ -399,8 +402,8 @@ impl Callers {
 
         for (node, process) in cluster.processes() {
             let state = process.core.apply.machine();
-            self.check_keys(node, |query, out| state.read(RealmId::Kv as u8, query, out))?;
-            self.check_tree(node, |query, out| state.read(RealmId::Tree as u8, query, out))?;
+            self.check_keys(node, |query, out| state.read(Kv::ID, query, out))?;
+            self.check_tree(node, |query, out| state.read(Tree::ID, query, out))?;
         }
         Ok(())
     }

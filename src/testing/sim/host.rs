@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use credentials::FakeAdmin;
+use quorate_api::register::{self, Registers};
 use quorate_base::channel::noop_waker;
 use quorate_base::ports::{Datagrams, Disk, File, Listener, Net, NetEvent, Turn};
 use quorate_base::{
@@ -20,18 +21,17 @@ use quorate_checker::RegisterOp;
 use quorate_doors::etcd::{self, Etcd, JobQueue};
 use quorate_doors::zk::{self, Config, ServerStats, Zk};
 use quorate_doors::{Doors, RequestLimits, consul, native};
+use quorate_kv::ops::{Retention, StoragePolicy};
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::layout::Stage;
 use quorate_pipeline::message::{EdgeIn, Proposals, ReadItem, Reads};
 use quorate_pipeline::node::{AdminChannels, CoreStages, Tuning};
 use quorate_pipeline::order::OrderLimits;
 use quorate_pipeline::stage_group::Ports;
-use quorate_realms::kv::ops::{Retention, StoragePolicy};
-use quorate_realms::register;
-use quorate_realms::tree::Settings;
 use quorate_replica::Replica;
-use quorate_tables::{Envelope, RealmId};
+use quorate_tables::Envelope;
 use quorate_wal::{self as wal, ExpectedOwner, OpenError, RecoveryReport};
+use quorate_zookeeper::realm::Settings;
 pub use scheduler::IoEvent;
 use scheduler::Scheduler;
 
@@ -226,7 +226,6 @@ pub fn tuning(swarm: &SwarmConfig, seed: u64) -> Tuning {
     tuning.order.idle_disk_bytes = 512 << 10;
     tuning.order.work_limits = swarm.work_limits;
     tuning.order.proposal_timeout = swarm.proposal_timeout;
-    tuning.kv_page_sizes = swarm.page_sizes;
     tuning.order.log_params = swarm.params;
 
     tuning.checkpoints.spare_page_bytes = 8 << 10;
@@ -235,12 +234,18 @@ pub fn tuning(swarm: &SwarmConfig, seed: u64) -> Tuning {
     tuning.pending_bytes = 512 << 10;
     tuning.cache_bytes = 64 << 10;
     tuning.digest_interval = 16;
-    if swarm.has_zk_clients {
-        tuning.kv_auto_compaction = Some(32 << 10);
-    }
-    tuning.reap_interval = Nanos::from_millis(300);
     tuning.read_records_per_turn = 20; // Low enough that half of the listings count as long reads.
     tuning
+}
+
+fn realms(swarm: &SwarmConfig) -> quorate_api::Realms {
+    let mut settings = quorate_doors::RealmSettings::default();
+    settings.kv.page_sizes = swarm.page_sizes;
+    if swarm.has_zk_clients {
+        settings.kv.auto_compact_limit = Some(32 << 10);
+    }
+    settings.reap_interval = Nanos::from_millis(300);
+    settings.realms()
 }
 
 impl Host {
@@ -327,6 +332,7 @@ impl Host {
             opened_log,
             &mut self.disk,
             &tuning,
+            &realms(swarm),
             channel_count,
             waker,
         )?;
@@ -487,7 +493,7 @@ fn submit_read(in_flight: &mut InFlight, channels: &mut EdgeChannels, request: &
 
     let tag = in_flight.begin_read(request);
     let queries = register::encode_query(request.register);
-    let realm = RealmId::Register as u8;
+    let realm = Registers::ID;
     let end = queries.len() as u32;
     let item = ReadItem { tag, realm, end, ..ReadItem::default() };
     let reads = Reads {
@@ -517,7 +523,7 @@ fn submit_write(
 
     let sequence = in_flight.begin_write(request);
     let envelope = Envelope {
-        realm: RealmId::Register as u8,
+        realm: Registers::ID,
         kind,
         origin: in_flight.origin,
         sequence,
@@ -573,11 +579,19 @@ fn build_edge(
     let consul = (swarm.has_consul_clients || swarm.has_lock_recipes).then(|| {
         consul::Consul::new(origin.edge_id() - swarm.edge_count, Arc::new(consul_config()))
     });
-    let consul_dns = swarm.has_dns.then(|| consul::dns::Dns::new(Arc::default(), origin.0, || 0));
+    let consul_dns =
+        swarm.has_dns.then(|| quorate_consul::dns::Dns::new(Arc::default(), origin.0, || 0));
 
     let doors =
         Doors { native, zk: Some(zk), etcd: Some(etcd), consul, consul_dns, ..Doors::default() };
-    Edge::new(origin, RequestLimits::default(), ConnectionLimits::default(), doors, channels)
+    Edge::new(
+        origin,
+        RequestLimits::default(),
+        ConnectionLimits::default(),
+        doors,
+        &quorate_doors::realms(),
+        channels,
+    )
 }
 
 /// Converts `event` to a `NetEvent` that borrows the bytes, and calls `handler` with the result.
@@ -587,7 +601,7 @@ pub fn with_event<R>(event: OwnedNetEvent, handler: impl FnOnce(NetEvent<'_>) ->
             let client = node_at(from).unwrap_or_default();
             let listener = match as_caller(client) {
                 _ if as_session_client(client).is_some() => zk::PLAIN_LISTENER,
-                Some(DNS_CLIENT) => consul::dns::LISTENER,
+                Some(DNS_CLIENT) => quorate_consul::dns::LISTENER,
                 Some(FIRST_CONSUL_CLIENT..) => consul::LISTENER,
                 Some(FIRST_ETCD_CLIENT..) => etcd::CLIENT_LISTENER,
                 Some(FIRST_ZK_CLIENT..) => zk::PLAIN_LISTENER,

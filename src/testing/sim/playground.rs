@@ -1,14 +1,13 @@
 //! A slow world whose clients and faults are the reader of the page in `web`. All oracles and the
 //! trace check stay on.
 
+use quorate_api::level::FEATURE_LEVEL;
+use quorate_api::register::{self, Registers, Reply};
 use quorate_base::ports::File;
 use quorate_base::{Index, Nanos, NodeId, Rng};
 use quorate_checker::RegisterOp;
 use quorate_checkpoint::CheckpointLimits;
-use quorate_realms::machine::FEATURE_LEVEL;
-use quorate_realms::register::{self, Reply};
 use quorate_replica::Msg;
-use quorate_tables::RealmId;
 use quorate_wal::Params;
 use serde_json::{Value, json};
 
@@ -160,7 +159,7 @@ fn node_view(process: &Process, first_index: u64) -> Value {
         .map(|key| {
             let mut reply = Vec::new();
             process.core.apply.machine().read(
-                RealmId::Register as u8,
+                Registers::ID,
                 &register::encode_query(key),
                 &mut reply,
             );

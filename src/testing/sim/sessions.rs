@@ -14,6 +14,7 @@ use client::{Client, Cutoff};
 use oracle::SessionOracle;
 use quorate_base::{ConnId, Nanos, NodeId, Rng};
 use quorate_pipeline::message::AdminRequest;
+use quorate_zookeeper::realm::Tree;
 
 use crate::cluster::Cluster;
 use crate::environment::Environment;
@@ -376,7 +377,7 @@ impl SessionClients {
     /// final state.
     fn check_final_tree(&self, host: &Host) -> Result<()> {
         let Some(process) = &host.process else { return Ok(()) };
-        let tree = process.core.apply.machine().tree();
+        let tree = process.core.apply.machine().realm::<Tree>();
 
         for ClientSlot { client, .. } in &self.clients {
             let index = client.index;
@@ -425,7 +426,7 @@ fn time_to_expiry(env: &Environment, session_id: u64) -> Option<Nanos> {
         .core
         .apply
         .machine()
-        .tree()
+        .realm::<Tree>()
         .session_deadlines()
         .find(|(id, _)| *id == session_id)?;
     Some(

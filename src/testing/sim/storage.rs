@@ -9,10 +9,11 @@ pub mod long_commands;
 use std::collections::BTreeMap;
 
 use anyhow::{Result, anyhow, ensure};
+use quorate_api::level::FEATURE_LEVEL;
 use quorate_base::{Nanos, NodeId, Rng};
 use quorate_checkpoint::CheckpointLimits;
-use quorate_realms::kv::ops::Op;
-use quorate_realms::machine::FEATURE_LEVEL;
+use quorate_kv::Kv;
+use quorate_kv::ops::Op;
 use quorate_wal::Params;
 
 use crate::faults::SwarmConfig;
@@ -218,7 +219,7 @@ impl Script<'_> {
     fn compact(&mut self) -> Result<()> {
         let leader = self.leader()?;
         self.write(Op::Compact {
-            revision: self.process(leader).core.apply.machine().kv().revision(),
+            revision: self.process(leader).core.apply.machine().realm::<Kv>().revision(),
         })
     }
 

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use quorate_codecs::tar;
+use quorate_base::tar;
 use quorate_runtime::config::Config;
 use serde_json::{Value, json};
 

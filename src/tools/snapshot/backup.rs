@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use quorate_base::{Nanos, parse_duration};
-use quorate_codecs::date;
+use quorate_observe::date;
 use quorate_runtime as runtime;
 use quorate_wal::snapshot::Trailer;
 

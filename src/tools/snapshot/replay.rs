@@ -9,13 +9,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow, bail};
+use quorate_api::loss::{CommandPosition, DropCommand};
+use quorate_api::{ApplyContext, ApplyResult, Effects, Machine};
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{Block, BlockMut, ClusterId, Index};
 use quorate_checkpoint::snapshot_files;
-use quorate_codecs::date;
-use quorate_realms::loss::{CommandPosition, DropCommand};
-use quorate_realms::machine::ApplyResult;
-use quorate_realms::{ApplyContext, Effects, Machine};
+use quorate_observe::date;
 use quorate_runtime::{DataDir, FileDisk};
 use quorate_tables::Command;
 use quorate_wal::message::Base;
@@ -153,9 +152,12 @@ fn newest_state(
             continue;
         };
         let load_result = match root {
-            Some(root) => quorate_checkpoint::load(base, &root, |file, offset, buf| {
-                disk.read(file, offset, buf)
-            })
+            Some(root) => quorate_checkpoint::load(
+                &quorate_doors::realms(),
+                base,
+                &root,
+                |file, offset, buf| disk.read(file, offset, buf),
+            )
             .with_context(|| format!("cannot load {file}")),
             None => standalone::load(&dir.join(file.to_string())).map(|(_, _, machine)| machine),
         };
@@ -165,7 +167,7 @@ fn newest_state(
         }
     }
     if recovery.log.first_index() <= Index(1) {
-        Ok((Base::default(), Machine::new()))
+        Ok((Base::default(), Machine::new(&quorate_doors::realms())))
     } else {
         Err(error)
     }

@@ -6,11 +6,11 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow};
+use quorate_api::Machine;
 use quorate_base::Index;
 use quorate_base::ports::File;
 use quorate_checkpoint::salvage::{self, Salvaged};
 use quorate_checkpoint::snapshot_files;
-use quorate_realms::Machine;
 use quorate_runtime::{DataDir, FileDisk};
 use quorate_tables::Command;
 use quorate_wal::message::Base;
@@ -62,7 +62,7 @@ pub fn run(args: &Args) -> Result<ExitCode> {
             break;
         };
         if Command::decode_all(batch.body())
-            .any(|command| losses.iter().any(|loss| loss.blocks(&command)))
+            .any(|command| machine.specs().is_blocked(&command, &losses))
         {
             first_affected_index.get_or_insert(index);
         }
@@ -81,7 +81,7 @@ pub fn run(args: &Args) -> Result<ExitCode> {
     println!(
         "{}: {} records, up to batch {}",
         args.to.display(),
-        machine.table_size().0,
+        machine.table_size().records,
         base.index
     );
     Ok(if findings.is_empty() { ExitCode::SUCCESS } else { EXIT_DATA_LOST.into() })
@@ -99,8 +99,12 @@ fn best_state(dir: &Arc<DataDir>, recovery: &RecoveryPlan) -> Result<(Base, Salv
             .count();
         (lost_batches, state.lost_ranges.len())
     };
-    let empty_state =
-        || (Base::default(), Salvaged { machine: Machine::new(), lost_ranges: Vec::new() });
+    let empty_state = || {
+        (
+            Base::default(),
+            Salvaged { machine: Machine::new(&quorate_doors::realms()), lost_ranges: Vec::new() },
+        )
+    };
     let mut best = (log.first_index() <= Index(1)).then(empty_state);
     let mut error = anyhow!("no checkpoint has an intact root file");
     for file in recovery
@@ -114,7 +118,9 @@ fn best_state(dir: &Arc<DataDir>, recovery: &RecoveryPlan) -> Result<(Base, Salv
         else {
             continue;
         };
-        match salvage::load(base, root, dir.clone()).map(|state| (base, state)) {
+        match salvage::load(&quorate_doors::realms(), base, root, dir.clone())
+            .map(|state| (base, state))
+        {
             Ok(state) if cost(&state) == (0, 0) => return Ok(state),
             Ok(state) => best = best.into_iter().chain([state]).min_by_key(cost),
             Err(load_error) => {

@@ -1,8 +1,8 @@
 use std::sync::Arc;
 
+use quorate_api::Machine;
 use quorate_base::Index;
 use quorate_base::channel::channel;
-use quorate_realms::Machine;
 use quorate_tables::checkpoint::SavedTables;
 use quorate_wal::message::Base;
 use quorate_wal::pages::Root;
@@ -64,7 +64,7 @@ impl Harness {
 
     /// Hands over an empty state for a checkpoint.
     fn begin_checkpoint(&mut self, index: u64) {
-        let mut machine = Machine::new();
+        let mut machine = Machine::new(&CheckpointConfig::default().realms);
         let mut tables = SavedTables::default();
         self.apply.0.send(StateEvent::CheckpointBegun(
             base(index),

@@ -1,8 +1,8 @@
 //! Feeds committed batches to the apply stage, from memory or, after a restart or a long lag, from
 //! disk.
 
+use quorate_api::loss::DropCommand;
 use quorate_base::{Index, PAGE};
-use quorate_realms::loss::DropCommand;
 use quorate_replica::Replica;
 use quorate_replica::log::Log;
 use quorate_tables::Command;

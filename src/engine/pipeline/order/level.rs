@@ -2,9 +2,9 @@
 //! Until then every build behaves like the oldest build, so a cluster can be upgraded node by node,
 //! and downgraded if necessary.
 
+use quorate_api::core;
+use quorate_api::level::{OLDEST_LEVEL, STORAGE_LEVEL};
 use quorate_base::Nanos;
-use quorate_realms::core;
-use quorate_realms::machine::{OLDEST_LEVEL, STORAGE_LEVEL};
 use quorate_replica::Replica;
 use quorate_tables::{Envelope, RealmId};
 
@@ -71,11 +71,8 @@ impl FeatureLevel {
             && self.applied >= STORAGE_LEVEL
             && !std::mem::replace(&mut self.has_proposed_limits, true)
         {
-            let envelope = Envelope {
-                realm: RealmId::Core as u8,
-                kind: core::SET_LIMITS,
-                ..Envelope::default()
-            };
+            let envelope =
+                Envelope { realm: RealmId::CORE, kind: core::SET_LIMITS, ..Envelope::default() };
             let mut command = Vec::new();
             envelope.write(&limits.encode(), &mut command);
             queue.push_internal(now, 1, command);
@@ -93,7 +90,7 @@ impl FeatureLevel {
         self.proposed = next_level;
 
         let envelope = Envelope {
-            realm: RealmId::Core as u8,
+            realm: RealmId::CORE,
             kind: core::RAISE_LEVEL,
             // A build that does not support this level halts when it reaches this command.
             feature: next_level,

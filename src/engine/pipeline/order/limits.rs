@@ -50,7 +50,7 @@ pub struct OrderLimits {
     /// The size of the log while the state is small.
     pub log_params: Params,
     /// The limits that this node proposes when it becomes the leader.
-    pub work_limits: Option<quorate_realms::WorkLimits>,
+    pub work_limits: Option<quorate_api::WorkLimits>,
 }
 
 impl Default for OrderLimits {

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
+use quorate_api::Realms;
+use quorate_api::level::STORAGE_LEVEL;
+use quorate_api::loss::{CommandPosition, DropCommand, LostRange};
 use quorate_base::{Epoch, Nanos};
-use quorate_realms::loss::{CommandPosition, DropCommand, LostRange};
-use quorate_realms::machine::STORAGE_LEVEL;
-use quorate_realms::reject;
 use quorate_replica::Replica;
 use quorate_tables::Command;
 use quorate_wal::{BatchBuilder, flag};
@@ -34,11 +34,11 @@ impl Losses {
     }
 
     /// Replaces the commands that need lost keys with rejections.
-    pub fn reject_blocked(&self, proposal: &mut Proposal, level: u16) {
+    pub fn reject_blocked(&self, proposal: &mut Proposal, realms: &Realms, level: u16) {
         let losses = &self.report.losses;
         if !losses.is_empty()
             && let Some(commands) =
-                reject::reject_blocked_commands(&proposal.commands, losses, level)
+                realms.reject_blocked_commands(&proposal.commands, losses, level)
         {
             proposal.commands = commands.into();
         }
@@ -64,7 +64,7 @@ impl Losses {
             let mut bytes = Vec::new();
             command.envelope.write(command.payload, &mut bytes);
 
-            if self.report.losses.iter().any(|loss| loss.blocks(&command)) {
+            if queue.realms().is_blocked(&command, &self.report.losses) {
                 self.delayed_commands.insert((replica.promised(), bytes));
             } else {
                 queue.push_internal(now, 1, bytes);

@@ -1,5 +1,6 @@
 //! Takes commands to the leader, and holds them there until they enter a batch.
 
+use quorate_api::Realms;
 use quorate_base::{Epoch, Nanos};
 use quorate_replica::{Msg, Replica};
 use quorate_wal::BatchBuilder;
@@ -33,9 +34,9 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    pub fn new(limits: &OrderLimits) -> Proposer {
+    pub fn new(realms: &Realms, limits: &OrderLimits) -> Proposer {
         Proposer {
-            queue: ProposalQueue::default(),
+            queue: ProposalQueue::new(realms),
             unapplied: UnappliedProposals::default(),
             losses: Losses::default(),
             level: FeatureLevel::INITIAL,
@@ -87,14 +88,14 @@ impl Proposer {
 
     /// Leader only: queues the commands of clients.
     fn admit(&mut self, mut proposal: Proposal) {
-        self.losses.reject_blocked(&mut proposal, self.level.current());
+        self.losses.reject_blocked(&mut proposal, self.queue.realms(), self.level.current());
         self.queue.admit(proposal);
     }
 
     /// Resubmits, in order, all local proposals that are not yet applied. Old writes expire first,
     /// because their clients have probably timed out and gone on at another member.
     pub fn resubmit(&mut self, now: Nanos, replica: &Replica, channels: &mut Channels) {
-        self.unapplied.expire(now.since(self.timeout));
+        self.unapplied.expire(self.queue.realms(), now.since(self.timeout));
         for proposal in self.unapplied.to_vec() {
             self.submit(proposal, replica, channels);
         }

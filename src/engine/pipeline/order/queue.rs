@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use quorate_api::{Realms, reject};
 use quorate_base::{Nanos, Origin};
-use quorate_realms::reject;
 use quorate_tables::{Command, ENVELOPE_BYTES, PAYLOAD_MAX};
 use quorate_wal::{BATCH_HEADER_BYTES, BATCH_MAX, BatchBuilder};
 
@@ -98,10 +98,10 @@ impl UnappliedProposals {
     /// Replaces the writes that arrived before `cutoff` with entries that have no effect. If a
     /// write is in the log already, it keeps its outcome, because its replacement is then a
     /// duplicate.
-    pub fn expire(&mut self, cutoff: Nanos) {
+    pub fn expire(&mut self, realms: &Realms, cutoff: Nanos) {
         for Unapplied { proposal, is_expired } in self.0.values_mut().flatten() {
             if !*is_expired && proposal.arrived_at < cutoff {
-                proposal.commands = Arc::new(reject::expire_commands(&proposal.commands));
+                proposal.commands = Arc::new(realms.expire_commands(&proposal.commands));
                 *is_expired = true;
             }
         }
@@ -120,6 +120,7 @@ impl UnappliedProposals {
 /// through the queue in sequence, without gaps or duplicates.
 #[derive(Debug, Default)]
 pub struct ProposalQueue {
+    realms: Realms,
     proposals: VecDeque<Proposal>,
     /// The size of the commands in `proposals`.
     bytes: usize,
@@ -130,6 +131,15 @@ pub struct ProposalQueue {
 }
 
 impl ProposalQueue {
+    pub fn new(realms: &Realms) -> ProposalQueue {
+        ProposalQueue { realms: realms.clone(), ..ProposalQueue::default() }
+    }
+
+    /// The realms, which decide what happens to the commands.
+    pub fn realms(&self) -> &Realms {
+        &self.realms
+    }
+
     pub fn len(&self) -> usize {
         self.proposals.len()
     }
@@ -237,7 +247,7 @@ impl ProposalQueue {
     /// a deletion when the log is full.
     pub fn replace_with_rejections(&mut self) {
         for proposal in &mut self.proposals {
-            if let Some(rejections) = reject::reject_growing_commands(&proposal.commands) {
+            if let Some(rejections) = self.realms.reject_growing_commands(&proposal.commands) {
                 self.bytes = self.bytes + rejections.len() - proposal.commands.len();
                 proposal.commands = Arc::new(rejections);
             }
@@ -265,7 +275,7 @@ impl ProposalQueue {
         let mut body = BatchBuilder::with_capacity(BATCH_HEADER_BYTES + body_bytes);
         for proposal in self.proposals.drain(..count) {
             let rejections = rejects_writes
-                .then(|| reject::reject_growing_commands(&proposal.commands))
+                .then(|| self.realms.reject_growing_commands(&proposal.commands))
                 .flatten();
             body.push(rejections.as_deref().unwrap_or(&proposal.commands), proposal.count);
         }
@@ -347,7 +357,7 @@ mod tests {
 
     #[test]
     fn the_size_of_a_batch_limits_its_wait() {
-        let mut queue = ProposalQueue::default();
+        let mut queue = ProposalQueue::new(&quorate_doors::realms());
         for (bytes, deadline) in [(LINGER_BYTES_MAX, None), (100, Some(BATCH_LINGER))] {
             let mut commands = Vec::new();
             Envelope::default().write(&vec![0; bytes], &mut commands);
@@ -360,7 +370,7 @@ mod tests {
 
     #[test]
     fn a_batch_waits_for_the_end_of_a_burst_only_while_there_are_many_writers() {
-        let mut queue = ProposalQueue::default();
+        let mut queue = ProposalQueue::new(&quorate_doors::realms());
         let mut deadline_after = |arrivals: &[u64]| {
             for arrival in arrivals {
                 let mut commands = Vec::new();
@@ -419,7 +429,7 @@ mod tests {
         unapplied.push(split_proposals(input, BODY_MAX, Nanos(0)).remove(0));
 
         let [first, second] = [1, 2].map(|cutoff| {
-            unapplied.expire(Nanos(cutoff));
+            unapplied.expire(&quorate_doors::realms(), Nanos(cutoff));
             unapplied.to_vec().remove(0).commands
         });
         assert!(Arc::ptr_eq(&first, &second));
@@ -436,7 +446,7 @@ mod tests {
     /// can exceed the size of a batch.
     #[test]
     fn the_leaders_own_commands_are_split() {
-        let mut queue = ProposalQueue::default();
+        let mut queue = ProposalQueue::new(&quorate_doors::realms());
         let mut commands = Vec::new();
         (0..128).for_each(|_| Envelope::default().write(&[1; 32_000], &mut commands));
         queue.push_internal(Nanos(0), 128, commands);
@@ -449,7 +459,7 @@ mod tests {
     fn a_forwarded_command_that_no_batch_can_hold_is_rejected() {
         let mut commands = vec![0; ENVELOPE_BYTES + BATCH_MAX];
         commands[..4].copy_from_slice(&(BATCH_MAX as u32).to_le_bytes());
-        let mut queue = ProposalQueue::default();
+        let mut queue = ProposalQueue::new(&quorate_doors::realms());
         let commands = Arc::new(commands);
         queue.admit(Proposal {
             origin: Origin(1),

@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use quorate_api::Realms;
 use quorate_base::{BootCount, Index, Nanos, NodeId};
-use quorate_realms::CurrentView;
 use quorate_replica::{Msg, Replica};
 
 use super::channels::Channels;
@@ -19,6 +19,7 @@ type KeepAlives = Vec<(u8, u64)>;
 /// their ids from one sequence, so each confirmation belongs to exactly one of them.
 #[derive(Debug)]
 pub struct LinearizableReads {
+    realms: Realms,
     queue: ReadIndexQueue,
     lease_requests: LeaseRequests,
     /// Reads fail after this long without a leader.
@@ -26,9 +27,14 @@ pub struct LinearizableReads {
 }
 
 impl LinearizableReads {
-    pub fn new(boot: BootCount, timeout: Nanos) -> LinearizableReads {
+    pub fn new(realms: &Realms, boot: BootCount, timeout: Nanos) -> LinearizableReads {
         let queue = ReadIndexQueue::new(boot);
-        LinearizableReads { queue, lease_requests: LeaseRequests::default(), timeout }
+        LinearizableReads {
+            realms: realms.clone(),
+            queue,
+            lease_requests: LeaseRequests::default(),
+            timeout,
+        }
     }
 
     /// Accepts the reads and the keep-alives of one turn.
@@ -84,7 +90,7 @@ impl LinearizableReads {
     pub fn on_confirmed(&mut self, id: u64, index: Index, channels: &mut Channels) {
         self.lease_requests.on_confirmed(id, channels);
         if let Some(reads) = self.queue.on_confirmed(id) {
-            release_reads(index, reads, channels);
+            release_reads(&self.realms, index, reads, channels);
         }
     }
 
@@ -119,9 +125,9 @@ impl LinearizableReads {
 }
 
 /// Passes confirmed reads on. All reads of one realm take the same path, so they keep their order.
-fn release_reads(index: Index, mut reads: Vec<Reads>, channels: &mut Channels) {
+fn release_reads(realms: &Realms, index: Index, mut reads: Vec<Reads>, channels: &mut Channels) {
     for edge_reads in reads.iter_mut().filter(|reads| reads.wants_views) {
-        if let Some(reads) = edge_reads.extract(|item| CurrentView::covers(item.realm)) {
+        if let Some(reads) = edge_reads.extract(|item| realms.has_current_view(item.realm)) {
             channels.send_to_edge(reads.edge_id, EdgeOut::ReadAt { index, reads });
         }
     }

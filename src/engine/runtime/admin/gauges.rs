@@ -1,7 +1,6 @@
 //! This node's status, as `/metrics` shows it.
 
-use quorate_codecs::date;
-use quorate_observe::MetricsWriter;
+use quorate_observe::{MetricsWriter, date};
 use quorate_pipeline::message::Status;
 use quorate_tls::CertInfo;
 

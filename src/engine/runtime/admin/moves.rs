@@ -1,6 +1,6 @@
 //! The admin requests for a live move from etcd. The mover on the leader handles them.
 
-use quorate_mover::MoveCommand;
+use quorate_etcd::mover::MoveCommand;
 use serde_json::{Value, json};
 
 use super::Backend;

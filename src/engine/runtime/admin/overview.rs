@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use quorate_base::{Member, NodeId, Role, host_of};
-use quorate_codecs::date;
+use quorate_observe::date;
 use quorate_pipeline::message::Status;
 use serde_json::{Value, json};
 

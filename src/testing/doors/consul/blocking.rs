@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use quorate_api::core::RAISE_LEVEL;
+use quorate_api::level::LOCKS_LEVEL;
 use quorate_base::Rng;
-use quorate_realms::core::RAISE_LEVEL;
-use quorate_realms::machine::LOCKS_LEVEL;
 use quorate_tables::{Envelope, RealmId};
 use serde_json::json;
 
@@ -204,8 +204,7 @@ impl Waiter {
 }
 
 fn raise_level(world: &mut World, level: u16) {
-    let envelope =
-        Envelope { realm: RealmId::Core as u8, kind: RAISE_LEVEL, ..Envelope::default() };
+    let envelope = Envelope { realm: RealmId::CORE, kind: RAISE_LEVEL, ..Envelope::default() };
     world.apply_command(envelope, &level.to_le_bytes());
 }
 

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use quorate_base::{ConnId, Nanos, Rng};
 use quorate_doors::RequestLimits;
 use quorate_doors::native::wire::{self, Hello, REQUEST_MAX, RequestKind, ResponseKind};
-use quorate_pipeline::message::EdgeOut;
-use quorate_realms::core::OpenSession;
-use quorate_realms::kv::ops::{
+use quorate_frames::OpenSession;
+use quorate_frames::reply::{Reply, Status};
+use quorate_kv::Kv;
+use quorate_kv::ops::{
     self, Delete, EventGroup, Grant, HistoryQuery, Op, Put, Query, Range, Record,
 };
-use quorate_realms::reply::{Reply, Status};
+use quorate_pipeline::message::EdgeOut;
 
 use crate::world::{World, native_frame};
 
@@ -265,14 +266,14 @@ fn writes_and_events_happen_exactly_once() {
             let query =
                 Query::Range(Range { key: vec![b'a' + slot as u8], ..Range::default() }).encode();
             let mut reply = Vec::new();
-            world.machine().read(1, &query, &mut reply);
+            world.machine().read(Kv::ID, &query, &mut reply);
             let body = Reply::decode(&mut &reply[..]).unwrap().body;
             let version = Record::decode_all(&body[16..]).next().map_or(0, |record| record.version);
             assert_eq!(version, client.put_count, "seed {seed} client {slot}");
             if client.watch_id.is_some() {
                 let first_revision = *client.seen_revisions.first().unwrap_or(&2);
                 let expected: Vec<u64> =
-                    (first_revision..=world.machine().kv().revision()).collect();
+                    (first_revision..=world.machine().realm::<Kv>().revision()).collect();
                 assert_eq!(
                     client.seen_revisions, expected,
                     "seed {seed} client {slot}: events lost or repeated"

@@ -3,9 +3,10 @@
 use quorate_base::{ConnId, Nanos};
 use quorate_doors::RequestLimits;
 use quorate_doors::native::wire::{self, ErrorCode, RequestKind, ResponseKind};
+use quorate_frames::reply::{Reply, Status};
+use quorate_kv::Kv;
+use quorate_kv::ops::{Grant, Op, Query};
 use quorate_pipeline::message::EdgeOut;
-use quorate_realms::kv::ops::{Grant, Op, Query};
-use quorate_realms::reply::{Reply, Status};
 
 use crate::world::World;
 
@@ -48,7 +49,7 @@ fn response_code(world: &mut World, conn: ConnId) -> u16 {
 fn has_lease(world: &World) -> bool {
     let mut reply = Vec::new();
     world.machine().read(
-        1,
+        Kv::ID,
         &Query::Lease { lease: LEASE, keys: false, from: Vec::new() }.encode(),
         &mut reply,
     );

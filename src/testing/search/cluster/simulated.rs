@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
+use quorate_api::Machine;
 use quorate_base::channel::{Rx, Tx, channel};
 use quorate_base::ports::{Listener, Net, NetEvent};
 use quorate_base::{
@@ -17,16 +18,16 @@ use quorate_base::{
     Rng, Role,
 };
 use quorate_doors::etcd::{self, Etcd, JobQueue};
-use quorate_doors::exchange::MoverChannels;
 use quorate_doors::{
     Args, Doors, Host, NodeSettings, NodeState, Servers, consul, consul_dns, native, zk,
 };
+use quorate_etcd::exchange::MoverChannels;
+use quorate_kv::Kv;
 use quorate_pipeline::apply::Apply;
 use quorate_pipeline::edge::{ConnectionLimits, Edge};
 use quorate_pipeline::node::{AdminChannels, CoreStages, Tuning};
 use quorate_pipeline::order::OrderLimits;
 use quorate_pipeline::peer::{AdminQuery, DirKey, Mailbox, Secrets};
-use quorate_realms::Machine;
 use quorate_sim::atlas::FaultAtlas;
 use quorate_sim::disk::{self, VirtualDisk};
 use quorate_sim::host::{VirtualPorts, with_event};
@@ -204,7 +205,8 @@ impl SimCluster {
             order: OrderLimits::from_params(&wal_params()),
             ..Tuning::default()
         };
-        let (mut core, mut edges, _admin) = CoreStages::new(now, opened_wal, disk, &tuning, 1)?;
+        let (mut core, mut edges, _admin) =
+            CoreStages::new(now, opened_wal, disk, &tuning, &quorate_doors::realms(), 1)?;
         core.set_signing_key(Some(key), std::array::from_fn(|_| random() as u8));
         core.peers.set_secrets(Secrets::new(self.settings.peer_secret.as_bytes(), false)?);
         core.peers.set_listen_port(address(id).port());
@@ -220,6 +222,7 @@ impl SimCluster {
             Default::default(),
             ConnectionLimits::default(),
             doors,
+            &quorate_doors::realms(),
             edges.remove(0),
         );
         Ok(Process {
@@ -264,7 +267,6 @@ impl SimCluster {
             forward_budget: Default::default(),
             forward_threads: None,
             check_threads: None,
-            mover: channels,
         };
         let servers = Servers::open(&configs, &addresses, &host).map_err(anyhow::Error::msg)?;
 
@@ -438,7 +440,7 @@ impl SimCluster {
 
     /// The state machine of the running node with the highest applied index.
     pub fn newest_state(&self) -> &Machine {
-        let progress = |apply: &&Apply| (apply.applied(), apply.machine().kv().revision());
+        let progress = |apply: &&Apply| (apply.applied(), apply.machine().realm::<Kv>().revision());
         self.apply_stages().max_by_key(progress).expect("a node runs").machine()
     }
 

@@ -9,11 +9,11 @@ use quorate_base::{
 use quorate_calls::{self as calls, Account, RandomClient};
 use quorate_doors::probe::Probe;
 use quorate_doors::{Doors, consul, consul_dns, etcd, native, zk};
+use quorate_kv::ops::{self, AuthOp, Grant, Op, Permission};
 use quorate_pipeline::account::MemoryAccount;
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::node::{CoreStages, Tuning};
 use quorate_pipeline::order::OrderLimits;
-use quorate_realms::kv::ops::{self, AuthOp, Grant, Op, Permission};
 use quorate_wal::{ExpectedOwner, Params};
 
 pub const CLUSTER: ClusterId = ClusterId(1);
@@ -167,13 +167,14 @@ pub(crate) fn build_core(
     // docs/tuning.md recommends.
     if setup.keys.is_some_and(|(_, count)| count >= 1_000_000) {
         tuning.order.work_limits =
-            Some(quorate_realms::WorkLimits { atomic_records_max: 100_000, ..Default::default() });
+            Some(quorate_api::WorkLimits { atomic_records_max: 100_000, ..Default::default() });
     }
     if setup.is_quick {
         tuning.timing.heartbeat = Nanos::from_millis(300);
     }
     let (core, channels, _) =
-        CoreStages::new(now, opened_wal, disk, &tuning, 2).expect("an empty log");
+        CoreStages::new(now, opened_wal, disk, &tuning, &quorate_doors::realms(), 2)
+            .expect("an empty log");
     (core, channels.try_into().unwrap_or_else(|_| unreachable!("there are two edges")))
 }
 
@@ -212,8 +213,14 @@ pub(crate) fn build_edge(
         ..Doors::default()
     };
     let account = Arc::new(MemoryAccount::new(CLIENT_BYTES, 1));
-    let mut edge =
-        Edge::new(origin, account.edge_limits(), ConnectionLimits::default(), doors, channels);
+    let mut edge = Edge::new(
+        origin,
+        account.edge_limits(),
+        ConnectionLimits::default(),
+        doors,
+        &quorate_doors::realms(),
+        channels,
+    );
     edge.set_account(account, 0);
     edge
 }

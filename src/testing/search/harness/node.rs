@@ -6,15 +6,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_api::level::ADVERTISED_LEVEL;
 use quorate_base::ports::{self, CloseReason, Datagrams, NetEvent};
 use quorate_base::{ConnId, Identity, Nanos, Origin};
 use quorate_doors::etcd::JobQueue;
+use quorate_kv::Kv;
 use quorate_pipeline::edge::{Edge, EdgeChannels};
 use quorate_pipeline::layout::Stage;
 use quorate_pipeline::message::{EdgeIn, EdgeOut, Proposals};
 use quorate_pipeline::node::CoreStages;
 use quorate_pipeline::stages::LastTurns;
-use quorate_realms::machine::ADVERTISED_LEVEL;
 use quorate_tables::{Envelope, RealmId};
 
 use crate::fixture::{self, Protocol, Setup};
@@ -164,7 +165,7 @@ impl Node {
         node.run_until("reach the newest feature level", |node| {
             node.core.order.level() == ADVERTISED_LEVEL
         });
-        node.commit(RealmId::Kv, &fixture::setup_commands(setup.has_auth));
+        node.commit(Kv::ID, &fixture::setup_commands(setup.has_auth));
         if let Some((protocol, count)) = setup.keys {
             crate::keys::write(&mut node, protocol, count, setup.value_bytes);
         }
@@ -176,7 +177,8 @@ impl Node {
 
     /// The size of the state, in records and in bytes.
     pub fn state_size(&self) -> (u64, u64) {
-        self.core.apply.machine().size()
+        let size = self.core.apply.machine().size();
+        (size.records, size.bytes)
     }
 
     /// The bytes that the node has allocated, excluding its initial state.
@@ -219,13 +221,7 @@ impl Node {
         let first_sequence = self.submitted_commands + 1;
         let mut commands = Vec::new();
         for (sequence, (kind, payload)) in (first_sequence..).zip(payloads) {
-            let envelope = Envelope {
-                realm: realm as u8,
-                kind: *kind,
-                origin,
-                sequence,
-                ..Envelope::default()
-            };
+            let envelope = Envelope { realm, kind: *kind, origin, sequence, ..Envelope::default() };
             envelope.write(payload, &mut commands);
             self.submitted_commands = sequence;
         }

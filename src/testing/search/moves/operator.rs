@@ -6,8 +6,8 @@ use quorate_codecs::etcd::{
     AlarmAction, AlarmRequest, AuthNameRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
     EmptyRequest, LeaseId, RangeRequest, rpc,
 };
-use quorate_mover::{MoveCommand, Overrides};
-use quorate_realms::kv::move_state::Phase;
+use quorate_etcd::mover::{MoveCommand, Overrides};
+use quorate_kv::move_state::Phase;
 use quorate_sim::disk::DiskImage;
 
 use super::requests::PASSWORD;

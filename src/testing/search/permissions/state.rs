@@ -8,8 +8,8 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use quorate_base::Rng;
 use quorate_calls::Dictionary;
 use quorate_calls::responses::percent_encode;
-use quorate_realms::tree::jute::{self, Reader, Stat};
-use quorate_realms::tree::ops::op;
+use quorate_zookeeper::realm::jute::{self, Reader, Stat};
+use quorate_zookeeper::realm::ops::op;
 use serde_json::{Value, json};
 
 use super::owner::Owner;

@@ -11,9 +11,9 @@ use quorate_base::Nanos;
 use quorate_doors::native::wire::{
     self, ErrorCode, Header, Hello, ParseResult, RequestKind, ResponseKind,
 };
-use quorate_realms::core::OpenSession;
-use quorate_realms::kv::ops::{self, Query, Write, reply_flag};
-use quorate_realms::reply::{self, Reply, Status};
+use quorate_frames::OpenSession;
+use quorate_frames::reply::{self, Reply, Status};
+use quorate_kv::ops::{self, Query, Write, reply_flag};
 use watch::Watch;
 
 use super::native_workload::{NativeAction, NativeGenerator};

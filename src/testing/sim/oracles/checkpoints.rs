@@ -5,6 +5,7 @@
 use std::ops::Bound;
 
 use anyhow::{Result, anyhow, bail};
+use quorate_api::register::Registers;
 use quorate_base::checksum::hash64;
 use quorate_base::{Index, NodeId};
 use quorate_pipeline::node::CoreStages;
@@ -44,7 +45,7 @@ impl Oracles {
             bail!("42: node {node_id} received a delta that does not reproduce the sender's state");
         }
 
-        let registers = core.apply.machine().registers().table();
+        let registers = core.apply.machine().realm::<Registers>().table();
         let view = self.read_views.entry(node_id).or_default();
         if view.is_none() && registers.evicted_count() > 0 {
             *view = Some((registers.view(), 0));
@@ -67,9 +68,12 @@ impl Oracles {
         }
 
         let Some(root) = root_at(disk, newest_base.index) else { return Ok(()) };
-        let load_result = quorate_checkpoint::load(newest_base, &root, |file, offset, buf| {
-            disk.extent_store.read_intact(file, offset, buf)
-        });
+        let load_result = quorate_checkpoint::load(
+            &quorate_doors::realms(),
+            newest_base,
+            &root,
+            |file, offset, buf| disk.extent_store.read_intact(file, offset, buf),
+        );
         let mut machine = load_result.map_err(|error| anyhow!("39: node {node_id}: {error}"))?;
         self.check_digest(node_id, newest_base.index, machine.digest())
     }

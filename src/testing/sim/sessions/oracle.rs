@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Result, anyhow, bail};
 use quorate_base::{Epoch, Index, Nanos, NodeId};
+use quorate_zookeeper::realm::Tree;
 
 use crate::cluster::Cluster;
 use crate::faults::{Fault, SwarmConfig};
@@ -139,7 +140,8 @@ impl SessionOracle {
 
     /// Whether a node with the newest state has this session.
     pub fn is_alive(&self, id: u64, cluster: &Cluster) -> bool {
-        let trees = cluster.processes().map(|(_, process)| process.core.apply.machine().tree());
+        let trees =
+            cluster.processes().map(|(_, process)| process.core.apply.machine().realm::<Tree>());
         id != 0 && trees.filter(|tree| tree.zxid() >= self.zxid).any(|tree| tree.has_session(id))
     }
 
@@ -163,7 +165,7 @@ impl SessionOracle {
             }
         }
 
-        let tree = apply.machine().tree();
+        let tree = apply.machine().realm::<Tree>();
         if tree.zxid() > self.zxid {
             tree.check_invariants().map_err(|error| anyhow!("23: node {}: {error}", host.id))?;
             let first_index = self.index.next();

@@ -51,7 +51,7 @@ fn order_with_log(log: &[Batch]) -> (Order, Rx<ApplyIn>, Rx<WalIn>) {
         admin: unconnected(),
     };
     let replica = Replica::new(options, recovered, Nanos(0));
-    (Order::new(replica, OrderLimits::default(), channels, vec![]), apply, wal)
+    (Order::new(replica, &Default::default(), OrderLimits::default(), channels, vec![]), apply, wal)
 }
 
 /// Checks that the log is read ahead with a bounded number of reads and bytes, and that the batches

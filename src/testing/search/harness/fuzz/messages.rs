@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use quorate_api::level::ADVERTISED_LEVEL;
 use quorate_base::checksum::crc32c;
 use quorate_base::{
     BootCount, Chain, Epoch, Index, MemberChange, Membership, Nanos, NodeId, Origin, Rng,
 };
-use quorate_realms::machine::ADVERTISED_LEVEL;
 use quorate_replica::{Append, Hello, LogPosition, Msg, PeerState, Replica};
 use quorate_tables::Command;
 use quorate_wal::message::Base;

@@ -1,0 +1,177 @@
+//! The trait that each replicated state machine implements.
+
+pub mod command;
+pub mod current_view;
+pub mod gauges;
+pub mod leader;
+pub mod paging;
+pub mod query;
+
+use std::any::Any;
+
+use command::{ApplyContext, Effects, Progress};
+use current_view::CurrentView;
+use gauges::Gauges;
+use leader::LeaderTasks;
+use paging::Paging;
+use query::{Query, QueryBudget, QueryStep};
+use quorate_base::MemberInfo;
+use quorate_tables::{Command, History, Table};
+
+use crate::core::{RequestState, reply};
+use crate::reject;
+
+/// A deterministic state machine. The same commands in the same order give the same tables, digest
+/// and replies on every node.
+///
+/// A realm keeps all replicated state in its tables and its history, so all realms share the code
+/// for checkpoints and digests. All methods run on the thread of the apply stage, and must return
+/// quickly. Longer work takes several turns.
+///
+/// A realm needs only the first five methods. It opts into more of the engine with [`LeaderTasks`],
+/// [`Paging`] and [`CurrentView`].
+#[allow(unused_variables, reason = "the default methods ignore their arguments")]
+pub trait Realm: Any + Send {
+    /// Whether this build can apply commands of this kind. An unknown kind halts the node. The
+    /// answer must not depend on the state.
+    fn supports(&self, kind: u8) -> bool;
+
+    /// Applies one committed command. A malformed payload must produce an error reply, without a
+    /// panic or a change of state.
+    fn apply(
+        &mut self,
+        ctx: &ApplyContext,
+        command: &Command<'_>,
+        effects: &mut Effects,
+    ) -> Progress;
+
+    /// Checks the user's permission, and executes as much of a query as `budget` allows. Appends
+    /// the reply to `out`, in the door's wire format.
+    fn query(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> QueryStep;
+
+    /// The tables that hold the replicated state, always in the same order. They are up to date
+    /// only after `flush`.
+    fn tables(&self) -> &[Table];
+
+    fn tables_mut(&mut self) -> &mut [Table];
+
+    // State beside the tables.
+
+    /// The previous versions of records, if the realm keeps them. Only one realm of a machine may
+    /// have a history.
+    fn history(&self) -> Option<&History> {
+        None
+    }
+
+    fn history_mut(&mut self) -> Option<&mut History> {
+        None
+    }
+
+    /// Copies state that `apply` caches in memory, such as counters, into the tables. Must take
+    /// only microseconds.
+    fn flush(&mut self) {}
+
+    /// Rebuilds all derived state after the tables have been replaced.
+    fn rebuild(&mut self) -> Result<(), InconsistentState> {
+        Ok(())
+    }
+
+    // Commands that are not executed.
+
+    /// Writes the error reply for a command that was replaced with a rejection (see the module
+    /// `reject`). Changes no data. The default is a reply in the format of the core realm.
+    fn reject(&mut self, command: &Command<'_>, effects: &mut Effects) {
+        reply::write_status(&mut effects.reply, reject::status(command));
+    }
+
+    /// Answers `Cx::precheck`: tells the door whether a command may be logged. `request` is what
+    /// the command's exactly-once session knows about it. The exactly-once realm also checks the
+    /// commands that open and close its sessions.
+    fn precheck(
+        &self,
+        command: &Command<'_>,
+        request: RequestState<'_>,
+        budget: &mut QueryBudget,
+        out: &mut Vec<u8>,
+    ) {
+    }
+
+    // Commands that take several turns.
+
+    /// Whether the unfinished command has changed the state in a way that queries would see. They
+    /// then wait for its end.
+    fn is_partially_applied(&self) -> bool {
+        false
+    }
+
+    /// Whether this command is about to block queries for many turns. The edges then get current
+    /// views first, so that they can serve reads meanwhile.
+    fn may_take_long(&self, command: &Command<'_>) -> bool {
+        false
+    }
+
+    // The CPU cache.
+
+    /// Warms the CPU cache with the records that the next commands will touch. All of them have the
+    /// given kind. Changes no state.
+    fn prefetch(&mut self, kind: u8, payloads: &[&[u8]]) {}
+
+    /// Warms the CPU cache with the records that the next queries will read.
+    fn prefetch_reads(&mut self, queries: &[&[u8]]) {}
+
+    // This node.
+
+    /// Handles an event of this node. Events are not replicated, so they must not change the tables
+    /// or the result of any command.
+    fn on_event(&mut self, event: NodeEvent<'_>) {}
+
+    /// Updates the values that doors read without a query. The engine calls this method before the
+    /// doors learn of a command's outcome. If `is_recovered` is false, the node has just started,
+    /// and its state may be older than the one that its clients have seen.
+    fn publish(&self, gauges: &Gauges, is_recovered: bool) {}
+
+    // Optional parts.
+
+    /// Takes a view from which an edge serves short reads. The engine calls this method between two
+    /// commands. See also `RealmSpec::is_short_query`.
+    fn current_view(&self) -> Option<Box<dyn CurrentView>> {
+        None
+    }
+
+    fn leader_tasks(&mut self) -> Option<&mut dyn LeaderTasks> {
+        None
+    }
+
+    fn paging(&self) -> Option<&dyn Paging> {
+        None
+    }
+
+    fn paging_mut(&mut self) -> Option<&mut dyn Paging> {
+        None
+    }
+}
+
+/// Something that has happened on this node, outside the log.
+#[derive(Clone, Copy, Debug)]
+pub enum NodeEvent<'a> {
+    /// The cluster has these members.
+    Members(&'a [MemberInfo]),
+    /// A checkpoint of all realms would take about `state_bytes`. On the leader, `limit_bytes` is
+    /// the size for which a majority of the nodes has disk space.
+    Size { state_bytes: u64, limit_bytes: u64 },
+    /// The node has applied all batches that it knows to be committed. The event recurs in each
+    /// turn while that is so.
+    Idle,
+    /// The realm has been loaded from a checkpoint, and replaces this instance of its own type.
+    Replaces(&'a dyn Any),
+}
+
+/// The error for a snapshot whose tables are inconsistent.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the snapshot's {realm} state is not consistent: {reason}; fetch another snapshot from a peer"
+)]
+pub struct InconsistentState {
+    pub realm: &'static str,
+    pub reason: String,
+}

@@ -1,0 +1,195 @@
+//! `/v1/health/`: checks, and service instances with their checks.
+
+use crate::codecs::filter::parse_bool;
+use crate::door::catalog::{matches_node_meta, matches_tags};
+use crate::door::instance_health::HealthReader;
+use crate::door::lists::RowWriter;
+use crate::door::prelude::*;
+use crate::door::records::{put_check, put_node, put_service};
+use crate::door::{coordinates, filter_fields};
+use crate::realm::records::{Check, Node, Service};
+use crate::realm::tables::{TableId, key};
+
+/// Adds a row for the check, if the caller may read its node and its service.
+fn add_check(
+    rows: &mut RowWriter<'_>,
+    context: &Context<'_>,
+    state: &State,
+    node: &str,
+    check: &Check<'_>,
+) {
+    let service = state.service(node, check.service).unwrap_or_default();
+    if context.can_read_instance(node, service.name) {
+        rows.add(|out| put_check(out, node, check, &service));
+    }
+}
+
+/// Blocks on a list of checks. Its rows also depend on the checks' nodes and services, whose last
+/// change has the index `owners_index`, and whose next change sends `owners`.
+fn block_on_checks(
+    request: &Request,
+    state: &State,
+    reply: &mut Reply,
+    owners_index: u64,
+    owners: Notification<'_>,
+) -> Progress {
+    let index = state.topic_index(Topic::Checks).max(owners_index);
+    reply.block_on(request, index, &[Notification::Topic(Topic::Checks as u8), owners])
+}
+
+pub fn node(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
+    let name = request.required_name("Missing node name")?;
+    ready!(block_on_checks(
+        request,
+        state,
+        reply,
+        state.node_index(name),
+        Notification::Node(&key(&[name]))
+    ));
+    let node = state.node(name).map_or(name, |node| node.name);
+    let source = ListSource::by_names(state, TableId::Checks, &[name]);
+    reply.list(request, filter_fields::CHECK, &source, |rows, _, record| {
+        Check::open(record).iter().for_each(|check| add_check(rows, context, state, node, check));
+    })
+}
+
+pub fn checks(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
+    let name = request.required_name("Missing service name")?;
+    ready!(block_on_checks(
+        request,
+        state,
+        reply,
+        state.service_index(name),
+        Notification::Service(&key(&[name]))
+    ));
+    let source = ListSource::by_names(state, TableId::Instances, &[name]);
+    ready!(coordinates::sort_by_distance(request, context, state, &source, reply));
+    reply.list(request, filter_fields::CHECK, &source, |rows, row_key, _| {
+        if let Some((node, service)) =
+            state.instance(row_key).filter(|(node, _)| matches_node_meta(request, node))
+        {
+            let checks =
+                limit_checks(node.name, &service, state.service_checks(node.name, service.id));
+            checks.for_each(|check| add_check(rows, context, state, node.name, &check));
+        }
+    })
+}
+
+pub fn state(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
+    let status = request.required_name("Missing check state")?;
+    let nodes_index = state.topic_index(Topic::Nodes); // It also covers the services of the nodes.
+    ready!(block_on_checks(
+        request,
+        state,
+        reply,
+        nodes_index,
+        Notification::Topic(Topic::Nodes as u8)
+    ));
+    let source = ListSource::by_names(state, TableId::Checks, &[]);
+    ready!(coordinates::sort_by_distance(request, context, state, &source, reply));
+    reply.list(request, filter_fields::CHECK, &source, |rows, row_key, record| {
+        if let Some(check) =
+            Check::open(record).filter(|check| status == "any" || check.status == status)
+            && let Some(node) = state
+                .node(source.node_name(row_key))
+                .filter(|node| matches_node_meta(request, node))
+        {
+            add_check(rows, context, state, node.name, &check);
+        }
+    })
+}
+
+pub fn service(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
+    let name = request.required_name("Missing service name")?;
+    let index = state.health_index(name);
+    ready!(reply.block_on(request, index, &[Notification::Service(&key(&[name]))]));
+    let only_passing = match request.param("passing").as_deref() {
+        None => false,
+        Some("") => true,
+        Some(text) => {
+            parse_bool(text).ok_or_else(|| ApiError::after_read("Invalid value for ?passing"))?
+        }
+    };
+    let source = ListSource::by_names(state, TableId::Instances, &[name]);
+    ready!(coordinates::sort_by_distance(request, context, state, &source, reply));
+    let mut health_reader = HealthReader::default();
+    reply.list(request, filter_fields::HEALTH, &source, |rows, row_key, _| {
+        if let Some((node, service)) = state.instance(row_key)
+            && matches_node_meta(request, &node)
+            && matches_tags(request, &service)
+            && context.can_read_instance(node.name, service.name)
+            && (!only_passing || health_reader.read(state, node.name, service.id).is_healthy(true))
+        {
+            rows.add(|out| put_health(out, state, &node, &service));
+        }
+    })
+}
+
+/// Writes an instance with its node and all checks that determine its health.
+pub fn put_health(out: &mut Vec<u8>, state: &State, node: &Node<'_>, service: &Service<'_>) {
+    let mut object = ObjectWriter::begin(out);
+    put_node(object.field("Node"), node);
+    put_service(object.field("Service"), service);
+    let checks = limit_checks(node.name, service, instance_checks(state, node.name, service.id));
+    put_list(object.field("Checks"), checks, |out, check| {
+        let service = if check.service.is_empty() { &Service::default() } else { service };
+        put_check(out, node.name, &check, service);
+    });
+    object.end();
+}
+
+/// Limits the checks that are listed for one instance to about 1 MiB, because they are written in
+/// one turn and each repeats the service's tags. The first check with a warning and the first
+/// critical check are always kept, so that clients still derive the correct health.
+pub fn limit_checks<'a>(
+    node: &str,
+    service: &Service<'_>,
+    checks: impl Iterator<Item = Check<'a>>,
+) -> impl Iterator<Item = Check<'a>> {
+    let repeated_bytes = node.len() + service.id.len() + service.name.len() + service.tags.len();
+    let mut total_bytes = 0;
+    let mut has_warning = false;
+    let mut has_critical = false;
+    checks.filter(move |check| {
+        total_bytes += repeated_bytes
+            + check.id.len()
+            + check.status.len()
+            + check.output.len()
+            + check.body.len();
+        let is_first_of_status = match check.status {
+            "warning" => !std::mem::replace(&mut has_warning, true),
+            "critical" => !std::mem::replace(&mut has_critical, true),
+            _ => false,
+        };
+        total_bytes <= 1 << 20 || is_first_of_status
+    })
+}
+
+/// Returns the checks that determine an instance's health: those of its node, followed by its own.
+fn instance_checks<'a>(
+    state: &'a State,
+    node: &str,
+    service: &str,
+) -> impl Iterator<Item = Check<'a>> + use<'a> {
+    state.service_checks(node, "").chain(state.service_checks(node, service))
+}

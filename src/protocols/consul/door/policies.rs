@@ -1,0 +1,163 @@
+//! Compiles policy texts into rules, and defines the built-in policies.
+
+use serde_json::{Value, json};
+
+use crate::codecs::hcl;
+use crate::door::ops::Ops;
+use crate::door::schema::{self, as_list, hashed_body};
+use crate::realm::acl::AclKind;
+use crate::realm::ops::{Op, Verb};
+use crate::realm::permissions::{ANONYMOUS, reserved_id};
+use crate::realm::records::{Grant, Id};
+use crate::realm::rules::{AccessLevel, Resource, Rule};
+
+/// The id of `global-management`, the policy that allows everything.
+pub const MANAGEMENT_POLICY_ID: Id = reserved_id(1);
+const READ_ONLY_POLICY_ID: Id = reserved_id(2);
+
+/// Compiles a policy written in HCL or JSON. Unknown resource types are ignored, as in Consul.
+pub fn compile(text: &str) -> Result<Vec<u8>, String> {
+    let items = hcl::parse(text).map_err(|error| format!("Failed to parse ACL rules: {error}"))?;
+    let mut rules = Vec::new();
+    for (name, value) in &items {
+        let kind = name.strip_suffix("_prefix").unwrap_or(name);
+        let resource = Resource::ALL.into_iter().find(|resource| resource.as_str() == kind);
+        match resource {
+            Some(resource) if resource.has_names() => {
+                let is_exact = kind == name;
+                for (name, block) in blocks(value) {
+                    let level = parse_level(resource, &block["policy"])?;
+                    if !block["intentions"].is_null() {
+                        parse_level(resource, &block["intentions"])?;
+                    }
+                    Rule { resource, name: name.as_bytes(), is_exact, level }.write(&mut rules);
+                }
+            }
+            Some(resource)
+                if kind == name && resource != Resource::Public && value.as_str() != Some("") =>
+            {
+                Rule { resource, name: b"", is_exact: false, level: parse_level(resource, value)? }
+                    .write(&mut rules);
+            }
+            _ => {}
+        }
+    }
+    Ok(rules)
+}
+
+/// Collects the labelled blocks, such as `key "a" { ... }`, from an object or an array of objects.
+/// Returns each label with its block.
+fn blocks(value: &Value) -> Vec<(&String, &Value)> {
+    match value {
+        // If a label is repeated, its value is a list of blocks. Return all of them, so that a
+        // later block cannot replace a denial.
+        Value::Object(items) => items
+            .iter()
+            .flat_map(|(label, value)| as_list(value).iter().map(move |block| (label, block)))
+            .collect(),
+        Value::Array(items) => items.iter().flat_map(blocks).collect(),
+        _ => Vec::new(),
+    }
+}
+
+fn parse_level(resource: Resource, value: &Value) -> Result<AccessLevel, String> {
+    let text = value.as_str().unwrap_or_default();
+    let level = AccessLevel::ALL
+        .into_iter()
+        .find(|(_, name)| text.eq_ignore_ascii_case(name))
+        .map(|(level, _)| level);
+    level
+        .filter(|level| *level != AccessLevel::List || resource == Resource::Key)
+        .ok_or_else(|| format!("Invalid {} policy: {value}", resource.as_str()))
+}
+
+/// Appends the operations that create the built-in policies and the anonymous token.
+pub fn register_builtins(ops: &mut Ops) {
+    for (id, name, level, description) in [
+        (MANAGEMENT_POLICY_ID, "global-management", "write", "read and write access"),
+        (READ_ONLY_POLICY_ID, "builtin/global-read-only", "read", "read-only access"),
+    ] {
+        let text = policy_for_all_resources(level);
+        let rules = compile(&text).expect("the built-in policies are valid");
+        let description =
+            format!("A built-in policy that grants {description} to all Consul features");
+        let body = hashed_body(
+            schema::POLICY,
+            &json!({ "Description": description, "Rules": text }),
+            &[name.as_bytes()],
+        );
+        let policy = Grant {
+            name,
+            rules: &rules,
+            body: &body.expect("the fields match the schema"),
+            ..Grant::default()
+        };
+        ops.push(&Op::Grant(Verb::Cas, AclKind::Policy, id, policy));
+    }
+    let body = hashed_body(schema::TOKEN, &json!({ "Description": "Anonymous Token" }), &[])
+        .expect("the fields match the schema");
+    let token = Grant { name: "anonymous", body: &body, ..Grant::default() };
+    ops.push(&Op::Grant(Verb::Cas, AclKind::Token, ANONYMOUS, token));
+}
+
+/// Returns the text of a policy that grants the access `level` on every resource.
+fn policy_for_all_resources(level: &str) -> String {
+    let prefix_rule =
+        |resource: &str| format!("{resource}_prefix \"\" {{\n\tpolicy = \"{level}\"\n}}\n");
+    let global_rule = |resource: &str| format!("{resource} = \"{level}\"\n");
+    let [agent, event, key, node, query, session] =
+        ["agent", "event", "key", "node", "query", "session"].map(prefix_rule);
+    let [acl, keyring, operator, mesh, peering] =
+        ["acl", "keyring", "operator", "mesh", "peering"].map(global_rule);
+    let service =
+        format!("service_prefix \"\" {{\n\tpolicy = \"{level}\"\n\tintentions = \"{level}\"\n}}\n");
+    let rules =
+        [acl, agent, event, key, keyring, node, operator, mesh, peering, query, service, session];
+    format!("\n{}", rules.concat().trim_end())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn compile_rules(text: &str) -> Result<Vec<(Resource, String, bool, AccessLevel)>, String> {
+        let to_tuple = |rule: Rule<'_>| {
+            (rule.resource, String::from_utf8_lossy(rule.name).into(), rule.is_exact, rule.level)
+        };
+        Ok(Rule::decode_all(&compile(text)?).map(to_tuple).collect())
+    }
+
+    #[test]
+    fn rules_are_read_from_hcl_and_from_json() {
+        let expected = vec![
+            (Resource::Key, "a".into(), true, AccessLevel::List),
+            (Resource::Key, "b/".into(), false, AccessLevel::Deny),
+            (Resource::Key, "c".into(), false, AccessLevel::Write),
+            (Resource::Operator, "".into(), false, AccessLevel::Read),
+        ];
+        let hcl = r#"key "a" { policy = "LIST" } key_prefix "b/" { policy = "deny" } key_prefix "c" { policy = "write" }
+            operator = "read" mesh = "read""#;
+        assert_eq!(compile_rules(hcl).as_ref(), Ok(&expected));
+        let json = r#"{"key":{"a":{"policy":"list"}},"key_prefix":[{"b/":{"policy":"deny"}},{"c":{"policy":"write"}}],
+            "operator":"read"}"#;
+        assert_eq!(compile_rules(json), Ok(expected));
+        for (text, error) in [
+            ("key \"a\" { policy = \"x\" }", "Invalid key policy: \"x\""),
+            ("node \"a\" { policy = \"list\" }", "Invalid node policy"),
+            ("acl = \"x\"", "Invalid acl policy"),
+            ("key \"a\" {}", "Invalid key policy: null"),
+            ("key {", "Failed to parse ACL rules"),
+        ] {
+            let message = compile_rules(text).expect_err(text);
+            assert!(message.starts_with(error), "{message}");
+        }
+        assert_eq!(compile_rules(&policy_for_all_resources("write")).unwrap().len(), 10);
+    }
+
+    #[test]
+    fn a_later_rule_does_not_replace_a_denial() {
+        let rules =
+            compile_rules(r#"key "a" { policy = "deny" } key "a" { policy = "write" }"#).unwrap();
+        assert!(rules.contains(&(Resource::Key, "a".into(), true, AccessLevel::Deny)));
+    }
+}

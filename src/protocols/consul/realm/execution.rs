@@ -1,0 +1,490 @@
+//! Executes a command over one or more turns. Cascading work, such as deleting a node's services or
+//! releasing a session's locks, is split into steps of one record each. Readers see the previous
+//! state until the command ends, and a failed command rolls back to that state.
+
+use std::sync::Arc;
+
+use quorate_api::{ApplyContext, Effects, Progress};
+use quorate_base::Nanos;
+use quorate_frames::reply::{self, Status};
+use quorate_tables::Table;
+
+use super::errors::condition_failed;
+use super::fields::FieldReader;
+use super::limits::Usage;
+use super::ops::{self, CONDITION_FAILED, FLAG_TXN, Op, REJECTED, RESULTS_DROPPED, Verb};
+use super::permissions::Caller;
+use super::read_ops::execute_read;
+use super::records::{Id, Service};
+use super::state::topic_key;
+use super::tables::{TableId, key};
+use super::topics::{Notification, Topic};
+use super::{Catalog, State};
+
+/// The number of steps in one turn. Each step changes a few records.
+pub(super) const STEPS_PER_TURN: usize = 200;
+
+/// Converts a number of steps to the unit of `Effects::work`. The first step is not counted,
+/// because it is part of the fixed cost of every command.
+pub(super) fn steps_to_work(steps: usize) -> usize {
+    steps.saturating_sub(1) * (quorate_base::work::TURN_BUDGET / STEPS_PER_TURN)
+}
+
+/// The error text of a failed operation, in Consul's wording.
+pub(super) type OpError = String;
+
+/// An operation's result: whether its condition held.
+pub(super) type OpOutcome = Result<bool, OpError>;
+
+/// Work that an operation causes for other records. A step handles one record at a time, and
+/// repeats until none is left.
+pub(super) enum Step {
+    /// Deletes the keys with this prefix.
+    DeleteTree(Vec<u8>),
+    /// Releases or deletes the keys that an ended session held.
+    ReleaseLocks { id: Id, lock_delay: u64, delete_keys: bool },
+    /// Ends the sessions whose keys in `SessionBindings` have this prefix.
+    InvalidateSessions(Vec<u8>),
+    /// Deletes a node's checks whose keys in `ChecksByService` have this prefix.
+    DeleteChecks { node: String, prefix: Vec<u8> },
+    /// Deletes a node's services.
+    DeleteServices(String),
+    /// Deletes the prepared queries of an ended session.
+    DeleteQueries(Id),
+    /// Applies the encoded operations of a restore, starting at `offset`.
+    Replay { ops: Vec<u8>, offset: usize },
+    /// Queues a `Replay` for each slice of operations that `STAGE_RESTORE` commands have stored in
+    /// this table.
+    ReplayStaged(Box<Table>),
+    /// Deletes expired keys.
+    ExpireKeys,
+    /// Wakes the blocking queries on each service of a node, starting at the key `next_key`.
+    NotifyServices { node: String, next_key: Vec<u8> },
+}
+
+#[derive(Default)]
+pub(super) struct Execution {
+    /// The modify index of the records that this command writes.
+    pub index: u64,
+    pub now: Nanos,
+    /// During a restore, the original create index of the record being restored. Otherwise 0.
+    pub create_index: u64,
+    /// During a restore, the index that the catalog will have afterwards. Otherwise 0.
+    pub restored_index: u64,
+    pub wall_ms: u64,
+    /// The feature level at which the command is applied.
+    pub level: u16,
+    /// The client whose permissions apply to this command, or `None` if no permissions are checked.
+    caller: Option<Caller>,
+    pub has_changed: bool,
+    steps: Vec<Step>,
+    /// One bit for each `Topic` that this command has changed.
+    changed_topics: u32,
+    /// The encoded notifications for keys, nodes and services.
+    notifications: Vec<u8>,
+    /// Whether notifications were skipped because no reader had subscribed. If a reader subscribes
+    /// before the command ends, it gets `Notification::All` instead.
+    has_skipped_notifications: bool,
+    /// The session and token timers to start, as (id, TTL). A TTL of 0 stops the timer.
+    pub timers: Vec<(Id, Nanos)>,
+    /// The heartbeat timers to start, as (timer id, timeout). A timeout of 0 stops the timer.
+    pub heartbeats: Vec<(u64, Nanos)>,
+    /// The offset of the next operation in the payload.
+    next_op_offset: usize,
+    op_index: u32,
+    reply_flags: u16,
+    /// The encoded errors. If there are any, they replace `results` as the reply's body.
+    errors: Vec<u8>,
+    pub results: Vec<u8>,
+    /// The state from before the running command, for readers and for a rollback. A command with a
+    /// single operation on one key does not save it.
+    pub saved_state: Option<Arc<State>>,
+    pub is_running: bool,
+    usage: Usage,
+    /// The node that `notify_services` was last called for.
+    last_notified_node: String,
+}
+
+impl Execution {
+    /// Returns the create index for a record that is being written. `old_index` is the create index
+    /// of the existing record.
+    pub fn create_index_for(&self, old_index: Option<u64>) -> u64 {
+        old_index.unwrap_or(if self.create_index > 0 { self.create_index } else { self.index })
+    }
+
+    /// Queues a step that wakes the blocking queries on each service of a node. A consecutive call
+    /// for the same node is skipped, except in a restore, where the modify index can change between
+    /// calls.
+    pub fn notify_services(&mut self, node: &str) {
+        if self.last_notified_node != node || self.restored_index > 0 {
+            self.last_notified_node = node.into();
+            self.push_step(Step::NotifyServices { node: node.into(), next_key: Vec::new() });
+        }
+    }
+
+    pub fn push_step(&mut self, step: Step) {
+        self.steps.push(step);
+    }
+}
+
+impl Catalog {
+    /// Marks a topic as changed by this command.
+    pub(super) fn mark_changed(&mut self, topic: Topic) {
+        self.execution.has_changed = true;
+        self.execution.changed_topics |= 1 << topic as u8;
+        self.state.topic_indexes[topic as usize] = self.execution.index;
+    }
+
+    pub(super) fn notify(&mut self, notification: Notification<'_>) {
+        if self.is_watched.get() {
+            notification.write(&mut self.execution.notifications);
+        } else {
+            self.execution.has_skipped_notifications = true;
+        }
+    }
+
+    /// Advances the index of the named node or service, and wakes the blocking queries on it. `tag`
+    /// is `b'n'` for a node and `b's'` for a service.
+    pub(super) fn mark_named_changed(&mut self, tag: u8, name: &str) {
+        let topic = topic_key(tag, name);
+        self.state.put(TableId::Topics, &topic, &self.execution.index.to_le_bytes());
+        self.notify(Notification::for_named_topic(tag, &topic[1..]));
+    }
+
+    /// Saves the current state, for readers and for rollback, until the command ends.
+    pub(super) fn save_state(&mut self) {
+        if self.execution.saved_state.is_none() {
+            self.execution.saved_state = Some(Arc::new(self.state.view()));
+        }
+    }
+
+    pub(super) fn begin_command(&mut self, ctx: &ApplyContext) {
+        let Execution { mut notifications, mut steps, mut results, mut errors, mut timers, .. } =
+            std::mem::take(&mut self.execution);
+        notifications.clear();
+        steps.clear();
+        results.clear();
+        errors.clear();
+        timers.clear();
+        // Index 1 means "no data yet" to clients, so changes start at 2.
+        let index = self.state.index.max(1) + 1;
+        self.execution = Execution {
+            index,
+            now: ctx.ticks,
+            wall_ms: ctx.wall_ms,
+            level: ctx.level,
+            notifications,
+            steps,
+            results,
+            errors,
+            timers,
+            is_running: true,
+            usage: Usage::new(ctx),
+            ..Execution::default()
+        };
+    }
+
+    /// Starts or continues a `WRITE`.
+    pub(super) fn write(&mut self, payload: &[u8], effects: &mut Effects) -> Progress {
+        let mut header = FieldReader(payload);
+        let (flags, caller) = ops::take_header(&mut header).unwrap_or_default();
+        let is_txn = flags & FLAG_TXN != 0;
+        self.execution.caller = caller;
+        self.execution.next_op_offset =
+            self.execution.next_op_offset.max(payload.len() - header.0.len());
+        // Each iteration finishes the cascading steps of the previous operation, and then applies
+        // the next operation. The function may return `Pending` between the two, because
+        // `self.execution` holds all progress.
+        let mut remaining_steps = STEPS_PER_TURN;
+        loop {
+            let mut fields =
+                FieldReader(payload.get(self.execution.next_op_offset..).unwrap_or_default());
+            if !self.execution.errors.is_empty() {
+                self.execution.steps.clear(); // The rollback would undo these steps anyway.
+            }
+            let initial_steps = remaining_steps;
+            let has_finished = self.run_steps(&mut remaining_steps);
+            if is_txn
+                && !fields.0.is_empty()
+                && let Err(error) =
+                    self.execution.usage.add_cascade(initial_steps - remaining_steps)
+            {
+                ops::put_error(&mut self.execution.errors, self.execution.op_index - 1, &error);
+                break;
+            }
+            if !has_finished {
+                return Progress::Pending;
+            }
+            if fields.0.is_empty() {
+                break;
+            }
+            if remaining_steps == 0 || self.state.should_pause() {
+                return Progress::Pending;
+            }
+            let Some(op) = Op::take(&mut fields) else {
+                self.roll_back();
+                self.end_command(effects);
+                reply::write_status(&mut effects.reply, Status::Malformed, self.state.index);
+                return Progress::Done;
+            };
+            if self.op_awaits_repair(&op) {
+                return Progress::Pending;
+            }
+            // Saving the state makes later writes copy their pages, so skip it for a last operation
+            // that affects only one key. If that operation is also the first, there is nothing to
+            // roll back. Otherwise the state is already saved.
+            let is_single_key = matches!(op, Op::Key(verb, ..) if verb != Verb::DeleteTree);
+            if !(is_single_key && fields.0.is_empty()) {
+                self.save_state();
+            }
+            self.execution.next_op_offset = payload.len() - fields.0.len();
+            let prior_steps = self.execution.usage.steps(&self.execution.results);
+            let outcome = self.apply_op(&op, is_txn);
+            remaining_steps = remaining_steps.saturating_sub(
+                1 + self.execution.usage.steps(&self.execution.results) - prior_steps,
+            );
+            let returns_result = matches!(
+                op,
+                Op::CreateSession(..)
+                    | Op::Query(..)
+                    | Op::FireEvent(_)
+                    | Op::Grant(..)
+                    | Op::Bootstrap(..)
+            );
+            if !is_txn && !returns_result {
+                self.execution.results.clear();
+            }
+            match outcome {
+                Ok(true) => {}
+                // In a transaction, an unmet condition is an error, which rolls back all
+                // operations.
+                Ok(false) if is_txn => ops::put_error(
+                    &mut self.execution.errors,
+                    self.execution.op_index,
+                    &condition_failed(&op),
+                ),
+                Ok(false) => self.execution.reply_flags |= CONDITION_FAILED,
+                Err(error) => {
+                    ops::put_error(&mut self.execution.errors, self.execution.op_index, &error)
+                }
+            }
+            self.execution.op_index += 1;
+        }
+        effects.work = steps_to_work(STEPS_PER_TURN - remaining_steps);
+        if !self.execution.errors.is_empty() {
+            self.roll_back();
+            self.execution.reply_flags = REJECTED;
+        } else if self.execution.usage.has_dropped_results() {
+            self.execution.results.clear();
+            self.execution.reply_flags |= RESULTS_DROPPED;
+        }
+        self.end_command(effects);
+        let start = reply::begin(&mut effects.reply);
+        let body = if self.execution.errors.is_empty() {
+            &self.execution.results
+        } else {
+            &self.execution.errors
+        };
+        effects.reply.extend_from_slice(body);
+        reply::finish(
+            &mut effects.reply,
+            start,
+            Status::Ok,
+            self.execution.reply_flags,
+            self.state.index,
+        );
+        Progress::Done
+    }
+
+    fn roll_back(&mut self) {
+        if let Some(saved_state) = self.execution.saved_state.take() {
+            self.state.roll_back(&saved_state);
+        }
+        self.execution.has_changed = false;
+        self.execution.changed_topics = 0;
+        self.execution.notifications.clear();
+        self.execution.has_skipped_notifications = false;
+        self.execution.timers.clear();
+        self.execution.heartbeats.clear();
+    }
+
+    /// Completes the command by advancing the index, updating the timers and publishing the
+    /// notifications.
+    pub(super) fn end_command(&mut self, effects: &mut Effects) {
+        self.execution.saved_state = None;
+        self.execution.is_running = false;
+        if !self.execution.has_changed {
+            return;
+        }
+        self.state.index = self.execution.index;
+        for (id, ttl) in std::mem::take(&mut self.execution.timers) {
+            match ttl {
+                Nanos(0) => self.timers.remove(session_timer_id(&id)),
+                ttl => self.timers.set(session_timer_id(&id), ttl, self.execution.now),
+            }
+        }
+        for (timer_id, ttl) in std::mem::take(&mut self.execution.heartbeats) {
+            match ttl {
+                Nanos(0) => self.heartbeats.remove(timer_id),
+                ttl => self.heartbeats.set(timer_id, ttl, self.execution.now),
+            }
+        }
+        if self.is_watched.get() {
+            let topics = (0..u32::BITS as u8)
+                .filter(|topic| self.execution.changed_topics & 1 << topic != 0);
+            topics.for_each(|topic| Notification::Topic(topic).write(&mut effects.changes));
+            effects.changes.extend_from_slice(&self.execution.notifications);
+            if self.execution.has_skipped_notifications {
+                Notification::All.write(&mut effects.changes);
+            }
+        }
+    }
+
+    pub(super) fn apply_op(&mut self, op: &Op<'_>, is_txn: bool) -> OpOutcome {
+        self.state.write_error = None;
+        let outcome = self.execute(op, is_txn)?;
+        if let Some(error) = self.state.write_error {
+            return Err(error.to_string());
+        }
+        self.execution.usage.check_results(&mut self.execution.results)?;
+        Ok(outcome)
+    }
+
+    fn execute(&mut self, op: &Op<'_>, is_txn: bool) -> OpOutcome {
+        let authorizer = self.state.authorizer(self.execution.caller)?;
+        self.state.authorize(&authorizer, op)?;
+        if self.execution.usage.is_enforced {
+            self.state.authorize_stored_name(&authorizer, op)?;
+        }
+        // Only a `WRITE` has an offset. Expiries and restores are never rejected.
+        if self.execution.next_op_offset > 0 {
+            self.execution.usage.check_atomic_limit(&self.state, op)?;
+        }
+        if op.is_read_only() {
+            let Execution { usage, results, errors, .. } = &mut self.execution;
+            match *op {
+                // An earlier operation has failed, so the reply will hold only errors. Run the read
+                // only to see whether it fails too, and discard its results.
+                _ if !errors.is_empty() => execute_read(&self.state, &authorizer, op, |_| {})?,
+                Op::Key(Verb::GetTree, prefix, _) => {
+                    usage.read_tree(&self.state, &authorizer, prefix, results)?
+                }
+                _ => execute_read(&self.state, &authorizer, op, |result| result.write(results))?,
+            }
+            return Ok(true);
+        }
+        match *op {
+            Op::Key(verb, key, entry) => return self.apply_key_op(verb, key, entry, is_txn),
+            Op::Node(verb, node) => return self.apply_node_op(verb, node),
+            Op::Service(verb, node, service) => return self.apply_service_op(verb, node, service),
+            Op::Check(verb, node, check) => return self.apply_check_op(verb, node, check),
+            Op::CheckStatus(node, check) => return self.set_status(node, check),
+            Op::CreateSession(id, session) => return self.create_session(id, session),
+            Op::Query(verb, id, query) => return self.apply_query_op(verb, &id, query),
+            Op::Autopilot(verb, config) => return Ok(self.set_autopilot_config(verb, config)),
+            Op::Grant(verb, kind, id, grant) => return self.apply_acl_op(verb, kind, id, grant),
+            Op::Bootstrap(reset_index, id, grant) => return self.bootstrap(reset_index, id, grant),
+            Op::ServerAlive(node) => return self.start_server_timer(node),
+            Op::ProbeResult(server, node, check) => {
+                return self.apply_probe_result(server, node, check);
+            }
+            // The remaining operations have no condition that could fail.
+            Op::DestroySession(id) => self.destroy_session(&id),
+            Op::SetCoordinate(coordinate) => self.set_coordinate(coordinate),
+            Op::FireEvent(event) => self.fire_event(event),
+            Op::SetIndexes(create_index, modify_index) => {
+                self.execution.create_index = create_index;
+                self.execution.index = modify_index;
+            }
+            Op::SetKeyTtl(..) if self.execution.reply_flags & CONDITION_FAILED != 0 => {}
+            Op::SetKeyTtl(key, ttl) => self.set_key_ttl(key, ttl),
+            Op::RegisterHost(node, check) => {
+                if self.state.node_by_address(node.address).is_none()
+                    && self.state.node(node.name).is_none()
+                {
+                    self.put_node(node)?;
+                    self.put_check(node.name, check)?;
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Runs up to `remaining_steps` steps. Returns true if all queued steps have run.
+    pub(super) fn run_steps(&mut self, remaining_steps: &mut usize) -> bool {
+        while let Some(mut step) = self.execution.steps.pop() {
+            if *remaining_steps == 0 || self.state.should_pause() || self.awaits_repair(&step) {
+                self.execution.steps.push(step);
+                return false;
+            }
+            *remaining_steps -= 1;
+            // Reinsert an unfinished step below the steps that it has just added, so that those run
+            // first.
+            let queue_index = self.execution.steps.len();
+            if self.run_step(&mut step).is_some() {
+                self.execution.steps.insert(queue_index, step);
+            }
+        }
+        true
+    }
+
+    /// Processes the step's next record. Returns `None` if the step has no more records.
+    fn run_step(&mut self, step: &mut Step) -> Option<()> {
+        let extract_last_name = |table_key: &[u8]| {
+            let name = table_key.rsplit(|byte| *byte == 0).next().unwrap_or_default();
+            String::from_utf8_lossy(name).into_owned()
+        };
+        match step {
+            Step::DeleteTree(prefix) => {
+                self.remove_key(&self.first_key_with_prefix(TableId::Keys, prefix)?, false)
+            }
+            Step::ReleaseLocks { id, lock_delay, delete_keys } => {
+                let lock_key = self.first_key_with_prefix(TableId::SessionLocks, id)?;
+                self.release_lock(id, &lock_key[id.len()..], *lock_delay, *delete_keys);
+            }
+            Step::InvalidateSessions(prefix) => {
+                let binding_key = self.first_key_with_prefix(TableId::SessionBindings, prefix)?;
+                self.destroy_session(binding_key.last_chunk().expect("the key ends with an id"));
+            }
+            Step::DeleteChecks { node, prefix } => {
+                let check_key = self.first_key_with_prefix(TableId::ChecksByService, prefix)?;
+                self.delete_check(node, &extract_last_name(&check_key));
+            }
+            Step::DeleteServices(node) => {
+                let service_key =
+                    self.first_key_with_prefix(TableId::Services, &key(&[node, ""]))?;
+                self.delete_service(node, &extract_last_name(&service_key));
+            }
+            Step::Replay { ops, offset } => self.replay(ops, offset)?,
+            Step::ReplayStaged(staging_table) => self.schedule_staged_slice(staging_table)?,
+            Step::ExpireKeys => self.expire_next_key()?,
+            Step::DeleteQueries(session) => self.delete_query(&self.first_session_query(session)?),
+            Step::NotifyServices { node, next_key } => {
+                let prefix = key(&[node, ""]);
+                let next_service =
+                    self.state.table(TableId::Services).first_from((&*next_key).max(&prefix));
+                let (service_key, record) =
+                    next_service.filter(|(service_key, _)| service_key.starts_with(&prefix))?;
+                *next_key = [&service_key.to_vec()[..], &[0]].concat();
+                let name = Service::open(record).map_or("", |service| service.name).to_string();
+                self.mark_named_changed(b's', &name);
+            }
+        }
+        Some(())
+    }
+
+    pub(super) fn first_key_with_prefix(
+        &self,
+        table_id: TableId,
+        prefix: &[u8],
+    ) -> Option<Vec<u8>> {
+        let (found_key, _) = self.state.table(table_id).first_from(prefix)?;
+        found_key.starts_with(prefix).then(|| found_key.to_vec())
+    }
+}
+
+/// The id of the timer of a session or token: the first eight bytes of its UUID.
+/// `State::has_id_prefix` is used to keep these bytes unique.
+pub(super) fn session_timer_id(id: &Id) -> u64 {
+    u64::from_be_bytes(*id.first_chunk().expect("an id has 16 bytes"))
+}

@@ -1,0 +1,161 @@
+//! Sessions, which hold locks on keys. A session ends when its node is deleted, one of its checks
+//! fails, or it is not renewed in time.
+//!
+//! Renewals and expiries are both commands. An expiry carries the time of the last renewal that the
+//! leader knew of, and has no effect after a newer renewal. An acknowledged renewal is therefore
+//! never lost.
+
+use quorate_api::{Effects, Progress};
+use quorate_base::Nanos;
+use quorate_frames::reply::{self, Status};
+
+use super::Catalog;
+use super::acl::AclKind;
+use super::errors::format_uuid;
+use super::execution::{OpOutcome, Step, session_timer_id};
+use super::fields::{FieldReader, FieldWriter};
+use super::ops::Op;
+use super::permissions::Caller;
+use super::records::{CRITICAL, Id, Session};
+use super::tables::{TableId, key};
+use super::topics::Topic;
+
+/// The key in `SessionBindings` that ties a session to a check, or to the node if `check` is empty.
+fn binding_key(node: &str, check: &str, id: &Id) -> Vec<u8> {
+    [&key(&[node, check, ""])[..], id].concat()
+}
+
+impl Catalog {
+    pub(super) fn create_session(&mut self, id: Id, requested_session: Session<'_>) -> OpOutcome {
+        if self.state.has_id_prefix(&id) {
+            return Err(format!("the id {} is taken", format_uuid(&id)));
+        }
+        if self.state.node(requested_session.node).is_none() {
+            return Err("Missing node registration".into());
+        }
+        for check in requested_session.check_ids() {
+            let stored_check = self.state.check(requested_session.node, check);
+            let stored_check =
+                stored_check.ok_or_else(|| format!("Missing check '{check}' registration"))?;
+            if stored_check.status == CRITICAL {
+                return Err(format!("Check '{check}' is in critical state"));
+            }
+        }
+        let create = self.execution.create_index_for(None);
+        let modify = self.execution.index;
+        let session =
+            Session { create, modify, renewed_at: self.execution.now.0, ..requested_session };
+        self.state.put(TableId::Sessions, &id, &session.encode());
+        for check in std::iter::once("").chain(requested_session.check_ids()) {
+            self.state.put(
+                TableId::SessionBindings,
+                &binding_key(requested_session.node, check, &id),
+                &[],
+            );
+        }
+        if requested_session.ttl > 0 {
+            self.execution.timers.push((id, Nanos(requested_session.ttl)));
+        }
+        self.mark_changed(Topic::Sessions);
+        self.execution.results.extend_from_slice(&id);
+        Ok(true)
+    }
+
+    /// Deletes a session. Later steps release its locks and delete its prepared queries.
+    pub(super) fn destroy_session(&mut self, id: &Id) {
+        let Some(record) = self.state.copy_record(TableId::Sessions, id) else { return };
+        let Some(session) = Session::open(&record) else { return };
+        self.state.table_mut(TableId::Sessions).remove(id);
+        for check in std::iter::once("").chain(session.check_ids()) {
+            self.state.table_mut(TableId::SessionBindings).remove(&binding_key(
+                session.node,
+                check,
+                id,
+            ));
+        }
+        self.execution.timers.push((*id, Nanos(0)));
+        if self.first_session_query(id).is_some() {
+            self.execution.push_step(Step::DeleteQueries(*id));
+        }
+        self.execution.push_step(Step::ReleaseLocks {
+            id: *id,
+            lock_delay: session.lock_delay,
+            delete_keys: session.delete_keys == 1,
+        });
+        self.mark_changed(Topic::Sessions);
+    }
+
+    /// Applies `ops::RENEW`.
+    pub(super) fn renew(&mut self, payload: &[u8], now: Nanos, effects: &mut Effects) {
+        let start = reply::begin(&mut effects.reply);
+        let mut fields = FieldReader(payload);
+        while let Some((caller, id)) = Caller::take(&mut fields).zip(fields.array()) {
+            let record = self.state.copy_record(TableId::Sessions, &id);
+            let Some(session) = record.as_deref().and_then(Session::open) else {
+                effects.reply.push(0);
+                continue;
+            };
+            // Renewing a session needs the same permission as destroying it.
+            let authorizer = self.state.authorizer(caller);
+            if let Err(error) = authorizer
+                .and_then(|authorizer| self.state.authorize(&authorizer, &Op::DestroySession(id)))
+            {
+                effects.reply.push(2);
+                effects.reply.put_text(&error);
+                continue;
+            }
+            let session = Session { renewed_at: now.0, ..session };
+            self.state.put(TableId::Sessions, &id, &session.encode());
+            self.restart_session_timer(&id, &session);
+            effects.reply.push(1);
+            session.write(&mut effects.reply);
+        }
+        effects.work = 8 * effects.reply.len(); // Each record is read, written and returned.
+        reply::finish(&mut effects.reply, start, Status::Ok, 0, self.state.index);
+    }
+
+    fn restart_session_timer(&mut self, id: &Id, session: &Session<'_>) {
+        if session.ttl > 0 && !self.timers.renew(session_timer_id(id), Nanos(session.renewed_at)) {
+            // The leader has already proposed an expiry, which this renewal overrides. Start a new
+            // timer.
+            self.timers.set(session_timer_id(id), Nanos(session.ttl), Nanos(session.renewed_at));
+        }
+    }
+
+    /// Applies `ops::EXPIRE`.
+    pub(super) fn expire(&mut self, payload: &[u8], effects: &mut Effects) -> Progress {
+        let mut fields = FieldReader(payload);
+        if let (Some(id), Some(last_renewal)) = (fields.array(), fields.number()) {
+            let record = self.state.copy_record(TableId::Sessions, &id);
+            if let Some(session) = record.as_deref().and_then(Session::open) {
+                if session.renewed_at != last_renewal {
+                    self.restart_session_timer(&id, &session);
+                } else {
+                    self.save_state();
+                    self.destroy_session(&id);
+                }
+            } else if self
+                .state
+                .grant(AclKind::Token, &id)
+                .is_some_and(|token| token.issued_at == last_renewal)
+            {
+                self.delete_grant(AclKind::Token, &id);
+            }
+        }
+        self.finish(effects)
+    }
+
+    /// Returns the payload of the `EXPIRE` command for the session or token with this timer id, or
+    /// `None` if it no longer exists.
+    pub(super) fn expire_payload(&self, timer: u64) -> Option<Vec<u8>> {
+        let id_prefix = timer.to_be_bytes();
+        let entry = self.state.table(TableId::Sessions).first_from(&id_prefix);
+        if let Some((id, record)) = entry.filter(|(id, _)| id.starts_with(&id_prefix)) {
+            return Some(
+                [&id.to_vec()[..], &Session::open(record)?.renewed_at.to_le_bytes()].concat(),
+            );
+        }
+        let (id, token) = self.state.token_by_id_prefix(&id_prefix)?;
+        Some([&id[..], &token.issued_at.to_le_bytes()].concat())
+    }
+}

@@ -1,0 +1,121 @@
+//! Tests of committed commands that exceed a limit. Each command must fail and change nothing.
+
+use quorate_api::level::LIMITS_LEVEL;
+
+use super::*;
+use crate::realm::acl::AclKind;
+use crate::realm::records::{Grant, Query};
+
+/// Creates a catalog at `LIMITS_LEVEL`, with `key_count` keys below `k/`.
+fn harness_with_keys(key_count: usize, value: &str) -> Harness {
+    let mut harness = Harness::new();
+    harness.raise_level(LIMITS_LEVEL);
+    for n in 0..key_count {
+        harness.write(&[key_op(Verb::Set, &format!("k/{n}"), value)]);
+    }
+    harness
+}
+
+fn assert_fails(harness: &mut Harness, caller: Option<Caller>, ops: &[Op<'_>], error: &str) {
+    let digest_before = harness.machine.digest();
+    let (flags, text) = harness.write_as(FLAG_TXN, caller, ops);
+    assert!(flags == REJECTED && text.contains(error), "{flags}: {text:.200}");
+    assert_eq!(harness.machine.digest(), digest_before);
+}
+
+/// A name that is too long for a table key fails its operation. The test runs at the oldest feature
+/// level, because logs from release 0.3.0 may contain such commands.
+#[test]
+fn oversized_name_is_rejected() {
+    let mut harness = Harness::new();
+    let name = &"x".repeat(33_000);
+    harness.write(&[Op::Grant(
+        Verb::Cas,
+        AclKind::Policy,
+        [1; 16],
+        Grant { name: "p", ..Grant::default() },
+    )]);
+    for op in [
+        Op::Query(Verb::Set, [1; 16], Query { name, ..Query::default() }),
+        Op::Grant(Verb::Set, AclKind::Policy, [1; 16], Grant { name, ..Grant::default() }),
+        Op::SetKeyTtl(name.as_bytes(), 1),
+    ] {
+        assert_fails(&mut harness, None, &[op], "too long");
+    }
+    assert!(harness.write(&[key_op(Verb::Set, "a", "1")]));
+}
+
+#[test]
+fn the_results_of_a_transaction_are_limited() {
+    let mut harness = harness_with_keys(2, &"v".repeat(100_000));
+    for read in [key_op(Verb::GetTree, "k/", ""), key_op(Verb::Get, "k/0", "")] {
+        let ops = [&[key_op(Verb::Set, "a", "1")], &[read; 127][..]].concat();
+        assert_fails(&mut harness, None, &ops, "bytes of results");
+    }
+}
+
+/// On a member that runs release 0.3.0, this transaction takes effect. At that feature level, it
+/// must take effect on this build too.
+#[test]
+fn at_an_old_level_large_results_are_dropped_and_the_write_takes_effect() {
+    let mut harness = Harness::new();
+    harness.write(&[key_op(Verb::Set, "k/0", &"v".repeat(100_000))]);
+    let ops =
+        [&[key_op(Verb::GetTree, "k/", ""); 127][..], &[key_op(Verb::Set, "a", "1")]].concat();
+    let (flags, body) = harness.write_with_flags(FLAG_TXN, &ops);
+    assert_eq!((flags, body.len()), (ops::RESULTS_DROPPED, 0));
+    assert!(harness.state().entry(b"a").is_some());
+}
+
+#[test]
+fn hidden_keys_count_towards_the_limit_of_a_transaction() {
+    let anonymous_caller =
+        Some(Caller { token: crate::realm::permissions::ANONYMOUS, default_allow: false });
+    let mut harness = harness_with_keys(200, "");
+    assert_fails(
+        &mut harness,
+        anonymous_caller,
+        &[key_op(Verb::GetTree, "k/", ""); 127],
+        "visit at most",
+    );
+    assert!(harness.turns > 1);
+}
+
+#[test]
+fn a_failing_transaction_does_not_delete_a_large_tree_first() {
+    let mut harness = harness_with_keys(15_000, "");
+    let delete = key_op(Verb::DeleteTree, "k/", "");
+    let failing_read = key_op(Verb::Get, "missing", "");
+    for (ops, turns) in [([failing_read, delete], 1), ([delete, failing_read], 52)] {
+        assert_fails(&mut harness, None, &ops, "");
+        assert!(harness.turns <= turns, "{}", harness.turns);
+    }
+    assert_eq!(harness.write_with_flags(FLAG_TXN, &[key_op(Verb::Set, "a", "1"), delete]).0, 0);
+    assert_eq!(harness.state().counts()[3], 1);
+}
+
+#[test]
+fn many_checks_of_a_node_visit_its_services_once() {
+    let mut harness = Harness::new();
+    (0..100).for_each(|n| _ = harness.write(&[service_op(&format!("w{n}"))]));
+    let ids: Vec<String> = (0..100).map(|n| format!("c{n}")).collect();
+    harness.write(&ids.iter().map(|id| check_op(id, "", "passing")).collect::<Vec<_>>());
+    assert!(harness.turns <= 2, "{}", harness.turns);
+}
+
+#[test]
+fn the_sessions_of_a_node_share_the_atomic_limit() {
+    let mut harness = harness_with_keys(0, "");
+    let limits = quorate_api::WorkLimits { atomic_records_max: 4, ..Default::default() };
+    harness.raise_level(quorate_api::level::STORAGE_LEVEL);
+    let envelope = Envelope { realm: RealmId::CORE, kind: core::SET_LIMITS, ..Envelope::default() };
+    _ = harness
+        .apply_turn(&Command { envelope, payload: &limits.encode() }, &mut Effects::default());
+    let mut is_accepted = |op| harness.write_with_flags(0, &[op]).0 & REJECTED == 0;
+    assert_eq!([1, 2].map(|id| is_accepted(session_op(id, 1, 0))), [true, true]);
+    assert_eq!(
+        ["a", "b", "c"].map(|key| is_accepted(lock_op(Verb::Lock, key, 1))),
+        [true, true, false]
+    );
+    assert_eq!([3, 4, 5].map(|id| is_accepted(session_op(id, 1, 0))), [true, true, false]);
+}

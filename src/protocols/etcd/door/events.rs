@@ -1,0 +1,272 @@
+//! Routes a session's events: client input, replies of the realms, and timers.
+
+use quorate_api::door::{Consumed, Cx, Outcome, ReadResult, StopReason};
+use quorate_base::{ConnId, Nanos};
+use quorate_codecs::http2::PREFACE;
+use quorate_codecs::server::Event;
+use quorate_kv::watch;
+
+use crate::door::codec::grpc::{NO_LEADER, TIMED_OUT, code, rpc_error};
+use crate::door::codec::http1::{Http1, HttpRequest};
+use crate::door::codec::methods::RequestHeaders;
+use crate::door::realm::{
+    TOKEN_IGNORED, TOKEN_LOGIN, TOKEN_PRECHECK, TOKEN_PROBE, TOKEN_RESOLVE, TOKEN_V2_API, reply_of,
+};
+use crate::door::respond::output_capacity;
+use crate::door::services::watch::TOKEN_WATCH_MASK;
+use crate::door::state::call::{Phase, orphaned_key};
+use crate::door::state::edge::Etcd;
+use crate::door::state::history_scan::HASH_POLL_INTERVAL;
+use crate::door::state::recipe::OrphanedKey;
+use crate::door::state::session::{Connection, Session};
+use crate::door::state::v2_waiters::V2Waiters;
+
+/// A call that requires a leader fails if the node has had no leader for this long.
+const NO_LEADER_TIMEOUT: Nanos = Nanos(3_000_000_000);
+
+impl Session {
+    pub fn on_bytes(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, bytes: &[u8]) -> Consumed {
+        if self.conn.is_none() {
+            let prefix_len = bytes.len().min(3);
+            let is_grpc = bytes[..prefix_len] == PREFACE[..prefix_len];
+            if is_grpc && prefix_len < 3 {
+                return Consumed { bytes: 0, stop: StopReason::NeedBytes(3) };
+            }
+            let http1 = (!is_grpc).then(Http1::default);
+            self.conn = Some(Box::new(Connection::new(http1, door.metrics.clone())));
+            self.conn().server.streams_max = door.config.streams_max;
+        }
+        if self.conn().http1.is_some() {
+            return self.on_http1(door, cx, bytes);
+        }
+        let mut rest = bytes;
+        let mut has_window_update = false;
+        let stop_reason = loop {
+            if self.conn().awaits_permit(cx) {
+                break StopReason::NoPermits;
+            }
+            match self.conn().server.next_event::<RequestHeaders>(&mut rest, cx.out()) {
+                Ok(Event::Incomplete(bytes)) => break StopReason::NeedBytes(bytes),
+                Ok(Event::Request { stream, mut headers, end_stream }) => match headers.as_http() {
+                    // This listener does not serve gRPC. The empty request matches no route, so the
+                    // client gets a 404.
+                    None if !self.serves_calls() => {
+                        self.on_http_head(door, cx, stream, HttpRequest::default(), end_stream)
+                    }
+                    None => {
+                        self.on_request(door, cx, stream, headers, end_stream);
+                        if end_stream {
+                            self.on_data(door, cx, stream, &[], end_stream);
+                        }
+                    }
+                    Some(request) => {
+                        self.on_http_head(door, cx, stream, request, end_stream);
+                        if end_stream {
+                            self.on_body(door, cx, stream, &[], end_stream);
+                        }
+                    }
+                },
+                Ok(Event::Data { stream, bytes, end_stream }) if self.is_http(stream) => {
+                    self.on_body(door, cx, stream, bytes, end_stream);
+                }
+                Ok(Event::Data { stream, bytes, end_stream }) => {
+                    self.on_data(door, cx, stream, bytes, end_stream)
+                }
+                Ok(Event::Reset { stream }) => self.cancel(door, cx, stream),
+                // One flush after the loop serves all updates.
+                Ok(Event::WindowUpdate) => has_window_update = true,
+                Ok(Event::StreamRefused) => door.metrics.limits.streams_rejected.add(1),
+                Err(error) => {
+                    self.conn().server.send_goaway(&error, cx.out());
+                    cx.close("the client violated the HTTP/2 protocol");
+                    break StopReason::SessionBusy;
+                }
+            }
+        };
+        if has_window_update {
+            self.flush(door, cx);
+        }
+        Consumed { bytes: bytes.len() - rest.len(), stop: stop_reason }
+    }
+
+    /// Sends buffered output as far as flow control allows, then resumes the calls and watches that
+    /// were waiting for buffer space.
+    fn flush(&mut self, door: &mut Etcd, cx: &mut Cx<'_>) {
+        let capacity = output_capacity(cx);
+        if self.conn().server.flush(capacity, cx.out()) {
+            cx.alarm_when_drained();
+        }
+        if !self.conn().parked_streams.is_empty() {
+            self.unpark(door, cx);
+        }
+        door.watches.resume(self, cx);
+    }
+
+    /// Cleans up after the connection has closed. Returns the lock and election keys to delete.
+    pub fn on_closed(&mut self, v2_waiters: &mut V2Waiters, id: ConnId) -> Vec<OrphanedKey> {
+        let Some(conn) = &mut self.conn else { return Vec::new() };
+        let waiters = conn
+            .http_streams
+            .iter_mut()
+            .filter_map(|(stream, http)| http.v2_request()?.waiter(id, *stream));
+        waiters.for_each(|waiter| v2_waiters.remove(&waiter));
+        let streams: Vec<u32> = conn.server.calls_mut().map(|(stream, _)| stream).collect();
+        streams.into_iter().for_each(|stream| conn.record_call_end(None, stream, code::CANCELED));
+        conn.server.calls_mut().filter_map(|(_, call)| orphaned_key(call)).collect()
+    }
+
+    pub fn on_outcome(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        token: u64,
+        outcome: Outcome<'_>,
+    ) {
+        if token & TOKEN_IGNORED != 0 {
+            return;
+        }
+        let stream = token as u32;
+        let reply = reply_of(outcome);
+        if token & TOKEN_V2_API != 0 {
+            return self.on_v2_reply(door, cx, stream, reply);
+        }
+        if token & TOKEN_RESOLVE != 0 {
+            return self.on_user_resolved(door, cx, stream, reply);
+        }
+        let result = match reply {
+            Some(reply) => self.on_write_reply(door, cx, stream, token & TOKEN_LOGIN != 0, reply),
+            None => Err(TIMED_OUT),
+        };
+        if let Err(rejection) = result {
+            self.reject(cx, stream, &rejection);
+        }
+    }
+
+    pub fn on_read_result(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        token: u64,
+        read_result: ReadResult<'_>,
+    ) {
+        let reply_bytes =
+            if let ReadResult::Reply(bytes) = read_result { Some(bytes) } else { None };
+        if token & watch::TOKEN_BIT != 0 {
+            return door.watches.on_read_result(self, cx, token, reply_bytes);
+        }
+        if token & TOKEN_WATCH_MASK != 0 {
+            return self.on_watch_totals(door, cx, token, reply_bytes.unwrap_or_default());
+        }
+        let stream = token as u32;
+        if token & TOKEN_PROBE != 0 {
+            return self.on_probe_read(door, cx, stream, reply_bytes);
+        }
+        if token & TOKEN_V2_API != 0 {
+            return self.on_v2_reply(door, cx, stream, reply_bytes);
+        }
+        if token & TOKEN_RESOLVE != 0 {
+            return self.on_lookup(door, cx, stream, token & TOKEN_PRECHECK != 0, reply_bytes);
+        }
+        let result = match read_result {
+            ReadResult::Reply(reply) if token & TOKEN_PRECHECK != 0 => {
+                self.on_precheck(door, cx, stream, reply)
+            }
+            ReadResult::Reply(reply) => self.on_query_reply(door, cx, stream, reply),
+            ReadResult::View(view, _) => {
+                let view = view.downcast().expect("only the kv realm gives this door a view");
+                self.on_view(door, cx, stream, &view)
+            }
+            ReadResult::MemberChange(outcome) => {
+                self.on_member_change_result(door, cx, stream, outcome)
+            }
+            ReadResult::Unconfirmed | ReadResult::Borrowed(_) | ReadResult::Copied(_) => {
+                Err(TIMED_OUT)
+            }
+        };
+        if let Err(rejection) = result {
+            self.fail(door, cx, stream, &rejection);
+        }
+    }
+
+    pub fn on_alarm(&mut self, door: &mut Etcd, cx: &mut Cx<'_>) {
+        let Some(conn) = &mut self.conn else { return };
+        if conn.next_timeout <= cx.now {
+            self.expire_calls(door, cx);
+        }
+        self.on_progress_tick(door, cx);
+        // Resume the parked calls first, because a range scan may use up the turn.
+        self.unpark(door, cx);
+        self.step_next_scan(door, cx);
+        self.flush(door, cx);
+        self.set_alarm(cx);
+    }
+
+    /// Fails the calls that have passed their deadline. If the node has had no leader for too long,
+    /// also fails the calls that require a leader. Retries a queued hash.
+    fn expire_calls(&mut self, door: &mut Etcd, cx: &mut Cx<'_>) {
+        let now = cx.now;
+        let conn = self.conn();
+        let is_leader_lost =
+            now.since(conn.leaderless_since) >= NO_LEADER_TIMEOUT && !cx.is_serving;
+        let mut next_deadline = Nanos::MAX;
+        let mut expired_calls = Vec::new();
+        let mut call_count = 0;
+        let mut queued_hash = None;
+        for (stream, call) in conn.server.calls_mut() {
+            call_count += 1;
+            if call.deadline <= now && call.has_client_deadline {
+                expired_calls.push((
+                    stream,
+                    rpc_error(code::DEADLINE_EXCEEDED, "context deadline exceeded"),
+                ));
+            } else if call.deadline <= now {
+                expired_calls.push((stream, TIMED_OUT));
+            } else if is_leader_lost && call.requires_leader {
+                expired_calls.push((stream, NO_LEADER));
+            } else {
+                let awaits_leader = call.requires_leader && !cx.is_serving;
+                let timeout = if awaits_leader {
+                    conn.leaderless_since.plus(NO_LEADER_TIMEOUT)
+                } else {
+                    Nanos::MAX
+                };
+                next_deadline = next_deadline.min(call.deadline).min(timeout);
+                if let Phase::QueuedHash { not_before } = call.phase {
+                    queued_hash = queued_hash.or((not_before <= now).then_some(stream));
+                    next_deadline = next_deadline.min(now.plus(HASH_POLL_INTERVAL));
+                }
+            }
+            if let Phase::RangeScan(scan) = &mut call.phase {
+                next_deadline =
+                    next_deadline.min(scan.release_if_stalled(now).unwrap_or(Nanos::MAX));
+            }
+        }
+        // This function visits every call, so a connection with many calls runs it less often. The
+        // minimum interval is 1 ms per 256 calls, which is 39 ms for 10,000 calls.
+        conn.next_timeout = next_deadline.max(now.plus(Nanos::from_millis(call_count / 256)));
+        cx.spend(call_count as usize * quorate_base::work::RECORD_COST / 8);
+        if let Some(stream) = queued_hash {
+            self.retry_hash(door, cx, stream);
+        }
+        for (stream, rejection) in expired_calls {
+            if self.conn().server.is_response_complete(stream) {
+                continue;
+            }
+            if let Some(reason) =
+                self.conn().timeout_reason(stream).filter(|_| rejection != NO_LEADER)
+            {
+                cx.log_timeout(reason);
+            }
+            self.fail(door, cx, stream, &rejection);
+        }
+    }
+
+    pub fn on_serving_changed(&mut self, cx: &mut Cx<'_>) {
+        let Some(conn) = &mut self.conn else { return };
+        if !cx.is_serving {
+            conn.leaderless_since = cx.now;
+            conn.next_timeout = conn.next_timeout.min(cx.now.plus(NO_LEADER_TIMEOUT));
+            self.set_alarm(cx);
+        }
+    }
+}

@@ -1,0 +1,520 @@
+//! The Watch service. One stream carries many watches, each with an id that is unique on that
+//! stream.
+
+use quorate_api::door::{Consistency, Cx, UNSENT_BYTES_MAX};
+use quorate_base::Nanos;
+use quorate_codecs::etcd::{self, WatchCancelRequest, WatchCreateRequest, WatchResponse};
+use quorate_codecs::protobuf::{
+    Value, fields, number_in, put_bytes, put_message, put_number, put_prefix, take_varint,
+};
+use quorate_frames::reply::{Reply, Status};
+use quorate_kv::ops::{self, KEY_MAX, Record};
+use quorate_kv::watch::{Events, HistoryPage, WatchRequest, WatchSet, Watcher};
+
+use crate::door::codec::grpc::{self, RpcResult, code, rpc_error};
+use crate::door::codec::methods::Method;
+use crate::door::codec::records::{Header, put_event};
+use crate::door::realm::read;
+use crate::door::services::election;
+use crate::door::state::edge::Etcd;
+use crate::door::state::session::{Connection, Session};
+use crate::door::state::watches::{DeferredResponse, WatchState};
+
+/// The size in bytes at which a watch response is split into fragments, if the client allows that.
+const FRAGMENT_SIZE_MAX: usize = 2 << 20;
+
+/// Marks the token of a query for the compaction revision, which a watch that was cancelled by a
+/// compaction must report. The low bits hold the watch's number (see `WatchTable`).
+const TOKEN_COMPACTED: u64 = 1 << 62;
+/// Marks the token of a query for the revision that the periodic progress notifications report.
+const TOKEN_TICK: u64 = 1 << 61;
+/// Marks the token of a query for the revision that the next `DeferredResponse` reports.
+const TOKEN_DEFERRED: u64 = 1 << 60;
+pub(crate) const TOKEN_WATCH_MASK: u64 = TOKEN_COMPACTED | TOKEN_TICK | TOKEN_DEFERRED;
+
+impl Session {
+    /// Passes the encoded events of an internal watch to its lock or election call.
+    fn on_internal_events<'a>(
+        &mut self,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        mut events: impl Iterator<Item = &'a [u8]>,
+    ) {
+        if self.method(stream) == Some(Method::Observe) {
+            events.for_each(|event| self.on_candidate_event(cx, stream, event));
+        } else if events.any(election::is_deletion) {
+            self.wake_contender(cx, stream);
+        }
+    }
+
+    /// Makes a lock or election call read its keys again after its watch has ended, for example
+    /// because of a compaction.
+    fn on_internal_watch_ended(&mut self, cx: &mut Cx<'_>, stream: u32) {
+        match self.method(stream) {
+            Some(Method::Observe) => self.wake_observer(cx, stream),
+            _ => self.wake_contender(cx, stream),
+        }
+    }
+
+    pub(crate) fn on_watch_message(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        message: &[u8],
+    ) {
+        // If several variants of a `oneof` are present, protobuf uses the last one.
+        let variant = fields(message)
+            .filter(|(number, _)| {
+                (etcd::WatchRequest::CREATE..=etcd::WatchRequest::PROGRESS).contains(number)
+            })
+            .last();
+        match variant {
+            Some((etcd::WatchRequest::CREATE, create)) => {
+                self.create_watch(door, cx, stream, parse_create(create.bytes()))
+            }
+            Some((etcd::WatchRequest::CANCEL, cancel)) => {
+                let id = number_in(cancel.bytes(), WatchCancelRequest::WATCH_ID) as i64;
+                if let Some(&watch_number) = self.conn().watches.numbers_by_id.get(&(stream, id)) {
+                    self.drop_watch(watch_number);
+                    door.watches.cancel(self, watch_number);
+                    self.defer_response(
+                        cx,
+                        DeferredResponse::Canceled {
+                            stream,
+                            id,
+                            created: false,
+                            reason: "".into(),
+                        },
+                    );
+                }
+            }
+            Some(_) => {
+                let last_number = self.conn().watches.last_number;
+                self.defer_response(cx, DeferredResponse::Progress { stream, last_number });
+            }
+            None => {}
+        }
+    }
+
+    fn create_watch(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        create: CreateRequest<'_>,
+    ) {
+        let CreateRequest { key, end, start_revision, prev_kv, mut watch } = create;
+        let key = if key.is_empty() { &[0] } else { key };
+        let watches = &mut self.conn().watches;
+        let error = if start_revision < 0 {
+            "etcdserver: mvcc: required revision has been compacted"
+        } else if !end.is_empty() && end != [0] && key >= end {
+            "mvcc: watcher range is empty"
+        } else if watch.id != 0 && watches.numbers_by_id.contains_key(&(stream, watch.id)) {
+            "mvcc: duplicate watch ID provided on the WatchStream"
+        } else if key.len() > KEY_MAX {
+            "etcdserver: request is too large"
+        } else {
+            ""
+        };
+        if !error.is_empty() {
+            return self.defer_response(
+                cx,
+                DeferredResponse::Canceled { stream, id: -1, created: true, reason: error.into() },
+            );
+        }
+        if watch.id == 0 {
+            let Connection { server, watches, .. } = self.conn();
+            let Some(call) = server.call_mut(stream) else { return };
+            while watches.numbers_by_id.contains_key(&(stream, call.next_watch_id)) {
+                call.next_watch_id += 1;
+            }
+            watch.id = call.next_watch_id;
+            call.next_watch_id += 1;
+        }
+        let watches = &mut self.conn().watches;
+        if watch.progress_notify && watches.next_progress_at == Nanos(0) {
+            watches.next_progress_at = cx.now.plus(door.config.progress_interval);
+            self.set_alarm(cx);
+        }
+        let revision = start_revision as u64;
+        let request = WatchRequest {
+            key,
+            end,
+            revision,
+            sub_revision: 0,
+            with_previous: prev_kv,
+            user: cx.user,
+        };
+        if self.open_watch(door, cx, WatchState { stream, is_idle: true, ..watch }, &request) == 0 {
+            let reason = "too many watches: see the server's limits".into();
+            self.defer_response(
+                cx,
+                DeferredResponse::Canceled { stream, id: -1, created: true, reason },
+            );
+        }
+    }
+
+    /// Opens the watch on which a lock or election call waits for changes after `revision`.
+    pub(crate) fn open_internal_watch(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        (key, end): (&[u8], &[u8]),
+        revision: u64,
+    ) -> RpcResult {
+        let id = self.conn().watches.last_number as i64 + 1;
+        let request = WatchRequest {
+            key,
+            end,
+            revision: revision + 1,
+            sub_revision: 0,
+            with_previous: false,
+            user: cx.user,
+        };
+        match self.open_watch(
+            door,
+            cx,
+            WatchState { stream, id, is_internal: true, ..WatchState::default() },
+            &request,
+        ) {
+            0 => Err(rpc_error(
+                code::RESOURCE_EXHAUSTED,
+                "too many watches: see the server's limits",
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Opens a watch. Returns its number (see `WatchTable`), or 0 if there are too many watches.
+    fn open_watch(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        watch: WatchState,
+        request: &WatchRequest<'_>,
+    ) -> u64 {
+        let watches = &mut self.conn().watches;
+        watches.last_number += 1;
+        let watch_number = watches.last_number;
+        watches.numbers_by_id.insert((watch.stream, watch.id), watch_number);
+        watches.by_number.insert(watch_number, watch);
+        if !door.watches.open(self, cx, watch_number, request, Consistency::Local) {
+            self.drop_watch(watch_number);
+            door.metrics.limits.watches_rejected.add(1);
+            return 0;
+        }
+        watch_number
+    }
+
+    fn drop_watch(&mut self, watch_number: u64) -> Option<WatchState> {
+        let watches = &mut self.conn().watches;
+        let watch = watches.by_number.remove(&watch_number)?;
+        watches.buffered_bytes -= watch.buffered_events.capacity();
+        watches.numbers_by_id.remove(&(watch.stream, watch.id));
+        Some(watch)
+    }
+
+    /// Queues a response, which is sent once the current revision has been read.
+    fn defer_response(&mut self, cx: &mut Cx<'_>, response: DeferredResponse) {
+        self.conn().watches.deferred_responses.push_back(response);
+        read_revision(cx, TOKEN_DEFERRED);
+    }
+
+    /// Cancels all watches of a stream.
+    pub(crate) fn cancel_watches(&mut self, door: &mut Etcd, stream: u32) {
+        for watch_number in Vec::from_iter(self.conn().watches.watch_numbers(stream)) {
+            self.drop_watch(watch_number);
+            door.watches.cancel(self, watch_number);
+        }
+    }
+
+    /// Starts the periodic progress notifications if they are due.
+    pub(crate) fn on_progress_tick(&mut self, door: &Etcd, cx: &mut Cx<'_>) {
+        let watches = &mut self.conn().watches;
+        if watches.deadline() > cx.now {
+            return;
+        }
+        let wants_progress = watches.by_number.values().any(|watch| watch.progress_notify);
+        watches.next_progress_at =
+            if wants_progress { cx.now.plus(door.config.progress_interval) } else { Nanos(0) };
+        if wants_progress {
+            read_revision(cx, TOKEN_TICK);
+        }
+    }
+
+    /// Sends the watch responses that waited for the current revision or the compaction revision.
+    pub(crate) fn on_watch_totals(
+        &mut self,
+        door: &Etcd,
+        cx: &mut Cx<'_>,
+        token: u64,
+        mut bytes: &[u8],
+    ) {
+        let Some(Reply { status: Status::Ok, revision, body, .. }) = Reply::decode(&mut bytes)
+        else {
+            return;
+        };
+        if token & TOKEN_COMPACTED != 0 {
+            let Some(watch) = self.drop_watch(token & !TOKEN_COMPACTED) else { return };
+            let compact_revision =
+                body.first_chunk::<8>().map_or(0, |word| u64::from_le_bytes(*word));
+            return self.send_watch_response(cx, watch.stream, 0, watch.id, |out| {
+                put_number(out, WatchResponse::CANCELED, 1);
+                put_number(out, WatchResponse::COMPACT_REVISION, compact_revision);
+            });
+        }
+        if token & TOKEN_DEFERRED != 0 {
+            match self.conn().watches.deferred_responses.pop_front() {
+                Some(DeferredResponse::Canceled { stream, id, created, reason }) => {
+                    self.send_watch_response(cx, stream, revision, id, |out| {
+                        put_number(out, WatchResponse::CREATED, u64::from(created));
+                        put_number(out, WatchResponse::CANCELED, 1);
+                        put_bytes(out, WatchResponse::CANCEL_REASON, reason.as_bytes());
+                    });
+                }
+                Some(DeferredResponse::Progress { stream, last_number }) => {
+                    // The client takes the revision as the progress of every watch whose creation
+                    // has been confirmed, even after its progress request. So send the response
+                    // only if all those watches have caught up.
+                    let watches = &self.conn().watches;
+                    let is_covered = |watch_number: &u64| {
+                        *watch_number <= last_number || watches.by_number[watch_number].is_created
+                    };
+                    let watch_numbers: Vec<u64> =
+                        watches.watch_numbers(stream).filter(is_covered).collect();
+                    let is_live = |watch_number: &u64| {
+                        door.watches.is_live(&self.watch_set, *watch_number, revision)
+                    };
+                    if !watch_numbers.is_empty() && watch_numbers.iter().all(is_live) {
+                        self.send_watch_response(cx, stream, revision, -1, |_| {});
+                    }
+                }
+                None => {}
+            }
+            return;
+        }
+        let mut idle_watches = Vec::new();
+        for (watch_number, watch) in &mut self.conn().watches.by_number {
+            if watch.progress_notify && std::mem::replace(&mut watch.is_idle, true) {
+                idle_watches.push((*watch_number, watch.stream, watch.id));
+            }
+        }
+        for (watch_number, stream, id) in idle_watches {
+            if door.watches.is_live(&self.watch_set, watch_number, revision) {
+                self.send_watch_response(cx, stream, revision, id, |_| {});
+            }
+        }
+    }
+
+    /// Sends a `WatchResponse`: the header, the watch id, and the fields that `write` appends.
+    fn send_watch_response(
+        &mut self,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        revision: u64,
+        id: i64,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) {
+        let header = Header::new(cx.cluster_view());
+        self.send_message(cx, stream, |out| {
+            header.put(out, revision);
+            put_number(out, WatchResponse::WATCH_ID, id as u64);
+            write(out);
+        });
+    }
+
+    /// Sends encoded events as one response, or in fragments if the client allows them.
+    fn send_events<'a>(
+        &mut self,
+        cx: &mut Cx<'_>,
+        watch_number: u64,
+        revision: u64,
+        events: impl Iterator<Item = &'a [u8]> + Clone,
+    ) {
+        let Some(watch) = self.conn().watches.by_number.get_mut(&watch_number) else { return };
+        watch.is_idle = false;
+        let stream = watch.stream;
+        let id = watch.id;
+        let fragment = watch.fragment;
+        if watch.is_internal {
+            return self.on_internal_events(cx, stream, events);
+        }
+        let mut event_count = 0;
+        let mut rest = events.inspect(|_| event_count += 1).peekable();
+        while rest.peek().is_some() {
+            self.send_watch_response(cx, stream, revision, id, |out| {
+                let start = out.len();
+                while let Some(event) = rest.next_if(|event| {
+                    !fragment
+                        || out.len() == start
+                        || out.len() - start + event.len() < FRAGMENT_SIZE_MAX
+                }) {
+                    put_prefix(out, WatchResponse::EVENTS, event.len());
+                    out.extend_from_slice(event);
+                }
+                let has_more = rest.peek().is_some();
+                put_number(out, WatchResponse::FRAGMENT, u64::from(has_more));
+            });
+        }
+        self.conn().metrics.events.add(event_count);
+    }
+}
+
+#[derive(Debug, Default)]
+struct CreateRequest<'a> {
+    key: &'a [u8],
+    end: &'a [u8],
+    start_revision: i64,
+    prev_kv: bool,
+    watch: WatchState,
+}
+
+fn parse_create(message: &[u8]) -> CreateRequest<'_> {
+    let mut create = CreateRequest::default();
+    for (number, value) in fields(message) {
+        let is_set = value.number() != 0;
+        match (number, value) {
+            (WatchCreateRequest::KEY, _) => create.key = value.bytes(),
+            (WatchCreateRequest::RANGE_END, _) => create.end = value.bytes(),
+            (WatchCreateRequest::START_REVISION, _) => {
+                create.start_revision = value.number() as i64
+            }
+            (WatchCreateRequest::PROGRESS_NOTIFY, _) => create.watch.progress_notify = is_set,
+            (WatchCreateRequest::FILTERS, Value::Bytes(mut packed)) => {
+                while let Some(filter) = take_varint(&mut packed) {
+                    create.watch.add_filter(filter);
+                }
+            }
+            (WatchCreateRequest::FILTERS, _) => create.watch.add_filter(value.number()),
+            (WatchCreateRequest::PREV_KV, _) => create.prev_kv = is_set,
+            (WatchCreateRequest::WATCH_ID, _) => create.watch.id = value.number() as i64,
+            (WatchCreateRequest::FRAGMENT, _) => create.watch.fragment = is_set,
+            _ => {}
+        }
+    }
+    create
+}
+
+/// Queries the current revision and the compaction revision. The reply arrives only after all watch
+/// events up to that current revision.
+fn read_revision(cx: &mut Cx<'_>, token: u64) {
+    cx.user = ops::INTERNAL_USER;
+    read(cx, Consistency::Local, token, ops::Query::Totals);
+}
+
+impl Watcher for Session {
+    const NEEDS_CURRENT_REVISION: bool = true;
+
+    fn watch_set(&mut self) -> &mut WatchSet {
+        &mut self.watch_set
+    }
+
+    /// Whether the connection, or the stream of the given watch, has too much unsent output. A
+    /// client that reads one stream slowly blocks only that stream.
+    fn is_full(&mut self, cx: &mut Cx<'_>, watch_number: u64) -> bool {
+        let conn = self.conn();
+        let watch_stream =
+            || conn.watches.by_number.get(&watch_number).map_or(0, |watch| watch.stream);
+        cx.out_len() > UNSENT_BYTES_MAX
+            || conn.server.unsent_bytes() > UNSENT_BYTES_MAX
+                && conn.server.stream_unsent_bytes(watch_stream()) > UNSENT_BYTES_MAX
+    }
+
+    fn encode(event: &Record<'_>, prev_kv: Option<&Record<'_>>, out: &mut Vec<u8>) -> usize {
+        put_event(out, event, prev_kv)
+    }
+
+    fn send_created(
+        &mut self,
+        cx: &mut Cx<'_>,
+        watch_number: u64,
+        _next: u64,
+        current_revision: Option<u64>,
+    ) {
+        let Some(watch) = self.conn().watches.by_number.get_mut(&watch_number) else { return };
+        watch.is_created = true;
+        if watch.is_internal {
+            return;
+        }
+        let stream = watch.stream;
+        let id = watch.id;
+        self.send_watch_response(cx, stream, current_revision.unwrap_or(0), id, |out| {
+            put_number(out, WatchResponse::CREATED, 1)
+        });
+    }
+
+    fn send_events(
+        &mut self,
+        cx: &mut Cx<'_>,
+        watch_number: u64,
+        revision: u64,
+        events: Events<'_>,
+    ) {
+        let Some(watch) = self.conn().watches.by_number.get(&watch_number) else { return };
+        let WatchState { no_puts, no_deletions, .. } = *watch;
+        let apply_filters = move |(is_deletion, bytes)| {
+            let is_filtered = if is_deletion { no_deletions } else { no_puts };
+            (!is_filtered).then_some(bytes)
+        };
+        self.send_events(cx, watch_number, revision, events.iter().filter_map(apply_filters));
+    }
+
+    fn send_history(&mut self, cx: &mut Cx<'_>, watch_number: u64, page: &HistoryPage<'_>) {
+        let watches = &mut self.conn().watches;
+        let Some(watch) = watches.by_number.get_mut(&watch_number) else { return };
+        let mut events_buffer = std::mem::take(&mut watch.buffered_events);
+        watches.buffered_bytes -= events_buffer.capacity();
+        for group in page.iter() {
+            let mut rest = group.bytes;
+            while let Some((event, prev_kv)) = Record::decode_event(&mut rest) {
+                if watch.accepts(event.is_deletion()) {
+                    put_message(&mut events_buffer, WatchResponse::EVENTS, |out| {
+                        put_event(out, &event, prev_kv.as_ref());
+                    });
+                }
+            }
+        }
+        if page.sub_revision > 0 {
+            watches.buffered_bytes += events_buffer.capacity();
+            // Wait for the remaining events: a revision is never split.
+            watch.buffered_events = events_buffer;
+            return;
+        }
+        self.send_events(
+            cx,
+            watch_number,
+            page.revision,
+            fields(&events_buffer).map(|(_, event)| event.bytes()),
+        );
+    }
+
+    fn send_canceled(
+        &mut self,
+        cx: &mut Cx<'_>,
+        watch_number: u64,
+        status: Option<Status>,
+        _next: u64,
+    ) {
+        let is_internal =
+            self.conn().watches.by_number.get(&watch_number).is_some_and(|watch| watch.is_internal);
+        if status == Some(Status::Compacted) && !is_internal {
+            return read_revision(cx, TOKEN_COMPACTED | watch_number);
+        }
+        let Some(WatchState { stream, id, is_created, .. }) = self.drop_watch(watch_number) else {
+            return;
+        };
+        if is_internal {
+            return self.on_internal_watch_ended(cx, stream);
+        }
+        let reason =
+            status.map_or(grpc::TIMED_OUT, grpc::Rejection::from).to_rpc_error_string().into();
+        let id = if is_created { id } else { -1 };
+        self.defer_response(
+            cx,
+            DeferredResponse::Canceled { stream, id, created: !is_created, reason },
+        );
+    }
+}

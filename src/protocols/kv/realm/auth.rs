@@ -1,0 +1,470 @@
+//! Users, roles, and the key ranges that a role may read or write.
+//!
+//! The whole auth state is replicated. Every command and query carries the id of its user.
+//! Permissions are checked at execution (see `permissions`), so a revocation affects every later
+//! command in the log. A password change gives the user a new id, which invalidates the old tokens.
+
+mod changes;
+mod limits;
+mod lookups;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quorate_api::Effects;
+use quorate_base::{Nanos, work};
+use quorate_frames::reply::{self, Status};
+use quorate_tables::Table;
+use ring::hmac;
+use rkyv::rancor::Failure;
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::Kv;
+use super::move_state::Phase;
+use super::permissions::UserPermissions;
+use super::store::{META, table_key};
+
+/// The payload of an `AUTH` command, from an administrator or from a door that authenticates a
+/// client.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
+pub enum AuthOp {
+    /// Enables authentication. `secret` becomes the key that signs tokens.
+    Enable { secret: [u8; 32] },
+    /// Disables authentication.
+    Disable,
+    /// Reports whether authentication is enabled. Reply body: `is_enabled u8 | revision u64`.
+    Status,
+    /// Adds a user without roles. `hash` is the password hash, or empty for a user without a
+    /// password.
+    UserAdd { name: Vec<u8>, hash: Vec<u8> },
+    /// Deletes a user. The user `root` cannot be deleted while authentication is enabled.
+    UserDelete { name: Vec<u8> },
+    /// Replaces a user's password hash, which invalidates the user's tokens.
+    UserChangePassword { name: Vec<u8>, hash: Vec<u8> },
+    /// Grants a role to a user. The role must exist, unless it is `root`.
+    UserGrant { name: Vec<u8>, role: Vec<u8> },
+    /// Revokes a role from a user.
+    UserRevoke { name: Vec<u8>, role: Vec<u8> },
+    /// Lists the roles of a user.
+    UserGet { name: Vec<u8> },
+    /// Lists the names of all users.
+    UserList,
+    /// Adds a role without permissions.
+    RoleAdd { name: Vec<u8> },
+    /// Deletes a role and revokes it from all users.
+    RoleDelete { name: Vec<u8> },
+    /// Adds a permission to a role, or replaces the role's permission for the same range.
+    RoleGrant { name: Vec<u8>, permission: Option<Permission> },
+    /// Removes a role's permission for exactly this range.
+    RoleRevoke { name: Vec<u8>, key: Vec<u8>, end: Vec<u8> },
+    /// Lists the permissions of a role.
+    RoleGet { name: Vec<u8> },
+    /// Lists the names of all roles.
+    RoleList,
+    /// Returns a user's password hash to a door, which must never send it to a client.
+    GetPasswordHash { name: Vec<u8> },
+    /// Issues a token after a door has verified the password against `hash`.
+    Login { name: Vec<u8>, hash: Vec<u8> },
+    /// Looks up the user of a token. Reply body: `user u32 | token age in nanoseconds u64`. If
+    /// authentication is disabled, the body holds only the user id 0.
+    ResolveToken { token: Vec<u8> },
+    /// Looks up a user that a door has authenticated. Reply body: `user u32 | revision u64`. If the
+    /// door verified a password, `hash` is the hash that it used.
+    LookupUser { name: Vec<u8>, hash: Option<Vec<u8>> },
+}
+
+/// A permission on a range of keys. `key` and `end` define the range as they do in `ops::Delete`.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct Permission {
+    pub key: Vec<u8>,
+    pub end: Vec<u8>,
+    /// 0 for read, 1 for write, 2 for both.
+    pub kind: u8,
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+struct User {
+    id: u32,
+    /// The password hash, or empty if the user cannot log in with a password.
+    hash: Vec<u8>,
+    roles: Vec<Vec<u8>>,
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+struct Role {
+    permissions: Vec<Permission>,
+}
+
+/// The global auth settings, stored in the `META` table.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+struct Settings {
+    is_enabled: bool,
+    revision: u64,
+    next_user_id: u32,
+    secret: [u8; 32],
+}
+
+impl Default for Settings {
+    fn default() -> Settings {
+        Settings { is_enabled: false, revision: 1, next_user_id: 1, secret: [0; 32] }
+    }
+}
+
+/// A user's name, password hash and roles, borrowed for an export.
+pub type UserRef<'a> = (&'a [u8], &'a [u8], &'a [Vec<u8>]);
+
+/// A user's name, password hash and roles.
+type Account = (Vec<u8>, Vec<u8>, Vec<Vec<u8>>);
+
+/// All users and roles of an etcd cluster, as an import or a move copies them.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+pub struct AuthSnapshot {
+    pub enabled: bool,
+    pub revision: u64,
+    pub users: Vec<Account>,
+    pub roles: Vec<(Vec<u8>, Vec<Permission>)>,
+}
+
+/// A decoded copy of the auth records in the `META` table.
+#[derive(Clone, Default)]
+pub struct Auth {
+    settings: Settings,
+    users: BTreeMap<Vec<u8>, User>,
+    roles: BTreeMap<Vec<u8>, Role>,
+    /// The merged permissions of each user's roles, by user id.
+    permissions: BTreeMap<u32, UserPermissions>,
+}
+
+/// The user id of a door's internal requests, which bypass permission checks. A client cannot claim
+/// it.
+pub const INTERNAL_USER: u32 = u32::MAX;
+
+const ROOT: &[u8] = b"root";
+/// The lifetime of a token.
+const TOKEN_TTL: Nanos = Nanos(24 * 3_600_000_000_000);
+
+/// The key prefixes of the auth records in the `META` table.
+mod tag {
+    pub const SETTINGS: u8 = b'A';
+    pub const USER: u8 = b'U';
+    pub const ROLE: u8 = b'R';
+}
+
+fn record_key(tag: u8, name: &[u8]) -> Vec<u8> {
+    [&[tag], name].concat()
+}
+
+macro_rules! archive {
+    ($value:expr) => {
+        rkyv::to_bytes::<Failure>($value).expect("an archive in memory")
+    };
+}
+
+/// The records that an operation may change. `old_id` is the user's id before the operation, or 0
+/// if the user did not exist.
+enum ChangeScope {
+    User { name: Vec<u8>, old_id: u32 },
+    Role(Vec<u8>),
+    All,
+}
+
+impl User {
+    fn permissions(&self, roles: &BTreeMap<Vec<u8>, Role>) -> UserPermissions {
+        let granted_roles = self.roles.iter().filter_map(|role| roles.get(role));
+        let is_root = self.roles.iter().any(|role| role == ROOT);
+        UserPermissions::new(is_root, granted_roles.flat_map(|role| &role.permissions))
+    }
+}
+
+impl AuthOp {
+    fn scope(&self, auth: &Auth) -> ChangeScope {
+        match self {
+            AuthOp::UserAdd { name, .. }
+            | AuthOp::UserDelete { name }
+            | AuthOp::UserChangePassword { name, .. }
+            | AuthOp::UserGrant { name, .. }
+            | AuthOp::UserRevoke { name, .. } => ChangeScope::User {
+                name: name.clone(),
+                old_id: auth.users.get(name).map_or(0, |user| user.id),
+            },
+            AuthOp::RoleAdd { name }
+            | AuthOp::RoleGrant { name, .. }
+            | AuthOp::RoleRevoke { name, .. } => ChangeScope::Role(name.clone()),
+            _ => ChangeScope::All,
+        }
+    }
+
+    pub fn encode(&self) -> Vec<u8> {
+        archive!(self).into_vec()
+    }
+
+    pub(super) fn decode(payload: &[u8]) -> Option<AuthOp> {
+        rkyv::from_bytes::<AuthOp, Failure>(payload).ok()
+    }
+
+    fn changes_users(&self) -> bool {
+        !self.is_public()
+            && !matches!(
+                self,
+                AuthOp::UserGet { .. }
+                    | AuthOp::UserList
+                    | AuthOp::RoleGet { .. }
+                    | AuthOp::RoleList
+            )
+    }
+
+    /// Whether the operation is allowed without authentication. This holds for `Status` and for the
+    /// steps of logging in.
+    pub(super) fn is_public(&self) -> bool {
+        matches!(
+            self,
+            AuthOp::Status
+                | AuthOp::GetPasswordHash { .. }
+                | AuthOp::Login { .. }
+                | AuthOp::ResolveToken { .. }
+                | AuthOp::LookupUser { .. }
+        )
+    }
+}
+
+impl Auth {
+    pub fn is_enabled(&self) -> bool {
+        self.settings.is_enabled
+    }
+
+    pub fn revision(&self) -> u64 {
+        self.settings.revision
+    }
+
+    pub fn users(&self) -> impl Iterator<Item = UserRef<'_>> {
+        self.users.iter().map(|(name, user)| (&name[..], &user.hash[..], &user.roles[..]))
+    }
+
+    pub fn roles(&self) -> impl Iterator<Item = (&[u8], &[Permission])> {
+        self.roles.iter().map(|(name, role)| (&name[..], &role.permissions[..]))
+    }
+
+    fn add_user(&mut self, name: &[u8], hash: &[u8], roles: Vec<Vec<u8>>) {
+        let id = self.settings.next_user_id;
+        self.settings.next_user_id += 1;
+        self.users.insert(name.to_vec(), User { id, hash: hash.to_vec(), roles });
+    }
+
+    /// Replaces all users and roles. A user's tokens stay valid if the password hash is unchanged.
+    /// `secret` becomes the signing key, unless authentication was already enabled.
+    pub(super) fn replace(
+        &mut self,
+        snapshot: AuthSnapshot,
+        secret: [u8; 32],
+    ) -> Result<(), Status> {
+        snapshot.check_names()?;
+        let mut old_users = std::mem::take(&mut self.users);
+        for (name, hash, roles) in snapshot.users {
+            match old_users.remove(&name).filter(|user| user.hash == hash) {
+                Some(user) => drop(self.users.insert(name, User { roles, ..user })),
+                None => self.add_user(&name, &hash, roles),
+            }
+        }
+        self.roles = snapshot
+            .roles
+            .into_iter()
+            .map(|(name, permissions)| (name, Role { permissions }))
+            .collect();
+        let secret = if self.is_enabled() { self.settings.secret } else { secret };
+        self.settings = Settings {
+            is_enabled: snapshot.enabled,
+            revision: snapshot.revision.max(1),
+            secret,
+            ..self.settings
+        };
+        self.rebuild_permissions();
+        Ok(())
+    }
+
+    /// Decodes the auth records of a loaded table.
+    pub fn rebuild(table: &Table) -> Option<Auth> {
+        let mut auth = Auth::default();
+        if let Some(record) = table.get(&[tag::SETTINGS]) {
+            auth.settings = rkyv::from_bytes::<Settings, Failure>(record).ok()?;
+        }
+        for (table_key, value) in table.ascend(std::ops::Bound::Included(&[tag::ROLE])) {
+            match table_key.to_vec().split_first() {
+                Some((&tag::ROLE, name)) => {
+                    auth.roles
+                        .insert(name.to_vec(), rkyv::from_bytes::<Role, Failure>(value).ok()?);
+                }
+                Some((&tag::USER, name)) => {
+                    auth.users
+                        .insert(name.to_vec(), rkyv::from_bytes::<User, Failure>(value).ok()?);
+                }
+                _ => {}
+            }
+        }
+        auth.rebuild_permissions();
+        Some(auth)
+    }
+
+    /// Recomputes `permissions` from the users and roles.
+    fn rebuild_permissions(&mut self) {
+        self.permissions =
+            self.users.values().map(|user| (user.id, user.permissions(&self.roles))).collect();
+    }
+
+    pub fn permissions(&self, user: u32) -> Result<&UserPermissions, Status> {
+        match user {
+            0 => Err(Status::UserEmpty),
+            user => self.permissions.get(&user).ok_or(Status::BadToken),
+        }
+    }
+
+    fn sign(&self, body: &[u8]) -> Vec<u8> {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &self.settings.secret);
+        hmac::sign(&key, body).as_ref()[..16].to_vec()
+    }
+
+    /// Returns a token of the form `user.time.signature`, with each part in hexadecimal.
+    fn issue_token(&self, user: u32, now: Nanos) -> Vec<u8> {
+        let body = format!("{user:x}.{:x}", now.0);
+        let signature: String = hex::encode(self.sign(body.as_bytes()));
+        format!("{body}.{signature}").into_bytes()
+    }
+
+    /// Returns the token's user and age. Returns `None` if the token is invalid or expired, or its
+    /// user id no longer exists.
+    fn resolve_token(&self, token: &[u8], now: Nanos) -> Option<(u32, Nanos)> {
+        let text = std::str::from_utf8(token).ok()?;
+        let (user, rest) = text.split_once('.')?;
+        let (issued_at, _) = rest.split_once('.')?;
+        let user = u32::from_str_radix(user, 16).ok()?;
+        let issued_at = Nanos(u64::from_str_radix(issued_at, 16).ok()?);
+        // Compare the HMACs of the expected and the given token, so that timing reveals nothing
+        // about the expected token.
+        let is_valid = self.sign(&self.issue_token(user, issued_at)) == self.sign(token)
+            && now.since(issued_at) < TOKEN_TTL;
+        (is_valid && self.permissions.contains_key(&user)).then_some((user, now.since(issued_at)))
+    }
+}
+
+impl Kv {
+    pub(super) fn auth_mut(&mut self) -> &mut Auth {
+        Arc::make_mut(&mut self.auth)
+    }
+
+    /// Executes an `AUTH` command. Returns true if permissions may have changed, so that watches
+    /// must be checked again.
+    pub(super) fn apply_auth(
+        &mut self,
+        user: u32,
+        payload: &[u8],
+        now: Nanos,
+        effects: &mut Effects,
+    ) -> bool {
+        let out = &mut effects.reply;
+        let old_revision = self.auth.settings.revision;
+        let was_enabled = self.auth.is_enabled();
+        let start = reply::begin(out);
+        let result = AuthOp::decode(payload).ok_or(Status::Malformed).and_then(|op| {
+            self.authorize_auth_op(user, &op)?;
+            self.execute_auth_op(op, now, out)
+        });
+        let status = result.err().unwrap_or(Status::Ok);
+        if status != Status::Ok {
+            out.truncate(start + reply::HEADER_BYTES);
+        }
+        reply::finish(out, start, status, 0, self.store.revision);
+        let has_changed =
+            self.auth.settings.revision != old_revision || self.auth.is_enabled() != was_enabled;
+        // A change recomputes the merged permissions, so it is charged a whole turn. A listing
+        // costs about one record visit per 16 bytes of reply.
+        let visit_count = (self.auth.users.len() + out.len()) / 16;
+        effects.work =
+            if has_changed { work::TURN_BUDGET } else { visit_count * work::RECORD_COST };
+        has_changed
+    }
+
+    pub(super) fn authorize_auth_op(&self, user: u32, op: &AuthOp) -> Result<(), Status> {
+        if !self.auth.is_enabled() || op.is_public() {
+            return Ok(());
+        }
+        let permissions = self.auth.permissions(user)?;
+        let caller = self.auth.users.iter().find(|(_, candidate)| candidate.id == user);
+        let is_self_lookup = match (op, caller) {
+            (AuthOp::UserGet { name }, Some((caller, _))) => name == caller,
+            (AuthOp::RoleGet { name }, Some((_, caller))) => caller.roles.contains(name),
+            _ => false,
+        };
+        if permissions.is_root || is_self_lookup { Ok(()) } else { Err(Status::Denied) }
+    }
+
+    fn execute_auth_op(&mut self, op: AuthOp, now: Nanos, out: &mut Vec<u8>) -> Result<(), Status> {
+        if self.move_state.phase != Phase::None && op.changes_users() {
+            return Err(Status::UsersFrozen);
+        }
+        op.check_size(&self.auth, self.level)?;
+        if op.is_public() {
+            return self.auth.lookup(op, now, out);
+        }
+        if !op.changes_users() {
+            return self.auth.list(&op, out);
+        }
+        // As in etcd, enabling authentication does not raise the auth revision.
+        let scope = op.scope(&self.auth);
+        let raises_revision = !matches!(op, AuthOp::Enable { .. });
+        if self.auth_mut().apply_change(op)? {
+            self.auth_mut().settings.revision += u64::from(raises_revision);
+            self.store_auth_change(scope);
+        }
+        Ok(())
+    }
+
+    /// Writes the changed auth records to the `META` table, and recomputes the merged permissions
+    /// of the affected users.
+    fn store_auth_change(&mut self, scope: ChangeScope) {
+        let Auth { settings, users, roles, permissions } = Arc::make_mut(&mut self.auth);
+        let table = &mut self.store.tables[META];
+        match scope {
+            ChangeScope::User { name, old_id } => {
+                permissions.remove(&old_id);
+                if let Some(user) = users.get(&name) {
+                    permissions.insert(user.id, user.permissions(roles));
+                    table.put(table_key(&record_key(tag::USER, &name)), &archive!(user));
+                } else {
+                    table.remove(&record_key(tag::USER, &name));
+                }
+            }
+            ChangeScope::Role(name) => {
+                for user in users.values().filter(|user| user.roles.contains(&name)) {
+                    permissions.insert(user.id, user.permissions(roles));
+                }
+                table.put(table_key(&record_key(tag::ROLE, &name)), &archive!(&roles[&name]));
+            }
+            ChangeScope::All => {
+                self.auth_mut().rebuild_permissions();
+                return self.store_auth();
+            }
+        }
+        table.put(&[tag::SETTINGS], &archive!(&*settings));
+    }
+
+    /// Rewrites all auth records in the table.
+    pub(super) fn store_auth(&mut self) {
+        let auth = &self.auth;
+        let table = &mut self.store.tables[META];
+        let stored_keys: Vec<Vec<u8>> = table
+            .ascend(std::ops::Bound::Included(&[tag::SETTINGS]))
+            .map(|(key, _)| key.to_vec())
+            .collect();
+        for old_key in
+            stored_keys.iter().filter(|old_key| matches!(old_key[0], tag::USER | tag::ROLE))
+        {
+            table.remove(old_key);
+        }
+        for (name, user) in &auth.users {
+            table.put(table_key(&record_key(tag::USER, name)), &archive!(user));
+        }
+        for (name, role) in &auth.roles {
+            table.put(table_key(&record_key(tag::ROLE, name)), &archive!(role));
+        }
+        table.put(&[tag::SETTINGS], &archive!(&auth.settings));
+    }
+}

@@ -1,0 +1,198 @@
+//! Builds and maintains the copy of the source system's keys during a move. Every command here is
+//! small enough for one turn.
+
+use std::ops::Bound;
+
+use quorate_api::{ApplyContext, Effects};
+use quorate_base::{Nanos, work};
+use quorate_frames::reply::Status;
+use quorate_tables::History;
+
+use super::changes::KeyChange;
+use super::lease::{LeaseRecord, ttl_nanos};
+use super::move_state::Verification;
+use super::ops::{KEY_MAX, PutRef, Record, reply_flag};
+use super::store::{KEYS, LEASE_KEYS, LEASES};
+use super::{DELETES_PER_TURN, Kv, WatchDetail};
+
+/// Appends a change for `MoveOp::Load` or `MoveOp::Follow`, encoded as `sub-revision u64 | record`.
+pub fn put_change(change: &KeyChange<'_>, out: &mut Vec<u8>) {
+    let version = if change.is_deletion { 0 } else { change.record.version };
+    out.extend_from_slice(&u64::from(change.revision.1).to_le_bytes());
+    Record { mod_revision: change.revision.0, version, ..change.record }.write(true, out);
+}
+
+/// Decodes the changes that `put_change` wrote. Callers decode all changes before they apply any,
+/// so that a malformed command changes nothing.
+pub(super) fn parse_changes(mut bytes: &[u8]) -> Result<Vec<KeyChange<'_>>, Status> {
+    let mut changes = Vec::new();
+    while let Some((sub_revision, rest)) = bytes.split_first_chunk() {
+        bytes = rest;
+        let record =
+            Record::decode(&mut bytes).filter(|record| (1..=KEY_MAX).contains(&record.key.len()));
+        let record = record.ok_or(Status::Malformed)?;
+        changes.push(KeyChange::new(
+            (record.mod_revision, u64::from_le_bytes(*sub_revision) as u32),
+            record,
+        ));
+    }
+    Ok(changes)
+}
+
+impl Kv {
+    /// Removes a bounded number of keys and leases. Returns the reply flag `MORE` if it must be
+    /// called again. The last call clears the history and returns 0.
+    pub(super) fn clear(&mut self, effects: &mut Effects) -> u16 {
+        effects.work = work::TURN_BUDGET;
+        let store = &mut self.store;
+        let first_keys = |table: usize| -> Vec<Vec<u8>> {
+            store.tables[table]
+                .ascend(Bound::Unbounded)
+                .take(DELETES_PER_TURN)
+                .map(|(key, _)| key.to_vec())
+                .collect()
+        };
+        let [attachments, leases] = [LEASE_KEYS, LEASES].map(first_keys);
+        let had_keys = !store.tables[KEYS].is_empty();
+        for _ in 0..DELETES_PER_TURN {
+            let Some(key) = store.tables[KEYS].first_from(&[]).map(|(key, _)| key.to_vec()) else {
+                break;
+            };
+            store.purge(&key);
+            store.tables[KEYS].trim_read_cache();
+        }
+        attachments.iter().for_each(|key| _ = store.tables[LEASE_KEYS].remove(key));
+        for lease in leases.iter().filter_map(|lease| lease[..].try_into().ok()) {
+            self.remove_lease(u64::from_be_bytes(lease));
+        }
+        self.is_freeing_history = false;
+        if had_keys || !(attachments.is_empty() && leases.is_empty()) {
+            return reply_flag::MORE;
+        }
+        let store = &mut self.store;
+        store.clear_tombstones();
+        if store.needs_cleanup() {
+            store.clean_up(DELETES_PER_TURN);
+            return reply_flag::MORE;
+        }
+        store.first_unfreed_change = std::mem::take::<History>(&mut store.history).end();
+        store.history.start_at(store.first_unfreed_change);
+        store.revision = 1;
+        store.compact_revision = 0;
+        store.change_bytes = 0;
+        self.move_state.partial_changes = 0;
+        self.release_all_history();
+        0
+    }
+
+    /// Adds one version from a snapshot. Versions must arrive in the order of their revisions.
+    pub(super) fn import(&mut self, change: &KeyChange<'_>) {
+        let record = &change.record;
+        self.store.revision = self.store.revision.max(change.revision.0);
+        let lease = if change.is_deletion { 0 } else { record.lease };
+        let metadata = Some((record.create_revision, record.version));
+        let previous_ref = match change.is_deletion {
+            true => self.store.delete(change.revision.0, record.key),
+            false => self.store.put(change.revision, record.key, record.value, lease, metadata),
+        };
+        self.attach(record.key, previous_ref.map_or(0, |previous_ref| previous_ref.lease), lease);
+    }
+
+    pub(super) fn load(&mut self, bytes: &[u8], effects: &mut Effects) -> Result<(), Status> {
+        let changes = parse_changes(bytes)?;
+        changes.iter().for_each(|change| self.import(change));
+        effects.work = (4 * changes.len() + self.take_copy_cost()) * work::RECORD_COST;
+        Ok(())
+    }
+
+    /// Applies the source's changes with their original revisions. A revision may span several
+    /// commands, and becomes visible when `complete_revision` reaches it. Fails with `Stale` unless
+    /// the copy is at `expected_position` and the changes continue it without a gap.
+    pub(super) fn apply_source_changes(
+        &mut self,
+        ctx: &ApplyContext,
+        expected_position: (u64, u32),
+        bytes: &[u8],
+        complete_revision: u64,
+        effects: &mut Effects,
+    ) -> Result<(), Status> {
+        let changes = parse_changes(bytes)?;
+        // `position` holds the last complete revision, and how many changes of the next revision
+        // have been applied. Each change must either continue that next revision or begin the
+        // revision after it.
+        let mut position = (self.store.revision, self.move_state.partial_changes);
+        let mut is_gapless = position == expected_position;
+        for change in &changes {
+            let (revision, sub_revision) = change.revision;
+            is_gapless &= (revision, sub_revision) == (position.0 + 1, position.1)
+                || position.1 > 0 && (revision, sub_revision) == (position.0 + 2, 0);
+            position = (revision.saturating_sub(1), sub_revision + 1);
+        }
+        is_gapless &= complete_revision == position.0
+            || position.1 > 0 && complete_revision == position.0 + 1;
+        if !is_gapless {
+            return Err(Status::Stale);
+        }
+        let mut execution = self.begin_execution();
+        execution.sub_revision = self.move_state.partial_changes;
+        if execution.sub_revision > 0 && self.watch_detail.get() != WatchDetail::Off {
+            super::write::begin_group(&mut execution, effects);
+            // An earlier command began this revision, and its events were not kept.
+            execution.has_omitted_events = true;
+        }
+        for change in &changes {
+            let (revision, sub_revision) = change.revision;
+            let record = change.record;
+            if sub_revision == 0 {
+                self.commit(&mut execution, effects);
+                execution.reset(0);
+            }
+            let is_consistent = if change.is_deletion {
+                self.delete_key(record.key, false, &mut execution, effects);
+                execution.sub_revision > sub_revision
+            } else {
+                let put =
+                    PutRef { key: record.key, value: record.value, lease: record.lease, flags: 0 };
+                self.put(&put, &mut execution, effects);
+                let new_version = self.store.last_written();
+                (new_version.create_revision(), new_version.version())
+                    == (record.create_revision, record.version)
+            };
+            execution.sub_revision = sub_revision + 1;
+            if !is_consistent {
+                let failure = Some(format!(
+                    "revision {revision} does not continue the copy's version of its key"
+                ));
+                self.record_verification(Verification { revision, wall_ms: ctx.wall_ms, failure });
+            }
+        }
+        self.move_state.partial_changes = execution.sub_revision;
+        if complete_revision > self.store.revision {
+            self.commit(&mut execution, effects);
+            self.move_state.partial_changes = 0;
+        } else if let Some(start) = execution.group_offset {
+            effects.changes.truncate(start);
+        }
+        self.spare_execution = Some(execution);
+        effects.work = (4 * changes.len() + self.take_copy_cost()) * work::RECORD_COST;
+        self.free_history(2 * changes.len(), 1);
+        Ok(())
+    }
+
+    /// Copies the source's leases, given as (id, TTL in seconds). A TTL of 0 removes the lease but
+    /// keeps its keys, because the source reports their deletions separately.
+    pub(super) fn copy_leases(&mut self, leases: &[(u64, u64)], now: Nanos, effects: &mut Effects) {
+        effects.work = 2 * leases.len() * work::RECORD_COST;
+        for &(lease, ttl_s) in leases {
+            self.remove_lease(lease);
+            if ttl_s > 0 {
+                self.add_lease(lease, ttl_s, now);
+            }
+        }
+    }
+
+    pub(super) fn add_lease(&mut self, lease: u64, ttl_s: u64, now: Nanos) {
+        LeaseRecord { ttl_s, renewed_at: Nanos(0) }.put(lease, &mut self.store.tables[LEASES]);
+        self.timers.set(lease, ttl_nanos(ttl_s), now);
+    }
+}

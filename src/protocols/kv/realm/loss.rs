@@ -1,0 +1,145 @@
+//! Handles lost keys. See `quorate_api::loss`.
+
+use std::ops::Bound;
+
+use quorate_api::loss::{KeyRange, Loss, LostRange, REVISION_JUMP};
+use quorate_tables::table::ScanRange;
+use quorate_tables::{Command, Table};
+
+use super::Kv;
+use super::ops::{self, ArchivedOp, ArchivedStep, GuardedPut, Write};
+use super::store::{KEYS, LEASE_KEYS, table_key};
+use super::version::split_record;
+
+pub(super) fn is_blocked_by(command: &Command<'_>, loss: &Loss) -> bool {
+    let is_history = loss.range.is_history();
+    let has_key = |key: &[u8]| !is_history && loss.range.keys.contains(key);
+    let has_range = |key: &[u8], end: &[u8]| match end {
+        _ if is_history => false,
+        [] => has_key(key),
+        [0] => loss.neighbourhood.overlaps(key, &[]),
+        _ => {
+            loss.neighbourhood.overlaps(key, end)
+                || loss.neighbourhood.contains(end)
+                || has_key(key)
+        }
+    };
+    let blocks_step = |step: &ArchivedStep| match step {
+        ArchivedStep::Put(put) => has_key(&put.key),
+        ArchivedStep::Delete(delete) => has_range(&delete.key, &delete.end),
+        ArchivedStep::Range(range) => {
+            has_range(&range.key, &range.end) || is_history && range.revision != 0
+        }
+        ArchivedStep::Node(_) => false,
+    };
+    let blocks_op = |op: &ArchivedOp| match op {
+        ArchivedOp::Put(put) => has_key(&put.key),
+        ArchivedOp::Delete(delete) => has_range(&delete.key, &delete.end),
+        ArchivedOp::Revoke { lease } => loss.owners.contains(&lease.to_native()),
+        ArchivedOp::Grant(_) => false,
+        ArchivedOp::Compact { .. } => loss.blocks_cleanup,
+        ArchivedOp::Txn(txn) => txn.nodes.iter().any(|node| {
+            node.compares.iter().any(|compare| has_range(&compare.key, &compare.end))
+                || node.then.iter().chain(node.otherwise.iter()).any(blocks_step)
+        }),
+    };
+    match command.envelope.kind {
+        ops::WRITE => {
+            Write::open(command.payload).is_some_and(|write| write.ops.iter().any(blocks_op))
+        }
+        ops::PUT => ops::PlainPut::parse_key(command.payload).is_some_and(has_key),
+        ops::UPDATE => {
+            GuardedPut::parse(command.payload).is_some_and(|update| has_key(update.put.key))
+        }
+        ops::COMPACT_STEP => loss.blocks_cleanup,
+        ops::EXPIRE => command
+            .payload
+            .first_chunk()
+            .is_some_and(|id| loss.owners.contains(&u64::from_le_bytes(*id))),
+        _ => false,
+    }
+}
+
+impl Kv {
+    pub(super) fn has_tombstone_in(&self, keys: &KeyRange) -> bool {
+        self.store
+            .deleted_keys
+            .first_from(&keys.start)
+            .is_some_and(|(key, _)| keys.contains(&key.to_vec()))
+    }
+
+    /// Whether the cleanup of a range tombstone reads a leaf in this range.
+    pub(super) fn has_range_tombstone_in(&self, keys: &KeyRange) -> bool {
+        let mut ranges = self.store.tombstones.iter().map(|tombstone| tombstone.range());
+        ranges.any(|range| {
+            keys.overlaps(range.from, range.end.unwrap_or_default())
+                || range.end.is_some_and(|end| keys.contains(end))
+        })
+    }
+
+    /// The keys in a range that are attached to a lease, each with its lease.
+    pub(super) fn attachments_in(&self, keys: &KeyRange) -> impl Iterator<Item = (u64, Vec<u8>)> {
+        let mut attachment = Vec::new();
+        self.store.tables[LEASE_KEYS].ascend(Bound::Unbounded).filter_map(move |(stored_key, _)| {
+            stored_key.copy_to(&mut attachment);
+            let (lease, key) = attachment.split_first_chunk()?;
+            keys.contains(key).then(|| (u64::from_be_bytes(*lease), key.to_vec()))
+        })
+    }
+
+    pub(super) fn recount(&mut self, dropped_ranges: &[LostRange]) {
+        for (lease, key) in
+            Vec::from_iter(dropped_ranges.iter().flat_map(|range| self.attachments_in(&range.keys)))
+        {
+            self.attach(&key, lease, 0);
+        }
+        let store = &mut self.store;
+        for LostRange { keys, .. } in dropped_ranges {
+            let tombstones = store.tombstones.clone();
+            let end = (!keys.end.is_empty()).then_some(&keys.end[..]);
+            for (range, tombstone) in
+                tombstones.split(ScanRange { from: &keys.start, end, reverse: false })
+            {
+                let keys = Vec::from_iter(
+                    tombstone
+                        .into_iter()
+                        .flat_map(|tombstone| store.indexed_keys(tombstone, range)),
+                );
+                keys.iter().for_each(|key| store.index_key(key, false));
+            }
+        }
+        store.live_keys = 0;
+        store.live_bytes = 0;
+        store.deleted_keys = Table::new();
+        store.tables[KEYS].for_each_record(|key, record| match split_record(record) {
+            (change, version) if version.is_live() => {
+                store.live_keys += u64::from(store.tombstones.covering(key, change).is_none());
+                store.live_bytes += (key.len() + record.len()) as u64;
+            }
+            _ => _ = store.deleted_keys.put(table_key(key), &[]),
+        });
+    }
+
+    /// Compacts the whole history, which has no events for the dropped keys. During a move, the
+    /// revisions must remain etcd's.
+    pub(super) fn compact_after_drop(&mut self) {
+        if self.move_state.is_primary() && !self.move_state.is_reverse_replicating() {
+            self.store.revision += REVISION_JUMP;
+            self.compact(self.store.revision).expect("the revision is new");
+        }
+    }
+
+    /// Has the effect of a complete compaction, but does not read the history.
+    pub(super) fn discard_history(&mut self) {
+        self.store.history.clear();
+        self.store.first_unfreed_change = self.store.history.end();
+        self.store.change_bytes = 0;
+        self.store.compact_revision = self.store.revision;
+        self.is_freeing_history = self.store.needs_cleanup();
+        let keys = &mut self.store.tables[KEYS];
+        std::mem::take(&mut self.store.deleted_keys).for_each_record(|key, _| {
+            keys.remove(key);
+            keys.trim_read_cache();
+        });
+    }
+}

@@ -1,0 +1,548 @@
+//! The multi-version (MVCC) store on which all operations of the realm are built.
+//!
+//! The `KEYS` table holds the newest version of each key. A write overwrites that version and moves
+//! it into the history. History entry n holds the key and revision of the n-th change, and the
+//! version that this change superseded. Each record in the table holds the number of the change
+//! that wrote it.
+
+use std::sync::Arc;
+
+use quorate_frames::reply::Status;
+use quorate_tables::table::ScanRange;
+use quorate_tables::{History, Key, Table, TableKey};
+
+use super::ops::in_range;
+use super::tombstones::{Tombstone, Tombstones, records_in, scan_range};
+use super::version::{
+    CHANGE_NUMBER_BYTES, Change, HAS_SUB_REVISION, Version, append_change, append_recreation,
+    entry_revision, split_record, version_header,
+};
+
+/// The index of the table of keys in `Store::tables`. The indexes of the other tables follow.
+pub const KEYS: usize = 0;
+pub const LEASES: usize = 1;
+pub const LEASE_KEYS: usize = 2;
+pub const META: usize = 3;
+pub const TABLE_COUNT: usize = 4;
+
+/// Converts a validated key, optionally prefixed with a lease id, to a `TableKey`.
+pub(super) fn table_key(key: &[u8]) -> TableKey<'_> {
+    TableKey::new(key).expect("a command's keys are checked before it runs")
+}
+
+/// If more keys than this were created or deleted since a revision, a count at that revision falls
+/// back to a scan.
+const COUNT_CHANGES_MAX: usize = 4_096;
+/// When keys are counted, examining this many creations and deletions in the history costs as much
+/// as one record visit.
+const COUNT_CHANGES_PER_VISIT: usize = 8;
+
+/// A read at this revision sees the newest version, even one that an unfinished command has
+/// written.
+pub const LATEST: u64 = u64::MAX;
+
+#[derive(Default)]
+pub struct Store {
+    /// - `KEYS` maps a key to its change number (u64) and its `Version`. Version number 0 marks a
+    ///   deletion that is not yet compacted.
+    /// - `LEASES` maps a lease (u64 BE) to its `LeaseRecord`.
+    /// - `LEASE_KEYS` has keys that consist of a lease (u64 BE) and a key, with empty values.
+    /// - `META` holds the realm's counters, settings, users, roles and range tombstones.
+    pub tables: [Table; TABLE_COUNT],
+    /// One entry for each `Change`, linked to the previous change of the same key.
+    pub history: History,
+    /// The set of keys whose record is a deletion. This derived index allows counting a range
+    /// without a scan.
+    pub deleted_keys: Table,
+    /// A decoded copy of the range tombstones.
+    pub tombstones: Arc<Tombstones>,
+    /// The revision of the last completed operation.
+    pub revision: u64,
+    /// The oldest readable revision.
+    pub compact_revision: u64,
+    /// The changes with numbers below this one have been freed. `history` may release their memory
+    /// later.
+    pub first_unfreed_change: u64,
+    /// The number of keys that exist. `live_bytes` is the size of their records, and of the records
+    /// that tombstones cover.
+    pub live_keys: u64,
+    pub live_bytes: u64,
+    /// The total size of the history entries that have not been freed.
+    pub change_bytes: u64,
+    record_buf: Vec<u8>,
+    /// The number of bytes that recent writes have copied. `Kv::take_copy_cost` converts it to
+    /// record visits and resets it.
+    pub copied_bytes: usize,
+    pub activity: super::activity::Activity,
+}
+
+/// A reference to the version that a write replaced.
+#[derive(Clone, Copy)]
+pub struct PreviousRef {
+    pub lease: u64,
+    /// The write's change number. The history entry with this number holds the replaced version.
+    change: u64,
+}
+
+/// The revision and sub-revision of a change.
+pub type Revision = (u64, u32);
+
+/// The key at which to resume a scan that has used up its visit budget.
+pub type ResumeKey = Option<Vec<u8>>;
+
+/// The revision at which a scan reads.
+struct ReadPoint {
+    revision: u64,
+    /// The first change after that revision, computed on first use.
+    first_later_change: Option<u64>,
+}
+
+impl ReadPoint {
+    fn at(revision: u64) -> ReadPoint {
+        ReadPoint { revision, first_later_change: None }
+    }
+
+    /// Whether the read sees the change with this revision and number.
+    #[inline]
+    fn includes(&self, revision: u64, change: u64) -> bool {
+        self.first_later_change.map_or(revision <= self.revision, |limit| change < limit)
+    }
+}
+
+impl Store {
+    pub fn new() -> Store {
+        Store { revision: 1, ..Store::default() }
+    }
+
+    /// A copy-on-write view of the current state.
+    pub fn view(&self) -> Store {
+        Store { history: self.history.view(), ..self.view_of_keys() }
+    }
+
+    /// Like `view`, but without the history. Only the current revision is readable.
+    pub fn view_of_keys(&self) -> Store {
+        Store {
+            tables: self.tables.each_ref().map(Table::view),
+            history: History::default(),
+            deleted_keys: self.deleted_keys.view(),
+            tombstones: self.tombstones.clone(),
+            record_buf: Vec::new(),
+            copied_bytes: 0,
+            ..*self
+        }
+    }
+
+    /// The bytes that compaction could free: deletion records and history entries. See also
+    /// `covered_bytes`.
+    pub fn history_bytes(&self) -> u64 {
+        self.tables[KEYS].size_bytes() - self.live_bytes + self.change_bytes
+    }
+
+    /// The size of all versions of all keys, and of the leases.
+    pub fn size_bytes(&self) -> u64 {
+        let tables = [KEYS, LEASES, LEASE_KEYS].map(|table| self.tables[table].size_bytes());
+        tables.iter().sum::<u64>() + self.change_bytes
+    }
+
+    /// Checks that a revision is readable, and resolves 0 to the current revision.
+    pub fn resolve_revision(&self, revision: u64) -> Result<u64, Status> {
+        match revision {
+            0 => Ok(self.revision),
+            _ if revision > self.revision => Err(Status::FutureRevision),
+            _ if revision < self.compact_revision => Err(Status::Compacted),
+            _ => Ok(revision),
+        }
+    }
+
+    /// The version of `key` at a revision, if the key existed then.
+    pub fn get_at(&self, key: &[u8], revision: u64) -> Option<Version<'_>> {
+        let record = self.tables[KEYS].get(key)?;
+        self.version_at(key, record, &mut ReadPoint::at(revision), &mut 0)
+    }
+
+    /// Like `get_at`, but starts from a record of the `KEYS` table. Adds the number of skipped
+    /// versions to `steps`.
+    #[inline]
+    fn version_at<'a>(
+        &'a self,
+        key: &[u8],
+        record: &'a [u8],
+        point: &mut ReadPoint,
+        steps: &mut usize,
+    ) -> Option<Version<'a>> {
+        let (change, version) = split_record(record);
+        if point.includes(version.mod_revision(), change) {
+            let is_deleted = self
+                .tombstones
+                .covering(key, change)
+                .is_some_and(|tombstone| point.includes(tombstone.revision, tombstone.change));
+            return (version.is_live() && !is_deleted).then_some(version);
+        }
+        // The key's first change after the read revision holds the version that was current at that
+        // revision.
+        let limit = *point.first_later_change.get_or_insert_with(|| {
+            self.history.partition_point(|body| entry_revision(body) <= point.revision)
+        });
+        let next_change = self.change(self.history.walk_back(change, limit, steps))?;
+        next_change
+            .superseded()
+            .filter(|_| next_change.deleted_by.is_none_or(|tombstone| tombstone >= limit))
+    }
+
+    /// Writes a new version of a key, and returns a reference to the previous version if the key
+    /// existed. The caller must update the `LEASE_KEYS` table. Imports pass `metadata` to set the
+    /// create revision and the version number.
+    pub fn put(
+        &mut self,
+        (revision, sub_revision): Revision,
+        key: &[u8],
+        value: &[u8],
+        lease: u64,
+        metadata: Option<(u64, u64)>,
+    ) -> Option<PreviousRef> {
+        let change = self.history.end();
+        let history = &mut self.history;
+        let tombstones = &*self.tombstones;
+        let mut covered_lease = 0;
+        let mut previous = None;
+        let mut old_size_bytes = 0;
+        let mut entry_bytes = 0;
+        let mut was_deleted = false;
+        self.tables[KEYS].put_with(table_key(key), &mut self.record_buf, |old, record| {
+            let stored = old.map(split_record).filter(|(_, version)| version.is_live());
+            let tombstone = stored.and_then(|(change, _)| tombstones.covering(key, change));
+            let old_version = stored.map(|(_, version)| version).filter(|_| tombstone.is_none());
+            let next_metadata = old_version.map_or((revision, 1), |old_version| {
+                (old_version.create_revision(), old_version.version() + 1)
+            });
+            let (create_revision, version) = metadata.unwrap_or(next_metadata);
+            let sub_revision_flag = if sub_revision > 0 { HAS_SUB_REVISION } else { 0 };
+            was_deleted = old.is_some() && stored.is_none();
+            previous =
+                old_version.map(|old_version| PreviousRef { lease: old_version.lease(), change });
+            old_size_bytes =
+                stored.map_or(0, |(_, version)| key.len() + CHANGE_NUMBER_BYTES + version.0.len());
+            record.clear();
+            record.extend_from_slice(&change.to_le_bytes());
+            record.extend_from_slice(&version_header(
+                revision,
+                create_revision,
+                version | sub_revision_flag,
+                lease,
+            ));
+            if sub_revision > 0 {
+                record.extend_from_slice(&sub_revision.to_le_bytes());
+            }
+            record.extend_from_slice(value);
+            // Write the history entry after the record. The record is read again soon, and its
+            // stores would otherwise queue behind the cache misses of the history.
+            entry_bytes = match tombstone.zip(old) {
+                Some((tombstone, old)) => {
+                    covered_lease = split_record(old).1.lease();
+                    append_recreation(history, revision, key, tombstone.change, old)
+                }
+                None => append_change(history, revision, key, false, old),
+            };
+        });
+        if previous.is_none() && !self.tombstones.is_empty() {
+            self.detach(key, covered_lease);
+            self.index_key(key, true);
+        }
+        if was_deleted {
+            self.deleted_keys.remove(key);
+        }
+        self.change_bytes += entry_bytes;
+        self.copied_bytes += entry_bytes as usize + self.record_buf.len();
+        self.live_keys += u64::from(previous.is_none());
+        self.activity.puts += 1;
+        self.activity.put_bytes += (key.len() + value.len()) as u64;
+        self.live_bytes =
+            self.live_bytes + (key.len() + self.record_buf.len()) as u64 - old_size_bytes as u64;
+        previous
+    }
+
+    /// Marks a key as deleted and returns the previous version. Does nothing if the key does not
+    /// exist.
+    pub fn delete(&mut self, revision: u64, key: &[u8]) -> Option<PreviousRef> {
+        let record = self.tables[KEYS].get(key)?;
+        let version = self.current_version(key, record)?;
+        let previous = PreviousRef { lease: version.lease(), change: self.history.end() };
+        self.live_keys -= 1;
+        self.activity.deletions += 1;
+        self.live_bytes -= (key.len() + record.len()) as u64;
+        let entry_bytes = append_change(&mut self.history, revision, key, true, Some(record));
+        self.change_bytes += entry_bytes;
+        self.copied_bytes += entry_bytes as usize;
+        self.record_buf.clear();
+        self.record_buf.extend_from_slice(&previous.change.to_le_bytes());
+        self.record_buf.extend_from_slice(&version_header(revision, 0, 0, 0));
+        self.tables[KEYS].put(table_key(key), &self.record_buf);
+        self.deleted_keys.put(table_key(key), &[]);
+        self.index_key(key, false);
+        Some(previous)
+    }
+
+    /// The version in a record of `KEYS`, unless the key is deleted.
+    #[inline]
+    pub fn current_version<'a>(&self, key: &[u8], record: &'a [u8]) -> Option<Version<'a>> {
+        let (change, version) = split_record(record);
+        (version.is_live() && self.tombstones.covering(key, change).is_none()).then_some(version)
+    }
+
+    /// The version that `put` wrote last.
+    pub fn last_written(&self) -> Version<'_> {
+        Version(&self.record_buf[CHANGE_NUMBER_BYTES..])
+    }
+
+    /// The version that a write replaced, unless it has been freed.
+    pub fn previous_version(&self, previous: PreviousRef) -> Option<Version<'_>> {
+        self.change(previous.change)?.previous()
+    }
+
+    /// Calls `visitor` with the change numbers and versions of a key, including deletions, newest
+    /// first, until it returns false. If `before_change` is given, the first version is the one
+    /// that the change with that number replaced.
+    pub fn for_each_version(
+        &self,
+        key: &[u8],
+        before_change: Option<u64>,
+        mut visitor: impl FnMut(u64, Version<'_>) -> bool,
+    ) {
+        // These closures return a change number, its version, and the tombstone that has deleted
+        // that version.
+        let find_newest = || {
+            let (change, version) = split_record(self.tables[KEYS].get(key)?);
+            let tombstone = self.tombstones.covering(key, change).filter(|_| version.is_live());
+            Some((change, version, tombstone.map(|tombstone| tombstone.change)))
+        };
+        let find_predecessor = |change: u64| {
+            let entry = self.history.entry(change)?;
+            let change = Change::parse(entry);
+            Some((
+                entry.previous.filter(|_| change.key == key)?,
+                Version(change.previous),
+                change.deleted_by,
+            ))
+        };
+        let mut next_version = match before_change {
+            Some(limit) if self.tombstones.get(limit).is_some() => match find_newest() {
+                Some((change, ..)) if change > limit => {
+                    find_predecessor(self.history.walk_back(change, limit, &mut 0))
+                }
+                newest => newest,
+            },
+            Some(change) => find_predecessor(change),
+            None => find_newest(),
+        };
+        while let Some((change, version, deleted_by)) = next_version {
+            let mut visit_deletion = |tombstone: &Tombstone| {
+                visitor(tombstone.change, Version(&version_header(tombstone.revision, 0, 0, 0)))
+            };
+            let deleted_by = deleted_by.filter(|_| deleted_by != before_change);
+            if deleted_by
+                .is_some_and(|number| !self.tombstones.get(number).is_some_and(&mut visit_deletion))
+                || !visitor(change, version)
+            {
+                return;
+            }
+            next_version = find_predecessor(change);
+        }
+    }
+
+    /// The number of the first change at or after `revision`.
+    pub fn first_change_at(&self, revision: u64) -> u64 {
+        self.history.partition_point(|body| entry_revision(body) < revision)
+    }
+
+    /// The change with this number, unless it has been freed.
+    pub fn change(&self, number: u64) -> Option<Change<'_>> {
+        self.history.entry(number).map(Change::parse)
+    }
+
+    /// The changes whose numbers are `from` or higher, in order, each with its number.
+    pub fn changes(&self, from: u64) -> impl Iterator<Item = (u64, Change<'_>)> {
+        self.history.iter_from(from).map(|entry| (entry.number, Change::parse(entry)))
+    }
+
+    /// Whether all changes from `revision` on are in memory.
+    pub fn has_resident_changes(&self, revision: u64) -> bool {
+        self.history.last_evicted_prefix().is_none_or(|body| entry_revision(body) < revision)
+    }
+
+    /// The version that a change wrote, which may be a deletion.
+    pub fn version_written_by(&self, number: u64, change: &Change<'_>) -> Option<Version<'_>> {
+        match self.history.successor(number) {
+            Some(next) => self.change(next).map(|next| Version(next.previous)),
+            None => self.tables[KEYS].get(change.key).map(|record| split_record(record).1),
+        }
+    }
+
+    /// Scans a range at a revision in key order, until `visitor` returns false. Each visited
+    /// version decrements `visits`. If `visits` reaches 0 or `should_yield` stops the scan earlier,
+    /// returns the key at which to continue.
+    pub fn scan(
+        &self,
+        range: (&[u8], &[u8]),
+        revision: u64,
+        visits: &mut usize,
+        visitor: impl FnMut(&[u8], Version<'_>) -> bool,
+    ) -> ResumeKey {
+        self.scan_directed(range, false, revision, visits, visitor)
+    }
+
+    /// Like `scan`, but in descending order if `reverse` is set. In that case the returned key is
+    /// the end of the remaining range.
+    pub fn scan_directed(
+        &self,
+        (from, end): (&[u8], &[u8]),
+        reverse: bool,
+        revision: u64,
+        visits: &mut usize,
+        mut visitor: impl FnMut(&[u8], Version<'_>) -> bool,
+    ) -> ResumeKey {
+        if end.is_empty() {
+            *visits = visits.saturating_sub(1);
+            if let Some(version) = self.get_at(from, revision) {
+                visitor(from, version);
+            }
+            return None;
+        }
+        let range = ScanRange { reverse, ..scan_range((from, end)) };
+        let point = ReadPoint::at(revision);
+        let mut key = match self.can_skip_covered(revision) {
+            true => self.scan_records(self.uncovered_records(range), point, visits, visitor),
+            false => {
+                self.scan_records(records_in(&self.tables[KEYS], range), point, visits, visitor)
+            }
+        }?;
+        key.extend(reverse.then_some(0)); // The end is exclusive, and this key is still unvisited.
+        Some(key)
+    }
+
+    /// Like `scan`, for the versions that a tombstone has deleted, from the key `from` on.
+    pub fn scan_deleted(
+        &self,
+        tombstone: &Tombstone,
+        from: &[u8],
+        visits: &mut usize,
+        visitor: impl FnMut(&[u8], Version<'_>) -> bool,
+    ) -> ResumeKey {
+        let point =
+            ReadPoint { revision: tombstone.revision, first_later_change: Some(tombstone.change) };
+        self.scan_records(
+            records_in(&self.tables[KEYS], ScanRange { from, ..tombstone.range() }),
+            point,
+            visits,
+            visitor,
+        )
+    }
+
+    /// Visits the version of each record at `point`. Returns the first unvisited key if the scan
+    /// must yield.
+    fn scan_records<'a>(
+        &'a self,
+        records: impl Iterator<Item = (Key<'a>, &'a [u8])>,
+        mut point: ReadPoint,
+        visits: &mut usize,
+        mut visitor: impl FnMut(&[u8], Version<'_>) -> bool,
+    ) -> ResumeKey {
+        let mut key = Vec::new();
+        let initial_budget = *visits;
+        for (stored_key, record) in records {
+            stored_key.copy_to(&mut key);
+            if self.should_yield(*visits, initial_budget) {
+                return Some(key);
+            }
+            let mut steps = 1;
+            let version = self.version_at(&key, record, &mut point, &mut steps);
+            *visits = visits.saturating_sub(steps);
+            if version.is_some_and(|version| !visitor(&key, version)) {
+                return None;
+            }
+        }
+        None
+    }
+
+    /// Counts the keys of a range at a revision. If the count is incomplete, also returns the key
+    /// at which to continue.
+    pub fn count(
+        &self,
+        range: (&[u8], &[u8]),
+        reverse: bool,
+        revision: u64,
+        visits: &mut usize,
+    ) -> (u64, ResumeKey) {
+        if let Some(count) = self.count_by_rank(range, revision, visits) {
+            return (count, None);
+        }
+        let mut count = 0;
+        let next_key = self.scan_directed(range, reverse, revision, visits, |_, _| {
+            count += 1;
+            true
+        });
+        (count, next_key)
+    }
+
+    /// Counts without a scan: the current keys, minus those created after `revision`, plus those
+    /// deleted after it. Returns `None` if the caller must scan instead.
+    fn count_by_rank(
+        &self,
+        (from, end): (&[u8], &[u8]),
+        revision: u64,
+        visits: &mut usize,
+    ) -> Option<u64> {
+        if end.is_empty() || !self.has_resident_changes(revision.saturating_add(1)) {
+            return None;
+        }
+        let range = scan_range((from, end));
+        if self
+            .tombstones
+            .iter()
+            .any(|tombstone| tombstone.revision > revision && tombstone.overlaps(range))
+        {
+            return None;
+        }
+        let current_count = self.count_keys(range).live;
+        let mut created_count = 0;
+        let mut deleted_count = 0;
+        let mut steps = 0;
+        for entry in
+            self.history.lifecycle_entries(self.first_change_at(revision.saturating_add(1)))
+        {
+            let change = Change::parse(entry);
+            steps += 1;
+            if steps > COUNT_CHANGES_MAX {
+                return None;
+            }
+            if change.is_tombstone || !in_range(change.key, from, end) {
+                continue;
+            }
+            deleted_count += u64::from(change.is_deletion);
+            created_count += u64::from(!change.is_deletion && change.previous().is_none());
+        }
+        *visits =
+            visits.saturating_sub(1 + self.tombstones.len() + steps / COUNT_CHANGES_PER_VISIT);
+        // An unreadable page appears empty.
+        Some((current_count + deleted_count).saturating_sub(created_count))
+    }
+
+    /// Rebuilds `deleted_keys` after the tables and the history have been loaded.
+    pub fn rebuild_deleted_keys(&mut self) {
+        if let Some(summaries) = self.tables[KEYS].take_summaries() {
+            self.deleted_keys = summaries;
+            return;
+        }
+        let expected_count = self.tables[KEYS].len() - self.live_keys;
+        let mut deleted_keys = Table::new();
+        for (number, change) in self.changes(self.first_unfreed_change) {
+            if deleted_keys.len() == expected_count {
+                break;
+            }
+            let is_latest = |record: &[u8]| split_record(record).0 == number;
+            if change.is_deletion && self.tables[KEYS].get(change.key).is_some_and(is_latest) {
+                deleted_keys.put(table_key(change.key), &[]);
+            }
+        }
+        self.deleted_keys = deleted_keys;
+    }
+}

@@ -1,0 +1,463 @@
+//! Executes write operations. An operation advances the revision by at most one, and may take
+//! several turns.
+//!
+//! A put runs at once. A deletion, revocation or transaction becomes a plan of steps, which pauses
+//! when the turn has visited its maximum number of records. Readers do not see partial results,
+//! because the store's revision advances only at the end.
+
+use quorate_api::loss::{self, OnDamage, Unreadable};
+use quorate_api::{ApplyContext, BYTES_PER_VISIT, Effects, Progress};
+use quorate_frames::reply::{self, Status};
+use quorate_tables::Command;
+
+use super::Kv;
+use super::execution::{Execution, PlanItem, ScanState};
+use super::limits::{REPLY_BYTES_MAX, SCANNED_RECORDS_MAX};
+use super::ops::{
+    ArchivedOp, ArchivedSort, ArchivedStep, EVENTS_OMITTED, PREV_KV, PutRef, Write, flag,
+    reply_flag,
+};
+use super::read::RangeBuilder;
+use super::store::{LATEST, PreviousRef};
+use super::{VISITS_PER_TURN, WatchDetail, visits_to_work};
+
+impl Kv {
+    /// Starts or continues a `WRITE`. Each operation is authorized, planned, executed and committed
+    /// before the next one starts. If the turn's budget runs out, `self.execution` keeps the
+    /// progress for the next call.
+    pub(super) fn apply_write(
+        &mut self,
+        ctx: &ApplyContext,
+        command: &Command<'_>,
+        effects: &mut Effects,
+    ) -> Progress {
+        let Some(write) = Write::open(command.payload) else {
+            reply::write_status(&mut effects.reply, Status::Malformed, self.store.revision);
+            return Progress::Done;
+        };
+        let mut execution = self.execution.take().unwrap_or_else(|| self.begin_execution());
+        let mut visits = VISITS_PER_TURN;
+        while let Some(op) = write.ops.get(execution.op_index) {
+            let has_started = !execution.plan.is_empty();
+            if !has_started && (visits == 0 || self.store.should_pause()) {
+                self.execution = Some(execution);
+                return Progress::Pending;
+            }
+            let result = match has_started {
+                true => Ok(Progress::Done),
+                false => match self.authorize(
+                    command.envelope.principal,
+                    op,
+                    &mut execution.lease_checks,
+                    &mut visits,
+                ) {
+                    Ok(Progress::Done) => {
+                        self.start_op(ctx, op, &mut execution, &mut visits, effects)
+                    }
+                    other => other,
+                },
+            };
+            match result {
+                Err(status) if write.ops.len() == 1 => {
+                    self.reject_command(command, status, effects)
+                }
+                Err(status) => reply::write_status(&mut effects.reply, status, self.store.revision),
+                Ok(progress) => {
+                    if progress == Progress::Pending
+                        || self.execute_plan(op, &mut execution, &mut visits, effects)
+                            == Progress::Pending
+                    {
+                        self.execution = Some(execution);
+                        return Progress::Pending;
+                    }
+                    self.commit(&mut execution, effects);
+                }
+            }
+            execution.reset(execution.op_index + 1);
+            visits = visits.saturating_sub(4 + self.take_copy_cost());
+        }
+        effects.work = visits_to_work(VISITS_PER_TURN - visits);
+        self.spare_execution = Some(execution);
+        // Each write also frees some compacted history.
+        self.free_history(2 * write.ops.len(), 1);
+        Progress::Done
+    }
+
+    /// Starts an execution that uses the buffers of `spare_execution`. The caller must store it
+    /// back there when it ends.
+    pub(super) fn begin_execution(&mut self) -> Box<Execution> {
+        let mut execution = self.spare_execution.take().unwrap_or_default();
+        execution.reset(0);
+        execution
+    }
+
+    /// Deletes an expired lease and its keys.
+    pub(super) fn expire(&mut self, lease: u64, effects: &mut Effects) -> Progress {
+        let mut execution = match self.execution.take() {
+            Some(execution) => execution,
+            None if self.lease_ttl(lease).is_some() => {
+                self.store.activity.leases_expired += 1;
+                let plan = vec![PlanItem::Revoke { lease }];
+                Box::new(Execution { plan, ..Execution::default() })
+            }
+            None => {
+                reply::write_status(&mut effects.reply, Status::LeaseNotFound, self.store.revision);
+                return Progress::Done;
+            }
+        };
+        let mut visits = VISITS_PER_TURN;
+        while execution.plan_index < execution.plan.len() {
+            if self.revoke(lease, &mut execution, &mut visits, effects) == Progress::Pending {
+                self.execution = Some(execution);
+                return Progress::Pending;
+            }
+            execution.plan_index += 1;
+        }
+        self.commit(&mut execution, effects);
+        effects.work = visits_to_work(VISITS_PER_TURN - visits);
+        Progress::Done
+    }
+
+    /// Validates an operation, and then either executes it or builds its plan.
+    fn start_op(
+        &mut self,
+        ctx: &ApplyContext,
+        op: &ArchivedOp,
+        execution: &mut Execution,
+        visits: &mut usize,
+        effects: &mut Effects,
+    ) -> Result<Progress, Status> {
+        op.check(self.level)?;
+        if !matches!(op, ArchivedOp::Txn(_)) {
+            self.admit(op)?;
+        }
+        match op {
+            ArchivedOp::Put(put) => {
+                self.check_put(&put.as_put_ref())?;
+                self.put(&put.as_put_ref(), execution, effects);
+            }
+            ArchivedOp::Delete(_) => execution.plan.push(PlanItem::Delete),
+            ArchivedOp::Txn(txn) => {
+                if self.plan_txn(op, txn, execution, visits)? == Progress::Pending {
+                    return Ok(Progress::Pending);
+                }
+            }
+            ArchivedOp::Grant(grant) => {
+                let (lease, ttl_s) =
+                    self.grant(grant.lease.to_native(), grant.ttl_s.to_native(), ctx.ticks)?;
+                let start = reply::begin(&mut effects.reply);
+                effects
+                    .reply
+                    .extend_from_slice([lease, ttl_s].map(u64::to_le_bytes).as_flattened());
+                reply::finish(&mut effects.reply, start, Status::Ok, 0, self.store.revision);
+            }
+            ArchivedOp::Revoke { lease } => {
+                let lease = lease.to_native();
+                self.lease_ttl(lease).ok_or(Status::LeaseNotFound)?;
+                execution.plan.push(PlanItem::Revoke { lease });
+            }
+            ArchivedOp::Compact { revision } => {
+                self.retain_history(revision.to_native());
+                self.compact(revision.to_native())?;
+                reply::write_status(&mut effects.reply, Status::Ok, self.store.revision);
+            }
+        }
+        self.check_atomic_limit(op, execution).map(|()| Progress::Done)
+    }
+
+    pub(super) fn check_put(&self, put: &PutRef<'_>) -> Result<(), Status> {
+        if put.lease != 0 && self.lease_ttl(put.lease).is_none() {
+            return Err(Status::LeaseNotFound);
+        }
+        if put.lease != 0 && self.is_lease_full(put.lease, put.key) {
+            return Err(Status::TooManyRecords);
+        }
+        if put.flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) != 0
+            && self.current_value_len(put.key).is_none()
+        {
+            return Err(Status::KeyNotFound);
+        }
+        Ok(())
+    }
+
+    /// Executes the plan until it is done or `visits` runs out.
+    fn execute_plan(
+        &mut self,
+        op: &ArchivedOp,
+        execution: &mut Execution,
+        visits: &mut usize,
+        effects: &mut Effects,
+    ) -> Progress {
+        while let Some(item) = execution.plan.get(execution.plan_index) {
+            if *visits == 0 || self.store.should_pause() {
+                return Progress::Pending;
+            }
+            let progress = match (item, op) {
+                (PlanItem::BeginTxn { succeeded }, _) => {
+                    execution.open_replies.push((reply::begin(&mut effects.reply), *succeeded));
+                    Progress::Done
+                }
+                (PlanItem::EndTxn, _) => {
+                    if let Some((start, succeeded)) = execution.open_replies.pop() {
+                        let flags = u16::from(succeeded) * reply_flag::SUCCEEDED;
+                        reply::finish(
+                            &mut effects.reply,
+                            start,
+                            Status::Ok,
+                            flags,
+                            self.pending_revision(execution),
+                        );
+                    }
+                    Progress::Done
+                }
+                (PlanItem::Delete, ArchivedOp::Delete(delete)) => {
+                    self.delete(delete, execution, visits, effects)
+                }
+                (PlanItem::Revoke { lease }, _) => self.revoke(*lease, execution, visits, effects),
+                (PlanItem::Step { node, is_then, index }, ArchivedOp::Txn(txn)) => {
+                    let node = &txn.nodes[*node];
+                    match &(if *is_then { &node.then } else { &node.otherwise })[*index] {
+                        ArchivedStep::Put(put) => {
+                            self.put(&put.as_put_ref(), execution, effects);
+                            *visits = visits.saturating_sub(4 + self.take_copy_cost());
+                            Progress::Done
+                        }
+                        ArchivedStep::Delete(delete) => {
+                            self.delete(delete, execution, visits, effects)
+                        }
+                        ArchivedStep::Range(range) => {
+                            self.range_step(range, execution, visits, effects)
+                        }
+                        // A nested node has its own plan items.
+                        ArchivedStep::Node(_) => Progress::Done,
+                    }
+                }
+                _ => unreachable!("a plan is made for its operation"),
+            };
+            if progress == Progress::Pending {
+                return Progress::Pending;
+            }
+            execution.plan_index += 1;
+        }
+        Progress::Done
+    }
+
+    /// Converts the bytes that writes have copied since the last call to a number of record visits.
+    pub(super) fn take_copy_cost(&mut self) -> usize {
+        std::mem::take(&mut self.store.copied_bytes) / BYTES_PER_VISIT
+    }
+
+    /// The revision as the current operation sees it. Once the operation has changed a key, this is
+    /// the store's next revision.
+    pub(super) fn pending_revision(&self, execution: &Execution) -> u64 {
+        self.store.revision + u64::from(execution.sub_revision > 0)
+    }
+
+    /// Publishes a finished operation by advancing the store's revision.
+    pub(super) fn commit(&mut self, execution: &mut Execution, effects: &mut Effects) {
+        if execution.sub_revision == 0 {
+            return;
+        }
+        self.store.revision += 1;
+        // A watch that started during this operation needs more detail than was recorded, so make
+        // watchers read the history instead.
+        if execution.watch_detail.take().is_some_and(|detail| detail != self.watch_detail.get()) {
+            begin_group(execution, effects);
+            execution.has_omitted_events = true;
+        }
+        if let Some(start) = execution.group_offset.take() {
+            let mut event_count = execution.sub_revision;
+            if execution.has_omitted_events {
+                effects.changes.truncate(start + 16);
+                event_count = EVENTS_OMITTED;
+                self.expect_history_reads(self.store.revision);
+            }
+            close_group(self.store.revision, start, event_count, &mut effects.changes);
+        }
+    }
+
+    pub(super) fn put(
+        &mut self,
+        put: &PutRef<'_>,
+        execution: &mut Execution,
+        effects: &mut Effects,
+    ) {
+        let PutRef { key, value, mut lease, flags } = *put;
+        let revision = self.store.revision + 1;
+        // Feature level 1 does not store sub-revisions.
+        let position = (revision, if self.level > 1 { execution.sub_revision } else { 0 });
+        let previous = if flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) == 0 {
+            self.store.put(position, key, value, lease, None)
+        } else {
+            let current_version =
+                self.store.get_at(key, LATEST).map(|old| (old.value().to_vec(), old.lease()));
+            let (old_value, old_lease) = current_version.unwrap_or_default();
+            if flags & flag::KEEP_LEASE != 0 {
+                lease = old_lease;
+            }
+            let value = if flags & flag::KEEP_VALUE != 0 { &old_value } else { value };
+            self.store.put(position, key, value, lease, None)
+        };
+        self.attach(key, previous.map_or(0, |previous| previous.lease), lease);
+        execution.sub_revision += 1;
+        if effects.needs_reply() {
+            let start = reply::begin(&mut effects.reply);
+            let is_truncated = flags & flag::PREV_KV != 0 && start >= REPLY_BYTES_MAX;
+            if flags & flag::PREV_KV != 0 && !is_truncated {
+                self.write_previous(key, previous, 0, &mut effects.reply);
+            }
+            let reply_flags = u16::from(is_truncated) * reply_flag::PARTIAL;
+            reply::finish(&mut effects.reply, start, Status::Ok, reply_flags, revision);
+        }
+        if self.should_emit_event(execution, effects) {
+            self.store.last_written().write_record(key, true, 0, &mut effects.changes);
+            if self.watch_detail.get() == WatchDetail::WithPrevious {
+                self.write_previous(key, previous, PREV_KV, &mut effects.changes);
+            }
+        }
+    }
+
+    /// Appends the previous version of a key, if any. In an event for watchers (`flags` is
+    /// `PREV_KV`), this is the version from before the current revision, even if the key changed
+    /// twice in that revision.
+    pub(super) fn write_previous(
+        &self,
+        key: &[u8],
+        previous: Option<PreviousRef>,
+        flags: u16,
+        out: &mut Vec<u8>,
+    ) {
+        let revision = self.store.revision;
+        let replaced_version = previous.and_then(|previous| self.store.previous_version(previous));
+        let old_version = match replaced_version {
+            Some(old_version) if flags == PREV_KV && old_version.mod_revision() > revision => {
+                self.store.get_at(key, revision)
+            }
+            replaced_version => replaced_version,
+        };
+        if let Some(old_version) = old_version {
+            old_version.write_record(key, true, flags, out);
+        }
+    }
+
+    /// Whether the caller should append an event to `effects.changes`. Starts the event group if
+    /// necessary.
+    pub(super) fn should_emit_event(
+        &self,
+        execution: &mut Execution,
+        effects: &mut Effects,
+    ) -> bool {
+        let detail = self.watch_detail.get();
+        let is_same_detail = *execution.watch_detail.get_or_insert(detail) == detail;
+        if detail == WatchDetail::Off || execution.has_omitted_events || !is_same_detail {
+            return false;
+        }
+        let start = begin_group(execution, effects);
+        execution.has_omitted_events = effects.changes.len() - start > self.page_sizes.event_bytes;
+        !execution.has_omitted_events
+    }
+
+    fn range_step(
+        &mut self,
+        range: &super::ops::ArchivedRange,
+        execution: &mut Execution,
+        visits: &mut usize,
+        effects: &mut Effects,
+    ) -> Progress {
+        if !effects.needs_reply() {
+            *visits = visits.saturating_sub(1);
+            return Progress::Done;
+        }
+        if execution.scan.is_none()
+            && !range.end.is_empty()
+            && self.level >= quorate_api::level::LIMITS_LEVEL
+        {
+            if execution.scanned_records >= SCANNED_RECORDS_MAX {
+                let reverse =
+                    range.sort == ArchivedSort::Key && range.flags.to_native() & flag::DESCEND != 0;
+                let next_key = if reverse { range.end.to_vec() } else { range.key.to_vec() };
+                let builder = RangeBuilder::begin(&mut effects.reply);
+                builder.finish(
+                    range,
+                    Some(next_key),
+                    self.pending_revision(execution),
+                    &mut effects.reply,
+                );
+                return Progress::Done;
+            }
+            execution.scanned_records += self.scan_cost(range);
+        }
+        let start_len = effects.reply.len();
+        let revision = match range.revision.to_native() {
+            0 => LATEST,
+            revision => revision,
+        };
+        let mut scan = execution.scan.take().unwrap_or_default();
+        let from = scan.next_key.take();
+        let builder = scan.builder.get_or_insert_with(|| RangeBuilder::begin(&mut effects.reply));
+        // Older feature levels must keep their original size limit, or replicas could diverge.
+        // Sorting can shrink a truncated reply so much that an exactly-once session stores it, and
+        // stored replies are replicated state.
+        builder.len_limit = match self.level >= quorate_api::level::LIMITS_LEVEL {
+            true => REPLY_BYTES_MAX.saturating_sub(execution.dropped_bytes),
+            false => builder.len_limit.min(REPLY_BYTES_MAX),
+        };
+        let initial_builder = builder.clone();
+        let initial_len = effects.reply.len();
+        let initial_visits = *visits;
+        let mut scan_step = || {
+            *builder = initial_builder.clone();
+            *visits = initial_visits;
+            effects.reply.truncate(initial_len);
+            builder.scan_step(
+                &self.store,
+                range,
+                from.as_deref(),
+                revision,
+                visits,
+                &mut effects.reply,
+            )
+        };
+        // The history is not prefetched, so this read may be the first to find damage.
+        let (next_key, is_full) = match loss::catch(OnDamage::Retry, &mut scan_step) {
+            Ok(result) => result,
+            Err(Unreadable::Lost(_)) => scan_step(),
+            Err(Unreadable::Repairing) => {
+                effects.reply.truncate(initial_len);
+                execution.scan =
+                    Some(ScanState { builder: Some(initial_builder), next_key: from, ..scan });
+                return Progress::Pending;
+            }
+        };
+        *visits = visits.saturating_sub((effects.reply.len() - start_len) / BYTES_PER_VISIT);
+        if next_key.is_some() && !is_full {
+            scan.next_key = next_key;
+            execution.scan = Some(scan);
+            return Progress::Pending;
+        }
+        if let Some(builder) = scan.builder {
+            let unsorted_len = effects.reply.len();
+            builder.finish(range, next_key, self.pending_revision(execution), &mut effects.reply);
+            execution.dropped_bytes += unsorted_len.saturating_sub(effects.reply.len());
+        }
+        Progress::Done
+    }
+}
+
+/// Starts this revision's event group if necessary, and returns its offset.
+pub(super) fn begin_group(execution: &mut Execution, effects: &mut Effects) -> usize {
+    *execution.group_offset.get_or_insert_with(|| {
+        let start = effects.changes.len();
+        effects.changes.extend_from_slice(&[0; 16]);
+        start
+    })
+}
+
+/// Fills in the header of the event group that extends from `start` to the end of `out`.
+pub(super) fn close_group(revision: u64, start: usize, event_count: u32, out: &mut [u8]) {
+    let length = (out.len() - start - 16) as u32;
+    let header = &mut out[start..start + 16];
+    header[..8].copy_from_slice(&revision.to_le_bytes());
+    header[8..12].copy_from_slice(&event_count.to_le_bytes());
+    header[12..].copy_from_slice(&length.to_le_bytes());
+}

@@ -1,0 +1,666 @@
+//! Watches on the keys of the `kv` realm, shared by all doors that offer them. A door only encodes
+//! the messages.
+//!
+//! A watch first catches up by reading pages of history until it reaches the current revision. It
+//! is then *live* and follows the stream of changes. Read results and changes arrive on the same
+//! channel in apply order, so the switch neither loses nor repeats an event. If a revision has too
+//! many events for the stream, every live watch reads that revision from history.
+//!
+//! The realm keeps compacted history for a few seconds for watches that have been live (see
+//! `ops::WAS_LIVE`).
+//!
+//! A live watch is suspended while its client does not read. It later resumes from history, or ends
+//! if that history has been compacted.
+
+mod events;
+mod interval_tree;
+mod progress;
+
+use std::collections::VecDeque;
+
+use events::Hit;
+pub use events::{Events, HistoryPage};
+pub use interval_tree::{Handle, IntervalTree};
+use quorate_api::door::{Consistency, Cx, SessionAccess, UNSENT_BYTES_MAX};
+use quorate_base::{ConnId, work};
+use quorate_frames::reply::{Reply, Status};
+
+use crate::realm::Kv;
+use crate::realm::ops::{self, EventGroup, Record};
+
+/// The maximum number of watches per edge. `WATCHES_PER_CONN_MAX` is the limit per connection.
+const WATCHES_MAX: usize = 200_000;
+
+/// The maximum number of pairs of an event and a matching watch in one revision. If a revision has
+/// more, each watch reads the revision from history at its own pace.
+const MATCHES_MAX: usize = WATCHES_MAX;
+pub const WATCHES_PER_CONN_MAX: usize = 10_000;
+
+/// The estimated memory use of a watch, excluding its keys.
+const WATCH_BYTES: usize = 160;
+
+/// The maximum number of pending history reads per connection. Each can produce a response of the
+/// maximum size.
+const HISTORY_READS_MAX: u32 = 8;
+
+/// Up to this many watches can be visited without receiving an event before a revision is charged
+/// to the turn's work budget.
+const UNCHARGED_VISITS_MAX: usize = 16;
+
+/// Set in the token of every read that a watch issues. Pass the results of such reads to
+/// `Watches::on_read_result`.
+pub const TOKEN_BIT: u64 = 1 << 63;
+/// Set, in addition to `TOKEN_BIT`, in the token of the read that fetches the current revision.
+const REVISION_READ_BIT: u64 = 1 << 62;
+
+/// A session that supports watches. The session chooses the watch ids, which must be below 2^62.
+pub trait Watcher: Sized {
+    /// If true, every watch first reads the current revision, even one that starts in the past.
+    const NEEDS_CURRENT_REVISION: bool;
+
+    fn watch_set(&mut self) -> &mut WatchSet;
+
+    /// Whether the client has so much unread output that this watch must be suspended.
+    fn is_full(&mut self, cx: &mut Cx<'_>, watch_id: u64) -> bool;
+
+    /// Appends an event in wire format. The result is shared by all watchers. The previous value
+    /// must come last, because only some watchers request it. Returns the event's length without
+    /// the previous value.
+    fn encode(event: &Record<'_>, previous: Option<&Record<'_>>, out: &mut Vec<u8>) -> usize;
+
+    /// Confirms a new watch that starts at revision `next_revision`. `current_revision` is `None`
+    /// if the store's revision was not read.
+    fn send_created(
+        &mut self,
+        cx: &mut Cx<'_>,
+        watch_id: u64,
+        next_revision: u64,
+        current_revision: Option<u64>,
+    );
+
+    /// Sends the events of one revision.
+    fn send_events(&mut self, cx: &mut Cx<'_>, watch_id: u64, revision: u64, events: Events<'_>);
+
+    /// Sends a page of history to a watch that is catching up.
+    fn send_history(&mut self, cx: &mut Cx<'_>, watch_id: u64, page: &HistoryPage<'_>);
+
+    /// Reports the end of a watch. `reason` is the realm's error, or `None` if no quorum confirmed
+    /// the current revision. All events below revision `next_revision` have been sent.
+    fn send_canceled(
+        &mut self,
+        cx: &mut Cx<'_>,
+        watch_id: u64,
+        reason: Option<Status>,
+        next_revision: u64,
+    );
+}
+
+/// The watches of one connection.
+#[derive(Debug, Default)]
+pub struct WatchSet {
+    /// Each watch's id and handle, sorted by id.
+    entries: Vec<(u64, Handle)>,
+    /// The estimated memory use of these watches, in bytes.
+    size_bytes: usize,
+    /// The number of pending history reads.
+    pending_history_reads: u32,
+    /// Suspended watches. They resume when the client has read its output, or when other history
+    /// reads have completed.
+    suspended_ids: VecDeque<u64>,
+}
+
+/// The parameters of a new watch.
+#[derive(Clone, Copy, Debug)]
+pub struct WatchRequest<'a> {
+    pub key: &'a [u8],
+    /// The end of the range, encoded as in `ops::Delete`.
+    pub end: &'a [u8],
+    /// The first revision to report, or 0 to start after the current revision.
+    pub revision: u64,
+    /// The number of events to skip at the start of `revision`.
+    pub sub_revision: u32,
+    /// Whether each event includes the key's previous value.
+    pub with_previous: bool,
+    /// The user whose permissions apply, or 0 for an anonymous client.
+    pub user: u32,
+}
+
+#[derive(Debug)]
+struct Watch {
+    conn: ConnId,
+    watch_id: u64,
+    /// Events below this revision have been sent, or are not wanted.
+    next_revision: u64,
+    /// The number of events of `next_revision` that have been sent.
+    sub_revision: u32,
+    with_previous: bool,
+    user: u32,
+    /// Whether the client has been told that the watch was created.
+    is_confirmed: bool,
+    /// Whether the watch has fallen back from the stream of changes to the history.
+    was_live: bool,
+    state: WatchState,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WatchState {
+    CatchingUp,
+    /// Waiting until the connection can accept more output.
+    Suspended,
+    Live,
+}
+
+/// All watches of one door on one edge.
+#[derive(Debug, Default)]
+pub struct Watches {
+    ranges: IntervalTree<Watch>,
+    /// The matches between watches and the events of the revision that is being delivered.
+    hits: Vec<Hit>,
+    /// The encoded events to which `hits` refer.
+    events: Vec<u8>,
+    /// The number of `hits` that have already been sent.
+    sent_hit_count: usize,
+    /// The offset of the current event group in the command's changes.
+    group_offset: usize,
+    /// Watches of closed connections. They are removed gradually, because one connection may have
+    /// thousands.
+    closed_sets: Vec<WatchSet>,
+}
+
+impl WatchSet {
+    pub fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub fn size_bytes(&self) -> usize {
+        self.size_bytes
+            + self.entries.capacity() * size_of::<(u64, Handle)>()
+            + self.suspended_ids.capacity() * size_of::<u64>()
+    }
+
+    /// The watch's position in `entries`, or the position at which to insert it.
+    fn find(&self, watch_id: u64) -> Result<usize, usize> {
+        self.entries.binary_search_by_key(&watch_id, |(id, _)| *id)
+    }
+
+    fn handle(&self, watch_id: u64) -> Option<Handle> {
+        self.find(watch_id).ok().map(|index| self.entries[index].1)
+    }
+
+    pub fn contains(&self, watch_id: u64) -> bool {
+        self.find(watch_id).is_ok()
+    }
+
+    /// Queues a watch in `WatchState::Suspended` to be resumed later.
+    fn suspend(&mut self, cx: &mut Cx<'_>, watch_id: u64) {
+        self.suspended_ids.push_back(watch_id);
+        cx.alarm_when_drained();
+    }
+}
+
+impl Watches {
+    pub fn len(&self) -> usize {
+        self.ranges.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.ranges.is_empty()
+    }
+
+    /// Adds a watch. `consistency` applies to the read of the current revision. Returns false if a
+    /// limit is reached or the id is in use.
+    pub fn open<S: Watcher>(
+        &mut self,
+        session: &mut S,
+        cx: &mut Cx<'_>,
+        watch_id: u64,
+        request: &WatchRequest<'_>,
+        consistency: Consistency,
+    ) -> bool {
+        let watch_set = session.watch_set();
+        let Err(index) = watch_set.find(watch_id) else { return false };
+        if self.ranges.len() >= WATCHES_MAX || watch_set.entries.len() >= WATCHES_PER_CONN_MAX {
+            return false;
+        }
+        let watch = Watch {
+            conn: cx.conn,
+            watch_id,
+            next_revision: request.revision,
+            sub_revision: request.sub_revision,
+            with_previous: request.with_previous,
+            user: request.user,
+            is_confirmed: false,
+            was_live: false,
+            state: WatchState::CatchingUp,
+        };
+        let handle = match request.end {
+            [] => self.ranges.insert(request.key, Some(&[request.key, &[0]].concat()), watch),
+            [0] => self.ranges.insert(request.key, None, watch),
+            end => self.ranges.insert(request.key, Some(end), watch),
+        };
+        watch_set.entries.insert(index, (watch_id, handle));
+        let added_bytes = self.watch_bytes(handle);
+        let mut freed_bytes = 0;
+        watch_set.size_bytes += added_bytes;
+        // Free at least as many bytes as the new watch takes. Otherwise clients could add watches
+        // faster than the cleanup removes the watches of closed connections.
+        while freed_bytes < added_bytes && self.has_pending_cleanup() {
+            freed_bytes += self.cleanup_step();
+        }
+        if request.revision > 0 && !S::NEEDS_CURRENT_REVISION {
+            self.catch_up(session, cx, watch_id, handle);
+            return true;
+        }
+        // Read the current revision with a history query, because such a query also makes this node
+        // start publishing changes.
+        let flags = if request.with_previous { ops::flag::PREV_KV } else { 0 };
+        let history = ops::HistoryQuery {
+            key: request.key.into(),
+            end: request.end.into(),
+            flags,
+            ..Default::default()
+        };
+        let query = ops::Query::HistoryQuery(history).encode();
+        let token = TOKEN_BIT | REVISION_READ_BIT | watch_id;
+        cx.user = request.user;
+        cx.read(Kv::ID, consistency, token, |out| out.extend_from_slice(&query));
+        true
+    }
+
+    /// Cancels a watch. If it existed, returns the revision below which all its events have been
+    /// sent.
+    pub fn cancel<S: Watcher>(&mut self, session: &mut S, watch_id: u64) -> Option<u64> {
+        let watch_set = session.watch_set();
+        let (_, handle) = watch_set.entries.remove(watch_set.find(watch_id).ok()?);
+        watch_set.size_bytes -= self.watch_bytes(handle);
+        self.ranges.remove(handle).map(|watch| watch.next_revision)
+    }
+
+    fn watch_bytes(&self, handle: Handle) -> usize {
+        self.ranges
+            .range(handle)
+            .map_or(0, |(key, end)| WATCH_BYTES + key.len() + end.map_or(0, <[u8]>::len))
+    }
+
+    /// Queues the watches of a closed connection for removal by `cleanup_step`.
+    pub fn on_closed(&mut self, watch_set: &mut WatchSet) {
+        if !watch_set.is_empty() {
+            self.closed_sets.push(std::mem::take(watch_set));
+        }
+    }
+
+    pub fn has_pending_cleanup(&self) -> bool {
+        !self.closed_sets.is_empty()
+    }
+
+    /// Removes one watch of a closed connection, and returns the number of bytes freed.
+    pub fn cleanup_step(&mut self) -> usize {
+        let Some((_, handle)) = self.closed_sets.last_mut().and_then(|set| set.entries.pop())
+        else {
+            self.closed_sets.pop();
+            return 0;
+        };
+        let bytes = self.watch_bytes(handle);
+        self.ranges.remove(handle);
+        bytes
+    }
+
+    /// Whether this watch has caught up, so that it receives the changes after `revision` as they
+    /// happen.
+    pub fn is_live(&self, watch_set: &WatchSet, watch_id: u64, revision: u64) -> bool {
+        let watch = watch_set.handle(watch_id).and_then(|handle| self.ranges.get(handle));
+        watch.is_some_and(|watch| {
+            watch.state == WatchState::Live && watch.next_revision <= revision + 1
+        })
+    }
+
+    /// Reads the next page of a watch's history. Suspends the watch instead if the connection has
+    /// too much unsent output or too many pending reads.
+    fn catch_up<S: Watcher>(
+        &mut self,
+        session: &mut S,
+        cx: &mut Cx<'_>,
+        watch_id: u64,
+        handle: Handle,
+    ) {
+        if session.watch_set().pending_history_reads >= HISTORY_READS_MAX
+            || session.is_full(cx, watch_id)
+        {
+            self.watch_mut(handle).state = WatchState::Suspended;
+            return session.watch_set().suspend(cx, watch_id);
+        }
+        session.watch_set().pending_history_reads += 1;
+        let query = self.history_query(handle);
+        cx.user = self.watch_mut(handle).user;
+        cx.read(Kv::ID, Consistency::Local, TOKEN_BIT | watch_id, |out| {
+            out.extend_from_slice(&query)
+        });
+    }
+
+    /// The query for a watch's next page of history.
+    fn history_query(&self, handle: Handle) -> Vec<u8> {
+        let (key, end) = self.ranges.range(handle).expect("a session's watch is open");
+        let watch = self.ranges.get(handle).expect("a session's watch is open");
+        let history = ops::HistoryQuery {
+            key: key.to_vec(),
+            end: end.map_or(vec![0], <[u8]>::to_vec),
+            revision: watch.next_revision,
+            sub_revision: watch.sub_revision,
+            flags: (u16::from(watch.with_previous) * ops::flag::PREV_KV)
+                | (u16::from(watch.was_live) * ops::WAS_LIVE),
+        };
+        ops::Query::HistoryQuery(history).encode()
+    }
+
+    fn watch_mut(&mut self, handle: Handle) -> &mut Watch {
+        self.ranges.get_mut(handle).expect("a session's watch is open")
+    }
+
+    /// Resumes suspended watches, oldest first, while the connection can accept output. Call this
+    /// method whenever the client may have read some output.
+    pub fn resume<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>) {
+        for _ in 0..session.watch_set().suspended_ids.len() {
+            if session.watch_set().pending_history_reads >= HISTORY_READS_MAX
+                || cx.out_len() > UNSENT_BYTES_MAX
+            {
+                break;
+            }
+            let Some(watch_id) = session.watch_set().suspended_ids.pop_front() else { break };
+            // The watch has been cancelled.
+            let Some(handle) = session.watch_set().handle(watch_id) else { continue };
+            if self.watch_mut(handle).state != WatchState::Suspended {
+                continue;
+            }
+            if session.is_full(cx, watch_id) {
+                cx.spend(work::RECORD_COST);
+                session.watch_set().suspended_ids.push_back(watch_id);
+                continue;
+            }
+            self.watch_mut(handle).state = WatchState::CatchingUp;
+            self.catch_up(session, cx, watch_id, handle);
+        }
+        if !session.watch_set().suspended_ids.is_empty() {
+            cx.alarm_when_drained();
+        }
+    }
+
+    /// Handles the result of a read whose token has `TOKEN_BIT` set. `response` is `None` if no
+    /// quorum confirmed the read.
+    pub fn on_read_result<S: Watcher>(
+        &mut self,
+        session: &mut S,
+        cx: &mut Cx<'_>,
+        token: u64,
+        response: Option<&[u8]>,
+    ) {
+        let watch_id = token & (REVISION_READ_BIT - 1);
+        let is_revision_read = token & REVISION_READ_BIT != 0;
+        let watch_set = session.watch_set();
+        watch_set.pending_history_reads -= u32::from(!is_revision_read);
+        if let Some(handle) = watch_set.handle(watch_id) {
+            let result = match response {
+                Some(reply) if is_revision_read => {
+                    self.on_current_revision(session, cx, handle, reply).map_err(Some)
+                }
+                Some(reply) => self.on_history(session, cx, handle, reply).map_err(Some),
+                None => Err(None),
+            };
+            if let Err(reason) = result {
+                let next_revision = self.cancel(session, watch_id).unwrap_or_default();
+                session.send_canceled(cx, watch_id, reason, next_revision);
+            }
+        }
+        self.resume(session, cx);
+    }
+
+    /// Handles the response that carries the current revision. A watch without a start revision
+    /// starts at the next revision.
+    fn on_current_revision<S: Watcher>(
+        &mut self,
+        session: &mut S,
+        cx: &mut Cx<'_>,
+        handle: Handle,
+        response: &[u8],
+    ) -> Result<(), Status> {
+        let current_revision = events::parse_reply(response)?.revision;
+        let watch = self.watch_mut(handle);
+        if watch.next_revision == 0 {
+            watch.next_revision = current_revision + 1;
+        }
+        watch.send_created(session, cx, Some(current_revision));
+        self.advance(session, cx, handle, current_revision);
+        Ok(())
+    }
+
+    /// Makes the watch live if it has caught up with `revision`, which is the store's revision in
+    /// the last response. Otherwise reads the next page of history.
+    fn advance<S: Watcher>(
+        &mut self,
+        session: &mut S,
+        cx: &mut Cx<'_>,
+        handle: Handle,
+        revision: u64,
+    ) {
+        let watch = self.watch_mut(handle);
+        if watch.next_revision > revision {
+            watch.state = WatchState::Live;
+        } else {
+            let watch_id = watch.watch_id;
+            self.catch_up(session, cx, watch_id, handle);
+        }
+    }
+
+    fn on_history<S: Watcher>(
+        &mut self,
+        session: &mut S,
+        cx: &mut Cx<'_>,
+        handle: Handle,
+        response: &[u8],
+    ) -> Result<(), Status> {
+        let watch = self.watch_mut(handle);
+        let result = events::parse_reply(response);
+        if result == Err(Status::FutureRevision) {
+            watch.send_created(session, cx, None);
+            watch.state = WatchState::Live; // The watch starts in the future.
+            return Ok(());
+        }
+        let Reply { revision, body, .. } = result?;
+        let page = HistoryPage::parse(body, revision).ok_or(Status::Malformed)?;
+        watch.send_created(session, cx, None);
+        session.send_history(cx, watch.watch_id, &page);
+        // The watch may start at a future revision, so never lower `next_revision`.
+        watch.next_revision = watch.next_revision.max(page.next_revision);
+        watch.sub_revision = page.sub_revision;
+        self.advance(session, cx, handle, revision);
+        Ok(())
+    }
+
+    /// Delivers one command's changes. Each event group holds one revision, and a watch receives
+    /// the whole group at once. Returns false if the caller must call this method again with the
+    /// same changes.
+    pub fn on_changes<S: Watcher>(
+        &mut self,
+        changes: &[u8],
+        sessions: &mut impl SessionAccess<S>,
+    ) -> bool {
+        if self.ranges.is_empty() {
+            self.group_offset = 0;
+            self.sent_hit_count = 0;
+            self.hits.clear();
+            return true;
+        }
+        // `group_offset`, `hits` and `sent_hit_count` record where the previous call stopped.
+        let mut rest = &changes[self.group_offset..];
+        while let Some(group) = EventGroup::decode(&mut rest) {
+            let has_events = group.event_count != ops::EVENTS_OMITTED;
+            let mut visit_count =
+                if has_events && self.hits.is_empty() { self.find_hits::<S>(&group) } else { 0 };
+            // If the changes omit the events, or the events match too many watches, each watch
+            // reads them from history instead.
+            if !has_events || visit_count > MATCHES_MAX {
+                visit_count += self.ranges.len();
+                let handles: Vec<Handle> = self.ranges.iter().map(|(handle, _)| handle).collect();
+                handles
+                    .into_iter()
+                    .for_each(|handle| self.resync(handle, group.revision, sessions));
+            } else {
+                let hits = std::mem::take(&mut self.hits);
+                let events = std::mem::take(&mut self.events);
+                let mut has_budget = true;
+                for watch_hits in hits[self.sent_hit_count..].chunk_by(|a, b| a.handle == b.handle)
+                {
+                    has_budget = sessions.has_budget(0);
+                    if !has_budget {
+                        break;
+                    }
+                    self.deliver(group.revision, watch_hits, &events, sessions);
+                    self.sent_hit_count += watch_hits.len();
+                }
+                self.hits = hits;
+                self.events = events;
+                if !has_budget {
+                    return false;
+                }
+                self.hits.clear();
+                self.sent_hit_count = 0;
+            }
+            self.group_offset = changes.len() - rest.len();
+            // Charge the turn's work budget for the skipped watches too. They get no event, but
+            // finding them takes time.
+            if visit_count > UNCHARGED_VISITS_MAX
+                && !sessions.has_budget(visit_count * work::RECORD_COST / 4)
+            {
+                return false;
+            }
+        }
+        self.group_offset = 0;
+        true
+    }
+
+    /// Makes all live watches read from history the changes that they missed because a snapshot
+    /// replaced the state.
+    pub fn resync_all<S: Watcher>(&mut self, sessions: &mut impl SessionAccess<S>) {
+        let handles: Vec<(Handle, u64)> =
+            self.ranges.iter().map(|(handle, watch)| (handle, watch.next_revision)).collect();
+        handles
+            .into_iter()
+            .for_each(|(handle, next_revision)| self.resync(handle, next_revision, sessions));
+    }
+
+    /// Switches a live watch back to reading history, starting at `revision`. A watch that starts
+    /// later keeps its position. It reads the history all the same, because that read checks its
+    /// user's permissions, which may have changed.
+    fn resync<S: Watcher>(
+        &mut self,
+        handle: Handle,
+        revision: u64,
+        sessions: &mut impl SessionAccess<S>,
+    ) {
+        let watch = self.watch_mut(handle);
+        if watch.state != WatchState::Live {
+            return; // The watch is already catching up.
+        }
+        watch.restart_at(revision.max(watch.next_revision), WatchState::CatchingUp);
+        let conn = watch.conn;
+        let watch_id = watch.watch_id;
+        sessions.with_session(conn, |session, cx| self.catch_up(session, cx, watch_id, handle));
+    }
+
+    /// Matches a group's events against the watches, and sorts the hits by connection, watch and
+    /// event. Returns the number of matches that were skipped because the watch is not live or does
+    /// not need this revision. If there are more than `MATCHES_MAX` matches, it stops early and
+    /// counts every match as skipped.
+    fn find_hits<S: Watcher>(&mut self, group: &EventGroup<'_>) -> usize {
+        let mut skip_count = 0;
+        self.hits.clear();
+        self.events.clear();
+        let mut rest = group.bytes;
+        while let Some((event, previous)) = Record::decode_event(&mut rest) {
+            let first_hit = self.hits.len();
+            let hits = &mut self.hits;
+            self.ranges.find(event.key, |handle, watch| {
+                if watch.accepts(group.revision) {
+                    hits.push(Hit {
+                        conn: watch.conn,
+                        handle,
+                        offsets: [0; 3],
+                        is_deletion: false,
+                    });
+                } else {
+                    skip_count += 1;
+                }
+            });
+            if hits.len() + skip_count > MATCHES_MAX {
+                return skip_count + std::mem::take(hits).len();
+            }
+            if hits.len() > first_hit {
+                let start = self.events.len();
+                let end = start + S::encode(&event, previous.as_ref(), &mut self.events);
+                let offsets = [start, end, self.events.len()].map(|offset| offset as u32);
+                let is_deletion = event.is_deletion();
+                hits[first_hit..]
+                    .iter_mut()
+                    .for_each(|hit| *hit = Hit { offsets, is_deletion, ..*hit });
+            }
+        }
+        self.hits.sort_unstable();
+        skip_count
+    }
+
+    fn deliver<S: Watcher>(
+        &mut self,
+        revision: u64,
+        watch_hits: &[Hit],
+        events: &[u8],
+        sessions: &mut impl SessionAccess<S>,
+    ) {
+        // Since the last turn, the watch may have been closed and its handle reused.
+        let watch = self.ranges.get_mut(watch_hits[0].handle);
+        let Some(watch) = watch.filter(|watch| watch.accepts(revision)) else { return };
+        sessions.with_session(watch.conn, |session: &mut S, cx| {
+            if session.is_full(cx, watch.watch_id) {
+                watch.restart_at(revision, WatchState::Suspended);
+                return session.watch_set().suspend(cx, watch.watch_id);
+            }
+            session.send_events(
+                cx,
+                watch.watch_id,
+                revision,
+                Events::new(watch_hits, events, watch.with_previous),
+            );
+            watch.next_revision = revision + 1;
+        });
+    }
+}
+
+impl Watch {
+    /// Whether the watch is live and still needs this revision.
+    fn accepts(&self, revision: u64) -> bool {
+        self.state == WatchState::Live && revision >= self.next_revision
+    }
+
+    /// Stops following the stream of changes. The watch will read history from the start of
+    /// `revision`.
+    fn restart_at(&mut self, revision: u64, state: WatchState) {
+        self.state = state;
+        self.was_live = true;
+        self.next_revision = revision;
+        self.sub_revision = 0;
+    }
+
+    /// Confirms the watch to the client, unless it has been confirmed already.
+    fn send_created<S: Watcher>(
+        &mut self,
+        session: &mut S,
+        cx: &mut Cx<'_>,
+        current_revision: Option<u64>,
+    ) {
+        if !std::mem::replace(&mut self.is_confirmed, true) {
+            session.send_created(cx, self.watch_id, self.next_revision, current_revision);
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! The native door's configuration and the state that its edges share.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use quorate_api::core;
+use quorate_api::door::{ConnectionCounts, Host, ListenAddresses, NodeSettings};
+use quorate_base::Origin;
+use quorate_base::keys;
+use quorate_base::keys::{ConfigError, default_conns_per_address};
+
+use super::sessions::SessionRegistry;
+use super::{LISTENER, Native};
+
+keys! {
+    /// The native door's flags and configuration keys.
+    pub struct Args {
+        /// Address to listen on for native clients [default: 127.0.0.1:7411]
+        pub native: SocketAddr,
+        /// Maximum native connections from one address, 0 for no limit [default: 1000, or no limit
+        /// when listening on loopback]
+        pub native_max_conns_per_address: u32,
+        /// Maximum exactly-once sessions that one address may open at this node, 0 for no limit. At
+        /// the limit, a new session replaces the one that has been unused for longest [default:
+        /// 10000]
+        pub native_max_sessions_per_address: u32,
+    }
+}
+
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The maximum number of connections from one address. 0 means no limit.
+    pub per_address_max: u32,
+    /// The maximum number of exactly-once sessions per address. 0 means no limit.
+    pub sessions_max: u32,
+}
+
+/// The default number of exactly-once sessions per address: a tenth of what the cluster can hold.
+const DEFAULT_SESSIONS_MAX: u32 = core::SESSIONS_MAX as u32 / 10;
+
+pub struct Server {
+    config: Config,
+    connection_counts: Arc<ConnectionCounts>,
+    sessions: Arc<SessionRegistry>,
+}
+
+impl quorate_api::door::Server for Server {
+    type Args = Args;
+    type Config = Config;
+    type Door = Native;
+
+    fn validate(
+        args: &Args,
+        _: &NodeSettings<'_>,
+    ) -> Result<(ListenAddresses, Config), ConfigError> {
+        let address = args.native.unwrap_or(SocketAddr::from(([127, 0, 0, 1], 7411)));
+        let per_address_max =
+            args.native_max_conns_per_address.unwrap_or_else(|| default_conns_per_address(address));
+        let sessions_max = args.native_max_sessions_per_address.unwrap_or(DEFAULT_SESSIONS_MAX);
+        Ok((vec![(LISTENER, address)], Config { per_address_max, sessions_max }))
+    }
+
+    fn open(config: &Config, _: &Host) -> Result<Server, ConfigError> {
+        Ok(Server {
+            config: config.clone(),
+            connection_counts: Arc::default(),
+            sessions: Arc::default(),
+        })
+    }
+
+    fn new_door(&self, _: Origin) -> Native {
+        Native::new(self.connection_counts.clone(), self.config.per_address_max)
+            .limit_sessions(self.sessions.clone(), self.config.sessions_max)
+    }
+}

@@ -1,0 +1,596 @@
+//! The ZooKeeper door, which serves unmodified ZooKeeper clients from the tree realm.
+//!
+//! Start with [`Zk`], the door of one edge, and [`Session`], the state of one connection. A
+//! ZooKeeper session outlives its connections: it is stored in the realm, and each connection only
+//! attaches to it.
+//!
+//! - `wire` encodes frames. `handshake` and `local_sessions` open sessions.
+//! - `login`, `auth`, `sasl` and `jaas` authenticate clients. `audit` writes the audit log.
+//! - `precheck` keeps writes without permission out of the log.
+//! - `classify` classifies requests, and `session` keeps them in order. `long_reads` and `reconfig`
+//!   handle the requests that take several steps.
+//! - `watches` stores the watches, and `watch_ops` handles the requests that add and remove them.
+//! - `words` and `pages` serve the four-letter words and admin pages from `stats`, `conn_stats` and
+//!   `listings`.
+
+mod audit;
+pub mod auth;
+mod classify;
+mod conn_stats;
+mod handshake;
+mod jaas;
+mod keeper;
+pub mod listings;
+mod local_sessions;
+mod login;
+mod long_reads;
+pub mod pages;
+mod passwords;
+mod precheck;
+mod queue;
+mod reconfig;
+pub mod sasl;
+mod scans;
+mod server;
+mod session;
+mod stats;
+mod timeouts;
+mod watch_ops;
+mod watches;
+pub mod wire;
+mod words;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+pub use local_sessions::LocalSessionMode;
+use quorate_api::door::{
+    ClientInfo, Consumed, Cx, Door, HasDoorId, ListenerSpec, Outcome, ReadResult, RevokedViews,
+    SessionAccess, TlsMode, Usage, WriteHeader,
+};
+use quorate_base::ports::Listener;
+use quorate_base::{ConnId, Identity, Index, Nanos, Origin};
+use quorate_observe::Audit;
+use quorate_tables::RealmId;
+use quorate_tables::timers::ById;
+pub use server::{Args, Server};
+pub use session::Session;
+pub use stats::{EdgeStats, Mode, ServerStats};
+use watches::{WatchKind, Watches};
+pub use wire::{DEFAULT_FRAME_MAX, FRAME_LIMIT};
+
+pub use crate::realm::acl::IDS_MAX;
+use crate::realm::acl::{self, Scheme, perm};
+use crate::realm::changes::{self, Change};
+use crate::realm::ops::kind;
+use crate::realm::read::event;
+use crate::realm::{Settings, Tree, config, paths};
+
+/// The listeners for ZooKeeper clients, without and with TLS.
+pub const PLAIN_LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 0 };
+pub const TLS_LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 1 };
+
+impl HasDoorId for Session {
+    const DOOR_ID: u32 = 1;
+}
+
+/// The maximum number of watched paths that one turn removes after their connections have closed.
+const CLEANUPS_PER_TURN: usize = 500;
+
+/// The door's configuration, shared by all edges of a node.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The minimum and maximum session timeout.
+    pub timeout_ms: (i32, i32),
+    /// The maximum size of a frame's body (`jute.maxbuffer`).
+    pub frame_max: u32,
+    /// The maximum number of connections from one address. 0 means no limit.
+    pub per_address_max: u32,
+    /// The enabled four-letter words. The other words are recognized but rejected.
+    pub allowed_words: Vec<String>,
+    /// The superuser's digest id, as `user:hash`.
+    pub super_digest: Option<String>,
+    /// The JAAS file with the SASL users.
+    pub jaas_file: Option<PathBuf>,
+    /// The SASL user who is a superuser.
+    pub sasl_super: Option<String>,
+    /// The schemes with which a client may authenticate before it is served. If the list is empty,
+    /// authentication is optional.
+    pub required_schemes: Vec<Scheme>,
+    /// Whether clients may change the cluster's membership with `reconfig`.
+    pub reconfig: bool,
+    /// Whether to tell ClickHouse that this server supports the additional operations of ClickHouse
+    /// Keeper.
+    pub keeper: bool,
+    pub local_sessions: LocalSessionMode,
+    /// The key-value pairs that the four-letter word `conf` prints, in order.
+    pub conf_entries: Vec<(String, String)>,
+    /// The client address that this node publishes in `/zookeeper/config`.
+    pub advertised_address: Option<String>,
+    /// The realm settings that this node writes to the log at startup, if any. When several nodes
+    /// write settings, the last write wins on all replicas.
+    pub settings: Option<Settings>,
+}
+
+impl Default for Config {
+    fn default() -> Config {
+        Config {
+            timeout_ms: (4_000, 40_000),
+            frame_max: wire::DEFAULT_FRAME_MAX,
+            per_address_max: 60,
+            allowed_words: vec!["srvr".into()],
+            super_digest: None,
+            jaas_file: None,
+            sasl_super: None,
+            required_schemes: Vec::new(),
+            reconfig: false,
+            keeper: true,
+            local_sessions: LocalSessionMode::Off,
+            conf_entries: Vec::new(),
+            advertised_address: None,
+            settings: None,
+        }
+    }
+}
+
+/// The state that the ZooKeeper sessions of one edge share.
+pub struct Zk {
+    origin: Origin,
+    config: Arc<Config>,
+    stats: Arc<ServerStats>,
+    wake_edges: Arc<dyn Fn() + Send + Sync>,
+    /// The users who may log in with SASL, or `None` if SASL is not configured.
+    users: Option<Arc<sasl::Users>>,
+    watches: Watches,
+    /// The current connection of each session on this edge, by session id. The flag is true if the
+    /// session's password is derived from the cluster's secret (see the module `passwords`).
+    conns: ById<(ConnId, bool)>,
+    passwords: passwords::Passwords,
+    /// Each connection's session id, or 0 until its handshake is complete.
+    session_ids: BTreeMap<ConnId, u64>,
+    /// The time at which this edge noticed that the node has no leader.
+    leaderless_since: Option<Nanos>,
+    /// The highest zxid that this edge has seen applied.
+    zxid: u64,
+    /// The encoded watch event that is being delivered.
+    event: Vec<u8>,
+    /// The connections that have not received `event` yet.
+    recipients: Vec<ConnId>,
+    /// Whether the delivery of `event` has begun and is not finished.
+    is_notifying: bool,
+    /// The connections that have a read that takes several turns. Such reads run one at a time,
+    /// because each response can be megabytes long.
+    long_reads: VecDeque<ConnId>,
+    scans: scans::ScanScheduler,
+    /// Connections that wait for `/zookeeper/config` to show a membership change, with their
+    /// deadlines.
+    pending_reconfigs: Vec<(ConnId, Nanos)>,
+    /// The offset in the encoded changes at which `on_changes` resumes after it has used up a turn.
+    changes_offset: usize,
+    /// Whether only the watchers of the parent remain to be notified of the change at
+    /// `changes_offset`.
+    is_notifying_parent: bool,
+    /// Whether `announce` has run since the node started.
+    has_announced: bool,
+    /// The time at which the door last received bytes.
+    now: Nanos,
+    audit: Audit,
+    /// Whether this edge has seen a denied write. `Tree::has_acls` alone does not predict denials,
+    /// because the built-in read-only ACL can deny a write while that flag is false.
+    has_denied_write: bool,
+}
+
+impl Zk {
+    /// Creates the door. `origin` identifies the edge, which the realm records as the owner of its
+    /// sessions.
+    pub fn new(origin: Origin, config: Arc<Config>, stats: Arc<ServerStats>) -> Zk {
+        Zk {
+            origin,
+            config,
+            stats,
+            wake_edges: Arc::new(|| ()),
+            users: None,
+            watches: Watches::default(),
+            conns: ById::default(),
+            passwords: passwords::Passwords::default(),
+            session_ids: BTreeMap::new(),
+            leaderless_since: None,
+            zxid: 0,
+            event: Vec::new(),
+            recipients: Vec::new(),
+            is_notifying: false,
+            long_reads: VecDeque::new(),
+            scans: scans::ScanScheduler::default(),
+            pending_reconfigs: Vec::new(),
+            changes_offset: 0,
+            is_notifying_parent: false,
+            has_announced: false,
+            now: Nanos(0),
+            audit: Audit::default(),
+            has_denied_write: false,
+        }
+    }
+
+    /// Sets the users who may log in with SASL.
+    pub fn set_sasl_users(&mut self, users: Option<Arc<sasl::Users>>) {
+        self.users = users;
+    }
+
+    /// Sets the random bytes that become the secret for session passwords, if the cluster has none
+    /// yet.
+    pub fn propose_secret(&mut self, random: [u8; 32]) {
+        self.passwords.proposed_secret = random;
+    }
+
+    pub fn edge_stats(&self) -> &EdgeStats {
+        self.stats.edge(self.origin.edge_id())
+    }
+
+    fn session_of(&self, conn: ConnId) -> u64 {
+        self.session_ids.get(&conn).copied().unwrap_or(0)
+    }
+
+    /// Copies the watch counts to the edge's statistics. Call this function after watches have been
+    /// added or removed.
+    fn update_watch_stats(&self) {
+        let edge_stats = self.edge_stats();
+        edge_stats.watches.set(self.watches.len() as u64);
+        let (watch_count, connection_count, path_count) = self.watches.summary();
+        edge_stats.data_watches.set(watch_count as u64);
+        edge_stats.watching_conns.set(connection_count as u64);
+        edge_stats.watched_paths.set(path_count as u64);
+    }
+
+    /// Returns the zxid at the start of a reply or a list of changes from the realm, and raises
+    /// `self.zxid` to it.
+    fn observe_reply(&mut self, reply: &[u8]) -> u64 {
+        self.observe_zxid(reply.first_chunk::<8>().map_or(0, |header| u64::from_be_bytes(*header)))
+    }
+
+    fn observe_zxid(&mut self, zxid: u64) -> u64 {
+        self.zxid = self.zxid.max(zxid);
+        zxid
+    }
+
+    /// Sends an event to the watchers of the changed znode, or to those of its parent if
+    /// `for_parent` is true. Skips watchers that may not read the watched znode. Returns false if
+    /// the turn's work budget ran out before all watchers were served.
+    fn notify_watchers(
+        &mut self,
+        sessions: &mut impl SessionAccess<Session>,
+        zxid: u64,
+        change: &Change<'_>,
+        for_parent: bool,
+    ) -> bool {
+        let (event_type, path, acl) = match (*change, for_parent) {
+            (Change::Created { path, acl, .. }, false) => (event::CREATED, path, acl),
+            (Change::Deleted { path, acl, .. }, false) => (event::DELETED, path, acl),
+            (Change::DataChanged { path, acl }, false) => (event::DATA_CHANGED, path, acl),
+            (
+                Change::Created { path, parent_acl, .. } | Change::Deleted { path, parent_acl, .. },
+                true,
+            ) => {
+                let parent = paths::split(path).0;
+                (event::CHILDREN_CHANGED, if parent.is_empty() { b"/" } else { parent }, parent_acl)
+            }
+            _ => return true,
+        };
+        if !std::mem::replace(&mut self.is_notifying, true) {
+            let kind = if for_parent { WatchKind::Child } else { WatchKind::Data };
+            self.watches.fire(kind, path, &mut self.recipients);
+            if event_type == event::DELETED {
+                // A deletion fires data and child watches, but each connection gets one event.
+                self.watches.fire(WatchKind::Child, path, &mut self.recipients);
+                self.recipients.sort_unstable();
+                self.recipients.dedup();
+            }
+            if !self.recipients.is_empty() {
+                self.update_watch_stats();
+                self.event.clear();
+                wire::write_event(&mut self.event, zxid as i64, event_type, path);
+            }
+        }
+        // Each recipient needs an ACL check, which counts towards the turn's work budget. Checking
+        // one byte of an ACL costs as much as copying 8 bytes.
+        let acl_cost = if acl == acl::OPEN { 0 } else { 8 * acl.len() };
+        while let Some(&conn) = self.recipients.last() {
+            if !sessions.has_budget(acl_cost) {
+                return false;
+            }
+            self.recipients.pop();
+            sessions.with_session(conn, |session, cx| {
+                if acl::allows(acl, perm::READ, session.ids()) {
+                    session.out(cx).extend_from_slice(&self.event);
+                }
+            });
+        }
+        self.is_notifying = false;
+        true
+    }
+
+    fn disconnect_session(
+        &mut self,
+        id: u64,
+        reason: &'static str,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
+        if let Some(&(conn, _)) = self.conns.get(&id) {
+            sessions.with_session(conn, |session, cx| session.on_session_lost(cx, reason));
+        }
+    }
+
+    /// Asks all edges for their lists of watches.
+    fn request_watch_lists(&self) {
+        self.stats.listings.request_watches();
+        (self.wake_edges)();
+        self.list_watches();
+    }
+
+    /// Builds this edge's list of watches, if it has been requested.
+    fn list_watches(&self) {
+        let listings = &self.stats.listings;
+        if let Some(slot) = listings.watches.get(usize::from(self.origin.edge_id())) {
+            slot.fill(listings.last_request(), || {
+                let to_text = |path: &[u8]| String::from_utf8_lossy(path).into_owned();
+                let paths_by_conn = self.watches.by_conn();
+                paths_by_conn
+                    .map(|(conn, paths)| (self.session_of(conn), paths.map(to_text).collect()))
+                    .collect()
+            });
+        }
+    }
+}
+
+impl Door for Zk {
+    type Session = Session;
+
+    const LISTENERS: &'static [ListenerSpec] = &[
+        ListenerSpec {
+            name: "zk",
+            tls: TlsMode::Off,
+            http2: false,
+            dev_port: Some(2181),
+            datagrams: false,
+        },
+        ListenerSpec {
+            name: "zk-tls",
+            tls: TlsMode::EncryptOnly,
+            http2: false,
+            dev_port: None,
+            datagrams: false,
+        },
+    ];
+
+    /// Creates the session and enforces the connection limit per address. A client with a
+    /// certificate gets the certificate's subject as an `x509` id, without having to log in.
+    fn open(
+        &mut self,
+        cx: &mut Cx<'_>,
+        _: Listener,
+        remote_addr: SocketAddr,
+        identity: Option<&Identity>,
+    ) -> Session {
+        let connections_max = self.config.per_address_max;
+        if self.stats.addresses.increment(remote_addr.ip()) > connections_max && connections_max > 0
+        {
+            self.edge_stats().rejected_connections.add(1);
+            cx.close("too many connections from this address");
+        }
+        self.edge_stats().connections.add(1);
+        self.session_ids.insert(cx.conn, 0);
+        let mut session = Session::new(cx, remote_addr);
+        session.is_reconfig_enabled = self.config.reconfig;
+        if let Some(identity) = identity {
+            session.ids.add(Scheme::X509, identity.subject.as_bytes());
+        }
+        self.edge_stats().add_conn(cx.conn, session.stats.clone());
+        session
+    }
+
+    fn on_bytes(&mut self, session: &mut Session, cx: &mut Cx<'_>, bytes: &[u8]) -> Consumed {
+        self.now = cx.now;
+        session.on_bytes(self, cx, bytes)
+    }
+
+    fn on_outcome(
+        &mut self,
+        session: &mut Session,
+        cx: &mut Cx<'_>,
+        token: u64,
+        outcome: Outcome<'_>,
+    ) {
+        session.on_outcome(self, cx, token, outcome);
+    }
+
+    fn on_internal_outcome(
+        &mut self,
+        token: u64,
+        outcome: Outcome<'_>,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
+        if token == scans::SCAN_TOKEN {
+            self.end_scan(outcome, sessions);
+        }
+    }
+
+    fn on_read_result(
+        &mut self,
+        session: &mut Session,
+        cx: &mut Cx<'_>,
+        _token: u64,
+        result: ReadResult<'_>,
+    ) {
+        session.on_read_result(self, cx, result);
+    }
+
+    fn on_alarm(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
+        session.on_alarm(self, cx);
+    }
+
+    fn on_serving_changed(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
+        session.awaits_leader(self, cx);
+    }
+
+    fn memory_usage(&self, session: &mut Session, conn: ConnId) -> Usage {
+        Usage {
+            requests: session.queue_bytes(),
+            responses: session.long_read_bytes(),
+            watches: self.watches.conn_bytes(conn),
+            blocking_queries: 0,
+        }
+    }
+
+    fn holds_revoked_view(&self, session: &mut Session, revoked_views: &RevokedViews) -> bool {
+        session.holds_revoked_view(revoked_views)
+    }
+
+    fn on_closed(&mut self, session: &mut Session, conn: ConnId) {
+        session.detach_local(self);
+        self.watches.on_closed(conn);
+        self.pending_reconfigs.retain(|(waiter, _)| *waiter != conn);
+        self.session_ids.remove(&conn);
+        self.passwords.pending_handshakes.remove(&conn);
+        if self.conns.get(&session.id).is_some_and(|(session_conn, _)| *session_conn == conn) {
+            self.conns.remove(&session.id);
+        }
+        self.stats.addresses.decrement(session.stats.remote_addr.ip());
+        self.edge_stats().remove_conn(conn);
+        self.edge_stats().connections.sub(1);
+        self.edge_stats().outstanding_requests.sub(session.queue.len() as u64);
+        self.update_watch_stats();
+    }
+
+    fn client_info(&self, session: &Session, conn: ConnId) -> ClientInfo {
+        ClientInfo { watches: self.watches.path_count(conn), session: session.id }
+    }
+
+    /// Closes all connections, because their watches may have missed events. Clients receive those
+    /// events when they reconnect and restore their watches.
+    fn on_snapshot_restored(&mut self, sessions: &mut impl SessionAccess<Session>) {
+        for &conn in self.session_ids.keys() {
+            sessions.with_session(conn, |_, cx| cx.close("the state was replaced by a snapshot"));
+        }
+    }
+
+    fn on_changes(
+        &mut self,
+        _: Index,
+        _: RealmId,
+        bytes: &[u8],
+        sessions: &mut impl SessionAccess<Session>,
+    ) -> bool {
+        let zxid = self.observe_reply(bytes);
+        let (_, mut changes) = changes::parse(bytes);
+        changes.offset = changes.offset.max(self.changes_offset);
+        loop {
+            self.changes_offset = changes.offset;
+            let Some(change) = changes.next() else { break };
+            if !self.is_notifying && !sessions.has_budget(0) {
+                return false;
+            }
+            if matches!(change, Change::DataChanged { path: config::PATH, .. }) {
+                self.poll_reconfigs(sessions, |_| true);
+            }
+            match change {
+                Change::SessionEnded { session } => {
+                    self.disconnect_session(session, "the session has ended", sessions)
+                }
+                Change::SessionMoved { session, origin } if origin != self.origin.0 => {
+                    self.disconnect_session(
+                        session,
+                        "the session has moved to another connection",
+                        sessions,
+                    );
+                }
+                Change::SessionMoved { .. } => {}
+                _ if self.watches.is_empty() && !self.is_notifying => {}
+                _ => {
+                    if !self.is_notifying_parent
+                        && !self.notify_watchers(sessions, zxid, &change, false)
+                    {
+                        return false;
+                    }
+                    self.is_notifying_parent = true;
+                    if !self.notify_watchers(sessions, zxid, &change, true) {
+                        return false;
+                    }
+                    self.is_notifying_parent = false;
+                }
+            }
+        }
+        self.changes_offset = 0;
+        true
+    }
+
+    fn announce(&mut self, cx: &mut Cx<'_>) {
+        if std::mem::replace(&mut self.has_announced, true) {
+            // One attempt is enough, because the pipeline retries accepted writes until they are
+            // applied.
+            return;
+        }
+        if let Some(address) = &self.config.advertised_address {
+            cx.write(&write_header(kind::ANNOUNCE, 0), 0, |out| {
+                out.extend_from_slice(address.as_bytes())
+            });
+        }
+        if let Some(settings) = self.config.settings {
+            cx.write(&write_header(kind::SETTINGS, 0), 0, |out| out.push(settings.to_byte()));
+        }
+    }
+
+    fn on_turn(&mut self, now: Nanos) {
+        self.audit.flush(now);
+        self.list_watches();
+    }
+
+    fn deadline(&self) -> Nanos {
+        let can_scan = self.scans.next_ready(&self.stats.scan_lock).is_some();
+        match self.watches.has_pending_cleanup() || !self.long_reads.is_empty() || can_scan {
+            true => Nanos(0),
+            false => self
+                .pending_reconfigs
+                .iter()
+                .map(|(_, deadline)| *deadline)
+                .min()
+                .unwrap_or(Nanos::MAX),
+        }
+    }
+
+    fn on_deadline(&mut self, now: Nanos, sessions: &mut impl SessionAccess<Session>) {
+        for _ in 0..CLEANUPS_PER_TURN {
+            if !self.watches.has_pending_cleanup() || !sessions.has_budget(0) {
+                break;
+            }
+            self.watches.cleanup_step();
+        }
+        self.update_watch_stats();
+        self.poll_reconfigs(sessions, |deadline| deadline <= now);
+        self.begin_next_scan(sessions);
+        if let Some(conn) = self.long_reads.pop_front() {
+            let mut has_more = false;
+            sessions.with_session(conn, |session, cx| has_more = session.step_long_read(self, cx));
+            if has_more {
+                self.long_reads.push_front(conn);
+            }
+        }
+    }
+
+    fn on_expired(&mut self, _: RealmId, id: u64, sessions: &mut impl SessionAccess<Session>) {
+        self.disconnect_session(id, "the session has expired", sessions);
+    }
+
+    fn serves(&self, realm: RealmId) -> bool {
+        realm == Tree::ID
+    }
+}
+
+fn write_header(kind: u8, session: u64) -> WriteHeader {
+    WriteHeader { realm: Tree::ID, kind, feature: 0, principal: 0, session, request: 0 }
+}
+
+/// How long a connection may be silent before it counts as dead. This equals the session's timeout.
+fn idle_timeout(timeout_ms: i32) -> Nanos {
+    Nanos::from_millis(timeout_ms.max(1) as u64)
+}

@@ -1,0 +1,509 @@
+//! The tree realm: znodes and sessions with ZooKeeper's semantics. Start with [`Tree`].
+//!
+//! The realm uses ZooKeeper's jute encoding directly. A command's payload is the connection's
+//! authenticated ids followed by the client's unchanged request record. A reply is the part of the
+//! response after the xid (`zxid i64, err i32, body`). `read::Query` encodes queries. The realm
+//! does not store watches. It reports what changed (see `changes`), and the edges fire the watches.
+//!
+//! Every write takes one zxid, even if it fails. The exceptions are the commands that move a
+//! session to another edge, announce a node's address, set the secret for session passwords, or
+//! change the `Settings`.
+
+pub mod acl;
+mod apply;
+pub mod changes;
+pub mod config;
+mod create;
+mod current_nodes;
+mod execution;
+mod export;
+pub mod import;
+pub mod jute;
+pub mod keeper;
+mod loss;
+#[cfg(any(test, feature = "testing"))]
+pub mod model;
+pub mod multi;
+mod node;
+pub mod ops;
+pub mod paths;
+pub mod precheck;
+mod prefetch;
+mod quota;
+pub mod read;
+mod read_view;
+pub mod servers;
+pub mod session;
+mod store;
+#[cfg(test)]
+mod tests;
+mod work;
+
+use std::ops::Bound;
+
+use current_nodes::CurrentNodes;
+pub use node::{Node, NodeKind};
+use ops::kind;
+use quorate_api::loss::{KeyStyle, Loss, LostRange, Unreadable};
+use quorate_api::{
+    ApplyContext, CurrentView, Effects, Gauges, InconsistentState, LeaderTasks, Member, NodeEvent,
+    Paging, Progress, Query, QueryBudget, QueryStep, Realm, RealmSpec, View,
+};
+use quorate_base::Nanos;
+use quorate_tables::checkpoint::SummaryFn;
+use quorate_tables::{Command, PrefetchSet, RealmId, Table};
+pub use read_view::ReadView;
+use session::Sessions;
+pub use store::PATH_MAX;
+use store::{Store, table};
+
+/// The feature level that adds `sasl` entries in ACLs.
+const SASL_LEVEL: u16 = 2;
+
+/// The size of the record that holds the realm's counters.
+const META_RECORD_BYTES: usize = 17;
+
+/// The approximate number of ephemeral znodes that the proposed but unapplied session expiries may
+/// delete in total. Deleting this many takes a few milliseconds. A limit twice as high delayed
+/// other clients by 70 ms.
+const EXPIRING_NODES_MAX: usize = 8192;
+
+/// Settings that must be equal on all replicas, and are therefore set through the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Settings {
+    /// Whether TTL znodes are allowed.
+    pub ttl_nodes: bool,
+    /// Whether the hard limits of quotas are enforced.
+    pub enforce_quota: bool,
+}
+
+impl Default for Settings {
+    fn default() -> Settings {
+        Settings { ttl_nodes: true, enforce_quota: false }
+    }
+}
+
+impl Settings {
+    pub fn to_byte(self) -> u8 {
+        u8::from(self.ttl_nodes) | u8::from(self.enforce_quota) << 1
+    }
+
+    pub fn from_byte(byte: u8) -> Settings {
+        Settings { ttl_nodes: byte & 1 != 0, enforce_quota: byte & 2 != 0 }
+    }
+}
+
+/// The error for ephemeral znodes that have outlived their session, which violates an invariant.
+#[derive(Debug, thiserror::Error)]
+#[error("session {session:x} is over and has {count} ephemerals")]
+pub struct OrphanedEphemerals {
+    session: u64,
+    count: usize,
+}
+
+/// The usual interval between scans for expired container and TTL znodes.
+pub const REAP_INTERVAL_DEFAULT: Nanos = Nanos(60_000_000_000);
+
+/// The index of the gauge that is 1 if `Tree::has_acls` is true, and 0 otherwise.
+pub(crate) const HAS_ACLS_GAUGE: usize = 0;
+
+/// The maximum number of container and TTL znodes that one turn scans.
+const REAP_SCANS_PER_TURN: usize = 500;
+
+/// The kinds of commands that the server generates itself. All other kinds carry a client's
+/// request.
+const INTERNAL_KINDS: std::ops::RangeInclusive<u8> = kind::OPEN_SESSION..=kind::SECRET;
+
+pub struct Tree {
+    store: Store,
+    sessions: Sessions,
+    settings: Settings,
+    /// The most recently assigned zxid.
+    zxid: u64,
+    is_leader: bool,
+    /// Leader only: the number of session expiries that are proposed but not applied.
+    pending_expiries: usize,
+    /// The cluster's members. The leader publishes them in `/zookeeper/config`.
+    members: Vec<Member>,
+    /// Whether `/zookeeper/config` may be outdated, so that the leader must check it.
+    is_config_stale: bool,
+    /// Leader only: when the next scan of container and TTL znodes starts.
+    next_reap_at: Nanos,
+    /// The interval between scans for expired container and TTL znodes. Not replicated.
+    reap_interval: Nanos,
+    scratch: apply::Scratch,
+    /// The current command, if it takes more than one turn.
+    execution: Option<execution::Execution>,
+    /// The work that the current command leaves for later steps. `Tree::start` moves it into the
+    /// command's `Execution`.
+    task: execution::Task,
+    /// Leader only: the last path that the scan for expired container and TTL znodes has visited.
+    /// The scan resumes after it.
+    reap_cursor: Vec<u8>,
+}
+
+impl Default for Tree {
+    fn default() -> Tree {
+        Tree::new()
+    }
+}
+
+impl Tree {
+    pub const ID: RealmId = RealmId(2);
+
+    /// Describes the realm to the engine. As the leader, this node scans for expired container and
+    /// TTL znodes once per `reap_interval`.
+    pub fn spec(reap_interval: Nanos) -> RealmSpec {
+        RealmSpec {
+            rejection_count: |command| {
+                ops::adds_data(command.envelope.kind, command.payload).into()
+            },
+            // The writes of a session must take effect without gaps, and the tree itself rejects
+            // them once the session has moved.
+            can_expire: |_| false,
+            is_short_query: Some(CurrentNodes::supports),
+            is_blocked_by: loss::is_blocked_by,
+            // A znode's key has a zero byte in place of the last slash.
+            key_style: KeyStyle { noun: "znodes", zero_byte: b'/' },
+            ..RealmSpec::new(Tree::ID, "tree", move || Tree { reap_interval, ..Tree::new() })
+        }
+    }
+
+    /// Creates the tree of a new cluster, which holds only the built-in znodes.
+    pub fn new() -> Tree {
+        let mut tree = Tree::from_store(Store::with_builtin_nodes(), 0);
+        tree.flush();
+        tree
+    }
+
+    fn from_store(store: Store, zxid: u64) -> Tree {
+        Tree {
+            store,
+            sessions: Sessions::default(),
+            settings: Settings::default(),
+            zxid,
+            is_leader: false,
+            pending_expiries: 0,
+            members: Vec::new(),
+            is_config_stale: false,
+            next_reap_at: Nanos::MAX,
+            reap_interval: REAP_INTERVAL_DEFAULT,
+            scratch: apply::Scratch::default(),
+            execution: None,
+            task: execution::Task::default(),
+            reap_cursor: Vec::new(),
+        }
+    }
+
+    /// Executes a whole query.
+    pub fn read(&self, query: &[u8], out: &mut Vec<u8>) {
+        let mut budget = QueryBudget::new(usize::MAX);
+        while self.execute_query(query, &mut budget, out) == Progress::Pending {
+            budget.visits = usize::MAX;
+        }
+    }
+
+    pub fn zxid(&self) -> u64 {
+        self.zxid
+    }
+
+    /// The number of further session expiries that may be proposed now. The number is limited
+    /// because client commands queue behind expiries.
+    fn expiry_budget(&self) -> usize {
+        let mean_ephemerals = self.store.ephemeral_count as usize / self.sessions.len().max(1);
+        (EXPIRING_NODES_MAX / (mean_ephemerals + 1)).max(1).saturating_sub(self.pending_expiries)
+    }
+
+    /// For monitoring: the number of znodes, the number of ephemeral znodes, the size of all znodes
+    /// in bytes, and the number of sessions.
+    pub fn stats(&self) -> [u64; 4] {
+        let nodes = &self.store.tables[table::NODES];
+        [nodes.len(), self.store.ephemeral_count, nodes.size_bytes(), self.sessions.len() as u64]
+    }
+
+    /// For monitoring: each session's expiry time, in milliseconds of cluster time. Valid only on
+    /// the leader.
+    pub fn session_deadlines(&self) -> impl Iterator<Item = (u64, u64)> {
+        let ids = session::ids(&self.store.tables[table::SESSIONS]);
+        ids.filter_map(|id| Some((id, self.sessions.timers.remaining(id, Nanos(0))?.as_millis())))
+    }
+
+    /// For monitoring: the ephemeral paths of each session.
+    pub fn ephemerals(&self) -> impl Iterator<Item = (u64, impl Iterator<Item = &[u8]>)> {
+        self.store
+            .ephemeral_owners()
+            .map(|(session, paths)| (session, paths.iter().map(Vec::as_slice)))
+    }
+
+    /// For monitoring: the ephemeral znodes after the given session and path, as (session, path).
+    pub fn ephemerals_after(
+        &self,
+        session: u64,
+        path: &[u8],
+    ) -> impl Iterator<Item = (u64, &[u8])> {
+        self.store.ephemerals_after(session, path)
+    }
+
+    /// For the simulator's oracles: whether a session exists.
+    pub fn has_session(&self, id: u64) -> bool {
+        self.sessions.get(id).is_some()
+    }
+
+    /// For the simulator's oracles: the cluster time of a session's last handshake.
+    pub fn last_handshake(&self, id: u64) -> Option<Nanos> {
+        self.sessions.get(id).map(|session| session.handshake_at)
+    }
+
+    /// For the simulator's oracles: the zxid of the last write to a znode's data.
+    pub fn mzxid(&self, path: &[u8]) -> Option<i64> {
+        self.store.node(path).map(|node| node.meta().mzxid as i64)
+    }
+
+    /// For the simulator's oracles: checks that every ephemeral znode has a live session.
+    pub fn check_invariants(&self) -> Result<(), OrphanedEphemerals> {
+        match self
+            .store
+            .ephemeral_owners()
+            .find(|(session, _)| self.sessions.get(*session).is_none())
+        {
+            None => Ok(()),
+            Some((session, paths)) => Err(OrphanedEphemerals { session, count: paths.len() }),
+        }
+    }
+
+    pub fn settings(&self) -> Settings {
+        self.settings
+    }
+}
+
+impl Realm for Tree {
+    fn supports(&self, kind: u8) -> bool {
+        use ops::op::*;
+        const CLIENT_OPS: [i32; 10] = [
+            CREATE,
+            DELETE,
+            SET_DATA,
+            SET_ACL,
+            CHECK,
+            MULTI,
+            CREATE2,
+            CREATE_CONTAINER,
+            CREATE_TTL,
+            RECONFIG,
+        ];
+        INTERNAL_KINDS.contains(&kind)
+            || CLIENT_OPS.contains(&kind.into())
+            || keeper::is_op(ops::opcode_of(kind))
+    }
+
+    fn apply(
+        &mut self,
+        ctx: &ApplyContext,
+        command: &Command<'_>,
+        effects: &mut Effects,
+    ) -> Progress {
+        self.execute(ctx, command, effects)
+    }
+
+    fn reject(&mut self, command: &Command<'_>, effects: &mut Effects) {
+        self.reject_client_command(&command.envelope, effects);
+    }
+
+    fn prefetch(&mut self, kind: u8, payloads: &[&[u8]]) {
+        if !INTERNAL_KINDS.contains(&kind) {
+            self.prefetch_keys(payloads, Tree::command_record);
+        }
+    }
+
+    fn prefetch_reads(&mut self, queries: &[&[u8]]) {
+        self.prefetch_keys(queries, Tree::query_record);
+    }
+
+    /// Hands a listing over to the door if it has not ended in its second turn. The door then gets
+    /// the query back, together with a view.
+    fn query(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> QueryStep {
+        let is_resumed = budget.resume.is_some();
+        if self.execute_query(query.bytes, budget, out) == Progress::Done {
+            return QueryStep::Done;
+        }
+
+        let door_visits = query.door_visits_per_turn.filter(|_| is_resumed);
+        let view = door_visits.and_then(|visits| self.view_for_query(query.bytes, visits));
+        let Some(view) = view else { return QueryStep::Pending };
+
+        if let Some(cursor) = budget.resume.take() {
+            out.truncate(cursor.response_offset);
+        }
+        out.extend_from_slice(query.bytes);
+        QueryStep::View(View::new(view))
+    }
+
+    fn may_take_long(&self, command: &Command<'_>) -> bool {
+        self.may_delete_many(command)
+    }
+
+    fn is_partially_applied(&self) -> bool {
+        self.execution.is_some()
+    }
+
+    fn tables(&self) -> &[Table] {
+        &self.store.tables
+    }
+
+    fn tables_mut(&mut self) -> &mut [Table] {
+        &mut self.store.tables
+    }
+
+    fn flush(&mut self) {
+        let mut record = [0; META_RECORD_BYTES];
+        record[..8].copy_from_slice(&self.zxid.to_le_bytes());
+        record[8..16].copy_from_slice(&self.sessions.last_id.to_le_bytes());
+        record[16] = self.settings.to_byte();
+        self.store.tables[table::META].put(b"tree", &record);
+    }
+
+    fn rebuild(&mut self) -> Result<(), InconsistentState> {
+        let inconsistency_error =
+            |reason: &str| InconsistentState { realm: "tree", reason: reason.into() };
+        let tables = &mut self.store.tables;
+        let Some(record) = tables[table::META]
+            .get(b"tree")
+            .and_then(|r| <[u8; META_RECORD_BYTES]>::try_from(r).ok())
+        else {
+            if tables.iter().all(Table::is_empty) {
+                *self = Tree { reap_interval: self.reap_interval, ..Tree::new() };
+                return Ok(());
+            }
+            return Err(inconsistency_error("its counters are missing"));
+        };
+        let u64_at =
+            |offset: usize| u64::from_le_bytes(record[offset..offset + 8].try_into().unwrap());
+        self.sessions = Sessions::from_table(&tables[table::SESSIONS])
+            .ok_or_else(|| inconsistency_error("a session's record is short"))?;
+        self.sessions.last_id = u64_at(8);
+        self.zxid = u64_at(0);
+        self.settings = Settings::from_byte(record[16]);
+        self.store.rebuild().map_err(inconsistency_error)
+    }
+
+    fn on_event(&mut self, event: NodeEvent<'_>) {
+        if let NodeEvent::Members(members) = event {
+            self.set_members(members.to_vec());
+        }
+    }
+
+    fn publish(&self, gauges: &Gauges, is_recovered: bool) {
+        if is_recovered {
+            gauges.set(HAS_ACLS_GAUGE, self.has_acls().into());
+        }
+    }
+
+    fn current_view(&self) -> Option<Box<dyn CurrentView>> {
+        Some(Box::new(CurrentNodes::new(self)))
+    }
+
+    fn leader_tasks(&mut self) -> Option<&mut dyn LeaderTasks> {
+        Some(self)
+    }
+
+    fn paging(&self) -> Option<&dyn Paging> {
+        Some(self)
+    }
+
+    fn paging_mut(&mut self) -> Option<&mut dyn Paging> {
+        Some(self)
+    }
+}
+
+impl LeaderTasks for Tree {
+    fn keep_alive(&mut self, id: u64, now: Nanos) -> bool {
+        self.sessions.timers.renew(id, now)
+    }
+
+    fn on_become_leader(&mut self, now: Nanos) {
+        self.sessions.timers.restart_all(now);
+        self.is_leader = true;
+        self.pending_expiries = 0;
+        self.is_config_stale = true;
+        self.next_reap_at = now.plus(self.reap_interval);
+    }
+
+    fn poll_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<(u8, Vec<u8>)>) {
+        if std::mem::take(&mut self.is_config_stale) {
+            out.extend(self.pending_config().map(|text| (kind::CONFIG, text)));
+        }
+        let limit = limit.saturating_sub(out.len());
+        let start_len = out.len();
+        self.sessions.timers.expire_due(now, limit.min(self.expiry_budget()), |id| {
+            out.push((kind::EXPIRE_SESSION, id.to_be_bytes().to_vec()));
+        });
+        self.pending_expiries += out.len() - start_len;
+        if now < self.next_reap_at || out.len() >= limit {
+            return;
+        }
+        let range = (Bound::Excluded(&self.reap_cursor[..]), Bound::Unbounded);
+        let mut candidates = self.store.reapable_paths.range::<[u8], _>(range).peekable();
+        let mut last_path = None;
+        for _ in 0..REAP_SCANS_PER_TURN {
+            let Some(path) = candidates.next_if(|_| out.len() < limit) else { break };
+            if self.is_reapable(path, now) {
+                out.push((kind::REAP, path.clone()));
+            }
+            last_path = Some(path);
+        }
+        match last_path.filter(|_| candidates.peek().is_some()).cloned() {
+            Some(last_path) => self.reap_cursor = last_path,
+            None => {
+                self.reap_cursor.clear();
+                self.next_reap_at = now.plus(self.reap_interval);
+            }
+        }
+    }
+
+    fn next_deadline(&self) -> Nanos {
+        let reap_deadline = if self.is_leader && !self.store.reapable_paths.is_empty() {
+            self.next_reap_at
+        } else {
+            Nanos::MAX
+        };
+        if self.is_config_stale && self.is_leader {
+            Nanos(0)
+        } else {
+            self.sessions.timers.next_deadline().min(reap_deadline)
+        }
+    }
+}
+
+impl Paging for Tree {
+    fn summary_fn(&self, table_index: usize) -> Option<SummaryFn> {
+        (table_index == table::NODES).then_some(store::summary_len)
+    }
+
+    fn request_leaves(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
+        self.prefetch_command(command, prefetch);
+        false // The set may be incomplete: quotas and sequential names may need further znodes.
+    }
+
+    fn request_query_leaves(&self, query: &Query<'_>, prefetch: &mut PrefetchSet) -> bool {
+        self.prefetch_query(query.bytes, prefetch);
+        false // No overtaking: a session must receive responses and events in zxid order.
+    }
+
+    fn trim_read_cache(&mut self) -> bool {
+        self.store.tables[table::NODES].trim_read_cache()
+    }
+
+    fn write_loss_error(&self, _error: Unreadable, out: &mut Vec<u8>) {
+        self.write_inconsistency(out);
+    }
+
+    fn describe_loss(&self, loss: &mut Loss, is_new: bool) {
+        if is_new {
+            loss.owners = self.sessions_in(&loss.range.keys);
+        }
+    }
+
+    fn on_dropped(&mut self, _: &[LostRange]) {
+        self.restore_invariants();
+    }
+}
