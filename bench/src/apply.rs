@@ -17,17 +17,17 @@ use crate::cpu_time;
 #[derive(clap::Args)]
 pub struct Args {
     #[arg(long, default_value_t = 1_000_000)]
-    pub puts: u64,
+    puts: u64,
     #[arg(long, default_value_t = 10_000)]
-    pub keys: u64,
+    keys: u64,
     /// Value size in bytes.
     #[arg(long, default_value_t = 100)]
     value: usize,
     /// Commands per batch.
     #[arg(long, default_value_t = 300)]
-    pub batch: u64,
+    batch: u64,
     #[arg(long, default_value_t = 1)]
-    pub seed: u64,
+    seed: u64,
     /// Prefetch the keys of upcoming commands, as the server does.
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set)]
     prefetch: bool,
@@ -54,14 +54,14 @@ pub fn run(args: Args) -> Result<()> {
     Ok(())
 }
 
-pub fn key_name(number: u64) -> Vec<u8> {
+fn key_name(number: u64) -> Vec<u8> {
     format!("/loadgen/k{number:022}").into_bytes()
 }
 
 /// Runs the state machine the way the apply stage does.
-pub struct ApplyHarness<'a> {
+struct ApplyHarness<'a> {
     args: &'a Args,
-    pub machine: Machine,
+    machine: Machine,
     effects: Effects,
     index: u64,
     sequence: u64,
@@ -71,7 +71,7 @@ pub struct ApplyHarness<'a> {
 }
 
 impl ApplyHarness<'_> {
-    pub fn new(args: &Args) -> ApplyHarness<'_> {
+    fn new(args: &Args) -> ApplyHarness<'_> {
         let mut machine = Machine::new(&quorate_doors::realms());
         machine.on_become_leader(Nanos(0));
         ApplyHarness {
@@ -86,7 +86,7 @@ impl ApplyHarness<'_> {
         }
     }
 
-    pub fn put_all(&mut self, keys: impl Iterator<Item = u64>) -> Result<()> {
+    fn put_all(&mut self, keys: impl Iterator<Item = u64>) -> Result<()> {
         let mut body = Vec::new();
         let mut keys = keys.peekable();
         while keys.peek().is_some() {
@@ -99,7 +99,7 @@ impl ApplyHarness<'_> {
         Ok(())
     }
 
-    pub fn apply_batch(&mut self, body: &mut Vec<u8>) -> Result<()> {
+    fn apply_batch(&mut self, body: &mut Vec<u8>) -> Result<()> {
         // Append the commands that timers propose, such as compactions.
         self.machine.poll_due_commands(Nanos(self.index + 1), 1, body);
         let mut rest = &body[..];
@@ -112,7 +112,7 @@ impl ApplyHarness<'_> {
         Ok(())
     }
 
-    pub fn push_put(&mut self, key: u64, body: &mut Vec<u8>) {
+    fn push_put(&mut self, key: u64, body: &mut Vec<u8>) {
         self.sequence += 1;
         self.put_count += 1;
         let put = Put { key: key_name(key), value: vec![b'x'; self.args.value], ..Put::default() };
