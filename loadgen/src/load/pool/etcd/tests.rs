@@ -1,8 +1,7 @@
 //! Tests the pool's etcd client against canned responses.
 
-use super::requests::EtcdRequest;
 use super::*;
-use crate::wire::etcd::tests::{
+use crate::drivers::etcd::tests::{
     CAS_FAILED, CAS_SUCCEEDED, data_frame as message, ok_trailers as trailers,
 };
 
