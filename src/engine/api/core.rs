@@ -24,6 +24,7 @@ use std::ops::Bound;
 pub use announcement::Announcement;
 pub use origins::Admission;
 use origins::Origins;
+use quorate_tables::access::ReadError;
 use quorate_base::{BootCount, Nanos, NodeId, Origin};
 use quorate_tables::{Command, Table};
 use records::{decode_u64, tag, tagged_key};
@@ -277,11 +278,11 @@ impl Realm for Core {
 
     /// Serves the query `ANNOUNCEMENTS`, or checks a session id (u64). The reply to a session check
     /// is empty, with status `Ok` or `SessionExpired`.
-    fn query(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> QueryStep {
+    fn query(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> Result<QueryStep, ReadError> {
         budget.spend(1, 0);
         if query.bytes == [ANNOUNCEMENTS] {
             reply::write(out, Status::Ok, |body| self.write_announcements(body));
-            return QueryStep::Done;
+            return Ok(QueryStep::Done);
         }
 
         let status = match decode_u64(query.bytes) {
@@ -290,7 +291,7 @@ impl Realm for Core {
             None => Status::Malformed,
         };
         reply::write_status(out, status);
-        QueryStep::Done
+        Ok(QueryStep::Done)
     }
 
     fn tables(&self) -> &[Table] {

@@ -31,6 +31,7 @@ mod work_limits;
 pub use machine::{ApplyResult, CurrentViews, HaltError, Machine, Repairing, StateSize};
 /// The cluster's members, for the realms that show them to clients.
 pub use quorate_base::MemberInfo as Member;
+pub use quorate_tables::access::ReadError;
 pub use quorate_tables::{Command, Envelope, RealmId};
 pub use realm::command::{ApplyContext, Effects, Progress};
 pub use realm::current_view::{BorrowedReply, CurrentView};

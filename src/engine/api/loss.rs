@@ -3,7 +3,6 @@
 use quorate_base::Index;
 pub use quorate_base::ports::CommandPosition;
 pub use quorate_tables::loss::*;
-pub use quorate_tables::table::OnDamage;
 use quorate_tables::{Command, Envelope, RealmId};
 
 use crate::core;

@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 use quorate_base::ports::{CommandPosition, DiskFault, File, PageReader};
 use quorate_base::{BlockMut, Index, Nanos};
 use quorate_tables::checkpoint::{CorruptionError, LeafReader};
-use quorate_tables::loss::Unreadable;
-use quorate_tables::table::{LeafRequest, OnDamage};
+use quorate_tables::access::{OnDamage, ReadError};
+use quorate_tables::table::LeafRequest;
 use quorate_wal::pages::Root;
 
 use crate::CheckpointConfig;
@@ -70,10 +70,10 @@ impl LeafReader for BlockingLeafReader {
         &self,
         leaf: LeafRequest,
         on_damage: OnDamage,
-    ) -> Option<Result<Vec<u8>, Unreadable>> {
+    ) -> Option<Result<Vec<u8>, ReadError>> {
         for _ in 0..REPAIR_POLLS_MAX {
             let result = self.volume.poll_repair(&self.root, leaf);
-            if result != Some(Err(Unreadable::Repairing)) || on_damage == OnDamage::Retry {
+            if result != Some(Err(ReadError::Repairing)) || on_damage == OnDamage::Retry {
                 return result;
             }
             (self.sleep)(REPAIR_POLL_INTERVAL);

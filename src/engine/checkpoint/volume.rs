@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use quorate_base::Nanos;
 use quorate_observe::{Buckets, Counter, IoPacer, counters};
-use quorate_tables::loss::{LostRange, Unreadable};
+use quorate_tables::loss::{LostRange, ReadError};
 use quorate_tables::table::LeafRequest;
 use quorate_wal::pages::Root;
 
@@ -207,7 +207,7 @@ impl VolumeStats {
         &self,
         root: &Arc<Root>,
         leaf: LeafRequest,
-    ) -> Option<Result<Vec<u8>, Unreadable>> {
+    ) -> Option<Result<Vec<u8>, ReadError>> {
         let mut damage = self.damage();
         if let Some(bytes) = damage.find_repaired(leaf) {
             return Some(Ok(bytes));
@@ -215,10 +215,10 @@ impl VolumeStats {
 
         let checksum = leaf.leaf_ref.location.checksum;
         if let Some(range) = damage.lost_ranges.iter().find(|range| range.checksum == checksum) {
-            return Some(Err(Unreadable::Lost(Some(range.clone().into()))));
+            return Some(Err(ReadError::Lost(Some(range.clone().into()))));
         }
         if let Some((_, is_lost)) = damage.failed.iter().find(|(other, _)| *other == leaf) {
-            return is_lost.then_some(Err(Unreadable::Lost(None)));
+            return is_lost.then_some(Err(ReadError::Lost(None)));
         }
 
         if !damage.pending.contains(&leaf) {
@@ -226,7 +226,7 @@ impl VolumeStats {
             damage.reported.push((root.clone(), leaf));
             self.has_damage_reports.store(true, Ordering::Release);
         }
-        Some(Err(Unreadable::Repairing))
+        Some(Err(ReadError::Repairing))
     }
 
     pub fn damage(&self) -> MutexGuard<'_, DamagedLeaves> {

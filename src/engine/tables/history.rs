@@ -10,7 +10,7 @@
 //! block, and the first append afterwards copies the last block. The sizes of the entries alone
 //! determine where a block ends, and only whole blocks are dropped. All replicas therefore have the
 //! same blocks, and the digest is a sum over blocks. The oldest blocks may be on disk only
-//! (`paging`).
+//! (`paging`), so each read takes an [`Access`].
 
 mod links;
 mod paging;
@@ -25,7 +25,8 @@ pub use paging::{SavedBlocks, SpillBlocked, SpilledBytes};
 use quorate_base::checksum::{hash64, hash128_seeded};
 use triomphe::Arc;
 
-use crate::table::{OnDamage, OutOfOrder, prefetch_lines};
+use crate::access::{Access, AlwaysOk, Cursor, REQUIRED, cursor_from_fn};
+use crate::table::{ OutOfOrder, prefetch_lines};
 use crate::varint;
 
 /// A block is full once it reaches this size. A history of 4 GiB then has eight thousand blocks, so
@@ -70,13 +71,17 @@ impl Iterator for FrozenHistory {
     type Item = Arc<Block>;
 
     fn next(&mut self) -> Option<Arc<Block>> {
-        let block = self.blocks.pop_front()?;
-        if !block.is_evicted() {
-            return Some(block);
-        }
+        self.try_next(REQUIRED).always_ok()
+    }
+}
 
-        let result = self.paging.read(&block, OnDamage::Wait);
-        Some(Arc::new(result.unwrap_or_else(|error| block.substitute(error))))
+impl FrozenHistory {
+    /// Like `next`. After an error, the next call tries the same block again.
+    pub(crate) fn try_next<A: Access>(&mut self, access: A) -> Result<Option<Arc<Block>>, A::Error> {
+        if let Some(block) = self.blocks.front_mut().filter(|block| block.is_evicted()) {
+            *block = Arc::new(self.paging.read(block, access)?);
+        }
+        Ok(self.blocks.pop_front())
     }
 }
 
@@ -390,57 +395,71 @@ impl History {
         Some(self.blocks.partition_point(|block| block.first <= number) - 1)
     }
 
-    pub fn entry(&self, number: u64) -> Option<Entry<'_>> {
-        let block = self.paging.load(&self.blocks[self.block_index(number)?]);
-        Some(block.entry((number - block.first) as usize))
+    pub fn entry<A: Access>(&self, number: u64, access: A) -> Result<Option<Entry<'_>>, A::Error> {
+        let Some(index) = self.block_index(number) else { return Ok(None) };
+        let block = self.paging.load(&self.blocks[index], access)?;
+        Ok(Some(block.entry((number - block.first) as usize)))
     }
 
-    /// The blocks that hold the entries from `number` on, each with the position of the first such
-    /// entry in it.
-    fn blocks_from(&self, number: u64) -> impl Iterator<Item = (&Block, usize)> {
-        let index = self.block_index(number.max(self.first())).unwrap_or(self.blocks.len());
-        self.blocks.range(index..).map(move |block| {
-            (self.paging.load(block), number.saturating_sub(block.first) as usize)
-        })
+    /// A cursor over entry `number` and all later entries.
+    pub fn entries_from<A: Access>(&self, number: u64, access: A) -> impl Cursor<Item = Entry<'_>, Error = A::Error> {
+        self.select_entries(number, access, |block, first_position| first_position..block.ends.len())
     }
 
-    /// Iterates over entry `number` and all later entries.
-    pub fn iter_from(&self, number: u64) -> impl Iterator<Item = Entry<'_>> {
-        self.blocks_from(number).flat_map(|(block, first_position)| {
-            (first_position..block.ends.len()).map(|index| block.entry(index))
-        })
-    }
-
-    /// Iterates over the entries that create or delete a key, starting at entry `number`. Blocks
+    /// A cursor over the entries that create or delete a key, starting at entry `number`. Blocks
     /// that were loaded from disk do not record which entries these are, so all their entries are
     /// returned.
-    pub fn lifecycle_entries(&self, number: u64) -> impl Iterator<Item = Entry<'_>> {
-        self.blocks_from(number).flat_map(|(block, first_position)| {
+    pub fn lifecycle_entries<A: Access>(&self, number: u64, access: A) -> impl Cursor<Item = Entry<'_>, Error = A::Error> {
+        self.select_entries(number, access, |block, first_position| {
             let (listed, unlisted) = match &block.lifecycle_entries {
                 Some(positions) => (&positions[..], 0..0),
                 None => (&[][..], first_position..block.ends.len()),
             };
 
             let skipped_count = listed.partition_point(|&index| (index as usize) < first_position);
-            let listed = listed[skipped_count..].iter().map(|&index| index as usize);
-            listed.chain(unlisted).map(|index| block.entry(index))
+            listed[skipped_count..].iter().map(|&index| index as usize).chain(unlisted)
+        })
+    }
+
+    /// A cursor over some of the entries from `number` on. `select` receives each block with the
+    /// position of the first such entry in it, and returns the positions to visit.
+    fn select_entries<'a, A: Access, P: Iterator<Item = usize>>(
+        &'a self,
+        number: u64,
+        access: A,
+        select: impl Fn(&'a Block, usize) -> P,
+    ) -> impl Cursor<Item = Entry<'a>, Error = A::Error> {
+        let mut next_index = self.block_index(number.max(self.first())).unwrap_or(self.blocks.len());
+        let mut current = None::<(&Block, P)>;
+
+        cursor_from_fn(move || loop {
+            if let Some((block, positions)) = &mut current
+                && let Some(position) = positions.next()
+            {
+                return Ok(Some(block.entry(position)));
+            }
+
+            let Some(block) = self.blocks.get(next_index) else { return Ok(None) };
+            let block = self.paging.load(block, access)?;
+            current = Some((block, select(block, number.saturating_sub(block.first) as usize)));
+            next_index += 1;
         })
     }
 
     /// Binary-searches for the number of the first entry for which `is_before` returns false. That
     /// function may read only the first eight bytes of a body.
-    pub fn partition_point(&self, is_before: impl Fn(&[u8]) -> bool) -> u64 {
+    pub fn partition_point<A: Access>(&self, access: A, is_before: impl Fn(&[u8]) -> bool) -> Result<u64, A::Error> {
         let block_count = self.blocks.partition_point(|block| is_before(block.first_body()));
         let Some(block) = block_count.checked_sub(1).map(|index| &self.blocks[index]) else {
-            return self.first();
+            return Ok(self.first());
         };
         if is_before(block.last_body()) {
-            return block.end();
+            return Ok(block.end());
         }
 
         let mut low = 0;
         let mut high = block.ends.len();
-        let block = self.paging.load(block);
+        let block = self.paging.load(block, access)?;
         while low < high {
             let middle = low.midpoint(high);
             if is_before(block.entry(middle).body) {
@@ -449,7 +468,7 @@ impl History {
                 high = middle;
             }
         }
-        block.first + low as u64
+        Ok(block.first + low as u64)
     }
 
     /// Returns the count and total size of up to `max_entries` entries, starting at `number` and

@@ -4,8 +4,9 @@
 //! changes. A [`History`] keeps superseded records. A [`Command`] is one operation in the log: an
 //! [`Envelope`] and a payload. [`Timers`] tracks the expiry of sessions and leases, and
 //! [`snapshot`] defines the framing of a whole state. A [`checkpoint`] stores only what has
-//! changed.
+//! changed. Reads of pages that may be on disk only need an [`access`].
 
+pub mod access;
 pub mod checkpoint;
 pub mod command;
 pub mod history;
@@ -18,5 +19,5 @@ mod varint;
 
 pub use command::{Command, ENVELOPE_BYTES, Envelope, PAYLOAD_MAX, RealmId};
 pub use history::{FrozenHistory, History};
-pub use table::{FrozenTable, Key, KeyTooLong, PrefetchSet, Table, TableKey};
+pub use table::{FrozenTable, Key, KeyTooLong, Paged, PagedTable, PrefetchSet, Table, TableKey};
 pub use timers::Timers;

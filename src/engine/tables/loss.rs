@@ -1,14 +1,8 @@
-//! Describes leaves of which no intact copy exists, and lets queries survive unreadable pages.
-//!
-//! Lookups and iterators return no errors, because a command has no correct way to continue without
-//! its records. By default, an unreadable page therefore restarts the node. A query can fail
-//! instead, so it runs within [`catch`].
-
-use std::cell::RefCell;
+//! Describes leaves of which no intact copy exists, and the error of a read that needs one.
 
 use crate::RealmId;
 use crate::location::PartId;
-use crate::table::{KEY_MAX, OnDamage};
+use crate::table::KEY_MAX;
 use crate::varint;
 
 /// The keys from `start` up to, but not including, `end`. An empty `end` means no upper bound.
@@ -121,9 +115,9 @@ impl std::fmt::Display for LostRange {
     }
 }
 
-/// Why a query cannot read a page.
+/// Why a read with `Fallible` access has stopped. Realms pass this error on without inspecting it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unreadable {
+pub enum ReadError {
     #[error("a damaged page is being repaired; try again")]
     Repairing,
     /// The range is `None` for old versions, and until the apply stage has learned of the loss.
@@ -134,51 +128,13 @@ pub enum Unreadable {
     Lost(Option<Box<LostRange>>),
 }
 
-impl Unreadable {
+impl ReadError {
     /// Omits the range if `has_access_control` is set, because it names keys that the client may
     /// have no permission to see.
-    pub fn for_client(self, has_access_control: bool) -> Unreadable {
+    pub fn for_client(self, has_access_control: bool) -> ReadError {
         match self {
-            Unreadable::Lost(_) if has_access_control => Unreadable::Lost(None),
+            ReadError::Lost(_) if has_access_control => ReadError::Lost(None),
             other => other,
         }
     }
-}
-
-thread_local! {
-    /// The argument of the innermost `catch`, and its first error.
-    static SCOPE: RefCell<Option<(OnDamage, Option<Unreadable>)>> = const { RefCell::new(None) };
-}
-
-/// Runs a query. An unreadable page appears empty to it, so after an error the caller must discard
-/// all that it has produced. `query` must not change the state. An enclosing call returns the error
-/// too.
-pub fn catch<R>(on_damage: OnDamage, query: impl FnOnce() -> R) -> Result<R, Unreadable> {
-    let outer_scope = SCOPE.replace(Some((on_damage, None)));
-    let result = query();
-    let Some((_, Some(error))) = SCOPE.replace(outer_scope) else { return Ok(result) };
-    raise(error.clone());
-    Err(error)
-}
-
-/// Whether the enclosing `catch` will return an error.
-pub fn has_failed() -> bool {
-    SCOPE.with_borrow(|scope| matches!(scope, Some((_, Some(_)))))
-}
-
-/// Runs the reads of a command's next step in advance. If this returns true, the command must
-/// pause, because the repair may need its thread.
-pub fn awaits_repair<R>(reads: impl FnOnce() -> R) -> bool {
-    scope().is_none() && matches!(catch(OnDamage::Retry, reads), Err(Unreadable::Repairing))
-}
-
-/// The argument of the enclosing `catch`, if there is one.
-pub(crate) fn scope() -> Option<OnDamage> {
-    SCOPE.with_borrow(|scope| Some(scope.as_ref()?.0))
-}
-
-pub(crate) fn raise(error: Unreadable) {
-    SCOPE.with_borrow_mut(|scope| {
-        _ = scope.as_mut().map(|(_, first_error)| first_error.get_or_insert(error))
-    });
 }

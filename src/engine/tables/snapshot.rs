@@ -24,6 +24,7 @@ mod measure;
 pub use measure::SizeCalculator;
 use quorate_base::{Block, BlockMut, Index, PAGE, checksum};
 
+use super::access::{Access, AlwaysOk, REQUIRED};
 use super::history::{self, FrozenHistory, History};
 use super::location::PartId;
 use super::table::{Builder, FrozenTable, Key, LeafImage, OutOfOrder, Table};
@@ -195,25 +196,31 @@ impl SnapshotEncoder {
         self.index
     }
 
-    /// Encodes up to `max_records` more records.
+    /// Encodes up to `max_records` more records. Reads evicted pages as a command does, so a node
+    /// must use `try_advance` instead.
     pub fn advance(&mut self, max_records: usize) -> EncodeStep {
+        self.try_advance(max_records, REQUIRED).always_ok()
+    }
+
+    /// Like `advance`, with the given access.
+    pub fn try_advance<A: Access>(&mut self, max_records: usize, access: A) -> Result<EncodeStep, A::Error> {
         let mut blocking_reads = 0;
         for _ in 0..max_records {
             let Some((realm, table_number, part)) = self.parts.last_mut() else {
-                return self.finish();
+                return Ok(self.finish());
             };
 
             let next_record = match part {
                 Part::Table(table) if exceeds_read_budget(table, &mut blocking_reads) => break,
-                Part::Table(table) => table.next(),
+                Part::Table(table) => table.try_next(access)?,
                 // History blocks get their own chunks, so seal the open chunk first.
                 Part::History(_) if self.record_count > 0 => {
-                    return EncodeStep::Chunk(self.seal(KIND_RECORDS));
+                    return Ok(EncodeStep::Chunk(self.seal(KIND_RECORDS)));
                 }
                 Part::History(history) => {
-                    if let Some(block) = history.next() {
+                    if let Some(block) = history.try_next(access)? {
                         let id = [*realm, *table_number];
-                        return EncodeStep::Chunk(self.encode_block(id, &block));
+                        return Ok(EncodeStep::Chunk(self.encode_block(id, &block)));
                     }
                     None
                 }
@@ -232,10 +239,10 @@ impl SnapshotEncoder {
             self.record_count += 1;
             if self.record_count == CHUNK_RECORDS || self.chunk.len() >= HEADER_BYTES + CHUNK_BYTES
             {
-                return EncodeStep::Chunk(self.seal(KIND_RECORDS));
+                return Ok(EncodeStep::Chunk(self.seal(KIND_RECORDS)));
             }
         }
-        EncodeStep::More
+        Ok(EncodeStep::More)
     }
 
     /// Returns the last chunk of records, then the footer, and then `End`.

@@ -8,7 +8,7 @@
 //! order of writes, so equal content has an equal digest.
 //!
 //! For checkpoints, a table tracks its changed leaves (`changes`), and its leaves may be on disk
-//! only (`paging`).
+//! only (`paging`). A realm reads such a table as a [`PagedTable`], whose reads can fail.
 //!
 //! A table supports neither transactions nor iterators that survive a write.
 
@@ -24,6 +24,7 @@ mod load;
 mod lost;
 mod page;
 mod page_pool;
+mod paged;
 mod paging;
 mod prefetch;
 #[cfg(test)]
@@ -40,7 +41,7 @@ pub(crate) use image::{LeafDecoder, LeafImage};
 use inner::{Children, Inner, Node};
 pub use key::{KeyTooLong, TableKey};
 use leaf::Leaf;
-pub use leaf::{LeafReader, LeafRef, LeafRequest, OnDamage, PrefetchSet};
+pub use leaf::{LeafReader, LeafRef, LeafRequest, PrefetchSet};
 pub use leaf_requests::{LeafPrefetcher, ScanRange};
 pub(crate) use load::InnerNodeBuilder;
 pub use load::{Builder, OutOfOrder};
@@ -48,6 +49,7 @@ pub use page::Key;
 pub(crate) use page::PAGE_MAX;
 use page::{PageView, Put};
 use page_pool::PagePool;
+pub use paged::{Paged, PagedTable};
 pub(crate) use paging::SavedLeaf;
 use prefetch::PathCache;
 pub(crate) use prefetch::prefetch_line;
@@ -55,6 +57,8 @@ pub use prefetch::prefetch_lines;
 use quorate_base::checksum::{hash64, hash128_seeded};
 use triomphe::Arc;
 pub use unordered::UnorderedScan;
+
+use crate::access::{Access, AlwaysOk, Cursor, REQUIRED};
 
 /// The longest key, in bytes. `TableKey` enforces it.
 pub const KEY_MAX: usize = 32 * 1024;
@@ -69,6 +73,11 @@ const DEPTH_MAX: usize = 12;
 /// leave the CPU cache before its use.
 pub const PREFETCH_KEYS_MAX: usize = 16;
 
+/// A record's key and value.
+pub type KeyValue<'a> = (Key<'a>, &'a [u8]);
+
+/// An ordered map. Its reads cannot fail, so they are meant for tables that are never evicted.
+/// Tools may use them on any table, because they read an evicted leaf as a command does.
 #[derive(Default)]
 pub struct Table {
     root: Node,
@@ -84,6 +93,12 @@ pub struct Table {
 /// A record's contribution to the digest.
 fn record_hash(key_hash: u64, value: &[u8]) -> u128 {
     hash128_seeded(value, key_hash)
+}
+
+/// The lowest key above all keys that start with `prefix`, if there is one.
+fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+    let last = prefix.iter().rposition(|byte| *byte < u8::MAX)?;
+    Some([&prefix[..last], &[prefix[last] + 1]].concat())
 }
 
 /// The path to a key, as the child index at each level and the slot in the leaf. `Err` holds the
@@ -145,22 +160,22 @@ impl Table {
     }
 
     #[inline]
-    fn page<'a>(&'a self, leaf: &'a Leaf) -> &'a [u8] {
-        self.pool.paging.page(leaf)
+    fn page<'a, A: Access>(&'a self, leaf: &'a Leaf, access: A) -> Result<PageView<'a>, A::Error> {
+        self.pool.paging.page(leaf, access)
     }
 
     /// The page whose key range covers `key`.
     #[inline]
-    fn find_page(&self, key: &[u8]) -> PageView<'_> {
+    fn find_page<A: Access>(&self, key: &[u8], access: A) -> Result<PageView<'_>, A::Error> {
         let mut node = match &self.root {
-            Node::Leaf(leaf) => return PageView(self.page(leaf)),
+            Node::Leaf(leaf) => return self.page(leaf, access),
             Node::Inner(inner) => inner,
         };
 
         loop {
             let index = node.find(key);
             match &node.children {
-                Children::Leaves(leaves) => return PageView(self.page(&leaves[index])),
+                Children::Leaves(leaves) => return self.page(&leaves[index], access),
                 Children::Inners(inners) => node = &inners[index],
             }
         }
@@ -168,31 +183,50 @@ impl Table {
 
     #[inline]
     pub fn get(&self, key: &[u8]) -> Option<&[u8]> {
+        self.try_get(key, REQUIRED).always_ok()
+    }
+
+    #[inline]
+    fn try_get<A: Access>(&self, key: &[u8], access: A) -> Result<Option<&[u8]>, A::Error> {
         if let Some(value) = self.cached_value(key) {
-            return Some(value);
+            return Ok(Some(value));
         }
-        let page = self.find_page(key);
-        page.find(key).ok().map(|index| page.value(index))
+        let page = self.find_page(key, access)?;
+        Ok(page.find(key).ok().map(|index| page.value(index)))
     }
 
     /// The first record whose key is not less than `key`.
     #[inline]
-    pub fn first_from(&self, key: &[u8]) -> Option<(Key<'_>, &[u8])> {
-        let page = self.find_page(key);
+    pub fn first_from(&self, key: &[u8]) -> Option<KeyValue<'_>> {
+        self.try_first_from(key, REQUIRED).always_ok()
+    }
+
+    #[inline]
+    fn try_first_from<A: Access>(&self, key: &[u8], access: A) -> Result<Option<KeyValue<'_>>, A::Error> {
+        let page = self.find_page(key, access)?;
         let (Ok(index) | Err(index)) = page.find(key);
         if index < page.count() {
-            return Some((page.key(index), page.value(index)));
+            return Ok(Some((page.key(index), page.value(index))));
         }
 
         // `key` sorts after the last record of its page, so the result is the first record of the
         // next page, if there is one.
-        if let Node::Leaf(_) = self.root { None } else { self.ascend(Bound::Included(key)).next() }
+        match self.root {
+            Node::Leaf(_) => Ok(None),
+            Node::Inner(_) => Ascend::new(self, Bound::Included(key), access)?.try_next(),
+        }
     }
 
     /// Counts the records whose keys are less than `key`, without visiting those records.
     pub fn rank(&self, key: &[u8]) -> u64 {
-        let rank_in_leaf =
-            |leaf: &Leaf| PageView(self.page(leaf)).find(key).unwrap_or_else(|index| index) as u64;
+        self.try_rank(key, REQUIRED).always_ok()
+    }
+
+    fn try_rank<A: Access>(&self, key: &[u8], access: A) -> Result<u64, A::Error> {
+        let rank_in_leaf = |leaf: &Leaf| {
+            let (Ok(index) | Err(index)) = self.page(leaf, access)?.find(key);
+            Ok(index as u64)
+        };
 
         let mut node = match &self.root {
             Node::Leaf(page) => return rank_in_leaf(page),
@@ -204,8 +238,8 @@ impl Table {
             let index = node.find(key);
             rank += node.children.record_count(index);
             match &node.children {
-                _ if index > 0 && node.upper_bound(index - 1) == Some(key) => return rank,
-                Children::Leaves(leaves) => return rank + rank_in_leaf(&leaves[index]),
+                _ if index > 0 && node.upper_bound(index - 1) == Some(key) => return Ok(rank),
+                Children::Leaves(leaves) => return Ok(rank + rank_in_leaf(&leaves[index])?),
                 Children::Inners(inners) => node = &inners[index],
             }
         }
@@ -213,14 +247,17 @@ impl Table {
 
     /// Counts the records from `from` up to, but not including, `end`.
     pub fn count_range(&self, from: &[u8], end: Option<&[u8]>) -> u64 {
-        end.map_or(self.count, |end| self.rank(end)).saturating_sub(self.rank(from))
+        self.try_count_range(from, end, REQUIRED).always_ok()
+    }
+
+    fn try_count_range<A: Access>(&self, from: &[u8], end: Option<&[u8]>, access: A) -> Result<u64, A::Error> {
+        let end_rank = end.map_or(Ok(self.count), |end| self.try_rank(end, access))?;
+        Ok(end_rank.saturating_sub(self.try_rank(from, access)?))
     }
 
     /// Counts the records whose keys start with `prefix`.
     pub fn count_prefix(&self, prefix: &[u8]) -> u64 {
-        let last_raisable = prefix.iter().rposition(|byte| *byte < u8::MAX);
-        let end = last_raisable.map(|last| [&prefix[..last], &[prefix[last] + 1]].concat());
-        self.count_range(prefix, end.as_deref())
+        self.count_range(prefix, prefix_end(prefix).as_deref())
     }
 
     pub fn contains(&self, key: &[u8]) -> bool {
@@ -232,7 +269,7 @@ impl Table {
     fn locate(&self, key: &[u8]) -> TreePath {
         let mut path = TreePath::default();
         let (mut node, mut leaf) = match &self.root {
-            Node::Leaf(page) => (None, PageView(self.page(page))),
+            Node::Leaf(page) => (None, self.page(page, REQUIRED).always_ok()),
             Node::Inner(inner) => (Some(inner), PageView(&[])),
         };
 
@@ -240,7 +277,7 @@ impl Table {
             let index = inner.find(key);
             path.push(index);
             match &inner.children {
-                Children::Leaves(leaves) => leaf = PageView(self.page(&leaves[index])),
+                Children::Leaves(leaves) => leaf = self.page(&leaves[index], REQUIRED).always_ok(),
                 Children::Inners(inners) => node = Some(&inners[index]),
             }
         }
@@ -340,7 +377,7 @@ impl Table {
 
         match &mut self.root {
             Node::Leaf(leaf) => {
-                let page = PageView(self.pool.paging.page(leaf));
+                let page = self.pool.paging.page(leaf, REQUIRED).always_ok();
                 let index = page.find(key).expect("the key was found above");
                 page::remove(self.pool.mark_dirty(leaf, index == 0), index, &mut self.pool);
             }
@@ -371,12 +408,12 @@ impl Table {
 
     /// Iterates over the records in ascending key order, starting at `from`.
     pub fn ascend(&self, from: Bound<&[u8]>) -> Ascend<'_> {
-        Ascend::new(self, from)
+        Ascend::new(self, from, REQUIRED).always_ok()
     }
 
     /// Iterates over the records in descending key order, starting at `from`.
     pub fn descend(&self, from: Bound<&[u8]>) -> Descend<'_> {
-        Descend::new(self, from)
+        Descend::new(self, from, REQUIRED).always_ok()
     }
 
     /// The records whose keys start with `prefix`.

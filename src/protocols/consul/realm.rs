@@ -58,6 +58,7 @@ use std::sync::Arc;
 use acl::AclKind;
 pub use errors::{ACL_NOT_FOUND, format_uuid};
 use execution::Execution;
+use quorate_tables::access::ReadError;
 use quorate_api::level::STORAGE_LEVEL;
 use quorate_api::loss::{KeyStyle, Loss, LostRange};
 use quorate_api::{
@@ -71,7 +72,7 @@ use quorate_tables::{Command, PrefetchSet, RealmId, Table, Timers};
 pub use read_ops::execute_read;
 use records::Session;
 pub use state::State;
-use tables::TableId;
+use tables::{KEYS, TableId};
 
 /// The id of the check that reports whether a node's host is reachable.
 pub const SERF_CHECK_ID: &str = "serfHealth";
@@ -156,7 +157,7 @@ impl Realm for Catalog {
         effects: &mut Effects,
     ) -> Progress {
         let is_resumed = self.execution.is_running;
-        self.state.table_mut(TableId::Keys).trim_read_cache();
+        self.state.keys_mut().trim_read_cache();
         if !is_resumed {
             self.view.take();
             self.begin_command(ctx);
@@ -183,9 +184,9 @@ impl Realm for Catalog {
     }
 
     /// Answers every query with a view, because the doors read the state directly.
-    fn query(&self, query: &Query<'_>, budget: &mut QueryBudget, _out: &mut Vec<u8>) -> QueryStep {
+    fn query(&self, query: &Query<'_>, budget: &mut QueryBudget, _out: &mut Vec<u8>) -> Result<QueryStep, ReadError> {
         budget.spend(1, 0);
-        QueryStep::View(View::new(self.view(query.bytes)))
+        Ok(QueryStep::View(View::new(self.view(query.bytes))))
     }
 
     fn tables(&self) -> &[Table] {
@@ -285,11 +286,11 @@ impl LeaderTasks for Catalog {
 
 impl Paging for Catalog {
     fn summary_fn(&self, table: usize) -> Option<SummaryFn> {
-        (table == TableId::Keys as usize).then_some(|_, _| None)
+        (table == KEYS.position()).then_some(|_, _| None)
     }
 
     fn request_leaves(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
-        let mut prefetcher = self.state.table(TableId::Keys).prefetcher(prefetch);
+        let mut prefetcher = self.state.keys().prefetcher(prefetch);
         paging::named_keys(command)
             .filter(|_| !self.execution.is_running)
             .for_each(|key| prefetcher.add_key(key));

@@ -17,6 +17,7 @@ use std::cell::Cell;
 use std::ops::Bound;
 
 use ops::{Action, Change, Node, kind, reply_flag};
+use quorate_tables::access::ReadError;
 use quorate_api::{
     ApplyContext, Effects, InconsistentState, LeaderTasks, Progress, Query, QueryBudget, QueryStep,
     Realm, RealmSpec,
@@ -193,8 +194,8 @@ impl Realm for V2 {
         self.continue_removal(effects)
     }
 
-    fn query(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> QueryStep {
-        self.execute_query(query.bytes, budget, out).into()
+    fn query(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> Result<QueryStep, ReadError> {
+        Ok(self.execute_query(query.bytes, budget, out).into())
     }
 
     fn is_partially_applied(&self) -> bool {

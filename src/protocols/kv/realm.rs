@@ -34,6 +34,7 @@ mod precheck;
 mod prefetch;
 mod read;
 mod read_view;
+mod rebuild;
 mod retained;
 mod spec;
 mod status;
@@ -59,7 +60,7 @@ pub mod ops {
 }
 
 use std::cell::Cell;
-use std::ops::Bound;
+
 use std::sync::Arc;
 
 use auto_compaction::AutoCompactor;
@@ -73,8 +74,9 @@ pub use limits::PageSizes;
 use maintenance::{Maintenance, Retention};
 use move_state::{MOVE, MoveState};
 pub use precheck::PrecheckResult;
+use quorate_tables::access::Fallible;
 use quorate_api::core::{self, RequestState};
-use quorate_api::loss::{Loss, LostRange, Unreadable};
+use quorate_api::loss::{Loss, LostRange, ReadError};
 use quorate_api::{
     ApplyContext, CurrentView, Effects, Gauges, InconsistentState, LeaderTasks, NodeEvent, Paging,
     Progress, Query, QueryBudget, QueryStep, Realm, View, WorkLimits, reject,
@@ -84,7 +86,7 @@ use quorate_frames::fast_path;
 use quorate_frames::reply::{self, Status};
 use quorate_tables::checkpoint::SummaryFn;
 use quorate_tables::table::PREFETCH_KEYS_MAX;
-use quorate_tables::{Command, History, PrefetchSet, Table, Timers};
+use quorate_tables::{Command, History, PagedTable, PrefetchSet, Table, Timers};
 pub use read::{continuation_key, remaining_range};
 pub use read_view::ReadView;
 pub use spec::Settings;
@@ -123,7 +125,7 @@ fn to_status(status: core::reply::Status) -> Status {
 
 /// Warms the CPU cache with the key that each payload names.
 fn prefetch_keys<'a>(
-    table: &mut Table,
+    table: &mut PagedTable,
     payloads: &[&'a [u8]],
     extract_key: impl Fn(&'a [u8]) -> Option<&'a [u8]>,
 ) {
@@ -261,10 +263,10 @@ impl Kv {
 
     /// Executes a query in a single turn, without a check of permissions. If the reply is partial,
     /// the client continues with another query. Returns the number of records visited.
-    pub fn read(&self, query: &[u8], out: &mut Vec<u8>) -> usize {
+    pub fn read(&self, query: &[u8], out: &mut Vec<u8>) -> Result<usize, ReadError> {
         let mut visits = self.page_sizes.query_records;
-        self.execute_query(query, &mut visits, out);
-        self.page_sizes.query_records - visits
+        self.execute_query(query, &mut visits, out, Fallible::WAIT)?;
+        Ok(self.page_sizes.query_records - visits)
     }
 
     pub fn revision(&self) -> u64 {
@@ -429,7 +431,7 @@ impl Realm for Kv {
         prefetch_keys(&mut self.store.tables[KEYS], queries, fast_path::range_key);
     }
 
-    fn query(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> QueryStep {
+    fn query(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> Result<QueryStep, ReadError> {
         let mut visit_count = 0;
         let permission = self.authorize_query(query.user, query.bytes, &mut visit_count);
         budget.spend(visit_count, 0);
@@ -440,13 +442,16 @@ impl Realm for Kv {
         } else if self.try_forward_query(query.user, query.is_linearizable, query.bytes, out) {
             budget.spend(1, query.bytes.len());
         } else if ops::strip_view_prefix(query.bytes).is_some() {
-            return QueryStep::View(View::new(self.read_view()));
+            return Ok(QueryStep::View(View::new(self.read_view())));
         } else {
             let start_len = out.len();
-            let visit_count = self.read(query.bytes, out);
+            let mut visits = self.page_sizes.query_records;
+let result = self.execute_query(query.bytes, &mut visits, out, query.access());
+let visit_count = self.page_sizes.query_records - visits;
             budget.spend(QUERY_BASE_VISITS + visit_count, out.len() - start_len);
+result?;
         }
-        QueryStep::Done
+        Ok(QueryStep::Done)
     }
 
     fn precheck(
@@ -498,85 +503,8 @@ impl Realm for Kv {
     }
 
     fn rebuild(&mut self) -> Result<(), InconsistentState> {
-        let inconsistency_error =
-            |reason: &str| InconsistentState { realm: "kv", reason: reason.into() };
-        // Reset all derived state. Keep the loaded tables and history, and the settings that belong
-        // to this node.
-        let old_kv = std::mem::take(self);
-        self.store.tables = old_kv.store.tables;
-        self.store.history = old_kv.store.history;
-        self.level = old_kv.level;
-        self.watch_detail = old_kv.watch_detail;
-        self.page_sizes = old_kv.page_sizes;
-        self.leader =
-            LeaderState { proposed_compaction: 0, pending_compact_steps: 0, ..old_kv.leader };
-        let Some(meta) = self.store.tables[META].get(b"m") else {
-            let is_empty =
-                self.store.tables.iter().all(Table::is_empty) && self.store.history.is_empty();
-            return if is_empty {
-                Ok(())
-            } else {
-                Err(inconsistency_error("its counters are missing"))
-            };
-        };
-        let (counters, []) = meta.as_chunks::<8>() else {
-            return Err(inconsistency_error("its counters' size"));
-        };
-        let mut counters = counters.iter().map(|word| u64::from_le_bytes(*word));
-        let mut next_counter =
-            || counters.next().ok_or_else(|| inconsistency_error("its counters' size"));
-        self.auth = auth::Auth::rebuild(&self.store.tables[META])
-            .ok_or_else(|| inconsistency_error("users and roles"))?
-            .into();
-        let maintenance = Maintenance::rebuild(&self.store.tables[META]);
-        self.maintenance =
-            maintenance.ok_or_else(|| inconsistency_error("the alarms and the quota"))?;
-        self.move_state = MoveState::rebuild(&self.store.tables[META])
-            .ok_or_else(|| inconsistency_error("the record of a move"))?;
-        self.auto_compactor = AutoCompactor::new(self.maintenance.policy.retention);
-        // The order of the counters is part of the snapshot format.
-        self.store.revision = next_counter()?;
-        self.store.compact_revision = next_counter()?;
-        self.store.live_keys = next_counter()?;
-        self.store.live_bytes = next_counter()?;
-        self.history_bytes_max = next_counter()?;
-        self.lease_id_counter = next_counter()?;
-        self.is_freeing_history = next_counter()? == 1;
-        self.store.first_unfreed_change = next_counter()?;
-        let history_end = next_counter()?;
-        if self.store.history.is_empty() {
-            self.store.history.start_at(history_end);
-        }
-        self.store.history.bound_lost_blocks(self.store.revision.to_le_bytes());
-        let history = &self.store.history;
-        if history.end() != history_end
-            || !(history.first()..=history_end).contains(&self.store.first_unfreed_change)
-        {
-            return Err(inconsistency_error("the numbers of its changes"));
-        }
-        self.store.change_bytes = history.bytes_from(self.store.first_unfreed_change);
-        self.store.rebuild_deleted_keys();
-        self.store.tombstones = tombstones::Tombstones::load(&self.store.tables[META])
-            .ok_or_else(|| inconsistency_error("its range tombstones"))?;
-        let covered_count = self.store.tables[KEYS]
-            .len()
-            .checked_sub(self.store.deleted_keys.len() + self.store.live_keys);
-        if covered_count.is_none_or(|count| {
-            count > self.store.tombstones.iter().map(|tombstone| tombstone.key_count).sum()
-        }) {
-            return Err(inconsistency_error("the number of its deleted keys"));
-        }
-        if self.store.revision < self.store.compact_revision {
-            return Err(inconsistency_error("its revision is below the compacted one"));
-        }
-        for (key, value) in self.store.tables[LEASES].ascend(Bound::Unbounded) {
-            let lease = key.to_vec().try_into().map(u64::from_be_bytes);
-            let (Ok(lease), Some(record)) = (lease, lease::LeaseRecord::decode(value)) else {
-                return Err(inconsistency_error("a lease's record"));
-            };
-            self.timers.set(lease, lease::ttl_nanos(record.ttl_s), record.renewed_at);
-        }
-        Ok(())
+        self.reset_derived_state();
+        self.derive_state().map_err(|reason| InconsistentState { realm: "kv", reason: reason.into() })
     }
 
     fn on_event(&mut self, event: NodeEvent<'_>) {
@@ -704,7 +632,7 @@ impl Paging for Kv {
     fn summary_fn(&self, table: usize) -> Option<SummaryFn> {
         // `rebuild` needs only the keys of deletion records, so it asks for 0 bytes of their values
         // and for no other records.
-        (table == KEYS)
+        (table == KEYS.position())
             .then_some(|_, record| (!version::split_record(record).1.is_live()).then_some(0))
     }
 
@@ -739,7 +667,7 @@ impl Paging for Kv {
         self.release_history(now);
     }
 
-    fn write_loss_error(&self, error: Unreadable, out: &mut Vec<u8>) {
+    fn write_loss_error(&self, error: ReadError, out: &mut Vec<u8>) {
         let start = reply::begin(out);
         out.extend_from_slice(error.for_client(self.is_auth_enabled()).to_string().as_bytes());
         reply::finish(out, start, Status::Lost, 0, self.store.revision);

@@ -17,6 +17,7 @@ mod create;
 mod current_nodes;
 mod execution;
 mod export;
+mod failure;
 pub mod import;
 pub mod jute;
 pub mod keeper;
@@ -44,7 +45,8 @@ use std::ops::Bound;
 use current_nodes::CurrentNodes;
 pub use node::{Node, NodeKind};
 use ops::kind;
-use quorate_api::loss::{KeyStyle, Loss, LostRange, Unreadable};
+use quorate_tables::access::Fallible;
+use quorate_api::loss::{KeyStyle, Loss, LostRange, ReadError};
 use quorate_api::{
     ApplyContext, CurrentView, Effects, Gauges, InconsistentState, LeaderTasks, Member, NodeEvent,
     Paging, Progress, Query, QueryBudget, QueryStep, Realm, RealmSpec, View,
@@ -196,11 +198,12 @@ impl Tree {
     }
 
     /// Executes a whole query.
-    pub fn read(&self, query: &[u8], out: &mut Vec<u8>) {
+    pub fn read(&self, query: &[u8], out: &mut Vec<u8>) -> Result<(), ReadError> {
         let mut budget = QueryBudget::new(usize::MAX);
-        while self.execute_query(query, &mut budget, out) == Progress::Pending {
+        while self.execute_query(query, &mut budget, out, Fallible::WAIT)? == Progress::Pending {
             budget.visits = usize::MAX;
         }
+Ok(())
     }
 
     pub fn zxid(&self) -> u64 {
@@ -256,7 +259,8 @@ impl Tree {
 
     /// For the simulator's oracles: the zxid of the last write to a znode's data.
     pub fn mzxid(&self, path: &[u8]) -> Option<i64> {
-        self.store.node(path).map(|node| node.meta().mzxid as i64)
+        let node = self.store.node(path, Fallible::WAIT).expect("the znode is readable");
+node.map(|node| node.meta().mzxid as i64)
     }
 
     /// For the simulator's oracles: checks that every ephemeral znode has a live session.
@@ -321,21 +325,21 @@ impl Realm for Tree {
 
     /// Hands a listing over to the door if it has not ended in its second turn. The door then gets
     /// the query back, together with a view.
-    fn query(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> QueryStep {
+    fn query(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> Result<QueryStep, ReadError> {
         let is_resumed = budget.resume.is_some();
-        if self.execute_query(query.bytes, budget, out) == Progress::Done {
-            return QueryStep::Done;
+        if self.execute_query(query.bytes, budget, out, query.access())? == Progress::Done {
+            return Ok(QueryStep::Done);
         }
 
         let door_visits = query.door_visits_per_turn.filter(|_| is_resumed);
         let view = door_visits.and_then(|visits| self.view_for_query(query.bytes, visits));
-        let Some(view) = view else { return QueryStep::Pending };
+        let Some(view) = view else { return Ok(QueryStep::Pending) };
 
         if let Some(cursor) = budget.resume.take() {
             out.truncate(cursor.response_offset);
         }
         out.extend_from_slice(query.bytes);
-        QueryStep::View(View::new(view))
+        Ok(QueryStep::View(View::new(view)))
     }
 
     fn may_take_long(&self, command: &Command<'_>) -> bool {
@@ -446,7 +450,8 @@ impl LeaderTasks for Tree {
         let mut last_path = None;
         for _ in 0..REAP_SCANS_PER_TURN {
             let Some(path) = candidates.next_if(|_| out.len() < limit) else { break };
-            if self.is_reapable(path, now) {
+            // An unreadable znode waits for the next scan.
+if self.is_reapable(path, now, Fallible::RETRY) == Ok(true) {
                 out.push((kind::REAP, path.clone()));
             }
             last_path = Some(path);
@@ -476,7 +481,7 @@ impl LeaderTasks for Tree {
 
 impl Paging for Tree {
     fn summary_fn(&self, table_index: usize) -> Option<SummaryFn> {
-        (table_index == table::NODES).then_some(store::summary_len)
+        (table_index == table::NODES.position()).then_some(store::summary_len)
     }
 
     fn request_leaves(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
@@ -493,7 +498,7 @@ impl Paging for Tree {
         self.store.tables[table::NODES].trim_read_cache()
     }
 
-    fn write_loss_error(&self, _error: Unreadable, out: &mut Vec<u8>) {
+    fn write_loss_error(&self, _error: ReadError, out: &mut Vec<u8>) {
         self.write_inconsistency(out);
     }
 

@@ -4,7 +4,6 @@ use quorate_base::Nanos;
 use quorate_tables::{Envelope, RealmId};
 
 use super::Machine;
-use crate::loss::{self, OnDamage};
 use crate::realm::Realm;
 use crate::realm::leader::LeaderTasks;
 
@@ -42,14 +41,6 @@ impl Machine {
 
     /// Appends up to `limit` due commands with their envelopes. Returns their number.
     pub fn poll_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<u8>) -> usize {
-        let mut count = 0;
-        // An unreadable record does no harm here, because each of these commands checks its
-        // condition again.
-        _ = loss::catch(OnDamage::Retry, || count = self.write_due_commands(now, limit, out));
-        count
-    }
-
-    fn write_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<u8>) -> usize {
         let level = self.core().level();
         let mut count = 0;
         let mut commands = Vec::new();

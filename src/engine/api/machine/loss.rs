@@ -4,12 +4,13 @@ use quorate_tables::checkpoint::{IndexedLeaf, StateParts};
 use quorate_tables::snapshot::HISTORY_TABLE;
 
 use super::Machine;
-use crate::loss::{self, KeyRange, KeyStyle, Loss, LostRange, OnDamage, Unreadable};
+use crate::loss::{KeyRange, KeyStyle, Loss, LostRange, ReadError};
 
 impl Machine {
     /// See `Table::lost_range`.
     pub fn lost_range(&self, leaf: &IndexedLeaf) -> Option<LostRange> {
-        let mut range = self.realms.paged_table(leaf.leaf_request().id)?.lost_range(leaf)?;
+        let request = leaf.leaf_request();
+let mut range = self.realms.paged_table(request.id)?.lost_range(request, leaf.first_key())?;
         self.specs.set_style(&mut range);
         Some(range)
     }
@@ -58,20 +59,17 @@ impl Machine {
 
     /// Removes the records in these ranges, between two commands. Changes nothing if another leaf
     /// of their tables is unreadable.
-    pub fn drop_ranges(&mut self, ranges: &[LostRange]) -> Result<(), Unreadable> {
+    pub fn drop_ranges(&mut self, ranges: &[LostRange]) -> Result<(), ReadError> {
         assert!(!self.is_busy(), "records are dropped within a command");
         let mut ranges = ranges.to_vec();
         ranges.retain(|range| self.needs_drop(range));
         ranges.sort();
 
-        // A trial on views finds the unreadable leaves.
-        loss::catch(OnDamage::Retry, || {
-            for ranges in group_by_table(&ranges) {
-                self.table(ranges[0].table).view().drop_ranges(ranges);
-            }
-        })?;
-
         for ranges in group_by_table(&ranges) {
+self.table(ranges[0].table).check_drop(ranges)?;
+}
+
+for ranges in group_by_table(&ranges) {
             self.table(ranges[0].table).drop_ranges(ranges);
             let paging = self.realms.paging_mut(ranges[0].realm()).expect("the table is paged");
             paging.on_dropped(ranges);

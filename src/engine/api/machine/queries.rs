@@ -1,11 +1,11 @@
 //! Routes queries to their realms, on the apply stage and on the edges.
 
+use quorate_tables::access::ReadError;
 use quorate_tables::{Command, Envelope, RealmId};
 
 use super::Machine;
 use crate::core::precheck;
 use crate::core::reply::{self, Status};
-use crate::loss::{self, OnDamage, Unreadable};
 use crate::realm::current_view::CurrentView;
 use crate::realm::query::{Query, QueryBudget, QueryStep};
 
@@ -40,17 +40,11 @@ impl Machine {
         budget: &mut QueryBudget,
         out: &mut Vec<u8>,
     ) -> Result<QueryStep, Repairing> {
-        let start = budget.resume.as_ref().map_or(out.len(), |cursor| cursor.response_offset);
-        let error = match loss::catch(OnDamage::Retry, || self.route(realm, query, budget, out)) {
+        let error = match budget.run_turn(out, |budget, out| self.route(realm, query, budget, out)) {
             Ok(step) => return Ok(step),
-            Err(error) => error,
+            Err(ReadError::Repairing) => return Err(Repairing),
+            Err(error @ ReadError::Lost(_)) => error,
         };
-
-        out.truncate(start);
-        budget.resume = None;
-        if error == Unreadable::Repairing {
-            return Err(Repairing);
-        }
 
         let reader = match precheck::decode_query(realm, query.bytes) {
             Some(command) => self.checker_of(&command),
@@ -62,13 +56,14 @@ impl Machine {
         Ok(QueryStep::Done)
     }
 
-    /// Executes a whole query for a tool or a test, as the realm's internal user.
+    /// Executes a whole query for a tool or a test, as the realm's internal user. Panics if a
+/// page is unreadable.
     pub fn read(&self, realm: RealmId, query: &[u8], out: &mut Vec<u8>) {
         let user = self.specs.get(realm).map_or(0, |spec| spec.internal_user);
         let query = Query { user, ..Query::new(query) };
 
         let mut budget = QueryBudget::new(usize::MAX);
-        while let QueryStep::Pending = self.route(realm, &query, &mut budget, out) {
+        while let QueryStep::Pending = self.route(realm, &query, &mut budget, out).expect("the state is readable") {
             budget.visits = usize::MAX;
         }
     }
@@ -79,14 +74,13 @@ impl Machine {
         realm: RealmId,
         query: &Query<'_>,
         budget: &mut QueryBudget,
-        out: &mut Vec<u8>,
-    ) -> QueryStep {
+        out: &mut Vec<u8>) -> Result<QueryStep, ReadError> {
         match (precheck::decode_query(realm, query.bytes), self.realms.get(realm)) {
             (None, Some(realm)) => return realm.query(query, budget, out),
             (None, None) => reply::write_status(out, Status::Malformed),
             (Some(command), _) => self.precheck(&command, budget, out),
         }
-        QueryStep::Done
+        Ok(QueryStep::Done)
     }
 
     fn precheck(&self, command: &Command<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) {

@@ -2,13 +2,16 @@
 
 use quorate_base::Nanos;
 use quorate_tables::checkpoint::SummaryFn;
-use quorate_tables::loss::{LostRange, Unreadable};
+use quorate_tables::loss::{LostRange, ReadError};
 use quorate_tables::{Command, PrefetchSet};
 
 use super::query::Query;
 use crate::loss::Loss;
 
 /// Lets the engine evict the leaves of some tables, and load them again before they are needed.
+///
+/// The realm must name each such table by a `quorate_tables::Paged` position. Its reads then need an
+/// access and return a `Result`; see `quorate_tables::access`.
 ///
 /// An evicted leaf may turn out to be damaged. The engine then repairs it from a peer. If no member
 /// has an intact copy, the leaf is *lost*, and an operator may drop its records; see the module
@@ -62,7 +65,7 @@ pub trait Paging {
     // Lost leaves.
 
     /// Writes the reply to a query that needs lost records.
-    fn write_loss_error(&self, error: Unreadable, out: &mut Vec<u8>) {}
+    fn write_loss_error(&self, error: ReadError, out: &mut Vec<u8>) {}
 
     /// Fills in `Loss::owners` and `Loss::blocks_cleanup`. If `is_new` is false, they already have
     /// the values from the last call, so a slow search need not be repeated.

@@ -3,6 +3,8 @@
 use std::any::Any;
 use std::sync::{Arc, Weak};
 
+use quorate_tables::access::{Fallible, ReadError};
+
 use super::command::Progress;
 
 /// A request to read a realm.
@@ -23,6 +25,12 @@ impl<'a> Query<'a> {
     /// A local query of an anonymous client.
     pub fn new(bytes: &'a [u8]) -> Query<'a> {
         Query { bytes, user: 0, is_linearizable: false, door_visits_per_turn: None }
+    }
+
+    /// The access with which this query reads paged tables and the history.
+    #[inline]
+    pub fn access(&self) -> Fallible {
+        Fallible::RETRY
     }
 }
 
@@ -117,6 +125,21 @@ pub struct QueryCursor {
 impl QueryBudget {
     pub fn new(visits: usize) -> QueryBudget {
         QueryBudget { visits, resume: None }
+    }
+
+    /// Runs one turn of a query. After an error, discards the reply and the progress of all its
+    /// turns.
+    #[inline]
+    pub fn run_turn<T>(
+        &mut self,
+        out: &mut Vec<u8>,
+        turn: impl FnOnce(&mut QueryBudget, &mut Vec<u8>) -> Result<T, ReadError>,
+    ) -> Result<T, ReadError> {
+        let start = self.resume.as_ref().map_or(out.len(), |cursor| cursor.response_offset);
+        turn(self, out).inspect_err(|_| {
+            out.truncate(start);
+            self.resume = None;
+        })
     }
 
     /// Charges visited records and copied bytes to the budget.

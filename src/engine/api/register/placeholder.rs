@@ -1,5 +1,6 @@
 //! Takes the place of the register realm in a server: one empty table, and no commands.
 
+use quorate_tables::access::ReadError;
 use quorate_tables::checkpoint::SummaryFn;
 use quorate_tables::{Command, Table};
 
@@ -25,8 +26,8 @@ impl Realm for Placeholder {
         Progress::Done
     }
 
-    fn query(&self, _: &Query<'_>, _: &mut QueryBudget, _: &mut Vec<u8>) -> QueryStep {
-        QueryStep::Done
+    fn query(&self, _: &Query<'_>, _: &mut QueryBudget, _: &mut Vec<u8>) -> Result<QueryStep, ReadError> {
+        Ok(QueryStep::Done)
     }
 
     fn tables(&self) -> &[Table] {

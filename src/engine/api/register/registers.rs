@@ -4,18 +4,20 @@
 //! that histories can be checked. The realm stores the reply to each session's latest request and
 //! returns it again for a retry.
 
+use quorate_tables::access::{Access, AlwaysOk, Fallible, ReadError};
 use quorate_tables::checkpoint::SummaryFn;
 use quorate_tables::table::ScanRange;
-use quorate_tables::{Command, Envelope, PrefetchSet, RealmId, Table};
+use quorate_tables::{Command, Envelope, Paged, PrefetchSet, RealmId, Table};
 
 use crate::level::TEST_FEATURE_LEVEL;
-use crate::loss::Unreadable;
 use crate::{
     ApplyContext, Effects, Paging, Progress, Query, QueryBudget, QueryStep, Realm, RealmSpec,
 };
 
 pub const WRITE: u8 = 1;
 pub const SWAP: u8 = 2;
+
+const TABLE: Paged = Paged::at(0);
 
 /// Encodes a `WRITE` payload: `register u32, value u64`.
 pub fn encode_write(register: u32, value: u64) -> Vec<u8> {
@@ -111,15 +113,15 @@ impl Registers {
     }
 
     pub fn table(&self) -> &Table {
-        &self.tables[0]
+        &self.tables[TABLE.position()]
     }
 
-    pub fn revision(&self) -> u64 {
-        self.get_u64(b"v")
+    /// For the simulator's oracles.
+pub fn revision(&self) -> u64 { self.get_u64(b"v", Fallible::WAIT).expect("the table is readable")
     }
 
-    fn get_u64(&self, key: &[u8]) -> u64 {
-        self.tables[0].get(key).and_then(take_u64).map_or(0, |(number, _)| number)
+    fn get_u64<A: Access>(&self, key: &[u8], access: A) -> Result<u64, A::Error> {
+Ok(self.tables[TABLE].get(key, access)?.and_then(take_u64).map_or(0, |(number, _)| number))
     }
 
     fn register_key(register: u32) -> [u8; 5] {
@@ -130,7 +132,7 @@ impl Registers {
 
     fn request_all_leaves(&self, prefetch: &mut PrefetchSet) {
         let all_keys = ScanRange { from: &[], end: None, reverse: false };
-        self.tables[0].prefetcher(prefetch).add_range(all_keys, usize::MAX);
+        self.tables[TABLE].prefetcher(prefetch).add_range(all_keys, usize::MAX);
     }
 
     /// Calls `run` only if the request is new. A retry of the session's latest request gets the
@@ -141,10 +143,11 @@ impl Registers {
         effects: &mut Effects,
         run: impl FnOnce(&mut Registers, &mut Effects) -> Reply,
     ) {
+let access = self.tables[TABLE].required();
         let mut key = [b's'; 9];
         key[1..].copy_from_slice(&envelope.session.to_be_bytes());
         if envelope.session != 0
-            && let Some((latest, reply)) = self.tables[0].get(&key).and_then(take_u64)
+            && let Some((latest, reply)) = self.tables[TABLE].get(&key, access).always_ok().and_then(take_u64)
             && envelope.request <= latest
         {
             if envelope.request == latest {
@@ -160,7 +163,7 @@ impl Registers {
         reply.encode(&mut effects.reply);
         if envelope.session != 0 {
             let record = [&envelope.request.to_le_bytes()[..], &effects.reply[start..]].concat();
-            self.tables[0].put(&key, &record);
+            self.tables[TABLE].put(&key, &record);
         }
     }
 
@@ -181,15 +184,16 @@ impl Registers {
         };
 
         let key = Registers::register_key(register);
-        let previous = self.get_u64(&key);
-        let mut revision = self.revision();
+        let access = self.tables[TABLE].required();
+let previous = self.get_u64(&key, access).always_ok();
+let mut revision = self.get_u64(b"v", access).always_ok();
         if expected.is_none_or(|expected| expected == previous) {
             revision += 1;
-            self.tables[0].put(&key, &new_value.to_le_bytes());
-            self.tables[0].put(b"v", &revision.to_le_bytes());
-            self.tables[0].put(b"t", &ctx.wall_ms.to_le_bytes());
+            self.tables[TABLE].put(&key, &new_value.to_le_bytes());
+            self.tables[TABLE].put(b"v", &revision.to_le_bytes());
+            self.tables[TABLE].put(b"t", &ctx.wall_ms.to_le_bytes());
             if ctx.level >= TEST_FEATURE_LEVEL {
-                self.tables[0].put(b"l", &revision.to_le_bytes());
+                self.tables[TABLE].put(b"l", &revision.to_le_bytes());
             }
             changes.extend_from_slice(&encode_write(register, new_value));
         }
@@ -218,17 +222,17 @@ impl Realm for Registers {
         self.apply_once(&command.envelope, effects, |_, _| Reply::DiskFull);
     }
 
-    fn query(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> QueryStep {
+    fn query(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> Result<QueryStep, ReadError> {
         budget.spend(1, 0);
         let reply = match take_u32(query.bytes) {
             Some((register, [])) => {
-                let previous = self.get_u64(&Registers::register_key(register));
-                Reply::Done { previous, revision: self.revision() }
+                let previous = self.get_u64(&Registers::register_key(register), query.access())?;
+                Reply::Done { previous, revision: self.get_u64(b"v", query.access())? }
             }
             _ => Reply::Malformed,
         };
         reply.encode(out);
-        QueryStep::Done
+        Ok(QueryStep::Done)
     }
 
     fn tables(&self) -> &[Table] {
@@ -265,7 +269,7 @@ impl Paging for Registers {
         false
     }
 
-    fn write_loss_error(&self, _error: Unreadable, out: &mut Vec<u8>) {
+    fn write_loss_error(&self, _error: ReadError, out: &mut Vec<u8>) {
         Reply::Malformed.encode(out);
     }
 }

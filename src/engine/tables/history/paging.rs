@@ -17,9 +17,9 @@ use quorate_base::checksum::hash64;
 use quorate_base::ports::TempFile;
 
 use super::{Block, History};
+use crate::access::{Access, Fallible, ReadError};
 use crate::location::CorruptionError;
-use crate::loss::{self, Unreadable};
-use crate::table::{LeafReader, LeafRequest, OnDamage};
+use crate::table::{LeafReader, LeafRequest};
 
 /// Readers pause once the cached blocks have this size.
 const READ_CACHE_BYTES_MAX: usize = 4 << 20;
@@ -115,22 +115,6 @@ impl Block {
         self.summary.as_ref().is_some_and(|summary| summary.is_lost)
     }
 
-    /// Reports `error` to `loss::catch`, and returns as many entries of zeros as this block has.
-    pub(super) fn substitute(&self, error: Unreadable) -> Block {
-        const ENTRY_BYTES: usize = 48;
-        loss::raise(error);
-
-        let ends = Vec::from_iter(
-            (1..=self.ends.len()).map(|count| ((count * ENTRY_BYTES) as u32).to_le_bytes()),
-        );
-        Block {
-            first: self.first,
-            bytes: vec![0; ends.len() * ENTRY_BYTES],
-            ends,
-            ..Block::default()
-        }
-    }
-
     pub(crate) fn spilled(&self) -> Option<&Arc<SpilledBytes>> {
         self.summary.as_ref()?.spilled.as_ref()
     }
@@ -198,48 +182,44 @@ impl Paging {
     }
 
     /// Reads an evicted block. See `LeafRequest::read`.
-    pub fn read(&self, block: &Block, on_damage: OnDamage) -> Result<Block, Unreadable> {
+    pub fn read<A: Access>(&self, block: &Block, access: A) -> Result<Block, A::Error> {
         let bytes = match block.read_spilled() {
             Some(bytes) => bytes,
-            None => self.read_saved(block, on_damage)?,
+            None => self.read_saved(block, access)?,
         };
         Ok(Block { first: block.first, ends: block.ends.clone(), bytes, ..Block::default() })
     }
 
     /// Reads the entries of an evicted block from the checkpoint.
-    fn read_saved(&self, block: &Block, on_damage: OnDamage) -> Result<Vec<u8>, Unreadable> {
+    fn read_saved<A: Access>(&self, block: &Block, access: A) -> Result<Vec<u8>, A::Error> {
         let (reader, request) = self.locate(block).expect("an evicted block is in the checkpoint");
 
         if block.is_lost() {
-            if on_damage == OnDamage::Wait && loss::scope().is_none() {
+            return Err(access.on_error(ReadError::Lost(None), || {
                 reader.on_fatal_damage(&CorruptionError::Checksum { offset: request.offset() });
                 panic!("a command needs the lost history block at {}", block.first);
-            }
-            return Err(Unreadable::Lost(None));
+            }));
         }
 
-        let mut stored = request.read(reader, on_damage)?;
+        let mut stored = request.read(reader, access)?;
         Ok(stored.split_off(block.ends.as_flattened().len()))
     }
 
     /// Returns the block with its entries.
     #[inline]
-    pub fn load<'a>(&'a self, block: &'a Block) -> &'a Block {
-        if block.is_evicted() { self.load_evicted(block) } else { block }
+    pub fn load<'a, A: Access>(&'a self, block: &'a Block, access: A) -> Result<&'a Block, A::Error> {
+        if block.is_evicted() { self.load_evicted(block, access) } else { Ok(block) }
     }
 
     #[cold]
-    fn load_evicted(&self, block: &Block) -> &Block {
-        self.cache(block, OnDamage::Wait).unwrap_or_else(|error| {
-            // The substitute makes the reader pause, and no later reader finds it.
+    fn load_evicted<A: Access>(&self, block: &Block, access: A) -> Result<&Block, A::Error> {
+        self.cache(block, access).inspect_err(|_| {
+            // A failed read ends the turn, so that the repair can proceed.
             self.read_cache_bytes.fetch_add(READ_CACHE_BYTES_MAX, Ordering::Relaxed);
-            self.read_cache
-                .get_or_init(Box::default)
-                .insert(!block.first, block.substitute(error).into())
         })
     }
 
-    fn cache(&self, block: &Block, on_damage: OnDamage) -> Result<&Block, Unreadable> {
+    fn cache<A: Access>(&self, block: &Block, access: A) -> Result<&Block, A::Error> {
         let read_cache = self.read_cache.get_or_init(Box::default);
         if let Some(block) = read_cache.get(&block.first) {
             return Ok(block);
@@ -249,7 +229,7 @@ impl Paging {
         let recent_blocks = self.recent_blocks.as_ref().expect("a block is evicted");
         let lock = || recent_blocks.lock().expect("no holder of this lock can panic");
         let recent_block = lock().extract_if(.., |other| other.first == block.first).next();
-        let block = recent_block.map_or_else(|| self.read(block, on_damage).map(Arc::new), Ok)?;
+        let block = recent_block.map_or_else(|| self.read(block, access).map(Arc::new), Ok)?;
 
         let mut recent_blocks = lock();
         recent_blocks.insert(0, block.clone());
@@ -455,7 +435,7 @@ impl History {
     pub fn cache_entry(&self, number: u64) -> bool {
         self.block_of(number).is_none_or(|block| {
             !block.is_evicted()
-                || self.paging.cache(block, OnDamage::Retry).err() != Some(Unreadable::Repairing)
+                || self.paging.cache(block, Fallible::RETRY).err() != Some(ReadError::Repairing)
         })
     }
 

@@ -23,10 +23,10 @@ impl Model {
             (self.entries.len() as u64, true)
         );
         let actual =
-            history.iter_from(self.first).map(|entry| (entry.number, (entry.previous, entry.body)));
+            history.entries_from(self.first, REQUIRED).into_items().map(|entry| (entry.number, (entry.previous, entry.body)));
         assert!(actual.eq((self.first..history.end()).map(|number| (number, self.get(number)))));
         let bytes =
-            |from: u64| history.iter_from(from).map(|entry| entry.bytes as u64).sum::<u64>();
+            |from: u64| history.entries_from(from, REQUIRED).into_items().map(|entry| entry.bytes as u64).sum::<u64>();
         assert_eq!(
             (history.size_bytes(), history.bytes_from(self.first)),
             (bytes(0), bytes(self.first))
@@ -143,7 +143,7 @@ fn compare_with_list(seeds: std::ops::Range<u64>) {
             for _ in 0..20 {
                 let target = rng.between(history.first(), history.end());
                 let lifecycle_entries: Vec<u64> =
-                    history.lifecycle_entries(target).map(|entry| entry.number).collect();
+                    history.lifecycle_entries(target, REQUIRED).into_items().map(|entry| entry.number).collect();
                 let expected = model.lifecycle_entries.iter().filter(|number| **number >= target);
                 assert!(lifecycle_entries.is_sorted());
                 assert!(
@@ -158,10 +158,10 @@ fn compare_with_list(seeds: std::ops::Range<u64>) {
                 }
                 let is_before = |body: &[u8]| {
                     history
-                        .iter_from(0)
+                        .entries_from(0, REQUIRED).into_items()
                         .any(|entry| entry.number < target && std::ptr::eq(entry.body, body))
                 };
-                assert_eq!(history.partition_point(is_before), target);
+                assert_eq!(history.partition_point(REQUIRED, is_before).always_ok(), target);
             }
         }
     }
@@ -218,7 +218,7 @@ fn load_rejects_invalid_blocks() {
     assert!(history.load(7, &ends(&[1]), &[0]).is_err(), "a repeated block");
     history.load(8, &ends(&[3]), &[1, 5, 5]).unwrap();
     assert_eq!(
-        (history.len(), history.successor(7), history.entry(8).unwrap().previous),
+        (history.len(), history.successor(7), history.entry(8, REQUIRED).always_ok().unwrap().previous),
         (2, Some(8), Some(7))
     );
     assert!(history.load(9, &ends(&[1]), &[0]).is_err(), "the previous block is not full");

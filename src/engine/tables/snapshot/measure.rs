@@ -6,6 +6,7 @@ use super::{
     BLOCK_HEADER_BYTES, CHUNK_BYTES, CHUNK_RECORDS, HEADER_BYTES, Part, RECORD_HEADER_BYTES,
     SnapshotEncoder, exceeds_read_budget,
 };
+use crate::access::{Fallible, ReadError};
 
 /// Computes the length of a snapshot in steps. It ends chunks by the same rules as
 /// `SnapshotEncoder::advance`, but copies no record.
@@ -34,18 +35,18 @@ impl SizeCalculator {
     }
 
     /// Measures up to `max_records` more records. Returns the total length when finished.
-    pub fn advance(&mut self, max_records: usize) -> Option<u64> {
+    pub fn advance(&mut self, max_records: usize, access: Fallible) -> Result<Option<u64>, ReadError> {
         let mut blocking_reads = 0;
         for _ in 0..max_records {
             let Some((_, _, part)) = self.parts.last_mut() else {
                 self.finish_chunk();
-                return Some(self.snapshot_bytes);
+                return Ok(Some(self.snapshot_bytes));
             };
 
             match part {
                 Part::Table(table) if exceeds_read_budget(table, &mut blocking_reads) => break,
                 Part::Table(table) => {
-                    match table.next().map(|(key, value)| key.len() + value.len()) {
+                    match table.try_next(access)?.map(|(key, value)| key.len() + value.len()) {
                         Some(bytes) => self.add_record(bytes),
                         None => drop(self.parts.pop()),
                     }
@@ -59,8 +60,7 @@ impl SizeCalculator {
                 }
             }
         }
-        None
-    }
+Ok(None) }
 
     fn add_record(&mut self, bytes: usize) {
         self.body_bytes += RECORD_HEADER_BYTES + bytes;

@@ -1,6 +1,7 @@
 use quorate_base::Rng;
 
 use super::*;
+use crate::access::{Cursor, REQUIRED};
 use crate::history::ChangeKind;
 
 fn random_tables(rng: &mut Rng, sizes: &[u64]) -> Vec<Table> {
@@ -80,7 +81,7 @@ fn history_round_trips_with_numbers_and_chains() {
                 && loaded.first() == history.first()
                 && loaded.end() == history.end()
         );
-        assert!(loaded.iter_from(0).eq(history.iter_from(0)));
+        assert!(loaded.entries_from(0, REQUIRED).into_items().eq(history.entries_from(0, REQUIRED).into_items()));
         for n in history.first()..history.end() {
             let links_of =
                 |history: &History| (history.successor(n), history.walk_back(n, 0, &mut 0));
@@ -178,7 +179,7 @@ fn the_length_is_known_without_writing() {
             SnapshotEncoder::new(Index(7), parts)
         };
         let mut calculator = SizeCalculator::new(encoder());
-        let length = std::iter::repeat_with(|| calculator.advance(100)).flatten().next();
+        let length = std::iter::repeat_with(|| calculator.advance(100, crate::access::Fallible::WAIT).unwrap()).flatten().next();
         assert_eq!(length, Some(encode_all(encoder(), 100).len() as u64));
     }
 }

@@ -1,32 +1,37 @@
-//! Iterators over a table in either direction.
+//! Cursors over a table in either direction. Those that cannot fail are also iterators.
 
 use std::ops::Bound;
 
 use super::inner::{Children, Inner, Node};
-use super::page::{Key, PageView};
+use super::leaf::Leaf;
+use super::page::PageView;
 use super::paging::Paging;
-use super::{DEPTH_MAX, Table};
+use super::{DEPTH_MAX, KeyValue, Table};
+use crate::access::{Access, AlwaysOk, Cursor, Required};
 
 /// A leaf and the path to it, as the node and child index at each level.
-struct Cursor<'a> {
+struct Position<'a, A> {
     path: [Option<(&'a Inner, usize)>; DEPTH_MAX],
     depth: usize,
     page: PageView<'a>,
     paging: &'a Paging,
+access: A,
+/// Set if the path leads to a leaf that could not be read. `page` is then the previous page.
+unread_leaf: Option<&'a Leaf>,
     /// The cursor enters no leaf whose keys are all beyond this key.
     limit: Option<&'a [u8]>,
 }
 
-/// An iterator over records in ascending key order.
-pub struct Ascend<'a> {
-    cursor: Cursor<'a>,
+/// A cursor over records in ascending key order.
+pub struct Ascend<'a, A = Required> {
+    position: Position<'a, A>,
     /// Index of the next record in the page.
     index: usize,
 }
 
-/// An iterator over records in descending key order.
-pub struct Descend<'a> {
-    cursor: Cursor<'a>,
+/// A cursor over records in descending key order.
+pub struct Descend<'a, A = Required> {
+    position: Position<'a, A>,
     /// One past the index of the next record in the page.
     index: usize,
 }
@@ -40,56 +45,72 @@ enum Seek<'k> {
     Before(&'k [u8]),
 }
 
-impl<'a> Cursor<'a> {
-    fn new(table: &'a Table, seek: Seek<'_>) -> Cursor<'a> {
-        let mut cursor = Cursor {
+impl Seek<'_> {
+    #[inline]
+    fn child_of(self, node: &Inner) -> usize {
+        match self {
+            Seek::First => 0,
+            Seek::Last => node.children.len() - 1,
+            Seek::Key(key) => node.find(key),
+            Seek::Before(key) => node.find_before(key),
+        }
+    }
+}
+
+impl<'a, A: Access> Position<'a, A> {
+    fn new(table: &'a Table, seek: Seek<'_>, access: A) -> Result<Self, A::Error> {
+        let mut position = Position {
             path: [None; DEPTH_MAX],
             depth: 0,
             page: PageView(&[]),
             paging: &table.pool.paging,
+            access,
+            unread_leaf: None,
             limit: None,
         };
 
-        match &table.root {
-            Node::Leaf(leaf) => cursor.page = PageView(cursor.paging.page(leaf)),
-            Node::Inner(inner) => cursor.descend(inner, seek),
-        }
-        cursor
+        let leaf = match &table.root {
+            Node::Leaf(leaf) => leaf,
+            Node::Inner(inner) => position.descend(inner, seek.child_of(inner), seek),
+        };
+        position.load(leaf)?;
+        Ok(position)
     }
 
-    /// Extends the path to the child at `index`. Returns that child if it is an inner node, and
-    /// otherwise loads its page.
+    /// Extends the path to the child at `index`, and from there to the leaf that `seek` selects.
     #[inline]
-    fn enter_child(&mut self, node: &'a Inner, index: usize) -> Option<&'a Inner> {
-        self.path[self.depth] = Some((node, index));
-        self.depth += 1;
-        match &node.children {
-            Children::Leaves(leaves) => self.page = PageView(self.paging.page(&leaves[index])),
-            Children::Inners(inners) => return Some(&inners[index]),
+    fn descend(&mut self, mut node: &'a Inner, mut index: usize, seek: Seek<'_>) -> &'a Leaf {
+        loop {
+            self.path[self.depth] = Some((node, index));
+            self.depth += 1;
+            match &node.children {
+                Children::Leaves(leaves) => return &leaves[index],
+                Children::Inners(inners) => node = &inners[index],
+            }
+            index = seek.child_of(node);
         }
-        None
     }
 
-    fn descend(&mut self, mut node: &'a Inner, seek: Seek<'_>) {
-        loop {
-            let index = match seek {
-                Seek::First => 0,
-                Seek::Last => node.children.len() - 1,
-                Seek::Key(key) => node.find(key),
-                Seek::Before(key) => node.find_before(key),
-            };
-            match self.enter_child(node, index) {
-                Some(child) => node = child,
-                None => return,
-            }
-        }
+    #[inline]
+    fn load(&mut self, leaf: &'a Leaf) -> Result<(), A::Error> {
+        let page = self.paging.page(leaf, self.access);
+        self.page = page.inspect_err(|_| self.unread_leaf = Some(leaf))?;
+        Ok(())
     }
 
     /// Moves to the neighbouring leaf; returns false at the end of the table.
-    fn step(&mut self, is_forward: bool) -> bool {
+    fn step(&mut self, is_forward: bool) -> Result<bool, A::Error> {
+        match self.unread_leaf.take().or_else(|| self.neighbour(is_forward)) {
+            Some(leaf) => self.load(leaf).map(|()| true),
+            None => Ok(false),
+        }
+    }
+
+    /// Moves the path to the neighbouring leaf, and returns that leaf.
+    fn neighbour(&mut self, is_forward: bool) -> Option<&'a Leaf> {
         while self.depth > 0 {
             self.depth -= 1;
-            let Some((node, index)) = self.path[self.depth] else { return false };
+            let (node, index) = self.path[self.depth]?;
             let last_index = node.children.len() - 1;
             if index == if is_forward { last_index } else { 0 } {
                 continue;
@@ -99,100 +120,116 @@ impl<'a> Cursor<'a> {
                 self.limit.zip(node.upper_bound(index - usize::from(!is_forward)))
                 && if is_forward { separator >= limit } else { separator <= limit }
             {
-                return false;
+                return None;
             }
 
             let index = if is_forward { index + 1 } else { index - 1 };
-            if let Some(child) = self.enter_child(node, index) {
-                self.descend(child, if is_forward { Seek::First } else { Seek::Last });
-            }
-            return true;
-        }
-        false
-    }
+            let seek = if is_forward { Seek::First } else { Seek::Last };
+return Some(self.descend(node, index, seek));
+}
+None
+}
 }
 
-impl<'a> Ascend<'a> {
-    pub(super) fn new(table: &'a Table, from: Bound<&[u8]>) -> Ascend<'a> {
+impl<'a, A: Access> Ascend<'a, A> {
+    pub(super) fn new(table: &'a Table, from: Bound<&[u8]>, access: A) -> Result<Self, A::Error> {
         let seek = match from {
             Bound::Included(key) | Bound::Excluded(key) => Seek::Key(key),
             Bound::Unbounded => Seek::First,
         };
-        let cursor = Cursor::new(table, seek);
+        let position = Position::new(table, seek, access)?;
 
         let index = match from {
-            Bound::Included(key) => cursor.page.find(key).unwrap_or_else(|index| index),
+            Bound::Included(key) => position.page.find(key).unwrap_or_else(|index| index),
             Bound::Excluded(key) => {
-                cursor.page.find(key).map_or_else(|index| index, |index| index + 1)
+                position.page.find(key).map_or_else(|index| index, |index| index + 1)
             }
             Bound::Unbounded => 0,
         };
-        Ascend { cursor, index }
+        Ok(Ascend { position, index })
     }
 
-    /// Avoids reading leaves that hold only keys from `limit` on. The iterator may still yield some
+    /// Avoids reading leaves that hold only keys from `limit` on. The cursor may still yield some
     /// such keys.
     pub fn within(mut self, limit: Option<&'a [u8]>) -> Self {
-        self.cursor.limit = limit;
+        self.position.limit = limit;
         self
     }
 }
 
-impl<'a> Iterator for Ascend<'a> {
-    type Item = (Key<'a>, &'a [u8]);
+impl<'a, A: Access> Cursor for Ascend<'a, A> {
+type Item = KeyValue<'a>;
+type Error = A::Error;
 
-    fn next(&mut self) -> Option<Self::Item> {
-        while self.index == self.cursor.page.count() {
-            if !self.cursor.step(true) {
-                return None;
+#[inline]
+fn try_next(&mut self) -> Result<Option<KeyValue<'a>>, A::Error> {
+        while self.index == self.position.page.count() {
+            if !self.position.step(true)? { return Ok(None);
             }
             self.index = 0;
         }
 
         self.index += 1;
-        Some((self.cursor.page.key(self.index - 1), self.cursor.page.value(self.index - 1)))
-    }
+        Ok(Some((self.position.page.key(self.index - 1), self.position.page.value(self.index - 1))))
+}
 }
 
-impl<'a> Descend<'a> {
-    pub(super) fn new(table: &'a Table, from: Bound<&[u8]>) -> Descend<'a> {
+impl<'a> Iterator for Ascend<'a> {
+type Item = KeyValue<'a>;
+
+fn next(&mut self) -> Option<KeyValue<'a>> {
+self.try_next().always_ok()
+}
+}
+
+impl<'a, A: Access> Descend<'a, A> {
+    pub(super) fn new(table: &'a Table, from: Bound<&[u8]>, access: A) -> Result<Self, A::Error> {
         let seek = match from {
             Bound::Included(key) => Seek::Key(key),
             Bound::Excluded(key) => Seek::Before(key),
             Bound::Unbounded => Seek::Last,
         };
-        let cursor = Cursor::new(table, seek);
+        let position = Position::new(table, seek, access)?;
 
         let index = match from {
             Bound::Included(key) => {
-                cursor.page.find(key).map_or_else(|index| index, |index| index + 1)
+                position.page.find(key).map_or_else(|index| index, |index| index + 1)
             }
-            Bound::Excluded(key) => cursor.page.find(key).unwrap_or_else(|index| index),
-            Bound::Unbounded => cursor.page.count(),
+            Bound::Excluded(key) => position.page.find(key).unwrap_or_else(|index| index),
+            Bound::Unbounded => position.page.count(),
         };
-        Descend { cursor, index }
+        Ok(Descend { position, index })
     }
 
-    /// Avoids reading leaves that hold only keys below `limit`. The iterator may still yield some
+    /// Avoids reading leaves that hold only keys below `limit`. The cursor may still yield some
     /// such keys.
     pub fn within(mut self, limit: Option<&'a [u8]>) -> Self {
-        self.cursor.limit = limit;
+        self.position.limit = limit;
         self
     }
 }
 
-impl<'a> Iterator for Descend<'a> {
-    type Item = (Key<'a>, &'a [u8]);
+impl<'a, A: Access> Cursor for Descend<'a, A> {
+type Item = KeyValue<'a>;
+type Error = A::Error;
 
-    fn next(&mut self) -> Option<Self::Item> {
+#[inline]
+fn try_next(&mut self) -> Result<Option<KeyValue<'a>>, A::Error> {
         while self.index == 0 {
-            if !self.cursor.step(false) {
-                return None;
+            if !self.position.step(false)? { return Ok(None);
             }
-            self.index = self.cursor.page.count();
+            self.index = self.position.page.count();
         }
 
         self.index -= 1;
-        Some((self.cursor.page.key(self.index), self.cursor.page.value(self.index)))
-    }
+        Ok(Some((self.position.page.key(self.index), self.position.page.value(self.index))))
+}
+}
+
+impl<'a> Iterator for Descend<'a> {
+type Item = KeyValue<'a>;
+
+fn next(&mut self) -> Option<KeyValue<'a>> {
+self.try_next().always_ok()
+}
 }

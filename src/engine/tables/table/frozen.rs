@@ -4,11 +4,13 @@ use std::vec;
 
 use triomphe::Arc;
 
-use super::Table;
+
 use super::inner::{Children, Inner, Node};
 use super::leaf::{Leaf, LeafRef};
-use super::page::{Key, Page, PageView};
+use super::page::{Page, PageView};
 use super::paging::Paging;
+use super::{KeyValue, Table};
+use crate::access::{Access, AlwaysOk, REQUIRED};
 
 /// Evicted leaves that are adjacent on disk are fetched with a single read of up to about this many
 /// bytes.
@@ -64,38 +66,42 @@ impl FrozenTable {
     /// The next record.
     // The records borrow from `self`, which `Iterator` does not allow.
     #[allow(clippy::should_implement_trait)]
-    pub fn next(&mut self) -> Option<(Key<'_>, &[u8])> {
+    pub fn next(&mut self) -> Option<KeyValue<'_>> {
+        self.try_next(REQUIRED).always_ok()
+    }
+
+    /// Like `next`. After an error, the next call tries the same leaf again.
+    pub(crate) fn try_next<A: Access>(&mut self, access: A) -> Result<Option<KeyValue<'_>>, A::Error> {
         while self.is_page_done() {
             self.page = None;
-            self.page = Some(self.next_page()?);
+            let Some(page) = self.next_page(access)? else { return Ok(None) };
+            self.page = Some(page);
             self.record_index = 0;
         }
 
-        let view = PageView(self.page.as_ref()?);
+        let index = self.record_index;
         self.record_index += 1;
-        Some((view.key(self.record_index - 1), view.value(self.record_index - 1)))
+        Ok(self.page.as_ref().map(|page| (PageView(page).key(index), PageView(page).value(index))))
     }
 
-    fn next_page(&mut self) -> Option<Page> {
-        loop {
-            let Some(node) = self.levels.last_mut()?.next() else {
-                self.levels.pop();
-                continue;
-            };
+    fn next_page<A: Access>(&mut self, access: A) -> Result<Option<Page>, A::Error> {
+        while let Some(level) = self.levels.last_mut() {
+            if let [Node::Leaf(Leaf::Evicted(first)), siblings @ ..] = level.as_slice()
+                && self.read_ahead.is_empty()
+            {
+                let pages = self.paging.read(&adjacent_leaves(*first, siblings), access);
+                self.read_ahead = pages.into_iter().collect::<Result<_, _>>()?;
+                self.read_ahead.reverse();
+            }
 
-            match node {
-                Node::Leaf(Leaf::Resident(resident)) => return Some(resident.page),
-                Node::Leaf(Leaf::Evicted(first)) => {
-                    if self.read_ahead.is_empty() {
-                        let run = adjacent_leaves(first, self.levels.last()?.as_slice());
-                        let pages = self.paging.read_pages(&run);
-                        self.read_ahead.extend(pages.into_iter().rev());
-                    }
-                    return self.read_ahead.pop();
-                }
-                Node::Inner(inner) => self.levels.push(into_children(inner).into_iter()),
+            match level.next() {
+                Some(Node::Leaf(Leaf::Resident(resident))) => return Ok(Some(resident.page)),
+                Some(Node::Leaf(Leaf::Evicted(_))) => return Ok(self.read_ahead.pop()),
+                Some(Node::Inner(inner)) => self.levels.push(into_children(inner).into_iter()),
+                None => drop(self.levels.pop()),
             }
         }
+        Ok(None)
     }
 }
 

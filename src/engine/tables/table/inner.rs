@@ -11,6 +11,7 @@ use triomphe::Arc;
 use super::leaf::Leaf;
 use super::page::{self, PAGE_MAX, PAGE_MERGE_THRESHOLD, PageView, Put};
 use super::page_pool::PagePool;
+use crate::access::{AlwaysOk, REQUIRED};
 use super::{FIRST_GENERATION, TreePath, prefetch_line, prefetch_lines};
 
 /// The maximum number of children of a node. It is kept moderate because the first write after a
@@ -508,7 +509,7 @@ impl Inner {
         match &mut inner.children {
             Children::Leaves(leaves) => {
                 let slot =
-                    PageView(pool.paging.page(&leaves[index])).find(key).expect("looked up before");
+                    pool.paging.page(&leaves[index], REQUIRED).always_ok().find(key).expect("looked up before");
                 let page = pool.mark_dirty(&mut leaves[index], slot == 0);
                 page::remove(page, slot, pool);
 

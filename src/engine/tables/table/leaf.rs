@@ -6,8 +6,8 @@ use quorate_base::checksum::hash64;
 
 use super::image::LeafDecoder;
 use super::page::{Page, PageView};
+use crate::access::{Access, OnDamage, ReadError};
 use crate::location::{CorruptionError, Location, PartId};
-use crate::loss::{self, Unreadable};
 use crate::snapshot::HISTORY_TABLE;
 
 #[derive(Clone)]
@@ -59,21 +59,12 @@ pub trait LeafReader: Send + Sync {
         &self,
         _leaf: LeafRequest,
         _on_damage: OnDamage,
-    ) -> Option<Result<Vec<u8>, Unreadable>> {
-        Some(Err(Unreadable::Lost(None)))
+    ) -> Option<Result<Vec<u8>, ReadError>> {
+        Some(Err(ReadError::Lost(None)))
     }
     /// Reports that a leaf which a reader needs is damaged and could not be repaired. The node must
     /// restart.
     fn on_fatal_damage(&self, error: &CorruptionError);
-}
-
-/// What a reader does while a damaged leaf is repaired.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OnDamage {
-    /// It blocks its thread. The repair times out if it needs that thread.
-    Wait,
-    /// It tries again later.
-    Retry,
 }
 
 impl LeafRequest {
@@ -90,26 +81,22 @@ impl LeafRequest {
         }
     }
 
-    /// Reads and verifies the stored form, and has it repaired if necessary. Fails only for
-    /// `OnDamage::Retry`, or within `loss::catch`. Other callers cannot continue without the
-    /// records, so the process terminates.
-    pub(crate) fn read(
-        self,
-        reader: &dyn LeafReader,
-        on_damage: OnDamage,
-    ) -> Result<Vec<u8>, Unreadable> {
+    /// Reads and verifies the stored form, and has it repaired if necessary. If the repair has
+    /// failed but a peer has other versions of the records, the node restarts to fetch its state.
+    pub(crate) fn read<A: Access>(self, reader: &dyn LeafReader, access: A) -> Result<Vec<u8>, A::Error> {
         let bytes = reader.read(self.offset(), self.leaf_ref.location.len as usize);
         if self.is_intact(&bytes) {
             return Ok(bytes);
         }
 
-        let scope = if on_damage == OnDamage::Retry { Some(on_damage) } else { loss::scope() };
-        if let Some(result) = reader.repair(self, scope.unwrap_or(on_damage))
-            && (result.is_ok() || scope.is_some())
-        {
-            return result;
+        match reader.repair(self, access.on_damage()) {
+            Some(Ok(bytes)) => Ok(bytes),
+            Some(Err(error)) => Err(access.on_error(error, || self.restart_node(reader))),
+            None => self.restart_node(reader),
         }
+    }
 
+    fn restart_node(self, reader: &dyn LeafReader) -> ! {
         let error = CorruptionError::Checksum { offset: self.offset() };
         reader.on_fatal_damage(&error);
         panic!("the checkpoint is damaged: {error}");

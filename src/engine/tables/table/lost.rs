@@ -6,18 +6,16 @@ use quorate_base::checksum::hash64;
 use triomphe::Arc;
 
 use super::inner::{Children, Inner, Node};
-use super::leaf::Leaf;
+use super::leaf::{Leaf, LeafRequest};
 use super::{FIRST_GENERATION, Key, Table, page, record_hash};
-use crate::checkpoint::IndexedLeaf;
+use crate::access::{Access, AlwaysOk, Cursor, Fallible, REQUIRED, ReadError};
 use crate::loss::{KeyRange, KeyStyle, LostRange};
 
 impl Table {
     /// Returns the keys that lead to this leaf, or `None` if the table no longer needs its copy on
     /// disk.
-    pub fn lost_range(&self, leaf: &IndexedLeaf) -> Option<LostRange> {
-        let request = leaf.leaf_request();
-        let first_key = leaf.first_key();
-        let checksum = request.leaf_ref.location.checksum;
+    pub fn lost_range(&self, request: LeafRequest, first_key: &[u8]) -> Option<LostRange> {
+let checksum = request.leaf_ref.location.checksum;
         let record_count = self.evicted_record_count(first_key, checksum)?;
         let keys = self.leaf_range(|node| node.find(first_key));
         Some(LostRange {
@@ -68,11 +66,27 @@ impl Table {
     /// Removes all records in these ranges, without reading the lost leaves. Reads all other
     /// leaves, because that is the only way to learn the table's new size and digest.
     pub fn drop_ranges(&mut self, ranges: &[LostRange]) {
+        self.try_drop_ranges(ranges, REQUIRED).always_ok();
+    }
+
+    /// Tries `drop_ranges` on a view. Fails if a leaf outside these ranges is unreadable.
+    pub fn check_drop(&self, ranges: &[LostRange]) -> Result<(), ReadError> {
+        self.view().try_drop_ranges(ranges, Fallible::RETRY)
+    }
+
+    fn try_drop_ranges<A: Access>(&mut self, ranges: &[LostRange], access: A) -> Result<(), A::Error> {
         ranges.iter().for_each(|range| self.remove_lost_leaf(range));
 
         for LostRange { keys, .. } in ranges {
-            let records = self.ascend(Bound::Included(&keys.start)).map(|(key, _)| key.to_vec());
-            let keys_in_range = Vec::from_iter(records.take_while(|key| keys.contains(key)));
+            let mut records = self.as_paged().ascend(Bound::Included(&keys.start), access)?;
+            let mut keys_in_range = Vec::new();
+            while let Some(key) = records.try_next()?.map(|(key, _)| key.to_vec())
+                && keys.contains(&key)
+            {
+                keys_in_range.push(key);
+            }
+
+            // The scan has cached the leaves that these removals need.
             for key in &keys_in_range {
                 self.remove(key);
             }
@@ -81,22 +95,28 @@ impl Table {
 
         let mut bytes = 0;
         let mut digest = 0u128;
-        self.for_each_record(|key, value| {
+        self.try_for_each_record(access, |key, value| {
             bytes += (key.len() + value.len()) as u64;
             digest = digest.wrapping_add(record_hash(hash64(key), value));
-        });
-        self.bytes = bytes;
+        })?;
+self.bytes = bytes;
         self.digest = digest;
+Ok(())
     }
 
     /// Visits all records, and keeps no evicted leaf in memory.
-    pub fn for_each_record(&self, mut visit: impl FnMut(&[u8], &[u8])) {
+    pub fn for_each_record(&self, visit: impl FnMut(&[u8], &[u8])) {
+self.try_for_each_record(REQUIRED, visit).always_ok();
+    }
+
+    pub(super) fn try_for_each_record<A: Access>(&self, access: A, mut visit: impl FnMut(&[u8], &[u8])) -> Result<(), A::Error> {
         let mut records = self.freeze();
         let mut key = Vec::new();
-        while let Some((stored_key, value)) = records.next() {
+        while let Some((stored_key, value)) = records.try_next(access)? {
             stored_key.copy_to(&mut key);
             visit(&key, value);
         }
+Ok(())
     }
 
     /// Replaces the leaf by one that holds only its first key. An ordinary removal then updates the

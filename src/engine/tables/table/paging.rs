@@ -11,11 +11,11 @@ use elsa::sync::FrozenMap;
 
 use super::image::{LeafDecoder, LeafImage};
 use super::inner::{Children, Inner, Node};
-use super::leaf::{Leaf, LeafReader, LeafRef, LeafRequest, OnDamage, ResidentLeaf};
+use super::leaf::{Leaf, LeafReader, LeafRef, LeafRequest, ResidentLeaf};
 use super::page::{Key, Page, PageView};
 use super::{FIRST_GENERATION, Table};
+use crate::access::{Access, AlwaysOk, Fallible, REQUIRED, ReadError};
 use crate::location::{CorruptionError, Location, PartId};
-use crate::loss::{self, Unreadable};
 
 /// The bytes of leaves that one turn may read with blocking calls. Each leaf counts as at least
 /// `CACHED_LEAF_BYTES_MIN`.
@@ -67,29 +67,29 @@ impl Paging {
 
     /// Returns the leaf's page, with a blocking read if the leaf is evicted.
     #[inline]
-    pub fn page<'a>(&'a self, leaf: &'a Leaf) -> &'a [u8] {
+    pub fn page<'a, A: Access>(&'a self, leaf: &'a Leaf, access: A) -> Result<PageView<'a>, A::Error> {
         match leaf {
-            Leaf::Resident(resident) => &resident.page,
-            Leaf::Evicted(leaf_ref) => self.read_cached(*leaf_ref),
+            Leaf::Resident(resident) => Ok(PageView(&resident.page)),
+            Leaf::Evicted(leaf_ref) => self.read_cached(*leaf_ref, access).map(PageView),
         }
     }
 
     #[cold]
-    fn read_cached(&self, leaf_ref: LeafRef) -> &[u8] {
+    fn read_cached<A: Access>(&self, leaf_ref: LeafRef, access: A) -> Result<&[u8], A::Error> {
         let read_cache = self.read_cache.get_or_init(Box::default);
         let offset = leaf_ref.location.offset;
-        read_cache.get(&offset).unwrap_or_else(|| {
-            let page = self.read_pages(&[leaf_ref]).remove(0);
+        if let Some(page) = read_cache.get(&offset) {
+            return Ok(page);
+        }
 
-            // The substitute for an unreadable page makes the reader pause, and no later reader
-            // finds it.
-            let (key, bytes) = match PageView(&page).count() {
-                0 => (u64::MAX, READ_CACHE_BYTES_MAX),
-                _ => (offset, CACHED_LEAF_BYTES_MIN.max(page.len())),
-            };
-            self.read_cache_bytes.fetch_add(bytes, Ordering::Relaxed);
-            read_cache.insert(key, page)
-        })
+        // A failed read ends the turn, so that the repair can proceed.
+        let result = self.read(&[leaf_ref], access).remove(0);
+        let bytes = match &result {
+            Ok(page) => CACHED_LEAF_BYTES_MIN.max(page.len()),
+            Err(_) => READ_CACHE_BYTES_MAX,
+        };
+        self.read_cache_bytes.fetch_add(bytes, Ordering::Relaxed);
+        Ok(read_cache.insert(offset, result?))
     }
 
     /// Like `cache_leaves`, but counts towards the limit of a turn.
@@ -107,11 +107,11 @@ impl Paging {
     /// Loads `leaves` into the read cache, coalescing adjacent reads. Returns false while one of
     /// them is being repaired. Skips lost leaves, because the reader may not need them.
     pub fn cache_leaves(&self, leaves: &[LeafRef]) -> bool {
-        for (leaf_ref, page) in leaves.iter().zip(self.read(leaves, OnDamage::Retry)) {
+        for (leaf_ref, page) in leaves.iter().zip(self.read(leaves, Fallible::RETRY)) {
             let read_cache = self.read_cache.get_or_init(Box::default);
             match page {
                 Ok(page) => _ = read_cache.insert(leaf_ref.location.offset, page),
-                Err(Unreadable::Repairing) => return false,
+                Err(ReadError::Repairing) => return false,
                 Err(_) => {}
             }
         }
@@ -122,26 +122,19 @@ impl Paging {
     #[inline]
     pub fn make_resident<'a>(&mut self, leaf: &'a mut Leaf) -> &'a mut ResidentLeaf {
         if let Leaf::Evicted(leaf_ref) = leaf {
-            *leaf = Leaf::new(self.read_cached(*leaf_ref).into(), FIRST_GENERATION);
+            let page = self.read_cached(*leaf_ref, REQUIRED).always_ok();
+*leaf = Leaf::new(page.into(), FIRST_GENERATION);
             self.evicted_count -= 1;
         }
         let Leaf::Resident(resident) = leaf else { unreachable!("set above") };
         resident
     }
 
-    /// Reads `leaves` with blocking calls. Within `loss::catch`, an unreadable leaf yields an empty
-    /// page.
-    pub fn read_pages(&self, leaves: &[LeafRef]) -> Vec<Page> {
-        let pages = self.read(leaves, OnDamage::Wait).into_iter();
-        pages
-            .map(|page| page.map_err(loss::raise).unwrap_or_else(|()| super::page::empty()))
-            .collect()
-    }
-
-    fn read(&self, leaves: &[LeafRef], on_damage: OnDamage) -> Vec<Result<Page, Unreadable>> {
-        let read_single = |&leaf_ref: &LeafRef| {
+    /// Reads `leaves` with blocking calls.
+pub fn read<A: Access>(&self, leaves: &[LeafRef], access: A) -> Vec<Result<Page, A::Error>> {
+let read_single = |&leaf_ref: &LeafRef| {
             let reader = self.reader.as_deref().expect("a table with evicted leaves has a reader");
-            let bytes = LeafRequest { id: self.id, leaf_ref }.read(reader, on_damage)?;
+            let bytes = LeafRequest { id: self.id, leaf_ref }.read(reader, access)?;
             let image = LeafDecoder::default().decode(leaf_ref, &bytes);
             Ok(image.expect("the leaf was verified").into_page())
         };

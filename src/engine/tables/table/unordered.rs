@@ -1,9 +1,10 @@
 //! Visits all records of a table, and reads the evicted leaves in the order of their places on
 //! disk.
 
-use super::Table;
 use super::leaf::{Leaf, LeafRef};
 use super::page::PageView;
+use super::{PagedTable, Table};
+use crate::access::{Fallible, ReadError};
 
 /// The number of evicted leaves that are sorted together. They hold about a gigabyte.
 const SORTED_LEAVES_MAX: usize = 1 << 18;
@@ -26,13 +27,11 @@ impl UnorderedScan {
     /// it has read.
     pub fn step(
         &mut self,
-        table: &Table,
+        PagedTable(table): &PagedTable,
         max_bytes: usize,
-        mut visitor: impl FnMut(&[u8], &[u8]),
-    ) -> bool {
+        access: Fallible, mut visitor: impl FnMut(&[u8], &[u8])) -> Result<bool, ReadError> {
         let mut key = Vec::new();
-        let visit = |leaf: &Leaf| {
-            let page = PageView(table.page(leaf));
+        let visit = |page: PageView<'_>| {
             for index in 0..page.count() {
                 page.key(index).copy_to(&mut key);
                 visitor(&key, page.value(index));
@@ -40,17 +39,16 @@ impl UnorderedScan {
         };
 
         match self.read_count {
-            Some(read_count) => self.read_evicted(table, read_count, max_bytes, visit),
+            Some(read_count) => self.read_evicted(table, read_count, max_bytes, access, visit),
             None => {
                 self.walk_tree(table, max_bytes, visit);
-                false
-            }
+                Ok(false) }
         }
     }
 
     /// Visits the next resident leaves, and collects the evicted ones. Sorts those when there are
     /// enough of them, or at the end of the table.
-    fn walk_tree(&mut self, table: &Table, max_bytes: usize, mut visit: impl FnMut(&Leaf)) {
+    fn walk_tree(&mut self, table: &Table, max_bytes: usize, mut visit: impl FnMut(PageView<'_>)) {
         let mut bytes = 0;
         while !self.has_seen_all_leaves {
             let (leaves, next_key) = table.leaves_from(&self.node_key);
@@ -62,7 +60,7 @@ impl UnorderedScan {
                 match leaf {
                     _ if bytes >= max_bytes => return,
                     Leaf::Evicted(leaf_ref) => self.evicted_leaves.push(*leaf_ref),
-                    Leaf::Resident(_) => visit(leaf),
+                    Leaf::Resident(resident) => visit(PageView(&resident.page)),
                 }
                 bytes += leaf.resident_page().map_or(size_of::<LeafRef>(), |page| page.len());
                 self.leaf_index += 1;
@@ -83,8 +81,7 @@ impl UnorderedScan {
         table: &Table,
         read_count: usize,
         max_bytes: usize,
-        mut visit: impl FnMut(&Leaf),
-    ) -> bool {
+        access: Fallible, mut visit: impl FnMut(PageView<'_>)) -> Result<bool, ReadError> {
         let mut bytes = 0;
         let fits = |leaf: &&LeafRef| {
             let has_room = bytes < max_bytes;
@@ -97,13 +94,13 @@ impl UnorderedScan {
         if leaves.is_empty() {
             self.evicted_leaves = Vec::new();
             self.read_count = None;
-            return self.has_seen_all_leaves;
+            return Ok(self.has_seen_all_leaves);
         }
 
         if table.pool.paging.cache_leaves(leaves) {
-            leaves.iter().for_each(|leaf| visit(&Leaf::Evicted(*leaf)));
+            for leaf in leaves { visit(table.page(&Leaf::Evicted(*leaf), access)?); }
             self.read_count = Some(read_count + leaves.len());
         }
-        false
+Ok(false)
     }
 }

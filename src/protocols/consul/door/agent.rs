@@ -45,10 +45,10 @@ pub fn members(
     });
     reply.add_extra_rows(servers);
     let source = ListSource::by_names(state, TableId::Nodes, &[]);
-    ready!(reply.sort(&source, |key| {
+    ready!(reply.sort(&source, |key, _| {
         let check = clients::serf_check(state, source.node_name(key)).filter(|_| !is_wan);
         check.map(|_| Rank { distance: 1.0, order: 0 })
-    }));
+    })?);
     reply.list(request, filter_fields::MEMBER, &source, |rows, key, record| match key {
         [] => rows.add(|out| out.extend_from_slice(record)),
         _ => {

@@ -57,7 +57,7 @@ pub fn nodes(
 ) -> ReadResult {
     ready!(reply.block_on_topic(request, state, Topic::Nodes));
     let source = ListSource::by_names(state, TableId::Nodes, &[]);
-    ready!(coordinates::sort_by_distance(request, context, state, &source, reply));
+    ready!(coordinates::sort_by_distance(request, context, state, &source, reply)?);
     reply.list(request, filter_fields::NODE, &source, |rows, _, record| {
         let node = Node::open(record).filter(|node| {
             matches_node_meta(request, node) && context.can_read(Resource::Node, node.name)
@@ -120,7 +120,7 @@ pub fn service(
         &[Notification::Service(&key(&[name]))]
     ));
     let source = ListSource::by_names(state, TableId::Instances, &[name]);
-    ready!(coordinates::sort_by_distance(request, context, state, &source, reply));
+    ready!(coordinates::sort_by_distance(request, context, state, &source, reply)?);
     reply.list(request, filter_fields::INSTANCE, &source, |rows, row_key, _| {
         if let Some((node, service)) = state.instance(row_key)
             && matches_node_meta(request, &node)

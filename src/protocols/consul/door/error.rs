@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::fmt::Display;
 
+use quorate_api::ReadError;
 use quorate_codecs::http1;
 
 use crate::door::config::AclMode;
@@ -23,11 +24,20 @@ pub struct ApiError {
     /// Whether the request was rejected before it reached a route. The response then omits the
     /// headers of `put_api_headers`.
     is_unrouted: bool,
+/// Set if a key was unreadable. The request may then be repeated after a repair.
+pub read_error: Option<ReadError>,
+}
+
+impl From<ReadError> for ApiError {
+    fn from(error: ReadError) -> ApiError {
+        let text = error.clone().for_client(true).to_string();
+        ApiError { read_error: Some(error), ..ApiError::new(500, text) }
+    }
 }
 
 impl ApiError {
     pub fn new(status: u16, text: impl Into<Cow<'static, str>>) -> ApiError {
-        ApiError { status, text: text.into(), header: None, is_unrouted: false }
+        ApiError { status, text: text.into(), header: None, is_unrouted: false, read_error: None }
     }
 
     /// Creates the error for a request that is rejected before it reaches a route.

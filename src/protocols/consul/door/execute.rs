@@ -59,7 +59,7 @@ pub fn execute(
     let origin = Point::for_node(state, &near);
     let source = ListSource::by_names(state, TableId::Instances, &[prepared_query.service()]);
     let mut health_reader = prepared_query.health_reader();
-    ready!(reply.sort(&source, |key| {
+    ready!(reply.sort(&source, |key, _| {
         let (node, service) = state.instance(key)?;
         if !context.can_read_instance(node.name, service.name)
             || !prepared_query.matches(state, &node, &service, &mut health_reader)
@@ -73,7 +73,7 @@ pub fn execute(
         };
         let order = hash64(&[&request.received_at.0.to_le_bytes(), key].concat());
         Some(Rank { distance, order })
-    }));
+    })?);
     if limit > 0 {
         reply.truncate_rows(limit as usize);
     }

@@ -73,7 +73,7 @@ pub fn checks(
         Notification::Service(&key(&[name]))
     ));
     let source = ListSource::by_names(state, TableId::Instances, &[name]);
-    ready!(coordinates::sort_by_distance(request, context, state, &source, reply));
+    ready!(coordinates::sort_by_distance(request, context, state, &source, reply)?);
     reply.list(request, filter_fields::CHECK, &source, |rows, row_key, _| {
         if let Some((node, service)) =
             state.instance(row_key).filter(|(node, _)| matches_node_meta(request, node))
@@ -101,7 +101,7 @@ pub fn state(
         Notification::Topic(Topic::Nodes as u8)
     ));
     let source = ListSource::by_names(state, TableId::Checks, &[]);
-    ready!(coordinates::sort_by_distance(request, context, state, &source, reply));
+    ready!(coordinates::sort_by_distance(request, context, state, &source, reply)?);
     reply.list(request, filter_fields::CHECK, &source, |rows, row_key, record| {
         if let Some(check) =
             Check::open(record).filter(|check| status == "any" || check.status == status)
@@ -131,7 +131,7 @@ pub fn service(
         }
     };
     let source = ListSource::by_names(state, TableId::Instances, &[name]);
-    ready!(coordinates::sort_by_distance(request, context, state, &source, reply));
+    ready!(coordinates::sort_by_distance(request, context, state, &source, reply)?);
     let mut health_reader = HealthReader::default();
     reply.list(request, filter_fields::HEALTH, &source, |rows, row_key, _| {
         if let Some((node, service)) = state.instance(row_key)

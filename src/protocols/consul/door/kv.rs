@@ -1,7 +1,9 @@
 //! `/v1/kv/`: the key-value store.
 
+use quorate_api::ReadError;
 use quorate_base::parse_duration_or_zero;
 
+use crate::door::progress::ACCESS;
 use crate::door::cursor::Rank;
 use crate::door::lists::prefix_end;
 use crate::door::prelude::*;
@@ -26,7 +28,7 @@ pub fn get(
         if request.has_param("since") {
             return list_changes(request, context, state, reply);
         }
-        let (progress, has_keys) = block_on_prefix(request, context, state, reply);
+        let (progress, has_keys) = block_on_prefix(request, context, state, reply)?;
         ready!(progress);
         if !has_keys {
             reply.status = 404;
@@ -42,7 +44,7 @@ pub fn get(
         return Err(missing_key_error());
     }
     context.require(Resource::Key, Access::ToRead, key)?;
-    let Some(entry) = state.entry(key) else {
+    let Some(entry) = state.entry(key, ACCESS)? else {
         ready!(reply.block_on_missing(request, state, Topic::Keys, Notification::Key(key)));
         reply.status = 404;
         return Ok(Progress::Done);
@@ -71,8 +73,7 @@ fn block_on_prefix(
     request: &Request,
     context: &Context<'_>,
     state: &State,
-    reply: &mut Reply,
-) -> (Progress, bool) {
+    reply: &mut Reply) -> Result<(Progress, bool), ReadError> {
     let prefix = request.key();
     if request.has_param("after") || request.has_param("limit") {
         // A paginated request uses the index of the whole store. Finding the prefix's index would
@@ -83,17 +84,16 @@ fn block_on_prefix(
         // prefixes have hidden keys.
         let has_keys = context.caller.is_some()
             || request.has_param("after")
-            || state.entries(prefix, b"").next().is_some();
-        return (progress, has_keys);
+            || state.first_key(prefix, ACCESS)?.is_some();
+        return Ok((progress, has_keys));
     }
 
     let inspect = |key: &[u8], record: &[u8]| {
         Some((Entry::open(record)?.modify, context.can_read(Resource::Key, key)))
     };
     let Some((last_index, has_visible_key)) =
-        reply.scan_max_index(&ListSource::keys(state, prefix), inspect)
-    else {
-        return (Progress::Continue, false);
+        reply.scan_max_index(&ListSource::keys(state, prefix), inspect)? else {
+        return Ok((Progress::Continue, false));
     };
 
     // Deleting an enclosing tree leaves no key under the prefix, so any key there is newer than
@@ -110,8 +110,8 @@ fn block_on_prefix(
     // this behaviour: it blocks on each of its folders in turn for a minute, and most of them are
     // empty.
     let watch_prefix =
-        if last_index == 0 { &prefix[..state.longest_shared_prefix(prefix)] } else { prefix };
-    (reply.block_on(request, index, &[Notification::Tree(watch_prefix)]), has_visible_key)
+        if last_index == 0 { &prefix[..state.longest_shared_prefix(prefix, ACCESS)?] } else { prefix };
+    Ok((reply.block_on(request, index, &[Notification::Tree(watch_prefix)]), has_visible_key))
 }
 
 /// Selects the keys under the requested prefix, restricted to the page that `?after` and `?limit`
@@ -164,10 +164,10 @@ fn list_changes(
     }));
 
     let source = ListSource::keys(state, prefix);
-    ready!(reply.sort(&source, |key| {
-        let modify_index = state.entry(key)?.modify;
+    ready!(reply.sort(&source, |_, record| {
+        let modify_index = Entry::open(record)?.modify;
         (modify_index > since).then_some(Rank { distance: 0.0, order: modify_index << 1 | 1 })
-    }));
+    })?);
 
     let last_index = reply.last_rank().map_or(since, |rank| rank.order >> 1);
     ready!(reply.block_on(request, last_index, &[Notification::Tree(prefix)]));
@@ -203,7 +203,7 @@ fn list_keys(
     reply: &mut Reply,
 ) -> ReadResult {
     let prefix = request.key();
-    let (progress, has_keys) = block_on_prefix(request, context, state, reply);
+    let (progress, has_keys) = block_on_prefix(request, context, state, reply)?;
     ready!(progress);
     if !has_keys && !prefix.is_empty() {
         reply.status = 404;

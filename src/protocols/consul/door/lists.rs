@@ -8,13 +8,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use quorate_tables::Table;
+use quorate_tables::PagedTable;
+use quorate_tables::access::{Cursor, ReadError};
 
 use crate::codecs::filter::{Fields, Filter};
 use crate::door::cursor::{ListCursor, Rank, SortedRow};
 use crate::door::error::server_error;
 use crate::door::json::put_text;
-use crate::door::progress::{Progress, ReadResult};
+use crate::door::progress::{ACCESS, Progress, ReadResult};
 use crate::door::reply::Reply;
 use crate::door::request::Request;
 use crate::realm::State;
@@ -33,7 +34,7 @@ pub const SLICE_WORK: usize = quorate_base::work::TURN_BUDGET / 4;
 
 /// The records of a table whose keys have a given prefix.
 pub struct ListSource<'a> {
-    table: &'a Table,
+    table: &'a PagedTable,
     prefix: Vec<u8>,
     /// Which of the zero-separated parts of a record's key holds the node's name, counted from 0.
     node_name_part: usize,
@@ -49,7 +50,7 @@ impl<'a> ListSource<'a> {
         let prefix = if names.is_empty() { Vec::new() } else { key(&[names, &[""]].concat()) };
         let node_name_part = usize::from(table == TableId::Instances);
         ListSource {
-            table: state.table(table),
+            table: state.table(table).as_paged(),
             prefix,
             node_name_part,
             start_key: Vec::new(),
@@ -65,7 +66,7 @@ impl<'a> ListSource<'a> {
 
     /// Selects the entries of the key-value store under `prefix`.
     pub fn keys(state: &'a State, prefix: &[u8]) -> ListSource<'a> {
-        ListSource { prefix: prefix.to_vec(), ..ListSource::by_names(state, TableId::Keys, &[]) }
+        ListSource { table: state.keys(), prefix: prefix.to_vec(), node_name_part: 0, start_key: Vec::new(), limit: None }
     }
 
     /// Restricts the list to at most `limit` rows, starting at `start_key`.
@@ -106,24 +107,23 @@ impl ListCursor {
         body: &mut Vec<u8>,
         source: &ListSource<'_>,
         turn: &mut TurnLimit,
-        render: &mut impl FnMut(&mut RowWriter<'_>, &[u8], &[u8]),
-    ) -> bool {
+        render: &mut impl FnMut(&mut RowWriter<'_>, &[u8], &[u8])) -> Result<bool, ReadError> {
         let limit = source.limit.unwrap_or(u64::MAX);
         while let Some(SortedRow { key: row_key, record, .. }) =
             self.sorted_rows.get_mut(self.sorted_position)
             && self.row_count < limit
         {
             if !turn.admit_row(body.len() + self.matched_bytes, source.table) {
-                return false;
+                return Ok(false);
             }
 
             self.sorted_position += 1;
             let row_key = std::mem::take(row_key);
             let record = record.take();
-            let record = record.as_deref().or_else(|| source.table.get(&row_key));
+            let record = match record.as_deref() { None => source.table.get(&row_key, ACCESS)?, record => record };
             record.map(|record| self.add(body, &row_key, record, render));
         }
-        true
+        Ok(true)
     }
 
     /// Writes the next rows in the order of the table, unless the list is sorted. Returns false if
@@ -133,20 +133,20 @@ impl ListCursor {
         body: &mut Vec<u8>,
         source: &ListSource<'_>,
         turn: &mut TurnLimit,
-        render: &mut impl FnMut(&mut RowWriter<'_>, &[u8], &[u8]),
-    ) -> bool {
+        render: &mut impl FnMut(&mut RowWriter<'_>, &[u8], &[u8])) -> Result<bool, ReadError> {
         let limit = source.limit.unwrap_or(u64::MAX);
         let mut key = Vec::new();
 
         // Restart the table scan at `next_key` each time `render` asks to skip a prefix.
         'seek: while !self.is_sorted {
-            for (table_key, record) in source.table.ascend(Bound::Included(&self.next_key)) {
+            let mut records = source.table.ascend(Bound::Included(&self.next_key), ACCESS)?;
+while let Some((table_key, record)) = records.try_next()? {
                 if !table_key.starts_with(&source.prefix) || self.row_count == limit {
                     break 'seek;
                 }
                 if !turn.admit_row(body.len() + self.matched_bytes, source.table) {
                     self.next_key = table_key.to_vec();
-                    return false;
+                    return Ok(false);
                 }
 
                 table_key.copy_to(&mut key);
@@ -160,7 +160,7 @@ impl ListCursor {
             }
             break;
         }
-        true
+        Ok(true)
     }
 
     /// Calls `render` to write the rows of one record. Returns `RowWriter::skip_prefix`, if
@@ -296,8 +296,8 @@ impl Reply {
         }
 
         let mut turn = TurnLimit::new(body.len() + cursor.matched_bytes);
-        if !cursor.add_sorted_rows(body, source, &mut turn, &mut render)
-            || !cursor.add_table_rows(body, source, &mut turn, &mut render)
+        if !cursor.add_sorted_rows(body, source, &mut turn, &mut render)?
+            || !cursor.add_table_rows(body, source, &mut turn, &mut render)?
         {
             return Ok(Progress::Continue);
         }
@@ -306,29 +306,29 @@ impl Reply {
         Ok(Progress::Done)
     }
 
-    /// Orders the records by the result of `rank`, and drops those for which it returns `None`.
-    /// Call this method before `list`.
+    /// Orders the records by the result of `rank` for their key and data, and drops those for which
+/// it returns `None`. Call this method before `list`.
     pub fn sort(
         &mut self,
         source: &ListSource<'_>,
-        mut rank: impl FnMut(&[u8]) -> Option<Rank>,
-    ) -> Progress {
+        mut rank: impl FnMut(&[u8], &[u8]) -> Option<Rank>) -> Result<Progress, ReadError> {
         let ListCursor { next_key, sorted_rows, is_sorted, .. } = &mut self.cursor;
         if *is_sorted {
-            return Progress::Done;
+            return Ok(Progress::Done);
         }
         let start_key = next_key.as_slice().max(&source.prefix).to_vec();
-        for (index, (table_key, _)) in source.table.ascend(Bound::Included(&start_key)).enumerate()
-        {
+        let mut records = source.table.ascend(Bound::Included(&start_key), ACCESS)?;
+for index in 0.. {
+let Some((table_key, record)) = records.try_next()? else { break };
             if !table_key.starts_with(&source.prefix) {
                 break;
             }
             let row_key = table_key.to_vec();
             if index == ROWS_PER_TURN || source.table.should_pause() {
                 *next_key = row_key;
-                return Progress::Continue;
+                return Ok(Progress::Continue);
             }
-            sorted_rows.extend(rank(&row_key).map(|rank| SortedRow {
+            sorted_rows.extend(rank(&row_key, record).map(|rank| SortedRow {
                 rank,
                 key: row_key,
                 record: None,
@@ -336,7 +336,7 @@ impl Reply {
         }
         sorted_rows.sort_by(|a, b| a.rank.total_cmp(&b.rank));
         *is_sorted = true;
-        Progress::Done
+        Ok(Progress::Done)
     }
 
     /// Adds rows that are not in the table, each with its rank, key and data. Call this method
@@ -370,25 +370,24 @@ impl Reply {
     pub fn scan_max_index(
         &mut self,
         source: &ListSource<'_>,
-        inspect: impl Fn(&[u8], &[u8]) -> Option<(u64, bool)>,
-    ) -> Option<(u64, bool)> {
+        inspect: impl Fn(&[u8], &[u8]) -> Option<(u64, bool)>) -> Result<Option<(u64, bool)>, ReadError> {
         let ListCursor { next_key, max_index, has_visible_record, is_scan_complete, .. } =
             &mut self.cursor;
         if *is_scan_complete {
-            return Some((*max_index, *has_visible_record));
+            return Ok(Some((*max_index, *has_visible_record)));
         }
         let start_key = next_key.as_slice().max(&source.prefix).to_vec();
         let mut key = Vec::new();
-        for (index, (table_key, record)) in
-            source.table.ascend(Bound::Included(&start_key)).enumerate()
-        {
+        let mut records = source.table.ascend(Bound::Included(&start_key), ACCESS)?;
+for index in 0.. {
+let Some((table_key, record)) = records.try_next()? else { break };
             if !table_key.starts_with(&source.prefix) {
                 break;
             }
             table_key.copy_to(&mut key);
             if index == SCANS_PER_TURN || source.table.should_pause() {
                 *next_key = key;
-                return None;
+                return Ok(None);
             }
             if let Some((record_index, is_visible)) = inspect(&key, record) {
                 *max_index = (*max_index).max(record_index);
@@ -396,7 +395,7 @@ impl Reply {
             }
         }
         *is_scan_complete = true;
-        Some((*max_index, *has_visible_record))
+        Ok(Some((*max_index, *has_visible_record)))
     }
 
     /// Whether the headers are final, so that the body written so far can be sent.

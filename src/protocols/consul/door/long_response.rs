@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use quorate_api::door::ClusterView;
-use quorate_api::loss::Unreadable;
+use quorate_api::loss::ReadError;
 use quorate_base::Nanos;
 
 use crate::door::config::Config;
@@ -62,11 +62,11 @@ pub fn run_step(
     has_acls: bool,
     handler: impl FnOnce(&State, &mut Reply) -> ReadResult,
 ) -> ReadResult {
-    state.read_step(|state| handler(state, reply)).unwrap_or_else(|error| {
-        *reply = Reply::default();
-        match error {
-            Unreadable::Repairing if !is_partly_sent => Ok(Progress::Continue),
-            error => Err(ApiError::new(500, error.for_client(has_acls).to_string())),
-        }
-    })
+    let result = state.read_step(|state| handler(state, reply));
+    let Err(ApiError { read_error: Some(error), .. }) = result else { return result };
+
+    *reply = Reply::default();
+    match error {
+ReadError::Repairing if !is_partly_sent => Ok(Progress::Continue),
+            error => Err(ApiError::new(500, error.for_client(has_acls).to_string())), }
 }

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use quorate_api::ReadError;
 use quorate_api::door::ClusterView;
 use quorate_base::Nanos;
 use quorate_codecs::chunks::{LAST_CHUNK, put_chunk};
@@ -155,13 +156,12 @@ impl Reply {
     /// has written the last part.
     pub fn write_archive(
         &mut self,
-        mut step: impl FnMut(&mut ArchiveCursor, &mut Vec<u8>) -> bool,
-    ) -> Progress {
-        let is_last = step(self.archive.get_or_insert_default(), &mut self.body);
+        mut step: impl FnMut(&mut ArchiveCursor, &mut Vec<u8>) -> Result<bool, ReadError>) -> Result<Progress, ReadError> {
+        let is_last = step(self.archive.get_or_insert_default(), &mut self.body)?;
         if !self.body.is_empty() {
             self.cursor.has_started = true;
         }
-        if is_last { Progress::Done } else { Progress::Continue }
+        Ok(if is_last { Progress::Done } else { Progress::Continue })
     }
 
     /// Sets the response's index, for a request that never blocks on it.

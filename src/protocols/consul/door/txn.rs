@@ -5,6 +5,9 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
+use quorate_tables::access::{Cursor, ReadError};
+
+use crate::door::progress::ACCESS;
 use crate::door::catalog::{CheckParts, ServiceParts};
 use crate::door::cursor::ListCursor;
 use crate::door::definitions::Registrant;
@@ -253,9 +256,7 @@ pub fn run_read_only(
             let authorizer = &context.authorizer;
             let view = state.should_pause().then(|| state.view());
             let state = view.as_ref().unwrap_or(state);
-            let result = state
-                .authorize(authorizer, &op)
-                .and_then(|()| execute_read(state, authorizer, &op, |_| {}));
+            let result = match state.authorize(authorizer, &op) { Ok(()) => execute_read(state, authorizer, &op, ACCESS, |_| {})?, denial => denial };
             failures.extend(result.err().map(|error| (index, error)));
         }
         if !failures.is_empty() {
@@ -268,7 +269,7 @@ pub fn run_read_only(
         reply.body.extend_from_slice(b"{\"Results\":[");
     }
 
-    let progress = put_next_results(context, state, reply);
+    let progress = put_next_results(context, state, reply)?;
     reply.cursor.has_filtered |= context.authorizer.has_filtered();
     ready!(progress);
     reply.body.extend_from_slice(b"],\"Errors\":null");
@@ -277,7 +278,7 @@ pub fn run_read_only(
 
 /// Writes as many results as one turn allows. No operation can fail here, because `run_read_only`
 /// has already checked each of them against this state.
-fn put_next_results(context: &Context<'_>, state: &State, reply: &mut Reply) -> Progress {
+fn put_next_results(context: &Context<'_>, state: &State, reply: &mut Reply) -> Result<Progress, ReadError> {
     let Reply {
         cursor: ListCursor { ops, op_offset, next_key, row_count, .. }, body, work, ..
     } = reply;
@@ -292,16 +293,18 @@ fn put_next_results(context: &Context<'_>, state: &State, reply: &mut Reply) -> 
     let mut visits = 0;
     while let Some(op) = Op::take(&mut fields) {
         if body.len() >= len_max || state.should_pause() {
-            return Progress::Continue;
+            return Ok(Progress::Continue);
         }
         if let Op::Key(Verb::GetTree, prefix, _) = op {
             // If the caller may read no key under the prefix, visit only the first key. That is
             // enough to record that ACLs filtered the results.
             let limit = if context.authorizer.can_read_any_under(prefix) { usize::MAX } else { 1 };
-            for (key, entry) in state.entries(prefix, &std::mem::take(next_key)).take(limit) {
+            let mut entries = state.entries(prefix, &std::mem::take(next_key), ACCESS)?;
+for _ in 0..limit {
+let Some((key, entry)) = entries.try_next()? else { break };
                 if visits == SCANS_PER_TURN || body.len() >= len_max || state.should_pause() {
                     *next_key = key;
-                    return Progress::Continue;
+                    return Ok(Progress::Continue);
                 }
                 visits += 1;
                 if context.can_read(Resource::Key, &key) {
@@ -309,14 +312,14 @@ fn put_next_results(context: &Context<'_>, state: &State, reply: &mut Reply) -> 
                 }
             }
         } else {
-            let _ =
-                execute_read(state, &context.authorizer, &op, |result| append_result(body, result));
+            let emit = |result: OpResult<'_>| append_result(body, result);
+_ = execute_read(state, &context.authorizer, &op, ACCESS, emit)?;
         }
 
         *op_offset = ops.len() - fields.0.len();
     }
     *work += visits * quorate_base::work::RECORD_COST;
-    Progress::Done
+    Ok(Progress::Done)
 }
 
 fn end_read_only(request: &Request, reply: &mut Reply) -> ReadResult {

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use quorate_tables::access::AlwaysOk;
 use quorate_api::{ApplyContext, Effects, Progress};
 use quorate_base::Nanos;
 use quorate_frames::reply::{self, Status};
@@ -192,10 +193,12 @@ impl Catalog {
         self.execution.caller = caller;
         self.execution.next_op_offset =
             self.execution.next_op_offset.max(payload.len() - header.0.len());
-        // Each iteration finishes the cascading steps of the previous operation, and then applies
+
+// Each iteration finishes the cascading steps of the previous operation, and then applies
         // the next operation. The function may return `Pending` between the two, because
         // `self.execution` holds all progress.
-        let mut remaining_steps = STEPS_PER_TURN;
+        let access = self.state.required();
+let mut remaining_steps = STEPS_PER_TURN;
         loop {
             let mut fields =
                 FieldReader(payload.get(self.execution.next_op_offset..).unwrap_or_default());
@@ -215,7 +218,8 @@ impl Catalog {
             if !has_finished {
                 return Progress::Pending;
             }
-            if fields.0.is_empty() {
+
+if fields.0.is_empty() {
                 break;
             }
             if remaining_steps == 0 || self.state.should_pause() {
@@ -227,10 +231,11 @@ impl Catalog {
                 reply::write_status(&mut effects.reply, Status::Malformed, self.state.index);
                 return Progress::Done;
             };
-            if self.op_awaits_repair(&op) {
+            if self.op_awaits_repair(&op, access) {
                 return Progress::Pending;
             }
-            // Saving the state makes later writes copy their pages, so skip it for a last operation
+
+// Saving the state makes later writes copy their pages, so skip it for a last operation
             // that affects only one key. If that operation is also the first, there is nothing to
             // roll back. Otherwise the state is already saved.
             let is_single_key = matches!(op, Op::Key(verb, ..) if verb != Verb::DeleteTree);
@@ -238,12 +243,22 @@ impl Catalog {
                 self.save_state();
             }
             self.execution.next_op_offset = payload.len() - fields.0.len();
-            let prior_steps = self.execution.usage.steps(&self.execution.results);
-            let outcome = self.apply_op(&op, is_txn);
-            remaining_steps = remaining_steps.saturating_sub(
-                1 + self.execution.usage.steps(&self.execution.results) - prior_steps,
-            );
-            let returns_result = matches!(
+            remaining_steps = remaining_steps.saturating_sub(self.run_op(&op, is_txn));
+}
+
+effects.work = steps_to_work(STEPS_PER_TURN - remaining_steps);
+        self.finish_write(effects);
+        Progress::Done
+    }
+
+    /// Applies one operation of a `WRITE`, and records its outcome. Returns its cost in steps.
+    fn run_op(&mut self, op: &Op<'_>, is_txn: bool) -> usize {
+        let prior_steps = self.execution.usage.steps(&self.execution.results);
+        let outcome = self.apply_op(op, is_txn);
+        let execution = &mut self.execution;
+        let steps = 1 + execution.usage.steps(&execution.results) - prior_steps;
+
+let returns_result = matches!(
                 op,
                 Op::CreateSession(..)
                     | Op::Query(..)
@@ -252,26 +267,30 @@ impl Catalog {
                     | Op::Bootstrap(..)
             );
             if !is_txn && !returns_result {
-                self.execution.results.clear();
+                execution.results.clear();
             }
-            match outcome {
+            
+match outcome {
                 Ok(true) => {}
                 // In a transaction, an unmet condition is an error, which rolls back all
                 // operations.
                 Ok(false) if is_txn => ops::put_error(
-                    &mut self.execution.errors,
-                    self.execution.op_index,
-                    &condition_failed(&op),
+                    &mut execution.errors,
+                    execution.op_index,
+                    &condition_failed(op),
                 ),
-                Ok(false) => self.execution.reply_flags |= CONDITION_FAILED,
+                Ok(false) => execution.reply_flags |= CONDITION_FAILED,
                 Err(error) => {
-                    ops::put_error(&mut self.execution.errors, self.execution.op_index, &error)
+                    ops::put_error(&mut execution.errors, execution.op_index, &error)
                 }
             }
-            self.execution.op_index += 1;
-        }
-        effects.work = steps_to_work(STEPS_PER_TURN - remaining_steps);
-        if !self.execution.errors.is_empty() {
+            execution.op_index += 1;
+        steps
+    }
+
+    /// Ends a `WRITE`, or rolls it back if an operation has failed, and writes its reply.
+    fn finish_write(&mut self, effects: &mut Effects) {
+if !self.execution.errors.is_empty() {
             self.roll_back();
             self.execution.reply_flags = REJECTED;
         } else if self.execution.usage.has_dropped_results() {
@@ -279,7 +298,8 @@ impl Catalog {
             self.execution.reply_flags |= RESULTS_DROPPED;
         }
         self.end_command(effects);
-        let start = reply::begin(&mut effects.reply);
+        
+let start = reply::begin(&mut effects.reply);
         let body = if self.execution.errors.is_empty() {
             &self.execution.results
         } else {
@@ -293,8 +313,7 @@ impl Catalog {
             self.execution.reply_flags,
             self.state.index,
         );
-        Progress::Done
-    }
+        }
 
     fn roll_back(&mut self) {
         if let Some(saved_state) = self.execution.saved_state.take() {
@@ -351,6 +370,7 @@ impl Catalog {
     }
 
     fn execute(&mut self, op: &Op<'_>, is_txn: bool) -> OpOutcome {
+let access = self.state.required();
         let authorizer = self.state.authorizer(self.execution.caller)?;
         self.state.authorize(&authorizer, op)?;
         if self.execution.usage.is_enforced {
@@ -358,18 +378,18 @@ impl Catalog {
         }
         // Only a `WRITE` has an offset. Expiries and restores are never rejected.
         if self.execution.next_op_offset > 0 {
-            self.execution.usage.check_atomic_limit(&self.state, op)?;
+            self.execution.usage.check_atomic_limit(&self.state, op, access)?;
         }
         if op.is_read_only() {
             let Execution { usage, results, errors, .. } = &mut self.execution;
             match *op {
                 // An earlier operation has failed, so the reply will hold only errors. Run the read
                 // only to see whether it fails too, and discard its results.
-                _ if !errors.is_empty() => execute_read(&self.state, &authorizer, op, |_| {})?,
+                _ if !errors.is_empty() => execute_read(&self.state, &authorizer, op, access, |_| {}).always_ok()?,
                 Op::Key(Verb::GetTree, prefix, _) => {
-                    usage.read_tree(&self.state, &authorizer, prefix, results)?
+                    usage.read_tree(&self.state, &authorizer, prefix, results, access)?
                 }
-                _ => execute_read(&self.state, &authorizer, op, |result| result.write(results))?,
+                _ => execute_read(&self.state, &authorizer, op, access, |result| result.write(results)).always_ok()?,
             }
             return Ok(true);
         }
@@ -412,8 +432,9 @@ impl Catalog {
 
     /// Runs up to `remaining_steps` steps. Returns true if all queued steps have run.
     pub(super) fn run_steps(&mut self, remaining_steps: &mut usize) -> bool {
+let access = self.state.required();
         while let Some(mut step) = self.execution.steps.pop() {
-            if *remaining_steps == 0 || self.state.should_pause() || self.awaits_repair(&step) {
+            if *remaining_steps == 0 || self.state.should_pause() || self.awaits_repair(&step, access) {
                 self.execution.steps.push(step);
                 return false;
             }
@@ -430,13 +451,14 @@ impl Catalog {
 
     /// Processes the step's next record. Returns `None` if the step has no more records.
     fn run_step(&mut self, step: &mut Step) -> Option<()> {
+let access = self.state.required();
         let extract_last_name = |table_key: &[u8]| {
             let name = table_key.rsplit(|byte| *byte == 0).next().unwrap_or_default();
             String::from_utf8_lossy(name).into_owned()
         };
         match step {
             Step::DeleteTree(prefix) => {
-                self.remove_key(&self.first_key_with_prefix(TableId::Keys, prefix)?, false)
+                self.remove_key(&self.state.first_key(prefix, access).always_ok()?, false)
             }
             Step::ReleaseLocks { id, lock_delay, delete_keys } => {
                 let lock_key = self.first_key_with_prefix(TableId::SessionLocks, id)?;

@@ -3,6 +3,8 @@
 //! A key's `LockIndex` never decreases while the key exists, so key, index and session form a
 //! fencing token. In Consul, by contrast, every plain write resets the `LockIndex`.
 
+use quorate_tables::access::AlwaysOk;
+
 use super::execution::{OpOutcome, Step};
 use super::ops::{OpResult, Verb};
 use super::records::{Entry, Id};
@@ -29,10 +31,11 @@ impl Catalog {
         entry: Entry<'_>,
         is_txn: bool,
     ) -> OpOutcome {
+let access = self.state.required();
         if key.len() > KEY_MAX {
             return Err(format!("a key has at most {KEY_MAX} bytes"));
         }
-        let old_entry = self.state.entry(key);
+        let old_entry = self.state.entry(key, access).always_ok();
         let modify_index = old_entry.map(|old_entry| old_entry.modify);
         match verb {
             Verb::Set | Verb::Cas => {
@@ -57,7 +60,7 @@ impl Catalog {
                 return Ok(false);
             }
             Verb::Delete | Verb::DeleteCas => self.remove_key(key, true),
-            Verb::DeleteTree if self.state.entries(key, b"").next().is_none() => {}
+            Verb::DeleteTree if self.state.first_key(key, access).always_ok().is_none() => {}
             Verb::DeleteTree => {
                 self.mark_changed(Topic::Keys);
                 self.notify(Notification::Tree(key));
@@ -70,6 +73,7 @@ impl Catalog {
     }
 
     fn lock(&mut self, key: &[u8], entry: Entry<'_>, is_txn: bool) -> OpOutcome {
+let access = self.state.required();
         let now = self.execution.now;
         if dual_index::get(self.state.table(TableId::LockDelays), key)
             .is_some_and(|deadline| deadline > now.0)
@@ -86,7 +90,7 @@ impl Catalog {
         if self.state.session(&session).is_none() {
             return Err(errors::invalid_session(&session));
         }
-        let holder = self.state.entry(key).and_then(|old| old.session);
+        let holder = self.state.entry(key, access).always_ok().and_then(|old| old.session);
         if holder.is_some_and(|holder| holder != session) {
             return Ok(false);
         }
@@ -98,8 +102,9 @@ impl Catalog {
     /// Writes a key with the value and flags of `entry`, and with `session` as its lock holder.
     /// Does nothing if the key would not change.
     fn put_key(&mut self, key: &[u8], entry: Entry<'_>, session: Option<Id>) {
+let access = self.state.required();
         let index = self.execution.index;
-        let old_entry = self.state.entry(key);
+        let old_entry = self.state.entry(key, access).always_ok();
         let old_holder = old_entry.and_then(|old_entry| old_entry.session);
         let lock_index = old_entry.map_or(entry.lock_index, |old_entry| old_entry.lock_index)
             + u64::from(session.is_some() && old_holder.is_none());
@@ -113,7 +118,7 @@ impl Catalog {
         let mut record = std::mem::take(&mut self.record_buf);
         record.clear();
         new_entry.write(&mut record);
-        self.state.put(TableId::Keys, key, &record);
+        self.state.put_entry( key, &record);
         self.record_buf = record;
         self.update_lock_holder(key, old_holder, session);
         self.mark_changed(Topic::Keys);
@@ -136,9 +141,10 @@ impl Catalog {
     /// Deletes a key. With `with_tombstone`, also records a tombstone and wakes the blocking
     /// queries on the key.
     pub(super) fn remove_key(&mut self, key: &[u8], with_tombstone: bool) {
-        let Some(old_entry) = self.state.entry(key) else { return };
+let access = self.state.required();
+        let Some(old_entry) = self.state.entry(key, access).always_ok() else { return };
         let holder = old_entry.session;
-        self.state.table_mut(TableId::Keys).remove(key);
+        self.state.keys_mut().remove(key);
         self.update_lock_holder(key, holder, None);
         if with_tombstone {
             self.mark_changed(Topic::Keys);
@@ -169,9 +175,10 @@ impl Catalog {
         lock_delay_ns: u64,
         delete_keys: bool,
     ) {
+let access = self.state.required();
         if delete_keys {
             self.remove_key(key, true);
-        } else if let Some(record) = self.state.copy_record(TableId::Keys, key)
+        } else if let Some(record) = self.state.keys().get(key, access).always_ok().map(<[u8]>::to_vec)
             && let Some(old_entry) = Entry::open(&record)
         {
             self.put_key(key, old_entry, None);
@@ -200,10 +207,11 @@ impl Catalog {
     /// Completes a successful write of a key: clears the key's TTL and, in a transaction, adds the
     /// entry to the results.
     fn on_key_written(&mut self, key: &[u8], is_txn: bool) {
+let access = self.state.required();
         if !self.state.table(TableId::KeyTtls).is_empty() {
             dual_index::remove(self.state.table_mut(TableId::KeyTtls), key);
         }
-        if is_txn && let Some(entry) = self.state.entry(key) {
+        if is_txn && let Some(entry) = self.state.entry(key, access).always_ok() {
             OpResult::Key(key, Entry { value: &[], ..entry }).write(&mut self.execution.results);
         }
     }

@@ -1,11 +1,14 @@
 //! Handles keys that are evicted or lost. All other tables of the realm stay in memory.
 
-use quorate_api::loss::{self, KeyRange, Loss, LostRange, OnDamage, REVISION_JUMP, Unreadable};
+use std::ops::Bound;
+
+use quorate_tables::access::{Access, Cursor, Fallible, ReadError, Required};
+use quorate_api::loss::{KeyRange, Loss, LostRange, REVISION_JUMP};
 use quorate_tables::Command;
-use quorate_tables::loss::awaits_repair;
 
 use super::execution::{Step, session_timer_id};
 use super::fields::FieldReader;
+use super::limits::TREE_KEYS_MAX;
 use super::ops::{self, Op, Verb};
 use super::records::Id;
 use super::tables::TableId;
@@ -41,54 +44,62 @@ pub(super) fn is_blocked_by(command: &Command<'_>, loss: &Loss) -> bool {
 
 impl State {
     /// Runs one step of a query that may need evicted keys. Their leaves are freed when it ends.
-    pub fn read_step<R>(&self, read: impl FnOnce(&State) -> R) -> Result<R, Unreadable> {
-        match self.table(TableId::Keys).evicted_count() {
-            0 => Ok(read(self)),
-            _ => loss::catch(OnDamage::Retry, || read(&self.view())),
-        }
+    pub fn read_step<R>(&self, read: impl FnOnce(&State) -> R) -> R {
+if self.keys().evicted_count() == 0 { read(self) } else { read(&self.view()) }
     }
 
     /// See `Table::should_pause`.
     pub fn should_pause(&self) -> bool {
-        self.table(TableId::Keys).should_pause()
+        self.keys().should_pause()
     }
 }
 
 impl Catalog {
     /// Whether the next key of a step is in a leaf that is being repaired. The leaves of a running
     /// command are not prefetched.
-    pub(super) fn awaits_repair(&self, step: &Step) -> bool {
-        let keys = self.state.table(TableId::Keys);
-        keys.evicted_count() > 0
-            && awaits_repair(|| match step {
-                Step::DeleteTree(prefix) => Some(keys.first_from(prefix)?.1),
-                Step::ReleaseLocks { id, .. } => {
-                    keys.get(&self.first_key_with_prefix(TableId::SessionLocks, id)?[id.len()..])
-                }
-                Step::ExpireKeys => {
-                    keys.get(&dual_index::first(self.state.table(TableId::KeyTtls))?.1)
-                }
-                _ => None,
-            })
+    pub(super) fn awaits_repair(&self, step: &Step, access: Required) -> bool {
+        self.state.keys().evicted_count() > 0 && access.awaits_repair(|access| self.try_step_reads(step, access))
+    }
+
+    fn try_step_reads(&self, step: &Step, access: Fallible) -> Result<(), ReadError> {
+        let keys = self.state.keys();
+        let next_key = match step {
+            Step::DeleteTree(prefix) => return keys.first_from(prefix, access).map(drop),
+            Step::ReleaseLocks { id, .. } => {
+                let lock = self.first_key_with_prefix(TableId::SessionLocks, id);
+                lock.map(|lock| lock[id.len()..].to_vec())
+            }
+            Step::ExpireKeys => dual_index::first(self.state.table(TableId::KeyTtls)).map(|(_, key)| key),
+            _ => None,
+        };
+        next_key.map_or(Ok(()), |key| keys.get(&key, access).map(drop))
     }
 
     /// Like `awaits_repair`, for the reads of an operation.
-    pub(super) fn op_awaits_repair(&self, op: &Op<'_>) -> bool {
-        let keys = self.state.table(TableId::Keys);
-        keys.evicted_count() > 0
-            && awaits_repair(|| match *op {
-                Op::Key(Verb::DeleteTree, prefix, _) => {
-                    _ = (keys.first_from(prefix), keys.count_prefix(prefix))
+    pub(super) fn op_awaits_repair(&self, op: &Op<'_>, access: Required) -> bool {
+        self.state.keys().evicted_count() > 0 && access.awaits_repair(|access| self.try_op_reads(op, access))
+    }
+
+    fn try_op_reads(&self, op: &Op<'_>, access: Fallible) -> Result<(), ReadError> {
+        let keys = self.state.keys();
+        match *op {
+            Op::Key(Verb::DeleteTree, prefix, _) => {
+                // Try both ends, so that their repairs run in parallel.
+                keys.first_from(prefix, access).and(keys.count_prefix(prefix, access))?;
+            }
+            Op::Key(Verb::GetTree, prefix, _) => {
+                let mut records = keys.ascend(Bound::Included(prefix), access)?;
+                for _ in 0..TREE_KEYS_MAX {
+                    let record = records.try_next()?;
+                    if !record.is_some_and(|(key, _)| key.starts_with(prefix)) || keys.should_pause() {
+                        break;
+                    }
                 }
-                Op::Key(Verb::GetTree, prefix, _) => {
-                    keys.scan_prefix(prefix)
-                        .take(super::limits::TREE_KEYS_MAX)
-                        .take_while(|_| !keys.should_pause())
-                        .for_each(drop);
-                }
-                Op::Key(_, key, _) => _ = keys.get(key),
-                _ => {}
-            })
+            }
+            Op::Key(_, key, _) => _ = keys.get(key, access)?,
+            _ => {}
+        }
+        Ok(())
     }
 
     /// The timer ids of the sessions that lock a key in this range.

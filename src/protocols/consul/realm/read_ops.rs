@@ -1,6 +1,8 @@
 //! Read-only operations. The realm runs them for a transaction that writes, and an edge runs them
 //! for a read-only transaction.
 
+use quorate_tables::access::Access;
+
 use super::ops::{Op, OpResult, Verb};
 use super::permissions::Authorizer;
 use super::records::Entry;
@@ -9,8 +11,14 @@ use super::{State, errors};
 
 /// Executes a read-only operation, and passes its result to `emit` if the caller may read it. An
 /// error fails the transaction. `GetTree` emits nothing here. The realm and the door each read the
-/// keys themselves, with their own limits.
-pub fn execute_read(
+/// keys themselves, with their own limits. The outer error means that a key is unreadable.
+pub fn execute_read<A: Access>(state: &State, authorizer: &Authorizer<'_>, op: &Op<'_>, access: A, emit: impl FnMut(OpResult<'_>)) -> Result<Result<(), String>, A::Error> {
+    let Op::Key(verb, key, requested) = *op else { return Ok(read_catalog(state, authorizer, op, emit)) };
+    let entry = state.entry(key, access)?;
+    Ok(read_key(entry, authorizer, verb, key, &requested, emit))
+}
+
+fn read_catalog(
     state: &State,
     authorizer: &Authorizer<'_>,
     op: &Op<'_>,
@@ -18,9 +26,6 @@ pub fn execute_read(
 ) -> Result<(), String> {
     let can_read = |resource, name: &str| authorizer.can_read(resource, name.as_bytes());
     match *op {
-        Op::Key(verb, key, requested) => {
-            return read_key(state, authorizer, verb, key, &requested, emit);
-        }
         Op::Node(_, requested) => {
             let node = if requested.id.is_empty() {
                 state.node(requested.name)
@@ -62,15 +67,14 @@ pub fn execute_read(
     Ok(())
 }
 
-fn read_key(
-    state: &State,
+fn read_key(entry: Option<Entry<'_>>,
     authorizer: &Authorizer<'_>,
     verb: Verb,
     key: &[u8],
     requested_entry: &Entry<'_>,
     mut emit: impl FnMut(OpResult<'_>),
 ) -> Result<(), String> {
-    let entry = state.entry(key);
+    
     let can_read = |key: &[u8]| authorizer.can_read(Resource::Key, key);
     match (verb, entry) {
         (Verb::Get, None) => return Err(format!("key {} doesn't exist", errors::quoted(key))),

@@ -3,7 +3,8 @@
 
 use std::ops::Bound;
 
-use quorate_tables::{KeyTooLong, Table, TableKey};
+use quorate_tables::access::{Access, Cursor, Required, cursor_from_fn};
+use quorate_tables::{KeyTooLong, PagedTable, Table, TableKey};
 
 use super::dual_index;
 use super::fields::FieldReader;
@@ -11,7 +12,7 @@ use super::keys::tombstone_key;
 use super::records::{
     AutopilotConfig, Check, Coordinate, Entry, Event, Id, Node, Query, Service, Session,
 };
-use super::tables::{TABLE_COUNT, TableId, key};
+use super::tables::{KEYS, TABLE_COUNT, TableId, key};
 use super::topics::{TOPIC_COUNT, Topic};
 
 #[derive(Default)]
@@ -58,6 +59,19 @@ impl State {
         &mut self.tables[table_id as usize]
     }
 
+    pub fn keys(&self) -> &PagedTable {
+        &self.tables[KEYS]
+    }
+
+    pub(super) fn keys_mut(&mut self) -> &mut PagedTable {
+        &mut self.tables[KEYS]
+    }
+
+    /// The access with which a command reads keys.
+    pub(super) fn required(&mut self) -> Required {
+        self.tables[KEYS].required()
+    }
+
     /// Copies a record, so that the caller can read it while changing the state.
     pub(super) fn copy_record(&self, table_id: TableId, key: &[u8]) -> Option<Vec<u8>> {
         self.table(table_id).get(key).map(<[u8]>::to_vec)
@@ -71,14 +85,22 @@ impl State {
         }
     }
 
+    /// Like `put`, for the key-value store.
+    pub(super) fn put_entry(&mut self, key: &[u8], record: &[u8]) {
+        match TableKey::new(key) {
+            Ok(key) => _ = self.keys_mut().put(key, record),
+            Err(error) => self.write_error = Some(error),
+        }
+    }
+
     pub fn index(&self) -> u64 {
         self.index
     }
 
     /// The numbers of nodes, service instances, sessions and keys.
     pub fn counts(&self) -> [u64; 4] {
-        [TableId::Nodes, TableId::Services, TableId::Sessions, TableId::Keys]
-            .map(|table_id| self.table(table_id).len())
+let count = |table_id| self.table(table_id).len();
+[count(TableId::Nodes), count(TableId::Services), count(TableId::Sessions), self.keys().len()]
     }
 
     /// The index of the topic's last change.
@@ -150,35 +172,40 @@ impl State {
         )
     }
 
-    pub fn entry(&self, key: &[u8]) -> Option<Entry<'_>> {
-        self.table(TableId::Keys).get(key).and_then(Entry::open)
+    pub fn entry<A: Access>(&self, key: &[u8], access: A) -> Result<Option<Entry<'_>>, A::Error> {
+        Ok(self.keys().get(key, access)?.and_then(Entry::open))
     }
 
     /// The length of the longest prefix that `key` shares with an existing key.
-    pub fn longest_shared_prefix(&self, key: &[u8]) -> usize {
-        let keys = self.table(TableId::Keys);
+    pub fn longest_shared_prefix<A: Access>(&self, key: &[u8], access: A) -> Result<usize, A::Error> {
+        
         let mut low = 0;
         let mut high = key.len() + 1;
         while low + 1 < high {
             let prefix = &key[..usize::midpoint(low, high)];
-            match keys.first_from(prefix) {
+            match self.keys().first_from(prefix, access)? {
                 Some((found_key, _)) if found_key.starts_with(prefix) => low = prefix.len(),
                 _ => high = prefix.len(),
             }
-        }
-        low
-    }
+        } Ok(low) }
 
     /// The entries whose keys start with `prefix` and are not below `from`, in key order.
-    pub fn entries<'a>(
-        &'a self,
-        prefix: &'a [u8],
-        from: &[u8],
-    ) -> impl Iterator<Item = (Vec<u8>, Entry<'a>)> {
-        let records = self.table(TableId::Keys).ascend(Bound::Included(from.max(prefix)));
-        records
-            .take_while(move |(key, _)| key.starts_with(prefix))
-            .filter_map(|(key, record)| Some((key.to_vec(), Entry::open(record)?)))
+    pub fn entries<'a, A: Access>(&'a self, prefix: &'a [u8], from: &[u8], access: A) -> Result<impl Cursor<Item = (Vec<u8>, Entry<'a>), Error = A::Error> + use<'a, A>, A::Error> {
+        let mut records = self.keys().ascend(Bound::Included(from.max(prefix)), access)?;
+        Ok(cursor_from_fn(move || {
+            while let Some((key, record)) = records.try_next()? && key.starts_with(prefix) {
+                if let Some(entry) = Entry::open(record) {
+                    return Ok(Some((key.to_vec(), entry)));
+                }
+            }
+            Ok(None)
+        }))
+    }
+
+    /// The first key that starts with `prefix`.
+    pub fn first_key<A: Access>(&self, prefix: &[u8], access: A) -> Result<Option<Vec<u8>>, A::Error> {
+        let key = self.keys().first_from(prefix, access)?.map(|(key, _)| key);
+        Ok(key.filter(|key| key.starts_with(prefix)).map(|key| key.to_vec()))
     }
 
     /// Returns the records whose composite keys (see `tables::key`) begin with these names.

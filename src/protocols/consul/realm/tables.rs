@@ -3,6 +3,12 @@
 //! Names are case-insensitive. Keys hold them in lower case, separated by zero bytes. `records`
 //! defines the values.
 
+use quorate_tables::Paged;
+
+/// Maps a key of the KV store to its `Entry`. Only this table may be evicted.
+pub const KEYS: Paged = Paged::at(2);
+
+/// The tables that stay in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TableId {
     /// Holds the realm's index and the index of each `Topic` under the key `m`, and the
@@ -10,10 +16,8 @@ pub enum TableId {
     Meta,
     /// Maps the name of a node or service (see `state::topic_key`) to the index of its last change.
     Topics,
-    /// Maps a key of the KV store to its `Entry`.
-    Keys,
     /// Tombstones of deleted keys and prefixes, with the index of the deletion. See `dual_index`.
-    Tombstones,
+    Tombstones = KEYS.position() as isize + 1,
     /// Maps a node name to its `Node`.
     Nodes,
     /// Maps (`a`, address, create index) and (`i`, node id) to the node name.

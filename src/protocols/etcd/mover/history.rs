@@ -61,7 +61,7 @@ async fn compare(
     };
 
     let mut hasher = DefaultHasher::new();
-    let mut cursor = view.walk_after(start);
+    let mut cursor = view.walk_after(start).map_err(|_| Error::UnreadableHistory)?;
     let mut is_past_end = false;
     loop {
         let is_done =
@@ -70,12 +70,9 @@ async fn compare(
                 false => add_change(&mut hasher, change),
             });
 
-        match view.error() {
-            Some(_) => return Err(Error::UnreadableHistory),
-            None if is_done || is_past_end => return Ok(hasher.finish() == etcd_hash),
-            None => shared.yield_now().await,
-        }
-    }
+        if is_done.map_err(|_| Error::UnreadableHistory)? || is_past_end { return Ok(hasher.finish() == etcd_hash); }
+shared.yield_now().await;
+}
 }
 
 enum Events {

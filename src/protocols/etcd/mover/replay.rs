@@ -281,11 +281,11 @@ fn merge_deletions(steps: Vec<Step>, view: &ReadView, previous_revision: u64) ->
             .is_some_and(|put| **put < *end);
 
         // Limit how many entries `count` may visit, because a range that contains other keys may be
-        // huge.
-        let mut visit_budget = 8 * run.len();
+        // huge. A run whose range is unreadable is split too.
+let mut visit_budget = 8 * run.len();
         let params = RangeParams { revision: previous_revision, ..RangeParams::default() };
         if !has_put
-            && view.count((&key, &end), &params, &mut visit_budget) == (run.len() as u64, None)
+            && view.count((&key, &end), &params, &mut visit_budget) == Ok((run.len() as u64, None))
         {
             merged_steps.push(Step::Delete(Delete { key, end, flags: 0 }));
         } else {

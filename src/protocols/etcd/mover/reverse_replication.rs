@@ -170,7 +170,7 @@ impl ReverseReplicator<'_> {
         guards: &mut OrderGuards,
     ) -> Result<()> {
         let shared = self.shared;
-        let mut cursor = view.walk_after(last_queued_revision);
+        let mut cursor = view.walk_after(last_queued_revision).map_err(|_| Error::UnreadableHistory)?;
         let mut next_revision = last_queued_revision + 1;
         let mut revisions = Vec::<RevisionChanges>::new();
         let mut is_done = false;
@@ -181,15 +181,13 @@ impl ReverseReplicator<'_> {
             || self.queue.borrow().len() < QUEUE_MAX && self.queued_bytes.get() < QUEUE_BYTES_MAX;
 
         while !is_done {
-            is_done = view.walk(&mut cursor, &mut 256, |change| {
+            let step = view.walk(&mut cursor, &mut 256, |change| {
                 if revisions.last().is_none_or(|last| last.number != change.revision.0) {
                     revisions.push(RevisionChanges::default());
                 }
                 revisions.last_mut().into_iter().for_each(|revision| revision.add(change));
             });
-            if view.error().is_some() {
-                return Err(Error::UnreadableHistory);
-            }
+            is_done = step.map_err(|_| Error::UnreadableHistory)?;
 
             // Hold back the last revision, because the next slice of the walk may add changes to
             // it.

@@ -225,10 +225,10 @@ fn choose_hashing_member(shared: &Shared, members: Vec<usize>, best_member: usiz
 async fn hash_view(shared: &Shared, view: Arc<ReadView>, revision: u64) -> Result<u32> {
     let mut hasher = ViewHasher::new(&view, revision, HASH_BYTES_MAX);
     loop {
-        match (hasher.step(&view), view.error()) {
-            (_, Some(error)) => return Err(Error::Unreadable(error.to_string())),
-            (Some(hash), _) => return Ok(hash),
-            (None, _) => shared.yield_now().await,
+        match hasher.step(&view) {
+            Err(error) => return Err(Error::Unreadable(error.to_string())),
+            Ok(Some(hash)) => return Ok(hash),
+            Ok(None) => shared.yield_now().await,
         }
     }
 }

@@ -5,10 +5,11 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::ops::Bound;
 
+use quorate_tables::access::{Cursor, Fallible, ReadError};
 use quorate_tables::table::ScanRange;
 
 use super::ops::Record;
-use super::read_view::ReadView;
+use super::read_view::{ACCESS, ReadView};
 use super::store::{KEYS, Revision, Store};
 use super::version::{Change, Version, split_record};
 
@@ -154,24 +155,26 @@ impl HistoryCursor {
 impl ReadView {
     /// Starts a walk over the changes after `revision`. The walk may begin below the compaction
     /// revision if a live move has kept that part of the history from being freed.
-    pub fn walk_after(&self, revision: u64) -> HistoryCursor {
-        let first_change = self.store.first_change_at(revision + 1);
+    pub fn walk_after(&self, revision: u64) -> Result<HistoryCursor, ReadError> {
+        let first_change = self.store.first_change_at(revision + 1, Fallible::WAIT)?;
         let phase = Phase::LinkChanges(first_change);
-        HistoryCursor { first_change, skips_base: true, phase, ..HistoryCursor::default() }
+        Ok(HistoryCursor { first_change, skips_base: true, phase, ..HistoryCursor::default() })
     }
 
     /// Passes the next changes to `visitor` until the allowance of record visits in `visits` runs
-    /// out. Returns true when the walk is complete.
+    /// out. Returns true when the walk is complete. An error ends the use of `cursor`.
     pub fn walk(
         &self,
         cursor: &mut HistoryCursor,
         visits: &mut usize,
-        visitor: impl FnMut(&KeyChange<'_>),
-    ) -> bool {
+        visitor: impl FnMut(&KeyChange<'_>)) -> Result<bool, ReadError> {
         *visits = self.visit_budget(*visits);
-        self.with_store(|store| store.walk(cursor, visits, visitor)) == Some(true)
+        self.with_store(|store| store.walk(cursor, visits, visitor)) 
     }
 }
+
+/// A record, and the revision at which it was replaced.
+type DatedRecord<'a> = (Record<'a>, Option<u64>);
 
 /// The position of a change in `revision` that follows the change at `last`.
 fn next_position(last: Revision, revision: u64) -> Revision {
@@ -197,24 +200,25 @@ impl Store {
         replaced_at.is_none_or(|revision| revision > self.compact_revision)
     }
 
-    /// A key's record in the table, and the revision at which it was replaced.
-    fn stored_record<'a>(&'a self, key: &'a [u8]) -> Option<(Record<'a>, Option<u64>)> {
-        let (change, version) = split_record(self.tables[KEYS].get(key)?);
-        Some((version.record(key), self.covered_at(key, change)))
+    /// A key's record in the table.
+    fn stored_record<'a>(&'a self, key: &'a [u8]) -> Result<Option<DatedRecord<'a>>, ReadError> {
+        let record = self.tables[KEYS].get(key, ACCESS)?.map(split_record);
+        Ok(record.map(|(change, version)| (version.record(key), self.covered_at(key, change))))
     }
 
     /// Like `stored_record`, for the record in a history entry.
-    fn superseded_record(&self, number: u64) -> Option<(Record<'_>, Option<u64>)> {
-        let change = self.change(number)?;
-        Some((change.superseded()?.record(change.key), Some(self.superseded_at(&change))))
+    fn superseded_record(&self, number: u64) -> Result<Option<DatedRecord<'_>>, ReadError> {
+        let Some(change) = self.change(number, ACCESS)? else { return Ok(None) };
+        let record = change.superseded().map(|version| version.record(change.key));
+        Ok(record.map(|record| (record, Some(self.superseded_at(&change)))))
     }
 
     /// Reads what the walk's next step needs from the disk, and may lower `visits` to match.
     /// Returns false while some of that data is being repaired.
-    fn load_next_step(&self, cursor: &mut HistoryCursor, visits: &mut usize) -> bool {
+    fn load_next_step(&self, cursor: &mut HistoryCursor, visits: &mut usize) -> Result<bool, ReadError> {
         let keys = &self.tables[KEYS];
         let history = &self.history;
-        match cursor.phase {
+        Ok(match cursor.phase {
             Phase::Begin => true,
             Phase::ScanKeys(ref from) | Phase::EmitDeletions(.., ref from) => {
                 let range = ScanRange { from, end: None, reverse: false };
@@ -243,164 +247,180 @@ impl Store {
                     _ => keys.cache_key(change.key),
                 };
                 history.cache_entry(position)
-                    && self.change(position).is_none_or(load_written_version)
-            }
-        }
+                    && self.change(position, ACCESS)?.is_none_or(load_written_version) } })
     }
 
     /// Advances the cursor through its phases until `visits` runs out. Returns true when the walk
     /// is complete.
-    fn walk(
-        &self,
-        cursor: &mut HistoryCursor,
-        visits: &mut usize,
-        mut visitor: impl FnMut(&KeyChange<'_>),
-    ) -> bool {
-        // A history entry stores only the version that the change replaced. The written version is
-        // therefore in the key's next change, or in the table if the key has no later change. The
-        // first phases link the changes of each key, so that the last phase finds the written
-        // version in one step.
+    fn walk(&self, cursor: &mut HistoryCursor, visits: &mut usize, visitor: impl FnMut(&KeyChange<'_>)) -> Result<bool, ReadError> {
         let initial_budget = *visits;
-        while !self.should_yield(*visits, initial_budget)
-            && (!self.is_paged() || self.load_next_step(cursor, visits))
+        let mut walk = Walk { store: self, cursor, visits, initial_budget, visitor };
+
+        while !self.should_yield(*walk.visits, initial_budget)
+            && (!self.is_paged() || self.load_next_step(walk.cursor, walk.visits)?)
         {
-            match std::mem::take(&mut cursor.phase) {
-                Phase::Begin => {
-                    cursor.first_change = self.first_change_at(self.compact_revision + 1);
-                    cursor.phase = Phase::ScanKeys(Vec::new());
-                }
-                Phase::ScanKeys(start_key) => {
-                    cursor.phase = Phase::LinkChanges(cursor.first_change);
-                    let mut key = Vec::new();
-                    for (stored_key, record) in
-                        self.tables[KEYS].ascend(Bound::Included(&start_key))
-                    {
-                        stored_key.copy_to(&mut key);
-                        if self.should_yield(*visits, initial_budget) {
-                            cursor.phase = Phase::ScanKeys(key);
-                            break;
-                        }
-                        *visits -= 1;
-                        let (change, version) = split_record(record);
-                        if version.is_live()
-                            && version.mod_revision() <= self.compact_revision
-                            && self.is_retained(self.covered_at(&key, change))
-                        {
-                            let location = Location::Table {
-                                offset: cursor.keys.len(),
-                                key_len: key.len() as u16,
-                            };
-                            cursor.add_base_version(version, change, location);
-                            cursor.keys.extend_from_slice(&key);
-                        }
-                    }
-                }
-                Phase::LinkChanges(mut position) => {
-                    for entry in self.history.iter_from(position).take(*visits) {
-                        cursor.next_change_distances.push(0);
-                        // If the key's previous change is after the compaction, link the previous
-                        // change to the current change. Otherwise the current entry holds the key's
-                        // base version.
-                        if let Some(predecessor) = entry
-                            .previous
-                            .and_then(|predecessor| predecessor.checked_sub(cursor.first_change))
-                        {
-                            cursor.next_change_distances[predecessor as usize] =
-                                (entry.number - cursor.first_change - predecessor) as u32;
-                        } else if let Some((version, change)) =
-                            Change::parse(entry).superseded().zip(entry.previous)
-                            && self.is_retained(Some(self.superseded_at(&Change::parse(entry))))
-                            && !cursor.skips_base
-                        {
-                            cursor.add_base_version(
-                                version,
-                                change,
-                                Location::History(entry.number),
-                            );
-                        }
-                        position = entry.number + 1;
-                        *visits -= 1;
-                    }
-                    cursor.phase = if position >= self.history.end() {
-                        Phase::EmitBase(0)
-                    } else {
-                        Phase::LinkChanges(position)
-                    };
-                }
-                Phase::EmitBase(position) => {
-                    cursor.sort_next_version();
-                    let Some(&(revision, location)) = cursor.base_versions.get(position) else {
-                        cursor.unsorted_versions.shrink_to_fit();
-                        cursor.phase = Phase::EmitChanges(cursor.first_change, (0, 0));
-                        continue;
-                    };
-                    cursor.phase = Phase::EmitBase(position + 1);
-                    *visits -= 1;
-                    let base_record = match location {
-                        Location::Table { offset, key_len } => {
-                            self.stored_record(&cursor.keys[offset..][..key_len.into()])
-                        }
-                        Location::History(number) => self.superseded_record(number),
-                    };
-                    if let Some((record, replaced_at)) = base_record {
-                        *visits = visits.saturating_sub(record.value.len() / BYTES_PER_VISIT);
-                        visitor(&KeyChange { replaced_at, ..KeyChange::new(revision, record) });
-                    }
-                }
-                Phase::EmitDeletions(position, mut last, from) => {
-                    let tombstone =
-                        self.tombstones.get(position).expect("the previous phase has found it");
-                    let next_key = self.scan_deleted(tombstone, &from, visits, |key, version| {
-                        last = next_position(last, tombstone.revision);
-                        visitor(&KeyChange::deletion(last, key, Some(version)));
-                        true
-                    });
-                    cursor.phase = next_key.map_or(Phase::EmitChanges(position + 1, last), |key| {
-                        Phase::EmitDeletions(position, last, key)
-                    });
-                }
-                Phase::EmitChanges(position, last) => {
-                    let Some(change) = self.change(position) else { return true };
-                    if change.revision > self.revision {
-                        return true; // The change belongs to an unfinished command.
-                    }
-                    *visits -= 1;
-                    if change.is_tombstone {
-                        cursor.phase = match self.tombstones.get(position) {
-                            Some(tombstone) => {
-                                Phase::EmitDeletions(position, last, tombstone.start.to_vec())
-                            }
-                            None => Phase::EmitChanges(position + 1, last),
-                        };
-                        continue;
-                    }
-                    let revision = next_position(last, change.revision);
-                    let key = change.key;
-                    cursor.phase = Phase::EmitChanges(position + 1, revision);
-                    if change.is_deletion {
-                        visitor(&KeyChange::deletion(revision, key, change.previous()));
-                        continue;
-                    }
-                    let written_record = match cursor.next_change_distances
-                        [(position - cursor.first_change) as usize]
-                    {
-                        0 => self.stored_record(key),
-                        distance => self.superseded_record(position + u64::from(distance)),
-                    };
-                    if let Some((record, replaced_at)) = written_record {
-                        let previous = change.previous().map(|version| version.record(key));
-                        *visits = visits.saturating_sub(record.value.len() / BYTES_PER_VISIT);
-                        visitor(&KeyChange {
-                            revision,
-                            is_deletion: false,
-                            record,
-                            previous,
-                            replaced_at,
-                        });
-                    }
-                }
+            match walk.step()? {
+                Some(phase) => walk.cursor.phase = phase,
+                None => return Ok(true),
             }
         }
-        false
+        Ok(false)
+    }
+}
+
+/// One call of `Store::walk`. Each step returns the next phase.
+///
+/// A history entry stores only the version that the change replaced. The written version is
+/// therefore in the key's next change, or in the table if the key has no later change. The first
+/// phases link the changes of each key, so that the last phase finds the written version in one
+/// step.
+struct Walk<'a, V> {
+    store: &'a Store,
+    cursor: &'a mut HistoryCursor,
+    visits: &'a mut usize,
+    initial_budget: usize,
+    visitor: V,
+}
+
+impl<V: FnMut(&KeyChange<'_>)> Walk<'_, V> {
+    /// Returns `None` when the walk is complete.
+    fn step(&mut self) -> Result<Option<Phase>, ReadError> {
+        let next_phase = match std::mem::take(&mut self.cursor.phase) {
+            Phase::Begin => {
+                let first_revision = self.store.compact_revision + 1;
+                self.cursor.first_change = self.store.first_change_at(first_revision, ACCESS)?;
+                Phase::ScanKeys(Vec::new())
+            }
+            Phase::ScanKeys(start_key) => self.scan_keys(&start_key)?,
+            Phase::LinkChanges(position) => self.link_changes(position)?,
+            Phase::EmitBase(position) => self.emit_base(position)?,
+            Phase::EmitDeletions(position, last, from) => self.emit_deletions(position, last, &from)?,
+            Phase::EmitChanges(position, last) => match self.store.change(position, ACCESS)? {
+                // Later revisions belong to an unfinished command.
+                Some(change) if change.revision <= self.store.revision => self.emit_change(position, last, &change)?,
+                _ => return Ok(None),
+            },
+        };
+        Ok(Some(next_phase))
+    }
+
+    fn scan_keys(&mut self, start_key: &[u8]) -> Result<Phase, ReadError> {
+        let store = self.store;
+        let mut records = store.tables[KEYS].ascend(Bound::Included(start_key), ACCESS)?;
+        let mut key = Vec::new();
+
+        while let Some((stored_key, record)) = records.try_next()? {
+            stored_key.copy_to(&mut key);
+            if store.should_yield(*self.visits, self.initial_budget) {
+                return Ok(Phase::ScanKeys(key));
+            }
+            *self.visits -= 1;
+
+            let (change, version) = split_record(record);
+            if version.is_live()
+                && version.mod_revision() <= store.compact_revision
+                && store.is_retained(store.covered_at(&key, change))
+            {
+                let offset = self.cursor.keys.len();
+                let location = Location::Table { offset, key_len: key.len() as u16 };
+                self.cursor.add_base_version(version, change, location);
+                self.cursor.keys.extend_from_slice(&key);
+            }
+        }
+        Ok(Phase::LinkChanges(self.cursor.first_change))
+    }
+
+    fn link_changes(&mut self, mut position: u64) -> Result<Phase, ReadError> {
+        let store = self.store;
+        let cursor = &mut *self.cursor;
+        let mut entries = store.history.entries_from(position, ACCESS);
+
+        while *self.visits > 0 && let Some(entry) = entries.try_next()? {
+            cursor.next_change_distances.push(0);
+
+            // If the key's previous change is after the compaction, link the previous change to the
+            // current change. Otherwise the current entry holds the key's base version.
+            let predecessor = entry.previous.and_then(|number| number.checked_sub(cursor.first_change));
+            if let Some(predecessor) = predecessor {
+                cursor.next_change_distances[predecessor as usize] =
+                    (entry.number - cursor.first_change - predecessor) as u32;
+            } else if let Some((version, change)) = Change::parse(entry).superseded().zip(entry.previous)
+                && store.is_retained(Some(store.superseded_at(&Change::parse(entry))))
+                && !cursor.skips_base
+            {
+                cursor.add_base_version(version, change, Location::History(entry.number));
+            }
+
+            position = entry.number + 1;
+            *self.visits -= 1;
+        }
+
+        let is_done = position >= store.history.end();
+        Ok(if is_done { Phase::EmitBase(0) } else { Phase::LinkChanges(position) })
+    }
+
+    fn emit_base(&mut self, position: usize) -> Result<Phase, ReadError> {
+        let cursor = &mut *self.cursor;
+        cursor.sort_next_version();
+        let Some(&(revision, location)) = cursor.base_versions.get(position) else {
+            cursor.unsorted_versions.shrink_to_fit();
+            return Ok(Phase::EmitChanges(cursor.first_change, (0, 0)));
+        };
+        *self.visits -= 1;
+
+        let base_record = match location {
+            Location::Table { offset, key_len } => self.store.stored_record(&cursor.keys[offset..][..key_len.into()])?,
+            Location::History(number) => self.store.superseded_record(number)?,
+        };
+        if let Some((record, replaced_at)) = base_record {
+            *self.visits = self.visits.saturating_sub(record.value.len() / BYTES_PER_VISIT);
+            (self.visitor)(&KeyChange { replaced_at, ..KeyChange::new(revision, record) });
+        }
+        Ok(Phase::EmitBase(position + 1))
+    }
+
+    fn emit_deletions(&mut self, position: u64, mut last: Revision, from: &[u8]) -> Result<Phase, ReadError> {
+        let store = self.store;
+        let tombstone = store.tombstones.get(position).expect("the previous phase has found it");
+        let next_key = store.scan_deleted(tombstone, from, self.visits, ACCESS, |key, version| {
+            last = next_position(last, tombstone.revision);
+            (self.visitor)(&KeyChange::deletion(last, key, Some(version)));
+            true
+        })?;
+
+        Ok(match next_key {
+            Some(key) => Phase::EmitDeletions(position, last, key),
+            None => Phase::EmitChanges(position + 1, last),
+        })
+    }
+
+    fn emit_change(&mut self, position: u64, last: Revision, change: &Change<'_>) -> Result<Phase, ReadError> {
+        *self.visits -= 1;
+        if change.is_tombstone {
+            return Ok(match self.store.tombstones.get(position) {
+                Some(tombstone) => Phase::EmitDeletions(position, last, tombstone.start.to_vec()),
+                None => Phase::EmitChanges(position + 1, last),
+            });
+        }
+
+        let revision = next_position(last, change.revision);
+        let next_phase = Phase::EmitChanges(position + 1, revision);
+        let key = change.key;
+        if change.is_deletion {
+            (self.visitor)(&KeyChange::deletion(revision, key, change.previous()));
+            return Ok(next_phase);
+        }
+
+        let index = (position - self.cursor.first_change) as usize;
+        let written_record = match self.cursor.next_change_distances[index] {
+            0 => self.store.stored_record(key)?,
+            distance => self.store.superseded_record(position + u64::from(distance))?,
+        };
+        if let Some((record, replaced_at)) = written_record {
+            let previous = change.previous().map(|version| version.record(key));
+            *self.visits = self.visits.saturating_sub(record.value.len() / BYTES_PER_VISIT);
+            (self.visitor)(&KeyChange { revision, is_deletion: false, record, previous, replaced_at });
+        }
+        Ok(next_phase)
     }
 }

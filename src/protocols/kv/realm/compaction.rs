@@ -1,5 +1,6 @@
 //! Compacts the history, and decides when the leader proposes that.
 
+use quorate_tables::access::AlwaysOk;
 use quorate_api::Effects;
 use quorate_api::level::STORAGE_LEVEL;
 use quorate_base::Nanos;
@@ -42,8 +43,8 @@ impl Store {
         &mut self,
         Freeing { remaining, weight, below_revision }: &mut Freeing,
     ) -> Option<bool> {
-        let mut is_done = false;
-        let is_paged = self.is_paged();
+        let access = self.required();
+let mut is_done = false; let is_paged = self.is_paged();
         while *remaining > 0 && !is_done {
             let number = self.first_unfreed_change;
             if let Some((count, bytes)) = self
@@ -58,7 +59,7 @@ impl Store {
             if is_paged && (self.should_pause() || !self.history.cache_entry(number)) {
                 return None;
             }
-            let Some(entry) = self.history.entry(number) else { break };
+            let Some(entry) = self.history.entry(number, access).always_ok() else { break };
             let change = Change::parse(entry);
             is_done = change.revision >= *below_revision;
             if !is_done {
@@ -68,7 +69,7 @@ impl Store {
                 }
                 if is_deleted
                     && self.tables[KEYS]
-                        .get(change.key)
+                        .get(change.key, access).always_ok()
                         .is_some_and(|record| split_record(record).0 == number)
                 {
                     self.tables[KEYS].remove(change.key);

@@ -1,6 +1,7 @@
 //! Deletes keys, ranges and leases. A large range gets a tombstone, and all other keys are deleted
 //! one by one.
 
+use quorate_tables::access::{AlwaysOk, Required};
 use quorate_api::level::STORAGE_LEVEL;
 use quorate_api::{BYTES_PER_VISIT, Effects, Progress};
 use quorate_frames::reply::{self, Status};
@@ -23,8 +24,8 @@ const READS_PER_RECORD: u64 = 4;
 
 impl Kv {
     /// Returns the number of keys in a range, and the cost of deleting them one by one.
-    fn deletion_cost(&self, delete: &ArchivedDelete) -> (u64, u64) {
-        let count = self.store.count_keys(scan_range((&delete.key, &delete.end)));
+    fn deletion_cost(&self, delete: &ArchivedDelete, access: Required) -> (u64, u64) {
+        let count = self.store.count_keys(scan_range((&delete.key, &delete.end)), access).always_ok();
         let cost = count.live * (self.store.average_record_bytes() / BYTES_PER_RECORD).max(1)
             + count.deleted / SKIPS_PER_RECORD;
         (count.live, if count.live > 0 { cost } else { 0 })
@@ -55,8 +56,7 @@ impl Kv {
     pub(super) fn check_atomic_limit(
         &self,
         op: &ArchivedOp,
-        execution: &Execution,
-    ) -> Result<(), Status> {
+        execution: &Execution, access: Required) -> Result<(), Status> {
         if self.limits.atomic_records_max == 0 {
             return Ok(());
         }
@@ -71,7 +71,7 @@ impl Kv {
                     if let ArchivedStep::Range(range) = &branch[index]
                         && !range.end.is_empty()
                     {
-                        total_cost += self.scan_cost(range) / READS_PER_RECORD;
+                        total_cost += self.scan_cost(range, access) / READS_PER_RECORD;
                     }
                     let ArchivedStep::Delete(delete) = &branch[index] else { continue };
                     delete
@@ -83,7 +83,7 @@ impl Kv {
                 }
                 _ => continue,
             };
-            let cost = if delete.end.is_empty() { 0 } else { self.deletion_cost(delete).1 };
+            let cost = if delete.end.is_empty() { 0 } else { self.deletion_cost(delete, access).1 };
             match self.needs_tombstone(cost, total_cost, tombstone_count) {
                 true => tombstone_count += 1,
                 false => total_cost += cost,
@@ -102,6 +102,7 @@ impl Kv {
         execution: &mut Execution,
         effects: &mut Effects,
     ) {
+let access = self.store.required();
         let revision = self.store.revision + 1;
         let Some(previous) = self.store.delete(revision, key) else { return };
         self.attach(key, previous.lease, 0);
@@ -111,14 +112,14 @@ impl Kv {
             if with_previous && effects.needs_reply() {
                 scan.is_truncated |= effects.reply.len() >= REPLY_BYTES_MAX;
                 if !scan.is_truncated {
-                    self.write_previous(key, Some(previous), 0, &mut effects.reply);
+                    self.write_previous(key, Some(previous), 0, &mut effects.reply, access);
                 }
             }
         }
         if self.should_emit_event(execution, effects) {
             write_deletion(key, revision, &mut effects.changes);
             if self.watch_detail.get() == WatchDetail::WithPrevious {
-                self.write_previous(key, Some(previous), PREV_KV, &mut effects.changes);
+                self.write_previous(key, Some(previous), PREV_KV, &mut effects.changes, access);
             }
         }
     }
@@ -156,11 +157,12 @@ impl Kv {
         visits: &mut usize,
         effects: &mut Effects,
     ) -> Progress {
+let access = self.store.required();
         let is_new_range = execution.scan.is_none() && !delete.end.is_empty();
         Kv::begin_deletion(execution, effects);
         let scan = execution.scan.as_mut().expect("the deletion has begun");
         if is_new_range {
-            let (key_count, cost) = self.deletion_cost(delete);
+            let (key_count, cost) = self.deletion_cost(delete, access);
             *visits = visits.saturating_sub(4 + 2 * self.store.tombstones.len());
             if key_count == 0 {
                 self.finish_deletion(execution, effects);
@@ -177,7 +179,7 @@ impl Kv {
             return self.delete_one_by_one(delete, execution, visits, effects);
         }
         if delete.flags.to_native() & flag::PREV_KV != 0 && effects.needs_reply() {
-            self.copy_previous_versions(delete, scan, visits, &mut effects.reply);
+            self.copy_previous_versions(delete, scan, visits, &mut effects.reply, access);
             if scan.next_key.is_some() {
                 return Progress::Pending;
             }
@@ -202,21 +204,17 @@ impl Kv {
         delete: &ArchivedDelete,
         scan: &mut ScanState,
         visits: &mut usize,
-        reply: &mut Vec<u8>,
-    ) {
+        reply: &mut Vec<u8>, access: Required)  {
         let from = scan.next_key.take();
-        scan.next_key = self.store.scan(
-            (from.as_deref().unwrap_or(&delete.key), &delete.end),
-            LATEST,
-            visits,
+        let range = (from.as_deref().unwrap_or(&delete.key), delete.end.as_slice());
+let Ok(next_key) = self.store.scan(range, LATEST, visits, access,
             |key, version| {
                 scan.is_truncated = reply.len() >= REPLY_BYTES_MAX;
                 if !scan.is_truncated {
                     version.write_record(key, true, 0, reply);
                 }
-                !scan.is_truncated
-            },
-        );
+                !scan.is_truncated });
+scan.next_key = next_key;
     }
 
     fn delete_one_by_one(
@@ -226,6 +224,7 @@ impl Kv {
         visits: &mut usize,
         effects: &mut Effects,
     ) -> Progress {
+let access = self.store.required();
         let with_previous = delete.flags.to_native() & flag::PREV_KV != 0;
         let from = execution.scan.as_mut().and_then(|scan| scan.next_key.take());
         let mut keys: Vec<Vec<u8>> = Vec::new();
@@ -233,7 +232,7 @@ impl Kv {
         let mut value_bytes = 0;
         let range = (from.as_deref().unwrap_or(&delete.key), delete.end.as_slice());
         // Collect the keys first, because the table cannot change during a scan.
-        let next = self.store.scan(range, LATEST, visits, |key, version| {
+        let Ok(next) = self.store.scan(range, LATEST, visits, access, |key, version| {
             if keys.len() == DELETES_PER_TURN || value_bytes >= VISITS_PER_TURN * BYTES_PER_VISIT {
                 stop_key = Some(key.to_vec());
                 return false;

@@ -1,5 +1,6 @@
 //! Reads the events of past revisions for watches.
 
+use quorate_tables::access::{Access, Cursor, Fallible, ReadError};
 use quorate_frames::reply::{self, Status};
 use quorate_tables::table::ScanRange;
 
@@ -73,8 +74,8 @@ impl Tombstone {
 impl Store {
     /// Returns the number of the change that holds an event. For a tombstone, also returns the
     /// number of its earlier events.
-    pub(super) fn find_event(&self, revision: u64, sub_revision: u32) -> (u64, u64) {
-        let first_change = self.first_change_at(revision);
+    pub(super) fn find_event<A: Access>(&self, revision: u64, sub_revision: u32, access: A) -> Result<(u64, u64), A::Error> {
+        let first_change = self.first_change_at(revision, access)?;
         let mut number = first_change + u64::from(sub_revision);
         for tombstone in self
             .tombstones
@@ -83,13 +84,13 @@ impl Store {
         {
             match number.checked_sub(tombstone.change) {
                 Some(position) if position < tombstone.key_count => {
-                    return (tombstone.change, position);
+                    return Ok((tombstone.change, position));
                 }
                 Some(_) => number -= tombstone.key_count - 1,
                 None => break,
             }
         }
-        (number, 0)
+        Ok((number, 0))
     }
 }
 
@@ -99,51 +100,55 @@ struct EventWriter<'a> {
     request: &'a ArchivedHistoryQuery,
     out: &'a mut Vec<u8>,
     len_limit: usize,
+access: Fallible,
     /// The current event group: its revision, its offset in `out` and its number of events.
     group: Option<(u64, usize, u32)>,
 }
 
 impl EventWriter<'_> {
     /// Completes an event whose record has been written.
-    fn end_event(&mut self, key: &[u8], previous: Option<Version<'_>>) {
-        let Some((revision, _, event_count)) = &mut self.group else { return };
+    fn end_event(&mut self, key: &[u8], previous: Option<Version<'_>>) -> Result<(), ReadError> {
+        let Some((revision, _, event_count)) = &mut self.group else { return Ok(()) };
         *event_count += 1;
         if self.request.flags.to_native() & PREV_KV != 0
             && *revision > self.store.compact_revision
             && let Some(previous) = previous
             && let Some(previous) = match previous.mod_revision() == *revision {
                 // The key changed twice in this revision.
-                true => self.store.get_at(key, *revision - 1),
+                true => self.store.get_at(key, *revision - 1, self.access)?,
                 false => Some(previous),
             }
         {
             previous.write_record(key, true, PREV_KV, self.out);
         }
+Ok(())
     }
 
-    fn write_change(&mut self, number: u64, change: &Change<'_>) {
+    fn write_change(&mut self, number: u64, change: &Change<'_>) -> Result<(), ReadError> {
         if change.is_tombstone || !in_range(change.key, &self.request.key, &self.request.end) {
-            return;
+            return Ok(());
         }
         if change.is_deletion {
             write_deletion(change.key, change.revision, self.out);
         } else {
-            let Some(version) = self.store.version_written_by(number, change) else { return };
+            let Some(version) = self.store.version_written_by(number, change, self.access)? else { return Ok(()) };
             version.write_record(change.key, true, 0, self.out);
         }
-        self.end_event(change.key, change.previous());
+        self.end_event(change.key, change.previous())
     }
 
     /// Writes a tombstone's events from number `first` on. Returns the number of the first event
     /// that is left for the next query.
-    fn write_deletions(&mut self, tombstone: &Tombstone, first: u64, visits: &mut usize) -> u64 {
+    fn write_deletions(&mut self, tombstone: &Tombstone, first: u64, visits: &mut usize) -> Result<u64, ReadError> {
         let store = self.store;
         let request = self.request;
         let mut full_at_key = None;
         let Some((mut position, from)) = tombstone.resume_point(request, first) else {
-            return tombstone.key_count;
+            return Ok(tombstone.key_count);
         };
-        let next_key = store.scan_deleted(tombstone, &from, visits, |key, version| {
+        
+let mut result = Ok(());
+let next_key = store.scan_deleted(tombstone, &from, visits, self.access, |key, version| {
             if self.out.len() >= self.len_limit {
                 full_at_key = Some(key.to_vec());
                 return false;
@@ -151,21 +156,16 @@ impl EventWriter<'_> {
             let is_watched = in_range(key, &request.key, &request.end);
             if is_watched && position >= first {
                 write_deletion(key, tombstone.revision, self.out);
-                self.end_event(key, Some(version));
+                result = self.end_event(key, Some(version));
             }
             position += 1;
-            is_watched || *key < request.key[..]
-        });
-        let Some(next_key) = full_at_key.or(next_key) else { return tombstone.key_count };
-        // An unreadable page appears empty, which would falsify the count.
-        if !quorate_tables::loss::has_failed() {
-            tombstone
-                .bookmarks
-                .lock()
-                .expect("no holder of this lock can panic")
-                .insert((position, next_key));
-        }
-        position.max(first)
+            result.is_ok() && (is_watched || *key < request.key[..]) })?;
+result?;
+
+        let Some(next_key) = full_at_key.or(next_key) else { return Ok(tombstone.key_count) };
+        let mut bookmarks = tombstone.bookmarks.lock().expect("no holder of this lock can panic");
+bookmarks.insert((position, next_key));
+Ok(position.max(first))
     }
 
     /// Fills in the header of the current group, or removes the group if it has no events.
@@ -185,14 +185,14 @@ impl EventWriter<'_> {
         &mut self,
         start_revision: u64,
         mut sub_revision: u32,
-        visits: &mut usize,
-    ) -> Option<(u64, u32)> {
+        visits: &mut usize) -> Result<Option<(u64, u32)>, ReadError> {
         let store = self.store;
         let initial_budget = *visits;
-        let (first_change, mut passed_events) = store.find_event(start_revision, sub_revision);
+        let (first_change, mut passed_events) = store.find_event(start_revision, sub_revision, self.access)?;
+let mut changes = store.changes(first_change, self.access);
+
         // Later revisions belong to an unfinished command.
-        for (number, change) in
-            store.changes(first_change).take_while(|(_, change)| change.revision <= store.revision)
+        while let Some((number, change)) = changes.try_next()? && change.revision <= store.revision
         {
             if self.group.is_none_or(|(revision, ..)| revision != change.revision) {
                 self.close_group();
@@ -202,11 +202,11 @@ impl EventWriter<'_> {
             if !store.should_yield(*visits, initial_budget) && self.out.len() < self.len_limit {
                 *visits -= 1;
                 let Some(tombstone) = store.tombstones.get(number) else {
-                    self.write_change(number, &change);
+                    self.write_change(number, &change)?;
                     sub_revision = sub_revision.saturating_add(1);
                     continue;
                 };
-                let next_event = self.write_deletions(tombstone, passed_events, visits);
+                let next_event = self.write_deletions(tombstone, passed_events, visits)?;
                 sub_revision = sub_revision
                     .saturating_add((next_event - std::mem::take(&mut passed_events)) as u32);
                 if next_event >= tombstone.key_count {
@@ -216,12 +216,10 @@ impl EventWriter<'_> {
             // Stop between two revisions, unless the first revision alone is too large for one
             // reply.
             if change.revision == start_revision {
-                return Some((start_revision, sub_revision));
+                return Ok(Some((start_revision, sub_revision)));
             }
             self.group.take().into_iter().for_each(|(_, offset, _)| self.out.truncate(offset));
-            return Some((change.revision, 0));
-        }
-        None
+            return Ok(Some((change.revision, 0))); } Ok(None)
     }
 }
 
@@ -234,8 +232,7 @@ impl Store {
         start_revision: u64,
         current_revision: u64,
         visits: &mut usize,
-        out: &mut Vec<u8>,
-    ) {
+        out: &mut Vec<u8>, access: Fallible) -> Result<(), ReadError> {
         let start = reply::begin(out);
         out.extend_from_slice(&[0; 16]);
         let mut writer = EventWriter {
@@ -243,10 +240,10 @@ impl Store {
             request,
             out,
             len_limit: start + RESPONSE_BYTES_MAX,
-            group: None,
+            access, group: None,
         };
         let next_position =
-            writer.write_from(start_revision, request.sub_revision.to_native(), visits);
+            writer.write_from(start_revision, request.sub_revision.to_native(), visits)?;
         writer.close_group();
 
         let (next_revision, next_sub_revision) = next_position.unwrap_or((self.revision + 1, 0));
@@ -262,6 +259,7 @@ impl Store {
             u16::from(is_partial) * reply_flag::PARTIAL,
             current_revision,
         );
+Ok(())
     }
 }
 
@@ -270,8 +268,7 @@ impl Kv {
         &self,
         request: &ArchivedHistoryQuery,
         visits: &mut usize,
-        out: &mut Vec<u8>,
-    ) -> Result<(), Status> {
+        out: &mut Vec<u8>, access: Fallible) -> Result<(), ReadError> {
         let with_previous = request.flags.to_native() & PREV_KV != 0;
         let detail = if with_previous { WatchDetail::WithPrevious } else { WatchDetail::Changes };
         self.watch_detail.set(self.watch_detail.get().max(detail));
@@ -287,17 +284,18 @@ impl Kv {
             revision => revision,
         };
         if start_revision > current_revision + 1 {
-            return Err(Status::FutureRevision);
+            self.write_failure(Status::FutureRevision, out);
+return Ok(());
         }
 
         let mut write_page = |store: &Store| {
-            store.write_history_page(request, start_revision, current_revision, visits, out)
+            store.write_history_page(request, start_revision, current_revision, visits, out, access)
         };
         if start_revision >= self.store.compact_revision {
-            write_page(&self.store);
-            return Ok(());
-        }
-        let view = was_live.then(|| self.retained.view_for(start_revision)).flatten();
-        view.and_then(|view| view.with_store(write_page)).ok_or(Status::Compacted)
+            return write_page(&self.store); }
+
+        if was_live && let Some(result) = self.retained.read(start_revision, write_page) { return result; }
+self.write_failure(Status::Compacted, out);
+Ok(())
     }
 }

@@ -4,6 +4,7 @@
 //! hold its key three times. The doors recognise such transactions and propose `ops::UPDATE`
 //! instead, which is half as long and faster to execute. The reply equals that of the transaction.
 
+use quorate_tables::access::AlwaysOk;
 use quorate_api::{Effects, Progress};
 use quorate_frames::reply::{self, Status};
 use quorate_tables::Command;
@@ -136,18 +137,18 @@ impl Kv {
         }
         request.put.check()?;
         self.admit_put(&request.put)?;
-        let key = request.put.key;
-        let mod_revision =
-            self.store.get_at(key, LATEST).map_or(0, |version| version.mod_revision());
+        
+let access = self.store.required();let key = request.put.key; let mod_revision =
+            self.store.get_at(key, LATEST, access).always_ok().map_or(0, |version| version.mod_revision());
         let succeeded = mod_revision == request.revision;
         if succeeded {
-            self.check_put(&request.put)?;
+            self.check_put(&request.put, access)?;
         }
         let start = reply::begin(&mut effects.reply);
         if succeeded {
             self.put(&request.put, execution, effects);
         } else if request.get_on_failure {
-            let current_version = self.store.get_at(key, LATEST);
+            let current_version = self.store.get_at(key, LATEST, access).always_ok();
             let count = u32::from(current_version.is_some());
             let start = reply::begin(&mut effects.reply);
             effects.reply.extend([count, 0, count, 0].into_iter().flat_map(u32::to_le_bytes));

@@ -2,6 +2,8 @@
 //! be able to repeat a large read many times. The limits only truncate the reply and set its
 //! `PARTIAL` flag. They never change the command's effect on the keys.
 
+use quorate_tables::table::ScanRange;
+use quorate_tables::access::{AlwaysOk, Required};
 use quorate_tables::Table;
 
 use super::ops::{ArchivedRange, ArchivedSort, GROUP_BYTES, TXN_STEPS_MAX, flag};
@@ -69,14 +71,15 @@ impl Kv {
     /// An upper estimate of the number of records that a range read visits. The estimate depends
     /// only on replicated state, because it can truncate a reply, and the stored replies of
     /// exactly-once sessions must be equal on all members.
-    pub(super) fn scan_cost(&self, range: &ArchivedRange) -> u64 {
+    pub(super) fn scan_cost(&self, range: &ArchivedRange, access: Required) -> u64 {
         let bounds = (&range.key[..], &range.end[..]);
         let record_count = match range.revision == 0 && !self.store.tombstones.is_empty() {
             true => {
-                let count = self.store.count_keys(scan_range(bounds));
+                let count = self.store.count_keys(scan_range(bounds), access).always_ok();
                 count.live + count.deleted
             }
-            false => count_records(&self.store.tables[KEYS], bounds),
+            false => { let ScanRange { from, end, .. } = scan_range(bounds);
+self.store.tables[KEYS].count_range(from, end, access).always_ok() }
         };
         let limit = range.limit.to_native();
         let stops_early = limit > 0 && range.sort == ArchivedSort::Key

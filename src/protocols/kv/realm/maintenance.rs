@@ -4,6 +4,7 @@
 //! the same writes. Free disk space is not replicated, so the leader checks it before a command
 //! enters the log.
 
+use quorate_tables::access::{AlwaysOk, Required};
 use quorate_api::level::{LIMITS_LEVEL, OLDEST_LEVEL, STORAGE_LEVEL};
 use quorate_base::Nanos;
 use quorate_frames::reply::{self, Status};
@@ -236,7 +237,8 @@ impl Kv {
     /// Checks that the phase of a move, the alarms, the quota and the size of the history all allow
     /// an operation.
     pub(super) fn admit(&mut self, op: &ArchivedOp) -> Result<(), Status> {
-        let added_bytes = estimate_added_bytes(op, |put| self.put_size_bytes(put));
+let access = self.store.required();
+        let added_bytes = estimate_added_bytes(op, |put| self.put_size_bytes(put, access));
         self.move_state.admit(added_bytes)?;
         if added_bytes > ADDED_BYTES_MAX && self.level >= LIMITS_LEVEL {
             return Err(Status::TooLarge);
@@ -247,19 +249,20 @@ impl Kv {
         self.check_quota(added_bytes)?;
         match op {
             ArchivedOp::Grant(_) => Ok(()),
-            _ => self.admit_copies(estimate_added_bytes(op, |put| self.copied_bytes(put))),
+            _ => self.admit_copies(estimate_added_bytes(op, |put| self.copied_bytes(put, access))),
         }
     }
 
     /// Like `admit`, for a single put.
     pub(super) fn admit_put(&mut self, put: &PutRef<'_>) -> Result<(), Status> {
-        let added_bytes = self.put_size_bytes(put);
+let access = self.store.required();
+        let added_bytes = self.put_size_bytes(put, access);
         self.move_state.admit(added_bytes)?;
         if self.maintenance.has_alarm(alarm::CORRUPT) {
             return Err(Status::Corrupt);
         }
         self.check_quota(added_bytes)?;
-        self.admit_copies(self.copied_bytes(put))
+        self.admit_copies(self.copied_bytes(put, access))
     }
 
     #[inline]
@@ -308,14 +311,13 @@ impl Kv {
             && self.store.history_bytes() >= self.history_bytes_max
             && can_shrink
             && !is_shrinking;
-        let history = &self.store.history;
-        if (is_full || is_over_budget)
+        let access = self.store.required();let history = &self.store.history; if (is_full || is_over_budget)
             && history.last_lost_block().is_some()
             && self.store.first_unfreed_change > history.first()
         {
             // If a lost block is partly freed, the size is only an upper bound. This read then
             // makes the command wait.
-            self.store.change(self.store.first_unfreed_change);
+            self.store.change(self.store.first_unfreed_change, access).always_ok();
         }
         if is_full || is_over_budget || self.maintenance.has_alarm(alarm::NO_SPACE) {
             return Err(Status::NoSpace);
@@ -325,19 +327,19 @@ impl Kv {
 
     /// Estimates the bytes that a put adds. With `KEEP_VALUE` the existing value counts, because it
     /// is written again.
-    fn put_size_bytes(&self, put: &PutRef<'_>) -> u64 {
+    fn put_size_bytes(&self, put: &PutRef<'_>, access: Required) -> u64 {
         PUT_OVERHEAD_BYTES
-            + (put.key.len() + self.kept_value_len(put).unwrap_or(put.value.len())) as u64
+            + (put.key.len() + self.kept_value_len(put, access).unwrap_or(put.value.len())) as u64
     }
 
-    fn copied_bytes(&self, put: &PutRef<'_>) -> u64 {
-        self.kept_value_len(put).filter(|len| *len > SMALL_COPY_BYTES).unwrap_or(0) as u64
+    fn copied_bytes(&self, put: &PutRef<'_>, access: Required) -> u64 {
+        self.kept_value_len(put, access).filter(|len| *len > SMALL_COPY_BYTES).unwrap_or(0) as u64
     }
 
-    fn kept_value_len(&self, put: &PutRef<'_>) -> Option<usize> {
+    fn kept_value_len(&self, put: &PutRef<'_>, access: Required) -> Option<usize> {
         let keeps_value =
             put.flags & super::ops::flag::KEEP_VALUE != 0 && self.level >= LIMITS_LEVEL;
-        keeps_value.then(|| self.current_value_len(put.key)).flatten()
+        keeps_value.then(|| self.current_value_len(put.key, access)).flatten()
     }
 }
 

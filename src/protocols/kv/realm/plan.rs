@@ -7,6 +7,7 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
+use quorate_tables::access::{AlwaysOk, Required};
 use quorate_api::Progress;
 use quorate_api::level::LOCKS_LEVEL;
 use quorate_frames::reply::Status;
@@ -108,13 +109,14 @@ impl Kv {
 
     /// The length of a key's current value, or `None` if the key does not exist. Puts that keep the
     /// value or the lease need it.
-    pub(super) fn current_value_len(&self, key: &[u8]) -> Option<usize> {
+    pub(super) fn current_value_len(&self, key: &[u8], access: Required) -> Option<usize> {
         let cached_len = self.plan_state.value_lengths.get(key).copied();
         cached_len
-            .unwrap_or_else(|| self.store.get_at(key, LATEST).map(|version| version.value().len()))
+            .unwrap_or_else(|| self.store.get_at(key, LATEST, access).always_ok().map(|version| version.value().len()))
     }
 
     fn load_value_lengths(&mut self, txn: &ArchivedTxn) -> Progress {
+let access = self.store.required();
         for step in txn.nodes.iter().flat_map(|node| node.then.iter().chain(node.otherwise.iter()))
         {
             if let ArchivedStep::Put(put) = step
@@ -126,7 +128,7 @@ impl Kv {
                 }
                 self.plan_state
                     .value_lengths
-                    .insert(put.key.to_vec(), self.current_value_len(&put.key));
+                    .insert(put.key.to_vec(), self.current_value_len(&put.key, access));
             }
         }
         Progress::Done
@@ -142,6 +144,7 @@ impl Kv {
         plan: &mut Vec<PlanItem>,
         compare_index: &mut usize,
     ) -> Result<Progress, Status> {
+let access = self.store.required();
         let branches = &txn.nodes[node];
         let mut succeeded = true;
         for compare in branches.compares.iter() {
@@ -169,7 +172,7 @@ impl Kv {
                     }
                     continue;
                 }
-                ArchivedStep::Put(put) => self.check_put(&put.as_put_ref())?,
+                ArchivedStep::Put(put) => self.check_put(&put.as_put_ref(), access)?,
                 ArchivedStep::Range(range) => {
                     _ = self.resolve_revision(range.revision.to_native())?
                 }
@@ -183,11 +186,12 @@ impl Kv {
 
     /// Returns whether a compare holds, or `None` if its evaluation continues in the next turn.
     fn evaluate_compare(&mut self, compare: &ArchivedCompare) -> Result<Option<bool>, Status> {
+let access = self.store.required();
         if self.store.should_pause() || self.plan_state.turn_records == 0 {
             return Ok(None);
         }
         let paused = self.plan_state.paused_compare.take();
-        if paused.is_none() && self.is_empty_range(compare) {
+        if paused.is_none() && self.is_empty_range(compare, access) {
             self.plan_state.count_visits(1 + self.store.tombstones.len());
             return Ok(Some(self.holds_for(compare, None)));
         }
@@ -200,11 +204,10 @@ impl Kv {
         let budget = allowed_records.min(self.plan_state.turn_records);
         let mut remaining_visits = budget;
         let next_key =
-            self.store.scan((from, &compare.end), LATEST, &mut remaining_visits, |_, version| {
+            self.store.scan((from, &compare.end), LATEST, &mut remaining_visits, access, |_, version| {
                 has_found_key = true;
                 all_match &= self.holds_for(compare, Some(version));
-                all_match
-            });
+                all_match }).always_ok();
         let visited_records = budget - remaining_visits;
         self.plan_state.count_visits(visited_records);
 
@@ -222,10 +225,10 @@ impl Kv {
 
     /// Whether a compare names a range in which no key exists. This needs no scan, however many
     /// deleted keys the range has.
-    fn is_empty_range(&self, compare: &ArchivedCompare) -> bool {
+    fn is_empty_range(&self, compare: &ArchivedCompare, access: Required) -> bool {
         self.level >= LOCKS_LEVEL
             && !compare.end.is_empty()
-            && self.store.count_keys(scan_range((&compare.key, &compare.end))).live == 0
+            && self.store.count_keys(scan_range((&compare.key, &compare.end)), access).always_ok().live == 0
     }
 
     /// Whether a compare holds for a key with this version, or for an absent key.

@@ -3,6 +3,7 @@
 
 use std::ops::Bound;
 
+use quorate_tables::access::{Cursor, Fallible};
 use quorate_tables::table::{LeafPrefetcher, ScanRange};
 use quorate_tables::{Command, PrefetchSet};
 
@@ -12,12 +13,13 @@ use super::lease::attachment_key;
 use super::limits::count_records;
 use super::move_state::{MOVE, MoveOp};
 use super::ops::{
-    self, ArchivedOp, ArchivedQuery, ArchivedRange, ArchivedSort, ArchivedStep, Query,
+    self, ArchivedHistoryQuery, ArchivedOp, ArchivedQuery, ArchivedRange, ArchivedSort, ArchivedStep, Query,
     TXN_STEPS_MAX, Write, flag,
 };
 use super::permissions::LeaseChecks;
 use super::store::{KEYS, LEASE_KEYS};
 use super::tombstones::scan_range;
+use super::version::Change;
 use super::{DELETES_PER_TURN, Kv, VISITS_PER_TURN, follow, remaining_range};
 
 /// The maximum number of records prefetched for the ranges of one turn. The limit covers a
@@ -164,14 +166,42 @@ impl<'a> Prefetcher<'a> {
             let limit = history
                 .evicted_run_len(first)
                 .map_or(usize::MAX, |len| if has_deletions() { len } else { 0 });
-            let next_changes =
-                kv.store.changes(first).take(self.reserve_records(change_count.min(limit)));
-            next_changes
-                .filter(|(_, change)| {
-                    change.is_deletion && kv.store.deleted_keys.contains(change.key)
-                })
-                .for_each(|(_, change)| self.add_key(change.key));
+            let change_count = self.reserve_records(change_count.min(limit));
+            self.add_changed_keys(first, change_count, |change| {
+                change.is_deletion && kv.store.deleted_keys.contains(change.key)
+            });
         }
+    }
+
+    /// Requests the leaves for the keys of some of the `count` changes from number `first` on.
+    fn add_changed_keys(&mut self, first: u64, count: usize, is_needed: impl Fn(&Change<'_>) -> bool) {
+        let kv = self.kv;
+        let mut changes = kv.store.changes(first, Fallible::RETRY);
+        for _ in 0..count {
+            match changes.try_next() {
+                Ok(Some((_, change))) if is_needed(&change) => self.add_key(change.key),
+                Ok(Some(_)) => {}
+                // After an error, the command or query meets the same block itself.
+                Ok(None) | Err(_) => break,
+            }
+        }
+    }
+
+    /// Requests the leaves for a history query.
+    fn add_events(&mut self, request: &ArchivedHistoryQuery) {
+        let store = &self.kv.store;
+        let revision = request.revision.to_native();
+        let event = store.find_event(revision, request.sub_revision.to_native(), Fallible::RETRY);
+        let Ok((first_change, position)) = event else { return };
+
+        if let Some(tombstone) = store.tombstones.get(first_change)
+            && let Some((_, from)) = tombstone.resume_point(request, position)
+        {
+            return self.add_records(ScanRange { from: &from, ..tombstone.range() }, VISITS_PER_TURN);
+        }
+        self.add_changed_keys(first_change, VISITS_PER_TURN, |change| {
+            ops::in_range(change.key, &request.key, &request.end)
+        });
     }
 
     fn add_written_key(&mut self, user: u32, key: Option<&[u8]>) {
@@ -341,27 +371,8 @@ impl Kv {
                 if history.revision > 0
                     && self.store.has_resident_changes(history.revision.to_native()) =>
             {
-                let (first_change, position) = self
-                    .store
-                    .find_event(history.revision.to_native(), history.sub_revision.to_native());
-                if let Some(tombstone) = self.store.tombstones.get(first_change)
-                    && let Some((_, from)) = tombstone.resume_point(history, position)
-                {
-                    prefetcher.add_records(
-                        ScanRange { from: &from, ..tombstone.range() },
-                        VISITS_PER_TURN,
-                    );
-                    return false;
-                }
-                let keys = self
-                    .store
-                    .changes(first_change)
-                    .take(VISITS_PER_TURN)
-                    .map(|(_, change)| change.key);
-                keys.filter(|key| ops::in_range(key, &history.key, &history.end))
-                    .for_each(|key| prefetcher.add_key(key));
-            }
-            _ => {}
+                prefetcher.add_events(history) }
+_ => {}
         }
         false
     }

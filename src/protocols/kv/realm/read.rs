@@ -2,6 +2,7 @@
 
 use std::ops::Bound;
 
+use quorate_tables::access::{Access, Fallible, ReadError};
 use quorate_frames::reply::{self, Status};
 
 use super::Kv;
@@ -65,15 +66,14 @@ impl RangeBuilder {
 
     /// Adds the records that one turn can visit, starting at the continuation key `from`. Returns
     /// the next continuation key, and whether the reply is full.
-    pub fn scan_step(
+    pub fn scan_step<A: Access>(
         &mut self,
         store: &Store,
         request: &ArchivedRange,
         from: Option<&[u8]>,
         revision: u64,
         visits: &mut usize,
-        out: &mut Vec<u8>,
-    ) -> (ResumeKey, bool) {
+        out: &mut Vec<u8>, access: A) -> Result<(ResumeKey, bool), A::Error> {
         let flags = request.flags.to_native();
         let limit = request.limit.to_native();
         let is_sorted_by_key = request.sort == ArchivedSort::Key;
@@ -123,16 +123,18 @@ impl RangeBuilder {
         };
         let range = remaining_range(request.key.as_slice(), request.end.as_slice(), reverse, from);
         *visits -= reserved_visits;
-        let mut next_key = store.scan_directed(range, reverse, revision, visits, visit);
-        *visits += reserved_visits;
+        let result = store.scan_directed(range, reverse, revision, visits, access, visit);
+*visits += reserved_visits;
+let mut next_key = result?;
+
         if let Some(count_from) = count_from {
             let range = remaining_range(range.0, range.1, reverse, Some(&count_from));
-            let (count, resume_key) = store.count(range, reverse, revision, visits);
+            let (count, resume_key) = store.count(range, reverse, revision, visits, access)?;
             self.count += count;
             next_key = resume_key;
         }
         let is_truncated = full_at_key.is_some();
-        (full_at_key.or(next_key), is_truncated)
+        Ok((full_at_key.or(next_key), is_truncated))
     }
 
     /// Sorts the records if requested, appends the continuation key and fills in the header.
@@ -212,38 +214,32 @@ impl Kv {
     }
 
     /// Executes a query and subtracts the visited records from `visits`.
-    pub(super) fn execute_query(&self, query: &[u8], visits: &mut usize, out: &mut Vec<u8>) {
-        let start = out.len();
-        let result = match Query::open(query) {
-            None => Err(Status::Malformed),
-            Some(ArchivedQuery::Range(request)) => self.query_range(request, visits, out),
-            Some(ArchivedQuery::HistoryQuery(request)) => self.query_history(request, visits, out),
-            Some(ArchivedQuery::Lease { lease, keys, from }) => {
-                return self.query_lease(lease.to_native(), *keys, from, visits, out);
-            }
-            Some(ArchivedQuery::Leases { after }) => {
-                return self.query_leases(after.to_native(), visits, out);
-            }
-            Some(ArchivedQuery::Totals) => return self.query_totals(out),
-        };
-        if let Err(status) = result {
-            out.truncate(start);
-            reply::write_status(out, status, self.store.revision);
+    pub(super) fn execute_query(&self, query: &[u8], visits: &mut usize, out: &mut Vec<u8>, access: Fallible) -> Result<(), ReadError> {
+        match Query::open(query) {
+            None => self.write_failure(Status::Malformed, out),
+            Some(ArchivedQuery::Range(request)) => self.query_range(request, visits, out, access)?,
+            Some(ArchivedQuery::HistoryQuery(request)) => self.query_history(request, visits, out, access)?,
+            Some(ArchivedQuery::Lease { lease, keys, from }) => self.query_lease(lease.to_native(), *keys, from, visits, out, access)?,
+            Some(ArchivedQuery::Leases { after }) => self.query_leases(after.to_native(), visits, out),
+            Some(ArchivedQuery::Totals) => self.query_totals(out),
         }
+        Ok(())
     }
 
-    fn query_range(
-        &self,
-        request: &ArchivedRange,
-        visits: &mut usize,
-        out: &mut Vec<u8>,
-    ) -> Result<(), Status> {
-        request.check()?;
-        let revision = self.resolve_revision(request.revision.to_native())?;
-        let mut builder = RangeBuilder::begin(out);
-        builder.reserved_visits = visits.saturating_sub(self.visit_budget(request));
-        let (next_key, _) = builder.scan_step(&self.store, request, None, revision, visits, out);
-        builder.finish(request, next_key, self.store.revision, out);
+    pub(super) fn write_failure(&self, status: Status, out: &mut Vec<u8>) {
+        reply::write_status(out, status, self.store.revision);
+    }
+
+    fn query_range(&self, request: &ArchivedRange, visits: &mut usize, out: &mut Vec<u8>, access: Fallible) -> Result<(), ReadError> {
+        match request.check().and_then(|()| self.resolve_revision(request.revision.to_native())) {
+            Ok(revision) => {
+                let mut builder = RangeBuilder::begin(out);
+                builder.reserved_visits = visits.saturating_sub(self.visit_budget(request));
+                let (next_key, _) = builder.scan_step(&self.store, request, None, revision, visits, out, access)?;
+                builder.finish(request, next_key, self.store.revision, out);
+            }
+            Err(status) => self.write_failure(status, out),
+        }
         Ok(())
     }
 
@@ -253,10 +249,10 @@ impl Kv {
         with_keys: bool,
         from: &[u8],
         visits: &mut usize,
-        out: &mut Vec<u8>,
-    ) {
+        out: &mut Vec<u8>, access: Fallible) -> Result<(), ReadError> {
         let Some(ttl_s) = self.lease_ttl(id) else {
-            return reply::write_status(out, Status::LeaseNotFound, self.store.revision);
+            self.write_failure(Status::LeaseNotFound, out);
+return Ok(());
         };
         let start = reply::begin(out);
         let remaining_ms =
@@ -283,8 +279,7 @@ impl Kv {
                 }
                 *visits -= 1;
                 if !self.store.is_covered(&key[8..])
-                    && let Some(version) = self.store.get_at(&key[8..], self.store.revision)
-                {
+                    && let Some(version) = self.store.get_at(&key[8..], self.store.revision, access)? {
                     version.write_record(&key[8..], false, 0, out);
                     count += 1;
                 }
@@ -297,6 +292,7 @@ impl Kv {
         out.extend_from_slice(&next_key);
         let flags = u16::from(!next_key.is_empty()) * reply_flag::PARTIAL;
         reply::finish(out, start, Status::Ok, flags, self.store.revision);
+Ok(())
     }
 
     fn query_leases(&self, after: u64, visits: &mut usize, out: &mut Vec<u8>) {

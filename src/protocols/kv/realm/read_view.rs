@@ -4,9 +4,9 @@
 
 use std::fmt;
 use std::ops::Bound;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
-use quorate_api::loss::{self, OnDamage, Unreadable};
+use quorate_tables::access::{Fallible, ReadError};
 use quorate_frames::reply::Status;
 use quorate_tables::table::ScanRange;
 
@@ -14,12 +14,15 @@ use super::Kv;
 use super::auth::Auth;
 use super::lease::LeaseRecord;
 use super::ops::{RangeParams, Record, flag};
-use super::store::{KEYS, LEASE_KEYS, LEASES, META, Store};
+use super::store::{KEYS, LEASE_KEYS, LEASES, META, ResumeKey, Store};
 use super::version::{Version, entry_revision};
+
+/// The access with which the steps of a long read run.
+pub(super) const ACCESS: Fallible = Fallible::RETRY;
 
 pub struct ReadView {
     pub(super) store: Store,
-    error: OnceLock<Unreadable>,
+    
 }
 
 impl fmt::Debug for ReadView {
@@ -30,7 +33,7 @@ impl fmt::Debug for ReadView {
 
 impl Kv {
     pub fn read_view(&self) -> Arc<ReadView> {
-        Arc::new(ReadView { store: self.store.view(), error: OnceLock::new() })
+        Arc::new(ReadView { store: self.store.view() })
     }
 }
 
@@ -39,7 +42,7 @@ impl ReadView {
     pub(super) fn for_watches(store: &Store, revision: u64) -> ReadView {
         let mut view = store.view_of_keys();
         view.history = store.history.view_with_links(|body| entry_revision(body) < revision);
-        ReadView { store: view, error: OnceLock::new() }
+        ReadView { store: view }
     }
 
     pub fn revision(&self) -> u64 {
@@ -58,18 +61,8 @@ impl ReadView {
 
     /// Runs one step of a long read. The leaves that the step reads from the disk are freed when it
     /// ends.
-    pub(super) fn with_store<R>(&self, read: impl FnOnce(&Store) -> R) -> Option<R> {
-        if !self.store.is_paged() || self.error().is_some() {
-            return self.error().is_none().then(|| read(&self.store));
-        }
-        loss::catch(OnDamage::Retry, || read(&self.store.view()))
-            .map_err(|error| self.error.set(error))
-            .ok()
-    }
-
-    /// Set once a step has missed records. From then on, no scan, count or walk of this view ends.
-    pub fn error(&self) -> Option<&Unreadable> {
-        self.error.get()
+    pub(super) fn with_store<R>(&self, read: impl FnOnce(&Store) -> R) -> R {
+if self.store.is_paged() { read(&self.store.view()) } else { read(&self.store) }
     }
 
     /// The id and TTL in seconds of every lease, ordered by id.
@@ -118,9 +111,10 @@ impl ReadView {
         keys.filter(|key| !self.store.is_covered(key))
     }
 
-    /// The current version of a key.
-    pub fn record<'a>(&'a self, key: &'a [u8]) -> Option<Record<'a>> {
-        self.store.get_at(key, self.store.revision).map(|version| version.record(key))
+    /// The current version of a key. Blocks while its leaf is being repaired.
+    pub fn record<'a>(&'a self, key: &'a [u8]) -> Result<Option<Record<'a>>, ReadError> {
+        let version = self.store.get_at(key, self.store.revision, Fallible::WAIT)?;
+Ok(version.map(|version| version.record(key)))
     }
 
     /// Calls `visitor` for the readable versions of a key, newest first, until it returns false.
@@ -131,8 +125,7 @@ impl ReadView {
         &self,
         key: &[u8],
         mut before_change: Option<u64>,
-        mut visitor: impl FnMut(u64, u64, Option<Record<'_>>) -> bool,
-    ) {
+        mut visitor: impl FnMut(u64, u64, Option<Record<'_>>) -> bool) -> Result<(), ReadError> {
         let Store { revision, compact_revision, .. } = self.store;
         let mut visit = |change, version: Version<'_>| {
             if version.mod_revision() > revision {
@@ -148,14 +141,14 @@ impl ReadView {
         let mut has_paused = true;
         while std::mem::take(&mut has_paused) {
             self.with_store(|store| {
-                store.for_each_version(key, before_change, |change, version| {
+                store.for_each_version(key, before_change, ACCESS, |change, version| {
                     let should_continue = visit(change, version);
                     before_change = Some(change);
                     has_paused = should_continue && store.should_pause();
                     should_continue && !has_paused
-                })
-            });
+                }) })?;
         }
+Ok(())
     }
 
     /// Decodes the users and roles. Returns `None` if their records are malformed.
@@ -174,24 +167,22 @@ impl ReadView {
         &self,
         range: (&[u8], &[u8]),
         params: &RangeParams,
-        visits: &mut usize,
-    ) -> (u64, Option<Vec<u8>>) {
+        visits: &mut usize) -> Result<(u64, Option<Vec<u8>>), ReadError> {
         let reverse = params.flags & flag::DESCEND != 0;
         let mut total_count = 0;
         let mut from = None::<Vec<u8>>;
         loop {
             let rest = super::remaining_range(range.0, range.1, reverse, from.as_deref());
-            let step = self.with_store(|store| {
-                let is_ready =
-                    [rest.0, rest.1].iter().all(|bound| store.tables[KEYS].cache_key(bound));
-                is_ready.then(|| store.count(rest, reverse, params.revision, visits))
-            });
-            let (count, next_key) =
-                step.flatten().unwrap_or_else(|| (0, retry_later(rest, reverse, visits)));
+            let (count, next_key) = self.with_store(|store| {
+                match [rest.0, rest.1].iter().all(|bound| store.tables[KEYS].cache_key(bound)) {
+                    true => store.count(rest, reverse, params.revision, visits, ACCESS),
+                    false => Ok((0, retry_later(rest, reverse, visits))),
+                }
+            })?;
             total_count += count;
             from = next_key;
             if from.is_none() || *visits == 0 {
-                return (total_count, from);
+                return Ok((total_count, from));
             }
         }
     }
@@ -205,56 +196,50 @@ impl ReadView {
         (key, end): (&[u8], &[u8]),
         params: &RangeParams,
         visits: &mut usize,
-        mut visitor: impl FnMut(&Record<'_>, bool) -> bool,
-    ) -> Option<Vec<u8>> {
+        mut visitor: impl FnMut(&Record<'_>, bool) -> bool) -> Result<ResumeKey, ReadError> {
         let visit = |key: &[u8], version: Version<'_>| {
             let is_match =
                 params.matches_filters(version.mod_revision(), version.create_revision());
             visitor(&version.record(key), is_match)
         };
         let reverse = params.flags & flag::DESCEND != 0;
-        self.with_store(|store| {
-            let keys = &store.tables[KEYS];
-            let mut reserved_visits = 0;
-            if keys.evicted_count() > 0 && !end.is_empty() {
-                let range =
-                    ScanRange { from: key, end: Some(end).filter(|end| *end != [0]), reverse };
-                // The scan skips covered records, so their leaves are not needed.
-                let range = match store
-                    .can_skip_covered(params.revision)
-                    .then(|| store.tombstones.split(range)[0])
-                {
-                    Some((fragment, Some(tombstone))) => {
-                        if !store
-                            .indexed_keys(tombstone, fragment)
-                            .take(2)
-                            .all(|key| keys.cache_key(&key))
-                        {
-                            return retry_later((key, end), reverse, visits);
-                        }
-                        return store.scan_directed(
-                            (key, end),
-                            reverse,
-                            params.revision,
-                            visits,
-                            visit,
-                        );
-                    }
-                    _ => range,
-                };
-                reserved_visits = keys
-                    .record_limit(range, keys.visit_limit(*visits))
-                    .map_or(0, |max| visits.saturating_sub(max));
-                *visits -= reserved_visits;
-                if !keys.cache_range(range, keys.visit_limit(*visits)) {
-                    return retry_later((key, end), reverse, visits);
-                }
+        
+self.with_store(|store| {
+            let initial_visits = *visits;
+            if !store.cache_scan((key, end), reverse, params.revision, visits)? {
+                return Ok(retry_later((key, end), reverse, visits));
             }
-            let next_key = store.scan_directed((key, end), reverse, params.revision, visits, visit);
+
+            let reserved_visits = initial_visits - *visits;
+            let next_key = store.scan_directed((key, end), reverse, params.revision, visits, ACCESS, visit)?;
             *visits += reserved_visits;
-            next_key
+            Ok(next_key)
         })
-        .unwrap_or_else(|| retry_later((key, end), reverse, visits))
+    }
+}
+
+impl Store {
+    /// Reads the evicted leaves of a scan's next step, and may lower `visits` to match. Returns
+    /// false while one of them is being repaired.
+    fn cache_scan(&self, (key, end): (&[u8], &[u8]), reverse: bool, revision: u64, visits: &mut usize) -> Result<bool, ReadError> {
+        let keys = &self.tables[KEYS];
+        if keys.evicted_count() == 0 || end.is_empty() {
+            return Ok(true);
+        }
+
+        // The scan skips covered records, so their leaves are not needed.
+        let range = ScanRange { from: key, end: Some(end).filter(|end| *end != [0]), reverse };
+        if self.can_skip_covered(revision, ACCESS)?
+            && let (fragment, Some(tombstone)) = self.tombstones.split(range)[0]
+        {
+            let mut first_keys = self.indexed_keys(tombstone, fragment).take(2);
+            return Ok(first_keys.all(|key| keys.cache_key(&key)));
+        }
+
+        if let Some(max) = keys.record_limit(range, keys.visit_limit(*visits)) {
+            *visits = max.min(*visits);
+        }
+        Ok(keys.cache_range(range, keys.visit_limit(*visits)))
     }
 }
 

@@ -7,9 +7,10 @@
 
 use std::sync::Arc;
 
+use quorate_tables::access::{Access, AlwaysOk, Cursor, Required, cursor_from_fn};
 use quorate_frames::reply::Status;
-use quorate_tables::table::ScanRange;
-use quorate_tables::{History, Key, Table, TableKey};
+use quorate_tables::table::{KeyValue, ScanRange};
+use quorate_tables::{History, Paged, Table, TableKey};
 
 use super::ops::in_range;
 use super::tombstones::{Tombstone, Tombstones, records_in, scan_range};
@@ -18,8 +19,8 @@ use super::version::{
     entry_revision, split_record, version_header,
 };
 
-/// The index of the table of keys in `Store::tables`. The indexes of the other tables follow.
-pub const KEYS: usize = 0;
+/// The position of the table of keys in `Store::tables`. The other tables follow, and stay in memory.
+pub const KEYS: Paged = Paged::at(0);
 pub const LEASES: usize = 1;
 pub const LEASE_KEYS: usize = 2;
 pub const META: usize = 3;
@@ -84,6 +85,15 @@ pub struct PreviousRef {
     change: u64,
 }
 
+/// A version in the chain of a key's changes.
+struct ChainedVersion<'a> {
+/// The number of the change that wrote the version.
+change: u64,
+version: Version<'a>,
+/// The number of the tombstone that has deleted the version.
+deleted_by: Option<u64>,
+}
+
 /// The revision and sub-revision of a change.
 pub type Revision = (u64, u32);
 
@@ -114,6 +124,12 @@ impl Store {
         Store { revision: 1, ..Store::default() }
     }
 
+    /// The access with which a command reads the keys and the history.
+#[inline]
+pub fn required(&mut self) -> Required {
+self.tables[KEYS].required()
+    }
+
     /// A copy-on-write view of the current state.
     pub fn view(&self) -> Store {
         Store { history: self.history.view(), ..self.view_of_keys() }
@@ -140,8 +156,8 @@ impl Store {
 
     /// The size of all versions of all keys, and of the leases.
     pub fn size_bytes(&self) -> u64 {
-        let tables = [KEYS, LEASES, LEASE_KEYS].map(|table| self.tables[table].size_bytes());
-        tables.iter().sum::<u64>() + self.change_bytes
+        let lease_bytes = self.tables[LEASES].size_bytes() + self.tables[LEASE_KEYS].size_bytes();
+self.tables[KEYS].size_bytes() + lease_bytes + self.change_bytes
     }
 
     /// Checks that a revision is readable, and resolves 0 to the current revision.
@@ -155,38 +171,41 @@ impl Store {
     }
 
     /// The version of `key` at a revision, if the key existed then.
-    pub fn get_at(&self, key: &[u8], revision: u64) -> Option<Version<'_>> {
-        let record = self.tables[KEYS].get(key)?;
-        self.version_at(key, record, &mut ReadPoint::at(revision), &mut 0)
+    pub fn get_at<A: Access>(&self, key: &[u8], revision: u64, access: A) -> Result<Option<Version<'_>>, A::Error> {
+        let Some(record) = self.tables[KEYS].get(key, access)? else { return Ok(None) };
+        self.version_at(key, record, &mut ReadPoint::at(revision), &mut 0, access)
     }
 
     /// Like `get_at`, but starts from a record of the `KEYS` table. Adds the number of skipped
     /// versions to `steps`.
     #[inline]
-    fn version_at<'a>(
+    fn version_at<'a, A: Access>(
         &'a self,
         key: &[u8],
         record: &'a [u8],
         point: &mut ReadPoint,
-        steps: &mut usize,
-    ) -> Option<Version<'a>> {
+        steps: &mut usize, access: A) -> Result<Option<Version<'a>>, A::Error> {
         let (change, version) = split_record(record);
         if point.includes(version.mod_revision(), change) {
             let is_deleted = self
                 .tombstones
                 .covering(key, change)
                 .is_some_and(|tombstone| point.includes(tombstone.revision, tombstone.change));
-            return (version.is_live() && !is_deleted).then_some(version);
-        }
+            return Ok((version.is_live() && !is_deleted).then_some(version));
+}
+
         // The key's first change after the read revision holds the version that was current at that
         // revision.
-        let limit = *point.first_later_change.get_or_insert_with(|| {
-            self.history.partition_point(|body| entry_revision(body) <= point.revision)
-        });
-        let next_change = self.change(self.history.walk_back(change, limit, steps))?;
-        next_change
-            .superseded()
-            .filter(|_| next_change.deleted_by.is_none_or(|tombstone| tombstone >= limit))
+        let limit = match point.first_later_change {
+            Some(limit) => limit,
+            None => self.history.partition_point(access, |body| entry_revision(body) <= point.revision)?,
+        };
+        point.first_later_change = Some(limit);
+
+        let next_change = self.change(self.history.walk_back(change, limit, steps), access)?;
+        Ok(next_change.and_then(|next| {
+            next.superseded().filter(|_| next.deleted_by.is_none_or(|tombstone| tombstone >= limit))
+        }))
     }
 
     /// Writes a new version of a key, and returns a reference to the previous version if the key
@@ -264,7 +283,8 @@ impl Store {
     /// Marks a key as deleted and returns the previous version. Does nothing if the key does not
     /// exist.
     pub fn delete(&mut self, revision: u64, key: &[u8]) -> Option<PreviousRef> {
-        let record = self.tables[KEYS].get(key)?;
+let access = self.required();
+        let record = self.tables[KEYS].get(key, access).always_ok()?;
         let version = self.current_version(key, record)?;
         let previous = PreviousRef { lease: version.lease(), change: self.history.end() };
         self.live_keys -= 1;
@@ -295,46 +315,32 @@ impl Store {
     }
 
     /// The version that a write replaced, unless it has been freed.
-    pub fn previous_version(&self, previous: PreviousRef) -> Option<Version<'_>> {
-        self.change(previous.change)?.previous()
+    pub fn previous_version<A: Access>(&self, previous: PreviousRef, access: A) -> Result<Option<Version<'_>>, A::Error> {
+        Ok(self.change(previous.change, access)?.and_then(|change| change.previous()))
     }
 
     /// Calls `visitor` with the change numbers and versions of a key, including deletions, newest
     /// first, until it returns false. If `before_change` is given, the first version is the one
     /// that the change with that number replaced.
-    pub fn for_each_version(
+    pub fn for_each_version<A: Access>(
         &self,
         key: &[u8],
         before_change: Option<u64>,
+        access: A,
         mut visitor: impl FnMut(u64, Version<'_>) -> bool,
-    ) {
-        // These closures return a change number, its version, and the tombstone that has deleted
-        // that version.
-        let find_newest = || {
-            let (change, version) = split_record(self.tables[KEYS].get(key)?);
-            let tombstone = self.tombstones.covering(key, change).filter(|_| version.is_live());
-            Some((change, version, tombstone.map(|tombstone| tombstone.change)))
-        };
-        let find_predecessor = |change: u64| {
-            let entry = self.history.entry(change)?;
-            let change = Change::parse(entry);
-            Some((
-                entry.previous.filter(|_| change.key == key)?,
-                Version(change.previous),
-                change.deleted_by,
-            ))
-        };
+    ) -> Result<(), A::Error> {
         let mut next_version = match before_change {
-            Some(limit) if self.tombstones.get(limit).is_some() => match find_newest() {
-                Some((change, ..)) if change > limit => {
-                    find_predecessor(self.history.walk_back(change, limit, &mut 0))
+            Some(limit) if self.tombstones.get(limit).is_some() => match self.newest_version(key, access)? {
+                Some(ChainedVersion { change, .. }) if change > limit => {
+                    self.replaced_version(key, self.history.walk_back(change, limit, &mut 0), access)?
                 }
                 newest => newest,
             },
-            Some(change) => find_predecessor(change),
-            None => find_newest(),
+            Some(change) => self.replaced_version(key, change, access)?,
+            None => self.newest_version(key, access)?,
         };
-        while let Some((change, version, deleted_by)) = next_version {
+
+        while let Some(ChainedVersion { change, version, deleted_by }) = next_version {
             let mut visit_deletion = |tombstone: &Tombstone| {
                 visitor(tombstone.change, Version(&version_header(tombstone.revision, 0, 0, 0)))
             };
@@ -343,25 +349,43 @@ impl Store {
                 .is_some_and(|number| !self.tombstones.get(number).is_some_and(&mut visit_deletion))
                 || !visitor(change, version)
             {
-                return;
+                break;
             }
-            next_version = find_predecessor(change);
+            next_version = self.replaced_version(key, change, access)?;
         }
+        Ok(())
+    }
+
+    fn newest_version<A: Access>(&self, key: &[u8], access: A) -> Result<Option<ChainedVersion<'_>>, A::Error> {
+        let Some(record) = self.tables[KEYS].get(key, access)? else { return Ok(None) };
+        let (change, version) = split_record(record);
+        let tombstone = self.tombstones.covering(key, change).filter(|_| version.is_live());
+        let deleted_by = tombstone.map(|tombstone| tombstone.change);
+        Ok(Some(ChainedVersion { change, version, deleted_by }))
+    }
+
+    /// The version of `key` that the change with this number has replaced.
+    fn replaced_version<A: Access>(&self, key: &[u8], number: u64, access: A) -> Result<Option<ChainedVersion<'_>>, A::Error> {
+        let Some(entry) = self.history.entry(number, access)? else { return Ok(None) };
+        let Change { key: changed_key, previous, deleted_by, .. } = Change::parse(entry);
+        let change = entry.previous.filter(|_| changed_key == key);
+        Ok(change.map(|change| ChainedVersion { change, version: Version(previous), deleted_by }))
     }
 
     /// The number of the first change at or after `revision`.
-    pub fn first_change_at(&self, revision: u64) -> u64 {
-        self.history.partition_point(|body| entry_revision(body) < revision)
+    pub fn first_change_at<A: Access>(&self, revision: u64, access: A) -> Result<u64, A::Error> {
+        self.history.partition_point(access, |body| entry_revision(body) < revision)
     }
 
     /// The change with this number, unless it has been freed.
-    pub fn change(&self, number: u64) -> Option<Change<'_>> {
-        self.history.entry(number).map(Change::parse)
+    pub fn change<A: Access>(&self, number: u64, access: A) -> Result<Option<Change<'_>>, A::Error> {
+        Ok(self.history.entry(number, access)?.map(Change::parse))
     }
 
     /// The changes whose numbers are `from` or higher, in order, each with its number.
-    pub fn changes(&self, from: u64) -> impl Iterator<Item = (u64, Change<'_>)> {
-        self.history.iter_from(from).map(|entry| (entry.number, Change::parse(entry)))
+    pub fn changes<A: Access>(&self, from: u64, access: A) -> impl Cursor<Item = (u64, Change<'_>), Error = A::Error> {
+        let mut entries = self.history.entries_from(from, access);
+        cursor_from_fn(move || Ok(entries.try_next()?.map(|entry| (entry.number, Change::parse(entry)))))
     }
 
     /// Whether all changes from `revision` on are in memory.
@@ -370,129 +394,113 @@ impl Store {
     }
 
     /// The version that a change wrote, which may be a deletion.
-    pub fn version_written_by(&self, number: u64, change: &Change<'_>) -> Option<Version<'_>> {
-        match self.history.successor(number) {
-            Some(next) => self.change(next).map(|next| Version(next.previous)),
-            None => self.tables[KEYS].get(change.key).map(|record| split_record(record).1),
-        }
+    pub fn version_written_by<A: Access>(&self, number: u64, change: &Change<'_>, access: A) -> Result<Option<Version<'_>>, A::Error> {
+        Ok(match self.history.successor(number) {
+            Some(next) => self.change(next, access)?.map(|next| Version(next.previous)),
+            None => self.tables[KEYS].get(change.key, access)?.map(|record| split_record(record).1), })
     }
 
     /// Scans a range at a revision in key order, until `visitor` returns false. Each visited
     /// version decrements `visits`. If `visits` reaches 0 or `should_yield` stops the scan earlier,
     /// returns the key at which to continue.
-    pub fn scan(
+    pub fn scan<A: Access>(
         &self,
         range: (&[u8], &[u8]),
         revision: u64,
         visits: &mut usize,
-        visitor: impl FnMut(&[u8], Version<'_>) -> bool,
-    ) -> ResumeKey {
-        self.scan_directed(range, false, revision, visits, visitor)
-    }
+        access: A, visitor: impl FnMut(&[u8], Version<'_>) -> bool) -> Result<ResumeKey, A::Error> {
+        self.scan_directed(range, false, revision, visits, access, visitor) }
 
     /// Like `scan`, but in descending order if `reverse` is set. In that case the returned key is
     /// the end of the remaining range.
-    pub fn scan_directed(
+    pub fn scan_directed<A: Access>(
         &self,
         (from, end): (&[u8], &[u8]),
         reverse: bool,
         revision: u64,
         visits: &mut usize,
-        mut visitor: impl FnMut(&[u8], Version<'_>) -> bool,
-    ) -> ResumeKey {
+        access: A, mut visitor: impl FnMut(&[u8], Version<'_>) -> bool) -> Result<ResumeKey, A::Error> {
         if end.is_empty() {
             *visits = visits.saturating_sub(1);
-            if let Some(version) = self.get_at(from, revision) {
-                visitor(from, version);
-            }
-            return None;
-        }
+            if let Some(version) = self.get_at(from, revision, access)? { visitor(from, version); } return Ok(None); }
+
         let range = ScanRange { reverse, ..scan_range((from, end)) };
         let point = ReadPoint::at(revision);
-        let mut key = match self.can_skip_covered(revision) {
-            true => self.scan_records(self.uncovered_records(range), point, visits, visitor),
-            false => {
-                self.scan_records(records_in(&self.tables[KEYS], range), point, visits, visitor)
-            }
-        }?;
-        key.extend(reverse.then_some(0)); // The end is exclusive, and this key is still unvisited.
-        Some(key)
+        let mut next_key = if self.can_skip_covered(revision, access)? {
+            self.scan_records(self.uncovered_records(range, access), point, visits, access, visitor)?
+        } else {
+            let records = records_in(&self.tables[KEYS], range, access)?;
+            self.scan_records(records, point, visits, access, visitor)?
+        };
+
+        if reverse && let Some(key) = &mut next_key {
+            key.push(0); // The end is exclusive, and this key is still unvisited.
+        }
+        Ok(next_key)
     }
 
     /// Like `scan`, for the versions that a tombstone has deleted, from the key `from` on.
-    pub fn scan_deleted(
+    pub fn scan_deleted<A: Access>(
         &self,
         tombstone: &Tombstone,
         from: &[u8],
         visits: &mut usize,
-        visitor: impl FnMut(&[u8], Version<'_>) -> bool,
-    ) -> ResumeKey {
+        access: A, visitor: impl FnMut(&[u8], Version<'_>) -> bool) -> Result<ResumeKey, A::Error> {
         let point =
             ReadPoint { revision: tombstone.revision, first_later_change: Some(tombstone.change) };
-        self.scan_records(
-            records_in(&self.tables[KEYS], ScanRange { from, ..tombstone.range() }),
-            point,
-            visits,
-            visitor,
-        )
+        let records = records_in(&self.tables[KEYS], ScanRange { from, ..tombstone.range() }, access)?;
+self.scan_records(records, point, visits, access, visitor)
     }
 
     /// Visits the version of each record at `point`. Returns the first unvisited key if the scan
     /// must yield.
-    fn scan_records<'a>(
+    fn scan_records<'a, A: Access>(
         &'a self,
-        records: impl Iterator<Item = (Key<'a>, &'a [u8])>,
+        mut records: impl Cursor<Item = KeyValue<'a>, Error = A::Error>,
         mut point: ReadPoint,
         visits: &mut usize,
-        mut visitor: impl FnMut(&[u8], Version<'_>) -> bool,
-    ) -> ResumeKey {
+        access: A, mut visitor: impl FnMut(&[u8], Version<'_>) -> bool) -> Result<ResumeKey, A::Error> {
         let mut key = Vec::new();
         let initial_budget = *visits;
-        for (stored_key, record) in records {
+        while let Some((stored_key, record)) = records.try_next()? {
             stored_key.copy_to(&mut key);
             if self.should_yield(*visits, initial_budget) {
-                return Some(key);
-            }
+                return Ok(Some(key)); }
+
             let mut steps = 1;
-            let version = self.version_at(&key, record, &mut point, &mut steps);
+            let version = self.version_at(&key, record, &mut point, &mut steps, access)?;
             *visits = visits.saturating_sub(steps);
             if version.is_some_and(|version| !visitor(&key, version)) {
-                return None;
+                break;
             }
-        }
-        None
-    }
+        } Ok(None) }
 
     /// Counts the keys of a range at a revision. If the count is incomplete, also returns the key
     /// at which to continue.
-    pub fn count(
+    pub fn count<A: Access>(
         &self,
         range: (&[u8], &[u8]),
         reverse: bool,
         revision: u64,
-        visits: &mut usize,
-    ) -> (u64, ResumeKey) {
-        if let Some(count) = self.count_by_rank(range, revision, visits) {
-            return (count, None);
-        }
+        visits: &mut usize, access: A) -> Result<(u64, ResumeKey), A::Error> {
+        if let Some(count) = self.count_by_rank(range, revision, visits, access)? { return Ok((count, None)); }
+
         let mut count = 0;
-        let next_key = self.scan_directed(range, reverse, revision, visits, |_, _| {
+        let next_key = self.scan_directed(range, reverse, revision, visits, access, |_, _| {
             count += 1;
             true
-        });
-        (count, next_key)
+        })?; Ok((count, next_key))
     }
 
     /// Counts without a scan: the current keys, minus those created after `revision`, plus those
     /// deleted after it. Returns `None` if the caller must scan instead.
-    fn count_by_rank(
+    fn count_by_rank<A: Access>(
         &self,
         (from, end): (&[u8], &[u8]),
         revision: u64,
-        visits: &mut usize,
-    ) -> Option<u64> {
+        visits: &mut usize, access: A) -> Result<Option<u64>, A::Error> {
         if end.is_empty() || !self.has_resident_changes(revision.saturating_add(1)) {
-            return None;
+            return Ok(None);
         }
         let range = scan_range((from, end));
         if self
@@ -500,19 +508,21 @@ impl Store {
             .iter()
             .any(|tombstone| tombstone.revision > revision && tombstone.overlaps(range))
         {
-            return None;
+            return Ok(None);
         }
-        let current_count = self.count_keys(range).live;
-        let mut created_count = 0;
+        
+let current_count = self.count_keys(range, access)?.live;
+        let first_change = self.first_change_at(revision.saturating_add(1), access)?;
+let mut entries = self.history.lifecycle_entries(first_change, access);
+let mut created_count = 0;
         let mut deleted_count = 0;
         let mut steps = 0;
-        for entry in
-            self.history.lifecycle_entries(self.first_change_at(revision.saturating_add(1)))
+        while let Some(entry) = entries.try_next()?
         {
             let change = Change::parse(entry);
             steps += 1;
             if steps > COUNT_CHANGES_MAX {
-                return None;
+                return Ok(None);
             }
             if change.is_tombstone || !in_range(change.key, from, end) {
                 continue;
@@ -520,10 +530,10 @@ impl Store {
             deleted_count += u64::from(change.is_deletion);
             created_count += u64::from(!change.is_deletion && change.previous().is_none());
         }
-        *visits =
+        
+*visits =
             visits.saturating_sub(1 + self.tombstones.len() + steps / COUNT_CHANGES_PER_VISIT);
-        // An unreadable page appears empty.
-        Some((current_count + deleted_count).saturating_sub(created_count))
+        Ok(Some((current_count + deleted_count).saturating_sub(created_count)))
     }
 
     /// Rebuilds `deleted_keys` after the tables and the history have been loaded.
@@ -532,14 +542,15 @@ impl Store {
             self.deleted_keys = summaries;
             return;
         }
-        let expected_count = self.tables[KEYS].len() - self.live_keys;
+        
+let access = self.required();let expected_count = self.tables[KEYS].len() - self.live_keys;
         let mut deleted_keys = Table::new();
-        for (number, change) in self.changes(self.first_unfreed_change) {
+        for (number, change) in self.changes(self.first_unfreed_change, access).into_items() {
             if deleted_keys.len() == expected_count {
                 break;
             }
             let is_latest = |record: &[u8]| split_record(record).0 == number;
-            if change.is_deletion && self.tables[KEYS].get(change.key).is_some_and(is_latest) {
+            if change.is_deletion && self.tables[KEYS].get(change.key, access).always_ok().is_some_and(is_latest) {
                 deleted_keys.put(table_key(change.key), &[]);
             }
         }

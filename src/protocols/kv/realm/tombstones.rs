@@ -14,10 +14,11 @@ mod index;
 use std::ops::{Bound, Deref};
 use std::sync::{Arc, Mutex};
 
+use quorate_tables::access::{Access, AlwaysOk, Cursor, cursor_from_fn};
 use quorate_api::BYTES_PER_VISIT;
 use quorate_base::Nanos;
-use quorate_tables::table::ScanRange;
-use quorate_tables::{Key, Table};
+use quorate_tables::table::{KeyValue, ScanRange};
+use quorate_tables::{Key, PagedTable, Table};
 
 use super::store::{KEYS, META, Store, table_key};
 use super::version::{append_tombstone, split_record};
@@ -63,20 +64,24 @@ pub fn scan_range<'a>((from, end): (&'a [u8], &'a [u8])) -> ScanRange<'a> {
 
 /// The records of a range, without the key at its end.
 #[inline]
-pub fn records_in<'a>(
-    table: &'a Table,
-    range: ScanRange<'a>,
-) -> impl Iterator<Item = (Key<'a>, &'a [u8])> {
+pub fn records_in<'a, A: Access>(table: &'a PagedTable, range: ScanRange<'a>, access: A) -> Result<impl Cursor<Item = KeyValue<'a>, Error = A::Error>, A::Error> {
     let ScanRange { from, end, reverse } = range;
-    let mut ascending = (!reverse).then(|| table.ascend(Bound::Included(from)).within(end));
-    let mut descending = reverse
-        .then(|| table.descend(end.map_or(Bound::Unbounded, Bound::Excluded)).within(Some(from)));
-    std::iter::from_fn(move || match &mut ascending {
-        Some(records) => {
-            records.next().filter(|(key, _)| end.is_none_or(|end| key.compare(end).is_lt()))
-        }
-        None => descending.as_mut()?.next().filter(|(key, _)| key.compare(from).is_ge()),
-    })
+    let mut ascending = None;
+    let mut descending = None;
+    if reverse {
+        let start = end.map_or(Bound::Unbounded, Bound::Excluded);
+        descending = Some(table.descend(start, access)?.within(Some(from)));
+    } else {
+        ascending = Some(table.ascend(Bound::Included(from), access)?.within(end));
+    }
+
+    Ok(cursor_from_fn(move || {
+        Ok(match (&mut ascending, &mut descending) {
+            (Some(records), _) => records.try_next()?.filter(|(key, _)| end.is_none_or(|end| key.compare(end).is_lt())),
+            (_, Some(records)) => records.try_next()?.filter(|(key, _)| key.compare(from).is_ge()),
+            (None, None) => None,
+        })
+    }))
 }
 
 fn meta_key(tag: u8, change: u64, key: &[u8]) -> Vec<u8> {
@@ -271,6 +276,7 @@ impl Store {
     /// Removes up to `max_records` records that a compacted tombstone covers, or that belong to its
     /// index.
     pub fn clean_up(&mut self, max_records: usize) {
+let access = self.required();
         let Some(tombstone) = self.compacted_tombstone() else {
             for _ in 0..max_records {
                 let Some(key) = self.first_orphan() else { break };
@@ -281,7 +287,8 @@ impl Store {
         let mut covered_keys = Vec::new();
         let mut next_key = None;
         let mut bytes = 0;
-        for (count, (key, record)) in records_in(&self.tables[KEYS], tombstone.range()).enumerate()
+        let records = records_in(&self.tables[KEYS], tombstone.range(), access).always_ok();
+for (count, (key, record)) in records.into_items().enumerate()
         {
             if count == max_records || bytes >= VISITS_PER_TURN * BYTES_PER_VISIT {
                 next_key = Some(key.to_vec());
@@ -320,7 +327,9 @@ impl Store {
 
     /// Removes a key's record without adding a history entry.
     pub fn purge(&mut self, key: &[u8]) {
-        match self.tables[KEYS].get(key).filter(|record| split_record(record).1.is_live()) {
+let access = self.required();
+let record = self.tables[KEYS].get(key, access).always_ok();
+        match record.filter(|record| split_record(record).1.is_live()) {
             Some(record) => {
                 self.live_keys -= u64::from(self.current_version(key, record).is_some());
                 self.live_bytes -= (key.len() + record.len()) as u64;

@@ -1,11 +1,12 @@
 //! Yields the same changes as `changes`, in the order in which they are stored. That order needs no
 //! random reads from the disk.
 
+use quorate_tables::access::ReadError;
 use quorate_tables::table::{ScanRange, UnorderedScan};
 
 use super::VISITS_PER_TURN;
 use super::changes::KeyChange;
-use super::read_view::ReadView;
+use super::read_view::{ACCESS, ReadView};
 use super::store::{KEYS, Store};
 use super::version::{Change, Version, split_record};
 
@@ -29,12 +30,11 @@ impl Default for UnorderedCursor {
 impl ReadView {
     /// Passes the next changes to `visitor`, each with its change number. Returns true when the
     /// walk is complete. A sub-revision may be too low, but sorting by change number and
-    /// sub-revision restores the order.
+    /// sub-revision restores the order. An error ends the use of `cursor`.
     pub fn walk_unordered(
         &self,
         cursor: &mut UnorderedCursor,
-        mut visitor: impl FnMut(u64, &KeyChange<'_>),
-    ) -> bool {
+        mut visitor: impl FnMut(u64, &KeyChange<'_>)) -> Result<bool, ReadError> {
         let step = |store: &Store| {
             store.walk_unordered(cursor, |number, change| {
                 if change.revision.0 <= store.revision && store.is_retained(change.replaced_at) {
@@ -42,7 +42,7 @@ impl ReadView {
                 }
             })
         };
-        self.with_store(step) == Some(true)
+        self.with_store(step) 
     }
 }
 
@@ -54,76 +54,78 @@ fn put<'a>(key: &'a [u8], version: Version<'a>, replaced_at: Option<u64>) -> Key
 }
 
 impl Store {
-    fn walk_unordered(
-        &self,
-        cursor: &mut UnorderedCursor,
-        mut visitor: impl FnMut(u64, KeyChange<'_>),
-    ) -> bool {
-        let keys = &self.tables[KEYS];
+    fn walk_unordered(&self, cursor: &mut UnorderedCursor, mut visitor: impl FnMut(u64, KeyChange<'_>)) -> Result<bool, ReadError> {
         match cursor {
             UnorderedCursor::Keys(scan) => {
-                let is_done =
-                    scan.step(keys, STEP_BYTES, |key, record| match split_record(record) {
-                        (number, version) if version.is_live() => {
-                            visitor(number, put(key, version, self.covered_at(key, number)))
-                        }
-                        _ => {}
-                    });
+                let is_done = scan.step(&self.tables[KEYS], STEP_BYTES, ACCESS, |key, record| {
+                    let (number, version) = split_record(record);
+                    if version.is_live() {
+                        visitor(number, put(key, version, self.covered_at(key, number)));
+                    }
+                })?;
                 if is_done {
                     *cursor = UnorderedCursor::History(self.first_unfreed_change);
                 }
             }
-            UnorderedCursor::History(number) => {
-                let mut bytes = 0;
-                while bytes < STEP_BYTES && self.history.cache_entry(*number) {
-                    let Some(entry) = self.history.entry(*number) else { return true };
-                    let change = Change::parse(entry);
-                    *number += 1;
-                    bytes += entry.bytes;
-                    if change.revision <= self.compact_revision {
-                        continue;
-                    }
-                    if let Some(tombstone) = self.tombstones.get(entry.number) {
-                        *cursor =
-                            UnorderedCursor::Tombstone(entry.number, 0, tombstone.start.to_vec());
-                        break;
-                    }
-                    if let Some((version, previous_number)) =
-                        change.superseded().zip(entry.previous)
-                    {
-                        visitor(
-                            previous_number,
-                            put(change.key, version, Some(self.superseded_at(&change))),
-                        );
-                    }
-                    if change.is_deletion {
-                        visitor(
-                            entry.number,
-                            KeyChange::deletion((change.revision, 0), change.key, None),
-                        );
-                    }
-                }
-            }
+            UnorderedCursor::History(number) => match self.visit_entries(*number, visitor)? {
+                Some(next) => *cursor = next,
+                None => return Ok(true),
+            },
             UnorderedCursor::Tombstone(number, count, from) => {
-                let tombstone =
-                    self.tombstones.get(*number).expect("the previous step has found it");
-                let range = ScanRange { from, ..tombstone.range() };
-                let mut visits =
-                    keys.record_limit(range, VISITS_PER_TURN).unwrap_or(VISITS_PER_TURN);
-                if !keys.cache_range(range, visits) {
-                    return false;
-                }
-                let next_key = self.scan_deleted(tombstone, from, &mut visits, |key, _| {
-                    visitor(*number, KeyChange::deletion((tombstone.revision, *count), key, None));
-                    *count += 1;
-                    true
-                });
-                match next_key {
-                    Some(key) => *from = key,
-                    None => *cursor = UnorderedCursor::History(*number + 1),
+                if self.visit_deletions(*number, count, from, visitor)? {
+                    *cursor = UnorderedCursor::History(*number + 1);
                 }
             }
         }
-        false
+        Ok(false)
+    }
+
+    /// Visits the history from entry `number` on, up to the next tombstone. Returns the next
+    /// position, or `None` at the end of the history.
+    fn visit_entries(&self, mut number: u64, mut visitor: impl FnMut(u64, KeyChange<'_>)) -> Result<Option<UnorderedCursor>, ReadError> {
+        let mut bytes = 0;
+        while bytes < STEP_BYTES && self.history.cache_entry(number) {
+            let Some(entry) = self.history.entry(number, ACCESS)? else { return Ok(None) };
+            let change = Change::parse(entry);
+            number += 1;
+            bytes += entry.bytes;
+            if change.revision <= self.compact_revision {
+                continue;
+            }
+
+            if let Some(tombstone) = self.tombstones.get(entry.number) {
+                let start = tombstone.start.to_vec();
+                return Ok(Some(UnorderedCursor::Tombstone(entry.number, 0, start)));
+            }
+            if let Some((version, previous_number)) = change.superseded().zip(entry.previous) {
+                let replaced_at = Some(self.superseded_at(&change));
+                visitor(previous_number, put(change.key, version, replaced_at));
+            }
+            if change.is_deletion {
+                visitor(entry.number, KeyChange::deletion((change.revision, 0), change.key, None));
+            }
+        }
+        Ok(Some(UnorderedCursor::History(number)))
+    }
+
+    /// Visits the next keys that the tombstone `number` has deleted, and advances `count` and
+    /// `from`. Returns true after the last key.
+    fn visit_deletions(&self, number: u64, count: &mut u32, from: &mut Vec<u8>, mut visitor: impl FnMut(u64, KeyChange<'_>)) -> Result<bool, ReadError> {
+        let keys = &self.tables[KEYS];
+        let tombstone = self.tombstones.get(number).expect("the previous step has found it");
+        let range = ScanRange { from, ..tombstone.range() };
+        let mut visits = keys.record_limit(range, VISITS_PER_TURN).unwrap_or(VISITS_PER_TURN);
+        if !keys.cache_range(range, visits) {
+            return Ok(false);
+        }
+
+        let next_key = self.scan_deleted(tombstone, from, &mut visits, ACCESS, |key, _| {
+            visitor(number, KeyChange::deletion((tombstone.revision, *count), key, None));
+            *count += 1;
+            true
+        })?;
+        let Some(next_key) = next_key else { return Ok(true) };
+        *from = next_key;
+        Ok(false)
     }
 }

@@ -5,7 +5,8 @@
 //! when the turn has visited its maximum number of records. Readers do not see partial results,
 //! because the store's revision advances only at the end.
 
-use quorate_api::loss::{self, OnDamage, Unreadable};
+use quorate_api::level::LIMITS_LEVEL;
+use quorate_tables::access::{AlwaysOk, Fallible, ReadError, Required};
 use quorate_api::{ApplyContext, BYTES_PER_VISIT, Effects, Progress};
 use quorate_frames::reply::{self, Status};
 use quorate_tables::Command;
@@ -14,11 +15,11 @@ use super::Kv;
 use super::execution::{Execution, PlanItem, ScanState};
 use super::limits::{REPLY_BYTES_MAX, SCANNED_RECORDS_MAX};
 use super::ops::{
-    ArchivedOp, ArchivedSort, ArchivedStep, EVENTS_OMITTED, PREV_KV, PutRef, Write, flag,
+    ArchivedOp, ArchivedRange, ArchivedSort, ArchivedStep, EVENTS_OMITTED, PREV_KV, PutRef, Write, flag,
     reply_flag,
 };
 use super::read::RangeBuilder;
-use super::store::{LATEST, PreviousRef};
+use super::store::{LATEST, PreviousRef, ResumeKey};
 use super::{VISITS_PER_TURN, WatchDetail, visits_to_work};
 
 impl Kv {
@@ -127,13 +128,14 @@ impl Kv {
         visits: &mut usize,
         effects: &mut Effects,
     ) -> Result<Progress, Status> {
+let access = self.store.required();
         op.check(self.level)?;
         if !matches!(op, ArchivedOp::Txn(_)) {
             self.admit(op)?;
         }
         match op {
             ArchivedOp::Put(put) => {
-                self.check_put(&put.as_put_ref())?;
+                self.check_put(&put.as_put_ref(), access)?;
                 self.put(&put.as_put_ref(), execution, effects);
             }
             ArchivedOp::Delete(_) => execution.plan.push(PlanItem::Delete),
@@ -162,10 +164,10 @@ impl Kv {
                 reply::write_status(&mut effects.reply, Status::Ok, self.store.revision);
             }
         }
-        self.check_atomic_limit(op, execution).map(|()| Progress::Done)
+        self.check_atomic_limit(op, execution, access).map(|()| Progress::Done)
     }
 
-    pub(super) fn check_put(&self, put: &PutRef<'_>) -> Result<(), Status> {
+    pub(super) fn check_put(&self, put: &PutRef<'_>, access: Required) -> Result<(), Status> {
         if put.lease != 0 && self.lease_ttl(put.lease).is_none() {
             return Err(Status::LeaseNotFound);
         }
@@ -173,7 +175,7 @@ impl Kv {
             return Err(Status::TooManyRecords);
         }
         if put.flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) != 0
-            && self.current_value_len(put.key).is_none()
+            && self.current_value_len(put.key, access).is_none()
         {
             return Err(Status::KeyNotFound);
         }
@@ -282,6 +284,7 @@ impl Kv {
         execution: &mut Execution,
         effects: &mut Effects,
     ) {
+let access = self.store.required();
         let PutRef { key, value, mut lease, flags } = *put;
         let revision = self.store.revision + 1;
         // Feature level 1 does not store sub-revisions.
@@ -290,7 +293,7 @@ impl Kv {
             self.store.put(position, key, value, lease, None)
         } else {
             let current_version =
-                self.store.get_at(key, LATEST).map(|old| (old.value().to_vec(), old.lease()));
+                self.store.get_at(key, LATEST, access).always_ok().map(|old| (old.value().to_vec(), old.lease()));
             let (old_value, old_lease) = current_version.unwrap_or_default();
             if flags & flag::KEEP_LEASE != 0 {
                 lease = old_lease;
@@ -304,7 +307,7 @@ impl Kv {
             let start = reply::begin(&mut effects.reply);
             let is_truncated = flags & flag::PREV_KV != 0 && start >= REPLY_BYTES_MAX;
             if flags & flag::PREV_KV != 0 && !is_truncated {
-                self.write_previous(key, previous, 0, &mut effects.reply);
+                self.write_previous(key, previous, 0, &mut effects.reply, access);
             }
             let reply_flags = u16::from(is_truncated) * reply_flag::PARTIAL;
             reply::finish(&mut effects.reply, start, Status::Ok, reply_flags, revision);
@@ -312,7 +315,7 @@ impl Kv {
         if self.should_emit_event(execution, effects) {
             self.store.last_written().write_record(key, true, 0, &mut effects.changes);
             if self.watch_detail.get() == WatchDetail::WithPrevious {
-                self.write_previous(key, previous, PREV_KV, &mut effects.changes);
+                self.write_previous(key, previous, PREV_KV, &mut effects.changes, access);
             }
         }
     }
@@ -325,13 +328,12 @@ impl Kv {
         key: &[u8],
         previous: Option<PreviousRef>,
         flags: u16,
-        out: &mut Vec<u8>,
-    ) {
+        out: &mut Vec<u8>, access: Required)  {
         let revision = self.store.revision;
-        let replaced_version = previous.and_then(|previous| self.store.previous_version(previous));
+        let replaced_version = previous.and_then(|previous| self.store.previous_version(previous, access).always_ok());
         let old_version = match replaced_version {
             Some(old_version) if flags == PREV_KV && old_version.mod_revision() > revision => {
-                self.store.get_at(key, revision)
+                self.store.get_at(key, revision, access).always_ok()
             }
             replaced_version => replaced_version,
         };
@@ -357,90 +359,83 @@ impl Kv {
         !execution.has_omitted_events
     }
 
-    fn range_step(
-        &mut self,
-        range: &super::ops::ArchivedRange,
-        execution: &mut Execution,
-        visits: &mut usize,
-        effects: &mut Effects,
-    ) -> Progress {
+    fn range_step(&mut self, range: &ArchivedRange, execution: &mut Execution, visits: &mut usize, effects: &mut Effects) -> Progress {
         if !effects.needs_reply() {
             *visits = visits.saturating_sub(1);
             return Progress::Done;
         }
-        if execution.scan.is_none()
-            && !range.end.is_empty()
-            && self.level >= quorate_api::level::LIMITS_LEVEL
-        {
+
+        let access = self.store.required();
+        let reply = &mut effects.reply;
+        if execution.scan.is_none() && !range.end.is_empty() && self.level >= LIMITS_LEVEL {
             if execution.scanned_records >= SCANNED_RECORDS_MAX {
-                let reverse =
-                    range.sort == ArchivedSort::Key && range.flags.to_native() & flag::DESCEND != 0;
-                let next_key = if reverse { range.end.to_vec() } else { range.key.to_vec() };
-                let builder = RangeBuilder::begin(&mut effects.reply);
-                builder.finish(
-                    range,
-                    Some(next_key),
-                    self.pending_revision(execution),
-                    &mut effects.reply,
-                );
+                self.write_skipped_range(range, execution, reply);
                 return Progress::Done;
             }
-            execution.scanned_records += self.scan_cost(range);
+            execution.scanned_records += self.scan_cost(range, access);
         }
-        let start_len = effects.reply.len();
+
+        let start_len = reply.len();
+        let mut scan = execution.scan.take().unwrap_or_default();
+        let builder = scan.builder.get_or_insert_with(|| RangeBuilder::begin(reply));
+        // Older feature levels must keep their original size limit, or replicas could diverge.
+        // Sorting can shrink a truncated reply so much that an exactly-once session stores it, and
+        // stored replies are replicated state.
+        builder.len_limit = match self.level >= LIMITS_LEVEL {
+            true => REPLY_BYTES_MAX.saturating_sub(execution.dropped_bytes),
+            false => builder.len_limit.min(REPLY_BYTES_MAX),
+        };
+
+        let from = scan.next_key.as_deref();
+        let Some((next_key, is_full)) = self.scan_range_part(builder, range, from, visits, reply, access) else {
+            execution.scan = Some(scan);
+            return Progress::Pending;
+        };
+        *visits = visits.saturating_sub((reply.len() - start_len) / BYTES_PER_VISIT);
+        if next_key.is_some() && !is_full {
+            execution.scan = Some(ScanState { next_key, ..scan });
+            return Progress::Pending;
+        }
+
+        if let Some(builder) = scan.builder {
+            let unsorted_len = reply.len();
+            builder.finish(range, next_key, self.pending_revision(execution), reply);
+            execution.dropped_bytes += unsorted_len.saturating_sub(reply.len());
+        }
+        Progress::Done
+    }
+
+    /// Writes a partial result without records, from which the client can continue.
+    fn write_skipped_range(&self, range: &ArchivedRange, execution: &Execution, out: &mut Vec<u8>) {
+        let reverse = range.sort == ArchivedSort::Key && range.flags.to_native() & flag::DESCEND != 0;
+        let next_key = if reverse { range.end.to_vec() } else { range.key.to_vec() };
+        RangeBuilder::begin(out).finish(range, Some(next_key), self.pending_revision(execution), out);
+    }
+
+    /// Runs `RangeBuilder::scan_step`. Returns `None`, and leaves the reply as it was, while a page
+    /// is being repaired.
+    fn scan_range_part(&self, builder: &mut RangeBuilder, range: &ArchivedRange, from: Option<&[u8]>, visits: &mut usize, out: &mut Vec<u8>, access: Required) -> Option<(ResumeKey, bool)> {
         let revision = match range.revision.to_native() {
             0 => LATEST,
             revision => revision,
         };
-        let mut scan = execution.scan.take().unwrap_or_default();
-        let from = scan.next_key.take();
-        let builder = scan.builder.get_or_insert_with(|| RangeBuilder::begin(&mut effects.reply));
-        // Older feature levels must keep their original size limit, or replicas could diverge.
-        // Sorting can shrink a truncated reply so much that an exactly-once session stores it, and
-        // stored replies are replicated state.
-        builder.len_limit = match self.level >= quorate_api::level::LIMITS_LEVEL {
-            true => REPLY_BYTES_MAX.saturating_sub(execution.dropped_bytes),
-            false => builder.len_limit.min(REPLY_BYTES_MAX),
-        };
         let initial_builder = builder.clone();
-        let initial_len = effects.reply.len();
+        let initial_len = out.len();
         let initial_visits = *visits;
-        let mut scan_step = || {
-            *builder = initial_builder.clone();
-            *visits = initial_visits;
-            effects.reply.truncate(initial_len);
-            builder.scan_step(
-                &self.store,
-                range,
-                from.as_deref(),
-                revision,
-                visits,
-                &mut effects.reply,
-            )
-        };
+
         // The history is not prefetched, so this read may be the first to find damage.
-        let (next_key, is_full) = match loss::catch(OnDamage::Retry, &mut scan_step) {
-            Ok(result) => result,
-            Err(Unreadable::Lost(_)) => scan_step(),
-            Err(Unreadable::Repairing) => {
-                effects.reply.truncate(initial_len);
-                execution.scan =
-                    Some(ScanState { builder: Some(initial_builder), next_key: from, ..scan });
-                return Progress::Pending;
-            }
+        let error = match builder.scan_step(&self.store, range, from, revision, visits, out, Fallible::RETRY) {
+            Ok(result) => return Some(result),
+            Err(error) => error,
         };
-        *visits = visits.saturating_sub((effects.reply.len() - start_len) / BYTES_PER_VISIT);
-        if next_key.is_some() && !is_full {
-            scan.next_key = next_key;
-            execution.scan = Some(scan);
-            return Progress::Pending;
+
+        *builder = initial_builder;
+        out.truncate(initial_len);
+        if error == ReadError::Repairing {
+            return None;
         }
-        if let Some(builder) = scan.builder {
-            let unsorted_len = effects.reply.len();
-            builder.finish(range, next_key, self.pending_revision(execution), &mut effects.reply);
-            execution.dropped_bytes += unsorted_len.saturating_sub(effects.reply.len());
-        }
-        Progress::Done
+        *visits = initial_visits;
+        Some(builder.scan_step(&self.store, range, from, revision, visits, out, access).always_ok())
     }
 }
 

@@ -4,6 +4,7 @@
 //! with the current members, and proposes new text if they differ. In a cluster of one the znode
 //! stays empty, as on a standalone ZooKeeper server.
 
+use quorate_tables::access::{Access, AlwaysOk, Fallible};
 use quorate_api::{ApplyContext, Effects, Member};
 use quorate_base::NodeId;
 
@@ -42,12 +43,14 @@ impl Tree {
             return None;
         }
         let expected_text = self.render_config();
-        (!self.is_config_current(&expected_text)).then_some(expected_text)
+        // An unreadable znode counts as outdated. The command compares the texts again.
+let is_current = self.is_config_current(&expected_text, Fallible::RETRY) == Ok(true);
+(!is_current).then_some(expected_text)
     }
 
-    fn is_config_current(&self, text: &[u8]) -> bool {
-        let current_text = self.store.node(PATH).and_then(|node| node.data()).unwrap_or_default();
-        current_text.strip_prefix(text).is_some_and(|rest| rest.starts_with(b"version="))
+    fn is_config_current<A: Access>(&self, text: &[u8], access: A) -> Result<bool, A::Error> {
+        let current_text = self.store.node(PATH, access)?.and_then(|node| node.data()).unwrap_or_default();
+        Ok(current_text.strip_prefix(text).is_some_and(|rest| rest.starts_with(b"version=")))
     }
 
     /// Returns a line `server.ID=HOST:PORT:PORT+1000:ROLE[;CLIENT_ADDRESS]` for every member. A
@@ -71,10 +74,11 @@ impl Tree {
     }
 
     pub(super) fn apply_config(&mut self, ctx: &ApplyContext, text: &[u8], effects: &mut Effects) {
-        if self.is_config_current(text) {
+let access = self.store.required();
+        if self.is_config_current(text, access).always_ok() {
             return; // A leader change can duplicate the proposal.
         }
-        let mut meta = self.node_meta(PATH).expect("the configuration znode is built in");
+        let mut meta = self.node_meta(PATH, access).expect("the configuration znode is built in");
         meta.version = -1;
         meta.mzxid = self.zxid;
         meta.mtime = ctx.wall_ms;
@@ -119,13 +123,13 @@ mod tests {
         let proposals = due_commands(&mut tree, 1);
         assert_eq!(proposals, [(kind::CONFIG, text.to_vec())]);
         apply(&mut tree, 1, kind::CONFIG, &proposals[0].1);
-        let node = tree.store.node(PATH).unwrap();
+        let node = tree.store.node(PATH, Fallible::WAIT).unwrap().unwrap();
         let stat = node.stat();
         assert_eq!((stat.version, stat.aversion, stat.mzxid), (-1, -1, 1));
         assert_eq!(node.data().unwrap(), [&text[..], b"version=1"].concat());
         apply(&mut tree, 1, kind::CONFIG, &proposals[0].1);
         assert_eq!(
-            tree.store.node(PATH).unwrap().stat().mzxid,
+            tree.store.node(PATH, Fallible::WAIT).unwrap().unwrap().stat().mzxid,
             1,
             "a duplicate proposal has no effect"
         );

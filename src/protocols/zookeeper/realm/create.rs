@@ -1,5 +1,7 @@
 //! Creates znodes of every kind: persistent, ephemeral, sequential, container and TTL.
 
+use quorate_tables::access::AlwaysOk;
+
 use super::acl::{self, perm};
 use super::apply::{OpResult, Outcome, RequestContext};
 use super::changes::Change as Event;
@@ -31,7 +33,15 @@ impl CreateMode {
         }
         let is_ephemeral = matches!(flags, 1 | 3);
         let has_ttl = matches!(flags, 5 | 6);
-        Ok(CreateMode { is_ephemeral, is_sequential, is_container: false, has_ttl })
+        Ok(CreateMode { is_ephemeral, is_sequential, is_container: false, has_ttl }) }
+
+    fn node_kind(self, request: &RequestContext<'_>, create: &Create<'_>) -> NodeKind {
+        match self {
+            CreateMode { is_ephemeral: true, .. } => NodeKind::Ephemeral { session: request.session },
+            CreateMode { is_container: true, .. } => NodeKind::Container,
+            CreateMode { has_ttl: true, .. } => NodeKind::Ttl { ttl_ms: create.ttl as u64, written_at: request.ticks },
+            _ => NodeKind::Persistent,
+        }
     }
 }
 
@@ -69,28 +79,34 @@ impl Tree {
         Ok((mode, requested_path, &requested_path[..last_slash_index]))
     }
 
+    /// Writes the new znode's path to `Scratch::path`, and checks it.
+    #[inline]
+    fn choose_path(&mut self, requested_path: &[u8], mode: CreateMode, parent: &NodeMeta) -> Result<(), i32> {
+        let path = &mut self.scratch.path;
+        path.clear();
+        path.extend_from_slice(requested_path);
+        if mode.is_sequential {
+            use std::io::Write;
+            write!(path, "{:010}", parent.children_created).expect("writing to memory cannot fail");
+        }
+
+        if paths::is_valid(path) && path.len() <= PATH_MAX { Ok(()) } else { Err(code::BAD_ARGUMENTS) }
+    }
+
     pub fn create(
         &mut self,
         request: &RequestContext<'_>,
         create: &Create<'_>,
         events: &mut Vec<u8>,
     ) -> Outcome {
+let access = self.store.required();
         let (mode, path, parent_path) = self.validate_create(request, create)?;
         acl::normalize(create.acl, request.ids, request.level, &mut self.scratch.acl)?;
-        let mut parent = self.node_meta(parent_path)?;
+        let mut parent = self.node_meta(parent_path, access)?;
         self.check_acl(parent.acl, perm::CREATE, request.ids)?;
 
-        self.scratch.path.clear();
-        self.scratch.path.extend_from_slice(path);
-        if mode.is_sequential {
-            use std::io::Write;
-            write!(self.scratch.path, "{:010}", parent.children_created)
-                .expect("writing to memory cannot fail");
-        }
-        if !paths::is_valid(&self.scratch.path) || self.scratch.path.len() > PATH_MAX {
-            return Err(code::BAD_ARGUMENTS);
-        }
-        if self.store.node(&self.scratch.path).is_some() {
+        self.choose_path(path, mode, &parent)?;
+if self.store.node(&self.scratch.path, access).always_ok().is_some() {
             let is_allowed = create.op == op::CREATE_IF_NOT_EXISTS;
             return if is_allowed {
                 Ok(OpResult::Created(Stat::default()))
@@ -108,21 +124,12 @@ impl Tree {
         }
         let data_len = create.data.map_or(0, <[u8]>::len) as i64;
         if self.settings.enforce_quota {
-            quota::check(&self.store, &self.scratch.path, data_len, 1)?;
+            quota::check(&self.store, &self.scratch.path, data_len, 1, access)?;
         }
 
         let meta = NodeMeta {
-            kind: match mode {
-                CreateMode { is_ephemeral: true, .. } => {
-                    NodeKind::Ephemeral { session: request.session }
-                }
-                CreateMode { is_container: true, .. } => NodeKind::Container,
-                CreateMode { has_ttl: true, .. } => {
-                    NodeKind::Ttl { ttl_ms: create.ttl as u64, written_at: request.ticks }
-                }
-                _ => NodeKind::Persistent,
-            },
-            acl: self.store.intern_acl(&self.scratch.acl),
+            kind: mode.node_kind(request, create),
+acl: self.store.intern_acl(&self.scratch.acl),
             czxid: request.zxid,
             mzxid: request.zxid,
             pzxid: request.zxid,

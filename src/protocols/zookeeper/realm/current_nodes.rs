@@ -27,10 +27,13 @@ impl CurrentNodes {
         Tree::query_opcode(query).is_some_and(|opcode| reads_one_node(opcode) || is_listing(opcode))
     }
 
-    fn lists_many_children(&self, query: &[u8]) -> bool {
-        let parent = || self.0.store.node(first_path(Tree::query_record(query)?)?);
-        Tree::query_opcode(query).is_some_and(is_listing)
-            && parent().is_some_and(|node| node.children() as usize >= VISITS_MAX)
+    fn lists_many_children(&self, query: &Query<'_>) -> bool {
+        let has_many_children = |path| {
+            let node = self.0.store.node(path, query.access());
+            matches!(node, Ok(Some(node)) if node.children() as usize >= VISITS_MAX)
+        };
+        Tree::query_opcode(query.bytes).is_some_and(is_listing)
+            && Tree::query_record(query.bytes).and_then(first_path).is_some_and(has_many_children)
     }
 
     fn may_need_disk(&self, query: &[u8]) -> bool {
@@ -50,21 +53,21 @@ impl CurrentView for CurrentNodes {
     }
 
     fn read(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> bool {
-        let query = query.bytes;
-        if !CurrentNodes::supports(query)
-            || self.may_need_disk(query)
+        
+        if !CurrentNodes::supports(query.bytes)
+            || self.may_need_disk(query.bytes)
             || self.lists_many_children(query)
         {
             return false;
         }
         let mut query_budget = QueryBudget { visits: VISITS_MAX, resume: None };
         let work_start = self.0.store.work.read();
-        let progress = self.0.execute_query(query, &mut query_budget, out);
+        let progress = self.0.execute_query(query.bytes, &mut query_budget, out, query.access());
         budget.spend(VISITS_MAX - query_budget.visits, 0);
         if query_budget.visits == 0 {
             // A large ACL or value may have cost far more than the limit.
             budget.spend(self.0.store.work.visits_since(work_start), out.len());
         }
-        progress == Progress::Done
+        progress == Ok(Progress::Done)
     }
 }

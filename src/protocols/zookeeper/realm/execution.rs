@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use quorate_tables::access::AlwaysOk;
 use quorate_api::{ApplyContext, Effects};
 use quorate_tables::Command;
 
@@ -111,22 +112,26 @@ impl Tree {
         ephemerals: &mut BTreeSet<Vec<u8>>,
         effects: &mut Effects,
     ) -> bool {
+let access = self.store.required();
         while let Some(first_path) = ephemerals.first() {
             let read_first =
-                || [first_path, paths::split(first_path).0].map(|path| self.store.node(path));
-            if self.store.is_budget_exhausted() || self.store.awaits_repair(read_first) {
+                |access| {
+// Try both leaves, so that their repairs run in parallel.
+let node = self.store.node(first_path, access);
+node.and(self.store.node(paths::split(first_path).0, access)) };
+            if self.store.is_budget_exhausted() || self.store.awaits_repair(access, read_first) {
                 return false;
             }
             // Write the parent's record only once for each group of consecutive siblings.
             let parent_path = paths::split(first_path).0.to_vec();
-            let mut parent = self.node_meta(&parent_path).expect("a node has a parent");
+            let mut parent = self.node_meta(&parent_path, access).expect("a node has a parent");
             parent.pzxid = parent.pzxid.max(self.zxid);
             while !self.store.is_budget_exhausted()
                 && let Some(path) =
                     ephemerals.first().filter(|path| paths::split(path).0 == parent_path)
-                && !self.store.awaits_repair(|| self.store.node(path))
+                && !self.store.awaits_repair(access, |access| self.store.node(path, access))
             {
-                let node = self.store.node(path).expect("an indexed ephemeral znode exists");
+                let node = self.store.node(path, access).always_ok().expect("an indexed ephemeral znode exists");
                 let acl = node.acl();
                 let data_len = node.data().map_or(0, <[u8]>::len);
                 let parent_acl = self.store.acl(parent.acl);

@@ -54,7 +54,8 @@ impl Tree {
     /// their ephemeral znodes, so that clients can resume them on ZooKeeper. Sessions with
     /// `Session::has_secret` cannot be resumed, because ZooKeeper rejects their passwords.
     pub fn export(&self, out: &mut impl io::Write) -> io::Result<()> {
-        let nodes = || self.store.tables[table::NODES].ascend(Bound::Unbounded);
+        // Only offline tools export a tree, so an unreadable leaf may end the process.
+let nodes = || self.store.tables[table::NODES.position()].ascend(Bound::Unbounded);
         let mut file = ChecksumWriter { out, checksum: Adler32::default(), buf: Vec::new() };
         file.buf.put_i32(MAGIC);
         file.buf.put_i32(VERSION);

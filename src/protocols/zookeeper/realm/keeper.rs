@@ -7,10 +7,12 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 pub use lists::ListRequest;
+use quorate_tables::access::{Access, AlwaysOk, Cursor, Required};
 use quorate_api::QueryCursor;
 
 use super::acl::perm;
-use super::apply::{OpResult, Outcome, RequestContext};
+use super::apply::{OpResult, RequestContext};
+use super::failure::Failure;
 use super::jute::Stat;
 use super::node::Node;
 use super::ops::{Change, VersionedPath, code, op};
@@ -86,15 +88,15 @@ pub struct SubtreeDeletion {
 }
 
 impl Tree {
-    pub(super) fn check_stat(
+    pub(super) fn check_stat<A: Access>(
         &self,
         request: &RequestContext<'_>,
         check: &VersionedPath<'_>,
-        expected: &Stat,
-    ) -> Outcome {
-        self.check(request, check)?;
-        let node = self.store.node(check.path.unwrap_or_default()).ok_or(code::NO_NODE)?;
-        expect_stat(&node.stat(), expected).map(|()| OpResult::Empty)
+        expected: &Stat, access: A) -> Result<OpResult, Failure<A::Error>> {
+        self.check(request, check, access)?;
+        let node = self.store.node(check.path.unwrap_or_default(), access).map_err(Failure::Read)?;
+        expect_stat(&node.ok_or(code::NO_NODE)?.stat(), expected)?;
+Ok(OpResult::Empty)
     }
 
     /// Deletes a subtree, children first. Fails if the subtree has more than `node_limit` znodes.
@@ -107,21 +109,22 @@ impl Tree {
         deletion: &mut SubtreeDeletion,
         events: &mut Vec<u8>,
     ) -> Result<Option<OpResult>, i32> {
+let access = self.store.required();
         self.store.spend(1);
         if !paths::is_valid(path) || paths::is_builtin(path) {
             return Err(code::BAD_ARGUMENTS);
         }
         if !std::mem::replace(&mut deletion.has_started, true) {
-            let Ok(parent) = self.node_meta(paths::split(path).0) else {
+            let Ok(parent) = self.node_meta(paths::split(path).0, access) else {
                 return Ok(Some(OpResult::Empty));
             };
             self.check_acl(parent.acl, perm::DELETE, request.ids)?;
-            let Some(root) = self.store.node(path) else { return Ok(Some(OpResult::Empty)) };
+            let Some(root) = self.store.node(path, access).always_ok() else { return Ok(Some(OpResult::Empty)) };
             self.check_acl(root.acl(), perm::DELETE, request.ids)?;
             deletion.scan.bytes = self.removal_cost(path.len(), root);
         }
         if !deletion.is_validated {
-            if !self.validate_subtree(request, path, request.limits.cap(node_limit), deletion)? {
+            if !self.validate_subtree(request, path, request.limits.cap(node_limit), deletion, access)? {
                 self.store.spend(usize::MAX);
                 return Ok(None);
             }
@@ -132,14 +135,15 @@ impl Tree {
             self.store.work.add(deletion.scan.count * work::REMOVAL_COST);
         }
         let awaits_repair = |tree: &Tree| {
-            tree.store
-                .awaits_repair(|| tree.store.node(paths::split(&tree.last_descendant(path)?).0))
+            tree.store.awaits_repair(access, |access| match tree.last_descendant(path, access)? {
+Some(descendant) => tree.store.node(paths::split(&descendant).0, access),
+None => Ok(None), })
         };
         while !self.store.is_budget_exhausted() && !awaits_repair(self) {
-            let descendant = self.last_descendant(path);
+            let descendant = self.last_descendant(path, access).always_ok();
             let next_path = descendant.as_deref().unwrap_or(path);
-            let node = self.node_meta(next_path)?;
-            let parent = self.node_meta(paths::split(next_path).0)?;
+            let node = self.node_meta(next_path, access)?;
+            let parent = self.node_meta(paths::split(next_path).0, access)?;
             self.unlink(next_path, &node, parent, request.zxid, events);
             if descendant.is_none() {
                 return Ok(Some(OpResult::Empty));
@@ -156,13 +160,12 @@ impl Tree {
         request: &RequestContext<'_>,
         path: &[u8],
         node_limit: u32,
-        deletion: &mut SubtreeDeletion,
-    ) -> Result<bool, i32> {
+        deletion: &mut SubtreeDeletion, access: Required) -> Result<bool, i32> {
         let SubtreeDeletion { scan, checked_acls, is_cost_limited, .. } = deletion;
         let mut visits = self.store.tables[NODES].visit_limit(SCANS_PER_TURN);
         let mut result = if node_limit == 0 { Err(code::NOT_EMPTY) } else { Ok(()) };
         for prefix in paths::descendant_prefixes(path).iter().skip(scan.finished_scans) {
-            let is_done = self.store.scan_prefix(prefix, scan, &mut visits, |scan, key, node| {
+            let Ok(is_done) = self.store.scan_prefix(prefix, scan, &mut visits, access, |scan, key, node| {
                 scan.count += 1;
                 scan.bytes += self.removal_cost(key.len(), node);
                 let is_within_limit = scan.count < u64::from(node_limit)
@@ -193,13 +196,17 @@ impl Tree {
     }
 
     /// Returns the path of the descendant with the highest key. That descendant never has children.
-    fn last_descendant(&self, path: &[u8]) -> Option<Vec<u8>> {
-        paths::descendant_prefixes(path).into_iter().rev().find_map(|prefix| {
+    fn last_descendant<A: Access>(&self, path: &[u8], access: A) -> Result<Option<Vec<u8>>, A::Error> {
+        for prefix in paths::descendant_prefixes(path).into_iter().rev() {
             let mut end = prefix.clone();
-            *end.last_mut()? += 1;
-            let (key, _) = self.store.tables[NODES].descend(Bound::Excluded(&end)).next()?;
-            let key = key.to_vec();
-            key.starts_with(&prefix).then(|| paths::key_to_new_path(&key))
-        })
+            let Some(last_byte) = end.last_mut() else { continue };
+            *last_byte += 1;
+
+            let mut records = self.store.tables[NODES].descend(Bound::Excluded(&end), access)?;
+            if let Some((key, _)) = records.try_next()? && key.starts_with(&prefix) {
+                return Ok(Some(paths::key_to_new_path(&key.to_vec())));
+            }
+        }
+        Ok(None)
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_tables::access::{AlwaysOk, Required};
 use quorate_api::loss::{KeyRange, Loss};
 use quorate_tables::Command;
 
@@ -70,20 +71,12 @@ impl Tree {
     pub(super) fn restore_invariants(&mut self) {
         // The lost ACLs are unknown, so no client may gain the permission to change anything.
         let acl = if self.store.tables[ACLS].is_empty() { OPEN_ACL } else { READ_ONLY_ACL };
-        let builtin_nodes = Store::with_builtin_nodes();
-        builtin_nodes.tables[NODES].for_each_record(|key, record| {
-            if !self.store.tables[NODES].contains(key) {
-                let meta = Node::new(record).meta();
-                self.store.write(
-                    &paths::key_to_new_path(key),
-                    &NodeMeta { acl: acl.max(meta.acl), ..meta },
-                    Some(b""),
-                );
-            }
-        });
-        let mut parents = BTreeMap::new();
+        let access = self.store.required();
+        self.restore_builtin_nodes(acl, access);
+
+let mut parents = BTreeMap::new();
         let mut acl_counts = BTreeMap::<u32, u64>::new();
-        self.store.tables[NODES].for_each_record(|key, record| {
+        let Ok(()) = self.store.tables[NODES].for_each_record(access, |key, record| {
             let path = paths::key_to_new_path(key);
             let node = Node::new(record);
             *acl_counts.entry(node.acl()).or_default() += 1;
@@ -94,10 +87,34 @@ impl Tree {
                 }
             }
         });
-        // A path sorts after its parent's, so the count of each znode is complete at its turn.
+        
+        self.restore_parents(parents, acl, access);
+        self.set_acl_counts(&acl_counts);
+        self.store.rebuild().expect("the remaining records are well formed");
+        self.is_config_stale = true;
+    }
+
+    fn restore_builtin_nodes(&mut self, acl: u32, access: Required) {
+let builtin_nodes = Store::with_builtin_nodes();
+        let Ok(()) = builtin_nodes.tables[NODES].for_each_record(access, |key, record| {
+            if self.store.tables[NODES].get(key, access).always_ok().is_none() {
+                let meta = Node::new(record).meta();
+                self.store.write(
+                    &paths::key_to_new_path(key),
+                    &NodeMeta { acl: acl.max(meta.acl), ..meta },
+                    Some(b""),
+                );
+            }
+        });
+        }
+
+    /// Corrects or recreates the znodes in `parents`, which has the metadata that their children
+    /// imply. A recreated znode gets `acl`.
+    fn restore_parents(&mut self, mut parents: BTreeMap<Vec<u8>, NodeMeta>, acl: u32, access: Required) {
+// A path sorts after its parent's, so the count of each znode is complete at its turn.
         while let Some((path, derived)) = parents.pop_last() {
             self.store.begin_turn();
-            match self.store.node(&path).map(Node::meta) {
+            match self.store.node(&path, access).always_ok().map(Node::meta) {
                 Some(meta) if meta.children == derived.children && meta.children_created > 0 => {}
                 Some(meta) => {
                     let children_created = match meta.children_created {
@@ -123,7 +140,11 @@ impl Tree {
                 }
             }
         }
-        let acls = &mut self.store.tables[ACLS];
+        }
+
+    /// Sets the reference counts of the ACLs, and removes those without references.
+    fn set_acl_counts(&mut self, acl_counts: &BTreeMap<u32, u64>) {
+let acls = &mut self.store.tables[ACLS];
         acls.view().for_each_record(|key, record| {
             let key = key.try_into().expect("an ACL id has four bytes");
             match acl_counts.get(&u32::from_be_bytes(key)) {
@@ -131,9 +152,7 @@ impl Tree {
                 None => acls.remove(&key),
             };
         });
-        self.store.rebuild().expect("the remaining records are well formed");
-        self.is_config_stale = true;
-    }
+        }
 }
 
 /// Updates the metadata that the parent of `path` gets if it was lost. Its next sequential name

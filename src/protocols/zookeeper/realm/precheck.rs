@@ -3,11 +3,13 @@
 //! write with such a change is logged. Any other write fails or changes nothing, so the precheck
 //! returns the reply that applying it would give.
 
+use quorate_tables::access::Fallible;
 use quorate_api::{BYTES_PER_VISIT, QueryCursor};
 use quorate_base::Nanos;
 
 use super::acl::{self, AuthIds, perm};
 use super::apply::RequestContext;
+use super::failure::{Failure, split_failure};
 use super::jute::{DecodeError, Reader, Write};
 use super::ops::{Change, MultiOp, MultiOps, code, op};
 use super::store::table;
@@ -50,8 +52,7 @@ impl Tree {
         record: &[u8],
         cursor: &mut QueryCursor,
         visits: &mut usize,
-        out: &mut Vec<u8>,
-    ) -> Result<bool, DecodeError> {
+        out: &mut Vec<u8>, access: Fallible) -> Result<bool, Failure> {
         let (level, opcode, record) = decode_record(record)?;
         let request = RequestContext {
             ids,
@@ -63,12 +64,12 @@ impl Tree {
             limits: Default::default(),
         };
         let (result, path) = match opcode {
-            op::MULTI => return self.precheck_multi(&request, record, cursor, visits, out),
-            op::RECONFIG => (Err(code::RECONFIG_DISABLED), None),
+            op::MULTI => return self.precheck_multi(&request, record, cursor, visits, out, access),
+            op::RECONFIG => (Err(code::RECONFIG_DISABLED.into()), None),
             _ => {
                 let change = Change::read(opcode, &mut Reader::new(record))?
                     .ok_or(DecodeError::BadMultiOp(opcode))?;
-                (self.check_change(&request, &change), change.path())
+                (split_failure(self.check_change(&request, &change, access))?, change.path())
             }
         };
         *visits = visits.saturating_sub(record.len() / BYTES_PER_VISIT);
@@ -89,8 +90,7 @@ impl Tree {
         record: &[u8],
         cursor: &mut QueryCursor,
         visits: &mut usize,
-        out: &mut Vec<u8>,
-    ) -> Result<bool, DecodeError> {
+        out: &mut Vec<u8>, access: Fallible) -> Result<bool, Failure> {
         let start = cursor.response_offset + 12;
         let mut parts = MultiOps::new(&record[cursor.next_part..]);
         if out.len() == start {
@@ -99,12 +99,12 @@ impl Tree {
         }
         while let Some(part) = parts.next() {
             let MultiOp::Change(change) = part? else {
-                return Err(DecodeError::BadMultiOp(op::GET_DATA));
+                return Err(DecodeError::BadMultiOp(op::GET_DATA).into());
             };
             let work_before = self.store.work.read();
             let result = match cursor.bytes > work::MULTI_MAX {
                 true => Err(code::BAD_ARGUMENTS),
-                false => self.check_change(request, &change),
+                false => split_failure(self.check_change(request, &change, access))?,
             };
             match result {
                 Ok(false) => multi::write_header(multi::result_opcode(&change), code::OK, out),
@@ -144,37 +144,41 @@ impl Tree {
     /// Returns true if the client is permitted to change the tree with this operation, and false if
     /// the operation succeeds without changing anything. Reports the same errors as
     /// `Tree::apply_write`, in the same order.
-    fn check_change(&self, request: &RequestContext<'_>, change: &Change<'_>) -> Result<bool, i32> {
+    fn check_change(&self, request: &RequestContext<'_>, change: &Change<'_>, access: Fallible) -> Result<bool, Failure> {
         let check_permission = |path, perms| {
-            self.check_acl(self.node_meta(path)?.acl, perms, request.ids).map(|()| true)
+            self.check_acl(self.node_meta(path, access)?.acl, perms, request.ids)?;
+Ok(true)
         };
         let validate_acl = |acl| acl::normalize(acl, request.ids, request.level, &mut Vec::new());
         let path = change.path().unwrap_or_default();
         match change {
             Change::Create(create) => {
                 let (.., parent) = self.validate_create(request, create)?;
-                validate_acl(create.acl).and_then(|()| check_permission(parent, perm::CREATE))
+                validate_acl(create.acl)?;
+check_permission(parent, perm::CREATE)
             }
-            Change::Delete(delete) => self.check_delete(request, delete).map(|_| true),
-            Change::TryDelete(delete) => match self.check_delete(request, delete) {
+            Change::Delete(delete) => self.check_delete(request, delete, access).map(|_| true),
+            Change::TryDelete(delete) => match split_failure(self.check_delete(request, delete, access))? {
                 Ok(_) => Ok(true),
-                failure => keeper::try_remove_result(failure).map(|()| false),
+                failure => Ok(keeper::try_remove_result(failure).map(|()| false)?),
             },
-            _ if !paths::is_valid(path) => Err(code::BAD_ARGUMENTS),
+            _ if !paths::is_valid(path) => Err(code::BAD_ARGUMENTS.into()),
             Change::SetData(_) => check_permission(path, perm::WRITE),
             Change::SetAcl(set) => {
-                validate_acl(set.acl).and_then(|()| check_permission(path, perm::ADMIN))
+                validate_acl(set.acl)?;
+check_permission(path, perm::ADMIN)
             }
-            Change::Check(check) => self.check(request, check).map(|_| false),
+            Change::Check(check) => self.check(request, check, access).map(|_| false),
             Change::CheckAbsent(check) => {
-                keeper::check_not_exists_result(self.check(request, check)).map(|()| false)
+                keeper::check_not_exists_result(split_failure(self.check(request, check, access))?)?;
+Ok(false)
             }
-            Change::CheckStat(check, stat) => self.check_stat(request, check, stat).map(|_| false),
-            Change::DeleteTree(..) if paths::is_builtin(path) => Err(code::BAD_ARGUMENTS),
+            Change::CheckStat(check, stat) => self.check_stat(request, check, stat, access).map(|_| false),
+            Change::DeleteTree(..) if paths::is_builtin(path) => Err(code::BAD_ARGUMENTS.into()),
             Change::DeleteTree(..) => {
                 let parent_result = check_permission(paths::split(path).0, perm::DELETE);
                 match parent_result.and_then(|_| check_permission(path, perm::DELETE)) {
-                    Err(code::NO_NODE) => Ok(false),
+                    Err(Failure::Code(code::NO_NODE)) => Ok(false),
                     result => result,
                 }
             }

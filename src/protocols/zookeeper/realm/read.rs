@@ -8,9 +8,11 @@
 //! request order: the type of the missed event, or 0. A `NO_AUTH` response includes the denied path
 //! (see `acl::append_denied_path`).
 
+use quorate_tables::access::{Fallible, ReadError};
 use quorate_api::{BYTES_PER_VISIT, Progress, QueryBudget, QueryCursor};
 
 use super::acl::{self, AuthIds, perm};
+use super::failure::{Failure, split_failure};
 use super::jute::{Reader, Write, strings};
 use super::keeper::ListRequest;
 use super::multi::{write_end, write_error, write_header};
@@ -85,8 +87,7 @@ impl Tree {
         &self,
         query: &[u8],
         budget: &mut QueryBudget,
-        out: &mut Vec<u8>,
-    ) -> Progress {
+        out: &mut Vec<u8>, access: Fallible) -> Result<Progress, ReadError> {
         let start_len = out.len();
         let mut cursor = budget.resume.take().unwrap_or_else(|| {
             out.put_i64(self.zxid as i64);
@@ -98,22 +99,23 @@ impl Tree {
             budget.visits - self.store.tables[table::NODES].visit_limit(budget.visits);
         budget.visits -= reserved_visits;
         let work_start = self.store.work.read();
-        let mut result = self.try_execute_query(query, &mut cursor, &mut budget.visits, out);
-        if result != Ok(false) {
+        let result = self.try_execute_query(query, &mut cursor, &mut budget.visits, out, access);
+
+if result != Ok(false) {
             budget.visits += reserved_visits;
         }
-        if out.len() - start > RESPONSE_BYTES_MAX {
-            result = Err(code::SYSTEM_ERROR);
-        }
+        
         budget.spend(
             QUERY_BASE_VISITS + self.store.work.visits_since(work_start),
             out.len().saturating_sub(start_len),
         );
-        let error_code = match result {
-            Ok(true) => return Progress::Done,
+        
+let error_code = match split_failure(result)? {
+_ if out.len() - start > RESPONSE_BYTES_MAX => code::SYSTEM_ERROR,
+            Ok(true) => return Ok(Progress::Done),
             Ok(false) => {
                 budget.resume = Some(cursor);
-                return Progress::Pending;
+                return Ok(Progress::Pending);
             }
             Err(code) => code,
         };
@@ -124,98 +126,90 @@ impl Tree {
             let path = Tree::query_record(query)
                 .and_then(|record| Reader::new(record).bytes().ok().flatten());
             acl::append_denied_path(path.unwrap_or_default(), out);
-        }
-        Progress::Done
+        } Ok(Progress::Done)
     }
 
     /// Runs a query, or resumes it from `cursor`. Returns false if the query needs another turn.
-    fn try_execute_query(
-        &self,
-        query: &[u8],
-        cursor: &mut QueryCursor,
-        visits: &mut usize,
-        out: &mut Vec<u8>,
-    ) -> Result<bool, i32> {
+    fn try_execute_query(&self, query: &[u8], cursor: &mut QueryCursor, visits: &mut usize, out: &mut Vec<u8>, access: Fallible) -> Result<bool, Failure> {
         let (session, rest) = query.split_first_chunk::<8>().ok_or(code::MARSHALLING_ERROR)?;
         let (ids, rest) = AuthIds::take(rest).ok_or(code::MARSHALLING_ERROR)?;
         let session = u64::from_be_bytes(*session);
         let mut reader = Reader::new(rest);
         let opcode = reader.i32()?;
+
         match opcode {
-            op::EXISTS => {
-                let path = read_watched_path(&mut reader)?;
-                if path.contains(&0) {
-                    return Err(code::BAD_ARGUMENTS);
-                }
-                self.authorized_node(path, perm::READ, ids)?.stat().write(out);
-            }
-            op::GET_DATA => self.get_data(read_watched_path(&mut reader)?, ids, out)?,
             op::GET_CHILDREN | op::GET_CHILDREN2 => {
                 let path = read_watched_path(&mut reader)?;
-                let Some(node) = self.get_children(path, ids, cursor, visits, out)? else {
-                    return Ok(false);
-                };
-                if opcode == op::GET_CHILDREN2 {
+                let node = self.get_children(path, ids, cursor, visits, out, access)?;
+                if let Some(node) = node.filter(|_| opcode == op::GET_CHILDREN2) {
                     node.stat().write(out);
                 }
-            }
-            op::GET_ACL => {
-                self.get_acl(reader.bytes()?.ok_or(code::MARSHALLING_ERROR)?, ids, out)?
+                Ok(node.is_some())
             }
             op::FILTERED_LIST | op::LIST_WITH_DATA | op::LIST_RECURSIVE => {
-                return self.list(
-                    &ListRequest::read(opcode, &mut reader)?,
-                    ids,
-                    cursor,
-                    visits,
-                    out,
-                );
+                let request = ListRequest::read(opcode, &mut reader)?;
+                self.list(&request, ids, cursor, visits, out, access)
             }
             op::MULTI_READ | internal_op::KEEPER_MULTI_READ => {
-                return self.multi_read(opcode, reader.rest(), ids, cursor, visits, out);
+                self.multi_read(opcode, reader.rest(), ids, cursor, visits, out, access)
             }
             op::GET_EPHEMERALS => {
-                return Ok(self.get_ephemerals(
-                    session,
-                    reader.bytes()?.unwrap_or_default(),
-                    cursor,
-                    visits,
-                    out,
-                ));
+                let prefix = reader.bytes()?.unwrap_or_default();
+                Ok(self.get_ephemerals(session, prefix, cursor, visits, out))
             }
             op::GET_ALL_CHILDREN_NUMBER => {
                 let path = reader.bytes()?.ok_or(code::MARSHALLING_ERROR)?;
-                self.authorized_node(path, perm::READ, ids)?;
-                if !self.store.count_descendants(path, cursor, visits) {
-                    return Ok(false);
-                }
-                // For the empty path, the count covers every path that starts with "/", including
-                // the root.
-                let root_count = u64::from(path.is_empty());
-                out.put_i32((cursor.count + root_count) as i32);
+                self.get_descendant_count(path, ids, cursor, visits, out, access)
             }
-            op::SYNC => out.put_nullable(reader.bytes()?),
             op::SET_WATCHES | op::SET_WATCHES2 => {
                 let start_len = out.len();
-                self.write_missed_events(opcode, &mut reader, ids, out)?;
+                self.write_missed_events(opcode, &mut reader, ids, out, access)?;
                 *visits = visits.saturating_sub(out.len() - start_len);
+                Ok(true)
             }
-            internal_op::STATS => {
-                out.extend_from_slice(self.stats().map(u64::to_be_bytes).as_flattened())
+            internal_op::PRECHECK => self.precheck(session, ids, reader.rest(), cursor, visits, out, access),
+            _ => self.execute_short_query(opcode, &mut reader, ids, out, access).map(|()| true),
+        }
+    }
+
+    /// Runs a query that always ends in its first turn.
+    #[inline]
+    fn execute_short_query(&self, opcode: i32, reader: &mut Reader<'_>, ids: AuthIds<'_>, out: &mut Vec<u8>, access: Fallible) -> Result<(), Failure> {
+        match opcode {
+            op::EXISTS => {
+                let path = read_watched_path(reader)?;
+                if path.contains(&0) {
+                    return Err(code::BAD_ARGUMENTS.into());
+                }
+                self.authorized_node(path, perm::READ, ids, access)?.stat().write(out);
             }
-            internal_op::PRECHECK => {
-                return Ok(self.precheck(session, ids, reader.rest(), cursor, visits, out)?);
-            }
+            op::GET_DATA => self.get_data(read_watched_path(reader)?, ids, out, access)?,
+            op::GET_ACL => self.get_acl(reader.bytes()?.ok_or(code::MARSHALLING_ERROR)?, ids, out, access)?,
+            op::SYNC => out.put_nullable(reader.bytes()?),
+            internal_op::STATS => out.extend_from_slice(self.stats().map(u64::to_be_bytes).as_flattened()),
             internal_op::SECRET => out.extend_from_slice(self.secret()),
             internal_op::DUMP => self.dump(out),
             internal_op::CONFIG => {
-                let node = self.store.node(config::PATH).ok_or(code::NO_NODE)?;
+                let node = self.store.node(config::PATH, access)?.ok_or(code::NO_NODE)?;
                 out.put_bool(self.check_acl(node.acl(), perm::WRITE, ids).is_ok());
                 out.put_nullable(node.data());
                 node.stat().write(out);
             }
-            _ => return Err(code::UNIMPLEMENTED),
+            _ => return Err(code::UNIMPLEMENTED.into()),
         }
+        Ok(())
+    }
+
+    /// Appends the number of a znode's descendants. Returns false if the query needs another turn.
+    fn get_descendant_count(&self, path: &[u8], ids: AuthIds<'_>, cursor: &mut QueryCursor, visits: &mut usize, out: &mut Vec<u8>, access: Fallible) -> Result<bool, Failure> {
+        self.authorized_node(path, perm::READ, ids, access)?;
+        if !self.store.count_descendants(path, cursor, visits, access)? {
+            return Ok(false);
+        }
+
+        // For the empty path, the count covers every path that starts with "/", including the root.
+        let root_count = u64::from(path.is_empty());
+        out.put_i32((cursor.count + root_count) as i32);
         Ok(true)
     }
 
@@ -223,15 +217,14 @@ impl Tree {
         &self,
         path: &[u8],
         perms: i32,
-        ids: AuthIds<'_>,
-    ) -> Result<Node<'_>, i32> {
-        let node = self.store.node(path).ok_or(code::NO_NODE)?;
+        ids: AuthIds<'_>, access: Fallible) -> Result<Node<'_>, Failure> {
+        let node = self.store.node(path, access)?.ok_or(code::NO_NODE)?;
         self.check_acl(node.acl(), perms, ids)?;
         Ok(node)
     }
 
-    fn get_data(&self, path: &[u8], ids: AuthIds<'_>, out: &mut Vec<u8>) -> Result<(), i32> {
-        let node = self.authorized_node(path, perm::READ, ids)?;
+    fn get_data(&self, path: &[u8], ids: AuthIds<'_>, out: &mut Vec<u8>, access: Fallible) -> Result<(), Failure> {
+        let node = self.authorized_node(path, perm::READ, ids, access)?;
         out.put_nullable(node.data());
         node.stat().write(out);
         Ok(())
@@ -245,20 +238,19 @@ impl Tree {
         ids: AuthIds<'_>,
         cursor: &mut QueryCursor,
         visits: &mut usize,
-        out: &mut Vec<u8>,
-    ) -> Result<Option<Node<'_>>, i32> {
-        let node = self.authorized_node(path, perm::READ, ids)?;
+        out: &mut Vec<u8>, access: Fallible) -> Result<Option<Node<'_>>, Failure> {
+        let node = self.authorized_node(path, perm::READ, ids, access)?;
         if cursor.key.is_empty() {
             out.put_i32(node.children() as i32);
         }
         let is_done = node.children() == 0
-            || self.store.children(path, cursor, visits, |name| out.put_bytes(name))
+            || self.store.children(path, cursor, visits, access, |name| out.put_bytes(name))?
             || out.len() - cursor.response_offset > RESPONSE_BYTES_MAX;
         Ok(is_done.then_some(node))
     }
 
-    fn get_acl(&self, path: &[u8], ids: AuthIds<'_>, out: &mut Vec<u8>) -> Result<(), i32> {
-        let node = self.authorized_node(path, perm::READ | perm::ADMIN, ids)?;
+    fn get_acl(&self, path: &[u8], ids: AuthIds<'_>, out: &mut Vec<u8>, access: Fallible) -> Result<(), Failure> {
+        let node = self.authorized_node(path, perm::READ | perm::ADMIN, ids, access)?;
         let acl = self.store.acl(node.acl());
         match acl::allows(acl, perm::ADMIN, ids) {
             true => out.extend_from_slice(acl),
@@ -276,11 +268,10 @@ impl Tree {
         ids: AuthIds<'_>,
         cursor: &mut QueryCursor,
         visits: &mut usize,
-        out: &mut Vec<u8>,
-    ) -> Result<bool, i32> {
+        out: &mut Vec<u8>, access: Fallible) -> Result<bool, Failure> {
         let is_first_turn = cursor.next_part == 0 && cursor.key.is_empty();
         if is_first_turn && !MultiOps::check(record)? && MultiOps::new(record).next().is_some() {
-            return Err(code::MARSHALLING_ERROR);
+            return Err(code::MARSHALLING_ERROR.into());
         }
         let mut parts = MultiOps::new(&record[cursor.next_part..]);
         loop {
@@ -292,43 +283,24 @@ impl Tree {
             let Some(part) = parts.next() else { break };
             let part = part?;
             if cursor.key.is_empty() {
-                if cursor.scanned_records
-                    > SCANNED_NODES_MAX.max(3 * self.store.tables[table::NODES].len())
-                    || start_len - cursor.response_offset > MULTI_READ_BYTES_MAX
-                {
-                    return Err(code::SYSTEM_ERROR);
-                }
-                cursor.part_result_offset = start_len - cursor.response_offset;
-                write_header(part.opcode(), code::OK, out);
+                self.begin_part(part.opcode(), cursor, out)?;
             }
+
             let path = part.path().ok_or(code::MARSHALLING_ERROR)?;
             let is_done = match part {
-                MultiOp::GetData(_) => self.get_data(path, ids, out).map(|()| true),
-                MultiOp::Exists(_) => self
-                    .authorized_node(path, perm::READ, ids)
-                    .map(|node| node.stat().write(out))
-                    .map(|()| true),
-                MultiOp::GetChildren(_) => {
-                    self.get_children(path, ids, cursor, visits, out).map(|node| node.is_some())
-                }
-                MultiOp::List(listing) => self.list(&listing, ids, cursor, visits, out),
-                MultiOp::Change(_) => return Err(code::MARSHALLING_ERROR),
+                MultiOp::GetData(_) => self.get_data(path, ids, out, access).map(|()| true),
+                MultiOp::Exists(_) => self.authorized_node(path, perm::READ, ids, access).map(|node| node.stat().write(out)).map(|()| true),
+                MultiOp::GetChildren(_) => self.get_children(path, ids, cursor, visits, out, access).map(|node| node.is_some()),
+                MultiOp::List(listing) => self.list(&listing, ids, cursor, visits, out, access),
+                MultiOp::Change(_) => return Err(code::MARSHALLING_ERROR.into()),
             };
-            match is_done {
+            match split_failure(is_done)? {
                 Ok(true) => {}
                 Ok(false) => return Ok(false),
-                Err(err) => {
-                    out.truncate(cursor.response_offset + cursor.part_result_offset);
-                    match opcode {
-                        op::MULTI_READ => write_error(err, out),
-                        _ => write_header(part.opcode(), err, out),
-                    }
-                    if err == code::NO_AUTH {
-                        cursor.denied_part_offset.get_or_insert(cursor.next_part);
-                    }
-                }
-            }
-            cursor.next_part = record.len() - parts.rest().len();
+                Err(err) => write_part_error(opcode, part.opcode(), err, cursor, out),
+}
+
+cursor.next_part = record.len() - parts.rest().len();
             cursor.finished_scans = 0;
             cursor.key.clear();
             let copy_cost = out.len().saturating_sub(start_len) / BYTES_PER_VISIT;
@@ -345,6 +317,19 @@ impl Tree {
             acl::append_denied_path(path.unwrap_or_default(), out);
         }
         Ok(true)
+    }
+
+    /// Writes the header of a part of a `multiRead`, unless the earlier parts were too expensive.
+    fn begin_part(&self, opcode: i32, cursor: &mut QueryCursor, out: &mut Vec<u8>) -> Result<(), i32> {
+        let response_len = out.len() - cursor.response_offset;
+        let scanned_max = SCANNED_NODES_MAX.max(3 * self.store.tables[table::NODES].len());
+        if cursor.scanned_records > scanned_max || response_len > MULTI_READ_BYTES_MAX {
+            return Err(code::SYSTEM_ERROR);
+        }
+
+        cursor.part_result_offset = response_len;
+        write_header(opcode, code::OK, out);
+        Ok(())
     }
 
     /// Appends the session's ephemeral paths that start with `prefix`. Returns false if the query
@@ -386,8 +371,7 @@ impl Tree {
         opcode: i32,
         reader: &mut Reader<'_>,
         ids: AuthIds<'_>,
-        out: &mut Vec<u8>,
-    ) -> Result<(), i32> {
+        out: &mut Vec<u8>, access: Fallible) -> Result<(), Failure> {
         let since_zxid = reader.i64()?;
         let data_watches = reader.string_vector()?;
         let exist_watches = reader.string_vector()?;
@@ -396,40 +380,38 @@ impl Tree {
             op::SET_WATCHES2 => [reader.string_vector()?, reader.string_vector()?],
             _ => [&[][..], &[][..]],
         };
-        let has_evicted_leaves = self.store.tables[table::NODES].evicted_count() > 0;
-        let metadata_by_path = has_evicted_leaves.then(|| {
-            self.store.node_metas(
-                [data_watches, exist_watches, child_watches].into_iter().flat_map(strings),
-            )
-        });
-        let find_meta = |path| {
-            metadata_by_path.as_ref().map_or_else(
-                || self.node_meta(path).ok(),
-                |metadata_by_path| metadata_by_path.get(path).copied(),
-            )
+        
+        let paths = [data_watches, exist_watches, child_watches].into_iter().flat_map(strings);
+        let metas = match self.store.tables[table::NODES].evicted_count() {
+            0 => None,
+            _ => Some(self.store.node_metas(paths, access)?),
         };
-        let visible_event =
-            |node: &NodeMeta, event: u8| match self.check_acl(node.acl, perm::READ, ids) {
-                Ok(()) => event,
-                Err(_) => event::NONE,
-            };
-        out.extend(strings(data_watches).map(|path| match find_meta(path) {
-            None => event::DELETED,
-            Some(node) if node.mzxid as i64 > since_zxid => {
-                visible_event(&node, event::DATA_CHANGED)
-            }
-            Some(_) => event::NONE,
-        }));
-        out.extend(strings(exist_watches).map(|path| {
-            find_meta(path).map_or(event::NONE, |node| visible_event(&node, event::CREATED))
-        }));
-        out.extend(strings(child_watches).map(|path| match find_meta(path) {
-            None => event::DELETED,
-            Some(node) if node.pzxid as i64 > since_zxid => {
-                visible_event(&node, event::CHILDREN_CHANGED)
-            }
-            Some(_) => event::NONE,
-        }));
+        let find_meta = |path| match &metas {
+            Some(metas) => Ok(metas.get(path).copied()),
+            None => self.store.node(path, access).map(|node| node.map(Node::meta)),
+        };
+        let visible_event = |node: &NodeMeta, event: u8| match self.check_acl(node.acl, perm::READ, ids) {
+            Ok(()) => event,
+            Err(_) => event::NONE,
+        };
+
+        for path in strings(data_watches) {
+            out.push(match find_meta(path)? {
+                None => event::DELETED,
+                Some(node) if node.mzxid as i64 > since_zxid => visible_event(&node, event::DATA_CHANGED),
+                Some(_) => event::NONE,
+            });
+        }
+        for path in strings(exist_watches) {
+            out.push(find_meta(path)?.map_or(event::NONE, |node| visible_event(&node, event::CREATED)));
+        }
+        for path in strings(child_watches) {
+            out.push(match find_meta(path)? {
+                None => event::DELETED,
+                Some(node) if node.pzxid as i64 > since_zxid => visible_event(&node, event::CHILDREN_CHANGED),
+                Some(_) => event::NONE,
+            });
+        }
         out.extend(persistent_watches.into_iter().flat_map(strings).map(|_| event::NONE));
         Ok(())
     }
@@ -449,6 +431,18 @@ impl Tree {
                 let _ = writeln!(out, "\t{}", String::from_utf8_lossy(path));
             }
         }
+    }
+}
+
+/// Replaces the result of the current part of a `multiRead` by an error.
+fn write_part_error(opcode: i32, part_opcode: i32, err: i32, cursor: &mut QueryCursor, out: &mut Vec<u8>) {
+    out.truncate(cursor.response_offset + cursor.part_result_offset);
+    match opcode {
+        op::MULTI_READ => write_error(err, out),
+        _ => write_header(part_opcode, err, out),
+    }
+    if err == code::NO_AUTH {
+        cursor.denied_part_offset.get_or_insert(cursor.next_part);
     }
 }
 

@@ -5,7 +5,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use quorate_api::loss::{self, OnDamage, Unreadable};
+use quorate_tables::access::{Fallible, ReadError};
 use quorate_api::{Progress, QueryBudget};
 
 use super::Tree;
@@ -60,10 +60,10 @@ impl Tree {
 }
 
 impl ReadView {
-    /// A znode and its ACL.
-    pub fn node(&self, path: &[u8]) -> Option<(Node<'_>, &[u8])> {
-        let node = self.tree.store.node(path)?;
-        Some((node, self.tree.store.acl(node.acl())))
+    /// A znode and its ACL. Like `children`, this blocks while a leaf is being repaired.
+    pub fn node(&self, path: &[u8]) -> Result<Option<(Node<'_>, &[u8])>, ReadError> {
+        let node = self.tree.store.node(path, Fallible::WAIT)?;
+        Ok(node.map(|node| (node, self.tree.store.acl(node.acl()))))
     }
 
     /// Calls `visitor` for the children of a znode whose names sort after `after`, in order, until
@@ -72,9 +72,8 @@ impl ReadView {
         &self,
         path: &[u8],
         after: &[u8],
-        visitor: impl FnMut(&[u8], Node<'_>) -> bool,
-    ) {
-        self.tree.store.children_after(path, after, visitor);
+        visitor: impl FnMut(&[u8], Node<'_>) -> bool) -> Result<(), ReadError> {
+        self.tree.store.children_after(path, after, Fallible::WAIT, visitor)
     }
 
     pub fn session(&self, id: u64) -> Option<Session> {
@@ -93,24 +92,19 @@ impl ReadView {
 
     /// Executes one turn of a query. See `Realm::query`.
     pub fn read_step(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
+        // A temporary view frees the leaves that this turn reads from the disk.
+        let is_paged = self.tree.store.tables[table::NODES].evicted_count() > 0;
+        let temporary_tree = is_paged.then(|| Tree::from_store(self.tree.store.view(), self.tree.zxid));
+        let tree = temporary_tree.as_ref().unwrap_or(&self.tree);
+
         budget.visits = self.visits_per_turn;
-        if self.tree.store.tables[table::NODES].evicted_count() == 0 {
-            return self.tree.execute_query(query, budget, out);
-        }
-        let start = budget.resume.as_ref().map_or(out.len(), |cursor| cursor.response_offset);
-        // Use a temporary view, so that the leaves that this turn reads from disk are freed
-        // afterwards.
-        let tree = Tree::from_store(self.tree.store.view(), self.tree.zxid);
-        loss::catch(OnDamage::Retry, || tree.execute_query(query, budget, out)).unwrap_or_else(
-            |error| {
-                out.truncate(start);
-                budget.resume = None;
-                if error == Unreadable::Repairing {
-                    return Progress::Pending;
-                }
+        match budget.run_turn(out, |budget, out| tree.execute_query(query, budget, out, Fallible::RETRY)) {
+            Ok(progress) => progress,
+            Err(ReadError::Repairing) => Progress::Pending,
+            Err(ReadError::Lost(_)) => {
                 tree.write_inconsistency(out);
                 Progress::Done
-            },
-        )
+            }
+        }
     }
 }

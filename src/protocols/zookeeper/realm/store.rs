@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use quorate_tables::access::{Access, AlwaysOk, Cursor, Fallible, ReadError, Required};
 use quorate_api::{BYTES_PER_VISIT, QueryCursor};
 use quorate_tables::{Key, Table};
 
@@ -24,8 +25,10 @@ pub const PATH_MAX: usize = quorate_tables::table::KEY_MAX;
 
 /// The indexes of the realm's tables.
 pub mod table {
-    /// Maps the key of a path to the znode's record.
-    pub const NODES: usize = 0;
+    use quorate_tables::Paged;
+
+/// Maps the key of a path to the znode's record. The other tables stay in memory.
+pub const NODES: Paged = Paged::at(0);
     /// Maps an ACL id (u32, big-endian) to the ACL's reference count (u64, little-endian) and its
     /// entries.
     pub const ACLS: usize = 1;
@@ -97,35 +100,42 @@ impl Store {
         store
     }
 
+    /// The access with which a command reads znodes.
+#[inline]
+pub fn required(&mut self) -> Required {
+self.tables[NODES].required()
+    }
+
     /// A read-only view of the tables, without the derived indexes.
     pub fn view(&self) -> Store {
         Store { tables: self.tables.each_ref().map(Table::view), ..Store::default() }
     }
 
     /// Looks up a znode by path. Returns `None` for a malformed path, too.
-    pub fn node(&self, path: &[u8]) -> Option<Node<'_>> {
+    pub fn node<A: Access>(&self, path: &[u8], access: A) -> Result<Option<Node<'_>>, A::Error> {
         if path.len() > PATH_MAX || path.first().is_some_and(|&b| b != b'/') {
-            return None;
+            return Ok(None);
         }
-        with_key(path, |key| self.tables[NODES].get(key)).map(Node::new)
+        Ok(with_key(path, |key| self.tables[NODES].get(key, access))?.map(Node::new))
     }
 
     /// Looks up the metadata of many znodes. The lookups run in key order, so that each leaf read
     /// from the disk can be freed soon afterwards.
     pub fn node_metas<'a>(
         &self,
-        paths: impl Iterator<Item = &'a [u8]>,
-    ) -> BTreeMap<&'a [u8], NodeMeta> {
+        paths: impl Iterator<Item = &'a [u8]>, access: Fallible) -> Result<BTreeMap<&'a [u8], NodeMeta>, ReadError> {
         let mut paths = Vec::from_iter(paths);
         let mut view = self.view();
         paths.sort_by_cached_key(|path| {
             path.starts_with(b"/").then(|| with_key(path, <[u8]>::to_vec))
         });
-        let look_up_meta = |path| {
+        
+let mut metas = BTreeMap::new();
+        for path in paths {
             view.tables[NODES].trim_read_cache();
-            Some((path, view.node(path)?.meta()))
-        };
-        paths.into_iter().filter_map(look_up_meta).collect()
+            metas.extend(view.node(path, access)?.map(|node| (path, node.meta())));
+        }
+        Ok(metas)
     }
 
     pub fn acl(&self, acl_id: u32) -> &[u8] {
@@ -236,12 +246,13 @@ impl Store {
     /// Counts a write towards this turn's work. During a multi, also saves the znode's previous
     /// record in the undo log.
     fn record_undo(&mut self, key: &[u8]) {
+let access = self.required();
         // Estimate the cost from the size of the last record written.
         self.spend(1 + self.record_buf.len() / BYTES_PER_VISIT);
         if let Some(undo_log) = &mut self.undo_log
             && !undo_log.contains_key(key)
         {
-            let old_record = self.tables[NODES].get(key);
+            let old_record = self.tables[NODES].get(key, access).always_ok();
             self.work.add(old_record.map_or(0, <[u8]>::len) as u64);
             undo_log.insert(key.to_vec(), old_record.map(<[u8]>::to_vec));
         }
@@ -258,8 +269,9 @@ impl Store {
 
     /// Inserts or replaces a znode and updates the indexes. Does not update its parent.
     pub fn put(&mut self, path: &[u8], meta: &NodeMeta, data: Option<&[u8]>) {
+let access = self.required();
         let old_acl =
-            with_key(path, |key| self.tables[NODES].get(key).map(|record| Node::new(record).acl()));
+            with_key(path, |key| self.tables[NODES].get(key, access).always_ok().map(|record| Node::new(record).acl()));
         if !self.write(path, meta, data) {
             self.add_to_indexes(path, meta.kind);
         }
@@ -287,9 +299,10 @@ impl Store {
 
     /// Replaces the metadata of an existing znode and keeps its data.
     pub fn put_meta(&mut self, path: &[u8], meta: &NodeMeta) {
+let access = self.required();
         with_key(path, |key| {
             self.record_undo(key);
-            let old_record = self.tables[NODES].get(key).expect("the znode exists");
+            let old_record = self.tables[NODES].get(key, access).always_ok().expect("the znode exists");
             self.work.add(old_record.len() as u64);
             meta.write(Node::new(old_record).data(), &mut self.record_buf);
             self.tables[NODES].put(table_key(key), &self.record_buf);
@@ -297,9 +310,10 @@ impl Store {
     }
 
     pub fn remove(&mut self, path: &[u8]) {
+let access = self.required();
         with_key(path, |key| {
             self.record_undo(key);
-            let node = Node::new(self.tables[NODES].get(key).expect("the znode exists"));
+            let node = Node::new(self.tables[NODES].get(key, access).always_ok().expect("the znode exists"));
             let kind = node.kind();
             let acl = node.acl();
             self.tables[NODES].remove(key);
@@ -316,10 +330,10 @@ impl Store {
         paths
     }
 
-    /// See `loss::awaits_repair`.
+    /// See `Access::awaits_repair`.
     #[inline]
-    pub fn awaits_repair<R>(&self, reads: impl FnOnce() -> R) -> bool {
-        self.tables[NODES].evicted_count() > 0 && quorate_tables::loss::awaits_repair(reads)
+    pub fn awaits_repair<T>(&self, access: impl Access, reads: impl FnOnce(Fallible) -> Result<T, ReadError>) -> bool {
+self.tables[NODES].evicted_count() > 0 && access.awaits_repair(reads)
     }
 
     pub fn ephemeral_count_of(&self, session: u64) -> u64 {
@@ -407,9 +421,10 @@ impl Store {
     }
 
     fn restore(&mut self, key: &[u8], old: Option<Vec<u8>>) {
+let access = self.required();
         let path = paths::key_to_new_path(key);
         let kind_and_acl = |record: &[u8]| (Node::new(record).kind(), Node::new(record).acl());
-        let new = self.tables[NODES].get(key).map(kind_and_acl);
+        let new = self.tables[NODES].get(key, access).always_ok().map(kind_and_acl);
         match &old {
             Some(old) => drop(self.tables[NODES].put(table_key(key), old)),
             None => drop(self.tables[NODES].remove(key)),
@@ -455,23 +470,29 @@ impl Store {
     /// resuming from `cursor`. Each znode costs one of `visits`, plus the extra visits that
     /// `visitor` returns. Returns true when the scan is complete. A call that returns false has
     /// visited at least one znode.
-    pub fn scan_prefix(
+    pub fn scan_prefix<A: Access>(
         &self,
         prefix: &[u8],
         cursor: &mut QueryCursor,
         visits: &mut usize,
-        mut visitor: impl FnMut(&mut QueryCursor, Key<'_>, Node<'_>) -> usize,
-    ) -> bool {
+        access: A, mut visitor: impl FnMut(&mut QueryCursor, Key<'_>, Node<'_>) -> usize) -> Result<bool, A::Error> {
         let from = if cursor.key.is_empty() {
             Bound::Included(prefix)
         } else {
             Bound::Excluded(&cursor.key[..])
         };
-        if self.awaits_repair(|| self.tables[NODES].ascend(from).nth(1)) {
+        let nodes = &self.tables[NODES];
+let read_first_two = |access| {
+let mut records = nodes.ascend(from, access)?;
+records.try_next()?.map_or(Ok(None), |_| records.try_next())
+};
+if self.awaits_repair(access, read_first_two) {
             *visits = 0;
-            return false;
+            return Ok(false);
         }
-        for (key, record) in self.tables[NODES].ascend(from) {
+        
+let mut records = nodes.ascend(from, access)?;
+while let Some((key, record)) = records.try_next()? {
             if !key.starts_with(prefix) {
                 break;
             }
@@ -479,33 +500,32 @@ impl Store {
                 let cost = visitor(cursor, key, Node::new(record));
                 cursor.scanned_records += 1 + cost as u64 / 8;
                 *visits = visits.saturating_sub(1 + cost + key.len() / BYTES_PER_VISIT);
-                let read_next = || self.tables[NODES].ascend(Bound::Excluded(&key.to_vec())).next();
+                
+let read_next = |access| nodes.ascend(Bound::Excluded(&key.to_vec()), access)?.try_next();
                 if *visits == 0
-                    || self.tables[NODES].should_pause()
-                    || self.awaits_repair(read_next)
+                    || nodes.should_pause()
+                    || self.awaits_repair(access, read_next)
                 {
                     *visits = 0;
                     key.copy_to(&mut cursor.key);
-                    return false;
+                    return Ok(false);
                 }
             }
         }
-        cursor.key.clear();
-        true
+        cursor.key.clear(); Ok(true)
     }
 
     /// Calls `visitor` with the names of a znode's children, in byte order. Pauses and resumes like
     /// `scan_prefix`.
-    pub fn children(
+    pub fn children<A: Access>(
         &self,
         path: &[u8],
         cursor: &mut QueryCursor,
         visits: &mut usize,
-        mut visitor: impl FnMut(&[u8]),
-    ) -> bool {
+        access: A, mut visitor: impl FnMut(&[u8])) -> Result<bool, A::Error> {
         let prefix = paths::children_prefix(path);
         let mut name = Vec::new();
-        self.scan_prefix(&prefix, cursor, visits, |_, key, _| {
+        self.scan_prefix(&prefix, cursor, visits, access, |_, key, _| {
             key.copy_to(&mut name);
             visitor(&name[prefix.len()..]);
             0
@@ -514,45 +534,43 @@ impl Store {
 
     /// Calls `visitor` for the children of a znode whose names sort after `after`, until `visitor`
     /// returns false.
-    pub fn children_after(
+    pub fn children_after<A: Access>(
         &self,
         path: &[u8],
         after: &[u8],
-        mut visitor: impl FnMut(&[u8], Node<'_>) -> bool,
-    ) {
+        access: A, mut visitor: impl FnMut(&[u8], Node<'_>) -> bool) -> Result<(), A::Error> {
         let prefix = paths::children_prefix(path);
         let from = [&prefix, after].concat();
         let mut name = Vec::new();
         // Exclude the key `from` itself. It belongs to the child `after`, or to the root if the
         // root is listed from the start.
-        for (key, record) in self.tables[NODES].ascend(Bound::Excluded(&from)) {
+        let mut records = self.tables[NODES].ascend(Bound::Excluded(&from), access)?;
+while let Some((key, record)) = records.try_next()? {
             key.copy_to(&mut name);
             if !name.starts_with(&prefix) || !visitor(&name[prefix.len()..], Node::new(record)) {
-                return;
+                break;
             }
         }
+Ok(())
     }
 
     /// Adds the number of a znode's descendants to `cursor.count`, and the size of their data to
     /// `cursor.bytes`. Pauses and resumes like `scan_prefix`.
-    pub fn count_descendants(
+    pub fn count_descendants<A: Access>(
         &self,
         path: &[u8],
         cursor: &mut QueryCursor,
-        visits: &mut usize,
-    ) -> bool {
+        visits: &mut usize, access: A) -> Result<bool, A::Error> {
         for prefix in paths::descendant_prefixes(path).iter().skip(cursor.next_part) {
-            let is_done = self.scan_prefix(prefix, cursor, visits, |cursor, _, node| {
+            let is_done = self.scan_prefix(prefix, cursor, visits, access, |cursor, _, node| {
                 cursor.count += 1;
                 cursor.bytes += node.data().map_or(0, <[u8]>::len) as u64;
-                0
-            });
+                0 })?;
             if !is_done {
-                return false;
+                return Ok(false);
             }
             cursor.next_part += 1;
-        }
-        true
+        } Ok(true)
     }
 
     /// Rebuilds the derived indexes from the tables.
@@ -562,7 +580,7 @@ impl Store {
         *self = Store::default();
         let mut key_buf = Vec::new();
         let mut path = Vec::new();
-        let mut records = summaries.as_ref().unwrap_or(&tables[NODES]).freeze();
+        let mut records = summaries.as_ref().unwrap_or(&tables[NODES.position()]).freeze();
         while let Some((key, record)) = records.next() {
             key.copy_to(&mut key_buf);
             if !key_buf.contains(&0) {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::*;
+use crate::access::{AlwaysOk, Cursor, REQUIRED};
 
 fn evict_history(node: &mut Node) {
     node.state.history.attach(node.checkpoint.saved_blocks(Arc::new(node.disk.clone())));
@@ -45,7 +46,7 @@ fn an_evicted_history_equals_a_resident_one() {
         evict_history(&mut node);
         assert!(node.state.history.resident_bytes() < 600_000);
         for history in [&node.state.history, &old_view, &node.saved_state().history] {
-            assert!(history.iter_from(0).eq(model.iter_from(0)));
+            assert!(history.entries_from(0, REQUIRED).into_items().eq(model.entries_from(0, REQUIRED).into_items()));
             assert!(
                 history
                     .freeze()
@@ -54,7 +55,7 @@ fn an_evicted_history_equals_a_resident_one() {
             );
             for number in model.first()..model.end() {
                 assert_eq!(
-                    history.partition_point(|body| body[..8] < number.to_be_bytes()[..]),
+                    history.partition_point(REQUIRED, |body| body[..8] < number.to_be_bytes()[..]).always_ok(),
                     number
                 );
                 assert_eq!(history.bytes_from(number), model.bytes_from(number));

@@ -4,10 +4,12 @@
 
 use std::ops::Bound;
 
+use quorate_tables::access::{Cursor, ReadError};
 use quorate_base::tar;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
+use crate::door::progress::ACCESS;
 use super::acl_records;
 use super::format::{AUTOPILOT, COORDINATES, INDEX, KEY, QUERY, REGISTRATION, SESSION};
 use crate::codecs::msgpack::{put_json, put_list_header, put_map_header, put_number, put_raw};
@@ -27,17 +29,24 @@ const RECORDS_PER_TURN: usize = 250;
 /// A turn ends once it has written this many bytes of records.
 const BYTES_PER_TURN: usize = 64 << 10;
 
+/// The records of one table.
+#[derive(Clone, Copy)]
+enum Section {
+Table(TableId),
+Keys,
+}
+
 /// The tables in the order in which Consul restores them. Each record precedes the records that
 /// refer to it.
-const TABLES: &[TableId] = &[
-    TableId::Nodes,
-    TableId::Services,
-    TableId::Checks,
-    TableId::Coordinates,
-    TableId::Sessions,
-    TableId::Keys,
-    TableId::Queries,
-    TableId::Grants,
+const TABLES: &[Section] = &[
+    Section::Table(TableId::Nodes),
+    Section::Table(TableId::Services),
+    Section::Table(TableId::Checks),
+    Section::Table(TableId::Coordinates),
+    Section::Table(TableId::Sessions),
+    Section::Keys,
+    Section::Table(TableId::Queries),
+    Section::Table(TableId::Grants),
 ];
 
 /// The keys of Consul's `index` table, each with the topic whose index supplies the value.
@@ -55,13 +64,13 @@ const INDEXES: &[(&str, Topic)] = &[
 pub fn save(_: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     reply.set_index(state.index().max(1));
     reply.content_type = "application/x-gzip";
-    Ok(reply.write_archive(|archive, out| archive.step(context, state, out)))
+    Ok(reply.write_archive(|archive, out| archive.step(context, state, out))?)
 }
 
 impl ArchiveCursor {
     /// Does one turn's work. The first pass only measures `state.bin` and produces no output.
     /// Returns true when the archive is complete.
-    fn step(&mut self, context: &Context<'_>, state: &State, out: &mut Vec<u8>) -> bool {
+    fn step(&mut self, context: &Context<'_>, state: &State, out: &mut Vec<u8>) -> Result<bool, ReadError> {
         let mut part = Vec::new();
         let is_first = self.table_index == 0 && self.next_key.is_empty();
         if is_first && self.is_measured {
@@ -75,15 +84,14 @@ impl ArchiveCursor {
             put_number(&mut part, state.index());
         }
 
-        let is_last = self.put_records(state, &mut part);
-        if !self.is_measured {
+        let is_last = self.put_records(state, &mut part)?; if !self.is_measured {
             self.state_bytes += part.len() as u64;
             if is_last {
                 self.table_index = 0;
                 self.next_key = Vec::new();
                 self.is_measured = true;
             }
-            return false;
+            return Ok(false);
         }
 
         self.hasher.update(&part[start..]);
@@ -95,8 +103,7 @@ impl ArchiveCursor {
             part.extend_from_slice(&tar::END_MARKER);
         }
 
-        self.gzip.put(&mut self.compressor, &part, is_last, out);
-        is_last
+        self.gzip.put(&mut self.compressor, &part, is_last, out); Ok(is_last)
     }
 
     /// Writes `meta.json` and the tar header of `state.bin`.
@@ -128,17 +135,20 @@ impl ArchiveCursor {
         tar::put_header(out, "state.bin", self.state_bytes);
     }
 
-    fn put_records(&mut self, state: &State, out: &mut Vec<u8>) -> bool {
+    fn put_records(&mut self, state: &State, out: &mut Vec<u8>) -> Result<bool, ReadError> {
         let mut remaining_records = RECORDS_PER_TURN;
         let start = out.len();
-        while let Some(table) = TABLES.get(self.table_index) {
-            for (key, record) in state.table(*table).ascend(Bound::Included(&self.next_key)) {
+        while let Some(&section) = TABLES.get(self.table_index) {
+let table = match section { Section::Table(table_id) => state.table(table_id).as_paged(), Section::Keys => state.keys() };
+let mut records = table.ascend(Bound::Included(&self.next_key), ACCESS)?;
+while let Some((key, record)) = records.try_next()? {
                 if remaining_records == 0 || out.len() - start >= BYTES_PER_TURN {
                     self.next_key = key.to_vec();
-                    return false;
+                    return Ok(false);
                 }
                 remaining_records -= 1;
-                put_record(out, state, *table, &key.to_vec(), record);
+                let key = key.to_vec();
+match section { Section::Table(table_id) => put_record(out, state, table_id, &key, record), Section::Keys => put_key(out, &key, &Entry::open(record).unwrap_or_default()) }
             }
             self.table_index += 1;
             self.next_key = Vec::new();
@@ -159,8 +169,7 @@ impl ArchiveCursor {
         for (name, topic) in INDEXES {
             out.push(INDEX);
             put_json(out, &json!({"Key": name, "Value": state.topic_index(*topic).max(1)}));
-        }
-        true
+        } Ok(true)
     }
 }
 
@@ -191,7 +200,6 @@ fn put_record(out: &mut Vec<u8>, state: &State, table: TableId, key: &[u8], reco
     };
 
     let (kind, value) = match table {
-        TableId::Keys => return put_key(out, key, &Entry::open(record).unwrap_or_default()),
         TableId::Grants => {
             return acl_records::export(out, state, key, &Grant::open(record).unwrap_or_default());
         }

@@ -7,7 +7,7 @@
 //! scans the range only once.
 
 use quorate_api::door::{Cx, UNSENT_BYTES_MAX};
-use quorate_api::loss::Unreadable;
+use quorate_api::loss::ReadError;
 use quorate_base::Nanos;
 use quorate_codecs::etcd::{RangeResponse, RangeStreamResponse};
 use quorate_codecs::json;
@@ -79,7 +79,7 @@ impl Session {
             Pass::Stream => self.stream_part(cx, stream, &mut scan),
         };
 
-        if let Some(error) = scan.view.as_ref().and_then(|view| view.error()) {
+        if let Some(error) = &scan.error {
             return self.reject_unreadable(cx, stream, error);
         }
         if !is_finished {
@@ -87,9 +87,9 @@ impl Session {
         }
     }
 
-    pub(super) fn reject_unreadable(&mut self, cx: &mut Cx<'_>, stream: u32, error: &Unreadable) {
+    pub(super) fn reject_unreadable(&mut self, cx: &mut Cx<'_>, stream: u32, error: &ReadError) {
         let code =
-            if *error == Unreadable::Repairing { code::UNAVAILABLE } else { code::DATA_LOSS };
+            if *error == ReadError::Repairing { code::UNAVAILABLE } else { code::DATA_LOSS };
         let error = error.clone().for_client(cx.cluster_view().is_auth_enabled());
         self.reject(cx, stream, &rpc_error(code, error.to_string()));
     }

@@ -37,13 +37,10 @@ impl Session {
         stream: u32,
         mut scan: Box<HistoryScan>,
     ) {
-        if let Some(error) = scan.view.error() {
-            return self.reject_unreadable(cx, stream, error);
-        }
-
         let mut pass = scan.pass();
         match std::mem::take(&mut *pass) {
-            HistoryPass::Hashed { hash, revision } => {
+            HistoryPass::Failed(error) => return self.reject_unreadable(cx, stream, &error),
+HistoryPass::Hashed { hash, revision } => {
                 return self.send_hash(cx, stream, &scan.view, hash, revision);
             }
             HistoryPass::Written(mut export, writer) => {

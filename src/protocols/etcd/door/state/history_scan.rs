@@ -4,6 +4,7 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use quorate_api::ReadError;
 use quorate_api::door::Cx;
 use quorate_base::Nanos;
 use quorate_codecs::etcd::{self, Lease, Role, User, UserAddOptions};
@@ -68,20 +69,18 @@ impl ViewHasher {
     }
 
     /// Does a bounded amount of work, and returns the hash once it is complete.
-    pub fn step(&mut self, view: &ReadView) -> Option<u32> {
-        if self.cursor.is_some() {
+    pub fn step(&mut self, view: &ReadView) -> Result<Option<u32>, ReadError> {
+        if let Some(cursor) = &mut self.cursor {
             let add = |number, change: &KeyChange<'_>| {
                 self.hash.add(&to_bolt_change(change), number, change.is_current_at(self.revision))
             };
-            self.cursor.take_if(|cursor| view.walk_unordered(cursor, add));
-            return None;
+            if view.walk_unordered(cursor, add)? { self.cursor = None; }
+return Ok(None);
         }
         match self.hash.combine() {
             HashStep::Pending => {}
             HashStep::NextPass => self.cursor = Some(UnorderedCursor::default()),
-            HashStep::Done(hash) => return Some(hash),
-        }
-        None
+            HashStep::Done(hash) => return Ok(Some(hash)), } Ok(None)
     }
 }
 
@@ -97,8 +96,9 @@ pub enum HistoryPass {
     /// The second walk writes the file.
     Write(Box<SnapshotExport>, Box<Writer>),
     Written(Box<SnapshotExport>, Box<Writer>),
-    #[default]
-    Ended,
+    /// A page was unreadable.
+Failed(ReadError),
+#[default] Ended,
 }
 
 impl HistoryPass {
@@ -119,19 +119,19 @@ impl HistoryPass {
             _ => CHANGES_PER_TURN / view.visit_budget(CHANGES_PER_TURN),
         };
         for _ in 0..slice_count {
-            *self = std::mem::take(self).after_slice(view);
+            *self = std::mem::take(self).after_slice(view).unwrap_or_else(HistoryPass::Failed);
         }
     }
 
-    fn after_slice(self, view: &ReadView) -> HistoryPass {
-        match self {
-            HistoryPass::Hash(mut hasher) => match hasher.step(view) {
+    fn after_slice(self, view: &ReadView) -> Result<HistoryPass, ReadError> {
+        Ok(match self {
+            HistoryPass::Hash(mut hasher) => match hasher.step(view)? {
                 Some(hash) => HistoryPass::Hashed { hash, revision: hasher.revision },
                 None => HistoryPass::Hash(hasher),
             },
             HistoryPass::Plan(mut export, mut planner) => {
-                if !plan_slice(view, &mut export.cursor, &mut planner) {
-                    return HistoryPass::Plan(export, planner);
+                if !plan_slice(view, &mut export.cursor, &mut planner)? {
+                    return Ok(HistoryPass::Plan(export, planner));
                 }
                 plan_buckets(&mut planner, &export.trailing_buckets);
                 export.cursor.rewind();
@@ -144,15 +144,14 @@ impl HistoryPass {
             }
             HistoryPass::Write(mut export, mut writer) => {
                 if writer.output().len() >= OUTPUT_BYTES_MAX
-                    || !write_slice(view, &mut export.cursor, &mut writer)
+                    || !write_slice(view, &mut export.cursor, &mut writer)?
                 {
-                    return HistoryPass::Write(export, writer);
+                    return Ok(HistoryPass::Write(export, writer));
                 }
                 write_buckets(&mut writer, &export.trailing_buckets);
                 HistoryPass::Written(export, writer)
             }
-            finished => finished,
-        }
+            finished => finished, })
     }
 }
 
@@ -222,7 +221,7 @@ fn to_bolt_change<'a>(key_change: &KeyChange<'a>) -> Change<'a> {
 }
 
 /// Adds one slice of the history to a snapshot's layout. Returns true after the last slice.
-fn plan_slice(view: &ReadView, cursor: &mut HistoryCursor, planner: &mut LayoutPlanner) -> bool {
+fn plan_slice(view: &ReadView, cursor: &mut HistoryCursor, planner: &mut LayoutPlanner) -> Result<bool, ReadError> {
     let mut key = Vec::new();
     view.walk(cursor, &mut view.visit_budget(CHANGES_PER_TURN), |key_change| {
         let change = to_bolt_change(key_change);
@@ -233,7 +232,7 @@ fn plan_slice(view: &ReadView, cursor: &mut HistoryCursor, planner: &mut LayoutP
 }
 
 /// Writes one slice of the history to a snapshot. Returns true after the last slice.
-fn write_slice(view: &ReadView, cursor: &mut HistoryCursor, writer: &mut Writer) -> bool {
+fn write_slice(view: &ReadView, cursor: &mut HistoryCursor, writer: &mut Writer) -> Result<bool, ReadError> {
     let mut key = Vec::new();
     let mut value = Vec::new();
     view.walk(cursor, &mut view.visit_budget(CHANGES_PER_TURN), |key_change| {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use quorate_api::ReadError;
 use quorate_api::door::UNSENT_BYTES_MAX;
 use quorate_base::Nanos;
 use quorate_codecs::etcd::RangeResponse;
@@ -53,6 +54,8 @@ pub struct RangeScan {
     /// Whether the scan is still filling `sorted_records`. The work of `pass` begins only
     /// afterwards.
     pub is_sorting: bool,
+/// Set if a part was unreadable. The scan then never ends, and the call must fail.
+pub error: Option<ReadError>,
 }
 
 /// What a scan does with each part of the range.
@@ -104,7 +107,7 @@ impl RangeScan {
             encoded_len: 0,
             tail: Vec::new(),
             sorted_records: SortedRecords::default(),
-            is_sorting: !options.is_key_order(),
+            is_sorting: !options.is_key_order(), error: None,
         })
     }
 
@@ -137,12 +140,17 @@ impl RangeScan {
     /// Scans the next part of the range, and calls `emit` for each record that belongs in the
     /// response. `emit` returns the record's encoded size, and the part ends once these sizes add
     /// up to `bytes_max`. Returns true after the last part.
-    pub fn scan_part(
-        &mut self,
+    pub fn scan_part(&mut self, bytes_max: usize, emit: impl FnMut(&Record<'_>) -> usize) -> bool {
+        self.try_scan_part(bytes_max, emit).unwrap_or_else(|error| {
+            self.error = Some(error);
+            false
+        })
+    }
+
+    fn try_scan_part(&mut self,
         bytes_max: usize,
-        mut emit: impl FnMut(&Record<'_>) -> usize,
-    ) -> bool {
-        let Some(view) = self.view.clone() else { return false };
+        mut emit: impl FnMut(&Record<'_>) -> usize) -> Result<bool, ReadError> {
+        let Some(view) = self.view.clone() else { return Ok(false) };
         let limit = if self.is_sorting { u64::MAX } else { self.options.records_max() };
         let is_count_only = self.options.count_only;
         let is_write_pass = self.pass == Pass::Write;
@@ -175,19 +183,18 @@ impl RangeScan {
                 self.returned_count += 1;
             }
             // The `Measure` pass has already counted the rest.
-            !(is_write_pass && self.returned_count == limit)
-        });
+            !(is_write_pass && self.returned_count == limit) })?;
 
         if let Some(count_start_key) = count_start_key {
             let range =
                 remaining_range(&self.key, &self.end, is_descending, Some(&count_start_key));
-            let (count, resume_key) = view.count(range, &self.params, &mut budget);
+            let (count, resume_key) = view.count(range, &self.params, &mut budget)?;
             self.count += count;
             next_key = resume_key;
         }
 
         self.resume_key = overflow_key.or(next_key);
-        self.resume_key.is_none()
+        Ok(self.resume_key.is_none())
     }
 
     /// Scans the next part of the range and adds its records to `sorted_records`.
