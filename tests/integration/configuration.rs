@@ -70,7 +70,7 @@ fn every_key_is_a_flag_and_flags_win() {
 
 #[test]
 fn the_example_config_is_valid() {
-    let config = check(include_str!("../../../../examples/quorate.toml")).unwrap();
+    let config = check(include_str!("../../examples/quorate.toml")).unwrap();
     assert!(config.tls.is_some() && config.members.len() == 3 && config.listen.len() == 4);
 }
 

@@ -65,7 +65,7 @@ fn import(system: &str) -> TestCluster {
         "zookeeper" => cluster.bootstrap(&[
             "import",
             system,
-            path_str(&source_path("src/tools/import/zookeeper/captured")),
+            path_str(&source_path("src/protocols/zookeeper/cli/import/captured")),
         ]),
         _ => panic!("`quorate import {system}` has no sample data: add some to this function"),
     }

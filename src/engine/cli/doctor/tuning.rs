@@ -275,7 +275,7 @@ mod tests {
 
     #[test]
     fn the_guide_has_each_item() {
-        let guide = include_str!("../../../docs/tuning.md");
+        let guide = include_str!("../../../../docs/tuning.md");
         ITEMS
             .iter()
             .for_each(|(topic, ..)| assert!(guide.contains(&format!("| {topic} |")), "{topic}"));

@@ -277,7 +277,7 @@ mod tests {
     /// The documentation must name every key that has an effect.
     #[test]
     fn the_documentation_lists_the_supported_keys() {
-        let text = include_str!("../../protocols/consul/README.md");
+        let text = include_str!("../../README.md");
         for key in
             KEYS.iter().filter(|key| matches!(key.effect, Effect::Set(_) | Effect::Rejected(_)))
         {

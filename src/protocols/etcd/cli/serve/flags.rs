@@ -287,7 +287,7 @@ mod tests {
     /// The documentation must name every flag that has an effect.
     #[test]
     fn the_documentation_lists_the_mapped_flags() {
-        let text = include_str!("../../protocols/etcd/README.md");
+        let text = include_str!("../../README.md");
         for flag in
             FLAGS.iter().filter(|flag| matches!(flag.effect, Effect::Set(_) | Effect::Rejected(_)))
         {

@@ -14,7 +14,7 @@ use quorate_zookeeper::realm::read::Query;
 use super::*;
 
 fn fixture_dir() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("src/tools/import/zookeeper/captured")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("src/protocols/zookeeper/cli/import/captured")
 }
 
 fn import_dir(dir: &Path) -> Result<(ImportState, Vec<String>), String> {
