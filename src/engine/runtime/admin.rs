@@ -1,12 +1,14 @@
 //! The admin port: HTTP/1.1 for probes, Prometheus and operators. The port has its own thread, so
 //! that its slow readers do not delay clients.
 
+mod access;
 mod admission;
-mod commands;
+mod cluster;
 mod connections;
 mod csrf;
 mod dashboard;
 mod download;
+mod extensions;
 mod findings;
 mod gauges;
 mod heatmap;
@@ -16,7 +18,6 @@ mod latencies;
 mod lost;
 mod member_status;
 mod members;
-mod moves;
 mod node_client;
 mod notify;
 mod overview;
@@ -32,113 +33,72 @@ pub mod token;
 mod traces;
 mod transport;
 
-use std::cell::RefCell;
 use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::net::TcpListener;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+pub(crate) use access::Access;
 use admission::Admission;
-pub use connections::ConnectionLister;
+pub(crate) use cluster::Cluster;
+pub(crate) use connections::Edges;
+pub use dashboard::{DashboardFile, DashboardPage};
+pub(crate) use download::Downloads;
+pub use extensions::{Action, Endpoint, Extensions, MetricsSource, ParseFn, ReportFn};
 pub use findings::EXPIRY_WARNING_MS;
-pub use latencies::{LatencySource, LatencyTrackers};
-pub use node_client::NodeClient;
-pub use peer_client::PeerClient;
-pub use peer_requests::Mailbox;
-use quorate_base::channel::ChannelWaker;
-use quorate_doors::Servers;
-use quorate_observe::MetricsWriter;
-pub use routes::{ENDPOINTS, Endpoint};
+pub use http::{BadRequest, Reply};
+pub(crate) use latencies::{LatencySource, LatencyTrackers};
+pub(crate) use node_client::NodeClient;
+pub(crate) use notify::Lifecycle;
+pub(crate) use overview::Reporter;
+pub(crate) use pages::Pages;
+pub(crate) use peer_client::PeerClient;
+pub(crate) use peer_requests::Mailbox;
+pub use routes::endpoints;
+pub(crate) use server::Backend;
 use server::Server;
 use tokio::task::{LocalSet, spawn_local};
 use tokio::{net, runtime, time};
 
-use crate::config::SharedPermissions;
 use crate::descriptors::{self, Purpose};
-use crate::key_ring::KeyRing;
-use crate::reload::ReloadErrors;
-use crate::waker::LoopWaker;
-
-/// A callback that writes one group of metrics for `/metrics`.
-pub type MetricsSource = Box<dyn Fn(&mut MetricsWriter) + Send>;
 
 /// How often the node logs the number of rejection messages that the rate limit has suppressed.
 const SUPPRESSED_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The handles through which the admin port reaches the rest of the node.
-pub struct Backend {
-    pub node_client: NodeClient,
-    pub doors: Arc<Servers>,
-    /// The wakers of the event loops that generate the doors' admin pages.
-    pub wakers: Vec<Arc<LoopWaker>>,
-    pub metrics_sources: Vec<MetricsSource>,
-    /// Each snapshot download holds a clone, so the reference count tracks the downloads in
-    /// progress.
-    pub downloads: Arc<()>,
-    /// The TLS keys, or `None` for plain HTTP. Client certificates are optional, and a client
-    /// without one gets the permissions of `ANYBODY`.
-    pub tls: Option<Arc<KeyRing>>,
-    pub permissions: SharedPermissions,
-    pub token: token::Token,
-    /// The errors of the files that have changed but could not be reloaded.
-    pub reload_errors: ReloadErrors,
-    /// Whether the dashboard may make changes, or `None` for the default. See
-    /// `Permissions::allows_dashboard_writes`.
-    pub dashboard_writes: Option<bool>,
-    pub admin_address: Option<SocketAddr>,
-    pub trackers: RefCell<LatencyTrackers>,
-    /// Sends admin queries to other members. Their queries to this node arrive in `mailbox`.
-    pub peer_client: PeerClient,
-    pub mailbox: RefCell<Option<Mailbox>>,
-    pub connections: ConnectionLister,
-    /// The mover's mailbox, or `None` if the node is not configured for a move.
-    pub mover: Option<Arc<quorate_etcd::mover::Mailbox>>,
-    /// Whether to notify the service manager and write a log line once this node is ready.
-    pub notify_ready: bool,
-    /// Whether the process exits once this node has been removed from the cluster.
-    pub exit_on_removal: bool,
-    /// Set when the admin thread stops the process because the node has been removed.
-    pub is_removed: Arc<AtomicBool>,
-}
-
-impl Backend {
-    fn wake_loops(&self) {
-        self.wakers.iter().for_each(|waker| waker.wake());
-    }
-}
-
 /// Starts the admin thread, which runs until the process exits. Without a listener, the thread runs
 /// only background tasks such as the readiness notification.
-pub fn start(listener: Option<TcpListener>, backend: Backend) -> io::Result<()> {
+pub(crate) fn start(listener: Option<TcpListener>, backend: Backend, mailbox: Mailbox, lifecycle: Option<Lifecycle>) -> io::Result<()> {
     listener.iter().try_for_each(|listener| listener.set_nonblocking(true))?;
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     let listener = {
         let _context = runtime.enter();
         listener.map(net::TcpListener::from_std).transpose()?
     };
-    let thread_main =
-        move || LocalSet::new().block_on(&runtime, serve(listener, Rc::new(Server::new(backend))));
-    crate::threads::spawn("admin", thread_main).map(drop)
+
+    let serve = async move || {
+        let server = Rc::new(Server::new(backend));
+        if let Some(lifecycle) = lifecycle {
+            lifecycle.spawn_tasks(&server);
+        }
+        spawn_local(server.clone().run_background(mailbox));
+
+        match listener {
+            Some(listener) => accept(listener, server).await,
+            None => std::future::pending().await,
+        }
+    };
+    crate::threads::spawn("admin", move || LocalSet::new().block_on(&runtime, serve())).map(drop)
 }
 
-async fn serve(listener: Option<net::TcpListener>, server: Rc<Server>) {
-    if server.backend.notify_ready {
-        spawn_local(notify::notify_when_ready(server.clone()));
-    }
-    if server.backend.exit_on_removal {
-        spawn_local(notify::exit_when_removed(server.clone()));
-    }
-    spawn_local(server.clone().run_background());
-    let Some(listener) = listener else { return std::future::pending().await };
+async fn accept(listener: net::TcpListener, server: Rc<Server>) {
     let log_server = server.clone();
     spawn_local(async move {
         loop {
             time::sleep(SUPPRESSED_LOG_INTERVAL).await;
-            log_server.log_suppressed();
+            log_server.backend.access.log_suppressed();
         }
     });
+
     let admission = Rc::new(Admission::default());
     loop {
         let Ok((stream, from)) = listener.accept().await else {
@@ -148,6 +108,7 @@ async fn serve(listener: Option<net::TcpListener>, server: Rc<Server>) {
         if !descriptors::is_allowed(&stream, Purpose::Cluster) {
             continue;
         }
+
         let server = server.clone();
         let admission = admission.clone();
         spawn_local(async move { transport::serve(server, admission.admit(), stream, from).await });
@@ -157,17 +118,20 @@ async fn serve(listener: Option<net::TcpListener>, server: Rc<Server>) {
 #[cfg(test)]
 mod tests {
     use std::io::{Read, Write};
-    use std::net::TcpStream;
-    use std::sync::atomic::Ordering;
+    use std::net::{SocketAddr, TcpStream};
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicBool, Ordering};
 
     use quorate_base::channel::channel;
-    use quorate_base::{ConnId, Incarnation, Index, Member, Membership, NodeId, Permissions, Role};
+    use quorate_base::{ConnId, Incarnation, Index, Member, Membership, NodeId, Role};
+    use quorate_api::Servers;
+    use quorate_observe::MetricsWriter;
     use quorate_pipeline::message::{AdminRequest, AdminResponse, Status};
     use quorate_pipeline::peer::AdminQuery;
 
     use super::*;
-    use crate::config::Args;
-    use crate::start;
+    use crate::config::RawConfig;
+    use crate::{LoopWaker, Registry, start};
 
     fn send_raw(address: SocketAddr, request: &str) -> String {
         let mut stream = TcpStream::connect(address).unwrap();
@@ -186,12 +150,12 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let source: MetricsSource =
             Box::new(|text: &mut MetricsWriter| text.gauge("test", "A test.", &[], 17));
-        let downloads = Arc::new(());
+        let downloads = Downloads::default();
         let node_client = NodeClient::new(request_tx, response_rx, LoopWaker::new().unwrap());
-        let config = Args::default().check(crate::detect_topology()).unwrap();
+        let config = RawConfig::new(&Registry::default()).check(crate::detect_topology()).unwrap();
         let doors = Arc::new(
             Servers::open(
-                &config.doors,
+                &config.protocols,
                 &config.listen,
                 &start::host(vec![crate::LoopWaker::new().unwrap()]),
             )
@@ -204,28 +168,20 @@ mod tests {
             "HTTP/1.1\r\nAuthorization: Bearer {}\r\nConnection: close\r\n\r\n",
             token.secret
         );
+        let trackers = LatencyTrackers::default();
         let backend = Backend {
-            token,
-            node_client,
-            doors,
-            wakers: Vec::new(),
-            metrics_sources: vec![source],
-            downloads: downloads.clone(),
+            access: Access::new(&config, token, false),
             tls: None,
-            permissions: SharedPermissions::new(Permissions::ByToken { requires_cert: false }),
-            dashboard_writes: None,
-            reload_errors: ReloadErrors::default(),
-            admin_address: Some(address),
-            trackers: RefCell::default(),
-            peer_client: PeerClient::default(),
-            mailbox: RefCell::new(Some(mailbox)),
-            connections: ConnectionLister::default(),
-            mover: None,
-            notify_ready: false,
-            exit_on_removal: false,
-            is_removed: Arc::default(),
+            cluster: Cluster { node: node_client, peers: PeerClient::default() },
+            reporter: Reporter::new(Some(address), None, Default::default(), trackers, doors.clone()),
+            pages: Pages::new(doors, Vec::new()),
+            edges: Edges::default(),
+            downloads: downloads.clone(),
+            realms: config.protocols.realms(),
+            metrics_sources: vec![source],
+            extensions: Extensions::default(),
         };
-        start(Some(listener), backend).unwrap();
+        start(Some(listener), backend, mailbox, None).unwrap();
 
         assert!(
             send_raw(address, &format!("GET /healthz {request_tail}")).ends_with("\r\n\r\nok\n")

@@ -1,4 +1,4 @@
-//! The node's configuration. `Args` holds the raw values from the file or the flags, and `Config`
+//! The node's configuration. [`RawConfig`] holds the values from a file or from flags, and [`Config`]
 //! holds the validated result. This module reads no files.
 
 mod certificates;
@@ -10,16 +10,20 @@ use std::path::PathBuf;
 pub use certificates::{ClientAuth, HostTls};
 use clap::Args as _;
 pub use permissions::SharedPermissions;
+use quorate_api::door::{NodeSettings, TlsMode};
+use quorate_api::level::OLDEST_LEVEL;
+use quorate_api::{ProtocolArgs, ProtocolConfigs, Protocols};
 use quorate_base::keys;
 use quorate_base::keys::config_error;
 pub use quorate_base::keys::{ConfigError, Listen, Size};
 use quorate_base::ports::Listener;
 use quorate_base::{ANYBODY, ClusterId, Member, Nanos, NodeId, Permission, Permissions};
-use quorate_doors::{self as doors, NodeSettings, TlsMode, listener};
 pub use quorate_pipeline::layout::Topology;
 use quorate_pipeline::layout::{self, LoopSpec, PinPolicy};
 use quorate_tls as tls;
-use quorate_api::level::OLDEST_LEVEL;
+
+use crate::budget::{self, BUDGET_MIN};
+use crate::registry::Registry;
 
 /// The I/O runtime of the event loops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
@@ -38,8 +42,8 @@ pub(crate) const NO_GLOMMIO: &str =
     "this build has no glommio; choose `io_uring`, or build with `--features glommio`";
 
 keys! {
-    /// Every key of the configuration file is also a flag, which takes precedence. If neither is
-    /// given, the default in the key's help applies.
+    /// The engine's own keys. Every key of the configuration file is also a flag, which takes
+    /// precedence. If neither is given, the default in the key's help applies.
     pub struct Args {
         /// This node's id, 1 to 255, unique in the cluster.
         pub node: u8,
@@ -134,10 +138,6 @@ keys! {
         /// leader's value applies to the whole cluster [default: the cluster's current value, at
         /// first 0]
         pub max_atomic_records: u32,
-        /// Whether the leader compacts the history of the native and etcd keys when it nears its
-        /// budget [default: true]
-        #[arg(num_args = 0..=1, default_missing_value = "true")]
-        pub kv_auto_compact: bool,
         /// Maximum client connections of the node [default: as many as the open file limit allows,
         /// up to 50000]
         pub max_connections: usize,
@@ -160,26 +160,9 @@ keys! {
         /// running, and report the removal in the status]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub exit_on_removal: bool,
-        /// The source system for `quorate move`: etcd. Give every node the same --move-* flags,
-        /// because each node connects to the source.
-        #[arg(value_name = "SYSTEM")]
-        pub move_from: String,
-        /// The client URLs of all members of the source cluster.
-        #[arg(value_delimiter = ',', value_name = "URL")]
-        pub move_servers: Vec<String>,
-        /// File with NAME:PASSWORD of a user with the root role, if the source cluster has
-        /// authentication enabled.
-        pub move_user: PathBuf,
-        /// PEM file of the CA certificates for the source cluster.
-        pub move_tls_ca: PathBuf,
-        /// PEM file of the client certificate for the source cluster.
-        pub move_tls_cert: PathBuf,
-        /// PEM file of the private key for --move-tls-cert.
-        pub move_tls_key: PathBuf,
         /// The log level: error, warn, info, debug or trace [default: info]
         pub log: String,
     }
-    with doors: doors::Args
 }
 
 /// The validated configuration, with defaults filled in.
@@ -209,7 +192,9 @@ pub struct Config {
     /// The file with the members' shared secret, and whether members without the secret are also
     /// accepted. `None` if no secret is used.
     pub peer_secret: Option<(PathBuf, bool)>,
-    pub doors: doors::Configs,
+    pub registry: Registry,
+    /// The configuration of each protocol in `registry`.
+    pub protocols: ProtocolConfigs,
     /// The address of the admin port, or `None` if it is disabled.
     pub admin: Option<SocketAddr>,
     pub permissions: SharedPermissions,
@@ -233,15 +218,12 @@ pub struct Config {
     /// The maximum number of client connections. If `None`, the number is derived from the open
     /// file limit.
     pub connections_max: Option<usize>,
-    pub kv_auto_compact: bool,
     pub heartbeat: Nanos,
     pub election_timeout: Nanos,
     pub lease_reads: bool,
     pub hold_feature_level: Option<u16>,
     /// Whether the process exits once its node has been removed from the cluster.
     pub exit_on_removal: bool,
-    /// The settings for a live move from etcd, if one is configured.
-    pub move_config: Option<MoveConfig>,
     pub log: tracing::Level,
 }
 
@@ -251,6 +233,15 @@ impl Config {
         let pinning = if self.loops[0].cpu.is_some() { "" } else { " (not pinned)" };
         format!("{}{pinning}; the process may use {}", layout::describe(&self.loops), self.topology)
     }
+
+    /// Returns the name of a listener, which is also its configuration key.
+    pub fn listener_name(&self, listener: Listener) -> &'static str {
+        listener_name(&self.registry.protocols, listener)
+    }
+}
+
+pub(crate) fn listener_name(protocols: &Protocols, listener: Listener) -> &'static str {
+    protocols.listener(listener).map_or("peer", |spec| spec.name)
 }
 
 /// The largest configurable number of client connections.
@@ -258,28 +249,220 @@ const CONNECTIONS_MAX: usize = 1 << 20;
 const REPLAY_BYTES_MIN: u64 = 16 << 20;
 const TIMEOUT_MS_MAX: u64 = 3_600_000;
 
-impl Args {
-    pub fn from_toml(text: &str) -> Result<Args, ConfigError> {
-        let to_config_error = |error: toml::de::Error| config_error("file", error.to_string());
-        let args: Args = toml::from_str(text).map_err(to_config_error)?;
-        let doors = doors::Args::from_toml(text)?;
-        // The node and the doors each parse only their own keys, so detect unknown keys by
-        // comparing with the flags.
-        let flags = Args::augment_args(clap::Command::new("serve"));
-        let is_known =
-            |key: &String| flags.get_arguments().any(|flag| flag.get_long() == Some(key));
-        match text
-            .parse::<toml::Table>()
-            .map_err(to_config_error)?
-            .keys()
-            .find(|key| !is_known(key))
-        {
-            Some(key) => Err(config_error(
-                "file",
-                format!("unknown field `{key}`; see `quorate serve --help` and docs/upgrading.md"),
-            )),
-            None => Ok(Args { doors, ..args }),
+/// The keys of the engine and of all protocols, before validation.
+#[derive(Clone, Debug)]
+pub struct RawConfig {
+    pub engine: Args,
+    pub protocols: ProtocolArgs,
+    registry: Registry,
+    /// The keys that were read from a file.
+    file_keys: Vec<String>,
+}
+
+impl RawConfig {
+    /// Returns a configuration in which no key is set.
+    pub fn new(registry: &Registry) -> RawConfig {
+        RawConfig {
+            engine: Args::default(),
+            protocols: registry.protocols.default_args(),
+            registry: registry.clone(),
+            file_keys: Vec::new(),
         }
+    }
+
+    pub fn from_toml(registry: &Registry, text: &str) -> Result<RawConfig, ConfigError> {
+        let file_error = |error: toml::de::Error| config_error("file", error.to_string());
+        let engine = toml::from_str(text).map_err(file_error)?;
+        let protocols = registry.protocols.args_from_toml(text)?;
+
+        // The engine and the protocols each parse only their own keys, so detect unknown keys by
+        // comparing with the flags.
+        let table: toml::Table = text.parse().map_err(file_error)?;
+        let file_keys: Vec<String> = table.keys().cloned().collect();
+        let flags = registry.protocols.augment_args(Args::augment_args(clap::Command::new("serve")));
+        let is_known = |key: &str| flags.get_arguments().any(|flag| flag.get_long() == Some(key));
+        if let Some(key) = file_keys.iter().find(|key| !is_known(key)) {
+            let reason =
+                format!("unknown field `{key}`; see `quorate serve --help` and docs/upgrading.md");
+            return Err(config_error("file", reason));
+        }
+
+        Ok(RawConfig { engine, protocols, registry: registry.clone(), file_keys })
+    }
+
+    /// Fills each key that is not set with its value from `other`.
+    pub fn or(self, other: RawConfig) -> RawConfig {
+        RawConfig {
+            engine: self.engine.or(other.engine),
+            protocols: self.protocols.or(other.protocols),
+            registry: self.registry,
+            file_keys: [self.file_keys, other.file_keys].concat(),
+        }
+    }
+
+    /// Like `check`, for a node that takes the place of another server. The ports that are open by
+    /// default stay closed unless a file names them, so that several such nodes can run on one host.
+    pub fn check_as_replacement(self, topology: Topology) -> Result<Config, ConfigError> {
+        let defaults = RawConfig::new(&self.registry).check(topology.clone())?;
+        let mut closed_listeners = Vec::from_iter(defaults.listen.iter().map(|(id, _)| *id));
+        closed_listeners
+            .retain(|id| !self.file_keys.iter().any(|key| key == defaults.listener_name(*id)));
+        let has_admin = self.engine.admin.is_some();
+
+        let mut config = self.check(topology)?;
+        config.listen.retain(|(id, _)| !closed_listeners.contains(id));
+        config.admin = config.admin.filter(|_| has_admin);
+        Ok(config)
+    }
+
+    /// Validates the keys, and fills in the defaults.
+    pub fn check(self, topology: Topology) -> Result<Config, ConfigError> {
+        let RawConfig { engine: args, protocols, registry, .. } = self;
+        let Membership { node, members, trusted_peers, peer, cluster } = args.membership()?;
+
+        let admin = args.admin.unwrap_or(SocketAddr::from(([127, 0, 0, 1], 7470)));
+        let tls = args.tls()?;
+        let client_auth = tls.as_ref().map(|(_, client_auth)| *client_auth);
+        let permissions = args.permissions(admin, client_auth)?;
+
+        let data_dir = args.data_dir()?;
+        let memory_limit = args.memory.map(|Size(bytes)| bytes);
+        let node_settings = NodeSettings {
+            id: node,
+            data_dir: &data_dir,
+            peer,
+            has_tls: tls.is_some(),
+        };
+        let (mut listen, protocols) = protocols.validate(&node_settings)?;
+        listen.extend(peer.map(|address| (Listener::PEERS, address)));
+
+        let peer_secret = args.check_peer_secret(peer, tls.is_some())?;
+        if !args.plaintext.unwrap_or(false) {
+            check_exposure(&registry.protocols, &listen, admin, client_auth)?;
+        }
+
+        let cores = args.cores(&topology)?;
+        args.check_limits()?;
+        let Timing { heartbeat, election_timeout } = args.timing()?;
+        args.check_io()?;
+        let loops = layout::layout(cores, &topology, args.pin.unwrap_or_default());
+
+        Ok(Config {
+            node,
+            data_dir,
+            disk_limit: args.disk.map(|Size(bytes)| bytes),
+            memory_limit,
+            cluster,
+            members,
+            learners: Vec::new(),
+            trusted_peers,
+            listen,
+            optional_listeners: Vec::new(),
+            listen_unix: Vec::new(),
+            peer_secret,
+            registry,
+            protocols,
+            admin: Some(admin),
+            admin_write: args.admin_write,
+            permissions: SharedPermissions::new(permissions),
+            tls,
+            host_tls: None,
+            busy_poll: args.busy_poll(&loops, &topology)?,
+            paces_background_io: args.pace_background_io.unwrap_or(true),
+            replay_bytes: args.max_replay.map(|Size(bytes)| bytes),
+            atomic_records_max: args.max_atomic_records,
+            loops,
+            topology,
+            runtime: args.runtime,
+            connections_max: args.max_connections,
+            heartbeat,
+            election_timeout,
+            lease_reads: args.lease_reads.unwrap_or(false),
+            hold_feature_level: args.hold_feature_level,
+            exit_on_removal: args.exit_on_removal.unwrap_or(false),
+            log: args.log_level()?,
+        })
+    }
+}
+
+/// The validated keys that place a node in its cluster.
+struct Membership {
+    node: NodeId,
+    members: Vec<(NodeId, String)>,
+    trusted_peers: Vec<String>,
+    /// The address on which the node listens for its peers.
+    peer: Option<SocketAddr>,
+    cluster: Option<ClusterId>,
+}
+
+struct Timing {
+    heartbeat: Nanos,
+    election_timeout: Nanos,
+}
+
+impl Args {
+    fn membership(&self) -> Result<Membership, ConfigError> {
+        let node = NodeId(self.node.unwrap_or(1));
+        if node == NodeId(0) {
+            return Err(config_error("node", "0 is not a valid id; ids go from 1 to 255"));
+        }
+
+        let members = parse_members(self.members.as_deref().unwrap_or_default())?;
+        let own_address = members.iter().find(|(id, _)| *id == node).map(|(_, address)| address);
+        if !members.is_empty() && own_address.is_none() {
+            let reason = format!("node {node} is not among them; add {node}=ADDRESS:PORT");
+            return Err(config_error("members", reason));
+        }
+
+        let trusted_peers = self.trusted_peers.clone().unwrap_or_default();
+        if let Some(text) = trusted_peers.iter().find(|text| !Member::is_valid_address(text)) {
+            let reason = format!("{text:?} is not ADDRESS:PORT, such as 10.0.0.2:7400");
+            return Err(config_error("trusted-peers", reason));
+        }
+
+        let peer = self.peer.or(own_address.and_then(|address| address.parse().ok()));
+        if let (Some(name), None) = (own_address, peer) {
+            let reason = format!("{name} is not an address to listen on; pass ADDRESS:PORT");
+            return Err(config_error("peer", reason));
+        }
+
+        let cluster = self.cluster.as_deref().map(parse_cluster_id).transpose()?;
+        if members.len() > 1 && cluster.is_none() {
+            let reason = "several members need a cluster id of 32 hexadecimal digits, the same on \
+                every node; generate one with `openssl rand -hex 16`";
+            return Err(config_error("cluster", reason));
+        }
+
+        Ok(Membership { node, members, trusted_peers, peer, cluster })
+    }
+
+    fn data_dir(&self) -> Result<PathBuf, ConfigError> {
+        let path = self.data.clone().unwrap_or_else(|| "./quorate-data".into());
+        quorate_base::local_path(path).map_err(|error| config_error("data", error.to_string()))
+    }
+
+    /// Validates the `tls-*` settings. The certificate, key and CA files must be given together or
+    /// not at all.
+    fn tls(&self) -> Result<Option<(tls::TlsOptions, ClientAuth)>, ConfigError> {
+        if [&self.tls_cert, &self.tls_key, &self.tls_ca].iter().all(|file| file.is_none()) {
+            return match self.tls_crl {
+                Some(_) => Err(config_error("tls-crl", "needs --tls-cert, --tls-key and --tls-ca")),
+                None => Ok(None),
+            };
+        }
+
+        let require = |key, file: &Option<PathBuf>| {
+            let reason = "is missing; TLS needs a certificate, a key and a CA";
+            file.clone().ok_or_else(|| config_error(key, reason))
+        };
+        let options = tls::TlsOptions {
+            cert: require("tls-cert", &self.tls_cert)?,
+            key: require("tls-key", &self.tls_key)?,
+            ca: Some(require("tls-ca", &self.tls_ca)?),
+            crl: self.tls_crl.clone(),
+            ..tls::TlsOptions::default()
+        };
+        Ok(Some((options, self.tls_client_auth.unwrap_or_default())))
     }
 
     /// Returns the file with the members' shared secret, and whether the secret is optional. Fails
@@ -294,6 +477,7 @@ impl Args {
         if has_tls {
             return Ok(None); // Certificates already authenticate the peers.
         }
+
         if let Some(address) =
             address.filter(|address| !address.ip().is_loopback() && self.peer_secret.is_none())
         {
@@ -304,32 +488,8 @@ impl Args {
             );
             return Err(config_error("peer-secret", reason));
         }
-        Ok(self.peer_secret.clone().map(|file| (file, self.peer_secret_optional.unwrap_or(false))))
-    }
 
-    /// Validates the `move-*` configuration keys. Returns `None` if no move is configured.
-    pub fn move_config(&self) -> Result<Option<MoveConfig>, ConfigError> {
-        let client_cert =
-            match (self.move_tls_cert.clone(), self.move_tls_key.clone(), &self.move_tls_ca) {
-                (None, None, _) => None,
-                (Some(cert), Some(key), Some(_)) => Some((cert, key)),
-                _ => {
-                    return Err(config_error(
-                        "move-tls-cert",
-                        "give it together with move-tls-key and move-tls-ca",
-                    ));
-                }
-            };
-        let servers = self.move_servers.as_deref().unwrap_or_default();
-        let user_file = self.move_user.clone();
-        let tls = self.move_tls_ca.clone().map(|ca| (ca, client_cert));
-        let source = quorate_etcd::mover::Config::new(
-            self.move_from.as_deref(),
-            servers,
-            tls.is_some(),
-            self.move_tls_cert.is_some(),
-        )?;
-        Ok(source.map(|source| MoveConfig { source, user_file, tls }))
+        Ok(self.peer_secret.clone().map(|file| (file, self.peer_secret_optional.unwrap_or(false))))
     }
 
     /// Derives the permissions for an admin port that listens on `admin`.
@@ -342,26 +502,14 @@ impl Args {
         if admin.ip().is_loopback() && subjects.iter().all(|names| names.is_none()) {
             return Ok(Permissions::ByToken { requires_cert: tls == Some(ClientAuth::Required) });
         }
-        for (permission, names) in
-            [Permission::View, Permission::Operate, Permission::ReadAll].iter().zip(subjects)
-        {
+
+        let permissions = [Permission::View, Permission::Operate, Permission::ReadAll];
+        for (permission, names) in permissions.iter().zip(subjects) {
             for name in names.iter().flatten().filter(|name| *name != ANYBODY) {
-                if !name.contains('=') {
-                    let reason = format!(
-                        "{name:?} is neither a certificate's subject, such as CN=ann,O=acme, nor \
-                         {ANYBODY}"
-                    );
-                    return Err(config_error(permission.config_key(), reason));
-                }
-                if tls.is_none() {
-                    let reason = format!(
-                        "without TLS a client cannot authenticate as {name:?}; only {ANYBODY} can \
-                         be named"
-                    );
-                    return Err(config_error(permission.config_key(), reason));
-                }
+                check_subject(permission.config_key(), name, tls.is_some())?;
             }
         }
+
         let [view, operate, read_all] = subjects.map(|names| names.clone().unwrap_or_default());
         Ok(Permissions::Granted { view, operate, read_all })
     }
@@ -372,6 +520,7 @@ impl Args {
         let time = Nanos(1000 * u64::from(self.busy_poll_us.unwrap_or(0)));
         let loop_count =
             loops.iter().filter(|spec| spec.stages != [layout::Stage::Checkpoint]).count();
+
         let reason = match self.runtime {
             _ if time == Nanos(0) => return Ok(time),
             Some(Runtime::Glommio) => {
@@ -386,174 +535,110 @@ impl Args {
         Err(config_error("busy-poll-us", reason))
     }
 
-    /// Validates the arguments without accessing the system.
-    pub fn check(self, topology: Topology) -> Result<Config, ConfigError> {
-        let node = self.node.unwrap_or(1);
-        if node == 0 {
-            return Err(config_error("node", "0 is not a valid id; ids go from 1 to 255"));
+    fn cores(&self, topology: &Topology) -> Result<usize, ConfigError> {
+        match self.cores.unwrap_or_else(|| topology.default_cores()) {
+            0 => Err(config_error("cores", "at least 1; leave it out to use those of the machine")),
+            cores => Ok(cores),
         }
-        let members = parse_members(self.members.as_deref().unwrap_or_default())?;
-        let own_address = members.iter().find(|(id, _)| id.0 == node).map(|(_, address)| address);
-        if !members.is_empty() && own_address.is_none() {
-            return Err(config_error(
-                "members",
-                format!("node {node} is not among them; add {node}=ADDRESS:PORT"),
-            ));
-        }
-        let trusted_peers = self.trusted_peers.clone().unwrap_or_default();
-        if let Some(text) =
-            trusted_peers.iter().find(|address| !quorate_base::Member::is_valid_address(address))
-        {
-            return Err(config_error(
-                "trusted-peers",
-                format!("{text:?} is not ADDRESS:PORT, such as 10.0.0.2:7400"),
-            ));
-        }
-        let peer = self.peer.or(own_address.and_then(|address| address.parse().ok()));
-        if let (Some(name), None) = (own_address, peer) {
-            return Err(config_error(
-                "peer",
-                format!("{name} is not an address to listen on; pass ADDRESS:PORT"),
-            ));
-        }
-        let cluster = self.cluster.as_deref().map(parse_cluster_id).transpose()?;
-        if members.len() > 1 && cluster.is_none() {
-            let reason = "several members need a cluster id of 32 hexadecimal digits, the same on \
-                every node; generate one with `openssl rand -hex 16`";
-            return Err(config_error("cluster", reason));
-        }
-        let admin = self.admin.unwrap_or(SocketAddr::from(([127, 0, 0, 1], 7470)));
-        let tls = self.tls()?;
-        let permissions = self.permissions(admin, tls.as_ref().map(|(_, clients)| *clients))?;
-        let data_dir = self.data.clone().unwrap_or_else(|| "./quorate-data".into());
-        let data_dir = quorate_base::local_path(data_dir)
-            .map_err(|error| config_error("data", error.to_string()))?;
-        let has_tls = tls.is_some();
-        let door_args = self.doors.per_door();
-        let node_settings = NodeSettings {
-            id: NodeId(node),
-            data_dir: &data_dir,
-            peer,
-            has_tls,
-            doors: &door_args,
-        };
-        let (mut listen, doors) = self.doors.validate(&node_settings)?;
-        listen.extend(peer.map(|address| (Listener::PEERS, address)));
-        let peer_secret = self.check_peer_secret(peer, tls.is_some())?;
-        if !self.plaintext.unwrap_or(false) {
-            // A door with TLS may listen on a public address if it requires client certificates.
-            // For the admin port, TLS alone is enough, because by default a client without a
-            // certificate has no permissions there.
-            let requires_cert = matches!(tls, Some((_, ClientAuth::Required)));
-            let is_protected = |id: &Listener| match listener(*id).map(|spec| spec.tls) {
-                Some(TlsMode::Off) => false,
-                None | Some(TlsMode::EncryptOnly) => tls.is_some(),
-                Some(TlsMode::ClientAuth) => requires_cert,
-            };
-            let unprotected_addrs = listen
-                .iter()
-                .filter(|(listener, _)| !is_protected(listener))
-                .map(|(_, address)| address);
-            let mut unprotected_addrs = unprotected_addrs.chain(tls.is_none().then_some(&admin));
-            if let Some(address) = unprotected_addrs.find(|address| !address.ip().is_loopback()) {
-                let reason = format!(
-                    "{address} can be reached from other hosts, without TLS or by clients without \
-                     certificates; give --tls-cert, --tls-key and --tls-ca, listen on 127.0.0.1, \
-                     or pass --plaintext"
-                );
-                return Err(config_error("plaintext", reason));
-            }
-        }
-        let cores = self.cores.unwrap_or_else(|| topology.default_cores());
-        if cores == 0 {
-            return Err(config_error(
-                "cores",
-                "at least 1; leave it out to use those of the machine",
-            ));
-        }
+    }
+
+    fn check_limits(&self) -> Result<(), ConfigError> {
         if self.max_connections.is_some_and(|count| !(1..=CONNECTIONS_MAX).contains(&count)) {
             return Err(config_error("max-connections", format!("from 1 to {CONNECTIONS_MAX}")));
         }
-        if self.memory.is_some_and(|Size(bytes)| bytes < crate::budget::BUDGET_MIN) {
-            return Err(config_error(
-                "memory",
-                format!("at least {}M", crate::budget::BUDGET_MIN >> 20),
-            ));
+        if self.memory.is_some_and(|Size(bytes)| bytes < BUDGET_MIN) {
+            return Err(config_error("memory", format!("at least {}M", BUDGET_MIN >> 20)));
         }
         if self.hold_feature_level.is_some_and(|level| level < OLDEST_LEVEL) {
-            return Err(config_error(
-                "hold-feature-level",
-                format!("at least {OLDEST_LEVEL}, the level of 0.3.0"),
-            ));
+            let reason = format!("at least {OLDEST_LEVEL}, the level of 0.3.0");
+            return Err(config_error("hold-feature-level", reason));
         }
-        let heartbeat = self.heartbeat_ms.unwrap_or(100);
-        let election_timeout = self.election_timeout_ms.unwrap_or(900);
-        for (key, value) in [("heartbeat-ms", heartbeat), ("election-timeout-ms", election_timeout)]
-        {
-            if !(1..=TIMEOUT_MS_MAX).contains(&value) {
-                return Err(config_error(key, format!("from 1 to {TIMEOUT_MS_MAX}")));
-            }
-        }
-        if election_timeout < 3 * heartbeat {
+        Ok(())
+    }
+
+    fn timing(&self) -> Result<Timing, ConfigError> {
+        let check_range = |key, value_ms| match value_ms {
+            1..=TIMEOUT_MS_MAX => Ok(value_ms),
+            _ => Err(config_error(key, format!("from 1 to {TIMEOUT_MS_MAX}"))),
+        };
+        let heartbeat_ms = check_range("heartbeat-ms", self.heartbeat_ms.unwrap_or(100))?;
+        let timeout_ms =
+            check_range("election-timeout-ms", self.election_timeout_ms.unwrap_or(900))?;
+
+        if timeout_ms < 3 * heartbeat_ms {
             let reason = format!(
-                "{election_timeout} is less than three heartbeats of {heartbeat} ms: one late \
-                 packet would depose the leader"
+                "{timeout_ms} is less than three heartbeats of {heartbeat_ms} ms: one late packet \
+                 would depose the leader"
             );
             return Err(config_error("election-timeout-ms", reason));
         }
+
+        Ok(Timing {
+            heartbeat: Nanos::from_millis(heartbeat_ms),
+            election_timeout: Nanos::from_millis(timeout_ms),
+        })
+    }
+
+    fn check_io(&self) -> Result<(), ConfigError> {
         if self.runtime == Some(Runtime::Glommio) && !cfg!(feature = "glommio") {
             return Err(config_error("runtime", NO_GLOMMIO));
         }
         if self.max_replay.is_some_and(|Size(bytes)| bytes < REPLAY_BYTES_MIN) {
-            return Err(config_error(
-                "max-replay",
-                format!("at least {}M", REPLAY_BYTES_MIN >> 20),
-            ));
+            let reason = format!("at least {}M", REPLAY_BYTES_MIN >> 20);
+            return Err(config_error("max-replay", reason));
         }
-        let loops = layout::layout(cores, &topology, self.pin.unwrap_or_default());
-        let log = self.log.as_deref().unwrap_or("info");
-        Ok(Config {
-            node: NodeId(node),
-            data_dir,
-            disk_limit: self.disk.map(|Size(bytes)| bytes),
-            memory_limit: self.memory.map(|Size(bytes)| bytes),
-            cluster,
-            members,
-            learners: Vec::new(),
-            trusted_peers,
-            listen,
-            optional_listeners: Vec::new(),
-            listen_unix: Vec::new(),
-            peer_secret,
-            doors,
-            admin: Some(admin),
-            admin_write: self.admin_write,
-            permissions: SharedPermissions::new(permissions),
-            tls,
-            host_tls: None,
-            busy_poll: self.busy_poll(&loops, &topology)?,
-            paces_background_io: self.pace_background_io.unwrap_or(true),
-            replay_bytes: self.max_replay.map(|Size(bytes)| bytes),
-            atomic_records_max: self.max_atomic_records,
-            loops,
-            topology,
-            runtime: self.runtime,
-            connections_max: self.max_connections,
-            kv_auto_compact: self.kv_auto_compact.unwrap_or(true),
-            heartbeat: Nanos::from_millis(heartbeat),
-            election_timeout: Nanos::from_millis(election_timeout),
-            lease_reads: self.lease_reads.unwrap_or(false),
-            hold_feature_level: self.hold_feature_level,
-            exit_on_removal: self.exit_on_removal.unwrap_or(false),
-            move_config: self.move_config()?,
-            log: log.parse().map_err(|_| {
-                config_error(
-                    "log",
-                    format!("no level {log:?}; one of error, warn, info, debug, trace"),
-                )
-            })?,
+        Ok(())
+    }
+
+    fn log_level(&self) -> Result<tracing::Level, ConfigError> {
+        let name = self.log.as_deref().unwrap_or("info");
+        name.parse().map_err(|_| {
+            let reason = format!("no level {name:?}; one of error, warn, info, debug, trace");
+            config_error("log", reason)
         })
     }
+}
+
+/// Validates a certificate's subject, to which the configuration key `key` grants a permission.
+fn check_subject(key: &'static str, name: &str, has_tls: bool) -> Result<(), ConfigError> {
+    let reason = if !name.contains('=') {
+        format!("{name:?} is neither a certificate's subject, such as CN=ann,O=acme, nor {ANYBODY}")
+    } else if !has_tls {
+        format!("without TLS a client cannot authenticate as {name:?}; only {ANYBODY} can be named")
+    } else {
+        return Ok(());
+    };
+    Err(config_error(key, reason))
+}
+
+/// Fails if other hosts can reach a port that TLS does not protect. `tls` is `None` if the node has
+/// no certificate.
+fn check_exposure(
+    protocols: &Protocols,
+    listen: &[(Listener, SocketAddr)],
+    admin: SocketAddr,
+    tls: Option<ClientAuth>,
+) -> Result<(), ConfigError> {
+    // A door with TLS may listen on a public address if it requires client certificates. For the
+    // admin port, TLS alone is enough, because by default a client without a certificate has no
+    // permissions there.
+    let is_protected = |id: Listener| match protocols.listener(id).map(|spec| spec.tls) {
+        Some(TlsMode::Off) => false,
+        None | Some(TlsMode::EncryptOnly) => tls.is_some(),
+        Some(TlsMode::ClientAuth) => tls == Some(ClientAuth::Required),
+    };
+    let doors = listen.iter().filter(|(id, _)| !is_protected(*id)).map(|(_, address)| *address);
+    let mut unprotected = doors.chain(tls.is_none().then_some(admin));
+
+    let Some(address) = unprotected.find(|address| !address.ip().is_loopback()) else {
+        return Ok(());
+    };
+    let reason = format!(
+        "{address} can be reached from other hosts, without TLS or by clients without \
+         certificates; give --tls-cert, --tls-key and --tls-ca, listen on 127.0.0.1, or pass \
+         --plaintext"
+    );
+    Err(config_error("plaintext", reason))
 }
 
 fn parse_members(specs: &[String]) -> Result<Vec<(NodeId, String)>, ConfigError> {
@@ -562,16 +647,16 @@ fn parse_members(specs: &[String]) -> Result<Vec<(NodeId, String)>, ConfigError>
         let member = text.split_once('=').filter(|(_, address)| Member::is_valid_address(address));
         let member = member.and_then(|(id, address)| Some((id.parse().ok()?, address.to_owned())));
         let Some((id @ 1.., address)) = member else {
-            return Err(config_error(
-                "members",
-                format!("{text:?} is not ID=ADDRESS:PORT, such as 2=10.0.0.2:7400"),
-            ));
+            let reason = format!("{text:?} is not ID=ADDRESS:PORT, such as 2=10.0.0.2:7400");
+            return Err(config_error("members", reason));
         };
+
         if members.iter().any(|(other, _)| *other == NodeId(id)) {
             return Err(config_error("members", format!("node {id} is listed twice")));
         }
         members.push((NodeId(id), address));
     }
+
     if members.len() > quorate_base::MEMBERS_MAX {
         return Err(config_error("members", format!("at most {}", quorate_base::MEMBERS_MAX)));
     }
@@ -585,15 +670,3 @@ fn parse_cluster_id(text: &str) -> Result<ClusterId, ConfigError> {
         config_error("cluster", format!("{text:?} is not 32 hexadecimal digits, or zero"))
     })
 }
-
-/// The validated configuration of a move.
-#[derive(Clone, Debug)]
-pub struct MoveConfig {
-    pub source: quorate_etcd::mover::Config,
-    pub user_file: Option<PathBuf>,
-    /// The paths of the CA certificate and of the optional client certificate and key.
-    pub tls: Option<(PathBuf, Option<(PathBuf, PathBuf)>)>,
-}
-
-#[cfg(test)]
-mod tests;

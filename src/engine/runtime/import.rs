@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use quorate_api::level::FEATURE_LEVEL;
 use quorate_base::checksum::{Hasher, hash128};
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{Block, BootCount, Chain, ClusterId, Epoch, Index, Nanos};
@@ -11,7 +12,7 @@ use quorate_wal::message::Base;
 use quorate_wal::snapshot::{self, VerifiedSnapshot};
 use quorate_wal::{self as wal, OpenError};
 
-use super::serve::bootstrap_values;
+use super::serve::Bootstrap;
 use crate::config::Config;
 use crate::start_error::{StartError, wal_error};
 use crate::{DataDir, FileDisk, blocker_files, disk_space};
@@ -70,21 +71,23 @@ fn format_with_checkpoint(
     if let Some((file, _)) = disk.files()?.first() {
         return Err(wal_error(config, OpenError::Exists { file: *file }));
     }
-    let (cluster, member_id, founders, first_boot) = bootstrap_values(config, false);
+
+    let Bootstrap { cluster, member_id, founders, first_boot } = Bootstrap::new(config, false);
     let params = disk_space::for_new_directory(config)?.params();
+
     let convert_error =
         |error| StartError::Convert { dir: config.data_dir.display().to_string(), error };
-    let mut conversion = Conversion::new(&mut disk, &quorate_doors::realms(),
-        index,
-        params.extent_bytes(),
-        quorate_api::level::FEATURE_LEVEL,
-    )?;
+    let realms = config.registry.protocols.realms();
+    let mut conversion =
+        Conversion::new(&mut disk, &realms, index, params.extent_bytes(), FEATURE_LEVEL)?;
     let base = feed(&mut conversion, &mut disk, cluster).map_err(convert_error)?;
     conversion.finish(&mut disk, cluster, File::Snapshot(index), base).map_err(convert_error)?;
+
     let boot = first_boot.max(BootCount(max_boot.0 + 1));
     wal::format_at_base(&mut disk, (cluster, member_id), founders, boot, base, &params)
         .map_err(|error| wal_error(config, error))?;
-    blocker_files::create(&config.data_dir);
+
+    blocker_files::create(&config.data_dir, &config.registry.blocker_files);
     dir.generate_key()?;
     Ok(cluster)
 }

@@ -7,11 +7,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use quorate_base::ports::Listener;
-use quorate_doors::{TlsMode, listener};
+use quorate_api::Protocols;
+use quorate_api::door::{ListenerSpec, TlsMode};
 use quorate_tls::{self as tls, AllowedNames, CertInfo, Credentials, TlsError, TrustStore};
 use rustls::{ClientConfig, ServerConfig};
 
-use crate::config::{ClientAuth, Config, HostTls};
+use crate::config::{self, ClientAuth, Config, HostTls};
 use crate::reload::Reloader;
 
 /// The rustls configuration for each kind of connection. A kind whose configuration is `None` does
@@ -32,8 +33,9 @@ pub struct TlsConfigs {
 }
 
 impl TlsConfigs {
-    pub fn for_listener(&self, listener_id: Listener) -> Option<&Arc<ServerConfig>> {
-        match listener(listener_id) {
+    /// `spec` is `None` for the peer port.
+    fn for_listener(&self, spec: Option<&ListenerSpec>) -> Option<&Arc<ServerConfig>> {
+        match spec {
             None => self.peers.as_ref(),
             Some(spec) if spec.tls == TlsMode::Off => None,
             Some(spec) if spec.http2 => self.http2.as_ref(),
@@ -105,11 +107,21 @@ pub struct KeyRing {
     current: Mutex<Arc<TlsConfigs>>,
     /// The number of successful reloads.
     version: AtomicU64,
+    protocols: Protocols,
 }
 
 impl KeyRing {
     pub fn current(&self) -> Arc<TlsConfigs> {
         self.current.lock().expect("the mutex is not poisoned").clone()
+    }
+
+    /// The configuration for connections to `listener`, or `None` if they do not use TLS.
+    pub fn server_config(&self, listener: Listener) -> Option<Arc<ServerConfig>> {
+        self.current().for_listener(self.protocols.listener(listener)).cloned()
+    }
+
+    pub fn listener_name(&self, listener: Listener) -> &'static str {
+        config::listener_name(&self.protocols, listener)
     }
 
     pub fn version(&self) -> u64 {
@@ -120,7 +132,8 @@ impl KeyRing {
     pub fn open(config: &Config) -> Result<Option<Arc<KeyRing>>, TlsError> {
         let Some(configs) = TlsConfigs::read(config)? else { return Ok(None) };
         let current = Mutex::new(Arc::new(configs));
-        Ok(Some(Arc::new(KeyRing { current, version: AtomicU64::new(0) })))
+        let protocols = config.registry.protocols.clone();
+        Ok(Some(Arc::new(KeyRing { current, version: AtomicU64::new(0), protocols })))
     }
 
     /// Returns a `Reloader` that reloads the keys when their files change.

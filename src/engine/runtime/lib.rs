@@ -5,7 +5,7 @@
 //! node. [`run`] runs the stages of one thread on an event loop. That loop uses io_uring or, where
 //! io_uring is forbidden, epoll and helper threads. The feature `glommio` adds another runtime. All
 //! runtimes implement `quorate_base::ports` and behave alike. [`admin`] serves the operator's HTTP
-//! API.
+//! API. A [`Registry`] holds the protocols, and the hooks that add their threads and admin routes.
 
 pub mod admin;
 mod balancer;
@@ -19,7 +19,7 @@ pub mod config;
 mod contract;
 mod datagrams;
 mod deadlines;
-mod descriptors;
+pub mod descriptors;
 mod dir;
 pub mod disk_space;
 mod entropy;
@@ -29,7 +29,6 @@ mod file_worker;
 mod fill;
 #[cfg(feature = "glommio")]
 mod glommio;
-pub mod http_client;
 mod import;
 mod kernel;
 mod key_ring;
@@ -38,9 +37,8 @@ mod link_monitor;
 mod loop_threads;
 mod memory;
 mod metric_sources;
-pub mod mover;
 mod peer_query;
-mod probes;
+mod registry;
 mod reload;
 mod resolver;
 mod round;
@@ -49,7 +47,7 @@ mod setup;
 mod socket;
 mod start;
 mod start_error;
-mod thread_quota;
+pub mod thread_quota;
 mod threads;
 mod tls_layer;
 mod topology;
@@ -59,6 +57,7 @@ use std::io;
 
 pub use blocking_disk::FileDisk;
 pub use clock::{now, wall_ms};
+pub use dir::usage::TEMP_FILE_BYTES;
 pub use dir::{DataDir, DirError, probe_direct_flag};
 pub use entropy::{random, random_bytes};
 pub use exit::{ExitStatus, LoopError, ServeError};
@@ -66,17 +65,17 @@ pub use import::{format_from_snapshot, import};
 pub use kernel::optional_features as ring_features;
 pub use memory::{check_heap_growth, start_prefault_thread, tunables_env, use_huge_pages};
 pub use peer_query::{QueryTarget, query_peer};
-pub use probes::start as probe;
+pub use registry::{HelperThread, NodeSetup, Registry, SetupHook};
 use quorate_pipeline::stage_group::StageGroup;
 pub use reload::Reloader;
 pub use serve::{data_dir_owner, format, random_cluster_id, serve};
 pub use setup::LoopSetup;
-pub use socket::connect_any;
+pub use socket::{bind_udp_for, connect_any, new_tcp};
 pub use start::{
-    door_name, limit_edges, load_secrets, locked_bytes, probe_ring, recommended_file_limit,
+    limit_edges, load_secrets, locked_bytes, probe_ring, recommended_file_limit,
 };
 pub use start_error::StartError;
-pub use threads::{block_signals, pin_to_cpu};
+pub use threads::{block_signals, pin_to_cpu, spawn, unpin};
 pub use topology::detect_topology;
 pub use waker::LoopWaker;
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use quorate_base::channel::DepthFn;
-use quorate_doors::{NodeMetrics, Totals};
+use quorate_api::door::{NodeMetrics, Totals};
 use quorate_observe::{Counter, Kind, LoopCounters, MetricsWriter, SharedHistogram};
 use quorate_pipeline::account::MemoryAccount;
 use quorate_pipeline::edge::{Counters, Edge, OpLatency};
@@ -12,6 +12,7 @@ use quorate_pipeline::order::Order;
 use quorate_pipeline::peer::Peers;
 
 use crate::admin::{LatencySource, LatencyTrackers, MetricsSource};
+use crate::config::Runtime;
 use crate::start::files_max;
 
 pub fn loop_metrics(name: String, counters: Arc<LoopCounters>) -> MetricsSource {
@@ -27,6 +28,7 @@ pub fn edge_metrics(edge_index: usize, edge: &Edge) -> MetricsSource {
     let latencies = edge.latencies();
     Box::new(move |writer: &mut MetricsWriter| {
         counters.all().for_each(|metric| writer.metric("edge", metric, &[("edge", &edge_index)]));
+
         let help = "Time from the arrival of a request to its response.";
         for OpLatency { door, op, latency } in
             latencies.iter().filter(|entry| entry.latency.count() > 0)
@@ -83,6 +85,16 @@ pub fn latency_trackers(op_latencies: Vec<OpLatency>, order: &Order) -> LatencyT
     LatencyTrackers::new(doors, stages.into())
 }
 
+pub fn io_metrics(runtime: Runtime, is_direct: bool) -> MetricsSource {
+    Box::new(move |writer: &mut MetricsWriter| {
+        let help = "1 if the node uses io_uring, and 0 if it uses epoll.";
+        writer.gauge("io_uring", help, &[], u64::from(runtime != Runtime::Epoll));
+
+        let help = "1 if the node's files bypass the page cache.";
+        writer.gauge("direct_io", help, &[], u64::from(is_direct));
+    })
+}
+
 pub fn peer_metrics(peers: &Peers) -> MetricsSource {
     let counters = peers.counters();
     Box::new(move |writer: &mut MetricsWriter| {
@@ -94,18 +106,12 @@ pub fn channel_metrics(channels: Vec<(String, DepthFn)>) -> MetricsSource {
     Box::new(move |writer: &mut MetricsWriter| {
         for (name, depth) in &channels {
             let (len, capacity) = depth();
-            writer.gauge(
-                "queue_length",
-                "Messages that wait in a queue between two stages.",
-                &[("queue", name)],
-                len,
-            );
-            writer.gauge(
-                "queue_capacity",
-                "Capacity of that queue, in messages.",
-                &[("queue", name)],
-                capacity,
-            );
+            let labels = [("queue", name.as_str())];
+
+            let help = "Messages that wait in a queue between two stages.";
+            writer.gauge("queue_length", help, &labels, len);
+            let help = "Capacity of that queue, in messages.";
+            writer.gauge("queue_capacity", help, &labels, capacity);
         }
     })
 }
@@ -115,6 +121,7 @@ pub fn node_metrics(order: &Order, peers: &Peers, edges: Vec<Arc<Counters>>) -> 
     let [_, (_, disk_latency), (_, apply_latency)] = order.latencies();
     let volume = order.volume();
     let checkpoints = volume.checkpoint_times.clone();
+
     let totals = move || {
         let sum = |counter: fn(&Counters) -> &Counter| {
             edges.iter().map(|edge| counter(edge).read()).sum()
@@ -127,6 +134,7 @@ pub fn node_metrics(order: &Order, peers: &Peers, edges: Vec<Arc<Counters>>) -> 
             is_receiving_state: volume.is_receiving.read() == 1,
         }
     };
+
     NodeMetrics {
         process: write_process_metrics,
         disk_latency,
@@ -142,78 +150,72 @@ pub fn node_metrics(order: &Order, peers: &Peers, edges: Vec<Arc<Counters>>) -> 
 /// Writes the memory, CPU, network and file metrics of the process, under the standard Prometheus
 /// names.
 pub fn write_process_metrics(writer: &mut MetricsWriter) {
-    let read_proc_file =
-        |name: &str| std::fs::read_to_string(format!("/proc/self/{name}")).unwrap_or_default();
+    write_usage_metrics(writer);
+    write_network_metrics(writer);
+    write_file_metrics(writer);
+}
+
+fn read_proc_file(name: &str) -> String {
+    std::fs::read_to_string(format!("/proc/self/{name}")).unwrap_or_default()
+}
+
+fn write_usage_metrics(writer: &mut MetricsWriter) {
+    // The positions of fields in `/proc/self/stat`, counted from the end of the process name.
+    const USER_TICKS: usize = 12;
+    const SYSTEM_TICKS: usize = 13;
+    const START_TICKS: usize = 20;
+    const VIRTUAL_BYTES: usize = 21;
+    const RESIDENT_PAGES: usize = 22;
+    const TICKS_PER_SECOND: f64 = 100.0;
+
     let stat = read_proc_file("stat");
-    let fields: Vec<u64> = stat
-        .rsplit(')')
-        .next()
-        .unwrap_or_default()
-        .split(' ')
-        .map(|field| field.parse().unwrap_or(0))
-        .collect();
-    let field = |index: usize| fields.get(index).copied().unwrap_or(0);
-    // The indexes count from the end of the process name. Fields 12 and 13 are the user and system
-    // CPU time in clock ticks, field 20 is the start time, field 21 is the virtual size, and field
-    // 22 is the number of resident pages.
-    let resident_bytes = field(22) * quorate_base::PAGE as u64;
-    writer.unprefixed_gauge(
-        "process_resident_memory_bytes",
-        "Resident memory of the process.",
-        resident_bytes,
-    );
-    let cpu_seconds = (field(12) + field(13)) as f64 / 100.0;
-    writer.unprefixed(
-        Kind::Total,
-        "process_cpu_seconds_total",
-        "CPU time that the process has used.",
-        &[],
-        cpu_seconds,
-    );
-    writer.unprefixed_gauge(
-        "process_virtual_memory_bytes",
-        "Address space of the process.",
-        field(21),
-    );
-    let address_space_max =
-        rustix::process::getrlimit(rustix::process::Resource::As).current.unwrap_or(u64::MAX);
-    writer.unprefixed_gauge(
-        "process_virtual_memory_max_bytes",
-        "Limit of that address space.",
-        address_space_max,
-    );
+    let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split(' ').collect();
+    let field = |index: usize| fields.get(index).and_then(|text| text.parse().ok()).unwrap_or(0u64);
+
+    let resident_bytes = field(RESIDENT_PAGES) * quorate_base::PAGE as u64;
+    let help = "Resident memory of the process.";
+    writer.unprefixed_gauge("process_resident_memory_bytes", help, resident_bytes);
+
+    let cpu_seconds = (field(USER_TICKS) + field(SYSTEM_TICKS)) as f64 / TICKS_PER_SECOND;
+    let help = "CPU time that the process has used.";
+    writer.unprefixed(Kind::Total, "process_cpu_seconds_total", help, &[], cpu_seconds);
+
+    let help = "Address space of the process.";
+    writer.unprefixed_gauge("process_virtual_memory_bytes", help, field(VIRTUAL_BYTES));
+
+    let limit = rustix::process::getrlimit(rustix::process::Resource::As).current;
+    let help = "Limit of that address space.";
+    writer.unprefixed_gauge("process_virtual_memory_max_bytes", help, limit.unwrap_or(u64::MAX));
+
     let boot_time = read_proc_file("../stat")
         .lines()
         .find_map(|line| line.strip_prefix("btime")?.trim().parse::<f64>().ok());
-    let start_time = boot_time.unwrap_or_default() + field(20) as f64 / 100.0;
-    writer.unprefixed_gauge(
-        "process_start_time_seconds",
-        "When the process started, since 1970.",
-        start_time,
-    );
+    let start_time = boot_time.unwrap_or_default() + field(START_TICKS) as f64 / TICKS_PER_SECOND;
+    let help = "When the process started, since 1970.";
+    writer.unprefixed_gauge("process_start_time_seconds", help, start_time);
+}
+
+fn write_network_metrics(writer: &mut MetricsWriter) {
     let netstat = read_proc_file("net/netstat");
-    let mut lines =
-        netstat.lines().filter(|line| line.starts_with("IpExt:")).map(str::split_whitespace);
-    for (key, value) in lines.next().into_iter().flatten().zip(lines.next().into_iter().flatten()) {
+    let mut lines = netstat.lines().filter(|line| line.starts_with("IpExt:"));
+    let keys = lines.next().unwrap_or_default().split_whitespace();
+    let values = lines.next().unwrap_or_default().split_whitespace();
+
+    let help = "Traffic of the process' network namespace.";
+    for (key, value) in keys.zip(values) {
         let name = match key {
             "InOctets" => "process_network_receive_bytes_total",
             "OutOctets" => "process_network_transmit_bytes_total",
             _ => continue,
         };
-        writer.unprefixed(
-            Kind::Total,
-            name,
-            "Traffic of the process' network namespace.",
-            &[],
-            value,
-        );
+        writer.unprefixed(Kind::Total, name, help, &[], value);
     }
+}
+
+fn write_file_metrics(writer: &mut MetricsWriter) {
     let open_file_count = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
-    writer.unprefixed_gauge(
-        "process_open_fds",
-        "Files and sockets that the process has open.",
-        open_file_count,
-    );
+    let help = "Files and sockets that the process has open.";
+    writer.unprefixed_gauge("process_open_fds", help, open_file_count);
     writer.unprefixed_gauge("process_max_fds", "Limit of open files and sockets.", files_max());
     writer.unprefixed_gauge("os_fd_used", "The same as process_open_fds.", open_file_count);
     writer.unprefixed_gauge("os_fd_limit", "The same as process_max_fds.", files_max());

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use quorate_base::channel::ChannelWaker;
 use quorate_base::ports::Listener;
-use quorate_doors::{self as doors, Host};
+use quorate_api::door::Host;
 use quorate_pipeline::layout;
 use quorate_pipeline::peer::Secrets;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -19,7 +19,7 @@ use crate::entropy::random;
 use crate::reload::Reloader;
 use crate::start_error::StartError;
 use crate::waker::LoopWaker;
-use crate::{clock, descriptors, kernel, probes};
+use crate::{clock, descriptors, kernel};
 
 /// Returns the number of receive buffers per loop. With io_uring, the buffers are locked memory, so
 /// all loops together get 1 MiB, but each loop gets at least 8 buffers.
@@ -180,12 +180,9 @@ pub fn host(edge_wakers: Vec<Arc<LoopWaker>>) -> Host {
         random,
         stop: crate::threads::request_stop,
         reload: crate::reload::request,
-        probe: probes::start,
         read_file: read,
-        
         forward_budget: Default::default(),
-        forward_threads: Some(crate::thread_quota::FORWARDS.size()),
-        check_threads: Some(crate::thread_quota::CHECKS.size()),
+        services: Default::default(),
     }
 }
 
@@ -253,10 +250,11 @@ pub fn listen(config: &mut Config) -> Result<Listeners, StartError> {
     let mut listeners = Listeners { doors: Vec::new(), datagrams: Vec::new(), admin: None };
 
     for (door, address) in std::mem::take(&mut config.listen) {
-        let Some(listener) = bind_or_skip(config, door_name(door), address)? else { continue };
-        if doors::listener(door).is_some_and(|spec| spec.datagrams) {
+        let name = config.listener_name(door);
+        let Some(listener) = bind_or_skip(config, name, address)? else { continue };
+        if config.registry.protocols.listener(door).is_some_and(|spec| spec.datagrams) {
             let address = listener.local_addr().unwrap_or(address);
-            listeners.datagrams.push((door, bind(door_name(door), address, UdpSocket::bind)?));
+            listeners.datagrams.push((door, bind(name, address, UdpSocket::bind)?));
         }
         listeners.doors.push((door, listener));
         config.listen.push((door, address));
@@ -322,9 +320,6 @@ fn is_address_in_use<T>(bind_result: &io::Result<T>) -> bool {
     bind_result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
 }
 
-pub fn door_name(listener: Listener) -> &'static str {
-    doors::listener(listener).map_or("peer", |spec| spec.name)
-}
 
 /// Returns the clock source's name if reading it takes a system call.
 fn slow_clock_source() -> Option<String> {
@@ -353,7 +348,13 @@ mod tests {
     use quorate_pipeline::layout::{PinPolicy, Topology, layout};
 
     use super::*;
-    use crate::config::Args;
+    use crate::Registry;
+    use crate::config::RawConfig;
+
+    fn check(text: &str, cpu_count: usize) -> Config {
+        let raw_config = RawConfig::from_toml(&Registry::default(), text).unwrap();
+        raw_config.check(Topology::uniform(cpu_count)).unwrap()
+    }
 
     #[test]
     fn locked_memory_is_within_two_mebibytes() {
@@ -367,11 +368,9 @@ mod tests {
     fn the_error_for_a_used_port_names_its_flag() {
         let other_listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = other_listener.local_addr().unwrap();
-        let mut args = Args { admin: Some(([127, 0, 0, 1], 0).into()), ..Args::default() };
-        args.doors.native.native = Some(address);
-        let error = listen(&mut args.check(Topology::uniform(1)).unwrap()).unwrap_err();
+        let error = listen(&mut check(&format!("admin = '{address}'"), 1)).unwrap_err();
         let text = error.to_string();
-        assert!(text.contains("is in use") && text.contains("--native"), "{text}");
+        assert!(text.contains("is in use") && text.contains("--admin"), "{text}");
     }
 
     #[test]
@@ -379,10 +378,8 @@ mod tests {
         for (memory_mib, connections, edge_count) in
             [(128, 500, 1), (1024, 500, 4), (8192, 200, 3), (8192, 1, 1)]
         {
-            let args = Args::from_toml(&format!(
-                "memory = '{memory_mib}M'\nmax-connections = {connections}"
-            ));
-            let mut config = args.unwrap().check(Topology::uniform(64)).unwrap();
+            let text = format!("memory = '{memory_mib}M'\nmax-connections = {connections}");
+            let mut config = check(&text, 64);
             assert!(limit_edges(&mut config).is_some());
             assert_eq!(config.loops.len(), edge_count + 4);
         }
@@ -390,6 +387,6 @@ mod tests {
 
     #[test]
     fn this_machine_passes_the_startup_checks() {
-        check_host(&Args::default().check(Topology::uniform(2)).unwrap()).unwrap();
+        check_host(&check("", 2)).unwrap();
     }
 }

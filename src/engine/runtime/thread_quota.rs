@@ -10,12 +10,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 static THREAD_LIMIT: LazyLock<u64> = LazyLock::new(crate::budget::thread_limit);
 
-/// Requests to other datacenters.
-pub static FORWARDS: ThreadQuota = ThreadQuota::new(4, usize::MAX);
-/// Health checks. Each may start two more threads.
-pub static CHECKS: ThreadQuota = ThreadQuota::new(8, quorate_doors::probe::RUNNING_MAX);
 /// The admin port's queries to other members.
-pub static PEER_QUERIES: ThreadQuota = ThreadQuota::new(8, 128);
+pub(crate) static PEER_QUERIES: ThreadQuota = ThreadQuota::new(8, 128);
 
 pub struct ThreadQuota {
     limit_divisor: u64,
@@ -27,7 +23,9 @@ pub struct ThreadQuota {
 pub struct ThreadPermit(&'static ThreadQuota);
 
 impl ThreadQuota {
-    const fn new(limit_divisor: u64, threads_max: usize) -> ThreadQuota {
+    /// Allows one in `limit_divisor` of the threads that the process may have, but at most
+    /// `threads_max`.
+    pub const fn new(limit_divisor: u64, threads_max: usize) -> ThreadQuota {
         ThreadQuota { limit_divisor, threads_max, running: AtomicUsize::new(0) }
     }
 

@@ -63,14 +63,14 @@ impl LoopWaker {
 
     /// Marks the loop as asleep. Returns false if `wake` was called since `mark_awake`, in which
     /// case the loop must poll again instead of sleeping.
-    pub(super) fn try_sleep(&self) -> bool {
+    pub fn try_sleep(&self) -> bool {
         self.state.compare_exchange(AWAKE, ASLEEP, Ordering::SeqCst, Ordering::SeqCst).is_ok()
     }
 
     /// Marks the loop as awake, and returns whether `wake` has been called since the previous
     /// `mark_awake`. Call this method before polling the channels, so that any later message makes
     /// `try_sleep` fail.
-    pub(super) fn mark_awake(&self) -> bool {
+    pub fn mark_awake(&self) -> bool {
         self.state.swap(AWAKE, Ordering::SeqCst) == NOTIFIED
     }
 }

@@ -1,4 +1,6 @@
-//! Operator commands, which the leader executes. Any other node forwards a command to the leader
+//! The admin port's access to this node and to the other members.
+//!
+//! The leader executes operator commands. Any other node forwards a command to the leader
 //! and returns the leader's response. Forwarding uses the peer port, where nodes authenticate each
 //! other.
 
@@ -6,13 +8,12 @@ use std::time::Duration;
 
 use quorate_base::Member;
 use quorate_pipeline::message::AdminRequest;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time;
 
-use super::Backend;
-use super::http::{self, Reply, Request};
-use super::routes::{self, Route, RouteMatch};
-use super::terminate::TerminationTarget;
+use super::http::{self, Reply};
+use super::node_client::NodeClient;
+use super::peer_client::PeerClient;
 
 /// How long the leader waits for a forwarded command to complete. After that time, the leader
 /// responds with HTTP status 202, and the command continues to run.
@@ -20,13 +21,18 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(4);
 /// The time that the forwarding node waits for the response.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Backend {
+pub struct Cluster {
+    pub node: NodeClient,
+    pub peers: PeerClient,
+}
+
+impl Cluster {
     /// Executes an operator command. If another node is the leader, forwards `request_line` (the
     /// HTTP method and target) to that node.
     pub async fn run_command(&self, command: AdminRequest, request_line: &str) -> Reply {
         match self.remote_leader().await {
             Some(leader) => self.forward_to(&leader, request_line).await,
-            None => http::command_reply(self.node_client.call(command).await),
+            None => http::command_reply(self.node.call(command).await),
         }
     }
 
@@ -35,13 +41,13 @@ impl Backend {
     /// that key also authenticates the member.
     pub fn authenticates_peers(&self) -> bool {
         let is_tls =
-            self.peer_client.keys.as_ref().is_some_and(|keys| keys.current().outbound.is_some());
-        is_tls || self.peer_client.secrets.is_some()
+            self.peers.keys.as_ref().is_some_and(|keys| keys.current().outbound.is_some());
+        is_tls || self.peers.secrets.is_some()
     }
 
     /// Returns the leader if it is known and is another node.
     pub async fn remote_leader(&self) -> Option<Member> {
-        let status = self.node_client.cached_status().await.ok()?;
+        let status = self.node.cached_status().await.ok()?;
         let leader = status.leader.filter(|leader| *leader != status.node)?;
         status.config.members().iter().find(|member| member.id == leader).cloned()
     }
@@ -49,7 +55,7 @@ impl Backend {
     /// Forwards a request to another node, and returns that node's response.
     pub async fn forward_to(&self, member: &Member, request_line: &str) -> Reply {
         let page = format!("order {request_line}");
-        match self.peer_client.query_one(member, page, FORWARD_TIMEOUT).await {
+        match self.peers.query_one(member, page, FORWARD_TIMEOUT).await {
             Ok(response) => {
                 let code = response["code"].as_u64().and_then(|code| u16::try_from(code).ok());
                 Reply::json(code.unwrap_or(503), response["said"].clone())
@@ -61,34 +67,11 @@ impl Backend {
         }
     }
 
-    /// Executes a request that another node has forwarded. That node has already checked the
-    /// client's permissions.
-    pub async fn execute_forwarded(&self, method: &str, target: &str) -> Value {
-        let request = Request::new(method, target);
-        let route = routes::match_route(&request, &self.doors).and_then(RouteMatch::into_route);
-        let reply = match route {
-            Ok(route) => self.execute_forwarded_route(route).await,
-            Err(reply) => reply,
-        };
-
-        let body: Value = serde_json::from_str(&reply.body).unwrap_or_default();
-        json!({ "code": reply.code, "said": body })
-    }
-
-    async fn execute_forwarded_route(&self, route: Route) -> Reply {
-        match route {
-            Route::Command(command) => {
-                match time::timeout(COMMAND_TIMEOUT, self.node_client.call(command)).await {
-                    Ok(response) => http::command_reply(response),
-                    Err(_) => Reply::json(202, json!({ "done": false })),
-                }
-            }
-            Route::Terminate(connection @ TerminationTarget::Connection { .. }) => {
-                self.terminate(&connection, "").await
-            }
-            Route::DropLost(id) => self.drop_lost(&id).await.unwrap_or_else(|reply| reply),
-            Route::MoveCommand(command) => self.local_move_command(command),
-            _ => Reply::error(400, "this request cannot be forwarded"),
+    /// Executes a command that another node has forwarded.
+    pub async fn run_forwarded_command(&self, command: AdminRequest) -> Reply {
+        match time::timeout(COMMAND_TIMEOUT, self.node.call(command)).await {
+            Ok(response) => http::command_reply(response),
+            Err(_) => Reply::json(202, json!({ "done": false })),
         }
     }
 }

@@ -9,13 +9,15 @@ use std::time::Duration;
 
 use futures_lite::future::zip;
 use quorate_base::Nanos;
+use quorate_base::channel::ChannelWaker;
 use quorate_pipeline::edge::{ConnectionList, EdgeAdminHandle, EdgeCommand, SortKey};
 use serde_json::{Value, json};
 use tokio::{sync, time};
 
 use super::node_client::NodeError;
-use super::{Backend, json};
-use crate::clock;
+use super::cluster::Cluster;
+use super::json;
+use crate::{LoopWaker, clock};
 
 /// The maximum number of connections in a response. Each edge reports at most the same number.
 const ROWS_MAX: usize = 200;
@@ -29,10 +31,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// measure request rates.
 const PEER_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// The admin thread's access to the edges.
 #[derive(Default)]
-pub struct ConnectionLister {
+pub struct Edges {
     /// The admin handle of each edge, by edge index.
-    edges: Vec<Arc<EdgeAdminHandle>>,
+    handles: Vec<Arc<EdgeAdminHandle>>,
+    wakers: Vec<Arc<LoopWaker>>,
     /// The time at which the edges last listed their connections.
     last_listed_at: Cell<Nanos>,
     /// Serializes listings, because an edge builds one list at a time.
@@ -53,23 +57,25 @@ fn sort_key_name(sort_key: SortKey) -> &'static str {
     }
 }
 
-impl ConnectionLister {
-    pub fn new(edges: Vec<Arc<EdgeAdminHandle>>) -> ConnectionLister {
-        ConnectionLister { edges, ..ConnectionLister::default() }
+impl Edges {
+    pub fn new(handles: Vec<Arc<EdgeAdminHandle>>, wakers: Vec<Arc<LoopWaker>>) -> Edges {
+        Edges { handles, wakers, ..Edges::default() }
     }
-}
 
-impl Backend {
+    fn wake_loops(&self) {
+        self.wakers.iter().for_each(|waker| waker.wake());
+    }
+
     /// Sends an operator command to an edge.
-    pub fn send_to_edge(&self, edge_index: usize, command: EdgeCommand) {
-        if let Some(edge) = self.connections.edges.get(edge_index) {
+    pub fn send(&self, edge_index: usize, command: EdgeCommand) {
+        if let Some(edge) = self.handles.get(edge_index) {
             edge.send(command);
             self.wake_loops();
         }
     }
 
     async fn list_by_edge(&self, sort_key: SortKey) -> Vec<ConnectionList> {
-        let edges = &self.connections.edges;
+        let edges = &self.handles;
         let request_ids: Vec<u64> = edges.iter().map(|edge| edge.request_list(sort_key)).collect();
         let mut lists: Vec<Option<ConnectionList>> = edges.iter().map(|_| None).collect();
 
@@ -84,18 +90,18 @@ impl Backend {
             }
         }
 
-        self.connections.last_listed_at.set(clock::now());
+        self.last_listed_at.set(clock::now());
         lists.into_iter().map(Option::unwrap_or_default).collect()
     }
 
     /// Lists the client connections of this node.
-    pub async fn local_connections(&self, sort_key: SortKey) -> Value {
-        let _guard = self.connections.list_lock.lock().await;
-        let node = self.node_client.cached_status().await.map_or(0, |status| status.node.0);
+    pub async fn local_connections(&self, cluster: &Cluster, sort_key: SortKey) -> Value {
+        let _guard = self.list_lock.lock().await;
+        let node = cluster.node.cached_status().await.map_or(0, |status| status.node.0);
 
         // Request rates are measured between two listings, so take a new baseline if the last
         // listing is too old.
-        if clock::now().since(self.connections.last_listed_at.get()) > RATE_WINDOW_MAX {
+        if clock::now().since(self.last_listed_at.get()) > RATE_WINDOW_MAX {
             self.list_by_edge(sort_key).await;
             time::sleep(RATE_WINDOW_MIN).await;
         }
@@ -112,11 +118,11 @@ impl Backend {
     }
 
     /// Lists the client connections of all members, in descending order of `sort_key`.
-    pub async fn connections(&self, sort_key: SortKey) -> Result<Value, NodeError> {
-        let peers = self.node_client.cached_status().await?.other_members();
+    pub async fn connections(&self, cluster: &Cluster, sort_key: SortKey) -> Result<Value, NodeError> {
+        let peers = cluster.node.cached_status().await?.other_members();
         let page = format!("connections {}", sort_key_name(sort_key));
-        let local_query = self.local_connections(sort_key);
-        let peer_queries = self.peer_client.query_all(&peers, &page, PEER_TIMEOUT);
+        let local_query = self.local_connections(cluster, sort_key);
+        let peer_queries = cluster.peers.query_all(&peers, &page, PEER_TIMEOUT);
         let (local_report, results) = zip(local_query, peer_queries).await;
 
         let mut reports = Vec::new();

@@ -5,61 +5,94 @@ use std::borrow::Cow;
 
 use super::http::Reply;
 
-struct File {
-    name: &'static str,
-    text: &'static str,
+/// A file that is served below `/dashboard/`. The macro `dashboard_files!` creates these.
+pub struct DashboardFile {
+    pub name: &'static str,
+    pub text: &'static str,
+    /// The file's path in the source tree. Only a debug build may contain it, or the release's
+    /// bytes would depend on the build folder.
+    pub source_path: Option<&'static str>,
 }
 
-macro_rules! files {
-    ($($name:literal)*) => {
-        &[$(File { name: $name, text: include_str!(concat!("dashboard/", $name)) }),*]
+/// Embeds files of the dashboard from a folder of the calling crate.
+#[macro_export]
+macro_rules! dashboard_files {
+    ($dir:literal: $($name:literal)*) => {
+        &[$($crate::admin::DashboardFile {
+            name: $name,
+            text: include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/", $dir, "/", $name)),
+            source_path: if cfg!(debug_assertions) {
+                Some(concat!(env!("CARGO_MANIFEST_DIR"), "/", $dir, "/", $name))
+            } else {
+                None
+            },
+        }),*]
     };
 }
 
-const FILES: &[File] = files! {
-    "index.html" "style.css" "icon.svg" "main.js" "page.js" "overview.js" "latency.js" "data.js" "operate.js" "dialog.js"
-    "clients.js" "value.js" "diff.js" "move.js" "steps.js"
+/// A page that a plug-in adds to the dashboard. Each update of the cluster's status redraws it.
+pub struct DashboardPage {
+    /// The page's name in the URL. The file `NAME.js` exports the function `NAME`, which shows it.
+    pub name: &'static str,
+    pub title: &'static str,
+    pub files: &'static [DashboardFile],
+}
+
+const FILES: &[DashboardFile] = dashboard_files! {
+    "admin/dashboard":
+    "index.html" "style.css" "icon.svg" "main.js" "page.js" "overview.js" "latency.js" "data.js"
+    "operate.js" "dialog.js" "clients.js" "value.js" "diff.js"
 };
+
+/// The path of the generated module that lists the plug-ins' pages.
+const PLUGINS_PATH: &str = "/dashboard/plugins.js";
 
 /// Returns the file that is served at `path`. `index.html` is served only for the empty path, which
 /// stands for `/`.
-fn find(path: &str) -> Option<&'static File> {
-    FILES.iter().find(|file| match file.name {
+fn find(path: &str, pages: &[DashboardPage]) -> Option<&'static DashboardFile> {
+    let mut files = FILES.iter().chain(pages.iter().flat_map(|page| page.files));
+    files.find(|file| match file.name {
         "index.html" => path.is_empty(),
         name => path.strip_prefix("/dashboard/") == Some(name),
     })
 }
 
 /// Whether the dashboard has a file at `path`. The caller must strip any trailing `/`.
-pub fn has_file(path: &str) -> bool {
-    find(path).is_some()
+pub fn has_file(path: &str, pages: &[DashboardPage]) -> bool {
+    path == PLUGINS_PATH || find(path, pages).is_some()
 }
 
-/// Serves a dashboard file. The page may fail over to `member_urls`, the admin URLs of the other
-/// members.
-pub fn serve_file(path: &str, member_urls: &[String]) -> Reply {
-    let file = find(path).expect("the route has checked `has_file`");
-    let content_type = match file.name.rsplit('.').next() {
+fn plugins_module(pages: &[DashboardPage]) -> String {
+    let mut imports = String::new();
+    let mut entries = String::new();
+    for DashboardPage { name, title, .. } in pages {
+        imports += &format!("import {{ {name} }} from \"/dashboard/{name}.js\";\n");
+        entries += &format!("[{name:?}, {title:?}, {name}, true],");
+    }
+    format!("{imports}export const PLUGIN_PAGES = [{entries}];\n")
+}
+
+impl DashboardFile {
+    fn read(&self) -> String {
+        let source_text = self.source_path.and_then(|path| std::fs::read_to_string(path).ok());
+        source_text.unwrap_or_else(|| self.text.to_owned())
+    }
+}
+
+/// Serves a file for which `has_file` holds. The page may fail over to `member_urls`, the admin
+/// URLs of the other members.
+pub fn serve_file(path: &str, pages: &[DashboardPage], member_urls: &[String]) -> Reply {
+    let file = find(path, pages);
+    let body = file.map_or_else(|| plugins_module(pages), DashboardFile::read);
+    let content_type = match file.and_then(|file| file.name.rsplit('.').next()) {
         Some("html") => "text/html; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",
         Some("svg") => "image/svg+xml",
         _ => "text/javascript; charset=utf-8",
     };
-    // Only a debug build may contain this path, or the release's bytes would depend on the build
-    // folder.
-    let source_text = if cfg!(debug_assertions) {
-        std::fs::read_to_string(format!(
-            "{}/admin/dashboard/{}",
-            env!("CARGO_MANIFEST_DIR"),
-            file.name
-        ))
-        .ok()
-    } else {
-        None
-    };
-    let body = source_text.unwrap_or_else(|| file.text.to_owned());
+
     // The policy allows only the dashboard's own files and forbids converting strings to HTML, so
-    // znode and key names cannot inject scripts.
+    // the names of keys cannot inject scripts.
     let policy = format!(
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src \
          'self' {}; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
@@ -79,7 +112,7 @@ mod tests {
         assert!(total_bytes < 400 << 10, "{total_bytes} bytes");
         for file in FILES {
             let references = file.text.split('"').filter(|text| text.starts_with("/dashboard/"));
-            references.for_each(|path| assert!(has_file(path), "{}: {path}", file.name));
+            references.for_each(|path| assert!(has_file(path, &[]), "{}: {path}", file.name));
             assert!(
                 !file.text.contains("style=") && !file.text.contains("innerHTML"),
                 "{}",

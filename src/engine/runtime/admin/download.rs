@@ -16,7 +16,7 @@ use tokio::time;
 
 use super::http::Reply;
 use super::node_client::NodeClient;
-use super::{Backend, lost};
+use super::lost;
 
 /// The maximum time to wait for the node to freeze its state, which means taking a copy-on-write
 /// view of it.
@@ -43,19 +43,26 @@ pub struct Download {
     _permit: Arc<()>,
 }
 
-impl Download {
-    pub async fn prepare(backend: &Backend) -> Result<Download, Reply> {
-        if Arc::strong_count(&backend.downloads) > CONCURRENT_MAX {
+/// Admits at most `CONCURRENT_MAX` downloads at once.
+#[derive(Clone, Default)]
+pub struct Downloads {
+    /// Each download holds a clone, so the reference count tracks the downloads in progress.
+    permits: Arc<()>,
+}
+
+impl Downloads {
+    pub async fn prepare(&self, node_client: &NodeClient) -> Result<Download, Reply> {
+        if Arc::strong_count(&self.permits) > CONCURRENT_MAX {
             let error = format!(
                 "{CONCURRENT_MAX} downloads are running at this node; try again later, or ask \
                  another member"
             );
             return Err(Reply::error(503, error));
         }
-        let permit = backend.downloads.clone();
+        let permit = self.permits.clone();
 
-        let cluster = backend.node_client.status().await?.cluster;
-        let mut state = freeze_state(&backend.node_client).await?;
+        let cluster = node_client.status().await?.cluster;
+        let mut state = freeze_state(node_client).await?;
         let data_len = loop {
             match lost::catch(|| state.size_calculator.advance(RECORDS_PER_TURN))? {
                 Some(data_len) => break data_len,
@@ -73,7 +80,9 @@ impl Download {
             _permit: permit,
         })
     }
+}
 
+impl Download {
     pub fn length(&self) -> u64 {
         self.data_len + 2 * PAGE as u64
     }

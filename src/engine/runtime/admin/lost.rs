@@ -3,12 +3,13 @@
 
 use std::time::Duration;
 
+use quorate_api::Realms;
 use quorate_base::{Index, NodeId, checksum};
 use quorate_pipeline::message::{AdminRequest, Status};
 use serde_json::{Value, json};
 use quorate_api::loss::{CommandPosition, LostRange, OnDamage, self};
 
-use super::Backend;
+use super::cluster::Cluster;
 use super::http::{self, Reply};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -24,7 +25,12 @@ pub fn report_json(status: &Status) -> Value {
     status.loss_report.losses.iter().for_each(|loss| loss.range.encode(&mut ranges));
     let blocked_command =
         status.loss_report.blocked_command.map(|command| [command.index.0, command.offset]);
-    json!({ "ranges": hex::encode(ranges), "blocked_command": blocked_command, "reachable_index": status.reachable_index.0 })
+    
+    json!({
+        "ranges": hex::encode(ranges),
+        "blocked_command": blocked_command,
+        "reachable_index": status.reachable_index.0,
+    })
 }
 
 struct MemberReport {
@@ -33,11 +39,10 @@ struct MemberReport {
 }
 
 impl MemberReport {
-    fn parse(report: &Value) -> Option<MemberReport> {
+    fn parse(report: &Value, realms: &Realms) -> Option<MemberReport> {
         let bytes = hex::decode(report["ranges"].as_str()?).ok()?;
         let mut rest = &bytes[..];
         let mut ranges = Vec::from_iter(std::iter::from_fn(|| LostRange::decode(&mut rest)));
-        let realms = quorate_doors::realms();
         ranges.iter_mut().for_each(|range| realms.set_style(range));
 
         let command = &report["blocked_command"];
@@ -88,6 +93,7 @@ impl Reports {
                      it"
                 ));
             };
+
             let is_confirmed = |range: &LostRange| {
                 report.ranges.iter().any(|other| {
                     other.table == range.table
@@ -104,58 +110,61 @@ impl Reports {
     }
 }
 
-impl Backend {
-    async fn loss_reports(&self) -> Result<Reports, Reply> {
-        let status = self.node_client.status().await?;
-        let members = status.other_members();
-        let responses = self.peer_client.query_all(&members, "lost", QUERY_TIMEOUT).await;
-        let responses = members
-            .iter()
-            .map(|member| member.id)
-            .zip(responses)
-            .chain([(status.node, Ok(report_json(&status)))]);
-        // A member that must fetch a state can neither confirm a loss nor repair it. It gets that
-        // state after the drop.
-        let needs_state = |report: &Value| {
-            report["reachable_index"].as_u64().is_some_and(|index| index < status.base.0)
-        };
-        let responses = responses.filter(|(_, response)| !response.as_ref().is_ok_and(needs_state));
-        Ok(Reports(
-            responses
-                .map(|(id, response)| (id, response.ok().as_ref().and_then(MemberReport::parse)))
-                .collect(),
-        ))
+async fn collect_reports(cluster: &Cluster, realms: &Realms) -> Result<Reports, Reply> {
+    let status = cluster.node.status().await?;
+    let members = status.other_members();
+    let responses = cluster.peers.query_all(&members, "lost", QUERY_TIMEOUT).await;
+    let responses = members.iter().map(|member| member.id).zip(responses);
+    let own_response = (status.node, Ok(report_json(&status)));
+
+    // A member that must fetch a state can neither confirm a loss nor repair it. It gets that state
+    // after the drop.
+    let needs_state = |report: &Value| {
+        report["reachable_index"].as_u64().is_some_and(|index| index < status.base.0)
+    };
+
+    let mut reports = Vec::new();
+    for (id, response) in responses.chain([own_response]) {
+        match response {
+            Ok(report) if needs_state(&report) => {}
+            Ok(report) => reports.push((id, MemberReport::parse(&report, realms))),
+            Err(_) => reports.push((id, None)),
+        }
+    }
+    Ok(Reports(reports))
+}
+
+pub async fn list(cluster: &Cluster, realms: &Realms) -> Result<Reply, Reply> {
+    let reports = collect_reports(cluster, realms).await?;
+    let list = json!({
+        "id": reports.id(),
+        "ranges": Vec::from_iter(reports.ranges().iter().map(range_json)),
+        "blocked_batch": reports.blocked_command().map(|command| command.index.0),
+        "has_history": reports.ranges().iter().any(LostRange::is_history),
+        "objection": reports.objection(),
+    });
+    Ok(Reply::json(200, list))
+}
+
+fn range_json(range: &LostRange) -> Value {
+    json!({
+        "text": range.to_string(),
+        "records": range.record_count,
+        "start_hex": hex::encode(&range.keys.start),
+        "end_hex": hex::encode(&range.keys.end),
+    })
+}
+
+/// Drops the lost ranges if their list still has this `id`. Only the leader calls this function.
+pub async fn drop_ranges(cluster: &Cluster, realms: &Realms, id: &str) -> Result<Reply, Reply> {
+    let reports = collect_reports(cluster, realms).await?;
+    if let Some(objection) = reports.objection() {
+        return Err(Reply::error(409, objection));
+    }
+    if id != reports.id() || reports.ranges().is_empty() {
+        return Err(Reply::error(409, "the lost ranges have changed; list them again"));
     }
 
-    pub async fn list_lost(&self) -> Result<Reply, Reply> {
-        let reports = self.loss_reports().await?;
-        let range_json = |range: &LostRange| {
-            let [start, end] = [&range.keys.start, &range.keys.end].map(hex::encode);
-            json!({ "text": range.to_string(), "records": range.record_count, "start_hex": start, "end_hex": end })
-        };
-        let list = json!({
-            "id": reports.id(),
-            "ranges": Vec::from_iter(reports.ranges().iter().map(range_json)),
-            "blocked_batch": reports.blocked_command().map(|command| command.index.0),
-            "has_history": reports.ranges().iter().any(LostRange::is_history),
-            "objection": reports.objection(),
-        });
-        Ok(Reply::json(200, list))
-    }
-
-    /// Leader only.
-    pub async fn drop_lost(&self, id: &str) -> Result<Reply, Reply> {
-        let reports = self.loss_reports().await?;
-        if let Some(objection) = reports.objection() {
-            return Err(Reply::error(409, objection));
-        }
-        if id != reports.id() || reports.ranges().is_empty() {
-            return Err(Reply::error(409, "the lost ranges have changed; list them again"));
-        }
-        Ok(http::command_reply(
-            self.node_client
-                .call(AdminRequest::Drop(reports.ranges(), reports.blocked_command()))
-                .await,
-        ))
-    }
+    let request = AdminRequest::Drop(reports.ranges(), reports.blocked_command());
+    Ok(http::command_reply(cluster.node.call(request).await))
 }

@@ -6,9 +6,11 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::rc::Rc;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use tokio::task::spawn_local;
 use tokio::time;
 
 use super::server::Server;
@@ -20,8 +22,33 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// that finding and the exit.
 const REMOVAL_DELAY: Duration = Duration::from_secs(1);
 
-pub async fn notify_when_ready(server: Rc<Server>) {
-    while readyz(server.backend.node_client.cached_status().await).code != 200 {
+/// Ties the process to the state of its node. All clones agree on whether the node was removed.
+#[derive(Clone)]
+pub struct Lifecycle {
+    exits_on_removal: bool,
+    is_removed: Arc<AtomicBool>,
+}
+
+impl Lifecycle {
+    pub fn new(exits_on_removal: bool) -> Lifecycle {
+        Lifecycle { exits_on_removal, is_removed: Arc::default() }
+    }
+
+    /// Whether the process is stopping because its node has been removed.
+    pub fn is_removed(&self) -> bool {
+        self.is_removed.load(Ordering::Acquire)
+    }
+
+    pub(super) fn spawn_tasks(self, server: &Rc<Server>) {
+        spawn_local(notify_when_ready(server.clone()));
+        if self.exits_on_removal {
+            spawn_local(exit_when_removed(server.clone(), self.is_removed));
+        }
+    }
+}
+
+async fn notify_when_ready(server: Rc<Server>) {
+    while readyz(server.backend.cluster.node.cached_status().await).code != 200 {
         time::sleep(POLL_INTERVAL).await;
     }
 
@@ -37,8 +64,8 @@ pub async fn notify_when_ready(server: Rc<Server>) {
 }
 
 /// Exits the process after this node's removal, with the same delay and log messages as etcd.
-pub async fn exit_when_removed(server: Rc<Server>) {
-    while !server.backend.node_client.cached_status().await.is_ok_and(|status| status.removed) {
+async fn exit_when_removed(server: Rc<Server>, is_removed: Arc<AtomicBool>) {
+    while !server.backend.cluster.node.cached_status().await.is_ok_and(|status| status.removed) {
         time::sleep(REMOVAL_DELAY).await;
     }
     time::sleep(REMOVAL_DELAY).await;
@@ -49,7 +76,7 @@ pub async fn exit_when_removed(server: Rc<Server>) {
     );
     tracing::warn!("data-dir used by this member must be removed");
 
-    server.backend.is_removed.store(true, Ordering::Release);
+    is_removed.store(true, Ordering::Release);
     threads::request_stop();
 }
 

@@ -1,27 +1,58 @@
 //! The cluster overview, which one node assembles from the status reports of all members.
 
+use std::cell::RefCell;
+use std::sync::Arc;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
+use quorate_api::Servers;
 use quorate_base::{Member, NodeId, Role, host_of};
 use quorate_pipeline::message::Status;
 use serde_json::{Value, json};
 use quorate_observe::date;
 
 use super::findings;
-use super::latencies::merge_histograms;
+use super::latencies::{LatencyTrackers, merge_histograms};
 use super::member_status::{MemberStatus, mark_ignored, reports};
 use super::node_client::NodeError;
 use super::peer_client::{PEER_TIMEOUT, PeerError};
 use super::status::{FileStatus, status_json};
-use super::{Backend, heatmap, json};
+use super::cluster::Cluster;
+use super::{heatmap, json};
 use crate::clock;
+use crate::key_ring::KeyRing;
+use crate::reload::ReloadErrors;
 
-impl Backend {
+/// Holds what this node knows about itself apart from the replica's status, and builds the reports.
+pub struct Reporter {
+    admin_address: Option<SocketAddr>,
+    tls: Option<Arc<KeyRing>>,
+    /// The errors of the files that have changed but could not be reloaded.
+    reload_errors: ReloadErrors,
+    trackers: RefCell<LatencyTrackers>,
+    doors: Arc<Servers>,
+}
+
+impl Reporter {
+    pub fn new(
+        admin_address: Option<SocketAddr>,
+        tls: Option<Arc<KeyRing>>,
+        reload_errors: ReloadErrors,
+        trackers: LatencyTrackers,
+        doors: Arc<Servers>,
+    ) -> Reporter {
+        Reporter { admin_address, tls, reload_errors, trackers: RefCell::new(trackers), doors }
+    }
+
+    /// Must be called once per second.
+    pub fn sample_latencies(&self) {
+        self.trackers.borrow_mut().sample(clock::wall_ms() / 1000);
+    }
+
     /// Returns this node's status report, which becomes part of the cluster overview on this node
     /// and on the other members.
-    pub async fn local_status(&self) -> Result<Value, NodeError> {
-        let status = self.node_client.cached_status().await?;
+    pub async fn local_status(&self, cluster: &Cluster) -> Result<Value, NodeError> {
+        let status = cluster.node.cached_status().await?;
         let member = status.config.members().iter().find(|member| member.id == status.node);
         let peer_address = member.map_or("", |member| &member.address);
         let admin_url =
@@ -45,24 +76,28 @@ impl Backend {
         FileStatus { certificates, reload_errors: self.reload_errors.current() }
     }
 
+    pub fn local_heatmap(&self, component: &str, op: &str) -> Value {
+        json!({ "hour": self.trackers.borrow().heatmap(component, op) })
+    }
+
     /// Returns the last hour's latency heatmap for one kind of operation, merged over all reachable
     /// members.
-    pub async fn heatmap(&self, component: &str, op: &str) -> Result<Value, NodeError> {
-        let peers = self.node_client.cached_status().await?.other_members();
+    pub async fn heatmap(&self, cluster: &Cluster, component: &str, op: &str) -> Result<Value, NodeError> {
+        let peers = cluster.node.cached_status().await?.other_members();
         let page = format!("hour {component} {op}");
-        let mut reports = self.peer_client.query_all(&peers, &page, PEER_TIMEOUT).await;
-        reports.push(Ok(json!({ "hour": self.trackers.borrow().heatmap(component, op) })));
+        let mut reports = cluster.peers.query_all(&peers, &page, PEER_TIMEOUT).await;
+        reports.push(Ok(self.local_heatmap(component, op)));
 
         let heatmaps = reports.iter().flatten().map(|report| &report["hour"]);
         Ok(heatmap::merge(heatmaps, clock::wall_ms() / 1000))
     }
 
     /// Queries all members for their status reports, and returns the cluster overview.
-    pub async fn cluster_status(&self) -> Result<Value, NodeError> {
-        let status = self.node_client.cached_status().await?;
-        let local_report = self.local_status().await?;
+    pub async fn cluster_status(&self, cluster: &Cluster) -> Result<Value, NodeError> {
+        let status = cluster.node.cached_status().await?;
+        let local_report = self.local_status(cluster).await?;
         let peers = status.other_members();
-        let peer_reports = self.peer_client.query_all(&peers, "node", PEER_TIMEOUT).await;
+        let peer_reports = cluster.peers.query_all(&peers, "node", PEER_TIMEOUT).await;
 
         let mut statuses = pair_with_members(&status, local_report, peer_reports);
         mark_ignored(&mut statuses);

@@ -1,12 +1,14 @@
 //! Serves the doors' admin pages and the data browser.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_doors::{Page, StateView};
+use quorate_api::Servers;
+use quorate_api::door::Page;
+use quorate_base::channel::ChannelWaker;
 
-use super::Backend;
 use super::http::{CSP_DENY_ALL, Reply};
-use crate::clock;
+use crate::{LoopWaker, clock};
 
 /// How many times to check, `PAGE_POLL_INTERVAL` apart, whether the event loops have collected the
 /// data for a page.
@@ -17,7 +19,25 @@ const PAGE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const VIEW_POLLS_MAX: u32 = 1_000;
 const VIEW_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-impl Backend {
+/// Asks the event loops for the data of the protocols' pages, and waits for it.
+pub struct Pages {
+    doors: Arc<Servers>,
+    wakers: Vec<Arc<LoopWaker>>,
+}
+
+impl Pages {
+    pub fn new(doors: Arc<Servers>, wakers: Vec<Arc<LoopWaker>>) -> Pages {
+        Pages { doors, wakers }
+    }
+
+    pub fn servers(&self) -> &Servers {
+        &self.doors
+    }
+
+    fn wake_loops(&self) {
+        self.wakers.iter().for_each(|waker| waker.wake());
+    }
+
     pub async fn page(&self, door: u32, name: &str) -> Reply {
         if let Some(request_id) = self.doors.request_page_data(door, name) {
             self.wake_loops();
@@ -28,6 +48,7 @@ impl Backend {
                 tokio::time::sleep(PAGE_POLL_INTERVAL).await;
             }
         }
+
         let Page { content_type, body } = self.doors.render_page(door, name, clock::now());
         Reply { code: 200, content_type, body, csp: CSP_DENY_ALL }
     }

@@ -1,12 +1,13 @@
 //! The admin port's routes, and the permission that each requires.
 
 use quorate_base::{NodeId, Permission, Step};
-use quorate_doors::{Servers, SessionRef};
+use quorate_api::{Servers, SessionRef};
 use quorate_pipeline::edge::SortKey;
 use quorate_pipeline::message::AdminRequest;
 
 use crate::admin::http::{BadRequest, Reply, Request};
-use crate::admin::terminate::TerminationTarget;
+use crate::admin::extensions::{Action, Endpoint, Extensions};
+use crate::admin::terminate::ConnectionId;
 use crate::admin::{connections, dashboard, members};
 
 /// A parsed admin request.
@@ -36,41 +37,36 @@ pub enum Route {
     Data(String, String),
     /// The client connections, sorted by the given key.
     Connections(SortKey),
-    /// Terminates a connection, session or lease.
-    Terminate(TerminationTarget),
-    /// The status of the live move from etcd.
-    Move,
-    /// The sensitive data of the move: sampled reads that differed from etcd's, and the mover's
-    /// password for etcd.
-    MoveData,
-    MoveCommand(quorate_etcd::mover::MoveCommand),
+    Disconnect(ConnectionId),
+    /// Ends a session or a lease.
+    CloseSession(SessionRef),
     /// The key ranges of which no member has an intact copy.
     Lost,
     /// Drops these ranges, if their list still has this id.
     DropLost(String),
     /// A file of the dashboard.
     File(String),
+    /// A request to a plug-in's endpoint.
+    Plugin(Action),
 }
 
-pub struct Endpoint {
-    /// The method and the path pattern. A trailing "ID" matches any one path segment.
-    pub name: &'static str,
-    /// The required permission, or `None` for a public endpoint.
-    pub permission: Option<Permission>,
-    /// Builds the route from the path segment that matched "ID" and from the query string.
-    parse: fn(&str, &str) -> Result<Route, BadRequest>,
-}
+/// Builds the route from the path segment that matched "ID" and from the query string.
+type Parse = fn(&str, &str) -> Result<Route, BadRequest>;
 
 const fn endpoint(
     name: &'static str,
     permission: Option<Permission>,
-    parse: fn(&str, &str) -> Result<Route, BadRequest>,
-) -> Endpoint {
-    Endpoint { name, permission, parse }
+    parse: Parse,
+) -> (Endpoint, Parse) {
+    (Endpoint { name, permission }, parse)
 }
 
-/// The built-in endpoints. Doors add their own pages and declare the permissions for them.
-pub const ENDPOINTS: [Endpoint; 25] = [
+/// The engine's own endpoints. Protocols add pages, and plug-ins add endpoints.
+pub fn endpoints() -> impl Iterator<Item = Endpoint> {
+    ENDPOINTS.iter().map(|(endpoint, _)| *endpoint)
+}
+
+const ENDPOINTS: &[(Endpoint, Parse)] = &[
     endpoint("GET /healthz", None, |_, _| Ok(Route::Healthz)),
     endpoint("GET /readyz", None, |_, _| Ok(Route::Readyz)),
     endpoint("GET /metrics", Some(Permission::View), |_, _| Ok(Route::Metrics)),
@@ -102,16 +98,16 @@ pub const ENDPOINTS: [Endpoint; 25] = [
         Ok(Route::Connections(sort_key.ok_or("by: requests, watches or unread")?))
     }),
     endpoint("DELETE /connection/ID", Some(Permission::Operate), |id, _| {
-        Ok(Route::Terminate(TerminationTarget::parse_connection(id)?))
+        Ok(Route::Disconnect(ConnectionId::parse(id)?))
     }),
     endpoint("DELETE /session/ID", Some(Permission::Operate), |id, _| {
         let session = SessionRef::parse_session(id)
             .ok_or("expected a session id, as shown by /connections")?;
-        Ok(Route::Terminate(TerminationTarget::Session(session)))
+        Ok(Route::CloseSession(session))
     }),
     endpoint("DELETE /lease/ID", Some(Permission::Operate), |id, _| {
         let lease = SessionRef::parse_lease(id).ok_or("expected a lease id in hexadecimal")?;
-        Ok(Route::Terminate(TerminationTarget::Session(lease)))
+        Ok(Route::CloseSession(lease))
     }),
     // Taking a backup does not require permission to change the cluster.
     endpoint("POST /snapshot", Some(Permission::ReadAll), |_, _| {
@@ -138,13 +134,6 @@ pub const ENDPOINTS: [Endpoint; 25] = [
     endpoint("DELETE /plan", Some(Permission::Operate), |_, _| Ok(change_members(Vec::new()))),
     endpoint("GET /lost", Some(Permission::ReadAll), |_, _| Ok(Route::Lost)),
     endpoint("DELETE /lost/ID", Some(Permission::Operate), |id, _| Ok(Route::DropLost(id.into()))),
-    endpoint("GET /move", Some(Permission::View), |_, _| Ok(Route::Move)),
-    endpoint("GET /move/data", Some(Permission::ReadAll), |_, _| Ok(Route::MoveData)),
-    endpoint("POST /move/ID", Some(Permission::Operate), |name, query| {
-        let command = quorate_etcd::mover::MoveCommand::parse(name, query)
-            .map_err(|error| BadRequest(error.to_string()))?;
-        Ok(Route::MoveCommand(command))
-    }),
 ];
 
 fn change_members(steps: Vec<Step>) -> Route {
@@ -174,65 +163,113 @@ impl RouteMatch<'_> {
     }
 }
 
-pub fn match_route<'a>(request: &'a Request, doors: &Servers) -> Result<RouteMatch<'a>, Reply> {
+pub fn match_route<'a>(
+    request: &'a Request,
+    doors: &Servers,
+    extensions: &'a Extensions,
+) -> Result<RouteMatch<'a>, Reply> {
     let path = request.path.trim_end_matches('/');
-    if dashboard::has_file(path) && request.method == "GET" {
+    if dashboard::has_file(path, &extensions.dashboard_pages) && request.method == "GET" {
         // The static files need no permission, because they reveal nothing about the cluster. The
         // dashboard can therefore load, and tell the user why other requests are denied.
         let parse = Box::new(move || Ok(Route::File(path.to_owned())));
         return Ok(RouteMatch { name: "GET /", permission: None, parse });
     }
-    for (door, root) in doors.pages() {
-        let Some(page) =
-            path.strip_prefix(root).filter(|page| page.is_empty() || page.starts_with('/'))
-        else {
-            continue;
-        };
-        let page = page.trim_start_matches('/');
-        let (name, permission) = doors.page_permission(door, page);
-        let parse = Box::new(move || Ok(Route::Page(door, page.to_owned())));
+
+    if let Some(page_match) = match_page(path, doors) {
         return match request.method.as_str() {
-            "GET" => Ok(RouteMatch { name, permission: Some(permission), parse }),
+            "GET" => Ok(page_match),
             _ => Err(Reply::error(405, "these pages are read-only")),
         };
     }
-    let mut is_known_path = false;
-    let mut paths = Vec::new();
-    for endpoint in &ENDPOINTS {
-        let (method, pattern) =
-            endpoint.name.split_once(' ').expect("the name has a method and a path");
-        let id = match pattern.strip_suffix("ID") {
-            Some(prefix) => {
-                path.strip_prefix(prefix).filter(|id| !id.is_empty() && !id.contains('/'))
-            }
-            None => (path == pattern).then_some(""),
-        };
-        if let Some(id) = id.filter(|_| method == request.method) {
-            let parse = Box::new(move || (endpoint.parse)(id, &request.query));
-            return Ok(RouteMatch { name: endpoint.name, permission: endpoint.permission, parse });
+
+    match_endpoint(request, path, extensions).ok_or_else(|| no_match_error(path, doors, extensions))
+}
+
+/// Matches the admin pages of the protocols.
+fn match_page<'a>(path: &'a str, doors: &Servers) -> Option<RouteMatch<'a>> {
+    doors.pages().find_map(|(door, root)| {
+        let page = path.strip_prefix(root).filter(|page| page.is_empty() || page.starts_with('/'))?;
+        let page = page.trim_start_matches('/');
+
+        let (name, permission) = doors.page_permission(door, page);
+        let parse = Box::new(move || Ok(Route::Page(door, page.to_owned())));
+        Some(RouteMatch { name, permission: Some(permission), parse })
+    })
+}
+
+fn match_endpoint<'a>(
+    request: &'a Request,
+    path: &'a str,
+    extensions: &'a Extensions,
+) -> Option<RouteMatch<'a>> {
+    let match_id = |endpoint: &Endpoint| {
+        let (method, pattern) = split_name(endpoint);
+        match_path(pattern, path).filter(|_| method == request.method)
+    };
+
+    for (endpoint, parse) in ENDPOINTS {
+        if let Some(id) = match_id(endpoint) {
+            let parse = Box::new(move || parse(id, &request.query));
+            return Some(RouteMatch { name: endpoint.name, permission: endpoint.permission, parse });
         }
-        is_known_path |= id.is_some();
-        paths.push(pattern);
     }
-    if is_known_path {
-        return Err(Reply::error(405, "this path does not support this method"));
+
+    extensions.endpoints.iter().find_map(|(endpoint, parse)| {
+        let id = match_id(endpoint)?;
+        let parse = Box::new(move || parse(id, &request.query).map(Route::Plugin));
+        Some(RouteMatch { name: endpoint.name, permission: endpoint.permission, parse })
+    })
+}
+
+/// Returns an endpoint's method and its path pattern.
+fn split_name(endpoint: &Endpoint) -> (&'static str, &'static str) {
+    endpoint.name.split_once(' ').expect("the name has a method and a path")
+}
+
+/// If `path` matches `pattern`, returns the segment that stands for "ID", or an empty string.
+fn match_path<'a>(pattern: &str, path: &'a str) -> Option<&'a str> {
+    match pattern.strip_suffix("ID") {
+        Some(prefix) => path.strip_prefix(prefix).filter(|id| !id.is_empty() && !id.contains('/')),
+        None => (path == pattern).then_some(""),
     }
+}
+
+fn no_match_error(path: &str, doors: &Servers, extensions: &Extensions) -> Reply {
+    let all_endpoints = ENDPOINTS.iter().map(|(endpoint, _)| endpoint);
+    let all_endpoints = all_endpoints.chain(extensions.endpoints.iter().map(|(endpoint, _)| endpoint));
+    let (_, mut paths): (Vec<_>, Vec<_>) = all_endpoints.map(split_name).unzip();
+    if paths.iter().any(|pattern| match_path(pattern, path).is_some()) {
+        return Reply::error(405, "this path does not support this method");
+    }
+
     paths.dedup();
     paths.extend(doors.pages().map(|(_, root)| root));
-    Err(Reply::error(404, format!("not found; the paths are {}", paths.join(", "))))
+    Reply::error(404, format!("not found; the paths are {}", paths.join(", ")))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Registry;
+    use crate::config::RawConfig;
 
     fn describe_route(line: &str) -> String {
         let (method, target) = line.split_once(' ').unwrap();
         let request = Request::new(method, target);
-        let config = crate::config::Args::default().check(crate::detect_topology()).unwrap();
+        let config = RawConfig::new(&Registry::default()).check(crate::detect_topology()).unwrap();
         let host = crate::start::host(vec![crate::LoopWaker::new().unwrap()]);
-        let doors = Servers::open(&config.doors, &config.listen, &host).unwrap();
-        match match_route(&request, &doors).and_then(RouteMatch::into_route) {
+        let doors = Servers::open(&config.protocols, &config.listen, &host).unwrap();
+
+        let mut extensions = Extensions::default();
+        let endpoint = Endpoint { name: "GET /toy/ID", permission: Some(Permission::View) };
+        let parse = |id: &str, _: &str| match id {
+            "report" => Ok(Action::LeaderReport("toy")),
+            _ => Err("no such report".into()),
+        };
+        extensions.endpoints.push((endpoint, Box::new(parse)));
+
+        match match_route(&request, &doors, &extensions).and_then(RouteMatch::into_route) {
             Err(reply) => reply.code.to_string(),
             Ok(route) => format!("{route:?}"),
         }
@@ -246,9 +283,6 @@ mod tests {
             ("HEAD /readyz", "405"),
             ("GET /metrics?x=1", "Metrics"),
             ("GET /status/", "Status"),
-            ("GET /commands/", "Page(1, \"\")"),
-            ("GET /commands/mntr", "Page(1, \"mntr\")"),
-            ("POST /commands/mntr", "405"),
             ("POST /snapshot", "Command(Snapshot)"),
             ("POST /transfer", "Command(TransferLeadership(None))"),
             ("POST /transfer?to=3", "Command(TransferLeadership(Some(NodeId(3))))"),
@@ -274,9 +308,9 @@ mod tests {
             ("POST /member/x?address=127.0.0.1:1", "400"),
             ("GET /snapshot", "Download"),
             ("GET /log", "Log"),
-            ("GET /move", "Move"),
-            ("POST /move/start?reload", "MoveCommand(Start { restart: true })"),
-            ("POST /move/compare", "400"),
+            ("GET /toy/report", "Plugin(LeaderReport)"),
+            ("GET /toy/other", "400"),
+            ("POST /toy/report", "405"),
             ("DELETE /snapshot", "405"),
             ("POST /status", "405"),
             ("GET /cluster", "Cluster"),
@@ -288,11 +322,10 @@ mod tests {
             ("GET /connections", "Connections(Requests)"),
             ("GET /connections?by=unread", "Connections(Unread)"),
             ("GET /connections?by=age", "400"),
-            ("DELETE /session/1f", "Terminate(Session(ZkSession(31)))"),
             ("DELETE /lease/x", "400"),
             (
                 "DELETE /connection/2-0-5-7",
-                "Terminate(Connection { node: NodeId(2), edge_index: 0, conn: ConnId { slot: 5, \
+                "Disconnect(ConnectionId { node: NodeId(2), edge_index: 0, conn: ConnId { slot: 5, \
                  generation: 7 } })",
             ),
             ("DELETE /connection/2", "400"),

@@ -1,45 +1,61 @@
 //! Authorizes, executes and audits the admin port's requests.
 
-use std::cell::RefCell;
 use std::error::Error;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_base::{ANYBODY, Identity, Nanos, Permission, permissions};
-use quorate_observe::{Audit, AuditEvent, MetricsWriter, recent_log};
+use quorate_api::Realms;
+use quorate_base::{Nanos, Permission};
+use quorate_observe::{AuditEvent, MetricsWriter, recent_log};
 use quorate_pipeline::peer::AdminQuery;
 use serde_json::{Value, json};
 use tokio::task::spawn_local;
 use tokio::time;
 use tracing::Instrument;
 
-use super::download::Download;
+use super::access::{Access, Client};
+use super::cluster::Cluster;
+use super::connections::{self, Edges};
+use super::download::{Download, Downloads};
+use super::extensions::{Action, Extensions, MetricsSource};
 use super::http::{Reply, Request};
 use super::node_client::NodeError;
+use super::overview::Reporter;
+use super::pages::Pages;
+use super::peer_client::PEER_TIMEOUT;
+use super::peer_requests::{self, Mailbox};
 use super::response_cache::ResponseCache;
-use super::routes::{self, Route};
+use super::routes::{self, Route, RouteMatch};
 use super::status::{readyz, status_json};
-use super::{Backend, connections, csrf, dashboard, gauges, json, peer_requests, token};
-use crate::clock;
+use super::{dashboard, gauges, json, lost, terminate, traces};
+use crate::key_ring::KeyRing;
 
 /// The lifetime of the cached cluster status, which limits how often dashboards query all members.
 const CLUSTER_CACHE_TTL: Nanos = Nanos(900_000_000);
 
-pub struct Server {
-    pub backend: Backend,
-    audit: RefCell<Audit>,
-    /// The cluster status, which all open dashboards share.
-    cluster_cache: ResponseCache<Result<Value, NodeError>>,
+/// The parts among which the server divides the requests.
+pub struct Backend {
+    pub access: Access,
+    /// The TLS keys, or `None` for plain HTTP. Client certificates are optional, and a client
+    /// without one gets the permissions of `ANYBODY`.
+    pub tls: Option<Arc<KeyRing>>,
+    pub cluster: Cluster,
+    pub reporter: Reporter,
+    pub pages: Pages,
+    pub edges: Edges,
+    pub downloads: Downloads,
+    /// The realms, which know how to show their keys.
+    pub realms: Realms,
+    pub metrics_sources: Vec<MetricsSource>,
+    pub extensions: Extensions,
 }
 
-#[derive(Clone)]
-pub struct Client {
-    pub from: SocketAddr,
-    pub identity: Option<Arc<Identity>>,
-    /// Whether the client's current request carries the admin token.
-    pub has_token: bool,
+pub struct Server {
+    pub backend: Backend,
+    /// The cluster status, which all open dashboards share.
+    cluster_cache: ResponseCache<Result<Value, NodeError>>,
 }
 
 /// An authorized request.
@@ -65,40 +81,27 @@ impl Job {
     }
 }
 
-impl Client {
-    pub fn audit_event<'a>(&'a self, action: &'a str) -> AuditEvent<'a> {
-        let user = match &self.identity {
-            Some(identity) if !identity.subject.is_empty() => &*identity.subject,
-            _ if self.has_token => token::FILE_NAME,
-            _ => ANYBODY,
-        };
-        AuditEvent { door: "admin", user, from: self.from, action }
-    }
-}
 
 impl Server {
     pub fn new(backend: Backend) -> Server {
         Server {
             backend,
-            audit: RefCell::default(),
             cluster_cache: ResponseCache::new(CLUSTER_CACHE_TTL),
         }
     }
 
     /// Samples latencies once per second and serves peer queries, until the process exits.
-    pub async fn run_background(self: Rc<Server>) {
-        if let Some(mailbox) = self.backend.mailbox.take() {
-            let server = self.clone();
-            spawn_local(peer_requests::serve(mailbox, move |query| {
-                let server = server.clone();
-                async move { server.handle_peer_query(&query).await }
-            }));
-        }
+    pub async fn run_background(self: Rc<Server>, mailbox: Mailbox) {
+        let server = self.clone();
+        spawn_local(peer_requests::serve(mailbox, move |query| {
+            let server = server.clone();
+            async move { server.handle_peer_query(&query).await }
+        }));
 
         let mut ticker = time::interval(Duration::from_secs(1));
         loop {
             ticker.tick().await;
-            self.backend.trackers.borrow_mut().sample(clock::wall_ms() / 1000);
+            self.backend.reporter.sample_latencies();
         }
     }
 
@@ -107,7 +110,7 @@ impl Server {
         let page = &query.page[..];
         let is_public =
             !page.starts_with("order ") && !page.starts_with("connections ") && page != "lost";
-        if !is_public && query.signer.is_none() && !self.backend.authenticates_peers() {
+        if !is_public && query.signer.is_none() && !self.backend.cluster.authenticates_peers() {
             let error = "members of this cluster do not authenticate each other; use that node's \
                 own admin port";
             return json!({ "error": error });
@@ -117,37 +120,63 @@ impl Server {
     }
 
     async fn peer_page(&self, query: &AdminQuery) -> Result<Value, Box<dyn Error>> {
+        let Backend { cluster, reporter, edges, extensions, .. } = &self.backend;
         let page = &query.page;
+
         match page.split(' ').collect::<Vec<_>>()[..] {
-            ["node"] => Ok(self.backend.local_status().await?),
-            ["lost"] => Ok(super::lost::report_json(&self.backend.node_client.status().await?)),
-            ["move"] => Ok(self.backend.local_move_report()),
-            ["trace", selector] => Ok(self.backend.local_traces(selector).await?),
-            ["hour", component, op] => {
-                Ok(json!({ "hour": self.backend.trackers.borrow().heatmap(component, op) }))
-            }
+            ["node"] => Ok(reporter.local_status(cluster).await?),
+            ["lost"] => Ok(lost::report_json(&cluster.node.status().await?)),
+            ["trace", selector] => Ok(traces::local_traces(cluster, selector).await?),
+            ["hour", component, op] => Ok(reporter.local_heatmap(component, op)),
             ["connections", sort_key] => {
                 let sort_key = connections::parse_sort_key(sort_key)
                     .ok_or("connections can be sorted by requests, watches or unread bytes")?;
-                Ok(self.backend.local_connections(sort_key).await)
+                Ok(edges.local_connections(cluster, sort_key).await)
             }
             ["order", method, target] => {
-                let response = self.backend.execute_forwarded(method, target).await;
+                let response = self.execute_forwarded(method, target).await;
                 log_forwarded_command(query, &format!("{method} {target}"), &response);
                 Ok(response)
             }
-            _ => Err(format!("this release has no page {page:?} for other nodes").into()),
+            _ => extensions.report(page).ok_or_else(|| {
+                format!("this release has no page {page:?} for other nodes").into()
+            }),
+        }
+    }
+
+    /// Executes a request that another node has forwarded. That node has already checked the
+    /// client's permissions.
+    async fn execute_forwarded(&self, method: &str, target: &str) -> Value {
+        let request = Request::new(method, target);
+        let reply = match self.match_route(&request).and_then(RouteMatch::into_route) {
+            Ok(route) => self.execute_forwarded_route(route).await.unwrap_or_else(|reply| reply),
+            Err(reply) => reply,
+        };
+
+        let body: Value = serde_json::from_str(&reply.body).unwrap_or_default();
+        json!({ "code": reply.code, "said": body })
+    }
+
+    async fn execute_forwarded_route(&self, route: Route) -> Result<Reply, Reply> {
+        let Backend { cluster, edges, realms, .. } = &self.backend;
+        match route {
+            Route::Command(command) => Ok(cluster.run_forwarded_command(command).await),
+            Route::Disconnect(id) => terminate::disconnect(cluster, edges, id, "").await,
+            Route::DropLost(id) => lost::drop_ranges(cluster, realms, &id).await,
+            Route::Plugin(Action::OnLeader(run)) => Ok(run()),
+            _ => Err(Reply::error(400, "this request cannot be forwarded")),
         }
     }
 
     async fn cluster_status(&self) -> Result<Value, NodeError> {
-        self.cluster_cache.get_or_fetch(async || self.backend.cluster_status().await).await
+        let Backend { cluster, reporter, .. } = &self.backend;
+        self.cluster_cache.get_or_fetch(async || reporter.cluster_status(cluster).await).await
     }
 
     /// Returns the admin URLs of the other members, to which a dashboard can fail over. Returns an
     /// empty list if the client lacks `Permission::View`.
     async fn peer_admin_urls(&self, client: &Client) -> Vec<String> {
-        if !self.is_allowed(client, Permission::View) {
+        if !self.backend.access.is_allowed(client, Permission::View) {
             return Vec::new();
         }
 
@@ -157,93 +186,22 @@ impl Server {
         peers.filter_map(|member| member["admin"].as_str().map(str::to_owned)).collect()
     }
 
-    /// Logs the number of denials that the audit log's rate limit has suppressed.
-    pub fn log_suppressed(&self) {
-        self.audit.borrow_mut().flush(clock::now());
-    }
-
-    pub fn log_failed_handshake(&self, client: &Client, reason: &str) {
-        self.log_denial(client, ("TLS", b""), "TLS handshake", reason);
-    }
-
-    /// Logs a denied action. The audit log limits the rate of lines for each `key` and address.
-    fn log_denial(&self, client: &Client, key: (&'static str, &[u8]), action: &str, reason: &str) {
-        let log_line = || client.audit_event(action).denial_line(reason);
-        self.audit.borrow_mut().log_denial(clock::now(), key, client.from, log_line);
-    }
-
-    /// Returns a copy of `client` that records whether `request` carries the admin token.
-    pub fn authenticate(&self, client: &Client, request: &Request) -> Client {
-        Client { has_token: self.backend.token.accepts(clock::now(), request), ..client.clone() }
-    }
-
-    fn can_dashboard_write(&self) -> bool {
-        self.backend.permissions.current().allows_dashboard_writes(self.backend.dashboard_writes)
-    }
-
-    fn is_allowed(&self, client: &Client, permission: Permission) -> bool {
-        let permissions = self.backend.permissions.current();
-        client.has_token && permissions.is_by_token()
-            || permissions.allows(client.identity.as_deref(), permission)
+    fn match_route<'a>(&'a self, request: &'a Request) -> Result<RouteMatch<'a>, Reply> {
+        routes::match_route(request, self.backend.pages.servers(), &self.backend.extensions)
     }
 
     /// Routes a request and checks the client's permission.
     pub fn authorize(&self, request: &Request, client: &Client) -> Result<Job, Reply> {
-        let route_match = routes::match_route(request, &self.backend.doors)?;
+        let route_match = self.match_route(request)?;
         let endpoint = route_match.name;
         let permission = route_match.permission;
 
         if let Some(permission) = permission {
-            self.check_origin(request, client, permission)?;
-            if !self.is_allowed(client, permission) {
-                return Err(self.deny(request, client, endpoint, permission));
-            }
+            self.backend.access.check(request, client, endpoint, permission)?;
         }
 
         let route = route_match.into_route()?;
         Ok(Job { route, endpoint, permission, request_line: request.line() })
-    }
-
-    /// Rejects a request that another site or a health check has caused. See the module `csrf`.
-    fn check_origin(
-        &self,
-        request: &Request,
-        client: &Client,
-        permission: Permission,
-    ) -> Result<(), Reply> {
-        let is_tls = self.backend.tls.is_some();
-        let can_write = self.can_dashboard_write();
-        let reason = csrf::rejection_reason(request, permission, client.from, is_tls, can_write);
-        let Some(reason) = reason else { return Ok(()) };
-
-        self.log_denial(client, ("browser", b""), &request.line(), &reason);
-        Err(Reply::error(403, reason))
-    }
-
-    /// Logs that the client lacks `permission`, and returns the reply that tells it so.
-    fn deny(
-        &self,
-        request: &Request,
-        client: &Client,
-        endpoint: &'static str,
-        permission: Permission,
-    ) -> Reply {
-        let identity = client.identity.as_deref();
-        let needs_token =
-            permission != Permission::View && self.backend.permissions.current().is_by_token();
-
-        // Do not log a missing token, because the CLI always tries without the token first.
-        if !needs_token || !request.token.is_empty() {
-            let subject = identity.map_or(&b""[..], |identity| identity.subject.as_bytes());
-            let reason = format!("lacks {}", permission.config_key());
-            self.log_denial(client, (endpoint, subject), &request.line(), &reason);
-        }
-
-        if needs_token {
-            return self.backend.token.challenge(clock::now(), permission);
-        }
-        let is_tls = self.backend.tls.is_some();
-        Reply::error(403, permissions::denied_message(identity, permission, is_tls))
     }
 
     /// Executes a job. Writes an audit line for a privileged job, except for a download, which is
@@ -267,49 +225,83 @@ impl Server {
         request_line: &str,
         client: &Client,
     ) -> Result<Outcome, Reply> {
-        let backend = &self.backend;
+        let Backend { cluster, reporter, pages, edges, realms, .. } = &self.backend;
+
         let reply = match route {
             Route::Healthz => Reply::text(200, "ok\n"),
             Route::Readyz => self.readiness(client).await,
-            Route::File(path) => dashboard::serve_file(&path, &self.peer_admin_urls(client).await),
+            Route::File(path) => self.dashboard_file(&path, client).await,
             Route::Cluster => self.cluster_page(client).await?,
             Route::Metrics => Reply::text(200, self.metrics().await),
             Route::Status => {
-                let status = backend.node_client.status().await?;
-                Reply::json(200, status_json(&status, &backend.file_status()))
+                let status = cluster.node.status().await?;
+                Reply::json(200, status_json(&status, &reporter.file_status()))
             }
             Route::LatencyHistory(component, op) => {
-                Reply::json(200, backend.heatmap(&component, &op).await?)
+                Reply::json(200, reporter.heatmap(cluster, &component, &op).await?)
             }
-            Route::Traces(selector) => match backend.traces(&selector).await {
+            Route::Traces(selector) => match traces::traces(cluster, &selector).await {
                 Ok(traces) => Reply::json(200, traces),
                 Err(error) => Reply::error(503, error.to_string()),
             },
-            Route::Command(command) => backend.run_command(command, request_line).await,
-            Route::Connections(sort_key) => Reply::json(200, backend.connections(sort_key).await?),
-            Route::Terminate(target) => backend.terminate(&target, request_line).await,
-            Route::Lost => backend.list_lost().await?,
-            Route::DropLost(id) => match backend.remote_leader().await {
-                Some(leader) => backend.forward_to(&leader, request_line).await,
-                None => backend.drop_lost(&id).await?,
+            Route::Command(command) => cluster.run_command(command, request_line).await,
+            Route::Connections(key) => Reply::json(200, edges.connections(cluster, key).await?),
+            Route::Disconnect(id) => terminate::disconnect(cluster, edges, id, request_line).await?,
+            Route::CloseSession(session) => terminate::close_session(pages, edges, &session).await?,
+            Route::Lost => lost::list(cluster, realms).await?,
+            Route::DropLost(id) => match cluster.remote_leader().await {
+                Some(leader) => cluster.forward_to(&leader, request_line).await,
+                None => lost::drop_ranges(cluster, realms, &id).await?,
             },
-            Route::Move => backend.move_report().await,
-            Route::MoveData => backend.move_data(),
-            Route::MoveCommand(command) => backend.move_command(command, request_line).await,
             Route::Log => Reply::text(200, recent_log_text()),
-            Route::Page(door, name) => backend.page(door, &name).await,
-            Route::Data(name, query) => backend.data_page(&name, &query).await?,
+            Route::Page(door, name) => pages.page(door, &name).await,
+            Route::Data(name, query) => pages.data_page(&name, &query).await?,
+            Route::Plugin(action) => self.run_action(action, request_line).await,
             Route::Download => {
-                return Ok(Outcome::Download(Box::new(Download::prepare(backend).await?)));
+                let download = self.backend.downloads.prepare(&cluster.node).await?;
+                return Ok(Outcome::Download(Box::new(download)));
             }
         };
         Ok(Outcome::Reply(reply))
     }
 
+    async fn run_action(&self, action: Action, request_line: &str) -> Reply {
+        let cluster = &self.backend.cluster;
+        match action {
+            Action::Local(run) => run(),
+            Action::OnLeader(run) => match cluster.remote_leader().await {
+                Some(leader) => cluster.forward_to(&leader, request_line).await,
+                None => run(),
+            },
+            Action::LeaderReport(name) => self.leader_report(name).await,
+        }
+    }
+
+    /// Returns the leader's report called `name`, or this node's if it knows no leader.
+    async fn leader_report(&self, name: &str) -> Reply {
+        let Backend { cluster, extensions, .. } = &self.backend;
+        let Some(leader) = cluster.remote_leader().await else {
+            return Reply::json(200, extensions.report(name).unwrap_or_default());
+        };
+
+        match cluster.peers.query_one(&leader, name.into(), PEER_TIMEOUT).await {
+            Ok(report) => Reply::json(200, report),
+            Err(error) => {
+                let id = leader.id;
+                Reply::error(503, format!("the request to the leader, node {id}, failed: {error}"))
+            }
+        }
+    }
+
+    async fn dashboard_file(&self, path: &str, client: &Client) -> Reply {
+        let member_urls = self.peer_admin_urls(client).await;
+        dashboard::serve_file(path, &self.backend.extensions.dashboard_pages, &member_urls)
+    }
+
     /// A client without the `View` permission learns whether the node is ready, but not the reason.
     async fn readiness(&self, client: &Client) -> Reply {
-        let reply = readyz(self.backend.node_client.cached_status().await);
-        if self.is_allowed(client, Permission::View) {
+        let reply = readyz(self.backend.cluster.node.cached_status().await);
+        if self.backend.access.is_allowed(client, Permission::View) {
             return reply;
         }
         Reply::text(reply.code, if reply.code == 200 { "ready\n" } else { "not ready\n" })
@@ -318,32 +310,21 @@ impl Server {
     /// Returns the status of all members, and the actions that the dashboard may offer to `client`.
     async fn cluster_page(&self, client: &Client) -> Result<Reply, NodeError> {
         let mut status = self.cluster_status().await?;
-
-        let is_allowed = |permission| self.is_allowed(client, permission);
-        let can_write = self.can_dashboard_write();
-        status["permissions"] = json!({
-            "operate": can_write && is_allowed(Permission::Operate),
-            "save": can_write && is_allowed(Permission::ReadAll),
-            "read": is_allowed(Permission::ReadAll),
-            "needs_token": !client.has_token && self.backend.permissions.current().is_by_token(),
-        });
+        status["permissions"] = self.backend.access.dashboard_actions(client);
         Ok(Reply::json(200, status))
     }
 
     async fn metrics(&self) -> String {
         let mut writer = MetricsWriter::default();
-        if let Ok(status) = self.backend.node_client.status().await {
+        if let Ok(status) = self.backend.cluster.node.status().await {
             gauges::write_gauges(&mut writer, &status);
         }
         if let Some(tls) = &self.backend.tls {
             gauges::write_expiry_gauges(&mut writer, &tls.current().cert_info);
         }
 
-        let has_alarm = self.backend.local_move_report()["alarm"].is_string();
-        let help = "1 if a live move needs an operator.";
-        writer.gauge("move_alarm", help, &[], u64::from(has_alarm));
-
-        self.backend.metrics_sources.iter().for_each(|source| source(&mut writer));
+        let sources = self.backend.extensions.metrics.iter().chain(&self.backend.metrics_sources);
+        sources.for_each(|source| source(&mut writer));
         writer.finish()
     }
 }

@@ -21,7 +21,8 @@ use tokio_rustls::TlsAcceptor;
 use super::admission::Permit;
 use super::download::Download;
 use super::http::{Reply, Request};
-use super::server::{Client, Job, Outcome, Server};
+use super::access::Client;
+use super::server::{Job, Outcome, Server};
 
 /// The size limit for the head of a request. The same limit applies separately to the body.
 const REQUEST_BYTES_MAX: usize = 8 << 10;
@@ -63,7 +64,7 @@ pub async fn serve(server: Rc<Server>, permit: Permit, stream: TcpStream, from: 
         Some(Err(error)) => {
             let tls_error = error.get_ref().and_then(|error| error.downcast_ref::<rustls::Error>());
             if let Some(error) = tls_error {
-                server.log_failed_handshake(&client, &tls::describe_error(error));
+                server.backend.access.log_failed_handshake(&client, &tls::describe_error(error));
             }
         }
         None => {}
@@ -123,7 +124,7 @@ impl Connection {
         }
 
         let request = Request::from_head(&head);
-        let client = self.server.authenticate(&self.client, &request);
+        let client = self.server.backend.access.authenticate(&self.client, &request);
         let response = match self.server.authorize(&request, &client) {
             Ok(job) => self.execute(job, client).await?,
             Err(reply) => to_response(reply),

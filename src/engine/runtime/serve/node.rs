@@ -1,6 +1,5 @@
 //! Builds the stages of a node, and starts the threads that run them.
 
-use std::cell::RefCell;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,7 +7,7 @@ use std::sync::atomic::Ordering;
 use quorate_base::channel::{ChannelWaker, noop_waker};
 use quorate_base::ports::Listener;
 use quorate_base::{Nanos, Origin};
-use quorate_doors::{Host, Servers};
+use quorate_api::door::Host;
 use quorate_observe::{LoopCounters, Task};
 use quorate_pipeline::account::MemoryAccount;
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
@@ -19,7 +18,7 @@ use quorate_pipeline::order::OrderLimits;
 use quorate_pipeline::peer::{DirKey, Peers};
 use quorate_replica::Replica;
 use quorate_wal::Params;
-use quorate_api::{Realms, WorkLimits};
+use quorate_api::{Realms, Servers, WorkLimits};
 
 use super::Storage;
 use super::security::Security;
@@ -30,7 +29,7 @@ use crate::config::{Config, Runtime};
 use crate::entropy::{random, random_bytes};
 use crate::exit::LoopError;
 use crate::loop_threads::LoopThreads;
-use crate::mover::PreparedMover;
+use crate::registry::{HelperThread, NodeSetup};
 use crate::resolver::Resolver;
 use crate::start::{self, Listeners};
 use crate::start_error::{StartError, wal_error};
@@ -52,83 +51,55 @@ pub struct Node<'a> {
     balancers: Vec<Balancer>,
     doors: Arc<Servers>,
     account: Arc<MemoryAccount>,
-    mover: Option<PreparedMover>,
+    helper_threads: Vec<HelperThread>,
     /// The wakers and counters of the event loops, in the order of `config.loops`.
     wakers: Vec<Arc<LoopWaker>>,
     counters: Vec<Arc<LoopCounters>>,
 }
 
+/// The parts of a new node that only the admin port uses.
+pub struct AdminParts {
+    channels: AdminChannels,
+    extensions: admin::Extensions,
+}
+
 impl<'a> Node<'a> {
-    /// Creates the stages and the doors. Also returns the admin port's channels to the `order`
-    /// stage.
+    /// Creates the stages and the doors.
     pub fn build(
         config: &'a Config,
         storage: Storage,
         security: Security,
-    ) -> Result<(Node<'a>, AdminChannels), StartError> {
-        let Storage { dir, mut disk, params, wal } = storage;
+    ) -> Result<(Node<'a>, AdminParts), StartError> {
+        let dir = storage.dir.clone();
+        let params = storage.params;
         if !dir.uses_direct_io() {
             tracing::warn!(
                 "O_DIRECT is not available in the data directory. Writes are as durable without \
                  it, but slower"
             );
         }
+
         let memory_budget = config.memory_limit.unwrap_or_else(budget::default);
         let tuning = tuning(config, &params, memory_budget);
-        let realms = realms(config, memory_budget);
-        let loops = &config.loops;
-        let edge_count = layout::edge_count(loops);
-        let wakers = loops.iter().map(|_| new_waker()).collect::<Result<Vec<_>, _>>()?;
-        let channel_waker = |from: Endpoint, to: Endpoint| -> Arc<dyn ChannelWaker> {
-            let from = from.loop_index(loops);
-            let to = to.loop_index(loops);
-            if from == to { noop_waker() } else { wakers[to].clone() }
-        };
-        let (mut core, edge_channels, admin_channels) = tracing::error_span!("recovery")
-            .in_scope(|| {
-                CoreStages::with_wakers(
-                    clock::now(),
-                    wal,
-                    &mut disk,
-                    &tuning, &realms, edge_count,
-                    channel_waker,
-                )
-            })
-            .map_err(|error| wal_error(config, error))?;
+        let realms = config.protocols.realms();
+        let wakers = config.loops.iter().map(|_| new_waker()).collect::<Result<Vec<_>, _>>()?;
+        let (mut core, edge_channels, channels) =
+            build_core(config, storage, &tuning, &realms, &wakers)?;
 
-        let dir_key = dir.key()?.map(Arc::new);
-        core.set_signing_key(dir_key.clone(), random_bytes());
-        check_directory_key(core.order.replica(), dir_key.as_deref());
+        let dir_key = load_directory_key(&mut core, &dir)?;
         configure_peers(&mut core.peers, config, &security)?;
-        core.order.volume().checkpoints.memory_budget_bytes.set(memory_budget);
-        let pacer = dir.pacer.get_or_init(|| core.order.volume().pacer.clone());
-        pacer.is_disabled.store(!config.paces_background_io, Ordering::Relaxed);
-        disk_space::watch(config, dir.clone(), params, core.order.volume())
-            .map_err(StartError::Thread)?;
+        configure_disk(&core, config, &dir, params, memory_budget)?;
 
-        let mover = match &config.move_config {
-            Some(move_config) => Some(PreparedMover::new(move_config, edge_count, new_waker()?)?),
-            None => None,
-        };
-        let account = Arc::new(MemoryAccount::new(tuning.client_bytes, edge_count));
-        let host = Host {
-            
-            forward_budget: account.forward_budget.clone(),
-            ..start::host(wakers[..edge_count].to_vec())
-        };
-        let doors = open_doors(config, &host, mover.as_ref())?;
-        let balancers = Balancer::for_edges(&wakers[..edge_count], start::clients_max(config));
-        let edges = build_edges(edge_channels, &balancers, core.order.replica(), &doors, &realms, &account);
-        core.apply.set_abandoned_reads(edges.iter().map(Edge::abandoned_reads).collect());
-        let edge_counters = edges.iter().map(Edge::counters).collect();
-        doors.set_node_metrics(&Arc::new(metric_sources::node_metrics(
-            &core.order,
-            &core.peers,
-            edge_counters,
-        )));
+        let edge_wakers = &wakers[..edge_channels.len()];
+        let account = Arc::new(MemoryAccount::new(tuning.client_bytes, edge_wakers.len()));
+        let OpenedProtocols { doors, extensions, helper_threads } =
+            open_protocols(config, &core, edge_wakers, &account)?;
 
-        let doors = Arc::new(doors);
-        let counters = loops.iter().map(|_| Arc::default()).collect();
+        let balancers = Balancer::for_edges(edge_wakers, start::clients_max(config));
+        let replica = core.order.replica();
+        let edges = build_edges(edge_channels, &balancers, replica, &doors, &realms, &account);
+        connect_edges(&mut core, &edges, &doors);
+
         let node = Node {
             config,
             security,
@@ -137,57 +108,62 @@ impl<'a> Node<'a> {
             core,
             edges,
             balancers,
-            doors,
+            doors: Arc::new(doors),
             account,
-            mover,
+            helper_threads,
             wakers,
-            counters,
+            counters: config.loops.iter().map(|_| Arc::default()).collect(),
         };
-        Ok((node, admin_channels))
+        Ok((node, AdminParts { channels, extensions }))
     }
 
-    /// Connects the admin port to the stages.
-    pub fn admin_backend(
+    /// Connects the admin port to the stages. The queries of other members arrive in the mailbox.
+    pub fn connect_admin(
         &mut self,
-        channels: AdminChannels,
+        AdminParts { channels, extensions }: AdminParts,
         token: Token,
         runtime: Runtime,
-    ) -> admin::Backend {
+    ) -> (admin::Backend, admin::Mailbox) {
         let (mailbox, peer_mailbox) =
             admin::Mailbox::open(self.waker(Endpoint::Stage(Stage::Peer)));
         self.core.peers.set_mailbox(peer_mailbox);
+
         let Security { tls, peer_secrets, reload_errors } = &self.security;
         let order_waker = self.waker(Endpoint::Stage(Stage::Order));
-        let peer_client = admin::PeerClient {
-            keys: tls.clone(),
-            secrets: peer_secrets.clone(),
-            key: self.dir_key.clone(),
+        let cluster = admin::Cluster {
+            node: admin::NodeClient::new(channels.requests, channels.responses, order_waker),
+            peers: admin::PeerClient {
+                keys: tls.clone(),
+                secrets: peer_secrets.clone(),
+                key: self.dir_key.clone(),
+            },
         };
+
         let latencies = self.edges.iter().flat_map(Edge::latencies).collect();
-        admin::Backend {
-            node_client: admin::NodeClient::new(channels.requests, channels.responses, order_waker),
-            doors: self.doors.clone(),
-            wakers: self.wakers.clone(),
-            metrics_sources: self
-                .metrics_sources(metric_sources::channel_metrics(channels.depths), runtime),
-            downloads: Arc::default(),
+        let trackers = metric_sources::latency_trackers(latencies, &self.core.order);
+        let reporter = admin::Reporter::new(
+            self.config.admin,
+            tls.clone(),
+            reload_errors.clone(),
+            trackers,
+            self.doors.clone(),
+        );
+
+        let edge_handles = self.edges.iter().map(Edge::admin_handle).collect();
+        let channel_metrics = metric_sources::channel_metrics(channels.depths);
+        let backend = admin::Backend {
+            access: admin::Access::new(self.config, token, tls.is_some()),
             tls: tls.clone(),
-            permissions: self.config.permissions.clone(),
-            token,
-            reload_errors: reload_errors.clone(),
-            dashboard_writes: self.config.admin_write,
-            admin_address: self.config.admin,
-            trackers: RefCell::new(metric_sources::latency_trackers(latencies, &self.core.order)),
-            peer_client,
-            mailbox: RefCell::new(Some(mailbox)),
-            connections: admin::ConnectionLister::new(
-                self.edges.iter().map(Edge::admin_handle).collect(),
-            ),
-            mover: self.mover.as_ref().map(|mover| mover.mailbox.clone()),
-            notify_ready: true,
-            exit_on_removal: self.config.exit_on_removal,
-            is_removed: Arc::default(),
-        }
+            cluster,
+            reporter,
+            pages: admin::Pages::new(self.doors.clone(), self.wakers.clone()),
+            edges: admin::Edges::new(edge_handles, self.wakers.clone()),
+            downloads: admin::Downloads::default(),
+            realms: self.config.registry.protocols.realms(),
+            metrics_sources: self.metrics_sources(channel_metrics, runtime),
+            extensions,
+        };
+        (backend, mailbox)
     }
 
     fn metrics_sources(
@@ -198,33 +174,19 @@ impl<'a> Node<'a> {
         let process_metrics: MetricsSource = Box::new(metric_sources::write_process_metrics);
         let mut sources =
             vec![process_metrics, metric_sources::memory_metrics(self.account.clone())];
-        sources.extend(
-            self.edges
-                .iter()
-                .enumerate()
-                .map(|(index, edge)| metric_sources::edge_metrics(index, edge)),
-        );
+
+        for (index, edge) in self.edges.iter().enumerate() {
+            sources.push(metric_sources::edge_metrics(index, edge));
+        }
         sources.push(metric_sources::order_metrics(&self.core.order));
         sources.push(metric_sources::peer_metrics(&self.core.peers));
         sources.push(channel_metrics);
-        let is_direct = self.dir.uses_direct_io();
-        sources.push(Box::new(move |writer| {
-            writer.gauge(
-                "io_uring",
-                "1 if the node uses io_uring, and 0 if it uses epoll.",
-                &[],
-                u64::from(runtime != Runtime::Epoll),
-            );
-            writer.gauge(
-                "direct_io",
-                "1 if the node's files bypass the page cache.",
-                &[],
-                u64::from(is_direct),
-            );
-        }));
+
+        sources.push(metric_sources::io_metrics(runtime, self.dir.uses_direct_io()));
         for (spec, counters) in self.config.loops.iter().zip(&self.counters) {
             sources.push(metric_sources::loop_metrics(spec.name.clone(), counters.clone()));
         }
+
         let doors = self.doors.clone();
         sources.push(Box::new(move |writer| doors.write_metrics(clock::now(), writer)));
         sources
@@ -233,18 +195,21 @@ impl<'a> Node<'a> {
     /// Starts the helper threads and the event loops.
     pub fn start(mut self, runtime: Runtime, listeners: Listeners) -> io::Result<LoopThreads> {
         self.start_helper_threads()?;
+
         let loops = &self.config.loops;
         let setups = (0..loops.len()).map(|index| self.loop_setup(index, runtime, &listeners));
         let mut setups = setups.collect::<io::Result<Vec<_>>>()?;
         for (index, balancer) in self.balancers.into_iter().enumerate() {
             setups[Endpoint::Edge(index).loop_index(loops)].balancer = balancer;
         }
+
         let stage_groups = LoopStages::distribute(loops, self.core, self.edges, self.doors);
         let mut start_order: Vec<_> =
             loops.iter().zip(setups).zip(stage_groups).enumerate().collect();
         // Loops stop in the order in which they were started. The loop that runs the `order` stage
         // must stop first, because that stage needs the other loops to transfer leadership.
         start_order.rotate_left(Endpoint::Stage(Stage::Order).loop_index(loops));
+
         let mut threads = LoopThreads::new(runtime);
         for (index, ((spec, setup), stages)) in start_order {
             let tls = self.security.tls.clone();
@@ -262,7 +227,7 @@ impl<'a> Node<'a> {
         Ok(threads)
     }
 
-    /// Starts the doors' workers, the mover, and the thread that prefaults memory.
+    /// Starts the doors' workers, the threads of the setup hooks, and the thread that prefaults memory.
     fn start_helper_threads(&mut self) -> io::Result<()> {
         let edge_wakers: Vec<_> =
             (0..self.edges.len()).map(|index| self.waker(Endpoint::Edge(index))).collect();
@@ -280,8 +245,9 @@ impl<'a> Node<'a> {
                 }
             })?;
         }
-        if let Some(mover) = self.mover.take() {
-            mover.start(self.config.data_dir.clone(), self.core.order.volume(), edge_wakers)?;
+
+        for HelperThread { name, run } in self.helper_threads.drain(..) {
+            threads::spawn(name, run)?;
         }
         memory::start_prefault_thread()
     }
@@ -303,6 +269,7 @@ impl<'a> Node<'a> {
             };
             owner.loop_index(&self.config.loops) == index
         };
+
         Ok(LoopSetup {
             listeners: duplicate_sockets(&listeners.doors, accepts, |socket| socket.try_clone())?,
             datagrams: duplicate_sockets(
@@ -336,10 +303,23 @@ fn new_waker() -> Result<Arc<LoopWaker>, StartError> {
     LoopWaker::new().map_err(StartError::Thread)
 }
 
-fn realms(config: &Config, memory_budget: u64) -> Realms {
-    let mut settings = quorate_doors::RealmSettings::default();
-    settings.kv.auto_compact_limit = config.kv_auto_compact.then_some(memory_budget / 8);
-    settings.realms()
+fn build_core(
+    config: &Config,
+    Storage { mut disk, wal, .. }: Storage,
+    tuning: &Tuning,
+    realms: &Realms,
+    wakers: &[Arc<LoopWaker>],
+) -> Result<(CoreStages, Vec<EdgeChannels>, AdminChannels), StartError> {
+    let _span = tracing::error_span!("recovery").entered();
+    let waker = |from: Endpoint, to: Endpoint| -> Arc<dyn ChannelWaker> {
+        let from = from.loop_index(&config.loops);
+        let to = to.loop_index(&config.loops);
+        if from == to { noop_waker() } else { wakers[to].clone() }
+    };
+
+    let edge_count = layout::edge_count(&config.loops);
+    CoreStages::with_wakers(clock::now(), wal, &mut disk, tuning, realms, edge_count, waker)
+        .map_err(|error| wal_error(config, error))
 }
 
 fn tuning(config: &Config, params: &Params, memory_budget: u64) -> Tuning {
@@ -352,7 +332,7 @@ fn tuning(config: &Config, params: &Params, memory_budget: u64) -> Tuning {
         tuning.order.proposal_timeout.0.max(3 * config.election_timeout.0);
     tuning.timing.lease = config.lease_reads;
     tuning.level_cap = config.hold_feature_level;
-    
+
     budget::apply(memory_budget, &mut tuning);
     tuning.checkpoints.sleep = sleep;
     tuning.order.replay_bytes = config.replay_bytes.unwrap_or(tuning.order.replay_bytes);
@@ -360,6 +340,17 @@ fn tuning(config: &Config, params: &Params, memory_budget: u64) -> Tuning {
         .atomic_records_max
         .map(|atomic_records_max| WorkLimits { atomic_records_max, ..WorkLimits::default() });
     tuning
+}
+
+/// Gives the stages the key with which this node proves its identity, and returns that key.
+fn load_directory_key(
+    core: &mut CoreStages,
+    dir: &DataDir,
+) -> Result<Option<Arc<DirKey>>, StartError> {
+    let key = dir.key()?.map(Arc::new);
+    core.set_signing_key(key.clone(), random_bytes());
+    check_directory_key(core.order.replica(), key.as_deref());
+    Ok(key)
 }
 
 /// Logs an error if the cluster's membership records a key for this node that differs from `key`,
@@ -390,27 +381,82 @@ fn configure_peers(
     {
         peers.set_listen_port(address.port());
     }
+
     peers.set_resolver(Box::new(Resolver::start().map_err(StartError::Thread)?));
     if config.trusted_peers.is_empty() {
         peers.set_join_peers(config.members.iter().map(|(_, address)| address.clone()).collect());
     } else {
         peers.set_trusted_peers(config.trusted_peers.clone());
     }
+
     if config.host_tls.is_some() {
         peers.enable_host_verification();
     }
     Ok(())
 }
 
-fn open_doors(config: &Config, host: &Host, mover: Option<&PreparedMover>) -> Result<Servers, StartError> {
+/// Sets the limits of background I/O, and starts to watch the free space.
+fn configure_disk(
+    core: &CoreStages,
+    config: &Config,
+    dir: &Arc<DataDir>,
+    params: Params,
+    memory_budget: u64,
+) -> Result<(), StartError> {
+    let volume = core.order.volume();
+    volume.checkpoints.memory_budget_bytes.set(memory_budget);
+
+    let pacer = dir.pacer.get_or_init(|| volume.pacer.clone());
+    pacer.is_disabled.store(!config.paces_background_io, Ordering::Relaxed);
+
+    disk_space::watch(config, dir.clone(), params, volume).map_err(StartError::Thread)
+}
+
+/// The node-wide parts of the protocols, and what their setup hooks have added to the node.
+struct OpenedProtocols {
+    doors: Servers,
+    extensions: admin::Extensions,
+    helper_threads: Vec<HelperThread>,
+}
+
+fn open_protocols(
+    config: &Config,
+    core: &CoreStages,
+    edge_wakers: &[Arc<LoopWaker>],
+    account: &MemoryAccount,
+) -> Result<OpenedProtocols, StartError> {
+    let forward_budget = account.forward_budget.clone();
+    let mut host = Host { forward_budget, ..start::host(edge_wakers.to_vec()) };
+    let mut configs = config.protocols.clone();
+    let mut extensions = admin::Extensions::default();
+    let mut helper_threads = Vec::new();
+
+    let mut setup = NodeSetup {
+        data_dir: &config.data_dir,
+        volume: core.order.volume(),
+        edge_wakers,
+        configs: &mut configs,
+        host: &mut host,
+        admin: &mut extensions,
+        threads: &mut helper_threads,
+    };
+    config.registry.setup_hooks.iter().try_for_each(|hook| hook(&mut setup))?;
+
     // A Unix socket has no IP address, so the doors see it as a loopback listener.
     let unix_listeners =
         config.listen_unix.iter().map(|(door, _)| (*door, ([127, 0, 0, 1], 0).into()));
     let listeners: Vec<_> = config.listen.iter().copied().chain(unix_listeners).collect();
-    
-    let mut configs = config.doors.clone();
-    configs.etcd.mover = mover.map(|mover| mover.channels.clone());
-    Ok(Servers::open(&configs, &listeners, host)?)
+    let doors = Servers::open(&configs, &listeners, &host)?;
+    Ok(OpenedProtocols { doors, extensions, helper_threads })
+}
+
+/// Shares the edges' counters with the apply stage and the protocols.
+fn connect_edges(core: &mut CoreStages, edges: &[Edge], doors: &Servers) {
+    core.apply.set_abandoned_reads(edges.iter().map(Edge::abandoned_reads).collect());
+
+    let edge_counters = edges.iter().map(Edge::counters).collect();
+    let metrics = metric_sources::node_metrics(&core.order, &core.peers, edge_counters);
+    doors.set_node_metrics(&Arc::new(metrics));
 }
 
 fn build_edges(

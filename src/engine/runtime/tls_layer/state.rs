@@ -14,7 +14,6 @@ use rustls::{ClientConfig, Connection, ServerConfig};
 use super::connection::{ConnState, TlsConn};
 use crate::deadlines::DeadlineQueue;
 use crate::key_ring::KeyRing;
-use crate::start::door_name;
 
 /// The timeout for a handshake, and for flushing a connection that is closing.
 const HANDSHAKE_TIMEOUT: Nanos = Nanos(5_000_000_000);
@@ -63,7 +62,7 @@ impl TlsState {
 
     /// The configuration for connections to `listener`, or `None` if they do not use TLS.
     pub fn server_config(&self, listener: Listener) -> Option<Arc<ServerConfig>> {
-        self.keys.current().for_listener(listener).cloned()
+        self.keys.server_config(listener)
     }
 
     /// The configuration for outgoing connections, or `None` if they do not use TLS.
@@ -224,7 +223,7 @@ impl TlsState {
                 }
             }
             ConnState::Accepted { listener, from } => {
-                let door = door_name(listener);
+                let door = self.keys.listener_name(listener);
                 let event = AuditEvent { door, user: ANYBODY, from, action: "TLS handshake" };
                 self.audit.log_denial(now, (door, b""), from, || event.denial_line(reason));
             }

@@ -4,14 +4,14 @@ import { clients } from "/dashboard/clients.js";
 import { request, el, morph, show, takeToken, token } from "/dashboard/page.js";
 import { data } from "/dashboard/data.js";
 import { latency } from "/dashboard/latency.js";
-import { move } from "/dashboard/move.js";
 import { operate } from "/dashboard/operate.js";
 import { overview } from "/dashboard/overview.js";
+import { PLUGIN_PAGES } from "/dashboard/plugins.js";
 
 /// Each page's name in the URL, its title, the function that shows it, and whether every update redraws it.
 const PAGES = [
   ["", "Overview", overview, true], ["latency", "Latency", latency, true], ["data", "Data", data, false],
-  ["clients", "Clients", clients, true], ["operate", "Operate", operate, true], ["move", "Move", move, true],
+  ["clients", "Clients", clients, true], ["operate", "Operate", operate, true], ...PLUGIN_PAGES,
 ];
 
 /// After this many failed requests in a row the node counts as dead.
