@@ -1,9 +1,19 @@
-use quorate::tools;
+//! quorate, a replicated coordination server for Linux. This file holds the only list of its
+//! protocols. `src/README.md` is the map of all crates.
+
+use std::process::ExitCode;
+
+use quorate_cli::{App, CountingAllocator};
 
 #[global_allocator]
-static ALLOCATOR: quorate_runtime::budget::CountingAllocator =
-    quorate_runtime::budget::CountingAllocator;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
-fn main() -> std::process::ExitCode {
-    tools::main().unwrap_or_else(tools::report_failure)
+fn main() -> ExitCode {
+    App::new("quorate")
+        .about("A replicated coordination server for Linux")
+        .with(quorate_native_cli::plugin())
+        .with(quorate_zookeeper_cli::plugin())
+        .with(quorate_etcd_cli::plugin())
+        .with(quorate_consul_cli::plugin())
+        .run()
 }

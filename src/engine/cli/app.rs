@@ -1,84 +1,30 @@
-//! The subcommands of the binary, one module each.
-
-mod config_file;
-mod consul;
-mod dev;
-mod discovery;
-mod doctor;
-mod error;
-mod etcd;
-mod etcd_client;
-mod export;
-mod format;
-mod http;
-mod import;
-mod inspect;
-mod keys;
-mod live_move;
-mod lost;
-mod manual;
-mod member;
-mod nodes;
-mod private_file;
-mod serve;
-mod signals;
-mod snapshot;
-mod snapshot_chunks;
-mod status;
-mod table;
-mod top;
-mod trace;
-mod transfer;
-mod zoo_cfg;
+//! Builds the command line from the engine's commands and those of the plug-ins, and runs it.
 
 use std::any::TypeId;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::builder::{PathBufValueParser, TypedValueParser};
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{ArgMatches, FromArgMatches, Subcommand};
+use quorate_runtime::Registry;
 
-#[derive(Parser)]
-#[command(name = "quorate", version, about = "A replicated coordination server for Linux", after_help = keys::EXIT_STATUS_HELP)]
-pub struct Cli {
-    #[command(subcommand)]
-    command: Command,
-}
+use crate::config_file::{self, ConfigArgs, ConfigFormat};
+use crate::plugin::{CommandKind, Commands, HelperProgram, Plugin};
+use crate::{
+    dev, doctor, error, format, inspect, lost, manual, member, serve, snapshot, status, top, trace,
+    transfer,
+};
 
 #[derive(Subcommand)]
 enum Command {
     /// Run one node.
-    Serve(zoo_cfg::ZooCfgArgs),
-    /// Run one node as a drop-in replacement for etcd, with etcd's flags, environment variables and
-    /// configuration file. A binary named `etcd` runs this command.
-    #[command(disable_help_flag = true)]
-    Etcd {
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        flags: Vec<String>,
-    },
-    /// `quorate consul agent`: run a server or a client agent as a drop-in replacement for Consul,
-    /// with Consul's flags and configuration files. A binary named `consul` runs this command.
-    #[command(disable_help_flag = true)]
-    Consul {
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        flags: Vec<String>,
-    },
+    Serve(Box<ConfigArgs>),
     /// Create the data directory of a new node.
-    Format(format::Args),
-    /// Import data from another system.
-    #[command(subcommand)]
-    Import(import::Import),
-    /// Move a live etcd cluster to this cluster without downtime, or move it back.
-    Move(live_move::Args),
-    /// Export data for another system.
-    #[command(subcommand)]
-    Export(export::Export),
+    Format(Box<format::Args>),
     /// Run one or more nodes on this machine, for development and benchmarks.
     Dev(dev::Args),
-    #[command(flatten)]
-    Keys(keys::Command),
     /// Show all members and their problems, as one of them sees the cluster; exit status 3 if there
     /// are warnings.
     Status(status::Args),
@@ -107,7 +53,6 @@ enum Command {
     #[command(subcommand)]
     Log(Log),
     /// Print a shell completion script.
-    #[command(after_help = manual::COMPLETIONS)]
     Completions(manual::Completions),
     /// Generate a man page for each command.
     Man(manual::Man),
@@ -119,19 +64,216 @@ enum Log {
     Inspect(inspect::Args),
 }
 
-impl Cli {
-    /// Parses the command line. A binary named `etcd` or `consul` runs the subcommand of that name.
-    pub fn from_args(args: impl Iterator<Item = OsString>) -> Cli {
-        let mut args: Vec<OsString> = args.collect();
-        let program = args.first().and_then(|program| Path::new(program).file_name());
-        let alias = ["etcd", "consul"].into_iter().find(|name| program == Some(OsStr::new(name)));
-        if let Some(name) = alias {
-            args.insert(1, name.into());
+/// A server program: the engine's commands, and a list of plug-ins.
+///
+/// The program must also install [`CountingAllocator`](crate::CountingAllocator) as its global
+/// allocator, because a node measures its memory with it.
+pub struct App {
+    name: &'static str,
+    about: Option<&'static str>,
+    registry: Registry,
+    commands: Vec<Commands>,
+    config_formats: Vec<ConfigFormat>,
+    dev_settings: dev::PluginSettings,
+    exit_status_help: String,
+    helper_programs: Vec<HelperProgram>,
+}
+
+impl App {
+    pub fn new(name: &'static str) -> App {
+        App {
+            name,
+            about: None,
+            registry: Registry::default(),
+            commands: Vec::new(),
+            config_formats: Vec::new(),
+            dev_settings: dev::PluginSettings::default(),
+            exit_status_help: String::new(),
+            helper_programs: Vec::new(),
+        }
+    }
+
+    /// Sets the first line of `--help`.
+    pub fn about(self, about: &'static str) -> App {
+        App { about: Some(about), ..self }
+    }
+
+    /// Adds a plug-in. Flags, ports and metrics appear in the order of these calls.
+    pub fn with(mut self, plugin: Plugin) -> App {
+        self.registry.protocols = (plugin.add_protocols)(self.registry.protocols);
+        self.registry.blocker_files.extend(plugin.blocker_file);
+        self.registry.setup_hooks.extend(plugin.set_up_node);
+
+        self.commands.extend(plugin.commands);
+        self.config_formats.extend(plugin.config_format);
+        self.dev_settings.config += plugin.dev_config;
+        self.dev_settings.flags.extend(plugin.dev_flags);
+        self.exit_status_help += plugin.exit_status_help;
+        self.helper_programs.extend(plugin.helper_program);
+        self
+    }
+
+    /// Runs what this process's command line asks for, and returns its exit status.
+    pub fn run(self) -> ExitCode {
+        let mut args: Vec<OsString> = std::env::args_os().collect();
+        let program = args.first().cloned().unwrap_or_default();
+
+        let result = match self.helper_programs.iter().find(|helper| program == helper.name) {
+            Some(helper) => (helper.run)(),
+            None => {
+                if let Some(name) = self.server_command_named(Path::new(&program)) {
+                    args.insert(1, name.into());
+                }
+                self.dispatch(&reject_urls(self.command()).get_matches_from(args))
+            }
+        };
+
+        result.unwrap_or_else(|error| {
+            let (status, error) = error::split_status(error);
+            eprintln!("{}: {}", self.name, error::message(error));
+            status
+        })
+    }
+
+    /// Returns the definition of the whole command line.
+    pub fn command(&self) -> clap::Command {
+        let exit_status_help = format!(
+            "Exit status: 0 success; 1 failure; 2 wrong arguments.\n{}`status` and `doctor`: 0 \
+             healthy; 1 clients are affected, or no node responds; 3 working, but needs attention.",
+            self.exit_status_help
+        );
+        let root = clap::Command::new(self.name)
+            .version(env!("CARGO_PKG_VERSION"))
+            .about(self.about)
+            .after_help(exit_status_help);
+        config_file::add_protocol_flags(with_subcommands(root, self.subcommands()), &self.registry)
+    }
+
+    /// Returns all subcommands, in the order of `--help`.
+    fn subcommands(&self) -> Vec<clap::Command> {
+        let format_flags = self.config_formats.iter().map(|format| format.flag.clone());
+        let engine = Command::augment_subcommands(clap::Command::default());
+
+        let mut commands = Vec::new();
+        for command in engine.get_subcommands().cloned() {
+            match command.get_name() {
+                "serve" => {
+                    commands.push(command.args(format_flags.clone()));
+                    commands.extend(self.definitions(CommandKind::Server));
+                }
+                "format" => {
+                    commands.push(command.args(format_flags.clone()));
+                    commands.extend(self.group(CommandKind::Import, "import", IMPORT_ABOUT));
+                    commands.extend(self.definitions(CommandKind::Migration));
+                    commands.extend(self.group(CommandKind::Export, "export", EXPORT_ABOUT));
+                }
+                "dev" => {
+                    commands.push(command);
+                    commands.extend(self.definitions(CommandKind::Client));
+                }
+                "completions" => commands.push(command.after_help(manual::install_help(self.name))),
+                _ => commands.push(command),
+            }
+        }
+        commands
+    }
+
+    fn definitions(&self, kind: CommandKind) -> Vec<clap::Command> {
+        let commands = self.commands.iter().filter(|commands| commands.kind() == kind);
+        commands.flat_map(Commands::definitions).collect()
+    }
+
+    /// Returns a command that holds all commands of `kind`, unless there are none.
+    fn group(
+        &self,
+        kind: CommandKind,
+        name: &'static str,
+        about: &'static str,
+    ) -> Option<clap::Command> {
+        let mut commands = self.definitions(kind);
+        commands.sort_by(|first, second| first.get_name().cmp(second.get_name()));
+
+        let group = clap::Command::new(name).about(about);
+        (!commands.is_empty()).then(|| with_subcommands(group, commands))
+    }
+
+    fn find(&self, kinds: &[CommandKind], name: &str) -> Option<&Commands> {
+        let mut commands = self.commands.iter();
+        commands.find(|commands| kinds.contains(&commands.kind()) && commands.contains(name))
+    }
+
+    /// Returns the file name of `program` if a plug-in has a server command of that name.
+    fn server_command_named<'a>(&self, program: &'a Path) -> Option<&'a str> {
+        let name = program.file_name()?.to_str()?;
+        self.find(&[CommandKind::Server], name).map(|_| name)
+    }
+
+    fn dispatch(&self, matches: &ArgMatches) -> Result<ExitCode> {
+        use CommandKind::{Client, Export, Import, Migration, Server};
+        let (kinds, parent_matches): (&[CommandKind], _) = match matches.subcommand() {
+            Some(("import", group_matches)) => (&[Import], group_matches),
+            Some(("export", group_matches)) => (&[Export], group_matches),
+            _ => (&[Server, Migration, Client], matches),
+        };
+
+        let name = parent_matches.subcommand_name().expect("a subcommand is required");
+        let Some(commands) = self.find(kinds, name) else {
+            let command = Command::from_arg_matches(matches).unwrap_or_else(|error| error.exit());
+            return self.run_engine_command(command);
+        };
+
+        if commands.kind() == Client {
+            restore_sigpipe();
+        }
+        let result = commands.run(&self.registry, parent_matches);
+        if commands.kind() == Server { result.map_err(serve::add_exit_status) } else { result }
+    }
+
+    fn run_engine_command(&self, command: Command) -> Result<ExitCode> {
+        if command.only_prints() {
+            restore_sigpipe();
         }
 
-        let matches = reject_urls(Cli::command()).get_matches_from(args);
-        Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
+        let registry = &self.registry;
+        let formats = &self.config_formats;
+        let realms = || registry.protocols.realms();
+        let result = match command {
+            Command::Status(args) => return status::run(args),
+            Command::Lost(args) => return lost::run(&args),
+            Command::Salvage(args) => return snapshot::salvage::run(&realms(), &args),
+            Command::Doctor(args) => return doctor::run(registry, &args),
+            Command::Serve(args) => {
+                serve::run(registry, formats, *args).map_err(serve::add_exit_status)
+            }
+            Command::Format(args) => format::run(registry, formats, &args),
+            Command::Dev(args) => dev::run(self.name, registry, &self.dev_settings, &args),
+            Command::Trace(args) => trace::run(&args),
+            Command::Top(args) => top::run(args),
+            Command::Member(args) => member::run(&args),
+            Command::Transfer(args) => transfer::run(&args),
+            Command::Snapshot(action) => snapshot::run(registry, action),
+            Command::Log(Log::Inspect(args)) => inspect::run(&realms(), &args),
+            Command::Completions(args) => args.run(self.command()),
+            Command::Man(args) => args.run(self.command()),
+        };
+        result.map(|()| ExitCode::SUCCESS)
     }
+}
+
+const IMPORT_ABOUT: &str = "Import data from another system";
+const EXPORT_ABOUT: &str = "Export data for another system";
+
+impl Command {
+    fn only_prints(&self) -> bool {
+        use Command::{Completions, Log, Member, Status, Top, Trace};
+        matches!(self, Completions(_) | Log(_) | Member(_) | Status(_) | Top(_) | Trace(_))
+    }
+}
+
+/// Makes `parent` require one of `commands`, and list them in this order.
+fn with_subcommands(parent: clap::Command, commands: Vec<clap::Command>) -> clap::Command {
+    let commands = commands.into_iter().zip(0..).map(|(command, rank)| command.display_order(rank));
+    parent.subcommands(commands).subcommand_required(true).arg_required_else_help(true)
 }
 
 /// Makes each argument of `command` and its subcommands that takes a path reject a URL.
@@ -150,72 +292,44 @@ fn reject_urls(command: clap::Command) -> clap::Command {
 /// Restores the default SIGPIPE action for commands that only print, so that they exit silently
 /// when piped into a program such as `head`. Servers and commands that write to child processes
 /// need `EPIPE` instead.
-fn restore_sigpipe(command: &Command) {
-    use Command::{Completions, Keys, Log, Member, Status, Top, Trace};
-    let is_print_only = matches!(
-        command,
-        Completions(_) | Keys(_) | Log(_) | Member(_) | Status(_) | Top(_) | Trace(_)
-    );
-    if is_print_only {
-        // SAFETY: no other thread runs yet, and the default action needs no handler.
-        unsafe { libc::signal(libc::SIGPIPE, libc::SIG_DFL) };
-    }
-}
-
-/// Runs what this process's command line asks for, and returns its exit status.
-pub fn main() -> Result<ExitCode> {
-    match keys::lock::supervisor::is_requested() {
-        true => keys::lock::supervisor::run(),
-        false => run(Cli::from_args(std::env::args_os())),
-    }
-}
-
-/// Runs a command, and returns its exit status.
-pub fn run(cli: Cli) -> Result<ExitCode> {
-    restore_sigpipe(&cli.command);
-    let result = match cli.command {
-        Command::Keys(command) => return keys::run(command),
-        Command::Status(args) => return status::run(args),
-        Command::Lost(args) => return lost::run(&args),
-        Command::Salvage(args) => return snapshot::salvage::run(&args),
-        Command::Doctor(args) => return doctor::run(*args),
-        Command::Serve(args) => return Ok(serve::report_exit(serve::run(args))),
-        Command::Etcd { flags } => return Ok(serve::report_exit(etcd::run(&flags))),
-        Command::Consul { flags } => return Ok(serve::report_exit(consul::run(&flags))),
-        Command::Format(args) => format::run(args),
-        Command::Import(import) => import::run(import),
-        Command::Move(args) => live_move::run(args),
-        Command::Export(export) => export::run(export),
-        Command::Dev(args) => dev::run(args),
-        Command::Trace(args) => trace::run(&args),
-        Command::Top(args) => top::run(args),
-        Command::Member(args) => member::run(&args),
-        Command::Transfer(args) => transfer::run(&args),
-        Command::Snapshot(action) => snapshot::run(action),
-        Command::Log(Log::Inspect(args)) => inspect::run(args),
-        Command::Completions(args) => args.run(),
-        Command::Man(args) => args.run(),
-    };
-    result.map(|()| ExitCode::SUCCESS)
-}
-
-/// Prints the error of a failed command, and returns the exit status for it.
-pub fn report_failure(error: anyhow::Error) -> ExitCode {
-    let status = if keys::is_outcome_unknown(&error) {
-        keys::EXIT_UNKNOWN.into()
-    } else {
-        ExitCode::FAILURE
-    };
-    eprintln!("quorate: {}", error::message(error));
-    status
+fn restore_sigpipe() {
+    // SAFETY: no other thread runs yet, and the default action needs no handler.
+    unsafe { libc::signal(libc::SIGPIPE, libc::SIG_DFL) };
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    #[derive(Subcommand)]
+    enum Toy {
+        /// Read a toy's file.
+        Toy(ConfigArgs),
+    }
+
+    fn command_names(app: &App) -> Vec<String> {
+        app.command().get_subcommands().map(|command| command.get_name().to_owned()).collect()
+    }
+
     #[test]
     fn the_command_line_is_consistent() {
-        reject_urls(Cli::command()).debug_assert();
+        reject_urls(App::new("toy").command()).debug_assert();
+    }
+
+    #[test]
+    fn a_plugin_adds_commands_by_their_kind() {
+        assert_eq!(command_names(&App::new("toy"))[..3], ["serve", "format", "dev"]);
+
+        let commands = vec![
+            Commands::new(CommandKind::Import, |_, _: Toy| Ok(ExitCode::from(7))),
+            Commands::new(CommandKind::Server, |_, _: Toy| Ok(ExitCode::from(8))),
+        ];
+        let app = App::new("test").with(Plugin { commands, ..Plugin::default() });
+        assert_eq!(command_names(&app)[..5], ["serve", "toy", "format", "import", "dev"]);
+        assert_eq!(app.server_command_named(Path::new("/bin/toy")), Some("toy"));
+
+        let run = |args: &[&str]| app.dispatch(&app.command().get_matches_from(args)).unwrap();
+        assert_eq!(run(&["test", "import", "toy"]), ExitCode::from(7));
+        assert_eq!(run(&["test", "toy", "--node", "2"]), ExitCode::from(8));
     }
 }

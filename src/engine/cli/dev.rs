@@ -6,64 +6,25 @@
 
 mod control;
 mod nodes;
+mod options;
 
 use std::fs::{DirBuilder, File, TryLockError};
 use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail};
 use control::ControlSocket;
-use nodes::Node;
+use nodes::{Node, Program};
+use quorate_runtime::Registry;
+use options::{Action, path_error};
+pub use options::{Args, PluginSettings};
 use rustix::process::Signal;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
-use crate::tools::http::{self, AdminEndpoint};
-use crate::tools::signals;
-
-#[derive(clap::Args)]
-pub struct Args {
-    #[command(subcommand)]
-    action: Option<Action>,
-    /// Number of nodes [default: as many as DIR has, 1 for a new cluster]
-    #[arg(long)]
-    nodes: Option<u8>,
-    /// Directory of the cluster; an existing cluster is resumed.
-    #[arg(long, default_value = "./quorate-data", global = true)]
-    data: PathBuf,
-    /// Number to add to every port.
-    #[arg(long)]
-    port_offset: Option<u16>,
-    /// Maximum client connections per node [default: as in its configuration]
-    #[arg(long)]
-    max_connections: Option<usize>,
-    /// Number of cores among which each node divides its work [default: its share of the machine's]
-    #[arg(long)]
-    cores: Option<usize>,
-    /// Disk space for all nodes together, such as 20G [default: the space of the file system]
-    #[arg(long)]
-    disk: Option<quorate_runtime::config::Size>,
-    /// Memory for each node, such as 2G [default: an equal share of four fifths of the machine's]
-    #[arg(long)]
-    memory: Option<quorate_runtime::config::Size>,
-    /// More flags of `quorate serve` for each node.
-    #[arg(last = true)]
-    serve_flags: Vec<String>,
-}
-
-#[derive(clap::Subcommand)]
-enum Action {
-    /// Restart a dead node of a running `quorate dev`.
-    Restart {
-        /// The node's id.
-        id: u8,
-        /// The binary to start, for example to try another release on one node [default: the one
-        /// that runs the others]
-        #[arg(long)]
-        program: Option<PathBuf>,
-    },
-}
+use crate::http::{self, AdminEndpoint};
+use crate::signals;
 
 /// How long `restart` waits for a killed process to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -77,61 +38,73 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often `quorate dev` checks for exited nodes, restart requests and signals.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub fn run(args: Args) -> Result<()> {
+/// `name` is the program's name.
+pub fn run(name: &str, registry: &Registry, settings: &PluginSettings, args: &Args) -> Result<()> {
     if let Some(Action::Restart { id, program }) = &args.action {
-        let program = program
-            .as_ref()
-            .map(|path| path.canonicalize().with_context(|| path.display().to_string()));
-        let program = program.transpose()?.unwrap_or_default();
-        let request = format!("restart {id} {}", program.display());
-        return control::send_request(&args.data, request.trim())
-            .map(|response| println!("{response}"));
+        return request_restart(&args.data, *id, program.as_deref());
     }
+
     let stop_requested = signals::register_flag(&[SIGTERM, SIGINT, SIGHUP])?;
-    DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(&args.data)
-        .map_err(|e| path_error(&args.data, e))?;
-    let dir = args.data.canonicalize().map_err(|e| path_error(&args.data, e))?;
+    let dir = DirBuilder::new().recursive(true).mode(0o700).create(&args.data);
+    let dir = dir.and_then(|()| args.data.canonicalize()).map_err(|e| path_error(&args.data, e))?;
     let _lock = lock(&dir)?;
-    let _ = std::fs::remove_file(dir.join("cluster.json"));
-    let specs = nodes::prepare_cluster(&dir, &args)?;
+    let cluster_file = dir.join("cluster.json");
+    let _ = std::fs::remove_file(&cluster_file);
+
+    let program = Program { name, registry, settings };
+    let specs = nodes::prepare_cluster(program, &dir, args)?;
     let control = ControlSocket::open(&dir)?;
 
-    let mut nodes =
-        specs.iter().map(|spec| Node::start(spec, nodes::SELF_EXE)).collect::<Result<Vec<_>>>()?;
+    let nodes = specs.iter().map(|spec| Node::start(program, spec, nodes::SELF_EXE));
+    let mut nodes = nodes.collect::<Result<Vec<_>>>()?;
     if let Err(error) = await_ready(&mut nodes, &stop_requested) {
         stop(&mut nodes);
         return Err(error);
     }
+
     write_cluster_file(&dir, &nodes)?;
     print!("{}", format_table(&nodes));
     println!("dashboard: http://{}/#token={}", nodes[0].spec.admin_address(), *nodes::TOKEN);
-    println!("ready; {} lists them; Ctrl-C stops them", dir.join("cluster.json").display());
+    println!("ready; {} lists them; Ctrl-C stops them", cluster_file.display());
+
     while !stop_requested.load(Ordering::Relaxed) {
-        for node in &mut nodes {
-            if let Some(exit_status) = node.poll_exit() {
-                let id = node.spec.id;
-                let log = node.spec.log.display();
-                let dir = dir.display();
-                eprintln!(
-                    "node {id} has died ({exit_status}); its log is {log}; start it with `quorate \
-                     dev restart {id} --data {dir}`"
-                );
-            }
-        }
-        control.serve(|request| restart(&dir, &mut nodes, request));
+        report_exits(name, &dir, &mut nodes);
+        control.serve(|request| restart(program, &dir, &mut nodes, request));
         std::thread::sleep(POLL_INTERVAL);
     }
-    let _ = std::fs::remove_file(dir.join("cluster.json"));
+
+    let _ = std::fs::remove_file(&cluster_file);
     stop(&mut nodes);
     Ok(())
+}
+
+/// Asks the `quorate dev` that runs in `dir` to restart a node, optionally with another binary.
+fn request_restart(dir: &Path, id: u8, binary: Option<&Path>) -> Result<()> {
+    let binary = binary.map(|path| path.canonicalize().with_context(|| path.display().to_string()));
+    let binary = binary.transpose()?.unwrap_or_default();
+
+    let request = format!("restart {id} {}", binary.display());
+    println!("{}", control::send_request(dir, request.trim())?);
+    Ok(())
+}
+
+fn report_exits(program_name: &str, dir: &Path, nodes: &mut [Node]) {
+    for node in nodes {
+        let Some(exit_status) = node.poll_exit() else { continue };
+        let id = node.spec.id;
+        let log = node.spec.log.display();
+        let dir = dir.display();
+        eprintln!(
+            "node {id} has died ({exit_status}); its log is {log}; start it with `{program_name} \
+             dev restart {id} --data {dir}`"
+        );
+    }
 }
 
 fn await_ready(nodes: &mut [Node], stop_requested: &AtomicBool) -> Result<()> {
     let started_at = Instant::now();
     let mut is_ready = vec![false; nodes.len()];
+
     while is_ready.contains(&false) {
         std::thread::sleep(POLL_INTERVAL);
         if stop_requested.load(Ordering::Relaxed) {
@@ -144,6 +117,7 @@ fn await_ready(nodes: &mut [Node], stop_requested: &AtomicBool) -> Result<()> {
                 unready_nodes.iter().map(|(node, _)| node.spec.log.display().to_string()).collect();
             bail!("not ready after {READY_TIMEOUT:?}; see {}", log_paths.join(", "));
         }
+
         for (node, is_ready) in nodes.iter_mut().zip(&mut is_ready) {
             if let Some(exit_status) = node.poll_exit() {
                 bail!(
@@ -152,6 +126,7 @@ fn await_ready(nodes: &mut [Node], stop_requested: &AtomicBool) -> Result<()> {
                     node.last_log_line()
                 );
             }
+
             let endpoint = AdminEndpoint::plain(node.spec.admin_address());
             let response = http::request(&endpoint, "GET", "/readyz", Duration::from_secs(2));
             *is_ready =
@@ -162,12 +137,13 @@ fn await_ready(nodes: &mut [Node], stop_requested: &AtomicBool) -> Result<()> {
 }
 
 /// Handles a request from `quorate dev restart` and returns the response.
-fn restart(dir: &Path, nodes: &mut [Node], request: &str) -> Result<String> {
+fn restart(program: Program<'_>, dir: &Path, nodes: &mut [Node], request: &str) -> Result<String> {
     let arguments = request.strip_prefix("restart ").unwrap_or_default();
-    let (id, program) = arguments.split_once(' ').unwrap_or((arguments, nodes::SELF_EXE));
+    let (id, binary) = arguments.split_once(' ').unwrap_or((arguments, nodes::SELF_EXE));
     let id = id.parse::<u8>().ok();
     let node = nodes.iter_mut().find(|node| Some(node.spec.id) == id);
     let node = node.with_context(|| format!("no such node: {request}"))?;
+
     // The process may just have been killed, and needs a moment to free its memory before it exits.
     let started_at = Instant::now();
     while node.poll_exit().is_none() && node.is_alive() {
@@ -176,7 +152,8 @@ fn restart(dir: &Path, nodes: &mut [Node], request: &str) -> Result<String> {
         }
         std::thread::sleep(Duration::from_millis(10));
     }
-    *node = Node::start(&node.spec, program)?;
+
+    *node = Node::start(program, &node.spec, binary)?;
     let response = format!("node {} runs as process {}", node.spec.id, node.pid());
     write_cluster_file(dir, nodes)?;
     Ok(response)
@@ -186,6 +163,7 @@ fn restart(dir: &Path, nodes: &mut [Node], request: &str) -> Result<String> {
 /// Nodes that do not stop in time are killed.
 fn stop(nodes: &mut [Node]) {
     nodes.iter().filter(|node| node.is_alive()).for_each(|node| node.signal(Signal::TERM));
+
     let started_at = Instant::now();
     while nodes.iter_mut().any(|node| node.poll_exit().is_none() && node.is_alive()) {
         if started_at.elapsed() > STOP_TIMEOUT {
@@ -231,6 +209,7 @@ fn lock(dir: &Path) -> Result<File> {
         .truncate(false)
         .open(&path)
         .map_err(|e| path_error(&path, e))?;
+
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => {
@@ -240,6 +219,3 @@ fn lock(dir: &Path) -> Result<File> {
     }
 }
 
-fn path_error(path: &Path, error: impl std::fmt::Display) -> anyhow::Error {
-    anyhow!("{}: {error}; check --data", path.display())
-}

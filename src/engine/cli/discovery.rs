@@ -31,6 +31,7 @@ pub fn query_members<'p>(
         let secrets = secrets.clone();
         std::thread::spawn(move || query_member(&address, tls.as_ref(), secrets.as_ref()))
     };
+
     let threads: Vec<_> = addresses.map(spawn_query).collect();
     threads
         .into_iter()
@@ -45,6 +46,7 @@ fn query_member(
 ) -> MembersResult {
     let socket_addr = address.to_socket_addrs()?.min_by_key(std::net::SocketAddr::is_ipv6);
     let socket_addr = socket_addr.ok_or_else(|| io::Error::other("it has no address"))?;
+
     let target = QueryTarget {
         address: socket_addr,
         host: host_of(address),
@@ -53,6 +55,7 @@ fn query_member(
         node: NodeId(0),
         key: None,
     };
+
     let response = runtime::query_peer(&target, &PeerQuery::Members, QUERY_TIMEOUT)?;
     MemberList::decode(&response).map_err(io::Error::other)
 }
@@ -66,12 +69,14 @@ pub fn discover_cluster_id(config: &Config) -> Result<ClusterId> {
             .filter(|(id, _)| *id != config.node)
             .map(|(_, address)| address.as_str())
     };
+
     if config.tls.is_some() || peer_addresses().next().is_none() {
         bail!(
             "cluster: a joining node needs the cluster id; `quorate status --json` of a member \
              shows it"
         );
     }
+
     let mut errors = Vec::new();
     for (address, response) in peer_addresses().zip(query_members(config, None, peer_addresses())?)
     {

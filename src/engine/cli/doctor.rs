@@ -5,6 +5,7 @@ mod bundle;
 mod disk;
 mod host;
 mod ports;
+mod report;
 mod secrets;
 mod tuning;
 
@@ -17,14 +18,16 @@ use anyhow::{Context, Result, bail};
 pub use ports::{has_socket, listening_sockets};
 use quorate_runtime::admin::json;
 use quorate_runtime::config::Config;
-use quorate_runtime::{self as runtime, DataDir, DirError, admin};
+use quorate_runtime::{self as runtime, DataDir, DirError, Registry, admin};
 use quorate_tls as tls;
 use serde_json::{Value, json};
 use quorate_observe::date;
 
-use crate::tools::config_file::ConfigArgs;
-use crate::tools::http::{self, AdminEndpoint};
-use crate::tools::status::exit_code;
+use self::ports::RunningNode;
+use self::report::Report;
+use crate::config_file::ConfigArgs;
+use crate::http::{self, AdminEndpoint};
+use crate::status::exit_code;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -42,128 +45,27 @@ pub struct Args {
     node: ConfigArgs,
 }
 
-/// All findings, including those that need no action.
-#[derive(Default)]
-struct Report(Vec<Value>);
-
-impl Report {
-    fn ok(&mut self, topic: &str, message: impl Into<String>) {
-        self.add(topic, "ok", message, "");
-    }
-
-    fn info(&mut self, topic: &str, message: impl Into<String>, remedy: impl Into<String>) {
-        self.add(topic, "info", message, remedy);
-    }
-
-    /// Adds a finding that affects only the latency, and therefore not the exit status.
-    fn advise(&mut self, topic: &str, message: impl Into<String>, is_slow: bool, remedy: &str) {
-        if is_slow { self.info(topic, message, remedy) } else { self.ok(topic, message) }
-    }
-
-    fn warn(&mut self, topic: &str, message: impl Into<String>, remedy: impl Into<String>) {
-        self.add(topic, "warning", message, remedy);
-    }
-
-    fn critical(&mut self, topic: &str, message: impl Into<String>, remedy: impl Into<String>) {
-        self.add(topic, "critical", message, remedy);
-    }
-
-    fn add(
-        &mut self,
-        topic: &str,
-        severity: &str,
-        message: impl Into<String>,
-        remedy: impl Into<String>,
-    ) {
-        let message = message.into();
-        let remedy = remedy.into();
-        self.0.push(
-            json!({ "topic": topic, "severity": severity, "message": message, "remedy": remedy }),
-        );
-    }
-
-    /// Adds a finding from an error message. The text before the first semicolon is the problem,
-    /// and the rest is the remedy.
-    fn error(&mut self, topic: &str, severity: &str, error: &dyn std::fmt::Display) {
-        let error = error.to_string();
-        let (message, remedy) =
-            error.split_once("; ").unwrap_or((&error, "See the log of the node."));
-        self.add(topic, severity, message, remedy);
-    }
-
-    fn render(&self) -> String {
-        let format_finding = |finding: &Value| {
-            let text = |key: &str| json::text(&finding[key]);
-            let lines = format!(
-                "{:<8} {}: {}\n{:9}{}",
-                text("severity"),
-                text("topic"),
-                text("message"),
-                "",
-                text("remedy")
-            );
-            format!("{}\n", lines.trim_end())
-        };
-        self.0.iter().map(format_finding).collect()
-    }
-}
-
 /// Runs the checks. The exit status reflects the most severe finding, as for `quorate status`.
-pub fn run(args: Args) -> Result<ExitCode> {
-    let mut config = args.node.load()?;
+pub fn run(registry: &Registry, args: &Args) -> Result<ExitCode> {
+    let mut config = args.node.load(registry)?;
     let mut report = Report::default();
-    if let Some(note) = quorate_runtime::limit_edges(&mut config) {
+    if let Some(note) = runtime::limit_edges(&mut config) {
         report.info("threads", note, "");
     }
+
     let endpoint = admin_endpoint(&config);
     let fetch = |path: &str| fetch_page(endpoint.as_ref().context("it has no admin port")?, path);
-    let running_node = RunningNode::find(&config, endpoint.as_ref());
-    if let Some(RunningNode { pid }) = &running_node {
-        let process = pid.map_or("another user's process".into(), |pid| format!("process {pid}"));
-        report.ok("node", format!("node {} runs here, as {process}", config.node));
-    }
-    disk::check_latency(&config, &mut report);
-    disk::check_space(&config, &mut report);
-    report.ok(
-        "threads",
-        format!("a node that is started from here runs {}", config.describe_layout()),
-    );
-    host::check_clock(&mut report);
-    host::check_io_uring(&config, &mut report);
-    host::check_limits(&config, running_node.as_ref().and_then(|node| node.pid), &mut report);
-    tuning::check(&config, running_node.as_ref().and_then(|node| node.pid), &mut report);
-    ports::check(&config, running_node.as_ref(), &mut report);
-    check_credentials(&config, &mut report);
-    match &fetch("/cluster") {
-        Ok(text) => {
-            add_cluster_findings(&serde_json::from_str(text).unwrap_or_default(), &mut report)
-        }
-        Err(error) if error.is::<Denied>() => {
-            report.info(
-                "cluster",
-                "the node's certificate may not view the status: only the host was checked",
-                error.to_string(),
-            );
-        }
-        Err(error) if running_node.is_some() => {
-            report.warn(
-                "cluster",
-                format!("the node does not report its status: {error}"),
-                "See its log.",
-            );
-        }
-        Err(_) => report.info(
-            "cluster",
-            "no node of this configuration runs here: only the host was checked",
-            "",
-        ),
-    }
-    let findings = Value::Array(report.0.clone());
+    let running_node = find_running_node(&config, endpoint.as_ref());
+    check_host(&config, running_node.as_ref(), &mut report);
+    check_cluster(fetch("/cluster"), running_node.is_some(), &mut report);
+
+    let findings = report.to_json();
     if args.json {
         println!("{:#}", json!({ "findings": findings }));
     } else {
         print!("{}", report.render());
     }
+
     if let Some(file) = &args.bundle {
         let pages = ["/status", "/cluster", "/metrics", "/log"].map(|path| {
             (path, fetch(path).unwrap_or_else(|error| format!("unavailable: {error}\n")))
@@ -174,19 +76,53 @@ pub fn run(args: Args) -> Result<ExitCode> {
     Ok(exit_code(&findings))
 }
 
-/// A node that is running on this host with the given configuration.
-struct RunningNode {
-    /// The process id, or `None` if the process is not visible to this user.
-    pid: Option<u32>,
+fn check_host(config: &Config, running_node: Option<&RunningNode>, report: &mut Report) {
+    let pid = running_node.and_then(|node| node.pid);
+    if running_node.is_some() {
+        let process = pid.map_or("another user's process".into(), |pid| format!("process {pid}"));
+        report.ok("node", format!("node {} runs here, as {process}", config.node));
+    }
+
+    disk::check_latency(config, report);
+    disk::check_space(config, report);
+
+    let layout = config.describe_layout();
+    report.ok("threads", format!("a node that is started from here runs {layout}"));
+    host::check_clock(report);
+    host::check_io_uring(config, report);
+    host::check_limits(config, pid, report);
+    tuning::check(config, pid, report);
+
+    ports::check(config, running_node, report);
+    check_credentials(config, report);
 }
 
-impl RunningNode {
+/// `overview` is the response to `GET /cluster`.
+fn check_cluster(overview: Result<String>, is_node_running: bool, report: &mut Report) {
+    match overview {
+        Ok(text) => add_cluster_findings(&serde_json::from_str(&text).unwrap_or_default(), report),
+        Err(error) if error.is::<Denied>() => {
+            let message = "the node's certificate may not view the status: only the host was checked";
+            report.info("cluster", message, error.to_string());
+        }
+        Err(error) if is_node_running => {
+            let message = format!("the node does not report its status: {error}");
+            report.warn("cluster", message, "See its log.");
+        }
+        Err(_) => {
+            let message = "no node of this configuration runs here: only the host was checked";
+            report.info("cluster", message, "");
+        }
+    }
+}
+
     /// Detects a running node by the lock on its data directory. Also queries the admin port,
     /// because only the node's user and root can see the lock.
-    fn find(config: &Config, endpoint: Option<&AdminEndpoint>) -> Option<RunningNode> {
+    fn find_running_node(config: &Config, endpoint: Option<&AdminEndpoint>) -> Option<RunningNode> {
         let status = endpoint.and_then(|endpoint| fetch_page(endpoint, "/status").ok());
         let status: Option<Value> = status.and_then(|text| serde_json::from_str(&text).ok());
         let is_responding = status.is_some_and(|status| status["node"] == config.node.0);
+
         let listener_pid =
             config.admin.filter(|_| is_responding).and_then(ports::owner).map(|(pid, _)| pid);
         match DataDir::open_read_only(&config.data_dir) {
@@ -198,7 +134,6 @@ impl RunningNode {
             _ => is_responding.then_some(RunningNode { pid: listener_pid }),
         }
     }
-}
 
 /// Returns the endpoint of the node's admin port. With TLS, the node's certificate serves as the
 /// client certificate.
@@ -210,6 +145,7 @@ fn admin_endpoint(config: &Config) -> Option<AdminEndpoint> {
     } else {
         address
     };
+
     let Some((options, _)) = &config.tls else { return Some(AdminEndpoint::plain(address)) };
     let host = if is_wildcard { tls::node_name(config.node) } else { address.ip().to_string() };
     let tls = tls::client_config(options.ca.as_ref()?, Some((&options.cert, &options.key))).ok()?;
@@ -243,6 +179,7 @@ fn check_credentials(config: &Config, report: &mut Report) {
         Ok(None) => {}
         Ok(Some(_)) => report.ok("secret", "the members' secret can be read"),
     }
+
     let Some((options, _)) = &config.tls else { return };
     let certs = tls::Credentials::load(options)
         .and_then(|credentials| credentials.check().map(|()| credentials.describe()));
@@ -250,6 +187,7 @@ fn check_credentials(config: &Config, report: &mut Report) {
         Ok(certs) => certs,
         Err(error) => return report.error("certificates", "critical", &error),
     };
+
     let now_ms = runtime::wall_ms();
     let warning_cutoff_ms = runtime::wall_ms() + admin::EXPIRY_WARNING_MS;
     for tls::CertInfo { kind, file, expires_at, .. } in certs {
@@ -274,6 +212,7 @@ fn add_cluster_findings(cluster: &Value, report: &mut Report) {
         let text = |key: &str| json::text(&finding[key]);
         report.add("cluster", text("severity"), text("message"), text("remedy"));
     }
+
     let clock_offsets =
         json::items(&cluster["members"]).filter_map(|member| member["clock_ahead_ms"].as_i64());
     if let Some(max_skew_ms) = clock_offsets.map(i64::unsigned_abs).max() {
@@ -284,22 +223,8 @@ fn add_cluster_findings(cluster: &Value, report: &mut Report) {
             ),
         );
     }
+
     if json::items(&cluster["findings"]).next().is_none() {
         report.ok("cluster", "all members respond, and report no problems");
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn findings_have_a_remedy_below_them() {
-        let mut report = Report::default();
-        report.ok("disk", "it is fast");
-        report.error("port", "critical", &"port 1 is taken; pass another");
-        let expected =
-            "ok       disk: it is fast\ncritical port: port 1 is taken\n         pass another\n";
-        assert_eq!(report.render(), expected);
     }
 }

@@ -2,6 +2,7 @@
 //! how to fix it.
 
 use std::fmt::Display;
+use std::process::ExitCode;
 
 use anyhow::{Error, Result, anyhow};
 
@@ -14,6 +15,27 @@ pub trait Hint<T> {
 impl<T, E: Into<Error>> Hint<T> for Result<T, E> {
     fn hint(self, advice: impl Display) -> Result<T> {
         self.map_err(|error| anyhow!("{}; {advice}", message(error.into())))
+    }
+}
+
+/// An error with which the process exits with another status than 1.
+#[derive(Debug, thiserror::Error)]
+#[error("{error}")]
+struct WithStatus {
+    status: u8,
+    error: Error,
+}
+
+/// Sets the exit status of the process, if a command returns this error unchanged.
+pub fn with_status(error: Error, status: u8) -> Error {
+    WithStatus { status, error }.into()
+}
+
+/// Undoes `with_status`. Any other error has the status 1.
+pub(crate) fn split_status(error: Error) -> (ExitCode, Error) {
+    match error.downcast() {
+        Ok(WithStatus { status, error }) => (status.into(), error),
+        Err(error) => (ExitCode::FAILURE, error),
     }
 }
 

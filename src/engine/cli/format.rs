@@ -5,10 +5,10 @@
 //! incarnation, and stays a learner until it is promoted.
 
 use anyhow::Result;
-use quorate_runtime as runtime;
+use quorate_runtime::{self as runtime, Registry};
 
-use crate::tools::zoo_cfg::ZooCfgArgs;
-use crate::tools::{config_file, discovery, serve};
+use crate::config_file::{self, ConfigArgs, ConfigFormat};
+use crate::{discovery, serve};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -20,19 +20,21 @@ pub struct Args {
     #[arg(long)]
     ignore_formatted: bool,
     #[command(flatten)]
-    node: ZooCfgArgs,
+    node: ConfigArgs,
 }
 
-pub fn run(args: Args) -> Result<()> {
-    let (mut config, _) = args.node.load(!args.join)?;
+pub fn run(registry: &Registry, formats: &[ConfigFormat], args: &Args) -> Result<()> {
+    let mut config = args.node.load_any_format(registry, formats, !args.join)?.config;
     if args.ignore_formatted && serve::load_owner(&mut config)? {
         println!("{} is already formatted for node {}", config.data_dir.display(), config.node);
         return Ok(());
     }
+
     if args.join && config.cluster.is_none() {
         config.cluster = Some(discovery::discover_cluster_id(&config)?);
     }
     let (cluster, incarnation) = runtime::format(&config, args.join)?;
+
     println!("{}", config_file::ready_message(&config, cluster));
     println!("this is its incarnation {incarnation}");
     if args.join {

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_runtime::admin::token;
-use quorate_runtime::http_client::{self, HttpRequest, Limits, Response};
 use quorate_tls::Socket;
 use serde_json::Value;
+
+use crate::http_client::{self, HttpRequest, Limits, Response};
 
 /// The address, host name and TLS configuration of a node's admin port.
 #[derive(Clone)]
@@ -49,15 +50,18 @@ pub fn open(
 ) -> io::Result<(u16, Box<dyn Read>)> {
     let mut request = HttpRequest::new(method, &endpoint.address.to_string(), target);
     let mut response = send(endpoint, &request, timeout)?;
+
     if response.status() == 403 {
         let text = io::read_to_string(response.body_mut().as_reader().take(BODY_BYTES_MAX))?;
         let challenge: Value = serde_json::from_str(&text).unwrap_or_default();
         let Some(proof) = prove_token(endpoint, &challenge, &format!("{method} {target}")) else {
             return Ok((403, Box::new(io::Cursor::new(text))));
         };
+
         request.headers.push(("Authorization".into(), format!("Bearer {proof}")));
         response = send(endpoint, &request, timeout)?;
     }
+
     Ok((response.status().as_u16(), Box::new(response.into_body().into_reader())))
 }
 
@@ -78,6 +82,7 @@ fn send(
     let stream = TcpStream::connect_timeout(&endpoint.address, timeout)?;
     stream.set_read_timeout(Some(timeout))?;
     stream.set_write_timeout(Some(timeout))?;
+
     http_client::send(
         Socket::new(stream, &endpoint.host, endpoint.tls.as_ref())?,
         request,

@@ -1,5 +1,4 @@
-//! Sends one HTTP request over a connected socket. Health checks and the command-line tools use
-//! this module.
+//! Sends one HTTP request over a connected socket. The commands and the plug-ins use this module.
 //!
 //! The caller opens the connection, so only the caller decides which address a request reaches. The
 //! crate `ureq` is used only for the HTTP protocol: it resolves no names, uses no proxy and follows
@@ -9,7 +8,6 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::sync::Mutex;
 use std::time::Instant;
 
-pub use quorate_doors::probe::HttpRequest;
 use quorate_tls::Socket;
 use ureq::config::Config;
 use ureq::http::{Request, Uri};
@@ -24,6 +22,29 @@ const INPUT_BYTES: usize = 64 << 10;
 const OUTPUT_BYTES_MIN: usize = 4 << 10;
 
 pub type Response = ureq::http::Response<ureq::Body>;
+
+#[derive(Clone, Debug, Default)]
+pub struct HttpRequest {
+    pub method: String,
+    /// The value of the `Host` header.
+    pub host: String,
+    /// The path and the query.
+    pub target: String,
+    /// `send` adds `Host`, `Connection` and `Content-Length`, so these must not appear here.
+    pub headers: Vec<(String, String)>,
+    pub body: Vec<u8>,
+}
+
+impl HttpRequest {
+    pub fn new(method: &str, host: &str, target: &str) -> HttpRequest {
+        HttpRequest {
+            method: method.into(),
+            host: host.into(),
+            target: target.into(),
+            ..HttpRequest::default()
+        }
+    }
+}
 
 /// Limits on a whole exchange, including the reading of the response's body.
 #[derive(Clone, Copy, Debug, Default)]
@@ -51,10 +72,12 @@ pub fn send(socket: Socket, request: &HttpRequest, limits: Limits) -> io::Result
     let longest_line =
         header_lines.chain([method.len() + target.len(), host.len()]).max().unwrap_or(0);
     let buffers = LazyBuffers::new(INPUT_BYTES, OUTPUT_BYTES_MIN + longest_line);
+
     // This fails for a Unix socket, which does not need it.
     let _ = socket.stream().set_nodelay(true);
     let connector =
         SingleSocketConnector(Mutex::new(Some(SocketTransport { socket, buffers, limits })));
+
     let config = Agent::config_builder()
         .proxy(None)
         .max_redirects(0)
@@ -63,6 +86,7 @@ pub fn send(socket: Socket, request: &HttpRequest, limits: Limits) -> io::Result
         .user_agent("quorate")
         .build();
     let agent = Agent::with_parts(config, connector, NoResolver);
+
     // Without a body, ureq would use chunked encoding for these methods, instead of
     // `Content-Length: 0`.
     let has_body = !body.is_empty() || matches!(&**method, "POST" | "PUT" | "PATCH");
@@ -142,6 +166,7 @@ impl Transport for SocketTransport {
         if self.limits.received_bytes == Some(0) {
             return Ok(false);
         }
+
         let length = loop {
             self.apply_deadline()?;
             match self.socket.read(self.buffers.input_append_buf()) {
@@ -149,6 +174,7 @@ impl Transport for SocketTransport {
                 result => break result?,
             }
         };
+
         self.buffers.input_appended(length);
         self.limits.received_bytes =
             self.limits.received_bytes.map(|remaining| remaining.saturating_sub(length));

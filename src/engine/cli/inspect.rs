@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Result, bail};
+use quorate_api::Realms;
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{ClusterId, Index, Member};
 use quorate_checkpoint::snapshot_files;
@@ -23,11 +24,11 @@ pub struct Args {
     batches: bool,
 }
 
-pub fn run(args: Args) -> Result<()> {
+pub fn run(realms: &Realms, args: &Args) -> Result<()> {
     let dir = DataDir::open_read_only(&args.dir)?;
     let mut disk = FileDisk::new(Arc::new(dir));
     let mut lines = Vec::new();
-    let is_intact = describe(&mut disk, args.batches, &mut lines);
+    let is_intact = describe(realms, &mut disk, args.batches, &mut lines);
     lines.iter().for_each(|line| println!("{line}"));
     match is_intact {
         Ok(true) => Ok(()),
@@ -39,6 +40,7 @@ pub fn run(args: Args) -> Result<()> {
 /// Verifies the whole checkpoint if the snapshot file at `index` is a checkpoint root. Returns
 /// false if the checkpoint is damaged.
 fn describe_checkpoint(
+    realms: &Realms,
     disk: &mut impl BlockingDisk,
     cluster: ClusterId,
     index: Index,
@@ -50,11 +52,13 @@ fn describe_checkpoint(
     else {
         return true;
     };
+
     let load_result =
-        quorate_checkpoint::load( &quorate_doors::realms(),base, &root, |file, offset, buf| disk.read(file, offset, buf));
+        quorate_checkpoint::load(realms, base, &root, |file, offset, buf| disk.read(file, offset, buf));
     let verdict = load_result
         .as_ref()
         .map_or_else(|error| format!("it cannot be loaded: {error}"), |_| "intact".into());
+
     let extents = root.extents.len();
     let bytes = root.total_bytes();
     out.push(format!("  the root of a checkpoint of {extents} extents, {bytes} bytes: {verdict}"));
@@ -64,56 +68,73 @@ fn describe_checkpoint(
 /// Appends the lines of the report to `out`, and returns whether everything is intact. On error,
 /// `out` holds the findings so far.
 fn describe(
+    realms: &Realms,
     disk: &mut impl BlockingDisk,
     lists_all_batches: bool,
     out: &mut Vec<String>,
 ) -> Result<bool, OpenError> {
-    let mut is_intact = true;
     disk.wait_for_prior_writes()?;
-    if disk
-        .files()?
-        .iter()
-        .any(|(file, bytes)| *file == File::Superblock && *bytes >= superblock::FILE_BYTES)
-    {
-        for (copy_index, copy) in superblock::read(disk).iter().enumerate() {
-            let offset = Superblock::offset(copy_index as u16);
-            is_intact &= copy.is_ok();
-            out.push(format!("superblock copy {copy_index} at {offset}: {}", describe_copy(copy)));
-        }
-    }
+    let mut is_intact = describe_copies(disk, out)?;
+
     let recovery = examine(disk, &Params::default(), ExpectedOwner::default())?;
     describe_superblock(&recovery.superblock, out);
     is_intact &= describe_segments(&recovery, lists_all_batches, out);
     for &index in &recovery.snapshots {
-        match snapshot::read_verified(disk, recovery.superblock.cluster, index, |_| {}) {
-            Ok(verified_snapshot) => {
-                out.push(format!(
-                    "{}: {} bytes, intact",
-                    File::Snapshot(index),
-                    verified_snapshot.trailer.length
-                ));
-                is_intact &= describe_checkpoint(disk, recovery.superblock.cluster, index, out);
-            }
-            Err(reason) => {
-                is_intact = false;
-                out.push(reason.to_string());
-            }
+        is_intact &= describe_snapshot(realms, disk, recovery.superblock.cluster, index, out);
+    }
+    is_intact &= describe_totals(&recovery, out);
+    Ok(is_intact)
+}
+
+/// Describes each copy of the superblock. Returns whether all are intact.
+fn describe_copies(disk: &mut impl BlockingDisk, out: &mut Vec<String>) -> Result<bool, OpenError> {
+    let is_superblock =
+        |(file, bytes): &(File, u64)| *file == File::Superblock && *bytes >= superblock::FILE_BYTES;
+    if !disk.files()?.iter().any(is_superblock) {
+        return Ok(true);
+    }
+
+    let copies = superblock::read(disk);
+    for (copy_index, copy) in copies.iter().enumerate() {
+        let offset = Superblock::offset(copy_index as u16);
+        out.push(format!("superblock copy {copy_index} at {offset}: {}", describe_copy(copy)));
+    }
+    Ok(copies.iter().all(Result::is_ok))
+}
+
+/// Verifies the snapshot or checkpoint at `index`. Returns whether it is intact.
+fn describe_snapshot(
+    realms: &Realms,
+    disk: &mut impl BlockingDisk,
+    cluster: ClusterId,
+    index: Index,
+    out: &mut Vec<String>,
+) -> bool {
+    match snapshot::read_verified(disk, cluster, index, |_| {}) {
+        Ok(verified_snapshot) => {
+            let length = verified_snapshot.trailer.length;
+            out.push(format!("{}: {length} bytes, intact", File::Snapshot(index)));
+            describe_checkpoint(realms, disk, cluster, index, out)
+        }
+        Err(reason) => {
+            out.push(reason.to_string());
+            false
         }
     }
+}
+
+/// Describes what recovery would truncate, and counts the damage. Returns whether there is none.
+fn describe_totals(recovery: &RecoveryPlan, out: &mut Vec<String>) -> bool {
     let report = &recovery.report;
     if let Some(truncation) = report.truncation {
-        let reason = if truncation.had_intact_frame {
-            "unproven: the only voter"
-        } else {
-            "torn by power loss"
+        let reason = match truncation.had_intact_frame {
+            true => "unproven: the only voter",
+            false => "torn by power loss",
         };
-        out.push(format!(
-            "opening would truncate the log after batch {} ({reason})",
-            truncation.after
-        ));
+        let index = truncation.after;
+        out.push(format!("opening would truncate the log after batch {index} ({reason})"));
     }
-    is_intact &=
-        report.unknown_slots.is_empty() && report.bad_frames == 0 && report.unreadable_pages == 0;
+
     out.push(format!(
         "{} batches intact, {} unknown, {} frames damaged, {} to rewrite, {} pages unreadable; \
          durable watermark {}",
@@ -124,7 +145,7 @@ fn describe(
         report.unreadable_pages,
         report.watermark,
     ));
-    Ok(is_intact)
+    report.unknown_slots.is_empty() && report.bad_frames == 0 && report.unreadable_pages == 0
 }
 
 fn describe_copy(copy: &Result<Superblock, CopyError>) -> String {
@@ -149,11 +170,13 @@ fn describe_superblock(superblock: &Superblock, out: &mut Vec<String>) {
     let incarnation = hard_state.incarnation;
     let boot = hard_state.boot;
     out.push(format!("cluster {cluster}, node {node}, incarnation {incarnation}, boot {boot}"));
+
     let vote = hard_state.vote.map_or("none".into(), |node| format!("node {node}"));
     out.push(format!(
         "promised epoch {}, vote for {vote}, last epoch {}, commit {}, base {}",
         hard_state.promised, hard_state.last_epoch, hard_state.commit, hard_state.base.index
     ));
+
     let describe_member = |Member { id, incarnation, role, address, .. }: &Member| {
         format!("{id} ({incarnation}) {role:?} {address}").trim_end().to_owned()
     };
@@ -173,6 +196,7 @@ fn describe_segments(
             log.location(slot.index).is_some_and(|location| location.file == scan.file)
         };
         let mut slots = log.slots().filter(is_in_file).map(|slot| slot.index);
+
         let name = File::Segment(scan.file);
         let usage =
             format!("use {}, {} frames, {} damaged", scan.sequence, scan.frames, scan.bad_frames);
@@ -183,6 +207,7 @@ fn describe_segments(
             }
         });
     }
+
     out.extend(
         log.slots()
             .filter(|slot| lists_all_batches || !slot.is_present())
@@ -202,6 +227,7 @@ fn describe_slot(recovery: &RecoveryPlan, slot: &Slot) -> String {
         let bytes = header.length;
         format!("epoch {epoch}, {count} commands, {bytes} bytes, chain {:?}", header.chain)
     });
+
     let state = match state {
         SlotState::Present => "intact",
         SlotState::Unknown { torn: true } => "UNKNOWN, perhaps torn by power loss",
@@ -232,7 +258,7 @@ mod tests {
     #[test]
     fn an_intact_log_is_described() {
         let mut lines = Vec::new();
-        assert_eq!(describe(&mut sample_disk(), true, &mut lines), Ok(true));
+        assert_eq!(describe(&Realms::new([]), &mut sample_disk(), true, &mut lines), Ok(true));
         let parts = [
             "generation 5",
             "segment-00000: batches 1 to 4",
@@ -252,7 +278,7 @@ mod tests {
         disk.files.get_mut(&File::Superblock).unwrap()[50] ^= 1;
         let original_files = disk.files.clone();
         let mut lines = Vec::new();
-        assert_eq!(describe(&mut disk, false, &mut lines), Ok(false));
+        assert_eq!(describe(&Realms::new([]), &mut disk, false, &mut lines), Ok(false));
         let text = lines.join("\n");
         assert_contains(
             &text,

@@ -1,7 +1,39 @@
-//! The command line of quorate, a replicated coordination server for Linux. Begin with
-//! [`tools::Cli`].
+//! The command line of a replicated server. This crate knows no protocol.
 //!
-//! `src/README.md` is the map of all crates, and `src/decisions.md` gives the reasons for the
-//! design.
+//! A program is an [`App`] with a list of [`Plugin`]s. The app has the commands that run and
+//! operate a cluster, such as `serve`, `dev`, `status` and `snapshot`. Each plug-in adds a protocol,
+//! and the commands that belong to it.
+//!
+//! The public modules hold what the commands of plug-ins share with those of the engine.
 
-pub mod tools;
+mod app;
+pub mod config_file;
+mod dev;
+pub mod discovery;
+mod doctor;
+pub mod error;
+mod format;
+mod http;
+pub mod http_client;
+pub mod import;
+mod inspect;
+mod lost;
+mod manual;
+mod member;
+pub mod nodes;
+mod plugin;
+pub mod private_file;
+pub mod serve;
+mod signals;
+pub mod snapshot;
+mod snapshot_chunks;
+mod status;
+mod table;
+mod top;
+mod trace;
+mod transfer;
+
+pub use app::App;
+pub use plugin::{CommandKind, Commands, HelperProgram, Plugin};
+pub use quorate_runtime::Registry;
+pub use quorate_runtime::budget::CountingAllocator;

@@ -5,9 +5,10 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use quorate_runtime::admin::json;
+use serde_json::Value;
 
-use crate::tools::error::Hint;
-use crate::tools::nodes::{AdminTargets, NodeStatus, send_command};
+use crate::error::Hint;
+use crate::nodes::{AdminEndpoint, AdminTargets, NodeStatus, send_command};
 
 pub const EXIT_DATA_LOST: u8 = 3;
 
@@ -24,22 +25,37 @@ pub struct Args {
 pub fn run(args: &Args) -> Result<ExitCode> {
     let endpoint = args.nodes.node_with_leader()?.endpoint;
     if let Some(id) = &args.drop {
-        let index = send_command(&endpoint, "DELETE", &format!("/lost/{id}"))?["index"].as_u64();
-        let is_done = |node: &NodeStatus| {
-            node.number("applied") >= index
-                && node.status.as_ref().is_ok_and(|status| status["checkpoint"]["lost_ranges"] == 0)
-        };
-        args.nodes
-            .wait_until("the drop", |nodes| nodes.iter().all(is_done))
-            .hint("run `quorate lost` again")?;
-        println!("the ranges are dropped");
+        drop_ranges(&args.nodes, &endpoint, id)?;
         return Ok(ExitCode::SUCCESS);
     }
+
     let list = send_command(&endpoint, "GET", "/lost")?;
     if json::items(&list["ranges"]).next().is_none() {
         println!("no member that responds knows of lost keys");
         return Ok(ExitCode::SUCCESS);
     }
+
+    print_losses(&list);
+    Ok(EXIT_DATA_LOST.into())
+}
+
+/// Drops the ranges of the listing `id`, and waits until all nodes have done so.
+fn drop_ranges(nodes: &AdminTargets, endpoint: &AdminEndpoint, id: &str) -> Result<()> {
+    let index = send_command(endpoint, "DELETE", &format!("/lost/{id}"))?["index"].as_u64();
+
+    let is_done = |node: &NodeStatus| {
+        node.number("applied") >= index
+            && node.status.as_ref().is_ok_and(|status| status["checkpoint"]["lost_ranges"] == 0)
+    };
+    nodes
+        .wait_until("the drop", |nodes| nodes.iter().all(is_done))
+        .hint("run `quorate lost` again")?;
+
+    println!("the ranges are dropped");
+    Ok(())
+}
+
+fn print_losses(list: &Value) {
     for range in json::items(&list["ranges"]) {
         println!(
             "lost: {}; records: {}",
@@ -47,6 +63,7 @@ pub fn run(args: &Args) -> Result<ExitCode> {
             range["records"]
         );
     }
+
     if list["has_history"] == true {
         println!(
             "No checkpoint can be written until the old versions are dropped. All writes stop once \
@@ -60,6 +77,7 @@ pub fn run(args: &Args) -> Result<ExitCode> {
              for other keys."
         );
     }
+
     match list["objection"].as_str() {
         Some(objection) => println!("They cannot be dropped now: {objection}"),
         None => println!(
@@ -67,5 +85,4 @@ pub fn run(args: &Args) -> Result<ExitCode> {
             list["id"].as_str().unwrap_or_default()
         ),
     }
-    Ok(EXIT_DATA_LOST.into())
 }

@@ -4,15 +4,16 @@ use std::io;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
-use clap::CommandFactory;
 use clap_complete::Shell;
 
-use super::Cli;
-
-pub const COMPLETIONS: &str = "\
-bash: quorate completions bash >/usr/share/bash-completion/completions/quorate
-zsh:  quorate completions zsh >/usr/share/zsh/vendor-completions/_quorate
-fish: quorate completions fish >/usr/share/fish/vendor_completions.d/quorate.fish";
+/// Returns the commands that install the completions of the program `name`.
+pub fn install_help(name: &str) -> String {
+    format!(
+        "bash: {name} completions bash >/usr/share/bash-completion/completions/{name}\n\
+         zsh:  {name} completions zsh >/usr/share/zsh/vendor-completions/_{name}\n\
+         fish: {name} completions fish >/usr/share/fish/vendor_completions.d/{name}.fish"
+    )
+}
 
 #[derive(clap::Args)]
 pub struct Completions {
@@ -26,16 +27,17 @@ pub struct Man {
 }
 
 impl Completions {
-    pub fn run(&self) -> Result<()> {
-        clap_complete::generate(self.shell, &mut Cli::command(), "quorate", &mut io::stdout());
+    pub fn run(&self, mut command: clap::Command) -> Result<()> {
+        let name = command.get_name().to_owned();
+        clap_complete::generate(self.shell, &mut command, name, &mut io::stdout());
         Ok(())
     }
 }
 
 impl Man {
-    pub fn run(&self) -> Result<()> {
+    pub fn run(&self, command: clap::Command) -> Result<()> {
         let result = std::fs::create_dir_all(&self.dir);
-        let result = result.and_then(|()| clap_mangen::generate_to(Cli::command(), &self.dir));
+        let result = result.and_then(|()| clap_mangen::generate_to(command, &self.dir));
         result.with_context(|| self.dir.display().to_string())
     }
 }
@@ -45,6 +47,10 @@ mod tests {
     use std::process::{Command, Stdio};
 
     use super::*;
+
+    fn definition() -> clap::Command {
+        crate::App::new("quorate").command()
+    }
 
     /// Collects the names of all subcommands, each prefixed with the names of its parents.
     fn collect_names(command: &clap::Command, parent: &str, names: &mut Vec<String>) {
@@ -60,10 +66,10 @@ mod tests {
     #[test]
     fn each_command_has_its_page() {
         let dir = tempfile::tempdir().unwrap();
-        Man { dir: dir.path().join("man1") }.run().unwrap();
+        Man { dir: dir.path().join("man1") }.run(definition()).unwrap();
         let mut names = vec!["quorate".to_owned()];
-        collect_names(&Cli::command(), "quorate", &mut names);
-        assert!(names.len() > 30 && names.contains(&"quorate-snapshot-save".into()), "{names:?}");
+        collect_names(&definition(), "quorate", &mut names);
+        assert!(names.len() > 20 && names.contains(&"quorate-snapshot-save".into()), "{names:?}");
         for name in names {
             let page = std::fs::read_to_string(dir.path().join("man1").join(format!("{name}.1")));
             assert!(
@@ -76,10 +82,10 @@ mod tests {
     #[test]
     fn each_shell_completes_each_command_and_bash_loads_its_file() {
         let mut names = Vec::new();
-        collect_names(&Cli::command(), "quorate", &mut names);
+        collect_names(&definition(), "quorate", &mut names);
         for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
             let mut file = Vec::new();
-            clap_complete::generate(shell, &mut Cli::command(), "quorate", &mut file);
+            clap_complete::generate(shell, &mut definition(), "quorate", &mut file);
             let text = String::from_utf8(file).unwrap();
             let missing_name =
                 names.iter().find(|name| !text.contains(name.rsplit('-').next().unwrap()));

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use quorate_runtime::admin::json;
 use serde_json::Value;
 
-use crate::tools::nodes::{AdminTargets, NodeStatus};
+use crate::nodes::{AdminTargets, NodeStatus};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -86,12 +86,14 @@ fn find_member(leader: &NodeStatus, id: u8) -> Option<&Value> {
 /// members.
 fn change_members(nodes: &AdminTargets, method: &str, target: &str) -> Result<()> {
     let (leader, _) = nodes.send_to_leader(method, target)?;
+
     // The leader's log already contains the change. The change is therefore committed once any
     // node's commit index reaches the leader's current last index.
     let last_index =
-        crate::tools::nodes::fetch_status(&leader.endpoint)?["last"].as_u64().unwrap_or(0);
+        crate::nodes::fetch_status(&leader.endpoint)?["last"].as_u64().unwrap_or(0);
     let is_committed =
         |status: &NodeStatus| status.number("commit").is_some_and(|commit| commit >= last_index);
+
     let statuses = nodes.wait_until("the change", |statuses| statuses.iter().any(is_committed))?;
     statuses.iter().find(|status| is_committed(status)).map_or(Ok(()), print_members)
 }

@@ -10,9 +10,9 @@ use quorate_runtime::admin::json;
 use quorate_tls as tls;
 use serde_json::Value;
 
-use crate::tools::error::Hint;
-use crate::tools::etcd_client::TlsFiles;
-use crate::tools::http::{self, AdminEndpoint};
+use crate::error::Hint;
+use crate::http;
+pub use crate::http::AdminEndpoint;
 
 #[derive(Clone, clap::Args)]
 pub struct AdminTargets {
@@ -37,6 +37,9 @@ pub struct TlsArgs {
     #[arg(long, value_name = "FILE", requires = "tls_cert", global = true)]
     tls_key: Option<PathBuf>,
 }
+
+/// The paths of the CA certificate and of the optional client certificate and key.
+pub type TlsFiles<'a> = (&'a Path, Option<(&'a Path, &'a Path)>);
 
 impl TlsArgs {
     pub fn files(&self) -> Option<TlsFiles<'_>> {
@@ -74,6 +77,7 @@ pub fn read_cluster_file(file: &Path, door: &str) -> Result<Vec<String>> {
     let value: Value = read_json()
         .with_context(|| format!("cannot read {}", file.display()))
         .hint("check --cluster")?;
+
     let nodes = json::items(&value["nodes"]);
     let addresses: Vec<_> =
         nodes.filter_map(|node| node[door].as_str().map(str::to_owned)).collect();
@@ -97,9 +101,9 @@ impl AdminTargets {
             .files()
             .map(|(ca, client_cert)| tls::client_config(ca, client_cert))
             .transpose()?;
-        let resolve = |name: &String| {
-            let address = name.to_socket_addrs().ok().and_then(|mut candidates| candidates.next());
-            let endpoint = address.map(|address| AdminEndpoint {
+
+        let to_endpoint = |name: &String| {
+            let endpoint = resolve(name).map(|address| AdminEndpoint {
                 address,
                 host: host_of(name).into(),
                 tls: tls.clone(),
@@ -108,7 +112,7 @@ impl AdminTargets {
                 format!("--admin {name}: not an ADDRESS:PORT, such as 127.0.0.1:7470")
             })
         };
-        addresses.iter().map(resolve).collect()
+        addresses.iter().map(to_endpoint).collect()
     }
 
     /// Fetches the status of all nodes in parallel, so that a hung node does not delay the others.
@@ -129,28 +133,12 @@ impl AdminTargets {
     pub fn overview(&mut self) -> Result<Value> {
         let mut addresses_to_try = self.addresses()?;
         let mut failures = Vec::new();
+
         for (index, endpoint) in self.endpoints()?.iter().enumerate() {
             match fetch_json(endpoint, "/cluster", "members") {
                 Ok(cluster) => {
                     addresses_to_try[..=index].rotate_right(1);
-                    let members = json::items(&cluster["members"]);
-                    for (_, admin) in
-                        members.filter_map(|member| member["admin"].as_str()?.split_once("://"))
-                    {
-                        let address = admin
-                            .to_socket_addrs()
-                            .ok()
-                            .and_then(|mut candidates| candidates.next());
-                        // Another host's loopback address cannot be reached from here.
-                        let is_reachable = |address: SocketAddr| {
-                            endpoint.address.ip().is_loopback() || !address.ip().is_loopback()
-                        };
-                        if address.is_some_and(is_reachable)
-                            && !addresses_to_try.iter().any(|name| name == admin)
-                        {
-                            addresses_to_try.push(admin.to_owned());
-                        }
-                    }
+                    add_member_addresses(&mut addresses_to_try, &cluster, endpoint.address);
                     self.admin = addresses_to_try;
                     self.cluster = None;
                     return Ok(cluster);
@@ -190,6 +178,7 @@ impl AdminTargets {
             if let Some(status) = choose(statuses) {
                 return Ok(status);
             }
+
             // Waiting does not help if no node responds or the leader's admin address is unknown.
             if started_at.elapsed() > SETTLE_TIMEOUT || !reason.is_transient {
                 bail!(reason.text);
@@ -218,6 +207,7 @@ impl AdminTargets {
             if is_done(&statuses) {
                 return Ok(statuses);
             }
+
             if started_at.elapsed() > SETTLE_TIMEOUT {
                 bail!(
                     "{action} was accepted, but has not taken effect after {SETTLE_TIMEOUT:?}; see \
@@ -225,6 +215,24 @@ impl AdminTargets {
                 );
             }
             std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+}
+
+fn resolve(name: &str) -> Option<SocketAddr> {
+    name.to_socket_addrs().ok()?.next()
+}
+
+/// Appends the new admin addresses in `cluster`, the overview that the node at `source` has sent.
+fn add_member_addresses(addresses: &mut Vec<String>, cluster: &Value, source: SocketAddr) {
+    // Another host's loopback address cannot be reached from here.
+    let is_reachable =
+        |address: SocketAddr| source.ip().is_loopback() || !address.ip().is_loopback();
+
+    let members = json::items(&cluster["members"]);
+    for (_, admin) in members.filter_map(|member| member["admin"].as_str()?.split_once("://")) {
+        if resolve(admin).is_some_and(is_reachable) && !addresses.iter().any(|name| name == admin) {
+            addresses.push(admin.to_owned());
         }
     }
 }
@@ -254,6 +262,7 @@ fn fetch_json(endpoint: &AdminEndpoint, path: &str, required_key: &str) -> Resul
     let address = endpoint.address;
     let (code, body) = http::request(endpoint, "GET", path, REQUEST_TIMEOUT)
         .map_err(|e| unreachable_error(address, &e))?;
+
     let value: Option<Value> = serde_json::from_str(&body).ok();
     match (code, value) {
         (200, Some(value)) if !value[required_key].is_null() => Ok(value),
@@ -300,6 +309,7 @@ fn explain_no_leader(statuses: &[NodeStatus]) -> NoLeaderReason {
     if failures.len() == statuses.len() {
         return NoLeaderReason { text: failures.join("\n"), is_transient: false };
     }
+
     if let Some(leader) = statuses.iter().find_map(|status| status.number("leader")) {
         let is_listed = statuses.iter().any(|status| status.number("node") == Some(leader));
         let text = format!("node {leader} is the leader; name its admin port too, with --admin");
@@ -308,6 +318,7 @@ fn explain_no_leader(statuses: &[NodeStatus]) -> NoLeaderReason {
         // that has just died.
         return NoLeaderReason { text, is_transient: is_listed || !failures.is_empty() };
     }
+
     let text = format!(
         "there is no leader: {} of {} named nodes respond; a majority of the voters must run and \
          reach each other",

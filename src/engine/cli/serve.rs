@@ -2,7 +2,6 @@
 
 use std::fmt::Debug;
 use std::io::IsTerminal;
-use std::process::ExitCode;
 use std::sync::OnceLock;
 
 use anyhow::{Context as _, Result, bail};
@@ -10,7 +9,7 @@ use quorate_observe::audit;
 use quorate_observe::recent_log::{self, LogLine};
 use quorate_runtime as runtime;
 use quorate_runtime::config::Config;
-use quorate_runtime::{ExitStatus, Reloader, ServeError, StartError};
+use quorate_runtime::{ExitStatus, Registry, Reloader, ServeError, StartError};
 use tracing::field::Field;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::{LevelFilter, Targets};
@@ -18,20 +17,26 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use tracing_subscriber::layer::Context;
 use tracing_subscriber::prelude::*;
-use tracing_subscriber::{Layer, Registry, reload};
+use tracing_subscriber::{Layer, reload};
 
-use crate::tools::error;
-use crate::tools::zoo_cfg::ZooCfgArgs;
+use crate::config_file::{ConfigArgs, ConfigFormat, LoadedConfig};
+use crate::error;
 
-pub fn run(args: ZooCfgArgs) -> Result<()> {
+pub(crate) fn run(registry: &Registry, formats: &[ConfigFormat], args: ConfigArgs) -> Result<()> {
     runtime::use_huge_pages();
-    let (config, warnings) = args.load(false).context(InvalidConfig)?;
-    let warnings: Vec<String> =
-        warnings.iter().map(|warning| format!("zoo.cfg: {warning}")).collect();
+
+    let file = args.config.clone();
+    let registry = registry.clone();
+    let formats = formats.to_vec();
+    let load = move || args.load_any_format(&registry, &formats, false);
+    let LoadedConfig { config, warnings } = load().context(InvalidConfig)?;
     init_logging(config.log, &warnings);
-    let file = args.base.config.clone();
+
     let initial_config = config.clone();
-    let reload = move || reload_config(&args, &initial_config).map_err(error::message);
+    let reload = move || {
+        let result = load().and_then(|loaded| apply_reloaded(&loaded.config, &initial_config));
+        result.map_err(error::message)
+    };
     let reloader = file.map(|file| Reloader::new(vec![file], reload));
     Ok(runtime::serve(config, reloader.into_iter().collect())?)
 }
@@ -41,23 +46,20 @@ pub fn run(args: ZooCfgArgs) -> Result<()> {
 #[error("invalid configuration")]
 pub struct InvalidConfig;
 
-/// Prints the error of a command that runs a node, and returns the exit status of the process.
-pub fn report_exit(result: Result<()>) -> ExitCode {
-    let Err(error) = result else { return ExitCode::SUCCESS };
+/// Sets the exit status for the error of a command that runs a node.
+pub(crate) fn add_exit_status(error: anyhow::Error) -> anyhow::Error {
     let status = match (error.downcast_ref::<ServeError>(), error.downcast_ref::<StartError>()) {
         (Some(error), _) => error.exit_status(),
         (_, Some(error)) => error.exit_status(),
         _ if error.is::<InvalidConfig>() => ExitStatus::InvalidConfig,
         _ => ExitStatus::Failure,
     };
-    eprintln!("quorate: {}", error::message(error));
-    ExitCode::from(status as u8)
+    error::with_status(error, status as u8)
 }
 
-/// Reloads the configuration of a running node. Only the admin permissions and the log level take
+/// Applies a new configuration to a running node. Only the admin permissions and the log level take
 /// effect.
-fn reload_config(args: &ZooCfgArgs, initial_config: &Config) -> Result<()> {
-    let (config, _) = args.load(false)?;
+fn apply_reloaded(config: &Config, initial_config: &Config) -> Result<()> {
     // Reject the reload if the admin address or the TLS settings have changed. The admin port would
     // keep listening on the old address, but get the permissions of the new one, and the defaults
     // for a loopback address are far more generous.
@@ -67,6 +69,7 @@ fn reload_config(args: &ZooCfgArgs, initial_config: &Config) -> Result<()> {
              node to apply these and the new permissions"
         );
     }
+
     if let Some(filter) = LOG_FILTER.get() {
         filter.reload(log_filter(config.log))?;
     }
@@ -79,7 +82,7 @@ fn reload_config(args: &ZooCfgArgs, initial_config: &Config) -> Result<()> {
 }
 
 /// The handle for changing the log level at run time.
-static LOG_FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
+static LOG_FILTER: OnceLock<reload::Handle<Targets, tracing_subscriber::Registry>> = OnceLock::new();
 
 /// Returns the log filter for `level`. Audit events are logged regardless of the level. The HTTP
 /// client `ureq` is silenced, because its log lines would show requests that contain tokens.
@@ -95,11 +98,13 @@ fn log_filter(level: Level) -> Targets {
 pub fn init_logging(level: Level, warnings: &[String]) {
     let (filter, handle) = reload::Layer::new(log_filter(level));
     let _ = LOG_FILTER.set(handle);
+
     let stderr_layer = tracing_subscriber::fmt::layer()
         .with_ansi(std::io::stderr().is_terminal())
         .with_writer(std::io::stderr)
         .with_target(false);
     tracing_subscriber::registry().with(filter).with(stderr_layer).with(RecentLines).init();
+
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
 }
 
@@ -114,6 +119,7 @@ impl<S: Subscriber> Layer<S> for RecentLines {
             "message" => text.insert_str(0, &format!("{value:?}")),
             name => text.push_str(&format!(" {name}={value:?}")),
         });
+
         let _ = SystemTime.format_time(&mut Writer::new(&mut time));
         recent_log::push(LogLine { level: *event.metadata().level(), time, text });
     }

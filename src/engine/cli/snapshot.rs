@@ -3,25 +3,27 @@
 
 mod backup;
 mod replay;
-pub mod salvage;
+pub(crate) mod salvage;
 mod save;
 mod standalone;
 
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
+use quorate_api::Realms;
 use quorate_base::ClusterId;
-use quorate_runtime as runtime;
+use quorate_runtime::{self as runtime, Registry};
 use quorate_runtime::config::Config;
 pub use replay::replay_all;
 pub use save::{publish, temp_path_for};
 pub use standalone::load;
 
-use crate::tools::config_file::{self, ConfigArgs};
-use crate::tools::nodes::AdminTargets;
+use self::standalone::Loaded;
+use crate::config_file::{self, ConfigArgs};
+use crate::nodes::AdminTargets;
 
 #[derive(clap::Subcommand)]
-pub enum Action {
+pub(crate) enum Action {
     /// Take a snapshot of the cluster, and write it to FILE; or keep backups in a folder, with
     /// --to.
     Save {
@@ -49,38 +51,43 @@ pub enum Action {
     },
 }
 
-pub fn run(action: Action) -> Result<()> {
+pub(crate) fn run(registry: &Registry, action: Action) -> Result<()> {
+    let realms = registry.protocols.realms();
     match action {
         Action::Save { file: Some(file), stale, nodes, .. } => {
             save::save_to_file(&file, stale, &nodes)
         }
         Action::Save { file: None, stale, backup, nodes } => backup.run(stale, nodes),
-        Action::Verify { file } => {
-            let (_, verified_snapshot, _, (records, bytes)) =
-                standalone::read(&file, runtime::budget::default() / 2)?;
-            let file = file.display();
-            let cluster = verified_snapshot.trailer.cluster;
-            let index = verified_snapshot.trailer.index;
-            println!(
-                "{file}: cluster {cluster}, batch {index}, {records} records, {bytes} bytes of \
-                 state: intact"
-            );
-            Ok(())
-        }
-        Action::Replay(args) => replay::run(&args),
+        Action::Verify { file } => verify(&realms, &file),
+        Action::Replay(args) => replay::run(&realms, &args),
         Action::Restore { file, node } => {
-            let config = node.load()?;
+            let config = node.load(registry)?;
             println!("{}", config_file::ready_message(&config, restore(&file, &config)?));
             Ok(())
         }
     }
 }
 
+fn verify(realms: &Realms, file: &Path) -> Result<()> {
+    let Loaded { snapshot, record_count, size_bytes, .. } =
+        standalone::read(realms, file, runtime::budget::default() / 2)?;
+    println!(
+        "{}: cluster {}, batch {}, {record_count} records, {size_bytes} bytes of state: intact",
+        file.display(),
+        snapshot.trailer.cluster,
+        snapshot.trailer.index
+    );
+    Ok(())
+}
+
 /// Creates the data directory of a founding member from a snapshot.
 pub fn restore(file: &Path, config: &Config) -> Result<ClusterId> {
     let memory_limit = config.memory_limit.unwrap_or_else(runtime::budget::default) / 2;
-    let (mut snapshot_file, verified_snapshot, machine, _) = standalone::read(file, memory_limit)?;
+    let realms = config.registry.protocols.realms();
+    let Loaded { file: mut snapshot_file, snapshot, machine, .. } =
+        standalone::read(&realms, file, memory_limit)?;
+
     let max_boot = machine.core().max_boot_count();
     drop(machine);
-    Ok(runtime::format_from_snapshot(config, &verified_snapshot, max_boot, &mut snapshot_file)?)
+    Ok(runtime::format_from_snapshot(config, &snapshot, max_boot, &mut snapshot_file)?)
 }

@@ -6,8 +6,8 @@ use anyhow::Result;
 use quorate_runtime::admin::json;
 use serde_json::{Value, json};
 
-use crate::tools::nodes::AdminTargets;
-use crate::tools::table::{format_bytes, format_rate, format_table};
+use crate::nodes::AdminTargets;
+use crate::table::{format_bytes, format_rate, format_table};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -59,6 +59,7 @@ fn to_json(cluster: &Value) -> Value {
         }
         node
     };
+
     let mut output =
         json!({ "nodes": json::items(&cluster["members"]).map(node).collect::<Vec<_>>() });
     for key in ["cluster", "leader", "epoch", "commit", "queried_node", "findings"] {
@@ -77,6 +78,7 @@ pub fn headline(cluster: &Value) -> String {
         [false, true] => ", and the cluster needs attention.",
         [false, false] => ", and all is well.",
     };
+
     let name = cluster["cluster"].as_str().unwrap_or("unknown");
     let [epoch, commit, queried_node] =
         ["epoch", "commit", "queried_node"].map(|key| &cluster[key]);
@@ -104,6 +106,7 @@ pub fn format_members(cluster: &Value) -> String {
         }
         [vec![member["id"].to_string(), text("role"), text("address")], details].concat()
     };
+
     let headers = [
         ">node",
         "role",
@@ -147,16 +150,26 @@ mod tests {
     use super::*;
 
     fn sample_cluster(severities: &[&str]) -> Value {
-        let finding = |severity: &&str| json!({ "severity": severity, "message": "It is so.", "remedy": "Do this." });
+        let finding = |severity: &&str| {
+            json!({ "severity": severity, "message": "It is so.", "remedy": "Do this." })
+        };
         json!({
             "cluster": "c0ffee", "leader": 1, "epoch": 7, "commit": 9, "queried_node": 2,
             "findings": severities.iter().map(finding).collect::<Vec<_>>(),
             "members": [
-                { "id": 1, "role": "leader", "address": "10.0.0.1:7400", "lag": 0, "rate": 12.4, "version": "1",
-                  "disk": { "state_bytes": 2048, "used_bytes": 1 << 20, "limit_bytes": 1 << 30 },
-                  "checkpoint": { "disk_only_leaves": 0, "running_bytes": 4096, "running_done_bytes": 1024 },
-                  "status": { "node": 1, "certificates": [{ "expires_at": "2027" }] } },
-                { "id": 2, "role": "unreachable", "address": "10.0.0.2:7400", "error": "its process does not run" },
+                {
+                    "id": 1, "role": "leader", "address": "10.0.0.1:7400", "lag": 0, "rate": 12.4,
+                    "version": "1",
+                    "disk": { "state_bytes": 2048, "used_bytes": 1 << 20, "limit_bytes": 1 << 30 },
+                    "checkpoint": {
+                        "disk_only_leaves": 0, "running_bytes": 4096, "running_done_bytes": 1024,
+                    },
+                    "status": { "node": 1, "certificates": [{ "expires_at": "2027" }] },
+                },
+                {
+                    "id": 2, "role": "unreachable", "address": "10.0.0.2:7400",
+                    "error": "its process does not run",
+                },
             ],
         })
     }

@@ -8,6 +8,7 @@ pub fn format_table(headers: &[&str], rows: &[Vec<String>]) -> String {
     let widths: Vec<usize> = (0..headers.len())
         .map(|column| all_rows().map(|row| row[column].chars().count()).max().unwrap_or_default())
         .collect();
+
     let mut text = String::new();
     for row in all_rows() {
         let cells = row.iter().zip(headers).zip(&widths).map(|((cell, header), &width)| {
@@ -32,6 +33,7 @@ pub fn format_bytes(size_bytes: u64) -> String {
         value /= 1024.0;
         unit += 1;
     }
+
     let decimal_places = usize::from(value < 10.0 && unit > 0);
     format!("{value:.decimal_places$} {}", UNITS[unit])
 }

@@ -11,17 +11,18 @@ use rustix::termios::tcgetwinsize;
 use serde_json::Value;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
-use crate::tools::nodes::AdminTargets;
-use crate::tools::signals;
-use crate::tools::status::{format_findings, format_members, headline};
-use crate::tools::table::{format_millis, format_rate, format_table};
+use crate::nodes::AdminTargets;
+use crate::signals;
+use crate::status::{format_findings, format_members, headline};
+use crate::table::{format_millis, format_rate, format_table};
 
 #[derive(clap::Args)]
 pub struct Args {
     #[command(flatten)]
     nodes: AdminTargets,
     /// Seconds between two updates, 1 or more.
-    #[arg(long, default_value_t = 1, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, default_value_t = 1, value_name = "SECONDS")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     interval: u64,
     /// Show the cluster once, and exit.
     #[arg(long)]
@@ -38,8 +39,10 @@ pub fn run(mut args: Args) -> Result<()> {
     if args.once {
         return Ok(print_overview(&args.nodes.overview()?, args.json)?);
     }
+
     let stop_requested = signals::register_flag(&[SIGINT, SIGTERM, SIGHUP])?;
     let screen = (io::stdout().is_terminal() && !args.json).then(Screen::open).transpose()?;
+
     while !stop_requested.load(Ordering::Relaxed) {
         let started_at = Instant::now();
         let overview = args.nodes.overview();
@@ -54,6 +57,7 @@ pub fn run(mut args: Args) -> Result<()> {
         if result.is_err() {
             return Ok(()); // The output has been closed.
         }
+
         while started_at.elapsed() < Duration::from_secs(args.interval)
             && !stop_requested.load(Ordering::Relaxed)
         {
@@ -91,6 +95,7 @@ fn format_operations(cluster: &Value) -> String {
         row.extend(["p50", "p99", "p999", "max"].map(|key| format_millis(number(key))));
         row
     };
+
     let rows: Vec<_> = json::items(&cluster["operations"]).map(row).collect();
     if rows.is_empty() {
         return "No client requests in the last ten seconds.\n".into();
@@ -153,11 +158,13 @@ mod tests {
 
     #[test]
     fn operations_are_shown_per_door() {
-        let operation = json!({ "source": "consul_dns", "op": "read_local", "rate": 20.0, "p50": 0.001, "p99": 0.002,
-            "p999": 0.0021, "max": 0.5 });
+        let operation = json!({
+            "source": "toy_door", "op": "read_local", "rate": 20.0,
+            "p50": 0.001, "p99": 0.002, "p999": 0.0021, "max": 0.5,
+        });
         let text = format_operations(&json!({ "operations": [operation] }));
         let cells = text.lines().last().unwrap().split("  ").filter(|cell| !cell.is_empty());
         let cells: Vec<&str> = cells.map(str::trim).collect();
-        assert_eq!(cells, ["consul dns", "read local", "20", "1.00", "2.00", "2.10", "500.00"]);
+        assert_eq!(cells, ["toy door", "read local", "20", "1.00", "2.00", "2.10", "500.00"]);
     }
 }

@@ -7,8 +7,8 @@ use quorate_runtime::admin::json;
 use serde_json::Value;
 use quorate_observe::date;
 
-use crate::tools::http;
-use crate::tools::nodes::{AdminTargets, unreachable_error};
+use crate::http;
+use crate::nodes::{AdminTargets, unreachable_error};
 
 /// The timeout of a trace request. The contacted node queries all members, which may take several
 /// seconds.
@@ -30,19 +30,21 @@ pub struct Args {
     json: bool,
 }
 
+impl Args {
+    /// Returns the admin port's name for the batches to show.
+    fn selector(&self) -> Result<String> {
+        let Some(time) = &self.at else {
+            return Ok(if self.last { "last" } else { "slowest" }.to_owned());
+        };
+        let minute = parse_minute(time, quorate_runtime::wall_ms())
+            .with_context(|| format!("--at {time}: not a time such as 14:03"))?;
+        Ok(format!("minute-{minute}"))
+    }
+}
+
 pub fn run(args: &Args) -> Result<()> {
-    let selector = match &args.at {
-        None if args.last => "last".to_owned(),
-        None => "slowest".to_owned(),
-        Some(time) => {
-            let minute = parse_minute(time, quorate_runtime::wall_ms());
-            format!(
-                "minute-{}",
-                minute.with_context(|| format!("--at {time}: not a time such as 14:03"))?
-            )
-        }
-    };
-    let target = format!("/trace?select={selector}");
+    let target = format!("/trace?select={}", args.selector()?);
+
     let mut failures = Vec::new();
     for endpoint in args.nodes.endpoints()? {
         let (code, body) = match http::request(&endpoint, "GET", &target, REQUEST_TIMEOUT) {
@@ -52,11 +54,13 @@ pub fn run(args: &Args) -> Result<()> {
                 continue;
             }
         };
+
         let response: Value = serde_json::from_str(&body).unwrap_or_default();
         if code != 200 {
             let error = response["error"].as_str().unwrap_or(body.trim());
             bail!("{}: {error}", endpoint.address);
         }
+
         match response["batches"].as_array() {
             _ if args.json => println!("{response:#}"),
             Some(batches) if batches.is_empty() => {
@@ -97,6 +101,7 @@ fn describe_batch(batch: &Value) -> String {
         "follower" => format!("for the acknowledgement of node {}", longest["node"]),
         _ => "to be applied".to_owned(),
     };
+
     let mut text = format!(
         "{}  batch {}, {} commands: {}, of which {} {step}\n",
         timestamp.trim_end_matches('Z'),
@@ -105,6 +110,7 @@ fn describe_batch(batch: &Value) -> String {
         format_duration(&batch["total"]),
         format_duration(&longest["duration"]),
     );
+
     let [queue, disk, committed, applied] =
         ["queued", "disk", "committed", "applied"].map(|key| format_duration(&batch[key]));
     text += &format!("    queue {queue}, then own disk {disk}");
@@ -112,6 +118,7 @@ fn describe_batch(batch: &Value) -> String {
         text += &format!(", node {} {}", follower[0], format_duration(&follower[1]));
     }
     text += &format!("; committed {committed}, applied {applied}\n");
+
     for member in json::items(&batch["members"]) {
         let [disk, committed, applied] =
             ["disk", "committed", "applied"].map(|key| format_duration(&member[key]));
@@ -143,8 +150,9 @@ mod tests {
     #[test]
     fn a_trace_shows_what_its_batch_waited_for() {
         let batch = json!({
-            "node": 1, "batch": 812, "commands": 214, "at_ms": 1_798_761_599_250_u64, "total": 0.0412, "queued": 0.0003,
-            "disk": 0.0011, "followers": [[2, 0.0389], [3, 0.044]], "committed": 0.0389, "applied": 0.0409,
+            "node": 1, "batch": 812, "commands": 214, "at_ms": 1_798_761_599_250_u64,
+            "total": 0.0412, "queued": 0.0003, "disk": 0.0011,
+            "followers": [[2, 0.0389], [3, 0.044]], "committed": 0.0389, "applied": 0.0409,
             "longest": { "step": "follower", "node": 2, "duration": 0.0389 },
             "members": [{ "node": 2, "disk": 0.0381, "committed": 0.0392, "applied": null }],
         });

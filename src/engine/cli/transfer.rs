@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, bail};
 
-use crate::tools::nodes::{AdminTargets, NodeStatus};
+use crate::nodes::{AdminTargets, NodeStatus};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -20,8 +20,10 @@ pub fn run(args: &Args) -> Result<()> {
         println!("node {} is already the leader", old_id.unwrap_or_default());
         return Ok(());
     }
+
     let query = args.id.map(|id| format!("?to={id}")).unwrap_or_default();
     args.nodes.send_to_leader("POST", &format!("/transfer{query}"))?;
+
     let epoch = old_leader.number("epoch");
     let new_leader = |status: &NodeStatus| {
         let is_later_epoch = status.number("epoch") > epoch;
@@ -30,11 +32,13 @@ pub fn run(args: &Args) -> Result<()> {
     let statuses = args.nodes.wait_until("the transfer", |statuses| {
         statuses.iter().any(|status| new_leader(status).is_some())
     })?;
+
     let (new_leader, epoch) = statuses
         .iter()
         .find_map(|status| Some((new_leader(status)?, status.number("epoch")?)))
         .context("the new leader is gone again; see `quorate status`")?;
     println!("node {new_leader} is the leader, epoch {epoch}");
+
     match args.id {
         Some(id) if u64::from(id) != new_leader => {
             bail!("node {id} was requested, but node {new_leader} was elected")

@@ -302,11 +302,21 @@ impl RawConfig {
 
     /// Like `check`, for a node that takes the place of another server. The ports that are open by
     /// default stay closed unless a file names them, so that several such nodes can run on one host.
-    pub fn check_as_replacement(self, topology: Topology) -> Result<Config, ConfigError> {
+    pub fn check_as_replacement(mut self, topology: Topology) -> Result<Config, ConfigError> {
         let defaults = RawConfig::new(&self.registry).check(topology.clone())?;
-        let mut closed_listeners = Vec::from_iter(defaults.listen.iter().map(|(id, _)| *id));
-        closed_listeners
-            .retain(|id| !self.file_keys.iter().any(|key| key == defaults.listener_name(*id)));
+        let mut closed_listeners = Vec::new();
+        for (id, _) in &defaults.listen {
+            let key = defaults.listener_name(*id);
+            if self.file_keys.iter().any(|file_key| file_key == key) {
+                continue;
+            }
+
+            closed_listeners.push(*id);
+            // If the key accepts `off`, set it, so that the protocol does not advertise the port.
+            if let Ok(off) = self.registry.protocols.args_from_toml(&format!("{key} = 'off'")) {
+                self.protocols = self.protocols.or(off);
+            }
+        }
         let has_admin = self.engine.admin.is_some();
 
         let mut config = self.check(topology)?;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 
-use crate::tools::dev::path_error;
+use super::options::path_error;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -65,11 +65,13 @@ pub fn send_request(dir: &Path, request: &str) -> Result<String> {
     let not_running_error = |e| {
         anyhow!("no `quorate dev` runs in {} ({e}); start it, or pass its --data", dir.display())
     };
+
     let mut stream = UnixStream::connect(path).map_err(not_running_error)?;
     let mut line = String::new();
     stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).map_err(not_running_error)?;
     writeln!(stream, "{request}").map_err(not_running_error)?;
     BufReader::new(stream).read_line(&mut line).map_err(not_running_error)?;
+
     match line.trim().split_once(' ') {
         Some(("ok", text)) => Ok(text.to_owned()),
         Some((_, error)) => bail!("{error}"),

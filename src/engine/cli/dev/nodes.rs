@@ -9,20 +9,39 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::LazyLock;
 
 use anyhow::{Context, Result, anyhow, bail};
-use quorate_doors as doors;
-use quorate_runtime as runtime;
+use quorate_runtime::{self as runtime, Registry};
 use quorate_runtime::admin::token;
-use quorate_runtime::config;
+use quorate_runtime::config::{Config, RawConfig, Size};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::tools::config_file::ConfigArgs;
-use crate::tools::dev::{Args, path_error};
-use crate::tools::{doctor, private_file};
+use super::options::{Args, PluginSettings, path_error};
+use crate::{config_file, doctor, private_file};
 
-/// Returns the name of each listener, with the port number that the first node uses.
-fn listeners() -> impl Iterator<Item = (&'static str, u16)> {
-    let doors = doors::listeners().filter_map(|(_, spec)| Some((spec.name, spec.dev_port?)));
-    doors.chain([("admin", 7470), ("peer", 7400)])
+/// The program whose nodes run.
+#[derive(Clone, Copy)]
+pub struct Program<'a> {
+    pub name: &'a str,
+    pub registry: &'a Registry,
+    pub settings: &'a PluginSettings,
+}
+
+impl Program<'_> {
+    /// Returns the name of each listener, with the port number that the first node uses.
+    fn listeners(&self) -> impl Iterator<Item = (&'static str, u16)> {
+        let doors = self.registry.protocols.listeners();
+        let doors = doors.filter_map(|(_, spec)| Some((spec.name, spec.dev_port?)));
+        doors.chain([("admin", 7470), ("peer", 7400)])
+    }
+
+    /// Returns the ports of node `id`.
+    fn ports(&self, id: u8, offset: u16, has_peers: bool) -> Result<Vec<(&'static str, u16)>> {
+        let shift = |(door, base): (&'static str, u16)| {
+            let port = base.checked_add(offset).and_then(|port| port.checked_add(u16::from(id) - 1));
+            port.map(|port| (door, port))
+                .with_context(|| format!("--port-offset {offset}: ports end at 65535"))
+        };
+        self.listeners().filter(|(door, _)| has_peers || *door != "peer").map(shift).collect()
+    }
 }
 
 /// The maximum number of nodes. The nodes use consecutive port numbers for each listener, so with
@@ -60,20 +79,22 @@ impl NodeSpec {
         self.ports.iter().find(|(door, _)| *door == name).map(|(_, port)| *port)
     }
 
-    fn load_config(&self) -> Result<config::Config> {
-        ConfigArgs { config: Some(self.config.clone()), ..ConfigArgs::default() }.load()
+    fn load_config(&self, registry: &Registry) -> Result<Config> {
+        let keys = config_file::read_args_file(registry, Some(&self.config), "--config")?;
+        keys.check(runtime::detect_topology()).with_context(|| self.config.display().to_string())
     }
 
     /// Reads the ports from the node's configuration. An existing cluster must keep its ports,
     /// because its log records the members' addresses. If `must_match` is set, a configured port
     /// that differs from the requested one is an error.
-    fn load_ports(&mut self, dir: &Path, must_match: bool) -> Result<()> {
-        let config = self.load_config()?;
+    fn load_ports(&mut self, registry: &Registry, dir: &Path, must_match: bool) -> Result<()> {
+        let config = self.load_config(registry)?;
         let address_of = |name: &str| {
             let listener =
-                config.listen.iter().find(|(listener, _)| runtime::door_name(*listener) == name);
+                config.listen.iter().find(|(listener, _)| config.listener_name(*listener) == name);
             if name == "admin" { config.admin } else { listener.map(|(_, address)| *address) }
         };
+
         // A cluster created by an older release may have fewer doors.
         self.ports
             .retain(|(door, _)| ["admin", "peer"].contains(door) || address_of(door).is_some());
@@ -95,22 +116,8 @@ impl NodeSpec {
 }
 
 /// Loads the cluster in `dir`, or bootstraps a new cluster.
-pub fn prepare_cluster(dir: &Path, args: &Args) -> Result<Vec<NodeSpec>> {
-    let config_path = |id: u8| dir.join(format!("node-{id}.toml"));
-    let log_path = |id: u8| dir.join(format!("node-{id}.log"));
-    let existing_count = (1..=NODES_MAX).take_while(|id| config_path(*id).exists()).count() as u8;
-    // If there are no configuration files, `bootstrap` runs below and deletes any data that an
-    // interrupted attempt has left. A log file proves that nodes have run here, in which case their
-    // data must not be deleted.
-    if existing_count == 0
-        && let Some(log) = (1..=NODES_MAX).map(log_path).find(|log| log.exists())
-    {
-        let [config, log] = [config_path(1), log].map(|path| path.display().to_string());
-        bail!(
-            "{config} is missing, but {log} shows that nodes have run here; put it back, or pass \
-             another --data"
-        );
-    }
+pub fn prepare_cluster(program: Program<'_>, dir: &Path, args: &Args) -> Result<Vec<NodeSpec>> {
+    let existing_count = count_existing_nodes(dir)?;
     let count = args.nodes.unwrap_or(existing_count.max(1));
     if existing_count != 0 && count != existing_count {
         bail!(
@@ -122,48 +129,78 @@ pub fn prepare_cluster(dir: &Path, args: &Args) -> Result<Vec<NodeSpec>> {
     if !(1..=NODES_MAX).contains(&count) {
         bail!("--nodes {count}: from 1 to {NODES_MAX}");
     }
+
+    let mut specs = divide_host(program, dir, args, count)?;
+    if existing_count == 0 {
+        bootstrap(program, dir, &specs)?;
+    } else {
+        for spec in &mut specs {
+            spec.load_ports(program.registry, dir, args.port_offset.is_some())?;
+        }
+    }
+    Ok(specs)
+}
+
+fn config_path(dir: &Path, id: u8) -> PathBuf {
+    dir.join(format!("node-{id}.toml"))
+}
+
+fn log_path(dir: &Path, id: u8) -> PathBuf {
+    dir.join(format!("node-{id}.log"))
+}
+
+fn count_existing_nodes(dir: &Path) -> Result<u8> {
+    let count = (1..=NODES_MAX).take_while(|id| config_path(dir, *id).exists()).count() as u8;
+
+    // If there are no configuration files, `bootstrap` deletes any data that an interrupted attempt
+    // has left. A log file proves that nodes have run here, so their data must not be deleted.
+    let mut logs = (1..=NODES_MAX).map(|id| log_path(dir, id));
+    if count == 0
+        && let Some(log) = logs.find(|log| log.exists())
+    {
+        bail!(
+            "{} is missing, but {} shows that nodes have run here; put it back, or pass another \
+             --data",
+            config_path(dir, 1).display(),
+            log.display()
+        );
+    }
+    Ok(count)
+}
+
+/// Gives each of `count` nodes its ports, and its share of the disk, the memory and the cores.
+fn divide_host(program: Program<'_>, dir: &Path, args: &Args, count: u8) -> Result<Vec<NodeSpec>> {
     let disk_bytes = match args.disk {
-        Some(size) => size.0 / u64::from(count),
+        Some(Size(bytes)) => bytes / u64::from(count),
         None => runtime::disk_space::space_per_node(dir, count.into())
             .map_err(|e| path_error(dir, e))?,
     };
-    let memory_share =
-        (runtime::budget::default() / u64::from(count)).max(runtime::budget::BUDGET_MIN);
-    let port_offset = args.port_offset.unwrap_or(0);
+    let memory_bytes = match args.memory {
+        Some(Size(bytes)) => bytes,
+        None => (runtime::budget::default() / u64::from(count)).max(runtime::budget::BUDGET_MIN),
+    };
+
     let topology = runtime::detect_topology();
     let cpus = topology.physical_cores(usize::MAX).concat();
     let cores_per_node =
         if count > 1 { topology.quota.unwrap_or(cpus.len()) / usize::from(count) } else { 0 };
+
     let build_spec = |id: u8| {
-        let port = |(door, base): (&'static str, u16)| {
-            let port =
-                base.checked_add(port_offset).and_then(|port| port.checked_add(u16::from(id) - 1));
-            port.map(|port| (door, port))
-                .with_context(|| format!("--port-offset {port_offset}: ports end at 65535"))
-        };
-        let doors = listeners().filter(|(door, _)| count > 1 || *door != "peer");
         let first_core = usize::from(id - 1) * cores_per_node;
-        anyhow::Ok(NodeSpec {
+        Ok(NodeSpec {
             id,
-            ports: doors.map(port).collect::<Result<_, _>>()?,
-            config: config_path(id),
-            log: log_path(id),
+            ports: program.ports(id, args.port_offset.unwrap_or(0), count > 1)?,
+            config: config_path(dir, id),
+            log: log_path(dir, id),
             cores: cpus[first_core..][..cores_per_node].to_vec(),
             core_count: args.cores,
             max_connections: args.max_connections,
             serve_flags: args.serve_flags.clone(),
             disk_bytes,
-            memory_bytes: args.memory.map_or(memory_share, |size| size.0),
+            memory_bytes,
         })
     };
-    let mut specs = (1..=count).map(build_spec).collect::<Result<Vec<_>>>()?;
-    match existing_count {
-        0 => bootstrap(dir, &specs)?,
-        _ => specs
-            .iter_mut()
-            .try_for_each(|spec| spec.load_ports(dir, args.port_offset.is_some()))?,
-    }
-    Ok(specs)
+    (1..=count).map(build_spec).collect()
 }
 
 /// Converts a startup error for display. `DiskTooSmall` reports the space that one node needs. The
@@ -185,11 +222,12 @@ fn describe_error(error: runtime::StartError, node_count: u64) -> anyhow::Error 
 /// Bootstraps a new cluster by formatting the data directories and writing the configuration files.
 /// The file of the first node is written last, so that an interrupted bootstrap can be detected and
 /// repeated.
-fn bootstrap(dir: &Path, nodes: &[NodeSpec]) -> Result<()> {
+fn bootstrap(program: Program<'_>, dir: &Path, nodes: &[NodeSpec]) -> Result<()> {
     let cluster = format!("{:032x}", runtime::random_cluster_id().0);
     let member_entry =
         |node: &NodeSpec| Some(format!("\"{}=127.0.0.1:{}\"", node.id, node.port("peer")?));
     let members = nodes.iter().filter_map(member_entry).collect::<Vec<_>>().join(", ");
+
     let secret_path = dir.join("peer.secret");
     if !members.is_empty() {
         let secret: String = (0..4).map(|_| format!("{:016x}", runtime::random())).collect();
@@ -197,6 +235,7 @@ fn bootstrap(dir: &Path, nodes: &[NodeSpec]) -> Result<()> {
         file.and_then(|mut file| writeln!(file, "{secret}"))
             .map_err(|e| path_error(&secret_path, e))?;
     }
+
     for node in nodes.iter().rev() {
         let data_dir = dir.join(format!("node-{}", node.id));
         let mut text =
@@ -213,15 +252,12 @@ fn bootstrap(dir: &Path, nodes: &[NodeSpec]) -> Result<()> {
         for (door, port) in node.ports.iter().filter(|(door, _)| *door != "peer") {
             text += &format!("{door} = \"127.0.0.1:{port}\"\n");
         }
-        // In a development cluster, allow all of ZooKeeper's four-letter commands. Disable the
-        // limit of connections per address, because all clients have the same address.
-        text += "zk-four-letter-words = [\"*\"]\nzk-max-conns-per-address = 0\n";
+        text += &program.settings.config;
+
         let _ = std::fs::remove_dir_all(&data_dir);
-        let args = config::Args {
-            disk: Some(config::Size(node.disk_bytes)),
-            ..config::Args::from_toml(&text)?
-        };
-        runtime::format(&args.check(runtime::detect_topology())?, false)
+        let mut keys = RawConfig::from_toml(program.registry, &text)?;
+        keys.engine.disk = Some(Size(node.disk_bytes));
+        runtime::format(&keys.check(runtime::detect_topology())?, false)
             .map_err(|error| describe_error(error, nodes.len() as u64))?;
         std::fs::write(&node.config, text).map_err(|e| path_error(&node.config, e))?;
     }
@@ -244,61 +280,20 @@ pub struct Node {
 }
 
 impl Node {
-    pub fn start(spec: &NodeSpec, program: &str) -> Result<Node> {
+    /// Starts the node from the executable file `binary`.
+    pub fn start(program: Program<'_>, spec: &NodeSpec, binary: &str) -> Result<Node> {
         let log = OpenOptions::new().create(true).append(true).open(&spec.log);
         let log = log.map_err(|e| path_error(&spec.log, e))?;
         let log_copy = log.try_clone().map_err(|e| path_error(&spec.log, e))?;
-        let mut command = Command::new(program);
-        command
-            .arg0("quorate")
-            .arg("serve")
-            .arg("--config")
-            .arg(&spec.config)
-            .args(&spec.serve_flags);
-        if let Some(connections) = spec.max_connections {
-            command.arg("--max-connections").arg(connections.to_string());
-        }
-        if let Some(cores) = spec.core_count {
-            command.arg("--cores").arg(cores.to_string());
-        }
-        // A limit that the user has written into the configuration takes precedence.
-        let config = spec.load_config()?;
-        command.arg("--disk").arg(config.disk_limit.unwrap_or(spec.disk_bytes).to_string());
-        if program == SELF_EXE {
-            // Pass these flags only if the node runs the same binary as this process, because
-            // another release may not support them.
-            command.args(["--admin-write", "--consul-loopback-checks=true"]);
-            command
-                .arg("--memory")
-                .arg(config.memory_limit.unwrap_or(spec.memory_bytes).to_string());
-        }
+
+        let mut command = serve_command(program, spec, binary)?;
         command.envs([runtime::tunables_env()]).env(token::ENV_VAR, &*TOKEN);
         command.stdin(Stdio::null()).stdout(log_copy).stderr(log);
-        // Ctrl-C in a terminal must reach only this process, which then stops the nodes.
-        command.process_group(0);
-        let parent_pid = std::process::id();
-        let cores = spec.cores.clone();
-        // SAFETY: between fork and exec, the closure only makes system calls and allocates no
-        // memory.
-        unsafe {
-            command.pre_exec(move || {
-                libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
-                if libc::getppid() as u32 != parent_pid {
-                    // The parent died before the call to prctl, so no signal would end this
-                    // process.
-                    libc::_exit(1);
-                }
-                if !cores.is_empty() {
-                    let mut set: libc::cpu_set_t = std::mem::zeroed();
-                    cores.iter().for_each(|core| libc::CPU_SET(*core, &mut set));
-                    libc::sched_setaffinity(0, size_of::<libc::cpu_set_t>(), &set);
-                }
-                Ok(())
-            });
-        }
+        confine(&mut command, spec.cores.clone());
+
         let child = command
             .spawn()
-            .with_context(|| format!("node {} does not start from {program}", spec.id))?;
+            .with_context(|| format!("node {} does not start from {binary}", spec.id))?;
         Ok(Node { spec: spec.clone(), child, has_exited: false })
     }
 
@@ -342,5 +337,54 @@ impl Node {
             value[door.replace('-', "_")] = format!("127.0.0.1:{port}").into();
         }
         value
+    }
+}
+
+fn serve_command(program: Program<'_>, spec: &NodeSpec, binary: &str) -> Result<Command> {
+    let mut command = Command::new(binary);
+    command.arg0(program.name).args(["serve", "--config"]).arg(&spec.config);
+    command.args(&spec.serve_flags);
+    if let Some(connections) = spec.max_connections {
+        command.arg("--max-connections").arg(connections.to_string());
+    }
+    if let Some(cores) = spec.core_count {
+        command.arg("--cores").arg(cores.to_string());
+    }
+
+    // A limit that the user has written into the configuration takes precedence.
+    let config = spec.load_config(program.registry)?;
+    command.arg("--disk").arg(config.disk_limit.unwrap_or(spec.disk_bytes).to_string());
+
+    // Pass these flags only if the node runs the same binary as this process, because another
+    // release may not support them.
+    if binary == SELF_EXE {
+        command.arg("--admin-write").args(&program.settings.flags);
+        command.arg("--memory").arg(config.memory_limit.unwrap_or(spec.memory_bytes).to_string());
+    }
+    Ok(command)
+}
+
+/// Makes the child end with this process, and run only on `cores`, unless that list is empty.
+fn confine(command: &mut Command, cores: Vec<usize>) {
+    // Ctrl-C in a terminal must reach only this process, which then stops the nodes.
+    command.process_group(0);
+
+    let parent_pid = std::process::id();
+    // SAFETY: between fork and exec, the closure only makes system calls and allocates no memory.
+    unsafe {
+        command.pre_exec(move || {
+            libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
+            if libc::getppid() as u32 != parent_pid {
+                // The parent died before the call to prctl, so no signal would end this process.
+                libc::_exit(1);
+            }
+
+            if !cores.is_empty() {
+                let mut set: libc::cpu_set_t = std::mem::zeroed();
+                cores.iter().for_each(|core| libc::CPU_SET(*core, &mut set));
+                libc::sched_setaffinity(0, size_of::<libc::cpu_set_t>(), &set);
+            }
+            Ok(())
+        });
     }
 }

@@ -11,8 +11,8 @@ use quorate_runtime::config::Config;
 use quorate_runtime::{disk_space, probe_direct_flag};
 use quorate_wal::{DiskSpace, LimitTooSmall, Params};
 
-use super::Report;
-use crate::tools::table::{format_bytes, format_millis};
+use super::report::Report;
+use crate::table::{format_bytes, format_millis};
 
 /// The number of pages that the latency measurement writes, one after the other.
 const WRITE_COUNT: usize = 64;
@@ -40,6 +40,15 @@ pub fn check_latency(config: &Config, report: &mut Report) {
             );
         }
     };
+    check_direct_io(dir, report);
+
+    latencies.sort_unstable();
+    let median = latencies[WRITE_COUNT / 2];
+    report_latency(dir, median, latencies[WRITE_COUNT - 1], report);
+    check_concurrent_writes(dir, median, report);
+}
+
+fn check_direct_io(dir: &Path, report: &mut Report) {
     if probe_direct_flag(&scratch_path(dir)).is_ok_and(|flag| flag == 0) {
         let message = format!(
             "O_DIRECT is not available in {}, so synced writes go through the page cache",
@@ -49,14 +58,16 @@ pub fn check_latency(config: &Config, report: &mut Report) {
     } else {
         report.ok("direct I/O", "the file system supports O_DIRECT");
     }
-    latencies.sort_unstable();
-    let dir = dir.display();
-    let median = latencies[WRITE_COUNT / 2];
-    let [median_ms, worst_ms] =
-        [median, latencies[WRITE_COUNT - 1]].map(|time| format_millis(time.as_secs_f64()));
+}
+
+fn report_latency(dir: &Path, median: Duration, worst: Duration, report: &mut Report) {
     let message = format!(
-        "a synced write in {dir} takes {median_ms} ms, the worst of {WRITE_COUNT} took {worst_ms}"
+        "a synced write in {} takes {} ms, the worst of {WRITE_COUNT} took {}",
+        dir.display(),
+        format_millis(median.as_secs_f64()),
+        format_millis(worst.as_secs_f64())
     );
+
     if median > SLOW_THRESHOLD {
         let remedy =
             "Every write waits that long: use a dedicated disk with power-loss protection.";
@@ -68,17 +79,18 @@ pub fn check_latency(config: &Config, report: &mut Report) {
     } else {
         report.ok("disk", message);
     }
-    if let Ok(mut latencies) = measure(existing_dir(config), 2) {
-        let ratio = latencies.select_nth_unstable(WRITE_COUNT / 2).1.div_duration_f64(median);
-        let remedy = "Each batch makes two writes at once. Use a disk with power-loss protection, \
-            which needs no cache flushes.";
-        report.advise(
-            "concurrent writes",
-            format!("beside a second one, a synced write takes {ratio:.1} times as long"),
-            ratio > 1.7,
-            remedy,
-        );
-    }
+}
+
+/// Compares two concurrent writers with a single one, whose median latency is `single_median`.
+fn check_concurrent_writes(dir: &Path, single_median: Duration, report: &mut Report) {
+    let Ok(mut latencies) = measure(dir, 2) else { return };
+    let (_, median, _) = latencies.select_nth_unstable(WRITE_COUNT / 2);
+    let ratio = median.div_duration_f64(single_median);
+
+    let message = format!("beside a second one, a synced write takes {ratio:.1} times as long");
+    let remedy = "Each batch makes two writes at once. Use a disk with power-loss protection, \
+        which needs no cache flushes.";
+    report.advise("concurrent writes", message, ratio > 1.7, remedy);
 }
 
 fn scratch_path(dir: &Path) -> PathBuf {
@@ -96,6 +108,7 @@ fn measure(dir: &Path, writer_count: usize) -> io::Result<Vec<Duration>> {
         .mode(0o600)
         .custom_flags(probe_direct_flag(&path)? | libc::O_DSYNC);
     let file = options.open(&path).inspect_err(|_| drop(std::fs::remove_file(&path)))?;
+
     let time_writes = || -> io::Result<Vec<Duration>> {
         file.write_all_at(BlockMut::zeroed(WRITE_COUNT * PAGE).freeze().padded(), 0)?;
         let page = BlockMut::zeroed(PAGE).freeze();
@@ -103,6 +116,7 @@ fn measure(dir: &Path, writer_count: usize) -> io::Result<Vec<Duration>> {
             let started_at = Instant::now();
             file.write_all_at(page.padded(), (index * PAGE) as u64).map(|()| started_at.elapsed())
         };
+
         std::thread::scope(|scope| {
             let spawn_writer = |first| {
                 scope.spawn(move || {
@@ -116,6 +130,7 @@ fn measure(dir: &Path, writer_count: usize) -> io::Result<Vec<Duration>> {
                 .collect()
         })
     };
+
     let latencies = time_writes();
     std::fs::remove_file(&path)?;
     latencies
@@ -129,6 +144,7 @@ pub fn check_space(config: &Config, report: &mut Report) {
             return report.critical("space", format!("{}: {error}", dir.display()), "See --data.");
         }
     };
+
     let remedy = "Give the data directory more space (--disk, or its file system).";
     let summary = format!("{} is limited to {}", dir.display(), format_bytes(limit));
     match DiskSpace::for_new_directory(limit) {
@@ -148,6 +164,7 @@ pub fn check_space(config: &Config, report: &mut Report) {
                 "{summary}, and uses {used_bytes}: up to {log} for the log, and data of up to \
                  {state}"
             );
+
             if log_bytes < Params::default().log_bytes() / 4 {
                 report.info(
                     "space",

@@ -3,7 +3,7 @@
 use quorate_runtime as runtime;
 use quorate_runtime::config::{Config, Runtime};
 
-use super::Report;
+use super::report::Report;
 
 pub fn check_clock(report: &mut Report) {
     // SAFETY: all zeros are a valid `timex` that requests no adjustment. The kernel fills in the
@@ -12,6 +12,7 @@ pub fn check_clock(report: &mut Report) {
         let mut timex: libc::timex = std::mem::zeroed();
         (libc::adjtimex(&mut timex), timex)
     };
+
     if state == libc::TIME_ERROR || timex.status & libc::STA_UNSYNC != 0 {
         let remedy = "Run chrony or systemd-timesyncd: certificate checks and timestamps depend on \
             the clock. For a container, run it on the host.";
@@ -52,8 +53,17 @@ pub fn check_limits(config: &Config, node_pid: Option<u32>, report: &mut Report)
     let process = node_pid.map_or("self".into(), |pid| pid.to_string());
     let text = std::fs::read_to_string(format!("/proc/{process}/limits")).unwrap_or_default();
     let process = if node_pid.is_some() { "the node" } else { "a node that is started from here" };
+
+    check_open_files(config, &text, process, report);
+    if config.runtime != Some(Runtime::Epoll) {
+        check_locked_memory(config, &text, process, report);
+    }
+}
+
+/// `limits` is the text of `/proc/PID/limits`, and `process` names that process in messages.
+fn check_open_files(config: &Config, limits: &str, process: &str, report: &mut Report) {
     let files_needed = runtime::recommended_file_limit(config);
-    match hard_limit(&text, "Max open files") {
+    match hard_limit(limits, "Max open files") {
         Some(limit) if limit < files_needed => report.warn(
             "open files",
             format!(
@@ -73,10 +83,13 @@ pub fn check_limits(config: &Config, node_pid: Option<u32>, report: &mut Report)
             report.info("open files", "the limit cannot be read", "Run this as the node's user.")
         }
     }
+}
+
+fn check_locked_memory(config: &Config, limits: &str, process: &str, report: &mut Report) {
     let locked_bytes = runtime::locked_bytes(config.loops.len()) as u64;
     let locked_kib = locked_bytes.div_ceil(1024);
-    match hard_limit(&text, "Max locked memory") {
-        _ if config.runtime == Some(Runtime::Epoll) => {}
+
+    match hard_limit(limits, "Max locked memory") {
         Some(limit) if limit < locked_bytes => report.critical(
             "locked memory",
             format!("{process} may lock {} KiB, and io_uring needs {locked_kib}", limit / 1024),

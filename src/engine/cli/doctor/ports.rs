@@ -4,15 +4,21 @@ use std::fs;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 
-use quorate_runtime as runtime;
 use quorate_runtime::config::Config;
 
-use super::{Report, RunningNode};
+use super::report::Report;
+
+/// A node that is running on this host with the given configuration.
+pub struct RunningNode {
+    /// The process id, or `None` if the process is not visible to this user.
+    pub pid: Option<u32>,
+}
 
 pub fn check(config: &Config, running_node: Option<&RunningNode>, report: &mut Report) {
-    let doors = config.listen.iter().map(|(door, address)| (runtime::door_name(*door), *address));
+    let doors = config.listen.iter().map(|(door, address)| (config.listener_name(*door), *address));
     let mut free_ports = Vec::new();
     let mut node_ports = Vec::new();
+
     for (door, address) in doors.chain(config.admin.map(|address| ("admin", address))) {
         let label = format!("{} ({door})", address.port());
         match TcpListener::bind(address).map_err(|error| error.kind()) {
@@ -24,38 +30,56 @@ pub fn check(config: &Config, running_node: Option<&RunningNode>, report: &mut R
                 // The port's owner is not visible to this user. Assume that the running node owns
                 // the port.
                 None if running_node.is_some() => node_ports.push(label),
-                None => report.warn(
-                    "ports",
-                    format!("{address}, the {door} port, is in use by another user's process"),
-                    format!(
-                        "If that is the node itself, all is well: run this as root to see it. If \
-                         not, stop that process, or pass another --{door}."
-                    ),
-                ),
-                Some((pid, name)) => report.critical(
-                    "ports",
-                    format!("{address}, the {door} port, is in use by process {pid}, {name}"),
-                    format!("Stop that process, or pass another --{door}."),
-                ),
+                owner => report_used_port(door, address, owner, report),
             },
-            Err(ErrorKind::PermissionDenied) => report.critical(
-                "ports",
-                format!("this user may not listen at {address} for the {door} port"),
-                "Pass a port from 1024 on, or allow it by AmbientCapabilities=CAP_NET_BIND_SERVICE \
-                 in the systemd unit.",
-            ),
-            Err(error) => report.critical(
-                "ports",
-                format!("the {door} port cannot listen at {address}: {error}"),
-                format!("Pass an address that this host has, by --{door}."),
-            ),
+            Err(error) => report_bind_error(door, address, error, report),
         }
     }
+
     if !free_ports.is_empty() {
         report.ok("ports", format!("these ports are free: {}", free_ports.join(", ")));
     }
     if !node_ports.is_empty() {
         report.ok("ports", format!("the node listens at {}", node_ports.join(", ")));
+    }
+}
+
+fn report_used_port(
+    door: &str,
+    address: SocketAddr,
+    owner: Option<(u32, String)>,
+    report: &mut Report,
+) {
+    match owner {
+        None => report.warn(
+            "ports",
+            format!("{address}, the {door} port, is in use by another user's process"),
+            format!(
+                "If that is the node itself, all is well: run this as root to see it. If not, stop \
+                 that process, or pass another --{door}."
+            ),
+        ),
+        Some((pid, name)) => report.critical(
+            "ports",
+            format!("{address}, the {door} port, is in use by process {pid}, {name}"),
+            format!("Stop that process, or pass another --{door}."),
+        ),
+    }
+}
+
+fn report_bind_error(door: &str, address: SocketAddr, error: ErrorKind, report: &mut Report) {
+    match error {
+        ErrorKind::PermissionDenied => report.critical(
+            "ports",
+            format!("this user may not listen at {address} for the {door} port"),
+            "Pass a port from 1024 on, or allow it by AmbientCapabilities=CAP_NET_BIND_SERVICE in \
+             the systemd unit.",
+        ),
+        _ => report.critical(
+            "ports",
+            format!("the {door} port cannot listen at {address}: {error}"),
+            format!("Pass an address that this host has, by --{door}."),
+        ),
     }
 }
 
@@ -88,6 +112,7 @@ pub fn listening_sockets(port: u16) -> Vec<String> {
             u16::from_str_radix(local_port, 16) == Ok(port) && *fields.get(3)? == TCP_LISTEN;
         is_match.then(|| fields.get(9).map(|inode| format!("socket:[{inode}]")))?
     };
+
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"]
         .map(|file| fs::read_to_string(file).unwrap_or_default());
     tables.iter().flat_map(|table| table.lines().skip(1)).filter_map(parse_socket).collect()

@@ -11,7 +11,12 @@ const REDACTED: &str = "(left out)";
 /// The patterns that match secrets: values whose names suggest a secret, credentials in URLs, and
 /// private keys in PEM form.
 const PATTERNS: [&str; 3] = [
-    r#"(?i)([\w.-]*(?:passw|passphrase|secret|token|credential|authorization|zk-super|superdigest)[\w.-]*\\?["']?\s*[:=]\s*)(?:(?:bearer|basic)\s+)?(?:"[^"\n]*"|'[^'\n]*'|\[[^\]]*\]|[^\s,}]+)"#,
+    concat!(
+        r"(?i)([\w.-]*",
+        r"(?:passw|passphrase|secret|token|credential|authorization|zk-super|superdigest)",
+        r#"[\w.-]*\\?["']?\s*[:=]\s*)"#,
+        r#"(?:(?:bearer|basic)\s+)?(?:"[^"\n]*"|'[^'\n]*'|\[[^\]]*\]|[^\s,}]+)"#,
+    ),
     r"(://)[^\s/@]+@",
     r"()(?s:-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END [A-Z ]*PRIVATE KEY-----|\z))",
 ];
@@ -34,6 +39,7 @@ impl Redactor {
             .chain(keys)
             .chain(referenced_files)
             .filter_map(|file| fs::read_to_string(file).ok());
+
         // Match single lines, because a key may appear without its PEM header and footer.
         let secrets = contents
             .flat_map(|text| text.lines().map(|line| line.trim().to_owned()).collect::<Vec<_>>())
@@ -59,14 +65,14 @@ impl Redactor {
 
 #[cfg(test)]
 mod tests {
-    use quorate_runtime::config::Args;
+    use quorate_runtime::config::RawConfig;
 
     use super::*;
 
     #[test]
     fn secrets_are_redacted_and_other_text_is_kept() {
         let redactor =
-            Redactor::new(&Args::default().check(quorate_runtime::detect_topology()).unwrap(), "");
+            Redactor::new(&RawConfig::new(&Default::default()).check(quorate_runtime::detect_topology()).unwrap(), "");
         for text in [
             "zk-super-digest = \"super:hunter2\"",
             "login password=hunter2 of ann",

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_pipeline::layout::Stage;
 use quorate_runtime::config::Config;
 
-use super::Report;
+use super::report::Report;
 
 /// How long the check for other users of the disk waits.
 const SAMPLE_TIME: Duration = Duration::from_millis(250);
@@ -82,6 +82,7 @@ pub fn check(config: &Config, node_pid: Option<u32>, report: &mut Report) {
         process: node_pid.map_or("proc/self".into(), |pid| format!("proc/{pid}")),
         disk,
     };
+
     for (topic, check, remedy) in ITEMS {
         match check(&host) {
             Some((message, is_slow)) => report.advise(topic, message, is_slow, remedy),
@@ -144,9 +145,11 @@ fn shared_disk(host: &Host<'_>) -> Finding {
             host.field(&format!("{}/io", host.process), "write_bytes:")?,
         ])
     };
+
     let before = written_bytes()?;
     std::thread::sleep(SAMPLE_TIME);
     let after = written_bytes()?;
+
     let [disk_rate, node_rate] = [0, 1].map(|index| {
         after[index].saturating_sub(before[index]) as f64 / SAMPLE_TIME.as_secs_f64() / 1e6
     });
@@ -178,6 +181,7 @@ fn cpu_quota(host: &Host<'_>) -> Finding {
             .map(|group| format!("sys/fs/cgroup/{controllers}{}/cpu.stat", group.display()));
         throttled_count += files.filter_map(|file| host.field(&file, "nr_throttled")).sum::<u64>();
     }
+
     let quota = host
         .config
         .topology
@@ -236,6 +240,7 @@ fn interrupts(host: &Host<'_>) -> Finding {
         cpus.is_empty()
             || cpus.iter().any(|cpu| (bounds.first()..=bounds.last()).contains(&Some(cpu)))
     };
+
     // The interrupts of a virtio device belong to its parent.
     let dirs = host.list("sys/class/net").into_iter().flat_map(|name| {
         ["", "/.."].map(|parent| format!("sys/class/net/{name}/device{parent}/msi_irqs"))
@@ -246,6 +251,7 @@ fn interrupts(host: &Host<'_>) -> Finding {
         host.read(&format!("proc/irq/{number}/effective_affinity_list"))
             .is_some_and(|list| list.split(',').any(has_cpu))
     });
+
     let list = if numbers.is_empty() { "none".into() } else { numbers.join(", ") };
     Some((
         format!("network interrupts on the CPUs of order and apply: {list}"),
@@ -270,6 +276,7 @@ fn long_commands(host: &Host<'_>) -> Finding {
 #[cfg(test)]
 mod tests {
     use quorate_pipeline::layout::Topology;
+    use quorate_runtime::config::RawConfig;
 
     use super::*;
 
@@ -284,7 +291,7 @@ mod tests {
     #[test]
     fn bad_settings_are_found() {
         let dir = testkit::temp_dir();
-        let config = quorate_runtime::config::Args::default().check(Topology::uniform(4)).unwrap();
+        let config = RawConfig::new(&Default::default()).check(Topology::uniform(4)).unwrap();
         let host = Host {
             root: dir.path().into(),
             config: &config,

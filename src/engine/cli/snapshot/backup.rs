@@ -15,7 +15,7 @@ use quorate_wal::snapshot::Trailer;
 use quorate_observe::date;
 
 use super::save;
-use crate::tools::nodes::AdminTargets;
+use crate::nodes::AdminTargets;
 
 #[derive(clap::Args)]
 #[group(skip)]
@@ -34,7 +34,8 @@ pub struct BackupArgs {
     interval: Option<Nanos>,
     /// Number of this cluster's backups to keep in the folder. The oldest is removed once the new
     /// one has been verified [default: all]
-    #[arg(long, value_name = "COUNT", requires = "to", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "COUNT", requires = "to")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
 }
 
@@ -43,7 +44,8 @@ pub struct BackupArgs {
 const TEMP_FILE: &str = "quorate.part";
 
 /// The minimum and maximum delay before a failed backup is retried.
-const RETRY_DELAY_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
 impl BackupArgs {
     pub fn run(&self, allow_stale: bool, mut nodes: AdminTargets) -> Result<()> {
@@ -51,16 +53,18 @@ impl BackupArgs {
             return self.run_once(allow_stale, &nodes);
         };
         let interval = Duration::from_nanos(interval);
+
         loop {
             let started_at = Instant::now();
             // Discover the other members' admin addresses for later failover. Errors are ignored
             // here, because the backup reports them.
             let _ = nodes.overview();
+
             let delay = match self.run_once(allow_stale, &nodes) {
                 Ok(()) => interval.saturating_sub(started_at.elapsed()),
                 Err(error) => {
                     let retry_delay =
-                        (interval / 10).clamp(RETRY_DELAY_RANGE.0, RETRY_DELAY_RANGE.1);
+                        (interval / 10).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
                     eprintln!(
                         "quorate: no backup was made, retrying in {retry_delay:?}: {error:#}"
                     );
@@ -91,11 +95,13 @@ impl BackupArgs {
     fn save_to_dir(&self, dir: &Path, allow_stale: bool, nodes: &AdminTargets) -> Result<()> {
         let error_context = || format!("cannot use the folder {}", dir.display());
         DirBuilder::new().recursive(true).mode(0o700).create(dir).with_context(error_context)?;
+
         let temp_path = dir.join(TEMP_FILE);
         let (trailer, source) = save::download(&temp_path, allow_stale, nodes)?;
         let path = dir.join(backup_name(&trailer, runtime::wall_ms()));
         save::publish(&temp_path, &path).with_context(error_context)?;
         println!("{}", save::summary(&path, &trailer, &source));
+
         if let Some(keep) = self.keep {
             for old_backup in expired_backups(dir, &name_prefix(&trailer), keep as usize)
                 .with_context(error_context)?
@@ -121,6 +127,7 @@ fn pipe_to_command(
 ) -> Result<()> {
     let (trailer, source) = save::download(temp_path, allow_stale, nodes)?;
     let name = backup_name(&trailer, runtime::wall_ms());
+
     let input = File::open(temp_path).with_context(|| temp_path.display().to_string())?;
     let mut shell = Command::new("sh");
     let result = shell.args(["-c", command]).env("QUORATE_BACKUP", &name).stdin(input).status();
@@ -128,6 +135,7 @@ fn pipe_to_command(
     if !status.success() {
         bail!("`{command}` failed for {name}: {status}");
     }
+
     println!("{}", save::summary(Path::new(&name), &trailer, &source));
     Ok(())
 }

@@ -18,11 +18,11 @@ use quorate_wal::message::Base;
 use quorate_wal::{Batch, ExpectedOwner, Params, RecoveryPlan, examine, flag, snapshot};
 use quorate_observe::date;
 use quorate_api::loss::{CommandPosition, DropCommand};
-use quorate_api::{ApplyResult, ApplyContext, Effects, Machine};
+use quorate_api::{ApplyResult, ApplyContext, Effects, Machine, Realms};
 
-use super::standalone::{self, StandaloneFile};
-use super::{publish, temp_path_for};
-use crate::tools::snapshot_chunks::SnapshotChunks;
+use super::standalone::{self, Loaded, StandaloneFile};
+use super::save::{publish, temp_path_for};
+use crate::snapshot_chunks::SnapshotChunks;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -59,48 +59,55 @@ fn parse_target(text: &str) -> Result<ReplayTarget> {
 
 /// Replays the whole log of the data directory, and writes the resulting state as a snapshot to the
 /// file `output`.
-pub fn replay_all(data_dir: &Path, output: &Path) -> Result<()> {
-    run(&Args { file: None, log: data_dir.into(), until: None, to: output.into() })
+pub fn replay_all(realms: &Realms, data_dir: &Path, output: &Path) -> Result<()> {
+    run(realms, &Args { file: None, log: data_dir.into(), until: None, to: output.into() })
 }
 
-pub fn run(args: &Args) -> Result<()> {
+pub fn run(realms: &Realms, args: &Args) -> Result<()> {
     temp_path_for(&args.to)?;
+
     let initial_state = args.file.as_ref().map(|file| {
-        let (_, verified_snapshot, machine) = standalone::load(file)?;
+        let Loaded { snapshot: verified_snapshot, machine, .. } =
+            standalone::read(realms, file, u64::MAX)?;
         let base = snapshot::decode_seal(&verified_snapshot.seal).with_context(|| {
             format!("{} comes from a build whose snapshots do not support replay", file.display())
         })?;
         anyhow::Ok((verified_snapshot.trailer.cluster, (base, machine)))
     });
     let (cluster, initial_state) = initial_state.transpose()?.unzip();
+
     let log_dir_context = || args.log.display().to_string();
     let dir = DataDir::open_read_only(&args.log)?;
     let mut disk = FileDisk::new(Arc::new(dir));
     let recovery = examine(&mut disk, &Params::default(), ExpectedOwner { cluster, node: None })
         .with_context(log_dir_context)?;
+
     let load_from_dir =
-        || newest_state(&mut disk, &args.log, &recovery, args.until).with_context(log_dir_context);
+        || newest_state(realms, &mut disk, &args.log, &recovery, args.until).with_context(log_dir_context);
     let cluster = recovery.superblock.cluster;
     let (base, mut machine) = initial_state.map_or_else(load_from_dir, Ok)?;
     let end_position = replay(&mut disk, &recovery, &mut machine, base, args.until)
         .with_context(log_dir_context)?;
 
     write_snapshot(&mut machine, cluster, end_position.base, &args.to)?;
-    println!(
-        "{}: cluster {cluster}, up to batch {} of epoch {}{}, {} batches after {}",
-        args.to.display(),
-        end_position.base.index,
-        end_position.base.epoch,
-        end_position
-            .wall_ms
-            .map(|ms| format!(", written at {}", date::format(ms)))
-            .unwrap_or_default(),
-        end_position.base.index.0 - base.index.0,
-        args.file
-            .as_ref()
-            .map_or(format!("batch {}", base.index), |file| file.display().to_string())
-    );
+    print_summary(args, cluster, base, end_position);
     Ok(())
+}
+
+fn print_summary(args: &Args, cluster: ClusterId, start: Base, end: ReplayPosition) {
+    let time = end.wall_ms.map(|ms| format!(", written at {}", date::format(ms)));
+    let origin = match &args.file {
+        Some(file) => file.display().to_string(),
+        None => format!("batch {}", start.index),
+    };
+    println!(
+        "{}: cluster {cluster}, up to batch {} of epoch {}{}, {} batches after {origin}",
+        args.to.display(),
+        end.base.index,
+        end.base.epoch,
+        time.unwrap_or_default(),
+        end.base.index.0 - start.index.0,
+    );
 }
 
 pub(super) fn write_snapshot(
@@ -112,6 +119,7 @@ pub(super) fn write_snapshot(
     standalone::check_level(machine).context("the data directory belongs to another release")?;
     let temp_path = temp_path_for(path)?;
     let chunks = SnapshotChunks(machine.freeze(base.index));
+
     let write = || {
         let mut standalone = StandaloneFile::create_empty(&temp_path, base.index)?;
         snapshot::write(&mut standalone, cluster, File::Snapshot(base.index), chunks, base)?;
@@ -126,6 +134,7 @@ pub(super) fn write_snapshot(
 /// Loads the newest intact checkpoint or snapshot in the data directory that is not later than
 /// `until`.
 fn newest_state(
+    realms: &Realms,
     disk: &mut impl BlockingDisk,
     dir: &Path,
     recovery: &RecoveryPlan,
@@ -140,6 +149,7 @@ fn newest_state(
             .is_none_or(|header| header.wall_ms <= target),
         None => true,
     };
+
     let mut error = anyhow!(
         "it has no checkpoint or snapshot that is early enough; name a snapshot to start from"
     );
@@ -151,20 +161,22 @@ fn newest_state(
         else {
             continue;
         };
+
         let load_result = match root {
-            Some(root) => quorate_checkpoint::load( &quorate_doors::realms(),base, &root, |file, offset, buf| {
+            Some(root) => quorate_checkpoint::load(realms,base, &root, |file, offset, buf| {
                 disk.read(file, offset, buf)
             })
             .with_context(|| format!("cannot load {file}")),
-            None => standalone::load(&dir.join(file.to_string())).map(|(_, _, machine)| machine),
+            None => standalone::load(realms, &dir.join(file.to_string())),
         };
         match load_result {
             Ok(machine) => return Ok((base, machine)),
             Err(load_error) => error = load_error,
         }
     }
+
     if recovery.log.first_index() <= Index(1) {
-        Ok((Base::default(), Machine::new(&quorate_doors::realms())))
+        Ok((Base::default(), Machine::new(realms)))
     } else {
         Err(error)
     }
@@ -189,6 +201,37 @@ fn replay(
 ) -> Result<ReplayPosition> {
     let log = &recovery.log;
     let mut position = ReplayPosition { base, wall_ms: None };
+    check_range(recovery, base, until)?;
+
+    let drops = read_drops(disk, recovery);
+    for index in (base.index.0 + 1..=log.last_index().0).map(Index) {
+        if matches!(until, Some(ReplayTarget::Batch(last)) if index > last) {
+            break;
+        }
+
+        let batch = read_batch(disk, recovery, index)?;
+        let header = batch.header();
+        if matches!(until, Some(ReplayTarget::Time(last)) if header.wall_ms > last) {
+            break;
+        }
+        if header.prev != position.base.chain {
+            bail!(
+                "batch {index} follows another history than the snapshot's: use a log of the \
+                 cluster that took the snapshot"
+            );
+        }
+
+        apply(machine, &batch, &drops)?;
+        position =
+            ReplayPosition { base: Base::from_header(header), wall_ms: Some(header.wall_ms) };
+    }
+    Ok(position)
+}
+
+/// Checks that the log continues the state at `base`, and that `until` lies between that state and
+/// the end of the log.
+fn check_range(recovery: &RecoveryPlan, base: Base, until: Option<ReplayTarget>) -> Result<()> {
+    let log = &recovery.log;
     if log.first_index() > base.index.next() {
         bail!(
             "its log begins with batch {}, and the snapshot ends with {}: take a later snapshot, \
@@ -200,6 +243,7 @@ fn replay(
     if log.last_index() < base.index {
         bail!("its log ends with batch {}, before the snapshot: {}", log.last_index(), base.index);
     }
+
     let snapshot_time =
         log.slot(base.index).and_then(|slot| slot.header).map(|header| header.wall_ms);
     match until {
@@ -220,27 +264,7 @@ fn replay(
         }
         _ => {}
     }
-    let drops = read_drops(disk, recovery);
-    for index in (base.index.0 + 1..=log.last_index().0).map(Index) {
-        if matches!(until, Some(ReplayTarget::Batch(last)) if index > last) {
-            break;
-        }
-        let batch = read_batch(disk, recovery, index)?;
-        let header = batch.header();
-        if matches!(until, Some(ReplayTarget::Time(last)) if header.wall_ms > last) {
-            break;
-        }
-        if header.prev != position.base.chain {
-            bail!(
-                "batch {index} follows another history than the snapshot's: use a log of the \
-                 cluster that took the snapshot"
-            );
-        }
-        apply(machine, &batch, &drops)?;
-        position =
-            ReplayPosition { base: Base::from_header(header), wall_ms: Some(header.wall_ms) };
-    }
-    Ok(position)
+    Ok(())
 }
 
 /// Returns the log's drops of lost keys, which may take effect before their own batches.
@@ -271,6 +295,7 @@ pub(super) fn read_batch(
     let slot = recovery.log.slot(index).filter(|slot| slot.is_present());
     let header = slot.and_then(|slot| slot.header).ok_or_else(damage_error)?;
     let location = recovery.log.location(index).ok_or_else(damage_error)?;
+
     let mut bytes = BlockMut::zeroed(snapshot::round_up_to_page(header.length.into()) as usize);
     disk.read(File::Segment(location.file), location.body_offset(), bytes.bytes_mut())?;
     Batch::from_block(Block::from_slice(&bytes.bytes()[..header.length as usize]))
@@ -286,6 +311,7 @@ pub(super) fn apply(machine: &mut Machine, batch: &Batch, drops: &[DropCommand])
         ticks: header.ticks,
         ..ApplyContext::default()
     };
+
     let mut rest = batch.body();
     let effects = &mut Effects::default();
     loop {
@@ -294,6 +320,7 @@ pub(super) fn apply(machine: &mut Machine, batch: &Batch, drops: &[DropCommand])
             offset: (batch.body().len() - rest.len()) as u64,
         };
         let Some(command) = Command::decode(&mut rest) else { break };
+
         let due_drops = drops.iter().filter(|drop| drop.position == position);
         machine.drop_ranges(&Vec::from_iter(due_drops.flat_map(|drop| drop.ranges.clone())))?;
         while machine.apply(&ctx, &command, false, effects)? == ApplyResult::Pending {}

@@ -10,9 +10,9 @@ use quorate_wal::snapshot::Trailer;
 use rustix::fs::{Advice, fadvise};
 
 use super::standalone;
-use crate::tools::http::{self, AdminEndpoint};
-use crate::tools::nodes::{self, AdminTargets};
-use crate::tools::private_file;
+use crate::http::{self, AdminEndpoint};
+use crate::nodes::{self, AdminTargets};
+use crate::private_file;
 
 /// How long a node may take to write its snapshot, or to send the next bytes. It reads its whole
 /// state before it sends the first.
@@ -82,6 +82,7 @@ fn trigger_snapshot(nodes: &AdminTargets) -> Result<AdminEndpoint> {
     let target_index = request_snapshot()?["index"]
         .as_u64()
         .context("the leader runs an older release; pass --stale")?;
+
     let started_at = Instant::now();
     let mut previous_index = None;
     loop {
@@ -92,12 +93,14 @@ fn trigger_snapshot(nodes: &AdminTargets) -> Result<AdminEndpoint> {
         {
             return Ok(source.endpoint);
         }
+
         // An earlier snapshot has just finished. The node ignored the request while that snapshot
         // was in progress, so repeat the request.
         if previous_index.is_some() && previous_index != index {
             request_snapshot()?;
         }
         previous_index = index;
+
         if started_at.elapsed() > SNAPSHOT_TIMEOUT {
             bail!(
                 "no node has written its snapshot after {SNAPSHOT_TIMEOUT:?}; see the nodes' logs"
@@ -111,6 +114,7 @@ fn fetch(endpoint: &AdminEndpoint, temp_path: &Path) -> Result<()> {
     let source = endpoint.address;
     let read_error = |e: std::io::Error| anyhow!("{source} stopped sending: {e}; try again");
     let error_context = || format!("cannot write {}", temp_path.display());
+
     let result = http::open(endpoint, "GET", "/snapshot", SNAPSHOT_TIMEOUT);
     let (code, mut body) = result.map_err(|e| nodes::unreachable_error(source, &e))?;
     if code != 200 {
@@ -119,6 +123,7 @@ fn fetch(endpoint: &AdminEndpoint, temp_path: &Path) -> Result<()> {
         let value: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
         bail!("{source} rejected the request: {}", value["error"].as_str().unwrap_or(text.trim()));
     }
+
     let mut out = private_file::create(temp_path).with_context(error_context)?;
     let mut buf = vec![0; 256 << 10];
     while let length @ 1.. = body.read(&mut buf).map_err(read_error)? {

@@ -10,10 +10,10 @@ use quorate_base::{Block, Index, PAGE};
 use quorate_tables::snapshot::{Loader, SnapshotError};
 use quorate_wal::pages::{self, Root};
 use quorate_wal::snapshot::{SnapshotFileError, Trailer, VerifiedSnapshot, read_verified};
-use quorate_api::Machine;
+use quorate_api::{Machine, Realms};
 use quorate_api::level::ADVERTISED_LEVEL;
 
-use crate::tools::private_file;
+use crate::private_file;
 
 pub struct StandaloneFile {
     path: PathBuf,
@@ -90,10 +90,12 @@ fn open(path: &Path) -> Result<(StandaloneFile, Trailer)> {
     let error_context = || path.display().to_string();
     let file = File::open(path).with_context(error_context)?;
     let length = file.metadata().with_context(error_context)?.len();
+
     let mut last_page = vec![0; PAGE];
     let result =
         length.checked_sub(PAGE as u64).map(|start| file.read_exact_at(&mut last_page, start));
     result.transpose().with_context(error_context)?;
+
     match Trailer::decode(&last_page) {
         Ok(Some(trailer)) => {
             Ok((StandaloneFile { path: path.to_owned(), file, index: trailer.index }, trailer))
@@ -122,6 +124,7 @@ pub fn verify(path: &Path) -> Result<Trailer> {
     let mut is_root = None;
     let verified_snapshot = standalone
         .check(&trailer, |bytes| _ = is_root.get_or_insert(Root::peek_len(bytes).is_some()))?;
+
     if is_root == Some(true) {
         bail!("{}: {NOT_A_SNAPSHOT}", path.display())
     } else {
@@ -129,21 +132,27 @@ pub fn verify(path: &Path) -> Result<Trailer> {
     }
 }
 
-/// Checks a snapshot, and loads it as a node would.
-pub fn load(path: &Path) -> Result<(StandaloneFile, VerifiedSnapshot, Machine)> {
-    read(path, u64::MAX)
-        .map(|(standalone, verified_snapshot, machine, _)| (standalone, verified_snapshot, machine))
+/// A verified snapshot file, and its content.
+pub struct Loaded {
+    pub file: StandaloneFile,
+    pub snapshot: VerifiedSnapshot,
+    pub machine: Machine,
+    pub record_count: u64,
+    /// The total size of the records.
+    pub size_bytes: u64,
 }
 
-/// Like `load`, but also returns the number of records and their total size in bytes. If the
-/// snapshot is larger than `max_bytes`, its tables are verified against their digests but not kept,
-/// and the returned `Machine` holds only the `core` realm.
-pub fn read(
-    path: &Path,
-    max_bytes: u64,
-) -> Result<(StandaloneFile, VerifiedSnapshot, Machine, (u64, u64))> {
+/// Checks a snapshot, and loads it as a node would.
+pub fn load(realms: &Realms, path: &Path) -> Result<Machine> {
+    Ok(read(realms, path, u64::MAX)?.machine)
+}
+
+/// Like `load`, but also describes the file. If the snapshot is larger than `max_bytes`, its tables
+/// are verified against their digests but not kept, and the `Machine` holds only the `core` realm.
+pub fn read(realms: &Realms, path: &Path, max_bytes: u64) -> Result<Loaded> {
     let (mut standalone, trailer) = open(path)?;
     let is_large = trailer.length > max_bytes;
+
     let mut loader = Loader::new(trailer.index);
     let mut load_error = None;
     let verified_snapshot = standalone.check(&trailer, |bytes| {
@@ -154,6 +163,7 @@ pub fn read(
             loader.drop_leaves();
         }
     })?;
+
     let error_context = || path.display().to_string();
     match load_error {
         Some(SnapshotError::UnsupportedVersion { version: pages::VERSION }) => {
@@ -162,15 +172,21 @@ pub fn read(
         Some(error) => return Err(error).with_context(error_context),
         None => {}
     }
-    let mut machine = Machine::new(&quorate_doors::realms());
+
+    let mut machine = Machine::new(realms);
     let mut parts = loader.finish().with_context(error_context)?;
-    let size = parts.iter().fold((0, 0), |total, (.., part)| {
-        (total.0 + part.count_and_digest().0, total.1 + part.size_bytes())
-    });
+    let mut record_count = 0;
+    let mut size_bytes = 0;
+    for (.., part) in &parts {
+        let (count, _) = part.count_and_digest();
+        record_count += count;
+        size_bytes += part.size_bytes();
+    }
+
     parts.retain(|(realm, ..)| *realm == 0 || !is_large);
     machine.install(parts).with_context(error_context)?;
     check_level(&machine).with_context(error_context)?;
-    Ok((standalone, verified_snapshot, machine, size))
+    Ok(Loaded { file: standalone, snapshot: verified_snapshot, machine, record_count, size_bytes })
 }
 
 /// Fails if the state comes from a later release. A node of this build would not start with it.
