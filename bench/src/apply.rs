@@ -72,7 +72,7 @@ pub struct ApplyHarness<'a> {
 
 impl ApplyHarness<'_> {
     pub fn new(args: &Args) -> ApplyHarness<'_> {
-        let mut machine = Machine::new(&quorate_doors::realms());
+        let mut machine = Machine::new(&quorate_all_protocols::realms());
         machine.on_become_leader(Nanos(0));
         ApplyHarness {
             args,

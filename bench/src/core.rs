@@ -169,7 +169,7 @@ pub fn run(args: Args) -> Result<()> {
                 wal,
                 &mut disk,
                 &tuning,
-                &quorate_doors::realms(),
+                &quorate_all_protocols::realms(),
                 1,
             )
             .expect("the stages start");

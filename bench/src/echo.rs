@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use hdrhistogram::Histogram;
 use quorate_base::Nanos;
-use quorate_doors::native;
+use quorate_native::door as native;
 use quorate_runtime::config::Runtime;
 use quorate_runtime::{self as runtime, LoopSetup, LoopWaker};
 

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use quorate_base::ports::{BlockingDisk, Listener};
-use quorate_doors::native;
+use quorate_native::door as native;
 use quorate_runtime::config::Runtime;
 use quorate_runtime::{self as runtime, DataDir, FileDisk, LoopSetup, LoopWaker};
 

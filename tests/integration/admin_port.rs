@@ -8,8 +8,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use quorate_base::Permission;
-use quorate_doors::zk::pages::COMMANDS;
 use quorate_runtime::admin::ENDPOINTS;
+use quorate_zookeeper::door::pages::COMMANDS;
 use testkit::certificates::{Authority, Credentials};
 use testkit::{
     Output, Server, TIMEOUT, assert_contains, http, path_str, quorate, run, temp_dir, wait_for,

@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, Pipe};
-use quorate_doors::native::wire::{self, Hello, RequestKind};
 use quorate_kv::ops::HistoryQuery;
+use quorate_native::door::wire;
+use quorate_native::door::wire::{Hello, RequestKind};
 use quorate_zookeeper::realm::acl::OPEN;
 use quorate_zookeeper::realm::ops::op;
 use testkit::zk::{self, ZkClient};

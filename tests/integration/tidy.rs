@@ -78,7 +78,7 @@ fn dependencies(folder: &str) -> BTreeSet<String> {
 /// The engine knows no protocol, and the protocols share only `kv` and their codecs.
 #[test]
 fn the_engine_and_the_protocols_depend_on_no_other_protocol() {
-    let protocols = ["consul", "doors", "etcd", "native", "zookeeper"];
+    let protocols = ["all-protocols", "consul", "etcd", "native", "zookeeper"];
     let shared = ["codecs", "frames", "kv"];
     let assert_independent = |folder: String, forbidden: &[&str]| {
         for name in dependencies(&folder) {
@@ -86,7 +86,9 @@ fn the_engine_and_the_protocols_depend_on_no_other_protocol() {
         }
     };
 
-    for name in ["api", "base", "checkpoint", "observe", "replica", "tables", "tls", "wal"] {
+    for name in
+        ["api", "base", "checkpoint", "observe", "pipeline", "replica", "tables", "tls", "wal"]
+    {
         assert_independent(format!("engine/{name}"), &[&protocols[..], &shared].concat());
     }
     for name in ["codecs", "consul", "etcd", "kv", "native", "zookeeper"] {

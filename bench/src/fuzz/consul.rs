@@ -8,8 +8,8 @@ use quorate_base::Rng;
 use quorate_codecs::http1::{EMPTY_HEADERS, ParseResult, RequestReader};
 use quorate_consul::codecs::filter::{FieldType, Fields, Filter};
 use quorate_consul::codecs::hcl;
+use quorate_consul::door::archive::{ArchiveReader, Importer};
 use quorate_consul::realm::restore::CatalogImporter;
-use quorate_doors::consul::archive::{ArchiveReader, Importer};
 use serde_json::Value;
 
 use super::{corrupt, edge_case_u64};

@@ -7,11 +7,10 @@ use std::path::PathBuf;
 
 use quorate_base::ports::{DiskEvent, NetEvent, Turn};
 use quorate_base::{ConnId, Index, Nanos};
-use quorate_doors::native::wire::{
-    self, BODY_MAX, ParseResult, RequestKind, ResponseKind, Welcome,
-};
 use quorate_frames::reply::{self, Status};
 use quorate_kv::ops::Record;
+use quorate_native::door::wire;
+use quorate_native::door::wire::{BODY_MAX, ParseResult, RequestKind, ResponseKind, Welcome};
 use quorate_pipeline::stage_group::{Ports, StageGroup};
 
 use super::LEADER;

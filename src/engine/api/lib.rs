@@ -9,17 +9,22 @@
 //! - A *door* speaks to clients. It implements [`door::Door`], and turns their requests into the
 //!   commands and queries of a realm.
 //!
+//! A [`Protocol`] joins the two and declares their settings. A program lists its protocols in
+//! [`Protocols`].
+//!
 //! Start with [`Realm`]. The file `register/registers.rs` has the smallest example.
 //!
 //! The engine receives the list of all realms as [`Realms`], and builds a [`Machine`] from it. The
 //! machine routes each command and query to its realm. It always contains the [`core`] realm, which
 //! keeps commands from being executed twice.
 
+pub mod browse;
 pub mod core;
 pub mod door;
 pub mod level;
 pub mod loss;
 mod machine;
+mod protocol;
 mod realm;
 mod realms;
 pub mod register;
@@ -29,6 +34,7 @@ pub mod testing;
 mod work_limits;
 
 pub use machine::{ApplyResult, CurrentViews, HaltError, Machine, Repairing, StateSize};
+pub use protocol::{Protocol, ProtocolArgs, ProtocolConfigs, Protocols, Servers};
 /// The cluster's members, for the realms that show them to clients.
 pub use quorate_base::MemberInfo as Member;
 pub use quorate_tables::{Command, Envelope, RealmId};

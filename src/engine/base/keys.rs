@@ -34,7 +34,19 @@ macro_rules! keys {
                 }
             }
         }
+
+        impl $crate::keys::Keys for $Args {
+            fn or(self, file: $Args) -> $Args {
+                $Args::or(self, file)
+            }
+        }
     };
+}
+
+/// A struct that `keys!` has declared.
+pub trait Keys {
+    /// Fills each key that is not set in `self` with its value from `file`.
+    fn or(self, file: Self) -> Self;
 }
 
 /// An invalid configuration value. `reason` explains the error and how to correct it.

@@ -8,7 +8,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crossbeam::utils::CachePadded;
-use quorate_doors::{Budget, RequestLimits, Usage};
+use quorate_api::door::{Budget, RequestLimits, Usage};
 use quorate_observe::Counter;
 
 /// The limit on client memory, in bytes, in tests and simulations. It equals the limit of a server
@@ -125,7 +125,7 @@ impl MemoryAccount {
         }
     }
 
-    pub(crate) fn publish(
+    pub fn publish(
         &self,
         edge_index: usize,
         usage: Usage,
@@ -149,7 +149,7 @@ impl AbandonedReads {
         AbandonedReads((0..capacity).map(|_| AtomicBool::new(false)).collect())
     }
 
-    pub(crate) fn contains(&self, tag: u32) -> bool {
+    pub fn contains(&self, tag: u32) -> bool {
         self.0.get(tag as usize).is_some_and(|flag| flag.load(Ordering::Relaxed))
     }
 

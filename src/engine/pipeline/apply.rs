@@ -37,9 +37,6 @@ mod reads;
 mod stats;
 #[cfg(any(test, feature = "testing"))]
 mod testing;
-#[cfg(test)]
-mod tests;
-
 use std::sync::Arc;
 
 use checkpoints::Checkpoints;

@@ -9,9 +9,6 @@
 mod admin;
 mod connections;
 mod counters;
-mod doors;
-#[cfg(test)]
-mod harness;
 mod limits;
 mod reads;
 
@@ -23,16 +20,18 @@ use connections::Connections;
 pub use counters::Counters;
 pub use limits::ConnectionLimits;
 use quorate_api::Realms;
+use quorate_api::door::{
+    CommandBatch, Consistency, DoorGauges, Doors, INTERNAL_SLOT, Outcome, PendingWrite, QueryBatch,
+    ReadItem, ReadResult, RequestLimits, Requester,
+};
 use quorate_base::channel::{self, Rx, Tx};
 use quorate_base::ports::{Net, NetEvent, Turn};
 use quorate_base::{ConnId, Nanos, Origin};
-use quorate_doors::{
-    CommandBatch, Consistency, Doors, INTERNAL_SLOT, NAMES, Outcome, PendingWrite, QueryBatch,
-    ReadItem, ReadResult, RequestLimits, Requester,
-};
 use quorate_observe::{Latency, SharedHistogram};
 use quorate_tables::RealmId;
 use reads::ReadQueue;
+#[cfg(feature = "testing")]
+pub use reads::WAIT_MAX;
 
 use crate::account::{AbandonedReads, MemoryAccount};
 use crate::message::{EdgeIn, EdgeOut, Outcomes, Proposals, ReadResponses, Reads};
@@ -131,6 +130,7 @@ impl Edge {
         realms: &Realms,
         channels: EdgeChannels,
     ) -> Edge {
+        let latencies = (0..=doors.names().len()).map(|_| Default::default()).collect();
         Edge {
             edge_id: origin.edge_id(),
             channels,
@@ -141,7 +141,7 @@ impl Edge {
             has_events: false,
             messages_received: 0,
             delivery: None,
-            latencies: (0..=NAMES.len()).map(|_| Default::default()).collect(),
+            latencies,
         }
     }
 
@@ -172,7 +172,7 @@ impl Edge {
     /// each door.
     pub fn latencies(&self) -> Vec<OpLatency> {
         let mut latencies = Vec::new();
-        for (door, recorders) in NAMES.iter().copied().chain(["closed"]).zip(&self.latencies) {
+        for (door, recorders) in self.doors.names().chain(["closed"]).zip(&self.latencies) {
             for (op, recorder) in OP_NAMES.into_iter().zip(recorders) {
                 latencies.push(OpLatency { door, op, latency: recorder.latency.published() });
             }
@@ -184,7 +184,7 @@ impl Edge {
     /// recorded.
     fn record_latency(&mut self, conn: ConnId, op: usize, started_at: Nanos) {
         if conn.slot != INTERNAL_SLOT {
-            let door = self.connections.door_of(conn).unwrap_or(NAMES.len());
+            let door = self.connections.door_of(conn).unwrap_or(self.latencies.len() - 1);
             self.latencies[door][op].record(self.connections.now.since(started_at));
         }
     }
@@ -291,7 +291,7 @@ impl Edge {
             pending.size_bytes(),
             self.channels.from_apply.size_bytes(),
         );
-        let (watches, leases) = self.doors.gauges();
+        let DoorGauges { watches, leases } = self.doors.gauges();
         self.connections.counters.native_watches.set(watches as u64);
         self.connections.counters.native_leases.set(leases as u64);
         let next_publish_at =
@@ -626,5 +626,13 @@ fn take_reads(
     }
 }
 
-#[cfg(test)]
-mod tests;
+#[cfg(feature = "testing")]
+impl Edge {
+    /// The size of one entry in the table of connections. The session is not part of it.
+    pub const CONNECTION_BYTES: usize = size_of::<Option<connections::Connection>>();
+
+    /// The number of allocated buffers across all connections.
+    pub fn allocated_buffer_count(&self) -> usize {
+        self.connections.allocated_buffer_count()
+    }
+}

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use quorate_api::Servers;
+use quorate_api::door::NodeState;
 use quorate_base::ports::{DiskEvent, NetEvent, Turn};
 use quorate_base::{Index, Nanos};
 use quorate_checkpoint::CheckpointStage;
-use quorate_doors::{NodeState, Servers};
 
 use crate::apply::Apply;
 use crate::edge::Edge;

@@ -4,13 +4,13 @@
 use std::sync::Arc;
 
 pub use quorate_api::Member;
+pub use quorate_api::door::{ClusterView, ReadItem};
 use quorate_api::loss::{CommandPosition, DropCommand, Loss, LostRange};
 use quorate_api::{HaltError, View};
 use quorate_base::{
     BootCount, ChangeOutcome, ClusterId, Epoch, Incarnation, Index, MemberChange, Membership,
     Nanos, NodeId, Origin,
 };
-pub use quorate_doors::{ClusterView, ReadItem};
 use quorate_observe::{Trace, TraceQuery};
 use quorate_tables::RealmId;
 use quorate_tables::snapshot::{SizeCalculator, SnapshotEncoder};
@@ -174,7 +174,7 @@ pub enum EdgeOut {
     Expired(Vec<(u8, u64)>),
     /// Memory is low, and these read views keep too many old pages alive. The edge closes the
     /// connections that hold them.
-    Revoked(Arc<quorate_doors::RevokedViews>),
+    Revoked(Arc<quorate_api::door::RevokedViews>),
     /// The reply is empty if the leader has not answered in time.
     LeaseReply {
         tag: u64,

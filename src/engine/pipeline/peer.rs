@@ -37,10 +37,10 @@ mod tests;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use quorate_api::door::Traffic;
 use quorate_base::channel::{Rx, Tx};
 use quorate_base::ports::{CloseReason, Listener, NameResolver, Net, NetEvent, Turn};
 use quorate_base::{BootCount, ClusterId, ConnId, Fingerprint, Identity, MemberId, Nanos, NodeId};
-use quorate_doors::Traffic;
 use quorate_observe::Buckets;
 use quorate_replica::{Hello, Msg, PeerState};
 

@@ -7,7 +7,12 @@
 pub mod codecs;
 pub mod dns;
 pub mod door;
+mod pages;
+pub mod probe;
 pub mod realm;
+
+pub use dns::Server as Dns;
+pub use door::Server as Consul;
 
 /// Decodes the first reply in `bytes`.
 #[cfg(test)]

@@ -1,11 +1,12 @@
 //! Health probes that a door sends to other hosts. A probe is a state machine without sockets or
-//! clocks. The runtime performs its I/O outside the event loops and passes the results back as
+//! clocks. A `ProbeService` performs its I/O outside the event loops and passes the results back as
 //! events.
 
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, Weak};
 
+use quorate_api::door::Host;
 use quorate_base::Nanos;
 
 /// The header that marks requests sent by HTTP health checks. The client that registered the check
@@ -15,6 +16,24 @@ pub const CHECK_HEADER: &str = "X-Quorate-Check";
 
 /// The maximum number of concurrent probes, excluding long-running probes.
 pub const RUNNING_MAX: usize = 256;
+
+/// Performs the I/O of probes. The doors find it in `Host::services`.
+#[derive(Clone, Copy)]
+pub struct ProbeService {
+    pub start: fn(Probe),
+    /// The number of forwarded requests that can run at once, if it is limited.
+    pub forward_threads: Option<usize>,
+    /// The same for health checks.
+    pub check_threads: Option<usize>,
+}
+
+impl ProbeService {
+    /// Returns the host's service. A host without one, such as a simulated node, drops all probes.
+    pub(crate) fn of(host: &Host) -> ProbeService {
+        let service = host.services.get().copied();
+        service.unwrap_or(ProbeService { start: drop, forward_threads: None, check_threads: None })
+    }
+}
 
 /// A request to run a probe.
 pub struct Probe {

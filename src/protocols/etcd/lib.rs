@@ -12,7 +12,10 @@ pub mod bolt;
 pub mod door;
 pub mod exchange;
 pub mod mover;
+mod pages;
 pub mod v2;
+
+pub use door::Server as Etcd;
 
 /// Decodes the first reply in `bytes`.
 #[cfg(test)]

@@ -3,6 +3,7 @@
 //! Start with [`Kv`], the realm. [`ops`] defines its commands and queries, and [`watch`] implements
 //! watches for the doors.
 
+pub mod pages;
 mod realm;
 pub mod watch;
 

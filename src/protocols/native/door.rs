@@ -19,8 +19,8 @@ use std::sync::Arc;
 
 use exactly_once::PendingOpen;
 use quorate_api::door::{
-    ClientInfo, ConnectionCounts, Consumed, Cx, Door, HasDoorId, ListenerSpec, Outcome, ReadResult,
-    SessionAccess, TlsMode, Usage,
+    ClientInfo, ConnectionCounts, Consumed, Cx, Door, DoorGauges, ListenerSpec, Outcome,
+    ReadResult, SessionAccess, TlsMode, Usage,
 };
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos};
@@ -34,11 +34,10 @@ use sessions::SessionRegistry;
 use wire::ResponseKind;
 
 /// This door's only listener.
-pub const LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 0 };
+pub const LISTENER: Listener = Listener { door: DOOR_ID, index: 0 };
 
-impl HasDoorId for Session {
-    const DOOR_ID: u32 = 0;
-}
+/// This door's id, which must be unique among all doors.
+pub const DOOR_ID: u32 = 0;
 
 /// How long a new connection may take to send its `Hello` frame.
 const HANDSHAKE_TIMEOUT: Nanos = Nanos(5_000_000_000);
@@ -85,6 +84,8 @@ impl Native {
 impl Door for Native {
     type Session = Session;
 
+    const ID: u32 = DOOR_ID;
+    const NAME: &'static str = "native";
     const LISTENERS: &'static [ListenerSpec] = &[ListenerSpec {
         name: "native",
         tls: TlsMode::ClientAuth,
@@ -171,8 +172,8 @@ impl Door for Native {
         ClientInfo { watches: session.watch_set.len(), ..ClientInfo::default() }
     }
 
-    fn gauges(&self) -> (usize, usize) {
-        (self.watches.len(), self.lease_holders.len())
+    fn gauges(&self) -> DoorGauges {
+        DoorGauges { watches: self.watches.len(), leases: self.lease_holders.len() }
     }
 
     fn deadline(&self) -> Nanos {

@@ -4,3 +4,5 @@
 //! `quorate-frames` and `quorate-client`, so that a client need not build the server.
 
 pub mod door;
+
+pub use door::Server as Native;

@@ -47,8 +47,8 @@ use std::sync::Arc;
 
 pub use local_sessions::LocalSessionMode;
 use quorate_api::door::{
-    ClientInfo, Consumed, Cx, Door, HasDoorId, ListenerSpec, Outcome, ReadResult, RevokedViews,
-    SessionAccess, TlsMode, Usage, WriteHeader,
+    ClientInfo, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess,
+    TlsMode, Usage, WriteHeader,
 };
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos, Origin};
@@ -66,15 +66,18 @@ use crate::realm::acl::{self, Scheme, perm};
 use crate::realm::changes::{self, Change};
 use crate::realm::ops::kind;
 use crate::realm::read::event;
-use crate::realm::{Settings, Tree, config, paths};
+use crate::realm::{REAP_INTERVAL_DEFAULT, Settings, Tree, config, paths};
 
 /// The listeners for ZooKeeper clients, without and with TLS.
-pub const PLAIN_LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 0 };
-pub const TLS_LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 1 };
+pub const PLAIN_LISTENER: Listener = Listener { door: DOOR_ID, index: 0 };
+pub const TLS_LISTENER: Listener = Listener { door: DOOR_ID, index: 1 };
 
-impl HasDoorId for Session {
-    const DOOR_ID: u32 = 1;
-}
+/// This door's id, which must be unique among all doors.
+pub const DOOR_ID: u32 = 1;
+
+// ZooKeeper's protocol has no error for an oversized request, so each frame that the door accepts
+// must fit into a command.
+const _: () = assert!(FRAME_LIMIT as usize + IDS_MAX + 32 <= quorate_tables::PAYLOAD_MAX);
 
 /// The maximum number of watched paths that one turn removes after their connections have closed.
 const CLEANUPS_PER_TURN: usize = 500;
@@ -112,6 +115,8 @@ pub struct Config {
     /// The realm settings that this node writes to the log at startup, if any. When several nodes
     /// write settings, the last write wins on all replicas.
     pub settings: Option<Settings>,
+    /// How often the leader looks for containers and TTL znodes that are due for removal.
+    pub reap_interval: Nanos,
 }
 
 impl Default for Config {
@@ -131,6 +136,7 @@ impl Default for Config {
             conf_entries: Vec::new(),
             advertised_address: None,
             settings: None,
+            reap_interval: REAP_INTERVAL_DEFAULT,
         }
     }
 }
@@ -346,6 +352,8 @@ impl Zk {
 impl Door for Zk {
     type Session = Session;
 
+    const ID: u32 = DOOR_ID;
+    const NAME: &'static str = "zk";
     const LISTENERS: &'static [ListenerSpec] = &[
         ListenerSpec {
             name: "zk",

@@ -4,4 +4,7 @@
 //! it. `README.md` lists the differences from ZooKeeper.
 
 pub mod door;
+mod pages;
 pub mod realm;
+
+pub use door::Server as ZooKeeper;

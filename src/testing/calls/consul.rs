@@ -4,12 +4,12 @@ mod templates;
 mod values;
 
 use quorate_base::Rng;
-use quorate_doors::consul::routes::{ROUTES, Route};
+use quorate_consul::door::routes::{ROUTES, Route};
 use serde_json::Value;
+use templates::{COMMON_PARAMS, RouteTemplate, TEMPLATES};
 
 use crate::responses::{ResponseReader, format_request, percent_encode_except};
 use crate::{Account, Dictionary, RandomClient, ReceiveError, ResponseCounts};
-use templates::{COMMON_PARAMS, RouteTemplate, TEMPLATES};
 
 /// A client of Consul's HTTP API. It sends its account's secret as the ACL token.
 pub struct ConsulClient {

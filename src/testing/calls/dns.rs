@@ -2,7 +2,7 @@
 //! send a query over UDP, drop its two-byte length prefix.
 
 use quorate_base::Rng;
-use quorate_doors::consul_dns::KINDS;
+use quorate_consul::dns::KINDS;
 
 use crate::{Dictionary, RandomClient, ReceiveError, ResponseCounts};
 

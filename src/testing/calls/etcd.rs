@@ -9,13 +9,12 @@ use flate2::bufread::GzEncoder;
 use quorate_base::Rng;
 use quorate_codecs::client::{self, GrpcEvent};
 use quorate_codecs::etcd::{AuthNameRequest, AuthenticateRequest, AuthenticateResponse, rpc};
-use quorate_codecs::hpack;
 use quorate_codecs::http2::{frame, put_frame_header, put_reset};
-use quorate_codecs::json;
 use quorate_codecs::protobuf::{Message, put_field, put_number_always};
 use quorate_codecs::schema::{Field, HasSchema, Kind, Schema};
-use quorate_doors::etcd::methods::{METHODS, Method};
-use quorate_doors::etcd::schema;
+use quorate_codecs::{hpack, json};
+use quorate_etcd::door::methods::{METHODS, Method};
+use quorate_etcd::door::schema;
 use serde_json::{Value, json};
 
 use crate::responses::{ResponseReader, format_request, percent_encode};

@@ -4,7 +4,7 @@
 use quorate_base::Rng;
 use quorate_codecs::hpack;
 use quorate_codecs::http2::{PREFACE, frame, put_reset, put_settings, put_window_update};
-use quorate_doors::etcd::methods::METHODS;
+use quorate_etcd::door::methods::METHODS;
 
 use crate::etcd::{self, put_frames};
 use crate::{Dictionary, RandomClient, ReceiveError};

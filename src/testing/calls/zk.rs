@@ -1,7 +1,7 @@
 //! Random ZooKeeper requests for all operations in `op::ALL`.
 
 use quorate_base::Rng;
-use quorate_doors::zk::wire::{write_frame, xid};
+use quorate_zookeeper::door::wire::{write_frame, xid};
 use quorate_zookeeper::realm::jute::{Reader, Write};
 use quorate_zookeeper::realm::ops::op;
 

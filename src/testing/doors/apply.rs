@@ -1,22 +1,24 @@
 //! Tests the apply stage in isolation. The harness holds the other end of each channel.
 
-use quorate_api::{Effects, Progress, QueryBudget, core};
+use quorate_api::{ApplyContext, Effects, Machine, Progress, QueryBudget, core};
 use quorate_base::channel::{Rx, Tx, channel};
-use quorate_base::{Chain, ClusterId, Epoch};
-use quorate_doors::frames::OpenSession;
-use quorate_doors::kv::ops::{Op, Put, WRITE, Write};
-use quorate_doors::kv::{self, Kv, KvStatus};
-use quorate_doors::tree;
-use quorate_doors::tree::Tree;
-use quorate_doors::tree::acl::{self, AuthIdSet};
-use quorate_doors::tree::jute::Write as _;
-use quorate_doors::tree::ops::{kind, op};
-use quorate_doors::tree::read::Query;
-use quorate_tables::{Envelope, RealmId};
-use quorate_wal::BatchBuilder;
-
-use super::*;
-use crate::message::{EdgeOut, KeepAlives, ReadItem, Reads};
+use quorate_base::{BootCount, Chain, ClusterId, Epoch, Index, Nanos, NodeId, Origin};
+use quorate_checkpoint::message::{StateEvent, StateRequest};
+use quorate_frames::OpenSession;
+use quorate_kv as kv;
+use quorate_kv::ops::{Op, Put, WRITE, Write};
+use quorate_kv::{Kv, KvStatus};
+use quorate_pipeline::apply::{Apply, ApplyChannels, COMMANDS_PER_TURN};
+use quorate_pipeline::message::{ApplyIn, ApplyOut, EdgeOut, KeepAlives, ReadItem, Reads};
+use quorate_tables::{Command, Envelope, RealmId};
+use quorate_wal::message::Base;
+use quorate_wal::{BatchBuilder, flag};
+use quorate_zookeeper::realm as tree;
+use quorate_zookeeper::realm::acl::AuthIdSet;
+use quorate_zookeeper::realm::jute::Write as _;
+use quorate_zookeeper::realm::ops::{kind, op};
+use quorate_zookeeper::realm::read::Query;
+use quorate_zookeeper::realm::{Tree, acl};
 
 struct Harness {
     apply: Apply,
@@ -70,7 +72,7 @@ impl Harness {
             edges: vec![(edge_out, edge_in)],
         };
         let apply = Apply::new(
-            Machine::new(&quorate_doors::realms()),
+            Machine::new(&quorate_all_protocols::realms()),
             node,
             BootCount(1),
             Base::default(),
@@ -164,7 +166,7 @@ impl Harness {
         let payload = 10_000i32.to_be_bytes();
         let mut effects = Effects::new(true);
         let ctx = ApplyContext { index: Index(1), wall_ms: 7, ticks, ..ApplyContext::default() };
-        let outcome = Machine::new(&quorate_doors::realms())
+        let outcome = Machine::new(&quorate_all_protocols::realms())
             .apply(&ctx, &Command { envelope, payload: &payload }, true, &mut effects)
             .unwrap();
         assert_eq!(outcome, quorate_api::ApplyResult::Done);
@@ -549,7 +551,7 @@ fn only_old_views_are_revoked_and_only_when_memory_is_low() {
             edge_id: 0,
             wants_views: false,
             items,
-            queries: vec![quorate_doors::kv::ops::READ_VIEW],
+            queries: vec![quorate_kv::ops::READ_VIEW],
         });
         harness.apply.turn(Nanos(0));
         let Some(EdgeOut::ReadResponses(responses)) = harness.edge.1.try_recv() else {
@@ -557,11 +559,10 @@ fn only_old_views_are_revoked_and_only_when_memory_is_low() {
         };
         responses.view(0).unwrap().downcast::<kv::ReadView>().unwrap()
     });
-    harness.apply.cx.config.limits.memory_budget = 1 << 20;
-    harness.apply.cx.config.limits.memory_used = || 1 << 20;
+    harness.apply.set_memory(1 << 20, || 1 << 20);
     harness.apply.turn(seconds(1));
     assert!(harness.edge.1.is_empty());
-    harness.apply.cx.config.limits.memory_used = || 2 << 20;
+    harness.apply.set_memory(1 << 20, || 2 << 20);
     harness.apply.turn(seconds(2));
     let Some(EdgeOut::Revoked(revoked)) = harness.edge.1.try_recv() else {
         panic!("nothing is revoked")
@@ -583,7 +584,7 @@ fn authentication_counts_as_enabled_until_the_state_is_recovered() {
 }
 
 /// Runs a turn, and returns the view that it has opened.
-fn next_view(harness: &mut Harness) -> Option<crate::gate::ViewHandle> {
+fn next_view(harness: &mut Harness) -> Option<quorate_pipeline::gate::ViewHandle> {
     harness.edge.0.send(Reads { wants_views: true, ..Reads::default() });
     harness.apply.turn(Nanos(0));
     let mut messages = std::iter::from_fn(|| harness.edge.1.try_recv());
@@ -607,6 +608,6 @@ fn replacing_the_state_closes_the_views() {
         "an idle turn keeps the view open"
     );
     harness.storage.0.send(StateRequest::Replace(None));
-    harness.apply.execute_state_requests();
+    harness.apply.execute_checkpoint_requests();
     assert!(view.acquire().is_none());
 }

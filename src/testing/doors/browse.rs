@@ -1,5 +1,8 @@
+//! Tests the dashboard's data pages of all protocols.
+
+use quorate_all_protocols::protocols;
+use quorate_api::browse::{Browser, ROWS_MAX, StateView};
 use quorate_api::{ApplyContext, ApplyResult, Effects, Machine, core};
-use quorate_base::Nanos;
 use quorate_consul::realm::acl::AclKind;
 use quorate_consul::realm::ops::{Op as CatalogOp, Verb, WRITE};
 use quorate_consul::realm::permissions::Caller;
@@ -11,13 +14,11 @@ use quorate_zookeeper::realm::Tree;
 use quorate_zookeeper::realm::acl::{self, AuthIdSet};
 use quorate_zookeeper::realm::jute::Write as _;
 use quorate_zookeeper::realm::ops::{kind, op};
-
-use super::*;
-use crate::ClusterView;
+use serde_json::Value;
 
 /// Creates a state machine at the oldest feature level that this release supports.
 fn new_machine() -> Machine {
-    let mut machine = Machine::new(&crate::realms());
+    let mut machine = Machine::new(&quorate_all_protocols::realms());
     apply_as(
         &mut machine,
         RealmId::CORE,
@@ -64,7 +65,7 @@ fn apply_as(
 fn take_view(browser: &Browser, machine: &Machine, page: &str) -> StateView {
     let mut request_id = browser.request_view(page);
     loop {
-        observe(browser, machine);
+        browser.observe(machine);
         if let Some(view) = browser.take_view(page, &mut request_id) {
             return view;
         }
@@ -73,11 +74,6 @@ fn take_view(browser: &Browser, machine: &Machine, page: &str) -> StateView {
 
 fn render_page(browser: &Browser, machine: &Machine, page: &str, query: &str) -> Value {
     take_view(browser, machine, page).render(page, query).unwrap_or_default()
-}
-
-fn observe(browser: &Browser, machine: &Machine) {
-    let cluster_view = ClusterView::default();
-    browser.observe(&NodeState { now: Nanos(0), cluster_view: &cluster_view, machine });
 }
 
 /// Follows the cursors through all pages of the list `name`, and returns the value of `field` in
@@ -120,13 +116,13 @@ fn pagination_visits_every_item_once() {
             CatalogOp::Key(Verb::Set, key.as_bytes(), Default::default()).write(payload);
         }
     });
-    let browser = Browser::default();
+    let browser = protocols().browser();
     let mut request_id = browser.request_view("");
     assert!(browser.take_view("", &mut request_id).is_none(), "no view has been captured yet");
-    observe(&browser, &machine);
+    browser.observe(&machine);
     let view = browser.take_view("", &mut request_id).unwrap();
     assert!(browser.take_view("", &mut request_id).is_none(), "a second caller needs a new view");
-    observe(&browser, &machine);
+    browser.observe(&machine);
     assert!(browser.take_view("", &mut request_id).is_some());
 
     let keys = collect_rows(&view, "keys", "k/", "key");
@@ -177,7 +173,7 @@ fn rows<const N: usize>(page: &Value, names: [&str; N]) -> Vec<[String; N]> {
 #[test]
 fn sessions_leases_and_locks_are_listed_by_size_and_can_be_closed() {
     let mut machine = new_machine();
-    let browser = Browser::default();
+    let browser = protocols().browser();
     let mut open_session = || {
         let timeout = 9_000i32.to_be_bytes();
         let reply = apply_as(&mut machine, Tree::ID, kind::OPEN_SESSION, 0, &timeout);
@@ -223,9 +219,9 @@ fn sessions_leases_and_locks_are_listed_by_size_and_can_be_closed() {
 
     let uuid = "07070707-0707-0707-0707-070707070707";
     for session_ref in [
-        SessionRef::parse_session(&to_hex(first_session)),
-        SessionRef::parse_lease("1f"),
-        SessionRef::parse_session(uuid),
+        browser.parse_session(&to_hex(first_session)),
+        browser.parse_lease("1f"),
+        browser.parse_session(uuid),
     ] {
         let session_ref = session_ref.unwrap();
         assert!(take_view(&browser, &machine, "").contains(&session_ref), "{session_ref}");
@@ -242,8 +238,8 @@ fn sessions_leases_and_locks_are_listed_by_size_and_can_be_closed() {
 
 #[test]
 fn the_readable_history_of_a_key_is_paginated() {
-    let mut machine = Machine::new(&crate::realms());
-    let browser = Browser::default();
+    let mut machine = Machine::new(&quorate_all_protocols::realms());
+    let browser = protocols().browser();
     for value in (0..ROWS_MAX + 20).map(|index| index.to_string().into()) {
         apply_kv(&mut machine, Op::Put(Put { key: b"k".to_vec(), value, ..Put::default() }));
     }
@@ -286,7 +282,7 @@ fn the_readable_history_of_a_key_is_paginated() {
 #[test]
 fn passwords_and_tokens_are_never_shown() {
     let mut machine = new_machine();
-    let browser = Browser::default();
+    let browser = protocols().browser();
     let token = records::Grant { name: "SECRET-TOKEN", ..Default::default() };
     apply_catalog(&mut machine, |payload| {
         CatalogOp::Grant(Verb::Cas, AclKind::Token, [7; 16], token).write(payload)
@@ -323,7 +319,7 @@ fn a_page_shortens_the_checks_of_an_instance() {
             CatalogOp::Check(Verb::Set, "n1", check).write(payload);
         }
     });
-    let page = render_page(&Browser::default(), &machine, "service", "at=web");
+    let page = render_page(&protocols().browser(), &machine, "service", "at=web");
     let checks = page["rows"][0]["checks"].as_array().unwrap();
     assert_eq!((checks.len(), checks[0]["output"].as_str()), (32, Some(&output[..256])));
 }

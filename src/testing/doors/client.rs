@@ -8,9 +8,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use futures_lite::future::{block_on, poll_once};
+use quorate_api::door::RequestLimits;
 use quorate_base::{ConnId, Rng};
 use quorate_client::*;
-use quorate_doors::RequestLimits;
 use quorate_kv::Kv;
 
 use crate::world::World;

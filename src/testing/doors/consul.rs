@@ -3,12 +3,13 @@
 use std::cell::RefCell;
 
 use quorate_api::Member;
+use quorate_api::door::{ClusterView, RequestLimits};
 use quorate_base::{ConnId, NodeId};
-use quorate_doors::consul::permissions::AclMode;
-use quorate_doors::consul::secrets::Secrets;
-use quorate_doors::consul::{Config, LISTENER, ProcessHooks};
-use quorate_doors::probe::Probe;
-use quorate_doors::{ClusterView, RequestLimits, etcd};
+use quorate_consul::door::permissions::AclMode;
+use quorate_consul::door::secrets::Secrets;
+use quorate_consul::door::{Config, LISTENER, ProcessHooks};
+use quorate_consul::probe::Probe;
+use quorate_etcd::door as etcd;
 use quorate_pipeline::message::EdgeOut;
 use serde_json::Value;
 

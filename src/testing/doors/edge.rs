@@ -1,13 +1,24 @@
 //! Tests the edge stage with a fake network. The tests hold the other end of each channel.
 
-use quorate_doors::kv::Kv;
-use quorate_doors::kv::ops::{Query, Range};
-use quorate_doors::native::wire::{self, RequestKind, ResponseKind};
-use quorate_doors::{WriteHeader, native, zk};
-use quorate_tables::Command;
+mod harness;
+mod reads;
 
-use super::harness::{Harness, conn, frame, put};
-use super::*;
+use std::sync::Arc;
+
+use harness::{Harness, conn, frame, put};
+use quorate_api::door::{Doors, RequestLimits, WriteHeader};
+use quorate_base::ports::NetEvent;
+use quorate_base::{ConnId, Nanos};
+use quorate_kv::Kv;
+use quorate_kv::ops::{Query, Range};
+use quorate_native::door as native;
+use quorate_native::door::wire;
+use quorate_native::door::wire::{RequestKind, ResponseKind};
+use quorate_pipeline::account::MemoryAccount;
+use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeCommand, SortKey};
+use quorate_pipeline::message::{EdgeIn, EdgeOut, Proposals, ReadResponses, Reads};
+use quorate_tables::Command;
+use quorate_zookeeper::door as zk;
 
 fn get(key: &[u8]) -> Vec<u8> {
     Query::Range(Range { key: key.to_vec(), ..Range::default() }).encode()
@@ -269,10 +280,10 @@ fn connections_above_the_limit_are_rejected() {
 /// Checks that a connection that its door rejects while it is being accepted does not stay open.
 #[test]
 fn a_connection_that_the_door_refuses_is_closed() {
-    let mut harness = Harness::with_clients(0);
     let config = zk::Config { per_address_max: 1, ..zk::Config::default() };
-    harness.edge.doors.zk =
-        Some(zk::Zk::new(harness.edge.origin(), config.into(), zk::ServerStats::new(1).into()));
+    let door = zk::Zk::new(Harness::origin(), config.into(), zk::ServerStats::new(1).into());
+    let mut harness =
+        Harness::new(Doors::default().with(door), Default::default(), Default::default());
     for slot in 0..2 {
         harness.connect_to(conn(slot), zk::PLAIN_LISTENER);
     }
@@ -284,13 +295,21 @@ fn a_connection_that_the_door_refuses_is_closed() {
 fn idle_connections_own_no_buffers() {
     let mut harness = Harness::with_clients(2000);
     harness.receive(7, &frame(RequestKind::Write, 1, &put(b"x"))[..9]);
-    assert_eq!(harness.edge.connections.allocated_buffer_count(), 1, "one has half a frame");
+    assert_eq!(harness.edge.allocated_buffer_count(), 1, "one has half a frame");
     harness.receive(7, &frame(RequestKind::Write, 1, &put(b"x"))[9..]);
     harness.turn();
     harness.send_outcomes(&[(1, b"")]);
     harness.complete_sends();
-    assert_eq!(harness.edge.connections.allocated_buffer_count(), 0);
-    let size = size_of::<Option<connections::Connection>>();
+    assert_eq!(harness.edge.allocated_buffer_count(), 0);
+
+    let session_sizes = [
+        size_of::<native::Session>(),
+        size_of::<zk::Session>(),
+        size_of::<quorate_etcd::door::Session>(),
+        size_of::<quorate_consul::door::Session>(),
+        size_of::<quorate_consul::dns::Session>(),
+    ];
+    let size = Edge::CONNECTION_BYTES + session_sizes.into_iter().max().unwrap();
     assert!(size <= 448, "a connection takes {size} bytes");
 }
 
@@ -422,7 +441,7 @@ fn edge_exceeds_its_memory_share_only_until_another_needs_it() {
         harness.turn().deadline < harness.now.plus(Nanos::from_millis(50))
             && harness.net.closed.is_empty()
     );
-    account.publish(1, quorate_doors::Usage { watches: 3_000, ..Default::default() }, 0, 0);
+    account.publish(1, quorate_api::door::Usage { watches: 3_000, ..Default::default() }, 0, 0);
     harness.turn();
     assert_eq!(harness.net.closed, [0]);
 }

@@ -16,7 +16,7 @@ mod v2;
 use quorate_base::ConnId;
 use quorate_codecs::client::{GrpcClient, GrpcEvent};
 use quorate_codecs::protobuf::{put_bytes, put_number};
-use quorate_doors::etcd::CLIENT_LISTENER;
+use quorate_etcd::door::CLIENT_LISTENER;
 use quorate_pipeline::account::{DEFAULT_LIMIT, MemoryAccount};
 use quorate_pipeline::message::EdgeOut;
 
@@ -28,10 +28,10 @@ const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 fn world() -> World {
-    world_with_config(quorate_doors::etcd::Config::default())
+    world_with_config(quorate_etcd::door::Config::default())
 }
 
-pub(super) fn world_with_config(config: quorate_doors::etcd::Config) -> World {
+pub(super) fn world_with_config(config: quorate_etcd::door::Config) -> World {
     let mut world = World::with_configs(
         MemoryAccount::new(DEFAULT_LIMIT, 1).edge_limits(),
         config,

@@ -1,12 +1,18 @@
 //! Tests that drive a door through the edge stage and the real state machines, without sockets.
-//! They have a crate of their own because the pipeline depends on the doors. Begin with
-//! `world::World`.
+//! They have a crate of their own because the engine depends on no protocol. Begin with
+//! `world::World`. `apply`, `edge` and `gate` test one part of the pipeline each, and `memcached` is
+//! a small example of a protocol.
 
 #![cfg(test)]
 
+mod apply;
+mod browse;
 mod client;
 mod consul;
+mod edge;
 mod etcd;
+mod gate;
+mod memcached;
 mod native;
 mod world;
 mod worst_case;

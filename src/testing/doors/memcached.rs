@@ -1,26 +1,24 @@
-//! A minimal door for tests. It serves memcached's `get` and `set` from the `kv` realm, one request
+//! A minimal protocol, as an example. It serves memcached's `get` and `set` from the `kv` realm, one request
 //! at a time, and ignores flags and expiry times.
 
 use std::net::SocketAddr;
 
-use quorate_base::keys;
+use quorate_api::Protocol;
+use quorate_api::door::{
+    AnyDoor, Consistency, Consumed, Cx, Door, Host, ListenAddresses, ListenerSpec, NodeSettings,
+    Outcome, ReadResult, StopReason, WriteHeader,
+};
 use quorate_base::keys::ConfigError;
 use quorate_base::ports::Listener;
-use quorate_base::{ConnId, Identity, Origin};
+use quorate_base::{Identity, Origin, keys};
 use quorate_frames::reply::{Reply, Status};
 use quorate_kv::Kv;
 use quorate_kv::ops::{self, Op, Put, Query, Range, RangeResult};
 
-use super::{
-    Consistency, Consumed, Cx, Door, HasDoorId, Host, ListenAddresses, ListenerSpec, NodeSettings,
-    Outcome, ReadResult, StopReason, TlsMode, Usage, WriteHeader,
-};
+pub const LISTENER: Listener = Listener { door: DOOR_ID, index: 0 };
 
-pub const LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 0 };
-
-impl HasDoorId for Session {
-    const DOOR_ID: u32 = 99;
-}
+/// This door's id, which must be unique among all doors.
+pub const DOOR_ID: u32 = 99;
 
 const LINE_MAX: usize = 1024;
 const VALUE_MAX: usize = 1 << 20;
@@ -63,13 +61,9 @@ enum Request<'a> {
 impl Door for Memcached {
     type Session = Session;
 
-    const LISTENERS: &'static [ListenerSpec] = &[ListenerSpec {
-        name: "memcached",
-        tls: TlsMode::Off,
-        http2: false,
-        dev_port: None,
-        datagrams: false,
-    }];
+    const ID: u32 = DOOR_ID;
+    const NAME: &'static str = "memcached";
+    const LISTENERS: &'static [ListenerSpec] = &[ListenerSpec::plain("memcached")];
 
     fn open(
         &mut self,
@@ -151,10 +145,6 @@ impl Door for Memcached {
         }
         respond(session, cx, b"END\r\n");
     }
-
-    fn memory_usage(&self, _: &mut Session, _: ConnId) -> Usage {
-        Usage::default()
-    }
 }
 
 /// Writes the last part of a response, and lets the session read its next request.
@@ -172,7 +162,7 @@ keys! {
 
 pub struct Server;
 
-impl super::Server for Server {
+impl Protocol for Server {
     type Args = Args;
     type Config = ();
     type Door = Memcached;
@@ -185,24 +175,26 @@ impl super::Server for Server {
         Ok(Server)
     }
 
-    fn new_door(&self, _: Origin) -> Memcached {
-        Memcached
+    fn new_door(&self, _: Origin) -> AnyDoor {
+        AnyDoor::new(Memcached)
     }
 }
 
-#[cfg(test)]
 mod tests {
     use quorate_api::{ApplyContext, Effects, Machine};
     use quorate_base::{BootCount, Index, Nanos, NodeId};
     use quorate_tables::Command;
 
+    use quorate_api::door::{Doors, Link, PendingRequests};
+    use quorate_base::ConnId;
+
     use super::*;
-    use crate::{Doors, Link, PendingRequests};
 
     #[test]
     fn listed_door_gets_listener_and_requests() {
         let address = "127.0.0.1:11211".parse().unwrap();
-        let args = crate::Args::from_toml("memcached = '127.0.0.1:11211'").unwrap();
+        let protocols = quorate_all_protocols::protocols().with::<Server>();
+        let args = protocols.args_from_toml("memcached = '127.0.0.1:11211'").unwrap();
         let doors = &args.per_door();
         let node = NodeSettings {
             id: NodeId(1),
@@ -213,14 +205,14 @@ mod tests {
         };
         assert!(args.validate(&node).unwrap().0.contains(&(LISTENER, address)));
 
-        let mut doors = Doors { memcached: Some(Memcached), ..Doors::default() };
-        let mut pending =
-            PendingRequests::new(Origin::new(NodeId(1), 0, BootCount(1)), Default::default());
+        let origin = Origin::new(NodeId(1), 0, BootCount(1));
+        let mut doors = Doors::default().with(Server.new_door(origin));
+        let mut pending = PendingRequests::new(origin, Default::default());
         let conn = ConnId { slot: 0, generation: 1 };
         let mut link = Link::default();
-        let mut machine = Machine::new(&crate::realms());
+        let mut machine = Machine::new(&protocols.realms());
         let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending);
-        let session = &mut doors.open(&mut cx, LISTENER, address, None).unwrap();
+        let session = doors.open(&mut cx, LISTENER, address, None).unwrap();
         assert_eq!(
             doors.on_bytes(session, &mut cx, b"set a 0 0 5\r\nhel").bytes,
             0,

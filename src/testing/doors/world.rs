@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 pub use cost::Cost;
 use net::FakeNet;
+use quorate_api::door::{Doors, RequestLimits};
 use quorate_api::{Machine, View, WeakView};
 use quorate_base::channel::{Rx, Tx, channel};
 use quorate_base::ports::{CloseReason, Datagrams, Listener, NetEvent};
@@ -18,16 +19,20 @@ use quorate_base::{
     BootCount, Chain, ChangeOutcome, ClusterId, ConnId, Epoch, Identity, Index, MemberChange,
     Nanos, NodeId, Origin, Rng,
 };
-use quorate_doors::etcd::{self, Etcd, JobQueue, metrics};
-use quorate_doors::native::wire::{self, Header, Hello, ParseResult, RequestKind};
-use quorate_doors::{Doors, RequestLimits, consul, native, zk};
+use quorate_consul::door as consul;
+use quorate_etcd::door as etcd;
+use quorate_etcd::door::{Etcd, JobQueue, metrics};
 use quorate_kv::{Kv, ops};
+use quorate_native::door as native;
+use quorate_native::door::wire;
+use quorate_native::door::wire::{Header, Hello, ParseResult, RequestKind};
 use quorate_pipeline::apply::{Apply, ApplyChannels};
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::message::{ApplyIn, ApplyOut, EdgeIn, EdgeOut, Proposals, Reads};
 use quorate_tables::{Command, Envelope};
 use quorate_wal::message::Base;
 use quorate_wal::{BatchBuilder, flag};
+use quorate_zookeeper::door as zk;
 
 /// The maximum number of exactly-once sessions per client address.
 pub const SESSIONS_MAX: u32 = 100;
@@ -93,16 +98,15 @@ impl World {
         etcd: etcd::Config,
         consul: consul::Config,
     ) -> World {
-        let consul = Some(consul::Consul::new(0, consul.into()));
-        let doors =
-            Doors { consul, consul_dns: Some(crate::consul::dns::door()), ..Doors::default() };
+        let consul = consul::Consul::new(0, consul.into());
+        let doors = Doors::default().with(consul).with(crate::consul::dns::door());
         World::build(World::origin(0), limits, etcd, doors)
     }
 
     /// Creates a node with the native, etcd and ZooKeeper doors. `door` must have been created for
     /// `origin`.
     pub fn with_zk(origin: Origin, door: zk::Zk) -> World {
-        let doors = Doors { zk: Some(door), ..Doors::default() };
+        let doors = Doors::default().with(door);
         World::build(origin, RequestLimits::default(), etcd::Config::default(), doors)
     }
 
@@ -117,8 +121,8 @@ impl World {
         let etcd_counters = edge_metrics[0].clone();
         password_worker
             .set_metrics_callback(Box::new(move |text, _| metrics::write(text, &edge_metrics)));
-        doors.etcd = Some(etcd_door);
-        doors.native = Some(native::Native::default().limit_sessions(Arc::default(), SESSIONS_MAX));
+        doors.insert(etcd_door);
+        doors.insert(native::Native::default().limit_sessions(Arc::default(), SESSIONS_MAX));
 
         let (to_order, edge_requests) = channel(64);
         let (to_apply, edge_reads) = channel(64);
@@ -146,11 +150,11 @@ impl World {
                 limits,
                 ConnectionLimits::default(),
                 doors,
-                &quorate_doors::realms(),
+                &quorate_all_protocols::realms(),
                 edge_channels,
             ),
             apply_stage: Apply::new(
-                Machine::new(&quorate_doors::realms()),
+                Machine::new(&quorate_all_protocols::realms()),
                 NODE,
                 BOOT,
                 Base::default(),

@@ -10,9 +10,9 @@ mod native;
 mod zookeeper;
 
 use quorate_base::ConnId;
-use quorate_doors::native::wire::RequestKind;
-use quorate_doors::zk;
+use quorate_native::door::wire::RequestKind;
 use quorate_pipeline::account::MemoryAccount;
+use quorate_zookeeper::door as zk;
 
 use crate::world::{Cost, World, native_frame};
 

@@ -482,7 +482,7 @@ fn checks_catalog(swarm: &SwarmConfig) -> bool {
 
 fn random_workload(rng: &mut Rng, swarm: &SwarmConfig) -> Workload {
     let command_bytes_max =
-        swarm.params.batch_max().min(quorate_doors::native::wire::BODY_MAX as usize + 512) - 1024;
+        swarm.params.batch_max().min(quorate_native::door::wire::BODY_MAX as usize + 512) - 1024;
     let mut workload = Workload {
         bulk_count_max: if rng.chance(0.7) || !swarm.has_large_requests {
             swarm.work_limits.map_or(0, |limits| 10 + 2 * u64::from(limits.tombstone_keys))

@@ -61,9 +61,12 @@ fn newest_intact_snapshot(disk: &mut VirtualDisk) -> Index {
         let Some(index) = file.snapshot_index() else { continue };
         let is_intact = decode_root(&disk.contents()[&file]).is_some_and(|root| {
             let base = Base { index, ..Base::default() };
-            quorate_checkpoint::load(&quorate_doors::realms(), base, &root, |file, offset, buf| {
-                BlockingDisk::read(disk, file, offset, buf)
-            })
+            quorate_checkpoint::load(
+                &quorate_all_protocols::realms(),
+                base,
+                &root,
+                |file, offset, buf| BlockingDisk::read(disk, file, offset, buf),
+            )
             .is_ok()
         });
         if is_intact {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use quorate_base::ports::Net;
 use quorate_base::{ConnId, Nanos};
-use quorate_doors::probe::{Event, Probe, Step};
+use quorate_consul::probe::{Event, Probe, Step};
 
 use crate::host::outcalls;
 use crate::net::{OwnedNetEvent, VirtualNet, caller_id};

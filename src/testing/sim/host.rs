@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use credentials::FakeAdmin;
+use quorate_api::door::{AnyDoor, Doors, RequestLimits};
 use quorate_api::register::{self, Registers};
 use quorate_base::channel::noop_waker;
 use quorate_base::ports::{Datagrams, Disk, File, Listener, Net, NetEvent, Turn};
@@ -18,10 +19,11 @@ use quorate_base::{
     NodeId, Origin, Rng,
 };
 use quorate_checker::RegisterOp;
-use quorate_doors::etcd::{self, Etcd, JobQueue};
-use quorate_doors::zk::{self, Config, ServerStats, Zk};
-use quorate_doors::{Doors, RequestLimits, consul, native};
+use quorate_consul::door as consul;
+use quorate_etcd::door as etcd;
+use quorate_etcd::door::{Etcd, JobQueue};
 use quorate_kv::ops::{Retention, StoragePolicy};
+use quorate_native::door as native;
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::layout::Stage;
 use quorate_pipeline::message::{EdgeIn, Proposals, ReadItem, Reads};
@@ -31,6 +33,8 @@ use quorate_pipeline::stage_group::Ports;
 use quorate_replica::Replica;
 use quorate_tables::Envelope;
 use quorate_wal::{self as wal, ExpectedOwner, OpenError, RecoveryReport};
+use quorate_zookeeper::door as zk;
+use quorate_zookeeper::door::{Config, ServerStats, Zk};
 use quorate_zookeeper::realm::Settings;
 pub use scheduler::IoEvent;
 use scheduler::Scheduler;
@@ -239,13 +243,14 @@ pub fn tuning(swarm: &SwarmConfig, seed: u64) -> Tuning {
 }
 
 fn realms(swarm: &SwarmConfig) -> quorate_api::Realms {
-    let mut settings = quorate_doors::RealmSettings::default();
-    settings.kv.page_sizes = swarm.page_sizes;
+    let mut configs = quorate_all_protocols::protocols().default_configs();
+    let kv = &mut configs.get_mut::<quorate_native::Native>().kv;
+    kv.page_sizes = swarm.page_sizes;
     if swarm.has_zk_clients {
-        settings.kv.auto_compact_limit = Some(32 << 10);
+        kv.auto_compact_limit = Some(32 << 10);
     }
-    settings.reap_interval = Nanos::from_millis(300);
-    settings.realms()
+    configs.get_mut::<quorate_zookeeper::ZooKeeper>().reap_interval = Nanos::from_millis(300);
+    configs.realms()
 }
 
 impl Host {
@@ -582,14 +587,17 @@ fn build_edge(
     let consul_dns =
         swarm.has_dns.then(|| quorate_consul::dns::Dns::new(Arc::default(), origin.0, || 0));
 
-    let doors =
-        Doors { native, zk: Some(zk), etcd: Some(etcd), consul, consul_dns, ..Doors::default() };
+    let mut doors = Doors::default().with(zk).with(etcd);
+    let optional_doors =
+        [native.map(AnyDoor::new), consul.map(AnyDoor::new), consul_dns.map(AnyDoor::new)];
+    optional_doors.into_iter().flatten().for_each(|door| doors.insert(door));
+
     Edge::new(
         origin,
         RequestLimits::default(),
         ConnectionLimits::default(),
         doors,
-        &quorate_doors::realms(),
+        &quorate_all_protocols::realms(),
         channels,
     )
 }

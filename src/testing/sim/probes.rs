@@ -5,7 +5,7 @@
 use std::net::IpAddr;
 
 use quorate_base::{Nanos, NodeId};
-use quorate_doors::probe::{Event as ProbeEvent, Step};
+use quorate_consul::probe::{Event as ProbeEvent, Step};
 
 use crate::callers::{CatalogOracle, HOST_PORT, RESPONSE_TIMEOUT};
 use crate::environment::Environment;

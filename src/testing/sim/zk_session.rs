@@ -8,7 +8,8 @@ use std::collections::VecDeque;
 
 use anyhow::{Context, Error, Result, anyhow, ensure};
 use quorate_base::Nanos;
-use quorate_doors::zk::wire::{self, xid};
+use quorate_zookeeper::door::wire;
+use quorate_zookeeper::door::wire::xid;
 use quorate_zookeeper::realm::jute::{DecodeError, Reader, Write};
 use quorate_zookeeper::realm::ops::op;
 

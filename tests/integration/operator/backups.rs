@@ -151,7 +151,7 @@ fn a_url_is_not_taken_for_a_local_path() {
 
 /// Returns the backup of an empty cluster at this feature level.
 fn backup_at_level(level: u16) -> Vec<u8> {
-    let mut machine = Machine::new(&quorate_doors::realms());
+    let mut machine = Machine::new(&quorate_all_protocols::realms());
     let envelope =
         Envelope { realm: RealmId::CORE, kind: core::RAISE_LEVEL, ..Envelope::default() };
     let command = Command { envelope, payload: &level.to_le_bytes() };

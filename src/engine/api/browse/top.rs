@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use super::ROWS_MAX;
+use super::page::ROWS_MAX;
 
 /// Keeps the `ROWS_MAX` items with the highest score.
 #[derive(Clone, Debug)]

@@ -15,12 +15,6 @@ use crate::core::precheck;
 /// `ConnId::generation` then holds the door's id.
 pub const INTERNAL_SLOT: u32 = u32::MAX;
 
-/// Implemented by the session type of each door.
-pub trait HasDoorId {
-    /// The door's id, which must be unique among all doors.
-    const DOOR_ID: u32;
-}
-
 /// The context through which a session issues requests and writes responses during one call.
 pub struct Cx<'a> {
     pub now: Nanos,
@@ -85,13 +79,14 @@ impl<'a> Cx<'a> {
 
     /// Like `write`, but the outcome goes to `Door::on_internal_outcome`, so it arrives even if the
     /// connection has closed.
-    pub fn write_for_door<S: HasDoorId>(
+    pub fn write_for_door(
         &mut self,
+        door_id: u32,
         header: &WriteHeader,
         token: u64,
         payload: impl FnOnce(&mut Vec<u8>),
     ) -> u64 {
-        let door_conn = ConnId { slot: INTERNAL_SLOT, generation: S::DOOR_ID };
+        let door_conn = ConnId { slot: INTERNAL_SLOT, generation: door_id };
         self.link.last_write_sequence =
             self.pending.writes.push(self.now, header, door_conn, token, payload);
         self.link.last_write_sequence

@@ -1,5 +1,4 @@
-//! The node-wide part of a door: its configuration, the state that its edges share, and its admin
-//! pages and metrics.
+//! What a node passes to its protocols, and what they return for its admin pages and threads.
 
 use std::any::Any;
 use std::fmt::Debug;
@@ -7,80 +6,14 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use quorate_base::keys::ConfigError;
 use quorate_base::ports::Listener;
-use quorate_base::{ClusterId, Nanos, NodeId, Origin, Permission};
+use quorate_base::{ClusterId, Nanos, NodeId};
 use quorate_observe::{Buckets, MetricsWriter, SharedHistogram};
 
-use super::Door;
 use super::budget::Budget;
 use super::cluster_view::ClusterView;
-use super::probe::Probe;
+use super::services::Services;
 use crate::machine::Machine;
-
-/// The node-wide state of one protocol. It creates a `Door` for each edge.
-#[allow(unused_variables, reason = "the default methods ignore their arguments")]
-pub trait Server: Sized + Send + Sync + 'static {
-    /// The configuration keys, declared with `keys!`. Each key is also a command-line flag.
-    type Args;
-    /// The validated configuration, with defaults filled in.
-    type Config: Clone + Debug;
-    type Door: Door;
-
-    /// The path prefix of this door's admin pages, such as `/commands`. The rest of a path is the
-    /// page's name.
-    const PAGE_PREFIX: Option<&'static str> = None;
-
-    /// Validates the arguments and returns the listen addresses and the configuration. Has no side
-    /// effects.
-    fn validate(
-        args: &Self::Args,
-        node: &NodeSettings<'_>,
-    ) -> Result<(ListenAddresses, Self::Config), ConfigError>;
-
-    /// Creates the server when the node starts.
-    fn open(config: &Self::Config, host: &Host) -> Result<Self, ConfigError>;
-
-    /// Creates the door for one edge. `origin` identifies that edge's writes.
-    fn new_door(&self, origin: Origin) -> Self::Door;
-
-    /// Collects data for pages and metrics. Called after each turn of the apply stage.
-    fn observe(&self, state: &NodeState<'_>) {}
-
-    /// Called once after all edges have been created. Lets a door publish the node's metrics under
-    /// its own names.
-    fn set_node_metrics(&self, metrics: &Arc<NodeMetrics>) {}
-
-    /// Appends this door's metrics to `/metrics` on the admin port.
-    fn write_metrics(&self, now: Nanos, writer: &mut MetricsWriter) {}
-
-    /// Returns the name under which the audit log records a page, and the permission that the page
-    /// requires.
-    fn page_permission(&self, name: &str) -> (&'static str, Permission) {
-        ("", Permission::ReadAll)
-    }
-
-    /// Asks the event loops for the data of a page. The caller must then wake the loops. Returns a
-    /// request id, or `None` if the page needs no data from them.
-    fn request_page_data(&self, name: &str) -> Option<u64> {
-        None
-    }
-
-    /// Whether the event loops have supplied the data for this request.
-    fn is_page_ready(&self, request_id: u64) -> bool {
-        true
-    }
-
-    /// Builds the page from the available data.
-    fn render_page(&self, name: &str, now: Nanos) -> Page {
-        Page::default()
-    }
-
-    /// Workers with their own threads, for jobs that are too slow to run on an edge.
-    fn workers(&self) -> Vec<Worker> {
-        Vec::new()
-    }
-}
 
 /// The addresses of a door's listeners.
 pub type ListenAddresses = Vec<(Listener, SocketAddr)>;
@@ -117,19 +50,15 @@ pub struct Host {
     pub stop: fn(),
     /// Makes the process reload its files, like SIGHUP.
     pub reload: fn(),
-    /// Starts a health probe.
-    pub probe: fn(Probe),
     /// Reads a file that the configuration refers to.
     pub read_file: fn(&Path) -> Result<Vec<u8>, String>,
     /// Limits the memory of the requests that this node forwards to other systems.
     pub forward_budget: Budget,
-    /// The number of forwarded requests that `probe` can run at once, if it is limited.
-    pub forward_threads: Option<usize>,
-    /// The same for health checks.
-    pub check_threads: Option<usize>,
+    /// The services that plug-ins provide to their own protocols.
+    pub services: Services,
 }
 
-/// The node's current state, passed to `Server::observe`.
+/// The node's current state, passed to `Protocol::observe`.
 pub struct NodeState<'a> {
     pub now: Nanos,
     pub cluster_view: &'a ClusterView,

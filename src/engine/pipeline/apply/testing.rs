@@ -25,6 +25,17 @@ impl Apply {
         let _ = result.expect("a command of this release");
     }
 
+    /// Sets the node's memory budget, and the function that reports the memory in use.
+    pub fn set_memory(&mut self, budget: u64, used: fn() -> u64) {
+        self.cx.config.limits.memory_budget = budget;
+        self.cx.config.limits.memory_used = used;
+    }
+
+    /// Executes the requests of the checkpoint stage, without the rest of a turn.
+    pub fn execute_checkpoint_requests(&mut self) {
+        self.execute_state_requests();
+    }
+
     /// Closes the views of the edges, as the first write of a turn does.
     pub fn close_views(&mut self) {
         self.cx.machine.close_views();

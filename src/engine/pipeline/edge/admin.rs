@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use quorate_api::door::{ClientInfo, WriteHeader};
 use quorate_base::ConnId;
-use quorate_doors::{ClientInfo, WriteHeader};
 
 /// The metric by which connections are ranked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -4,6 +4,7 @@
 //! schedules its output, and schedules a retry of its buffered input. Idle connections own no
 //! buffers.
 
+mod access;
 mod disconnect;
 mod input;
 mod list;
@@ -16,11 +17,9 @@ use std::sync::Arc;
 
 use list::Listing;
 use memory::MemoryTracker;
+use quorate_api::door::{Cx, Doors, Link, PendingRequests, RequestLimits, SessionKey, Usage};
 use quorate_base::ports::{Listener, Net};
 use quorate_base::{ConnId, Identity, Nanos, Origin, work};
-use quorate_doors::{
-    AnySession, Cx, Doors, Link, PendingRequests, RequestLimits, Usage, door_index,
-};
 use quorate_observe::Throttle;
 
 use crate::edge::admin::EdgeAdminHandle;
@@ -45,11 +44,11 @@ pub(super) struct Connection {
     generation: u32,
     remote_ip: IpAddr,
     remote_port: u16,
-    /// The position of the connection's door in `quorate_doors::NAMES`.
+    /// The position of the connection's door in `Doors::names`.
     door_index: u8,
     /// The session, or `None` after the door has released it and only the last output remains to be
     /// sent.
-    session: Option<AnySession>,
+    session: Option<SessionKey>,
     link: Link,
     read_order: ReadOrder,
     input: Vec<u8>,
@@ -273,11 +272,11 @@ impl Connections {
             true => doors.open(&mut cx, listener, remote_addr, identity),
             false => None,
         };
-        if session.is_none() {
+        let Some(session) = session else {
             self.counters.rejected.add(1);
             net.close(conn);
             return;
-        }
+        };
         let slot = conn.slot as usize;
         if self.slots.len() <= slot {
             self.slots.resize_with(slot + 1, || None);
@@ -291,8 +290,8 @@ impl Connections {
             generation: conn.generation,
             remote_ip: remote_addr.ip(),
             remote_port: remote_addr.port(),
-            door_index: door_index(listener.door) as u8,
-            session,
+            door_index: session.door_index(),
+            session: Some(session),
             link,
             read_order: ReadOrder::default(),
             input: Vec::new(),
@@ -324,11 +323,11 @@ impl Connections {
     pub(super) fn with_session<R>(
         &mut self,
         conn: ConnId,
-        f: impl FnOnce(&mut AnySession, &mut Cx<'_>) -> R,
+        f: impl FnOnce(SessionKey, &mut Cx<'_>) -> R,
     ) -> Option<R> {
         let connection = find_connection(&mut self.slots, conn)
             .filter(|connection| connection.link.close_reason.is_none())?;
-        let session = connection.session.as_mut()?;
+        let session = connection.session?;
         let unsent_before = connection.link.unsent_bytes();
         let issued_before = self.pending.issued_count();
         let mut cx =
@@ -474,8 +473,8 @@ impl Connections {
     fn end_session(&mut self, doors: &mut Doors, conn: ConnId) {
         let Some(connection) = find_connection(&mut self.slots, conn) else { return };
         self.pending.buffers.recycle(std::mem::take(&mut connection.input));
-        if let Some(mut session) = connection.session.take() {
-            doors.on_closed(&mut session, conn);
+        if let Some(session) = connection.session.take() {
+            doors.close(session, conn);
         }
     }
 
@@ -594,7 +593,7 @@ fn find_connection(slots: &mut [Option<Connection>], conn: ConnId) -> Option<&mu
         .filter(|connection| connection.generation == conn.generation)
 }
 
-#[cfg(test)]
+#[cfg(feature = "testing")]
 impl Connections {
     /// The number of allocated buffers across all connections.
     pub(super) fn allocated_buffer_count(&self) -> usize {

@@ -12,9 +12,9 @@
 
 use std::mem::{swap, take};
 
+use quorate_api::door::{Consistency, QueryBatch, ReadItem, ReadResult, Requester};
 use quorate_api::{CurrentViews, QueryBudget, Realms};
 use quorate_base::{ConnId, Index, Nanos, work};
-use quorate_doors::{Consistency, QueryBatch, ReadItem, ReadResult, Requester};
 use quorate_tables::table::PREFETCH_KEYS_MAX;
 
 use super::Edge;
@@ -22,7 +22,7 @@ use crate::gate::{SUBSCRIPTION_TIME, ViewHandle};
 use crate::message::Reads;
 
 /// A read that cannot use a view for this long goes to the apply stage.
-const WAIT_MAX: Nanos = Nanos(200_000);
+pub const WAIT_MAX: Nanos = Nanos(200_000);
 /// If a turn has no time left for a read of this age, the apply stage takes it over.
 const BACKLOG_AGE_MAX: Nanos = Nanos(5_000_000);
 /// Each turn visits and copies all waiting reads. If they exceed one of these limits, they all go
@@ -311,6 +311,3 @@ impl Edge {
         self.reads.forwarded.push(item, query);
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -357,7 +357,7 @@ mod tests {
 
     #[test]
     fn the_size_of_a_batch_limits_its_wait() {
-        let mut queue = ProposalQueue::new(&quorate_doors::realms());
+        let mut queue = ProposalQueue::new(&Realms::new([quorate_api::register::spec()]));
         for (bytes, deadline) in [(LINGER_BYTES_MAX, None), (100, Some(BATCH_LINGER))] {
             let mut commands = Vec::new();
             Envelope::default().write(&vec![0; bytes], &mut commands);
@@ -370,7 +370,7 @@ mod tests {
 
     #[test]
     fn a_batch_waits_for_the_end_of_a_burst_only_while_there_are_many_writers() {
-        let mut queue = ProposalQueue::new(&quorate_doors::realms());
+        let mut queue = ProposalQueue::new(&Realms::new([quorate_api::register::spec()]));
         let mut deadline_after = |arrivals: &[u64]| {
             for arrival in arrivals {
                 let mut commands = Vec::new();
@@ -429,7 +429,7 @@ mod tests {
         unapplied.push(split_proposals(input, BODY_MAX, Nanos(0)).remove(0));
 
         let [first, second] = [1, 2].map(|cutoff| {
-            unapplied.expire(&quorate_doors::realms(), Nanos(cutoff));
+            unapplied.expire(&Realms::new([quorate_api::register::spec()]), Nanos(cutoff));
             unapplied.to_vec().remove(0).commands
         });
         assert!(Arc::ptr_eq(&first, &second));
@@ -446,7 +446,7 @@ mod tests {
     /// can exceed the size of a batch.
     #[test]
     fn the_leaders_own_commands_are_split() {
-        let mut queue = ProposalQueue::new(&quorate_doors::realms());
+        let mut queue = ProposalQueue::new(&Realms::new([quorate_api::register::spec()]));
         let mut commands = Vec::new();
         (0..128).for_each(|_| Envelope::default().write(&[1; 32_000], &mut commands));
         queue.push_internal(Nanos(0), 128, commands);
@@ -459,7 +459,7 @@ mod tests {
     fn a_forwarded_command_that_no_batch_can_hold_is_rejected() {
         let mut commands = vec![0; ENVELOPE_BYTES + BATCH_MAX];
         commands[..4].copy_from_slice(&(BATCH_MAX as u32).to_le_bytes());
-        let mut queue = ProposalQueue::new(&quorate_doors::realms());
+        let mut queue = ProposalQueue::new(&Realms::new([quorate_api::register::spec()]));
         let commands = Arc::new(commands);
         queue.admit(Proposal {
             origin: Origin(1),

@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use quorate_api::door::Traffic;
 use quorate_base::channel::{self, Tx};
 use quorate_base::{Fingerprint, MemberId, Nanos, NodeId};
-use quorate_doors::Traffic;
 use quorate_observe::{Buckets, Throttle};
 use quorate_replica::Msg;
 

@@ -21,7 +21,7 @@ use super::rate::RateLimiter;
 use super::recursors::{Destination, PendingQuery, Recursors};
 use super::remote::{self, RemoteResolver};
 use super::resolver::Resolver;
-use super::session::{LISTENER, Session};
+use super::session::{DOOR_ID, LISTENER, Session};
 use super::types::{Config, Lookup, LookupResult};
 use crate::door::ops::read_catalog;
 use crate::realm::{QUERY_STATE, State};
@@ -242,6 +242,8 @@ impl Dns {
 impl Door for Dns {
     type Session = Session;
 
+    const ID: u32 = DOOR_ID;
+    const NAME: &'static str = "consul_dns";
     const LISTENERS: &'static [ListenerSpec] = &[ListenerSpec {
         name: "consul-dns",
         tls: TlsMode::Off,

@@ -5,14 +5,14 @@ use std::net::{IpAddr, SocketAddr};
 
 use domain::base::iana::{Rcode, Rtype};
 use domain::base::{Message, MessageBuilder, Name};
-use quorate_api::door::{Cx, HasDoorId};
+use quorate_api::door::Cx;
 use quorate_base::ports::{Endpoints, Listener};
 use quorate_base::{ConnId, Nanos};
 use ring::hmac;
 
 use super::answer::Alias;
 use super::question::{DATAGRAM_MAX, Question};
-use super::session::Session;
+use super::session::DOOR_ID;
 
 /// The maximum number of forwarded queries in flight on one edge.
 const PENDING_MAX: usize = 1024;
@@ -141,7 +141,7 @@ impl Recursors {
                 break id;
             }
         };
-        cx.send_datagram(Listener::outbound(Session::DOOR_ID, server.ip()), server, |out| {
+        cx.send_datagram(Listener::outbound(DOOR_ID, server.ip()), server, |out| {
             out.extend_from_slice(&id.to_be_bytes());
             out.extend_from_slice(&pending.query[2..]);
         });

@@ -3,7 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use quorate_api::door::{Host, ListenAddresses, NodeSettings};
+use quorate_api::Protocol;
+use quorate_api::door::{AnyDoor, Host, ListenAddresses, NodeSettings};
 use quorate_base::keys::{ConfigError, Listen, config_error};
 use quorate_base::{Origin, keys};
 
@@ -50,7 +51,7 @@ pub struct Server {
     wall_ms: fn() -> u64,
 }
 
-impl quorate_api::door::Server for Server {
+impl Protocol for Server {
     type Args = Args;
     type Config = Config;
     type Door = Dns;
@@ -117,10 +118,11 @@ impl quorate_api::door::Server for Server {
         })
     }
 
-    fn new_door(&self, _: Origin) -> Dns {
+    fn new_door(&self, _: Origin) -> AnyDoor {
         let secret = [(); 4].map(|()| (self.random)().to_le_bytes());
-        Dns::new(self.config.clone(), (self.random)(), self.wall_ms)
+        let door = Dns::new(self.config.clone(), (self.random)(), self.wall_ms)
             .with_secret(secret.as_flattened())
-            .with_rate_limiter(self.rate_limiter.clone())
+            .with_rate_limiter(self.rate_limiter.clone());
+        AnyDoor::new(door)
     }
 }

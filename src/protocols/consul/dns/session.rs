@@ -2,13 +2,13 @@
 
 use std::net::IpAddr;
 
-use quorate_api::door::{Cx, HasDoorId};
+use quorate_api::door::Cx;
 use quorate_base::Nanos;
 use quorate_base::ports::Listener;
 
 use super::question::Question;
 
-pub const LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 0 };
+pub const LISTENER: Listener = Listener { door: DOOR_ID, index: 0 };
 
 /// A connection is closed after this time without a complete query.
 const IDLE_TIMEOUT: Nanos = Nanos(10_000_000_000);
@@ -43,6 +43,5 @@ impl Session {
     }
 }
 
-impl HasDoorId for Session {
-    const DOOR_ID: u32 = 4;
-}
+/// This door's id, which must be unique among all doors.
+pub const DOOR_ID: u32 = 4;

@@ -6,13 +6,13 @@ use std::str::FromStr;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
-use quorate_api::door::probe::{Cidr, Probe};
 use quorate_api::door::{ConnectionCounts, NodeMetrics};
 
 use crate::door::datacenters::Datacenters;
 use crate::door::inbox::ProbeInbox;
 use crate::door::json::JsonObject;
 use crate::door::secrets::Secrets;
+use crate::probe::{Cidr, Probe};
 
 /// The Consul release that this door is compatible with.
 pub const VERSION: &str = "1.14.11";
@@ -57,7 +57,7 @@ pub struct Config {
     /// The callbacks into the running process. Without them, no probes run and `/v1/agent/leave`
     /// fails.
     pub hooks: Option<ProcessHooks>,
-    /// See `Host::check_threads`.
+    /// See `ProbeService::check_threads`.
     pub check_threads: Option<usize>,
 }
 

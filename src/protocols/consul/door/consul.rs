@@ -24,7 +24,7 @@ use crate::door::ops::{
 use crate::door::probes::Maintainer;
 use crate::door::progress::Progress;
 use crate::door::reply::NodeStatus;
-use crate::door::session::Session;
+use crate::door::session::{DOOR_ID, Session};
 use crate::realm::{Catalog, QUERY_AND_WATCH, State};
 
 const TOO_MANY_CONNECTIONS: &str =
@@ -189,6 +189,8 @@ impl Consul {
 impl Door for Consul {
     type Session = Session;
 
+    const ID: u32 = DOOR_ID;
+    const NAME: &'static str = "consul";
     const LISTENERS: &'static [ListenerSpec] = &[
         ListenerSpec {
             name: "consul",

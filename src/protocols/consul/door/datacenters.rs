@@ -6,9 +6,6 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
-use quorate_api::door::probe::{
-    AddressPolicy, Endpoint, Event, Probe, ProbeProtocol, Step, TlsOptions,
-};
 use quorate_api::door::{Budget, Charge};
 use quorate_base::Nanos;
 use quorate_base::checksum::hash64;
@@ -17,6 +14,9 @@ use quorate_codecs::response::{BodyStatus, HEADERS_MAX, take_head};
 use serde_json::Value;
 
 use crate::door::pool::{Slot, SlotPool};
+use crate::probe::{
+    AddressPolicy, Endpoint, Event, Probe, ProbeProtocol, ProbeService, Step, TlsOptions,
+};
 
 pub const DEFAULT_NAME: &str = "dc1";
 /// Marks a request that a server of another datacenter has forwarded.
@@ -186,9 +186,10 @@ impl Datacenters {
 
     /// Lets the calls use the node's threads and memory.
     pub fn attach(&mut self, host: &quorate_api::door::Host) {
-        self.probe = Some(host.probe);
+        let probes = ProbeService::of(host);
+        self.probe = Some(probes.start);
         self.budget = host.forward_budget.clone();
-        self.slots.limit = host.forward_threads;
+        self.slots.limit = probes.forward_threads;
     }
 
     /// The names of the remote datacenters, in configuration order.

@@ -19,7 +19,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorate_api::door::probe::AddressPolicy;
 use quorate_api::door::{Consistency, Cx, SessionAccess};
 use quorate_base::Nanos;
 use quorate_base::checksum::hash128;
@@ -36,6 +35,7 @@ use crate::door::ops::{
     write_ops,
 };
 use crate::door::{host, tokens};
+use crate::probe::AddressPolicy;
 use crate::realm::ops::Op;
 use crate::realm::owners::owners;
 use crate::realm::records::{Check, Id, Node};

@@ -4,12 +4,12 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 
 use quorate_api::door::Consistency;
-use quorate_api::door::probe::CHECK_HEADER;
 use quorate_base::{Nanos, parse_duration_or_zero};
 use quorate_codecs::http1::{self, Headers, accepts_gzip, percent_decode};
 
 use crate::door::datacenters::FORWARDED_HEADER;
 use crate::door::error::{ApiError, bad_request, server_error};
+use crate::probe::CHECK_HEADER;
 use crate::realm::rules::{Access, Resource};
 
 /// The upper limit for the `?wait` parameter of a blocking query.

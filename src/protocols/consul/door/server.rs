@@ -4,8 +4,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use quorate_api::door::probe::Cidr;
-use quorate_api::door::{HasDoorId, Host, ListenAddresses, NodeMetrics, NodeSettings, Worker};
+use quorate_api::browse::RealmBrowser;
+use quorate_api::door::{AnyDoor, Host, ListenAddresses, NodeMetrics, NodeSettings, Worker};
+use quorate_api::{Protocol, RealmSpec};
 use quorate_base::keys::{ConfigError, Listen, config_error, default_conns_per_address};
 use quorate_base::ports::Listener;
 use quorate_base::{Origin, keys};
@@ -13,10 +14,13 @@ use quorate_base::{Origin, keys};
 use crate::door::config::{AclMode, Config, ProcessHooks};
 use crate::door::consul::Consul;
 use crate::door::datacenters::Datacenters;
-use crate::door::session::Session;
+use crate::door::session::DOOR_ID;
+use crate::pages::CatalogBrowser;
+use crate::probe::{Cidr, ProbeService};
+use crate::realm::Catalog;
 
-pub const LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 0 };
-pub const TLS_LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 1 };
+pub const LISTENER: Listener = Listener { door: DOOR_ID, index: 0 };
+pub const TLS_LISTENER: Listener = Listener { door: DOOR_ID, index: 1 };
 
 keys! {
     /// The settings of the Consul door.
@@ -97,7 +101,7 @@ impl TryFrom<String> for Networks {
 
 pub struct Server(Arc<Config>);
 
-impl quorate_api::door::Server for Server {
+impl Protocol for Server {
     type Args = Args;
     type Config = Config;
     type Door = Consul;
@@ -151,12 +155,25 @@ impl quorate_api::door::Server for Server {
         ))
     }
 
+    fn realms(_: &Config) -> Vec<RealmSpec> {
+        vec![Catalog::spec()]
+    }
+
+    fn browser() -> Option<Box<dyn RealmBrowser>> {
+        Some(Box::new(CatalogBrowser))
+    }
+
+    fn accept_admin_token(config: &Config, token: &str) {
+        config.secrets.admin.set(token);
+    }
+
     fn open(config: &Config, host: &Host) -> Result<Server, ConfigError> {
-        let Host { stop, reload, probe, wall_ms, read_file, .. } = *host;
+        let Host { stop, reload, wall_ms, read_file, .. } = *host;
+        let ProbeService { start: probe, check_threads, .. } = ProbeService::of(host);
         let hooks = Some(ProcessHooks { stop, reload, probe, wall_ms, read_file });
         let mut config = Config { seed: (host.random)(), hooks, ..config.clone() };
         config.datacenters.attach(host);
-        config.check_threads = host.check_threads;
+        config.check_threads = check_threads;
         let seed = config.secrets.seed.as_chunks_mut::<8>().0;
         seed.iter_mut().for_each(|word| *word = (host.random)().to_le_bytes());
         if let Some(path) = &config.management_token_file {
@@ -181,8 +198,8 @@ impl quorate_api::door::Server for Server {
         Ok(Server(Arc::new(config)))
     }
 
-    fn new_door(&self, origin: Origin) -> Consul {
-        Consul::new(origin.edge_id(), self.0.clone())
+    fn new_door(&self, origin: Origin) -> AnyDoor {
+        AnyDoor::new(Consul::new(origin.edge_id(), self.0.clone()))
     }
 
     fn set_node_metrics(&self, metrics: &Arc<NodeMetrics>) {

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 pub use input::{BODY_MAX, CROSS_SITE_ERROR};
-use quorate_api::door::{Cx, HasDoorId, RevokedViews, UNSENT_BYTES_MAX, Usage};
+use quorate_api::door::{Cx, RevokedViews, UNSENT_BYTES_MAX, Usage};
 use quorate_base::Nanos;
 use quorate_codecs::gzip::Compressor;
 use quorate_codecs::http1::{RequestReader, insert_close_header};
@@ -226,6 +226,5 @@ impl Session {
     }
 }
 
-impl HasDoorId for Session {
-    const DOOR_ID: u32 = 3;
-}
+/// This door's id, which must be unique among all doors.
+pub const DOOR_ID: u32 = 3;

@@ -3,12 +3,12 @@
 
 use std::ops::Bound;
 
-use quorate_consul::realm::State;
-use quorate_consul::realm::records::{Check, Entry, Node, PASSING, Service};
-use quorate_consul::realm::tables::{TableId, key};
+use quorate_api::browse::{PageQuery, ROWS_MAX, page_json, to_latin1, value_json};
 use serde_json::{Value, json};
 
-use super::{PageQuery, ROWS_MAX, page_json, to_latin1, value_json};
+use crate::realm::State;
+use crate::realm::records::{Check, Entry, Node, PASSING, Service};
+use crate::realm::tables::{TableId, key};
 
 /// The maximum number of instances that are counted for one service.
 const INSTANCES_COUNTED_MAX: usize = 1_000;

@@ -3,14 +3,15 @@
 use std::net::SocketAddr;
 
 use quorate_api::door::{
-    ClientInfo, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess,
-    TlsMode, Usage,
+    ClientInfo, Consumed, Cx, Door, DoorGauges, ListenerSpec, Outcome, ReadResult, RevokedViews,
+    SessionAccess, TlsMode, Usage,
 };
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos};
 use quorate_kv::Kv;
 use quorate_tables::RealmId;
 
+use crate::door::config::DOOR_ID;
 use crate::door::realm::{
     TOKEN_IGNORED, TOKEN_LEASE, TOKEN_MOVER, TOKEN_RECIPE_KEY, TOKEN_V2_API, announce, reply_of,
 };
@@ -27,6 +28,8 @@ const CLEANUPS_PER_TURN: usize = 500;
 impl Door for Etcd {
     type Session = Session;
 
+    const ID: u32 = DOOR_ID;
+    const NAME: &'static str = "etcd";
     const LISTENERS: &'static [ListenerSpec] = &[
         ListenerSpec {
             name: "etcd",
@@ -147,9 +150,9 @@ impl Door for Etcd {
         ClientInfo { watches: session.watch_set.len(), ..ClientInfo::default() }
     }
 
-    fn gauges(&self) -> (usize, usize) {
+    fn gauges(&self) -> DoorGauges {
         self.metrics.limits.watches.set(self.watches.len() as u64);
-        (self.watches.len(), 0)
+        DoorGauges { watches: self.watches.len(), leases: 0 }
     }
 
     fn deadline(&self) -> Nanos {

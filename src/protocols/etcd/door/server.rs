@@ -6,8 +6,9 @@ use std::str::FromStr;
 use std::sync::{Arc, Mutex};
 
 use quorate_api::door::{
-    ConnectionCounts, Host, ListenAddresses, NodeMetrics, NodeSettings, NodeState, Worker,
+    AnyDoor, ConnectionCounts, Host, ListenAddresses, NodeMetrics, NodeSettings, NodeState, Worker,
 };
+use quorate_api::{Protocol, RealmSpec};
 use quorate_base::keys::{ConfigError, Listen, Size, config_error, default_conns_per_address};
 use quorate_base::{Origin, keys};
 use quorate_kv::Kv;
@@ -19,6 +20,8 @@ use crate::door::jobs::JobQueue;
 use crate::door::jwt::{Jwt, JwtOptions};
 use crate::door::metrics::{self, EdgeMetrics};
 use crate::door::state::edge::Etcd;
+use crate::pages::Alarms;
+use crate::v2::V2;
 
 /// How much history is kept: `budget`, `all`, a time such as 10h, 30m or 5s, or a number of
 /// revisions.
@@ -123,9 +126,10 @@ pub struct Server {
     metrics: Mutex<Vec<Arc<EdgeMetrics>>>,
     /// A recent copy of the `kv` realm's operation counts and auth revision, for the metrics page.
     activity: Arc<Mutex<(Activity, u64)>>,
+    alarms: Alarms,
 }
 
-impl quorate_api::door::Server for Server {
+impl Protocol for Server {
     type Args = Args;
     type Config = Config;
     type Door = Etcd;
@@ -159,6 +163,11 @@ impl quorate_api::door::Server for Server {
         Ok((address.map(|address| (CLIENT_LISTENER, address)).into_iter().collect(), config))
     }
 
+    /// The native protocol adds the `kv` realm, which this door needs too.
+    fn realms(_: &Config) -> Vec<RealmSpec> {
+        vec![V2::spec()]
+    }
+
     fn open(config: &Config, host: &Host) -> Result<Server, ConfigError> {
         let mut config = Config { forward_budget: host.forward_budget.clone(), ..config.clone() };
         let jwt = config.jwt_options.as_ref().map(|options| load_jwt(options, host)).transpose();
@@ -179,26 +188,32 @@ impl quorate_api::door::Server for Server {
             passwords: Arc::new(passwords),
             metrics,
             activity,
+            alarms: Alarms::default(),
         })
     }
 
-    fn new_door(&self, origin: Origin) -> Etcd {
+    fn new_door(&self, origin: Origin) -> AnyDoor {
         let config = self.config.clone();
         let connection_counts = self.connection_counts.clone();
         let door = Etcd::new(origin.edge_id(), config, connection_counts, self.passwords.clone());
         self.metrics.lock().expect("the lock is not poisoned").push(door.metrics());
-        door
+        AnyDoor::new(door)
     }
 
     fn observe(&self, state: &NodeState<'_>) {
+        let kv = state.machine.realm::<Kv>();
+        self.alarms.observe(kv);
         if self.config.client_urls.is_some() {
-            let kv = state.machine.realm::<Kv>();
             *self.activity.lock().expect("the lock is not poisoned") =
                 (*kv.activity(), kv.auth_revision());
         }
         if let Some(mover_channels) = &self.config.mover {
             mover_channels.observe(state);
         }
+    }
+
+    fn problems(&self) -> Vec<(String, String)> {
+        self.alarms.problems()
     }
 
     /// Adds the node's metrics to etcd's metrics page, under the names that etcd's dashboards

@@ -1,14 +1,11 @@
 //! Pages for the keys of the native and etcd doors.
 
-use quorate_kv::ReadView;
-use quorate_kv::ops::{RangeParams, Record};
+use quorate_api::browse::{PageQuery, ROWS_MAX, VISITS_MAX, page_json, to_latin1, value_json};
 use serde_json::{Value, json};
 
-use super::{PageQuery, ROWS_MAX, kubernetes, page_json, to_latin1, value_json};
-
-/// The maximum number of records that one page may scan, including deleted keys that are not
-/// compacted yet.
-const VISITS_MAX: usize = 100_000;
+use super::kubernetes;
+use crate::realm::ReadView;
+use crate::realm::ops::{RangeParams, Record};
 
 /// Lists the keys that start with `target`. Unlike in other lists, the cursor `after` is inclusive:
 /// it is the first key that the previous page did not cover.

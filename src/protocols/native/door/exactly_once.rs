@@ -11,11 +11,11 @@ use quorate_frames::OpenSession;
 use quorate_frames::reply::{Reply, Status};
 use quorate_tables::RealmId;
 
-use super::Native;
 use super::rejection::Rejection;
 use super::session::Session;
 use super::sessions::Reservation;
 use super::wire::{self, ErrorCode};
+use super::{DOOR_ID, Native};
 
 /// The token of the door's own writes that open a session. Writes that close a session carry
 /// `CLOSE_TOKEN`.
@@ -55,7 +55,7 @@ impl Session {
             Reservation::Evict(idle_session) => close_session(cx, idle_session),
             Reservation::LimitReached => return Err(Status::TooManySessions.into()),
         }
-        cx.write_for_door::<Session>(&core_header(core::OPEN_SESSION), OPEN_TOKEN, |out| {
+        cx.write_for_door(DOOR_ID, &core_header(core::OPEN_SESSION), OPEN_TOKEN, |out| {
             out.extend_from_slice(body)
         });
         door.pending_opens.push_back(PendingOpen {
@@ -130,7 +130,7 @@ fn parse_open_reply(outcome: Outcome<'_>) -> Option<(u64, u32)> {
 
 /// Closes a session without a request from its client.
 fn close_session(cx: &mut Cx<'_>, id: u64) {
-    cx.write_for_door::<Session>(&core_header(core::CLOSE_SESSION), CLOSE_TOKEN, |out| {
+    cx.write_for_door(DOOR_ID, &core_header(core::CLOSE_SESSION), CLOSE_TOKEN, |out| {
         out.extend(id.to_le_bytes())
     });
 }

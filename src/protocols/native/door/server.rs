@@ -3,11 +3,13 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use quorate_api::core;
-use quorate_api::door::{ConnectionCounts, Host, ListenAddresses, NodeSettings};
-use quorate_base::Origin;
-use quorate_base::keys;
+use quorate_api::browse::RealmBrowser;
+use quorate_api::door::{AnyDoor, ConnectionCounts, Host, ListenAddresses, NodeSettings};
+use quorate_api::{Protocol, RealmSpec, core};
 use quorate_base::keys::{ConfigError, default_conns_per_address};
+use quorate_base::{Origin, keys};
+use quorate_kv::Kv;
+use quorate_kv::pages::KvBrowser;
 
 use super::sessions::SessionRegistry;
 use super::{LISTENER, Native};
@@ -27,12 +29,14 @@ keys! {
     }
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Config {
     /// The maximum number of connections from one address. 0 means no limit.
     pub per_address_max: u32,
     /// The maximum number of exactly-once sessions per address. 0 means no limit.
     pub sessions_max: u32,
+    /// This node's settings for the `kv` realm, which etcd's clients use too.
+    pub kv: quorate_kv::Settings,
 }
 
 /// The default number of exactly-once sessions per address: a tenth of what the cluster can hold.
@@ -44,7 +48,7 @@ pub struct Server {
     sessions: Arc<SessionRegistry>,
 }
 
-impl quorate_api::door::Server for Server {
+impl Protocol for Server {
     type Args = Args;
     type Config = Config;
     type Door = Native;
@@ -57,7 +61,18 @@ impl quorate_api::door::Server for Server {
         let per_address_max =
             args.native_max_conns_per_address.unwrap_or_else(|| default_conns_per_address(address));
         let sessions_max = args.native_max_sessions_per_address.unwrap_or(DEFAULT_SESSIONS_MAX);
-        Ok((vec![(LISTENER, address)], Config { per_address_max, sessions_max }))
+        Ok((
+            vec![(LISTENER, address)],
+            Config { per_address_max, sessions_max, ..Config::default() },
+        ))
+    }
+
+    fn realms(config: &Config) -> Vec<RealmSpec> {
+        vec![Kv::spec(config.kv)]
+    }
+
+    fn browser() -> Option<Box<dyn RealmBrowser>> {
+        Some(Box::new(KvBrowser))
     }
 
     fn open(config: &Config, _: &Host) -> Result<Server, ConfigError> {
@@ -68,8 +83,8 @@ impl quorate_api::door::Server for Server {
         })
     }
 
-    fn new_door(&self, _: Origin) -> Native {
-        Native::new(self.connection_counts.clone(), self.config.per_address_max)
-            .limit_sessions(self.sessions.clone(), self.config.sessions_max)
+    fn new_door(&self, _: Origin) -> AnyDoor {
+        let door = Native::new(self.connection_counts.clone(), self.config.per_address_max);
+        AnyDoor::new(door.limit_sessions(self.sessions.clone(), self.config.sessions_max))
     }
 }

@@ -4,10 +4,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use quorate_api::door::{Host, ListenAddresses, NodeSettings, NodeState, Page};
-use quorate_base::keys;
+use quorate_api::browse::RealmBrowser;
+use quorate_api::door::{AnyDoor, Host, ListenAddresses, NodeSettings, NodeState, Page};
+use quorate_api::{Protocol, RealmSpec};
 use quorate_base::keys::{ConfigError, Listen, config_error};
-use quorate_base::{Nanos, Origin, Permission};
+use quorate_base::{Nanos, Origin, Permission, keys};
 use quorate_observe::MetricsWriter;
 
 use super::sasl::Users;
@@ -15,8 +16,9 @@ use super::{
     Config, FRAME_LIMIT, LocalSessionMode, PLAIN_LISTENER, ServerStats, TLS_LISTENER, Zk, jaas,
     pages,
 };
-use crate::realm::Settings;
+use crate::pages::TreeBrowser;
 use crate::realm::acl::Scheme;
+use crate::realm::{Settings, Tree};
 
 keys! {
     /// The ZooKeeper door's flags and configuration keys.
@@ -127,6 +129,7 @@ impl Args {
             conf_entries: self.conf_entries(timeout_ms, per_address_max, address, node),
             advertised_address: address.map(|address| address.to_string()),
             settings,
+            reap_interval: defaults.reap_interval,
         })
     }
 
@@ -179,7 +182,7 @@ pub struct Server {
     proposed_secret: [u8; 32],
 }
 
-impl quorate_api::door::Server for Server {
+impl Protocol for Server {
     type Args = Args;
     type Config = Config;
     type Door = Zk;
@@ -201,6 +204,14 @@ impl quorate_api::door::Server for Server {
             .chain(args.zk_tls.map(|address| (TLS_LISTENER, address)))
             .collect();
         Ok((addresses, args.config(address, node)?))
+    }
+
+    fn realms(config: &Config) -> Vec<RealmSpec> {
+        vec![Tree::spec(config.reap_interval)]
+    }
+
+    fn browser() -> Option<Box<dyn RealmBrowser>> {
+        Some(Box::new(TreeBrowser::default()))
     }
 
     fn open(config: &Config, host: &Host) -> Result<Server, ConfigError> {
@@ -228,12 +239,12 @@ impl quorate_api::door::Server for Server {
         })
     }
 
-    fn new_door(&self, origin: Origin) -> Zk {
+    fn new_door(&self, origin: Origin) -> AnyDoor {
         let mut door = Zk::new(origin, self.config.clone(), self.stats.clone());
         door.wake_edges = self.wake_edges.clone();
         door.set_sasl_users(self.users.clone());
         door.propose_secret(self.proposed_secret);
-        door
+        AnyDoor::new(door)
     }
 
     fn observe(&self, state: &NodeState<'_>) {

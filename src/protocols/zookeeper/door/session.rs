@@ -24,7 +24,7 @@ use super::precheck::PrecheckState;
 use super::queue::{QueuedRequest, RequestState, awaits_only_writes_and_close};
 use super::reconfig::Reconfig;
 use super::watch_ops::CHUNKS_IN_FLIGHT_MAX;
-use super::{Zk, keeper, scans, watch_ops, wire, words, write_header};
+use super::{DOOR_ID, Zk, keeper, scans, watch_ops, wire, words, write_header};
 use crate::realm::acl::{AuthIdSet, AuthIds, Scheme};
 use crate::realm::jute::DecodeError;
 use crate::realm::ops::{code, kind, op};
@@ -417,7 +417,7 @@ impl Session {
                 }
             };
             self.last_write_sequence = match is_scan {
-                true => cx.write_for_door::<Session>(&header, scans::SCAN_TOKEN, write_payload),
+                true => cx.write_for_door(DOOR_ID, &header, scans::SCAN_TOKEN, write_payload),
                 false => cx.write(&header, 0, write_payload),
             };
             return RequestState::Issued(None);

@@ -1,47 +1,17 @@
 //! Scans the ephemeral znodes to count them per session and to find lock queues. The scan runs on
 //! request, one slice per turn.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use quorate_zookeeper::realm::{Tree, paths};
+use quorate_api::browse::{LockQueues, TopN};
 
-use super::top::TopN;
+use crate::realm::{Tree, paths};
 
 /// The maximum number of ephemeral znodes scanned in one turn.
 const ZNODES_PER_TURN: usize = 1_000;
 /// The maximum number of ephemeral znodes in a whole scan.
 const ZNODES_MAX: usize = 200_000;
-/// The maximum number of lock queues that a scan records.
-const QUEUES_MAX: usize = 10_000;
-
-/// The queue of one lock. `holder` is the id of the session or lease that holds the lock because it
-/// has the lowest sequence number.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct LockQueue {
-    pub contender_count: u64,
-    min_sequence: u64,
-    pub holder: u64,
-}
-
-pub type LockQueues = BTreeMap<Vec<u8>, LockQueue>;
-
-/// Adds the session or lease `owner`, with sequence number `sequence`, to the queue of lock `name`.
-pub fn add_contender(queues: &mut LockQueues, name: &[u8], sequence: u64, owner: u64) {
-    if let Some(queue) = queues.get_mut(name) {
-        queue.contender_count += 1;
-        if sequence < queue.min_sequence {
-            queue.min_sequence = sequence;
-            queue.holder = owner;
-        }
-    } else if queues.len() < QUEUES_MAX {
-        queues.insert(
-            name.to_vec(),
-            LockQueue { contender_count: 1, min_sequence: sequence, holder: owner },
-        );
-    }
-}
 
 #[derive(Debug, Default)]
 pub struct EphemeralScan {
@@ -102,7 +72,7 @@ impl EphemeralScan {
             }
             self.session_znode_count += 1;
             if let Some((lock_path, sequence)) = parse_lock_path(path) {
-                add_contender(&mut self.queues, lock_path, sequence, session);
+                self.queues.add_contender(lock_path, sequence, session);
             }
             last_path = Some(path);
             remaining_visits -= 1;

@@ -1,12 +1,12 @@
 //! Pages for a znode's details and for its children.
 
+use quorate_api::browse::{PageQuery, ROWS_MAX, page_json, to_latin1, value_json};
 use quorate_observe::date;
-use quorate_zookeeper::realm::acl::{entries, perm};
-use quorate_zookeeper::realm::jute::AclEntry;
-use quorate_zookeeper::realm::{NodeKind, ReadView};
 use serde_json::{Value, json};
 
-use super::{PageQuery, ROWS_MAX, page_json, to_latin1, value_json};
+use crate::realm::acl::{entries, perm};
+use crate::realm::jute::AclEntry;
+use crate::realm::{NodeKind, ReadView};
 
 pub fn node(tree: &ReadView, query: &PageQuery) -> Option<Value> {
     let (node, acl) = tree.node(&query.target)?;

@@ -4,9 +4,9 @@ use std::io::Write;
 
 use quorate_base::tar;
 use quorate_consul::codecs::msgpack::Value;
+use quorate_consul::door::archive::{ArchiveReader, Importer};
 use quorate_consul::realm::tables::TableId;
 use quorate_consul::realm::{Catalog, QUERY_STATE};
-use quorate_doors::consul::archive::{ArchiveReader, Importer};
 
 use super::*;
 

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use quorate_base::ConnId;
 use quorate_consul::codecs::pattern;
+use quorate_consul::door::permissions::*;
+use quorate_consul::door::routes::{ROUTES, Route};
 use quorate_consul::realm::ACL_NOT_FOUND;
-use quorate_doors::consul::permissions::*;
-use quorate_doors::consul::routes::{ROUTES, Route};
 
 use super::{acl_config, connect, parse, parse_json, receive, setup_with};
 use crate::world::World;

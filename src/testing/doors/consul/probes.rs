@@ -1,6 +1,6 @@
 //! Tests of the `Maintainer` in a real edge stage. The tests supply the probe results.
 
-use quorate_doors::probe::{Event, Step};
+use quorate_consul::probe::{Event, Step};
 
 use super::*;
 
@@ -111,7 +111,7 @@ fn an_alias_result_is_written_again_if_its_write_expires() {
         assert!(world.apply(), "the server writes the alias's result");
         world.turn();
     }
-    world.log[0].commands = quorate_doors::realms().expire_commands(&world.log[0].commands);
+    world.log[0].commands = quorate_all_protocols::realms().expire_commands(&world.log[0].commands);
     world.run_until_idle();
     assert_eq!(check_status(&mut world, conn, "a").0, "passing");
 

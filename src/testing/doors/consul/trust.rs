@@ -2,14 +2,14 @@
 
 use quorate_base::{ConnId, Rng};
 use quorate_consul::dns;
+use quorate_consul::door::Config;
+use quorate_consul::door::datacenters::Datacenters;
+use quorate_consul::door::local::{Change, Registry};
+use quorate_consul::door::permissions::AclMode;
+use quorate_consul::door::secrets::Secrets;
+use quorate_consul::probe::{Event, Step};
 use quorate_consul::realm::permissions::{ANONYMOUS, Caller};
 use quorate_consul::realm::{Catalog, QUERY_STATE};
-use quorate_doors::consul::Config;
-use quorate_doors::consul::datacenters::Datacenters;
-use quorate_doors::consul::local::{Change, Registry};
-use quorate_doors::consul::permissions::AclMode;
-use quorate_doors::consul::secrets::Secrets;
-use quorate_doors::probe::{Event, Step};
 use serde_json::json;
 
 use super::probes::wait_for_probes;
@@ -272,7 +272,7 @@ fn a_deeply_nested_service_does_not_keep_an_agent_from_starting() {
 
 #[test]
 fn responses_from_other_datacenters_share_a_budget() {
-    let budget = quorate_doors::Budget::new(1 << 20);
+    let budget = quorate_api::door::Budget::new(1 << 20);
     let mut datacenters = Datacenters::new(None, &["dc2=10.0.2.1".into()]).unwrap();
     datacenters.probe = config().hooks.map(|hooks| hooks.probe);
     datacenters.budget = budget.clone();

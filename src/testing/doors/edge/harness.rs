@@ -4,15 +4,16 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use quorate_api::door::{Doors, RequestLimits};
 use quorate_base::channel::{Rx, Tx, channel};
 use quorate_base::ports::{CloseReason, Datagrams, Listener, Net, NetEvent, Turn};
 use quorate_base::{BootCount, ConnId, Index, Nanos, NodeId, Origin, SendBuffer};
-use quorate_doors::kv::ops::{Op, Put};
-use quorate_doors::native::wire::{self, Hello, ParseResult, RequestKind};
-use quorate_doors::{Doors, RequestLimits, native};
-
-use crate::edge::{ConnectionLimits, Edge, EdgeChannels};
-use crate::message::{EdgeIn, EdgeOut, Outcomes, Proposals, Reads};
+use quorate_kv::ops::{Op, Put};
+use quorate_native::door as native;
+use quorate_native::door::wire;
+use quorate_native::door::wire::{Hello, ParseResult, RequestKind};
+use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
+use quorate_pipeline::message::{EdgeIn, EdgeOut, Outcomes, Proposals, Reads};
 
 /// Records the edge's network calls. Connections are identified by their slot number alone.
 #[derive(Debug, Default)]
@@ -95,19 +96,27 @@ pub fn put(value: &[u8]) -> Vec<u8> {
 
 impl Harness {
     pub fn with_limits(request_limits: RequestLimits, limits: ConnectionLimits) -> Harness {
+        Harness::new(Doors::default().with(native::Native::default()), request_limits, limits)
+    }
+
+    pub fn origin() -> Origin {
+        Origin::new(NodeId(1), 2, BootCount(7))
+    }
+
+    pub fn new(doors: Doors, request_limits: RequestLimits, limits: ConnectionLimits) -> Harness {
         let (to_order, order) = channel(4);
         let (to_apply, apply) = channel(4);
         let (from_order, order_rx) = channel(256);
         let (from_apply, apply_rx) = channel(1024);
         let channels =
             EdgeChannels { to_order, to_apply, from_order: order_rx, from_apply: apply_rx };
-        let doors = Doors { native: Some(native::Native::default()), ..Doors::default() };
+
         let edge = Edge::new(
-            Origin::new(NodeId(1), 2, BootCount(7)),
+            Harness::origin(),
             request_limits,
             limits,
             doors,
-            &quorate_doors::realms(),
+            &quorate_all_protocols::realms(),
             channels,
         );
         let (net, received) = Default::default();

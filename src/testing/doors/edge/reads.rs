@@ -1,16 +1,18 @@
 //! Tests of an edge with a real gate. The test takes the part of the apply stage.
 
 use quorate_api::{ApplyContext, Effects, Machine, Realm};
+use quorate_base::Index;
 use quorate_base::ports::NetEvent;
-use quorate_doors::kv::Kv;
-use quorate_doors::kv::ops::{self, AuthOp, Found, Query, Range};
-use quorate_doors::native::wire::{self, RequestKind};
+use quorate_kv::ops::{AuthOp, Found, Query, Range};
+use quorate_kv::{Kv, ops};
+use quorate_native::door::wire;
+use quorate_native::door::wire::RequestKind;
+use quorate_pipeline::edge::WAIT_MAX;
+use quorate_pipeline::gate::Gate;
+use quorate_pipeline::message::{EdgeIn, EdgeOut, ReadResponses, Reads};
 use quorate_tables::{Command, Envelope};
 
-use super::*;
-use crate::edge::harness::{Harness, conn, frame, put};
-use crate::gate::Gate;
-use crate::message::{EdgeIn, EdgeOut, ReadResponses};
+use super::harness::{Harness, conn, frame, put};
 
 struct Node {
     harness: Harness,
@@ -33,7 +35,7 @@ impl Node {
     fn new(value: &[u8]) -> Node {
         let mut node = Node {
             harness: Harness::with_clients(2),
-            gate: Gate::new(Machine::new(&quorate_doors::realms())),
+            gate: Gate::new(Machine::new(&quorate_all_protocols::realms())),
             applied: Index(0),
         };
         node.apply(ops::WRITE, &put(value));

@@ -1,8 +1,8 @@
 //! Tests of range requests whose response takes several turns.
 
+use quorate_api::door::RevokedViews;
 use quorate_codecs::protobuf::{fields, number_in};
 use quorate_codecs::response::{BodyStatus, HEADERS_MAX, take_head};
-use quorate_doors::RevokedViews;
 use quorate_kv::ops::{Op, Put};
 use serde_json::Value;
 

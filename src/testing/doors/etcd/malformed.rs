@@ -4,7 +4,7 @@
 use quorate_base::Rng;
 use quorate_codecs::http2::{frame, put_frame_header};
 use quorate_codecs::server::STREAMS_MAX;
-use quorate_doors::etcd::Config;
+use quorate_etcd::door::Config;
 
 use super::*;
 

@@ -2,10 +2,10 @@
 //! is enabled.
 
 use quorate_codecs::protobuf::{bytes_field, number_in, put_field};
-use quorate_doors::native::wire::{ErrorCode, Hello, RequestKind, ResponseKind};
 use quorate_frames::OpenSession;
 use quorate_frames::reply::Status;
 use quorate_kv::ops::{Op, Put};
+use quorate_native::door::wire::{ErrorCode, Hello, RequestKind, ResponseKind};
 
 use super::resource_usage::publish_auth_enabled;
 use super::users::enable_auth;

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 
 use quorate_api::Realm;
+use quorate_api::door::ClusterView;
 use quorate_codecs::gzip::{Compressor, GzipStream};
 use quorate_codecs::hpack;
 use quorate_codecs::http2::{frame, put_frame_header};
-use quorate_doors::ClusterView;
 use quorate_kv::Kv;
 
 use super::users::enable_auth;

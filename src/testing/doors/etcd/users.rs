@@ -5,7 +5,7 @@ use std::sync::Arc;
 use quorate_codecs::hpack;
 use quorate_codecs::http2::{frame, put_frame_header};
 use quorate_codecs::protobuf::{bytes_field, fields, number_in};
-use quorate_doors::etcd::{Config, Jwt, JwtOptions};
+use quorate_etcd::door::{Config, Jwt, JwtOptions};
 use quorate_kv::Kv;
 
 use super::http::{exchange, post};

@@ -1,8 +1,7 @@
 //! Tests of the v2 API through real sessions and the real realm.
 
 use quorate_base::ConnId;
-use quorate_doors::etcd::CLIENT_LISTENER;
-use quorate_doors::etcd::Config;
+use quorate_etcd::door::{CLIENT_LISTENER, Config};
 
 use crate::etcd::world_with_config;
 use crate::world::World;

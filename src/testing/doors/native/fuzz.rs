@@ -2,15 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use quorate_api::door::RequestLimits;
 use quorate_base::{ConnId, Nanos, Rng};
-use quorate_doors::RequestLimits;
-use quorate_doors::native::wire::{self, Hello, REQUEST_MAX, RequestKind, ResponseKind};
 use quorate_frames::OpenSession;
 use quorate_frames::reply::{Reply, Status};
 use quorate_kv::Kv;
 use quorate_kv::ops::{
     self, Delete, EventGroup, Grant, HistoryQuery, Op, Put, Query, Range, Record,
 };
+use quorate_native::door::wire;
+use quorate_native::door::wire::{Hello, REQUEST_MAX, RequestKind, ResponseKind};
 use quorate_pipeline::message::EdgeOut;
 
 use crate::world::{World, native_frame};

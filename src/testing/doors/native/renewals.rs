@@ -1,11 +1,12 @@
 //! Tests of confirmed lease renewals. The world has no leader, so all plain keep-alives are lost.
 
+use quorate_api::door::RequestLimits;
 use quorate_base::{ConnId, Nanos};
-use quorate_doors::RequestLimits;
-use quorate_doors::native::wire::{self, ErrorCode, RequestKind, ResponseKind};
 use quorate_frames::reply::{Reply, Status};
 use quorate_kv::Kv;
 use quorate_kv::ops::{Grant, Op, Query};
+use quorate_native::door::wire;
+use quorate_native::door::wire::{ErrorCode, RequestKind, ResponseKind};
 use quorate_pipeline::message::EdgeOut;
 
 use crate::world::World;

@@ -1,10 +1,11 @@
 //! Tests of the per-address limit on exactly-once sessions.
 
 use quorate_api::core::TTL_MS_MAX;
+use quorate_api::door::RequestLimits;
 use quorate_base::ConnId;
-use quorate_doors::RequestLimits;
-use quorate_doors::native::wire::{self, RequestKind, ResponseKind};
 use quorate_frames::OpenSession;
+use quorate_native::door::wire;
+use quorate_native::door::wire::{RequestKind, ResponseKind};
 
 use crate::world::{SESSIONS_MAX, World};
 

@@ -1,9 +1,10 @@
 //! Tests of clients that stop reading, temporarily or forever.
 
+use quorate_api::door::RequestLimits;
 use quorate_base::ConnId;
-use quorate_doors::RequestLimits;
-use quorate_doors::native::wire::{self, RequestKind, ResponseKind};
 use quorate_kv::ops::{EventGroup, HistoryQuery, Op, Put, Query, Range};
+use quorate_native::door::wire;
+use quorate_native::door::wire::{RequestKind, ResponseKind};
 use quorate_pipeline::account::{DEFAULT_LIMIT, MemoryAccount};
 
 use crate::world::World;

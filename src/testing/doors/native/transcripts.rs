@@ -5,15 +5,16 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use quorate_api::door::RequestLimits;
 use quorate_base::{ConnId, Nanos};
 use quorate_client::responses;
-use quorate_doors::RequestLimits;
-use quorate_doors::native::wire::{self, Hello, RequestKind, ResponseKind};
 use quorate_frames::OpenSession;
 use quorate_frames::reply::Reply;
 use quorate_kv::ops::{
     self, Delete, EventGroup, Grant, HistoryQuery, Op, Put, Query, Range, Record, flag,
 };
+use quorate_native::door::wire;
+use quorate_native::door::wire::{Hello, RequestKind, ResponseKind};
 use quorate_pipeline::message::EdgeOut;
 
 use crate::world::World;

@@ -1,12 +1,13 @@
 //! The most expensive requests at the native door.
 
 use quorate_base::{ConnId, Nanos};
-use quorate_doors::native::wire::{self, RequestKind};
 use quorate_kv::Kv;
 use quorate_kv::ops::{
     Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Sort, Step,
     Target, Txn, Write, flag,
 };
+use quorate_native::door::wire;
+use quorate_native::door::wire::RequestKind;
 
 use super::{Case, Harness};
 

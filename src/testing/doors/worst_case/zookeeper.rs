@@ -1,7 +1,7 @@
 //! The most expensive requests at the ZooKeeper door.
 
 use quorate_base::{ConnId, Nanos};
-use quorate_doors::zk;
+use quorate_zookeeper::door as zk;
 use quorate_zookeeper::realm::acl;
 use quorate_zookeeper::realm::jute::Write as _;
 use quorate_zookeeper::realm::ops::op;

@@ -2,7 +2,7 @@
 //! The requests therefore do not depend on this project's encoder. `tests/interop/capture.py`
 //! recorded the file, in which `..` marks a byte that differs between servers.
 
-use quorate_doors::zk::Config;
+use quorate_zookeeper::door::Config;
 
 use super::setup::world_with;
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_api::level::OLDEST_LEVEL;
-use quorate_doors::zk::{Config, ServerStats};
+use quorate_zookeeper::door::{Config, ServerStats};
 use quorate_zookeeper::realm::Tree;
 use quorate_zookeeper::realm::jute::{Reader, Stat, Write};
 use quorate_zookeeper::realm::ops::{code, op};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_api::level::OLDEST_LEVEL;
-use quorate_doors::zk::{Config, LocalSessionMode, ServerStats, wire};
+use quorate_zookeeper::door::{Config, LocalSessionMode, ServerStats, wire};
 use quorate_zookeeper::realm::Tree;
 use quorate_zookeeper::realm::ops::{code, op};
 

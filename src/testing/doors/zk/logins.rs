@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use md5::{Digest, Md5};
 use quorate_api::level::OLDEST_LEVEL;
-use quorate_doors::zk::sasl::Users;
-use quorate_doors::zk::{Config, ServerStats};
+use quorate_zookeeper::door::sasl::Users;
+use quorate_zookeeper::door::{Config, ServerStats};
 use quorate_zookeeper::realm::acl::Scheme;
 use quorate_zookeeper::realm::jute::Reader;
 use quorate_zookeeper::realm::ops::{code, op};

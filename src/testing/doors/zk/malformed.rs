@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use quorate_api::door::UNSENT_BYTES_MAX;
 use quorate_api::level::OLDEST_LEVEL;
-use quorate_doors::UNSENT_BYTES_MAX;
-use quorate_doors::zk::{Config, ServerStats, wire};
+use quorate_zookeeper::door::{Config, ServerStats, wire};
 use quorate_zookeeper::realm::acl;
 use quorate_zookeeper::realm::ops::{code, op};
 

@@ -1,8 +1,8 @@
 //! Tests of `reconfig`: the request to the leader, and the timing of the response.
 
 use quorate_base::{ChangeOutcome, MemberChange, Nanos, NodeId};
-use quorate_doors::zk::Config;
 use quorate_tables::Envelope;
+use quorate_zookeeper::door::Config;
 use quorate_zookeeper::realm::Tree;
 use quorate_zookeeper::realm::jute::{Reader, Write};
 use quorate_zookeeper::realm::ops::{code, kind, op};

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use quorate_api::Machine;
 use quorate_api::level::LIMITS_LEVEL;
-use quorate_doors::zk::{Config, LocalSessionMode, ServerStats, wire};
 use quorate_tables::snapshot::{EncodeStep, Loader};
+use quorate_zookeeper::door::{Config, LocalSessionMode, ServerStats, wire};
 use quorate_zookeeper::realm::Tree;
 use quorate_zookeeper::realm::ops::op;
 
@@ -84,7 +84,8 @@ fn old_imported_and_new_sessions_resume_on_another_node() {
         let mut first_node = new_node(0, LocalSessionMode::Off, LIMITS_LEVEL - 1);
         let mut tree = Tree::new();
         tree.import_session(77, 10_000);
-        *first_node.apply_stage.machine_mut() = Machine::with_realm(&quorate_doors::realms(), tree);
+        *first_node.apply_stage.machine_mut() =
+            Machine::with_realm(&quorate_all_protocols::realms(), tree);
         let old_client = Client::new(&mut first_node);
         assert_eq!(old_client.password, wire::password(old_client.session));
         first_node.set_level(LIMITS_LEVEL);

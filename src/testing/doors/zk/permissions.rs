@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::{Arc, Mutex};
 
-use quorate_doors::zk::{Config, auth};
+use quorate_zookeeper::door::{Config, auth};
 use quorate_zookeeper::realm::jute::Write;
 use quorate_zookeeper::realm::ops::{code, op};
 

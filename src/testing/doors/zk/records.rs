@@ -1,6 +1,6 @@
 //! Encodes the handshakes and the request records of a ZooKeeper client.
 
-use quorate_doors::zk::wire;
+use quorate_zookeeper::door::wire;
 use quorate_zookeeper::realm::acl;
 use quorate_zookeeper::realm::jute::Write;
 

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use quorate_api::level::OLDEST_LEVEL;
 use quorate_base::{BootCount, ConnId, Nanos, NodeId, Origin};
-use quorate_doors::zk::{Config, ServerStats, wire};
 use quorate_pipeline::message::EdgeOut;
 use quorate_tables::Envelope;
+use quorate_zookeeper::door::{Config, ServerStats, wire};
 use quorate_zookeeper::realm::Tree;
 use quorate_zookeeper::realm::jute::{Reader, Stat};
 use quorate_zookeeper::realm::ops::{code, kind, op};

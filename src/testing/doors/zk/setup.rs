@@ -4,12 +4,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use quorate_api::core;
+use quorate_api::door::ClusterView;
 use quorate_api::level::OLDEST_LEVEL;
 use quorate_base::{ConnId, Nanos};
-use quorate_doors::ClusterView;
-use quorate_doors::zk::{Config, PLAIN_LISTENER, ServerStats, Zk};
 use quorate_pipeline::message::EdgeOut;
 use quorate_tables::{Envelope, RealmId};
+use quorate_zookeeper::door::{Config, PLAIN_LISTENER, ServerStats, Zk};
 
 use crate::world::World;
 

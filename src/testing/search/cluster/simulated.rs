@@ -10,19 +10,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
-use quorate_api::Machine;
+use quorate_all_protocols::protocols;
+use quorate_api::door::{Doors, Host, NodeSettings, NodeState};
+use quorate_api::{Machine, Servers};
 use quorate_base::channel::{Rx, Tx, channel};
 use quorate_base::ports::{Listener, Net, NetEvent};
 use quorate_base::{
     BootCount, ClusterId, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin,
     Rng, Role,
 };
-use quorate_doors::etcd::{self, Etcd, JobQueue};
-use quorate_doors::{
-    Args, Doors, Host, NodeSettings, NodeState, Servers, consul, consul_dns, native, zk,
-};
+use quorate_consul::{dns as consul_dns, door as consul};
+use quorate_etcd::door as etcd;
+use quorate_etcd::door::{Etcd, JobQueue};
 use quorate_etcd::exchange::MoverChannels;
 use quorate_kv::Kv;
+use quorate_native::door as native;
 use quorate_pipeline::apply::Apply;
 use quorate_pipeline::edge::{ConnectionLimits, Edge};
 use quorate_pipeline::node::{AdminChannels, CoreStages, Tuning};
@@ -33,6 +35,7 @@ use quorate_sim::disk::{self, VirtualDisk};
 use quorate_sim::host::{VirtualPorts, with_event};
 use quorate_sim::net::{NetTask, OwnedNetEvent, VirtualNet, address, caller_id};
 use quorate_wal::{self as wal, ExpectedOwner, Params};
+use quorate_zookeeper::door as zk;
 
 use super::{Buffers, Cluster, Conn, INITIAL_NODES, Port, Settings};
 
@@ -206,7 +209,7 @@ impl SimCluster {
             ..Tuning::default()
         };
         let (mut core, mut edges, _admin) =
-            CoreStages::new(now, opened_wal, disk, &tuning, &quorate_doors::realms(), 1)?;
+            CoreStages::new(now, opened_wal, disk, &tuning, &quorate_all_protocols::realms(), 1)?;
         core.set_signing_key(Some(key), std::array::from_fn(|_| random() as u8));
         core.peers.set_secrets(Secrets::new(self.settings.peer_secret.as_bytes(), false)?);
         core.peers.set_listen_port(address(id).port());
@@ -222,7 +225,7 @@ impl SimCluster {
             Default::default(),
             ConnectionLimits::default(),
             doors,
-            &quorate_doors::realms(),
+            &quorate_all_protocols::realms(),
             edges.remove(0),
         );
         Ok(Process {
@@ -245,13 +248,14 @@ impl SimCluster {
         origin: Origin,
         channels: Option<Arc<MoverChannels>>,
     ) -> Result<(Servers, Doors, Arc<JobQueue>)> {
-        let args = Args::from_toml(&self.settings.doors_toml).map_err(anyhow::Error::msg)?;
+        let args =
+            protocols().args_from_toml(&self.settings.doors_toml).map_err(anyhow::Error::msg)?;
         let data_dir = Path::new("data");
         let doors = &args.per_door();
         let node_settings =
             NodeSettings { id, data_dir, peer: Some(address(id)), has_tls: false, doors };
         let (addresses, mut configs) = args.validate(&node_settings).map_err(anyhow::Error::msg)?;
-        configs.etcd.mover.clone_from(&channels);
+        configs.get_mut::<quorate_etcd::Etcd>().mover.clone_from(&channels);
 
         let stop = || panic!("a client has stopped a node");
         let host = Host {
@@ -262,11 +266,9 @@ impl SimCluster {
             random,
             stop,
             reload: || (),
-            probe: drop,
             read_file,
             forward_budget: Default::default(),
-            forward_threads: None,
-            check_threads: None,
+            services: Default::default(),
         };
         let servers = Servers::open(&configs, &addresses, &host).map_err(anyhow::Error::msg)?;
 
@@ -274,14 +276,10 @@ impl SimCluster {
         // with the lowest bcrypt cost.
         let passwords = Arc::new(JobQueue::new(4, 1));
         let mut doors = servers.new_door(origin);
-        configs.etcd.has_v2 = true;
-        let door = doors.etcd.insert(Etcd::new(
-            0,
-            Arc::new(configs.etcd),
-            Arc::default(),
-            passwords.clone(),
-        ));
+        let config = etcd::Config { has_v2: true, ..configs.get::<quorate_etcd::Etcd>().clone() };
+        let door = Etcd::new(0, Arc::new(config), Arc::default(), passwords.clone());
         let metrics = [door.metrics()];
+        doors.insert(door);
         passwords.set_metrics_callback(Box::new(move |writer, _| {
             etcd::metrics::write(writer, &metrics)
         }));

@@ -53,7 +53,10 @@ pub fn streams(consul_token: &str) -> Vec<(&'static str, Vec<u8>)> {
                 bytes = String::from_utf8_lossy(&bytes).replace(TOKEN, consul_token).into();
             }
             streams.push((
-                quorate_doors::listener(protocol.listener()).expect("a door's listener").name,
+                quorate_all_protocols::protocols()
+                    .listener(protocol.listener())
+                    .expect("a door's listener")
+                    .name,
                 bytes,
             ));
         }

@@ -2,19 +2,23 @@
 
 use std::sync::Arc;
 
+use quorate_api::door::Doors;
 use quorate_base::ports::{BlockingDisk, Listener};
 use quorate_base::{
     BootCount, ClusterId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Role,
 };
 use quorate_calls::{self as calls, Account, RandomClient};
-use quorate_doors::probe::Probe;
-use quorate_doors::{Doors, consul, consul_dns, etcd, native, zk};
+use quorate_consul::probe::Probe;
+use quorate_consul::{dns as consul_dns, door as consul};
+use quorate_etcd::door as etcd;
 use quorate_kv::ops::{self, AuthOp, Grant, Op, Permission};
+use quorate_native::door as native;
 use quorate_pipeline::account::MemoryAccount;
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::node::{CoreStages, Tuning};
 use quorate_pipeline::order::OrderLimits;
 use quorate_wal::{ExpectedOwner, Params};
+use quorate_zookeeper::door as zk;
 
 pub const CLUSTER: ClusterId = ClusterId(1);
 pub const LOCAL_MEMBER: MemberId = MemberId { id: NodeId(1), incarnation: Incarnation(1) };
@@ -173,7 +177,7 @@ pub(crate) fn build_core(
         tuning.timing.heartbeat = Nanos::from_millis(300);
     }
     let (core, channels, _) =
-        CoreStages::new(now, opened_wal, disk, &tuning, &quorate_doors::realms(), 2)
+        CoreStages::new(now, opened_wal, disk, &tuning, &quorate_all_protocols::realms(), 2)
             .expect("an empty log");
     (core, channels.try_into().unwrap_or_else(|_| unreachable!("there are two edges")))
 }
@@ -204,21 +208,19 @@ pub(crate) fn build_edge(
     }
     let etcd_config = etcd::Config { has_v2: true, ..etcd::Config::default() };
     let zk_config = zk::Config { per_address_max: 0, ..zk::Config::default() };
-    let doors = Doors {
-        native: Some(native::Native::default()),
-        zk: Some(zk::Zk::new(origin, zk_config.into(), zk::ServerStats::new(1).into())),
-        etcd: Some(etcd::Etcd::new(0, etcd_config.into(), Arc::default(), passwords)),
-        consul: Some(consul::Consul::new(0, consul_config.into())),
-        consul_dns: Some(consul_dns::Dns::new(Arc::default(), 7, || 0)),
-        ..Doors::default()
-    };
+    let doors = Doors::default()
+        .with(native::Native::default())
+        .with(zk::Zk::new(origin, zk_config.into(), zk::ServerStats::new(1).into()))
+        .with(etcd::Etcd::new(0, etcd_config.into(), Arc::default(), passwords))
+        .with(consul::Consul::new(0, consul_config.into()))
+        .with(consul_dns::Dns::new(Arc::default(), 7, || 0));
     let account = Arc::new(MemoryAccount::new(CLIENT_BYTES, 1));
     let mut edge = Edge::new(
         origin,
         account.edge_limits(),
         ConnectionLimits::default(),
         doors,
-        &quorate_doors::realms(),
+        &quorate_all_protocols::realms(),
         channels,
     );
     edge.set_account(account, 0);

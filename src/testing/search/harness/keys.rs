@@ -6,7 +6,7 @@ use quorate_calls::COUNTER_BASE;
 use quorate_codecs::client::GrpcClient;
 use quorate_codecs::etcd::{PutRequest, RequestOp, TxnRequest, rpc};
 use quorate_codecs::protobuf::Message;
-use quorate_doors::zk::wire::write_frame;
+use quorate_zookeeper::door::wire::write_frame;
 use quorate_zookeeper::realm::acl::OPEN;
 use quorate_zookeeper::realm::jute::Write;
 use quorate_zookeeper::realm::ops::op;

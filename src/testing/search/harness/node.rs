@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate_api::level::ADVERTISED_LEVEL;
 use quorate_base::ports::{self, CloseReason, Datagrams, NetEvent};
 use quorate_base::{ConnId, Identity, Nanos, Origin};
-use quorate_doors::etcd::JobQueue;
+use quorate_etcd::door::JobQueue;
 use quorate_kv::Kv;
 use quorate_pipeline::edge::{Edge, EdgeChannels};
 use quorate_pipeline::layout::Stage;

@@ -84,7 +84,7 @@ impl Net for MemoryPorts {
     }
 
     fn send_datagrams(&mut self, listener: Listener, datagrams: &Datagrams) {
-        if listener != quorate_doors::consul_dns::LISTENER {
+        if listener != quorate_consul::dns::LISTENER {
             self.upstream_query =
                 datagrams.iter().last().map(|(_, bytes)| (listener, bytes.into()));
         }

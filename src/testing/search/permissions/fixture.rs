@@ -87,7 +87,7 @@ impl Owner<'_> {
         self.add_etcd_keys()?;
         let status = self.etcd("maintenance/status", json!({}))?;
         let cluster_id = super::state::as_number(&status["header"]["cluster_id"]);
-        let id = quorate_doors::etcd::member_id(cluster_id, INITIAL_NODES);
+        let id = quorate_etcd::door::member_id(cluster_id, INITIAL_NODES);
         self.etcd("cluster/member/remove", json!({ "ID": id.to_string() }))?;
         self.cluster.kill(INITIAL_NODES);
         let member_count =

@@ -3,9 +3,9 @@
 
 use quorate_base::Rng;
 use quorate_calls::responses::format_request;
-use quorate_doors::zk::wire::write_frame;
 use quorate_frames::ops::HistoryQuery;
 use quorate_frames::wire::{Hello, RequestKind, put_frame};
+use quorate_zookeeper::door::wire::write_frame;
 use quorate_zookeeper::realm::jute::Write;
 use quorate_zookeeper::realm::ops::op;
 use serde_json::{Value, json};

@@ -9,7 +9,7 @@ use quorate_calls::Account;
 use quorate_calls::responses::format_request;
 use quorate_calls::zk::put_login;
 use quorate_codecs::response::take_response;
-use quorate_doors::zk::wire::write_frame;
+use quorate_zookeeper::door::wire::write_frame;
 use quorate_zookeeper::realm::jute::{Reader, Write};
 use quorate_zookeeper::realm::ops::op;
 use serde_json::{Value, json};

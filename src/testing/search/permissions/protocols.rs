@@ -6,10 +6,9 @@ use quorate_base::{NodeId, Rng};
 use quorate_calls::{
     Dictionary, RandomClient, ReceiveError, ResponseCounts, admin, consul, dns, etcd, native, zk,
 };
-use quorate_doors::StateView;
-use quorate_doors::zk::pages::COMMANDS;
 use quorate_pipeline::peer::{CHALLENGE_PREFIX, DirKey, PeerQuery, Secrets, decode_response};
 use quorate_runtime::admin::ENDPOINTS;
+use quorate_zookeeper::door::pages::COMMANDS;
 
 use super::fixture;
 use super::roles::Role;
@@ -86,7 +85,8 @@ impl Protocol {
 
 /// The method and path of every request that the admin port serves.
 fn admin_calls() -> Vec<String> {
-    let data_calls = StateView::page_names().map(|name| format!("GET /data/{name}"));
+    let browser = quorate_all_protocols::protocols().browser();
+    let data_calls = browser.page_names().map(|name| format!("GET /data/{name}"));
     let command_calls = COMMANDS.iter().map(|(name, ..)| format!("GET /commands/{name}"));
     ENDPOINTS
         .iter()

@@ -89,7 +89,7 @@ pub fn password_hash(password: &str) -> String {
 /// The account's id in ZooKeeper's `digest` authentication scheme.
 pub fn digest(account: &Account) -> String {
     let login = format!("{}:{}", account.name, account.secret);
-    String::from_utf8_lossy(&quorate_doors::zk::auth::digest(login.as_bytes())).into()
+    String::from_utf8_lossy(&quorate_zookeeper::door::auth::digest(login.as_bytes())).into()
 }
 
 pub fn base64(text: impl AsRef<[u8]>) -> String {

@@ -21,7 +21,7 @@ use quorate_codecs::etcd::{
     WatchRequest, WatchResponse, header_revision, rpc,
 };
 use quorate_codecs::protobuf::{Message, bytes_field};
-use quorate_doors::etcd::encode_command;
+use quorate_etcd::door::encode_command;
 use quorate_etcd::mover::translate::{encode_request, range_request};
 use quorate_kv::model::generator::OpGenerator;
 use quorate_kv::ops::{Delete, Grant, Op, Range, Sort, Step, Txn, flag};

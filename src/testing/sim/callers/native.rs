@@ -8,12 +8,13 @@ use std::rc::Rc;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use quorate_base::Nanos;
-use quorate_doors::native::wire::{
-    self, ErrorCode, Header, Hello, ParseResult, RequestKind, ResponseKind,
-};
 use quorate_frames::OpenSession;
 use quorate_frames::reply::{self, Reply, Status};
 use quorate_kv::ops::{self, Query, Write, reply_flag};
+use quorate_native::door::wire;
+use quorate_native::door::wire::{
+    ErrorCode, Header, Hello, ParseResult, RequestKind, ResponseKind,
+};
 use watch::Watch;
 
 use super::native_workload::{NativeAction, NativeGenerator};

@@ -5,8 +5,8 @@
 use std::cell::RefCell;
 
 use quorate_base::NodeId;
-use quorate_doors::consul::datacenters::Datacenters;
-use quorate_doors::probe::{Endpoint, Probe};
+use quorate_consul::door::datacenters::Datacenters;
+use quorate_consul::probe::{Endpoint, Probe};
 
 use crate::faults::SwarmConfig;
 use crate::net::address;

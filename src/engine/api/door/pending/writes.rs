@@ -8,7 +8,7 @@ use quorate_tables::{Command, Envelope, RealmId};
 use crate::reject;
 
 /// The envelope fields that a door supplies. The edge adds the origin and the sequence number.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteHeader {
     pub realm: RealmId,
     pub kind: u8,

@@ -1,8 +1,8 @@
 //! Disconnects clients, and logs disconnects and request timeouts.
 
+use quorate_api::door::Doors;
 use quorate_base::ConnId;
 use quorate_base::ports::Net;
-use quorate_doors::Doors;
 
 use super::{Connection, Connections};
 

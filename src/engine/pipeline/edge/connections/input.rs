@@ -1,9 +1,9 @@
 //! Passes client input to the session frame by frame, and buffers the input that the session cannot
 //! accept yet.
 
+use quorate_api::door::{Consumed, Doors, PendingRequests, StopReason};
 use quorate_base::ports::Net;
 use quorate_base::{ConnId, work};
-use quorate_doors::{Consumed, Doors, PendingRequests, StopReason};
 
 use super::{Connections, InputBlock, find_connection};
 

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use quorate_api::browse::TopN;
+use quorate_api::door::Doors;
 use quorate_base::{ConnId, Nanos};
-use quorate_doors::{Doors, NAMES, TopN};
 
 use super::{CONNECTIONS_PER_TURN, Connections};
 use crate::edge::admin::{ConnectionInfo, ConnectionList, EdgeCommand, SortKey};
@@ -44,15 +45,11 @@ impl Connections {
         let end = self.slots.len().min(self.listing.next_slot + CONNECTIONS_PER_TURN);
         for slot in self.listing.next_slot..end {
             let Some(connection) = &mut self.slots[slot] else { continue };
-            let Some(session) = &connection.session else { continue };
+            let Some(session) = connection.session else { continue };
             let conn = ConnId { slot: slot as u32, generation: connection.generation };
             let request_rate =
                 u64::from(std::mem::take(&mut connection.request_count)) * 1000 / elapsed_ms;
-            *self
-                .listing
-                .count_by_door
-                .entry(NAMES[usize::from(connection.door_index)])
-                .or_default() += 1;
+            *self.listing.count_by_door.entry(doors.name_of(session)).or_default() += 1;
             let cost = match sort_key {
                 SortKey::Requests => request_rate,
                 SortKey::Watches => doors.client_info(session, conn).watches as u64,
@@ -87,8 +84,9 @@ impl Connections {
         request_rate: u64,
     ) -> Option<ConnectionInfo> {
         let connection = self.get(conn)?;
-        let client = connection.session.as_ref().map(|session| doors.client_info(session, conn))?;
-        let door = NAMES[usize::from(connection.door_index)];
+        let session = connection.session?;
+        let client = doors.client_info(session, conn);
+        let door = doors.name_of(session);
         let remote_addr = (connection.remote_ip, connection.remote_port);
         Some(ConnectionInfo {
             conn,

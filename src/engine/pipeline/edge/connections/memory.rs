@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use quorate_api::door::{Doors, INTERNAL_SLOT, RevokedViews, Usage};
 use quorate_base::ports::Net;
 use quorate_base::{ConnId, Nanos, work};
-use quorate_doors::{Doors, INTERNAL_SLOT, RevokedViews, Usage};
 
 use super::{Connections, find_connection};
 use crate::account::{AbandonedReads, DEFAULT_LIMIT, MemoryAccount};
@@ -61,11 +61,8 @@ impl Connections {
     /// Recomputes the memory that a connection uses for its session, input and output.
     pub(super) fn update_usage(&mut self, doors: &mut Doors, conn: ConnId, net: &impl Net) {
         let Some(connection) = find_connection(&mut self.slots, conn) else { return };
-        let mut usage = connection
-            .session
-            .as_mut()
-            .map(|session| doors.memory_usage(session, conn))
-            .unwrap_or_default();
+        let mut usage =
+            connection.session.map(|session| doors.memory_usage(session, conn)).unwrap_or_default();
         usage.requests += connection.input.capacity() + net.tls_bytes(conn);
         usage.responses += connection.link.capacity() + connection.sending_capacity;
         self.memory.usage =
@@ -104,8 +101,7 @@ impl Connections {
         let Some(revoked_views) = self.memory.revoked_views.take() else { return };
         self.work += self.open_count * work::RECORD_COST;
         for slot in 0..self.slots.len() {
-            let session =
-                self.slots[slot].as_mut().and_then(|connection| connection.session.as_mut());
+            let session = self.slots[slot].as_ref().and_then(|connection| connection.session);
             if session.is_some_and(|session| doors.holds_revoked_view(session, &revoked_views))
                 && let Some(conn) = self.conn_at(slot)
             {

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use quorate_api::door::probe::{AddressPolicy, Probe};
 use quorate_base::Nanos;
 use quorate_base::checksum::hash64;
 use quorate_codecs::http1::percent_encode;
@@ -18,6 +17,7 @@ use crate::door::json::JsonObject;
 use crate::door::probes::plan::ProbePlan;
 use crate::door::probes::tracker::{CheckTracker, ProbeSlots};
 use crate::door::schema;
+use crate::probe::{AddressPolicy, Probe};
 use crate::realm::records::{self, CRITICAL};
 
 /// A `PUT` request that the agent must send to a server.

@@ -2,11 +2,10 @@
 //! followed as in Go's client. Each redirect needs a new `Step::Connect`, so the runtime checks
 //! every address against the probe's `AddressPolicy`.
 
-use quorate_api::door::probe::{
+use crate::door::definitions::OUTPUT_MAX;
+use crate::probe::{
     CHECK_HEADER, Endpoint, Event, HttpRequest, HttpResponse, ProbeProtocol, Step, TlsOptions,
 };
-
-use crate::door::definitions::OUTPUT_MAX;
 use crate::realm::records::{CRITICAL, PASSING};
 
 /// The headers that a check may not set. By changing the framing, a check could make the target

@@ -1,6 +1,5 @@
 //! Parses a probe's settings from the check's record.
 
-use quorate_api::door::probe::Endpoint;
 use quorate_base::Nanos;
 use quorate_base::checksum::hash64;
 use serde_json::Value;
@@ -11,6 +10,7 @@ use crate::door::definitions::headers_fit;
 use crate::door::json::JsonObject;
 use crate::door::records::parse_fields;
 use crate::door::schema::{parse_duration, string_list, text};
+use crate::probe::Endpoint;
 
 /// The timeout of a probe whose check sets none. Scripts use `SCRIPT_TIMEOUT` instead.
 const DEFAULT_TIMEOUT: Nanos = Nanos(10_000_000_000);

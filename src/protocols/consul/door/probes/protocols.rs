@@ -1,6 +1,5 @@
 //! The exchange with a check's target for each protocol, and the status that results from it.
 
-use quorate_api::door::probe::{Endpoint, Event, ProbeProtocol, Step};
 use quorate_codecs::client::{GrpcClient, GrpcEvent};
 use quorate_codecs::etcd::{HealthCheckRequest, HealthCheckResponse, ServingStatus, rpc};
 use quorate_codecs::http2::{PREFACE, frame, parse_frame, put_frame_header, put_settings};
@@ -9,6 +8,7 @@ use quorate_codecs::protobuf::Message;
 use super::http::{HttpProbe, tail};
 use crate::door::host::ALIVE_OUTPUT;
 use crate::door::records::UNREACHABLE_OUTPUT;
+use crate::probe::{Endpoint, Event, ProbeProtocol, Step};
 use crate::realm::records::{CRITICAL, PASSING};
 
 const WARNING: &str = "warning";

@@ -1,13 +1,13 @@
 //! Tracks one check that this server runs, and decides which of its probe results must be written
 //! to the catalog.
 
-use quorate_api::door::probe::{AddressPolicy, CancelGuard, Probe, RUNNING_MAX};
 use quorate_base::Nanos;
 use quorate_base::checksum::hash64;
 
 use super::plan::ProbePlan;
 use crate::door::host::ALIVE_OUTPUT;
 use crate::door::pool::SlotPool;
+use crate::probe::{AddressPolicy, CancelGuard, Probe, RUNNING_MAX};
 use crate::realm::records::{CRITICAL, Check};
 
 /// The minimum interval between writes that change only a check's output and not its status.

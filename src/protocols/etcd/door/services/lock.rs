@@ -31,6 +31,7 @@ use crate::door::codec::methods::Method;
 use crate::door::codec::range::check_key;
 use crate::door::codec::records::Header;
 use crate::door::codec::write;
+use crate::door::config::DOOR_ID;
 use crate::door::realm::{
     TOKEN_RECIPE_KEY, kv_write, malformed_reply, ok_reply, propose, reply_of,
 };
@@ -231,7 +232,7 @@ impl Etcd {
         self.key_writes.insert(self.last_key_write_id, write);
 
         let token = TOKEN_RECIPE_KEY | u64::from(self.last_key_write_id);
-        cx.write_for_door::<Session>(&kv_write(user), token, |out| out.extend_from_slice(payload));
+        cx.write_for_door(DOOR_ID, &kv_write(user), token, |out| out.extend_from_slice(payload));
     }
 
     /// Handles the outcome of the write that `id` identifies in `key_writes`.

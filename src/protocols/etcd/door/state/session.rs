@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use quorate_api::door::{Cx, HasDoorId, UNSENT_BYTES_MAX};
+use quorate_api::door::{Cx, UNSENT_BYTES_MAX};
 use quorate_base::ports::Listener;
 use quorate_base::{Identity, Nanos};
 use quorate_codecs::server::Server;
@@ -12,7 +12,7 @@ use quorate_kv::watch::WatchSet;
 
 use crate::door::codec::http1::Http1;
 use crate::door::codec::methods::Method;
-use crate::door::config::{CLIENT_LISTENER, CLIENT_PLAIN_LISTENER, DOOR_ID};
+use crate::door::config::{CLIENT_LISTENER, CLIENT_PLAIN_LISTENER};
 use crate::door::metrics::EdgeMetrics;
 use crate::door::state::call::{Call, Phase};
 use crate::door::state::http::{HttpStream, V2Request};
@@ -186,8 +186,4 @@ impl Connection {
             _ => "the cluster has not responded",
         })
     }
-}
-
-impl HasDoorId for Session {
-    const DOOR_ID: u32 = DOOR_ID;
 }

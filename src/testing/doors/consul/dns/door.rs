@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use quorate_base::ports::Datagrams;
+use quorate_consul::door as consul;
 use quorate_consul::realm::Catalog;
-use quorate_doors::consul;
 
 use super::*;
 use crate::consul::{SECOND, call as http, setup, world};

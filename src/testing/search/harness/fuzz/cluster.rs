@@ -84,7 +84,7 @@ impl Process {
             opened_wal,
             &mut ports,
             &tuning,
-            &quorate_doors::realms(),
+            &quorate_all_protocols::realms(),
             1,
         )
         .expect("an intact log");

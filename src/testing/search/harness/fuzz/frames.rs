@@ -8,10 +8,10 @@ use quorate_codecs::gzip::{Compressor, GzipStream};
 use quorate_codecs::hpack;
 use quorate_codecs::http2::{frame, put_frame_header};
 use quorate_codecs::protobuf::put_fields;
-use quorate_doors::etcd::methods::METHODS;
-use quorate_doors::zk;
+use quorate_etcd::door::methods::METHODS;
 use quorate_frames::ops::{Op, Put, Write};
 use quorate_frames::wire::{HEADER_BYTES, RequestKind, put_frame};
+use quorate_zookeeper::door as zk;
 use ring::digest::{SHA256, digest};
 
 use super::split_once;

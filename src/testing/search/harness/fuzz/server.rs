@@ -6,17 +6,21 @@ use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use quorate_api::door::{Doors, NodeMetrics, NodeState};
 use quorate_base::{MemberChange, Nanos, NodeId, Origin};
+use quorate_consul::door::datacenters::Datacenters;
+use quorate_consul::probe::{Probe, Step};
 use quorate_consul::realm::permissions::{ANONYMOUS, Caller};
-use quorate_doors::consul::datacenters::Datacenters;
-use quorate_doors::probe::{self, Probe, Step};
-use quorate_doors::{Doors, NodeMetrics, NodeState, consul, consul_dns, etcd, native, zk};
+use quorate_consul::{dns as consul_dns, door as consul, probe};
+use quorate_etcd::door as etcd;
 use quorate_kv::Kv;
 use quorate_kv::ops::{self, AuthOp};
+use quorate_native::door as native;
 use quorate_pipeline::account::MemoryAccount;
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::message::EdgeIn;
 use quorate_pipeline::node::CoreStages;
+use quorate_zookeeper::door as zk;
 use quorate_zookeeper::realm::Settings;
 use quorate_zookeeper::realm::acl::Scheme;
 
@@ -72,18 +76,18 @@ impl Server {
         let mut node = Node::with_edge(setup, |core, origin, passwords, channels| {
             let mut doors = Doors::default();
             match target {
-                Target::Zk => doors.zk = Some(zk_door(origin, &zk_config, &stats)),
+                Target::Zk => doors.insert(zk_door(origin, &zk_config, &stats)),
                 Target::Consul => {
-                    doors.consul = Some(consul_door(options, core));
-                    doors.consul_dns = Some(dns_door(options));
+                    doors.insert(consul_door(options, core));
+                    doors.insert(dns_door(options));
                 }
                 _ => {
                     let limit = if options.has(STRICT) { 2 } else { 0 };
-                    doors.native = Some(
+                    doors.insert(
                         native::Native::new(Arc::default(), limit)
                             .limit_sessions(Arc::default(), limit),
                     );
-                    doors.etcd = Some(etcd_door(options, core, passwords));
+                    doors.insert(etcd_door(options, core, passwords));
                 }
             }
             new_edge(options, origin, doors, channels)
@@ -164,7 +168,7 @@ fn new_edge(options: Options, origin: Origin, doors: Doors, channels: EdgeChanne
     }
 
     let mut edge =
-        Edge::new(origin, edge_limits, limits, doors, &quorate_doors::realms(), channels);
+        Edge::new(origin, edge_limits, limits, doors, &quorate_all_protocols::realms(), channels);
     edge.set_account(account, 0);
     edge
 }

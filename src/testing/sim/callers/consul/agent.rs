@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use anyhow::{Context, Result, ensure};
 use quorate_base::Nanos;
-use quorate_doors::consul::local::{AGENT_HEADER, Change, Registry};
+use quorate_consul::door::local::{AGENT_HEADER, Change, Registry};
 use serde_json::{Value, json};
 
 use super::wire::{Response, parse_response};

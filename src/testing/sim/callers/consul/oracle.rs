@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use anyhow::{Result, bail, ensure};
 use quorate_base::{Epoch, Nanos, NodeId};
+use quorate_consul::probe::Endpoint;
 use quorate_consul::realm::records::{CRITICAL, Check};
 use quorate_consul::realm::topics::Topic;
 use quorate_consul::realm::{State, format_uuid};
-use quorate_doors::probe::Endpoint;
 
 /// How late an expiry, a probe or a response may come in the absence of faults. This covers a round
 /// of heartbeats, a commit and the delivery to a client.

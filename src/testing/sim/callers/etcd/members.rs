@@ -3,7 +3,7 @@
 
 use quorate_base::{NodeId, Rng};
 use quorate_codecs::etcd::{MemberId, MemberUpdateRequest, MoveLeaderRequest, rpc};
-use quorate_doors::etcd::member_id;
+use quorate_etcd::door::member_id;
 
 use crate::host::CLUSTER;
 use crate::net::address;

@@ -9,9 +9,10 @@ use quorate_codecs::etcd::{RangeRequest, RangeResponse, rpc};
 use quorate_codecs::protobuf::Message;
 use quorate_codecs::response::take_response;
 use quorate_consul::realm::{Catalog, QUERY_STATE};
-use quorate_doors::native::wire::{self, Hello, ParseResult, RequestKind, ResponseKind};
 use quorate_kv::Kv;
 use quorate_kv::ops::{Query, Range};
+use quorate_native::door::wire;
+use quorate_native::door::wire::{Hello, ParseResult, RequestKind, ResponseKind};
 use quorate_pipeline::apply::Apply;
 use serde_json::Value;
 
