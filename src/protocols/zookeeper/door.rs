@@ -283,6 +283,7 @@ impl Zk {
             }
             _ => return true,
         };
+
         if !std::mem::replace(&mut self.is_notifying, true) {
             let kind = if for_parent { WatchKind::Child } else { WatchKind::Data };
             self.watches.fire(kind, path, &mut self.recipients);
@@ -298,6 +299,7 @@ impl Zk {
                 wire::write_event(&mut self.event, zxid as i64, event_type, path);
             }
         }
+
         // Each recipient needs an ACL check, which counts towards the turn's work budget. Checking
         // one byte of an ACL costs as much as copying 8 bytes.
         let acl_cost = if acl == acl::OPEN { 0 } else { 8 * acl.len() };
@@ -312,6 +314,7 @@ impl Zk {
                 }
             });
         }
+
         self.is_notifying = false;
         true
     }
@@ -492,15 +495,18 @@ impl Door for Zk {
         let zxid = self.observe_reply(bytes);
         let (_, mut changes) = changes::parse(bytes);
         changes.offset = changes.offset.max(self.changes_offset);
+
         loop {
             self.changes_offset = changes.offset;
             let Some(change) = changes.next() else { break };
             if !self.is_notifying && !sessions.has_budget(0) {
                 return false;
             }
+
             if matches!(change, Change::DataChanged { path: config::PATH, .. }) {
                 self.poll_reconfigs(sessions, |_| true);
             }
+
             match change {
                 Change::SessionEnded { session } => {
                     self.disconnect_session(session, "the session has ended", sessions)
@@ -528,6 +534,7 @@ impl Door for Zk {
                 }
             }
         }
+
         self.changes_offset = 0;
         true
     }

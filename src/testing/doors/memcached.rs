@@ -1,5 +1,5 @@
-//! A minimal protocol, as an example. It serves memcached's `get` and `set` from the `kv` realm, one request
-//! at a time, and ignores flags and expiry times.
+//! A minimal protocol, as an example. It serves memcached's `get` and `set` from the `kv` realm,
+//! one request at a time, and ignores flags and expiry times.
 
 use std::net::SocketAddr;
 

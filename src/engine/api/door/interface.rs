@@ -160,8 +160,8 @@ impl ListenerSpec {
     }
 }
 
-/// The implementation of one wire protocol. Each edge has its own instance. A simple door needs only
-/// `open`, `on_bytes`, `on_outcome` and `on_read_result`.
+/// The implementation of one wire protocol. Each edge has its own instance. A simple door needs
+/// only `open`, `on_bytes`, `on_outcome` and `on_read_result`.
 #[allow(unused_variables, reason = "the default methods ignore their arguments")]
 pub trait Door: Send + 'static {
     /// One connection's state. Keep it small, because a node may have 50,000 idle connections.

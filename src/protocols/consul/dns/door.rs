@@ -96,6 +96,7 @@ impl Dns {
         if let LookupResult::Instances { instances, .. } = &result {
             cx.spend(instances.len() * quorate_base::work::RECORD_COST / 4);
         }
+
         let config = &self.config;
         let calls = match (&question.lookup, &result, state) {
             (Lookup::Remote(datacenter, lookup), ..) => {
@@ -117,9 +118,11 @@ impl Dns {
             Some(_) => question.fail(),
             None => {}
         }
+
         if config.recursors.is_empty() {
             return Some(build_response(&question, &result, config, serial));
         }
+
         let is_external = matches!(
             (&question.lookup, &result),
             (Lookup::External | Lookup::Reverse(_), LookupResult::NotFound)
@@ -133,6 +136,7 @@ impl Dns {
         if !is_external && alias.is_none() {
             return Some(build_response(&question, &result, config, serial));
         }
+
         let pending = PendingQuery::new(question, destination, alias);
         let outcome = self.recursors.forward(cx, &config.recursors, pending);
         outcome.err().map(|pending| self.failure_response(pending))
@@ -275,6 +279,7 @@ impl Door for Dns {
             let Some((message, tail)) = tail.split_at_checked(length) else {
                 break StopReason::NeedBytes(2 + length);
             };
+
             if !cx.can_admit() {
                 break StopReason::NoPermits;
             }

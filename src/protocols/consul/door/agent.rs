@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering;
 use quorate_api::Member;
 
 use crate::door::config::{AclMode, VERSION};
+use crate::door::cursor::Rank;
 use crate::door::prelude::*;
 use crate::door::records::parse_fields;
 use crate::door::request::Via;
@@ -39,12 +40,14 @@ pub fn members(
         let name = context.member_name(member.node, state);
         let mut row = Vec::new();
         put_member(&mut row, context, member, state, is_wan);
-        context.can_read(Resource::Node, name).then_some(((0.0, index), Vec::new(), row))
+        let rank = Rank { distance: 0.0, order: index };
+        context.can_read(Resource::Node, name).then_some((rank, Vec::new(), row))
     });
     reply.add_extra_rows(servers);
     let source = ListSource::by_names(state, TableId::Nodes, &[]);
     ready!(reply.sort(&source, |key| {
-        clients::serf_check(state, source.node_name(key)).filter(|_| !is_wan).map(|_| (1.0, 0))
+        let check = clients::serf_check(state, source.node_name(key)).filter(|_| !is_wan);
+        check.map(|_| Rank { distance: 1.0, order: 0 })
     }));
     reply.list(request, filter_fields::MEMBER, &source, |rows, key, record| match key {
         [] => rows.add(|out| out.extend_from_slice(record)),
@@ -68,13 +71,14 @@ fn put_member(
 ) {
     let id = host::member_uuid(context.cluster_view.cluster, member.node);
     let default_name = host::default_node_name(member.node);
-    let (address, port) = host::split_address(&member.address);
+    let host::HostPort { host: address, port } = host::split_address(&member.address);
     let registered_node = context.member_node(member.node, state);
     let node = registered_node.unwrap_or(Node {
         name: &default_name,
         address: &address,
         ..Node::default()
     });
+
     let has_left = host::has_left(state, node.name);
     let status = match member.node == context.cluster_view.node_id
         || state.server_timer(node.name).is_some()
@@ -84,6 +88,7 @@ fn put_member(
         false if has_left || registered_node.is_none() => LEFT,
         false => FAILED,
     };
+
     let mut object = ObjectWriter::begin(out);
     object.text(
         "Name",
@@ -91,6 +96,7 @@ fn put_member(
     );
     object.text("Addr", node.address);
     object.number("Port", port.into());
+
     let mut tags = ObjectWriter::begin(object.field("Tags"));
     let build = format!("{VERSION}:");
     let port = port.to_string();
@@ -108,10 +114,12 @@ fn put_member(
         ("vsn_min", "2"),
     ]);
     tags.end();
+
     object.number("Status", status);
-    object.raw_fields(
-        r#""ProtocolMin":1,"ProtocolMax":5,"ProtocolCur":2,"DelegateMin":2,"DelegateMax":5,"DelegateCur":4"#,
-    );
+    object.raw_fields(concat!(
+        r#""ProtocolMin":1,"ProtocolMax":5,"ProtocolCur":2,"DelegateMin":2,"DelegateMax":5,"#,
+        r#""DelegateCur":4"#,
+    ));
     object.end();
 }
 
@@ -127,6 +135,7 @@ pub fn read_self(
         address: &host.address,
         ..Node::default()
     });
+
     let mut object = ObjectWriter::begin(&mut reply.body);
     let mut config = ObjectWriter::begin(object.field("Config"));
     config.text("Datacenter", context.datacenter());
@@ -138,6 +147,7 @@ pub fn read_self(
     config.text("Version", VERSION);
     config.text("BuildDate", "1970-01-01T00:00:01Z");
     config.end();
+
     // `consul debug` fails without this field.
     object.raw("DebugConfig", r#"{"EnableDebug":false}"#);
     object.raw("Coord", r#"{"Vec":[0,0,0,0,0,0,0,0],"Error":1.5,"Adjustment":0,"Height":0.00001}"#);
@@ -147,6 +157,7 @@ pub fn read_self(
         }
         None => put_client_member(object.field("Member"), context, &node, state),
     }
+
     let is_server = !matches!(request.via, Via::Agent(_));
     let is_leader = is_server && context.cluster_view.is_leader();
     object.raw(
@@ -198,12 +209,12 @@ pub fn reload(_: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResult {
 /// belongs to a member.
 pub fn join(request: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResult {
     let text = request.key_text();
-    let (target_host, _) = host::split_address(&text);
+    let target_host = host::split_address(&text).host;
     if context
         .cluster_view
         .members
         .iter()
-        .any(|member| host::split_address(&member.address).0 == target_host)
+        .any(|member| host::split_address(&member.address).host == target_host)
     {
         return Ok(Progress::Done);
     }

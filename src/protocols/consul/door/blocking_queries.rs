@@ -117,12 +117,14 @@ impl BlockingQueries {
         if self.groups.is_empty() {
             return false;
         }
+
         for notification in Notification::decode_all(changes) {
             if notification == Notification::All {
                 self.has_pending_reset = true;
                 self.wake_all();
                 return true;
             }
+
             let key = range_key(&notification);
             let woken_groups = &mut self.woken_groups;
             if let Notification::Tree(_) = notification {
@@ -141,6 +143,7 @@ impl BlockingQueries {
                 woken_groups.insert(*group_id);
             });
         }
+
         !self.woken_groups.is_empty()
     }
 

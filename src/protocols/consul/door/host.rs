@@ -198,7 +198,7 @@ impl Context<'_> {
     fn local_address(&self) -> String {
         self.cluster_view
             .local_member()
-            .map_or("127.0.0.1".into(), |member| split_address(&member.address).0)
+            .map_or("127.0.0.1".into(), |member| split_address(&member.address).host)
     }
 }
 
@@ -219,17 +219,26 @@ pub fn display_address(member: &Member) -> &str {
     if member.address.is_empty() { "127.0.0.1:8300" } else { &member.address }
 }
 
+pub struct HostPort {
+    pub host: String,
+    pub port: u16,
+}
+
 /// Splits a member's address into host and port. An empty address, which a single-node cluster may
 /// have, yields `127.0.0.1` and port 0.
-pub fn split_address(address: &str) -> (String, u16) {
+pub fn split_address(address: &str) -> HostPort {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     let host = host.trim_matches(['[', ']']);
-    (if host.is_empty() { "127.0.0.1" } else { host }.into(), port.parse().unwrap_or(0))
+    let host = if host.is_empty() { "127.0.0.1" } else { host };
+    HostPort { host: host.into(), port: port.parse().unwrap_or(0) }
 }
 
 /// Builds a passing `serfHealth` check, the check that reports whether a host is reachable.
 pub fn serf_health_check<'a>(output: &'a str, probe: &'a str) -> Check<'a> {
-    let body = r#""Name":"Serf Health Status","Notes":"","Type":"","Interval":"","Timeout":"","ExposedPort":0,"Definition":{}"#;
+    let body = concat!(
+        r#""Name":"Serf Health Status","Notes":"","Type":"","Interval":"","Timeout":"","#,
+        r#""ExposedPort":0,"Definition":{}"#,
+    );
     Check { id: SERF_CHECK_ID, status: "passing", output, probe, body, ..Check::default() }
 }
 
@@ -255,10 +264,11 @@ pub fn node_body(datacenter: &str, address: &str, meta: &JsonObject) -> String {
     let mut meta = meta.clone();
     let address = Value::from(address);
     meta.insert("consul-network-segment".into(), "".into());
-    format!(
-        r#""Datacenter":"{datacenter}","TaggedAddresses":{{"lan":{address},"lan_{family}":{address},"wan":{address},"wan_{family}":{address}}},"Meta":{}"#,
-        Value::from(meta)
-    )
+    let tagged_addresses = format!(
+        r#"{{"lan":{address},"lan_{family}":{address},"wan":{address},"wan_{family}":{address}}}"#
+    );
+    let meta = Value::from(meta);
+    format!(r#""Datacenter":"{datacenter}","TaggedAddresses":{tagged_addresses},"Meta":{meta}"#)
 }
 
 /// Calls `f` with the record that this server's node should have.
@@ -278,28 +288,35 @@ pub fn with_local_node<T>(context: &Context<'_>, f: impl FnOnce(Node<'_>) -> T) 
 pub fn register(context: &Context<'_>, ops: &mut Ops) {
     let ClusterView { cluster, node_id, .. } = context.cluster_view;
     let name = context.local_name();
-    let (_, port) =
+    let HostPort { port, .. } =
         split_address(context.cluster_view.local_member().map_or("", |member| &member.address));
+
     with_local_node(context, |node| ops.push(&Op::Node(Verb::Set, node)));
     ops.push(&Op::Check(
         Verb::Set,
         &name,
         serf_health_check(ALIVE_OUTPUT, r#""Kind":"host","Local":true"#),
     ));
+
     // If the configuration sets the node's id, store the member's UUID in the service metadata, so
     // that `Context::member_node` can still find the node.
     let member_field = match context.config.node_id {
         Some(_) => format!(r#""member":"{}","#, member_uuid(*cluster, *node_id)),
         None => String::new(),
     };
-    let body = format!(
-        r#""Address":"","Meta":{{{member_field}"raft_version":"3","version":"{VERSION}"}},"Port":{port},"Weights":{{"Passing":1,"Warning":1}},"EnableTagOverride":false,"Proxy":{{"Mode":"","MeshGateway":{{}},"Expose":{{}}}},"Connect":{{}},"PeerName":"""#
+    let meta = format!(r#"{{{member_field}"raft_version":"3","version":"{VERSION}"}}"#);
+    let defaults = concat!(
+        r#""Weights":{"Passing":1,"Warning":1},"EnableTagOverride":false,"#,
+        r#""Proxy":{"Mode":"","MeshGateway":{},"Expose":{}},"Connect":{},"PeerName":"""#,
     );
+    let body = format!(r#""Address":"","Meta":{meta},"Port":{port},{defaults}"#);
+
     ops.push(&Op::SetCoordinate(Coordinate {
         node: &name,
         body: DEFAULT_COORDINATE,
         ..Coordinate::default()
     }));
+
     let service = Service {
         id: SERVER_SERVICE,
         name: SERVER_SERVICE,

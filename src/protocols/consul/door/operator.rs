@@ -122,6 +122,7 @@ pub fn autopilot_state(
     object.bool("Healthy", is_healthy);
     object.number("FailureTolerance", failure_tolerance);
     object.number("OptimisticFailureTolerance", failure_tolerance);
+
     let mut by_id = ObjectWriter::begin(object.field("Servers"));
     for server in &servers {
         let kind = if server.member.is_voter { "voter" } else { "non-voter" };
@@ -134,6 +135,7 @@ pub fn autopilot_state(
         entry.end();
     }
     by_id.end();
+
     object.text(
         "Leader",
         servers.iter().find(|server| server.is_leader).map_or("", |leader| &leader.id),

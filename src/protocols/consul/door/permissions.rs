@@ -41,6 +41,7 @@ pub fn authorize<'a>(
         }
         context => context?,
     };
+
     match resource {
         Resource::Acl | Resource::Keyring | Resource::Operator => {
             context.require(resource, access, "")?

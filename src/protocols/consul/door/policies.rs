@@ -135,10 +135,12 @@ mod tests {
             (Resource::Key, "c".into(), false, AccessLevel::Write),
             (Resource::Operator, "".into(), false, AccessLevel::Read),
         ];
-        let hcl = r#"key "a" { policy = "LIST" } key_prefix "b/" { policy = "deny" } key_prefix "c" { policy = "write" }
+        let hcl = r#"key "a" { policy = "LIST" } key_prefix "b/" { policy = "deny" }
+            key_prefix "c" { policy = "write" }
             operator = "read" mesh = "read""#;
         assert_eq!(compile_rules(hcl).as_ref(), Ok(&expected));
-        let json = r#"{"key":{"a":{"policy":"list"}},"key_prefix":[{"b/":{"policy":"deny"}},{"c":{"policy":"write"}}],
+        let json = r#"{"key":{"a":{"policy":"list"}},
+            "key_prefix":[{"b/":{"policy":"deny"}},{"c":{"policy":"write"}}],
             "operator":"read"}"#;
         assert_eq!(compile_rules(json), Ok(expected));
         for (text, error) in [

@@ -73,6 +73,7 @@ impl RenewalBatcher {
             .and_then(quorate_frames::reply::Reply::parse)
             .filter(|reply| reply.status == Status::Ok);
         let mut fields = FieldReader(result.map_or(&[], |result| result.body));
+
         for Renewal { conn, id, .. } in batch {
             // In the realm's reply, each renewal starts with a byte: 1 for renewed, 2 for denied,
             // and any other value for not found.

@@ -334,6 +334,7 @@ impl Reply {
             };
             http1::put_header(out, "X-Consul-Effective-Consistency", level.as_bytes());
         }
+
         out.extend_from_slice(b"X-Consul-Index: ");
         put_decimal(out, index);
         let known_leader: &[u8] = if cluster_view.leader.is_some() { b"true" } else { b"false" };
@@ -348,6 +349,7 @@ impl Reply {
                 0
             },
         );
+
         out.extend_from_slice(b"\r\nX-Consul-Query-Backend: blocking-query\r\n");
         if request.is_cached() {
             out.extend_from_slice(b"X-Cache: HIT\r\nAge: 0\r\n");

@@ -90,6 +90,7 @@ impl Etcd {
                 return;
             }
         };
+
         let Some(conn) = conn else { return self.on_internal_result(token, outcome, sessions) };
         sessions.with_session(conn, |session, cx| match outcome {
             _ if request.kind != QUERY => session.on_outcome(self, cx, token, outcome),

@@ -217,10 +217,12 @@ impl Session {
             conn.server.close(stream);
             return cx.close("a long range failed after its response had begun");
         }
+
         let text = &rejection.text;
         // etcd releases before 3.6 put the message in the `error` field.
         let error =
             json!({ "code": rejection.code, "message": text, "error": text, "details": [] });
+
         match self.conn().http_streams.get(&stream) {
             Some(HttpStream { route: Route::Probe(_), .. }) => {
                 self.respond_to_probe(cx, stream, None)

@@ -131,7 +131,10 @@ pub enum Error {
     UsersChanged,
     #[error("etcd is {0} revisions behind; lower the load until it has caught up")]
     Backlog(u64),
-    #[error("it has not completed within {} ms; try again, or raise --max-pause-ms", .0.as_millis())]
+    #[error(
+        "it has not completed within {} ms; try again, or raise --max-pause-ms",
+        .0.as_millis()
+    )]
     PauseExceeded(Nanos),
     #[error("{0}; see `quorate move status` for what has taken effect")]
     Interrupted(Box<Error>),

@@ -57,9 +57,11 @@ pub async fn copy(shared: &Shared, member: usize) -> Result<BTreeSet<u64>> {
             shared.read_view().await?.leases().map(|(lease, _)| lease).collect()
         }
     };
+
     let mut etcd_leases = list(shared, member).await?;
     let mut changes: Vec<(u64, u64)> =
         local_leases.difference(&etcd_leases).map(|lease| (*lease, 0)).collect();
+
     for chunk in
         etcd_leases.difference(&local_leases).copied().collect::<Vec<_>>().chunks(CALLS_MAX)
     {
@@ -75,6 +77,7 @@ pub async fn copy(shared: &Shared, member: usize) -> Result<BTreeSet<u64>> {
             }
         }
     }
+
     commit(shared, &changes).await?;
     shared.leader.borrow_mut().copied_leases = Some(etcd_leases.clone());
     Ok(etcd_leases)
@@ -142,7 +145,7 @@ pub async fn renew_due(shared: &Shared) -> Result<()> {
     if due_leases.is_empty() {
         return Ok(());
     }
-    let (ttls, result) = renew(shared, shared.best_member()?, &due_leases).await;
+    let Renewed { ttls, result } = renew(shared, shared.best_member()?, &due_leases).await;
     let renewals = &mut shared.leader.borrow_mut().lease_renewals;
     for (lease, ttl_s) in ttls {
         if let Some(renew_at) = renewals.as_mut().and_then(|renewals| renewals.get_mut(&lease)) {
@@ -156,13 +159,15 @@ pub async fn renew_due(shared: &Shared) -> Result<()> {
     result
 }
 
-/// Renews leases on etcd. Returns the id and TTL from each response, and the first error. A TTL of
-/// 0 means that the lease has ended.
-pub async fn renew(
-    shared: &Shared,
-    member: usize,
-    leases: &[u64],
-) -> (Vec<(u64, u64)>, Result<()>) {
+pub struct Renewed {
+    /// The id and TTL from each response. A TTL of 0 means that the lease has ended.
+    ttls: Vec<(u64, u64)>,
+    /// The first error, if there was one.
+    pub result: Result<()>,
+}
+
+/// Renews leases on etcd.
+pub async fn renew(shared: &Shared, member: usize, leases: &[u64]) -> Renewed {
     let renew_chunk = async |chunk: &[u64]| {
         let requests: Vec<Vec<u8>> =
             chunk.iter().map(|&id| LeaseId { id }.encode_to_vec()).collect();
@@ -172,6 +177,7 @@ pub async fn renew(
         let responses = responses.iter().map(|response| shared.decode(member, response));
         responses.collect::<Result<Vec<LeaseKeepAliveResponse>, _>>()
     };
+
     let mut ttls = Vec::new();
     let mut result = Ok(());
     for round in leases.chunks(LEASES_PER_STREAM * STREAMS_MAX) {
@@ -189,7 +195,7 @@ pub async fn renew(
             break;
         }
     }
-    (ttls, result)
+    Renewed { ttls, result }
 }
 
 /// Grants each of `leases` on etcd, unless etcd already has it.

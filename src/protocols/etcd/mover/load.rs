@@ -111,6 +111,7 @@ async fn copy_snapshot(shared: &Shared, member: usize) -> Result<MoveOp> {
     shared.clear_error("loading");
     commit_users(shared, &mut database).await?;
     leases::commit(shared, &snapshot::read_leases(&mut database)?).await?;
+
     let mut batcher = ChangeBatcher::default();
     let mut revision = 1;
     let mut bytes = 0;
@@ -129,6 +130,7 @@ async fn copy_snapshot(shared: &Shared, member: usize) -> Result<MoveOp> {
             }
         }
     }
+
     batcher.propose(shared, |changes| MoveOp::Load { changes }).await?;
     batcher.wait_for_pending(0).await?;
     let compacted = snapshot::read_compact_revision(&mut database)?;

@@ -117,6 +117,7 @@ impl Session {
                     {
                         break StopReason::SessionBusy;
                     }
+
                     rest = after_frame;
                     if std::mem::take(&mut self.precheck) != PrecheckState::Responded
                         && let Err(rejection) = self.on_frame(door, cx, &header, body)

@@ -169,6 +169,7 @@ impl ServerStats {
             });
             self.mode.store(mode as u8, Ordering::Relaxed);
         }
+
         let tree = state.machine.realm::<Tree>();
         let [nodes, ephemerals, bytes, sessions] = tree.stats();
         self.tree.zxid.set(tree.zxid());
@@ -176,6 +177,7 @@ impl ServerStats {
         self.tree.ephemerals.set(ephemerals);
         self.tree.bytes.set(bytes);
         self.tree.sessions.set(sessions);
+
         self.listings.dump.fill(self.listings.last_dump_request(), || {
             let to_text = |path: &[u8]| String::from_utf8_lossy(path).into_owned();
             let ephemerals =

@@ -46,6 +46,7 @@ impl CheckRegistration<'_> {
         let name = text("Name")?;
         let notes = text("Notes")?;
         let status = text("Status")?;
+
         let definition = definition.registered_by(context.registrant(request).for_host(host));
         let CheckDefinition { kind, interval, timeout, ttl, deregister_after, .. } = definition;
         // A client agent runs its own probes, so the catalog stores no probe settings for its
@@ -55,10 +56,18 @@ impl CheckRegistration<'_> {
             require_supported_kind(kind, request, context, host)?;
         }
         let probe = if is_agent_probe { "" } else { &definition.probe };
+
         let interval = format_duration(interval);
         let timeout = format_duration(timeout);
-        let fields = json!({"Name": name, "Notes": notes, "Type": kind, "Interval": interval, "Timeout": timeout});
+        let fields = json!({
+            "Name": name,
+            "Notes": notes,
+            "Type": kind,
+            "Interval": interval,
+            "Timeout": timeout,
+        });
         let body = &schema::normalize_value(schema::CHECK, &fields).map_err(decode_error)?;
+
         let status = if status.is_empty() { "critical" } else { status };
         let (status, output) =
             state.check(&host.name, id).map_or((status, ""), |old| (old.status, old.output));

@@ -182,7 +182,11 @@ pub fn by_name(
 }
 
 /// The `Definition` of every check in these responses. It is always empty.
-const EMPTY_DEFINITION: &str = r#"{"Interval":"0s","Timeout":"0s","DeregisterCriticalServiceAfter":"0s","HTTP":"","Header":null,"Method":"","Body":"","TLSServerName":"","TLSSkipVerify":false,"TCP":"","UDP":"","GRPC":"","OSService":"","GRPCUseTLS":false}"#;
+const EMPTY_DEFINITION: &str = concat!(
+    r#"{"Interval":"0s","Timeout":"0s","DeregisterCriticalServiceAfter":"0s","HTTP":"","#,
+    r#""Header":null,"Method":"","Body":"","TLSServerName":"","TLSSkipVerify":false,"TCP":"","#,
+    r#""UDP":"","GRPC":"","OSService":"","GRPCUseTLS":false}"#,
+);
 
 fn put_check(out: &mut Vec<u8>, node: &str, check: &Check<'_>, service: &str, tags: &str) {
     let body = parse_fields(check.body);

@@ -84,12 +84,14 @@ pub fn import(kind: AclKind, value: &Value<'_>, datacenter: &str, ops: &mut Ops)
         AclKind::Token => parse_uuid(text("AccessorID"))?,
         _ => parse_uuid(text("ID"))?,
     };
+
     let collect_linked_ids = |name: &str| -> Vec<u8> {
         let items = object[name].as_array().into_iter().flatten();
         items.filter_map(|link| parse_uuid(string_field(link, "ID"))).flatten().collect()
     };
     let policies = collect_linked_ids("Policies");
     let roles = collect_linked_ids("Roles");
+
     let (schema, name, rules) = match kind {
         AclKind::Policy if !acl::applies_in(fields, datacenter).ok()? => {
             (schema::POLICY, text("Name"), Ok(Vec::new()))
@@ -102,6 +104,7 @@ pub fn import(kind: AclKind, value: &Value<'_>, datacenter: &str, ops: &mut Ops)
         AclKind::AuthMethod => (schema::AUTH_METHOD, text("Name"), Ok(Vec::new())),
         AclKind::BindingRule => (schema::BINDING_RULE, text("ID"), Ok(Vec::new())),
     };
+
     let body = match kind {
         AclKind::AuthMethod | AclKind::BindingRule => schema::normalize(schema, fields),
         _ => hashed_body(schema, &object, &[&policies, &roles]),
@@ -109,6 +112,7 @@ pub fn import(kind: AclKind, value: &Value<'_>, datacenter: &str, ops: &mut Ops)
     let rules = &rules.ok()?;
     let body = &body.ok()?;
     let expires_ms = decode_go_time(value.get("ExpirationTime").as_bytes()).unwrap_or(0);
+
     ops.push(&Op::SetIndexes(
         number_field(&object, "CreateIndex"),
         number_field(&object, "ModifyIndex"),
@@ -142,7 +146,10 @@ mod tests {
     #[test]
     fn a_restored_policy_has_rules_only_in_its_datacenters() {
         let policy = serde_json::json!({
-            "ID": "11111111-1111-1111-1111-111111111111", "Name": "p", "Rules": "acl = \"write\"", "Datacenters": ["dc2"],
+            "ID": "11111111-1111-1111-1111-111111111111",
+            "Name": "p",
+            "Rules": "acl = \"write\"",
+            "Datacenters": ["dc2"],
         });
         let mut bytes = Vec::new();
         put_json(&mut bytes, &policy);

@@ -105,6 +105,7 @@ impl Restore {
             if self.is_complete {
                 return Ok(RestoreStep::Replace);
             }
+
             match &mut self.remaining_bytes {
                 Some(0) => self.finish()?,
                 Some(_) if rest.is_empty() => return Ok(RestoreStep::NeedInput),

@@ -191,7 +191,10 @@ mod tests {
     #[test]
     fn a_status_changes_after_enough_equal_results() {
         let mut tracker = new_tracker(
-            r#""Kind":"tcp","TCP":"a:1","Interval":"1s","SuccessBeforePassing":2,"FailuresBeforeWarning":2,"FailuresBeforeCritical":3"#,
+            concat!(
+                r#""Kind":"tcp","TCP":"a:1","Interval":"1s","SuccessBeforePassing":2,"#,
+                r#""FailuresBeforeWarning":2,"FailuresBeforeCritical":3"#,
+            ),
             "",
         );
         let mut record = |status: &str| {

@@ -89,11 +89,13 @@ impl Session {
             [Totals::DB_SIZE, Totals::QUOTA, Totals::DOWNGRADE_MINOR]
                 .map(|index| totals.word(index));
         let size = size.max(1); // etcdctl divides by the size.
+
         let is_learner = cluster_view
             .members
             .iter()
             .any(|member| member.node == cluster_view.node_id && !member.is_voter);
         let leader = cluster_view.leader.map_or(0, |leader| member_id(header.cluster, leader.0));
+
         let mut errors = Vec::from_iter((leader == 0).then(|| "etcdserver: no leader".to_owned()));
         for Alarm { kind, member } in totals.alarms() {
             let name = ALARMS
@@ -104,10 +106,12 @@ impl Session {
                 if member == 0 { String::new() } else { format!("memberID:{member} ") };
             errors.push(format!("{member_prefix}alarm:{name}"));
         }
+
         let downgrade_info = match downgrade_minor {
             0 => DowngradeInfo::default(),
             minor => DowngradeInfo { enabled: true, target_version: format!("3.{minor}.0") },
         };
+
         let response = StatusResponse {
             header: header.to_message(reply.revision),
             version: VERSION.into(),

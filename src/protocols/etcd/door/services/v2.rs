@@ -43,6 +43,7 @@ impl Session {
         let path = path.trim_end_matches('/');
         let key =
             path.strip_prefix("/v2/keys").filter(|key| key.is_empty() || key.starts_with('/'));
+
         let is_allowed = match path {
             _ if key.is_some() => matches!(&method[..], "GET" | "HEAD" | "PUT" | "POST" | "DELETE"),
             "/v2/machines" => matches!(&method[..], "GET" | "HEAD"),
@@ -51,15 +52,18 @@ impl Session {
         if !is_allowed {
             return self.respond_http(cx, stream, 405, TEXT, "Method Not Allowed\n");
         }
+
         let token = TOKEN_V2_API | u64::from(stream);
         let Some(key) = key else { return self.execute_v2_info(door, cx, stream, path) };
         if !cx.can_admit() {
             return self.abort_v2(cx, stream, "etcdserver: too many requests");
         }
+
         let request = match v2_request::parse(&method, key, query, body) {
             Ok(request) => request,
             Err(error) => return self.fail_v2(cx, stream, &error),
         };
+
         match (&request, request.query(0)) {
             (KeyRequest::Write { payload, .. }, _) => {
                 cx.write(&v2_write(kind::CHANGE), token, |out| out.extend_from_slice(payload));
@@ -70,6 +74,7 @@ impl Session {
             (_, Some(query)) => cx.read(V2::ID, Consistency::Local, token, |out| query.encode(out)),
             (_, None) => {}
         }
+
         if let Some(v2) = self.v2_request(stream) {
             v2.request = Some(request);
         }
@@ -81,6 +86,7 @@ impl Session {
         let local_id = cluster_view.node_id;
         let leader = cluster_view.leader;
         let token = TOKEN_V2_API | u64::from(stream);
+
         match path {
             "/v2/machines" | "/v2/members" | "/v2/members/leader" => {
                 self.v2_request(stream).into_iter().for_each(|v2| v2.target = path.into());
@@ -100,11 +106,12 @@ impl Session {
             }
             "/v2/stats/self" => {
                 let is_leader = leader == Some(local_id);
+                let leader_id = leader.map(|leader| member_id_text(cluster_view, leader));
                 let stats = json!({
                     "name": door.config.name.clone().unwrap_or_else(|| format!("node-{local_id}")),
                     "id": member_id_text(cluster_view, local_id),
                     "state": if is_leader { "StateLeader" } else { "StateFollower" },
-                    "leaderInfo": { "leader": leader.map(|leader| member_id_text(cluster_view, leader)).unwrap_or_default() },
+                    "leaderInfo": { "leader": leader_id.unwrap_or_default() },
                 });
                 self.respond_http(cx, stream, 200, JSON, &stats.to_string());
             }
@@ -135,6 +142,7 @@ impl Session {
         let Some(bytes) = bytes else {
             return self.abort_v2(cx, stream, "etcdserver: request timed out");
         };
+
         let reply = match Reply::decode(&mut &bytes[..]) {
             Some(reply) if reply.status == Status::Ok => reply,
             reply => {
@@ -142,6 +150,7 @@ impl Session {
                 return self.abort_v2(cx, stream, &reason);
             }
         };
+
         let Some(request) = request else {
             let target = std::mem::take(target);
             return self.send_v2_info(door, cx, stream, &target, &reply);
@@ -152,6 +161,7 @@ impl Session {
             let error = V2Error { code: u16::from_le_bytes(*code), cause, index: reply.revision };
             return self.fail_v2(cx, stream, &error);
         }
+
         let event = Event::decode(reply.body);
         match request {
             KeyRequest::Get { flags, .. } if reply.flags & reply_flag::NEEDS_CLOCK != 0 => {
@@ -238,6 +248,7 @@ impl Session {
         let cluster_view = cx.cluster_view();
         let members = v2_response::members(cluster_view, door.config.peer_scheme(), reply.body);
         let leader = cluster_view.leader.map(|leader| member_id_text(cluster_view, leader));
+
         match path {
             "/v2/machines" => {
                 let urls = members
