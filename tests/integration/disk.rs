@@ -5,14 +5,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, Error, Pipe};
+use quorate_frames::reply::Status;
+use quorate_zookeeper::realm::ops::{code, op};
 use testkit::node::await_agreement;
 use testkit::slow_disk::SlowDisk;
 use testkit::small_disk::SmallDisk;
 use testkit::writers::{WriterPool, audit};
 use testkit::zk::{self, ZkClient};
 use testkit::{Cluster, Node, env_or, put_op, wait_for};
-use quorate_frames::reply::Status;
-use quorate_zookeeper::realm::ops::{code, op};
 
 use crate::checkpoints::checkpoint_counter;
 
@@ -216,7 +216,7 @@ fn longest_idle_stall(
 #[ignore = "needs root and cgroups"]
 fn a_slow_follower_disk_does_not_slow_its_clients() {
     const SECONDS: u64 = 8;
-    let mut cluster = Cluster::start();
+    let mut cluster = Cluster::start_large();
     let slow_id = cluster.follower();
     let _disk = SlowDisk::throttle(&cluster.node(slow_id).data, cluster.node(slow_id).pid, 50)
         .expect("cgroups can limit writes");

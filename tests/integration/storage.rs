@@ -6,9 +6,9 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::time::Duration;
 
 use quorate_client::Client;
+use quorate_kv::ops::{Delete, Range};
 use testkit::etcd::{EtcdClient, RANGE, encode_pair};
 use testkit::{Cluster, Node, Server, poll_until, put_op, quorate, temp_dir, wait_until};
-use quorate_kv::ops::{Delete, Range};
 
 use crate::checkpoints::{checkpoint_counter, make_checkpoint};
 
@@ -231,6 +231,7 @@ fn consul_keys_are_evicted() {
 /// Each batch takes a large aligned block for a while, and leaves a few small records that stay.
 /// These records used to keep glibc from reusing the blocks.
 #[test]
+#[ignore = "extended: writes 400 MB"]
 fn the_heap_does_not_grow_with_the_number_of_batches() {
     let dir = temp_dir();
     let mut server = Server::new(&dir.join("node"));

@@ -7,12 +7,11 @@ use std::path::PathBuf;
 
 use quorate_base::ports::{DiskEvent, NetEvent, Turn};
 use quorate_base::{ConnId, Index, Nanos};
-use quorate_doors::native::wire::{
-    self, BODY_MAX, ParseResult, RequestKind, ResponseKind, Welcome,
-};
-use quorate_pipeline::stage_group::{Ports, StageGroup};
+use quorate_frames::reply::{self, Status};
 use quorate_kv::ops::Record;
-use quorate_frames::reply::{Status, self};
+use quorate_native::door::wire;
+use quorate_native::door::wire::{BODY_MAX, ParseResult, RequestKind, ResponseKind, Welcome};
+use quorate_pipeline::stage_group::{Ports, StageGroup};
 
 use super::LEADER;
 use super::links::{self, Links, MessageKind};
@@ -113,6 +112,7 @@ impl Node {
             joined_bytes.extend_from_slice(bytes);
             rest = &joined_bytes;
         }
+
         if self.peers.iter().any(|peer| peer.conn == conn) {
             while let Some((kind, number, payload)) = links::take_frame(&mut rest) {
                 self.on_peer(conn, kind, number, payload, ports);
@@ -125,6 +125,7 @@ impl Node {
         } else {
             self.take_frames(conn, &mut rest);
         }
+
         let rest = rest.to_vec();
         if let Some(partial_frame) = self.links.partial_frame(conn) {
             *partial_frame = rest;
@@ -137,6 +138,7 @@ impl Node {
             let Ok(ParseResult::Frame(header, body)) = wire::take_frame(rest, BODY_MAX) else {
                 return;
             };
+
             match RequestKind::from_byte(header.kind) {
                 Some(RequestKind::Write) => {
                     let frame = &frame_start[..wire::HEADER_BYTES + body.len()];
@@ -267,6 +269,7 @@ impl Node {
                 count += command_count;
                 self.chunks.pop_front();
             }
+
             let block =
                 self.log.seal(&self.proposals[offset..offset + batch_bytes], count, now, ports);
             offset += batch_bytes;
@@ -359,6 +362,7 @@ impl StageGroup for Node {
                 std::fs::write(path, "").expect("the data directory is there");
             }
         }
+
         if self.is_leader() {
             self.advance_commit();
             self.propose(now, ports);
@@ -369,6 +373,7 @@ impl StageGroup for Node {
             self.proposals = proposals;
             self.proposals.clear();
         }
+
         self.respond_to_writes();
         self.start_read_round();
         self.links.flush(ports);

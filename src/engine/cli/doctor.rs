@@ -16,12 +16,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 pub use ports::{has_socket, listening_sockets};
+use quorate_observe::date;
 use quorate_runtime::admin::json;
 use quorate_runtime::config::Config;
 use quorate_runtime::{self as runtime, DataDir, DirError, Registry, admin};
 use quorate_tls as tls;
 use serde_json::{Value, json};
-use quorate_observe::date;
 
 use self::ports::RunningNode;
 use self::report::Report;

@@ -4,7 +4,7 @@
 use quorate_base::Rng;
 use quorate_codecs::hpack;
 use quorate_codecs::http2::{PREFACE, frame, put_reset, put_settings, put_window_update};
-use quorate_doors::etcd::methods::METHODS;
+use quorate_etcd::door::methods::METHODS;
 
 use crate::etcd::{self, put_frames};
 use crate::{Dictionary, RandomClient, ReceiveError};
@@ -71,6 +71,7 @@ impl RandomClient for FrameClient {
         // round-robin order.
         let stream_count = self.streams_opened.max(1);
         let mut stream = 2 * rng.pick(&[0, stream_count - 1, self.frames_sent % stream_count]) + 1;
+
         match name {
             "RST_STREAM" => put_reset(out, stream, etcd::CANCEL),
             "SETTINGS" => {

@@ -8,9 +8,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use futures_lite::future::{block_on, poll_once};
+use quorate_api::door::RequestLimits;
 use quorate_base::{ConnId, Rng};
 use quorate_client::*;
-use quorate_doors::RequestLimits;
 use quorate_kv::Kv;
 
 use crate::world::World;
@@ -338,7 +338,11 @@ fn async_tasks_share_a_connection_that_breaks() {
     for revision in 2..202 {
         assert_eq!(block_on(watch.changes()).unwrap().revision, revision);
     }
-    assert_eq!(server.shutdown().machine().realm::<Kv>().revision(), 201, "each write took effect once");
+    assert_eq!(
+        server.shutdown().machine().realm::<Kv>().revision(),
+        201,
+        "each write took effect once"
+    );
 }
 
 #[test]

@@ -10,9 +10,9 @@ mod native;
 mod zookeeper;
 
 use quorate_base::ConnId;
-use quorate_doors::native::wire::RequestKind;
-use quorate_doors::zk;
+use quorate_native::door::wire::RequestKind;
 use quorate_pipeline::account::MemoryAccount;
+use quorate_zookeeper::door as zk;
 
 use crate::world::{Cost, World, native_frame};
 
@@ -105,6 +105,7 @@ fn cases() -> impl Iterator<Item = &'static Case> {
 }
 
 #[test]
+#[ignore = "extended: builds a large state for each case"]
 fn long_requests_are_split_into_many_turns() {
     let mut failures = Vec::new();
     for case in cases() {

@@ -29,15 +29,15 @@ use native::NativeClient;
 use native_workload::Workload;
 use oracle::abbreviate_bytes;
 use quorate_base::{Nanos, NodeId, Rng};
-use shared::SharedState;
-use zk::ZkClient;
+use quorate_consul::realm::{Catalog, QUERY_STATE};
+use quorate_kv::Kv;
 use quorate_kv::ops::{Query, Range};
+use quorate_zookeeper::realm::Tree;
 use quorate_zookeeper::realm::acl::{AuthIdSet, Scheme};
 use quorate_zookeeper::realm::ops::op;
 use quorate_zookeeper::realm::read::Query as TreeQuery;
-use quorate_zookeeper::realm::Tree;
-use quorate_consul::realm::{Catalog, QUERY_STATE};
-use quorate_kv::Kv;
+use shared::SharedState;
+use zk::ZkClient;
 
 use crate::cluster::Cluster;
 use crate::environment::Environment;
@@ -366,7 +366,9 @@ impl Callers {
 
         self.shared.recipes.stable_since = self.stable_since(env);
         let shared = &mut self.shared;
-        shared.recipes.observe_catalog(process.core.apply.machine().realm::<Catalog>().view(&[QUERY_STATE]));
+        shared
+            .recipes
+            .observe_catalog(process.core.apply.machine().realm::<Catalog>().view(&[QUERY_STATE]));
 
         let result = shared.recipes.check(&shared.oracle.tree, env.now());
         env.fail_on_error(result);
@@ -480,7 +482,7 @@ fn checks_catalog(swarm: &SwarmConfig) -> bool {
 
 fn random_workload(rng: &mut Rng, swarm: &SwarmConfig) -> Workload {
     let command_bytes_max =
-        swarm.params.batch_max().min(quorate_doors::native::wire::BODY_MAX as usize + 512) - 1024;
+        swarm.params.batch_max().min(quorate_native::door::wire::BODY_MAX as usize + 512) - 1024;
     let mut workload = Workload {
         bulk_count_max: if rng.chance(0.7) || !swarm.has_large_requests {
             swarm.work_limits.map_or(0, |limits| 10 + 2 * u64::from(limits.tombstone_keys))

@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use credentials::FakeAdmin;
+use quorate_api::door::{AnyDoor, Doors, RequestLimits};
+use quorate_api::register::{self, Registers};
 use quorate_base::channel::noop_waker;
 use quorate_base::ports::{Datagrams, Disk, File, Listener, Net, NetEvent, Turn};
 use quorate_base::{
@@ -17,9 +19,11 @@ use quorate_base::{
     NodeId, Origin, Rng,
 };
 use quorate_checker::RegisterOp;
-use quorate_doors::etcd::{self, Etcd, JobQueue};
-use quorate_doors::zk::{self, Config, ServerStats, Zk};
-use quorate_doors::{Doors, RequestLimits, consul, native};
+use quorate_consul::door as consul;
+use quorate_etcd::door as etcd;
+use quorate_etcd::door::{Etcd, JobQueue};
+use quorate_kv::ops::{Retention, StoragePolicy};
+use quorate_native::door as native;
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::layout::Stage;
 use quorate_pipeline::message::{EdgeIn, Proposals, ReadItem, Reads};
@@ -27,13 +31,13 @@ use quorate_pipeline::node::{AdminChannels, CoreStages, Tuning};
 use quorate_pipeline::order::OrderLimits;
 use quorate_pipeline::stage_group::Ports;
 use quorate_replica::Replica;
+use quorate_tables::Envelope;
 use quorate_wal::{self as wal, ExpectedOwner, OpenError, RecoveryReport};
+use quorate_zookeeper::door as zk;
+use quorate_zookeeper::door::{Config, ServerStats, Zk};
+use quorate_zookeeper::realm::Settings;
 pub use scheduler::IoEvent;
 use scheduler::Scheduler;
-use quorate_kv::ops::{Retention, StoragePolicy};
-use quorate_zookeeper::realm::Settings;
-use quorate_tables::Envelope;
-use quorate_api::register::{Registers, self};
 
 use crate::clients::{InFlight, Request};
 use crate::cores::SimThreads;
@@ -239,13 +243,14 @@ pub fn tuning(swarm: &SwarmConfig, seed: u64) -> Tuning {
 }
 
 fn realms(swarm: &SwarmConfig) -> quorate_api::Realms {
-    let mut settings = quorate_doors::RealmSettings::default();
-    settings.kv.page_sizes = swarm.page_sizes;
+    let mut configs = quorate_all_protocols::protocols().default_configs();
+    let kv = &mut configs.get_mut::<quorate_native::Native>().kv;
+    kv.page_sizes = swarm.page_sizes;
     if swarm.has_zk_clients {
-        settings.kv.auto_compact_limit = Some(32 << 10);
+        kv.auto_compact_limit = Some(32 << 10);
     }
-    settings.reap_interval = Nanos::from_millis(300);
-    settings.realms()
+    configs.get_mut::<quorate_zookeeper::ZooKeeper>().reap_interval = Nanos::from_millis(300);
+    configs.realms()
 }
 
 impl Host {
@@ -331,7 +336,8 @@ impl Host {
             local_now,
             opened_log,
             &mut self.disk,
-            &tuning, &realms(swarm),
+            &tuning,
+            &realms(swarm),
             channel_count,
             waker,
         )?;
@@ -578,11 +584,22 @@ fn build_edge(
     let consul = (swarm.has_consul_clients || swarm.has_lock_recipes).then(|| {
         consul::Consul::new(origin.edge_id() - swarm.edge_count, Arc::new(consul_config()))
     });
-    let consul_dns = swarm.has_dns.then(|| consul::dns::Dns::new(Arc::default(), origin.0, || 0));
+    let consul_dns =
+        swarm.has_dns.then(|| quorate_consul::dns::Dns::new(Arc::default(), origin.0, || 0));
 
-    let doors =
-        Doors { native, zk: Some(zk), etcd: Some(etcd), consul, consul_dns, ..Doors::default() };
-    Edge::new(origin, RequestLimits::default(), ConnectionLimits::default(), doors, &quorate_doors::realms(), channels)
+    let mut doors = Doors::default().with(zk).with(etcd);
+    let optional_doors =
+        [native.map(AnyDoor::new), consul.map(AnyDoor::new), consul_dns.map(AnyDoor::new)];
+    optional_doors.into_iter().flatten().for_each(|door| doors.insert(door));
+
+    Edge::new(
+        origin,
+        RequestLimits::default(),
+        ConnectionLimits::default(),
+        doors,
+        &quorate_all_protocols::realms(),
+        channels,
+    )
 }
 
 /// Converts `event` to a `NetEvent` that borrows the bytes, and calls `handler` with the result.
@@ -592,7 +609,7 @@ pub fn with_event<R>(event: OwnedNetEvent, handler: impl FnOnce(NetEvent<'_>) ->
             let client = node_at(from).unwrap_or_default();
             let listener = match as_caller(client) {
                 _ if as_session_client(client).is_some() => zk::PLAIN_LISTENER,
-                Some(DNS_CLIENT) => consul::dns::LISTENER,
+                Some(DNS_CLIENT) => quorate_consul::dns::LISTENER,
                 Some(FIRST_CONSUL_CLIENT..) => consul::LISTENER,
                 Some(FIRST_ETCD_CLIENT..) => etcd::CLIENT_LISTENER,
                 Some(FIRST_ZK_CLIENT..) => zk::PLAIN_LISTENER,

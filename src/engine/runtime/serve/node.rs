@@ -473,8 +473,14 @@ fn build_edges(
             connections_max: balancers[index].connections_max(),
             ..Default::default()
         };
-        let mut edge =
-            Edge::new(origin, account.edge_limits(), limits, doors.new_door(origin), realms, channels);
+        let mut edge = Edge::new(
+            origin,
+            account.edge_limits(),
+            limits,
+            doors.new_door(origin),
+            realms,
+            channels,
+        );
         edge.set_account(account.clone(), index);
         edge
     };

@@ -3,16 +3,17 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use quorate_api::Protocol;
+use quorate_api::door::{AnyDoor, Host, ListenAddresses, NodeSettings};
 use quorate_base::keys::{ConfigError, Listen, config_error};
 use quorate_base::{Origin, keys};
-use quorate_api::door::{Host, ListenAddresses, NodeSettings};
 
 use super::door::Dns;
 use super::rate::RateLimiter;
 use super::session::LISTENER;
 use super::types::Config;
-use crate::realm::permissions::{ANONYMOUS, Caller};
 use crate::door::config::AclMode;
+use crate::realm::permissions::{ANONYMOUS, Caller};
 
 keys! {
     /// The settings of the DNS door.
@@ -50,7 +51,7 @@ pub struct Server {
     wall_ms: fn() -> u64,
 }
 
-impl quorate_api::door::Server for Server {
+impl Protocol for Server {
     type Args = Args;
     type Config = Config;
     type Door = Dns;
@@ -93,7 +94,8 @@ impl quorate_api::door::Server for Server {
                 .map(parse_recursor)
                 .collect::<Result<_, _>>()?,
             rate_limit: args.consul_dns_rate_limit.unwrap_or(0),
-            caller: match node.args_of::<crate::door::server::Args>().consul_acl.unwrap_or_default() {
+            caller: match node.args_of::<crate::door::server::Args>().consul_acl.unwrap_or_default()
+            {
                 AclMode::Off => None,
                 acl_mode => {
                     Some(Caller { token: ANONYMOUS, default_allow: acl_mode == AclMode::Allow })
@@ -116,10 +118,11 @@ impl quorate_api::door::Server for Server {
         })
     }
 
-    fn new_door(&self, _: Origin) -> Dns {
+    fn new_door(&self, _: Origin) -> AnyDoor {
         let secret = [(); 4].map(|()| (self.random)().to_le_bytes());
-        Dns::new(self.config.clone(), (self.random)(), self.wall_ms)
+        let door = Dns::new(self.config.clone(), (self.random)(), self.wall_ms)
             .with_secret(secret.as_flattened())
-            .with_rate_limiter(self.rate_limiter.clone())
+            .with_rate_limiter(self.rate_limiter.clone());
+        AnyDoor::new(door)
     }
 }

@@ -9,10 +9,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 pub use input::{BODY_MAX, CROSS_SITE_ERROR};
+use quorate_api::door::{Cx, RevokedViews, UNSENT_BYTES_MAX, Usage};
 use quorate_base::Nanos;
 use quorate_codecs::gzip::Compressor;
 use quorate_codecs::http1::{RequestReader, insert_close_header};
-use quorate_api::door::{UNSENT_BYTES_MAX, Cx, HasDoorId, RevokedViews, Usage};
 
 use crate::door::archive::restore::{Restore, UploadHead};
 use crate::door::blocking_queries::BlockingQueries;
@@ -86,8 +86,16 @@ enum Pending {
     Staged(Box<Restore>),
     /// Waiting to send the next part of a streaming response.
     Repeat(Box<Request>),
-    /// Waiting for a remote datacenter. The `Reply` is sent if that datacenter does not respond.
-    Forwarded(Box<(CallHandle, Request, Reply)>),
+    /// Waiting for a remote datacenter.
+    Forwarded(Box<Forwarded>),
+}
+
+/// A request that waits for a call to another datacenter.
+struct Forwarded {
+    handle: CallHandle,
+    request: Request,
+    /// The reply to send if the call yields no response.
+    fallback: Reply,
 }
 
 impl Session {
@@ -126,9 +134,10 @@ impl Session {
             }
             // Count the request twice, because the call to the other datacenter holds a copy of it.
             Pending::Forwarded(forwarded) => {
-                (2 * forwarded.1.memory_bytes(), forwarded.2.memory_bytes())
+                (2 * forwarded.request.memory_bytes(), forwarded.fallback.memory_bytes())
             }
         };
+
         let blocking_queries = self.group().map_or(0, |group| blocking_queries.memory_bytes(group));
         Usage {
             requests: request_bytes + self.request_reader.memory_bytes(),
@@ -139,7 +148,8 @@ impl Session {
     }
 
     pub(crate) fn holds_revoked_view(&self, revoked: &RevokedViews) -> bool {
-        matches!(&self.pending, Pending::LongResponse(response) if revoked.contains(&response.state))
+        let Pending::LongResponse(response) = &self.pending else { return false };
+        revoked.contains(&response.state)
     }
 
     fn respond(
@@ -226,6 +236,5 @@ impl Session {
     }
 }
 
-impl HasDoorId for Session {
-    const DOOR_ID: u32 = 3;
-}
+/// This door's id, which must be unique among all doors.
+pub const DOOR_ID: u32 = 3;

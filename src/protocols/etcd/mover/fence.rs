@@ -20,9 +20,9 @@ use quorate_codecs::etcd::{
 use quorate_kv::move_state::MoveOp;
 
 use crate::mover::error::{Error, Result};
-use crate::mover::{leases, ms};
 use crate::mover::shared::Shared;
 use crate::mover::source::{SEAL_USER, SourceMember};
+use crate::mover::{leases, ms};
 
 /// The seal lock is a role without permissions. Its name is this prefix and the id of the cluster
 /// that holds it.
@@ -235,7 +235,8 @@ pub async fn unseal(shared: &Shared) -> Result<()> {
     }
     let member = shared.best_member()?;
     disable_auth(shared, member).await?;
-    leases::renew(shared, member, &Vec::from_iter(leases::list(shared, member).await?)).await.1?;
+    let etcd_leases = Vec::from_iter(leases::list(shared, member).await?);
+    leases::renew(shared, member, &etcd_leases).await.result?;
     if !shared.move_state().password.is_empty() {
         // Delete the user `root` if the mover has created it. etcd cannot enable authentication
         // without that user, so a delayed attempt of a deposed leader to seal etcd will fail.

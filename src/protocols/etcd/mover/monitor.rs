@@ -28,11 +28,17 @@ pub struct Findings {
     started_at: Option<Nanos>,
     /// The times of the first and the last denied call since the copy's users were known to be
     /// current.
-    pub denials: Option<(Nanos, Nanos)>,
+    pub denials: Option<Denials>,
     /// etcd's users while its authentication is off. The seal would admit them.
     pub users: Vec<String>,
     /// The revision of etcd's users and roles under the seal.
     auth_revision: Option<u64>,
+}
+
+#[derive(Clone, Copy)]
+pub struct Denials {
+    first: Nanos,
+    last: Nanos,
 }
 
 impl Shared {
@@ -41,8 +47,9 @@ impl Shared {
     }
 
     pub fn record_denial(&self) {
-        self.leader.borrow_mut().findings.denials.get_or_insert((self.now(), self.now())).1 =
-            self.now();
+        let now = self.now();
+        let denials = &mut self.leader.borrow_mut().findings.denials;
+        denials.get_or_insert(Denials { first: now, last: now }).last = now;
     }
 
     /// Records that etcd differs from this cluster. A copy then stops serving, and a primary fences
@@ -96,6 +103,7 @@ async fn check_revision(shared: &Shared) -> Result<()> {
     if shared.move_state().close_reason.is_some() {
         return Ok(()); // `fence::keep_final` reads the revision.
     }
+
     let is_following = shared.move_state().is_following();
     let is_leading = shared.move_state().is_reverse_replicating();
     // The mover cannot copy the change that has locked it out, so the copy would grant access that
@@ -103,12 +111,13 @@ async fn check_revision(shared: &Shared) -> Result<()> {
     let denials = shared.leader.borrow().findings.denials;
     if is_following
         && !shared.move_state().is_diverged()
-        && denials.is_some_and(|(first, last)| last.since(first) > DENIAL_MAX)
+        && denials.is_some_and(|Denials { first, last }| last.since(first) > DENIAL_MAX)
     {
         return shared
             .report_surprise(format!("etcd no longer admits this cluster: {CREDENTIALS_ADVICE}"))
             .await;
     }
+
     let known_revision = match is_following {
         true => shared.applied().revision,
         false => shared
@@ -117,6 +126,7 @@ async fn check_revision(shared: &Shared) -> Result<()> {
             .replicated_revision
             .unwrap_or(shared.move_state().replicated_revision),
     };
+
     let member = shared.best_member()?;
     let revision = match shared.source_revision(member).await {
         Err(error) if error.contains("corrupt cluster") => {
@@ -124,6 +134,7 @@ async fn check_revision(shared: &Shared) -> Result<()> {
         } // A fence stops reads too.
         result => result?,
     };
+
     shared.confirm("revision");
     if revision < known_revision {
         let reason = format!(
@@ -132,6 +143,7 @@ async fn check_revision(shared: &Shared) -> Result<()> {
         );
         return shared.report_surprise(reason).await;
     }
+
     // The published state may lag behind the revisions that were sent, so ask the log.
     if is_leading
         && revision > shared.applied().revision
@@ -152,10 +164,12 @@ pub async fn check_seal(shared: &Shared) -> Result<()> {
     if shared.move_state().close_reason.is_some() {
         return Ok(());
     }
+
     let member = shared.best_member()?;
     let is_leading = shared.move_state().is_reverse_replicating();
     let was_sealed = shared.move_state().is_sealed;
     let status = shared.auth_status(member).await?;
+
     if is_leading {
         if !status.enabled {
             return shared
@@ -179,6 +193,7 @@ pub async fn check_seal(shared: &Shared) -> Result<()> {
             shared.leader.borrow_mut().findings.users = users;
         }
     }
+
     shared.confirm("seal");
     Ok(())
 }

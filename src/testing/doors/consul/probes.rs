@@ -1,6 +1,6 @@
 //! Tests of the `Maintainer` in a real edge stage. The tests supply the probe results.
 
-use quorate_doors::probe::{Event, Step};
+use quorate_consul::probe::{Event, Step};
 
 use super::*;
 
@@ -62,7 +62,8 @@ fn a_check_is_probed_every_interval_and_its_result_is_written() {
 #[test]
 fn a_status_set_by_a_client_lasts_until_the_next_probe() {
     let (mut world, conn) = setup();
-    let body = r#"{"Node":"m","Address":"10.0.0.9","Check":{"CheckID":"c","Name":"c","Status":"passing",
+    let body = r#"{"Node":"m","Address":"10.0.0.9",
+        "Check":{"CheckID":"c","Name":"c","Status":"passing",
         "Definition":{"TCP":"10.0.0.9:1","Interval":"5s"}}}"#;
     for _ in 0..2 {
         let (code, _, _) = call(&mut world, conn, "PUT /v1/catalog/register", body);
@@ -111,7 +112,7 @@ fn an_alias_result_is_written_again_if_its_write_expires() {
         assert!(world.apply(), "the server writes the alias's result");
         world.turn();
     }
-    world.log[0].commands = quorate_doors::realms().expire_commands(&world.log[0].commands);
+    world.log[0].commands = quorate_all_protocols::realms().expire_commands(&world.log[0].commands);
     world.run_until_idle();
     assert_eq!(check_status(&mut world, conn, "a").0, "passing");
 

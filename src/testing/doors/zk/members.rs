@@ -1,11 +1,11 @@
 //! Tests of `reconfig`: the request to the leader, and the timing of the response.
 
 use quorate_base::{ChangeOutcome, MemberChange, Nanos, NodeId};
-use quorate_doors::zk::Config;
+use quorate_tables::Envelope;
+use quorate_zookeeper::door::Config;
+use quorate_zookeeper::realm::Tree;
 use quorate_zookeeper::realm::jute::{Reader, Write};
 use quorate_zookeeper::realm::ops::{code, kind, op};
-use quorate_tables::Envelope;
-use quorate_zookeeper::realm::Tree;
 
 use super::records::*;
 use super::requests::Client;
@@ -26,8 +26,7 @@ fn world() -> World {
 
 /// Applies the leader's command that updates `/zookeeper/config`.
 fn apply_config(world: &mut World, text: &str) {
-    let envelope =
-        Envelope { realm: Tree::ID, kind: kind::CONFIG, ..Envelope::default() };
+    let envelope = Envelope { realm: Tree::ID, kind: kind::CONFIG, ..Envelope::default() };
     world.apply_command(envelope, text.as_bytes());
 }
 

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use quorate_api::level::OLDEST_LEVEL;
 use quorate_base::{BootCount, ConnId, Nanos, NodeId, Origin};
-use quorate_doors::zk::{Config, ServerStats, wire};
 use quorate_pipeline::message::EdgeOut;
 use quorate_tables::Envelope;
-use quorate_api::level::OLDEST_LEVEL;
+use quorate_zookeeper::door::{Config, ServerStats, wire};
+use quorate_zookeeper::realm::Tree;
 use quorate_zookeeper::realm::jute::{Reader, Stat};
 use quorate_zookeeper::realm::ops::{code, kind, op};
 
@@ -282,7 +283,7 @@ fn resuming_a_session_with_its_password_closes_the_old_connection() {
     payload.extend_from_slice(&5000i32.to_be_bytes());
     let origin = Origin::new(NodeId(2), 0, BootCount(1));
     let envelope = Envelope {
-        realm: 2,
+        realm: Tree::ID,
         kind: kind::ATTACH_SESSION,
         origin,
         sequence: 1,
@@ -344,8 +345,8 @@ fn a_connection_is_listed_with_its_statistics() {
     world.send_bytes(conn, b"cons");
     let listing = String::from_utf8(world.take_output(conn).0).unwrap();
     let line = format!(
-        " \
-         /10.0.0.7:999[1](queued=0,recved=2,sent=2,sid=0x{:x},lop=GETC,est=0,to=10000,lcxid=0x1,lzxid=0x1,lresp=0,llat=0,minlat=0,avglat=0,maxlat=0)\n",
+        " /10.0.0.7:999[1](queued=0,recved=2,sent=2,sid=0x{:x},lop=GETC,est=0,to=10000,lcxid=0x1,\
+         lzxid=0x1,lresp=0,llat=0,minlat=0,avglat=0,maxlat=0)\n",
         client.session
     );
     assert!(listing.starts_with(&line), "{listing}\n{line}");
@@ -355,7 +356,7 @@ fn a_connection_is_listed_with_its_statistics() {
 /// idle timeout has no effect.
 fn expire_session(world: &mut World, session: u64) {
     let edge_time = std::mem::replace(&mut world.now, Nanos::from_millis(20_000));
-    let envelope = Envelope { realm: 2, kind: kind::EXPIRE_SESSION, ..Envelope::default() };
+    let envelope = Envelope { realm: Tree::ID, kind: kind::EXPIRE_SESSION, ..Envelope::default() };
     world.apply_command(envelope, &session.to_be_bytes());
     world.now = edge_time;
 }

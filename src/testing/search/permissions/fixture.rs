@@ -3,9 +3,9 @@
 use anyhow::{Result, anyhow, ensure};
 use quorate_calls::Account;
 use quorate_calls::zk::put_acl_entries;
-use serde_json::{Value, json};
 use quorate_zookeeper::realm::jute::Write;
 use quorate_zookeeper::realm::ops::{code, op};
+use serde_json::{Value, json};
 
 use super::owner::Owner;
 use super::roles::{
@@ -87,7 +87,7 @@ impl Owner<'_> {
         self.add_etcd_keys()?;
         let status = self.etcd("maintenance/status", json!({}))?;
         let cluster_id = super::state::as_number(&status["header"]["cluster_id"]);
-        let id = quorate_doors::etcd::member_id(cluster_id, INITIAL_NODES);
+        let id = quorate_etcd::door::member_id(cluster_id, INITIAL_NODES);
         self.etcd("cluster/member/remove", json!({ "ID": id.to_string() }))?;
         self.cluster.kill(INITIAL_NODES);
         let member_count =

@@ -1,16 +1,15 @@
 //! Forwards requests to the servers of remote datacenters.
 
+use quorate_api::door::Cx;
 use quorate_base::Nanos;
 use quorate_codecs::http1::{put_body, put_status};
-use quorate_api::door::Cx;
 
 use super::dispatch::{JSON_BYTE_COST, PARSED_MAX};
-use super::{Pending, Session};
-use crate::door::datacenters::{CallHandle, CallPlan, Datacenters};
+use super::{Forwarded, Pending, Session};
+use crate::door::datacenters::{CallPlan, Datacenters};
 use crate::door::edge::EdgeState;
 use crate::door::error::{bad_request, server_error};
 use crate::door::progress::Progress;
-use crate::door::reply::Reply;
 use crate::door::request::{Request, Via};
 use crate::door::schema;
 
@@ -56,6 +55,7 @@ impl Session {
             return self
                 .reject(cx, &bad_request("restore a snapshot at a server of its own datacenter"));
         }
+
         let headers = [
             ("X-Consul-Token", &*request.token),
             ("Accept-Encoding", if request.accepts_gzip { "gzip" } else { "" }),
@@ -71,6 +71,7 @@ impl Session {
         let Some(call) = call.filter(|_| request.via != Via::Datacenter) else {
             return self.reject(cx, &server_error("No path to datacenter"));
         };
+
         let wait_ns = request
             .wait_timeout()
             .ok()
@@ -87,15 +88,15 @@ impl Session {
         &mut self,
         edge: &mut EdgeState,
         cx: &mut Cx<'_>,
-        forwarded_request: Box<(CallHandle, Request, Reply)>,
+        forwarded: Box<Forwarded>,
     ) {
-        let (handle, request, reply) = &*forwarded_request;
+        let Forwarded { handle, request, fallback } = &*forwarded;
         match handle.poll(cx.now) {
             Err(next_poll) => {
                 cx.set_alarm(next_poll);
-                self.pending = Pending::Forwarded(forwarded_request);
+                self.pending = Pending::Forwarded(forwarded);
             }
-            Ok(None) => self.respond(cx, request, reply, &mut edge.compressor),
+            Ok(None) => self.respond(cx, request, fallback, &mut edge.compressor),
             Ok(Some(remote_response)) => {
                 let mut response = Vec::new();
                 put_status(&mut response, remote_response.status);

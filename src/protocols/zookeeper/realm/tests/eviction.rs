@@ -1,12 +1,12 @@
 //! Tests requests for large znodes whose leaves have been evicted to the disk.
 
-use quorate_api::testing::MemoryDisk;
 use quorate_api::Realm;
+use quorate_api::testing::MemoryDisk;
 
 use super::world::{World, create_record, digest, versioned_record};
+use crate::realm::acl;
 use crate::realm::jute::Write;
 use crate::realm::ops::{kind, op};
-use crate::realm::acl;
 use crate::realm::store::table::NODES;
 
 fn paths() -> impl Iterator<Item = String> {
@@ -34,6 +34,7 @@ fn compare_with_resident<R: PartialEq>(request: impl Fn(&mut World) -> R) {
 }
 
 #[test]
+#[ignore = "extended: builds eight large states"]
 fn a_turn_of_a_write_reads_few_large_znodes() {
     compare_with_resident(|world| {
         world.multi(&Vec::from_iter(paths().map(|path| (op::CHECK, versioned_record(&path, 0)))))

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use anyhow::{Result, bail, ensure};
 use quorate_base::{Epoch, Nanos, NodeId};
-use quorate_doors::probe::Endpoint;
+use quorate_consul::probe::Endpoint;
 use quorate_consul::realm::records::{CRITICAL, Check};
 use quorate_consul::realm::topics::Topic;
 use quorate_consul::realm::{State, format_uuid};

@@ -1,0 +1,84 @@
+//! Pages for a znode's details and for its children.
+
+use quorate_api::browse::{PageQuery, ROWS_MAX, page_json, to_latin1, value_json};
+use quorate_observe::date;
+use serde_json::{Value, json};
+
+use crate::realm::acl::{entries, perm};
+use crate::realm::jute::AclEntry;
+use crate::realm::{NodeKind, ReadView};
+
+pub fn node(tree: &ReadView, query: &PageQuery) -> Option<Value> {
+    let (node, acl) = tree.node(&query.target)?;
+    let stat = node.stat();
+    let zxid = |zxid: i64| format!("0x{zxid:x}");
+    let date = |ms: i64| date::format(ms as u64);
+    Some(json!({
+        "kind": kind_name(node.kind()),
+        "stat": [
+            ["czxid", zxid(stat.czxid)], ["ctime", date(stat.ctime)],
+            ["mzxid", zxid(stat.mzxid)], ["mtime", date(stat.mtime)],
+            ["pzxid", zxid(stat.pzxid)], ["cversion", stat.cversion.to_string()],
+            ["dataVersion", stat.version.to_string()], ["aclVersion", stat.aversion.to_string()],
+            ["ephemeralOwner", format!("0x{:x}", stat.ephemeral_owner)],
+            ["dataLength", stat.data_length.to_string()], ["numChildren", stat.num_children.to_string()],
+        ],
+        "acl": entries(acl).map(acl_entry_json).collect::<Vec<_>>(),
+        "value": node.data().map(value_json),
+    }))
+}
+
+pub fn children(tree: &ReadView, query: &PageQuery) -> Option<Value> {
+    tree.node(&query.target)?;
+    let mut rows = Vec::new();
+    let mut last_name = Vec::new();
+    let mut has_more = false;
+    tree.children(&query.target, &query.after, |name, node| {
+        has_more = rows.len() == ROWS_MAX;
+        if !has_more {
+            rows.push(json!({
+                "name": to_latin1(name),
+                "kind": kind_name(node.kind()),
+                "children": node.children(),
+                "length": node.data().map_or(0, <[u8]>::len),
+            }));
+            last_name = name.to_vec();
+        }
+        !has_more
+    });
+    Some(page_json(rows, &last_name, has_more))
+}
+
+fn kind_name(kind: NodeKind) -> String {
+    match kind {
+        NodeKind::Persistent => "persistent".into(),
+        NodeKind::Ephemeral { session } => format!("ephemeral, of session 0x{session:x}"),
+        NodeKind::Container => "container".into(),
+        NodeKind::Ttl { ttl_ms, .. } => format!("TTL of {ttl_ms} ms"),
+    }
+}
+
+/// Formats an ACL entry. For the `digest` scheme, omits the password hash, because it would allow
+/// offline password guessing.
+fn acl_entry_json(entry: AclEntry<'_>) -> Value {
+    let to_text =
+        |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
+    let scheme = to_text(entry.scheme);
+    let mut id = to_text(entry.id);
+    if scheme == "digest" {
+        id.truncate(id.find(':').unwrap_or(id.len()));
+    }
+    let perms = [
+        (perm::CREATE, 'c'),
+        (perm::DELETE, 'd'),
+        (perm::READ, 'r'),
+        (perm::WRITE, 'w'),
+        (perm::ADMIN, 'a'),
+    ];
+    let perms: String = perms
+        .iter()
+        .filter(|(perm, _)| entry.perms & perm != 0)
+        .map(|(_, letter)| letter)
+        .collect();
+    json!({ "scheme": scheme, "id": id, "perms": perms })
+}
