@@ -8,12 +8,16 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use quorate_base::Permission;
-use quorate_runtime::admin::ENDPOINTS;
+use quorate_runtime::admin::{self, Endpoint};
 use quorate_zookeeper::door::pages::COMMANDS;
 use testkit::certificates::{Authority, Credentials};
 use testkit::{
     Output, Server, TIMEOUT, assert_contains, http, path_str, quorate, run, temp_dir, wait_for,
 };
+
+fn endpoints() -> impl Iterator<Item = Endpoint> {
+    admin::endpoints().chain(quorate_etcd_cli::ENDPOINTS)
+}
 
 fn new_server(dir: &Path) -> Server {
     let mut server = Server::new(&dir.join("data"));
@@ -83,7 +87,7 @@ fn each_call_requires_its_permission() {
     let metrics = request(&callers[3], "GET /metrics").unwrap().text();
     assert_contains(&metrics, &["quorate_certificate_expiry_seconds{kind=\"certificate\",file="]);
 
-    let calls = ENDPOINTS.iter().map(|call| (call.name.replace("ID", "9"), call.permission));
+    let calls = endpoints().map(|call| (call.name.replace("ID", "9"), call.permission));
     let pages = COMMANDS
         .iter()
         .map(|(name, _, permission)| (format!("GET /commands/{name}"), Some(*permission)));
@@ -214,7 +218,7 @@ fn admin_token_is_required_if_no_permissions_are_configured() {
     let send_request =
         |call: &str, headers: &str| http::request(admin, None, call, headers, b"").expect(call);
     let is_denied = |call: &str, headers: &str| send_request(call, headers).status == 403;
-    for call in &ENDPOINTS {
+    for call in endpoints() {
         for headers in ["", "Authorization: Bearer \r\n", "Authorization: Bearer wrong\r\n"] {
             let needs_token =
                 call.permission.is_some_and(|permission| permission != Permission::View);
@@ -230,8 +234,7 @@ fn admin_token_is_required_if_no_permissions_are_configured() {
     let challenge = send_request("GET /log", "").json();
     let token = std::fs::read_to_string(challenge["token_file"].as_str().unwrap()).unwrap();
     assert!(
-        ENDPOINTS
-            .iter()
+        endpoints()
             .all(|call| !is_denied(call.name, &format!("Authorization: Bearer {token}\r\n")))
     );
     assert!(!is_denied(&format!("GET /data/keys?token={token}"), ""));

@@ -1,15 +1,24 @@
 //! Tests that valid configurations are accepted, and that invalid ones produce helpful errors.
 
-use clap::FromArgMatches;
-use quorate_doors::{etcd::HistoryRetention, zk};
+use clap::{Args as _, FromArgMatches};
+use quorate_all_protocols::protocols;
+use quorate_base::ports::Listener;
+use quorate_base::{NodeId, Permissions};
+use quorate_etcd::Etcd;
+use quorate_etcd::door::HistoryRetention;
 use quorate_kv::ops::{Retention, StoragePolicy};
-
-use super::*;
+use quorate_runtime::Registry;
+use quorate_runtime::config::{Args, Config, ConfigError, RawConfig, Size, Topology};
+use quorate_zookeeper::{ZooKeeper, door as zk};
 
 const TLS: &str = "tls-cert = 'c'\ntls-key = 'k'\ntls-ca = 'a'\n";
 
+fn from_toml(text: &str) -> Result<RawConfig, ConfigError> {
+    RawConfig::from_toml(&Registry::new(protocols()), text)
+}
+
 fn check(text: &str) -> Result<Config, ConfigError> {
-    Args::from_toml(text)?.check(Topology::uniform(2))
+    from_toml(text)?.check(Topology::uniform(2))
 }
 
 fn parse_flags(flags: &[&str]) -> Args {
@@ -19,7 +28,7 @@ fn parse_flags(flags: &[&str]) -> Args {
 
 #[test]
 fn every_key_is_a_flag_and_flags_win() {
-    let file = Args::from_toml(
+    let file = from_toml(
         "node = 2\ndata = 'd'\ncluster = '0123456789abcdef0123456789abcdef'\n\
          members = ['1=127.0.0.1:7400', '2=127.0.0.1:7401']\npeer = '127.0.0.1:9'\nnative = \
          '127.0.0.1:1'\n\
@@ -47,7 +56,9 @@ fn every_key_is_a_flag_and_flags_win() {
         "--members",
         "1=[::1]:1,3=[::1]:3",
     ]);
-    let config = flags.or(file.unwrap()).check(Topology::uniform(8)).unwrap();
+    let mut keys = file.unwrap();
+    keys.engine = flags.or(keys.engine);
+    let config = keys.check(Topology::uniform(8)).unwrap();
     assert_eq!(
         (config.node, config.loops.len(), config.log),
         (NodeId(1), 5, tracing::Level::DEBUG)
@@ -59,11 +70,11 @@ fn every_key_is_a_flag_and_flags_win() {
     }
 
     // Every flag must also be a known key of the configuration file.
-    let command = Args::augment_args(clap::Command::new("t"));
+    let command = protocols().augment_args(Args::augment_args(clap::Command::new("t")));
     for flag in
         command.get_arguments().filter_map(|arg| arg.get_long()).filter(|name| *name != "help")
     {
-        let message = Args::from_toml(&format!("{flag} = {{}}")).unwrap_err().reason;
+        let message = from_toml(&format!("{flag} = {{}}")).unwrap_err().reason;
         assert!(!message.contains("unknown field"), "{flag}: {message}");
     }
 }
@@ -168,7 +179,7 @@ fn invalid_settings_are_rejected_with_a_remedy() {
 
 #[test]
 fn key_limits_follow_the_configuration() {
-    let policy = |text: &str| check(text).unwrap().doors.etcd.storage_policy;
+    let policy = |text: &str| check(text).unwrap().protocols.get::<Etcd>().storage_policy;
     let expected_policy = |quota, retention| Some(StoragePolicy { quota, retention, member: 0 });
     assert_eq!(policy(""), None, "the cluster's setting applies");
     assert_eq!(policy("etcd-quota = '2G'"), expected_policy(2 << 30, Retention::All));
@@ -181,4 +192,16 @@ fn key_limits_follow_the_configuration() {
     for invalid_text in ["", "0", "0h", "10d", "h", "some", "99999999999h"] {
         assert!(invalid_text.parse::<HistoryRetention>().is_err(), "{invalid_text}");
     }
+}
+
+#[test]
+fn a_replacement_for_another_server_opens_only_the_ports_that_its_file_names() {
+    let check = |text| from_toml(text).unwrap().check_as_replacement(Topology::uniform(2)).unwrap();
+
+    let config = check("");
+    assert_eq!((config.listen.len(), config.admin), (0, None));
+    assert_eq!(config.protocols.get::<ZooKeeper>().advertised_address, None);
+
+    let config = check("native = '127.0.0.1:7411'\nzk = '127.0.0.1:1'\nadmin = '127.0.0.1:2'");
+    assert!(config.listen.len() == 2 && config.admin.is_some());
 }

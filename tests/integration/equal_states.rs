@@ -8,10 +8,8 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use clap::CommandFactory;
 use cluster::{ALL_NODES, TestCluster};
 use flate2::read::GzDecoder;
-use quorate::tools::Cli;
 use testkit::digests::trailer;
 use testkit::{path_str, quorate, run_ok};
 
@@ -45,6 +43,17 @@ fn check_fetch(cluster: &mut TestCluster) {
     cluster.compare_states("fetch");
 }
 
+/// Returns the subcommands that `quorate import --help` lists.
+fn importable_systems() -> Vec<String> {
+    let help = String::from_utf8(quorate(&["import", "--help"]).output().unwrap().stdout).unwrap();
+    let lines = help.lines().skip_while(|line| *line != "Commands:").skip(1);
+    let names = lines.map_while(|line| line.split_whitespace().next());
+
+    let systems: Vec<String> = names.take_while(|name| *name != "help").map(Into::into).collect();
+    assert!(!systems.is_empty(), "{help}");
+    systems
+}
+
 fn import(system: &str) -> TestCluster {
     let mut cluster = TestCluster::new(&format!("import {system}"));
     match system {
@@ -75,12 +84,12 @@ fn import(system: &str) -> TestCluster {
 #[test]
 #[ignore = "slow: starts six clusters"]
 fn initial_members_import_the_same_state() {
-    for command in Cli::command().find_subcommand("import").unwrap().get_subcommands() {
-        let mut imported_cluster = import(command.get_name());
+    for system in importable_systems() {
+        let mut imported_cluster = import(&system);
         let snapshot = check_restart(&mut imported_cluster);
         imported_cluster.kill(&ALL_NODES);
         let mut restored_cluster =
-            TestCluster::new(&format!("snapshot restore of import {}", command.get_name()));
+            TestCluster::new(&format!("snapshot restore of import {system}"));
         restored_cluster.bootstrap(&["snapshot", "restore", path_str(&snapshot)]);
         restored_cluster.compare_states("start");
         check_fetch(&mut restored_cluster);

@@ -8,6 +8,7 @@
 mod admin_port;
 mod attacks;
 mod checkpoints;
+mod configuration;
 mod consul_mode;
 mod dev;
 mod disk;

@@ -7,14 +7,17 @@ use std::path::{Path, PathBuf};
 const NONDETERMINISTIC_APIS: &[&str] =
     &["Instant::now", "SystemTime::now", "std::fs::", "std::thread::", "std::net::Tcp", "HashMap"];
 const IO_PATHS: &[&str] = &[
-    "engine/runtime",
-    "engine/tls",
-    "protocols/native/client",
-    "testing/search",
+    "engine/cli/",
+    "engine/runtime/",
+    "engine/tls/",
+    "protocols/consul/cli/",
+    "protocols/etcd/cli/",
+    "protocols/native/cli/",
+    "protocols/native/client/",
+    "protocols/zookeeper/cli/",
+    "testing/doors/",
+    "testing/search/",
     "testing/sim/command",
-    "testing/doors",
-    "tools",
-    "main.rs",
 ];
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
@@ -63,36 +66,77 @@ fn check_lines(is_selected: impl Fn(&str) -> bool, check: impl Fn(&str) -> Optio
     assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
-/// The crates of quorate that a folder's manifest names, including those for its tests.
-fn dependencies(folder: &str) -> BTreeSet<String> {
-    let path = Path::new(ROOT).join("src").join(folder).join("Cargo.toml");
-    let manifest: toml::Table = std::fs::read_to_string(path).unwrap().parse().unwrap();
-
-    let sections = ["dependencies", "dev-dependencies"].into_iter();
-    let names = sections
-        .filter_map(|section| manifest.get(section)?.as_table())
-        .flat_map(|table| table.keys());
-    names.filter_map(|name| Some(name.strip_prefix("quorate-")?.to_owned())).collect()
+fn read_manifest(folder: &str) -> toml::Table {
+    let path = Path::new(ROOT).join(folder).join("Cargo.toml");
+    std::fs::read_to_string(path).unwrap().parse().unwrap()
 }
 
-/// The engine knows no protocol, and the protocols share only `kv` and their codecs.
-#[test]
-fn the_engine_and_the_protocols_depend_on_no_other_protocol() {
-    let protocols = ["all-protocols", "consul", "etcd", "native", "zookeeper"];
-    let shared = ["codecs", "frames", "kv"];
-    let assert_independent = |folder: String, forbidden: &[&str]| {
-        for name in dependencies(&folder) {
-            assert!(!forbidden.contains(&name.as_str()), "{folder} depends on {name}");
-        }
+/// The folder of each crate that others may depend on, by the crate's name.
+fn crate_folders() -> BTreeMap<String, String> {
+    let manifest = read_manifest("");
+    let dependencies = manifest["workspace"]["dependencies"].as_table().unwrap();
+    let to_entry = |(name, spec): (&String, &toml::Value)| {
+        Some((name.clone(), spec.get("path")?.as_str()?.to_owned()))
     };
+    dependencies.iter().filter_map(to_entry).collect()
+}
 
-    for name in
-        ["api", "base", "checkpoint", "observe", "pipeline", "replica", "tables", "tls", "wal"]
-    {
-        assert_independent(format!("engine/{name}"), &[&protocols[..], &shared].concat());
+/// The folders of the crates below `src` that these sections of a folder's manifest name.
+fn dependencies(folder: &str, sections: &[&str]) -> Vec<String> {
+    let manifest = read_manifest(folder);
+    let tables = sections.iter().filter_map(|section| manifest.get(*section)?.as_table());
+    let folders = crate_folders();
+
+    let mut dependencies = Vec::new();
+    for (name, spec) in tables.flatten() {
+        assert!(spec.get("path").is_none(), "{folder}: declare {name} in the workspace");
+        dependencies.extend(folders.get(name).filter(|folder| folder.starts_with("src/")).cloned());
     }
-    for name in ["codecs", "consul", "etcd", "kv", "native", "zookeeper"] {
-        assert_independent(format!("protocols/{name}"), &protocols);
+    dependencies
+}
+
+#[test]
+fn the_engine_depends_on_no_protocol_even_for_tests() {
+    for folder in crate_folders().values().filter(|folder| folder.starts_with("src/engine/")) {
+        for other in dependencies(folder, &["dependencies", "dev-dependencies"]) {
+            assert!(other.starts_with("src/engine/"), "{folder} depends on {other}");
+        }
+    }
+}
+
+#[test]
+fn protocols_share_only_the_keys_and_the_codecs() {
+    const SHARED: [&str; 3] =
+        ["src/protocols/codecs", "src/protocols/kv", "src/protocols/native/frames"];
+    // etcd keeps its keys in the realm that the native protocol registers.
+    const TEST_EXCEPTION: (&str, &str) = ("src/protocols/etcd/cli", "src/protocols/native");
+
+    let protocol = |folder: &str| {
+        folder.strip_prefix("src/protocols/")?.split('/').next().map(str::to_owned)
+    };
+    for folder in crate_folders().values().filter(|folder| protocol(folder).is_some()) {
+        let is_allowed = |other: &str| {
+            other.starts_with("src/engine/")
+                || SHARED.contains(&other)
+                || protocol(other) == protocol(folder)
+        };
+
+        for other in dependencies(folder, &["dependencies"]) {
+            assert!(is_allowed(&other), "{folder} depends on {other}");
+        }
+        for other in dependencies(folder, &["dev-dependencies"]) {
+            let is_exception = (folder.as_str(), other.as_str()) == TEST_EXCEPTION;
+            assert!(is_allowed(&other) || is_exception, "the tests of {folder} depend on {other}");
+        }
+    }
+}
+
+/// The two tests above cover the indirect dependencies.
+#[test]
+fn the_server_depends_only_on_the_engine_and_on_plugins() {
+    for other in dependencies("", &["dependencies"]) {
+        let is_plugin = other.starts_with("src/protocols/") && other.ends_with("/cli");
+        assert!(other.starts_with("src/engine/") || is_plugin, "the server depends on {other}");
     }
 }
 
@@ -101,7 +145,7 @@ fn simulated_code_is_deterministic() {
     let is_selected = |file: &str| !IO_PATHS.iter().any(|prefix| file.starts_with(prefix));
     check_lines(is_selected, |code| {
         let call = NONDETERMINISTIC_APIS.iter().find(|call| code.contains(**call))?;
-        Some(format!("`{call}` belongs in `runtime`, `client` or `tools`"))
+        Some(format!("`{call}` belongs in `runtime`, `client` or a `cli` crate"))
     });
 }
 

@@ -65,3 +65,9 @@ pub use revoked::RevokedViews;
 pub use services::Services;
 pub use usage::Usage;
 pub use window::ReadWindow;
+
+/// The header that marks requests sent by HTTP health checks. The client that registered the check
+/// controls such a request, so the receiver must not trust the request because of its source
+/// address.
+pub const CHECK_HEADER: &str = "X-Quorate-Check";
+

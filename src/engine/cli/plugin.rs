@@ -15,8 +15,7 @@ use crate::config_file::ConfigFormat;
 /// A protocol declares its configuration keys, listeners, realms and admin pages itself, so the
 /// plug-in holds only what needs a real process.
 pub struct Plugin {
-    /// Appends the plug-in's protocols to the list. Their code is compiled in the crate of this
-    /// function, so that crate should be optimized.
+    /// Appends the plug-in's protocols to the list.
     pub add_protocols: fn(Protocols) -> Protocols,
     pub commands: Vec<Commands>,
     /// Adds services for the protocols, threads, admin routes and dashboard pages to a node.

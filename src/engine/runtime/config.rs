@@ -1,5 +1,5 @@
 //! The node's configuration. [`RawConfig`] holds the values from a file or from flags, and [`Config`]
-//! holds the validated result. This module reads no files.
+//! holds the validated result.
 
 mod certificates;
 mod permissions;
@@ -327,7 +327,7 @@ impl RawConfig {
 
     /// Validates the keys, and fills in the defaults.
     pub fn check(self, topology: Topology) -> Result<Config, ConfigError> {
-        let RawConfig { engine: args, protocols, registry, .. } = self;
+        let RawConfig { engine: args, protocols: protocol_args, registry, .. } = self;
         let Membership { node, members, trusted_peers, peer, cluster } = args.membership()?;
 
         let admin = args.admin.unwrap_or(SocketAddr::from(([127, 0, 0, 1], 7470)));
@@ -342,8 +342,10 @@ impl RawConfig {
             data_dir: &data_dir,
             peer,
             has_tls: tls.is_some(),
+            memory_budget: memory_limit.unwrap_or_else(budget::default),
+            doors: &protocol_args.per_door(),
         };
-        let (mut listen, protocols) = protocols.validate(&node_settings)?;
+        let (mut listen, protocols) = protocol_args.validate(&node_settings)?;
         listen.extend(peer.map(|address| (Listener::PEERS, address)));
 
         let peer_secret = args.check_peer_secret(peer, tls.is_some())?;

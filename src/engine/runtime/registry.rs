@@ -11,7 +11,7 @@ use crate::LoopWaker;
 use crate::admin::Extensions;
 
 /// The protocols of a program, and their hooks. All members of a cluster need the same protocols.
-#[derive(Clone)]
+#[derive(Clone, Debug, Default)]
 pub struct Registry {
     pub protocols: Protocols,
     /// The names of the subdirectories in which other servers keep their data. A node creates files
@@ -26,17 +26,7 @@ impl Registry {
     }
 }
 
-impl Default for Registry {
-    fn default() -> Registry {
-        Registry::new(Protocols::new())
-    }
-}
 
-impl std::fmt::Debug for Registry {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Registry").finish_non_exhaustive()
-    }
-}
 
 /// Runs while a node starts: after recovery, and before the protocols open.
 pub type SetupHook = fn(&mut NodeSetup<'_>) -> Result<(), crate::StartError>;

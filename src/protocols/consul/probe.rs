@@ -6,13 +6,9 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, Weak};
 
+pub use quorate_api::door::CHECK_HEADER;
 use quorate_api::door::Host;
 use quorate_base::Nanos;
-
-/// The header that marks requests sent by HTTP health checks. The client that registered the check
-/// controls such a request, so the receiver must not trust the request because of its source
-/// address.
-pub const CHECK_HEADER: &str = "X-Quorate-Check";
 
 /// The maximum number of concurrent probes, excluding long-running probes.
 pub const RUNNING_MAX: usize = 256;

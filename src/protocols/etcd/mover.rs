@@ -56,7 +56,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Waker};
 
-pub use config::{Config, Endpoint};
+pub use config::{Config, Endpoint, MoveConfig};
 use futures_lite::future::or;
 pub use links::{IoRequest, LinkId};
 pub use mailbox::{CommandError, Mailbox, MoveCommand, Overrides};

@@ -201,6 +201,7 @@ mod tests {
             data_dir: "data".as_ref(),
             peer: None,
             has_tls: false,
+            memory_budget: u64::MAX,
             doors,
         };
         assert!(args.validate(&node).unwrap().0.contains(&(LISTENER, address)));

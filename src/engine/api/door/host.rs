@@ -26,6 +26,8 @@ pub struct NodeSettings<'a> {
     pub peer: Option<SocketAddr>,
     /// Whether the node has TLS certificates.
     pub has_tls: bool,
+    /// The memory that the process may use, in bytes.
+    pub memory_budget: u64,
     /// The arguments of all doors.
     pub doors: &'a [&'a dyn Any],
 }

@@ -6,7 +6,7 @@ use hyper::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
 };
 use hyper::http::request::Parts;
-use quorate_doors::probe::CHECK_HEADER;
+use quorate_api::door::CHECK_HEADER;
 use quorate_pipeline::message::AdminResponse;
 use serde_json::json;
 

@@ -58,7 +58,7 @@ impl Reporter {
         let admin_url =
             self.admin_address.map(|address| url(address, self.tls.is_some(), peer_address));
 
-        let problems = self.doors.browser.problems().into_iter();
+        let problems = self.doors.problems().into_iter();
         let problems: Vec<_> = problems.map(|(message, remedy)| [message, remedy]).collect();
 
         Ok(json!({

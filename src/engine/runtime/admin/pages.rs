@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::Servers;
+use quorate_api::browse::StateView;
 use quorate_api::door::Page;
 use quorate_base::channel::ChannelWaker;
 

@@ -1,7 +1,8 @@
 //! The admin port's routes, and the permission that each requires.
 
 use quorate_base::{NodeId, Permission, Step};
-use quorate_api::{Servers, SessionRef};
+use quorate_api::Servers;
+use quorate_api::browse::{Browser, SessionRef};
 use quorate_pipeline::edge::SortKey;
 use quorate_pipeline::message::AdminRequest;
 
@@ -50,8 +51,16 @@ pub enum Route {
     Plugin(Action),
 }
 
-/// Builds the route from the path segment that matched "ID" and from the query string.
-type Parse = fn(&str, &str) -> Result<Route, BadRequest>;
+/// The arguments of a request to one of the engine's endpoints.
+struct Call<'a> {
+    /// The path segment that matched "ID".
+    id: &'a str,
+    query: &'a str,
+    /// Knows the forms of the protocols' session ids.
+    browser: &'a Browser,
+}
+
+type Parse = fn(&Call<'_>) -> Result<Route, BadRequest>;
 
 const fn endpoint(
     name: &'static str,
@@ -67,12 +76,12 @@ pub fn endpoints() -> impl Iterator<Item = Endpoint> {
 }
 
 const ENDPOINTS: &[(Endpoint, Parse)] = &[
-    endpoint("GET /healthz", None, |_, _| Ok(Route::Healthz)),
-    endpoint("GET /readyz", None, |_, _| Ok(Route::Readyz)),
-    endpoint("GET /metrics", Some(Permission::View), |_, _| Ok(Route::Metrics)),
-    endpoint("GET /status", Some(Permission::View), |_, _| Ok(Route::Status)),
-    endpoint("GET /cluster", Some(Permission::View), |_, _| Ok(Route::Cluster)),
-    endpoint("GET /heatmap", Some(Permission::View), |_, query| {
+    endpoint("GET /healthz", None, |_| Ok(Route::Healthz)),
+    endpoint("GET /readyz", None, |_| Ok(Route::Readyz)),
+    endpoint("GET /metrics", Some(Permission::View), |_| Ok(Route::Metrics)),
+    endpoint("GET /status", Some(Permission::View), |_| Ok(Route::Status)),
+    endpoint("GET /cluster", Some(Permission::View), |_| Ok(Route::Cluster)),
+    endpoint("GET /heatmap", Some(Permission::View), |Call { query, .. }| {
         let word_param = |name| {
             query_param(query, name)
                 .filter(|word| word.bytes().all(|b| b.is_ascii_lowercase() || b == b'_'))
@@ -82,38 +91,38 @@ const ENDPOINTS: &[(Endpoint, Parse)] = &[
             .ok_or("specify the operations, for example source=batch&op=disk")?;
         Ok(Route::LatencyHistory(source.into(), op.into()))
     }),
-    endpoint("GET /trace", Some(Permission::View), |_, query| {
+    endpoint("GET /trace", Some(Permission::View), |Call { query, .. }| {
         Ok(Route::Traces(query_param(query, "select").unwrap_or("slowest").to_owned()))
     }),
     // `View` is not enough, because the log may contain names of keys and clients.
-    endpoint("GET /log", Some(Permission::Operate), |_, _| Ok(Route::Log)),
-    endpoint("GET /snapshot", Some(Permission::ReadAll), |_, _| Ok(Route::Download)),
-    endpoint("GET /data/ID", Some(Permission::ReadAll), |name, query| {
-        Ok(Route::Data(name.into(), query.into()))
+    endpoint("GET /log", Some(Permission::Operate), |_| Ok(Route::Log)),
+    endpoint("GET /snapshot", Some(Permission::ReadAll), |_| Ok(Route::Download)),
+    endpoint("GET /data/ID", Some(Permission::ReadAll), |call| {
+        Ok(Route::Data(call.id.into(), call.query.into()))
     }),
     // The listing needs `ReadAll`, because it contains session ids, and an id can be enough to
     // resume a session.
-    endpoint("GET /connections", Some(Permission::ReadAll), |_, query| {
+    endpoint("GET /connections", Some(Permission::ReadAll), |Call { query, .. }| {
         let sort_key = connections::parse_sort_key(query_param(query, "by").unwrap_or("requests"));
         Ok(Route::Connections(sort_key.ok_or("by: requests, watches or unread")?))
     }),
-    endpoint("DELETE /connection/ID", Some(Permission::Operate), |id, _| {
+    endpoint("DELETE /connection/ID", Some(Permission::Operate), |Call { id, .. }| {
         Ok(Route::Disconnect(ConnectionId::parse(id)?))
     }),
-    endpoint("DELETE /session/ID", Some(Permission::Operate), |id, _| {
-        let session = SessionRef::parse_session(id)
+    endpoint("DELETE /session/ID", Some(Permission::Operate), |call| {
+        let session = call.browser.parse_session(call.id)
             .ok_or("expected a session id, as shown by /connections")?;
         Ok(Route::CloseSession(session))
     }),
-    endpoint("DELETE /lease/ID", Some(Permission::Operate), |id, _| {
-        let lease = SessionRef::parse_lease(id).ok_or("expected a lease id in hexadecimal")?;
+    endpoint("DELETE /lease/ID", Some(Permission::Operate), |call| {
+        let lease = call.browser.parse_lease(call.id).ok_or("expected a lease id in hexadecimal")?;
         Ok(Route::CloseSession(lease))
     }),
     // Taking a backup does not require permission to change the cluster.
-    endpoint("POST /snapshot", Some(Permission::ReadAll), |_, _| {
+    endpoint("POST /snapshot", Some(Permission::ReadAll), |_| {
         Ok(Route::Command(AdminRequest::Snapshot))
     }),
-    endpoint("POST /transfer", Some(Permission::Operate), |_, query| {
+    endpoint("POST /transfer", Some(Permission::Operate), |Call { query, .. }| {
         match query_param(query, "to").map(str::parse) {
             None => Ok(Route::Command(AdminRequest::TransferLeadership(None))),
             Some(Ok(id @ 1..)) => {
@@ -122,18 +131,18 @@ const ENDPOINTS: &[(Endpoint, Parse)] = &[
             Some(_) => Err("to: a node's id, 1 to 255".into()),
         }
     }),
-    endpoint("POST /member", Some(Permission::Operate), |_, query| {
+    endpoint("POST /member", Some(Permission::Operate), |Call { query, .. }| {
         members::parse_plan(query).map(change_members)
     }),
-    endpoint("POST /member/ID", Some(Permission::Operate), |id, query| {
+    endpoint("POST /member/ID", Some(Permission::Operate), |Call { id, query, .. }| {
         members::parse_change(id, |name| query_param(query, name)).map(change_members)
     }),
-    endpoint("DELETE /member/ID", Some(Permission::Operate), |id, _| {
+    endpoint("DELETE /member/ID", Some(Permission::Operate), |Call { id, .. }| {
         Ok(change_members(vec![Step::Remove { id: members::parse_id(id)? }]))
     }),
-    endpoint("DELETE /plan", Some(Permission::Operate), |_, _| Ok(change_members(Vec::new()))),
-    endpoint("GET /lost", Some(Permission::ReadAll), |_, _| Ok(Route::Lost)),
-    endpoint("DELETE /lost/ID", Some(Permission::Operate), |id, _| Ok(Route::DropLost(id.into()))),
+    endpoint("DELETE /plan", Some(Permission::Operate), |_| Ok(change_members(Vec::new()))),
+    endpoint("GET /lost", Some(Permission::ReadAll), |_| Ok(Route::Lost)),
+    endpoint("DELETE /lost/ID", Some(Permission::Operate), |call| Ok(Route::DropLost(call.id.into()))),
 ];
 
 fn change_members(steps: Vec<Step>) -> Route {
@@ -165,7 +174,7 @@ impl RouteMatch<'_> {
 
 pub fn match_route<'a>(
     request: &'a Request,
-    doors: &Servers,
+    doors: &'a Servers,
     extensions: &'a Extensions,
 ) -> Result<RouteMatch<'a>, Reply> {
     let path = request.path.trim_end_matches('/');
@@ -183,7 +192,7 @@ pub fn match_route<'a>(
         };
     }
 
-    match_endpoint(request, path, extensions).ok_or_else(|| no_match_error(path, doors, extensions))
+    match_endpoint(request, path, &doors.browser, extensions).ok_or_else(|| no_match_error(path, doors, extensions))
 }
 
 /// Matches the admin pages of the protocols.
@@ -201,6 +210,7 @@ fn match_page<'a>(path: &'a str, doors: &Servers) -> Option<RouteMatch<'a>> {
 fn match_endpoint<'a>(
     request: &'a Request,
     path: &'a str,
+    browser: &'a Browser,
     extensions: &'a Extensions,
 ) -> Option<RouteMatch<'a>> {
     let match_id = |endpoint: &Endpoint| {
@@ -210,7 +220,7 @@ fn match_endpoint<'a>(
 
     for (endpoint, parse) in ENDPOINTS {
         if let Some(id) = match_id(endpoint) {
-            let parse = Box::new(move || parse(id, &request.query));
+            let parse = Box::new(move || parse(&Call { id, query: &request.query, browser }));
             return Some(RouteMatch { name: endpoint.name, permission: endpoint.permission, parse });
         }
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_base::{ConnId, NodeId};
-use quorate_doors::SessionRef;
+use quorate_api::browse::SessionRef;
 use quorate_pipeline::edge::EdgeCommand;
 use serde_json::json;
 use tokio::time;

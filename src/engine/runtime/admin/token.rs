@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use quorate_base::{Nanos, Permission};
-use quorate_doors::secret::matches;
+use quorate_api::door::secret::matches;
 use ring::hmac;
 use serde_json::json;
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use quorate_base::ports::{CloseReason, Listener, Net, NetEvent};
 use quorate_base::{ConnId, SendBuffer};
-use quorate_doors::{Budget, Charge};
+use quorate_api::door::{Budget, Charge};
 use quorate_tls::{self as tls, TrustStore};
 use rustls::Connection;
 

@@ -22,14 +22,15 @@ use std::os::unix::fs::DirBuilderExt;
 
 use anyhow::{Context, Result, anyhow, bail};
 use keys::KEYS;
-use quorate_doors::consul::VERSION;
-use quorate_runtime as runtime;
+use quorate_consul::door::VERSION;
+use quorate_consul::Consul;
+use quorate_runtime::{self as runtime, Registry};
 use raw_settings::HelpRequested;
 use settings::{Settings, StartupPlan};
 
-use crate::tools::{config_file, error, serve};
+use quorate_cli::{config_file, error, serve};
 
-pub fn run(args: &[String]) -> Result<()> {
+pub fn run(registry: &Registry, args: &[String]) -> Result<()> {
     let flags = match args.split_first() {
         Some((command, flags)) if command == "agent" => flags,
         Some((command, _)) if matches!(&**command, "version" | "--version" | "-version" | "-v") => {
@@ -41,6 +42,7 @@ pub fn run(args: &[String]) -> Result<()> {
              program, which works with this server"
         ),
     };
+
     let (settings, warnings) = match read_settings(flags) {
         Ok(settings_and_warnings) => settings_and_warnings,
         Err(error) if error.is::<HelpRequested>() => {
@@ -49,20 +51,29 @@ pub fn run(args: &[String]) -> Result<()> {
         }
         Err(error) => return Err(error.context(serve::InvalidConfig)),
     };
-    let flags = flags.to_vec();
-    let reload_settings = move || read_settings(&flags);
-    if !settings.is_server && !settings.is_dev {
-        let config =
-            client::AgentConfig::from_settings(settings, warnings).context(serve::InvalidConfig)?;
-        serve::init_logging(config.log_level, &config.warnings);
-        let reload_config = move || {
-            let (settings, warnings) = reload_settings()?;
-            client::AgentConfig::from_settings(settings, warnings)
-        };
-        return client::run(config, Box::new(reload_config));
+
+    if settings.is_server || settings.is_dev {
+        runtime::use_huge_pages();
+        let plan = build_plan(registry, settings, warnings).context(serve::InvalidConfig)?;
+        run_server(plan, flags.to_vec())
+    } else {
+        let config = client::AgentConfig::from_settings(settings, warnings);
+        run_client(config.context(serve::InvalidConfig)?, flags.to_vec())
     }
-    runtime::use_huge_pages();
-    let mut plan = build_plan(settings, warnings).context(serve::InvalidConfig)?;
+}
+
+/// Runs a client agent. A reload reads `flags` and their files again.
+fn run_client(config: client::AgentConfig, flags: Vec<String>) -> Result<()> {
+    serve::init_logging(config.log_level, &config.warnings);
+    let reload_config = move || {
+        let (settings, warnings) = read_settings(&flags)?;
+        client::AgentConfig::from_settings(settings, warnings)
+    };
+    client::run(config, Box::new(reload_config))
+}
+
+/// Runs a server. A reload reads `flags` and their files again.
+fn run_server(mut plan: StartupPlan, flags: Vec<String>) -> Result<()> {
     serve::init_logging(plan.config.log, &plan.warnings);
     if plan.is_ephemeral {
         // Fail if the directory already exists, because another user may have created it to gain
@@ -71,17 +82,20 @@ pub fn run(args: &[String]) -> Result<()> {
         result.with_context(|| format!("cannot create {}", plan.config.data_dir.display()))?;
     }
     prepare_data_dir(&mut plan)?;
-    let secrets = plan.config.doors.consul.secrets.clone();
+
+    let secrets = plan.config.protocols.get::<Consul>().secrets.clone();
     let registrar = register::start(plan.endpoint, secrets.admin, plan.definitions);
     let token = secrets.default;
+    let registry = plan.config.registry.clone();
     let reload = move || -> Result<()> {
-        let (settings, warnings) = reload_settings()?;
-        let plan = self::build_plan(settings, warnings)?;
-        token.set(&plan.config.doors.consul.secrets.default.get());
+        let (settings, warnings) = read_settings(&flags)?;
+        let plan = build_plan(&registry, settings, warnings)?;
+        token.set(&plan.config.protocols.get::<Consul>().secrets.default.get());
         registrar
             .send(plan.definitions)
             .map_err(|_| anyhow!("there is no HTTP port to register services"))
     };
+
     let data_dir = plan.config.data_dir.clone();
     let reloader = runtime::Reloader::new(Vec::new(), move || reload().map_err(error::message));
     let result = runtime::serve(plan.config, vec![reloader]);
@@ -98,10 +112,10 @@ fn read_settings(flags: &[String]) -> Result<(Settings, Vec<String>)> {
     Ok((settings, warnings))
 }
 
-fn build_plan(settings: Settings, mut warnings: Vec<String>) -> Result<StartupPlan> {
+fn build_plan(registry: &Registry, settings: Settings, mut warnings: Vec<String>) -> Result<StartupPlan> {
     let extra_args =
-        config_file::read_args_file(settings.extra_config.as_deref(), "-quorate-config")?;
-    let mut plan = settings.into_plan(extra_args)?;
+        config_file::read_args_file(registry, settings.extra_config.as_deref(), "-quorate-config")?;
+    let mut plan = settings.into_plan(registry, extra_args)?;
     warnings.append(&mut plan.warnings);
     Ok(StartupPlan { warnings, ..plan })
 }
@@ -112,6 +126,7 @@ fn prepare_data_dir(plan: &mut StartupPlan) -> Result<()> {
     if serve::load_owner(&mut plan.config)? {
         return Ok(());
     }
+
     if data_dir.join("raft").is_dir() || data_dir.join("serf").is_dir() {
         let path = data_dir.display();
         let error = anyhow!(
@@ -121,6 +136,7 @@ fn prepare_data_dir(plan: &mut StartupPlan) -> Result<()> {
         );
         return Err(error.context(serve::InvalidConfig));
     }
+
     let (cluster, _) = runtime::format(&plan.config, false)?;
     tracing::info!(
         "{} was empty, and has been formatted for cluster {cluster}",
@@ -139,6 +155,7 @@ fn help() -> String {
         });
         names.collect::<String>()
     };
+
     format!(
         "Runs a server (-server) or a client agent in Consul's place, with Consul's own flags and \
          agent files (-config-file, -config-dir).\n\n\

@@ -13,10 +13,13 @@ use anyhow::{Context, Result};
 use quorate_api::Machine;
 use quorate_consul::realm::Catalog;
 use quorate_consul::realm::restore::CatalogImporter;
-use quorate_doors::consul::archive::{ArchiveReader, Importer};
-use quorate_doors::consul::default_node_name;
+use quorate_consul::door::archive::{ArchiveReader, Importer};
+use quorate_consul::door::default_node_name;
 
-use crate::tools::config_file::ConfigArgs;
+use quorate_cli::Registry;
+use quorate_cli::config_file::ConfigArgs;
+use quorate_cli::import::create_data_dir;
+use quorate_consul::Consul;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -29,19 +32,23 @@ pub struct Args {
     node: ConfigArgs,
 }
 
-pub fn run(args: Args) -> Result<()> {
-    let config = args.node.load()?;
+pub fn run(registry: &Registry, args: &Args) -> Result<()> {
+    let config = args.node.load(registry)?;
     let mut servers: Vec<String> =
         config.members.iter().map(|(node, _)| default_node_name(*node)).collect();
     if servers.is_empty() {
         servers.push(default_node_name(config.node));
     }
+
+    let datacenter = &config.protocols.get::<Consul>().datacenters.local_name;
     let importer =
-        Importer::new(&config.doors.consul.datacenters.local_name, servers, false, args.sessions);
+        Importer::new(datacenter, servers, false, args.sessions);
     let (catalog, importer) =
         read_snapshot(&args.file, importer).with_context(|| args.file.display().to_string())?;
+
+    let realms = registry.protocols.realms();
     let ready_message =
-        super::create_data_dir(&config, Machine::with_realm(&quorate_doors::realms(), catalog))?;
+        create_data_dir(&config, Machine::with_realm(&realms, catalog))?;
     println!("{} up to index {}", format_counts(&importer.imported), importer.last_index);
     if !importer.skipped.is_empty() {
         println!("skipped as unsupported: {}", format_counts(&importer.skipped));
@@ -59,10 +66,12 @@ fn read_snapshot(path: &Path, importer: Importer) -> Result<(Catalog, Importer)>
     let mut reader = ArchiveReader::new(importer);
     let mut import = CatalogImporter::default();
     let mut buf = vec![0; 64 << 10];
+
     while let length @ 1.. = file.read(&mut buf)? {
         reader.feed(&buf[..length])?;
         std::iter::from_fn(|| reader.importer.take_chunk(1)).for_each(|ops| import.add_slice(&ops));
     }
+
     reader.verify()?;
     std::iter::from_fn(|| reader.importer.take_chunk(1)).for_each(|ops| import.add_slice(&ops));
     Ok((import.finish(reader.importer.last_index), reader.importer))

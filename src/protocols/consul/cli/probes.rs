@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use quorate_doors::probe::{
+use quorate_consul::probe::{
     AddressPolicy, CancelToken, Endpoint, Event, HttpResponse, Probe, Step, TlsOptions,
 };
 use quorate_tls::{self as tls, Socket};
@@ -20,9 +20,10 @@ use rustix::io::Errno;
 use rustix::net::{self, Shutdown};
 use rustls::ClientConfig;
 
-use crate::descriptors::{self, Purpose};
-use crate::http_client::{self, HttpRequest, Limits, Response};
-use crate::thread_quota;
+use quorate_cli::http_client::{self, Limits, Response};
+use quorate_consul::probe::{HttpRequest, ProbeService, RUNNING_MAX};
+use quorate_runtime::descriptors::{self, Purpose};
+use quorate_runtime::thread_quota::ThreadQuota;
 
 const STACK_BYTES: usize = 256 << 10;
 /// The maximum number of bytes read from each output stream of a check's program.
@@ -30,6 +31,20 @@ const OUTPUT_BYTES_MAX: u64 = 64 << 10;
 /// Reading an HTTP response stops after this many bytes, because a check needs mainly the status
 /// code.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
+
+/// The threads for requests to other datacenters.
+static FORWARDS: ThreadQuota = ThreadQuota::new(4, usize::MAX);
+/// The threads for health checks. Each may start two more threads.
+static CHECKS: ThreadQuota = ThreadQuota::new(8, RUNNING_MAX);
+
+/// Returns the service through which the doors start probes.
+pub fn service() -> ProbeService {
+    ProbeService {
+        start,
+        forward_threads: Some(FORWARDS.size()),
+        check_threads: Some(CHECKS.size()),
+    }
+}
 
 struct ProbeQueue {
     probes: VecDeque<Probe>,
@@ -44,7 +59,7 @@ fn spawn<T: Send + 'static>(
     body: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {
     std::thread::Builder::new().name(name.into()).stack_size(STACK_BYTES).spawn(move || {
-        crate::threads::unpin();
+        quorate_runtime::unpin();
         body()
     })
 }
@@ -53,12 +68,13 @@ fn spawn<T: Send + 'static>(
 /// attempts fail.
 fn start_long_running(mut probe: Probe) {
     let (sender, receiver) = mpsc::channel();
-    let thread = thread_quota::FORWARDS.acquire().and_then(|permit| {
+    let thread = FORWARDS.acquire().and_then(|permit| {
         spawn("forward", move || {
             let _permit = permit;
             receiver.recv().map(run_probe)
         })
     });
+
     match thread {
         Ok(_) => _ = sender.send(probe),
         Err(error) => {
@@ -77,9 +93,10 @@ pub fn start(probe: Probe) {
     if probe.protocol.is_long_running() {
         return start_long_running(probe);
     }
+
     let mut queue = QUEUE.lock().expect("the mutex is not poisoned");
     queue.probes.push_back(probe);
-    if queue.thread_count < thread_quota::CHECKS.size() {
+    if queue.thread_count < CHECKS.size() {
         match spawn("probe", run_worker) {
             Ok(_) => queue.thread_count += 1,
             Err(error) => {
@@ -164,11 +181,13 @@ fn run_probe(Probe { mut protocol, timeout, policy, cancel, on_done }: Probe) {
     let mut conn = Connection::None;
     let mut step = protocol.on_event(Event::Started);
     let mut buffer = vec![0; 16 << 10];
+
     while !interrupter.is_cancelled() {
         if protocol.is_long_running() {
             deadline = Instant::now() + Duration::from_nanos(timeout.0);
         }
         let remaining = deadline.saturating_duration_since(Instant::now());
+
         step = match step {
             Step::Done(status, output) => return on_done(status, output),
             _ if remaining.is_zero() => protocol.on_event(Event::TimedOut),
@@ -189,8 +208,8 @@ fn run_probe(Probe { mut protocol, timeout, policy, cancel, on_done }: Probe) {
             }),
             Step::Receive => protocol.on_event(receive(&mut conn, &mut buffer, remaining)),
             Step::Http(request) => {
-                match send_http(std::mem::replace(&mut conn, Connection::None), &request, deadline)
-                {
+                let conn = std::mem::replace(&mut conn, Connection::None);
+                match send_http(conn, request, deadline) {
                     Ok((response, body)) => protocol.on_event(response_event(&response, &body)),
                     Err(error) => protocol.on_event(error_event(&error)),
                 }
@@ -247,10 +266,12 @@ fn connect(
     // A TLS socket is shut down at this deadline. The extra 500 ms let the socket's own timeout
     // fire first, which gives a better error message.
     let deadline = Instant::now() + remaining + Duration::from_millis(500);
+
     let lookup_result = (&host[..], *port).to_socket_addrs();
     let addresses: Vec<SocketAddr> = lookup_result
         .map_err(|error| (format!("dial tcp: lookup {host}: {error}"), false))?
         .collect();
+
     let network = if *is_udp { "udp" } else { "tcp" };
     let mut last_error = (format!("dial {network}: {host} has no address"), false);
     for address in addresses {
@@ -262,6 +283,7 @@ fn connect(
             );
             continue;
         }
+
         let new_conn = match is_udp {
             true => connect_udp(address, interrupter).map(Connection::Datagrams),
             false => connect_tcp(address, remaining, interrupter).and_then(|stream| {
@@ -289,7 +311,7 @@ fn connect_tcp(
     remaining: Duration,
     interrupter: &mut Interrupter,
 ) -> io::Result<TcpStream> {
-    let stream = TcpStream::from(crate::socket::new_tcp(address)?);
+    let stream = TcpStream::from(quorate_runtime::new_tcp(address)?);
     // Linux also applies the write timeout to `connect`.
     stream.set_write_timeout(Some(remaining))?;
     interrupter.watch(&stream)?;
@@ -301,7 +323,7 @@ fn connect_tcp(
 }
 
 fn connect_udp(address: SocketAddr, interrupter: &mut Interrupter) -> io::Result<UdpSocket> {
-    let socket = crate::socket::bind_udp_for(address)?;
+    let socket = quorate_runtime::bind_udp_for(address)?;
     socket.connect(address)?;
     interrupter.watch(&socket)?;
     Ok(socket)
@@ -375,12 +397,14 @@ fn receive<'a>(conn: &mut Connection, buf: &'a mut [u8], remaining: Duration) ->
 /// the response and its body.
 fn send_http(
     conn: Connection,
-    request: &HttpRequest,
+    HttpRequest { method, host, target, headers, body }: HttpRequest,
     deadline: Instant,
 ) -> io::Result<(Response, Vec<u8>)> {
     let Connection::Stream(socket) = conn else { return Err(ErrorKind::NotConnected.into()) };
     let limits = Limits { deadline: Some(deadline), received_bytes: Some(RESPONSE_BYTES_MAX) };
-    let mut response = http_client::send(*socket, request, limits)?;
+    let request = http_client::HttpRequest { method, host, target, headers, body };
+    let mut response = http_client::send(*socket, &request, limits)?;
+
     let mut body = Vec::new();
     let result = response.body_mut().as_reader().read_to_end(&mut body);
     match result {
@@ -407,6 +431,7 @@ fn run_program(
     let mut child = command
         .spawn()
         .map_err(|error| io::Error::new(error.kind(), format!("{program}: {error}")))?;
+
     let stdout = child.stdout.take();
     let stderr = child.stderr.take();
     let spawn_reader = |pipe: Option<Box<dyn Read + Send>>| {
@@ -423,6 +448,7 @@ fn run_program(
     let readers = readers.into_iter().collect::<io::Result<Vec<_>>>().inspect_err(|_| {
         let _ = child.kill().and_then(|()| child.wait());
     })?;
+
     let code = loop {
         // A background process of the script may keep the pipes open. The timeout applies to that
         // process too.
@@ -440,6 +466,7 @@ fn run_program(
             }
         }
     };
+
     let output = readers.into_iter().flat_map(|reader| reader.join().unwrap_or_default()).collect();
     Ok((code, output))
 }
@@ -449,7 +476,7 @@ mod tests {
     use std::net::TcpListener;
 
     use quorate_base::Nanos;
-    use quorate_doors::probe::{CancelGuard, ProbeProtocol};
+    use quorate_consul::probe::{CancelGuard, ProbeProtocol};
 
     use super::*;
 

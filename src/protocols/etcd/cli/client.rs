@@ -2,12 +2,12 @@
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use quorate_base::host_of;
+use quorate_cli::nodes::TlsFiles;
 use quorate_codecs::client::{GrpcClient, GrpcEvent};
 use quorate_codecs::etcd::{AuthenticateRequest, EmptyRequest, Rpc, SnapshotResponse, rpc};
 use quorate_codecs::protobuf::Message;
@@ -16,9 +16,6 @@ use quorate_tls::{self as tls, Socket};
 
 /// The timeout for connecting and for each read.
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The paths of the CA certificate and of the optional client certificate and key.
-pub type TlsFiles<'a> = (&'a Path, Option<(&'a Path, &'a Path)>);
 
 pub struct EtcdClient {
     socket: Socket,
@@ -37,6 +34,7 @@ impl EtcdClient {
         let mut tls =
             tls.map(|(ca, client_cert)| tls::client_config(ca, client_cert)).transpose()?;
         tls.iter_mut().for_each(|tls| Arc::make_mut(tls).alpn_protocols = vec![b"h2".to_vec()]);
+
         let open = || {
             let address = endpoint.to_socket_addrs()?.min_by_key(SocketAddr::is_ipv6);
             let stream =
@@ -47,11 +45,13 @@ impl EtcdClient {
         let socket = open().map_err(|error| {
             anyhow!("{endpoint}: {error}; check the address, and whether it needs TLS")
         })?;
+
         let mut client =
             EtcdClient { socket, grpc: GrpcClient::default(), endpoint: endpoint.to_owned() };
         client.grpc.authority = endpoint.to_owned();
         let preface = client.grpc.connect();
         client.send(&preface)?;
+
         if let Some((name, password)) = user {
             let request = AuthenticateRequest { name: name.into(), password: password.into() };
             let mut token = Vec::new();
@@ -78,15 +78,18 @@ impl EtcdClient {
         let mut out = Vec::new();
         let mut buf = vec![0; 256 << 10];
         self.grpc.call(&mut out, rpc.path, &request.encode_to_vec());
+
         loop {
             self.send(&out)?;
             out.clear();
+
             let endpoint_error =
                 |error: &dyn std::fmt::Display| anyhow!("{}: {error}; try again", self.endpoint);
             let count = self.socket.read(&mut buf).map_err(|error| endpoint_error(&error))?;
             if count == 0 {
                 return Err(endpoint_error(&"it closed the connection"));
             }
+
             for event in self
                 .grpc
                 .receive(&buf[..count], &mut out)
@@ -116,6 +119,7 @@ impl EtcdClient {
             length += blob.len() as u64;
             write(&blob)
         })?;
+
         match checksum.is_valid() {
             true => Ok(length),
             false => {

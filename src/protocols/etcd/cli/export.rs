@@ -1,26 +1,15 @@
-//! `quorate export` writes data for another system. `quorate export etcd FILE` saves a running
-//! cluster's keys, leases, users and roles in the format of `etcdctl snapshot save`.
-//! `etcdutl snapshot restore` creates an etcd cluster from that file.
-
-mod zookeeper;
+//! `quorate export etcd FILE` saves a running cluster's keys, leases, users and roles in the format
+//! of `etcdctl snapshot save`. `etcdutl snapshot restore` creates an etcd cluster from that file.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-use crate::tools::etcd_client::EtcdClient;
-use crate::tools::nodes::TlsArgs;
-use crate::tools::private_file;
-use crate::tools::snapshot::{publish, temp_path_for};
-
-#[derive(clap::Subcommand)]
-pub enum Export {
-    /// Save a snapshot of a running cluster for etcd.
-    Etcd(Args),
-    /// Create a ZooKeeper data directory from a quorate snapshot.
-    Zookeeper(zookeeper::Args),
-}
+use crate::client::EtcdClient;
+use quorate_cli::nodes::TlsArgs;
+use quorate_cli::private_file;
+use quorate_cli::snapshot::{publish, temp_path_for};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -36,21 +25,16 @@ pub struct Args {
     tls: TlsArgs,
 }
 
-pub fn run(export: Export) -> Result<()> {
-    match export {
-        Export::Etcd(args) => export_etcd(args),
-        Export::Zookeeper(args) => zookeeper::run(&args),
-    }
-}
 
-fn export_etcd(args: Args) -> Result<()> {
+pub fn run(args: &Args) -> Result<()> {
     let path = &args.file;
     let temp_path = temp_path_for(&args.file)?;
-    let size_bytes = save(&args, &temp_path).and_then(|size_bytes| {
+    let size_bytes = save(args, &temp_path).and_then(|size_bytes| {
         publish(&temp_path, path).with_context(|| path.display().to_string())?;
         Ok(size_bytes)
     });
     let size_bytes = size_bytes.inspect_err(|_| drop(std::fs::remove_file(&temp_path)))?;
+
     println!(
         "{}: {size_bytes} bytes, checksum verified; restore it with `etcdutl snapshot restore`",
         path.display()
@@ -65,6 +49,7 @@ fn save(args: &Args, temp_path: &Path) -> Result<u64> {
     let user =
         args.user.as_ref().map(|user| user.split_once(':').context("--user must be NAME:PASSWORD"));
     let mut client = EtcdClient::connect(endpoint, args.tls.files(), user.transpose()?)?;
+
     let error_context = || format!("cannot write {}", temp_path.display());
     let mut file = private_file::create(temp_path).with_context(error_context)?;
     let length = client.snapshot(|bytes| file.write_all(bytes).with_context(error_context))?;

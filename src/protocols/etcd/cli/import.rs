@@ -18,12 +18,16 @@ use quorate_etcd::bolt::{Database, Error, Source};
 use quorate_etcd::mover::{Spool, snapshot};
 use quorate_kv::{Kv, KvImporter};
 use quorate_runtime as runtime;
-use quorate_runtime::config;
-use quorate_runtime::mover::{self, TempFile};
+use quorate_runtime::config::Config;
+use quorate_etcd::Etcd;
+use quorate_etcd::mover::MoveConfig;
+use quorate_cli::Registry;
+use quorate_cli::import::create_data_dir;
 use ring::hmac;
 
-use crate::tools::config_file::ConfigArgs;
-use crate::tools::etcd_client::EtcdClient;
+use quorate_cli::config_file::{self, ConfigArgs};
+use crate::client::EtcdClient;
+use crate::mover::{self, TempFile};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -70,16 +74,10 @@ struct ImportStats {
     users: usize,
 }
 
-pub fn run(mut args: Args) -> Result<()> {
-    if !args.from.is_empty() {
-        args.node.flags.move_from = Some("etcd".into());
-        args.node.flags.move_servers = Some(args.from.clone());
-    }
-    let mut config = match &args.etcd_flags[..] {
-        [] => args.node.load()?,
-        flags => crate::tools::etcd::build_config(flags)?,
-    };
+pub fn run(registry: &Registry, args: &Args) -> Result<()> {
+    let (mut config, move_config) = load_config(registry, args)?;
     let cluster = *config.cluster.get_or_insert_with(runtime::random_cluster_id);
+
     let (kv, ImportStats { changes, leases, users }) = match &args.file {
         Some(file) => read(file, args.bump_revision, cluster)
             .with_context(|| format!("cannot import {}", file.display()))?,
@@ -89,21 +87,16 @@ pub fn run(mut args: Args) -> Result<()> {
              start`"
         ),
         None => {
-            // A configuration that is built from etcd's flags lacks `--from` and the `--move-*`
-            // flags. In that case, take them directly from the command line.
-            let move_config = if args.etcd_flags.is_empty() {
-                config.move_config.take()
-            } else {
-                args.node.flags.move_config()?
-            };
             let mut database =
                 fetch(&move_config.context("--from names no server")?, &config.data_dir)?;
             import_database(&mut database, args.bump_revision, cluster).context("the snapshot")?
         }
     };
+
     let revision = kv.revision();
+    let realms = registry.protocols.realms();
     let ready_message =
-        super::create_data_dir(&config, Machine::with_realm(&quorate_doors::realms(), kv))?;
+        create_data_dir(&config, Machine::with_realm(&realms, kv))?;
     println!(
         "{changes} changes up to revision {revision}, {leases} leases and {users} users; \
          {ready_message}"
@@ -111,14 +104,38 @@ pub fn run(mut args: Args) -> Result<()> {
     Ok(())
 }
 
+/// Returns the new node's configuration, and the settings for fetching a snapshot.
+fn load_config(registry: &Registry, args: &Args) -> Result<(Config, Option<MoveConfig>)> {
+    let mut flags = args.node.flags(registry)?;
+    let etcd_args = flags.protocols.get_mut::<Etcd>();
+    if !args.from.is_empty() {
+        etcd_args.move_from = Some("etcd".into());
+        etcd_args.move_servers = Some(args.from.clone());
+    }
+
+    if args.etcd_flags.is_empty() {
+        let file = config_file::read_args_file(registry, args.node.config.as_deref(), "--config")?;
+        let config = args.node.check(flags.or(file))?;
+        let move_config = config.protocols.get::<Etcd>().move_config.clone();
+        return Ok((config, move_config));
+    }
+
+    // A configuration that is built from etcd's flags lacks `--from` and the `--move-*` flags, so
+    // take them directly from the command line.
+    let config = crate::serve::build_config(registry, &args.etcd_flags)?;
+    let move_config = if args.file.is_some() { None } else { etcd_args.move_config()? };
+    Ok((config, move_config))
+}
+
 /// Downloads a snapshot from the first server that responds, into a temporary file on the file
 /// system of `data_dir`.
-fn fetch(move_config: &config::MoveConfig, data_dir: &Path) -> Result<Database<TempFile>> {
+fn fetch(move_config: &MoveConfig, data_dir: &Path) -> Result<Database<TempFile>> {
     let data_dir = std::path::absolute(data_dir).with_context(|| data_dir.display().to_string())?;
     let dir = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(&data_dir);
     let error_context = || format!("cannot write a temporary file in {}", dir.display());
     let user = move_config.user_file.as_deref().map(mover::read_user).transpose()?;
     let user = user.as_ref().map(|(name, password)| (&name[..], &password[..]));
+
     let mut failures = Vec::new();
     for server in &move_config.source.servers {
         let mut file = TempFile::new(dir).with_context(error_context)?;
@@ -181,10 +198,12 @@ fn import_database<S: Source>(
     let mut secret = SecretDeriver::new(cluster);
     let mut import = KvImporter::default();
     let mut last_revision = 1;
+
     let leases = snapshot::read_leases(database)?;
     let users = snapshot::read_users(database)?;
     let mut stats = ImportStats { changes: 0, leases: leases.len(), users: users.users.len() };
     leases.into_iter().for_each(|(id, ttl_s)| import.add_lease(id, ttl_s));
+
     if let Some(mut changes) = database.bucket(records::KEY)? {
         while let Some(change) = changes.next_record(Change::decode)? {
             last_revision = last_revision.max(change.revision.main);
@@ -197,10 +216,12 @@ fn import_database<S: Source>(
             }
         }
     }
+
     users.users.iter().for_each(|(name, hash, _)| secret.update(name, hash));
     import
         .set_auth(users, secret.finish())
         .map_err(|_| Error::TooLong("the name of a user or role".into()))?;
+
     let compact_revision = if revision_bump > 0 {
         last_revision + revision_bump
     } else {

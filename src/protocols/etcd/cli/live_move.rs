@@ -10,7 +10,7 @@ use anyhow::{Result, bail};
 use quorate_runtime::admin::json;
 use serde_json::Value;
 
-use crate::tools::nodes::{self, AdminTargets, SETTLE_TIMEOUT};
+use quorate_cli::nodes::{self, AdminTargets, SETTLE_TIMEOUT};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -30,7 +30,8 @@ struct Confirmation {
 #[derive(clap::Args)]
 struct PauseLimit {
     /// Roll the step back if it has paused writes for this long.
-    #[arg(long, value_name = "MS", default_value_t = quorate_etcd::mover::MoveCommand::PAUSE_MAX.as_millis())]
+    #[arg(long, value_name = "MS")]
+    #[arg(default_value_t = quorate_etcd::mover::MoveCommand::PAUSE_MAX.as_millis())]
     max_pause_ms: u64,
 }
 
@@ -100,8 +101,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub fn run(Args { step, nodes }: Args) -> Result<()> {
     let build_query = |flags: &[(&str, bool)]| {
-        flags.iter().filter(|flag| flag.1).map(|flag| flag.0).collect::<Vec<_>>().join("&")
+        let set_flags = flags.iter().filter(|(_, is_set)| *is_set);
+        set_flags.map(|(name, _)| *name).collect::<Vec<_>>().join("&")
     };
+
     match step {
         Step::Check => run_command(&nodes, "check").map(|_| println!("nothing blocks a move")),
         Step::Start { reload } => {

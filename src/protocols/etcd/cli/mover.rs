@@ -6,7 +6,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -15,16 +15,15 @@ use quorate_base::channel::ChannelWaker;
 use quorate_base::keys::{ConfigError, config_error};
 use quorate_base::{Nanos, host_of};
 use quorate_checkpoint::DiskReservation;
-use quorate_checkpoint::volume::VolumeStats;
 use quorate_etcd::exchange::MoverChannels;
 use quorate_etcd::mover::{Endpoint, IoRequest, LinkId, Mailbox, Mover, Services, Spool};
 use quorate_tls::{self as tls, Socket, TlsError};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::ClientConfig;
 
-use crate::config::MoveConfig;
-use crate::dir::usage::TEMP_FILE_BYTES;
-use crate::{LoopWaker, clock, random, threads};
+use quorate_etcd::Etcd;
+use quorate_etcd::mover::MoveConfig;
+use quorate_runtime::{self as runtime, HelperThread, LoopWaker, NodeSetup, StartError, TEMP_FILE_BYTES};
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of bytes read from one connection in a turn.
@@ -32,31 +31,49 @@ const READ_BYTES_MAX: usize = 1 << 20;
 /// A connection with this much unsent output is not read, because each ping would add a response.
 const UNSENT_BYTES_MAX: usize = 32 << 20;
 
-/// The parts of the mover that are created before the node's event loops start.
-pub struct PreparedMover {
-    pub channels: Arc<MoverChannels>,
-    pub mailbox: Arc<Mailbox>,
-    waker: Arc<LoopWaker>,
-    config: MoveConfig,
-    user: Option<(String, String)>,
+/// Connects the mover to the etcd door and adds its thread, if the node is configured for a move.
+/// Returns the mailbox for the operator's commands.
+pub fn set_up(node: &mut NodeSetup<'_>) -> Result<Option<Arc<Mailbox>>, StartError> {
+    let door_config = node.configs.get_mut::<Etcd>();
+    let Some(config) = door_config.move_config.clone() else { return Ok(None) };
+    let waker = LoopWaker::new().map_err(StartError::Thread)?;
+    tls_config(&config, true).map_err(|error| config_error("move-tls-ca", error.to_string()))?;
+    let user = config.user_file.as_deref().map(read_user).transpose()?;
+
+    let wake_fn = |waker: Arc<LoopWaker>| move || waker.wake();
+    let channels = Arc::new(MoverChannels::new(node.edge_wakers.len(), wake_fn(waker.clone())));
+    let mailbox = Arc::new(Mailbox::new(wake_fn(waker.clone())));
+    door_config.mover = Some(channels.clone());
+
+    let data_dir = node.data_dir.to_owned();
+    let volume = node.volume.clone();
+    let create_spool = move || -> io::Result<Box<dyn Spool>> {
+        let file = TempFile::new(&data_dir)?;
+        Ok(Box::new(LimitedFile { file, reservation: DiskReservation::new(volume.clone()) }))
+    };
+
+    let edge_wakers = node.edge_wakers.to_vec();
+    let mover_mailbox = mailbox.clone();
+    let run = move || {
+        let create_spool = Box::new(create_spool);
+        let services = Services { user, random: runtime::random, create_spool };
+        let mover = Mover::new(config.source.clone(), services, channels.clone(), mover_mailbox);
+        let (dial_sender, dial_results) = mpsc::channel();
+        let links = BTreeMap::new();
+        Driver { mover, config, channels, waker, edge_wakers, links, dial_sender, dial_results }
+            .run();
+    };
+    node.threads.push(HelperThread { name: "mover", run: Box::new(run) });
+    Ok(Some(mailbox))
 }
 
-impl MoveConfig {
-    /// Returns the paths of the CA certificate and of the optional client certificate and key.
-    pub fn tls_files(&self) -> Option<(&Path, Option<(&Path, &Path)>)> {
-        let (ca, client_cert) = self.tls.as_ref()?;
-        Some((ca, client_cert.as_ref().map(|(cert, key)| (cert.as_path(), key.as_path()))))
-    }
-
-    /// Builds the TLS configuration for a connection to the source cluster, or returns `None` if
-    /// TLS is not configured. Reads the files on every call, so that renewed certificates take
-    /// effect.
-    fn tls_config(&self, is_grpc: bool) -> Result<Option<Arc<ClientConfig>>, TlsError> {
-        let Some((ca, client_cert)) = self.tls_files() else { return Ok(None) };
-        let mut config = Arc::unwrap_or_clone(tls::client_config(ca, client_cert)?);
-        config.alpn_protocols = vec![if is_grpc { b"h2".to_vec() } else { b"http/1.1".to_vec() }];
-        Ok(Some(Arc::new(config)))
-    }
+/// Builds the TLS configuration for a connection to the source cluster, or returns `None` if TLS is
+/// not configured. Reads the files on every call, so that renewed certificates take effect.
+fn tls_config(config: &MoveConfig, is_grpc: bool) -> Result<Option<Arc<ClientConfig>>, TlsError> {
+    let Some((ca, client_cert)) = config.tls_files() else { return Ok(None) };
+    let mut config = Arc::unwrap_or_clone(tls::client_config(ca, client_cert)?);
+    config.alpn_protocols = vec![if is_grpc { b"h2".to_vec() } else { b"http/1.1".to_vec() }];
+    Ok(Some(Arc::new(config)))
 }
 
 /// Reads a file that contains `NAME:PASSWORD`.
@@ -64,6 +81,7 @@ pub fn read_user(file: &Path) -> Result<(String, String), ConfigError> {
     let user_error = |reason| config_error("move-user", reason);
     let text = std::fs::read_to_string(file)
         .map_err(|error| user_error(format!("{}: {error}", file.display())))?;
+
     let user = text.trim_end_matches(['\r', '\n']).split_once(':');
     user.map(|(name, password)| (name.into(), password.into())).ok_or_else(|| {
         user_error(format!(
@@ -73,57 +91,12 @@ pub fn read_user(file: &Path) -> Result<(String, String), ConfigError> {
     })
 }
 
-impl PreparedMover {
-    pub fn new(
-        config: &MoveConfig,
-        edge_count: usize,
-        waker: Arc<LoopWaker>,
-    ) -> Result<PreparedMover, ConfigError> {
-        config.tls_config(true).map_err(|error| config_error("move-tls-ca", error.to_string()))?;
-        let user = config.user_file.as_deref().map(read_user).transpose()?;
-        let wake_fn = |waker: Arc<LoopWaker>| move || waker.wake();
-        let channels = Arc::new(MoverChannels::new(edge_count, wake_fn(waker.clone())));
-        let mailbox = Arc::new(Mailbox::new(wake_fn(waker.clone())));
-        Ok(PreparedMover { channels, mailbox, waker, config: config.clone(), user })
-    }
 
-    /// Starts the mover thread, which runs until the process exits.
-    pub fn start(
-        self,
-        data_dir: PathBuf,
-        volume: Arc<VolumeStats>,
-        edge_wakers: Vec<Arc<LoopWaker>>,
-    ) -> io::Result<()> {
-        let run = move || {
-            let create_spool = Box::new(move || {
-                Ok(Box::new(LimitedFile {
-                    file: TempFile::new(&data_dir)?,
-                    reservation: DiskReservation::new(volume.clone()),
-                }) as Box<dyn Spool>)
-            });
-            let services = Services { user: self.user.clone(), random, create_spool };
-            let mover = Mover::new(
-                self.config.source.clone(),
-                services,
-                self.channels.clone(),
-                self.mailbox.clone(),
-            );
-            Driver {
-                mover,
-                resources: self,
-                edge_wakers,
-                links: BTreeMap::new(),
-                dial_results: mpsc::channel(),
-            }
-            .run();
-        };
-        threads::spawn("mover", run).map(drop)
-    }
+/// An unnamed file (`O_TMPFILE`), which is deleted when it is closed or the process exits.
+pub struct TempFile {
+    file: File,
+    length: u64,
 }
-
-/// An unnamed file (`O_TMPFILE`) and its length. The file is deleted when it is closed or the
-/// process exits.
-pub struct TempFile(File, u64);
 
 impl TempFile {
     pub fn new(dir: &Path) -> io::Result<TempFile> {
@@ -133,23 +106,23 @@ impl TempFile {
             .mode(0o600)
             .custom_flags(libc::O_TMPFILE)
             .open(dir)?;
-        Ok(TempFile(file, 0))
+        Ok(TempFile { file, length: 0 })
     }
 }
 
 impl quorate_etcd::bolt::Source for TempFile {
     fn length(&self) -> u64 {
-        self.1
+        self.length
     }
 
     fn read(&mut self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
-        self.0.read_exact_at(buf, offset)
+        self.file.read_exact_at(buf, offset)
     }
 }
 
 impl Spool for TempFile {
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.0.write_all(bytes).map(|()| self.1 += bytes.len() as u64)
+        self.file.write_all(bytes).map(|()| self.length += bytes.len() as u64)
     }
 }
 
@@ -203,35 +176,41 @@ type DialResult = (LinkId, io::Result<Socket>);
 /// Runs the mover's turns, and performs the I/O that the mover requests.
 struct Driver {
     mover: Mover,
-    resources: PreparedMover,
+    config: MoveConfig,
+    channels: Arc<MoverChannels>,
+    waker: Arc<LoopWaker>,
     edge_wakers: Vec<Arc<LoopWaker>>,
     links: BTreeMap<LinkId, Link>,
-    dial_results: (mpsc::Sender<DialResult>, mpsc::Receiver<DialResult>),
+    dial_sender: mpsc::Sender<DialResult>,
+    dial_results: mpsc::Receiver<DialResult>,
 }
 
 impl Driver {
     fn run(mut self) {
         let mut buffer = vec![0; 256 << 10];
         loop {
-            self.resources.waker.mark_awake();
-            while let Ok((id, result)) = self.dial_results.1.try_recv() {
+            self.waker.mark_awake();
+            while let Ok((id, result)) = self.dial_results.try_recv() {
                 match (result, self.links.get_mut(&id)) {
                     (Ok(socket), Some(link)) => link.socket = Some(socket),
                     (Err(error), Some(_)) => self.close_link(id, &error.to_string()),
                     (_, None) => {}
                 }
             }
-            let (requests, deadline) = self.mover.turn(clock::now(), clock::wall_ms());
+
+            let (requests, deadline) = self.mover.turn(runtime::now(), runtime::wall_ms());
             for (edge_index, waker) in (0..).zip(&self.edge_wakers) {
-                if self.resources.channels.has_messages(edge_index) {
+                if self.channels.has_messages(edge_index) {
                     waker.wake();
                 }
             }
+
             requests.into_iter().for_each(|request| self.execute(request));
             let failures =
                 self.links.iter_mut().filter_map(|(id, link)| Some((*id, link.write().err()?)));
             let failures: Vec<_> = failures.collect();
             failures.iter().for_each(|(id, error)| self.close_link(*id, &error.to_string()));
+
             for id in self.wait(if failures.is_empty() { deadline } else { Nanos(0) }) {
                 if let Err(error) = self.read(id, &mut buffer) {
                     self.close_link(id, &error.to_string());
@@ -253,17 +232,18 @@ impl Driver {
             IoRequest::Close { link } => drop(self.links.remove(&link)),
             IoRequest::Dial { link, server, is_grpc } => {
                 self.links.insert(link, Link::default());
-                let config = self.resources.config.clone();
-                let waker = self.resources.waker.clone();
-                let sender = self.dial_results.0.clone();
+                let config = self.config.clone();
+                let waker = self.waker.clone();
+                let sender = self.dial_sender.clone();
+
                 // Dial on a separate thread, because name resolution blocks.
                 let dial = move || {
                     let _ = sender
                         .send((link, connect(&config, &config.source.servers[server], is_grpc)));
                     waker.wake();
                 };
-                if let Err(error) = threads::spawn("dial", dial) {
-                    let _ = self.dial_results.0.send((link, Err(error)));
+                if let Err(error) = runtime::spawn("dial", dial) {
+                    let _ = self.dial_sender.send((link, Err(error)));
                 }
             }
         }
@@ -272,10 +252,11 @@ impl Driver {
     /// Sleeps until the deadline passes, the waker fires or a connection is ready. Returns the
     /// connections that may have input.
     fn wait(&self, deadline: Nanos) -> Vec<LinkId> {
-        let waker = &self.resources.waker;
+        let waker = &self.waker;
         let mut ids = Vec::new();
         let mut fds = vec![PollFd::from_borrowed_fd(waker.as_fd(), PollFlags::IN)];
         let mut has_buffered_input = false;
+
         for (id, link) in &self.links {
             let Some(socket) = &link.socket else { continue };
             let mut flags = PollFlags::empty();
@@ -285,6 +266,7 @@ impl Driver {
             );
             let can_send = !link.output.is_empty() && !socket.is_handshaking();
             flags.set(PollFlags::OUT, socket.has_pending_output() || can_send);
+
             if !flags.is_empty() {
                 let is_ready = link.may_have_input && flags.contains(PollFlags::IN);
                 has_buffered_input |= is_ready;
@@ -292,8 +274,9 @@ impl Driver {
                 fds.push(PollFd::new(socket.stream(), flags));
             }
         }
+
         let timeout_ns = if !has_buffered_input && waker.try_sleep() {
-            deadline.since(clock::now()).0.min(1_000_000_000)
+            deadline.since(runtime::now()).0.min(1_000_000_000)
         } else {
             0
         };
@@ -305,6 +288,7 @@ impl Driver {
         if !fds[0].revents().is_empty() {
             let _ = rustix::io::read(waker.as_fd(), &mut [0; 8]);
         }
+
         let has_input = |fd: &PollFd<'_>| !(fd.revents() - PollFlags::OUT).is_empty();
         let link_fds = ids.into_iter().zip(&fds[1..]);
         link_fds
@@ -317,6 +301,7 @@ impl Driver {
         else {
             return Ok(());
         };
+
         let mut total_bytes = 0;
         *may_have_input = true;
         while total_bytes < READ_BYTES_MAX && *may_have_input {
@@ -324,7 +309,7 @@ impl Driver {
                 Ok(0) => return Err(io::Error::other("it has closed the connection")),
                 Ok(count) => {
                     total_bytes += count;
-                    self.mover.on_bytes(clock::now(), id, &buffer[..count]);
+                    self.mover.on_bytes(runtime::now(), id, &buffer[..count]);
                     *may_have_input = count == buffer.len() || matches!(socket, Socket::Tls(_));
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => *may_have_input = false,
@@ -350,8 +335,8 @@ impl Link {
 
 fn connect(config: &MoveConfig, server: &Endpoint, is_grpc: bool) -> io::Result<Socket> {
     let tls =
-        if server.is_tls { config.tls_config(is_grpc).map_err(io::Error::other)? } else { None };
-    let stream = crate::connect_any(&*server.address, DIAL_TIMEOUT)?;
+        if server.is_tls { tls_config(config, is_grpc).map_err(io::Error::other)? } else { None };
+    let stream = runtime::connect_any(&*server.address, DIAL_TIMEOUT)?;
     stream.set_nonblocking(true)?;
     Socket::new(stream, host_of(&server.address), tls.as_ref())
 }

@@ -21,51 +21,39 @@ mod urls;
 
 use anyhow::{Context, Result, anyhow, bail};
 use flags::{Effect, FLAGS};
-use quorate_doors::etcd::VERSION;
-use quorate_runtime as runtime;
+use quorate_etcd::door::VERSION;
+use quorate_runtime::{self as runtime, Registry};
 use quorate_runtime::config::Config;
 use raw_settings::{EarlyExit, RawSettings};
 use settings::{Settings, StartupPlan};
 
-use crate::tools::{config_file, serve};
+use quorate_cli::{config_file, serve};
 
 /// The exit status of etcd for an invalid command line.
 const USAGE_EXIT_CODE: i32 = 2;
 
-pub fn run(args: &[String]) -> Result<()> {
+pub fn run(registry: &Registry, args: &[String]) -> Result<()> {
     if let Some((command, gateway_args)) =
         args.split_first().filter(|(first, _)| matches!(&***first, "gateway" | "grpc-proxy"))
     {
         return gateway::run(command, gateway_args);
     }
+
     runtime::use_huge_pages();
-    let mut plan = match build_plan(args) {
+    let mut plan = match build_plan(registry, args) {
         Ok(plan) => plan,
         Err(error) => {
-            match error
-                .downcast::<EarlyExit>()
-                .map_err(|error| error.context(serve::InvalidConfig))?
-            {
-                EarlyExit::Help => print!("{}", help()),
-                EarlyExit::Version => {
-                    println!(
-                        "etcd Version: {VERSION}\nquorate {}, in its place",
-                        env!("CARGO_PKG_VERSION")
-                    )
-                }
-                EarlyExit::Usage(error) => {
-                    eprintln!("{error}\n`quorate etcd --help` lists the flags.");
-                    std::process::exit(USAGE_EXIT_CODE);
-                }
-            }
+            exit_early(error.downcast().map_err(|error| error.context(serve::InvalidConfig))?);
             return Ok(());
         }
     };
     serve::init_logging(plan.config.log, &plan.warnings);
+
     prepare_data_dir(&mut plan)?;
     for (options, hosts, years) in std::mem::take(&mut plan.certs_to_generate) {
         self_signed::generate(&options.cert, &options.key, hosts, years)?;
     }
+
     match runtime::serve(plan.config, Vec::new()) {
         // etcd exits with status 0, and existing service units rely on that.
         Err(runtime::ServeError::Removed) => Ok(()),
@@ -73,21 +61,35 @@ pub fn run(args: &[String]) -> Result<()> {
     }
 }
 
-/// Builds the node configuration from etcd flags and the environment. `quorate import etcd` calls
-/// this function.
-pub fn build_config(args: &[String]) -> Result<Config> {
-    Ok(build_plan(args)?.config)
+fn exit_early(reason: EarlyExit) {
+    match reason {
+        EarlyExit::Help => print!("{}", help()),
+        EarlyExit::Version => {
+            println!("etcd Version: {VERSION}\nquorate {}, in its place", env!("CARGO_PKG_VERSION"))
+        }
+        EarlyExit::Usage(error) => {
+            eprintln!("{error}\n`quorate etcd --help` lists the flags.");
+            std::process::exit(USAGE_EXIT_CODE);
+        }
+    }
 }
 
-fn build_plan(args: &[String]) -> Result<StartupPlan> {
+/// Builds the node configuration from etcd flags and the environment. `quorate import etcd` calls
+/// this function.
+pub fn build_config(registry: &Registry, args: &[String]) -> Result<Config> {
+    Ok(build_plan(registry, args)?.config)
+}
+
+fn build_plan(registry: &Registry, args: &[String]) -> Result<StartupPlan> {
     let environment: Vec<(String, String)> = std::env::vars_os()
         .filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)))
         .collect();
     let raw_values = raw_settings::read(args, &environment, |path| std::fs::read_to_string(path))?;
     let (settings, mut warnings) = apply_settings(raw_values)?;
+
     let extra_args =
-        config_file::read_args_file(settings.extra_config.as_deref(), "--quorate-config")?;
-    let mut plan = settings.into_plan(extra_args)?;
+        config_file::read_args_file(registry, settings.extra_config.as_deref(), "--quorate-config")?;
+    let mut plan = settings.into_plan(registry, extra_args)?;
     warnings.append(&mut plan.warnings);
     Ok(StartupPlan { warnings, ..plan })
 }
@@ -97,6 +99,7 @@ fn apply_settings(raw_values: RawSettings) -> Result<(Settings, Vec<String>)> {
     let mut settings = Settings::new();
     let mut warnings = Vec::new();
     let mut ignored_flags = Vec::new();
+
     for (flag, value) in raw_values.values {
         match flag.effect {
             Effect::Set(setter) => {
@@ -110,6 +113,7 @@ fn apply_settings(raw_values: RawSettings) -> Result<(Settings, Vec<String>)> {
             Effect::Rejected(hint) => bail!("--{} is not supported: {hint}", flag.name),
         }
     }
+
     if !ignored_flags.is_empty() {
         warnings.push(format!(
             "ignoring tuning flags that do not apply: --{}",
@@ -134,6 +138,7 @@ fn prepare_data_dir(plan: &mut StartupPlan) -> Result<()> {
     if data_dir.join("member/wal").exists() || data_dir.join("member/snap").exists() {
         return Err(etcd_data_error(plan).context(serve::InvalidConfig));
     }
+
     if plan.is_joining {
         let (cluster, node) = join::find_cluster(plan)?;
         plan.config.node = node;
@@ -141,6 +146,7 @@ fn prepare_data_dir(plan: &mut StartupPlan) -> Result<()> {
     } else {
         join::check_founder(plan)?;
     }
+
     let (cluster, _) = runtime::format(&plan.config, plan.is_joining)?;
     let data_dir = data_dir.display();
     let node = plan.config.node;
@@ -169,6 +175,7 @@ fn help() -> String {
             .map(|flag| format!("  --{}\n", flag.name));
         names.collect::<String>()
     };
+
     format!(
         "Runs a node in etcd's place, with etcd's own flags, ETCD_ variables or --config-file.\n\n\
          These are supported:\n{}\nThese are rejected, with an error that names an alternative:\n\

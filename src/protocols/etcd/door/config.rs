@@ -10,6 +10,7 @@ use quorate_kv::ops::StoragePolicy;
 use crate::door::jwt::{Jwt, JwtOptions};
 use crate::door::state::users::IdleTokens;
 use crate::exchange::MoverChannels;
+use crate::mover::MoveConfig;
 
 /// This door's id, which must be unique among all doors.
 pub const DOOR_ID: u32 = 2;
@@ -75,6 +76,8 @@ pub struct Config {
     /// The node's metrics, which show which links to peers are up. They are set once the pipeline
     /// has started.
     pub node_metrics: Arc<OnceLock<Arc<NodeMetrics>>>,
+    /// The settings for a live move from etcd, if one is configured.
+    pub move_config: Option<MoveConfig>,
     /// The channels to the node's mover, if a move is configured.
     pub mover: Option<Arc<MoverChannels>>,
     /// The memory limit for requests that this node forwards to the source cluster during a move.
@@ -134,6 +137,7 @@ impl Default for Config {
             allowed_hosts: Vec::new(),
             is_reconfig_strict: false,
             node_metrics: Arc::default(),
+            move_config: None,
             mover: None,
             forward_budget: Default::default(),
             scan_queue: None,

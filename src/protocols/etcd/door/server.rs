@@ -20,6 +20,7 @@ use crate::door::jobs::JobQueue;
 use crate::door::jwt::{Jwt, JwtOptions};
 use crate::door::metrics::{self, EdgeMetrics};
 use crate::door::state::edge::Etcd;
+use crate::mover::{self, MoveConfig};
 use crate::pages::Alarms;
 use crate::v2::V2;
 
@@ -86,10 +87,51 @@ keys! {
         /// The kind of token that etcd clients receive at login: `simple`, or
         /// `jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m` [default: simple]
         pub etcd_auth_token: String,
+        /// The source system for `quorate move`: etcd. Give every node the same --move-* flags,
+        /// because each node connects to the source.
+        #[arg(value_name = "SYSTEM")]
+        pub move_from: String,
+        /// The client URLs of all members of the source cluster.
+        #[arg(value_delimiter = ',', value_name = "URL")]
+        pub move_servers: Vec<String>,
+        /// File with NAME:PASSWORD of a user with the root role, if the source cluster has
+        /// authentication enabled.
+        pub move_user: PathBuf,
+        /// PEM file of the CA certificates for the source cluster.
+        pub move_tls_ca: PathBuf,
+        /// PEM file of the client certificate for the source cluster.
+        pub move_tls_cert: PathBuf,
+        /// PEM file of the private key for --move-tls-cert.
+        pub move_tls_key: PathBuf,
     }
 }
 
 impl Args {
+    /// Validates the `move-*` keys. Returns `None` if no move is configured.
+    pub fn move_config(&self) -> Result<Option<MoveConfig>, ConfigError> {
+        let client_cert = match (&self.move_tls_cert, &self.move_tls_key, &self.move_tls_ca) {
+            (None, None, _) => None,
+            (Some(cert), Some(key), Some(_)) => Some((cert.clone(), key.clone())),
+            _ => {
+                let reason = "give it together with move-tls-key and move-tls-ca";
+                return Err(config_error("move-tls-cert", reason));
+            }
+        };
+
+        let source = mover::Config::new(
+            self.move_from.as_deref(),
+            self.move_servers.as_deref().unwrap_or_default(),
+            self.move_tls_ca.is_some(),
+            client_cert.is_some(),
+        )?;
+        Ok(source.map(|source| MoveConfig {
+            source,
+            user_file: self.move_user.clone(),
+            tls_ca: self.move_tls_ca.clone(),
+            client_cert,
+        }))
+    }
+
     /// Returns the quota and retention that the flags set, or `None` if neither flag is given, so
     /// that the cluster keeps its current settings. With a quota, the default retention keeps the
     /// whole history.
@@ -158,6 +200,7 @@ impl Protocol for Server {
                 .unwrap_or(0),
             storage_policy: args.storage_policy(),
             jwt_options: jwt_options.map_err(auth_token_error)?,
+            move_config: args.move_config()?,
             ..Config::default()
         };
         Ok((address.map(|address| (CLIENT_LISTENER, address)).into_iter().collect(), config))

@@ -1,5 +1,7 @@
 //! The configuration of the source cluster.
 
+use std::path::{Path, PathBuf};
+
 use quorate_base::Member;
 use quorate_base::keys::{ConfigError, config_error};
 
@@ -16,6 +18,24 @@ pub struct Config {
     /// Whether the mover presents a certificate. If so, etcd probably authenticates its clients by
     /// theirs.
     pub has_client_cert: bool,
+}
+
+/// The validated configuration of a move: the source cluster, and the files with the credentials.
+#[derive(Clone, Debug)]
+pub struct MoveConfig {
+    pub source: Config,
+    pub user_file: Option<PathBuf>,
+    pub tls_ca: Option<PathBuf>,
+    /// The paths of the client certificate and of its key.
+    pub client_cert: Option<(PathBuf, PathBuf)>,
+}
+
+impl MoveConfig {
+    /// Returns the paths of the CA certificate and of the optional client certificate and key.
+    pub fn tls_files(&self) -> Option<(&Path, Option<(&Path, &Path)>)> {
+        let client_cert = self.client_cert.as_ref().map(|(cert, key)| (&**cert, &**key));
+        Some((self.tls_ca.as_deref()?, client_cert))
+    }
 }
 
 impl Endpoint {

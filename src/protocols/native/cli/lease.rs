@@ -6,7 +6,7 @@ use anyhow::Result;
 use quorate_client::{Client, Grant};
 use serde_json::json;
 
-use super::{OutputFormat, parse_lease_id, print_line};
+use crate::keys::{OutputFormat, parse_lease_id, print_line};
 
 #[derive(clap::Args)]
 pub struct Args {

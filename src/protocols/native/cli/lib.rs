@@ -1,80 +1,45 @@
-//! `quorate get`, `put` and related commands, which access the key-value store behind the native
-//! and etcd doors.
+//! The plug-in for the native protocol. It adds `quorate get`, `put` and related commands, which
+//! access the key-value store behind the native and etcd doors. Start with [`plugin`].
 
 mod lease;
-pub mod lock;
+mod keys;
+mod lock;
 mod read;
 mod txn;
 mod write;
 
-use std::io::{self, Write as _};
-use std::path::PathBuf;
+use quorate_cli::{CommandKind, Commands, HelperProgram, Plugin};
+use quorate_native::Native;
+
+use crate::keys::Args;
+use crate::lock::supervisor;
 use std::process::ExitCode;
-use std::time::Duration;
 
-use anyhow::{Result, anyhow};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use quorate_client::{Client, Config, Error, Kv, Tls};
-use serde_json::{Map, Value, json};
+use anyhow::Result;
+use quorate_cli::error::with_status;
 
-use crate::tools::nodes::{TlsArgs, read_cluster_file};
-
-/// The help text that explains the exit statuses to the authors of scripts.
-pub const EXIT_STATUS_HELP: &str = "Exit status: 0 success; 1 failure; 2 wrong arguments.\n\
-    Commands on keys: 3 there is no such key, or a condition does not hold; 4 the outcome is \
-    unknown.\n\
-    `status` and `doctor`: 0 healthy; 1 clients are affected, or no node responds; 3 working, but \
-    needs attention.";
-
-/// The exit status if there is no such key, or a condition does not hold.
-const EXIT_NO_MATCH: u8 = 3;
-/// The exit status for a write whose outcome is unknown.
-pub const EXIT_UNKNOWN: u8 = 4;
-
-/// The arguments of one command, followed by those that all commands on keys share.
-#[derive(clap::Args)]
-#[group(skip)]
-pub struct Args<T: clap::Args> {
-    #[command(flatten)]
-    command: T,
-    #[command(flatten)]
-    servers: ConnectArgs,
-    #[command(flatten)]
-    format: OutputFormat,
+pub fn plugin() -> Plugin {
+    Plugin {
+        add_protocols: |protocols| protocols.with::<Native>(),
+        commands: vec![Commands::new(CommandKind::Client, |_, command| {
+            run(command).map_err(add_exit_status)
+        })],
+        exit_status_help: "Commands on keys: 3 there is no such key, or a condition does not hold; \
+            4 the outcome is unknown.\n",
+        helper_program: Some(HelperProgram { name: supervisor::NAME, run: supervisor::run }),
+        ..Plugin::default()
+    }
 }
 
-#[derive(clap::Args)]
-pub struct ConnectArgs {
-    /// Native client addresses of the cluster's nodes, tried in turn [default: 127.0.0.1:7411]
-    #[arg(long, value_delimiter = ',', value_name = "ADDRESS:PORT", global = true)]
-    server: Vec<String>,
-    /// The cluster.json of a `quorate dev`, from which the servers are read.
-    #[arg(long, value_name = "FILE", conflicts_with = "server", global = true)]
-    cluster: Option<PathBuf>,
-    #[command(flatten)]
-    tls: TlsArgs,
-    /// Seconds to wait for a response, including retries on other servers.
-    #[arg(long, default_value_t = 10, value_name = "SECONDS", global = true)]
-    timeout: u64,
-}
-
-#[derive(clap::Args, Clone, Copy)]
-pub struct OutputFormat {
-    /// Print one JSON object per line. Keys and values that are not UTF-8 are printed as
-    /// `key_base64` and `value_base64`.
-    #[arg(long, global = true)]
-    json: bool,
-}
-
-/// Whether the failed request may have taken effect.
-pub fn is_outcome_unknown(error: &anyhow::Error) -> bool {
-    let error = error.downcast_ref::<Error>();
-    error.is_some_and(|error| error.is_ambiguous() && !matches!(error, Error::Unreachable { .. }))
+fn add_exit_status(error: anyhow::Error) -> anyhow::Error {
+    match keys::is_outcome_unknown(&error) {
+        true => with_status(error, keys::EXIT_UNKNOWN),
+        false => error,
+    }
 }
 
 #[derive(clap::Subcommand)]
-pub enum Command {
+enum Command {
     /// Print a key's value; exit status 3 if there is no such key.
     Get(Args<read::Get>),
     /// Print the keys that begin with a prefix, in order.
@@ -97,7 +62,7 @@ pub enum Command {
     Lock(Args<lock::Lock>),
 }
 
-pub fn run(command: Command) -> Result<ExitCode> {
+fn run(command: Command) -> Result<ExitCode> {
     match command {
         Command::Get(args) => args.command.run(&mut args.servers.connect()?, args.format),
         Command::Ls(args) => args.command.run(&mut args.servers.connect()?, args.format),
@@ -110,97 +75,10 @@ pub fn run(command: Command) -> Result<ExitCode> {
     }
 }
 
-impl ConnectArgs {
-    fn connect(&self) -> Result<Client> {
-        Ok(Client::connect(self.config()?)?)
-    }
-
-    fn config(&self) -> Result<Config> {
-        let servers = match &self.cluster {
-            Some(file) => read_cluster_file(file, "native")?,
-            None if self.server.is_empty() => vec!["127.0.0.1:7411".to_owned()],
-            None => self.server.clone(),
-        };
-        let mut config = Config::new(servers).timeout(Duration::from_secs(self.timeout));
-        if let Some((ca, client_cert)) = self.tls.files() {
-            config = config.tls(Tls::load(ca, client_cert)?);
-        }
-        Ok(config)
-    }
-}
-
-/// Returns the exclusive end of the range of keys with `prefix`. A single zero byte means that the
-/// range has no upper bound.
-fn prefix_end(prefix: &[u8]) -> Vec<u8> {
-    let mut end = prefix.to_vec();
-    while let Some(last) = end.pop() {
-        if last < u8::MAX {
-            end.push(last + 1);
-            return end;
-        }
-    }
-    vec![0]
-}
-
-fn key_range(key: &str, is_prefix: bool) -> (Vec<u8>, Vec<u8>) {
-    match (key, is_prefix) {
-        ("", true) => (vec![0], vec![0]),
-        (key, true) => (key.into(), prefix_end(key.as_bytes())),
-        (key, false) => (key.into(), Vec::new()),
-    }
-}
-
-/// Writes raw bytes and a newline to standard output.
-fn print_line(bytes: &[u8]) -> io::Result<()> {
-    let mut out = io::stdout().lock();
-    out.write_all(bytes)?;
-    out.write_all(b"\n")
-}
-
-fn insert_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => object.insert(name.into(), text.into()),
-        Err(_) => object.insert(format!("{name}_base64"), STANDARD.encode(bytes).into()),
-    };
-}
-
-fn kv_to_json(kv: &Kv, with_value: bool) -> Value {
-    let mut object = Map::new();
-    insert_bytes(&mut object, "key", &kv.key);
-    if with_value {
-        insert_bytes(&mut object, "value", &kv.value);
-    }
-    let Kv { modified, created, version, lease, .. } = kv;
-    for (name, number) in [("modified", modified), ("created", created), ("version", version)] {
-        object.insert(name.into(), json!(number));
-    }
-    if *lease != 0 {
-        object.insert("lease".into(), format!("{lease:x}").into());
-    }
-    object.into()
-}
-
-/// Parses a hexadecimal lease id, as etcdctl prints it.
-fn parse_lease_id(text: &str) -> Result<u64> {
-    u64::from_str_radix(text, 16).map_err(|_| anyhow!("a lease id is a hexadecimal number"))
-}
-
 #[cfg(test)]
 mod tests {
-    use super::*;
-
     #[test]
-    fn the_end_of_a_prefix_range_follows_all_keys_with_that_prefix() {
-        assert_eq!(prefix_end(b"a/"), b"a0");
-        assert_eq!(prefix_end(b"a\xff\xff"), b"b");
-        assert_eq!(prefix_end(b"\xff"), [0]);
-        assert_eq!(key_range("", true), (vec![0], vec![0]));
-    }
-
-    #[test]
-    fn binary_data_is_shown_in_base64() {
-        let kv = Kv { key: b"k".into(), value: vec![0xff], lease: 26, ..Kv::default() };
-        let value = kv_to_json(&kv, true);
-        assert_eq!(["key", "value_base64", "lease"].map(|name| &value[name]), ["k", "/w==", "1a"]);
+    fn the_command_line_is_consistent() {
+        quorate_cli::App::new("quorate").with(super::plugin()).command().debug_assert();
     }
 }

@@ -20,7 +20,7 @@ use rustix::process::Signal;
 use self::descendants::Descendants;
 use self::link::{Link, Order, Report, Schedule};
 use self::signals::Signals;
-use super::{ConnectArgs, EXIT_UNKNOWN};
+use crate::keys::{ConnectArgs, EXIT_UNKNOWN};
 
 pub const HELP: &str = "No process that the command starts outlives the lock. If the lease is not \
     renewed in time, or if `quorate lock` is killed, all of them get SIGTERM, and SIGKILL before \

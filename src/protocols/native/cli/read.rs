@@ -7,7 +7,7 @@ use anyhow::Result;
 use quorate_client::{Change, Client, HistoryQuery, Range, flag};
 use serde_json::json;
 
-use super::{EXIT_NO_MATCH, OutputFormat, key_range, kv_to_json, print_line};
+use crate::keys::{EXIT_NO_MATCH, OutputFormat, key_range, kv_to_json, print_line};
 
 #[derive(clap::Args)]
 #[group(skip)]

@@ -9,7 +9,7 @@ use quorate_client::{
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{EXIT_NO_MATCH, key_range, kv_to_json, print_line};
+use crate::keys::{EXIT_NO_MATCH, key_range, kv_to_json, print_line};
 
 pub const INPUT_HELP: &str = r#"Each part may be left out:
 

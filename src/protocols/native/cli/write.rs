@@ -7,7 +7,7 @@ use anyhow::Result;
 use quorate_client::{self as client, Client, Delete};
 use serde_json::json;
 
-use super::{EXIT_NO_MATCH, OutputFormat, key_range, parse_lease_id, print_line};
+use crate::keys::{EXIT_NO_MATCH, OutputFormat, key_range, parse_lease_id, print_line};
 
 #[derive(clap::Args)]
 #[group(skip)]

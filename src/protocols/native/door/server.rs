@@ -26,6 +26,10 @@ keys! {
         /// the limit, a new session replaces the one that has been unused for longest [default:
         /// 10000]
         pub native_max_sessions_per_address: u32,
+        /// Whether the leader compacts the history of the native and etcd keys when it nears its
+        /// budget [default: true]
+        #[arg(num_args = 0..=1, default_missing_value = "true")]
+        pub kv_auto_compact: bool,
     }
 }
 
@@ -55,16 +59,17 @@ impl Protocol for Server {
 
     fn validate(
         args: &Args,
-        _: &NodeSettings<'_>,
+        node: &NodeSettings<'_>,
     ) -> Result<(ListenAddresses, Config), ConfigError> {
         let address = args.native.unwrap_or(SocketAddr::from(([127, 0, 0, 1], 7411)));
         let per_address_max =
             args.native_max_conns_per_address.unwrap_or_else(|| default_conns_per_address(address));
         let sessions_max = args.native_max_sessions_per_address.unwrap_or(DEFAULT_SESSIONS_MAX);
-        Ok((
-            vec![(LISTENER, address)],
-            Config { per_address_max, sessions_max, ..Config::default() },
-        ))
+
+        let auto_compact_limit =
+            args.kv_auto_compact.unwrap_or(true).then_some(node.memory_budget / 8);
+        let kv = quorate_kv::Settings { auto_compact_limit, ..Default::default() };
+        Ok((vec![(LISTENER, address)], Config { per_address_max, sessions_max, kv }))
     }
 
     fn realms(config: &Config) -> Vec<RealmSpec> {

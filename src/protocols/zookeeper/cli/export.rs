@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail};
 use quorate_zookeeper::realm::Tree;
 
-use crate::tools::{private_file, snapshot};
+use quorate_cli::{Registry, private_file, snapshot};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -17,15 +17,17 @@ pub struct Args {
     datadir: PathBuf,
 }
 
-pub fn run(args: &Args) -> Result<()> {
+pub fn run(registry: &Registry, args: &Args) -> Result<()> {
     let version_dir = args.datadir.join("version-2");
     let error_context = || format!("cannot write to {}", version_dir.display());
     fs::create_dir_all(&version_dir).with_context(error_context)?;
     if fs::read_dir(&version_dir).with_context(error_context)?.next().is_some() {
         bail!("{}: there is data already; name another directory", version_dir.display());
     }
-    let (_, _, machine) = snapshot::load(&args.file)?;
+
+    let machine = snapshot::load(&registry.protocols.realms(), &args.file)?;
     let tree = machine.realm::<Tree>();
+
     let path = version_dir.join(format!("snapshot.{:x}", tree.zxid()));
     let temp_path = version_dir.join("part");
     let write_snapshot = || {
@@ -37,6 +39,7 @@ pub fn run(args: &Args) -> Result<()> {
     write_snapshot()
         .inspect_err(|_| drop(fs::remove_file(&temp_path)))
         .with_context(error_context)?;
+
     let [nodes, _, _, sessions] = tree.stats();
     println!(
         "{}: {nodes} nodes and {sessions} sessions as of zxid 0x{:x}; give the file to ZooKeeper's \

@@ -12,7 +12,11 @@ use quorate_api::Machine;
 use quorate_zookeeper::realm::import::log::{LogItem, LogReader};
 use quorate_zookeeper::realm::import::{ImportState, snapshot};
 
-use crate::tools::zoo_cfg::ZooCfgArgs;
+use quorate_cli::Registry;
+use quorate_cli::config_file::ConfigArgs;
+use quorate_cli::import::create_data_dir;
+
+use crate::zoo_cfg;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -26,8 +30,10 @@ pub struct Args {
     sessions: SessionPolicy,
     #[command(flatten)]
     overrides: Overrides,
+    #[arg(long, help = zoo_cfg::FLAG_HELP)]
+    zoo_cfg: Option<PathBuf>,
     #[command(flatten)]
-    node: ZooCfgArgs,
+    node: ConfigArgs,
 }
 
 #[derive(Clone, Copy, Default, clap::Args)]
@@ -46,26 +52,32 @@ pub enum SessionPolicy {
     Drop,
 }
 
-pub fn run(args: Args) -> Result<()> {
-    let (config, _) = args.node.load(true)?;
+pub fn run(registry: &Registry, args: &Args) -> Result<()> {
+    let config = match &args.zoo_cfg {
+        Some(file) => zoo_cfg::load(registry, &args.node, file, true)?.config,
+        None => args.node.load(registry)?,
+    };
     if config.learners.contains(&config.node) {
         bail!(
             "an observer receives everything from the others: make its directory by `quorate \
              format`"
         );
     }
+
     let log_dir = args.datalogdir.as_deref().unwrap_or(&args.datadir);
     let mut state = read(&args.datadir, log_dir, args.overrides, |line| eprintln!("{line}"))?;
     match args.sessions {
         SessionPolicy::Keep => state.drop_orphans(),
         SessionPolicy::Drop => state.drop_sessions(),
     }
+
     let nodes = state.nodes.len();
     let sessions = state.sessions.len();
     let zxid = state.zxid;
     let tree = state.into_tree().map_err(|error| anyhow!("{}: {error}", args.datadir.display()))?;
+    let realms = registry.protocols.realms();
     let ready_message =
-        super::create_data_dir(&config, Machine::with_realm(&quorate_doors::realms(), tree))?;
+        create_data_dir(&config, Machine::with_realm(&realms, tree))?;
     println!("{nodes} nodes and {sessions} sessions as of zxid 0x{zxid:x}; {ready_message}");
     Ok(())
 }
@@ -89,6 +101,7 @@ pub fn read(
             data_dir.display()
         ),
     };
+
     let snapshot_zxid = state.zxid;
     let files = files_by_zxid(&log_dir, "log.")?;
     // Start with the newest log file whose first zxid is at most that of the first transaction
@@ -98,6 +111,7 @@ pub fn read(
     for (index, (_, path)) in files.iter().enumerate().skip(first_index) {
         replay(&mut state, path, index + 1 == files.len(), overrides, &mut warn)?;
     }
+
     if state.digest_matches() == Some(false) {
         warn(format!(
             "the tree's digest at zxid 0x{:x} does not match the log; the server may have reported \
@@ -118,6 +132,7 @@ fn replay(
     let error_context = || path.display().to_string();
     let bytes = std::fs::read(path).with_context(error_context)?;
     let Some(mut log) = LogReader::open(&bytes).with_context(error_context)? else { return Ok(()) };
+
     loop {
         let offset = log.offset();
         let location = || format!("{}: offset {offset}", path.display());

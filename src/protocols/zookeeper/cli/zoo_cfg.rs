@@ -9,19 +9,23 @@
 //! this server does not need are ignored. All other keys cause a warning.
 
 mod ensemble;
+mod environment;
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow};
 use ensemble::Ensemble;
-use quorate_doors::native;
-use quorate_doors::zk::LocalSessionMode;
-use quorate_runtime::config::{self, ClientAuth, Config};
+use environment::Environment;
+use quorate_zookeeper::ZooKeeper;
+use quorate_zookeeper::door::{self, FRAME_LIMIT};
+use quorate_zookeeper::door::LocalSessionMode;
+use quorate_runtime::config::{self, ClientAuth, RawConfig};
+use quorate_runtime::{Registry, detect_topology};
 use quorate_tls as tls;
 use quorate_zookeeper::realm::servers::ServerSpec;
 
-use crate::tools::config_file::{self, ConfigArgs};
+use quorate_cli::config_file::{self, ConfigArgs, ConfigFormat, LoadedConfig};
 
 /// Keys that are ignored silently, because quorate manages election timing, file sizes and the
 /// purging of old files automatically.
@@ -48,7 +52,7 @@ const IGNORED_KEYS: [&str; 16] = [
 #[derive(Debug)]
 struct ZooConfig {
     /// The settings, converted to arguments of `quorate serve`.
-    args: config::Args,
+    args: RawConfig,
     /// The ensemble of servers, if the file lists more than one server.
     ensemble: Option<Ensemble>,
     /// Whether SASL authentication is configured. The users are defined in a separate JAAS file.
@@ -57,241 +61,297 @@ struct ZooConfig {
     warnings: Vec<String>,
 }
 
-/// The flags of a command that also accepts ZooKeeper's configuration file.
-#[derive(clap::Args)]
-pub struct ZooCfgArgs {
-    /// A ZooKeeper server's configuration, for settings that neither the flags nor --config give.
-    #[arg(long)]
-    zoo_cfg: Option<PathBuf>,
-    #[command(flatten)]
-    pub base: ConfigArgs,
+pub const FLAG_HELP: &str =
+    "A ZooKeeper server's configuration, for settings that neither the flags nor --config give";
+
+pub fn format() -> ConfigFormat {
+    let flag = clap::Arg::new("zoo_cfg")
+        .long("zoo-cfg")
+        .value_name("ZOO_CFG")
+        .value_parser(clap::value_parser!(PathBuf))
+        .display_order(0)
+        .help(FLAG_HELP);
+    ConfigFormat { flag, load }
 }
 
-impl ZooCfgArgs {
-    /// Merges the flags, the quorate configuration file and an optional `zoo.cfg`. Returns the
-    /// validated configuration and warnings for the operator.
-    ///
-    /// `is_bootstrap` means that the data directory is about to be created. Only then is the
-    /// cluster id derived from the server list in `zoo.cfg`, because that list may change later.
-    pub fn load(&self, is_bootstrap: bool) -> Result<(Config, Vec<String>)> {
-        let Some(zoo_cfg) = &self.zoo_cfg else { return Ok((self.base.load()?, Vec::new())) };
-        let ZooConfig { args, ensemble, has_sasl, mut warnings } = read(zoo_cfg)?;
-        let mut config = self.base.load_with_defaults(args.clone())?;
-        if let Some(ensemble) = ensemble {
-            warnings.extend(ensemble.apply_to(&mut config, &args, is_bootstrap)?);
-        }
-        if has_sasl && config.doors.zk.jaas_file.is_none() {
-            warnings.push(
-                "SASL logins are disabled: pass --zk-sasl FILE, the JAAS file of \
-                ZooKeeper's server"
-                    .into(),
-            );
-        }
-        // Several servers may run on one host, and `zoo.cfg` need not assign native or admin ports.
-        // A conflict on those default ports is therefore not an error.
-        let defaults = config::Args::default().check(quorate_runtime::detect_topology())?;
-        let native_addresses = defaults
-            .listen
-            .iter()
-            .filter(|(listener, _)| *listener == native::LISTENER)
-            .map(|(_, address)| *address);
-        config.optional_listeners = native_addresses.chain(defaults.admin).collect();
-        Ok((config, warnings))
+/// Merges the flags, the quorate configuration file and the `zoo.cfg` at `file`.
+///
+/// `is_bootstrap` means that the data directory is about to be created. Only then is the cluster id
+/// derived from the server list in `zoo.cfg`, because that list may change later.
+pub fn load(
+    registry: &Registry,
+    flags: &ConfigArgs,
+    file: &Path,
+    is_bootstrap: bool,
+) -> Result<LoadedConfig> {
+    let ZooConfig { args, ensemble, has_sasl, mut warnings } = read(registry, file)?;
+    let mut config = flags.load_with_defaults(registry, args.clone())?;
+    if let Some(ensemble) = ensemble {
+        warnings.extend(ensemble.apply_to(&mut config, &args.engine, is_bootstrap)?);
     }
+    if has_sasl && config.protocols.get::<ZooKeeper>().jaas_file.is_none() {
+        let warning =
+            "SASL logins are disabled: pass --zk-sasl FILE, the JAAS file of ZooKeeper's server";
+        warnings.push(warning.into());
+    }
+
+    // Several servers may run on one host, and `zoo.cfg` need not assign the admin port or those of
+    // other protocols. A conflict on those default ports is therefore not an error.
+    let defaults = RawConfig::new(registry).check(detect_topology())?;
+    let other_listeners = defaults.listen.iter().filter(|(id, _)| *id != door::PLAIN_LISTENER);
+    config.optional_listeners =
+        other_listeners.map(|(_, address)| *address).chain(defaults.admin).collect();
+
+    let warnings = warnings.iter().map(|warning| format!("zoo.cfg: {warning}")).collect();
+    Ok(LoadedConfig { config, warnings })
 }
 
-/// The functions that read the files and resolve the host names that a `zoo.cfg` refers to. Tests
-/// replace them.
-struct Environment<'a> {
-    read: &'a dyn Fn(&Path) -> Option<String>,
-    resolve: &'a dyn Fn(&str, u16) -> Option<SocketAddr>,
-}
-
-fn read(file: &Path) -> Result<ZooConfig> {
+fn read(registry: &Registry, file: &Path) -> Result<ZooConfig> {
     let text = config_file::read_text(file, "--zoo-cfg")?;
     let environment =
         Environment { read: &|path| std::fs::read_to_string(path).ok(), resolve: &resolve };
-    parse(&text, &environment).with_context(|| file.display().to_string())
+    parse(registry, &text, &environment).with_context(|| file.display().to_string())
 }
 
 fn resolve(host: &str, port: u16) -> Option<SocketAddr> {
     (host.trim_start_matches('[').trim_end_matches(']'), port).to_socket_addrs().ok()?.next()
 }
 
-fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig> {
-    // Allow ports without TLS on any address, as ZooKeeper does.
-    let mut args = config::Args { plaintext: Some(true), ..config::Args::default() };
-    let zk = &mut args.doors.zk;
-    let mut warnings = Vec::new();
-    let mut tick_ms = 3000u32;
-    let mut min_timeout_ms = None;
-    let mut max_timeout_ms = None;
-    let mut client_port = None;
-    let mut client_address = "0.0.0.0".to_string();
-    let mut admin_port = None;
-    let mut admin_address = "0.0.0.0".to_string();
-    let mut secure_port = None;
-    let mut secure_address = "0.0.0.0".to_string();
-    let mut servers = Vec::new();
-    let mut listen_on_all = false;
-    let mut requires_tls = false;
-    let mut quorum_tls: Option<tls::TlsOptions> = None;
-    let mut enforces_auth = false;
-    let mut auth_schemes = Vec::new();
-    let mut has_local_sessions = false;
-    let mut allows_upgrade = false;
-    let mut has_sasl = false;
-    let dynamic_config = match text
-        .lines()
-        .filter_map(parse_property)
-        .find(|(key, _)| *key == "dynamicConfigFile")
-    {
+fn parse(registry: &Registry, text: &str, environment: &Environment<'_>) -> Result<ZooConfig> {
+    let mut static_properties = text.lines().filter_map(parse_property);
+    let dynamic_config = match static_properties.find(|(key, _)| *key == "dynamicConfigFile") {
         None => String::new(),
         Some((key, file)) => (environment.read)(Path::new(file))
             .with_context(|| format!("{key}: {file} cannot be read"))?,
     };
+
+    let mut properties = Properties::default();
     for (key, value) in text.lines().chain(dynamic_config.lines()).filter_map(parse_property) {
         // The names of Java system properties may appear with or without the prefix `zookeeper.`.
-        let key = key.strip_prefix("zookeeper.").unwrap_or(key);
-        let parse_number =
+        properties.set(key.strip_prefix("zookeeper.").unwrap_or(key), value)?;
+    }
+    properties.into_config(registry, environment)
+}
+
+/// The values of a `zoo.cfg`, before those that depend on each other are combined.
+#[derive(Default)]
+struct Properties {
+    /// The keys that map directly to keys of `quorate serve`.
+    engine: config::Args,
+    zk: door::Args,
+    client_port: Port,
+    secure_port: Port,
+    admin_port: Port,
+    sessions: SessionProperties,
+    quorum: QuorumProperties,
+    has_sasl: bool,
+    warnings: Vec<String>,
+}
+
+#[derive(Default)]
+struct Port {
+    /// The host to listen on, or `None` for the wildcard address.
+    host: Option<String>,
+    number: Option<u16>,
+}
+
+#[derive(Default)]
+struct SessionProperties {
+    tick_ms: Option<u32>,
+    min_timeout_ms: Option<u32>,
+    max_timeout_ms: Option<u32>,
+    has_local_sessions: bool,
+    allows_upgrade: bool,
+    enforces_auth: bool,
+    auth_schemes: Vec<String>,
+}
+
+#[derive(Default)]
+struct QuorumProperties {
+    servers: Vec<ServerSpec>,
+    listens_on_all: bool,
+    requires_tls: bool,
+    tls: tls::TlsOptions,
+}
+
+impl Properties {
+    fn set(&mut self, key: &str, value: &str) -> Result<()> {
+        if key.starts_with("ssl.") && self.set_tls(key, value) {
+            return Ok(());
+        }
+
+        let Properties { engine, zk, sessions, quorum, .. } = self;
+        let number =
             || value.parse::<u32>().map_err(|_| anyhow!("{key}: {value:?} is not a number"));
-        let parse_port =
+        let port =
             || value.parse::<u16>().map_err(|_| anyhow!("{key}: {value:?} is not a port number"));
+        let list = || value.split(',').map(|item| item.trim().to_owned()).collect();
+        let is_true = value == "true";
+
         match key {
-            "dataDir" => args.data = Some(PathBuf::from(value)),
-            "clientPort" => client_port = Some(parse_port()?),
-            "clientPortAddress" => client_address = value.to_string(),
-            "tickTime" => tick_ms = parse_number()?,
-            "minSessionTimeout" => min_timeout_ms = value.parse().ok(),
-            "maxSessionTimeout" => max_timeout_ms = value.parse().ok(),
-            "maxClientCnxns" => zk.zk_max_conns_per_address = Some(parse_number()?),
-            "4lw.commands.whitelist" => {
-                zk.zk_four_letter_words =
-                    Some(value.split(',').map(|word| word.trim().to_string()).collect());
-            }
+            "dataDir" => engine.data = Some(value.into()),
+            "clientPort" => self.client_port.number = Some(port()?),
+            "clientPortAddress" => self.client_port.host = Some(value.into()),
+            "secureClientPort" => self.secure_port.number = Some(port()?),
+            "secureClientPortAddress" => self.secure_port.host = Some(value.into()),
+            "admin.serverPort" => self.admin_port.number = Some(port()?),
+            "admin.serverAddress" => self.admin_port.host = Some(value.into()),
+
+            "tickTime" => sessions.tick_ms = Some(number()?),
+            "minSessionTimeout" => sessions.min_timeout_ms = value.parse().ok(),
+            "maxSessionTimeout" => sessions.max_timeout_ms = value.parse().ok(),
+            "localSessionsEnabled" => sessions.has_local_sessions = is_true,
+            "localSessionsUpgradingEnabled" => sessions.allows_upgrade = is_true,
+
+            "maxClientCnxns" => zk.zk_max_conns_per_address = Some(number()?),
+            "4lw.commands.whitelist" => zk.zk_four_letter_words = Some(list()),
             // In ZooKeeper, this key enables znodes with a TTL, which are disabled by default.
-            "extendedTypesEnabled" => zk.zk_ttl_nodes = Some(value == "true"),
-            "enforceQuota" => zk.zk_enforce_quota = Some(value == "true"),
-            "jute.maxbuffer" => {
-                zk.zk_max_request_bytes =
-                    Some(parse_number()?.clamp(1024, quorate_doors::zk::FRAME_LIMIT))
+            "extendedTypesEnabled" => zk.zk_ttl_nodes = Some(is_true),
+            "enforceQuota" => zk.zk_enforce_quota = Some(is_true),
+            "jute.maxbuffer" => zk.zk_max_request_bytes = Some(number()?.clamp(1024, FRAME_LIMIT)),
+
+            "DigestAuthenticationProvider.superDigest" => zk.zk_super_digest = Some(value.into()),
+            "superUser" => zk.zk_sasl_superuser = Some(value.into()),
+            "enforce.auth.enabled" => sessions.enforces_auth = is_true,
+            "enforce.auth.schemes" => sessions.auth_schemes = list(),
+            "sessionRequireClientSASLAuth" if is_true => {
+                zk.zk_required_auth = Some(vec!["sasl".into()])
             }
-            "DigestAuthenticationProvider.superDigest" => {
-                zk.zk_super_digest = Some(value.to_string())
-            }
-            "secureClientPort" => secure_port = Some(parse_port()?),
-            "secureClientPortAddress" => secure_address = value.to_string(),
-            _ if key.starts_with("ssl.")
-                && key.ends_with("Store.location")
-                && !value.ends_with(".pem") =>
+            _ if key.starts_with("authProvider.")
+                && value.ends_with(".SASLAuthenticationProvider") =>
             {
-                warnings.push(format!(
+                self.has_sasl = true
+            }
+
+            _ if key.starts_with("server.") => quorum.servers.push(ServerSpec::parse(key, value)?),
+            "quorumListenOnAllIPs" => quorum.listens_on_all = is_true,
+            "sslQuorum" => quorum.requires_tls = is_true,
+            "reconfigEnabled" => zk.zk_reconfig = Some(is_true),
+
+            "forceSync" if value == "no" => {
+                self.warnings.push("forceSync=no: writes are always synced here".into())
+            }
+            "forceSync" | "dynamicConfigFile" => {}
+            _ if IGNORED_KEYS.contains(&key) => {}
+            _ => self.warnings.push(format!("{key}: ignoring this unknown setting")),
+        }
+        Ok(())
+    }
+
+    /// Sets a key that begins with `ssl.`. Returns false if the key is unknown.
+    fn set_tls(&mut self, key: &str, value: &str) -> bool {
+        match key {
+            _ if key.ends_with("Store.location") && !value.ends_with(".pem") => {
+                self.warnings.push(format!(
                     "{key}: only PEM files are read here; convert {value}, or pass --tls-cert, \
                      --tls-key and --tls-ca"
                 ));
             }
             // The key store is a single file with both the key and its certificates.
             "ssl.keyStore.location" => {
-                args.tls_cert = Some(value.into());
-                args.tls_key = Some(value.into());
+                self.engine.tls_cert = Some(value.into());
+                self.engine.tls_key = Some(value.into());
             }
-            "ssl.trustStore.location" => args.tls_ca = Some(value.into()),
+            "ssl.trustStore.location" => self.engine.tls_ca = Some(value.into()),
             "ssl.clientAuth" => {
                 let is_required = value.eq_ignore_ascii_case("need");
-                args.tls_client_auth =
+                self.engine.tls_client_auth =
                     Some(if is_required { ClientAuth::Required } else { ClientAuth::Optional });
             }
             "ssl.quorum.keyStore.location" => {
-                let quorum_tls = quorum_tls.get_or_insert_with(tls::TlsOptions::default);
-                quorum_tls.cert = value.into();
-                quorum_tls.key = value.into();
+                self.quorum.tls.cert = value.into();
+                self.quorum.tls.key = value.into();
             }
-            "ssl.quorum.trustStore.location" => {
-                quorum_tls.get_or_insert_with(tls::TlsOptions::default).ca = Some(value.into());
-            }
-            _ if key.starts_with("ssl.")
-                && key.ends_with("Store.type")
-                && value.eq_ignore_ascii_case("pem") => {}
-            "admin.serverPort" => admin_port = Some(parse_port()?),
-            "admin.serverAddress" => admin_address = value.to_string(),
-            _ if key.starts_with("server.") => servers.push(ServerSpec::parse(key, value)?),
-            "dynamicConfigFile" => {}
-            "quorumListenOnAllIPs" => listen_on_all = value == "true",
-            "enforce.auth.enabled" => enforces_auth = value == "true",
-            "enforce.auth.schemes" => {
-                auth_schemes = value.split(',').map(|scheme| scheme.trim().to_string()).collect()
-            }
-            "sessionRequireClientSASLAuth" if value == "true" => {
-                zk.zk_required_auth = Some(vec!["sasl".into()])
-            }
-            "localSessionsEnabled" => has_local_sessions = value == "true",
-            "localSessionsUpgradingEnabled" => allows_upgrade = value == "true",
-            "superUser" => zk.zk_sasl_superuser = Some(value.to_string()),
-            _ if key.starts_with("authProvider.")
-                && value.ends_with(".SASLAuthenticationProvider") =>
-            {
-                has_sasl = true
-            }
-            "sslQuorum" => requires_tls = value == "true",
-            "reconfigEnabled" => zk.zk_reconfig = Some(value == "true"),
-            "forceSync" if value == "no" => {
-                warnings.push("forceSync=no: writes are always synced here".into())
-            }
-            "forceSync" => {}
-            _ if IGNORED_KEYS.contains(&key) => {}
-            _ => warnings.push(format!("{key}: ignoring this unknown setting")),
+            "ssl.quorum.trustStore.location" => self.quorum.tls.ca = Some(value.into()),
+            _ => return key.ends_with("Store.type") && value.eq_ignore_ascii_case("pem"),
         }
+        true
     }
-    zk.zk_local_sessions = has_local_sessions.then_some(if allows_upgrade {
-        LocalSessionMode::Upgrade
-    } else {
-        LocalSessionMode::On
-    });
-    if enforces_auth {
-        zk.zk_required_auth.get_or_insert(auth_schemes);
-    }
-    zk.zk_timeout_ms =
-        Some(vec![min_timeout_ms.unwrap_or(2 * tick_ms), max_timeout_ms.unwrap_or(20 * tick_ms)]);
-    if let Some(dir) = &args.data {
-        if let Some(id) = (environment.read)(&dir.join("myid")) {
-            let id = id
-                .trim()
-                .parse()
-                .map_err(|_| anyhow!("{}/myid holds no id from 1 to 255", dir.display()))?;
-            args.node = Some(id);
+
+    fn into_config(self, registry: &Registry, environment: &Environment<'_>) -> Result<ZooConfig> {
+        let Properties { mut engine, mut zk, mut client_port, has_sasl, warnings, .. } = self;
+        // Allow ports without TLS on any address, as ZooKeeper does.
+        engine.plaintext = Some(true);
+        self.sessions.apply_to(&mut zk);
+
+        if let Some(dir) = engine.data.take() {
+            engine.node = read_my_id(&dir, environment)?;
+            // Use a subdirectory, to stay separate from ZooKeeper's own data.
+            engine.data = Some(dir.join("quorate"));
         }
-        // Use a subdirectory, to stay separate from ZooKeeper's own data.
-        args.data = Some(dir.join("quorate"));
+        let ensemble = self.quorum.into_ensemble(engine.node, &mut client_port, environment)?;
+
+        zk.zk = client_port.resolve("clientPortAddress", environment)?.map(config::Listen::At);
+        zk.zk_tls = self.secure_port.resolve("secureClientPortAddress", environment)?;
+        engine.admin = self.admin_port.resolve("admin.serverAddress", environment)?;
+
+        let mut args = RawConfig::new(registry);
+        args.engine = engine;
+        *args.protocols.get_mut::<ZooKeeper>() = zk;
+        Ok(ZooConfig { args, ensemble, has_sasl, warnings })
     }
-    let mut ensemble = None;
-    if servers.len() > 1 {
-        let my_id = args
-            .node
+}
+
+impl Port {
+    /// `key` names the host in an error message.
+    fn resolve(&self, key: &str, environment: &Environment<'_>) -> Result<Option<SocketAddr>> {
+        let Some(number) = self.number else { return Ok(None) };
+        let host = self.host.as_deref().unwrap_or("0.0.0.0");
+        (environment.resolve)(host, number).map(Some).with_context(|| format!("{key}: {host}"))
+    }
+}
+
+impl SessionProperties {
+    fn apply_to(self, zk: &mut door::Args) {
+        let mode =
+            if self.allows_upgrade { LocalSessionMode::Upgrade } else { LocalSessionMode::On };
+        zk.zk_local_sessions = self.has_local_sessions.then_some(mode);
+        if self.enforces_auth {
+            zk.zk_required_auth.get_or_insert(self.auth_schemes);
+        }
+
+        let tick_ms = self.tick_ms.unwrap_or(3000);
+        let min_timeout_ms = self.min_timeout_ms.unwrap_or(2 * tick_ms);
+        let max_timeout_ms = self.max_timeout_ms.unwrap_or(20 * tick_ms);
+        zk.zk_timeout_ms = Some(vec![min_timeout_ms, max_timeout_ms]);
+    }
+}
+
+impl QuorumProperties {
+    /// Returns `None` for a single server. If `client_port` is not set, takes it from this server's
+    /// line.
+    fn into_ensemble(
+        self,
+        my_id: Option<u8>,
+        client_port: &mut Port,
+        environment: &Environment<'_>,
+    ) -> Result<Option<Ensemble>> {
+        if self.servers.len() <= 1 {
+            return Ok(None);
+        }
+
+        let my_id = my_id
             .context("there are server.N lines, but no myid in dataDir to identify this server")?;
-        let own_server = servers.iter().find(|server| server.id.0 == my_id);
-        if let (None, Some((host, port))) =
-            (client_port, own_server.and_then(|own_server| own_server.client.clone()))
+        let own_server = self.servers.iter().find(|server| server.id.0 == my_id);
+        if client_port.number.is_none()
+            && let Some((host, number)) = own_server.and_then(|server| server.client.clone())
         {
-            client_port = Some(port);
-            client_address = host;
+            *client_port = Port { host: Some(host), number: Some(number) };
         }
-        let quorum_tls = quorum_tls.filter(|quorum_tls| {
-            quorum_tls.ca.is_some() && !quorum_tls.cert.as_os_str().is_empty()
-        });
-        ensemble = Some(Ensemble {
-            requires_tls,
-            quorum_tls,
-            ..Ensemble::new(servers, my_id, listen_on_all, environment)?
-        });
+
+        let has_tls_files = self.tls.ca.is_some() && !self.tls.cert.as_os_str().is_empty();
+        Ok(Some(Ensemble {
+            requires_tls: self.requires_tls,
+            quorum_tls: has_tls_files.then_some(self.tls),
+            ..Ensemble::new(self.servers, my_id, self.listens_on_all, environment)?
+        }))
     }
-    let resolve = |key: &str, host: &str, port: Option<u16>| {
-        port.map(|port| (environment.resolve)(host, port).with_context(|| format!("{key}: {host}")))
-            .transpose()
-    };
-    zk.zk = resolve("clientPortAddress", &client_address, client_port)?.map(config::Listen::At);
-    zk.zk_tls = resolve("secureClientPortAddress", &secure_address, secure_port)?;
-    args.admin = resolve("admin.serverAddress", &admin_address, admin_port)?;
-    Ok(ZooConfig { args, ensemble, has_sasl, warnings })
+}
+
+fn read_my_id(data_dir: &Path, environment: &Environment<'_>) -> Result<Option<u8>> {
+    let Some(text) = (environment.read)(&data_dir.join("myid")) else { return Ok(None) };
+    let id = text.trim().parse().ok();
+    id.map(Some).with_context(|| format!("{}/myid holds no id from 1 to 255", data_dir.display()))
 }
 
 /// Parses a line of a Java properties file into a key and a value. Returns `None` for comments and

@@ -7,7 +7,7 @@ use quorate_calls::{
     Dictionary, RandomClient, ReceiveError, ResponseCounts, admin, consul, dns, etcd, native, zk,
 };
 use quorate_pipeline::peer::{CHALLENGE_PREFIX, DirKey, PeerQuery, Secrets, decode_response};
-use quorate_runtime::admin::ENDPOINTS;
+use quorate_runtime::admin::{self, Endpoint};
 use quorate_zookeeper::door::pages::COMMANDS;
 
 use super::fixture;
@@ -88,13 +88,16 @@ fn admin_calls() -> Vec<String> {
     let browser = quorate_all_protocols::protocols().browser();
     let data_calls = browser.page_names().map(|name| format!("GET /data/{name}"));
     let command_calls = COMMANDS.iter().map(|(name, ..)| format!("GET /commands/{name}"));
-    ENDPOINTS
-        .iter()
+    endpoints()
         .map(|call| call.name.to_owned())
         .chain(data_calls)
         .chain(command_calls)
         .chain(["GET /".into()])
         .collect()
+}
+
+fn endpoints() -> impl Iterator<Item = Endpoint> {
+    admin::endpoints().chain(quorate_etcd_cli::ENDPOINTS)
 }
 
 /// A removed member, which still has its key, its certificate and the cluster's secret. It makes
@@ -150,8 +153,7 @@ impl RandomClient for RemovedMember {
     }
 
     fn call_names(&self) -> Vec<String> {
-        let commands = ENDPOINTS
-            .iter()
+        let commands = endpoints()
             .filter(|call| !call.name.starts_with("GET"))
             .map(|call| format!("order {}", call.name));
         commands

@@ -7,7 +7,7 @@
 //! | `connection`, `servers` | connections to the servers, and server selection |
 //! | `heartbeat` | probes the servers, and sends the heartbeat |
 //! | `sync` | runs the checks, and syncs the host's registrations to the catalog |
-//! | `http`, `agent_api`, `cache` | the HTTP port: forwarding, the agent's own endpoints, cached responses |
+//! | `http`, `agent_api`, `cache` | the HTTP port: forwarding, own endpoints, cached responses |
 //! | `dns` | the DNS port |
 //! | `connections` | the limits on the connections of each port |
 //!
@@ -34,8 +34,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 pub use config::AgentConfig;
-use quorate_doors::consul::local::Registry;
-use quorate_doors::consul::secrets::SharedToken;
+use quorate_consul::door::local::Registry;
+use quorate_consul::door::secrets::SharedToken;
 use quorate_runtime as runtime;
 use serde_json::{Map, Value};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -43,8 +43,8 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use self::cache::Cache;
 use self::connections::{Connection, Connections};
 use self::servers::ServerPool;
-use crate::tools::error::Hint;
-use crate::tools::private_file;
+use quorate_cli::error::Hint;
+use quorate_cli::private_file;
 
 const STACK_BYTES: usize = 512 << 10;
 /// The maximum number of threads for one port.
@@ -131,25 +131,11 @@ fn load_node_id(data_dir: &Path) -> Result<String> {
 
 pub fn run(mut config: AgentConfig, reload_config: ReloadFn) -> Result<()> {
     let mut signals = signal_hook::iterator::Signals::new([SIGHUP, SIGINT, SIGTERM])?;
-    crate::tools::serve::raise_file_limit();
-    let data_dir = config.data_dir.display();
-    let directory = std::fs::create_dir_all(&config.data_dir)
-        .and_then(|()| std::fs::File::open(&config.data_dir));
-    let directory =
-        directory.map_err(|error| anyhow!("cannot open {data_dir}: {error}; check data_dir"))?;
-    directory
-        .try_lock()
-        .map_err(|_| anyhow!("another agent is using {data_dir}; stop it, or change data_dir"))?;
-    let path = config.data_dir.join(REGISTRY_FILE);
-    let registry = match std::fs::read(&path) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Registry::default()),
-        Err(error) => Err(anyhow!(error)),
-        Ok(bytes) => Registry::load(&bytes, config.allows_scripts).map_err(anyhow::Error::from),
-    };
-    let mut registry = registry
-        .with_context(|| format!("cannot read {}", path.display()))
-        .hint("remove the file to start without it")?;
+    quorate_cli::serve::raise_file_limit();
+    let _lock = lock_data_dir(&config.data_dir)?;
+    let mut registry = load_registry(&config)?;
     registry.replace_files(std::mem::take(&mut config.definitions));
+
     let listen_error = |address| {
         move |error| anyhow!("cannot listen at {address}: {error}; check client_addr and ports")
     };
@@ -159,7 +145,69 @@ pub fn run(mut config: AgentConfig, reload_config: ReloadFn) -> Result<()> {
         .transpose()?;
     let dns_sockets =
         config.dns.map(|address| dns::bind(address).map_err(listen_error(address))).transpose()?;
-    let agent = Arc::new(Agent {
+
+    let agent = Arc::new(Agent::new(config, reload_config, registry)?);
+    agent.apply_config(&agent.config);
+
+    // Send the first heartbeat before accepting clients, so that their first requests find the node
+    // in the catalog.
+    let mut heartbeat = heartbeat::Heartbeat::default();
+    heartbeat.tick(&agent);
+
+    agent.spawn_task(move |agent| heartbeat.run(agent));
+    agent.spawn_task(|agent| sync::run_anti_entropy(agent));
+    agent.spawn_task(sync::run_probes);
+    if let Some(listener) = http_listener {
+        agent.spawn_task(move |agent| agent.accept(&listener, http::serve));
+    }
+    if let Some((socket, listener)) = dns_sockets {
+        agent.spawn_task(move |agent| dns::serve_datagrams(agent, socket));
+        agent.spawn_task(move |agent| agent.accept(&listener, dns::serve_stream));
+    }
+
+    tracing::info!("the client agent of node {} is running", agent.config.name);
+    for signal in signals.forever() {
+        match signal {
+            SIGHUP => agent.reload().unwrap_or_else(|error| {
+                tracing::error!("the configuration was not reloaded: {error:#}")
+            }),
+            SIGINT if !agent.config.leaves_on_interrupt => break,
+            SIGTERM if !agent.config.leaves_on_terminate => break,
+            _ => return agent.leave(),
+        }
+    }
+    Ok(())
+}
+
+/// Creates and locks the data directory. The lock lasts until the returned file is closed.
+fn lock_data_dir(path: &Path) -> Result<std::fs::File> {
+    let data_dir = path.display();
+    let directory = std::fs::create_dir_all(path).and_then(|()| std::fs::File::open(path));
+    let directory =
+        directory.map_err(|error| anyhow!("cannot open {data_dir}: {error}; check data_dir"))?;
+
+    directory
+        .try_lock()
+        .map_err(|_| anyhow!("another agent is using {data_dir}; stop it, or change data_dir"))?;
+    Ok(directory)
+}
+
+/// Reads the registrations that the agent has saved.
+fn load_registry(config: &AgentConfig) -> Result<Registry> {
+    let path = config.data_dir.join(REGISTRY_FILE);
+    let registry = match std::fs::read(&path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Registry::default()),
+        Err(error) => Err(anyhow!(error)),
+        Ok(bytes) => Registry::load(&bytes, config.allows_scripts).map_err(anyhow::Error::from),
+    };
+    registry
+        .with_context(|| format!("cannot read {}", path.display()))
+        .hint("remove the file to start without it")
+}
+
+impl Agent {
+    fn new(config: AgentConfig, reload_config: ReloadFn, registry: Registry) -> Result<Agent> {
+        Ok(Agent {
         reload_config,
         id: config.id.clone().map_or_else(|| load_node_id(&config.data_dir), Ok)?,
         meta: Mutex::default(),
@@ -175,37 +223,9 @@ pub fn run(mut config: AgentConfig, reload_config: ReloadFn) -> Result<()> {
         http_cache: Cache::default(),
         dns_cache: Cache::default(),
         config,
-    });
-    agent.apply_config(&agent.config);
-    // Send the first heartbeat before accepting clients, so that their first requests find the node
-    // in the catalog.
-    let mut heartbeat = heartbeat::Heartbeat::default();
-    heartbeat.tick(&agent);
-    agent.spawn_task(move |agent| heartbeat.run(agent));
-    agent.spawn_task(|agent| sync::run_anti_entropy(agent));
-    agent.spawn_task(sync::run_probes);
-    if let Some(listener) = http_listener {
-        agent.spawn_task(move |agent| agent.accept(&listener, http::serve));
+    })
     }
-    if let Some((socket, listener)) = dns_sockets {
-        agent.spawn_task(move |agent| dns::serve_datagrams(agent, socket));
-        agent.spawn_task(move |agent| agent.accept(&listener, dns::serve_stream));
-    }
-    tracing::info!("the client agent of node {} is running", agent.config.name);
-    for signal in signals.forever() {
-        match signal {
-            SIGHUP => agent.reload().unwrap_or_else(|error| {
-                tracing::error!("the configuration was not reloaded: {error:#}")
-            }),
-            SIGINT if !agent.config.leaves_on_interrupt => break,
-            SIGTERM if !agent.config.leaves_on_terminate => break,
-            _ => return agent.leave(),
-        }
-    }
-    Ok(())
-}
 
-impl Agent {
     fn spawn_task(self: &Arc<Agent>, work: impl FnOnce(&Arc<Agent>) + Send + 'static) {
         let agent = self.clone();
         spawn(move || work(&agent));

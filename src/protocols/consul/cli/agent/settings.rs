@@ -8,10 +8,11 @@ use anyhow::{Context, Result, anyhow, bail};
 use quorate_base::checksum::hash128;
 use quorate_base::keys::{Listen, default_conns_per_address};
 use quorate_base::parse_duration;
-use quorate_doors::consul::permissions::AclMode;
-use quorate_doors::consul::{LISTENER, TLS_LISTENER, datacenters};
-use quorate_doors::native;
-use quorate_runtime::config::{self, ClientAuth, Config, HostTls};
+use quorate_consul::door::permissions::AclMode;
+use quorate_consul::door::{LISTENER, TLS_LISTENER, datacenters};
+use quorate_runtime::config::{self, ClientAuth, Config, HostTls, RawConfig};
+use quorate_runtime::{Registry, detect_topology};
+use quorate_consul::{Consul, Dns};
 use serde_json::{Map, Value};
 
 use super::register::{Definition, Endpoint};
@@ -222,38 +223,87 @@ pub struct StartupPlan {
     pub warnings: Vec<String>,
 }
 
+/// The addresses on which a server listens for Consul's clients.
+struct Ports {
+    http: Listen,
+    /// The path of a Unix socket that takes the place of `http`.
+    http_socket: Option<PathBuf>,
+    https: Option<SocketAddr>,
+    dns: Listen,
+    /// The certificate for `https`, unless the node's own applies.
+    host_tls: Option<HostTls>,
+}
+
 impl Settings {
     /// Converts the settings and validates them as `quorate serve` does. `extra_args` holds the
     /// settings from `-quorate-config`.
-    pub fn into_plan(mut self, extra_args: config::Args) -> Result<StartupPlan> {
+    pub fn into_plan(mut self, registry: &Registry, extra_args: RawConfig) -> Result<StartupPlan> {
         let is_ephemeral = self.data_dir.is_empty() && self.is_dev;
         if is_ephemeral {
             let name = format!("quorate-consul-{:016x}", quorate_runtime::random());
             self.data_dir = std::env::temp_dir().join(name).display().to_string();
         }
+
+        let has_own_tls = extra_args.engine.tls_cert.is_some();
+        let mut warnings = Vec::new();
+        let mut flags = RawConfig::new(registry);
+        flags.engine = self.engine_args(&extra_args.engine)?;
+        let ports = self.ports(has_own_tls, &mut warnings)?;
+        self.warn_about_client_settings(&mut warnings);
+        self.set_http_args(&mut flags, &ports, has_own_tls)?;
+        self.set_dns_args(&mut flags, &ports);
+
+        let mut defaults = RawConfig::new(registry);
+        defaults.protocols.get_mut::<Consul>().consul_loopback_checks = Some(self.is_dev);
+        let mut config = flags.or(extra_args).or(defaults).check_as_replacement(detect_topology())?;
+        self.configure_doors(&mut config);
+        warnings.extend(self.exposure_warning(&ports));
+
+        let Ports { http, http_socket, https, host_tls, .. } = ports;
+        config.listen_unix.extend(http_socket.clone().map(|path| (LISTENER, path)));
+        if host_tls.is_some() {
+            config.listen.extend(https.map(|address| (TLS_LISTENER, address)));
+            config.host_tls = host_tls;
+        }
+
+        let endpoint = http_socket.map(Endpoint::Unix).or(http.address().map(Endpoint::Tcp));
+        let definitions = self.into_definitions();
+        Ok(StartupPlan { config, endpoint, definitions, is_ephemeral, warnings })
+    }
+
+    fn engine_args(&self, extra_args: &config::Args) -> Result<config::Args> {
         if self.data_dir.is_empty() {
             bail!("data_dir cannot be empty");
         }
-        let mut args = config::Args::default();
-        if !self.members.is_empty() {
-            args.node = Some(extra_args.node.map_or_else(|| self.local_member_id(), Ok)?);
-            self.members.sort();
-            // Hash the sorted member list, so that all founding members independently derive the
-            // same cluster id.
-            args.cluster =
-                Some(format!("{:032x}", hash128(self.members.join("\n").as_bytes()).max(1)));
-            args.members = Some(std::mem::take(&mut self.members));
-        } else if self.bootstrap_expect > 1 {
-            bail!(
-                "bootstrap_expect is {}, and servers do not find each other by gossip here: name \
-                 all of them on each, with -members 1=ADDRESS:8300,2=ADDRESS:8300 and so on",
-                self.bootstrap_expect
-            );
+        let mut args = config::Args {
+            log: Some(self.log_level()),
+            data: Some(self.data_dir.clone().into()),
+            peer_secret: Some(&self.peer_secret_file).filter(|file| !file.is_empty()).map(PathBuf::from),
+            plaintext: Some(true),
+            ..config::Args::default()
+        };
+
+        if self.members.is_empty() {
+            if self.bootstrap_expect > 1 {
+                bail!(
+                    "bootstrap_expect is {}, and servers do not find each other by gossip here: \
+                     name all of them on each, with -members 1=ADDRESS:8300,2=ADDRESS:8300 and so \
+                     on",
+                    self.bootstrap_expect
+                );
+            }
+            return Ok(args);
         }
-        let has_own_tls = extra_args.tls_cert.is_some();
-        if let Some(key) =
-            self.tls.server_tls_setting.filter(|_| args.members.is_some() && !has_own_tls)
-        {
+
+        // Hash the sorted member list, so that all founding members independently derive the same
+        // cluster id.
+        let mut members = self.members.clone();
+        members.sort();
+        args.node = Some(extra_args.node.map_or_else(|| self.local_member_id(), Ok)?);
+        args.cluster = Some(format!("{:032x}", hash128(members.join("\n").as_bytes()).max(1)));
+        args.members = Some(members);
+
+        if let Some(key) = self.tls.server_tls_setting.filter(|_| extra_args.tls_cert.is_none()) {
             bail!(
                 "{key} is not supported: it would not encrypt the traffic between servers. Issue \
                  each server a certificate with the name node-ID.quorate, and name it in \
@@ -261,27 +311,28 @@ impl Settings {
                  the servers with -peer-secret"
             );
         }
-        let socket_path = self
-            .http_addr
-            .strip_prefix("unix://")
-            .filter(|_| self.http_port > 0)
-            .map(PathBuf::from);
-        let http = if socket_path.is_some() {
-            Listen::Off
-        } else {
-            self.listen_address(&self.http_addr, self.http_port)?
+        Ok(args)
+    }
+
+    /// `has_own_tls` is set if `-quorate-config` names a certificate.
+    fn ports(&self, has_own_tls: bool, warnings: &mut Vec<String>) -> Result<Ports> {
+        let http_socket = self.http_addr.strip_prefix("unix://").filter(|_| self.http_port > 0);
+        let http = match http_socket {
+            Some(_) => Listen::Off,
+            None => self.listen_address(&self.http_addr, self.http_port)?,
         };
         let dns = self.listen_address(&self.dns_addr, self.dns_port)?;
-        let mut warnings = Vec::new();
-        let mut https = self.listen_address(&self.https_addr, self.https_port)?.address();
+
         // Only warn, because Consul also starts without a certificate and then fails every
         // handshake.
+        let mut https = self.listen_address(&self.https_addr, self.https_port)?.address();
         if let Some(address) = https.take_if(|_| !has_own_tls && !self.tls.has_certificate()) {
             warnings.push(format!(
-                "ports.https: nothing listens at {address}, because \
-                    tls.defaults.cert_file is missing"
+                "ports.https: nothing listens at {address}, because tls.defaults.cert_file is \
+                 missing"
             ));
         }
+
         // A server uses one certificate for all its ports. Consul's HTTPS certificate therefore
         // applies only if `-quorate-config` names no certificate.
         let host_tls = match https {
@@ -290,106 +341,103 @@ impl Settings {
             }
             _ => None,
         };
-        if http == Listen::Off && socket_path.is_none() && !self.definitions.is_empty() {
+
+        if http == Listen::Off && http_socket.is_none() && !self.definitions.is_empty() {
             bail!(
                 "ports.http: this port is needed to register the services and checks of agent \
                  files; enable it"
             );
         }
+        Ok(Ports { http, http_socket: http_socket.map(PathBuf::from), https, dns, host_tls })
+    }
+
+    fn warn_about_client_settings(&self, warnings: &mut Vec<String>) {
         if !self.join_addresses.is_empty() {
-            warnings.push(
-                "retry_join has no effect on a server: there is no gossip; -members names \
-                    the servers"
-                    .into(),
-            );
+            let warning = "retry_join has no effect on a server: there is no gossip; -members \
+                names the servers";
+            warnings.push(warning.into());
         }
         if self.allows_local_scripts && !self.allows_scripts {
-            warnings.push(
-                "enable_local_script_checks has no effect on a server: enable_script_checks allows \
-                 all scripts".into(),
-            );
+            let warning = "enable_local_script_checks has no effect on a server: \
+                enable_script_checks allows all scripts";
+            warnings.push(warning.into());
         }
-        args.log = Some(self.log_level());
-        args.data = Some(self.data_dir.into());
-        args.peer_secret =
-            Some(self.peer_secret_file).filter(|file| !file.is_empty()).map(PathBuf::from);
-        args.plaintext = Some(true);
-        let consul = &mut args.doors.consul;
-        consul.consul = Some(http);
-        consul.consul_datacenter = Some(self.datacenter);
-        consul.consul_datacenters = Some(self.datacenters).filter(|items| !items.is_empty());
-        consul.consul_script_checks = Some(self.allows_scripts);
-        let default_limit = https.map(default_conns_per_address).filter(|limit| *limit > 0);
-        consul.consul_max_conns_per_address =
+    }
+
+    fn set_http_args(&self, flags: &mut RawConfig, ports: &Ports, has_own_tls: bool) -> Result<()> {
+        let args = flags.protocols.get_mut::<Consul>();
+        args.consul = Some(ports.http);
+        args.consul_datacenter = Some(self.datacenter.clone());
+        args.consul_datacenters = Some(self.datacenters.clone()).filter(|items| !items.is_empty());
+        args.consul_script_checks = Some(self.allows_scripts);
+
+        let default_limit = ports.https.map(default_conns_per_address).filter(|limit| *limit > 0);
+        args.consul_max_conns_per_address =
             u32::try_from(self.conns_per_address).ok().or(default_limit);
+
         if has_own_tls {
-            consul.consul_tls = https;
-            args.tls_client_auth = Some(if self.tls.verifies_clients() {
-                ClientAuth::Required
-            } else {
-                ClientAuth::Optional
+            args.consul_tls = ports.https;
+            flags.engine.tls_client_auth = Some(match self.tls.verifies_clients() {
+                true => ClientAuth::Required,
+                false => ClientAuth::Optional,
             });
         }
+
         if self.has_acl {
-            consul.consul_acl = Some(match &*self.default_policy {
+            args.consul_acl = Some(match &*self.default_policy {
                 "allow" => AclMode::Allow,
                 "deny" => AclMode::Deny,
                 other => bail!("acl.default_policy: {other:?} is neither allow nor deny"),
             });
         }
-        let dns_args = &mut args.doors.consul_dns;
-        dns_args.consul_dns = Some(dns);
-        dns_args.consul_dns_only_passing = Some(self.only_passing);
-        dns_args.consul_dns_truncate = Some(self.enable_truncate);
-        dns_args.consul_dns_node_ttl = self.node_ttl;
-        dns_args.consul_dns_service_ttl = Some(self.service_ttls);
-        dns_args.consul_dns_recursors = Some(self.recursors);
+        Ok(())
+    }
 
-        let has_native = extra_args.doors.native.native.is_some();
-        let has_admin = extra_args.admin.is_some();
-        let mut defaults = config::Args::default();
-        defaults.doors.zk.zk = Some(Listen::Off);
-        defaults.doors.consul.consul_loopback_checks = Some(self.is_dev);
-        let mut config =
-            args.or(extra_args).or(defaults).check(quorate_runtime::detect_topology())?;
-        // Disable the listeners that were not requested, so that several servers can run on one
-        // host without port conflicts.
-        config.listen.retain(|(listener, _)| has_native || *listener != native::LISTENER);
-        config.admin = config.admin.filter(|_| has_admin);
-        config.listen_unix.extend(socket_path.clone().map(|path| (LISTENER, path)));
-        if host_tls.is_some() {
-            config.listen.extend(https.map(|address| (TLS_LISTENER, address)));
-            config.host_tls = host_tls;
-        }
-        config.doors.consul.name = Some(self.name).filter(|name| !name.is_empty());
-        config.doors.consul.node_id = self.id;
-        config.doors.consul.node_meta = self.meta;
-        config.doors.consul.secrets.default.set(&self.default_token);
-        config.doors.consul_dns.token = config.doors.consul.secrets.default.clone();
-        let fallback_token = if self.default_token.is_empty() {
-            &self.management_token
-        } else {
-            &self.default_token
-        };
-        self.definitions.iter_mut().filter(|definition| definition.token.is_empty()).for_each(
-            |definition| {
-                definition.token.clone_from(fallback_token);
-            },
-        );
-        // Services come first, because a check may refer to a service.
-        self.definitions.sort_by_key(|definition| !definition.path.contains("service"));
-        let public_http = http.address().filter(|address| !address.ip().is_loopback());
-        let public_https =
-            https.filter(|address| !address.ip().is_loopback() && !self.tls.verifies_clients());
-        if let Some(address) = public_http.or(public_https).filter(|_| !self.has_acl) {
-            warnings
-                .push(format!("any client that reaches {address} can read and change everything"));
-        }
+    fn set_dns_args(&self, flags: &mut RawConfig, ports: &Ports) {
+        let args = flags.protocols.get_mut::<Dns>();
+        args.consul_dns = Some(ports.dns);
+        args.consul_dns_only_passing = Some(self.only_passing);
+        args.consul_dns_truncate = Some(self.enable_truncate);
+        args.consul_dns_node_ttl = self.node_ttl;
+        args.consul_dns_service_ttl = Some(self.service_ttls.clone());
+        args.consul_dns_recursors = Some(self.recursors.clone());
+    }
+
+    /// Applies the settings for which `quorate serve` has no key.
+    fn configure_doors(&self, config: &mut Config) {
+        let door = config.protocols.get_mut::<Consul>();
+        door.name = Some(self.name.clone()).filter(|name| !name.is_empty());
+        door.node_id = self.id.clone();
+        door.node_meta = self.meta.clone();
         if self.has_acl {
-            config.doors.consul.secrets.management = self.management_token;
+            door.secrets.management = self.management_token.clone();
         }
-        let endpoint = socket_path.map(Endpoint::Unix).or(http.address().map(Endpoint::Tcp));
-        Ok(StartupPlan { config, endpoint, definitions: self.definitions, is_ephemeral, warnings })
+
+        door.secrets.default.set(&self.default_token);
+        let default_token = door.secrets.default.clone();
+        config.protocols.get_mut::<Dns>().token = default_token;
+    }
+
+    fn exposure_warning(&self, ports: &Ports) -> Option<String> {
+        let is_public = |address: &SocketAddr| !address.ip().is_loopback();
+        let http = ports.http.address().filter(is_public);
+        let https = ports.https.filter(is_public).filter(|_| !self.tls.verifies_clients());
+
+        let address = http.or(https).filter(|_| !self.has_acl)?;
+        Some(format!("any client that reaches {address} can read and change everything"))
+    }
+
+    /// Returns the services and checks in the order of their registration, each with a token.
+    fn into_definitions(self) -> Vec<Definition> {
+        let Settings { mut definitions, default_token, management_token, .. } = self;
+        let fallback_token = if default_token.is_empty() { management_token } else { default_token };
+        for definition in definitions.iter_mut().filter(|definition| definition.token.is_empty()) {
+            definition.token.clone_from(&fallback_token);
+        }
+
+        // Services come first, because a check may refer to a service.
+        definitions.sort_by_key(|definition| !definition.path.contains("service"));
+        definitions
     }
 }
 

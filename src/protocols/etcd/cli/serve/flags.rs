@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use quorate_base::parse_duration;
 
-use crate::tools::etcd::settings::Settings;
-use crate::tools::etcd::urls;
+use crate::serve::settings::Settings;
+use crate::serve::urls;
 
 /// The syntax of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -209,7 +209,7 @@ pub const FLAGS: &[Flag] = &[
     setting("tls-min-version", |s, v| set_choice(v, ["TLS1.2", "TLS1.3"], &mut s.tls13_only)),
     ignored("tls-max-version"),
     // Authentication.
-    setting("auth-token", |s, v| set(v, &mut s.args.doors.etcd.etcd_auth_token)),
+    setting("auth-token", |s, v| set(v, &mut s.etcd_args.etcd_auth_token)),
     unsupported("bcrypt-cost", "10", "it is 10"),
     setting("auth-token-ttl", |s, v| set_number(v, &mut s.token_ttl_s)),
     // Monitoring and logs.

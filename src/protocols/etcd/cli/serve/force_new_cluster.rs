@@ -13,7 +13,7 @@ use anyhow::{Context, Result, anyhow};
 use quorate_runtime::DataDir;
 
 use super::settings::StartupPlan;
-use crate::tools::snapshot;
+use quorate_cli::snapshot;
 
 /// The successive names of the staging directory: while the new data is written, while the old
 /// files are moved out, and while the new files are moved in.
@@ -25,6 +25,7 @@ pub fn run(plan: &StartupPlan) -> Result<()> {
     let data_dir = &plan.config.data_dir;
     let backup_dir = data_dir.join(BACKUP_DIR);
     let new_dir = data_dir.join(STAGE_DIRS[0]);
+
     // Apply the flag only once. Otherwise, a flag left in a deployment manifest would remove all
     // new members at the next start.
     if backup_dir.exists() {
@@ -35,18 +36,21 @@ pub fn run(plan: &StartupPlan) -> Result<()> {
         );
         return Ok(());
     }
+
     let error_context = || format!("--force-new-cluster: cannot prepare {}", new_dir.display());
     if new_dir.exists() {
         fs::remove_dir_all(&new_dir).with_context(error_context)?;
     }
     fs::create_dir(&new_dir).with_context(error_context)?;
+
     let file = new_dir.join("state");
     let mut config = plan.config.clone();
     config.data_dir = new_dir.clone();
     config.cluster = None;
     config.members = vec![(config.node, plan.own_url.address.clone())];
-    snapshot::replay_all(data_dir, &file)?;
+    snapshot::replay_all(&config.registry.protocols.realms(), data_dir, &file)?;
     let cluster = snapshot::restore(&file, &config)?;
+
     fs::remove_file(&file)
         .and_then(|()| rename_durably(&new_dir, &data_dir.join(STAGE_DIRS[1])))
         .with_context(error_context)?;
@@ -65,6 +69,7 @@ pub fn complete(data_dir: &Path) -> Result<()> {
     if !ready_dir.exists() && !installing_dir.exists() {
         return Ok(());
     }
+
     let _lock = DataDir::open(data_dir)?;
     let swap = || {
         if ready_dir.exists() {
@@ -76,6 +81,7 @@ pub fn complete(data_dir: &Path) -> Result<()> {
         fs::remove_dir_all(&installing_dir)?;
         File::open(data_dir)?.sync_all()
     };
+
     swap().map_err(|error| {
         anyhow!(
             "--force-new-cluster: {}: {error}; remove the cause, and start again",

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow, bail};
 use clap::Parser;
 
-use crate::tools::serve;
+use quorate_cli::serve;
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The stack size of a connection's two threads. The stacks can be small, because the threads only

@@ -6,11 +6,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, bail, ensure};
 use quorate_base::{ClusterId, Incarnation, Member, Membership, NodeId};
+use quorate_etcd::Etcd;
 use quorate_tls as tls;
 
-use crate::tools::discovery::{self, MembersResult};
-use crate::tools::etcd::settings::StartupPlan;
-use crate::tools::etcd::urls::Url;
+use quorate_cli::discovery::{self, MembersResult};
+use crate::serve::settings::StartupPlan;
+use crate::serve::urls::Url;
 
 /// How long to wait for a member that knows this node. A recent `etcdctl member add` may not have
 /// reached all members yet.
@@ -21,6 +22,7 @@ pub fn find_cluster(plan: &StartupPlan) -> Result<(ClusterId, NodeId)> {
     let started_at = Instant::now();
     let own_url = &plan.own_url;
     let mut has_member_list = false;
+
     loop {
         let mut errors = Vec::new();
         for (url, response) in query_members(plan)? {
@@ -35,13 +37,14 @@ pub fn find_cluster(plan: &StartupPlan) -> Result<(ClusterId, NodeId)> {
                 Err(error) => errors.push(format!("{url}: {error}")),
             }
         }
+
         if started_at.elapsed() > JOIN_TIMEOUT {
             ensure!(
                 has_member_list,
                 "no member in --initial-cluster returned the member list: {}",
                 errors.join("; ")
             );
-            let name = plan.config.doors.etcd.name.as_deref().unwrap_or_default();
+            let name = plan.config.protocols.get::<Etcd>().name.as_deref().unwrap_or_default();
             bail!(
                 "the members do not know {own_url}; add it first: etcdctl member add {name} \
                  --peer-urls={own_url}"
@@ -72,7 +75,7 @@ fn find_self<'m>(members: &'m Membership, own_url: &Url) -> Option<&'m Member> {
 }
 
 fn already_member_error(plan: &StartupPlan, member: &Member) -> anyhow::Error {
-    let name = plan.config.doors.etcd.name.as_deref().unwrap_or_default();
+    let name = plan.config.protocols.get::<Etcd>().name.as_deref().unwrap_or_default();
     let own_url = &plan.own_url;
     anyhow!(
         "{own_url} is member {} already, with another data directory than {}, which is empty. If \
@@ -90,6 +93,7 @@ fn query_members(plan: &StartupPlan) -> Result<Vec<(Url, MembersResult)>> {
         None => Ok(tls::insecure_client_config()),
     };
     let tls = options.map(client_config).transpose()?;
+
     let responses = discovery::query_members(
         &plan.config,
         tls.as_ref(),

@@ -11,7 +11,7 @@ use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair, date_time_ymd,
 };
 
-use crate::tools::private_file;
+use quorate_cli::private_file;
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 

@@ -1,18 +1,20 @@
 //! Converts etcd's flags into a `quorate serve` configuration, and into the list of members that a
 //! joining node queries.
 
-use std::path::PathBuf;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail};
 use quorate_base::checksum::hash128;
 use quorate_base::ports::Listener;
 use quorate_base::{ClusterId, MEMBERS_MAX, Nanos, NodeId, parse_duration};
-use quorate_doors::{etcd, native};
+use quorate_etcd::{Etcd, door as etcd};
 use quorate_kv::ops::{Retention, StoragePolicy};
-use quorate_runtime::config::{self, Config, HostTls, Listen};
+use quorate_runtime::config::{self, Config, HostTls, RawConfig};
+use quorate_runtime::{Registry, detect_topology};
 use quorate_tls::{self as tls, AllowedNames};
 
-use crate::tools::etcd::urls::{self, Url};
+use crate::serve::urls::{self, Url};
 
 /// Certificate settings, for clients or for peers.
 #[derive(Debug, Default)]
@@ -69,6 +71,7 @@ pub struct Settings {
     pub is_reconfig_strict: bool,
     /// The flags that map directly to `quorate serve` settings.
     pub args: config::Args,
+    pub etcd_args: etcd::Args,
     /// A file with additional `quorate serve` settings.
     pub extra_config: Option<PathBuf>,
 }
@@ -117,14 +120,16 @@ pub struct StartupPlan {
     /// The URL at which other members connect to this node. It also identifies the node in the list
     /// of members.
     pub own_url: Url,
-    /// The self-signed certificates to generate if they are missing. Each entry holds the file
-    /// paths, the host names and the validity in years.
-    pub certs_to_generate: Vec<(tls::TlsOptions, Vec<String>, u32)>,
+    /// The self-signed certificates to generate if they are missing.
+    pub certs_to_generate: Vec<CertRequest>,
     pub warnings: Vec<String>,
 }
 
-fn urls_or_default(urls: Option<Vec<Url>>, port: u16) -> Vec<Url> {
-    urls.unwrap_or_else(|| {
+/// The file paths, the host names and the validity in years of a self-signed certificate.
+type CertRequest = (tls::TlsOptions, Vec<String>, u32);
+
+fn urls_or_default(urls: &Option<Vec<Url>>, port: u16) -> Vec<Url> {
+    urls.clone().unwrap_or_else(|| {
         vec![Url { is_tls: false, is_unix: false, address: format!("localhost:{port}") }]
     })
 }
@@ -184,183 +189,234 @@ impl TlsSettings {
     }
 }
 
+/// The members in `--initial-cluster`, which include this node.
+struct Founders {
+    /// The name and the peer URLs of each member. Its position determines its node id.
+    members: Vec<(String, Vec<Url>)>,
+    own_index: usize,
+    own_url: Url,
+}
+
+impl Founders {
+    fn apply_to(&self, config: &mut Config, cluster_token: &str) {
+        let to_member = |((_, urls), id): (&(String, Vec<Url>), u8)| (NodeId(id), urls[0].address.clone());
+        config.node = NodeId(self.own_index as u8 + 1);
+        config.members = self.members.iter().zip(1..).map(to_member).collect();
+        config.cluster = Some(cluster_id(cluster_token, &self.members));
+    }
+
+    fn other_urls(&self) -> Vec<Url> {
+        let others = self.members.iter().enumerate().filter(|(index, _)| *index != self.own_index);
+        others.flat_map(|(_, (_, urls))| urls.clone()).collect()
+    }
+}
+
+/// The addresses on which a node listens.
+#[derive(Default)]
+struct Listeners {
+    tcp: Vec<(Listener, SocketAddr)>,
+    unix: Vec<(Listener, PathBuf)>,
+}
+
+impl Listeners {
+    fn add(&mut self, urls: &[Url], plain_door: Listener, tls_door: Listener) -> Result<()> {
+        for url in urls {
+            let door = if url.is_tls { tls_door } else { plain_door };
+            match url.is_unix {
+                true => self.unix.push((door, url.address.clone().into())),
+                false => self.tcp.push((door, url.bind_address()?)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a peer address that other hosts can reach.
+    fn public_peer_address(&self) -> Option<SocketAddr> {
+        let peers = self.tcp.iter().filter(|(listener, _)| *listener == Listener::PEERS);
+        peers.map(|(_, address)| *address).find(|address| !address.ip().is_loopback())
+    }
+}
+
+/// Whom a port serves.
+#[derive(Clone, Copy)]
+enum Side {
+    Clients,
+    Peers,
+}
+
 impl Settings {
     /// Converts the settings and validates them by the rules of both etcd and `quorate serve`.
     /// `extra_args` holds the settings from `--quorate-config`.
-    pub fn into_plan(self, extra_args: config::Args) -> Result<StartupPlan> {
+    pub fn into_plan(self, registry: &Registry, extra_args: RawConfig) -> Result<StartupPlan> {
         if self.listen_clients.is_some() && self.advertise_clients.is_none() {
             bail!(
                 "--advertise-client-urls is required when --listen-client-urls is set explicitly"
             );
         }
-        let storage_policy =
-            StoragePolicy { quota: self.quota, retention: self.retention_policy()?, member: 0 };
-        let mut warnings = Vec::new();
-        let advertised_peers = urls_or_default(self.advertise_peers, 2380);
-        let own_url =
-            advertised_peers.first().context("--initial-advertise-peer-urls is empty")?.clone();
-        let initial_cluster =
-            self.initial_cluster.unwrap_or_else(|| format!("{}={own_url}", self.name));
-        let founders = urls::parse_members(&initial_cluster).context("--initial-cluster")?;
-        let own_index =
-            founders.iter().position(|(name, _)| *name == self.name).with_context(|| {
-                format!(
-                    "couldn't find local name {:?} in the initial cluster configuration: \
-                {initial_cluster}",
-                    self.name
-                )
-            })?;
-        let (name, own_urls) = &founders[own_index];
+        let retention = self.retention_policy()?;
+        let founders = self.founders()?;
+        let listeners = self.listeners(&founders)?;
+
+        let data_dir = self.data_dir.clone().unwrap_or_else(|| format!("{}.etcd", self.name).into());
+        let mut certs_to_generate = Vec::new();
+        let clients = self.tls_options(Side::Clients, &data_dir, &mut certs_to_generate)?;
+        let peers = self.tls_options(Side::Peers, &data_dir, &mut certs_to_generate)?;
+
+        let is_authenticated = peers.as_ref().is_some_and(|options| options.ca.is_some())
+            || extra_args.engine.peer_secret.is_some();
+        let exposed_address = listeners.public_peer_address().filter(|_| !is_authenticated);
+        let warnings = Vec::from_iter(exposed_address.map(exposure_warning));
+
+        let mut config = self.base_config(registry, extra_args)?;
+        founders.apply_to(&mut config, &self.cluster_token);
+        config.data_dir = data_dir;
+        config.exit_on_removal = true;
+        config.listen.extend(listeners.tcp);
+        config.listen_unix = listeners.unix;
+        let has_tls = clients.is_some() || peers.is_some();
+        config.host_tls = has_tls.then_some(HostTls { clients, peers, ..HostTls::default() });
+        self.configure_door(config.protocols.get_mut::<Etcd>(), &founders.own_url, retention);
+
+        Ok(StartupPlan {
+            config,
+            is_joining: self.is_joining,
+            force_new_cluster: self.force_new_cluster,
+            peer_urls: founders.other_urls(),
+            own_url: founders.own_url,
+            certs_to_generate,
+            warnings,
+        })
+    }
+
+    fn founders(&self) -> Result<Founders> {
+        let name = &self.name;
+        let own_url = urls_or_default(&self.advertise_peers, 2380).into_iter().next();
+        let own_url = own_url.context("--initial-advertise-peer-urls is empty")?;
+        let text = self.initial_cluster.clone().unwrap_or_else(|| format!("{name}={own_url}"));
+        let members = urls::parse_members(&text).context("--initial-cluster")?;
+
+        let Some(own_index) = members.iter().position(|(other, _)| other == name) else {
+            bail!("couldn't find local name {name:?} in the initial cluster configuration: {text}");
+        };
+        let (_, own_urls) = &members[own_index];
         if !own_urls.contains(&own_url) {
             bail!(
                 "--initial-cluster has {name}={}, and --initial-advertise-peer-urls has {own_url}",
                 own_urls[0]
             );
         }
-        if founders.len() > MEMBERS_MAX {
-            bail!(
-                "--initial-cluster names {} members, and there can be {MEMBERS_MAX}",
-                founders.len()
-            );
-        }
 
-        let listen_peer_urls = urls_or_default(self.listen_peers, 2380);
-        let mut client_urls = urls_or_default(self.listen_clients, 2379);
-        client_urls.extend(self.listen_http.unwrap_or_default());
-        let metrics_urls = self.listen_metrics.unwrap_or_default();
-        let mut listen = Vec::new();
-        let mut listen_unix = Vec::new();
-        for (urls, doors) in [
-            (&client_urls, [etcd::CLIENT_PLAIN_LISTENER, etcd::CLIENT_LISTENER]),
-            (&metrics_urls, [etcd::METRICS_PLAIN_LISTENER, etcd::METRICS_LISTENER]),
-        ] {
-            for url in urls {
-                match (doors[usize::from(url.is_tls)], url.is_unix) {
-                    (door, true) => listen_unix.push((door, url.address.clone().into())),
-                    (door, false) => listen.push((door, url.bind_address()?)),
-                }
-            }
+        if members.len() > MEMBERS_MAX {
+            let count = members.len();
+            bail!("--initial-cluster names {count} members, and there can be {MEMBERS_MAX}");
         }
-        let founder_urls = founders.iter().flat_map(|(_, urls)| urls);
-        if let Some(url) = listen_peer_urls.iter().chain(founder_urls).find(|url| url.is_unix) {
+        Ok(Founders { members, own_index, own_url })
+    }
+
+    fn client_urls(&self) -> Vec<Url> {
+        let mut urls = urls_or_default(&self.listen_clients, 2379);
+        urls.extend(self.listen_http.iter().flatten().cloned());
+        urls
+    }
+
+    fn metrics_urls(&self) -> &[Url] {
+        self.listen_metrics.as_deref().unwrap_or_default()
+    }
+
+    fn listeners(&self, founders: &Founders) -> Result<Listeners> {
+        let mut listeners = Listeners::default();
+        listeners.add(&self.client_urls(), etcd::CLIENT_PLAIN_LISTENER, etcd::CLIENT_LISTENER)?;
+        listeners.add(self.metrics_urls(), etcd::METRICS_PLAIN_LISTENER, etcd::METRICS_LISTENER)?;
+
+        let peer_urls = urls_or_default(&self.listen_peers, 2380);
+        let founder_urls = founders.members.iter().flat_map(|(_, urls)| urls);
+        if let Some(url) = peer_urls.iter().chain(founder_urls).find(|url| url.is_unix) {
             bail!("{url}: members cannot use Unix sockets among each other; use http or https");
         }
-        for url in &listen_peer_urls {
-            listen.push((Listener::PEERS, url.bind_address()?));
+        listeners.add(&peer_urls, Listener::PEERS, Listener::PEERS)?;
+
+        let own_url = &founders.own_url;
+        if peer_urls.iter().any(|url| url.is_tls != own_url.is_tls) {
+            let url = &peer_urls[0];
+            bail!("--listen-peer-urls has {url}, but this node is advertised as {own_url}");
         }
-        if listen_peer_urls.iter().any(|url| url.is_tls != own_url.is_tls) {
-            bail!(
-                "--listen-peer-urls has {}, but this node is advertised as {own_url}",
-                listen_peer_urls[0]
-            );
-        }
-        let data_dir = self.data_dir.unwrap_or_else(|| format!("{}.etcd", self.name).into());
-        let mut certs_to_generate = Vec::new();
-        let mut tls_options = |settings: &TlsSettings,
-                               urls: Vec<&Url>,
-                               advertised: &[Url],
-                               prefix: &str,
-                               dir: &str| {
-            let Some(tls_url) = urls.iter().find(|url| url.is_tls) else { return Ok(None) };
-            if !settings.auto_tls || settings.cert.is_some() {
-                return settings.tls_options(tls_url, prefix, self.tls13_only).map(Some);
-            }
-            let options = settings.self_signed_options(
-                data_dir.join("fixtures").join(dir),
-                prefix,
-                self.tls13_only,
-            )?;
-            let mut hosts: Vec<String> =
-                urls.into_iter().chain(advertised).map(|url| url.host().to_owned()).collect();
-            hosts.sort();
-            hosts.dedup();
-            certs_to_generate.push((options.clone(), hosts, self.cert_validity_years));
-            Ok(Some(options))
+        Ok(listeners)
+    }
+
+    /// Returns the TLS options of one side, or `None` if none of its URLs uses TLS. Adds to
+    /// `requests` if the certificate is self-signed.
+    fn tls_options(
+        &self,
+        side: Side,
+        data_dir: &Path,
+        requests: &mut Vec<CertRequest>,
+    ) -> Result<Option<tls::TlsOptions>> {
+        let (settings, prefix, dir) = match side {
+            Side::Clients => (&self.client_tls, "", "client"),
+            Side::Peers => (&self.peer_tls, "peer-", "peer"),
         };
-        let advertised_clients = urls_or_default(self.advertise_clients, 2379);
-        let client_listen_urls = client_urls.iter().chain(&metrics_urls).collect();
-        let host_tls = HostTls {
-            clients: tls_options(
-                &self.client_tls,
-                client_listen_urls,
-                &advertised_clients,
-                "",
-                "client",
-            )?,
-            peers: tls_options(
-                &self.peer_tls,
-                listen_peer_urls.iter().collect(),
-                &advertised_peers,
-                "peer-",
-                "peer",
-            )?,
-            ..HostTls::default()
+        let urls = match side {
+            Side::Clients => [&self.client_urls()[..], self.metrics_urls()].concat(),
+            Side::Peers => urls_or_default(&self.listen_peers, 2380),
         };
-        let is_authenticated = host_tls.peers.as_ref().is_some_and(|options| options.ca.is_some())
-            || extra_args.peer_secret.is_some();
-        let public_listener = listen.iter().find(|(listener, address)| {
-            *listener == Listener::PEERS && !address.ip().is_loopback()
-        });
-        if let Some((_, address)) = public_listener.filter(|_| !is_authenticated) {
-            warnings.push(format!(
-                "with these flags, members need no certificate at {address}: any client that \
-                 reaches it can pose as a member; use https with --peer-trusted-ca-file, or give \
-                 all members a peer-secret by --quorate-config"
-            ));
+        let Some(tls_url) = urls.iter().find(|url| url.is_tls) else { return Ok(None) };
+        if !settings.auto_tls || settings.cert.is_some() {
+            return settings.tls_options(tls_url, prefix, self.tls13_only).map(Some);
         }
 
-        let has_native = extra_args.doors.native.native.is_some();
-        let has_admin = extra_args.admin.is_some();
-        let mut defaults = config::Args { kv_auto_compact: Some(false), ..config::Args::default() };
-        defaults.doors.zk.zk = Some(Listen::Off);
-        let mut config =
-            self.args.or(extra_args).or(defaults).check(quorate_runtime::detect_topology())?;
-        config.node = NodeId(own_index as u8 + 1);
-        config.data_dir = data_dir;
-        config.members = founders
-            .iter()
-            .zip(1..)
-            .map(|((_, urls), id)| (NodeId(id), urls[0].address.clone()))
-            .collect();
-        config.exit_on_removal = true;
-        config.cluster = Some(cluster_id(&self.cluster_token, &founders));
-        // Disable the listeners that were not requested, so that several servers can run on one
-        // host without port conflicts.
-        config.listen.retain(|(listener, _)| has_native || *listener != native::LISTENER);
-        config.listen.extend(listen);
-        config.listen_unix = listen_unix;
-        config.admin = config.admin.filter(|_| has_admin);
-        config.host_tls =
-            (host_tls.clients.is_some() || host_tls.peers.is_some()).then_some(host_tls);
-        let door = &mut config.doors.etcd;
+        let advertised_urls = match side {
+            Side::Clients => urls_or_default(&self.advertise_clients, 2379),
+            Side::Peers => urls_or_default(&self.advertise_peers, 2380),
+        };
+        let mut hosts: Vec<String> =
+            urls.iter().chain(&advertised_urls).map(|url| url.host().to_owned()).collect();
+        hosts.sort();
+        hosts.dedup();
+
+        let dir = data_dir.join("fixtures").join(dir);
+        let options = settings.self_signed_options(dir, prefix, self.tls13_only)?;
+        requests.push((options.clone(), hosts, self.cert_validity_years));
+        Ok(Some(options))
+    }
+
+    /// Validates the keys of `quorate serve` that the flags and `extra_args` set.
+    fn base_config(&self, registry: &Registry, extra_args: RawConfig) -> Result<Config> {
+        let mut flags = RawConfig::new(registry);
+        flags.engine = self.args.clone();
+        *flags.protocols.get_mut::<Etcd>() = self.etcd_args.clone();
+
+        // etcd compacts only on request, or as its own flags say.
+        let defaults = RawConfig::from_toml(registry, "kv-auto-compact = false")?;
+        Ok(flags.or(extra_args).or(defaults).check_as_replacement(detect_topology())?)
+    }
+
+    fn configure_door(&self, door: &mut etcd::Config, own_url: &Url, retention: Retention) {
+        let client_urls = urls_or_default(&self.advertise_clients, 2379);
+        door.client_urls = Some(Vec::from_iter(client_urls.iter().map(Url::to_string)).join(","));
+        door.name = Some(self.name.clone());
+        door.has_peer_tls = own_url.is_tls;
+        door.is_reconfig_strict = self.is_reconfig_strict;
+
         let ttl_s = self.token_ttl_s.filter(|ttl_s| *ttl_s > 0).unwrap_or(300);
         door.set_token_ttl(Nanos(ttl_s.saturating_mul(1_000_000_000)));
-        door.is_reconfig_strict = self.is_reconfig_strict;
+        door.cors_origins = self.cors_origins.clone();
+        door.allowed_hosts = self.allowed_hosts.clone();
+
         if let Some(limit @ 1..) = self.streams_max {
             door.streams_max = limit.min(door.streams_max as u64) as usize;
         }
-        door.client_urls =
-            Some(advertised_clients.iter().map(Url::to_string).collect::<Vec<_>>().join(","));
-        door.name = Some(self.name);
         door.has_v2 = self.has_v2;
-        door.has_peer_tls = own_url.is_tls;
-        door.cors_origins = self.cors_origins;
-        door.allowed_hosts = self.allowed_hosts;
-        door.storage_policy.get_or_insert(storage_policy);
+        door.storage_policy.get_or_insert(StoragePolicy { quota: self.quota, retention, member: 0 });
         door.progress_interval = self.progress_interval.unwrap_or(door.progress_interval);
-        let peer_urls = founders.iter().enumerate().filter(|(index, _)| *index != own_index);
-        let peer_urls = peer_urls.flat_map(|(_, (_, urls))| urls.clone()).collect();
-        let Settings { is_joining, force_new_cluster, .. } = self;
-        Ok(StartupPlan {
-            config,
-            is_joining,
-            force_new_cluster,
-            peer_urls,
-            own_url,
-            certs_to_generate,
-            warnings,
-        })
     }
+}
+
+fn exposure_warning(address: SocketAddr) -> String {
+    format!(
+        "with these flags, members need no certificate at {address}: any client that reaches it \
+         can pose as a member; use https with --peer-trusted-ca-file, or give all members a \
+         peer-secret by --quorate-config"
+    )
 }
 
 /// Hashes the cluster token and the member list, so that all founding members independently derive

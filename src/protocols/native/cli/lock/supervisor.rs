@@ -28,7 +28,7 @@ use super::link::{Link, Order, Report, Schedule, monotonic_time};
 use super::signals::{self, Signals};
 
 /// The program name that selects the supervisor. Its only argument is the descriptor of the link.
-const NAME: &str = "lock-supervisor";
+pub const NAME: &str = "lock-supervisor";
 
 /// The exit statuses of a shell for a command that it cannot start.
 const EXIT_NOT_EXECUTABLE: u8 = 126;
@@ -45,11 +45,6 @@ pub(super) fn start(lock: &AsyncLock) -> io::Result<Link> {
     command.env("QUORATE_LOCK_KEY", OsStr::from_bytes(lock.key()));
     command.spawn()?; // `Descendants::kill` reaps it.
     Ok(Link::new(own_end))
-}
-
-/// Whether this process was started as a supervisor.
-pub fn is_requested() -> bool {
-    std::env::args_os().next().is_some_and(|name| name == NAME)
 }
 
 pub fn run() -> Result<ExitCode> {

@@ -13,13 +13,13 @@ use quorate_zookeeper::realm::read::Query;
 use super::*;
 
 fn fixture_dir() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("src/protocols/zookeeper/cli/import/captured")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("import/captured")
 }
 
 fn import_dir(dir: &Path) -> Result<(ImportState, Vec<String>), String> {
     let mut warnings = Vec::new();
     let state = read(dir, dir, Overrides::default(), |line| warnings.push(line))
-        .map_err(crate::tools::error::message)?;
+        .map_err(quorate_cli::error::message)?;
     Ok((state, warnings))
 }
 

@@ -14,7 +14,7 @@ use quorate_runtime::config::{self, ClientAuth, Config, HostTls};
 use quorate_tls as tls;
 use quorate_zookeeper::realm::servers::ServerSpec;
 
-use super::Environment;
+use super::environment::Environment;
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Ensemble {
@@ -43,6 +43,7 @@ impl Ensemble {
         if servers.len() > MEMBERS_MAX {
             bail!("{} servers are named, and there can be {MEMBERS_MAX}", servers.len());
         }
+
         let own_server = servers.iter_mut().find(|server| server.id == NodeId(my_id));
         let own_server = own_server
             .with_context(|| format!("myid is {my_id}, and there is no line server.{my_id}"))?;
@@ -57,6 +58,7 @@ impl Ensemble {
                 )
             })?
         };
+
         if own_server.is_wildcard() {
             // The other servers' files list this server under its host name. Replace the wildcard
             // with that name, so that every server derives the same cluster id.
@@ -65,6 +67,7 @@ impl Ensemble {
                 .trim()
                 .to_owned();
         }
+
         let members: Vec<_> = servers.iter().map(|server| (server.id, server.address())).collect();
         let entries: Vec<String> =
             members.iter().map(|(id, address)| format!("{id}={address}")).collect();
@@ -99,14 +102,16 @@ impl Ensemble {
                 config.cluster.get_or_insert(self.cluster);
             }
         }
+
         if config.listen.iter().any(|(listener, _)| *listener == Listener::PEERS) {
             return Ok(None);
         }
         config.listen.push((Listener::PEERS, self.listen));
+
         // A certificate from `zoo.cfg` is used only for clients. A certificate from the flags or
         // the quorate configuration file also identifies this node to its peers.
-        let is_from_zoo_cfg = |tls: &mut (tls::TlsOptions, ClientAuth)| {
-            Some(&tls.0.cert) == zoo_args.tls_cert.as_ref()
+        let is_from_zoo_cfg = |(options, _): &mut (tls::TlsOptions, ClientAuth)| {
+            Some(&options.cert) == zoo_args.tls_cert.as_ref()
         };
         let clients = config.tls.take_if(is_from_zoo_cfg);
         if config.tls.is_none() {
@@ -122,6 +127,7 @@ impl Ensemble {
             config.host_tls =
                 (host_tls.clients.is_some() || host_tls.peers.is_some()).then_some(host_tls);
         }
+
         let is_authenticated =
             config.tls.is_some() || self.requires_tls || config.peer_secret.is_some();
         let is_exposed = !self.listen.ip().is_loopback() && !is_authenticated;

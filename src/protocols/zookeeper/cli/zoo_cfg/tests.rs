@@ -5,6 +5,10 @@ use quorate_base::ports::Listener;
 
 use super::*;
 
+fn registry() -> Registry {
+    Registry::new(quorate_api::Protocols::new().with::<ZooKeeper>())
+}
+
 /// Parses `text` as if on the host `hostname`, with `id` in the `myid` file.
 fn parse_on_host(hostname: &str, text: &str, id: &str) -> Result<ZooConfig, String> {
     let resolve = |host: &str, port| match host {
@@ -20,8 +24,8 @@ fn parse_on_host(hostname: &str, text: &str, id: &str) -> Result<ZooConfig, Stri
         path if path.ends_with("/myid") => Some(id.into()),
         _ => None,
     };
-    parse(text, &Environment { read: &read, resolve: &resolve })
-        .map_err(crate::tools::error::message)
+    parse(&registry(), text, &Environment { read: &read, resolve: &resolve })
+        .map_err(quorate_cli::error::message)
 }
 
 fn parse_config(text: &str, id: &str) -> Result<ZooConfig, String> {
@@ -37,9 +41,9 @@ fn an_ensembles_configuration_is_read() {
         server.2=zk2:2888:3888:participant;2181\nsnapshot.trust.empty=true\nforceSync=no\n\
         reconfigEnabled=true\n";
     let ZooConfig { args, ensemble, warnings, .. } = parse_config(text, "2\n").unwrap();
-    assert_eq!(args.node, Some(2));
-    assert_eq!(args.data, Some(PathBuf::from("/var/zk/quorate")));
-    let zk = &args.doors.zk;
+    assert_eq!(args.engine.node, Some(2));
+    assert_eq!(args.engine.data, Some(PathBuf::from("/var/zk/quorate")));
+    let zk = args.protocols.get::<ZooKeeper>();
     assert_eq!((zk.zk, zk.zk_reconfig), (Some("127.0.0.1:2181".parse().unwrap()), Some(true)));
     assert_eq!(zk.zk_timeout_ms, Some(vec![4000, 40_000]));
     assert_eq!(zk.zk_max_conns_per_address, Some(0));
@@ -80,7 +84,7 @@ fn servers_may_be_listed_in_a_separate_file() {
     let zoo_config =
         parse_config("dataDir=/d\ndynamicConfigFile=/conf/zoo.cfg.dynamic\n", "2").unwrap();
     assert_eq!(zoo_config.ensemble.unwrap().members.len(), 2);
-    assert_eq!(zoo_config.args.doors.zk.zk, Some("0.0.0.0:2181".parse().unwrap()));
+    assert_eq!(zoo_config.args.protocols.get::<ZooKeeper>().zk, Some("0.0.0.0:2181".parse().unwrap()));
     assert_eq!(zoo_config.warnings, [""; 0]);
     assert!(
         parse_config("dataDir=/d\ndynamicConfigFile=/none", "2").unwrap_err().contains("/none")
@@ -93,8 +97,10 @@ fn members_do_not_authenticate_each_other_by_default() {
         "dataDir=/d\nclientPort=2181\nserver.1=zk1:2888:3888\nserver.2=zk2:2888:3888:observer\n";
     let apply = |flags: config::Args, is_bootstrap| {
         let ZooConfig { args, ensemble, .. } = parse_config(text, "1").unwrap();
-        let mut config = flags.or(args.clone()).check(quorate_runtime::detect_topology()).unwrap();
-        let warning = ensemble.unwrap().apply_to(&mut config, &args, is_bootstrap).unwrap();
+        let mut keys = args.clone();
+        keys.engine = flags.or(keys.engine);
+        let mut config = keys.check(quorate_runtime::detect_topology()).unwrap();
+        let warning = ensemble.unwrap().apply_to(&mut config, &args.engine, is_bootstrap).unwrap();
         (config, warning)
     };
     let (config, warning) = apply(config::Args::default(), true);
@@ -121,7 +127,7 @@ fn an_ensemble_keeps_its_certificates() {
     let apply = |text: &str| {
         let ZooConfig { args, ensemble, .. } = parse_config(text, "1").unwrap();
         let mut config = args.clone().check(quorate_runtime::detect_topology()).unwrap();
-        ensemble.unwrap().apply_to(&mut config, &args, true).map(|warning| (config, warning))
+        ensemble.unwrap().apply_to(&mut config, &args.engine, true).map(|warning| (config, warning))
     };
     let error = apply(text).unwrap_err().to_string();
     assert!(error.contains("ssl.quorum.keyStore.location"), "{error}");
@@ -144,11 +150,11 @@ fn the_secure_port_serves_the_door_with_tls() {
         zookeeper.ssl.keyStore.location=/k.pem\nssl.keyStore.type=PEM\n\
         ssl.trustStore.location=/ca.pem\n";
     let ZooConfig { args, warnings, .. } = parse_config(text, "1").unwrap();
-    assert_eq!(args.doors.zk.zk_tls, Some("127.0.0.1:2281".parse().unwrap()));
+    assert_eq!(args.protocols.get::<ZooKeeper>().zk_tls, Some("127.0.0.1:2281".parse().unwrap()));
     let [cert, key, ca] =
-        [&args.tls_cert, &args.tls_key, &args.tls_ca].map(|file| file.clone().unwrap());
+        [&args.engine.tls_cert, &args.engine.tls_key, &args.engine.tls_ca].map(|file| file.clone().unwrap());
     assert_eq!([cert, key, ca], ["/k.pem", "/k.pem", "/ca.pem"].map(PathBuf::from));
-    assert_eq!((args.tls_client_auth, warnings), (Some(ClientAuth::Optional), vec![]));
+    assert_eq!((args.engine.tls_client_auth, warnings), (Some(ClientAuth::Optional), vec![]));
     // Without a usable key store, startup must fail. The server must neither serve the secure port
     // without TLS nor silently omit it.
     let ZooConfig { args, warnings, .. } =
@@ -165,7 +171,7 @@ fn the_secure_port_serves_the_door_with_tls() {
 #[test]
 fn the_client_port_may_be_given_in_the_server_line() {
     let text = "dataDir=/d\nserver.1=zk1:2888:3888;10.0.0.1:2181\nserver.2=zk2:2888:3888;2182\n";
-    let client_address = |id| parse_config(text, id).unwrap().args.doors.zk.zk;
+    let client_address = |id| parse_config(text, id).unwrap().args.protocols.get::<ZooKeeper>().zk;
     assert_eq!(client_address("1"), Some("10.0.0.1:2181".parse().unwrap()));
     assert_eq!(client_address("2"), Some("0.0.0.0:2182".parse().unwrap()));
 }

@@ -4,7 +4,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::Context;
-use quorate_doors::consul::local::{ApiError, Change, NO_LEADER, parse_token_update};
+use quorate_consul::door::local::{ApiError, Change, NO_LEADER, parse_token_update};
 use serde_json::{Value, json};
 
 use super::connection::BufferedResponse;

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow, bail};
-use quorate_doors::consul::datacenters::{self, host_and_port};
-use quorate_doors::consul::local::Change;
+use quorate_consul::door::datacenters::{self, host_and_port};
+use quorate_consul::door::local::Change;
 use rustls::ClientConfig;
 use serde_json::{Map, Value};
 
@@ -58,98 +58,35 @@ impl AgentConfig {
         if settings.data_dir.is_empty() {
             bail!("data_dir cannot be empty");
         }
-        if settings.http_addr.starts_with("unix://") {
-            bail!(
-                "addresses.http: a client agent cannot listen on a Unix socket; use a loopback \
-                 address"
-            );
-        }
-        if settings.https_port > 0 {
-            warnings.push("ports.https has no effect: a client agent serves only HTTP".into());
-        }
-        if settings.only_passing || settings.node_ttl.is_some() || !settings.service_ttls.is_empty()
-        {
-            warnings
-                .push("dns_config has no effect on a client agent: set it on the servers".into());
-        }
-        let http = settings.listen_address(&settings.http_addr, settings.http_port)?.address();
-        if let Some(address) =
-            http.filter(|address| !address.ip().is_loopback() && !settings.has_acl)
-        {
-            warnings
-                .push(format!("any client that reaches {address} can read and change everything"));
-        }
-        let tls = settings.tls.server_tls_setting.map(|key| {
-            let files = &settings.tls.defaults;
-            if files.ca.is_empty() {
-                bail!("{key} needs tls.defaults.ca_file");
-            }
-            let client_cert =
-                (!files.cert.is_empty()).then(|| (Path::new(&files.cert), Path::new(&files.key)));
-            Ok(quorate_tls::client_config(Path::new(&files.ca), client_cert)?)
-        });
-        let tls = tls.transpose()?;
-        let servers = settings
-            .join_addresses
-            .iter()
-            .map(|text| parse_server(text, tls.is_some()).context("retry_join"));
-        let parse_recursor = |text: &String| {
-            let addr = host_and_port(text, 53)
-                .ok()
-                .and_then(|(host, port)| Some(SocketAddr::new(host.parse().ok()?, port)));
-            addr.with_context(|| format!("recursors: {text:?} is neither ADDRESS nor ADDRESS:PORT"))
-        };
-        let allows_scripts = settings.allows_scripts || settings.allows_local_scripts;
-        let parse_definition = |definition: &Definition| {
-            let definition_error =
-                |error: &str| anyhow!("the definition of {:?}: {error}", definition.id());
-            match Change::parse(definition.path, "", definition.body.to_string().as_bytes()) {
-                Ok(Some(change)) if allows_scripts || !change.has_script() => {
-                    Ok((change, definition.token.clone()))
-                }
-                Ok(_) => Err(definition_error(
-                    "scripts are disabled on this agent; set enable_local_script_checks",
-                )),
-                Err(api_error) => Err(definition_error(&api_error.text)),
-            }
-        };
+        let http = http_address(&settings)?;
+        add_warnings(&settings, http, &mut warnings);
+        let tls = tls_config(&settings)?;
+
+        // Services come first, because a check may refer to a service.
         settings.definitions.sort_by_key(|definition| !definition.path.contains("service"));
-        let address = [&settings.advertise_addr, &settings.bind_addr]
-            .into_iter()
-            .find_map(|text| text.parse::<IpAddr>().ok());
-        let name = match &*settings.name {
-            "" => std::fs::read_to_string("/proc/sys/kernel/hostname")
-                .unwrap_or_default()
-                .trim()
-                .to_owned(),
-            name => name.to_owned(),
-        };
-        if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_graphic()) {
-            bail!("node_name: {name:?} is not a name of printable ASCII characters");
-        }
+        let allows_scripts = settings.allows_scripts || settings.allows_local_scripts;
+        let definitions =
+            settings.definitions.iter().map(|item| parse_definition(item, allows_scripts));
+
+        let recursors = settings.recursors.iter().map(|text| parse_recursor(text));
+        let servers = settings.join_addresses.iter().map(|text| parse_server(text, tls.is_some()));
         let level_error = |_| anyhow!("log_level: {:?} is not a level", settings.raw_log_level);
+
         Ok(AgentConfig {
-            name,
+            name: node_name(&settings)?,
             id: settings.id.clone(),
-            address: address
-                .filter(|ip| !ip.is_unspecified())
-                .map(|ip| ip.to_string())
-                .unwrap_or_default(),
+            address: advertised_address(&settings),
             datacenter: datacenters::parse_name(&settings.datacenter).context("datacenter")?,
             http,
             dns: settings.listen_address(&settings.dns_addr, settings.dns_port)?.address(),
-            recursors: settings.recursors.iter().map(parse_recursor).collect::<Result<_, _>>()?,
-            servers: servers.collect::<Result<_, _>>()?,
+            recursors: recursors.collect::<Result<_>>()?,
+            servers: servers.collect::<Result<_>>().context("retry_join")?,
             tls,
             has_acl: settings.has_acl,
             allows_scripts: settings.allows_scripts,
             leaves_on_terminate: settings.leaves_on_terminate,
             leaves_on_interrupt: !settings.skip_leave_on_interrupt,
-            definitions: settings
-                .definitions
-                .iter()
-                .map(parse_definition)
-                .collect::<Result<_, _>>()?,
+            definitions: definitions.collect::<Result<_>>()?,
             log_level: settings.log_level().parse().map_err(level_error)?,
             warnings,
             data_dir: settings.data_dir.into(),
@@ -158,4 +95,78 @@ impl AgentConfig {
             agent_token: settings.agent_token,
         })
     }
+}
+
+fn http_address(settings: &Settings) -> Result<Option<SocketAddr>> {
+    if settings.http_addr.starts_with("unix://") {
+        bail!(
+            "addresses.http: a client agent cannot listen on a Unix socket; use a loopback address"
+        );
+    }
+    Ok(settings.listen_address(&settings.http_addr, settings.http_port)?.address())
+}
+
+fn add_warnings(settings: &Settings, http: Option<SocketAddr>, warnings: &mut Vec<String>) {
+    if settings.https_port > 0 {
+        warnings.push("ports.https has no effect: a client agent serves only HTTP".into());
+    }
+    if settings.only_passing || settings.node_ttl.is_some() || !settings.service_ttls.is_empty() {
+        warnings.push("dns_config has no effect on a client agent: set it on the servers".into());
+    }
+    if let Some(address) = http.filter(|address| !address.ip().is_loopback() && !settings.has_acl) {
+        warnings.push(format!("any client that reaches {address} can read and change everything"));
+    }
+}
+
+/// Returns the TLS configuration for connections to the servers, if a key demands TLS.
+fn tls_config(settings: &Settings) -> Result<Option<Arc<ClientConfig>>> {
+    let Some(key) = settings.tls.server_tls_setting else { return Ok(None) };
+    let files = &settings.tls.defaults;
+    if files.ca.is_empty() {
+        bail!("{key} needs tls.defaults.ca_file");
+    }
+
+    let client_cert =
+        (!files.cert.is_empty()).then(|| (Path::new(&files.cert), Path::new(&files.key)));
+    Ok(Some(quorate_tls::client_config(Path::new(&files.ca), client_cert)?))
+}
+
+/// Returns the configured name, or else the host's.
+fn node_name(settings: &Settings) -> Result<String> {
+    let mut name = settings.name.clone();
+    if name.is_empty() {
+        let host_name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+        name = host_name.trim().to_owned();
+    }
+
+    if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_graphic()) {
+        bail!("node_name: {name:?} is not a name of printable ASCII characters");
+    }
+    Ok(name)
+}
+
+fn advertised_address(settings: &Settings) -> String {
+    let mut candidates = [&settings.advertise_addr, &settings.bind_addr].into_iter();
+    match candidates.find_map(|text| text.parse::<IpAddr>().ok()) {
+        Some(ip) if !ip.is_unspecified() => ip.to_string(),
+        _ => String::new(),
+    }
+}
+
+fn parse_recursor(text: &str) -> Result<SocketAddr> {
+    let parts = host_and_port(text, 53).ok();
+    let address = parts.and_then(|(host, port)| Some(SocketAddr::new(host.parse().ok()?, port)));
+    address.with_context(|| format!("recursors: {text:?} is neither ADDRESS nor ADDRESS:PORT"))
+}
+
+/// Returns the registration of a service or a check, and its token.
+fn parse_definition(definition: &Definition, allows_scripts: bool) -> Result<(Change, String)> {
+    let error = match Change::parse(definition.path, "", definition.body.to_string().as_bytes()) {
+        Ok(Some(change)) if allows_scripts || !change.has_script() => {
+            return Ok((change, definition.token.clone()));
+        }
+        Ok(_) => "scripts are disabled on this agent; set enable_local_script_checks".to_owned(),
+        Err(api_error) => api_error.text.to_string(),
+    };
+    bail!("the definition of {:?}: {error}", definition.id())
 }

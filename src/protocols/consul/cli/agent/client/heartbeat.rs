@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::servers::Server;
 use super::{Agent, lock};
-use crate::tools::error;
+use quorate_cli::error;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

@@ -9,9 +9,9 @@ use quorate_codecs::http1::{
     self, EMPTY_HEADERS, ParseResult, RequestReader, insert_close_header, percent_decode,
     put_header, put_status,
 };
-use quorate_doors::consul::datacenters::FORWARDED_HEADER;
-use quorate_doors::consul::local::{self, AGENT_HEADER, BODY_MAX, CROSS_SITE_ERROR};
-use quorate_doors::probe::CHECK_HEADER;
+use quorate_consul::door::datacenters::FORWARDED_HEADER;
+use quorate_consul::door::local::{self, AGENT_HEADER, BODY_MAX, CROSS_SITE_ERROR};
+use quorate_consul::probe::CHECK_HEADER;
 
 use super::connection::{BufferedResponse, is_closed};
 use super::connections::Connection;

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use quorate_codecs::http1::{put_body, put_header};
-use quorate_doors::consul::local::{AGENT_HEADER, NO_LEADER};
+use quorate_consul::door::local::{AGENT_HEADER, NO_LEADER};
 use rustls::ClientConfig;
 
 use super::connection::{AbortCheck, BufferedResponse, Connection, is_closed};

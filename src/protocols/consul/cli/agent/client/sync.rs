@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use quorate_doors::consul::local::{Call, without_deep_values};
+use quorate_consul::door::local::{Call, without_deep_values};
 use quorate_runtime as runtime;
 use serde_json::Value;
 
@@ -63,7 +63,7 @@ pub fn run_probes(agent: &Arc<Agent>) {
     };
     loop {
         let probes = lock(&agent.registry).due_probes(runtime::now(), on_done.clone());
-        probes.into_iter().for_each(runtime::probe);
+        probes.into_iter().for_each(crate::probes::start);
         std::thread::sleep(PROBE_POLL_INTERVAL);
     }
 }
@@ -154,7 +154,7 @@ mod tests {
     use std::sync::mpsc;
 
     use quorate_base::Nanos;
-    use quorate_doors::consul::local::{Change, Registry};
+    use quorate_consul::door::local::{Change, Registry};
     use serde_json::json;
 
     use super::*;
@@ -176,7 +176,7 @@ mod tests {
             .flat_map(|now| registry.due_probes(Nanos(now), on_done.clone()));
         let mut probe = probes.next().unwrap();
         probe.policy.allows_all = allows_loopback;
-        runtime::probe(probe);
+        crate::probes::start(probe);
         result.recv().unwrap()
     }
 

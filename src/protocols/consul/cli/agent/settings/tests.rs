@@ -4,7 +4,7 @@ use quorate_consul::codecs::hcl;
 
 use super::super::raw_settings::{RawSettings, read};
 use super::*;
-use crate::tools::error::message;
+use quorate_cli::error::message;
 
 fn build_plan(flags: &[&str], file: &str) -> Result<StartupPlan> {
     let mut settings = Settings::new();
@@ -14,7 +14,9 @@ fn build_plan(flags: &[&str], file: &str) -> Result<StartupPlan> {
     let flags: Vec<String> = flags.iter().map(|flag| flag.to_string()).collect();
     let raw_settings = read(&flags)?;
     warnings.extend(raw_settings.apply(&mut settings)?);
-    let mut plan = settings.into_plan(config::Args::default())?;
+
+    let registry = Registry::new(quorate_api::Protocols::new().with::<Consul>().with::<Dns>());
+    let mut plan = settings.into_plan(&registry, RawConfig::new(&registry))?;
     plan.warnings.splice(..0, warnings);
     Ok(plan)
 }
@@ -26,11 +28,13 @@ fn an_agents_file_becomes_a_configuration() {
             data_dir = "/d"
             node_name = "one"
             ports { http = 1, dns = -1, grpc = 5 }
-            acl = { enabled = true, default_policy = "deny", tokens { initial_management = "root" } }
+            acl = { enabled = true, default_policy = "deny",
+                    tokens { initial_management = "root" } }
             dns_config { service_ttl { "*" = "5s" }, max_stale = "1s" }
             telemetry { prometheus_retention_time = "1h" }
             check { id = "up", name = "up", ttl = "10s", service_id = "web" }
-            service { name = "web", port = 80, token = "own", check { http = "http://x", interval = "1s" } }
+            service { name = "web", port = 80, token = "own",
+                      check { http = "http://x", interval = "1s" } }
             ui_config { enabled = true }
             colour = "red"
         "#;
@@ -45,7 +49,7 @@ fn an_agents_file_becomes_a_configuration() {
         (plan.config.log, &plan.config.data_dir),
         (tracing::Level::ERROR, &PathBuf::from("/d"))
     );
-    let consul = &plan.config.doors.consul;
+    let consul = plan.config.protocols.get::<Consul>();
     assert_eq!((consul.name.as_deref(), &*consul.secrets.management), (Some("one"), "root"));
     let registrations: Vec<_> =
         plan.definitions.iter().map(|definition| (definition.path, &*definition.token)).collect();

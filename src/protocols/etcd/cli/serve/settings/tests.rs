@@ -1,10 +1,11 @@
 //! Tests the conversion of combinations of etcd's flags that are used in practice.
 
-use std::net::SocketAddr;
+use quorate_api::Protocols;
+use quorate_native::Native;
 
 use super::*;
-use crate::tools::error;
-use crate::tools::etcd::{apply_settings, raw_settings};
+use quorate_cli::error;
+use crate::serve::{apply_settings, raw_settings};
 
 const PEER_TLS: [&str; 2] = [
     "--initial-advertise-peer-urls=https://localhost:2380",
@@ -17,14 +18,18 @@ fn assert_rejected(flags: &[&str], expected: &str) {
     assert!(error.contains(expected), "{flags:?}: {error}");
 }
 
-fn build_plan(flags: &[&str]) -> Result<StartupPlan, String> {
-    build_plan_with(flags, config::Args::default())
+fn registry() -> Registry {
+    Registry::new(Protocols::new().with::<Native>().with::<Etcd>())
 }
 
-fn build_plan_with(flags: &[&str], extra_args: config::Args) -> Result<StartupPlan, String> {
+fn build_plan(flags: &[&str]) -> Result<StartupPlan, String> {
+    build_plan_with(flags, RawConfig::new(&registry()))
+}
+
+fn build_plan_with(flags: &[&str], extra_args: RawConfig) -> Result<StartupPlan, String> {
     let args: Vec<String> = flags.iter().map(|flag| flag.to_string()).collect();
     let plan = || {
-        apply_settings(raw_settings::read(&args, &[], |_| unreachable!())?)?.0.into_plan(extra_args)
+        apply_settings(raw_settings::read(&args, &[], |_| unreachable!())?)?.0.into_plan(&registry(), extra_args)
     };
     plan().map_err(error::message)
 }
@@ -40,8 +45,9 @@ fn the_default_is_one_node_on_loopback() {
         config.listen,
         listen.map(|(door, port)| (door, SocketAddr::from(([127, 0, 0, 1], port))))
     );
-    assert!(config.admin.is_none() && config.host_tls.is_none() && !config.kv_auto_compact);
-    assert_eq!(config.doors.etcd.client_urls.as_deref(), Some("http://localhost:2379"));
+    assert!(config.admin.is_none() && config.host_tls.is_none());
+    assert_eq!(config.protocols.get::<Native>().kv.auto_compact_limit, None);
+    assert_eq!(config.protocols.get::<Etcd>().client_urls.as_deref(), Some("http://localhost:2379"));
     assert!(plan.warnings.is_empty() && plan.peer_urls.is_empty() && !plan.is_joining);
 }
 
@@ -82,7 +88,7 @@ fn each_url_determines_whether_its_port_uses_tls() {
     let other_listeners = [etcd::METRICS_PLAIN_LISTENER, etcd::METRICS_LISTENER, Listener::PEERS];
     assert_eq!(doors, [&client_listeners[..], &other_listeners].concat());
     assert_eq!(
-        config.doors.etcd.client_urls.as_deref(),
+        config.protocols.get::<Etcd>().client_urls.as_deref(),
         Some("https://127.0.0.1:1,https://a.example:1")
     );
     let clients = config.host_tls.unwrap().clients.unwrap();
@@ -91,13 +97,13 @@ fn each_url_determines_whether_its_port_uses_tls() {
 
 #[test]
 fn quorate_settings_come_from_a_separate_file() {
-    let extra_args = config::Args::from_toml(
+    let extra_args = RawConfig::from_toml(&registry(), 
         "admin = '127.0.0.1:9'\nnative = '127.0.0.1:8'\nelection-timeout-ms = 700",
     )
     .unwrap();
     let config = build_plan_with(&["--election-timeout=2000"], extra_args).unwrap().config;
     assert_eq!(config.admin.unwrap().port(), 9);
-    assert_eq!(config.listen[0], (native::LISTENER, "127.0.0.1:8".parse().unwrap()));
+    assert_eq!(config.listen[0], (quorate_native::door::LISTENER, "127.0.0.1:8".parse().unwrap()));
     assert_eq!(config.election_timeout, Nanos::from_millis(2000), "etcd's flag wins");
 }
 
@@ -168,7 +174,7 @@ fn certificates_are_restricted_by_name_or_generated() {
 #[test]
 fn key_limits_match_etcd() {
     let policy_for = |flags: &[&str]| {
-        build_plan(flags).map(|plan| plan.config.doors.etcd.storage_policy.unwrap())
+        build_plan(flags).map(|plan| plan.config.protocols.get::<Etcd>().storage_policy.unwrap())
     };
     let defaults = StoragePolicy { quota: 2 << 30, retention: Retention::All, member: 0 };
     assert_eq!(policy_for(&[]), Ok(defaults));
