@@ -228,9 +228,15 @@ fn run_node(id: NodeId, listener: TcpListener, shared: &Shared) -> BenchNode {
 
     let mut tuning = Tuning { seed: u64::from(id.0), ..Tuning::default() };
     tuning.order.in_flight_max = args.in_flight;
-    let (core, mut edge_channels, _admin) =
-        CoreStages::new(runtime::now(), wal, &mut disk, &tuning, &quorate_all_protocols::realms(), 1)
-            .expect("the stages start");
+    let (core, mut edge_channels, _admin) = CoreStages::new(
+        runtime::now(),
+        wal,
+        &mut disk,
+        &tuning,
+        &quorate_all_protocols::realms(),
+        1,
+    )
+    .expect("the stages start");
 
     let mut payload = register::encode_write(7, 7);
     payload.resize(args.bytes, 0);

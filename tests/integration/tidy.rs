@@ -111,9 +111,8 @@ fn protocols_share_only_the_keys_and_the_codecs() {
     // etcd keeps its keys in the realm that the native protocol registers.
     const TEST_EXCEPTION: (&str, &str) = ("src/protocols/etcd/cli", "src/protocols/native");
 
-    let protocol = |folder: &str| {
-        folder.strip_prefix("src/protocols/")?.split('/').next().map(str::to_owned)
-    };
+    let protocol =
+        |folder: &str| folder.strip_prefix("src/protocols/")?.split('/').next().map(str::to_owned);
     for folder in crate_folders().values().filter(|folder| protocol(folder).is_some()) {
         let is_allowed = |other: &str| {
             other.starts_with("src/engine/")

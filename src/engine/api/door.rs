@@ -70,4 +70,3 @@ pub use window::ReadWindow;
 /// controls such a request, so the receiver must not trust the request because of its source
 /// address.
 pub const CHECK_HEADER: &str = "X-Quorate-Check";
-

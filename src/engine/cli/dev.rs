@@ -17,9 +17,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use control::ControlSocket;
 use nodes::{Node, Program};
-use quorate_runtime::Registry;
 use options::{Action, path_error};
 pub use options::{Args, PluginSettings};
+use quorate_runtime::Registry;
 use rustix::process::Signal;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
@@ -218,4 +218,3 @@ fn lock(dir: &Path) -> Result<File> {
         Err(TryLockError::Error(e)) => Err(path_error(&path, e)),
     }
 }
-

@@ -102,7 +102,8 @@ fn check_cluster(overview: Result<String>, is_node_running: bool, report: &mut R
     match overview {
         Ok(text) => add_cluster_findings(&serde_json::from_str(&text).unwrap_or_default(), report),
         Err(error) if error.is::<Denied>() => {
-            let message = "the node's certificate may not view the status: only the host was checked";
+            let message =
+                "the node's certificate may not view the status: only the host was checked";
             report.info("cluster", message, error.to_string());
         }
         Err(error) if is_node_running => {
@@ -116,24 +117,24 @@ fn check_cluster(overview: Result<String>, is_node_running: bool, report: &mut R
     }
 }
 
-    /// Detects a running node by the lock on its data directory. Also queries the admin port,
-    /// because only the node's user and root can see the lock.
-    fn find_running_node(config: &Config, endpoint: Option<&AdminEndpoint>) -> Option<RunningNode> {
-        let status = endpoint.and_then(|endpoint| fetch_page(endpoint, "/status").ok());
-        let status: Option<Value> = status.and_then(|text| serde_json::from_str(&text).ok());
-        let is_responding = status.is_some_and(|status| status["node"] == config.node.0);
+/// Detects a running node by the lock on its data directory. Also queries the admin port,
+/// because only the node's user and root can see the lock.
+fn find_running_node(config: &Config, endpoint: Option<&AdminEndpoint>) -> Option<RunningNode> {
+    let status = endpoint.and_then(|endpoint| fetch_page(endpoint, "/status").ok());
+    let status: Option<Value> = status.and_then(|text| serde_json::from_str(&text).ok());
+    let is_responding = status.is_some_and(|status| status["node"] == config.node.0);
 
-        let listener_pid =
-            config.admin.filter(|_| is_responding).and_then(ports::owner).map(|(pid, _)| pid);
-        match DataDir::open_read_only(&config.data_dir) {
-            // Prefer the pid of the admin port's owner, because the pid in the lock file may be
-            // from a container's pid namespace.
-            Err(DirError::InUse { pid, .. }) => {
-                Some(RunningNode { pid: listener_pid.or_else(|| pid.trim().parse().ok()) })
-            }
-            _ => is_responding.then_some(RunningNode { pid: listener_pid }),
+    let listener_pid =
+        config.admin.filter(|_| is_responding).and_then(ports::owner).map(|(pid, _)| pid);
+    match DataDir::open_read_only(&config.data_dir) {
+        // Prefer the pid of the admin port's owner, because the pid in the lock file may be
+        // from a container's pid namespace.
+        Err(DirError::InUse { pid, .. }) => {
+            Some(RunningNode { pid: listener_pid.or_else(|| pid.trim().parse().ok()) })
         }
+        _ => is_responding.then_some(RunningNode { pid: listener_pid }),
     }
+}
 
 /// Returns the endpoint of the node's admin port. With TLS, the node's certificate serves as the
 /// client certificate.

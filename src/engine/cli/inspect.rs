@@ -53,8 +53,9 @@ fn describe_checkpoint(
         return true;
     };
 
-    let load_result =
-        quorate_checkpoint::load(realms, base, &root, |file, offset, buf| disk.read(file, offset, buf));
+    let load_result = quorate_checkpoint::load(realms, base, &root, |file, offset, buf| {
+        disk.read(file, offset, buf)
+    });
     let verdict = load_result
         .as_ref()
         .map_or_else(|error| format!("it cannot be loaded: {error}"), |_| "intact".into());

@@ -89,8 +89,7 @@ fn change_members(nodes: &AdminTargets, method: &str, target: &str) -> Result<()
 
     // The leader's log already contains the change. The change is therefore committed once any
     // node's commit index reaches the leader's current last index.
-    let last_index =
-        crate::nodes::fetch_status(&leader.endpoint)?["last"].as_u64().unwrap_or(0);
+    let last_index = crate::nodes::fetch_status(&leader.endpoint)?["last"].as_u64().unwrap_or(0);
     let is_committed =
         |status: &NodeStatus| status.number("commit").is_some_and(|commit| commit >= last_index);
 

@@ -82,7 +82,8 @@ fn apply_reloaded(config: &Config, initial_config: &Config) -> Result<()> {
 }
 
 /// The handle for changing the log level at run time.
-static LOG_FILTER: OnceLock<reload::Handle<Targets, tracing_subscriber::Registry>> = OnceLock::new();
+static LOG_FILTER: OnceLock<reload::Handle<Targets, tracing_subscriber::Registry>> =
+    OnceLock::new();
 
 /// Returns the log filter for `level`. Audit events are logged regardless of the level. The HTTP
 /// client `ureq` is silenced, because its log lines would show requests that contain tokens.

@@ -67,7 +67,12 @@ const SUPPRESSED_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Starts the admin thread, which runs until the process exits. Without a listener, the thread runs
 /// only background tasks such as the readiness notification.
-pub(crate) fn start(listener: Option<TcpListener>, backend: Backend, mailbox: Mailbox, lifecycle: Option<Lifecycle>) -> io::Result<()> {
+pub(crate) fn start(
+    listener: Option<TcpListener>,
+    backend: Backend,
+    mailbox: Mailbox,
+    lifecycle: Option<Lifecycle>,
+) -> io::Result<()> {
     listener.iter().try_for_each(|listener| listener.set_nonblocking(true))?;
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     let listener = {
@@ -122,9 +127,9 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicBool, Ordering};
 
+    use quorate_api::Servers;
     use quorate_base::channel::channel;
     use quorate_base::{ConnId, Incarnation, Index, Member, Membership, NodeId, Role};
-    use quorate_api::Servers;
     use quorate_observe::MetricsWriter;
     use quorate_pipeline::message::{AdminRequest, AdminResponse, Status};
     use quorate_pipeline::peer::AdminQuery;
@@ -173,7 +178,13 @@ mod tests {
             access: Access::new(&config, token, false),
             tls: None,
             cluster: Cluster { node: node_client, peers: PeerClient::default() },
-            reporter: Reporter::new(Some(address), None, Default::default(), trackers, doors.clone()),
+            reporter: Reporter::new(
+                Some(address),
+                None,
+                Default::default(),
+                trackers,
+                doors.clone(),
+            ),
             pages: Pages::new(doors, Vec::new()),
             edges: Edges::default(),
             downloads: downloads.clone(),

@@ -279,7 +279,8 @@ impl RawConfig {
         // comparing with the flags.
         let table: toml::Table = text.parse().map_err(file_error)?;
         let file_keys: Vec<String> = table.keys().cloned().collect();
-        let flags = registry.protocols.augment_args(Args::augment_args(clap::Command::new("serve")));
+        let flags =
+            registry.protocols.augment_args(Args::augment_args(clap::Command::new("serve")));
         let is_known = |key: &str| flags.get_arguments().any(|flag| flag.get_long() == Some(key));
         if let Some(key) = file_keys.iter().find(|key| !is_known(key)) {
             let reason =

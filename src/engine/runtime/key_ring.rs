@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use quorate_base::ports::Listener;
 use quorate_api::Protocols;
 use quorate_api::door::{ListenerSpec, TlsMode};
+use quorate_base::ports::Listener;
 use quorate_tls::{self as tls, AllowedNames, CertInfo, Credentials, TlsError, TrustStore};
 use rustls::{ClientConfig, ServerConfig};
 

@@ -65,15 +65,13 @@ pub use import::{format_from_snapshot, import};
 pub use kernel::optional_features as ring_features;
 pub use memory::{check_heap_growth, start_prefault_thread, tunables_env, use_huge_pages};
 pub use peer_query::{QueryTarget, query_peer};
-pub use registry::{HelperThread, NodeSetup, Registry, SetupHook};
 use quorate_pipeline::stage_group::StageGroup;
+pub use registry::{HelperThread, NodeSetup, Registry, SetupHook};
 pub use reload::Reloader;
 pub use serve::{data_dir_owner, format, random_cluster_id, serve};
 pub use setup::LoopSetup;
 pub use socket::{bind_udp_for, connect_any, new_tcp};
-pub use start::{
-    limit_edges, load_secrets, locked_bytes, probe_ring, recommended_file_limit,
-};
+pub use start::{limit_edges, load_secrets, locked_bytes, probe_ring, recommended_file_limit};
 pub use start_error::StartError;
 pub use threads::{block_signals, pin_to_cpu, spawn, unpin};
 pub use topology::detect_topology;

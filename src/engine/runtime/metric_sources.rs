@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use quorate_base::channel::DepthFn;
 use quorate_api::door::{NodeMetrics, Totals};
+use quorate_base::channel::DepthFn;
 use quorate_observe::{Counter, Kind, LoopCounters, MetricsWriter, SharedHistogram};
 use quorate_pipeline::account::MemoryAccount;
 use quorate_pipeline::edge::{Counters, Edge, OpLatency};

@@ -26,8 +26,6 @@ impl Registry {
     }
 }
 
-
-
 /// Runs while a node starts: after recovery, and before the protocols open.
 pub type SetupHook = fn(&mut NodeSetup<'_>) -> Result<(), crate::StartError>;
 

@@ -113,8 +113,7 @@ pub fn format(config: &Config, is_joining: bool) -> Result<(ClusterId, Incarnati
     let dir = Arc::new(DataDir::open(&config.data_dir)?);
     let mut disk = FileDisk::new(dir.clone());
 
-    let Bootstrap { cluster, member_id, founders, first_boot } =
-        Bootstrap::new(config, is_joining);
+    let Bootstrap { cluster, member_id, founders, first_boot } = Bootstrap::new(config, is_joining);
     let params = disk_space::for_new_directory(config)?.params();
     wal::format(&mut disk, cluster, member_id, founders, first_boot, &params)
         .map_err(|error| wal_error(config, error))?;

@@ -6,9 +6,9 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 use std::sync::Arc;
 
+use quorate_api::door::Host;
 use quorate_base::channel::ChannelWaker;
 use quorate_base::ports::Listener;
-use quorate_api::door::Host;
 use quorate_pipeline::layout;
 use quorate_pipeline::peer::Secrets;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -319,7 +319,6 @@ fn bind<T>(
 fn is_address_in_use<T>(bind_result: &io::Result<T>) -> bool {
     bind_result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
 }
-
 
 /// Returns the clock source's name if reading it takes a system call.
 fn slow_clock_source() -> Option<String> {

@@ -9,9 +9,9 @@ mod state;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use quorate_api::door::Budget;
 use quorate_base::ports::{CloseReason, DiskEvent, Listener, NetEvent, Turn};
 use quorate_base::{ConnId, Nanos};
-use quorate_api::door::Budget;
 use quorate_observe::LoopCounters;
 use quorate_pipeline::stage_group::{Ports, StageGroup};
 use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection};

@@ -9,9 +9,9 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::LazyLock;
 
 use anyhow::{Context, Result, anyhow, bail};
-use quorate_runtime::{self as runtime, Registry};
 use quorate_runtime::admin::token;
 use quorate_runtime::config::{Config, RawConfig, Size};
+use quorate_runtime::{self as runtime, Registry};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::options::{Args, PluginSettings, path_error};
@@ -36,7 +36,8 @@ impl Program<'_> {
     /// Returns the ports of node `id`.
     fn ports(&self, id: u8, offset: u16, has_peers: bool) -> Result<Vec<(&'static str, u16)>> {
         let shift = |(door, base): (&'static str, u16)| {
-            let port = base.checked_add(offset).and_then(|port| port.checked_add(u16::from(id) - 1));
+            let port =
+                base.checked_add(offset).and_then(|port| port.checked_add(u16::from(id) - 1));
             port.map(|port| (door, port))
                 .with_context(|| format!("--port-offset {offset}: ports end at 65535"))
         };

@@ -75,7 +75,6 @@ impl Report {
     }
 }
 
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -71,8 +71,10 @@ mod tests {
 
     #[test]
     fn secrets_are_redacted_and_other_text_is_kept() {
-        let redactor =
-            Redactor::new(&RawConfig::new(&Default::default()).check(quorate_runtime::detect_topology()).unwrap(), "");
+        let redactor = Redactor::new(
+            &RawConfig::new(&Default::default()).check(quorate_runtime::detect_topology()).unwrap(),
+            "",
+        );
         for text in [
             "zk-super-digest = \"super:hunter2\"",
             "login password=hunter2 of ann",

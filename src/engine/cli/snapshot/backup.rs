@@ -63,8 +63,7 @@ impl BackupArgs {
             let delay = match self.run_once(allow_stale, &nodes) {
                 Ok(()) => interval.saturating_sub(started_at.elapsed()),
                 Err(error) => {
-                    let retry_delay =
-                        (interval / 10).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+                    let retry_delay = (interval / 10).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
                     eprintln!(
                         "quorate: no backup was made, retrying in {retry_delay:?}: {error:#}"
                     );

@@ -9,19 +9,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow, bail};
+use quorate_api::loss::{CommandPosition, DropCommand};
+use quorate_api::{ApplyContext, ApplyResult, Effects, Machine, Realms};
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{Block, BlockMut, ClusterId, Index};
 use quorate_checkpoint::snapshot_files;
+use quorate_observe::date;
 use quorate_runtime::{DataDir, FileDisk};
 use quorate_tables::Command;
 use quorate_wal::message::Base;
 use quorate_wal::{Batch, ExpectedOwner, Params, RecoveryPlan, examine, flag, snapshot};
-use quorate_observe::date;
-use quorate_api::loss::{CommandPosition, DropCommand};
-use quorate_api::{ApplyResult, ApplyContext, Effects, Machine, Realms};
 
-use super::standalone::{self, Loaded, StandaloneFile};
 use super::save::{publish, temp_path_for};
+use super::standalone::{self, Loaded, StandaloneFile};
 use crate::snapshot_chunks::SnapshotChunks;
 
 #[derive(clap::Args)]
@@ -82,8 +82,10 @@ pub fn run(realms: &Realms, args: &Args) -> Result<()> {
     let recovery = examine(&mut disk, &Params::default(), ExpectedOwner { cluster, node: None })
         .with_context(log_dir_context)?;
 
-    let load_from_dir =
-        || newest_state(realms, &mut disk, &args.log, &recovery, args.until).with_context(log_dir_context);
+    let load_from_dir = || {
+        newest_state(realms, &mut disk, &args.log, &recovery, args.until)
+            .with_context(log_dir_context)
+    };
     let cluster = recovery.superblock.cluster;
     let (base, mut machine) = initial_state.map_or_else(load_from_dir, Ok)?;
     let end_position = replay(&mut disk, &recovery, &mut machine, base, args.until)
@@ -163,7 +165,7 @@ fn newest_state(
         };
 
         let load_result = match root {
-            Some(root) => quorate_checkpoint::load(realms,base, &root, |file, offset, buf| {
+            Some(root) => quorate_checkpoint::load(realms, base, &root, |file, offset, buf| {
                 disk.read(file, offset, buf)
             })
             .with_context(|| format!("cannot load {file}")),

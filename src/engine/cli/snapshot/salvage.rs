@@ -6,6 +6,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow};
+use quorate_api::loss::LostRange;
+use quorate_api::{Machine, Realms};
 use quorate_base::Index;
 use quorate_base::ports::File;
 use quorate_checkpoint::salvage::{self, Salvaged};
@@ -14,8 +16,6 @@ use quorate_runtime::{DataDir, FileDisk};
 use quorate_tables::Command;
 use quorate_wal::message::Base;
 use quorate_wal::{ExpectedOwner, Params, RecoveryPlan, examine};
-use quorate_api::loss::LostRange;
-use quorate_api::{Machine, Realms};
 
 use super::replay;
 use super::save::temp_path_for;
@@ -109,7 +109,11 @@ fn replay_log(
 
 /// Returns the state from which the log can be replayed furthest, and among those the one that has
 /// lost least.
-fn best_state(realms: &Realms, dir: &Arc<DataDir>, recovery: &RecoveryPlan) -> Result<(Base, Salvaged)> {
+fn best_state(
+    realms: &Realms,
+    dir: &Arc<DataDir>,
+    recovery: &RecoveryPlan,
+) -> Result<(Base, Salvaged)> {
     let log = &recovery.log;
     let mut disk = FileDisk::new(dir.clone());
     let cost = |(base, state): &(Base, Salvaged)| {
@@ -136,7 +140,7 @@ fn best_state(realms: &Realms, dir: &Arc<DataDir>, recovery: &RecoveryPlan) -> R
         else {
             continue;
         };
-        match salvage::load(realms,base, root, dir.clone()).map(|state| (base, state)) {
+        match salvage::load(realms, base, root, dir.clone()).map(|state| (base, state)) {
             Ok(state) if cost(&state) == (0, 0) => return Ok(state),
             Ok(state) => best = best.into_iter().chain([state]).min_by_key(cost),
             Err(load_error) => {

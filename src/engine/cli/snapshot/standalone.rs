@@ -5,13 +5,13 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use quorate_api::level::ADVERTISED_LEVEL;
+use quorate_api::{Machine, Realms};
 use quorate_base::ports::{self, BlockingDisk, DiskFault};
 use quorate_base::{Block, Index, PAGE};
 use quorate_tables::snapshot::{Loader, SnapshotError};
 use quorate_wal::pages::{self, Root};
 use quorate_wal::snapshot::{SnapshotFileError, Trailer, VerifiedSnapshot, read_verified};
-use quorate_api::{Machine, Realms};
-use quorate_api::level::ADVERTISED_LEVEL;
 
 use crate::private_file;
 

@@ -121,7 +121,8 @@ impl Access {
         permission: Permission,
     ) -> Result<(), Reply> {
         let can_write = self.can_dashboard_write();
-        let reason = csrf::rejection_reason(request, permission, client.from, self.is_tls, can_write);
+        let reason =
+            csrf::rejection_reason(request, permission, client.from, self.is_tls, can_write);
         let Some(reason) = reason else { return Ok(()) };
 
         self.log_denial(client, ("browser", b""), &request.line(), &reason);
@@ -152,5 +153,4 @@ impl Access {
         }
         Reply::error(403, permissions::denied_message(identity, permission, self.is_tls))
     }
-
 }

@@ -40,8 +40,7 @@ impl Cluster {
     /// callers may not send commands or list sessions. Once the membership records a member's key,
     /// that key also authenticates the member.
     pub fn authenticates_peers(&self) -> bool {
-        let is_tls =
-            self.peers.keys.as_ref().is_some_and(|keys| keys.current().outbound.is_some());
+        let is_tls = self.peers.keys.as_ref().is_some_and(|keys| keys.current().outbound.is_some());
         is_tls || self.peers.secrets.is_some()
     }
 

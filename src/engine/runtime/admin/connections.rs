@@ -14,9 +14,9 @@ use quorate_pipeline::edge::{ConnectionList, EdgeAdminHandle, EdgeCommand, SortK
 use serde_json::{Value, json};
 use tokio::{sync, time};
 
-use super::node_client::NodeError;
 use super::cluster::Cluster;
 use super::json;
+use super::node_client::NodeError;
 use crate::{LoopWaker, clock};
 
 /// The maximum number of connections in a response. Each edge reports at most the same number.
@@ -118,7 +118,11 @@ impl Edges {
     }
 
     /// Lists the client connections of all members, in descending order of `sort_key`.
-    pub async fn connections(&self, cluster: &Cluster, sort_key: SortKey) -> Result<Value, NodeError> {
+    pub async fn connections(
+        &self,
+        cluster: &Cluster,
+        sort_key: SortKey,
+    ) -> Result<Value, NodeError> {
         let peers = cluster.node.cached_status().await?.other_members();
         let page = format!("connections {}", sort_key_name(sort_key));
         let local_query = self.local_connections(cluster, sort_key);

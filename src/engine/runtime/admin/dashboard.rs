@@ -14,7 +14,7 @@ pub struct DashboardFile {
     pub source_path: Option<&'static str>,
 }
 
-/// Embeds files of the dashboard from a folder of the calling crate.
+/// Embeds files of the dashboard from a folder of the calling crate. Use it in a constant.
 #[macro_export]
 macro_rules! dashboard_files {
     ($dir:literal: $($name:literal)*) => {

@@ -15,8 +15,8 @@ use tokio::task::yield_now;
 use tokio::time;
 
 use super::http::Reply;
-use super::node_client::NodeClient;
 use super::lost;
+use super::node_client::NodeClient;
 
 /// The maximum time to wait for the node to freeze its state, which means taking a copy-on-write
 /// view of it.

@@ -25,7 +25,7 @@ pub fn report_json(status: &Status) -> Value {
     status.loss_report.losses.iter().for_each(|loss| loss.range.encode(&mut ranges));
     let blocked_command =
         status.loss_report.blocked_command.map(|command| [command.index.0, command.offset]);
-    
+
     json!({
         "ranges": hex::encode(ranges),
         "blocked_command": blocked_command,

@@ -1,9 +1,9 @@
 //! The cluster overview, which one node assembles from the status reports of all members.
 
 use std::cell::RefCell;
-use std::sync::Arc;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use quorate_api::Servers;
 use quorate_base::{Member, NodeId, Role, host_of};
@@ -11,13 +11,13 @@ use quorate_observe::date;
 use quorate_pipeline::message::Status;
 use serde_json::{Value, json};
 
+use super::cluster::Cluster;
 use super::findings;
 use super::latencies::{LatencyTrackers, merge_histograms};
 use super::member_status::{MemberStatus, mark_ignored, reports};
 use super::node_client::NodeError;
 use super::peer_client::{PEER_TIMEOUT, PeerError};
 use super::status::{FileStatus, status_json};
-use super::cluster::Cluster;
 use super::{heatmap, json};
 use crate::clock;
 use crate::key_ring::KeyRing;
@@ -82,7 +82,12 @@ impl Reporter {
 
     /// Returns the last hour's latency heatmap for one kind of operation, merged over all reachable
     /// members.
-    pub async fn heatmap(&self, cluster: &Cluster, component: &str, op: &str) -> Result<Value, NodeError> {
+    pub async fn heatmap(
+        &self,
+        cluster: &Cluster,
+        component: &str,
+        op: &str,
+    ) -> Result<Value, NodeError> {
         let peers = cluster.node.cached_status().await?.other_members();
         let page = format!("hour {component} {op}");
         let mut reports = cluster.peers.query_all(&peers, &page, PEER_TIMEOUT).await;

@@ -1,13 +1,13 @@
 //! The admin port's routes, and the permission that each requires.
 
-use quorate_base::{NodeId, Permission, Step};
 use quorate_api::Servers;
 use quorate_api::browse::{Browser, SessionRef};
+use quorate_base::{NodeId, Permission, Step};
 use quorate_pipeline::edge::SortKey;
 use quorate_pipeline::message::AdminRequest;
 
-use crate::admin::http::{BadRequest, Reply, Request};
 use crate::admin::extensions::{Action, Endpoint, Extensions};
+use crate::admin::http::{BadRequest, Reply, Request};
 use crate::admin::terminate::ConnectionId;
 use crate::admin::{connections, dashboard, members};
 
@@ -110,26 +110,31 @@ const ENDPOINTS: &[(Endpoint, Parse)] = &[
         Ok(Route::Disconnect(ConnectionId::parse(id)?))
     }),
     endpoint("DELETE /session/ID", Some(Permission::Operate), |call| {
-        let session = call.browser.parse_session(call.id)
+        let session = call
+            .browser
+            .parse_session(call.id)
             .ok_or("expected a session id, as shown by /connections")?;
         Ok(Route::CloseSession(session))
     }),
     endpoint("DELETE /lease/ID", Some(Permission::Operate), |call| {
-        let lease = call.browser.parse_lease(call.id).ok_or("expected a lease id in hexadecimal")?;
+        let lease =
+            call.browser.parse_lease(call.id).ok_or("expected a lease id in hexadecimal")?;
         Ok(Route::CloseSession(lease))
     }),
     // Taking a backup does not require permission to change the cluster.
     endpoint("POST /snapshot", Some(Permission::ReadAll), |_| {
         Ok(Route::Command(AdminRequest::Snapshot))
     }),
-    endpoint("POST /transfer", Some(Permission::Operate), |Call { query, .. }| {
-        match query_param(query, "to").map(str::parse) {
-            None => Ok(Route::Command(AdminRequest::TransferLeadership(None))),
-            Some(Ok(id @ 1..)) => {
-                Ok(Route::Command(AdminRequest::TransferLeadership(Some(NodeId(id)))))
-            }
-            Some(_) => Err("to: a node's id, 1 to 255".into()),
+    endpoint("POST /transfer", Some(Permission::Operate), |Call { query, .. }| match query_param(
+        query, "to",
+    )
+    .map(str::parse)
+    {
+        None => Ok(Route::Command(AdminRequest::TransferLeadership(None))),
+        Some(Ok(id @ 1..)) => {
+            Ok(Route::Command(AdminRequest::TransferLeadership(Some(NodeId(id)))))
         }
+        Some(_) => Err("to: a node's id, 1 to 255".into()),
     }),
     endpoint("POST /member", Some(Permission::Operate), |Call { query, .. }| {
         members::parse_plan(query).map(change_members)
@@ -142,7 +147,9 @@ const ENDPOINTS: &[(Endpoint, Parse)] = &[
     }),
     endpoint("DELETE /plan", Some(Permission::Operate), |_| Ok(change_members(Vec::new()))),
     endpoint("GET /lost", Some(Permission::ReadAll), |_| Ok(Route::Lost)),
-    endpoint("DELETE /lost/ID", Some(Permission::Operate), |call| Ok(Route::DropLost(call.id.into()))),
+    endpoint("DELETE /lost/ID", Some(Permission::Operate), |call| {
+        Ok(Route::DropLost(call.id.into()))
+    }),
 ];
 
 fn change_members(steps: Vec<Step>) -> Route {
@@ -192,13 +199,15 @@ pub fn match_route<'a>(
         };
     }
 
-    match_endpoint(request, path, &doors.browser, extensions).ok_or_else(|| no_match_error(path, doors, extensions))
+    match_endpoint(request, path, &doors.browser, extensions)
+        .ok_or_else(|| no_match_error(path, doors, extensions))
 }
 
 /// Matches the admin pages of the protocols.
 fn match_page<'a>(path: &'a str, doors: &Servers) -> Option<RouteMatch<'a>> {
     doors.pages().find_map(|(door, root)| {
-        let page = path.strip_prefix(root).filter(|page| page.is_empty() || page.starts_with('/'))?;
+        let page =
+            path.strip_prefix(root).filter(|page| page.is_empty() || page.starts_with('/'))?;
         let page = page.trim_start_matches('/');
 
         let (name, permission) = doors.page_permission(door, page);
@@ -221,7 +230,11 @@ fn match_endpoint<'a>(
     for (endpoint, parse) in ENDPOINTS {
         if let Some(id) = match_id(endpoint) {
             let parse = Box::new(move || parse(&Call { id, query: &request.query, browser }));
-            return Some(RouteMatch { name: endpoint.name, permission: endpoint.permission, parse });
+            return Some(RouteMatch {
+                name: endpoint.name,
+                permission: endpoint.permission,
+                parse,
+            });
         }
     }
 
@@ -247,7 +260,8 @@ fn match_path<'a>(pattern: &str, path: &'a str) -> Option<&'a str> {
 
 fn no_match_error(path: &str, doors: &Servers, extensions: &Extensions) -> Reply {
     let all_endpoints = ENDPOINTS.iter().map(|(endpoint, _)| endpoint);
-    let all_endpoints = all_endpoints.chain(extensions.endpoints.iter().map(|(endpoint, _)| endpoint));
+    let all_endpoints =
+        all_endpoints.chain(extensions.endpoints.iter().map(|(endpoint, _)| endpoint));
     let (_, mut paths): (Vec<_>, Vec<_>) = all_endpoints.map(split_name).unzip();
     if paths.iter().any(|pattern| match_path(pattern, path).is_some()) {
         return Reply::error(405, "this path does not support this method");

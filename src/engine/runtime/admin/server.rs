@@ -81,13 +81,9 @@ impl Job {
     }
 }
 
-
 impl Server {
     pub fn new(backend: Backend) -> Server {
-        Server {
-            backend,
-            cluster_cache: ResponseCache::new(CLUSTER_CACHE_TTL),
-        }
+        Server { backend, cluster_cache: ResponseCache::new(CLUSTER_CACHE_TTL) }
     }
 
     /// Samples latencies once per second and serves peer queries, until the process exits.
@@ -138,9 +134,9 @@ impl Server {
                 log_forwarded_command(query, &format!("{method} {target}"), &response);
                 Ok(response)
             }
-            _ => extensions.report(page).ok_or_else(|| {
-                format!("this release has no page {page:?} for other nodes").into()
-            }),
+            _ => extensions
+                .report(page)
+                .ok_or_else(|| format!("this release has no page {page:?} for other nodes").into()),
         }
     }
 
@@ -246,8 +242,12 @@ impl Server {
             },
             Route::Command(command) => cluster.run_command(command, request_line).await,
             Route::Connections(key) => Reply::json(200, edges.connections(cluster, key).await?),
-            Route::Disconnect(id) => terminate::disconnect(cluster, edges, id, request_line).await?,
-            Route::CloseSession(session) => terminate::close_session(pages, edges, &session).await?,
+            Route::Disconnect(id) => {
+                terminate::disconnect(cluster, edges, id, request_line).await?
+            }
+            Route::CloseSession(session) => {
+                terminate::close_session(pages, edges, &session).await?
+            }
             Route::Lost => lost::list(cluster, realms).await?,
             Route::DropLost(id) => match cluster.remote_leader().await {
                 Some(leader) => cluster.forward_to(&leader, request_line).await,

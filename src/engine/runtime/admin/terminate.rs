@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use quorate_base::{ConnId, NodeId};
 use quorate_api::browse::SessionRef;
+use quorate_base::{ConnId, NodeId};
 use quorate_pipeline::edge::EdgeCommand;
 use serde_json::json;
 use tokio::time;
 
 use super::cluster::Cluster;
 use super::connections::Edges;
-use super::pages::Pages;
 use super::http::{BadRequest, Reply};
+use super::pages::Pages;
 
 /// How many times to check, `POLL_INTERVAL` apart, whether this node has applied the command that
 /// ends a session.

@@ -12,8 +12,8 @@ use std::io::{self, Read, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use quorate_base::{Nanos, Permission};
 use quorate_api::door::secret::matches;
+use quorate_base::{Nanos, Permission};
 use ring::hmac;
 use serde_json::json;
 

@@ -9,10 +9,10 @@ use quorate_observe::{Step, Trace, TraceQuery};
 use quorate_pipeline::message::{AdminRequest, AdminResponse};
 use serde_json::{Value, json};
 
-use super::node_client::NodeError;
-use super::peer_client::PEER_TIMEOUT;
 use super::cluster::Cluster;
 use super::json;
+use super::node_client::NodeError;
+use super::peer_client::PEER_TIMEOUT;
 
 /// The maximum number of batches in one response.
 const BATCHES_MAX: usize = 10;
@@ -92,51 +92,51 @@ fn trace_json(node: u8, batch: &Trace) -> Value {
     })
 }
 
-    /// Returns this node's traces for `selector`.
-    pub async fn local_traces(cluster: &Cluster, selector: &str) -> Result<Value, TraceError> {
-        let query = parse_selector(selector)
-            .ok_or_else(|| TraceError::InvalidSelector(selector.to_owned()))?;
-        let node = cluster.node.cached_status().await?.node.0;
+/// Returns this node's traces for `selector`.
+pub async fn local_traces(cluster: &Cluster, selector: &str) -> Result<Value, TraceError> {
+    let query =
+        parse_selector(selector).ok_or_else(|| TraceError::InvalidSelector(selector.to_owned()))?;
+    let node = cluster.node.cached_status().await?.node.0;
 
-        let response = cluster.node.call(AdminRequest::Traces(query)).await?;
-        let AdminResponse::Traces(traces) = response else {
-            return Err(NodeError::UnexpectedResponse.into());
-        };
+    let response = cluster.node.call(AdminRequest::Traces(query)).await?;
+    let AdminResponse::Traces(traces) = response else {
+        return Err(NodeError::UnexpectedResponse.into());
+    };
 
-        if selector == "timeline" {
-            return Ok(traces.iter().map(timeline_json).collect());
-        }
-        let traces: Vec<_> = traces.iter().map(|batch| trace_json(node, batch)).collect();
-        Ok(json!({ "traces": traces }))
+    if selector == "timeline" {
+        return Ok(traces.iter().map(timeline_json).collect());
+    }
+    let traces: Vec<_> = traces.iter().map(|batch| trace_json(node, batch)).collect();
+    Ok(json!({ "traces": traces }))
+}
+
+/// Returns the leader's trace of each selected batch, joined with the other members' traces of
+/// that batch.
+pub async fn traces(cluster: &Cluster, selector: &str) -> Result<Value, TraceError> {
+    if selector == "timeline" {
+        return local_traces(cluster, selector).await;
     }
 
-    /// Returns the leader's trace of each selected batch, joined with the other members' traces of
-    /// that batch.
-    pub async fn traces(cluster: &Cluster, selector: &str) -> Result<Value, TraceError> {
-        if selector == "timeline" {
-            return local_traces(cluster, selector).await;
-        }
-
-        let traces = collect_traces(cluster, selector).await?;
-        let batches = leader_traces(traces, selector == "last");
-        let indexes: Vec<String> = batches.iter().map(|batch| batch["batch"].to_string()).collect();
-        if indexes.is_empty() {
-            return Ok(json!({ "batches": [] }));
-        }
-
-        let member_traces = collect_traces(cluster, &format!("batches-{}", indexes.join("-"))).await?;
-        Ok(json!({ "batches": join_member_traces(batches, &member_traces) }))
+    let traces = collect_traces(cluster, selector).await?;
+    let batches = leader_traces(traces, selector == "last");
+    let indexes: Vec<String> = batches.iter().map(|batch| batch["batch"].to_string()).collect();
+    if indexes.is_empty() {
+        return Ok(json!({ "batches": [] }));
     }
 
-    async fn collect_traces(cluster: &Cluster, selector: &str) -> Result<Vec<Value>, TraceError> {
-        let peers = cluster.node.cached_status().await?.other_members();
-        let local_response = local_traces(cluster, selector).await?;
-        let page = format!("trace {selector}");
-        let results = cluster.peers.query_all(&peers, &page, PEER_TIMEOUT).await;
+    let member_traces = collect_traces(cluster, &format!("batches-{}", indexes.join("-"))).await?;
+    Ok(json!({ "batches": join_member_traces(batches, &member_traces) }))
+}
 
-        let responses = results.iter().flatten().chain([&local_response]);
-        Ok(responses.flat_map(|response| json::items(&response["traces"])).cloned().collect())
-    }
+async fn collect_traces(cluster: &Cluster, selector: &str) -> Result<Vec<Value>, TraceError> {
+    let peers = cluster.node.cached_status().await?.other_members();
+    let local_response = local_traces(cluster, selector).await?;
+    let page = format!("trace {selector}");
+    let results = cluster.peers.query_all(&peers, &page, PEER_TIMEOUT).await;
+
+    let responses = results.iter().flatten().chain([&local_response]);
+    Ok(responses.flat_map(|response| json::items(&response["traces"])).cloned().collect())
+}
 
 /// Returns up to `BATCHES_MAX` of the traces that a leader recorded. The slowest come first, or the
 /// newest if `newest_first` is set.

@@ -18,10 +18,10 @@ use tokio::net::TcpStream;
 use tokio::task::spawn_local;
 use tokio_rustls::TlsAcceptor;
 
+use super::access::Client;
 use super::admission::Permit;
 use super::download::Download;
 use super::http::{Reply, Request};
-use super::access::Client;
 use super::server::{Job, Outcome, Server};
 
 /// The size limit for the head of a request. The same limit applies separately to the body.

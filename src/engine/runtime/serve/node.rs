@@ -4,10 +4,11 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use quorate_api::door::Host;
+use quorate_api::{Realms, Servers, WorkLimits};
 use quorate_base::channel::{ChannelWaker, noop_waker};
 use quorate_base::ports::Listener;
 use quorate_base::{Nanos, Origin};
-use quorate_api::door::Host;
 use quorate_observe::{LoopCounters, Task};
 use quorate_pipeline::account::MemoryAccount;
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
@@ -18,7 +19,6 @@ use quorate_pipeline::order::OrderLimits;
 use quorate_pipeline::peer::{DirKey, Peers};
 use quorate_replica::Replica;
 use quorate_wal::Params;
-use quorate_api::{Realms, Servers, WorkLimits};
 
 use super::Storage;
 use super::security::Security;

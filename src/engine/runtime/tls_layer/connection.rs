@@ -3,9 +3,9 @@
 use std::io::{Read, Write};
 use std::net::SocketAddr;
 
+use quorate_api::door::{Budget, Charge};
 use quorate_base::ports::{CloseReason, Listener, Net, NetEvent};
 use quorate_base::{ConnId, SendBuffer};
-use quorate_api::door::{Budget, Charge};
 use quorate_tls::{self as tls, TrustStore};
 use rustls::Connection;
 

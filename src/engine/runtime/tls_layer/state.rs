@@ -4,9 +4,9 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
+use quorate_api::door::Budget;
 use quorate_base::ports::{Listener, Net, NetEvent};
 use quorate_base::{ANYBODY, ConnId, Nanos, checksum};
-use quorate_api::door::Budget;
 use quorate_observe::{Audit, AuditEvent, LoopCounters, Throttle};
 use quorate_pipeline::unauthenticated::UnauthenticatedPeers;
 use rustls::{ClientConfig, Connection, ServerConfig};

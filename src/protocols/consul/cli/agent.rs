@@ -22,8 +22,8 @@ use std::os::unix::fs::DirBuilderExt;
 
 use anyhow::{Context, Result, anyhow, bail};
 use keys::KEYS;
-use quorate_consul::door::VERSION;
 use quorate_consul::Consul;
+use quorate_consul::door::VERSION;
 use quorate_runtime::{self as runtime, Registry};
 use raw_settings::HelpRequested;
 use settings::{Settings, StartupPlan};
@@ -112,7 +112,11 @@ fn read_settings(flags: &[String]) -> Result<(Settings, Vec<String>)> {
     Ok((settings, warnings))
 }
 
-fn build_plan(registry: &Registry, settings: Settings, mut warnings: Vec<String>) -> Result<StartupPlan> {
+fn build_plan(
+    registry: &Registry,
+    settings: Settings,
+    mut warnings: Vec<String>,
+) -> Result<StartupPlan> {
     let extra_args =
         config_file::read_args_file(registry, settings.extra_config.as_deref(), "-quorate-config")?;
     let mut plan = settings.into_plan(registry, extra_args)?;

@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use quorate_api::Machine;
-use quorate_consul::realm::Catalog;
-use quorate_consul::realm::restore::CatalogImporter;
 use quorate_consul::door::archive::{ArchiveReader, Importer};
 use quorate_consul::door::default_node_name;
+use quorate_consul::realm::Catalog;
+use quorate_consul::realm::restore::CatalogImporter;
 
 use quorate_cli::Registry;
 use quorate_cli::config_file::ConfigArgs;
@@ -41,14 +41,12 @@ pub fn run(registry: &Registry, args: &Args) -> Result<()> {
     }
 
     let datacenter = &config.protocols.get::<Consul>().datacenters.local_name;
-    let importer =
-        Importer::new(datacenter, servers, false, args.sessions);
+    let importer = Importer::new(datacenter, servers, false, args.sessions);
     let (catalog, importer) =
         read_snapshot(&args.file, importer).with_context(|| args.file.display().to_string())?;
 
     let realms = registry.protocols.realms();
-    let ready_message =
-        create_data_dir(&config, Machine::with_realm(&realms, catalog))?;
+    let ready_message = create_data_dir(&config, Machine::with_realm(&realms, catalog))?;
     println!("{} up to index {}", format_counts(&importer.imported), importer.last_index);
     if !importer.skipped.is_empty() {
         println!("skipped as unsupported: {}", format_counts(&importer.skipped));

@@ -15,6 +15,12 @@ const COMMAND: Endpoint = Endpoint { name: "POST /move/ID", permission: Some(Per
 /// The endpoints that this plug-in adds to the admin port.
 pub const ENDPOINTS: [Endpoint; 3] = [STATUS, DATA, COMMAND];
 
+const PAGE: DashboardPage = DashboardPage {
+    name: "move",
+    title: "Move",
+    files: dashboard_files!("dashboard": "move.js" "steps.js"),
+};
+
 /// The name under which other members fetch the mover's report.
 const REPORT_NAME: &str = "move";
 
@@ -40,8 +46,7 @@ pub fn register(admin: &mut Extensions, mailbox: Option<Arc<Mailbox>>) {
         writer.gauge("move_alarm", help, &[], u64::from(has_alarm));
     }));
 
-    let files = dashboard_files!("dashboard": "move.js" "steps.js");
-    admin.dashboard_pages.push(DashboardPage { name: "move", title: "Move", files });
+    admin.dashboard_pages.push(PAGE);
 }
 
 #[derive(Clone)]

@@ -25,7 +25,6 @@ pub struct Args {
     tls: TlsArgs,
 }
 
-
 pub fn run(args: &Args) -> Result<()> {
     let path = &args.file;
     let temp_path = temp_path_for(&args.file)?;

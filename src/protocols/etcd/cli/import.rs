@@ -13,21 +13,21 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use quorate_api::Machine;
 use quorate_base::ClusterId;
+use quorate_cli::Registry;
+use quorate_cli::import::create_data_dir;
+use quorate_etcd::Etcd;
 use quorate_etcd::bolt::records::{self, Change};
 use quorate_etcd::bolt::{Database, Error, Source};
+use quorate_etcd::mover::MoveConfig;
 use quorate_etcd::mover::{Spool, snapshot};
 use quorate_kv::{Kv, KvImporter};
 use quorate_runtime as runtime;
 use quorate_runtime::config::Config;
-use quorate_etcd::Etcd;
-use quorate_etcd::mover::MoveConfig;
-use quorate_cli::Registry;
-use quorate_cli::import::create_data_dir;
 use ring::hmac;
 
-use quorate_cli::config_file::{self, ConfigArgs};
 use crate::client::EtcdClient;
 use crate::mover::{self, TempFile};
+use quorate_cli::config_file::{self, ConfigArgs};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -95,8 +95,7 @@ pub fn run(registry: &Registry, args: &Args) -> Result<()> {
 
     let revision = kv.revision();
     let realms = registry.protocols.realms();
-    let ready_message =
-        create_data_dir(&config, Machine::with_realm(&realms, kv))?;
+    let ready_message = create_data_dir(&config, Machine::with_realm(&realms, kv))?;
     println!(
         "{changes} changes up to revision {revision}, {leases} leases and {users} users; \
          {ready_message}"

@@ -23,7 +23,9 @@ use rustls::ClientConfig;
 
 use quorate_etcd::Etcd;
 use quorate_etcd::mover::MoveConfig;
-use quorate_runtime::{self as runtime, HelperThread, LoopWaker, NodeSetup, StartError, TEMP_FILE_BYTES};
+use quorate_runtime::{
+    self as runtime, HelperThread, LoopWaker, NodeSetup, StartError, TEMP_FILE_BYTES,
+};
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of bytes read from one connection in a turn.
@@ -90,7 +92,6 @@ pub fn read_user(file: &Path) -> Result<(String, String), ConfigError> {
         ))
     })
 }
-
 
 /// An unnamed file (`O_TMPFILE`), which is deleted when it is closed or the process exits.
 pub struct TempFile {

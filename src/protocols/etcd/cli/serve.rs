@@ -22,8 +22,8 @@ mod urls;
 use anyhow::{Context, Result, anyhow, bail};
 use flags::{Effect, FLAGS};
 use quorate_etcd::door::VERSION;
-use quorate_runtime::{self as runtime, Registry};
 use quorate_runtime::config::Config;
+use quorate_runtime::{self as runtime, Registry};
 use raw_settings::{EarlyExit, RawSettings};
 use settings::{Settings, StartupPlan};
 
@@ -87,8 +87,11 @@ fn build_plan(registry: &Registry, args: &[String]) -> Result<StartupPlan> {
     let raw_values = raw_settings::read(args, &environment, |path| std::fs::read_to_string(path))?;
     let (settings, mut warnings) = apply_settings(raw_values)?;
 
-    let extra_args =
-        config_file::read_args_file(registry, settings.extra_config.as_deref(), "--quorate-config")?;
+    let extra_args = config_file::read_args_file(
+        registry,
+        settings.extra_config.as_deref(),
+        "--quorate-config",
+    )?;
     let mut plan = settings.into_plan(registry, extra_args)?;
     warnings.append(&mut plan.warnings);
     Ok(StartupPlan { warnings, ..plan })

@@ -1,8 +1,8 @@
 //! The plug-in for the native protocol. It adds `quorate get`, `put` and related commands, which
 //! access the key-value store behind the native and etcd doors. Start with [`plugin`].
 
-mod lease;
 mod keys;
+mod lease;
 mod lock;
 mod read;
 mod txn;

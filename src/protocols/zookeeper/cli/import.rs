@@ -76,8 +76,7 @@ pub fn run(registry: &Registry, args: &Args) -> Result<()> {
     let zxid = state.zxid;
     let tree = state.into_tree().map_err(|error| anyhow!("{}: {error}", args.datadir.display()))?;
     let realms = registry.protocols.realms();
-    let ready_message =
-        create_data_dir(&config, Machine::with_realm(&realms, tree))?;
+    let ready_message = create_data_dir(&config, Machine::with_realm(&realms, tree))?;
     println!("{nodes} nodes and {sessions} sessions as of zxid 0x{zxid:x}; {ready_message}");
     Ok(())
 }

@@ -17,12 +17,12 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, anyhow};
 use ensemble::Ensemble;
 use environment::Environment;
-use quorate_zookeeper::ZooKeeper;
-use quorate_zookeeper::door::{self, FRAME_LIMIT};
-use quorate_zookeeper::door::LocalSessionMode;
 use quorate_runtime::config::{self, ClientAuth, RawConfig};
 use quorate_runtime::{Registry, detect_topology};
 use quorate_tls as tls;
+use quorate_zookeeper::ZooKeeper;
+use quorate_zookeeper::door::LocalSessionMode;
+use quorate_zookeeper::door::{self, FRAME_LIMIT};
 use quorate_zookeeper::realm::servers::ServerSpec;
 
 use quorate_cli::config_file::{self, ConfigArgs, ConfigFormat, LoadedConfig};

@@ -252,8 +252,14 @@ impl SimCluster {
             protocols().args_from_toml(&self.settings.doors_toml).map_err(anyhow::Error::msg)?;
         let data_dir = Path::new("data");
         let doors = &args.per_door();
-        let node_settings =
-            NodeSettings { id, data_dir, peer: Some(address(id)), has_tls: false, memory_budget: u64::MAX, doors };
+        let node_settings = NodeSettings {
+            id,
+            data_dir,
+            peer: Some(address(id)),
+            has_tls: false,
+            memory_budget: u64::MAX,
+            doors,
+        };
         let (addresses, mut configs) = args.validate(&node_settings).map_err(anyhow::Error::msg)?;
         configs.get_mut::<quorate_etcd::Etcd>().mover.clone_from(&channels);
 

@@ -208,22 +208,22 @@ fn load_registry(config: &AgentConfig) -> Result<Registry> {
 impl Agent {
     fn new(config: AgentConfig, reload_config: ReloadFn, registry: Registry) -> Result<Agent> {
         Ok(Agent {
-        reload_config,
-        id: config.id.clone().map_or_else(|| load_node_id(&config.data_dir), Ok)?,
-        meta: Mutex::default(),
-        default_token: SharedToken::default(),
-        agent_token: SharedToken::default(),
-        servers: ServerPool::new(&config),
-        registry: registry.into(),
-        change_lock: Mutex::default(),
-        sync_tasks: sync::SyncTasks::default(),
-        is_leaving: false.into(),
-        is_name_taken: false.into(),
-        heartbeat_lock: Mutex::default(),
-        http_cache: Cache::default(),
-        dns_cache: Cache::default(),
-        config,
-    })
+            reload_config,
+            id: config.id.clone().map_or_else(|| load_node_id(&config.data_dir), Ok)?,
+            meta: Mutex::default(),
+            default_token: SharedToken::default(),
+            agent_token: SharedToken::default(),
+            servers: ServerPool::new(&config),
+            registry: registry.into(),
+            change_lock: Mutex::default(),
+            sync_tasks: sync::SyncTasks::default(),
+            is_leaving: false.into(),
+            is_name_taken: false.into(),
+            heartbeat_lock: Mutex::default(),
+            http_cache: Cache::default(),
+            dns_cache: Cache::default(),
+            config,
+        })
     }
 
     fn spawn_task(self: &Arc<Agent>, work: impl FnOnce(&Arc<Agent>) + Send + 'static) {

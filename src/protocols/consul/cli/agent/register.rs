@@ -9,10 +9,10 @@ use std::path::PathBuf;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use quorate_consul::realm::ACL_NOT_FOUND;
+use quorate_cli::http_client::{self, HttpRequest, Limits};
 use quorate_consul::door::local::ADMIN_TOKEN_HEADER;
 use quorate_consul::door::secrets::SharedToken;
-use quorate_cli::http_client::{self, HttpRequest, Limits};
+use quorate_consul::realm::ACL_NOT_FOUND;
 use quorate_tls::Socket;
 use serde_json::Value;
 

@@ -10,9 +10,9 @@ use quorate_base::keys::{Listen, default_conns_per_address};
 use quorate_base::parse_duration;
 use quorate_consul::door::permissions::AclMode;
 use quorate_consul::door::{LISTENER, TLS_LISTENER, datacenters};
+use quorate_consul::{Consul, Dns};
 use quorate_runtime::config::{self, ClientAuth, Config, HostTls, RawConfig};
 use quorate_runtime::{Registry, detect_topology};
-use quorate_consul::{Consul, Dns};
 use serde_json::{Map, Value};
 
 use super::register::{Definition, Endpoint};
@@ -255,7 +255,8 @@ impl Settings {
 
         let mut defaults = RawConfig::new(registry);
         defaults.protocols.get_mut::<Consul>().consul_loopback_checks = Some(self.is_dev);
-        let mut config = flags.or(extra_args).or(defaults).check_as_replacement(detect_topology())?;
+        let mut config =
+            flags.or(extra_args).or(defaults).check_as_replacement(detect_topology())?;
         self.configure_doors(&mut config);
         warnings.extend(self.exposure_warning(&ports));
 
@@ -278,7 +279,9 @@ impl Settings {
         let mut args = config::Args {
             log: Some(self.log_level()),
             data: Some(self.data_dir.clone().into()),
-            peer_secret: Some(&self.peer_secret_file).filter(|file| !file.is_empty()).map(PathBuf::from),
+            peer_secret: Some(&self.peer_secret_file)
+                .filter(|file| !file.is_empty())
+                .map(PathBuf::from),
             plaintext: Some(true),
             ..config::Args::default()
         };
@@ -430,7 +433,8 @@ impl Settings {
     /// Returns the services and checks in the order of their registration, each with a token.
     fn into_definitions(self) -> Vec<Definition> {
         let Settings { mut definitions, default_token, management_token, .. } = self;
-        let fallback_token = if default_token.is_empty() { management_token } else { default_token };
+        let fallback_token =
+            if default_token.is_empty() { management_token } else { default_token };
         for definition in definitions.iter_mut().filter(|definition| definition.token.is_empty()) {
             definition.token.clone_from(&fallback_token);
         }

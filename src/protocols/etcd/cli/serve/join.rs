@@ -9,9 +9,9 @@ use quorate_base::{ClusterId, Incarnation, Member, Membership, NodeId};
 use quorate_etcd::Etcd;
 use quorate_tls as tls;
 
-use quorate_cli::discovery::{self, MembersResult};
 use crate::serve::settings::StartupPlan;
 use crate::serve::urls::Url;
+use quorate_cli::discovery::{self, MembersResult};
 
 /// How long to wait for a member that knows this node. A recent `etcdctl member add` may not have
 /// reached all members yet.

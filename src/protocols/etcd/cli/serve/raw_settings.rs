@@ -6,8 +6,8 @@
 use anyhow::{Context, Result, bail};
 use yaml_rust2::{Yaml, YamlLoader};
 
-use quorate_cli::error::Hint;
 use crate::serve::flags::{FLAGS, Flag, ValueKind, find};
+use quorate_cli::error::Hint;
 
 /// A reason to exit without starting the server.
 #[derive(Debug, thiserror::Error)]

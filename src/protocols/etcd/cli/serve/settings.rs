@@ -199,7 +199,8 @@ struct Founders {
 
 impl Founders {
     fn apply_to(&self, config: &mut Config, cluster_token: &str) {
-        let to_member = |((_, urls), id): (&(String, Vec<Url>), u8)| (NodeId(id), urls[0].address.clone());
+        let to_member =
+            |((_, urls), id): (&(String, Vec<Url>), u8)| (NodeId(id), urls[0].address.clone());
         config.node = NodeId(self.own_index as u8 + 1);
         config.members = self.members.iter().zip(1..).map(to_member).collect();
         config.cluster = Some(cluster_id(cluster_token, &self.members));
@@ -257,7 +258,8 @@ impl Settings {
         let founders = self.founders()?;
         let listeners = self.listeners(&founders)?;
 
-        let data_dir = self.data_dir.clone().unwrap_or_else(|| format!("{}.etcd", self.name).into());
+        let data_dir =
+            self.data_dir.clone().unwrap_or_else(|| format!("{}.etcd", self.name).into());
         let mut certs_to_generate = Vec::new();
         let clients = self.tls_options(Side::Clients, &data_dir, &mut certs_to_generate)?;
         let peers = self.tls_options(Side::Peers, &data_dir, &mut certs_to_generate)?;
@@ -406,7 +408,11 @@ impl Settings {
             door.streams_max = limit.min(door.streams_max as u64) as usize;
         }
         door.has_v2 = self.has_v2;
-        door.storage_policy.get_or_insert(StoragePolicy { quota: self.quota, retention, member: 0 });
+        door.storage_policy.get_or_insert(StoragePolicy {
+            quota: self.quota,
+            retention,
+            member: 0,
+        });
         door.progress_interval = self.progress_interval.unwrap_or(door.progress_interval);
     }
 }

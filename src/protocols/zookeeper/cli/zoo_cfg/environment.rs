@@ -9,4 +9,3 @@ pub struct Environment<'a> {
     pub read: &'a dyn Fn(&Path) -> Option<String>,
     pub resolve: &'a dyn Fn(&str, u16) -> Option<SocketAddr>,
 }
-

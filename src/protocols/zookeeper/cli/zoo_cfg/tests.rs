@@ -84,7 +84,10 @@ fn servers_may_be_listed_in_a_separate_file() {
     let zoo_config =
         parse_config("dataDir=/d\ndynamicConfigFile=/conf/zoo.cfg.dynamic\n", "2").unwrap();
     assert_eq!(zoo_config.ensemble.unwrap().members.len(), 2);
-    assert_eq!(zoo_config.args.protocols.get::<ZooKeeper>().zk, Some("0.0.0.0:2181".parse().unwrap()));
+    assert_eq!(
+        zoo_config.args.protocols.get::<ZooKeeper>().zk,
+        Some("0.0.0.0:2181".parse().unwrap())
+    );
     assert_eq!(zoo_config.warnings, [""; 0]);
     assert!(
         parse_config("dataDir=/d\ndynamicConfigFile=/none", "2").unwrap_err().contains("/none")
@@ -151,8 +154,8 @@ fn the_secure_port_serves_the_door_with_tls() {
         ssl.trustStore.location=/ca.pem\n";
     let ZooConfig { args, warnings, .. } = parse_config(text, "1").unwrap();
     assert_eq!(args.protocols.get::<ZooKeeper>().zk_tls, Some("127.0.0.1:2281".parse().unwrap()));
-    let [cert, key, ca] =
-        [&args.engine.tls_cert, &args.engine.tls_key, &args.engine.tls_ca].map(|file| file.clone().unwrap());
+    let [cert, key, ca] = [&args.engine.tls_cert, &args.engine.tls_key, &args.engine.tls_ca]
+        .map(|file| file.clone().unwrap());
     assert_eq!([cert, key, ca], ["/k.pem", "/k.pem", "/ca.pem"].map(PathBuf::from));
     assert_eq!((args.engine.tls_client_auth, warnings), (Some(ClientAuth::Optional), vec![]));
     // Without a usable key store, startup must fail. The server must neither serve the secure port

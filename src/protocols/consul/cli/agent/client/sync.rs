@@ -157,8 +157,6 @@ mod tests {
     use quorate_consul::door::local::{Change, Registry};
     use serde_json::json;
 
-    use super::*;
-
     /// Runs an HTTP check of `url`, and returns its status and output.
     fn run_check(url: &str, allows_loopback: bool) -> (&'static str, String) {
         let check =

@@ -4,8 +4,8 @@ use quorate_api::Protocols;
 use quorate_native::Native;
 
 use super::*;
-use quorate_cli::error;
 use crate::serve::{apply_settings, raw_settings};
+use quorate_cli::error;
 
 const PEER_TLS: [&str; 2] = [
     "--initial-advertise-peer-urls=https://localhost:2380",
@@ -29,7 +29,9 @@ fn build_plan(flags: &[&str]) -> Result<StartupPlan, String> {
 fn build_plan_with(flags: &[&str], extra_args: RawConfig) -> Result<StartupPlan, String> {
     let args: Vec<String> = flags.iter().map(|flag| flag.to_string()).collect();
     let plan = || {
-        apply_settings(raw_settings::read(&args, &[], |_| unreachable!())?)?.0.into_plan(&registry(), extra_args)
+        apply_settings(raw_settings::read(&args, &[], |_| unreachable!())?)?
+            .0
+            .into_plan(&registry(), extra_args)
     };
     plan().map_err(error::message)
 }
@@ -47,7 +49,10 @@ fn the_default_is_one_node_on_loopback() {
     );
     assert!(config.admin.is_none() && config.host_tls.is_none());
     assert_eq!(config.protocols.get::<Native>().kv.auto_compact_limit, None);
-    assert_eq!(config.protocols.get::<Etcd>().client_urls.as_deref(), Some("http://localhost:2379"));
+    assert_eq!(
+        config.protocols.get::<Etcd>().client_urls.as_deref(),
+        Some("http://localhost:2379")
+    );
     assert!(plan.warnings.is_empty() && plan.peer_urls.is_empty() && !plan.is_joining);
 }
 
@@ -97,7 +102,8 @@ fn each_url_determines_whether_its_port_uses_tls() {
 
 #[test]
 fn quorate_settings_come_from_a_separate_file() {
-    let extra_args = RawConfig::from_toml(&registry(), 
+    let extra_args = RawConfig::from_toml(
+        &registry(),
         "admin = '127.0.0.1:9'\nnative = '127.0.0.1:8'\nelection-timeout-ms = 700",
     )
     .unwrap();
