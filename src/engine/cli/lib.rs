@@ -1,8 +1,8 @@
 //! The command line of a replicated server. This crate knows no protocol.
 //!
 //! A program is an [`App`] with a list of [`Plugin`]s. The app has the commands that run and
-//! operate a cluster, such as `serve`, `dev`, `status` and `snapshot`. Each plug-in adds a protocol,
-//! and the commands that belong to it.
+//! operate a cluster, such as `serve`, `dev`, `status` and `snapshot`. Each plug-in adds a
+//! protocol, and the commands that belong to it.
 //!
 //! The public modules hold what the commands of plug-ins share with those of the engine.
 

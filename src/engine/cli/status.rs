@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     fn sample_cluster(severities: &[&str]) -> Value {
-        let finding = |severity: &&str| json!({ "severity": severity, "message": "It is so.", "remedy": "Do this." });
+        let finding = |level| json!({ "severity": level, "message": "So.", "remedy": "Do this." });
         json!({
             "cluster": "c0ffee", "leader": 1, "epoch": 7, "commit": 9, "queried_node": 2,
             "findings": severities.iter().map(finding).collect::<Vec<_>>(),

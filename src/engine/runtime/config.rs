@@ -1,5 +1,5 @@
-//! The node's configuration. [`RawConfig`] holds the values from a file or from flags, and [`Config`]
-//! holds the validated result.
+//! The node's configuration. [`RawConfig`] holds the values from a file or from flags, and
+//! [`Config`] holds the validated result.
 
 mod certificates;
 mod permissions;
@@ -302,7 +302,7 @@ impl RawConfig {
     }
 
     /// Like `check`, for a node that takes the place of another server. The ports that are open by
-    /// default stay closed unless a file names them, so that several such nodes can run on one host.
+    /// default stay closed unless a file names them, so that several such nodes can share a host.
     pub fn check_as_replacement(mut self, topology: Topology) -> Result<Config, ConfigError> {
         let defaults = RawConfig::new(&self.registry).check(topology.clone())?;
         let mut closed_listeners = Vec::new();

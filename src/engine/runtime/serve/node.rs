@@ -227,7 +227,7 @@ impl<'a> Node<'a> {
         Ok(threads)
     }
 
-    /// Starts the doors' workers, the threads of the setup hooks, and the thread that prefaults memory.
+    /// Starts the doors' workers, the setup hooks' threads, and the one that prefaults memory.
     fn start_helper_threads(&mut self) -> io::Result<()> {
         let edge_wakers: Vec<_> =
             (0..self.edges.len()).map(|index| self.waker(Endpoint::Edge(index))).collect();
@@ -473,6 +473,7 @@ fn build_edges(
             connections_max: balancers[index].connections_max(),
             ..Default::default()
         };
+
         let mut edge = Edge::new(
             origin,
             account.edge_limits(),

@@ -211,12 +211,9 @@ fn print_seal(nodes: &AdminTargets) {
 /// Starts the move command `target` (its name and query string), and prints its steps until it
 /// finishes. Returns the command's report.
 fn run_command(nodes: &AdminTargets, target: &str) -> Result<Value> {
-    let id = nodes::send_command(
-        &nodes.node_with_leader()?.endpoint,
-        "POST",
-        &format!("/move/{target}"),
-    )?["command"]
-        .take();
+    let endpoint = nodes.node_with_leader()?.endpoint;
+    let id = nodes::send_command(&endpoint, "POST", &format!("/move/{target}"))?["command"].take();
+
     let mut step_count = 0;
     let mut note_count = 0;
     loop {
@@ -227,6 +224,7 @@ fn run_command(nodes: &AdminTargets, target: &str) -> Result<Value> {
                  taken effect"
             );
         }
+
         for step in json::items(&command["steps"]).skip(step_count) {
             step_count += 1;
             println!(
@@ -242,6 +240,7 @@ fn run_command(nodes: &AdminTargets, target: &str) -> Result<Value> {
             note_count += 1;
             println!("{}", json::text(note));
         }
+
         match command["error"].as_str() {
             Some(error) => bail!("{error}"),
             None if command["done"] == true => return Ok(command),

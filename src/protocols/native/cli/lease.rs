@@ -56,7 +56,12 @@ impl Lease {
                 let mut text =
                     format!("{:.1} of {} s left", info.remaining_ms as f64 / 1e3, info.granted_s);
                 keys.iter().for_each(|key| text += &format!("\n{key}"));
-                let object = json!({ "left_ms": info.remaining_ms, "seconds": info.granted_s, "keys": keys });
+
+                let object = json!({
+                    "left_ms": info.remaining_ms,
+                    "seconds": info.granted_s,
+                    "keys": keys,
+                });
                 print_result(format, &text, &object)?;
             }
             Lease::Revoke { lease } => {

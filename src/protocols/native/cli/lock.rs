@@ -41,7 +41,8 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct Lock {
     name: String,
     /// Seconds after which the lock is released if its holder does not respond.
-    #[arg(long, default_value_t = 10, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(2..))]
+    #[arg(long, default_value_t = 10, value_name = "SECONDS")]
+    #[arg(value_parser = clap::value_parser!(u64).range(2..))]
     ttl: u64,
     /// The command to run. QUORATE_LOCK_REVISION in its environment is a fencing token, which
     /// increases with each holder. QUORATE_LOCK_KEY is the holder's key, which has that create

@@ -11,14 +11,19 @@ use serde_json::{Value, json};
 
 use crate::keys::{EXIT_NO_MATCH, key_range, kv_to_json, print_line};
 
-pub const INPUT_HELP: &str = r#"Each part may be left out:
+pub const INPUT_HELP: &str = concat!(
+    r#"Each part may be left out:
 
-  { "if":   [ {"key": "a", "value": "1"}, {"key": "b", "version": 0}, {"key": "c", "is": "<", "modified": 900} ],
+  { "if":   [ {"key": "a", "value": "1"}, {"key": "b", "version": 0}, "#,
+    r#"{"key": "c", "is": "<", "modified": 900} ],
     "then": [ {"put": "a", "value": "2"}, {"del": "old/", "prefix": true}, {"get": "b"} ],
     "else": [ {"get": "a"} ] }
 
-`is` is =, !=, < or >. A condition tests a key's value, its version (0: there is none), or the revision at which it was
-`created` or `modified`. Prints a line for each step that was taken; exit status 3 if a condition did not hold."#;
+"#,
+    "`is` is =, !=, < or >. A condition tests a key's value, its version (0: there is none), or \
+     the revision at which it was\n`created` or `modified`. Prints a line for each step that was \
+     taken; exit status 3 if a condition did not hold."
+);
 
 #[derive(clap::Args)]
 pub struct Args {}
@@ -161,7 +166,8 @@ mod tests {
 
     #[test]
     fn a_transaction_is_read_from_json() {
-        let input = r#"{"if":[{"key":"a","is":"<","version":2}],"then":[{"put":"a","value":"1"},{"del":"b/","prefix":true}]}"#;
+        let input = r#"{"if":[{"key":"a","is":"<","version":2}],
+            "then":[{"put":"a","value":"1"},{"del":"b/","prefix":true}]}"#;
         let txn = parse_txn(input).unwrap();
         let node = &txn.nodes[0];
         assert_eq!(

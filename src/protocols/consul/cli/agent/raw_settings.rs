@@ -27,6 +27,7 @@ pub fn read(args: &[String]) -> Result<RawSettings> {
     let mut settings = RawSettings::default();
     let mut flags = Vec::new();
     let mut args = args.iter();
+
     while let Some(arg) = args.next() {
         let Some(name) = arg.strip_prefix("--").or(arg.strip_prefix('-')) else {
             bail!("{arg:?} is not a flag; `quorate consul agent -help` lists them");
@@ -37,11 +38,13 @@ pub fn read(args: &[String]) -> Result<RawSettings> {
         if matches!(name, "help" | "h") {
             bail!(HelpRequested);
         }
+
         let key = keys::find_by_flag(name);
         let is_config_flag = matches!(name, "config-file" | "config-dir" | "config-format");
         if key.is_none() && !is_config_flag {
             bail!("-{name} is not known; `quorate consul agent -help` lists the flags");
         }
+
         let value = match value {
             Some(value) => value,
             None if key.is_some_and(|key| key.is_switch) => "true".into(),
@@ -55,6 +58,7 @@ pub fn read(args: &[String]) -> Result<RawSettings> {
                 .try_for_each(|file| settings.read_file(file))?,
         }
     }
+
     settings.values.extend(flags);
     Ok(settings)
 }

@@ -66,12 +66,14 @@ pub fn run(command: &str, flags: &[String]) -> Result<()> {
              certificates to the clients"
         );
     }
+
     serve::init_logging(tracing::Level::INFO, &[]);
     let address =
         |url: &String| url.rsplit("://").next().unwrap_or(url).trim_end_matches('/').to_owned();
     let members: Arc<Members> = Arc::new(
         args.endpoints.iter().map(|url| (address(url), Mutex::new(Instant::now()))).collect(),
     );
+
     let listener = TcpListener::bind(&args.listen_addr).map_err(|error| {
         anyhow!("cannot listen at {}: {error}; check --listen-addr", args.listen_addr)
     })?;
@@ -82,11 +84,17 @@ pub fn run(command: &str, flags: &[String]) -> Result<()> {
     if members.iter().any(|(address, _)| is_self(address)) {
         bail!("--endpoints names {local_addr}, which is this proxy itself");
     }
+
     serve::raise_file_limit();
     let message =
         if command == "gateway" { "ready to proxy client requests" } else { "started gRPC proxy" };
     tracing::info!("{message} at {local_addr}");
-    let delay = Duration::from_nanos(args.retry_delay.0);
+    accept(&listener, &members, Duration::from_nanos(args.retry_delay.0));
+    Ok(())
+}
+
+/// Relays each client to a member, on a thread of its own.
+fn accept(listener: &TcpListener, members: &Arc<Members>, delay: Duration) {
     for (index, client) in listener.incoming().enumerate() {
         let members = members.clone();
         let serve = |client| {
@@ -98,7 +106,6 @@ pub fn run(command: &str, flags: &[String]) -> Result<()> {
             std::thread::sleep(Duration::from_millis(100));
         }
     }
-    Ok(())
 }
 
 fn thread_builder() -> std::thread::Builder {

@@ -46,6 +46,7 @@ pub fn read(
             read_file(&path).map_err(anyhow::Error::from).and_then(|text| from_yaml(&text));
         return settings.with_context(|| format!("cannot read {path}")).hint("check --config-file");
     }
+
     let mut settings = RawSettings { values, unknown_names: Vec::new() };
     let flag_count = settings.values.len();
     for (key, value) in environment.iter().filter(|(key, _)| key.starts_with("ETCD_")) {
@@ -82,6 +83,7 @@ fn parse_command_line(args: &[String]) -> Result<(Values, Option<String>)> {
     let mut values = Vec::new();
     let mut path = None;
     let mut rest = args.iter();
+
     while let Some(arg) = rest.next() {
         let Some(flag_text) = arg.strip_prefix('-').filter(|rest| !rest.is_empty()) else {
             bail!("{arg:?} is not a valid flag");
@@ -96,6 +98,7 @@ fn parse_command_line(args: &[String]) -> Result<(Values, Option<String>)> {
         if flag_text.starts_with(['-', '=']) {
             bail!(EarlyExit::Usage(format!("bad flag syntax: {arg}")));
         }
+
         let (name, inline_value) = flag_text
             .split_once('=')
             .map_or((flag_text, None), |(name, value)| (name, Some(value.to_owned())));
@@ -107,6 +110,7 @@ fn parse_command_line(args: &[String]) -> Result<(Values, Option<String>)> {
                 EarlyExit::Usage(format!("flag provided but not defined: -{name}"))
             })?),
         };
+
         let value = match inline_value {
             Some(value) => value,
             None if flag.is_some_and(|flag| flag.value_kind == ValueKind::Bool) => {
@@ -117,6 +121,7 @@ fn parse_command_line(args: &[String]) -> Result<(Values, Option<String>)> {
                 .cloned()
                 .ok_or_else(|| EarlyExit::Usage(format!("flag needs an argument: -{name}")))?,
         };
+
         match flag {
             None => path = Some(value),
             Some(flag) => {
@@ -153,6 +158,7 @@ fn from_yaml(text: &str) -> Result<RawSettings> {
         Some(Yaml::Hash(keys)) => keys,
         Some(_) => bail!("it is not a mapping of keys to values"),
     };
+
     for (key, value) in keys {
         let Some(key) = key.into_string() else { continue };
         let prefix = match &key[..] {
@@ -164,6 +170,7 @@ fn from_yaml(text: &str) -> Result<RawSettings> {
                 continue;
             }
         };
+
         let Yaml::Hash(section) = value else { bail!("{key} is not a mapping of keys to values") };
         for (name, value) in section {
             let Some(name) = name.into_string() else { continue };
@@ -276,9 +283,8 @@ mod tests {
         let parse_error = "invalid boolean value \"perhaps\" for -client-cert-auth: parse error";
         assert_eq!(parse_args(&["--client-cert-auth=perhaps"], &[], ""), usage_error(parse_error));
         for stray in [&["stray"][..], &["--client-cert-auth", "true"], &["--", "x"], &["-"]] {
-            assert!(
-                matches!(parse_args(stray, &[], ""), Err(error) if error.contains("not a valid flag"))
-            );
+            let result = parse_args(stray, &[], "");
+            assert!(matches!(result, Err(error) if error.contains("not a valid flag")));
         }
         assert_eq!(parse_args(&["--version"], &[], ""), Err(EarlyExit::Version.to_string()));
         assert_eq!(parse_args(&["-h"], &[], ""), Err(EarlyExit::Help.to_string()));
@@ -290,9 +296,8 @@ mod tests {
             [("ETCD_NAME", "a"), ("ETCD_PORT", "tcp://"), ("ETCD_DATA_DIR", ""), ("HOME", "/")];
         let result = parse_args(&["--log-level=warn"], &environment, "");
         assert_eq!(result, ok_pairs(&[("log-level", "warn"), ("name", "a"), ("?", "ETCD_PORT")]));
-        assert!(
-            matches!(parse_args(&["--name=b"], &environment, ""), Err(error) if error.contains("ETCD_NAME"))
-        );
+        let result = parse_args(&["--name=b"], &environment, "");
+        assert!(matches!(result, Err(error) if error.contains("ETCD_NAME")));
     }
 
     #[test]

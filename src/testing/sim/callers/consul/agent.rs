@@ -1,4 +1,4 @@
-//! A Consul client agent: the production `Registry`, driven as `tools/consul/client/sync.rs` drives
+//! A Consul client agent: the production `Registry`, driven as `cli/agent/client/sync.rs` drives
 //! it.
 //!
 //! Invariant 51: whenever the agent finds nothing to repair, the catalog has exactly its services.

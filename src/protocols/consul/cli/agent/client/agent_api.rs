@@ -31,6 +31,7 @@ pub fn respond(
     else {
         return Ok(None);
     };
+
     if agent.is_name_taken.load(Relaxed)
         && ["service/", "check/", "maintenance"].iter().any(|prefix| endpoint.starts_with(prefix))
     {
@@ -39,14 +40,26 @@ pub fn respond(
             "another host has this agent's name; give the agent another node_name",
         ));
     }
+
     if let Some(change) = Change::parse(&request.path, request.query, request.body)? {
         return register(agent, request, change).map(Some);
     }
+    run_command(agent, request, endpoint)
+}
+
+/// Handles an endpoint below `/v1/agent/` that registers nothing. Returns `None` if a server must
+/// handle the request.
+fn run_command(
+    agent: &Agent,
+    request: &ClientRequest<'_>,
+    endpoint: &str,
+) -> Result<Option<BufferedResponse>, ApiError> {
     let internal_error = |error: anyhow::Error| ApiError::new(500, format!("{error:#}"));
     let (command, argument) = endpoint.split_once('/').unwrap_or((endpoint, ""));
     if matches!(command, "leave" | "reload" | "join" | "token") {
         authorize(agent, request)?;
     }
+
     match command {
         "leave" => agent.leave().map_err(internal_error)?,
         "reload" => agent.reload().map_err(internal_error)?,
@@ -80,6 +93,7 @@ pub fn respond(
         }
         _ => return Ok(None),
     }
+
     agent.sync_tasks.schedule_reconcile();
     Ok(Some(empty_ok()))
 }
@@ -134,6 +148,7 @@ fn register(
             "an agent has only the services and checks of its own node; omit the parameter node";
         return Err(ApiError::new(400, message));
     }
+
     let change_lock = lock(&agent.change_lock);
     let has_target = lock(&agent.registry).has_target(&change);
     let forward = || {
@@ -147,6 +162,7 @@ fn register(
     if response.status == 404 && has_target && sync::reconcile(agent, &change_lock).is_some() {
         response = forward();
     }
+
     let is_sent = response.status == 200;
     // If the servers cannot take the change now, accept it locally and sync the catalog later. A
     // deferral is allowed only without ACLs, because there is then nothing to authorize.
@@ -156,6 +172,7 @@ fn register(
     if !is_sent && !is_deferred {
         return Ok(response);
     }
+
     lock(&agent.registry).apply(change, &request.token, is_sent);
     agent.sync_tasks.schedule_reconcile();
     agent.save().map_err(|error| ApiError::new(500, format!("{error:#}")))?;

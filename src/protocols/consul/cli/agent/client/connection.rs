@@ -102,6 +102,7 @@ impl Connection {
             }
         }
         self.socket.flush()?;
+
         let (mut response, length) = loop {
             let mut rest = &self.input[..];
             if let Some(head) = take_head::<HEADERS_MAX>(&mut rest).map_err(io::Error::other)? {
@@ -113,11 +114,13 @@ impl Connection {
                 self.input.drain(..self.input.len() - rest.len());
                 break (response, length);
             }
+
             if self.input.len() > HEAD_MAX {
                 return Err(io::Error::other("the response's headers are too large"));
             }
             self.fill(should_abort, false)?;
         };
+
         if let Some(length) = length {
             while self.input.len() < length {
                 self.fill(should_abort, false)?;
@@ -125,6 +128,7 @@ impl Connection {
             response.body = std::mem::take(&mut self.input);
             return Ok((response, false));
         }
+
         while !is_streaming && response.body.len() < BUFFERED_BYTES_MAX {
             let Some(chunk) = self.next_chunk(should_abort)? else { return Ok((response, false)) };
             response.body.extend(chunk);

@@ -90,6 +90,7 @@ fn resolve(agent: &Agent, query: &[u8], is_datagram: bool) -> Option<Vec<u8>> {
         Err(InvalidQuery::Respond(rejection)) => return Some(rejection.into()),
         Err(InvalidQuery::Ignore) => return None,
     };
+
     // The cache key omits the query id and the name's letter case, which vary between queries.
     let name_end = HEADER_LEN + question.name.as_slice().len();
     let key = format!(
@@ -101,6 +102,7 @@ fn resolve(agent: &Agent, query: &[u8], is_datagram: bool) -> Option<Vec<u8>> {
             question.udp_size_max
         )
     );
+
     let servers = agent
         .servers
         .by_priority()
@@ -113,6 +115,7 @@ fn resolve(agent: &Agent, query: &[u8], is_datagram: bool) -> Option<Vec<u8>> {
         });
     let is_external = question.lookup == Lookup::External;
     let recursors = agent.config.recursors.iter().copied().filter(|_| is_external);
+
     let mut responses = recursors
         .chain(servers)
         .filter_map(|address| query_server(address, query, is_datagram).ok());
@@ -126,11 +129,13 @@ fn resolve(agent: &Agent, query: &[u8], is_datagram: bool) -> Option<Vec<u8>> {
         }
         return Some(response);
     }
+
     if let Some((mut response, _)) = agent.dns_cache.get(&key) {
         response[..2].copy_from_slice(&query[..2]);
         response[HEADER_LEN..name_end].copy_from_slice(question.name.as_slice());
         return Some(response);
     }
+
     question.fail();
     Some(build_response(&question, &LookupResult::NotFound, &config, 0))
 }

@@ -113,6 +113,7 @@ impl Heartbeat {
     fn choose_server(&mut self, agent: &Agent) -> Result<Arc<Server>> {
         let mut leaderless_servers = Vec::new();
         let mut errors = Vec::new();
+
         for server in agent.servers.by_priority() {
             match agent.probe(&server) {
                 Ok(true) => {
@@ -132,6 +133,7 @@ impl Heartbeat {
                 }
             }
         }
+
         if !leaderless_servers.is_empty() {
             bail!("the servers have no leader");
         }
@@ -145,7 +147,12 @@ impl Heartbeat {
 }
 
 fn send_heartbeat(agent: &Agent, server: &Server) -> Result<()> {
-    let node = json!({"Node": agent.config.name, "ID": agent.id, "Address": agent.config.address, "Meta": *lock(&agent.meta)});
+    let node = json!({
+        "Node": agent.config.name,
+        "ID": agent.id,
+        "Address": agent.config.address,
+        "Meta": *lock(&agent.meta),
+    });
     let line = "PUT /v1/internal/agent/heartbeat";
     let token = agent.internal_token();
     let request = agent.servers.build_request(line, &[], &token, node.to_string().as_bytes());

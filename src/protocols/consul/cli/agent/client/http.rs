@@ -82,6 +82,7 @@ pub fn serve(agent: &Agent, connection: &Connection) -> io::Result<()> {
     client.set_nodelay(true)?;
     client.set_read_timeout(Some(IO_TIMEOUT))?;
     client.set_write_timeout(Some(IO_TIMEOUT))?;
+
     let mut reader = RequestReader::default();
     let mut input = Vec::new();
     let mut buffer = vec![0; 4 << 10];
@@ -90,6 +91,7 @@ pub fn serve(agent: &Agent, connection: &Connection) -> io::Result<()> {
         let mut rest = &input[..];
         let mut headers = EMPTY_HEADERS;
         let mut out = Vec::new();
+
         match reader.take(&mut rest, &mut headers, BODY_MAX, &mut out) {
             ParseResult::Incomplete(_) => {
                 client.write_all(&out)?;
@@ -166,9 +168,11 @@ fn respond(agent: &Agent, client: &TcpStream, http_request: &http1::Request<'_, 
         )
         .into_owned()
     };
+
     let query_token = decode(param(query, "token").unwrap_or_default(), true);
     let header_token = local::token_from_headers(http_request.headers).into();
     let client_token = [query_token, header_token].into_iter().find(|token| !token.is_empty());
+
     // Prevent cross-site request forgery. A foreign web page cannot know a token, but its request
     // would get the agent's default token.
     if (client_token.is_none() || !agent.config.has_acl)
@@ -176,6 +180,7 @@ fn respond(agent: &Agent, client: &TcpStream, http_request: &http1::Request<'_, 
     {
         return (BufferedResponse::text(403, CROSS_SITE_ERROR), None);
     }
+
     // Restrict requests from health checks, because a client could register a check to reach this
     // port indirectly.
     let is_check = !http_request.headers.get(CHECK_HEADER).is_empty();
@@ -188,6 +193,7 @@ fn respond(agent: &Agent, client: &TcpStream, http_request: &http1::Request<'_, 
             None,
         );
     }
+
     let token =
         client_token.or_else(|| (!is_check).then(|| agent.default_token.get())).unwrap_or_default();
     let path = decode(path, false);
@@ -200,6 +206,7 @@ fn respond(agent: &Agent, client: &TcpStream, http_request: &http1::Request<'_, 
     upstream.is_idempotent =
         method == "GET" || IDEMPOTENT_PATHS.iter().any(|prefix| path.starts_with(prefix));
     upstream.is_streaming = matches!(&*path, "/v1/agent/monitor" | "/v1/agent/metrics/stream");
+
     let accepts_gzip = http1::accepts_gzip(http_request.headers);
     let request =
         ClientRequest { method, path, query, body, token, accepts_gzip, upstream, client };
@@ -219,6 +226,7 @@ fn forward(agent: &Agent, request: &ClientRequest<'_>) -> Response {
             None,
         );
     }
+
     let failure = match request.forward(agent) {
         Ok((response, None)) => {
             // Cache a "permission denied" response too. It replaces the old entry, so that a
@@ -235,15 +243,18 @@ fn forward(agent: &Agent, request: &ClientRequest<'_>) -> Response {
         Ok(stream) => return stream,
         Err(failure) => failure,
     };
+
     let Some((mut response, age)) = request.cache_key().and_then(|key| agent.http_cache.get(&key))
     else {
         return (failure_response(&failure), None);
     };
+
     // Delay the cached response to a blocking query. Otherwise the client would repeat the query in
     // a tight loop.
     if request.param("index").is_some_and(|index| index != "0") {
         std::thread::sleep(Duration::from_secs(1));
     }
+
     let age = age.as_secs();
     let overrides = [
         ("X-Cache", "HIT".into()),
@@ -251,6 +262,7 @@ fn forward(agent: &Agent, request: &ClientRequest<'_>) -> Response {
         ("X-Consul-Knownleader", "false".into()),
         ("X-Consul-Lastcontact", (age * 1000).to_string()),
     ];
+
     let is_overridden =
         |line: &[u8]| overrides.iter().any(|(name, _)| line.starts_with(name.as_bytes()));
     let lines = response.headers.split_inclusive(|byte| *byte == b'\n');
