@@ -126,8 +126,8 @@ struct Stream<C> {
     id: u32,
     /// The caller's state, or `None` in a tombstone.
     call: Option<C>,
-    /// The stream's send window minus `Server::stream_window`. Storing the difference lets a new
-    /// initial window size apply to all streams in constant time.
+    /// The stream's send window minus `Server::initial_stream_window`. Storing the difference lets
+    /// a new initial window size apply to all streams in constant time.
     window_delta: i64,
     /// Output that could not be sent at once. Its first `sent_bytes` bytes have been sent since
     /// then.

@@ -212,7 +212,7 @@ fn a_failed_write_is_final() {
         assert_eq!(
             (harness.outputs.len(), harness.disk.in_flight.len()),
             (output_count, 0),
-            "the store does nothing more"
+            "the WAL stage does nothing more"
         );
     }
 }

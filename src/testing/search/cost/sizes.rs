@@ -8,8 +8,7 @@ use quorate_base::Rng;
 use regex::Regex;
 
 /// The code that serves requests, relative to `src`.
-const SOURCES: [&str; 17] = [
-    "doors",
+const SOURCES: [&str; 16] = [
     "engine/api",
     "engine/base",
     "engine/pipeline",
@@ -27,6 +26,9 @@ const SOURCES: [&str; 17] = [
     "protocols/native/frames",
     "protocols/zookeeper",
 ];
+
+/// The folders below `SOURCES` that serve no requests.
+const SKIPPED_FOLDERS: [&str; 2] = ["cli", "tests"];
 
 /// Returns a random number from 1 to `max`. Each order of magnitude is equally likely.
 pub fn log_uniform(rng: &mut Rng, max: usize) -> usize {
@@ -51,12 +53,10 @@ impl SizeGenerator {
         let mut constants = BTreeSet::new();
         while let Some(path) = paths.pop() {
             if let Ok(entries) = path.read_dir() {
-                paths.extend(
-                    entries
-                        .flatten()
-                        .map(|entry| entry.path())
-                        .filter(|path| !path.ends_with("tests")),
-                );
+                let children = entries.flatten().map(|entry| entry.path());
+                let is_skipped =
+                    |path: &Path| SKIPPED_FOLDERS.iter().any(|name| path.ends_with(name));
+                paths.extend(children.filter(|path| !is_skipped(path)));
             } else if let Ok(text) = std::fs::read_to_string(path) {
                 constants.extend(
                     pattern.captures_iter(&text).filter_map(|captures| evaluate(&captures[1])),

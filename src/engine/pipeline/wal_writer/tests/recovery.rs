@@ -167,7 +167,7 @@ impl World {
     fn complete_any(&mut self, harness: &mut Harness) {
         assert!(
             !harness.disk.in_flight.is_empty(),
-            "the store has not responded, and nothing is in flight"
+            "the WAL stage has not responded, and nothing is in flight"
         );
         harness.complete(self.rng.below(harness.disk.in_flight.len() as u64) as usize);
     }

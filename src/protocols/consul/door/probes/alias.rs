@@ -88,8 +88,8 @@ impl AliasScan {
     }
 
     /// Returns the worst status among the checks of the aliased node or service, and the output for
-    /// the alias check. `alias_key` holds the node and the id of the alias check itself, which is
-    /// ignored. Returns `None` if the caller must try again in the next turn.
+    /// the alias check. `alias_node` and `alias_id` name the alias check itself, which is ignored.
+    /// Returns `None` if the caller must try again in the next turn.
     pub fn evaluate(
         &mut self,
         (alias_node, alias_id): (&str, &str),
