@@ -58,6 +58,7 @@ pub use interface::{
     SessionAccess, StopReason, TlsMode, UNSENT_BYTES_MAX,
 };
 pub use link::Link;
+pub use pending::buffers::BufferPool;
 pub use pending::reads::{Consistency, QueryBatch, ReadItem, Requester};
 pub use pending::writes::{CommandBatch, PendingWrite, WriteHeader};
 pub use pending::{PendingRequests, RequestLimits};

@@ -39,12 +39,11 @@ pub struct MemoryAccount {
 impl MemoryAccount {
     pub fn new(limit: usize, edge_count: usize) -> MemoryAccount {
         let edge_count = edge_count.max(1);
+        let handshake_bytes = limit / 8 / edge_count;
         MemoryAccount {
             limit,
             forward_budget: Budget::new(limit / 4),
-            handshake_budgets: (0..edge_count)
-                .map(|_| Budget::new(limit / 8 / edge_count))
-                .collect(),
+            handshake_budgets: (0..edge_count).map(|_| Budget::new(handshake_bytes)).collect(),
             edges: (0..edge_count).map(|_| CachePadded::default()).collect(),
         }
     }

@@ -5,36 +5,51 @@
 //! implement the protocols. The edge bounds its memory in three ways: it limits the requests in
 //! flight (each needs a *permit*), it stops reading from a client that does not read its output,
 //! and it closes connections when the node's `MemoryAccount` reaches its limit.
+//!
+//! Start with [`Edge::turn`]. `connections` moves bytes between the network and the sessions,
+//! `delivery` and `clients` return results to the sessions, and `reads` serves short reads without
+//! the apply stage.
 
 mod admin;
+mod clients;
 mod connections;
 mod counters;
+mod delivery;
+mod latencies;
 mod limits;
+mod listing;
+mod read_order;
 mod reads;
+mod work;
 
-use std::mem::replace;
 use std::sync::Arc;
 
 pub use admin::{ConnectionInfo, ConnectionList, EdgeAdminHandle, EdgeCommand, SortKey};
-use connections::Connections;
+use clients::Clients;
+use connections::{Connections, NO_DOOR};
 pub use counters::Counters;
+use delivery::Delivery;
+pub use latencies::OpLatency;
 pub use limits::ConnectionLimits;
+use listing::Listing;
 use quorate_api::Realms;
 use quorate_api::door::{
-    CommandBatch, Consistency, DoorGauges, Doors, INTERNAL_SLOT, Outcome, PendingWrite, QueryBatch,
-    ReadItem, ReadResult, RequestLimits, Requester,
+    CommandBatch, Consistency, DoorGauges, Doors, EdgeAccess, QueryBatch, ReadResult, RequestLimits,
 };
 use quorate_base::channel::{self, Rx, Tx};
 use quorate_base::ports::{Net, NetEvent, Turn};
-use quorate_base::{ConnId, Nanos, Origin};
-use quorate_observe::{Latency, SharedHistogram};
+use quorate_base::{ConnId, Index, Nanos, Origin};
 use quorate_tables::RealmId;
-use reads::ReadQueue;
 #[cfg(feature = "testing")]
 pub use reads::WAIT_MAX;
+use reads::{ReadQueue, take_reads};
 
 use crate::account::{AbandonedReads, MemoryAccount};
-use crate::message::{EdgeIn, EdgeOut, Outcomes, Proposals, ReadResponses, Reads};
+use crate::message::{EdgeIn, EdgeOut, Proposals, Reads};
+
+/// The maximum number of messages from the apply stage that one turn handles, so that the sockets
+/// are not starved.
+const MESSAGES_PER_TURN: usize = 16;
 
 /// The channels of one edge. The apply stage sends outcomes, read responses and changes on a single
 /// channel, so a watch event never arrives after a response that shows the change.
@@ -49,75 +64,18 @@ pub struct EdgeChannels {
 pub struct Edge {
     edge_id: u8,
     channels: EdgeChannels,
-    doors: Doors,
-    connections: Connections,
+    clients: Clients,
     reads: ReadQueue,
+    /// The current message from the apply stage, until it is fully delivered.
+    delivery: Option<Delivery>,
     /// Whether outgoing messages are waiting for a free slot in a channel.
     is_backpressured: bool,
     /// Whether any client has connected, sent bytes or disconnected since the last turn.
     has_events: bool,
     messages_received: u64,
-    /// The current message from the apply stage, until it is fully delivered.
-    delivery: Option<Delivery>,
-    /// The latencies of each door. The last entry is for requests whose clients disconnected before
-    /// the reply.
-    latencies: Vec<[LatencyRecorder; OP_NAMES.len()]>,
+    admin_handle: Arc<EdgeAdminHandle>,
+    listing: Listing,
 }
-
-/// A message that is being delivered to the sessions. One change may affect thousands of sessions,
-/// so delivery can span several turns.
-enum Delivery {
-    Outcomes { message: Outcomes, next_change: usize, next_item: usize },
-    Responses { message: ReadResponses, next_item: usize },
-}
-
-/// Kinds of operations whose latencies are measured separately.
-const OP_NAMES: [&str; 3] = ["write", "read", "read_local"];
-const WRITE_OP_INDEX: usize = 0;
-const READ_OP_INDEX: usize = 1;
-const LOCAL_READ_OP_INDEX: usize = 2;
-
-/// How long clients of one door have waited for one kind of operation.
-pub struct OpLatency {
-    pub door: &'static str,
-    pub op: &'static str,
-    pub latency: SharedHistogram,
-}
-
-/// Records each run of equal latencies with one histogram update. Requests that complete in the
-/// same turn often have equal latencies.
-#[derive(Default)]
-struct LatencyRecorder {
-    latency: Latency,
-    duration: Nanos,
-    count: u64,
-}
-
-impl LatencyRecorder {
-    fn record(&mut self, duration: Nanos) {
-        if duration != self.duration {
-            self.flush();
-            self.duration = duration;
-        }
-        self.count += 1;
-    }
-
-    fn flush(&mut self) {
-        if self.count > 0 {
-            self.latency.record_n(self.duration, std::mem::take(&mut self.count));
-        }
-    }
-
-    /// Publishes the recorded latencies. Returns the time at which to call this method again.
-    fn publish(&mut self, now: Nanos) -> Nanos {
-        self.flush();
-        self.latency.publish(now)
-    }
-}
-
-/// The maximum number of messages from the apply stage that one turn handles, so that the sockets
-/// are not starved.
-const MESSAGES_PER_TURN: usize = 16;
 
 impl Edge {
     /// Creates an edge. `origin` identifies it for this boot of the node. The sequence numbers of
@@ -130,102 +88,90 @@ impl Edge {
         realms: &Realms,
         channels: EdgeChannels,
     ) -> Edge {
-        let latencies = (0..=doors.names().len()).map(|_| Default::default()).collect();
         Edge {
             edge_id: origin.edge_id(),
             channels,
-            doors,
-            connections: Connections::new(origin, request_limits, limits),
+            clients: Clients::new(doors, Connections::new(origin, request_limits, limits)),
             reads: ReadQueue::new(realms),
+            delivery: None,
             is_backpressured: false,
             has_events: false,
             messages_received: 0,
-            delivery: None,
-            latencies,
+            admin_handle: Arc::default(),
+            listing: Listing::default(),
         }
+    }
+
+    fn connections(&self) -> &Connections {
+        &self.clients.connections
     }
 
     /// Makes the memory of this edge's clients count towards the node-wide `account`. Until this
     /// call, the edge uses a private account.
     pub fn set_account(&mut self, account: Arc<MemoryAccount>, edge_id: usize) {
-        self.connections.memory.account = account;
-        self.connections.memory.edge_id = edge_id;
+        self.clients.connections.set_account(account, edge_id);
     }
 
     /// The set in which this edge marks the reads of closed connections. Pass it to
     /// `Apply::set_abandoned_reads`.
     pub fn abandoned_reads(&self) -> Arc<AbandonedReads> {
-        self.connections.memory.abandoned_reads.clone()
+        self.connections().abandoned_reads()
     }
 
     /// The counters for the metrics page. Any thread may read them.
     pub fn counters(&self) -> Arc<Counters> {
-        self.connections.counters.clone()
+        self.connections().counters.clone()
     }
 
     /// The handle through which the admin port sends commands to this edge.
     pub fn admin_handle(&self) -> Arc<EdgeAdminHandle> {
-        self.connections.admin_handle.clone()
+        self.admin_handle.clone()
     }
 
     /// Latencies from parsing a request to its reply: writes, linearizable reads and local reads of
     /// each door.
     pub fn latencies(&self) -> Vec<OpLatency> {
-        let mut latencies = Vec::new();
-        for (door, recorders) in self.doors.names().chain(["closed"]).zip(&self.latencies) {
-            for (op, recorder) in OP_NAMES.into_iter().zip(recorders) {
-                latencies.push(OpLatency { door, op, latency: recorder.latency.published() });
-            }
-        }
-        latencies
-    }
-
-    /// Records the latency of a client's request. Requests that a door issues itself are not
-    /// recorded.
-    fn record_latency(&mut self, conn: ConnId, op: usize, started_at: Nanos) {
-        if conn.slot != INTERNAL_SLOT {
-            let door = self.connections.door_of(conn).unwrap_or(self.latencies.len() - 1);
-            self.latencies[door][op].record(self.connections.now.since(started_at));
-        }
+        self.clients.latencies.published()
     }
 
     /// The total number of commands and queries issued, connections accepted, and messages received
     /// from other stages. It stays constant while clients send only heartbeats.
     pub fn activity_count(&self) -> u64 {
-        self.connections.pending.issued_count()
-            + self.connections.counters.accepted.read()
+        self.connections().pending.issued_count()
+            + self.connections().counters.accepted.read()
             + self.messages_received
     }
 
     /// The total work that this stage has done, in the unit of `quorate_base::work`.
     pub fn total_work(&self) -> usize {
-        self.connections.work
+        self.connections().work.total()
     }
 
     /// Whether any client is waiting for a response.
     pub fn has_pending_requests(&self) -> bool {
-        self.connections.pending.writes.count() + self.connections.pending.reads.count() > 0
+        let pending = &self.connections().pending;
+        pending.writes.count() + pending.reads.count() > 0
     }
 
     /// Describes the client that caused the most work in this round of the event loop, to help
     /// diagnose a slow round.
     pub fn describe_work(&self) -> String {
-        self.connections.describe_work()
+        self.connections().describe_work()
     }
 
     /// Whether any connection is waiting for an in-flight send to complete.
     pub fn is_blocked_on_send(&self) -> bool {
-        self.connections.is_blocked_on_send()
+        self.connections().is_blocked_on_send()
     }
 
     /// The origin of all commands from this edge.
     pub fn origin(&self) -> Origin {
-        self.connections.pending.writes.origin()
+        self.connections().pending.writes.origin()
     }
 
     /// Whether this edge owns the connection.
     pub fn has_connection(&self, conn: ConnId) -> bool {
-        self.connections.get(conn).is_some()
+        self.connections().table().get(conn).is_some()
     }
 
     /// Whether there is anything to do in the next turn.
@@ -234,28 +180,23 @@ impl Edge {
             || self.is_backpressured
             || self.delivery.is_some()
             || !(self.channels.from_order.is_empty() && self.channels.from_apply.is_empty())
-            || self.connections.has_buffered_input()
+            || self.connections().has_buffered_input()
     }
 
     pub fn on_net<N: Net>(&mut self, now: Nanos, event: NetEvent<'_>, net: &mut N) {
-        self.connections.now = now;
+        let Clients { doors, connections, .. } = &mut self.clients;
+        connections.now = now;
+
         let mut needs_turn = true;
         match event {
-            NetEvent::Accepted { conn, listener, from, identity } => self.connections.accept(
-                &mut self.doors,
-                conn,
-                listener,
-                from,
-                identity.as_deref(),
-                net,
-            ),
-            NetEvent::Bytes { conn, bytes } => {
-                self.connections.on_bytes(&mut self.doors, conn, bytes, net)
+            NetEvent::Accepted { conn, listener, from, identity } => {
+                connections.accept(doors, conn, listener, from, identity.as_deref(), net)
             }
-            NetEvent::Sent { conn, buffer } => needs_turn = self.connections.on_sent(conn, buffer),
-            NetEvent::Closed { conn, .. } => self.connections.on_closed(&mut self.doors, conn),
+            NetEvent::Bytes { conn, bytes } => connections.on_bytes(doors, conn, bytes, net),
+            NetEvent::Sent { conn, buffer } => needs_turn = connections.on_sent(conn, buffer),
+            NetEvent::Closed { conn, .. } => connections.on_closed(doors, conn),
             NetEvent::Datagrams { listener, datagrams } => {
-                self.doors.on_datagrams(listener, datagrams, &mut self.connections)
+                doors.on_datagrams(listener, datagrams, connections)
             }
             NetEvent::Dialled { .. } | NetEvent::DialFailed { .. } => {} // Edges never dial.
         }
@@ -265,50 +206,36 @@ impl Edge {
     /// Handles messages from the apply and order stages, submits the requests received since the
     /// last turn, and flushes each connection's output in one send.
     pub fn turn<N: Net>(&mut self, now: Nanos, net: &mut N) -> Turn {
-        self.connections.begin_turn(now);
         self.has_events = false;
-        self.doors.on_turn(now, &mut self.connections);
+        self.clients.connections.begin_turn(now);
+        self.clients.doors.on_turn(now, &mut self.clients.connections);
+
         let mut has_more_work = self.receive_messages();
-        has_more_work |= self.connections.scan_connections(&mut self.doors);
-        has_more_work |= self.connections.serve_admin_requests(&self.doors);
-        self.connections.fire_timers(&mut self.doors);
-        has_more_work |= self.connections.resume(&mut self.doors, net);
+        has_more_work |= self.clients.connections.scan_connections(&mut self.clients.doors);
+        has_more_work |= self.serve_admin_requests(now);
+        has_more_work |= self.resume_sessions(net);
+
         // A result may unblock the input of its connection.
-        has_more_work |= self.serve_reads() && self.connections.has_blocked_input();
+        let has_served = self.reads.serve(&mut self.clients);
+        has_more_work |= has_served && self.connections().has_blocked_input();
+
         self.send_messages();
-        self.connections.flush(&mut self.doors, net);
-        let queued_datagrams = self.connections.pending.datagrams.iter_mut();
-        for (listener, datagrams) in queued_datagrams.filter(|(_, datagrams)| !datagrams.is_empty())
-        {
-            net.send_datagrams(*listener, datagrams);
-            datagrams.clear();
-        }
-        self.connections.update_gauges();
-        let Connections { memory, pending, .. } = &self.connections;
-        memory.account.publish(
-            memory.edge_id,
-            memory.usage,
-            pending.size_bytes(),
-            self.channels.from_apply.size_bytes(),
-        );
-        let DoorGauges { watches, leases } = self.doors.gauges();
-        self.connections.counters.native_watches.set(watches as u64);
-        self.connections.counters.native_leases.set(leases as u64);
-        let next_publish_at =
-            self.latencies.iter_mut().flatten().map(|recorder| recorder.publish(now)).min();
-        let mut deadline = self
-            .connections
-            .deadline()
-            .min(self.doors.deadline())
-            .min(next_publish_at.unwrap_or(Nanos::MAX));
-        if self.is_backpressured {
-            deadline = deadline.min(now.plus(channel::RETRY_INTERVAL));
-        }
+        self.clients.connections.flush(&mut self.clients.doors, net);
+
+        let next_publish_at = self.publish_metrics(now);
+        let deadline = self.deadline(now).min(next_publish_at);
         let read_deadline = self.reads.deadline();
         Turn {
             has_more_work: has_more_work || read_deadline <= now,
             deadline: deadline.min(read_deadline.max(now)),
         }
+    }
+
+    /// When the connections, the doors or the channels need the next turn.
+    fn deadline(&self, now: Nanos) -> Nanos {
+        let retry_at =
+            if self.is_backpressured { now.plus(channel::RETRY_INTERVAL) } else { Nanos::MAX };
+        self.connections().deadline().min(self.clients.doors.deadline()).min(retry_at)
     }
 
     /// Handles messages from the order and apply stages. Returns true if more may be waiting.
@@ -318,6 +245,7 @@ impl Edge {
         while let Some(message) = self.channels.from_order.try_recv() {
             self.handle_message(message);
         }
+
         for _ in 0..MESSAGES_PER_TURN {
             if self.delivery.is_none() {
                 let Some(message) = self.channels.from_apply.try_recv() else { return false };
@@ -332,307 +260,209 @@ impl Edge {
 
     fn handle_message(&mut self, message: EdgeOut) {
         self.messages_received += 1;
-        let applied = &mut self.connections.pending.applied;
+
+        let clients = &mut self.clients;
         match message {
             EdgeOut::Outcomes(message) => {
-                *applied = message.index.max(*applied);
-                self.delivery = Some(Delivery::Outcomes { message, next_change: 0, next_item: 0 });
+                self.on_applied(message.index);
+                self.delivery = Some(Delivery::of_outcomes(message));
             }
             EdgeOut::ReadResponses(message) => {
-                *applied = message.index.max(*applied);
-                self.delivery = Some(Delivery::Responses { message, next_item: 0 });
+                self.on_applied(message.index);
+                self.delivery = Some(Delivery::of_responses(message));
             }
             EdgeOut::View(view) => {
-                *applied = view.index.max(*applied);
+                self.on_applied(view.index);
                 self.reads.on_view(view);
             }
+            EdgeOut::OutcomesUnknown { below_sequence } => {
+                clients.doors.on_snapshot_restored(&mut clients.connections);
+                clients.fail_writes_below(below_sequence);
+            }
+
             EdgeOut::ReadAt { index, reads } => self.reads.on_confirmed(index, &reads),
-            EdgeOut::Serving(serving) => {
-                self.connections.on_serving(serving);
+            EdgeOut::ReadsFailed(tags) => {
+                clients.connections.counters.reads_failed.add(tags.len() as u64);
+                for tag in tags {
+                    clients.complete_read(tag, ReadResult::Unconfirmed);
+                }
+            }
+            EdgeOut::MemberChangeResult { tag, outcome } => {
+                clients.complete_read(tag, ReadResult::MemberChange(outcome))
+            }
+            EdgeOut::LeaseReply { tag, reply } => {
+                clients.complete_read(tag, ReadResult::Reply(&reply))
+            }
+
+            EdgeOut::Serving(is_serving) => {
+                clients.connections.on_serving(is_serving);
                 self.announce();
             }
             EdgeOut::ClusterView(cluster_view) => {
-                self.connections.pending.cluster_view = cluster_view;
+                clients.connections.pending.cluster_view = cluster_view;
                 self.announce();
             }
-            EdgeOut::ReadsFailed(tags) => {
-                self.connections.counters.reads_failed.add(tags.len() as u64);
-                tags.into_iter().for_each(|tag| self.complete_read(tag, ReadResult::Unconfirmed));
-            }
-            EdgeOut::MemberChangeResult { tag, outcome } => {
-                self.complete_read(tag, ReadResult::MemberChange(outcome))
-            }
-            EdgeOut::LeaseReply { tag, reply } => {
-                self.complete_read(tag, ReadResult::Reply(&reply))
-            }
-            EdgeOut::Revoked(views) => self.connections.memory.revoked_views = Some(views),
+            EdgeOut::Revoked(views) => clients.connections.on_revoked(views),
             EdgeOut::Expired(ids) => {
                 for (realm, id) in ids {
-                    self.doors.on_expired(RealmId(realm), id, &mut self.connections);
+                    clients.doors.on_expired(RealmId(realm), id, &mut clients.connections);
                 }
             }
-            EdgeOut::OutcomesUnknown { below_sequence } => {
-                self.doors.on_snapshot_restored(&mut self.connections);
-                self.fail_writes_below(below_sequence);
-            }
         }
+    }
+
+    fn on_applied(&mut self, index: Index) {
+        let applied = &mut self.clients.connections.pending.applied;
+        *applied = index.max(*applied);
     }
 
     /// Lets the doors write this node's settings, such as its client URLs, to the log. Only edge 0
     /// does so, on behalf of the whole node.
     fn announce(&mut self) {
-        if self.connections.is_serving && self.edge_id == 0 {
-            let doors = &mut self.doors;
-            self.connections.with_door_context(u32::MAX, |cx| doors.announce(cx));
+        let Clients { doors, connections, .. } = &mut self.clients;
+        if connections.is_serving() && self.edge_id == 0 {
+            connections.with_door_context(NO_DOOR, &mut |cx| doors.announce(cx));
         }
     }
 
     /// Delivers as much of the current message as this turn's work limit allows. Returns true once
     /// it is fully delivered.
     fn deliver(&mut self) -> bool {
-        let Some(mut delivery) = self.delivery.take() else { return true };
-        let is_done = match &mut delivery {
-            Delivery::Outcomes { message, next_change, next_item } => {
-                self.deliver_changes(message, next_change)
-                    && self.deliver_outcomes(message, next_item)
-            }
-            Delivery::Responses { message, next_item } => {
-                self.deliver_responses(message, next_item)
-            }
-        };
-        if !is_done {
-            self.delivery = Some(delivery);
-        }
-        is_done
+        self.delivery.take_if(|delivery| delivery.advance(&mut self.clients));
+        self.delivery.is_none()
     }
 
-    fn deliver_changes(&mut self, outcomes: &Outcomes, index: &mut usize) -> bool {
-        let items = &outcomes.changes.items;
-        while let Some(&(realm, end)) = items.get(*index) {
-            if self.connections.is_budget_spent() {
-                return false;
+    /// Executes admin commands and advances the connection listing. Returns true if the listing is
+    /// incomplete.
+    fn serve_admin_requests(&mut self, now: Nanos) -> bool {
+        let Clients { doors, connections, .. } = &mut self.clients;
+        for command in self.admin_handle.take_commands() {
+            match command {
+                EdgeCommand::Disconnect(conn) => {
+                    let reason = "an operator closed the connection";
+                    connections.pending.notices.evicted.push((conn, reason));
+                }
+                EdgeCommand::Write(header, payload) => {
+                    connections.with_door_context(NO_DOOR, &mut |cx| {
+                        cx.write(&header, 0, |out| out.extend_from_slice(&payload));
+                    });
+                }
             }
-            let changes = &outcomes.changes.bytes[start_offset(items, *index)..end as usize];
-            if !self.doors.on_changes(outcomes.index, realm, changes, &mut self.connections) {
-                return false;
-            }
-            *index += 1;
         }
-        true
+
+        self.listing.advance(now, &self.admin_handle, connections.table_mut(), doors)
     }
 
-    fn deliver_outcomes(&mut self, outcomes: &Outcomes, index: &mut usize) -> bool {
-        while let Some(&(sequence, end)) = outcomes.items.get(*index) {
-            if self.connections.is_budget_spent() {
-                return false;
-            }
-            let reply = &outcomes.replies[start_offset(&outcomes.items, *index)..end as usize];
-            *index += 1;
-            if sequence < self.connections.pending.writes.oldest_sequence() {
-                continue; // A duplicate after a leader change. The client already has its response.
-            }
-            // The apply stage applies an edge's commands without gaps. If an outcome is missing,
-            // the command has expired, or this node has received its effect as part of a peer's
-            // checkpoint.
-            self.fail_writes_below(sequence);
-            self.complete_write(sequence, Outcome::Done { index: outcomes.index, reply });
-        }
-        self.fail_writes_below(outcomes.last_expired + 1);
-        true
-    }
-
-    /// Completes all pending writes below this sequence number with an unknown outcome.
-    fn fail_writes_below(&mut self, sequence: u64) {
-        while self.connections.pending.writes.oldest_sequence() < sequence
-            && self.connections.pending.writes.count() > 0
-        {
-            self.complete_write(
-                self.connections.pending.writes.oldest_sequence(),
-                Outcome::Unknown,
-            );
-        }
-    }
-
-    fn complete_write(&mut self, sequence: u64, outcome: Outcome<'_>) {
-        match outcome {
-            Outcome::Done { .. } => self.connections.counters.writes.add(1),
-            Outcome::Unknown => self.connections.counters.writes_unknown.add(1),
-        }
-        let PendingWrite { conn, token, started_at, .. } =
-            self.connections.pending.writes.complete(sequence);
-        self.record_latency(conn, WRITE_OP_INDEX, started_at);
-        let doors = &mut self.doors;
-        if conn.slot == INTERNAL_SLOT {
-            return doors.on_internal_outcome(
-                conn.generation,
-                token,
-                outcome,
-                &mut self.connections,
-            );
-        }
-        self.connections
-            .with_session(conn, |session, cx| doors.on_outcome(session, cx, token, outcome));
-    }
-
-    fn deliver_responses(&mut self, responses: &ReadResponses, index: &mut usize) -> bool {
-        while let Some(&(tag, end)) = responses.items.get(*index) {
-            if self.connections.is_budget_spent() {
-                return false;
-            }
-            let bytes = &responses.bytes[start_offset(&responses.items, *index)..end as usize];
-            let result = match responses.view(*index) {
-                Some(view) => ReadResult::View(view, bytes),
-                None => ReadResult::Reply(bytes),
-            };
-            *index += 1;
-            self.complete_read(tag, result);
-        }
-        true
-    }
-
-    /// Ends a pending read, and gives its result to the door.
-    fn complete_read(&mut self, tag: u64, result: ReadResult<'_>) {
-        let bytes_before = self.connections.pending.size_bytes();
-        let Some(requester) = self.connections.pending.reads.complete(tag) else { return };
-        let query_bytes = bytes_before - self.connections.pending.size_bytes();
-        self.account_for_read(tag, &requester, query_bytes, result);
-
-        let Requester { conn, token, is_in_place, .. } = requester;
-        let response = match result {
-            ReadResult::Reply(reply) if is_in_place => ReadResult::Copied(reply),
-            result => result,
-        };
-
-        let doors = &mut self.doors;
-        if conn.slot == INTERNAL_SLOT {
-            return doors.on_internal_read(conn.generation, token, response, &mut self.connections);
-        }
-        self.connections
-            .with_session(conn, |session, cx| doors.on_read_result(session, cx, token, response));
-    }
-
-    /// Updates the connection's limits and the metrics for a read that has ended.
-    #[inline]
-    fn account_for_read(
-        &mut self,
-        tag: u64,
-        requester: &Requester,
-        query_bytes: usize,
-        result: ReadResult<'_>,
-    ) {
-        let Requester { conn, started_at, consistency, is_forwarded, .. } = *requester;
-        if is_forwarded && let Some(order) = self.connections.read_order(conn) {
-            order.forwarded_count -= 1;
-        }
-
-        let reply_bytes = match result {
-            ReadResult::Reply(reply) => reply.len(),
-            ReadResult::Borrowed(reply) => reply.size_bytes(),
-            _ => 0,
-        };
-        self.connections.end_read(conn, tag, query_bytes, reply_bytes);
-        if matches!(result, ReadResult::Unconfirmed) {
-            self.connections.log_timeout(conn, "no majority of the members has confirmed the read");
-        }
-
-        let op =
-            if consistency == Consistency::Local { LOCAL_READ_OP_INDEX } else { READ_OP_INDEX };
-        self.record_latency(conn, op, started_at);
-        self.connections.counters.reads.add(1);
+    /// Calls the sessions whose timers have expired, or whose input is no longer blocked. Returns
+    /// true if another can proceed in the next turn.
+    fn resume_sessions(&mut self, net: &mut impl Net) -> bool {
+        let Clients { doors, connections, .. } = &mut self.clients;
+        connections.fire_timers(doors);
+        connections.retry_input(doors, net);
+        connections.admit_parked(doors, net)
     }
 
     /// Sends this turn's requests to the apply and order stages. Local reads go first, so that the
     /// apply stage receives them before any later write.
     fn send_messages(&mut self) {
-        let pending = &mut self.connections.pending;
-        // `is_backpressured` stays set unless everything was sent.
-        self.is_backpressured = true;
-        if !self.reads.forwarded.items.is_empty() && self.channels.to_apply.free_slots() > 0 {
-            let Reads { items, queries, wants_views, .. } = &mut self.reads.forwarded;
-            self.channels.to_apply.send(take_reads(
-                items,
-                queries,
-                self.edge_id,
-                std::mem::take(wants_views),
-            ));
-            self.reads.has_unsent_local_read = false;
-        }
+        self.reads.send_forwarded(&mut self.channels.to_apply, self.edge_id);
+
         // The apply stage takes no reads while it loads a checkpoint. That must not hold back the
         // keep-alives.
-        if pending.writes.has_unsent()
-            && !self.reads.has_unsent_local_read
-            && self.reads.write_deadline.is_none()
-        {
-            if self.channels.to_order.free_slots() == 0 {
-                return;
-            }
-            let CommandBatch { first_sequence, count, commands } = pending.writes.take_unsent();
-            let proposals =
-                Proposals { origin: pending.writes.origin(), first_sequence, count, commands };
-            self.channels.to_order.send(EdgeIn::Proposals(proposals));
-        }
-        if self.channels.to_order.free_slots() > 0 && pending.for_order.take_defragment() {
-            self.channels.to_order.send(EdgeIn::Defragment);
-        }
-        if pending.for_order.has_lease_requests() {
-            if self.channels.to_order.free_slots() == 0 {
-                return;
-            }
-            self.channels
-                .to_order
-                .send(EdgeIn::LeaseRequests(pending.for_order.take_lease_requests()));
-        }
-        while pending.for_order.has_member_changes() {
-            if self.channels.to_order.free_slots() == 0 {
-                return;
-            }
-            let (tag, change) = pending.for_order.pop_member_change().expect("checked above");
-            self.channels.to_order.send(EdgeIn::MemberChange { tag, change });
-        }
-        let QueryBatch { items, bytes } = pending.reads.unsent(Consistency::Linearizable);
-        if !items.is_empty() || pending.for_order.has_keep_alives() {
-            if self.channels.to_order.free_slots() == 0 {
-                return;
-            }
-
-            let reads = take_reads(items, bytes, self.edge_id, true);
-            self.channels
-                .to_order
-                .send(EdgeIn::Reads { reads, keep_alives: pending.for_order.take_keep_alives() });
-        }
-        self.is_backpressured = !self.reads.forwarded.items.is_empty();
+        let has_sent_all = self.send_writes() && self.send_leader_requests() && self.send_reads();
+        self.is_backpressured = !has_sent_all || self.reads.has_unsent();
     }
-}
 
-/// Returns an item's start offset. Items store only their end offsets.
-fn start_offset<T>(items: &[(T, u32)], index: usize) -> usize {
-    index.checked_sub(1).map_or(0, |previous| items[previous].1 as usize)
-}
+    /// Sends the writes, unless they wait for earlier reads. Returns false if the channel is full.
+    fn send_writes(&mut self) -> bool {
+        let writes = &mut self.clients.connections.pending.writes;
+        if !writes.has_unsent() || self.reads.holds_back_writes() {
+            return true;
+        }
+        if self.channels.to_order.free_slots() == 0 {
+            return false;
+        }
 
-/// Takes this turn's queries, and preallocates the same capacity for the next turn.
-fn take_reads(
-    items: &mut Vec<ReadItem>,
-    queries: &mut Vec<u8>,
-    edge_id: u8,
-    wants_views: bool,
-) -> Reads {
-    let next_items = Vec::with_capacity(items.len());
-    let next_queries = Vec::with_capacity(queries.len());
-    Reads {
-        edge_id,
-        wants_views,
-        items: replace(items, next_items),
-        queries: replace(queries, next_queries),
+        let CommandBatch { first_sequence, count, commands } = writes.take_unsent();
+        let proposals = Proposals { origin: writes.origin(), first_sequence, count, commands };
+        self.channels.to_order.send(EdgeIn::Proposals(proposals));
+        true
+    }
+
+    /// Sends the requests that are neither commands nor queries. Returns false if the channel is
+    /// full.
+    fn send_leader_requests(&mut self) -> bool {
+        let requests = &mut self.clients.connections.pending.for_order;
+        let to_order = &mut self.channels.to_order;
+        if to_order.free_slots() > 0 && requests.take_defragment() {
+            to_order.send(EdgeIn::Defragment);
+        }
+
+        if requests.has_lease_requests() {
+            if to_order.free_slots() == 0 {
+                return false;
+            }
+            to_order.send(EdgeIn::LeaseRequests(requests.take_lease_requests()));
+        }
+
+        while requests.has_member_changes() {
+            if to_order.free_slots() == 0 {
+                return false;
+            }
+            let (tag, change) = requests.pop_member_change().expect("checked above");
+            to_order.send(EdgeIn::MemberChange { tag, change });
+        }
+        true
+    }
+
+    /// Sends the linearizable reads and the keep-alives. Returns false if the channel is full.
+    fn send_reads(&mut self) -> bool {
+        let pending = &mut self.clients.connections.pending;
+        let QueryBatch { items, bytes } = pending.reads.unsent(Consistency::Linearizable);
+        if items.is_empty() && !pending.for_order.has_keep_alives() {
+            return true;
+        }
+        if self.channels.to_order.free_slots() == 0 {
+            return false;
+        }
+
+        let reads = take_reads(items, bytes, self.edge_id, true);
+        let keep_alives = pending.for_order.take_keep_alives();
+        self.channels.to_order.send(EdgeIn::Reads { reads, keep_alives });
+        true
+    }
+
+    /// Returns the time at which to call this method again.
+    fn publish_metrics(&mut self, now: Nanos) -> Nanos {
+        let Clients { doors, connections, latencies } = &mut self.clients;
+        connections.publish(self.channels.from_apply.size_bytes());
+
+        let DoorGauges { watches, leases } = doors.gauges();
+        connections.counters.native_watches.set(watches as u64);
+        connections.counters.native_leases.set(leases as u64);
+
+        latencies.publish(now)
     }
 }
 
 #[cfg(feature = "testing")]
 impl Edge {
     /// The size of one entry in the table of connections. The session is not part of it.
-    pub const CONNECTION_BYTES: usize = size_of::<Option<connections::Connection>>();
+    pub const CONNECTION_BYTES: usize = size_of::<Option<connections::table::Connection>>();
 
     /// The number of allocated buffers across all connections.
     pub fn allocated_buffer_count(&self) -> usize {
-        self.connections.allocated_buffer_count()
+        let mut count = 0;
+        for (_, connection) in self.connections().table().iter() {
+            count += usize::from(connection.input.capacity() > 0);
+            count += usize::from(connection.link.owns_buffer());
+        }
+        count
+    }
+
+    /// Lets the simulator hold the view while the apply stage runs, as an edge does in the middle
+    /// of a group of reads.
+    pub fn hold_view(&self) -> impl Sized + use<> {
+        self.reads.hold_view()
     }
 }

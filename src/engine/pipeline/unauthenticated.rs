@@ -39,10 +39,9 @@ impl UnauthenticatedPeers {
     /// Removes and returns a connection whose deadline has passed.
     pub fn pop_expired(&mut self, now: Nanos) -> Option<ConnId> {
         if self.deadline() > now {
-            None
-        } else {
-            self.connections.pop_front().map(|(_, conn)| conn)
+            return None;
         }
+        self.connections.pop_front().map(|(_, conn)| conn)
     }
 
     /// The earliest handshake deadline, or `Nanos::MAX` if there is none.

@@ -24,7 +24,7 @@ struct Harness {
     apply: Apply,
     order: (Tx<ApplyIn>, Rx<ApplyOut>),
     edge: (Tx<Reads>, Rx<EdgeOut>),
-    storage: (Tx<StateRequest>, Rx<StateEvent>),
+    checkpoint: (Tx<StateRequest>, Rx<StateEvent>),
     last_index: Index,
     next_sequence: u64,
 }
@@ -64,11 +64,11 @@ impl Harness {
         let (to_order, order_rx) = channel(16);
         let (reads, edge_in) = channel(16);
         let (edge_out, edge_rx) = channel(64);
-        let (requests, from_storage) = channel(16);
-        let (to_storage, events) = channel(64);
+        let (requests, from_checkpoint) = channel(16);
+        let (to_checkpoint, events) = channel(64);
         let channels = ApplyChannels {
             order: (to_order, from_order),
-            storage: (to_storage, from_storage),
+            checkpoint: (to_checkpoint, from_checkpoint),
             edges: vec![(edge_out, edge_in)],
         };
         let apply = Apply::new(
@@ -83,7 +83,7 @@ impl Harness {
             apply,
             order: (to_apply, order_rx),
             edge: (reads, edge_rx),
-            storage: (requests, events),
+            checkpoint: (requests, events),
             last_index: Index(0),
             next_sequence: 1,
         }
@@ -428,7 +428,7 @@ fn session_timeout_restarts_when_a_keep_alive_arrives() {
 fn message_to_the_order_stage_requests_another_turn() {
     let mut harness = Harness::new();
     assert!(!harness.apply.turn(Nanos(0)).has_more_work);
-    harness.storage.0.send(StateRequest::Pause(Base::default()));
+    harness.checkpoint.0.send(StateRequest::Pause(Base::default()));
     assert!(harness.apply.turn(Nanos(0)).has_more_work);
     assert!(matches!(
         harness.order.1.try_recv(),
@@ -531,7 +531,7 @@ fn a_long_replay_ends_with_a_checkpoint() {
         (0..2).for_each(|index| harness.put(index * 100..index * 100 + 100));
         harness.apply.turn(Nanos(1));
         let request =
-            std::iter::from_fn(|| harness.storage.1.try_recv()).find_map(|event| match event {
+            std::iter::from_fn(|| harness.checkpoint.1.try_recv()).find_map(|event| match event {
                 StateEvent::CheckpointRequested { index } => Some(index),
                 _ => None,
             });
@@ -607,7 +607,7 @@ fn replacing_the_state_closes_the_views() {
         next_view(&mut harness).is_none() && view.acquire().is_some(),
         "an idle turn keeps the view open"
     );
-    harness.storage.0.send(StateRequest::Replace(None));
+    harness.checkpoint.0.send(StateRequest::Replace(None));
     harness.apply.execute_checkpoint_requests();
     assert!(view.acquire().is_none());
 }

@@ -140,7 +140,7 @@ impl World {
         edges.push((apply_output, apply_reads));
         let apply_channels = ApplyChannels {
             order: (apply_to_order, apply_input),
-            storage: (channel(4096).0, channel(1).1),
+            checkpoint: (channel(4096).0, channel(1).1),
             edges,
         };
 

@@ -25,6 +25,7 @@ pub struct SessionKey {
 
 impl SessionKey {
     /// The position of the session's door in `Doors::names`.
+    #[inline]
     pub fn door_index(self) -> u8 {
         self.door_index
     }

@@ -77,6 +77,7 @@ impl Link {
             queue.capacity_bytes += self.out.capacity();
             queue.chunks.push_back(std::mem::take(&mut self.out));
         }
+
         if self.out.capacity() == 0 {
             self.out.owned = new_buffer();
         }
@@ -88,6 +89,7 @@ impl Link {
         let Some(queue) = &mut self.queue else {
             return (!self.out.is_empty()).then(|| std::mem::take(&mut self.out));
         };
+
         let chunk = queue.chunks.pop_front().expect("the queue is dropped when it becomes empty");
         queue.size_bytes -= chunk.len();
         queue.capacity_bytes -= chunk.capacity();

@@ -45,7 +45,7 @@ impl Context {
             config: CheckpointConfig::default(),
             cluster_view: Arc::default(),
             order: OrderLink::new(channels.order),
-            checkpoint: CheckpointLink::new(channels.storage),
+            checkpoint: CheckpointLink::new(channels.checkpoint),
             edges: Edges::new(channels.edges),
             is_paused: false,
             is_stateless: base.index.0 > 0,

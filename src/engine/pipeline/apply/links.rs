@@ -15,7 +15,7 @@ pub(super) const RESERVED_SLOTS: usize = 4;
 #[derive(Debug)]
 pub struct ApplyChannels {
     pub order: (Tx<ApplyOut>, Rx<ApplyIn>),
-    pub storage: (Tx<StateEvent>, Rx<StateRequest>),
+    pub checkpoint: (Tx<StateEvent>, Rx<StateRequest>),
     /// One pair of channels per edge, indexed by edge id.
     pub edges: Vec<(Tx<EdgeOut>, Rx<Reads>)>,
 }

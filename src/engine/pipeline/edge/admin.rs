@@ -51,9 +51,15 @@ pub struct EdgeAdminHandle {
     /// The id of the latest request for a list of connections.
     last_request_id: AtomicU64,
     sort_key: Mutex<SortKey>,
-    result: Mutex<(u64, ConnectionList)>,
+    result: Mutex<CompletedList>,
     has_commands: AtomicBool,
     commands: Mutex<Vec<EdgeCommand>>,
+}
+
+#[derive(Debug, Default)]
+struct CompletedList {
+    request_id: u64,
+    list: ConnectionList,
 }
 
 const NOT_POISONED: &str = "the lock is not poisoned";
@@ -70,7 +76,7 @@ impl EdgeAdminHandle {
     /// Takes the list that `request_list` asked for. Returns `None` if it is not ready yet.
     pub fn take_list(&self, request_id: u64) -> Option<ConnectionList> {
         let mut result = self.result.lock().expect(NOT_POISONED);
-        (result.0 >= request_id).then(|| std::mem::take(&mut result.1))
+        (result.request_id >= request_id).then(|| std::mem::take(&mut result.list))
     }
 
     /// Queues a command for the edge. The caller must wake the edge's event loop.
@@ -91,7 +97,7 @@ impl EdgeAdminHandle {
     }
 
     pub(super) fn publish_list(&self, request_id: u64, list: ConnectionList) {
-        *self.result.lock().expect(NOT_POISONED) = (request_id, list);
+        *self.result.lock().expect(NOT_POISONED) = CompletedList { request_id, list };
     }
 
     pub(super) fn take_commands(&self) -> Vec<EdgeCommand> {
@@ -100,6 +106,7 @@ impl EdgeAdminHandle {
         if !self.has_commands.load(Ordering::Relaxed) {
             return Vec::new();
         }
+
         let mut commands = self.commands.lock().expect(NOT_POISONED);
         self.has_commands.store(false, Ordering::Relaxed);
         std::mem::take(&mut *commands)

@@ -10,14 +10,16 @@
 //! - A write waits briefly for the waiting reads of its connection. They then go to the apply stage
 //!   before the write leaves.
 
-use std::mem::{swap, take};
+use std::mem::{replace, swap, take};
 
-use quorate_api::door::{Consistency, QueryBatch, ReadItem, ReadResult, Requester};
+use quorate_api::door::{Consistency, QueryBatch, ReadItem, ReadResult};
 use quorate_api::{CurrentViews, QueryBudget, Realms};
+use quorate_base::channel::Tx;
 use quorate_base::{ConnId, Index, Nanos, work};
 use quorate_tables::table::PREFETCH_KEYS_MAX;
 
-use super::Edge;
+use super::clients::Clients;
+use super::read_order::Route;
 use crate::gate::{SUBSCRIPTION_TIME, ViewHandle};
 use crate::message::Reads;
 
@@ -30,9 +32,10 @@ const BACKLOG_AGE_MAX: Nanos = Nanos(5_000_000);
 const WAITING_READS_MAX: usize = 4096;
 const WAITING_BYTES_MAX: usize = 512 << 10;
 
-/// The reads of an edge that are ready to be executed.
+/// The reads of an edge that are ready to be executed. The reads of one connection leave the queue
+/// in their order.
 #[derive(Default)]
-pub(super) struct ReadQueue {
+pub struct ReadQueue {
     realms: Realms,
     view: ViewHandle,
     /// Until this time, the apply stage opens a view for this edge whenever it is idle.
@@ -42,35 +45,16 @@ pub(super) struct ReadQueue {
     is_view_overdue: bool,
     waiting: Reads,
     /// The next message to the apply stage.
-    pub forwarded: Reads,
+    forwarded: Reads,
     /// Whether `forwarded` has a local read, which no write may overtake.
-    pub has_unsent_local_read: bool,
+    has_unsent_local_read: bool,
     /// If set, the edge's unsent writes wait for earlier reads, but not beyond this time.
-    pub write_deadline: Option<Nanos>,
+    write_deadline: Option<Nanos>,
     /// The connections whose `ReadOrder::route` has changed in this turn.
     blocked_connections: Vec<ConnId>,
     /// Buffers that are reused in each turn.
     unserved: Reads,
     reply: Vec<u8>,
-}
-
-/// Where a read is executed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-enum Route {
-    #[default]
-    View,
-    /// The read is tried again in a later turn.
-    Wait,
-    Apply,
-}
-
-/// The state that keeps the reads of one connection in order.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct ReadOrder {
-    /// The number of reads at the apply stage.
-    pub forwarded_count: u32,
-    /// The route of all reads that this turn has not served. It is `View` between turns.
-    route: Route,
 }
 
 impl ReadQueue {
@@ -128,186 +112,230 @@ impl ReadQueue {
         }
         if is_late { Route::Apply } else { Route::Wait }
     }
-}
 
-impl Edge {
-    /// Lets the simulator hold the view while the apply stage runs, as an edge does in the middle
-    /// of a group of reads.
     #[cfg(feature = "testing")]
     pub fn hold_view(&self) -> impl Sized + use<> {
-        self.reads.view.acquire()
+        self.view.acquire()
+    }
+
+    /// Whether reads wait for a free slot in the channel to the apply stage.
+    pub fn has_unsent(&self) -> bool {
+        !self.forwarded.items.is_empty()
+    }
+
+    /// Whether the edge's unsent writes must wait for earlier reads.
+    pub fn holds_back_writes(&self) -> bool {
+        self.has_unsent_local_read || self.write_deadline.is_some()
+    }
+
+    /// Sends the reads that the apply stage must serve, if its channel has room.
+    pub fn send_forwarded(&mut self, to_apply: &mut Tx<Reads>, edge_id: u8) {
+        if self.has_unsent() && to_apply.free_slots() > 0 {
+            let Reads { items, queries, wants_views, .. } = &mut self.forwarded;
+            to_apply.send(take_reads(items, queries, edge_id, take(wants_views)));
+            self.has_unsent_local_read = false;
+        }
     }
 
     /// Serves or forwards the queued reads, except those that can wait. Returns true if it has
     /// served any.
-    pub(super) fn serve_reads(&mut self) -> bool {
-        self.take_local_reads();
-        if self.reads.waiting.items.is_empty() {
+    pub fn serve(&mut self, clients: &mut Clients) -> bool {
+        self.take_local_reads(clients);
+        if self.waiting.items.is_empty() {
             return false;
         }
 
-        let mut reads = std::mem::replace(&mut self.reads.waiting, take(&mut self.reads.unserved));
-        let work_limit = self.connections.work + work::TURN_BUDGET;
+        let mut reads = replace(&mut self.waiting, take(&mut self.unserved));
+        let work_limit = clients.connections.work.new_limit();
         for start in (0..reads.items.len()).step_by(PREFETCH_KEYS_MAX) {
-            self.serve_group(&reads, start, work_limit);
+            self.serve_group(clients, &reads, start, work_limit);
         }
-        let served_count = reads.items.len() - self.reads.waiting.items.len();
-        self.connections.counters.reads_from_view.add(served_count as u64);
+        let served_count = reads.items.len() - self.waiting.items.len();
+        clients.connections.counters.reads_from_view.add(served_count as u64);
 
         // The results may have made the sessions issue further reads, and writes behind those.
-        self.take_local_reads();
+        self.take_local_reads(clients);
         reads.clear(WAITING_BYTES_MAX);
-        swap(&mut reads, &mut self.reads.waiting);
-        self.forward_or_keep(&reads);
+        swap(&mut reads, &mut self.waiting);
+        self.forward_or_keep(clients, &reads);
 
         reads.clear(WAITING_BYTES_MAX);
-        self.reads.unserved = reads;
-        self.reads.reply.clear();
-        self.reads.reply.shrink_to(WAITING_BYTES_MAX);
+        self.unserved = reads;
+        self.reply.clear();
+        self.reply.shrink_to(WAITING_BYTES_MAX);
         served_count > 0
     }
 
     /// Queues the local reads that the sessions have issued.
-    fn take_local_reads(&mut self) {
-        self.reads.append(self.connections.pending.reads.unsent(Consistency::Local));
-    }
-
-    #[inline]
-    fn requester(&mut self, item: &ReadItem) -> &mut Requester {
-        self.connections.pending.reads.requester(item.tag)
+    fn take_local_reads(&mut self, clients: &mut Clients) {
+        self.append(clients.connections.pending.reads.unsent(Consistency::Local));
     }
 
     /// Serves a few reads, and returns the rest of them to the queue. Groups are small, because a
     /// write must copy its pages while the edge holds the view.
-    fn serve_group(&mut self, reads: &Reads, start: usize, work_limit: usize) {
-        let shared_view = self.reads.view.acquire();
+    fn serve_group(
+        &mut self,
+        clients: &mut Clients,
+        reads: &Reads,
+        start: usize,
+        work_limit: usize,
+    ) {
+        let shared_view = self.view.acquire();
         let mut view =
             shared_view.as_ref().map(|view| view.lock().expect("only this thread takes the lock"));
-        if let Some(view) = view.as_mut().filter(|_| self.connections.work < work_limit) {
+        if let Some(view) =
+            view.as_mut().filter(|_| !clients.connections.work.has_reached(work_limit))
+        {
             reads.prefetch_group(start, |realm, queries| view.prefetch(realm, queries));
         }
 
         for index in start..reads.items.len().min(start + PREFETCH_KEYS_MAX) {
             let mut item = reads.items[index];
             let query = reads.query(index);
-            let conn = self.requester(&item).conn;
+            let conn = clients.requester(item.tag).conn;
 
-            let route = self.serve_read(view.as_deref(), conn, &mut item, query, work_limit);
+            let route =
+                self.serve_read(clients, view.as_deref(), conn, &mut item, query, work_limit);
             if route != Route::View {
-                self.reads.waiting.push(item, query);
-                self.block_connection(conn, route);
+                self.waiting.push(item, query);
+                self.block_connection(clients, conn, route);
             }
         }
     }
 
     /// Keeps the later reads of a connection from overtaking one that takes this route.
-    fn block_connection(&mut self, conn: ConnId, route: Route) {
-        if let Some(order) = self.connections.read_order(conn).filter(|order| order.route < route) {
+    fn block_connection(&mut self, clients: &mut Clients, conn: ConnId, route: Route) {
+        if let Some(order) =
+            clients.connections.read_order(conn).filter(|order| order.route < route)
+        {
             order.route = route;
-            self.reads.blocked_connections.push(conn);
+            self.blocked_connections.push(conn);
         }
     }
 
     /// Serves a read and returns `Route::View`, or decides what else happens to it.
     fn serve_read(
         &mut self,
+        clients: &mut Clients,
         view: Option<&CurrentViews>,
         conn: ConnId,
         item: &mut ReadItem,
         query: &[u8],
         work_limit: usize,
     ) -> Route {
-        let Some(&mut order) = self.connections.read_order(conn) else { return Route::Apply };
-        let follows_write =
-            item.after_sequence >= self.connections.pending.writes.oldest_sequence();
+        let Some(&mut order) = clients.connections.read_order(conn) else { return Route::Apply };
+        let follows_write = item.after_sequence >= clients.oldest_write();
         if order.route == Route::Apply || follows_write {
             return Route::Apply;
         }
 
-        let now = self.connections.now;
-        let view = view.filter(|_| item.read_index <= self.reads.view.index);
+        let now = clients.connections.now;
+        let view = view.filter(|_| item.read_index <= self.view.index);
         let is_next = order.route == Route::View && order.forwarded_count == 0;
         match view.filter(|_| is_next) {
-            Some(_) if self.connections.work >= work_limit => {
+            Some(_) if clients.connections.work.has_reached(work_limit) => {
                 item.wait_deadline = Nanos(0);
-                let age = now.since(self.requester(item).started_at);
+                let age = now.since(clients.requester(item.tag).started_at);
                 if age < BACKLOG_AGE_MAX { Route::Wait } else { Route::Apply }
             }
-            Some(view) => self.execute_read(view, item, query),
-            None if !self.reads.realms.is_short_query(item.realm, query) => Route::Apply,
+            Some(view) => self.execute_read(clients, view, item, query),
+            None if !self.realms.is_short_query(item.realm, query) => Route::Apply,
             // The connection's first waiting read decides for the others.
             None if order.route == Route::Wait => {
                 item.wait_deadline = now.plus(WAIT_MAX);
                 Route::Wait
             }
-            None => self.reads.wait_for_view(now, item, view.is_some()),
+            None => self.wait_for_view(now, item, view.is_some()),
         }
     }
 
-    fn execute_read(&mut self, views: &CurrentViews, item: &ReadItem, query: &[u8]) -> Route {
+    fn execute_read(
+        &mut self,
+        clients: &mut Clients,
+        views: &CurrentViews,
+        item: &ReadItem,
+        query: &[u8],
+    ) -> Route {
         let Some(view) = views.get(item.realm) else { return Route::Apply };
         let query = item.query(query);
 
-        let is_lent = self.requester(item).is_in_place
+        let is_lent = clients.requester(item.tag).is_in_place
             && view.lend(&query, &mut |reply| {
-                self.connections.work += work::RECORD_COST;
-                self.complete_read(item.tag, ReadResult::Borrowed(reply));
+                clients.connections.work.add(work::RECORD_COST);
+                clients.complete_read(item.tag, ReadResult::Borrowed(reply));
             });
         if is_lent {
             return Route::View;
         }
 
         let mut budget = QueryBudget::new(work::RECORDS_PER_TURN);
-        let mut reply = take(&mut self.reads.reply);
+        let mut reply = take(&mut self.reply);
         reply.clear();
         let is_served = view.read(&query, &mut budget, &mut reply);
-        self.connections.work += (work::RECORDS_PER_TURN - budget.visits) * work::RECORD_COST;
+        clients.connections.work.add((work::RECORDS_PER_TURN - budget.visits) * work::RECORD_COST);
 
         if is_served {
-            self.complete_read(item.tag, ReadResult::Reply(&reply));
+            clients.complete_read(item.tag, ReadResult::Reply(&reply));
         }
-        self.reads.reply = reply;
+        self.reply = reply;
         if is_served { Route::View } else { Route::Apply }
     }
 
     /// Forwards all unserved reads of a connection, or none of them.
-    fn forward_or_keep(&mut self, reads: &Reads) {
-        let now = self.connections.now;
+    fn forward_or_keep(&mut self, clients: &mut Clients, reads: &Reads) {
+        let now = clients.connections.now;
         let is_overloaded =
             reads.items.len() > WAITING_READS_MAX || reads.queries.len() > WAITING_BYTES_MAX;
-        let write_deadline = self.reads.write_deadline.take().unwrap_or(now.plus(WAIT_MAX));
+        let write_deadline = self.write_deadline.take().unwrap_or(now.plus(WAIT_MAX));
 
         for (item, query) in reads.iter() {
-            let conn = self.requester(&item).conn;
-            let has_write = self.connections.has_unsent_write(conn);
+            let conn = clients.requester(item.tag).conn;
+            let has_write = clients.connections.has_unsent_write(conn);
             let must_forward = is_overloaded || has_write && now >= write_deadline;
 
-            let order = self.connections.read_order(conn);
+            let order = clients.connections.read_order(conn);
             if must_forward || order.is_none_or(|order| order.route == Route::Apply) {
-                self.forward(conn, item, query);
+                self.forward(clients, conn, item, query);
                 continue;
             }
 
             if has_write {
-                self.reads.write_deadline = Some(write_deadline);
+                self.write_deadline = Some(write_deadline);
             }
-            self.reads.waiting.push(item, query);
+            self.waiting.push(item, query);
         }
 
-        for conn in self.reads.blocked_connections.drain(..) {
-            if let Some(order) = self.connections.read_order(conn) {
+        for conn in self.blocked_connections.drain(..) {
+            if let Some(order) = clients.connections.read_order(conn) {
                 order.route = Route::View;
             }
         }
     }
 
     /// Adds a read to the next message to the apply stage.
-    fn forward(&mut self, conn: ConnId, item: ReadItem, query: &[u8]) {
-        if let Some(order) = self.connections.read_order(conn) {
+    fn forward(&mut self, clients: &mut Clients, conn: ConnId, item: ReadItem, query: &[u8]) {
+        if let Some(order) = clients.connections.read_order(conn) {
             order.forwarded_count += 1;
-            self.requester(&item).is_forwarded = true;
+            clients.requester(item.tag).is_forwarded = true;
         }
-        self.reads.has_unsent_local_read |= !item.is_linearizable;
-        self.reads.forwarded.push(item, query);
+        self.has_unsent_local_read |= !item.is_linearizable;
+        self.forwarded.push(item, query);
+    }
+}
+
+/// Takes this turn's queries, and preallocates the same capacity for the next turn.
+pub fn take_reads(
+    items: &mut Vec<ReadItem>,
+    queries: &mut Vec<u8>,
+    edge_id: u8,
+    wants_views: bool,
+) -> Reads {
+    let next_items = Vec::with_capacity(items.len());
+    let next_queries = Vec::with_capacity(queries.len());
+    Reads {
+        edge_id,
+        wants_views,
+        items: replace(items, next_items),
+        queries: replace(queries, next_queries),
     }
 }

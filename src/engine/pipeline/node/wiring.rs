@@ -90,7 +90,7 @@ impl Wiring {
         };
         let mut apply = ApplyChannels {
             order: (apply_order.tx, apply_order.rx),
-            storage: (apply_checkpoint.tx, apply_checkpoint.rx),
+            checkpoint: (apply_checkpoint.tx, apply_checkpoint.rx),
             edges: Vec::new(),
         };
         let checkpoint = CheckpointChannels {

@@ -32,12 +32,14 @@ pub fn services(catalog: &State, PageQuery { target, after, .. }: &PageQuery) ->
             if last_key.is_empty() { target.clone() } else { [&last_key[..], b"\x01"].concat() };
         let mut records = catalog.table(TableId::Instances).ascend(Bound::Included(&start_key));
         let Some((row_key, _)) = records.next() else { break };
+
         let row_key = row_key.to_vec();
         let name = row_key.split(|byte| *byte == 0).next().unwrap_or_default().to_vec();
         has_more = name.starts_with(&target) && rows.len() == ROWS_MAX;
         if has_more || !name.starts_with(&target) {
             break;
         }
+
         rows.extend(std::str::from_utf8(&name).ok().and_then(|name| service_row(catalog, name)));
         last_key = name;
     }
@@ -55,9 +57,13 @@ fn service_row(catalog: &State, name: &str) -> Option<Value> {
             usize::from(checks(catalog, &node, &service).any(|check| check.status != PASSING));
     }
     let has_more = instance_count == INSTANCES_COUNTED_MAX;
-    Some(
-        json!({ "name": display_name?, "instances": instance_count, "failing": failing_count, "more": has_more }),
-    )
+
+    Some(json!({
+        "name": display_name?,
+        "instances": instance_count,
+        "failing": failing_count,
+        "more": has_more,
+    }))
 }
 
 /// The checks of a service instance and of its node.
@@ -77,27 +83,37 @@ pub fn instances(catalog: &State, PageQuery { target, after, .. }: &PageQuery) -
     let mut rows = Vec::new();
     let mut last_key = Vec::new();
     let mut has_more = false;
+
     for (row_key, _) in catalog.table(TableId::Instances).ascend(start_key) {
         has_more = row_key.starts_with(&prefix) && rows.len() == ROWS_MAX;
         if has_more || !row_key.starts_with(&prefix) {
             break;
         }
         last_key = row_key.to_vec();
-        rows.extend(catalog.instance(&last_key).map(|(node, service)| {
-            let check_json =
-                |check: Check<'_>| json!({ "id": truncate(check.id), "status": truncate(check.status), "output": truncate(check.output) });
-            json!({
-                "id": service.id,
-                "node": node.name,
-                "address": node.address,
-                "tags": serde_json::from_str::<Value>(service.tags).unwrap_or_default(),
-                // `body` holds the fields of a JSON object without the braces.
-                "more": serde_json::from_str::<Value>(&format!("{{{}}}", service.body)).unwrap_or_default(),
-                "checks": checks(catalog, &node, &service).take(CHECKS_MAX).map(check_json).collect::<Vec<_>>(),
-            })
-        }));
+        if let Some((node, service)) = catalog.instance(&last_key) {
+            rows.push(instance_row(catalog, &node, &service));
+        }
     }
     Some(page_json(rows, &last_key, has_more))
+}
+
+fn instance_row<'a>(catalog: &'a State, node: &Node<'a>, service: &Service<'a>) -> Value {
+    let parse = |text: &str| serde_json::from_str::<Value>(text).unwrap_or_default();
+    let check_json = |check: Check<'_>| {
+        let [id, status, output] = [check.id, check.status, check.output].map(truncate);
+        json!({ "id": id, "status": status, "output": output })
+    };
+    let checks: Vec<_> = checks(catalog, node, service).take(CHECKS_MAX).map(check_json).collect();
+
+    json!({
+        "id": service.id,
+        "node": node.name,
+        "address": node.address,
+        "tags": parse(service.tags),
+        // `body` holds the fields of a JSON object without the braces.
+        "more": parse(&format!("{{{}}}", service.body)),
+        "checks": checks,
+    })
 }
 
 pub fn entries(catalog: &State, PageQuery { target, after, .. }: &PageQuery) -> Value {

@@ -15,6 +15,7 @@ pub fn list(keys: &ReadView, PageQuery { target, after, .. }: &PageQuery) -> Val
     let mut next_key = None;
     let mut remaining_visits = VISITS_MAX;
     let params = RangeParams { revision: keys.revision(), ..RangeParams::default() };
+
     let resume_key = keys.scan((start_key, b"\0"), &params, &mut remaining_visits, |record, _| {
         if rows.len() == ROWS_MAX || !record.key.starts_with(target) {
             next_key = Some(record.key.to_vec());
@@ -23,6 +24,7 @@ pub fn list(keys: &ReadView, PageQuery { target, after, .. }: &PageQuery) -> Val
         rows.push(record_row(record));
         true
     });
+
     let next_key = next_key.or(resume_key).filter(|key| key.starts_with(target));
     let mut page = page_json(rows, next_key.as_deref().unwrap_or_default(), next_key.is_some());
     page["revision"] = keys.revision().into();
@@ -52,6 +54,7 @@ pub fn history(keys: &ReadView, PageQuery { target, after, .. }: &PageQuery) -> 
     let mut rows = Vec::new();
     let mut last_change = 0;
     let mut has_more = false;
+
     keys.for_each_version(target, cursor, |change, revision, record| {
         has_more = rows.len() == ROWS_MAX;
         if has_more {
@@ -63,9 +66,9 @@ pub fn history(keys: &ReadView, PageQuery { target, after, .. }: &PageQuery) -> 
         rows.push(json!({ "revision": revision, "put": version }));
         true
     });
-    (!rows.is_empty()).then(
-        || json!({ "rows": rows, "next": has_more.then(|| last_change.to_string()), "compacted": keys.compacted() }),
-    )
+
+    let next = has_more.then(|| last_change.to_string());
+    (!rows.is_empty()).then(|| json!({ "rows": rows, "next": next, "compacted": keys.compacted() }))
 }
 
 fn record_row(record: &Record<'_>) -> Value {

@@ -42,6 +42,7 @@ impl EphemeralScanner {
         if !self.is_requested.load(Ordering::Acquire) {
             return true;
         }
+
         let mut scan = self.scan.lock().expect("the lock is not poisoned");
         if !scan.step(tree) {
             return false;
@@ -65,6 +66,7 @@ impl EphemeralScan {
         let mut remaining_visits = ZNODES_PER_TURN;
         let (session, after) = std::mem::take(&mut self.resume_after);
         let mut current_session = session;
+
         for (session, path) in tree.ephemerals_after(session, &after).take(ZNODES_PER_TURN) {
             if session != current_session {
                 self.finish_session(current_session);
@@ -77,6 +79,7 @@ impl EphemeralScan {
             last_path = Some(path);
             remaining_visits -= 1;
         }
+
         self.scanned_znode_count += ZNODES_PER_TURN - remaining_visits;
         if remaining_visits > 0 || self.scanned_znode_count >= ZNODES_MAX {
             self.finish_session(current_session);
@@ -101,6 +104,7 @@ pub fn parse_lock_path(path: &[u8]) -> Option<(&[u8], u64)> {
     const KEYWORDS: [&[u8]; 5] = [b"lock", b"latch", b"lease", b"elect", b"leader"];
     let (parent, name) = paths::split(path);
     let digits = name.last_chunk::<10>().filter(|digits| digits.iter().all(u8::is_ascii_digit))?;
+
     let lowercase_path = path.to_ascii_lowercase();
     let is_lock =
         KEYWORDS.iter().any(|word| lowercase_path.windows(word.len()).any(|part| part == *word));

@@ -13,6 +13,7 @@ pub fn node(tree: &ReadView, query: &PageQuery) -> Option<Value> {
     let stat = node.stat();
     let zxid = |zxid: i64| format!("0x{zxid:x}");
     let date = |ms: i64| date::format(ms as u64);
+
     Some(json!({
         "kind": kind_name(node.kind()),
         "stat": [
@@ -21,7 +22,8 @@ pub fn node(tree: &ReadView, query: &PageQuery) -> Option<Value> {
             ["pzxid", zxid(stat.pzxid)], ["cversion", stat.cversion.to_string()],
             ["dataVersion", stat.version.to_string()], ["aclVersion", stat.aversion.to_string()],
             ["ephemeralOwner", format!("0x{:x}", stat.ephemeral_owner)],
-            ["dataLength", stat.data_length.to_string()], ["numChildren", stat.num_children.to_string()],
+            ["dataLength", stat.data_length.to_string()],
+            ["numChildren", stat.num_children.to_string()],
         ],
         "acl": entries(acl).map(acl_entry_json).collect::<Vec<_>>(),
         "value": node.data().map(value_json),
@@ -30,6 +32,7 @@ pub fn node(tree: &ReadView, query: &PageQuery) -> Option<Value> {
 
 pub fn children(tree: &ReadView, query: &PageQuery) -> Option<Value> {
     tree.node(&query.target)?;
+
     let mut rows = Vec::new();
     let mut last_name = Vec::new();
     let mut has_more = false;
@@ -46,6 +49,7 @@ pub fn children(tree: &ReadView, query: &PageQuery) -> Option<Value> {
         }
         !has_more
     });
+
     Some(page_json(rows, &last_name, has_more))
 }
 
@@ -68,6 +72,7 @@ fn acl_entry_json(entry: AclEntry<'_>) -> Value {
     if scheme == "digest" {
         id.truncate(id.find(':').unwrap_or(id.len()));
     }
+
     let perms = [
         (perm::CREATE, 'c'),
         (perm::DELETE, 'd'),
@@ -80,5 +85,6 @@ fn acl_entry_json(entry: AclEntry<'_>) -> Value {
         .filter(|(perm, _)| entry.perms & perm != 0)
         .map(|(_, letter)| letter)
         .collect();
+
     json!({ "scheme": scheme, "id": id, "perms": perms })
 }

@@ -1,60 +1,54 @@
-//! Disconnects clients, and logs disconnects and request timeouts.
+//! Logs disconnects and request timeouts.
 
-use quorate_api::door::Doors;
-use quorate_base::ConnId;
-use quorate_base::ports::Net;
+use std::net::IpAddr;
 
-use super::{Connection, Connections};
+use quorate_base::Nanos;
+use quorate_observe::Throttle;
 
-impl Connections {
-    /// Describes the client that caused the most work in this round.
-    pub(in crate::edge) fn describe_work(&self) -> String {
-        let (_, bytes, conn) = self.largest_call;
-        let client = self.get(conn).map_or("a disconnected client".into(), |connection| {
-            format!("the client at {}", connection.remote_ip)
+use super::table::Connection;
+
+/// Limits how often the log repeats one reason for one address.
+#[derive(Default)]
+pub struct ClientLog {
+    throttle: Throttle<(&'static str, IpAddr)>,
+}
+
+impl ClientLog {
+    /// Logs how many lines were suppressed, if that is due.
+    pub fn flush(&mut self, now: Nanos) {
+        self.throttle.flush(now, |text, suppressed| {
+            tracing::warn!("{suppressed} similar events in the last minute: {text}")
         });
-        format!("{client} was given {} KiB at once", bytes >> 10)
     }
 
-    /// Closes a connection immediately and discards its unsent output.
-    pub(super) fn disconnect(
-        &mut self,
-        doors: &mut Doors,
-        conn: ConnId,
-        reason: &'static str,
-        net: &mut impl Net,
-    ) {
-        self.log_disconnect(conn, reason);
-        net.abort(conn);
-        self.remove(doors, conn);
-    }
+    pub fn timeout(&mut self, now: Nanos, connection: &Connection, reason: &'static str) {
+        let remote_ip = connection.remote_ip();
+        let message = || format!("a request of the client at {remote_ip} has timed out: {reason}");
 
-    /// Counts and logs a request timeout.
-    pub(in crate::edge) fn log_timeout(&mut self, conn: ConnId, reason: &'static str) {
-        let Some(&Connection { remote_ip, .. }) = self.get(conn) else { return };
-        self.counters.timed_out.add(1);
-        let format_message =
-            || format!("a request of the client at {remote_ip} has timed out: {reason}");
-        if let Some(line) =
-            self.log_throttle.record_line(self.now, reason, remote_ip, format_message)
-        {
+        if let Some(line) = self.throttle.record_line(now, reason, remote_ip, message) {
             tracing::warn!("{line}");
         }
     }
 
-    pub(super) fn log_disconnect(&mut self, conn: ConnId, reason: &'static str) {
-        let Some(&Connection { remote_ip, usage, .. }) = self.get(conn) else { return };
-        let connection_kib = usage.total() >> 10;
-        let total_kib = self.memory.usage.total() >> 10;
-        let format_message = || {
+    /// `edge_bytes` is the memory of all connections of the edge.
+    pub fn disconnect(
+        &mut self,
+        now: Nanos,
+        connection: &Connection,
+        reason: &'static str,
+        edge_bytes: usize,
+    ) {
+        let remote_ip = connection.remote_ip();
+        let connection_kib = connection.usage.total() >> 10;
+        let total_kib = edge_bytes >> 10;
+        let message = || {
             format!(
                 "a client at {remote_ip} was disconnected: {reason} ({connection_kib} KiB held for \
                  it, {total_kib} KiB for all clients of its thread)"
             )
         };
-        if let Some(line) =
-            self.log_throttle.record_line(self.now, reason, remote_ip, format_message)
-        {
+
+        if let Some(line) = self.throttle.record_line(now, reason, remote_ip, message) {
             tracing::warn!("{line}");
         }
     }

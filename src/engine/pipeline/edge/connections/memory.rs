@@ -1,15 +1,15 @@
-//! Charges an edge's connections to the node's memory account, and closes the largest connections
+//! Charges an edge's connections to the node's memory account, and selects the connections to close
 //! when the account is full.
 
 use std::collections::{BTreeMap, BinaryHeap};
+use std::mem::{replace, take};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use quorate_api::door::{Doors, INTERNAL_SLOT, RevokedViews, Usage};
-use quorate_base::ports::Net;
-use quorate_base::{ConnId, Nanos, work};
+use quorate_api::door::{INTERNAL_SLOT, PendingRequests, Usage};
+use quorate_base::{ConnId, Nanos};
 
-use super::{Connections, find_connection};
+use super::table::{Connection, ConnectionTable};
 use crate::account::{AbandonedReads, DEFAULT_LIMIT, MemoryAccount};
 
 /// How often an edge that uses more than its guaranteed share of client memory checks whether other
@@ -21,35 +21,53 @@ const RECHECK_INTERVAL: Nanos = Nanos(20_000_000);
 const ABANDON_SCAN_INTERVAL: Nanos = Nanos(2_000_000);
 const ABANDON_SCAN_READS_MIN: usize = 16;
 
-pub(in crate::edge) struct MemoryTracker {
-    pub account: Arc<MemoryAccount>,
+/// One edge's part of the `MemoryAccount`.
+pub struct MemoryTracker {
+    account: Arc<MemoryAccount>,
     /// This edge's position among the edges that share `account`.
-    pub edge_id: usize,
-    /// The sum of the last measured usage of each connection.
-    pub usage: Usage,
-    pub abandoned_reads: Arc<AbandonedReads>,
-    /// Whether a connection has closed since the last search for the pending reads of closed
-    /// connections.
-    pub has_closed_connection: bool,
-    next_scan_at: Nanos,
-    pub revoked_views: Option<Arc<RevokedViews>>,
+    edge_index: usize,
+    /// The sum of `Connection::usage` over all connections.
+    usage: Usage,
 }
 
 impl MemoryTracker {
-    pub fn new(reads_max: usize) -> MemoryTracker {
-        MemoryTracker {
-            account: MemoryAccount::new(DEFAULT_LIMIT, 1).into(),
-            edge_id: 0,
-            usage: Usage::default(),
-            abandoned_reads: AbandonedReads::new(reads_max).into(),
-            has_closed_connection: false,
-            next_scan_at: Nanos(0),
-            revoked_views: None,
-        }
+    pub fn new() -> MemoryTracker {
+        let account = Arc::new(MemoryAccount::new(DEFAULT_LIMIT, 1));
+        MemoryTracker { account, edge_index: 0, usage: Usage::default() }
     }
 
-    fn exceeds_share(&self) -> bool {
-        self.usage.total() > self.account.guaranteed_bytes(self.edge_id)
+    pub fn set_account(&mut self, account: Arc<MemoryAccount>, edge_index: usize) {
+        self.account = account;
+        self.edge_index = edge_index;
+    }
+
+    pub fn used_bytes(&self) -> usize {
+        self.usage.total()
+    }
+
+    pub fn set_usage(&mut self, connection: &mut Connection, usage: Usage) {
+        self.usage = self.usage + usage - replace(&mut connection.usage, usage);
+    }
+
+    /// Releases the memory of a send that has completed.
+    pub fn release_send(&mut self, connection: &mut Connection, bytes: usize) {
+        connection.usage.responses -= bytes;
+        self.usage.responses -= bytes;
+    }
+
+    pub fn exceeds_share(&self) -> bool {
+        self.used_bytes() > self.account.guaranteed_bytes(self.edge_index)
+    }
+
+    /// Publishes this edge's usage, and returns the bytes that its connections may use now.
+    pub fn claim(&self) -> usize {
+        self.account.publish_connections(self.edge_index, self.usage);
+        self.account.allowed_bytes(self.edge_index)
+    }
+
+    /// Publishes this edge's usage, with the bytes on their way to and from the other stages.
+    pub fn publish(&self, submitted_bytes: usize, reply_bytes: usize) {
+        self.account.publish(self.edge_index, self.usage, submitted_bytes, reply_bytes);
     }
 
     pub fn deadline(&self, now: Nanos) -> Nanos {
@@ -57,110 +75,78 @@ impl MemoryTracker {
     }
 }
 
-impl Connections {
-    /// Recomputes the memory that a connection uses for its session, input and output.
-    pub(super) fn update_usage(&mut self, doors: &mut Doors, conn: ConnId, net: &impl Net) {
-        let Some(connection) = find_connection(&mut self.slots, conn) else { return };
-        let mut usage =
-            connection.session.map(|session| doors.memory_usage(session, conn)).unwrap_or_default();
-        usage.requests += connection.input.capacity() + net.tls_bytes(conn);
-        usage.responses += connection.link.capacity() + connection.sending_capacity;
-        self.memory.usage =
-            self.memory.usage + usage - std::mem::replace(&mut connection.usage, usage);
+/// Yields the largest connection of the IP address that uses the most memory, again and again. A
+/// client therefore gains nothing by spreading its load over many connections.
+pub struct LargestConnections(BinaryHeap<AddressUsage>);
+
+#[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
+struct AddressUsage {
+    total_bytes: usize,
+    /// The connections with their bytes, in ascending order.
+    connections: Vec<(usize, ConnId)>,
+}
+
+impl LargestConnections {
+    pub fn new(table: &ConnectionTable) -> LargestConnections {
+        let mut by_address = BTreeMap::<IpAddr, AddressUsage>::new();
+        for (conn, connection) in table.iter() {
+            let address = by_address.entry(connection.remote_ip().to_canonical()).or_default();
+            address.total_bytes += connection.usage.total();
+            address.connections.push((connection.usage.total(), conn));
+        }
+
+        by_address.values_mut().for_each(|address| address.connections.sort_unstable());
+        LargestConnections(by_address.into_values().collect())
     }
 
-    /// While this edge's connections use more memory than the node's account allows them, closes
-    /// the largest connection of the IP address that uses the most memory. A client therefore gains
-    /// nothing by spreading its load over many connections.
-    pub(super) fn enforce_memory_limit(&mut self, doors: &mut Doors, net: &mut impl Net) {
-        if !self.memory.exceeds_share() {
-            return;
-        }
-        self.memory.account.publish_connections(self.memory.edge_id, self.memory.usage);
-        let allowed_bytes = self.memory.account.allowed_bytes(self.memory.edge_id);
-        if self.memory.usage.total() <= allowed_bytes {
-            return;
-        }
-        let mut clients = self.usage_by_address();
-        self.work += self.open_count * work::RECORD_COST;
-        // Free memory until the usage is a sixteenth below `allowed_bytes`, so that the scan of all
-        // connections stays rare.
-        while self.memory.usage.total() > allowed_bytes - allowed_bytes / 16
-            && let Some((address_bytes, mut connections)) = clients.pop()
-            && let Some((bytes, conn)) = connections.pop()
-        {
-            self.counters.disconnects_memory.add(1);
-            let reason = "clients have used up their part of --memory, and this one holds the most";
-            self.disconnect(doors, conn, reason, net);
-            clients.push((address_bytes - bytes, connections));
-        }
+    pub fn pop(&mut self) -> Option<ConnId> {
+        let mut address = self.0.pop()?;
+        let (bytes, conn) = address.connections.pop()?;
+        address.total_bytes -= bytes;
+        self.0.push(address);
+        Some(conn)
+    }
+}
+
+/// Marks the reads of closed connections, so that the apply stage skips them and they do not delay
+/// other clients. A mark is cleared before its tag is reused.
+pub struct AbandonedReadMarker {
+    marks: Arc<AbandonedReads>,
+    /// Whether a connection has closed since the last search.
+    has_closed_connection: bool,
+    next_scan_at: Nanos,
+}
+
+impl AbandonedReadMarker {
+    pub fn new(reads_max: usize) -> AbandonedReadMarker {
+        let marks = Arc::new(AbandonedReads::new(reads_max));
+        AbandonedReadMarker { marks, has_closed_connection: false, next_scan_at: Nanos(0) }
     }
 
-    /// Closes the connections that hold revoked read views.
-    pub(super) fn close_revoked(&mut self, doors: &mut Doors, net: &mut impl Net) {
-        let Some(revoked_views) = self.memory.revoked_views.take() else { return };
-        self.work += self.open_count * work::RECORD_COST;
-        for slot in 0..self.slots.len() {
-            let session = self.slots[slot].as_ref().and_then(|connection| connection.session);
-            if session.is_some_and(|session| doors.holds_revoked_view(session, &revoked_views))
-                && let Some(conn) = self.conn_at(slot)
-            {
-                self.counters.disconnects_memory.add(1);
-                self.disconnect(
-                    doors,
-                    conn,
-                    "--memory or --disk is used up, and its long read keeps old data",
-                    net,
-                );
-            }
-        }
+    pub fn marks(&self) -> Arc<AbandonedReads> {
+        self.marks.clone()
     }
 
-    /// The memory usage of each IP address, with its connections in ascending order of usage.
-    fn usage_by_address(&self) -> BinaryHeap<(usize, Vec<(usize, ConnId)>)> {
-        let mut by_address = BTreeMap::<IpAddr, Vec<_>>::new();
-        for (slot, connection) in (0..).zip(&self.slots) {
-            let Some(connection) = connection else { continue };
-            let conn = ConnId { slot, generation: connection.generation };
-            by_address
-                .entry(connection.remote_ip.to_canonical())
-                .or_default()
-                .push((connection.usage.total(), conn));
-        }
-        let with_total = |mut connections: Vec<(usize, ConnId)>| {
-            connections.sort_unstable();
-            (connections.iter().map(|(bytes, _)| bytes).sum(), connections)
-        };
-        by_address.into_values().map(with_total).collect()
+    pub fn on_connection_closed(&mut self) {
+        self.has_closed_connection = true;
     }
 
-    pub(in crate::edge) fn end_read(
-        &mut self,
-        conn: ConnId,
-        tag: u64,
-        query_bytes: usize,
-        reply_bytes: usize,
-    ) {
-        self.memory.abandoned_reads.set(tag as u32, false);
-        if let Some(connection) = find_connection(&mut self.slots, conn) {
-            connection.link.read_window.on_response(query_bytes, reply_bytes);
-        }
+    #[inline]
+    pub fn on_read_ended(&self, tag: u64) {
+        self.marks.set(tag as u32, false);
     }
 
-    /// Marks the reads of closed connections, so that the apply stage skips them and they do not
-    /// delay other clients.
-    pub(super) fn abandon_reads(&mut self) {
-        if self.now < self.memory.next_scan_at
-            || !std::mem::take(&mut self.memory.has_closed_connection)
-            || self.pending.reads.count() < ABANDON_SCAN_READS_MIN
+    pub fn scan(&mut self, now: Nanos, pending: &PendingRequests, table: &ConnectionTable) {
+        if now < self.next_scan_at
+            || !take(&mut self.has_closed_connection)
+            || pending.reads.count() < ABANDON_SCAN_READS_MIN
         {
             return;
         }
-        self.memory.next_scan_at = self.now.plus(ABANDON_SCAN_INTERVAL);
-        for (read, conn) in self.pending.reads.iter() {
-            self.memory
-                .abandoned_reads
-                .set(read, conn.slot != INTERNAL_SLOT && self.get(conn).is_none());
+
+        self.next_scan_at = now.plus(ABANDON_SCAN_INTERVAL);
+        for (read, conn) in pending.reads.iter() {
+            self.marks.set(read, conn.slot != INTERNAL_SLOT && table.get(conn).is_none());
         }
     }
 }
