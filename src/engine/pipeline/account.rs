@@ -8,7 +8,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crossbeam::utils::CachePadded;
-use quorate_doors::{Budget, RequestLimits, Usage};
+use quorate_api::door::{Budget, RequestLimits, Usage};
 use quorate_observe::Counter;
 
 /// The limit on client memory, in bytes, in tests and simulations. It equals the limit of a server
@@ -39,12 +39,11 @@ pub struct MemoryAccount {
 impl MemoryAccount {
     pub fn new(limit: usize, edge_count: usize) -> MemoryAccount {
         let edge_count = edge_count.max(1);
+        let handshake_bytes = limit / 8 / edge_count;
         MemoryAccount {
             limit,
             forward_budget: Budget::new(limit / 4),
-            handshake_budgets: (0..edge_count)
-                .map(|_| Budget::new(limit / 8 / edge_count))
-                .collect(),
+            handshake_budgets: (0..edge_count).map(|_| Budget::new(handshake_bytes)).collect(),
             edges: (0..edge_count).map(|_| CachePadded::default()).collect(),
         }
     }
@@ -125,7 +124,7 @@ impl MemoryAccount {
         }
     }
 
-    pub(crate) fn publish(
+    pub fn publish(
         &self,
         edge_index: usize,
         usage: Usage,
@@ -149,7 +148,7 @@ impl AbandonedReads {
         AbandonedReads((0..capacity).map(|_| AtomicBool::new(false)).collect())
     }
 
-    pub(crate) fn contains(&self, tag: u32) -> bool {
+    pub fn contains(&self, tag: u32) -> bool {
         self.0.get(tag as usize).is_some_and(|flag| flag.load(Ordering::Relaxed))
     }
 
