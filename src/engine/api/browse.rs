@@ -18,11 +18,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub use locks::{LOCKS_PAGE, LockList, LockQueues, queue_json};
 pub use page::{PageQuery, ROWS_MAX, VISITS_MAX, page_json, to_latin1, value_json};
 use quorate_tables::RealmId;
+use quorate_tables::access::ReadError;
 use serde_json::Value;
 pub use top::TopN;
 
 use crate::door::WriteHeader;
 use crate::machine::Machine;
+
+/// A page, or `None` if the page or the requested item does not exist.
+pub type PageResult = Result<Option<Value>, ReadError>;
 
 /// Captures the views of one realm.
 #[allow(unused_variables, reason = "the default methods ignore their arguments")]
@@ -57,7 +61,7 @@ pub trait RealmBrowser: Send + Sync {
 #[allow(unused_variables, reason = "the default methods ignore their arguments")]
 pub trait RealmPages: Send + Sync {
     /// Builds the named page. Returns `None` if the realm has no such page or item.
-    fn render(&self, page: &str, query: &PageQuery) -> Option<Value>;
+    fn render(&self, page: &str, query: &PageQuery) -> PageResult;
 
     /// Whether the view has all that `page` needs from this realm. The view may have been captured
     /// for another page.
@@ -66,7 +70,9 @@ pub trait RealmPages: Send + Sync {
     }
 
     /// Adds the realm's locks to the page `LOCKS_PAGE`.
-    fn list_locks(&self, locks: &mut LockList) {}
+    fn list_locks(&self, locks: &mut LockList) -> Result<(), ReadError> {
+        Ok(())
+    }
 
     /// Whether the session or lease exists in this realm.
     fn contains(&self, session: &SessionRef) -> bool {
@@ -110,15 +116,16 @@ pub struct StateView {
 
 impl StateView {
     /// Builds the named page. Returns `None` if the page or the requested item does not exist.
-    pub fn render(&self, page: &str, query: &str) -> Option<Value> {
-        let query = PageQuery::parse(query)?;
+    pub fn render(&self, page: &str, query: &str) -> PageResult {
+        let Some(query) = PageQuery::parse(query) else { return Ok(None) };
         if page != LOCKS_PAGE {
-            return self.realms.iter().find_map(|realm| realm.render(page, &query));
+            let mut realms = self.realms.iter();
+            return realms.find_map(|realm| realm.render(page, &query).transpose()).transpose();
         }
 
         let mut locks = LockList::default();
-        self.realms.iter().for_each(|realm| realm.list_locks(&mut locks));
-        Some(locks.into_json())
+        self.realms.iter().try_for_each(|realm| realm.list_locks(&mut locks))?;
+        Ok(Some(locks.into_json()))
     }
 
     pub fn contains(&self, session: &SessionRef) -> bool {

@@ -24,8 +24,8 @@ use std::ops::Bound;
 pub use announcement::Announcement;
 pub use origins::Admission;
 use origins::Origins;
-use quorate_tables::access::ReadError;
 use quorate_base::{BootCount, Nanos, NodeId, Origin};
+use quorate_tables::access::ReadError;
 use quorate_tables::{Command, Table};
 use records::{decode_u64, tag, tagged_key};
 use reply::Status;
@@ -278,7 +278,12 @@ impl Realm for Core {
 
     /// Serves the query `ANNOUNCEMENTS`, or checks a session id (u64). The reply to a session check
     /// is empty, with status `Ok` or `SessionExpired`.
-    fn query(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> Result<QueryStep, ReadError> {
+    fn query(
+        &self,
+        query: &Query<'_>,
+        budget: &mut QueryBudget,
+        out: &mut Vec<u8>,
+    ) -> Result<QueryStep, ReadError> {
         budget.spend(1, 0);
         if query.bytes == [ANNOUNCEMENTS] {
             reply::write(out, Status::Ok, |body| self.write_announcements(body));

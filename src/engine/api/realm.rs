@@ -15,8 +15,8 @@ use gauges::Gauges;
 use leader::LeaderTasks;
 use paging::Paging;
 use query::{Query, QueryBudget, QueryStep};
-use quorate_tables::access::ReadError;
 use quorate_base::MemberInfo;
+use quorate_tables::access::ReadError;
 use quorate_tables::{Command, History, Table};
 
 use crate::core::{RequestState, reply};
@@ -51,7 +51,12 @@ pub trait Realm: Any + Send {
     ///
     /// Only reads of evicted pages can fail. Pass their error on: the engine discards the partial
     /// reply, and then repeats the query after a repair, or calls `Paging::write_loss_error`.
-    fn query(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> Result<QueryStep, ReadError>;
+    fn query(
+        &self,
+        query: &Query<'_>,
+        budget: &mut QueryBudget,
+        out: &mut Vec<u8>,
+    ) -> Result<QueryStep, ReadError>;
 
     /// The tables that hold the replicated state, always in the same order. They are up to date
     /// only after `flush`.

@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 
 use quorate_base::ports::{CommandPosition, DiskFault, File, PageReader};
 use quorate_base::{BlockMut, Index, Nanos};
-use quorate_tables::checkpoint::{CorruptionError, LeafReader};
 use quorate_tables::access::{OnDamage, ReadError};
+use quorate_tables::checkpoint::{CorruptionError, LeafReader};
 use quorate_tables::table::LeafRequest;
 use quorate_wal::pages::Root;
 
@@ -66,11 +66,7 @@ impl LeafReader for BlockingLeafReader {
         })
     }
 
-    fn repair(
-        &self,
-        leaf: LeafRequest,
-        on_damage: OnDamage,
-    ) -> Option<Result<Vec<u8>, ReadError>> {
+    fn repair(&self, leaf: LeafRequest, on_damage: OnDamage) -> Option<Result<Vec<u8>, ReadError>> {
         for _ in 0..REPAIR_POLLS_MAX {
             let result = self.volume.poll_repair(&self.root, leaf);
             if result != Some(Err(ReadError::Repairing)) || on_damage == OnDamage::Retry {

@@ -26,7 +26,7 @@ use quorate_base::checksum::{hash64, hash128_seeded};
 use triomphe::Arc;
 
 use crate::access::{Access, AlwaysOk, Cursor, REQUIRED, cursor_from_fn};
-use crate::table::{ OutOfOrder, prefetch_lines};
+use crate::table::{OutOfOrder, prefetch_lines};
 use crate::varint;
 
 /// A block is full once it reaches this size. A history of 4 GiB then has eight thousand blocks, so
@@ -77,7 +77,10 @@ impl Iterator for FrozenHistory {
 
 impl FrozenHistory {
     /// Like `next`. After an error, the next call tries the same block again.
-    pub(crate) fn try_next<A: Access>(&mut self, access: A) -> Result<Option<Arc<Block>>, A::Error> {
+    pub(crate) fn try_next<A: Access>(
+        &mut self,
+        access: A,
+    ) -> Result<Option<Arc<Block>>, A::Error> {
         if let Some(block) = self.blocks.front_mut().filter(|block| block.is_evicted()) {
             *block = Arc::new(self.paging.read(block, access)?);
         }
@@ -402,14 +405,24 @@ impl History {
     }
 
     /// A cursor over entry `number` and all later entries.
-    pub fn entries_from<A: Access>(&self, number: u64, access: A) -> impl Cursor<Item = Entry<'_>, Error = A::Error> {
-        self.select_entries(number, access, |block, first_position| first_position..block.ends.len())
+    pub fn entries_from<A: Access>(
+        &self,
+        number: u64,
+        access: A,
+    ) -> impl Cursor<Item = Entry<'_>, Error = A::Error> {
+        self.select_entries(number, access, |block, first_position| {
+            first_position..block.ends.len()
+        })
     }
 
     /// A cursor over the entries that create or delete a key, starting at entry `number`. Blocks
     /// that were loaded from disk do not record which entries these are, so all their entries are
     /// returned.
-    pub fn lifecycle_entries<A: Access>(&self, number: u64, access: A) -> impl Cursor<Item = Entry<'_>, Error = A::Error> {
+    pub fn lifecycle_entries<A: Access>(
+        &self,
+        number: u64,
+        access: A,
+    ) -> impl Cursor<Item = Entry<'_>, Error = A::Error> {
         self.select_entries(number, access, |block, first_position| {
             let (listed, unlisted) = match &block.lifecycle_entries {
                 Some(positions) => (&positions[..], 0..0),
@@ -429,26 +442,33 @@ impl History {
         access: A,
         select: impl Fn(&'a Block, usize) -> P,
     ) -> impl Cursor<Item = Entry<'a>, Error = A::Error> {
-        let mut next_index = self.block_index(number.max(self.first())).unwrap_or(self.blocks.len());
+        let mut next_index =
+            self.block_index(number.max(self.first())).unwrap_or(self.blocks.len());
         let mut current = None::<(&Block, P)>;
 
-        cursor_from_fn(move || loop {
-            if let Some((block, positions)) = &mut current
-                && let Some(position) = positions.next()
-            {
-                return Ok(Some(block.entry(position)));
-            }
+        cursor_from_fn(move || {
+            loop {
+                if let Some((block, positions)) = &mut current
+                    && let Some(position) = positions.next()
+                {
+                    return Ok(Some(block.entry(position)));
+                }
 
-            let Some(block) = self.blocks.get(next_index) else { return Ok(None) };
-            let block = self.paging.load(block, access)?;
-            current = Some((block, select(block, number.saturating_sub(block.first) as usize)));
-            next_index += 1;
+                let Some(block) = self.blocks.get(next_index) else { return Ok(None) };
+                let block = self.paging.load(block, access)?;
+                current = Some((block, select(block, number.saturating_sub(block.first) as usize)));
+                next_index += 1;
+            }
         })
     }
 
     /// Binary-searches for the number of the first entry for which `is_before` returns false. That
     /// function may read only the first eight bytes of a body.
-    pub fn partition_point<A: Access>(&self, access: A, is_before: impl Fn(&[u8]) -> bool) -> Result<u64, A::Error> {
+    pub fn partition_point<A: Access>(
+        &self,
+        access: A,
+        is_before: impl Fn(&[u8]) -> bool,
+    ) -> Result<u64, A::Error> {
         let block_count = self.blocks.partition_point(|block| is_before(block.first_body()));
         let Some(block) = block_count.checked_sub(1).map(|index| &self.blocks[index]) else {
             return Ok(self.first());

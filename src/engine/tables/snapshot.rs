@@ -203,7 +203,11 @@ impl SnapshotEncoder {
     }
 
     /// Like `advance`, with the given access.
-    pub fn try_advance<A: Access>(&mut self, max_records: usize, access: A) -> Result<EncodeStep, A::Error> {
+    pub fn try_advance<A: Access>(
+        &mut self,
+        max_records: usize,
+        access: A,
+    ) -> Result<EncodeStep, A::Error> {
         let mut blocking_reads = 0;
         for _ in 0..max_records {
             let Some((realm, table_number, part)) = self.parts.last_mut() else {

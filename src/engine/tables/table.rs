@@ -202,7 +202,11 @@ impl Table {
     }
 
     #[inline]
-    fn try_first_from<A: Access>(&self, key: &[u8], access: A) -> Result<Option<KeyValue<'_>>, A::Error> {
+    fn try_first_from<A: Access>(
+        &self,
+        key: &[u8],
+        access: A,
+    ) -> Result<Option<KeyValue<'_>>, A::Error> {
         let page = self.find_page(key, access)?;
         let (Ok(index) | Err(index)) = page.find(key);
         if index < page.count() {
@@ -250,7 +254,12 @@ impl Table {
         self.try_count_range(from, end, REQUIRED).always_ok()
     }
 
-    fn try_count_range<A: Access>(&self, from: &[u8], end: Option<&[u8]>, access: A) -> Result<u64, A::Error> {
+    fn try_count_range<A: Access>(
+        &self,
+        from: &[u8],
+        end: Option<&[u8]>,
+        access: A,
+    ) -> Result<u64, A::Error> {
         let end_rank = end.map_or(Ok(self.count), |end| self.try_rank(end, access))?;
         Ok(end_rank.saturating_sub(self.try_rank(from, access)?))
     }

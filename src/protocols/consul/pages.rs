@@ -5,10 +5,11 @@ mod catalog;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use quorate_api::Machine;
-use quorate_api::browse::{LockList, PageQuery, ROWS_MAX, RealmBrowser, RealmPages, SessionRef};
+use quorate_api::browse::{
+    LockList, PageQuery, PageResult, ROWS_MAX, RealmBrowser, RealmPages, SessionRef,
+};
 use quorate_api::door::WriteHeader;
-use serde_json::Value;
+use quorate_api::{Machine, ReadError};
 
 use crate::realm::ops::{self, Op};
 use crate::realm::permissions::Caller;
@@ -53,18 +54,18 @@ struct CatalogPages {
 }
 
 impl RealmPages for CatalogPages {
-    fn render(&self, page: &str, query: &PageQuery) -> Option<Value> {
+    fn render(&self, page: &str, query: &PageQuery) -> PageResult {
         match page {
-            "services" => Some(catalog::services(&self.state, query)),
-            "service" => catalog::instances(&self.state, query),
-            "entries" => Some(catalog::entries(&self.state.view(), query)),
+            "services" => Ok(Some(catalog::services(&self.state, query))),
+            "service" => Ok(catalog::instances(&self.state, query)),
+            "entries" => catalog::entries(&self.state.view(), query).map(Some),
             "entry" => catalog::entry(&self.state.view(), query),
-            _ => None,
+            _ => Ok(None),
         }
     }
 
     /// Lists the keys that sessions hold. Their waiters are unknown.
-    fn list_locks(&self, locks: &mut LockList) {
+    fn list_locks(&self, locks: &mut LockList) -> Result<(), ReadError> {
         let records = self.state.table(TableId::SessionLocks).ascend(Bound::Unbounded);
         for (lock_key, _) in records.take(ROWS_MAX) {
             let lock_key = lock_key.to_vec();
@@ -72,6 +73,7 @@ impl RealmPages for CatalogPages {
                 locks.add("entries", key, format_uuid(session), 0);
             }
         }
+        Ok(())
     }
 
     fn contains(&self, session: &SessionRef) -> bool {

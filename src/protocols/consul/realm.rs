@@ -58,7 +58,6 @@ use std::sync::Arc;
 use acl::AclKind;
 pub use errors::{ACL_NOT_FOUND, format_uuid};
 use execution::Execution;
-use quorate_tables::access::ReadError;
 use quorate_api::level::STORAGE_LEVEL;
 use quorate_api::loss::{KeyStyle, Loss, LostRange};
 use quorate_api::{
@@ -67,6 +66,7 @@ use quorate_api::{
 };
 use quorate_base::Nanos;
 use quorate_frames::reply::{self, Status};
+use quorate_tables::access::ReadError;
 use quorate_tables::checkpoint::SummaryFn;
 use quorate_tables::{Command, PrefetchSet, RealmId, Table, Timers};
 pub use read_ops::execute_read;
@@ -184,7 +184,12 @@ impl Realm for Catalog {
     }
 
     /// Answers every query with a view, because the doors read the state directly.
-    fn query(&self, query: &Query<'_>, budget: &mut QueryBudget, _out: &mut Vec<u8>) -> Result<QueryStep, ReadError> {
+    fn query(
+        &self,
+        query: &Query<'_>,
+        budget: &mut QueryBudget,
+        _out: &mut Vec<u8>,
+    ) -> Result<QueryStep, ReadError> {
         budget.spend(1, 0);
         Ok(QueryStep::View(View::new(self.view(query.bytes))))
     }

@@ -17,13 +17,13 @@ use std::cell::Cell;
 use std::ops::Bound;
 
 use ops::{Action, Change, Node, kind, reply_flag};
-use quorate_tables::access::ReadError;
 use quorate_api::{
     ApplyContext, Effects, InconsistentState, LeaderTasks, Progress, Query, QueryBudget, QueryStep,
     Realm, RealmSpec,
 };
 use quorate_base::{Nanos, work};
 use quorate_frames::reply::{self, Status};
+use quorate_tables::access::ReadError;
 use quorate_tables::{Command, RealmId, Table};
 
 const NODES: usize = 0;
@@ -194,7 +194,12 @@ impl Realm for V2 {
         self.continue_removal(effects)
     }
 
-    fn query(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> Result<QueryStep, ReadError> {
+    fn query(
+        &self,
+        query: &Query<'_>,
+        budget: &mut QueryBudget,
+        out: &mut Vec<u8>,
+    ) -> Result<QueryStep, ReadError> {
         Ok(self.execute_query(query.bytes, budget, out).into())
     }
 

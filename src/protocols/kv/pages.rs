@@ -6,10 +6,9 @@ mod leases;
 
 use std::sync::Arc;
 
-use quorate_api::Machine;
-use quorate_api::browse::{LockList, PageQuery, RealmBrowser, RealmPages, SessionRef};
+use quorate_api::browse::{LockList, PageQuery, PageResult, RealmBrowser, RealmPages, SessionRef};
 use quorate_api::door::WriteHeader;
-use serde_json::Value;
+use quorate_api::{Machine, ReadError};
 
 use crate::realm::ops::{self, Op};
 use crate::realm::{Kv, ReadView};
@@ -42,19 +41,20 @@ struct KvPages {
 }
 
 impl RealmPages for KvPages {
-    fn render(&self, page: &str, query: &PageQuery) -> Option<Value> {
+    fn render(&self, page: &str, query: &PageQuery) -> PageResult {
         match page {
-            "keys" => Some(keys::list(&self.keys, query)),
+            "keys" => keys::list(&self.keys, query).map(Some),
             "key" => keys::get(&self.keys, query),
             "history" => keys::history(&self.keys, query),
-            "leases" => Some(leases::list(&self.keys)),
-            "keys-queue" => Some(leases::lock_queue(&self.keys, &query.target)),
-            _ => None,
+            "leases" => Ok(Some(leases::list(&self.keys))),
+            "keys-queue" => leases::lock_queue(&self.keys, &query.target).map(Some),
+            _ => Ok(None),
         }
     }
 
-    fn list_locks(&self, locks: &mut LockList) {
-        locks.add_queues("keys", &leases::find_locks(&self.keys));
+    fn list_locks(&self, locks: &mut LockList) -> Result<(), ReadError> {
+        locks.add_queues("keys", &leases::find_locks(&self.keys)?);
+        Ok(())
     }
 
     fn contains(&self, lease: &SessionRef) -> bool {

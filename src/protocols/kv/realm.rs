@@ -74,7 +74,6 @@ pub use limits::PageSizes;
 use maintenance::{Maintenance, Retention};
 use move_state::{MOVE, MoveState};
 pub use precheck::PrecheckResult;
-use quorate_tables::access::Fallible;
 use quorate_api::core::{self, RequestState};
 use quorate_api::loss::{Loss, LostRange, ReadError};
 use quorate_api::{
@@ -84,6 +83,7 @@ use quorate_api::{
 use quorate_base::{Nanos, work};
 use quorate_frames::fast_path;
 use quorate_frames::reply::{self, Status};
+use quorate_tables::access::Fallible;
 use quorate_tables::checkpoint::SummaryFn;
 use quorate_tables::table::PREFETCH_KEYS_MAX;
 use quorate_tables::{Command, History, PagedTable, PrefetchSet, Table, Timers};
@@ -431,7 +431,12 @@ impl Realm for Kv {
         prefetch_keys(&mut self.store.tables[KEYS], queries, fast_path::range_key);
     }
 
-    fn query(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> Result<QueryStep, ReadError> {
+    fn query(
+        &self,
+        query: &Query<'_>,
+        budget: &mut QueryBudget,
+        out: &mut Vec<u8>,
+    ) -> Result<QueryStep, ReadError> {
         let mut visit_count = 0;
         let permission = self.authorize_query(query.user, query.bytes, &mut visit_count);
         budget.spend(visit_count, 0);
@@ -446,10 +451,10 @@ impl Realm for Kv {
         } else {
             let start_len = out.len();
             let mut visits = self.page_sizes.query_records;
-let result = self.execute_query(query.bytes, &mut visits, out, query.access());
-let visit_count = self.page_sizes.query_records - visits;
+            let result = self.execute_query(query.bytes, &mut visits, out, query.access());
+            let visit_count = self.page_sizes.query_records - visits;
             budget.spend(QUERY_BASE_VISITS + visit_count, out.len() - start_len);
-result?;
+            result?;
         }
         Ok(QueryStep::Done)
     }
@@ -504,7 +509,8 @@ result?;
 
     fn rebuild(&mut self) -> Result<(), InconsistentState> {
         self.reset_derived_state();
-        self.derive_state().map_err(|reason| InconsistentState { realm: "kv", reason: reason.into() })
+        self.derive_state()
+            .map_err(|reason| InconsistentState { realm: "kv", reason: reason.into() })
     }
 
     fn on_event(&mut self, event: NodeEvent<'_>) {

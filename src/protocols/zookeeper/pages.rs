@@ -7,10 +7,11 @@ mod znodes;
 use std::sync::Arc;
 
 use ephemerals::{EphemeralScan, EphemeralScanner};
-use quorate_api::Machine;
-use quorate_api::browse::{LOCKS_PAGE, LockList, PageQuery, RealmBrowser, RealmPages, SessionRef};
+use quorate_api::browse::{
+    LOCKS_PAGE, LockList, PageQuery, PageResult, RealmBrowser, RealmPages, SessionRef,
+};
 use quorate_api::door::WriteHeader;
-use serde_json::Value;
+use quorate_api::{Machine, ReadError};
 
 use crate::realm::ops::kind;
 use crate::realm::{ReadView, Tree};
@@ -62,13 +63,13 @@ struct TreePages {
 }
 
 impl RealmPages for TreePages {
-    fn render(&self, page: &str, query: &PageQuery) -> Option<Value> {
+    fn render(&self, page: &str, query: &PageQuery) -> PageResult {
         match page {
             "znode" => znodes::node(&self.tree, query),
             "znodes" => znodes::children(&self.tree, query),
-            "sessions" => Some(sessions::list(&self.tree, self.ephemerals.as_deref()?)),
-            "znodes-queue" => Some(sessions::lock_queue(&self.tree, &query.target)),
-            _ => None,
+            "sessions" => Ok(self.ephemerals.as_ref().map(|scan| sessions::list(&self.tree, scan))),
+            "znodes-queue" => sessions::lock_queue(&self.tree, &query.target).map(Some),
+            _ => Ok(None),
         }
     }
 
@@ -76,10 +77,11 @@ impl RealmPages for TreePages {
         self.ephemerals.is_some() || !EPHEMERAL_PAGES.contains(&page)
     }
 
-    fn list_locks(&self, locks: &mut LockList) {
+    fn list_locks(&self, locks: &mut LockList) -> Result<(), ReadError> {
         if let Some(scan) = &self.ephemerals {
             locks.add_queues("znodes", &scan.queues);
         }
+        Ok(())
     }
 
     fn contains(&self, session: &SessionRef) -> bool {

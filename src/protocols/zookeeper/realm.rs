@@ -45,13 +45,13 @@ use std::ops::Bound;
 use current_nodes::CurrentNodes;
 pub use node::{Node, NodeKind};
 use ops::kind;
-use quorate_tables::access::Fallible;
 use quorate_api::loss::{KeyStyle, Loss, LostRange, ReadError};
 use quorate_api::{
     ApplyContext, CurrentView, Effects, Gauges, InconsistentState, LeaderTasks, Member, NodeEvent,
     Paging, Progress, Query, QueryBudget, QueryStep, Realm, RealmSpec, View,
 };
 use quorate_base::Nanos;
+use quorate_tables::access::Fallible;
 use quorate_tables::checkpoint::SummaryFn;
 use quorate_tables::{Command, PrefetchSet, RealmId, Table};
 pub use read_view::ReadView;
@@ -203,7 +203,7 @@ impl Tree {
         while self.execute_query(query, &mut budget, out, Fallible::WAIT)? == Progress::Pending {
             budget.visits = usize::MAX;
         }
-Ok(())
+        Ok(())
     }
 
     pub fn zxid(&self) -> u64 {
@@ -260,7 +260,7 @@ Ok(())
     /// For the simulator's oracles: the zxid of the last write to a znode's data.
     pub fn mzxid(&self, path: &[u8]) -> Option<i64> {
         let node = self.store.node(path, Fallible::WAIT).expect("the znode is readable");
-node.map(|node| node.meta().mzxid as i64)
+        node.map(|node| node.meta().mzxid as i64)
     }
 
     /// For the simulator's oracles: checks that every ephemeral znode has a live session.
@@ -325,7 +325,12 @@ impl Realm for Tree {
 
     /// Hands a listing over to the door if it has not ended in its second turn. The door then gets
     /// the query back, together with a view.
-    fn query(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> Result<QueryStep, ReadError> {
+    fn query(
+        &self,
+        query: &Query<'_>,
+        budget: &mut QueryBudget,
+        out: &mut Vec<u8>,
+    ) -> Result<QueryStep, ReadError> {
         let is_resumed = budget.resume.is_some();
         if self.execute_query(query.bytes, budget, out, query.access())? == Progress::Done {
             return Ok(QueryStep::Done);
@@ -451,7 +456,7 @@ impl LeaderTasks for Tree {
         for _ in 0..REAP_SCANS_PER_TURN {
             let Some(path) = candidates.next_if(|_| out.len() < limit) else { break };
             // An unreadable znode waits for the next scan.
-if self.is_reapable(path, now, Fallible::RETRY) == Ok(true) {
+            if self.is_reapable(path, now, Fallible::RETRY) == Ok(true) {
                 out.push((kind::REAP, path.clone()));
             }
             last_path = Some(path);

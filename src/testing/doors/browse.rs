@@ -73,7 +73,7 @@ fn take_view(browser: &Browser, machine: &Machine, page: &str) -> StateView {
 }
 
 fn render_page(browser: &Browser, machine: &Machine, page: &str, query: &str) -> Value {
-    take_view(browser, machine, page).render(page, query).unwrap_or_default()
+    take_view(browser, machine, page).render(page, query).unwrap().unwrap_or_default()
 }
 
 /// Follows the cursors through all pages of the list `name`, and returns the value of `field` in
@@ -82,7 +82,7 @@ fn collect_rows(view: &StateView, name: &str, target: &str, field: &str) -> Vec<
     let mut rows = Vec::new();
     let mut after = String::new();
     loop {
-        let page = view.render(name, &format!("at={target}&after={after}")).unwrap();
+        let page = view.render(name, &format!("at={target}&after={after}")).unwrap().unwrap();
         let page_rows = page["rows"].as_array().unwrap();
         assert!(
             page_rows.len() <= ROWS_MAX && !(page_rows.is_empty() && rows.is_empty()),
@@ -131,10 +131,13 @@ fn pagination_visits_every_item_once() {
         (2 * ROWS_MAX + 50, "k/0000", "k/\u{ff}\0")
     );
     assert!(keys.is_sorted() && collect_rows(&view, "keys", "k/01", "key").len() == 100);
-    let item = view.render("key", "at=k%2f%FF%00").unwrap();
+    let item = view.render("key", "at=k%2f%FF%00").unwrap().unwrap();
     assert_eq!((item["value"]["bytes"].as_str(), item["version"].as_u64()), (Some("7"), Some(1)));
-    assert!(view.render("key", "at=nosuch").is_none() && view.render("nosuch", "").is_none());
-    assert!(view.render("key", "at=%f").is_none());
+    assert!(
+        view.render("key", "at=nosuch").unwrap().is_none()
+            && view.render("nosuch", "").unwrap().is_none()
+    );
+    assert!(view.render("key", "at=%f").unwrap().is_none());
     assert_eq!(collect_rows(&view, "entries", "a", "key").len(), ROWS_MAX + 10);
     let services = collect_rows(&view, "services", "", "name");
     assert_eq!((services.len(), &services[0][..]), (ROWS_MAX / 2 + 5, "Web-000"));
@@ -142,8 +145,8 @@ fn pagination_visits_every_item_once() {
     assert_eq!(collect_rows(&view, "service", "web-003", "id"), ["0006", "0007"]);
     assert_eq!(collect_rows(&view, "znodes", "/", "name"), ["zookeeper"]);
     assert_eq!(collect_rows(&view, "znodes", "/zookeeper", "name"), ["config", "quota"]);
-    assert_eq!(view.render("znode", "at=/zookeeper").unwrap()["stat"][10][1], "2");
-    assert!(view.render("znodes", "at=/nosuch").is_none());
+    assert_eq!(view.render("znode", "at=/zookeeper").unwrap().unwrap()["stat"][10][1], "2");
+    assert!(view.render("znodes", "at=/nosuch").unwrap().is_none());
 }
 
 fn create_znode(machine: &mut Machine, session: u64, path: &str, flags: i32) {

@@ -10,7 +10,8 @@ impl Machine {
     /// See `Table::lost_range`.
     pub fn lost_range(&self, leaf: &IndexedLeaf) -> Option<LostRange> {
         let request = leaf.leaf_request();
-let mut range = self.realms.paged_table(request.id)?.lost_range(request, leaf.first_key())?;
+        let mut range =
+            self.realms.paged_table(request.id)?.lost_range(request, leaf.first_key())?;
         self.specs.set_style(&mut range);
         Some(range)
     }
@@ -66,10 +67,10 @@ let mut range = self.realms.paged_table(request.id)?.lost_range(request, leaf.fi
         ranges.sort();
 
         for ranges in group_by_table(&ranges) {
-self.table(ranges[0].table).check_drop(ranges)?;
-}
+            self.table(ranges[0].table).check_drop(ranges)?;
+        }
 
-for ranges in group_by_table(&ranges) {
+        for ranges in group_by_table(&ranges) {
             self.table(ranges[0].table).drop_ranges(ranges);
             let paging = self.realms.paging_mut(ranges[0].realm()).expect("the table is paged");
             paging.on_dropped(ranges);

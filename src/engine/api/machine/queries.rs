@@ -40,7 +40,8 @@ impl Machine {
         budget: &mut QueryBudget,
         out: &mut Vec<u8>,
     ) -> Result<QueryStep, Repairing> {
-        let error = match budget.run_turn(out, |budget, out| self.route(realm, query, budget, out)) {
+        let error = match budget.run_turn(out, |budget, out| self.route(realm, query, budget, out))
+        {
             Ok(step) => return Ok(step),
             Err(ReadError::Repairing) => return Err(Repairing),
             Err(error @ ReadError::Lost(_)) => error,
@@ -57,13 +58,15 @@ impl Machine {
     }
 
     /// Executes a whole query for a tool or a test, as the realm's internal user. Panics if a
-/// page is unreadable.
+    /// page is unreadable.
     pub fn read(&self, realm: RealmId, query: &[u8], out: &mut Vec<u8>) {
         let user = self.specs.get(realm).map_or(0, |spec| spec.internal_user);
         let query = Query { user, ..Query::new(query) };
 
         let mut budget = QueryBudget::new(usize::MAX);
-        while let QueryStep::Pending = self.route(realm, &query, &mut budget, out).expect("the state is readable") {
+        while let QueryStep::Pending =
+            self.route(realm, &query, &mut budget, out).expect("the state is readable")
+        {
             budget.visits = usize::MAX;
         }
     }
@@ -74,7 +77,8 @@ impl Machine {
         realm: RealmId,
         query: &Query<'_>,
         budget: &mut QueryBudget,
-        out: &mut Vec<u8>) -> Result<QueryStep, ReadError> {
+        out: &mut Vec<u8>,
+    ) -> Result<QueryStep, ReadError> {
         match (precheck::decode_query(realm, query.bytes), self.realms.get(realm)) {
             (None, Some(realm)) => return realm.query(query, budget, out),
             (None, None) => reply::write_status(out, Status::Malformed),

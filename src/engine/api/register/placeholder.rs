@@ -26,7 +26,12 @@ impl Realm for Placeholder {
         Progress::Done
     }
 
-    fn query(&self, _: &Query<'_>, _: &mut QueryBudget, _: &mut Vec<u8>) -> Result<QueryStep, ReadError> {
+    fn query(
+        &self,
+        _: &Query<'_>,
+        _: &mut QueryBudget,
+        _: &mut Vec<u8>,
+    ) -> Result<QueryStep, ReadError> {
         Ok(QueryStep::Done)
     }
 

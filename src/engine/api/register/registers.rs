@@ -117,11 +117,12 @@ impl Registers {
     }
 
     /// For the simulator's oracles.
-pub fn revision(&self) -> u64 { self.get_u64(b"v", Fallible::WAIT).expect("the table is readable")
+    pub fn revision(&self) -> u64 {
+        self.get_u64(b"v", Fallible::WAIT).expect("the table is readable")
     }
 
     fn get_u64<A: Access>(&self, key: &[u8], access: A) -> Result<u64, A::Error> {
-Ok(self.tables[TABLE].get(key, access)?.and_then(take_u64).map_or(0, |(number, _)| number))
+        Ok(self.tables[TABLE].get(key, access)?.and_then(take_u64).map_or(0, |(number, _)| number))
     }
 
     fn register_key(register: u32) -> [u8; 5] {
@@ -143,11 +144,12 @@ Ok(self.tables[TABLE].get(key, access)?.and_then(take_u64).map_or(0, |(number, _
         effects: &mut Effects,
         run: impl FnOnce(&mut Registers, &mut Effects) -> Reply,
     ) {
-let access = self.tables[TABLE].required();
+        let access = self.tables[TABLE].required();
         let mut key = [b's'; 9];
         key[1..].copy_from_slice(&envelope.session.to_be_bytes());
         if envelope.session != 0
-            && let Some((latest, reply)) = self.tables[TABLE].get(&key, access).always_ok().and_then(take_u64)
+            && let Some((latest, reply)) =
+                self.tables[TABLE].get(&key, access).always_ok().and_then(take_u64)
             && envelope.request <= latest
         {
             if envelope.request == latest {
@@ -185,8 +187,8 @@ let access = self.tables[TABLE].required();
 
         let key = Registers::register_key(register);
         let access = self.tables[TABLE].required();
-let previous = self.get_u64(&key, access).always_ok();
-let mut revision = self.get_u64(b"v", access).always_ok();
+        let previous = self.get_u64(&key, access).always_ok();
+        let mut revision = self.get_u64(b"v", access).always_ok();
         if expected.is_none_or(|expected| expected == previous) {
             revision += 1;
             self.tables[TABLE].put(&key, &new_value.to_le_bytes());
@@ -222,7 +224,12 @@ impl Realm for Registers {
         self.apply_once(&command.envelope, effects, |_, _| Reply::DiskFull);
     }
 
-    fn query(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> Result<QueryStep, ReadError> {
+    fn query(
+        &self,
+        query: &Query<'_>,
+        budget: &mut QueryBudget,
+        out: &mut Vec<u8>,
+    ) -> Result<QueryStep, ReadError> {
         budget.spend(1, 0);
         let reply = match take_u32(query.bytes) {
             Some((register, [])) => {

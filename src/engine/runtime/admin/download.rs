@@ -9,13 +9,13 @@ use std::time::Duration;
 use hyper::body::Bytes;
 use quorate_base::{Build, ClusterId, PAGE, checksum};
 use quorate_pipeline::message::{AdminRequest, FrozenState, ResultSlot};
+use quorate_tables::access::Fallible;
 use quorate_tables::snapshot::EncodeStep;
 use quorate_wal::snapshot::{self, Trailer};
 use tokio::task::yield_now;
 use tokio::time;
 
 use super::http::Reply;
-use super::lost;
 use super::node_client::NodeClient;
 
 /// The maximum time to wait for the node to freeze its state, which means taking a copy-on-write
@@ -64,7 +64,7 @@ impl Downloads {
         let cluster = node_client.status().await?.cluster;
         let mut state = freeze_state(node_client).await?;
         let data_len = loop {
-            match lost::catch(|| state.size_calculator.advance(RECORDS_PER_TURN))? {
+            match state.size_calculator.advance(RECORDS_PER_TURN, Fallible::WAIT)? {
                 Some(data_len) => break data_len,
                 None => yield_now().await,
             }
@@ -93,7 +93,7 @@ impl Download {
             yield_now().await;
 
             // After an error, the client notices that the file is too short.
-            match lost::catch(|| self.state.encoder.advance(RECORDS_PER_TURN)).ok()? {
+            match self.state.encoder.try_advance(RECORDS_PER_TURN, Fallible::WAIT).ok()? {
                 EncodeStep::More => {}
                 EncodeStep::Chunk(chunk) => {
                     self.hasher.update(&chunk);

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use quorate_api::Realms;
-use quorate_api::loss::{self, CommandPosition, LostRange, OnDamage};
+use quorate_api::loss::{CommandPosition, LostRange, ReadError};
 use quorate_base::{Index, NodeId, checksum};
 use quorate_pipeline::message::{AdminRequest, Status};
 use serde_json::{Value, json};
@@ -14,9 +14,10 @@ use super::http::{self, Reply};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Reads the state. Waits for the repair of a damaged page, and fails if it is lost.
-pub fn catch<R>(read: impl FnOnce() -> R) -> Result<R, Reply> {
-    loss::catch(OnDamage::Wait, read).map_err(|error| Reply::error(500, error.to_string()))
+impl From<ReadError> for Reply {
+    fn from(error: ReadError) -> Reply {
+        Reply::error(500, error.to_string())
+    }
 }
 
 /// What a node tells the other members.

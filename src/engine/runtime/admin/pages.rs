@@ -57,7 +57,7 @@ impl Pages {
     /// Renders a page of the data browser.
     pub async fn data_page(&self, name: &str, query: &str) -> Result<Reply, Reply> {
         let view = self.read_view(name).await?;
-        let page = super::lost::catch(|| view.render(name, query))?;
+        let page = view.render(name, query)?;
         Ok(page.map_or_else(
             || Reply::error(404, "there is no such page or record"),
             |page| Reply::json(200, page),

@@ -207,7 +207,11 @@ impl Paging {
 
     /// Returns the block with its entries.
     #[inline]
-    pub fn load<'a, A: Access>(&'a self, block: &'a Block, access: A) -> Result<&'a Block, A::Error> {
+    pub fn load<'a, A: Access>(
+        &'a self,
+        block: &'a Block,
+        access: A,
+    ) -> Result<&'a Block, A::Error> {
         if block.is_evicted() { self.load_evicted(block, access) } else { Ok(block) }
     }
 

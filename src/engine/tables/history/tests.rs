@@ -22,11 +22,18 @@ impl Model {
             (history.end(), history.first() <= self.first),
             (self.entries.len() as u64, true)
         );
-        let actual =
-            history.entries_from(self.first, REQUIRED).into_items().map(|entry| (entry.number, (entry.previous, entry.body)));
+        let actual = history
+            .entries_from(self.first, REQUIRED)
+            .into_items()
+            .map(|entry| (entry.number, (entry.previous, entry.body)));
         assert!(actual.eq((self.first..history.end()).map(|number| (number, self.get(number)))));
-        let bytes =
-            |from: u64| history.entries_from(from, REQUIRED).into_items().map(|entry| entry.bytes as u64).sum::<u64>();
+        let bytes = |from: u64| {
+            history
+                .entries_from(from, REQUIRED)
+                .into_items()
+                .map(|entry| entry.bytes as u64)
+                .sum::<u64>()
+        };
         assert_eq!(
             (history.size_bytes(), history.bytes_from(self.first)),
             (bytes(0), bytes(self.first))
@@ -142,8 +149,11 @@ fn compare_with_list(seeds: std::ops::Range<u64>) {
             }
             for _ in 0..20 {
                 let target = rng.between(history.first(), history.end());
-                let lifecycle_entries: Vec<u64> =
-                    history.lifecycle_entries(target, REQUIRED).into_items().map(|entry| entry.number).collect();
+                let lifecycle_entries: Vec<u64> = history
+                    .lifecycle_entries(target, REQUIRED)
+                    .into_items()
+                    .map(|entry| entry.number)
+                    .collect();
                 let expected = model.lifecycle_entries.iter().filter(|number| **number >= target);
                 assert!(lifecycle_entries.is_sorted());
                 assert!(
@@ -158,7 +168,8 @@ fn compare_with_list(seeds: std::ops::Range<u64>) {
                 }
                 let is_before = |body: &[u8]| {
                     history
-                        .entries_from(0, REQUIRED).into_items()
+                        .entries_from(0, REQUIRED)
+                        .into_items()
                         .any(|entry| entry.number < target && std::ptr::eq(entry.body, body))
                 };
                 assert_eq!(history.partition_point(REQUIRED, is_before).always_ok(), target);
@@ -218,7 +229,11 @@ fn load_rejects_invalid_blocks() {
     assert!(history.load(7, &ends(&[1]), &[0]).is_err(), "a repeated block");
     history.load(8, &ends(&[3]), &[1, 5, 5]).unwrap();
     assert_eq!(
-        (history.len(), history.successor(7), history.entry(8, REQUIRED).always_ok().unwrap().previous),
+        (
+            history.len(),
+            history.successor(7),
+            history.entry(8, REQUIRED).always_ok().unwrap().previous
+        ),
         (2, Some(8), Some(7))
     );
     assert!(history.load(9, &ends(&[1]), &[0]).is_err(), "the previous block is not full");

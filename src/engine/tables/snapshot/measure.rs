@@ -35,7 +35,11 @@ impl SizeCalculator {
     }
 
     /// Measures up to `max_records` more records. Returns the total length when finished.
-    pub fn advance(&mut self, max_records: usize, access: Fallible) -> Result<Option<u64>, ReadError> {
+    pub fn advance(
+        &mut self,
+        max_records: usize,
+        access: Fallible,
+    ) -> Result<Option<u64>, ReadError> {
         let mut blocking_reads = 0;
         for _ in 0..max_records {
             let Some((_, _, part)) = self.parts.last_mut() else {
@@ -60,7 +64,8 @@ impl SizeCalculator {
                 }
             }
         }
-Ok(None) }
+        Ok(None)
+    }
 
     fn add_record(&mut self, bytes: usize) {
         self.body_bytes += RECORD_HEADER_BYTES + bytes;

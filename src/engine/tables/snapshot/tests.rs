@@ -81,7 +81,12 @@ fn history_round_trips_with_numbers_and_chains() {
                 && loaded.first() == history.first()
                 && loaded.end() == history.end()
         );
-        assert!(loaded.entries_from(0, REQUIRED).into_items().eq(history.entries_from(0, REQUIRED).into_items()));
+        assert!(
+            loaded
+                .entries_from(0, REQUIRED)
+                .into_items()
+                .eq(history.entries_from(0, REQUIRED).into_items())
+        );
         for n in history.first()..history.end() {
             let links_of =
                 |history: &History| (history.successor(n), history.walk_back(n, 0, &mut 0));
@@ -179,7 +184,11 @@ fn the_length_is_known_without_writing() {
             SnapshotEncoder::new(Index(7), parts)
         };
         let mut calculator = SizeCalculator::new(encoder());
-        let length = std::iter::repeat_with(|| calculator.advance(100, crate::access::Fallible::WAIT).unwrap()).flatten().next();
+        let length = std::iter::repeat_with(|| {
+            calculator.advance(100, crate::access::Fallible::WAIT).unwrap()
+        })
+        .flatten()
+        .next();
         assert_eq!(length, Some(encode_all(encoder(), 100).len() as u64));
     }
 }

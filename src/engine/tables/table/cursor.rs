@@ -15,9 +15,9 @@ struct Position<'a, A> {
     depth: usize,
     page: PageView<'a>,
     paging: &'a Paging,
-access: A,
-/// Set if the path leads to a leaf that could not be read. `page` is then the previous page.
-unread_leaf: Option<&'a Leaf>,
+    access: A,
+    /// Set if the path leads to a leaf that could not be read. `page` is then the previous page.
+    unread_leaf: Option<&'a Leaf>,
     /// The cursor enters no leaf whose keys are all beyond this key.
     limit: Option<&'a [u8]>,
 }
@@ -125,10 +125,10 @@ impl<'a, A: Access> Position<'a, A> {
 
             let index = if is_forward { index + 1 } else { index - 1 };
             let seek = if is_forward { Seek::First } else { Seek::Last };
-return Some(self.descend(node, index, seek));
-}
-None
-}
+            return Some(self.descend(node, index, seek));
+        }
+        None
+    }
 }
 
 impl<'a, A: Access> Ascend<'a, A> {
@@ -158,28 +158,29 @@ impl<'a, A: Access> Ascend<'a, A> {
 }
 
 impl<'a, A: Access> Cursor for Ascend<'a, A> {
-type Item = KeyValue<'a>;
-type Error = A::Error;
+    type Item = KeyValue<'a>;
+    type Error = A::Error;
 
-#[inline]
-fn try_next(&mut self) -> Result<Option<KeyValue<'a>>, A::Error> {
+    #[inline]
+    fn try_next(&mut self) -> Result<Option<KeyValue<'a>>, A::Error> {
         while self.index == self.position.page.count() {
-            if !self.position.step(true)? { return Ok(None);
+            if !self.position.step(true)? {
+                return Ok(None);
             }
             self.index = 0;
         }
 
         self.index += 1;
         Ok(Some((self.position.page.key(self.index - 1), self.position.page.value(self.index - 1))))
-}
+    }
 }
 
 impl<'a> Iterator for Ascend<'a> {
-type Item = KeyValue<'a>;
+    type Item = KeyValue<'a>;
 
-fn next(&mut self) -> Option<KeyValue<'a>> {
-self.try_next().always_ok()
-}
+    fn next(&mut self) -> Option<KeyValue<'a>> {
+        self.try_next().always_ok()
+    }
 }
 
 impl<'a, A: Access> Descend<'a, A> {
@@ -210,26 +211,27 @@ impl<'a, A: Access> Descend<'a, A> {
 }
 
 impl<'a, A: Access> Cursor for Descend<'a, A> {
-type Item = KeyValue<'a>;
-type Error = A::Error;
+    type Item = KeyValue<'a>;
+    type Error = A::Error;
 
-#[inline]
-fn try_next(&mut self) -> Result<Option<KeyValue<'a>>, A::Error> {
+    #[inline]
+    fn try_next(&mut self) -> Result<Option<KeyValue<'a>>, A::Error> {
         while self.index == 0 {
-            if !self.position.step(false)? { return Ok(None);
+            if !self.position.step(false)? {
+                return Ok(None);
             }
             self.index = self.position.page.count();
         }
 
         self.index -= 1;
         Ok(Some((self.position.page.key(self.index), self.position.page.value(self.index))))
-}
+    }
 }
 
 impl<'a> Iterator for Descend<'a> {
-type Item = KeyValue<'a>;
+    type Item = KeyValue<'a>;
 
-fn next(&mut self) -> Option<KeyValue<'a>> {
-self.try_next().always_ok()
-}
+    fn next(&mut self) -> Option<KeyValue<'a>> {
+        self.try_next().always_ok()
+    }
 }

@@ -4,7 +4,6 @@ use std::vec;
 
 use triomphe::Arc;
 
-
 use super::inner::{Children, Inner, Node};
 use super::leaf::{Leaf, LeafRef};
 use super::page::{Page, PageView};
@@ -71,7 +70,10 @@ impl FrozenTable {
     }
 
     /// Like `next`. After an error, the next call tries the same leaf again.
-    pub(crate) fn try_next<A: Access>(&mut self, access: A) -> Result<Option<KeyValue<'_>>, A::Error> {
+    pub(crate) fn try_next<A: Access>(
+        &mut self,
+        access: A,
+    ) -> Result<Option<KeyValue<'_>>, A::Error> {
         while self.is_page_done() {
             self.page = None;
             let Some(page) = self.next_page(access)? else { return Ok(None) };

@@ -11,8 +11,8 @@ use triomphe::Arc;
 use super::leaf::Leaf;
 use super::page::{self, PAGE_MAX, PAGE_MERGE_THRESHOLD, PageView, Put};
 use super::page_pool::PagePool;
-use crate::access::{AlwaysOk, REQUIRED};
 use super::{FIRST_GENERATION, TreePath, prefetch_line, prefetch_lines};
+use crate::access::{AlwaysOk, REQUIRED};
 
 /// The maximum number of children of a node. It is kept moderate because the first write after a
 /// view was taken copies the node, which increments the reference count of every child.
@@ -508,8 +508,12 @@ impl Inner {
         let index = inner.find(key);
         match &mut inner.children {
             Children::Leaves(leaves) => {
-                let slot =
-                    pool.paging.page(&leaves[index], REQUIRED).always_ok().find(key).expect("looked up before");
+                let slot = pool
+                    .paging
+                    .page(&leaves[index], REQUIRED)
+                    .always_ok()
+                    .find(key)
+                    .expect("looked up before");
                 let page = pool.mark_dirty(&mut leaves[index], slot == 0);
                 page::remove(page, slot, pool);
 

@@ -83,7 +83,11 @@ impl LeafRequest {
 
     /// Reads and verifies the stored form, and has it repaired if necessary. If the repair has
     /// failed but a peer has other versions of the records, the node restarts to fetch its state.
-    pub(crate) fn read<A: Access>(self, reader: &dyn LeafReader, access: A) -> Result<Vec<u8>, A::Error> {
+    pub(crate) fn read<A: Access>(
+        self,
+        reader: &dyn LeafReader,
+        access: A,
+    ) -> Result<Vec<u8>, A::Error> {
         let bytes = reader.read(self.offset(), self.leaf_ref.location.len as usize);
         if self.is_intact(&bytes) {
             return Ok(bytes);

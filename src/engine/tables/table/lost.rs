@@ -15,7 +15,7 @@ impl Table {
     /// Returns the keys that lead to this leaf, or `None` if the table no longer needs its copy on
     /// disk.
     pub fn lost_range(&self, request: LeafRequest, first_key: &[u8]) -> Option<LostRange> {
-let checksum = request.leaf_ref.location.checksum;
+        let checksum = request.leaf_ref.location.checksum;
         let record_count = self.evicted_record_count(first_key, checksum)?;
         let keys = self.leaf_range(|node| node.find(first_key));
         Some(LostRange {
@@ -74,7 +74,11 @@ let checksum = request.leaf_ref.location.checksum;
         self.view().try_drop_ranges(ranges, Fallible::RETRY)
     }
 
-    fn try_drop_ranges<A: Access>(&mut self, ranges: &[LostRange], access: A) -> Result<(), A::Error> {
+    fn try_drop_ranges<A: Access>(
+        &mut self,
+        ranges: &[LostRange],
+        access: A,
+    ) -> Result<(), A::Error> {
         ranges.iter().for_each(|range| self.remove_lost_leaf(range));
 
         for LostRange { keys, .. } in ranges {
@@ -99,24 +103,28 @@ let checksum = request.leaf_ref.location.checksum;
             bytes += (key.len() + value.len()) as u64;
             digest = digest.wrapping_add(record_hash(hash64(key), value));
         })?;
-self.bytes = bytes;
+        self.bytes = bytes;
         self.digest = digest;
-Ok(())
+        Ok(())
     }
 
     /// Visits all records, and keeps no evicted leaf in memory.
     pub fn for_each_record(&self, visit: impl FnMut(&[u8], &[u8])) {
-self.try_for_each_record(REQUIRED, visit).always_ok();
+        self.try_for_each_record(REQUIRED, visit).always_ok();
     }
 
-    pub(super) fn try_for_each_record<A: Access>(&self, access: A, mut visit: impl FnMut(&[u8], &[u8])) -> Result<(), A::Error> {
+    pub(super) fn try_for_each_record<A: Access>(
+        &self,
+        access: A,
+        mut visit: impl FnMut(&[u8], &[u8]),
+    ) -> Result<(), A::Error> {
         let mut records = self.freeze();
         let mut key = Vec::new();
         while let Some((stored_key, value)) = records.try_next(access)? {
             stored_key.copy_to(&mut key);
             visit(&key, value);
         }
-Ok(())
+        Ok(())
     }
 
     /// Replaces the leaf by one that holds only its first key. An ordinary removal then updates the

@@ -62,11 +62,20 @@ impl PagedTable {
     }
 
     #[inline]
-    pub fn first_from<A: Access>(&self, key: &[u8], access: A) -> Result<Option<KeyValue<'_>>, A::Error> {
+    pub fn first_from<A: Access>(
+        &self,
+        key: &[u8],
+        access: A,
+    ) -> Result<Option<KeyValue<'_>>, A::Error> {
         self.0.try_first_from(key, access)
     }
 
-    pub fn count_range<A: Access>(&self, from: &[u8], end: Option<&[u8]>, access: A) -> Result<u64, A::Error> {
+    pub fn count_range<A: Access>(
+        &self,
+        from: &[u8],
+        end: Option<&[u8]>,
+        access: A,
+    ) -> Result<u64, A::Error> {
         self.0.try_count_range(from, end, access)
     }
 
@@ -75,16 +84,28 @@ impl PagedTable {
     }
 
     #[inline]
-    pub fn ascend<A: Access>(&self, from: Bound<&[u8]>, access: A) -> Result<Ascend<'_, A>, A::Error> {
+    pub fn ascend<A: Access>(
+        &self,
+        from: Bound<&[u8]>,
+        access: A,
+    ) -> Result<Ascend<'_, A>, A::Error> {
         Ascend::new(&self.0, from, access)
     }
 
     #[inline]
-    pub fn descend<A: Access>(&self, from: Bound<&[u8]>, access: A) -> Result<Descend<'_, A>, A::Error> {
+    pub fn descend<A: Access>(
+        &self,
+        from: Bound<&[u8]>,
+        access: A,
+    ) -> Result<Descend<'_, A>, A::Error> {
         Descend::new(&self.0, from, access)
     }
 
-    pub fn for_each_record<A: Access>(&self, access: A, visit: impl FnMut(&[u8], &[u8])) -> Result<(), A::Error> {
+    pub fn for_each_record<A: Access>(
+        &self,
+        access: A,
+        visit: impl FnMut(&[u8], &[u8]),
+    ) -> Result<(), A::Error> {
         self.0.try_for_each_record(access, visit)
     }
 }
@@ -97,108 +118,113 @@ impl PagedTable {
         REQUIRED
     }
 
-#[inline]
-pub fn put<'k>(&mut self, key: impl Into<TableKey<'k>>, value: &[u8]) -> bool {
-self.0.put(key, value)
-}
+    #[inline]
+    pub fn put<'k>(&mut self, key: impl Into<TableKey<'k>>, value: &[u8]) -> bool {
+        self.0.put(key, value)
+    }
 
-#[inline]
-pub fn put_with(&mut self, key: TableKey<'_>, value: &mut Vec<u8>, build: impl FnOnce(Option<&[u8]>, &mut Vec<u8>))  {
-self.0.put_with(key, value, build)
-}
+    #[inline]
+    pub fn put_with(
+        &mut self,
+        key: TableKey<'_>,
+        value: &mut Vec<u8>,
+        build: impl FnOnce(Option<&[u8]>, &mut Vec<u8>),
+    ) {
+        self.0.put_with(key, value, build)
+    }
 
-#[inline]
-pub fn remove(&mut self, key: &[u8]) -> bool {
-self.0.remove(key)
-}
+    #[inline]
+    pub fn remove(&mut self, key: &[u8]) -> bool {
+        self.0.remove(key)
+    }
 }
 
 /// Methods that cannot fail.
 impl PagedTable {
-#[inline]
-pub fn len(&self) -> u64 {
-self.0.len()
-}
+    #[inline]
+    pub fn len(&self) -> u64 {
+        self.0.len()
+    }
 
-#[inline]
-pub fn is_empty(&self) -> bool {
-self.0.is_empty()
-}
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
 
-#[inline]
-pub fn size_bytes(&self) -> u64 {
-self.0.size_bytes()
-}
+    #[inline]
+    pub fn size_bytes(&self) -> u64 {
+        self.0.size_bytes()
+    }
 
-#[inline]
-pub fn evicted_count(&self) -> u64 {
-self.0.evicted_count()
-}
+    #[inline]
+    pub fn evicted_count(&self) -> u64 {
+        self.0.evicted_count()
+    }
 
-#[inline]
-pub fn cached_pages(&self) -> usize {
-self.0.cached_pages()
-}
+    #[inline]
+    pub fn cached_pages(&self) -> usize {
+        self.0.cached_pages()
+    }
 
-#[inline]
-pub fn should_pause(&self) -> bool {
-self.0.should_pause()
-}
+    #[inline]
+    pub fn should_pause(&self) -> bool {
+        self.0.should_pause()
+    }
 
-#[inline]
-pub fn trim_read_cache(&mut self) -> bool {
-self.0.trim_read_cache()
-}
+    #[inline]
+    pub fn trim_read_cache(&mut self) -> bool {
+        self.0.trim_read_cache()
+    }
 
-#[inline]
-pub fn clear_read_cache(&mut self)  {
-self.0.clear_read_cache()
-}
+    #[inline]
+    pub fn clear_read_cache(&mut self) {
+        self.0.clear_read_cache()
+    }
 
-#[inline]
-pub fn take_summaries(&mut self) -> Option<Table> {
-self.0.take_summaries()
-}
+    #[inline]
+    pub fn take_summaries(&mut self) -> Option<Table> {
+        self.0.take_summaries()
+    }
 
-#[inline]
-pub fn get_resident(&self, key: &[u8]) -> Option<(Option<&[u8]>, &Page)> {
-self.0.get_resident(key)
-}
+    #[inline]
+    pub fn get_resident(&self, key: &[u8]) -> Option<(Option<&[u8]>, &Page)> {
+        self.0.get_resident(key)
+    }
 
-#[inline]
-pub fn should_prefetch(&self) -> bool {
-self.0.should_prefetch()
-}
+    #[inline]
+    pub fn should_prefetch(&self) -> bool {
+        self.0.should_prefetch()
+    }
 
-#[inline]
-pub fn prefetch_paths(&mut self, keys: &[impl AsRef<[u8]>])  {
-self.0.prefetch_paths(keys)
-}
+    #[inline]
+    pub fn prefetch_paths(&mut self, keys: &[impl AsRef<[u8]>]) {
+        self.0.prefetch_paths(keys)
+    }
 
-#[inline]
-pub fn prefetcher<'a>(&'a self, requests: &'a mut PrefetchSet) -> LeafPrefetcher<'a> {
-self.0.prefetcher(requests)
-}
+    #[inline]
+    pub fn prefetcher<'a>(&'a self, requests: &'a mut PrefetchSet) -> LeafPrefetcher<'a> {
+        self.0.prefetcher(requests)
+    }
 
-#[inline]
-pub fn visit_limit(&self, max: usize) -> usize {
-self.0.visit_limit(max)
-}
+    #[inline]
+    pub fn visit_limit(&self, max: usize) -> usize {
+        self.0.visit_limit(max)
+    }
 
-#[inline]
-pub fn record_limit(&self, range: ScanRange<'_>, max_records: usize) -> Option<usize> {
-self.0.record_limit(range, max_records)
-}
+    #[inline]
+    pub fn record_limit(&self, range: ScanRange<'_>, max_records: usize) -> Option<usize> {
+        self.0.record_limit(range, max_records)
+    }
 
-#[must_use]
-#[inline]
-pub fn cache_key(&self, key: &[u8]) -> bool {
-self.0.cache_key(key)
-}
+    #[must_use]
+    #[inline]
+    pub fn cache_key(&self, key: &[u8]) -> bool {
+        self.0.cache_key(key)
+    }
 
-#[must_use]
-#[inline]
-pub fn cache_range(&self, range: ScanRange<'_>, max_records: usize) -> bool {
-self.0.cache_range(range, max_records)
-}
+    #[must_use]
+    #[inline]
+    pub fn cache_range(&self, range: ScanRange<'_>, max_records: usize) -> bool {
+        self.0.cache_range(range, max_records)
+    }
 }

@@ -67,7 +67,11 @@ impl Paging {
 
     /// Returns the leaf's page, with a blocking read if the leaf is evicted.
     #[inline]
-    pub fn page<'a, A: Access>(&'a self, leaf: &'a Leaf, access: A) -> Result<PageView<'a>, A::Error> {
+    pub fn page<'a, A: Access>(
+        &'a self,
+        leaf: &'a Leaf,
+        access: A,
+    ) -> Result<PageView<'a>, A::Error> {
         match leaf {
             Leaf::Resident(resident) => Ok(PageView(&resident.page)),
             Leaf::Evicted(leaf_ref) => self.read_cached(*leaf_ref, access).map(PageView),
@@ -123,7 +127,7 @@ impl Paging {
     pub fn make_resident<'a>(&mut self, leaf: &'a mut Leaf) -> &'a mut ResidentLeaf {
         if let Leaf::Evicted(leaf_ref) = leaf {
             let page = self.read_cached(*leaf_ref, REQUIRED).always_ok();
-*leaf = Leaf::new(page.into(), FIRST_GENERATION);
+            *leaf = Leaf::new(page.into(), FIRST_GENERATION);
             self.evicted_count -= 1;
         }
         let Leaf::Resident(resident) = leaf else { unreachable!("set above") };
@@ -131,8 +135,8 @@ impl Paging {
     }
 
     /// Reads `leaves` with blocking calls.
-pub fn read<A: Access>(&self, leaves: &[LeafRef], access: A) -> Vec<Result<Page, A::Error>> {
-let read_single = |&leaf_ref: &LeafRef| {
+    pub fn read<A: Access>(&self, leaves: &[LeafRef], access: A) -> Vec<Result<Page, A::Error>> {
+        let read_single = |&leaf_ref: &LeafRef| {
             let reader = self.reader.as_deref().expect("a table with evicted leaves has a reader");
             let bytes = LeafRequest { id: self.id, leaf_ref }.read(reader, access)?;
             let image = LeafDecoder::default().decode(leaf_ref, &bytes);

@@ -29,7 +29,9 @@ impl UnorderedScan {
         &mut self,
         PagedTable(table): &PagedTable,
         max_bytes: usize,
-        access: Fallible, mut visitor: impl FnMut(&[u8], &[u8])) -> Result<bool, ReadError> {
+        access: Fallible,
+        mut visitor: impl FnMut(&[u8], &[u8]),
+    ) -> Result<bool, ReadError> {
         let mut key = Vec::new();
         let visit = |page: PageView<'_>| {
             for index in 0..page.count() {
@@ -42,7 +44,8 @@ impl UnorderedScan {
             Some(read_count) => self.read_evicted(table, read_count, max_bytes, access, visit),
             None => {
                 self.walk_tree(table, max_bytes, visit);
-                Ok(false) }
+                Ok(false)
+            }
         }
     }
 
@@ -81,7 +84,9 @@ impl UnorderedScan {
         table: &Table,
         read_count: usize,
         max_bytes: usize,
-        access: Fallible, mut visit: impl FnMut(PageView<'_>)) -> Result<bool, ReadError> {
+        access: Fallible,
+        mut visit: impl FnMut(PageView<'_>),
+    ) -> Result<bool, ReadError> {
         let mut bytes = 0;
         let fits = |leaf: &&LeafRef| {
             let has_room = bytes < max_bytes;
@@ -98,9 +103,11 @@ impl UnorderedScan {
         }
 
         if table.pool.paging.cache_leaves(leaves) {
-            for leaf in leaves { visit(table.page(&Leaf::Evicted(*leaf), access)?); }
+            for leaf in leaves {
+                visit(table.page(&Leaf::Evicted(*leaf), access)?);
+            }
             self.read_count = Some(read_count + leaves.len());
         }
-Ok(false)
+        Ok(false)
     }
 }

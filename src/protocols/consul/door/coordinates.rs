@@ -78,14 +78,16 @@ pub fn sort_by_distance(
     context: &Context<'_>,
     state: &State,
     source: &ListSource<'_>,
-    reply: &mut Reply) -> ReadResult {
+    reply: &mut Reply,
+) -> ReadResult {
     let Some(mut node) = request.non_empty_param("near") else { return Ok(Progress::Done) };
     if node == "_agent" {
         node = context.host(request, state).name.into();
     }
     let Some(origin) = Point::for_node(state, &node) else { return Ok(Progress::Done) };
     Ok(reply.sort(source, |key, _| {
-        Some(Rank { distance: origin.distance(state, source.node_name(key)), order: 0 }) })?)
+        Some(Rank { distance: origin.distance(state, source.node_name(key)), order: 0 })
+    })?)
 }
 
 fn write_json(out: &mut Vec<u8>, coordinate: &Coordinate<'_>) {

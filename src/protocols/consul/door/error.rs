@@ -24,8 +24,8 @@ pub struct ApiError {
     /// Whether the request was rejected before it reached a route. The response then omits the
     /// headers of `put_api_headers`.
     is_unrouted: bool,
-/// Set if a key was unreadable. The request may then be repeated after a repair.
-pub read_error: Option<ReadError>,
+    /// Set if a key was unreadable. The request may then be repeated after a repair.
+    pub read_error: Option<ReadError>,
 }
 
 impl From<ReadError> for ApiError {

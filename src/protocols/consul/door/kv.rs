@@ -3,10 +3,10 @@
 use quorate_api::ReadError;
 use quorate_base::parse_duration_or_zero;
 
-use crate::door::progress::ACCESS;
 use crate::door::cursor::Rank;
 use crate::door::lists::prefix_end;
 use crate::door::prelude::*;
+use crate::door::progress::ACCESS;
 use crate::door::records::{parse_uuid, put_entry};
 use crate::realm::records::Entry;
 
@@ -73,7 +73,8 @@ fn block_on_prefix(
     request: &Request,
     context: &Context<'_>,
     state: &State,
-    reply: &mut Reply) -> Result<(Progress, bool), ReadError> {
+    reply: &mut Reply,
+) -> Result<(Progress, bool), ReadError> {
     let prefix = request.key();
     if request.has_param("after") || request.has_param("limit") {
         // A paginated request uses the index of the whole store. Finding the prefix's index would
@@ -92,7 +93,8 @@ fn block_on_prefix(
         Some((Entry::open(record)?.modify, context.can_read(Resource::Key, key)))
     };
     let Some((last_index, has_visible_key)) =
-        reply.scan_max_index(&ListSource::keys(state, prefix), inspect)? else {
+        reply.scan_max_index(&ListSource::keys(state, prefix), inspect)?
+    else {
         return Ok((Progress::Continue, false));
     };
 
@@ -109,8 +111,11 @@ fn block_on_prefix(
     // A query on an empty folder also wakes on changes in sibling folders. Spring Cloud relies on
     // this behaviour: it blocks on each of its folders in turn for a minute, and most of them are
     // empty.
-    let watch_prefix =
-        if last_index == 0 { &prefix[..state.longest_shared_prefix(prefix, ACCESS)?] } else { prefix };
+    let watch_prefix = if last_index == 0 {
+        &prefix[..state.longest_shared_prefix(prefix, ACCESS)?]
+    } else {
+        prefix
+    };
     Ok((reply.block_on(request, index, &[Notification::Tree(watch_prefix)]), has_visible_key))
 }
 

@@ -66,7 +66,13 @@ impl<'a> ListSource<'a> {
 
     /// Selects the entries of the key-value store under `prefix`.
     pub fn keys(state: &'a State, prefix: &[u8]) -> ListSource<'a> {
-        ListSource { table: state.keys(), prefix: prefix.to_vec(), node_name_part: 0, start_key: Vec::new(), limit: None }
+        ListSource {
+            table: state.keys(),
+            prefix: prefix.to_vec(),
+            node_name_part: 0,
+            start_key: Vec::new(),
+            limit: None,
+        }
     }
 
     /// Restricts the list to at most `limit` rows, starting at `start_key`.
@@ -88,7 +94,7 @@ impl TurnLimit {
 
     /// Counts another row, or returns false if that row must wait for the next turn. The list has
     /// written or filtered `bytes` bytes so far.
-    fn admit_row(&mut self, bytes: usize, table: &Table) -> bool {
+    fn admit_row(&mut self, bytes: usize, table: &PagedTable) -> bool {
         if self.remaining_rows == 0
             || bytes - self.start_bytes >= BYTES_PER_TURN
             || table.should_pause()
@@ -107,7 +113,8 @@ impl ListCursor {
         body: &mut Vec<u8>,
         source: &ListSource<'_>,
         turn: &mut TurnLimit,
-        render: &mut impl FnMut(&mut RowWriter<'_>, &[u8], &[u8])) -> Result<bool, ReadError> {
+        render: &mut impl FnMut(&mut RowWriter<'_>, &[u8], &[u8]),
+    ) -> Result<bool, ReadError> {
         let limit = source.limit.unwrap_or(u64::MAX);
         while let Some(SortedRow { key: row_key, record, .. }) =
             self.sorted_rows.get_mut(self.sorted_position)
@@ -120,7 +127,10 @@ impl ListCursor {
             self.sorted_position += 1;
             let row_key = std::mem::take(row_key);
             let record = record.take();
-            let record = match record.as_deref() { None => source.table.get(&row_key, ACCESS)?, record => record };
+            let record = match record.as_deref() {
+                None => source.table.get(&row_key, ACCESS)?,
+                record => record,
+            };
             record.map(|record| self.add(body, &row_key, record, render));
         }
         Ok(true)
@@ -133,14 +143,15 @@ impl ListCursor {
         body: &mut Vec<u8>,
         source: &ListSource<'_>,
         turn: &mut TurnLimit,
-        render: &mut impl FnMut(&mut RowWriter<'_>, &[u8], &[u8])) -> Result<bool, ReadError> {
+        render: &mut impl FnMut(&mut RowWriter<'_>, &[u8], &[u8]),
+    ) -> Result<bool, ReadError> {
         let limit = source.limit.unwrap_or(u64::MAX);
         let mut key = Vec::new();
 
         // Restart the table scan at `next_key` each time `render` asks to skip a prefix.
         'seek: while !self.is_sorted {
             let mut records = source.table.ascend(Bound::Included(&self.next_key), ACCESS)?;
-while let Some((table_key, record)) = records.try_next()? {
+            while let Some((table_key, record)) = records.try_next()? {
                 if !table_key.starts_with(&source.prefix) || self.row_count == limit {
                     break 'seek;
                 }
@@ -307,19 +318,20 @@ impl Reply {
     }
 
     /// Orders the records by the result of `rank` for their key and data, and drops those for which
-/// it returns `None`. Call this method before `list`.
+    /// it returns `None`. Call this method before `list`.
     pub fn sort(
         &mut self,
         source: &ListSource<'_>,
-        mut rank: impl FnMut(&[u8], &[u8]) -> Option<Rank>) -> Result<Progress, ReadError> {
+        mut rank: impl FnMut(&[u8], &[u8]) -> Option<Rank>,
+    ) -> Result<Progress, ReadError> {
         let ListCursor { next_key, sorted_rows, is_sorted, .. } = &mut self.cursor;
         if *is_sorted {
             return Ok(Progress::Done);
         }
         let start_key = next_key.as_slice().max(&source.prefix).to_vec();
         let mut records = source.table.ascend(Bound::Included(&start_key), ACCESS)?;
-for index in 0.. {
-let Some((table_key, record)) = records.try_next()? else { break };
+        for index in 0.. {
+            let Some((table_key, record)) = records.try_next()? else { break };
             if !table_key.starts_with(&source.prefix) {
                 break;
             }
@@ -370,7 +382,8 @@ let Some((table_key, record)) = records.try_next()? else { break };
     pub fn scan_max_index(
         &mut self,
         source: &ListSource<'_>,
-        inspect: impl Fn(&[u8], &[u8]) -> Option<(u64, bool)>) -> Result<Option<(u64, bool)>, ReadError> {
+        inspect: impl Fn(&[u8], &[u8]) -> Option<(u64, bool)>,
+    ) -> Result<Option<(u64, bool)>, ReadError> {
         let ListCursor { next_key, max_index, has_visible_record, is_scan_complete, .. } =
             &mut self.cursor;
         if *is_scan_complete {
@@ -379,8 +392,8 @@ let Some((table_key, record)) = records.try_next()? else { break };
         let start_key = next_key.as_slice().max(&source.prefix).to_vec();
         let mut key = Vec::new();
         let mut records = source.table.ascend(Bound::Included(&start_key), ACCESS)?;
-for index in 0.. {
-let Some((table_key, record)) = records.try_next()? else { break };
+        for index in 0.. {
+            let Some((table_key, record)) = records.try_next()? else { break };
             if !table_key.starts_with(&source.prefix) {
                 break;
             }

@@ -67,6 +67,7 @@ pub fn run_step(
 
     *reply = Reply::default();
     match error {
-ReadError::Repairing if !is_partly_sent => Ok(Progress::Continue),
-            error => Err(ApiError::new(500, error.for_client(has_acls).to_string())), }
+        ReadError::Repairing if !is_partly_sent => Ok(Progress::Continue),
+        error => Err(ApiError::new(500, error.for_client(has_acls).to_string())),
+    }
 }

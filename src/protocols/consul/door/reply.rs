@@ -156,7 +156,8 @@ impl Reply {
     /// has written the last part.
     pub fn write_archive(
         &mut self,
-        mut step: impl FnMut(&mut ArchiveCursor, &mut Vec<u8>) -> Result<bool, ReadError>) -> Result<Progress, ReadError> {
+        mut step: impl FnMut(&mut ArchiveCursor, &mut Vec<u8>) -> Result<bool, ReadError>,
+    ) -> Result<Progress, ReadError> {
         let is_last = step(self.archive.get_or_insert_default(), &mut self.body)?;
         if !self.body.is_empty() {
             self.cursor.has_started = true;

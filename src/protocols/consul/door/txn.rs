@@ -7,13 +7,13 @@ use serde_json::Value;
 
 use quorate_tables::access::{Cursor, ReadError};
 
-use crate::door::progress::ACCESS;
 use crate::door::catalog::{CheckParts, ServiceParts};
 use crate::door::cursor::ListCursor;
 use crate::door::definitions::Registrant;
 use crate::door::kv::VALUE_MAX;
 use crate::door::lists::{BYTES_PER_TURN, SCANS_PER_TURN};
 use crate::door::prelude::*;
+use crate::door::progress::ACCESS;
 use crate::door::records::{parse_uuid, put_check, put_entry, put_node, put_service};
 use crate::realm::execute_read;
 use crate::realm::fields::FieldReader;
@@ -256,7 +256,10 @@ pub fn run_read_only(
             let authorizer = &context.authorizer;
             let view = state.should_pause().then(|| state.view());
             let state = view.as_ref().unwrap_or(state);
-            let result = match state.authorize(authorizer, &op) { Ok(()) => execute_read(state, authorizer, &op, ACCESS, |_| {})?, denial => denial };
+            let result = match state.authorize(authorizer, &op) {
+                Ok(()) => execute_read(state, authorizer, &op, ACCESS, |_| {})?,
+                denial => denial,
+            };
             failures.extend(result.err().map(|error| (index, error)));
         }
         if !failures.is_empty() {
@@ -278,7 +281,11 @@ pub fn run_read_only(
 
 /// Writes as many results as one turn allows. No operation can fail here, because `run_read_only`
 /// has already checked each of them against this state.
-fn put_next_results(context: &Context<'_>, state: &State, reply: &mut Reply) -> Result<Progress, ReadError> {
+fn put_next_results(
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> Result<Progress, ReadError> {
     let Reply {
         cursor: ListCursor { ops, op_offset, next_key, row_count, .. }, body, work, ..
     } = reply;
@@ -300,8 +307,8 @@ fn put_next_results(context: &Context<'_>, state: &State, reply: &mut Reply) -> 
             // enough to record that ACLs filtered the results.
             let limit = if context.authorizer.can_read_any_under(prefix) { usize::MAX } else { 1 };
             let mut entries = state.entries(prefix, &std::mem::take(next_key), ACCESS)?;
-for _ in 0..limit {
-let Some((key, entry)) = entries.try_next()? else { break };
+            for _ in 0..limit {
+                let Some((key, entry)) = entries.try_next()? else { break };
                 if visits == SCANS_PER_TURN || body.len() >= len_max || state.should_pause() {
                     *next_key = key;
                     return Ok(Progress::Continue);
@@ -313,7 +320,7 @@ let Some((key, entry)) = entries.try_next()? else { break };
             }
         } else {
             let emit = |result: OpResult<'_>| append_result(body, result);
-_ = execute_read(state, &context.authorizer, &op, ACCESS, emit)?;
+            _ = execute_read(state, &context.authorizer, &op, ACCESS, emit)?;
         }
 
         *op_offset = ops.len() - fields.0.len();

@@ -3,7 +3,8 @@
 
 use std::ops::Bound;
 
-use quorate_api::browse::{PageQuery, ROWS_MAX, page_json, to_latin1, value_json};
+use quorate_api::browse::{PageQuery, PageResult, ROWS_MAX, page_json, to_latin1, value_json};
+use quorate_tables::access::{Cursor, Fallible, ReadError};
 use serde_json::{Value, json};
 
 use crate::realm::State;
@@ -116,26 +117,31 @@ fn instance_row<'a>(catalog: &'a State, node: &Node<'a>, service: &Service<'a>) 
     })
 }
 
-pub fn entries(catalog: &State, PageQuery { target, after, .. }: &PageQuery) -> Value {
+pub fn entries(
+    catalog: &State,
+    PageQuery { target, after, .. }: &PageQuery,
+) -> Result<Value, ReadError> {
     let start_key = if after.is_empty() { target.clone() } else { [after, &b"\0"[..]].concat() };
-    let mut entries = catalog.entries(target, &start_key);
+    let mut entries = catalog.entries(target, &start_key, Fallible::WAIT)?;
     let mut rows = Vec::new();
     let mut last_key = Vec::new();
-    for (key, entry) in entries.by_ref().take(ROWS_MAX) {
+    while rows.len() < ROWS_MAX
+        && let Some((key, entry)) = entries.try_next()?
+    {
         rows.push(entry_row(&key, &entry));
         last_key = key;
         if catalog.should_pause() {
             break;
         }
     }
-    page_json(rows, &last_key, entries.next().is_some())
+    Ok(page_json(rows, &last_key, entries.try_next()?.is_some()))
 }
 
-pub fn entry(catalog: &State, query: &PageQuery) -> Option<Value> {
-    let entry = catalog.entry(&query.target)?;
+pub fn entry(catalog: &State, query: &PageQuery) -> PageResult {
+    let Some(entry) = catalog.entry(&query.target, Fallible::WAIT)? else { return Ok(None) };
     let mut row = entry_row(&query.target, &entry);
     row["value"] = value_json(entry.value);
-    Some(row)
+    Ok(Some(row))
 }
 
 fn entry_row(key: &[u8], entry: &Entry<'_>) -> Value {

@@ -91,24 +91,21 @@ impl State {
 /// Checks a new grant's lifetime. Returns its wall time of expiry and its TTL in milliseconds, or
 /// zeros if it does not expire.
 fn expiry_of(requested_grant: &Grant<'_>, wall_ms: u64) -> Result<(u64, u64), String> {
-let (expires_ms, ttl_ms) =
-                    match (requested_grant.expires_ms, requested_grant.ttl / 1_000_000) {
-                        (0, 0) => (0, 0),
-                        (0, ttl_ms) => (wall_ms + ttl_ms, ttl_ms),
-                        (expires_ms, _) => (expires_ms, expires_ms.saturating_sub(wall_ms)),
-                    };
-                if expires_ms > 0 && !TOKEN_TTL_RANGE_MS.contains(&ttl_ms) {
-                    let limit_text = if ttl_ms < *TOKEN_TTL_RANGE_MS.start() {
-                        "less than 1m0s"
-                    } else {
-                        "more than 24h0m0s"
-                    };
-                    let ttl_s = ttl_ms as f64 / 1000.0;
-                    return Err(format!(
-                        "ExpirationTime cannot be {limit_text} in the future (was {ttl_s}s)"
-                    ));
-                }
-                Ok((expires_ms, ttl_ms))
+    let (expires_ms, ttl_ms) = match (requested_grant.expires_ms, requested_grant.ttl / 1_000_000) {
+        (0, 0) => (0, 0),
+        (0, ttl_ms) => (wall_ms + ttl_ms, ttl_ms),
+        (expires_ms, _) => (expires_ms, expires_ms.saturating_sub(wall_ms)),
+    };
+    if expires_ms > 0 && !TOKEN_TTL_RANGE_MS.contains(&ttl_ms) {
+        let limit_text = if ttl_ms < *TOKEN_TTL_RANGE_MS.start() {
+            "less than 1m0s"
+        } else {
+            "more than 24h0m0s"
+        };
+        let ttl_s = ttl_ms as f64 / 1000.0;
+        return Err(format!("ExpirationTime cannot be {limit_text} in the future (was {ttl_s}s)"));
+    }
+    Ok((expires_ms, ttl_ms))
 }
 
 impl Catalog {
@@ -125,8 +122,8 @@ impl Catalog {
         let index = self.execution.index;
         let now = self.execution.now.0;
         let wall_ms = self.execution.wall_ms;
-        
-let new_grant = match (verb, old_grant) {
+
+        let new_grant = match (verb, old_grant) {
             (Verb::Delete, _) => {
                 self.delete_grant(kind, &id);
                 return Ok(true);
@@ -146,7 +143,7 @@ let new_grant = match (verb, old_grant) {
             }
             (Verb::Cas, None) if name_owner.is_none() && requested_grant.name.len() <= KEY_MAX => {
                 let (expires_ms, ttl_ms) = expiry_of(&requested_grant, wall_ms)?;
-if expires_ms > 0 && self.state.has_id_prefix(&id) {
+                if expires_ms > 0 && self.state.has_id_prefix(&id) {
                     return Ok(false);
                 }
                 let ttl = ttl_ms * 1_000_000;
@@ -169,8 +166,8 @@ if expires_ms > 0 && self.state.has_id_prefix(&id) {
             }
             _ => return Ok(false),
         };
-        
-if old_grant.is_none_or(|old_grant| !old_grant.same_content(&new_grant)) {
+
+        if old_grant.is_none_or(|old_grant| !old_grant.same_content(&new_grant)) {
             self.put_grant(kind, id, old_grant, Grant { modify: index, ..new_grant });
         }
         if let Some(grant) = self.state.grant(kind, &id) {
@@ -180,17 +177,23 @@ if old_grant.is_none_or(|old_grant| !old_grant.same_content(&new_grant)) {
         Ok(true)
     }
 
-    fn put_grant(&mut self, kind: AclKind, id: Id, old_grant: Option<Grant<'_>>, new_grant: Grant<'_>) {
-            self.state.put(TableId::Grants, &acl_key(kind, &id), &new_grant.encode());
-            let names = self.state.table_mut(TableId::GrantNames);
-            if let Some(old_grant) = old_grant {
-                names.remove(&acl_key(kind, old_grant.name.as_bytes()));
-            } else if new_grant.ttl > 0 {
-                self.execution.timers.push((id, Nanos(new_grant.ttl)));
-            }
-            self.state.put(TableId::GrantNames, &acl_key(kind, new_grant.name.as_bytes()), &id);
-            self.mark_changed(Topic::Grants);
-}
+    fn put_grant(
+        &mut self,
+        kind: AclKind,
+        id: Id,
+        old_grant: Option<Grant<'_>>,
+        new_grant: Grant<'_>,
+    ) {
+        self.state.put(TableId::Grants, &acl_key(kind, &id), &new_grant.encode());
+        let names = self.state.table_mut(TableId::GrantNames);
+        if let Some(old_grant) = old_grant {
+            names.remove(&acl_key(kind, old_grant.name.as_bytes()));
+        } else if new_grant.ttl > 0 {
+            self.execution.timers.push((id, Nanos(new_grant.ttl)));
+        }
+        self.state.put(TableId::GrantNames, &acl_key(kind, new_grant.name.as_bytes()), &id);
+        self.mark_changed(Topic::Grants);
+    }
 
     /// Deletes a grant. Other grants may still link to it, but such links confer no permissions.
     pub(super) fn delete_grant(&mut self, kind: AclKind, id: &Id) {

@@ -4,11 +4,11 @@
 
 use std::sync::Arc;
 
-use quorate_tables::access::AlwaysOk;
 use quorate_api::{ApplyContext, Effects, Progress};
 use quorate_base::Nanos;
 use quorate_frames::reply::{self, Status};
 use quorate_tables::Table;
+use quorate_tables::access::AlwaysOk;
 
 use super::errors::condition_failed;
 use super::fields::FieldReader;
@@ -194,11 +194,11 @@ impl Catalog {
         self.execution.next_op_offset =
             self.execution.next_op_offset.max(payload.len() - header.0.len());
 
-// Each iteration finishes the cascading steps of the previous operation, and then applies
+        // Each iteration finishes the cascading steps of the previous operation, and then applies
         // the next operation. The function may return `Pending` between the two, because
         // `self.execution` holds all progress.
         let access = self.state.required();
-let mut remaining_steps = STEPS_PER_TURN;
+        let mut remaining_steps = STEPS_PER_TURN;
         loop {
             let mut fields =
                 FieldReader(payload.get(self.execution.next_op_offset..).unwrap_or_default());
@@ -219,7 +219,7 @@ let mut remaining_steps = STEPS_PER_TURN;
                 return Progress::Pending;
             }
 
-if fields.0.is_empty() {
+            if fields.0.is_empty() {
                 break;
             }
             if remaining_steps == 0 || self.state.should_pause() {
@@ -235,7 +235,7 @@ if fields.0.is_empty() {
                 return Progress::Pending;
             }
 
-// Saving the state makes later writes copy their pages, so skip it for a last operation
+            // Saving the state makes later writes copy their pages, so skip it for a last operation
             // that affects only one key. If that operation is also the first, there is nothing to
             // roll back. Otherwise the state is already saved.
             let is_single_key = matches!(op, Op::Key(verb, ..) if verb != Verb::DeleteTree);
@@ -244,9 +244,9 @@ if fields.0.is_empty() {
             }
             self.execution.next_op_offset = payload.len() - fields.0.len();
             remaining_steps = remaining_steps.saturating_sub(self.run_op(&op, is_txn));
-}
+        }
 
-effects.work = steps_to_work(STEPS_PER_TURN - remaining_steps);
+        effects.work = steps_to_work(STEPS_PER_TURN - remaining_steps);
         self.finish_write(effects);
         Progress::Done
     }
@@ -258,39 +258,35 @@ effects.work = steps_to_work(STEPS_PER_TURN - remaining_steps);
         let execution = &mut self.execution;
         let steps = 1 + execution.usage.steps(&execution.results) - prior_steps;
 
-let returns_result = matches!(
-                op,
-                Op::CreateSession(..)
-                    | Op::Query(..)
-                    | Op::FireEvent(_)
-                    | Op::Grant(..)
-                    | Op::Bootstrap(..)
-            );
-            if !is_txn && !returns_result {
-                execution.results.clear();
+        let returns_result = matches!(
+            op,
+            Op::CreateSession(..)
+                | Op::Query(..)
+                | Op::FireEvent(_)
+                | Op::Grant(..)
+                | Op::Bootstrap(..)
+        );
+        if !is_txn && !returns_result {
+            execution.results.clear();
+        }
+
+        match outcome {
+            Ok(true) => {}
+            // In a transaction, an unmet condition is an error, which rolls back all
+            // operations.
+            Ok(false) if is_txn => {
+                ops::put_error(&mut execution.errors, execution.op_index, &condition_failed(op))
             }
-            
-match outcome {
-                Ok(true) => {}
-                // In a transaction, an unmet condition is an error, which rolls back all
-                // operations.
-                Ok(false) if is_txn => ops::put_error(
-                    &mut execution.errors,
-                    execution.op_index,
-                    &condition_failed(op),
-                ),
-                Ok(false) => execution.reply_flags |= CONDITION_FAILED,
-                Err(error) => {
-                    ops::put_error(&mut execution.errors, execution.op_index, &error)
-                }
-            }
-            execution.op_index += 1;
+            Ok(false) => execution.reply_flags |= CONDITION_FAILED,
+            Err(error) => ops::put_error(&mut execution.errors, execution.op_index, &error),
+        }
+        execution.op_index += 1;
         steps
     }
 
     /// Ends a `WRITE`, or rolls it back if an operation has failed, and writes its reply.
     fn finish_write(&mut self, effects: &mut Effects) {
-if !self.execution.errors.is_empty() {
+        if !self.execution.errors.is_empty() {
             self.roll_back();
             self.execution.reply_flags = REJECTED;
         } else if self.execution.usage.has_dropped_results() {
@@ -298,8 +294,8 @@ if !self.execution.errors.is_empty() {
             self.execution.reply_flags |= RESULTS_DROPPED;
         }
         self.end_command(effects);
-        
-let start = reply::begin(&mut effects.reply);
+
+        let start = reply::begin(&mut effects.reply);
         let body = if self.execution.errors.is_empty() {
             &self.execution.results
         } else {
@@ -313,7 +309,7 @@ let start = reply::begin(&mut effects.reply);
             self.execution.reply_flags,
             self.state.index,
         );
-        }
+    }
 
     fn roll_back(&mut self) {
         if let Some(saved_state) = self.execution.saved_state.take() {
@@ -370,7 +366,7 @@ let start = reply::begin(&mut effects.reply);
     }
 
     fn execute(&mut self, op: &Op<'_>, is_txn: bool) -> OpOutcome {
-let access = self.state.required();
+        let access = self.state.required();
         let authorizer = self.state.authorizer(self.execution.caller)?;
         self.state.authorize(&authorizer, op)?;
         if self.execution.usage.is_enforced {
@@ -385,11 +381,16 @@ let access = self.state.required();
             match *op {
                 // An earlier operation has failed, so the reply will hold only errors. Run the read
                 // only to see whether it fails too, and discard its results.
-                _ if !errors.is_empty() => execute_read(&self.state, &authorizer, op, access, |_| {}).always_ok()?,
+                _ if !errors.is_empty() => {
+                    execute_read(&self.state, &authorizer, op, access, |_| {}).always_ok()?
+                }
                 Op::Key(Verb::GetTree, prefix, _) => {
                     usage.read_tree(&self.state, &authorizer, prefix, results, access)?
                 }
-                _ => execute_read(&self.state, &authorizer, op, access, |result| result.write(results)).always_ok()?,
+                _ => execute_read(&self.state, &authorizer, op, access, |result| {
+                    result.write(results)
+                })
+                .always_ok()?,
             }
             return Ok(true);
         }
@@ -432,9 +433,12 @@ let access = self.state.required();
 
     /// Runs up to `remaining_steps` steps. Returns true if all queued steps have run.
     pub(super) fn run_steps(&mut self, remaining_steps: &mut usize) -> bool {
-let access = self.state.required();
+        let access = self.state.required();
         while let Some(mut step) = self.execution.steps.pop() {
-            if *remaining_steps == 0 || self.state.should_pause() || self.awaits_repair(&step, access) {
+            if *remaining_steps == 0
+                || self.state.should_pause()
+                || self.awaits_repair(&step, access)
+            {
                 self.execution.steps.push(step);
                 return false;
             }
@@ -451,7 +455,7 @@ let access = self.state.required();
 
     /// Processes the step's next record. Returns `None` if the step has no more records.
     fn run_step(&mut self, step: &mut Step) -> Option<()> {
-let access = self.state.required();
+        let access = self.state.required();
         let extract_last_name = |table_key: &[u8]| {
             let name = table_key.rsplit(|byte| *byte == 0).next().unwrap_or_default();
             String::from_utf8_lossy(name).into_owned()

@@ -31,7 +31,7 @@ impl Catalog {
         entry: Entry<'_>,
         is_txn: bool,
     ) -> OpOutcome {
-let access = self.state.required();
+        let access = self.state.required();
         if key.len() > KEY_MAX {
             return Err(format!("a key has at most {KEY_MAX} bytes"));
         }
@@ -73,7 +73,7 @@ let access = self.state.required();
     }
 
     fn lock(&mut self, key: &[u8], entry: Entry<'_>, is_txn: bool) -> OpOutcome {
-let access = self.state.required();
+        let access = self.state.required();
         let now = self.execution.now;
         if dual_index::get(self.state.table(TableId::LockDelays), key)
             .is_some_and(|deadline| deadline > now.0)
@@ -102,7 +102,7 @@ let access = self.state.required();
     /// Writes a key with the value and flags of `entry`, and with `session` as its lock holder.
     /// Does nothing if the key would not change.
     fn put_key(&mut self, key: &[u8], entry: Entry<'_>, session: Option<Id>) {
-let access = self.state.required();
+        let access = self.state.required();
         let index = self.execution.index;
         let old_entry = self.state.entry(key, access).always_ok();
         let old_holder = old_entry.and_then(|old_entry| old_entry.session);
@@ -118,7 +118,7 @@ let access = self.state.required();
         let mut record = std::mem::take(&mut self.record_buf);
         record.clear();
         new_entry.write(&mut record);
-        self.state.put_entry( key, &record);
+        self.state.put_entry(key, &record);
         self.record_buf = record;
         self.update_lock_holder(key, old_holder, session);
         self.mark_changed(Topic::Keys);
@@ -141,7 +141,7 @@ let access = self.state.required();
     /// Deletes a key. With `with_tombstone`, also records a tombstone and wakes the blocking
     /// queries on the key.
     pub(super) fn remove_key(&mut self, key: &[u8], with_tombstone: bool) {
-let access = self.state.required();
+        let access = self.state.required();
         let Some(old_entry) = self.state.entry(key, access).always_ok() else { return };
         let holder = old_entry.session;
         self.state.keys_mut().remove(key);
@@ -175,10 +175,11 @@ let access = self.state.required();
         lock_delay_ns: u64,
         delete_keys: bool,
     ) {
-let access = self.state.required();
+        let access = self.state.required();
         if delete_keys {
             self.remove_key(key, true);
-        } else if let Some(record) = self.state.keys().get(key, access).always_ok().map(<[u8]>::to_vec)
+        } else if let Some(record) =
+            self.state.keys().get(key, access).always_ok().map(<[u8]>::to_vec)
             && let Some(old_entry) = Entry::open(&record)
         {
             self.put_key(key, old_entry, None);
@@ -207,7 +208,7 @@ let access = self.state.required();
     /// Completes a successful write of a key: clears the key's TTL and, in a transaction, adds the
     /// entry to the results.
     fn on_key_written(&mut self, key: &[u8], is_txn: bool) {
-let access = self.state.required();
+        let access = self.state.required();
         if !self.state.table(TableId::KeyTtls).is_empty() {
             dual_index::remove(self.state.table_mut(TableId::KeyTtls), key);
         }

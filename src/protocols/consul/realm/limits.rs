@@ -1,8 +1,8 @@
 //! The limits of a transaction that writes. Every member executes such a transaction while other
 //! writes wait, so a small request must not cause much work or a large reply.
 
-use quorate_tables::access::{AlwaysOk, Cursor, Required};
 use quorate_api::{ApplyContext, WorkLimits};
+use quorate_tables::access::{AlwaysOk, Cursor, Required};
 
 use super::State;
 use super::execution::OpError;
@@ -90,11 +90,18 @@ impl Usage {
 
     /// Fails if an operation, or the end of the session that it locks a key for, would exceed the
     /// `WorkLimits`.
-    pub fn check_atomic_limit(&self, state: &State, op: &Op<'_>, access: Required) -> Result<(), OpError> {
+    pub fn check_atomic_limit(
+        &self,
+        state: &State,
+        op: &Op<'_>,
+        access: Required,
+    ) -> Result<(), OpError> {
         let session_count =
             |node| state.table(TableId::SessionBindings).count_prefix(&key(&[node, "", ""]));
         let record_count = || match *op {
-            Op::Key(Verb::DeleteTree, prefix, _) => state.keys().count_prefix(prefix, access).always_ok(),
+            Op::Key(Verb::DeleteTree, prefix, _) => {
+                state.keys().count_prefix(prefix, access).always_ok()
+            }
             Op::Key(Verb::Lock, key, entry) => {
                 let locks = state.table(TableId::SessionLocks);
                 let session = entry.session.unwrap_or_default();
@@ -133,7 +140,9 @@ impl Usage {
         state: &State,
         authorizer: &Authorizer<'_>,
         prefix: &[u8],
-        results: &mut Vec<u8>, access: Required) -> Result<(), OpError> {
+        results: &mut Vec<u8>,
+        access: Required,
+    ) -> Result<(), OpError> {
         let mut visible_key_count = 0;
         let mut next_key = Some(Vec::new());
         while let Some(from) = next_key.take() {

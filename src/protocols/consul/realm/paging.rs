@@ -2,9 +2,9 @@
 
 use std::ops::Bound;
 
-use quorate_tables::access::{Access, Cursor, Fallible, ReadError, Required};
 use quorate_api::loss::{KeyRange, Loss, LostRange, REVISION_JUMP};
 use quorate_tables::Command;
+use quorate_tables::access::{Access, Cursor, Fallible, ReadError, Required};
 
 use super::execution::{Step, session_timer_id};
 use super::fields::FieldReader;
@@ -45,7 +45,7 @@ pub(super) fn is_blocked_by(command: &Command<'_>, loss: &Loss) -> bool {
 impl State {
     /// Runs one step of a query that may need evicted keys. Their leaves are freed when it ends.
     pub fn read_step<R>(&self, read: impl FnOnce(&State) -> R) -> R {
-if self.keys().evicted_count() == 0 { read(self) } else { read(&self.view()) }
+        if self.keys().evicted_count() == 0 { read(self) } else { read(&self.view()) }
     }
 
     /// See `Table::should_pause`.
@@ -58,7 +58,8 @@ impl Catalog {
     /// Whether the next key of a step is in a leaf that is being repaired. The leaves of a running
     /// command are not prefetched.
     pub(super) fn awaits_repair(&self, step: &Step, access: Required) -> bool {
-        self.state.keys().evicted_count() > 0 && access.awaits_repair(|access| self.try_step_reads(step, access))
+        self.state.keys().evicted_count() > 0
+            && access.awaits_repair(|access| self.try_step_reads(step, access))
     }
 
     fn try_step_reads(&self, step: &Step, access: Fallible) -> Result<(), ReadError> {
@@ -69,7 +70,9 @@ impl Catalog {
                 let lock = self.first_key_with_prefix(TableId::SessionLocks, id);
                 lock.map(|lock| lock[id.len()..].to_vec())
             }
-            Step::ExpireKeys => dual_index::first(self.state.table(TableId::KeyTtls)).map(|(_, key)| key),
+            Step::ExpireKeys => {
+                dual_index::first(self.state.table(TableId::KeyTtls)).map(|(_, key)| key)
+            }
             _ => None,
         };
         next_key.map_or(Ok(()), |key| keys.get(&key, access).map(drop))
@@ -77,7 +80,8 @@ impl Catalog {
 
     /// Like `awaits_repair`, for the reads of an operation.
     pub(super) fn op_awaits_repair(&self, op: &Op<'_>, access: Required) -> bool {
-        self.state.keys().evicted_count() > 0 && access.awaits_repair(|access| self.try_op_reads(op, access))
+        self.state.keys().evicted_count() > 0
+            && access.awaits_repair(|access| self.try_op_reads(op, access))
     }
 
     fn try_op_reads(&self, op: &Op<'_>, access: Fallible) -> Result<(), ReadError> {
@@ -91,7 +95,9 @@ impl Catalog {
                 let mut records = keys.ascend(Bound::Included(prefix), access)?;
                 for _ in 0..TREE_KEYS_MAX {
                     let record = records.try_next()?;
-                    if !record.is_some_and(|(key, _)| key.starts_with(prefix)) || keys.should_pause() {
+                    if !record.is_some_and(|(key, _)| key.starts_with(prefix))
+                        || keys.should_pause()
+                    {
                         break;
                     }
                 }

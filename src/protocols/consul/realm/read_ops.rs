@@ -12,8 +12,16 @@ use super::{State, errors};
 /// Executes a read-only operation, and passes its result to `emit` if the caller may read it. An
 /// error fails the transaction. `GetTree` emits nothing here. The realm and the door each read the
 /// keys themselves, with their own limits. The outer error means that a key is unreadable.
-pub fn execute_read<A: Access>(state: &State, authorizer: &Authorizer<'_>, op: &Op<'_>, access: A, emit: impl FnMut(OpResult<'_>)) -> Result<Result<(), String>, A::Error> {
-    let Op::Key(verb, key, requested) = *op else { return Ok(read_catalog(state, authorizer, op, emit)) };
+pub fn execute_read<A: Access>(
+    state: &State,
+    authorizer: &Authorizer<'_>,
+    op: &Op<'_>,
+    access: A,
+    emit: impl FnMut(OpResult<'_>),
+) -> Result<Result<(), String>, A::Error> {
+    let Op::Key(verb, key, requested) = *op else {
+        return Ok(read_catalog(state, authorizer, op, emit));
+    };
     let entry = state.entry(key, access)?;
     Ok(read_key(entry, authorizer, verb, key, &requested, emit))
 }
@@ -67,14 +75,14 @@ fn read_catalog(
     Ok(())
 }
 
-fn read_key(entry: Option<Entry<'_>>,
+fn read_key(
+    entry: Option<Entry<'_>>,
     authorizer: &Authorizer<'_>,
     verb: Verb,
     key: &[u8],
     requested_entry: &Entry<'_>,
     mut emit: impl FnMut(OpResult<'_>),
 ) -> Result<(), String> {
-    
     let can_read = |key: &[u8]| authorizer.can_read(Resource::Key, key);
     match (verb, entry) {
         (Verb::Get, None) => return Err(format!("key {} doesn't exist", errors::quoted(key))),

@@ -99,8 +99,13 @@ impl State {
 
     /// The numbers of nodes, service instances, sessions and keys.
     pub fn counts(&self) -> [u64; 4] {
-let count = |table_id| self.table(table_id).len();
-[count(TableId::Nodes), count(TableId::Services), count(TableId::Sessions), self.keys().len()]
+        let count = |table_id| self.table(table_id).len();
+        [
+            count(TableId::Nodes),
+            count(TableId::Services),
+            count(TableId::Sessions),
+            self.keys().len(),
+        ]
     }
 
     /// The index of the topic's last change.
@@ -177,8 +182,11 @@ let count = |table_id| self.table(table_id).len();
     }
 
     /// The length of the longest prefix that `key` shares with an existing key.
-    pub fn longest_shared_prefix<A: Access>(&self, key: &[u8], access: A) -> Result<usize, A::Error> {
-        
+    pub fn longest_shared_prefix<A: Access>(
+        &self,
+        key: &[u8],
+        access: A,
+    ) -> Result<usize, A::Error> {
         let mut low = 0;
         let mut high = key.len() + 1;
         while low + 1 < high {
@@ -187,13 +195,23 @@ let count = |table_id| self.table(table_id).len();
                 Some((found_key, _)) if found_key.starts_with(prefix) => low = prefix.len(),
                 _ => high = prefix.len(),
             }
-        } Ok(low) }
+        }
+        Ok(low)
+    }
 
     /// The entries whose keys start with `prefix` and are not below `from`, in key order.
-    pub fn entries<'a, A: Access>(&'a self, prefix: &'a [u8], from: &[u8], access: A) -> Result<impl Cursor<Item = (Vec<u8>, Entry<'a>), Error = A::Error> + use<'a, A>, A::Error> {
+    pub fn entries<'a, A: Access>(
+        &'a self,
+        prefix: &'a [u8],
+        from: &[u8],
+        access: A,
+    ) -> Result<impl Cursor<Item = (Vec<u8>, Entry<'a>), Error = A::Error> + use<'a, A>, A::Error>
+    {
         let mut records = self.keys().ascend(Bound::Included(from.max(prefix)), access)?;
         Ok(cursor_from_fn(move || {
-            while let Some((key, record)) = records.try_next()? && key.starts_with(prefix) {
+            while let Some((key, record)) = records.try_next()?
+                && key.starts_with(prefix)
+            {
                 if let Some(entry) = Entry::open(record) {
                     return Ok(Some((key.to_vec(), entry)));
                 }
@@ -203,7 +221,11 @@ let count = |table_id| self.table(table_id).len();
     }
 
     /// The first key that starts with `prefix`.
-    pub fn first_key<A: Access>(&self, prefix: &[u8], access: A) -> Result<Option<Vec<u8>>, A::Error> {
+    pub fn first_key<A: Access>(
+        &self,
+        prefix: &[u8],
+        access: A,
+    ) -> Result<Option<Vec<u8>>, A::Error> {
         let key = self.keys().first_from(prefix, access)?.map(|(key, _)| key);
         Ok(key.filter(|key| key.starts_with(prefix)).map(|key| key.to_vec()))
     }

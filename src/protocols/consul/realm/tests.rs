@@ -4,6 +4,7 @@ mod limits;
 mod permissions;
 
 use quorate_api::{ApplyResult, Machine, Realms, core};
+use quorate_tables::access::Fallible;
 use quorate_tables::{Envelope, RealmId};
 
 use super::ops::{CONDITION_FAILED, FLAG_TXN, Op, REJECTED, Verb, WRITE};
@@ -140,7 +141,10 @@ fn the_index_advances_only_on_real_changes() {
     assert!(harness.changes.is_empty());
     harness.write(&[key_op(Verb::Set, "b", "1"), key_op(Verb::Set, "c", "1")]);
     let state = harness.state();
-    assert_eq!([b"b", b"c"].map(|key| state.entry(key).unwrap().modify), [start_index + 2; 2]);
+    assert_eq!(
+        [b"b", b"c"].map(|key| state.entry(key, Fallible::WAIT).unwrap().unwrap().modify),
+        [start_index + 2; 2]
+    );
     let expected =
         [Notification::Topic(Topic::Keys as u8), Notification::Key(b"b"), Notification::Key(b"c")];
     assert_eq!(Notification::decode_all(&harness.changes).collect::<Vec<_>>(), expected);
@@ -154,7 +158,7 @@ fn a_failed_condition_changes_nothing() {
     assert!(
         !harness.write(&[cas_op(7)]) && harness.write(&[cas_op(0)]) && !harness.write(&[cas_op(0)])
     );
-    let index = harness.state().entry(b"a").unwrap().modify;
+    let index = harness.state().entry(b"a", Fallible::WAIT).unwrap().unwrap().modify;
     let (flags, error) = harness.write_with_flags(
         FLAG_TXN,
         &[key_op(Verb::Set, "b", ""), cas_op(index + 1), key_op(Verb::Get, "c", "")],
@@ -162,7 +166,10 @@ fn a_failed_condition_changes_nothing() {
     assert_eq!(flags, REJECTED);
     assert!(error.contains("failed to set key \"a\", index is stale"), "{error}");
     assert!(error.contains("key \"c\" doesn't exist"), "{error}");
-    assert!(harness.state().entry(b"b").is_none(), "earlier operations are rolled back");
+    assert!(
+        harness.state().entry(b"b", Fallible::WAIT).unwrap().is_none(),
+        "earlier operations are rolled back"
+    );
     assert_eq!(harness.state().index(), index, "a rollback does not advance the index");
 }
 
@@ -178,7 +185,12 @@ fn lock_has_one_holder_and_lock_index_never_decreases() {
     );
     assert!(harness.write(&[key_op(Verb::Set, "a", "by anybody")]));
     let lock_state = |harness: &Harness| {
-        harness.state().entry(b"a").map(|entry| (entry.lock_index, entry.session)).unwrap()
+        harness
+            .state()
+            .entry(b"a", Fallible::WAIT)
+            .unwrap()
+            .map(|entry| (entry.lock_index, entry.session))
+            .unwrap()
     };
     assert_eq!(lock_state(&harness), (1, Some([1; 16])));
     assert!(
@@ -217,7 +229,10 @@ fn a_session_expires_unless_it_is_renewed() {
     harness.now += 20 * SECOND;
     let expiries = harness.due_commands();
     harness.command(ops::EXPIRE, &expiries[0]);
-    assert!(harness.state().session(&[1; 16]).is_none() && harness.state().entry(b"a").is_none());
+    assert!(
+        harness.state().session(&[1; 16]).is_none()
+            && harness.state().entry(b"a", Fallible::WAIT).unwrap().is_none()
+    );
 }
 
 fn service_op(id: &str) -> Op<'_> {
@@ -299,7 +314,13 @@ fn a_query_that_arrives_between_two_turns_is_reevaluated_after_the_command() {
     let mut effects = Effects::new(true);
     assert_eq!(harness.apply_turn(&command, &mut effects), ApplyResult::Pending);
     assert_eq!(
-        harness.machine.realm::<Catalog>().view(&[QUERY_AND_WATCH]).entries(b"a/", b"").count(),
+        harness
+            .machine
+            .realm::<Catalog>()
+            .view(&[QUERY_AND_WATCH])
+            .keys()
+            .count_prefix(b"a/", Fallible::WAIT)
+            .unwrap(),
         1_000
     );
     while harness.apply_turn(&command, &mut effects) == ApplyResult::Pending {}
@@ -325,12 +346,12 @@ fn a_long_command_takes_many_turns_but_appears_atomic() {
         == ApplyResult::Pending
     {
         turns += 1;
-        assert_eq!(harness.state().entries(b"t/", b"").count(), 2000);
+        assert_eq!(harness.state().keys().count_prefix(b"t/", Fallible::WAIT).unwrap(), 2000);
     }
     assert!(turns > 5, "{turns}");
     let state = harness.state();
     assert_eq!(
-        (state.entries(b"t/", b"").count(), state.tombstone_index(b"t/")),
+        (state.keys().count_prefix(b"t/", Fallible::WAIT).unwrap(), state.tombstone_index(b"t/")),
         (0, state.index())
     );
 }

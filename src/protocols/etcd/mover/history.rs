@@ -70,9 +70,11 @@ async fn compare(
                 false => add_change(&mut hasher, change),
             });
 
-        if is_done.map_err(|_| Error::UnreadableHistory)? || is_past_end { return Ok(hasher.finish() == etcd_hash); }
-shared.yield_now().await;
-}
+        if is_done.map_err(|_| Error::UnreadableHistory)? || is_past_end {
+            return Ok(hasher.finish() == etcd_hash);
+        }
+        shared.yield_now().await;
+    }
 }
 
 enum Events {

@@ -282,7 +282,7 @@ fn merge_deletions(steps: Vec<Step>, view: &ReadView, previous_revision: u64) ->
 
         // Limit how many entries `count` may visit, because a range that contains other keys may be
         // huge. A run whose range is unreadable is split too.
-let mut visit_budget = 8 * run.len();
+        let mut visit_budget = 8 * run.len();
         let params = RangeParams { revision: previous_revision, ..RangeParams::default() };
         if !has_put
             && view.count((&key, &end), &params, &mut visit_budget) == Ok((run.len() as u64, None))

@@ -170,7 +170,8 @@ impl ReverseReplicator<'_> {
         guards: &mut OrderGuards,
     ) -> Result<()> {
         let shared = self.shared;
-        let mut cursor = view.walk_after(last_queued_revision).map_err(|_| Error::UnreadableHistory)?;
+        let mut cursor =
+            view.walk_after(last_queued_revision).map_err(|_| Error::UnreadableHistory)?;
         let mut next_revision = last_queued_revision + 1;
         let mut revisions = Vec::<RevisionChanges>::new();
         let mut is_done = false;

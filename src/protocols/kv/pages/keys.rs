@@ -1,6 +1,9 @@
 //! Pages for the keys of the native and etcd doors.
 
-use quorate_api::browse::{PageQuery, ROWS_MAX, VISITS_MAX, page_json, to_latin1, value_json};
+use quorate_api::ReadError;
+use quorate_api::browse::{
+    PageQuery, PageResult, ROWS_MAX, VISITS_MAX, page_json, to_latin1, value_json,
+};
 use serde_json::{Value, json};
 
 use super::kubernetes;
@@ -9,32 +12,36 @@ use crate::realm::ops::{RangeParams, Record};
 
 /// Lists the keys that start with `target`. Unlike in other lists, the cursor `after` is inclusive:
 /// it is the first key that the previous page did not cover.
-pub fn list(keys: &ReadView, PageQuery { target, after, .. }: &PageQuery) -> Value {
+pub fn list(
+    keys: &ReadView,
+    PageQuery { target, after, .. }: &PageQuery,
+) -> Result<Value, ReadError> {
     let start_key = if after.is_empty() { target } else { after };
     let mut rows = Vec::new();
     let mut next_key = None;
     let mut remaining_visits = VISITS_MAX;
     let params = RangeParams { revision: keys.revision(), ..RangeParams::default() };
 
-    let resume_key = keys.scan((start_key, b"\0"), &params, &mut remaining_visits, |record, _| {
-        if rows.len() == ROWS_MAX || !record.key.starts_with(target) {
-            next_key = Some(record.key.to_vec());
-            return false;
-        }
-        rows.push(record_row(record));
-        true
-    });
+    let resume_key =
+        keys.scan((start_key, b"\0"), &params, &mut remaining_visits, |record, _| {
+            if rows.len() == ROWS_MAX || !record.key.starts_with(target) {
+                next_key = Some(record.key.to_vec());
+                return false;
+            }
+            rows.push(record_row(record));
+            true
+        })?;
 
     let next_key = next_key.or(resume_key).filter(|key| key.starts_with(target));
     let mut page = page_json(rows, next_key.as_deref().unwrap_or_default(), next_key.is_some());
     page["revision"] = keys.revision().into();
     page["compacted"] = keys.compacted().into();
-    page
+    Ok(page)
 }
 
 /// Returns one key with its value, at the current or the requested revision.
-pub fn get(keys: &ReadView, query: &PageQuery) -> Option<Value> {
-    let revision = keys.resolve_revision(query.revision).ok()?;
+pub fn get(keys: &ReadView, query: &PageQuery) -> PageResult {
+    let Ok(revision) = keys.resolve_revision(query.revision) else { return Ok(None) };
     let mut result = None;
     let params = RangeParams { revision, ..RangeParams::default() };
     keys.scan((&query.target, b""), &params, &mut 1, |record, _| {
@@ -42,15 +49,18 @@ pub fn get(keys: &ReadView, query: &PageQuery) -> Option<Value> {
         row["value"] = value_json(record.value);
         result = Some(row);
         false
-    });
-    result
+    })?;
+    Ok(result)
 }
 
 /// Lists a key's versions, newest first. The cursor `after` identifies the last version on the
 /// previous page by its change number.
-pub fn history(keys: &ReadView, PageQuery { target, after, .. }: &PageQuery) -> Option<Value> {
-    let cursor =
-        if after.is_empty() { None } else { Some(std::str::from_utf8(after).ok()?.parse().ok()?) };
+pub fn history(keys: &ReadView, PageQuery { target, after, .. }: &PageQuery) -> PageResult {
+    let cursor = std::str::from_utf8(after).ok().and_then(|text| text.parse().ok());
+    if cursor.is_none() && !after.is_empty() {
+        return Ok(None);
+    }
+
     let mut rows = Vec::new();
     let mut last_change = 0;
     let mut has_more = false;
@@ -65,10 +75,11 @@ pub fn history(keys: &ReadView, PageQuery { target, after, .. }: &PageQuery) -> 
             record.map(|record| json!({ "version": record.version, "length": record.value.len() }));
         rows.push(json!({ "revision": revision, "put": version }));
         true
-    });
+    })?;
 
     let next = has_more.then(|| last_change.to_string());
-    (!rows.is_empty()).then(|| json!({ "rows": rows, "next": next, "compacted": keys.compacted() }))
+    let compacted = keys.compacted();
+    Ok((!rows.is_empty()).then(|| json!({ "rows": rows, "next": next, "compacted": compacted })))
 }
 
 fn record_row(record: &Record<'_>) -> Value {

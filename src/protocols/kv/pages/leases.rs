@@ -1,5 +1,6 @@
 //! Pages for leases and for the locks that clients build from them.
 
+use quorate_api::ReadError;
 use quorate_api::browse::{LockQueues, TopN, VISITS_MAX, queue_json};
 use serde_json::{Value, json};
 
@@ -27,14 +28,14 @@ pub fn list(keys: &ReadView) -> Value {
 }
 
 /// Finds etcd-style locks. Each contender creates the key `NAME/LEASE`, attached to that lease.
-pub fn find_locks(keys: &ReadView) -> LockQueues {
+pub fn find_locks(keys: &ReadView) -> Result<LockQueues, ReadError> {
     let mut queues = LockQueues::default();
     let mut remaining_visits = VISITS_MAX;
     for (lease, _) in keys.leases() {
         let suffix = format!("/{lease:x}");
         for key in keys.lease_keys(lease).take(remaining_visits) {
             if let Some(name) = key.strip_suffix(suffix.as_bytes())
-                && let Some(record) = keys.record(&key)
+                && let Some(record) = keys.record(&key)?
             {
                 queues.add_contender(name, record.create_revision, lease);
             }
@@ -46,11 +47,11 @@ pub fn find_locks(keys: &ReadView) -> LockQueues {
             break;
         }
     }
-    queues
+    Ok(queues)
 }
 
 /// Lists the leases that hold or wait for a lock.
-pub fn lock_queue(keys: &ReadView, lock_name: &[u8]) -> Value {
+pub fn lock_queue(keys: &ReadView, lock_name: &[u8]) -> Result<Value, ReadError> {
     let prefix = [lock_name, b"/"].concat();
     let params = RangeParams { revision: keys.revision(), ..RangeParams::default() };
 
@@ -60,13 +61,14 @@ pub fn lock_queue(keys: &ReadView, lock_name: &[u8]) -> Value {
     while let Some(start_key) =
         resume_key.filter(|key| remaining_visits > 0 && key.starts_with(&prefix))
     {
-        resume_key = keys.scan((&start_key, b"\0"), &params, &mut remaining_visits, |record, _| {
-            let name = record.key.strip_prefix(&prefix[..]);
-            if record.lease != 0 && name == Some(format!("{:x}", record.lease).as_bytes()) {
-                contenders.push((record.create_revision, record.lease));
-            }
-            name.is_some()
-        });
+        resume_key =
+            keys.scan((&start_key, b"\0"), &params, &mut remaining_visits, |record, _| {
+                let name = record.key.strip_prefix(&prefix[..]);
+                if record.lease != 0 && name == Some(format!("{:x}", record.lease).as_bytes()) {
+                    contenders.push((record.create_revision, record.lease));
+                }
+                name.is_some()
+            })?;
     }
-    queue_json(contenders)
+    Ok(queue_json(contenders))
 }

@@ -167,9 +167,10 @@ impl ReadView {
         &self,
         cursor: &mut HistoryCursor,
         visits: &mut usize,
-        visitor: impl FnMut(&KeyChange<'_>)) -> Result<bool, ReadError> {
+        visitor: impl FnMut(&KeyChange<'_>),
+    ) -> Result<bool, ReadError> {
         *visits = self.visit_budget(*visits);
-        self.with_store(|store| store.walk(cursor, visits, visitor)) 
+        self.with_store(|store| store.walk(cursor, visits, visitor))
     }
 }
 
@@ -215,7 +216,11 @@ impl Store {
 
     /// Reads what the walk's next step needs from the disk, and may lower `visits` to match.
     /// Returns false while some of that data is being repaired.
-    fn load_next_step(&self, cursor: &mut HistoryCursor, visits: &mut usize) -> Result<bool, ReadError> {
+    fn load_next_step(
+        &self,
+        cursor: &mut HistoryCursor,
+        visits: &mut usize,
+    ) -> Result<bool, ReadError> {
         let keys = &self.tables[KEYS];
         let history = &self.history;
         Ok(match cursor.phase {
@@ -247,12 +252,19 @@ impl Store {
                     _ => keys.cache_key(change.key),
                 };
                 history.cache_entry(position)
-                    && self.change(position, ACCESS)?.is_none_or(load_written_version) } })
+                    && self.change(position, ACCESS)?.is_none_or(load_written_version)
+            }
+        })
     }
 
     /// Advances the cursor through its phases until `visits` runs out. Returns true when the walk
     /// is complete.
-    fn walk(&self, cursor: &mut HistoryCursor, visits: &mut usize, visitor: impl FnMut(&KeyChange<'_>)) -> Result<bool, ReadError> {
+    fn walk(
+        &self,
+        cursor: &mut HistoryCursor,
+        visits: &mut usize,
+        visitor: impl FnMut(&KeyChange<'_>),
+    ) -> Result<bool, ReadError> {
         let initial_budget = *visits;
         let mut walk = Walk { store: self, cursor, visits, initial_budget, visitor };
 
@@ -294,10 +306,14 @@ impl<V: FnMut(&KeyChange<'_>)> Walk<'_, V> {
             Phase::ScanKeys(start_key) => self.scan_keys(&start_key)?,
             Phase::LinkChanges(position) => self.link_changes(position)?,
             Phase::EmitBase(position) => self.emit_base(position)?,
-            Phase::EmitDeletions(position, last, from) => self.emit_deletions(position, last, &from)?,
+            Phase::EmitDeletions(position, last, from) => {
+                self.emit_deletions(position, last, &from)?
+            }
             Phase::EmitChanges(position, last) => match self.store.change(position, ACCESS)? {
                 // Later revisions belong to an unfinished command.
-                Some(change) if change.revision <= self.store.revision => self.emit_change(position, last, &change)?,
+                Some(change) if change.revision <= self.store.revision => {
+                    self.emit_change(position, last, &change)?
+                }
                 _ => return Ok(None),
             },
         };
@@ -335,16 +351,20 @@ impl<V: FnMut(&KeyChange<'_>)> Walk<'_, V> {
         let cursor = &mut *self.cursor;
         let mut entries = store.history.entries_from(position, ACCESS);
 
-        while *self.visits > 0 && let Some(entry) = entries.try_next()? {
+        while *self.visits > 0
+            && let Some(entry) = entries.try_next()?
+        {
             cursor.next_change_distances.push(0);
 
             // If the key's previous change is after the compaction, link the previous change to the
             // current change. Otherwise the current entry holds the key's base version.
-            let predecessor = entry.previous.and_then(|number| number.checked_sub(cursor.first_change));
+            let predecessor =
+                entry.previous.and_then(|number| number.checked_sub(cursor.first_change));
             if let Some(predecessor) = predecessor {
                 cursor.next_change_distances[predecessor as usize] =
                     (entry.number - cursor.first_change - predecessor) as u32;
-            } else if let Some((version, change)) = Change::parse(entry).superseded().zip(entry.previous)
+            } else if let Some((version, change)) =
+                Change::parse(entry).superseded().zip(entry.previous)
                 && store.is_retained(Some(store.superseded_at(&Change::parse(entry))))
                 && !cursor.skips_base
             {
@@ -369,7 +389,9 @@ impl<V: FnMut(&KeyChange<'_>)> Walk<'_, V> {
         *self.visits -= 1;
 
         let base_record = match location {
-            Location::Table { offset, key_len } => self.store.stored_record(&cursor.keys[offset..][..key_len.into()])?,
+            Location::Table { offset, key_len } => {
+                self.store.stored_record(&cursor.keys[offset..][..key_len.into()])?
+            }
             Location::History(number) => self.store.superseded_record(number)?,
         };
         if let Some((record, replaced_at)) = base_record {
@@ -379,14 +401,20 @@ impl<V: FnMut(&KeyChange<'_>)> Walk<'_, V> {
         Ok(Phase::EmitBase(position + 1))
     }
 
-    fn emit_deletions(&mut self, position: u64, mut last: Revision, from: &[u8]) -> Result<Phase, ReadError> {
+    fn emit_deletions(
+        &mut self,
+        position: u64,
+        mut last: Revision,
+        from: &[u8],
+    ) -> Result<Phase, ReadError> {
         let store = self.store;
         let tombstone = store.tombstones.get(position).expect("the previous phase has found it");
-        let next_key = store.scan_deleted(tombstone, from, self.visits, ACCESS, |key, version| {
-            last = next_position(last, tombstone.revision);
-            (self.visitor)(&KeyChange::deletion(last, key, Some(version)));
-            true
-        })?;
+        let next_key =
+            store.scan_deleted(tombstone, from, self.visits, ACCESS, |key, version| {
+                last = next_position(last, tombstone.revision);
+                (self.visitor)(&KeyChange::deletion(last, key, Some(version)));
+                true
+            })?;
 
         Ok(match next_key {
             Some(key) => Phase::EmitDeletions(position, last, key),
@@ -394,7 +422,12 @@ impl<V: FnMut(&KeyChange<'_>)> Walk<'_, V> {
         })
     }
 
-    fn emit_change(&mut self, position: u64, last: Revision, change: &Change<'_>) -> Result<Phase, ReadError> {
+    fn emit_change(
+        &mut self,
+        position: u64,
+        last: Revision,
+        change: &Change<'_>,
+    ) -> Result<Phase, ReadError> {
         *self.visits -= 1;
         if change.is_tombstone {
             return Ok(match self.store.tombstones.get(position) {
@@ -419,7 +452,13 @@ impl<V: FnMut(&KeyChange<'_>)> Walk<'_, V> {
         if let Some((record, replaced_at)) = written_record {
             let previous = change.previous().map(|version| version.record(key));
             *self.visits = self.visits.saturating_sub(record.value.len() / BYTES_PER_VISIT);
-            (self.visitor)(&KeyChange { revision, is_deletion: false, record, previous, replaced_at });
+            (self.visitor)(&KeyChange {
+                revision,
+                is_deletion: false,
+                record,
+                previous,
+                replaced_at,
+            });
         }
         Ok(next_phase)
     }

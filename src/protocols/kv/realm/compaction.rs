@@ -1,10 +1,10 @@
 //! Compacts the history, and decides when the leader proposes that.
 
-use quorate_tables::access::AlwaysOk;
 use quorate_api::Effects;
 use quorate_api::level::STORAGE_LEVEL;
 use quorate_base::Nanos;
 use quorate_frames::reply::Status;
+use quorate_tables::access::AlwaysOk;
 
 use super::maintenance::{Retention, alarm};
 use super::store::{KEYS, Store};
@@ -44,7 +44,8 @@ impl Store {
         Freeing { remaining, weight, below_revision }: &mut Freeing,
     ) -> Option<bool> {
         let access = self.required();
-let mut is_done = false; let is_paged = self.is_paged();
+        let mut is_done = false;
+        let is_paged = self.is_paged();
         while *remaining > 0 && !is_done {
             let number = self.first_unfreed_change;
             if let Some((count, bytes)) = self
@@ -69,7 +70,8 @@ let mut is_done = false; let is_paged = self.is_paged();
                 }
                 if is_deleted
                     && self.tables[KEYS]
-                        .get(change.key, access).always_ok()
+                        .get(change.key, access)
+                        .always_ok()
                         .is_some_and(|record| split_record(record).0 == number)
                 {
                     self.tables[KEYS].remove(change.key);

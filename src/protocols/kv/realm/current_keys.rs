@@ -90,8 +90,9 @@ impl CurrentView for CurrentKeys {
         let revision = self.store.revision;
         let mut visits = self.query_records;
         let mut builder = RangeBuilder::begin(out);
-let step = builder.scan_step(&self.store, range, None, revision, &mut visits, out, query.access());
-let Ok((next_key, _)) = step else { return false };
+        let step =
+            builder.scan_step(&self.store, range, None, revision, &mut visits, out, query.access());
+        let Ok((next_key, _)) = step else { return false };
         builder.finish(range, next_key, revision, out);
         budget.spend(QUERY_BASE_VISITS + self.query_records - visits, out.len());
         true

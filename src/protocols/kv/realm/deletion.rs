@@ -1,10 +1,10 @@
 //! Deletes keys, ranges and leases. A large range gets a tombstone, and all other keys are deleted
 //! one by one.
 
-use quorate_tables::access::{AlwaysOk, Required};
 use quorate_api::level::STORAGE_LEVEL;
 use quorate_api::{BYTES_PER_VISIT, Effects, Progress};
 use quorate_frames::reply::{self, Status};
+use quorate_tables::access::{AlwaysOk, Required};
 
 use super::execution::{Execution, PlanItem, ScanState};
 use super::lease::attachment_key;
@@ -25,7 +25,8 @@ const READS_PER_RECORD: u64 = 4;
 impl Kv {
     /// Returns the number of keys in a range, and the cost of deleting them one by one.
     fn deletion_cost(&self, delete: &ArchivedDelete, access: Required) -> (u64, u64) {
-        let count = self.store.count_keys(scan_range((&delete.key, &delete.end)), access).always_ok();
+        let count =
+            self.store.count_keys(scan_range((&delete.key, &delete.end)), access).always_ok();
         let cost = count.live * (self.store.average_record_bytes() / BYTES_PER_RECORD).max(1)
             + count.deleted / SKIPS_PER_RECORD;
         (count.live, if count.live > 0 { cost } else { 0 })
@@ -56,7 +57,9 @@ impl Kv {
     pub(super) fn check_atomic_limit(
         &self,
         op: &ArchivedOp,
-        execution: &Execution, access: Required) -> Result<(), Status> {
+        execution: &Execution,
+        access: Required,
+    ) -> Result<(), Status> {
         if self.limits.atomic_records_max == 0 {
             return Ok(());
         }
@@ -102,7 +105,7 @@ impl Kv {
         execution: &mut Execution,
         effects: &mut Effects,
     ) {
-let access = self.store.required();
+        let access = self.store.required();
         let revision = self.store.revision + 1;
         let Some(previous) = self.store.delete(revision, key) else { return };
         self.attach(key, previous.lease, 0);
@@ -157,7 +160,7 @@ let access = self.store.required();
         visits: &mut usize,
         effects: &mut Effects,
     ) -> Progress {
-let access = self.store.required();
+        let access = self.store.required();
         let is_new_range = execution.scan.is_none() && !delete.end.is_empty();
         Kv::begin_deletion(execution, effects);
         let scan = execution.scan.as_mut().expect("the deletion has begun");
@@ -204,17 +207,19 @@ let access = self.store.required();
         delete: &ArchivedDelete,
         scan: &mut ScanState,
         visits: &mut usize,
-        reply: &mut Vec<u8>, access: Required)  {
+        reply: &mut Vec<u8>,
+        access: Required,
+    ) {
         let from = scan.next_key.take();
         let range = (from.as_deref().unwrap_or(&delete.key), delete.end.as_slice());
-let Ok(next_key) = self.store.scan(range, LATEST, visits, access,
-            |key, version| {
-                scan.is_truncated = reply.len() >= REPLY_BYTES_MAX;
-                if !scan.is_truncated {
-                    version.write_record(key, true, 0, reply);
-                }
-                !scan.is_truncated });
-scan.next_key = next_key;
+        let Ok(next_key) = self.store.scan(range, LATEST, visits, access, |key, version| {
+            scan.is_truncated = reply.len() >= REPLY_BYTES_MAX;
+            if !scan.is_truncated {
+                version.write_record(key, true, 0, reply);
+            }
+            !scan.is_truncated
+        });
+        scan.next_key = next_key;
     }
 
     fn delete_one_by_one(
@@ -224,7 +229,7 @@ scan.next_key = next_key;
         visits: &mut usize,
         effects: &mut Effects,
     ) -> Progress {
-let access = self.store.required();
+        let access = self.store.required();
         let with_previous = delete.flags.to_native() & flag::PREV_KV != 0;
         let from = execution.scan.as_mut().and_then(|scan| scan.next_key.take());
         let mut keys: Vec<Vec<u8>> = Vec::new();

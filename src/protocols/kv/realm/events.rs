@@ -1,7 +1,7 @@
 //! Reads the events of past revisions for watches.
 
-use quorate_tables::access::{Access, Cursor, Fallible, ReadError};
 use quorate_frames::reply::{self, Status};
+use quorate_tables::access::{Access, Cursor, Fallible, ReadError};
 use quorate_tables::table::ScanRange;
 
 use super::ops::{ArchivedHistoryQuery, PREV_KV, in_range, reply_flag};
@@ -74,7 +74,12 @@ impl Tombstone {
 impl Store {
     /// Returns the number of the change that holds an event. For a tombstone, also returns the
     /// number of its earlier events.
-    pub(super) fn find_event<A: Access>(&self, revision: u64, sub_revision: u32, access: A) -> Result<(u64, u64), A::Error> {
+    pub(super) fn find_event<A: Access>(
+        &self,
+        revision: u64,
+        sub_revision: u32,
+        access: A,
+    ) -> Result<(u64, u64), A::Error> {
         let first_change = self.first_change_at(revision, access)?;
         let mut number = first_change + u64::from(sub_revision);
         for tombstone in self
@@ -100,7 +105,7 @@ struct EventWriter<'a> {
     request: &'a ArchivedHistoryQuery,
     out: &'a mut Vec<u8>,
     len_limit: usize,
-access: Fallible,
+    access: Fallible,
     /// The current event group: its revision, its offset in `out` and its number of events.
     group: Option<(u64, usize, u32)>,
 }
@@ -121,7 +126,7 @@ impl EventWriter<'_> {
         {
             previous.write_record(key, true, PREV_KV, self.out);
         }
-Ok(())
+        Ok(())
     }
 
     fn write_change(&mut self, number: u64, change: &Change<'_>) -> Result<(), ReadError> {
@@ -131,7 +136,9 @@ Ok(())
         if change.is_deletion {
             write_deletion(change.key, change.revision, self.out);
         } else {
-            let Some(version) = self.store.version_written_by(number, change, self.access)? else { return Ok(()) };
+            let Some(version) = self.store.version_written_by(number, change, self.access)? else {
+                return Ok(());
+            };
             version.write_record(change.key, true, 0, self.out);
         }
         self.end_event(change.key, change.previous())
@@ -139,33 +146,40 @@ Ok(())
 
     /// Writes a tombstone's events from number `first` on. Returns the number of the first event
     /// that is left for the next query.
-    fn write_deletions(&mut self, tombstone: &Tombstone, first: u64, visits: &mut usize) -> Result<u64, ReadError> {
+    fn write_deletions(
+        &mut self,
+        tombstone: &Tombstone,
+        first: u64,
+        visits: &mut usize,
+    ) -> Result<u64, ReadError> {
         let store = self.store;
         let request = self.request;
         let mut full_at_key = None;
         let Some((mut position, from)) = tombstone.resume_point(request, first) else {
             return Ok(tombstone.key_count);
         };
-        
-let mut result = Ok(());
-let next_key = store.scan_deleted(tombstone, &from, visits, self.access, |key, version| {
-            if self.out.len() >= self.len_limit {
-                full_at_key = Some(key.to_vec());
-                return false;
-            }
-            let is_watched = in_range(key, &request.key, &request.end);
-            if is_watched && position >= first {
-                write_deletion(key, tombstone.revision, self.out);
-                result = self.end_event(key, Some(version));
-            }
-            position += 1;
-            result.is_ok() && (is_watched || *key < request.key[..]) })?;
-result?;
+
+        let mut result = Ok(());
+        let next_key =
+            store.scan_deleted(tombstone, &from, visits, self.access, |key, version| {
+                if self.out.len() >= self.len_limit {
+                    full_at_key = Some(key.to_vec());
+                    return false;
+                }
+                let is_watched = in_range(key, &request.key, &request.end);
+                if is_watched && position >= first {
+                    write_deletion(key, tombstone.revision, self.out);
+                    result = self.end_event(key, Some(version));
+                }
+                position += 1;
+                result.is_ok() && (is_watched || *key < request.key[..])
+            })?;
+        result?;
 
         let Some(next_key) = full_at_key.or(next_key) else { return Ok(tombstone.key_count) };
         let mut bookmarks = tombstone.bookmarks.lock().expect("no holder of this lock can panic");
-bookmarks.insert((position, next_key));
-Ok(position.max(first))
+        bookmarks.insert((position, next_key));
+        Ok(position.max(first))
     }
 
     /// Fills in the header of the current group, or removes the group if it has no events.
@@ -185,14 +199,17 @@ Ok(position.max(first))
         &mut self,
         start_revision: u64,
         mut sub_revision: u32,
-        visits: &mut usize) -> Result<Option<(u64, u32)>, ReadError> {
+        visits: &mut usize,
+    ) -> Result<Option<(u64, u32)>, ReadError> {
         let store = self.store;
         let initial_budget = *visits;
-        let (first_change, mut passed_events) = store.find_event(start_revision, sub_revision, self.access)?;
-let mut changes = store.changes(first_change, self.access);
+        let (first_change, mut passed_events) =
+            store.find_event(start_revision, sub_revision, self.access)?;
+        let mut changes = store.changes(first_change, self.access);
 
         // Later revisions belong to an unfinished command.
-        while let Some((number, change)) = changes.try_next()? && change.revision <= store.revision
+        while let Some((number, change)) = changes.try_next()?
+            && change.revision <= store.revision
         {
             if self.group.is_none_or(|(revision, ..)| revision != change.revision) {
                 self.close_group();
@@ -219,7 +236,9 @@ let mut changes = store.changes(first_change, self.access);
                 return Ok(Some((start_revision, sub_revision)));
             }
             self.group.take().into_iter().for_each(|(_, offset, _)| self.out.truncate(offset));
-            return Ok(Some((change.revision, 0))); } Ok(None)
+            return Ok(Some((change.revision, 0)));
+        }
+        Ok(None)
     }
 }
 
@@ -232,7 +251,9 @@ impl Store {
         start_revision: u64,
         current_revision: u64,
         visits: &mut usize,
-        out: &mut Vec<u8>, access: Fallible) -> Result<(), ReadError> {
+        out: &mut Vec<u8>,
+        access: Fallible,
+    ) -> Result<(), ReadError> {
         let start = reply::begin(out);
         out.extend_from_slice(&[0; 16]);
         let mut writer = EventWriter {
@@ -240,7 +261,8 @@ impl Store {
             request,
             out,
             len_limit: start + RESPONSE_BYTES_MAX,
-            access, group: None,
+            access,
+            group: None,
         };
         let next_position =
             writer.write_from(start_revision, request.sub_revision.to_native(), visits)?;
@@ -259,7 +281,7 @@ impl Store {
             u16::from(is_partial) * reply_flag::PARTIAL,
             current_revision,
         );
-Ok(())
+        Ok(())
     }
 }
 
@@ -268,7 +290,9 @@ impl Kv {
         &self,
         request: &ArchivedHistoryQuery,
         visits: &mut usize,
-        out: &mut Vec<u8>, access: Fallible) -> Result<(), ReadError> {
+        out: &mut Vec<u8>,
+        access: Fallible,
+    ) -> Result<(), ReadError> {
         let with_previous = request.flags.to_native() & PREV_KV != 0;
         let detail = if with_previous { WatchDetail::WithPrevious } else { WatchDetail::Changes };
         self.watch_detail.set(self.watch_detail.get().max(detail));
@@ -285,17 +309,20 @@ impl Kv {
         };
         if start_revision > current_revision + 1 {
             self.write_failure(Status::FutureRevision, out);
-return Ok(());
+            return Ok(());
         }
 
         let mut write_page = |store: &Store| {
             store.write_history_page(request, start_revision, current_revision, visits, out, access)
         };
         if start_revision >= self.store.compact_revision {
-            return write_page(&self.store); }
+            return write_page(&self.store);
+        }
 
-        if was_live && let Some(result) = self.retained.read(start_revision, write_page) { return result; }
-self.write_failure(Status::Compacted, out);
-Ok(())
+        if was_live && let Some(result) = self.retained.read(start_revision, write_page) {
+            return result;
+        }
+        self.write_failure(Status::Compacted, out);
+        Ok(())
     }
 }

@@ -3,14 +3,14 @@
 
 use std::ops::Bound;
 
-use quorate_tables::access::AlwaysOk;
 use quorate_api::{ApplyContext, Effects};
 use quorate_base::{Nanos, work};
 use quorate_frames::reply::Status;
 use quorate_tables::History;
+use quorate_tables::access::AlwaysOk;
 
-use super::execution::Execution;
 use super::changes::KeyChange;
+use super::execution::Execution;
 use super::lease::{LeaseRecord, ttl_nanos};
 use super::move_state::Verification;
 use super::ops::{KEY_MAX, PutRef, Record, reply_flag};
@@ -56,10 +56,10 @@ impl Kv {
         };
         let [attachments, leases] = [LEASE_KEYS, LEASES].map(first_keys);
         let access = store.required();
-let had_keys = !store.tables[KEYS].is_empty();
+        let had_keys = !store.tables[KEYS].is_empty();
         for _ in 0..DELETES_PER_TURN {
             let first_record = store.tables[KEYS].first_from(&[], access).always_ok();
-let Some(key) = first_record.map(|(key, _)| key.to_vec()) else {
+            let Some(key) = first_record.map(|(key, _)| key.to_vec()) else {
                 break;
             };
             store.purge(&key);
@@ -124,24 +124,23 @@ let Some(key) = first_record.map(|(key, _)| key.to_vec()) else {
         if !self.is_gapless(expected_position, &changes, complete_revision) {
             return Err(Status::Stale);
         }
-        
-let mut execution = self.begin_execution();
+
+        let mut execution = self.begin_execution();
         execution.sub_revision = self.move_state.partial_changes;
         if execution.sub_revision > 0 && self.watch_detail.get() != WatchDetail::Off {
             super::write::begin_group(&mut execution, effects);
             // An earlier command began this revision, and its events were not kept.
             execution.has_omitted_events = true;
         }
-        
-for change in &changes {
+
+        for change in &changes {
             let (revision, sub_revision) = change.revision;
-            
             if sub_revision == 0 {
                 self.commit(&mut execution, effects);
                 execution.reset(0);
             }
             let is_consistent = self.apply_source_change(change, &mut execution, effects);
-execution.sub_revision = sub_revision + 1;
+            execution.sub_revision = sub_revision + 1;
             if !is_consistent {
                 let failure = Some(format!(
                     "revision {revision} does not continue the copy's version of its key"
@@ -149,24 +148,29 @@ execution.sub_revision = sub_revision + 1;
                 self.record_verification(Verification { revision, wall_ms: ctx.wall_ms, failure });
             }
         }
-        
-self.move_state.partial_changes = execution.sub_revision;
+
+        self.move_state.partial_changes = execution.sub_revision;
         if complete_revision > self.store.revision {
             self.commit(&mut execution, effects);
             self.move_state.partial_changes = 0;
         } else if let Some(start) = execution.group_offset {
             effects.changes.truncate(start);
         }
-        
-self.spare_execution = Some(execution);
+
+        self.spare_execution = Some(execution);
         effects.work = (4 * changes.len() + self.take_copy_cost()) * work::RECORD_COST;
         self.free_history(2 * changes.len(), 1);
         Ok(())
     }
 
     /// Whether `changes` continue the copy, and end within or at `complete_revision`.
-    fn is_gapless(&self, expected_position: (u64, u32), changes: &[KeyChange<'_>], complete_revision: u64) -> bool {
-// `position` holds the last complete revision, and how many changes of the next revision
+    fn is_gapless(
+        &self,
+        expected_position: (u64, u32),
+        changes: &[KeyChange<'_>],
+        complete_revision: u64,
+    ) -> bool {
+        // `position` holds the last complete revision, and how many changes of the next revision
         // have been applied. Each change must either continue that next revision or begin the
         // revision after it.
         let mut position = (self.store.revision, self.move_state.partial_changes);
@@ -183,20 +187,26 @@ self.spare_execution = Some(execution);
     }
 
     /// Returns false if the change does not continue the copy's version of its key.
-    fn apply_source_change(&mut self, change: &KeyChange<'_>, execution: &mut Execution, effects: &mut Effects) -> bool {
+    fn apply_source_change(
+        &mut self,
+        change: &KeyChange<'_>,
+        execution: &mut Execution,
+        effects: &mut Effects,
+    ) -> bool {
         let (_, sub_revision) = change.revision;
         let record = change.record;
- if change.is_deletion {
-                self.delete_key(record.key, false, execution, effects);
-                execution.sub_revision > sub_revision
-            } else {
-                let put =
-                    PutRef { key: record.key, value: record.value, lease: record.lease, flags: 0 };
-                self.put(&put, execution, effects);
-                let new_version = self.store.last_written();
-                (new_version.create_revision(), new_version.version())
-                    == (record.create_revision, record.version)
-            }}
+        if change.is_deletion {
+            self.delete_key(record.key, false, execution, effects);
+            execution.sub_revision > sub_revision
+        } else {
+            let put =
+                PutRef { key: record.key, value: record.value, lease: record.lease, flags: 0 };
+            self.put(&put, execution, effects);
+            let new_version = self.store.last_written();
+            (new_version.create_revision(), new_version.version())
+                == (record.create_revision, record.version)
+        }
+    }
 
     /// Copies the source's leases, given as (id, TTL in seconds). A TTL of 0 removes the lease but
     /// keeps its keys, because the source reports their deletions separately.

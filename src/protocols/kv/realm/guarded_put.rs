@@ -4,10 +4,10 @@
 //! hold its key three times. The doors recognise such transactions and propose `ops::UPDATE`
 //! instead, which is half as long and faster to execute. The reply equals that of the transaction.
 
-use quorate_tables::access::AlwaysOk;
 use quorate_api::{Effects, Progress};
 use quorate_frames::reply::{self, Status};
 use quorate_tables::Command;
+use quorate_tables::access::AlwaysOk;
 
 use super::execution::Execution;
 use super::ops::{
@@ -137,9 +137,14 @@ impl Kv {
         }
         request.put.check()?;
         self.admit_put(&request.put)?;
-        
-let access = self.store.required();let key = request.put.key; let mod_revision =
-            self.store.get_at(key, LATEST, access).always_ok().map_or(0, |version| version.mod_revision());
+
+        let access = self.store.required();
+        let key = request.put.key;
+        let mod_revision = self
+            .store
+            .get_at(key, LATEST, access)
+            .always_ok()
+            .map_or(0, |version| version.mod_revision());
         let succeeded = mod_revision == request.revision;
         if succeeded {
             self.check_put(&request.put, access)?;

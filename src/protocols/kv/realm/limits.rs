@@ -2,9 +2,9 @@
 //! be able to repeat a large read many times. The limits only truncate the reply and set its
 //! `PARTIAL` flag. They never change the command's effect on the keys.
 
-use quorate_tables::table::ScanRange;
-use quorate_tables::access::{AlwaysOk, Required};
 use quorate_tables::Table;
+use quorate_tables::access::{AlwaysOk, Required};
+use quorate_tables::table::ScanRange;
 
 use super::ops::{ArchivedRange, ArchivedSort, GROUP_BYTES, TXN_STEPS_MAX, flag};
 use super::store::{KEYS, Store};
@@ -78,8 +78,10 @@ impl Kv {
                 let count = self.store.count_keys(scan_range(bounds), access).always_ok();
                 count.live + count.deleted
             }
-            false => { let ScanRange { from, end, .. } = scan_range(bounds);
-self.store.tables[KEYS].count_range(from, end, access).always_ok() }
+            false => {
+                let ScanRange { from, end, .. } = scan_range(bounds);
+                self.store.tables[KEYS].count_range(from, end, access).always_ok()
+            }
         };
         let limit = range.limit.to_native();
         let stops_early = limit > 0 && range.sort == ArchivedSort::Key

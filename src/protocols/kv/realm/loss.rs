@@ -2,8 +2,8 @@
 
 use std::ops::Bound;
 
-use quorate_tables::access::AlwaysOk;
 use quorate_api::loss::{KeyRange, Loss, LostRange, REVISION_JUMP};
+use quorate_tables::access::AlwaysOk;
 use quorate_tables::table::ScanRange;
 use quorate_tables::{Command, Table};
 
@@ -113,12 +113,15 @@ impl Kv {
         store.live_bytes = 0;
         store.deleted_keys = Table::new();
         let access = store.required();
-store.tables[KEYS].for_each_record(access, |key, record| match split_record(record) {
-            (change, version) if version.is_live() => {
-                store.live_keys += u64::from(store.tombstones.covering(key, change).is_none());
-                store.live_bytes += (key.len() + record.len()) as u64;
-            }
-            _ => _ = store.deleted_keys.put(table_key(key), &[]), }).always_ok();
+        store.tables[KEYS]
+            .for_each_record(access, |key, record| match split_record(record) {
+                (change, version) if version.is_live() => {
+                    store.live_keys += u64::from(store.tombstones.covering(key, change).is_none());
+                    store.live_bytes += (key.len() + record.len()) as u64;
+                }
+                _ => _ = store.deleted_keys.put(table_key(key), &[]),
+            })
+            .always_ok();
     }
 
     /// Compacts the whole history, which has no events for the dropped keys. During a move, the

@@ -4,11 +4,11 @@
 //! the same writes. Free disk space is not replicated, so the leader checks it before a command
 //! enters the log.
 
-use quorate_tables::access::{AlwaysOk, Required};
 use quorate_api::level::{LIMITS_LEVEL, OLDEST_LEVEL, STORAGE_LEVEL};
 use quorate_base::Nanos;
 use quorate_frames::reply::{self, Status};
 use quorate_tables::Table;
+use quorate_tables::access::{AlwaysOk, Required};
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -237,7 +237,7 @@ impl Kv {
     /// Checks that the phase of a move, the alarms, the quota and the size of the history all allow
     /// an operation.
     pub(super) fn admit(&mut self, op: &ArchivedOp) -> Result<(), Status> {
-let access = self.store.required();
+        let access = self.store.required();
         let added_bytes = estimate_added_bytes(op, |put| self.put_size_bytes(put, access));
         self.move_state.admit(added_bytes)?;
         if added_bytes > ADDED_BYTES_MAX && self.level >= LIMITS_LEVEL {
@@ -255,7 +255,7 @@ let access = self.store.required();
 
     /// Like `admit`, for a single put.
     pub(super) fn admit_put(&mut self, put: &PutRef<'_>) -> Result<(), Status> {
-let access = self.store.required();
+        let access = self.store.required();
         let added_bytes = self.put_size_bytes(put, access);
         self.move_state.admit(added_bytes)?;
         if self.maintenance.has_alarm(alarm::CORRUPT) {
@@ -311,7 +311,9 @@ let access = self.store.required();
             && self.store.history_bytes() >= self.history_bytes_max
             && can_shrink
             && !is_shrinking;
-        let access = self.store.required();let history = &self.store.history; if (is_full || is_over_budget)
+        let access = self.store.required();
+        let history = &self.store.history;
+        if (is_full || is_over_budget)
             && history.last_lost_block().is_some()
             && self.store.first_unfreed_change > history.first()
         {

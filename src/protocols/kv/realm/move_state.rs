@@ -3,11 +3,11 @@
 //!
 //! While the source cluster is the primary, only `MOVE` commands change the realm.
 
-use quorate_tables::access::AlwaysOk;
 use quorate_api::{ApplyContext, Effects};
 use quorate_base::{Nanos, work};
 use quorate_frames::reply::{self, Status};
 use quorate_tables::Table;
+use quorate_tables::access::AlwaysOk;
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -264,14 +264,15 @@ impl Kv {
     /// has nearly reached the history's maximum size, gives up that history, which makes a rollback
     /// impossible.
     pub(super) fn freeable_revision(&mut self) -> u64 {
-let access = self.store.required();
+        let access = self.store.required();
         let compacted = self.store.compact_revision;
         let next = self.move_state.replicated_revision + 1;
         if !self.move_state.is_reverse_replicating() || next >= compacted {
             return compacted;
         }
         if self.store.history_bytes() < self.history_bytes_max / 8 * 7
-            || self.store.first_unfreed_change < self.store.first_change_at(next, access).always_ok()
+            || self.store.first_unfreed_change
+                < self.store.first_change_at(next, access).always_ok()
         {
             return next;
         }

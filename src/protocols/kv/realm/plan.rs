@@ -7,10 +7,10 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use quorate_tables::access::{AlwaysOk, Required};
 use quorate_api::Progress;
 use quorate_api::level::LOCKS_LEVEL;
 use quorate_frames::reply::Status;
+use quorate_tables::access::{AlwaysOk, Required};
 
 use super::execution::{Execution, PlanItem};
 use super::ops::{
@@ -111,12 +111,13 @@ impl Kv {
     /// value or the lease need it.
     pub(super) fn current_value_len(&self, key: &[u8], access: Required) -> Option<usize> {
         let cached_len = self.plan_state.value_lengths.get(key).copied();
-        cached_len
-            .unwrap_or_else(|| self.store.get_at(key, LATEST, access).always_ok().map(|version| version.value().len()))
+        cached_len.unwrap_or_else(|| {
+            self.store.get_at(key, LATEST, access).always_ok().map(|version| version.value().len())
+        })
     }
 
     fn load_value_lengths(&mut self, txn: &ArchivedTxn) -> Progress {
-let access = self.store.required();
+        let access = self.store.required();
         for step in txn.nodes.iter().flat_map(|node| node.then.iter().chain(node.otherwise.iter()))
         {
             if let ArchivedStep::Put(put) = step
@@ -144,7 +145,7 @@ let access = self.store.required();
         plan: &mut Vec<PlanItem>,
         compare_index: &mut usize,
     ) -> Result<Progress, Status> {
-let access = self.store.required();
+        let access = self.store.required();
         let branches = &txn.nodes[node];
         let mut succeeded = true;
         for compare in branches.compares.iter() {
@@ -186,7 +187,7 @@ let access = self.store.required();
 
     /// Returns whether a compare holds, or `None` if its evaluation continues in the next turn.
     fn evaluate_compare(&mut self, compare: &ArchivedCompare) -> Result<Option<bool>, Status> {
-let access = self.store.required();
+        let access = self.store.required();
         if self.store.should_pause() || self.plan_state.turn_records == 0 {
             return Ok(None);
         }
@@ -203,11 +204,14 @@ let access = self.store.required();
             self.plan_state.records_max.saturating_sub(self.plan_state.visited_records);
         let budget = allowed_records.min(self.plan_state.turn_records);
         let mut remaining_visits = budget;
-        let next_key =
-            self.store.scan((from, &compare.end), LATEST, &mut remaining_visits, access, |_, version| {
+        let next_key = self
+            .store
+            .scan((from, &compare.end), LATEST, &mut remaining_visits, access, |_, version| {
                 has_found_key = true;
                 all_match &= self.holds_for(compare, Some(version));
-                all_match }).always_ok();
+                all_match
+            })
+            .always_ok();
         let visited_records = budget - remaining_visits;
         self.plan_state.count_visits(visited_records);
 
@@ -228,7 +232,12 @@ let access = self.store.required();
     fn is_empty_range(&self, compare: &ArchivedCompare, access: Required) -> bool {
         self.level >= LOCKS_LEVEL
             && !compare.end.is_empty()
-            && self.store.count_keys(scan_range((&compare.key, &compare.end)), access).always_ok().live == 0
+            && self
+                .store
+                .count_keys(scan_range((&compare.key, &compare.end)), access)
+                .always_ok()
+                .live
+                == 0
     }
 
     /// Whether a compare holds for a key with this version, or for an absent key.

@@ -13,8 +13,8 @@ use super::lease::attachment_key;
 use super::limits::count_records;
 use super::move_state::{MOVE, MoveOp};
 use super::ops::{
-    self, ArchivedHistoryQuery, ArchivedOp, ArchivedQuery, ArchivedRange, ArchivedSort, ArchivedStep, Query,
-    TXN_STEPS_MAX, Write, flag,
+    self, ArchivedHistoryQuery, ArchivedOp, ArchivedQuery, ArchivedRange, ArchivedSort,
+    ArchivedStep, Query, TXN_STEPS_MAX, Write, flag,
 };
 use super::permissions::LeaseChecks;
 use super::store::{KEYS, LEASE_KEYS};
@@ -174,7 +174,12 @@ impl<'a> Prefetcher<'a> {
     }
 
     /// Requests the leaves for the keys of some of the `count` changes from number `first` on.
-    fn add_changed_keys(&mut self, first: u64, count: usize, is_needed: impl Fn(&Change<'_>) -> bool) {
+    fn add_changed_keys(
+        &mut self,
+        first: u64,
+        count: usize,
+        is_needed: impl Fn(&Change<'_>) -> bool,
+    ) {
         let kv = self.kv;
         let mut changes = kv.store.changes(first, Fallible::RETRY);
         for _ in 0..count {
@@ -197,7 +202,8 @@ impl<'a> Prefetcher<'a> {
         if let Some(tombstone) = store.tombstones.get(first_change)
             && let Some((_, from)) = tombstone.resume_point(request, position)
         {
-            return self.add_records(ScanRange { from: &from, ..tombstone.range() }, VISITS_PER_TURN);
+            return self
+                .add_records(ScanRange { from: &from, ..tombstone.range() }, VISITS_PER_TURN);
         }
         self.add_changed_keys(first_change, VISITS_PER_TURN, |change| {
             ops::in_range(change.key, &request.key, &request.end)
@@ -371,8 +377,9 @@ impl Kv {
                 if history.revision > 0
                     && self.store.has_resident_changes(history.revision.to_native()) =>
             {
-                prefetcher.add_events(history) }
-_ => {}
+                prefetcher.add_events(history)
+            }
+            _ => {}
         }
         false
     }

@@ -2,8 +2,8 @@
 
 use std::ops::Bound;
 
-use quorate_tables::access::{Access, Fallible, ReadError};
 use quorate_frames::reply::{self, Status};
+use quorate_tables::access::{Access, Fallible, ReadError};
 
 use super::Kv;
 use super::maintenance::{Maintenance, write_alarms};
@@ -73,7 +73,9 @@ impl RangeBuilder {
         from: Option<&[u8]>,
         revision: u64,
         visits: &mut usize,
-        out: &mut Vec<u8>, access: A) -> Result<(ResumeKey, bool), A::Error> {
+        out: &mut Vec<u8>,
+        access: A,
+    ) -> Result<(ResumeKey, bool), A::Error> {
         let flags = request.flags.to_native();
         let limit = request.limit.to_native();
         let is_sorted_by_key = request.sort == ArchivedSort::Key;
@@ -124,8 +126,8 @@ impl RangeBuilder {
         let range = remaining_range(request.key.as_slice(), request.end.as_slice(), reverse, from);
         *visits -= reserved_visits;
         let result = store.scan_directed(range, reverse, revision, visits, access, visit);
-*visits += reserved_visits;
-let mut next_key = result?;
+        *visits += reserved_visits;
+        let mut next_key = result?;
 
         if let Some(count_from) = count_from {
             let range = remaining_range(range.0, range.1, reverse, Some(&count_from));
@@ -214,13 +216,27 @@ impl Kv {
     }
 
     /// Executes a query and subtracts the visited records from `visits`.
-    pub(super) fn execute_query(&self, query: &[u8], visits: &mut usize, out: &mut Vec<u8>, access: Fallible) -> Result<(), ReadError> {
+    pub(super) fn execute_query(
+        &self,
+        query: &[u8],
+        visits: &mut usize,
+        out: &mut Vec<u8>,
+        access: Fallible,
+    ) -> Result<(), ReadError> {
         match Query::open(query) {
             None => self.write_failure(Status::Malformed, out),
-            Some(ArchivedQuery::Range(request)) => self.query_range(request, visits, out, access)?,
-            Some(ArchivedQuery::HistoryQuery(request)) => self.query_history(request, visits, out, access)?,
-            Some(ArchivedQuery::Lease { lease, keys, from }) => self.query_lease(lease.to_native(), *keys, from, visits, out, access)?,
-            Some(ArchivedQuery::Leases { after }) => self.query_leases(after.to_native(), visits, out),
+            Some(ArchivedQuery::Range(request)) => {
+                self.query_range(request, visits, out, access)?
+            }
+            Some(ArchivedQuery::HistoryQuery(request)) => {
+                self.query_history(request, visits, out, access)?
+            }
+            Some(ArchivedQuery::Lease { lease, keys, from }) => {
+                self.query_lease(lease.to_native(), *keys, from, visits, out, access)?
+            }
+            Some(ArchivedQuery::Leases { after }) => {
+                self.query_leases(after.to_native(), visits, out)
+            }
             Some(ArchivedQuery::Totals) => self.query_totals(out),
         }
         Ok(())
@@ -230,12 +246,19 @@ impl Kv {
         reply::write_status(out, status, self.store.revision);
     }
 
-    fn query_range(&self, request: &ArchivedRange, visits: &mut usize, out: &mut Vec<u8>, access: Fallible) -> Result<(), ReadError> {
+    fn query_range(
+        &self,
+        request: &ArchivedRange,
+        visits: &mut usize,
+        out: &mut Vec<u8>,
+        access: Fallible,
+    ) -> Result<(), ReadError> {
         match request.check().and_then(|()| self.resolve_revision(request.revision.to_native())) {
             Ok(revision) => {
                 let mut builder = RangeBuilder::begin(out);
                 builder.reserved_visits = visits.saturating_sub(self.visit_budget(request));
-                let (next_key, _) = builder.scan_step(&self.store, request, None, revision, visits, out, access)?;
+                let (next_key, _) =
+                    builder.scan_step(&self.store, request, None, revision, visits, out, access)?;
                 builder.finish(request, next_key, self.store.revision, out);
             }
             Err(status) => self.write_failure(status, out),
@@ -249,10 +272,12 @@ impl Kv {
         with_keys: bool,
         from: &[u8],
         visits: &mut usize,
-        out: &mut Vec<u8>, access: Fallible) -> Result<(), ReadError> {
+        out: &mut Vec<u8>,
+        access: Fallible,
+    ) -> Result<(), ReadError> {
         let Some(ttl_s) = self.lease_ttl(id) else {
             self.write_failure(Status::LeaseNotFound, out);
-return Ok(());
+            return Ok(());
         };
         let start = reply::begin(out);
         let remaining_ms =
@@ -279,7 +304,9 @@ return Ok(());
                 }
                 *visits -= 1;
                 if !self.store.is_covered(&key[8..])
-                    && let Some(version) = self.store.get_at(&key[8..], self.store.revision, access)? {
+                    && let Some(version) =
+                        self.store.get_at(&key[8..], self.store.revision, access)?
+                {
                     version.write_record(&key[8..], false, 0, out);
                     count += 1;
                 }
@@ -292,7 +319,7 @@ return Ok(());
         out.extend_from_slice(&next_key);
         let flags = u16::from(!next_key.is_empty()) * reply_flag::PARTIAL;
         reply::finish(out, start, Status::Ok, flags, self.store.revision);
-Ok(())
+        Ok(())
     }
 
     fn query_leases(&self, after: u64, visits: &mut usize, out: &mut Vec<u8>) {

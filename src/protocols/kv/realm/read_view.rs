@@ -6,8 +6,8 @@ use std::fmt;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use quorate_tables::access::{Fallible, ReadError};
 use quorate_frames::reply::Status;
+use quorate_tables::access::{Fallible, ReadError};
 use quorate_tables::table::ScanRange;
 
 use super::Kv;
@@ -22,7 +22,6 @@ pub(super) const ACCESS: Fallible = Fallible::RETRY;
 
 pub struct ReadView {
     pub(super) store: Store,
-    
 }
 
 impl fmt::Debug for ReadView {
@@ -62,7 +61,7 @@ impl ReadView {
     /// Runs one step of a long read. The leaves that the step reads from the disk are freed when it
     /// ends.
     pub(super) fn with_store<R>(&self, read: impl FnOnce(&Store) -> R) -> R {
-if self.store.is_paged() { read(&self.store.view()) } else { read(&self.store) }
+        if self.store.is_paged() { read(&self.store.view()) } else { read(&self.store) }
     }
 
     /// The id and TTL in seconds of every lease, ordered by id.
@@ -114,7 +113,7 @@ if self.store.is_paged() { read(&self.store.view()) } else { read(&self.store) }
     /// The current version of a key. Blocks while its leaf is being repaired.
     pub fn record<'a>(&'a self, key: &'a [u8]) -> Result<Option<Record<'a>>, ReadError> {
         let version = self.store.get_at(key, self.store.revision, Fallible::WAIT)?;
-Ok(version.map(|version| version.record(key)))
+        Ok(version.map(|version| version.record(key)))
     }
 
     /// Calls `visitor` for the readable versions of a key, newest first, until it returns false.
@@ -125,7 +124,8 @@ Ok(version.map(|version| version.record(key)))
         &self,
         key: &[u8],
         mut before_change: Option<u64>,
-        mut visitor: impl FnMut(u64, u64, Option<Record<'_>>) -> bool) -> Result<(), ReadError> {
+        mut visitor: impl FnMut(u64, u64, Option<Record<'_>>) -> bool,
+    ) -> Result<(), ReadError> {
         let Store { revision, compact_revision, .. } = self.store;
         let mut visit = |change, version: Version<'_>| {
             if version.mod_revision() > revision {
@@ -146,9 +146,10 @@ Ok(version.map(|version| version.record(key)))
                     before_change = Some(change);
                     has_paused = should_continue && store.should_pause();
                     should_continue && !has_paused
-                }) })?;
+                })
+            })?;
         }
-Ok(())
+        Ok(())
     }
 
     /// Decodes the users and roles. Returns `None` if their records are malformed.
@@ -167,7 +168,8 @@ Ok(())
         &self,
         range: (&[u8], &[u8]),
         params: &RangeParams,
-        visits: &mut usize) -> Result<(u64, Option<Vec<u8>>), ReadError> {
+        visits: &mut usize,
+    ) -> Result<(u64, Option<Vec<u8>>), ReadError> {
         let reverse = params.flags & flag::DESCEND != 0;
         let mut total_count = 0;
         let mut from = None::<Vec<u8>>;
@@ -196,22 +198,24 @@ Ok(())
         (key, end): (&[u8], &[u8]),
         params: &RangeParams,
         visits: &mut usize,
-        mut visitor: impl FnMut(&Record<'_>, bool) -> bool) -> Result<ResumeKey, ReadError> {
+        mut visitor: impl FnMut(&Record<'_>, bool) -> bool,
+    ) -> Result<ResumeKey, ReadError> {
         let visit = |key: &[u8], version: Version<'_>| {
             let is_match =
                 params.matches_filters(version.mod_revision(), version.create_revision());
             visitor(&version.record(key), is_match)
         };
         let reverse = params.flags & flag::DESCEND != 0;
-        
-self.with_store(|store| {
+
+        self.with_store(|store| {
             let initial_visits = *visits;
             if !store.cache_scan((key, end), reverse, params.revision, visits)? {
                 return Ok(retry_later((key, end), reverse, visits));
             }
 
             let reserved_visits = initial_visits - *visits;
-            let next_key = store.scan_directed((key, end), reverse, params.revision, visits, ACCESS, visit)?;
+            let next_key =
+                store.scan_directed((key, end), reverse, params.revision, visits, ACCESS, visit)?;
             *visits += reserved_visits;
             Ok(next_key)
         })
@@ -221,7 +225,13 @@ self.with_store(|store| {
 impl Store {
     /// Reads the evicted leaves of a scan's next step, and may lower `visits` to match. Returns
     /// false while one of them is being repaired.
-    fn cache_scan(&self, (key, end): (&[u8], &[u8]), reverse: bool, revision: u64, visits: &mut usize) -> Result<bool, ReadError> {
+    fn cache_scan(
+        &self,
+        (key, end): (&[u8], &[u8]),
+        reverse: bool,
+        revision: u64,
+        visits: &mut usize,
+    ) -> Result<bool, ReadError> {
         let keys = &self.tables[KEYS];
         if keys.evicted_count() == 0 || end.is_empty() {
             return Ok(true);

@@ -8,8 +8,8 @@
 use std::cell::Cell;
 use std::collections::VecDeque;
 
-use quorate_tables::access::ReadError;
 use quorate_base::Nanos;
+use quorate_tables::access::ReadError;
 
 use super::store::Store;
 use super::{Kv, ReadView};
@@ -26,8 +26,8 @@ struct RetainedView {
     /// The local time at which to release the view. A read resets it to `None`, and
     /// `release_history` then sets it again.
     release_at: Cell<Option<Nanos>>,
-/// Set once a read has failed. The view then serves no more watches.
-has_failed: Cell<bool>,
+    /// Set once a read has failed. The view then serves no more watches.
+    has_failed: Cell<bool>,
 }
 
 #[derive(Default)]
@@ -42,15 +42,21 @@ pub(super) struct RetainedHistory {
 
 impl RetainedHistory {
     /// Reads the newest view whose history includes this revision, if there is one.
-pub fn read(&self, revision: u64, read: impl FnOnce(&Store) -> Result<(), ReadError>) -> Option<Result<(), ReadError>> {
+    pub fn read(
+        &self,
+        revision: u64,
+        read: impl FnOnce(&Store) -> Result<(), ReadError>,
+    ) -> Option<Result<(), ReadError>> {
         let includes_revision = |retained: &&RetainedView| {
             (retained.first_revision..=retained.view.revision()).contains(&revision)
         };
         let retained = self.views.iter().rfind(includes_revision)?;
 
         retained.release_at.set(None);
-        if retained.has_failed.get() { return None; }
-Some(retained.view.with_store(read).inspect_err(|_| retained.has_failed.set(true)))
+        if retained.has_failed.get() {
+            return None;
+        }
+        Some(retained.view.with_store(read).inspect_err(|_| retained.has_failed.set(true)))
     }
 }
 
@@ -84,7 +90,8 @@ impl Kv {
         self.retained.views.push_back(RetainedView {
             view,
             first_revision,
-            release_at: Cell::new(None), has_failed: Cell::new(false),
+            release_at: Cell::new(None),
+            has_failed: Cell::new(false),
         });
     }
 

@@ -7,8 +7,8 @@
 
 use std::sync::Arc;
 
-use quorate_tables::access::{Access, AlwaysOk, Cursor, Required, cursor_from_fn};
 use quorate_frames::reply::Status;
+use quorate_tables::access::{Access, AlwaysOk, Cursor, Required, cursor_from_fn};
 use quorate_tables::table::{KeyValue, ScanRange};
 use quorate_tables::{History, Paged, Table, TableKey};
 
@@ -19,7 +19,7 @@ use super::version::{
     entry_revision, split_record, version_header,
 };
 
-/// The position of the table of keys in `Store::tables`. The other tables follow, and stay in memory.
+/// The position of the keys in `Store::tables`. The other tables follow, and stay in memory.
 pub const KEYS: Paged = Paged::at(0);
 pub const LEASES: usize = 1;
 pub const LEASE_KEYS: usize = 2;
@@ -87,11 +87,11 @@ pub struct PreviousRef {
 
 /// A version in the chain of a key's changes.
 struct ChainedVersion<'a> {
-/// The number of the change that wrote the version.
-change: u64,
-version: Version<'a>,
-/// The number of the tombstone that has deleted the version.
-deleted_by: Option<u64>,
+    /// The number of the change that wrote the version.
+    change: u64,
+    version: Version<'a>,
+    /// The number of the tombstone that has deleted the version.
+    deleted_by: Option<u64>,
 }
 
 /// The revision and sub-revision of a change.
@@ -125,9 +125,9 @@ impl Store {
     }
 
     /// The access with which a command reads the keys and the history.
-#[inline]
-pub fn required(&mut self) -> Required {
-self.tables[KEYS].required()
+    #[inline]
+    pub fn required(&mut self) -> Required {
+        self.tables[KEYS].required()
     }
 
     /// A copy-on-write view of the current state.
@@ -157,7 +157,7 @@ self.tables[KEYS].required()
     /// The size of all versions of all keys, and of the leases.
     pub fn size_bytes(&self) -> u64 {
         let lease_bytes = self.tables[LEASES].size_bytes() + self.tables[LEASE_KEYS].size_bytes();
-self.tables[KEYS].size_bytes() + lease_bytes + self.change_bytes
+        self.tables[KEYS].size_bytes() + lease_bytes + self.change_bytes
     }
 
     /// Checks that a revision is readable, and resolves 0 to the current revision.
@@ -171,7 +171,12 @@ self.tables[KEYS].size_bytes() + lease_bytes + self.change_bytes
     }
 
     /// The version of `key` at a revision, if the key existed then.
-    pub fn get_at<A: Access>(&self, key: &[u8], revision: u64, access: A) -> Result<Option<Version<'_>>, A::Error> {
+    pub fn get_at<A: Access>(
+        &self,
+        key: &[u8],
+        revision: u64,
+        access: A,
+    ) -> Result<Option<Version<'_>>, A::Error> {
         let Some(record) = self.tables[KEYS].get(key, access)? else { return Ok(None) };
         self.version_at(key, record, &mut ReadPoint::at(revision), &mut 0, access)
     }
@@ -184,7 +189,9 @@ self.tables[KEYS].size_bytes() + lease_bytes + self.change_bytes
         key: &[u8],
         record: &'a [u8],
         point: &mut ReadPoint,
-        steps: &mut usize, access: A) -> Result<Option<Version<'a>>, A::Error> {
+        steps: &mut usize,
+        access: A,
+    ) -> Result<Option<Version<'a>>, A::Error> {
         let (change, version) = split_record(record);
         if point.includes(version.mod_revision(), change) {
             let is_deleted = self
@@ -192,13 +199,15 @@ self.tables[KEYS].size_bytes() + lease_bytes + self.change_bytes
                 .covering(key, change)
                 .is_some_and(|tombstone| point.includes(tombstone.revision, tombstone.change));
             return Ok((version.is_live() && !is_deleted).then_some(version));
-}
+        }
 
         // The key's first change after the read revision holds the version that was current at that
         // revision.
         let limit = match point.first_later_change {
             Some(limit) => limit,
-            None => self.history.partition_point(access, |body| entry_revision(body) <= point.revision)?,
+            None => self
+                .history
+                .partition_point(access, |body| entry_revision(body) <= point.revision)?,
         };
         point.first_later_change = Some(limit);
 
@@ -283,7 +292,7 @@ self.tables[KEYS].size_bytes() + lease_bytes + self.change_bytes
     /// Marks a key as deleted and returns the previous version. Does nothing if the key does not
     /// exist.
     pub fn delete(&mut self, revision: u64, key: &[u8]) -> Option<PreviousRef> {
-let access = self.required();
+        let access = self.required();
         let record = self.tables[KEYS].get(key, access).always_ok()?;
         let version = self.current_version(key, record)?;
         let previous = PreviousRef { lease: version.lease(), change: self.history.end() };
@@ -315,7 +324,11 @@ let access = self.required();
     }
 
     /// The version that a write replaced, unless it has been freed.
-    pub fn previous_version<A: Access>(&self, previous: PreviousRef, access: A) -> Result<Option<Version<'_>>, A::Error> {
+    pub fn previous_version<A: Access>(
+        &self,
+        previous: PreviousRef,
+        access: A,
+    ) -> Result<Option<Version<'_>>, A::Error> {
         Ok(self.change(previous.change, access)?.and_then(|change| change.previous()))
     }
 
@@ -330,10 +343,14 @@ let access = self.required();
         mut visitor: impl FnMut(u64, Version<'_>) -> bool,
     ) -> Result<(), A::Error> {
         let mut next_version = match before_change {
-            Some(limit) if self.tombstones.get(limit).is_some() => match self.newest_version(key, access)? {
-                Some(ChainedVersion { change, .. }) if change > limit => {
-                    self.replaced_version(key, self.history.walk_back(change, limit, &mut 0), access)?
-                }
+            Some(limit) if self.tombstones.get(limit).is_some() => match self
+                .newest_version(key, access)?
+            {
+                Some(ChainedVersion { change, .. }) if change > limit => self.replaced_version(
+                    key,
+                    self.history.walk_back(change, limit, &mut 0),
+                    access,
+                )?,
                 newest => newest,
             },
             Some(change) => self.replaced_version(key, change, access)?,
@@ -356,7 +373,11 @@ let access = self.required();
         Ok(())
     }
 
-    fn newest_version<A: Access>(&self, key: &[u8], access: A) -> Result<Option<ChainedVersion<'_>>, A::Error> {
+    fn newest_version<A: Access>(
+        &self,
+        key: &[u8],
+        access: A,
+    ) -> Result<Option<ChainedVersion<'_>>, A::Error> {
         let Some(record) = self.tables[KEYS].get(key, access)? else { return Ok(None) };
         let (change, version) = split_record(record);
         let tombstone = self.tombstones.covering(key, change).filter(|_| version.is_live());
@@ -365,7 +386,12 @@ let access = self.required();
     }
 
     /// The version of `key` that the change with this number has replaced.
-    fn replaced_version<A: Access>(&self, key: &[u8], number: u64, access: A) -> Result<Option<ChainedVersion<'_>>, A::Error> {
+    fn replaced_version<A: Access>(
+        &self,
+        key: &[u8],
+        number: u64,
+        access: A,
+    ) -> Result<Option<ChainedVersion<'_>>, A::Error> {
         let Some(entry) = self.history.entry(number, access)? else { return Ok(None) };
         let Change { key: changed_key, previous, deleted_by, .. } = Change::parse(entry);
         let change = entry.previous.filter(|_| changed_key == key);
@@ -378,14 +404,24 @@ let access = self.required();
     }
 
     /// The change with this number, unless it has been freed.
-    pub fn change<A: Access>(&self, number: u64, access: A) -> Result<Option<Change<'_>>, A::Error> {
+    pub fn change<A: Access>(
+        &self,
+        number: u64,
+        access: A,
+    ) -> Result<Option<Change<'_>>, A::Error> {
         Ok(self.history.entry(number, access)?.map(Change::parse))
     }
 
     /// The changes whose numbers are `from` or higher, in order, each with its number.
-    pub fn changes<A: Access>(&self, from: u64, access: A) -> impl Cursor<Item = (u64, Change<'_>), Error = A::Error> {
+    pub fn changes<A: Access>(
+        &self,
+        from: u64,
+        access: A,
+    ) -> impl Cursor<Item = (u64, Change<'_>), Error = A::Error> {
         let mut entries = self.history.entries_from(from, access);
-        cursor_from_fn(move || Ok(entries.try_next()?.map(|entry| (entry.number, Change::parse(entry)))))
+        cursor_from_fn(move || {
+            Ok(entries.try_next()?.map(|entry| (entry.number, Change::parse(entry))))
+        })
     }
 
     /// Whether all changes from `revision` on are in memory.
@@ -394,10 +430,16 @@ let access = self.required();
     }
 
     /// The version that a change wrote, which may be a deletion.
-    pub fn version_written_by<A: Access>(&self, number: u64, change: &Change<'_>, access: A) -> Result<Option<Version<'_>>, A::Error> {
+    pub fn version_written_by<A: Access>(
+        &self,
+        number: u64,
+        change: &Change<'_>,
+        access: A,
+    ) -> Result<Option<Version<'_>>, A::Error> {
         Ok(match self.history.successor(number) {
             Some(next) => self.change(next, access)?.map(|next| Version(next.previous)),
-            None => self.tables[KEYS].get(change.key, access)?.map(|record| split_record(record).1), })
+            None => self.tables[KEYS].get(change.key, access)?.map(|record| split_record(record).1),
+        })
     }
 
     /// Scans a range at a revision in key order, until `visitor` returns false. Each visited
@@ -408,8 +450,11 @@ let access = self.required();
         range: (&[u8], &[u8]),
         revision: u64,
         visits: &mut usize,
-        access: A, visitor: impl FnMut(&[u8], Version<'_>) -> bool) -> Result<ResumeKey, A::Error> {
-        self.scan_directed(range, false, revision, visits, access, visitor) }
+        access: A,
+        visitor: impl FnMut(&[u8], Version<'_>) -> bool,
+    ) -> Result<ResumeKey, A::Error> {
+        self.scan_directed(range, false, revision, visits, access, visitor)
+    }
 
     /// Like `scan`, but in descending order if `reverse` is set. In that case the returned key is
     /// the end of the remaining range.
@@ -419,15 +464,27 @@ let access = self.required();
         reverse: bool,
         revision: u64,
         visits: &mut usize,
-        access: A, mut visitor: impl FnMut(&[u8], Version<'_>) -> bool) -> Result<ResumeKey, A::Error> {
+        access: A,
+        mut visitor: impl FnMut(&[u8], Version<'_>) -> bool,
+    ) -> Result<ResumeKey, A::Error> {
         if end.is_empty() {
             *visits = visits.saturating_sub(1);
-            if let Some(version) = self.get_at(from, revision, access)? { visitor(from, version); } return Ok(None); }
+            if let Some(version) = self.get_at(from, revision, access)? {
+                visitor(from, version);
+            }
+            return Ok(None);
+        }
 
         let range = ScanRange { reverse, ..scan_range((from, end)) };
         let point = ReadPoint::at(revision);
         let mut next_key = if self.can_skip_covered(revision, access)? {
-            self.scan_records(self.uncovered_records(range, access), point, visits, access, visitor)?
+            self.scan_records(
+                self.uncovered_records(range, access),
+                point,
+                visits,
+                access,
+                visitor,
+            )?
         } else {
             let records = records_in(&self.tables[KEYS], range, access)?;
             self.scan_records(records, point, visits, access, visitor)?
@@ -445,11 +502,14 @@ let access = self.required();
         tombstone: &Tombstone,
         from: &[u8],
         visits: &mut usize,
-        access: A, visitor: impl FnMut(&[u8], Version<'_>) -> bool) -> Result<ResumeKey, A::Error> {
+        access: A,
+        visitor: impl FnMut(&[u8], Version<'_>) -> bool,
+    ) -> Result<ResumeKey, A::Error> {
         let point =
             ReadPoint { revision: tombstone.revision, first_later_change: Some(tombstone.change) };
-        let records = records_in(&self.tables[KEYS], ScanRange { from, ..tombstone.range() }, access)?;
-self.scan_records(records, point, visits, access, visitor)
+        let records =
+            records_in(&self.tables[KEYS], ScanRange { from, ..tombstone.range() }, access)?;
+        self.scan_records(records, point, visits, access, visitor)
     }
 
     /// Visits the version of each record at `point`. Returns the first unvisited key if the scan
@@ -459,13 +519,16 @@ self.scan_records(records, point, visits, access, visitor)
         mut records: impl Cursor<Item = KeyValue<'a>, Error = A::Error>,
         mut point: ReadPoint,
         visits: &mut usize,
-        access: A, mut visitor: impl FnMut(&[u8], Version<'_>) -> bool) -> Result<ResumeKey, A::Error> {
+        access: A,
+        mut visitor: impl FnMut(&[u8], Version<'_>) -> bool,
+    ) -> Result<ResumeKey, A::Error> {
         let mut key = Vec::new();
         let initial_budget = *visits;
         while let Some((stored_key, record)) = records.try_next()? {
             stored_key.copy_to(&mut key);
             if self.should_yield(*visits, initial_budget) {
-                return Ok(Some(key)); }
+                return Ok(Some(key));
+            }
 
             let mut steps = 1;
             let version = self.version_at(&key, record, &mut point, &mut steps, access)?;
@@ -473,7 +536,9 @@ self.scan_records(records, point, visits, access, visitor)
             if version.is_some_and(|version| !visitor(&key, version)) {
                 break;
             }
-        } Ok(None) }
+        }
+        Ok(None)
+    }
 
     /// Counts the keys of a range at a revision. If the count is incomplete, also returns the key
     /// at which to continue.
@@ -482,14 +547,19 @@ self.scan_records(records, point, visits, access, visitor)
         range: (&[u8], &[u8]),
         reverse: bool,
         revision: u64,
-        visits: &mut usize, access: A) -> Result<(u64, ResumeKey), A::Error> {
-        if let Some(count) = self.count_by_rank(range, revision, visits, access)? { return Ok((count, None)); }
+        visits: &mut usize,
+        access: A,
+    ) -> Result<(u64, ResumeKey), A::Error> {
+        if let Some(count) = self.count_by_rank(range, revision, visits, access)? {
+            return Ok((count, None));
+        }
 
         let mut count = 0;
         let next_key = self.scan_directed(range, reverse, revision, visits, access, |_, _| {
             count += 1;
             true
-        })?; Ok((count, next_key))
+        })?;
+        Ok((count, next_key))
     }
 
     /// Counts without a scan: the current keys, minus those created after `revision`, plus those
@@ -498,7 +568,9 @@ self.scan_records(records, point, visits, access, visitor)
         &self,
         (from, end): (&[u8], &[u8]),
         revision: u64,
-        visits: &mut usize, access: A) -> Result<Option<u64>, A::Error> {
+        visits: &mut usize,
+        access: A,
+    ) -> Result<Option<u64>, A::Error> {
         if end.is_empty() || !self.has_resident_changes(revision.saturating_add(1)) {
             return Ok(None);
         }
@@ -510,15 +582,14 @@ self.scan_records(records, point, visits, access, visitor)
         {
             return Ok(None);
         }
-        
-let current_count = self.count_keys(range, access)?.live;
+
+        let current_count = self.count_keys(range, access)?.live;
         let first_change = self.first_change_at(revision.saturating_add(1), access)?;
-let mut entries = self.history.lifecycle_entries(first_change, access);
-let mut created_count = 0;
+        let mut entries = self.history.lifecycle_entries(first_change, access);
+        let mut created_count = 0;
         let mut deleted_count = 0;
         let mut steps = 0;
-        while let Some(entry) = entries.try_next()?
-        {
+        while let Some(entry) = entries.try_next()? {
             let change = Change::parse(entry);
             steps += 1;
             if steps > COUNT_CHANGES_MAX {
@@ -530,8 +601,8 @@ let mut created_count = 0;
             deleted_count += u64::from(change.is_deletion);
             created_count += u64::from(!change.is_deletion && change.previous().is_none());
         }
-        
-*visits =
+
+        *visits =
             visits.saturating_sub(1 + self.tombstones.len() + steps / COUNT_CHANGES_PER_VISIT);
         Ok(Some((current_count + deleted_count).saturating_sub(created_count)))
     }
@@ -542,15 +613,18 @@ let mut created_count = 0;
             self.deleted_keys = summaries;
             return;
         }
-        
-let access = self.required();let expected_count = self.tables[KEYS].len() - self.live_keys;
+
+        let access = self.required();
+        let expected_count = self.tables[KEYS].len() - self.live_keys;
         let mut deleted_keys = Table::new();
         for (number, change) in self.changes(self.first_unfreed_change, access).into_items() {
             if deleted_keys.len() == expected_count {
                 break;
             }
             let is_latest = |record: &[u8]| split_record(record).0 == number;
-            if change.is_deletion && self.tables[KEYS].get(change.key, access).always_ok().is_some_and(is_latest) {
+            if change.is_deletion
+                && self.tables[KEYS].get(change.key, access).always_ok().is_some_and(is_latest)
+            {
                 deleted_keys.put(table_key(change.key), &[]);
             }
         }

@@ -72,7 +72,7 @@ fn put(key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Op {
 
 fn read(kv: &Kv, query: &Query) -> Vec<u8> {
     let mut out = Vec::new();
-    kv.read(&query.encode(), &mut out);
+    kv.read(&query.encode(), &mut out).unwrap();
     out
 }
 
@@ -333,7 +333,7 @@ fn garbage_is_rejected_and_changes_nothing() {
             let garbage: Vec<u8> = (0..rng.below(7)).map(|_| rng.next_u64() as u8).collect();
             assert_ne!(decode_reply(&apply_kind(&mut kv, kind, &garbage).reply).status, Status::Ok);
             let mut out = Vec::new();
-            kv.read(&garbage, &mut out);
+            kv.read(&garbage, &mut out).unwrap();
             assert_eq!(decode_reply(&out).status, Status::Malformed);
         }
     }
@@ -507,8 +507,11 @@ fn a_guarded_put_equals_its_transaction() {
         let value = vec![7; rng.below(3) as usize * 50];
         let flags = *rng.pick(&[0, 0, flag::PREV_KV, flag::KEEP_VALUE, flag::KEEP_LEASE]);
         let put = PutRef { key, value: &value, lease: *rng.pick(&[0, 0, 0, 1, 9]), flags };
-        let mod_revision =
-            update_kv.store.get_at(key, store::LATEST).map_or(0, |version| version.mod_revision());
+        let mod_revision = update_kv
+            .store
+            .get_at(key, store::LATEST, Fallible::WAIT)
+            .unwrap()
+            .map_or(0, |version| version.mod_revision());
         let revision = if rng.chance(0.7) { mod_revision } else { rng.below(9) };
         let guarded_put = GuardedPut { put, revision, get_on_failure: rng.chance(0.5) };
         let mut update = Vec::new();

@@ -14,9 +14,9 @@ mod index;
 use std::ops::{Bound, Deref};
 use std::sync::{Arc, Mutex};
 
-use quorate_tables::access::{Access, AlwaysOk, Cursor, cursor_from_fn};
 use quorate_api::BYTES_PER_VISIT;
 use quorate_base::Nanos;
+use quorate_tables::access::{Access, AlwaysOk, Cursor, cursor_from_fn};
 use quorate_tables::table::{KeyValue, ScanRange};
 use quorate_tables::{Key, PagedTable, Table};
 
@@ -64,7 +64,11 @@ pub fn scan_range<'a>((from, end): (&'a [u8], &'a [u8])) -> ScanRange<'a> {
 
 /// The records of a range, without the key at its end.
 #[inline]
-pub fn records_in<'a, A: Access>(table: &'a PagedTable, range: ScanRange<'a>, access: A) -> Result<impl Cursor<Item = KeyValue<'a>, Error = A::Error>, A::Error> {
+pub fn records_in<'a, A: Access>(
+    table: &'a PagedTable,
+    range: ScanRange<'a>,
+    access: A,
+) -> Result<impl Cursor<Item = KeyValue<'a>, Error = A::Error>, A::Error> {
     let ScanRange { from, end, reverse } = range;
     let mut ascending = None;
     let mut descending = None;
@@ -77,7 +81,9 @@ pub fn records_in<'a, A: Access>(table: &'a PagedTable, range: ScanRange<'a>, ac
 
     Ok(cursor_from_fn(move || {
         Ok(match (&mut ascending, &mut descending) {
-            (Some(records), _) => records.try_next()?.filter(|(key, _)| end.is_none_or(|end| key.compare(end).is_lt())),
+            (Some(records), _) => records
+                .try_next()?
+                .filter(|(key, _)| end.is_none_or(|end| key.compare(end).is_lt())),
             (_, Some(records)) => records.try_next()?.filter(|(key, _)| key.compare(from).is_ge()),
             (None, None) => None,
         })
@@ -276,7 +282,7 @@ impl Store {
     /// Removes up to `max_records` records that a compacted tombstone covers, or that belong to its
     /// index.
     pub fn clean_up(&mut self, max_records: usize) {
-let access = self.required();
+        let access = self.required();
         let Some(tombstone) = self.compacted_tombstone() else {
             for _ in 0..max_records {
                 let Some(key) = self.first_orphan() else { break };
@@ -288,8 +294,7 @@ let access = self.required();
         let mut next_key = None;
         let mut bytes = 0;
         let records = records_in(&self.tables[KEYS], tombstone.range(), access).always_ok();
-for (count, (key, record)) in records.into_items().enumerate()
-        {
+        for (count, (key, record)) in records.into_items().enumerate() {
             if count == max_records || bytes >= VISITS_PER_TURN * BYTES_PER_VISIT {
                 next_key = Some(key.to_vec());
                 break;
@@ -327,8 +332,8 @@ for (count, (key, record)) in records.into_items().enumerate()
 
     /// Removes a key's record without adding a history entry.
     pub fn purge(&mut self, key: &[u8]) {
-let access = self.required();
-let record = self.tables[KEYS].get(key, access).always_ok();
+        let access = self.required();
+        let record = self.tables[KEYS].get(key, access).always_ok();
         match record.filter(|record| split_record(record).1.is_live()) {
             Some(record) => {
                 self.live_keys -= u64::from(self.current_version(key, record).is_some());

@@ -34,7 +34,8 @@ impl ReadView {
     pub fn walk_unordered(
         &self,
         cursor: &mut UnorderedCursor,
-        mut visitor: impl FnMut(u64, &KeyChange<'_>)) -> Result<bool, ReadError> {
+        mut visitor: impl FnMut(u64, &KeyChange<'_>),
+    ) -> Result<bool, ReadError> {
         let step = |store: &Store| {
             store.walk_unordered(cursor, |number, change| {
                 if change.revision.0 <= store.revision && store.is_retained(change.replaced_at) {
@@ -42,7 +43,7 @@ impl ReadView {
                 }
             })
         };
-        self.with_store(step) 
+        self.with_store(step)
     }
 }
 
@@ -54,15 +55,20 @@ fn put<'a>(key: &'a [u8], version: Version<'a>, replaced_at: Option<u64>) -> Key
 }
 
 impl Store {
-    fn walk_unordered(&self, cursor: &mut UnorderedCursor, mut visitor: impl FnMut(u64, KeyChange<'_>)) -> Result<bool, ReadError> {
+    fn walk_unordered(
+        &self,
+        cursor: &mut UnorderedCursor,
+        mut visitor: impl FnMut(u64, KeyChange<'_>),
+    ) -> Result<bool, ReadError> {
         match cursor {
             UnorderedCursor::Keys(scan) => {
-                let is_done = scan.step(&self.tables[KEYS], STEP_BYTES, ACCESS, |key, record| {
-                    let (number, version) = split_record(record);
-                    if version.is_live() {
-                        visitor(number, put(key, version, self.covered_at(key, number)));
-                    }
-                })?;
+                let is_done =
+                    scan.step(&self.tables[KEYS], STEP_BYTES, ACCESS, |key, record| {
+                        let (number, version) = split_record(record);
+                        if version.is_live() {
+                            visitor(number, put(key, version, self.covered_at(key, number)));
+                        }
+                    })?;
                 if is_done {
                     *cursor = UnorderedCursor::History(self.first_unfreed_change);
                 }
@@ -82,7 +88,11 @@ impl Store {
 
     /// Visits the history from entry `number` on, up to the next tombstone. Returns the next
     /// position, or `None` at the end of the history.
-    fn visit_entries(&self, mut number: u64, mut visitor: impl FnMut(u64, KeyChange<'_>)) -> Result<Option<UnorderedCursor>, ReadError> {
+    fn visit_entries(
+        &self,
+        mut number: u64,
+        mut visitor: impl FnMut(u64, KeyChange<'_>),
+    ) -> Result<Option<UnorderedCursor>, ReadError> {
         let mut bytes = 0;
         while bytes < STEP_BYTES && self.history.cache_entry(number) {
             let Some(entry) = self.history.entry(number, ACCESS)? else { return Ok(None) };
@@ -110,7 +120,13 @@ impl Store {
 
     /// Visits the next keys that the tombstone `number` has deleted, and advances `count` and
     /// `from`. Returns true after the last key.
-    fn visit_deletions(&self, number: u64, count: &mut u32, from: &mut Vec<u8>, mut visitor: impl FnMut(u64, KeyChange<'_>)) -> Result<bool, ReadError> {
+    fn visit_deletions(
+        &self,
+        number: u64,
+        count: &mut u32,
+        from: &mut Vec<u8>,
+        mut visitor: impl FnMut(u64, KeyChange<'_>),
+    ) -> Result<bool, ReadError> {
         let keys = &self.tables[KEYS];
         let tombstone = self.tombstones.get(number).expect("the previous step has found it");
         let range = ScanRange { from, ..tombstone.range() };

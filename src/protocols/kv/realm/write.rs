@@ -6,17 +6,17 @@
 //! because the store's revision advances only at the end.
 
 use quorate_api::level::LIMITS_LEVEL;
-use quorate_tables::access::{AlwaysOk, Fallible, ReadError, Required};
 use quorate_api::{ApplyContext, BYTES_PER_VISIT, Effects, Progress};
 use quorate_frames::reply::{self, Status};
 use quorate_tables::Command;
+use quorate_tables::access::{AlwaysOk, Fallible, ReadError, Required};
 
 use super::Kv;
 use super::execution::{Execution, PlanItem, ScanState};
 use super::limits::{REPLY_BYTES_MAX, SCANNED_RECORDS_MAX};
 use super::ops::{
-    ArchivedOp, ArchivedRange, ArchivedSort, ArchivedStep, EVENTS_OMITTED, PREV_KV, PutRef, Write, flag,
-    reply_flag,
+    ArchivedOp, ArchivedRange, ArchivedSort, ArchivedStep, EVENTS_OMITTED, PREV_KV, PutRef, Write,
+    flag, reply_flag,
 };
 use super::read::RangeBuilder;
 use super::store::{LATEST, PreviousRef, ResumeKey};
@@ -128,7 +128,7 @@ impl Kv {
         visits: &mut usize,
         effects: &mut Effects,
     ) -> Result<Progress, Status> {
-let access = self.store.required();
+        let access = self.store.required();
         op.check(self.level)?;
         if !matches!(op, ArchivedOp::Txn(_)) {
             self.admit(op)?;
@@ -284,7 +284,7 @@ let access = self.store.required();
         execution: &mut Execution,
         effects: &mut Effects,
     ) {
-let access = self.store.required();
+        let access = self.store.required();
         let PutRef { key, value, mut lease, flags } = *put;
         let revision = self.store.revision + 1;
         // Feature level 1 does not store sub-revisions.
@@ -292,8 +292,11 @@ let access = self.store.required();
         let previous = if flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) == 0 {
             self.store.put(position, key, value, lease, None)
         } else {
-            let current_version =
-                self.store.get_at(key, LATEST, access).always_ok().map(|old| (old.value().to_vec(), old.lease()));
+            let current_version = self
+                .store
+                .get_at(key, LATEST, access)
+                .always_ok()
+                .map(|old| (old.value().to_vec(), old.lease()));
             let (old_value, old_lease) = current_version.unwrap_or_default();
             if flags & flag::KEEP_LEASE != 0 {
                 lease = old_lease;
@@ -328,9 +331,12 @@ let access = self.store.required();
         key: &[u8],
         previous: Option<PreviousRef>,
         flags: u16,
-        out: &mut Vec<u8>, access: Required)  {
+        out: &mut Vec<u8>,
+        access: Required,
+    ) {
         let revision = self.store.revision;
-        let replaced_version = previous.and_then(|previous| self.store.previous_version(previous, access).always_ok());
+        let replaced_version =
+            previous.and_then(|previous| self.store.previous_version(previous, access).always_ok());
         let old_version = match replaced_version {
             Some(old_version) if flags == PREV_KV && old_version.mod_revision() > revision => {
                 self.store.get_at(key, revision, access).always_ok()
@@ -359,7 +365,13 @@ let access = self.store.required();
         !execution.has_omitted_events
     }
 
-    fn range_step(&mut self, range: &ArchivedRange, execution: &mut Execution, visits: &mut usize, effects: &mut Effects) -> Progress {
+    fn range_step(
+        &mut self,
+        range: &ArchivedRange,
+        execution: &mut Execution,
+        visits: &mut usize,
+        effects: &mut Effects,
+    ) -> Progress {
         if !effects.needs_reply() {
             *visits = visits.saturating_sub(1);
             return Progress::Done;
@@ -387,7 +399,9 @@ let access = self.store.required();
         };
 
         let from = scan.next_key.as_deref();
-        let Some((next_key, is_full)) = self.scan_range_part(builder, range, from, visits, reply, access) else {
+        let Some((next_key, is_full)) =
+            self.scan_range_part(builder, range, from, visits, reply, access)
+        else {
             execution.scan = Some(scan);
             return Progress::Pending;
         };
@@ -407,14 +421,28 @@ let access = self.store.required();
 
     /// Writes a partial result without records, from which the client can continue.
     fn write_skipped_range(&self, range: &ArchivedRange, execution: &Execution, out: &mut Vec<u8>) {
-        let reverse = range.sort == ArchivedSort::Key && range.flags.to_native() & flag::DESCEND != 0;
+        let reverse =
+            range.sort == ArchivedSort::Key && range.flags.to_native() & flag::DESCEND != 0;
         let next_key = if reverse { range.end.to_vec() } else { range.key.to_vec() };
-        RangeBuilder::begin(out).finish(range, Some(next_key), self.pending_revision(execution), out);
+        RangeBuilder::begin(out).finish(
+            range,
+            Some(next_key),
+            self.pending_revision(execution),
+            out,
+        );
     }
 
     /// Runs `RangeBuilder::scan_step`. Returns `None`, and leaves the reply as it was, while a page
     /// is being repaired.
-    fn scan_range_part(&self, builder: &mut RangeBuilder, range: &ArchivedRange, from: Option<&[u8]>, visits: &mut usize, out: &mut Vec<u8>, access: Required) -> Option<(ResumeKey, bool)> {
+    fn scan_range_part(
+        &self,
+        builder: &mut RangeBuilder,
+        range: &ArchivedRange,
+        from: Option<&[u8]>,
+        visits: &mut usize,
+        out: &mut Vec<u8>,
+        access: Required,
+    ) -> Option<(ResumeKey, bool)> {
         let revision = match range.revision.to_native() {
             0 => LATEST,
             revision => revision,
@@ -424,7 +452,15 @@ let access = self.store.required();
         let initial_visits = *visits;
 
         // The history is not prefetched, so this read may be the first to find damage.
-        let error = match builder.scan_step(&self.store, range, from, revision, visits, out, Fallible::RETRY) {
+        let error = match builder.scan_step(
+            &self.store,
+            range,
+            from,
+            revision,
+            visits,
+            out,
+            Fallible::RETRY,
+        ) {
             Ok(result) => return Some(result),
             Err(error) => error,
         };

@@ -1,5 +1,6 @@
 //! Pages for sessions and for the waiters of a lock.
 
+use quorate_api::ReadError;
 use quorate_api::browse::{ROWS_MAX, VISITS_MAX, queue_json};
 use serde_json::{Value, json};
 
@@ -28,7 +29,7 @@ pub fn list(tree: &ReadView, scan: &EphemeralScan) -> Value {
 }
 
 /// Lists the sessions that hold or wait for a lock.
-pub fn lock_queue(tree: &ReadView, lock_path: &[u8]) -> Value {
+pub fn lock_queue(tree: &ReadView, lock_path: &[u8]) -> Result<Value, ReadError> {
     let mut contenders = Vec::new();
     let mut remaining_visits = VISITS_MAX;
     tree.children(lock_path, b"", |name, node| {
@@ -41,6 +42,6 @@ pub fn lock_queue(tree: &ReadView, lock_path: &[u8]) -> Value {
 
         remaining_visits -= 1;
         remaining_visits > 0
-    });
-    queue_json(contenders)
+    })?;
+    Ok(queue_json(contenders))
 }

@@ -1,6 +1,6 @@
 //! Pages for a znode's details and for its children.
 
-use quorate_api::browse::{PageQuery, ROWS_MAX, page_json, to_latin1, value_json};
+use quorate_api::browse::{PageQuery, PageResult, ROWS_MAX, page_json, to_latin1, value_json};
 use quorate_observe::date;
 use serde_json::{Value, json};
 
@@ -8,13 +8,13 @@ use crate::realm::acl::{entries, perm};
 use crate::realm::jute::AclEntry;
 use crate::realm::{NodeKind, ReadView};
 
-pub fn node(tree: &ReadView, query: &PageQuery) -> Option<Value> {
-    let (node, acl) = tree.node(&query.target)?;
+pub fn node(tree: &ReadView, query: &PageQuery) -> PageResult {
+    let Some((node, acl)) = tree.node(&query.target)? else { return Ok(None) };
     let stat = node.stat();
     let zxid = |zxid: i64| format!("0x{zxid:x}");
     let date = |ms: i64| date::format(ms as u64);
 
-    Some(json!({
+    Ok(Some(json!({
         "kind": kind_name(node.kind()),
         "stat": [
             ["czxid", zxid(stat.czxid)], ["ctime", date(stat.ctime)],
@@ -27,11 +27,13 @@ pub fn node(tree: &ReadView, query: &PageQuery) -> Option<Value> {
         ],
         "acl": entries(acl).map(acl_entry_json).collect::<Vec<_>>(),
         "value": node.data().map(value_json),
-    }))
+    })))
 }
 
-pub fn children(tree: &ReadView, query: &PageQuery) -> Option<Value> {
-    tree.node(&query.target)?;
+pub fn children(tree: &ReadView, query: &PageQuery) -> PageResult {
+    if tree.node(&query.target)?.is_none() {
+        return Ok(None);
+    }
 
     let mut rows = Vec::new();
     let mut last_name = Vec::new();
@@ -48,9 +50,9 @@ pub fn children(tree: &ReadView, query: &PageQuery) -> Option<Value> {
             last_name = name.to_vec();
         }
         !has_more
-    });
+    })?;
 
-    Some(page_json(rows, &last_name, has_more))
+    Ok(Some(page_json(rows, &last_name, has_more)))
 }
 
 fn kind_name(kind: NodeKind) -> String {

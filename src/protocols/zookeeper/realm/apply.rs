@@ -1,8 +1,8 @@
 //! Executes commands: parses the payload, updates the tree, and writes the reply and the changes.
 
-use quorate_tables::access::{Access, AlwaysOk};
 use quorate_api::{ApplyContext, Effects, Progress};
 use quorate_base::{Nanos, Origin};
+use quorate_tables::access::{Access, AlwaysOk};
 use quorate_tables::{Command, Envelope};
 
 use super::acl::{self, AuthIds, perm};
@@ -291,18 +291,20 @@ impl Tree {
         deletion: &mut SubtreeDeletion,
         events: &mut Vec<u8>,
     ) -> Option<Outcome> {
-let access = self.store.required();
+        let access = self.store.required();
         Some(match change {
             Change::Create(create) => self.create(request, create, events),
             Change::Delete(delete) => self.delete(request, delete, events),
             Change::SetData(set) => self.set_data(request, set, events),
             Change::SetAcl(set) => self.set_acl(request, set),
             Change::Check(check) => self.check(request, check, access).map_err(i32::from),
-            Change::CheckAbsent(check) => {
-                keeper::check_not_exists_result(self.check(request, check, access).map_err(i32::from))
-                    .map(|()| OpResult::Empty)
+            Change::CheckAbsent(check) => keeper::check_not_exists_result(
+                self.check(request, check, access).map_err(i32::from),
+            )
+            .map(|()| OpResult::Empty),
+            Change::CheckStat(check, stat) => {
+                self.check_stat(request, check, stat, access).map_err(i32::from)
             }
-            Change::CheckStat(check, stat) => self.check_stat(request, check, stat, access).map_err(i32::from),
             Change::TryDelete(delete) => {
                 keeper::try_remove_result(self.delete(request, delete, events))
                     .map(|()| OpResult::Empty)
@@ -328,9 +330,13 @@ let access = self.store.required();
     }
 
     /// The metadata of the znode at `path`, or `NO_NODE`.
-    pub fn node_meta<A: Access>(&self, path: &[u8], access: A) -> Result<NodeMeta, Failure<A::Error>> {
+    pub fn node_meta<A: Access>(
+        &self,
+        path: &[u8],
+        access: A,
+    ) -> Result<NodeMeta, Failure<A::Error>> {
         let node = self.store.node(path, access).map_err(Failure::Read)?;
-Ok(node.ok_or(code::NO_NODE)?.meta())
+        Ok(node.ok_or(code::NO_NODE)?.meta())
     }
 
     /// Validates the path of a delete and checks the permission on the parent. Returns the path and
@@ -339,7 +345,9 @@ Ok(node.ok_or(code::NO_NODE)?.meta())
     pub(super) fn check_delete<'a, A: Access>(
         &self,
         request: &RequestContext<'_>,
-        delete: &VersionedPath<'a>, access: A) -> Result<(&'a [u8], NodeMeta), Failure<A::Error>> {
+        delete: &VersionedPath<'a>,
+        access: A,
+    ) -> Result<(&'a [u8], NodeMeta), Failure<A::Error>> {
         let path = delete.path.ok_or(code::MARSHALLING_ERROR)?;
         if !path.contains(&b'/') || path.contains(&0) || paths::is_builtin(path) {
             return Err(code::BAD_ARGUMENTS.into());
@@ -355,7 +363,7 @@ Ok(node.ok_or(code::NO_NODE)?.meta())
         delete: &VersionedPath<'_>,
         events: &mut Vec<u8>,
     ) -> Outcome {
-let access = self.store.required();
+        let access = self.store.required();
         let (path, parent) = self.check_delete(request, delete, access)?;
         let node = self.node_meta(path, access)?;
         expect_version(node.version, delete.version)?;
@@ -375,11 +383,16 @@ let access = self.store.required();
         zxid: u64,
         events: &mut Vec<u8>,
     ) {
-let access = self.store.required();
+        let access = self.store.required();
         let acl = self.store.acl(node.acl);
         let parent_acl = self.store.acl(parent.acl);
         Event::Deleted { path, acl, parent_acl }.write(&mut self.scratch.acl_offsets, events);
-        let data_len = self.store.node(path, access).always_ok().and_then(|node| node.data()).map_or(0, <[u8]>::len);
+        let data_len = self
+            .store
+            .node(path, access)
+            .always_ok()
+            .and_then(|node| node.data())
+            .map_or(0, <[u8]>::len);
         self.store.remove(path);
         parent.children -= 1;
         parent.pzxid = parent.pzxid.max(zxid);
@@ -393,7 +406,7 @@ let access = self.store.required();
         set: &SetData<'_>,
         events: &mut Vec<u8>,
     ) -> Outcome {
-let access = self.store.required();
+        let access = self.store.required();
         let path = valid_path(set.path)?;
         let node = self.store.node(path, access).always_ok().ok_or(code::NO_NODE)?;
         let mut meta = node.meta();
@@ -418,7 +431,7 @@ let access = self.store.required();
     }
 
     fn set_acl(&mut self, request: &RequestContext<'_>, set: &SetAcl<'_>) -> Outcome {
-let access = self.store.required();
+        let access = self.store.required();
         let path = valid_path(set.path)?;
         acl::normalize(set.acl, request.ids, request.level, &mut self.scratch.acl)?;
         let mut meta = self.node_meta(path, access)?;
@@ -426,12 +439,22 @@ let access = self.store.required();
         expect_version(meta.aversion, set.version)?;
         meta.aversion = meta.aversion.wrapping_add(1);
         meta.acl = self.store.intern_acl(&self.scratch.acl);
-        let data = self.store.node(path, access).always_ok().and_then(|node| node.data()).map(<[u8]>::to_vec);
+        let data = self
+            .store
+            .node(path, access)
+            .always_ok()
+            .and_then(|node| node.data())
+            .map(<[u8]>::to_vec);
         self.store.put(path, &meta, data.as_deref());
         Ok(OpResult::Stat(meta.stat(data.as_deref())))
     }
 
-    pub(super) fn check<A: Access>(&self, request: &RequestContext<'_>, check: &VersionedPath<'_>, access: A) -> Result<OpResult, Failure<A::Error>> {
+    pub(super) fn check<A: Access>(
+        &self,
+        request: &RequestContext<'_>,
+        check: &VersionedPath<'_>,
+        access: A,
+    ) -> Result<OpResult, Failure<A::Error>> {
         self.store.spend(1);
         let path = valid_path(check.path)?;
         let meta = self.node_meta(path, access)?;
@@ -525,20 +548,26 @@ let access = self.store.required();
     }
 
     /// Whether a container or TTL znode is due for removal at this cluster time.
-    pub fn is_reapable<A: Access>(&self, path: &[u8], ticks: Nanos, access: A) -> Result<bool, A::Error> {
+    pub fn is_reapable<A: Access>(
+        &self,
+        path: &[u8],
+        ticks: Nanos,
+        access: A,
+    ) -> Result<bool, A::Error> {
         let Some(node) = self.store.node(path, access)? else { return Ok(false) };
-let meta = node.meta();
-Ok(meta.children == 0
+        let meta = node.meta();
+        Ok(meta.children == 0
             && match meta.kind {
                 NodeKind::Container => meta.children_created > 0,
                 NodeKind::Ttl { ttl_ms, written_at } => {
                     ticks.since(written_at) > Nanos(ttl_ms.saturating_mul(1_000_000))
                 }
-                NodeKind::Persistent | NodeKind::Ephemeral { .. } => false, })
+                NodeKind::Persistent | NodeKind::Ephemeral { .. } => false,
+            })
     }
 
     fn reap(&mut self, ctx: &ApplyContext, path: &[u8], effects: &mut Effects) {
-let access = self.store.required();
+        let access = self.store.required();
         // Check again, because the znode may have gained a child or been written since the
         // proposal.
         if !self.is_reapable(path, ctx.ticks, access).always_ok() {

@@ -4,9 +4,9 @@
 //! with the current members, and proposes new text if they differ. In a cluster of one the znode
 //! stays empty, as on a standalone ZooKeeper server.
 
-use quorate_tables::access::{Access, AlwaysOk, Fallible};
 use quorate_api::{ApplyContext, Effects, Member};
 use quorate_base::NodeId;
+use quorate_tables::access::{Access, AlwaysOk, Fallible};
 
 use super::Tree;
 use super::changes::Change as Event;
@@ -44,12 +44,13 @@ impl Tree {
         }
         let expected_text = self.render_config();
         // An unreadable znode counts as outdated. The command compares the texts again.
-let is_current = self.is_config_current(&expected_text, Fallible::RETRY) == Ok(true);
-(!is_current).then_some(expected_text)
+        let is_current = self.is_config_current(&expected_text, Fallible::RETRY) == Ok(true);
+        (!is_current).then_some(expected_text)
     }
 
     fn is_config_current<A: Access>(&self, text: &[u8], access: A) -> Result<bool, A::Error> {
-        let current_text = self.store.node(PATH, access)?.and_then(|node| node.data()).unwrap_or_default();
+        let current_text =
+            self.store.node(PATH, access)?.and_then(|node| node.data()).unwrap_or_default();
         Ok(current_text.strip_prefix(text).is_some_and(|rest| rest.starts_with(b"version=")))
     }
 
@@ -74,7 +75,7 @@ let is_current = self.is_config_current(&expected_text, Fallible::RETRY) == Ok(t
     }
 
     pub(super) fn apply_config(&mut self, ctx: &ApplyContext, text: &[u8], effects: &mut Effects) {
-let access = self.store.required();
+        let access = self.store.required();
         if self.is_config_current(text, access).always_ok() {
             return; // A leader change can duplicate the proposal.
         }

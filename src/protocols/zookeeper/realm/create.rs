@@ -33,13 +33,18 @@ impl CreateMode {
         }
         let is_ephemeral = matches!(flags, 1 | 3);
         let has_ttl = matches!(flags, 5 | 6);
-        Ok(CreateMode { is_ephemeral, is_sequential, is_container: false, has_ttl }) }
+        Ok(CreateMode { is_ephemeral, is_sequential, is_container: false, has_ttl })
+    }
 
     fn node_kind(self, request: &RequestContext<'_>, create: &Create<'_>) -> NodeKind {
         match self {
-            CreateMode { is_ephemeral: true, .. } => NodeKind::Ephemeral { session: request.session },
+            CreateMode { is_ephemeral: true, .. } => {
+                NodeKind::Ephemeral { session: request.session }
+            }
             CreateMode { is_container: true, .. } => NodeKind::Container,
-            CreateMode { has_ttl: true, .. } => NodeKind::Ttl { ttl_ms: create.ttl as u64, written_at: request.ticks },
+            CreateMode { has_ttl: true, .. } => {
+                NodeKind::Ttl { ttl_ms: create.ttl as u64, written_at: request.ticks }
+            }
             _ => NodeKind::Persistent,
         }
     }
@@ -81,7 +86,12 @@ impl Tree {
 
     /// Writes the new znode's path to `Scratch::path`, and checks it.
     #[inline]
-    fn choose_path(&mut self, requested_path: &[u8], mode: CreateMode, parent: &NodeMeta) -> Result<(), i32> {
+    fn choose_path(
+        &mut self,
+        requested_path: &[u8],
+        mode: CreateMode,
+        parent: &NodeMeta,
+    ) -> Result<(), i32> {
         let path = &mut self.scratch.path;
         path.clear();
         path.extend_from_slice(requested_path);
@@ -90,7 +100,11 @@ impl Tree {
             write!(path, "{:010}", parent.children_created).expect("writing to memory cannot fail");
         }
 
-        if paths::is_valid(path) && path.len() <= PATH_MAX { Ok(()) } else { Err(code::BAD_ARGUMENTS) }
+        if paths::is_valid(path) && path.len() <= PATH_MAX {
+            Ok(())
+        } else {
+            Err(code::BAD_ARGUMENTS)
+        }
     }
 
     pub fn create(
@@ -99,14 +113,14 @@ impl Tree {
         create: &Create<'_>,
         events: &mut Vec<u8>,
     ) -> Outcome {
-let access = self.store.required();
+        let access = self.store.required();
         let (mode, path, parent_path) = self.validate_create(request, create)?;
         acl::normalize(create.acl, request.ids, request.level, &mut self.scratch.acl)?;
         let mut parent = self.node_meta(parent_path, access)?;
         self.check_acl(parent.acl, perm::CREATE, request.ids)?;
 
         self.choose_path(path, mode, &parent)?;
-if self.store.node(&self.scratch.path, access).always_ok().is_some() {
+        if self.store.node(&self.scratch.path, access).always_ok().is_some() {
             let is_allowed = create.op == op::CREATE_IF_NOT_EXISTS;
             return if is_allowed {
                 Ok(OpResult::Created(Stat::default()))
@@ -129,7 +143,7 @@ if self.store.node(&self.scratch.path, access).always_ok().is_some() {
 
         let meta = NodeMeta {
             kind: mode.node_kind(request, create),
-acl: self.store.intern_acl(&self.scratch.acl),
+            acl: self.store.intern_acl(&self.scratch.acl),
             czxid: request.zxid,
             mzxid: request.zxid,
             pzxid: request.zxid,

@@ -53,7 +53,6 @@ impl CurrentView for CurrentNodes {
     }
 
     fn read(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> bool {
-        
         if !CurrentNodes::supports(query.bytes)
             || self.may_need_disk(query.bytes)
             || self.lists_many_children(query)

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use quorate_tables::access::AlwaysOk;
 use quorate_api::{ApplyContext, Effects};
 use quorate_tables::Command;
+use quorate_tables::access::AlwaysOk;
 
 use super::apply::RequestContext;
 use super::changes::Change as Event;
@@ -112,13 +112,13 @@ impl Tree {
         ephemerals: &mut BTreeSet<Vec<u8>>,
         effects: &mut Effects,
     ) -> bool {
-let access = self.store.required();
+        let access = self.store.required();
         while let Some(first_path) = ephemerals.first() {
-            let read_first =
-                |access| {
-// Try both leaves, so that their repairs run in parallel.
-let node = self.store.node(first_path, access);
-node.and(self.store.node(paths::split(first_path).0, access)) };
+            let read_first = |access| {
+                // Try both leaves, so that their repairs run in parallel.
+                let node = self.store.node(first_path, access);
+                node.and(self.store.node(paths::split(first_path).0, access))
+            };
             if self.store.is_budget_exhausted() || self.store.awaits_repair(access, read_first) {
                 return false;
             }
@@ -131,7 +131,11 @@ node.and(self.store.node(paths::split(first_path).0, access)) };
                     ephemerals.first().filter(|path| paths::split(path).0 == parent_path)
                 && !self.store.awaits_repair(access, |access| self.store.node(path, access))
             {
-                let node = self.store.node(path, access).always_ok().expect("an indexed ephemeral znode exists");
+                let node = self
+                    .store
+                    .node(path, access)
+                    .always_ok()
+                    .expect("an indexed ephemeral znode exists");
                 let acl = node.acl();
                 let data_len = node.data().map_or(0, <[u8]>::len);
                 let parent_acl = self.store.acl(parent.acl);

@@ -55,7 +55,7 @@ impl Tree {
     /// `Session::has_secret` cannot be resumed, because ZooKeeper rejects their passwords.
     pub fn export(&self, out: &mut impl io::Write) -> io::Result<()> {
         // Only offline tools export a tree, so an unreadable leaf may end the process.
-let nodes = || self.store.tables[table::NODES.position()].ascend(Bound::Unbounded);
+        let nodes = || self.store.tables[table::NODES.position()].ascend(Bound::Unbounded);
         let mut file = ChecksumWriter { out, checksum: Adler32::default(), buf: Vec::new() };
         file.buf.put_i32(MAGIC);
         file.buf.put_i32(VERSION);

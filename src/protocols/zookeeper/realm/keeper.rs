@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 pub use lists::ListRequest;
-use quorate_tables::access::{Access, AlwaysOk, Cursor, Required};
 use quorate_api::QueryCursor;
+use quorate_tables::access::{Access, AlwaysOk, Cursor, Required};
 
 use super::acl::perm;
 use super::apply::{OpResult, RequestContext};
@@ -92,11 +92,14 @@ impl Tree {
         &self,
         request: &RequestContext<'_>,
         check: &VersionedPath<'_>,
-        expected: &Stat, access: A) -> Result<OpResult, Failure<A::Error>> {
+        expected: &Stat,
+        access: A,
+    ) -> Result<OpResult, Failure<A::Error>> {
         self.check(request, check, access)?;
-        let node = self.store.node(check.path.unwrap_or_default(), access).map_err(Failure::Read)?;
+        let node =
+            self.store.node(check.path.unwrap_or_default(), access).map_err(Failure::Read)?;
         expect_stat(&node.ok_or(code::NO_NODE)?.stat(), expected)?;
-Ok(OpResult::Empty)
+        Ok(OpResult::Empty)
     }
 
     /// Deletes a subtree, children first. Fails if the subtree has more than `node_limit` znodes.
@@ -109,7 +112,7 @@ Ok(OpResult::Empty)
         deletion: &mut SubtreeDeletion,
         events: &mut Vec<u8>,
     ) -> Result<Option<OpResult>, i32> {
-let access = self.store.required();
+        let access = self.store.required();
         self.store.spend(1);
         if !paths::is_valid(path) || paths::is_builtin(path) {
             return Err(code::BAD_ARGUMENTS);
@@ -119,12 +122,20 @@ let access = self.store.required();
                 return Ok(Some(OpResult::Empty));
             };
             self.check_acl(parent.acl, perm::DELETE, request.ids)?;
-            let Some(root) = self.store.node(path, access).always_ok() else { return Ok(Some(OpResult::Empty)) };
+            let Some(root) = self.store.node(path, access).always_ok() else {
+                return Ok(Some(OpResult::Empty));
+            };
             self.check_acl(root.acl(), perm::DELETE, request.ids)?;
             deletion.scan.bytes = self.removal_cost(path.len(), root);
         }
         if !deletion.is_validated {
-            if !self.validate_subtree(request, path, request.limits.cap(node_limit), deletion, access)? {
+            if !self.validate_subtree(
+                request,
+                path,
+                request.limits.cap(node_limit),
+                deletion,
+                access,
+            )? {
                 self.store.spend(usize::MAX);
                 return Ok(None);
             }
@@ -136,8 +147,9 @@ let access = self.store.required();
         }
         let awaits_repair = |tree: &Tree| {
             tree.store.awaits_repair(access, |access| match tree.last_descendant(path, access)? {
-Some(descendant) => tree.store.node(paths::split(&descendant).0, access),
-None => Ok(None), })
+                Some(descendant) => tree.store.node(paths::split(&descendant).0, access),
+                None => Ok(None),
+            })
         };
         while !self.store.is_budget_exhausted() && !awaits_repair(self) {
             let descendant = self.last_descendant(path, access).always_ok();
@@ -160,24 +172,27 @@ None => Ok(None), })
         request: &RequestContext<'_>,
         path: &[u8],
         node_limit: u32,
-        deletion: &mut SubtreeDeletion, access: Required) -> Result<bool, i32> {
+        deletion: &mut SubtreeDeletion,
+        access: Required,
+    ) -> Result<bool, i32> {
         let SubtreeDeletion { scan, checked_acls, is_cost_limited, .. } = deletion;
         let mut visits = self.store.tables[NODES].visit_limit(SCANS_PER_TURN);
         let mut result = if node_limit == 0 { Err(code::NOT_EMPTY) } else { Ok(()) };
         for prefix in paths::descendant_prefixes(path).iter().skip(scan.finished_scans) {
-            let Ok(is_done) = self.store.scan_prefix(prefix, scan, &mut visits, access, |scan, key, node| {
-                scan.count += 1;
-                scan.bytes += self.removal_cost(key.len(), node);
-                let is_within_limit = scan.count < u64::from(node_limit)
-                    && (!*is_cost_limited || scan.bytes <= work::MULTI_MAX);
-                result = result.and_then(|()| match is_within_limit {
-                    true if !checked_acls.insert(node.acl()) => Ok(()),
-                    true => self.check_acl(node.acl(), perm::DELETE, request.ids),
-                    false => Err(code::NOT_EMPTY),
+            let Ok(is_done) =
+                self.store.scan_prefix(prefix, scan, &mut visits, access, |scan, key, node| {
+                    scan.count += 1;
+                    scan.bytes += self.removal_cost(key.len(), node);
+                    let is_within_limit = scan.count < u64::from(node_limit)
+                        && (!*is_cost_limited || scan.bytes <= work::MULTI_MAX);
+                    result = result.and_then(|()| match is_within_limit {
+                        true if !checked_acls.insert(node.acl()) => Ok(()),
+                        true => self.check_acl(node.acl(), perm::DELETE, request.ids),
+                        false => Err(code::NOT_EMPTY),
+                    });
+                    self.store.spend(1);
+                    if result.is_ok() { self.acl_cost(node) } else { SCANS_PER_TURN }
                 });
-                self.store.spend(1);
-                if result.is_ok() { self.acl_cost(node) } else { SCANS_PER_TURN }
-            });
             result?;
             if !is_done {
                 return Ok(false);
@@ -196,14 +211,20 @@ None => Ok(None), })
     }
 
     /// Returns the path of the descendant with the highest key. That descendant never has children.
-    fn last_descendant<A: Access>(&self, path: &[u8], access: A) -> Result<Option<Vec<u8>>, A::Error> {
+    fn last_descendant<A: Access>(
+        &self,
+        path: &[u8],
+        access: A,
+    ) -> Result<Option<Vec<u8>>, A::Error> {
         for prefix in paths::descendant_prefixes(path).into_iter().rev() {
             let mut end = prefix.clone();
             let Some(last_byte) = end.last_mut() else { continue };
             *last_byte += 1;
 
             let mut records = self.store.tables[NODES].descend(Bound::Excluded(&end), access)?;
-            if let Some((key, _)) = records.try_next()? && key.starts_with(&prefix) {
+            if let Some((key, _)) = records.try_next()?
+                && key.starts_with(&prefix)
+            {
                 return Ok(Some(paths::key_to_new_path(&key.to_vec())));
             }
         }

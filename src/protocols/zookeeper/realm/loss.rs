@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use quorate_tables::access::{AlwaysOk, Required};
 use quorate_api::loss::{KeyRange, Loss};
 use quorate_tables::Command;
+use quorate_tables::access::{AlwaysOk, Required};
 
 use super::jute::Write;
 use super::node::{Node, NodeMeta};
@@ -74,7 +74,7 @@ impl Tree {
         let access = self.store.required();
         self.restore_builtin_nodes(acl, access);
 
-let mut parents = BTreeMap::new();
+        let mut parents = BTreeMap::new();
         let mut acl_counts = BTreeMap::<u32, u64>::new();
         let Ok(()) = self.store.tables[NODES].for_each_record(access, |key, record| {
             let path = paths::key_to_new_path(key);
@@ -87,7 +87,7 @@ let mut parents = BTreeMap::new();
                 }
             }
         });
-        
+
         self.restore_parents(parents, acl, access);
         self.set_acl_counts(&acl_counts);
         self.store.rebuild().expect("the remaining records are well formed");
@@ -95,7 +95,7 @@ let mut parents = BTreeMap::new();
     }
 
     fn restore_builtin_nodes(&mut self, acl: u32, access: Required) {
-let builtin_nodes = Store::with_builtin_nodes();
+        let builtin_nodes = Store::with_builtin_nodes();
         let Ok(()) = builtin_nodes.tables[NODES].for_each_record(access, |key, record| {
             if self.store.tables[NODES].get(key, access).always_ok().is_none() {
                 let meta = Node::new(record).meta();
@@ -106,12 +106,17 @@ let builtin_nodes = Store::with_builtin_nodes();
                 );
             }
         });
-        }
+    }
 
     /// Corrects or recreates the znodes in `parents`, which has the metadata that their children
     /// imply. A recreated znode gets `acl`.
-    fn restore_parents(&mut self, mut parents: BTreeMap<Vec<u8>, NodeMeta>, acl: u32, access: Required) {
-// A path sorts after its parent's, so the count of each znode is complete at its turn.
+    fn restore_parents(
+        &mut self,
+        mut parents: BTreeMap<Vec<u8>, NodeMeta>,
+        acl: u32,
+        access: Required,
+    ) {
+        // A path sorts after its parent's, so the count of each znode is complete at its turn.
         while let Some((path, derived)) = parents.pop_last() {
             self.store.begin_turn();
             match self.store.node(&path, access).always_ok().map(Node::meta) {
@@ -140,11 +145,11 @@ let builtin_nodes = Store::with_builtin_nodes();
                 }
             }
         }
-        }
+    }
 
     /// Sets the reference counts of the ACLs, and removes those without references.
     fn set_acl_counts(&mut self, acl_counts: &BTreeMap<u32, u64>) {
-let acls = &mut self.store.tables[ACLS];
+        let acls = &mut self.store.tables[ACLS];
         acls.view().for_each_record(|key, record| {
             let key = key.try_into().expect("an ACL id has four bytes");
             match acl_counts.get(&u32::from_be_bytes(key)) {
@@ -152,7 +157,7 @@ let acls = &mut self.store.tables[ACLS];
                 None => acls.remove(&key),
             };
         });
-        }
+    }
 }
 
 /// Updates the metadata that the parent of `path` gets if it was lost. Its next sequential name

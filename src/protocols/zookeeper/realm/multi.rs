@@ -63,16 +63,16 @@ impl Tree {
         // between replicas.
         let work_start = self.store.work.read().wrapping_sub(multi.earlier_work);
         let is_limited = request.level >= LIMITS_LEVEL;
-        
-while multi.failure.is_none() {
+
+        while multi.failure.is_none() {
             // Finish counting quota usage first, so that each part sees the effect of the previous
             // part.
             if self.store.is_budget_exhausted() || !quota::count_step(&mut self.store) {
                 multi.earlier_work = self.store.work.since(work_start);
                 return false;
             }
-            
-let Some(part) = parts.next() else { break };
+
+            let Some(part) = parts.next() else { break };
             let Ok(MultiOp::Change(change)) = part else {
                 unreachable!("`start_multi` has validated all parts")
             };
@@ -82,8 +82,8 @@ let Some(part) = parts.next() else { break };
                 multi.deletion.is_last_part = MultiOps::new(parts.rest()).next().is_none();
                 multi.deletion.is_cost_limited = is_limited && !multi.deletion.is_last_part;
             }
-            
-let is_over_limit = is_limited
+
+            let is_over_limit = is_limited
                 && !multi.deletion.has_started
                 && self.store.work.since(work_start) > work::MULTI_MAX;
             let outcome = match is_over_limit {
@@ -97,10 +97,10 @@ let is_over_limit = is_limited
                 return false;
             };
             self.record_part(&change, outcome, multi, effects);
-multi.next_part_offset = record.len() - parts.rest().len();
+            multi.next_part_offset = record.len() - parts.rest().len();
         }
-        
-if !self.store.end_txn(multi.failure.is_some()) {
+
+        if !self.store.end_txn(multi.failure.is_some()) {
             return false;
         }
         let Some((failed_index, err, path)) = &multi.failure else {
@@ -120,25 +120,28 @@ if !self.store.end_txn(multi.failure.is_some()) {
     }
 
     /// Writes the result of a part, or remembers its failure.
-#[inline]
-fn record_part(&self, change: &Change<'_>, outcome: Outcome, multi: &mut MultiState, effects: &mut Effects) {
-match outcome {
-                Ok(_) if !effects.needs_reply() => {}
-                Ok(result) => {
-                    let opcode = result_opcode(change);
-                    write_header(opcode, code::OK, &mut effects.reply);
-                    self.write_result(opcode, &result, &mut effects.reply);
-                }
-                Err(err) => {
-                    multi.failure = Some((
-                        multi.executed_parts,
-                        err,
-                        change.path().unwrap_or_default().to_vec(),
-                    ))
-                }
+    #[inline]
+    fn record_part(
+        &self,
+        change: &Change<'_>,
+        outcome: Outcome,
+        multi: &mut MultiState,
+        effects: &mut Effects,
+    ) {
+        match outcome {
+            Ok(_) if !effects.needs_reply() => {}
+            Ok(result) => {
+                let opcode = result_opcode(change);
+                write_header(opcode, code::OK, &mut effects.reply);
+                self.write_result(opcode, &result, &mut effects.reply);
             }
-            multi.executed_parts += 1;
+            Err(err) => {
+                multi.failure =
+                    Some((multi.executed_parts, err, change.path().unwrap_or_default().to_vec()))
             }
+        }
+        multi.executed_parts += 1;
+    }
 }
 
 /// Writes the error code and the results of a failed multi with `part_count` parts. The part at

@@ -3,9 +3,9 @@
 //! write with such a change is logged. Any other write fails or changes nothing, so the precheck
 //! returns the reply that applying it would give.
 
-use quorate_tables::access::Fallible;
 use quorate_api::{BYTES_PER_VISIT, QueryCursor};
 use quorate_base::Nanos;
+use quorate_tables::access::Fallible;
 
 use super::acl::{self, AuthIds, perm};
 use super::apply::RequestContext;
@@ -52,7 +52,9 @@ impl Tree {
         record: &[u8],
         cursor: &mut QueryCursor,
         visits: &mut usize,
-        out: &mut Vec<u8>, access: Fallible) -> Result<bool, Failure> {
+        out: &mut Vec<u8>,
+        access: Fallible,
+    ) -> Result<bool, Failure> {
         let (level, opcode, record) = decode_record(record)?;
         let request = RequestContext {
             ids,
@@ -90,7 +92,9 @@ impl Tree {
         record: &[u8],
         cursor: &mut QueryCursor,
         visits: &mut usize,
-        out: &mut Vec<u8>, access: Fallible) -> Result<bool, Failure> {
+        out: &mut Vec<u8>,
+        access: Fallible,
+    ) -> Result<bool, Failure> {
         let start = cursor.response_offset + 12;
         let mut parts = MultiOps::new(&record[cursor.next_part..]);
         if out.len() == start {
@@ -144,10 +148,15 @@ impl Tree {
     /// Returns true if the client is permitted to change the tree with this operation, and false if
     /// the operation succeeds without changing anything. Reports the same errors as
     /// `Tree::apply_write`, in the same order.
-    fn check_change(&self, request: &RequestContext<'_>, change: &Change<'_>, access: Fallible) -> Result<bool, Failure> {
+    fn check_change(
+        &self,
+        request: &RequestContext<'_>,
+        change: &Change<'_>,
+        access: Fallible,
+    ) -> Result<bool, Failure> {
         let check_permission = |path, perms| {
             self.check_acl(self.node_meta(path, access)?.acl, perms, request.ids)?;
-Ok(true)
+            Ok(true)
         };
         let validate_acl = |acl| acl::normalize(acl, request.ids, request.level, &mut Vec::new());
         let path = change.path().unwrap_or_default();
@@ -155,25 +164,31 @@ Ok(true)
             Change::Create(create) => {
                 let (.., parent) = self.validate_create(request, create)?;
                 validate_acl(create.acl)?;
-check_permission(parent, perm::CREATE)
+                check_permission(parent, perm::CREATE)
             }
             Change::Delete(delete) => self.check_delete(request, delete, access).map(|_| true),
-            Change::TryDelete(delete) => match split_failure(self.check_delete(request, delete, access))? {
-                Ok(_) => Ok(true),
-                failure => Ok(keeper::try_remove_result(failure).map(|()| false)?),
-            },
+            Change::TryDelete(delete) => {
+                match split_failure(self.check_delete(request, delete, access))? {
+                    Ok(_) => Ok(true),
+                    failure => Ok(keeper::try_remove_result(failure).map(|()| false)?),
+                }
+            }
             _ if !paths::is_valid(path) => Err(code::BAD_ARGUMENTS.into()),
             Change::SetData(_) => check_permission(path, perm::WRITE),
             Change::SetAcl(set) => {
                 validate_acl(set.acl)?;
-check_permission(path, perm::ADMIN)
+                check_permission(path, perm::ADMIN)
             }
             Change::Check(check) => self.check(request, check, access).map(|_| false),
             Change::CheckAbsent(check) => {
-                keeper::check_not_exists_result(split_failure(self.check(request, check, access))?)?;
-Ok(false)
+                keeper::check_not_exists_result(split_failure(
+                    self.check(request, check, access),
+                )?)?;
+                Ok(false)
             }
-            Change::CheckStat(check, stat) => self.check_stat(request, check, stat, access).map(|_| false),
+            Change::CheckStat(check, stat) => {
+                self.check_stat(request, check, stat, access).map(|_| false)
+            }
             Change::DeleteTree(..) if paths::is_builtin(path) => Err(code::BAD_ARGUMENTS.into()),
             Change::DeleteTree(..) => {
                 let parent_result = check_permission(paths::split(path).0, perm::DELETE);

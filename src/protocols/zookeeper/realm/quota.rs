@@ -1,8 +1,8 @@
 //! Quotas. Limits and usage are stored in ordinary znodes under `/zookeeper/quota`, where clients
 //! write and read them.
 
-use quorate_tables::access::{AlwaysOk, Required};
 use quorate_api::{BYTES_PER_VISIT, QueryCursor};
+use quorate_tables::access::{AlwaysOk, Required};
 
 use super::node::Node;
 use super::ops::code;
@@ -102,9 +102,17 @@ fn parse(store: &Store, node: Node<'_>) -> QuotaStats {
 }
 
 /// Checks that the hard limits allow adding `bytes` bytes and `count` znodes at `path`.
-pub fn check(store: &Store, path: &[u8], bytes: i64, count: i64, access: Required) -> Result<(), i32> {
+pub fn check(
+    store: &Store,
+    path: &[u8],
+    bytes: i64,
+    count: i64,
+    access: Required,
+) -> Result<(), i32> {
     let Some(quota_root) = nearest_quota_root(store, path) else { return Ok(()) };
-    let read_stats = |name| store.node(&node_path(quota_root, name), access).always_ok().map(|n| parse(store, n));
+    let read_stats = |name| {
+        store.node(&node_path(quota_root, name), access).always_ok().map(|n| parse(store, n))
+    };
     let (Some(limits), Some(stats)) = (read_stats(LIMITS_NODE), read_stats(STATS_NODE)) else {
         return Ok(());
     };
@@ -131,7 +139,7 @@ pub struct UsageScan {
 /// Continues the initial count of a new quota's usage, which must finish before any other change.
 /// Returns false if the count needs another turn.
 pub fn count_step(store: &mut Store) -> bool {
-let access = store.required();
+    let access = store.required();
     let Some(mut scan) = store.usage_scan.take() else { return true };
     let target =
         target_path(&scan.stats_path, STATS_NODE).expect("only a stats znode starts a scan");
@@ -141,7 +149,10 @@ let access = store.required();
         store.usage_scan = Some(scan);
         return false;
     }
-    let root_bytes = store.node(target, access).always_ok().map(|node| node.data().map_or(0, <[u8]>::len) as u64);
+    let root_bytes = store
+        .node(target, access)
+        .always_ok()
+        .map(|node| node.data().map_or(0, <[u8]>::len) as u64);
     let QueryCursor { count, bytes, .. } = scan.cursor;
     store.work.add(count * work::COUNT_COST);
     store.spend((NODES_PER_TURN - visits) * WRITES_PER_TURN / NODES_PER_TURN);
@@ -170,7 +181,7 @@ pub fn update_usage(store: &mut Store, path: &[u8], bytes: i64, count: i64) {
 }
 
 fn add_usage(store: &mut Store, path: &[u8], bytes: i64, count: i64) {
-let access = store.required();
+    let access = store.required();
     let Some(quota_root) = nearest_quota_root(store, path) else { return };
     let stats_path = node_path(quota_root, STATS_NODE);
     let Some(node) = store.node(&stats_path, access).always_ok() else { return };
@@ -183,7 +194,7 @@ let access = store.required();
 }
 
 fn write_stats(store: &mut Store, path: &[u8], usage: &QuotaStats) {
-let access = store.required();
+    let access = store.required();
     let meta = store.node(path, access).always_ok().expect("the stats znode exists").meta();
     store.put(path, &meta, Some(&usage.encode()));
 }

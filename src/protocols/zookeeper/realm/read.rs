@@ -8,8 +8,8 @@
 //! request order: the type of the missed event, or 0. A `NO_AUTH` response includes the denied path
 //! (see `acl::append_denied_path`).
 
-use quorate_tables::access::{Fallible, ReadError};
 use quorate_api::{BYTES_PER_VISIT, Progress, QueryBudget, QueryCursor};
+use quorate_tables::access::{Fallible, ReadError};
 
 use super::acl::{self, AuthIds, perm};
 use super::failure::{Failure, split_failure};
@@ -87,7 +87,9 @@ impl Tree {
         &self,
         query: &[u8],
         budget: &mut QueryBudget,
-        out: &mut Vec<u8>, access: Fallible) -> Result<Progress, ReadError> {
+        out: &mut Vec<u8>,
+        access: Fallible,
+    ) -> Result<Progress, ReadError> {
         let start_len = out.len();
         let mut cursor = budget.resume.take().unwrap_or_else(|| {
             out.put_i64(self.zxid as i64);
@@ -101,17 +103,17 @@ impl Tree {
         let work_start = self.store.work.read();
         let result = self.try_execute_query(query, &mut cursor, &mut budget.visits, out, access);
 
-if result != Ok(false) {
+        if result != Ok(false) {
             budget.visits += reserved_visits;
         }
-        
+
         budget.spend(
             QUERY_BASE_VISITS + self.store.work.visits_since(work_start),
             out.len().saturating_sub(start_len),
         );
-        
-let error_code = match split_failure(result)? {
-_ if out.len() - start > RESPONSE_BYTES_MAX => code::SYSTEM_ERROR,
+
+        let error_code = match split_failure(result)? {
+            _ if out.len() - start > RESPONSE_BYTES_MAX => code::SYSTEM_ERROR,
             Ok(true) => return Ok(Progress::Done),
             Ok(false) => {
                 budget.resume = Some(cursor);
@@ -126,11 +128,19 @@ _ if out.len() - start > RESPONSE_BYTES_MAX => code::SYSTEM_ERROR,
             let path = Tree::query_record(query)
                 .and_then(|record| Reader::new(record).bytes().ok().flatten());
             acl::append_denied_path(path.unwrap_or_default(), out);
-        } Ok(Progress::Done)
+        }
+        Ok(Progress::Done)
     }
 
     /// Runs a query, or resumes it from `cursor`. Returns false if the query needs another turn.
-    fn try_execute_query(&self, query: &[u8], cursor: &mut QueryCursor, visits: &mut usize, out: &mut Vec<u8>, access: Fallible) -> Result<bool, Failure> {
+    fn try_execute_query(
+        &self,
+        query: &[u8],
+        cursor: &mut QueryCursor,
+        visits: &mut usize,
+        out: &mut Vec<u8>,
+        access: Fallible,
+    ) -> Result<bool, Failure> {
         let (session, rest) = query.split_first_chunk::<8>().ok_or(code::MARSHALLING_ERROR)?;
         let (ids, rest) = AuthIds::take(rest).ok_or(code::MARSHALLING_ERROR)?;
         let session = u64::from_be_bytes(*session);
@@ -167,14 +177,23 @@ _ if out.len() - start > RESPONSE_BYTES_MAX => code::SYSTEM_ERROR,
                 *visits = visits.saturating_sub(out.len() - start_len);
                 Ok(true)
             }
-            internal_op::PRECHECK => self.precheck(session, ids, reader.rest(), cursor, visits, out, access),
+            internal_op::PRECHECK => {
+                self.precheck(session, ids, reader.rest(), cursor, visits, out, access)
+            }
             _ => self.execute_short_query(opcode, &mut reader, ids, out, access).map(|()| true),
         }
     }
 
     /// Runs a query that always ends in its first turn.
     #[inline]
-    fn execute_short_query(&self, opcode: i32, reader: &mut Reader<'_>, ids: AuthIds<'_>, out: &mut Vec<u8>, access: Fallible) -> Result<(), Failure> {
+    fn execute_short_query(
+        &self,
+        opcode: i32,
+        reader: &mut Reader<'_>,
+        ids: AuthIds<'_>,
+        out: &mut Vec<u8>,
+        access: Fallible,
+    ) -> Result<(), Failure> {
         match opcode {
             op::EXISTS => {
                 let path = read_watched_path(reader)?;
@@ -184,9 +203,13 @@ _ if out.len() - start > RESPONSE_BYTES_MAX => code::SYSTEM_ERROR,
                 self.authorized_node(path, perm::READ, ids, access)?.stat().write(out);
             }
             op::GET_DATA => self.get_data(read_watched_path(reader)?, ids, out, access)?,
-            op::GET_ACL => self.get_acl(reader.bytes()?.ok_or(code::MARSHALLING_ERROR)?, ids, out, access)?,
+            op::GET_ACL => {
+                self.get_acl(reader.bytes()?.ok_or(code::MARSHALLING_ERROR)?, ids, out, access)?
+            }
             op::SYNC => out.put_nullable(reader.bytes()?),
-            internal_op::STATS => out.extend_from_slice(self.stats().map(u64::to_be_bytes).as_flattened()),
+            internal_op::STATS => {
+                out.extend_from_slice(self.stats().map(u64::to_be_bytes).as_flattened())
+            }
             internal_op::SECRET => out.extend_from_slice(self.secret()),
             internal_op::DUMP => self.dump(out),
             internal_op::CONFIG => {
@@ -201,7 +224,15 @@ _ if out.len() - start > RESPONSE_BYTES_MAX => code::SYSTEM_ERROR,
     }
 
     /// Appends the number of a znode's descendants. Returns false if the query needs another turn.
-    fn get_descendant_count(&self, path: &[u8], ids: AuthIds<'_>, cursor: &mut QueryCursor, visits: &mut usize, out: &mut Vec<u8>, access: Fallible) -> Result<bool, Failure> {
+    fn get_descendant_count(
+        &self,
+        path: &[u8],
+        ids: AuthIds<'_>,
+        cursor: &mut QueryCursor,
+        visits: &mut usize,
+        out: &mut Vec<u8>,
+        access: Fallible,
+    ) -> Result<bool, Failure> {
         self.authorized_node(path, perm::READ, ids, access)?;
         if !self.store.count_descendants(path, cursor, visits, access)? {
             return Ok(false);
@@ -217,13 +248,21 @@ _ if out.len() - start > RESPONSE_BYTES_MAX => code::SYSTEM_ERROR,
         &self,
         path: &[u8],
         perms: i32,
-        ids: AuthIds<'_>, access: Fallible) -> Result<Node<'_>, Failure> {
+        ids: AuthIds<'_>,
+        access: Fallible,
+    ) -> Result<Node<'_>, Failure> {
         let node = self.store.node(path, access)?.ok_or(code::NO_NODE)?;
         self.check_acl(node.acl(), perms, ids)?;
         Ok(node)
     }
 
-    fn get_data(&self, path: &[u8], ids: AuthIds<'_>, out: &mut Vec<u8>, access: Fallible) -> Result<(), Failure> {
+    fn get_data(
+        &self,
+        path: &[u8],
+        ids: AuthIds<'_>,
+        out: &mut Vec<u8>,
+        access: Fallible,
+    ) -> Result<(), Failure> {
         let node = self.authorized_node(path, perm::READ, ids, access)?;
         out.put_nullable(node.data());
         node.stat().write(out);
@@ -238,7 +277,9 @@ _ if out.len() - start > RESPONSE_BYTES_MAX => code::SYSTEM_ERROR,
         ids: AuthIds<'_>,
         cursor: &mut QueryCursor,
         visits: &mut usize,
-        out: &mut Vec<u8>, access: Fallible) -> Result<Option<Node<'_>>, Failure> {
+        out: &mut Vec<u8>,
+        access: Fallible,
+    ) -> Result<Option<Node<'_>>, Failure> {
         let node = self.authorized_node(path, perm::READ, ids, access)?;
         if cursor.key.is_empty() {
             out.put_i32(node.children() as i32);
@@ -249,7 +290,13 @@ _ if out.len() - start > RESPONSE_BYTES_MAX => code::SYSTEM_ERROR,
         Ok(is_done.then_some(node))
     }
 
-    fn get_acl(&self, path: &[u8], ids: AuthIds<'_>, out: &mut Vec<u8>, access: Fallible) -> Result<(), Failure> {
+    fn get_acl(
+        &self,
+        path: &[u8],
+        ids: AuthIds<'_>,
+        out: &mut Vec<u8>,
+        access: Fallible,
+    ) -> Result<(), Failure> {
         let node = self.authorized_node(path, perm::READ | perm::ADMIN, ids, access)?;
         let acl = self.store.acl(node.acl());
         match acl::allows(acl, perm::ADMIN, ids) {
@@ -268,7 +315,9 @@ _ if out.len() - start > RESPONSE_BYTES_MAX => code::SYSTEM_ERROR,
         ids: AuthIds<'_>,
         cursor: &mut QueryCursor,
         visits: &mut usize,
-        out: &mut Vec<u8>, access: Fallible) -> Result<bool, Failure> {
+        out: &mut Vec<u8>,
+        access: Fallible,
+    ) -> Result<bool, Failure> {
         let is_first_turn = cursor.next_part == 0 && cursor.key.is_empty();
         if is_first_turn && !MultiOps::check(record)? && MultiOps::new(record).next().is_some() {
             return Err(code::MARSHALLING_ERROR.into());
@@ -289,8 +338,13 @@ _ if out.len() - start > RESPONSE_BYTES_MAX => code::SYSTEM_ERROR,
             let path = part.path().ok_or(code::MARSHALLING_ERROR)?;
             let is_done = match part {
                 MultiOp::GetData(_) => self.get_data(path, ids, out, access).map(|()| true),
-                MultiOp::Exists(_) => self.authorized_node(path, perm::READ, ids, access).map(|node| node.stat().write(out)).map(|()| true),
-                MultiOp::GetChildren(_) => self.get_children(path, ids, cursor, visits, out, access).map(|node| node.is_some()),
+                MultiOp::Exists(_) => self
+                    .authorized_node(path, perm::READ, ids, access)
+                    .map(|node| node.stat().write(out))
+                    .map(|()| true),
+                MultiOp::GetChildren(_) => self
+                    .get_children(path, ids, cursor, visits, out, access)
+                    .map(|node| node.is_some()),
                 MultiOp::List(listing) => self.list(&listing, ids, cursor, visits, out, access),
                 MultiOp::Change(_) => return Err(code::MARSHALLING_ERROR.into()),
             };
@@ -298,9 +352,9 @@ _ if out.len() - start > RESPONSE_BYTES_MAX => code::SYSTEM_ERROR,
                 Ok(true) => {}
                 Ok(false) => return Ok(false),
                 Err(err) => write_part_error(opcode, part.opcode(), err, cursor, out),
-}
+            }
 
-cursor.next_part = record.len() - parts.rest().len();
+            cursor.next_part = record.len() - parts.rest().len();
             cursor.finished_scans = 0;
             cursor.key.clear();
             let copy_cost = out.len().saturating_sub(start_len) / BYTES_PER_VISIT;
@@ -320,7 +374,12 @@ cursor.next_part = record.len() - parts.rest().len();
     }
 
     /// Writes the header of a part of a `multiRead`, unless the earlier parts were too expensive.
-    fn begin_part(&self, opcode: i32, cursor: &mut QueryCursor, out: &mut Vec<u8>) -> Result<(), i32> {
+    fn begin_part(
+        &self,
+        opcode: i32,
+        cursor: &mut QueryCursor,
+        out: &mut Vec<u8>,
+    ) -> Result<(), i32> {
         let response_len = out.len() - cursor.response_offset;
         let scanned_max = SCANNED_NODES_MAX.max(3 * self.store.tables[table::NODES].len());
         if cursor.scanned_records > scanned_max || response_len > MULTI_READ_BYTES_MAX {
@@ -371,7 +430,9 @@ cursor.next_part = record.len() - parts.rest().len();
         opcode: i32,
         reader: &mut Reader<'_>,
         ids: AuthIds<'_>,
-        out: &mut Vec<u8>, access: Fallible) -> Result<(), Failure> {
+        out: &mut Vec<u8>,
+        access: Fallible,
+    ) -> Result<(), Failure> {
         let since_zxid = reader.i64()?;
         let data_watches = reader.string_vector()?;
         let exist_watches = reader.string_vector()?;
@@ -380,7 +441,7 @@ cursor.next_part = record.len() - parts.rest().len();
             op::SET_WATCHES2 => [reader.string_vector()?, reader.string_vector()?],
             _ => [&[][..], &[][..]],
         };
-        
+
         let paths = [data_watches, exist_watches, child_watches].into_iter().flat_map(strings);
         let metas = match self.store.tables[table::NODES].evicted_count() {
             0 => None,
@@ -390,25 +451,32 @@ cursor.next_part = record.len() - parts.rest().len();
             Some(metas) => Ok(metas.get(path).copied()),
             None => self.store.node(path, access).map(|node| node.map(Node::meta)),
         };
-        let visible_event = |node: &NodeMeta, event: u8| match self.check_acl(node.acl, perm::READ, ids) {
-            Ok(()) => event,
-            Err(_) => event::NONE,
-        };
+        let visible_event =
+            |node: &NodeMeta, event: u8| match self.check_acl(node.acl, perm::READ, ids) {
+                Ok(()) => event,
+                Err(_) => event::NONE,
+            };
 
         for path in strings(data_watches) {
             out.push(match find_meta(path)? {
                 None => event::DELETED,
-                Some(node) if node.mzxid as i64 > since_zxid => visible_event(&node, event::DATA_CHANGED),
+                Some(node) if node.mzxid as i64 > since_zxid => {
+                    visible_event(&node, event::DATA_CHANGED)
+                }
                 Some(_) => event::NONE,
             });
         }
         for path in strings(exist_watches) {
-            out.push(find_meta(path)?.map_or(event::NONE, |node| visible_event(&node, event::CREATED)));
+            out.push(
+                find_meta(path)?.map_or(event::NONE, |node| visible_event(&node, event::CREATED)),
+            );
         }
         for path in strings(child_watches) {
             out.push(match find_meta(path)? {
                 None => event::DELETED,
-                Some(node) if node.pzxid as i64 > since_zxid => visible_event(&node, event::CHILDREN_CHANGED),
+                Some(node) if node.pzxid as i64 > since_zxid => {
+                    visible_event(&node, event::CHILDREN_CHANGED)
+                }
                 Some(_) => event::NONE,
             });
         }
@@ -435,7 +503,13 @@ cursor.next_part = record.len() - parts.rest().len();
 }
 
 /// Replaces the result of the current part of a `multiRead` by an error.
-fn write_part_error(opcode: i32, part_opcode: i32, err: i32, cursor: &mut QueryCursor, out: &mut Vec<u8>) {
+fn write_part_error(
+    opcode: i32,
+    part_opcode: i32,
+    err: i32,
+    cursor: &mut QueryCursor,
+    out: &mut Vec<u8>,
+) {
     out.truncate(cursor.response_offset + cursor.part_result_offset);
     match opcode {
         op::MULTI_READ => write_error(err, out),

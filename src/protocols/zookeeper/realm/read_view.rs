@@ -5,8 +5,8 @@
 use std::fmt;
 use std::sync::Arc;
 
-use quorate_tables::access::{Fallible, ReadError};
 use quorate_api::{Progress, QueryBudget};
+use quorate_tables::access::{Fallible, ReadError};
 
 use super::Tree;
 use super::node::Node;
@@ -72,7 +72,8 @@ impl ReadView {
         &self,
         path: &[u8],
         after: &[u8],
-        visitor: impl FnMut(&[u8], Node<'_>) -> bool) -> Result<(), ReadError> {
+        visitor: impl FnMut(&[u8], Node<'_>) -> bool,
+    ) -> Result<(), ReadError> {
         self.tree.store.children_after(path, after, Fallible::WAIT, visitor)
     }
 
@@ -94,11 +95,14 @@ impl ReadView {
     pub fn read_step(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
         // A temporary view frees the leaves that this turn reads from the disk.
         let is_paged = self.tree.store.tables[table::NODES].evicted_count() > 0;
-        let temporary_tree = is_paged.then(|| Tree::from_store(self.tree.store.view(), self.tree.zxid));
+        let temporary_tree =
+            is_paged.then(|| Tree::from_store(self.tree.store.view(), self.tree.zxid));
         let tree = temporary_tree.as_ref().unwrap_or(&self.tree);
 
         budget.visits = self.visits_per_turn;
-        match budget.run_turn(out, |budget, out| tree.execute_query(query, budget, out, Fallible::RETRY)) {
+        match budget
+            .run_turn(out, |budget, out| tree.execute_query(query, budget, out, Fallible::RETRY))
+        {
             Ok(progress) => progress,
             Err(ReadError::Repairing) => Progress::Pending,
             Err(ReadError::Lost(_)) => {

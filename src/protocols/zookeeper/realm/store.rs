@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use quorate_tables::access::{Access, AlwaysOk, Cursor, Fallible, ReadError, Required};
 use quorate_api::{BYTES_PER_VISIT, QueryCursor};
+use quorate_tables::access::{Access, AlwaysOk, Cursor, Fallible, ReadError, Required};
 use quorate_tables::{Key, Table};
 
 use super::node::{Node, NodeKind, NodeMeta};
@@ -27,8 +27,8 @@ pub const PATH_MAX: usize = quorate_tables::table::KEY_MAX;
 pub mod table {
     use quorate_tables::Paged;
 
-/// Maps the key of a path to the znode's record. The other tables stay in memory.
-pub const NODES: Paged = Paged::at(0);
+    /// Maps the key of a path to the znode's record. The other tables stay in memory.
+    pub const NODES: Paged = Paged::at(0);
     /// Maps an ACL id (u32, big-endian) to the ACL's reference count (u64, little-endian) and its
     /// entries.
     pub const ACLS: usize = 1;
@@ -101,9 +101,9 @@ impl Store {
     }
 
     /// The access with which a command reads znodes.
-#[inline]
-pub fn required(&mut self) -> Required {
-self.tables[NODES].required()
+    #[inline]
+    pub fn required(&mut self) -> Required {
+        self.tables[NODES].required()
     }
 
     /// A read-only view of the tables, without the derived indexes.
@@ -123,14 +123,16 @@ self.tables[NODES].required()
     /// from the disk can be freed soon afterwards.
     pub fn node_metas<'a>(
         &self,
-        paths: impl Iterator<Item = &'a [u8]>, access: Fallible) -> Result<BTreeMap<&'a [u8], NodeMeta>, ReadError> {
+        paths: impl Iterator<Item = &'a [u8]>,
+        access: Fallible,
+    ) -> Result<BTreeMap<&'a [u8], NodeMeta>, ReadError> {
         let mut paths = Vec::from_iter(paths);
         let mut view = self.view();
         paths.sort_by_cached_key(|path| {
             path.starts_with(b"/").then(|| with_key(path, <[u8]>::to_vec))
         });
-        
-let mut metas = BTreeMap::new();
+
+        let mut metas = BTreeMap::new();
         for path in paths {
             view.tables[NODES].trim_read_cache();
             metas.extend(view.node(path, access)?.map(|node| (path, node.meta())));
@@ -246,7 +248,7 @@ let mut metas = BTreeMap::new();
     /// Counts a write towards this turn's work. During a multi, also saves the znode's previous
     /// record in the undo log.
     fn record_undo(&mut self, key: &[u8]) {
-let access = self.required();
+        let access = self.required();
         // Estimate the cost from the size of the last record written.
         self.spend(1 + self.record_buf.len() / BYTES_PER_VISIT);
         if let Some(undo_log) = &mut self.undo_log
@@ -269,9 +271,10 @@ let access = self.required();
 
     /// Inserts or replaces a znode and updates the indexes. Does not update its parent.
     pub fn put(&mut self, path: &[u8], meta: &NodeMeta, data: Option<&[u8]>) {
-let access = self.required();
-        let old_acl =
-            with_key(path, |key| self.tables[NODES].get(key, access).always_ok().map(|record| Node::new(record).acl()));
+        let access = self.required();
+        let old_acl = with_key(path, |key| {
+            self.tables[NODES].get(key, access).always_ok().map(|record| Node::new(record).acl())
+        });
         if !self.write(path, meta, data) {
             self.add_to_indexes(path, meta.kind);
         }
@@ -299,10 +302,11 @@ let access = self.required();
 
     /// Replaces the metadata of an existing znode and keeps its data.
     pub fn put_meta(&mut self, path: &[u8], meta: &NodeMeta) {
-let access = self.required();
+        let access = self.required();
         with_key(path, |key| {
             self.record_undo(key);
-            let old_record = self.tables[NODES].get(key, access).always_ok().expect("the znode exists");
+            let old_record =
+                self.tables[NODES].get(key, access).always_ok().expect("the znode exists");
             self.work.add(old_record.len() as u64);
             meta.write(Node::new(old_record).data(), &mut self.record_buf);
             self.tables[NODES].put(table_key(key), &self.record_buf);
@@ -310,10 +314,12 @@ let access = self.required();
     }
 
     pub fn remove(&mut self, path: &[u8]) {
-let access = self.required();
+        let access = self.required();
         with_key(path, |key| {
             self.record_undo(key);
-            let node = Node::new(self.tables[NODES].get(key, access).always_ok().expect("the znode exists"));
+            let node = Node::new(
+                self.tables[NODES].get(key, access).always_ok().expect("the znode exists"),
+            );
             let kind = node.kind();
             let acl = node.acl();
             self.tables[NODES].remove(key);
@@ -332,8 +338,12 @@ let access = self.required();
 
     /// See `Access::awaits_repair`.
     #[inline]
-    pub fn awaits_repair<T>(&self, access: impl Access, reads: impl FnOnce(Fallible) -> Result<T, ReadError>) -> bool {
-self.tables[NODES].evicted_count() > 0 && access.awaits_repair(reads)
+    pub fn awaits_repair<T>(
+        &self,
+        access: impl Access,
+        reads: impl FnOnce(Fallible) -> Result<T, ReadError>,
+    ) -> bool {
+        self.tables[NODES].evicted_count() > 0 && access.awaits_repair(reads)
     }
 
     pub fn ephemeral_count_of(&self, session: u64) -> u64 {
@@ -421,7 +431,7 @@ self.tables[NODES].evicted_count() > 0 && access.awaits_repair(reads)
     }
 
     fn restore(&mut self, key: &[u8], old: Option<Vec<u8>>) {
-let access = self.required();
+        let access = self.required();
         let path = paths::key_to_new_path(key);
         let kind_and_acl = |record: &[u8]| (Node::new(record).kind(), Node::new(record).acl());
         let new = self.tables[NODES].get(key, access).always_ok().map(kind_and_acl);
@@ -475,24 +485,26 @@ let access = self.required();
         prefix: &[u8],
         cursor: &mut QueryCursor,
         visits: &mut usize,
-        access: A, mut visitor: impl FnMut(&mut QueryCursor, Key<'_>, Node<'_>) -> usize) -> Result<bool, A::Error> {
+        access: A,
+        mut visitor: impl FnMut(&mut QueryCursor, Key<'_>, Node<'_>) -> usize,
+    ) -> Result<bool, A::Error> {
         let from = if cursor.key.is_empty() {
             Bound::Included(prefix)
         } else {
             Bound::Excluded(&cursor.key[..])
         };
         let nodes = &self.tables[NODES];
-let read_first_two = |access| {
-let mut records = nodes.ascend(from, access)?;
-records.try_next()?.map_or(Ok(None), |_| records.try_next())
-};
-if self.awaits_repair(access, read_first_two) {
+        let read_first_two = |access| {
+            let mut records = nodes.ascend(from, access)?;
+            records.try_next()?.map_or(Ok(None), |_| records.try_next())
+        };
+        if self.awaits_repair(access, read_first_two) {
             *visits = 0;
             return Ok(false);
         }
-        
-let mut records = nodes.ascend(from, access)?;
-while let Some((key, record)) = records.try_next()? {
+
+        let mut records = nodes.ascend(from, access)?;
+        while let Some((key, record)) = records.try_next()? {
             if !key.starts_with(prefix) {
                 break;
             }
@@ -500,19 +512,18 @@ while let Some((key, record)) = records.try_next()? {
                 let cost = visitor(cursor, key, Node::new(record));
                 cursor.scanned_records += 1 + cost as u64 / 8;
                 *visits = visits.saturating_sub(1 + cost + key.len() / BYTES_PER_VISIT);
-                
-let read_next = |access| nodes.ascend(Bound::Excluded(&key.to_vec()), access)?.try_next();
-                if *visits == 0
-                    || nodes.should_pause()
-                    || self.awaits_repair(access, read_next)
-                {
+
+                let read_next =
+                    |access| nodes.ascend(Bound::Excluded(&key.to_vec()), access)?.try_next();
+                if *visits == 0 || nodes.should_pause() || self.awaits_repair(access, read_next) {
                     *visits = 0;
                     key.copy_to(&mut cursor.key);
                     return Ok(false);
                 }
             }
         }
-        cursor.key.clear(); Ok(true)
+        cursor.key.clear();
+        Ok(true)
     }
 
     /// Calls `visitor` with the names of a znode's children, in byte order. Pauses and resumes like
@@ -522,7 +533,9 @@ let read_next = |access| nodes.ascend(Bound::Excluded(&key.to_vec()), access)?.t
         path: &[u8],
         cursor: &mut QueryCursor,
         visits: &mut usize,
-        access: A, mut visitor: impl FnMut(&[u8])) -> Result<bool, A::Error> {
+        access: A,
+        mut visitor: impl FnMut(&[u8]),
+    ) -> Result<bool, A::Error> {
         let prefix = paths::children_prefix(path);
         let mut name = Vec::new();
         self.scan_prefix(&prefix, cursor, visits, access, |_, key, _| {
@@ -538,20 +551,22 @@ let read_next = |access| nodes.ascend(Bound::Excluded(&key.to_vec()), access)?.t
         &self,
         path: &[u8],
         after: &[u8],
-        access: A, mut visitor: impl FnMut(&[u8], Node<'_>) -> bool) -> Result<(), A::Error> {
+        access: A,
+        mut visitor: impl FnMut(&[u8], Node<'_>) -> bool,
+    ) -> Result<(), A::Error> {
         let prefix = paths::children_prefix(path);
         let from = [&prefix, after].concat();
         let mut name = Vec::new();
         // Exclude the key `from` itself. It belongs to the child `after`, or to the root if the
         // root is listed from the start.
         let mut records = self.tables[NODES].ascend(Bound::Excluded(&from), access)?;
-while let Some((key, record)) = records.try_next()? {
+        while let Some((key, record)) = records.try_next()? {
             key.copy_to(&mut name);
             if !name.starts_with(&prefix) || !visitor(&name[prefix.len()..], Node::new(record)) {
                 break;
             }
         }
-Ok(())
+        Ok(())
     }
 
     /// Adds the number of a znode's descendants to `cursor.count`, and the size of their data to
@@ -560,17 +575,21 @@ Ok(())
         &self,
         path: &[u8],
         cursor: &mut QueryCursor,
-        visits: &mut usize, access: A) -> Result<bool, A::Error> {
+        visits: &mut usize,
+        access: A,
+    ) -> Result<bool, A::Error> {
         for prefix in paths::descendant_prefixes(path).iter().skip(cursor.next_part) {
             let is_done = self.scan_prefix(prefix, cursor, visits, access, |cursor, _, node| {
                 cursor.count += 1;
                 cursor.bytes += node.data().map_or(0, <[u8]>::len) as u64;
-                0 })?;
+                0
+            })?;
             if !is_done {
                 return Ok(false);
             }
             cursor.next_part += 1;
-        } Ok(true)
+        }
+        Ok(true)
     }
 
     /// Rebuilds the derived indexes from the tables.

@@ -433,7 +433,7 @@ fn a_malformed_command_changes_nothing() {
             assert!(err == code::MARSHALLING_ERROR, "{code} {payload:?} {err}");
         }
     }
-    (0..40).for_each(|length| world.tree.read(&vec![0; length], &mut Vec::new()));
+    (0..40).for_each(|length| world.tree.read(&vec![0; length], &mut Vec::new()).unwrap());
     world.tree.zxid = 1;
     assert_eq!(digest(&mut world.tree), old_digest);
 }

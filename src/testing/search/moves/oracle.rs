@@ -70,13 +70,18 @@ impl Oracle {
             }
             let view = kv.read_view();
             let mut changes_by_revision = BTreeMap::<u64, Vec<Change>>::new();
-            view.walk(&mut view.walk_after(scanned_revision), &mut { usize::MAX }, |change| {
-                let value = (!change.is_deletion).then(|| change.record.value.to_vec());
-                changes_by_revision
-                    .entry(change.revision.0)
-                    .or_default()
-                    .push((change.record.key.to_vec(), value));
-            });
+            view.walk(
+                &mut view.walk_after(scanned_revision).expect("the state is readable"),
+                &mut { usize::MAX },
+                |change| {
+                    let value = (!change.is_deletion).then(|| change.record.value.to_vec());
+                    changes_by_revision
+                        .entry(change.revision.0)
+                        .or_default()
+                        .push((change.record.key.to_vec(), value));
+                },
+            )
+            .expect("the state is readable");
             for revision in scanned_revision + 1..=kv.revision() {
                 self.add(revision, changes_by_revision.remove(&revision).unwrap_or_default())?;
             }

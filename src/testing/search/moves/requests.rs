@@ -26,6 +26,7 @@ impl World<'_> {
             .realm::<Kv>()
             .read_view()
             .record(key.as_bytes())
+            .expect("the state is readable")
             .is_some()
     }
 

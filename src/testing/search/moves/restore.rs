@@ -102,7 +102,7 @@ impl World<'_> {
             .newest_state()
             .realm::<Kv>()
             .read_view()
-            .record(key.as_bytes())
+            .record(key.as_bytes())?
             .is_some();
         ensure!(has_key, "the source cluster rejects the key `{key}`: {result:?}");
         Ok(())

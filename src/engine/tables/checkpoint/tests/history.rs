@@ -46,7 +46,12 @@ fn an_evicted_history_equals_a_resident_one() {
         evict_history(&mut node);
         assert!(node.state.history.resident_bytes() < 600_000);
         for history in [&node.state.history, &old_view, &node.saved_state().history] {
-            assert!(history.entries_from(0, REQUIRED).into_items().eq(model.entries_from(0, REQUIRED).into_items()));
+            assert!(
+                history
+                    .entries_from(0, REQUIRED)
+                    .into_items()
+                    .eq(model.entries_from(0, REQUIRED).into_items())
+            );
             assert!(
                 history
                     .freeze()
@@ -55,7 +60,9 @@ fn an_evicted_history_equals_a_resident_one() {
             );
             for number in model.first()..model.end() {
                 assert_eq!(
-                    history.partition_point(REQUIRED, |body| body[..8] < number.to_be_bytes()[..]).always_ok(),
+                    history
+                        .partition_point(REQUIRED, |body| body[..8] < number.to_be_bytes()[..])
+                        .always_ok(),
                     number
                 );
                 assert_eq!(history.bytes_from(number), model.bytes_from(number));

@@ -4,18 +4,18 @@
 
 use std::ops::Bound;
 
-use quorate_tables::access::{Cursor, ReadError};
 use quorate_base::tar;
+use quorate_tables::access::{Cursor, ReadError};
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
-use crate::door::progress::ACCESS;
 use super::acl_records;
 use super::format::{AUTOPILOT, COORDINATES, INDEX, KEY, QUERY, REGISTRATION, SESSION};
 use crate::codecs::msgpack::{put_json, put_list_header, put_map_header, put_number, put_raw};
 use crate::door::cursor::ArchiveCursor;
 use crate::door::host::{display_address, member_uuid};
 use crate::door::prelude::*;
+use crate::door::progress::ACCESS;
 use crate::door::records::{
     parse_fields, put_check, put_node, put_query, put_service, put_session,
 };
@@ -32,8 +32,8 @@ const BYTES_PER_TURN: usize = 64 << 10;
 /// The records of one table.
 #[derive(Clone, Copy)]
 enum Section {
-Table(TableId),
-Keys,
+    Table(TableId),
+    Keys,
 }
 
 /// The tables in the order in which Consul restores them. Each record precedes the records that
@@ -70,7 +70,12 @@ pub fn save(_: &Request, context: &Context<'_>, state: &State, reply: &mut Reply
 impl ArchiveCursor {
     /// Does one turn's work. The first pass only measures `state.bin` and produces no output.
     /// Returns true when the archive is complete.
-    fn step(&mut self, context: &Context<'_>, state: &State, out: &mut Vec<u8>) -> Result<bool, ReadError> {
+    fn step(
+        &mut self,
+        context: &Context<'_>,
+        state: &State,
+        out: &mut Vec<u8>,
+    ) -> Result<bool, ReadError> {
         let mut part = Vec::new();
         let is_first = self.table_index == 0 && self.next_key.is_empty();
         if is_first && self.is_measured {
@@ -84,7 +89,8 @@ impl ArchiveCursor {
             put_number(&mut part, state.index());
         }
 
-        let is_last = self.put_records(state, &mut part)?; if !self.is_measured {
+        let is_last = self.put_records(state, &mut part)?;
+        if !self.is_measured {
             self.state_bytes += part.len() as u64;
             if is_last {
                 self.table_index = 0;
@@ -103,7 +109,8 @@ impl ArchiveCursor {
             part.extend_from_slice(&tar::END_MARKER);
         }
 
-        self.gzip.put(&mut self.compressor, &part, is_last, out); Ok(is_last)
+        self.gzip.put(&mut self.compressor, &part, is_last, out);
+        Ok(is_last)
     }
 
     /// Writes `meta.json` and the tar header of `state.bin`.
@@ -139,16 +146,22 @@ impl ArchiveCursor {
         let mut remaining_records = RECORDS_PER_TURN;
         let start = out.len();
         while let Some(&section) = TABLES.get(self.table_index) {
-let table = match section { Section::Table(table_id) => state.table(table_id).as_paged(), Section::Keys => state.keys() };
-let mut records = table.ascend(Bound::Included(&self.next_key), ACCESS)?;
-while let Some((key, record)) = records.try_next()? {
+            let table = match section {
+                Section::Table(table_id) => state.table(table_id).as_paged(),
+                Section::Keys => state.keys(),
+            };
+            let mut records = table.ascend(Bound::Included(&self.next_key), ACCESS)?;
+            while let Some((key, record)) = records.try_next()? {
                 if remaining_records == 0 || out.len() - start >= BYTES_PER_TURN {
                     self.next_key = key.to_vec();
                     return Ok(false);
                 }
                 remaining_records -= 1;
                 let key = key.to_vec();
-match section { Section::Table(table_id) => put_record(out, state, table_id, &key, record), Section::Keys => put_key(out, &key, &Entry::open(record).unwrap_or_default()) }
+                match section {
+                    Section::Table(table_id) => put_record(out, state, table_id, &key, record),
+                    Section::Keys => put_key(out, &key, &Entry::open(record).unwrap_or_default()),
+                }
             }
             self.table_index += 1;
             self.next_key = Vec::new();
@@ -169,7 +182,8 @@ match section { Section::Table(table_id) => put_record(out, state, table_id, &ke
         for (name, topic) in INDEXES {
             out.push(INDEX);
             put_json(out, &json!({"Key": name, "Value": state.topic_index(*topic).max(1)}));
-        } Ok(true)
+        }
+        Ok(true)
     }
 }
 

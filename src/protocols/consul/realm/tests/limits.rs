@@ -64,7 +64,7 @@ fn at_an_old_level_large_results_are_dropped_and_the_write_takes_effect() {
         [&[key_op(Verb::GetTree, "k/", ""); 127][..], &[key_op(Verb::Set, "a", "1")]].concat();
     let (flags, body) = harness.write_with_flags(FLAG_TXN, &ops);
     assert_eq!((flags, body.len()), (ops::RESULTS_DROPPED, 0));
-    assert!(harness.state().entry(b"a").is_some());
+    assert!(harness.state().entry(b"a", Fallible::WAIT).unwrap().is_some());
 }
 
 #[test]

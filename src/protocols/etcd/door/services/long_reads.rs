@@ -88,8 +88,7 @@ impl Session {
     }
 
     pub(super) fn reject_unreadable(&mut self, cx: &mut Cx<'_>, stream: u32, error: &ReadError) {
-        let code =
-            if *error == ReadError::Repairing { code::UNAVAILABLE } else { code::DATA_LOSS };
+        let code = if *error == ReadError::Repairing { code::UNAVAILABLE } else { code::DATA_LOSS };
         let error = error.clone().for_client(cx.cluster_view().is_auth_enabled());
         self.reject(cx, stream, &rpc_error(code, error.to_string()));
     }

@@ -40,7 +40,7 @@ impl Session {
         let mut pass = scan.pass();
         match std::mem::take(&mut *pass) {
             HistoryPass::Failed(error) => return self.reject_unreadable(cx, stream, &error),
-HistoryPass::Hashed { hash, revision } => {
+            HistoryPass::Hashed { hash, revision } => {
                 return self.send_hash(cx, stream, &scan.view, hash, revision);
             }
             HistoryPass::Written(mut export, writer) => {

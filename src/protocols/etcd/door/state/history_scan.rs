@@ -74,13 +74,17 @@ impl ViewHasher {
             let add = |number, change: &KeyChange<'_>| {
                 self.hash.add(&to_bolt_change(change), number, change.is_current_at(self.revision))
             };
-            if view.walk_unordered(cursor, add)? { self.cursor = None; }
-return Ok(None);
+            if view.walk_unordered(cursor, add)? {
+                self.cursor = None;
+            }
+            return Ok(None);
         }
         match self.hash.combine() {
             HashStep::Pending => {}
             HashStep::NextPass => self.cursor = Some(UnorderedCursor::default()),
-            HashStep::Done(hash) => return Ok(Some(hash)), } Ok(None)
+            HashStep::Done(hash) => return Ok(Some(hash)),
+        }
+        Ok(None)
     }
 }
 
@@ -97,8 +101,9 @@ pub enum HistoryPass {
     Write(Box<SnapshotExport>, Box<Writer>),
     Written(Box<SnapshotExport>, Box<Writer>),
     /// A page was unreadable.
-Failed(ReadError),
-#[default] Ended,
+    Failed(ReadError),
+    #[default]
+    Ended,
 }
 
 impl HistoryPass {
@@ -151,7 +156,8 @@ impl HistoryPass {
                 write_buckets(&mut writer, &export.trailing_buckets);
                 HistoryPass::Written(export, writer)
             }
-            finished => finished, })
+            finished => finished,
+        })
     }
 }
 
@@ -221,7 +227,11 @@ fn to_bolt_change<'a>(key_change: &KeyChange<'a>) -> Change<'a> {
 }
 
 /// Adds one slice of the history to a snapshot's layout. Returns true after the last slice.
-fn plan_slice(view: &ReadView, cursor: &mut HistoryCursor, planner: &mut LayoutPlanner) -> Result<bool, ReadError> {
+fn plan_slice(
+    view: &ReadView,
+    cursor: &mut HistoryCursor,
+    planner: &mut LayoutPlanner,
+) -> Result<bool, ReadError> {
     let mut key = Vec::new();
     view.walk(cursor, &mut view.visit_budget(CHANGES_PER_TURN), |key_change| {
         let change = to_bolt_change(key_change);
@@ -232,7 +242,11 @@ fn plan_slice(view: &ReadView, cursor: &mut HistoryCursor, planner: &mut LayoutP
 }
 
 /// Writes one slice of the history to a snapshot. Returns true after the last slice.
-fn write_slice(view: &ReadView, cursor: &mut HistoryCursor, writer: &mut Writer) -> Result<bool, ReadError> {
+fn write_slice(
+    view: &ReadView,
+    cursor: &mut HistoryCursor,
+    writer: &mut Writer,
+) -> Result<bool, ReadError> {
     let mut key = Vec::new();
     let mut value = Vec::new();
     view.walk(cursor, &mut view.visit_budget(CHANGES_PER_TURN), |key_change| {

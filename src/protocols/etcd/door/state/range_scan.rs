@@ -54,8 +54,8 @@ pub struct RangeScan {
     /// Whether the scan is still filling `sorted_records`. The work of `pass` begins only
     /// afterwards.
     pub is_sorting: bool,
-/// Set if a part was unreadable. The scan then never ends, and the call must fail.
-pub error: Option<ReadError>,
+    /// Set if a part was unreadable. The scan then never ends, and the call must fail.
+    pub error: Option<ReadError>,
 }
 
 /// What a scan does with each part of the range.
@@ -107,7 +107,8 @@ impl RangeScan {
             encoded_len: 0,
             tail: Vec::new(),
             sorted_records: SortedRecords::default(),
-            is_sorting: !options.is_key_order(), error: None,
+            is_sorting: !options.is_key_order(),
+            error: None,
         })
     }
 
@@ -147,9 +148,11 @@ impl RangeScan {
         })
     }
 
-    fn try_scan_part(&mut self,
+    fn try_scan_part(
+        &mut self,
         bytes_max: usize,
-        mut emit: impl FnMut(&Record<'_>) -> usize) -> Result<bool, ReadError> {
+        mut emit: impl FnMut(&Record<'_>) -> usize,
+    ) -> Result<bool, ReadError> {
         let Some(view) = self.view.clone() else { return Ok(false) };
         let limit = if self.is_sorting { u64::MAX } else { self.options.records_max() };
         let is_count_only = self.options.count_only;
@@ -183,7 +186,8 @@ impl RangeScan {
                 self.returned_count += 1;
             }
             // The `Measure` pass has already counted the rest.
-            !(is_write_pass && self.returned_count == limit) })?;
+            !(is_write_pass && self.returned_count == limit)
+        })?;
 
         if let Some(count_start_key) = count_start_key {
             let range =

@@ -46,7 +46,7 @@ impl EvictedKv {
 
     fn with_keys(count: u64, value_bytes: usize) -> EvictedKv {
         let mut kv = EvictedKv::resident_kv(count, value_bytes);
-        let disk = MemoryDisk::evict(&mut kv.store.tables[KEYS]);
+        let disk = MemoryDisk::evict(&mut kv.store.tables[KEYS.position()]);
         assert_eq!(kv.store.tables[KEYS].evicted_count(), count);
         EvictedKv { kv, disk }
     }
@@ -61,7 +61,7 @@ impl EvictedKv {
     ) -> R {
         let mut prefetch = PrefetchSet::new();
         request_leaves(&self.kv, &mut prefetch);
-        self.disk.load_leaves(&mut self.kv.store.tables[KEYS], prefetch);
+        self.disk.load_leaves(&mut self.kv.store.tables[KEYS.position()], prefetch);
         self.kv.store.tables[KEYS].clear_read_cache();
         let result = run(&mut self.kv);
         let blocking_reads = self.kv.store.tables[KEYS].cached_pages();
@@ -78,7 +78,7 @@ impl EvictedKv {
         let request_leaves = |kv: &Kv, prefetch: &mut PrefetchSet| {
             _ = kv.request_query_leaves(&quorate_api::Query::new(&query), prefetch)
         };
-        self.run_turn(&label, request_leaves, |kv| kv.read(&query, &mut Vec::new()));
+        self.run_turn(&label, request_leaves, |kv| kv.read(&query, &mut Vec::new()).unwrap());
     }
 }
 
@@ -175,11 +175,12 @@ fn check_prefetching_of_queries(seeds: std::ops::Range<u64>) {
 fn scan_step(view: &ReadView, from: &[u8]) -> (u64, Option<Vec<u8>>) {
     let params = RangeParams { revision: u64::MAX, ..Default::default() };
     let mut key_count = 0;
-    let next_key =
-        view.scan((from, &[0]), &params, &mut view.visit_budget(VISITS_PER_TURN), |_, _| {
+    let next_key = view
+        .scan((from, &[0]), &params, &mut view.visit_budget(VISITS_PER_TURN), |_, _| {
             key_count += 1;
             true
-        });
+        })
+        .unwrap();
     (key_count, next_key)
 }
 
@@ -197,7 +198,7 @@ fn read_view_scans_in_short_steps_and_retains_no_leaf() {
     let mut cursor = HistoryCursor::default();
     let mut count_key =
         |change: &KeyChange<'_>| key_count += u64::from(change.is_current_at(u64::MAX));
-    while !view.walk(&mut cursor, &mut { VISITS_PER_TURN }, &mut count_key) {}
+    while !view.walk(&mut cursor, &mut { VISITS_PER_TURN }, &mut count_key).unwrap() {}
     assert_eq!((key_count, view.store.tables[KEYS].cached_pages()), (2 * KEY_COUNT, 0));
 }
 
@@ -239,7 +240,7 @@ fn compare_with_resident(count: u64, value_bytes: usize, op: &Op, should_prefetc
             if should_prefetch {
                 kv.request_leaves(&command, &mut requests);
             }
-            disk.load_leaves(&mut kv.store.tables[KEYS], requests);
+            disk.load_leaves(&mut kv.store.tables[KEYS.position()], requests);
             progress = kv.apply(&ctx, &command, &mut effects);
             disk.end_turn();
         }

@@ -39,10 +39,11 @@ fn following_kv() -> Kv {
 fn changes_after(kv: &Kv, revision: u64) -> Vec<((u64, u32), Vec<u8>)> {
     let view = kv.read_view();
     let mut all_changes = Vec::new();
-    view.walk(&mut view.walk_after(revision), &mut { usize::MAX }, |change| {
+    view.walk(&mut view.walk_after(revision).unwrap(), &mut { usize::MAX }, |change| {
         all_changes.push((change.revision, Vec::new()));
         put_change(change, &mut all_changes.last_mut().unwrap().1);
-    });
+    })
+    .unwrap();
     all_changes
 }
 

@@ -32,9 +32,12 @@ fn export(kv: &Kv) -> Vec<String> {
     let view = kv.read_view();
     let mut cursor = HistoryCursor::default();
     let mut changes = Vec::new();
-    while !view.walk(&mut cursor, &mut 7, |change| {
-        changes.push(format!("{:?} {:?}", change.revision, change.record))
-    }) {}
+    while !view
+        .walk(&mut cursor, &mut 7, |change| {
+            changes.push(format!("{:?} {:?}", change.revision, change.record))
+        })
+        .unwrap()
+    {}
     changes
 }
 

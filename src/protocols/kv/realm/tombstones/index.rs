@@ -79,44 +79,57 @@ impl Store {
     /// the newest state.
     #[inline]
     pub fn can_skip_covered<A: Access>(&self, revision: u64, access: A) -> Result<bool, A::Error> {
-        Ok(!self.tombstones.is_empty() && revision >= self.revision
+        Ok(!self.tombstones.is_empty()
+            && revision >= self.revision
             && self.first_change_at(revision.saturating_add(1), access)? == self.history.end())
     }
 
     /// The records of a range that no tombstone covers.
-    pub fn uncovered_records<'a, A: Access>(&'a self, range: ScanRange<'a>, access: A) -> impl Cursor<Item = KeyValue<'a>, Error = A::Error> {
+    pub fn uncovered_records<'a, A: Access>(
+        &'a self,
+        range: ScanRange<'a>,
+        access: A,
+    ) -> impl Cursor<Item = KeyValue<'a>, Error = A::Error> {
         let keys = &self.tables[KEYS];
         let mut fragments = self.tombstones.split(range).into_iter().peekable();
         // The current fragment is read through a tombstone's index, or else scanned.
         let mut indexed_keys = None;
         let mut records = None;
 
-        cursor_from_fn(move || loop {
-            if let Some(key) = indexed_keys.as_mut().and_then(Peekable::peek) {
-                let record = keys.first_from(Vec::as_slice(key), access)?;
-                indexed_keys.as_mut().and_then(Iterator::next);
-                match record {
-                    Some(record) => return Ok(Some(record)),
-                    None => continue,
+        cursor_from_fn(move || {
+            loop {
+                if let Some(key) = indexed_keys.as_mut().and_then(Peekable::peek) {
+                    let record = keys.first_from(Vec::as_slice(key), access)?;
+                    indexed_keys.as_mut().and_then(Iterator::next);
+                    match record {
+                        Some(record) => return Ok(Some(record)),
+                        None => continue,
+                    }
                 }
-            }
-            if let Some(record) = records.as_mut().map_or(Ok(None), Cursor::try_next)? {
-                return Ok(Some(record));
-            }
+                if let Some(record) = records.as_mut().map_or(Ok(None), Cursor::try_next)? {
+                    return Ok(Some(record));
+                }
 
-            indexed_keys = None;
-            records = None;
-            match fragments.peek() {
-                Some(&(range, Some(tombstone))) => indexed_keys = Some(self.indexed_keys(tombstone, range).peekable()),
-                Some(&(range, None)) => records = Some(records_in(keys, range, access)?),
-                None => return Ok(None),
+                indexed_keys = None;
+                records = None;
+                match fragments.peek() {
+                    Some(&(range, Some(tombstone))) => {
+                        indexed_keys = Some(self.indexed_keys(tombstone, range).peekable())
+                    }
+                    Some(&(range, None)) => records = Some(records_in(keys, range, access)?),
+                    None => return Ok(None),
+                }
+                fragments.next();
             }
-            fragments.next();
         })
     }
 
     /// Counts the keys of a range in the newest state, without a scan.
-    pub fn count_keys<A: Access>(&self, range: ScanRange<'_>, access: A) -> Result<KeyCount, A::Error> {
+    pub fn count_keys<A: Access>(
+        &self,
+        range: ScanRange<'_>,
+        access: A,
+    ) -> Result<KeyCount, A::Error> {
         let mut count = KeyCount::default();
         for (range, tombstone) in self.tombstones.split(range) {
             if let Some([start, end]) = tombstone.map(|tombstone| entry_bounds(tombstone, range)) {
@@ -124,8 +137,10 @@ impl Store {
                 continue;
             }
             let all = self.tables[KEYS].count_range(range.from, range.end, access)?;
-let deleted = self.deleted_keys.count_range(range.from, range.end);
-count.live += all.saturating_sub(deleted);
-count.deleted += deleted;
-        } Ok(count) }
+            let deleted = self.deleted_keys.count_range(range.from, range.end);
+            count.live += all.saturating_sub(deleted);
+            count.deleted += deleted;
+        }
+        Ok(count)
+    }
 }

@@ -43,7 +43,7 @@ fn query_tree(tree: &Tree, code: i32, path: &str) -> Vec<u8> {
     let mut query = Vec::new();
     Query { session: 0, ids: ids.bytes(), opcode: code, record: &record }.write(&mut query);
     let mut response = Vec::new();
-    tree.read(&query, &mut response);
+    tree.read(&query, &mut response).unwrap();
     assert_eq!(response[8..12], [0; 4], "{path}");
     response.split_off(12)
 }

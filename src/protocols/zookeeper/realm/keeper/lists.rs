@@ -1,8 +1,8 @@
 //! ClickHouse Keeper's list operations. They list only the ephemeral or non-ephemeral children of a
 //! znode, its children with their `Stat`s and data, or all its descendants.
 
-use quorate_tables::access::Fallible;
 use quorate_api::{BYTES_PER_VISIT, QueryCursor};
+use quorate_tables::access::Fallible;
 
 use super::super::acl::{AuthIds, perm};
 use super::super::apply::ACL_BYTES_PER_VISIT;
@@ -123,7 +123,9 @@ impl Tree {
         ids: AuthIds<'_>,
         cursor: &mut QueryCursor,
         visits: &mut usize,
-        out: &mut Vec<u8>, access: Fallible) -> Result<bool, Failure> {
+        out: &mut Vec<u8>,
+        access: Fallible,
+    ) -> Result<bool, Failure> {
         let path = request.target.path.ok_or(code::MARSHALLING_ERROR)?;
         let parent = self.authorized_node(path, perm::READ, ids, access)?;
         let mut key = Vec::new();
@@ -155,17 +157,25 @@ impl Tree {
                 (out.len() - start_len) / BYTES_PER_VISIT
             };
             let is_done = prefix.map_or(Ok(true), |prefix| {
-                self.store.scan_prefix(&prefix, cursor, visits, access, |cursor, stored_key, node| {
-                    if result.is_ok() && !is_full(cursor) && request.needs_child_acls() {
-                        result = self.check_acl(node.acl(), perm::READ, ids);
-                    }
-                    if result.is_err() || is_full(cursor) {
-                        return 0;
-                    }
-                    stored_key.copy_to(&mut key);
-                    paths::key_to_path(&key, &mut child_path);
-                    write_entry(cursor, &child_path, node) + self.acl_cost(node)
-                }) })?; result?;
+                self.store.scan_prefix(
+                    &prefix,
+                    cursor,
+                    visits,
+                    access,
+                    |cursor, stored_key, node| {
+                        if result.is_ok() && !is_full(cursor) && request.needs_child_acls() {
+                            result = self.check_acl(node.acl(), perm::READ, ids);
+                        }
+                        if result.is_err() || is_full(cursor) {
+                            return 0;
+                        }
+                        stored_key.copy_to(&mut key);
+                        paths::key_to_path(&key, &mut child_path);
+                        write_entry(cursor, &child_path, node) + self.acl_cost(node)
+                    },
+                )
+            })?;
+            result?;
             let count_offset = cursor.response_offset + cursor.bytes as usize;
             out[count_offset..count_offset + 4]
                 .copy_from_slice(&(cursor.count as i32).to_be_bytes());

@@ -25,7 +25,8 @@ fn compare_with_resident<R: PartialEq>(request: impl Fn(&mut World) -> R) {
                 &create_record(&path, &vec![0; 1_000_000], acl::OPEN, 1),
             );
         }
-        world.disk = should_evict.then(|| MemoryDisk::evict(&mut world.tree.tables_mut()[NODES]));
+        world.disk =
+            should_evict.then(|| MemoryDisk::evict(&mut world.tree.tables_mut()[NODES.position()]));
         let result = request(&mut world);
         assert!(world.tree.tables()[NODES].cached_pages() < 10);
         (result, digest(&mut world.tree), world.events)

@@ -3,6 +3,7 @@
 use quorate_api::testing::copy_tables;
 use quorate_api::{QueryCursor, Realm};
 use quorate_base::Rng;
+use quorate_tables::access::Fallible;
 
 use super::super::acl;
 use super::super::ops::op;
@@ -84,15 +85,22 @@ fn check_consistency(world: &World) {
     let mut node_count = 1;
     let mut stack = vec!["/".to_string()];
     while let Some(path) = stack.pop() {
-        let stat = world.tree.store.node(path.as_bytes()).unwrap().stat();
+        let stat = world.tree.store.node(path.as_bytes(), Fallible::WAIT).unwrap().unwrap().stat();
         let mut children = Vec::new();
         let add_child = |name: &[u8]| children.push(String::from_utf8_lossy(name).into_owned());
-        assert!(world.tree.store.children(
-            path.as_bytes(),
-            &mut QueryCursor::default(),
-            &mut { usize::MAX },
-            add_child
-        ));
+        assert!(
+            world
+                .tree
+                .store
+                .children(
+                    path.as_bytes(),
+                    &mut QueryCursor::default(),
+                    &mut { usize::MAX },
+                    Fallible::WAIT,
+                    add_child
+                )
+                .unwrap()
+        );
         assert_eq!(stat.num_children as usize, children.len(), "{path}");
         if stat.ephemeral_owner != 0 {
             assert!(

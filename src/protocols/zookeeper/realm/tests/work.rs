@@ -2,6 +2,7 @@
 
 use quorate_api::level::LIMITS_LEVEL;
 use quorate_api::{Progress, QueryBudget};
+use quorate_tables::access::Fallible;
 
 use super::super::ops::{code, op};
 use super::super::read::Query;
@@ -96,7 +97,9 @@ fn list_repeatedly(world: &World, filter: u8, times: usize) -> i32 {
     Query { session: 0, ids: world.ids.bytes(), opcode: op::MULTI_READ, record: &record }
         .write(&mut query);
     let mut budget = QueryBudget { visits: 100, resume: None };
-    while world.tree.execute_query(&query, &mut budget, &mut out) == Progress::Pending {
+    while world.tree.execute_query(&query, &mut budget, &mut out, Fallible::WAIT).unwrap()
+        == Progress::Pending
+    {
         budget.visits = 100;
     }
     i32::from_be_bytes(out[8..12].try_into().unwrap())

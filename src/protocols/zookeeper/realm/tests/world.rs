@@ -2,6 +2,7 @@
 
 use quorate_api::{ApplyContext, Effects, Paging, Progress, QueryBudget, Realm};
 use quorate_base::{BootCount, Index, Nanos, NodeId, Origin};
+use quorate_tables::access::Fallible;
 use quorate_tables::{Command, Envelope, Table};
 
 use super::super::Tree;
@@ -91,7 +92,7 @@ impl World {
             if let Some(disk) = &self.disk {
                 let mut requests = Vec::new();
                 self.tree.request_leaves(&command, &mut requests);
-                disk.load_leaves(&mut self.tree.tables_mut()[NODES], requests);
+                disk.load_leaves(&mut self.tree.tables_mut()[NODES.position()], requests);
             }
             progress = self.tree.apply(&self.ctx, &command, &mut effects);
             self.disk.iter().for_each(|disk| disk.end_turn());
@@ -181,7 +182,9 @@ impl World {
         // Give a precheck the smallest budget per turn, to test that it resumes correctly.
         let visits = if opcode == internal_op::PRECHECK { 1 } else { usize::MAX };
         let mut budget = QueryBudget { visits, resume: None };
-        while self.tree.execute_query(&query, &mut budget, &mut out) == Progress::Pending {
+        while self.tree.execute_query(&query, &mut budget, &mut out, Fallible::WAIT).unwrap()
+            == Progress::Pending
+        {
             budget.visits = visits;
             self.disk.iter().for_each(|disk| disk.end_turn());
         }

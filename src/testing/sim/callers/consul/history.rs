@@ -6,6 +6,7 @@ use anyhow::{Result, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quorate_consul::realm::State;
+use quorate_tables::access::{Cursor, Fallible};
 
 /// The combined observations of all Consul clients.
 #[derive(Default)]
@@ -57,9 +58,8 @@ impl ConsulHistory {
             return Ok(());
         }
         self.state_index = state.index();
-        state
-            .entries(b"", b"")
-            .try_for_each(|(_, entry)| self.on_applied(STANDARD.encode(entry.value)))
+        let entries = state.entries(b"", b"", Fallible::WAIT)?.into_vec()?;
+        entries.into_iter().try_for_each(|(_, entry)| self.on_applied(STANDARD.encode(entry.value)))
     }
 
     /// Checks and records that `key` had `value` at `index`. `min_index` is the lowest index

@@ -10,6 +10,7 @@ use quorate_consul::probe::Endpoint;
 use quorate_consul::realm::records::{CRITICAL, Check};
 use quorate_consul::realm::topics::Topic;
 use quorate_consul::realm::{State, format_uuid};
+use quorate_tables::access::{Cursor, Fallible};
 
 /// How late an expiry, a probe or a response may come in the absence of faults. This covers a round
 /// of heartbeats, a commit and the delivery to a client.
@@ -224,7 +225,8 @@ impl CatalogOracle {
 
     /// Invariant 23: every lock is held by a live session.
     fn check_locks(&self, state: &State) -> Result<()> {
-        for (key, entry) in state.entries(b"", b"") {
+        let mut entries = state.entries(b"", b"", Fallible::WAIT)?;
+        while let Some((key, entry)) = entries.try_next()? {
             if let Some(holder) = entry.session.filter(|holder| state.session(holder).is_none()) {
                 bail!(
                     "23: {} is held by session {}, which has ended",

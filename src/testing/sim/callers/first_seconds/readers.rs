@@ -14,6 +14,7 @@ use quorate_kv::ops::{Query, Range};
 use quorate_native::door::wire;
 use quorate_native::door::wire::{Hello, ParseResult, RequestKind, ResponseKind};
 use quorate_pipeline::apply::Apply;
+use quorate_tables::access::Fallible;
 use serde_json::Value;
 
 use crate::callers::FIRST_HOST;
@@ -91,7 +92,10 @@ impl Progress {
         Progress {
             applied: apply.applied(),
             revision: apply.machine().realm::<Kv>().revision(),
-            consul_index: catalog.entry(CONSUL_KEY.as_bytes()).map_or(0, |entry| entry.modify),
+            consul_index: catalog
+                .entry(CONSUL_KEY.as_bytes(), Fallible::WAIT)
+                .expect("the state is readable")
+                .map_or(0, |entry| entry.modify),
             has_host: catalog.node(&host_name()).is_some(),
         }
     }

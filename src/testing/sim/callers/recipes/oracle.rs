@@ -10,6 +10,7 @@ use std::sync::Arc;
 use anyhow::{Result, bail, ensure};
 use quorate_base::Nanos;
 use quorate_consul::realm::{State, format_uuid};
+use quorate_tables::access::Fallible;
 use quorate_zookeeper::realm::model::Model;
 
 /// The parent of the ZooKeeper contenders' znodes.
@@ -65,7 +66,10 @@ impl Claim {
                 first.is_none_or(|path| path.starts_with(prefix.as_bytes()))
             }
             Claim::Key { session } => {
-                let owner = catalog.entry(LOCK_KEY.as_bytes()).and_then(|entry| entry.session);
+                let owner = catalog
+                    .entry(LOCK_KEY.as_bytes(), Fallible::WAIT)
+                    .expect("the state is readable")
+                    .and_then(|entry| entry.session);
                 owner.is_none_or(|id| format_uuid(&id) == *session)
             }
         }
