@@ -355,8 +355,9 @@ fn metrics_are_in_prometheus_text_format() {
     let families = wait_for("a count of every request", || {
         let page = page();
         let request_count = sum(&page, "quorate_request_seconds", "_count{");
+        let write_count = sum(&page, "quorate_request_seconds", "_count{op=\"write\"");
         let commit_count = sum(&page, "quorate_stage_seconds", "_count{stage=\"commit\"");
-        (request_count >= 400.0 && commit_count > 0.0).then_some(page)
+        (request_count >= 400.0 && write_count >= 200.0 && commit_count > 0.0).then_some(page)
     });
     for (name, min) in [
         ("quorate_edge_writes_total", 200.0),
@@ -377,7 +378,6 @@ fn metrics_are_in_prometheus_text_format() {
     }
     // This bucket would be empty if the durations had a smaller unit than seconds.
     assert!(sum(&families, "quorate_request_seconds", "le=\"1.048576\"") > 0.0);
-    assert!(sum(&families, "quorate_request_seconds", "_count{op=\"write\"") >= 200.0);
     client.put(b"one", b"more").unwrap();
     assert!(
         sum(&page(), "quorate_edge_writes_total", "")

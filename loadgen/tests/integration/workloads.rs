@@ -268,7 +268,8 @@ const CASES: &[Case] = &[
         &[Within("samples", 50.0, 50.0), Within("writes", 1.0, 1.0)],
     ),
     case("fanout", Etcd, "--clients 50 --connections 5", 50.0, &[Within("samples", 50.0, 50.0)]),
-    // Each second, a third of the leases are renewed.
+    // Each second, a third of the sessions or leases are renewed.
+    case("idle-sessions", Zk, "--clients 60", 60.0, &[Within("samples", 1.0, 21.0)]),
     case(
         "lease-renew",
         Etcd,
