@@ -10,7 +10,7 @@ use quorate_pipeline::stage_group::StageGroup;
 use crate::config::Runtime;
 use crate::exit::{LoopError, ServeError};
 use crate::setup::LoopSetup;
-use crate::threads::{next_signal, pin_to_cpu, request_stop, spawn};
+use crate::threads::{next_signal, pin_to_cpu, spawn, stop_after};
 use crate::waker::LoopWaker;
 
 /// The threads of the running event loops.
@@ -50,8 +50,8 @@ impl LoopThreads {
             }
             crate::budget::count_in_batches();
 
-            let result = crate::run(runtime, setup, build());
-            request_stop(); // The node cannot run without this loop, so stop the other loops too.
+            // The node cannot run without this loop, so the other loops stop with it.
+            let result = stop_after(|| crate::run(runtime, setup, build()));
             result.map_err(LoopError::Io).and_then(exit_result)
         };
 

@@ -31,6 +31,21 @@ pub fn request_stop() {
     let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::TERM);
 }
 
+/// Runs `body`, and then stops the node. It does so also if `body` panics, because a program may be
+/// built to unwind, and would otherwise keep running without this thread.
+pub fn stop_after<T>(body: impl FnOnce() -> T) -> T {
+    struct StopOnDrop;
+
+    impl Drop for StopOnDrop {
+        fn drop(&mut self) {
+            request_stop();
+        }
+    }
+
+    let _guard = StopOnDrop;
+    body()
+}
+
 /// Blocks SIGTERM and SIGINT, which `next_signal` receives, and SIGHUP, which
 /// `wait_for_sighup` receives. Must be called before any thread is started, so that all threads
 /// inherit the signal mask.
@@ -90,4 +105,24 @@ pub fn pin_to_cpu(cpu: usize) {
 pub fn unpin() {
     let _ = sched_getaffinity(Some(rustix::process::getpid()))
         .and_then(|mask| sched_setaffinity(None, &mask));
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt;
+    use std::process::Command;
+
+    use super::*;
+
+    /// The signal ends the process, so the test runs itself again as a child.
+    #[test]
+    fn a_panic_stops_the_process() {
+        if std::env::var_os("QUORATE_TEST_CHILD").is_some() {
+            stop_after(|| panic!("a stage has a bug"));
+        }
+
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        child.arg("threads::tests::a_panic_stops_the_process").env("QUORATE_TEST_CHILD", "1");
+        assert_eq!(child.output().unwrap().status.signal(), Some(libc::SIGTERM));
+    }
 }
