@@ -8,9 +8,9 @@ use clap::{ArgMatches, Command};
 use quorate_base::keys::ConfigError;
 use quorate_base::ports::Listener;
 
-use super::erased::Descriptor;
+use super::erased::{AnyArgs, Descriptor};
 use super::interface::Protocol;
-use super::settings::{ProtocolArgs, ProtocolConfigs};
+use super::settings::{Presets, ProtocolArgs, ProtocolConfigs};
 use crate::browse::Browser;
 use crate::door::ListenerSpec;
 use crate::realms::Realms;
@@ -20,6 +20,7 @@ use crate::realms::Realms;
 #[derive(Clone, Default)]
 pub struct Protocols {
     descriptors: Arc<Vec<Descriptor>>,
+    presets: Presets,
 }
 
 impl Protocols {
@@ -39,6 +40,18 @@ impl Protocols {
         assert!(!self.descriptors.iter().any(collides), "`{}` has a taken name or id", new.name);
 
         Arc::make_mut(&mut self.descriptors).push(new);
+        self
+    }
+
+    /// Applies `preset` to each configuration of a protocol that is in the list: to its default,
+    /// and to the result of its validation. This is for settings that the program chooses, and that
+    /// an operator must not change.
+    #[must_use]
+    pub fn with_preset<P: Protocol>(
+        mut self,
+        preset: impl Fn(&mut P::Config) + Send + Sync + 'static,
+    ) -> Protocols {
+        self.presets.push::<P>(preset);
         self
     }
 
@@ -95,23 +108,27 @@ impl Protocols {
     /// Reads the flags that `augment_args` has added.
     pub fn args_from_matches(&self, matches: &ArgMatches) -> Result<ProtocolArgs, clap::Error> {
         let args = self.descriptors.iter().map(|protocol| (protocol.args_from_matches)(matches));
-        Ok(ProtocolArgs(args.collect::<Result<_, _>>()?))
+        Ok(self.wrap_args(args.collect::<Result<_, _>>()?))
     }
 
     /// Parses a configuration file. Each protocol reads its own keys.
     pub fn args_from_toml(&self, text: &str) -> Result<ProtocolArgs, ConfigError> {
         let args = self.descriptors.iter().map(|protocol| (protocol.args_from_toml)(text));
-        Ok(ProtocolArgs(args.collect::<Result<_, _>>()?))
+        Ok(self.wrap_args(args.collect::<Result<_, _>>()?))
     }
 
     /// Arguments in which no key is set.
     pub fn default_args(&self) -> ProtocolArgs {
-        ProtocolArgs(self.descriptors.iter().map(|protocol| (protocol.default_args)()).collect())
+        self.wrap_args(self.descriptors.iter().map(|protocol| (protocol.default_args)()).collect())
+    }
+
+    fn wrap_args(&self, args: Vec<Box<dyn AnyArgs>>) -> ProtocolArgs {
+        ProtocolArgs { args, presets: self.presets.clone() }
     }
 
     pub fn default_configs(&self) -> ProtocolConfigs {
         let configs = self.descriptors.iter().map(|protocol| (protocol.default_config)());
-        ProtocolConfigs(configs.collect())
+        self.presets.apply(ProtocolConfigs(configs.collect()))
     }
 }
 

@@ -1,6 +1,8 @@
 //! The settings of all protocols, before and after their validation.
 
 use std::any::Any;
+use std::fmt;
+use std::sync::Arc;
 
 use quorate_base::keys::ConfigError;
 
@@ -12,41 +14,45 @@ use crate::register;
 
 /// The flags and configuration keys of each protocol of a list. The default has no protocols.
 #[derive(Clone, Debug, Default)]
-pub struct ProtocolArgs(pub(super) Vec<Box<dyn AnyArgs>>);
+pub struct ProtocolArgs {
+    pub(super) args: Vec<Box<dyn AnyArgs>>,
+    pub(super) presets: Presets,
+}
 
 impl ProtocolArgs {
     /// # Panics
     ///
     /// If the protocol is not in the list.
     pub fn get<P: Protocol>(&self) -> &P::Args {
-        let mut all = self.0.iter().map(|args| &**args as &dyn Any);
+        let mut all = self.args.iter().map(|args| &**args as &dyn Any);
         &all.find_map(|args| args.downcast_ref::<ArgsOf<P>>()).expect(IS_LISTED).0
     }
 
     /// Like `get`.
     pub fn get_mut<P: Protocol>(&mut self) -> &mut P::Args {
-        let mut all = self.0.iter_mut().map(|args| &mut **args as &mut dyn Any);
+        let mut all = self.args.iter_mut().map(|args| &mut **args as &mut dyn Any);
         &mut all.find_map(|args| args.downcast_mut::<ArgsOf<P>>()).expect(IS_LISTED).0
     }
 
     /// The arguments of each door, for `NodeSettings`.
     pub fn per_door(&self) -> Vec<&dyn Any> {
-        self.0.iter().map(|args| args.inner()).collect()
+        self.args.iter().map(|args| args.inner()).collect()
     }
 
     /// Fills each key that is not set in `self` with its value from `file`. Both must have the same
     /// protocols, unless one of them has none.
     #[must_use]
     pub fn or(self, file: ProtocolArgs) -> ProtocolArgs {
-        if self.0.is_empty() {
+        if self.args.is_empty() {
             return file;
         }
-        if file.0.is_empty() {
+        if file.args.is_empty() {
             return self;
         }
 
-        assert_eq!(self.0.len(), file.0.len(), "the arguments have different protocols");
-        ProtocolArgs(self.0.into_iter().zip(file.0).map(|(args, file)| args.or(file)).collect())
+        assert_eq!(self.args.len(), file.args.len(), "the arguments have different protocols");
+        let args = self.args.into_iter().zip(file.args).map(|(args, file)| args.or(file));
+        ProtocolArgs { args: args.collect(), presets: self.presets }
     }
 
     /// Returns the addresses of all listeners, and the configuration of each protocol.
@@ -56,12 +62,35 @@ impl ProtocolArgs {
     ) -> Result<(ListenAddresses, ProtocolConfigs), ConfigError> {
         let mut all_addresses = Vec::new();
         let mut configs = Vec::new();
-        for args in &self.0 {
+        for args in &self.args {
             let (addresses, config) = args.validate(node)?;
             all_addresses.extend(addresses);
             configs.push(config);
         }
-        Ok((all_addresses, ProtocolConfigs(configs)))
+        Ok((all_addresses, self.presets.apply(ProtocolConfigs(configs))))
+    }
+}
+
+/// The functions that were passed to `Protocols::with_preset`.
+#[derive(Clone, Default)]
+pub(super) struct Presets(Vec<Preset>);
+
+type Preset = Arc<dyn Fn(&mut ProtocolConfigs) + Send + Sync>;
+
+impl Presets {
+    pub fn push<P: Protocol>(&mut self, preset: impl Fn(&mut P::Config) + Send + Sync + 'static) {
+        self.0.push(Arc::new(move |configs| preset(configs.get_mut::<P>())));
+    }
+
+    pub fn apply(&self, mut configs: ProtocolConfigs) -> ProtocolConfigs {
+        self.0.iter().for_each(|preset| preset(&mut configs));
+        configs
+    }
+}
+
+impl fmt::Debug for Presets {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Presets").finish_non_exhaustive()
     }
 }
 
