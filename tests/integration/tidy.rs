@@ -104,6 +104,18 @@ fn the_engine_depends_on_no_protocol_even_for_tests() {
     }
 }
 
+/// The previous test covers all that `quorate-engine` depends on.
+#[test]
+fn the_example_builds_only_the_engine() {
+    let manifest = read_manifest("examples/map");
+    let folders = crate_folders();
+    let tables = ["dependencies", "dev-dependencies"].map(|key| manifest[key].as_table().unwrap());
+
+    let names = tables.into_iter().flat_map(toml::Table::keys);
+    let our_crates: Vec<&String> = names.filter(|name| folders.contains_key(*name)).collect();
+    assert_eq!(our_crates, ["quorate-engine"]);
+}
+
 #[test]
 fn protocols_share_only_the_keys_and_the_codecs() {
     const SHARED: [&str; 3] =

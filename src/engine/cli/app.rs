@@ -8,13 +8,15 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::{ArgMatches, FromArgMatches, Subcommand};
+use quorate_api::RealmId;
 use quorate_runtime::Registry;
+use quorate_state_machine::StateMachine;
 
 use crate::config_file::{self, ConfigArgs, ConfigFormat};
 use crate::plugin::{CommandKind, Commands, HelperProgram, Plugin};
 use crate::{
-    dev, doctor, error, format, inspect, lost, manual, member, serve, snapshot, status, top, trace,
-    transfer,
+    dev, doctor, error, format, inspect, lost, manual, member, serve, snapshot, state_machine,
+    status, top, trace, transfer,
 };
 
 #[derive(Subcommand)]
@@ -111,6 +113,19 @@ impl App {
         self.exit_status_help += plugin.exit_status_help;
         self.helper_programs.extend(plugin.helper_program);
         self
+    }
+
+    /// Adds a state machine, a port for its clients, and the subcommands `command` and `query`.
+    ///
+    /// The log and the checkpoints store `id`, so it must be the same on all members, and must
+    /// never change.
+    ///
+    /// # Panics
+    ///
+    /// If `id` is one of the reserved ids from 0 to 15, or if the app already has a state machine.
+    pub fn state_machine<S: StateMachine>(mut self, id: RealmId) -> App {
+        self.registry.protocols = quorate_state_machine::register::<S>(self.registry.protocols, id);
+        self.with(state_machine::plugin())
     }
 
     /// Runs what this process's command line asks for, and returns its exit status.

@@ -27,6 +27,7 @@ pub mod serve;
 mod signals;
 pub mod snapshot;
 mod snapshot_chunks;
+pub mod state_machine;
 mod status;
 mod table;
 mod top;

@@ -1,0 +1,122 @@
+//! Passes the requests of clients to the realm of a state machine.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use quorate_api::RealmId;
+use quorate_api::door::{
+    Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, StopReason, TlsMode,
+    WriteHeader,
+};
+use quorate_base::Identity;
+use quorate_base::ports::Listener;
+
+use crate::realm;
+use crate::wire::{self, GREETING, HEADER_BYTES, Header, Kind, REQUEST_MAX, Status};
+
+/// This door's only listener.
+pub const LISTENER: Listener = Listener { door: RequestDoor::ID, index: 0 };
+
+/// The name of the listener's flag, and its key in `cluster.json`.
+pub const LISTENER_NAME: &str = "listen";
+
+/// The door authenticates nobody by itself, so only this host can reach it by default.
+pub const DEFAULT_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7430);
+
+/// The door of a state machine.
+///
+/// A connection has no state here. The id of a request travels through the engine as its token, and
+/// the edge's permits limit the number of pending requests.
+pub struct RequestDoor {
+    realm: RealmId,
+}
+
+impl RequestDoor {
+    pub fn new(realm: RealmId) -> RequestDoor {
+        RequestDoor { realm }
+    }
+
+    /// Handles the request at the start of `bytes`. Returns its size, or why it must wait.
+    fn take_request(&self, cx: &mut Cx<'_>, bytes: &[u8]) -> Result<usize, StopReason> {
+        let header = bytes.first_chunk().ok_or(StopReason::NeedBytes(HEADER_BYTES))?;
+        let header = Header::decode(header);
+        if header.body_len > REQUEST_MAX {
+            // The bytes may be in another protocol, so the next frame cannot be found.
+            refuse(cx, header.id, Status::TooLarge);
+            cx.close("a request is too large");
+            return Err(StopReason::SessionBusy);
+        }
+
+        let frame_len = HEADER_BYTES + header.body_len;
+        let body = bytes.get(HEADER_BYTES..frame_len).ok_or(StopReason::NeedBytes(frame_len))?;
+        if !cx.can_admit() {
+            return Err(StopReason::NoPermits);
+        }
+
+        self.submit(cx, header, body);
+        Ok(frame_len)
+    }
+
+    fn submit(&self, cx: &mut Cx<'_>, header: Header, body: &[u8]) {
+        let id = header.id;
+        let copy_body = |out: &mut Vec<u8>| out.extend_from_slice(body);
+
+        match Kind::from_code(header.code) {
+            None => refuse(cx, id, Status::UnknownKind),
+            // Once a command is submitted, its client can only wait. A refusal lets the client try
+            // another server.
+            Some(Kind::Command | Kind::Query) if !cx.is_serving => refuse(cx, id, Status::NoQuorum),
+            Some(Kind::Command) => {
+                cx.write(&WriteHeader::new(self.realm, realm::APPLY), id, copy_body);
+            }
+            Some(Kind::Query) => cx.read(self.realm, Consistency::Linearizable, id, copy_body),
+            Some(Kind::LocalQuery) => cx.read(self.realm, Consistency::Local, id, copy_body),
+        }
+    }
+}
+
+impl Door for RequestDoor {
+    type Session = ();
+
+    const ID: u32 = 16;
+    const NAME: &'static str = "state_machine";
+    const LISTENERS: &'static [ListenerSpec] = &[ListenerSpec {
+        tls: TlsMode::ClientAuth,
+        dev_port: Some(DEFAULT_ADDRESS.port()),
+        ..ListenerSpec::plain(LISTENER_NAME)
+    }];
+
+    fn open(&mut self, cx: &mut Cx<'_>, _: Listener, _: SocketAddr, _: Option<&Identity>) {
+        cx.out().extend_from_slice(&GREETING);
+    }
+
+    fn on_bytes(&mut self, _: &mut (), cx: &mut Cx<'_>, bytes: &[u8]) -> Consumed {
+        let mut offset = 0;
+        loop {
+            match self.take_request(cx, &bytes[offset..]) {
+                Ok(frame_len) => offset += frame_len,
+                Err(stop) => return Consumed { bytes: offset, stop },
+            }
+        }
+    }
+
+    fn on_outcome(&mut self, _: &mut (), cx: &mut Cx<'_>, id: u64, outcome: Outcome<'_>) {
+        let (status, body) = match outcome {
+            Outcome::Done { reply, .. } => realm::split_reply(reply),
+            Outcome::Unknown => (Status::OutcomeUnknown, &[][..]),
+        };
+        wire::write_response(cx.out(), status, id, body);
+    }
+
+    fn on_read_result(&mut self, _: &mut (), cx: &mut Cx<'_>, id: u64, result: ReadResult<'_>) {
+        match result {
+            ReadResult::Reply(reply) => wire::write_response(cx.out(), Status::Done, id, reply),
+            ReadResult::Unconfirmed => refuse(cx, id, Status::NoQuorum),
+            _ => unreachable!("the door issues only plain reads, and the realm has no views"),
+        }
+    }
+}
+
+/// Responds to a request that is not executed.
+fn refuse(cx: &mut Cx<'_>, id: u64, status: Status) {
+    wire::write_response(cx.out(), status, id, &[]);
+}
