@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use quorate_api::Realms;
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{Index, NodeId};
 use quorate_wal as wal;
@@ -10,7 +11,7 @@ use quorate_wal::message::Base;
 use crate::cluster::Cluster;
 use crate::disk::VirtualDisk;
 use crate::environment::Environment;
-use crate::host::{Host, expected_owner};
+use crate::host::{Host, expected_owner, realms};
 use crate::oracles::decode_root;
 
 /// Whether the cluster cannot serve because committed data is missing from all disks.
@@ -35,6 +36,7 @@ fn reports_lost_keys(cluster: &Cluster) -> bool {
 /// Whether the disks together hold all committed batches after the newest intact snapshot, or from
 /// index 1 on if there is no such snapshot.
 fn is_recoverable(env: &mut Environment) -> bool {
+    let realms = realms(&env.swarm);
     let mut newest_snapshot = Index(0);
     let mut intact_indexes = BTreeSet::new();
     for host in env.cluster.iter_mut() {
@@ -47,7 +49,7 @@ fn is_recoverable(env: &mut Environment) -> bool {
             recovery.log.slots().filter(|slot| slot.is_present() && slot.index > base);
         intact_indexes.extend(present_slots.map(|slot| slot.index));
 
-        newest_snapshot = newest_snapshot.max(newest_intact_snapshot(&mut host.disk));
+        newest_snapshot = newest_snapshot.max(newest_intact_snapshot(&mut host.disk, &realms));
     }
 
     (newest_snapshot.0 + 1..=env.oracles.commit_index().0)
@@ -55,18 +57,15 @@ fn is_recoverable(env: &mut Environment) -> bool {
 }
 
 /// The index of the newest snapshot that loads from this disk, or 0.
-fn newest_intact_snapshot(disk: &mut VirtualDisk) -> Index {
+fn newest_intact_snapshot(disk: &mut VirtualDisk, realms: &Realms) -> Index {
     let mut newest_index = Index(0);
     for file in disk.snapshot_files() {
         let Some(index) = file.snapshot_index() else { continue };
         let is_intact = decode_root(&disk.contents()[&file]).is_some_and(|root| {
             let base = Base { index, ..Base::default() };
-            quorate_checkpoint::load(
-                &quorate_all_protocols::realms(),
-                base,
-                &root,
-                |file, offset, buf| BlockingDisk::read(disk, file, offset, buf),
-            )
+            quorate_checkpoint::load(realms, base, &root, |file, offset, buf| {
+                BlockingDisk::read(disk, file, offset, buf)
+            })
             .is_ok()
         });
         if is_intact {

@@ -2,7 +2,7 @@
 //! which of them exist.
 
 use anyhow::Result;
-use quorate_base::{ConnId, Nanos, NodeId};
+use quorate_base::{ConnId, Nanos, NodeId, Rng};
 
 use crate::callers::first_seconds::{Door, FirstSeconds};
 use crate::callers::{Callers, CatalogOracle};
@@ -10,14 +10,16 @@ use crate::environment::Environment;
 use crate::faults::SwarmConfig;
 use crate::net::OwnedNetEvent;
 use crate::sessions::SessionClients;
+use crate::state_machine::StateMachineClients;
 
 /// Each method does nothing for a group of clients that the world lacks. `first_seconds` exists
-/// only beside `callers`.
+/// only beside `callers`, and `state_machine` only in their place.
 #[derive(Default)]
 pub struct DoorClients {
     sessions: Option<Box<SessionClients>>,
     callers: Option<Box<Callers>>,
     first_seconds: Option<Box<FirstSeconds>>,
+    state_machine: Option<Box<StateMachineClients>>,
 }
 
 impl DoorClients {
@@ -38,6 +40,11 @@ impl DoorClients {
         self.first_seconds = Some(Box::new(FirstSeconds::start(env, callers)));
     }
 
+    pub fn add_state_machine_clients(&mut self, env: &mut Environment, rng: Rng) {
+        env.swarm.has_door_clients = true;
+        self.state_machine = Some(Box::new(StateMachineClients::start(env, rng)));
+    }
+
     // The clients' own events.
 
     pub fn step_session_client(&mut self, env: &mut Environment, index: usize) {
@@ -49,6 +56,9 @@ impl DoorClients {
     pub fn step_caller(&mut self, env: &mut Environment, client_id: usize) {
         if let Some(callers) = &mut self.callers {
             callers.step(env, client_id);
+        }
+        if let Some(clients) = &mut self.state_machine {
+            clients.step(env, client_id);
         }
     }
 
@@ -76,6 +86,10 @@ impl DoorClients {
         client_id: usize,
         event: OwnedNetEvent,
     ) {
+        if let Some(clients) = &mut self.state_machine {
+            return clients.on_event(env, client_id, event);
+        }
+
         let Some(callers) = &mut self.callers else { return };
         match (Door::of_reader(client_id), &mut self.first_seconds) {
             (None, _) => callers.on_event(env, client_id, event),
@@ -160,6 +174,7 @@ impl DoorClients {
     /// Describes why these clients keep the run from ending, or returns `None` if they do not.
     pub fn busy_reason(&self, env: &Environment) -> Option<String> {
         let reason = self.sessions.as_ref().and_then(|sessions| sessions.busy_reason());
+        let reason = reason.or_else(|| self.state_machine.as_ref()?.busy_reason());
         reason.or_else(|| self.callers.as_ref()?.busy_reason(env))
     }
 
@@ -169,6 +184,9 @@ impl DoorClients {
         }
         if let Some(callers) = &self.callers {
             callers.check_final_state(&env.cluster)?;
+        }
+        if let Some(clients) = &self.state_machine {
+            clients.check_final_state(&env.cluster)?;
         }
         Ok(())
     }

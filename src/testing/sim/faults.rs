@@ -214,6 +214,8 @@ pub struct SwarmConfig {
     pub has_lock_recipes: bool,
     /// Whether the nodes serve Consul's DNS interface.
     pub has_dns: bool,
+    /// Whether the nodes also run a user's state machine.
+    pub has_state_machine: bool,
     /// Cores per machine. With three or more, a node has several threads.
     pub cores: usize,
 }
@@ -379,6 +381,7 @@ impl SwarmConfig {
             has_consul_clients: false,
             has_lock_recipes: false,
             has_dns: false,
+            has_state_machine: false,
             has_large_requests: true,
             work_limits: None,
             cores: 1,

@@ -31,6 +31,7 @@ use quorate_pipeline::node::{AdminChannels, CoreStages, Tuning};
 use quorate_pipeline::order::OrderLimits;
 use quorate_pipeline::stage_group::Ports;
 use quorate_replica::Replica;
+use quorate_state_machine::RequestDoor;
 use quorate_tables::Envelope;
 use quorate_wal::{self as wal, ExpectedOwner, OpenError, RecoveryReport};
 use quorate_zookeeper::door as zk;
@@ -45,8 +46,9 @@ use crate::disk::VirtualDisk;
 use crate::faults::SwarmConfig;
 use crate::net::{
     DNS_CLIENT, FIRST_CONSUL_CLIENT, FIRST_ETCD_CLIENT, FIRST_ZK_CLIENT, NodeNet, OwnedNetEvent,
-    VirtualNet, address, as_caller, as_session_client, node_at,
+    STATE_MACHINE_CLIENTS, VirtualNet, address, as_caller, as_session_client, node_at,
 };
+use crate::state_machine::{self, Tickets};
 
 pub const CLUSTER: ClusterId = ClusterId(0x51a7);
 
@@ -242,8 +244,14 @@ pub fn tuning(swarm: &SwarmConfig, seed: u64) -> Tuning {
     tuning
 }
 
-fn realms(swarm: &SwarmConfig) -> quorate_api::Realms {
-    let mut configs = quorate_all_protocols::protocols().default_configs();
+/// The realms of a node in this world.
+pub fn realms(swarm: &SwarmConfig) -> quorate_api::Realms {
+    let mut protocols = quorate_all_protocols::protocols();
+    if swarm.has_state_machine {
+        protocols = quorate_state_machine::register::<Tickets>(protocols, state_machine::REALM);
+    }
+
+    let mut configs = protocols.default_configs();
     let kv = &mut configs.get_mut::<quorate_native::Native>().kv;
     kv.page_sizes = swarm.page_sizes;
     if swarm.has_zk_clients {
@@ -591,13 +599,16 @@ fn build_edge(
     let optional_doors =
         [native.map(AnyDoor::new), consul.map(AnyDoor::new), consul_dns.map(AnyDoor::new)];
     optional_doors.into_iter().flatten().for_each(|door| doors.insert(door));
+    if swarm.has_state_machine {
+        doors.insert(RequestDoor::new(state_machine::REALM));
+    }
 
     Edge::new(
         origin,
         RequestLimits::default(),
         ConnectionLimits::default(),
         doors,
-        &quorate_all_protocols::realms(),
+        &realms(swarm),
         channels,
     )
 }
@@ -613,6 +624,9 @@ pub fn with_event<R>(event: OwnedNetEvent, handler: impl FnOnce(NetEvent<'_>) ->
                 Some(FIRST_CONSUL_CLIENT..) => consul::LISTENER,
                 Some(FIRST_ETCD_CLIENT..) => etcd::CLIENT_LISTENER,
                 Some(FIRST_ZK_CLIENT..) => zk::PLAIN_LISTENER,
+                Some(index) if STATE_MACHINE_CLIENTS.contains(&index) => {
+                    quorate_state_machine::LISTENER
+                }
                 Some(_) => native::LISTENER,
                 None => Listener::PEERS,
             };

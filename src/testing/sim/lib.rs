@@ -59,6 +59,7 @@ mod service;
 mod sessions;
 mod setup;
 mod stale_writes;
+mod state_machine;
 pub mod stats;
 mod storage;
 #[cfg(test)]

@@ -14,8 +14,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
 pub use addresses::{
-    DNS_CLIENT, FIRST_CONSUL_CLIENT, FIRST_ETCD_CLIENT, FIRST_ZK_CLIENT, address, as_caller,
-    as_outsider, as_session_client, caller_id, node_at, outsider_id, session_client_id,
+    DNS_CLIENT, FIRST_CONSUL_CLIENT, FIRST_ETCD_CLIENT, FIRST_ZK_CLIENT, STATE_MACHINE_CLIENTS,
+    address, as_caller, as_outsider, as_session_client, caller_id, node_at, outsider_id,
+    session_client_id,
 };
 pub use client_socket::{ClientSocket, DialState, SocketEvent};
 use quorate_base::ports::{CloseReason, Datagrams, Listener, Net};

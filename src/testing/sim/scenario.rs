@@ -38,4 +38,6 @@ pub enum Scenario {
     Outsiders,
     /// Clients of all doors use each node from the moment it starts.
     FirstSeconds,
+    /// Adds a user's state machine, and clients of its door.
+    StateMachine,
 }

@@ -36,6 +36,7 @@ pub fn new_world(scenario: Scenario, seed: u64) -> World {
         Scenario::Storage => storage::new_world(seed),
         Scenario::Outsiders => with_outsiders(seed),
         Scenario::FirstSeconds => first_seconds(seed),
+        Scenario::StateMachine => state_machine(seed),
     }
 }
 
@@ -124,6 +125,22 @@ fn with_callers(seed: u64, swarm: SwarmConfig, mut rng: Rng) -> World {
 fn first_seconds(seed: u64) -> World {
     let mut world = doors(seed, Scenario::FirstSeconds);
     world.door_clients.add_first_seconds(&mut world.env);
+    world
+}
+
+/// Creates a world with the faults of `doors`, in which a user's state machine has the only clients
+/// of a real door.
+fn state_machine(seed: u64) -> World {
+    let mut rng = Rng::new(seed ^ 0x736d << 32);
+    let swarm = SwarmConfig {
+        has_state_machine: true,
+        cores: *rng.pick(&[1, 1, 4]),
+        ..Callers::random_swarm(&mut rng)
+    };
+    let client_rng = rng.fork();
+
+    let mut world = World::new(seed, swarm, rng);
+    world.door_clients.add_state_machine_clients(&mut world.env, client_rng);
     world
 }
 

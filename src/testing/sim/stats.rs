@@ -163,6 +163,11 @@ stats! {
     leaderless_etcd_reads,
     leaderless_consul_reads,
     leaderless_dns_reads,
+    /// The `state_machine` counters count the responses of a user's state machine by their status.
+    state_machine_commands,
+    state_machine_queries,
+    state_machine_refusals,
+    state_machine_unknown_outcomes,
 }
 
 impl Stats {
@@ -216,6 +221,13 @@ impl Stats {
                 ("responses to etcd clients", self.etcd_replies),
                 ("responses to Consul clients", self.consul_replies),
                 ("responses to ZooKeeper clients", self.zk_replies),
+            ],
+            Scenario::StateMachine => vec![
+                ("snapshot installs", self.installs),
+                ("acknowledged commands", self.state_machine_commands),
+                ("answered queries", self.state_machine_queries),
+                ("refused requests", self.state_machine_refusals),
+                ("commands with an unknown outcome", self.state_machine_unknown_outcomes),
             ],
             Scenario::Storage => vec![
                 ("rounds of damage on all members", self.damage_rounds),
@@ -337,6 +349,7 @@ impl fmt::Display for Stats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let scenario = match (self.session_replies, self.native_replies) {
             _ if self.leaderless_native_reads > 0 => Scenario::FirstSeconds,
+            _ if self.state_machine_commands > 0 => Scenario::StateMachine,
             _ if self.damage_rounds > 0 => Scenario::Storage,
             _ if self.keeper_replies > 0 => Scenario::Keeper,
             _ if self.leaders_observed > 0 => Scenario::Elections,

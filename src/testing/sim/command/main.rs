@@ -72,6 +72,9 @@ pub struct Args {
     /// Run worlds in which clients of all doors use each node from the moment it starts.
     #[arg(long, group = "scenario")]
     pub first_seconds: bool,
+    /// Run worlds with a user's state machine and its door.
+    #[arg(long, group = "scenario")]
+    pub state_machine: bool,
     /// Print every event; needs --seed.
     #[arg(long, requires = "seed")]
     pub trace: bool,
@@ -133,6 +136,7 @@ impl Args {
             (self.storage, Scenario::Storage),
             (self.outsiders, Scenario::Outsiders),
             (self.first_seconds, Scenario::FirstSeconds),
+            (self.state_machine, Scenario::StateMachine),
         ];
         flags
             .into_iter()
@@ -208,6 +212,7 @@ fn report_failure(scenario: Scenario, seed: u64, result: &Result<RunResult>) -> 
             Scenario::Storage => " --storage",
             Scenario::Outsiders => " --outsiders",
             Scenario::FirstSeconds => " --first-seconds",
+            Scenario::StateMachine => " --state-machine",
         };
         println!("seed {seed} failed: {failure}\n  quorate-sim{flag} --seed {seed} --trace");
     }

@@ -1,6 +1,7 @@
 //! The machine ids and network addresses of nodes, clients and outsiders (unauthenticated peers).
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::ops::Range;
 
 use quorate_base::NodeId;
 
@@ -29,6 +30,8 @@ pub fn as_caller(node: NodeId) -> Option<usize> {
 }
 
 const CALLER_BASE: u8 = 150;
+/// The caller indexes of the clients of a user's state machine. No native client has one of them.
+pub const STATE_MACHINE_CLIENTS: Range<usize> = 4..7;
 pub const FIRST_ZK_CLIENT: usize = 8;
 pub const FIRST_ETCD_CLIENT: usize = 16;
 pub const FIRST_CONSUL_CLIENT: usize = 24;

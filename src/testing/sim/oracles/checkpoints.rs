@@ -69,7 +69,7 @@ impl Oracles {
 
         let Some(root) = root_at(disk, newest_base.index) else { return Ok(()) };
         let load_result = quorate_checkpoint::load(
-            &quorate_all_protocols::realms(),
+            core.apply.machine().specs(),
             newest_base,
             &root,
             |file, offset, buf| disk.extent_store.read_intact(file, offset, buf),

@@ -46,6 +46,11 @@ fn several_cores() {
 }
 
 #[test]
+fn state_machine() {
+    check(Scenario::StateMachine, 1..=1);
+}
+
+#[test]
 fn unauthenticated_peers() {
     check(Scenario::Outsiders, 1..=1);
 }
