@@ -16,12 +16,12 @@ use quorate_pipeline::stages::{LastTurns, Stages};
 
 /// Probability that a runnable thread is skipped in one turn.
 const SKIP_CHANCE: f64 = 0.3;
-/// Probability that an edge, apply or storage is slow, and the longest delay. It exceeds the time
-/// that a read waits for a view.
+/// Probability that an edge, the apply stage or the checkpoint stage is slow, and the longest
+/// delay. It exceeds the time that a read waits for a view.
 const DELAY_CHANCE: f64 = 0.2;
 const DELAY_MAX: Nanos = Nanos(500_000);
-/// Probability that a delay of apply or storage is long enough for a whole checkpoint or transfer,
-/// and the longest such delay.
+/// Probability that a delay of the apply or checkpoint stage is long enough for a whole checkpoint
+/// or transfer, and the longest such delay.
 const STALL_CHANCE: f64 = 0.005;
 const STALL_MAX: Nanos = Nanos(50_000_000);
 

@@ -1,6 +1,6 @@
 //! The I/O-free part of a client agent. [`Registry`] holds the services and checks of the agent's
 //! host, schedules their probes, and computes the calls that synchronize the catalog with them. The
-//! agent's sockets and threads are in the root crate.
+//! agent's sockets and threads are in `quorate-consul-cli`.
 
 mod change;
 mod depth;
