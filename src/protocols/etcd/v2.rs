@@ -23,6 +23,7 @@ use quorate_api::{
 };
 use quorate_base::{Nanos, work};
 use quorate_frames::reply::{self, Status};
+use quorate_tables::access::ReadError;
 use quorate_tables::{Command, RealmId, Table};
 
 const NODES: usize = 0;
@@ -193,8 +194,13 @@ impl Realm for V2 {
         self.continue_removal(effects)
     }
 
-    fn query(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> QueryStep {
-        self.execute_query(query.bytes, budget, out).into()
+    fn query(
+        &self,
+        query: &Query<'_>,
+        budget: &mut QueryBudget,
+        out: &mut Vec<u8>,
+    ) -> Result<QueryStep, ReadError> {
+        Ok(self.execute_query(query.bytes, budget, out).into())
     }
 
     fn is_partially_applied(&self) -> bool {

@@ -2,9 +2,11 @@
 //! znode, its children with their `Stat`s and data, or all its descendants.
 
 use quorate_api::{BYTES_PER_VISIT, QueryCursor};
+use quorate_tables::access::Fallible;
 
 use super::super::acl::{AuthIds, perm};
 use super::super::apply::ACL_BYTES_PER_VISIT;
+use super::super::failure::Failure;
 use super::super::jute::{self, Reader, Stat, Write};
 use super::super::node::{Node, NodeKind};
 use super::super::ops::{WatchedPath, code, op};
@@ -122,9 +124,10 @@ impl Tree {
         cursor: &mut QueryCursor,
         visits: &mut usize,
         out: &mut Vec<u8>,
-    ) -> Result<bool, i32> {
+        access: Fallible,
+    ) -> Result<bool, Failure> {
         let path = request.target.path.ok_or(code::MARSHALLING_ERROR)?;
-        let parent = self.authorized_node(path, perm::READ, ids)?;
+        let parent = self.authorized_node(path, perm::READ, ids, access)?;
         let mut key = Vec::new();
         let mut child_path = Vec::new();
         let mut result = Ok(());
@@ -153,19 +156,25 @@ impl Tree {
                 }
                 (out.len() - start_len) / BYTES_PER_VISIT
             };
-            let is_done = prefix.is_none_or(|prefix| {
-                self.store.scan_prefix(&prefix, cursor, visits, |cursor, stored_key, node| {
-                    if result.is_ok() && !is_full(cursor) && request.needs_child_acls() {
-                        result = self.check_acl(node.acl(), perm::READ, ids);
-                    }
-                    if result.is_err() || is_full(cursor) {
-                        return 0;
-                    }
-                    stored_key.copy_to(&mut key);
-                    paths::key_to_path(&key, &mut child_path);
-                    write_entry(cursor, &child_path, node) + self.acl_cost(node)
-                })
-            });
+            let is_done = prefix.map_or(Ok(true), |prefix| {
+                self.store.scan_prefix(
+                    &prefix,
+                    cursor,
+                    visits,
+                    access,
+                    |cursor, stored_key, node| {
+                        if result.is_ok() && !is_full(cursor) && request.needs_child_acls() {
+                            result = self.check_acl(node.acl(), perm::READ, ids);
+                        }
+                        if result.is_err() || is_full(cursor) {
+                            return 0;
+                        }
+                        stored_key.copy_to(&mut key);
+                        paths::key_to_path(&key, &mut child_path);
+                        write_entry(cursor, &child_path, node) + self.acl_cost(node)
+                    },
+                )
+            })?;
             result?;
             let count_offset = cursor.response_offset + cursor.bytes as usize;
             out[count_offset..count_offset + 4]
