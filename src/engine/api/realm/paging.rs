@@ -10,8 +10,8 @@ use crate::loss::Loss;
 
 /// Lets the engine evict the leaves of some tables, and load them again before they are needed.
 ///
-/// The realm must name each such table by a `quorate_tables::Paged` position. Its reads then need an
-/// access and return a `Result`; see `quorate_tables::access`.
+/// The realm must name each such table by a `quorate_tables::Paged` position. Its reads then need
+/// an access and return a `Result`; see `quorate_tables::access`.
 ///
 /// An evicted leaf may turn out to be damaged. The engine then repairs it from a peer. If no member
 /// has an intact copy, the leaf is *lost*, and an operator may drop its records; see the module

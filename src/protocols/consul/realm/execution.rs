@@ -376,6 +376,7 @@ impl Catalog {
         if self.execution.next_op_offset > 0 {
             self.execution.usage.check_atomic_limit(&self.state, op, access)?;
         }
+
         if op.is_read_only() {
             let Execution { usage, results, errors, .. } = &mut self.execution;
             match *op {
@@ -394,6 +395,10 @@ impl Catalog {
             }
             return Ok(true);
         }
+        self.execute_change(op, is_txn)
+    }
+
+    fn execute_change(&mut self, op: &Op<'_>, is_txn: bool) -> OpOutcome {
         match *op {
             Op::Key(verb, key, entry) => return self.apply_key_op(verb, key, entry, is_txn),
             Op::Node(verb, node) => return self.apply_node_op(verb, node),

@@ -7,7 +7,7 @@ use super::acl::AclKind;
 use super::errors;
 use super::fields::FieldReader;
 use super::ops::{self, Op, Verb};
-use super::records::{Grant, Id, Node};
+use super::records::{Check, Grant, Id, Node, Service};
 use super::rules::{Access, AccessLevel, Resource, Rule, level_for_name, level_for_prefix};
 
 /// The id of the token that applies to requests without a token.
@@ -317,31 +317,11 @@ impl State {
                 Ok(())
             }
             Op::Service(verb, node, service) => {
-                let old_name = self.service(node, service.id).map(|old| old.name);
-                match old_name {
-                    Some(old_name) => require_write(Resource::Service, old_name)?,
-                    None if is_delete(verb) => require_write(Resource::Node, node)?,
-                    None => {}
-                }
-                if is_delete(verb) {
-                    Ok(())
-                } else {
-                    require_write(Resource::Service, service.name)
-                }
+                self.authorize_service(authorizer, node, &service, is_delete(verb))
             }
             Op::Check(_, node, check) | Op::CheckStatus(node, check) => {
-                let old_service_id = self.check(node, check.id).map(|old| old.service);
-                let require_owner_write = |service| match self.service(node, service) {
-                    Some(service) => require_write(Resource::Service, service.name),
-                    None => require_write(Resource::Node, node),
-                };
                 let is_new = matches!(op, Op::Check(verb, ..) if !is_delete(*verb));
-                old_service_id.map_or(Ok(()), require_owner_write)?;
-                if is_new || old_service_id.is_none() {
-                    require_owner_write(check.service)
-                } else {
-                    Ok(())
-                }
+                self.authorize_check(authorizer, node, &check, is_new)
             }
             Op::CreateSession(_, session) => require_write(Resource::Session, session.node),
             Op::DestroySession(id) => self
@@ -360,5 +340,44 @@ impl State {
             // The door has already authorized the requests that produce these operations.
             Op::FireEvent(_) | Op::Autopilot(..) | Op::SetIndexes(..) | Op::SetKeyTtl(..) => Ok(()),
         }
+    }
+
+    fn authorize_service(
+        &self,
+        authorizer: &Authorizer<'_>,
+        node: &str,
+        service: &Service<'_>,
+        is_delete: bool,
+    ) -> Result<(), String> {
+        let require_write =
+            |resource, name: &str| authorizer.require(resource, Access::ToWrite, name.as_bytes());
+
+        let old_name = self.service(node, service.id).map(|old| old.name);
+        match old_name {
+            Some(old_name) => require_write(Resource::Service, old_name)?,
+            None if is_delete => require_write(Resource::Node, node)?,
+            None => {}
+        }
+        if is_delete { Ok(()) } else { require_write(Resource::Service, service.name) }
+    }
+
+    /// `is_new` is true if the operation stores `check`.
+    fn authorize_check(
+        &self,
+        authorizer: &Authorizer<'_>,
+        node: &str,
+        check: &Check<'_>,
+        is_new: bool,
+    ) -> Result<(), String> {
+        let require_write =
+            |resource, name: &str| authorizer.require(resource, Access::ToWrite, name.as_bytes());
+        let old_service_id = self.check(node, check.id).map(|old| old.service);
+        let require_owner_write = |service| match self.service(node, service) {
+            Some(service) => require_write(Resource::Service, service.name),
+            None => require_write(Resource::Node, node),
+        };
+
+        old_service_id.map_or(Ok(()), require_owner_write)?;
+        if is_new || old_service_id.is_none() { require_owner_write(check.service) } else { Ok(()) }
     }
 }

@@ -12,6 +12,15 @@ use super::{EVENTS, NODES, V2, key_to_path, path_to_key, write_error};
 /// piece.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
+fn needs_clock(query: &Query<'_>, node: &ops::Node<'_>) -> bool {
+    node.expires_at > 0 && query.flags & flag::AFTER_CLOCK == 0
+}
+
+/// Whether the last name in the path starts with an underscore.
+fn is_hidden(path: &[u8]) -> bool {
+    path.rsplit(|byte| *byte == b'/').next().is_some_and(|name| name.starts_with(b"_"))
+}
+
 impl V2 {
     pub(super) fn execute_query(
         &self,
@@ -38,29 +47,17 @@ impl V2 {
 
     fn list(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
         let prefix = path_to_key(query.path);
-        let needs_clock =
-            |node: &ops::Node<'_>| node.expires_at > 0 && query.flags & flag::AFTER_CLOCK == 0;
         let (start, mut next_key) = match budget.resume.take() {
             Some(cursor) => (cursor.response_offset, cursor.key),
             None => {
                 let start = out.len();
-                match self.find(query.path) {
-                    Err(error) => {
-                        write_error(out, &error, self.index);
-                        self.count_action(Action::Get, true);
-                        return Progress::Done;
-                    }
-                    Ok(node) if needs_clock(&node) => return self.request_clock(start, out),
-                    Ok(node) => {
-                        reply::begin(out);
-                        Event::begin(out, Action::Get, 0, self.latest_time.0);
-                        Event::put_node(out, query.path, &node);
-                        self.count_action(Action::Get, false);
-                    }
+                if self.begin_list(query, out) == Progress::Done {
+                    return Progress::Done;
                 }
                 (start, [&prefix[..], &[0]].concat())
             }
         };
+
         while let Some((key, record)) =
             self.tables[NODES].first_from(&next_key).filter(|(key, _)| key.starts_with(&prefix))
         {
@@ -72,17 +69,14 @@ impl V2 {
                 });
                 return Progress::Pending;
             }
+
             budget.spend(1, record.len());
             let mut key = key.to_vec();
             let node = ops::Node::decode(record);
             let path = key_to_path(&key);
-            let name = path
-                .iter()
-                .rposition(|byte| *byte == b'/')
-                .map_or(&path[..], |slash| &path[slash + 1..]);
-            let is_hidden = name.first() == Some(&b'_');
+            let is_hidden = is_hidden(&path);
             match node.filter(|_| !is_hidden) {
-                Some(node) if needs_clock(&node) => return self.request_clock(start, out),
+                Some(node) if needs_clock(query, &node) => return self.request_clock(start, out),
                 Some(node) => Event::put_node(out, &path, &node),
                 None => {}
             }
@@ -92,6 +86,7 @@ impl V2 {
                 write_error(out, &(ops::code::INTERNAL, reason.into()), self.index);
                 return Progress::Done;
             }
+
             // Descend only into visible nodes of a recursive query. Every key ends with a 0 byte,
             // so changing that byte to 1 skips the node's descendants.
             if is_hidden || query.flags & flag::RECURSIVE == 0 {
@@ -102,8 +97,28 @@ impl V2 {
             }
             next_key = key;
         }
+
         reply::finish(out, start, Status::Ok, 0, self.index);
         Progress::Done
+    }
+
+    /// Writes the queried node. Returns `Pending` if its descendants must follow.
+    fn begin_list(&self, query: &Query<'_>, out: &mut Vec<u8>) -> Progress {
+        match self.find(query.path) {
+            Err(error) => {
+                write_error(out, &error, self.index);
+                self.count_action(Action::Get, true);
+                Progress::Done
+            }
+            Ok(node) if needs_clock(query, &node) => self.request_clock(out.len(), out),
+            Ok(node) => {
+                reply::begin(out);
+                Event::begin(out, Action::Get, 0, self.latest_time.0);
+                Event::put_node(out, query.path, &node);
+                self.count_action(Action::Get, false);
+                Progress::Pending
+            }
+        }
     }
 
     /// Discards the output from `start` on, and replies that the door must submit a `CLOCK` command

@@ -337,6 +337,7 @@ impl Kv {
         // Otherwise a write would be lost.
         let is_current =
             |revision| revision == self.store.revision && self.move_state.partial_changes == 0;
+
         match (self.move_state.phase, op) {
             (_, MoveOp::Claim) => self.move_state.owner += 1,
             (_, MoveOp::GetState) => {}
@@ -345,19 +346,12 @@ impl Kv {
             (Phase::None | Loading | Following, MoveOp::Start { cluster_id })
                 if !self.move_state.is_sealed =>
             {
-                self.move_state.phase = Loading;
-                self.move_state.cluster_id = cluster_id;
-                self.move_state.verification = None;
-                self.move_state.loads += 1;
-                self.force_watch_resync(effects);
+                self.begin_load(cluster_id, effects)
             }
             (Loading, MoveOp::Clear) => return Ok(self.clear(effects)),
             (Loading, MoveOp::Load { changes }) => self.load(&changes, effects)?,
             (Loading, MoveOp::Loaded { revision, compacted }) => {
-                self.store.revision = self.store.revision.max(revision).max(compacted);
-                self.store.compact_revision = compacted;
-                self.is_freeing_history = true;
-                self.move_state.phase = Following;
+                self.finish_load(revision, compacted)
             }
             // The source's changes still arrive in the phase `Fencing`, up to its last revision.
             (Following | Fencing, MoveOp::Follow { after, changes, complete_revision }) => {
@@ -393,12 +387,7 @@ impl Kv {
             (Returning, MoveOp::Abort) => self.take_over(Leading, ctx.ticks),
             (_, MoveOp::Abort) => {}
             (Fencing, MoveOp::TakeOver { revision }) if is_current(revision) => {
-                self.move_state.switch_revision = revision;
-                self.move_state.replicated_revision = revision;
-                self.move_state.close_reason = None;
-                self.move_state.verification = None;
-                self.move_state.switches += 1;
-                self.take_over(Leading, ctx.ticks);
+                self.complete_switch(revision, ctx.ticks)
             }
             (Leading, MoveOp::Sealed) => self.move_state.is_sealed = true,
             // Compacted history is kept until the source has received it, so more history may now
@@ -439,17 +428,7 @@ impl Kv {
             (Loading | Following | Leading, MoveOp::Finish)
                 if self.move_state.partial_changes == 0 =>
             {
-                let was_primary = self.move_state.is_primary();
-                // Keep the counters, so that they never repeat in a later move.
-                let MoveState { version, owner, loads, fences, switches, .. } = self.move_state;
-                self.move_state =
-                    MoveState { version, owner, loads, fences, switches, ..MoveState::default() };
-                self.store.tables[META].remove(COMPARISON_KEY);
-                self.is_freeing_history = true;
-                self.leader.proposed_compaction = 0;
-                if !was_primary {
-                    self.take_over(Phase::None, ctx.ticks);
-                }
+                self.finish_move(ctx.ticks)
             }
             (Phase::None, _) => return Err(Status::Stale),
             (_, MoveOp::SetSampling { sample_interval }) => {
@@ -459,6 +438,47 @@ impl Kv {
             _ => return Err(Status::Stale),
         }
         Ok(0)
+    }
+
+    fn begin_load(&mut self, cluster_id: u64, effects: &mut Effects) {
+        self.move_state.phase = Phase::Loading;
+        self.move_state.cluster_id = cluster_id;
+        self.move_state.verification = None;
+        self.move_state.loads += 1;
+        self.force_watch_resync(effects);
+    }
+
+    fn finish_load(&mut self, revision: u64, compacted: u64) {
+        self.store.revision = self.store.revision.max(revision).max(compacted);
+        self.store.compact_revision = compacted;
+        self.is_freeing_history = true;
+        self.move_state.phase = Phase::Following;
+    }
+
+    /// Makes this cluster the primary from `revision` on.
+    fn complete_switch(&mut self, revision: u64, now: Nanos) {
+        self.move_state.switch_revision = revision;
+        self.move_state.replicated_revision = revision;
+        self.move_state.close_reason = None;
+        self.move_state.verification = None;
+        self.move_state.switches += 1;
+        self.take_over(Phase::Leading, now);
+    }
+
+    fn finish_move(&mut self, now: Nanos) {
+        let was_primary = self.move_state.is_primary();
+
+        // Keep the counters, so that they never repeat in a later move.
+        let MoveState { version, owner, loads, fences, switches, .. } = self.move_state;
+        self.move_state =
+            MoveState { version, owner, loads, fences, switches, ..MoveState::default() };
+        self.store.tables[META].remove(COMPARISON_KEY);
+        self.is_freeing_history = true;
+        self.leader.proposed_compaction = 0;
+
+        if !was_primary {
+            self.take_over(Phase::None, now);
+        }
     }
 
     /// Records a verification result, unless a failure is already recorded.

@@ -30,6 +30,44 @@ pub fn is_complete(bytes: &[u8]) -> bool {
 /// next zxid on.
 pub fn read(bytes: &[u8], zxid: i64) -> Result<ImportState, ImportError> {
     let mut cursor = Cursor { bytes, reader: Reader::new(bytes) };
+    read_header(&mut cursor)?;
+
+    let mut state = ImportState { zxid, ..ImportState::default() };
+    for _ in 0..cursor.i32()? {
+        let id = cursor.i64()?;
+        let timeout_ms = cursor.i32()?;
+        state.sessions.insert(id, timeout_ms);
+    }
+
+    let mut acls: BTreeMap<i64, Rc<[u8]>> = BTreeMap::new();
+    for _ in 0..cursor.i32()? {
+        let acl_id = cursor.i64()?;
+        acls.insert(acl_id, acl_or_open(cursor.read(Reader::acl_vector)?).into());
+    }
+
+    loop {
+        let offset = cursor.offset();
+        let path = cursor
+            .read(Reader::bytes)?
+            .ok_or_else(|| ImportError::new(offset, "a node without a path"))?;
+        if path == b"/" {
+            break;
+        }
+        let node = read_node(&mut cursor, &acls)?;
+        if state.insert(path, node).is_some() {
+            return Err(ImportError::new(
+                offset,
+                format!("node {} twice", String::from_utf8_lossy(path)),
+            ));
+        }
+    }
+
+    cursor.verify_seal()?;
+    cursor.skip_trailers()?;
+    Ok(state)
+}
+
+fn read_header(cursor: &mut Cursor<'_>) -> Result<(), ImportError> {
     if cursor.i32()? != MAGIC {
         return Err(ImportError::new(
             0,
@@ -44,55 +82,32 @@ pub fn read(bytes: &[u8], zxid: i64) -> Result<ImportState, ImportError> {
         ));
     }
     cursor.i64()?;
-    let mut state = ImportState { zxid, ..ImportState::default() };
-    for _ in 0..cursor.i32()? {
-        let id = cursor.i64()?;
-        let timeout_ms = cursor.i32()?;
-        state.sessions.insert(id, timeout_ms);
-    }
-    let mut acls: BTreeMap<i64, Rc<[u8]>> = BTreeMap::new();
-    for _ in 0..cursor.i32()? {
-        let acl_id = cursor.i64()?;
-        acls.insert(acl_id, acl_or_open(cursor.read(Reader::acl_vector)?).into());
-    }
-    loop {
-        let offset = cursor.offset();
-        let path = cursor
-            .read(Reader::bytes)?
-            .ok_or_else(|| ImportError::new(offset, "a node without a path"))?;
-        if path == b"/" {
-            break;
-        }
-        let data = cursor.read(Reader::bytes)?.map(<[u8]>::to_vec);
-        let acl = match cursor.i64()? {
-            OPEN_ACL_ID => acl_or_open(None).into(),
-            // A fuzzy snapshot may refer to an ACL id that it does not define. Such an ACL denies
-            // all access, unless the log replaces it.
-            acl_id => acls.get(&acl_id).cloned().unwrap_or_default(),
-        };
-        let node = Node {
-            data,
-            acl,
-            czxid: cursor.i64()?,
-            mzxid: cursor.i64()?,
-            ctime: cursor.i64()?,
-            mtime: cursor.i64()?,
-            version: cursor.i32()?,
-            cversion: cursor.i32()?,
-            aversion: cursor.i32()?,
-            owner: cursor.i64()?,
-            pzxid: cursor.i64()?,
-        };
-        if state.insert(path, node).is_some() {
-            return Err(ImportError::new(
-                offset,
-                format!("node {} twice", String::from_utf8_lossy(path)),
-            ));
-        }
-    }
-    cursor.verify_seal()?;
-    cursor.skip_trailers()?;
-    Ok(state)
+    Ok(())
+}
+
+/// Reads the fields that follow a znode's path.
+fn read_node(cursor: &mut Cursor<'_>, acls: &BTreeMap<i64, Rc<[u8]>>) -> Result<Node, ImportError> {
+    let data = cursor.read(Reader::bytes)?.map(<[u8]>::to_vec);
+    let acl = match cursor.i64()? {
+        OPEN_ACL_ID => acl_or_open(None).into(),
+        // A fuzzy snapshot may refer to an ACL id that it does not define. Such an ACL denies
+        // all access, unless the log replaces it.
+        acl_id => acls.get(&acl_id).cloned().unwrap_or_default(),
+    };
+
+    Ok(Node {
+        data,
+        acl,
+        czxid: cursor.i64()?,
+        mzxid: cursor.i64()?,
+        ctime: cursor.i64()?,
+        mtime: cursor.i64()?,
+        version: cursor.i32()?,
+        cversion: cursor.i32()?,
+        aversion: cursor.i32()?,
+        owner: cursor.i64()?,
+        pzxid: cursor.i64()?,
+    })
 }
 
 struct Cursor<'a> {

@@ -2,6 +2,7 @@
 //! znode, its children with their `Stat`s and data, or all its descendants.
 
 use quorate_api::{BYTES_PER_VISIT, QueryCursor};
+use quorate_tables::Key;
 use quorate_tables::access::Fallible;
 
 use super::super::acl::{AuthIds, perm};
@@ -99,6 +100,11 @@ impl<'a> ListRequest<'a> {
             .collect()
     }
 
+    fn includes(&self, node: Node<'_>) -> bool {
+        let is_ephemeral = matches!(node.kind(), NodeKind::Ephemeral { .. });
+        self.ephemeral_filter.is_none_or(|ephemeral_filter| ephemeral_filter == is_ephemeral)
+    }
+
     /// Whether each child's ACL must be checked. The parent's ACL is enough only if the response
     /// reveals nothing but the children's names.
     fn needs_child_acls(&self) -> bool {
@@ -106,6 +112,17 @@ impl<'a> ListRequest<'a> {
             || self.with_stats
             || self.with_data
             || self.op == op::LIST_RECURSIVE
+    }
+}
+
+impl Column {
+    fn write(self, path: &[u8], node: Node<'_>, out: &mut Vec<u8>) {
+        match self {
+            Column::Names => out.put_bytes(paths::split(path).1),
+            Column::Paths => out.put_bytes(path),
+            Column::Stats => node.stat().write(out),
+            Column::Data => out.put_bytes(node.data().unwrap_or_default()),
+        }
     }
 }
 
@@ -132,6 +149,7 @@ impl Tree {
         let mut child_path = Vec::new();
         let mut result = Ok(());
         let is_full = |cursor: &QueryCursor| cursor.count == u64::from(request.limit);
+
         for (column, prefix) in request.scans(path).into_iter().skip(cursor.finished_scans) {
             // Each scan starts a new vector, except that all `Paths` scans share one.
             if cursor.key.is_empty() && (column != Column::Paths || cursor.finished_scans == 0) {
@@ -139,43 +157,30 @@ impl Tree {
                 cursor.count = 0;
                 out.put_i32(0);
             }
-            let mut write_entry = |cursor: &mut QueryCursor, name: &[u8], node: Node<'_>| {
-                let start_len = out.len();
-                let is_ephemeral = matches!(node.kind(), NodeKind::Ephemeral { .. });
-                if request
-                    .ephemeral_filter
-                    .is_none_or(|ephemeral_filter| ephemeral_filter == is_ephemeral)
-                {
-                    cursor.count += 1;
-                    match column {
-                        Column::Names => out.put_bytes(paths::split(name).1),
-                        Column::Paths => out.put_bytes(name),
-                        Column::Stats => node.stat().write(out),
-                        Column::Data => out.put_bytes(node.data().unwrap_or_default()),
-                    }
+
+            let visit = |cursor: &mut QueryCursor, stored_key: Key<'_>, node: Node<'_>| {
+                if result.is_ok() && !is_full(cursor) && request.needs_child_acls() {
+                    result = self.check_acl(node.acl(), perm::READ, ids);
                 }
-                (out.len() - start_len) / BYTES_PER_VISIT
+                if result.is_err() || is_full(cursor) {
+                    return 0;
+                }
+
+                stored_key.copy_to(&mut key);
+                paths::key_to_path(&key, &mut child_path);
+                let start_len = out.len();
+                if request.includes(node) {
+                    cursor.count += 1;
+                    column.write(&child_path, node, out);
+                }
+                (out.len() - start_len) / BYTES_PER_VISIT + self.acl_cost(node)
             };
-            let is_done = prefix.map_or(Ok(true), |prefix| {
-                self.store.scan_prefix(
-                    &prefix,
-                    cursor,
-                    visits,
-                    access,
-                    |cursor, stored_key, node| {
-                        if result.is_ok() && !is_full(cursor) && request.needs_child_acls() {
-                            result = self.check_acl(node.acl(), perm::READ, ids);
-                        }
-                        if result.is_err() || is_full(cursor) {
-                            return 0;
-                        }
-                        stored_key.copy_to(&mut key);
-                        paths::key_to_path(&key, &mut child_path);
-                        write_entry(cursor, &child_path, node) + self.acl_cost(node)
-                    },
-                )
-            })?;
+            let is_done = match prefix {
+                Some(prefix) => self.store.scan_prefix(&prefix, cursor, visits, access, visit)?,
+                None => true,
+            };
             result?;
+
             let count_offset = cursor.response_offset + cursor.bytes as usize;
             out[count_offset..count_offset + 4]
                 .copy_from_slice(&(cursor.count as i32).to_be_bytes());
