@@ -107,8 +107,10 @@ workloads = [
 ]
 targets = [{ what = "notes", workload = "b", figure = "notes", system = "null" }]"#;
     fs::write(dir.path().join("s.toml"), suite).unwrap();
+
+    // Each node takes ten ports, so no other test may use those up to 25819.
     assert_output(
-        &loadgen_in(dir.path(), "suite s.toml --results out --first-port 25760"),
+        &loadgen_in(dir.path(), "suite s.toml --results out --first-port 25800"),
         0,
         &["782"],
     );
