@@ -5,6 +5,16 @@
 //! Start with [`Apply::turn`]. This file decides in which order the parts run. Each part owns the
 //! state of one task, and reaches the machine and the other stages through the `Context`.
 //!
+//! A committed command passes through these methods:
+//!
+//! | step | method |
+//! |---|---|
+//! | The command is taken from its batch. | `Apply::apply_batch` |
+//! | The leaves that it needs are loaded. | `Apply::load_and_apply` |
+//! | It is executed. | `Apply::apply_command`, `OutcomeCollector::run`, `Machine::apply` |
+//! | Its reply and its changes are kept. | `OutcomeCollector::collect` |
+//! | They go to the edges. | `OutcomeCollector::send` |
+//!
 //! | module | task |
 //! |---|---|
 //! | `batches` | the committed batches, and the position of the next command |

@@ -1,10 +1,10 @@
 //! The order stage groups commands into batches, runs consensus, and passes committed batches to
 //! the apply stage.
 //!
-//! A batch holds the commands that arrived while earlier batches were in flight. A small batch
-//! waits up to a millisecond for more commands. Commands from local edges are kept until they are
-//! applied locally, and are resent to every new leader until they expire. The apply stage drops
-//! duplicates by origin and sequence.
+//! A batch holds the commands that arrived while earlier batches were in flight. A small batch may
+//! wait briefly for more commands; see `Order::is_batch_due`. Commands from local edges are kept
+//! until they are applied locally, and are resent to every new leader until they expire. The apply
+//! stage drops duplicates by origin and sequence.
 //!
 //! [`Order::turn`] lists the stage's work. A write passes through these methods:
 //!
@@ -15,7 +15,7 @@
 //! | The batch goes to the WAL stage and to the followers. | `Order::execute_effect` |
 //! | This disk has the batch. | `Order::on_durable` |
 //! | A follower's disk has the batch. | `Order::on_message` |
-//! | A majority has the batch, so the replica commits it. | inside the two calls above |
+//! | A majority has the batch, so it is committed. | `Replica::try_commit`, from both calls |
 //! | The batch goes to the apply stage. | `ApplyFeed::send_committed` |
 //!
 //! Each submodule holds one part of the stage. A part owns its state, and borrows the replica and

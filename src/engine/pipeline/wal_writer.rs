@@ -224,6 +224,7 @@ impl WalWriter {
     fn handle_request(&mut self, request: WalIn, disk: &mut impl Disk) {
         match request {
             WalIn::Append { epoch, batch } => self.appender.enqueue(epoch, batch),
+            // The order stage's `Announcer` sends this message.
             WalIn::Committed(commit) => self.log.commit = self.log.commit.max(commit),
             WalIn::SaveHardState(hard_state) => {
                 self.superblock.set_hard_state(hard_state);

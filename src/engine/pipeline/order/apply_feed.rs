@@ -116,11 +116,11 @@ impl ApplyFeed {
         mut on_sent: impl FnMut(&Batch, &Log),
     ) {
         let log = replica.log();
-        let commit = replica.applicable_index();
+        let applicable = replica.applicable_index();
         let queue_bytes_max = QUEUE_LIMIT_FACTOR * limits.read_ahead_bytes;
         self.is_at_limit = false;
 
-        let last_index = self.send_drops(log, commit, channels);
+        let last_index = self.send_drop_commands(log, applicable, channels);
         while self.last_sent < last_index
             && !self.is_loading
             && channels.free_apply_slots() > RESERVED_SLOTS
@@ -132,7 +132,7 @@ impl ApplyFeed {
 
             let batches = self.take_batches(log, last_index, limits.apply_batches_max);
             if batches.is_empty() {
-                self.read_ahead(log, commit, limits.read_ahead_bytes, channels);
+                self.read_ahead(log, applicable, limits.read_ahead_bytes, channels);
                 break;
             }
 
@@ -140,12 +140,12 @@ impl ApplyFeed {
             channels.send_to_apply(ApplyIn::Committed(batches));
         }
 
-        self.evict(replica, commit, queue_bytes_max);
+        self.evict(replica, applicable, queue_bytes_max);
     }
 
-    /// Sends the committed drops ahead of their batches. Returns the index up to which batches may
-    /// follow.
-    fn send_drops(&mut self, log: &Log, commit: Index, channels: &mut Channels) -> Index {
+    /// Sends the committed commands that drop lost keys ahead of their batches. Returns the index
+    /// up to which batches may follow.
+    fn send_drop_commands(&mut self, log: &Log, commit: Index, channels: &mut Channels) -> Index {
         self.last_searched = self.last_searched.max(self.last_sent);
         while self.last_searched < commit && !self.is_loading {
             let index = self.last_searched.next();

@@ -1,14 +1,16 @@
 //! The commit index. The leader derives it from the match indexes, and followers learn it from the
 //! leader.
 
-use quorate_base::{Index, Nanos};
+use quorate_base::{Index, Member, Nanos};
 
 use super::Replica;
 use crate::effect::Effect;
+use crate::parts::Peer;
 use crate::trace::TraceEvent;
 
 impl Replica {
-    /// On the leader, commits the batches that are durable on a quorum.
+    /// On the leader, commits the batches that are durable on a quorum. `finish_step` calls this
+    /// method after each acknowledgement, and after each write of the leader's own disk.
     pub(super) fn try_commit(&mut self, now: Nanos) {
         let Some(leader) = self.election.as_leader() else { return };
         let start_index = leader.start_index();
@@ -28,6 +30,7 @@ impl Replica {
     }
 
     /// The highest index that is durable on a majority of the configuration in effect there.
+    /// Unless a membership change is pending, this is `quorum_index` of the newest configuration.
     fn quorum_match_index(&self) -> Index {
         // A configuration is proposed only after its predecessor is committed, so only the last two
         // configurations matter. A node that joined later does not even know the founding
@@ -60,6 +63,16 @@ impl Replica {
         reached
     }
 
+    /// The highest index known to be durable on `member` in this epoch. Zero if the node now runs
+    /// as a different incarnation.
+    pub(super) fn match_index(&self, member: &Member) -> Index {
+        match member.id == self.options.node_id {
+            true if member.has_incarnation(self.incarnation()) => self.durable(),
+            true => Index(0),
+            false => self.peers.find_member(member).map_or(Index(0), Peer::match_index),
+        }
+    }
+
     fn commit_as_leader(&mut self, now: Nanos, commit: Index) {
         self.advance_commit(commit);
         if let Some(leader) = self.election.as_leader_mut() {
@@ -71,6 +84,20 @@ impl Replica {
             self.broadcast(now);
             self.become_follower(now, None);
         }
+    }
+
+    /// The index up to which batches may be applied. A single member applies a membership change
+    /// only when its superblock has it. No peer could supply that batch, so no snapshot may hide
+    /// it.
+    pub fn applicable_index(&self) -> Index {
+        for pair in self.log.configs().windows(2) {
+            let [(_, before), (change_index, _)] = pair else { continue };
+            let is_unsaved = *change_index > self.superblock.saved_config_index();
+            if is_unsaved && before.is_sole_voter(self.member_id()) {
+                return self.commit().min(change_index.prev());
+            }
+        }
+        self.commit()
     }
 
     /// Raises the commit index, and tells the caller. Ignores an index that is already committed.

@@ -11,7 +11,7 @@ use quorate_base::{BootCount, Fingerprint, Incarnation, Index, Member, MemberId,
 use super::Replica;
 use crate::hello::PeerState;
 use crate::msg::Msg;
-use crate::parts::{DiskRolledBack, IncarnationState, Peer};
+use crate::parts::{DiskRolledBack, IncarnationState};
 
 impl Replica {
     pub fn member_id(&self) -> MemberId {
@@ -118,16 +118,6 @@ impl Replica {
             return Some(self.incarnation());
         }
         Some(self.peers.find(id)?.member_id()?.incarnation)
-    }
-
-    /// The highest index known to be durable on `member` in this epoch. Zero if the node now runs
-    /// as a different incarnation.
-    pub(super) fn match_index(&self, member: &Member) -> Index {
-        match member.id == self.options.node_id {
-            true if member.has_incarnation(self.incarnation()) => self.durable(),
-            true => Index(0),
-            false => self.peers.find_member(member).map_or(Index(0), Peer::match_index),
-        }
     }
 
     /// Whether this node may vote. A node may vote while any configuration in effect contains its

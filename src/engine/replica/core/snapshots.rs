@@ -146,20 +146,6 @@ impl Replica {
         self.finish_step(now);
     }
 
-    /// The index up to which batches may be applied. A single member applies a membership change
-    /// only when its superblock has it. No peer could supply that batch, so no snapshot may hide
-    /// it.
-    pub fn applicable_index(&self) -> Index {
-        for pair in self.log.configs().windows(2) {
-            let [(_, before), (change_index, _)] = pair else { continue };
-            let is_unsaved = *change_index > self.superblock.saved_config_index();
-            if is_unsaved && before.is_sole_voter(self.member_id()) {
-                return self.commit().min(change_index.prev());
-            }
-        }
-        self.commit()
-    }
-
     /// Moves the log's base past the first unknown slot. Used when no peer can supply that batch.
     /// Returns false if no local snapshot covers the slot.
     pub(super) fn rebase_past_lost_slot(&mut self, now: Nanos) -> bool {

@@ -1,4 +1,5 @@
 //! The files of an event loop: concurrent direct reads and synced direct writes.
+//! `DataDir::open_file` opens the files with `O_DSYNC`, so a write is durable when it completes.
 //!
 //! Neither files nor buffers are registered with io_uring. According to `bench append`,
 //! registration would save only about 2 of the 18 microseconds of CPU time per write, and one write

@@ -66,6 +66,7 @@ impl RangeBuilder {
 
     /// Adds the records that one turn can visit, starting at the continuation key `from`. Returns
     /// the next continuation key, and whether the reply is full.
+    #[expect(clippy::too_many_arguments, reason = "the parts of a turn are borrowed separately")]
     pub fn scan_step<A: Access>(
         &mut self,
         store: &Store,

@@ -45,6 +45,7 @@ impl Tree {
 
     /// Prechecks a write and appends its reply to `out`. Appends nothing if the write has to be
     /// logged. Returns false if the precheck needs another turn.
+    #[expect(clippy::too_many_arguments, reason = "the parts of a turn are borrowed separately")]
     pub(super) fn precheck(
         &self,
         session: u64,
@@ -67,7 +68,7 @@ impl Tree {
         };
         let (result, path) = match opcode {
             op::MULTI => return self.precheck_multi(&request, record, cursor, visits, out, access),
-            op::RECONFIG => (Err(code::RECONFIG_DISABLED.into()), None),
+            op::RECONFIG => (Err(code::RECONFIG_DISABLED), None),
             _ => {
                 let change = Change::read(opcode, &mut Reader::new(record))?
                     .ok_or(DecodeError::BadMultiOp(opcode))?;

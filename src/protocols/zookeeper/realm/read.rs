@@ -308,6 +308,7 @@ impl Tree {
     }
 
     /// Appends the results of a `multiRead`. Returns false if the query needs another turn.
+    #[expect(clippy::too_many_arguments, reason = "the parts of a turn are borrowed separately")]
     fn multi_read(
         &self,
         opcode: i32,
