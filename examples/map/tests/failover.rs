@@ -35,7 +35,7 @@ fn no_acknowledged_write_is_lost_when_the_leader_is_killed() {
     }
 }
 
-/// Writes one key after another, and reports the acknowledged ones until nobody listens.
+/// Writes one key after another, and reports the acknowledged ones until the channel closes.
 fn write_keys(mut client: Client, acknowledged: mpsc::SyncSender<u64>) {
     for key in 0.. {
         match client.command(format!("put {key} value-{key}")) {

@@ -73,7 +73,7 @@ pub fn run_deregistrations<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, 
     Ok(result)
 }
 
-/// Registers `count` instances of services that nobody watches.
+/// Registers `count` instances of services that no client watches.
 fn fill_catalog<T: ClientProtocol>(
     ctx: &mut JobContext<'_, T>,
     clients: Range<usize>,

@@ -540,6 +540,7 @@ fn run_case_once(
         NullConsul => command.args(["--servers", consul]),
         _ => command.arg("--cluster").arg(cluster.file()),
     };
+
     let output = command.args(expand_flags(cluster, case.flags)).output().expect("loadgen starts");
     let stderr = String::from_utf8_lossy(&output.stderr);
     let is_leaderless = |text: &str| LEADERLESS_ERRORS.iter().any(|message| text.contains(message));
@@ -551,6 +552,7 @@ fn run_case_once(
             CaseError::Failed(reason)
         }
     })?;
+
     // An open loop reports errors for operations that a slow machine did not send or complete in
     // time. Tolerate those errors.
     let codes = result["error_codes"].as_object().cloned().unwrap_or_default();
@@ -569,6 +571,7 @@ fn run_case_once(
             CaseError::LeaderLost(reason)
         });
     }
+
     let violation = case
         .conditions
         .iter()

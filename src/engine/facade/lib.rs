@@ -108,7 +108,7 @@
 //! replays the end of the log, so it must apply every logged command as the old build did. Give new
 //! behaviour a new command, and let no client send that command before the upgrade.
 //!
-//! **The port has no users and no permissions.** Whoever can connect may send any request, so it
+//! **The port has no users and no permissions.** Any client may send any request, so the port
 //! listens on `127.0.0.1:7430` by default. For other addresses, give the nodes `--tls-cert`,
 //! `--tls-key` and `--tls-ca`. Clients then need a certificate; see [`Client::with_tls`]. On a
 //! trusted network, you can pass `--plaintext` instead.

@@ -104,8 +104,8 @@ impl Pacer {
             bytes.and_then(|bytes| u64::try_from(bytes).ok()).unwrap_or(u64::MAX)
         };
 
-        // Whatever the budget, a checkpoint outruns the log. A slower one would lengthen the
-        // replay, and enlarge the directory.
+        // A checkpoint may always write twice as many bytes as the log. A slower checkpoint would
+        // lengthen the replay, and enlarge the directory.
         self.budgets(log_used_bytes).map(due_bytes).fold(2 * self.appended_bytes, u64::max)
     }
 }

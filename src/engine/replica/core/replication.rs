@@ -62,7 +62,7 @@ impl Replica {
 
         while self.send_batches(now, peer_index, needs_response) {}
 
-        // An empty append carries whatever no message with batches has carried.
+        // Send an empty append if the follower lacks a heartbeat, a read round or the commit index.
         let peer = &self.peers[peer_index];
         let lacks_heartbeat = is_heartbeat_due && peer.progress().sent_at() != now;
         let lacks_read_round = needs_read_ack && peer.read_round_sent() < needed_round;

@@ -34,7 +34,7 @@ pub enum Phase {
 
 /// A snapshot that is being fetched to this disk.
 ///
-/// The parts leave in order and exactly once, in whatever order they arrive. At most
+/// The parts may arrive in any order. They leave in order, and exactly once. At most
 /// `PARTS_IN_FLIGHT_MAX` parts are requested and not yet written.
 #[derive(Clone, Debug)]
 pub struct SnapshotInstall {
