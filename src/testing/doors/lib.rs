@@ -14,6 +14,7 @@ mod etcd;
 mod gate;
 mod memcached;
 mod native;
+mod net;
 mod world;
 mod worst_case;
 mod zk;

@@ -3,14 +3,13 @@
 //! calls `World::apply`, so a test controls their timing.
 
 mod cost;
-mod net;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 pub use cost::Cost;
-use net::FakeNet;
+use crate::net::FakeNet;
 use quorate_api::door::{Doors, RequestLimits};
 use quorate_api::{Machine, View, WeakView};
 use quorate_base::channel::{Rx, Tx, channel};
