@@ -5,7 +5,7 @@ mod reads;
 
 use std::sync::Arc;
 
-use harness::{Harness, conn, frame, put};
+use harness::{Harness, conn, put};
 use quorate_api::door::{Doors, RequestLimits, WriteHeader};
 use quorate_base::ports::NetEvent;
 use quorate_base::{ConnId, Nanos};
@@ -19,6 +19,8 @@ use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeCommand, SortKey};
 use quorate_pipeline::message::{EdgeIn, EdgeOut, Proposals, ReadResponses, Reads};
 use quorate_tables::Command;
 use quorate_zookeeper::door as zk;
+
+use crate::net::native_frame;
 
 fn get(key: &[u8]) -> Vec<u8> {
     Query::Range(Range { key: key.to_vec(), ..Range::default() }).encode()
@@ -68,7 +70,7 @@ fn writes_and_replies_are_batched_per_turn() {
 fn frames_split_at_any_byte_are_reassembled() {
     let puts: Vec<_> = (0..20).map(|n| put(&vec![n as u8; n * 37 % 90])).collect();
     let stream: Vec<u8> =
-        (0..).zip(&puts).flat_map(|(n, put)| frame(RequestKind::Write, n, put)).collect();
+        (0..).zip(&puts).flat_map(|(n, put)| native_frame(RequestKind::Write, n, put)).collect();
     for chunk_size in [1, 2, 7, 15, 16, 17, 64, 333] {
         let mut harness = Harness::with_clients(1);
         stream.chunks(chunk_size).for_each(|chunk| harness.receive(0, chunk));
@@ -85,12 +87,12 @@ fn connection_pauses_without_permits_and_resumes() {
     );
     harness.connect_client(0);
     harness.connect_client(1);
-    let burst: Vec<u8> = (0..5).flat_map(|n| frame(RequestKind::Write, n, &put(b"x"))).collect();
+    let burst: Vec<u8> = (0..5).flat_map(|n| native_frame(RequestKind::Write, n, &put(b"x"))).collect();
     harness.receive(0, &burst);
     harness.send_put(1, 77, b"y");
     harness.turn();
     let proposals = harness.take_proposals().unwrap();
-    assert_eq!((proposals.count, harness.net.paused.get(&0)), (2, Some(&true)));
+    assert_eq!((proposals.count, harness.net.paused.get(&conn(0))), (2, Some(&true)));
     assert_eq!(harness.gauges(), (2, 2, proposals.commands.len() as u64, 0, 2));
     harness.turn();
     assert!(harness.take_proposals().is_none(), "nothing enters without a permit");
@@ -100,7 +102,7 @@ fn connection_pauses_without_permits_and_resumes() {
     assert_eq!(payloads(&harness.take_proposals().unwrap()), [put(b"x"), put(b"x")]);
     harness.send_outcomes(&[(3, b""), (4, b"")]);
     assert_eq!(payloads(&harness.take_proposals().unwrap()), [put(b"y"), put(b"x")]);
-    assert_eq!(harness.net.paused.get(&0), Some(&false), "all its input was consumed");
+    assert_eq!(harness.net.paused.get(&conn(0)), Some(&false), "all its input was consumed");
     assert_eq!(harness.edge.counters().throttled.read(), 3);
 }
 
@@ -143,9 +145,9 @@ fn a_write_without_an_outcome_has_an_unknown_result() {
 #[test]
 fn only_linearizable_reads_pass_through_the_order_stage() {
     let mut harness = Harness::with_clients(1);
-    harness.receive(0, &frame(RequestKind::ReadLocal, 1, &get(b"one")));
-    harness.receive(0, &frame(RequestKind::Read, 2, &get(b"two")));
-    harness.receive(0, &frame(RequestKind::ReadLocal, 3, &get(b"three")));
+    harness.receive(0, &native_frame(RequestKind::ReadLocal, 1, &get(b"one")));
+    harness.receive(0, &native_frame(RequestKind::Read, 2, &get(b"two")));
+    harness.receive(0, &native_frame(RequestKind::ReadLocal, 3, &get(b"three")));
     harness.turn();
     let local_reads = harness.apply.try_recv().unwrap();
     assert_eq!((local_reads.edge_id, local_reads.items.len()), (2, 2));
@@ -174,21 +176,21 @@ fn a_client_that_does_not_read_is_paused_and_then_disconnected() {
     let mut harness = Harness::with_limits(RequestLimits::default(), limits);
     harness.edge.set_account(MemoryAccount::new(2000, 1).into(), 0);
     harness.connect_client(0);
-    let ping = frame(RequestKind::Ping, 1, b"");
+    let ping = native_frame(RequestKind::Ping, 1, b"");
     harness.receive(0, &ping.repeat(20));
-    assert_eq!(harness.net.paused.get(&0), Some(&true), "320 bytes of replies wait");
+    assert_eq!(harness.net.paused.get(&conn(0)), Some(&true), "320 bytes of replies wait");
     harness.turn();
     harness.complete_sends();
     harness.turn();
-    assert_eq!(harness.net.paused.get(&0), Some(&false));
+    assert_eq!(harness.net.paused.get(&conn(0)), Some(&false));
     assert_eq!(harness.frames(0).len(), 20);
     // Now the first send never completes, while responses keep arriving.
-    harness.receive(0, &frame(RequestKind::Write, 5, &put(b"x")).repeat(30));
+    harness.receive(0, &native_frame(RequestKind::Write, 5, &put(b"x")).repeat(30));
     harness.turn();
     for sequence in 1..=30 {
         harness.send_outcomes(&[(sequence, &[0; 64])]);
     }
-    assert_eq!(harness.net.closed, [0]);
+    assert_eq!(harness.net.closed, [conn(0)]);
     assert_eq!(harness.edge.counters().disconnects_memory.read(), 1);
     assert_eq!(harness.gauges().0, 0);
 }
@@ -218,7 +220,7 @@ fn stalled_send_closes_the_connection() {
     assert!(deadline < Nanos::MAX);
     harness.now = deadline.plus(ConnectionLimits::default().stall_timeout);
     harness.turn();
-    assert_eq!(harness.net.closed, [0]);
+    assert_eq!(harness.net.closed, [conn(0)]);
     assert_eq!(harness.edge.counters().disconnects_stalled.read(), 1);
 }
 
@@ -231,7 +233,7 @@ fn a_client_without_a_hello_is_disconnected_after_five_seconds() {
     assert_eq!(deadline, Nanos(1).plus(Nanos::from_millis(5_000)));
     harness.now = deadline;
     harness.turn();
-    assert_eq!(harness.net.closed, [0]);
+    assert_eq!(harness.net.closed, [conn(0)]);
     harness.receive(0, b"too late");
     assert_eq!(harness.gauges().0, 1);
 }
@@ -246,7 +248,7 @@ fn the_final_message_is_sent_before_the_close() {
     assert!(harness.net.closed.is_empty(), "the error waits behind the pong");
     harness.complete_sends();
     harness.turn();
-    assert_eq!(harness.net.closed, [0]);
+    assert_eq!(harness.net.closed, [conn(0)]);
     let frames = harness.frames(0);
     assert_eq!((frames[0].0, frames[1].0), (ResponseKind::Pong as u8, ResponseKind::Error as u8));
 }
@@ -274,7 +276,7 @@ fn connections_above_the_limit_are_rejected() {
         ConnectionLimits { connections_max: 2, ..ConnectionLimits::default() },
     );
     (0..3).for_each(|slot| harness.connect(slot));
-    assert_eq!((harness.net.closed.clone(), harness.edge.counters().rejected.read()), (vec![2], 1));
+    assert_eq!((harness.net.closed.clone(), harness.edge.counters().rejected.read()), (vec![conn(2)], 1));
 }
 
 /// Checks that a connection that its door rejects while it is being accepted does not stay open.
@@ -288,15 +290,15 @@ fn a_connection_that_the_door_refuses_is_closed() {
         harness.connect_to(conn(slot), zk::PLAIN_LISTENER);
     }
     harness.turn();
-    assert_eq!(harness.net.closed, [1]);
+    assert_eq!(harness.net.closed, [conn(1)]);
 }
 
 #[test]
 fn idle_connections_own_no_buffers() {
     let mut harness = Harness::with_clients(2000);
-    harness.receive(7, &frame(RequestKind::Write, 1, &put(b"x"))[..9]);
+    harness.receive(7, &native_frame(RequestKind::Write, 1, &put(b"x"))[..9]);
     assert_eq!(harness.edge.allocated_buffer_count(), 1, "one has half a frame");
-    harness.receive(7, &frame(RequestKind::Write, 1, &put(b"x"))[9..]);
+    harness.receive(7, &native_frame(RequestKind::Write, 1, &put(b"x"))[9..]);
     harness.turn();
     harness.send_outcomes(&[(1, b"")]);
     harness.complete_sends();
@@ -355,14 +357,14 @@ fn operators_see_the_most_expensive_clients() {
     admin_handle.send(EdgeCommand::Write(header, b"payload".to_vec()));
     while harness.order.try_recv().is_some() {}
     harness.turn();
-    assert_eq!(harness.net.closed, [1_700]);
+    assert_eq!(harness.net.closed, [conn(1_700)]);
     assert!(payloads(&harness.take_proposals().unwrap()).contains(&b"payload".to_vec()));
 }
 
 /// Sends one client `count` read responses of `bytes` bytes each, in a single message.
 fn send_read_responses(harness: &mut Harness, slot: u32, count: usize, bytes: usize) {
     (0..count as u64)
-        .for_each(|n| harness.receive(slot, &frame(RequestKind::ReadLocal, n, &get(b"k"))));
+        .for_each(|n| harness.receive(slot, &native_frame(RequestKind::ReadLocal, n, &get(b"k"))));
     harness.turn();
     // No view opens in this test, so the reads go to the apply stage after a short wait.
     harness.now = harness.now.plus(Nanos::from_millis(1));
@@ -391,7 +393,7 @@ fn low_memory_harness(edge_count: usize) -> (Harness, Arc<MemoryAccount>) {
 }
 
 fn send_partial_request(harness: &mut Harness, slot: u32, bytes: usize) {
-    harness.receive(slot, &frame(RequestKind::Write, 1, &vec![0; 20_000])[..bytes]);
+    harness.receive(slot, &native_frame(RequestKind::Write, 1, &vec![0; 20_000])[..bytes]);
     harness.turn();
 }
 
@@ -403,7 +405,7 @@ fn largest_connection_is_closed_when_memory_is_low() {
         send_read_responses(&mut harness, slot, 1, bytes);
         harness.turn();
     }
-    assert_eq!(harness.net.closed, [1]);
+    assert_eq!(harness.net.closed, [conn(1)]);
     harness.complete_sends();
     harness.turn();
     assert_eq!(harness.edge.counters().unsent_bytes.read(), 0);
@@ -426,7 +428,7 @@ fn many_small_connections_of_one_address_do_not_displace_another_client() {
         send_partial_request(&mut harness, slot, 1_000);
     }
     assert!(
-        harness.net.closed.len() >= 12 && !harness.net.closed.contains(&0),
+        harness.net.closed.len() >= 12 && !harness.net.closed.contains(&conn(0)),
         "{:?}",
         harness.net.closed
     );
@@ -443,14 +445,14 @@ fn edge_exceeds_its_memory_share_only_until_another_needs_it() {
     );
     account.publish(1, quorate_api::door::Usage { watches: 3_000, ..Default::default() }, 0, 0);
     harness.turn();
-    assert_eq!(harness.net.closed, [0]);
+    assert_eq!(harness.net.closed, [conn(0)]);
 }
 
 #[test]
 fn pending_reads_of_a_closed_connection_are_marked_abandoned() {
     let mut harness = Harness::with_clients(2);
     for slot in 0..2 {
-        harness.receive(slot, &frame(RequestKind::ReadLocal, 1, &get(b"k")).repeat(20));
+        harness.receive(slot, &native_frame(RequestKind::ReadLocal, 1, &get(b"k")).repeat(20));
     }
     harness.close(0);
     harness.turn();
@@ -482,12 +484,12 @@ fn output_per_turn_is_bounded() {
         previous_unsent = unsent;
     }
     assert!(turn_count >= 8, "{turn_count} turns");
-    while let Some(chunk) = harness.net.in_flight.get(&0) {
+    while let Some(chunk) = harness.net.pending_sends.get(&conn(0)) {
         assert!(chunk.len() < 200_000, "a send of {} bytes", chunk.len());
         harness.complete_sends();
         harness.turn();
     }
-    assert_eq!(harness.received[&0].len(), 100 * (100_000 + wire::HEADER_BYTES));
+    assert_eq!(harness.net.take_bytes(conn(0)).len(), 100 * (100_000 + wire::HEADER_BYTES));
 }
 
 #[test]

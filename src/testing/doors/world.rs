@@ -4,12 +4,11 @@
 
 mod cost;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 pub use cost::Cost;
-use crate::net::FakeNet;
 use quorate_api::door::{Doors, RequestLimits};
 use quorate_api::{Machine, View, WeakView};
 use quorate_base::channel::{Rx, Tx, channel};
@@ -20,18 +19,20 @@ use quorate_base::{
 };
 use quorate_consul::door as consul;
 use quorate_etcd::door as etcd;
-use quorate_etcd::door::{Etcd, JobQueue, metrics};
+use quorate_etcd::door::{JobQueue, metrics};
+use quorate_harness::builder::{self, EdgeBuilder};
 use quorate_kv::{Kv, ops};
 use quorate_native::door as native;
-use quorate_native::door::wire;
-use quorate_native::door::wire::{Header, Hello, ParseResult, RequestKind};
+use quorate_native::door::wire::{Header, Hello, RequestKind};
 use quorate_pipeline::apply::{Apply, ApplyChannels};
-use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
+use quorate_pipeline::edge::{Edge, EdgeChannels};
 use quorate_pipeline::message::{ApplyIn, ApplyOut, EdgeIn, EdgeOut, Proposals, Reads};
 use quorate_tables::{Command, Envelope};
 use quorate_wal::message::Base;
 use quorate_wal::{BatchBuilder, flag};
 use quorate_zookeeper::door as zk;
+
+use crate::net::{FakeNet, native_frame};
 
 /// The maximum number of exactly-once sessions per client address.
 pub const SESSIONS_MAX: u32 = 100;
@@ -68,8 +69,6 @@ pub struct World {
     /// Weak references to all read views that were sent to the edge.
     pub views: Vec<WeakView>,
     pub cost: Cost,
-    /// The bytes sent to each connection.
-    output: BTreeMap<ConnId, Vec<u8>>,
     generation: u32,
     channels: Channels,
 }
@@ -114,12 +113,9 @@ impl World {
     }
 
     fn build(origin: Origin, limits: RequestLimits, etcd: etcd::Config, mut doors: Doors) -> World {
-        let password_worker = Arc::new(JobQueue::new(4, 1));
-        let etcd_door = Etcd::new(0, Arc::new(etcd), Arc::default(), password_worker.clone());
-        let edge_metrics = [etcd_door.metrics()];
-        let etcd_counters = edge_metrics[0].clone();
-        password_worker
-            .set_metrics_callback(Box::new(move |text, _| metrics::write(text, &edge_metrics)));
+        let password_worker = builder::password_queue();
+        let etcd_door = builder::etcd_door(etcd, &password_worker);
+        let etcd_counters = etcd_door.metrics();
         doors.insert(etcd_door);
         doors.insert(native::Native::default().limit_sessions(Arc::default(), SESSIONS_MAX));
 
@@ -127,7 +123,8 @@ impl World {
         let (to_apply, edge_reads) = channel(64);
         let (order_to_edge, from_order) = channel(64);
         let (apply_to_edge, from_apply) = channel(1024);
-        let edge_channels = EdgeChannels { to_order, to_apply, from_order, from_apply };
+        let edge = EdgeBuilder { doors, request_limits: limits, ..EdgeBuilder::default() }
+            .build(origin, EdgeChannels { to_order, to_apply, from_order, from_apply });
 
         let (order_to_apply, apply_input) = channel(256);
         let (reads_to_apply, apply_reads) = channel(1024);
@@ -144,14 +141,7 @@ impl World {
         };
 
         let mut world = World {
-            edge: Edge::new(
-                origin,
-                limits,
-                ConnectionLimits::default(),
-                doors,
-                &quorate_all_protocols::realms(),
-                edge_channels,
-            ),
+            edge,
             apply_stage: Apply::new(
                 Machine::new(&quorate_all_protocols::realms()),
                 NODE,
@@ -176,7 +166,6 @@ impl World {
             member_change_outcome: ChangeOutcome::Unknown,
             views: Vec::new(),
             cost: Cost::default(),
-            output: BTreeMap::new(),
             generation: 0,
             channels: Channels {
                 edge_requests,
@@ -269,7 +258,7 @@ impl World {
 
     pub fn disconnect(&mut self, conn: ConnId) {
         self.on_net("close", NetEvent::Closed { conn, reason: CloseReason::Closed });
-        self.output.remove(&conn);
+        self.net.take_bytes(conn);
         self.net.pending_sends.remove(&conn);
     }
 
@@ -284,14 +273,11 @@ impl World {
         let turn = self.cost.measure("edge", || self.edge.turn(self.now, &mut self.net));
         let has_more_work = turn.has_more_work || turn.deadline <= self.now;
         self.cost.turns += usize::from(has_more_work);
-        let is_writable = |conn: &ConnId| !self.net.stalled.contains(conn);
-        let conns: Vec<ConnId> =
-            self.net.pending_sends.keys().copied().filter(is_writable).collect();
+
+        let conns = self.net.writable_conns();
         for &conn in &conns {
-            let mut buffer = self.net.pending_sends.remove(&conn).unwrap();
-            self.output.entry(conn).or_default().extend_from_slice(&buffer);
-            buffer.clear();
-            self.on_net("sent", NetEvent::Sent { conn, buffer });
+            let event = self.net.complete_send(conn);
+            self.on_net("sent", event);
         }
         self.receive_from_edge();
         has_more_work || !conns.is_empty() || self.edge.has_work()
@@ -474,25 +460,12 @@ impl World {
     }
 
     pub fn take_bytes(&mut self, conn: ConnId) -> Vec<u8> {
-        self.output.remove(&conn).unwrap_or_default()
+        self.net.take_bytes(conn)
     }
 
     pub fn take_frames(&mut self, conn: ConnId) -> Vec<(Header, Vec<u8>)> {
-        let bytes = self.take_bytes(conn);
-        let mut rest = &bytes[..];
-        let mut frames = Vec::new();
-        while let Ok(ParseResult::Frame(header, body)) = wire::take_frame(&mut rest, u32::MAX) {
-            frames.push((header, body.to_vec()));
-        }
-        assert!(rest.is_empty(), "the server sent an incomplete frame");
-        frames
+        self.net.take_frames(conn)
     }
-}
-
-pub fn native_frame(kind: RequestKind, request_id: u64, body: &[u8]) -> Vec<u8> {
-    let mut frame = Vec::new();
-    wire::put_frame(&mut frame, kind as u8, request_id, body);
-    frame
 }
 
 fn describe(Command { envelope, payload }: Command<'_>) -> String {

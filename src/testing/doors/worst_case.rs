@@ -14,7 +14,8 @@ use quorate_native::door::wire::RequestKind;
 use quorate_pipeline::account::MemoryAccount;
 use quorate_zookeeper::door as zk;
 
-use crate::world::{Cost, World, native_frame};
+use crate::net::native_frame;
+use crate::world::{Cost, World};
 
 /// The maximum number of bytes that the kernel delivers at a time.
 const RECEIVE_BYTES: usize = 8 << 10;

@@ -1,74 +1,22 @@
 //! Runs an edge without a real network. The caller acts as the network and holds the other end of
 //! each channel.
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
-
 use quorate_api::door::{Doors, RequestLimits};
 use quorate_base::channel::{Rx, Tx, channel};
-use quorate_base::ports::{CloseReason, Datagrams, Listener, Net, NetEvent, Turn};
-use quorate_base::{BootCount, ConnId, Index, Nanos, NodeId, Origin, SendBuffer};
+use quorate_base::ports::{CloseReason, Listener, NetEvent, Turn};
+use quorate_base::{BootCount, ConnId, Index, Nanos, NodeId, Origin};
+use quorate_harness::builder::EdgeBuilder;
 use quorate_kv::ops::{Op, Put};
 use quorate_native::door as native;
-use quorate_native::door::wire;
-use quorate_native::door::wire::{Hello, ParseResult, RequestKind};
+use quorate_native::door::wire::{Hello, RequestKind};
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::message::{EdgeIn, EdgeOut, Outcomes, Proposals, Reads};
 
-/// Records the edge's network calls. Connections are identified by their slot number alone.
-#[derive(Debug, Default)]
-pub struct FakeNet {
-    /// Sends that have not yet completed with a `Sent` event, keyed by slot.
-    pub in_flight: BTreeMap<u32, Vec<u8>>,
-    /// The last output that has referred to a page.
-    pub last_vectored_send: SendBuffer,
-    pub send_count: usize,
-    pub paused: BTreeMap<u32, bool>,
-    pub closed: Vec<u32>,
-}
-
-impl Net for FakeNet {
-    fn send(&mut self, conn: ConnId, buffer: Vec<u8>) {
-        assert!(!buffer.is_empty());
-        self.send_count += 1;
-        assert!(self.in_flight.insert(conn.slot, buffer).is_none(), "two sends at once");
-    }
-
-    fn send_vectored(&mut self, conn: ConnId, buffer: SendBuffer) {
-        if buffer.is_contiguous() {
-            return self.send(conn, buffer.owned);
-        }
-        // Act like a socket that accepts only a part of each send.
-        let mut bytes = Vec::new();
-        while let Some(slice) = buffer.slices_after(bytes.len()).next() {
-            bytes.extend(slice.iter().take(777));
-        }
-        self.last_vectored_send = buffer;
-        self.send(conn, bytes);
-    }
-
-    fn pause(&mut self, conn: ConnId, paused: bool) {
-        self.paused.insert(conn.slot, paused);
-    }
-
-    fn close(&mut self, conn: ConnId) {
-        self.closed.push(conn.slot);
-    }
-
-    fn dial(&mut self, _: u64, _: SocketAddr) {
-        unreachable!("an edge never dials");
-    }
-
-    fn send_datagrams(&mut self, _: Listener, _: &Datagrams) {
-        unreachable!("these tests have no datagram listener");
-    }
-}
+use crate::net::{FakeNet, native_frame};
 
 pub struct Harness {
     pub edge: Edge,
     pub net: FakeNet,
-    /// The output that each client has received, and that the test has not read yet.
-    pub received: BTreeMap<u32, Vec<u8>>,
     pub now: Nanos,
     /// The channels from the edge to the order and apply stages.
     pub order: Rx<EdgeIn>,
@@ -81,12 +29,6 @@ pub struct Harness {
 /// The id of the first connection in `slot`.
 pub fn conn(slot: u32) -> ConnId {
     ConnId { slot, generation: 1 }
-}
-
-pub fn frame(kind: RequestKind, request: u64, body: &[u8]) -> Vec<u8> {
-    let mut out = Vec::new();
-    wire::put_frame(&mut out, kind as u8, request, body);
-    out
 }
 
 /// Encodes a put of `value`.
@@ -111,16 +53,10 @@ impl Harness {
         let channels =
             EdgeChannels { to_order, to_apply, from_order: order_rx, from_apply: apply_rx };
 
-        let edge = Edge::new(
-            Harness::origin(),
-            request_limits,
-            limits,
-            doors,
-            &quorate_all_protocols::realms(),
-            channels,
-        );
-        let (net, received) = Default::default();
-        Harness { edge, net, received, now: Nanos(1), order, apply, from_order, from_apply }
+        let edge = EdgeBuilder { doors, request_limits, limits, account: None }
+            .build(Harness::origin(), channels);
+        let net = FakeNet::default();
+        Harness { edge, net, now: Nanos(1), order, apply, from_order, from_apply }
     }
 
     /// Creates an edge with the default limits, and connects clients to its first `count` slots.
@@ -153,16 +89,16 @@ impl Harness {
     }
 
     pub fn send_put(&mut self, slot: u32, request_id: u64, value: &[u8]) {
-        self.receive(slot, &frame(RequestKind::Write, request_id, &put(value)));
+        self.receive(slot, &native_frame(RequestKind::Write, request_id, &put(value)));
     }
 
     pub fn send_ping(&mut self, slot: u32, request_id: u64) {
-        self.receive(slot, &frame(RequestKind::Ping, request_id, b""));
+        self.receive(slot, &native_frame(RequestKind::Ping, request_id, b""));
     }
 
     /// Simulates a close by the client.
     pub fn close(&mut self, slot: u32) {
-        self.net.in_flight.remove(&slot);
+        self.net.pending_sends.remove(&conn(slot));
         self.on_net(NetEvent::Closed { conn: conn(slot), reason: CloseReason::Closed });
     }
 
@@ -173,32 +109,26 @@ impl Harness {
     /// Connects a client and completes its handshake.
     pub fn connect_client(&mut self, slot: u32) {
         self.connect(slot);
-        self.receive(slot, &frame(RequestKind::Hello, 0, &Hello::default().encode()));
+        self.receive(slot, &native_frame(RequestKind::Hello, 0, &Hello::default().encode()));
         self.turn();
         self.complete_sends();
-        self.received.clear();
+        self.net.take_bytes(conn(slot));
         self.net.send_count = 0;
     }
 
     /// Completes all in-flight sends.
     pub fn complete_sends(&mut self) {
-        for (slot, bytes) in std::mem::take(&mut self.net.in_flight) {
-            self.on_net(NetEvent::Sent { conn: conn(slot), buffer: Vec::new() });
-            self.received.entry(slot).or_default().extend_from_slice(&bytes);
+        for conn in self.net.writable_conns() {
+            let event = self.net.complete_send(conn);
+            self.on_net(event);
         }
     }
 
     /// Completes all sends, and returns the client's unread frames as (kind, request id, body).
     pub fn frames(&mut self, slot: u32) -> Vec<(u8, u64, Vec<u8>)> {
         self.complete_sends();
-        let bytes = self.received.remove(&slot).unwrap_or_default();
-        let mut rest = &bytes[..];
-        let mut frames = Vec::new();
-        while let Ok(ParseResult::Frame(header, body)) = wire::take_frame(&mut rest, u32::MAX) {
-            frames.push((header.kind, header.request_id, body.to_vec()));
-        }
-        assert!(rest.is_empty());
-        frames
+        let frames = self.net.take_frames(conn(slot)).into_iter();
+        frames.map(|(header, body)| (header.kind, header.request_id, body)).collect()
     }
 
     /// Returns (connections, pending writes, pending write bytes, pending reads, throttled

@@ -12,7 +12,8 @@ use quorate_pipeline::gate::Gate;
 use quorate_pipeline::message::{EdgeIn, EdgeOut, ReadResponses, Reads};
 use quorate_tables::{Command, Envelope};
 
-use super::harness::{Harness, conn, frame, put};
+use super::harness::{Harness, conn, put};
+use crate::net::native_frame;
 
 struct Node {
     harness: Harness,
@@ -108,7 +109,7 @@ fn a_read_waits_for_the_next_view() {
 #[test]
 fn a_session_gets_its_result_before_any_later_change() {
     let mut node = Node::new(b"v");
-    node.harness.receive(0, &frame(RequestKind::ReadLocal, 1, &get_query()));
+    node.harness.receive(0, &native_frame(RequestKind::ReadLocal, 1, &get_query()));
     node.harness.turn();
     assert_eq!(node.harness.frames(0).len(), 1);
 }
@@ -152,7 +153,7 @@ fn a_write_waits_for_the_waiting_reads_of_its_connection() {
 #[test]
 fn a_forwarded_read_delays_only_its_own_connection() {
     let mut node = Node::new(b"v");
-    node.harness.receive(0, &frame(RequestKind::ReadLocal, 2, &Query::Totals.encode()));
+    node.harness.receive(0, &native_frame(RequestKind::ReadLocal, 2, &Query::Totals.encode()));
     node.harness.turn();
     let reads = node.harness.apply.try_recv().unwrap();
     assert_eq!((node.get(0).len(), node.get(1).len()), (0, 1));
@@ -181,7 +182,7 @@ fn a_stalled_apply_stage_does_not_hold_back_keep_alives_or_writes() {
     // Each keep-alive includes a linearizable read for the apply stage, whose channel has four
     // slots.
     for request_id in 0..10 {
-        harness.receive(0, &frame(RequestKind::KeepAlive, request_id, &[1; 8]));
+        harness.receive(0, &native_frame(RequestKind::KeepAlive, request_id, &[1; 8]));
         harness.turn();
         let Some(EdgeIn::Reads { reads, .. }) = harness.order.try_recv() else {
             panic!("no keep-alive")
@@ -219,13 +220,16 @@ fn a_large_value_is_sent_from_its_page() {
     let page = page.as_ptr_range();
     // A write must not change the bytes of a send that is in flight.
     node.apply(ops::WRITE, &put(&vec![0; value.len()]));
-    let slices_in_page = node
-        .harness
-        .net
-        .last_vectored_send
-        .slices_after(0)
-        .filter(|slice| page.contains(&slice.as_ptr()));
+    let output = &node.harness.net.last_vectored_send;
+    let slices_in_page = output.slices_after(0).filter(|slice| page.contains(&slice.as_ptr()));
     assert!(slices_in_page.eq([&value; 3]));
+
+    // A socket that accepts only a part of each send must get the same bytes.
+    let mut bytes = Vec::<u8>::new();
+    while let Some(slice) = output.slices_after(bytes.len()).next() {
+        bytes.extend(slice.iter().take(777));
+    }
+    assert!(bytes == node.harness.net.pending_sends[&conn(0)]);
     assert!(node.values(0) == [&value[..]; 3]);
 }
 
@@ -237,8 +241,8 @@ fn small_reads_do_not_allocate() {
         for _ in 0..count {
             node.harness.receive(0, &frames);
             node.harness.turn();
-            let buffer =
-                node.harness.net.in_flight.remove(&0).expect("the edge has served the reads");
+            let buffer = node.harness.net.pending_sends.remove(&conn(0));
+            let buffer = buffer.expect("the edge has served the reads");
             node.harness.on_net(NetEvent::Sent { conn: conn(0), buffer });
         }
     };

@@ -10,7 +10,7 @@ use quorate_native::door::wire::{ErrorCode, Hello, RequestKind, ResponseKind};
 use super::resource_usage::publish_auth_enabled;
 use super::users::enable_auth;
 use super::*;
-use crate::world::native_frame;
+use crate::net::native_frame;
 
 /// Returns a server with authentication enabled and the key `x` on lease 7, and clients for the
 /// users `root` and `ann`.

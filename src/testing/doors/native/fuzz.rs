@@ -14,7 +14,8 @@ use quorate_native::door::wire;
 use quorate_native::door::wire::{Hello, REQUEST_MAX, RequestKind, ResponseKind};
 use quorate_pipeline::message::EdgeOut;
 
-use crate::world::{World, native_frame};
+use crate::net::native_frame;
+use crate::world::World;
 
 #[test]
 fn random_bytes_do_not_crash_the_door() {

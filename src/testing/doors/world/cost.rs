@@ -38,8 +38,5 @@ impl fmt::Display for Cost {
 
 /// The CPU time of this thread, which excludes other work on the machine.
 fn thread_cpu_ms() -> f64 {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `time` is a valid `timespec` that outlives the call.
-    unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &mut time) };
-    time.tv_sec as f64 * 1e3 + time.tv_nsec as f64 * 1e-6
+    quorate_harness::cpu_time(libc::CLOCK_THREAD_CPUTIME_ID).as_secs_f64() * 1e3
 }

@@ -13,28 +13,24 @@ use anyhow::{Context, Result, anyhow};
 use quorate_all_protocols::protocols;
 use quorate_api::door::{Doors, Host, NodeSettings, NodeState};
 use quorate_api::{Machine, Servers};
-use quorate_base::channel::{Rx, Tx, channel};
 use quorate_base::ports::{Listener, Net, NetEvent};
-use quorate_base::{
-    BootCount, ClusterId, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin,
-    Rng, Role,
-};
+use quorate_base::{BootCount, ClusterId, ConnId, Membership, Nanos, NodeId, Origin, Rng};
 use quorate_consul::{dns as consul_dns, door as consul};
 use quorate_etcd::door as etcd;
-use quorate_etcd::door::{Etcd, JobQueue};
+use quorate_etcd::door::JobQueue;
 use quorate_etcd::exchange::MoverChannels;
+use quorate_harness::builder::{self, AdminMailbox, EdgeBuilder, NodeBuilder, voter};
 use quorate_kv::Kv;
 use quorate_native::door as native;
 use quorate_pipeline::apply::Apply;
-use quorate_pipeline::edge::{ConnectionLimits, Edge};
-use quorate_pipeline::node::{AdminChannels, CoreStages, Tuning};
-use quorate_pipeline::order::OrderLimits;
-use quorate_pipeline::peer::{AdminQuery, DirKey, Mailbox, Secrets};
+use quorate_pipeline::edge::Edge;
+use quorate_pipeline::node::{AdminChannels, CoreStages};
+use quorate_pipeline::peer::{DirKey, Secrets};
 use quorate_sim::atlas::FaultAtlas;
 use quorate_sim::disk::{self, VirtualDisk};
 use quorate_sim::host::{VirtualPorts, with_event};
 use quorate_sim::net::{NetTask, OwnedNetEvent, VirtualNet, address, caller_id};
-use quorate_wal::{self as wal, ExpectedOwner, Params};
+use quorate_wal::Params;
 use quorate_zookeeper::door as zk;
 
 use super::{Buffers, Cluster, Conn, INITIAL_NODES, Port, Settings};
@@ -63,10 +59,7 @@ struct Process {
     edge: Edge,
     servers: Servers,
     passwords: Arc<JobQueue>,
-    /// The admin requests that arrive on the peer port. `admin_responses` carries the responses
-    /// back.
-    admin_requests: Rx<(ConnId, AdminQuery)>,
-    admin_responses: Tx<(ConnId, Vec<u8>)>,
+    mailbox: AdminMailbox,
     _admin: AdminChannels,
     /// The channels to the node's mover, and whether the node has woken the mover.
     mover: Option<(Arc<MoverChannels>, Arc<AtomicBool>)>,
@@ -98,14 +91,14 @@ pub struct SimCluster {
     conns_by_id: BTreeMap<ConnId, Conn>,
 }
 
-fn wal_params() -> Params {
-    Params {
+fn node_builder() -> NodeBuilder {
+    NodeBuilder::new(Params {
         segment_bytes: 2 << 20,
         header_slots: 258,
         window_bytes: 1 << 20,
         segments_max: 16,
         ..Params::default()
-    }
+    })
 }
 
 /// Creates the channels to a node's mover, and the flag that is set when the node wakes it.
@@ -151,21 +144,12 @@ impl SimCluster {
         let mut rng = Rng::new(seed);
         RANDOM.set(rng.fork());
         FILES.set(settings.files.clone());
-        let member_ids = (1..=INITIAL_NODES)
-            .map(|id| MemberId { id: NodeId(id), incarnation: Incarnation(id.into()) });
-        let initial_member = |member_id: MemberId| {
-            Member::new(
-                member_id.id,
-                member_id.incarnation,
-                Role::Voter,
-                address(member_id.id).to_string(),
-            )
-        };
-        let members = Membership::new(member_ids.clone().map(initial_member).collect());
+        let voters = (1..=INITIAL_NODES).map(|node| voter(node, address(NodeId(node))));
+        let members = Membership::new(voters.collect());
         let mut nodes = Vec::new();
-        for member_id in member_ids {
+        for node in 1..=INITIAL_NODES {
             let mut disk = VirtualDisk::new(rng.fork(), FaultAtlas::none());
-            wal::format(&mut disk, id, member_id, members.clone(), BootCount(1), &wal_params())?;
+            node_builder().format(&mut disk, id, &members, NodeId(node), BootCount(1));
             nodes.push(Node { disk, process: None, next_turn_at: Nanos::MAX });
         }
         let mut net = VirtualNet::new(rng);
@@ -195,49 +179,22 @@ impl SimCluster {
         let key = self.dir_key(id.0)?;
         let disk = &mut self.node(id.0).disk;
         disk.now = now;
-        let opened_wal = wal::open(
-            disk,
-            &wal_params(),
-            ExpectedOwner { cluster: None, node: Some(id) },
-            random(),
-        )?;
-        let origin = Origin::new(id, 0, opened_wal.hard_state.boot);
 
-        let tuning = Tuning {
-            seed: random(),
-            order: OrderLimits::from_params(&wal_params()),
-            ..Tuning::default()
-        };
-        let (mut core, mut edges, _admin) =
-            CoreStages::new(now, opened_wal, disk, &tuning, &quorate_all_protocols::realms(), 1)?;
+        let mut builder = node_builder();
+        builder.wal_seed = random();
+        builder.tuning.seed = random();
+        let (mut core, [edge_channels], _admin) = builder.open(now, disk)?;
         core.set_signing_key(Some(key), std::array::from_fn(|_| random() as u8));
         core.peers.set_secrets(Secrets::new(self.settings.peer_secret.as_bytes(), false)?);
         core.peers.set_listen_port(address(id).port());
-        let (requests_tx, requests) = channel(64);
-        let (responses, responses_rx) = channel(64);
-        core.peers.set_mailbox(Mailbox { requests: requests_tx, responses: responses_rx });
+        let mailbox = AdminMailbox::attach(&mut core, 64);
 
+        let origin = builder::origin(&core, 0);
         let mover = self.has_movers.then(new_mover);
         let channels = mover.as_ref().map(|(channels, _)| channels.clone());
         let (servers, doors, passwords) = self.open_doors(id, origin, channels)?;
-        let edge = Edge::new(
-            origin,
-            Default::default(),
-            ConnectionLimits::default(),
-            doors,
-            &quorate_all_protocols::realms(),
-            edges.remove(0),
-        );
-        Ok(Process {
-            core,
-            edge,
-            servers,
-            passwords,
-            admin_requests: requests,
-            admin_responses: responses,
-            _admin,
-            mover,
-        })
+        let edge = EdgeBuilder { doors, ..EdgeBuilder::default() }.build(origin, edge_channels);
+        Ok(Process { core, edge, servers, passwords, mailbox, _admin, mover })
     }
 
     /// Opens the servers of all doors. Also returns their edge's doors, and the queue of passwords
@@ -278,17 +235,11 @@ impl SimCluster {
         };
         let servers = Servers::open(&configs, &addresses, &host).map_err(anyhow::Error::msg)?;
 
-        // A real server hashes passwords on a separate thread. Here `SimCluster::turn` hashes them,
-        // with the lowest bcrypt cost.
-        let passwords = Arc::new(JobQueue::new(4, 1));
+        // Replace the etcd door with one whose passwords `SimCluster::turn` hashes.
+        let passwords = builder::password_queue();
         let mut doors = servers.new_door(origin);
         let config = etcd::Config { has_v2: true, ..configs.get::<quorate_etcd::Etcd>().clone() };
-        let door = Etcd::new(0, Arc::new(config), Arc::default(), passwords.clone());
-        let metrics = [door.metrics()];
-        doors.insert(door);
-        passwords.set_metrics_callback(Box::new(move |writer, _| {
-            etcd::metrics::write(writer, &metrics)
-        }));
+        doors.insert(builder::etcd_door(config, &passwords));
         Ok((servers, doors, passwords))
     }
 
@@ -326,8 +277,8 @@ impl SimCluster {
             }
             // The real admin server trusts every request that the peer port forwards, so the
             // simulation does too.
-            while let Some((conn, _)) = process.admin_requests.try_recv() {
-                process.admin_responses.send((conn, b"{}".to_vec()));
+            while let Some((conn, _)) = process.mailbox.requests.try_recv() {
+                process.mailbox.responses.send((conn, b"{}".to_vec()));
                 turn.has_more_work = true;
             }
             match process.core.order.halt_reason() {

@@ -4,31 +4,25 @@ use std::sync::Arc;
 
 use quorate_api::door::Doors;
 use quorate_base::ports::{BlockingDisk, Listener};
-use quorate_base::{
-    BootCount, ClusterId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Role,
-};
+use quorate_base::{BootCount, ClusterId, Membership, Nanos, NodeId, Origin};
 use quorate_calls::{self as calls, Account, RandomClient};
 use quorate_consul::probe::Probe;
 use quorate_consul::{dns as consul_dns, door as consul};
 use quorate_etcd::door as etcd;
 use quorate_kv::ops::{self, AuthOp, Grant, Op, Permission};
 use quorate_native::door as native;
-use quorate_pipeline::account::MemoryAccount;
-use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
-use quorate_pipeline::node::{CoreStages, Tuning};
-use quorate_pipeline::order::OrderLimits;
-use quorate_wal::{ExpectedOwner, Params};
+use quorate_pipeline::edge::{Edge, EdgeChannels};
+use quorate_pipeline::node::CoreStages;
+use quorate_wal::Params;
 use quorate_zookeeper::door as zk;
 
+use crate::builder::{EdgeBuilder, NodeBuilder, voter};
+
 pub const CLUSTER: ClusterId = ClusterId(1);
-pub const LOCAL_MEMBER: MemberId = MemberId { id: NodeId(1), incarnation: Incarnation(1) };
 /// The node's memory budget: the smallest that `--memory` accepts.
 pub const MEMORY_BYTES: usize = 128 << 20;
 /// The clients' share of the memory budget, as in the runtime's `budget.rs`.
 pub const CLIENT_BYTES: usize = MEMORY_BYTES / 4;
-/// The lowest cost factor that bcrypt allows. With a real server's cost factor, hashing takes 64
-/// times as long.
-pub const PASSWORD_COST: u32 = 4;
 
 /// The name of the etcd user. Authenticated clients present it in their certificate.
 pub const USER: &str = "ann";
@@ -149,24 +143,12 @@ pub(crate) fn build_core(
             ..params
         };
     }
-    let members = Membership::new(vec![Member::new(
-        LOCAL_MEMBER.id,
-        LOCAL_MEMBER.incarnation,
-        Role::Voter,
-        "127.0.0.1:7400",
-    )]);
-    quorate_wal::format(disk, CLUSTER, LOCAL_MEMBER, members, BootCount(0), &params)
-        .expect("an empty disk");
-    let opened_wal =
-        quorate_wal::open(disk, &params, ExpectedOwner::default(), 0).expect("a formatted disk");
-    let order_limits =
-        OrderLimits { read_ahead_bytes: MEMORY_BYTES / 64, ..OrderLimits::from_params(&params) };
-    let mut tuning = Tuning {
-        order: order_limits,
-        client_bytes: CLIENT_BYTES,
-        cache_bytes: MEMORY_BYTES / 64,
-        ..Tuning::default()
-    };
+
+    let mut builder = NodeBuilder::new(params);
+    let tuning = &mut builder.tuning;
+    tuning.order.read_ahead_bytes = MEMORY_BYTES / 64;
+    tuning.client_bytes = CLIENT_BYTES;
+    tuning.cache_bytes = MEMORY_BYTES / 64;
     // States of this size measure how long a request can hold all writes under the limit that
     // docs/tuning.md recommends.
     if setup.keys.is_some_and(|(_, count)| count >= 1_000_000) {
@@ -176,10 +158,11 @@ pub(crate) fn build_core(
     if setup.is_quick {
         tuning.timing.heartbeat = Nanos::from_millis(300);
     }
-    let (core, channels, _) =
-        CoreStages::new(now, opened_wal, disk, &tuning, &quorate_all_protocols::realms(), 2)
-            .expect("an empty log");
-    (core, channels.try_into().unwrap_or_else(|_| unreachable!("there are two edges")))
+
+    let members = Membership::new(vec![voter(1, "127.0.0.1:7400")]);
+    builder.format(disk, CLUSTER, &members, NodeId(1), BootCount(0));
+    let (core, channels, _) = builder.open(now, disk).expect("an empty log");
+    (core, channels)
 }
 
 /// Hooks for a Consul door that cannot read files, reload the configuration or stop the node.
@@ -214,17 +197,7 @@ pub(crate) fn build_edge(
         .with(etcd::Etcd::new(0, etcd_config.into(), Arc::default(), passwords))
         .with(consul::Consul::new(0, consul_config.into()))
         .with(consul_dns::Dns::new(Arc::default(), 7, || 0));
-    let account = Arc::new(MemoryAccount::new(CLIENT_BYTES, 1));
-    let mut edge = Edge::new(
-        origin,
-        account.edge_limits(),
-        ConnectionLimits::default(),
-        doors,
-        &quorate_all_protocols::realms(),
-        channels,
-    );
-    edge.set_account(account, 0);
-    edge
+    EdgeBuilder::with_memory(doors, CLIENT_BYTES).build(origin, channels)
 }
 
 /// Returns the kind and payload of each command that grants the initial lease or sets up etcd's

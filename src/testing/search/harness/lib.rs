@@ -1,8 +1,10 @@
 //! One node with all of its real stages in one thread, for the cost search and the fuzzers.
 //! `../README.md` describes both.
 //!
-//! Start with [`Node`], which takes [`Event`]s and measures each [`Turn`].
+//! Start with [`Node`], which takes [`Event`]s and measures each [`Turn`]. The door tests and the
+//! simulated clusters of the searches use only [`builder`].
 
+pub mod builder;
 pub mod fixture;
 pub mod fuzz;
 pub mod heap;

@@ -19,8 +19,8 @@ use quorate_pipeline::stages::LastTurns;
 use quorate_tables::{Envelope, RealmId};
 
 use crate::fixture::{self, Protocol, Setup};
-use crate::heap;
 use crate::ports::MemoryPorts;
+use crate::{builder, heap};
 
 /// The maximum number of bytes that the edge receives in one round. They arrive in chunks of up to
 /// `BUFFER_BYTES`.
@@ -110,7 +110,6 @@ pub struct Node {
     pub ports: MemoryPorts,
     /// The channels of a second edge, on which the harness submits its own commands.
     pub(crate) channels: EdgeChannels,
-    origin: Origin,
     submitted_commands: u64,
     completed_commands: u64,
     conn_generation: u32,
@@ -139,19 +138,15 @@ impl Node {
         let mut ports = MemoryPorts::default();
         ports.now = Nanos::from_millis(1000);
         let (core, [edge_channels, channels]) = fixture::build_core(setup, ports.now, &mut ports);
-        let [edge_origin, origin] = [0, 1].map(|edge_id| {
-            Origin::new(fixture::LOCAL_MEMBER.id, edge_id, core.order.replica().boot())
-        });
-        let passwords = Arc::new(JobQueue::new(fixture::PASSWORD_COST, 1));
+        let passwords = builder::password_queue();
         let mut node = Node {
-            edge: edge(&core, edge_origin, passwords.clone(), edge_channels),
+            edge: edge(&core, builder::origin(&core, 0), passwords.clone(), edge_channels),
             has_auth: setup.has_auth,
             core,
             passwords,
             job_ends_at: None,
             ports,
             channels,
-            origin,
             submitted_commands: 0,
             completed_commands: 0,
             conn_generation: 1,
@@ -217,7 +212,7 @@ impl Node {
     /// Submits one command to `realm` for each pair of kind and payload, and runs until they are
     /// applied. Panics if they never are.
     pub(crate) fn commit(&mut self, realm: RealmId, payloads: &[(u8, Vec<u8>)]) {
-        let origin = self.origin;
+        let origin = builder::origin(&self.core, 1);
         let first_sequence = self.submitted_commands + 1;
         let mut commands = Vec::new();
         for (sequence, (kind, payload)) in (first_sequence..).zip(payloads) {

@@ -6,20 +6,20 @@ use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
 
 use quorate_api::register::{self, Registers};
-use quorate_base::channel::{Rx, channel};
+use quorate_base::channel::Rx;
 use quorate_base::ports::{CloseReason, Listener, NetEvent};
 use quorate_base::{
-    BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Role,
+    BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId,
 };
 use quorate_pipeline::edge::EdgeChannels;
 use quorate_pipeline::message::{AdminRequest, EdgeIn, Proposals};
-use quorate_pipeline::node::{AdminChannels, CoreStages, Tuning};
-use quorate_pipeline::order::OrderLimits;
-use quorate_pipeline::peer::{AdminQuery, DirKey, Mailbox, Secrets};
+use quorate_pipeline::node::{AdminChannels, CoreStages};
+use quorate_pipeline::peer::{AdminQuery, DirKey, Secrets};
 use quorate_replica::Replica;
 use quorate_tables::Envelope;
-use quorate_wal::{ExpectedOwner, Params};
+use quorate_wal::Params;
 
+use crate::builder::{self, AdminMailbox, NodeBuilder, voter};
 use crate::fixture::CLUSTER;
 use crate::ports::MemoryPorts;
 
@@ -41,13 +41,22 @@ pub fn address(index: usize) -> SocketAddr {
 }
 
 pub fn member(index: usize) -> Member {
-    let MemberId { id, incarnation } = member_id(index);
     let key = Some(KEYS[index.min(2)].fingerprint());
-    Member { key, ..Member::new(id, incarnation, Role::Voter, address(index).to_string()) }
+    Member { key, ..voter(index as u8 + 1, address(index)) }
 }
 
-fn wal_params() -> Params {
-    Params { segment_bytes: 128 << 10, header_slots: 12, ..Params::tiny() }
+fn node_builder(index: usize) -> NodeBuilder {
+    let mut builder =
+        NodeBuilder::new(Params { segment_bytes: 128 << 10, header_slots: 12, ..Params::tiny() });
+    let tuning = &mut builder.tuning;
+    tuning.seed = index as u64;
+    tuning.digest_interval = 4;
+    tuning.cache_bytes = 1024;
+    // Retain no batches below a snapshot, so that a member that lags behind the snapshot has to
+    // fetch the whole state.
+    tuning.order.retained_batches = 0;
+    tuning.order.retained_bytes = 0;
+    builder
 }
 
 pub struct Process {
@@ -63,36 +72,12 @@ pub struct Process {
 
 impl Process {
     fn start(index: usize, mut ports: MemoryPorts) -> Process {
-        let opened_wal = quorate_wal::open(&mut ports, &wal_params(), ExpectedOwner::default(), 0)
-            .expect("an intact disk");
-        // Retain no batches below a snapshot, so that a member that lags behind the snapshot has to
-        // fetch the whole state.
-        let order = OrderLimits {
-            retained_batches: 0,
-            retained_bytes: 0,
-            ..OrderLimits::from_params(&wal_params())
-        };
-        let tuning = Tuning {
-            order,
-            seed: index as u64,
-            digest_interval: 4,
-            cache_bytes: 1024,
-            ..Tuning::default()
-        };
-        let (mut core, mut channels, admin) = CoreStages::new(
-            ports.now,
-            opened_wal,
-            &mut ports,
-            &tuning,
-            &quorate_all_protocols::realms(),
-            1,
-        )
-        .expect("an intact log");
-        let (requests, page_requests) = channel(1);
+        let (mut core, [channels], admin) =
+            node_builder(index).open(ports.now, &mut ports).expect("an intact disk");
         core.set_signing_key(Some(KEYS[index].clone()), [index as u8; 32]);
         core.peers.set_secrets(SECRETS.clone());
-        core.peers.set_mailbox(Mailbox { requests, responses: channel(1).1 });
-        Process { core, page_requests, ports, channels: channels.remove(0), admin, sequence: 0 }
+        let page_requests = AdminMailbox::attach(&mut core, 1).requests;
+        Process { core, page_requests, ports, channels, admin, sequence: 0 }
     }
 
     pub fn replica(&self) -> &Replica {
@@ -108,7 +93,7 @@ impl Process {
     /// Submits a command as a door would. A follower forwards the command to the leader.
     pub fn submit(&mut self, envelope: Envelope, payload: &[u8]) {
         self.sequence += 1;
-        let origin = Origin::new(self.replica().node_id(), 0, self.replica().boot());
+        let origin = builder::origin(&self.core, 0);
         let mut proposals =
             Proposals { origin, first_sequence: self.sequence, count: 1, commands: Vec::new() };
         Envelope { origin, sequence: self.sequence, ..envelope }
@@ -184,15 +169,8 @@ impl Cluster {
             let mut ports = MemoryPorts::default();
             ports.now = now;
             ports.closed_conns = Some(Vec::new());
-            quorate_wal::format(
-                &mut ports,
-                CLUSTER,
-                member_id(index),
-                members.clone(),
-                BootCount(0),
-                &wal_params(),
-            )
-            .expect("an empty disk");
+            let node = member_id(index).id;
+            node_builder(index).format(&mut ports, CLUSTER, &members, node, BootCount(0));
             Process::start(index, ports)
         };
         Cluster { processes: (0..size).map(start_process).collect(), now, ..Cluster::default() }

@@ -16,8 +16,7 @@ use quorate_etcd::door as etcd;
 use quorate_kv::Kv;
 use quorate_kv::ops::{self, AuthOp};
 use quorate_native::door as native;
-use quorate_pipeline::account::MemoryAccount;
-use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
+use quorate_pipeline::edge::{Edge, EdgeChannels};
 use quorate_pipeline::message::EdgeIn;
 use quorate_pipeline::node::CoreStages;
 use quorate_zookeeper::door as zk;
@@ -25,6 +24,7 @@ use quorate_zookeeper::realm::Settings;
 use quorate_zookeeper::realm::acl::Scheme;
 
 use super::{Options, Target};
+use crate::builder::EdgeBuilder;
 use crate::fixture::{
     CATALOG_REQUESTS, CLIENT_BYTES, CLUSTER, TOKEN, USER, consul_hooks, consul_put,
 };
@@ -153,24 +153,17 @@ impl Server {
 }
 
 fn new_edge(options: Options, origin: Origin, doors: Doors, channels: EdgeChannels) -> Edge {
-    let account = Arc::new(MemoryAccount::new(
-        if options.has(LOW_MEMORY) { 1 << 20 } else { CLIENT_BYTES },
-        1,
-    ));
-    let mut edge_limits = account.edge_limits();
-    let mut limits = ConnectionLimits { connections_max: 256, ..ConnectionLimits::default() };
+    let client_bytes = if options.has(LOW_MEMORY) { 1 << 20 } else { CLIENT_BYTES };
+    let mut builder = EdgeBuilder::with_memory(doors, client_bytes);
+    builder.limits.connections_max = 256;
     if options.has(SMALL_LIMITS) {
-        edge_limits.writes = 8;
-        edge_limits.reads = 8;
-        edge_limits.keep_alives = 2;
-        limits.output_high_water_bytes = 1024;
-        limits.stall_timeout = Nanos::from_millis(5000);
+        builder.request_limits.writes = 8;
+        builder.request_limits.reads = 8;
+        builder.request_limits.keep_alives = 2;
+        builder.limits.output_high_water_bytes = 1024;
+        builder.limits.stall_timeout = Nanos::from_millis(5000);
     }
-
-    let mut edge =
-        Edge::new(origin, edge_limits, limits, doors, &quorate_all_protocols::realms(), channels);
-    edge.set_account(account, 0);
-    edge
+    builder.build(origin, channels)
 }
 
 /// Gives a new node the settings, users, members and records that the options ask for.
