@@ -6,7 +6,6 @@ mod core;
 mod cpu_time;
 mod delay;
 mod echo;
-mod fuzz;
 mod hollow;
 mod table;
 mod wal;
@@ -45,8 +44,6 @@ enum Command {
     Recover(wal::RecoverArgs),
     /// Delay and drop packets between network namespaces, in place of netem.
     Delay(delay::Args),
-    /// Feed damaged input to a decoder.
-    Fuzz(fuzz::Args),
 }
 
 fn main() {
@@ -60,7 +57,6 @@ fn main() {
         Command::Seal(args) => wal::seal(args),
         Command::Recover(args) => wal::recover(args),
         Command::Delay(args) => delay::run(args),
-        Command::Fuzz(args) => fuzz::run(args),
     };
     if let Err(error) = result {
         eprintln!("bench: {error:#}");

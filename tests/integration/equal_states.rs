@@ -13,7 +13,7 @@ use flate2::read::GzDecoder;
 use testkit::digests::trailer;
 use testkit::{path_str, quorate, run_ok};
 
-const CONSUL_SNAPSHOT: &str = "bench/src/fuzz/captured/consul.snap";
+const CONSUL_SNAPSHOT: &str = "src/testing/search/harness/fuzz/decoders/captured/consul.snap";
 
 fn source_path(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(path)
