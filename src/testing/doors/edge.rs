@@ -87,7 +87,8 @@ fn connection_pauses_without_permits_and_resumes() {
     );
     harness.connect_client(0);
     harness.connect_client(1);
-    let burst: Vec<u8> = (0..5).flat_map(|n| native_frame(RequestKind::Write, n, &put(b"x"))).collect();
+    let burst: Vec<u8> =
+        (0..5).flat_map(|n| native_frame(RequestKind::Write, n, &put(b"x"))).collect();
     harness.receive(0, &burst);
     harness.send_put(1, 77, b"y");
     harness.turn();
@@ -276,7 +277,10 @@ fn connections_above_the_limit_are_rejected() {
         ConnectionLimits { connections_max: 2, ..ConnectionLimits::default() },
     );
     (0..3).for_each(|slot| harness.connect(slot));
-    assert_eq!((harness.net.closed.clone(), harness.edge.counters().rejected.read()), (vec![conn(2)], 1));
+    assert_eq!(
+        (harness.net.closed.clone(), harness.edge.counters().rejected.read()),
+        (vec![conn(2)], 1)
+    );
 }
 
 /// Checks that a connection that its door rejects while it is being accepted does not stay open.

@@ -5,9 +5,12 @@
 //! options. In every later record, the first byte selects a connection and an action. For most
 //! actions the harness adds the lengths and checksums, so that a mutation seldom breaks the
 //! framing.
+//!
+//! The targets `Wal` and `Parsers` need no node. `decoders.rs` describes their input.
 
 mod clients;
 mod cluster;
+mod decoders;
 mod frames;
 mod messages;
 mod peer;
@@ -27,6 +30,8 @@ pub enum Target {
     Etcd,
     Consul,
     Peer,
+    Wal,
+    Parsers,
 }
 
 /// A bit set of options. Each fuzz target defines the meaning of the bits.
@@ -77,12 +82,13 @@ impl Target {
         let records = records.filter_map(Record::decode).take(RECORDS_MAX);
         match self {
             Target::Peer => peer::run(options, records, on_ready),
+            Target::Wal => _ = decoders::run(decoders::WAL, input),
+            Target::Parsers => _ = decoders::run(decoders::PARSERS, input),
             _ => _ = clients::run(self, options, records, on_ready),
         }
     }
 
-    /// Changes the options or one record of the input, or adds, removes or duplicates a record.
-    /// `mutate_bytes` is the fuzzer's own mutator.
+    /// Derives a new input from `input`. `mutate_bytes` is the fuzzer's own mutator.
     pub fn mutate(
         self,
         input: &[u8],
@@ -90,6 +96,20 @@ impl Target {
         mutate_bytes: impl FnOnce(&mut Vec<u8>),
     ) -> Vec<u8> {
         let rng = &mut Rng::new(seed);
+        match self {
+            Target::Wal => decoders::mutate(decoders::WAL, input, rng, mutate_bytes),
+            Target::Parsers => decoders::mutate(decoders::PARSERS, input, rng, mutate_bytes),
+            _ => self.mutate_records(input, rng, mutate_bytes),
+        }
+    }
+
+    /// Changes the options or one record of the input, or adds, removes or duplicates a record.
+    fn mutate_records(
+        self,
+        input: &[u8],
+        rng: &mut Rng,
+        mutate_bytes: impl FnOnce(&mut Vec<u8>),
+    ) -> Vec<u8> {
         let mut parts: Vec<Vec<u8>> = records(input).take(1 + RECORDS_MAX).map(Vec::from).collect();
         parts[0].resize(1, 0);
         let part_count = parts.len() as u64;
@@ -145,7 +165,7 @@ fn records(input: &[u8]) -> impl Iterator<Item = &[u8]> {
 mod tests {
     use std::io::{BufRead, BufReader};
 
-    use super::Target;
+    use super::Target::{Consul, Etcd, Native, Parsers, Peer, Wal, Zk};
 
     #[test]
     fn the_node_survives_a_sample_of_the_corpus() {
@@ -159,7 +179,7 @@ mod tests {
     }
 
     fn replay_corpus(stride: usize) {
-        for target in [Target::Native, Target::Zk, Target::Etcd, Target::Consul, Target::Peer] {
+        for target in [Native, Zk, Etcd, Consul, Peer, Wal, Parsers] {
             let name = format!("tests/fuzz/corpus/{target:?}.gz").to_lowercase();
             let file =
                 std::fs::File::open(format!("{}/../../../../{name}", env!("CARGO_MANIFEST_DIR")))

@@ -51,7 +51,7 @@ const LARGE_BYTES_MAX: usize = 1200 << 10;
 impl Target {
     pub(super) fn protocol(self, connection: usize) -> Protocol {
         match self {
-            Target::Native | Target::Peer => Protocol::Native,
+            Target::Native | Target::Peer | Target::Wal | Target::Parsers => Protocol::Native,
             Target::Zk => Protocol::Zk,
             Target::Etcd => [Protocol::Etcd, Protocol::Gateway][connection % 2],
             Target::Consul if connection == 3 => Protocol::Dns,

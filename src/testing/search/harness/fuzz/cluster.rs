@@ -8,9 +8,7 @@ use std::sync::{Arc, LazyLock};
 use quorate_api::register::{self, Registers};
 use quorate_base::channel::Rx;
 use quorate_base::ports::{CloseReason, Listener, NetEvent};
-use quorate_base::{
-    BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId,
-};
+use quorate_base::{BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId};
 use quorate_pipeline::edge::EdgeChannels;
 use quorate_pipeline::message::{AdminRequest, EdgeIn, Proposals};
 use quorate_pipeline::node::{AdminChannels, CoreStages};

@@ -1,5 +1,5 @@
-//! Fuzz targets for the parsers of the Consul door and of the importer for Consul snapshots. The
-//! inputs are corrupted versions of real requests, filters, ACL rules and snapshots.
+//! The parsers of the Consul door, and the importer for Consul snapshots. The generators corrupt
+//! real requests, filters, ACL rules and snapshots.
 
 use std::io::{Read, Write};
 use std::sync::LazyLock;
@@ -119,12 +119,17 @@ fn parse_requests(stream: &[u8], chunk_len: usize) -> Vec<String> {
     }
 }
 
-/// Checks that the parser returns the same requests however the input is split into chunks.
-pub fn fuzz_request_parser(rng: &mut Rng) -> bool {
+pub fn generate_requests(rng: &mut Rng) -> Vec<u8> {
     let mut stream = Vec::new();
     (0..rng.between(1, 4)).for_each(|_| put_request(rng, &mut stream));
-    let requests = parse_requests(&stream, stream.len().max(1));
-    assert_eq!(requests, parse_requests(&stream, rng.between(1, 300) as usize));
+    stream
+}
+
+/// Checks that the parser returns the same requests however the input is split into chunks. The
+/// argument selects their size.
+pub fn check_requests(argument: u8, stream: &[u8]) -> bool {
+    let requests = parse_requests(stream, stream.len().max(1));
+    assert_eq!(requests, parse_requests(stream, 1 + usize::from(argument)));
     requests.last().is_some_and(|last_request| last_request.len() > 3)
 }
 
@@ -151,17 +156,7 @@ const FILTER_FIELDS: &Fields = &[
     ("Checks", FieldType::List(&[("Status", FieldType::Text), ("Output", FieldType::Text)])),
 ];
 
-/// Checks that, for every filter that parses, each row matches either the filter or its negation,
-/// but not both.
-pub fn fuzz_filter(rng: &mut Rng) -> bool {
-    static ROWS: LazyLock<Vec<Value>> = LazyLock::new(|| {
-        let rows = [
-            r#"{"Node":"a","Meta":{"canary":"1","a-b":"v1"},"Service":{"Tags":["eu","x"],"Port":80,"Meta":{}}}"#,
-            r#"{"Node":"b","Service":{"Connect":true},"Checks":[{"Status":"passing"},{"Output":"no route"}]}"#,
-            "{}",
-        ];
-        rows.iter().map(|row| serde_json::from_str(row).expect("a row")).collect()
-    });
+pub fn generate_filter(rng: &mut Rng) -> Vec<u8> {
     let mut text = rng.pick(FILTERS).as_bytes().to_vec();
     if rng.chance(0.3) {
         let words: Vec<&str> = FILTERS.iter().flat_map(|filter| filter.split(' ')).collect();
@@ -172,8 +167,28 @@ pub fn fuzz_filter(rng: &mut Rng) -> bool {
     if rng.chance(0.7) {
         corrupt(rng, &mut text);
     }
-    let text = String::from_utf8_lossy(&text);
+    text
+}
+
+/// Checks that, for every filter that parses, each row matches either the filter or its negation,
+/// but not both.
+pub fn check_filter(_: u8, text: &[u8]) -> bool {
+    static ROWS: LazyLock<Vec<Value>> = LazyLock::new(|| {
+        let rows = [
+            r#"{"Node":"a","Meta":{"canary":"1","a-b":"v1"},"Service":{"Tags":["eu","x"],"Port":80,"Meta":{}}}"#,
+            r#"{"Node":"b","Service":{"Connect":true},"Checks":[{"Status":"passing"},{"Output":"no route"}]}"#,
+            "{}",
+        ];
+        rows.iter().map(|row| serde_json::from_str(row).expect("a row")).collect()
+    });
+
+    let text = String::from_utf8_lossy(text);
     let Ok(filter) = Filter::new(&text, FILTER_FIELDS) else { return false };
+    // The negation of a filter that is nested this deeply may exceed the parser's limit.
+    if text.matches('(').count() + text.matches("not").count() > 40 {
+        return true;
+    }
+
     let negated_filter = Filter::new(&format!("not ({text})"), FILTER_FIELDS)
         .expect("the negation of a filter is valid");
     assert!(ROWS.iter().all(|row| filter.matches(row) != negated_filter.matches(row)), "{text}");
@@ -192,12 +207,16 @@ const RULES: &[&str] = &[
      \"10s\"}]}}",
 ];
 
-/// Checks that HCL text that parses yields the same value after it has been converted to JSON and
-/// parsed again.
-pub fn fuzz_rules(rng: &mut Rng) -> bool {
+pub fn generate_rules(rng: &mut Rng) -> Vec<u8> {
     let mut text = rng.pick(RULES).as_bytes().to_vec();
     corrupt(rng, &mut text);
-    let text = String::from_utf8_lossy(&text);
+    text
+}
+
+/// Checks that HCL text that parses yields the same value after it has been converted to JSON and
+/// parsed again.
+pub fn check_rules(_: u8, text: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(text);
     let Ok(value) = hcl::parse(&text) else { return false };
     let json = serde_json::to_string(&value).expect("it can be written");
     assert_eq!(hcl::parse(&json), Ok(value), "{text}");
@@ -207,33 +226,39 @@ pub fn fuzz_rules(rng: &mut Rng) -> bool {
 /// A file written by `consul snapshot save`.
 const SNAPSHOT: &[u8] = include_bytes!("captured/consul.snap");
 
-/// Checks that the importer never panics. Most rounds corrupt the archive's contents but keep the
-/// gzip layer valid.
-pub fn fuzz_snapshot(rng: &mut Rng) -> bool {
-    static TAR_BYTES: LazyLock<Vec<u8>> = LazyLock::new(|| {
-        let mut tar_bytes = Vec::new();
-        flate2::read::GzDecoder::new(SNAPSHOT).read_to_end(&mut tar_bytes).expect("an archive");
-        tar_bytes
-    });
+pub fn generate_tar(rng: &mut Rng) -> Vec<u8> {
+    let mut tar_bytes = Vec::new();
+    flate2::read::GzDecoder::new(SNAPSHOT).read_to_end(&mut tar_bytes).expect("an archive");
+    corrupt(rng, &mut tar_bytes);
+    tar_bytes
+}
+
+/// Like `check_archive`, but adds a valid gzip layer, so that damage reaches the contents.
+pub fn check_tar(argument: u8, tar_bytes: &[u8]) -> bool {
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::none());
+    encoder.write_all(tar_bytes).expect("writing to a vector cannot fail");
+    check_archive(argument, &encoder.finish().expect("writing to a vector cannot fail"))
+}
+
+pub fn generate_archive(rng: &mut Rng) -> Vec<u8> {
     let mut archive = SNAPSHOT.to_vec();
-    if rng.chance(0.8) {
-        let mut tar_bytes = TAR_BYTES.clone();
-        corrupt(rng, &mut tar_bytes);
-        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::none());
-        encoder.write_all(&tar_bytes).expect("writing to a vector cannot fail");
-        archive = encoder.finish().expect("writing to a vector cannot fail");
-    } else {
-        corrupt(rng, &mut archive);
-    }
+    corrupt(rng, &mut archive);
+    archive
+}
+
+/// Checks that the importer never panics. The argument selects the size of the chunks in which the
+/// archive arrives.
+pub fn check_archive(argument: u8, archive: &[u8]) -> bool {
     let mut reader = ArchiveReader::new(Importer::new("dc1", vec!["node-1".into()], false, true));
     let mut catalog_importer = CatalogImporter::default();
-    for chunk in archive.chunks(rng.between(1, 8000) as usize) {
+    for chunk in archive.chunks(1 + 31 * usize::from(argument)) {
         let result = reader.feed(chunk);
         reader.importer.take_chunk(1).into_iter().for_each(|ops| catalog_importer.add_slice(&ops));
         if result.is_err() {
             break;
         }
     }
+
     let is_valid = reader.verify().is_ok();
     // Finish the import even if a checksum is wrong, because the importer must not rely on
     // checksums to avoid a panic.

@@ -1,5 +1,5 @@
-//! Fuzz targets for the codecs of the etcd door. The inputs are corrupted HPACK blocks and JSON
-//! from real clients and servers.
+//! The codecs of the etcd door. The generators corrupt HPACK blocks and JSON from real clients and
+//! servers.
 
 use quorate_base::Rng;
 use quorate_codecs::etcd::{
@@ -9,27 +9,34 @@ use quorate_codecs::schema::HasSchema;
 use quorate_codecs::{hpack, json};
 
 use super::corrupt;
+use crate::fuzz::{SEPARATOR, records};
 
 /// HPACK blocks captured from etcdctl, curl and etcd. Each line holds the blocks of one direction
 /// of a connection.
 const HPACK_BLOCKS: &str = include_str!("captured/hpack.txt");
 
+/// Generates the blocks of three connections, with `SEPARATOR` between them. They share one
+/// decoder, so each connection sees the dynamic table entries of the previous ones.
+pub fn generate_headers(rng: &mut Rng) -> Vec<u8> {
+    let lines: Vec<&str> = HPACK_BLOCKS.lines().collect();
+    let blocks = (0..3).flat_map(|_| rng.pick(&lines).split(' '));
+    let mut blocks: Vec<Vec<u8>> = blocks.map(|block| hex::decode(block).expect("hex")).collect();
+    for block in &mut blocks {
+        if rng.chance(0.4) {
+            corrupt(rng, block);
+        }
+    }
+    blocks.join(&SEPARATOR[..])
+}
+
 /// Checks that the decoded headers have a bounded size and survive a round trip through an
 /// uncompressed encoding.
-pub fn fuzz_headers(rng: &mut Rng) -> bool {
-    let lines: Vec<&str> = HPACK_BLOCKS.lines().collect();
+pub fn check_headers(_: u8, blocks: &[u8]) -> bool {
     let mut decoder = hpack::Decoder::default();
-    // The lines share one decoder, so each line sees the dynamic table entries of the previous
-    // lines.
-    let blocks: Vec<&str> = (0..3).flat_map(|_| rng.pick(&lines).split(' ')).collect();
-    for block in blocks {
-        let mut block: Vec<u8> = hex::decode(block).expect("hex");
-        if rng.chance(0.4) {
-            corrupt(rng, &mut block);
-        }
+    for block in records(blocks) {
         let mut headers = Vec::new();
         let mut header_bytes = 0;
-        let decode_result = decoder.decode(&block, |name, value| {
+        let decode_result = decoder.decode(block, |name, value| {
             header_bytes += name.len() + value.len();
             headers.push((name.to_vec(), value.to_vec()));
         });
@@ -40,6 +47,7 @@ pub fn fuzz_headers(rng: &mut Rng) -> bool {
         if decode_result.is_err() {
             return false;
         }
+
         let mut uncompressed_block = Vec::new();
         let mut roundtrip_headers = Vec::new();
         headers
@@ -57,9 +65,7 @@ pub fn fuzz_headers(rng: &mut Rng) -> bool {
 /// Requests to etcd's JSON gateway and its responses, one per line.
 const JSON_SAMPLES: &str = include_str!("captured/json.txt");
 
-/// Checks that accepted JSON converts to a valid protobuf message, which survives a round trip
-/// through JSON.
-pub fn fuzz_json(rng: &mut Rng) -> bool {
+pub fn generate_json(rng: &mut Rng) -> Vec<u8> {
     let lines: Vec<&str> = JSON_SAMPLES.lines().collect();
     let mut text = rng.pick(&lines).as_bytes().to_vec();
     match rng.below(4) {
@@ -73,12 +79,20 @@ pub fn fuzz_json(rng: &mut Rng) -> bool {
         }
         _ => corrupt(rng, &mut text),
     }
+    text
+}
+
+/// Checks that accepted JSON converts to a valid protobuf message, which survives a round trip
+/// through JSON. The argument selects the message's type.
+pub fn check_json(argument: u8, text: &[u8]) -> bool {
     let request_schemas = [PutRequest::schema(), RangeRequest::schema(), TxnRequest::schema()];
     let response_schemas =
         [RangeResponse::schema(), TxnResponse::schema(), WatchResponse::schema()];
-    let schema = *rng.pick([request_schemas, response_schemas].as_flattened());
+    let schemas = [request_schemas, response_schemas].concat();
+    let schema = schemas[usize::from(argument) % schemas.len()];
+
     let mut is_accepted = false;
-    for value in json::parse_values(&text) {
+    for value in json::parse_values(text) {
         let mut message = Vec::new();
         let Ok(Ok(())) = value.map(|value| json::to_protobuf(schema, &value, &mut message)) else {
             return false;
