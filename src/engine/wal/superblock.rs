@@ -384,8 +384,9 @@ pub fn choose_newest(copies: &Copies) -> Result<Superblock, OpenError> {
         return Err(damage_error("two copies of one generation differ"));
     }
 
-    let parent =
-        intact_copies().filter(|copy| copy.generation + 1 == newest.generation).max_by_key(rank);
+    let parent = intact_copies()
+        .filter(|copy| copy.generation.wrapping_add(1) == newest.generation)
+        .max_by_key(rank);
     if parent.is_some_and(|parent| parent.hash() != newest.parent_hash) {
         return Err(damage_error("the newest generation does not continue the one before"));
     }
