@@ -186,11 +186,15 @@ pub fn generate_membership(rng: &mut Rng) -> Vec<u8> {
 }
 
 pub fn check_membership(_: u8, bytes: &[u8]) -> bool {
-    let mut rest = bytes;
-    let Some(membership) = Membership::decode(&mut rest) else { return false };
+    let Some(membership) = Membership::decode(&mut &bytes[..]) else { return false };
 
+    // Only the keys have several encodings: their order is free, and a count of 0 is optional.
     let mut reencoded_bytes = Vec::new();
+    membership.without_keys().encode(&mut reencoded_bytes);
+    assert!(bytes.starts_with(&reencoded_bytes));
+
+    reencoded_bytes.clear();
     membership.encode(&mut reencoded_bytes);
-    assert_eq!(reencoded_bytes, bytes[..bytes.len() - rest.len()]);
+    assert_eq!(Membership::decode(&mut &reencoded_bytes[..]), Some(membership));
     true
 }
