@@ -1,18 +1,20 @@
-//! Tests that this build opens the data directories of every release since 0.3.0.
+//! Tests that this build opens the data directories of every release since 0.4.0.
 //! `tests/old/VERSION.tar.gz` holds a small data directory that a single node of that release has
 //! written.
 //!
-//! To add a new release, run `QUORATE_KEEP=0.3.0 cargo test --release --test integration --
+//! To add a new release, run `QUORATE_KEEP=0.4.1 cargo test --release --test integration --
 //! --ignored create_release_archive`. Then add the release and its commit to `tests/old/releases`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use quorate_api::level::FEATURE_LEVEL;
+use quorate_api::level::{FEATURE_LEVEL, STORAGE_LEVEL};
 use quorate_client::{Client, Grant, Put, Range, Session};
 use testkit::zk::ZkClient;
-use testkit::{Server, TempDir, path_str, put_op, quorate, run_ok, temp_dir, wait_for};
+use testkit::{
+    Server, TempDir, path_str, put_op, quorate, run_failing, run_ok, temp_dir, wait_for,
+};
 
 /// The number of keys in an archived directory. `write_archived_data` writes each key twice, with a
 /// snapshot between the two rounds.
@@ -122,50 +124,37 @@ fn directories_of_all_releases_open() {
     }
 }
 
-/// In release 0.3.1, a restore copied the backup file unchanged into the data directory. This build
-/// must convert that file at startup, and must also be able to restore from it.
+/// A young cluster has no checkpoint. Its log begins at feature level 3, and has commands of several
+/// realms there.
 #[test]
-fn a_backup_and_a_restored_directory_of_0_3_1_are_usable() {
-    let tmp = unpack("0.3.1-restored");
-    let old_dir = tmp.join("data");
-    let new_dir = tmp.join("new");
-    let mut files = std::fs::read_dir(&old_dir).unwrap().map(|entry| entry.unwrap());
-    let backup = files
-        .find(|file| file.file_name().to_string_lossy().starts_with("snapshot-"))
-        .unwrap()
-        .path();
-    run_ok(&mut quorate(&[
-        "snapshot",
-        "restore",
-        path_str(&backup),
-        "--disk",
-        "200M",
-        "--data",
-        path_str(&new_dir),
-    ]));
-    [&old_dir, &old_dir, &new_dir, &new_dir].into_iter().for_each(|data| check_and_write(data));
-    assert!(!backup.exists());
+fn the_log_of_0_4_is_replayed_from_its_beginning() {
+    let tmp = unpack("0.4.1");
+    let data = tmp.join("data");
+    for name in ["snapshot-00000000000000000310", "pages-00000"] {
+        std::fs::remove_file(data.join(name)).unwrap();
+    }
+    check_and_write(&data);
 }
 
-/// This build must open a data directory that made release 0.3.0 panic at every start. Its log
-/// holds a put of the key `a`, followed by the creation of an etcd role whose name has 33,000
-/// bytes.
 #[test]
-fn a_log_with_an_overlong_name_is_replayed() {
-    let tmp = unpack("0.3.0-long-name");
-    let mut server = start(&tmp.join("data"), &[]);
-    server.client().put(b"new", b"written by this build").unwrap();
-    assert_eq!(server.client().get(b"a").unwrap().unwrap().value, b"b");
-    server.stop();
+fn a_directory_of_0_3_is_refused_and_left_unchanged() {
+    let tmp = unpack("0.3.1");
+    let data = tmp.join("data");
+    let superblock = std::fs::read(data.join("super")).unwrap();
+
+    let message = run_failing(&mut Server::new(&data).command(&["serve"]));
+    assert!(message.contains("to 0.4.1 first"), "{message}");
+    assert!(std::fs::read(data.join("super")).unwrap() == superblock);
 }
 
 /// Checks that `hold-feature-level` keeps the level from rising, so that a rollback stays possible,
 /// and that it does not lower a level that is already higher.
 #[test]
 fn a_held_feature_level_neither_rises_nor_falls() {
-    let tmp = unpack("0.3.0");
-    let hold_flags = [("hold-feature-level", "3")];
-    for (flags, level) in [(&hold_flags[..], 3), (&[], FEATURE_LEVEL), (&hold_flags, FEATURE_LEVEL)]
+    let tmp = unpack("0.4.0");
+    let hold_flags = [("hold-feature-level", "5")];
+    for (flags, level) in
+        [(&hold_flags[..], STORAGE_LEVEL), (&[], FEATURE_LEVEL), (&hold_flags, FEATURE_LEVEL)]
     {
         let mut server = start(&tmp.join("data"), flags);
         // Write before checking the level. A leader proposes a higher level as early as it can, so
@@ -177,13 +166,6 @@ fn a_held_feature_level_neither_rises_nor_falls() {
             server.status()["level"].as_u64().filter(|actual| *actual >= level.into())
         });
         assert_eq!(reached_level, u64::from(level), "with {flags:?}");
-        // Release 0.3 reads only format 3, and refuses a directory if any copy of the superblock
-        // has another.
-        wait_for("the superblock's format to match the level", || {
-            let superblock = std::fs::read(server.data.join("super")).unwrap();
-            let is_old_format = superblock.chunks(quorate_wal::COPY_BYTES).all(|copy| copy[8] <= 3);
-            (is_old_format == (level == 3)).then_some(())
-        });
         check_archived_data(&server);
         server.stop();
     }

@@ -10,7 +10,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::Command;
 
-use quorate_api::level::{FEATURE_LEVEL, STORAGE_LEVEL, TEST_FEATURE_LEVEL};
+use quorate_api::level::{FEATURE_LEVEL, TEST_FEATURE_LEVEL};
 use quorate_client::{Compare, CompareOp, Error, Node, Put, Step, Target, Txn};
 use testkit::writers::{WriterPool, audit};
 use testkit::{Cluster, path_str, put_op, wait_for, wait_until};
@@ -64,17 +64,6 @@ fn held_level_script(cluster: &Cluster) -> PathBuf {
     script
 }
 
-/// Removes the configuration keys that `quorate dev` of release 0.3 writes and that have since been
-/// renamed, so that both releases accept the files.
-fn remove_renamed_keys(cluster: &Cluster) {
-    for id in 1..=3 {
-        let file = cluster.config_file(id);
-        let text = std::fs::read_to_string(&file).unwrap();
-        std::fs::write(&file, text.replace("zk-words = [\"*\"]\nzk-per-address = 0\n", ""))
-            .unwrap();
-    }
-}
-
 fn feature_levels(cluster: &Cluster) -> [Option<u64>; 3] {
     [1, 2, 3].map(|id| cluster.node(id).status()["level"].as_u64())
 }
@@ -94,11 +83,7 @@ fn assert_level_raised(
 
     cluster.kill(&[3]);
     cluster.restart_with(3, &["--program", path_str(&binary_path(older_build))]);
-    cluster.node(3).await_log(if level == STORAGE_LEVEL {
-        "has format 4"
-    } else {
-        "this build knows levels up to"
-    });
+    cluster.node(3).await_log("this build knows levels up to");
     wait_until("the older build exits", || !cluster.node(3).is_running());
     cluster.restart_with(3, &["--program", path_str(&binary_path(newer_build))]);
     cluster.await_ready(&[3]);
@@ -109,7 +94,6 @@ fn assert_level_raised(
 #[ignore = "manual: scripts/upgrade"]
 fn a_cluster_is_upgraded_downgraded_and_upgraded_again() {
     let mut cluster = Cluster::start_with(Command::new(binary_path("QUORATE_OLD")), &[]);
-    remove_renamed_keys(&cluster);
     let writers = WriterPool::start(&cluster.nodes(), 6, 11);
     // As long as one member runs the older release, the other members can be downgraded to that
     // release.
@@ -138,7 +122,6 @@ fn this_release_can_be_upgraded_to_a_later_one() {
 /// Starts a cluster of the previous release, and upgrades only node 3.
 fn start_mixed_cluster() -> Cluster {
     let cluster = Cluster::start_with(Command::new(binary_path("QUORATE_OLD")), &[]);
-    remove_renamed_keys(&cluster);
 
     cluster.kill(&[3]);
     cluster.restart_with(3, &["--program", path_str(&binary_path("QUORATE_NEW"))]);

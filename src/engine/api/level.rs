@@ -4,12 +4,8 @@
 /// the state changes.
 pub const FEATURE_LEVEL: u16 = 6;
 
-/// The oldest supported feature level, that of release 0.3.0. The first command of a new cluster
-/// raises the level to this value, so the doors and the pipeline never see a lower level.
-///
-/// A cluster that was founded with 0.3.0 or 0.3.1 began at level 1, and may have served clients
-/// before it reached this level. The realms keep the few rules of levels 1 and 2 that affect the
-/// state, because a node must be able to replay such a log.
+/// The oldest feature level at which this build applies the commands of clients. An empty state has
+/// level 1, and the first command of a new cluster raises it.
 pub const OLDEST_LEVEL: u16 = 3;
 
 /// The level of release 0.3.1. From this level on, the realms apply stricter limits to commands.

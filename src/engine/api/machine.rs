@@ -40,6 +40,8 @@ pub struct Machine {
     busy_realm: Option<RealmId>,
 
     // These fields are not replicated.
+    /// Below this feature level, only the commands of the core realm are supported.
+    min_level: u16,
     /// The newest supported feature level. Tests can override it.
     max_level: u16,
     members: Vec<MemberInfo>,
@@ -70,6 +72,12 @@ pub enum HaltError {
     )]
     UnsupportedLevel { needed: u16, max_level: u16 },
     #[error(
+        "the log holds a command that release 0.3 or older wrote at feature level {level}, which \
+         this build cannot apply; start 0.4.1 on this node, take a checkpoint with \
+         `quorate snapshot save`, and upgrade again"
+    )]
+    ObsoleteLevel { level: u16 },
+    #[error(
         "the log holds a command for realm {realm}, kind {kind}, which this build does not know; \
          start a newer release on this node"
     )]
@@ -84,6 +92,7 @@ impl Machine {
             realms: RealmTable::new(specs),
             exactly_once_realm: specs.iter().find(|spec| spec.is_exactly_once).map(|spec| spec.id),
             busy_realm: None,
+            min_level: 0,
             max_level: FEATURE_LEVEL,
             members: Vec::new(),
             size_limit_bytes: u64::MAX,
@@ -180,6 +189,10 @@ impl Machine {
     fn check_support(&self, envelope: &Envelope) -> Result<(), HaltError> {
         let Envelope { realm, kind, feature, .. } = *envelope;
         self.check_level(feature)?;
+        let level = self.core().level();
+        if level < self.min_level && realm != RealmId::CORE {
+            return Err(HaltError::ObsoleteLevel { level });
+        }
         if !self.realms.supports(realm, kind) {
             return Err(HaltError::UnknownCommand { realm, kind });
         }
@@ -279,6 +292,12 @@ impl Machine {
 
     // This node.
 
+    /// Makes `apply` fail on the commands that old releases logged below `OLDEST_LEVEL`, because
+    /// they had other effects there. Call this before applying a node's log.
+    pub fn refuse_obsolete_levels(&mut self) {
+        self.min_level = OLDEST_LEVEL;
+    }
+
     /// Overrides the newest supported feature level.
     pub fn set_max_level(&mut self, level: u16) {
         self.max_level = level;
@@ -320,6 +339,7 @@ impl Machine {
 
     /// Takes over what is not replicated from `old`, the machine that this one replaces.
     pub fn succeed(&mut self, old: &Machine) {
+        self.min_level = old.min_level;
         self.max_level = old.max_level;
         self.set_members(old.members.clone());
         self.set_size_limit(old.size_limit_bytes);

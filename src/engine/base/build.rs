@@ -20,9 +20,9 @@ impl Build {
         Build(text)
     }
 
-    /// Whether this release is older than 0.3.0. A node cannot be upgraded from such a release.
+    /// Whether this release is older than 0.4.0. A node cannot be upgraded from such a release.
     pub fn is_unsupported(&self) -> bool {
-        self.0.starts_with(b"0.1.") || self.0.starts_with(b"0.2.")
+        [b"0.1.", b"0.2.", b"0.3."].iter().any(|prefix| self.0.starts_with(*prefix))
     }
 
     pub fn bytes(&self) -> &[u8; Build::LENGTH] {

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_api::level::OLDEST_LEVEL;
+use quorate_api::level::FEATURE_LEVEL;
 use quorate_api::{Machine, Realms};
 use quorate_base::ports::{BlockingDisk, DiskFault, File};
 use quorate_base::{Block, BlockMut, ClusterId, Index, checksum};
@@ -14,7 +14,7 @@ use quorate_tables::checkpoint::{
 };
 use quorate_tables::snapshot::{Loader, SnapshotError};
 use quorate_wal::message::Base;
-use quorate_wal::pages::{Extent, Root, locate, slots_per_file};
+use quorate_wal::pages::{Extent, Root, locate};
 use quorate_wal::snapshot::{self, SnapshotFileError, Trailer, round_up_to_page};
 
 /// The size of one read from a snapshot file.
@@ -51,36 +51,16 @@ struct ExtentWriter {
 }
 
 impl Conversion {
-    /// Starts to convert the snapshot at `index`. The new extents are placed after the end of any
-    /// existing page files, so a crash leaves other checkpoints intact. Builds from `feature_level`
-    /// on can open the result.
-    pub fn new(
-        disk: &mut impl BlockingDisk,
-        realms: &Realms,
-        index: Index,
-        extent_bytes: u64,
-        feature_level: u16,
-    ) -> Result<Conversion, DiskFault> {
-        let mut page_files = BTreeSet::new();
-        let mut next_slot = 0;
-        for (file, len) in disk.files()? {
-            if let File::Pages(number) = file {
-                page_files.insert(file);
-                let slot_count = len.div_ceil(extent_bytes) as u32;
-                next_slot = next_slot.max(number * slots_per_file(extent_bytes) + slot_count);
-            }
-        }
-
+    /// Starts to convert the snapshot at `index`, for a directory without page files.
+    pub fn new(realms: &Realms, index: Index, extent_bytes: u64) -> Conversion {
+        let tables = Machine::new(realms).tables_at(FEATURE_LEVEL);
         let receiver = DeltaReceiver::new(&CheckpointIndex::new(extent_bytes));
         let root = Root { index, extent_bytes, extents: Vec::new(), manifest: Vec::new() };
-        Ok(Conversion {
+        Conversion {
             loader: Loader::new(index),
-            converter: SnapshotConverter::new(
-                index.0,
-                Machine::new(realms).tables_at(feature_level),
-            ),
-            writer: ExtentWriter { receiver, root, page_files, next_slot },
-        })
+            converter: SnapshotConverter::new(index.0, tables),
+            writer: ExtentWriter { receiver, root, page_files: BTreeSet::new(), next_slot: 0 },
+        }
     }
 
     pub fn feed(&mut self, disk: &mut impl BlockingDisk, bytes: &[u8]) -> Result<(), ConvertError> {
@@ -170,34 +150,6 @@ impl ExtentWriter {
         self.next_slot += 1;
         Ok(())
     }
-}
-
-/// Replaces a snapshot file in a data directory with a checkpoint. In releases 0.3.0 and 0.3.1, a
-/// restore or an import left such a file in the directory until the next checkpoint. A crash leaves
-/// either the snapshot or a complete checkpoint.
-pub fn replace_snapshot_file(
-    disk: &mut impl BlockingDisk,
-    realms: &Realms,
-    cluster: ClusterId,
-    file: File,
-    base: Base,
-    extent_bytes: u64,
-) -> Result<(), ConvertError> {
-    let trailer = snapshot::inspect(disk, cluster, file)?.trailer;
-    let mut conversion = Conversion::new(disk, realms, base.index, extent_bytes, OLDEST_LEVEL)?;
-    conversion.feed_file(disk, &trailer, |disk, offset, buf| disk.read(file, offset, buf))?;
-
-    let root_file = if let File::Snapshot(index) = file {
-        File::AltSnapshot(index)
-    } else {
-        File::Snapshot(base.index)
-    };
-    if disk.files()?.iter().any(|(name, _)| *name == root_file) {
-        disk.remove(root_file)?;
-    }
-
-    conversion.finish(disk, cluster, root_file, base)?;
-    Ok(disk.remove(file)?)
 }
 
 #[cfg(test)]

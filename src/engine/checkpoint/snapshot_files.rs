@@ -6,7 +6,6 @@
 
 use std::sync::Arc;
 
-use quorate_api::Realms;
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{BlockMut, Build, ClusterId, Index, PAGE};
 use quorate_tables::snapshot as state;
@@ -14,8 +13,6 @@ use quorate_wal::message::Base;
 use quorate_wal::pages::{self, Root};
 use quorate_wal::snapshot::{self, SealedSnapshot, SnapshotFileError};
 use quorate_wal::{Log, OpenError};
-
-use crate::convert::{self, ConvertError};
 
 /// The checkpoints to load from, and the files to keep until a state is loaded.
 #[derive(Debug, Default)]
@@ -25,9 +22,6 @@ pub struct SnapshotFiles {
     /// The indexes of the files from which the state cannot be loaded.
     pub unusable: Vec<Index>,
     pub pages: PageFiles,
-    /// Files that hold a snapshot instead of a root, and from which the log continues. The oldest
-    /// comes first.
-    snapshots: Vec<(File, Base)>,
 }
 
 /// The files that checkpoints consist of.
@@ -52,48 +46,16 @@ impl SnapshotFiles {
             self.pages.roots.push((file, root.clone()));
         }
 
-        let log_continues = log_continues_from(log, &base);
         match root {
-            Some(root) if log_continues => self.usable.push((base, root)),
-            None if log_continues => {
-                self.snapshots.push((file, base));
-                self.unusable.push(index);
-            }
+            Some(root) if log_continues_from(log, &base) => self.usable.push((base, root)),
             _ => self.unusable.push(index),
         }
     }
 }
 
 /// Inspects every root file. If the only candidates have a format that this build does not support,
-/// returns a version error that identifies the build that wrote them. If the directory has a
-/// snapshot but no checkpoint, converts that snapshot.
+/// returns a version error that identifies the build that wrote them.
 pub fn scan(
-    disk: &mut impl BlockingDisk,
-    realms: &Realms,
-    cluster: ClusterId,
-    log: &Log,
-) -> Result<SnapshotFiles, OpenError> {
-    let snapshot_files = list_snapshot_files(disk, cluster, log)?;
-    if !snapshot_files.usable.is_empty() || snapshot_files.snapshots.is_empty() {
-        return Ok(snapshot_files);
-    }
-
-    for &(file, base) in snapshot_files.snapshots.iter().rev() {
-        tracing::info!("converting {file} into a checkpoint");
-        let extent_bytes = log.params().extent_bytes();
-        match convert::replace_snapshot_file(disk, realms, cluster, file, base, extent_bytes) {
-            Ok(()) => break,
-            // An unreadable or damaged snapshot does not prevent the start, because a peer can
-            // supply the state.
-            Err(ConvertError::Disk(fault)) if fault.file != file => return Err(fault.into()),
-            Err(ConvertError::RootFile(error)) => return Err(error.into()),
-            Err(error) => tracing::error!("{file}: {error}"),
-        }
-    }
-    list_snapshot_files(disk, cluster, log)
-}
-
-fn list_snapshot_files(
     disk: &mut impl BlockingDisk,
     cluster: ClusterId,
     log: &Log,

@@ -131,7 +131,7 @@ impl CoreStages {
     ) -> Result<(CoreStages, Vec<edge::EdgeChannels>, AdminChannels), OpenError> {
         let OpenedWal { cluster, node, hard_state, log, report, .. } = opened;
         let configs = read_configs(&log, hard_state.base.index, disk)?;
-        let files = snapshot_files::scan(disk, realms, cluster, &log)?;
+        let files = snapshot_files::scan(disk, cluster, &log)?;
         let recovered = recovered_state(&hard_state, &log, configs, &files);
         let channels = Wiring::new(edge_count, tuning.client_bytes, waker);
 
@@ -256,6 +256,7 @@ fn new_apply(
     channels: ApplyChannels,
 ) -> Apply {
     let mut machine = Machine::new(&config.realms);
+    machine.refuse_obsolete_levels();
     machine.set_max_level(tuning.max_level);
 
     let HardState { boot, base, commit, .. } = *hard_state;

@@ -74,13 +74,7 @@ fn format_with_checkpoint(
     let params = disk_space::for_new_directory(config)?.params();
     let convert_error =
         |error| StartError::Convert { dir: config.data_dir.display().to_string(), error };
-    let mut conversion = Conversion::new(
-        &mut disk,
-        &quorate_doors::realms(),
-        index,
-        params.extent_bytes(),
-        quorate_api::level::FEATURE_LEVEL,
-    )?;
+    let mut conversion = Conversion::new(&quorate_doors::realms(), index, params.extent_bytes());
     let base = feed(&mut conversion, &mut disk, cluster).map_err(convert_error)?;
     conversion.finish(&mut disk, cluster, File::Snapshot(index), base).map_err(convert_error)?;
     let boot = first_boot.max(BootCount(max_boot.0 + 1));

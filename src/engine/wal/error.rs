@@ -70,8 +70,8 @@ pub enum OpenError {
 
     #[error(
         "this directory was last used by {written_by}, and this build opens only directories of \
-         0.3.0 and later. Nothing was changed: upgrade all members to 0.3.1 first, or restore a \
-         backup"
+         0.4.0 and later. Nothing was changed: upgrade all members to 0.4.1 first and take a \
+         checkpoint with `quorate snapshot save`, or restore a backup"
     )]
     OldRelease { written_by: Build },
 

@@ -559,7 +559,7 @@ mod tests {
     #[test]
     fn a_directory_of_an_unsupported_release_is_left_unchanged() {
         let mut disk = formatted_disk();
-        let build = Build::from_bytes(&[&b"0.2.1"[..], &[0; Build::LENGTH]].concat());
+        let build = Build::from_bytes(&[&b"0.3.1"[..], &[0; Build::LENGTH]].concat());
         Superblock { build, ..read_newest(&mut disk).successor() }.write(&mut disk).unwrap();
         let files_before = disk.files.clone();
         let result =

@@ -57,9 +57,6 @@ use session::Sessions;
 pub use store::PATH_MAX;
 use store::{Store, table};
 
-/// The feature level that adds `sasl` entries in ACLs.
-const SASL_LEVEL: u16 = 2;
-
 /// The size of the record that holds the realm's counters.
 const META_RECORD_BYTES: usize = 17;
 

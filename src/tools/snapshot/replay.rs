@@ -289,6 +289,7 @@ pub(super) fn apply(machine: &mut Machine, batch: &Batch, drops: &[DropCommand])
         ticks: header.ticks,
         ..ApplyContext::default()
     };
+    machine.refuse_obsolete_levels();
     let mut rest = batch.body();
     let effects = &mut Effects::default();
     loop {

@@ -74,3 +74,19 @@ fn a_new_disk_may_have_a_lower_boot_count() {
     assert_eq!(write(7, 2), ApplyResult::Done);
     assert_eq!(write(1_000_000, 2), ApplyResult::Dropped(Admission::Fenced));
 }
+
+#[test]
+fn a_command_below_the_oldest_level_halts_the_machine() {
+    let mut machine = new_machine();
+    machine.refuse_obsolete_levels();
+    let digest = machine.digest();
+    let write = |machine: &mut Machine| {
+        apply(machine, envelope(Registers::ID, register::WRITE), &register::encode_write(1, 2))
+    };
+    assert_eq!(write(&mut machine), Err(HaltError::ObsoleteLevel { level: 1 }));
+    assert_eq!(machine.digest(), digest);
+
+    let raise_level = envelope(RealmId::CORE, crate::core::RAISE_LEVEL);
+    assert!(apply(&mut machine, raise_level, &OLDEST_LEVEL.to_le_bytes()).is_ok());
+    assert!(write(&mut machine).is_ok());
+}

@@ -104,10 +104,8 @@ impl Kv {
             self.store.clean_up(self.cleanup_records());
             return VISITS_PER_TURN;
         }
-        // At level 1, freeing millions of small writes is so slow that the history exceeds its
-        // maximum size.
         let freed_before = self.store.first_unfreed_change;
-        self.free_history(FREES_PER_STEP, if self.level > 1 { 32 } else { 1 });
+        self.free_history(FREES_PER_STEP, 32);
         // A large step mostly frees changes that need no key lookup.
         ((self.store.first_unfreed_change - freed_before) as usize).min(VISITS_PER_TURN)
     }

@@ -4,7 +4,7 @@
 //! the same writes. Free disk space is not replicated, so the leader checks it before a command
 //! enters the log.
 
-use quorate_api::level::{LIMITS_LEVEL, OLDEST_LEVEL, STORAGE_LEVEL};
+use quorate_api::level::{LIMITS_LEVEL, STORAGE_LEVEL};
 use quorate_base::Nanos;
 use quorate_frames::reply::{self, Status};
 use quorate_tables::Table;
@@ -299,8 +299,7 @@ impl Kv {
         // A compaction keeps the changes of its own revision. If these changes alone exceed the
         // history's maximum size, only a later revision can free them, so a fully compacted store
         // must accept the write.
-        let can_shrink =
-            self.store.compact_revision < self.store.revision || self.level < OLDEST_LEVEL;
+        let can_shrink = self.store.compact_revision < self.store.revision;
         // Freeing a large deletion takes many seconds. Writes need not wait, because each of them
         // frees changes too.
         let is_shrinking = self.is_freeing_history && self.level >= STORAGE_LEVEL;

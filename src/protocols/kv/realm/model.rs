@@ -50,13 +50,11 @@ pub struct Model {
     pub changes: Vec<Rc<ModelRecord>>,
     /// If set, compaction keeps all versions, and the caller decides which revisions are readable.
     pub keeps_history: bool,
-    /// The current feature level.
-    pub level: u16,
 }
 
 impl Model {
     pub fn new() -> Model {
-        Model { revision: 1, level: 1, ..Model::default() }
+        Model { revision: 1, ..Model::default() }
     }
 
     pub fn get_at(&self, key: &[u8], revision: u64) -> Option<&Rc<ModelRecord>> {
@@ -106,10 +104,7 @@ impl Model {
     pub fn apply(&mut self, op: &Op) -> OpResult {
         let bytes = op.clone().encode();
         let validation =
-            Write::open(&bytes).map_or(Err(Status::Malformed), |write| match self.level {
-                ..2 => write.check(),
-                _ => write.check_for_etcd(),
-            });
+            Write::open(&bytes).map_or(Err(Status::Malformed), |write| write.check_for_etcd());
         validation.and_then(|()| self.execute(op)).unwrap_or_else(OpResult::Rejected)
     }
 

@@ -250,12 +250,11 @@ impl Kv {
             ArchivedTarget::Mod(n) => {
                 compare_number(|version| version.mod_revision(), n.to_native())
             }
-            ArchivedTarget::Lease(n) if self.level > 1 => {
+            ArchivedTarget::Lease(n) => {
                 let actual = version.as_ref().map_or(0, Version::lease) as i64;
                 // etcd's lease ids are signed.
                 satisfies_operator(actual.cmp(&(n.to_native() as i64)))
             }
-            ArchivedTarget::Lease(n) => compare_number(|version| version.lease(), n.to_native()),
             // Every value comparison fails for an absent key, even `NotEqual`.
             ArchivedTarget::Value(value) => version
                 .is_some_and(|version| satisfies_operator(version.value().cmp(value.as_slice()))),

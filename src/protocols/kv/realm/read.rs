@@ -200,13 +200,10 @@ impl Kv {
     /// stands for the current revision.
     pub(super) fn resolve_revision(&self, revision: u64) -> Result<u64, Status> {
         match revision {
-            // etcd clients can send negative revisions. From feature level 2 on, they count as
-            // compacted, except that -1 reads the current revision until the first compaction.
-            // Level 1 treats them as future revisions.
-            u64::MAX if self.level > 1 && self.store.compact_revision == 0 => {
-                Ok(self.store.revision)
-            }
-            _ if self.level > 1 && (revision as i64) < 0 => Err(Status::Compacted),
+            // etcd clients can send negative revisions. They count as compacted, except that -1
+            // reads the current revision until the first compaction.
+            u64::MAX if self.store.compact_revision == 0 => Ok(self.store.revision),
+            _ if (revision as i64) < 0 => Err(Status::Compacted),
             _ => self.store.resolve_revision(revision),
         }
     }

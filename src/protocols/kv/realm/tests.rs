@@ -110,6 +110,14 @@ fn random_op(rng: &mut Rng, model: &Model) -> Op {
     }
 }
 
+/// Whether a door rejects the operation because it changes a key twice. The realm does not check
+/// that.
+fn has_duplicate_keys(op: &Op) -> bool {
+    let payload = op.clone().encode();
+    let write = Write::open(&payload).unwrap();
+    [write.check(), write.check_for_etcd()].contains(&Err(Status::DuplicateKey))
+}
+
 /// Sorts by revision and key, so that comparisons ignore the order within a revision.
 fn sort_by_revision(mut events: Vec<ModelRecord>) -> Vec<ModelRecord> {
     events.sort_by(|a, b| (a.mod_revision, &a.key).cmp(&(b.mod_revision, &b.key)));
@@ -184,6 +192,9 @@ fn compare_with_model(seeds: std::ops::Range<u64>) {
         let mut replica = Kv::new();
         for step in 0..400 {
             let op = random_op(&mut rng, &model);
+            if has_duplicate_keys(&op) {
+                continue;
+            }
             let revision = model.revision;
             let old_model = model.clone();
             let expected = model.apply(&op);
@@ -384,7 +395,8 @@ fn lease_expiry_deletes_attached_keys() {
 fn renewal_cancels_a_proposed_expiry() {
     let mut kv = Kv::new();
     let run = |kv: &mut Kv, seconds: u64, kind, payload: &[u8]| {
-        let ctx = ApplyContext { ticks: Nanos::from_millis(1_000 * seconds), ..at_level(2) };
+        let ctx =
+            ApplyContext { ticks: Nanos::from_millis(1_000 * seconds), ..ApplyContext::default() };
         assert_eq!(apply_all_turns(kv, ctx, command(kind, payload)).1, 1);
     };
     run(&mut kv, 0, WRITE, &Op::Grant(Grant { lease: 7, ttl_s: 10 }).encode());
@@ -434,36 +446,28 @@ fn over_budget_realm_compacts_or_rejects_writes() {
     assert!(command_count > 10, "{command_count}");
 }
 
-/// From feature level 2 on, a few `COMPACT_STEP` commands free a long history of small writes.
+/// A few `COMPACT_STEP` commands free a long history of small writes.
 /// Slower freeing would let the history fill up, and writes would be rejected.
 #[test]
 fn history_is_freed_faster_than_it_grows_and_identically_on_all_replicas() {
-    let apply_compact_step = |level, kv: &mut Kv| {
-        apply_all_turns(kv, at_level(level), command(COMPACT_STEP, &[])).0.work
-    };
-    let steps = [1, 2].map(|level| {
-        let mut kv = Kv::new();
-        (0..20_000).for_each(|n| drop(apply(&mut kv, &put(format!("{n:0100}"), "new"))));
-        (0..500).for_each(|n| drop(apply(&mut kv, &Op::Delete(delete(format!("{n:0100}"))))));
-        let revision = kv.revision();
-        apply(&mut kv, &Op::Compact { revision });
-        // A reloaded replica does not know which history blocks it could skip. It must still free
-        // the same changes in each step.
-        let mut replica = reload(&mut kv);
-        let mut steps = 0;
-        while kv.is_freeing_history {
-            let work = apply_compact_step(level, &mut kv);
-            assert_eq!(apply_compact_step(level, &mut replica), work);
-            assert!(
-                work > 0 || !kv.is_freeing_history,
-                "a full step counts towards the turn's budget"
-            );
-            assert_eq!(digests(&mut kv), digests(&mut replica));
-            steps += 1;
-        }
-        steps
-    });
-    assert!(steps[0] >= 80 && steps[1] < 10, "{steps:?}");
+    let mut kv = Kv::new();
+    (0..20_000).for_each(|n| drop(apply(&mut kv, &put(format!("{n:0100}"), "new"))));
+    (0..500).for_each(|n| drop(apply(&mut kv, &Op::Delete(delete(format!("{n:0100}"))))));
+    let revision = kv.revision();
+    apply(&mut kv, &Op::Compact { revision });
+
+    // A reloaded replica does not know which history blocks it could skip. It must still free the
+    // same changes in each step.
+    let mut replica = reload(&mut kv);
+    let mut steps = 0;
+    while kv.is_freeing_history {
+        let work = apply_kind(&mut kv, COMPACT_STEP, &[]).work;
+        assert_eq!(apply_kind(&mut replica, COMPACT_STEP, &[]).work, work);
+        assert!(work > 0 || !kv.is_freeing_history, "a full step counts towards the turn's budget");
+        assert_eq!(digests(&mut kv), digests(&mut replica));
+        steps += 1;
+    }
+    assert!(steps < 10, "{steps}");
 }
 
 /// A view must not show a lease that was granted later, even though a grant does not change the
@@ -533,7 +537,11 @@ fn a_renewal_needs_the_log_while_any_expiry_is_proposed() {
     let request = [&[lease_requests::RENEW][..], &7u64.to_le_bytes(), &[0; 8]].concat();
     let renew = |kv: &mut Kv| decode_reply(&kv.answer_lease_request(&request, now, &mut 0)).status;
     let log_renewal = |kv: &mut Kv, ticks| {
-        apply_all_turns(kv, ApplyContext { ticks, ..at_level(2) }, command(RENEW, &request[1..]))
+        apply_all_turns(
+            kv,
+            ApplyContext { ticks, ..ApplyContext::default() },
+            command(RENEW, &request[1..]),
+        )
     };
     apply(&mut kv, &Op::Grant(Grant { lease: 7, ttl_s: 10 }));
     let first_expiry = due_commands(&mut kv, 30_000).remove(0).1;

@@ -127,7 +127,7 @@ impl Kv {
         visits: &mut usize,
         effects: &mut Effects,
     ) -> Result<Progress, Status> {
-        op.check(self.level)?;
+        op.check()?;
         if !matches!(op, ArchivedOp::Txn(_)) {
             self.admit(op)?;
         }
@@ -284,8 +284,7 @@ impl Kv {
     ) {
         let PutRef { key, value, mut lease, flags } = *put;
         let revision = self.store.revision + 1;
-        // Feature level 1 does not store sub-revisions.
-        let position = (revision, if self.level > 1 { execution.sub_revision } else { 0 });
+        let position = (revision, execution.sub_revision);
         let previous = if flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) == 0 {
             self.store.put(position, key, value, lease, None)
         } else {

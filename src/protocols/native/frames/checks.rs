@@ -22,7 +22,10 @@ impl ArchivedWrite {
     /// result.
     pub fn check(&self) -> Result<(), Status> {
         self.check_total_steps()?;
-        self.ops.iter().try_for_each(|op| op.check(1))
+        self.ops.iter().try_for_each(|op| match op {
+            ArchivedOp::Txn(txn) => txn.check_with_keys(ArchivedTxn::strict_write_set),
+            op => op.check(),
+        })
     }
 
     /// Like `check`, but with etcd's more lenient rules for duplicate keys.
@@ -31,7 +34,7 @@ impl ArchivedWrite {
         self.check_total_steps()?;
         self.ops.iter().try_for_each(|op| match op {
             ArchivedOp::Txn(txn) => txn.check_with_keys(ArchivedTxn::write_set),
-            op => op.check(1),
+            op => op.check(),
         })
     }
 
@@ -46,15 +49,13 @@ impl ArchivedWrite {
 }
 
 impl ArchivedOp {
-    /// Validates this operation under the rules of the feature level `level`. Only level 1 checks a
-    /// transaction for duplicate keys. At later levels, the door has done that before the command
-    /// enters the log.
-    pub fn check(&self, level: u16) -> Result<(), Status> {
+    /// Validates this operation, but does not check a transaction for duplicate keys. The door has
+    /// done that before the command enters the log.
+    pub fn check(&self) -> Result<(), Status> {
         match self {
             ArchivedOp::Put(put) => put.as_put_ref().check(),
             ArchivedOp::Delete(delete) => delete.check(),
-            ArchivedOp::Txn(txn) if level > 1 => txn.check_shape(),
-            ArchivedOp::Txn(txn) => txn.check_with_keys(ArchivedTxn::strict_write_set),
+            ArchivedOp::Txn(txn) => txn.check_shape(),
             ArchivedOp::Grant(grant) if grant.ttl_s.to_native() > TTL_S_MAX => {
                 Err(Status::LeaseTtlTooLarge)
             }

@@ -5,7 +5,6 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use super::SASL_LEVEL;
 use super::jute::{AclEntry, Reader, Write};
 use super::ops::code;
 
@@ -181,12 +180,7 @@ fn ids_match(entry: &AclEntry<'_>, ids: AuthIds<'_>) -> bool {
 
 /// Validates a client's ACL and normalizes it for storage: removes duplicates and expands `auth`
 /// entries.
-pub fn normalize(
-    acl: Option<&[u8]>,
-    ids: AuthIds<'_>,
-    level: u16,
-    out: &mut Vec<u8>,
-) -> Result<(), i32> {
+pub fn normalize(acl: Option<&[u8]>, ids: AuthIds<'_>, out: &mut Vec<u8>) -> Result<(), i32> {
     out.clear();
     let acl = acl.ok_or(code::INVALID_ACL)?;
     if acl == OPEN {
@@ -219,7 +213,7 @@ pub fn normalize(
             let is_known_scheme = matches!(scheme, b"world" | b"digest" | b"ip");
             return Err(if is_known_scheme { code::MARSHALLING_ERROR } else { code::INVALID_ACL });
         };
-        let is_sasl_principal = scheme == b"sasl" && level >= SASL_LEVEL && is_principal(id);
+        let is_sasl_principal = scheme == b"sasl" && is_principal(id);
         if !is_sasl_principal && !is_valid(scheme, id) {
             return Err(code::INVALID_ACL);
         }
@@ -358,7 +352,7 @@ mod tests {
 
     fn normalize_entries(entries: &[(i32, &str, &str)], ids: &AuthIdSet) -> Result<Vec<u8>, i32> {
         let mut out = Vec::new();
-        normalize(Some(&encode_acl(entries)), ids.ids(), SASL_LEVEL, &mut out).map(|()| out)
+        normalize(Some(&encode_acl(entries)), ids.ids(), &mut out).map(|()| out)
     }
 
     #[test]
@@ -405,14 +399,10 @@ mod tests {
     }
 
     #[test]
-    fn sasl_acls_require_their_feature_level() {
+    fn sasl_acls_match_principals() {
         let sasl_acl = encode_acl(&[(1, "sasl", "bob"), (3, "sasl", "zk/host@REALM")]);
         let no_ids = id_set(&[]);
-        let normalize_at = |level| normalize(Some(&sasl_acl), no_ids.ids(), level, &mut Vec::new());
-        assert_eq!(
-            (normalize_at(SASL_LEVEL - 1), normalize_at(SASL_LEVEL)),
-            (Err(code::INVALID_ACL), Ok(()))
-        );
+        assert_eq!(normalize(Some(&sasl_acl), no_ids.ids(), &mut Vec::new()), Ok(()));
         assert!(allows(&sasl_acl, perm::READ, id_set(&[(Scheme::Sasl, "bob")]).ids()));
         assert!(!allows(&sasl_acl, perm::READ, id_set(&[(Scheme::Sasl, "eve")]).ids()));
         assert!(allows(&sasl_acl, perm::READ, id_set(&[(Scheme::Sasl, "super")]).ids()));

@@ -413,7 +413,7 @@ impl Tree {
 
     fn set_acl(&mut self, request: &RequestContext<'_>, set: &SetAcl<'_>) -> Outcome {
         let path = valid_path(set.path)?;
-        acl::normalize(set.acl, request.ids, request.level, &mut self.scratch.acl)?;
+        acl::normalize(set.acl, request.ids, &mut self.scratch.acl)?;
         let mut meta = self.node_meta(path)?;
         self.check_acl(meta.acl, perm::ADMIN, request.ids)?;
         expect_version(meta.aversion, set.version)?;

@@ -76,7 +76,7 @@ impl Tree {
         events: &mut Vec<u8>,
     ) -> Outcome {
         let (mode, path, parent_path) = self.validate_create(request, create)?;
-        acl::normalize(create.acl, request.ids, request.level, &mut self.scratch.acl)?;
+        acl::normalize(create.acl, request.ids, &mut self.scratch.acl)?;
         let mut parent = self.node_meta(parent_path)?;
         self.check_acl(parent.acl, perm::CREATE, request.ids)?;
 

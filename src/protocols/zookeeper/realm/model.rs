@@ -419,7 +419,7 @@ impl Model {
 
     fn create(&mut self, caller: &Caller<'_>, create: &Create<'_>, reply_op: i32) -> OpResult {
         let mut acl = Vec::new();
-        acl::normalize(create.acl, caller.ids, caller.ctx.level, &mut acl)?;
+        acl::normalize(create.acl, caller.ids, &mut acl)?;
         let mut path = create.path.unwrap_or_default().to_vec();
         let parent = self.node(paths::split(&path).0)?;
         check_acl(&parent.acl, perm::CREATE, caller.ids)?;
@@ -514,7 +514,7 @@ impl Model {
 
     fn set_acl(&mut self, caller: &Caller<'_>, set: &SetAcl<'_>) -> OpResult {
         let mut acl = Vec::new();
-        acl::normalize(set.acl, caller.ids, caller.ctx.level, &mut acl)?;
+        acl::normalize(set.acl, caller.ids, &mut acl)?;
         let path = set.path.unwrap_or_default();
         let mut node = self.node(path)?;
         check_acl(&node.acl, perm::ADMIN, caller.ids)?;

@@ -148,7 +148,7 @@ impl Tree {
         let check_permission = |path, perms| {
             self.check_acl(self.node_meta(path)?.acl, perms, request.ids).map(|()| true)
         };
-        let validate_acl = |acl| acl::normalize(acl, request.ids, request.level, &mut Vec::new());
+        let validate_acl = |acl| acl::normalize(acl, request.ids, &mut Vec::new());
         let path = change.path().unwrap_or_default();
         match change {
             Change::Create(create) => {

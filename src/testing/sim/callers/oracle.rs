@@ -74,7 +74,7 @@ pub struct ModelOracle {
 
 impl ModelOracle {
     pub fn new() -> ModelOracle {
-        let model = Model { keeps_history: true, level: 2, ..Model::new() };
+        let model = Model { keeps_history: true, ..Model::new() };
         ModelOracle { next_index: Index(1), model, ..ModelOracle::default() }
     }
 

@@ -156,7 +156,6 @@ fn a_failed_read_does_not_decide_between_two_files_of_a_snapshot() {
     disk.damage_root(damaged_file, 100, 3);
     let scan_result = quorate_checkpoint::snapshot_files::scan(
         &mut FlakyDisk(disk, Some(intact_file)),
-        &quorate_doors::realms(),
         CLUSTER,
         &log,
     );

@@ -120,7 +120,7 @@ fn leader_compacts_periodically() {
         StoragePolicy { retention: Retention::Period(10 * second), ..StoragePolicy::default() };
     maintain(&mut kv, &MaintenanceOp::SetPolicy(policy));
     for seconds in 1..=15 {
-        let ctx = ApplyContext { ticks: Nanos(seconds * second), ..at_level(2) };
+        let ctx = ApplyContext { ticks: Nanos(seconds * second), ..ApplyContext::default() };
         assert_eq!(apply_all_turns(&mut kv, ctx, command(WRITE, &put("k", "v").encode())).1, 1);
     }
     kv.on_become_leader(Nanos(15 * second));

@@ -63,7 +63,7 @@ fn split_revision_is_never_partially_visible() {
         for _ in 0..150 {
             let model = Model { revision: source.revision(), ..Model::default() };
             let op = random_op(&mut rng, &model);
-            if !matches!(op, Op::Compact { .. }) {
+            if !matches!(op, Op::Compact { .. }) && !has_duplicate_keys(&op) {
                 apply(&mut source, &op);
             }
         }

@@ -55,7 +55,7 @@ fn compare_random_operations(seeds: std::ops::Range<u64>) {
         let threshold = seed as u32 % 3;
         let mut kv = Kv::new();
         let mut plain_kv = Kv::new();
-        let mut model = Model { level: 2, ..Model::new() };
+        let mut model = Model::new();
         let mut has_had_tombstones = false;
         for step in 0..300 {
             let op = random_op(&mut rng, &model);
