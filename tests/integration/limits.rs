@@ -62,9 +62,6 @@ fn kept_values_cannot_fill_the_disk() {
     let dir = temp_dir();
     let mut server = Server::new(&dir.join("node"));
     server.set("kv-auto-compact", false).start();
-    wait_for("the feature level that has the limit", || {
-        server.status()["level"].as_u64().filter(|level| *level >= 5)
-    });
     server.client().put(b"key", &vec![1; 1_000_000]).unwrap();
     _ = server.client().batch(&vec![
         Op::Put(Put {

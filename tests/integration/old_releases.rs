@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use quorate_api::level::{FEATURE_LEVEL, STORAGE_LEVEL};
+use quorate_api::level::{BASE_LEVEL, FEATURE_LEVEL};
 use quorate_client::{Client, Grant, Put, Range, Session};
 use testkit::zk::ZkClient;
 use testkit::{
@@ -138,13 +138,26 @@ fn the_log_of_0_4_is_replayed_from_its_beginning() {
 
 #[test]
 fn a_directory_of_0_3_is_refused_and_left_unchanged() {
-    let tmp = unpack("0.3.1");
+    let tmp = unpack("0.3.1-restored");
     let data = tmp.join("data");
     let superblock = std::fs::read(data.join("super")).unwrap();
 
     let message = run_failing(&mut Server::new(&data).command(&["serve"]));
     assert!(message.contains("to 0.4.1 first"), "{message}");
     assert!(std::fs::read(data.join("super")).unwrap() == superblock);
+}
+
+/// A restore of release 0.3.1 copied the backup unchanged into the data directory.
+#[test]
+fn a_backup_of_0_3_is_restored() {
+    let tmp = unpack("0.3.1-restored");
+    let data = tmp.join("new");
+    let mut files = std::fs::read_dir(tmp.join("data")).unwrap().map(|entry| entry.unwrap());
+    let backup = files.find(|file| file.file_name().to_string_lossy().starts_with("snapshot-"));
+
+    let mut restore = quorate(&["snapshot", "restore", path_str(&backup.unwrap().path())]);
+    run_ok(restore.args(["--disk", "200M", "--data", path_str(&data)]));
+    (0..2).for_each(|_| check_and_write(&data));
 }
 
 /// Checks that `hold-feature-level` keeps the level from rising, so that a rollback stays possible,
@@ -154,7 +167,7 @@ fn a_held_feature_level_neither_rises_nor_falls() {
     let tmp = unpack("0.4.0");
     let hold_flags = [("hold-feature-level", "5")];
     for (flags, level) in
-        [(&hold_flags[..], STORAGE_LEVEL), (&[], FEATURE_LEVEL), (&hold_flags, FEATURE_LEVEL)]
+        [(&hold_flags[..], BASE_LEVEL), (&[], FEATURE_LEVEL), (&hold_flags, FEATURE_LEVEL)]
     {
         let mut server = start(&tmp.join("data"), flags);
         // Write before checking the level. A leader proposes a higher level as early as it can, so

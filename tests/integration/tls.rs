@@ -330,7 +330,7 @@ fn peers_authenticate_each_other() {
             boot: BootCount(1 << 47),
             promised: Epoch(0),
             last_index: Index(0),
-            max_level: 1,
+            max_level: 5,
         };
         Hello {
             cluster,

@@ -149,7 +149,7 @@ impl Core {
     pub(crate) fn raise_level(&mut self, level: u16) {
         if level > self.level {
             self.level = level;
-            // Release 0.3 loads a state of any level, but rejects the longer record.
+            // The record's length counts in the digest, so it must be the one that 0.4 writes.
             let len = if level >= STORAGE_LEVEL { 4 } else { 2 };
             self.table.put(&[tag::LEVEL], &u32::from(level).to_le_bytes()[..len]);
         }

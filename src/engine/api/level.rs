@@ -4,15 +4,20 @@
 /// the state changes.
 pub const FEATURE_LEVEL: u16 = 6;
 
-/// The oldest feature level at which this build applies the commands of clients. An empty state has
-/// level 1, and the first command of a new cluster raises it.
+/// The level that every member supports. Each leader raises the cluster to it ahead of all other
+/// commands, so the doors and the pipeline may use its features without asking.
+pub const BASE_LEVEL: u16 = STORAGE_LEVEL;
+
+/// The oldest level at which this build applies the commands of clients. Release 0.4 founds
+/// clusters at this level, and serves clients while it waits to raise it. The realms therefore keep
+/// the rules of the levels below `BASE_LEVEL` that affect the state.
 pub const OLDEST_LEVEL: u16 = 3;
 
-/// The level of release 0.3.1. From this level on, the realms apply stricter limits to commands.
+/// From this level on, the realms apply stricter limits to commands.
 pub const LIMITS_LEVEL: u16 = 4;
 
-/// The level of release 0.4.0. It adds the plain put, range tombstones, `WorkLimits`, lease
-/// renewals without the log, and commands that free a large last revision and that drop lost keys.
+/// The level of release 0.4.0. It adds range tombstones, and changes when a write is rejected for
+/// its size.
 pub const STORAGE_LEVEL: u16 = 5;
 
 /// The level of release 0.4.1. It corrects the outcomes of some commands;

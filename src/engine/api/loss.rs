@@ -7,7 +7,6 @@ pub use quorate_tables::table::OnDamage;
 use quorate_tables::{Command, Envelope, RealmId};
 
 use crate::core;
-use crate::level::STORAGE_LEVEL;
 
 /// A realm adds this number to its revision in `Paging::end_drop`. Commands that are replayed
 /// without the lost records may take fewer revisions than they did at first, and clients must not
@@ -39,12 +38,7 @@ pub struct DropCommand {
 impl DropCommand {
     /// Returns `None` if the command is too large.
     pub fn encode(&self) -> Option<Vec<u8>> {
-        let envelope = Envelope {
-            realm: RealmId::CORE,
-            kind: core::DROP,
-            feature: STORAGE_LEVEL,
-            ..Envelope::default()
-        };
+        let envelope = Envelope { realm: RealmId::CORE, kind: core::DROP, ..Envelope::default() };
         let write_payload = |out: &mut Vec<u8>| {
             out.extend_from_slice(&self.position.index.0.to_le_bytes());
             out.extend_from_slice(&self.position.offset.to_le_bytes());

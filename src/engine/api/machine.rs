@@ -102,12 +102,7 @@ impl Machine {
     /// Creates the state of a new cluster in which one realm starts with imported data.
     pub fn with_realm<R: Realm>(specs: &Realms, realm: R) -> Machine {
         let mut machine = Machine::new(specs);
-        let id = machine.id_of::<R>();
         *machine.realm_mut() = realm;
-
-        if !machine.is_enabled(id) {
-            machine.realms.core_mut().raise_level(OLDEST_LEVEL);
-        }
         machine
     }
 
@@ -130,16 +125,6 @@ impl Machine {
         let mut realms = self.realms.iter_mut();
         let realm = realms.find_map(|(_, realm)| (realm as &mut dyn Any).downcast_mut());
         realm.unwrap_or_else(|| missing_realm::<R>())
-    }
-
-    fn id_of<R: Realm>(&self) -> RealmId {
-        let entry = self.realms.iter().find(|(_, realm)| (*realm as &dyn Any).is::<R>());
-        entry.map_or_else(|| missing_realm::<R>(), |(id, _)| id)
-    }
-
-    /// Whether digests and snapshots cover this realm at the cluster's feature level.
-    fn is_enabled(&self, id: RealmId) -> bool {
-        self.specs.get(id).is_none_or(|spec| self.core().level() >= spec.first_level)
     }
 
     // Commands.

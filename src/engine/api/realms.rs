@@ -44,12 +44,6 @@ pub struct RealmSpec {
     pub reply_count: fn(&Command<'_>) -> u32,
     /// How messages show the keys of a lost range.
     pub key_style: KeyStyle,
-
-    /// The feature level from which digests and snapshots cover the realm.
-    pub first_level: u16,
-    /// The feature level from which a checkpoint lets the realm's leaves stay on disk. A release
-    /// that supports only a lower level could not open such a checkpoint.
-    pub first_paging_level: u16,
 }
 
 impl RealmSpec {
@@ -71,8 +65,6 @@ impl RealmSpec {
             is_blocked_by: |_, _| false,
             reply_count: |_| 1,
             key_style: KeyStyle::default(),
-            first_level: 0,
-            first_paging_level: 0,
         }
     }
 }
@@ -152,14 +144,9 @@ impl Realms {
     }
 
     /// Replaces each command that needs lost keys with a rejection. Returns `None` if there is no
-    /// such command. `level` is the cluster's feature level.
-    pub fn reject_blocked_commands(
-        &self,
-        commands: &[u8],
-        losses: &[Loss],
-        level: u16,
-    ) -> Option<Vec<u8>> {
-        reject::replace_commands(commands, Reason::for_loss(level), |command| {
+    /// such command.
+    pub fn reject_blocked_commands(&self, commands: &[u8], losses: &[Loss]) -> Option<Vec<u8>> {
+        reject::replace_commands(commands, Reason::Lost, |command| {
             match self.get(command.envelope.realm) {
                 Some(spec) if self.is_blocked(command, losses) => (spec.reply_count)(command),
                 _ => 0,

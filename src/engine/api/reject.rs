@@ -11,7 +11,6 @@ use quorate_tables::{Command, Envelope, RealmId};
 
 use crate::core;
 use crate::core::reply::Status;
-use crate::level::STORAGE_LEVEL;
 
 /// Why a command is not executed.
 #[derive(Clone, Copy)]
@@ -25,11 +24,6 @@ pub(crate) enum Reason {
 }
 
 impl Reason {
-    /// Members below `STORAGE_LEVEL` do not know `Lost`, so a loss then reads as a full disk.
-    pub fn for_loss(level: u16) -> Reason {
-        if level >= STORAGE_LEVEL { Reason::Lost } else { Reason::DiskFull }
-    }
-
     /// The payload of the rejection entry.
     const fn payload(self) -> &'static [u8] {
         match self {

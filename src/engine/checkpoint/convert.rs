@@ -5,12 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use quorate_api::level::FEATURE_LEVEL;
 use quorate_api::{Machine, Realms};
 use quorate_base::ports::{BlockingDisk, DiskFault, File};
 use quorate_base::{Block, BlockMut, ClusterId, Index, checksum};
 use quorate_tables::checkpoint::{
-    CheckpointIndex, CorruptionError, DeltaReceiver, ReceiveStep, SnapshotConverter,
+    CheckpointIndex, CorruptionError, DeltaReceiver, ReceiveStep, SnapshotConverter, StateParts,
 };
 use quorate_tables::snapshot::{Loader, SnapshotError};
 use quorate_wal::message::Base;
@@ -53,7 +52,7 @@ struct ExtentWriter {
 impl Conversion {
     /// Starts to convert the snapshot at `index`, for a directory without page files.
     pub fn new(realms: &Realms, index: Index, extent_bytes: u64) -> Conversion {
-        let tables = Machine::new(realms).tables_at(FEATURE_LEVEL);
+        let tables = Machine::new(realms).tables();
         let receiver = DeltaReceiver::new(&CheckpointIndex::new(extent_bytes));
         let root = Root { index, extent_bytes, extents: Vec::new(), manifest: Vec::new() };
         Conversion {

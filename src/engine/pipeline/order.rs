@@ -423,8 +423,8 @@ impl Order {
         tracing::info!(node = %self.replica.node_id(), %epoch, "leading");
 
         self.proposer.begin_epoch();
-        // A new cluster must reach `OLDEST_LEVEL` before the first command of a client.
-        self.proposer.raise_level(now, &self.limits, &mut self.replica);
+        // A new cluster must reach `BASE_LEVEL` before the first command of a client.
+        self.proposer.raise_level(now, &self.limits, &self.replica);
         self.snapshots.forget_proposal();
         self.disk_space.schedule_check(now);
         self.timings.on_leader_change();
@@ -865,7 +865,7 @@ impl Order {
         repair::forward_damage_reports(disk_space.volume(), channels);
         self.reclaim_space(now);
 
-        self.proposer.raise_level(now, &self.limits, &mut self.replica);
+        self.proposer.raise_level(now, &self.limits, &self.replica);
         let unsaved_bytes = self.disk_space.volume().unsaved_bytes.read();
         self.snapshots.request_checkpoint_if_due(&self.limits, unsaved_bytes, &mut self.channels);
         self.compact_log(now);

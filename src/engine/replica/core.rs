@@ -68,8 +68,6 @@ pub struct Replica {
     output: Output,
     /// The index of the last applied batch. The caller sets it.
     pub applied: Index,
-    /// The feature level that is in force at the index `applied`. The caller sets it.
-    pub feature_level: u16,
     pub stats: ReplicaStats,
 }
 
@@ -106,7 +104,6 @@ impl Replica {
             admission: Admission::default(),
             output: Output::default(),
             applied: Index(0),
-            feature_level: 1,
             stats: ReplicaStats::default(),
             options,
         };
@@ -219,9 +216,9 @@ impl Replica {
             }
 
             // Snapshots and repair.
-            Msg::SnapshotOffer { epoch, is_leader, base, length, config, config_index } => {
+            Msg::SnapshotOffer { epoch, is_leader, base, config, config_index, .. } => {
                 let offer = SnapshotOffer { from, base, config, config_index };
-                self.on_snapshot_offer(now, epoch, is_leader, length, offer);
+                self.on_snapshot_offer(now, epoch, is_leader, offer);
             }
             Msg::SnapshotRequest { epoch, newer_than } => {
                 self.on_snapshot_request(now, from, epoch, newer_than)

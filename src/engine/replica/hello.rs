@@ -59,6 +59,10 @@ impl KeySignature {
     }
 }
 
+/// The feature level that a peer must support. A node uses its features at every level of the
+/// cluster.
+const PEER_LEVEL_MIN: u16 = 5;
+
 /// The size of a hello's fixed part.
 ///
 /// ```text
@@ -137,8 +141,16 @@ impl Hello {
             return Err("a hello fails its checksum");
         }
 
+        let hello = Hello::decode_fields(bytes, &frame[HELLO_BYTES..]);
+        if hello.peer_state.max_level < PEER_LEVEL_MIN {
+            return Err(
+                "the peer runs release 0.3, or holds the feature level below 5; run 0.4.1 on all \
+                 members without `hold-feature-level` first",
+            );
+        }
+
         *input = rest;
-        Ok(Some(Hello::decode_fields(bytes, &frame[HELLO_BYTES..])))
+        Ok(Some(hello))
     }
 
     fn decode_fields(fixed: &[u8; HELLO_BYTES], optional: &[u8]) -> Hello {
@@ -179,7 +191,7 @@ mod tests {
                 boot: BootCount(9),
                 promised: Epoch(7),
                 last_index: Index(5),
-                max_level: 3,
+                max_level: PEER_LEVEL_MIN,
             },
             connection_seq: 3,
             address: "10.0.0.1:7400".parse().ok(),

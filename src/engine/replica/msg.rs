@@ -126,8 +126,7 @@ pub enum Msg {
         /// snapshot to a node that has lost data.
         is_leader: bool,
         base: Base,
-        /// Always `DELTA_LENGTH`, except that a node of release 0.3.0 or 0.3.1 may offer the
-        /// snapshot file from which it was restored.
+        /// Always `DELTA_LENGTH`, which release 0.4 requires.
         length: u64,
         config: Membership,
         config_index: Index,
@@ -212,7 +211,7 @@ pub enum Msg {
         index: Index,
         config: Membership,
     },
-    /// Requests a `Membership`. Releases before 0.3.1 ignore it.
+    /// Requests a `Membership`.
     MembershipRequest,
     /// A client of the sender requests this change from the leader.
     MemberChange {
@@ -243,8 +242,7 @@ pub enum Msg {
         id: u64,
         bytes: Vec<u8>,
     },
-    /// Asks the leader to renew leases, or for their remaining time. It is sent from feature level
-    /// 5 on.
+    /// Asks the leader to renew leases, or for their remaining time.
     LeaseRequest {
         epoch: Epoch,
         id: u64,

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 pub use certificates::{ClientAuth, HostTls};
 use clap::Args as _;
 pub use permissions::SharedPermissions;
-use quorate_api::level::OLDEST_LEVEL;
+use quorate_api::level::BASE_LEVEL;
 use quorate_base::keys;
 use quorate_base::keys::config_error;
 pub use quorate_base::keys::{ConfigError, Listen, Size};
@@ -152,7 +152,7 @@ keys! {
         /// the node stopped for --election-timeout-ms [default: no]
         pub lease_reads: bool,
         /// Keep the cluster from rising above this feature level, so that all members can return to
-        /// an older release: 3 for 0.3.0. It never lowers the level [default: the level rises once
+        /// an older release: 5 for 0.4.0. It never lowers the level [default: the level rises once
         /// all members support it]
         #[arg(value_name = "LEVEL")]
         pub hold_feature_level: u16,
@@ -480,10 +480,10 @@ impl Args {
                 format!("at least {}M", crate::budget::BUDGET_MIN >> 20),
             ));
         }
-        if self.hold_feature_level.is_some_and(|level| level < OLDEST_LEVEL) {
+        if self.hold_feature_level.is_some_and(|level| level < BASE_LEVEL) {
             return Err(config_error(
                 "hold-feature-level",
-                format!("at least {OLDEST_LEVEL}, the level of 0.3.0"),
+                format!("at least {BASE_LEVEL}, the level of 0.4.0"),
             ));
         }
         let heartbeat = self.heartbeat_ms.unwrap_or(100);

@@ -18,8 +18,8 @@ pub const PAYLOAD_MAX: usize = (2 << 20) - 128 - ENVELOPE_BYTES;
 pub struct CommandTooLarge(usize);
 
 /// The high bits of the length field mark a short envelope and the optional fields that it
-/// contains. Origin and sequence are always present. Releases 0.3.0 and 0.3.1 also wrote full
-/// envelopes without these bits, so `decode` accepts both formats.
+/// contains. Origin and sequence are always present. Release 0.3 also wrote full envelopes without
+/// these bits. They remain in a log after its upgrade to 0.4, so `decode` accepts both formats.
 const FLAG_SHORT: u32 = 1 << 31;
 const FLAG_PRINCIPAL: u32 = 1 << 30;
 const FLAG_SESSION: u32 = 1 << 29;

@@ -126,9 +126,6 @@ pub struct HardState {
     /// Identifies this data directory.
     pub incarnation: Incarnation,
     pub boot: BootCount,
-    /// Whether the node has reached feature level 5. The superblock then has a format that releases
-    /// before 0.4.0 refuse.
-    pub rejects_old_releases: bool,
 }
 
 /// The position after which a log begins. It is the last batch that a snapshot covers, or index 0.

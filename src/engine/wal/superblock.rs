@@ -26,8 +26,7 @@ pub const FILE_BYTES: u64 = (COPY_BYTES * COPIES) as u64;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"QSUP");
 pub const VERSION: u16 = 4;
-/// The format of release 0.3, which has the same layout. It is written until
-/// `HardState::rejects_old_releases` is set.
+/// The same layout. Release 0.4 writes this number until its node has reached feature level 5.
 const OLD_VERSION: u16 = 3;
 const ERAS_OFFSET: usize = 224;
 /// The maximum length of `Superblock::older_eras`.
@@ -106,12 +105,11 @@ impl Superblock {
             "a configuration of {} bytes does not fit the superblock",
             config.len()
         );
-        let version = if self.hard_state.rejects_old_releases { VERSION } else { OLD_VERSION };
 
         let mut block = BlockMut::zeroed(COPY_BYTES);
         let out = block.bytes_mut();
         out[0..4].copy_from_slice(&MAGIC.to_le_bytes());
-        out[8..10].copy_from_slice(&version.to_le_bytes());
+        out[8..10].copy_from_slice(&VERSION.to_le_bytes());
         out[10..12].copy_from_slice(&copy.to_le_bytes());
         out[12..16].copy_from_slice(&(length as u32).to_le_bytes());
         self.encode_own_fields(out);
@@ -325,7 +323,6 @@ fn decode_hard_state(bytes: &[u8], length: usize) -> Option<HardState> {
         base_config: decode_base_config(&bytes[length..]),
         incarnation: Incarnation(u64_at(bytes, 200)),
         boot: BootCount(u64_at(bytes, 168)),
-        rejects_old_releases: u16_at(bytes, 8) == VERSION,
     })
 }
 

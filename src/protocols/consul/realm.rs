@@ -58,7 +58,6 @@ use std::sync::Arc;
 use acl::AclKind;
 pub use errors::{ACL_NOT_FOUND, format_uuid};
 use execution::Execution;
-use quorate_api::level::STORAGE_LEVEL;
 use quorate_api::loss::{KeyStyle, Loss, LostRange};
 use quorate_api::{
     ApplyContext, Effects, InconsistentState, LeaderTasks, Paging, Progress, Query, QueryBudget,
@@ -112,8 +111,6 @@ impl Catalog {
             can_expire: |kind| kind == ops::WRITE,
             is_blocked_by: paging::is_blocked_by,
             key_style: KeyStyle { noun: "Consul keys", ..KeyStyle::default() },
-            first_level: 2,
-            first_paging_level: STORAGE_LEVEL,
             ..RealmSpec::new(Catalog::ID, "catalog", Catalog::default)
         }
     }

@@ -94,7 +94,6 @@ impl V2 {
                 ops::adds_data(command.envelope.kind, command.payload).into()
             },
             can_expire: |kind| kind == kind::CHANGE,
-            first_level: 2,
             ..RealmSpec::new(V2::ID, "v2", V2::default)
         }
     }

@@ -3,7 +3,7 @@
 //! Some bugs appear only when other faults are absent, so each seed enables a random subset of the
 //! faults (swarm testing).
 
-use quorate_api::level::{FEATURE_LEVEL, OLDEST_LEVEL};
+use quorate_api::level::{BASE_LEVEL, FEATURE_LEVEL};
 use quorate_base::{Nanos, NodeId, Rng};
 use quorate_checkpoint::CheckpointLimits;
 use quorate_kv::PageSizes;
@@ -279,7 +279,7 @@ impl SwarmConfig {
     fn randomize_checkpoints(mut self, rng: &mut Rng) -> SwarmConfig {
         if rng.chance(if self.has_upgrades { 0.5 } else { 0.1 }) {
             self.feature_level =
-                rng.clone().between(OLDEST_LEVEL.into(), (FEATURE_LEVEL - 1).into()) as u16;
+                rng.clone().between(BASE_LEVEL.into(), (FEATURE_LEVEL - 1).into()) as u16;
         }
         if rng.chance(0.75) {
             let dirty_leaves_max = rng.between(4, 40);

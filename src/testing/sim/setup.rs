@@ -2,7 +2,7 @@
 //! from those of the others.
 
 use quorate_api::WorkLimits;
-use quorate_api::level::{FEATURE_LEVEL, STORAGE_LEVEL};
+use quorate_api::level::FEATURE_LEVEL;
 use quorate_base::{Nanos, Rng};
 use quorate_checkpoint::CheckpointLimits;
 use quorate_kv::PageSizes;
@@ -183,8 +183,7 @@ fn deletions(seed: u64) -> World {
         ..small_swarm(&mut rng)
     };
 
-    let feature_level = swarm.feature_level.max(STORAGE_LEVEL - u16::from(swarm.has_upgrades));
-    with_callers(seed, SwarmConfig { feature_level, ..swarm }, rng)
+    with_callers(seed, swarm, rng)
 }
 
 fn keeper(seed: u64) -> World {

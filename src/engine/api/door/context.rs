@@ -169,7 +169,7 @@ impl<'a> Cx<'a> {
     }
 
     /// Sends a request to `LeaderTasks::serve_lease_request` on the leader. The result is a
-    /// `ReadResult::Reply`, which is empty after a timeout. Requires feature level 5.
+    /// `ReadResult::Reply`, which is empty after a timeout.
     pub fn request_lease(&mut self, token: u64, request: Vec<u8>) {
         let tag = self.allocate_leader_request(token);
         self.pending.for_order.push_lease_request(tag, request);

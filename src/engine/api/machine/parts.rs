@@ -26,11 +26,9 @@ impl Machine {
         self.realms.iter_mut().for_each(|(_, realm)| realm.flush());
     }
 
-    /// Flushes and visits the realms that digests and snapshots cover.
+    /// Flushes and visits all realms.
     fn visit_flushed(&mut self, mut visit: impl FnMut(RealmId, &dyn Realm)) {
-        let ids = self.realms.iter().map(|(id, _)| id);
-        for id in Vec::from_iter(ids.filter(|&id| self.is_enabled(id))) {
-            let realm = self.realms.get_mut(id).expect("the id is in the table");
+        for (id, realm) in self.realms.iter_mut() {
             realm.flush();
             visit(id, realm);
         }
@@ -95,21 +93,6 @@ impl Machine {
             }
         }
         Some(())
-    }
-
-    /// Like `StateParts::tables`, for a cluster at this feature level.
-    pub fn tables_at(&self, level: u16) -> Vec<(PartId, Option<SummaryFn>)> {
-        let mut tables = Vec::new();
-        for (id, realm) in self.realms.iter() {
-            let may_evict = self.specs.get(id).is_some_and(|spec| level >= spec.first_paging_level);
-            let paging = realm.paging().filter(|_| may_evict);
-
-            for index in 0..realm.tables().len() {
-                let summary_fn = paging.and_then(|paging| paging.summary_fn(index));
-                tables.push(([id.0, index as u8], summary_fn));
-            }
-        }
-        tables
     }
 
     /// The history of the realm that has one. It is empty if there is no such realm.
@@ -227,7 +210,14 @@ impl Machine {
 
 impl StateParts for Machine {
     fn tables(&self) -> Vec<(PartId, Option<SummaryFn>)> {
-        self.tables_at(self.core().level())
+        let mut tables = Vec::new();
+        for (id, realm) in self.realms.iter() {
+            for index in 0..realm.tables().len() {
+                let summary_fn = realm.paging().and_then(|paging| paging.summary_fn(index));
+                tables.push(([id.0, index as u8], summary_fn));
+            }
+        }
+        tables
     }
 
     fn table(&mut self, id: PartId) -> &mut Table {

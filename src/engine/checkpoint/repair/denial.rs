@@ -22,7 +22,6 @@ impl Denial<'_> {
             [1, index @ ..] => {
                 Denial::OtherVersion(index.try_into().map_or(u64::MAX, u64::from_le_bytes))
             }
-            // Releases 0.3.x respond with no bytes.
             _ => Denial::OtherVersion(u64::MAX),
         }
     }

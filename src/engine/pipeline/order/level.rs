@@ -3,7 +3,7 @@
 //! and downgraded if necessary.
 
 use quorate_api::core;
-use quorate_api::level::{OLDEST_LEVEL, STORAGE_LEVEL};
+use quorate_api::level::{BASE_LEVEL, OLDEST_LEVEL};
 use quorate_base::Nanos;
 use quorate_replica::Replica;
 use quorate_tables::{Envelope, RealmId};
@@ -37,26 +37,20 @@ impl FeatureLevel {
         self.has_proposed_limits = false;
     }
 
-    pub fn on_applied(&mut self, level: u16, replica: &mut Replica) {
+    pub fn on_applied(&mut self, level: u16, replica: &Replica) {
         tracing::info!(node = %replica.node_id(), "the cluster is at feature level {level}");
         self.applied = level;
-        if level >= STORAGE_LEVEL {
-            replica.reject_old_releases();
-        }
     }
 
-    /// Tells the replica the current level. The leader also queues the command for the next level,
-    /// and its work limits once per epoch.
+    /// The leader queues the command for the next level, and its work limits once per epoch.
     pub fn raise(
         &mut self,
         now: Nanos,
         limits: &OrderLimits,
-        replica: &mut Replica,
+        replica: &Replica,
         queue: &mut ProposalQueue,
     ) {
-        replica.feature_level = self.current();
-
-        // Clients' commands are queued from the election on, so `OLDEST_LEVEL` cannot wait for the
+        // Clients' commands are queued from the election on, so `BASE_LEVEL` cannot wait for the
         // epoch's first commit.
         let all_support =
             |next| replica.leader_epoch().is_some() && replica.all_support_level(next);
@@ -68,7 +62,6 @@ impl FeatureLevel {
 
         if let Some(limits) = limits.work_limits
             && replica.leader_epoch().is_some()
-            && self.applied >= STORAGE_LEVEL
             && !std::mem::replace(&mut self.has_proposed_limits, true)
         {
             let envelope =
@@ -83,8 +76,8 @@ impl FeatureLevel {
     /// not yet proposed.
     fn propose_next(&mut self, all_support: impl Fn(u16) -> bool) -> Option<Vec<u8>> {
         // A faulty member can log any level.
-        let next_level = self.applied.checked_add(1)?.max(OLDEST_LEVEL);
-        if self.proposed >= next_level || next_level > OLDEST_LEVEL && !all_support(next_level) {
+        let next_level = self.applied.checked_add(1)?.max(BASE_LEVEL);
+        if self.proposed >= next_level || next_level > BASE_LEVEL && !all_support(next_level) {
             return None;
         }
         self.proposed = next_level;

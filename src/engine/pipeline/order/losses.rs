@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use quorate_api::Realms;
-use quorate_api::level::STORAGE_LEVEL;
+use quorate_api::level::BASE_LEVEL;
 use quorate_api::loss::{CommandPosition, DropCommand, LostRange};
 use quorate_base::{Epoch, Nanos};
 use quorate_replica::Replica;
@@ -34,11 +34,10 @@ impl Losses {
     }
 
     /// Replaces the commands that need lost keys with rejections.
-    pub fn reject_blocked(&self, proposal: &mut Proposal, realms: &Realms, level: u16) {
+    pub fn reject_blocked(&self, proposal: &mut Proposal, realms: &Realms) {
         let losses = &self.report.losses;
         if !losses.is_empty()
-            && let Some(commands) =
-                realms.reject_blocked_commands(&proposal.commands, losses, level)
+            && let Some(commands) = realms.reject_blocked_commands(&proposal.commands, losses)
         {
             proposal.commands = commands.into();
         }
@@ -97,10 +96,8 @@ pub fn propose_drop(
     before: Option<CommandPosition>,
     replica: &mut Replica,
 ) -> AdminResponse {
-    if replica.is_leader() && !replica.all_support_level(STORAGE_LEVEL) {
-        return AdminResponse::Rejected(format!(
-            "all members must be connected, and support feature level {STORAGE_LEVEL}"
-        ));
+    if replica.is_leader() && !replica.all_support_level(BASE_LEVEL) {
+        return AdminResponse::Rejected("all members must be connected".into());
     }
 
     let end_of_log = CommandPosition { index: replica.last_index().next(), offset: 0 };

@@ -88,7 +88,7 @@ impl Proposer {
 
     /// Leader only: queues the commands of clients.
     fn admit(&mut self, mut proposal: Proposal) {
-        self.losses.reject_blocked(&mut proposal, self.queue.realms(), self.level.current());
+        self.losses.reject_blocked(&mut proposal, self.queue.realms());
         self.queue.admit(proposal);
     }
 
@@ -199,12 +199,12 @@ impl Proposer {
         self.level.current()
     }
 
-    pub fn on_level_applied(&mut self, level: u16, replica: &mut Replica) {
+    pub fn on_level_applied(&mut self, level: u16, replica: &Replica) {
         self.level.on_applied(level, replica);
     }
 
     /// Queues the commands that raise the feature level and set the work limits, if they are due.
-    pub fn raise_level(&mut self, now: Nanos, limits: &OrderLimits, replica: &mut Replica) {
+    pub fn raise_level(&mut self, now: Nanos, limits: &OrderLimits, replica: &Replica) {
         self.level.raise(now, limits, replica, &mut self.queue);
     }
 }

@@ -202,8 +202,7 @@ impl ProposalQueue {
             let mut command = Vec::new();
             let result =
                 Command::encode(envelope, &mut command, |out| out.extend_from_slice(payload));
-            // Reject a single command that is too large. A follower of release 0.3.0 forwards
-            // commands without checking their size.
+            // Reject a single command that is too large. Only a faulty follower forwards one.
             if result.is_err() {
                 reject::write_too_large(envelope, &mut command);
             }
@@ -453,8 +452,8 @@ mod tests {
         assert_eq!(drain(&mut queue), 128);
     }
 
-    /// Checks that the leader rejects an oversized command itself, because followers of release
-    /// 0.3.0 forward commands without checking their size.
+    /// Checks that the leader rejects an oversized command itself, because a faulty follower may
+    /// forward one.
     #[test]
     fn a_forwarded_command_that_no_batch_can_hold_is_rejected() {
         let mut commands = vec![0; ENVELOPE_BYTES + BATCH_MAX];

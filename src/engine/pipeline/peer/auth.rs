@@ -29,7 +29,7 @@ use super::secrets::{Nonce, Secrets};
 const CHALLENGE_MAGIC: &[u8; 8] = b"quorate?";
 pub(super) const RESPONSE_MAGIC: &[u8; 8] = b"quorate!";
 /// The callee's nonce begins with this prefix and the callee's node id, so that an attacker cannot
-/// pass off the callee's proof as another node's. In release 0.3.0, the whole nonce is random.
+/// pass off the callee's proof as another node's.
 const CALLEE_MAGIC: &[u8; 7] = b"callee:";
 /// Marks a hello that only one node may accept. The caller's nonce then begins with this prefix and
 /// the first `RECIPIENT_LEN` bytes of that node's key fingerprint.

@@ -30,8 +30,7 @@ impl MemberList {
         &self.0
     }
 
-    /// Encodes the response: `cluster u128 | membership | this node's key 16`. A node of release
-    /// 0.3.0 sends no keys, and ignores the keys that it receives.
+    /// Encodes the response: `cluster u128 | membership | this node's key 16`.
     pub fn encode(&self, cluster: ClusterId, key: Option<Fingerprint>, out: &mut Vec<u8>) {
         let redact = |member: &Member| {
             let is_known = member.incarnation != Incarnation::UNKNOWN;

@@ -44,7 +44,7 @@ const ADDRESS: &str = "127.0.0.1:9";
 const SECRET: &str = "the secret of ours";
 const CLUSTER: ClusterId = ClusterId(7);
 const PEER_STATE: PeerState =
-    PeerState { boot: BootCount(1), promised: Epoch(1), last_index: Index(1), max_level: 1 };
+    PeerState { boot: BootCount(1), promised: Epoch(1), last_index: Index(1), max_level: 5 };
 
 fn member_id(id: u8) -> MemberId {
     MemberId { id: NodeId(id), incarnation: Incarnation(id.into()) }

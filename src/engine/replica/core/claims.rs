@@ -28,10 +28,6 @@ const RESPONSE_WAIT_TIMEOUTS: u64 = 2;
 /// How long membership queries and their responses stay valid, in election timeouts.
 const QUERY_TTL_TIMEOUTS: u64 = 10;
 
-/// The feature level that introduced the verification of claims. Older builds neither confirm new
-/// members nor verify them.
-const CLAIMS_FEATURE_LEVEL: u16 = 4;
-
 /// The other members of the active configurations that have no recorded key.
 fn members_without_keys(log: &Log, self_id: NodeId) -> impl Iterator<Item = &Member> {
     log.active_members().filter(move |member| member.key.is_none() && member.id != self_id)
@@ -221,19 +217,8 @@ impl Replica {
         if self.is_trusted(now, sender) {
             return true;
         }
-        let is_overdue = self.query_membership(now);
-        !self.verifies_keys() || is_overdue && !self.is_leader_alive(now) && self.has_old_voter()
-    }
-
-    /// Whether a voter runs release 0.3.0. That release cannot confirm claims, and accepts every
-    /// claim.
-    fn has_old_voter(&self) -> bool {
-        let is_old = |voter: &Member| {
-            let node = voter.member_id();
-            let max_level = self.incarnations.max_level(node).unwrap_or(0);
-            (1..CLAIMS_FEATURE_LEVEL).contains(&max_level) && self.has_member_key(node)
-        };
-        self.feature_level < CLAIMS_FEATURE_LEVEL && self.config().voters().any(is_old)
+        self.query_membership(now);
+        !self.verifies_keys()
     }
 
     fn query_ttl(&self) -> Nanos {

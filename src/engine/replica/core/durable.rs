@@ -91,11 +91,6 @@ impl Replica {
         self.finish_step(now);
     }
 
-    /// Sets `HardState::rejects_old_releases`, which the next step saves.
-    pub fn reject_old_releases(&mut self) {
-        self.superblock.reject_old_releases();
-    }
-
     /// The hard state to save. Its commit index and last epoch never exceed what is durable on this
     /// disk.
     pub(super) fn hard_state(&self) -> HardState {
@@ -118,7 +113,6 @@ impl Replica {
             base_config: base_config.cloned(),
             incarnation: self.incarnation(),
             boot: self.boot(),
-            rejects_old_releases: self.superblock.rejects_old_releases(),
         }
     }
 

@@ -48,7 +48,6 @@ impl Replica {
         now: Nanos,
         epoch: Epoch,
         is_leader: bool,
-        length: u64,
         offer: SnapshotOffer,
     ) {
         if is_leader && !self.accept_leader(now, offer.from, epoch) {
@@ -64,11 +63,6 @@ impl Replica {
         let index = offer.base.index;
         if !self.needs_snapshot(index) {
             return self.report_log_end();
-        }
-        if length != DELTA_LENGTH {
-            // The sender has only a snapshot file at this index. The request makes the sender write
-            // and offer a checkpoint.
-            return self.request_snapshot(offer.from, index);
         }
         if !self.snapshots.can_fetch(now, index) {
             return; // Ignoring the offer is safe, because the sender repeats it.

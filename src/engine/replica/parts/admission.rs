@@ -14,7 +14,7 @@ pub struct ConfigPosition {
 }
 
 /// The response from an address that this node has dialled to learn keys. `key` is `None` if that
-/// node runs release 0.3.0.
+/// node presents no key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyReport {
     /// The key of the node at a member's address.

@@ -9,7 +9,6 @@ use quorate_wal::message::HardState;
 pub struct SuperblockState {
     incarnation: Incarnation,
     boot: BootCount,
-    rejects_old_releases: bool,
     /// The log index of the configuration that the last write of the superblock included.
     config_index: Index,
     saved_config_index: Index,
@@ -21,7 +20,6 @@ impl SuperblockState {
         SuperblockState {
             incarnation: hard_state.incarnation,
             boot: hard_state.boot,
-            rejects_old_releases: hard_state.rejects_old_releases,
             config_index: hard_state.config_index,
             saved_config_index: hard_state.config_index,
             is_dirty: false,
@@ -34,15 +32,6 @@ impl SuperblockState {
 
     pub fn boot(&self) -> BootCount {
         self.boot
-    }
-
-    pub fn rejects_old_releases(&self) -> bool {
-        self.rejects_old_releases
-    }
-
-    pub fn reject_old_releases(&mut self) {
-        self.is_dirty |= !self.rejects_old_releases;
-        self.rejects_old_releases = true;
     }
 
     /// The log index of the configuration that the last completed write included.

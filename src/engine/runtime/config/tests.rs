@@ -133,7 +133,7 @@ fn invalid_settings_are_rejected_with_a_remedy() {
         ("election-timeout-ms = 9223372036854775807", "election-timeout-ms", "from 1"),
         ("heartbeat-ms = 0", "heartbeat-ms", "from 1"),
         ("election-timeout-ms = 100", "election-timeout-ms", "three heartbeats"),
-        ("hold-feature-level = 2", "hold-feature-level", "at least 3"),
+        ("hold-feature-level = 4", "hold-feature-level", "at least 5"),
         ("log = 'loud'", "log", "one of error"),
     ] {
         let error = check(text).unwrap_err();

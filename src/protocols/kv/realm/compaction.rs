@@ -1,7 +1,6 @@
 //! Compacts the history, and decides when the leader proposes that.
 
 use quorate_api::Effects;
-use quorate_api::level::STORAGE_LEVEL;
 use quorate_base::Nanos;
 use quorate_frames::reply::Status;
 
@@ -214,7 +213,6 @@ impl Kv {
     /// them.
     fn is_fully_compacted(&self) -> bool {
         self.store.compact_revision == self.store.revision
-            && self.level >= STORAGE_LEVEL
             && self.move_state.is_primary()
             && !self.move_state.is_reverse_replicating()
     }

@@ -3,7 +3,6 @@
 //! The disk's bandwidth often limits writes. The doors therefore propose `ops::PUT`, which is 33
 //! bytes shorter than the equivalent `ops::WRITE`, and has the same effects and reply.
 
-use quorate_api::level::STORAGE_LEVEL;
 use quorate_api::{Effects, Progress};
 use quorate_frames::reply::Status;
 use quorate_tables::Command;
@@ -16,17 +15,17 @@ use super::{Kv, visits_to_work};
 pub struct PlainPut<'a>(PutRef<'a>);
 
 impl<'a> PlainPut<'a> {
-    /// Returns `None` if the put needs a `WRITE` in a cluster at this feature level.
+    /// Returns `None` if the put needs a `WRITE`.
     #[inline]
-    pub fn new(put: PutRef<'a>, level: u16) -> Option<PlainPut<'a>> {
+    pub fn new(put: PutRef<'a>) -> Option<PlainPut<'a>> {
         let is_plain = put.lease == 0 && put.flags == 0 && u16::try_from(put.key.len()).is_ok();
-        (is_plain && level >= STORAGE_LEVEL).then_some(PlainPut(put))
+        is_plain.then_some(PlainPut(put))
     }
 
     #[inline]
-    pub fn from_write(write: &'a ArchivedWrite, level: u16) -> Option<PlainPut<'a>> {
+    pub fn from_write(write: &'a ArchivedWrite) -> Option<PlainPut<'a>> {
         let [ArchivedOp::Put(put)] = &write.ops[..] else { return None };
-        PlainPut::new(put.as_put_ref(), level)
+        PlainPut::new(put.as_put_ref())
     }
 
     /// Returns `None` if the payload is malformed.

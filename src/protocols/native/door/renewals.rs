@@ -5,7 +5,6 @@
 //! timer. If the leader cannot do that, the renewal goes through the log.
 
 use quorate_api::door::{Cx, WriteHeader};
-use quorate_api::level::STORAGE_LEVEL;
 use quorate_frames::reply::{self, Reply, Status};
 use quorate_kv::{Kv, KvStatus, lease_requests, ops};
 
@@ -62,10 +61,6 @@ fn granted_ttl(reply: Option<Reply<'_>>) -> Result<u64, Rejection> {
 
 impl Session {
     pub(super) fn renew(&mut self, cx: &mut Cx<'_>, renewal: Renewal) {
-        if cx.cluster_view().level < STORAGE_LEVEL {
-            return self.renew_through_log(cx, renewal);
-        }
-
         let mut request = vec![lease_requests::RENEW];
         renewal.encode(&mut request);
         cx.request_lease(renewal.request_id, request);

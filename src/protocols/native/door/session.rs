@@ -227,7 +227,7 @@ impl Session {
             request: if session == 0 { 0 } else { request_id },
             ..WriteHeader::new(Kv::ID, kind)
         };
-        if let Some(put) = PlainPut::from_write(archived_write, cx.cluster_view().level) {
+        if let Some(put) = PlainPut::from_write(archived_write) {
             cx.write(&header(ops::PUT), request_id, |payload| put.write(payload));
         } else if let Some(put) = GuardedPut::from_write(archived_write) {
             cx.write(&header(ops::UPDATE), request_id, |payload| put.write(payload));

@@ -69,7 +69,7 @@ pub const MAINTAIN: u8 = 7;
 /// The command for a common kind of transaction: one put that depends on one comparison. Payload: a
 /// `GuardedPut`. The reply is the same as for `WRITE`.
 pub const UPDATE: u8 = 8;
-/// The command for one put without options, from feature level 5 on. Payload: a `PlainPut`. The
+/// The command for one put without options. Payload: a `PlainPut`. The
 /// reply is the same as for `WRITE`.
 pub const PUT: u8 = 10;
 

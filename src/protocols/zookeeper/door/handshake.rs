@@ -1,8 +1,7 @@
 //! A connection's first request: a four-letter word, or the handshake, which opens or resumes a
 //! session.
 
-use quorate_api::door::{Consistency, Cx, WriteHeader};
-use quorate_api::level::LIMITS_LEVEL;
+use quorate_api::door::{Consistency, Cx};
 use quorate_base::Nanos;
 
 use super::local_sessions::{LocalSessionMode, Scope};
@@ -72,17 +71,14 @@ impl Session {
         self.last_zxid = request.last_zxid;
         self.has_read_only_flag = request.read_only.is_some();
         let password = request.password.and_then(|bytes| bytes.try_into().ok()).unwrap_or_default();
-        let needs_secret = match request.session {
-            0 => cx.cluster_view().level >= LIMITS_LEVEL,
-            id => password != wire::password(id),
-        };
+        let needs_secret = request.session == 0 || password != wire::password(request.session);
         self.phase = Phase::Opening;
         if !needs_secret || door.passwords.has_secret() {
             return self.open_or_resume(door, cx, request.session, password);
         }
         door.passwords.pending_handshakes.insert(cx.conn, (request.session, password));
         if request.session == 0 {
-            let header = WriteHeader { feature: LIMITS_LEVEL, ..write_header(kind::SECRET, 0) };
+            let header = write_header(kind::SECRET, 0);
             cx.write(&header, 0, |out| out.extend_from_slice(&door.passwords.proposed_secret));
         } else {
             // The read must be linearizable, because this node may lag behind the node that opened
@@ -114,7 +110,7 @@ impl Session {
     fn open_or_resume(&mut self, door: &mut Zk, cx: &mut Cx<'_>, id: u64, password: Password) {
         let has_local_sessions = door.config.local_sessions != LocalSessionMode::Off;
         if id == 0 {
-            self.has_secret = door.passwords.has_secret();
+            self.has_secret = true;
             if has_local_sessions {
                 self.open_local(door, cx, 0);
             } else {

@@ -1,6 +1,6 @@
 //! Session passwords. ZooKeeper derives a password from the session id alone, and that id is
-//! visible in the `Stat` of the session's ephemeral znodes. From the feature level `LIMITS_LEVEL`
-//! on, the password of a new session also depends on a replicated secret.
+//! visible in the `Stat` of the session's ephemeral znodes. Here the password of a new session also
+//! depends on a replicated secret.
 
 use std::collections::BTreeMap;
 

@@ -56,7 +56,7 @@ impl Session {
             && let QueuedRequest { opcode, state: RequestState::Deferred(record), .. } =
                 &self.queue[0]
         {
-            let record = &precheck::encode_record(cx.cluster_view().level, *opcode, record);
+            let record = &precheck::encode_record(*opcode, record);
             let query = Query {
                 session: self.replicated_id(),
                 ids: self.ids.bytes(),

@@ -104,7 +104,7 @@ pub mod kind {
     /// as for `OPEN_SESSION`.
     pub const UPGRADE_SESSION: u8 = 208;
     /// Sets the secret for session passwords, unless it is already set. Payload: 32 random bytes.
-    /// The reply holds the current secret. Requires the feature level `LIMITS_LEVEL`.
+    /// The reply holds the current secret.
     pub const SECRET: u8 = 209;
 }
 

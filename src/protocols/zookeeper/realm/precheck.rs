@@ -13,15 +13,15 @@ use super::ops::{Change, MultiOp, MultiOps, code, op};
 use super::store::table;
 use super::{Tree, keeper, multi, paths, work};
 
-/// Encodes the record of the query `internal_op::PRECHECK`. `level` is the current feature level.
-/// `opcode` and `record` are the client's write.
-pub fn encode_record(level: u16, opcode: i32, record: &[u8]) -> Vec<u8> {
-    [&i32::from(level).to_be_bytes(), &opcode.to_be_bytes(), record].concat()
+/// Encodes the record of the query `internal_op::PRECHECK`. `opcode` and `record` are the client's
+/// write.
+pub fn encode_record(opcode: i32, record: &[u8]) -> Vec<u8> {
+    [&opcode.to_be_bytes(), record].concat()
 }
 
-pub(super) fn decode_record(record: &[u8]) -> Result<(u16, i32, &[u8]), DecodeError> {
+pub(super) fn decode_record(record: &[u8]) -> Result<(i32, &[u8]), DecodeError> {
     let mut reader = Reader::new(record);
-    Ok((reader.i32()? as u16, reader.i32()?, reader.rest()))
+    Ok((reader.i32()?, reader.rest()))
 }
 
 /// Decodes the response to a precheck. Returns the write's reply, or `None` if the write has to be
@@ -52,11 +52,11 @@ impl Tree {
         visits: &mut usize,
         out: &mut Vec<u8>,
     ) -> Result<bool, DecodeError> {
-        let (level, opcode, record) = decode_record(record)?;
+        let (opcode, record) = decode_record(record)?;
         let request = RequestContext {
             ids,
             session,
-            level,
+            level: 0,
             zxid: self.zxid,
             wall_ms: 0,
             ticks: Nanos(0),

@@ -71,7 +71,7 @@ impl Tree {
         let opcode = Reader::new(rest).i32();
         let record = rest.get(4..).unwrap_or_default();
         if matches!(opcode, Ok(internal_op::PRECHECK))
-            && let Ok((_, opcode, record)) = precheck::decode_record(record)
+            && let Ok((opcode, record)) = precheck::decode_record(record)
         {
             return prefetch_write(opcode, record, prefetcher);
         }

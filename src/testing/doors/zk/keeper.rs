@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use quorate_api::level::OLDEST_LEVEL;
 use quorate_doors::zk::{Config, ServerStats};
 use quorate_zookeeper::realm::Tree;
 use quorate_zookeeper::realm::jute::{Reader, Stat, Write};
@@ -222,7 +221,7 @@ fn a_write_waits_for_only_one_of_many_recursive_removals() {
 fn edges_take_turns_with_their_recursive_removals() {
     let stats = Arc::new(ServerStats::new(3));
     let mut edges = [0, 1, 2].map(|id| {
-        let mut world = world_with_door(door(Config::default(), &stats, id), id, OLDEST_LEVEL);
+        let mut world = world_with_door(door(Config::default(), &stats, id), id);
         let mut client = Client::new(&mut world);
         (0..2).for_each(|_| {
             _ = client.send(&mut world, op::REMOVE_RECURSIVE, &path_and_int("/none", 1))

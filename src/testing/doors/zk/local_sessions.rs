@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use quorate_api::level::OLDEST_LEVEL;
 use quorate_doors::zk::{Config, LocalSessionMode, ServerStats, wire};
 use quorate_zookeeper::realm::Tree;
 use quorate_zookeeper::realm::ops::{code, op};
@@ -52,21 +51,25 @@ fn without_upgrades_a_local_session_cannot_create_ephemerals() {
 fn a_local_session_can_be_resumed_on_the_same_server() {
     let mut world = world(LocalSessionMode::On);
     let client = Client::new(&mut world);
-    let resume = |world: &mut World, session| {
+    let resume = |world: &mut World, session, password| {
         let conn = world.connect_zk("10.0.0.7:1000".parse().unwrap());
-        world.exchange_zk(conn, &connect_frame(0, 10_000, session, &wire::password(session))).0
-            [8..20]
-            .to_vec()
+        world.exchange_zk(conn, &connect_frame(0, 10_000, session, &password)).0[8..20].to_vec()
     };
-    let response = resume(&mut world, client.session);
+    let response = resume(&mut world, client.session, client.password);
     assert_eq!(response[4..], client.session.to_be_bytes());
-    assert_eq!(resume(&mut world, client.session + 1), [0; 12], "the session is unknown");
+    let unknown_session = client.session + 1;
+    assert_eq!(resume(&mut world, unknown_session, wire::password(unknown_session)), [0; 12]);
 }
 
 fn two_edges() -> [World; 2] {
     let stats = Arc::new(ServerStats::new(2));
     let config = Config { local_sessions: LocalSessionMode::On, ..Config::default() };
-    [0, 1].map(|id| world_with_door(door(config.clone(), &stats, id), id, OLDEST_LEVEL))
+    [0, 1].map(|id| {
+        let mut world = world_with_door(door(config.clone(), &stats, id), id);
+        // The first session stores the secret for passwords, which is the same in both worlds.
+        Client::new(&mut world);
+        world
+    })
 }
 
 #[test]

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use md5::{Digest, Md5};
-use quorate_api::level::OLDEST_LEVEL;
 use quorate_doors::zk::sasl::Users;
 use quorate_doors::zk::{Config, ServerStats};
 use quorate_zookeeper::realm::acl::Scheme;
@@ -20,7 +19,7 @@ fn world(config: Config) -> World {
     let users = [("chris", "secret"), ("jürgen", "paß"), ("super", "all")];
     let users = users.map(|(user, password)| (user.to_owned(), password.to_owned()));
     door.set_sasl_users(Some(Arc::new(Users::new(users.into(), || 7))));
-    world_with_door(door, 0, OLDEST_LEVEL)
+    world_with_door(door, 0)
 }
 
 fn md5(bytes: &[u8]) -> String {

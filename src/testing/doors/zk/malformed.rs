@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use quorate_api::level::OLDEST_LEVEL;
 use quorate_doors::UNSENT_BYTES_MAX;
 use quorate_doors::zk::{Config, ServerStats, wire};
 use quorate_zookeeper::realm::acl;
@@ -182,7 +181,7 @@ fn a_hundred_thousand_watches_can_be_set_at_once() {
     let record = set_watches_record(0, &[&[], &paths, &[]]);
     assert!(record.len() + 8 <= wire::DEFAULT_FRAME_MAX as usize);
     let stats = Arc::new(ServerStats::new(1));
-    let mut world = world_with_door(door(Config::default(), &stats, 0), 0, OLDEST_LEVEL);
+    let mut world = world_with_door(door(Config::default(), &stats, 0), 0);
     let mut client = Client::new(&mut world);
     assert_eq!(client.call(&mut world, op::SET_WATCHES, &record).err, code::OK);
     assert_eq!(stats.edge(0).watches.get(), 100_000);

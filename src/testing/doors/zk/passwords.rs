@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use quorate_api::Machine;
-use quorate_api::level::LIMITS_LEVEL;
 use quorate_doors::zk::{Config, LocalSessionMode, ServerStats, wire};
 use quorate_tables::snapshot::{EncodeStep, Loader};
 use quorate_zookeeper::realm::Tree;
@@ -15,11 +14,11 @@ use super::setup::{door, world_with_door};
 use crate::world::World;
 
 /// Creates a node that proposes its own password secret, derived from `index`.
-fn new_node(index: u8, local_sessions: LocalSessionMode, level: u16) -> World {
+fn new_node(index: u8, local_sessions: LocalSessionMode) -> World {
     let mut door =
         door(Config { local_sessions, ..Config::default() }, &Arc::new(ServerStats::new(2)), index);
     door.propose_secret([index + 1; 32]);
-    world_with_door(door, index, level)
+    world_with_door(door, index)
 }
 
 /// Copies the replicated state through a snapshot.
@@ -49,7 +48,7 @@ fn can_resume(world: &mut World, session: u64, password: [u8; 16]) -> bool {
 #[test]
 fn the_id_of_a_session_does_not_reveal_its_password() {
     for local_sessions in [LocalSessionMode::Off, LocalSessionMode::On, LocalSessionMode::Upgrade] {
-        let mut world = new_node(0, local_sessions, LIMITS_LEVEL);
+        let mut world = new_node(0, local_sessions);
         let mut owner = Client::new(&mut world);
         owner.call(&mut world, op::CREATE, &ephemeral_record("/lock"));
         let guesses = [wire::password(owner.session), Client::new(&mut world).password];
@@ -70,7 +69,7 @@ fn the_id_of_a_session_does_not_reveal_its_password() {
 #[test]
 fn each_cluster_has_its_own_passwords() {
     let [first_client, second_client] =
-        [0, 1].map(|index| Client::new(&mut new_node(index, LocalSessionMode::Off, LIMITS_LEVEL)));
+        [0, 1].map(|index| Client::new(&mut new_node(index, LocalSessionMode::Off)));
     assert!(
         first_client.session == second_client.session
             && first_client.password != second_client.password
@@ -78,28 +77,16 @@ fn each_cluster_has_its_own_passwords() {
 }
 
 #[test]
-fn old_imported_and_new_sessions_resume_on_another_node() {
-    // The second node may not have seen the new feature level yet.
-    for level in [LIMITS_LEVEL - 1, LIMITS_LEVEL] {
-        let mut first_node = new_node(0, LocalSessionMode::Off, LIMITS_LEVEL - 1);
-        let mut tree = Tree::new();
-        tree.import_session(77, 10_000);
-        *first_node.apply_stage.machine_mut() = Machine::with_realm(&quorate_doors::realms(), tree);
-        let old_client = Client::new(&mut first_node);
-        assert_eq!(old_client.password, wire::password(old_client.session));
-        first_node.set_level(LIMITS_LEVEL);
-        let new_client = Client::new(&mut first_node);
+fn imported_and_new_sessions_resume_on_another_node() {
+    let mut first_node = new_node(0, LocalSessionMode::Off);
+    let mut tree = Tree::new();
+    tree.import_session(77, 10_000);
+    *first_node.apply_stage.machine_mut() = Machine::with_realm(&quorate_doors::realms(), tree);
+    let client = Client::new(&mut first_node);
 
-        let mut second_node = new_node(1, LocalSessionMode::Off, level);
-        copy_state(&mut first_node, &mut second_node);
-        Client::new(&mut second_node);
-        assert!(!can_resume(
-            &mut second_node,
-            new_client.session,
-            wire::password(new_client.session)
-        ));
-        assert!(can_resume(&mut second_node, new_client.session, new_client.password));
-        assert!(can_resume(&mut second_node, old_client.session, old_client.password));
-        assert!(can_resume(&mut second_node, 77, wire::password(77)));
-    }
+    let mut second_node = new_node(1, LocalSessionMode::Off);
+    copy_state(&mut first_node, &mut second_node);
+    assert!(!can_resume(&mut second_node, client.session, wire::password(client.session)));
+    assert!(can_resume(&mut second_node, client.session, client.password));
+    assert!(can_resume(&mut second_node, 77, wire::password(77)));
 }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use quorate_api::level::OLDEST_LEVEL;
 use quorate_base::{BootCount, ConnId, Nanos, NodeId, Origin};
 use quorate_doors::zk::{Config, ServerStats, wire};
 use quorate_pipeline::message::EdgeOut;
@@ -267,11 +266,10 @@ fn resuming_a_session_with_its_password_closes_the_old_connection() {
     let unknown_session = old_client.session + 99;
     let (_, output) = reattach(&mut world, unknown_session, wire::password(unknown_session), 0);
     assert_eq!(output, (expired_response, true), "an unknown session");
-    let (_, output) =
-        reattach(&mut world, old_client.session, wire::password(old_client.session), 1 << 40);
+    let (_, output) = reattach(&mut world, old_client.session, old_client.password, 1 << 40);
     assert_eq!(output, (vec![], true), "a client that is ahead gets no response");
     let (conn, (out, is_closing)) =
-        reattach(&mut world, old_client.session, wire::password(old_client.session), 2);
+        reattach(&mut world, old_client.session, old_client.password, 2);
     assert_eq!((out.len(), is_closing), (41, false));
     assert!(world.take_output(old_client.conn).1, "the old connection ends");
     world.disconnect(old_client.conn);
@@ -310,9 +308,8 @@ fn connections_per_address_are_counted_across_edges() {
     let stats = Arc::new(ServerStats::new(2));
     let config =
         Config { per_address_max: 2, allowed_words: vec!["*".into()], ..Config::default() };
-    let mut edges = [0, 1].map(|edge_id| {
-        world_with_door(door(config.clone(), &stats, edge_id), edge_id, OLDEST_LEVEL)
-    });
+    let mut edges =
+        [0, 1].map(|edge_id| world_with_door(door(config.clone(), &stats, edge_id), edge_id));
     let connect = |world: &mut World, from: &str| {
         let conn = world.connect_zk(from.parse().unwrap());
         (conn, world.take_output(conn).1)
@@ -433,7 +430,7 @@ fn a_read_before_a_close_request_is_answered_first_or_never() {
 #[test]
 fn requests_of_a_closed_connection_are_no_longer_outstanding() {
     let stats = Arc::new(ServerStats::new(1));
-    let mut world = world_with_door(door(Config::default(), &stats, 0), 0, OLDEST_LEVEL);
+    let mut world = world_with_door(door(Config::default(), &stats, 0), 0);
     let mut client = Client::new(&mut world);
     for _ in 0..3 {
         client.send(&mut world, op::CREATE, &create_record("/left"));

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use quorate_api::core;
-use quorate_api::level::OLDEST_LEVEL;
+use quorate_api::level::BASE_LEVEL;
 use quorate_base::{ConnId, Nanos};
 use quorate_doors::ClusterView;
 use quorate_doors::zk::{Config, PLAIN_LISTENER, ServerStats, Zk};
@@ -14,7 +14,7 @@ use quorate_tables::{Envelope, RealmId};
 use crate::world::World;
 
 pub fn world_with(config: Config) -> World {
-    world_with_door(door(config, &Arc::new(ServerStats::new(1)), 0), 0, OLDEST_LEVEL)
+    world_with_door(door(config, &Arc::new(ServerStats::new(1)), 0), 0)
 }
 
 /// Creates the door of edge `edge_id`. All edges of a node share `stats`.
@@ -22,17 +22,17 @@ pub fn door(config: Config, stats: &Arc<ServerStats>, edge_id: u8) -> Zk {
     Zk::new(World::origin(edge_id), Arc::new(config), stats.clone())
 }
 
-/// Creates a node that serves clients, with the feature level `level` and its clock at 0.
-pub fn world_with_door(door: Zk, edge_id: u8, level: u16) -> World {
+/// Creates a node that serves clients, with its clock at 0.
+pub fn world_with_door(door: Zk, edge_id: u8) -> World {
     let mut world = World::with_zk(World::origin(edge_id), door);
     world.now = Nanos(0);
-    world.set_level(level);
+    world.set_level(BASE_LEVEL);
     world.set_serving(true);
     world
 }
 
 impl World {
-    pub fn set_level(&mut self, level: u16) {
+    fn set_level(&mut self, level: u16) {
         let envelope =
             Envelope { realm: RealmId::CORE, kind: core::RAISE_LEVEL, ..Envelope::default() };
         self.apply_command(envelope, &level.to_le_bytes());

@@ -119,8 +119,7 @@ impl ModelOracle {
                 let realm = command.envelope.realm;
                 let level = self.level;
                 ensure!(
-                    level >= quorate_api::level::OLDEST_LEVEL
-                        || !matches!(realm, Kv::ID | Tree::ID),
+                    level >= quorate_api::level::BASE_LEVEL || !matches!(realm, Kv::ID | Tree::ID),
                     "49: batch {index} has a client's command at feature level {level}"
                 );
                 match realm {

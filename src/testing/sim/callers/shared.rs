@@ -72,8 +72,7 @@ impl SharedState {
         let mut bytes = write.encode();
         if !self.write_hashes.insert(hash128(&bytes)) {
             if Write::open(&bytes).is_some_and(|write| {
-                GuardedPut::from_write(write).is_some()
-                    || PlainPut::from_write(write, u16::MAX).is_some()
+                GuardedPut::from_write(write).is_some() || PlainPut::from_write(write).is_some()
             }) {
                 write.ops.push(Op::Txn(Txn { nodes: vec![Node::default()] }));
                 bytes = write.encode();

@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 
-use quorate_api::level::LIMITS_LEVEL;
 use quorate_base::ports::Net;
 use quorate_base::{ConnId, Epoch, Incarnation, Index, Member, MemberId, Membership, NodeId, Role};
 use quorate_pipeline::peer::{
@@ -158,7 +157,7 @@ fn forge_membership(
     };
     let is_protected = match target_replica.is_joining() {
         true => target_replica.verifies_keys() && env.cluster.iter().all(reports_keys),
-        false => has_keys(target_replica) && target_replica.feature_level >= LIMITS_LEVEL,
+        false => has_keys(target_replica),
     };
 
     let is_unclaimed =

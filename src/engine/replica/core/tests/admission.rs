@@ -295,25 +295,6 @@ fn a_partitioned_node_does_not_follow_an_unconfirmed_leader() {
     assert!(!cluster.accepts_forged_config(NodeId(3), NODE_4));
 }
 
-/// Checks that nodes accept a new member's unconfirmed claim only while a voter runs release 0.3.0.
-/// That release cannot confirm new members, so a rolling upgrade would otherwise stall.
-#[test]
-fn a_claim_is_enough_only_while_a_voter_runs_an_old_release() {
-    for (max_level, level, is_accepted) in [(3, 3, true), (4, 3, false), (3, 4, false)] {
-        let mut cluster = cluster_with_keys();
-        let peer_state = PeerState { max_level, ..cluster.node(NODE_1.id).peer_state() };
-        cluster.node(NodeId(3)).on_hello(NODE_1, peer_state, None).unwrap();
-        cluster.node(NodeId(3)).feature_level = level;
-        cluster.exchange_keys();
-        cluster.isolated_nodes = vec![NodeId(3)];
-        assert_eq!(
-            cluster.accepts_forged_config(NodeId(3), NODE_4),
-            is_accepted,
-            "{max_level} {level}"
-        );
-    }
-}
-
 #[test]
 fn a_joining_node_follows_only_a_leader_that_its_trusted_peer_confirms() {
     let mut cluster = cluster_with_keys();

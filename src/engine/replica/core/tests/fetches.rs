@@ -56,32 +56,6 @@ fn parts_in_flight_are_limited_by_the_disk() {
     assert!(node.on_fetched_snapshot(Nanos(5), base.index, true), "all parts have arrived");
 }
 
-/// Checks that a node responds to the offer of a snapshot file by requesting a checkpoint. A member
-/// of release 0.3.1 offers the file from which it was restored until it has written a checkpoint.
-#[test]
-fn offer_of_a_snapshot_file_triggers_a_checkpoint_request() {
-    let (mut node, _) = damaged_replica(&[], &[]);
-    let base = base_beyond_log();
-    let epoch = Epoch(1);
-    let config = Membership::with_voters(3);
-    let offer = Msg::SnapshotOffer {
-        epoch,
-        is_leader: true,
-        base,
-        length: 4096,
-        config,
-        config_index: Index(0),
-    };
-    node.on_message(Nanos(2), NODE_1, offer);
-    let is_request = |effect| match effect {
-        Effect::Send { msg: Msg::SnapshotRequest { newer_than, .. }, .. } => {
-            newer_than == base.index
-        }
-        _ => false,
-    };
-    assert!(node.poll_effects().any(is_request) && node.install.is_none());
-}
-
 #[test]
 fn snapshot_in_transfer_is_retained_while_space_allows() {
     let (mut cluster, leader) = Cluster::with_leader(3);

@@ -24,7 +24,7 @@ fn assert_fails(harness: &mut Harness, caller: Option<Caller>, ops: &[Op<'_>], e
 }
 
 /// A name that is too long for a table key fails its operation. The test runs at the oldest feature
-/// level, because logs from release 0.3.0 may contain such commands.
+/// level, because logs at level 3 may contain such commands.
 #[test]
 fn oversized_name_is_rejected() {
     let mut harness = Harness::new();
@@ -54,7 +54,7 @@ fn the_results_of_a_transaction_are_limited() {
     }
 }
 
-/// On a member that runs release 0.3.0, this transaction takes effect. At that feature level, it
+/// Below `LIMITS_LEVEL`, this transaction takes effect. At that feature level, it
 /// must take effect on this build too.
 #[test]
 fn at_an_old_level_large_results_are_dropped_and_the_write_takes_effect() {

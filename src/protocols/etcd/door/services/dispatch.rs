@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use quorate_api::core;
 use quorate_api::door::{Consistency, Cx, WriteHeader};
-use quorate_api::level::STORAGE_LEVEL;
 use quorate_codecs::etcd::{
     CompactionRequest, HashKvRequest, LeaseGrantResponse, LeaseId, LeaseLeasesResponse,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, MemberListRequest, MemberListResponse,
@@ -57,7 +56,7 @@ impl Session {
                 let put @ PutRef { key, value, lease, flags } = write::parse_put(message)?;
                 check_size(message)?;
                 let header = kv_write(cx.user);
-                match ops::PlainPut::new(put, cx.cluster_view().level) {
+                match ops::PlainPut::new(put) {
                     Some(put) => door.relays.write(
                         cx,
                         &WriteHeader { kind: ops::PUT, ..header },
@@ -356,7 +355,7 @@ impl Session {
     pub(crate) fn on_remaining_time(&mut self, cx: &mut Cx<'_>, stream: u32, reply: &[u8]) {
         let (token, Some(call)) = (u64::from(stream), self.call(stream)) else { return };
         cx.user = call.user;
-        if reply.is_empty() && cx.cluster_view().level >= STORAGE_LEVEL {
+        if reply.is_empty() {
             let lease = number_in(&call.message, LeaseTimeToLiveRequest::ID);
             return cx.request_lease(
                 TOKEN_LEASE | token,

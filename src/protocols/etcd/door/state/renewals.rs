@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 
 use quorate_api::door::Cx;
-use quorate_api::level::STORAGE_LEVEL;
 use quorate_base::{ConnId, Nanos};
 use quorate_kv::{lease_requests, ops};
 
@@ -71,10 +70,7 @@ impl RenewalBatcher {
     }
 
     pub fn flush(&mut self, cx: &mut Cx<'_>) {
-        if cx.cluster_view().level < STORAGE_LEVEL
-            || !self.pending_batches.is_empty()
-            || self.next_batch.len() > BACKLOG_MAX
-        {
+        if !self.pending_batches.is_empty() || self.next_batch.len() > BACKLOG_MAX {
             return self.propose(cx);
         }
         self.requested_batch.extend(self.next_batch.drain(..self.next_batch.len().min(BATCH_MAX)));

@@ -170,14 +170,10 @@ fn writes_resume_after_a_deletion_that_exceeds_the_budget() {
 
 #[test]
 fn a_full_cluster_frees_its_last_deletion_without_another_write() {
-    for (level, space_bytes, is_freed) in [
-        (FEATURE_LEVEL, 200_000, true),
-        (FEATURE_LEVEL, u64::MAX, false),
-        (LIMITS_LEVEL, 200_000, false),
-    ] {
+    for (space_bytes, is_freed) in [(200_000, true), (u64::MAX, false)] {
         let mut kv = Kv::new();
         let run = |kv: &mut Kv, kind, payload: &[u8]| {
-            _ = apply_all_turns(kv, at_level(level), command(kind, payload))
+            _ = apply_all_turns(kv, at_level(FEATURE_LEVEL), command(kind, payload))
         };
         (0..200).for_each(|n| run(&mut kv, WRITE, &put([n], vec![0; 1_000]).encode()));
         kv.set_history_space(space_bytes);

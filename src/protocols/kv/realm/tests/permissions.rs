@@ -184,17 +184,17 @@ fn a_plain_put_equals_its_write() {
     let mut rng = Rng::new(1);
     assert_eq!(query_history(&put_kv, 0), query_history(&write_kv, 0));
     let long_key = [b'k'; 65_535];
-    let level = quorate_api::level::STORAGE_LEVEL;
     for _ in 0..300 {
         let key = *rng.pick(&[&b""[..], b"k/000000", b"k/a", b"other", &long_key]);
         let principal = rng.below(4) as u32;
         let put = PutRef { key, value: &long_key[..rng.below(3) as usize], ..PutRef::default() };
-        let put = ops::PlainPut::new(put, level).unwrap();
+        let put = ops::PlainPut::new(put).unwrap();
         let mut payload = Vec::new();
         put.write(&mut payload);
         let run = |kv: &mut Kv, kind, payload: &[u8]| {
             let envelope = Envelope { kind, principal, ..Envelope::default() };
-            let (effects, _) = apply_all_turns(kv, at_level(level), Command { envelope, payload });
+            let (effects, _) =
+                apply_all_turns(kv, at_level(FEATURE_LEVEL), Command { envelope, payload });
             (effects.reply, effects.changes, effects.work)
         };
         assert_eq!(
@@ -204,5 +204,4 @@ fn a_plain_put_equals_its_write() {
     }
     assert_eq!(digests(&mut put_kv), digests(&mut write_kv));
     assert_eq!(apply_as(&mut put_kv, USER, ops::PUT, &[9, 0, 1]).0, Status::Malformed);
-    assert!(ops::PlainPut::new(PutRef::default(), level - 1).is_none());
 }

@@ -125,8 +125,8 @@ impl World {
         let payload = [self.ids.bytes(), record].concat();
         // Every write of every test also checks that the precheck predicts the result of applying
         // the write.
-        let (_, precheck_reply) = self
-            .query(internal_op::PRECHECK, &precheck::encode_record(self.ctx.level, opcode, record));
+        let (_, precheck_reply) =
+            self.query(internal_op::PRECHECK, &precheck::encode_record(opcode, record));
         let (err, body) = self.apply_command(opcode as u8, &payload);
         if precheck_reply.is_empty() {
             assert!(
