@@ -98,6 +98,7 @@ impl Consul {
                     return;
                 }
             }
+
             if let Some((group_id, long_response)) = self.shared_response.take() {
                 self.step_group(group_id, long_response, sessions);
                 if !sessions.has_budget(0) {
@@ -105,6 +106,7 @@ impl Consul {
                 }
                 continue;
             }
+
             let Some(state) = self.state.clone() else { return };
             let Some((group_id, mut request)) = self.edge.blocking_queries.next_group() else {
                 break;
@@ -113,6 +115,7 @@ impl Consul {
             self.shared_response =
                 Some((group_id, LongResponse::new(request.into(), state, Nanos(0))));
         }
+
         self.state = None;
         self.edge.blocking_queries.is_replaced = false;
     }
@@ -139,12 +142,14 @@ impl Consul {
                 }
                 _ => {}
             }
+
             let queries = &mut self.edge.blocking_queries;
             // An error ends the wait of all connections, because its index may be lower than those
             // that they have seen.
             let index =
                 long_response.reply.index().filter(|_| !queries.is_replaced && outcome.is_ok());
             let recipients = queries.release(group_id, index);
+
             let result = match outcome {
                 Ok(Progress::Continue) => {
                     SharedResult::State(long_response.request, long_response.state)
@@ -166,6 +171,7 @@ impl Consul {
                     SharedResult::Response(response.into())
                 }
             };
+
             cx.spend(long_response.reply.body.len());
             self.delivery = Some(Delivery { group_id, result, recipients });
         });

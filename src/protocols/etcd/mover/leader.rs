@@ -115,6 +115,7 @@ async fn run_modes(shared: &Shared) {
                 ..LeaderState::default()
             };
         }
+
         let phase = crate::mover::report::phase_name(shared.move_state().phase);
         tracing::info!("move: {phase}");
         let monitor_task = async {
@@ -124,6 +125,7 @@ async fn run_modes(shared: &Shared) {
                 monitor::run(shared).await
             }
         };
+
         let span = tracing::error_span!("move", %phase);
         or(
             shared.wait_until(|| current_mode(shared) != mode),
@@ -140,6 +142,7 @@ async fn run_mode(shared: &Shared, mode: Mode) {
         shared.count_clients(2).await;
         Ok(())
     });
+
     match mode {
         Mode::Idle => std::future::pending().await,
         Mode::Diverged => follow::reopen_source(shared).await,

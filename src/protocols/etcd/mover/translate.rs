@@ -90,6 +90,7 @@ fn to_etcd_compare(compare: &Compare) -> etcd::Compare {
         range_end: compare.end.clone(),
         ..etcd::Compare::default()
     };
+
     match &compare.target {
         &Target::Version(version) => {
             etcd::Compare { version: Some(version), ..base_compare(CompareTarget::Version) }

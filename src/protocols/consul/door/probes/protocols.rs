@@ -129,6 +129,7 @@ impl ProbeProtocol for GrpcHealth {
                 let (address, service) = self.target.split_once('/').unwrap_or((&self.target, ""));
                 self.client.authority = address.into();
                 let mut out = self.client.connect();
+
                 let request = HealthCheckRequest { service: service.into() };
                 self.client.call(&mut out, rpc::HEALTH_CHECK.path, &request.encode_to_vec());
                 Step::Send(out)
@@ -140,6 +141,7 @@ impl ProbeProtocol for GrpcHealth {
                         "rpc error: code = ResourceExhausted desc = the response is too large",
                     );
                 }
+
                 let mut out = Vec::new();
                 match self.client.receive(bytes, &mut out) {
                     Err(error) => critical(error.to_string()),
@@ -198,6 +200,7 @@ impl ProbeProtocol for H2Ping {
                         Ok(None) => break,
                     }
                 }
+
                 self.input = rest.to_vec();
                 Step::Receive
             }

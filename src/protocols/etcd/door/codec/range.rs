@@ -56,6 +56,7 @@ pub fn parse(message: &[u8]) -> RpcResult<(&[u8], &[u8], RangeOptions)> {
     let mut options = RangeOptions::default();
     let mut sort_order = 0;
     let mut sort_target = 0;
+
     let mut reader = fields(message);
     for (number, value) in &mut reader {
         let is_set = value.number() != 0;
@@ -77,6 +78,7 @@ pub fn parse(message: &[u8]) -> RpcResult<(&[u8], &[u8], RangeOptions)> {
             _ => {}
         }
     }
+
     check_parsed(&reader)?;
     check_key(key)?;
     options.sort_order = sort_order.try_into().map_err(|_| BAD_SORT)?;

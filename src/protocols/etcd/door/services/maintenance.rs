@@ -40,6 +40,7 @@ impl Session {
         if let Some(error) = scan.view.error() {
             return self.reject_unreadable(cx, stream, error);
         }
+
         let mut pass = scan.pass();
         match std::mem::take(&mut *pass) {
             HistoryPass::Hashed { hash, revision } => {
@@ -51,6 +52,7 @@ impl Session {
             _ if scan.is_revoked => return self.restart_hash(cx, stream),
             unfinished => *pass = unfinished,
         }
+
         if let HistoryPass::Write(export, writer) = &mut *pass {
             let ready_len = writer.output().len() / CHUNK_SIZE * CHUNK_SIZE;
             self.send_chunks(cx, stream, export, writer.output().drain(..ready_len).as_slice());
@@ -58,6 +60,7 @@ impl Session {
         let memory_bytes = pass.memory_bytes();
         drop(pass);
         scan.memory_bytes = memory_bytes;
+
         let caller = Caller { edge_index: door.edge_index, conn: cx.conn, stream };
         match &door.config.scan_queue {
             // A hash has no output yet, and must not keep its permit while the client is slow.
@@ -71,6 +74,7 @@ impl Session {
                 self.conn().ready_scans.push_back(stream);
             }
         }
+
         self.set_phase(stream, Phase::HistoryScan(scan));
     }
 

@@ -91,6 +91,7 @@ impl Session {
             _ if method.sets_password() => true,
             _ => method.is_auth_method() && cx.cluster_view().is_auth_enabled(),
         };
+
         if !needs_precheck {
             return self.execute(door, cx, request);
         }
@@ -101,6 +102,7 @@ impl Session {
                 (message.len() / 5).min(ops::TXN_STEPS_MAX) * quorate_base::work::COMMAND_COST,
             );
         }
+
         let (kind, payload) = build_command(door, method, message)?;
         cx.precheck(
             &WriteHeader { kind, ..kv_write(cx.user) },
@@ -151,6 +153,7 @@ impl Session {
             }
             PrecheckResult::Permitted => {}
         }
+
         let can_skip = self.can_skip_precheck(cx);
         let Some(call) = self.call(stream) else { return Ok(()) };
         if let Phase::Authorizing { is_compressed } = call.phase {
@@ -163,6 +166,7 @@ impl Session {
             cx.alarm_when_admitted();
             return Ok(());
         }
+
         while let Some(lease) = call.unchecked_renewals.pop_front() {
             door.renewals.push(cx.conn, stream, lease, cx.user);
             if !can_skip && let Some(&next_lease) = call.unchecked_renewals.front() {

@@ -69,6 +69,7 @@ fn call_memory(call: &Call) -> MemoryUsage {
         + call.token.as_ref().map_or(0, Vec::capacity)
         + call.unchecked_renewals.capacity() * size_of::<u64>()
         + call.pending_renewals as usize * 2 * size_of::<Renewal>();
+
     match &call.phase {
         Phase::RangeScan(scan) => MemoryUsage { input, output: scan.memory_bytes() },
         Phase::HistoryScan(scan) => MemoryUsage { input, output: SCAN_BYTES + scan.memory_bytes },
@@ -94,7 +95,7 @@ fn call_memory(call: &Call) -> MemoryUsage {
 
 fn http_memory(stream: &HttpStream) -> usize {
     let header_bytes: usize =
-        stream.headers.iter().map(|header| size_of_val(header) + header.1.len()).sum();
+        stream.headers.iter().map(|header @ (_, value)| size_of_val(header) + value.len()).sum();
     let route_bytes = if let Route::V2(v2) = &stream.route { v2.memory_bytes() } else { 0 };
     2 * size_of::<HttpStream>() + stream.body.capacity() + header_bytes + route_bytes
 }
