@@ -124,8 +124,8 @@ fn directories_of_all_releases_open() {
     }
 }
 
-/// A young cluster has no checkpoint. Its log begins at feature level 3, and has commands of several
-/// realms there.
+/// A young cluster has no checkpoint. Its log begins at feature level 3, and has commands of
+/// several realms there.
 #[test]
 fn the_log_of_0_4_is_replayed_from_its_beginning() {
     let tmp = unpack("0.4.1");

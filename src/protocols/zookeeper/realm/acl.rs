@@ -393,7 +393,7 @@ mod tests {
             }
         }
         assert_eq!(normalize_entries(&[], &no_ids), Err(code::INVALID_ACL));
-        assert_eq!(normalize(None, no_ids.ids(), 0, &mut Vec::new()), Err(code::INVALID_ACL));
+        assert_eq!(normalize(None, no_ids.ids(), &mut Vec::new()), Err(code::INVALID_ACL));
         let duplicate_entries = [(31, "world", "anyone"), (31, "world", "anyone")];
         assert_eq!(normalize_entries(&duplicate_entries, &no_ids).unwrap(), OPEN);
     }
