@@ -6,8 +6,9 @@ use std::str::FromStr;
 use std::sync::{Arc, Mutex};
 
 use quorate_api::door::{
-    ConnectionCounts, Host, ListenAddresses, NodeMetrics, NodeSettings, NodeState, Worker,
+    AnyDoor, ConnectionCounts, Host, ListenAddresses, NodeMetrics, NodeSettings, NodeState, Worker,
 };
+use quorate_api::{Protocol, RealmSpec};
 use quorate_base::keys::{ConfigError, Listen, Size, config_error, default_conns_per_address};
 use quorate_base::{Origin, keys};
 use quorate_kv::Kv;
@@ -19,6 +20,9 @@ use crate::door::jobs::JobQueue;
 use crate::door::jwt::{Jwt, JwtOptions};
 use crate::door::metrics::{self, EdgeMetrics};
 use crate::door::state::edge::Etcd;
+use crate::mover::{self, MoveConfig};
+use crate::pages::Alarms;
+use crate::v2::V2;
 
 /// How much history is kept: `budget`, `all`, a time such as 10h, 30m or 5s, or a number of
 /// revisions.
@@ -83,10 +87,51 @@ keys! {
         /// The kind of token that etcd clients receive at login: `simple`, or
         /// `jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m` [default: simple]
         pub etcd_auth_token: String,
+        /// The source system for `quorate move`: etcd. Give every node the same --move-* flags,
+        /// because each node connects to the source.
+        #[arg(value_name = "SYSTEM")]
+        pub move_from: String,
+        /// The client URLs of all members of the source cluster.
+        #[arg(value_delimiter = ',', value_name = "URL")]
+        pub move_servers: Vec<String>,
+        /// File with NAME:PASSWORD of a user with the root role, if the source cluster has
+        /// authentication enabled.
+        pub move_user: PathBuf,
+        /// PEM file of the CA certificates for the source cluster.
+        pub move_tls_ca: PathBuf,
+        /// PEM file of the client certificate for the source cluster.
+        pub move_tls_cert: PathBuf,
+        /// PEM file of the private key for --move-tls-cert.
+        pub move_tls_key: PathBuf,
     }
 }
 
 impl Args {
+    /// Validates the `move-*` keys. Returns `None` if no move is configured.
+    pub fn move_config(&self) -> Result<Option<MoveConfig>, ConfigError> {
+        let client_cert = match (&self.move_tls_cert, &self.move_tls_key, &self.move_tls_ca) {
+            (None, None, _) => None,
+            (Some(cert), Some(key), Some(_)) => Some((cert.clone(), key.clone())),
+            _ => {
+                let reason = "give it together with move-tls-key and move-tls-ca";
+                return Err(config_error("move-tls-cert", reason));
+            }
+        };
+
+        let source = mover::Config::new(
+            self.move_from.as_deref(),
+            self.move_servers.as_deref().unwrap_or_default(),
+            self.move_tls_ca.is_some(),
+            client_cert.is_some(),
+        )?;
+        Ok(source.map(|source| MoveConfig {
+            source,
+            user_file: self.move_user.clone(),
+            tls_ca: self.move_tls_ca.clone(),
+            client_cert,
+        }))
+    }
+
     /// Returns the quota and retention that the flags set, or `None` if neither flag is given, so
     /// that the cluster keeps its current settings. With a quota, the default retention keeps the
     /// whole history.
@@ -123,9 +168,10 @@ pub struct Server {
     metrics: Mutex<Vec<Arc<EdgeMetrics>>>,
     /// A recent copy of the `kv` realm's operation counts and auth revision, for the metrics page.
     activity: Arc<Mutex<(Activity, u64)>>,
+    alarms: Alarms,
 }
 
-impl quorate_api::door::Server for Server {
+impl Protocol for Server {
     type Args = Args;
     type Config = Config;
     type Door = Etcd;
@@ -154,9 +200,15 @@ impl quorate_api::door::Server for Server {
                 .unwrap_or(0),
             storage_policy: args.storage_policy(),
             jwt_options: jwt_options.map_err(auth_token_error)?,
+            move_config: args.move_config()?,
             ..Config::default()
         };
         Ok((address.map(|address| (CLIENT_LISTENER, address)).into_iter().collect(), config))
+    }
+
+    /// The native protocol adds the `kv` realm, which this door needs too.
+    fn realms(_: &Config) -> Vec<RealmSpec> {
+        vec![V2::spec()]
     }
 
     fn open(config: &Config, host: &Host) -> Result<Server, ConfigError> {
@@ -179,26 +231,32 @@ impl quorate_api::door::Server for Server {
             passwords: Arc::new(passwords),
             metrics,
             activity,
+            alarms: Alarms::default(),
         })
     }
 
-    fn new_door(&self, origin: Origin) -> Etcd {
+    fn new_door(&self, origin: Origin) -> AnyDoor {
         let config = self.config.clone();
         let connection_counts = self.connection_counts.clone();
         let door = Etcd::new(origin.edge_id(), config, connection_counts, self.passwords.clone());
         self.metrics.lock().expect("the lock is not poisoned").push(door.metrics());
-        door
+        AnyDoor::new(door)
     }
 
     fn observe(&self, state: &NodeState<'_>) {
+        let kv = state.machine.realm::<Kv>();
+        self.alarms.observe(kv);
         if self.config.client_urls.is_some() {
-            let kv = state.machine.realm::<Kv>();
             *self.activity.lock().expect("the lock is not poisoned") =
                 (*kv.activity(), kv.auth_revision());
         }
         if let Some(mover_channels) = &self.config.mover {
             mover_channels.observe(state);
         }
+    }
+
+    fn problems(&self) -> Vec<(String, String)> {
+        self.alarms.problems()
     }
 
     /// Adds the node's metrics to etcd's metrics page, under the names that etcd's dashboards

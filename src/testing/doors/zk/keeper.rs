@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_doors::zk::{Config, ServerStats};
+use quorate_zookeeper::door::{Config, ServerStats};
 use quorate_zookeeper::realm::Tree;
 use quorate_zookeeper::realm::jute::{Reader, Stat, Write};
 use quorate_zookeeper::realm::ops::{code, op};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use quorate_api::Machine;
-use quorate_doors::zk::{Config, LocalSessionMode, ServerStats, wire};
 use quorate_tables::snapshot::{EncodeStep, Loader};
+use quorate_zookeeper::door::{Config, LocalSessionMode, ServerStats, wire};
 use quorate_zookeeper::realm::Tree;
 use quorate_zookeeper::realm::ops::op;
 
@@ -81,7 +81,8 @@ fn imported_and_new_sessions_resume_on_another_node() {
     let mut first_node = new_node(0, LocalSessionMode::Off);
     let mut tree = Tree::new();
     tree.import_session(77, 10_000);
-    *first_node.apply_stage.machine_mut() = Machine::with_realm(&quorate_doors::realms(), tree);
+    *first_node.apply_stage.machine_mut() =
+        Machine::with_realm(&quorate_all_protocols::realms(), tree);
     let client = Client::new(&mut first_node);
 
     let mut second_node = new_node(1, LocalSessionMode::Off);

@@ -1,4 +1,4 @@
-//! A Consul client agent: the production `Registry`, driven as `tools/consul/client/sync.rs` drives
+//! A Consul client agent: the production `Registry`, driven as `cli/agent/client/sync.rs` drives
 //! it.
 //!
 //! Invariant 51: whenever the agent finds nothing to repair, the catalog has exactly its services.
@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use anyhow::{Context, Result, ensure};
 use quorate_base::Nanos;
-use quorate_doors::consul::local::{AGENT_HEADER, Change, Registry};
+use quorate_consul::door::local::{AGENT_HEADER, Change, Registry};
 use serde_json::{Value, json};
 
 use super::wire::{Response, parse_response};
