@@ -11,7 +11,7 @@ pub use certificates::{ClientAuth, HostTls};
 use clap::Args as _;
 pub use permissions::SharedPermissions;
 use quorate_api::door::{NodeSettings, TlsMode};
-use quorate_api::level::OLDEST_LEVEL;
+use quorate_api::level::BASE_LEVEL;
 use quorate_api::{ProtocolArgs, ProtocolConfigs, Protocols};
 use quorate_base::keys;
 use quorate_base::keys::config_error;
@@ -152,7 +152,7 @@ keys! {
         /// the node stopped for --election-timeout-ms [default: no]
         pub lease_reads: bool,
         /// Keep the cluster from rising above this feature level, so that all members can return to
-        /// an older release: 3 for 0.3.0. It never lowers the level [default: the level rises once
+        /// an older release: 5 for 0.4.0. It never lowers the level [default: the level rises once
         /// all members support it]
         #[arg(value_name = "LEVEL")]
         pub hold_feature_level: u16,
@@ -562,8 +562,8 @@ impl Args {
         if self.memory.is_some_and(|Size(bytes)| bytes < BUDGET_MIN) {
             return Err(config_error("memory", format!("at least {}M", BUDGET_MIN >> 20)));
         }
-        if self.hold_feature_level.is_some_and(|level| level < OLDEST_LEVEL) {
-            let reason = format!("at least {OLDEST_LEVEL}, the level of 0.3.0");
+        if self.hold_feature_level.is_some_and(|level| level < BASE_LEVEL) {
+            let reason = format!("at least {BASE_LEVEL}, the level of 0.4.0");
             return Err(config_error("hold-feature-level", reason));
         }
         Ok(())

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use quorate_api::level::FEATURE_LEVEL;
 use quorate_base::checksum::{Hasher, hash128};
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{Block, BootCount, Chain, ClusterId, Epoch, Index, Nanos};
@@ -78,8 +77,7 @@ fn format_with_checkpoint(
     let convert_error =
         |error| StartError::Convert { dir: config.data_dir.display().to_string(), error };
     let realms = config.registry.protocols.realms();
-    let mut conversion =
-        Conversion::new(&mut disk, &realms, index, params.extent_bytes(), FEATURE_LEVEL)?;
+    let mut conversion = Conversion::new(&realms, index, params.extent_bytes());
     let base = feed(&mut conversion, &mut disk, cluster).map_err(convert_error)?;
     conversion.finish(&mut disk, cluster, File::Snapshot(index), base).map_err(convert_error)?;
 

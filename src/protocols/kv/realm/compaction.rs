@@ -1,7 +1,6 @@
 //! Compacts the history, and decides when the leader proposes that.
 
 use quorate_api::Effects;
-use quorate_api::level::STORAGE_LEVEL;
 use quorate_base::Nanos;
 use quorate_frames::reply::Status;
 use quorate_tables::access::AlwaysOk;
@@ -107,10 +106,8 @@ impl Kv {
             self.store.clean_up(self.cleanup_records());
             return VISITS_PER_TURN;
         }
-        // At level 1, freeing millions of small writes is so slow that the history exceeds its
-        // maximum size.
         let freed_before = self.store.first_unfreed_change;
-        self.free_history(FREES_PER_STEP, if self.level > 1 { 32 } else { 1 });
+        self.free_history(FREES_PER_STEP, 32);
         // A large step mostly frees changes that need no key lookup.
         ((self.store.first_unfreed_change - freed_before) as usize).min(VISITS_PER_TURN)
     }
@@ -219,7 +216,6 @@ impl Kv {
     /// them.
     fn is_fully_compacted(&self) -> bool {
         self.store.compact_revision == self.store.revision
-            && self.level >= STORAGE_LEVEL
             && self.move_state.is_primary()
             && !self.move_state.is_reverse_replicating()
     }

@@ -1,8 +1,7 @@
 //! A connection's first request: a four-letter word, or the handshake, which opens or resumes a
 //! session.
 
-use quorate_api::door::{Consistency, Cx, WriteHeader};
-use quorate_api::level::LIMITS_LEVEL;
+use quorate_api::door::{Consistency, Cx};
 use quorate_base::Nanos;
 
 use super::local_sessions::{LocalSessionMode, Scope};
@@ -75,10 +74,7 @@ impl Session {
         self.last_zxid = request.last_zxid;
         self.has_read_only_flag = request.read_only.is_some();
         let password = request.password.and_then(|bytes| bytes.try_into().ok()).unwrap_or_default();
-        let needs_secret = match request.session {
-            0 => cx.cluster_view().level >= LIMITS_LEVEL,
-            id => password != wire::password(id),
-        };
+        let needs_secret = request.session == 0 || password != wire::password(request.session);
 
         self.phase = Phase::Opening;
         if !needs_secret || door.passwords.has_secret() {
@@ -87,7 +83,7 @@ impl Session {
 
         door.passwords.pending_handshakes.insert(cx.conn, (request.session, password));
         if request.session == 0 {
-            let header = WriteHeader { feature: LIMITS_LEVEL, ..write_header(kind::SECRET, 0) };
+            let header = write_header(kind::SECRET, 0);
             cx.write(&header, 0, |out| out.extend_from_slice(&door.passwords.proposed_secret));
         } else {
             // The read must be linearizable, because this node may lag behind the node that opened

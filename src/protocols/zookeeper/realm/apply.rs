@@ -433,7 +433,7 @@ impl Tree {
     fn set_acl(&mut self, request: &RequestContext<'_>, set: &SetAcl<'_>) -> Outcome {
         let access = self.store.required();
         let path = valid_path(set.path)?;
-        acl::normalize(set.acl, request.ids, request.level, &mut self.scratch.acl)?;
+        acl::normalize(set.acl, request.ids, &mut self.scratch.acl)?;
         let mut meta = self.node_meta(path, access)?;
         self.check_acl(meta.acl, perm::ADMIN, request.ids)?;
         expect_version(meta.aversion, set.version)?;

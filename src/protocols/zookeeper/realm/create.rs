@@ -115,7 +115,7 @@ impl Tree {
     ) -> Outcome {
         let access = self.store.required();
         let (mode, path, parent_path) = self.validate_create(request, create)?;
-        acl::normalize(create.acl, request.ids, request.level, &mut self.scratch.acl)?;
+        acl::normalize(create.acl, request.ids, &mut self.scratch.acl)?;
         let mut parent = self.node_meta(parent_path, access)?;
         self.check_acl(parent.acl, perm::CREATE, request.ids)?;
 

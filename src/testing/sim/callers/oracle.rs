@@ -74,7 +74,7 @@ pub struct ModelOracle {
 
 impl ModelOracle {
     pub fn new() -> ModelOracle {
-        let model = Model { keeps_history: true, level: 2, ..Model::new() };
+        let model = Model { keeps_history: true, ..Model::new() };
         ModelOracle { next_index: Index(1), model, ..ModelOracle::default() }
     }
 
@@ -119,8 +119,7 @@ impl ModelOracle {
                 let realm = command.envelope.realm;
                 let level = self.level;
                 ensure!(
-                    level >= quorate_api::level::OLDEST_LEVEL
-                        || !matches!(realm, Kv::ID | Tree::ID),
+                    level >= quorate_api::level::BASE_LEVEL || !matches!(realm, Kv::ID | Tree::ID),
                     "49: batch {index} has a client's command at feature level {level}"
                 );
                 match realm {
