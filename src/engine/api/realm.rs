@@ -64,6 +64,13 @@ pub trait Realm: Any + Send {
 
     fn tables_mut(&mut self) -> &mut [Table];
 
+    /// Whether this table was added after the realm's first release. While such a table is empty,
+    /// digests and snapshots omit it. Checkpoints omit it until its first use. The realm must leave
+    /// it empty below the feature level that adds it, because older releases do not know it.
+    fn is_optional_table(&self, table: usize) -> bool {
+        false
+    }
+
     // State beside the tables.
 
     /// The previous versions of records, if the realm keeps them. Only one realm of a machine may

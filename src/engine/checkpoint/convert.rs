@@ -52,12 +52,13 @@ struct ExtentWriter {
 impl Conversion {
     /// Starts to convert the snapshot at `index`, for a directory without page files.
     pub fn new(realms: &Realms, index: Index, extent_bytes: u64) -> Conversion {
-        let tables = Machine::new(realms).tables();
+        let machine = Machine::new(realms);
+        let required_tables = machine.tables().into_iter().map(|(id, _)| id).collect();
         let receiver = DeltaReceiver::new(&CheckpointIndex::new(extent_bytes));
         let root = Root { index, extent_bytes, extents: Vec::new(), manifest: Vec::new() };
         Conversion {
             loader: Loader::new(index),
-            converter: SnapshotConverter::new(index.0, tables),
+            converter: SnapshotConverter::new(index.0, machine.summary_fns(), required_tables),
             writer: ExtentWriter { receiver, root, page_files: BTreeSet::new(), next_slot: 0 },
         }
     }

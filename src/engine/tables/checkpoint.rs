@@ -48,6 +48,9 @@ use crate::{History, Key, Table};
 /// its leaves are loaded. Other tables must be loaded in full before use.
 pub type SummaryFn = fn(Key<'_>, &[u8]) -> Option<usize>;
 
+/// The `SummaryFn` of an evictable table from which its realm derives nothing.
+pub const NO_SUMMARY: SummaryFn = |_, _| None;
+
 /// A node cannot start without the tables that have no `SummaryFn`. Up to this size, the index
 /// therefore holds a copy of each.
 const COPIED_TABLE_BYTES_MAX: u64 = 2 << 20;

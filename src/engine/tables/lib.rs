@@ -19,5 +19,6 @@ mod varint;
 
 pub use command::{Command, ENVELOPE_BYTES, Envelope, PAYLOAD_MAX, RealmId};
 pub use history::{FrozenHistory, History};
+pub use table::large_values::{self, LargeValue, StoredValue};
 pub use table::{FrozenTable, Key, KeyTooLong, Paged, PagedTable, PrefetchSet, Table, TableKey};
 pub use timers::Timers;

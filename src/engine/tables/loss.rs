@@ -13,6 +13,11 @@ pub struct KeyRange {
 }
 
 impl KeyRange {
+    /// The range of one key. Its end is one byte longer than the key.
+    pub fn single(key: &[u8]) -> KeyRange {
+        KeyRange { start: key.into(), end: [key, &[0]].concat() }
+    }
+
     pub fn contains(&self, key: &[u8]) -> bool {
         key >= &self.start[..] && (self.end.is_empty() || key < &self.end[..])
     }
@@ -78,7 +83,7 @@ impl LostRange {
         let checksum = u64::from_le_bytes(varint::take_array(input)?);
         let record_count = varint::decode(input)?;
         let mut take_key = || {
-            let len = varint::decode(input).filter(|len| *len <= KEY_MAX as u64)?;
+            let len = varint::decode(input).filter(|len| *len <= KEY_MAX as u64 + 1)?;
             varint::take_bytes(input, len).map(<[u8]>::to_vec)
         };
         Some(LostRange {

@@ -18,6 +18,7 @@ mod frozen;
 mod image;
 mod inner;
 mod key;
+pub mod large_values;
 mod leaf;
 mod leaf_requests;
 mod load;

@@ -1,6 +1,9 @@
 //! The machine's part in describing and dropping lost ranges.
 
-use quorate_tables::checkpoint::{IndexedLeaf, StateParts};
+use std::collections::BTreeMap;
+
+use quorate_tables::RealmId;
+use quorate_tables::checkpoint::{IndexedLeaf, PartId, StateParts};
 use quorate_tables::snapshot::HISTORY_TABLE;
 
 use super::Machine;
@@ -12,8 +15,31 @@ impl Machine {
         let request = leaf.leaf_request();
         let mut range =
             self.realms.paged_table(request.id)?.lost_range(request, leaf.first_key())?;
+        if self.record_table(request.id) != request.id {
+            // The leaf's range also covers the keys of small records, which are intact.
+            range.keys = KeyRange::single(leaf.first_key());
+        }
         self.specs.set_style(&mut range);
         Some(range)
+    }
+
+    /// See `Paging::value_table`.
+    fn value_table(&self, [realm, index]: PartId) -> Option<PartId> {
+        let index = self.realms.paging(RealmId(realm))?.value_table(index.into())?;
+        Some([realm, index as u8])
+    }
+
+    /// The table whose large values are in table `id`, or else `id` itself.
+    fn record_table(&self, id: PartId) -> PartId {
+        let [realm, index] = id;
+        let mut earlier_tables = (0..index).map(|index| [realm, index]);
+        earlier_tables.find(|table| self.value_table(*table) == Some(id)).unwrap_or(id)
+    }
+
+    /// A record table and its value table, if that is in use.
+    fn tables_to_drop_from(&mut self, record_table: PartId) -> Vec<PartId> {
+        let value_table = self.value_table(record_table).filter(|id| !self.table(*id).is_empty());
+        std::iter::once(record_table).chain(value_table).collect()
     }
 
     /// Describes the history if one of its blocks is lost.
@@ -66,12 +92,21 @@ impl Machine {
         ranges.retain(|range| self.needs_drop(range));
         ranges.sort();
 
-        for ranges in group_by_table(&ranges) {
-            self.table(ranges[0].table).check_drop(ranges)?;
+        let mut groups = BTreeMap::<PartId, Vec<LostRange>>::new();
+        for range in ranges.iter().filter(|range| !range.is_history()) {
+            groups.entry(self.record_table(range.table)).or_default().push(range.clone());
         }
 
-        for ranges in group_by_table(&ranges) {
-            self.table(ranges[0].table).drop_ranges(ranges);
+        for (&record_table, ranges) in &groups {
+            for id in self.tables_to_drop_from(record_table) {
+                self.table(id).check_drop(ranges)?;
+            }
+        }
+
+        for (&record_table, ranges) in &groups {
+            for id in self.tables_to_drop_from(record_table) {
+                self.table(id).drop_ranges(ranges);
+            }
             let paging = self.realms.paging_mut(ranges[0].realm()).expect("the table is paged");
             paging.on_dropped(ranges);
         }
@@ -95,9 +130,4 @@ impl Machine {
             }
         }
     }
-}
-
-/// Splits sorted ranges into those of each table, and omits the history.
-fn group_by_table(ranges: &[LostRange]) -> impl Iterator<Item = &[LostRange]> {
-    ranges.chunk_by(|a, b| a.table == b.table).filter(|ranges| !ranges[0].is_history())
 }

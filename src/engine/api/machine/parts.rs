@@ -20,6 +20,12 @@ pub struct StateSize {
     pub bytes: u64,
 }
 
+/// The tables that digests and snapshots cover, with their numbers.
+fn present_tables(realm: &dyn Realm) -> impl Iterator<Item = (usize, &Table)> {
+    let tables = realm.tables().iter().enumerate();
+    tables.filter(|(index, table)| !table.is_empty() || !realm.is_optional_table(*index))
+}
+
 impl Machine {
     /// Brings the tables up to date, so that a checkpoint can begin.
     pub fn flush(&mut self) {
@@ -38,7 +44,7 @@ impl Machine {
     pub fn digest(&mut self) -> u128 {
         let mut digests = Vec::new();
         self.visit_flushed(|id, realm| {
-            for (index, table) in realm.tables().iter().enumerate() {
+            for (index, table) in present_tables(realm) {
                 digests.extend_from_slice(&[id.0, index as u8]);
                 digests.extend_from_slice(&table.digest().to_le_bytes());
             }
@@ -55,7 +61,7 @@ impl Machine {
     pub fn freeze(&mut self, index: Index) -> SnapshotEncoder {
         let mut parts = Vec::new();
         self.visit_flushed(|id, realm| {
-            for (table_index, table) in realm.tables().iter().enumerate() {
+            for (table_index, table) in present_tables(realm) {
                 parts.push((id.0, table_index as u8, table.freeze().into()));
             }
             if let Some(history) = realm.history() {
@@ -93,6 +99,18 @@ impl Machine {
             }
         }
         Some(())
+    }
+
+    /// The id and the summary function of each table, including the unused optional tables.
+    pub fn summary_fns(&self) -> Vec<(PartId, Option<SummaryFn>)> {
+        let mut tables = Vec::new();
+        for (id, realm) in self.realms.iter() {
+            for index in 0..realm.tables().len() {
+                let summary_fn = realm.paging().and_then(|paging| paging.summary_fn(index));
+                tables.push(([id.0, index as u8], summary_fn));
+            }
+        }
+        tables
     }
 
     /// The history of the realm that has one. It is empty if there is no such realm.
@@ -210,13 +228,14 @@ impl Machine {
 
 impl StateParts for Machine {
     fn tables(&self) -> Vec<(PartId, Option<SummaryFn>)> {
-        let mut tables = Vec::new();
-        for (id, realm) in self.realms.iter() {
-            for index in 0..realm.tables().len() {
-                let summary_fn = realm.paging().and_then(|paging| paging.summary_fn(index));
-                tables.push(([id.0, index as u8], summary_fn));
-            }
-        }
+        let is_listed = |[realm, index]: PartId| {
+            let realm = self.realms.get(RealmId(realm)).expect("the realm has a table");
+            let table = &realm.tables()[usize::from(index)];
+            !realm.is_optional_table(index.into()) || !table.is_empty() || table.is_in_checkpoint()
+        };
+
+        let mut tables = self.summary_fns();
+        tables.retain(|(id, _)| is_listed(*id));
         tables
     }
 

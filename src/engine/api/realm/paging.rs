@@ -23,6 +23,12 @@ pub trait Paging {
     /// available without reading the leaves.
     fn summary_fn(&self, table: usize) -> Option<SummaryFn>;
 
+    /// The table that holds the large values of this table's records, if there is one. See
+    /// `quorate_tables::large_values`.
+    fn value_table(&self, table: usize) -> Option<usize> {
+        None
+    }
+
     // Loading leaves.
 
     /// Adds the evicted leaves that this command's next turn needs to the prefetch set. Returns
@@ -71,7 +77,8 @@ pub trait Paging {
     /// the values from the last call, so a slow search need not be repeated.
     fn describe_loss(&self, loss: &mut Loss, is_new: bool) {}
 
-    /// Makes the realm consistent again after these ranges were removed from one of its tables.
+    /// Makes the realm consistent again after these ranges were removed from one of its tables,
+    /// and from its value table. `LostRange::table` names either of the two.
     fn on_dropped(&mut self, ranges: &[LostRange]) {}
 
     /// Discards the history, of which a block is lost.

@@ -191,6 +191,11 @@ impl Table {
         self.pool.changes.preserved_pages.truncate(savepoint.preserved_pages);
     }
 
+    /// Whether a checkpoint has listed this table. All later checkpoints must then list it too.
+    pub fn is_in_checkpoint(&self) -> bool {
+        self.generation() != FIRST_GENERATION
+    }
+
     pub(crate) fn generation(&self) -> u32 {
         self.pool.changes.generation
     }

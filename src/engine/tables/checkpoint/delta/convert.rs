@@ -17,7 +17,10 @@ use crate::table::{LeafImage, LeafRef, Table};
 pub struct SnapshotConverter {
     /// The snapshot's log index.
     index: u64,
+    /// All tables that the snapshot may have.
     tables: Vec<(PartId, Option<SummaryFn>)>,
+    /// The tables that every checkpoint lists.
+    required_tables: Vec<PartId>,
     /// The id of the last table that `take_leaves` has converted completely.
     last_finished_table: Option<PartId>,
     /// The bytes of each table that are converted.
@@ -25,8 +28,13 @@ pub struct SnapshotConverter {
 }
 
 impl SnapshotConverter {
-    pub fn new(index: u64, tables: Vec<(PartId, Option<SummaryFn>)>) -> SnapshotConverter {
-        SnapshotConverter { index, tables, last_finished_table: None, table_bytes: BTreeMap::new() }
+    pub fn new(
+        index: u64,
+        tables: Vec<(PartId, Option<SummaryFn>)>,
+        required_tables: Vec<PartId>,
+    ) -> SnapshotConverter {
+        let table_bytes = BTreeMap::new();
+        SnapshotConverter { index, tables, required_tables, last_finished_table: None, table_bytes }
     }
 
     fn summary_fn(&self, id: PartId) -> Option<SummaryFn> {
@@ -103,10 +111,9 @@ impl SnapshotConverter {
         on_part(last_part)
     }
 
-    /// A checkpoint lists every table, but a snapshot taken near the start of the log lacks some
-    /// realms.
+    /// A snapshot taken near the start of the log lacks some realms.
     fn add_missing_tables(&self, loaded_parts: &mut Vec<(u8, u8, LoadedPart)>) {
-        for &(id, _) in &self.tables {
+        for &id in &self.required_tables {
             let search =
                 loaded_parts.binary_search_by_key(&id, |(realm, number, _)| [*realm, *number]);
             if let Err(position) = search {
