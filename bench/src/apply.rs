@@ -4,6 +4,7 @@
 
 use anyhow::{Context, Result};
 use quorate_api::{ApplyContext, ApplyResult, Effects, Machine, StateSize};
+use quorate_base::meter::Meter;
 use quorate_base::{Index, Nanos, Origin, Rng};
 use quorate_kv::ops::{Op, Put, Write};
 use quorate_kv::{self as kv, Kv};
@@ -145,8 +146,13 @@ impl ApplyHarness<'_> {
                 unprefetched_len = rest.len() - self.machine.prefetch(rest);
             }
             let command = Command::decode(&mut rest).context("cannot decode a command")?;
-            while self.machine.apply(&ctx, &command, true, &mut self.effects)?
-                == ApplyResult::Pending
+            while self.machine.apply(
+                &ctx,
+                &command,
+                true,
+                &mut self.effects,
+                &Meter::unlimited(),
+            )? == ApplyResult::Pending
             {}
             applied_count += 1;
         }

@@ -4,10 +4,11 @@ use std::hint::black_box;
 use std::time::Instant;
 
 use anyhow::{Context, Result};
-use quorate_api::{ApplyContext, Effects, Progress, Realm};
+use quorate_api::{ApplyContext, Effects, Meter, Progress, Realm};
 use quorate_base::{Index, Nanos, Rng};
 use quorate_kv::Kv;
 use quorate_kv::ops::{self, Op, Put, Query, Range};
+use quorate_tables::access::AlwaysOk;
 use quorate_tables::snapshot::{EncodeStep, LoadedPart, Loader, SnapshotEncoder};
 use quorate_tables::{Command, Envelope, History, Table};
 
@@ -58,21 +59,24 @@ fn time_each(label: &str, count: u64, operation: impl FnMut(u64)) {
 fn bench_table(args: &Args) {
     let key_count = args.keys;
     let value = vec![7; args.value];
+    let meter = Meter::unlimited();
     let mut table = Table::new();
     time_each("table: put, new, random keys", key_count, |index| {
-        _ = table.put(&key(index), &value)
+        _ = table.put(&key(index), &value, &meter)
     });
 
     let mut rng = Rng::new(1);
     time_each("table: get, random keys", key_count, |_| {
-        _ = black_box(table.get(&key(rng.below(key_count))))
+        _ = black_box(table.get(&key(rng.below(key_count)), &meter))
     });
     time_each("table: put, replacing, random keys", key_count, |_| {
-        _ = table.put(&key(rng.below(key_count)), &value)
+        _ = table.put(&key(rng.below(key_count)), &value, &meter)
     });
     time_total("table: ascend, per record", key_count, || {
+        let access = table.required(&meter);
         let total_bytes: usize = table
-            .ascend(std::ops::Bound::Unbounded)
+            .ascend(std::ops::Bound::Unbounded, access)
+            .always_ok()
             .map(|(key, value)| key.len() + value.len())
             .sum();
         black_box(total_bytes);
@@ -82,7 +86,7 @@ fn bench_table(args: &Args) {
     let frozen_table = table.freeze();
     time_each("table: put, replacing, while frozen", key_count, |_| {
         let start = Instant::now();
-        table.put(&key(rng.below(key_count)), &value);
+        table.put(&key(rng.below(key_count)), &value, &meter);
         max_us = max_us.max(start.elapsed().as_micros());
     });
     println!("{:44} {max_us:8} us", "  the longest of them");
@@ -92,7 +96,7 @@ fn bench_table(args: &Args) {
 
     let mut ascending_table = Table::new();
     time_each("table: put, new, ascending keys", key_count, |index| {
-        _ = ascending_table.put(&index.to_be_bytes(), &value)
+        _ = ascending_table.put(&index.to_be_bytes(), &value, &meter)
     });
 }
 
@@ -147,9 +151,9 @@ fn bench_puts(
         let start = Instant::now();
         for payload in &batch {
             let put_start = Instant::now();
-            while kv.apply(&ctx, &Command { envelope, payload }, &mut effects) == Progress::Pending
-            {
-            }
+            while kv.apply(&ctx, &Command { envelope, payload }, &mut effects, &Meter::unlimited())
+                == Progress::Pending
+            {}
             max_us = max_us.max(put_start.elapsed().as_micros());
         }
         total_ns += start.elapsed().as_nanos();
@@ -189,7 +193,10 @@ fn bench_kv(args: &Args) {
     let mut effects = Effects::default();
     let apply = |kv: &mut Kv, kind, payload: &[u8], effects: &mut Effects| {
         let command = Command { envelope: Envelope { kind, ..envelope }, payload };
-        assert_eq!(kv.apply(&ApplyContext::default(), &command, effects), Progress::Done);
+        assert_eq!(
+            kv.apply(&ApplyContext::default(), &command, effects, &Meter::unlimited()),
+            Progress::Done
+        );
     };
     apply(&mut kv, ops::WRITE, &compact_payload, &mut effects);
     let history_len = kv.history().map_or(0, History::len);

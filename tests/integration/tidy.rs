@@ -151,6 +151,23 @@ fn the_server_depends_only_on_the_engine_and_on_plugins() {
     }
 }
 
+/// A meter that a realm or a door creates for itself charges nobody, and stops nothing.
+#[test]
+fn realms_and_doors_create_no_meter() {
+    const CONSTRUCTORS: [&str; 3] = ["Meter::unlimited", "Meter::for_turn", "Meter::for_job"];
+    /// Code that serves no client: tools, and readers of the operator's files.
+    const EXEMPT_PATHS: [&str; 4] = ["/cli/", "/bolt", "/native/client/", "/testing.rs"];
+
+    let is_selected = |file: &str| {
+        (file.starts_with("protocols/") || file.starts_with("engine/state_machine/"))
+            && !EXEMPT_PATHS.iter().any(|path| file.contains(path))
+    };
+    check_lines(is_selected, |code| {
+        let call = CONSTRUCTORS.iter().find(|call| code.contains(**call))?;
+        Some(format!("`{call}` bypasses the limits; pass on the meter of the request"))
+    });
+}
+
 #[test]
 fn simulated_code_is_deterministic() {
     let is_selected = |file: &str| !IO_PATHS.iter().any(|prefix| file.starts_with(prefix));

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use quorate_engine::{
-    App, ApplyContext, CountingAllocator, RealmId, StateMachine, Table, TableKey,
+    App, ApplyContext, CountingAllocator, Meter, ReadError, RealmId, StateMachine, Table, TableKey,
 };
 
 /// The engine measures its memory through this allocator.
@@ -26,29 +26,42 @@ impl StateMachine for Map {
 
     /// Runs on every member, so it must be deterministic. Bad input must get an error reply,
     /// because a panic would stop the whole cluster.
-    fn apply(_: &ApplyContext, tables: &mut [Table], command: &[u8], reply: &mut Vec<u8>) {
+    fn apply(
+        _: &ApplyContext,
+        tables: &mut [Table],
+        command: &[u8],
+        reply: &mut Vec<u8>,
+        meter: &Meter,
+    ) {
         let entries = &mut tables[0];
         let response = match split_word(command) {
-            (b"put", arguments) => put(entries, arguments),
-            (b"delete", key) => delete(entries, key),
+            (b"put", arguments) => put(entries, arguments, meter),
+            (b"delete", key) => delete(entries, key, meter),
             _ => "error: expected `put KEY VALUE` or `delete KEY`",
         };
         reply.extend_from_slice(response.as_bytes());
     }
 
     /// Runs only on the member that the client has asked.
-    fn query(tables: &[Table], query: &[u8], reply: &mut Vec<u8>) {
+    fn query(
+        tables: &[Table],
+        query: &[u8],
+        reply: &mut Vec<u8>,
+        meter: &Meter,
+    ) -> Result<(), ReadError> {
         let (b"get", key) = split_word(query) else {
-            return reply.extend_from_slice(b"error: expected `get KEY`");
+            reply.extend_from_slice(b"error: expected `get KEY`");
+            return Ok(());
         };
 
-        match tables[0].get(key) {
+        match tables[0].get(key, meter) {
             Some(value) => {
                 reply.extend_from_slice(b"found ");
                 reply.extend_from_slice(value);
             }
             None => reply.extend_from_slice(b"absent"),
         }
+        Ok(())
     }
 
     /// Lets clients delete keys while the disks are full.
@@ -57,16 +70,16 @@ impl StateMachine for Map {
     }
 }
 
-fn put(entries: &mut Table, arguments: &[u8]) -> &'static str {
+fn put(entries: &mut Table, arguments: &[u8], meter: &Meter) -> &'static str {
     let (key, value) = split_word(arguments);
     let Ok(key) = TableKey::new(key) else { return "error: the key is too long" };
 
-    entries.put(key, value);
+    entries.put(key, value, meter);
     "ok"
 }
 
-fn delete(entries: &mut Table, key: &[u8]) -> &'static str {
-    if entries.remove(key) { "ok" } else { "absent" }
+fn delete(entries: &mut Table, key: &[u8], meter: &Meter) -> &'static str {
+    if entries.remove(key, meter) { "ok" } else { "absent" }
 }
 
 /// Returns the bytes before the first space, and those after it.

@@ -17,6 +17,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 pub use locks::{LOCKS_PAGE, LockList, LockQueues, queue_json};
 pub use page::{PageQuery, ROWS_MAX, VISITS_MAX, page_json, to_latin1, value_json};
+use quorate_base::meter::{CancelFlag, Meter, TURN_MEMORY};
+use quorate_base::work::TURN_BUDGET;
 use quorate_tables::RealmId;
 use quorate_tables::access::ReadError;
 use serde_json::Value;
@@ -39,7 +41,7 @@ pub trait RealmBrowser: Send + Sync {
 
     /// Does a slice of the work that `on_request` has started. Returns false while the work is
     /// unfinished. Called after every turn of the apply stage, so it must be fast.
-    fn poll(&self, machine: &Machine) -> bool {
+    fn poll(&self, machine: &Machine, meter: &Meter) -> bool {
         true
     }
 
@@ -61,7 +63,7 @@ pub trait RealmBrowser: Send + Sync {
 #[allow(unused_variables, reason = "the default methods ignore their arguments")]
 pub trait RealmPages: Send + Sync {
     /// Builds the named page. Returns `None` if the realm has no such page or item.
-    fn render(&self, page: &str, query: &PageQuery) -> PageResult;
+    fn render(&self, page: &str, query: &PageQuery, meter: &Meter) -> PageResult;
 
     /// Whether the view has all that `page` needs from this realm. The view may have been captured
     /// for another page.
@@ -70,12 +72,12 @@ pub trait RealmPages: Send + Sync {
     }
 
     /// Adds the realm's locks to the page `LOCKS_PAGE`.
-    fn list_locks(&self, locks: &mut LockList) -> Result<(), ReadError> {
+    fn list_locks(&self, locks: &mut LockList, meter: &Meter) -> Result<(), ReadError> {
         Ok(())
     }
 
     /// Whether the session or lease exists in this realm.
-    fn contains(&self, session: &SessionRef) -> bool {
+    fn contains(&self, session: &SessionRef, meter: &Meter) -> bool {
         false
     }
 }
@@ -118,18 +120,21 @@ impl StateView {
     /// Builds the named page. Returns `None` if the page or the requested item does not exist.
     pub fn render(&self, page: &str, query: &str) -> PageResult {
         let Some(query) = PageQuery::parse(query) else { return Ok(None) };
+        let meter = Meter::for_job(TURN_MEMORY, CancelFlag::default());
         if page != LOCKS_PAGE {
             let mut realms = self.realms.iter();
-            return realms.find_map(|realm| realm.render(page, &query).transpose()).transpose();
+            return realms
+                .find_map(|realm| realm.render(page, &query, &meter).transpose())
+                .transpose();
         }
 
         let mut locks = LockList::default();
-        self.realms.iter().try_for_each(|realm| realm.list_locks(&mut locks))?;
+        self.realms.iter().try_for_each(|realm| realm.list_locks(&mut locks, &meter))?;
         Ok(Some(locks.into_json()))
     }
 
     pub fn contains(&self, session: &SessionRef) -> bool {
-        self.realms.iter().any(|realm| realm.contains(session))
+        self.realms.iter().any(|realm| realm.contains(session, &Meter::unlimited()))
     }
 
     fn is_complete_for(&self, page: &str) -> bool {
@@ -179,7 +184,8 @@ impl Browser {
     /// so it must be fast.
     pub fn observe(&self, machine: &Machine) {
         let request_id = self.last_request_id.load(Ordering::Acquire);
-        if self.realms.iter().all(|realm| realm.poll(machine))
+        let meter = Meter::for_turn(TURN_BUDGET);
+        if self.realms.iter().all(|realm| realm.poll(machine, &meter))
             && let Ok(mut latest) = self.latest.try_lock()
             && latest.request_id != request_id
             && !machine.is_partially_applied()

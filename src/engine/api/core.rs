@@ -24,8 +24,9 @@ use std::ops::Bound;
 pub use announcement::Announcement;
 pub use origins::Admission;
 use origins::Origins;
+use quorate_base::meter::Meter;
 use quorate_base::{BootCount, Nanos, NodeId, Origin};
-use quorate_tables::access::ReadError;
+use quorate_tables::access::{AlwaysOk, Cursor, Fallible, ReadError};
 use quorate_tables::{Command, Table};
 use records::{decode_u64, tag, tagged_key};
 use reply::Status;
@@ -38,7 +39,7 @@ use sessions::{SessionOptions, Sessions};
 use crate::level::STORAGE_LEVEL;
 use crate::realm::command::{ApplyContext, Effects, Progress};
 use crate::realm::leader::LeaderTasks;
-use crate::realm::query::{Query, QueryBudget, QueryStep};
+use crate::realm::query::{Query, QueryCursor, QueryStep};
 use crate::realm::{InconsistentState, Realm};
 use crate::work_limits::WorkLimits;
 
@@ -106,7 +107,8 @@ impl Core {
     /// The highest boot count in any command applied so far. The nodes of a cluster restored from
     /// this state must use higher counts.
     pub fn max_boot_count(&self) -> BootCount {
-        let boots = (0..=u8::MAX).flat_map(|node| origins::boots(&self.table, NodeId(node)));
+        let boots = (0..=u8::MAX)
+            .flat_map(|node| origins::boots(&self.table, NodeId(node), &Meter::unlimited()));
         boots.max().unwrap_or_default()
     }
 
@@ -117,8 +119,8 @@ impl Core {
 
     /// See `Origins::admit`.
     #[inline]
-    pub(crate) fn admit(&mut self, origin: Origin, sequence: u64) -> Admission {
-        self.origins.admit(&mut self.table, origin, sequence)
+    pub(crate) fn admit(&mut self, origin: Origin, sequence: u64, meter: &Meter) -> Admission {
+        self.origins.admit(&mut self.table, origin, sequence, meter)
     }
 
     /// Like `find_request`, but also renews the session.
@@ -144,7 +146,7 @@ impl Core {
     }
 
     pub(crate) fn end_batch(&mut self) {
-        self.sessions.flush_if_many(&mut self.table);
+        self.sessions.flush_if_many(&mut self.table, &Meter::unlimited());
     }
 
     pub(crate) fn raise_level(&mut self, level: u16) {
@@ -152,25 +154,29 @@ impl Core {
             self.level = level;
             // The record's length counts in the digest, so it must be the one that 0.4 writes.
             let len = if level >= STORAGE_LEVEL { 4 } else { 2 };
-            self.table.put(&[tag::LEVEL], &u32::from(level).to_le_bytes()[..len]);
+            self.table.put(
+                &[tag::LEVEL],
+                &u32::from(level).to_le_bytes()[..len],
+                &Meter::unlimited(),
+            );
         }
     }
 
     pub(crate) fn has_dropped(&self, checksum: u64) -> bool {
-        self.table.contains(&tagged_key(tag::DROPPED, checksum))
+        self.table.contains(&tagged_key(tag::DROPPED, checksum), &Meter::unlimited())
     }
 
     pub(crate) fn record_drop(&mut self, checksum: u64) {
-        self.table.put(&tagged_key(tag::DROPPED, checksum), &[]);
+        self.table.put(&tagged_key(tag::DROPPED, checksum), &[], &Meter::unlimited());
     }
 
-    fn open_session(&mut self, now: Nanos, payload: &[u8], out: &mut Vec<u8>) {
+    fn open_session(&mut self, now: Nanos, payload: &[u8], out: &mut Vec<u8>, meter: &Meter) {
         let Some(requested) = SessionOptions::decode(payload) else {
             return reply::write_status(out, Status::Malformed);
         };
 
         let granted = requested.clamp();
-        let Some(id) = self.sessions.open(&mut self.table, granted, now) else {
+        let Some(id) = self.sessions.open(&mut self.table, granted, now, meter) else {
             return reply::write_status(out, Status::TooManySessions);
         };
 
@@ -181,40 +187,44 @@ impl Core {
     }
 
     /// Executes a command whose reply has no body. Returns `None` if it is malformed.
-    fn execute(&mut self, kind: u8, payload: &[u8]) -> Option<Status> {
+    fn execute(&mut self, kind: u8, payload: &[u8], meter: &Meter) -> Option<Status> {
         match kind {
             SNAPSHOT | DROP => {}
-            CONFIG => _ = self.table.put(&[tag::CONFIG], payload),
+            CONFIG => _ = self.table.put(&[tag::CONFIG], payload, meter),
             SET_LIMITS => {
                 self.limits = WorkLimits::decode(payload)?;
-                self.table.put(&[tag::LIMITS], payload);
+                self.table.put(&[tag::LIMITS], payload, meter);
             }
             RAISE_LEVEL => self.raise_level(u16::from_le_bytes(payload.try_into().ok()?)),
             ANNOUNCE => {
                 let Announcement { node, text } = Announcement::decode_all(payload).next()?;
-                self.table.put(&[tag::ANNOUNCEMENTS, node.0], text);
+                self.table.put(&[tag::ANNOUNCEMENTS, node.0], text, meter);
             }
             CLOSE_SESSION | EXPIRE => {
-                return Some(self.sessions.close(&mut self.table, decode_u64(payload)?));
+                return Some(self.sessions.close(&mut self.table, decode_u64(payload)?, meter));
             }
             _ => return None,
         }
         Some(Status::Ok)
     }
 
-    fn write_announcements(&self, out: &mut Vec<u8>) {
-        for (key, text) in self.table.scan_prefix(&[tag::ANNOUNCEMENTS]) {
+    fn announcements(&self, access: Fallible<'_>) -> Result<Vec<u8>, ReadError> {
+        let mut out = Vec::new();
+        let mut records = self.table.scan_prefix([tag::ANNOUNCEMENTS], access)?;
+        while let Some((key, text)) = records.try_next()? {
             if let [_, node] = key.to_vec()[..] {
-                Announcement { node: NodeId(node), text }.write(out);
+                Announcement { node: NodeId(node), text }.write(&mut out);
             }
         }
+        Ok(out)
     }
 
     /// Rebuilds the state in memory from the table. The error names the part that is malformed.
-    fn load(&mut self) -> Result<(), &'static str> {
+    fn load(&mut self, meter: &Meter) -> Result<(), &'static str> {
         *self = Core { table: std::mem::take(&mut self.table), ..Core::default() };
 
-        for (key, value) in self.table.ascend(Bound::Unbounded) {
+        let access = self.table.required(meter);
+        for (key, value) in self.table.ascend(Bound::Unbounded, access).always_ok() {
             let key = key.to_vec();
             let id = key[1..].try_into().map(u64::from_be_bytes).ok();
             match key[0] {
@@ -265,12 +275,13 @@ impl Realm for Core {
         ctx: &ApplyContext,
         command: &Command<'_>,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> Progress {
         let kind = command.envelope.kind;
         if kind == OPEN_SESSION {
-            self.open_session(ctx.ticks, command.payload, &mut effects.reply);
+            self.open_session(ctx.ticks, command.payload, &mut effects.reply, meter);
         } else {
-            let status = self.execute(kind, command.payload).unwrap_or(Status::Malformed);
+            let status = self.execute(kind, command.payload, meter).unwrap_or(Status::Malformed);
             reply::write_status(&mut effects.reply, status);
         }
         Progress::Done
@@ -281,12 +292,12 @@ impl Realm for Core {
     fn query(
         &self,
         query: &Query<'_>,
-        budget: &mut QueryBudget,
+        _: &mut Option<QueryCursor>,
         out: &mut Vec<u8>,
     ) -> Result<QueryStep, ReadError> {
-        budget.spend(1, 0);
         if query.bytes == [ANNOUNCEMENTS] {
-            reply::write(out, Status::Ok, |body| self.write_announcements(body));
+            let announcements = self.announcements(query.access())?;
+            reply::write(out, Status::Ok, |body| body.extend_from_slice(&announcements));
             return Ok(QueryStep::Done);
         }
 
@@ -307,13 +318,14 @@ impl Realm for Core {
         std::slice::from_mut(&mut self.table)
     }
 
-    fn flush(&mut self) {
-        self.sessions.flush(&mut self.table);
-        self.origins.flush(&mut self.table);
+    fn flush(&mut self, meter: &Meter) {
+        self.sessions.flush(&mut self.table, meter);
+        self.origins.flush(&mut self.table, meter);
     }
 
-    fn rebuild(&mut self) -> Result<(), InconsistentState> {
-        self.load().map_err(|reason| InconsistentState { realm: "core", reason: reason.into() })
+    fn rebuild(&mut self, meter: &Meter) -> Result<(), InconsistentState> {
+        self.load(meter)
+            .map_err(|reason| InconsistentState { realm: "core", reason: reason.into() })
     }
 
     fn leader_tasks(&mut self) -> Option<&mut dyn LeaderTasks> {
@@ -322,7 +334,7 @@ impl Realm for Core {
 }
 
 impl LeaderTasks for Core {
-    fn on_become_leader(&mut self, now: Nanos) {
+    fn on_become_leader(&mut self, now: Nanos, _: &Meter) {
         self.sessions.restart_timers(now);
     }
 
@@ -330,7 +342,13 @@ impl LeaderTasks for Core {
         self.sessions.next_deadline()
     }
 
-    fn poll_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<(u8, Vec<u8>)>) {
+    fn poll_due_commands(
+        &mut self,
+        now: Nanos,
+        limit: usize,
+        out: &mut Vec<(u8, Vec<u8>)>,
+        _: &Meter,
+    ) {
         self.sessions.expire_due(now, limit, |id| out.push((EXPIRE, id.to_le_bytes().to_vec())));
     }
 

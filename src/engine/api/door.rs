@@ -24,6 +24,10 @@
 //!   `StopReason::NoPermits`. When permits are free again, the edge offers the waiting frames,
 //!   oldest connection first. A request that a session has already admitted and queued needs no
 //!   second check.
+//! - **Work**: each call has a meter, `Cx::meter` or `SessionAccess::meter`. The edge charges the
+//!   bytes that a session receives and writes. Between two requests, a session that finds
+//!   `Meter::should_yield` true treats that like a false result of `Cx::can_admit`. Work that
+//!   exhausts the meter, or that cannot be interrupted, becomes a [`Job`].
 //! - **Memory**: the edge tracks each session's memory through `Door::memory_usage`, and closes the
 //!   largest connections when the node is short of memory. A door therefore needs no memory limit
 //!   of its own.
@@ -36,6 +40,7 @@ mod context;
 mod doors;
 mod host;
 mod interface;
+mod job;
 mod link;
 mod pending;
 mod revoked;
@@ -57,6 +62,7 @@ pub use interface::{
     ClientInfo, Consumed, Door, DoorGauges, ListenerSpec, Outcome, PENDING_LISTS_MAX, ReadResult,
     SessionAccess, StopReason, TlsMode, UNSENT_BYTES_MAX,
 };
+pub use job::{Job, JobGuard, JobOutput, Lane};
 pub use link::Link;
 pub use pending::buffers::BufferPool;
 pub use pending::reads::{Consistency, QueryBatch, ReadItem, Requester};

@@ -2,7 +2,7 @@
 
 /// The newest feature level that this build supports. Raise it whenever a command or its effect on
 /// the state changes.
-pub const FEATURE_LEVEL: u16 = 6;
+pub const FEATURE_LEVEL: u16 = 7;
 
 /// The level that every member supports. Each leader raises the cluster to it ahead of all other
 /// commands, so the doors and the pipeline may use its features without asking.
@@ -23,6 +23,9 @@ pub const STORAGE_LEVEL: u16 = 5;
 /// The level of release 0.4.1. It corrects the outcomes of some commands;
 /// `decisions/feature-levels.md` lists them.
 pub const LOCKS_LEVEL: u16 = 6;
+
+/// From this level on, `WorkLimits` bounds the records and bytes of each `Phase` of a command.
+pub const METER_LEVEL: u16 = 7;
 
 /// The newest feature level that this build reports to the other members as supported.
 pub const ADVERTISED_LEVEL: u16 =

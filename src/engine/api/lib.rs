@@ -14,11 +14,21 @@
 //!
 //! Start with [`Realm`]. The file `register/registers.rs` has the smallest example.
 //!
+//! Each call into a realm or a door comes with a [`Meter`], which the tables and the parsers charge:
+//!
+//! - Code that can continue later asks `Meter::should_yield`.
+//! - A read passes `ReadError::Exhausted` on with `?`. It then starts again as a [`door::Job`]; see
+//!   [`Realm::hand_over`].
+//! - A command cannot fail in the middle. It measures a [`Phase`] before its first change, and
+//!   rejects itself if that phase exceeds the replicated [`WorkLimits`].
+//! - Data that can be computed again belongs in a [`Cache`].
+//!
 //! The engine receives the list of all realms as [`Realms`], and builds a [`Machine`] from it. The
 //! machine routes each command and query to its realm. It always contains the [`core`] realm, which
 //! keeps commands from being executed twice.
 
 pub mod browse;
+mod cache;
 pub mod core;
 pub mod door;
 pub mod level;
@@ -33,10 +43,12 @@ pub mod reject;
 pub mod testing;
 mod work_limits;
 
-pub use machine::{ApplyResult, CurrentViews, HaltError, Machine, Repairing, StateSize};
+pub use cache::Cache;
+pub use machine::{ApplyResult, CurrentViews, HaltError, Machine, QueryError, StateSize};
 pub use protocol::{Protocol, ProtocolArgs, ProtocolConfigs, Protocols, Servers};
 /// The cluster's members, for the realms that show them to clients.
 pub use quorate_base::MemberInfo as Member;
+pub use quorate_base::meter::{Exhausted, Meter, Rate};
 pub use quorate_tables::access::ReadError;
 pub use quorate_tables::{Command, Envelope, RealmId};
 pub use realm::command::{ApplyContext, Effects, Progress};
@@ -44,9 +56,7 @@ pub use realm::current_view::{BorrowedReply, CurrentView};
 pub use realm::gauges::{Gauges, LiveStatus};
 pub use realm::leader::LeaderTasks;
 pub use realm::paging::Paging;
-pub use realm::query::{
-    BYTES_PER_VISIT, Query, QueryBudget, QueryCursor, QueryStep, View, WeakView,
-};
+pub use realm::query::{Query, QueryCursor, QueryStep, View, WeakView};
 pub use realm::{InconsistentState, NodeEvent, Realm};
 pub use realms::{RealmSpec, Realms};
-pub use work_limits::WorkLimits;
+pub use work_limits::{Phase, WorkLimits};

@@ -15,8 +15,9 @@ mod tests;
 use std::any::{Any, type_name};
 
 pub use parts::StateSize;
-pub use queries::{CurrentViews, Repairing};
+pub use queries::{CurrentViews, QueryError};
 use quorate_base::MemberInfo;
+use quorate_base::meter::Meter;
 use quorate_tables::table::{PREFETCH_KEYS_MAX, prefetch_lines};
 use quorate_tables::{Command, Envelope, RealmId};
 use realm_table::RealmTable;
@@ -138,6 +139,7 @@ impl Machine {
         command: &Command<'_>,
         has_waiter: bool,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> Result<ApplyResult, HaltError> {
         let Envelope { realm, session, request, origin, sequence, .. } = command.envelope;
         let is_exactly_once =
@@ -149,7 +151,7 @@ impl Machine {
             effects.reset(has_waiter || is_exactly_once);
             self.check_support(&command.envelope)?;
 
-            let admission = self.realms.core_mut().admit(origin, sequence);
+            let admission = self.realms.core_mut().admit(origin, sequence, meter);
             if admission != Admission::Accepted {
                 return Ok(ApplyResult::Dropped(admission));
             }
@@ -158,7 +160,7 @@ impl Machine {
             }
         }
 
-        if self.execute(ctx, command, effects) == Progress::Pending {
+        if self.execute(ctx, command, effects, meter) == Progress::Pending {
             self.busy_realm = Some(realm);
             return Ok(ApplyResult::Pending);
         }
@@ -207,6 +209,7 @@ impl Machine {
         ctx: &ApplyContext,
         command: &Command<'_>,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> Progress {
         if let Some(drop) = DropCommand::decode(command) {
             self.end_drop(&drop.ranges);
@@ -215,10 +218,10 @@ impl Machine {
         let ctx = ApplyContext { level: self.core().level(), limits: self.core().limits(), ..*ctx };
         let realm = self.realms.get_mut(command.envelope.realm).expect("the realm was checked");
         if reject::is_rejection(command) {
-            realm.reject(command, effects);
+            realm.reject(command, effects, meter);
             return Progress::Done;
         }
-        realm.apply(&ctx, command, effects)
+        realm.apply(&ctx, command, effects, meter)
     }
 
     /// Tells the `core` realm that a batch has ended.
@@ -260,8 +263,10 @@ impl Machine {
 
     /// See `Realm::may_take_long`.
     #[inline]
-    pub fn may_take_long(&self, command: &Command<'_>) -> bool {
-        self.realms.get(command.envelope.realm).is_some_and(|realm| realm.may_take_long(command))
+    pub fn may_take_long(&self, command: &Command<'_>, meter: &Meter) -> bool {
+        self.realms
+            .get(command.envelope.realm)
+            .is_some_and(|realm| realm.may_take_long(command, meter))
     }
 
     /// Whether queries must wait for a partly applied command.
@@ -320,6 +325,11 @@ impl Machine {
     /// See `NodeEvent::Idle`.
     pub fn on_idle(&mut self) {
         self.realms.broadcast(NodeEvent::Idle);
+    }
+
+    /// See `NodeEvent::ShedCaches`.
+    pub fn shed_caches(&mut self) {
+        self.realms.broadcast(NodeEvent::ShedCaches);
     }
 
     /// Takes over what is not replicated from `old`, the machine that this one replaces.

@@ -14,8 +14,9 @@ use current_view::CurrentView;
 use gauges::Gauges;
 use leader::LeaderTasks;
 use paging::Paging;
-use query::{Query, QueryBudget, QueryStep};
+use query::{Query, QueryCursor, QueryStep};
 use quorate_base::MemberInfo;
+use quorate_base::meter::{Exhausted, Meter};
 use quorate_tables::access::ReadError;
 use quorate_tables::{Command, History, Table};
 
@@ -39,22 +40,26 @@ pub trait Realm: Any + Send {
 
     /// Applies one committed command. A malformed payload must produce an error reply, without a
     /// panic or a change of state.
+    ///
+    /// `meter` is the same in all turns of the command. It says when to yield, but only a `Phase` may
+    /// decide the outcome. The engine charges the payload, the reply and the changes.
     fn apply(
         &mut self,
         ctx: &ApplyContext,
         command: &Command<'_>,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> Progress;
 
-    /// Checks the user's permission, and executes as much of a query as `budget` allows. Appends
-    /// the reply to `out`, in the door's wire format.
+    /// Checks the user's permission, and executes a query. Appends the reply to `out`, in the door's
+    /// wire format. A query that yields sets `resume`, and finds it again in its next turn.
     ///
-    /// Only reads of evicted pages can fail. Pass their error on: the engine discards the partial
-    /// reply, and then repeats the query after a repair, or calls `Paging::write_loss_error`.
+    /// Pass the errors of reads on. The engine discards the partial reply, and then repeats the query
+    /// after a repair, or calls `Paging::write_loss_error` or `hand_over`.
     fn query(
         &self,
         query: &Query<'_>,
-        budget: &mut QueryBudget,
+        resume: &mut Option<QueryCursor>,
         out: &mut Vec<u8>,
     ) -> Result<QueryStep, ReadError>;
 
@@ -85,10 +90,10 @@ pub trait Realm: Any + Send {
 
     /// Copies state that `apply` caches in memory, such as counters, into the tables. Must take
     /// only microseconds.
-    fn flush(&mut self) {}
+    fn flush(&mut self, meter: &Meter) {}
 
     /// Rebuilds all derived state after the tables have been replaced.
-    fn rebuild(&mut self) -> Result<(), InconsistentState> {
+    fn rebuild(&mut self, meter: &Meter) -> Result<(), InconsistentState> {
         Ok(())
     }
 
@@ -96,20 +101,34 @@ pub trait Realm: Any + Send {
 
     /// Writes the error reply for a command that was replaced with a rejection (see the module
     /// `reject`). Changes no data. The default is a reply in the format of the core realm.
-    fn reject(&mut self, command: &Command<'_>, effects: &mut Effects) {
+    fn reject(&mut self, command: &Command<'_>, effects: &mut Effects, meter: &Meter) {
         reply::write_status(&mut effects.reply, reject::status(command));
     }
 
     /// Answers `Cx::precheck`: tells the door whether a command may be logged. `request` is what
     /// the command's exactly-once session knows about it. The exactly-once realm also checks the
-    /// commands that open and close its sessions.
+    /// commands that open and close its sessions. If `meter` runs out, the door gets
+    /// `ReadResult::Exhausted`.
     fn precheck(
         &self,
         command: &Command<'_>,
         request: RequestState<'_>,
-        budget: &mut QueryBudget,
+        meter: &Meter,
         out: &mut Vec<u8>,
-    ) {
+    ) -> Result<(), ReadError> {
+        Ok(())
+    }
+
+    // Queries that are too expensive for the apply stage.
+
+    /// Called with a new meter when a query has exhausted its turn, or has yielded for as long as
+    /// the turn limit. Checks the user's permission, and returns `QueryStep::View`. The door then
+    /// runs the query from its start, in a `Job`. A refusal is a reply with `QueryStep::Done`.
+    ///
+    /// If this fails, a query that yields continues up to the request limit. For any other query,
+    /// the door gets `ReadResult::Exhausted`.
+    fn hand_over(&self, query: &Query<'_>, out: &mut Vec<u8>) -> Result<QueryStep, ReadError> {
+        Err(Exhausted::Turn.into())
     }
 
     // Commands that take several turns.
@@ -122,7 +141,7 @@ pub trait Realm: Any + Send {
 
     /// Whether this command is about to block queries for many turns. The edges then get current
     /// views first, so that they can serve reads meanwhile.
-    fn may_take_long(&self, command: &Command<'_>) -> bool {
+    fn may_take_long(&self, command: &Command<'_>, meter: &Meter) -> bool {
         false
     }
 
@@ -178,6 +197,8 @@ pub enum NodeEvent<'a> {
     /// The node has applied all batches that it knows to be committed. The event recurs in each
     /// turn while that is so.
     Idle,
+    /// Memory is short. The realm must clear its caches.
+    ShedCaches,
     /// The realm has been loaded from a checkpoint, and replaces this instance of its own type.
     Replaces(&'a dyn Any),
 }

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use quorate_base::meter::Meter;
+use quorate_base::work::TURN_BUDGET;
 use quorate_base::{Index, Nanos};
 use quorate_tables::checkpoint::{
     self, CheckpointIndex, CheckpointWriter, ColdLeaves, CorruptionError, LeafLoader, LeafReader,
@@ -27,8 +29,10 @@ pub fn apply_all_turns(
     command: Command<'_>,
 ) -> (Effects, u32) {
     let mut effects = Effects::new(true);
+    let mut meter = Meter::for_turn(TURN_BUDGET);
     let mut turns = 1;
-    while realm.apply(&ctx, &command, &mut effects) == Progress::Pending {
+    while realm.apply(&ctx, &command, &mut effects, &meter) == Progress::Pending {
+        meter.begin_turn(TURN_BUDGET);
         turns += 1;
     }
     (effects, turns)
@@ -50,6 +54,7 @@ pub fn apply(
         &Command { envelope, payload },
         true,
         &mut effects,
+        &Meter::unlimited(),
     )?;
     Ok((result, effects.reply))
 }
@@ -75,7 +80,7 @@ pub fn reload(machine: &mut Machine) -> Machine {
 /// Returns up to 1,024 commands that are due at `now_ms`, as (kind, payload).
 pub fn due_commands(realm: &mut impl LeaderTasks, now_ms: u64) -> Vec<(u8, Vec<u8>)> {
     let mut commands = Vec::new();
-    realm.poll_due_commands(Nanos::from_millis(now_ms), 1024, &mut commands);
+    realm.poll_due_commands(Nanos::from_millis(now_ms), 1024, &mut commands, &Meter::unlimited());
     commands
 }
 

@@ -17,6 +17,7 @@ mod ids;
 pub mod keys;
 mod local_path;
 mod members;
+pub mod meter;
 pub mod permissions;
 pub mod ports;
 mod rng;

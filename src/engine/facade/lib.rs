@@ -9,7 +9,9 @@
 //! ```no_run
 //! use std::process::ExitCode;
 //!
-//! use quorate_engine::{App, ApplyContext, CountingAllocator, RealmId, StateMachine, Table};
+//! use quorate_engine::{
+//!     App, ApplyContext, CountingAllocator, Meter, ReadError, RealmId, StateMachine, Table,
+//! };
 //!
 //! #[global_allocator]
 //! static ALLOCATOR: CountingAllocator = CountingAllocator;
@@ -19,23 +21,35 @@
 //! impl StateMachine for Counter {
 //!     const TABLES: usize = 1;
 //!
-//!     fn apply(_: &ApplyContext, tables: &mut [Table], command: &[u8], reply: &mut Vec<u8>) {
+//!     fn apply(
+//!         _: &ApplyContext,
+//!         tables: &mut [Table],
+//!         command: &[u8],
+//!         reply: &mut Vec<u8>,
+//!         meter: &Meter,
+//!     ) {
 //!         if command != b"increment" {
 //!             return reply.extend_from_slice(b"error: expected `increment`");
 //!         }
 //!
-//!         let count = read_count(&tables[0]).saturating_add(1);
-//!         tables[0].put(b"count", &count.to_le_bytes());
+//!         let count = read_count(&tables[0], meter).saturating_add(1);
+//!         tables[0].put(b"count", &count.to_le_bytes(), meter);
 //!         reply.extend_from_slice(count.to_string().as_bytes());
 //!     }
 //!
-//!     fn query(tables: &[Table], _: &[u8], reply: &mut Vec<u8>) {
-//!         reply.extend_from_slice(read_count(&tables[0]).to_string().as_bytes());
+//!     fn query(
+//!         tables: &[Table],
+//!         _: &[u8],
+//!         reply: &mut Vec<u8>,
+//!         meter: &Meter,
+//!     ) -> Result<(), ReadError> {
+//!         reply.extend_from_slice(read_count(&tables[0], meter).to_string().as_bytes());
+//!         Ok(())
 //!     }
 //! }
 //!
-//! fn read_count(table: &Table) -> u64 {
-//!     let bytes = table.get(b"count").and_then(<[u8]>::first_chunk);
+//! fn read_count(table: &Table, meter: &Meter) -> u64 {
+//!     let bytes = table.get(b"count", meter).and_then(<[u8]>::first_chunk);
 //!     bytes.map_or(0, |bytes| u64::from_le_bytes(*bytes))
 //! }
 //!
@@ -78,8 +92,15 @@
 //! key that is too long. Turn that error into a reply. Reading or removing such a key finds
 //! nothing.
 //!
-//! **Be quick.** One thread runs all commands and queries of a member, and cannot interrupt them.
-//! Give each scan a limit, and split long work into several commands.
+//! **Split large values.** Transfers and backups may fail on a value that is larger than a command.
+//!
+//! **Pass the meter on.** Each read and write of a table charges the [`Meter`] of its request. A
+//! query scans with [`Fallible::retry`], builds a long reply with `Meter::append`, and returns their
+//! errors. If it takes too long for the event loop, it starts again on a worker thread.
+//!
+//! **Keep commands short.** One thread runs all commands of a member, and cannot interrupt them. A
+//! command scans with `Table::required`, which never fails. Give each such scan a limit, and split
+//! long work into several commands. The work on a meter must not decide what a command does.
 //!
 //! # Limits
 //!
@@ -87,8 +108,7 @@
 //! |-------------------------|------------------------|---------------------------------------|
 //! | a command or a query    | 1 MiB, [`REQUEST_MAX`] | The request is refused.               |
 //! | a key                   | 32 KiB, [`KEY_MAX`]    | `TableKey::new` fails.                |
-//! | a value                 | 1 MiB, not checked     | Transfers and backups may fail.       |
-//! | a reply                 | 1 MiB, not checked     | The node may close the connection.    |
+//! | a query's work and reply | its meter             | The client gets "too expensive".      |
 //! | tables                  | 128                    | The program does not compile.         |
 //! | state machines          | 1                      | `App::state_machine` panics.          |
 //! | all tables, in memory   | the machine's memory   | The node dies. It evicts no record.   |
@@ -157,6 +177,7 @@
 //! |    3 | no quorum       | no        | Try another server.                               |
 //! |    4 | unknown kind    | no        | The request has none of the codes above.          |
 //! |    5 | outcome unknown | perhaps   | The server has lost track of the command.         |
+//! |    6 | too expensive   | no        | The server has given up on the query.             |
 //!
 //! A command that has no response when its connection ends has an unknown outcome, too.
 //!
@@ -168,11 +189,12 @@
 
 #[doc(inline)]
 pub use {
-    quorate_api::{ApplyContext, RealmId},
+    quorate_api::{ApplyContext, Exhausted, Meter, Rate, ReadError, RealmId},
     quorate_cli::state_machine::{Client, ClientError},
     quorate_cli::{App, CountingAllocator},
     quorate_state_machine::StateMachine,
     quorate_state_machine::wire::REQUEST_MAX,
+    quorate_tables::access::{Access, AlwaysOk, Cursor, Fallible, Required},
     quorate_tables::table::KEY_MAX,
     quorate_tables::{Key, KeyTooLong, Table, TableKey},
     quorate_tls::TlsError,

@@ -5,11 +5,14 @@
 //! complete a request or read a response. When the connections exceed their share, the edges close
 //! the largest connections.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crossbeam::utils::CachePadded;
 use quorate_api::door::{Budget, RequestLimits, Usage};
 use quorate_observe::Counter;
+
+use crate::workers::Workers;
 
 /// The limit on client memory, in bytes, in tests and simulations. It equals the limit of a server
 /// with `--memory 256M`.
@@ -32,6 +35,8 @@ pub struct MemoryAccount {
     /// has closed. The edges share no budget, because each can free memory only by closing its own
     /// sessions.
     pub handshake_budgets: Vec<Budget>,
+    /// The jobs of all edges, and their results.
+    pub workers: Arc<Workers>,
     /// The bytes per edge and category. Each edge publishes its values once per turn.
     edges: Vec<CachePadded<[Counter; CATEGORIES.len()]>>,
 }
@@ -44,6 +49,7 @@ impl MemoryAccount {
             limit,
             forward_budget: Budget::new(limit / 4),
             handshake_budgets: (0..edge_count).map(|_| Budget::new(handshake_bytes)).collect(),
+            workers: Arc::new(Workers::new(limit, edge_count)),
             edges: (0..edge_count).map(|_| CachePadded::default()).collect(),
         }
     }
@@ -61,8 +67,11 @@ impl MemoryAccount {
             .enumerate()
             .map(move |(index, name)| (name, sum_category(index)));
 
-        let budgets =
-            [("forwarded", self.forward_budget.used()), ("handshakes", self.handshake_bytes())];
+        let budgets = [
+            ("forwarded", self.forward_budget.used()),
+            ("handshakes", self.handshake_bytes()),
+            ("jobs", self.workers.size_bytes()),
+        ];
         categories.chain(budgets.map(|(name, bytes)| (name, bytes as u64)))
     }
 

@@ -25,10 +25,12 @@
 //! | `leader`, `keep_alives`, `lease_requests` | the cluster time and the realms' timers |
 //! | `checkpoints` | measures the state, and hands its changed leaves over |
 //! | `paging`, `eviction` | load and evict leaves |
+//! | `caches` | has caches cleared when memory is short |
 //! | `losses` | reports and drops the ranges that no member can read |
 //! | `context`, `edges`, `links` | what the parts share |
 
 mod batches;
+mod caches;
 mod checkpoints;
 mod context;
 mod deferred_reads;
@@ -49,6 +51,7 @@ mod stats;
 mod testing;
 use std::sync::Arc;
 
+use caches::CacheShedder;
 use checkpoints::Checkpoints;
 use context::Context;
 use eviction::Eviction;
@@ -58,7 +61,7 @@ use losses::Losses;
 use outcomes::OutcomeCollector;
 use paging::{Paging, Waiter};
 pub use queries::READ_RECORDS_PER_TURN;
-use quorate_api::{ApplyContext, ApplyResult, Machine};
+use quorate_api::{ApplyContext, ApplyResult, Machine, Meter};
 use quorate_base::ports::Turn;
 use quorate_base::{BootCount, Index, Nanos, NodeId, Origin, channel, work};
 use quorate_checkpoint::CheckpointConfig;
@@ -73,8 +76,7 @@ use stats::Stats;
 use crate::account::AbandonedReads;
 use crate::message::{ApplyError, ApplyIn, ApplyOut, ClusterView};
 
-/// The maximum number of commands that one turn applies, about half a millisecond of small writes.
-/// An expensive command counts as several.
+/// The maximum number of commands that one turn applies. Their meters may end the turn earlier.
 pub const COMMANDS_PER_TURN: usize = work::TURN_BUDGET / work::COMMAND_COST;
 /// A batch of at least this many bytes counts as large. A batch of this size takes about twenty
 /// microseconds to apply.
@@ -89,6 +91,7 @@ pub struct Apply {
     checkpoints: Checkpoints,
     paging: Paging,
     eviction: Eviction,
+    caches: CacheShedder,
     losses: Losses,
     stats: Stats,
     /// The number of batches between two comparisons of the replicas' digests.
@@ -129,6 +132,7 @@ impl Apply {
             checkpoints: Checkpoints::default(),
             paging: Paging::default(),
             eviction: Eviction::default(),
+            caches: CacheShedder::default(),
             losses: Losses::default(),
             stats: Stats::default(),
             digest_interval,
@@ -279,7 +283,11 @@ impl Apply {
         }
         self.stats.add_work(self.reads.queries().turn_work());
 
-        self.leader.propose_timer_commands(&mut self.cx, self.losses.current())
+        let meter = Meter::for_turn(work::TURN_BUDGET);
+        let next_check_at =
+            self.leader.propose_timer_commands(&mut self.cx, self.losses.current(), &meter);
+        self.stats.add_work(meter.work());
+        next_check_at
     }
 
     /// Does this turn's work for backups, lost ranges, checkpoints and paging.
@@ -288,6 +296,7 @@ impl Apply {
         self.losses.report(&mut self.cx, &self.paging);
         let next_release_at = read_views::release_realm_views(&mut self.cx);
         let next_collection_at = self.checkpoints.poll(&mut self.cx);
+        self.caches.poll(&mut self.cx);
         let has_paging_work = self.poll_paging();
 
         let can_resume_requests =
@@ -309,11 +318,13 @@ impl Apply {
         }
 
         let views = reads.queries().issued_views();
-        let has_more_work = paging.prefetch_next_batch(cx)
+        let meter = Meter::unlimited();
+        let has_more_work = paging.prefetch_next_batch(cx, &meter)
             | eviction.evict_history(cx, paging, views)
             | eviction.find_cold_leaves(cx, paging, views, checkpoints.saved_tables());
 
         paging.send_requests(cx);
+        self.stats.add_work(meter.work());
         self.update_paging_status();
         has_more_work
     }
@@ -386,22 +397,20 @@ impl Apply {
     // Commands.
 
     fn apply_batches(&mut self) {
-        let mut remaining_commands = COMMANDS_PER_TURN;
+        let mut is_turn_over = false;
         let applied_before = self.applied();
 
-        while remaining_commands > 0
-            && let Some(batch) = self.next_batch()
-        {
-            match self.apply_batch(&batch, &mut remaining_commands) {
+        while !is_turn_over && let Some(batch) = self.next_batch() {
+            match self.apply_batch(&batch, &mut is_turn_over) {
                 Ok(true) => self.finish_batch(&batch),
                 // The batch continues in a later turn.
-                Ok(false) => remaining_commands = 0,
+                Ok(false) => is_turn_over = true,
                 Err(error) => return self.cx.halt(error),
             }
             self.outcomes.send(&mut self.cx, batch.index());
         }
 
-        self.stats.add_work((COMMANDS_PER_TURN - remaining_commands) * work::COMMAND_COST);
+        self.stats.add_work(self.outcomes.take_work());
         if self.applied() > applied_before {
             self.outcomes.report_applied(&mut self.cx);
         }
@@ -416,14 +425,9 @@ impl Apply {
         (batch.index() <= self.reads.apply_limit()).then(|| batch.clone())
     }
 
-    /// Applies the commands of `batch` from the cursor on, and subtracts their cost from
-    /// `remaining_commands`, the number of commands that this turn may still apply. Returns true
-    /// when the whole batch is applied.
-    fn apply_batch(
-        &mut self,
-        batch: &Batch,
-        remaining_commands: &mut usize,
-    ) -> Result<bool, ApplyError> {
+    /// Applies the commands of `batch` from the cursor on, and sets `is_turn_over` once no other
+    /// command may follow. Returns true when the whole batch is applied.
+    fn apply_batch(&mut self, batch: &Batch, is_turn_over: &mut bool) -> Result<bool, ApplyError> {
         let header = batch.header();
         let ctx = ApplyContext {
             index: header.index,
@@ -436,7 +440,7 @@ impl Apply {
 
         let body = batch.body();
         while self.cx.batches.offset() < body.len() {
-            if self.must_pause_for_edges() || *remaining_commands == 0 {
+            if self.must_pause_for_edges() || *is_turn_over {
                 return Ok(false);
             }
             if self.losses.affects_commands()
@@ -453,11 +457,8 @@ impl Apply {
                 return Ok(false);
             }
 
-            *remaining_commands = if self.cx.batches.is_within_command() {
-                0 // End the turn, so that the reads that waited for this command can run.
-            } else {
-                remaining_commands.saturating_sub(self.outcomes.last_command_cost())
-            };
+            // A long command ends the turn, so that the reads that waited for it can run.
+            *is_turn_over = self.cx.batches.is_within_command() || self.outcomes.should_yield();
             if command.envelope.origin == Origin::default() {
                 self.leader.on_own_command_applied();
             }
@@ -499,7 +500,8 @@ impl Apply {
         ctx: &ApplyContext,
         command: &Command<'_>,
     ) -> Result<CommandStep, ApplyError> {
-        let Some(leaves) = self.paging.prepare_command(&self.cx, command) else {
+        let Some(leaves) = self.paging.prepare_command(&self.cx, command, self.outcomes.meter())
+        else {
             return Ok(CommandStep::Blocked);
         };
 
@@ -555,7 +557,9 @@ impl Apply {
     /// of this stage, so all edges get views from which to serve local reads meanwhile.
     #[inline]
     fn prepare_views(&mut self, index: Index, command: &Command<'_>) {
-        if self.cx.machine.may_take_long(command) && self.cx.has_output_capacity() {
+        if self.cx.machine.may_take_long(command, self.outcomes.meter())
+            && self.cx.has_output_capacity()
+        {
             self.outcomes.send(&mut self.cx, index);
             self.cx.open_views_for_all();
             self.has_sent_early = true;
@@ -695,6 +699,7 @@ impl Apply {
 
         self.reads.queries_mut().on_state_replaced();
         self.checkpoints.on_state_replaced(&self.cx, saved_tables);
+        self.outcomes.end_command();
         self.paging.on_state_replaced();
         self.eviction.on_state_replaced();
         self.update_paging_status();

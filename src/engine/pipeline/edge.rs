@@ -15,6 +15,7 @@ mod clients;
 mod connections;
 mod counters;
 mod delivery;
+mod jobs;
 mod latencies;
 mod limits;
 mod listing;
@@ -29,6 +30,7 @@ use clients::Clients;
 use connections::{Connections, NO_DOOR};
 pub use counters::Counters;
 use delivery::Delivery;
+use jobs::Jobs;
 pub use latencies::OpLatency;
 pub use limits::ConnectionLimits;
 use listing::Listing;
@@ -46,6 +48,7 @@ use reads::{ReadQueue, take_reads};
 
 use crate::account::{AbandonedReads, MemoryAccount};
 use crate::message::{EdgeIn, EdgeOut, Proposals, Reads};
+use crate::workers::Workers;
 
 /// The maximum number of messages from the apply stage that one turn handles, so that the sockets
 /// are not starved.
@@ -66,6 +69,7 @@ pub struct Edge {
     channels: EdgeChannels,
     clients: Clients,
     reads: ReadQueue,
+    jobs: Jobs,
     /// The current message from the apply stage, until it is fully delivered.
     delivery: Option<Delivery>,
     /// Whether outgoing messages are waiting for a free slot in a channel.
@@ -93,6 +97,7 @@ impl Edge {
             channels,
             clients: Clients::new(doors, Connections::new(origin, request_limits, limits)),
             reads: ReadQueue::new(realms),
+            jobs: Jobs::default(),
             delivery: None,
             is_backpressured: false,
             has_events: false,
@@ -109,7 +114,19 @@ impl Edge {
     /// Makes the memory of this edge's clients count towards the node-wide `account`. Until this
     /// call, the edge uses a private account.
     pub fn set_account(&mut self, account: Arc<MemoryAccount>, edge_id: usize) {
+        self.jobs = Jobs::new(account.workers.clone(), edge_id);
         self.clients.connections.set_account(account, edge_id);
+    }
+
+    /// The queues to which this edge submits its jobs. `set_account` replaces them.
+    pub fn workers(&self) -> &Arc<Workers> {
+        self.jobs.workers()
+    }
+
+    /// The total work that other stages and the workers have reported for this edge's requests,
+    /// with that of the reads which it has served itself.
+    pub fn settled_work(&self) -> usize {
+        self.connections().work.settled
     }
 
     /// The set in which this edge marks the reads of closed connections. Pass it to
@@ -179,6 +196,7 @@ impl Edge {
         self.has_events
             || self.is_backpressured
             || self.delivery.is_some()
+            || self.jobs.has_work()
             || !(self.channels.from_order.is_empty() && self.channels.from_apply.is_empty())
             || self.connections().has_buffered_input()
     }
@@ -211,6 +229,7 @@ impl Edge {
         self.clients.doors.on_turn(now, &mut self.clients.connections);
 
         let mut has_more_work = self.receive_messages();
+        self.jobs.deliver(&mut self.clients);
         has_more_work |= self.clients.connections.scan_connections(&mut self.clients.doors);
         has_more_work |= self.serve_admin_requests(now);
         has_more_work |= self.resume_sessions(net);
@@ -221,6 +240,8 @@ impl Edge {
 
         self.send_messages();
         self.clients.connections.flush(&mut self.clients.doors, net);
+        self.jobs.submit(&mut self.clients.connections);
+        has_more_work |= self.jobs.has_work();
 
         let next_publish_at = self.publish_metrics(now);
         let deadline = self.deadline(now).min(next_publish_at);
@@ -302,7 +323,12 @@ impl Edge {
                 clients.connections.pending.cluster_view = cluster_view;
                 self.announce();
             }
-            EdgeOut::Revoked(views) => clients.connections.on_revoked(views),
+            EdgeOut::Revoked(views) => {
+                self.jobs.submit(&mut clients.connections);
+                self.jobs.on_revoked(&views);
+                clients.connections.on_revoked(views);
+            }
+            EdgeOut::ShedCaches => clients.doors.shed_caches(),
             EdgeOut::Expired(ids) => {
                 for (realm, id) in ids {
                     clients.doors.on_expired(RealmId(realm), id, &mut clients.connections);

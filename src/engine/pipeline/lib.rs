@@ -38,3 +38,4 @@ pub mod stage_group;
 pub mod stages;
 pub mod unauthenticated;
 pub mod wal_writer;
+pub mod workers;

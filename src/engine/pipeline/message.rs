@@ -7,6 +7,7 @@ pub use quorate_api::Member;
 pub use quorate_api::door::{ClusterView, ReadItem};
 use quorate_api::loss::{CommandPosition, DropCommand, Loss, LostRange};
 use quorate_api::{HaltError, View};
+use quorate_base::meter::Cost;
 use quorate_base::{
     BootCount, ChangeOutcome, ClusterId, Epoch, Incarnation, Index, MemberChange, Membership,
     Nanos, NodeId, Origin,
@@ -175,6 +176,8 @@ pub enum EdgeOut {
     /// Memory is low, and these read views keep too many old pages alive. The edge closes the
     /// connections that hold them.
     Revoked(Arc<quorate_api::door::RevokedViews>),
+    /// Memory is low. The doors clear their caches.
+    ShedCaches,
     /// The reply is empty if the leader has not answered in time.
     LeaseReply {
         tag: u64,
@@ -202,6 +205,8 @@ pub struct Outcomes {
     /// `replies`).
     pub items: Vec<(u64, u32)>,
     pub replies: Vec<u8>,
+    /// What each of `items` has cost the apply stage.
+    pub costs: Vec<Cost>,
     /// The sequence number of this edge's last expired command in the batch, or 0. An expired
     /// command has no item.
     pub last_expired: u64,
@@ -225,6 +230,10 @@ pub struct ReadResponses {
     pub bytes: Vec<u8>,
     /// The views that belong to some of the responses, each with its position in `items`.
     views: Vec<(usize, View)>,
+    /// The positions of the reads that were too expensive, in ascending order.
+    exhausted: Vec<usize>,
+    /// What each of `items` has cost the apply stage.
+    pub costs: Vec<Cost>,
 }
 
 impl ReadResponses {
@@ -237,6 +246,16 @@ impl ReadResponses {
     pub fn finish_with_view(&mut self, tag: u64, view: View) {
         self.views.push((self.items.len(), view));
         self.finish(tag);
+    }
+
+    pub fn finish_exhausted(&mut self, tag: u64) {
+        self.exhausted.push(self.items.len());
+        self.finish(tag);
+    }
+
+    #[inline]
+    pub fn is_exhausted(&self, position: usize) -> bool {
+        self.exhausted.binary_search(&position).is_ok()
     }
 
     /// The view of the response at this position in `items`, if it has one.

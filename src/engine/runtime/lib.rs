@@ -52,6 +52,7 @@ mod threads;
 mod tls_layer;
 mod topology;
 mod waker;
+mod worker_threads;
 
 use std::io;
 

@@ -2,15 +2,15 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use quorate_api::RealmId;
 use quorate_api::door::{
-    Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, StopReason, TlsMode,
-    WriteHeader,
+    Consistency, Consumed, Cx, Door, Job, Lane, ListenerSpec, Outcome, ReadResult, StopReason,
+    TlsMode, WriteHeader,
 };
+use quorate_api::{ReadError, RealmId};
 use quorate_base::Identity;
 use quorate_base::ports::Listener;
 
-use crate::realm;
+use crate::realm::{self, LongQuery};
 use crate::wire::{self, GREETING, HEADER_BYTES, Header, Kind, REQUEST_MAX, Status};
 
 /// This door's only listener.
@@ -111,7 +111,18 @@ impl Door for RequestDoor {
         match result {
             ReadResult::Reply(reply) => wire::write_response(cx.out(), Status::Done, id, reply),
             ReadResult::Unconfirmed => refuse(cx, id, Status::NoQuorum),
-            _ => unreachable!("the door issues only plain reads, and the realm has no views"),
+            ReadResult::View(view, _) => {
+                let query = view.downcast::<LongQuery>().expect("the realm has no other view");
+                let held_query = query.clone();
+                let job = Job::new(Lane::Read, query.size_bytes(), move |meter| query.run(meter));
+                cx.submit_job(id, job.holding(&held_query));
+            }
+            ReadResult::Job(output) => match output.take::<Result<Vec<u8>, ReadError>>() {
+                Some(Ok(reply)) => wire::write_response(cx.out(), Status::Done, id, &reply),
+                _ => refuse(cx, id, Status::TooExpensive),
+            },
+            ReadResult::Exhausted => refuse(cx, id, Status::TooExpensive),
+            _ => unreachable!("the door issues only plain reads and jobs"),
         }
     }
 }

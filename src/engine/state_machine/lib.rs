@@ -14,7 +14,7 @@ pub mod wire;
 
 pub use door::{DEFAULT_ADDRESS, LISTENER, LISTENER_NAME, RequestDoor};
 pub use protocol::register;
-use quorate_api::ApplyContext;
+use quorate_api::{ApplyContext, Meter, ReadError};
 use quorate_tables::Table;
 
 /// A state machine that the engine replicates.
@@ -34,13 +34,25 @@ pub trait StateMachine: 'static {
     /// Every member calls this method with the same commands in the same order. The changes to the
     /// tables must depend only on the arguments. The method must return quickly, because all other
     /// commands and queries wait for it.
-    fn apply(ctx: &ApplyContext, tables: &mut [Table], command: &[u8], reply: &mut Vec<u8>);
+    fn apply(
+        ctx: &ApplyContext,
+        tables: &mut [Table],
+        command: &[u8],
+        reply: &mut Vec<u8>,
+        meter: &Meter,
+    );
 
     /// Answers a query, and writes the response to the empty `reply`.
     ///
-    /// Only the member that has received the query calls this method, between two commands. It must
-    /// return quickly, too.
-    fn query(tables: &[Table], query: &[u8], reply: &mut Vec<u8>);
+    /// Only the member that has received the query calls this method, between two commands. Pass
+    /// the errors of cursors and of `meter` on. A query that takes too long for the event loop then
+    /// starts again on a worker thread, with a copy of the tables.
+    fn query(
+        tables: &[Table],
+        query: &[u8],
+        reply: &mut Vec<u8>,
+        meter: &Meter,
+    ) -> Result<(), ReadError>;
 
     /// Whether a command can make the tables larger. The leader rejects such commands while the
     /// disks are full. Return false for deletions, so that clients can then make room.

@@ -5,11 +5,12 @@
 
 use std::cell::RefCell;
 use std::marker::PhantomData;
+use std::sync::Arc;
 
 use quorate_api::core::reply::Status as CoreStatus;
 use quorate_api::{
-    ApplyContext, Command, Effects, Progress, Query, QueryBudget, QueryStep, ReadError, Realm,
-    RealmId, RealmSpec, reject,
+    ApplyContext, Command, Effects, Meter, Progress, Query, QueryCursor, QueryStep, ReadError,
+    Realm, RealmId, RealmSpec, View, reject,
 };
 use quorate_tables::Table;
 use quorate_tables::snapshot::HISTORY_TABLE;
@@ -33,6 +34,30 @@ pub fn spec<S: StateMachine>(id: RealmId) -> RealmSpec {
 pub fn split_reply(reply: &[u8]) -> (Status, &[u8]) {
     let (&code, body) = reply.split_last().expect("each reply has a status");
     (Status::from_code(code).expect("the realm writes a valid status"), body)
+}
+
+const RETAINED_REPLY_BYTES: usize = 64 << 10;
+
+type QueryFn = fn(&[Table], &[u8], &mut Vec<u8>, &Meter) -> Result<(), ReadError>;
+
+/// A query that has exhausted its turn, with the state on which a worker repeats it.
+pub struct LongQuery {
+    tables: Vec<Table>,
+    query: Vec<u8>,
+    execute: QueryFn,
+}
+
+impl LongQuery {
+    pub fn size_bytes(&self) -> usize {
+        self.query.len() + self.tables.len() * size_of::<Table>()
+    }
+
+    pub fn run(&self, meter: &Meter) -> Result<Vec<u8>, ReadError> {
+        let mut reply = Vec::new();
+        (self.execute)(&self.tables, &self.query, &mut reply, meter)?;
+        meter.reserve(reply.len().saturating_sub(meter.reserved_bytes()))?;
+        Ok(reply)
+    }
 }
 
 struct Adapter<S> {
@@ -65,15 +90,16 @@ impl<S: StateMachine> Realm for Adapter<S> {
         ctx: &ApplyContext,
         command: &Command<'_>,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> Progress {
         // Only one member needs the reply. The state machine does not learn which, so that it
         // behaves alike on all of them.
-        S::apply(ctx, &mut self.tables, command.payload, &mut effects.reply);
+        S::apply(ctx, &mut self.tables, command.payload, &mut effects.reply, meter);
         effects.reply.push(Status::Done as u8);
         Progress::Done
     }
 
-    fn reject(&mut self, command: &Command<'_>, effects: &mut Effects) {
+    fn reject(&mut self, command: &Command<'_>, effects: &mut Effects, _: &Meter) {
         let status = match reject::status(command) {
             CoreStatus::TooLarge => Status::TooLarge,
             _ => Status::DiskFull,
@@ -84,15 +110,22 @@ impl<S: StateMachine> Realm for Adapter<S> {
     fn query(
         &self,
         query: &Query<'_>,
-        budget: &mut QueryBudget,
+        _: &mut Option<QueryCursor>,
         out: &mut Vec<u8>,
     ) -> Result<QueryStep, ReadError> {
         let mut reply = self.query_reply.borrow_mut();
-        S::query(&self.tables, query.bytes, &mut reply);
+        let result = S::query(&self.tables, query.bytes, &mut reply, query.meter)
+            .and_then(|()| Ok(query.meter.append(out, &reply)?));
 
-        budget.spend(1, reply.len());
-        out.append(&mut reply);
-        Ok(QueryStep::Done)
+        reply.clear();
+        reply.shrink_to(RETAINED_REPLY_BYTES);
+        result.map(|()| QueryStep::Done)
+    }
+
+    fn hand_over(&self, query: &Query<'_>, _: &mut Vec<u8>) -> Result<QueryStep, ReadError> {
+        let tables = self.tables.iter().map(Table::view).collect();
+        let long_query = LongQuery { tables, query: query.bytes.into(), execute: S::query };
+        Ok(QueryStep::View(View::new(Arc::new(long_query))))
     }
 
     fn tables(&self) -> &[Table] {

@@ -17,14 +17,26 @@ struct Swap;
 impl StateMachine for Swap {
     const TABLES: usize = 2;
 
-    fn apply(_: &ApplyContext, tables: &mut [Table], command: &[u8], reply: &mut Vec<u8>) {
-        Swap::query(tables, b"", reply);
-        tables[1].put(b"last", command);
+    fn apply(
+        _: &ApplyContext,
+        tables: &mut [Table],
+        command: &[u8],
+        reply: &mut Vec<u8>,
+        meter: &Meter,
+    ) {
+        Swap::query(tables, b"", reply, meter).unwrap();
+        tables[1].put(b"last", command, meter);
     }
 
-    fn query(tables: &[Table], _: &[u8], reply: &mut Vec<u8>) {
+    fn query(
+        tables: &[Table],
+        _: &[u8],
+        reply: &mut Vec<u8>,
+        meter: &Meter,
+    ) -> Result<(), ReadError> {
         assert!(reply.is_empty());
-        reply.extend_from_slice(tables[1].get(b"last").unwrap_or_default());
+        reply.extend_from_slice(tables[1].get(b"last", meter).unwrap_or_default());
+        Ok(())
     }
 
     fn adds_data(command: &[u8]) -> bool {
@@ -39,6 +51,7 @@ fn protocols() -> Protocols {
 /// One connection to a node whose log commits at once.
 struct Node {
     link: Link,
+    meter: Meter,
     pending: PendingRequests,
     machine: Machine,
     is_serving: bool,
@@ -49,6 +62,7 @@ impl Node {
     fn new(limits: RequestLimits) -> Node {
         Node {
             link: Link::default(),
+            meter: Meter::unlimited(),
             pending: PendingRequests::new(Origin::new(NodeId(1), 0, BootCount(1)), limits),
             machine: Machine::new(&protocols().realms()),
             is_serving: true,
@@ -58,7 +72,7 @@ impl Node {
 
     fn cx(&mut self) -> Cx<'_> {
         let conn = ConnId { slot: 0, generation: 1 };
-        Cx::new(Nanos(0), conn, self.is_serving, &mut self.link, &mut self.pending)
+        Cx::new(Nanos(0), conn, self.is_serving, &mut self.link, &mut self.pending, &self.meter)
     }
 
     fn receive(&mut self, bytes: &[u8]) -> Consumed {
@@ -73,7 +87,10 @@ impl Node {
 
         for command in Command::decode_all(&commands) {
             let mut effects = Effects::new(true);
-            _ = self.machine.apply(&ApplyContext::default(), &command, true, &mut effects).unwrap();
+            _ = self
+                .machine
+                .apply(&ApplyContext::default(), &command, true, &mut effects, &self.meter)
+                .unwrap();
 
             let token = self.pending.writes.complete(command.envelope.sequence).token;
             let outcome = Outcome::Done { index: Index(1), reply: &effects.reply };

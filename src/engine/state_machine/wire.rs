@@ -49,13 +49,16 @@ pub enum Status {
     UnknownKind = 4,
     /// The server cannot tell whether the command was executed.
     OutcomeUnknown = 5,
+    /// The query needs more work or memory than the server allows, or the server is too busy.
+    TooExpensive = 6,
 }
 
 impl Status {
     pub fn from_code(code: u8) -> Option<Status> {
         use Status::{DiskFull, Done, NoQuorum, OutcomeUnknown, TooLarge, UnknownKind};
 
-        let all = [Done, DiskFull, TooLarge, NoQuorum, UnknownKind, OutcomeUnknown];
+        let all =
+            [Done, DiskFull, TooLarge, NoQuorum, UnknownKind, OutcomeUnknown, Status::TooExpensive];
         all.into_iter().find(|status| *status as u8 == code)
     }
 }

@@ -10,7 +10,7 @@
 //! block, and the first append afterwards copies the last block. The sizes of the entries alone
 //! determine where a block ends, and only whole blocks are dropped. All replicas therefore have the
 //! same blocks, and the digest is a sum over blocks. The oldest blocks may be on disk only
-//! (`paging`), so each read takes an [`Access`].
+//! (`paging`), so each read takes an [`Access`](crate::access::Access).
 
 mod links;
 mod paging;
@@ -23,9 +23,11 @@ use links::Links;
 use paging::{Paging, Summary};
 pub use paging::{SavedBlocks, SpillBlocked, SpilledBytes};
 use quorate_base::checksum::{hash64, hash128_seeded};
+use quorate_base::meter::{Meter, Rate};
+use quorate_base::work::RECORD_COST;
 use triomphe::Arc;
 
-use crate::access::{Access, AlwaysOk, Cursor, REQUIRED, cursor_from_fn};
+use crate::access::{AlwaysOk, Cursor, PageAccess, REQUIRED, cursor_from_fn};
 use crate::table::{OutOfOrder, prefetch_lines};
 use crate::varint;
 
@@ -77,7 +79,7 @@ impl Iterator for FrozenHistory {
 
 impl FrozenHistory {
     /// Like `next`. After an error, the next call tries the same block again.
-    pub(crate) fn try_next<A: Access>(
+    pub(crate) fn try_next<A: PageAccess>(
         &mut self,
         access: A,
     ) -> Result<Option<Arc<Block>>, A::Error> {
@@ -263,7 +265,24 @@ impl History {
 
     /// Appends an entry whose body is the concatenation of `parts`. `previous` is the number of its
     /// predecessor, if any. Returns its encoded size.
-    pub fn push(&mut self, previous: Option<u64>, kind: ChangeKind, parts: &[&[u8]]) -> usize {
+    #[inline]
+    pub fn push(
+        &mut self,
+        previous: Option<u64>,
+        kind: ChangeKind,
+        parts: &[&[u8]],
+        meter: &Meter,
+    ) -> usize {
+        meter.count_change(parts.iter().map(|part| part.len()).sum());
+        self.raw_push(previous, kind, parts)
+    }
+
+    pub(crate) fn raw_push(
+        &mut self,
+        previous: Option<u64>,
+        kind: ChangeKind,
+        parts: &[&[u8]],
+    ) -> usize {
         let distance = previous.map_or(0, |number| self.end - number);
         if self.blocks.back().is_none_or(|block| block.is_full()) {
             self.open_block();
@@ -398,14 +417,20 @@ impl History {
         Some(self.blocks.partition_point(|block| block.first <= number) - 1)
     }
 
-    pub fn entry<A: Access>(&self, number: u64, access: A) -> Result<Option<Entry<'_>>, A::Error> {
+    pub fn entry<A: PageAccess>(
+        &self,
+        number: u64,
+        access: A,
+    ) -> Result<Option<Entry<'_>>, A::Error> {
         let Some(index) = self.block_index(number) else { return Ok(None) };
         let block = self.paging.load(&self.blocks[index], access)?;
-        Ok(Some(block.entry((number - block.first) as usize)))
+        let entry = block.entry((number - block.first) as usize);
+        access.on_record(entry.body.len())?;
+        Ok(Some(entry))
     }
 
     /// A cursor over entry `number` and all later entries.
-    pub fn entries_from<A: Access>(
+    pub fn entries_from<A: PageAccess>(
         &self,
         number: u64,
         access: A,
@@ -417,8 +442,8 @@ impl History {
 
     /// A cursor over the entries that create or delete a key, starting at entry `number`. Blocks
     /// that were loaded from disk do not record which entries these are, so all their entries are
-    /// returned.
-    pub fn lifecycle_entries<A: Access>(
+    /// returned. The footprint of this cursor therefore differs between members.
+    pub fn lifecycle_entries<A: PageAccess>(
         &self,
         number: u64,
         access: A,
@@ -436,7 +461,7 @@ impl History {
 
     /// A cursor over some of the entries from `number` on. `select` receives each block with the
     /// position of the first such entry in it, and returns the positions to visit.
-    fn select_entries<'a, A: Access, P: Iterator<Item = usize>>(
+    fn select_entries<'a, A: PageAccess, P: Iterator<Item = usize>>(
         &'a self,
         number: u64,
         access: A,
@@ -444,19 +469,24 @@ impl History {
     ) -> impl Cursor<Item = Entry<'a>, Error = A::Error> {
         let mut next_index =
             self.block_index(number.max(self.first())).unwrap_or(self.blocks.len());
-        let mut current = None::<(&Block, P)>;
+        let mut current = None::<(&Block, std::iter::Peekable<P>)>;
 
         cursor_from_fn(move || {
             loop {
                 if let Some((block, positions)) = &mut current
-                    && let Some(position) = positions.next()
+                    && let Some(&position) = positions.peek()
                 {
-                    return Ok(Some(block.entry(position)));
+                    let entry = block.entry(position);
+                    access.on_record(entry.body.len())?;
+                    positions.next();
+                    return Ok(Some(entry));
                 }
 
                 let Some(block) = self.blocks.get(next_index) else { return Ok(None) };
+                access.on_work(RECORD_COST)?;
                 let block = self.paging.load(block, access)?;
-                current = Some((block, select(block, number.saturating_sub(block.first) as usize)));
+                let positions = select(block, number.saturating_sub(block.first) as usize);
+                current = Some((block, positions.peekable()));
                 next_index += 1;
             }
         })
@@ -464,11 +494,13 @@ impl History {
 
     /// Binary-searches for the number of the first entry for which `is_before` returns false. That
     /// function may read only the first eight bytes of a body.
-    pub fn partition_point<A: Access>(
+    pub fn partition_point<A: PageAccess>(
         &self,
         access: A,
         is_before: impl Fn(&[u8]) -> bool,
     ) -> Result<u64, A::Error> {
+        access.on_work(RECORD_COST)?;
+
         let block_count = self.blocks.partition_point(|block| is_before(block.first_body()));
         let Some(block) = block_count.checked_sub(1).map(|index| &self.blocks[index]) else {
             return Ok(self.first());
@@ -519,10 +551,17 @@ impl History {
     }
 
     /// Follows the predecessors of entry `number`, and returns the lowest entry number reached that
-    /// is not less than `limit`. Adds the number of links followed to `steps`. Passing n
+    /// is not less than `limit`. Charges each link that it follows. Passing n
     /// predecessors takes about 2 log2 n steps, plus up to `links::UNLINKED_MAX` steps for the
     /// newest entries, which have no skip pointers yet.
-    pub fn walk_back(&self, number: u64, limit: u64, steps: &mut usize) -> u64 {
+    pub fn walk_back(&self, number: u64, limit: u64, meter: &Meter) -> u64 {
+        let mut steps = 0;
+        let oldest = self.raw_walk_back(number, limit, &mut steps);
+        meter.charge_each(Rate::ITEM, steps);
+        oldest
+    }
+
+    pub(crate) fn raw_walk_back(&self, number: u64, limit: u64, steps: &mut usize) -> u64 {
         if let Some(links) = self.view_links.as_deref().or((!self.is_view).then_some(&self.links)) {
             return links.walk_back(number, limit, steps);
         }

@@ -1,5 +1,7 @@
 //! Describes leaves of which no intact copy exists, and the error of a read that needs one.
 
+use quorate_base::meter::Exhausted;
+
 use crate::RealmId;
 use crate::location::PartId;
 use crate::table::KEY_MAX;
@@ -131,6 +133,8 @@ pub enum ReadError {
         .0.as_ref().map_or("some records".into(), ToString::to_string)
     )]
     Lost(Option<Box<LostRange>>),
+    #[error(transparent)]
+    Exhausted(#[from] Exhausted),
 }
 
 impl ReadError {

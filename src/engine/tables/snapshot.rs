@@ -24,7 +24,7 @@ mod measure;
 pub use measure::SizeCalculator;
 use quorate_base::{Block, BlockMut, Index, PAGE, checksum};
 
-use super::access::{Access, AlwaysOk, REQUIRED};
+use super::access::{AlwaysOk, PageAccess, REQUIRED};
 use super::history::{self, FrozenHistory, History};
 use super::location::PartId;
 use super::table::{Builder, FrozenTable, Key, LeafImage, OutOfOrder, Table};
@@ -203,7 +203,7 @@ impl SnapshotEncoder {
     }
 
     /// Like `advance`, with the given access.
-    pub fn try_advance<A: Access>(
+    pub fn try_advance<A: PageAccess>(
         &mut self,
         max_records: usize,
         access: A,

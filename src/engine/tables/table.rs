@@ -10,6 +10,9 @@
 //! For checkpoints, a table tracks its changed leaves (`changes`), and its leaves may be on disk
 //! only (`paging`). A realm reads such a table as a [`PagedTable`], whose reads can fail.
 //!
+//! The methods for realms take a meter or an access, and are in `metered`. The `raw_` methods here
+//! charge nothing, and serve only this crate.
+//!
 //! A table supports neither transactions nor iterators that survive a write.
 
 mod changes;
@@ -23,6 +26,7 @@ mod leaf;
 mod leaf_requests;
 mod load;
 mod lost;
+mod metered;
 mod page;
 mod page_pool;
 mod paged;
@@ -56,10 +60,11 @@ use prefetch::PathCache;
 pub(crate) use prefetch::prefetch_line;
 pub use prefetch::prefetch_lines;
 use quorate_base::checksum::{hash64, hash128_seeded};
+use quorate_base::work::RECORD_COST;
 use triomphe::Arc;
 pub use unordered::UnorderedScan;
 
-use crate::access::{Access, AlwaysOk, Cursor, REQUIRED};
+use crate::access::{AlwaysOk, Cursor, PageAccess, REQUIRED, Unmetered};
 
 /// The longest key, in bytes. `TableKey` enforces it.
 pub const KEY_MAX: usize = 32 * 1024;
@@ -77,7 +82,7 @@ pub const PREFETCH_KEYS_MAX: usize = 16;
 /// A record's key and value.
 pub type KeyValue<'a> = (Key<'a>, &'a [u8]);
 
-/// An ordered map. Its reads cannot fail, so they are meant for tables that are never evicted.
+/// An ordered map. Its point reads cannot fail, so they are meant for tables that are never evicted.
 /// Tools may use them on any table, because they read an evicted leaf as a command does.
 #[derive(Default)]
 pub struct Table {
@@ -161,13 +166,17 @@ impl Table {
     }
 
     #[inline]
-    fn page<'a, A: Access>(&'a self, leaf: &'a Leaf, access: A) -> Result<PageView<'a>, A::Error> {
+    fn page<'a, A: PageAccess>(
+        &'a self,
+        leaf: &'a Leaf,
+        access: A,
+    ) -> Result<PageView<'a>, A::Error> {
         self.pool.paging.page(leaf, access)
     }
 
     /// The page whose key range covers `key`.
     #[inline]
-    fn find_page<A: Access>(&self, key: &[u8], access: A) -> Result<PageView<'_>, A::Error> {
+    fn find_page<A: PageAccess>(&self, key: &[u8], access: A) -> Result<PageView<'_>, A::Error> {
         let mut node = match &self.root {
             Node::Leaf(leaf) => return self.page(leaf, access),
             Node::Inner(inner) => inner,
@@ -183,34 +192,36 @@ impl Table {
     }
 
     #[inline]
-    pub fn get(&self, key: &[u8]) -> Option<&[u8]> {
+    pub(crate) fn raw_get(&self, key: &[u8]) -> Option<&[u8]> {
         self.try_get(key, REQUIRED).always_ok()
     }
 
     #[inline]
-    fn try_get<A: Access>(&self, key: &[u8], access: A) -> Result<Option<&[u8]>, A::Error> {
-        if let Some(value) = self.cached_value(key) {
-            return Ok(Some(value));
-        }
-        let page = self.find_page(key, access)?;
-        Ok(page.find(key).ok().map(|index| page.value(index)))
+    fn try_get<A: PageAccess>(&self, key: &[u8], access: A) -> Result<Option<&[u8]>, A::Error> {
+        let value = match self.cached_value(key) {
+            Some(value) => Some(value),
+            None => {
+                let page = self.find_page(key, access)?;
+                page.find(key).ok().map(|index| page.value(index))
+            }
+        };
+
+        access.on_record(key.len() + value.map_or(0, <[u8]>::len))?;
+        Ok(value)
     }
 
-    /// The first record whose key is not less than `key`.
     #[inline]
-    pub fn first_from(&self, key: &[u8]) -> Option<KeyValue<'_>> {
-        self.try_first_from(key, REQUIRED).always_ok()
-    }
-
-    #[inline]
-    fn try_first_from<A: Access>(
+    fn try_first_from<A: PageAccess>(
         &self,
         key: &[u8],
         access: A,
     ) -> Result<Option<KeyValue<'_>>, A::Error> {
+        access.on_work(RECORD_COST)?;
+
         let page = self.find_page(key, access)?;
         let (Ok(index) | Err(index)) = page.find(key);
         if index < page.count() {
+            access.on_record(page.key(index).len() + page.value(index).len())?;
             return Ok(Some((page.key(index), page.value(index))));
         }
 
@@ -222,12 +233,9 @@ impl Table {
         }
     }
 
-    /// Counts the records whose keys are less than `key`, without visiting those records.
-    pub fn rank(&self, key: &[u8]) -> u64 {
-        self.try_rank(key, REQUIRED).always_ok()
-    }
+    fn try_rank<A: PageAccess>(&self, key: &[u8], access: A) -> Result<u64, A::Error> {
+        access.on_work(RECORD_COST)?;
 
-    fn try_rank<A: Access>(&self, key: &[u8], access: A) -> Result<u64, A::Error> {
         let rank_in_leaf = |leaf: &Leaf| {
             let (Ok(index) | Err(index)) = self.page(leaf, access)?.find(key);
             Ok(index as u64)
@@ -250,12 +258,7 @@ impl Table {
         }
     }
 
-    /// Counts the records from `from` up to, but not including, `end`.
-    pub fn count_range(&self, from: &[u8], end: Option<&[u8]>) -> u64 {
-        self.try_count_range(from, end, REQUIRED).always_ok()
-    }
-
-    fn try_count_range<A: Access>(
+    fn try_count_range<A: PageAccess>(
         &self,
         from: &[u8],
         end: Option<&[u8]>,
@@ -263,15 +266,6 @@ impl Table {
     ) -> Result<u64, A::Error> {
         let end_rank = end.map_or(Ok(self.count), |end| self.try_rank(end, access))?;
         Ok(end_rank.saturating_sub(self.try_rank(from, access)?))
-    }
-
-    /// Counts the records whose keys start with `prefix`.
-    pub fn count_prefix(&self, prefix: &[u8]) -> u64 {
-        self.count_range(prefix, prefix_end(prefix).as_deref())
-    }
-
-    pub fn contains(&self, key: &[u8]) -> bool {
-        self.get(key).is_some()
     }
 
     /// The path to `key`, or to where it would be inserted.
@@ -315,7 +309,7 @@ impl Table {
     }
 
     /// Writes a record. Returns true if the key already existed.
-    pub fn put<'k>(&mut self, key: impl Into<TableKey<'k>>, value: &[u8]) -> bool {
+    pub(crate) fn raw_put<'k>(&mut self, key: impl Into<TableKey<'k>>, value: &[u8]) -> bool {
         let TableKey(key) = key.into();
         let path = self.path_to(key);
         self.put_at(path, key, value)
@@ -323,7 +317,7 @@ impl Table {
 
     /// Performs a read-modify-write with a single lookup. `build` receives the old value, if any,
     /// and the buffer `value`, in which it must leave the new value.
-    pub fn put_with(
+    pub(crate) fn raw_put_with(
         &mut self,
         TableKey(key): TableKey<'_>,
         value: &mut Vec<u8>,
@@ -380,8 +374,8 @@ impl Table {
     }
 
     /// Removes a record. Returns false if the key did not exist.
-    pub fn remove(&mut self, key: &[u8]) -> bool {
-        let Some(value) = self.get(key) else { return false };
+    pub(crate) fn raw_remove(&mut self, key: &[u8]) -> bool {
+        let Some(value) = self.raw_get(key) else { return false };
         let old_hash = record_hash(hash64(key), value);
         let len = key.len() + value.len();
 
@@ -417,21 +411,21 @@ impl Table {
     }
 
     /// Iterates over the records in ascending key order, starting at `from`.
-    pub fn ascend(&self, from: Bound<&[u8]>) -> Ascend<'_> {
+    pub(crate) fn raw_ascend(&self, from: Bound<&[u8]>) -> Ascend<'_, Unmetered> {
         Ascend::new(self, from, REQUIRED).always_ok()
     }
 
     /// Iterates over the records in descending key order, starting at `from`.
-    pub fn descend(&self, from: Bound<&[u8]>) -> Descend<'_> {
+    pub(crate) fn raw_descend(&self, from: Bound<&[u8]>) -> Descend<'_, Unmetered> {
         Descend::new(self, from, REQUIRED).always_ok()
     }
 
     /// The records whose keys start with `prefix`.
-    pub fn scan_prefix<'a>(
+    pub(crate) fn raw_scan_prefix<'a>(
         &'a self,
         prefix: &'a [u8],
     ) -> impl Iterator<Item = (Key<'a>, &'a [u8])> {
-        self.ascend(Bound::Included(prefix)).take_while(move |(key, _)| key.starts_with(prefix))
+        self.raw_ascend(Bound::Included(prefix)).take_while(move |(key, _)| key.starts_with(prefix))
     }
 
     /// Returns a copy-on-write view that supports random access. Takes constant time.

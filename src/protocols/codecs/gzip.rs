@@ -1,7 +1,17 @@
 //! Streaming gzip compression. Each part of a stream is compressed independently, so a stream keeps
 //! only its checksum between parts. Any number of streams can therefore share one compressor.
 
+use std::io::Read;
+
+use flate2::read::GzDecoder;
 use flate2::{Compress, Compression, Crc, FlushCompress, Status};
+use quorate_base::meter::{Exhausted, Meter, Rate};
+
+/// The work of setting up or resetting the state of a compressor or a decompressor.
+const SETUP_COST: usize = 16 << 10;
+
+/// The bytes that `decompress` produces between two checks of its meter.
+const STEP_BYTES: usize = 32 << 10;
 
 /// The gzip header: deflate, no file name, no timestamp, unknown operating system.
 const HEADER: &[u8] = &[0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
@@ -43,10 +53,12 @@ impl GzipStream {
         part: &[u8],
         is_last: bool,
         out: &mut Vec<u8>,
+        meter: &Meter,
     ) {
         if !std::mem::replace(&mut self.has_written_header, true) {
             out.extend_from_slice(HEADER);
         }
+        meter.charge(SETUP_COST + Rate::COMPRESS.cost(part.len()));
         self.crc.update(part);
         compressor.compress(part, is_last, out);
         if is_last {
@@ -56,10 +68,33 @@ impl GzipStream {
     }
 }
 
+/// Decompresses a stream. Returns `None` if it is malformed. Stops once the result is longer than
+/// `size_max`, so the caller must check its length.
+pub fn decompress(
+    bytes: &[u8],
+    size_max: usize,
+    meter: &Meter,
+) -> Result<Option<Vec<u8>>, Exhausted> {
+    // Empty blocks cost time without producing output.
+    meter.try_charge(SETUP_COST + Rate::RECORD.cost(bytes.len()) / 4)?;
+
+    let mut decoder = GzDecoder::new(bytes);
+    let mut out = Vec::new();
+    while out.len() <= size_max {
+        let Ok(len) = decoder.by_ref().take(STEP_BYTES as u64).read_to_end(&mut out) else {
+            return Ok(None);
+        };
+        meter.try_charge_each(Rate::DECOMPRESS, len)?;
+        meter.reserve(len)?;
+        if len < STEP_BYTES {
+            break;
+        }
+    }
+    Ok(Some(out))
+}
+
 #[cfg(test)]
 mod tests {
-    use std::io::Read;
-
     use super::*;
 
     #[test]
@@ -72,13 +107,30 @@ mod tests {
             let mut gzip_bytes = Vec::new();
             let part_count = text.chunks(part_len).count();
             for (index, part) in text.chunks(part_len).enumerate() {
-                gzip.put(&mut compressor, part, index + 1 == part_count, &mut gzip_bytes);
+                gzip.put(
+                    &mut compressor,
+                    part,
+                    index + 1 == part_count,
+                    &mut gzip_bytes,
+                    &Meter::unlimited(),
+                );
             }
             assert!(gzip_bytes.len() < text.len() * 2 / 3);
             let mut plain_text = Vec::new();
-            flate2::read::GzDecoder::new(&gzip_bytes[..]).read_to_end(&mut plain_text).unwrap();
+            GzDecoder::new(&gzip_bytes[..]).read_to_end(&mut plain_text).unwrap();
             assert!(plain_text == text, "in parts of {part_len}");
         }
+    }
+
+    #[test]
+    fn decompression_stops_at_the_turn_limit() {
+        let text = vec![0; 3 << 20];
+        let mut bytes = Vec::new();
+        let meter = Meter::unlimited();
+        GzipStream::default().put(&mut Compressor::default(), &text, true, &mut bytes, &meter);
+
+        assert_eq!(decompress(&bytes, usize::MAX, &Meter::for_turn(0)), Err(Exhausted::Turn));
+        assert!(decompress(&bytes, usize::MAX, &meter) == Ok(Some(text)));
     }
 
     #[test]
@@ -86,10 +138,10 @@ mod tests {
         let mut compressor = Compressor::default();
         let mut gzip = GzipStream::default();
         let mut gzip_bytes = Vec::new();
-        gzip.put(&mut compressor, b"hello", false, &mut gzip_bytes);
-        gzip.put(&mut compressor, b"", true, &mut gzip_bytes);
+        gzip.put(&mut compressor, b"hello", false, &mut gzip_bytes, &Meter::unlimited());
+        gzip.put(&mut compressor, b"", true, &mut gzip_bytes, &Meter::unlimited());
         let mut plain_text = String::new();
-        flate2::read::GzDecoder::new(&gzip_bytes[..]).read_to_string(&mut plain_text).unwrap();
+        GzDecoder::new(&gzip_bytes[..]).read_to_string(&mut plain_text).unwrap();
         assert_eq!(plain_text, "hello");
     }
 }

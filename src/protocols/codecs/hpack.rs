@@ -5,6 +5,8 @@
 
 use std::collections::VecDeque;
 
+use quorate_base::meter::Rate;
+
 use super::DecodeError;
 use super::hpack_tables::{HUFFMAN_CODE_BITS, STATIC_TABLE};
 use super::protobuf::{put_varint, take_varint};
@@ -19,6 +21,8 @@ const BLOCK_MAX: usize = 256 << 10;
 /// The decoder of one connection, with its dynamic table.
 #[derive(Default)]
 pub struct Decoder {
+    /// The work since the last call of `take_work`.
+    work: usize,
     /// The dynamic table, newest entry first.
     entries: VecDeque<Entry>,
     table_bytes: usize,
@@ -50,6 +54,10 @@ impl Decoder {
         self.table_bytes + self.scratch.capacity()
     }
 
+    pub(crate) fn take_work(&mut self) -> usize {
+        std::mem::take(&mut self.work)
+    }
+
     /// Calls `on_header` with every name and value of a complete block. After an error the
     /// connection must close, because the dynamic table no longer matches the peer's.
     pub fn decode(
@@ -61,6 +69,7 @@ impl Decoder {
         // allows any use of the static table, but only a few repetitions of large dynamic entries.
         let mut decoded_bytes = 0;
         let decoded_max = BLOCK_MAX.min(3 * DEFAULT_TABLE_BYTES + 64 * block.len());
+        self.work = self.work.saturating_add(Rate::DECOMPRESS.cost(block.len()));
         while let Some(&first_byte) = block.first() {
             if first_byte & 0x80 != 0 {
                 let index =
@@ -103,6 +112,8 @@ impl Decoder {
                 return Err(decode_error("the headers are too large"));
             }
         }
+
+        self.work = self.work.saturating_add(decoded_bytes);
         Ok(())
     }
 

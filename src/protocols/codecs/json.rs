@@ -8,6 +8,7 @@ use base64::Engine;
 use base64::alphabet;
 use base64::display::Base64Display;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use quorate_base::meter::{Exhausted, Meter, Rate};
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
@@ -32,12 +33,57 @@ const LENIENT_CONFIG: GeneralPurposeConfig = GeneralPurposeConfig::new()
 const STANDARD: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, LENIENT_CONFIG);
 const URL_SAFE: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, LENIENT_CONFIG);
 
+/// An estimate of the memory that a parsed value or name needs, besides its text.
+const ITEM_BYTES: usize = 64;
+
+/// Charges the work and reserves the memory for parsing `text` into a tree, and for one pass over
+/// that tree. It fails before the parser has allocated anything.
+pub fn charge_parsing(text: &[u8], meter: &Meter) -> Result<(), Exhausted> {
+    meter.try_charge_each(Rate::PARSE, text.len())?;
+
+    let item_count = count_items(text);
+    meter.try_charge_each(Rate::RECORD, item_count)?;
+    meter.reserve(text.len() + item_count * ITEM_BYTES)
+}
+
+/// Estimates the number of values and names. An object counts as several, because it allocates a
+/// node of a map.
+fn count_items(text: &[u8]) -> usize {
+    let mut count = 1;
+    let mut is_in_string = false;
+    let mut bytes = text.iter();
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'"' => is_in_string = !is_in_string,
+            b'\\' => _ = bytes.next(),
+            _ if is_in_string => {}
+            b',' | b':' | b'[' => count += 1,
+            b'{' => count += 8,
+            _ => {}
+        }
+    }
+    count
+}
+
+/// Parses one JSON value. The inner result says whether the text is valid.
+pub fn from_slice<'a, T: Deserialize<'a>>(
+    text: &'a [u8],
+    meter: &Meter,
+) -> Result<serde_json::Result<T>, Exhausted> {
+    charge_parsing(text, meter)?;
+    Ok(serde_json::from_slice(text))
+}
+
 /// Parses a sequence of JSON values. Duplicate keys are an error, because parsers disagree on which
 /// one wins.
-pub fn parse_values(text: &[u8]) -> impl Iterator<Item = Result<Value, serde_json::Error>> {
-    serde_json::Deserializer::from_slice(text)
-        .into_iter::<StrictValue>()
-        .map(|value| value.map(|value| value.0))
+pub fn parse_values<'a>(
+    text: &'a [u8],
+    meter: &Meter,
+) -> Result<impl Iterator<Item = serde_json::Result<Value>> + use<'a>, Exhausted> {
+    charge_parsing(text, meter)?;
+
+    let values = serde_json::Deserializer::from_slice(text).into_iter::<StrictValue>();
+    Ok(values.map(|value| value.map(|value| value.0)))
 }
 
 struct StrictValue(Value);
@@ -262,9 +308,10 @@ fn integral_float(value: &Value) -> Option<i64> {
 
 /// Converts a protobuf message to the text of a JSON object, with its fields in the order of the
 /// schema.
-pub fn from_protobuf(schema: &Schema, message: &[u8]) -> String {
+pub fn from_protobuf(schema: &Schema, message: &[u8], meter: &Meter) -> String {
     let mut out = String::new();
     write_object(schema, message, &mut out);
+    meter.charge(Rate::PARSE.cost(message.len()) + Rate::ENCODE.cost(out.len()));
     out
 }
 
@@ -353,7 +400,7 @@ mod tests {
         let convert = |schema, value: &Value| {
             let mut message = Vec::new();
             to_protobuf(schema, value, &mut message).unwrap();
-            from_protobuf(schema, &message)
+            from_protobuf(schema, &message, &Meter::unlimited())
         };
         let response = json!({
             "header": { "cluster_id": "18446744073709551615", "revision": "-5" },
@@ -383,9 +430,19 @@ mod tests {
     fn consecutive_values_are_parsed_and_duplicate_fields_are_rejected() {
         let text = r#"{"a":[1,-2,0.5,null,true,"x"]} {"b":{}}"#;
         let expected = [json!({ "a": [1, -2, 0.5, null, true, "x"] }), json!({ "b": {} })];
-        assert_eq!(parse_values(text.as_bytes()).collect::<Result<Vec<_>, _>>().unwrap(), expected);
-        let error =
-            parse_values(br#"{"a":{"b":1,"b":1}}"#).next().unwrap().unwrap_err().to_string();
+        assert_eq!(
+            parse_values(text.as_bytes(), &Meter::unlimited())
+                .unwrap()
+                .collect::<Result<Vec<_>, _>>()
+                .unwrap(),
+            expected
+        );
+        let error = parse_values(br#"{"a":{"b":1,"b":1}}"#, &Meter::unlimited())
+            .unwrap()
+            .next()
+            .unwrap()
+            .unwrap_err()
+            .to_string();
         assert!(error.starts_with("duplicate field \"b\""), "{error}");
     }
 

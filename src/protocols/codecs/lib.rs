@@ -4,6 +4,9 @@
 //! front of a byte slice, or reports that it needs more input. A `put` function appends to a
 //! `Vec<u8>`.
 //!
+//! A function takes a meter if it can cost much more than receiving its input did. The edge charges
+//! each received byte, which covers the HTTP/1.1 parser and the plain protobuf readers.
+//!
 //! | area | modules |
 //! |---|---|
 //! | HTTP/1.1 | [`http1`] (server side), [`response`] (client side), [`chunks`] |

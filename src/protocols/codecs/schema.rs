@@ -6,6 +6,8 @@
 
 use std::ops::RangeInclusive;
 
+use quorate_base::meter::{Meter, Rate};
+
 use crate::protobuf::{Message, Value, fields, put_field, put_number_always};
 
 /// Describes the fields of a message.
@@ -64,15 +66,16 @@ impl Schema {
     }
 
     /// Checks that a message is well-formed, without allocating. The schema must not be recursive.
-    pub fn validate(&self, message: &[u8]) -> Result<(), InvalidMessage> {
+    pub fn validate(&self, message: &[u8], meter: &Meter) -> Result<(), InvalidMessage> {
         let mut reader = fields(message);
         for (number, value) in &mut reader {
+            meter.charge_each(Rate::ITEM, 1);
             match (self.kind_of(number), value) {
                 (Some(Kind::Text), Value::Bytes(text)) if str::from_utf8(text).is_err() => {
                     return Err(InvalidMessage::Utf8);
                 }
                 (Some(Kind::Message(schema)), Value::Bytes(nested_message)) => {
-                    schema().validate(nested_message)?
+                    schema().validate(nested_message, meter)?
                 }
                 _ => {}
             }
@@ -86,10 +89,12 @@ impl Schema {
         &self,
         message: &[u8],
         remaining_fields: &mut usize,
+        meter: &Meter,
     ) -> Result<Vec<u8>, InvalidMessage> {
         let mut reader = fields(message);
         let mut out = Vec::new();
         for (number, value) in &mut reader {
+            meter.charge_each(Rate::ITEM, 1);
             let Some(kind) = self.kind_of(number) else { continue };
             *remaining_fields =
                 remaining_fields.checked_sub(1).ok_or(InvalidMessage::TooManyFields)?;
@@ -101,7 +106,7 @@ impl Schema {
                     put_field(
                         &mut out,
                         number,
-                        &schema().copy_known_fields(nested_message, remaining_fields)?,
+                        &schema().copy_known_fields(nested_message, remaining_fields, meter)?,
                     );
                 }
                 (
@@ -123,9 +128,9 @@ impl Schema {
 /// An empty element of a repeated field takes two bytes on the wire and at least 24 in memory, so
 /// this function limits the number of fields before prost sees them. It ignores a field with the
 /// wrong wire type, as Go's library does and prost does not.
-pub fn decode_untrusted<M: HasSchema>(message: &[u8]) -> Result<M, InvalidMessage> {
+pub fn decode_untrusted<M: HasSchema>(message: &[u8], meter: &Meter) -> Result<M, InvalidMessage> {
     let mut remaining_fields = FIELDS_MAX;
-    let known_fields = M::schema().copy_known_fields(message, &mut remaining_fields)?;
+    let known_fields = M::schema().copy_known_fields(message, &mut remaining_fields, meter)?;
     // The copy is well-formed, so decoding can fail only on a string that is not UTF-8.
     M::decode(&known_fields[..]).map_err(|_| InvalidMessage::Utf8)
 }
@@ -277,9 +282,13 @@ mod tests {
             (&[0x08, 1, 0x1a, 2, 0x0a, 0], Ok(())),
             (&[0x0a], Err(InvalidMessage::WireFormat)),
         ] {
-            assert_eq!(AuthUserAddRequest::schema().validate(bytes), expected, "{bytes:?}");
             assert_eq!(
-                decode_untrusted::<AuthUserAddRequest>(bytes).map(drop),
+                AuthUserAddRequest::schema().validate(bytes, &Meter::unlimited()),
+                expected,
+                "{bytes:?}"
+            );
+            assert_eq!(
+                decode_untrusted::<AuthUserAddRequest>(bytes, &Meter::unlimited()).map(drop),
                 expected,
                 "{bytes:?}"
             );
@@ -291,7 +300,7 @@ mod tests {
         let decode = |count| {
             let request =
                 MemberAddRequest { peer_urls: vec![String::new(); count], is_learner: false };
-            decode_untrusted::<MemberAddRequest>(&request.encode_to_vec())
+            decode_untrusted::<MemberAddRequest>(&request.encode_to_vec(), &Meter::unlimited())
                 .map(|request| request.peer_urls.len())
         };
         assert_eq!(decode(FIELDS_MAX), Ok(FIELDS_MAX));

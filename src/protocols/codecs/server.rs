@@ -8,6 +8,8 @@ mod split;
 
 use std::borrow::Cow;
 
+use quorate_base::meter::Meter;
+
 use memory::MemoryMeter;
 pub use memory::MemoryUsage;
 use split::split_data_frame;
@@ -190,6 +192,17 @@ impl<C> Server<C> {
     /// Consumes frames from `input` until one yields an event. Writes acknowledgements and window
     /// updates to `out`.
     pub fn next_event<'a, H: HeaderSink>(
+        &mut self,
+        input: &mut &'a [u8],
+        out: &mut Vec<u8>,
+        meter: &Meter,
+    ) -> Result<Event<'a, H>, ConnectionError> {
+        let event = self.read_frames(input, out);
+        meter.charge(self.decoder.take_work());
+        event
+    }
+
+    fn read_frames<'a, H: HeaderSink>(
         &mut self,
         input: &mut &'a [u8],
         out: &mut Vec<u8>,

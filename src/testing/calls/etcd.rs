@@ -7,6 +7,7 @@ use std::io::Read;
 use flate2::Compression;
 use flate2::bufread::GzEncoder;
 use quorate_base::Rng;
+use quorate_base::meter::Meter;
 use quorate_codecs::client::{self, GrpcEvent};
 use quorate_codecs::etcd::{AuthNameRequest, AuthenticateRequest, AuthenticateResponse, rpc};
 use quorate_codecs::http2::{frame, put_frame_header, put_reset};
@@ -337,7 +338,8 @@ impl RandomClient for GatewayClient {
         }
         let path = format!("/v3/{}", dict.pick_call(rng, schema::PATHS));
         let layout = schema::call(&path).expect("the path is from the gateway's table").request;
-        let body = json::from_protobuf(layout, &random_message(layout, rng, dict));
+        let body =
+            json::from_protobuf(layout, &random_message(layout, rng, dict), &Meter::unlimited());
         out.extend_from_slice(format_request("POST", &path, &self.authorization, &body).as_bytes());
         format!("POST {path}")
     }

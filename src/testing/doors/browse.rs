@@ -3,6 +3,7 @@
 use quorate_all_protocols::protocols;
 use quorate_api::browse::{Browser, ROWS_MAX, StateView};
 use quorate_api::{ApplyContext, ApplyResult, Effects, Machine, core};
+use quorate_base::meter::Meter;
 use quorate_consul::realm::acl::AclKind;
 use quorate_consul::realm::ops::{Op as CatalogOp, Verb, WRITE};
 use quorate_consul::realm::permissions::Caller;
@@ -55,7 +56,7 @@ fn apply_as(
     let envelope = Envelope { realm, kind, session, ..Envelope::default() };
     let command = Command { envelope, payload };
     let mut effects = Effects::new(true);
-    while machine.apply(&ApplyContext::default(), &command, true, &mut effects)
+    while machine.apply(&ApplyContext::default(), &command, true, &mut effects, &Meter::unlimited())
         != Ok(ApplyResult::Done)
     {}
     effects.reply

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, TryRecvError};
 
-use quorate_api::{ApplyContext, CurrentViews, Effects, Machine, QueryBudget};
+use quorate_api::{ApplyContext, CurrentViews, Effects, Machine, Meter};
 use quorate_base::Index;
 use quorate_frames::reply::Reply;
 use quorate_kv::ops::{RangeParams, RangeResult};
@@ -16,8 +16,15 @@ fn put(machine: &mut Machine, value: u64) {
     ops::write_put(&mut payload, b"k", &value.to_le_bytes(), 0, 0);
     let envelope = Envelope { realm: Kv::ID, kind: ops::WRITE, ..Envelope::default() };
     let command = Command { envelope, payload: &payload };
-    let _ =
-        machine.apply(&ApplyContext::default(), &command, false, &mut Effects::default()).unwrap();
+    let _ = machine
+        .apply(
+            &ApplyContext::default(),
+            &command,
+            false,
+            &mut Effects::default(),
+            &Meter::unlimited(),
+        )
+        .unwrap();
 }
 
 fn get(view: &CurrentViews) -> u64 {
@@ -25,7 +32,7 @@ fn get(view: &CurrentViews) -> u64 {
     let mut buffer = Vec::new();
     ops::write_range(&mut query, b"k", b"", &RangeParams::default());
     let view = view.get(Kv::ID).unwrap();
-    assert!(view.read(&quorate_api::Query::new(&query), &mut QueryBudget::default(), &mut buffer));
+    assert!(view.read(&quorate_api::Query::new(&query, &Meter::unlimited()), &mut buffer));
     let record = RangeResult::parse(Reply::parse(&buffer).unwrap().body).unwrap().first().unwrap();
     u64::from_le_bytes(record.value.try_into().unwrap())
 }

@@ -181,7 +181,7 @@ impl Protocol for Server {
 }
 
 mod tests {
-    use quorate_api::{ApplyContext, Effects, Machine};
+    use quorate_api::{ApplyContext, Effects, Machine, Meter};
     use quorate_base::{BootCount, Index, Nanos, NodeId};
     use quorate_tables::Command;
 
@@ -208,11 +208,12 @@ mod tests {
 
         let origin = Origin::new(NodeId(1), 0, BootCount(1));
         let mut doors = Doors::default().with(Server.new_door(origin));
+        let meter = Meter::unlimited();
         let mut pending = PendingRequests::new(origin, Default::default());
         let conn = ConnId { slot: 0, generation: 1 };
         let mut link = Link::default();
         let mut machine = Machine::new(&protocols.realms());
-        let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending);
+        let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending, &meter);
         let session = doors.open(&mut cx, LISTENER, address, None).unwrap();
         assert_eq!(
             doors.on_bytes(session, &mut cx, b"set a 0 0 5\r\nhel").bytes,
@@ -225,9 +226,15 @@ mod tests {
         let context = ApplyContext { index: Index(1), level: 1, ..ApplyContext::default() };
         let mut effects = Effects::new(true);
         let _ = machine
-            .apply(&context, &Command::decode_all(&commands).next().unwrap(), true, &mut effects)
+            .apply(
+                &context,
+                &Command::decode_all(&commands).next().unwrap(),
+                true,
+                &mut effects,
+                &meter,
+            )
             .unwrap();
-        let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending);
+        let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending, &meter);
         doors.on_outcome(
             session,
             &mut cx,
@@ -238,7 +245,7 @@ mod tests {
 
         let mut reply = Vec::new();
         machine.read(Kv::ID, &pending.reads.unsent(Consistency::Linearizable).bytes, &mut reply);
-        let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending);
+        let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending, &meter);
         doors.on_read_result(session, &mut cx, 0, ReadResult::Reply(&reply));
         assert_eq!(cx.out(), b"ERROR\r\nSTORED\r\nVALUE a 0 5\r\nhello\r\nEND\r\n");
     }

@@ -6,6 +6,7 @@ use std::time::SystemTime;
 
 use quorate_api::level::TEST_FEATURE_LEVEL;
 use quorate_api::{ApplyContext, Effects, Machine, core};
+use quorate_base::meter::Meter;
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{ClusterId, Index};
 use quorate_observe::date;
@@ -158,7 +159,15 @@ fn backup_at_level(level: u16) -> Vec<u8> {
     let envelope =
         Envelope { realm: RealmId::CORE, kind: core::RAISE_LEVEL, ..Envelope::default() };
     let command = Command { envelope, payload: &level.to_le_bytes() };
-    _ = machine.apply(&ApplyContext::default(), &command, false, &mut Effects::new(false)).unwrap();
+    _ = machine
+        .apply(
+            &ApplyContext::default(),
+            &command,
+            false,
+            &mut Effects::new(false),
+            &Meter::unlimited(),
+        )
+        .unwrap();
 
     let base = Base { index: Index(1), ..Base::default() };
     let mut encoder = machine.freeze(base.index);

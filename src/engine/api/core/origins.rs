@@ -1,5 +1,6 @@
 //! Admits each command of an edge once, and in order.
 
+use quorate_base::meter::Meter;
 use quorate_base::{BootCount, NodeId, Origin};
 use quorate_tables::Table;
 
@@ -38,8 +39,8 @@ struct OriginCounter {
 }
 
 /// The boot counts of a node, the current one last.
-pub fn boots(table: &Table, node: NodeId) -> Vec<BootCount> {
-    let record = table.get(&[tag::BOOTS, node.0]).unwrap_or_default();
+pub fn boots(table: &Table, node: NodeId, meter: &Meter) -> Vec<BootCount> {
+    let record = table.get(&[tag::BOOTS, node.0], meter).unwrap_or_default();
     record.chunks(8).filter_map(decode_u64).map(BootCount).collect()
 }
 
@@ -47,7 +48,13 @@ impl Origins {
     /// Admits a command if it has the next sequence number of its origin. The leader's own commands
     /// have no origin and are always admitted.
     #[inline]
-    pub fn admit(&mut self, table: &mut Table, origin: Origin, sequence: u64) -> Admission {
+    pub fn admit(
+        &mut self,
+        table: &mut Table,
+        origin: Origin,
+        sequence: u64,
+        meter: &Meter,
+    ) -> Admission {
         if origin == Origin::default() {
             return Admission::Accepted;
         }
@@ -55,7 +62,7 @@ impl Origins {
         if self.counters.get(self.last_position).is_none_or(|last| last.origin != origin) {
             match self.position_of(origin) {
                 Some(position) => self.last_position = position,
-                None => return self.admit_first(table, origin, sequence),
+                None => return self.admit_first(table, origin, sequence, meter),
             }
         }
 
@@ -72,8 +79,14 @@ impl Origins {
         Admission::Accepted
     }
 
-    fn admit_first(&mut self, table: &mut Table, origin: Origin, sequence: u64) -> Admission {
-        let boots = boots(table, origin.node());
+    fn admit_first(
+        &mut self,
+        table: &mut Table,
+        origin: Origin,
+        sequence: u64,
+        meter: &Meter,
+    ) -> Admission {
+        let boots = boots(table, origin.node(), meter);
         let is_fenced =
             boots.split_last().is_some_and(|(_, earlier)| earlier.contains(&origin.boot()));
         if is_fenced {
@@ -85,7 +98,7 @@ impl Origins {
 
         // Otherwise the origin is another edge of the same boot.
         if boots.last() != Some(&origin.boot()) {
-            self.record_boot(table, origin, boots);
+            self.record_boot(table, origin, boots, meter);
         }
 
         self.last_position = self.counters.len();
@@ -96,15 +109,21 @@ impl Origins {
 
     /// Records a node's new boot. Drops the counters of its earlier boots, whose commands are now
     /// rejected.
-    fn record_boot(&mut self, table: &mut Table, origin: Origin, mut boots: Vec<BootCount>) {
+    fn record_boot(
+        &mut self,
+        table: &mut Table,
+        origin: Origin,
+        mut boots: Vec<BootCount>,
+        meter: &Meter,
+    ) {
         let node = origin.node();
         boots.push(origin.boot());
         boots.drain(..boots.len().saturating_sub(BOOTS_MAX));
         let record: Vec<u8> = boots.iter().flat_map(|boot| boot.0.to_le_bytes()).collect();
-        table.put(&[tag::BOOTS, node.0], &record);
+        table.put(&[tag::BOOTS, node.0], &record, meter);
 
         for counter in self.counters.extract_if(.., |counter| counter.origin.node() == node) {
-            table.remove(&tagged_key(tag::ORIGIN, counter.origin.0));
+            table.remove(&tagged_key(tag::ORIGIN, counter.origin.0), meter);
         }
     }
 
@@ -118,10 +137,10 @@ impl Origins {
     }
 
     /// Copies the counters into the table.
-    pub fn flush(&mut self, table: &mut Table) {
+    pub fn flush(&mut self, table: &mut Table, meter: &Meter) {
         if std::mem::take(&mut self.is_dirty) {
             for OriginCounter { origin, sequence } in &self.counters {
-                table.put(&tagged_key(tag::ORIGIN, origin.0), &sequence.to_le_bytes());
+                table.put(&tagged_key(tag::ORIGIN, origin.0), &sequence.to_le_bytes(), meter);
             }
         }
     }

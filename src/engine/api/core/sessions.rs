@@ -1,6 +1,7 @@
 //! Exactly-once sessions, which store the results of their latest requests.
 
 use quorate_base::Nanos;
+use quorate_base::meter::Meter;
 use quorate_tables::timers::ById;
 use quorate_tables::{Table, Timers};
 
@@ -81,26 +82,32 @@ impl Sessions {
     }
 
     /// Returns the id of the new session, or `None` if there are too many sessions.
-    pub fn open(&mut self, table: &mut Table, options: SessionOptions, now: Nanos) -> Option<u64> {
+    pub fn open(
+        &mut self,
+        table: &mut Table,
+        options: SessionOptions,
+        now: Nanos,
+        meter: &Meter,
+    ) -> Option<u64> {
         if self.sessions.len() >= SESSIONS_MAX {
             return None;
         }
 
-        let id = table.get(&[tag::NEXT_SESSION_ID]).and_then(decode_u64).unwrap_or(1);
-        table.put(&[tag::NEXT_SESSION_ID], &(id + 1).to_le_bytes());
+        let id = table.get(&[tag::NEXT_SESSION_ID], meter).and_then(decode_u64).unwrap_or(1);
+        table.put(&[tag::NEXT_SESSION_ID], &(id + 1).to_le_bytes(), meter);
 
         let session = Session::new(options);
-        table.put(&tagged_key(tag::SESSION, id), &session.encode());
+        table.put(&tagged_key(tag::SESSION, id), &session.encode(), meter);
         self.timers.set(id, options.ttl(), now);
         self.sessions.insert(id, session);
         Some(id)
     }
 
-    pub fn close(&mut self, table: &mut Table, id: u64) -> Status {
+    pub fn close(&mut self, table: &mut Table, id: u64, meter: &Meter) -> Status {
         let Some(session) = self.sessions.remove(&id) else { return Status::SessionExpired };
         self.result_bytes -= session.result_bytes();
         self.timers.remove(id);
-        table.remove(&tagged_key(tag::SESSION, id));
+        table.remove(&tagged_key(tag::SESSION, id), meter);
         Status::Ok
     }
 
@@ -148,19 +155,19 @@ impl Sessions {
     }
 
     /// Copies the changed sessions into the table.
-    pub fn flush(&mut self, table: &mut Table) {
+    pub fn flush(&mut self, table: &mut Table, meter: &Meter) {
         for id in self.dirty_ids.drain(..) {
             if let Some(session) = self.sessions.get_mut(&id) {
                 session.is_dirty = false;
-                table.put(&tagged_key(tag::SESSION, id), &session.encode());
+                table.put(&tagged_key(tag::SESSION, id), &session.encode(), meter);
             }
         }
     }
 
     /// Calls `flush` if many sessions have changed, so that no single flush takes long.
-    pub fn flush_if_many(&mut self, table: &mut Table) {
+    pub fn flush_if_many(&mut self, table: &mut Table, meter: &Meter) {
         if self.dirty_ids.len() > DIRTY_SESSIONS_MAX {
-            self.flush(table);
+            self.flush(table, meter);
         }
     }
 

@@ -5,6 +5,7 @@
 
 use std::net::SocketAddr;
 
+use quorate_base::meter::Meter;
 use quorate_base::ports::{Datagrams, Listener};
 use quorate_base::{ConnId, Identity, Index, Nanos};
 use quorate_tables::RealmId;
@@ -33,14 +34,22 @@ impl SessionKey {
 
 /// The edge's side of [`SessionAccess`].
 pub trait EdgeAccess {
-    /// Calls `f` once, unless the connection is closing or closed.
-    fn with_connection(&mut self, conn: ConnId, f: &mut dyn FnMut(SessionKey, &mut Cx<'_>));
+    /// Calls `f` once, unless the connection is closing or closed. Returns the work of the call.
+    fn with_connection(
+        &mut self,
+        conn: ConnId,
+        f: &mut dyn FnMut(SessionKey, &mut Cx<'_>),
+    ) -> usize;
 
-    /// Calls `f` once, with a context whose results go to the door with this id.
-    fn with_door_context(&mut self, door_id: u32, f: &mut dyn FnMut(&mut Cx<'_>));
+    /// Calls `f` once, with a context whose results go to the door with this id. Returns the work of
+    /// the call.
+    fn with_door_context(&mut self, door_id: u32, f: &mut dyn FnMut(&mut Cx<'_>)) -> usize;
 
-    /// See `SessionAccess::has_budget`.
-    fn has_budget(&mut self, bytes: usize) -> bool;
+    /// The work that is left in this turn.
+    fn slice_left(&self) -> usize;
+
+    /// Adds the work that a door has done outside the calls above.
+    fn add_door_work(&mut self, work: usize);
 }
 
 /// A door of any type, with its sessions.
@@ -112,6 +121,7 @@ pub(super) trait ErasedDoor: Send {
     fn on_turn(&mut self, now: Nanos, edge: &mut dyn EdgeAccess);
 
     fn announce(&mut self, cx: &mut Cx<'_>);
+    fn shed_caches(&mut self);
     fn gauges(&self) -> DoorGauges;
     fn deadline(&self) -> Nanos;
 }
@@ -157,9 +167,28 @@ struct Adapter<D: Door> {
 }
 
 impl<D: Door> Adapter<D> {
-    /// Borrows the door and its sessions separately.
-    fn split<'a>(&'a mut self, edge: &'a mut dyn EdgeAccess) -> (&'a mut D, Access<'a, D>) {
-        (&mut self.door, Access { sessions: &mut self.sessions, door_index: self.door_index, edge })
+    /// Lets the door handle an event that belongs to no single connection, with a meter of its own.
+    #[inline]
+    fn handle<R>(
+        &mut self,
+        edge: &mut dyn EdgeAccess,
+        handler: impl FnOnce(&mut D, &mut Access<'_, D>) -> R,
+    ) -> R {
+        let meter = Meter::for_turn(edge.slice_left());
+        let mut access = Access {
+            sessions: &mut self.sessions,
+            door_index: self.door_index,
+            edge,
+            meter: &meter,
+            call_work: 0,
+        };
+        let result = handler(&mut self.door, &mut access);
+
+        let own_work = meter.work() - access.call_work;
+        if own_work > 0 {
+            access.edge.add_door_work(own_work);
+        }
+        result
     }
 }
 
@@ -217,8 +246,7 @@ impl<D: Door> ErasedDoor for Adapter<D> {
     }
 
     fn on_datagrams(&mut self, listener: Listener, data: &Datagrams, edge: &mut dyn EdgeAccess) {
-        let (door, mut sessions) = self.split(edge);
-        door.on_datagrams(listener, data, &mut sessions);
+        self.handle(edge, |door, sessions| door.on_datagrams(listener, data, sessions));
     }
 
     fn on_changes(
@@ -228,40 +256,38 @@ impl<D: Door> ErasedDoor for Adapter<D> {
         changes: &[u8],
         edge: &mut dyn EdgeAccess,
     ) -> bool {
-        let (door, mut sessions) = self.split(edge);
-        door.on_changes(index, realm, changes, &mut sessions)
+        self.handle(edge, |door, sessions| door.on_changes(index, realm, changes, sessions))
     }
 
     fn on_expired(&mut self, realm: RealmId, id: u64, edge: &mut dyn EdgeAccess) {
-        let (door, mut sessions) = self.split(edge);
-        door.on_expired(realm, id, &mut sessions);
+        self.handle(edge, |door, sessions| door.on_expired(realm, id, sessions));
     }
 
     fn on_snapshot_restored(&mut self, edge: &mut dyn EdgeAccess) {
-        let (door, mut sessions) = self.split(edge);
-        door.on_snapshot_restored(&mut sessions);
+        self.handle(edge, |door, sessions| door.on_snapshot_restored(sessions));
     }
 
     fn on_internal_outcome(&mut self, token: u64, outcome: Outcome<'_>, edge: &mut dyn EdgeAccess) {
-        let (door, mut sessions) = self.split(edge);
-        door.on_internal_outcome(token, outcome, &mut sessions);
+        self.handle(edge, |door, sessions| door.on_internal_outcome(token, outcome, sessions));
     }
 
     fn on_internal_read(&mut self, token: u64, result: ReadResult<'_>, edge: &mut dyn EdgeAccess) {
-        let (door, mut sessions) = self.split(edge);
-        door.on_internal_read(token, result, &mut sessions);
+        self.handle(edge, |door, sessions| door.on_internal_read(token, result, sessions));
     }
 
     fn on_turn(&mut self, now: Nanos, edge: &mut dyn EdgeAccess) {
-        let (door, mut sessions) = self.split(edge);
-        door.on_turn(now);
-        if door.deadline() <= now {
-            door.on_deadline(now, &mut sessions);
+        self.door.on_turn(now);
+        if self.door.deadline() <= now {
+            self.handle(edge, |door, sessions| door.on_deadline(now, sessions));
         }
     }
 
     fn announce(&mut self, cx: &mut Cx<'_>) {
         self.door.announce(cx);
+    }
+
+    fn shed_caches(&mut self) {
+        self.door.shed_caches();
     }
 
     fn gauges(&self) -> DoorGauges {
@@ -278,29 +304,43 @@ struct Access<'a, D: Door> {
     sessions: &'a mut Sessions<D::Session>,
     door_index: u8,
     edge: &'a mut dyn EdgeAccess,
+    meter: &'a Meter,
+    /// The part of the meter's work that the edge has already counted.
+    call_work: usize,
 }
 
-impl<D: Door> SessionAccess<D::Session> for Access<'_, D> {
+impl<D: Door> Access<'_, D> {
+    fn on_call(&mut self, work: usize) {
+        self.meter.charge(work);
+        self.call_work += work;
+    }
+}
+
+impl<'a, D: Door> SessionAccess<D::Session> for Access<'a, D> {
+    type MeterRef = &'a Meter;
+
+    fn meter(&self) -> &'a Meter {
+        self.meter
+    }
+
     fn with_session(&mut self, conn: ConnId, f: impl FnOnce(&mut D::Session, &mut Cx<'_>)) -> bool {
         let mut uncalled = Some(f);
-        self.edge.with_connection(conn, &mut |key, cx| {
+        let work = self.edge.with_connection(conn, &mut |key, cx| {
             if let Some(f) = uncalled.take_if(|_| key.door_index == self.door_index) {
                 f(self.sessions.get_mut(key.slot), cx);
             }
         });
+        self.on_call(work);
         uncalled.is_none()
     }
 
     fn with_door_context(&mut self, f: impl FnOnce(&mut Cx<'_>)) {
         let mut uncalled = Some(f);
-        self.edge.with_door_context(D::ID, &mut |cx| {
+        let work = self.edge.with_door_context(D::ID, &mut |cx| {
             if let Some(f) = uncalled.take() {
                 f(cx);
             }
         });
-    }
-
-    fn has_budget(&mut self, bytes: usize) -> bool {
-        self.edge.has_budget(bytes)
+        self.on_call(work);
     }
 }

@@ -1,10 +1,12 @@
 //! The interface between a session and its edge.
 
+use quorate_base::meter::Meter;
 use quorate_base::ports::{Datagrams, Endpoints, Listener};
 use quorate_base::{ConnId, Index, MemberChange, Nanos, SendBuffer};
 use quorate_tables::{Command, RealmId};
 
 use super::cluster_view::ClusterView;
+use super::job::Job;
 use super::link::Link;
 use super::pending::PendingRequests;
 use super::pending::reads::{Consistency, Requester};
@@ -25,6 +27,7 @@ pub struct Cx<'a> {
     pub user: u32,
     link: &'a mut Link,
     pending: &'a mut PendingRequests,
+    meter: &'a Meter,
 }
 
 impl<'a> Cx<'a> {
@@ -34,8 +37,15 @@ impl<'a> Cx<'a> {
         is_serving: bool,
         link: &'a mut Link,
         pending: &'a mut PendingRequests,
+        meter: &'a Meter,
     ) -> Cx<'a> {
-        Cx { now, conn, is_serving, user: 0, link, pending }
+        Cx { now, conn, is_serving, user: 0, link, pending, meter }
+    }
+
+    /// The meter of this call. It does not borrow the context, so it can be used along with `out`.
+    #[inline]
+    pub fn meter(&self) -> &'a Meter {
+        self.meter
     }
 
     /// Whether the edge can accept another write or read from this connection. Call this method
@@ -175,6 +185,14 @@ impl<'a> Cx<'a> {
         self.pending.reads.allocate(self.requester(token, Consistency::Linearizable))
     }
 
+    /// Gives a job to a worker thread. Its result is `ReadResult::Job`, or `ReadResult::Exhausted`
+    /// if the job has not run. It counts as a pending read, but may overtake reads or follow them.
+    pub fn submit_job(&mut self, token: u64, job: Job) {
+        self.link.read_window.on_read(0);
+        let tag = self.pending.reads.allocate(self.requester(token, Consistency::Local));
+        self.pending.jobs.push((tag, job));
+    }
+
     /// Makes this node start returning its unused disk space.
     pub fn defragment(&mut self) {
         self.pending.for_order.request_defragment();
@@ -245,17 +263,6 @@ impl<'a> Cx<'a> {
 
     pub fn is_closing(&self) -> bool {
         self.link.close_reason.is_some()
-    }
-
-    /// Charges the work budget of this turn with as much work as writing `bytes` bytes would take.
-    pub fn spend(&mut self, bytes: usize) {
-        self.pending.work_spent += bytes;
-    }
-
-    /// Whether the work charged through `spend` has used up the work budget of this turn. If so,
-    /// the session should treat this like a false result of `can_admit`.
-    pub fn has_spent_turn(&self) -> bool {
-        self.pending.work_spent >= quorate_base::work::TURN_BUDGET
     }
 
     /// Closes another connection of this edge at the end of the turn.

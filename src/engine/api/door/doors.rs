@@ -216,6 +216,12 @@ impl Doors {
         }
     }
 
+    pub fn shed_caches(&mut self) {
+        for door in &mut self.doors {
+            door.adapter.shed_caches();
+        }
+    }
+
     /// The earliest deadline of any door.
     pub fn deadline(&self) -> Nanos {
         self.doors.iter().map(|door| door.adapter.deadline()).min().unwrap_or(Nanos::MAX)

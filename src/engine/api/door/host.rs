@@ -125,6 +125,7 @@ pub struct Page {
     pub body: String,
 }
 
+/// A thread for a protocol's own background work. Work for a request belongs in a `Job`.
 pub struct Worker {
     /// The name of the worker's thread.
     pub name: &'static str,

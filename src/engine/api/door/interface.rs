@@ -2,13 +2,16 @@
 
 use std::any::Any;
 use std::net::SocketAddr;
+use std::ops::Deref;
 use std::sync::Arc;
 
+use quorate_base::meter::Meter;
 use quorate_base::ports::{Datagrams, Listener};
 use quorate_base::{ChangeOutcome, ConnId, Identity, Index, Nanos};
 use quorate_tables::RealmId;
 
 use super::context::Cx;
+use super::job::JobOutput;
 use super::revoked::RevokedViews;
 use super::usage::Usage;
 use crate::realm::current_view::BorrowedReply;
@@ -59,6 +62,11 @@ pub enum ReadResult<'a> {
     MemberChange(ChangeOutcome),
     /// No quorum confirmed this linearizable read in time. The read is safe to retry.
     Unconfirmed,
+    /// The result of `Cx::submit_job`.
+    Job(&'a JobOutput),
+    /// The node has given up. Any read can end so if it is too expensive, and any job if its queue
+    /// is full or it is cancelled. Respond with the protocol's error for exhausted resources.
+    Exhausted,
 }
 
 impl ReadResult<'_> {
@@ -112,6 +120,13 @@ pub struct DoorGauges {
 /// Gives a door access to its sessions while it handles an event that belongs to no single
 /// connection.
 pub trait SessionAccess<S> {
+    type MeterRef: Deref<Target = Meter> + Copy;
+
+    /// The meter of this event. It does not borrow `self`, and includes the work of the calls
+    /// below. Its slice is what the edge has left of this turn, and may be empty. A loop calls
+    /// `Meter::take_step` before each step.
+    fn meter(&self) -> Self::MeterRef;
+
     /// Calls `f` with the session of `conn`. Returns false if the connection is closed or belongs
     /// to another door.
     fn with_session(&mut self, conn: ConnId, f: impl FnOnce(&mut S, &mut Cx<'_>)) -> bool;
@@ -119,10 +134,6 @@ pub trait SessionAccess<S> {
     /// Calls `f` with a context for the door's own requests. Output written to that context is
     /// discarded. Results arrive through `Door::on_internal_outcome` and `Door::on_internal_read`.
     fn with_door_context(&mut self, f: impl FnOnce(&mut Cx<'_>));
-
-    /// Charges one step, plus the cost of writing `bytes` bytes, to the work budget of this turn.
-    /// Returns false if the step must wait for the next turn.
-    fn has_budget(&mut self, bytes: usize) -> bool;
 }
 
 /// How a listener uses TLS on a node that has certificates.
@@ -304,6 +315,9 @@ pub trait Door: Send + 'static {
     fn holds_revoked_view(&self, session: &mut Self::Session, revoked: &RevokedViews) -> bool {
         false
     }
+
+    /// Called when memory is short. The door must clear its caches.
+    fn shed_caches(&mut self) {}
 
     /// Describes a connection for the admin pages.
     fn client_info(&self, session: &Self::Session, conn: ConnId) -> ClientInfo {

@@ -16,6 +16,7 @@ use reads::PendingReads;
 use writes::PendingWrites;
 
 use super::cluster_view::ClusterView;
+use super::job::Job;
 use super::link::Link;
 
 /// The admission limits of one edge.
@@ -75,8 +76,8 @@ pub struct PendingRequests {
     /// Outgoing datagrams, grouped by listener.
     pub datagrams: Vec<(Listener, Datagrams)>,
     pub buffers: BufferPool,
-    /// The work that sessions have charged through `Cx::spend`.
-    pub work_spent: usize,
+    /// The jobs that the edge has not passed on yet, each with the tag of its slot in `reads`.
+    pub jobs: Vec<(u64, Job)>,
     pub cluster_view: Arc<ClusterView>,
     /// The highest applied log index that this edge knows of.
     pub applied: Index,
@@ -92,7 +93,7 @@ impl PendingRequests {
             notices: ConnectionNotices::default(),
             datagrams: Vec::new(),
             buffers: BufferPool::new(limits.pool_bytes),
-            work_spent: 0,
+            jobs: Vec::new(),
             cluster_view: Arc::default(),
             applied: Index::default(),
         }
@@ -146,7 +147,8 @@ mod tests {
         let mut pending = pending(RequestLimits::default());
         let mut link = Link::default();
         let conn = ConnId { slot: 3, generation: 1 };
-        let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending);
+        let meter = crate::Meter::unlimited();
+        let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending, &meter);
         assert_eq!(cx.write(&PUT, 70, |p| p.extend_from_slice(b"abc")), 1);
         assert_eq!(cx.write(&PUT, 71, |_| {}), 2);
 

@@ -15,6 +15,10 @@ impl RevokedViews {
         RevokedViews(views)
     }
 
+    pub fn contains_weak(&self, view: &WeakView) -> bool {
+        self.0.binary_search_by_key(&view.as_ptr().addr(), |view| view.as_ptr().addr()).is_ok()
+    }
+
     pub fn contains<T>(&self, view: &Arc<T>) -> bool {
         self.0.binary_search_by_key(&Arc::as_ptr(view).addr(), |view| view.as_ptr().addr()).is_ok()
     }

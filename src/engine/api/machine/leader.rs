@@ -1,6 +1,7 @@
 //! Runs the `LeaderTasks` of all realms. Only the leader calls these methods.
 
 use quorate_base::Nanos;
+use quorate_base::meter::Meter;
 use quorate_tables::{Envelope, RealmId};
 
 use super::Machine;
@@ -14,7 +15,7 @@ impl Machine {
 
     /// See `LeaderTasks::on_become_leader`.
     pub fn on_become_leader(&mut self, now: Nanos) {
-        self.leader_tasks().for_each(|tasks| tasks.on_become_leader(now));
+        self.leader_tasks().for_each(|tasks| tasks.on_become_leader(now, &Meter::unlimited()));
     }
 
     /// See `LeaderTasks::keep_alive`.
@@ -24,13 +25,8 @@ impl Machine {
     }
 
     /// See `LeaderTasks::serve_lease_request`. The reply is empty if no realm serves such requests.
-    pub fn serve_lease_request(
-        &mut self,
-        request: &[u8],
-        now: Nanos,
-        visits: &mut usize,
-    ) -> Vec<u8> {
-        let serve = |tasks: &mut dyn LeaderTasks| tasks.serve_lease_request(request, now, visits);
+    pub fn serve_lease_request(&mut self, request: &[u8], now: Nanos, meter: &Meter) -> Vec<u8> {
+        let serve = |tasks: &mut dyn LeaderTasks| tasks.serve_lease_request(request, now, meter);
         self.leader_tasks().find_map(serve).unwrap_or_default()
     }
 
@@ -40,7 +36,13 @@ impl Machine {
     }
 
     /// Appends up to `limit` due commands with their envelopes. Returns their number.
-    pub fn poll_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<u8>) -> usize {
+    pub fn poll_due_commands(
+        &mut self,
+        now: Nanos,
+        limit: usize,
+        out: &mut Vec<u8>,
+        meter: &Meter,
+    ) -> usize {
         let level = self.core().level();
         let mut count = 0;
         let mut commands = Vec::new();
@@ -48,7 +50,7 @@ impl Machine {
         for (id, realm) in self.realms.iter_mut() {
             let Some(tasks) = realm.leader_tasks() else { continue };
             tasks.set_level(level);
-            tasks.poll_due_commands(now, limit - count, &mut commands);
+            tasks.poll_due_commands(now, limit - count, &mut commands, meter);
             count += commands.len();
 
             let principal = self.specs.get(id).map_or(0, |spec| spec.internal_user);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_base::meter::Meter;
 use quorate_tables::RealmId;
 use quorate_tables::checkpoint::{IndexedLeaf, PartId, StateParts};
 use quorate_tables::snapshot::HISTORY_TABLE;
@@ -74,7 +75,7 @@ impl Machine {
             Some(loss) => Loss { neighbourhood, ..loss.clone() },
             None => Loss { range, neighbourhood, owners: Vec::new(), blocks_cleanup: false },
         };
-        paging.describe_loss(&mut loss, earlier_loss.is_none());
+        paging.describe_loss(&mut loss, earlier_loss.is_none(), &Meter::unlimited());
         loss
     }
 
@@ -108,12 +109,12 @@ impl Machine {
                 self.table(id).drop_ranges(ranges);
             }
             let paging = self.realms.paging_mut(ranges[0].realm()).expect("the table is paged");
-            paging.on_dropped(ranges);
+            paging.on_dropped(ranges, &Meter::unlimited());
         }
         if let Some(range) = ranges.iter().find(|range| range.is_history())
             && let Some(paging) = self.realms.paging_mut(range.realm())
         {
-            paging.drop_history();
+            paging.drop_history(&Meter::unlimited());
         }
 
         ranges.iter().for_each(|range| self.realms.core_mut().record_drop(range.checksum));
@@ -126,7 +127,7 @@ impl Machine {
             if ranges.iter().any(|range| range.realm() == id)
                 && let Some(paging) = realm.paging_mut()
             {
-                paging.end_drop();
+                paging.end_drop(&Meter::unlimited());
             }
         }
     }

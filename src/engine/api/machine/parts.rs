@@ -1,6 +1,7 @@
 //! The machine's tables, for digests, checkpoints and eviction.
 
 use quorate_base::checksum::hash128;
+use quorate_base::meter::Meter;
 use quorate_base::{Index, Nanos};
 use quorate_tables::checkpoint::{PartId, StateParts, SummaryFn};
 use quorate_tables::snapshot::{HISTORY_TABLE, LoadedPart, Part, SnapshotEncoder};
@@ -29,13 +30,13 @@ fn present_tables(realm: &dyn Realm) -> impl Iterator<Item = (usize, &Table)> {
 impl Machine {
     /// Brings the tables up to date, so that a checkpoint can begin.
     pub fn flush(&mut self) {
-        self.realms.iter_mut().for_each(|(_, realm)| realm.flush());
+        self.realms.iter_mut().for_each(|(_, realm)| realm.flush(&Meter::unlimited()));
     }
 
     /// Flushes and visits all realms.
     fn visit_flushed(&mut self, mut visit: impl FnMut(RealmId, &dyn Realm)) {
         for (id, realm) in self.realms.iter_mut() {
-            realm.flush();
+            realm.flush(&Meter::unlimited());
             visit(id, realm);
         }
     }
@@ -84,7 +85,7 @@ impl Machine {
             }
         }
 
-        machine.realms.iter_mut().try_for_each(|(_, realm)| realm.rebuild())?;
+        machine.realms.iter_mut().try_for_each(|(_, realm)| realm.rebuild(&Meter::unlimited()))?;
         *self = machine;
         Ok(())
     }
@@ -177,12 +178,17 @@ impl Machine {
     }
 
     /// See `Paging::request_leaves`.
-    pub fn request_leaves(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
+    pub fn request_leaves(
+        &self,
+        command: &Command<'_>,
+        prefetch: &mut PrefetchSet,
+        meter: &Meter,
+    ) -> bool {
         if reject::is_rejection(command) {
             return false;
         }
         let paging = self.realms.paging(command.envelope.realm);
-        paging.is_none_or(|paging| paging.request_leaves(command, prefetch))
+        paging.is_none_or(|paging| paging.request_leaves(command, prefetch, meter))
     }
 
     /// See `Paging::request_query_leaves`.

@@ -2,7 +2,7 @@
 
 use quorate_base::{Index, Nanos};
 
-use crate::work_limits::WorkLimits;
+use crate::work_limits::{Phase, WorkLimits};
 
 /// The log position and time at which a command is applied. Both are the same on all replicas.
 #[derive(Clone, Copy, Debug, Default)]
@@ -19,6 +19,14 @@ pub struct ApplyContext {
     pub limits: WorkLimits,
 }
 
+impl ApplyContext {
+    /// Begins to measure a part of the command against the replicated limits.
+    #[inline]
+    pub fn begin_phase(&self) -> Phase {
+        Phase::new(self.level, self.limits)
+    }
+}
+
 /// A command's output for the edges. The caller owns the buffers and reuses their capacity.
 #[derive(Debug, Default)]
 pub struct Effects {
@@ -28,9 +36,6 @@ pub struct Effects {
     /// The realm appends the changes for watchers here, in its own encoding. The changes are
     /// optional if there are no watchers.
     pub changes: Vec<u8>,
-    /// The extra work that the command's last turn did, compared with a small command.
-    /// `quorate_base::work` defines the unit.
-    pub work: usize,
     needs_reply: bool,
 }
 
@@ -45,7 +50,6 @@ impl Effects {
     pub fn reset(&mut self, needs_reply: bool) {
         self.reply.clear();
         self.changes.clear();
-        self.work = 0;
         self.needs_reply = needs_reply;
     }
 
@@ -60,7 +64,7 @@ impl Effects {
 #[must_use]
 pub enum Progress {
     Done,
-    /// The command touches more records than one turn allows. Call `apply` again in a later turn,
+    /// The command has used up its slice. Call `apply` again in a later turn,
     /// with the same command and effects, before any other command. Readers never see its partial
     /// result.
     Pending,

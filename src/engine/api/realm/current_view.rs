@@ -2,15 +2,15 @@
 
 use quorate_base::SendBuffer;
 
-use super::query::{Query, QueryBudget};
+use super::query::Query;
 
 /// A view of a realm's current records. It has no history, and never reads from the disk. It must
 /// be cheap to create, because the apply stage replaces it after every batch.
 #[allow(unused_variables, reason = "the default methods ignore their arguments")]
 pub trait CurrentView: Send {
     /// Appends the reply that `Realm::query` would give. Returns false if only the apply stage can
-    /// execute the query. The engine then discards `out`.
-    fn read(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> bool;
+    /// execute the query, or if the meter is exhausted. The engine then discards `out`.
+    fn read(&self, query: &Query<'_>, out: &mut Vec<u8>) -> bool;
 
     /// Serves a query of `Cx::read_in_place` without a copy, by calling `deliver` once. Returns
     /// false, without that call, if the query needs `read`.

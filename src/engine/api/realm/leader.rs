@@ -1,6 +1,7 @@
 //! The work that a realm does only on the leader.
 
 use quorate_base::Nanos;
+use quorate_base::meter::Meter;
 
 /// The timers of a realm, such as those of sessions and leases.
 ///
@@ -9,14 +10,20 @@ use quorate_base::Nanos;
 #[allow(unused_variables, reason = "the default methods ignore their arguments")]
 pub trait LeaderTasks {
     /// Called when this node becomes the leader. Restarts every timer with its full duration.
-    fn on_become_leader(&mut self, now: Nanos);
+    fn on_become_leader(&mut self, now: Nanos, meter: &Meter);
 
     /// The earliest time at which `poll_due_commands` may return a command.
     fn next_deadline(&self) -> Nanos;
 
     /// Appends up to `limit` due commands, such as expiries, as (kind, payload). Each command is
     /// returned once. A later keep-alive does not cancel it.
-    fn poll_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<(u8, Vec<u8>)>);
+    fn poll_due_commands(
+        &mut self,
+        now: Nanos,
+        limit: usize,
+        out: &mut Vec<(u8, Vec<u8>)>,
+        meter: &Meter,
+    );
 
     /// Called before `poll_due_commands`, because the cluster's feature level may have risen since
     /// the realm's last command.
@@ -28,13 +35,13 @@ pub trait LeaderTasks {
         false
     }
 
-    /// Answers `Cx::request_lease`, and subtracts the cost from `visits`. `now` is the time at
+    /// Answers `Cx::request_lease`. `now` is the time at
     /// which the request has arrived. Such a request names no realm, so the first reply counts.
     fn serve_lease_request(
         &mut self,
         request: &[u8],
         now: Nanos,
-        visits: &mut usize,
+        meter: &Meter,
     ) -> Option<Vec<u8>> {
         None
     }

@@ -1,6 +1,7 @@
 //! What the engine needs from a realm whose tables may be larger than the memory.
 
 use quorate_base::Nanos;
+use quorate_base::meter::Meter;
 use quorate_tables::checkpoint::SummaryFn;
 use quorate_tables::loss::{LostRange, ReadError};
 use quorate_tables::{Command, PrefetchSet};
@@ -34,7 +35,12 @@ pub trait Paging {
     /// Adds the evicted leaves that this command's next turn needs to the prefetch set. Returns
     /// false if the set may be incomplete. Missing leaves are then read with blocking calls, which
     /// is slow but gives the same result.
-    fn request_leaves(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
+    fn request_leaves(
+        &self,
+        command: &Command<'_>,
+        prefetch: &mut PrefetchSet,
+        meter: &Meter,
+    ) -> bool {
         false
     }
 
@@ -75,15 +81,15 @@ pub trait Paging {
 
     /// Fills in `Loss::owners` and `Loss::blocks_cleanup`. If `is_new` is false, they already have
     /// the values from the last call, so a slow search need not be repeated.
-    fn describe_loss(&self, loss: &mut Loss, is_new: bool) {}
+    fn describe_loss(&self, loss: &mut Loss, is_new: bool, meter: &Meter) {}
 
     /// Makes the realm consistent again after these ranges were removed from one of its tables,
     /// and from its value table. `LostRange::table` names either of the two.
-    fn on_dropped(&mut self, ranges: &[LostRange]) {}
+    fn on_dropped(&mut self, ranges: &[LostRange], meter: &Meter) {}
 
     /// Discards the history, of which a block is lost.
-    fn drop_history(&mut self) {}
+    fn drop_history(&mut self, meter: &Meter) {}
 
     /// Makes sure that no client can resume a watch from before a drop.
-    fn end_drop(&mut self) {}
+    fn end_drop(&mut self, meter: &Meter) {}
 }

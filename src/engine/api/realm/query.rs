@@ -3,7 +3,8 @@
 use std::any::Any;
 use std::sync::{Arc, Weak};
 
-use quorate_tables::access::{Fallible, ReadError};
+use quorate_base::meter::Meter;
+use quorate_tables::access::Fallible;
 
 use super::command::Progress;
 
@@ -16,21 +17,23 @@ pub struct Query<'a> {
     pub user: u32,
     /// Whether the state includes every write that was acknowledged before the query was issued.
     pub is_linearizable: bool,
-    /// If set, the realm may hand a long query over to its door, together with a view. One turn of
-    /// the door may then visit this many records.
-    pub door_visits_per_turn: Option<usize>,
+    /// If set, the realm may hand a long query over to its door, together with a view. The value is
+    /// the slice of this turn, which tests make small.
+    pub door_slice: Option<usize>,
+    /// The meter of this query. It is the same in all its turns.
+    pub meter: &'a Meter,
 }
 
 impl<'a> Query<'a> {
     /// A local query of an anonymous client.
-    pub fn new(bytes: &'a [u8]) -> Query<'a> {
-        Query { bytes, user: 0, is_linearizable: false, door_visits_per_turn: None }
+    pub fn new(bytes: &'a [u8], meter: &'a Meter) -> Query<'a> {
+        Query { bytes, user: 0, is_linearizable: false, door_slice: None, meter }
     }
 
-    /// The access with which this query reads paged tables and the history.
+    /// The access with which this query reads tables and the history.
     #[inline]
-    pub fn access(&self) -> Fallible {
-        Fallible::RETRY
+    pub fn access(&self) -> Fallible<'a> {
+        Fallible::retry(self.meter)
     }
 }
 
@@ -40,7 +43,7 @@ impl<'a> Query<'a> {
 pub enum QueryStep {
     /// The reply is complete.
     Done,
-    /// The budget has run out, and `QueryBudget::resume` is set. The engine repeats the call in a
+    /// The slice is used up, and the query's cursor is set. The engine repeats the call in a
     /// later turn, with the same output buffer, before it applies any command.
     Pending,
     /// The door receives this view with the reply, and reads it at its own pace.
@@ -89,16 +92,6 @@ impl View {
     }
 }
 
-/// A turn's remaining budget for queries, and the progress of a query that takes several turns.
-#[derive(Debug, Default)]
-pub struct QueryBudget {
-    /// The number of records that may still be visited. Copying `BYTES_PER_VISIT` bytes counts as
-    /// one more visit.
-    pub visits: usize,
-    /// Where the query resumes, or `None` if it has not started.
-    pub resume: Option<QueryCursor>,
-}
-
 /// The progress of an interrupted query. Each realm interprets the fields itself.
 #[derive(Debug, Default)]
 pub struct QueryCursor {
@@ -121,32 +114,3 @@ pub struct QueryCursor {
     /// The number of records that all parts have scanned. An expensive record counts as several.
     pub scanned_records: u64,
 }
-
-impl QueryBudget {
-    pub fn new(visits: usize) -> QueryBudget {
-        QueryBudget { visits, resume: None }
-    }
-
-    /// Runs one turn of a query. After an error, discards the reply and the progress of all its
-    /// turns.
-    #[inline]
-    pub fn run_turn<T>(
-        &mut self,
-        out: &mut Vec<u8>,
-        turn: impl FnOnce(&mut QueryBudget, &mut Vec<u8>) -> Result<T, ReadError>,
-    ) -> Result<T, ReadError> {
-        let start = self.resume.as_ref().map_or(out.len(), |cursor| cursor.response_offset);
-        turn(self, out).inspect_err(|_| {
-            out.truncate(start);
-            self.resume = None;
-        })
-    }
-
-    /// Charges visited records and copied bytes to the budget.
-    pub fn spend(&mut self, records: usize, bytes: usize) {
-        self.visits = self.visits.saturating_sub(records + bytes / BYTES_PER_VISIT);
-    }
-}
-
-/// Copying this many bytes takes about as long as finding one record.
-pub const BYTES_PER_VISIT: usize = 2 << 10;

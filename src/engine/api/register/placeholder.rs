@@ -5,7 +5,7 @@ use quorate_tables::checkpoint::SummaryFn;
 use quorate_tables::{Command, Table};
 
 use crate::{
-    ApplyContext, Effects, Paging, Progress, Query, QueryBudget, QueryStep, Realm, RealmSpec,
+    ApplyContext, Effects, Meter, Paging, Progress, Query, QueryCursor, QueryStep, Realm, RealmSpec,
 };
 
 pub fn spec() -> RealmSpec {
@@ -22,14 +22,14 @@ impl Realm for Placeholder {
         false
     }
 
-    fn apply(&mut self, _: &ApplyContext, _: &Command<'_>, _: &mut Effects) -> Progress {
+    fn apply(&mut self, _: &ApplyContext, _: &Command<'_>, _: &mut Effects, _: &Meter) -> Progress {
         Progress::Done
     }
 
     fn query(
         &self,
         _: &Query<'_>,
-        _: &mut QueryBudget,
+        _: &mut Option<QueryCursor>,
         _: &mut Vec<u8>,
     ) -> Result<QueryStep, ReadError> {
         Ok(QueryStep::Done)

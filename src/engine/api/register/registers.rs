@@ -11,7 +11,7 @@ use quorate_tables::{Command, Envelope, Paged, PrefetchSet, RealmId, Table};
 
 use crate::level::TEST_FEATURE_LEVEL;
 use crate::{
-    ApplyContext, Effects, Paging, Progress, Query, QueryBudget, QueryStep, Realm, RealmSpec,
+    ApplyContext, Effects, Meter, Paging, Progress, Query, QueryCursor, QueryStep, Realm, RealmSpec,
 };
 
 pub const WRITE: u8 = 1;
@@ -118,7 +118,7 @@ impl Registers {
 
     /// For the simulator's oracles.
     pub fn revision(&self) -> u64 {
-        self.get_u64(b"v", Fallible::WAIT).expect("the table is readable")
+        self.get_u64(b"v", Fallible::wait(&Meter::unlimited())).expect("the table is readable")
     }
 
     fn get_u64<A: Access>(&self, key: &[u8], access: A) -> Result<u64, A::Error> {
@@ -142,9 +142,10 @@ impl Registers {
         &mut self,
         envelope: &Envelope,
         effects: &mut Effects,
+        meter: &Meter,
         run: impl FnOnce(&mut Registers, &mut Effects) -> Reply,
     ) {
-        let access = self.tables[TABLE].required();
+        let access = self.tables[TABLE].required(meter);
         let mut key = [b's'; 9];
         key[1..].copy_from_slice(&envelope.session.to_be_bytes());
         if envelope.session != 0
@@ -165,7 +166,7 @@ impl Registers {
         reply.encode(&mut effects.reply);
         if envelope.session != 0 {
             let record = [&envelope.request.to_le_bytes()[..], &effects.reply[start..]].concat();
-            self.tables[TABLE].put(&key, &record);
+            self.tables[TABLE].put(&key, &record, meter);
         }
     }
 
@@ -175,6 +176,7 @@ impl Registers {
         kind: u8,
         payload: &[u8],
         changes: &mut Vec<u8>,
+        meter: &Meter,
     ) -> Reply {
         let Some((register, rest)) = take_u32(payload) else { return Reply::Malformed };
         let (expected, new_value) = match (kind, rest.as_chunks()) {
@@ -186,16 +188,16 @@ impl Registers {
         };
 
         let key = Registers::register_key(register);
-        let access = self.tables[TABLE].required();
+        let access = self.tables[TABLE].required(meter);
         let previous = self.get_u64(&key, access).always_ok();
         let mut revision = self.get_u64(b"v", access).always_ok();
         if expected.is_none_or(|expected| expected == previous) {
             revision += 1;
-            self.tables[TABLE].put(&key, &new_value.to_le_bytes());
-            self.tables[TABLE].put(b"v", &revision.to_le_bytes());
-            self.tables[TABLE].put(b"t", &ctx.wall_ms.to_le_bytes());
+            self.tables[TABLE].put(&key, &new_value.to_le_bytes(), meter);
+            self.tables[TABLE].put(b"v", &revision.to_le_bytes(), meter);
+            self.tables[TABLE].put(b"t", &ctx.wall_ms.to_le_bytes(), meter);
             if ctx.level >= TEST_FEATURE_LEVEL {
-                self.tables[TABLE].put(b"l", &revision.to_le_bytes());
+                self.tables[TABLE].put(b"l", &revision.to_le_bytes(), meter);
             }
             changes.extend_from_slice(&encode_write(register, new_value));
         }
@@ -213,24 +215,24 @@ impl Realm for Registers {
         ctx: &ApplyContext,
         command: &Command<'_>,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> Progress {
-        self.apply_once(&command.envelope, effects, |realm, effects| {
-            realm.execute(ctx, command.envelope.kind, command.payload, &mut effects.changes)
+        self.apply_once(&command.envelope, effects, meter, |realm, effects| {
+            realm.execute(ctx, command.envelope.kind, command.payload, &mut effects.changes, meter)
         });
         Progress::Done
     }
 
-    fn reject(&mut self, command: &Command<'_>, effects: &mut Effects) {
-        self.apply_once(&command.envelope, effects, |_, _| Reply::DiskFull);
+    fn reject(&mut self, command: &Command<'_>, effects: &mut Effects, meter: &Meter) {
+        self.apply_once(&command.envelope, effects, meter, |_, _| Reply::DiskFull);
     }
 
     fn query(
         &self,
         query: &Query<'_>,
-        budget: &mut QueryBudget,
+        _: &mut Option<QueryCursor>,
         out: &mut Vec<u8>,
     ) -> Result<QueryStep, ReadError> {
-        budget.spend(1, 0);
         let reply = match take_u32(query.bytes) {
             Some((register, [])) => {
                 let previous = self.get_u64(&Registers::register_key(register), query.access())?;
@@ -266,7 +268,12 @@ impl Paging for Registers {
         Some(|_, _| None)
     }
 
-    fn request_leaves(&self, _command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
+    fn request_leaves(
+        &self,
+        _command: &Command<'_>,
+        prefetch: &mut PrefetchSet,
+        _: &Meter,
+    ) -> bool {
         self.request_all_leaves(prefetch);
         true
     }
@@ -289,7 +296,12 @@ mod tests {
         let envelope =
             Envelope { realm: Registers::ID, kind, session, request, ..Envelope::default() };
         let mut effects = Effects::default();
-        let _ = realm.apply(&ApplyContext::default(), &Command { envelope, payload }, &mut effects);
+        let _ = realm.apply(
+            &ApplyContext::default(),
+            &Command { envelope, payload },
+            &mut effects,
+            &Meter::unlimited(),
+        );
         Reply::decode(&effects.reply).unwrap()
     }
 
@@ -317,7 +329,7 @@ mod tests {
         assert_eq!(run(&mut realm, 7, 1, WRITE, &encode_write(3, 50)), Reply::Stale);
         assert_eq!(run(&mut realm, 7, 3, WRITE, b"short"), Reply::Malformed);
         let mut out = Vec::new();
-        _ = realm.query(&Query::new(&encode_query(3)), &mut QueryBudget::default(), &mut out);
+        _ = realm.query(&Query::new(&encode_query(3), &Meter::unlimited()), &mut None, &mut out);
         assert_eq!(Reply::decode(&out), Some(Reply::Done { previous: 60, revision: 2 }));
     }
 }

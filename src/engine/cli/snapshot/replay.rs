@@ -11,6 +11,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result, anyhow, bail};
 use quorate_api::loss::{CommandPosition, DropCommand};
 use quorate_api::{ApplyContext, ApplyResult, Effects, Machine, Realms};
+use quorate_base::meter::Meter;
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{Block, BlockMut, ClusterId, Index};
 use quorate_checkpoint::snapshot_files;
@@ -326,7 +327,9 @@ pub(super) fn apply(machine: &mut Machine, batch: &Batch, drops: &[DropCommand])
 
         let due_drops = drops.iter().filter(|drop| drop.position == position);
         machine.drop_ranges(&Vec::from_iter(due_drops.flat_map(|drop| drop.ranges.clone())))?;
-        while machine.apply(&ctx, &command, false, effects)? == ApplyResult::Pending {}
+        while machine.apply(&ctx, &command, false, effects, &Meter::unlimited())?
+            == ApplyResult::Pending
+        {}
     }
     machine.end_batch();
     Ok(())

@@ -26,6 +26,9 @@ pub enum ClientError {
     /// The command adds data, and no majority of the members has disk space for it.
     #[error("the command was not executed, because the disks are full")]
     DiskFull,
+    /// The query needs more work or memory than the server allows, or the server is too busy.
+    #[error("the server has given up on the query; ask for less data, or try again later")]
+    TooExpensive,
     /// The command or the query has more than `REQUEST_MAX` bytes.
     #[error("the request was not executed, because it has more than {REQUEST_MAX} bytes")]
     TooLarge,
@@ -132,6 +135,7 @@ impl Client {
             Ok((Status::Done, reply)) => Ok(reply),
             Ok((Status::DiskFull, _)) => Err(ClientError::DiskFull),
             Ok((Status::TooLarge, _)) => Err(ClientError::TooLarge),
+            Ok((Status::TooExpensive, _)) => Err(ClientError::TooExpensive),
             Ok((Status::NoQuorum, _)) => Err(self.on_unavailable("it has no quorum")),
             Ok((Status::UnknownKind, _)) => {
                 Err(self.on_unavailable("it does not know the request"))

@@ -105,6 +105,13 @@ impl Edges {
         }
     }
 
+    /// Like `revoke_views`, for the doors' caches.
+    pub fn shed_caches(&mut self) {
+        for link in self.links.iter_mut().filter(|link| link.tx.free_slots() > RESERVED_SLOTS) {
+            link.tx.send(EdgeOut::ShedCaches);
+        }
+    }
+
     // Resets.
 
     /// Queues the notice that the state has changed without events, and that the edge's commands

@@ -1,6 +1,7 @@
 //! The leader's tasks: cluster time, keep-alives, lease requests and expiry.
 
 use quorate_api::loss::Loss;
+use quorate_base::meter::Meter;
 use quorate_base::{Epoch, Nanos, work};
 use quorate_tables::Command;
 
@@ -128,16 +129,18 @@ impl Leader {
 
     /// Answers this turn's share of the lease requests. Returns the work that this has taken.
     pub fn serve_lease_requests(&mut self, cx: &mut Context) -> usize {
-        let mut visits = work::RECORDS_PER_TURN;
+        let slice = Meter::for_turn(work::TURN_BUDGET);
         while self.role == Role::Leading
-            && visits > 0
+            && !slice.should_yield()
             && let Some(request) = self.lease_requests.pop_ready(cx.batches.applied())
         {
             let machine = cx.machine.unshared_mut();
-            let reply = machine.serve_lease_request(&request.bytes, request.time, &mut visits);
+            let meter = Meter::for_turn(work::TURN_BUDGET);
+            let reply = machine.serve_lease_request(&request.bytes, request.time, &meter);
+            slice.charge(work::RECORD_COST + meter.work() + reply.len());
             cx.order.notify(ApplyOut::LeaseReply { to: request.from, id: request.id, reply });
         }
-        (work::RECORDS_PER_TURN - visits) * work::RECORD_COST
+        slice.work()
     }
 
     // Timers.
@@ -148,7 +151,12 @@ impl Leader {
     }
 
     /// On the leader, proposes the commands of expired timers. Returns the time of the next check.
-    pub fn propose_timer_commands(&mut self, cx: &mut Context, losses: &[Loss]) -> Nanos {
+    pub fn propose_timer_commands(
+        &mut self,
+        cx: &mut Context,
+        losses: &[Loss],
+        meter: &Meter,
+    ) -> Nanos {
         let Some(clock) = self.clock.filter(|_| self.role == Role::Leading) else {
             return Nanos::MAX;
         };
@@ -160,7 +168,7 @@ impl Leader {
 
         let limit = TIMER_COMMANDS_MAX.saturating_sub(self.pending_commands);
         if limit > 0 && cx.order.free_slots() >= RESERVED_SLOTS {
-            self.propose_due_commands(cx, limit, losses);
+            self.propose_due_commands(cx, limit, losses, meter);
         }
         self.next_tick_at
     }
@@ -173,7 +181,13 @@ impl Leader {
         clock.local_time.plus(ticks.since(clock.ticks)).max(self.next_tick_at)
     }
 
-    fn propose_due_commands(&mut self, cx: &mut Context, limit: usize, losses: &[Loss]) {
+    fn propose_due_commands(
+        &mut self,
+        cx: &mut Context,
+        limit: usize,
+        losses: &[Loss],
+        meter: &Meter,
+    ) {
         // A timer starts at the time of its batch. If that batch was applied late, the timer is due
         // although a keep-alive waits.
         let machine = cx.machine.unshared_mut();
@@ -181,7 +195,7 @@ impl Leader {
 
         let time = self.ticks.min(self.lease_requests.oldest_time());
         let mut commands = Vec::new();
-        let count = machine.poll_due_commands(time, limit, &mut commands);
+        let count = machine.poll_due_commands(time, limit, &mut commands, meter);
         if count == 0 {
             return;
         }

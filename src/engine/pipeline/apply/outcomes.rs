@@ -1,20 +1,16 @@
 //! Runs commands, and sends their changes and their outcomes to the edges.
 
-use std::mem::take;
+use std::mem::{replace, take};
 use std::sync::Arc;
 
 use quorate_api::{ApplyContext, ApplyResult, Effects, HaltError, Machine, reject};
+use quorate_base::meter::{Cost, Meter, Rate};
 use quorate_base::{BootCount, Index, NodeId, Origin, work};
 use quorate_tables::{Command, Envelope};
 
 use super::context::Context;
 use super::queries::MESSAGE_BYTES;
 use crate::message::{ApplyOut, Changes, EdgeOut, Outcomes};
-
-/// A command counts as one extra command towards `COMMANDS_PER_TURN` each time its changes grow by
-/// this many bytes. This accounts for expensive commands, such as ending a session with many
-/// ephemeral nodes.
-const CHANGE_BYTES_PER_COMMAND: usize = 128;
 
 /// The output of the commands that were applied since the last message to the edges. Every edge
 /// gets all changes, but only the outcomes of its own commands.
@@ -23,6 +19,13 @@ pub(super) struct OutcomeCollector {
     boot: BootCount,
     /// The output of the last command.
     effects: Effects,
+    /// The meter of the unfinished command, or of the next one.
+    meter: Meter,
+    /// The work and the output of that command that earlier turns have counted.
+    counted_work: usize,
+    counted_bytes: usize,
+    /// The work of all commands since the last call of `take_work`.
+    work: usize,
     changes: Changes,
     /// Indexed by edge id.
     outcomes: Vec<Outcomes>,
@@ -38,6 +41,10 @@ impl OutcomeCollector {
             node_id,
             boot,
             effects: Effects::default(),
+            meter: Meter::for_turn(0),
+            counted_work: 0,
+            counted_bytes: 0,
+            work: 0,
             changes: Changes::default(),
             outcomes: (0..edge_count).map(|_| Outcomes::default()).collect(),
             applied_sequences: Vec::new(),
@@ -62,7 +69,39 @@ impl OutcomeCollector {
         command: &Command<'_>,
     ) -> Result<ApplyResult, HaltError> {
         let has_waiter = self.is_local(command.envelope.origin);
-        machine.apply(ctx, command, has_waiter, &mut self.effects)
+        self.meter.begin_turn(work::TURN_BUDGET);
+        let result = machine.apply(ctx, command, has_waiter, &mut self.effects, &self.meter)?;
+
+        let bytes = command.payload.len() + self.last_command_bytes();
+        let new_bytes = bytes.saturating_sub(replace(&mut self.counted_bytes, bytes));
+        self.meter.charge_each(Rate::TRANSFER, new_bytes);
+        self.meter.charge(work::COMMAND_COST.saturating_sub(self.meter.work()));
+        self.work += self.meter.work() - replace(&mut self.counted_work, self.meter.work());
+        Ok(result)
+    }
+
+    /// The meter for the work that prepares the next turn of a command.
+    #[inline]
+    pub fn meter(&self) -> &Meter {
+        &self.meter
+    }
+
+    /// Whether the commands since the last call of `take_work` have used up the stage's slice.
+    #[inline]
+    pub fn should_yield(&self) -> bool {
+        self.work >= work::TURN_BUDGET
+    }
+
+    pub fn take_work(&mut self) -> usize {
+        take(&mut self.work)
+    }
+
+    /// Prepares the meter for the next command, and returns the cost of the last one.
+    #[inline]
+    pub fn end_command(&mut self) -> Cost {
+        self.counted_work = 0;
+        self.counted_bytes = 0;
+        replace(&mut self.meter, Meter::for_turn(0)).cost()
     }
 
     /// Keeps the output of the command that has just ended. Returns the id of the edge that waits
@@ -71,6 +110,7 @@ impl OutcomeCollector {
     pub fn collect(&mut self, command: &Command<'_>, is_new: bool) -> Option<u8> {
         let Envelope { origin, sequence, realm, .. } = command.envelope;
         self.has_first_command |= is_new && sequence == 1;
+        let cost = self.end_command();
 
         if !self.effects.changes.is_empty() {
             self.changes.bytes.extend_from_slice(&self.effects.changes);
@@ -87,6 +127,7 @@ impl OutcomeCollector {
         } else {
             outcomes.replies.extend_from_slice(&self.effects.reply);
             outcomes.items.push((sequence, outcomes.replies.len() as u32));
+            outcomes.costs.push(cost);
         }
 
         match self.applied_sequences.iter_mut().find(|(id, _)| *id == edge_id) {
@@ -100,14 +141,6 @@ impl OutcomeCollector {
     #[inline]
     pub fn last_command_bytes(&self) -> usize {
         self.effects.changes.len() + self.effects.reply.len()
-    }
-
-    /// The number of small commands that take as long as the last command did.
-    #[inline]
-    pub fn last_command_cost(&self) -> usize {
-        1 + self.effects.changes.len() / CHANGE_BYTES_PER_COMMAND
-            + self.effects.work / work::COMMAND_COST
-            + self.effects.reply.len() / work::COMMAND_COST
     }
 
     /// Whether an origin's first command was applied since the last call. Such a command indicates
@@ -137,6 +170,7 @@ impl OutcomeCollector {
             // Preallocate the buffers, because the next message is likely to be about as large as
             // this one.
             outcomes.items.reserve(item_count);
+            outcomes.costs.reserve(item_count);
             outcomes.replies.reserve(reply_bytes.min(MESSAGE_BYTES));
         }
     }

@@ -5,6 +5,7 @@ use std::mem::take;
 
 use quorate_api::Machine;
 use quorate_base::Index;
+use quorate_base::meter::Meter;
 use quorate_checkpoint::message::StateEvent;
 use quorate_tables::table::LeafRequest;
 use quorate_tables::{Command, PrefetchSet};
@@ -112,6 +113,7 @@ impl Paging {
         &mut self,
         cx: &Context,
         command: &Command<'_>,
+        meter: &Meter,
     ) -> Option<CommandLeaves> {
         let must_follow_reads = self.has_resumed_reads() && !cx.machine.is_partially_applied();
         if self.blocks(Waiter::Command) || must_follow_reads {
@@ -119,7 +121,7 @@ impl Paging {
         }
 
         self.leaves.clear();
-        let is_exact = cx.machine.request_leaves(command, &mut self.leaves);
+        let is_exact = cx.machine.request_leaves(command, &mut self.leaves, meter);
         if self.leaves.is_empty() {
             return Some(CommandLeaves { is_exact });
         }
@@ -131,7 +133,7 @@ impl Paging {
 
     /// Prefetches the leaves of one more queued batch while earlier batches are applied. Returns
     /// false if no batch was prefetched.
-    pub fn prefetch_next_batch(&mut self, cx: &Context) -> bool {
+    pub fn prefetch_next_batch(&mut self, cx: &Context, meter: &Meter) -> bool {
         let applied = cx.batches.applied();
         let expects_misses =
             self.is_active() && applied.0 <= self.last_miss_index.0 + PREFETCH_IDLE_BATCHES;
@@ -144,7 +146,7 @@ impl Paging {
 
         self.leaves.clear();
         for command in Command::decode_all(commands) {
-            cx.machine.request_leaves(&command, &mut self.leaves);
+            cx.machine.request_leaves(&command, &mut self.leaves, meter);
         }
         if !self.leaves.is_empty() {
             self.last_miss_index = index;
@@ -165,21 +167,33 @@ impl Paging {
     /// Requests the evicted leaves that the query at position `index` of `reads` needs, and returns
     /// whether the query can run now.
     #[inline]
-    pub fn prepare_query(&mut self, machine: &Machine, reads: &Reads, index: usize) -> Readiness {
+    pub fn prepare_query(
+        &mut self,
+        machine: &Machine,
+        reads: &Reads,
+        index: usize,
+        meter: &Meter,
+    ) -> Readiness {
         if !self.is_active() {
             Readiness::Ready
         } else if self.blocks(Waiter::Query) {
             Readiness::Blocked
         } else {
-            self.request_for_query(machine, reads, index)
+            self.request_for_query(machine, reads, index, meter)
         }
     }
 
-    fn request_for_query(&mut self, machine: &Machine, reads: &Reads, index: usize) -> Readiness {
+    fn request_for_query(
+        &mut self,
+        machine: &Machine,
+        reads: &Reads,
+        index: usize,
+        meter: &Meter,
+    ) -> Readiness {
         let item = reads.items[index];
         let query = reads.query(index);
         self.leaves.clear();
-        let is_single_key = self.add_query_leaves(machine, &item, query);
+        let is_single_key = self.add_query_leaves(machine, &item, query, meter);
         self.leaves.retain(|leaf| !self.lost_offsets.contains(&leaf.offset()));
 
         match self.leaves[..] {
@@ -194,26 +208,32 @@ impl Paging {
             }
             _ => {
                 self.requests.request_urgent(Some(Waiter::Query), &self.leaves);
-                self.prefetch_queries(machine, reads, index + 1);
+                self.prefetch_queries(machine, reads, index + 1, meter);
                 Readiness::Blocked
             }
         }
     }
 
     /// Prefetches the leaves of some queries from position `start` on.
-    fn prefetch_queries(&mut self, machine: &Machine, reads: &Reads, start: usize) {
+    fn prefetch_queries(&mut self, machine: &Machine, reads: &Reads, start: usize, meter: &Meter) {
         self.leaves.clear();
         for index in (start..reads.items.len()).take(PREFETCH_QUERIES) {
             if self.leaves.len() < PREFETCH_QUERIES {
-                self.add_query_leaves(machine, &reads.items[index], reads.query(index));
+                self.add_query_leaves(machine, &reads.items[index], reads.query(index), meter);
             }
         }
         self.requests.prefetch(&self.leaves);
     }
 
     /// Adds the evicted leaves of a query to `leaves`. Returns true if it reads a single key.
-    fn add_query_leaves(&mut self, machine: &Machine, item: &ReadItem, query: &[u8]) -> bool {
-        machine.request_query_leaves(item.realm, &item.query(query), &mut self.leaves)
+    fn add_query_leaves(
+        &mut self,
+        machine: &Machine,
+        item: &ReadItem,
+        query: &[u8],
+        meter: &Meter,
+    ) -> bool {
+        machine.request_query_leaves(item.realm, &item.query(query, meter), &mut self.leaves)
     }
 
     /// Whether the leaves of parked reads have been loaded. These reads must be served before the
@@ -247,13 +267,14 @@ impl Paging {
     /// Marks the leaves of the next command and the next read as recently used. Otherwise loading
     /// one of these leaves could evict another.
     pub fn touch_awaited_leaves(&mut self, cx: &Context, next_read: Option<(ReadItem, &[u8])>) {
+        let meter = &Meter::unlimited();
         let commands = cx.batches.unapplied_commands(0);
         let next_command = commands.and_then(|(_, mut commands)| Command::decode(&mut commands));
         if let Some(command) = next_command {
-            cx.machine.request_leaves(&command, &mut self.leaves);
+            cx.machine.request_leaves(&command, &mut self.leaves, meter);
         }
         if let Some((item, query)) = next_read {
-            self.add_query_leaves(&cx.machine, &item, query);
+            self.add_query_leaves(&cx.machine, &item, query, meter);
         }
         self.leaves.clear();
     }

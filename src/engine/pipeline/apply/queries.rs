@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_api::{Query, QueryBudget, QueryStep, Repairing};
+use quorate_api::{Meter, Query, QueryCursor, QueryError, QueryStep, Rate};
 use quorate_base::work;
 use quorate_tables::table::PREFETCH_KEYS_MAX;
 
@@ -23,8 +23,14 @@ const RESPONSE_RESERVE_MAX: usize = 16 << 10;
 /// partial response while a query waits for its next turn.
 pub(super) struct QueryRunner {
     message: Option<Message>,
-    budget: QueryBudget,
-    records_per_turn: usize,
+    /// The meter of the current read, and where that read continues if it has yielded.
+    meter: Meter,
+    resume: Option<QueryCursor>,
+    /// The part of the meter's work that `turn_work` has included.
+    counted_work: usize,
+    /// The work that the reads of one turn may do, and the work that they have done.
+    slice: usize,
+    turn_work: usize,
     responses: ReadResponses,
     /// The average size of recent responses, used to preallocate the response buffer.
     average_response_bytes: usize,
@@ -51,8 +57,11 @@ impl Default for QueryRunner {
     fn default() -> QueryRunner {
         QueryRunner {
             message: None,
-            budget: QueryBudget::default(),
-            records_per_turn: READ_RECORDS_PER_TURN,
+            meter: Meter::for_turn(0),
+            resume: None,
+            counted_work: 0,
+            slice: work::TURN_BUDGET,
+            turn_work: 0,
             responses: ReadResponses::default(),
             average_response_bytes: 0,
             abandoned_reads: Vec::new(),
@@ -63,7 +72,7 @@ impl Default for QueryRunner {
 
 impl QueryRunner {
     pub fn set_records_per_turn(&mut self, records_per_turn: usize) {
-        self.records_per_turn = records_per_turn;
+        self.slice = records_per_turn.saturating_mul(work::RECORD_COST);
     }
 
     pub fn set_abandoned_reads(&mut self, abandoned_reads: Vec<Arc<AbandonedReads>>) {
@@ -86,25 +95,26 @@ impl QueryRunner {
 
     /// Whether that read has begun in an earlier turn.
     fn is_within_query(&self) -> bool {
-        self.budget.resume.is_some()
+        self.resume.is_some()
     }
 
     /// Revokes old views if necessary, and renews the budget.
     pub fn begin_turn(&mut self, cx: &mut Context) {
         self.issued_views.revoke_old(cx);
-        self.budget.visits = self.records_per_turn;
+        self.turn_work = 0;
     }
 
     /// The work since `begin_turn`, in the unit of `quorate_base::work`.
     pub fn turn_work(&self) -> usize {
-        self.records_per_turn.saturating_sub(self.budget.visits) * work::RECORD_COST
+        self.turn_work
     }
 
     /// Discards a partial response, so that its read starts over on the new state.
     pub fn on_state_replaced(&mut self) {
         self.issued_views.on_state_replaced();
-        if let Some(cursor) = self.budget.resume.take() {
+        if let Some(cursor) = self.resume.take() {
             self.responses.bytes.truncate(cursor.response_offset);
+            self.end_read();
         }
     }
 
@@ -126,6 +136,7 @@ impl QueryRunner {
 
         let read_count = (message.reads.items.len() - message.next).min(READ_RECORDS_PER_TURN);
         self.responses.bytes.reserve((self.average_response_bytes * read_count).min(MESSAGE_BYTES));
+        self.responses.costs.reserve(read_count);
         let is_done = self.run(cx, paging, &mut message);
 
         if !self.is_within_query() {
@@ -143,35 +154,60 @@ impl QueryRunner {
     fn run(&mut self, cx: &mut Context, paging: &mut Paging, message: &mut Message) -> bool {
         while let Some((item, query)) = message.peek() {
             if paging.trim_read_cache(cx) {
-                self.budget.visits = 0;
+                self.turn_work = self.turn_work.max(self.slice);
             }
-            if self.budget.visits == 0 {
+            if self.turn_work >= self.slice {
                 return false;
             }
 
             match self.prepare(cx, paging, message) {
                 Readiness::Blocked => return false,
                 Readiness::Parked => {
-                    self.budget.spend(1, 0);
+                    self.count_work();
+                    self.end_read();
                     message.next += 1;
                     continue;
                 }
                 Readiness::Ready => {}
             }
 
-            match self.execute(cx, message.reads.edge_id, &item, query) {
+            let result = self.execute(cx, message.reads.edge_id, &item, query);
+            self.count_work();
+            match result {
                 Ok(QueryStep::Done) => self.responses.finish(item.tag),
                 Ok(QueryStep::View(view)) => {
                     self.issued_views.add(&cx.machine, item.realm, &view);
                     self.responses.finish_with_view(item.tag, view);
                 }
                 Ok(QueryStep::Pending) => continue,
-                Err(Repairing) => return false,
+                Err(QueryError::Exhausted) => self.responses.finish_exhausted(item.tag),
+                Err(QueryError::Repairing) => {
+                    // The attempts must not add up to the request limit.
+                    self.end_read();
+                    return false;
+                }
             }
-            self.budget.resume = None;
+
+            self.responses.costs.push(self.meter.cost());
+            self.end_read();
             message.next += 1;
         }
         true
+    }
+
+    /// Adds the new work of the current read to that of the turn, with a fixed cost for the step.
+    #[inline]
+    fn count_work(&mut self) {
+        self.meter.charge(work::RECORD_COST);
+        self.turn_work += self.meter.work() - self.counted_work;
+        self.counted_work = self.meter.work();
+    }
+
+    #[inline]
+    fn end_read(&mut self) {
+        self.meter = Meter::for_turn(0);
+        self.resume = None;
+        self.counted_work = 0;
     }
 
     /// Makes room for the response to the next read, and fetches the records that it needs.
@@ -193,7 +229,7 @@ impl QueryRunner {
             let machine = cx.machine.unshared_mut();
             reads.prefetch_group(*next, |realm, queries| machine.prefetch_reads(realm, queries));
         }
-        paging.prepare_query(&cx.machine, reads, *next)
+        paging.prepare_query(&cx.machine, reads, *next, &self.meter)
     }
 
     #[inline]
@@ -203,16 +239,21 @@ impl QueryRunner {
         edge_id: u8,
         item: &ReadItem,
         query: &[u8],
-    ) -> Result<QueryStep, Repairing> {
+    ) -> Result<QueryStep, QueryError> {
         if !self.is_within_query() && self.is_abandoned(edge_id, item) {
             // The edge still needs an empty response to free the read's slot.
-            self.budget.spend(1, 0);
             return Ok(QueryStep::Done);
         }
 
-        let query =
-            Query { door_visits_per_turn: Some(self.records_per_turn), ..item.query(query) };
-        cx.machine.query(item.realm, &query, &mut self.budget, &mut self.responses.bytes)
+        self.meter.begin_turn(self.slice);
+        let query = Query { door_slice: Some(self.slice), ..item.query(query, &self.meter) };
+        let out = &mut self.responses.bytes;
+        let len_before = out.len();
+        let result = cx.machine.query(item.realm, &query, &mut self.resume, out);
+
+        self.meter
+            .charge_each(Rate::SCAN, query.bytes.len() + out.len().saturating_sub(len_before));
+        result
     }
 
     #[inline]

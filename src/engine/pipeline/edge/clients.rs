@@ -3,6 +3,7 @@
 use quorate_api::door::{
     Consistency, Doors, INTERNAL_SLOT, Outcome, PendingWrite, ReadResult, Requester,
 };
+use quorate_base::meter::Cost;
 use quorate_base::{ConnId, Nanos};
 
 use super::connections::Connections;
@@ -31,12 +32,12 @@ impl Clients {
     /// Completes all pending writes below this sequence number with an unknown outcome.
     pub fn fail_writes_below(&mut self, sequence: u64) {
         while self.oldest_write() < sequence && self.connections.pending.writes.count() > 0 {
-            self.complete_write(self.oldest_write(), Outcome::Unknown);
+            self.complete_write(self.oldest_write(), Outcome::Unknown, Cost::default());
         }
     }
 
     /// Ends the oldest pending write, and gives its outcome to the door.
-    pub fn complete_write(&mut self, sequence: u64, outcome: Outcome<'_>) {
+    pub fn complete_write(&mut self, sequence: u64, outcome: Outcome<'_>, cost: Cost) {
         match outcome {
             Outcome::Done { .. } => self.connections.counters.writes.add(1),
             Outcome::Unknown => self.connections.counters.writes_unknown.add(1),
@@ -44,6 +45,7 @@ impl Clients {
 
         let PendingWrite { conn, token, started_at, .. } =
             self.connections.pending.writes.complete(sequence);
+        self.connections.settle(conn, cost);
         self.record_latency(conn, OpKind::Write, started_at);
 
         let Clients { doors, connections, .. } = self;
@@ -61,10 +63,16 @@ impl Clients {
 
     /// Ends a pending read, and gives its result to the door.
     pub fn complete_read(&mut self, tag: u64, result: ReadResult<'_>) {
+        self.complete_metered_read(tag, result, Cost::default());
+    }
+
+    /// Like `complete_read`, for a read or a job whose cost is known.
+    pub fn complete_metered_read(&mut self, tag: u64, result: ReadResult<'_>, cost: Cost) {
         let pending = &mut self.connections.pending;
         let bytes_before = pending.size_bytes();
         let Some(requester) = pending.reads.complete(tag) else { return };
         let query_bytes = bytes_before - pending.size_bytes();
+        self.connections.settle(requester.conn, cost);
         self.account_for_read(tag, &requester, query_bytes, result);
 
         let Requester { conn, token, is_in_place, .. } = requester;

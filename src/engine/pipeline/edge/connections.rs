@@ -23,8 +23,9 @@ use quorate_api::door::{
     Consumed, Cx, Doors, EdgeAccess, INTERNAL_SLOT, Link, PendingRequests, RequestLimits,
     RevokedViews, SessionKey, StopReason, Usage,
 };
+use quorate_base::meter::{Cost, Meter, Rate};
 use quorate_base::ports::{Listener, Net};
-use quorate_base::work::{CALL_COST, RECORD_COST};
+use quorate_base::work::{CALL_COST, RECORD_COST, TURN_BUDGET};
 use quorate_base::{ConnId, Identity, Nanos, Origin};
 use scan::{CONNECTIONS_PER_TURN, Scan};
 use schedule::Schedule;
@@ -177,7 +178,8 @@ impl Connections {
         net: &mut impl Net,
     ) {
         let mut link = Link::default();
-        let mut cx = Cx::new(self.now, conn, self.is_serving, &mut link, &mut self.pending);
+        let meter = Meter::for_turn(TURN_BUDGET);
+        let mut cx = Cx::new(self.now, conn, self.is_serving, &mut link, &mut self.pending, &meter);
         if identity.is_some() {
             cx.mark_authenticated();
         }
@@ -200,7 +202,7 @@ impl Connections {
         if connection.is_closing() {
             self.schedule.mark_dirty(conn, &mut connection.waits);
         }
-        self.with_session(conn, |_, _| {});
+        self.with_session(conn, |_, cx| cx.meter().charge(meter.work()));
     }
 
     /// Calls `f` for the session of `conn`, then updates the connection. Returns `None` if the
@@ -216,11 +218,14 @@ impl Connections {
         let issued_before = self.pending.issued_count();
 
         let link = &mut connection.link;
-        let result =
-            f(session, &mut Cx::new(self.now, conn, self.is_serving, link, &mut self.pending));
+        let meter = Meter::for_turn(TURN_BUDGET);
+        let result = f(
+            session,
+            &mut Cx::new(self.now, conn, self.is_serving, link, &mut self.pending, &meter),
+        );
 
         let output_bytes = connection.link.unsent_bytes() - unsent_before;
-        let work = output_bytes + take(&mut self.pending.work_spent);
+        let work = Rate::TRANSFER.cost(output_bytes) + meter.work();
         connection.count_requests(self.pending.issued_count() - issued_before);
         self.sends.on_output(output_bytes);
         self.work.add_call(Call { time: self.now, conn, work });
@@ -285,20 +290,33 @@ impl Connections {
 }
 
 impl EdgeAccess for Connections {
-    fn with_connection(&mut self, conn: ConnId, f: &mut dyn FnMut(SessionKey, &mut Cx<'_>)) {
+    fn with_connection(
+        &mut self,
+        conn: ConnId,
+        f: &mut dyn FnMut(SessionKey, &mut Cx<'_>),
+    ) -> usize {
+        let work_before = self.work.total();
         self.with_session(conn, f);
+        self.work.total() - work_before
     }
 
-    fn with_door_context(&mut self, door_id: u32, f: &mut dyn FnMut(&mut Cx<'_>)) {
+    fn with_door_context(&mut self, door_id: u32, f: &mut dyn FnMut(&mut Cx<'_>)) -> usize {
         let internal_conn = ConnId { slot: INTERNAL_SLOT, generation: door_id };
         let mut link = Link::default();
-        f(&mut Cx::new(self.now, internal_conn, true, &mut link, &mut self.pending));
+        let meter = Meter::for_turn(TURN_BUDGET);
+        f(&mut Cx::new(self.now, internal_conn, true, &mut link, &mut self.pending, &meter));
+
+        let work = CALL_COST + meter.work();
+        self.work.add(work);
+        work
     }
 
-    fn has_budget(&mut self, bytes: usize) -> bool {
-        let has_budget = !self.work.is_budget_spent();
-        self.work.add(CALL_COST + bytes + take(&mut self.pending.work_spent));
-        has_budget
+    fn slice_left(&self) -> usize {
+        self.work.slice_left()
+    }
+
+    fn add_door_work(&mut self, work: usize) {
+        self.work.add(work);
     }
 }
 
@@ -313,6 +331,13 @@ impl Connections {
     pub fn has_unsent_write(&self, conn: ConnId) -> bool {
         let connection = self.table.get(conn);
         connection.is_some_and(|connection| self.pending.has_unsent_write(&connection.link))
+    }
+
+    /// Receives what a write, a read or a job has cost outside the calls into its session. The
+    /// connection may have closed, or may stand for a door.
+    #[inline]
+    pub fn settle(&mut self, _conn: ConnId, cost: Cost) {
+        self.work.settled += cost.work;
     }
 
     pub fn end_read(&mut self, conn: ConnId, tag: u64, query_bytes: usize, reply_bytes: usize) {
@@ -430,7 +455,11 @@ impl Connections {
         conn: ConnId,
         bytes: &[u8],
     ) -> Option<(Consumed, InputBlock)> {
-        let consumed = self.with_session(conn, |session, cx| doors.on_bytes(session, cx, bytes))?;
+        let consumed = self.with_session(conn, |session, cx| {
+            let consumed = doors.on_bytes(session, cx, bytes);
+            cx.meter().charge_each(Rate::TRANSFER, consumed.bytes);
+            consumed
+        })?;
         assert!(consumed.bytes <= bytes.len(), "a session consumed more bytes than it received");
         let connection = self.table.get(conn).filter(|connection| !connection.is_closing())?;
 

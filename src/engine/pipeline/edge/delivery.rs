@@ -59,6 +59,7 @@ fn deliver_outcomes(clients: &mut Clients, outcomes: &Outcomes, index: &mut usiz
         }
 
         let reply = &outcomes.replies[start_offset(&outcomes.items, *index)..end as usize];
+        let cost = outcomes.costs.get(*index).copied().unwrap_or_default();
         *index += 1;
         if sequence < clients.oldest_write() {
             continue; // A duplicate after a leader change. The client already has its response.
@@ -67,7 +68,7 @@ fn deliver_outcomes(clients: &mut Clients, outcomes: &Outcomes, index: &mut usiz
         // The apply stage applies an edge's commands without gaps. If an outcome is missing, the
         // command has expired, or this node has received its effect as part of a peer's checkpoint.
         clients.fail_writes_below(sequence);
-        clients.complete_write(sequence, Outcome::Done { index: outcomes.index, reply });
+        clients.complete_write(sequence, Outcome::Done { index: outcomes.index, reply }, cost);
     }
 
     clients.fail_writes_below(outcomes.last_expired + 1);
@@ -83,10 +84,12 @@ fn deliver_responses(clients: &mut Clients, responses: &ReadResponses, index: &m
         let bytes = &responses.bytes[start_offset(&responses.items, *index)..end as usize];
         let result = match responses.view(*index) {
             Some(view) => ReadResult::View(view, bytes),
+            None if responses.is_exhausted(*index) => ReadResult::Exhausted,
             None => ReadResult::Reply(bytes),
         };
+        let cost = responses.costs.get(*index).copied().unwrap_or_default();
         *index += 1;
-        clients.complete_read(tag, result);
+        clients.complete_metered_read(tag, result, cost);
     }
     true
 }

@@ -13,7 +13,7 @@
 use std::mem::{replace, swap, take};
 
 use quorate_api::door::{Consistency, QueryBatch, ReadItem, ReadResult};
-use quorate_api::{CurrentViews, QueryBudget, Realms};
+use quorate_api::{CurrentViews, Meter, Realms};
 use quorate_base::channel::Tx;
 use quorate_base::{ConnId, Index, Nanos, work};
 use quorate_tables::table::PREFETCH_KEYS_MAX;
@@ -257,25 +257,29 @@ impl ReadQueue {
         query: &[u8],
     ) -> Route {
         let Some(view) = views.get(item.realm) else { return Route::Apply };
-        let query = item.query(query);
+        let meter = Meter::for_turn(work::TURN_BUDGET);
+        meter.charge(work::RECORD_COST);
+        let query = item.query(query, &meter);
 
         let is_lent = clients.requester(item.tag).is_in_place
             && view.lend(&query, &mut |reply| {
-                clients.connections.work.add(work::RECORD_COST);
-                clients.complete_read(item.tag, ReadResult::Borrowed(reply));
+                clients.connections.work.add(meter.work());
+                clients.complete_metered_read(item.tag, ReadResult::Borrowed(reply), meter.cost());
             });
         if is_lent {
             return Route::View;
         }
 
-        let mut budget = QueryBudget::new(work::RECORDS_PER_TURN);
         let mut reply = take(&mut self.reply);
         reply.clear();
-        let is_served = view.read(&query, &mut budget, &mut reply);
-        clients.connections.work.add((work::RECORDS_PER_TURN - budget.visits) * work::RECORD_COST);
+        let is_served = view.read(&query, &mut reply);
+        clients.connections.work.add(meter.work());
 
         if is_served {
-            clients.complete_read(item.tag, ReadResult::Reply(&reply));
+            clients.complete_metered_read(item.tag, ReadResult::Reply(&reply), meter.cost());
+        } else {
+            let conn = clients.requester(item.tag).conn;
+            clients.connections.settle(conn, meter.cost());
         }
         self.reply = reply;
         if is_served { Route::View } else { Route::Apply }

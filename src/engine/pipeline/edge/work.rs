@@ -10,6 +10,8 @@ pub struct WorkMeter {
     turn_limit: usize,
     /// The most expensive call into a session in this round of the event loop.
     largest_call: Call,
+    /// The work that the apply stage and the workers have reported for this edge's requests.
+    pub settled: usize,
 }
 
 /// One call into a session.
@@ -24,7 +26,7 @@ pub struct Call {
 impl WorkMeter {
     pub fn new() -> WorkMeter {
         let no_call = Call { time: Nanos(0), conn: ConnId { slot: 0, generation: 0 }, work: 0 };
-        WorkMeter { total: 0, turn_limit: TURN_BUDGET, largest_call: no_call }
+        WorkMeter { total: 0, turn_limit: TURN_BUDGET, largest_call: no_call, settled: 0 }
     }
 
     pub fn total(&self) -> usize {
@@ -47,6 +49,11 @@ impl WorkMeter {
     #[inline]
     pub fn has_reached(&self, limit: usize) -> bool {
         self.total >= limit
+    }
+
+    #[inline]
+    pub fn slice_left(&self) -> usize {
+        self.turn_limit.saturating_sub(self.total)
     }
 
     /// Whether this turn has done the maximum amount of work.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::body::Bytes;
+use quorate_base::meter::Meter;
 use quorate_base::{Build, ClusterId, PAGE, checksum};
 use quorate_pipeline::message::{AdminRequest, FrozenState, ResultSlot};
 use quorate_tables::access::Fallible;
@@ -64,7 +65,10 @@ impl Downloads {
         let cluster = node_client.status().await?.cluster;
         let mut state = freeze_state(node_client).await?;
         let data_len = loop {
-            match state.size_calculator.advance(RECORDS_PER_TURN, Fallible::WAIT)? {
+            match state
+                .size_calculator
+                .advance(RECORDS_PER_TURN, Fallible::wait(&Meter::unlimited()))?
+            {
                 Some(data_len) => break data_len,
                 None => yield_now().await,
             }
@@ -93,7 +97,12 @@ impl Download {
             yield_now().await;
 
             // After an error, the client notices that the file is too short.
-            match self.state.encoder.try_advance(RECORDS_PER_TURN, Fallible::WAIT).ok()? {
+            match self
+                .state
+                .encoder
+                .try_advance(RECORDS_PER_TURN, Fallible::wait(&Meter::unlimited()))
+                .ok()?
+            {
                 EncodeStep::More => {}
                 EncodeStep::Chunk(chunk) => {
                     self.hasher.update(&chunk);

@@ -33,9 +33,9 @@ use crate::registry::{HelperThread, NodeSetup};
 use crate::resolver::Resolver;
 use crate::start::{self, Listeners};
 use crate::start_error::{StartError, wal_error};
-use crate::threads;
 use crate::tls_layer::TlsLayer;
 use crate::{DataDir, LoopSetup, LoopWaker, budget, clock, disk_space, memory, metric_sources};
+use crate::{threads, worker_threads};
 
 /// About how long one job of a paced worker uses the disk.
 const PACED_JOB_TIME: Nanos = Nanos(300_000);
@@ -231,6 +231,12 @@ impl<'a> Node<'a> {
     fn start_helper_threads(&mut self) -> io::Result<()> {
         let edge_wakers: Vec<_> =
             (0..self.edges.len()).map(|index| self.waker(Endpoint::Edge(index))).collect();
+        let pacer = self.core.order.volume().pacer.clone();
+        worker_threads::start(&self.account.workers, &edge_wakers, move || {
+            pacer.mark(Task::Scan, clock::now());
+            sleep(pacer.pause_after(clock::now(), PACED_JOB_TIME));
+        })?;
+
         for mut worker in self.doors.workers() {
             let wakers = edge_wakers.clone();
             let pacer = self.core.order.volume().pacer.clone();

@@ -181,9 +181,9 @@ impl CheckpointIndex {
         let mut rest = &chunk[..];
         while let Some(value) = decode_record(&mut rest, &mut key) {
             if value.is_empty() {
-                self.index.remove(&key);
+                self.index.raw_remove(&key);
             } else {
-                self.index.put(TableKey::for_index(&key), value);
+                self.index.raw_put(TableKey::for_index(&key), value);
             }
         }
     }

@@ -120,7 +120,7 @@ impl CheckpointIndex {
     /// Looks up the place of each leaf on disk. The result is valid until the next checkpoint is
     /// committed.
     pub fn locate(&self, cold: &mut ColdLeaves) {
-        let leaf_ref = |key| Some(Entry::decode_trusted(self.index.get(key)?).leaf_ref);
+        let leaf_ref = |key| Some(Entry::decode_trusted(self.index.raw_get(key)?).leaf_ref);
         cold.leaf_refs = cold.keys.iter().map(leaf_ref).collect();
     }
 }
@@ -135,7 +135,7 @@ impl Preloader {
     pub fn scan_index(&mut self, checkpoint: &CheckpointIndex) -> bool {
         let Some(last_key) = self.last_key.take() else { return false };
         let paged_tables: Vec<PartId> = checkpoint.paged_tables().collect();
-        let entries = checkpoint.index.ascend(Bound::Excluded(&last_key));
+        let entries = checkpoint.index.raw_ascend(Bound::Excluded(&last_key));
 
         for (index, (key, value)) in entries.enumerate() {
             let id = table_of(&key.to_vec());

@@ -98,7 +98,7 @@ impl CheckpointIndex {
             search.last_key.clear();
         }
 
-        let entries = self.index.ascend(Bound::Excluded(&search.last_key));
+        let entries = self.index.raw_ascend(Bound::Excluded(&search.last_key));
         for (index, (key, value)) in entries.enumerate() {
             let leaf_ref = Entry::decode_trusted(value).leaf_ref;
             let mut extents = leaf_ref.location.extents(extent_size);
@@ -221,9 +221,9 @@ impl RepairRequest {
         }
 
         let mut record_count = 0;
-        let first_entry = checkpoint.index.descend(Bound::Included(&self.key)).next();
+        let first_entry = checkpoint.index.raw_descend(Bound::Included(&self.key)).next();
         let later_entries =
-            checkpoint.index.ascend(Bound::Excluded(&self.key)).take_while(|(_, value)| {
+            checkpoint.index.raw_ascend(Bound::Excluded(&self.key)).take_while(|(_, value)| {
                 let is_needed = record_count < self.records;
                 record_count += Entry::decode_trusted(value).leaf_ref.records as usize;
                 is_needed

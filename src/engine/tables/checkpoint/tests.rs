@@ -5,6 +5,8 @@ mod history;
 use std::ops::Bound;
 use std::sync::atomic::Ordering;
 
+use quorate_base::meter::Meter;
+
 use harness::*;
 
 use super::*;
@@ -115,7 +117,7 @@ fn eviction_skips_used_and_dirty_leaves_and_preserves_views() {
 #[test]
 fn cleaner_moves_evicted_leaves_without_blocking() {
     let mut node = filled_node(4_000, 1_000);
-    (0..4_000).filter(|n| n % 4 > 0).for_each(|n| _ = node.state.tables[0].remove(&key(n)));
+    (0..4_000).filter(|n| n % 4 > 0).for_each(|n| _ = node.state.tables[0].raw_remove(&key(n)));
     for _ in 0..12 {
         assert!(node.save_with(|node| (node.evict(1), true).1));
     }
@@ -204,7 +206,7 @@ fn write_and_space_amplification_are_bounded() {
 #[test]
 fn cleaner_frees_sparse_extents() {
     let mut node = filled_node(4_000, 1_000);
-    (0..4_000).filter(|n| n % 4 > 0).for_each(|n| _ = node.state.tables[0].remove(&key(n)));
+    (0..4_000).filter(|n| n % 4 > 0).for_each(|n| _ = node.state.tables[0].raw_remove(&key(n)));
     (0..12).for_each(|_| node.save());
     assert!(
         node.checkpoint.size_bytes() < 2_000_000,
@@ -274,18 +276,21 @@ fn prefetched_leaves_and_counts_need_no_blocking_reads() {
         .add_range(ScanRange { from: &key(2_000), end: None, reverse: false }, 50);
     node.load_leaves(prefetch);
     let table = &node.state.tables[0];
-    assert_eq!(table.rank(&key(4_000)) - table.rank(&key(10)), 3_990);
-    assert_eq!(table.ascend(Bound::Included(&key(1_000))).take(301).count(), 301);
-    assert_eq!(table.ascend(Bound::Included(&key(2_000))).take(50).count(), 50);
+    assert_eq!(
+        table.rank(&key(4_000), &Meter::unlimited()) - table.rank(&key(10), &Meter::unlimited()),
+        3_990
+    );
+    assert_eq!(table.raw_ascend(Bound::Included(&key(1_000))).take(301).count(), 301);
+    assert_eq!(table.raw_ascend(Bound::Included(&key(2_000))).take(50).count(), 50);
     assert!(table.cached_pages() == 0 && table.evicted_count() > evicted_before - 20);
-    assert!(table.contains(&key(3_000)) && table.cached_pages() == 1);
+    assert!(table.contains(&key(3_000), &Meter::unlimited()) && table.cached_pages() == 1);
 }
 
 #[test]
 fn damaged_extent_is_detected_and_repaired_from_memory() {
     for index in 0.. {
         let mut node = filled_node(300, 100);
-        node.state.history.push(None, ChangeKind::Created, &[&[3; 9_000]]);
+        node.state.history.raw_push(None, ChangeKind::Created, &[&[3; 9_000]]);
         node.save();
         let Some(&number) = node.extents.get(index) else { return assert!(index > 10) };
         node.disk.extents.insert(number, corrupt_extent());
@@ -326,13 +331,13 @@ fn cleaner_does_not_mistake_neighbour_for_removed_leaf() {
     for steps in 0.. {
         let mut node = filled_node(400, 1_000);
         for n in (0..400).filter(|n| n % 4 != 2) {
-            node.state.tables[0].remove(&key(n));
+            node.state.tables[0].raw_remove(&key(n));
             node.models[0].remove(&key(n));
         }
         node.save();
         let mut remaining_steps = 0..steps;
         let is_saved = node.save_with(|node| {
-            node.state.tables[0].remove(&key(50));
+            node.state.tables[0].raw_remove(&key(50));
             node.models[0].remove(&key(50));
             remaining_steps.next().is_some()
         });

@@ -211,7 +211,7 @@ impl CheckpointWriter {
     fn retire_replaced(&mut self, checkpoint: &mut CheckpointIndex) -> WriteStep {
         let Some(id) = self.unsaved_tables.last() else { return self.finish_plan(checkpoint) };
 
-        let entries = checkpoint.index.scan_prefix(id).take(RETIRES_PER_STEP);
+        let entries = checkpoint.index.raw_scan_prefix(id).take(RETIRES_PER_STEP);
         let keys = Vec::from_iter(entries.map(|(key, _)| key.to_vec()));
         for key in &keys {
             self.index.remove_entry(&mut checkpoint.index, &mut self.stream.usage, key);

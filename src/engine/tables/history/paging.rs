@@ -14,10 +14,11 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use elsa::sync::FrozenMap;
 use quorate_base::checksum::hash64;
+use quorate_base::meter::Meter;
 use quorate_base::ports::TempFile;
 
 use super::{Block, History};
-use crate::access::{Access, Fallible, ReadError};
+use crate::access::{Fallible, PageAccess, ReadError};
 use crate::location::CorruptionError;
 use crate::table::{LeafReader, LeafRequest};
 
@@ -182,7 +183,9 @@ impl Paging {
     }
 
     /// Reads an evicted block. See `LeafRequest::read`.
-    pub fn read<A: Access>(&self, block: &Block, access: A) -> Result<Block, A::Error> {
+    pub fn read<A: PageAccess>(&self, block: &Block, access: A) -> Result<Block, A::Error> {
+        access.on_blocking_read(block.stored_len());
+
         let bytes = match block.read_spilled() {
             Some(bytes) => bytes,
             None => self.read_saved(block, access)?,
@@ -191,7 +194,7 @@ impl Paging {
     }
 
     /// Reads the entries of an evicted block from the checkpoint.
-    fn read_saved<A: Access>(&self, block: &Block, access: A) -> Result<Vec<u8>, A::Error> {
+    fn read_saved<A: PageAccess>(&self, block: &Block, access: A) -> Result<Vec<u8>, A::Error> {
         let (reader, request) = self.locate(block).expect("an evicted block is in the checkpoint");
 
         if block.is_lost() {
@@ -207,7 +210,7 @@ impl Paging {
 
     /// Returns the block with its entries.
     #[inline]
-    pub fn load<'a, A: Access>(
+    pub fn load<'a, A: PageAccess>(
         &'a self,
         block: &'a Block,
         access: A,
@@ -216,18 +219,19 @@ impl Paging {
     }
 
     #[cold]
-    fn load_evicted<A: Access>(&self, block: &Block, access: A) -> Result<&Block, A::Error> {
+    fn load_evicted<A: PageAccess>(&self, block: &Block, access: A) -> Result<&Block, A::Error> {
         self.cache(block, access).inspect_err(|_| {
             // A failed read ends the turn, so that the repair can proceed.
             self.read_cache_bytes.fetch_add(READ_CACHE_BYTES_MAX, Ordering::Relaxed);
         })
     }
 
-    fn cache<A: Access>(&self, block: &Block, access: A) -> Result<&Block, A::Error> {
+    fn cache<A: PageAccess>(&self, block: &Block, access: A) -> Result<&Block, A::Error> {
         let read_cache = self.read_cache.get_or_init(Box::default);
         if let Some(block) = read_cache.get(&block.first) {
             return Ok(block);
         }
+        access.on_cache_growth(read_cache.len() * super::BLOCK_BYTES)?;
         self.read_cache_bytes.fetch_add(block.stored_len(), Ordering::Relaxed);
 
         let recent_blocks = self.recent_blocks.as_ref().expect("a block is evicted");
@@ -436,10 +440,11 @@ impl History {
     /// Loads entry `number` into the read cache if it is evicted. Returns false while its block is
     /// being repaired.
     #[must_use]
-    pub fn cache_entry(&self, number: u64) -> bool {
+    pub fn cache_entry(&self, number: u64, meter: &Meter) -> bool {
         self.block_of(number).is_none_or(|block| {
             !block.is_evicted()
-                || self.paging.cache(block, Fallible::RETRY).err() != Some(ReadError::Repairing)
+                || self.paging.cache(block, Fallible::retry(meter)).err()
+                    != Some(ReadError::Repairing)
         })
     }
 

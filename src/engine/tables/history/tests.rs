@@ -61,7 +61,7 @@ impl Model {
             }
             let mut steps = 0;
             assert_eq!(
-                history.walk_back(from, limit, &mut steps),
+                history.raw_walk_back(from, limit, &mut steps),
                 expected,
                 "from {from} to {limit}"
             );
@@ -97,7 +97,7 @@ fn append_random(
         if kind != ChangeKind::Updated {
             model.lifecycle_entries.push(history.end());
         }
-        let bytes = history.push(previous, kind, &[&body[..split], &body[split..]]);
+        let bytes = history.raw_push(previous, kind, &[&body[..split], &body[split..]]);
         assert!(bytes > body.len() && bytes <= body.len() + 4);
         model.entries.push((previous, body));
     }
@@ -245,7 +245,7 @@ fn blocks_without_deletes_are_skipped_unread() {
     let mut history = History::default();
     for number in 0..20_000_u64 {
         let kind = if number == 15_000 { ChangeKind::Deleted } else { ChangeKind::Created };
-        history.push(None, kind, &[&number.to_le_bytes(), &[0; 92]]);
+        history.raw_push(None, kind, &[&number.to_le_bytes(), &[0; 92]]);
     }
     let first_block_end = history.blocks[0].end();
     let delete_block = history.block_index(15_000).unwrap();

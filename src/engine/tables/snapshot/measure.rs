@@ -38,7 +38,7 @@ impl SizeCalculator {
     pub fn advance(
         &mut self,
         max_records: usize,
-        access: Fallible,
+        access: Fallible<'_>,
     ) -> Result<Option<u64>, ReadError> {
         let mut blocking_reads = 0;
         for _ in 0..max_records {

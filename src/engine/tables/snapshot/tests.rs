@@ -1,4 +1,5 @@
 use quorate_base::Rng;
+use quorate_base::meter::Meter;
 
 use super::*;
 use crate::access::{Cursor, REQUIRED};
@@ -11,7 +12,7 @@ fn random_tables(rng: &mut Rng, sizes: &[u64]) -> Vec<Table> {
             let key = rng.below(1 << 40).to_be_bytes();
             let max_len = if rng.chance(0.001) { 400_000 } else { 200 };
             let key = crate::TableKey::new(&key[..rng.between(3, 8) as usize]).unwrap();
-            table.put(key, &vec![rng.next_u64() as u8; rng.below(max_len) as usize]);
+            table.raw_put(key, &vec![rng.next_u64() as u8; rng.below(max_len) as usize]);
         }
         table
     };
@@ -61,7 +62,11 @@ fn history_round_trips_with_numbers_and_chains() {
         for n in 0..40_000u64 {
             let chain = rng.below(heads.len() as u64) as usize;
             let previous = heads[chain].replace(history.end());
-            history.push(previous, ChangeKind::Updated, &[&vec![n as u8; rng.below(60) as usize]]);
+            history.raw_push(
+                previous,
+                ChangeKind::Updated,
+                &[&vec![n as u8; rng.below(60) as usize]],
+            );
         }
         history.truncate_front(start + 20_000);
         let frozen_parts = || {
@@ -89,7 +94,7 @@ fn history_round_trips_with_numbers_and_chains() {
         );
         for n in history.first()..history.end() {
             let links_of =
-                |history: &History| (history.successor(n), history.walk_back(n, 0, &mut 0));
+                |history: &History| (history.successor(n), history.raw_walk_back(n, 0, &mut 0));
             assert_eq!(links_of(&loaded), links_of(&history));
         }
         let mut corrupted = bytes.clone();
@@ -124,11 +129,11 @@ fn insertion_order_does_not_affect_the_snapshot() {
     let mut ascending = Table::new();
     let mut descending = Table::new();
     for n in 0..5_000u64 {
-        ascending.put(&n.to_be_bytes(), &n.to_le_bytes());
-        descending.put(&(4_999 - n).to_be_bytes(), b"an earlier value");
+        ascending.raw_put(&n.to_be_bytes(), &n.to_le_bytes());
+        descending.raw_put(&(4_999 - n).to_be_bytes(), b"an earlier value");
     }
     for n in 0..5_000u64 {
-        descending.put(&n.to_be_bytes(), &n.to_le_bytes());
+        descending.raw_put(&n.to_be_bytes(), &n.to_le_bytes());
     }
     assert_eq!(encode_tables(&[ascending], 1_000), encode_tables(&[descending], 1_000));
 }
@@ -173,7 +178,7 @@ fn the_length_is_known_without_writing() {
     let mut rng = Rng::new(9);
     let tables = random_tables(&mut rng, &[0, 1, 9_000, 4_096, 300]);
     let mut history = History::default();
-    (0..3_000).for_each(|n| _ = history.push(None, ChangeKind::Created, &[&vec![7; n % 900]]));
+    (0..3_000).for_each(|n| _ = history.raw_push(None, ChangeKind::Created, &[&vec![7; n % 900]]));
     for history in [history, History::default()] {
         let encoder = || {
             let mut parts: Vec<_> = (0..)
@@ -185,7 +190,7 @@ fn the_length_is_known_without_writing() {
         };
         let mut calculator = SizeCalculator::new(encoder());
         let length = std::iter::repeat_with(|| {
-            calculator.advance(100, crate::access::Fallible::WAIT).unwrap()
+            calculator.advance(100, crate::access::Fallible::wait(&Meter::unlimited())).unwrap()
         })
         .flatten()
         .next();

@@ -1,13 +1,16 @@
 //! Cursors over a table in either direction. Those that cannot fail are also iterators.
 
+use std::convert::Infallible;
 use std::ops::Bound;
+
+use quorate_base::work::RECORD_COST;
 
 use super::inner::{Children, Inner, Node};
 use super::leaf::Leaf;
 use super::page::PageView;
 use super::paging::Paging;
 use super::{DEPTH_MAX, KeyValue, Table};
-use crate::access::{Access, AlwaysOk, Cursor, Required};
+use crate::access::{AlwaysOk, Cursor, PageAccess};
 
 /// A leaf and the path to it, as the node and child index at each level.
 struct Position<'a, A> {
@@ -23,14 +26,14 @@ struct Position<'a, A> {
 }
 
 /// A cursor over records in ascending key order.
-pub struct Ascend<'a, A = Required> {
+pub struct Ascend<'a, A> {
     position: Position<'a, A>,
     /// Index of the next record in the page.
     index: usize,
 }
 
 /// A cursor over records in descending key order.
-pub struct Descend<'a, A = Required> {
+pub struct Descend<'a, A> {
     position: Position<'a, A>,
     /// One past the index of the next record in the page.
     index: usize,
@@ -57,8 +60,10 @@ impl Seek<'_> {
     }
 }
 
-impl<'a, A: Access> Position<'a, A> {
+impl<'a, A: PageAccess> Position<'a, A> {
     fn new(table: &'a Table, seek: Seek<'_>, access: A) -> Result<Self, A::Error> {
+        access.on_work(RECORD_COST)?;
+
         let mut position = Position {
             path: [None; DEPTH_MAX],
             depth: 0,
@@ -98,6 +103,14 @@ impl<'a, A: Access> Position<'a, A> {
         Ok(())
     }
 
+    /// Charges the record at `index` of the page, and returns it.
+    #[inline]
+    fn record(&self, index: usize) -> Result<KeyValue<'a>, A::Error> {
+        let (key, value) = (self.page.key(index), self.page.value(index));
+        self.access.on_record(key.len() + value.len())?;
+        Ok((key, value))
+    }
+
     /// Moves to the neighbouring leaf; returns false at the end of the table.
     fn step(&mut self, is_forward: bool) -> Result<bool, A::Error> {
         match self.unread_leaf.take().or_else(|| self.neighbour(is_forward)) {
@@ -131,7 +144,7 @@ impl<'a, A: Access> Position<'a, A> {
     }
 }
 
-impl<'a, A: Access> Ascend<'a, A> {
+impl<'a, A: PageAccess> Ascend<'a, A> {
     pub(super) fn new(table: &'a Table, from: Bound<&[u8]>, access: A) -> Result<Self, A::Error> {
         let seek = match from {
             Bound::Included(key) | Bound::Excluded(key) => Seek::Key(key),
@@ -157,7 +170,7 @@ impl<'a, A: Access> Ascend<'a, A> {
     }
 }
 
-impl<'a, A: Access> Cursor for Ascend<'a, A> {
+impl<'a, A: PageAccess> Cursor for Ascend<'a, A> {
     type Item = KeyValue<'a>;
     type Error = A::Error;
 
@@ -170,12 +183,13 @@ impl<'a, A: Access> Cursor for Ascend<'a, A> {
             self.index = 0;
         }
 
+        let record = self.position.record(self.index)?;
         self.index += 1;
-        Ok(Some((self.position.page.key(self.index - 1), self.position.page.value(self.index - 1))))
+        Ok(Some(record))
     }
 }
 
-impl<'a> Iterator for Ascend<'a> {
+impl<'a, A: PageAccess<Error = Infallible>> Iterator for Ascend<'a, A> {
     type Item = KeyValue<'a>;
 
     fn next(&mut self) -> Option<KeyValue<'a>> {
@@ -183,7 +197,7 @@ impl<'a> Iterator for Ascend<'a> {
     }
 }
 
-impl<'a, A: Access> Descend<'a, A> {
+impl<'a, A: PageAccess> Descend<'a, A> {
     pub(super) fn new(table: &'a Table, from: Bound<&[u8]>, access: A) -> Result<Self, A::Error> {
         let seek = match from {
             Bound::Included(key) => Seek::Key(key),
@@ -210,7 +224,7 @@ impl<'a, A: Access> Descend<'a, A> {
     }
 }
 
-impl<'a, A: Access> Cursor for Descend<'a, A> {
+impl<'a, A: PageAccess> Cursor for Descend<'a, A> {
     type Item = KeyValue<'a>;
     type Error = A::Error;
 
@@ -223,12 +237,13 @@ impl<'a, A: Access> Cursor for Descend<'a, A> {
             self.index = self.position.page.count();
         }
 
+        let record = self.position.record(self.index - 1)?;
         self.index -= 1;
-        Ok(Some((self.position.page.key(self.index), self.position.page.value(self.index))))
+        Ok(Some(record))
     }
 }
 
-impl<'a> Iterator for Descend<'a> {
+impl<'a, A: PageAccess<Error = Infallible>> Iterator for Descend<'a, A> {
     type Item = KeyValue<'a>;
 
     fn next(&mut self) -> Option<KeyValue<'a>> {

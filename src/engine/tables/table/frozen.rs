@@ -9,7 +9,7 @@ use super::leaf::{Leaf, LeafRef};
 use super::page::{Page, PageView};
 use super::paging::Paging;
 use super::{KeyValue, Table};
-use crate::access::{Access, AlwaysOk, REQUIRED};
+use crate::access::{AlwaysOk, PageAccess, REQUIRED};
 
 /// Evicted leaves that are adjacent on disk are fetched with a single read of up to about this many
 /// bytes.
@@ -70,7 +70,7 @@ impl FrozenTable {
     }
 
     /// Like `next`. After an error, the next call tries the same leaf again.
-    pub(crate) fn try_next<A: Access>(
+    pub(crate) fn try_next<A: PageAccess>(
         &mut self,
         access: A,
     ) -> Result<Option<KeyValue<'_>>, A::Error> {
@@ -86,7 +86,7 @@ impl FrozenTable {
         Ok(self.page.as_ref().map(|page| (PageView(page).key(index), PageView(page).value(index))))
     }
 
-    fn next_page<A: Access>(&mut self, access: A) -> Result<Option<Page>, A::Error> {
+    fn next_page<A: PageAccess>(&mut self, access: A) -> Result<Option<Page>, A::Error> {
         while let Some(level) = self.levels.last_mut() {
             if let [Node::Leaf(Leaf::Evicted(first)), siblings @ ..] = level.as_slice()
                 && self.read_ahead.is_empty()

@@ -34,6 +34,7 @@
 //! either table alike, and no record is ever left without its value.
 
 use quorate_base::checksum::hash64;
+use quorate_base::meter::{Meter, Rate};
 
 use super::leaf::Leaf;
 use super::page::{self, Key, PAGE_MAX, PageView};
@@ -138,21 +139,22 @@ impl PagedTable {
         value: &'v [u8],
         old: Option<LargeValue>,
         may_split: bool,
+        meter: &Meter,
     ) -> StoredValue<'v> {
         if may_split && value.len() > INLINE_VALUE_MAX {
-            return StoredValue::Large(self.0.put_large(key, value, old));
+            return StoredValue::Large(self.0.put_large(key, value, old, meter));
         }
 
-        self.free_value(key.0, old);
+        self.free_value(key.0, old, meter);
         StoredValue::Inline(value)
     }
 
     /// Removes the large value of a record, if it has one, without reading it.
     #[inline]
-    pub fn free_value(&mut self, key: &[u8], value: Option<LargeValue>) {
+    pub fn free_value(&mut self, key: &[u8], value: Option<LargeValue>, meter: &Meter) {
         if let Some(value) = value {
             self.0.clear_large(key, value);
-            self.0.remove(key);
+            self.0.remove(key, meter);
         }
     }
 
@@ -181,6 +183,8 @@ impl PagedTable {
         other: &[u8],
         access: A,
     ) -> Result<bool, A::Error> {
+        access.meter().charge_each(Rate::SCAN, other.len().min(value.len()));
+
         let has_other_hash = |value: LargeValue| value.hash != record_hash(hash64(key), other);
         if value.len() != other.len() || value.large().is_some_and(has_other_hash) {
             return Ok(false);
@@ -195,11 +199,12 @@ impl Table {
         key: TableKey<'_>,
         value: &[u8],
         old: Option<LargeValue>,
+        meter: &Meter,
     ) -> LargeValue {
         let cleared_hash = old.map_or(0, |old| self.clear_large(key.0, old));
         let other_hashes = self.digest.wrapping_sub(cleared_hash);
 
-        let existed = self.put(key, value);
+        let existed = self.put(key, value, meter);
         assert_eq!(existed, old.is_some(), "a record and its value table disagree");
 
         let len = u32::try_from(value.len()).expect("a value fits into a command");

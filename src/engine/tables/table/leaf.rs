@@ -6,7 +6,7 @@ use quorate_base::checksum::hash64;
 
 use super::image::LeafDecoder;
 use super::page::{Page, PageView};
-use crate::access::{Access, OnDamage, ReadError};
+use crate::access::{OnDamage, PageAccess, ReadError};
 use crate::location::{CorruptionError, Location, PartId};
 use crate::snapshot::HISTORY_TABLE;
 
@@ -83,7 +83,7 @@ impl LeafRequest {
 
     /// Reads and verifies the stored form, and has it repaired if necessary. If the repair has
     /// failed but a peer has other versions of the records, the node restarts to fetch its state.
-    pub(crate) fn read<A: Access>(
+    pub(crate) fn read<A: PageAccess>(
         self,
         reader: &dyn LeafReader,
         access: A,

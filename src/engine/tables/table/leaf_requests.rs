@@ -2,6 +2,8 @@
 
 use std::sync::atomic::Ordering;
 
+use quorate_base::meter::Meter;
+
 use super::image::LeafImage;
 use super::inner::{Children, Inner, Node};
 use super::leaf::{Leaf, LeafRequest, PrefetchSet};
@@ -88,7 +90,7 @@ impl Table {
     /// Loads the evicted leaves of a scan into the read cache, with coalesced blocking reads. Use
     /// this only on a short-lived view. Returns false while one of the leaves is being repaired.
     #[must_use]
-    pub fn cache_range(&self, range: ScanRange<'_>, max_records: usize) -> bool {
+    pub fn cache_range(&self, range: ScanRange<'_>, max_records: usize, meter: &Meter) -> bool {
         let mut leaves = Vec::new();
         self.for_each_scanned_leaf(range, max_records, |leaf| {
             if let Leaf::Evicted(leaf_ref) = leaf {
@@ -97,14 +99,14 @@ impl Table {
         });
 
         leaves.sort_unstable_by_key(|leaf_ref| leaf_ref.location.offset);
-        self.pool.paging.cache_leaves(&leaves)
+        self.pool.paging.cache_leaves(&leaves, meter)
     }
 
     /// Like `cache_range`, for one key.
     #[must_use]
-    pub fn cache_key(&self, key: &[u8]) -> bool {
+    pub fn cache_key(&self, key: &[u8], meter: &Meter) -> bool {
         let Leaf::Evicted(leaf_ref) = *self.find_leaf(key) else { return true };
-        self.pool.paging.cache_leaf(leaf_ref)
+        self.pool.paging.cache_leaf(leaf_ref, meter)
     }
 
     /// Like `for_each_leaf`, but includes the leaf of the next record. A scan reads that record to

@@ -3,12 +3,13 @@
 use std::ops::Bound;
 
 use quorate_base::checksum::hash64;
+use quorate_base::meter::Meter;
 use triomphe::Arc;
 
 use super::inner::{Children, Inner, Node};
 use super::leaf::{Leaf, LeafRequest};
-use super::{FIRST_GENERATION, Key, Table, page, record_hash};
-use crate::access::{Access, AlwaysOk, Cursor, Fallible, REQUIRED, ReadError};
+use super::{Ascend, FIRST_GENERATION, Key, Table, page, record_hash};
+use crate::access::{AlwaysOk, Cursor, Fallible, PageAccess, REQUIRED, ReadError};
 use crate::loss::{KeyRange, KeyStyle, LostRange};
 
 impl Table {
@@ -71,10 +72,10 @@ impl Table {
 
     /// Tries `drop_ranges` on a view. Fails if a leaf outside these ranges is unreadable.
     pub fn check_drop(&self, ranges: &[LostRange]) -> Result<(), ReadError> {
-        self.view().try_drop_ranges(ranges, Fallible::RETRY)
+        self.view().try_drop_ranges(ranges, Fallible::retry(&Meter::unlimited()))
     }
 
-    fn try_drop_ranges<A: Access>(
+    fn try_drop_ranges<A: PageAccess>(
         &mut self,
         ranges: &[LostRange],
         access: A,
@@ -82,7 +83,7 @@ impl Table {
         ranges.iter().for_each(|range| self.remove_lost_leaf(range));
 
         for LostRange { keys, .. } in ranges {
-            let mut records = self.as_paged().ascend(Bound::Included(&keys.start), access)?;
+            let mut records = Ascend::new(self, Bound::Included(&keys.start), access)?;
             let mut keys_in_range = Vec::new();
             while let Some(key) = records.try_next()?.map(|(key, _)| key.to_vec())
                 && keys.contains(&key)
@@ -92,7 +93,7 @@ impl Table {
 
             // The scan has cached the leaves that these removals need.
             for key in &keys_in_range {
-                self.remove(key);
+                self.raw_remove(key);
             }
             self.clear_read_cache();
         }
@@ -108,12 +109,7 @@ impl Table {
         Ok(())
     }
 
-    /// Visits all records, and keeps no evicted leaf in memory.
-    pub fn for_each_record(&self, visit: impl FnMut(&[u8], &[u8])) {
-        self.try_for_each_record(REQUIRED, visit).always_ok();
-    }
-
-    pub(super) fn try_for_each_record<A: Access>(
+    pub(super) fn try_for_each_record<A: PageAccess>(
         &self,
         access: A,
         mut visit: impl FnMut(&[u8], &[u8]),
@@ -121,6 +117,7 @@ impl Table {
         let mut records = self.freeze();
         let mut key = Vec::new();
         while let Some((stored_key, value)) = records.try_next(access)? {
+            access.on_record(stored_key.len() + value.len())?;
             stored_key.copy_to(&mut key);
             visit(&key, value);
         }
@@ -147,6 +144,6 @@ impl Table {
 
         self.count -= record_count - 1;
         self.pool.paging.evicted_count -= 1;
-        self.remove(first_key);
+        self.raw_remove(first_key);
     }
 }

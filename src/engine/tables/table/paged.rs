@@ -2,9 +2,11 @@
 
 use std::ops::{Bound, Index, IndexMut};
 
+use quorate_base::meter::Meter;
+
 use super::page::Page;
 use super::{Ascend, Descend, KeyValue, LeafPrefetcher, PrefetchSet, ScanRange, Table, TableKey};
-use crate::access::{Access, REQUIRED, Required};
+use crate::access::{Access, Required};
 
 /// The position of an evictable table among the tables of its realm. Indexing the tables with it
 /// yields a [`PagedTable`], so a realm that declares the position with this type cannot forget that
@@ -114,13 +116,13 @@ impl PagedTable {
 impl PagedTable {
     /// The access with which a command reads this table, and the rest of its realm.
     #[inline]
-    pub fn required(&mut self) -> Required {
-        REQUIRED
+    pub fn required<'m>(&mut self, meter: &'m Meter) -> Required<'m> {
+        Required(meter)
     }
 
     #[inline]
-    pub fn put<'k>(&mut self, key: impl Into<TableKey<'k>>, value: &[u8]) -> bool {
-        self.0.put(key, value)
+    pub fn put<'k>(&mut self, key: impl Into<TableKey<'k>>, value: &[u8], meter: &Meter) -> bool {
+        self.0.put(key, value, meter)
     }
 
     #[inline]
@@ -128,14 +130,15 @@ impl PagedTable {
         &mut self,
         key: TableKey<'_>,
         value: &mut Vec<u8>,
+        meter: &Meter,
         build: impl FnOnce(Option<&[u8]>, &mut Vec<u8>),
     ) {
-        self.0.put_with(key, value, build)
+        self.0.put_with(key, value, meter, build)
     }
 
     #[inline]
-    pub fn remove(&mut self, key: &[u8]) -> bool {
-        self.0.remove(key)
+    pub fn remove(&mut self, key: &[u8], meter: &Meter) -> bool {
+        self.0.remove(key, meter)
     }
 }
 
@@ -187,8 +190,8 @@ impl PagedTable {
     }
 
     #[inline]
-    pub fn get_resident(&self, key: &[u8]) -> Option<(Option<&[u8]>, &Page)> {
-        self.0.get_resident(key)
+    pub fn get_resident(&self, key: &[u8], meter: &Meter) -> Option<(Option<&[u8]>, &Page)> {
+        self.0.get_resident(key, meter)
     }
 
     #[inline]
@@ -218,13 +221,13 @@ impl PagedTable {
 
     #[must_use]
     #[inline]
-    pub fn cache_key(&self, key: &[u8]) -> bool {
-        self.0.cache_key(key)
+    pub fn cache_key(&self, key: &[u8], meter: &Meter) -> bool {
+        self.0.cache_key(key, meter)
     }
 
     #[must_use]
     #[inline]
-    pub fn cache_range(&self, range: ScanRange<'_>, max_records: usize) -> bool {
-        self.0.cache_range(range, max_records)
+    pub fn cache_range(&self, range: ScanRange<'_>, max_records: usize, meter: &Meter) -> bool {
+        self.0.cache_range(range, max_records, meter)
     }
 }

@@ -8,13 +8,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use elsa::sync::FrozenMap;
+use quorate_base::meter::Meter;
 
 use super::image::{LeafDecoder, LeafImage};
 use super::inner::{Children, Inner, Node};
 use super::leaf::{Leaf, LeafReader, LeafRef, LeafRequest, ResidentLeaf};
 use super::page::{Key, Page, PageView};
 use super::{FIRST_GENERATION, Table};
-use crate::access::{Access, AlwaysOk, Fallible, REQUIRED, ReadError};
+use crate::access::{AlwaysOk, Fallible, PageAccess, REQUIRED, ReadError};
 use crate::location::{CorruptionError, Location, PartId};
 
 /// The bytes of leaves that one turn may read with blocking calls. Each leaf counts as at least
@@ -35,6 +36,8 @@ pub(super) struct Paging {
     /// The bytes that on-demand reads have added to `read_cache`. Leaves that `cache_leaves` read
     /// in advance do not count.
     read_cache_bytes: AtomicUsize,
+    /// The real size of the pages that `read_cached` has added. The reader's meter limits it.
+    held_bytes: AtomicUsize,
 }
 
 /// The current state of a leaf that the checkpoint index lists.
@@ -67,7 +70,7 @@ impl Paging {
 
     /// Returns the leaf's page, with a blocking read if the leaf is evicted.
     #[inline]
-    pub fn page<'a, A: Access>(
+    pub fn page<'a, A: PageAccess>(
         &'a self,
         leaf: &'a Leaf,
         access: A,
@@ -79,12 +82,15 @@ impl Paging {
     }
 
     #[cold]
-    fn read_cached<A: Access>(&self, leaf_ref: LeafRef, access: A) -> Result<&[u8], A::Error> {
+    fn read_cached<A: PageAccess>(&self, leaf_ref: LeafRef, access: A) -> Result<&[u8], A::Error> {
         let read_cache = self.read_cache.get_or_init(Box::default);
         let offset = leaf_ref.location.offset;
         if let Some(page) = read_cache.get(&offset) {
             return Ok(page);
         }
+
+        access.on_cache_growth(self.held_bytes.load(Ordering::Relaxed))?;
+        self.held_bytes.fetch_add(leaf_ref.location.len as usize, Ordering::Relaxed);
 
         // A failed read ends the turn, so that the repair can proceed.
         let result = self.read(&[leaf_ref], access).remove(0);
@@ -96,8 +102,15 @@ impl Paging {
         Ok(read_cache.insert(offset, result?))
     }
 
+    /// The work of the blocking reads since the cache was cleared. `CACHED_LEAF_BYTES_MIN` is about
+    /// the cost of one such read.
+    #[inline]
+    pub fn blocking_work(&self) -> usize {
+        self.read_cache_bytes.load(Ordering::Relaxed)
+    }
+
     /// Like `cache_leaves`, but counts towards the limit of a turn.
-    pub fn cache_leaf(&self, leaf_ref: LeafRef) -> bool {
+    pub fn cache_leaf(&self, leaf_ref: LeafRef, meter: &Meter) -> bool {
         let offset = leaf_ref.location.offset;
         if self.read_cache.get().is_some_and(|read_cache| read_cache.get(&offset).is_some()) {
             return true;
@@ -105,13 +118,13 @@ impl Paging {
 
         let bytes = CACHED_LEAF_BYTES_MIN.max(leaf_ref.location.len as usize);
         self.read_cache_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.cache_leaves(&[leaf_ref])
+        self.cache_leaves(&[leaf_ref], meter)
     }
 
     /// Loads `leaves` into the read cache, coalescing adjacent reads. Returns false while one of
     /// them is being repaired. Skips lost leaves, because the reader may not need them.
-    pub fn cache_leaves(&self, leaves: &[LeafRef]) -> bool {
-        for (leaf_ref, page) in leaves.iter().zip(self.read(leaves, Fallible::RETRY)) {
+    pub fn cache_leaves(&self, leaves: &[LeafRef], meter: &Meter) -> bool {
+        for (leaf_ref, page) in leaves.iter().zip(self.read(leaves, Fallible::retry(meter))) {
             let read_cache = self.read_cache.get_or_init(Box::default);
             match page {
                 Ok(page) => _ = read_cache.insert(leaf_ref.location.offset, page),
@@ -135,13 +148,22 @@ impl Paging {
     }
 
     /// Reads `leaves` with blocking calls.
-    pub fn read<A: Access>(&self, leaves: &[LeafRef], access: A) -> Vec<Result<Page, A::Error>> {
+    pub fn read<A: PageAccess>(
+        &self,
+        leaves: &[LeafRef],
+        access: A,
+    ) -> Vec<Result<Page, A::Error>> {
         let read_single = |&leaf_ref: &LeafRef| {
             let reader = self.reader.as_deref().expect("a table with evicted leaves has a reader");
             let bytes = LeafRequest { id: self.id, leaf_ref }.read(reader, access)?;
             let image = LeafDecoder::default().decode(leaf_ref, &bytes);
             Ok(image.expect("the leaf was verified").into_page())
         };
+
+        let runs = leaves.chunk_by(|previous, next| previous.location.can_coalesce(next.location));
+        for run in runs {
+            access.on_blocking_read(run.iter().map(|leaf| leaf.location.len as usize).sum());
+        }
 
         // Try all leaves, so that their repairs run in parallel.
         match self.try_read(leaves) {
@@ -202,6 +224,7 @@ impl Table {
     pub fn clear_read_cache(&mut self) {
         self.pool.paging.read_cache.take();
         *self.pool.paging.read_cache_bytes.get_mut() = 0;
+        *self.pool.paging.held_bytes.get_mut() = 0;
     }
 
     /// Whether the blocking reads of this turn have reached `READ_CACHE_BYTES_MAX`. The answer

@@ -8,6 +8,8 @@
 
 use std::sync::atomic::Ordering;
 
+use quorate_base::meter::Meter;
+
 use super::inner::{Children, Inner, Node, PartialSearch};
 use super::leaf::Leaf;
 use super::page::{Page, PageView};
@@ -66,7 +68,7 @@ impl Table {
     /// Looks up a key without reading from the disk, and marks its leaf as used. Returns the value
     /// and the page that covers the key, or `None` if that page is evicted.
     #[inline]
-    pub fn get_resident(&self, key: &[u8]) -> Option<(Option<&[u8]>, &Page)> {
+    pub fn get_resident(&self, key: &[u8], meter: &Meter) -> Option<(Option<&[u8]>, &Page)> {
         let (slot, leaf) = match (self.cached_path(key), &self.path_cache) {
             (Some((index, leaf)), Some(cache)) => {
                 (cache.paths[index].path.slot.ok(), leaf.resident()?)
@@ -81,7 +83,9 @@ impl Table {
 
         let page = PageView(&leaf.page);
         let slot = slot.or_else(|| page.find(key).ok());
-        Some((slot.map(|slot| page.value(slot)), &leaf.page))
+        let value = slot.map(|slot| page.value(slot));
+        meter.count_read(key.len() + value.map_or(0, <[u8]>::len));
+        Some((value, &leaf.page))
     }
 
     /// Returns the cached path to `key` if it is still valid, and otherwise searches the tree.

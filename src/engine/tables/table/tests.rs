@@ -2,6 +2,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use quorate_base::Rng;
+use quorate_base::meter::Meter;
 
 use super::*;
 
@@ -26,7 +27,10 @@ fn advance_views(views: &mut [View]) -> bool {
 
 /// Writes a record to both the table and the model.
 fn put(table: &mut Table, model: &mut Model, key: Vec<u8>, value: Vec<u8>) {
-    assert_eq!(table.put(TableKey::new(&key).unwrap(), &value), model.insert(key, value).is_some());
+    assert_eq!(
+        table.raw_put(TableKey::new(&key).unwrap(), &value),
+        model.insert(key, value).is_some()
+    );
 }
 
 /// All pages of a table that is fully in memory.
@@ -38,13 +42,13 @@ fn assert_matches_model(table: &Table, model: &Model) {
     assert_eq!(table.len(), model.len() as u64);
     let bytes: usize = model.iter().map(|(key, value)| key.len() + value.len()).sum();
     assert_eq!(table.size_bytes(), bytes as u64);
-    assert!(table.ascend(Bound::Unbounded).map(to_owned).eq(model.clone()), "ascending");
+    assert!(table.raw_ascend(Bound::Unbounded).map(to_owned).eq(model.clone()), "ascending");
     assert!(
-        table.descend(Bound::Unbounded).map(to_owned).eq(model.clone().into_iter().rev()),
+        table.raw_descend(Bound::Unbounded).map(to_owned).eq(model.clone().into_iter().rev()),
         "descending"
     );
     let mut rebuilt = Table::new();
-    model.iter().for_each(|(key, value)| _ = rebuilt.put(TableKey::new(key).unwrap(), value));
+    model.iter().for_each(|(key, value)| _ = rebuilt.raw_put(TableKey::new(key).unwrap(), value));
     assert_eq!(table.digest(), rebuilt.digest(), "digest");
 }
 
@@ -78,7 +82,7 @@ fn prefetch_finds_path_to_each_key_of_deep_table() {
     let mut table = Table::new();
     let mut rng = Rng::new(1);
     let key = |index: u64| index.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
-    (0..20_000).for_each(|index| assert!(!table.put(&key(index), &[7; 200])));
+    (0..20_000).for_each(|index| assert!(!table.raw_put(&key(index), &[7; 200])));
     let Node::Inner(root) = &table.root else { panic!("the table has one leaf") };
     assert!(matches!(root.children, inner::Children::Inners(_)), "the table has two levels");
     for count in 0..=PREFETCH_KEYS_MAX {
@@ -121,7 +125,7 @@ fn compare_with_btreemap(seeds: std::ops::Range<u64>) {
                 }
                 for key in keys {
                     if rng.chance(remove_rate) {
-                        assert_eq!(table.remove(&key), model.remove(&key).is_some());
+                        assert_eq!(table.raw_remove(&key), model.remove(&key).is_some());
                     } else {
                         put(&mut table, &mut model, key, random_value(&mut rng));
                     }
@@ -131,11 +135,11 @@ fn compare_with_btreemap(seeds: std::ops::Range<u64>) {
             for _ in 0..200 {
                 let key = random_key(&mut rng, key_space);
                 table.prefetch_paths(&[key.clone(), Vec::new(), vec![0xff; 300]]);
-                assert_eq!(table.get(&key), model.get(&key).map(Vec::as_slice));
+                assert_eq!(table.raw_get(&key), model.get(&key).map(Vec::as_slice));
                 let expected_rank =
                     model.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(&key[..]))).count();
-                assert_eq!(table.rank(&key), expected_rank as u64);
-                let first = table.first_from(&key).map(to_owned);
+                assert_eq!(table.rank(&key, &Meter::unlimited()), expected_rank as u64);
+                let first = table.first_from(&key, &Meter::unlimited()).map(to_owned);
                 assert_eq!(
                     first,
                     model
@@ -148,14 +152,16 @@ fn compare_with_btreemap(seeds: std::ops::Range<u64>) {
                         .range::<[u8], _>((bound, Bound::Unbounded))
                         .take(5)
                         .map(|(key, _)| key.clone());
-                    assert!(table.ascend(bound).take(5).map(|(key, _)| key.to_vec()).eq(expected));
+                    assert!(
+                        table.raw_ascend(bound).take(5).map(|(key, _)| key.to_vec()).eq(expected)
+                    );
                     let expected = model
                         .range::<[u8], _>((Bound::Unbounded, bound))
                         .rev()
                         .map(|(key, _)| key.clone());
                     assert!(
                         table
-                            .descend(bound)
+                            .raw_descend(bound)
                             .take(5)
                             .map(|(key, _)| key.to_vec())
                             .eq(expected.take(5))
@@ -164,7 +170,7 @@ fn compare_with_btreemap(seeds: std::ops::Range<u64>) {
             }
         }
         for key in model.keys() {
-            assert!(table.remove(key));
+            assert!(table.raw_remove(key));
         }
         assert_eq!((table.len(), table.size_bytes(), table.digest()), (0, 0, 0), "seed {seed}");
     }
@@ -190,7 +196,7 @@ fn check_frozen_views(seeds: std::ops::Range<u64>) {
         for step in 0..20_000 {
             let key = random_key(&mut rng, 3_000);
             if rng.chance(0.3) {
-                assert_eq!(table.remove(&key), model.remove(&key).is_some());
+                assert_eq!(table.raw_remove(&key), model.remove(&key).is_some());
             } else {
                 put(&mut table, &mut model, key, random_value(&mut rng));
             }
@@ -223,7 +229,7 @@ fn put_with_behaves_like_put() {
             let payload =
                 if rng.chance(0.7) { vec![step as u8; 20] } else { random_value(&mut rng) };
             let mut old_value = None;
-            table.put_with(TableKey::new(&key).unwrap(), &mut record, |previous, record| {
+            table.raw_put_with(TableKey::new(&key).unwrap(), &mut record, |previous, record| {
                 old_value = previous.map(<[u8]>::to_vec);
                 record.clear();
                 record.extend_from_slice(&payload);
@@ -234,7 +240,7 @@ fn put_with_behaves_like_put() {
                     .concat();
             assert_eq!(old_value, model.insert(key.clone(), new_value), "seed {seed} step {step}");
             if rng.chance(0.2) {
-                assert!(table.remove(&key) && model.remove(&key).is_some());
+                assert!(table.raw_remove(&key) && model.remove(&key).is_some());
             }
             if step % 3_000 == 2_000 {
                 views.push((table.freeze(), model.clone().into_iter()));
@@ -251,11 +257,11 @@ fn put_with_behaves_like_put() {
 fn a_page_is_released_once_it_is_read() {
     let mut table = Table::new();
     for n in 0..10_000u64 {
-        table.put(&n.to_be_bytes(), &[1; 100]);
+        table.raw_put(&n.to_be_bytes(), &[1; 100]);
     }
     let old_page = pages(&table)[0].clone();
     let mut frozen = table.freeze();
-    table.put(&1u64.to_be_bytes(), &[2; 100]);
+    table.raw_put(&1u64.to_be_bytes(), &[2; 100]);
     assert!(!old_page.is_unique(), "the view holds what the table replaced");
     for _ in 0..200 {
         frozen.next();
@@ -267,7 +273,7 @@ fn a_page_is_released_once_it_is_read() {
 fn ascending_keys_fill_their_pages() {
     let mut table = Table::new();
     for n in 0..100_000u64 {
-        table.put(&n.to_be_bytes(), &[7; 40]);
+        table.raw_put(&n.to_be_bytes(), &[7; 40]);
     }
     let bytes: usize = pages(&table).iter().map(|page| page.len()).sum();
     assert!(bytes < 100_000 * 60, "the pages take {bytes} bytes");
@@ -309,16 +315,20 @@ fn keys_compare_like_bytes() {
         let keys = Vec::from_iter((0..rng.between(1, 60)).map(|_| short_key(&mut rng)));
         let mut table = Table::new();
         for key in &keys {
-            table.put(TableKey::new(key).unwrap(), b"value");
+            table.raw_put(TableKey::new(key).unwrap(), b"value");
         }
 
         let probe = &short_key(&mut rng)[..];
-        for (key, _) in table.ascend(Bound::Unbounded) {
+        for (key, _) in table.raw_ascend(Bound::Unbounded) {
             let key_bytes = key.to_vec();
             assert_eq!(key.compare(probe), key_bytes.as_slice().cmp(probe), "seed {seed}");
             assert_eq!(key.starts_with(probe), key_bytes.starts_with(probe), "seed {seed}");
             assert_eq!(key == *probe, key_bytes == probe, "seed {seed}");
         }
-        assert_eq!(table.get(probe).is_some(), keys.iter().any(|key| key == probe), "seed {seed}");
+        assert_eq!(
+            table.raw_get(probe).is_some(),
+            keys.iter().any(|key| key == probe),
+            "seed {seed}"
+        );
     }
 }

@@ -1,10 +1,12 @@
 //! Visits all records of a table, and reads the evicted leaves in the order of their places on
 //! disk.
 
+use quorate_base::work::RECORD_COST;
+
 use super::leaf::{Leaf, LeafRef};
 use super::page::PageView;
 use super::{PagedTable, Table};
-use crate::access::{Fallible, ReadError};
+use crate::access::{Access, Fallible, ReadError};
 
 /// The number of evicted leaves that are sorted together. They hold about a gigabyte.
 const SORTED_LEAVES_MAX: usize = 1 << 18;
@@ -29,13 +31,16 @@ impl UnorderedScan {
         &mut self,
         PagedTable(table): &PagedTable,
         max_bytes: usize,
-        access: Fallible,
+        access: Fallible<'_>,
         mut visitor: impl FnMut(&[u8], &[u8]),
     ) -> Result<bool, ReadError> {
+        access.charge(RECORD_COST)?;
+
         let mut key = Vec::new();
         let visit = |page: PageView<'_>| {
             for index in 0..page.count() {
                 page.key(index).copy_to(&mut key);
+                access.meter().count_read(key.len() + page.value(index).len());
                 visitor(&key, page.value(index));
             }
         };
@@ -84,7 +89,7 @@ impl UnorderedScan {
         table: &Table,
         read_count: usize,
         max_bytes: usize,
-        access: Fallible,
+        access: Fallible<'_>,
         mut visit: impl FnMut(PageView<'_>),
     ) -> Result<bool, ReadError> {
         let mut bytes = 0;
@@ -102,7 +107,7 @@ impl UnorderedScan {
             return Ok(self.has_seen_all_leaves);
         }
 
-        if table.pool.paging.cache_leaves(leaves) {
+        if table.pool.paging.cache_leaves(leaves, access.meter()) {
             for leaf in leaves {
                 visit(table.page(&Leaf::Evicted(*leaf), access)?);
             }

@@ -64,7 +64,7 @@ fn receive_frames(
 ) -> Result<Vec<String>, ConnectionError> {
     let mut events = Vec::new();
     loop {
-        match server.next_event::<PathHeader>(input, out)? {
+        match server.next_event::<PathHeader>(input, out, &Meter::unlimited())? {
             Event::Incomplete(needed_bytes) => {
                 assert!(needed_bytes > input.len());
                 return Ok(events);
@@ -258,8 +258,9 @@ fn padding_is_removed_from_data_and_must_fit_into_the_frame() {
         let (mut server, mut out) = connected_server();
         receive(&mut server, &headers_frame(1, "/a", frame::END_HEADERS), &mut out).unwrap();
         let input = data_frame(1, body, frame::PADDED);
-        let data =
-            server.next_event::<PathHeader>(&mut &input[..], &mut out).map(|event| match event {
+        let data = server
+            .next_event::<PathHeader>(&mut &input[..], &mut out, &Meter::unlimited())
+            .map(|event| match event {
                 Event::Data { bytes, .. } => bytes,
                 other => panic!("{other:?}"),
             });

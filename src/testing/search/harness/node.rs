@@ -156,6 +156,7 @@ impl Node {
             input: VecDeque::new(),
             output: BTreeMap::new(),
         };
+        node.edge.workers().attach();
         node.core.apply.set_abandoned_reads(vec![node.edge.abandoned_reads()]);
         node.run_until("reach the newest feature level", |node| {
             node.core.order.level() == ADVERTISED_LEVEL
@@ -271,6 +272,11 @@ impl Node {
                 .then_some(())?;
             self.core.last_turns = LastTurns::default();
         }
+        if self.edge.workers().has_jobs() {
+            should_continue(self.measure("jobs", |node| _ = node.edge.workers().run_next()))
+                .then_some(())?;
+            self.core.last_turns = LastTurns::default();
+        }
         for (stage, name) in STAGES {
             let turn = self
                 .measure(name, |node| merged_turn = merged_turn.merge(node.turn(stage, &events)));
@@ -285,6 +291,7 @@ impl Node {
         }
         let is_busy = merged_turn.has_more_work
             || self.edge.has_work()
+            || self.edge.workers().has_jobs()
             || self.core.checkpoint.has_work()
             || self.core.order.has_pending_messages()
             || !(self.ports.completions.is_empty() && self.ports.dials.is_empty())

@@ -1,7 +1,7 @@
 //! A state machine that gives each command the next number, its *ticket*. A command that is lost,
 //! applied twice or applied out of order leaves a trace in the state.
 
-use quorate_api::{ApplyContext, RealmId};
+use quorate_api::{ApplyContext, Meter, ReadError, RealmId};
 use quorate_state_machine::StateMachine;
 use quorate_tables::{Table, TableKey};
 
@@ -21,22 +21,34 @@ pub struct Tickets;
 impl StateMachine for Tickets {
     const TABLES: usize = 2;
 
-    fn apply(ctx: &ApplyContext, tables: &mut [Table], command: &[u8], reply: &mut Vec<u8>) {
-        let ticket = tables[COUNT].get(COUNT_QUERY).map_or(0, number) + 1;
+    fn apply(
+        ctx: &ApplyContext,
+        tables: &mut [Table],
+        command: &[u8],
+        reply: &mut Vec<u8>,
+        meter: &Meter,
+    ) {
+        let ticket = tables[COUNT].get(COUNT_QUERY, meter).map_or(0, number) + 1;
         let count_key = TableKey::new(COUNT_QUERY).expect("the key is short");
-        tables[COUNT].put(count_key, &ticket.to_le_bytes());
+        tables[COUNT].put(count_key, &ticket.to_le_bytes(), meter);
 
         // The record includes the context, so that the digests differ if a member has its own.
         let (id, padding) = command.split_first_chunk::<8>().expect("the clients send an id");
         let words = [ticket, ctx.index.0, ctx.wall_ms, ctx.ticks.0].map(u64::to_le_bytes);
-        tables[TICKETS].put(id, &[words.as_flattened(), padding].concat());
+        tables[TICKETS].put(id, &[words.as_flattened(), padding].concat(), meter);
 
         reply.extend_from_slice(&ticket.to_le_bytes());
     }
 
-    fn query(tables: &[Table], query: &[u8], reply: &mut Vec<u8>) {
+    fn query(
+        tables: &[Table],
+        query: &[u8],
+        reply: &mut Vec<u8>,
+        meter: &Meter,
+    ) -> Result<(), ReadError> {
         let table = if query == COUNT_QUERY { COUNT } else { TICKETS };
-        reply.extend_from_slice(&tables[table].get(query).map_or(0, number).to_le_bytes());
+        reply.extend_from_slice(&tables[table].get(query, meter).map_or(0, number).to_le_bytes());
+        Ok(())
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::{Result, bail, ensure};
-use quorate_api::QueryBudget;
+use quorate_api::Meter;
 use quorate_base::{ConnId, Nanos, NodeId};
 use quorate_consul::realm::ops::Verb;
 use quorate_consul::realm::records::Entry;
@@ -167,12 +167,12 @@ impl Script<'_> {
             let Some(process) = &self.world.env.cluster[node].process else {
                 bail!("44: a read of key {key} stopped node {node}")
             };
-            let mut budget = QueryBudget { visits: usize::MAX, resume: None };
+            let meter = Meter::unlimited();
             if process
                 .core
                 .apply
                 .machine()
-                .query(Kv::ID, &quorate_api::Query::new(&query), &mut budget, &mut reply)
+                .query(Kv::ID, &quorate_api::Query::new(&query, &meter), &mut None, &mut reply)
                 .is_ok()
             {
                 let Reply { status, body, .. } =

@@ -1,5 +1,6 @@
 //! The reads of one edge that wait for their results.
 
+use quorate_base::meter::Meter;
 use quorate_base::{ConnId, Index, Nanos};
 use quorate_tables::RealmId;
 
@@ -40,8 +41,8 @@ pub struct ReadItem {
 impl ReadItem {
     /// The query for the realm, given its encoding.
     #[inline]
-    pub fn query<'a>(&self, bytes: &'a [u8]) -> Query<'a> {
-        Query { user: self.user, is_linearizable: self.is_linearizable, ..Query::new(bytes) }
+    pub fn query<'a>(&self, bytes: &'a [u8], meter: &'a Meter) -> Query<'a> {
+        Query { user: self.user, is_linearizable: self.is_linearizable, ..Query::new(bytes, meter) }
     }
 }
 

@@ -116,7 +116,7 @@ impl Node {
 
     pub fn put(&mut self, table: usize, key: Vec<u8>, value: Vec<u8>) {
         self.index += 1;
-        self.state.tables[table].put(crate::TableKey::new(&key).unwrap(), &value);
+        self.state.tables[table].raw_put(crate::TableKey::new(&key).unwrap(), &value);
         self.models[table].insert(key, value);
     }
 
@@ -131,16 +131,16 @@ impl Node {
             let value = vec![self.rng.below(8) as u8; length];
             if self.rng.chance(0.02) {
                 let view = self.state.tables[table].view();
-                self.state.tables[table].put(crate::TableKey::new(&key).unwrap(), &[1; 3000]);
+                self.state.tables[table].raw_put(crate::TableKey::new(&key).unwrap(), &[1; 3000]);
                 self.state.tables[table].roll_back(&view);
             } else if self.rng.chance(remove_rate) {
                 self.index += 1;
                 assert_eq!(
-                    self.state.tables[table].remove(&key),
+                    self.state.tables[table].raw_remove(&key),
                     self.models[table].remove(&key).is_some()
                 );
             } else {
-                self.state.history.push(None, ChangeKind::Created, &[&value]);
+                self.state.history.raw_push(None, ChangeKind::Created, &[&value]);
                 self.put(table, key, value);
             }
         }
@@ -299,5 +299,5 @@ impl Node {
 }
 
 pub fn records(table: &Table) -> Model {
-    table.ascend(Bound::Unbounded).map(|(key, value)| (key.to_vec(), value.to_vec())).collect()
+    table.raw_ascend(Bound::Unbounded).map(|(key, value)| (key.to_vec(), value.to_vec())).collect()
 }

@@ -12,7 +12,7 @@ fn evict_history(node: &mut Node) {
 
 fn push_entries(history: &mut History, count: u64) {
     for number in history.end()..history.end() + count {
-        history.push(
+        history.raw_push(
             number.checked_sub(7),
             ChangeKind::Updated,
             &[&number.to_be_bytes(), &[number as u8; 50_000]],
@@ -67,8 +67,8 @@ fn an_evicted_history_equals_a_resident_one() {
                 );
                 assert_eq!(history.bytes_from(number), model.bytes_from(number));
                 assert_eq!(
-                    history.walk_back(number, model.first(), &mut 0),
-                    model.walk_back(number, model.first(), &mut 0)
+                    history.raw_walk_back(number, model.first(), &mut 0),
+                    model.raw_walk_back(number, model.first(), &mut 0)
                 );
             }
         }

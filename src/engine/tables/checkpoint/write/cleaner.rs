@@ -112,7 +112,7 @@ impl Cleaner {
         let Some(pass) = &mut self.pass else { return };
 
         let mut step_cost = 0;
-        for (key, value) in checkpoint.index.ascend(Bound::Excluded(&pass.last_key)) {
+        for (key, value) in checkpoint.index.raw_ascend(Bound::Excluded(&pass.last_key)) {
             step_cost += 1;
             self.visit_quota -= 1;
 

@@ -58,16 +58,16 @@ impl IndexWriter {
         };
 
         if !value.is_empty() {
-            index.put_with(TableKey::for_index(key), value, |old, _| record_undo(old));
-        } else if let Some(old) = index.get(key) {
+            index.raw_put_with(TableKey::for_index(key), value, |old, _| record_undo(old));
+        } else if let Some(old) = index.raw_get(key) {
             record_undo(Some(old));
-            index.remove(key);
+            index.raw_remove(key);
         } else {
             return;
         }
 
         if !self.is_full_run {
-            self.changes.put(TableKey::for_index(key), value);
+            self.changes.raw_put(TableKey::for_index(key), value);
         }
     }
 
@@ -84,7 +84,7 @@ impl IndexWriter {
         usage: &mut ExtentUsage,
         key: &[u8],
     ) {
-        let mut entries = index.descend(Bound::Included(key));
+        let mut entries = index.raw_descend(Bound::Included(key));
         if entries.next().is_none_or(|(found_key, _)| found_key != *key) {
             return;
         }
@@ -147,7 +147,7 @@ impl IndexWriter {
         let entries = if self.is_full_run { index } else { &self.changes };
 
         self.chunk.clear();
-        for (key, value) in entries.ascend(Bound::Excluded(&self.last_key)) {
+        for (key, value) in entries.raw_ascend(Bound::Excluded(&self.last_key)) {
             key.copy_to(&mut self.key);
             self.chunk.push(&self.key, value);
             if self.chunk.bytes.len() >= CHUNK_BYTES {

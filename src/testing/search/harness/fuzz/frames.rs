@@ -1,6 +1,7 @@
 //! Converts between protocol requests and the bodies of fuzz records. A body is a request without
 //! its length fields.
 
+use quorate_base::meter::Meter;
 use quorate_base::{Rng, tar};
 use quorate_calls::{Dictionary, etcd};
 use quorate_codecs::etcd::PutRequest;
@@ -100,7 +101,13 @@ fn put_data(out: &mut Vec<u8>, mut content: &[u8], flags: u8, stream: u32) {
 
 fn gzip(bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    GzipStream::default().put(&mut Compressor::default(), bytes, true, &mut out);
+    GzipStream::default().put(
+        &mut Compressor::default(),
+        bytes,
+        true,
+        &mut out,
+        &Meter::unlimited(),
+    );
     out
 }
 

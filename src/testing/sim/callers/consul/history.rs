@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Result, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use quorate_base::meter::Meter;
 use quorate_consul::realm::State;
 use quorate_tables::access::{Cursor, Fallible};
 
@@ -58,7 +59,7 @@ impl ConsulHistory {
             return Ok(());
         }
         self.state_index = state.index();
-        let entries = state.entries(b"", b"", Fallible::WAIT)?.into_vec()?;
+        let entries = state.entries(b"", b"", Fallible::wait(&Meter::unlimited()))?.into_vec()?;
         entries.into_iter().try_for_each(|(_, entry)| self.on_applied(STANDARD.encode(entry.value)))
     }
 

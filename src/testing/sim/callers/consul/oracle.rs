@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use anyhow::{Result, bail, ensure};
+use quorate_base::meter::Meter;
 use quorate_base::{Epoch, Nanos, NodeId};
 use quorate_consul::probe::Endpoint;
 use quorate_consul::realm::records::{CRITICAL, Check};
@@ -225,7 +226,8 @@ impl CatalogOracle {
 
     /// Invariant 23: every lock is held by a live session.
     fn check_locks(&self, state: &State) -> Result<()> {
-        let mut entries = state.entries(b"", b"", Fallible::WAIT)?;
+        let meter = Meter::unlimited();
+        let mut entries = state.entries(b"", b"", Fallible::wait(&meter))?;
         while let Some((key, entry)) = entries.try_next()? {
             if let Some(holder) = entry.session.filter(|holder| state.session(holder).is_none()) {
                 bail!(

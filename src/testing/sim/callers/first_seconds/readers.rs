@@ -3,6 +3,7 @@
 //! while there is no leader.
 
 use anyhow::{Result, anyhow, ensure};
+use quorate_base::meter::Meter;
 use quorate_base::{Index, NodeId};
 use quorate_codecs::client::{GrpcClient, GrpcEvent};
 use quorate_codecs::etcd::{RangeRequest, RangeResponse, rpc};
@@ -93,7 +94,7 @@ impl Progress {
             applied: apply.applied(),
             revision: apply.machine().realm::<Kv>().revision(),
             consul_index: catalog
-                .entry(CONSUL_KEY.as_bytes(), Fallible::WAIT)
+                .entry(CONSUL_KEY.as_bytes(), Fallible::wait(&Meter::unlimited()))
                 .expect("the state is readable")
                 .map_or(0, |entry| entry.modify),
             has_host: catalog.node(&host_name()).is_some(),

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use anyhow::{Result, bail, ensure};
 use quorate_base::Nanos;
+use quorate_base::meter::Meter;
 use quorate_consul::realm::{State, format_uuid};
 use quorate_tables::access::Fallible;
 use quorate_zookeeper::realm::model::Model;
@@ -67,7 +68,7 @@ impl Claim {
             }
             Claim::Key { session } => {
                 let owner = catalog
-                    .entry(LOCK_KEY.as_bytes(), Fallible::WAIT)
+                    .entry(LOCK_KEY.as_bytes(), Fallible::wait(&Meter::unlimited()))
                     .expect("the state is readable")
                     .and_then(|entry| entry.session);
                 owner.is_none_or(|id| format_uuid(&id) == *session)

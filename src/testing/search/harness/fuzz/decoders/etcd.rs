@@ -2,6 +2,7 @@
 //! servers.
 
 use quorate_base::Rng;
+use quorate_base::meter::Meter;
 use quorate_codecs::etcd::{
     PutRequest, RangeRequest, RangeResponse, TxnRequest, TxnResponse, WatchResponse,
 };
@@ -92,17 +93,17 @@ pub fn check_json(argument: u8, text: &[u8]) -> bool {
     let schema = schemas[usize::from(argument) % schemas.len()];
 
     let mut is_accepted = false;
-    for value in json::parse_values(text) {
+    for value in json::parse_values(text, &Meter::unlimited()).expect("the meter has no limit") {
         let mut message = Vec::new();
         let Ok(Ok(())) = value.map(|value| json::to_protobuf(schema, &value, &mut message)) else {
             return false;
         };
-        assert_eq!(schema.validate(&message), Ok(()));
-        let json_text = json::from_protobuf(schema, &message);
+        assert_eq!(schema.validate(&message, &Meter::unlimited()), Ok(()));
+        let json_text = json::from_protobuf(schema, &message, &Meter::unlimited());
         let mut reencoded_message = Vec::new();
         json::to_protobuf(schema, &json_text.parse().expect("it is JSON"), &mut reencoded_message)
             .expect("it was written here");
-        assert_eq!(json::from_protobuf(schema, &reencoded_message), json_text);
+        assert_eq!(json::from_protobuf(schema, &reencoded_message, &Meter::unlimited()), json_text);
         is_accepted = true;
     }
     is_accepted
