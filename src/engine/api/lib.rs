@@ -14,7 +14,8 @@
 //!
 //! Start with [`Realm`]. The file `register/registers.rs` has the smallest example.
 //!
-//! Each call into a realm or a door comes with a [`Meter`], which the tables and the parsers charge:
+//! Each call into a realm or a door comes with a [`Meter`], which the tables and the parsers
+//! charge:
 //!
 //! - Code that can continue later asks `Meter::should_yield`.
 //! - A read passes `ReadError::Exhausted` on with `?`. It then starts again as a [`door::Job`]; see

@@ -41,8 +41,8 @@ pub trait Realm: Any + Send {
     /// Applies one committed command. A malformed payload must produce an error reply, without a
     /// panic or a change of state.
     ///
-    /// `meter` is the same in all turns of the command. It says when to yield, but only a `Phase` may
-    /// decide the outcome. The engine charges the payload, the reply and the changes.
+    /// `meter` is the same in all turns of the command. It says when to yield, but only a `Phase`
+    /// may decide the outcome. The engine charges the payload, the reply and the changes.
     fn apply(
         &mut self,
         ctx: &ApplyContext,
@@ -51,11 +51,11 @@ pub trait Realm: Any + Send {
         meter: &Meter,
     ) -> Progress;
 
-    /// Checks the user's permission, and executes a query. Appends the reply to `out`, in the door's
-    /// wire format. A query that yields sets `resume`, and finds it again in its next turn.
+    /// Checks the user's permission, and executes a query. Appends the reply to `out`, in the
+    /// door's wire format. A query that yields sets `resume`, and finds it again in its next turn.
     ///
-    /// Pass the errors of reads on. The engine discards the partial reply, and then repeats the query
-    /// after a repair, or calls `Paging::write_loss_error` or `hand_over`.
+    /// Pass the errors of reads on. The engine discards the partial reply, and then repeats the
+    /// query after a repair, or calls `Paging::write_loss_error` or `hand_over`.
     fn query(
         &self,
         query: &Query<'_>,

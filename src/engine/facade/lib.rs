@@ -95,8 +95,8 @@
 //! **Split large values.** Transfers and backups may fail on a value that is larger than a command.
 //!
 //! **Pass the meter on.** Each read and write of a table charges the [`Meter`] of its request. A
-//! query scans with [`Fallible::retry`], builds a long reply with `Meter::append`, and returns their
-//! errors. If it takes too long for the event loop, it starts again on a worker thread.
+//! query scans with [`Fallible::retry`], builds a long reply with `Meter::append`, and returns
+//! their errors. If it takes too long for the event loop, it starts again on a worker thread.
 //!
 //! **Keep commands short.** One thread runs all commands of a member, and cannot interrupt them. A
 //! command scans with `Table::required`, which never fails. Give each such scan a limit, and split

@@ -1,4 +1,5 @@
-//! Decides what happens when a read needs a page that the disk cannot supply, or exhausts its meter.
+//! Decides what happens when a read needs a page that the disk cannot supply, or exhausts its
+//! meter.
 //!
 //! A [`PagedTable`](crate::PagedTable) and a [`History`](crate::History) may keep pages on disk
 //! only. Each of their reads therefore takes an [`Access`], and returns a `Result` whose error type

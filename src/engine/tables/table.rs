@@ -82,8 +82,8 @@ pub const PREFETCH_KEYS_MAX: usize = 16;
 /// A record's key and value.
 pub type KeyValue<'a> = (Key<'a>, &'a [u8]);
 
-/// An ordered map. Its point reads cannot fail, so they are meant for tables that are never evicted.
-/// Tools may use them on any table, because they read an evicted leaf as a command does.
+/// An ordered map. Its point reads cannot fail, so they are meant for tables that are never
+/// evicted. Tools may use them on any table, because they read an evicted leaf as a command does.
 #[derive(Default)]
 pub struct Table {
     root: Node,

@@ -41,8 +41,8 @@ pub trait EdgeAccess {
         f: &mut dyn FnMut(SessionKey, &mut Cx<'_>),
     ) -> usize;
 
-    /// Calls `f` once, with a context whose results go to the door with this id. Returns the work of
-    /// the call.
+    /// Calls `f` once, with a context whose results go to the door with this id. Returns the work
+    /// of the call.
     fn with_door_context(&mut self, door_id: u32, f: &mut dyn FnMut(&mut Cx<'_>)) -> usize;
 
     /// The work that is left in this turn.
