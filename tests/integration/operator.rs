@@ -3,6 +3,7 @@
 mod backups;
 mod diagnostics;
 mod guide;
+mod heavy_clients;
 mod live_move;
 
 use std::collections::{BTreeMap, BTreeSet};

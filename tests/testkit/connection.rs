@@ -37,7 +37,7 @@ pub struct Target {
     pub login: Option<(String, String)>,
 }
 
-pub(crate) enum Connection {
+pub enum Connection {
     Native(Box<Client>),
     Etcd(Box<EtcdClient>),
     Consul { socket: Socket, token: String },

@@ -31,6 +31,8 @@
 //! - **Memory**: the edge tracks each session's memory through `Door::memory_usage`, and closes the
 //!   largest connections when the node is short of memory. A door therefore needs no memory limit
 //!   of its own.
+//! - **Accounts**: the edge charges each connection's work, bytes and memory to its client. A door
+//!   names its requests with `Cx::begin_request`, and a verified user with `Cx::set_client`.
 
 mod adapter;
 mod addresses;

@@ -28,6 +28,7 @@
 //! machine routes each command and query to its realm. It always contains the [`core`] realm, which
 //! keeps commands from being executed twice.
 
+pub mod accounts;
 pub mod browse;
 mod cache;
 pub mod core;

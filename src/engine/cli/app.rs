@@ -32,8 +32,8 @@ enum Command {
     Status(status::Args),
     /// Show which disk, node or queue delayed slow writes.
     Trace(trace::Args),
-    /// Show the cluster's status, throughput and latency live. Switches to another member if its
-    /// node fails.
+    /// Show the cluster's status, latency, heaviest clients and hottest keys live. Switches to
+    /// another member if its node fails.
     Top(top::Args),
     /// Check that this host can run a node, and suggest remedies. The exit status is the same as
     /// for `status`.

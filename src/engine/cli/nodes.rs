@@ -47,7 +47,7 @@ impl TlsArgs {
     }
 }
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long to wait for an election, or for an accepted change to take effect.
 pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -258,7 +258,7 @@ pub fn fetch_status(endpoint: &AdminEndpoint) -> Result<Value> {
 
 /// Fetches JSON from `path`. The response counts as valid only if it contains the field
 /// `required_key`.
-fn fetch_json(endpoint: &AdminEndpoint, path: &str, required_key: &str) -> Result<Value> {
+pub fn fetch_json(endpoint: &AdminEndpoint, path: &str, required_key: &str) -> Result<Value> {
     let address = endpoint.address;
     let (code, body) = http::request(endpoint, "GET", path, REQUEST_TIMEOUT)
         .map_err(|e| unreachable_error(address, &e))?;

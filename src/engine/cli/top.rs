@@ -1,11 +1,14 @@
 //! `quorate top` shows a live view of the cluster in a terminal. It polls one member and fails over
 //! to another if that member dies.
 
+mod heavy_clients;
+
 use std::io::{self, IsTerminal, Write};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use heavy_clients::HeavyClients;
 use quorate_runtime::admin::json;
 use rustix::termios::tcgetwinsize;
 use serde_json::Value;
@@ -30,14 +33,22 @@ pub struct Args {
     /// Print one JSON object for each update.
     #[arg(long)]
     json: bool,
+    /// What to rank the clients by.
+    #[arg(long, default_value = "work", value_parser = ["work", "requests", "bytes", "memory"])]
+    by: String,
+    /// The number of rows in each table of clients, keys and requests. JSON has all rows.
+    #[arg(long, default_value_t = 5, value_name = "COUNT")]
+    rows: usize,
 }
 
 /// How often the loop checks for a stop signal.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub fn run(mut args: Args) -> Result<()> {
+    let mut heavy_clients = HeavyClients::new(&args.by);
     if args.once {
-        return Ok(print_overview(&args.nodes.overview()?, args.json)?);
+        let overview = fetch_overview(&mut args.nodes, &mut heavy_clients)?;
+        return Ok(print_overview(&overview, &args)?);
     }
 
     let stop_requested = signals::register_flag(&[SIGINT, SIGTERM, SIGHUP])?;
@@ -45,13 +56,13 @@ pub fn run(mut args: Args) -> Result<()> {
 
     while !stop_requested.load(Ordering::Relaxed) {
         let started_at = Instant::now();
-        let overview = args.nodes.overview();
+        let overview = fetch_overview(&mut args.nodes, &mut heavy_clients);
         let result = match (&screen, &overview) {
-            (Some(screen), Ok(cluster)) => screen.draw(&render(cluster)),
+            (Some(screen), Ok(cluster)) => screen.draw(&render(cluster, args.rows)),
             (Some(screen), Err(error)) => {
                 screen.draw(&format!("No node responds; retrying.\n\n{error:#}\n"))
             }
-            (None, Ok(cluster)) => print_overview(cluster, args.json),
+            (None, Ok(cluster)) => print_overview(cluster, &args),
             (None, Err(error)) => writeln!(io::stderr(), "quorate: {error:#}; retrying"),
         };
         if result.is_err() {
@@ -67,24 +78,35 @@ pub fn run(mut args: Args) -> Result<()> {
     Ok(())
 }
 
-fn print_overview(cluster: &Value, json: bool) -> io::Result<()> {
-    match json {
+/// Fetches the status of the cluster, and adds its heaviest clients as the field `top`.
+fn fetch_overview(nodes: &mut AdminTargets, heavy_clients: &mut HeavyClients) -> Result<Value> {
+    let mut cluster = nodes.overview()?;
+
+    // `overview` has moved the node that responds to the front.
+    cluster["top"] = heavy_clients.fetch(&nodes.endpoints()?[0]);
+    Ok(cluster)
+}
+
+fn print_overview(cluster: &Value, args: &Args) -> io::Result<()> {
+    match args.json {
         true => writeln!(io::stdout(), "{cluster}"),
-        false => writeln!(io::stdout(), "{}", render(cluster)),
+        false => writeln!(io::stdout(), "{}", render(cluster, args.rows)),
     }
 }
 
 /// Renders one screen. The findings come before the tables, because the terminal may cut off the
 /// bottom.
-fn render(cluster: &Value) -> String {
+fn render(cluster: &Value, rows_max: usize) -> String {
     let parts = [
         headline(cluster),
         format_findings(cluster),
         "\n".into(),
         format_members(cluster),
         "\n".into(),
+        format_operations(cluster),
+        heavy_clients::render(&cluster["top"], rows_max),
     ];
-    parts.concat() + &format_operations(cluster)
+    parts.concat()
 }
 
 fn format_operations(cluster: &Value) -> String {

@@ -13,8 +13,10 @@
 mod admin;
 mod clients;
 mod connections;
+mod costs;
 mod counters;
 mod delivery;
+mod exchange;
 mod jobs;
 mod latencies;
 mod limits;
@@ -28,8 +30,11 @@ use std::sync::Arc;
 pub use admin::{ConnectionInfo, ConnectionList, EdgeAdminHandle, EdgeCommand, SortKey};
 use clients::Clients;
 use connections::{Connections, NO_DOOR};
+use costs::CostReporter;
+pub use costs::{ClientCosts, CostReport, SampledRequest};
 pub use counters::Counters;
 use delivery::Delivery;
+pub use exchange::Exchange;
 use jobs::Jobs;
 pub use latencies::OpLatency;
 pub use limits::ConnectionLimits;
@@ -79,6 +84,7 @@ pub struct Edge {
     messages_received: u64,
     admin_handle: Arc<EdgeAdminHandle>,
     listing: Listing,
+    cost_reporter: CostReporter,
 }
 
 impl Edge {
@@ -104,6 +110,7 @@ impl Edge {
             messages_received: 0,
             admin_handle: Arc::default(),
             listing: Listing::default(),
+            cost_reporter: CostReporter::default(),
         }
     }
 
@@ -203,7 +210,7 @@ impl Edge {
 
     pub fn on_net<N: Net>(&mut self, now: Nanos, event: NetEvent<'_>, net: &mut N) {
         let Clients { doors, connections, .. } = &mut self.clients;
-        connections.now = now;
+        connections.set_time(now);
 
         let mut needs_turn = true;
         match event {
@@ -214,7 +221,7 @@ impl Edge {
             NetEvent::Sent { conn, buffer } => needs_turn = connections.on_sent(conn, buffer),
             NetEvent::Closed { conn, .. } => connections.on_closed(doors, conn),
             NetEvent::Datagrams { listener, datagrams } => {
-                doors.on_datagrams(listener, datagrams, connections)
+                connections.on_datagrams(doors, listener, datagrams)
             }
             NetEvent::Dialled { .. } | NetEvent::DialFailed { .. } => {} // Edges never dial.
         }
@@ -243,6 +250,7 @@ impl Edge {
         self.jobs.submit(&mut self.clients.connections);
         has_more_work |= self.jobs.has_work();
 
+        self.cost_reporter.log_expensive(now, &mut self.clients.connections.pending.ledger);
         let next_publish_at = self.publish_metrics(now);
         let deadline = self.deadline(now).min(next_publish_at);
         let read_deadline = self.reads.deadline();
@@ -358,8 +366,8 @@ impl Edge {
         self.delivery.is_none()
     }
 
-    /// Executes admin commands and advances the connection listing. Returns true if the listing is
-    /// incomplete.
+    /// Executes admin commands, and advances the reports on connections and costs. Returns true if
+    /// a report is incomplete.
     fn serve_admin_requests(&mut self, now: Nanos) -> bool {
         let Clients { doors, connections, .. } = &mut self.clients;
         for command in self.admin_handle.take_commands() {
@@ -376,7 +384,9 @@ impl Edge {
             }
         }
 
-        self.listing.advance(now, &self.admin_handle, connections.table_mut(), doors)
+        let admin = &self.admin_handle;
+        let is_listing = self.listing.advance(now, admin, connections.table_mut(), doors);
+        self.cost_reporter.advance(now, admin.costs(), &connections.pending.ledger) || is_listing
     }
 
     /// Calls the sessions whose timers have expired, or whose input is no longer blocked. Returns

@@ -30,6 +30,7 @@ mod server;
 mod status;
 mod terminate;
 pub mod token;
+mod top;
 mod traces;
 mod transport;
 

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use quorate_api::accounts::KeySpace;
 use quorate_api::door::{
     Consistency, Consumed, Cx, Door, Job, Lane, ListenerSpec, Outcome, ReadResult, StopReason,
     TlsMode, WriteHeader,
@@ -60,6 +61,9 @@ impl RequestDoor {
         let id = header.id;
         let copy_body = |out: &mut Vec<u8>| out.extend_from_slice(body);
 
+        let is_command = matches!(Kind::from_code(header.code), Some(Kind::Command));
+        cx.begin_request(REQUESTS.label(if is_command { "command" } else { "query" }, b""));
+
         match Kind::from_code(header.code) {
             None => refuse(cx, id, Status::UnknownKind),
             // Once a command is submitted, its client can only wait. A refusal lets the client try
@@ -73,6 +77,9 @@ impl RequestDoor {
         }
     }
 }
+
+/// Commands and queries are opaque, so they have no keys.
+static REQUESTS: KeySpace = KeySpace { protocol: RequestDoor::NAME, kind: "key" };
 
 impl Door for RequestDoor {
     type Session = ();

@@ -15,6 +15,7 @@
 //! | `door` | receives queries and sends responses |
 //! | `server` | the settings |
 
+mod accounts;
 pub mod answer;
 mod door;
 mod message;

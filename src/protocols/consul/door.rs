@@ -38,6 +38,7 @@
 //! | basic types | `config`, `datacenters`, `pool`, `secrets`, `inbox`, `error`, `json`, `schema` |
 //! | | `records` |
 
+mod accounts;
 mod acl;
 mod agent;
 pub mod archive;

@@ -25,6 +25,7 @@
 //! `execute`, which proposes the write. Once the write is applied, `on_outcome` calls
 //! `on_write_reply`, which sends the response.
 
+mod accounts;
 mod codec;
 mod config;
 mod etcd;

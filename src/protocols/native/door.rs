@@ -5,6 +5,7 @@
 //! header followed by the realm's reply. The only commands that a client can submit are `kv`
 //! writes, lease renewals, and the opening and closing of its own session.
 
+mod accounts;
 mod exactly_once;
 mod precheck;
 mod rejection;

@@ -13,6 +13,7 @@
 //! - `words` and `pages` serve the four-letter words and admin pages from `stats`, `conn_stats` and
 //!   `listings`.
 
+mod accounts;
 mod audit;
 pub mod auth;
 mod classify;

@@ -36,7 +36,7 @@ fn the_operator_can_list_connections_and_lost_keys() {
     let operator = authority.issue("operator", "/O=example/CN=operator", &["operator"], 25);
     let tls = authority.client_config(Some(&operator));
 
-    for call in ["GET /connections", "GET /lost"] {
+    for call in ["GET /connections", "GET /top/keys", "GET /lost"] {
         let response =
             wait_for(call, || http::request(server.address("admin"), Some(&tls), call, "", b""));
         assert_ne!(response.status, 403, "{}", response.text());

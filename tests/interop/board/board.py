@@ -108,6 +108,7 @@ def main(program, shots=None):
         browser.look("busy-latency")
         pages(browser, home)
         changes.history(browser, home, nodes[0])
+        changes.top(browser, home, nodes)
         changes.clients(browser, home, nodes)
         changes.operate(browser, home, nodes[0]["admin"])
         strangers(nodes[0]["admin"])

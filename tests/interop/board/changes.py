@@ -1,9 +1,11 @@
-"""Tests the pages for clients, key history and operations. Every change must ask for
+"""Tests the pages for clients, their costs, key history and operations. Every change must ask for
 confirmation."""
 
 import base64
+import http.client
 import json
 import threading
+import urllib.parse
 
 from kazoo.client import KazooClient, KazooState
 from selenium.webdriver.common.by import By
@@ -58,6 +60,47 @@ def history(browser, home, node):
     browser.sees("Pod shop/web-0")
     driver.find_element(By.LINK_TEXT, "/registry/pods/shop/web-0").click()
     browser.sees("Pod shop/web-0", "6b 38 73 00")
+
+
+def top(browser, home, nodes):
+    """A client of another node writes to one key, whose name is markup, and to many keys with one
+    prefix. The page names the client and both."""
+    driver, address, stop = browser.driver, "127.0.0.77", threading.Event()
+    hot_key = f"hot/{SCRIPT}{'x' * 100}\x1b"
+
+    def write():
+        connection = http.client.HTTPConnection(nodes[1]["consul"], source_address=(address, 0))
+        number = 0
+        while not stop.wait(0.02):
+            number += 1
+            for key in (urllib.parse.quote(hot_key), f"queue/jobs/{number % 20}"):
+                connection.request("PUT", f"/v1/kv/{key}", f"{number:0100000}")
+                connection.getresponse().read()
+
+    writer = threading.Thread(target=write, daemon=True)
+    writer.start()
+    shown_key = hot_key.replace("\x1b", "\\u{1b}")
+    driver.get(home + "#/top")
+    browser.sees("Heaviest clients", address, "Hottest keys", shown_key, "Hottest prefixes")
+    browser.look("busy-top")
+    assert not driver.find_elements(By.XPATH, "//main//script")
+
+    driver.find_element(By.LINK_TEXT, "bytes").click()
+    first_client = "//table[@aria-label='Heaviest clients']/tbody/tr[1]/th/a"
+    within(
+        10,
+        "the writer is first",
+        lambda: (
+            "by=bytes" in (link := driver.find_element(By.XPATH, first_client)).get_attribute("href")
+            and link.text == address
+            and link.click() is None
+        ),
+    )
+    browser.sees("Its operations", "PUT /v1/kv/", shown_key, "Its prefixes", "queue/jobs/")
+    assert "/orders" not in browser.text(), "that key belongs to another client"
+    browser.look("busy-top-client")
+    stop.set()
+    writer.join()
 
 
 def clients(browser, home, nodes):
@@ -199,6 +242,9 @@ def reader(browser, cluster, id):
         assert ask(admin, method, path, **own)[0] == 403, path
     browser.driver.get(f"http://{admin}/#/clients")
     browser.sees("has permission to read all data")
+    browser.driver.get(f"http://{admin}/#/top")
+    browser.sees("Heaviest clients", "127.0.0.1", "Keys are hidden")
+    assert "/orders" not in browser.text()
     browser.complaints()  # Discard the log entries for the refused requests.
     file.write_text(config)
     cluster.kill(id)

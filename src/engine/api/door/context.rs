@@ -1,5 +1,7 @@
 //! The interface between a session and its edge.
 
+mod accounts;
+
 use quorate_base::meter::Meter;
 use quorate_base::ports::{Datagrams, Endpoints, Listener};
 use quorate_base::{ConnId, Index, MemberChange, Nanos, SendBuffer};
@@ -82,8 +84,9 @@ impl<'a> Cx<'a> {
         token: u64,
         payload: impl FnOnce(&mut Vec<u8>),
     ) -> u64 {
+        let ticket = self.pending.ledger.issue_ticket();
         self.link.last_write_sequence =
-            self.pending.writes.push(self.now, header, self.conn, token, payload);
+            self.pending.writes.push(self.now, header, self.conn, token, ticket, payload);
         self.link.last_write_sequence
     }
 
@@ -97,8 +100,9 @@ impl<'a> Cx<'a> {
         payload: impl FnOnce(&mut Vec<u8>),
     ) -> u64 {
         let door_conn = ConnId { slot: INTERNAL_SLOT, generation: door_id };
+        let ticket = self.pending.ledger.issue_ticket();
         self.link.last_write_sequence =
-            self.pending.writes.push(self.now, header, door_conn, token, payload);
+            self.pending.writes.push(self.now, header, door_conn, token, ticket, payload);
         self.link.last_write_sequence
     }
 
@@ -111,7 +115,8 @@ impl<'a> Cx<'a> {
         token: u64,
         query: impl FnOnce(&mut Vec<u8>),
     ) {
-        self.issue_read(realm, self.requester(token, consistency), 0, query);
+        let requester = self.requester(token, consistency);
+        self.issue_read(realm, requester, 0, query);
     }
 
     /// Like `read`, but lets the realm lend its reply, so that a value reaches the socket without a
@@ -136,7 +141,8 @@ impl<'a> Cx<'a> {
         token: u64,
         query: impl FnOnce(&mut Vec<u8>),
     ) {
-        self.issue_read(realm, self.requester(token, Consistency::Local), write_sequence, query);
+        let requester = self.requester(token, Consistency::Local);
+        self.issue_read(realm, requester, write_sequence, query);
     }
 
     /// Asks whether a command may be logged; see `Realm::precheck`. The read is linearizable, so a
@@ -149,8 +155,9 @@ impl<'a> Cx<'a> {
     }
 
     #[inline]
-    fn requester(&self, token: u64, consistency: Consistency) -> Requester {
-        Requester::new(self.conn, token, self.now, consistency)
+    fn requester(&mut self, token: u64, consistency: Consistency) -> Requester {
+        let ticket = self.pending.ledger.issue_ticket();
+        Requester::new(self.conn, token, self.now, consistency, ticket)
     }
 
     #[inline]
@@ -182,14 +189,16 @@ impl<'a> Cx<'a> {
 
     fn allocate_leader_request(&mut self, token: u64) -> u64 {
         self.link.read_window.on_read(0);
-        self.pending.reads.allocate(self.requester(token, Consistency::Linearizable))
+        let requester = self.requester(token, Consistency::Linearizable);
+        self.pending.reads.allocate(requester)
     }
 
     /// Gives a job to a worker thread. Its result is `ReadResult::Job`, or `ReadResult::Exhausted`
     /// if the job has not run. It counts as a pending read, but may overtake reads or follow them.
     pub fn submit_job(&mut self, token: u64, job: Job) {
         self.link.read_window.on_read(0);
-        let tag = self.pending.reads.allocate(self.requester(token, Consistency::Local));
+        let requester = self.requester(token, Consistency::Local);
+        let tag = self.pending.reads.allocate(requester);
         self.pending.jobs.push((tag, job));
     }
 

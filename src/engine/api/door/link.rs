@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use quorate_base::{Nanos, SendBuffer};
 
 use super::window::ReadWindow;
+use crate::accounts::ConnectionAccounts;
 
 /// Once a chunk has reached this size, the next response starts a new chunk.
 pub const CHUNK_BYTES: usize = 64 << 10;
@@ -30,6 +31,7 @@ pub struct Link {
     /// Whether the client has presented valid credentials.
     pub is_authenticated: bool,
     pub read_window: ReadWindow,
+    pub accounts: ConnectionAccounts,
     /// The sequence number of the connection's last write, or 0.
     pub(crate) last_write_sequence: u64,
 }
@@ -52,6 +54,7 @@ impl Default for Link {
             awaits_permit: false,
             is_authenticated: false,
             read_window: ReadWindow::default(),
+            accounts: ConnectionAccounts::default(),
             last_write_sequence: 0,
         }
     }

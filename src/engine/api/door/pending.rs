@@ -18,6 +18,7 @@ use writes::PendingWrites;
 use super::cluster_view::ClusterView;
 use super::job::Job;
 use super::link::Link;
+use crate::accounts::Ledger;
 
 /// The admission limits of one edge.
 #[derive(Clone, Copy, Debug)]
@@ -78,6 +79,7 @@ pub struct PendingRequests {
     pub buffers: BufferPool,
     /// The jobs that the edge has not passed on yet, each with the tag of its slot in `reads`.
     pub jobs: Vec<(u64, Job)>,
+    pub ledger: Ledger,
     pub cluster_view: Arc<ClusterView>,
     /// The highest applied log index that this edge knows of.
     pub applied: Index,
@@ -94,6 +96,7 @@ impl PendingRequests {
             datagrams: Vec::new(),
             buffers: BufferPool::new(limits.pool_bytes),
             jobs: Vec::new(),
+            ledger: Ledger::new(origin.edge_id().into()),
             cluster_view: Arc::default(),
             applied: Index::default(),
         }
@@ -134,6 +137,7 @@ mod tests {
     use quorate_tables::{Command, RealmId};
 
     use super::*;
+    use crate::accounts::Ticket;
     use crate::door::{Consistency, Cx, Requester, WriteHeader};
 
     fn pending(limits: RequestLimits) -> PendingRequests {
@@ -170,7 +174,8 @@ mod tests {
     fn read_tag_completes_only_once() {
         let mut pending = pending(RequestLimits::default());
         let conn = ConnId { slot: 1, generation: 0 };
-        let requester = |token| Requester::new(conn, token, Nanos(3), Consistency::Local);
+        let requester =
+            |token| Requester::new(conn, token, Nanos(3), Consistency::Local, Ticket::default());
         let first_tag = pending.reads.allocate(requester(9));
         assert_eq!(pending.reads.complete(first_tag), Some(requester(9)));
         let second_tag = pending.reads.allocate(requester(10));
@@ -186,7 +191,7 @@ mod tests {
         let conn = ConnId { slot: 1, generation: 0 };
         (0..2).for_each(|n| {
             assert!(pending.can_admit());
-            pending.writes.push(Nanos(0), &PUT, conn, n, |_| {});
+            pending.writes.push(Nanos(0), &PUT, conn, n, Ticket::default(), |_| {});
         });
         assert!(!pending.can_admit());
         pending.writes.complete(1);

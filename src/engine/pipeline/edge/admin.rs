@@ -4,10 +4,13 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_api::door::{ClientInfo, WriteHeader};
 use quorate_base::ConnId;
+
+use super::costs::CostReport;
+use super::exchange::Exchange;
 
 /// The metric by which connections are ranked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -48,18 +51,11 @@ pub enum EdgeCommand {
 
 #[derive(Debug, Default)]
 pub struct EdgeAdminHandle {
-    /// The id of the latest request for a list of connections.
-    last_request_id: AtomicU64,
     sort_key: Mutex<SortKey>,
-    result: Mutex<CompletedList>,
+    lists: Exchange<ConnectionList>,
+    costs: Exchange<CostReport>,
     has_commands: AtomicBool,
     commands: Mutex<Vec<EdgeCommand>>,
-}
-
-#[derive(Debug, Default)]
-struct CompletedList {
-    request_id: u64,
-    list: ConnectionList,
 }
 
 const NOT_POISONED: &str = "the lock is not poisoned";
@@ -70,13 +66,17 @@ impl EdgeAdminHandle {
     /// event loop. Only one request may be outstanding.
     pub fn request_list(&self, sort_key: SortKey) -> u64 {
         *self.sort_key.lock().expect(NOT_POISONED) = sort_key;
-        self.last_request_id.fetch_add(1, Ordering::AcqRel) + 1
+        self.lists.request()
     }
 
     /// Takes the list that `request_list` asked for. Returns `None` if it is not ready yet.
     pub fn take_list(&self, request_id: u64) -> Option<ConnectionList> {
-        let mut result = self.result.lock().expect(NOT_POISONED);
-        (result.request_id >= request_id).then(|| std::mem::take(&mut result.list))
+        self.lists.take(request_id)
+    }
+
+    /// Requests and takes the reports on the costs of clients.
+    pub fn costs(&self) -> &Exchange<CostReport> {
+        &self.costs
     }
 
     /// Queues a command for the edge. The caller must wake the edge's event loop.
@@ -89,7 +89,7 @@ impl EdgeAdminHandle {
     /// The id of the latest request for a list of connections. The edge polls it to detect a new
     /// request.
     pub(super) fn last_request_id(&self) -> u64 {
-        self.last_request_id.load(Ordering::Acquire)
+        self.lists.last_request_id()
     }
 
     pub(super) fn sort_key(&self) -> SortKey {
@@ -97,7 +97,7 @@ impl EdgeAdminHandle {
     }
 
     pub(super) fn publish_list(&self, request_id: u64, list: ConnectionList) {
-        *self.result.lock().expect(NOT_POISONED) = CompletedList { request_id, list };
+        self.lists.publish(request_id, list);
     }
 
     pub(super) fn take_commands(&self) -> Vec<EdgeCommand> {

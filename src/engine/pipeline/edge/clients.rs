@@ -43,16 +43,19 @@ impl Clients {
             Outcome::Unknown => self.connections.counters.writes_unknown.add(1),
         }
 
-        let PendingWrite { conn, token, started_at, .. } =
-            self.connections.pending.writes.complete(sequence);
-        self.connections.settle(conn, cost);
+        let write = self.connections.pending.writes.complete(sequence);
+        let PendingWrite { conn, token, started_at, ticket, .. } = write;
+        self.connections.pending.ledger.charge(ticket, write.log_work());
+        self.connections.settle(ticket, cost);
         self.record_latency(conn, OpKind::Write, started_at);
 
         let Clients { doors, connections, .. } = self;
         if conn.slot == INTERNAL_SLOT {
+            connections.pending.ledger.release(ticket);
             return doors.on_internal_outcome(conn.generation, token, outcome, connections);
         }
-        connections.with_session(conn, |session, cx| doors.on_outcome(session, cx, token, outcome));
+        connections
+            .with_ticket(conn, ticket, |session, cx| doors.on_outcome(session, cx, token, outcome));
     }
 
     /// The requester of a read that has not completed.
@@ -72,10 +75,10 @@ impl Clients {
         let bytes_before = pending.size_bytes();
         let Some(requester) = pending.reads.complete(tag) else { return };
         let query_bytes = bytes_before - pending.size_bytes();
-        self.connections.settle(requester.conn, cost);
+        self.connections.settle(requester.ticket, cost);
         self.account_for_read(tag, &requester, query_bytes, result);
 
-        let Requester { conn, token, is_in_place, .. } = requester;
+        let Requester { conn, token, is_in_place, ticket, .. } = requester;
         let result = match result {
             ReadResult::Reply(reply) if is_in_place => ReadResult::Copied(reply),
             result => result,
@@ -83,10 +86,12 @@ impl Clients {
 
         let Clients { doors, connections, .. } = self;
         if conn.slot == INTERNAL_SLOT {
+            connections.pending.ledger.release(ticket);
             return doors.on_internal_read(conn.generation, token, result, connections);
         }
-        connections
-            .with_session(conn, |session, cx| doors.on_read_result(session, cx, token, result));
+        connections.with_ticket(conn, ticket, |session, cx| {
+            doors.on_read_result(session, cx, token, result)
+        });
     }
 
     /// Updates the connection's limits and the metrics for a read that has ended.

@@ -19,12 +19,13 @@ use std::sync::Arc;
 use input::{Backlog, InputBlock, needed_frame_len};
 use log::ClientLog;
 use memory::{AbandonedReadMarker, LargestConnections, MemoryTracker};
+use quorate_api::accounts::{Tally, Ticket};
 use quorate_api::door::{
     Consumed, Cx, Doors, EdgeAccess, INTERNAL_SLOT, Link, PendingRequests, RequestLimits,
     RevokedViews, SessionKey, StopReason, Usage,
 };
 use quorate_base::meter::{Cost, Meter, Rate};
-use quorate_base::ports::{Listener, Net};
+use quorate_base::ports::{Datagrams, Listener, Net};
 use quorate_base::work::{CALL_COST, RECORD_COST, TURN_BUDGET};
 use quorate_base::{ConnId, Identity, Nanos, Origin};
 use scan::{CONNECTIONS_PER_TURN, Scan};
@@ -144,8 +145,14 @@ impl Connections {
         format!("{client} was given {} KiB at once", work >> 10)
     }
 
-    pub fn begin_turn(&mut self, now: Nanos) {
+    #[inline]
+    pub fn set_time(&mut self, now: Nanos) {
         self.now = now;
+        self.pending.ledger.set_time(now);
+    }
+
+    pub fn begin_turn(&mut self, now: Nanos) {
+        self.set_time(now);
         self.work.begin_turn();
         self.log.flush(now);
     }
@@ -178,6 +185,10 @@ impl Connections {
         net: &mut impl Net,
     ) {
         let mut link = Link::default();
+        let ledger = &mut self.pending.ledger;
+        link.accounts = ledger.accounts.connect(remote_addr.ip(), identity);
+        ledger.begin_call(ledger.accounts.of_connection(&link.accounts).into(), 0);
+
         let meter = Meter::for_turn(TURN_BUDGET);
         let mut cx = Cx::new(self.now, conn, self.is_serving, &mut link, &mut self.pending, &meter);
         if identity.is_some() {
@@ -187,7 +198,10 @@ impl Connections {
         let has_room = self.table.open_count() < self.limits.connections_max;
         let session =
             if has_room { doors.open(&mut cx, listener, remote_addr, identity) } else { None };
+        self.pending.ledger.end_call(0); // `with_session` charges the work below.
+
         let Some(session) = session else {
+            self.pending.ledger.accounts.disconnect(&mut link.accounts);
             self.counters.rejected.add(1);
             net.close(conn);
             return;
@@ -212,12 +226,40 @@ impl Connections {
         conn: ConnId,
         f: impl FnOnce(SessionKey, &mut Cx<'_>) -> R,
     ) -> Option<R> {
+        self.call_session(conn, None, f)
+    }
+
+    /// Like `with_session`, for the result of a write or a read. The request pays for the call.
+    #[inline]
+    pub fn with_ticket(
+        &mut self,
+        conn: ConnId,
+        ticket: Ticket,
+        f: impl FnOnce(SessionKey, &mut Cx<'_>),
+    ) {
+        if self.call_session(conn, Some(ticket), f).is_none() {
+            self.pending.ledger.release(ticket);
+        }
+    }
+
+    /// Without a ticket, the connection's client pays. A watcher thus pays for its events.
+    fn call_session<R>(
+        &mut self,
+        conn: ConnId,
+        ticket: Option<Ticket>,
+        f: impl FnOnce(SessionKey, &mut Cx<'_>) -> R,
+    ) -> Option<R> {
         let connection = self.table.get_mut(conn).filter(|connection| !connection.is_closing())?;
         let session = connection.session()?;
         let unsent_before = connection.link.unsent_bytes();
         let issued_before = self.pending.issued_count();
 
         let link = &mut connection.link;
+        let ledger = &mut self.pending.ledger;
+        let ticket = ticket.unwrap_or_else(|| ledger.accounts.of_connection(&link.accounts).into());
+        let work_before = Rate::TRANSFER.cost(unsent_before);
+        ledger.begin_call(ticket, work_before);
+
         let meter = Meter::for_turn(TURN_BUDGET);
         let result = f(
             session,
@@ -229,6 +271,7 @@ impl Connections {
         connection.count_requests(self.pending.issued_count() - issued_before);
         self.sends.on_output(output_bytes);
         self.work.add_call(Call { time: self.now, conn, work });
+        self.pending.ledger.end_call(work_before + CALL_COST + work);
 
         self.schedule.mark_dirty(conn, &mut connection.waits);
         if connection.input.block() == InputBlock::Session {
@@ -236,6 +279,17 @@ impl Connections {
         }
         self.schedule.add_alarms(conn, &mut connection.waits, &mut connection.link);
         Some(result)
+    }
+
+    /// Passes datagrams to their door. Their senders pay even if the door ignores them.
+    pub fn on_datagrams(&mut self, doors: &mut Doors, listener: Listener, datagrams: &Datagrams) {
+        if !listener.is_outbound() {
+            for (from, bytes) in datagrams.iter() {
+                let cost = Tally { bytes_in: bytes.len() as u64, ..datagram_work(bytes) };
+                self.pending.ledger.accounts.charge_datagrams(from.remote.ip(), cost);
+            }
+        }
+        doors.on_datagrams(listener, datagrams, self);
     }
 
     pub fn on_serving(&mut self, is_serving: bool) {
@@ -289,6 +343,10 @@ impl Connections {
     }
 }
 
+fn datagram_work(bytes: &[u8]) -> Tally {
+    Tally { work: (CALL_COST + Rate::TRANSFER.cost(bytes.len())) as u64, ..Tally::default() }
+}
+
 impl EdgeAccess for Connections {
     fn with_connection(
         &mut self,
@@ -304,9 +362,11 @@ impl EdgeAccess for Connections {
         let internal_conn = ConnId { slot: INTERNAL_SLOT, generation: door_id };
         let mut link = Link::default();
         let meter = Meter::for_turn(TURN_BUDGET);
+        self.pending.ledger.begin_call(Ticket::default(), 0);
         f(&mut Cx::new(self.now, internal_conn, true, &mut link, &mut self.pending, &meter));
 
         let work = CALL_COST + meter.work();
+        self.pending.ledger.end_call(work);
         self.work.add(work);
         work
     }
@@ -316,6 +376,7 @@ impl EdgeAccess for Connections {
     }
 
     fn add_door_work(&mut self, work: usize) {
+        self.pending.ledger.charge(Ticket::default(), work);
         self.work.add(work);
     }
 }
@@ -333,10 +394,11 @@ impl Connections {
         connection.is_some_and(|connection| self.pending.has_unsent_write(&connection.link))
     }
 
-    /// Receives what a write, a read or a job has cost outside the calls into its session. The
-    /// connection may have closed, or may stand for a door.
+    /// Charges what a write, a read or a job has cost outside the calls into its session. The
+    /// client pays even if its connection has closed.
     #[inline]
-    pub fn settle(&mut self, _conn: ConnId, cost: Cost) {
+    pub fn settle(&mut self, ticket: Ticket, cost: Cost) {
+        self.pending.ledger.charge(ticket, cost.work);
         self.work.settled += cost.work;
     }
 
@@ -364,6 +426,9 @@ impl Connections {
         if connection.is_closing() {
             return;
         }
+
+        let cost = Tally { bytes_in: bytes.len() as u64, ..Tally::default() };
+        self.pending.ledger.accounts.charge_connection(&connection.link.accounts, cost);
 
         if connection.input.block() == InputBlock::Unblocked {
             self.process_input(doors, conn, bytes, net);
@@ -457,6 +522,7 @@ impl Connections {
     ) -> Option<(Consumed, InputBlock)> {
         let consumed = self.with_session(conn, |session, cx| {
             let consumed = doors.on_bytes(session, cx, bytes);
+            cx.end_request();
             cx.meter().charge_each(Rate::TRANSFER, consumed.bytes);
             consumed
         })?;
@@ -561,12 +627,21 @@ impl Connections {
         self.close_revoked(doors, net);
         self.enforce_memory_limit(doors, net);
         self.abandoned_reads.scan(self.now, &self.pending, &self.table);
+        self.send_datagrams(net);
+    }
 
+    fn send_datagrams(&mut self, net: &mut impl Net) {
         for (listener, datagrams) in &mut self.pending.datagrams {
-            if !datagrams.is_empty() {
-                net.send_datagrams(*listener, datagrams);
-                datagrams.clear();
+            if datagrams.is_empty() {
+                continue;
             }
+
+            for (to, bytes) in datagrams.iter().filter(|_| !listener.is_outbound()) {
+                let cost = Tally { bytes_out: bytes.len() as u64, ..datagram_work(bytes) };
+                self.pending.ledger.accounts.charge_datagrams(to.remote.ip(), cost);
+            }
+            net.send_datagrams(*listener, datagrams);
+            datagrams.clear();
         }
     }
 
@@ -596,6 +671,8 @@ impl Connections {
             let capacity = buffer.capacity() + encrypted_bytes;
             self.sends.start(&mut connection.send, self.now, buffer.len(), capacity);
 
+            let cost = Tally { bytes_out: buffer.len() as u64, ..Tally::default() };
+            self.pending.ledger.accounts.charge_connection(&connection.link.accounts, cost);
             self.counters.sends.add(1);
             self.counters.bytes_out.add(buffer.len() as u64);
             net.send_vectored(conn, buffer);
@@ -616,6 +693,10 @@ impl Connections {
 
         let capacity = self.sends.finish(&mut connection.send);
         self.memory.release_send(connection, capacity);
+        self.pending
+            .ledger
+            .accounts
+            .set_memory(&mut connection.link.accounts, connection.usage.total());
         self.schedule.unblock_from_send(&mut connection.waits);
 
         let buffered_bytes = connection.link.unsent_bytes();
@@ -687,6 +768,7 @@ impl Connections {
 
         self.schedule.unblock_from_send(&mut connection.waits);
         self.memory.set_usage(&mut connection, Usage::default());
+        self.pending.ledger.accounts.disconnect(&mut connection.link.accounts);
         self.abandoned_reads.on_connection_closed();
     }
 }
@@ -715,6 +797,7 @@ impl Connections {
         usage.requests += connection.input.capacity() + net.tls_bytes(conn);
         usage.responses += connection.link.capacity() + connection.send.capacity();
         self.memory.set_usage(connection, usage);
+        self.pending.ledger.accounts.set_memory(&mut connection.link.accounts, usage.total());
     }
 
     /// Closes the largest connections while this edge uses more memory than the node's account

@@ -278,8 +278,8 @@ impl ReadQueue {
         if is_served {
             clients.complete_metered_read(item.tag, ReadResult::Reply(&reply), meter.cost());
         } else {
-            let conn = clients.requester(item.tag).conn;
-            clients.connections.settle(conn, meter.cost());
+            let ticket = clients.requester(item.tag).ticket;
+            clients.connections.settle(ticket, meter.cost());
         }
         self.reply = reply;
         if is_served { Route::View } else { Route::Apply }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_lite::future::zip;
 use quorate_base::Nanos;
 use quorate_base::channel::ChannelWaker;
-use quorate_pipeline::edge::{ConnectionList, EdgeAdminHandle, EdgeCommand, SortKey};
+use quorate_pipeline::edge::{ConnectionList, CostReport, EdgeAdminHandle, EdgeCommand, SortKey};
 use serde_json::{Value, json};
 use tokio::{sync, time};
 
@@ -24,7 +24,7 @@ const ROWS_MAX: usize = 200;
 /// The minimum and maximum length of the time window over which request rates are measured.
 const RATE_WINDOW_MIN: Duration = Duration::from_secs(1);
 const RATE_WINDOW_MAX: Nanos = Nanos(10_000_000_000);
-/// How many times to check, `POLL_INTERVAL` apart, whether the edges have listed their connections.
+/// How many times to check, `POLL_INTERVAL` apart, whether the edges have built their reports.
 const POLLS_MAX: u32 = 500;
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// How long to wait for another member to list its connections. That member may first have to
@@ -74,24 +74,39 @@ impl Edges {
         }
     }
 
-    async fn list_by_edge(&self, sort_key: SortKey) -> Vec<ConnectionList> {
+    /// Requests a report from each edge. The report of an edge that does not respond is empty.
+    async fn collect<T: Default>(
+        &self,
+        request: impl Fn(&EdgeAdminHandle) -> u64,
+        take: impl Fn(&EdgeAdminHandle, u64) -> Option<T>,
+    ) -> Vec<T> {
         let edges = &self.handles;
-        let request_ids: Vec<u64> = edges.iter().map(|edge| edge.request_list(sort_key)).collect();
-        let mut lists: Vec<Option<ConnectionList>> = edges.iter().map(|_| None).collect();
+        let request_ids: Vec<u64> = edges.iter().map(|edge| request(edge)).collect();
+        let mut reports: Vec<Option<T>> = edges.iter().map(|_| None).collect();
 
         for _ in 0..POLLS_MAX {
             self.wake_loops();
             time::sleep(POLL_INTERVAL).await;
-            for ((edge, request_id), list) in edges.iter().zip(&request_ids).zip(&mut lists) {
-                *list = list.take().or_else(|| edge.take_list(*request_id));
+            for ((edge, request_id), report) in edges.iter().zip(&request_ids).zip(&mut reports) {
+                *report = report.take().or_else(|| take(edge, *request_id));
             }
-            if lists.iter().all(Option::is_some) {
+            if reports.iter().all(Option::is_some) {
                 break;
             }
         }
+        reports.into_iter().map(Option::unwrap_or_default).collect()
+    }
 
+    /// Collects the accounts of all edges. Only one call may run at a time.
+    pub async fn cost_reports(&self) -> Vec<CostReport> {
+        self.collect(|edge| edge.costs().request(), |edge, id| edge.costs().take(id)).await
+    }
+
+    async fn list_by_edge(&self, sort_key: SortKey) -> Vec<ConnectionList> {
+        let lists =
+            self.collect(|edge| edge.request_list(sort_key), EdgeAdminHandle::take_list).await;
         self.last_listed_at.set(clock::now());
-        lists.into_iter().map(Option::unwrap_or_default).collect()
+        lists
     }
 
     /// Lists the client connections of this node.

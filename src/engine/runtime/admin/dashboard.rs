@@ -41,7 +41,7 @@ pub struct DashboardPage {
 const FILES: &[DashboardFile] = dashboard_files! {
     "admin/dashboard":
     "index.html" "style.css" "icon.svg" "main.js" "page.js" "overview.js" "latency.js" "data.js"
-    "operate.js" "dialog.js" "clients.js" "value.js" "diff.js"
+    "operate.js" "dialog.js" "clients.js" "top.js" "value.js" "diff.js"
 };
 
 /// The path of the generated module that lists the plug-ins' pages.

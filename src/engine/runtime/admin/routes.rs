@@ -9,6 +9,7 @@ use quorate_pipeline::message::AdminRequest;
 use crate::admin::extensions::{Action, Endpoint, Extensions};
 use crate::admin::http::{BadRequest, Reply, Request};
 use crate::admin::terminate::ConnectionId;
+use crate::admin::top::{Detail, Measure};
 use crate::admin::{connections, dashboard, members};
 
 /// A parsed admin request.
@@ -39,6 +40,8 @@ pub enum Route {
     /// The client connections, sorted by the given key.
     Connections(SortKey),
     Disconnect(ConnectionId),
+    /// The heaviest clients of the cluster by the given measure, with or without their keys.
+    Top(Detail, Measure),
     /// Ends a session or a lease.
     CloseSession(SessionRef),
     /// The key ranges of which no member has an intact copy.
@@ -106,6 +109,8 @@ const ENDPOINTS: &[(Endpoint, Parse)] = &[
         let sort_key = connections::parse_sort_key(query_param(query, "by").unwrap_or("requests"));
         Ok(Route::Connections(sort_key.ok_or("by: requests, watches or unread")?))
     }),
+    endpoint("GET /top", Some(Permission::View), |call| top(call, Detail::Clients)),
+    endpoint("GET /top/keys", Some(Permission::ReadAll), |call| top(call, Detail::Keys)),
     endpoint("DELETE /connection/ID", Some(Permission::Operate), |Call { id, .. }| {
         Ok(Route::Disconnect(ConnectionId::parse(id)?))
     }),
@@ -151,6 +156,11 @@ const ENDPOINTS: &[(Endpoint, Parse)] = &[
         Ok(Route::DropLost(call.id.into()))
     }),
 ];
+
+fn top(call: &Call<'_>, detail: Detail) -> Result<Route, BadRequest> {
+    let measure = Measure::parse(query_param(call.query, "by").unwrap_or("work"));
+    Ok(Route::Top(detail, measure.ok_or("by: work, requests, bytes or memory")?))
+}
 
 fn change_members(steps: Vec<Step>) -> Route {
     Route::Command(AdminRequest::ChangeMembers(steps))
@@ -346,6 +356,9 @@ mod tests {
             ("GET /connections", "Connections(Requests)"),
             ("GET /connections?by=unread", "Connections(Unread)"),
             ("GET /connections?by=age", "400"),
+            ("GET /top", "Top(Clients, Work)"),
+            ("GET /top/keys?by=memory", "Top(Keys, Memory)"),
+            ("GET /top?by=age", "400"),
             ("DELETE /lease/x", "400"),
             (
                 "DELETE /connection/2-0-5-7",

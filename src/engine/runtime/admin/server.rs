@@ -29,6 +29,7 @@ use super::peer_requests::{self, Mailbox};
 use super::response_cache::ResponseCache;
 use super::routes::{self, Route, RouteMatch};
 use super::status::{readyz, status_json};
+use super::top::{Detail, Top};
 use super::{dashboard, gauges, json, lost, terminate, traces};
 use crate::key_ring::KeyRing;
 
@@ -56,6 +57,7 @@ pub struct Server {
     pub backend: Backend,
     /// The cluster status, which all open dashboards share.
     cluster_cache: ResponseCache<Result<Value, NodeError>>,
+    top: Top,
 }
 
 /// An authorized request.
@@ -83,7 +85,7 @@ impl Job {
 
 impl Server {
     pub fn new(backend: Backend) -> Server {
-        Server { backend, cluster_cache: ResponseCache::new(CLUSTER_CACHE_TTL) }
+        Server { backend, cluster_cache: ResponseCache::new(CLUSTER_CACHE_TTL), top: Top::new() }
     }
 
     /// Samples latencies once per second and serves peer queries, until the process exits.
@@ -104,8 +106,9 @@ impl Server {
     /// Handles a query from another node's admin port.
     async fn handle_peer_query(&self, query: &AdminQuery) -> Value {
         let page = &query.page[..];
+        let private_prefixes = ["order ", "connections ", "top "];
         let is_public =
-            !page.starts_with("order ") && !page.starts_with("connections ") && page != "lost";
+            !private_prefixes.iter().any(|prefix| page.starts_with(prefix)) && page != "lost";
         if !is_public && query.signer.is_none() && !self.backend.cluster.authenticates_peers() {
             let error = "members of this cluster do not authenticate each other; use that node's \
                 own admin port";
@@ -129,6 +132,8 @@ impl Server {
                     .ok_or("connections can be sorted by requests, watches or unread bytes")?;
                 Ok(edges.local_connections(cluster, sort_key).await)
             }
+            ["top", "clients"] => Ok(self.top.peer_page(cluster, edges, Detail::Clients).await?),
+            ["top", "keys"] => Ok(self.top.peer_page(cluster, edges, Detail::Keys).await?),
             ["order", method, target] => {
                 let response = self.execute_forwarded(method, target).await;
                 log_forwarded_command(query, &format!("{method} {target}"), &response);
@@ -242,6 +247,9 @@ impl Server {
             },
             Route::Command(command) => cluster.run_command(command, request_line).await,
             Route::Connections(key) => Reply::json(200, edges.connections(cluster, key).await?),
+            Route::Top(detail, measure) => {
+                Reply::json(200, self.top.ranking(cluster, edges, detail, measure).await?)
+            }
             Route::Disconnect(id) => {
                 terminate::disconnect(cluster, edges, id, request_line).await?
             }
@@ -325,6 +333,8 @@ impl Server {
 
         let sources = self.backend.extensions.metrics.iter().chain(&self.backend.metrics_sources);
         sources.for_each(|source| source(&mut writer));
+
+        self.top.write_metrics(&self.backend.edges, &mut writer).await;
         writer.finish()
     }
 }

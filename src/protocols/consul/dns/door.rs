@@ -15,7 +15,6 @@ use quorate_base::{ConnId, Identity, Nanos, Rng};
 use super::answer::{
     build_response, cname_target, truncated_response, wants_addresses, with_cname_target,
 };
-use super::names;
 use super::question::{InvalidQuery, Question};
 use super::rate::RateLimiter;
 use super::recursors::{Destination, PendingQuery, Recursors};
@@ -23,6 +22,7 @@ use super::remote::{self, RemoteResolver};
 use super::resolver::Resolver;
 use super::session::{DOOR_ID, LISTENER, Session};
 use super::types::{Config, Lookup, LookupResult};
+use super::{accounts, names};
 use crate::door::ops::read_catalog;
 use crate::realm::{QUERY_STATE, State};
 
@@ -86,6 +86,7 @@ impl Dns {
         destination: Destination,
         state: Option<&Arc<State>>,
     ) -> Option<Vec<u8>> {
+        accounts::begin_request(cx, &question.lookup, &destination);
         let serial = self.serial();
         let result = match state {
             Some(state) => {

@@ -13,16 +13,19 @@ use crate::door::request::Request;
 use crate::realm::State;
 use crate::realm::acl::AclKind;
 use crate::realm::permissions::ANONYMOUS;
+use crate::realm::records::Id;
 pub use crate::realm::rules::{Access, Resource};
 
 /// A write's JSON body that exceeds this many bytes is parsed only if the caller has at least one
 /// permission that the request could use.
 pub const UNCHECKED_BODY_MAX: usize = 8 << 10;
 
-/// Whether the client has sent a valid token other than the anonymous one.
-pub fn has_own_token(request: &Request, config: &Config, state: &State) -> bool {
-    config.acl_mode != AclMode::Off
-        && state.grant_id_by_name(AclKind::Token, &request.token).is_some_and(|id| id != ANONYMOUS)
+/// The accessor id of the request's token, if the token is valid and is not the anonymous one.
+pub fn own_token(request: &Request, config: &Config, state: &State) -> Option<Id> {
+    if config.acl_mode == AclMode::Off {
+        return None;
+    }
+    state.grant_id_by_name(AclKind::Token, &request.token).filter(|id| *id != ANONYMOUS)
 }
 
 /// Resolves the request's token, and checks the permissions that apply to the whole route. This

@@ -8,6 +8,7 @@ use quorate_frames::reply::{Reply, Status};
 use quorate_kv::KvStatus;
 use quorate_kv::ops::AuthOp;
 
+use crate::door::accounts;
 use crate::door::codec::grpc::{
     self, AUTH_OLD_REVISION, COMMON_NAME_IGNORED, NO_LEADER, Rejection, TIMED_OUT, code, rpc_error,
 };
@@ -268,6 +269,7 @@ impl Session {
         conn.needs_permit |= method.is_bidi_stream() && !is_admitted;
         conn.metrics.on_request(method, message.len());
         cx.user = conn.server.call_mut(stream).map_or(0, |call| call.user);
+        accounts::begin_request(cx, &door.user_names, method, message);
         if cx.user != 0 {
             cx.mark_authenticated();
         }

@@ -115,7 +115,7 @@ impl Kv {
                 query_budget.spend(AUTH_LOOKUP_VISITS, 0);
                 if auth_op.is_public() {
                     let start = reply::begin(buffer);
-                    self.auth.lookup(auth_op, self.applied_at, buffer)?;
+                    self.auth.query(auth_op, self.applied_at, buffer)?;
                     reply::finish(buffer, start, Status::Ok, 0, self.store.revision);
                     return Ok(PrecheckResult::Reply(buffer));
                 }

@@ -15,6 +15,7 @@ use quorate_tables::RealmId;
 use rkyv::rancor::Failure;
 
 use crate::door::Native;
+use crate::door::accounts::{self, KEYS};
 use crate::door::rejection::{Rejection, send_error};
 use crate::door::renewals::{PENDING_RENEWALS_MAX, Renewal};
 use crate::door::wire::{
@@ -218,6 +219,7 @@ impl Session {
 
     fn on_write(&mut self, cx: &mut Cx<'_>, request_id: u64, body: &[u8]) -> Result<(), Rejection> {
         let archived_write = ops::Write::open(body).ok_or(ErrorCode::Malformed)?;
+        accounts::begin_write(cx, archived_write);
         archived_write.check()?;
         if self.session_id != 0 && request_id == 0 {
             return Err(ErrorCode::BadRequestId.into());
@@ -246,6 +248,7 @@ impl Session {
         body: &[u8],
     ) -> Result<(), Rejection> {
         let query = ops::Query::open(body).ok_or(ErrorCode::Malformed)?;
+        accounts::begin_read(cx, query);
         let wants_progress =
             flags & wire::PROGRESS != 0 && matches!(query, ops::ArchivedQuery::Totals);
         if wants_progress
@@ -275,6 +278,7 @@ impl Session {
     ) -> Result<(), Rejection> {
         let query = rkyv::access::<ops::ArchivedHistoryQuery, Failure>(body)
             .map_err(|_| ErrorCode::Malformed)?;
+        cx.begin_request(KEYS.label("watch", &query.key));
         if query.key.is_empty() || query.key.len() > ops::KEY_MAX {
             return Err(Status::KeyLength.into());
         }
@@ -320,6 +324,7 @@ impl Session {
         body: &[u8],
     ) -> Result<(), Rejection> {
         let lease = wire::decode_u64(body).ok_or(ErrorCode::Malformed)?;
+        cx.begin_point_request(|| KEYS.label("keep-alive", b""));
         cx.keep_alive(Kv::ID, lease);
         if self.leases.len() < LEASES_MAX && door.lease_holders.insert((lease, cx.conn)) {
             self.leases.push(lease);

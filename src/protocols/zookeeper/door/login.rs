@@ -1,13 +1,12 @@
 //! Authenticates a connection with auth packets or SASL, and enforces the required schemes.
 
 use quorate_api::door::Cx;
-use quorate_base::Nanos;
 
-use super::Zk;
 use super::audit::log_success;
 use super::auth::{self, AuthResult};
 use super::sasl::{SaslSuccess, challenge};
 use super::session::Session;
+use super::{Zk, accounts};
 use crate::realm::acl::Scheme;
 use crate::realm::jute::{Reader, Write as _};
 use crate::realm::ops::code;
@@ -20,7 +19,8 @@ impl Session {
         schemes.is_empty() || self.ids().iter().any(|(scheme, _)| schemes.contains(&scheme))
     }
 
-    pub(super) fn on_auth(&mut self, door: &mut Zk, now: Nanos, record: &[u8]) -> bool {
+    pub(super) fn on_auth(&mut self, door: &mut Zk, cx: &mut Cx<'_>, record: &[u8]) -> bool {
+        let now = cx.now;
         let mut reader = Reader::new(record);
         let (Ok(_), Ok(scheme), Ok(credentials)) = (reader.i32(), reader.bytes(), reader.bytes())
         else {
@@ -42,6 +42,7 @@ impl Session {
         match result {
             AuthResult::Accepted => {}
             AuthResult::Superuser => {
+                accounts::set_superuser(cx);
                 log_success(self, "auth", b"super", "authenticated as superuser")
             }
             AuthResult::WrongSuperPassword => {
@@ -89,6 +90,7 @@ impl Session {
                     log_success(self, "sasl", user.as_bytes(), "authenticated as superuser");
                 }
                 cx.mark_authenticated();
+                accounts::set_sasl_user(cx, &user);
                 body.put_bytes(&reply);
                 (code::OK, body)
             }

@@ -114,12 +114,14 @@ impl Session {
             close_reason: None,
         });
         door.long_reads.push_back(cx.conn);
+        cx.suspend_request(xid as u64);
     }
 
     /// Works on the oldest long read for one turn. Returns false when that read is finished.
     pub(super) fn step_long_read(&mut self, door: &mut Zk, cx: &mut Cx<'_>) -> bool {
         let Some(reads) = &mut self.long_reads else { return false };
         let read = reads.front_mut().expect("an empty queue is removed");
+        cx.resume_request(read.xid as u64);
         // Doubling a large buffer could exceed the memory for clients, although the response fits.
         if read.reply.len() > GROWTH_BYTES
             && read.reply.capacity() - read.reply.len() < GROWTH_BYTES / 2
@@ -128,6 +130,7 @@ impl Session {
         }
         if read.view.read_step(&read.query, &mut read.budget, &mut read.reply) == Progress::Pending
         {
+            cx.suspend_request(read.xid as u64);
             return true;
         }
         let LongRead { xid, opcode, mut reply, queued_output, close_reason, .. } =

@@ -24,7 +24,7 @@ use super::precheck::PrecheckState;
 use super::queue::{QueuedRequest, RequestState, awaits_only_writes_and_close};
 use super::reconfig::Reconfig;
 use super::watch_ops::CHUNKS_IN_FLIGHT_MAX;
-use super::{DOOR_ID, Zk, keeper, scans, watch_ops, wire, words, write_header};
+use super::{DOOR_ID, Zk, accounts, keeper, scans, watch_ops, wire, words, write_header};
 use crate::realm::acl::{AuthIdSet, AuthIds, Scheme};
 use crate::realm::jute::DecodeError;
 use crate::realm::ops::{code, kind, op};
@@ -303,7 +303,7 @@ impl Session {
             Ok(RequestKind::WhoAmI) => {
                 RequestState::Ready { err: code::OK, body: self.who_am_i(), close_after: false }
             }
-            Ok(RequestKind::Auth) => match self.on_auth(door, cx.now, record) {
+            Ok(RequestKind::Auth) => match self.on_auth(door, cx, record) {
                 true => ready_state(code::OK, false),
                 false => {
                     door.edge_stats().auth_failures.add(1);
@@ -407,6 +407,7 @@ impl Session {
         record: &[u8],
         is_scan: bool,
     ) -> RequestState {
+        accounts::begin_request(cx, opcode, record);
         let class = self.class_of(opcode);
         if self.in_flight_count == 0 {
             self.in_flight_class = class;

@@ -161,6 +161,7 @@ impl RandomClient for RemovedMember {
                 ["node", "lost", "trace last", "hour batch disk", "connections requests"]
                     .map(String::from),
             )
+            .chain(["top clients", "top keys"].map(String::from))
             .collect()
     }
 

@@ -4,6 +4,7 @@ use quorate_base::meter::Meter;
 use quorate_base::{ConnId, Index, Nanos};
 use quorate_tables::RealmId;
 
+use crate::accounts::Ticket;
 use crate::realm::query::Query;
 
 const NO_SLOT: u32 = u32::MAX;
@@ -57,6 +58,7 @@ pub struct Requester {
     pub is_forwarded: bool,
     /// Whether the read comes from `Cx::read_in_place`.
     pub is_in_place: bool,
+    pub ticket: Ticket,
 }
 
 impl Requester {
@@ -65,8 +67,17 @@ impl Requester {
         token: u64,
         started_at: Nanos,
         consistency: Consistency,
+        ticket: Ticket,
     ) -> Requester {
-        Requester { conn, token, started_at, consistency, is_forwarded: false, is_in_place: false }
+        Requester {
+            conn,
+            token,
+            started_at,
+            consistency,
+            is_forwarded: false,
+            is_in_place: false,
+            ticket,
+        }
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use quorate_base::{ConnId, Nanos, Origin};
 use quorate_tables::{Command, Envelope, RealmId};
 
+use crate::accounts::{LOGGED_BYTE_COST, Ticket};
 use crate::reject;
 
 /// The envelope fields that a door supplies. The edge adds the origin and the sequence number.
@@ -43,7 +44,16 @@ pub struct PendingWrite {
     pub conn: ConnId,
     pub token: u64,
     pub started_at: Nanos,
+    pub ticket: Ticket,
     size_bytes: u32,
+}
+
+impl PendingWrite {
+    /// The work of logging and replicating the command.
+    #[inline]
+    pub fn log_work(&self) -> usize {
+        self.size_bytes as usize * LOGGED_BYTE_COST
+    }
 }
 
 /// Encoded commands with consecutive sequence numbers.
@@ -113,6 +123,7 @@ impl PendingWrites {
         header: &WriteHeader,
         conn: ConnId,
         token: u64,
+        ticket: Ticket,
         payload: impl FnOnce(&mut Vec<u8>),
     ) -> u64 {
         let sequence = self.next_sequence;
@@ -123,7 +134,7 @@ impl PendingWrites {
         }
 
         let size_bytes = (self.unsent_commands.len() - start) as u32;
-        self.queue.push_back(PendingWrite { conn, token, started_at: now, size_bytes });
+        self.queue.push_back(PendingWrite { conn, token, started_at: now, ticket, size_bytes });
         self.size_bytes += size_bytes as usize;
         self.next_sequence += 1;
         self.unsent_count += 1;

@@ -6,12 +6,13 @@ import { data } from "/dashboard/data.js";
 import { latency } from "/dashboard/latency.js";
 import { operate } from "/dashboard/operate.js";
 import { overview } from "/dashboard/overview.js";
+import { top } from "/dashboard/top.js";
 import { PLUGIN_PAGES } from "/dashboard/plugins.js";
 
 /// Each page's name in the URL, its title, the function that shows it, and whether every update redraws it.
 const PAGES = [
   ["", "Overview", overview, true], ["latency", "Latency", latency, true], ["data", "Data", data, false],
-  ["clients", "Clients", clients, true], ["operate", "Operate", operate, true], ...PLUGIN_PAGES,
+  ["top", "Top", top, true], ["clients", "Clients", clients, true], ["operate", "Operate", operate, true], ...PLUGIN_PAGES,
 ];
 
 /// After this many failed requests in a row the node counts as dead.

@@ -22,7 +22,7 @@ use crate::door::records::parse_uuid;
 use crate::door::reply::{NodeStatus, Reply};
 use crate::door::request::{Permission, Request};
 use crate::door::routes::{self, Action};
-use crate::door::{log_tail, permissions};
+use crate::door::{accounts, log_tail, permissions};
 use crate::realm::ops::Op;
 use crate::realm::records::Id;
 use crate::realm::rules::Resource;
@@ -198,6 +198,7 @@ impl Session {
                     return self.finish(edge, cx, request, reply, result);
                 }
 
+                accounts::set_written_key(cx, &request, &ops.payload);
                 write_ops(cx, 0, &ops.payload);
                 self.pending = Pending::Outcome(request, respond);
             }
@@ -329,10 +330,10 @@ impl Session {
         request: &Request,
         state: Option<&'a Arc<State>>,
     ) -> Result<Context<'a>, ApiError> {
-        if self.has_sent_token
-            && !cx.is_authenticated()
-            && state.is_some_and(|state| permissions::has_own_token(request, config, state))
-        {
+        let own_state = state.filter(|_| self.has_sent_token);
+        let token = own_state.and_then(|state| permissions::own_token(request, config, state));
+        accounts::set_token(cx, token);
+        if token.is_some() {
             cx.mark_authenticated();
         }
 
@@ -429,9 +430,10 @@ impl Session {
     pub(super) fn queue_long_response(
         &mut self,
         edge: &mut EdgeState,
-        cx: &Cx<'_>,
+        cx: &mut Cx<'_>,
         long_response: Box<LongResponse>,
     ) {
+        cx.suspend_request(0);
         self.pending = Pending::LongResponse(long_response);
         edge.long_responses.push_back(cx.conn);
     }
@@ -453,6 +455,7 @@ impl Session {
             return self.pending = Pending::LongResponse(long_response);
         }
 
+        cx.resume_request(0);
         let result = long_response.step(&edge.config, cx.cluster_view());
         cx.spend(SLICE_WORK + std::mem::take(&mut long_response.reply.work));
         let is_last = !matches!(result, Ok(Progress::Continue));

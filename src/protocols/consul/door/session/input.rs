@@ -17,7 +17,7 @@ use crate::door::ops::ApplyResult;
 use crate::door::progress::Progress;
 use crate::door::reply::Reply;
 use crate::door::request::{Request, Via, is_cross_site};
-use crate::door::{log_tail, operator, routes};
+use crate::door::{accounts, log_tail, operator, routes};
 
 /// The maximum size of a request body, in bytes. It is enough for a transaction that carries one
 /// base64-encoded value of the maximum size.
@@ -103,7 +103,11 @@ impl Session {
     }
 
     fn route(&mut self, edge: &mut EdgeState, cx: &mut Cx<'_>, mut request: Box<Request>) {
+        accounts::begin_request(cx, &request);
         self.has_sent_token = !request.token.is_empty();
+        if !self.has_sent_token {
+            cx.reset_client();
+        }
         // The default token applies only to direct requests, because a client agent has its own.
         if self.acl_mode != AclMode::Off && request.token.is_empty() && request.via == Via::Direct {
             request.token = edge.config.secrets.default.get();

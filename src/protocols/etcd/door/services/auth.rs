@@ -267,6 +267,11 @@ pub fn decode_user(body: &[u8]) -> (u32, u64) {
     (user, revision.map_or(0, |revision| u64::from_le_bytes(*revision)))
 }
 
+/// The user's name, which follows the fields of `decode_user` if the lookup has run as a query.
+pub fn decode_name(body: &[u8]) -> Option<&[u8]> {
+    body.get(size_of::<u32>() + size_of::<u64>()..).filter(|name| !name.is_empty())
+}
+
 /// Takes a length-prefixed string off the front of a reply's body.
 fn take_string<'a>(body: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = u32::from_le_bytes(body.split_off(..4)?.try_into().ok()?);

@@ -416,6 +416,7 @@ impl Session {
             // users.
             cx.spend(quorate_base::work::TURN_BUDGET);
         }
+        cx.suspend_request(stream.into());
         self.schedule_scan(stream, scan_phase);
         self.set_alarm(cx);
         Ok(())

@@ -41,6 +41,16 @@ impl Session {
     /// Runs one step of the next ready scan. The scans of a connection are scheduled round-robin.
     pub(crate) fn step_next_scan(&mut self, door: &Etcd, cx: &mut Cx<'_>) {
         let Some(stream) = self.conn().ready_scans.pop_front() else { return };
+        cx.resume_request(stream.into());
+        self.step_scan(door, cx, stream);
+
+        let phase = self.call(stream).map(|call| &call.phase);
+        if matches!(phase, Some(Phase::RangeScan(_) | Phase::HistoryScan(_))) {
+            cx.suspend_request(stream.into());
+        }
+    }
+
+    fn step_scan(&mut self, door: &Etcd, cx: &mut Cx<'_>, stream: u32) {
         let conn = self.conn();
         let unsent_bytes = conn.server.stream_unsent_bytes(stream) + cx.out_len();
         let is_congested = conn.is_congested(cx);

@@ -196,6 +196,9 @@ impl Session {
             return;
         };
         let (user, age) = ok_reply(reply).map_or((0, 0), |reply| auth::decode_user(reply.body));
+        if let Some(name) = ok_reply(reply).ok().and_then(|reply| auth::decode_name(reply.body)) {
+            door.user_names.insert(user, name);
+        }
         if !is_simple_token || user == 0 {
             return self.on_user_resolved(door, cx, stream, Some(reply));
         }

@@ -7,6 +7,7 @@ use quorate_frames::reply::{Reply, Status};
 use quorate_tables::RealmId;
 use serde_json::{Value, json};
 
+use crate::door::accounts;
 use crate::door::codec::http1::ExtraHeader;
 use crate::door::codec::records::{Header, member_id};
 use crate::door::codec::v2_request::{self, KeyRequest};
@@ -59,6 +60,7 @@ impl Session {
             return self.abort_v2(cx, stream, "etcdserver: too many requests");
         }
 
+        accounts::begin_v2_request(cx, &method, key);
         let request = match v2_request::parse(&method, key, query, body) {
             Ok(request) => request,
             Err(error) => return self.fail_v2(cx, stream, &error),

@@ -13,7 +13,7 @@ use crate::door::metrics::EdgeMetrics;
 use crate::door::state::recipe::{KeyWrite, OrphanedKey};
 use crate::door::state::relays::Relays;
 use crate::door::state::renewals::RenewalBatcher;
-use crate::door::state::users::TokenCache;
+use crate::door::state::users::{TokenCache, UserNames};
 use crate::door::state::v2_waiters::V2Waiters;
 
 /// The etcd door on one edge. It holds the state that the edge's sessions share.
@@ -24,6 +24,7 @@ pub struct Etcd {
     pub(crate) v2_waiters: V2Waiters,
     pub(crate) renewals: RenewalBatcher,
     pub(crate) tokens: TokenCache,
+    pub(crate) user_names: UserNames,
     pub(crate) passwords: Arc<JobQueue>,
     /// Pending writes of lock and election keys, by id.
     pub(crate) key_writes: BTreeMap<u32, KeyWrite>,
@@ -50,6 +51,7 @@ impl Etcd {
             edge_index,
             passwords,
             tokens: TokenCache::default(),
+            user_names: UserNames::default(),
             key_writes: BTreeMap::new(),
             last_key_write_id: 0,
             relays: Relays::new(edge_index, config.mover.clone(), config.forward_budget.clone()),

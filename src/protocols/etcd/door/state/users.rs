@@ -36,6 +36,33 @@ impl TokenCache {
     }
 }
 
+/// The names of the users that this edge has looked up. Calls carry only the id of their user.
+#[derive(Debug, Default)]
+pub struct UserNames {
+    names: BTreeMap<u32, Vec<u8>>,
+    size_bytes: usize,
+}
+
+impl UserNames {
+    const BYTES_MAX: usize = 1 << 20;
+    /// The estimated memory of an entry, without its name.
+    const ENTRY_BYTES: usize = 64;
+
+    pub fn insert(&mut self, user: u32, name: &[u8]) {
+        if self.size_bytes >= UserNames::BYTES_MAX {
+            *self = UserNames::default();
+        }
+        if self.names.insert(user, name.to_vec()).is_none() {
+            self.size_bytes += UserNames::ENTRY_BYTES + name.len();
+        }
+    }
+
+    /// Returns the id instead, if the name has been evicted.
+    pub fn name_of(&self, user: u32) -> Vec<u8> {
+        self.names.get(&user).cloned().unwrap_or_else(|| format!("#{user}").into())
+    }
+}
+
 /// Expires simple (non-JWT) tokens that have not been used on this node within the TTL. As in etcd,
 /// each member tracks expiry independently.
 #[derive(Debug)]

@@ -7,6 +7,22 @@ use quorate_frames::reply::Status;
 use super::{Auth, AuthOp};
 
 impl Auth {
+    /// Like `lookup`, but appends the name of the user that a lookup has found. A door shows the
+    /// name to operators. The reply of a command has no name.
+    pub fn query(&self, op: AuthOp, now: Nanos, out: &mut Vec<u8>) -> Result<(), Status> {
+        let finds_user = matches!(op, AuthOp::LookupUser { .. } | AuthOp::ResolveToken { .. });
+        let start = out.len();
+        self.lookup(op, now, out)?;
+
+        let id = out[start..].first_chunk().map(|id| u32::from_le_bytes(*id));
+        if let Some(id) = id.filter(|id| finds_user && *id != 0)
+            && let Some((name, _)) = self.users.iter().find(|(_, user)| user.id == id)
+        {
+            out.extend_from_slice(name);
+        }
+        Ok(())
+    }
+
     /// Executes an operation for which `AuthOp::is_public` holds, and appends the body of its
     /// reply. Any other operation fails with `Malformed`.
     pub fn lookup(&self, op: AuthOp, now: Nanos, out: &mut Vec<u8>) -> Result<(), Status> {
