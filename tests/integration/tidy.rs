@@ -154,7 +154,7 @@ fn the_server_depends_only_on_the_engine_and_on_plugins() {
 /// A meter that a realm or a door creates for itself charges nobody, and stops nothing.
 #[test]
 fn realms_and_doors_create_no_meter() {
-    const CONSTRUCTORS: [&str; 3] = ["Meter::unlimited", "Meter::for_turn", "Meter::for_job"];
+    const CONSTRUCTORS: [&str; 2] = ["Meter::unlimited", "Meter::for_"];
     /// Code that serves no client: tools, and readers of the operator's files.
     const EXEMPT_PATHS: [&str; 4] = ["/cli/", "/bolt", "/native/client/", "/testing.rs"];
 

@@ -29,7 +29,7 @@ pub fn apply_all_turns(
     command: Command<'_>,
 ) -> (Effects, u32) {
     let mut effects = Effects::new(true);
-    let mut meter = Meter::for_turn(TURN_BUDGET);
+    let mut meter = Meter::for_command();
     let mut turns = 1;
     while realm.apply(&ctx, &command, &mut effects, &meter) == Progress::Pending {
         meter.begin_turn(TURN_BUDGET);

@@ -11,7 +11,7 @@
 //! | request limit | [`REQUEST_LIMIT`]| Fallible steps return [`Exhausted::Work`].              |
 //!
 //! A read that exhausts its turn starts again on a worker thread, where only the request limit
-//! applies. A command cannot fail, so it uses only the methods that return no error.
+//! applies. A command cannot fail, so its meter has only the slice.
 //!
 //! Only the stages create meters, and only the owner of a meter can renew its turn. A test in
 //! `tests/integration/tidy.rs` keeps realms and doors from creating their own.
@@ -191,6 +191,13 @@ impl Meter {
         let mut meter = Meter::with_scope(Scope::Turn, TURN_MEMORY);
         meter.begin_turn(slice);
         meter
+    }
+
+    /// A meter for a command. It says when to yield, but returns no error: work differs between
+    /// members, so an error would make their states diverge.
+    #[inline]
+    pub fn for_command() -> Meter {
+        Meter { yield_at: TURN_BUDGET, ..Meter::unlimited() }
     }
 
     /// A meter for a worker thread. It never asks to yield, and notices a cancellation within one
@@ -441,6 +448,17 @@ mod tests {
             meter.begin_turn(TURN_BUDGET);
         }
         assert_eq!(meter.try_charge(TURN_LIMIT), Err(Exhausted::Work));
+    }
+
+    #[test]
+    fn a_command_yields_but_never_fails() {
+        let mut meter = Meter::for_command();
+        assert!(!meter.should_yield());
+
+        meter.begin_turn(TURN_BUDGET);
+        assert_eq!(meter.try_charge(REQUEST_LIMIT + 1), Ok(()));
+        assert_eq!(meter.reserve(TURN_MEMORY + 1), Ok(()));
+        assert!(meter.should_yield());
     }
 
     #[test]

@@ -41,7 +41,7 @@ impl OutcomeCollector {
             node_id,
             boot,
             effects: Effects::default(),
-            meter: Meter::for_turn(0),
+            meter: Meter::for_command(),
             counted_work: 0,
             counted_bytes: 0,
             work: 0,
@@ -77,6 +77,11 @@ impl OutcomeCollector {
         self.meter.charge_each(Rate::TRANSFER, new_bytes);
         self.meter.charge(work::COMMAND_COST.saturating_sub(self.meter.work()));
         self.work += self.meter.work() - replace(&mut self.counted_work, self.meter.work());
+
+        if result == ApplyResult::Pending {
+            // The preparation of the next turn needs a slice, too.
+            self.meter.begin_turn(work::TURN_BUDGET);
+        }
         Ok(result)
     }
 
@@ -101,7 +106,7 @@ impl OutcomeCollector {
     pub fn end_command(&mut self) -> Cost {
         self.counted_work = 0;
         self.counted_bytes = 0;
-        replace(&mut self.meter, Meter::for_turn(0)).cost()
+        replace(&mut self.meter, Meter::for_command()).cost()
     }
 
     /// Keeps the output of the command that has just ended. Returns the id of the edge that waits

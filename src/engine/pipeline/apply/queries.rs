@@ -57,7 +57,7 @@ impl Default for QueryRunner {
     fn default() -> QueryRunner {
         QueryRunner {
             message: None,
-            meter: Meter::for_turn(0),
+            meter: Meter::for_turn(work::TURN_BUDGET),
             resume: None,
             counted_work: 0,
             slice: work::TURN_BUDGET,
@@ -205,7 +205,7 @@ impl QueryRunner {
 
     #[inline]
     fn end_read(&mut self) {
-        self.meter = Meter::for_turn(0);
+        self.meter = Meter::for_turn(self.slice);
         self.resume = None;
         self.counted_work = 0;
     }
