@@ -99,14 +99,19 @@ impl MemoryAccount {
     }
 
     /// The bytes for the connections and TLS handshakes of all edges.
+    ///
+    /// Jobs displace at most a quarter of the limit. Otherwise the jobs of a few clients could make
+    /// the edges close all connections.
     fn connection_bytes(&self) -> usize {
-        self.limit / 4 * 3 - self.forward_budget.used()
+        let job_bytes = self.workers.size_bytes().min(self.limit / 4);
+        self.limit / 4 * 3 - self.forward_budget.used() - job_bytes
     }
 
     /// The bytes that an edge's connections may always hold: an equal share, minus the edge's TLS
     /// handshakes.
     pub(crate) fn guaranteed_bytes(&self, edge_index: usize) -> usize {
-        self.connection_bytes() / self.edges.len() - self.handshake_budgets[edge_index].used()
+        let share_bytes = self.connection_bytes() / self.edges.len();
+        share_bytes.saturating_sub(self.handshake_budgets[edge_index].used())
     }
 
     /// The bytes that one edge's connections may use now, which is their guaranteed share plus the
@@ -170,5 +175,31 @@ impl AbandonedReads {
         {
             flag.store(is_abandoned, Ordering::Relaxed);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_api::door::{Job, Lane};
+    use quorate_base::ConnId;
+
+    use super::*;
+    use crate::workers::Caller;
+
+    #[test]
+    fn jobs_reduce_the_share_of_connections_by_at_most_a_quarter() {
+        let account = MemoryAccount::new(64 << 20, 1);
+        let submit = |lane, bytes| {
+            let caller = Caller { edge_index: 0, conn: ConnId { slot: 0, generation: 1 }, tag: 0 };
+            account.workers.submit([10, 0, 0, 1].into(), caller, Job::new(lane, bytes, |_| ()));
+        };
+
+        submit(Lane::Read, 1 << 20);
+        assert!((46 << 20..47 << 20).contains(&account.allowed_bytes(0)));
+        submit(Lane::Short, 60 << 20);
+        assert_eq!(account.allowed_bytes(0), 32 << 20);
+
+        while account.workers.run_next().is_some() {}
+        assert_eq!(account.allowed_bytes(0), 48 << 20);
     }
 }

@@ -9,8 +9,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
-use std::ops::Bound::{Excluded, Unbounded};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard};
 
 use quorate_api::door::{Job, JobOutput, Lane};
@@ -40,7 +39,10 @@ pub(crate) struct Completion {
 
 pub struct Workers {
     state: Mutex<State>,
-    job_ready: Condvar,
+    /// Indexed by lane.
+    job_ready: [Condvar; Lane::ALL.len()],
+    /// A copy of `State::size_bytes`, which the edges read without the lock.
+    size_bytes: AtomicUsize,
     /// For each edge, whether `State::completions` has entries for it.
     has_completions: Vec<AtomicBool>,
     is_attached: AtomicBool,
@@ -57,13 +59,20 @@ struct State {
     result_bytes: usize,
 }
 
+impl State {
+    fn size_bytes(&self) -> usize {
+        self.result_bytes + self.lanes.iter().map(|queue| queue.size_bytes).sum::<usize>()
+    }
+}
+
 impl Workers {
     /// Derives the limits from `client_bytes`, the node's memory for clients.
     pub fn new(client_bytes: usize, edge_count: usize) -> Workers {
         let completions = (0..edge_count).map(|_| VecDeque::new()).collect();
         Workers {
             state: Mutex::new(State { lanes: Default::default(), completions, result_bytes: 0 }),
-            job_ready: Condvar::new(),
+            job_ready: Default::default(),
+            size_bytes: AtomicUsize::new(0),
             has_completions: (0..edge_count).map(|_| AtomicBool::new(false)).collect(),
             is_attached: AtomicBool::new(false),
             queue_limit: client_bytes / 8,
@@ -73,6 +82,10 @@ impl Workers {
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect(NOT_POISONED)
+    }
+
+    fn publish_size(&self, state: &State) {
+        self.size_bytes.store(state.size_bytes(), Ordering::Relaxed);
     }
 
     /// Declares that the caller runs the jobs, so that the edges do not.
@@ -85,9 +98,9 @@ impl Workers {
     }
 
     /// The memory of the queued jobs and of the undelivered results.
+    #[inline]
     pub fn size_bytes(&self) -> usize {
-        let state = self.lock();
-        state.result_bytes + state.lanes.iter().map(|queue| queue.size_bytes).sum::<usize>()
+        self.size_bytes.load(Ordering::Relaxed)
     }
 
     pub fn has_jobs(&self) -> bool {
@@ -110,7 +123,7 @@ impl Workers {
                 drop(state);
                 return self.run(task);
             }
-            state = self.job_ready.wait(state).expect(NOT_POISONED);
+            state = self.job_ready[lane as usize].wait(state).expect(NOT_POISONED);
         }
     }
 
@@ -129,6 +142,7 @@ impl Workers {
         let mut state = self.lock();
         state.result_bytes += completion.result_bytes;
         state.completions[edge_index].push_back(completion);
+        self.publish_size(&state);
         self.has_completions[edge_index].store(true, Ordering::Release);
     }
 
@@ -140,11 +154,15 @@ impl Workers {
     pub(crate) fn submit(&self, address: IpAddr, caller: Caller, job: Job) {
         let lane = job.lane() as usize;
         let task = Task { caller, job };
-        let refused = self.lock().lanes[lane].push(client_of(address), task, self.queue_limit);
+
+        let mut state = self.lock();
+        let refused = state.lanes[lane].push(client_of(address), task, self.queue_limit);
+        self.publish_size(&state);
+        drop(state);
 
         match refused {
             Some(task) => self.refuse(task.caller),
-            None => self.job_ready.notify_all(),
+            None => self.job_ready[lane].notify_one(),
         }
     }
 
@@ -170,9 +188,10 @@ impl Workers {
         self.has_completions[edge_index].store(!completions.is_empty(), Ordering::Release);
 
         if state.result_bytes > self.job_limit {
-            self.job_ready.notify_all();
+            self.job_ready.iter().for_each(Condvar::notify_all);
         }
         state.result_bytes -= completion.result_bytes;
+        self.publish_size(&state);
         Some(completion)
     }
 }
@@ -225,26 +244,26 @@ impl Queue {
             return Some(task);
         }
 
-        let queue = self.clients.entries.entry(client).or_default();
+        let queue = self.clients.get_or_insert(client);
         let connection = (task.caller.edge_index, task.caller.conn);
-        queue.connections.entries.entry(connection).or_default().push_back(task);
+        queue.connections.get_or_insert(connection).push_back(task);
         queue.size_bytes += task_bytes;
         self.size_bytes += task_bytes;
         None
     }
 
     fn pop(&mut self) -> Option<Task> {
-        let (client, queue) = self.clients.advance()?;
-        let (connection, tasks) = queue.connections.advance()?;
+        let queue = self.clients.advance()?;
+        let tasks = queue.connections.advance()?;
         let task = tasks.pop_front()?;
         if tasks.is_empty() {
-            queue.connections.entries.remove(&connection);
+            queue.connections.remove_last();
         }
 
         queue.size_bytes -= task.size_bytes();
         self.size_bytes -= task.size_bytes();
         if queue.size_bytes == 0 {
-            self.clients.entries.remove(&client);
+            self.clients.remove_last();
         }
         Some(task)
     }
@@ -254,9 +273,9 @@ impl Queue {
             task.caller.edge_index == edge_index && task.job.cancel_flag().is_cancelled()
         };
 
-        for queue in self.clients.entries.values_mut() {
+        self.clients.retain(|queue| {
             let start = removed.len();
-            queue.connections.entries.retain(|_, tasks| {
+            queue.connections.retain(|tasks| {
                 for task in std::mem::take(tasks) {
                     if is_cancelled(&task) { removed.push(task) } else { tasks.push_back(task) }
                 }
@@ -266,30 +285,48 @@ impl Queue {
             let freed_bytes: usize = removed[start..].iter().map(Task::size_bytes).sum();
             queue.size_bytes -= freed_bytes;
             self.size_bytes -= freed_bytes;
-        }
-        self.clients.entries.retain(|_, queue| queue.size_bytes > 0);
+            queue.size_bytes > 0
+        });
     }
 }
 
-/// A map whose entries take turns.
+/// A map whose entries take turns. A new entry waits behind all others, whatever its key.
 struct RoundRobin<K, V> {
     entries: BTreeMap<K, V>,
-    last_key: Option<K>,
+    /// The keys of `entries`, in the order of their next turns.
+    order: VecDeque<K>,
 }
 
 impl<K, V> Default for RoundRobin<K, V> {
     fn default() -> RoundRobin<K, V> {
-        RoundRobin { entries: BTreeMap::new(), last_key: None }
+        RoundRobin { entries: BTreeMap::new(), order: VecDeque::new() }
     }
 }
 
-impl<K: Ord + Copy, V> RoundRobin<K, V> {
-    /// Returns the entry after the one that it returned last.
-    fn advance(&mut self) -> Option<(K, &mut V)> {
-        let later = self.entries.range((self.last_key.map_or(Unbounded, Excluded), Unbounded));
-        let (&key, _) = later.chain(&self.entries).next()?;
-        self.last_key = Some(key);
-        Some((key, self.entries.get_mut(&key)?))
+impl<K: Ord + Copy, V: Default> RoundRobin<K, V> {
+    fn get_or_insert(&mut self, key: K) -> &mut V {
+        self.entries.entry(key).or_insert_with(|| {
+            self.order.push_back(key);
+            V::default()
+        })
+    }
+
+    /// Makes the first entry the last one, and returns it.
+    fn advance(&mut self) -> Option<&mut V> {
+        let key = self.order.pop_front()?;
+        self.order.push_back(key);
+        self.entries.get_mut(&key)
+    }
+
+    fn remove_last(&mut self) {
+        if let Some(key) = self.order.pop_back() {
+            self.entries.remove(&key);
+        }
+    }
+
+    fn retain(&mut self, mut is_kept: impl FnMut(&mut V) -> bool) {
+        self.entries.retain(|_, value| is_kept(value));
+        self.order.retain(|key| self.entries.contains_key(key));
     }
 }
 
@@ -321,6 +358,36 @@ mod tests {
         while workers.run_next().is_some() {}
         assert_eq!(completions(&workers), [(0, true), (9, true), (1, true), (2, true)]);
         assert_eq!(workers.size_bytes(), 0);
+    }
+
+    #[test]
+    fn new_clients_do_not_starve_a_waiting_one() {
+        let workers = Workers::new(1 << 20, 1);
+        submit(&workers, 1, 0, job());
+        submit(&workers, 1, 1, job());
+
+        for host in 2..5 {
+            submit(&workers, host, host.into(), job());
+            workers.run_next();
+        }
+        assert_eq!(completions(&workers), [(0, true), (2, true), (1, true)]);
+    }
+
+    #[test]
+    fn a_thread_resumes_once_the_results_are_delivered() {
+        let workers = Workers::new(1 << 20, 1);
+        for tag in 0..3 {
+            submit(&workers, 1, tag, Job::new(Lane::Read, 0, |meter| meter.reserve(TURN_MEMORY)));
+        }
+        workers.wait_and_run(Lane::Read);
+        workers.wait_and_run(Lane::Read);
+
+        std::thread::scope(|scope| {
+            scope.spawn(|| workers.wait_and_run(Lane::Read));
+            assert!(workers.has_jobs() && workers.size_bytes() > 2 * TURN_MEMORY);
+            workers.take_completion(0);
+        });
+        assert_eq!(completions(&workers), [(1, true), (2, true)]);
     }
 
     #[test]

@@ -106,7 +106,8 @@ impl Jobs {
     fn cancel_if(&self, is_selected: impl Fn(&Caller, &PendingJob) -> bool) {
         let mut has_cancelled = false;
         for (caller, job) in &self.pending {
-            if !job.cancel.is_cancelled() && is_selected(caller, job) {
+            // A job that its guard has cancelled may still be queued, and keep its view.
+            if is_selected(caller, job) {
                 job.cancel.cancel();
                 has_cancelled = true;
             }
