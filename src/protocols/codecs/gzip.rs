@@ -1,16 +1,19 @@
 //! Streaming gzip compression. Each part of a stream is compressed independently, so a stream keeps
 //! only its checksum between parts. Any number of streams can therefore share one compressor.
 
-use std::io::Read;
-
-use flate2::read::GzDecoder;
+use flate2::bufread::GzDecoder;
 use flate2::{Compress, Compression, Crc, FlushCompress, Status};
+use miniz_oxide::inflate::TINFLStatus;
+use miniz_oxide::inflate::core::{self as inflate, DecompressorOxide, inflate_flags};
 use quorate_base::meter::{Exhausted, Meter, Rate};
 
 /// The work of setting up or resetting the state of a compressor or a decompressor.
 const SETUP_COST: usize = 16 << 10;
 
-/// The bytes that `decompress` produces between two checks of its meter.
+/// The work of building the code tables of one block. An empty block takes only ten bits of input.
+const BLOCK_COST: usize = 8 << 10;
+
+/// The most bytes that `decompress` produces between two checks of its meter.
 const STEP_BYTES: usize = 32 << 10;
 
 /// The gzip header: deflate, no file name, no timestamp, unknown operating system.
@@ -75,26 +78,53 @@ pub fn decompress(
     size_max: usize,
     meter: &Meter,
 ) -> Result<Option<Vec<u8>>, Exhausted> {
-    // Empty blocks cost time without producing output.
-    meter.try_charge(SETUP_COST + Rate::RECORD.cost(bytes.len()) / 4)?;
+    meter.try_charge(SETUP_COST + Rate::PARSE.cost(bytes.len()))?;
 
-    let mut decoder = GzDecoder::new(bytes);
+    // This decoder only consumes the header, because it could not stop after each block.
+    let mut input = bytes;
+    if GzDecoder::new(&mut input).header().is_none() {
+        return Ok(None);
+    }
+
+    let flags = inflate_flags::TINFL_FLAG_USING_NON_WRAPPING_OUTPUT_BUF
+        | inflate_flags::TINFL_FLAG_STOP_ON_BLOCK_BOUNDARY;
+    let mut state = Box::<DecompressorOxide>::default();
     let mut out = Vec::new();
-    while out.len() <= size_max {
-        let Ok(len) = decoder.by_ref().take(STEP_BYTES as u64).read_to_end(&mut out) else {
-            return Ok(None);
-        };
-        meter.try_charge_each(Rate::DECOMPRESS, len)?;
-        meter.reserve(len)?;
-        if len < STEP_BYTES {
-            break;
+    let mut len = 0;
+    while len <= size_max {
+        if len == out.len() {
+            let step_bytes = len.clamp(1 << 10, STEP_BYTES);
+            meter.reserve(step_bytes)?;
+            out.resize(len + step_bytes, 0);
+        }
+
+        let (status, read, written) = inflate::decompress(&mut state, input, &mut out, len, flags);
+        input = &input[read..];
+        len += written;
+        meter.try_charge(BLOCK_COST + Rate::DECOMPRESS.cost(written))?;
+
+        match status {
+            TINFLStatus::BlockBoundary | TINFLStatus::HasMoreOutput => {}
+            TINFLStatus::Done if starts_with_trailer(input, &out[..len]) => break,
+            _ => return Ok(None),
         }
     }
+
+    out.truncate(len);
     Ok(Some(out))
+}
+
+/// Whether `input` starts with the checksum and the length of `text`.
+fn starts_with_trailer(input: &[u8], text: &[u8]) -> bool {
+    let mut crc = Crc::new();
+    crc.update(text);
+    input.starts_with([crc.sum(), crc.amount()].map(u32::to_le_bytes).as_flattened())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::Read;
+
     use super::*;
 
     #[test]
@@ -131,6 +161,35 @@ mod tests {
 
         assert_eq!(decompress(&bytes, usize::MAX, &Meter::for_turn(0)), Err(Exhausted::Turn));
         assert!(decompress(&bytes, usize::MAX, &meter) == Ok(Some(text)));
+    }
+
+    #[test]
+    fn empty_blocks_are_charged() {
+        let four_empty_blocks = [0x02, 0x08, 0x20, 0x80, 0x00];
+        let last_block_and_trailer = [3, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+        let stream =
+            |count| [HEADER, &four_empty_blocks.repeat(count), &last_block_and_trailer].concat();
+
+        assert_eq!(decompress(&stream(1), 100, &Meter::for_turn(0)), Ok(Some(Vec::new())));
+        assert_eq!(decompress(&stream(1000), 100, &Meter::for_turn(0)), Err(Exhausted::Turn));
+    }
+
+    #[test]
+    fn a_damaged_or_long_stream_is_detected() {
+        let text = b"hello ".repeat(20_000);
+        let mut bytes = Vec::new();
+        let meter = Meter::unlimited();
+        GzipStream::default().put(&mut Compressor::default(), &text, true, &mut bytes, &meter);
+
+        let start = decompress(&bytes, 5000, &meter).unwrap().unwrap();
+        assert!(start.len() > 5000 && start.len() < text.len());
+        for len in [0, 5, 20, bytes.len() - 1] {
+            assert_eq!(decompress(&bytes[..len], usize::MAX, &meter), Ok(None));
+        }
+
+        let checksum_offset = bytes.len() - 8;
+        bytes[checksum_offset] ^= 1;
+        assert_eq!(decompress(&bytes, usize::MAX, &meter), Ok(None));
     }
 
     #[test]
