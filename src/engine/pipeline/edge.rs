@@ -44,6 +44,7 @@ use quorate_api::door::{
     CommandBatch, Consistency, DoorGauges, Doors, EdgeAccess, QueryBatch, ReadResult, RequestLimits,
 };
 use quorate_base::channel::{self, Rx, Tx};
+use quorate_base::meter::{Cost, REQUEST_LIMIT};
 use quorate_base::ports::{Net, NetEvent, Turn};
 use quorate_base::{ConnId, Index, Nanos, Origin};
 use quorate_tables::RealmId;
@@ -319,8 +320,11 @@ impl Edge {
             EdgeOut::MemberChangeResult { tag, outcome } => {
                 clients.complete_read(tag, ReadResult::MemberChange(outcome))
             }
-            EdgeOut::LeaseReply { tag, reply } => {
-                clients.complete_read(tag, ReadResult::Reply(&reply))
+            EdgeOut::LeaseReply { tag, reply, work } => {
+                // The number comes from another node.
+                let work = work.min(REQUEST_LIMIT as u64) as usize;
+                let cost = Cost { work, ..Cost::default() };
+                clients.complete_metered_read(tag, ReadResult::Reply(&reply), cost)
             }
 
             EdgeOut::Serving(is_serving) => {

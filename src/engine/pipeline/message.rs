@@ -182,6 +182,8 @@ pub enum EdgeOut {
     LeaseReply {
         tag: u64,
         reply: Vec<u8>,
+        /// What the request has cost the leader.
+        work: u64,
     },
     /// The result of a client's `MemberChange`.
     MemberChangeResult {
@@ -350,6 +352,7 @@ pub enum ApplyOut {
         to: NodeId,
         id: u64,
         reply: Vec<u8>,
+        work: u64,
     },
     /// The digest of the state at `index`, to compare with the other replicas.
     Digest {

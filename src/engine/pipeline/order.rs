@@ -583,7 +583,9 @@ impl Order {
             Msg::LeaseRequest { epoch, id, request } => {
                 lease_requests::accept(now, from, epoch, id, request, replica, channels);
             }
-            Msg::LeaseReply { id, reply } => self.reads.on_lease_reply(id, reply, channels),
+            Msg::LeaseReply { id, reply, work } => {
+                self.reads.on_lease_reply(id, reply, work, channels);
+            }
 
             Msg::MemberChange { id, change } => {
                 self.member_changes.on_request(now, Requester::Node { node: from, id }, change);
@@ -652,11 +654,11 @@ impl Order {
                 channels.notify_edges(|| EdgeOut::Expired(ids.clone()));
             }
             ApplyOut::Expired { to, ids } => channels.send_to_node(to, Msg::Expired { ids }),
-            ApplyOut::LeaseReply { to, id, reply } if to == node_id => {
-                self.reads.on_lease_reply(id, reply, channels);
+            ApplyOut::LeaseReply { to, id, reply, work } if to == node_id => {
+                self.reads.on_lease_reply(id, reply, work, channels);
             }
-            ApplyOut::LeaseReply { to, id, reply } => {
-                channels.send_to_node(to, Msg::LeaseReply { id, reply });
+            ApplyOut::LeaseReply { to, id, reply, work } => {
+                channels.send_to_node(to, Msg::LeaseReply { id, reply, work });
             }
 
             ApplyOut::Digest { index, digest } => {

@@ -251,6 +251,8 @@ pub enum Msg {
     LeaseReply {
         id: u64,
         reply: Vec<u8>,
+        /// What the request has cost the leader. Releases up to 0.4 omit it.
+        work: u64,
     },
 }
 
@@ -445,7 +447,7 @@ impl Msg {
             Msg::LeaseRequest { epoch, id, request } => {
                 writer.u8(30).u64(epoch.0).u64(*id).bytes(request)
             }
-            Msg::LeaseReply { id, reply } => writer.u8(31).u64(*id).bytes(reply),
+            Msg::LeaseReply { id, reply, work } => writer.u8(31).u64(*id).bytes(reply).u64(*work),
         };
     }
 
@@ -589,7 +591,11 @@ impl Msg {
                 id: reader.u64()?,
                 request: reader.bytes()?,
             },
-            31 => Msg::LeaseReply { id: reader.u64()?, reply: reader.bytes()? },
+            31 => Msg::LeaseReply {
+                id: reader.u64()?,
+                reply: reader.bytes()?,
+                work: reader.u64().unwrap_or(0),
+            },
             _ => return None,
         };
         batches.is_empty().then_some(msg)

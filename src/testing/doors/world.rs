@@ -307,7 +307,7 @@ impl World {
                         0,
                     );
                     requests.into_iter().for_each(|(tag, _)| {
-                        self.send_to_edge(EdgeOut::LeaseReply { tag, reply: reply.clone() })
+                        self.send_to_edge(EdgeOut::LeaseReply { tag, reply: reply.clone(), work: 0 })
                     });
                 }
                 EdgeIn::Defragment => {}

@@ -137,8 +137,11 @@ impl Leader {
             let machine = cx.machine.unshared_mut();
             let meter = Meter::for_turn(work::TURN_BUDGET);
             let reply = machine.serve_lease_request(&request.bytes, request.time, &meter);
-            slice.charge(work::RECORD_COST + meter.work() + reply.len());
-            cx.order.notify(ApplyOut::LeaseReply { to: request.from, id: request.id, reply });
+            meter.charge(work::RECORD_COST + reply.len());
+            slice.charge(meter.work());
+
+            let work = meter.work() as u64;
+            cx.order.notify(ApplyOut::LeaseReply { to: request.from, id: request.id, reply, work });
         }
         slice.work()
     }

@@ -22,7 +22,8 @@ struct Pending {
     tag: u64,
     deadline: Nanos,
     is_confirmed: bool,
-    reply: Option<Vec<u8>>,
+    /// The leader's reply, and the work that it has cost.
+    reply: Option<(Vec<u8>, u64)>,
 }
 
 /// The requests of this node's edges, by id. The ids rise with time.
@@ -35,8 +36,8 @@ impl LeaseRequests {
         self.0.insert(id, Pending { edge_id, tag, deadline, is_confirmed: false, reply: None });
     }
 
-    pub fn on_reply(&mut self, id: u64, reply: Vec<u8>, channels: &mut Channels) {
-        self.update(id, channels, |request| request.reply = Some(reply));
+    pub fn on_reply(&mut self, id: u64, reply: Vec<u8>, work: u64, channels: &mut Channels) {
+        self.update(id, channels, |request| request.reply = Some((reply, work)));
     }
 
     pub fn on_confirmed(&mut self, id: u64, channels: &mut Channels) {
@@ -49,8 +50,9 @@ impl LeaseRequests {
         let Some(request) = self.0.get_mut(&id) else { return };
         change(request);
 
-        if let Some(reply) = request.reply.take_if(|_| request.is_confirmed) {
-            channels.send_to_edge(request.edge_id, EdgeOut::LeaseReply { tag: request.tag, reply });
+        if let Some((reply, work)) = request.reply.take_if(|_| request.is_confirmed) {
+            let tag = request.tag;
+            channels.send_to_edge(request.edge_id, EdgeOut::LeaseReply { tag, reply, work });
             self.0.remove(&id);
         }
     }
@@ -59,7 +61,7 @@ impl LeaseRequests {
         while self.deadline() <= now
             && let Some((_, Pending { edge_id, tag, .. })) = self.0.pop_first()
         {
-            channels.send_to_edge(edge_id, EdgeOut::LeaseReply { tag, reply: Vec::new() });
+            channels.send_to_edge(edge_id, EdgeOut::LeaseReply { tag, reply: Vec::new(), work: 0 });
         }
     }
 

@@ -98,8 +98,8 @@ impl LinearizableReads {
         self.queue.on_failed(id);
     }
 
-    pub fn on_lease_reply(&mut self, id: u64, reply: Vec<u8>, channels: &mut Channels) {
-        self.lease_requests.on_reply(id, reply, channels);
+    pub fn on_lease_reply(&mut self, id: u64, reply: Vec<u8>, work: u64, channels: &mut Channels) {
+        self.lease_requests.on_reply(id, reply, work, channels);
     }
 
     /// Whether any reads need a read index request.

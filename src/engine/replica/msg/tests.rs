@@ -83,7 +83,7 @@ fn sample_messages() -> Vec<Msg> {
         Msg::LeafRequest { id: 8, request: vec![1, 2] },
         Msg::LeafResponse { id: 8, bytes: vec![3] },
         Msg::LeaseRequest { epoch: Epoch(2), id: 9, request: vec![4] },
-        Msg::LeaseReply { id: 9, reply: vec![5] },
+        Msg::LeaseReply { id: 9, reply: vec![5], work: 6 },
         Msg::Membership { epoch: Epoch(3), index: Index(4), config: Membership::with_voters(3) },
         Msg::MemberChange { id: 9, change: MemberChange::Remove { node: NodeId(3) } },
         Msg::MemberChangeResult { id: 9, outcome: ChangeOutcome::MemberNotFound },
@@ -124,6 +124,15 @@ fn unknown_fields_and_kinds_are_skipped() {
         "a required field is missing"
     );
     assert!(Msg::decode(&mut &encode_frame(&[0])[..]).is_err());
+}
+
+#[test]
+fn a_lease_reply_may_lack_its_work() {
+    let mut bytes = Vec::new();
+    Msg::LeaseReply { id: 9, reply: vec![5], work: 6 }.encode(&mut bytes);
+
+    let old_msg = Msg::decode_fields(&bytes[HEADER_BYTES..bytes.len() - 8], Vec::new());
+    assert!(matches!(old_msg, Some(Msg::LeaseReply { id: 9, work: 0, .. })));
 }
 
 #[test]
