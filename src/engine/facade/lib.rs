@@ -108,7 +108,8 @@
 //! |-------------------------|------------------------|---------------------------------------|
 //! | a command or a query    | 1 MiB, [`REQUEST_MAX`] | The request is refused.               |
 //! | a key                   | 32 KiB, [`KEY_MAX`]    | `TableKey::new` fails.                |
-//! | a query's work and reply | its meter             | The client gets "too expensive".      |
+//! | a command's reply       | 16 MiB, [`REPLY_MAX`]  | The client gets "reply too large".    |
+//! | a query's work or reply | its meter              | The client gets "too expensive".      |
 //! | tables                  | 128                    | The program does not compile.         |
 //! | state machines          | 1                      | `App::state_machine` panics.          |
 //! | all tables, in memory   | the machine's memory   | The node dies. It evicts no record.   |
@@ -144,6 +145,7 @@
 //! match client.command("increment") {
 //!     Ok(count) => println!("the count is {}", count.escape_ascii()),
 //!     Err(ClientError::OutcomeUnknown { .. }) => println!("the count may have risen"),
+//!     Err(ClientError::ReplyTooLarge) => println!("the count has risen"),
 //!     Err(error) => println!("the count is unchanged: {error}"),
 //! }
 //! ```
@@ -178,6 +180,7 @@
 //! |    4 | unknown kind    | no        | The request has none of the codes above.          |
 //! |    5 | outcome unknown | perhaps   | The server has lost track of the command.         |
 //! |    6 | too expensive   | no        | The server has given up on the query.             |
+//! |    7 | reply too large | yes       | The server has discarded the command's reply.     |
 //!
 //! A command that has no response when its connection ends has an unknown outcome, too.
 //!
@@ -193,7 +196,7 @@ pub use {
     quorate_cli::state_machine::{Client, ClientError},
     quorate_cli::{App, CountingAllocator},
     quorate_state_machine::StateMachine,
-    quorate_state_machine::wire::REQUEST_MAX,
+    quorate_state_machine::wire::{REPLY_MAX, REQUEST_MAX},
     quorate_tables::access::{Access, AlwaysOk, Cursor, Fallible, Required},
     quorate_tables::table::KEY_MAX,
     quorate_tables::{Key, KeyTooLong, Table, TableKey},

@@ -33,7 +33,8 @@ pub trait StateMachine: 'static {
     ///
     /// Every member calls this method with the same commands in the same order. The changes to the
     /// tables must depend only on the arguments. The method must return quickly, because all other
-    /// commands and queries wait for it.
+    /// commands and queries wait for it. The engine discards a reply of more than `REPLY_MAX`
+    /// bytes, and keeps the changes.
     fn apply(
         ctx: &ApplyContext,
         tables: &mut [Table],

@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 use quorate_api::core::reply::Status as CoreStatus;
 use quorate_api::{
-    ApplyContext, Command, Effects, Meter, Progress, Query, QueryCursor, QueryStep, ReadError,
+    ApplyContext, Command, Effects, Meter, Progress, Query, QueryCursor, QueryStep, Rate, ReadError,
     Realm, RealmId, RealmSpec, View, reject,
 };
 use quorate_tables::Table;
 use quorate_tables::snapshot::HISTORY_TABLE;
 
 use crate::StateMachine;
-use crate::wire::Status;
+use crate::wire::{REPLY_MAX, Status};
 
 /// The only kind of command. Its payload is the client's command, unchanged.
 pub const APPLY: u8 = 1;
@@ -95,7 +95,13 @@ impl<S: StateMachine> Realm for Adapter<S> {
         // Only one member needs the reply. The state machine does not learn which, so that it
         // behaves alike on all of them.
         S::apply(ctx, &mut self.tables, command.payload, &mut effects.reply, meter);
-        effects.reply.push(Status::Done as u8);
+
+        if effects.reply.len() <= REPLY_MAX {
+            effects.reply.push(Status::Done as u8);
+        } else {
+            meter.charge_each(Rate::TRANSFER, effects.reply.len());
+            effects.reply = vec![Status::ReplyTooLarge as u8];
+        }
         Progress::Done
     }
 

@@ -4,7 +4,8 @@ use quorate_api::door::{
     Consistency, Consumed, Cx, Door, Link, NodeSettings, Outcome, PendingRequests, ReadResult,
     RequestLimits, StopReason,
 };
-use quorate_api::{Command, Effects, Machine, Protocols, RealmId};
+use quorate_api::{Command, Effects, Machine, Protocols, Query, QueryStep, RealmId};
+use quorate_base::meter::{CancelFlag, TURN_MEMORY};
 use quorate_base::{BootCount, ConnId, Index, Nanos, NodeId, Origin};
 
 use super::*;
@@ -207,6 +208,64 @@ fn full_disks_reject_only_commands_that_add_data() {
 
     node.apply_commands();
     assert_eq!(node.take_output(), [frame(1, 7, b""), frame(0, 8, b"")].concat());
+}
+
+/// Replies with as many zeros as its command or query says.
+struct Zeros;
+
+impl StateMachine for Zeros {
+    const TABLES: usize = 1;
+
+    fn apply(
+        _: &ApplyContext,
+        tables: &mut [Table],
+        command: &[u8],
+        reply: &mut Vec<u8>,
+        meter: &Meter,
+    ) {
+        Zeros::query(tables, command, reply, meter).unwrap();
+    }
+
+    fn query(_: &[Table], len: &[u8], reply: &mut Vec<u8>, meter: &Meter) -> Result<(), ReadError> {
+        Ok(meter.append(reply, &vec![0; usize::from_le_bytes(len.try_into().unwrap())])?)
+    }
+}
+
+fn node_of_zeros() -> Node {
+    let machine = Machine::new(&register::<Zeros>(Protocols::new(), REALM).realms());
+    Node { machine, ..Node::new(RequestLimits::default()) }
+}
+
+#[test]
+fn a_reply_above_the_limit_is_discarded() {
+    let mut node = node_of_zeros();
+    node.receive(&frame(1, 7, &(wire::REPLY_MAX + 1).to_le_bytes()));
+    node.receive(&frame(1, 8, &1usize.to_le_bytes()));
+
+    node.apply_commands();
+    assert!(node.take_output() == [frame(7, 7, b""), frame(0, 8, &[0])].concat());
+}
+
+#[test]
+fn a_large_query_runs_as_a_job_within_its_memory_limit() {
+    let len = TURN_MEMORY + 1;
+    for (memory_limit, code, body_len) in [(len, 0, len), (len - 1, 6, 0)] {
+        let mut node = node_of_zeros();
+        let mut door = RequestDoor::new(REALM);
+
+        let bytes = len.to_le_bytes();
+        let meter = Meter::for_turn(0);
+        let step = node.machine.query(REALM, &Query::new(&bytes, &meter), &mut None, &mut vec![]);
+        let Ok(QueryStep::View(view)) = step else { panic!("the query is not handed over") };
+        door.on_read_result(&mut (), &mut node.cx(), 7, ReadResult::View(&view, b""));
+
+        let (_, job) = node.pending.jobs.pop().unwrap();
+        let output = job.run(&Meter::for_job(memory_limit, CancelFlag::default()));
+        door.on_read_result(&mut (), &mut node.cx(), 7, ReadResult::Job(&output));
+
+        let response = node.take_output();
+        assert_eq!((response[4], response.len()), (code, 13 + body_len));
+    }
 }
 
 #[test]

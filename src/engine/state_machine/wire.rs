@@ -18,6 +18,9 @@ pub const HEADER_BYTES: usize = 13;
 /// The maximum size of a command or a query, in bytes.
 pub const REQUEST_MAX: usize = 1 << 20;
 
+/// The maximum size of the reply to a command, in bytes.
+pub const REPLY_MAX: usize = quorate_base::meter::TURN_MEMORY;
+
 /// What a request asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -51,14 +54,22 @@ pub enum Status {
     OutcomeUnknown = 5,
     /// The query needs more work or memory than the server allows, or the server is too busy.
     TooExpensive = 6,
+    /// The command was executed, but its reply exceeds `REPLY_MAX` and is discarded.
+    ReplyTooLarge = 7,
 }
 
 impl Status {
     pub fn from_code(code: u8) -> Option<Status> {
-        use Status::{DiskFull, Done, NoQuorum, OutcomeUnknown, TooLarge, UnknownKind};
-
-        let all =
-            [Done, DiskFull, TooLarge, NoQuorum, UnknownKind, OutcomeUnknown, Status::TooExpensive];
+        let all = [
+            Status::Done,
+            Status::DiskFull,
+            Status::TooLarge,
+            Status::NoQuorum,
+            Status::UnknownKind,
+            Status::OutcomeUnknown,
+            Status::TooExpensive,
+            Status::ReplyTooLarge,
+        ];
         all.into_iter().find(|status| *status as u8 == code)
     }
 }

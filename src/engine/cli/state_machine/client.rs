@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_state_machine::wire::{
-    self, GREETING, HEADER_BYTES, Header, Kind, REQUEST_MAX, Status,
+    self, GREETING, HEADER_BYTES, Header, Kind, REPLY_MAX, REQUEST_MAX, Status,
 };
 use quorate_tls::{Socket, TlsError};
 use rustls::ClientConfig;
@@ -19,7 +19,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const DEFAULT_RETRY_PERIOD: Duration = Duration::from_secs(15);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Why a request has no reply. A command may have been executed only after `OutcomeUnknown`.
+/// Why a request has no reply. A command may have been executed only after `OutcomeUnknown` or
+/// `ReplyTooLarge`.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClientError {
@@ -32,6 +33,9 @@ pub enum ClientError {
     /// The command or the query has more than `REQUEST_MAX` bytes.
     #[error("the request was not executed, because it has more than {REQUEST_MAX} bytes")]
     TooLarge,
+    /// The command was executed, but the server has discarded its reply.
+    #[error("the command was executed, but its reply has more than {REPLY_MAX} bytes")]
+    ReplyTooLarge,
     /// No server has taken the request within the retry period. The fields describe the last
     /// attempt. It is safe to send the request again.
     #[error("the request was not executed, because no server is available; {server}: {reason}")]
@@ -136,6 +140,7 @@ impl Client {
             Ok((Status::DiskFull, _)) => Err(ClientError::DiskFull),
             Ok((Status::TooLarge, _)) => Err(ClientError::TooLarge),
             Ok((Status::TooExpensive, _)) => Err(ClientError::TooExpensive),
+            Ok((Status::ReplyTooLarge, _)) => Err(ClientError::ReplyTooLarge),
             Ok((Status::NoQuorum, _)) => Err(self.on_unavailable("it has no quorum")),
             Ok((Status::UnknownKind, _)) => {
                 Err(self.on_unavailable("it does not know the request"))
