@@ -2,8 +2,9 @@
 
 mod accounts;
 
-use quorate_base::meter::Meter;
+use quorate_base::meter::{Meter, Rate};
 use quorate_base::ports::{Datagrams, Endpoints, Listener};
+use quorate_base::work::CALL_COST;
 use quorate_base::{ConnId, Index, MemberChange, Nanos, SendBuffer};
 use quorate_tables::{Command, RealmId};
 
@@ -235,7 +236,8 @@ impl<'a> Cx<'a> {
         self.link.unsent_bytes()
     }
 
-    /// Sends a datagram at the end of the turn. `write` must only append to the vector.
+    /// Sends a datagram at the end of the turn, and charges it. `write` must only append to the
+    /// vector.
     pub fn send_datagram(
         &mut self,
         listener: Listener,
@@ -250,7 +252,11 @@ impl<'a> Cx<'a> {
         });
 
         let (_, datagrams) = &mut batches[index];
-        datagrams.push(to, write);
+        datagrams.push(to, |out| {
+            let start = out.len();
+            write(out);
+            self.meter.charge(CALL_COST + Rate::TRANSFER.cost(out.len() - start));
+        });
     }
 
     /// Stops reading from this connection, and closes it once the buffered output is sent.

@@ -283,9 +283,13 @@ impl Connections {
 
     /// Passes datagrams to their door. Their senders pay even if the door ignores them.
     pub fn on_datagrams(&mut self, doors: &mut Doors, listener: Listener, datagrams: &Datagrams) {
-        if !listener.is_outbound() {
-            for (from, bytes) in datagrams.iter() {
-                let cost = Tally { bytes_in: bytes.len() as u64, ..datagram_work(bytes) };
+        for (from, bytes) in datagrams.iter() {
+            let work = CALL_COST + Rate::TRANSFER.cost(bytes.len());
+            self.work.add(work);
+
+            if !listener.is_outbound() {
+                let bytes_in = bytes.len() as u64;
+                let cost = Tally { work: work as u64, bytes_in, ..Tally::default() };
                 self.pending.ledger.accounts.charge_datagrams(from.remote.ip(), cost);
             }
         }
@@ -341,10 +345,6 @@ impl Connections {
             }
         }
     }
-}
-
-fn datagram_work(bytes: &[u8]) -> Tally {
-    Tally { work: (CALL_COST + Rate::TRANSFER.cost(bytes.len())) as u64, ..Tally::default() }
 }
 
 impl EdgeAccess for Connections {
@@ -637,7 +637,7 @@ impl Connections {
             }
 
             for (to, bytes) in datagrams.iter().filter(|_| !listener.is_outbound()) {
-                let cost = Tally { bytes_out: bytes.len() as u64, ..datagram_work(bytes) };
+                let cost = Tally { bytes_out: bytes.len() as u64, ..Tally::default() };
                 self.pending.ledger.accounts.charge_datagrams(to.remote.ip(), cost);
             }
             net.send_datagrams(*listener, datagrams);
