@@ -39,3 +39,6 @@ pub mod stages;
 pub mod unauthenticated;
 pub mod wal_writer;
 pub mod workers;
+
+#[cfg(test)]
+mod tests;
