@@ -109,7 +109,7 @@ impl Realm for TestRealm {
         Ok(QueryStep::View(View::new(Arc::new(request))))
     }
 
-    fn on_node_event(&mut self, event: NodeEvent<'_>) {
+    fn on_event(&mut self, event: NodeEvent<'_>) {
         if matches!(event, NodeEvent::ShedCaches) {
             self.shed_count.fetch_add(1, Ordering::Relaxed);
         }

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use quorate_api::core::reply::Status as CoreStatus;
 use quorate_api::{
-    ApplyContext, Command, Effects, Meter, Progress, Query, QueryCursor, QueryStep, Rate, ReadError,
-    Realm, RealmId, RealmSpec, View, reject,
+    ApplyContext, Command, Effects, Meter, Progress, Query, QueryCursor, QueryStep, Rate,
+    ReadError, Realm, RealmId, RealmSpec, View, reject,
 };
 use quorate_tables::Table;
 use quorate_tables::snapshot::HISTORY_TABLE;
