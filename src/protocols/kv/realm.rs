@@ -7,6 +7,7 @@
 
 pub mod activity;
 mod alarm_log;
+mod attachments;
 mod auth;
 mod auto_compaction;
 mod changes;
@@ -36,6 +37,7 @@ mod read;
 mod read_view;
 mod rebuild;
 mod retained;
+mod scan_limit;
 mod spec;
 mod status;
 mod store;
@@ -262,11 +264,9 @@ impl Kv {
     }
 
     /// Executes a query in a single turn, without a check of permissions. If the reply is partial,
-    /// the client continues with another query. Returns the number of records visited.
-    pub fn read(&self, query: &[u8], out: &mut Vec<u8>) -> Result<usize, ReadError> {
-        let mut visits = self.page_sizes.query_records;
-        self.execute_query(query, &mut visits, out, Fallible::WAIT)?;
-        Ok(self.page_sizes.query_records - visits)
+    /// the client continues with another query.
+    pub fn read(&self, query: &[u8], out: &mut Vec<u8>, meter: &Meter) -> Result<(), ReadError> {
+        self.execute_query(query, out, Fallible::wait(meter))
     }
 
     pub fn revision(&self) -> u64 {

@@ -12,40 +12,34 @@
 //! A live watch is suspended while its client does not read. It later resumes from history, or ends
 //! if that history has been compacted.
 
+mod delivery;
 mod events;
 mod interval_tree;
-mod progress;
 
-use std::collections::VecDeque;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
 
-use events::Hit;
+use delivery::{Delivery, Resync};
 pub use events::{Events, HistoryPage};
 pub use interval_tree::{Handle, IntervalTree};
+use quorate_api::Rate;
 use quorate_api::door::{Consistency, Cx, SessionAccess, UNSENT_BYTES_MAX};
-use quorate_base::{ConnId, work};
+use quorate_base::ConnId;
 use quorate_frames::reply::{Reply, Status};
 
-use crate::realm::Kv;
-use crate::realm::ops::{self, EventGroup, Record};
+use crate::realm::ops::{self, Record};
+use crate::realm::{Kv, shorten_bound};
 
-/// The maximum number of watches per edge. `WATCHES_PER_CONN_MAX` is the limit per connection.
+/// The maximum number of watches per edge. The search for the watches of one event cannot be
+/// interrupted, and may visit all of them.
 const WATCHES_MAX: usize = 200_000;
 
-/// The maximum number of pairs of an event and a matching watch in one revision. If a revision has
-/// more, each watch reads the revision from history at its own pace.
-const MATCHES_MAX: usize = WATCHES_MAX;
-pub const WATCHES_PER_CONN_MAX: usize = 10_000;
-
 /// The estimated memory use of a watch, excluding its keys.
-const WATCH_BYTES: usize = 160;
+const WATCH_BYTES: usize = 192;
 
 /// The maximum number of pending history reads per connection. Each can produce a response of the
 /// maximum size.
 const HISTORY_READS_MAX: u32 = 8;
-
-/// Up to this many watches can be visited without receiving an event before a revision is charged
-/// to the turn's work budget.
-const UNCHARGED_VISITS_MAX: usize = 16;
 
 /// Set in the token of every read that a watch issues. Pass the results of such reads to
 /// `Watches::on_read_result`.
@@ -98,8 +92,10 @@ pub trait Watcher: Sized {
 /// The watches of one connection.
 #[derive(Debug, Default)]
 pub struct WatchSet {
-    /// Each watch's id and handle, sorted by id.
-    entries: Vec<(u64, Handle)>,
+    /// The handle of each watch, by its id.
+    entries: BTreeMap<u64, Handle>,
+    /// The number of watches in `WatchState::Live`.
+    live_count: usize,
     /// The estimated memory use of these watches, in bytes.
     size_bytes: usize,
     /// The number of pending history reads.
@@ -154,14 +150,9 @@ enum WatchState {
 #[derive(Debug, Default)]
 pub struct Watches {
     ranges: IntervalTree<Watch>,
-    /// The matches between watches and the events of the revision that is being delivered.
-    hits: Vec<Hit>,
-    /// The encoded events to which `hits` refer.
-    events: Vec<u8>,
-    /// The number of `hits` that have already been sent.
-    sent_hit_count: usize,
-    /// The offset of the current event group in the command's changes.
-    group_offset: usize,
+    delivery: Delivery,
+    /// Set while the live watches are being sent back to the history.
+    resync: Option<Resync>,
     /// Watches of closed connections. They are removed gradually, because one connection may have
     /// thousands.
     closed_sets: Vec<WatchSet>,
@@ -177,22 +168,15 @@ impl WatchSet {
     }
 
     pub fn size_bytes(&self) -> usize {
-        self.size_bytes
-            + self.entries.capacity() * size_of::<(u64, Handle)>()
-            + self.suspended_ids.capacity() * size_of::<u64>()
-    }
-
-    /// The watch's position in `entries`, or the position at which to insert it.
-    fn find(&self, watch_id: u64) -> Result<usize, usize> {
-        self.entries.binary_search_by_key(&watch_id, |(id, _)| *id)
+        self.size_bytes + self.suspended_ids.capacity() * size_of::<u64>()
     }
 
     fn handle(&self, watch_id: u64) -> Option<Handle> {
-        self.find(watch_id).ok().map(|index| self.entries[index].1)
+        self.entries.get(&watch_id).copied()
     }
 
     pub fn contains(&self, watch_id: u64) -> bool {
-        self.find(watch_id).is_ok()
+        self.entries.contains_key(&watch_id)
     }
 
     /// Queues a watch in `WatchState::Suspended` to be resumed later.
@@ -211,8 +195,8 @@ impl Watches {
         self.ranges.is_empty()
     }
 
-    /// Adds a watch. `consistency` applies to the read of the current revision. Returns false if a
-    /// limit is reached or the id is in use.
+    /// Adds a watch. `consistency` applies to the read of the current revision. Returns false if
+    /// the edge has too many watches, or the id is in use.
     pub fn open<S: Watcher>(
         &mut self,
         session: &mut S,
@@ -222,10 +206,11 @@ impl Watches {
         consistency: Consistency,
     ) -> bool {
         let watch_set = session.watch_set();
-        let Err(index) = watch_set.find(watch_id) else { return false };
-        if self.ranges.len() >= WATCHES_MAX || watch_set.entries.len() >= WATCHES_PER_CONN_MAX {
+        let Entry::Vacant(entry) = watch_set.entries.entry(watch_id) else { return false };
+        if self.ranges.len() >= WATCHES_MAX {
             return false;
         }
+
         let watch = Watch {
             conn: cx.conn,
             watch_id,
@@ -240,15 +225,18 @@ impl Watches {
         let handle = match request.end {
             [] => self.ranges.insert(request.key, Some(&[request.key, &[0]].concat()), watch),
             [0] => self.ranges.insert(request.key, None, watch),
-            end => self.ranges.insert(request.key, Some(end), watch),
+            end => self.ranges.insert(request.key, Some(shorten_bound(end)), watch),
         };
-        watch_set.entries.insert(index, (watch_id, handle));
+        entry.insert(handle);
+
         let added_bytes = self.watch_bytes(handle);
         let mut freed_bytes = 0;
         watch_set.size_bytes += added_bytes;
+        cx.meter().charge_each(Rate::PARSE, added_bytes);
+
         // Free at least as many bytes as the new watch takes. Otherwise clients could add watches
         // faster than the cleanup removes the watches of closed connections.
-        while freed_bytes < added_bytes && self.has_pending_cleanup() {
+        while freed_bytes < added_bytes && !self.closed_sets.is_empty() {
             freed_bytes += self.cleanup_step();
         }
         if request.revision > 0 && !S::NEEDS_CURRENT_REVISION {
@@ -275,9 +263,12 @@ impl Watches {
     /// sent.
     pub fn cancel<S: Watcher>(&mut self, session: &mut S, watch_id: u64) -> Option<u64> {
         let watch_set = session.watch_set();
-        let (_, handle) = watch_set.entries.remove(watch_set.find(watch_id).ok()?);
+        let handle = watch_set.entries.remove(&watch_id)?;
         watch_set.size_bytes -= self.watch_bytes(handle);
-        self.ranges.remove(handle).map(|watch| watch.next_revision)
+
+        let watch = self.ranges.remove(handle)?;
+        watch_set.live_count -= usize::from(watch.state == WatchState::Live);
+        Some(watch.next_revision)
     }
 
     fn watch_bytes(&self, handle: Handle) -> usize {
@@ -286,20 +277,32 @@ impl Watches {
             .map_or(0, |(key, end)| WATCH_BYTES + key.len() + end.map_or(0, <[u8]>::len))
     }
 
-    /// Queues the watches of a closed connection for removal by `cleanup_step`.
+    /// Queues the watches of a closed connection for removal by `run_background_work`.
     pub fn on_closed(&mut self, watch_set: &mut WatchSet) {
         if !watch_set.is_empty() {
             self.closed_sets.push(std::mem::take(watch_set));
         }
     }
 
-    pub fn has_pending_cleanup(&self) -> bool {
-        !self.closed_sets.is_empty()
+    /// Whether the door must call `run_background_work`.
+    pub fn has_background_work(&self) -> bool {
+        !self.closed_sets.is_empty() || self.resync.is_some()
+    }
+
+    /// Continues `resync_all`, and removes the watches of closed connections, until the meter says
+    /// to yield. Call this method from `Door::on_deadline`.
+    pub fn run_background_work<S: Watcher>(&mut self, sessions: &mut impl SessionAccess<S>) {
+        self.continue_resync(sessions);
+
+        let meter = sessions.meter();
+        while !self.closed_sets.is_empty() && meter.take_step() {
+            meter.charge_each(Rate::PARSE, self.cleanup_step());
+        }
     }
 
     /// Removes one watch of a closed connection, and returns the number of bytes freed.
-    pub fn cleanup_step(&mut self) -> usize {
-        let Some((_, handle)) = self.closed_sets.last_mut().and_then(|set| set.entries.pop())
+    fn cleanup_step(&mut self) -> usize {
+        let Some((_, handle)) = self.closed_sets.last_mut().and_then(|set| set.entries.pop_last())
         else {
             self.closed_sets.pop();
             return 0;
@@ -313,9 +316,16 @@ impl Watches {
     /// happen.
     pub fn is_live(&self, watch_set: &WatchSet, watch_id: u64, revision: u64) -> bool {
         let watch = watch_set.handle(watch_id).and_then(|handle| self.ranges.get(handle));
-        watch.is_some_and(|watch| {
-            watch.state == WatchState::Live && watch.next_revision <= revision + 1
-        })
+        self.resync.is_none()
+            && watch.is_some_and(|watch| {
+                watch.state == WatchState::Live && watch.next_revision <= revision + 1
+            })
+    }
+
+    /// Whether all these watches follow the stream of changes. They have then been sent all events
+    /// up to the revision of the read result that the door is handling. Takes constant time.
+    pub fn are_all_live(&self, watch_set: &WatchSet) -> bool {
+        watch_set.live_count == watch_set.len() && (self.resync.is_none() || watch_set.is_empty())
     }
 
     /// Reads the next page of a watch's history. Suspends the watch instead if the connection has
@@ -330,11 +340,12 @@ impl Watches {
         if session.watch_set().pending_history_reads >= HISTORY_READS_MAX
             || session.is_full(cx, watch_id)
         {
-            self.watch_mut(handle).state = WatchState::Suspended;
+            self.watch_mut(handle).set_state(WatchState::Suspended, session.watch_set());
             return session.watch_set().suspend(cx, watch_id);
         }
         session.watch_set().pending_history_reads += 1;
         let query = self.history_query(handle);
+        cx.meter().charge_each(Rate::PARSE, query.len());
         cx.user = self.watch_mut(handle).user;
         cx.read(Kv::ID, Consistency::Local, TOKEN_BIT | watch_id, |out| {
             out.extend_from_slice(&query)
@@ -370,17 +381,18 @@ impl Watches {
                 break;
             }
             let Some(watch_id) = session.watch_set().suspended_ids.pop_front() else { break };
+            cx.meter().charge_each(Rate::RECORD, 1);
+
             // The watch has been cancelled.
             let Some(handle) = session.watch_set().handle(watch_id) else { continue };
             if self.watch_mut(handle).state != WatchState::Suspended {
                 continue;
             }
             if session.is_full(cx, watch_id) {
-                cx.spend(work::RECORD_COST);
                 session.watch_set().suspended_ids.push_back(watch_id);
                 continue;
             }
-            self.watch_mut(handle).state = WatchState::CatchingUp;
+            self.watch_mut(handle).set_state(WatchState::CatchingUp, session.watch_set());
             self.catch_up(session, cx, watch_id, handle);
         }
         if !session.watch_set().suspended_ids.is_empty() {
@@ -388,8 +400,8 @@ impl Watches {
         }
     }
 
-    /// Handles the result of a read whose token has `TOKEN_BIT` set. `response` is `None` if no
-    /// quorum confirmed the read.
+    /// Handles the result of a read whose token has `TOKEN_BIT` set. `response` is `None` if the
+    /// read has failed, for example because no quorum confirmed it.
     pub fn on_read_result<S: Watcher>(
         &mut self,
         session: &mut S,
@@ -447,7 +459,7 @@ impl Watches {
     ) {
         let watch = self.watch_mut(handle);
         if watch.next_revision > revision {
-            watch.state = WatchState::Live;
+            watch.set_state(WatchState::Live, session.watch_set());
         } else {
             let watch_id = watch.watch_id;
             self.catch_up(session, cx, watch_id, handle);
@@ -465,7 +477,8 @@ impl Watches {
         let result = events::parse_reply(response);
         if result == Err(Status::FutureRevision) {
             watch.send_created(session, cx, None);
-            watch.state = WatchState::Live; // The watch starts in the future.
+            // The watch starts in the future.
+            watch.set_state(WatchState::Live, session.watch_set());
             return Ok(());
         }
         let Reply { revision, body, .. } = result?;
@@ -478,163 +491,6 @@ impl Watches {
         self.advance(session, cx, handle, revision);
         Ok(())
     }
-
-    /// Delivers one command's changes. Each event group holds one revision, and a watch receives
-    /// the whole group at once. Returns false if the caller must call this method again with the
-    /// same changes.
-    pub fn on_changes<S: Watcher>(
-        &mut self,
-        changes: &[u8],
-        sessions: &mut impl SessionAccess<S>,
-    ) -> bool {
-        if self.ranges.is_empty() {
-            self.group_offset = 0;
-            self.sent_hit_count = 0;
-            self.hits.clear();
-            return true;
-        }
-        // `group_offset`, `hits` and `sent_hit_count` record where the previous call stopped.
-        let mut rest = &changes[self.group_offset..];
-        while let Some(group) = EventGroup::decode(&mut rest) {
-            let has_events = group.event_count != ops::EVENTS_OMITTED;
-            let mut visit_count =
-                if has_events && self.hits.is_empty() { self.find_hits::<S>(&group) } else { 0 };
-            // If the changes omit the events, or the events match too many watches, each watch
-            // reads them from history instead.
-            if !has_events || visit_count > MATCHES_MAX {
-                visit_count += self.ranges.len();
-                let handles: Vec<Handle> = self.ranges.iter().map(|(handle, _)| handle).collect();
-                handles
-                    .into_iter()
-                    .for_each(|handle| self.resync(handle, group.revision, sessions));
-            } else {
-                let hits = std::mem::take(&mut self.hits);
-                let events = std::mem::take(&mut self.events);
-                let mut has_budget = true;
-                for watch_hits in hits[self.sent_hit_count..].chunk_by(|a, b| a.handle == b.handle)
-                {
-                    has_budget = sessions.has_budget(0);
-                    if !has_budget {
-                        break;
-                    }
-                    self.deliver(group.revision, watch_hits, &events, sessions);
-                    self.sent_hit_count += watch_hits.len();
-                }
-                self.hits = hits;
-                self.events = events;
-                if !has_budget {
-                    return false;
-                }
-                self.hits.clear();
-                self.sent_hit_count = 0;
-            }
-            self.group_offset = changes.len() - rest.len();
-            // Charge the turn's work budget for the skipped watches too. They get no event, but
-            // finding them takes time.
-            if visit_count > UNCHARGED_VISITS_MAX
-                && !sessions.has_budget(visit_count * work::RECORD_COST / 4)
-            {
-                return false;
-            }
-        }
-        self.group_offset = 0;
-        true
-    }
-
-    /// Makes all live watches read from history the changes that they missed because a snapshot
-    /// replaced the state.
-    pub fn resync_all<S: Watcher>(&mut self, sessions: &mut impl SessionAccess<S>) {
-        let handles: Vec<(Handle, u64)> =
-            self.ranges.iter().map(|(handle, watch)| (handle, watch.next_revision)).collect();
-        handles
-            .into_iter()
-            .for_each(|(handle, next_revision)| self.resync(handle, next_revision, sessions));
-    }
-
-    /// Switches a live watch back to reading history, starting at `revision`. A watch that starts
-    /// later keeps its position. It reads the history all the same, because that read checks its
-    /// user's permissions, which may have changed.
-    fn resync<S: Watcher>(
-        &mut self,
-        handle: Handle,
-        revision: u64,
-        sessions: &mut impl SessionAccess<S>,
-    ) {
-        let watch = self.watch_mut(handle);
-        if watch.state != WatchState::Live {
-            return; // The watch is already catching up.
-        }
-        watch.restart_at(revision.max(watch.next_revision), WatchState::CatchingUp);
-        let conn = watch.conn;
-        let watch_id = watch.watch_id;
-        sessions.with_session(conn, |session, cx| self.catch_up(session, cx, watch_id, handle));
-    }
-
-    /// Matches a group's events against the watches, and sorts the hits by connection, watch and
-    /// event. Returns the number of matches that were skipped because the watch is not live or does
-    /// not need this revision. If there are more than `MATCHES_MAX` matches, it stops early and
-    /// counts every match as skipped.
-    fn find_hits<S: Watcher>(&mut self, group: &EventGroup<'_>) -> usize {
-        let mut skip_count = 0;
-        self.hits.clear();
-        self.events.clear();
-        let mut rest = group.bytes;
-        while let Some((event, previous)) = Record::decode_event(&mut rest) {
-            let first_hit = self.hits.len();
-            let hits = &mut self.hits;
-            self.ranges.find(event.key, |handle, watch| {
-                if watch.accepts(group.revision) {
-                    hits.push(Hit {
-                        conn: watch.conn,
-                        handle,
-                        offsets: [0; 3],
-                        is_deletion: false,
-                    });
-                } else {
-                    skip_count += 1;
-                }
-            });
-            if hits.len() + skip_count > MATCHES_MAX {
-                return skip_count + std::mem::take(hits).len();
-            }
-            if hits.len() > first_hit {
-                let start = self.events.len();
-                let end = start + S::encode(&event, previous.as_ref(), &mut self.events);
-                let offsets = [start, end, self.events.len()].map(|offset| offset as u32);
-                let is_deletion = event.is_deletion();
-                hits[first_hit..]
-                    .iter_mut()
-                    .for_each(|hit| *hit = Hit { offsets, is_deletion, ..*hit });
-            }
-        }
-        self.hits.sort_unstable();
-        skip_count
-    }
-
-    fn deliver<S: Watcher>(
-        &mut self,
-        revision: u64,
-        watch_hits: &[Hit],
-        events: &[u8],
-        sessions: &mut impl SessionAccess<S>,
-    ) {
-        // Since the last turn, the watch may have been closed and its handle reused.
-        let watch = self.ranges.get_mut(watch_hits[0].handle);
-        let Some(watch) = watch.filter(|watch| watch.accepts(revision)) else { return };
-        sessions.with_session(watch.conn, |session: &mut S, cx| {
-            if session.is_full(cx, watch.watch_id) {
-                watch.restart_at(revision, WatchState::Suspended);
-                return session.watch_set().suspend(cx, watch.watch_id);
-            }
-            session.send_events(
-                cx,
-                watch.watch_id,
-                revision,
-                Events::new(watch_hits, events, watch.with_previous),
-            );
-            watch.next_revision = revision + 1;
-        });
-    }
 }
 
 impl Watch {
@@ -643,10 +499,17 @@ impl Watch {
         self.state == WatchState::Live && revision >= self.next_revision
     }
 
+    /// `watch_set` belongs to the watch's connection.
+    fn set_state(&mut self, state: WatchState, watch_set: &mut WatchSet) {
+        watch_set.live_count -= usize::from(self.state == WatchState::Live);
+        watch_set.live_count += usize::from(state == WatchState::Live);
+        self.state = state;
+    }
+
     /// Stops following the stream of changes. The watch will read history from the start of
     /// `revision`.
-    fn restart_at(&mut self, revision: u64, state: WatchState) {
-        self.state = state;
+    fn restart_at(&mut self, revision: u64, state: WatchState, watch_set: &mut WatchSet) {
+        self.set_state(state, watch_set);
         self.was_live = true;
         self.next_revision = revision;
         self.sub_revision = 0;

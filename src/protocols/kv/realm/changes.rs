@@ -5,17 +5,15 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::ops::Bound;
 
+use quorate_api::{Meter, Rate};
 use quorate_tables::access::{Cursor, Fallible, ReadError};
 use quorate_tables::table::ScanRange;
 
 use super::ops::Record;
-use super::read_view::{ACCESS, ReadView};
+use super::read_view::ReadView;
+use super::scan_limit::ScanLimit;
 use super::store::{KEYS, Revision, Store};
 use super::version::{Change, Version, split_record};
-
-/// Yielding a change counts as one record visit, plus one more for each block of this many bytes in
-/// its value.
-const BYTES_PER_VISIT: usize = 1 << 10;
 
 /// A change of one key.
 #[derive(Clone, Copy, Debug)]
@@ -155,22 +153,23 @@ impl HistoryCursor {
 impl ReadView {
     /// Starts a walk over the changes after `revision`. The walk may begin below the compaction
     /// revision if a live move has kept that part of the history from being freed.
-    pub fn walk_after(&self, revision: u64) -> Result<HistoryCursor, ReadError> {
-        let first_change = self.store.first_change_at(revision + 1, Fallible::WAIT)?;
+    pub fn walk_after(&self, revision: u64, meter: &Meter) -> Result<HistoryCursor, ReadError> {
+        let first_change = self.store.first_change_at(revision + 1, Fallible::wait(meter))?;
         let phase = Phase::LinkChanges(first_change);
         Ok(HistoryCursor { first_change, skips_base: true, phase, ..HistoryCursor::default() })
     }
 
-    /// Passes the next changes to `visitor` until the allowance of record visits in `visits` runs
-    /// out. Returns true when the walk is complete. An error ends the use of `cursor`.
+    /// Passes the next changes to `visitor`, at most `max_changes`. Returns true when the walk is
+    /// complete. An error ends the use of `cursor`.
     pub fn walk(
         &self,
         cursor: &mut HistoryCursor,
-        visits: &mut usize,
+        max_changes: usize,
+        meter: &Meter,
         visitor: impl FnMut(&KeyChange<'_>),
     ) -> Result<bool, ReadError> {
-        *visits = self.visit_budget(*visits);
-        self.with_store(|store| store.walk(cursor, visits, visitor))
+        let limit = ScanLimit::new(self.visit_budget(max_changes), meter);
+        self.store.run_step(|store| Walk { store, cursor, limit, meter, visitor }.run())
     }
 }
 
@@ -202,24 +201,33 @@ impl Store {
     }
 
     /// A key's record in the table.
-    fn stored_record<'a>(&'a self, key: &'a [u8]) -> Result<Option<DatedRecord<'a>>, ReadError> {
-        let record = self.tables[KEYS].get(key, ACCESS)?.map(split_record);
+    fn stored_record<'a>(
+        &'a self,
+        key: &'a [u8],
+        access: Fallible<'_>,
+    ) -> Result<Option<DatedRecord<'a>>, ReadError> {
+        let record = self.tables[KEYS].get(key, access)?.map(split_record);
         Ok(record.map(|(change, version)| (version.record(key), self.covered_at(key, change))))
     }
 
     /// Like `stored_record`, for the record in a history entry.
-    fn superseded_record(&self, number: u64) -> Result<Option<DatedRecord<'_>>, ReadError> {
-        let Some(change) = self.change(number, ACCESS)? else { return Ok(None) };
+    fn superseded_record(
+        &self,
+        number: u64,
+        access: Fallible<'_>,
+    ) -> Result<Option<DatedRecord<'_>>, ReadError> {
+        let Some(change) = self.change(number, access)? else { return Ok(None) };
         let record = change.superseded().map(|version| version.record(change.key));
         Ok(record.map(|record| (record, Some(self.superseded_at(&change)))))
     }
 
-    /// Reads what the walk's next step needs from the disk, and may lower `visits` to match.
+    /// Reads what the walk's next step needs from the disk, and may lower `limit` to match.
     /// Returns false while some of that data is being repaired.
     fn load_next_step(
         &self,
         cursor: &mut HistoryCursor,
-        visits: &mut usize,
+        limit: &mut ScanLimit,
+        meter: &Meter,
     ) -> Result<bool, ReadError> {
         let keys = &self.tables[KEYS];
         let history = &self.history;
@@ -227,20 +235,20 @@ impl Store {
             Phase::Begin => true,
             Phase::ScanKeys(ref from) | Phase::EmitDeletions(.., ref from) => {
                 let range = ScanRange { from, end: None, reverse: false };
-                *visits = keys.record_limit(range, *visits).unwrap_or(usize::MAX).min(*visits);
-                keys.cache_range(range, *visits)
+                limit.lower_to(keys.record_limit(range, limit.records_left()));
+                keys.cache_range(range, limit.records_left(), meter)
             }
             Phase::LinkChanges(position) => {
-                *visits = history.evicted_run_len(position).unwrap_or(usize::MAX).min(*visits);
-                history.cache_entry(position)
+                limit.lower_to(history.evicted_run_len(position));
+                history.cache_entry(position, meter)
             }
             Phase::EmitBase(position) => {
                 cursor.sort_next_version();
                 cursor.base_versions.get(position).is_none_or(|(_, location)| match *location {
                     Location::Table { offset, key_len } => {
-                        keys.cache_key(&cursor.keys[offset..][..key_len.into()])
+                        keys.cache_key(&cursor.keys[offset..][..key_len.into()], meter)
                     }
-                    Location::History(number) => history.cache_entry(number),
+                    Location::History(number) => history.cache_entry(number, meter),
                 })
             }
             Phase::EmitChanges(position, _) => {
@@ -248,39 +256,21 @@ impl Store {
                     cursor.next_change_distances.get((position - cursor.first_change) as usize);
                 let load_written_version = |change: Change<'_>| match distance {
                     _ if change.is_deletion => true,
-                    Some(&distance @ 1..) => history.cache_entry(position + u64::from(distance)),
-                    _ => keys.cache_key(change.key),
+                    Some(&distance @ 1..) => {
+                        history.cache_entry(position + u64::from(distance), meter)
+                    }
+                    _ => keys.cache_key(change.key, meter),
                 };
-                history.cache_entry(position)
-                    && self.change(position, ACCESS)?.is_none_or(load_written_version)
+                history.cache_entry(position, meter)
+                    && self
+                        .change(position, Fallible::retry(meter))?
+                        .is_none_or(load_written_version)
             }
         })
     }
-
-    /// Advances the cursor through its phases until `visits` runs out. Returns true when the walk
-    /// is complete.
-    fn walk(
-        &self,
-        cursor: &mut HistoryCursor,
-        visits: &mut usize,
-        visitor: impl FnMut(&KeyChange<'_>),
-    ) -> Result<bool, ReadError> {
-        let initial_budget = *visits;
-        let mut walk = Walk { store: self, cursor, visits, initial_budget, visitor };
-
-        while !self.should_yield(*walk.visits, initial_budget)
-            && (!self.is_paged() || self.load_next_step(walk.cursor, walk.visits)?)
-        {
-            match walk.step()? {
-                Some(phase) => walk.cursor.phase = phase,
-                None => return Ok(true),
-            }
-        }
-        Ok(false)
-    }
 }
 
-/// One call of `Store::walk`. Each step returns the next phase.
+/// One call of `ReadView::walk`. Each step returns the next phase.
 ///
 /// A history entry stores only the version that the change replaced. The written version is
 /// therefore in the key's next change, or in the table if the key has no later change. The first
@@ -289,18 +279,49 @@ impl Store {
 struct Walk<'a, V> {
     store: &'a Store,
     cursor: &'a mut HistoryCursor,
-    visits: &'a mut usize,
-    initial_budget: usize,
+    limit: ScanLimit,
+    meter: &'a Meter,
     visitor: V,
 }
 
-impl<V: FnMut(&KeyChange<'_>)> Walk<'_, V> {
+impl<'a, V: FnMut(&KeyChange<'_>)> Walk<'a, V> {
+    /// Advances the cursor through its phases, up to the limit. Returns true when the walk is
+    /// complete.
+    fn run(mut self) -> Result<bool, ReadError> {
+        let store = self.store;
+        while !self.is_at_limit()
+            && (!store.is_paged()
+                || store.load_next_step(self.cursor, &mut self.limit, self.meter)?)
+        {
+            match self.step()? {
+                Some(phase) => self.cursor.phase = phase,
+                None => return Ok(true),
+            }
+        }
+        Ok(false)
+    }
+
+    fn is_at_limit(&self) -> bool {
+        self.store.is_at_limit(&self.limit, self.meter)
+    }
+
+    fn access(&self) -> Fallible<'a> {
+        Fallible::retry(self.meter)
+    }
+
+    /// Passes a change to the visitor, which will copy it.
+    fn emit(&mut self, change: &KeyChange<'_>) {
+        self.meter.charge_each(Rate::TRANSFER, change.record.key.len() + change.record.value.len());
+        (self.visitor)(change);
+    }
+
     /// Returns `None` when the walk is complete.
     fn step(&mut self) -> Result<Option<Phase>, ReadError> {
         let next_phase = match std::mem::take(&mut self.cursor.phase) {
             Phase::Begin => {
                 let first_revision = self.store.compact_revision + 1;
-                self.cursor.first_change = self.store.first_change_at(first_revision, ACCESS)?;
+                self.cursor.first_change =
+                    self.store.first_change_at(first_revision, self.access())?;
                 Phase::ScanKeys(Vec::new())
             }
             Phase::ScanKeys(start_key) => self.scan_keys(&start_key)?,
@@ -309,28 +330,30 @@ impl<V: FnMut(&KeyChange<'_>)> Walk<'_, V> {
             Phase::EmitDeletions(position, last, from) => {
                 self.emit_deletions(position, last, &from)?
             }
-            Phase::EmitChanges(position, last) => match self.store.change(position, ACCESS)? {
-                // Later revisions belong to an unfinished command.
-                Some(change) if change.revision <= self.store.revision => {
-                    self.emit_change(position, last, &change)?
+            Phase::EmitChanges(position, last) => {
+                match self.store.change(position, self.access())? {
+                    // Later revisions belong to an unfinished command.
+                    Some(change) if change.revision <= self.store.revision => {
+                        self.emit_change(position, last, &change)?
+                    }
+                    _ => return Ok(None),
                 }
-                _ => return Ok(None),
-            },
+            }
         };
         Ok(Some(next_phase))
     }
 
     fn scan_keys(&mut self, start_key: &[u8]) -> Result<Phase, ReadError> {
         let store = self.store;
-        let mut records = store.tables[KEYS].ascend(Bound::Included(start_key), ACCESS)?;
+        let mut records = store.tables[KEYS].ascend(Bound::Included(start_key), self.access())?;
         let mut key = Vec::new();
 
         while let Some((stored_key, record)) = records.try_next()? {
             stored_key.copy_to(&mut key);
-            if store.should_yield(*self.visits, self.initial_budget) {
+            if self.is_at_limit() {
                 return Ok(Phase::ScanKeys(key));
             }
-            *self.visits -= 1;
+            self.limit.on_record(0);
 
             let (change, version) = split_record(record);
             if version.is_live()
@@ -348,12 +371,12 @@ impl<V: FnMut(&KeyChange<'_>)> Walk<'_, V> {
 
     fn link_changes(&mut self, mut position: u64) -> Result<Phase, ReadError> {
         let store = self.store;
-        let cursor = &mut *self.cursor;
-        let mut entries = store.history.entries_from(position, ACCESS);
+        let mut entries = store.history.entries_from(position, self.access());
 
-        while *self.visits > 0
+        while !self.is_at_limit()
             && let Some(entry) = entries.try_next()?
         {
+            let cursor = &mut *self.cursor;
             cursor.next_change_distances.push(0);
 
             // If the key's previous change is after the compaction, link the previous change to the
@@ -372,7 +395,7 @@ impl<V: FnMut(&KeyChange<'_>)> Walk<'_, V> {
             }
 
             position = entry.number + 1;
-            *self.visits -= 1;
+            self.limit.on_record(0);
         }
 
         let is_done = position >= store.history.end();
@@ -386,17 +409,19 @@ impl<V: FnMut(&KeyChange<'_>)> Walk<'_, V> {
             cursor.unsorted_versions.shrink_to_fit();
             return Ok(Phase::EmitChanges(cursor.first_change, (0, 0)));
         };
-        *self.visits -= 1;
+        self.limit.on_record(0);
 
+        let store = self.store;
+        let key;
         let base_record = match location {
             Location::Table { offset, key_len } => {
-                self.store.stored_record(&cursor.keys[offset..][..key_len.into()])?
+                key = self.cursor.keys[offset..][..key_len.into()].to_vec();
+                store.stored_record(&key, self.access())?
             }
-            Location::History(number) => self.store.superseded_record(number)?,
+            Location::History(number) => store.superseded_record(number, self.access())?,
         };
         if let Some((record, replaced_at)) = base_record {
-            *self.visits = self.visits.saturating_sub(record.value.len() / BYTES_PER_VISIT);
-            (self.visitor)(&KeyChange { replaced_at, ..KeyChange::new(revision, record) });
+            self.emit(&KeyChange { replaced_at, ..KeyChange::new(revision, record) });
         }
         Ok(Phase::EmitBase(position + 1))
     }
@@ -409,8 +434,9 @@ impl<V: FnMut(&KeyChange<'_>)> Walk<'_, V> {
     ) -> Result<Phase, ReadError> {
         let store = self.store;
         let tombstone = store.tombstones.get(position).expect("the previous phase has found it");
+        let access = self.access();
         let next_key =
-            store.scan_deleted(tombstone, from, self.visits, ACCESS, |key, version| {
+            store.scan_deleted(tombstone, from, &mut self.limit, access, |key, version| {
                 last = next_position(last, tombstone.revision);
                 (self.visitor)(&KeyChange::deletion(last, key, Some(version)));
                 true
@@ -428,7 +454,6 @@ impl<V: FnMut(&KeyChange<'_>)> Walk<'_, V> {
         last: Revision,
         change: &Change<'_>,
     ) -> Result<Phase, ReadError> {
-        *self.visits -= 1;
         if change.is_tombstone {
             return Ok(match self.store.tombstones.get(position) {
                 Some(tombstone) => Phase::EmitDeletions(position, last, tombstone.start.to_vec()),
@@ -436,29 +461,24 @@ impl<V: FnMut(&KeyChange<'_>)> Walk<'_, V> {
             });
         }
 
+        self.limit.on_record(0);
         let revision = next_position(last, change.revision);
         let next_phase = Phase::EmitChanges(position + 1, revision);
         let key = change.key;
         if change.is_deletion {
-            (self.visitor)(&KeyChange::deletion(revision, key, change.previous()));
+            self.emit(&KeyChange::deletion(revision, key, change.previous()));
             return Ok(next_phase);
         }
 
+        let store = self.store;
         let index = (position - self.cursor.first_change) as usize;
         let written_record = match self.cursor.next_change_distances[index] {
-            0 => self.store.stored_record(key)?,
-            distance => self.store.superseded_record(position + u64::from(distance))?,
+            0 => store.stored_record(key, self.access())?,
+            distance => store.superseded_record(position + u64::from(distance), self.access())?,
         };
         if let Some((record, replaced_at)) = written_record {
             let previous = change.previous().map(|version| version.record(key));
-            *self.visits = self.visits.saturating_sub(record.value.len() / BYTES_PER_VISIT);
-            (self.visitor)(&KeyChange {
-                revision,
-                is_deletion: false,
-                record,
-                previous,
-                replaced_at,
-            });
+            self.emit(&KeyChange { revision, is_deletion: false, record, previous, replaced_at });
         }
         Ok(next_phase)
     }

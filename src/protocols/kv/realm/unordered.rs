@@ -1,12 +1,14 @@
 //! Yields the same changes as `changes`, in the order in which they are stored. That order needs no
 //! random reads from the disk.
 
-use quorate_tables::access::ReadError;
+use quorate_api::Meter;
+use quorate_tables::access::{Access, Fallible, ReadError};
 use quorate_tables::table::{ScanRange, UnorderedScan};
 
-use super::VISITS_PER_TURN;
+use super::SCAN_RECORDS_MAX;
 use super::changes::KeyChange;
-use super::read_view::{ACCESS, ReadView};
+use super::read_view::ReadView;
+use super::scan_limit::ScanLimit;
 use super::store::{KEYS, Store};
 use super::version::{Change, Version, split_record};
 
@@ -34,16 +36,17 @@ impl ReadView {
     pub fn walk_unordered(
         &self,
         cursor: &mut UnorderedCursor,
+        meter: &Meter,
         mut visitor: impl FnMut(u64, &KeyChange<'_>),
     ) -> Result<bool, ReadError> {
         let step = |store: &Store| {
-            store.walk_unordered(cursor, |number, change| {
+            store.walk_unordered(cursor, Fallible::retry(meter), |number, change| {
                 if change.revision.0 <= store.revision && store.is_retained(change.replaced_at) {
                     visitor(number, &change);
                 }
             })
         };
-        self.with_store(step)
+        self.store.run_step(step)
     }
 }
 
@@ -58,12 +61,13 @@ impl Store {
     fn walk_unordered(
         &self,
         cursor: &mut UnorderedCursor,
+        access: Fallible<'_>,
         mut visitor: impl FnMut(u64, KeyChange<'_>),
     ) -> Result<bool, ReadError> {
         match cursor {
             UnorderedCursor::Keys(scan) => {
                 let is_done =
-                    scan.step(&self.tables[KEYS], STEP_BYTES, ACCESS, |key, record| {
+                    scan.step(&self.tables[KEYS], STEP_BYTES, access, |key, record| {
                         let (number, version) = split_record(record);
                         if version.is_live() {
                             visitor(number, put(key, version, self.covered_at(key, number)));
@@ -73,12 +77,14 @@ impl Store {
                     *cursor = UnorderedCursor::History(self.first_unfreed_change);
                 }
             }
-            UnorderedCursor::History(number) => match self.visit_entries(*number, visitor)? {
-                Some(next) => *cursor = next,
-                None => return Ok(true),
-            },
+            UnorderedCursor::History(number) => {
+                match self.visit_entries(*number, access, visitor)? {
+                    Some(next) => *cursor = next,
+                    None => return Ok(true),
+                }
+            }
             UnorderedCursor::Tombstone(number, count, from) => {
-                if self.visit_deletions(*number, count, from, visitor)? {
+                if self.visit_deletions(*number, count, from, access, visitor)? {
                     *cursor = UnorderedCursor::History(*number + 1);
                 }
             }
@@ -91,11 +97,12 @@ impl Store {
     fn visit_entries(
         &self,
         mut number: u64,
+        access: Fallible<'_>,
         mut visitor: impl FnMut(u64, KeyChange<'_>),
     ) -> Result<Option<UnorderedCursor>, ReadError> {
         let mut bytes = 0;
-        while bytes < STEP_BYTES && self.history.cache_entry(number) {
-            let Some(entry) = self.history.entry(number, ACCESS)? else { return Ok(None) };
+        while bytes < STEP_BYTES && self.history.cache_entry(number, access.meter()) {
+            let Some(entry) = self.history.entry(number, access)? else { return Ok(None) };
             let change = Change::parse(entry);
             number += 1;
             bytes += entry.bytes;
@@ -125,17 +132,19 @@ impl Store {
         number: u64,
         count: &mut u32,
         from: &mut Vec<u8>,
+        access: Fallible<'_>,
         mut visitor: impl FnMut(u64, KeyChange<'_>),
     ) -> Result<bool, ReadError> {
         let keys = &self.tables[KEYS];
         let tombstone = self.tombstones.get(number).expect("the previous step has found it");
         let range = ScanRange { from, ..tombstone.range() };
-        let mut visits = keys.record_limit(range, VISITS_PER_TURN).unwrap_or(VISITS_PER_TURN);
-        if !keys.cache_range(range, visits) {
+        let max_records = keys.record_limit(range, SCAN_RECORDS_MAX).unwrap_or(SCAN_RECORDS_MAX);
+        if !keys.cache_range(range, max_records, access.meter()) {
             return Ok(false);
         }
 
-        let next_key = self.scan_deleted(tombstone, from, &mut visits, ACCESS, |key, _| {
+        let mut limit = ScanLimit::new(max_records, access.meter());
+        let next_key = self.scan_deleted(tombstone, from, &mut limit, access, |key, _| {
             visitor(number, KeyChange::deletion((tombstone.revision, *count), key, None));
             *count += 1;
             true

@@ -6,6 +6,8 @@
 //! end before the key. The nodes are stored in one vector, and the order of visits is
 //! deterministic.
 
+use quorate_api::{Meter, Rate};
+
 /// Identifies a range in an `IntervalTree`. The handle may be reused after the range is removed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Handle(u32);
@@ -103,35 +105,42 @@ impl<T> IntervalTree<T> {
         Some((&node.start, node.end.as_deref()))
     }
 
-    /// Iterates over all handles and values in a deterministic order.
-    pub fn iter(&self) -> impl Iterator<Item = (Handle, &T)> {
-        let nodes = self.nodes.iter().enumerate();
-        nodes.filter_map(|(index, node)| Some((Handle(index as u32), node.value.as_ref()?)))
+    /// The handles from `first` on that are or have been in use.
+    pub fn handles_from(&self, first: Handle) -> impl Iterator<Item = Handle> + use<T> {
+        (first.0..self.nodes.len() as u32).map(Handle)
     }
 
     /// Calls `visitor` for every range that contains `key`, ordered by range start.
-    pub fn find(&self, key: &[u8], mut visitor: impl FnMut(Handle, &T)) {
-        self.find_in_subtree(self.root, key, &mut visitor);
+    pub fn find(&self, key: &[u8], meter: &Meter, mut visitor: impl FnMut(Handle, &T)) {
+        let node_count = self.find_in_subtree(self.root, key, &mut visitor);
+        meter.charge_each(Rate::ITEM, node_count);
+        meter.charge_each(Rate::SCAN, node_count * key.len());
     }
 
-    fn find_in_subtree(&self, index: u32, key: &[u8], visitor: &mut impl FnMut(Handle, &T)) {
+    /// Returns the number of nodes that it has visited.
+    fn find_in_subtree(
+        &self,
+        index: u32,
+        key: &[u8],
+        visitor: &mut impl FnMut(Handle, &T),
+    ) -> usize {
         if index == NO_NODE {
-            return;
+            return 0;
         }
         let node = &self.nodes[index as usize];
         if !ends_after(&self.nodes[node.max_end_node as usize].end, key) {
-            return;
+            return 1;
         }
-        self.find_in_subtree(node.left, key, visitor);
-        if *node.start <= *key {
-            if ends_after(&node.end, key) {
-                visitor(
-                    Handle(index),
-                    node.value.as_ref().expect("a node of the tree has its value"),
-                );
-            }
-            self.find_in_subtree(node.right, key, visitor);
+
+        let node_count = 1 + self.find_in_subtree(node.left, key, visitor);
+        if *node.start > *key {
+            return node_count;
         }
+
+        if ends_after(&node.end, key) {
+            visitor(Handle(index), node.value.as_ref().expect("a node of the tree has its value"));
+        }
+        node_count + self.find_in_subtree(node.right, key, visitor)
     }
 
     /// Whether node `a` sorts before node `b`. Ranges with equal starts are ordered by node index.
