@@ -17,7 +17,7 @@ mod events;
 mod interval_tree;
 
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use delivery::{Delivery, Resync};
 pub use events::{Events, HistoryPage};
@@ -35,7 +35,7 @@ use crate::realm::{Kv, shorten_bound};
 const WATCHES_MAX: usize = 200_000;
 
 /// The estimated memory use of a watch, excluding its keys.
-const WATCH_BYTES: usize = 192;
+const WATCH_BYTES: usize = 224;
 
 /// The maximum number of pending history reads per connection. Each can produce a response of the
 /// maximum size.
@@ -53,6 +53,11 @@ pub trait Watcher: Sized {
     const NEEDS_CURRENT_REVISION: bool;
 
     fn watch_set(&mut self) -> &mut WatchSet;
+
+    /// The group of a new watch. A client can ask for the progress of one group.
+    fn group_of(&mut self, _watch_id: u64) -> u32 {
+        0
+    }
 
     /// Whether the client has so much unread output that this watch must be suspended.
     fn is_full(&mut self, cx: &mut Cx<'_>, watch_id: u64) -> bool;
@@ -94,8 +99,8 @@ pub trait Watcher: Sized {
 pub struct WatchSet {
     /// The handle of each watch, by its id.
     entries: BTreeMap<u64, Handle>,
-    /// The number of watches in `WatchState::Live`.
-    live_count: usize,
+    /// The group and the id of each watch that is not in `WatchState::Live`.
+    lagging: BTreeSet<(u32, u64)>,
     /// The estimated memory use of these watches, in bytes.
     size_bytes: usize,
     /// The number of pending history reads.
@@ -125,6 +130,7 @@ pub struct WatchRequest<'a> {
 struct Watch {
     conn: ConnId,
     watch_id: u64,
+    group: u32,
     /// Events below this revision have been sent, or are not wanted.
     next_revision: u64,
     /// The number of events of `next_revision` that have been sent.
@@ -205,6 +211,7 @@ impl Watches {
         request: &WatchRequest<'_>,
         consistency: Consistency,
     ) -> bool {
+        let group = session.group_of(watch_id);
         let watch_set = session.watch_set();
         let Entry::Vacant(entry) = watch_set.entries.entry(watch_id) else { return false };
         if self.ranges.len() >= WATCHES_MAX {
@@ -214,6 +221,7 @@ impl Watches {
         let watch = Watch {
             conn: cx.conn,
             watch_id,
+            group,
             next_revision: request.revision,
             sub_revision: request.sub_revision,
             with_previous: request.with_previous,
@@ -228,6 +236,7 @@ impl Watches {
             end => self.ranges.insert(request.key, Some(shorten_bound(end)), watch),
         };
         entry.insert(handle);
+        watch_set.lagging.insert((group, watch_id));
 
         let added_bytes = self.watch_bytes(handle);
         let mut freed_bytes = 0;
@@ -267,7 +276,7 @@ impl Watches {
         watch_set.size_bytes -= self.watch_bytes(handle);
 
         let watch = self.ranges.remove(handle)?;
-        watch_set.live_count -= usize::from(watch.state == WatchState::Live);
+        watch_set.lagging.remove(&(watch.group, watch_id));
         Some(watch.next_revision)
     }
 
@@ -325,7 +334,13 @@ impl Watches {
     /// Whether all these watches follow the stream of changes. They have then been sent all events
     /// up to the revision of the read result that the door is handling. Takes constant time.
     pub fn are_all_live(&self, watch_set: &WatchSet) -> bool {
-        watch_set.live_count == watch_set.len() && (self.resync.is_none() || watch_set.is_empty())
+        watch_set.lagging.is_empty() && (self.resync.is_none() || watch_set.is_empty())
+    }
+
+    /// Like `are_all_live`, for the watches of one group whose ids are at most `last_id`.
+    pub fn is_group_live(&self, watch_set: &WatchSet, group: u32, last_id: u64) -> bool {
+        let mut lagging = watch_set.lagging.range((group, 0)..=(group, last_id));
+        self.resync.is_none() && lagging.next().is_none()
     }
 
     /// Reads the next page of a watch's history. Suspends the watch instead if the connection has
@@ -501,8 +516,11 @@ impl Watch {
 
     /// `watch_set` belongs to the watch's connection.
     fn set_state(&mut self, state: WatchState, watch_set: &mut WatchSet) {
-        watch_set.live_count -= usize::from(self.state == WatchState::Live);
-        watch_set.live_count += usize::from(state == WatchState::Live);
+        match (self.state == WatchState::Live, state == WatchState::Live) {
+            (true, false) => _ = watch_set.lagging.insert((self.group, self.watch_id)),
+            (false, true) => _ = watch_set.lagging.remove(&(self.group, self.watch_id)),
+            _ => {}
+        }
         self.state = state;
     }
 
