@@ -156,8 +156,13 @@ fn invalid_value(field: &Field, value: &Value) -> DecodeError {
 }
 
 /// Converts a JSON object to a protobuf message and appends it. Ignores unknown fields.
-pub fn to_protobuf(schema: &Schema, value: &Value, out: &mut Vec<u8>) -> Result<(), DecodeError> {
-    encode_message(schema, value, out, DEPTH_MAX)
+pub fn to_protobuf(
+    schema: &Schema,
+    value: &Value,
+    out: &mut Vec<u8>,
+    meter: &Meter,
+) -> Result<(), DecodeError> {
+    encode_message(schema, value, out, DEPTH_MAX, meter)
 }
 
 fn encode_message(
@@ -165,6 +170,7 @@ fn encode_message(
     value: &Value,
     out: &mut Vec<u8>,
     remaining_depth: u32,
+    meter: &Meter,
 ) -> Result<(), DecodeError> {
     let Value::Object(object) = value else {
         return Err(DecodeError("expected a JSON object".into()));
@@ -200,10 +206,10 @@ fn encode_message(
             Value::Array(items) if field.repeated => {
                 items
                     .iter()
-                    .try_for_each(|item| encode_field(field, item, out, remaining_depth))?;
+                    .try_for_each(|item| encode_field(field, item, out, remaining_depth, meter))?;
             }
             item if field.repeated => return Err(invalid_value(field, item)),
-            item => encode_field(field, item, out, remaining_depth)?,
+            item => encode_field(field, item, out, remaining_depth, meter)?,
         }
     }
     Ok(())
@@ -236,6 +242,7 @@ fn encode_field(
     value: &Value,
     out: &mut Vec<u8>,
     remaining_depth: u32,
+    meter: &Meter,
 ) -> Result<(), DecodeError> {
     let value_error = || invalid_value(field, value);
     // Encode default values too, because they matter in repeated fields and oneofs.
@@ -278,7 +285,8 @@ fn encode_field(
         }
         Kind::Message(schema) => {
             let mut nested_message = Vec::new();
-            encode_message(schema(), value, &mut nested_message, remaining_depth - 1)?;
+            encode_message(schema(), value, &mut nested_message, remaining_depth - 1, meter)?;
+            meter.charge_each(Rate::STORE, nested_message.len());
             put_field(out, field.number, &nested_message);
         }
     }
@@ -399,7 +407,7 @@ mod tests {
     fn a_message_round_trips() {
         let convert = |schema, value: &Value| {
             let mut message = Vec::new();
-            to_protobuf(schema, value, &mut message).unwrap();
+            to_protobuf(schema, value, &mut message, &Meter::unlimited()).unwrap();
             from_protobuf(schema, &message, &Meter::unlimited())
         };
         let response = json!({
@@ -465,7 +473,8 @@ mod tests {
             (compare, json!({ "lease": 1, "version": 0 }), "version cannot be set beside another"),
             (compare, json!({ "mod_revision": 1, "modRevision": 1 }), "duplicate field"),
         ] {
-            let error = to_protobuf(schema, &value, &mut Vec::new()).unwrap_err().0;
+            let error =
+                to_protobuf(schema, &value, &mut Vec::new(), &Meter::unlimited()).unwrap_err().0;
             assert!(error.contains(expected), "{error}");
         }
     }

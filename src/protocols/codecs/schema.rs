@@ -6,7 +6,7 @@
 
 use std::ops::RangeInclusive;
 
-use quorate_base::meter::{Meter, Rate};
+use quorate_base::meter::{Exhausted, Meter, Rate};
 
 use crate::protobuf::{Message, Value, fields, put_field, put_number_always};
 
@@ -52,24 +52,51 @@ pub enum InvalidMessage {
     WireFormat,
     #[error("string field contains invalid UTF-8")]
     Utf8,
-    #[error("the message has more than {FIELDS_MAX} fields")]
-    TooManyFields,
+    #[error(transparent)]
+    Exhausted(#[from] Exhausted),
 }
 
-/// The maximum number of fields that [`decode_untrusted`] passes to prost, including nested and
-/// repeated ones.
-const FIELDS_MAX: usize = 1000;
+/// [`Schema::charge_fields`] ignores deeper messages, so a parser must reject them.
+const DEPTH_MAX: u32 = 300;
 
 impl Schema {
     fn kind_of(&self, number: u64) -> Option<Kind> {
         self.fields.iter().find(|field| field.number == number).map(|field| field.kind)
     }
 
+    /// Charges for the fields of a message and of its nested messages. Call this method before a
+    /// hand-written parser, whose time depends on their number. The schema may be recursive.
+    pub fn charge_fields(&self, message: &[u8], meter: &Meter) -> Result<(), Exhausted> {
+        self.charge_fields_within(message, DEPTH_MAX, meter)
+    }
+
+    fn charge_fields_within(
+        &self,
+        message: &[u8],
+        remaining_depth: u32,
+        meter: &Meter,
+    ) -> Result<(), Exhausted> {
+        for (number, value) in fields(message) {
+            meter.try_charge_each(Rate::ITEM, 1)?;
+
+            let Value::Bytes(bytes) = value else { continue };
+            match self.kind_of(number) {
+                Some(Kind::Message(schema)) if remaining_depth > 0 => {
+                    schema().charge_fields_within(bytes, remaining_depth - 1, meter)?
+                }
+                // These are packed numbers.
+                Some(Kind::Enum(_)) => meter.try_charge_each(Rate::PARSE, bytes.len())?,
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
     /// Checks that a message is well-formed, without allocating. The schema must not be recursive.
     pub fn validate(&self, message: &[u8], meter: &Meter) -> Result<(), InvalidMessage> {
         let mut reader = fields(message);
         for (number, value) in &mut reader {
-            meter.charge_each(Rate::ITEM, 1);
+            meter.try_charge_each(Rate::ITEM, 1)?;
             match (self.kind_of(number), value) {
                 (Some(Kind::Text), Value::Bytes(text)) if str::from_utf8(text).is_err() => {
                     return Err(InvalidMessage::Utf8);
@@ -83,21 +110,16 @@ impl Schema {
         if reader.is_valid() { Ok(()) } else { Err(InvalidMessage::WireFormat) }
     }
 
-    /// Copies the fields that have a known number and the expected wire type. Each field with a
-    /// known number decrements `remaining_fields`, and the copy fails if none remain.
-    fn copy_known_fields(
-        &self,
-        message: &[u8],
-        remaining_fields: &mut usize,
-        meter: &Meter,
-    ) -> Result<Vec<u8>, InvalidMessage> {
+    /// Copies the fields that have a known number and the expected wire type. Charges for
+    /// decoding them.
+    fn copy_known_fields(&self, message: &[u8], meter: &Meter) -> Result<Vec<u8>, InvalidMessage> {
         let mut reader = fields(message);
         let mut out = Vec::new();
         for (number, value) in &mut reader {
-            meter.charge_each(Rate::ITEM, 1);
+            meter.try_charge_each(Rate::ITEM, 1)?;
             let Some(kind) = self.kind_of(number) else { continue };
-            *remaining_fields =
-                remaining_fields.checked_sub(1).ok_or(InvalidMessage::TooManyFields)?;
+            meter.try_charge_each(Rate::RECORD, 1)?;
+
             match (kind, value) {
                 (Kind::Text | Kind::Bytes, Value::Bytes(bytes)) => {
                     put_field(&mut out, number, bytes)
@@ -106,7 +128,7 @@ impl Schema {
                     put_field(
                         &mut out,
                         number,
-                        &schema().copy_known_fields(nested_message, remaining_fields, meter)?,
+                        &schema().copy_known_fields(nested_message, meter)?,
                     );
                 }
                 (
@@ -126,11 +148,10 @@ impl Schema {
 /// of a numeric type.
 ///
 /// An empty element of a repeated field takes two bytes on the wire and at least 24 in memory, so
-/// this function limits the number of fields before prost sees them. It ignores a field with the
+/// this function charges for the fields before prost sees them. It ignores a field with the
 /// wrong wire type, as Go's library does and prost does not.
 pub fn decode_untrusted<M: HasSchema>(message: &[u8], meter: &Meter) -> Result<M, InvalidMessage> {
-    let mut remaining_fields = FIELDS_MAX;
-    let known_fields = M::schema().copy_known_fields(message, &mut remaining_fields, meter)?;
+    let known_fields = M::schema().copy_known_fields(message, meter)?;
     // The copy is well-formed, so decoding can fail only on a string that is not UTF-8.
     M::decode(&known_fields[..]).map_err(|_| InvalidMessage::Utf8)
 }
@@ -269,7 +290,7 @@ pub(crate) use {enums, message_struct, messages};
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::etcd::{AuthUserAddRequest, MemberAddRequest};
+    use crate::etcd::{AuthUserAddRequest, MemberAddRequest, PutRequest, RequestOp, TxnRequest};
 
     #[test]
     fn malformed_messages_are_rejected() {
@@ -296,14 +317,25 @@ mod tests {
     }
 
     #[test]
-    fn the_number_of_decoded_fields_is_limited() {
+    fn the_meter_limits_the_number_of_decoded_fields() {
         let decode = |count| {
             let request =
                 MemberAddRequest { peer_urls: vec![String::new(); count], is_learner: false };
-            decode_untrusted::<MemberAddRequest>(&request.encode_to_vec(), &Meter::unlimited())
+            decode_untrusted::<MemberAddRequest>(&request.encode_to_vec(), &Meter::for_turn(0))
                 .map(|request| request.peer_urls.len())
         };
-        assert_eq!(decode(FIELDS_MAX), Ok(FIELDS_MAX));
-        assert_eq!(decode(FIELDS_MAX + 1), Err(InvalidMessage::TooManyFields));
+        assert_eq!(decode(10_000), Ok(10_000));
+        assert_eq!(decode(100_000), Err(Exhausted::Turn.into()));
+    }
+
+    #[test]
+    fn nested_fields_are_charged_but_the_bytes_of_values_are_not() {
+        let put = PutRequest { key: b"k".into(), value: vec![0; 100_000], ..Default::default() };
+        let step = RequestOp { put: Some(put), ..RequestOp::default() };
+        let txn = TxnRequest { success: vec![step; 3], ..TxnRequest::default() };
+
+        let meter = Meter::unlimited();
+        assert_eq!(TxnRequest::schema().charge_fields(&txn.encode_to_vec(), &meter), Ok(()));
+        assert_eq!(meter.work(), Rate::ITEM.cost(12));
     }
 }

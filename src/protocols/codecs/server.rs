@@ -3,14 +3,16 @@
 //! Input is processed even while output is blocked, so PING and WINDOW_UPDATE frames are never
 //! delayed. Output that exceeds the client's windows is buffered in its stream.
 
+mod blocked;
 mod memory;
 mod split;
 
 use std::borrow::Cow;
 
-use quorate_base::meter::Meter;
+use quorate_base::meter::{Meter, Rate};
 
-use memory::MemoryMeter;
+use blocked::BlockedStreams;
+use memory::MemoryTracker;
 pub use memory::MemoryUsage;
 use split::split_data_frame;
 
@@ -109,13 +111,10 @@ pub struct Server<C> {
     /// The bytes of flow-control credit that have not yet been returned to the client.
     /// `withhold_credit` can make the value negative.
     pending_credit: i64,
-    /// The number of streams with buffered output.
-    blocked_stream_count: usize,
+    blocked: BlockedStreams,
     /// The total size in bytes of the output that all streams have buffered.
     unsent_bytes: usize,
-    /// The id of the stream at which `flush` resumes its round-robin scan.
-    next_flush_stream_id: u32,
-    meter: MemoryMeter,
+    memory: MemoryTracker,
 }
 
 struct HeaderBlock {
@@ -180,10 +179,9 @@ impl<C> Default for Server<C> {
             frame_max: frame::SIZE_MAX,
             receive_window: i64::from(CONNECTION_WINDOW),
             pending_credit: 0,
-            blocked_stream_count: 0,
+            blocked: BlockedStreams::default(),
             unsent_bytes: 0,
-            next_flush_stream_id: 0,
-            meter: MemoryMeter::default(),
+            memory: MemoryTracker::default(),
         }
     }
 }
@@ -197,7 +195,7 @@ impl<C> Server<C> {
         out: &mut Vec<u8>,
         meter: &Meter,
     ) -> Result<Event<'a, H>, ConnectionError> {
-        let event = self.read_frames(input, out);
+        let event = self.read_frames(input, out, meter);
         meter.charge(self.decoder.take_work());
         event
     }
@@ -206,6 +204,7 @@ impl<C> Server<C> {
         &mut self,
         input: &mut &'a [u8],
         out: &mut Vec<u8>,
+        meter: &Meter,
     ) -> Result<Event<'a, H>, ConnectionError> {
         if !self.has_received_preface {
             let prefix_len = input.len().min(PREFACE.len());
@@ -234,7 +233,8 @@ impl<C> Server<C> {
                 return Ok(Event::Incomplete(frame::HEADER_BYTES + length as usize));
             };
             *input = &input[frame::HEADER_BYTES + frame.body.len()..];
-            if let Some(event) = self.on_frame(frame, out)? {
+            meter.charge_each(Rate::ITEM, 1);
+            if let Some(event) = self.on_frame(frame, out, meter)? {
                 return Ok(event);
             }
         }
@@ -244,6 +244,7 @@ impl<C> Server<C> {
         &mut self,
         frame: Frame<'a>,
         out: &mut Vec<u8>,
+        meter: &Meter,
     ) -> Result<Option<Event<'a, H>>, ConnectionError> {
         let Frame { kind, flags, stream, body } = frame;
         if self.header_block.is_some() && kind != frame::CONTINUATION {
@@ -273,7 +274,7 @@ impl<C> Server<C> {
                 return Ok(self.stream_index(stream).map(|_| Event::Reset { stream }));
             }
             frame::SETTINGS if flags & frame::ACK == 0 => {
-                self.on_settings(body)?;
+                self.on_settings(body, meter)?;
                 put_frame_header(out, 0, frame::SETTINGS, frame::ACK, 0);
                 return Ok(Some(Event::WindowUpdate));
             }
@@ -329,6 +330,7 @@ impl<C> Server<C> {
                 self.send_window
             }
             Some(index) => {
+                self.blocked.on_window_update(stream, self.streams[index].window_delta);
                 self.streams[index].window_delta += increment;
                 self.window_delta_max = self.window_delta_max.max(self.streams[index].window_delta);
                 self.initial_stream_window + self.streams[index].window_delta
@@ -339,7 +341,7 @@ impl<C> Server<C> {
         if send_window > i64::from(WINDOW_MAX) {
             return Err(WINDOW_OVERFLOW);
         }
-        Ok((self.blocked_stream_count > 0).then_some(Event::WindowUpdate))
+        Ok((!self.blocked.is_empty()).then_some(Event::WindowUpdate))
     }
 
     fn on_headers<'a, H: HeaderSink>(
@@ -413,14 +415,14 @@ impl<C> Server<C> {
         Ok(Some(Event::Data { stream, bytes, end_stream }))
     }
 
-    fn on_settings(&mut self, body: &[u8]) -> Result<(), ConnectionError> {
+    fn on_settings(&mut self, body: &[u8], meter: &Meter) -> Result<(), ConnectionError> {
         let (entries, []) = body.as_chunks::<6>() else {
             return Err(connection_error(error::FRAME_SIZE_ERROR, "invalid length of SETTINGS"));
         };
         for [id_high, id_low, value @ ..] in entries {
             let value = u32::from_be_bytes(*value);
             match u16::from_be_bytes([*id_high, *id_low]) {
-                setting::INITIAL_WINDOW_SIZE => self.set_initial_window(i64::from(value))?,
+                setting::INITIAL_WINDOW_SIZE => self.set_initial_window(i64::from(value), meter)?,
                 setting::MAX_FRAME_SIZE if (value as usize) < frame::SIZE_MAX => {
                     return Err(connection_error(
                         error::PROTOCOL_ERROR,
@@ -437,7 +439,7 @@ impl<C> Server<C> {
 
     /// Sets the initial window size, unless a stream's window would overflow. Scans the streams
     /// only if `window_delta_max` shows that an overflow is possible.
-    fn set_initial_window(&mut self, value: i64) -> Result<(), ConnectionError> {
+    fn set_initial_window(&mut self, value: i64, meter: &Meter) -> Result<(), ConnectionError> {
         let limit = i64::from(WINDOW_MAX);
         if value <= limit && value + self.window_delta_max > limit {
             self.stream_scan_count += 1;
@@ -447,6 +449,8 @@ impl<C> Server<C> {
                     "too many changes of the initial window size",
                 ));
             }
+
+            meter.charge_each(Rate::ITEM, self.streams.len());
             self.window_delta_max =
                 self.streams.iter().map(|stream| stream.window_delta).max().unwrap_or(0).max(0);
         }
@@ -485,7 +489,7 @@ impl<C> Server<C> {
     /// Replaces a stream with a tombstone. Removing it from the vector would shift all later
     /// streams, so resetting many streams would take quadratic time.
     fn remove_stream(&mut self, index: usize) -> Stream<C> {
-        self.meter.invalidate(&mut self.streams[index]);
+        self.memory.invalidate(&mut self.streams[index]);
         let tombstone = Stream::new(self.streams[index].id, None, true);
         let stream = std::mem::replace(&mut self.streams[index], tombstone);
         self.tombstone_count += 1;
@@ -502,12 +506,12 @@ impl<C> Server<C> {
             self.tombstone_count = 0;
         }
         self.streams.push(Stream::new(id, Some(call), end_stream));
-        self.meter.dirty_streams.push(id);
+        self.memory.dirty_streams.push(id);
     }
 
     pub fn call_mut(&mut self, stream: u32) -> Option<&mut C> {
         let index = self.stream_index(stream)?;
-        self.meter.invalidate(&mut self.streams[index]);
+        self.memory.invalidate(&mut self.streams[index]);
         self.streams[index].call.as_mut()
     }
 
@@ -521,7 +525,7 @@ impl<C> Server<C> {
     pub fn close(&mut self, stream: u32) -> Option<C> {
         let stream = self.remove_stream(self.stream_index(stream)?);
         if stream.unsent_bytes() > 0 {
-            self.blocked_stream_count -= 1;
+            self.blocked.remove(stream.id, stream.window_delta);
             self.unsent_bytes -= stream.unsent_bytes();
         }
         stream.call
@@ -565,7 +569,7 @@ impl<C> Server<C> {
     ) {
         let Some(index) = self.stream_index(stream) else { return };
         let state = &mut self.streams[index];
-        self.meter.invalidate(state);
+        self.memory.invalidate(state);
         if state.unsent_bytes() > 0 {
             let old_len = state.output.len();
             write(&mut state.output);
@@ -590,7 +594,7 @@ impl<C> Server<C> {
 
         state.output.extend_from_slice(&out[start + frame::HEADER_BYTES..]);
         out.truncate(start);
-        self.blocked_stream_count += 1;
+        self.blocked.add(stream);
         self.unsent_bytes += length;
         self.flush_stream(index, capacity, out);
     }
@@ -624,25 +628,22 @@ impl<C> Server<C> {
 
     /// Sends buffered output in round-robin order, as far as the send windows allow and up to about
     /// `capacity` bytes. Returns true if it stopped because of `capacity`.
-    pub fn flush(&mut self, capacity: usize, out: &mut Vec<u8>) -> bool {
-        let out_len_max = out.len().saturating_add(capacity);
-        let mut index =
-            self.streams.partition_point(|stream| stream.id < self.next_flush_stream_id);
-        for _ in 0..self.streams.len() {
-            if self.blocked_stream_count == 0 || self.send_window <= 0 {
-                return false;
-            }
-            index = if index < self.streams.len() { index } else { 0 };
-            if self.streams[index].unsent_bytes() > 0 {
-                if out.len() >= out_len_max {
-                    self.next_flush_stream_id = self.streams[index].id;
-                    return true;
-                }
-                self.flush_stream(index, out_len_max - out.len(), out);
-            }
-            index += 1;
+    pub fn flush(&mut self, capacity: usize, out: &mut Vec<u8>, meter: &Meter) -> bool {
+        if self.send_window <= 0 {
+            return false;
         }
-        self.blocked_stream_count > 0 && out.len() >= out_len_max
+        meter.charge_each(Rate::RECORD, self.blocked.wake(self.initial_stream_window));
+
+        let out_len_max = out.len().saturating_add(capacity);
+        while self.send_window > 0
+            && out.len() < out_len_max
+            && let Some(stream) = self.blocked.next_ready()
+        {
+            let index = self.stream_index(stream).expect("a blocked stream is open");
+            self.flush_stream(index, out_len_max - out.len(), out);
+            meter.charge_each(Rate::RECORD, 1);
+        }
+        self.send_window > 0 && self.blocked.has_ready()
     }
 
     fn flush_stream(&mut self, index: usize, mut capacity: usize, out: &mut Vec<u8>) {
@@ -665,16 +666,19 @@ impl<C> Server<C> {
         }
 
         if state.unsent_bytes() > 0 {
+            if self.initial_stream_window + state.window_delta <= 0 {
+                self.blocked.stall(state.id, state.window_delta);
+            }
             if state.sent_bytes > state.output.len() / 2 {
                 state.output.drain(..std::mem::take(&mut state.sent_bytes));
             }
             return;
         }
 
-        self.meter.invalidate(state);
+        self.memory.invalidate(state);
         state.output = Vec::new();
         state.sent_bytes = 0;
-        self.blocked_stream_count -= 1;
+        self.blocked.remove(state.id, state.window_delta);
         if let Some(trailers) = state.trailers.take() {
             self.end_stream(index, &trailers, out);
         }

@@ -11,14 +11,14 @@ pub struct MemoryUsage {
 }
 
 #[derive(Default)]
-pub(super) struct MemoryMeter {
+pub(super) struct MemoryTracker {
     /// The total usage of all streams whose measurement is current.
     total: MemoryUsage,
     /// The ids of the streams that need a new measurement.
     pub dirty_streams: Vec<u32>,
 }
 
-impl MemoryMeter {
+impl MemoryTracker {
     /// Discards the measurement of a stream that may be about to change.
     pub fn invalidate<C>(&mut self, stream: &mut Stream<C>) {
         if let Some(usage) = stream.measured_usage.take() {
@@ -34,7 +34,7 @@ impl<C> Server<C> {
     /// one stream. Call this method regularly, because nothing else drains the list of dirty
     /// streams.
     pub fn memory_usage(&mut self, measure_call: impl Fn(u32, &C) -> MemoryUsage) -> MemoryUsage {
-        while let Some(id) = self.meter.dirty_streams.pop() {
+        while let Some(id) = self.memory.dirty_streams.pop() {
             let Some(index) = self.stream_index(id) else { continue };
             let stream = &mut self.streams[index];
             let Some(call) = stream.call.as_ref().filter(|_| stream.measured_usage.is_none())
@@ -45,14 +45,14 @@ impl<C> Server<C> {
             usage.output +=
                 stream.output.capacity() + stream.trailers.as_ref().map_or(0, Vec::capacity);
             stream.measured_usage = Some(usage);
-            self.meter.total.input += usage.input;
-            self.meter.total.output += usage.output;
+            self.memory.total.input += usage.input;
+            self.memory.total.output += usage.output;
         }
         let header_bytes = self.decoder.memory_bytes()
             + self.header_block.as_ref().map_or(0, |block| block.bytes.capacity());
-        let input = self.meter.total.input
+        let input = self.memory.total.input
             + header_bytes
             + self.streams.capacity() * size_of::<Stream<C>>();
-        MemoryUsage { input, ..self.meter.total }
+        MemoryUsage { input, ..self.memory.total }
     }
 }

@@ -169,7 +169,7 @@ fn output_respects_send_windows_and_buffer_capacity() {
     server.send(3, usize::MAX, &mut out, |out| out.extend_from_slice(b"short"));
     assert_eq!((out.len(), server.unsent_bytes()), (0, 34_470));
     assert_eq!(receive(&mut server, &window_update(0, 50_000), &mut out).unwrap(), ["window"]);
-    assert!(!server.flush(usize::MAX, &mut out));
+    assert!(!server.flush(usize::MAX, &mut out, &Meter::unlimited()));
     assert_eq!(
         parse_frames(&out),
         [(frame::DATA, 0, 3, 5)],
@@ -177,9 +177,9 @@ fn output_respects_send_windows_and_buffer_capacity() {
     );
     out.clear();
     receive(&mut server, &window_update(1, 50_000), &mut out).unwrap();
-    assert!(server.flush(20_000, &mut out), "the capacity limits the output");
+    assert!(server.flush(20_000, &mut out, &Meter::unlimited()), "the capacity limits the output");
     assert!(server.call_mut(1).is_some());
-    assert!(!server.flush(usize::MAX, &mut out));
+    assert!(!server.flush(usize::MAX, &mut out, &Meter::unlimited()));
     let last_frame = *parse_frames(&out).last().unwrap();
     assert_eq!(
         (last_frame.0, last_frame.2, server.unsent_bytes()),
@@ -187,6 +187,28 @@ fn output_respects_send_windows_and_buffer_capacity() {
         "trailers come last"
     );
     assert!(server.call_mut(1).is_none() && server.call_mut(3).is_some());
+}
+
+#[test]
+fn a_flush_visits_only_the_streams_that_can_send() {
+    let (mut server, mut out) = connected_server();
+    receive(&mut server, &window_settings(&[0]), &mut out).unwrap();
+    for id in (1..2_000).step_by(2) {
+        receive(&mut server, &headers_frame(id, "/a", END_FLAGS), &mut out).unwrap();
+        server.send(id, usize::MAX, &mut out, |out| out.extend_from_slice(b"ab"));
+    }
+
+    let meter = Meter::unlimited();
+    out.clear();
+    receive(&mut server, &window_update(777, 1), &mut out).unwrap();
+    assert!(!server.flush(usize::MAX, &mut out, &meter));
+    assert_eq!(parse_frames(&out), [(frame::DATA, 0, 777, 1)]);
+    assert_eq!(meter.work(), Rate::RECORD.cost(1));
+
+    server.close(1);
+    receive(&mut server, &window_settings(&[2]), &mut out).unwrap();
+    assert!(!server.flush(usize::MAX, &mut out, &meter));
+    assert_eq!(server.unsent_bytes(), 0, "a new initial size opens all windows");
 }
 
 #[test]
@@ -276,7 +298,10 @@ fn resetting_a_stream_drops_its_pending_output() {
     server.send(1, 10, &mut out, |out| out.extend_from_slice(&[1; 100]));
     assert_eq!(server.unsent_bytes(), 90);
     assert_eq!(receive(&mut server, &reset_frame(1), &mut out).unwrap(), ["reset 1"]);
-    assert_eq!((server.unsent_bytes(), server.flush(1000, &mut out)), (0, false));
+    assert_eq!(
+        (server.unsent_bytes(), server.flush(1000, &mut out, &Meter::unlimited())),
+        (0, false)
+    );
     assert_eq!(
         receive(&mut server, &data_frame(1, b"late", 0), &mut out).unwrap(),
         Vec::<String>::new()

@@ -95,14 +95,21 @@ pub fn check_json(argument: u8, text: &[u8]) -> bool {
     let mut is_accepted = false;
     for value in json::parse_values(text, &Meter::unlimited()).expect("the meter has no limit") {
         let mut message = Vec::new();
-        let Ok(Ok(())) = value.map(|value| json::to_protobuf(schema, &value, &mut message)) else {
+        let Ok(Ok(())) =
+            value.map(|value| json::to_protobuf(schema, &value, &mut message, &Meter::unlimited()))
+        else {
             return false;
         };
         assert_eq!(schema.validate(&message, &Meter::unlimited()), Ok(()));
         let json_text = json::from_protobuf(schema, &message, &Meter::unlimited());
         let mut reencoded_message = Vec::new();
-        json::to_protobuf(schema, &json_text.parse().expect("it is JSON"), &mut reencoded_message)
-            .expect("it was written here");
+        json::to_protobuf(
+            schema,
+            &json_text.parse().expect("it is JSON"),
+            &mut reencoded_message,
+            &Meter::unlimited(),
+        )
+        .expect("it was written here");
         assert_eq!(json::from_protobuf(schema, &reencoded_message, &Meter::unlimited()), json_text);
         is_accepted = true;
     }
