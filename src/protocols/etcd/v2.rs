@@ -6,8 +6,10 @@
 //! | `NODES` | a path, with zeros for its slashes and one more at the end | `ops::Node` |
 //! | `EXPIRIES` | a node's expiry (u64, big-endian), then its key in `NODES` | empty |
 //! | `EVENTS` | an index (u64, big-endian) | `ops::Event` |
+//! | `VALUES` | a node's key in `NODES` | its value, if that is large (from feature level 7) |
 
 mod change;
+mod nodes;
 pub mod ops;
 mod read;
 #[cfg(test)]
@@ -15,34 +17,37 @@ mod tests;
 
 use std::cell::Cell;
 use std::ops::Bound;
+use std::sync::Arc;
 
-use ops::{Action, Change, Node, kind, reply_flag};
+use nodes::{Nodes, OpError};
+use ops::{Action, Change, kind, reply_flag};
 use quorate_api::{
-    ApplyContext, Effects, InconsistentState, LeaderTasks, Progress, Query, QueryBudget, QueryStep,
-    Realm, RealmSpec,
+    ApplyContext, Effects, Exhausted, InconsistentState, LeaderTasks, Meter, Progress, Query,
+    QueryCursor, QueryStep, Realm, RealmSpec, View,
 };
-use quorate_base::{Nanos, work};
+use quorate_base::Nanos;
 use quorate_frames::reply::{self, Status};
-use quorate_tables::access::ReadError;
-use quorate_tables::{Command, RealmId, Table};
+use quorate_tables::access::{AlwaysOk, ReadError};
+use quorate_tables::{Command, Paged, RealmId, Table};
+pub use read::NodesView;
 
 const NODES: usize = 0;
 const EXPIRIES: usize = 1;
 const EVENTS: usize = 2;
+/// This realm evicts no table. The type only provides the methods for large values.
+const VALUES: Paged = Paged::at(3);
 
 /// The maximum number of events in the history, the same as in etcd. If this or `EVENT_BYTES_MAX`
 /// is exceeded, the realm drops the oldest events, but it always keeps the newest event.
 const EVENTS_MAX: u64 = 1000;
 const EVENT_BYTES_MAX: u64 = 32 << 20;
-/// The maximum number of nodes removed in one turn.
-const REMOVALS_PER_TURN: usize = 400;
 
 /// The number of successful and of failed requests since this process started, indexed by `Action`.
 pub type ActionCounts = [[u64; 2]; ops::ACTIONS.len()];
 
 #[derive(Default)]
 pub struct V2 {
-    tables: [Table; 3],
+    tables: [Table; 4],
     /// The index of the last change, which equals that of the newest event.
     index: u64,
     /// The key prefix of the directory that is being removed, which can take several turns. `None`
@@ -54,27 +59,9 @@ pub struct V2 {
     /// A key of the `EXPIRIES` table. The leader has already proposed an `EXPIRE` command for each
     /// key below it.
     expiry_cursor: Vec<u8>,
+    /// No key from `expiry_cursor` on is due before this time.
+    next_expiry: Nanos,
     action_counts: Cell<ActionCounts>,
-}
-
-/// An etcd error code and its cause: a path or a failed comparison.
-type OpError = (u16, Vec<u8>);
-
-/// Converts a path to its key in the `NODES` table.
-fn path_to_key(path: &[u8]) -> Vec<u8> {
-    path.iter().map(|byte| if *byte == b'/' { 0 } else { *byte }).chain([0]).collect()
-}
-
-/// The inverse of `path_to_key`.
-fn key_to_path(key: &[u8]) -> Vec<u8> {
-    let path = key.strip_suffix(&[0]).unwrap_or(key);
-    path.iter().map(|byte| if *byte == 0 { b'/' } else { *byte }).collect()
-}
-
-/// The ancestors of a path from the top down, and then the path itself.
-fn path_prefixes(path: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let slashes = (1..path.len()).filter(|index| path[*index] == b'/');
-    slashes.chain([path.len()]).map(|end| &path[..end])
 }
 
 /// Appends an error reply.
@@ -103,29 +90,8 @@ impl V2 {
         self.index
     }
 
-    fn node(&self, key: &[u8]) -> Option<Node<'_>> {
-        Node::decode(self.tables[NODES].get(key)?)
-    }
-
-    /// Finds the node at a path. The error reports the first path prefix that is missing or is not
-    /// a directory.
-    fn find(&self, path: &[u8]) -> Result<Node<'_>, OpError> {
-        if path.is_empty() {
-            return Ok(Node::ROOT);
-        }
-        if let Some(node) = self.node(&path_to_key(path)) {
-            return Ok(node);
-        }
-        for prefix in path_prefixes(path) {
-            match self.node(&path_to_key(prefix)) {
-                None => return Err((ops::code::NOT_FOUND, prefix.to_vec())),
-                Some(node) if !node.is_dir() => {
-                    return Err((ops::code::NOT_A_DIRECTORY, prefix.to_vec()));
-                }
-                Some(_) => {}
-            }
-        }
-        Err((ops::code::NOT_FOUND, path.to_vec()))
+    fn nodes(&self) -> Nodes<'_> {
+        Nodes { records: &self.tables[NODES], values: &self.tables[VALUES.position()] }
     }
 
     fn count_action(&self, action: Action, has_failed: bool) {
@@ -136,28 +102,40 @@ impl V2 {
 
     /// Removes the next nodes under `removal_prefix`, if a removal is in progress. Returns
     /// `Pending` if more may remain.
-    fn continue_removal(&mut self, effects: &mut Effects) -> Progress {
-        let Some(prefix) = &self.removal_prefix else { return Progress::Done };
-        let keys = self.tables[NODES]
-            .scan_prefix(prefix)
-            .take(REMOVALS_PER_TURN)
-            .map(|(key, _)| key.to_vec());
-        let keys: Vec<_> = keys.collect();
-        keys.iter().for_each(|key| self.remove(key));
-        if keys.len() == REMOVALS_PER_TURN {
-            return Progress::Pending;
+    fn continue_removal(&mut self, meter: &Meter) -> Progress {
+        while let Some(prefix) = &self.removal_prefix {
+            let first = self.tables[NODES].first_from(prefix, meter);
+            let key = first.filter(|(key, _)| key.starts_with(prefix)).map(|(key, _)| key.to_vec());
+            let Some(key) = key else { break };
+
+            self.remove(&key, meter);
+            if meter.should_yield() {
+                return Progress::Pending;
+            }
         }
-        // The first node is not counted as work, because it is part of the fixed cost of every
-        // command.
-        effects.work = keys.len().saturating_sub(1) * (work::TURN_BUDGET / REMOVALS_PER_TURN);
+
         self.removal_prefix = None;
         Progress::Done
     }
 
-    fn remove(&mut self, key: &[u8]) {
-        let expires_at = self.node(key).map_or(0, |node| node.expires_at);
-        self.tables[EXPIRIES].remove(&change::expiry_key(expires_at, key));
-        self.tables[NODES].remove(key);
+    fn remove(&mut self, key: &[u8], meter: &Meter) {
+        let stored = self.nodes().get(key, meter);
+        let expires_at = stored.map_or(0, |stored| stored.node.expires_at);
+        let large_value = stored.and_then(|stored| stored.value.large());
+
+        self.tables[EXPIRIES].remove(&change::expiry_key(expires_at, key), meter);
+        self.tables[VALUES].free_value(key, large_value, meter);
+        self.tables[NODES].remove(key, meter);
+    }
+
+    /// Returns the first key of `EXPIRIES` whose expiry has not been proposed, and updates
+    /// `next_expiry`.
+    fn find_next_expiry(&mut self, meter: &Meter) -> Option<Vec<u8>> {
+        let first = self.tables[EXPIRIES].first_from(&self.expiry_cursor, meter);
+        let key = first.map(|(key, _)| key.to_vec());
+
+        self.next_expiry = key.as_deref().map_or(Nanos::MAX, change::expiry_time);
+        key
     }
 }
 
@@ -171,35 +149,50 @@ impl Realm for V2 {
         ctx: &ApplyContext,
         command: &Command<'_>,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> Progress {
         if self.removal_prefix.is_some() {
-            return self.continue_removal(effects);
+            return self.continue_removal(meter);
         }
         self.latest_time = ctx.ticks;
         match command.envelope.kind {
             kind::CHANGE => match Change::decode(command.payload).filter(change::has_valid_path) {
                 None => reply::write_status(&mut effects.reply, Status::Malformed, self.index),
                 Some(change) => {
-                    let result = self.apply_change(ctx, &change, effects);
+                    let result = self.apply_change(ctx, &change, effects, meter);
                     self.count_action(change.action, result.is_err());
                     if let Err(error) = result {
                         write_error(&mut effects.reply, &error, self.index);
                     }
                 }
             },
-            kind::EXPIRE => self.expire(ctx, command.payload, effects),
+            kind::EXPIRE => self.expire(ctx, command.payload, effects, meter),
             _ => reply::write_status(&mut effects.reply, Status::Ok, self.index),
         }
-        self.continue_removal(effects)
+        self.continue_removal(meter)
     }
 
     fn query(
         &self,
         query: &Query<'_>,
-        budget: &mut QueryBudget,
+        resume: &mut Option<QueryCursor>,
         out: &mut Vec<u8>,
     ) -> Result<QueryStep, ReadError> {
-        Ok(self.execute_query(query.bytes, budget, out).into())
+        Ok(self.execute_query(query.bytes, resume, out, query.meter)?.into())
+    }
+
+    /// Hands over a listing. The v2 API has no permissions to check.
+    fn hand_over(&self, query: &Query<'_>, _: &mut Vec<u8>) -> Result<QueryStep, ReadError> {
+        match ops::Query::decode(query.bytes) {
+            Some(ops::Query { kind: ops::QueryKind::Node, .. }) => {
+                Ok(QueryStep::View(View::new(Arc::new(NodesView::new(self)))))
+            }
+            _ => Err(Exhausted::Turn.into()),
+        }
+    }
+
+    fn is_optional_table(&self, table: usize) -> bool {
+        table == VALUES.position()
     }
 
     fn is_partially_applied(&self) -> bool {
@@ -214,9 +207,12 @@ impl Realm for V2 {
         &mut self.tables
     }
 
-    fn rebuild(&mut self) -> Result<(), InconsistentState> {
-        let newest_key =
-            self.tables[EVENTS].descend(Bound::Unbounded).next().map(|(key, _)| key.to_vec());
+    fn rebuild(&mut self, meter: &Meter) -> Result<(), InconsistentState> {
+        self.find_next_expiry(meter);
+
+        let access = self.tables[EVENTS].required(meter);
+        let newest_event = self.tables[EVENTS].descend(Bound::Unbounded, access).always_ok().next();
+        let newest_key = newest_event.map(|(key, _)| key.to_vec());
         let index =
             newest_key.map_or(Some(0), |key| Some(u64::from_be_bytes(key.try_into().ok()?)));
         let inconsistency_error =
@@ -231,24 +227,33 @@ impl Realm for V2 {
 }
 
 impl LeaderTasks for V2 {
-    fn on_become_leader(&mut self, _now: Nanos) {
+    fn on_become_leader(&mut self, _now: Nanos, meter: &Meter) {
         self.expiry_cursor.clear();
+        self.find_next_expiry(meter);
     }
 
-    fn poll_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<(u8, Vec<u8>)>) {
-        let expiries = self.tables[EXPIRIES]
-            .ascend(Bound::Included(&self.expiry_cursor))
-            .map(|(key, _)| key.to_vec());
-        for expiry_key in
-            expiries.take_while(|expiry_key| change::expiry_time(expiry_key) <= now).take(limit)
+    fn poll_due_commands(
+        &mut self,
+        now: Nanos,
+        limit: usize,
+        out: &mut Vec<(u8, Vec<u8>)>,
+        meter: &Meter,
+    ) {
+        let len_max = out.len().saturating_add(limit);
+        while self.next_expiry <= now
+            && let Some(expiry_key) = self.find_next_expiry(meter)
+            && self.next_expiry <= now
+            && out.len() < len_max
         {
             self.expiry_cursor = [&expiry_key[..], &[0]].concat();
             out.push((kind::EXPIRE, expiry_key));
+            if meter.should_yield() {
+                break;
+            }
         }
     }
 
     fn next_deadline(&self) -> Nanos {
-        let next_expiry = self.tables[EXPIRIES].first_from(&self.expiry_cursor);
-        next_expiry.map_or(Nanos::MAX, |(expiry_key, _)| change::expiry_time(&expiry_key.to_vec()))
+        self.next_expiry
     }
 }

@@ -1,14 +1,15 @@
 //! Applies changes. Errors are checked in the same order as in etcd 3.5.
 
-use quorate_api::{ApplyContext, Effects};
+use quorate_api::level::METER_LEVEL;
+use quorate_api::{ApplyContext, Effects, Meter};
 use quorate_base::Nanos;
 use quorate_frames::reply::{self, Status};
+use quorate_tables::access::Required;
+use quorate_tables::{LargeValue, StoredValue};
 
+use super::nodes::{Nodes, OpError, StoredNode, key_to_path, path_prefixes, path_to_key};
 use super::ops::{self, Action, Change, Event, Node, NodeKind, code, flag};
-use super::{
-    EVENT_BYTES_MAX, EVENTS, EVENTS_MAX, EXPIRIES, NODES, OpError, V2, key_to_path, path_prefixes,
-    path_to_key,
-};
+use super::{EVENT_BYTES_MAX, EVENTS, EVENTS_MAX, EXPIRIES, NODES, V2, VALUES};
 
 /// TTLs are capped at this many seconds, about 34 years.
 const TTL_MAX_S: u64 = 1 << 30;
@@ -36,264 +37,347 @@ fn table_key(key: &[u8]) -> quorate_tables::TableKey<'_> {
     quorate_tables::TableKey::new(key).expect("`has_valid_path` has checked the path")
 }
 
-/// Checks the conditions `prevValue` and `prevIndex`.
-fn check_conditions(change: &Change<'_>, node: &Node<'_>) -> Result<(), OpError> {
-    let index = change.prev_index;
-    let value = change.prev_value;
-    let is_match =
-        [value.is_empty() || value == node.value, index == 0 || index == node.modified_index];
-    let value_mismatch = [b"[", value, b" != ", node.value, b"]"].concat();
-    let index_mismatch = format!("[{index} != {}]", node.modified_index).into_bytes();
-    let cause = match is_match {
-        [true, true] => return Ok(()),
-        [false, true] => value_mismatch,
-        [true, false] => index_mismatch,
-        [false, false] => [&value_mismatch[..], b" ", &index_mismatch].concat(),
-    };
-    Err((code::TEST_FAILED, cause))
-}
-
-/// A validated change that is ready to be committed: the new node, its event, and how to notify
-/// watchers.
+/// A validated change that is ready to be committed.
 struct Mutation {
     path: Vec<u8>,
+    /// The event for the history.
     event: Vec<u8>,
-    /// The encoded node and the cluster time of its expiry. If this is `None`, the node and its
-    /// descendants are deleted.
-    node: Option<(Vec<u8>, u64)>,
-    /// The expiry time of the replaced node, or 0 if there was no such node or it had no TTL.
-    old_expires_at: u64,
+    /// The event for the reply, if that differs.
+    reply_event: Option<Vec<u8>>,
+    /// If this is `None`, the node and its descendants are deleted.
+    write: Option<NodeWrite>,
     /// `None` if watchers are not notified, as for a TTL refresh. Otherwise, whether a directory
     /// was deleted, in which case the watchers of paths below it are notified too.
     notification: Option<bool>,
 }
 
-impl Mutation {
-    fn new(
-        now: Nanos,
+struct NodeWrite {
+    /// The new node, without its value.
+    node: Node<'static>,
+    /// `None` keeps `old_large_value`.
+    value: Option<Vec<u8>>,
+    /// The expiry time of the replaced node, or 0 if there was no such node or it had no TTL.
+    old_expires_at: u64,
+    old_large_value: Option<LargeValue>,
+    /// Whether the ancestors of the node may be missing.
+    is_new: bool,
+}
+
+/// Validates one change, and plans its effects. It changes nothing.
+struct Planner<'a> {
+    ctx: &'a ApplyContext,
+    nodes: Nodes<'a>,
+    next_index: u64,
+    needs_reply: bool,
+    access: Required<'a>,
+    meter: &'a Meter,
+}
+
+impl<'a> Planner<'a> {
+    fn plan(&self, change: &Change<'a>) -> Result<Mutation, OpError> {
+        let is_in_order = change.flags & flag::IN_ORDER != 0;
+        if change.path.is_empty() && !is_in_order && change.action != Action::CompareAndDelete {
+            return Err((code::READ_ONLY, b"/".to_vec()));
+        }
+
+        match change.action {
+            Action::Create | Action::Set => self.create(change),
+            Action::Update | Action::CompareAndSwap => self.update(change),
+            _ => self.delete(change),
+        }
+    }
+
+    /// Builds a node whose created and modified indexes are the realm's next index. It expires
+    /// after `ttl_s` seconds, if that is given.
+    fn new_node(&self, ttl_s: Option<u64>, kind: NodeKind) -> Node<'static> {
+        let index = self.next_index;
+        let node = Node { kind, created_index: index, modified_index: index, ..Node::ROOT };
+        let Some(ttl_s) = ttl_s.map(|ttl_s| ttl_s.min(TTL_MAX_S)) else { return node };
+
+        let expires_at = self.ctx.ticks.0.saturating_add(ttl_s * 1_000_000_000).max(1);
+        Node { expires_at, expires_ms: self.ctx.wall_ms + ttl_s * 1000, ..node }
+    }
+
+    fn create(&self, change: &Change<'a>) -> Result<Mutation, OpError> {
+        let Change { action, flags, .. } = *change;
+        let mut path = change.path.to_vec();
+        if flags & flag::IN_ORDER != 0 {
+            path.extend_from_slice(format!("/{:020}", self.next_index).as_bytes());
+        }
+
+        let old = match self.nodes.find(&path, self.meter) {
+            Ok(_) if action == Action::Create => return Err((code::EXISTS, path)),
+            Ok(old) if old.node.is_dir() => return Err((code::NOT_A_FILE, path)),
+            Ok(old) => Some(old),
+            Err((code::NOT_FOUND, _)) if flags & flag::REFRESH == 0 => None,
+            Err(error) => return Err(error),
+        };
+
+        let has_ttl = |path: &&[u8]| {
+            let stored = self.nodes.get(&path_to_key(path, self.meter), self.meter);
+            stored.is_some_and(|stored| stored.node.expires_at > 0)
+        };
+        if self.ctx.limits.atomic_records_max > 0
+            && old.is_none()
+            && let Some(dir) = path_prefixes(&path).find(has_ttl)
+        {
+            self.check_atomic_limit(dir, path_prefixes(&path[dir.len()..]).count())?;
+        }
+
+        let (kind, value) = match old {
+            _ if flags & flag::DIR != 0 => (NodeKind::Dir, StoredValue::default()),
+            Some(old) if flags & flag::REFRESH != 0 => (NodeKind::File, old.value),
+            _ => (NodeKind::File, StoredValue::Inline(change.value)),
+        };
+        let node = self.new_node(change.ttl_s, kind);
+        Ok(self.mutation(action, flags, &path, StoredNode { node, value }, old))
+    }
+
+    fn update(&self, change: &Change<'a>) -> Result<Mutation, OpError> {
+        let Change { action, flags, path, .. } = *change;
+        let old = self.nodes.find(path, self.meter)?;
+        if old.node.is_dir() && (action == Action::CompareAndSwap || !change.value.is_empty()) {
+            return Err((code::NOT_A_FILE, path.to_vec()));
+        }
+        self.check_conditions(change, old)?;
+        if change.ttl_s.is_some() && old.node.expires_at == 0 {
+            self.check_atomic_limit(path, 0)?;
+        }
+
+        let is_refresh = flags & flag::REFRESH != 0;
+        let value = if is_refresh { old.value } else { StoredValue::Inline(change.value) };
+        let created_index = old.node.created_index;
+        let node = Node { created_index, ..self.new_node(change.ttl_s, old.node.kind) };
+        Ok(self.mutation(action, flags, path, StoredNode { node, value }, Some(old)))
+    }
+
+    fn delete(&self, change: &Change<'a>) -> Result<Mutation, OpError> {
+        let Change { action, flags, path, .. } = *change;
+        let old = self.nodes.find(path, self.meter)?;
+        if old.node.is_dir()
+            && (action != Action::Delete || flags & (flag::DIR | flag::RECURSIVE) == 0)
+        {
+            return Err((code::NOT_A_FILE, path.to_vec()));
+        }
+        if flags & flag::RECURSIVE == 0 && self.count_nodes(path) > 1 {
+            return Err((code::NOT_EMPTY, path.to_vec()));
+        }
+
+        self.check_atomic_limit(path, 0)?;
+        self.check_conditions(change, old)?;
+        Ok(self.deletion(action, path, old))
+    }
+
+    /// Counts a node and its descendants.
+    fn count_nodes(&self, path: &[u8]) -> u64 {
+        self.nodes.records.count_prefix(&path_to_key(path, self.meter), self.meter)
+    }
+
+    /// Fails if a directory with `added_count` more nodes is too large for one command to delete.
+    fn check_atomic_limit(&self, path: &[u8], added_count: usize) -> Result<(), OpError> {
+        if self.ctx.limits.is_exceeded_by(|| self.count_nodes(path) + added_count as u64) {
+            let cause = [path, b" has more keys than --max-atomic-records allows"].concat();
+            return Err((code::NOT_EMPTY, cause));
+        }
+        Ok(())
+    }
+
+    /// Checks the conditions `prevValue` and `prevIndex`.
+    fn check_conditions(&self, change: &Change<'_>, old: StoredNode<'a>) -> Result<(), OpError> {
+        let mut mismatches = Vec::new();
+        if !change.prev_value.is_empty() {
+            let key = path_to_key(change.path, self.meter);
+            let value = self.nodes.load(&key, old, self.access).value;
+            if change.prev_value != value {
+                mismatches.push([b"[", change.prev_value, b" != ", value, b"]"].concat());
+            }
+        }
+
+        let index = old.node.modified_index;
+        if change.prev_index != 0 && change.prev_index != index {
+            mismatches.push(format!("[{} != {index}]", change.prev_index).into_bytes());
+        }
+        if mismatches.is_empty() {
+            Ok(())
+        } else {
+            Err((code::TEST_FAILED, mismatches.join(&b' ')))
+        }
+    }
+
+    fn deletion(&self, action: Action, path: &[u8], old: StoredNode<'a>) -> Mutation {
+        let kind = if old.node.is_dir() { NodeKind::Dir } else { NodeKind::Deleted };
+        let node = Node { created_index: old.node.created_index, ..self.new_node(None, kind) };
+        self.mutation(
+            action,
+            0,
+            path,
+            StoredNode { node, value: StoredValue::default() },
+            Some(old),
+        )
+    }
+
+    fn mutation(
+        &self,
         action: Action,
         flags: u8,
         path: &[u8],
-        node: &Node<'_>,
-        old_node: Option<&Node<'_>>,
+        new: StoredNode<'a>,
+        old: Option<StoredNode<'a>>,
     ) -> Mutation {
         let flags = flags & flag::REFRESH;
-        let mut event = Vec::new();
-        let mut record = Vec::new();
-        Event::begin(&mut event, action, flags, now.0);
-        Event::put_node(&mut event, path, node);
-        old_node.into_iter().for_each(|old_node| Event::put_node(&mut event, path, old_node));
+        let key = path_to_key(path, self.meter);
+        let encode_event = |has_values: bool| {
+            let mut event = Vec::new();
+            Event::begin(&mut event, action, flags, self.ctx.ticks.0);
+            for stored in std::iter::once(new).chain(old) {
+                let load = || self.nodes.load(&key, stored, self.access);
+                Event::put_node(&mut event, path, &if has_values { load() } else { stored.node });
+            }
+            event
+        };
+
+        // No watch receives a refresh, so the history does not need its values.
+        let omits_values = flags != 0 && self.ctx.level >= METER_LEVEL;
         let is_deletion =
             matches!(action, Action::Delete | Action::CompareAndDelete | Action::Expire);
-        node.encode(&mut record);
+        let write = (!is_deletion).then(|| NodeWrite {
+            node: new.node,
+            value: match new.value {
+                StoredValue::Inline(value) => Some(value.to_vec()),
+                StoredValue::Large(_) => None,
+            },
+            old_expires_at: old.map_or(0, |old| old.node.expires_at),
+            old_large_value: old.and_then(|old| old.value.large()),
+            is_new: old.is_none(),
+        });
+
         Mutation {
             path: path.to_vec(),
-            event,
-            node: (!is_deletion).then_some((record, node.expires_at)),
-            old_expires_at: old_node.map_or(0, |old_node| old_node.expires_at),
-            notification: (flags == 0).then_some(is_deletion && node.is_dir()),
+            event: encode_event(!omits_values),
+            reply_event: (omits_values && self.needs_reply).then(|| encode_event(true)),
+            write,
+            notification: (flags == 0).then_some(is_deletion && new.node.is_dir()),
         }
     }
 }
 
 impl V2 {
+    fn planner<'a>(
+        &'a mut self,
+        ctx: &'a ApplyContext,
+        effects: &Effects,
+        meter: &'a Meter,
+    ) -> Planner<'a> {
+        let access = self.tables[NODES].required(meter);
+        let needs_reply = effects.needs_reply();
+        Planner { ctx, nodes: self.nodes(), next_index: self.index + 1, needs_reply, access, meter }
+    }
+
     pub(super) fn apply_change(
         &mut self,
         ctx: &ApplyContext,
         change: &Change<'_>,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> Result<(), OpError> {
-        let is_in_order = change.flags & flag::IN_ORDER != 0;
-        if change.path.is_empty() && !is_in_order && change.action != Action::CompareAndDelete {
-            return Err((code::READ_ONLY, b"/".to_vec()));
-        }
-        let mutation = match change.action {
-            Action::Create | Action::Set => self.create(ctx, change)?,
-            Action::Update | Action::CompareAndSwap => self.update(ctx, change)?,
-            _ => self.delete(ctx, change)?,
-        };
-        self.commit(mutation, effects);
+        let mutation = self.planner(ctx, effects, meter).plan(change)?;
+        self.commit(ctx, mutation, effects, meter);
         Ok(())
-    }
-
-    /// Builds a node whose created and modified indexes are the realm's next index. It expires
-    /// after `ttl_s` seconds, if that is given.
-    fn new_node<'a>(
-        &self,
-        ctx: &ApplyContext,
-        ttl_s: Option<u64>,
-        kind: NodeKind,
-        value: &'a [u8],
-    ) -> Node<'a> {
-        let next_index = self.index + 1;
-        let node = Node {
-            kind,
-            created_index: next_index,
-            modified_index: next_index,
-            expires_at: 0,
-            expires_ms: 0,
-            value,
-        };
-        let Some(ttl_s) = ttl_s.map(|ttl_s| ttl_s.min(TTL_MAX_S)) else { return node };
-        let expires_at = ctx.ticks.0.saturating_add(ttl_s * 1_000_000_000).max(1);
-        Node { expires_at, expires_ms: ctx.wall_ms + ttl_s * 1000, ..node }
-    }
-
-    fn create(&mut self, ctx: &ApplyContext, change: &Change<'_>) -> Result<Mutation, OpError> {
-        let Change { action, flags, .. } = *change;
-        let mut path = change.path.to_vec();
-        if flags & flag::IN_ORDER != 0 {
-            path.extend_from_slice(format!("/{:020}", self.index + 1).as_bytes());
-        }
-        let old_node = match self.find(&path) {
-            Ok(_) if action == Action::Create => return Err((code::EXISTS, path)),
-            Ok(node) if node.is_dir() => return Err((code::NOT_A_FILE, path)),
-            Ok(node) => Some(node),
-            Err((code::NOT_FOUND, _)) if flags & flag::REFRESH == 0 => None,
-            Err(error) => return Err(error),
-        };
-        let has_ttl =
-            |path: &&[u8]| self.node(&path_to_key(path)).is_some_and(|node| node.expires_at > 0);
-        if ctx.limits.atomic_records_max > 0
-            && old_node.is_none()
-            && let Some(dir) = path_prefixes(&path).find(has_ttl)
-        {
-            self.check_atomic_limit(ctx, dir, path_prefixes(&path[dir.len()..]).count())?;
-        }
-        let refreshed_node = old_node.filter(|_| flags & flag::REFRESH != 0);
-        let is_dir = flags & flag::DIR != 0;
-        let (kind, value) =
-            if is_dir { (NodeKind::Dir, &[][..]) } else { (NodeKind::File, change.value) };
-        let node = self.new_node(
-            ctx,
-            change.ttl_s,
-            kind,
-            refreshed_node.filter(|_| !is_dir).map_or(value, |old_node| old_node.value),
-        );
-        let mutation = Mutation::new(ctx.ticks, action, flags, &path, &node, old_node.as_ref());
-        let mut parent_record = Vec::new();
-        self.new_node(ctx, None, NodeKind::Dir, &[]).encode(&mut parent_record);
-        for key in path_prefixes(&path).filter(|prefix| prefix.len() < path.len()).map(path_to_key)
-        {
-            if !self.tables[NODES].contains(&key) {
-                self.tables[NODES].put(table_key(&key), &parent_record);
-            }
-        }
-        Ok(mutation)
-    }
-
-    fn update(&self, ctx: &ApplyContext, change: &Change<'_>) -> Result<Mutation, OpError> {
-        let Change { action, flags, path, .. } = *change;
-        let old_node = self.find(path)?;
-        if old_node.is_dir() && (action == Action::CompareAndSwap || !change.value.is_empty()) {
-            return Err((code::NOT_A_FILE, path.to_vec()));
-        }
-        check_conditions(change, &old_node)?;
-        if change.ttl_s.is_some() && old_node.expires_at == 0 {
-            self.check_atomic_limit(ctx, path, 0)?;
-        }
-        let value = if flags & flag::REFRESH != 0 { old_node.value } else { change.value };
-        let node = Node {
-            created_index: old_node.created_index,
-            ..self.new_node(ctx, change.ttl_s, old_node.kind, value)
-        };
-        Ok(Mutation::new(ctx.ticks, action, flags, path, &node, Some(&old_node)))
-    }
-
-    fn delete(&self, ctx: &ApplyContext, change: &Change<'_>) -> Result<Mutation, OpError> {
-        let Change { action, flags, path, .. } = *change;
-        let old_node = self.find(path)?;
-        if old_node.is_dir()
-            && (action != Action::Delete || flags & (flag::DIR | flag::RECURSIVE) == 0)
-        {
-            return Err((code::NOT_A_FILE, path.to_vec()));
-        }
-        if flags & flag::RECURSIVE == 0
-            && self.tables[NODES].scan_prefix(&path_to_key(path)).nth(1).is_some()
-        {
-            return Err((code::NOT_EMPTY, path.to_vec()));
-        }
-        self.check_atomic_limit(ctx, path, 0)?;
-        check_conditions(change, &old_node)?;
-        Ok(self.deletion(ctx, action, path, &old_node))
-    }
-
-    /// Fails if a directory with `added_count` more nodes is too large for one command to delete.
-    fn check_atomic_limit(
-        &self,
-        ctx: &ApplyContext,
-        path: &[u8],
-        added_count: usize,
-    ) -> Result<(), OpError> {
-        match ctx.limits.is_exceeded_by(|| {
-            self.tables[NODES].count_prefix(&path_to_key(path)) + added_count as u64
-        }) {
-            true => Err((
-                code::NOT_EMPTY,
-                [path, b" has more keys than --max-atomic-records allows"].concat(),
-            )),
-            false => Ok(()),
-        }
-    }
-
-    fn deletion(
-        &self,
-        ctx: &ApplyContext,
-        action: Action,
-        path: &[u8],
-        old_node: &Node<'_>,
-    ) -> Mutation {
-        let kind = if old_node.is_dir() { NodeKind::Dir } else { NodeKind::Deleted };
-        let node =
-            Node { created_index: old_node.created_index, ..self.new_node(ctx, None, kind, &[]) };
-        Mutation::new(ctx.ticks, action, 0, path, &node, Some(old_node))
     }
 
     /// Deletes an expired node. `expiry` is the node's key in `EXPIRIES`. Does nothing if the TTL
     /// has changed since the expiry was proposed.
-    pub(super) fn expire(&mut self, ctx: &ApplyContext, expiry: &[u8], effects: &mut Effects) {
+    pub(super) fn expire(
+        &mut self,
+        ctx: &ApplyContext,
+        expiry: &[u8],
+        effects: &mut Effects,
+        meter: &Meter,
+    ) {
         let key = expiry.get(8..).unwrap_or_default();
-        let node = self.node(key).filter(|_| self.tables[EXPIRIES].contains(expiry));
-        let Some(mutation) =
-            node.map(|node| self.deletion(ctx, Action::Expire, &key_to_path(key), &node))
-        else {
+        let is_current = self.tables[EXPIRIES].contains(expiry, meter);
+        let planner = self.planner(ctx, effects, meter);
+        let Some(stored) = planner.nodes.get(key, meter).filter(|_| is_current) else {
             return reply::write_status(&mut effects.reply, Status::Ok, self.index);
         };
+
+        let mutation = planner.deletion(Action::Expire, &key_to_path(key, meter), stored);
         self.count_action(Action::Expire, false);
-        self.commit(mutation, effects);
+        self.commit(ctx, mutation, effects, meter);
     }
 
-    fn commit(&mut self, mutation: Mutation, effects: &mut Effects) {
-        let key = path_to_key(&mutation.path);
-        match mutation.node {
-            Some((node, expires_at)) => {
-                self.tables[EXPIRIES].remove(&expiry_key(mutation.old_expires_at, &key));
-                if expires_at > 0 {
-                    let expiry = expiry_key(expires_at, &key);
-                    self.tables[EXPIRIES].put(table_key(&expiry), &[]);
-                    self.expiry_cursor = expiry.min(std::mem::take(&mut self.expiry_cursor));
-                }
-                self.tables[NODES].put(table_key(&key), &node);
-            }
-            None => self.removal_prefix = Some(key),
-        }
+    fn commit(
+        &mut self,
+        ctx: &ApplyContext,
+        mutation: Mutation,
+        effects: &mut Effects,
+        meter: &Meter,
+    ) {
         self.index += 1;
-        let events = &mut self.tables[EVENTS];
-        events.put(&self.index.to_be_bytes(), &mutation.event);
-        while events.len() > EVENTS_MAX || events.len() > 1 && events.size_bytes() > EVENT_BYTES_MAX
-        {
-            let oldest_key =
-                events.first_from(&[]).map(|(key, _)| key.to_vec()).unwrap_or_default();
-            events.remove(&oldest_key);
+        match &mutation.write {
+            Some(write) => self.write_node(ctx, &mutation.path, write, meter),
+            None => self.removal_prefix = Some(path_to_key(&mutation.path, meter)),
         }
+        self.add_event(&mutation.event, meter);
+
         if effects.needs_reply() {
+            let event = mutation.reply_event.as_ref().unwrap_or(&mutation.event);
             let start = reply::begin(&mut effects.reply);
-            effects.reply.extend_from_slice(&mutation.event);
+            effects.reply.extend_from_slice(event);
             reply::finish(&mut effects.reply, start, Status::Ok, 0, self.index);
         }
         if let Some(is_dir_deleted) = mutation.notification {
             effects.changes.push(u8::from(is_dir_deleted));
             effects.changes.extend_from_slice(&mutation.path);
+        }
+    }
+
+    fn write_node(&mut self, ctx: &ApplyContext, path: &[u8], write: &NodeWrite, meter: &Meter) {
+        let NodeWrite { node, old_expires_at, old_large_value, .. } = *write;
+        if write.is_new {
+            self.create_ancestors(path, meter);
+        }
+
+        let key = path_to_key(path, meter);
+        self.tables[EXPIRIES].remove(&expiry_key(old_expires_at, &key), meter);
+        if node.expires_at > 0 {
+            let expiry = expiry_key(node.expires_at, &key);
+            self.tables[EXPIRIES].put(table_key(&expiry), &[], meter);
+            self.expiry_cursor = expiry.min(std::mem::take(&mut self.expiry_cursor));
+            self.next_expiry = self.next_expiry.min(Nanos(node.expires_at));
+        }
+
+        let may_split = ctx.level >= METER_LEVEL;
+        let values = &mut self.tables[VALUES];
+        let value = match &write.value {
+            Some(value) => {
+                values.store_value(table_key(&key), value, old_large_value, may_split, meter)
+            }
+            None => StoredValue::Large(old_large_value.expect("only a large value is kept")),
+        };
+        self.tables[NODES].put(table_key(&key), &StoredNode { node, value }.encode(), meter);
+    }
+
+    fn create_ancestors(&mut self, path: &[u8], meter: &Meter) {
+        let dir = Node { created_index: self.index, modified_index: self.index, ..Node::ROOT };
+        let record = StoredNode { node: dir, value: StoredValue::default() }.encode();
+
+        for ancestor in path_prefixes(path).filter(|prefix| prefix.len() < path.len()) {
+            let key = path_to_key(ancestor, meter);
+            if !self.tables[NODES].contains(&key, meter) {
+                self.tables[NODES].put(table_key(&key), &record, meter);
+            }
+        }
+    }
+
+    fn add_event(&mut self, event: &[u8], meter: &Meter) {
+        let events = &mut self.tables[EVENTS];
+        events.put(&self.index.to_be_bytes(), event, meter);
+
+        while events.len() > EVENTS_MAX || events.len() > 1 && events.size_bytes() > EVENT_BYTES_MAX
+        {
+            let oldest_key = events.first_from(&[], meter).map(|(key, _)| key.to_vec());
+            events.remove(&oldest_key.unwrap_or_default(), meter);
         }
     }
 }

@@ -212,6 +212,9 @@ pub struct Node<'a> {
 }
 
 impl<'a> Node<'a> {
+    /// The size of the encoding without the value.
+    pub const HEADER_BYTES: usize = 33;
+
     pub const ROOT: Node<'static> = Node {
         kind: NodeKind::Dir,
         created_index: 0,
@@ -230,12 +233,17 @@ impl<'a> Node<'a> {
     }
 
     pub fn decode(bytes: &'a [u8]) -> Option<Node<'a>> {
-        let (header, value) = bytes.split_first_chunk::<33>()?;
+        let (header, value) = bytes.split_first_chunk::<{ Node::HEADER_BYTES }>()?;
         let kind =
             *[NodeKind::File, NodeKind::Dir, NodeKind::Deleted].get(usize::from(header[0]))?;
         let [created_index, modified_index, expires_at, expires_ms] =
             [1, 9, 17, 25].map(|offset| read_u64(header, offset));
         Some(Node { kind, created_index, modified_index, expires_at, expires_ms, value })
+    }
+
+    pub fn with_value(self, value: &[u8]) -> Node<'_> {
+        let Node { kind, created_index, modified_index, expires_at, expires_ms, .. } = self;
+        Node { kind, created_index, modified_index, expires_at, expires_ms, value }
     }
 
     pub fn is_dir(&self) -> bool {
@@ -257,6 +265,9 @@ pub struct Event<'a> {
 }
 
 impl<'a> Event<'a> {
+    /// The bytes that `put_node` appends besides the path and the value.
+    pub const NODE_OVERHEAD_BYTES: usize = 8 + Node::HEADER_BYTES;
+
     pub fn begin(out: &mut Vec<u8>, action: Action, flags: u8, now: u64) {
         out.extend_from_slice(&[action as u8, flags]);
         out.extend_from_slice(&now.to_le_bytes());
@@ -264,7 +275,7 @@ impl<'a> Event<'a> {
 
     pub fn put_node(out: &mut Vec<u8>, path: &[u8], node: &Node<'_>) {
         out.extend_from_slice(&(path.len() as u32).to_le_bytes());
-        out.extend_from_slice(&(node.value.len() as u32 + 33).to_le_bytes());
+        out.extend_from_slice(&((Node::HEADER_BYTES + node.value.len()) as u32).to_le_bytes());
         out.extend_from_slice(path);
         node.encode(out);
     }

@@ -1,9 +1,11 @@
-use quorate_api::testing::{apply_all_turns, command, due_commands};
-use quorate_api::{ApplyContext, Effects, LeaderTasks, Progress, QueryBudget, Realm};
+use quorate_api::level::METER_LEVEL;
+use quorate_api::testing::{command, due_commands};
+use quorate_api::{ApplyContext, Effects, LeaderTasks, Meter, Progress, Realm};
 use quorate_base::Nanos;
+use quorate_base::work::TURN_BUDGET;
 
 use super::ops::{Action, Change, Event, Query, QueryKind, code, flag, kind, reply_flag};
-use super::{EVENTS_MAX, V2};
+use super::{EVENTS_MAX, NodesView, V2, VALUES};
 use crate::decode_reply;
 
 const SECOND: u64 = 1_000_000_000;
@@ -40,7 +42,9 @@ fn run(realm: &mut V2, ticks: u64, kind: u8, payload: &[u8]) -> (Response, Vec<u
     let ctx = ApplyContext { ticks: Nanos(ticks), ..ApplyContext::default() };
     let mut effects = Effects::new(true);
     let mut turns = 1;
-    while realm.apply(&ctx, &command(kind, payload), &mut effects) == Progress::Pending {
+    let mut meter = Meter::for_turn(TURN_BUDGET);
+    while realm.apply(&ctx, &command(kind, payload), &mut effects, &meter) == Progress::Pending {
+        meter.begin_turn(TURN_BUDGET);
         assert!(realm.is_partially_applied());
         turns += 1;
     }
@@ -69,12 +73,11 @@ fn set(realm: &mut V2, path: &str) {
 fn run_query(realm: &V2, kind: QueryKind, flags: u8, path: &str, wait_index: u64) -> Response {
     let mut query = Vec::new();
     let mut out = Vec::new();
-    let mut budget = QueryBudget::default();
+    let mut resume = None;
+    let meter = Meter::for_turn(0);
     Query { kind, flags, path: path.as_bytes(), wait_index, live_index: 0 }.encode(&mut query);
     // Visit one node per turn, to test resuming at every position.
-    while realm.execute_query(&query, &mut budget, &mut out) == Progress::Pending {
-        budget.visits = 1;
-    }
+    while realm.execute_query(&query, &mut resume, &mut out, &meter) == Ok(Progress::Pending) {}
     decode_response(&out)
 }
 
@@ -107,7 +110,7 @@ fn lists_omit_hidden_nodes_and_recurse_on_request() {
 #[test]
 fn nodes_expire_on_time_and_once() {
     let mut realm = V2::default();
-    realm.on_become_leader(Nanos(0));
+    realm.on_become_leader(Nanos(0), &Meter::unlimited());
     for (path, ttl_s) in [("/late", 9), ("/soon", 2), ("/kept", 2)] {
         run_change(&mut realm, &Change { ttl_s: Some(ttl_s), ..change(Action::Set, 0, path, "v") });
     }
@@ -129,34 +132,63 @@ fn nodes_expire_on_time_and_once() {
         run_query(&realm, QueryKind::Node, flag::AFTER_CLOCK, "/late", 0),
         event(Action::Get, &["/late"])
     );
-    realm.on_become_leader(Nanos(0));
+    realm.on_become_leader(Nanos(0), &Meter::unlimited());
     assert_eq!(realm.next_deadline(), Nanos(2 * SECOND), "a new leader proposes all");
 }
 
 #[test]
 fn a_large_directory_is_deleted_in_slices_as_one_change() {
     let mut realm = V2::default();
-    (0..1000).for_each(|n| set(&mut realm, &format!("/d/{n}")));
+    (0..2000).for_each(|n| set(&mut realm, &format!("/d/{n}")));
     set(&mut realm, "/d-");
     let (response, ..) = run_change(&mut realm, &change(Action::Delete, flag::DIR, "/d", ""));
     assert_eq!(response, Response::Error(code::NOT_EMPTY, "/d".into()));
     let (response, changes, turns) =
         run_change(&mut realm, &change(Action::Delete, flag::RECURSIVE, "/d", ""));
     assert_eq!((response, &changes[..]), (event(Action::Delete, &["/d", "/d"]), &b"\x01/d"[..]));
-    assert_eq!((turns, realm.index(), realm.tables()[super::NODES].len()), (3, 1002, 1));
+    assert_eq!((realm.index(), realm.tables()[super::NODES].len()), (2002, 1));
+    assert!(turns > 1);
 }
 
 #[test]
-fn a_removal_reports_the_work_of_its_last_turn() {
+fn a_refresh_does_not_rewrite_a_large_value() {
+    let value = "v".repeat(100_000);
     let mut realm = V2::default();
-    (0..300).for_each(|n| set(&mut realm, &format!("/d/{n}")));
-    let [file_work, directory_work] = ["/d/0", "/d"].map(|path| {
+    let mut apply = |level, change: Change<'_>| {
         let mut payload = Vec::new();
-        change(Action::Delete, flag::RECURSIVE, path, "").encode(&mut payload);
-        apply_all_turns(&mut realm, ApplyContext::default(), command(kind::CHANGE, &payload)).0.work
-    });
-    assert_eq!(file_work, 0);
-    assert!(directory_work > quorate_base::work::TURN_BUDGET / 2, "{directory_work}");
+        change.encode(&mut payload);
+        let ctx = ApplyContext { level, ..ApplyContext::default() };
+        let meter = Meter::unlimited();
+        let mut effects = Effects::new(true);
+        _ = realm.apply(&ctx, &command(kind::CHANGE, &payload), &mut effects, &meter);
+
+        let event = Event::decode(decode_reply(&effects.reply).body).unwrap();
+        assert_eq!(event.nodes().last().unwrap().1.value, value.as_bytes());
+        (meter.cost().changed_bytes, realm.tables()[VALUES.position()].len())
+    };
+    let refresh = |action| Change { ttl_s: Some(9), ..change(action, flag::REFRESH, "/a", "") };
+
+    assert_eq!(apply(METER_LEVEL - 1, change(Action::Set, 0, "/a", &value)).1, 0);
+    assert_eq!(apply(METER_LEVEL, refresh(Action::Update)).1, 1, "the old record is split once");
+    for action in [Action::Update, Action::Set] {
+        assert!(apply(METER_LEVEL, refresh(action)).0 < 1_000);
+    }
+
+    let deletion = change(Action::CompareAndDelete, 0, "/a", "");
+    assert_eq!(apply(METER_LEVEL, Change { prev_value: value.as_bytes(), ..deletion }).1, 0);
+}
+
+#[test]
+fn a_view_lists_the_nodes_of_its_moment() {
+    let mut realm = V2::default();
+    set(&mut realm, "/d/a");
+    let view = NodesView::new(&realm);
+    set(&mut realm, "/d/b");
+
+    let query =
+        Query { kind: QueryKind::Node, flags: 0, path: b"/d", wait_index: 0, live_index: 0 };
+    let reply = view.list(&query, &Meter::unlimited()).unwrap();
+    assert_eq!(decode_response(&reply), event(Action::Get, &["/d", "/d/a"]));
 }
 
 #[test]
@@ -182,7 +214,7 @@ fn a_thousand_events_are_kept() {
         .iter_mut()
         .zip(realm.tables())
         .for_each(|(to, from)| *to = from.view());
-    loaded_realm.rebuild().unwrap();
+    loaded_realm.rebuild(&Meter::unlimited()).unwrap();
     assert_eq!(loaded_realm.index(), EVENTS_MAX + 5);
 }
 
