@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use quorate_api::Machine;
+use quorate_api::{Machine, Meter};
 use quorate_base::ClusterId;
 use quorate_cli::Registry;
 use quorate_cli::import::create_data_dir;
@@ -195,20 +195,21 @@ fn import_database<S: Source>(
     cluster: ClusterId,
 ) -> Result<(Kv, ImportStats), Error> {
     let mut secret = SecretDeriver::new(cluster);
+    let meter = Meter::unlimited();
     let mut import = KvImporter::default();
     let mut last_revision = 1;
 
     let leases = snapshot::read_leases(database)?;
     let users = snapshot::read_users(database)?;
     let mut stats = ImportStats { changes: 0, leases: leases.len(), users: users.users.len() };
-    leases.into_iter().for_each(|(id, ttl_s)| import.add_lease(id, ttl_s));
+    leases.into_iter().for_each(|(id, ttl_s)| import.add_lease(id, ttl_s, &meter));
 
     if let Some(mut changes) = database.bucket(records::KEY)? {
         while let Some(change) = changes.next_record(Change::decode)? {
             last_revision = last_revision.max(change.revision.main);
             if !change.key.is_empty() {
                 secret.update(change.key, change.value);
-                import.add_change(&snapshot::to_key_change(&change)).map_err(|_| {
+                import.add_change(&snapshot::to_key_change(&change), &meter).map_err(|_| {
                     Error::TooLong(format!("the key of revision {}", change.revision.main))
                 })?;
                 stats.changes += 1;
@@ -218,7 +219,7 @@ fn import_database<S: Source>(
 
     users.users.iter().for_each(|(name, hash, _)| secret.update(name, hash));
     import
-        .set_auth(users, secret.finish())
+        .set_auth(users, secret.finish(), &meter)
         .map_err(|_| Error::TooLong("the name of a user or role".into()))?;
 
     let compact_revision = if revision_bump > 0 {
@@ -226,5 +227,5 @@ fn import_database<S: Source>(
     } else {
         snapshot::read_compact_revision(database)?
     };
-    Ok((import.finish(last_revision + revision_bump, compact_revision), stats))
+    Ok((import.finish(last_revision + revision_bump, compact_revision, &meter), stats))
 }

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use quorate_base::channel::ChannelWaker;
 use quorate_base::keys::{ConfigError, config_error};
+use quorate_base::meter::{CancelFlag, Meter};
 use quorate_base::{Nanos, host_of};
 use quorate_checkpoint::DiskReservation;
 use quorate_etcd::exchange::MoverChannels;
@@ -58,7 +59,8 @@ pub fn set_up(node: &mut NodeSetup<'_>) -> Result<Option<Arc<Mailbox>>, StartErr
     let mover_mailbox = mailbox.clone();
     let run = move || {
         let create_spool = Box::new(create_spool);
-        let services = Services { user, random: runtime::random, create_spool };
+        let new_meter = || Meter::for_job(usize::MAX, CancelFlag::default());
+        let services = Services { user, random: runtime::random, new_meter, create_spool };
         let mover = Mover::new(config.source.clone(), services, channels.clone(), mover_mailbox);
         let (dial_sender, dial_results) = mpsc::channel();
         let links = BTreeMap::new();

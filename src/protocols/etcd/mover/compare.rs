@@ -86,7 +86,7 @@ async fn compare_sample(
     request: &[u8],
     local_response: &[u8],
 ) -> Option<Option<Value>> {
-    let mut request: RangeRequest = decode_untrusted(request).ok()?;
+    let mut request: RangeRequest = decode_untrusted(request, &shared.new_meter()).ok()?;
     if request.revision as i64 <= 0 {
         request.revision = header_revision(local_response);
     }

@@ -61,14 +61,16 @@ async fn compare(
     };
 
     let mut hasher = DefaultHasher::new();
-    let mut cursor = view.walk_after(start).map_err(|_| Error::UnreadableHistory)?;
+    let cursor = view.walk_after(start, &shared.new_meter());
+    let mut cursor = cursor.map_err(|_| Error::UnreadableHistory)?;
     let mut is_past_end = false;
     loop {
-        let is_done =
-            view.walk(&mut cursor, &mut 1024, |change| match change.revision.0 > last_revision {
+        let is_done = view.walk(&mut cursor, 1024, &shared.new_meter(), |change| {
+            match change.revision.0 > last_revision {
                 true => is_past_end = true,
                 false => add_change(&mut hasher, change),
-            });
+            }
+        });
 
         if is_done.map_err(|_| Error::UnreadableHistory)? || is_past_end {
             return Ok(hasher.finish() == etcd_hash);

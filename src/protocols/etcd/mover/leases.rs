@@ -12,7 +12,7 @@ use quorate_codecs::protobuf::Message;
 use quorate_kv::ReadView;
 use quorate_kv::move_state::MoveOp;
 
-use crate::mover::error::Result;
+use crate::mover::error::{Error, Result};
 use crate::mover::ms;
 use crate::mover::shared::{Shared, join_all};
 use crate::mover::source::CALL_TIMEOUT;
@@ -36,6 +36,12 @@ pub async fn list(shared: &Shared, member: usize) -> Result<BTreeSet<u64>> {
         .collect())
 }
 
+fn local_ids(shared: &Shared, view: &ReadView) -> Result<impl Iterator<Item = u64> + use<>> {
+    let leases = view.leases(&shared.new_meter());
+    let leases = leases.map_err(|error| Error::Unreadable(error.to_string()))?;
+    Ok(leases.into_iter().map(|(lease, _)| lease))
+}
+
 /// Sets the TTLs of leases in the local copy. Each pair holds a lease id and a TTL in seconds, and
 /// a TTL of 0 removes the lease.
 pub async fn commit(shared: &Shared, leases: &[(u64, u64)]) -> Result<()> {
@@ -54,7 +60,7 @@ pub async fn copy(shared: &Shared, member: usize) -> Result<BTreeSet<u64>> {
         None => {
             // Wait for any commands of a failed attempt that are still in flight.
             shared.commit(&MoveOp::GetState).await?;
-            shared.read_view().await?.leases().map(|(lease, _)| lease).collect()
+            local_ids(shared, &*shared.read_view().await?)?.collect()
         }
     };
 
@@ -91,11 +97,12 @@ pub async fn create_missing(shared: &Shared) -> Result<()> {
         let _ = copy(shared, member).await; // Ignore errors, so that the move can end without etcd.
     }
     let view = shared.read_view().await?;
-    let attached_leases = std::iter::successors(view.next_attached_lease(0), |lease| {
-        view.next_attached_lease(*lease)
-    });
-    let missing_leases =
-        attached_leases.filter(|lease| !view.has_lease(*lease)).map(|lease| (lease, ENDED_TTL_S));
+    let meter = shared.new_meter();
+    let next_lease = |lease: &u64| view.next_attached_lease(*lease, &meter);
+    let attached_leases = std::iter::successors(next_lease(&0), next_lease);
+    let missing_leases = attached_leases
+        .filter(|lease| !view.has_lease(*lease, &meter))
+        .map(|lease| (lease, ENDED_TTL_S));
     commit(shared, &missing_leases.collect::<Vec<_>>()).await
 }
 
@@ -216,8 +223,8 @@ pub async fn grant(
     };
     let missing_leases: BTreeSet<u64> = leases.filter(is_missing).collect();
     let grant = async |lease: &u64| {
-        let request =
-            LeaseGrantRequest { id: *lease, ttl: view.ttl_s(*lease).unwrap_or(ENDED_TTL_S) };
+        let ttl = view.ttl_s(*lease, &shared.new_meter()).unwrap_or(ENDED_TTL_S);
+        let request = LeaseGrantRequest { id: *lease, ttl };
         let result = shared.call(member, rpc::LEASE_GRANT, &request).await;
         result.or_else(|error| error.ignore("lease already exists"))?;
         shared
@@ -254,7 +261,9 @@ pub async fn sync_to_source(shared: &Shared, member: usize, view: &ReadView) -> 
         shared.leader.borrow_mut().lease_renewals.get_or_insert_default().remove(lease);
         Ok(())
     };
-    call_for_each(&find_leases(shared, |lease, _| !view.has_lease(lease)), revoke).await?;
+    let meter = shared.new_meter();
+    call_for_each(&find_leases(shared, |lease, _| !view.has_lease(lease, &meter)), revoke).await?;
+
     // A lease without keys may have expired on etcd while the mover was disconnected. Forget such a
     // lease, so that it is granted again.
     shared
@@ -263,5 +272,5 @@ pub async fn sync_to_source(shared: &Shared, member: usize, view: &ReadView) -> 
         .lease_renewals
         .get_or_insert_default()
         .retain(|_, renew_at| *renew_at != Nanos::MAX);
-    grant(shared, member, view, view.leases().map(|(lease, _)| lease)).await
+    grant(shared, member, view, local_ids(shared, view)?).await
 }

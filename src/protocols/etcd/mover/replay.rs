@@ -10,6 +10,7 @@
 
 use std::ops::RangeInclusive;
 
+use quorate_api::Meter;
 use quorate_codecs::etcd::{RequestOp, TxnRequest};
 use quorate_codecs::protobuf::{put_field, put_message};
 use quorate_kv::ops::{Compare, CompareOp, Delete, Node, Op, Put, RangeParams, Step, Target, Txn};
@@ -22,6 +23,8 @@ use crate::mover::translate::encode_request;
 const STEPS_PER_LEVEL: usize = 30;
 /// etcd's default limit on the size of a request, minus a safety margin.
 const BYTES_MAX: usize = (3 << 19) - (1 << 10);
+/// The memory for the steps of one revision. One small request can delete any number of keys.
+const STEP_BYTES_MAX: usize = 8 << 20;
 /// The limits for joining revisions into one request: the number of revisions, the steps per
 /// revision, and the total size. They are low because etcd logs and checks the whole request once
 /// for each of its revisions.
@@ -76,7 +79,9 @@ impl OrderGuards {
                 Step::Put(put) => {
                     self.last_put = Some(KeyRevision { key: put.key.clone(), revision: number })
                 }
-                Step::Delete(delete) => drop(self.last_put.take_if(|put| put.key == delete.key)),
+                Step::Delete(delete) => {
+                    drop(self.last_put.take_if(|put| is_deleted_by(&put.key, delete)))
+                }
                 _ => {}
             }
         }
@@ -88,11 +93,29 @@ impl OrderGuards {
     }
 }
 
+fn is_deleted_by(key: &[u8], delete: &Delete) -> bool {
+    key == delete.key || (&delete.key[..]..&delete.end[..]).contains(&key)
+}
+
+fn step_bytes(step: &Step) -> usize {
+    let heap_bytes = match step {
+        Step::Put(put) => put.key.len() + put.value.len(),
+        Step::Delete(delete) => delete.key.len() + delete.end.len(),
+        _ => 0,
+    };
+    size_of::<Step>() + heap_bytes
+}
+
 /// The changes of one revision.
 #[derive(Default)]
 pub struct RevisionChanges {
     pub number: u64,
     steps: Vec<Step>,
+    /// The number of leading steps that `shrink` has merged, and the memory of the others.
+    merged_count: usize,
+    unmerged_bytes: usize,
+    /// Whether `shrink` has dropped steps, because no transaction could hold them.
+    is_oversized: bool,
     /// The first key that this revision changes, and that key's previous mod revision.
     first_key: KeyRevision,
     /// The create revision of the key that was deleted last.
@@ -193,6 +216,34 @@ impl RevisionChanges {
                 flags: 0,
             }),
         });
+        self.unmerged_bytes += self.steps.last().map_or(0, step_bytes);
+    }
+
+    /// Bounds the memory of a large revision whose changes are still being added.
+    pub fn shrink(&mut self, view: &ReadView, order_guards: &OrderGuards, meter: &Meter) {
+        if self.unmerged_bytes <= STEP_BYTES_MAX {
+            return;
+        }
+
+        // The guards for the next revision need the last step unmerged.
+        let last_step = self.steps.pop();
+        if !self.has_duplicate_key && !self.is_oversized {
+            let unmerged_steps = self.steps.split_off(self.merged_count);
+            self.steps.extend(merge_deletions(unmerged_steps, view, self.number - 1, meter));
+        }
+
+        self.is_oversized |= self.steps.iter().map(step_bytes).sum::<usize>() > STEP_BYTES_MAX;
+        if self.is_oversized {
+            let last_put = order_guards.last_put.as_ref();
+            self.steps.retain(|step| match (step, last_put) {
+                (Step::Delete(delete), Some(put)) => is_deleted_by(&put.key, delete),
+                _ => false,
+            });
+        }
+
+        self.merged_count = self.steps.len();
+        self.unmerged_bytes = 0;
+        self.steps.extend(last_step);
     }
 
     /// The leases that must exist on etcd before this revision is replayed.
@@ -203,8 +254,18 @@ impl RevisionChanges {
     }
 
     /// Builds the request for this revision. Reads the previous revision's guards from
-    /// `order_guards` and updates them for the next revision.
-    pub fn into_request(self, view: &ReadView, order_guards: &mut OrderGuards) -> ReplayRequest {
+    /// `order_guards` and updates them for the next revision. Returns `None` if `shrink` has
+    /// dropped steps that the request needs.
+    pub fn into_request(
+        self,
+        view: &ReadView,
+        order_guards: &mut OrderGuards,
+        meter: &Meter,
+    ) -> Option<ReplayRequest> {
+        if self.is_oversized && self.revoked_lease == 0 {
+            return None;
+        }
+
         let RevisionChanges {
             number, mut steps, first_key, revoked_lease, has_duplicate_key, ..
         } = self;
@@ -217,24 +278,26 @@ impl RevisionChanges {
             // etcd accepts a duplicate key only in separate nested transactions.
             steps = nest_steps(steps, 1, &mut nodes);
         } else if steps.len() > STEPS_PER_LEVEL {
-            steps = merge_deletions(steps, view, number - 1);
+            let unmerged_steps = steps.split_off(self.merged_count);
+            steps.extend(merge_deletions(unmerged_steps, view, number - 1, meter));
         }
         while steps.len() > STEPS_PER_LEVEL {
             steps = nest_steps(steps, STEPS_PER_LEVEL, &mut nodes);
         }
 
-        let is_small = nodes.len() == 1 && steps.len() <= JOINED_STEPS_MAX;
+        let is_small = !self.is_oversized && nodes.len() == 1 && steps.len() <= JOINED_STEPS_MAX;
         nodes[0].then = steps;
         let ((path, request), required_revision) = match encode_request(&Op::Txn(Txn { nodes })) {
             // The deletions exceed etcd's limit on the size of a request, so revoke the keys' lease
             // instead. A revocation has no compares, so it must wait until etcd has confirmed the
             // previous revision.
-            (_, bytes) if bytes.len() > BYTES_MAX && revoked_lease != 0 => {
+            (_, bytes) if (self.is_oversized || bytes.len() > BYTES_MAX) && revoked_lease != 0 => {
                 (encode_request(&Op::Revoke { lease: revoked_lease }), number - 1)
             }
             txn => (txn, required_revision),
         };
-        ReplayRequest { revisions: number..=number, path, request, required_revision, is_small }
+        let revisions = number..=number;
+        Some(ReplayRequest { revisions, path, request, required_revision, is_small })
     }
 }
 
@@ -252,7 +315,12 @@ fn nest_steps(steps: Vec<Step>, width: usize, nodes: &mut Vec<Node>) -> Vec<Step
 
 /// Replaces each long run of deletions in ascending key order with one range deletion, if that
 /// range contained no other key at `previous_revision`.
-fn merge_deletions(steps: Vec<Step>, view: &ReadView, previous_revision: u64) -> Vec<Step> {
+fn merge_deletions(
+    steps: Vec<Step>,
+    view: &ReadView,
+    previous_revision: u64,
+    meter: &Meter,
+) -> Vec<Step> {
     let mut put_keys: Vec<&[u8]> = steps
         .iter()
         .filter_map(|step| if let Step::Put(put) = step { Some(&put.key[..]) } else { None })
@@ -280,13 +348,7 @@ fn merge_deletions(steps: Vec<Step>, view: &ReadView, previous_revision: u64) ->
             .get(put_keys.partition_point(|put| **put < *key))
             .is_some_and(|put| **put < *end);
 
-        // Limit how many entries `count` may visit, because a range that contains other keys may be
-        // huge. A run whose range is unreadable is split too.
-        let mut visit_budget = 8 * run.len();
-        let params = RangeParams { revision: previous_revision, ..RangeParams::default() };
-        if !has_put
-            && view.count((&key, &end), &params, &mut visit_budget) == Ok((run.len() as u64, None))
-        {
+        if !has_put && has_key_count(view, (&key, &end), previous_revision, run.len(), meter) {
             merged_steps.push(Step::Delete(Delete { key, end, flags: 0 }));
         } else {
             let (first_half, second_half) = run.split_at(run.len() / 2);
@@ -294,4 +356,72 @@ fn merge_deletions(steps: Vec<Step>, view: &ReadView, previous_revision: u64) ->
         }
     }
     merged_steps
+}
+
+/// Whether a range had exactly `key_count` keys at `revision`. A range that contains other keys may
+/// be huge, so the answer is also false if the count takes too long, or if the range is unreadable.
+fn has_key_count(
+    view: &ReadView,
+    (key, end): (&[u8], &[u8]),
+    revision: u64,
+    key_count: usize,
+    meter: &Meter,
+) -> bool {
+    const STEP_RECORDS: usize = 256;
+    let params = RangeParams { revision, ..RangeParams::default() };
+
+    let mut from = key.to_vec();
+    let mut total = 0;
+    for _ in 0..key_count.div_ceil(8) {
+        let Ok((count, next_key)) = view.count((&from, end), &params, STEP_RECORDS, meter) else {
+            return false;
+        };
+
+        total += count as usize;
+        match next_key {
+            Some(next_key) if total <= key_count => from = next_key,
+            _ => return total == key_count,
+        }
+    }
+    false
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_kv::KvImporter;
+    use quorate_kv::ops::Record;
+
+    use super::*;
+
+    #[test]
+    fn a_huge_deletion_is_merged_while_it_is_collected() {
+        let meter = Meter::unlimited();
+        let key_of = |index: u32| [&index.to_be_bytes()[..], &[0; 15_000]].concat();
+        let mut importer = KvImporter::default();
+        for index in 0..1_200 {
+            let key = key_of(index);
+            let record = Record {
+                mod_revision: 2,
+                create_revision: 2,
+                version: 1,
+                ..Record::from_key(&key)
+            };
+            importer.add_change(&KeyChange::new((2, index), record), &meter).unwrap();
+        }
+        let view = importer.finish(2, 0, &meter).read_view();
+
+        let last_put = Some(KeyRevision { key: key_of(7), revision: 2 });
+        let mut guards = OrderGuards { last_put, last_deletion: None };
+        let mut revision = RevisionChanges::default();
+        for index in 0..1_200 {
+            let key = key_of(index);
+            let deletion = Record { mod_revision: 3, ..Record::from_key(&key) };
+            revision.add(&KeyChange::new((3, index), deletion));
+            revision.shrink(&view, &guards, &meter);
+            assert!(revision.steps.iter().map(step_bytes).sum::<usize>() < 9 << 20);
+        }
+
+        let replay = revision.into_request(&view, &mut guards, &meter).unwrap();
+        assert!(replay.request.len() < 200_000 && guards.last_put.is_none());
+    }
 }

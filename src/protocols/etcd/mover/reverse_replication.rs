@@ -170,8 +170,8 @@ impl ReverseReplicator<'_> {
         guards: &mut OrderGuards,
     ) -> Result<()> {
         let shared = self.shared;
-        let mut cursor =
-            view.walk_after(last_queued_revision).map_err(|_| Error::UnreadableHistory)?;
+        let cursor = view.walk_after(last_queued_revision, &shared.new_meter());
+        let mut cursor = cursor.map_err(|_| Error::UnreadableHistory)?;
         let mut next_revision = last_queued_revision + 1;
         let mut revisions = Vec::<RevisionChanges>::new();
         let mut is_done = false;
@@ -182,7 +182,8 @@ impl ReverseReplicator<'_> {
             || self.queue.borrow().len() < QUEUE_MAX && self.queued_bytes.get() < QUEUE_BYTES_MAX;
 
         while !is_done {
-            let step = view.walk(&mut cursor, &mut 256, |change| {
+            let meter = shared.new_meter();
+            let step = view.walk(&mut cursor, 256, &meter, |change| {
                 if revisions.last().is_none_or(|last| last.number != change.revision.0) {
                     revisions.push(RevisionChanges::default());
                 }
@@ -200,7 +201,9 @@ impl ReverseReplicator<'_> {
                 if revision.number != next_revision {
                     break;
                 }
-                let replay = revision.into_request(view, guards);
+                let replay = revision.into_request(view, guards, &meter).ok_or_else(|| {
+                    Error::Diverged(format!("revision {next_revision} is too large for etcd"))
+                })?;
                 let replicated_revision = shared.leader.borrow().replicated_revision.unwrap_or(0);
                 if !open_request
                     .as_mut()
@@ -212,6 +215,9 @@ impl ReverseReplicator<'_> {
                 next_revision += 1;
             }
 
+            if let Some(unfinished) = revisions.last_mut() {
+                unfinished.shrink(view, guards, &meter);
+            }
             if !is_done {
                 shared.yield_now().await;
             }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use futures_lite::future::or;
+use quorate_api::Meter;
 use quorate_base::Nanos;
 use quorate_frames::reply::{Reply, Status};
 use quorate_kv::ReadView;
@@ -34,6 +35,8 @@ pub struct Services {
     /// enabled.
     pub user: Option<(String, String)>,
     pub random: fn() -> u64,
+    /// Creates the meter for one step of the mover. The mover has its own thread, like a job.
+    pub new_meter: fn() -> Meter,
     /// Creates an empty temporary file.
     pub create_spool: Box<dyn Fn() -> io::Result<Box<dyn Spool>>>,
 }
@@ -216,6 +219,10 @@ impl Shared {
 
     pub fn move_state(&self) -> Ref<'_, MoveState> {
         self.move_state.borrow()
+    }
+
+    pub fn new_meter(&self) -> Meter {
+        (self.services.new_meter)()
     }
 
     pub fn random_bytes<const N: usize>(&self) -> [u8; N] {

@@ -225,7 +225,7 @@ fn choose_hashing_member(shared: &Shared, members: Vec<usize>, best_member: usiz
 async fn hash_view(shared: &Shared, view: Arc<ReadView>, revision: u64) -> Result<u32> {
     let mut hasher = ViewHasher::new(&view, revision, HASH_BYTES_MAX);
     loop {
-        match hasher.step(&view) {
+        match hasher.step(&view, &shared.new_meter()) {
             Err(error) => return Err(Error::Unreadable(error.to_string())),
             Ok(Some(hash)) => return Ok(hash),
             Ok(None) => shared.yield_now().await,

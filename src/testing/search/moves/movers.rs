@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use quorate_base::Nanos;
+use quorate_base::meter::Meter;
 use quorate_codecs::etcd::WatchResponse;
 use quorate_codecs::http2::{frame, parse_frame};
 use quorate_codecs::protobuf::fields;
@@ -175,6 +176,7 @@ impl Node {
         let services = Services {
             user: Some(("root".into(), super::requests::PASSWORD.into())),
             random: simulated::random,
+            new_meter: Meter::unlimited,
             create_spool,
         };
         let mailbox = Arc::new(Mailbox::new(|| {}));
