@@ -16,7 +16,7 @@
 //! | `services` | executes requests and builds their responses |
 //! | `respond` | writes responses as gRPC or plain HTTP |
 //! | `state` | the state of an edge, a connection and a call |
-//! | `passwords`, `metrics` | the password thread's queue, and the counters |
+//! | `jobs`, `metrics` | the work for worker threads, and the counters |
 //! | `realm` | sends writes and queries to the realms |
 //! | `codec` | parses requests and encodes responses |
 //! | `config`, `jwt` | configuration, constants and JSON Web Tokens |
@@ -50,7 +50,6 @@ pub use config::{
     CLIENT_LISTENER, CLIENT_PLAIN_LISTENER, Config, METRICS_LISTENER, METRICS_PLAIN_LISTENER,
     VERSION,
 };
-pub use jobs::{JobQueue, MetricsCallback};
 pub use jwt::{Jwt, JwtError, JwtOptions};
 pub use server::{Args, HistoryRetention, InvalidRetention, Server};
 pub use services::auth::to_realm_permission;

@@ -1,6 +1,7 @@
 //! Tests of the etcd door with a real edge stage and real realms, but without a log.
 
 mod concurrent_calls;
+mod expensive;
 mod http;
 mod limits;
 mod locks;

@@ -19,7 +19,7 @@ use quorate_base::{
 };
 use quorate_consul::door as consul;
 use quorate_etcd::door as etcd;
-use quorate_etcd::door::{JobQueue, metrics};
+use quorate_etcd::door::metrics;
 use quorate_harness::builder::{self, EdgeBuilder};
 use quorate_kv::{Kv, ops};
 use quorate_native::door as native;
@@ -43,8 +43,6 @@ const EPOCH: Epoch = Epoch(1);
 pub struct World {
     pub edge: Edge,
     pub apply_stage: Apply,
-    /// The password worker. Tests run its jobs explicitly, on the test thread.
-    pub password_worker: Arc<JobQueue>,
     pub etcd_counters: Arc<metrics::EdgeMetrics>,
     pub net: FakeNet,
     pub now: Nanos,
@@ -113,8 +111,7 @@ impl World {
     }
 
     fn build(origin: Origin, limits: RequestLimits, etcd: etcd::Config, mut doors: Doors) -> World {
-        let password_worker = builder::password_queue();
-        let etcd_door = builder::etcd_door(etcd, &password_worker);
+        let etcd_door = builder::etcd_door(etcd);
         let etcd_counters = etcd_door.metrics();
         doors.insert(etcd_door);
         doors.insert(native::Native::default().limit_sessions(Arc::default(), SESSIONS_MAX));
@@ -150,7 +147,6 @@ impl World {
                 u64::MAX,
                 apply_channels,
             ),
-            password_worker,
             etcd_counters,
             net: FakeNet::default(),
             now: Nanos(1_000_000_000),
@@ -307,7 +303,11 @@ impl World {
                         0,
                     );
                     requests.into_iter().for_each(|(tag, _)| {
-                        self.send_to_edge(EdgeOut::LeaseReply { tag, reply: reply.clone(), work: 0 })
+                        self.send_to_edge(EdgeOut::LeaseReply {
+                            tag,
+                            reply: reply.clone(),
+                            work: 0,
+                        })
                     });
                 }
                 EdgeIn::Defragment => {}

@@ -21,7 +21,7 @@ use quorate_base::{
 use quorate_checker::RegisterOp;
 use quorate_consul::door as consul;
 use quorate_etcd::door as etcd;
-use quorate_etcd::door::{Etcd, JobQueue};
+use quorate_etcd::door::Etcd;
 use quorate_kv::ops::{Retention, StoragePolicy};
 use quorate_native::door as native;
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
@@ -565,14 +565,12 @@ fn build_edge(
         Config { timeout_ms: (100, 40_000), per_address_max: 0, settings, ..Config::default() };
     let zk = Zk::new(origin, Arc::new(config), zk_stats);
 
-    let password_worker = JobQueue::new(4, usize::from(origin.edge_id()) + 1);
     // Leaders compact revisions older than this.
     let retention = Retention::Period(Nanos::from_millis(500).0);
     let is_compacting = swarm.has_etcd_clients && swarm.has_compactions;
     let policy = is_compacting.then_some(StoragePolicy { retention, ..StoragePolicy::default() });
     let config = etcd::Config { storage_policy: policy, ..etcd::Config::default() };
-    let etcd =
-        Etcd::new(origin.edge_id(), Arc::new(config), Arc::default(), Arc::new(password_worker));
+    let etcd = Etcd::new(origin.edge_id(), Arc::new(config), Arc::default());
 
     let native = Some(native::Native::default());
     let hooks = consul::ProcessHooks {

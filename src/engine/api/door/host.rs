@@ -129,8 +129,6 @@ pub struct Page {
 pub struct Worker {
     /// The name of the worker's thread.
     pub name: &'static str,
-    /// Whether the thread pauses after each job while the log is being written.
-    pub is_paced: bool,
     /// Waits for a job, runs it, and returns the index of the edge to wake.
     pub work: Box<dyn FnMut() -> u8 + Send>,
 }

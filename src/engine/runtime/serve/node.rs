@@ -239,15 +239,10 @@ impl<'a> Node<'a> {
 
         for mut worker in self.doors.workers() {
             let wakers = edge_wakers.clone();
-            let pacer = self.core.order.volume().pacer.clone();
             threads::spawn(worker.name, move || {
                 loop {
                     let edge_index = (worker.work)();
                     wakers[usize::from(edge_index)].wake();
-                    if worker.is_paced {
-                        pacer.mark(Task::Scan, clock::now());
-                        sleep(pacer.pause_after(clock::now(), PACED_JOB_TIME));
-                    }
                 }
             })?;
         }

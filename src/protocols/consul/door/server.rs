@@ -213,6 +213,6 @@ impl Protocol for Server {
             inbox.wait();
             0
         };
-        vec![Worker { name: "consul-checks", is_paced: false, work: Box::new(work) }]
+        vec![Worker { name: "consul-checks", work: Box::new(work) }]
     }
 }

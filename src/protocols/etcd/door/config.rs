@@ -8,6 +8,7 @@ use quorate_base::{Nanos, host_of};
 use quorate_kv::ops::StoragePolicy;
 
 use crate::door::jwt::{Jwt, JwtOptions};
+use crate::door::metrics::MetricsPage;
 use crate::door::state::users::IdleTokens;
 use crate::exchange::MoverChannels;
 use crate::mover::MoveConfig;
@@ -82,9 +83,7 @@ pub struct Config {
     pub mover: Option<Arc<MoverChannels>>,
     /// The memory limit for requests that this node forwards to the source cluster during a move.
     pub forward_budget: quorate_api::door::Budget,
-    /// The queue of the thread that computes hashes and snapshots. Tests have none, so that the
-    /// edge does this work.
-    pub scan_queue: Option<Arc<crate::door::jobs::JobQueue>>,
+    pub metrics_page: Arc<MetricsPage>,
     /// The memory that a hash may use.
     pub hash_bytes_max: usize,
     /// Whether a `HashPermit` exists.
@@ -140,7 +139,7 @@ impl Default for Config {
             move_config: None,
             mover: None,
             forward_budget: Default::default(),
-            scan_queue: None,
+            metrics_page: Arc::default(),
             hash_bytes_max: 8 << 20,
             is_hashing: Arc::default(),
         }

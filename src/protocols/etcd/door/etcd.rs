@@ -19,11 +19,9 @@ use crate::door::services::status;
 use crate::door::state::edge::Etcd;
 use crate::door::state::relays::Caller;
 use crate::door::state::session::Session;
+use crate::door::state::users::UserNames;
 use crate::exchange::ToMover;
 use crate::v2::V2;
-
-/// The maximum number of steps that one turn spends on removing the watches of closed connections.
-const CLEANUPS_PER_TURN: usize = 500;
 
 impl Door for Etcd {
     type Session = Session;
@@ -159,16 +157,10 @@ impl Door for Etcd {
     }
 
     fn deadline(&self) -> Nanos {
-        let has_work = self.watches.has_pending_cleanup()
+        let has_work = self.watches.has_background_work()
             || self.v2_waiters.has_woken()
             || !self.orphaned_keys.is_empty()
-            || self.relays.has_messages()
-            || self
-                .config
-                .scan_queue
-                .as_ref()
-                .is_some_and(|queue| queue.has_results(self.edge_index))
-            || self.passwords.has_results(self.edge_index);
+            || self.relays.has_messages();
         if has_work { Nanos(0) } else { self.renewals.deadline() }
     }
 
@@ -178,36 +170,19 @@ impl Door for Etcd {
             sessions.with_door_context(|cx| self.renewals.flush(cx));
         }
 
-        while !self.orphaned_keys.is_empty() && sessions.has_budget(0) {
+        let meter = sessions.meter();
+        while !self.orphaned_keys.is_empty() && meter.take_step() {
             let Some(orphan) = self.orphaned_keys.pop() else { break };
             sessions.with_door_context(|cx| self.delete_orphan(cx, orphan));
         }
 
-        let has_jwt = self.config.jwt.is_some();
-        for (caller, result) in self.passwords.take_results(self.edge_index) {
-            sessions.with_session(caller.conn, |session, cx| {
-                session.on_job_done(cx, caller.stream, result, has_jwt)
-            });
-        }
+        self.poll_v2_watches(sessions);
+        self.watches.run_background_work(sessions);
+    }
 
-        for (caller, _) in
-            self.config.scan_queue.iter().flat_map(|queue| queue.take_results(self.edge_index))
-        {
-            sessions
-                .with_session(caller.conn, |session, cx| session.on_scan_step(cx, caller.stream));
-        }
-
-        while self.v2_waiters.has_woken() && sessions.has_budget(0) {
-            let Some((conn, stream)) = self.v2_waiters.pop_woken() else { break };
-            sessions.with_session(conn, |session, cx| session.poll_v2_watch(cx, stream));
-        }
-
-        for _ in 0..CLEANUPS_PER_TURN {
-            if !self.watches.has_pending_cleanup() || !sessions.has_budget(0) {
-                break;
-            }
-            self.watches.cleanup_step();
-        }
+    fn shed_caches(&mut self) {
+        self.tokens.clear();
+        self.user_names = UserNames::default();
     }
 
     fn on_internal_outcome(
@@ -248,7 +223,12 @@ impl Door for Etcd {
         sessions: &mut impl SessionAccess<Session>,
     ) -> bool {
         if realm == V2::ID {
-            self.v2_waiters.on_changes(changes);
+            // Finish the previous change first, so that the queue of woken watches stays short.
+            self.poll_v2_watches(sessions);
+            if self.v2_waiters.has_woken() {
+                return false;
+            }
+            self.v2_waiters.on_changes(changes, &sessions.meter());
             return true;
         }
         self.watches.on_changes(changes, sessions)
@@ -275,6 +255,14 @@ impl Door for Etcd {
 }
 
 impl Etcd {
+    /// Lets the woken watches of the v2 API query their events, until the slice is used up.
+    fn poll_v2_watches(&mut self, sessions: &mut impl SessionAccess<Session>) {
+        while self.v2_waiters.has_woken() && sessions.meter().take_step() {
+            let Some((conn, stream)) = self.v2_waiters.pop_woken() else { break };
+            sessions.with_session(conn, |session, cx| session.poll_v2_watch(cx, stream));
+        }
+    }
+
     /// Forwards a client's call to the mover if the realm's `reply` has the status `Moved`. Returns
     /// true if the call was forwarded. Requests of the v2 API are never forwarded.
     #[inline]

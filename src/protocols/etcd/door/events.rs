@@ -1,22 +1,29 @@
 //! Routes a session's events: client input, replies of the realms, and timers.
 
 use quorate_api::door::{Consumed, Cx, Outcome, ReadResult, StopReason};
+use quorate_api::{Exhausted, Rate};
 use quorate_base::{ConnId, Nanos};
 use quorate_codecs::http2::PREFACE;
 use quorate_codecs::server::Event;
 use quorate_kv::watch;
 
-use crate::door::codec::grpc::{NO_LEADER, Rejection, TIMED_OUT, code, rpc_error};
+use crate::door::codec::grpc::{
+    NO_LEADER, Rejection, RpcResult, TIMED_OUT, TOO_MANY_REQUESTS, code, rpc_error,
+};
 use crate::door::codec::http1::{Http1, HttpRequest};
 use crate::door::codec::methods::RequestHeaders;
+use crate::door::codec::v2_request::KeyRequest;
+use crate::door::jobs::JobResult;
 use crate::door::realm::{
-    TOKEN_IGNORED, TOKEN_LOGIN, TOKEN_PRECHECK, TOKEN_PROBE, TOKEN_RESOLVE, TOKEN_V2_API, reply_of,
+    TOKEN_IGNORED, TOKEN_JOB, TOKEN_LOGIN, TOKEN_PRECHECK, TOKEN_PROBE, TOKEN_RESOLVE,
+    TOKEN_V2_API, reply_of,
 };
-use crate::door::respond::output_capacity;
+use crate::door::respond::{METRICS, output_capacity};
 use crate::door::services::watch::TOKEN_WATCH_MASK;
 use crate::door::state::call::{Phase, orphaned_key};
 use crate::door::state::edge::Etcd;
 use crate::door::state::history_scan::HASH_POLL_INTERVAL;
+use crate::door::state::http::V2Request;
 use crate::door::state::recipe::OrphanedKey;
 use crate::door::state::session::{Connection, Session};
 use crate::door::state::v2_waiters::V2Waiters;
@@ -40,11 +47,15 @@ impl Session {
 
         let mut rest = bytes;
         let mut has_window_update = false;
+        let meter = cx.meter();
         let stop_reason = loop {
+            if !self.conn().backlog.is_empty() {
+                break StopReason::SessionBusy;
+            }
             if self.conn().awaits_permit(cx) {
                 break StopReason::NoPermits;
             }
-            match self.conn().server.next_event::<RequestHeaders>(&mut rest, cx.out()) {
+            match self.conn().server.next_event::<RequestHeaders>(&mut rest, cx.out(), meter) {
                 Ok(Event::Incomplete(bytes)) => break StopReason::NeedBytes(bytes),
                 Ok(Event::Request { stream, headers, end_stream }) => {
                     self.on_stream_opened(door, cx, stream, headers, end_stream)
@@ -113,7 +124,8 @@ impl Session {
     /// were waiting for buffer space.
     fn flush(&mut self, door: &mut Etcd, cx: &mut Cx<'_>) {
         let capacity = output_capacity(cx);
-        if self.conn().server.flush(capacity, cx.out()) {
+        let meter = cx.meter();
+        if self.conn().server.flush(capacity, cx.out(), meter) {
             cx.alarm_when_drained();
         }
         if !self.conn().parked_streams.is_empty() {
@@ -182,8 +194,11 @@ impl Session {
         if token & TOKEN_PROBE != 0 {
             return self.on_probe_read(door, cx, stream, reply_bytes);
         }
+        if token & TOKEN_JOB != 0 {
+            return self.on_job_done(door, cx, stream, read_result);
+        }
         if token & TOKEN_V2_API != 0 {
-            return self.on_v2_reply(door, cx, stream, reply_bytes);
+            return self.on_v2_read(door, cx, stream, read_result);
         }
         if token & TOKEN_RESOLVE != 0 {
             return self.on_lookup(door, cx, stream, token & TOKEN_PRECHECK != 0, reply_bytes);
@@ -201,13 +216,85 @@ impl Session {
             ReadResult::MemberChange(outcome) => {
                 self.on_member_change_result(door, cx, stream, outcome)
             }
-            ReadResult::Unconfirmed | ReadResult::Borrowed(_) | ReadResult::Copied(_) => {
-                Err(TIMED_OUT)
-            }
+            ReadResult::Exhausted => Err(Exhausted::Turn.into()),
+            ReadResult::Unconfirmed
+            | ReadResult::Borrowed(_)
+            | ReadResult::Copied(_)
+            | ReadResult::Job(_) => Err(TIMED_OUT),
         };
 
         if let Err(rejection) = result {
             self.fail(door, cx, stream, &rejection);
+        }
+    }
+
+    fn on_job_done(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, job: ReadResult<'_>) {
+        let conn = self.conn();
+        if conn.decompressing_stream.take_if(|other| *other == stream).is_some() {
+            cx.alarm_when_admitted(); // The next compressed request can start.
+        }
+        let awaits_job = conn.server.call_mut(stream).is_some_and(|call| call.job.is_some());
+        if !awaits_job && !conn.is_converting(stream) {
+            return; // The call has failed or ended in the meantime.
+        }
+
+        let output = match job {
+            ReadResult::Job(output) => output.take::<RpcResult<JobResult>>(),
+            _ => None,
+        };
+        let result = match output.unwrap_or(Err(TOO_MANY_REQUESTS)) {
+            Ok(result) => self.on_job_result(door, cx, stream, result),
+            Err(rejection) => self.on_job_failed(cx, stream, rejection),
+        };
+
+        if let Err(rejection) = result {
+            self.fail(door, cx, stream, &rejection);
+        }
+    }
+
+    fn on_job_result(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        result: JobResult,
+    ) -> RpcResult {
+        let Some(call) = self.call(stream) else { return Ok(()) };
+        let method = call.method;
+        // The job for a gateway call's output has a guard of its own.
+        if !matches!(result, JobResult::Json(_)) {
+            call.job = None;
+        }
+
+        match result {
+            JobResult::PasswordHash(hash) => return self.on_password_hash(door, cx, stream, hash),
+            JobResult::MetricsPage(page) => self.respond_http(cx, stream, 200, METRICS, &page),
+            JobResult::ScanStep(pass) => self.on_scan_step(cx, stream, pass),
+            JobResult::Message(message) => self.on_message(door, cx, stream, method, &message),
+            JobResult::Frames { frames, is_last } => {
+                self.on_data(door, cx, stream, &frames, is_last)
+            }
+            JobResult::Json(texts) => self.on_json_converted(cx, stream, texts),
+            JobResult::KeyReply(reply) => self.on_key_reply(door, cx, stream, reply),
+        }
+        Ok(())
+    }
+
+    /// Handles a job that was refused or cancelled, or has returned an error.
+    fn on_job_failed(&mut self, cx: &mut Cx<'_>, stream: u32, rejection: Rejection) -> RpcResult {
+        let is_write = |v2: &mut V2Request| matches!(v2.request, Some(KeyRequest::Write { .. }));
+        if self.conn().is_converting(stream) || self.v2_request(stream).is_some_and(is_write) {
+            let text = "the request took effect, but the server lacks the memory to send its \
+                result as JSON";
+            return Err(rpc_error(code::RESOURCE_EXHAUSTED, text));
+        }
+
+        match self.call(stream).map(|call| &call.phase) {
+            Some(Phase::HistoryScan(scan)) if scan.hash_permit.is_some() => {
+                self.restart_hash(cx, stream);
+                Ok(())
+            }
+            _ => Err(rejection),
         }
     }
 
@@ -217,9 +304,11 @@ impl Session {
             self.expire_calls(door, cx);
         }
         self.on_progress_tick(door, cx);
+        self.cancel_abandoned_watches(door, cx);
         // Resume the parked calls first, because a range scan may use up the turn.
+        self.resume_backlog(door, cx);
         self.unpark(door, cx);
-        self.step_next_scan(door, cx);
+        self.step_next_scan(cx);
         self.flush(door, cx);
         self.set_alarm(cx);
     }
@@ -267,7 +356,7 @@ impl Session {
         // This function visits every call, so a connection with many calls runs it less often. The
         // minimum interval is 1 ms per 256 calls, which is 39 ms for 10,000 calls.
         conn.next_timeout = next_deadline.max(now.plus(Nanos::from_millis(call_count / 256)));
-        cx.spend(call_count as usize * quorate_base::work::RECORD_COST / 8);
+        cx.meter().charge_each(Rate::ITEM, call_count as usize);
 
         if let Some(stream) = queued_hash {
             self.retry_hash(door, cx, stream);
@@ -291,6 +380,11 @@ impl Session {
                 cx.log_timeout(reason);
             }
             self.fail(door, cx, stream, &rejection);
+
+            if cx.meter().should_yield() {
+                self.conn().next_timeout = cx.now; // The next check finds the other calls again.
+                return;
+            }
         }
     }
 

@@ -2,6 +2,7 @@
 //! The door passes the requests to the mover and delivers their results as if they came from the
 //! realm, so the services need no code for a move.
 
+use quorate_api::Rate;
 use quorate_api::door::{Consistency, Cx, Outcome, ReadResult, SessionAccess, WriteHeader};
 use quorate_base::Index;
 use quorate_frames::reply::{Reply, Status};
@@ -34,7 +35,7 @@ impl Etcd {
     }
 
     pub(crate) fn serve_mover(&mut self, sessions: &mut impl SessionAccess<Session>) {
-        while self.relays.has_messages() && sessions.has_budget(0) {
+        while self.relays.has_messages() && sessions.meter().take_step() {
             match self.relays.next_message() {
                 Some(ToEdge::RelayResult { request_id, result }) => {
                     if let Some((caller, request)) = self.relays.take(request_id)
@@ -47,7 +48,7 @@ impl Etcd {
                     cx.write(&kv_command(MOVE), TOKEN_MOVER | u64::from(id), |out| {
                         out.extend_from_slice(&payload)
                     });
-                    cx.spend(payload.len());
+                    cx.meter().charge_each(Rate::STORE, payload.len());
                 }),
                 Some(ToEdge::ReadView { id }) => sessions.with_door_context(|cx| {
                     cx.user = INTERNAL_USER;

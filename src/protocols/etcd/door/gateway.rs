@@ -3,32 +3,33 @@
 //! Each request is an ordinary call, with an additional `HttpStream` that determines how its
 //! messages are read and written.
 
-use quorate_api::door::{Consistency, Consumed, Cx, StopReason};
+use quorate_api::door::{Consistency, Consumed, Cx, Lane, StopReason};
+use quorate_api::{Meter, Rate};
 use quorate_base::host_of;
+use quorate_base::work::COMMAND_COST;
+use quorate_codecs::json;
 use quorate_codecs::schema::Schema;
 use quorate_codecs::websocket::ReadResult;
-use quorate_codecs::{DecodeError, json};
 use quorate_kv::ops;
 use serde_json::json;
 
-use crate::door::codec::grpc::{self, code, rpc_error};
+use crate::door::codec::grpc::{self, RpcResult, code, rpc_error};
 use crate::door::codec::http1::{BODY_MAX, HttpRequest, ParseResult, cors_headers};
 use crate::door::codec::methods::{Method, RequestHeaders};
 use crate::door::codec::probes::Probe;
 use crate::door::codec::records::{Header, member_id};
 use crate::door::codec::schema::{self, GatewayRoute};
 use crate::door::config::{CLIENT_PLAIN_LISTENER, VERSION, cluster_version};
-use crate::door::jobs::Job;
+use crate::door::jobs::{JobResult, new_job};
 use crate::door::metrics::Scrape;
 use crate::door::realm::{TOKEN_PROBE, Totals, ok_reply, read};
 use crate::door::respond::{JSON, TEXT};
 use crate::door::state::edge::Etcd;
-use crate::door::state::http::{HttpStream, Route, V2Request};
+use crate::door::state::http::{HttpStream, JsonOutput, Route, V2Request};
 use crate::door::state::session::Session;
 
-/// The maximum number of JSON values in a request body. It bounds the work of converting the body
-/// to protobuf, which must finish in one turn.
-const JSON_VALUES_MAX: usize = 10_000;
+/// An upper bound for the work of converting one byte of JSON, and of handling the result.
+const JSON_BYTE_MAX: Rate = Rate::units(512);
 
 fn not_found() -> Route {
     Route::Immediate(404, TEXT, "404 page not found\n".into())
@@ -65,9 +66,7 @@ fn find_route(cx: &Cx<'_>, verb: &str, target: &str) -> Route {
     }
     if path.starts_with("/v3/") || path.starts_with("/v3beta/") {
         return match schema::call(path) {
-            Some(call) if verb == "POST" => {
-                Route::Call { call, headers_sent: false, response: None }
-            }
+            Some(call) if verb == "POST" => Route::Call { call, output: JsonOutput::default() },
             Some(_) => error_route(501, code::UNIMPLEMENTED, "Method Not Allowed"),
             None => error_route(404, code::NOT_FOUND, "Not Found"),
         };
@@ -114,12 +113,18 @@ impl Session {
                 break StopReason::SessionBusy;
             }
             let conn = self.conn();
+            let stream = conn.last_http1_stream;
+            let call = conn.server.call_mut(stream);
+            let is_busy = call.is_some();
+            // The messages of a WebSocket must stay in order.
+            let is_waiting = call.is_some_and(|call| call.job.is_some() || call.token.is_some());
+            if is_waiting || !conn.backlog.is_empty() {
+                break StopReason::SessionBusy;
+            }
             if conn.awaits_permit(cx) {
                 break StopReason::NoPermits;
             }
 
-            let stream = conn.last_http1_stream;
-            let is_busy = conn.server.call_mut(stream).is_some();
             let Some(http1) = &mut conn.http1 else { unreachable!("the connection uses HTTP/1.1") };
             if let Some(socket) = &mut http1.websocket {
                 match socket.next_message(&mut rest, cx.out(), BODY_MAX) {
@@ -170,6 +175,8 @@ impl Session {
         HttpRequest { verb, target, token, origin, host, .. }: HttpRequest,
         end_stream: bool,
     ) {
+        cx.meter().charge(4 * COMMAND_COST + Rate::PARSE.cost(target.len()));
+
         let is_plaintext = self.listener == CLIENT_PLAIN_LISTENER;
         let unknown_host = host.filter(|host| is_plaintext && !door.config.allows_host(host));
         let route = match (unknown_host, find_route(cx, &verb, &target)) {
@@ -259,22 +266,20 @@ impl Session {
             return self.execute_v2(door, cx, stream, &body);
         };
 
-        // Estimate the number of JSON values by counting punctuation. etcd's keys and values cannot
-        // distort the count, because they are in base64.
-        let value_count = body.iter().filter(|byte| matches!(byte, b',' | b'[' | b'{')).count();
-        if value_count > JSON_VALUES_MAX {
-            let text = format!(
-                "etcdserver: request is too large: more than {JSON_VALUES_MAX} JSON values"
-            );
-            return self.fail(door, cx, stream, &rpc_error(code::INVALID_ARGUMENT, text));
+        // On a WebSocket, a streaming method stays open for more messages.
+        let is_stream = method.is_bidi_stream();
+        let is_last = is_last || !is_stream;
+        if !cx.meter().can_afford(JSON_BYTE_MAX.cost(body.len())) {
+            let job = new_job(Lane::Read, body.len(), move |meter| {
+                let frames = json_to_grpc(request, &body, is_stream, meter)?;
+                Ok(JobResult::Frames { frames, is_last })
+            });
+            return self.submit_job(cx, stream, job);
         }
 
-        match json_to_grpc(request, &body, method.is_bidi_stream()) {
-            // On a WebSocket, a streaming method stays open for more messages.
-            Ok(content) => {
-                self.on_data(door, cx, stream, &content, is_last || !method.is_bidi_stream())
-            }
-            Err(error) => self.fail(door, cx, stream, &rpc_error(code::INVALID_ARGUMENT, error.0)),
+        match json_to_grpc(request, &body, is_stream, cx.meter()) {
+            Ok(frames) => self.on_data(door, cx, stream, &frames, is_last),
+            Err(rejection) => self.fail(door, cx, stream, &rejection),
         }
     }
 
@@ -291,12 +296,14 @@ impl Session {
         if let Route::Metrics = http_stream.route {
             let scrape =
                 Scrape::new(cx.cluster_view(), cx.applied().0, response.unwrap_or_default());
-            if let Err(rejection) =
-                self.submit_job(door, cx, stream, Job::RenderMetrics(scrape.into()))
-            {
-                self.reject_json(cx, stream, &rejection);
-            }
-            return;
+            let page = door.config.metrics_page.clone();
+            let job = new_job(Lane::Short, size_of::<Scrape>(), move |meter| {
+                let text = page.render(&scrape);
+                meter.charge_each(Rate::ENCODE, text.len());
+                meter.reserve(text.len())?;
+                Ok(JobResult::MetricsPage(text))
+            });
+            return self.submit_job(cx, stream, job);
         }
         let body = response.and_then(|response| ok_reply(response).ok()).map(|reply| reply.body);
         let alarms = body.map(|body| Totals::new(body).alarm_names().collect::<Vec<_>>());
@@ -306,12 +313,18 @@ impl Session {
 
 /// Converts the JSON objects of a body into framed gRPC messages. A unary call uses only the first
 /// object, and treats an empty body as an empty message.
-fn json_to_grpc(schema: &Schema, body: &[u8], is_stream: bool) -> Result<Vec<u8>, DecodeError> {
+fn json_to_grpc(
+    schema: &Schema,
+    body: &[u8],
+    is_stream: bool,
+    meter: &Meter,
+) -> RpcResult<Vec<u8>> {
+    let invalid = |text: String| rpc_error(code::INVALID_ARGUMENT, text);
     let mut frames = Vec::new();
-    for value in json::parse_values(body).take(if is_stream { usize::MAX } else { 1 }) {
-        let value = value.map_err(|error| DecodeError(format!("the body is not JSON: {error}")))?;
+    for value in json::parse_values(body, meter)?.take(if is_stream { usize::MAX } else { 1 }) {
+        let value = value.map_err(|error| invalid(format!("the body is not JSON: {error}")))?;
         let mut message = Vec::new();
-        json::to_protobuf(schema, &value, &mut message)?;
+        json::to_protobuf(schema, &value, &mut message, meter).map_err(|error| invalid(error.0))?;
         grpc::put_frame(&mut frames, |out| out.extend_from_slice(&message));
     }
     if frames.is_empty() && !is_stream {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use quorate_api::{Meter, Rate};
 use quorate_base::parse_duration;
 use quorate_codecs::jwt::{Token, fixed_width_signature, public_key};
 use ring::hmac;
@@ -80,6 +81,12 @@ pub struct Claims {
 }
 
 const DEFAULT_TTL_S: u64 = 300;
+
+/// The work of verifying and of creating a signature with a key pair.
+const VERIFY_COST: usize = 64 << 10;
+const SIGN_COST: usize = 16 * VERIFY_COST;
+/// The work of decoding a token whose JSON consists of small values.
+const TOKEN_BYTE: Rate = Rate::units(32);
 
 static ASYMMETRIC_METHODS: [(&str, SignatureScheme); 9] = [
     ("RS256", SignatureScheme::RSA_PKCS1_SHA256),
@@ -211,7 +218,7 @@ impl Jwt {
     }
 
     /// Issues a token. Returns `None` if there is no private key.
-    pub fn sign(&self, username: &str, revision: u64) -> Option<Vec<u8>> {
+    pub fn sign(&self, username: &str, revision: u64, meter: &Meter) -> Option<Vec<u8>> {
         let claims = json!({
             "username": username,
             "revision": revision,
@@ -224,6 +231,7 @@ impl Jwt {
             Key::Secret(key) => hmac::sign(key, signing_input.as_bytes()).as_ref().to_vec(),
             Key::Pair { private_key, .. } => {
                 let (key, scheme) = private_key.as_ref()?;
+                meter.charge(SIGN_COST);
                 let signature =
                     key.choose_scheme(&[*scheme])?.sign(signing_input.as_bytes()).ok()?;
                 match self.method {
@@ -237,11 +245,15 @@ impl Jwt {
     }
 
     /// Returns the claims of a token if its signature is valid and it has not expired.
-    pub fn verify(&self, token: &[u8]) -> Option<Claims> {
+    pub fn verify(&self, token: &[u8], meter: &Meter) -> Option<Claims> {
+        meter.charge_each(TOKEN_BYTE, token.len());
         let token = Token::parse(token).filter(|token| token.algorithm == self.method)?;
         let is_valid = match &self.key {
             Key::Secret(key) => hmac::verify(key, token.signing_input, &token.signature).is_ok(),
-            Key::Pair { public_key, .. } => token.is_signed_by(public_key),
+            Key::Pair { public_key, .. } => {
+                meter.charge(VERIFY_COST);
+                token.is_signed_by(public_key)
+            }
         };
         parse_claims(&token.claims)
             .filter(|claims| is_valid && (self.clock)() / 1000 < claims.expires_s)
@@ -249,7 +261,8 @@ impl Jwt {
 }
 
 /// Returns the claims of a token without verifying it.
-pub fn unverified_claims(token: &[u8]) -> Option<Claims> {
+pub fn unverified_claims(token: &[u8], meter: &Meter) -> Option<Claims> {
+    meter.charge_each(TOKEN_BYTE, token.len());
     parse_claims(&Token::parse(token)?.claims)
 }
 
@@ -286,6 +299,7 @@ mod tests {
 
     #[test]
     fn a_token_verifies_only_with_the_key_that_signed_it() {
+        let meter = Meter::unlimited();
         for (method, private_pem, public_pem) in [
             ("RS256", include_str!("tests/rsa.pem"), include_str!("tests/rsa.pub.pem")),
             ("PS512", include_str!("tests/rsa.pem"), include_str!("tests/rsa.pub.pem")),
@@ -298,23 +312,27 @@ mod tests {
             let signer =
                 new_jwt(&format!("{options},priv-key=f"), public_pem, private_pem, || 1000 * NOW_S);
             let verifier = new_jwt(&options, public_pem, None, || 1000 * NOW_S);
-            let token = signer.sign("ann", 7).unwrap();
+            let token = signer.sign("ann", 7, &meter).unwrap();
             let expected = Some(Claims {
                 username: "ann".into(),
                 revision: 7,
                 expires_s: NOW_S + DEFAULT_TTL_S,
             });
-            assert_eq!(verifier.verify(&token), expected, "{method}");
-            assert_eq!(signer.verify(&token), unverified_claims(&token), "{method}");
-            assert_eq!(verifier.sign("ann", 7), None);
+            assert_eq!(verifier.verify(&token, &meter), expected, "{method}");
+            assert_eq!(
+                signer.verify(&token, &meter),
+                unverified_claims(&token, &meter),
+                "{method}"
+            );
+            assert_eq!(verifier.sign("ann", 7, &meter), None);
             let late_verifier =
                 new_jwt(&options, public_pem, None, || 1000 * (NOW_S + DEFAULT_TTL_S));
-            assert_eq!(late_verifier.verify(&token), None, "the token has expired");
+            assert_eq!(late_verifier.verify(&token, &meter), None, "the token has expired");
             for index in 0..token.len() {
                 let mut bad_token = token.clone();
                 bad_token[index] = if bad_token[index] == b'A' { b'B' } else { b'A' };
                 assert!(
-                    verifier.verify(&bad_token).is_none() || index + 1 == token.len(),
+                    verifier.verify(&bad_token, &meter).is_none() || index + 1 == token.len(),
                     "{method} {index}"
                 );
             }
@@ -322,7 +340,7 @@ mod tests {
             // be able to forge a token.
             let forger =
                 new_jwt("jwt,sign-method=HS256,priv-key=f", None, public_pem, || 1000 * NOW_S);
-            assert_eq!(verifier.verify(&forger.sign("root", 7).unwrap()), None);
+            assert_eq!(verifier.verify(&forger.sign("root", 7, &meter).unwrap(), &meter), None);
         }
     }
 
@@ -337,11 +355,12 @@ mod tests {
 
     #[test]
     fn verifies_token_issued_by_etcd() {
+        let meter = Meter::unlimited();
         let public_pem = Some(&include_bytes!("tests/rsa.pub.pem")[..]);
         let verifier =
             new_jwt("jwt,sign-method=RS256,pub-key=f", public_pem, None, || 1_797_823_625_000);
         let expected = Claims { username: "root".into(), revision: 8, expires_s: 1_797_823_626 };
-        assert_eq!(verifier.verify(ETCD_TOKEN.as_bytes()), Some(expected));
+        assert_eq!(verifier.verify(ETCD_TOKEN.as_bytes(), &meter), Some(expected));
     }
 
     #[test]

@@ -1,7 +1,9 @@
 //! The lifecycle of a gRPC call: headers, authentication, messages, backpressure and cancellation.
 
-use quorate_api::door::{Consistency, Cx, PENDING_LISTS_MAX};
+use quorate_api::door::{Consistency, Cx, Lane};
+use quorate_api::{Meter, Rate};
 use quorate_base::Nanos;
+use quorate_base::work::COMMAND_COST;
 use quorate_codecs::etcd::RangeRequest;
 use quorate_codecs::protobuf::bytes_field;
 use quorate_frames::reply::{Reply, Status};
@@ -10,12 +12,16 @@ use quorate_kv::ops::AuthOp;
 
 use crate::door::accounts;
 use crate::door::codec::grpc::{
-    self, AUTH_OLD_REVISION, COMMON_NAME_IGNORED, NO_LEADER, Rejection, TIMED_OUT, code, rpc_error,
+    self, AUTH_OLD_REVISION, COMMON_NAME_IGNORED, NO_LEADER, Rejection, RpcResult, TIMED_OUT, code,
+    rpc_error,
 };
 use crate::door::codec::methods::{Method, RequestHeaders};
+use crate::door::codec::schema;
+use crate::door::jobs::{JobResult, new_job};
 use crate::door::jwt::{self, Claims};
 use crate::door::realm::{TOKEN_PRECHECK, TOKEN_RESOLVE, auth_command, kv_write, request_view};
 use crate::door::services::auth::decode_user;
+use crate::door::state::backlog::StreamInput;
 use crate::door::state::call::{Call, Phase, Request, orphaned_key};
 use crate::door::state::edge::Etcd;
 use crate::door::state::session::Session;
@@ -24,15 +30,12 @@ use crate::door::state::users::USER_CACHE_TTL;
 /// The maximum size of a received message in bytes. As in etcd, it is the 1.5 MiB limit for a
 /// request plus 512 KiB.
 const MESSAGE_MAX: usize = 2 << 20;
-/// The maximum decompressed size of a request that is decompressed on arrival. A larger request
-/// must pass authentication, and stays compressed until the edge has time and memory for it.
-const INLINE_DECOMPRESS_MAX: usize = 16 << 10;
-/// The maximum compression ratio of a request that is decompressed on arrival. A unary call that
-/// exceeds this ratio or `INLINE_DECOMPRESS_MAX` is deferred. A bidirectional stream cannot wait,
-/// so it fails.
-const DECOMPRESS_RATIO_MAX: usize = 32;
-/// The work of setting up a decompressor, in the units of `Cx::spend`.
-const DECOMPRESSOR_COST: usize = 16 << 10;
+/// A message of up to this size is decompressed on arrival, even without a user.
+const SMALL_MESSAGE_MAX: usize = 16 << 10;
+/// A message of up to this size is charged by its length, which saves a pass over its fields.
+const UNCOUNTED_MESSAGE_MAX: usize = 1 << 10;
+/// How long a keep-alive stream pauses while too many renewals wait for the leader.
+const RENEWAL_RETRY_INTERVAL: Nanos = Nanos(10_000_000);
 /// The server's timeout for a unary call.
 const REQUEST_TIMEOUT: Nanos = Nanos(7_000_000_000);
 
@@ -43,6 +46,16 @@ struct Sender {
     method: Method,
     user: u32,
     accepts_gzip: bool,
+}
+
+/// Why a call has stopped taking messages from its input.
+enum InputState {
+    /// The rest of the input is an incomplete message.
+    Incomplete,
+    /// The rest must wait for a later turn.
+    Paused,
+    /// The call takes no more messages.
+    Closed,
 }
 
 impl Session {
@@ -137,51 +150,122 @@ impl Session {
             return;
         }
 
-        let method = call.method;
-        let is_stream = method.is_bidi_stream();
         if !matches!(call.phase, Phase::Receiving) {
             return; // The request is already running. This frame only ends the stream.
         }
-        let sender = Sender { stream, method, user: call.user, accepts_gzip: call.accepts_gzip };
 
         let mut buffer = std::mem::take(&mut call.message);
         if !buffer.is_empty() {
             buffer.extend_from_slice(bytes);
-        }
-        let mut rest = if buffer.is_empty() { bytes } else { &buffer };
-        loop {
-            match grpc::take_frame(&mut rest) {
-                grpc::ParseResult::Incomplete(length)
-                    if length > MESSAGE_MAX + grpc::PREFIX_BYTES =>
-                {
-                    return self.fail(door, cx, stream, &message_too_large(length));
-                }
-                grpc::ParseResult::Incomplete(_) => break,
-                grpc::ParseResult::Complete(0, message) => {
-                    self.on_message(door, cx, stream, method, message)
-                }
-                grpc::ParseResult::Complete(compression_flag, message) => {
-                    if let Err(rejection) =
-                        self.on_compressed(door, cx, sender, compression_flag, message)
-                    {
-                        return self.fail(door, cx, stream, &rejection);
-                    }
-                }
-            }
-            if !is_stream {
-                return;
-            }
+            let input = StreamInput { stream, bytes: buffer, offset: 0, end_stream };
+            return self.on_buffered_input(door, cx, input);
         }
 
-        let remainder = (rest.len() != buffer.len()).then(|| rest.to_vec());
-        let Some(call) = self.call(stream) else { return };
-        call.message = remainder.unwrap_or(buffer);
-        if end_stream {
-            self.on_end_of_requests(door, cx, stream);
+        let mut rest = bytes;
+        let state = self.take_messages(door, cx, stream, &mut rest);
+        if !matches!(state, InputState::Closed) {
+            let input = StreamInput { stream, bytes: rest.to_vec(), offset: 0, end_stream };
+            self.keep_input(door, cx, input, state);
         }
     }
 
-    /// Decompresses and handles a small message. Defers a large one, if its call can wait.
+    fn on_buffered_input(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, mut input: StreamInput) {
+        let mut rest = &input.bytes[input.offset..];
+        let state = self.take_messages(door, cx, input.stream, &mut rest);
+        input.offset = input.bytes.len() - rest.len();
+        self.keep_input(door, cx, input, state);
+    }
+
+    /// Handles the complete messages at the start of `input`, and at least the first of them.
+    fn take_messages(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        input: &mut &[u8],
+    ) -> InputState {
+        while let Some(&mut Call { method, user, accepts_gzip, .. }) = self.call(stream) {
+            let result = match grpc::take_frame(input) {
+                grpc::ParseResult::Incomplete(length)
+                    if length > MESSAGE_MAX + grpc::PREFIX_BYTES =>
+                {
+                    Err(message_too_large(length))
+                }
+                grpc::ParseResult::Incomplete(_) => return InputState::Incomplete,
+                grpc::ParseResult::Complete(0, message) => {
+                    self.on_message(door, cx, stream, method, message);
+                    Ok(())
+                }
+                grpc::ParseResult::Complete(compression_flag, message) => {
+                    let sender = Sender { stream, method, user, accepts_gzip };
+                    self.on_compressed(door, cx, sender, compression_flag, message)
+                }
+            };
+
+            if let Err(rejection) = result {
+                self.fail(door, cx, stream, &rejection);
+                break;
+            }
+            if !method.is_bidi_stream() {
+                break;
+            }
+            let has_backlog_of_renewals = method == Method::KeepAlive && door.renewals.is_full();
+            if has_backlog_of_renewals || !input.is_empty() && self.conn().awaits_permit(cx) {
+                return InputState::Paused;
+            }
+        }
+        InputState::Closed
+    }
+
+    /// Stores the input that `take_messages` has left.
+    fn keep_input(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        input: StreamInput,
+        state: InputState,
+    ) {
+        let Some(call) = self.call(input.stream) else { return };
+        match state {
+            InputState::Closed => {}
+            InputState::Paused => {
+                self.conn().backlog.push(input);
+                self.schedule_backlog(door, cx);
+            }
+            InputState::Incomplete => {
+                let StreamInput { stream, bytes, offset, end_stream } = input;
+                call.message = if offset == 0 { bytes } else { bytes[offset..].to_vec() };
+                if end_stream {
+                    self.on_end_of_requests(door, cx, stream);
+                }
+            }
+        }
+    }
+
+    fn schedule_backlog(&mut self, door: &Etcd, cx: &mut Cx<'_>) {
+        if !door.renewals.is_full() {
+            return cx.alarm_when_admitted();
+        }
+
+        let conn = self.conn();
+        conn.next_timeout = conn.next_timeout.min(cx.now.plus(RENEWAL_RETRY_INTERVAL));
+        self.set_alarm(cx);
+    }
+
+    /// Handles the messages that have waited for a later turn.
+    pub(crate) fn resume_backlog(&mut self, door: &mut Etcd, cx: &mut Cx<'_>) {
+        while !self.conn().backlog.is_empty() {
+            if self.conn().awaits_permit(cx) || door.renewals.is_full() {
+                return self.schedule_backlog(door, cx);
+            }
+            if let Some(input) = self.conn().backlog.pop() {
+                self.on_buffered_input(door, cx, input);
+            }
+        }
+    }
+
+    /// Decompresses and handles a small message. A large one needs a user. It waits for a worker,
+    /// unless it belongs to a stream, whose messages must stay in order.
     fn on_compressed(
         &mut self,
         door: &mut Etcd,
@@ -189,33 +273,24 @@ impl Session {
         sender: Sender,
         compression_flag: u8,
         message: &[u8],
-    ) -> Result<(), Rejection> {
+    ) -> RpcResult {
         let Sender { stream, method, user, accepts_gzip } = sender;
-        let is_allowed = user != 0 || !cx.cluster_view().is_auth_enabled();
-        let size_max = INLINE_DECOMPRESS_MAX.min(DECOMPRESS_RATIO_MAX * message.len());
-        cx.spend(DECOMPRESSOR_COST);
+        grpc::check_compression(compression_flag, accepts_gzip)?;
 
-        match grpc::decompress(compression_flag, accepts_gzip, message, size_max) {
-            Ok(message) => {
-                cx.spend(message.len());
-                self.on_message(door, cx, stream, method, &message);
-            }
-            Err(rejection)
-                if rejection.code != code::RESOURCE_EXHAUSTED
-                    || method.is_bidi_stream()
-                    || method.is_public() =>
-            {
-                return Err(rejection);
-            }
-            Err(_) if is_allowed => {
-                self.park_message(stream, message, Phase::Compressed);
-                cx.alarm_when_admitted();
-            }
-            Err(_) => {
-                cx.precheck(&kv_write(user), TOKEN_PRECHECK | u64::from(stream), &[]);
-                self.store_request(stream, message);
-                self.set_phase(stream, Phase::Authorizing { is_compressed: true });
-            }
+        let is_allowed = user != 0 || !cx.cluster_view().is_auth_enabled();
+        let is_small = message.len().max(grpc::declared_size(message)) <= SMALL_MESSAGE_MAX;
+        if is_small || method.is_bidi_stream() || method.is_public() {
+            let may_be_large = is_allowed && !is_small && method.is_bidi_stream();
+            let size_max = if may_be_large { MESSAGE_MAX } else { SMALL_MESSAGE_MAX };
+            let message = grpc::decompress(message, size_max, cx.meter())?;
+            self.on_message(door, cx, stream, method, &message);
+        } else if is_allowed {
+            self.park_message(stream, message, Phase::Compressed);
+            cx.alarm_when_admitted();
+        } else {
+            cx.precheck(&kv_write(user), TOKEN_PRECHECK | u64::from(stream), &[]);
+            self.store_request(stream, message);
+            self.set_phase(stream, Phase::Authorizing { is_compressed: true });
         }
         Ok(())
     }
@@ -247,16 +322,18 @@ impl Session {
         method: Method,
         message: &[u8],
     ) {
+        if let Err(rejection) = charge_parsing(method, message, cx.meter()) {
+            return self.fail(door, cx, stream, &rejection);
+        }
+
         let conn = self.conn();
-        // Limit concurrent range scans, because each one pins a read view.
-        let is_at_scan_limit =
-            conn.ready_scans.len() >= PENDING_LISTS_MAX && method == Method::Range;
-        let is_congested = conn.is_congested(cx)
-            || is_at_scan_limit && !bytes_field(message, RangeRequest::RANGE_END).is_empty();
+        let is_list =
+            || method == Method::Range && !bytes_field(message, RangeRequest::RANGE_END).is_empty();
+        let is_congested = conn.is_congested(cx) || conn.is_at_scan_limit() && is_list();
         let is_write = matches!(method, Method::Put | Method::Txn | Method::KeepAlive);
         let is_admitted = if is_write { cx.can_admit_write() } else { cx.can_admit() };
         if !method.is_bidi_stream() && (is_congested || !is_admitted) {
-            self.park_message(stream, message, Phase::Parked);
+            self.park_message(stream, message, Phase::Parked { is_list: is_list() });
             if is_congested {
                 cx.alarm_when_drained()
             } else {
@@ -312,13 +389,16 @@ impl Session {
 
     /// Cancels a call's watches and deletes its lock or election key.
     fn release_call(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32) {
-        self.cancel_watches(door, stream);
+        cx.meter().charge(COMMAND_COST);
+        self.cancel_watches(door, cx, stream);
         self.cancel_v2_watch(door, cx.conn, stream);
+
         let Some(call) = self.call(stream) else { return };
+        call.job = None;
         if let Some(key) = orphaned_key(call) {
             call.phase = Phase::Pending;
             door.delete_orphan(cx, key);
-        } else if matches!(call.phase, Phase::Parked | Phase::Compressed) {
+        } else if matches!(call.phase, Phase::Parked { .. } | Phase::Compressed) {
             let withheld_bytes = std::mem::take(&mut call.message).len();
             self.conn().server.release_credit(withheld_bytes, cx.out());
         }
@@ -347,8 +427,8 @@ impl Session {
         match (call.token.take(), &mut self.cert_user) {
             (Some(token), _) if !token.is_empty() => {
                 let is_stale = |claims: Claims| claims.revision < revision && user != 0;
-                if door.config.jwt.is_some() && jwt::unverified_claims(&token).is_some_and(is_stale)
-                {
+                let claims = || jwt::unverified_claims(&token, cx.meter());
+                if door.config.jwt.is_some() && claims().is_some_and(is_stale) {
                     return self.reject(cx, stream, &AUTH_OLD_REVISION);
                 }
                 // For a simple (non-JWT) token, `revision` holds the token's age in nanoseconds
@@ -387,35 +467,61 @@ impl Session {
             if conn.is_congested(cx) {
                 return cx.alarm_when_drained();
             }
-            if !cx.can_admit() || cx.has_spent_turn() {
+            if !cx.can_admit() {
                 return cx.alarm_when_admitted();
             }
 
-            let Some(stream) = conn.parked_streams.pop_front() else { return };
-            let Some(call) = conn.server.call_mut(stream) else { continue };
-            if matches!(call.phase, Phase::RangeScan(_) | Phase::HistoryScan(_)) {
-                match self.can_continue_scan(cx, stream) {
-                    true => self.resume_scan(cx, stream),
-                    // Resuming the scan now would cause a busy loop.
-                    false => self.park(cx, stream),
-                }
+            let Some(&stream) = conn.parked_streams.front() else { return };
+            cx.meter().charge_each(Rate::ITEM, 1);
+            if self.must_stay_parked(cx, stream) {
+                self.conn().parked_streams.rotate_left(1);
+                cx.alarm_when_drained();
                 continue;
             }
-
-            let method = call.method;
-            let message = std::mem::take(&mut call.message);
-            let phase = std::mem::replace(&mut call.phase, Phase::Receiving);
-            conn.server.release_credit(message.len(), cx.out());
-            if matches!(phase, Phase::Compressed) {
-                cx.spend(MESSAGE_MAX);
-                match grpc::decompress(1, true, &message, MESSAGE_MAX) {
-                    Ok(message) => self.on_message(door, cx, stream, method, &message),
-                    Err(rejection) => self.fail(door, cx, stream, &rejection),
-                }
-                return cx.alarm_when_admitted(); // The other calls continue in a later turn.
+            if cx.meter().should_yield() {
+                return cx.alarm_when_admitted();
             }
-            self.on_message(door, cx, stream, method, &message);
+
+            self.conn().parked_streams.pop_front();
+            self.resume_call(door, cx, stream);
         }
+    }
+
+    fn must_stay_parked(&mut self, cx: &Cx<'_>, stream: u32) -> bool {
+        let conn = self.conn();
+        match conn.server.call_mut(stream).map(|call| &call.phase) {
+            Some(Phase::RangeScan(_) | Phase::HistoryScan(_)) => {
+                !self.can_continue_scan(cx, stream)
+            }
+            Some(Phase::Parked { is_list: true }) => conn.is_at_scan_limit(),
+            Some(Phase::Compressed) => conn.decompressing_stream.is_some(),
+            _ => false,
+        }
+    }
+
+    fn resume_call(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32) {
+        let conn = self.conn();
+        let Some(call) = conn.server.call_mut(stream) else { return };
+        let is_compressed = match call.phase {
+            Phase::RangeScan(_) | Phase::HistoryScan(_) => return self.resume_scan(cx, stream),
+            Phase::Parked { .. } => false,
+            Phase::Compressed => true,
+            _ => return,
+        };
+
+        let method = call.method;
+        let message = std::mem::take(&mut call.message);
+        call.phase = Phase::Pending;
+        conn.server.release_credit(message.len(), cx.out());
+        if !is_compressed {
+            return self.on_message(door, cx, stream, method, &message);
+        }
+
+        conn.decompressing_stream = Some(stream);
+        let job = new_job(Lane::Read, message.len(), move |meter| {
+            grpc::decompress(&message, MESSAGE_MAX, meter).map(JobResult::Message)
+        });
+        self.submit_job(cx, stream, job);
     }
 
     /// Resumes a range or history scan after its client has read more output.
@@ -429,6 +535,22 @@ impl Session {
             return request_view(cx, Consistency::Local, u64::from(stream), key, end);
         }
         conn.ready_scans.push_back(stream);
+    }
+}
+
+/// Charges for a request and for all passes of the parsers over it.
+#[inline]
+fn charge_parsing(method: Method, message: &[u8], meter: &Meter) -> RpcResult {
+    meter.charge(COMMAND_COST);
+    if message.len() <= UNCOUNTED_MESSAGE_MAX {
+        meter.charge_each(Rate::PARSE, message.len());
+        return Ok(());
+    }
+
+    let method = if method == Method::RangeStream { Method::Range } else { method };
+    match schema::request(method) {
+        Some(schema) => Ok(schema.charge_fields(message, meter)?),
+        None => Ok(meter.try_charge_each(Rate::PARSE, message.len())?),
     }
 }
 

@@ -11,12 +11,12 @@ mod node;
 
 use std::collections::BTreeMap;
 use std::ops::Index;
-use std::sync::Mutex;
+use std::sync::{Mutex, OnceLock};
 
 pub use calls::write;
 pub use node::{Scrape, write_activity, write_node};
 use quorate_base::Nanos;
-use quorate_observe::{Buckets, Counter, counters};
+use quorate_observe::{Buckets, Counter, MetricsWriter, counters};
 
 use crate::door::codec::grpc::code;
 use crate::door::codec::methods::{METHODS, Method};
@@ -51,8 +51,7 @@ counters!(
         streams_rejected: Total,
         /// Watches of etcd clients.
         watches: Gauge,
-        /// Watches rejected because there were 10,000 on their connection or 200,000 on the event
-        /// loop.
+        /// Watches rejected because there were 200,000 on the event loop.
         watches_rejected: Total,
         /// Connections rejected because there were too many from their address.
         connections_rejected: Total,
@@ -73,6 +72,37 @@ const LATENCY_BUCKETS: &[Nanos] = &[
     Nanos(5_000_000_000),
     Nanos(10_000_000_000),
 ];
+
+type PageCallback = Box<dyn Fn(&mut MetricsWriter, &Scrape) + Send + Sync>;
+
+/// Renders the metrics page. All edges of a node share it.
+#[derive(Default)]
+pub struct MetricsPage(OnceLock<PageCallback>);
+
+impl MetricsPage {
+    /// Registers the function that writes the node-wide metrics, which one edge cannot access.
+    pub fn set_callback(
+        &self,
+        write: impl Fn(&mut MetricsWriter, &Scrape) + Send + Sync + 'static,
+    ) {
+        _ = self.0.set(Box::new(write));
+    }
+
+    pub(crate) fn render(&self, scrape: &Scrape) -> String {
+        let mut writer = MetricsWriter::default();
+        scrape.write(&mut writer);
+        if let Some(write) = self.0.get() {
+            write(&mut writer, scrape);
+        }
+        writer.finish()
+    }
+}
+
+impl std::fmt::Debug for MetricsPage {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("MetricsPage").finish_non_exhaustive()
+    }
+}
 
 /// The counters of one edge.
 #[derive(Debug, Default)]

@@ -37,6 +37,8 @@ pub(crate) const TOKEN_PRECHECK: u64 = 1 << 38;
 pub(crate) const TOKEN_RECIPE_KEY: u64 = 1 << 39;
 /// Marks the token of a request to the leader's lease timers.
 pub(crate) const TOKEN_LEASE: u64 = 1 << 40;
+/// Marks the token of a job.
+pub(crate) const TOKEN_JOB: u64 = 1 << 41;
 
 /// The kinds of alarms and their names.
 pub const ALARMS: [(u64, &str); 2] = [(alarm::NO_SPACE, "NOSPACE"), (alarm::CORRUPT, "CORRUPT")];

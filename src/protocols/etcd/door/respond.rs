@@ -1,6 +1,7 @@
 //! Writes responses and errors in the protocol of the request: gRPC, or plain HTTP/1.1 or HTTP/2.
 
-use quorate_api::door::{Cx, UNSENT_BYTES_MAX};
+use quorate_api::Rate;
+use quorate_api::door::{Cx, Lane, UNSENT_BYTES_MAX};
 use quorate_base::Nanos;
 use quorate_codecs::protobuf::{Message, put_fields};
 use quorate_codecs::{hpack, json};
@@ -11,17 +12,19 @@ use crate::door::codec::http1::{ExtraHeader, ResponseHead};
 use crate::door::codec::methods::Method;
 use crate::door::codec::records::Header;
 use crate::door::codec::v2_response::{self, V2Error};
+use crate::door::jobs::{self, JobResult, new_job};
 use crate::door::state::call::Phase;
 use crate::door::state::http::{HttpStream, Route, V2Request};
 use crate::door::state::session::Session;
 
 pub const TEXT: &str = "text/plain; charset=utf-8";
+pub const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 pub const JSON: &str = "application/json";
 /// The head of a JSON response whose length is not known in advance.
 pub const STREAMED_JSON: ResponseHead<'static> =
     ResponseHead { status: 200, content_type: JSON, length: None };
-/// The work of writing one byte of JSON, in the units of `Cx::spend`.
-pub const JSON_BYTE_COST: usize = 8;
+/// An upper bound for the work of converting one byte of a response message to JSON.
+const MESSAGE_BYTE_MAX: Rate = Rate::units(128);
 
 impl Session {
     /// Sends one response message.
@@ -39,7 +42,7 @@ impl Session {
         if self.is_http(stream) {
             let mut message = Vec::new();
             write(&mut message);
-            return self.send_json(cx, stream, &message);
+            return self.send_json(cx, stream, message);
         }
         self.send_data(cx, stream, |out| grpc::put_frame(out, write));
     }
@@ -95,6 +98,11 @@ impl Session {
 
     pub(crate) fn finish_call(&mut self, cx: &mut Cx<'_>, stream: u32) {
         let conn = self.conn();
+        if let Some(output) = conn.json_output(stream).filter(|output| output.job.is_some()) {
+            output.is_finished = true;
+            return;
+        }
+
         conn.record_call_end(Some(cx.now), stream, code::OK);
         match conn.http_streams.contains_key(&stream) {
             true => self.end_json(cx, stream),
@@ -153,56 +161,90 @@ impl Session {
         self.respond_http(cx, stream, status, content_type, &text);
     }
 
-    /// Sends the rendered metrics page. Returns false if the stream is not a scrape.
-    pub(crate) fn on_metrics_page(
-        &mut self,
-        cx: &mut Cx<'_>,
-        stream: u32,
-        page: Option<&[u8]>,
-    ) -> bool {
-        let is_scrape = matches!(
-            self.conn().http_streams.get(&stream),
-            Some(HttpStream { route: Route::Metrics, .. })
-        );
-        if is_scrape {
-            let text = String::from_utf8_lossy(page.unwrap_or_default());
-            self.respond_http(cx, stream, 200, "text/plain; version=0.0.4; charset=utf-8", &text);
-        }
-        is_scrape
-    }
-
-    /// Converts a response message to JSON. A streaming call sends the JSON at once, whereas a
-    /// unary call keeps it until the call ends.
-    pub(crate) fn send_json(&mut self, cx: &mut Cx<'_>, stream: u32, message: &[u8]) {
-        let Some(HttpStream { route: Route::Call { call, headers_sent, response }, .. }) =
+    /// Converts a response message to JSON, and sends it. A worker converts a large message, and
+    /// later messages wait for it.
+    fn send_json(&mut self, cx: &mut Cx<'_>, stream: u32, message: Vec<u8>) {
+        let Some(HttpStream { route: Route::Call { call, output }, .. }) =
             self.conn().http_streams.get_mut(&stream)
         else {
             return;
         };
-        let value = json::from_protobuf(call.response, message);
-        cx.spend(value.len() * JSON_BYTE_COST);
-        if !call.method.is_bidi_stream() && !call.method.is_server_stream() {
-            *response = Some(value);
+
+        if output.job.is_none() && cx.meter().can_afford(MESSAGE_BYTE_MAX.cost(message.len())) {
+            let text = json::from_protobuf(call.response, &message, cx.meter());
+            return self.send_json_text(cx, stream, text);
+        }
+
+        output.queued_bytes += message.len();
+        output.queued_messages.push(message);
+        self.convert_queued_messages(cx, stream);
+    }
+
+    /// Gives the queued messages to a worker, unless it still has earlier ones.
+    fn convert_queued_messages(&mut self, cx: &mut Cx<'_>, stream: u32) {
+        let Some(HttpStream { route: Route::Call { call, output }, .. }) =
+            self.conn().http_streams.get_mut(&stream)
+        else {
+            return;
+        };
+        if output.job.is_some() || output.queued_messages.is_empty() {
             return;
         }
-        if !std::mem::replace(headers_sent, true) {
+
+        let schema = call.response;
+        let messages = std::mem::take(&mut output.queued_messages);
+        let job = new_job(Lane::Read, std::mem::take(&mut output.queued_bytes), move |meter| {
+            let mut texts = Vec::new();
+            for message in messages {
+                meter.check_memory(message.len())?;
+                let text = json::from_protobuf(schema, &message, meter);
+                meter.reserve(text.len())?;
+                texts.push(text);
+            }
+            Ok(JobResult::Json(texts))
+        });
+        output.job = Some(jobs::submit(cx, stream, job));
+    }
+
+    pub(crate) fn on_json_converted(&mut self, cx: &mut Cx<'_>, stream: u32, texts: Vec<String>) {
+        let Some(output) = self.conn().json_output(stream) else { return };
+        output.job = None;
+        let is_finished = output.is_finished;
+
+        texts.into_iter().for_each(|text| self.send_json_text(cx, stream, text));
+        self.convert_queued_messages(cx, stream);
+        if is_finished {
+            self.finish_call(cx, stream);
+        }
+    }
+
+    /// A streaming call sends its JSON at once, whereas a unary call keeps it until the call ends.
+    fn send_json_text(&mut self, cx: &mut Cx<'_>, stream: u32, text: String) {
+        let Some(HttpStream { route: Route::Call { call, output }, .. }) =
+            self.conn().http_streams.get_mut(&stream)
+        else {
+            return;
+        };
+        if !call.method.is_bidi_stream() && !call.method.is_server_stream() {
+            output.response = Some(text);
+            return;
+        }
+
+        if !std::mem::replace(&mut output.headers_sent, true) {
             self.send_http_head(cx, stream, STREAMED_JSON);
         }
-        self.send_http_chunk(cx, stream, format!("{{\"result\":{value}}}\n").as_bytes());
+        self.send_http_chunk(cx, stream, format!("{{\"result\":{text}}}\n").as_bytes());
     }
 
     /// Ends a successful gateway call.
-    pub(crate) fn end_json(&mut self, cx: &mut Cx<'_>, stream: u32) {
-        match self.conn().http_streams.get_mut(&stream) {
-            Some(HttpStream { route: Route::Call { headers_sent: true, .. }, .. }) => {
-                self.finish_http(cx, stream)
-            }
-            Some(HttpStream { route: Route::Call { response, .. }, .. }) => {
-                let text = response.take().unwrap_or_default();
-                self.respond_http(cx, stream, 200, JSON, &text);
-            }
-            _ => {}
+    fn end_json(&mut self, cx: &mut Cx<'_>, stream: u32) {
+        let Some(output) = self.conn().json_output(stream) else { return };
+        if output.headers_sent {
+            return self.finish_http(cx, stream);
         }
+
+        let text = output.response.take().unwrap_or_default();
+        self.respond_http(cx, stream, 200, JSON, &text);
     }
 
     pub(crate) fn reject_json(&mut self, cx: &mut Cx<'_>, stream: u32, rejection: &Rejection) {
@@ -228,7 +270,7 @@ impl Session {
                 self.respond_to_probe(cx, stream, None)
             }
             Some(HttpStream { route: Route::V2(_), .. }) => self.abort_v2(cx, stream, text),
-            Some(HttpStream { route: Route::Call { headers_sent: true, .. }, .. }) => {
+            Some(HttpStream { route: Route::Call { output, .. }, .. }) if output.headers_sent => {
                 self.send_http_chunk(
                     cx,
                     stream,

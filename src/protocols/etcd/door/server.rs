@@ -6,7 +6,7 @@ use std::str::FromStr;
 use std::sync::{Arc, Mutex};
 
 use quorate_api::door::{
-    AnyDoor, ConnectionCounts, Host, ListenAddresses, NodeMetrics, NodeSettings, NodeState, Worker,
+    AnyDoor, ConnectionCounts, Host, ListenAddresses, NodeMetrics, NodeSettings, NodeState,
 };
 use quorate_api::{Protocol, RealmSpec};
 use quorate_base::keys::{ConfigError, Listen, Size, config_error, default_conns_per_address};
@@ -16,7 +16,6 @@ use quorate_kv::activity::Activity;
 use quorate_kv::ops::{Retention, StoragePolicy};
 
 use crate::door::config::{CLIENT_LISTENER, Config};
-use crate::door::jobs::JobQueue;
 use crate::door::jwt::{Jwt, JwtOptions};
 use crate::door::metrics::{self, EdgeMetrics};
 use crate::door::state::edge::Etcd;
@@ -163,7 +162,6 @@ fn load_jwt(options: &JwtOptions, host: &Host) -> Result<Jwt, ConfigError> {
 pub struct Server {
     config: Arc<Config>,
     connection_counts: Arc<ConnectionCounts>,
-    passwords: Arc<JobQueue>,
     /// The counters of each edge.
     metrics: Mutex<Vec<Arc<EdgeMetrics>>>,
     /// A recent copy of the `kv` realm's operation counts and auth revision, for the metrics page.
@@ -221,14 +219,12 @@ impl Protocol for Server {
             .0
             .iter_mut()
             .for_each(|word| *word = (host.random)().to_le_bytes());
-        config.scan_queue = Some(Arc::new(JobQueue::new(0, host.edge_count)));
+        config.metrics_page = Arc::default();
         config.hash_bytes_max = host.forward_budget.limit();
-        let passwords = JobQueue::new(config.password_cost, host.edge_count);
         let (connection_counts, metrics, activity) = Default::default();
         Ok(Server {
             config: Arc::new(config),
             connection_counts,
-            passwords: Arc::new(passwords),
             metrics,
             activity,
             alarms: Alarms::default(),
@@ -238,7 +234,7 @@ impl Protocol for Server {
     fn new_door(&self, origin: Origin) -> AnyDoor {
         let config = self.config.clone();
         let connection_counts = self.connection_counts.clone();
-        let door = Etcd::new(origin.edge_id(), config, connection_counts, self.passwords.clone());
+        let door = Etcd::new(origin.edge_id(), config, connection_counts);
         self.metrics.lock().expect("the lock is not poisoned").push(door.metrics());
         AnyDoor::new(door)
     }
@@ -266,26 +262,12 @@ impl Protocol for Server {
         let node = node.clone();
         let edges = self.metrics.lock().expect("the lock is not poisoned").clone();
         let activity = self.activity.clone();
-        self.passwords.set_metrics_callback(Box::new(move |writer, scrape| {
+        self.config.metrics_page.set_callback(move |writer, scrape| {
             let (activity, auth_revision) = *activity.lock().expect("the lock is not poisoned");
             metrics::write_activity(writer, &activity, auth_revision);
             (node.process)(writer);
             metrics::write(writer, &edges);
             metrics::write_node(writer, &node, scrape);
-        }));
-    }
-
-    fn workers(&self) -> Vec<Worker> {
-        let worker = |name, is_paced, queue: Arc<JobQueue>| Worker {
-            name,
-            is_paced,
-            work: Box::new(move || queue.run_next_job()),
-        };
-        let scans = self.config.scan_queue.clone();
-        scans
-            .map(|queue| worker("scans", true, queue))
-            .into_iter()
-            .chain([worker("passwords", false, self.passwords.clone())])
-            .collect()
+        });
     }
 }

@@ -1,5 +1,6 @@
 //! The state of an edge, a connection and a call. The handlers in `services` operate on this state.
 
+pub mod backlog;
 pub mod call;
 pub mod edge;
 pub mod history_scan;

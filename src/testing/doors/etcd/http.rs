@@ -214,9 +214,7 @@ fn calls_are_counted_under_etcds_names() {
     assert_eq!(client.call(&mut world, PUT, b"\x0a\x01k").1, 0);
     assert_eq!(client.call(&mut world, PUT, b"").1, 3);
     let mut scrape_page = || {
-        assert_eq!(exchange(&mut world, scraper, b"GET /metrics HTTP/1.1\r\n\r\n"), "");
-        world.password_worker.run_next_job();
-        let page = exchange(&mut world, scraper, b"");
+        let page = exchange(&mut world, scraper, b"GET /metrics HTTP/1.1\r\n\r\n");
         world.disconnect(client.conn);
         page
     };

@@ -28,8 +28,6 @@ fn a_name_that_no_table_can_hold_is_rejected() {
     }
 }
 
-/// Checks that a request with 100,000 fields is rejected. Each empty URL takes two bytes in the
-/// request, but would take 24 bytes after decoding.
 #[test]
 fn the_value_of_a_candidate_has_the_size_limit_of_a_put() {
     let (mut world, mut client) = setup();
@@ -38,13 +36,14 @@ fn the_value_of_a_candidate_has_the_size_limit_of_a_put() {
     assert_eq!((code, &text[..]), TOO_LARGE);
 }
 
+/// Each empty URL takes two bytes in the request, but would take 24 bytes after decoding.
 #[test]
 fn a_request_with_very_many_fields_is_rejected() {
     let (mut world, mut client) = setup();
     let request = MemberAddRequest { peer_urls: vec![String::new(); 100_000], is_learner: false };
     let (_, code, text) =
         client.call(&mut world, "/etcdserverpb.Cluster/MemberAdd", &request.encode_to_vec());
-    assert_eq!((code, &text[..]), TOO_LARGE);
+    assert_eq!(code, 8, "{text}");
 }
 
 /// Checks that a transaction whose result is too large returns an error instead of a partial

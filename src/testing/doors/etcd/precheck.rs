@@ -130,8 +130,9 @@ fn an_empty_hash_does_not_replace_the_password() {
     let mut out = Vec::new();
     put_field(&mut request, 4, b"");
     root.grpc.call(&mut out, "/etcdserverpb.Auth/UserAdd", &request);
+    world.edge.workers().attach();
     root.exchange(&mut world, &out);
-    assert!(world.password_worker.has_tasks());
+    assert!(world.edge.workers().has_jobs());
 }
 
 /// Checks that a permission whose type is not read, write or read-write cannot be granted.
@@ -155,9 +156,7 @@ fn only_the_right_password_and_its_token_reach_the_log() {
                 &pair(b"ann", password),
                 1,
             );
-            client.exchange(world, &out);
-            world.password_worker.run_next_job();
-            client.exchange(world, b"").into_iter().find_map(|event| match event {
+            client.exchange(world, &out).into_iter().find_map(|event| match event {
                 GrpcEvent::Message(_, response) => Some(bytes_field(&response, 2).to_vec()),
                 _ => None,
             })

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use quorate_api::Realm;
 use quorate_api::door::ClusterView;
+use quorate_api::{Meter, Realm};
 use quorate_codecs::gzip::{Compressor, GzipStream};
 use quorate_codecs::hpack;
 use quorate_codecs::http2::{frame, put_frame_header};
@@ -45,6 +45,7 @@ fn compressed_puts(client: &mut Client, count: usize) -> Vec<u8> {
         &pair(b"a", &vec![0; 500_000]),
         true,
         &mut gzip_message,
+        &Meter::unlimited(),
     );
     hpack::put_header(&mut header, (0, b"grpc-encoding"), b"gzip");
     for _ in 0..count {
@@ -64,22 +65,25 @@ fn compressed_puts(client: &mut Client, count: usize) -> Vec<u8> {
 fn new_passwords_are_hashed_only_for_root() {
     let mut world = world();
     enable_auth(&mut world);
+    world.edge.workers().attach();
     for (slot, name, expected) in
         [(0, None, &[3][..]), (1, Some("CN=ann"), &[7]), (2, Some("CN=root"), &[])]
     {
         let mut client = Client::with_subject(&mut world, slot, name);
         assert_eq!(add_users(&mut world, &mut client, 1), expected);
-        assert_eq!(world.password_worker.has_tasks(), expected.is_empty());
+        assert_eq!(world.edge.workers().has_jobs(), expected.is_empty());
     }
 }
 
 #[test]
 fn the_jobs_of_a_closed_connection_are_dropped() {
     let (mut world, mut client) = setup();
+    world.edge.workers().attach();
     add_users(&mut world, &mut client, 10);
-    assert!(world.password_worker.has_tasks());
+    assert!(world.edge.workers().has_jobs());
     world.disconnect(client.conn);
-    assert!(!world.password_worker.has_tasks());
+    world.turn();
+    assert!(!world.edge.workers().has_jobs());
 }
 
 #[test]
@@ -89,11 +93,12 @@ fn hashing_is_fair_across_addresses_and_connections() {
     let mut same_host_client = Client::new(&mut world, 1);
     world.client_address = "10.0.0.1:9".parse().unwrap();
     let mut remote_client = Client::new(&mut world, 2);
-    assert_eq!(add_users(&mut world, &mut greedy_client, 70), [8; 6]);
+    world.edge.workers().attach();
+    add_users(&mut world, &mut greedy_client, 70);
     add_users(&mut world, &mut same_host_client, 1);
     add_users(&mut world, &mut remote_client, 2);
     for _ in 0..4 {
-        world.password_worker.run_next_job();
+        world.edge.workers().run_next();
     }
     assert_eq!(status_codes(&same_host_client.exchange(&mut world, b"")), [0]);
     assert_eq!(status_codes(&remote_client.exchange(&mut world, b"")), [0, 0]);
@@ -138,14 +143,17 @@ fn a_node_that_lags_accepts_a_large_request_without_a_user() {
 }
 
 #[test]
-fn a_turn_decompresses_one_large_request() {
+fn a_worker_decompresses_one_large_request_of_a_connection_at_a_time() {
     let (mut world, mut client) = setup();
+    let workers = world.edge.workers().clone();
+    workers.attach();
     let out = compressed_puts(&mut client, 5);
-    world.logged_commands.clear();
-    world.send_bytes(client.conn, &out);
-    world.turn();
-    assert_eq!(world.logged_commands.len(), 1);
-    assert_eq!(status_codes(&client.exchange(&mut world, b"")), [0; 5]);
+    assert!(status_codes(&client.exchange(&mut world, &out)).is_empty());
+
+    for _ in 0..5 {
+        assert!(workers.run_next().is_some() && !workers.has_jobs());
+        assert_eq!(status_codes(&client.exchange(&mut world, b"")), [0]);
+    }
 }
 
 #[test]

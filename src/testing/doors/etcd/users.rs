@@ -123,7 +123,9 @@ fn a_signed_token_is_valid_until_it_expires_or_permissions_change() {
     let (status, ..) = client.call(&mut world, "/etcdserverpb.Auth/AuthStatus", b"");
     let revision = number_in(&status, 3);
     assert!(bytes_field(&status, 1).len() > 1 && revision > 1);
-    let sign_token = |secret: &[u8], revision| new_signer(secret).sign("ann", revision).unwrap();
+    let sign_token = |secret: &[u8], revision| {
+        new_signer(secret).sign("ann", revision, &quorate_api::Meter::unlimited()).unwrap()
+    };
     assert_eq!(
         put_with_token(&mut world, &mut client, &sign_token(b"secret", revision)),
         (0, String::new())

@@ -2,6 +2,7 @@
 
 use quorate_base::ConnId;
 use quorate_etcd::door::{CLIENT_LISTENER, Config};
+use quorate_pipeline::account::MemoryAccount;
 
 use crate::etcd::world_with_config;
 use crate::world::World;
@@ -182,4 +183,26 @@ fn a_very_deep_path_is_rejected() {
         let line = format!("PUT /v2/keys{}", format!("/{levels}").repeat(levels));
         assert_eq!(send_request(&mut world, conn, &line, "value=1").0, status);
     }
+}
+
+#[test]
+fn a_listing_above_the_memory_of_a_turn_is_built_by_a_worker() {
+    let (mut world, conn) = setup();
+    world.edge.set_account(MemoryAccount::new(512 << 20, 1).into(), 0);
+    let body = format!("value={}", "v".repeat(1 << 20));
+    for n in 0..17 {
+        let line = format!("PUT /v2/keys/d/{n}?noValueOnSuccess=true");
+        assert_eq!(send_request(&mut world, conn, &line, &body).0, 201);
+    }
+
+    let (status, _, listing) = send_request(&mut world, conn, "GET /v2/keys/d", "");
+    assert!(status == 200 && listing.len() > 17 << 20 && listing.ends_with("]}}"));
+    assert_eq!(world.views.len(), 1);
+}
+
+#[test]
+fn a_form_with_very_many_parameters_is_rejected() {
+    let (mut world, conn) = setup();
+    let (status, _, text) = send_request(&mut world, conn, "PUT /v2/keys/a", &"a&".repeat(200_000));
+    assert!(status == 500 && text.contains("too expensive"), "{status} {text}");
 }

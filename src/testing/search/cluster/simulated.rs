@@ -17,7 +17,6 @@ use quorate_base::ports::{Listener, Net, NetEvent};
 use quorate_base::{BootCount, ClusterId, ConnId, Membership, Nanos, NodeId, Origin, Rng};
 use quorate_consul::{dns as consul_dns, door as consul};
 use quorate_etcd::door as etcd;
-use quorate_etcd::door::JobQueue;
 use quorate_etcd::exchange::MoverChannels;
 use quorate_harness::builder::{self, AdminMailbox, EdgeBuilder, NodeBuilder, voter};
 use quorate_kv::Kv;
@@ -58,7 +57,6 @@ struct Process {
     core: CoreStages,
     edge: Edge,
     servers: Servers,
-    passwords: Arc<JobQueue>,
     mailbox: AdminMailbox,
     _admin: AdminChannels,
     /// The channels to the node's mover, and whether the node has woken the mover.
@@ -192,19 +190,18 @@ impl SimCluster {
         let origin = builder::origin(&core, 0);
         let mover = self.has_movers.then(new_mover);
         let channels = mover.as_ref().map(|(channels, _)| channels.clone());
-        let (servers, doors, passwords) = self.open_doors(id, origin, channels)?;
+        let (servers, doors) = self.open_doors(id, origin, channels)?;
         let edge = EdgeBuilder { doors, ..EdgeBuilder::default() }.build(origin, edge_channels);
-        Ok(Process { core, edge, servers, passwords, mailbox, _admin, mover })
+        Ok(Process { core, edge, servers, mailbox, _admin, mover })
     }
 
-    /// Opens the servers of all doors. Also returns their edge's doors, and the queue of passwords
-    /// to hash.
+    /// Opens the servers of all doors. Also returns their edge's doors.
     fn open_doors(
         &self,
         id: NodeId,
         origin: Origin,
         channels: Option<Arc<MoverChannels>>,
-    ) -> Result<(Servers, Doors, Arc<JobQueue>)> {
+    ) -> Result<(Servers, Doors)> {
         let args =
             protocols().args_from_toml(&self.settings.doors_toml).map_err(anyhow::Error::msg)?;
         let data_dir = Path::new("data");
@@ -235,12 +232,11 @@ impl SimCluster {
         };
         let servers = Servers::open(&configs, &addresses, &host).map_err(anyhow::Error::msg)?;
 
-        // Replace the etcd door with one whose passwords `SimCluster::turn` hashes.
-        let passwords = builder::password_queue();
+        // Replace the etcd door with one that hashes passwords quickly.
         let mut doors = servers.new_door(origin);
         let config = etcd::Config { has_v2: true, ..configs.get::<quorate_etcd::Etcd>().clone() };
-        doors.insert(builder::etcd_door(config, &passwords));
-        Ok((servers, doors, passwords))
+        doors.insert(builder::etcd_door(config));
+        Ok((servers, doors))
     }
 
     /// Calls `action` with the node's process and I/O ports, and schedules the node's next turn.
@@ -271,10 +267,6 @@ impl SimCluster {
                 cluster_view: apply.cluster_view(),
                 machine: apply.machine(),
             });
-            while process.passwords.has_tasks() {
-                process.passwords.run_next_job();
-                turn.has_more_work = true;
-            }
             // The real admin server trusts every request that the peer port forwards, so the
             // simulation does too.
             while let Some((conn, _)) = process.mailbox.requests.try_recv() {

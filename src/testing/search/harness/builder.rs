@@ -10,7 +10,7 @@ use quorate_base::ports::BlockingDisk;
 use quorate_base::{
     BootCount, ClusterId, ConnId, Incarnation, Member, Membership, Nanos, NodeId, Origin, Role,
 };
-use quorate_etcd::door::{self as etcd, Etcd, JobQueue};
+use quorate_etcd::door::{self as etcd, Etcd};
 use quorate_pipeline::account::MemoryAccount;
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::node::{AdminChannels, CoreStages, Tuning};
@@ -20,7 +20,7 @@ use quorate_wal::{ExpectedOwner, OpenError, Params};
 
 /// The lowest cost factor that bcrypt allows. With a real server's cost factor, hashing takes 64
 /// times as long.
-const PASSWORD_COST: u32 = 4;
+pub(crate) const PASSWORD_COST: u32 = 4;
 
 /// Formats and opens the disk of a node that has the realms of all protocols.
 pub struct NodeBuilder {
@@ -116,16 +116,13 @@ impl AdminMailbox {
     }
 }
 
-/// A queue of passwords to hash. A real server runs its jobs on a separate thread; here the caller
-/// runs them.
-pub fn password_queue() -> Arc<JobQueue> {
-    Arc::new(JobQueue::new(PASSWORD_COST, 1))
-}
+/// An etcd door that hashes passwords quickly, and whose metrics page shows its own metrics.
+pub fn etcd_door(config: etcd::Config) -> Etcd {
+    let metrics_page = Arc::default();
+    let config = Arc::new(etcd::Config { password_cost: PASSWORD_COST, metrics_page, ..config });
+    let door = Etcd::new(0, config.clone(), Arc::default());
 
-/// An etcd door whose metrics page shows the door's own metrics.
-pub fn etcd_door(config: etcd::Config, passwords: &Arc<JobQueue>) -> Etcd {
-    let door = Etcd::new(0, Arc::new(config), Arc::default(), passwords.clone());
     let metrics = [door.metrics()];
-    passwords.set_metrics_callback(Box::new(move |text, _| etcd::metrics::write(text, &metrics)));
+    config.metrics_page.set_callback(move |text, _| etcd::metrics::write(text, &metrics));
     door
 }

@@ -16,7 +16,7 @@ use quorate_pipeline::node::CoreStages;
 use quorate_wal::Params;
 use quorate_zookeeper::door as zk;
 
-use crate::builder::{EdgeBuilder, NodeBuilder, voter};
+use crate::builder::{EdgeBuilder, NodeBuilder, etcd_door, voter};
 
 pub const CLUSTER: ClusterId = ClusterId(1);
 /// The node's memory budget: the smallest that `--memory` accepts.
@@ -176,12 +176,7 @@ pub(crate) fn consul_hooks(probe: fn(Probe), wall_ms: fn() -> u64) -> consul::Pr
     }
 }
 
-pub(crate) fn build_edge(
-    origin: Origin,
-    has_auth: bool,
-    passwords: Arc<etcd::JobQueue>,
-    channels: EdgeChannels,
-) -> Edge {
+pub(crate) fn build_edge(origin: Origin, has_auth: bool, channels: EdgeChannels) -> Edge {
     // The hooks drop the probes of health checks, so a probe never returns a result.
     let hooks = consul_hooks(drop, || 0);
     let mut consul_config = consul::Config { hooks: Some(hooks), ..consul::Config::default() };
@@ -194,7 +189,7 @@ pub(crate) fn build_edge(
     let doors = Doors::default()
         .with(native::Native::default())
         .with(zk::Zk::new(origin, zk_config.into(), zk::ServerStats::new(1).into()))
-        .with(etcd::Etcd::new(0, etcd_config.into(), Arc::default(), passwords))
+        .with(etcd_door(etcd_config))
         .with(consul::Consul::new(0, consul_config.into()))
         .with(consul_dns::Dns::new(Arc::default(), 7, || 0));
     EdgeBuilder::with_memory(doors, CLIENT_BYTES).build(origin, channels)

@@ -1,15 +1,13 @@
-//! A single-voter node with all stages and the password worker in one thread. It measures the time
+//! A single-voter node with all stages and the workers in one thread. It measures the time
 //! and memory of each turn.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::level::ADVERTISED_LEVEL;
 use quorate_base::ports::{self, CloseReason, Datagrams, NetEvent};
 use quorate_base::{ConnId, Identity, Nanos, Origin};
-use quorate_etcd::door::JobQueue;
 use quorate_kv::Kv;
 use quorate_pipeline::edge::{Edge, EdgeChannels};
 use quorate_pipeline::layout::Stage;
@@ -31,8 +29,6 @@ const EVENT_BYTES: usize = 512;
 const ROUNDS_MAX: usize = 1_000_000;
 /// The virtual time that one round takes.
 const ROUND_DURATION: Nanos = Nanos(100_000);
-/// The virtual time that one job of the password worker takes.
-const JOB_DURATION: Nanos = Nanos(50_000_000);
 /// The `ConnId::generation` that marks connections which the node itself has opened.
 const OUTBOUND_GENERATION: u32 = u32::MAX;
 
@@ -73,7 +69,7 @@ pub fn cpu_time(clock: libc::clockid_t) -> Duration {
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
-/// The measurements of one turn of a stage, or of one job of the password worker. A turn includes
+/// The measurements of one turn of a stage, or of one job of a worker. A turn includes
 /// the delivery of its I/O events.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Turn {
@@ -104,9 +100,6 @@ pub struct Node {
     pub has_auth: bool,
     pub(crate) core: CoreStages,
     edge: Edge,
-    passwords: Arc<JobQueue>,
-    /// When the password worker finishes its current job.
-    job_ends_at: Option<Nanos>,
     pub ports: MemoryPorts,
     /// The channels of a second edge, on which the harness submits its own commands.
     pub(crate) channels: EdgeChannels,
@@ -126,25 +119,22 @@ pub struct Node {
 
 impl Node {
     pub fn new(setup: Setup) -> Node {
-        Node::with_edge(setup, |_, origin, passwords, channels| {
-            fixture::build_edge(origin, setup.has_auth, passwords, channels)
+        Node::with_edge(setup, |_, origin, channels| {
+            fixture::build_edge(origin, setup.has_auth, channels)
         })
     }
 
     pub(crate) fn with_edge(
         setup: Setup,
-        edge: impl FnOnce(&CoreStages, Origin, Arc<JobQueue>, EdgeChannels) -> Edge,
+        edge: impl FnOnce(&CoreStages, Origin, EdgeChannels) -> Edge,
     ) -> Node {
         let mut ports = MemoryPorts::default();
         ports.now = Nanos::from_millis(1000);
         let (core, [edge_channels, channels]) = fixture::build_core(setup, ports.now, &mut ports);
-        let passwords = builder::password_queue();
         let mut node = Node {
-            edge: edge(&core, builder::origin(&core, 0), passwords.clone(), edge_channels),
+            edge: edge(&core, builder::origin(&core, 0), edge_channels),
             has_auth: setup.has_auth,
             core,
-            passwords,
-            job_ends_at: None,
             ports,
             channels,
             submitted_commands: 0,
@@ -249,9 +239,7 @@ impl Node {
         for _ in 0..ROUNDS_MAX {
             self.ports.now = self.ports.now.plus(ROUND_DURATION);
             let Some(next_round_at) = self.round(should_continue) else { return };
-            if self.job_ends_at.is_none()
-                && next_round_at > end.max(self.ports.now.plus(ROUND_DURATION))
-            {
+            if next_round_at > end.max(self.ports.now.plus(ROUND_DURATION)) {
                 self.ports.now = self.ports.now.max(end);
                 return;
             }
@@ -267,11 +255,6 @@ impl Node {
         let events = self.next_events();
         let mut merged_turn = ports::Turn::IDLE;
         self.cpu_time_since_last_call();
-        if self.job_ends_at.take_if(|end| *end <= now).is_some() && self.passwords.has_tasks() {
-            should_continue(self.measure("passwords", |node| _ = node.passwords.run_next_job()))
-                .then_some(())?;
-            self.core.last_turns = LastTurns::default();
-        }
         if self.edge.workers().has_jobs() {
             should_continue(self.measure("jobs", |node| _ = node.edge.workers().run_next()))
                 .then_some(())?;
@@ -284,10 +267,6 @@ impl Node {
         }
         if let Some(error) = self.core.order.halt_reason() {
             panic!("the node halted: {error}");
-        }
-        if self.passwords.has_tasks() {
-            merged_turn.deadline =
-                merged_turn.deadline.min(*self.job_ends_at.get_or_insert(now.plus(JOB_DURATION)));
         }
         let is_busy = merged_turn.has_more_work
             || self.edge.has_work()

@@ -14,6 +14,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use codec::decode;
 use quorate_base::Nanos;
 use quorate_base::checksum::hash128;
+use quorate_base::meter::Meter;
 use quorate_codecs::client::{GrpcClient, GrpcEvent};
 use quorate_codecs::etcd::{
     EmptyRequest, LeaseGrantResponse, LeaseId, LeaseKeepAliveResponse, LockRequest, LockResponse,
@@ -239,7 +240,8 @@ impl EtcdClient {
         op: &Op,
     ) {
         let (path, message) = encode_request(op);
-        let payload_hash = encode_command(kind, &message).ok().map(|payload| hash128(&payload));
+        let payload = encode_command(kind, &message, &Meter::unlimited());
+        let payload_hash = payload.ok().map(|payload| hash128(&payload));
         if !self.grpc.has_window(message.len())
             || payload_hash.is_some_and(|payload_hash| !shared.try_register_write(payload_hash))
         {

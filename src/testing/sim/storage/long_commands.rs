@@ -164,10 +164,14 @@ impl Script<'_> {
     }
 
     fn send_v2_commands(&mut self) -> Result<()> {
+        use quorate_tables::large_values::INLINE_VALUE_MAX;
         use v2::ops::{Action, Change, flag};
         let mut send = |action, flags, ttl_s, path: &[u8]| {
             let mut payload = Vec::new();
-            Change { action, flags, ttl_s, path, value: b"", prev_index: 0, prev_value: b"" }
+            // A few values go to the value table.
+            let is_large = action == Action::Set && path.ends_with(b"77");
+            let value = if is_large { &[7; INLINE_VALUE_MAX + 1][..] } else { &[] };
+            Change { action, flags, ttl_s, path, value, prev_index: 0, prev_value: b"" }
                 .encode(&mut payload);
             self.submit(V2::ID, v2::ops::kind::CHANGE, &payload)
         };

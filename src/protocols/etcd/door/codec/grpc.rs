@@ -2,8 +2,9 @@
 
 use std::borrow::Cow;
 
-use quorate_codecs::hpack;
+use quorate_api::{Exhausted, Meter};
 use quorate_codecs::schema::{HasSchema, InvalidMessage, decode_untrusted};
+use quorate_codecs::{gzip, hpack};
 use quorate_frames::reply::Status;
 
 /// The HPACK-encoded headers of a gRPC response: `:status 200` and
@@ -120,6 +121,12 @@ pub const COMMON_NAME_IGNORED: Rejection = Rejection {
          expected",
     ),
 };
+
+impl From<Exhausted> for Rejection {
+    fn from(error: Exhausted) -> Rejection {
+        rpc_error(code::RESOURCE_EXHAUSTED, format!("etcdserver: {error}"))
+    }
+}
 
 impl From<Status> for Rejection {
     fn from(status: Status) -> Rejection {
@@ -257,15 +264,9 @@ pub fn take_frame<'a>(input: &mut &'a [u8]) -> ParseResult<'a> {
     }
 }
 
-/// Decompresses a message, and fails if the result exceeds `size_max` bytes. `is_gzip` is true if
-/// the request headers declared gzip.
-pub fn decompress(
-    compression_flag: u8,
-    is_gzip: bool,
-    message: &[u8],
-    size_max: usize,
-) -> RpcResult<Vec<u8>> {
-    use std::io::Read;
+/// Fails unless a message with this flag is compressed with gzip. `is_gzip` is true if the request
+/// headers declared gzip.
+pub fn check_compression(compression_flag: u8, is_gzip: bool) -> RpcResult {
     if compression_flag != 1 {
         return Err(rpc_error(
             code::INTERNAL,
@@ -276,33 +277,40 @@ pub fn decompress(
         let text = "grpc: compressed flag set with identity or empty encoding";
         return Err(rpc_error(code::INTERNAL, text));
     }
+    Ok(())
+}
 
-    let mut out = Vec::new();
-    let result =
-        flate2::read::GzDecoder::new(message).take(size_max as u64 + 1).read_to_end(&mut out);
-    match result {
-        Ok(length) if length <= size_max => Ok(out),
-        Ok(_) => {
-            let text =
-                format!("grpc: received message after decompression larger than max {size_max}");
-            Err(rpc_error(code::RESOURCE_EXHAUSTED, text))
-        }
-        Err(error) => Err(rpc_error(
+/// The decompressed size that a gzip message declares in its last bytes.
+pub fn declared_size(message: &[u8]) -> usize {
+    message.last_chunk().map_or(0, |size| u32::from_le_bytes(*size) as usize)
+}
+
+/// Decompresses a message, and fails if the result exceeds `size_max` bytes.
+pub fn decompress(message: &[u8], size_max: usize, meter: &Meter) -> RpcResult<Vec<u8>> {
+    let too_large = || {
+        let text = format!("grpc: received message after decompression larger than max {size_max}");
+        rpc_error(code::RESOURCE_EXHAUSTED, text)
+    };
+
+    match gzip::decompress(message, size_max, meter)? {
+        Some(out) if out.len() <= size_max => Ok(out),
+        Some(_) => Err(too_large()),
+        None => Err(rpc_error(
             code::INTERNAL,
-            format!("grpc: failed to decompress the message: {error}"),
+            "grpc: failed to decompress the message: gzip: invalid data",
         )),
     }
 }
 
 /// Decodes the request of a unary call that is not on the hot path.
-pub fn decode<M: HasSchema>(message: &[u8]) -> RpcResult<M> {
-    decode_untrusted(message).map_err(|error| unmarshal_error(false, error))
+pub fn decode<M: HasSchema>(message: &[u8], meter: &Meter) -> RpcResult<M> {
+    decode_untrusted(message, meter).map_err(|error| unmarshal_error(false, error))
 }
 
 /// The error for a message that does not parse.
 pub fn unmarshal_error(is_stream: bool, error: InvalidMessage) -> Rejection {
-    if error == InvalidMessage::TooManyFields {
-        return TOO_LARGE;
+    if let InvalidMessage::Exhausted(error) = error {
+        return error.into();
     }
     let context = if is_stream {
         "failed to unmarshal the received message"

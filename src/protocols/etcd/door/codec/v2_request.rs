@@ -1,5 +1,7 @@
 //! Parses the key requests of the v2 API: a path, and parameters in the URL and the body.
 
+use quorate_api::{Meter, Rate};
+
 use crate::door::codec::v2_response::{V2Error, code};
 use crate::v2::ops::{Action, Change, PATH_MAX, Query, QueryKind, flag};
 
@@ -101,7 +103,11 @@ fn normalize_path(path: &str) -> Result<Vec<u8>, V2Error> {
 struct Form(Vec<(Vec<u8>, Vec<u8>)>);
 
 impl Form {
-    fn parse(parts: [&[u8]; 2]) -> Result<Form, V2Error> {
+    fn parse(parts: [&[u8]; 2], meter: &Meter) -> Result<Form, V2Error> {
+        let pair_count = parts.into_iter().flatten().filter(|byte| **byte == b'&').count();
+        meter.try_charge_each(Rate::RECORD, pair_count)?;
+        meter.charge_each(Rate::PARSE, parts[0].len() + parts[1].len());
+
         let mut params = Vec::new();
         let pairs = parts.into_iter().flat_map(|part| part.split(|byte| *byte == b'&'));
         for pair in pairs.filter(|pair| !pair.is_empty()) {
@@ -146,9 +152,16 @@ fn invalid_param(name: &str, code: u16) -> V2Error {
 
 /// Parses a request. The checks run in etcd's order, so that a request with several errors gets the
 /// same error as from etcd.
-pub fn parse(verb: &str, path: &str, query: &str, body: &[u8]) -> Result<KeyRequest, V2Error> {
+pub fn parse(
+    verb: &str,
+    path: &str,
+    query: &str,
+    body: &[u8],
+    meter: &Meter,
+) -> Result<KeyRequest, V2Error> {
     let has_form = matches!(verb, "PUT" | "POST");
-    let form = Form::parse([if has_form { body } else { b"" }, query.as_bytes()])?;
+    let form = Form::parse([if has_form { body } else { b"" }, query.as_bytes()], meter)?;
+    meter.charge_each(Rate::PARSE, path.len());
     let path = normalize_path(path)?;
 
     let prev_index = form.get_u64("prevIndex", code::INDEX_NAN)?;

@@ -3,13 +3,15 @@
 use std::fmt::Write;
 
 use quorate_api::door::ClusterView;
+use quorate_api::{Exhausted, Meter, Rate};
 use quorate_codecs::etcd;
+use quorate_frames::reply::{Reply, Status};
 use quorate_observe::date;
 use serde_json::{Value, json};
 
 use crate::door::codec::cluster;
 use crate::v2::ActionCounts;
-use crate::v2::ops::{ACTIONS, Action, Event, Node, NodeKind, strip_ancestor};
+use crate::v2::ops::{ACTIONS, Action, Event, Node, NodeKind, reply_flag, strip_ancestor};
 
 /// The error codes of the v2 API.
 pub mod code {
@@ -37,6 +39,12 @@ pub struct V2Error {
     pub code: u16,
     pub cause: String,
     pub index: u64,
+}
+
+impl From<Exhausted> for V2Error {
+    fn from(error: Exhausted) -> V2Error {
+        V2Error::new(code::RAFT_INTERNAL, error.to_string())
+    }
 }
 
 impl V2Error {
@@ -83,9 +91,57 @@ impl V2Error {
     }
 }
 
-/// Encodes an event as JSON. If `omits_node` is true, the event of a set, create, update or swap
-/// has no `node` and no `prevNode`.
-pub fn encode_event(event: &Event<'_>, omits_node: bool) -> String {
+/// The realm's reply to a key request, with its event in JSON.
+pub enum KeyReply {
+    /// The realm has not executed the request.
+    Rejected(Status),
+    Error(V2Error),
+    NeedsClock,
+    /// `event` is `None` if a watch has no event yet.
+    Done {
+        index: u64,
+        event: Option<EncodedEvent>,
+    },
+}
+
+pub struct EncodedEvent {
+    pub index: u64,
+    pub is_creation: bool,
+    pub text: String,
+}
+
+impl KeyReply {
+    /// If `omits_node` is true, the event of a set, create, update or swap has no `node` and no
+    /// `prevNode`.
+    pub fn convert(bytes: &[u8], omits_node: bool, meter: &Meter) -> Result<KeyReply, Exhausted> {
+        let reply = match Reply::decode(&mut &bytes[..]) {
+            Some(reply) if reply.status == Status::Ok => reply,
+            Some(reply) => return Ok(KeyReply::Rejected(reply.status)),
+            None => return Ok(KeyReply::Rejected(Status::Malformed)),
+        };
+        let index = reply.revision;
+
+        if reply.flags & reply_flag::ERROR != 0 {
+            let (code, cause) = reply.body.split_first_chunk().unwrap_or((&[0, 0], &[]));
+            let cause = String::from_utf8_lossy(cause).into_owned();
+            meter.charge_each(Rate::ENCODE, cause.len());
+            return Ok(KeyReply::Error(V2Error { code: u16::from_le_bytes(*code), cause, index }));
+        }
+        if reply.flags & reply_flag::NEEDS_CLOCK != 0 {
+            return Ok(KeyReply::NeedsClock);
+        }
+
+        let Some(event) = Event::decode(reply.body) else {
+            return Ok(KeyReply::Done { index, event: None });
+        };
+        meter.try_charge_each(Rate::ENCODE, bytes.len())?;
+        let text = encode_event(&event, omits_node, meter)?;
+        let event = EncodedEvent { index: event.index(), is_creation: event.is_creation(), text };
+        Ok(KeyReply::Done { index, event: Some(event) })
+    }
+}
+
+fn encode_event(event: &Event<'_>, omits_node: bool, meter: &Meter) -> Result<String, Exhausted> {
     let name = ACTIONS[event.action as usize].1;
     let is_write = matches!(
         event.action,
@@ -94,20 +150,20 @@ pub fn encode_event(event: &Event<'_>, omits_node: bool) -> String {
     let mut out = format!("{{\"action\":\"{name}\"");
     if event.action == Action::Get {
         out.push_str(",\"node\":");
-        write_tree(&mut out, event);
+        write_tree(&mut out, event, meter)?;
     } else if !(is_write && omits_node) {
         for ((path, node), name) in event.nodes().zip(["node", "prevNode"]) {
             let _ = write!(out, ",\"{name}\":");
-            write_node(&mut out, path, &node, event.now);
+            write_node(&mut out, path, &node, event.now, meter)?;
             out.push('}');
         }
     }
     out.push_str("}\n");
-    out
+    Ok(out)
 }
 
 /// Encodes a node with its descendants. The event lists the nodes in preorder.
-fn write_tree(out: &mut String, event: &Event<'_>) {
+fn write_tree(out: &mut String, event: &Event<'_>, meter: &Meter) -> Result<(), Exhausted> {
     // The path of each node whose JSON object is still open, and whether a child of that node has
     // been written.
     let mut open_dirs: Vec<(&[u8], bool)> = Vec::new();
@@ -122,17 +178,32 @@ fn write_tree(out: &mut String, event: &Event<'_>) {
         if let Some((_, has_nodes)) = open_dirs.last_mut() {
             out.push_str(if std::mem::replace(has_nodes, true) { "," } else { ",\"nodes\":[" });
         }
-        write_node(out, path, &node, event.now);
+        write_node(out, path, &node, event.now, meter)?;
         open_dirs.push((path, false));
     }
     while let Some((_, has_nodes)) = open_dirs.pop() {
         close_dir(out, has_nodes);
     }
+    Ok(())
 }
 
 /// Appends a node as a JSON object without the closing brace. `now` is the time from which the
 /// remaining TTL is computed.
-fn write_node(out: &mut String, path: &[u8], node: &Node<'_>, now: u64) {
+fn write_node(
+    out: &mut String,
+    path: &[u8],
+    node: &Node<'_>,
+    now: u64,
+    meter: &Meter,
+) -> Result<(), Exhausted> {
+    let start = out.len();
+    write_fields(out, path, node, now);
+
+    meter.reserve(out.len() - start)?;
+    meter.try_charge(Rate::RECORD.cost(2) + Rate::TRANSFER.cost(out.len() - start))
+}
+
+fn write_fields(out: &mut String, path: &[u8], node: &Node<'_>, now: u64) {
     let quote = |bytes: &[u8]| Value::from(String::from_utf8_lossy(bytes)).to_string();
     if path.is_empty() {
         return out.push_str("{\"dir\":true"); // The root has no key and no indexes.

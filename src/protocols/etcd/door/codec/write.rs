@@ -1,11 +1,15 @@
 //! Parses requests that change keys or leases, and encodes their responses.
 
+use quorate_api::{Meter, Rate};
+use quorate_base::work::COMMAND_COST;
 use quorate_codecs::etcd::{
     self, CompareResult, CompareTarget, DeleteRangeRequest, DeleteRangeResponse, EmptyResponse,
     LeaseGrantRequest, PutRequest, PutResponse, RangeRequest, RequestOp, ResponseOp, TxnRequest,
     TxnResponse,
 };
-use quorate_codecs::protobuf::{Value, fields, put_message, put_number, repeated_field};
+use quorate_codecs::protobuf::{
+    Value, fields, put_message, put_number, put_prefix, repeated_field, varint_len,
+};
 use quorate_frames::reply::Reply;
 use quorate_kv::ops::{
     self, Compare, CompareOp, Delete, Grant, GuardedPut, Node, Op, Put, PutRef, RangeResult,
@@ -64,12 +68,14 @@ pub fn parse_delete(message: &[u8]) -> RpcResult<Delete> {
     Ok(delete)
 }
 
-/// Parses a `TxnRequest`. Adds the number of its compares and operations to `step_count`, even if
-/// parsing fails.
-pub fn parse_txn(message: &[u8], step_count: &mut usize) -> RpcResult<Txn> {
+/// Parses a `TxnRequest`. Also charges for encoding and checking its steps.
+pub fn parse_txn(message: &[u8], meter: &Meter) -> RpcResult<Txn> {
     let mut nodes = Vec::new();
-    parse_node(message, TXN_MAX, &mut nodes, step_count)?;
-    Ok(Txn { nodes })
+    let mut step_count = 0;
+    let result = parse_node(message, TXN_MAX, &mut nodes, &mut step_count);
+
+    meter.charge_each(Rate::units(COMMAND_COST), step_count.min(ops::TXN_STEPS_MAX));
+    result.map(|_| Txn { nodes })
 }
 
 /// Recognises a guarded put: a transaction that puts a key if the key has a given mod revision, and
@@ -296,7 +302,7 @@ pub fn encode(op: Op) -> RpcResult<Vec<u8>> {
 
 /// Encodes a put, delete or transaction request as a command payload. `op_field` is its field
 /// number in a `RequestOp`.
-pub fn encode_command(op_field: u64, message: &[u8]) -> RpcResult<Vec<u8>> {
+pub fn encode_command(op_field: u64, message: &[u8], meter: &Meter) -> RpcResult<Vec<u8>> {
     match op_field {
         RequestOp::PUT => {
             let PutRef { key, value, lease, flags } = parse_put(message)?;
@@ -305,7 +311,7 @@ pub fn encode_command(op_field: u64, message: &[u8]) -> RpcResult<Vec<u8>> {
             Ok(payload)
         }
         RequestOp::DELETE_RANGE => encode(Op::Delete(parse_delete(message)?)),
-        _ => encode(Op::Txn(parse_txn(message, &mut 0)?)),
+        _ => encode(Op::Txn(parse_txn(message, meter)?)),
     }
 }
 
@@ -345,17 +351,75 @@ pub fn write_delete_response(out: &mut Vec<u8>, reply: &Reply<'_>) {
 /// Appends the fields of a `TxnResponse` that follow the header. `request` determines the type of
 /// each step's reply.
 pub fn write_txn_response(out: &mut Vec<u8>, request: &[u8], reply: &Reply<'_>) {
+    let mut prefixes = Vec::new();
+    write_steps(out, &mut prefixes, request, reply);
+    let Some(start) = prefixes.first().map(|prefix| prefix.offset) else { return };
+
+    let rest = out.split_off(start);
+    let mut copied_len = 0;
+    for Prefix { offset, field, length } in prefixes {
+        out.extend_from_slice(&rest[copied_len..offset - start]);
+        copied_len = offset - start;
+        put_prefix(out, field, length);
+    }
+    out.extend_from_slice(&rest[copied_len..]);
+}
+
+/// The tag and the length of a nested transaction's response, which belong at `offset` of the
+/// output. They are inserted at the end, because each insertion moves the nested bytes.
+#[derive(Clone, Copy)]
+struct Prefix {
+    offset: usize,
+    field: u64,
+    length: usize,
+}
+
+/// Writes a `TxnResponse` without its `prefixes`. Returns the total size of these prefixes.
+fn write_steps(
+    out: &mut Vec<u8>,
+    prefixes: &mut Vec<Prefix>,
+    request: &[u8],
+    reply: &Reply<'_>,
+) -> usize {
     let succeeded = reply.flags & reply_flag::SUCCEEDED != 0;
     put_number(out, TxnResponse::SUCCEEDED, u64::from(succeeded));
+
     let branch = if succeeded { TxnRequest::SUCCESS } else { TxnRequest::FAILURE };
     let mut rest = reply.body;
-    for op in repeated_field(request, branch) {
-        let Some((op_field, request)) = parse_oneof(op) else { continue };
-        let Some(step) = Reply::decode(&mut rest) else { return };
+    let mut prefix_bytes = 0;
+    for (op_field, request) in repeated_field(request, branch).filter_map(parse_oneof) {
+        let Some(step) = Reply::decode(&mut rest) else { break };
+        if op_field == RequestOp::TXN {
+            prefix_bytes += write_nested_txn(out, prefixes, request, &step);
+            continue;
+        }
         put_message(out, TxnResponse::RESPONSES, |out| {
             put_message(out, op_field, |out| write_op_response(out, op_field, request, &step))
         });
     }
+    prefix_bytes
+}
+
+/// Like `write_steps`, for a step that is a transaction.
+fn write_nested_txn(
+    out: &mut Vec<u8>,
+    prefixes: &mut Vec<Prefix>,
+    request: &[u8],
+    reply: &Reply<'_>,
+) -> usize {
+    let offset = out.len();
+    let index = prefixes.len();
+    let new_prefix = |field| Prefix { offset, field, length: 0 };
+    prefixes.extend([TxnResponse::RESPONSES, ResponseOp::TXN].map(new_prefix));
+
+    put_message(out, EmptyResponse::HEADER, |_| {});
+    let mut prefix_bytes = write_steps(out, prefixes, request, reply);
+
+    for prefix in prefixes[index..index + 2].iter_mut().rev() {
+        prefix.length = out.len() - offset + prefix_bytes;
+        prefix_bytes += 1 + varint_len(prefix.length as u64);
+    }
+    prefix_bytes
 }
 
 /// Whether the realm has truncated the result of any step of a transaction.
@@ -395,10 +459,6 @@ pub fn write_guarded_response(out: &mut Vec<u8>, reply: &Reply<'_>) {
 }
 
 fn write_op_response(out: &mut Vec<u8>, op_field: u64, request: &[u8], step: &Reply<'_>) {
-    if op_field == RequestOp::TXN {
-        put_message(out, EmptyResponse::HEADER, |_| {});
-        return write_txn_response(out, request, step);
-    }
     put_revision(out, step.revision);
     match op_field {
         RequestOp::PUT => write_put_response(out, step),
@@ -416,7 +476,7 @@ fn write_op_response(out: &mut Vec<u8>, op_field: u64, request: &[u8], step: &Re
 #[cfg(test)]
 mod tests {
     use quorate_base::Rng;
-    use quorate_codecs::protobuf::put_bytes;
+    use quorate_codecs::protobuf::{Message, put_bytes};
     use quorate_frames::reply::{self, Status};
     use quorate_kv::ops::{RECORD_HEADER_BYTES, Write};
 
@@ -481,13 +541,48 @@ mod tests {
     }
 
     #[test]
+    fn nested_responses_have_the_same_bytes_as_with_prost() {
+        let put = PutRequest { key: b"k".into(), ..PutRequest::default() };
+        let put = RequestOp { put: Some(put), ..RequestOp::default() };
+        let header = Some(etcd::ResponseHeader { revision: 9, ..Default::default() });
+        let put_response = PutResponse { header, ..PutResponse::default() };
+        let put_response = ResponseOp { put: Some(put_response), ..ResponseOp::default() };
+        let wrap_reply = |body: &[u8]| {
+            let mut out = Vec::new();
+            reply::begin(&mut out);
+            out.extend_from_slice(body);
+            reply::finish(&mut out, 0, Status::Ok, reply_flag::SUCCEEDED, 9);
+            out
+        };
+
+        let mut request = TxnRequest::default();
+        let mut expected = TxnResponse { succeeded: true, ..TxnResponse::default() };
+        let mut reply = wrap_reply(&[]);
+        for _ in 0..20 {
+            let nested = RequestOp { txn: Some(request), ..RequestOp::default() };
+            let success = vec![put.clone(), nested, put.clone()];
+            request = TxnRequest { success, ..TxnRequest::default() };
+
+            expected.header = Some(etcd::ResponseHeader::default());
+            let nested = ResponseOp { txn: Some(expected), ..ResponseOp::default() };
+            let responses = vec![put_response.clone(), nested, put_response.clone()];
+            expected = TxnResponse { header: None, succeeded: true, responses };
+            reply = wrap_reply(&[wrap_reply(&[]), reply, wrap_reply(&[])].concat());
+        }
+
+        let mut actual = Vec::new();
+        write_txn_response(&mut actual, &request.encode_to_vec(), &crate::decode_reply(&reply));
+        assert_eq!(actual, expected.encode_to_vec());
+    }
+
+    #[test]
     fn a_guarded_put_equals_its_transaction() {
         let mut rng = Rng::new(8);
         let mut guarded_count = 0;
         for _ in 0..20_000 {
             let message = random_txn(&mut rng);
             let Some(guarded_put) = parse_guarded(&message) else { continue };
-            let txn = Op::Txn(parse_txn(&message, &mut 0).unwrap());
+            let txn = Op::Txn(parse_txn(&message, &Meter::unlimited()).unwrap());
             assert_eq!(
                 GuardedPut::from_write(Write::open(&encode(txn).unwrap()).unwrap()),
                 Some(guarded_put)

@@ -1,5 +1,6 @@
 //! The Auth service, and authentication of calls by token or client certificate.
 
+use quorate_api::Meter;
 use quorate_api::door::Cx;
 use quorate_codecs::etcd::{
     self, AuthNameRequest, AuthRoleGetResponse, AuthRoleGrantPermissionRequest,
@@ -12,17 +13,14 @@ use quorate_codecs::protobuf::put_fields;
 use quorate_frames::reply::{Reply, Status};
 use quorate_kv::ops::{AuthOp, Permission};
 
-use crate::door::codec::grpc::{RpcResult, TOO_LARGE, TOO_MANY_REQUESTS, code, decode, rpc_error};
+use crate::door::codec::grpc::{RpcResult, TOO_LARGE, code, decode, rpc_error};
 use crate::door::codec::methods::Method;
-use crate::door::jobs::{Caller, Job, JobResult};
+use crate::door::jobs;
 use crate::door::jwt::{Claims, Jwt};
 use crate::door::realm::{TOKEN_LOGIN, auth_command};
 use crate::door::state::call::Request;
 use crate::door::state::edge::Etcd;
 use crate::door::state::session::Session;
-
-/// The work of verifying a JWT's signature, in the units of `Cx::spend`.
-const SIGNATURE_COST: usize = 64 << 10;
 
 /// The length in bytes to which an auth token is truncated for a lookup. Every valid simple
 /// (non-JWT) token is shorter, so truncation cannot make a token valid.
@@ -43,28 +41,35 @@ pub fn to_realm_permission(permission: etcd::Permission) -> Option<Permission> {
 
 /// Parses the user name and password in a request to log in, add a user or change a password. These
 /// requests all begin with the same two fields.
-fn parse_credentials(message: &[u8]) -> RpcResult<(Vec<u8>, Vec<u8>)> {
-    decode(message).map(|AuthenticateRequest { name, password }| (name.into(), password.into()))
+fn parse_credentials(message: &[u8], meter: &Meter) -> RpcResult<(Vec<u8>, Vec<u8>)> {
+    let AuthenticateRequest { name, password } = decode(message, meter)?;
+    Ok((name.into(), password.into()))
 }
 
 /// Translates a request into the realm's operation. Returns `None` if a password must be hashed
 /// first.
-fn parse_auth_op(door: &Etcd, method: Method, message: &[u8]) -> RpcResult<Option<AuthOp>> {
-    let decode_name = || decode(message).map(|AuthNameRequest { name }| name.into_bytes());
-    let decode_role = || decode(message).map(|AuthRoleRequest { role }| role.into_bytes());
+fn parse_auth_op(
+    door: &Etcd,
+    method: Method,
+    message: &[u8],
+    meter: &Meter,
+) -> RpcResult<Option<AuthOp>> {
+    let decode_name = || decode(message, meter).map(|AuthNameRequest { name }| name.into_bytes());
+    let decode_role = || decode(message, meter).map(|AuthRoleRequest { role }| role.into_bytes());
     Ok(Some(match method {
         Method::AuthEnable => AuthOp::Enable { secret: door.config.secret },
         Method::AuthDisable => AuthOp::Disable,
         Method::AuthStatus => AuthOp::Status,
         Method::UserAdd => {
-            let AuthUserAddRequest { name, options, hashed_password, .. } = decode(message)?;
+            let AuthUserAddRequest { name, options, hashed_password, .. } = decode(message, meter)?;
             if hashed_password.is_empty() && !options.is_some_and(|options| options.no_password) {
                 return Ok(None);
             }
             AuthOp::UserAdd { name: name.into(), hash: hashed_password.into() }
         }
         Method::UserChangePassword => {
-            let AuthUserChangePasswordRequest { name, hashed_password, .. } = decode(message)?;
+            let AuthUserChangePasswordRequest { name, hashed_password, .. } =
+                decode(message, meter)?;
             if hashed_password.is_empty() {
                 return Ok(None);
             }
@@ -74,11 +79,11 @@ fn parse_auth_op(door: &Etcd, method: Method, message: &[u8]) -> RpcResult<Optio
         Method::UserList => AuthOp::UserList,
         Method::UserDelete => AuthOp::UserDelete { name: decode_name()? },
         Method::UserGrantRole => {
-            let AuthUserGrantRoleRequest { user, role } = decode(message)?;
+            let AuthUserGrantRoleRequest { user, role } = decode(message, meter)?;
             AuthOp::UserGrant { name: user.into(), role: role.into() }
         }
         Method::UserRevokeRole => {
-            let AuthUserRevokeRoleRequest { name, role } = decode(message)?;
+            let AuthUserRevokeRoleRequest { name, role } = decode(message, meter)?;
             AuthOp::UserRevoke { name: name.into(), role: role.into() }
         }
         Method::RoleAdd => AuthOp::RoleAdd { name: decode_name()? },
@@ -86,27 +91,34 @@ fn parse_auth_op(door: &Etcd, method: Method, message: &[u8]) -> RpcResult<Optio
         Method::RoleList => AuthOp::RoleList,
         Method::RoleDelete => AuthOp::RoleDelete { name: decode_role()? },
         Method::RoleGrantPermission => {
-            let AuthRoleGrantPermissionRequest { name, perm } = decode(message)?;
+            let AuthRoleGrantPermissionRequest { name, perm } = decode(message, meter)?;
             AuthOp::RoleGrant { name: name.into(), permission: perm.and_then(to_realm_permission) }
         }
         Method::RoleRevokePermission => {
-            let AuthRoleRevokePermissionRequest { role, key, range_end } = decode(message)?;
+            let AuthRoleRevokePermissionRequest { role, key, range_end } = decode(message, meter)?;
             AuthOp::RoleRevoke { name: role.into(), key, end: range_end }
         }
-        Method::Authenticate => AuthOp::GetPasswordHash { name: parse_credentials(message)?.0 },
+        Method::Authenticate => {
+            AuthOp::GetPasswordHash { name: parse_credentials(message, meter)?.0 }
+        }
         _ => return Ok(None),
     }))
 }
 
 /// Returns the operation with which the precheck tests the caller's permission for an Auth request.
-pub(super) fn precheck_op(door: &Etcd, method: Method, message: &[u8]) -> RpcResult<AuthOp> {
+pub(super) fn precheck_op(
+    door: &Etcd,
+    method: Method,
+    message: &[u8],
+    meter: &Meter,
+) -> RpcResult<AuthOp> {
     if method == Method::Authenticate && message.len() > LOGIN_MAX {
         return Err(TOO_LARGE);
     }
     // `parse_auth_op` returns `None` for a request whose password is not hashed yet. Only root may
     // set a password, for any user. So a password change with an empty name needs the same
     // permission.
-    let op = parse_auth_op(door, method, message)?;
+    let op = parse_auth_op(door, method, message, meter)?;
     Ok(op.unwrap_or(AuthOp::UserChangePassword { name: Vec::new(), hash: Vec::new() }))
 }
 
@@ -115,7 +127,7 @@ impl Session {
     /// cached, returns 0 and the operation that looks the user up.
     pub(crate) fn identify(
         &mut self,
-        door: &Etcd,
+        door: &mut Etcd,
         cx: &mut Cx<'_>,
         stream: u32,
         method: Method,
@@ -139,17 +151,12 @@ impl Session {
                 (Some(user), _) => (user, None),
                 (None, None) => (0, Some(resolve_token_op(token))),
                 (None, Some(jwt)) => {
-                    cx.spend(SIGNATURE_COST);
                     let lookup_user = |claims: Claims| AuthOp::LookupUser {
                         name: claims.username.into_bytes(),
                         hash: None,
                     };
-                    (
-                        0,
-                        Some(
-                            jwt.verify(token).map_or_else(|| resolve_token_op(token), lookup_user),
-                        ),
-                    )
+                    let claims = jwt.verify(token, cx.meter());
+                    (0, Some(claims.map_or_else(|| resolve_token_op(token), lookup_user)))
                 }
             },
         }
@@ -163,96 +170,75 @@ impl Session {
     ) -> RpcResult {
         let Request { stream, method, message } = request;
         self.store_request(stream, message);
-        let Some(op) = parse_auth_op(door, method, message)? else {
-            let (name, password) = parse_credentials(message)?;
+        let Some(op) = parse_auth_op(door, method, message, cx.meter())? else {
+            let (name, password) = parse_credentials(message, cx.meter())?;
             if name.is_empty() {
                 return Err(Status::UserEmpty.into());
             }
-            return self.submit_job(door, cx, stream, Job::Hash { password });
+            self.submit_job(cx, stream, jobs::hash_password(password, door.config.password_cost));
+            return Ok(());
         };
         let payload = op.encode();
         cx.write(&auth_command(cx.user), u64::from(stream), |out| out.extend_from_slice(&payload));
         Ok(())
     }
 
-    pub(crate) fn submit_job(
+    /// Continues a call with its new password hash, or with the hash that its password matches.
+    pub(crate) fn on_password_hash(
         &mut self,
-        door: &mut Etcd,
-        cx: &Cx<'_>,
-        stream: u32,
-        job: Job,
-    ) -> RpcResult {
-        let address = self.remote_ip;
-        let caller = Caller { edge_index: door.edge_index, conn: cx.conn, stream };
-        let Some(call) = self.call(stream) else { return Ok(()) };
-        if door.passwords.submit(address, caller, call.job.insert(job.into())) {
-            Ok(())
-        } else {
-            Err(TOO_MANY_REQUESTS)
-        }
-    }
-
-    /// Handles a result of the password thread. `issues_jwt` is true if this node issues JWTs.
-    pub fn on_job_done(
-        &mut self,
+        door: &Etcd,
         cx: &mut Cx<'_>,
         stream: u32,
-        result: JobResult,
-        issues_jwt: bool,
-    ) {
-        if self.on_metrics_page(cx, stream, result.as_deref()) {
-            return;
-        }
-        let Some(call) = self.call(stream) else { return };
+        hash: Vec<u8>,
+    ) -> RpcResult {
+        let Some(call) = self.call(stream) else { return Ok(()) };
         let method = call.method;
         let user = call.user;
-        let (Ok((name, _)), Some(hash)) = (parse_credentials(&call.message), result) else {
-            return self.reject(cx, stream, &Status::AuthFailed.into());
-        };
+        let (name, _) = parse_credentials(&call.message, cx.meter())?;
         if method == Method::Authenticate {
             cx.mark_authenticated();
         }
         let op = match method {
             Method::UserAdd => AuthOp::UserAdd { name, hash },
             Method::UserChangePassword => AuthOp::UserChangePassword { name, hash },
-            _ if issues_jwt => AuthOp::LookupUser { name, hash: Some(hash) },
+            _ if door.config.jwt.is_some() => AuthOp::LookupUser { name, hash: Some(hash) },
             _ => AuthOp::Login { name, hash },
         };
         let token =
             u64::from(stream) | if method == Method::Authenticate { TOKEN_LOGIN } else { 0 };
         let payload = op.encode();
         cx.write(&auth_command(user), token, |out| out.extend_from_slice(&payload));
+        Ok(())
     }
 
     /// Queues the comparison of the caller's password with the stored `hash`.
     pub(crate) fn on_stored_hash(
         &mut self,
-        door: &mut Etcd,
         cx: &mut Cx<'_>,
         stream: u32,
         hash: &[u8],
     ) -> RpcResult {
         let Some(call) = self.call(stream) else { return Ok(()) };
-        let (_, password) = parse_credentials(&call.message)?;
+        let (_, password) = parse_credentials(&call.message, cx.meter())?;
         if hash.is_empty() {
             let text = "auth: authentication failed, password was given for no password user";
             return Err(rpc_error(code::UNKNOWN, text));
         }
-        self.submit_job(door, cx, stream, Job::Verify { password, hash: hash.to_vec() })
+        self.submit_job(cx, stream, jobs::verify_password(password, hash));
+        Ok(())
     }
 }
 
 /// Signs the JWT for a successful login.
 pub(super) fn issue_jwt(
-    cx: &mut Cx<'_>,
     jwt: &Jwt,
     request: &[u8],
     reply: &Reply<'_>,
+    meter: &Meter,
 ) -> RpcResult<Vec<u8>> {
-    let AuthenticateRequest { name, .. } = decode(request)?;
+    let AuthenticateRequest { name, .. } = decode(request, meter)?;
     let (_, revision) = decode_user(reply.body);
-    cx.spend(16 * SIGNATURE_COST); // Signing is much slower than verifying.
-    let token = jwt.sign(&name, revision);
+    let token = jwt.sign(&name, revision, meter);
     token.ok_or_else(|| {
         rpc_error(code::UNKNOWN, "auth: token signing attempted with verify-only key")
     })

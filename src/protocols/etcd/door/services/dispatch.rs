@@ -2,21 +2,19 @@
 
 use std::sync::Arc;
 
-use quorate_api::core;
 use quorate_api::door::{Consistency, Cx, WriteHeader};
+use quorate_api::{Meter, core};
 use quorate_codecs::etcd::{
     CompactionRequest, HashKvRequest, LeaseGrantResponse, LeaseId, LeaseLeasesResponse,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, MemberListRequest, MemberListResponse,
 };
-use quorate_codecs::protobuf::{number_in, put_field, put_message, put_number, repeated_field};
+use quorate_codecs::protobuf::{number_in, put_field, put_message, put_number};
 use quorate_frames::reply::{Reply, Status};
 use quorate_kv::ops::{self, Op, PutRef, Query, RangeResult, Record, reply_flag};
 use quorate_kv::{Kv, ReadView, lease_requests};
 use quorate_tables::RealmId;
 
-use crate::door::codec::grpc::{
-    self, RpcResult, TOO_LARGE, TOO_MANY_REQUESTS, code, decode, rpc_error,
-};
+use crate::door::codec::grpc::{self, RpcResult, TOO_LARGE, code, decode, rpc_error};
 use crate::door::codec::methods::Method;
 use crate::door::codec::range::{self, RangeOptions};
 use crate::door::codec::records::Header;
@@ -26,7 +24,7 @@ use crate::door::realm::{
     request_full_view, request_view,
 };
 use crate::door::services::{auth, election, lock, members, status};
-use crate::door::state::call::{Phase, Request};
+use crate::door::state::call::{LeaseListing, Phase, Request};
 use crate::door::state::edge::Etcd;
 use crate::door::state::history_scan::{HashPermit, HistoryScan};
 use crate::door::state::range_scan::{Pass, RangeScan};
@@ -35,9 +33,6 @@ use crate::exchange::ToMover;
 
 /// The maximum size of a request that changes keys, in bytes.
 const REQUEST_MAX: usize = 3 << 19;
-/// The maximum number of concurrent `Snapshot` calls per connection. Each call holds a copy of all
-/// leases and users.
-const SNAPSHOTS_MAX: usize = 4;
 
 impl Session {
     /// Executes one complete request message.
@@ -50,7 +45,8 @@ impl Session {
         let Request { stream, method, message } = request;
         let token = u64::from(stream);
         let mut phase = Phase::Pending;
-        validate(method, message)?;
+        let meter = cx.meter();
+        validate(method, message, meter)?;
 
         match method {
             Method::Put => submit_put(door, cx, token, message)?,
@@ -64,7 +60,7 @@ impl Session {
             Method::DeleteRange => propose(cx, token, Op::Delete(write::parse_delete(message)?))?,
             Method::Txn => phase = self.submit_txn(door, cx, request)?,
             Method::Compact => {
-                let revision = decode::<CompactionRequest>(message)?.revision as i64;
+                let revision = decode::<CompactionRequest>(message, meter)?.revision as i64;
                 propose(cx, token, Op::Compact { revision: revision.max(0) as u64 })?;
             }
             Method::Grant => propose(cx, token, Op::Grant(write::parse_grant(message)?))?,
@@ -76,8 +72,10 @@ impl Session {
                 return Ok(());
             }
             Method::TimeToLive => {
-                self.store_request(stream, message);
-                self.on_remaining_time(cx, stream, &[]);
+                let LeaseTimeToLiveRequest { id, keys } = decode(message, meter)?;
+                let listing = LeaseListing { lease: id, with_keys: keys, ..Default::default() };
+                request_remaining_time(cx, stream, id);
+                phase = Phase::Lease(Box::new(listing));
             }
             Method::Leases => {
                 read(cx, Consistency::Linearizable, token, Query::Leases { after: 0 })
@@ -88,7 +86,7 @@ impl Session {
             }
             Method::MemberList => start_member_list(cx, token, message)?,
             _ if method.is_member_change() => {
-                members::validate(method, message)?;
+                members::validate(method, message, meter)?;
                 // Only root may change the membership. To check the user, request a read view of
                 // all keys, which only root may have.
                 request_full_view(cx, token);
@@ -96,7 +94,8 @@ impl Session {
             }
             Method::Status => read(cx, Consistency::Local, token, Query::Totals),
             Method::Alarm | Method::Downgrade => {
-                status::propose_maintenance(cx, cx.user, token, &status::parse(method, message)?);
+                let op = status::parse(method, message, meter)?;
+                status::propose_maintenance(cx, cx.user, token, &op);
             }
             Method::Hash | Method::HashKv | Method::Snapshot | Method::Defragment => {
                 request_full_view(cx, token);
@@ -107,7 +106,7 @@ impl Session {
             }
             Method::Resign | Method::Proclaim => {
                 check_size(message)?;
-                propose(cx, token, election::leader_write(method, message)?)?
+                propose(cx, token, election::leader_write(method, message, meter)?)?
             }
             Method::Lock | Method::Campaign => {
                 check_size(message)?;
@@ -164,10 +163,7 @@ impl Session {
             return Ok(Phase::GuardedPut);
         }
 
-        let mut step_count = 0;
-        let txn = write::parse_txn(message, &mut step_count);
-        cx.spend(step_count * quorate_base::work::COMMAND_COST);
-        let payload = write::encode(Op::Txn(txn?))?;
+        let payload = write::encode(Op::Txn(write::parse_txn(message, cx.meter())?))?;
         check_size(message)?;
 
         let header = kv_write(cx.user);
@@ -189,7 +185,7 @@ impl Session {
         let method = call.method;
         let reply = ok_reply(bytes)?;
         if method == Method::Authenticate && !is_login {
-            return self.on_stored_hash(door, cx, stream, reply.body);
+            return self.on_stored_hash(cx, stream, reply.body);
         }
 
         let request = std::mem::take(&mut call.message);
@@ -206,7 +202,8 @@ impl Session {
         check_write_result(method, &request, &reply)?;
 
         let jwt = door.config.jwt.as_ref().filter(|_| method == Method::Authenticate);
-        let signed_token = jwt.map(|jwt| auth::issue_jwt(cx, jwt, &request, &reply)).transpose()?;
+        let signed_token =
+            jwt.map(|jwt| auth::issue_jwt(jwt, &request, &reply, cx.meter())).transpose()?;
         let header = Header::new(cx.cluster_view());
         self.respond(cx, stream, |out| {
             header.put(out, reply.revision);
@@ -248,6 +245,7 @@ impl Session {
             Phase::Observing(observer) => {
                 self.on_candidates_page(door, cx, stream, observer, bytes)
             }
+            Phase::Lease(listing) => self.on_lease(cx, stream, listing, bytes),
             Phase::Unlocking => self.on_unlock_read(cx, stream, bytes),
             Phase::Authorized if method == Method::MemberList => {
                 let members = cluster::members(
@@ -261,7 +259,6 @@ impl Session {
             }
             Phase::Authorized => self.propose_change(door, cx, stream, ok_reply(bytes)?.body),
             _ => match method {
-                Method::TimeToLive => self.on_lease(cx, stream, bytes),
                 Method::Leases => self.on_leases(cx, stream, bytes),
                 // The query for lease 0 serves only to check the user. That lease never exists, so
                 // `LeaseNotFound` means that the check has passed.
@@ -291,10 +288,8 @@ impl Session {
         let reply = ok_reply(bytes)?;
         let Some(call) = self.call(stream) else { return Ok(()) };
         if reply.flags & reply_flag::PARTIAL != 0 {
-            let message = std::mem::take(&mut call.message);
-            let (key, end, _) = range::parse(&message)?;
+            let (key, end, _) = range::parse(&call.message)?;
             request_view(cx, Consistency::Local, u64::from(stream), key, end);
-            self.store_request(stream, &message);
             return Ok(());
         }
         let result = RangeResult::parse(reply.body).ok_or(malformed_reply())?;
@@ -323,39 +318,24 @@ impl Session {
         }
     }
 
-    fn count_running_snapshots(&mut self, cx: &mut Cx<'_>) -> usize {
-        let mut count = 0;
-        for (_, call) in self.conn().server.calls_mut() {
-            cx.spend(quorate_base::work::RECORD_COST / 8);
-            count += usize::from(
-                call.method == Method::Snapshot && matches!(call.phase, Phase::HistoryScan(_)),
-            );
-        }
-        count
-    }
-
-    /// Asks the leader for a lease's remaining time, until its `reply` is not empty. Then reads the
-    /// lease itself.
+    /// Handles the leader's reply about a lease's remaining time, and then reads the lease itself.
+    /// The reply is empty after a timeout.
     pub(crate) fn on_remaining_time(&mut self, cx: &mut Cx<'_>, stream: u32, reply: &[u8]) {
-        let (token, Some(call)) = (u64::from(stream), self.call(stream)) else { return };
+        let Some(call) = self.call(stream) else { return };
+        let Phase::Lease(listing) = &mut call.phase else { return };
         cx.user = call.user;
         if reply.is_empty() {
-            let lease = number_in(&call.message, LeaseTimeToLiveRequest::ID);
-            return cx.request_lease(
-                TOKEN_LEASE | token,
-                [&[lease_requests::TIME_TO_LIVE][..], &lease.to_le_bytes()].concat(),
-            );
+            return request_remaining_time(cx, stream, listing.lease);
         }
-        let query = lease_query(&call.message, Vec::new());
-        if let Some(remaining_ms) = ok_reply(reply).ok().and_then(|reply| reply.body.first_chunk())
-        {
-            put_number(
-                &mut call.message,
-                REMAINING_FIELD,
-                u64::from_le_bytes(*remaining_ms).wrapping_add(1),
-            );
+
+        let token = u64::from(stream);
+        let query = lease_query(listing, Vec::new());
+        let remaining_ms = ok_reply(reply).ok().and_then(|reply| reply.body.first_chunk());
+        listing.remaining_ms = remaining_ms.copied().map(u64::from_le_bytes);
+        if listing.remaining_ms.is_some() {
             return read(cx, Consistency::Linearizable, token, query);
         }
+
         // All renewals are in the log. An empty command advances the realm's clock, so that the
         // query reports the current time.
         let write_sequence = cx.write(&kv_command(ops::RENEW), TOKEN_IGNORED | token, |_| {});
@@ -385,7 +365,7 @@ impl Session {
                 let revision = if method == Method::Hash {
                     0
                 } else {
-                    decode::<HashKvRequest>(&message)?.revision
+                    decode::<HashKvRequest>(&message, cx.meter())?.revision
                 };
                 call.message = message;
                 let Some(permit) = HashPermit::try_acquire(&door.config) else {
@@ -393,9 +373,6 @@ impl Session {
                     return Ok(());
                 };
                 Phase::HistoryScan(HistoryScan::hash(view, permit, revision)?.into())
-            }
-            Method::Snapshot if self.count_running_snapshots(cx) >= SNAPSHOTS_MAX => {
-                return Err(TOO_MANY_REQUESTS);
             }
             Method::Snapshot => Phase::HistoryScan(HistoryScan::snapshot(view, cx).into()),
             _ if method.is_member_change() => {
@@ -411,11 +388,6 @@ impl Session {
             _ => self.begin_range_scan(cx, Request { stream, method, message: &message }, view)?,
         };
 
-        if let Phase::HistoryScan(_) = scan_phase {
-            // Use up the budget of this turn, because a snapshot starts by copying all leases and
-            // users.
-            cx.spend(quorate_base::work::TURN_BUDGET);
-        }
         cx.suspend_request(stream.into());
         self.schedule_scan(stream, scan_phase);
         self.set_alarm(cx);
@@ -439,12 +411,16 @@ impl Session {
     }
 
     /// Handles a reply with a lease's remaining time and one page of its keys.
-    fn on_lease(&mut self, cx: &mut Cx<'_>, stream: u32, mut bytes: &[u8]) -> RpcResult {
-        let Some(call) = self.call(stream) else { return Ok(()) };
-        let mut request = std::mem::take(&mut call.message);
+    fn on_lease(
+        &mut self,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        mut listing: Box<LeaseListing>,
+        mut bytes: &[u8],
+    ) -> RpcResult {
         let reply = Reply::decode(&mut bytes).ok_or(malformed_reply())?;
         let header = Header::new(cx.cluster_view());
-        let lease = number_in(&request, LeaseTimeToLiveRequest::ID);
+        let lease = listing.lease;
 
         match reply.status {
             Status::Ok => {}
@@ -468,30 +444,24 @@ impl Session {
         // hold the length of that key.
         let next_key = &rest[rest.len().saturating_sub((packed_counts >> 32) as usize)..];
         let records = &rest[..rest.len() - next_key.len()];
-        // Collect the keys by appending them to the stored request, under an unused field number.
-        Record::decode_all(records)
-            .for_each(|record| put_field(&mut request, KEYS_FIELD, record.key));
+        for record in Record::decode_all(records) {
+            put_field(&mut listing.keys, LeaseTimeToLiveResponse::KEYS, record.key);
+        }
 
         if reply.flags & reply_flag::PARTIAL != 0 {
-            read(
-                cx,
-                Consistency::Local,
-                u64::from(stream),
-                lease_query(&request, next_key.to_vec()),
-            );
-            self.store_request(stream, &request);
+            let query = lease_query(&listing, next_key.to_vec());
+            read(cx, Consistency::Local, u64::from(stream), query);
+            self.set_phase(stream, Phase::Lease(listing));
             return Ok(());
         }
 
         self.respond(cx, stream, |out| {
             header.put(out, reply.revision);
             put_number(out, LeaseTimeToLiveResponse::ID, lease);
-            let remaining_ms =
-                number_in(&request, REMAINING_FIELD).checked_sub(1).unwrap_or(remaining_ms);
+            let remaining_ms = listing.remaining_ms.unwrap_or(remaining_ms);
             put_number(out, LeaseTimeToLiveResponse::TTL, remaining_ms / 1000);
             put_number(out, LeaseTimeToLiveResponse::GRANTED_TTL, granted_s);
-            repeated_field(&request, KEYS_FIELD)
-                .for_each(|key| put_field(out, LeaseTimeToLiveResponse::KEYS, key));
+            out.extend_from_slice(&listing.keys);
         });
         Ok(())
     }
@@ -548,7 +518,7 @@ fn submit_put(door: &mut Etcd, cx: &mut Cx<'_>, token: u64, message: &[u8]) -> R
 }
 
 fn start_member_list(cx: &mut Cx<'_>, token: u64, message: &[u8]) -> RpcResult {
-    let is_linearizable = decode::<MemberListRequest>(message)?.linearizable;
+    let is_linearizable = decode::<MemberListRequest>(message, cx.meter())?.linearizable;
     let consistency = if is_linearizable { Consistency::Linearizable } else { Consistency::Local };
     // Only authenticated users may list members. To check the user, query lease 0, which never
     // exists.
@@ -581,30 +551,24 @@ fn put_granted_lease(out: &mut Vec<u8>, body: &[u8]) {
     put_number(out, LeaseGrantResponse::TTL, words.next().unwrap_or(0));
 }
 
-/// The field number under which `on_lease` collects a lease's keys in the stored request.
-/// `LeaseTimeToLiveRequest` does not use it.
-const KEYS_FIELD: u64 = 15;
-/// Like `KEYS_FIELD`, for the milliseconds that remain on the leader's timer, plus one.
-const REMAINING_FIELD: u64 = 14;
+fn request_remaining_time(cx: &mut Cx<'_>, stream: u32, lease: u64) {
+    let request = [&[lease_requests::TIME_TO_LIVE][..], &lease.to_le_bytes()].concat();
+    cx.request_lease(TOKEN_LEASE | u64::from(stream), request);
+}
 
-fn lease_query(request: &[u8], start_key: Vec<u8>) -> Query {
-    let lease = number_in(request, LeaseTimeToLiveRequest::ID);
-    Query::Lease {
-        lease,
-        keys: number_in(request, LeaseTimeToLiveRequest::KEYS) != 0,
-        from: start_key,
-    }
+fn lease_query(listing: &LeaseListing, start_key: Vec<u8>) -> Query {
+    Query::Lease { lease: listing.lease, keys: listing.with_keys, from: start_key }
 }
 
 /// Validates a message against its schema. Skips the most frequent methods, whose hand-written
 /// parsers do their own validation.
-pub(super) fn validate(method: Method, message: &[u8]) -> RpcResult {
+pub(super) fn validate(method: Method, message: &[u8], meter: &Meter) -> RpcResult {
     let is_self_validating = matches!(
         method,
         Method::Put | Method::Range | Method::Txn | Method::DeleteRange | Method::RangeStream
     );
     let schema = schema::request(method).filter(|_| !is_self_validating);
-    let result = schema.map_or(Ok(()), |schema| schema.validate(message));
+    let result = schema.map_or(Ok(()), |schema| schema.validate(message, meter));
     result.map_err(|error| grpc::unmarshal_error(method.is_bidi_stream(), error))
 }
 

@@ -5,6 +5,7 @@
 //! follows the changes under the election's prefix, and sends each value of the leader. When the
 //! leader's key is deleted, it searches again at that revision.
 
+use quorate_api::Meter;
 use quorate_api::door::Cx;
 use quorate_codecs::etcd::{
     Event, EventType, KeyValue, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
@@ -28,8 +29,8 @@ use crate::door::state::session::Session;
 const LAG_MAX: u64 = 100_000;
 
 /// Returns the write of a `Proclaim` or `Resign` call.
-pub(super) fn leader_write(method: Method, message: &[u8]) -> RpcResult<Op> {
-    let ProclaimRequest { leader, value } = decode(message)?;
+pub(super) fn leader_write(method: Method, message: &[u8], meter: &Meter) -> RpcResult<Op> {
+    let ProclaimRequest { leader, value } = decode(message, meter)?;
     let LeaderKey { key, rev, lease, .. } =
         leader.ok_or(rpc_error(code::UNKNOWN, "\"leader\" field must be provided"))?;
     check_key(&key)?;
@@ -44,7 +45,7 @@ pub(super) fn leader_write(method: Method, message: &[u8]) -> RpcResult<Op> {
 
 /// Starts a call of `Leader` or `Observe`. Returns the call's next phase.
 pub(super) fn start_observer(cx: &mut Cx<'_>, request: Request<'_>) -> RpcResult<Phase> {
-    let LeaderRequest { name } = decode(request.message)?;
+    let LeaderRequest { name } = decode(request.message, cx.meter())?;
     let mut observer = Observer { name, ..Observer::default() };
     observer.start_search(cx, request.stream, 0);
     Ok(Phase::Observing(Box::new(observer)))
@@ -71,7 +72,8 @@ impl Observer {
     ) -> RpcResult<Option<LeaderSearch>> {
         let Some(search) = &mut self.search else { return Ok(None) };
         let is_first_page = !std::mem::replace(&mut search.has_page, true);
-        let page = search.scan.accept(bytes)?.filter(|page| !is_first_page || page.lag <= LAG_MAX);
+        let page = search.scan.accept(bytes, cx.meter())?;
+        let page = page.filter(|page| !is_first_page || page.lag <= LAG_MAX);
         let Some(page) = page else {
             self.start_search(cx, stream, 0);
             return Ok(None);
@@ -110,7 +112,6 @@ impl Session {
         mut observer: Box<Observer>,
         bytes: &[u8],
     ) -> RpcResult {
-        cx.spend(bytes.len());
         let Some(search) = observer.on_page(cx, stream, bytes)? else {
             self.set_phase(stream, Phase::Observing(observer));
             return Ok(());
@@ -139,7 +140,7 @@ impl Session {
 
         let (key, end) = prefix_range(&observer.name);
         self.set_phase(stream, Phase::Observing(observer));
-        self.cancel_watches(door, stream);
+        self.cancel_watches(door, cx, stream);
         self.open_internal_watch(door, cx, stream, (&key, &end), revision)
     }
 

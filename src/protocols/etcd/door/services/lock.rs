@@ -15,6 +15,8 @@
 //!    at the call's claim. In any other case, an earlier call may hold the lock with that key.
 
 use quorate_api::door::{Consistency, Cx, Outcome, SessionAccess};
+use quorate_api::{Meter, Rate};
+use quorate_base::work::COMMAND_COST;
 use quorate_codecs::etcd::{
     CampaignRequest, CampaignResponse, LeaderKey, LockRequest, LockResponse, UnlockRequest,
 };
@@ -50,17 +52,17 @@ const LOCK_TTL_S: u64 = 60;
 const DELETE_ATTEMPTS_MAX: u8 = 10;
 
 /// Returns the first write of a `Lock`, `Campaign` or `Unlock` call, for the permission check.
-pub(super) fn first_write(method: Method, message: &[u8]) -> RpcResult<Op> {
+pub(super) fn first_write(method: Method, message: &[u8], meter: &Meter) -> RpcResult<Op> {
     match method {
         Method::Unlock => {
-            Ok(Op::Delete(Delete { key: parse_unlock(message)?, ..Delete::default() }))
+            Ok(Op::Delete(Delete { key: parse_unlock(message, meter)?, ..Delete::default() }))
         }
-        _ => Ok(Contender::parse(method, message)?.first_write()),
+        _ => Ok(Contender::parse(method, message, meter)?.first_write()),
     }
 }
 
-fn parse_unlock(message: &[u8]) -> RpcResult<Vec<u8>> {
-    let UnlockRequest { key } = decode(message)?;
+fn parse_unlock(message: &[u8], meter: &Meter) -> RpcResult<Vec<u8>> {
+    let UnlockRequest { key } = decode(message, meter)?;
     check_key(&key)?;
     Ok(key)
 }
@@ -78,12 +80,12 @@ pub(super) fn locked_again() -> Rejection {
 }
 
 impl Contender {
-    fn parse(method: Method, message: &[u8]) -> RpcResult<Contender> {
+    fn parse(method: Method, message: &[u8], meter: &Meter) -> RpcResult<Contender> {
         let mut contender = if method == Method::Lock {
-            let LockRequest { name, lease } = decode(message)?;
+            let LockRequest { name, lease } = decode(message, meter)?;
             Contender { name, lease, ..Contender::default() }
         } else {
-            let CampaignRequest { name, lease, value } = decode(message)?;
+            let CampaignRequest { name, lease, value } = decode(message, meter)?;
             Contender { name, lease, value: Some(value), ..Contender::default() }
         };
 
@@ -192,7 +194,7 @@ impl Etcd {
         cx: &mut Cx<'_>,
         request: Request<'_>,
     ) -> RpcResult<Phase> {
-        let mut contender = Contender::parse(request.method, request.message)?;
+        let mut contender = Contender::parse(request.method, request.message, cx.meter())?;
         if contender.lease == 0 {
             propose(cx, u64::from(request.stream), contender.first_write())?;
         } else {
@@ -228,6 +230,7 @@ impl Etcd {
     }
 
     fn write_key(&mut self, cx: &mut Cx<'_>, user: u32, payload: &[u8], write: KeyWrite) {
+        cx.meter().charge(COMMAND_COST + Rate::STORE.cost(payload.len()));
         self.last_key_write_id = self.last_key_write_id.wrapping_add(1);
         self.key_writes.insert(self.last_key_write_id, write);
 
@@ -353,8 +356,7 @@ impl Session {
         mut contender: Box<Contender>,
         bytes: &[u8],
     ) -> RpcResult {
-        cx.spend(bytes.len());
-        let result = contender.scan.accept(bytes).and_then(|page| {
+        let result = contender.scan.accept(bytes, cx.meter()).and_then(|page| {
             let Some(page) = page else {
                 contender.start_scan(cx, stream);
                 return Ok(Progress::Pending);
@@ -378,7 +380,7 @@ impl Session {
         stream: u32,
         contender: &mut Contender,
     ) -> RpcResult<Progress> {
-        self.cancel_watches(door, stream);
+        self.cancel_watches(door, cx, stream);
         let has_written = contender.written_revision != 0;
         let Some(mod_revision) = contender.queue.mod_revision else {
             if has_written {
@@ -464,7 +466,7 @@ impl Session {
         cx: &mut Cx<'_>,
         request: Request<'_>,
     ) -> RpcResult<Phase> {
-        let key = parse_unlock(request.message)?;
+        let key = parse_unlock(request.message, cx.meter())?;
         let params = RangeParams { flags: flag::KEYS_ONLY, ..RangeParams::default() };
 
         let write_query = |out: &mut Vec<u8>| ops::write_range(out, &key, &[], &params);

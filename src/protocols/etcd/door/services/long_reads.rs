@@ -6,9 +6,10 @@
 //! calls running and bounds the buffered output. A JSON response needs no length, so the gateway
 //! scans the range only once.
 
-use quorate_api::door::{Cx, UNSENT_BYTES_MAX};
+use quorate_api::door::Cx;
 use quorate_api::loss::ReadError;
 use quorate_base::Nanos;
+use quorate_base::meter::TURN_LIMIT;
 use quorate_codecs::etcd::{RangeResponse, RangeStreamResponse};
 use quorate_codecs::json;
 use quorate_codecs::protobuf::put_message;
@@ -18,9 +19,8 @@ use quorate_kv::KvStatus;
 use crate::door::codec::grpc::{TIMED_OUT, code, rpc_error};
 use crate::door::codec::methods::Method;
 use crate::door::codec::records::Header;
-use crate::door::respond::{JSON_BYTE_COST, STREAMED_JSON};
+use crate::door::respond::STREAMED_JSON;
 use crate::door::state::call::Phase;
-use crate::door::state::edge::Etcd;
 use crate::door::state::range_scan::{Pass, RangeScan};
 use crate::door::state::session::Session;
 
@@ -39,10 +39,15 @@ impl Session {
     }
 
     /// Runs one step of the next ready scan. The scans of a connection are scheduled round-robin.
-    pub(crate) fn step_next_scan(&mut self, door: &Etcd, cx: &mut Cx<'_>) {
+    pub(crate) fn step_next_scan(&mut self, cx: &mut Cx<'_>) {
+        // A step cannot be repeated, so it must not begin on a meter that is nearly exhausted.
+        if !cx.meter().can_afford(TURN_LIMIT / 2) {
+            return;
+        }
+
         let Some(stream) = self.conn().ready_scans.pop_front() else { return };
         cx.resume_request(stream.into());
-        self.step_scan(door, cx, stream);
+        self.step_scan(cx, stream);
 
         let phase = self.call(stream).map(|call| &call.phase);
         if matches!(phase, Some(Phase::RangeScan(_) | Phase::HistoryScan(_))) {
@@ -50,16 +55,16 @@ impl Session {
         }
     }
 
-    fn step_scan(&mut self, door: &Etcd, cx: &mut Cx<'_>, stream: u32) {
+    fn step_scan(&mut self, cx: &mut Cx<'_>, stream: u32) {
+        let can_send = self.can_continue_scan(cx, stream);
         let conn = self.conn();
-        let unsent_bytes = conn.server.stream_unsent_bytes(stream) + cx.out_len();
         let is_congested = conn.is_congested(cx);
         let Some(call) = conn.server.call_mut(stream) else { return };
 
         let mut scan = match std::mem::replace(&mut call.phase, Phase::Pending) {
             Phase::RangeScan(scan) => scan,
             Phase::HistoryScan(history_scan) => {
-                return self.resume_history(door, cx, stream, history_scan);
+                return self.resume_history(cx, stream, history_scan);
             }
             _ => return,
         };
@@ -67,9 +72,7 @@ impl Session {
         if cx.now.since(scan.started_at) > SCAN_TIMEOUT {
             return self.reject(cx, stream, &TIMED_OUT);
         }
-        if is_congested
-            || unsent_bytes > UNSENT_BYTES_MAX && scan.pass != Pass::Measure && !scan.is_sorting
-        {
+        if is_congested || !can_send && scan.pass != Pass::Measure && !scan.is_sorting {
             scan.stalled_since.get_or_insert(cx.now);
             conn.next_timeout =
                 conn.next_timeout.min(scan.release_if_stalled(cx.now).unwrap_or(Nanos::MAX));
@@ -79,8 +82,7 @@ impl Session {
 
         let is_finished = match scan.pass {
             _ if scan.is_sorting => {
-                scan.sort_part();
-                cx.spend(quorate_base::work::TURN_BUDGET);
+                scan.sort_part(cx.meter());
                 false
             }
             Pass::Json => self.send_json_part(cx, stream, &mut scan),
@@ -98,7 +100,11 @@ impl Session {
     }
 
     pub(super) fn reject_unreadable(&mut self, cx: &mut Cx<'_>, stream: u32, error: &ReadError) {
-        let code = if *error == ReadError::Repairing { code::UNAVAILABLE } else { code::DATA_LOSS };
+        let code = match error {
+            ReadError::Repairing => code::UNAVAILABLE,
+            ReadError::Exhausted(_) => code::RESOURCE_EXHAUSTED,
+            ReadError::Lost(_) => code::DATA_LOSS,
+        };
         let error = error.clone().for_client(cx.cluster_view().is_auth_enabled());
         self.reject(cx, stream, &rpc_error(code, error.to_string()));
     }
@@ -111,7 +117,7 @@ impl Session {
         let mut scratch = Vec::new();
         // If the records have been sorted, the sort has already measured them.
         let is_last = !options.is_key_order()
-            || scan.scan_part(quorate_base::work::TURN_BUDGET, |record| {
+            || scan.scan_part(usize::MAX, cx.meter(), |record| {
                 scratch.clear();
                 options.put_kv(&mut scratch, record);
                 length += scratch.len();
@@ -119,7 +125,6 @@ impl Session {
             });
 
         scan.encoded_len += length as u64;
-        cx.spend(length);
         if !is_last {
             return false;
         }
@@ -153,7 +158,7 @@ impl Session {
     /// Sends the next part of the response whose length `measure` has computed. Returns true when
     /// the call has ended.
     fn write_part(&mut self, cx: &mut Cx<'_>, stream: u32, scan: &mut RangeScan) -> bool {
-        let (mut part, is_last) = scan.encode_part();
+        let (mut part, is_last) = scan.encode_part(cx.meter());
         if is_last {
             part.append(&mut scan.tail);
         }
@@ -169,7 +174,7 @@ impl Session {
     /// call has ended.
     fn send_json_part(&mut self, cx: &mut Cx<'_>, stream: u32, scan: &mut RangeScan) -> bool {
         let is_first = scan.returned_count == 0;
-        let (mut part, is_last) = scan.encode_part();
+        let (mut part, is_last) = scan.encode_part(cx.meter());
         let has_records = !part.is_empty();
         if !has_records && !is_last {
             return false;
@@ -186,8 +191,7 @@ impl Session {
             return true;
         }
 
-        let mut text = json::from_protobuf(RangeResponse::schema(), &part);
-        cx.spend(text.len() * JSON_BYTE_COST);
+        let mut text = json::from_protobuf(RangeResponse::schema(), &part, cx.meter());
         match (is_first, has_records) {
             (true, _) => self.begin_json(cx, stream, scan),
             (false, true) => text.replace_range(..r#"{"kvs":["#.len(), ","),
@@ -229,7 +233,7 @@ impl Session {
     /// Sends the next part of a range as one `RangeStream` message. Returns true when the call has
     /// ended.
     fn stream_part(&mut self, cx: &mut Cx<'_>, stream: u32, scan: &mut RangeScan) -> bool {
-        let (part, is_last) = scan.encode_part();
+        let (part, is_last) = scan.encode_part(cx.meter());
         if part.is_empty() && !is_last {
             return false;
         }

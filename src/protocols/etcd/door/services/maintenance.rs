@@ -1,17 +1,18 @@
 //! The `Hash`, `HashKV` and `Snapshot` calls. A worker thread scans a read view in steps, at the
 //! client's pace.
 
-use quorate_api::door::{Cx, UNSENT_BYTES_MAX};
+use quorate_api::door::{Cx, Lane, UNSENT_BYTES_MAX};
+use quorate_api::{Exhausted, ReadError};
 use quorate_base::Nanos;
 use quorate_codecs::etcd::{HashKvResponse, SnapshotResponse};
 use quorate_codecs::protobuf::put_fields;
 use quorate_kv::ReadView;
 
 use crate::bolt::Writer;
-use crate::door::codec::grpc::{TOO_MANY_REQUESTS, code, rpc_error};
+use crate::door::codec::grpc::{code, rpc_error};
 use crate::door::codec::methods::Method;
 use crate::door::codec::records::Header;
-use crate::door::jobs::Caller;
+use crate::door::jobs::{JobResult, new_job};
 use crate::door::realm::request_full_view;
 use crate::door::state::call::Phase;
 use crate::door::state::edge::Etcd;
@@ -32,50 +33,47 @@ impl Session {
     /// Sends the output of a scan's last step, and starts the next step.
     pub(crate) fn resume_history(
         &mut self,
-        door: &Etcd,
         cx: &mut Cx<'_>,
         stream: u32,
         mut scan: Box<HistoryScan>,
     ) {
-        let mut pass = scan.pass();
-        match std::mem::take(&mut *pass) {
-            HistoryPass::Failed(error) => return self.reject_unreadable(cx, stream, &error),
+        let is_hash = scan.hash_permit.is_some();
+        match std::mem::take(&mut scan.pass) {
             HistoryPass::Hashed { hash, revision } => {
                 return self.send_hash(cx, stream, &scan.view, hash, revision);
             }
             HistoryPass::Written(mut export, writer) => {
                 return self.finish_snapshot(cx, stream, &mut export, *writer);
             }
+            HistoryPass::Failed(ReadError::Exhausted(Exhausted::Cancelled)) if is_hash => {
+                return self.restart_hash(cx, stream);
+            }
+            HistoryPass::Failed(error) => return self.reject_unreadable(cx, stream, &error),
             _ if scan.is_revoked => return self.restart_hash(cx, stream),
-            unfinished => *pass = unfinished,
+            unfinished => scan.pass = unfinished,
         }
 
-        if let HistoryPass::Write(export, writer) = &mut *pass {
+        if let HistoryPass::Write(export, writer) = &mut scan.pass {
             let ready_len = writer.output().len() / CHUNK_SIZE * CHUNK_SIZE;
             self.send_chunks(cx, stream, export, writer.output().drain(..ready_len).as_slice());
         }
-        let memory_bytes = pass.memory_bytes();
-        drop(pass);
-        scan.memory_bytes = memory_bytes;
 
-        let caller = Caller { edge_index: door.edge_index, conn: cx.conn, stream };
-        match &door.config.scan_queue {
-            // A hash has no output yet, and must not keep its permit while the client is slow.
-            _ if scan.hash_permit.is_none() && !self.can_continue_scan(cx, stream) => {
-                self.park(cx, stream)
-            }
-            Some(queue) if queue.submit(self.remote_ip, caller, &scan.job) => {}
-            Some(_) => return self.reject(cx, stream, &TOO_MANY_REQUESTS),
-            None => {
-                scan.pass().step(&scan.view);
-                self.conn().ready_scans.push_back(stream);
-            }
+        // A hash has no output yet, and must not keep its permit while the client is slow.
+        if is_hash || self.can_continue_scan(cx, stream) {
+            let pass = std::mem::take(&mut scan.pass);
+            let view = scan.view.clone();
+            // The connection's usage includes the memory of the pass.
+            let job = new_job(Lane::Scan, 0, move |meter| {
+                Ok(JobResult::ScanStep(pass.step(&view, meter)))
+            });
+            self.submit_job(cx, stream, job.holding(&scan.view));
+        } else {
+            self.park(cx, stream);
         }
-
         self.set_phase(stream, Phase::HistoryScan(scan));
     }
 
-    fn restart_hash(&mut self, cx: &mut Cx<'_>, stream: u32) {
+    pub(crate) fn restart_hash(&mut self, cx: &mut Cx<'_>, stream: u32) {
         let Some(call) = self.call(stream).filter(|call| call.hash_restarts < HASH_RESTARTS_MAX)
         else {
             let text = "too much data changed during the hash; retry under less load, or raise \
@@ -105,11 +103,14 @@ impl Session {
     }
 
     /// Called when the worker has finished a step.
-    pub(crate) fn on_scan_step(&mut self, cx: &mut Cx<'_>, stream: u32) {
-        if self.call(stream).is_some_and(|call| matches!(call.phase, Phase::HistoryScan(_))) {
-            self.conn().ready_scans.push_back(stream);
-            self.set_alarm(cx);
-        }
+    pub(crate) fn on_scan_step(&mut self, cx: &mut Cx<'_>, stream: u32, mut pass: HistoryPass) {
+        let Some(call) = self.call(stream) else { return };
+        let Phase::HistoryScan(scan) = &mut call.phase else { return };
+        scan.memory_bytes = pass.memory_bytes();
+        scan.pass = pass;
+
+        self.conn().ready_scans.push_back(stream);
+        self.set_alarm(cx);
     }
 
     fn send_hash(
@@ -167,6 +168,8 @@ impl Session {
 
     /// Whether the client's unread output is small enough for a scan on `stream` to continue.
     pub(crate) fn can_continue_scan(&mut self, cx: &Cx<'_>, stream: u32) -> bool {
-        self.conn().server.stream_unsent_bytes(stream) + cx.out_len() <= UNSENT_BYTES_MAX
+        let conn = self.conn();
+        conn.server.stream_unsent_bytes(stream) + cx.out_len() <= UNSENT_BYTES_MAX
+            && !conn.is_converting(stream)
     }
 }

@@ -1,8 +1,8 @@
 //! Membership changes and leadership transfer.
 
-use quorate_api::Member;
 use quorate_api::core::Announcement;
 use quorate_api::door::{ClusterView, Cx};
+use quorate_api::{Member, Meter};
 use quorate_base::{self as base, ChangeOutcome, MemberChange, Nanos, NodeId};
 use quorate_codecs::etcd::{
     EmptyResponse, MemberAddRequest, MemberAddResponse, MemberId, MemberListResponse,
@@ -35,9 +35,9 @@ fn parse_peer_address(urls: &[String]) -> RpcResult<String> {
 }
 
 /// Runs those checks of a membership request that need no replicated state.
-pub fn validate(method: Method, message: &[u8]) -> RpcResult {
+pub fn validate(method: Method, message: &[u8], meter: &Meter) -> RpcResult {
     if method == Method::MemberAdd {
-        parse_peer_address(&decode::<MemberAddRequest>(message)?.peer_urls)?;
+        parse_peer_address(&decode::<MemberAddRequest>(message, meter)?.peer_urls)?;
     }
     Ok(())
 }
@@ -58,10 +58,11 @@ fn parse_change(
     method: Method,
     message: &[u8],
     announcements: &[u8],
+    meter: &Meter,
 ) -> RpcResult<MemberChange> {
     if method == Method::MemberAdd {
         let node = unused_node_id(cluster_view, announcements).ok_or(grpc::NOT_STARTED)?;
-        let MemberAddRequest { peer_urls, is_learner } = decode(message)?;
+        let MemberAddRequest { peer_urls, is_learner } = decode(message, meter)?;
         return Ok(MemberChange::Add {
             node,
             address: parse_peer_address(&peer_urls)?,
@@ -73,9 +74,9 @@ fn parse_change(
         return Err(grpc::NOT_LEADER);
     }
     let id = match method {
-        Method::MoveLeader => decode::<MoveLeaderRequest>(message)?.target_id,
-        Method::MemberUpdate => decode::<MemberUpdateRequest>(message)?.id,
-        _ => decode::<MemberId>(message)?.id,
+        Method::MoveLeader => decode::<MoveLeaderRequest>(message, meter)?.target_id,
+        Method::MemberUpdate => decode::<MemberUpdateRequest>(message, meter)?.id,
+        _ => decode::<MemberId>(message, meter)?.id,
     };
 
     let cluster = Header::new(cluster_view).cluster;
@@ -93,7 +94,7 @@ fn parse_change(
         Method::MemberPromote => MemberChange::Promote { node },
         Method::MemberUpdate => MemberChange::UpdateAddress {
             node,
-            address: parse_peer_address(&decode::<MemberUpdateRequest>(message)?.peer_urls)?,
+            address: parse_peer_address(&decode::<MemberUpdateRequest>(message, meter)?.peer_urls)?,
         },
         _ => MemberChange::TransferLeadership { node },
     })
@@ -155,7 +156,8 @@ impl Session {
     ) -> RpcResult {
         let Some(call) = self.call(stream) else { return Ok(()) };
         let message = std::mem::take(&mut call.message);
-        let change = parse_change(cx.cluster_view(), call.method, &message, announcements)?;
+        let change =
+            parse_change(cx.cluster_view(), call.method, &message, announcements, cx.meter())?;
         if let Some(metrics) =
             door.config.node_metrics.get().filter(|_| door.config.is_reconfig_strict)
         {

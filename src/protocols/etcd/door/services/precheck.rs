@@ -5,6 +5,7 @@
 //! precheck, the user's later writes on the same connection skip it, until a call is denied or a
 //! user or role changes.
 
+use quorate_api::Meter;
 use quorate_api::door::{Cx, WriteHeader};
 use quorate_base::Nanos;
 use quorate_codecs::etcd::{LeaseId, RequestOp};
@@ -30,29 +31,34 @@ const VERIFIED_WRITERS_MAX: usize = 32;
 
 /// Builds the command with which the precheck tests the permission for a request. Returns the
 /// command's kind and payload.
-fn build_command(door: &Etcd, method: Method, message: &[u8]) -> RpcResult<(u8, Vec<u8>)> {
-    validate(method, message)?;
+fn build_command(
+    door: &Etcd,
+    method: Method,
+    message: &[u8],
+    meter: &Meter,
+) -> RpcResult<(u8, Vec<u8>)> {
+    validate(method, message, meter)?;
     let payload = match method {
         Method::Put | Method::Txn => {
             let op_field = if method == Method::Put { RequestOp::PUT } else { RequestOp::TXN };
-            let payload = write::encode_command(op_field, message)?;
+            let payload = write::encode_command(op_field, message, meter)?;
             check_size(message)?;
             payload
         }
-        Method::DeleteRange => write::encode_command(RequestOp::DELETE_RANGE, message)?,
+        Method::DeleteRange => write::encode_command(RequestOp::DELETE_RANGE, message, meter)?,
         Method::Compact => Op::Compact { revision: 0 }.encode(),
         Method::Revoke => Op::Revoke { lease: number_in(message, LeaseId::ID) }.encode(),
         Method::Grant | Method::TimeToLive => Vec::new(), // Any user may call these methods.
         Method::Alarm | Method::Downgrade => {
-            return Ok((ops::MAINTAIN, status::parse(method, message)?.encode()));
+            return Ok((ops::MAINTAIN, status::parse(method, message, meter)?.encode()));
         }
         _ if method.is_auth_method() => {
-            return Ok((ops::AUTH, auth::precheck_op(door, method, message)?.encode()));
+            return Ok((ops::AUTH, auth::precheck_op(door, method, message, meter)?.encode()));
         }
         Method::Proclaim | Method::Resign => {
-            write::encode(election::leader_write(method, message)?)?
+            write::encode(election::leader_write(method, message, meter)?)?
         }
-        _ => write::encode(lock::first_write(method, message)?)?,
+        _ => write::encode(lock::first_write(method, message, meter)?)?,
     };
     Ok((ops::WRITE, payload))
 }
@@ -95,15 +101,8 @@ impl Session {
         if !needs_precheck {
             return self.execute(door, cx, request);
         }
-        if method == Txn {
-            // Charge for parsing the transaction. Each step takes at least five bytes, so the
-            // message length bounds the number of steps.
-            cx.spend(
-                (message.len() / 5).min(ops::TXN_STEPS_MAX) * quorate_base::work::COMMAND_COST,
-            );
-        }
 
-        let (kind, payload) = build_command(door, method, message)?;
+        let (kind, payload) = build_command(door, method, message, cx.meter())?;
         cx.precheck(
             &WriteHeader { kind, ..kv_write(cx.user) },
             TOKEN_PRECHECK | u64::from(stream),

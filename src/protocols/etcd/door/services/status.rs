@@ -1,5 +1,6 @@
 //! Status, alarms, quota, downgrades, and gRPC's health service.
 
+use quorate_api::Meter;
 use quorate_api::door::{Cx, WriteHeader};
 use quorate_codecs::etcd::{
     AlarmAction, AlarmMember, AlarmRequest, AlarmResponse, DowngradeAction, DowngradeInfo,
@@ -30,10 +31,10 @@ pub fn propose_maintenance(cx: &mut Cx<'_>, user: u32, token: u64, op: &Maintena
 }
 
 /// Translates an `AlarmRequest` or a `DowngradeRequest` into the realm's operation.
-pub fn parse(method: Method, message: &[u8]) -> RpcResult<MaintenanceOp> {
+pub fn parse(method: Method, message: &[u8], meter: &Meter) -> RpcResult<MaintenanceOp> {
     let unknown_action_error = |_| rpc_error(code::UNKNOWN, "etcdserver: unknown method");
     if method == Method::Alarm {
-        let AlarmRequest { action, member_id: member, alarm } = decode(message)?;
+        let AlarmRequest { action, member_id: member, alarm } = decode(message, meter)?;
         let kind = alarm as u64;
         return Ok(match AlarmAction::try_from(action).map_err(unknown_action_error)? {
             AlarmAction::Get => MaintenanceOp::ListAlarms { kind },
@@ -41,7 +42,7 @@ pub fn parse(method: Method, message: &[u8]) -> RpcResult<MaintenanceOp> {
             AlarmAction::Deactivate => MaintenanceOp::ClearAlarm(Alarm { kind, member }),
         });
     }
-    let DowngradeRequest { action, version } = decode(message)?;
+    let DowngradeRequest { action, version } = decode(message, meter)?;
     let action = DowngradeAction::try_from(action).map_err(unknown_action_error)?;
     if action == DowngradeAction::Cancel {
         return Ok(MaintenanceOp::Downgrade { minor: 0, validate_only: false });
@@ -136,7 +137,7 @@ impl Session {
     pub(crate) fn execute_health(&mut self, cx: &mut Cx<'_>, request: Request<'_>) -> RpcResult {
         let Request { stream, method, message } = request;
         let is_known = method == Method::HealthList
-            || decode::<HealthCheckRequest>(message)?.service.is_empty();
+            || decode::<HealthCheckRequest>(message, cx.meter())?.service.is_empty();
         let status = if is_known { ServingStatus::Serving } else { ServingStatus::ServiceUnknown };
         let response = HealthCheckResponse { status: status.into() };
         match method {

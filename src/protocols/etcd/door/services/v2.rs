@@ -1,24 +1,30 @@
 //! etcd's v2 HTTP API: keys, members and statistics. Its keys live in a separate realm.
 
-use quorate_api::core;
-use quorate_api::door::{ClusterView, Consistency, Cx, UNSENT_BYTES_MAX, WriteHeader};
+use std::sync::Arc;
+
+use quorate_api::door::{
+    ClusterView, Consistency, Cx, Lane, ReadResult, UNSENT_BYTES_MAX, WriteHeader,
+};
+use quorate_api::{Exhausted, Rate, ReadError, core};
 use quorate_base::{ConnId, NodeId};
 use quorate_frames::reply::{Reply, Status};
 use quorate_tables::RealmId;
 use serde_json::{Value, json};
 
 use crate::door::accounts;
+use crate::door::codec::grpc::{code, rpc_error};
 use crate::door::codec::http1::ExtraHeader;
 use crate::door::codec::records::{Header, member_id};
 use crate::door::codec::v2_request::{self, KeyRequest};
-use crate::door::codec::v2_response::{self, V2Error};
+use crate::door::codec::v2_response::{self, EncodedEvent, KeyReply};
+use crate::door::jobs::{JobResult, new_job};
 use crate::door::realm::{TOKEN_IGNORED, TOKEN_V2_API, kv_command};
 use crate::door::respond::{JSON, STREAMED_JSON, TEXT, cluster_header};
 use crate::door::state::edge::Etcd;
 use crate::door::state::http::V2Request;
 use crate::door::state::session::Session;
-use crate::v2::ops::{Event, Query, QueryKind, flag, kind, reply_flag};
-use crate::v2::{ActionCounts, V2};
+use crate::v2::ops::{Query, QueryKind, flag, kind};
+use crate::v2::{ActionCounts, NodesView, V2};
 
 fn v2_write(kind: u8) -> WriteHeader {
     WriteHeader { realm: V2::ID, ..kv_command(kind) }
@@ -61,7 +67,7 @@ impl Session {
         }
 
         accounts::begin_v2_request(cx, &method, key);
-        let request = match v2_request::parse(&method, key, query, body) {
+        let request = match v2_request::parse(&method, key, query, body, cx.meter()) {
             Ok(request) => request,
             Err(error) => return self.fail_v2(cx, stream, &error),
         };
@@ -129,6 +135,39 @@ impl Session {
         }
     }
 
+    pub(crate) fn on_v2_read(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        result: ReadResult<'_>,
+    ) {
+        match (result, result.view()) {
+            (_, Some(view)) => self.list_on_worker(cx, stream, &view),
+            (ReadResult::Reply(bytes), _) => self.on_v2_reply(door, cx, stream, Some(bytes)),
+            (ReadResult::Exhausted, _) => self.abort_v2(cx, stream, &Exhausted::Work.to_string()),
+            _ => self.on_v2_reply(door, cx, stream, None),
+        }
+    }
+
+    /// Repeats a listing that was too large for the apply stage.
+    fn list_on_worker(&mut self, cx: &mut Cx<'_>, stream: u32, view: &Arc<NodesView>) {
+        let request = self.v2_request(stream).and_then(|v2| v2.request.as_ref());
+        let Some(KeyRequest::Get { path, flags, .. }) = request else { return };
+        let path = path.clone();
+        let flags = *flags;
+
+        let nodes = view.clone();
+        let job = new_job(Lane::Read, path.len(), move |meter| {
+            let query =
+                Query { kind: QueryKind::Node, flags, path: &path, wait_index: 0, live_index: 0 };
+            let to_rejection = |error: ReadError| rpc_error(code::INTERNAL, error.to_string());
+            let reply = nodes.list(&query, meter).map_err(to_rejection)?;
+            Ok(JobResult::KeyReply(KeyReply::convert(&reply, false, meter)?))
+        });
+        self.submit_job(cx, stream, job.holding(view));
+    }
+
     /// Handles a realm's reply. `bytes` is `None` if the outcome is unknown.
     pub(crate) fn on_v2_reply(
         &mut self,
@@ -137,51 +176,59 @@ impl Session {
         stream: u32,
         bytes: Option<&[u8]>,
     ) {
-        let Some(V2Request { request, watch_start_index, target, .. }) = self.v2_request(stream)
-        else {
-            return;
-        };
+        let Some(V2Request { request, target, .. }) = self.v2_request(stream) else { return };
         let Some(bytes) = bytes else {
             return self.abort_v2(cx, stream, "etcdserver: request timed out");
         };
-
-        let reply = match Reply::decode(&mut &bytes[..]) {
-            Some(reply) if reply.status == Status::Ok => reply,
-            reply => {
-                let reason = reply.map_or_else(String::new, |reply| reply.status.to_string());
-                return self.abort_v2(cx, stream, &reason);
-            }
-        };
-
         let Some(request) = request else {
             let target = std::mem::take(target);
-            return self.send_v2_info(door, cx, stream, &target, &reply);
+            return match Reply::decode(&mut &bytes[..]) {
+                Some(reply) if reply.status == Status::Ok => {
+                    self.send_v2_info(door, cx, stream, &target, &reply)
+                }
+                _ => self.abort_v2(cx, stream, &Status::Malformed.to_string()),
+            };
         };
-        if reply.flags & reply_flag::ERROR != 0 && watch_start_index.is_none() {
-            let (code, cause) = reply.body.split_first_chunk().unwrap_or((&[0, 0], &[]));
-            let cause = String::from_utf8_lossy(cause).into_owned();
-            let error = V2Error { code: u16::from_le_bytes(*code), cause, index: reply.revision };
-            return self.fail_v2(cx, stream, &error);
+
+        let omits_node = matches!(request, KeyRequest::Write { omits_node: true, .. });
+        if let Ok(reply) = KeyReply::convert(bytes, omits_node, cx.meter()) {
+            return self.on_key_reply(door, cx, stream, reply);
         }
 
-        let event = Event::decode(reply.body);
-        match request {
-            KeyRequest::Get { flags, .. } if reply.flags & reply_flag::NEEDS_CLOCK != 0 => {
-                *flags |= flag::AFTER_CLOCK;
-                let query = request.query(0).expect("a read has a query");
-                let write_sequence = cx.write(&v2_write(kind::CLOCK), TOKEN_IGNORED, |_| {});
-                cx.read_after(V2::ID, write_sequence, TOKEN_V2_API | u64::from(stream), |out| {
-                    query.encode(out)
-                });
+        let bytes = bytes.to_vec();
+        cx.meter().charge_each(Rate::STORE, bytes.len());
+        let job = new_job(Lane::Read, bytes.len(), move |meter| {
+            Ok(JobResult::KeyReply(KeyReply::convert(&bytes, omits_node, meter)?))
+        });
+        self.submit_job(cx, stream, job);
+    }
+
+    pub(crate) fn on_key_reply(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        reply: KeyReply,
+    ) {
+        let Some(V2Request { request: Some(request), watch_start_index, .. }) =
+            self.v2_request(stream)
+        else {
+            return;
+        };
+
+        match reply {
+            KeyReply::Rejected(status) => self.abort_v2(cx, stream, &status.to_string()),
+            KeyReply::Error(_) if watch_start_index.is_some() => self.finish_http(cx, stream),
+            KeyReply::Error(error) => self.fail_v2(cx, stream, &error),
+            KeyReply::NeedsClock => read_after_clock(cx, stream, request),
+            KeyReply::Done { index, event } if matches!(request, KeyRequest::Wait { .. }) => {
+                self.on_event(door, cx, stream, index, event)
             }
-            KeyRequest::Wait { .. } => self.on_event(door, cx, stream, &reply, event),
-            request => {
+            KeyReply::Done { index, event } => {
                 let Some(event) = event else { return };
-                let omits_node = matches!(request, KeyRequest::Write { omits_node: true, .. });
-                let status = if event.is_creation() { 201 } else { 200 };
-                let text = v2_response::encode_event(&event, omits_node);
-                self.add_headers(stream, index_headers(cx, reply.revision));
-                self.respond_http(cx, stream, status, JSON, &text);
+                let status = if event.is_creation { 201 } else { 200 };
+                self.add_headers(stream, index_headers(cx, index));
+                self.respond_http(cx, stream, status, JSON, &event.text);
             }
         }
     }
@@ -192,22 +239,22 @@ impl Session {
         door: &mut Etcd,
         cx: &mut Cx<'_>,
         stream: u32,
-        reply: &Reply<'_>,
-        event: Option<Event<'_>>,
+        index: u64,
+        event: Option<EncodedEvent>,
     ) {
         let Some(v2) = self.v2_request(stream) else { return };
         let waiter = v2.waiter(cx.conn, stream);
         let Some(KeyRequest::Wait { wait_index, is_stream, .. }) = &mut v2.request else { return };
-        let next_index = event.map_or(reply.revision, |event| event.index()) + 1;
+        let next_index = event.as_ref().map_or(index, |event| event.index) + 1;
         *wait_index = next_index.max(*wait_index);
-        let is_finished = !*is_stream && event.is_some() || reply.flags & reply_flag::ERROR != 0;
+        let is_finished = !*is_stream && event.is_some();
         if v2.watch_start_index.is_none() {
-            v2.watch_start_index = Some(reply.revision + 1);
-            self.add_headers(stream, index_headers(cx, reply.revision));
+            v2.watch_start_index = Some(index + 1);
+            self.add_headers(stream, index_headers(cx, index));
             self.send_http_head(cx, stream, STREAMED_JSON);
         }
-        if let Some(event) = event {
-            self.send_http_chunk(cx, stream, v2_response::encode_event(&event, false).as_bytes());
+        if let Some(event) = &event {
+            self.send_http_chunk(cx, stream, event.text.as_bytes());
         }
         // As in etcd, a watch ends if its client falls behind.
         if is_finished || self.conn().server.unsent_bytes() + cx.out_len() > UNSENT_BYTES_MAX {
@@ -288,6 +335,18 @@ impl Session {
             }
         }
     }
+}
+
+/// Advances the realm's time with a command, and then repeats a read.
+fn read_after_clock(cx: &mut Cx<'_>, stream: u32, request: &mut KeyRequest) {
+    if let KeyRequest::Get { flags, .. } = request {
+        *flags |= flag::AFTER_CLOCK;
+    }
+
+    let Some(query) = request.query(0) else { return };
+    let write_sequence = cx.write(&v2_write(kind::CLOCK), TOKEN_IGNORED, |_| {});
+    let token = TOKEN_V2_API | u64::from(stream);
+    cx.read_after(V2::ID, write_sequence, token, |out| query.encode(out));
 }
 
 /// The headers of a response to a key request.

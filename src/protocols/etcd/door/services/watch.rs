@@ -1,8 +1,10 @@
 //! The Watch service. One stream carries many watches, each with an id that is unique on that
 //! stream.
 
+use quorate_api::Rate;
 use quorate_api::door::{Consistency, Cx, UNSENT_BYTES_MAX};
 use quorate_base::Nanos;
+use quorate_base::work::COMMAND_COST;
 use quorate_codecs::etcd::{self, WatchCancelRequest, WatchCreateRequest, WatchResponse};
 use quorate_codecs::protobuf::{
     Value, fields, number_in, put_bytes, put_message, put_number, put_prefix, take_varint,
@@ -31,6 +33,9 @@ const TOKEN_TICK: u64 = 1 << 61;
 /// Marks the token of a query for the revision that the next `DeferredResponse` reports.
 const TOKEN_DEFERRED: u64 = 1 << 60;
 pub(crate) const TOKEN_WATCH_MASK: u64 = TOKEN_COMPACTED | TOKEN_TICK | TOKEN_DEFERRED;
+
+/// The work of adding a watch to all its tables, or of removing it.
+const WATCH_COST: usize = 2 * COMMAND_COST;
 
 impl Session {
     /// Passes the encoded events of an internal watch to its lock or election call.
@@ -77,8 +82,7 @@ impl Session {
             Some((etcd::WatchRequest::CANCEL, cancel)) => {
                 let id = number_in(cancel.bytes(), WatchCancelRequest::WATCH_ID) as i64;
                 if let Some(&watch_number) = self.conn().watches.numbers_by_id.get(&(stream, id)) {
-                    self.drop_watch(watch_number);
-                    door.watches.cancel(self, watch_number);
+                    self.cancel_watch(door, cx, watch_number);
                     self.defer_response(
                         cx,
                         DeferredResponse::Canceled {
@@ -90,11 +94,11 @@ impl Session {
                     );
                 }
             }
-            Some(_) => {
+            Some(_) if self.conn().watches.any_watch(stream).is_some() => {
                 let last_number = self.conn().watches.last_number;
                 self.defer_response(cx, DeferredResponse::Progress { stream, last_number });
             }
-            None => {}
+            _ => {}
         }
     }
 
@@ -131,6 +135,7 @@ impl Session {
             let Connection { server, watches, .. } = self.conn();
             let Some(call) = server.call_mut(stream) else { return };
             while watches.numbers_by_id.contains_key(&(stream, call.next_watch_id)) {
+                cx.meter().charge_each(Rate::RECORD, 1);
                 call.next_watch_id += 1;
             }
             watch.id = call.next_watch_id;
@@ -201,25 +206,24 @@ impl Session {
         watch: WatchState,
         request: &WatchRequest<'_>,
     ) -> u64 {
+        cx.meter().charge(WATCH_COST);
         let watches = &mut self.conn().watches;
         watches.last_number += 1;
         let watch_number = watches.last_number;
         watches.numbers_by_id.insert((watch.stream, watch.id), watch_number);
         watches.by_number.insert(watch_number, watch);
         if !door.watches.open(self, cx, watch_number, request, Consistency::Local) {
-            self.drop_watch(watch_number);
+            self.conn().watches.remove(watch_number);
             door.metrics.limits.watches_rejected.add(1);
             return 0;
         }
         watch_number
     }
 
-    fn drop_watch(&mut self, watch_number: u64) -> Option<WatchState> {
-        let watches = &mut self.conn().watches;
-        let watch = watches.by_number.remove(&watch_number)?;
-        watches.buffered_bytes -= watch.buffered_events.capacity();
-        watches.numbers_by_id.remove(&(watch.stream, watch.id));
-        Some(watch)
+    fn cancel_watch(&mut self, door: &mut Etcd, cx: &Cx<'_>, watch_number: u64) {
+        cx.meter().charge(WATCH_COST);
+        self.conn().watches.remove(watch_number);
+        door.watches.cancel(self, watch_number);
     }
 
     /// Queues a response, which is sent once the current revision has been read.
@@ -228,11 +232,26 @@ impl Session {
         read_revision(cx, TOKEN_DEFERRED);
     }
 
-    /// Cancels all watches of a stream.
-    pub(crate) fn cancel_watches(&mut self, door: &mut Etcd, stream: u32) {
-        for watch_number in Vec::from_iter(self.conn().watches.watch_numbers(stream)) {
-            self.drop_watch(watch_number);
-            door.watches.cancel(self, watch_number);
+    /// Cancels all watches of a stream. If it has several, some may remain until a later turn.
+    pub(crate) fn cancel_watches(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32) {
+        while let Some(watch_number) = self.conn().watches.any_watch(stream) {
+            self.cancel_watch(door, cx, watch_number);
+
+            let watches = &mut self.conn().watches;
+            if cx.meter().should_yield() && watches.any_watch(stream).is_some() {
+                watches.abandoned_streams.push(stream);
+                return cx.alarm_when_admitted();
+            }
+        }
+    }
+
+    /// Continues the work that `cancel_watches` has left.
+    pub(crate) fn cancel_abandoned_watches(&mut self, door: &mut Etcd, cx: &mut Cx<'_>) {
+        while let Some(stream) = self.conn().watches.abandoned_streams.pop() {
+            self.cancel_watches(door, cx, stream);
+            if cx.meter().should_yield() {
+                return cx.alarm_when_admitted();
+            }
         }
     }
 
@@ -242,10 +261,12 @@ impl Session {
         if watches.deadline() > cx.now {
             return;
         }
+
+        cx.meter().charge_each(Rate::ITEM, watches.by_number.len());
         let wants_progress = watches.by_number.values().any(|watch| watch.progress_notify);
         watches.next_progress_at =
             if wants_progress { cx.now.plus(door.config.progress_interval) } else { Nanos(0) };
-        if wants_progress {
+        if wants_progress && watches.next_notified_number == 0 {
             read_revision(cx, TOKEN_TICK);
         }
     }
@@ -260,11 +281,12 @@ impl Session {
     ) {
         let Some(Reply { status: Status::Ok, revision, body, .. }) = Reply::decode(&mut bytes)
         else {
+            self.conn().watches.next_notified_number = 0;
             return;
         };
 
         if token & TOKEN_COMPACTED != 0 {
-            let Some(watch) = self.drop_watch(token & !TOKEN_COMPACTED) else { return };
+            let Some(watch) = self.conn().watches.remove(token & !TOKEN_COMPACTED) else { return };
             let compact_revision =
                 body.first_chunk::<8>().map_or(0, |word| u64::from_le_bytes(*word));
             return self.send_watch_response(cx, watch.stream, 0, watch.id, |out| {
@@ -294,15 +316,10 @@ impl Session {
                 // has been confirmed, even after its progress request. So send the response
                 // only if all those watches have caught up.
                 let watches = &self.conn().watches;
-                let is_covered = |watch_number: &u64| {
-                    *watch_number <= last_number || watches.by_number[watch_number].is_created
-                };
-                let watch_numbers: Vec<u64> =
-                    watches.watch_numbers(stream).filter(is_covered).collect();
-                let is_live = |watch_number: &u64| {
-                    door.watches.is_live(&self.watch_set, *watch_number, revision)
-                };
-                if !watch_numbers.is_empty() && watch_numbers.iter().all(is_live) {
+                let last_number = last_number.max(watches.last_created_number);
+                if watches.can_report(stream, revision)
+                    && door.watches.is_group_live(&self.watch_set, stream, last_number)
+                {
                     self.send_watch_response(cx, stream, revision, -1, |_| {});
                 }
             }
@@ -311,17 +328,25 @@ impl Session {
     }
 
     /// Reports progress to each watch that asks for it and has had no events since the last report.
+    /// If the slice ends first, the round continues after another read of the revision.
     fn notify_idle_watches(&mut self, door: &Etcd, cx: &mut Cx<'_>, revision: u64) {
-        let mut idle_watches = Vec::new();
-        for (watch_number, watch) in &mut self.conn().watches.by_number {
-            if watch.progress_notify && std::mem::replace(&mut watch.is_idle, true) {
-                idle_watches.push((*watch_number, watch.stream, watch.id));
-            }
-        }
-
-        for (watch_number, stream, id) in idle_watches {
-            if door.watches.is_live(&self.watch_set, watch_number, revision) {
+        let mut next_number = std::mem::take(&mut self.conn().watches.next_notified_number);
+        while let Some((&watch_number, watch)) =
+            self.conn().watches.by_number.range_mut(next_number..).next()
+        {
+            next_number = watch_number + 1;
+            let WatchState { stream, id, .. } = *watch;
+            if watch.progress_notify
+                && std::mem::replace(&mut watch.is_idle, true)
+                && door.watches.is_live(&self.watch_set, watch_number, revision)
+            {
                 self.send_watch_response(cx, stream, revision, id, |_| {});
+                cx.meter().charge(COMMAND_COST);
+            }
+
+            if !cx.meter().take_step() {
+                self.conn().watches.next_notified_number = next_number;
+                return read_revision(cx, TOKEN_TICK);
             }
         }
     }
@@ -335,6 +360,9 @@ impl Session {
         id: i64,
         write: impl FnOnce(&mut Vec<u8>),
     ) {
+        let watches = &mut self.conn().watches;
+        watches.reported_revision = watches.reported_revision.max(revision);
+
         let header = Header::new(cx.cluster_view());
         self.send_message(cx, stream, |out| {
             header.put(out, revision);
@@ -432,15 +460,23 @@ impl Watcher for Session {
         &mut self.watch_set
     }
 
+    fn group_of(&mut self, watch_number: u64) -> u32 {
+        self.conn().watches.stream_of(watch_number)
+    }
+
     /// Whether the connection, or the stream of the given watch, has too much unsent output. A
     /// client that reads one stream slowly blocks only that stream.
     fn is_full(&mut self, cx: &mut Cx<'_>, watch_number: u64) -> bool {
         let conn = self.conn();
-        let watch_stream =
-            || conn.watches.by_number.get(&watch_number).map_or(0, |watch| watch.stream);
-        cx.out_len() > UNSENT_BYTES_MAX
-            || conn.server.unsent_bytes() > UNSENT_BYTES_MAX
-                && conn.server.stream_unsent_bytes(watch_stream()) > UNSENT_BYTES_MAX
+        if cx.out_len() > UNSENT_BYTES_MAX {
+            return true;
+        }
+        if conn.server.unsent_bytes() <= UNSENT_BYTES_MAX && conn.http_streams.is_empty() {
+            return false;
+        }
+
+        let stream = conn.watches.stream_of(watch_number);
+        conn.server.stream_unsent_bytes(stream) > UNSENT_BYTES_MAX || conn.is_converting(stream)
     }
 
     fn encode(event: &Record<'_>, prev_kv: Option<&Record<'_>>, out: &mut Vec<u8>) -> usize {
@@ -451,11 +487,18 @@ impl Watcher for Session {
         &mut self,
         cx: &mut Cx<'_>,
         watch_number: u64,
-        _next: u64,
+        next_revision: u64,
         current_revision: Option<u64>,
     ) {
-        let Some(watch) = self.conn().watches.by_number.get_mut(&watch_number) else { return };
+        let watches = &mut self.conn().watches;
+        let Some(watch) = watches.by_number.get_mut(&watch_number) else { return };
         watch.is_created = true;
+        watch.start_revision = next_revision;
+        watches.last_created_number = watches.last_created_number.max(watch_number);
+        if next_revision > current_revision.unwrap_or(0) + 1 {
+            watches.future_starts.insert((watch.stream, next_revision, watch_number));
+        }
+
         if watch.is_internal {
             return;
         }
@@ -488,6 +531,7 @@ impl Watcher for Session {
         let mut events_buffer = std::mem::take(&mut watch.buffered_events);
         watches.buffered_bytes -= events_buffer.capacity();
 
+        cx.meter().charge_each(Rate::TRANSFER, page.groups.len());
         for group in page.iter() {
             let mut rest = group.bytes;
             while let Some((event, prev_kv)) = Record::decode_event(&mut rest) {
@@ -526,7 +570,9 @@ impl Watcher for Session {
         if status == Some(Status::Compacted) && !is_internal {
             return read_revision(cx, TOKEN_COMPACTED | watch_number);
         }
-        let Some(WatchState { stream, id, is_created, .. }) = self.drop_watch(watch_number) else {
+        let Some(WatchState { stream, id, is_created, .. }) =
+            self.conn().watches.remove(watch_number)
+        else {
             return;
         };
         if is_internal {

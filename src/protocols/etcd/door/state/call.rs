@@ -1,13 +1,12 @@
 //! The state of one call.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
+use quorate_api::door::JobGuard;
 use quorate_base::{MemberChange, Nanos};
 
 use crate::door::codec::methods::Method;
 use crate::door::codec::range::RangeOptions;
-use crate::door::jobs::Job;
 use crate::door::state::history_scan::HistoryScan;
 use crate::door::state::range_scan::RangeScan;
 use crate::door::state::recipe::{Contender, Observer, OrphanedKey};
@@ -52,8 +51,8 @@ pub(crate) struct Call {
     /// the complete request if it is needed for the response.
     pub message: Vec<u8>,
     pub phase: Phase,
-    /// The job that the call has queued for the password thread.
-    pub job: Option<Arc<Job>>,
+    /// The job for which the call waits.
+    pub job: Option<JobGuard>,
 }
 
 /// The progress of a call.
@@ -61,8 +60,10 @@ pub(crate) enum Phase {
     /// The call awaits more input.
     Receiving,
     /// The request is complete. It waits until the edge admits more requests, or until the client
-    /// has read its pending output.
-    Parked,
+    /// has read its pending output. A list also waits while the connection has many range scans.
+    Parked {
+        is_list: bool,
+    },
     /// The request waits like a `Parked` one, and has not been decompressed yet.
     Compressed,
     /// The request is complete and waits for a permission check.
@@ -83,6 +84,8 @@ pub(crate) enum Phase {
     QueuedHash {
         not_before: Nanos,
     },
+    /// A `LeaseTimeToLive` call awaits the lease, or the next page of its keys.
+    Lease(Box<LeaseListing>),
     Contending(Box<Contender>),
     Observing(Box<Observer>),
     /// An `Unlock` awaits the current revision, or the reply to its conditional deletion.
@@ -107,4 +110,15 @@ pub fn orphaned_key(call: &Call) -> Option<OrphanedKey> {
 pub struct PendingChange {
     pub change: MemberChange,
     pub announcements: Vec<u8>,
+}
+
+/// What a `LeaseTimeToLive` call has learned so far.
+#[derive(Default)]
+pub struct LeaseListing {
+    pub lease: u64,
+    pub with_keys: bool,
+    /// The time that remains on the leader's timer, if the leader has reported it.
+    pub remaining_ms: Option<u64>,
+    /// The encoded `keys` fields of the response.
+    pub keys: Vec<u8>,
 }

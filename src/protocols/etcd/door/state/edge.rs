@@ -8,7 +8,6 @@ use quorate_base::Epoch;
 use quorate_kv::watch::Watches;
 
 use crate::door::config::Config;
-use crate::door::jobs::JobQueue;
 use crate::door::metrics::EdgeMetrics;
 use crate::door::state::recipe::{KeyWrite, OrphanedKey};
 use crate::door::state::relays::Relays;
@@ -25,14 +24,12 @@ pub struct Etcd {
     pub(crate) renewals: RenewalBatcher,
     pub(crate) tokens: TokenCache,
     pub(crate) user_names: UserNames,
-    pub(crate) passwords: Arc<JobQueue>,
     /// Pending writes of lock and election keys, by id.
     pub(crate) key_writes: BTreeMap<u32, KeyWrite>,
     pub(crate) last_key_write_id: u32,
     pub(crate) relays: Relays,
     /// Lock and election keys to delete because their calls have ended.
     pub(crate) orphaned_keys: Vec<OrphanedKey>,
-    pub(crate) edge_index: u8,
     /// Whether this edge has proposed the node's name and client URLs since it started.
     pub(crate) has_announced: bool,
     pub(crate) metrics: Arc<EdgeMetrics>,
@@ -45,11 +42,8 @@ impl Etcd {
         edge_index: u8,
         config: Arc<Config>,
         connection_counts: Arc<ConnectionCounts>,
-        passwords: Arc<JobQueue>,
     ) -> Etcd {
         Etcd {
-            edge_index,
-            passwords,
             tokens: TokenCache::default(),
             user_names: UserNames::default(),
             key_writes: BTreeMap::new(),

@@ -1,12 +1,13 @@
 //! The state of a `Hash`, `HashKV` or `Snapshot` call in progress. `services::maintenance` advances
 //! it.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard};
 
-use quorate_api::ReadError;
 use quorate_api::door::Cx;
+use quorate_api::{Meter, Rate, ReadError};
 use quorate_base::Nanos;
+use quorate_base::work::TURN_BUDGET;
 use quorate_codecs::etcd::{self, Lease, Role, User, UserAddOptions};
 use quorate_kv::ops::{Permission, Record};
 use quorate_kv::{HistoryCursor, KeyChange, ReadView, UnorderedCursor};
@@ -16,13 +17,11 @@ use crate::bolt::{HashKv, HashStep, LayoutPlanner, Writer};
 use crate::door::codec::cluster;
 use crate::door::codec::grpc::RpcResult;
 use crate::door::config::{Config, cluster_version};
-use crate::door::jobs::Job;
 
-/// The maximum number of key changes that a scan of the history visits in one turn. A change with a
-/// large value counts as several.
-const CHANGES_PER_TURN: usize = 1_000;
-/// One job of the worker has this many steps of a hash, which cover about a megabyte.
-const HASH_STEPS_PER_JOB: usize = 4;
+/// A job ends after this much work. The worker then pauses if the log is being written.
+const JOB_WORK: usize = 4 * TURN_BUDGET;
+/// The number of changes or leases between two checks of a job's work and output.
+const SLICE_RECORDS: usize = 250;
 /// How often a queued hash checks whether it can start.
 pub const HASH_POLL_INTERVAL: Nanos = Nanos(20_000_000);
 /// A job of a snapshot ends when it has this much output.
@@ -31,8 +30,9 @@ const OUTPUT_BYTES_MAX: usize = 512 << 10;
 /// A walk over the retained history of all keys, which computes a hash or writes a snapshot file.
 pub struct HistoryScan {
     pub view: Arc<ReadView>,
-    /// A `Job::Scan`. The edge and the worker use it in turns.
-    pub job: Arc<Job>,
+    /// `HistoryPass::Absent` while a worker has the pass.
+    pub pass: HistoryPass,
+    /// The memory of the pass after its last step.
     pub memory_bytes: usize,
     pub hash_permit: Option<HashPermit>,
     /// Set if a hash must give up its view after the current step.
@@ -69,18 +69,19 @@ impl ViewHasher {
     }
 
     /// Does a bounded amount of work, and returns the hash once it is complete.
-    pub fn step(&mut self, view: &ReadView) -> Result<Option<u32>, ReadError> {
+    pub fn step(&mut self, view: &ReadView, meter: &Meter) -> Result<Option<u32>, ReadError> {
         if let Some(cursor) = &mut self.cursor {
             let add = |number, change: &KeyChange<'_>| {
+                meter.charge(Rate::RECORD.cost(1) + Rate::STORE.cost(change.record.value.len()));
                 self.hash.add(&to_bolt_change(change), number, change.is_current_at(self.revision))
             };
-            if view.walk_unordered(cursor, add)? {
+            if view.walk_unordered(cursor, meter, add)? {
                 self.cursor = None;
             }
             return Ok(None);
         }
         match self.hash.combine() {
-            HashStep::Pending => {}
+            HashStep::Pending => meter.charge(TURN_BUDGET),
             HashStep::NextPass => self.cursor = Some(UnorderedCursor::default()),
             HashStep::Done(hash) => return Ok(Some(hash)),
         }
@@ -95,6 +96,8 @@ pub enum HistoryPass {
         hash: u32,
         revision: u64,
     },
+    /// A snapshot begins by copying the users and the leases.
+    Begin(Box<SnapshotExport>),
     /// The first walk of a snapshot computes the file's layout.
     Plan(Box<SnapshotExport>, Box<LayoutPlanner>),
     /// The second walk writes the file.
@@ -103,58 +106,64 @@ pub enum HistoryPass {
     /// A page was unreadable.
     Failed(ReadError),
     #[default]
-    Ended,
+    Absent,
 }
 
 impl HistoryPass {
-    pub fn memory_bytes(&self) -> usize {
+    pub fn memory_bytes(&mut self) -> usize {
         match self {
             HistoryPass::Hash(hasher) => hasher.hash.memory_bytes(),
-            HistoryPass::Plan(export, _) | HistoryPass::Write(export, _) => {
-                export.cursor.memory_bytes()
+            HistoryPass::Plan(export, _) => export.memory_bytes(),
+            HistoryPass::Write(export, writer) | HistoryPass::Written(export, writer) => {
+                export.memory_bytes() + writer.output().capacity()
             }
             _ => 0,
         }
     }
 
     /// Processes the next part of the view. This may read from the disk with blocking calls.
-    pub fn step(&mut self, view: &ReadView) {
-        let slice_count = match self {
-            HistoryPass::Hash(_) => HASH_STEPS_PER_JOB,
-            _ => CHANGES_PER_TURN / view.visit_budget(CHANGES_PER_TURN),
-        };
-        for _ in 0..slice_count {
-            *self = std::mem::take(self).after_slice(view).unwrap_or_else(HistoryPass::Failed);
+    pub fn step(mut self, view: &ReadView, meter: &Meter) -> HistoryPass {
+        while self.can_continue() && meter.work() < JOB_WORK {
+            // A slice that waits for a repair does no other work.
+            meter.charge_each(Rate::RECORD, SLICE_RECORDS);
+            self = self.after_slice(view, meter).unwrap_or_else(HistoryPass::Failed);
+        }
+        self
+    }
+
+    fn can_continue(&mut self) -> bool {
+        match self {
+            HistoryPass::Hash(_) | HistoryPass::Begin(_) | HistoryPass::Plan(..) => true,
+            HistoryPass::Write(_, writer) => writer.output().len() < OUTPUT_BYTES_MAX,
+            _ => false,
         }
     }
 
-    fn after_slice(self, view: &ReadView) -> Result<HistoryPass, ReadError> {
+    fn after_slice(self, view: &ReadView, meter: &Meter) -> Result<HistoryPass, ReadError> {
         Ok(match self {
-            HistoryPass::Hash(mut hasher) => match hasher.step(view)? {
+            HistoryPass::Hash(mut hasher) => match hasher.step(view, meter)? {
                 Some(hash) => HistoryPass::Hashed { hash, revision: hasher.revision },
                 None => HistoryPass::Hash(hasher),
             },
+            HistoryPass::Begin(mut export) => {
+                export.copy_users_and_leases(view, meter)?;
+                let mut planner = Box::<LayoutPlanner>::default();
+                plan_buckets(&mut planner, &export.leading_buckets);
+                planner.begin_bucket(records::KEY);
+                HistoryPass::Plan(export, planner)
+            }
             HistoryPass::Plan(mut export, mut planner) => {
-                if !plan_slice(view, &mut export.cursor, &mut planner)? {
+                if !plan_slice(view, &mut export.cursor, &mut planner, meter)? {
                     return Ok(HistoryPass::Plan(export, planner));
                 }
-                plan_buckets(&mut planner, &export.trailing_buckets);
-                export.cursor.rewind();
-                let layout = planner.finish();
-                export.remaining_bytes = layout.length();
-                let mut writer = Box::new(Writer::new(layout));
-                write_buckets(&mut writer, &std::mem::take(&mut export.leading_buckets));
-                writer.begin_bucket(records::KEY);
-                HistoryPass::Write(export, writer)
+                let writer = export.begin_writing(*planner, meter);
+                HistoryPass::Write(export, Box::new(writer))
             }
             HistoryPass::Write(mut export, mut writer) => {
-                if writer.output().len() >= OUTPUT_BYTES_MAX
-                    || !write_slice(view, &mut export.cursor, &mut writer)?
-                {
-                    return Ok(HistoryPass::Write(export, writer));
+                match export.write_next(view, &mut writer, meter)? {
+                    true => HistoryPass::Written(export, writer),
+                    false => HistoryPass::Write(export, writer),
                 }
-                write_buckets(&mut writer, &export.trailing_buckets);
-                HistoryPass::Written(export, writer)
             }
             finished => finished,
         })
@@ -162,11 +171,17 @@ impl HistoryPass {
 }
 
 /// The state of a snapshot that is being sent, including the bbolt buckets that come before and
-/// after its key bucket.
+/// after its keys and leases.
 pub struct SnapshotExport {
     cursor: HistoryCursor,
-    pub leading_buckets: Vec<(&'static str, Vec<Pair>)>,
-    pub trailing_buckets: Vec<(&'static str, Vec<Pair>)>,
+    leading_buckets: Vec<(&'static str, Vec<Pair>)>,
+    /// The id and the TTL of each lease.
+    leases: Vec<(u64, u64)>,
+    /// The memory of the users, the roles and the leases.
+    copied_bytes: usize,
+    /// The number of leases that have been written, or `None` until all keys have been written.
+    written_leases: Option<usize>,
+    trailing_buckets: Vec<(&'static str, Vec<Pair>)>,
     /// The number of bytes of the file that are still to be sent. `HistoryPass::Plan` computes it.
     pub remaining_bytes: u64,
     pub storage_version: String,
@@ -176,16 +191,11 @@ impl HistoryScan {
     fn new(view: &Arc<ReadView>, pass: HistoryPass) -> HistoryScan {
         HistoryScan {
             view: view.clone(),
-            job: Arc::new(Job::Scan(view.clone(), Mutex::new(pass))),
+            pass,
             memory_bytes: 0,
             hash_permit: None,
             is_revoked: false,
         }
-    }
-
-    pub fn pass(&self) -> MutexGuard<'_, HistoryPass> {
-        let Job::Scan(_, pass) = &*self.job else { unreachable!("`new` has made the job") };
-        pass.lock().expect("the lock is not poisoned")
     }
 
     /// Starts a hash of all keys at `revision`, or at the current revision if it is 0.
@@ -197,12 +207,7 @@ impl HistoryScan {
     }
 
     pub fn snapshot(view: &Arc<ReadView>, cx: &Cx<'_>) -> HistoryScan {
-        let mut plan = LayoutPlanner::default();
-        let export = SnapshotExport::new(view, cx);
-        plan_buckets(&mut plan, &export.leading_buckets);
-        plan.begin_bucket(records::KEY);
-        let pass = HistoryPass::Plan(Box::new(export), Box::new(plan));
-        HistoryScan::new(view, pass)
+        HistoryScan::new(view, HistoryPass::Begin(Box::new(SnapshotExport::new(view, cx))))
     }
 }
 
@@ -231,9 +236,10 @@ fn plan_slice(
     view: &ReadView,
     cursor: &mut HistoryCursor,
     planner: &mut LayoutPlanner,
+    meter: &Meter,
 ) -> Result<bool, ReadError> {
     let mut key = Vec::new();
-    view.walk(cursor, &mut view.visit_budget(CHANGES_PER_TURN), |key_change| {
+    view.walk(cursor, SLICE_RECORDS, meter, |key_change| {
         let change = to_bolt_change(key_change);
         key.clear();
         change.put_key(&mut key);
@@ -246,16 +252,18 @@ fn write_slice(
     view: &ReadView,
     cursor: &mut HistoryCursor,
     writer: &mut Writer,
+    meter: &Meter,
 ) -> Result<bool, ReadError> {
     let mut key = Vec::new();
     let mut value = Vec::new();
-    view.walk(cursor, &mut view.visit_budget(CHANGES_PER_TURN), |key_change| {
+    view.walk(cursor, SLICE_RECORDS, meter, |key_change| {
         let change = to_bolt_change(key_change);
         key.clear();
         value.clear();
         change.put_key(&mut key);
         change.put_value(&mut value);
         writer.put(&key, &value);
+        meter.charge_each(Rate::TRANSFER, value.len());
     })
 }
 
@@ -280,15 +288,6 @@ pub fn compact_revision(view: &ReadView) -> Option<u64> {
 
 impl SnapshotExport {
     pub fn new(view: &ReadView, cx: &Cx<'_>) -> SnapshotExport {
-        let auth = view.auth().unwrap_or_default();
-        let settings = records::Auth { enabled: auth.is_enabled(), revision: auth.revision() };
-        let users = auth.users().map(|(name, password, roles)| {
-            let options = Some(UserAddOptions { no_password: password.is_empty() });
-            User { name: name.into(), password: password.into(), roles: roles.into(), options }
-                .to_entry()
-        });
-        let roles = auth.roles().map(|(name, permissions)| encode_role(name, permissions));
-
         let cluster_view = cx.cluster_view();
         // The snapshot has the current storage version unless a downgrade is enabled. Only in that
         // case can an older etcd open it.
@@ -304,23 +303,16 @@ impl SnapshotExport {
         };
         let versions = records::Cluster { version: storage_version.clone(), downgrade: None };
 
-        let mut leases: Vec<Pair> =
-            view.leases().map(|(id, ttl)| Lease { id, ttl, remaining_ttl: 0 }.to_entry()).collect();
-        leases.sort();
         let mut members = cluster::members_bucket(cluster_view);
         members.sort();
 
         SnapshotExport {
             cursor: HistoryCursor::default(),
-            leading_buckets: vec![
-                (records::ALARM, Vec::new()),
-                (records::AUTH, settings.encode()),
-                (records::AUTH_ROLES, roles.collect()),
-                (records::AUTH_USERS, users.collect()),
-                (records::CLUSTER, versions.encode()),
-            ],
+            leading_buckets: vec![(records::CLUSTER, versions.encode())],
+            leases: Vec::new(),
+            copied_bytes: 0,
+            written_leases: None,
             trailing_buckets: vec![
-                (records::LEASE, leases),
                 (records::MEMBERS, members),
                 (records::MEMBERS_REMOVED, Vec::new()),
                 (records::META, meta.encode()),
@@ -329,6 +321,92 @@ impl SnapshotExport {
             storage_version,
         }
     }
+
+    fn memory_bytes(&self) -> usize {
+        self.cursor.memory_bytes() + self.copied_bytes
+    }
+
+    fn copy_users_and_leases(&mut self, view: &ReadView, meter: &Meter) -> Result<(), ReadError> {
+        let reserve = |pair: Pair| -> Result<Pair, ReadError> {
+            meter.reserve(pair_size(&pair))?;
+            meter.try_charge_each(Rate::PARSE, pair_size(&pair))?;
+            Ok(pair)
+        };
+
+        let auth = view.auth();
+        let settings = records::Auth { enabled: auth.is_enabled(), revision: auth.revision() };
+        let roles = auth.roles().map(|(name, permissions)| encode_role(name, permissions));
+        let users = auth.users().map(|(name, password, roles)| {
+            let options = Some(UserAddOptions { no_password: password.is_empty() });
+            User { name: name.into(), password: password.into(), roles: roles.into(), options }
+                .to_entry()
+        });
+
+        let mut buckets = vec![
+            (records::ALARM, Vec::new()),
+            (records::AUTH, settings.encode()),
+            (records::AUTH_ROLES, roles.map(reserve).collect::<Result<_, _>>()?),
+            (records::AUTH_USERS, users.map(reserve).collect::<Result<_, _>>()?),
+        ];
+        buckets.append(&mut self.leading_buckets);
+        self.leading_buckets = buckets;
+        self.leases = view.leases(meter)?;
+        self.copied_bytes = meter.reserved_bytes();
+        Ok(())
+    }
+
+    /// Completes the layout after the keys, and writes the file up to them.
+    fn begin_writing(&mut self, mut planner: LayoutPlanner, meter: &Meter) -> Writer {
+        meter.charge_each(Rate::RECORD, self.leases.len());
+        planner.begin_bucket(records::LEASE);
+        for (key, value) in self.leases.iter().map(encode_lease) {
+            planner.put(&key, value.len());
+        }
+        plan_buckets(&mut planner, &self.trailing_buckets);
+
+        let layout = planner.finish();
+        self.remaining_bytes = layout.length();
+        self.cursor.rewind();
+
+        let mut writer = Writer::new(layout);
+        write_buckets(&mut writer, &std::mem::take(&mut self.leading_buckets));
+        writer.begin_bucket(records::KEY);
+        writer
+    }
+
+    /// Writes the next slice of the keys or the leases. Returns true at the end of the file.
+    fn write_next(
+        &mut self,
+        view: &ReadView,
+        writer: &mut Writer,
+        meter: &Meter,
+    ) -> Result<bool, ReadError> {
+        let Some(written_count) = &mut self.written_leases else {
+            if write_slice(view, &mut self.cursor, writer, meter)? {
+                writer.begin_bucket(records::LEASE);
+                self.written_leases = Some(0);
+            }
+            return Ok(false);
+        };
+
+        let leases = self.leases[*written_count..].iter().take(SLICE_RECORDS);
+        *written_count += leases.len();
+        leases.map(encode_lease).for_each(|(key, value)| writer.put(&key, &value));
+
+        let is_done = *written_count == self.leases.len();
+        if is_done {
+            write_buckets(writer, &self.trailing_buckets);
+        }
+        Ok(is_done)
+    }
+}
+
+fn pair_size((key, value): &Pair) -> usize {
+    size_of::<Pair>() + key.len() + value.len()
+}
+
+fn encode_lease(&(id, ttl): &(u64, u64)) -> Pair {
+    Lease { id, ttl, remaining_ttl: 0 }.to_entry()
 }
 
 fn encode_role(name: &[u8], permissions: &[Permission]) -> Pair {

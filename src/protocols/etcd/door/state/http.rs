@@ -1,5 +1,6 @@
 //! The state of plain HTTP requests.
 
+use quorate_api::door::JobGuard;
 use quorate_base::ConnId;
 
 use crate::door::codec::http1::ExtraHeader;
@@ -27,14 +28,32 @@ pub enum Route {
     Probe(Probe),
     /// The metrics page. It is rendered after `Query::Totals` has returned the store's statistics.
     Metrics,
-    /// A call through the JSON gateway. `response` holds the JSON of a unary call's response until
-    /// the call ends.
-    Call { call: GatewayRoute, headers_sent: bool, response: Option<String> },
+    /// A call through the JSON gateway.
+    Call { call: GatewayRoute, output: JsonOutput },
     /// A request of the v2 API.
     V2(Box<V2Request>),
 }
 
+/// The responses of a gateway call.
+#[derive(Default)]
+pub struct JsonOutput {
+    pub headers_sent: bool,
+    /// The JSON of a unary call's response, until the call ends.
+    pub response: Option<String>,
+    /// The job that converts large messages to JSON.
+    pub job: Option<JobGuard>,
+    /// The messages that must follow those of `job`, and their total size.
+    pub queued_messages: Vec<Vec<u8>>,
+    pub queued_bytes: usize,
+    /// Whether the call ends after its queued messages.
+    pub is_finished: bool,
+}
+
 impl HttpStream {
+    pub fn json_output(&mut self) -> Option<&mut JsonOutput> {
+        if let Route::Call { output, .. } = &mut self.route { Some(output) } else { None }
+    }
+
     /// Whether the request maps to a gRPC call.
     pub fn is_call(&self) -> bool {
         matches!(self.route, Route::Call { .. })

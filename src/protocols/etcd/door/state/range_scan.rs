@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use quorate_api::ReadError;
 use quorate_api::door::UNSENT_BYTES_MAX;
+use quorate_api::{Meter, Rate, ReadError};
 use quorate_base::Nanos;
 use quorate_codecs::etcd::RangeResponse;
 use quorate_codecs::protobuf::put_number;
@@ -14,8 +14,6 @@ use crate::door::codec::grpc::RpcResult;
 use crate::door::codec::range::RangeOptions;
 use crate::door::state::sorted::SortedRecords;
 
-/// The maximum number of records that one turn visits.
-const RECORDS_PER_TURN: usize = 1_000;
 /// How long a scan keeps its read view while the client is stalled. A view pins old pages in
 /// memory.
 const VIEW_STALL_TIMEOUT: Nanos = Nanos(1_000_000_000);
@@ -141,8 +139,13 @@ impl RangeScan {
     /// Scans the next part of the range, and calls `emit` for each record that belongs in the
     /// response. `emit` returns the record's encoded size, and the part ends once these sizes add
     /// up to `bytes_max`. Returns true after the last part.
-    pub fn scan_part(&mut self, bytes_max: usize, emit: impl FnMut(&Record<'_>) -> usize) -> bool {
-        self.try_scan_part(bytes_max, emit).unwrap_or_else(|error| {
+    pub fn scan_part(
+        &mut self,
+        bytes_max: usize,
+        meter: &Meter,
+        emit: impl FnMut(&Record<'_>) -> usize,
+    ) -> bool {
+        self.try_scan_part(bytes_max, meter, emit).unwrap_or_else(|error| {
             self.error = Some(error);
             false
         })
@@ -151,6 +154,7 @@ impl RangeScan {
     fn try_scan_part(
         &mut self,
         bytes_max: usize,
+        meter: &Meter,
         mut emit: impl FnMut(&Record<'_>) -> usize,
     ) -> Result<bool, ReadError> {
         let Some(view) = self.view.clone() else { return Ok(false) };
@@ -163,13 +167,12 @@ impl RangeScan {
         // on, records are counted but not emitted.
         let mut overflow_key = None;
         let mut count_start_key = None;
-        let mut budget = view.visit_budget(RECORDS_PER_TURN);
         let is_descending = self.params.flags & flag::DESCEND != 0;
         let has_filters = self.params.has_filters();
         let range =
             remaining_range(&self.key, &self.end, is_descending, self.resume_key.as_deref());
 
-        let mut next_key = view.scan(range, &self.params, &mut budget, |record, is_match| {
+        let mut next_key = view.scan(range, &self.params, meter, |record, is_match| {
             let is_included = is_match && !is_count_only && self.returned_count < limit;
             if is_included && emitted_bytes >= bytes_max {
                 overflow_key = Some(continuation_key(record.key, is_descending));
@@ -182,7 +185,9 @@ impl RangeScan {
             }
             self.count += 1;
             if is_included {
-                emitted_bytes += emit(record);
+                let size_bytes = emit(record);
+                meter.charge_each(Rate::STORE, size_bytes);
+                emitted_bytes += size_bytes;
                 self.returned_count += 1;
             }
             // The `Measure` pass has already counted the rest.
@@ -192,7 +197,7 @@ impl RangeScan {
         if let Some(count_start_key) = count_start_key {
             let range =
                 remaining_range(&self.key, &self.end, is_descending, Some(&count_start_key));
-            let (count, resume_key) = view.count(range, &self.params, &mut budget)?;
+            let (count, resume_key) = view.count(range, &self.params, usize::MAX, meter)?;
             self.count += count;
             next_key = resume_key;
         }
@@ -202,14 +207,14 @@ impl RangeScan {
     }
 
     /// Scans the next part of the range and adds its records to `sorted_records`.
-    pub fn sort_part(&mut self) {
+    pub fn sort_part(&mut self, meter: &Meter) {
         let options = self.options;
         let mut sorted_records = std::mem::take(&mut self.sorted_records);
         let mut kv_bytes = Vec::new();
-        let is_last = self.scan_part(quorate_base::work::TURN_BUDGET, |record| {
+        let is_last = self.scan_part(usize::MAX, meter, |record| {
             kv_bytes.clear();
             options.put_kv(&mut kv_bytes, record);
-            sorted_records.add(&options, record, &kv_bytes)
+            sorted_records.add(&options, record, &kv_bytes, meter)
         });
         if is_last {
             self.is_sorting = false;
@@ -223,19 +228,20 @@ impl RangeScan {
 
     /// Encodes about `UNSENT_BYTES_MAX` bytes of records. Also returns whether this part is the
     /// last.
-    pub fn encode_part(&mut self) -> (Vec<u8>, bool) {
+    pub fn encode_part(&mut self, meter: &Meter) -> (Vec<u8>, bool) {
         let options = self.options;
         let mut part = Vec::new();
         if !options.is_key_order() {
             while part.len() < UNSENT_BYTES_MAX
                 && let Some(record) = self.sorted_records.pop(options.is_descending())
             {
+                meter.charge_each(Rate::RECORD, 1);
                 part.extend_from_slice(&record);
                 self.returned_count += 1;
             }
             return (part, self.sorted_records.is_empty());
         }
-        let is_last = self.scan_part(UNSENT_BYTES_MAX, |record| {
+        let is_last = self.scan_part(UNSENT_BYTES_MAX, meter, |record| {
             let start_len = part.len();
             options.put_kv(&mut part, record);
             part.len() - start_len

@@ -4,6 +4,7 @@
 //! The modules `services::lock` and `services::election` describe the calls.
 
 use quorate_api::door::{Consistency, Cx};
+use quorate_api::{Meter, Rate};
 use quorate_base::ConnId;
 use quorate_frames::reply::{Reply, Status};
 use quorate_kv::Kv;
@@ -115,7 +116,9 @@ impl PrefixScan {
 
     /// Decodes a reply. Returns `None` if this node cannot read the scan's revision, so that the
     /// caller must start a new scan.
-    pub fn accept<'a>(&mut self, bytes: &'a [u8]) -> RpcResult<Option<Page<'a>>> {
+    pub fn accept<'a>(&mut self, bytes: &'a [u8], meter: &Meter) -> RpcResult<Option<Page<'a>>> {
+        meter.charge_each(Rate::TRANSFER, bytes.len());
+
         let status = Reply::decode(&mut &bytes[..]).map(|reply| reply.status);
         if matches!(status, Some(Status::Compacted | Status::FutureRevision)) {
             return Ok(None);

@@ -16,6 +16,8 @@ use crate::door::realm::{TOKEN_LEASE, kv_command};
 const COMMAND_INTERVAL: Nanos = Nanos(100_000_000);
 /// A backlog of this many renewals goes through the log, which takes several batches at once.
 const BACKLOG_MAX: usize = 16 * BATCH_MAX;
+/// While this many renewals wait for the next batch, the keep-alive streams pause.
+const WAITING_MAX: usize = 4 * BACKLOG_MAX;
 /// The maximum number of renewals in one command. It is limited because one turn writes the
 /// responses to all of them.
 const BATCH_MAX: usize = 1024;
@@ -52,6 +54,10 @@ impl RenewalBatcher {
     /// Adds a renewal on behalf of `user` to the next batch.
     pub fn push(&mut self, conn: ConnId, stream: u32, lease: u64, user: u32) {
         self.next_batch.push(Renewal { lease, user, conn, stream });
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.next_batch.len() >= WAITING_MAX
     }
 
     /// Moves the renewals of the command with `token` into the next batch, because that command was

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use quorate_api::door::{Cx, UNSENT_BYTES_MAX};
+use quorate_api::door::{Cx, Job, PENDING_LISTS_MAX, UNSENT_BYTES_MAX};
 use quorate_base::ports::Listener;
 use quorate_base::{Identity, Nanos};
 use quorate_codecs::server::Server;
@@ -13,9 +13,11 @@ use quorate_kv::watch::WatchSet;
 use crate::door::codec::http1::Http1;
 use crate::door::codec::methods::Method;
 use crate::door::config::{CLIENT_LISTENER, CLIENT_PLAIN_LISTENER};
+use crate::door::jobs;
 use crate::door::metrics::EdgeMetrics;
+use crate::door::state::backlog::Backlog;
 use crate::door::state::call::{Call, Phase};
-use crate::door::state::http::{HttpStream, V2Request};
+use crate::door::state::http::{HttpStream, JsonOutput, V2Request};
 use crate::door::state::users::CertificateUser;
 use crate::door::state::watches::WatchTable;
 
@@ -44,6 +46,10 @@ pub(crate) struct Connection {
     /// The streams whose calls wait until the edge admits more requests, or until the client has
     /// read its pending output.
     pub parked_streams: VecDeque<u32>,
+    /// The stream whose request a worker decompresses. A connection has only one, because the
+    /// result can be a thousand times as large as the request.
+    pub decompressing_stream: Option<u32>,
+    pub backlog: Backlog,
     /// Whether a request that cannot wait has run although the edge was not admitting requests. The
     /// connection's input then pauses until the edge admits requests again.
     pub needs_permit: bool,
@@ -111,6 +117,13 @@ impl Session {
         }
     }
 
+    /// Submits a job on which a call waits.
+    pub(crate) fn submit_job(&mut self, cx: &mut Cx<'_>, stream: u32, job: Job) {
+        if let Some(call) = self.call(stream) {
+            call.job = Some(jobs::submit(cx, stream, job));
+        }
+    }
+
     /// Whether this connection's listener serves calls in addition to probes and metrics.
     pub(crate) fn serves_calls(&self) -> bool {
         matches!(self.listener, CLIENT_LISTENER | CLIENT_PLAIN_LISTENER)
@@ -138,6 +151,8 @@ impl Connection {
             verified_writers: Vec::new(),
             server: Server::default(),
             parked_streams: VecDeque::new(),
+            decompressing_stream: None,
+            backlog: Backlog::default(),
             watches: WatchTable::default(),
             ready_scans: VecDeque::new(),
             next_timeout: Nanos::MAX,
@@ -161,16 +176,30 @@ impl Connection {
         }
     }
 
+    pub fn json_output(&mut self, stream: u32) -> Option<&mut JsonOutput> {
+        self.http_streams.get_mut(&stream)?.json_output()
+    }
+
+    /// Whether a worker converts this stream's output to JSON. Further output should then wait.
+    pub fn is_converting(&mut self, stream: u32) -> bool {
+        self.json_output(stream).is_some_and(|output| output.job.is_some())
+    }
+
     /// Whether the connection has too much unread output to start another call.
     pub fn is_congested(&self, cx: &Cx<'_>) -> bool {
         self.server.unsent_bytes() + cx.out_len() > 4 * UNSENT_BYTES_MAX
+    }
+
+    /// Whether another list must wait. Each range scan pins a read view.
+    pub fn is_at_scan_limit(&self) -> bool {
+        self.ready_scans.len() >= PENDING_LISTS_MAX
     }
 
     /// Whether input must pause, either until the edge admits requests again or because the turn
     /// has used up its work budget.
     pub fn awaits_permit(&mut self, cx: &Cx<'_>) -> bool {
         self.needs_permit = self.needs_permit && !cx.can_admit();
-        self.needs_permit || cx.has_spent_turn()
+        self.needs_permit || cx.meter().should_yield()
     }
 
     /// Explains why a call has timed out. Returns `None` for methods that may wait indefinitely.
@@ -179,8 +208,9 @@ impl Connection {
         let call = self.server.call_mut(stream).filter(|call| !call.method.is_long_running())?;
         Some(match call.phase {
             _ if has_response => "the client has not read the response",
+            _ if call.job.is_some() => "the worker threads are busy",
             Phase::Receiving => "the client has not sent the whole request",
-            Phase::Parked | Phase::Compressed => {
+            Phase::Parked { .. } | Phase::Compressed => {
                 "the client had too much unread output, or too many requests were pending"
             }
             _ => "the cluster has not responded",

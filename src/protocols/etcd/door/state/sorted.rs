@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_api::{Meter, Rate};
 use quorate_kv::ops::Record;
 
 use crate::door::codec::range::RangeOptions;
@@ -38,8 +39,17 @@ impl SortedRecords {
 
     /// Adds a record. If the request's limit is then exceeded, drops the record that sorts last.
     /// Returns the number of bytes that the new entry uses.
-    pub fn add(&mut self, options: &RangeOptions, record: &Record<'_>, kv_bytes: &[u8]) -> usize {
+    pub fn add(
+        &mut self,
+        options: &RangeOptions,
+        record: &Record<'_>,
+        kv_bytes: &[u8],
+        meter: &Meter,
+    ) -> usize {
         let (number, bytes) = options.sort_key(record);
+        let comparison_count = self.records.len().max(1).ilog2() as usize + 1;
+        meter.charge(Rate::RECORD.cost(2) + comparison_count * Rate::STORE.cost(bytes.len()));
+
         let sequence = if options.is_descending() { !self.added_count } else { self.added_count };
         self.records.insert((number, bytes.into(), sequence), kv_bytes.into());
         self.added_count += 1;

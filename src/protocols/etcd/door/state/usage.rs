@@ -34,11 +34,8 @@ impl Session {
     }
 
     pub fn usage(&mut self) -> Usage {
-        let Some(Connection { server, http_streams, http1, watches, parked_streams, .. }) =
-            self.conn.as_deref_mut()
-        else {
-            return Usage::default();
-        };
+        let Some(conn) = self.conn.as_deref_mut() else { return Usage::default() };
+        let Connection { server, http_streams, http1, watches, parked_streams, backlog, .. } = conn;
         let call_usage = server.memory_usage(|stream, call| {
             let memory = call_memory(call);
             MemoryUsage {
@@ -49,6 +46,7 @@ impl Session {
         Usage {
             requests: call_usage.input
                 + http1.as_ref().map_or(0, Http1::memory_bytes)
+                + backlog.memory_bytes()
                 + parked_streams.capacity() * size_of::<u32>(),
             responses: call_usage.output
                 + watches.buffered_bytes
@@ -63,9 +61,7 @@ impl Session {
 }
 
 fn call_memory(call: &Call) -> MemoryUsage {
-    // A queued password job holds a copy of the password, so count the request twice.
-    let copy_count = 1 + usize::from(call.job.is_some());
-    let input = copy_count * call.message.capacity()
+    let input = call.message.capacity()
         + call.token.as_ref().map_or(0, Vec::capacity)
         + call.unchecked_renewals.capacity() * size_of::<u64>()
         + call.pending_renewals as usize * 2 * size_of::<Renewal>();
@@ -73,6 +69,7 @@ fn call_memory(call: &Call) -> MemoryUsage {
     match &call.phase {
         Phase::RangeScan(scan) => MemoryUsage { input, output: scan.memory_bytes() },
         Phase::HistoryScan(scan) => MemoryUsage { input, output: SCAN_BYTES + scan.memory_bytes },
+        Phase::Lease(listing) => MemoryUsage { input, output: listing.keys.capacity() },
         // A contender holds its name, and up to three keys that begin with that name.
         Phase::Contending(contender) => {
             let key_bytes = 4 * contender.name.len();
@@ -96,6 +93,10 @@ fn call_memory(call: &Call) -> MemoryUsage {
 fn http_memory(stream: &HttpStream) -> usize {
     let header_bytes: usize =
         stream.headers.iter().map(|header @ (_, value)| size_of_val(header) + value.len()).sum();
-    let route_bytes = if let Route::V2(v2) = &stream.route { v2.memory_bytes() } else { 0 };
+    let route_bytes = match &stream.route {
+        Route::V2(v2) => v2.memory_bytes(),
+        Route::Call { output, .. } => output.queued_bytes,
+        _ => 0,
+    };
     2 * size_of::<HttpStream>() + stream.body.capacity() + header_bytes + route_bytes
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
+use quorate_api::Cache;
 use quorate_base::{Identity, Nanos};
 
 /// How long the user of a token or certificate stays cached.
@@ -10,29 +11,34 @@ pub const USER_CACHE_TTL: Nanos = Nanos(30_000_000_000);
 /// How long a token that identifies no user stays cached. The time is short because authentication
 /// may be enabled at any moment.
 const ANONYMOUS_CACHE_TTL: Nanos = Nanos(1_000_000_000);
-const CACHED_TOKENS_MAX: usize = 10_000;
+/// The number of tokens whose last use a node remembers. Valid tokens have a fixed size.
+const IDLE_TOKENS_MAX: usize = 10_000;
 const CACHED_BYTES_MAX: usize = 4 << 20;
 
-/// A cache from tokens to their users.
-#[derive(Debug, Default)]
-pub struct TokenCache {
-    /// The user id of each token, and the time at which the entry expires.
-    users: BTreeMap<Vec<u8>, (u32, Nanos)>,
-    token_bytes: usize,
+/// A cache from each token to its user id, and the time at which the entry expires.
+#[derive(Debug)]
+pub struct TokenCache(Cache<Vec<u8>, (u32, Nanos)>);
+
+impl Default for TokenCache {
+    fn default() -> TokenCache {
+        TokenCache(Cache::new(CACHED_BYTES_MAX))
+    }
 }
 
 impl TokenCache {
-    pub fn user(&self, token: &[u8], now: Nanos) -> Option<u32> {
-        self.users.get(token).filter(|(_, expires_at)| now < *expires_at).map(|(user, _)| *user)
+    pub fn user(&mut self, token: &[u8], now: Nanos) -> Option<u32> {
+        let (user, expires_at) = *self.0.get(token)?;
+        (now < expires_at).then_some(user)
     }
 
     pub fn insert(&mut self, token: Vec<u8>, user: u32, now: Nanos, ttl: Nanos) {
-        if self.users.len() >= CACHED_TOKENS_MAX || self.token_bytes >= CACHED_BYTES_MAX {
-            *self = TokenCache::default();
-        }
-        self.token_bytes += token.len();
-        self.users
-            .insert(token, (user, now.plus(if user == 0 { ANONYMOUS_CACHE_TTL } else { ttl })));
+        let expires_at = now.plus(if user == 0 { ANONYMOUS_CACHE_TTL } else { ttl });
+        let heap_bytes = 2 * token.len();
+        self.0.insert(token, (user, expires_at), heap_bytes);
+    }
+
+    pub fn clear(&mut self) {
+        self.0.clear();
     }
 }
 
@@ -94,11 +100,11 @@ impl IdleTokens {
         let is_valid = !self.has_expired(token, age, now);
         if is_valid {
             let mut expiries = self.expiries.lock().expect("the lock is not poisoned");
-            if expiries.len() >= CACHED_TOKENS_MAX {
+            if expiries.len() >= IDLE_TOKENS_MAX {
                 // Evict the half of the tokens that expire first. Their clients may have to log in
                 // again.
                 let mut expiry_times: Vec<Nanos> = expiries.values().copied().collect();
-                let median = *expiry_times.select_nth_unstable(CACHED_TOKENS_MAX / 2).1;
+                let median = *expiry_times.select_nth_unstable(IDLE_TOKENS_MAX / 2).1;
                 expiries.retain(|_, expiry| *expiry > median);
             }
             expiries.insert(token.to_vec(), now.plus(self.ttl).plus(self.cache_ttl()));

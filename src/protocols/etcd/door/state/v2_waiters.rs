@@ -7,6 +7,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Included};
 
+use quorate_api::{Meter, Rate};
 use quorate_base::ConnId;
 
 use crate::v2::ops::{is_hidden, strip_ancestor};
@@ -47,10 +48,15 @@ impl V2Waiters {
 
     /// Wakes the watches that a change affects. The first byte of `changes` is 1 if a directory was
     /// deleted, and the rest is the changed path.
-    pub fn on_changes(&mut self, changes: &[u8]) {
+    pub fn on_changes(&mut self, changes: &[u8], meter: &Meter) {
         let Some((is_dir_deleted, path)) = changes.split_first() else { return };
+        if self.waiters.is_empty() {
+            return;
+        }
+
         self.wake((path.to_vec(), false), (path.to_vec(), true));
         for slash in (0..path.len()).filter(|index| path[*index] == b'/') {
+            meter.charge(Rate::RECORD.cost(2) + Rate::TRANSFER.cost(path.len()));
             let ancestor = &path[..slash];
             if strip_ancestor(path, ancestor).is_some_and(|rest| !is_hidden(rest)) {
                 self.wake((ancestor.to_vec(), true), (ancestor.to_vec(), true));
@@ -108,7 +114,7 @@ mod tests {
         for ((path, is_recursive), stream) in watches.into_iter().zip(1..) {
             waiters.add((path.into(), is_recursive, CONN_MIN, stream));
         }
-        waiters.on_changes(changes);
+        waiters.on_changes(changes, &Meter::unlimited());
         let mut streams = Vec::new();
         while let Some((_, stream)) = waiters.pop_woken() {
             streams.push(stream);

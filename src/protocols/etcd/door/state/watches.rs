@@ -1,7 +1,7 @@
 //! The client-visible state of one connection's watches.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use quorate_base::Nanos;
 use quorate_codecs::etcd::FilterType;
@@ -17,10 +17,21 @@ pub(crate) struct WatchTable {
     pub numbers_by_id: BTreeMap<(u32, i64), u64>,
     /// The watch number of the newest watch.
     pub last_number: u64,
+    /// The highest number of a watch whose creation has been confirmed.
+    pub last_created_number: u64,
+    /// The stream, the start revision and the number of each watch that was created before the
+    /// store had reached its start.
+    pub future_starts: BTreeSet<(u32, u64, u64)>,
+    /// The highest revision in any response. A progress notification must not report a lower one.
+    pub reported_revision: u64,
+    /// Streams that have ended with more watches than one turn can cancel.
+    pub abandoned_streams: Vec<u32>,
     /// The total capacity of `WatchState::buffered_events` over all watches.
     pub buffered_bytes: usize,
     /// The time of the next progress notification, or 0 if no watch has asked for notifications.
     pub next_progress_at: Nanos,
+    /// The watch number at which the current round of progress notifications continues, or 0.
+    pub next_notified_number: u64,
     /// Responses that wait for a read of the current revision. The queue keeps them in order with
     /// each other and with events.
     pub deferred_responses: VecDeque<DeferredResponse>,
@@ -40,6 +51,7 @@ pub enum DeferredResponse {
 pub struct WatchState {
     pub stream: u32,
     pub id: i64,
+    pub start_revision: u64,
     pub no_puts: bool,
     pub no_deletions: bool,
     /// Whether the client allows a large response to be split into fragments.
@@ -62,9 +74,35 @@ impl WatchTable {
         if self.next_progress_at == Nanos(0) { Nanos::MAX } else { self.next_progress_at }
     }
 
-    /// Returns the watch number of each watch on a stream.
-    pub fn watch_numbers(&self, stream: u32) -> impl Iterator<Item = u64> {
-        self.numbers_by_id.range((stream, i64::MIN)..=(stream, i64::MAX)).map(|(_, number)| *number)
+    /// Returns 0 if the watch does not exist.
+    pub fn stream_of(&self, watch_number: u64) -> u32 {
+        self.by_number.get(&watch_number).map_or(0, |watch| watch.stream)
+    }
+
+    /// Returns the number of any watch on a stream.
+    pub fn any_watch(&self, stream: u32) -> Option<u64> {
+        let mut watches = self.numbers_by_id.range((stream, i64::MIN)..=(stream, i64::MAX));
+        watches.next().map(|(_, number)| *number)
+    }
+
+    /// Whether `revision` is a position from which all watches of a stream could resume.
+    pub fn can_report(&self, stream: u32, revision: u64) -> bool {
+        let later_starts = (stream, revision + 2, 0)..=(stream, u64::MAX, u64::MAX);
+        revision >= self.reported_revision
+            && self.any_watch(stream).is_some()
+            && self.future_starts.range(later_starts).next().is_none()
+    }
+
+    pub fn remove(&mut self, watch_number: u64) -> Option<WatchState> {
+        let watch = self.by_number.remove(&watch_number)?;
+        self.buffered_bytes -= watch.buffered_events.capacity();
+        self.numbers_by_id.remove(&(watch.stream, watch.id));
+        self.future_starts.remove(&(watch.stream, watch.start_revision, watch_number));
+
+        if self.by_number.is_empty() {
+            self.reported_revision = 0; // A live move may load an older state.
+        }
+        Some(watch)
     }
 }
 

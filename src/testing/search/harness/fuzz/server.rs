@@ -24,7 +24,7 @@ use quorate_zookeeper::realm::Settings;
 use quorate_zookeeper::realm::acl::Scheme;
 
 use super::{Options, Target};
-use crate::builder::EdgeBuilder;
+use crate::builder::{EdgeBuilder, PASSWORD_COST};
 use crate::fixture::{
     CATALOG_REQUESTS, CLIENT_BYTES, CLUSTER, TOKEN, USER, consul_hooks, consul_put,
 };
@@ -73,7 +73,7 @@ impl Server {
         let stats = Arc::new(zk::ServerStats::new(1));
         let keys = options.has(POPULATED).then_some((target.protocol(0), 20));
         let setup = Setup { is_quick: true, keys, ..Setup::default() };
-        let mut node = Node::with_edge(setup, |core, origin, passwords, channels| {
+        let mut node = Node::with_edge(setup, |core, origin, channels| {
             let mut doors = Doors::default();
             match target {
                 Target::Zk => doors.insert(zk_door(origin, &zk_config, &stats)),
@@ -87,7 +87,7 @@ impl Server {
                         native::Native::new(Arc::default(), limit)
                             .limit_sessions(Arc::default(), limit),
                     );
-                    doors.insert(etcd_door(options, core, passwords));
+                    doors.insert(etcd_door(options, core));
                 }
             }
             new_edge(options, origin, doors, channels)
@@ -239,9 +239,10 @@ fn zk_door(origin: Origin, config: &Arc<zk::Config>, stats: &Arc<zk::ServerStats
     door
 }
 
-fn etcd_door(options: Options, core: &CoreStages, passwords: Arc<etcd::JobQueue>) -> etcd::Etcd {
+fn etcd_door(options: Options, core: &CoreStages) -> etcd::Etcd {
     let mut config = etcd::Config {
         has_v2: true,
+        password_cost: PASSWORD_COST,
         progress_interval: Nanos::from_millis(5000),
         ..etcd::Config::default()
     };
@@ -267,12 +268,13 @@ fn etcd_door(options: Options, core: &CoreStages, passwords: Arc<etcd::JobQueue>
         config.set_token_ttl(Nanos::from_millis(5000));
     }
     let metrics = config.node_metrics.get_or_init(|| node_metrics(core)).clone();
-    let door = etcd::Etcd::new(0, config.into(), Arc::default(), passwords.clone());
+    let page = config.metrics_page.clone();
+    let door = etcd::Etcd::new(0, config.into(), Arc::default());
     let door_metrics = [door.metrics()];
-    passwords.set_metrics_callback(Box::new(move |text, scrape| {
+    page.set_callback(move |text, scrape| {
         etcd::metrics::write(text, &door_metrics);
         etcd::metrics::write_node(text, &metrics, scrape);
-    }));
+    });
     door
 }
 

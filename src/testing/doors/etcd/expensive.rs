@@ -1,0 +1,191 @@
+//! Tests of requests whose cost could grow with the product of two sizes.
+
+use quorate_base::work::TURN_BUDGET;
+use quorate_codecs::protobuf::{bytes_field, number_in, put_field, repeated_field};
+use quorate_etcd::bolt::Database;
+use quorate_etcd::mover::snapshot::read_leases;
+
+use super::http::{exchange, post};
+use super::*;
+
+/// Opens a stream with `count` watches on the key `k`.
+fn open_watches(world: &mut World, client: &mut Client, count: usize, start_revision: u64) -> u32 {
+    let create = bytes(1, &[bytes(1, b"k"), number(3, start_revision)].concat());
+    let mut out = Vec::new();
+    let stream = client.grpc.start_call(&mut out, WATCH);
+    (0..count).for_each(|_| client.grpc.write_message(&mut out, stream, &create, false));
+
+    let events = exchange_with_window(world, client, &out);
+    assert_eq!(messages(events).len(), count);
+    stream
+}
+
+fn progress_requests(client: &mut Client, stream: u32, count: usize) -> Vec<u8> {
+    let mut request = Vec::new();
+    put_field(&mut request, 3, b"");
+
+    let mut out = Vec::new();
+    (0..count).for_each(|_| client.grpc.write_message(&mut out, stream, &request, false));
+    out
+}
+
+/// Like `Client::exchange`, but also returns flow-control credit to the server.
+fn exchange_with_window(world: &mut World, client: &mut Client, bytes: &[u8]) -> Vec<GrpcEvent> {
+    let mut events = Vec::new();
+    let mut input = bytes.to_vec();
+    for _ in 0..200 {
+        world.now.0 += 1000;
+        let output = world.exchange(client.conn, &std::mem::take(&mut input));
+        events.extend(client.grpc.receive(&output, &mut input).expect("valid server output"));
+    }
+    events
+}
+
+fn messages(events: Vec<GrpcEvent>) -> Vec<Vec<u8>> {
+    let to_message =
+        |event| if let GrpcEvent::Message(_, bytes) = event { Some(bytes) } else { None };
+    events.into_iter().filter_map(to_message).collect()
+}
+
+/// Delivers bytes, and runs until idle. Returns the work of the edge's longest step.
+fn largest_step(world: &mut World, conn: ConnId, bytes: &[u8]) -> usize {
+    let mut work_before = world.edge.total_work();
+    world.send_bytes(conn, bytes);
+
+    let mut largest_work = 0;
+    let mut is_busy = true;
+    while is_busy {
+        let work = world.edge.total_work();
+        largest_work = largest_work.max(work - std::mem::replace(&mut work_before, work));
+        is_busy = world.turn() | world.apply();
+    }
+    largest_work
+}
+
+#[test]
+fn a_progress_request_costs_the_same_with_many_watches_as_with_one() {
+    let [one, many] = [1, 2_000].map(|watch_count| {
+        let (mut world, mut client) = setup();
+        let stream = open_watches(&mut world, &mut client, watch_count, 0);
+        let requests = progress_requests(&mut client, stream, 200);
+
+        let work_before = world.edge.total_work();
+        assert_eq!(messages(client.exchange(&mut world, &requests)).len(), 200);
+        world.edge.total_work() - work_before
+    });
+    assert!(many < 2 * one, "{many} and {one}");
+}
+
+#[test]
+fn a_watch_in_the_future_holds_back_only_the_progress_of_its_own_stream() {
+    let (mut world, mut client) = setup();
+    let future_stream = open_watches(&mut world, &mut client, 1, 3);
+    let current_stream = open_watches(&mut world, &mut client, 1, 0);
+    let count_responses = |world: &mut World, client: &mut Client, stream| {
+        let request = progress_requests(client, stream, 1);
+        messages(client.exchange(world, &request)).len()
+    };
+
+    assert_eq!(count_responses(&mut world, &mut client, future_stream), 0);
+    assert_eq!(count_responses(&mut world, &mut client, current_stream), 1);
+    client.call(&mut world, PUT, &pair(b"other", b""));
+    assert_eq!(count_responses(&mut world, &mut client, future_stream), 1);
+}
+
+#[test]
+fn the_watches_of_a_reset_stream_are_cancelled_in_slices() {
+    let (mut world, mut client) = setup();
+    let stream = open_watches(&mut world, &mut client, 12_000, 0);
+    assert_eq!(watch_count(&mut world), 12_000);
+
+    let mut reset = Vec::new();
+    client.grpc.cancel(&mut reset, stream);
+    assert!(largest_step(&mut world, client.conn, &reset) < 4 * TURN_BUDGET);
+    assert_eq!(watch_count(&mut world), 0);
+}
+
+#[test]
+fn the_messages_of_one_json_body_are_handled_in_slices() {
+    const COUNT: usize = 12_000;
+    let mut world = world();
+    let conn = world.connect_to(0, CLIENT_LISTENER);
+    world.send_bytes(
+        conn,
+        &post("/v3/watch", &r#"{"create_request":{"key":"aw=="}}"#.repeat(COUNT)),
+    );
+
+    let counters = world.edge.counters();
+    while counters.native_watches.read() == 0 {
+        world.turn();
+    }
+    assert!(counters.native_watches.read() < COUNT as u64 / 4);
+    assert_eq!(watch_count(&mut world), COUNT as u64);
+}
+
+#[test]
+fn workers_convert_large_json_in_both_directions() {
+    let mut world = world();
+    let [conn, watcher] = [0, 1].map(|slot| world.connect_to(slot, CLIENT_LISTENER));
+    exchange(&mut world, watcher, &post("/v3/watch", r#"{"create_request":{"key":"aw=="}}"#));
+    let value = "dmFs".repeat(300_000);
+
+    let put = post("/v3/kv/put", &format!(r#"{{"key":"aw==","value":"{value}"}}"#));
+    let small_put = post("/v3/kv/put", r#"{"key":"aw==","value":"bGFzdA==","prev_kv":true}"#);
+    assert!(largest_step(&mut world, conn, &[put, small_put].concat()) < 8 * TURN_BUDGET);
+
+    let responses = exchange(&mut world, conn, b"");
+    assert!(responses.matches("HTTP/1.1 200").count() == 2 && responses.contains(&value));
+    let events = exchange(&mut world, watcher, b"");
+    let positions = [&value[..], "bGFzdA=="].map(|text| events.find(text));
+    assert!(positions[0].is_some() && positions[0] < positions[1], "the events keep their order");
+}
+
+#[test]
+fn the_fields_of_a_request_are_charged() {
+    let (mut world, mut client) = setup();
+    let unknown_field = number(15, 1);
+    for (field_count, expected_code) in [(20_000, 0), (500_000, 8)] {
+        let request = [bytes(1, b"k"), unknown_field.repeat(field_count)].concat();
+        let work_before = world.edge.total_work();
+        assert_eq!(client.call(&mut world, PUT, &request).1, expected_code);
+        assert!(world.edge.total_work() - work_before > 10 * request.len());
+    }
+}
+
+#[test]
+fn a_request_cannot_add_keys_to_the_listing_of_a_lease() {
+    let (mut world, mut client) = setup();
+    client.grant_lease(&mut world, 7);
+    client.call(&mut world, PUT, &[bytes(1, b"k"), number(3, 7)].concat());
+
+    let request = [number(1, 7), number(2, 1), bytes(15, b"unknown field")].concat();
+    let (response, ..) = client.call(&mut world, "/etcdserverpb.Lease/LeaseTimeToLive", &request);
+    assert_eq!(Vec::from_iter(repeated_field(&response, 5)), [b"k"]);
+    assert_eq!(number_in(&response, 4), 60);
+}
+
+#[test]
+fn workers_write_many_snapshots_for_one_connection() {
+    const LEASE_COUNT: usize = 600;
+    let (mut world, mut client) = setup();
+    let grants = client.encode_calls("/etcdserverpb.Lease/LeaseGrant", &number(1, 60), LEASE_COUNT);
+    exchange_with_window(&mut world, &mut client, &grants);
+    client.call(&mut world, PUT, &pair(b"k", b"v"));
+
+    let mut out = Vec::new();
+    let streams =
+        [(); 6].map(|()| client.grpc.call(&mut out, "/etcdserverpb.Maintenance/Snapshot", b""));
+    let events = exchange_with_window(&mut world, &mut client, &out);
+    assert_eq!(status_codes(&events), [0; 6]);
+
+    let blobs = events.iter().filter_map(|event| match event {
+        GrpcEvent::Message(stream, message) if *stream == streams[5] => {
+            Some(bytes_field(message, 3))
+        }
+        _ => None,
+    });
+    let file = Vec::from_iter(blobs).concat();
+    let mut database = Database::open(&file[..]).unwrap();
+    database.verify_checksum().unwrap();
+    assert_eq!(read_leases(&mut database).unwrap().len(), LEASE_COUNT);
+}
