@@ -74,15 +74,15 @@ use guarded_put::GuardedPut;
 pub use import::KvImporter;
 pub use limits::PageSizes;
 use maintenance::{Maintenance, Retention};
-use move_state::{MOVE, MoveState};
+use move_state::{Comparison, MOVE, MoveState};
 pub use precheck::PrecheckResult;
 use quorate_api::core::{self, RequestState};
 use quorate_api::loss::{Loss, LostRange, ReadError};
 use quorate_api::{
-    ApplyContext, CurrentView, Effects, Gauges, InconsistentState, LeaderTasks, NodeEvent, Paging,
-    Progress, Query, QueryBudget, QueryStep, Realm, View, WorkLimits, reject,
+    ApplyContext, CurrentView, Effects, Gauges, InconsistentState, LeaderTasks, Meter, NodeEvent,
+    Paging, Progress, Query, QueryCursor, QueryStep, Rate, Realm, View, WorkLimits, reject,
 };
-use quorate_base::{Nanos, work};
+use quorate_base::Nanos;
 use quorate_frames::fast_path;
 use quorate_frames::reply::{self, Status};
 use quorate_tables::access::Fallible;
@@ -94,18 +94,14 @@ pub use read_view::ReadView;
 pub use spec::Settings;
 pub use status::KvStatus;
 use store::{KEYS, LEASES, META, Store};
+pub(crate) use tombstones::shorten_bound;
 pub use unordered::UnorderedCursor;
 
-/// The maximum number of records that one turn may visit.
-pub const VISITS_PER_TURN: usize = 1_000;
-/// The number of record visits that even a small command makes. Only visits beyond this number
-/// count towards `Effects::work`.
-const COMMAND_BASE_VISITS: usize = 16;
-/// The fixed cost of a query, in record visits.
-const QUERY_BASE_VISITS: usize = 2;
-/// The maximum number of keys that one turn may delete. Each deletion costs a lookup and two
-/// writes.
-const DELETES_PER_TURN: usize = 250;
+/// The maximum number of records on one page of a query, and in one step of a command's scan. The
+/// realm prefetches the leaves of this many records. The meter may end the step earlier.
+const SCAN_RECORDS_MAX: usize = 1_000;
+/// Like `SCAN_RECORDS_MAX`, for the keys that one step deletes.
+const STEP_DELETIONS_MAX: usize = 250;
 /// The number of deletions that one `COMPACT_STEP` command frees from the history. Other changes
 /// are cheaper to free and count for less; see `Kv::free_history`.
 const FREES_PER_STEP: usize = 250;
@@ -114,11 +110,6 @@ const FREES_PER_STEP: usize = 250;
 const COMPACT_STEPS_MAX: u32 = 4;
 /// The maximum size of the history in bytes, until a `SET_BUDGET` command changes it.
 pub const BUDGET_DEFAULT: u64 = 512 << 20;
-
-/// Converts the number of record visits in a command's last turn to the unit of `Effects::work`.
-fn visits_to_work(visit_count: usize) -> usize {
-    visit_count.saturating_sub(COMMAND_BASE_VISITS) * work::RECORD_COST
-}
 
 /// Converts a status of the core realm, whose numbers are those of the native protocol.
 fn to_status(status: core::reply::Status) -> Status {
@@ -179,6 +170,7 @@ pub struct Kv {
     /// The active alarms that this process has already logged.
     logged_alarms: Vec<ops::Alarm>,
     move_state: MoveState,
+    comparison: Comparison,
     auto_compactor: AutoCompactor,
     leader: LeaderState,
 }
@@ -251,6 +243,7 @@ impl Kv {
             maintenance: Maintenance::default(),
             logged_alarms: Vec::new(),
             move_state: MoveState::default(),
+            comparison: Comparison::default(),
             auto_compactor: AutoCompactor::new(Retention::default()),
             leader: LeaderState::default(),
         }
@@ -307,39 +300,33 @@ impl Kv {
         ctx: &ApplyContext,
         command: &Command<'_>,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> Progress {
-        let payload_u64 = command.payload.try_into().map(u64::from_le_bytes);
-        let status = match (command.envelope.kind, payload_u64) {
-            (ops::WRITE, _) => return self.apply_write(ctx, command, effects),
-            (ops::PUT, _) => return self.apply_plain_put(command, effects),
-            (ops::UPDATE, _) => return self.update(command, effects),
+        let user = command.envelope.principal;
+        let payload = command.payload;
+        let status = match (command.envelope.kind, payload.try_into().map(u64::from_le_bytes)) {
+            (ops::WRITE, _) => return self.apply_write(ctx, command, effects, meter),
+            (ops::PUT, _) => return self.apply_plain_put(command, effects, meter),
+            (ops::UPDATE, _) => return self.update(command, effects, meter),
             (ops::AUTH, _) => {
-                if self.apply_auth(command.envelope.principal, command.payload, ctx.ticks, effects)
-                {
+                if self.apply_auth(user, payload, effects, meter) {
                     self.force_watch_resync(effects);
                 }
                 return Progress::Done;
             }
             (ops::MAINTAIN, _) => {
-                self.apply_maintenance(
-                    command.envelope.principal,
-                    command.payload,
-                    &mut effects.reply,
-                );
+                self.apply_maintenance(user, payload, &mut effects.reply, meter);
                 return Progress::Done;
             }
-            (MOVE, _) => {
-                self.on_move(ctx, command.payload, effects);
-                return Progress::Done;
-            }
-            (ops::EXPIRE, _) => return self.on_expire(command.payload, effects),
-            (ops::RENEW, _) => return self.renew(command.payload, ctx.ticks, effects),
+            (MOVE, _) => return self.on_move(ctx, payload, effects, meter),
+            (ops::EXPIRE, _) => return self.on_expire(payload, effects, meter),
+            (ops::RENEW, _) => return self.renew(payload, ctx.ticks, effects, meter),
             (ops::COMPACT_STEP, Ok(revision)) => {
                 self.skip_revision(revision, effects);
                 Status::Ok
             }
             (ops::COMPACT_STEP, _) => {
-                effects.work = visits_to_work(self.compact_step());
+                self.compact_step(meter);
                 Status::Ok
             }
             (ops::SET_BUDGET, Ok(bytes)) => {
@@ -379,6 +366,7 @@ impl Realm for Kv {
         ctx: &ApplyContext,
         command: &Command<'_>,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> Progress {
         self.latest_time = self.latest_time.max(ctx.ticks);
         self.applied_at = ctx.ticks;
@@ -390,8 +378,8 @@ impl Realm for Kv {
         let start_revision = self.command_start_revision.take().unwrap_or(self.store.revision);
         let mut progress = Progress::Done;
         match self.paused_freeing.take() {
-            Some(freeing) => self.continue_freeing(freeing),
-            None => progress = self.execute(ctx, command, effects),
+            Some(freeing) => self.continue_freeing(freeing, meter),
+            None => progress = self.execute(ctx, command, effects, meter),
         }
         if progress == Progress::Pending || self.paused_freeing.is_some() {
             self.command_start_revision = Some(start_revision);
@@ -400,7 +388,7 @@ impl Realm for Kv {
         Progress::Done
     }
 
-    fn reject(&mut self, command: &Command<'_>, effects: &mut Effects) {
+    fn reject(&mut self, command: &Command<'_>, effects: &mut Effects, _: &Meter) {
         // No write has more operations than `REPLIES_MAX`. A larger count can come only from a
         // faulty member.
         const REPLIES_MAX: u32 =
@@ -431,31 +419,25 @@ impl Realm for Kv {
         prefetch_keys(&mut self.store.tables[KEYS], queries, fast_path::range_key);
     }
 
+    /// Each query reads one page, so none yields or needs a worker.
     fn query(
         &self,
         query: &Query<'_>,
-        budget: &mut QueryBudget,
+        _: &mut Option<QueryCursor>,
         out: &mut Vec<u8>,
     ) -> Result<QueryStep, ReadError> {
-        let mut visit_count = 0;
-        let permission = self.authorize_query(query.user, query.bytes, &mut visit_count);
-        budget.spend(visit_count, 0);
-
-        if let Err(status) = permission {
-            budget.spend(1, 0);
-            reply::write_status(out, status, self.store.revision);
-        } else if self.try_forward_query(query.user, query.is_linearizable, query.bytes, out) {
-            budget.spend(1, query.bytes.len());
-        } else if ops::strip_view_prefix(query.bytes).is_some() {
-            return Ok(QueryStep::View(View::new(self.read_view())));
-        } else {
-            let start_len = out.len();
-            let mut visits = self.page_sizes.query_records;
-            let result = self.execute_query(query.bytes, &mut visits, out, query.access());
-            let visit_count = self.page_sizes.query_records - visits;
-            budget.spend(QUERY_BASE_VISITS + visit_count, out.len() - start_len);
-            result?;
+        if let Err(status) = self.authorize_query(query.user, query.bytes, query.meter)? {
+            self.write_failure(status, out);
+            return Ok(QueryStep::Done);
         }
+        if self.try_forward_query(query.user, query.is_linearizable, query.bytes, out) {
+            return Ok(QueryStep::Done);
+        }
+        if ops::strip_view_prefix(query.bytes).is_some() {
+            return Ok(QueryStep::View(View::new(self.read_view())));
+        }
+
+        self.execute_query(query.bytes, out, query.access())?;
         Ok(QueryStep::Done)
     }
 
@@ -463,10 +445,11 @@ impl Realm for Kv {
         &self,
         command: &Command<'_>,
         request: RequestState<'_>,
-        budget: &mut QueryBudget,
+        meter: &Meter,
         out: &mut Vec<u8>,
-    ) {
-        self.write_precheck_result(command, request, budget, out);
+    ) -> Result<(), ReadError> {
+        self.write_precheck_result(command, request, meter, out);
+        Ok(())
     }
 
     fn tables(&self) -> &[Table] {
@@ -487,7 +470,7 @@ impl Realm for Kv {
 
     /// Stores the counters in the `META` table under the key `m`. Their order is part of the
     /// snapshot format.
-    fn flush(&mut self) {
+    fn flush(&mut self, meter: &Meter) {
         assert!(
             self.command_start_revision.is_none(),
             "a command is in progress: its batch is not finished"
@@ -504,12 +487,12 @@ impl Realm for Kv {
             store.first_unfreed_change,
             store.history.end(),
         ];
-        store.tables[META].put(b"m", counters.map(u64::to_le_bytes).as_flattened());
+        store.tables[META].put(b"m", counters.map(u64::to_le_bytes).as_flattened(), meter);
     }
 
-    fn rebuild(&mut self) -> Result<(), InconsistentState> {
+    fn rebuild(&mut self, meter: &Meter) -> Result<(), InconsistentState> {
         self.reset_derived_state();
-        self.derive_state()
+        self.derive_state(meter)
             .map_err(|reason| InconsistentState { realm: "kv", reason: reason.into() })
     }
 
@@ -525,7 +508,7 @@ impl Realm for Kv {
                 let old = old.downcast_ref::<Kv>().expect("the old realm has the same type");
                 self.logged_alarms.clone_from(&old.logged_alarms);
             }
-            NodeEvent::Members(_) => {}
+            NodeEvent::Members(_) | NodeEvent::ShedCaches => {}
         }
     }
 
@@ -559,7 +542,9 @@ impl LeaderTasks for Kv {
         self.auth.is_enabled() || self.timers.renew(id, now)
     }
 
-    fn on_become_leader(&mut self, now: Nanos) {
+    fn on_become_leader(&mut self, now: Nanos, meter: &Meter) {
+        meter.charge_each(Rate::ITEM, self.store.tables[LEASES].len() as usize);
+
         self.latest_time = now;
         self.timers.restart_all(now);
         self.leader.proposed_compaction = 0;
@@ -567,7 +552,13 @@ impl LeaderTasks for Kv {
         self.leader.pending_expiries.clear();
     }
 
-    fn poll_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<(u8, Vec<u8>)>) {
+    fn poll_due_commands(
+        &mut self,
+        now: Nanos,
+        limit: usize,
+        out: &mut Vec<(u8, Vec<u8>)>,
+        meter: &Meter,
+    ) {
         self.latest_time = self.latest_time.max(now);
         self.auto_compactor.advance(now, self.store.revision);
         let remaining_limit = limit.saturating_sub(out.len());
@@ -578,7 +569,7 @@ impl LeaderTasks for Kv {
         expired_leases
             .iter()
             .for_each(|lease| *self.leader.pending_expiries.entry(*lease).or_default() += 1);
-        let renewed_at = |lease| self.lease_record(lease).map(|record| record.renewed_at.0);
+        let renewed_at = |lease| self.lease_record(lease, meter).map(|record| record.renewed_at.0);
         out.extend(expired_leases.into_iter().map(|lease| {
             let payload_fields = [Some(lease), renewed_at(lease)];
             (ops::EXPIRE, payload_fields.into_iter().flatten().flat_map(u64::to_le_bytes).collect())
@@ -628,9 +619,9 @@ impl LeaderTasks for Kv {
         &mut self,
         request: &[u8],
         now: Nanos,
-        visits: &mut usize,
+        meter: &Meter,
     ) -> Option<Vec<u8>> {
-        Some(self.answer_lease_request(request, now, visits))
+        Some(self.answer_lease_request(request, now, meter))
     }
 }
 
@@ -642,16 +633,21 @@ impl Paging for Kv {
             .then_some(|_, record| (!version::split_record(record).1.is_live()).then_some(0))
     }
 
-    fn request_leaves(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
-        self.prefetch_command(command, prefetch)
+    fn request_leaves(
+        &self,
+        command: &Command<'_>,
+        prefetch: &mut PrefetchSet,
+        meter: &Meter,
+    ) -> bool {
+        self.prefetch_command(command, prefetch, meter)
     }
 
     /// Requests no leaves if the user lacks permission for the query.
     fn request_query_leaves(&self, query: &Query<'_>, prefetch: &mut PrefetchSet) -> bool {
         let start_len = prefetch.len();
-        let reads_single_leaf = self.prefetch_query(query.bytes, prefetch);
+        let reads_single_leaf = self.prefetch_query(query.bytes, prefetch, query.meter);
         if prefetch.len() > start_len
-            && self.authorize_query(query.user, query.bytes, &mut 0).is_err()
+            && self.authorize_query(query.user, query.bytes, query.meter) != Ok(Ok(()))
         {
             prefetch.truncate(start_len);
         }
@@ -679,24 +675,25 @@ impl Paging for Kv {
         reply::finish(out, start, Status::Lost, 0, self.store.revision);
     }
 
-    fn describe_loss(&self, loss: &mut Loss, is_new: bool) {
+    fn describe_loss(&self, loss: &mut Loss, is_new: bool, meter: &Meter) {
         if is_new {
-            loss.owners = self.attachments_in(&loss.range.keys).map(|(lease, _)| lease).collect();
-            loss.blocks_cleanup = self.has_tombstone_in(&loss.range.keys);
+            let attachments = self.attachments_in(&loss.range.keys, meter);
+            loss.owners = attachments.map(|(lease, _)| lease).collect();
+            loss.blocks_cleanup = self.has_tombstone_in(&loss.range.keys, meter);
         }
         loss.blocks_cleanup =
             loss.blocks_cleanup || self.has_range_tombstone_in(&loss.neighbourhood);
     }
 
-    fn on_dropped(&mut self, ranges: &[LostRange]) {
-        self.recount(ranges);
+    fn on_dropped(&mut self, ranges: &[LostRange], meter: &Meter) {
+        self.recount(ranges, meter);
     }
 
-    fn drop_history(&mut self) {
-        self.discard_history();
+    fn drop_history(&mut self, meter: &Meter) {
+        self.discard_history(meter);
     }
 
-    fn end_drop(&mut self) {
+    fn end_drop(&mut self, _: &Meter) {
         self.compact_after_drop();
     }
 }

@@ -43,10 +43,6 @@ pub const DOOR_ID: u32 = 0;
 /// How long a new connection may take to send its `Hello` frame.
 const HANDSHAKE_TIMEOUT: Nanos = Nanos(5_000_000_000);
 
-/// The maximum number of cleanup steps per turn. Each step removes up to one watch and one lease
-/// entry of closed connections.
-const CLEANUPS_PER_TURN: usize = 500;
-
 /// The state that the native sessions of one edge share.
 #[derive(Debug, Default)]
 pub struct Native {
@@ -65,7 +61,7 @@ pub struct Native {
     lease_holders: BTreeSet<(u64, ConnId)>,
     /// The leases of closed connections that are still listed in `lease_holders`. There may be
     /// thousands, so the door removes them gradually.
-    closed_leases: Vec<(ConnId, Vec<u64>)>,
+    closed_leases: Vec<(ConnId, BTreeSet<u64>)>,
 }
 
 impl Native {
@@ -178,7 +174,7 @@ impl Door for Native {
     }
 
     fn deadline(&self) -> Nanos {
-        if self.closed_leases.is_empty() && !self.watches.has_pending_cleanup() {
+        if self.closed_leases.is_empty() && !self.watches.has_background_work() {
             Nanos::MAX
         } else {
             Nanos(0)
@@ -186,13 +182,12 @@ impl Door for Native {
     }
 
     fn on_deadline(&mut self, _now: Nanos, sessions: &mut impl SessionAccess<Session>) {
-        for _ in 0..CLEANUPS_PER_TURN {
-            if !sessions.has_budget(0) {
-                return;
-            }
-            self.watches.cleanup_step();
-            let Some((conn, leases)) = self.closed_leases.last_mut() else { continue };
-            match leases.pop() {
+        self.watches.run_background_work(sessions);
+
+        while let Some((conn, leases)) = self.closed_leases.last_mut()
+            && sessions.meter().take_step()
+        {
+            match leases.pop_last() {
                 Some(lease) => _ = self.lease_holders.remove(&(lease, *conn)),
                 None => drop(self.closed_leases.pop()),
             }
@@ -221,7 +216,7 @@ impl Door for Native {
             ..=(id, ConnId { slot: u32::MAX, generation: u32::MAX });
         for (lease, conn) in self.lease_holders.extract_if(range, |_| true) {
             sessions.with_session(conn, |session, cx| {
-                session.leases.retain(|held_lease| *held_lease != lease);
+                session.leases.remove(&lease);
                 wire::put_frame(
                     cx.out(),
                     ResponseKind::LeaseExpired as u8,

@@ -1,12 +1,10 @@
 //! Pages for the keys of the native and etcd doors.
 
-use quorate_api::ReadError;
-use quorate_api::browse::{
-    PageQuery, PageResult, ROWS_MAX, VISITS_MAX, page_json, to_latin1, value_json,
-};
+use quorate_api::browse::{PageQuery, PageResult, ROWS_MAX, page_json, to_latin1, value_json};
+use quorate_api::{Meter, ReadError};
 use serde_json::{Value, json};
 
-use super::kubernetes;
+use super::{kubernetes, scan_prefix};
 use crate::realm::ReadView;
 use crate::realm::ops::{RangeParams, Record};
 
@@ -15,24 +13,22 @@ use crate::realm::ops::{RangeParams, Record};
 pub fn list(
     keys: &ReadView,
     PageQuery { target, after, .. }: &PageQuery,
+    meter: &Meter,
 ) -> Result<Value, ReadError> {
     let start_key = if after.is_empty() { target } else { after };
     let mut rows = Vec::new();
     let mut next_key = None;
-    let mut remaining_visits = VISITS_MAX;
-    let params = RangeParams { revision: keys.revision(), ..RangeParams::default() };
 
-    let resume_key =
-        keys.scan((start_key, b"\0"), &params, &mut remaining_visits, |record, _| {
-            if rows.len() == ROWS_MAX || !record.key.starts_with(target) {
-                next_key = Some(record.key.to_vec());
-                return false;
-            }
-            rows.push(record_row(record));
-            true
-        })?;
+    let resume_key = scan_prefix(keys, target, start_key, meter, |record| {
+        if rows.len() == ROWS_MAX {
+            next_key = Some(record.key.to_vec());
+            return false;
+        }
+        rows.push(record_row(record));
+        true
+    })?;
 
-    let next_key = next_key.or(resume_key).filter(|key| key.starts_with(target));
+    let next_key = next_key.or(resume_key);
     let mut page = page_json(rows, next_key.as_deref().unwrap_or_default(), next_key.is_some());
     page["revision"] = keys.revision().into();
     page["compacted"] = keys.compacted().into();
@@ -40,11 +36,11 @@ pub fn list(
 }
 
 /// Returns one key with its value, at the current or the requested revision.
-pub fn get(keys: &ReadView, query: &PageQuery) -> PageResult {
+pub fn get(keys: &ReadView, query: &PageQuery, meter: &Meter) -> PageResult {
     let Ok(revision) = keys.resolve_revision(query.revision) else { return Ok(None) };
     let mut result = None;
     let params = RangeParams { revision, ..RangeParams::default() };
-    keys.scan((&query.target, b""), &params, &mut 1, |record, _| {
+    keys.scan((&query.target, b""), &params, meter, |record, _| {
         let mut row = record_row(record);
         row["value"] = value_json(record.value);
         result = Some(row);
@@ -55,7 +51,11 @@ pub fn get(keys: &ReadView, query: &PageQuery) -> PageResult {
 
 /// Lists a key's versions, newest first. The cursor `after` identifies the last version on the
 /// previous page by its change number.
-pub fn history(keys: &ReadView, PageQuery { target, after, .. }: &PageQuery) -> PageResult {
+pub fn history(
+    keys: &ReadView,
+    PageQuery { target, after, .. }: &PageQuery,
+    meter: &Meter,
+) -> PageResult {
     let cursor = std::str::from_utf8(after).ok().and_then(|text| text.parse().ok());
     if cursor.is_none() && !after.is_empty() {
         return Ok(None);
@@ -65,7 +65,7 @@ pub fn history(keys: &ReadView, PageQuery { target, after, .. }: &PageQuery) -> 
     let mut last_change = 0;
     let mut has_more = false;
 
-    keys.for_each_version(target, cursor, |change, revision, record| {
+    keys.for_each_version(target, cursor, meter, |change, revision, record| {
         has_more = rows.len() == ROWS_MAX;
         if has_more {
             return false;

@@ -12,7 +12,7 @@ impl Kv {
         }
         let active_alarms = self.alarms().to_vec();
         for Alarm { kind, member } in
-            active_alarms.iter().filter(|alarm| !self.logged_alarms.contains(alarm))
+            active_alarms.iter().filter(|alarm| self.logged_alarms.binary_search(alarm).is_err())
         {
             let (bytes, quota) = self.quota_usage();
             match *kind {
@@ -30,7 +30,7 @@ impl Kv {
             }
         }
         for Alarm { kind, member } in
-            self.logged_alarms.iter().filter(|alarm| !active_alarms.contains(alarm))
+            self.logged_alarms.iter().filter(|alarm| active_alarms.binary_search(alarm).is_err())
         {
             let name = if *kind == alarm::NO_SPACE { "NOSPACE" } else { "CORRUPT" };
             tracing::info!("alarm {name} of member {member:x} is cleared");

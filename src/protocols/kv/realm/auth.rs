@@ -7,21 +7,25 @@
 mod changes;
 mod limits;
 mod lookups;
+pub(super) mod ranges;
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 use std::sync::Arc;
 
-use quorate_api::Effects;
-use quorate_base::{Nanos, work};
+use quorate_api::{Effects, Meter, Rate};
+use quorate_base::Nanos;
 use quorate_frames::reply::{self, Status};
 use quorate_tables::Table;
+use quorate_tables::access::{AlwaysOk, Cursor, Required};
+use ranges::{RoleRanges, UserPermissions};
 use ring::hmac;
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::Kv;
 use super::move_state::Phase;
-use super::permissions::UserPermissions;
+
 use super::store::{META, table_key};
 
 /// The payload of an `AUTH` command, from an administrator or from a door that authenticates a
@@ -125,14 +129,19 @@ pub struct AuthSnapshot {
     pub roles: Vec<(Vec<u8>, Vec<Permission>)>,
 }
 
-/// A decoded copy of the auth records in the `META` table.
+/// The name of a user or role.
+type Name = Arc<[u8]>;
+
+/// A decoded copy of the auth records in the `META` table. A clone shares the records.
 #[derive(Clone, Default)]
 pub struct Auth {
     settings: Settings,
-    users: BTreeMap<Vec<u8>, User>,
-    roles: BTreeMap<Vec<u8>, Role>,
-    /// The merged permissions of each user's roles, by user id.
-    permissions: BTreeMap<u32, UserPermissions>,
+    users: BTreeMap<Name, Arc<User>>,
+    roles: BTreeMap<Name, Arc<Role>>,
+    /// Derived from `users`.
+    users_by_id: BTreeMap<u32, (Name, Arc<User>)>,
+    /// Derived from `roles`.
+    role_ranges: BTreeMap<Name, Arc<RoleRanges>>,
 }
 
 /// The user id of a door's internal requests, which bypass permission checks. A client cannot claim
@@ -160,38 +169,41 @@ macro_rules! archive {
     };
 }
 
-/// The records that an operation may change. `old_id` is the user's id before the operation, or 0
-/// if the user did not exist.
-enum ChangeScope {
-    User { name: Vec<u8>, old_id: u32 },
-    Role(Vec<u8>),
-    All,
-}
-
-impl User {
-    fn permissions(&self, roles: &BTreeMap<Vec<u8>, Role>) -> UserPermissions {
-        let granted_roles = self.roles.iter().filter_map(|role| roles.get(role));
-        let is_root = self.roles.iter().any(|role| role == ROOT);
-        UserPermissions::new(is_root, granted_roles.flat_map(|role| &role.permissions))
-    }
+/// The records that an operation may change, besides the settings.
+#[derive(Default)]
+struct ChangeScope {
+    /// Each user's name, and the id before the operation, or 0 if the user did not exist.
+    users: Vec<(Name, u32)>,
+    role: Option<Name>,
 }
 
 impl AuthOp {
-    fn scope(&self, auth: &Auth) -> ChangeScope {
+    fn scope(&self, auth: &Auth, meter: &Meter) -> ChangeScope {
+        let mut scope = ChangeScope::default();
         match self {
             AuthOp::UserAdd { name, .. }
             | AuthOp::UserDelete { name }
             | AuthOp::UserChangePassword { name, .. }
             | AuthOp::UserGrant { name, .. }
-            | AuthOp::UserRevoke { name, .. } => ChangeScope::User {
-                name: name.clone(),
-                old_id: auth.users.get(name).map_or(0, |user| user.id),
-            },
+            | AuthOp::UserRevoke { name, .. } => {
+                let old_id = auth.users.get(&name[..]).map_or(0, |user| user.id);
+                scope.users.push((name[..].into(), old_id));
+            }
             AuthOp::RoleAdd { name }
             | AuthOp::RoleGrant { name, .. }
-            | AuthOp::RoleRevoke { name, .. } => ChangeScope::Role(name.clone()),
-            _ => ChangeScope::All,
+            | AuthOp::RoleRevoke { name, .. } => scope.role = Some(name[..].into()),
+            AuthOp::RoleDelete { name: role } => {
+                scope.role = Some(role[..].into());
+                for (name, user) in &auth.users {
+                    meter.charge_each(Rate::ITEM, 1 + user.roles.len());
+                    if user.roles.contains(role) {
+                        scope.users.push((name.clone(), user.id));
+                    }
+                }
+            }
+            _ => {}
         }
+        scope
     }
 
     pub fn encode(&self) -> Vec<u8> {
@@ -247,7 +259,7 @@ impl Auth {
     fn add_user(&mut self, name: &[u8], hash: &[u8], roles: Vec<Vec<u8>>) {
         let id = self.settings.next_user_id;
         self.settings.next_user_id += 1;
-        self.users.insert(name.to_vec(), User { id, hash: hash.to_vec(), roles });
+        self.users.insert(name.into(), Arc::new(User { id, hash: hash.to_vec(), roles }));
     }
 
     /// Replaces all users and roles. A user's tokens stay valid if the password hash is unchanged.
@@ -260,15 +272,17 @@ impl Auth {
         snapshot.check_names()?;
         let mut old_users = std::mem::take(&mut self.users);
         for (name, hash, roles) in snapshot.users {
-            match old_users.remove(&name).filter(|user| user.hash == hash) {
-                Some(user) => drop(self.users.insert(name, User { roles, ..user })),
+            match old_users.remove(&name[..]).filter(|user| user.hash == hash) {
+                Some(user) => {
+                    self.users.insert(name.into(), Arc::new(User { id: user.id, hash, roles }));
+                }
                 None => self.add_user(&name, &hash, roles),
             }
         }
         self.roles = snapshot
             .roles
             .into_iter()
-            .map(|(name, permissions)| (name, Role { permissions }))
+            .map(|(name, permissions)| (name.into(), Arc::new(Role { permissions })))
             .collect();
         let secret = if self.is_enabled() { self.settings.secret } else { secret };
         self.settings = Settings {
@@ -282,39 +296,76 @@ impl Auth {
     }
 
     /// Decodes the auth records of a loaded table.
-    pub fn rebuild(table: &Table) -> Option<Auth> {
+    pub(super) fn rebuild(table: &Table, access: Required<'_>) -> Option<Auth> {
         let mut auth = Auth::default();
-        if let Some(record) = table.get(&[tag::SETTINGS]) {
+        if let Some(record) = table.as_paged().get(&[tag::SETTINGS], access).always_ok() {
             auth.settings = rkyv::from_bytes::<Settings, Failure>(record).ok()?;
         }
-        for (table_key, value) in table.ascend(std::ops::Bound::Included(&[tag::ROLE])) {
+
+        for (table_key, value) in table.ascend(Bound::Included(&[tag::ROLE]), access).always_ok() {
             match table_key.to_vec().split_first() {
                 Some((&tag::ROLE, name)) => {
-                    auth.roles
-                        .insert(name.to_vec(), rkyv::from_bytes::<Role, Failure>(value).ok()?);
+                    let role = rkyv::from_bytes::<Role, Failure>(value).ok()?;
+                    auth.roles.insert(name.into(), Arc::new(role));
                 }
                 Some((&tag::USER, name)) => {
-                    auth.users
-                        .insert(name.to_vec(), rkyv::from_bytes::<User, Failure>(value).ok()?);
+                    let user = rkyv::from_bytes::<User, Failure>(value).ok()?;
+                    auth.users.insert(name.into(), Arc::new(user));
                 }
                 _ => {}
             }
         }
+
         auth.rebuild_permissions();
         Some(auth)
     }
 
-    /// Recomputes `permissions` from the users and roles.
+    /// Recomputes `users_by_id` and `role_ranges`.
     fn rebuild_permissions(&mut self) {
-        self.permissions =
-            self.users.values().map(|user| (user.id, user.permissions(&self.roles))).collect();
+        self.users_by_id.clear();
+        for (name, user) in &self.users {
+            self.users_by_id.insert(user.id, (name.clone(), user.clone()));
+        }
+
+        self.role_ranges.clear();
+        for (name, role) in &self.roles {
+            self.role_ranges.insert(name.clone(), Arc::new(RoleRanges::new(&role.permissions)));
+        }
     }
 
-    pub fn permissions(&self, user: u32) -> Result<&UserPermissions, Status> {
-        match user {
-            0 => Err(Status::UserEmpty),
-            user => self.permissions.get(&user).ok_or(Status::BadToken),
+    /// Updates the table and the derived data after a change of this user.
+    fn store_user(&mut self, name: &[u8], old_id: u32, table: &mut Table, meter: &Meter) {
+        self.users_by_id.remove(&old_id);
+
+        let key = record_key(tag::USER, name);
+        let Some((name, user)) = self.users.get_key_value(name) else {
+            table.remove(&key, meter);
+            return;
+        };
+        table.put(table_key(&key), &archive!(&**user), meter);
+        meter.charge_each(Rate::RECORD, user.roles.len());
+        self.users_by_id.insert(user.id, (name.clone(), user.clone()));
+    }
+
+    /// Like `store_user`, for a role.
+    fn store_role(&mut self, name: &[u8], table: &mut Table, meter: &Meter) {
+        let key = record_key(tag::ROLE, name);
+        let Some((name, role)) = self.roles.get_key_value(name) else {
+            table.remove(&key, meter);
+            self.role_ranges.remove(name);
+            return;
+        };
+        table.put(table_key(&key), &archive!(&**role), meter);
+        meter.charge_each(Rate::RECORD, 4 * role.permissions.len());
+        self.role_ranges.insert(name.clone(), Arc::new(RoleRanges::new(&role.permissions)));
+    }
+
+    pub(super) fn permissions(&self, user: u32) -> Result<UserPermissions<'_>, Status> {
+        if user == 0 {
+            return Err(Status::UserEmpty);
         }
+        let (_, user) = self.users_by_id.get(&user).ok_or(Status::BadToken)?;
+        Ok(UserPermissions { roles: &user.roles, role_ranges: &self.role_ranges })
     }
 
     fn sign(&self, body: &[u8]) -> Vec<u8> {
@@ -341,12 +392,16 @@ impl Auth {
         // about the expected token.
         let is_valid = self.sign(&self.issue_token(user, issued_at)) == self.sign(token)
             && now.since(issued_at) < TOKEN_TTL;
-        (is_valid && self.permissions.contains_key(&user)).then_some((user, now.since(issued_at)))
+        (is_valid && self.users_by_id.contains_key(&user)).then_some((user, now.since(issued_at)))
     }
 }
 
 impl Kv {
-    pub(super) fn auth_mut(&mut self) -> &mut Auth {
+    /// Copies the maps of users and roles if a view shares them.
+    pub(super) fn auth_mut(&mut self, meter: &Meter) -> &mut Auth {
+        if Arc::strong_count(&self.auth) > 1 {
+            meter.charge_each(Rate::RECORD, self.auth.users.len() + self.auth.roles.len());
+        }
         Arc::make_mut(&mut self.auth)
     }
 
@@ -356,115 +411,102 @@ impl Kv {
         &mut self,
         user: u32,
         payload: &[u8],
-        now: Nanos,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> bool {
-        let out = &mut effects.reply;
         let old_revision = self.auth.settings.revision;
         let was_enabled = self.auth.is_enabled();
-        let start = reply::begin(out);
+
+        let start = reply::begin(&mut effects.reply);
         let result = AuthOp::decode(payload).ok_or(Status::Malformed).and_then(|op| {
             self.authorize_auth_op(user, &op)?;
-            self.execute_auth_op(op, now, out)
+            self.execute_auth_op(op, effects, meter)
         });
         let status = result.err().unwrap_or(Status::Ok);
         if status != Status::Ok {
-            out.truncate(start + reply::HEADER_BYTES);
+            effects.reply.truncate(start + reply::HEADER_BYTES);
         }
-        reply::finish(out, start, status, 0, self.store.revision);
-        let has_changed =
-            self.auth.settings.revision != old_revision || self.auth.is_enabled() != was_enabled;
-        // A change recomputes the merged permissions, so it is charged a whole turn. A listing
-        // costs about one record visit per 16 bytes of reply.
-        let visit_count = (self.auth.users.len() + out.len()) / 16;
-        effects.work =
-            if has_changed { work::TURN_BUDGET } else { visit_count * work::RECORD_COST };
-        has_changed
+        reply::finish(&mut effects.reply, start, status, 0, self.store.revision);
+
+        self.auth.is_enabled() != was_enabled
+            || was_enabled && self.auth.settings.revision != old_revision
     }
 
     pub(super) fn authorize_auth_op(&self, user: u32, op: &AuthOp) -> Result<(), Status> {
         if !self.auth.is_enabled() || op.is_public() {
             return Ok(());
         }
+
         let permissions = self.auth.permissions(user)?;
-        let caller = self.auth.users.iter().find(|(_, candidate)| candidate.id == user);
-        let is_self_lookup = match (op, caller) {
-            (AuthOp::UserGet { name }, Some((caller, _))) => name == caller,
-            (AuthOp::RoleGet { name }, Some((_, caller))) => caller.roles.contains(name),
+        let is_self_lookup = match op {
+            AuthOp::UserGet { name } => {
+                self.auth.users.get(&name[..]).is_some_and(|named_user| named_user.id == user)
+            }
+            AuthOp::RoleGet { name } => permissions.roles.contains(name),
             _ => false,
         };
-        if permissions.is_root || is_self_lookup { Ok(()) } else { Err(Status::Denied) }
+        if permissions.is_root() || is_self_lookup { Ok(()) } else { Err(Status::Denied) }
     }
 
-    fn execute_auth_op(&mut self, op: AuthOp, now: Nanos, out: &mut Vec<u8>) -> Result<(), Status> {
+    fn execute_auth_op(
+        &mut self,
+        op: AuthOp,
+        effects: &mut Effects,
+        meter: &Meter,
+    ) -> Result<(), Status> {
         if self.move_state.phase != Phase::None && op.changes_users() {
             return Err(Status::UsersFrozen);
         }
-        op.check_size(&self.auth, self.level)?;
+        op.check_size(&self.auth, self.level, meter)?;
+
         if op.is_public() {
-            return self.auth.lookup(op, now, out);
+            return self.auth.lookup(op, self.applied_at, &mut effects.reply, meter);
         }
-        if !op.changes_users() {
-            return self.auth.list(&op, out);
+        if op.changes_users() {
+            return self.change_auth(op, meter);
         }
+        if effects.needs_reply() { self.auth.list(&op, &mut effects.reply, meter) } else { Ok(()) }
+    }
+
+    fn change_auth(&mut self, op: AuthOp, meter: &Meter) -> Result<(), Status> {
+        let scope = op.scope(&self.auth, meter);
         // As in etcd, enabling authentication does not raise the auth revision.
-        let scope = op.scope(&self.auth);
         let raises_revision = !matches!(op, AuthOp::Enable { .. });
-        if self.auth_mut().apply_change(op)? {
-            self.auth_mut().settings.revision += u64::from(raises_revision);
-            self.store_auth_change(scope);
+        if !self.auth_mut(meter).apply_change(op)? {
+            return Ok(());
         }
+
+        let auth = Arc::make_mut(&mut self.auth);
+        let table = &mut self.store.tables[META];
+        for (name, old_id) in &scope.users {
+            auth.store_user(name, *old_id, table, meter);
+        }
+        if let Some(name) = &scope.role {
+            auth.store_role(name, table, meter);
+        }
+
+        auth.settings.revision += u64::from(raises_revision);
+        table.put(&[tag::SETTINGS], &archive!(&auth.settings), meter);
         Ok(())
     }
 
-    /// Writes the changed auth records to the `META` table, and recomputes the merged permissions
-    /// of the affected users.
-    fn store_auth_change(&mut self, scope: ChangeScope) {
-        let Auth { settings, users, roles, permissions } = Arc::make_mut(&mut self.auth);
-        let table = &mut self.store.tables[META];
-        match scope {
-            ChangeScope::User { name, old_id } => {
-                permissions.remove(&old_id);
-                if let Some(user) = users.get(&name) {
-                    permissions.insert(user.id, user.permissions(roles));
-                    table.put(table_key(&record_key(tag::USER, &name)), &archive!(user));
-                } else {
-                    table.remove(&record_key(tag::USER, &name));
-                }
-            }
-            ChangeScope::Role(name) => {
-                for user in users.values().filter(|user| user.roles.contains(&name)) {
-                    permissions.insert(user.id, user.permissions(roles));
-                }
-                table.put(table_key(&record_key(tag::ROLE, &name)), &archive!(&roles[&name]));
-            }
-            ChangeScope::All => {
-                self.auth_mut().rebuild_permissions();
-                return self.store_auth();
-            }
-        }
-        table.put(&[tag::SETTINGS], &archive!(&*settings));
-    }
-
     /// Rewrites all auth records in the table.
-    pub(super) fn store_auth(&mut self) {
+    pub(super) fn store_auth(&mut self, meter: &Meter) {
         let auth = &self.auth;
         let table = &mut self.store.tables[META];
-        let stored_keys: Vec<Vec<u8>> = table
-            .ascend(std::ops::Bound::Included(&[tag::SETTINGS]))
-            .map(|(key, _)| key.to_vec())
-            .collect();
-        for old_key in
-            stored_keys.iter().filter(|old_key| matches!(old_key[0], tag::USER | tag::ROLE))
-        {
-            table.remove(old_key);
+        let access = table.required(meter);
+        for tag in [tag::USER, tag::ROLE] {
+            let records = table.scan_prefix([tag], access).always_ok();
+            let old_keys = records.map_items(|(key, _)| key.to_vec()).into_vec().always_ok();
+            old_keys.iter().for_each(|key| _ = table.remove(key, meter));
         }
+
         for (name, user) in &auth.users {
-            table.put(table_key(&record_key(tag::USER, name)), &archive!(user));
+            table.put(table_key(&record_key(tag::USER, name)), &archive!(&**user), meter);
         }
         for (name, role) in &auth.roles {
-            table.put(table_key(&record_key(tag::ROLE, name)), &archive!(role));
+            table.put(table_key(&record_key(tag::ROLE, name)), &archive!(&**role), meter);
         }
-        table.put(&[tag::SETTINGS], &archive!(&auth.settings));
+        table.put(&[tag::SETTINGS], &archive!(&auth.settings), meter);
     }
 }

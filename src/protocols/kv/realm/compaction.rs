@@ -1,6 +1,6 @@
 //! Compacts the history, and decides when the leader proposes that.
 
-use quorate_api::Effects;
+use quorate_api::{Effects, Meter};
 use quorate_base::Nanos;
 use quorate_frames::reply::Status;
 use quorate_tables::access::AlwaysOk;
@@ -9,7 +9,7 @@ use super::maintenance::{Retention, alarm};
 use super::store::{KEYS, Store};
 use super::tombstones::TOMBSTONES_MAX;
 use super::version::{Change, entry_revision, split_record};
-use super::{FREES_PER_STEP, Kv, VISITS_PER_TURN};
+use super::{FREES_PER_STEP, Kv};
 
 /// Even when disk space is short, the history may grow to this size.
 const HISTORY_BYTES_MIN: u64 = 2 << 20;
@@ -32,8 +32,7 @@ pub(super) struct Freeing {
 
 impl Store {
     /// Frees the oldest changes, and returns whether none is left below the revision. Returns
-    /// `None` if it must continue in the next turn, because it has read much from the disk, or
-    /// waits for a repair.
+    /// `None` if it must continue in the next turn, because it must yield, or waits for a repair.
     ///
     /// A block of the history that is known to hold no deletions is freed without being read. Its
     /// changes must still count, or replicas would diverge, because a replica that has loaded the
@@ -41,10 +40,12 @@ impl Store {
     fn free_history(
         &mut self,
         Freeing { remaining, weight, below_revision }: &mut Freeing,
+        meter: &Meter,
     ) -> Option<bool> {
-        let access = self.required();
+        let access = self.required(meter);
         let mut is_done = false;
         let is_paged = self.is_paged();
+        let first_number = self.first_unfreed_change;
         while *remaining > 0 && !is_done {
             let number = self.first_unfreed_change;
             if let Some((count, bytes)) = self
@@ -56,15 +57,19 @@ impl Store {
                 self.change_bytes -= bytes;
                 continue;
             }
-            if is_paged && (self.should_pause() || !self.history.cache_entry(number)) {
+            let must_yield = number > first_number && meter.should_yield();
+            if must_yield
+                || is_paged && (self.should_pause() || !self.history.cache_entry(number, meter))
+            {
                 return None;
             }
             let Some(entry) = self.history.entry(number, access).always_ok() else { break };
             let change = Change::parse(entry);
             is_done = change.revision >= *below_revision;
             if !is_done {
-                let is_deleted = change.is_deletion && self.deleted_keys.contains(change.key);
-                if is_deleted && is_paged && !self.tables[KEYS].cache_key(change.key) {
+                let is_deleted =
+                    change.is_deletion && self.deleted_keys.contains(change.key, meter);
+                if is_deleted && is_paged && !self.tables[KEYS].cache_key(change.key, meter) {
                     return None;
                 }
                 if is_deleted
@@ -73,8 +78,8 @@ impl Store {
                         .always_ok()
                         .is_some_and(|record| split_record(record).0 == number)
                 {
-                    self.tables[KEYS].remove(change.key);
-                    self.deleted_keys.remove(change.key);
+                    self.tables[KEYS].remove(change.key, meter);
+                    self.deleted_keys.remove(change.key, meter);
                 }
                 *remaining = remaining.saturating_sub(if change.is_deletion { *weight } else { 1 });
                 self.first_unfreed_change += 1;
@@ -99,17 +104,14 @@ impl Kv {
         Ok(())
     }
 
-    /// Executes a `COMPACT_STEP` without an argument. Returns the number of visited records.
-    pub(super) fn compact_step(&mut self) -> usize {
+    /// Executes a `COMPACT_STEP` without an argument.
+    pub(super) fn compact_step(&mut self, meter: &Meter) {
         self.leader.pending_compact_steps = self.leader.pending_compact_steps.saturating_sub(1);
-        if self.store.needs_cleanup() {
-            self.store.clean_up(self.cleanup_records());
-            return VISITS_PER_TURN;
+        if self.store.needs_cleanup(meter) {
+            self.store.clean_up(self.cleanup_records(), meter);
+        } else {
+            self.free_history(FREES_PER_STEP, 32, meter);
         }
-        let freed_before = self.store.first_unfreed_change;
-        self.free_history(FREES_PER_STEP, 32);
-        // A large step mostly frees changes that need no key lookup.
-        ((self.store.first_unfreed_change - freed_before) as usize).min(VISITS_PER_TURN)
     }
 
     /// The number of covered records that one step removes.
@@ -123,21 +125,18 @@ impl Kv {
     /// Frees compacted history at the end of a command, at most `deletions` deletions. Other
     /// changes need no key lookup, so `weight` of them count as one deletion.
     #[inline]
-    pub(super) fn free_history(&mut self, deletions: usize, weight: u64) {
+    pub(super) fn free_history(&mut self, deletions: usize, weight: u64, meter: &Meter) {
         if self.is_freeing_history {
-            let below_revision = self.freeable_revision();
-            self.continue_freeing(Freeing {
-                remaining: deletions as u64 * weight,
-                weight,
-                below_revision,
-            });
+            let below_revision = self.freeable_revision(meter);
+            let remaining = deletions as u64 * weight;
+            self.continue_freeing(Freeing { remaining, weight, below_revision }, meter);
         }
     }
 
-    pub(super) fn continue_freeing(&mut self, mut freeing: Freeing) {
+    pub(super) fn continue_freeing(&mut self, mut freeing: Freeing, meter: &Meter) {
         let freed_before = self.store.first_unfreed_change;
-        match self.store.free_history(&mut freeing) {
-            Some(is_done) => self.is_freeing_history = !is_done || self.store.needs_cleanup(),
+        match self.store.free_history(&mut freeing, meter) {
+            Some(is_done) => self.is_freeing_history = !is_done || self.store.needs_cleanup(meter),
             None => self.paused_freeing = Some(freeing),
         }
         self.store.activity.freed_versions += self.store.first_unfreed_change - freed_before;

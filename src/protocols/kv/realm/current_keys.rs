@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use quorate_api::{BorrowedReply, CurrentView, QueryBudget};
+use quorate_api::{BorrowedReply, CurrentView};
 use quorate_base::{SendBuffer, SharedBytes};
 use quorate_frames::fast_path;
 
 use super::auth::Auth;
 use super::ops::{self, ArchivedQuery, ArchivedRange, FoundRef, Query};
-use super::read::RangeBuilder;
+
 use super::store::{KEYS, Store};
-use super::{Kv, QUERY_BASE_VISITS, prefetch_keys};
+use super::{Kv, prefetch_keys};
 
 /// The newest version of each key, and the permissions that apply to it.
 pub(super) struct CurrentKeys {
@@ -41,18 +41,19 @@ impl CurrentKeys {
     }
 
     /// Returns `None` for a denied query, so that the apply stage reports the error.
-    fn permitted_range<'a>(&self, user: u32, query: &'a [u8]) -> Option<&'a ArchivedRange> {
+    fn permitted_range<'a>(&self, query: &quorate_api::Query<'a>) -> Option<&'a ArchivedRange> {
         let can_read = |range| {
-            self.auth.permissions(user).is_ok_and(|permissions| permissions.can_read(range))
+            let permissions = self.auth.permissions(query.user);
+            permissions.is_ok_and(|permissions| permissions.can_read(range, query.meter))
         };
-        current_range(query).filter(|range| !self.auth.is_enabled() || can_read(range))
+        current_range(query.bytes).filter(|range| !self.auth.is_enabled() || can_read(range))
     }
 
     /// Finds the key of a plain read. Returns `None` for all other queries.
     #[inline]
-    fn get<'a>(&'a self, user: u32, query: &'a [u8]) -> Option<FoundReply<'a>> {
-        let key = &self.permitted_range(user, query).filter(|range| range.is_get())?.key;
-        let (record, page) = self.store.tables[KEYS].get_resident(key)?;
+    fn get<'a>(&'a self, query: &quorate_api::Query<'a>) -> Option<FoundReply<'a>> {
+        let key = &self.permitted_range(query).filter(|range| range.is_get())?.key;
+        let (record, page) = self.store.tables[KEYS].get_resident(key, query.meter)?;
         let version = record.and_then(|record| self.store.current_version(key, record));
 
         let found =
@@ -71,31 +72,22 @@ impl CurrentView for CurrentKeys {
         query: &quorate_api::Query<'_>,
         deliver: &mut dyn FnMut(&dyn BorrowedReply),
     ) -> bool {
-        self.get(query.user, query.bytes).map(|reply| deliver(&reply)).is_some()
+        self.get(query).map(|reply| deliver(&reply)).is_some()
     }
 
-    fn read(
-        &self,
-        query: &quorate_api::Query<'_>,
-        budget: &mut QueryBudget,
-        out: &mut Vec<u8>,
-    ) -> bool {
-        let Some(range) = self.permitted_range(query.user, query.bytes) else { return false };
+    fn read(&self, query: &quorate_api::Query<'_>, out: &mut Vec<u8>) -> bool {
+        let Some(range) = self.permitted_range(query) else { return false };
         let keys = &self.store.tables[KEYS];
         if keys.evicted_count() > 0
-            && (!range.end.is_empty() || keys.get_resident(&range.key).is_none())
+            && (!range.end.is_empty() || keys.get_resident(&range.key, query.meter).is_none())
         {
             return false;
         }
+
         let revision = self.store.revision;
-        let mut visits = self.query_records;
-        let mut builder = RangeBuilder::begin(out);
-        let step =
-            builder.scan_step(&self.store, range, None, revision, &mut visits, out, query.access());
-        let Ok((next_key, _)) = step else { return false };
-        builder.finish(range, next_key, revision, out);
-        budget.spend(QUERY_BASE_VISITS + self.query_records - visits, out.len());
-        true
+        self.store
+            .write_range_page(range, revision, self.query_records, out, query.access())
+            .is_ok()
     }
 }
 

@@ -1,19 +1,19 @@
 //! Deletes keys, ranges and leases. A large range gets a tombstone, and all other keys are deleted
 //! one by one.
 
-use quorate_api::level::STORAGE_LEVEL;
-use quorate_api::{BYTES_PER_VISIT, Effects, Progress};
+use quorate_api::level::{METER_LEVEL, STORAGE_LEVEL};
+use quorate_api::{Effects, Meter, Progress, Rate};
 use quorate_frames::reply::{self, Status};
-use quorate_tables::access::{AlwaysOk, Required};
+use quorate_tables::access::{Access, AlwaysOk, Required};
 
-use super::execution::{Execution, PlanItem, ScanState};
-use super::lease::attachment_key;
+use super::execution::{Execution, PlanItem, ScanState, Stage};
 use super::limits::REPLY_BYTES_MAX;
 use super::ops::{ArchivedDelete, ArchivedOp, ArchivedStep, PREV_KV, flag, reply_flag};
-use super::store::{LATEST, LEASE_KEYS};
-use super::tombstones::{TOMBSTONES_MAX, scan_range};
+use super::scan_limit::{ReadPhase, ScanLimit};
+use super::store::{LATEST, ResumeKey};
+use super::tombstones::{TOMBSTONES_MAX, scan_range, shorten_bound};
 use super::version::write_deletion;
-use super::{DELETES_PER_TURN, Kv, VISITS_PER_TURN, WatchDetail};
+use super::{Kv, SCAN_RECORDS_MAX, STEP_DELETIONS_MAX, WatchDetail};
 
 /// A key counts as one record for each this many bytes of the average record.
 const BYTES_PER_RECORD: u64 = 4 << 10;
@@ -22,9 +22,20 @@ const SKIPS_PER_RECORD: u64 = 16;
 /// So does reading this many keys.
 const READS_PER_RECORD: u64 = 4;
 
+/// What the items of a plan will cost, up to the item `next_item`.
+#[derive(Clone, Copy)]
+pub(super) struct Estimate {
+    next_item: usize,
+    /// The cost in the unit of `WorkLimits`, including that of the command's earlier operations.
+    cost: u64,
+    /// The number of tombstones that `needs_tombstone` expects, and an upper bound of that number.
+    tombstone_count: usize,
+    tombstone_count_max: usize,
+}
+
 impl Kv {
     /// Returns the number of keys in a range, and the cost of deleting them one by one.
-    fn deletion_cost(&self, delete: &ArchivedDelete, access: Required) -> (u64, u64) {
+    fn deletion_cost(&self, delete: &ArchivedDelete, access: Required<'_>) -> (u64, u64) {
         let count =
             self.store.count_keys(scan_range((&delete.key, &delete.end)), access).always_ok();
         let cost = count.live * (self.store.average_record_bytes() / BYTES_PER_RECORD).max(1)
@@ -42,59 +53,96 @@ impl Kv {
             && tombstone_count < TOMBSTONES_MAX
     }
 
-    fn lease_key_count(&self, lease: u64) -> u64 {
-        self.store.tables[LEASE_KEYS].count_prefix(&lease.to_be_bytes())
+    /// Whether attaching a key would make the lease's expiry exceed the limit.
+    pub(super) fn is_lease_full(&self, lease: u64, key: &[u8], meter: &Meter) -> bool {
+        self.limits.is_exceeded_by(|| self.store.attached_count(lease, meter) + 1)
+            && !self.store.is_attached(key, lease, meter)
     }
 
-    /// Whether attaching a key would make the lease's expiry exceed the limit.
-    pub(super) fn is_lease_full(&self, lease: u64, key: &[u8]) -> bool {
-        self.limits.is_exceeded_by(|| self.lease_key_count(lease) + 1)
-            && !self.store.tables[LEASE_KEYS].contains(&attachment_key(lease, key))
+    #[inline]
+    pub(super) fn begin_estimate(&self, execution: &Execution) -> Estimate {
+        let tombstone_count = self.store.tombstones.len();
+        let cost = execution.totals.atomic_records;
+        Estimate { next_item: 0, cost, tombstone_count, tombstone_count_max: tombstone_count }
     }
 
     /// Fails if the planned operation would make its command read too many keys, or delete too many
-    /// one by one.
-    pub(super) fn check_atomic_limit(
+    /// one by one. Returns the operation's next stage.
+    pub(super) fn check_plan(
         &self,
         op: &ArchivedOp,
-        execution: &Execution,
-        access: Required,
-    ) -> Result<(), Status> {
-        if self.limits.atomic_records_max == 0 {
-            return Ok(());
-        }
-        let mut total_cost = execution.atomic_records;
-        let mut tombstone_count = self.store.tombstones.len();
-        for item in &execution.plan {
-            let delete = match (item, op) {
-                (PlanItem::Delete, ArchivedOp::Delete(delete)) => delete,
-                (&PlanItem::Step { node, is_then, index }, ArchivedOp::Txn(txn)) => {
-                    let branch =
-                        if is_then { &txn.nodes[node].then } else { &txn.nodes[node].otherwise };
-                    if let ArchivedStep::Range(range) = &branch[index]
-                        && !range.end.is_empty()
-                    {
-                        total_cost += self.scan_cost(range, access) / READS_PER_RECORD;
-                    }
-                    let ArchivedStep::Delete(delete) = &branch[index] else { continue };
-                    delete
-                }
-                // One revocation is always allowed, because the lease could also expire.
-                (PlanItem::Revoke { lease }, _) if total_cost > 0 => {
-                    total_cost += self.lease_key_count(*lease);
-                    continue;
-                }
-                _ => continue,
-            };
-            let cost = if delete.end.is_empty() { 0 } else { self.deletion_cost(delete, access).1 };
-            match self.needs_tombstone(cost, total_cost, tombstone_count) {
-                true => tombstone_count += 1,
-                false => total_cost += cost,
+        mut estimate: Estimate,
+        execution: &mut Execution,
+        access: Required<'_>,
+    ) -> Result<Stage, Status> {
+        let first_item = estimate.next_item;
+        while let Some(item) = execution.plan.get(estimate.next_item) {
+            if estimate.next_item > first_item && self.store.should_yield(access.meter()) {
+                return Ok(Stage::Check(estimate));
             }
+
+            if let Some(delete) = item.range_deletion(op) {
+                self.measure_deletion(delete, &mut estimate, &mut execution.totals.checks, access)?;
+            }
+            if self.limits.atomic_records_max > 0 {
+                self.add_atomic_cost(item, op, &mut estimate, access);
+            }
+            estimate.next_item += 1;
         }
-        let is_too_large =
-            total_cost > execution.atomic_records && self.limits.is_exceeded_by(|| total_cost);
-        if is_too_large { Err(Status::TooManyRecords) } else { Ok(()) }
+
+        let is_too_large = estimate.cost > execution.totals.atomic_records
+            && self.limits.is_exceeded_by(|| estimate.cost);
+        if is_too_large { Err(Status::TooManyRecords) } else { Ok(Stage::Run) }
+    }
+
+    /// Adds a deletion to `phase`, unless that is already exceeded. So one deletion of any size is
+    /// allowed, but a command cannot scan the same deleted keys again and again.
+    fn measure_deletion(
+        &self,
+        delete: &ArchivedDelete,
+        estimate: &mut Estimate,
+        phase: &mut ReadPhase,
+        access: Required<'_>,
+    ) -> Result<(), Status> {
+        if phase.is_exceeded() {
+            return Err(Status::RangeTooLarge);
+        }
+
+        // While a tombstone is available, only small ranges are scanned.
+        phase.add(estimate.tombstone_count_max, 0);
+        if estimate.tombstone_count_max < TOMBSTONES_MAX {
+            estimate.tombstone_count_max += 1;
+        } else if phase.has_limit() {
+            let range = scan_range((&delete.key, &delete.end));
+            let count = self.store.count_keys(range, access).always_ok();
+            phase.add((count.live + count.deleted) as usize, 0);
+        }
+        Ok(())
+    }
+
+    fn add_atomic_cost(
+        &self,
+        item: &PlanItem,
+        op: &ArchivedOp,
+        estimate: &mut Estimate,
+        access: Required<'_>,
+    ) {
+        if let Some(delete) = item.range_deletion(op) {
+            let (_, cost) = self.deletion_cost(delete, access);
+            match self.needs_tombstone(cost, estimate.cost, estimate.tombstone_count) {
+                true => estimate.tombstone_count += 1,
+                false => estimate.cost += cost,
+            }
+        } else if let Some(ArchivedStep::Range(range)) = item.step(op)
+            && !range.end.is_empty()
+        {
+            estimate.cost += self.scan_cost(range, access) / READS_PER_RECORD;
+        } else if let PlanItem::Revoke { lease } = item
+            && estimate.cost > 0
+        {
+            // One revocation is always allowed, because the lease could also expire.
+            estimate.cost += self.store.attached_count(*lease, access.meter());
+        }
     }
 
     /// Deletes a key if it exists. With `with_previous`, appends the deleted version to the reply.
@@ -104,11 +152,12 @@ impl Kv {
         with_previous: bool,
         execution: &mut Execution,
         effects: &mut Effects,
+        meter: &Meter,
     ) {
-        let access = self.store.required();
+        let access = self.store.required(meter);
         let revision = self.store.revision + 1;
-        let Some(previous) = self.store.delete(revision, key) else { return };
-        self.attach(key, previous.lease, 0);
+        let Some(previous) = self.store.delete(revision, key, meter) else { return };
+        self.attach(key, previous.lease, 0, meter);
         execution.sub_revision += 1;
         if let Some(scan) = &mut execution.scan {
             scan.deleted_count += 1;
@@ -157,42 +206,48 @@ impl Kv {
         &mut self,
         delete: &ArchivedDelete,
         execution: &mut Execution,
-        visits: &mut usize,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> Progress {
-        let access = self.store.required();
+        let access = self.store.required(meter);
         let is_new_range = execution.scan.is_none() && !delete.end.is_empty();
         Kv::begin_deletion(execution, effects);
         let scan = execution.scan.as_mut().expect("the deletion has begun");
         if is_new_range {
             let (key_count, cost) = self.deletion_cost(delete, access);
-            *visits = visits.saturating_sub(4 + 2 * self.store.tombstones.len());
+
             if key_count == 0 {
                 self.finish_deletion(execution, effects);
                 return Progress::Done;
             }
-            scan.has_tombstone =
-                self.needs_tombstone(cost, execution.atomic_records, self.store.tombstones.len());
+            scan.has_tombstone = self.needs_tombstone(
+                cost,
+                execution.totals.atomic_records,
+                self.store.tombstones.len(),
+            );
             match scan.has_tombstone {
                 true => scan.deleted_count = key_count,
-                false => execution.atomic_records += cost,
+                false => execution.totals.atomic_records += cost,
             }
         }
         if !scan.has_tombstone {
-            return self.delete_one_by_one(delete, execution, visits, effects);
+            return self.delete_one_by_one(delete, execution, effects, meter);
         }
         if delete.flags.to_native() & flag::PREV_KV != 0 && effects.needs_reply() {
-            self.copy_previous_versions(delete, scan, visits, &mut effects.reply, access);
+            self.copy_previous_versions(delete, scan, &mut effects.reply, access);
             if scan.next_key.is_some() {
                 return Progress::Pending;
             }
         }
-        self.store.add_tombstone(
-            self.store.revision + 1,
-            scan_range((&delete.key, &delete.end)),
-            scan.deleted_count,
-            self.applied_at,
-        );
+
+        let end = if self.level >= METER_LEVEL {
+            shorten_bound(&delete.end)
+        } else {
+            delete.end.as_slice()
+        };
+        let range = scan_range((&delete.key, end));
+        let revision = self.store.revision + 1;
+        self.store.add_tombstone(revision, range, scan.deleted_count, self.applied_at, meter);
         execution.sub_revision += scan.deleted_count as u32;
         if self.should_emit_event(execution, effects) {
             execution.has_omitted_events = true;
@@ -206,13 +261,14 @@ impl Kv {
         &self,
         delete: &ArchivedDelete,
         scan: &mut ScanState,
-        visits: &mut usize,
+
         reply: &mut Vec<u8>,
-        access: Required,
+        access: Required<'_>,
     ) {
         let from = scan.next_key.take();
         let range = (from.as_deref().unwrap_or(&delete.key), delete.end.as_slice());
-        let Ok(next_key) = self.store.scan(range, LATEST, visits, access, |key, version| {
+        let mut limit = ScanLimit::new(SCAN_RECORDS_MAX, access.meter());
+        let Ok(next_key) = self.store.scan(range, LATEST, &mut limit, access, |key, version| {
             scan.is_truncated = reply.len() >= REPLY_BYTES_MAX;
             if !scan.is_truncated {
                 version.write_record(key, true, 0, reply);
@@ -226,82 +282,83 @@ impl Kv {
         &mut self,
         delete: &ArchivedDelete,
         execution: &mut Execution,
-        visits: &mut usize,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> Progress {
-        let access = self.store.required();
-        let with_previous = delete.flags.to_native() & flag::PREV_KV != 0;
+        let access = self.store.required(meter);
         let from = execution.scan.as_mut().and_then(|scan| scan.next_key.take());
-        let mut keys: Vec<Vec<u8>> = Vec::new();
-        let mut stop_key = None;
-        let mut value_bytes = 0;
         let range = (from.as_deref().unwrap_or(&delete.key), delete.end.as_slice());
         // Collect the keys first, because the table cannot change during a scan.
-        let Ok(next) = self.store.scan(range, LATEST, visits, access, |key, version| {
-            if keys.len() == DELETES_PER_TURN || value_bytes >= VISITS_PER_TURN * BYTES_PER_VISIT {
+        let (keys, stop_key) = self.find_keys_to_delete(range, access);
+
+        let with_previous = delete.flags.to_native() & flag::PREV_KV != 0;
+        let mut rest = keys.into_iter();
+        for key in rest.by_ref() {
+            self.delete_key(&key, with_previous, execution, effects, meter);
+            if meter.should_yield() {
+                break;
+            }
+        }
+
+        let next_key = rest.next().or(stop_key);
+        if let Some(scan) = execution.scan.as_mut().filter(|_| next_key.is_some()) {
+            scan.next_key = next_key;
+            return Progress::Pending;
+        }
+        self.finish_deletion(execution, effects);
+        Progress::Done
+    }
+
+    /// Returns about as many keys as this turn can delete, and the key after them.
+    fn find_keys_to_delete(
+        &self,
+        range: (&[u8], &[u8]),
+        access: Required<'_>,
+    ) -> (Vec<Vec<u8>>, ResumeKey) {
+        let meter = access.meter();
+        let mut limit = ScanLimit::new(SCAN_RECORDS_MAX, meter);
+        let mut keys = Vec::new();
+        let mut stop_key = None;
+        let mut bytes = 0;
+
+        let Ok(next_key) = self.store.scan(range, LATEST, &mut limit, access, |key, version| {
+            if keys.len() == STEP_DELETIONS_MAX || Rate::STORE.cost(bytes) > meter.slice_left() {
                 stop_key = Some(key.to_vec());
                 return false;
             }
             keys.push(key.to_vec());
-            value_bytes += version.value().len();
+            bytes += key.len() + version.value().len();
             true
         });
-        let mut copy_cost = 0;
-        let mut rest = keys.iter();
-        while copy_cost < VISITS_PER_TURN
-            && let Some(key) = rest.next()
-        {
-            self.delete_key(key, with_previous, execution, effects);
-            copy_cost += self.take_copy_cost();
-        }
-        // Continue at the first key that was not deleted. It is a collected key that the loop did
-        // not reach, or else the key at which collecting or scanning stopped.
-        let next = rest.next().cloned().or(stop_key).or(next);
-        if next.is_some() {
-            if let Some(scan) = &mut execution.scan {
-                scan.next_key = next;
-            }
-            *visits = 0;
-            return Progress::Pending;
-        }
-        *visits = visits.saturating_sub(keys.len() + copy_cost);
-        self.finish_deletion(execution, effects);
-        Progress::Done
+        (keys, stop_key.or(next_key))
     }
 
     pub(super) fn revoke(
         &mut self,
         lease: u64,
         execution: &mut Execution,
-        visits: &mut usize,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> Progress {
         Kv::begin_deletion(execution, effects);
-        let lease_prefix = lease.to_be_bytes();
-        // Deleting a key detaches it, so each turn can start at the lease's first key.
-        let attachments =
-            self.store.tables[LEASE_KEYS].scan_prefix(&lease_prefix).take(DELETES_PER_TURN);
-        let keys: Vec<_> = attachments.map(|(key, _)| key.to_vec()).collect();
-        let mut copy_cost = 0;
-        let mut rest = keys.iter();
-        while copy_cost < VISITS_PER_TURN
-            && let Some(key) = rest.next()
-        {
-            match self.store.is_covered(&key[8..]) {
-                true => self.store.detach(&key[8..], lease),
-                false => self.delete_key(&key[8..], false, execution, effects),
+        for _ in 0..STEP_DELETIONS_MAX {
+            // Deleting a key detaches it, so the next key is always the lease's first.
+            let first_key = self.store.lease_keys(lease, &[], meter).next();
+            let Some(key) = first_key else {
+                self.remove_lease(lease, meter);
+                self.finish_deletion(execution, effects);
+                return Progress::Done;
+            };
+
+            match self.store.is_covered(&key, meter) {
+                true => self.store.detach(&key, lease, meter),
+                false => self.delete_key(&key, false, execution, effects, meter),
             }
-            execution.atomic_records += 1;
-            copy_cost += self.take_copy_cost();
+            execution.totals.atomic_records += 1;
+            if self.store.should_yield(meter) {
+                break;
+            }
         }
-        if keys.len() == DELETES_PER_TURN || rest.next().is_some() {
-            *visits = 0;
-            return Progress::Pending;
-        }
-        *visits =
-            visits.saturating_sub(keys.len() * (VISITS_PER_TURN / DELETES_PER_TURN) + copy_cost);
-        self.remove_lease(lease);
-        self.finish_deletion(execution, effects);
-        Progress::Done
+        Progress::Pending
     }
 }

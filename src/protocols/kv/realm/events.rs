@@ -6,6 +6,7 @@ use quorate_tables::table::ScanRange;
 
 use super::ops::{ArchivedHistoryQuery, PREV_KV, in_range, reply_flag};
 use super::read::RESPONSE_BYTES_MAX;
+use super::scan_limit::ScanLimit;
 use super::store::Store;
 use super::tombstones::{Tombstone, scan_range};
 use super::version::{Change, Version, write_deletion};
@@ -105,7 +106,8 @@ struct EventWriter<'a> {
     request: &'a ArchivedHistoryQuery,
     out: &'a mut Vec<u8>,
     len_limit: usize,
-    access: Fallible,
+    limit: ScanLimit,
+    access: Fallible<'a>,
     /// The current event group: its revision, its offset in `out` and its number of events.
     group: Option<(u64, usize, u32)>,
 }
@@ -146,12 +148,7 @@ impl EventWriter<'_> {
 
     /// Writes a tombstone's events from number `first` on. Returns the number of the first event
     /// that is left for the next query.
-    fn write_deletions(
-        &mut self,
-        tombstone: &Tombstone,
-        first: u64,
-        visits: &mut usize,
-    ) -> Result<u64, ReadError> {
+    fn write_deletions(&mut self, tombstone: &Tombstone, first: u64) -> Result<u64, ReadError> {
         let store = self.store;
         let request = self.request;
         let mut full_at_key = None;
@@ -160,8 +157,9 @@ impl EventWriter<'_> {
         };
 
         let mut result = Ok(());
+        let mut limit = self.limit;
         let next_key =
-            store.scan_deleted(tombstone, &from, visits, self.access, |key, version| {
+            store.scan_deleted(tombstone, &from, &mut limit, self.access, |key, version| {
                 if self.out.len() >= self.len_limit {
                     full_at_key = Some(key.to_vec());
                     return false;
@@ -175,6 +173,7 @@ impl EventWriter<'_> {
                 result.is_ok() && (is_watched || *key < request.key[..])
             })?;
         result?;
+        self.limit = limit;
 
         let Some(next_key) = full_at_key.or(next_key) else { return Ok(tombstone.key_count) };
         let mut bookmarks = tombstone.bookmarks.lock().expect("no holder of this lock can panic");
@@ -199,10 +198,9 @@ impl EventWriter<'_> {
         &mut self,
         start_revision: u64,
         mut sub_revision: u32,
-        visits: &mut usize,
     ) -> Result<Option<(u64, u32)>, ReadError> {
         let store = self.store;
-        let initial_budget = *visits;
+
         let (first_change, mut passed_events) =
             store.find_event(start_revision, sub_revision, self.access)?;
         let mut changes = store.changes(first_change, self.access);
@@ -216,14 +214,16 @@ impl EventWriter<'_> {
                 self.group = Some((change.revision, self.out.len(), 0));
                 self.out.extend_from_slice(&[0; 16]);
             }
-            if !store.should_yield(*visits, initial_budget) && self.out.len() < self.len_limit {
-                *visits -= 1;
+            if !store.is_at_limit(&self.limit, self.access.meter())
+                && self.out.len() < self.len_limit
+            {
                 let Some(tombstone) = store.tombstones.get(number) else {
+                    self.limit.on_record(0);
                     self.write_change(number, &change)?;
                     sub_revision = sub_revision.saturating_add(1);
                     continue;
                 };
-                let next_event = self.write_deletions(tombstone, passed_events, visits)?;
+                let next_event = self.write_deletions(tombstone, passed_events)?;
                 sub_revision = sub_revision
                     .saturating_add((next_event - std::mem::take(&mut passed_events)) as u32);
                 if next_event >= tombstone.key_count {
@@ -250,9 +250,9 @@ impl Store {
         request: &ArchivedHistoryQuery,
         start_revision: u64,
         current_revision: u64,
-        visits: &mut usize,
+        max_records: usize,
         out: &mut Vec<u8>,
-        access: Fallible,
+        access: Fallible<'_>,
     ) -> Result<(), ReadError> {
         let start = reply::begin(out);
         out.extend_from_slice(&[0; 16]);
@@ -261,11 +261,11 @@ impl Store {
             request,
             out,
             len_limit: start + RESPONSE_BYTES_MAX,
+            limit: ScanLimit::new(max_records, access.meter()),
             access,
             group: None,
         };
-        let next_position =
-            writer.write_from(start_revision, request.sub_revision.to_native(), visits)?;
+        let next_position = writer.write_from(start_revision, request.sub_revision.to_native())?;
         writer.close_group();
 
         let (next_revision, next_sub_revision) = next_position.unwrap_or((self.revision + 1, 0));
@@ -289,9 +289,8 @@ impl Kv {
     pub(super) fn query_history(
         &self,
         request: &ArchivedHistoryQuery,
-        visits: &mut usize,
         out: &mut Vec<u8>,
-        access: Fallible,
+        access: Fallible<'_>,
     ) -> Result<(), ReadError> {
         let with_previous = request.flags.to_native() & PREV_KV != 0;
         let detail = if with_previous { WatchDetail::WithPrevious } else { WatchDetail::Changes };
@@ -312,8 +311,16 @@ impl Kv {
             return Ok(());
         }
 
+        let max_records = self.page_sizes.query_records;
         let mut write_page = |store: &Store| {
-            store.write_history_page(request, start_revision, current_revision, visits, out, access)
+            store.write_history_page(
+                request,
+                start_revision,
+                current_revision,
+                max_records,
+                out,
+                access,
+            )
         };
         if start_revision >= self.store.compact_revision {
             return write_page(&self.store);

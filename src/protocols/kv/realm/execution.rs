@@ -1,14 +1,18 @@
 //! The state of a write that takes several turns. The `write` module executes it.
 
 use super::WatchDetail;
+use super::deletion::Estimate;
+use super::ops::{ArchivedDelete, ArchivedOp, ArchivedStep};
 use super::permissions::LeaseChecks;
 use super::read::RangeBuilder;
+use super::scan_limit::ReadPhase;
 
 /// The progress of an unfinished command.
 #[derive(Default)]
 pub(super) struct Execution {
-    /// The index of the current operation.
+    /// The index of the current operation, renewal or change.
     pub op_index: usize,
+    pub stage: Stage,
     /// The leases whose permission check is pending.
     pub lease_checks: LeaseChecks,
     pub plan: Vec<PlanItem>,
@@ -27,14 +31,39 @@ pub(super) struct Execution {
     /// How much detail this revision's events contain. It is fixed when the revision changes its
     /// first key.
     pub watch_detail: Option<WatchDetail>,
-    /// The cost of the command's deletions so far, in the unit of `WorkLimits`.
+    pub totals: Totals,
+}
+
+/// How far an operation has progressed.
+#[derive(Clone, Copy, Default)]
+pub(super) enum Stage {
+    /// It is authorized and planned.
+    #[default]
+    Start,
+    /// Its plan is checked against the limits.
+    Check(Estimate),
+    Run,
+}
+
+/// What all operations of a command have done so far. The limits apply to these sums.
+#[derive(Default)]
+pub(super) struct Totals {
+    /// The cost of the deletions, in the unit of `WorkLimits`.
     pub atomic_records: u64,
-    /// The number of records that the command's reads have scanned so far.
-    pub scanned_records: u64,
-    /// The number of records that the command's finished transactions have compared.
+    /// The reads that precede an operation's first change. If they exceed the limit, the operation
+    /// is rejected.
+    pub checks: ReadPhase,
+    /// The number of records that the finished transactions have compared.
     pub compared_records: usize,
-    /// The number of bytes that the command's reads have copied and then discarded after sorting.
+    /// The reads for the reply, which not every member builds. If they exceed the limit, the reply
+    /// is truncated.
+    pub reads: ReadPhase,
+    /// Below `METER_LEVEL`, an estimate of the records that those reads have scanned.
+    pub scanned_records: u64,
+    /// The number of bytes that those reads have copied and then discarded after sorting.
     pub dropped_bytes: usize,
+    /// During a move, the first revision that does not continue the copy.
+    pub inconsistent_revision: Option<u64>,
 }
 
 impl Execution {
@@ -50,6 +79,7 @@ impl Execution {
     /// Prepares the execution of the operation at `op_index`, and keeps the buffers.
     pub fn reset(&mut self, op_index: usize) {
         self.op_index = op_index;
+        self.stage = Stage::Start;
         self.lease_checks.clear();
         self.plan.clear();
         self.plan_index = 0;
@@ -59,12 +89,8 @@ impl Execution {
         self.group_offset = None;
         self.has_omitted_events = false;
         self.watch_detail = None;
-        // The limits apply to the whole command.
         if op_index == 0 {
-            self.atomic_records = 0;
-            self.scanned_records = 0;
-            self.compared_records = 0;
-            self.dropped_bytes = 0;
+            self.totals = Totals::default();
         }
     }
 }
@@ -80,6 +106,27 @@ pub(super) enum PlanItem {
     Delete,
     /// Deletes all keys of a lease, then the lease.
     Revoke { lease: u64 },
+}
+
+impl PlanItem {
+    /// The step of the transaction `op` that this item names.
+    pub fn step<'a>(&self, op: &'a ArchivedOp) -> Option<&'a ArchivedStep> {
+        let (&PlanItem::Step { node, is_then, index }, ArchivedOp::Txn(txn)) = (self, op) else {
+            return None;
+        };
+        let node = txn.nodes.get(node)?;
+        (if is_then { &node.then } else { &node.otherwise }).get(index)
+    }
+
+    /// The deletion that this item executes, unless it names a single key.
+    pub fn range_deletion<'a>(&self, op: &'a ArchivedOp) -> Option<&'a ArchivedDelete> {
+        let delete = match (self, op, self.step(op)) {
+            (PlanItem::Delete, ArchivedOp::Delete(delete), _) => delete,
+            (_, _, Some(ArchivedStep::Delete(delete))) => delete,
+            _ => return None,
+        };
+        (!delete.end.is_empty()).then_some(delete)
+    }
 }
 
 /// The progress of a step that takes several turns.

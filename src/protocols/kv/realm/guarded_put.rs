@@ -4,18 +4,18 @@
 //! hold its key three times. The doors recognise such transactions and propose `ops::UPDATE`
 //! instead, which is half as long and faster to execute. The reply equals that of the transaction.
 
-use quorate_api::{Effects, Progress};
+use quorate_api::{Effects, Meter, Progress};
 use quorate_frames::reply::{self, Status};
 use quorate_tables::Command;
 use quorate_tables::access::AlwaysOk;
 
+use super::Kv;
 use super::execution::Execution;
 use super::ops::{
     ArchivedCompareOp, ArchivedOp, ArchivedStep, ArchivedTarget, ArchivedWrite, Compare, CompareOp,
     Node, Op, Put, PutRef, Range, Step, Target, Txn, reply_flag,
 };
 use super::store::LATEST;
-use super::{Kv, VISITS_PER_TURN, visits_to_work};
 
 /// The payload of an `UPDATE` command:
 ///
@@ -101,13 +101,18 @@ impl<'a> GuardedPut<'a> {
 
 impl Kv {
     /// Executes an `UPDATE` command, with the same effects and reply as the equivalent transaction.
-    pub(super) fn update(&mut self, command: &Command<'_>, effects: &mut Effects) -> Progress {
+    pub(super) fn update(
+        &mut self,
+        command: &Command<'_>,
+        effects: &mut Effects,
+        meter: &Meter,
+    ) -> Progress {
         let mut execution = self.execution.take().unwrap_or_else(|| self.begin_execution());
         let request = GuardedPut::parse(command.payload).ok_or(Status::Malformed);
         let user = command.envelope.principal;
-        let mut visits = VISITS_PER_TURN;
+
         match request.and_then(|request| {
-            self.execute_guarded_put(user, &request, &mut execution, &mut visits, effects)
+            self.execute_guarded_put(user, &request, &mut execution, effects, meter)
         }) {
             Ok(Progress::Pending) => {
                 self.execution = Some(execution);
@@ -117,8 +122,7 @@ impl Kv {
             Err(status) => self.reject_command(command, status, effects),
         }
         self.spare_execution = Some(execution);
-        effects.work = visits_to_work(VISITS_PER_TURN - visits + self.take_copy_cost());
-        self.free_history(2, 1);
+        self.free_history(2, 1, meter);
         Progress::Done
     }
 
@@ -127,18 +131,18 @@ impl Kv {
         user: u32,
         request: &GuardedPut<'_>,
         execution: &mut Execution,
-        visits: &mut usize,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> Result<Progress, Status> {
-        if self.authorize_guarded_put(user, &request.put, &mut execution.lease_checks, visits)?
+        if self.authorize_guarded_put(user, &request.put, &mut execution.lease_checks, meter)?
             == Progress::Pending
         {
             return Ok(Progress::Pending);
         }
         request.put.check()?;
-        self.admit_put(&request.put)?;
+        self.admit_put(&request.put, meter)?;
 
-        let access = self.store.required();
+        let access = self.store.required(meter);
         let key = request.put.key;
         let mod_revision = self
             .store
@@ -151,7 +155,7 @@ impl Kv {
         }
         let start = reply::begin(&mut effects.reply);
         if succeeded {
-            self.put(&request.put, execution, effects);
+            self.put(&request.put, execution, effects, meter);
         } else if request.get_on_failure {
             let current_version = self.store.get_at(key, LATEST, access).always_ok();
             let count = u32::from(current_version.is_some());

@@ -51,6 +51,8 @@ impl KvImporter {
         kv.store.compact_revision = compact_revision;
         kv.is_freeing_history = true;
         while kv.is_freeing_history {
+            // Freeing that has yielded simply starts again.
+            kv.paused_freeing = None;
             kv.free_history(FREES_PER_STEP, 1, meter);
         }
         kv.store_auth(meter);

@@ -5,21 +5,17 @@
 
 use std::collections::btree_map::Entry;
 
-use quorate_api::{Effects, Progress};
-use quorate_base::{Nanos, work};
+use quorate_api::level::METER_LEVEL;
+use quorate_api::{Effects, Meter, Progress, Rate};
+use quorate_base::Nanos;
 use quorate_frames::reply::{self, Status};
 use quorate_tables::Table;
 
+use super::Kv;
 use super::maintenance::alarm;
 use super::move_state::ForwardedRequest;
 use super::ops::{self, TTL_S_MAX, TTL_S_MIN};
-use super::store::{LEASE_KEYS, LEASES, Store};
-use super::{Kv, VISITS_PER_TURN, visits_to_work};
-
-/// Returns the key of the record in the `LEASE_KEYS` table that attaches `key` to `lease`.
-pub(super) fn attachment_key(lease: u64, key: &[u8]) -> Vec<u8> {
-    [&lease.to_be_bytes()[..], key].concat()
-}
+use super::store::LEASES;
 
 pub(super) fn ttl_nanos(ttl_s: u64) -> Nanos {
     Nanos(ttl_s.saturating_mul(1_000_000_000))
@@ -41,29 +37,21 @@ impl LeaseRecord {
         Some(LeaseRecord { ttl_s: words.next()?, renewed_at: Nanos(words.next().unwrap_or(0)) })
     }
 
-    pub fn put(self, lease: u64, table: &mut Table) {
+    pub fn put(self, lease: u64, table: &mut Table, meter: &Meter) {
         let words = [self.ttl_s, self.renewed_at.0].map(u64::to_le_bytes);
         let words = if self.renewed_at.0 > 0 { &words[..] } else { &words[..1] };
-        table.put(&lease.to_be_bytes(), words.as_flattened());
-    }
-}
-
-impl Store {
-    pub fn detach(&mut self, key: &[u8], lease: u64) {
-        if lease != 0 {
-            self.tables[LEASE_KEYS].remove(&attachment_key(lease, key));
-        }
+        table.put(&lease.to_be_bytes(), words.as_flattened(), meter);
     }
 }
 
 impl Kv {
-    pub(super) fn lease_record(&self, lease: u64) -> Option<LeaseRecord> {
-        LeaseRecord::decode(self.store.tables[LEASES].get(&lease.to_be_bytes())?)
+    pub(super) fn lease_record(&self, lease: u64, meter: &Meter) -> Option<LeaseRecord> {
+        LeaseRecord::decode(self.store.tables[LEASES].get(&lease.to_be_bytes(), meter)?)
     }
 
     /// The granted TTL in seconds, or `None` if the lease does not exist.
-    pub(super) fn lease_ttl(&self, lease: u64) -> Option<u64> {
-        self.lease_record(lease).map(|record| record.ttl_s)
+    pub(super) fn lease_ttl(&self, lease: u64, meter: &Meter) -> Option<u64> {
+        self.lease_record(lease, meter).map(|record| record.ttl_s)
     }
 
     /// Whether this cluster may expire leases. During a live move, only the primary cluster does.
@@ -73,7 +61,13 @@ impl Kv {
 
     /// Executes an `ops::RENEW` command. If the request must be forwarded to the source cluster,
     /// the reply repeats the renewals with each user replaced by 0 (permitted) or `ops::DENIED`.
-    pub(super) fn renew(&mut self, payload: &[u8], now: Nanos, effects: &mut Effects) -> Progress {
+    pub(super) fn renew(
+        &mut self,
+        payload: &[u8],
+        now: Nanos,
+        effects: &mut Effects,
+        meter: &Meter,
+    ) -> Progress {
         let reply = &mut effects.reply;
         let status =
             self.move_state.admit(0).err().filter(|_| !payload.is_empty()).unwrap_or(Status::Ok);
@@ -95,17 +89,23 @@ impl Kv {
             }
             execution
         });
-        let mut visits = VISITS_PER_TURN;
-        for renewal in payload.as_chunks::<16>().0.iter().skip(execution.op_index) {
+
+        let first_index = execution.op_index;
+        for renewal in payload.as_chunks::<16>().0.iter().skip(first_index) {
             let [lease, user] = [0, 8].map(|offset| {
                 u64::from_le_bytes(renewal[offset..offset + 8].try_into().expect("eight bytes"))
             });
-            let authorization =
-                self.authorize_renew(user as u32, lease, &mut execution.lease_checks, &mut visits);
+            let authorization = match execution.op_index > first_index && meter.should_yield() {
+                true => Ok(Progress::Pending),
+                false => {
+                    self.authorize_renew(user as u32, lease, &mut execution.lease_checks, meter)
+                }
+            };
             if authorization == Ok(Progress::Pending) {
                 self.execution = Some(execution);
                 return Progress::Pending;
             }
+            meter.charge_each(Rate::ITEM, 1);
             execution.op_index += 1;
             execution.lease_checks.clear();
             let denial_code = if authorization.is_ok() { 0 } else { ops::DENIED };
@@ -117,10 +117,14 @@ impl Kv {
                 reply.extend_from_slice(&denial_code.to_le_bytes());
                 continue;
             }
-            let ttl_s = self.lease_ttl(lease).unwrap_or(0);
+            let ttl_s = self.lease_ttl(lease, meter).unwrap_or(0);
             reply.extend_from_slice(&ttl_s.to_le_bytes());
             if ttl_s > 0 {
-                LeaseRecord { ttl_s, renewed_at: now }.put(lease, &mut self.store.tables[LEASES]);
+                LeaseRecord { ttl_s, renewed_at: now }.put(
+                    lease,
+                    &mut self.store.tables[LEASES],
+                    meter,
+                );
                 self.start_timer(lease, ttl_s, now);
                 self.store.activity.leases_renewed += 1;
             }
@@ -128,8 +132,7 @@ impl Kv {
         if let Some((start, _)) = execution.open_replies.pop() {
             reply::finish(reply, start, status, 0, self.store.revision);
         }
-        effects.work =
-            execution.op_index * work::RECORD_COST + visits_to_work(VISITS_PER_TURN - visits);
+
         self.spare_execution = Some(execution);
         Progress::Done
     }
@@ -142,7 +145,12 @@ impl Kv {
     }
 
     /// Executes an `ops::EXPIRE` command.
-    pub(super) fn on_expire(&mut self, payload: &[u8], effects: &mut Effects) -> Progress {
+    pub(super) fn on_expire(
+        &mut self,
+        payload: &[u8],
+        effects: &mut Effects,
+        meter: &Meter,
+    ) -> Progress {
         let (payload_fields, _) = payload.as_chunks::<8>();
         let mut payload_fields = payload_fields.iter().map(|word| u64::from_le_bytes(*word));
         let lease = payload_fields.next();
@@ -155,7 +163,7 @@ impl Kv {
                 _ => *entry.get_mut() -= 1,
             }
         }
-        let status = match (lease, lease.and_then(|lease| self.lease_record(lease))) {
+        let status = match (lease, lease.and_then(|lease| self.lease_record(lease, meter))) {
             (None, _) => Status::Malformed,
             // During a move, only the primary cluster expires leases. The lease's timer restarts
             // when this cluster becomes the primary.
@@ -175,7 +183,7 @@ impl Kv {
                 self.start_timer(lease, record.ttl_s, record.renewed_at);
                 Status::Ok
             }
-            (Some(lease), _) => return self.expire(lease, effects),
+            (Some(lease), _) => return self.expire(lease, effects, meter),
         };
         reply::write_status(&mut effects.reply, status, self.store.revision);
         Progress::Done
@@ -188,48 +196,55 @@ impl Kv {
         lease: u64,
         ttl_s: u64,
         now: Nanos,
+        meter: &Meter,
     ) -> Result<(u64, u64), Status> {
         if ttl_s > TTL_S_MAX {
             return Err(Status::LeaseTtlTooLarge);
         }
-        if lease != 0 && self.lease_ttl(lease).is_some() {
+        if lease != 0 && self.lease_ttl(lease, meter).is_some() {
             return Err(Status::LeaseExists);
         }
         let ttl_s = ttl_s.max(TTL_S_MIN);
-        let lease = if lease == 0 { self.next_lease_id() } else { lease };
-        LeaseRecord { ttl_s, renewed_at: Nanos(0) }.put(lease, &mut self.store.tables[LEASES]);
+        let lease = if lease == 0 { self.next_lease_id(meter) } else { lease };
+        LeaseRecord { ttl_s, renewed_at: Nanos(0) }.put(
+            lease,
+            &mut self.store.tables[LEASES],
+            meter,
+        );
         self.timers.set(lease, ttl_nanos(ttl_s), now);
         self.store.activity.on_grant(ttl_s);
         Ok((lease, ttl_s))
     }
 
     /// Picks an unused lease id that is a positive i64.
-    fn next_lease_id(&mut self) -> u64 {
+    fn next_lease_id(&mut self, meter: &Meter) -> u64 {
         loop {
             self.lease_id_counter += 1;
             // Scramble the counter, so that ids do not look like small sequence numbers.
             let hash = self.lease_id_counter.wrapping_mul(0x9e37_79b9_7f4a_7c15);
             let lease = (hash ^ hash >> 29) & (i64::MAX as u64);
-            if lease != 0 && self.lease_ttl(lease).is_none() {
+            if lease != 0 && self.lease_ttl(lease, meter).is_none() {
                 return lease;
             }
         }
     }
 
-    pub(super) fn remove_lease(&mut self, lease: u64) {
-        self.store.tables[LEASES].remove(&lease.to_be_bytes());
+    pub(super) fn remove_lease(&mut self, lease: u64, meter: &Meter) {
+        self.store.tables[LEASES].remove(&lease.to_be_bytes(), meter);
         self.timers.remove(lease);
         self.store.activity.leases_ended += 1;
     }
 
-    pub(super) fn attach(&mut self, key: &[u8], old_lease: u64, lease: u64) {
+    /// Moves a key from one lease to another. 0 stands for no lease.
+    #[inline]
+    pub(super) fn attach(&mut self, key: &[u8], old_lease: u64, lease: u64, meter: &Meter) {
         if old_lease == lease {
             return;
         }
-        self.store.detach(key, old_lease);
+
+        self.store.detach(key, old_lease, meter);
         if lease != 0 {
-            self.store.tables[LEASE_KEYS]
-                .put(super::store::table_key(&attachment_key(lease, key)), &[]);
+            self.store.attach(key, lease, self.level >= METER_LEVEL, meter);
         }
     }
 }

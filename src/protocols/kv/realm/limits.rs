@@ -2,19 +2,21 @@
 //! be able to repeat a large read many times. The limits only truncate the reply and set its
 //! `PARTIAL` flag. They never change the command's effect on the keys.
 
+use quorate_api::Meter;
 use quorate_tables::Table;
-use quorate_tables::access::{AlwaysOk, Required};
+use quorate_tables::access::{Access, AlwaysOk, Required};
 use quorate_tables::table::ScanRange;
 
 use super::ops::{ArchivedRange, ArchivedSort, GROUP_BYTES, TXN_STEPS_MAX, flag};
+use super::scan_limit::ScanLimit;
 use super::store::{KEYS, Store};
 use super::tombstones::scan_range;
-use super::{Kv, VISITS_PER_TURN};
+use super::{Kv, SCAN_RECORDS_MAX};
 
 /// No more records are added to a command's reply once it has reached this size.
 pub(super) const REPLY_BYTES_MAX: usize = 4 << 20;
 
-/// A command starts no more range reads once it has scanned this many records.
+/// Below `METER_LEVEL`, a command starts no more range reads once it has scanned this many records.
 pub(super) const SCANNED_RECORDS_MAX: u64 = 100_000;
 
 /// The sizes at which a node splits its work. They change neither the state nor the outcome of a
@@ -22,7 +24,7 @@ pub(super) const SCANNED_RECORDS_MAX: u64 = 100_000;
 /// state needs many pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PageSizes {
-    /// The number of records that one query visits. It must be from 2 to `VISITS_PER_TURN`.
+    /// The number of records that one query visits. It must be from 2 to `SCAN_RECORDS_MAX`.
     pub query_records: usize,
     /// The number of records that a transaction compares in one turn.
     pub compared_records: usize,
@@ -33,8 +35,8 @@ pub struct PageSizes {
 impl Default for PageSizes {
     fn default() -> PageSizes {
         PageSizes {
-            query_records: VISITS_PER_TURN,
-            compared_records: VISITS_PER_TURN + TXN_STEPS_MAX,
+            query_records: SCAN_RECORDS_MAX,
+            compared_records: SCAN_RECORDS_MAX + TXN_STEPS_MAX,
             event_bytes: GROUP_BYTES,
         }
     }
@@ -42,8 +44,8 @@ impl Default for PageSizes {
 
 /// Counts the records in `key..end`. An `end` of `[0]` means that the range has no upper bound.
 /// `end` must not be empty.
-pub(super) fn count_records(table: &Table, (key, end): (&[u8], &[u8])) -> u64 {
-    table.count_range(key, (end != [0]).then_some(end))
+pub(super) fn count_records(table: &Table, (key, end): (&[u8], &[u8]), meter: &Meter) -> u64 {
+    table.count_range(key, (end != [0]).then_some(end), meter)
 }
 
 impl Store {
@@ -58,12 +60,18 @@ impl Store {
         self.tables[KEYS].evicted_count() > 0 || self.history.evicted_bytes() > 0
     }
 
-    /// Whether a scan must stop for this turn, because it has no visits left or has read too much
-    /// from the disk (`should_pause`). `initial_budget` is the number of visits that the scan began
-    /// with. A scan pauses only after its first visit, so that it always makes progress.
+    /// Whether a command that has made progress should continue in the next turn.
     #[inline]
-    pub fn should_yield(&self, remaining_visits: usize, initial_budget: usize) -> bool {
-        remaining_visits == 0 || remaining_visits < initial_budget && self.should_pause()
+    pub fn should_yield(&self, meter: &Meter) -> bool {
+        meter.should_yield() || self.should_pause()
+    }
+
+    /// Whether a step must end, because it has reached its limit or has read too much from the
+    /// disk. Unless the limit allows no record, a step visits at least one.
+    #[inline]
+    pub fn is_at_limit(&self, limit: &ScanLimit, meter: &Meter) -> bool {
+        limit.is_full()
+            || limit.visited_records() > 0 && (limit.is_out_of_time(meter) || self.should_pause())
     }
 }
 
@@ -71,7 +79,7 @@ impl Kv {
     /// An upper estimate of the number of records that a range read visits. The estimate depends
     /// only on replicated state, because it can truncate a reply, and the stored replies of
     /// exactly-once sessions must be equal on all members.
-    pub(super) fn scan_cost(&self, range: &ArchivedRange, access: Required) -> u64 {
+    pub(super) fn scan_cost(&self, range: &ArchivedRange, access: Required<'_>) -> u64 {
         let bounds = (&range.key[..], &range.end[..]);
         let record_count = match range.revision == 0 && !self.store.tombstones.is_empty() {
             true => {
@@ -88,7 +96,8 @@ impl Kv {
             || range.flags.to_native() & flag::COUNT_ONLY != 0;
         match stops_early && !range.has_filters() && range.revision == 0 {
             true => {
-                record_count.min(u64::from(limit) + count_records(&self.store.deleted_keys, bounds))
+                let deleted_count = count_records(&self.store.deleted_keys, bounds, access.meter());
+                record_count.min(u64::from(limit) + deleted_count)
             }
             false => record_count,
         }

@@ -1,15 +1,14 @@
 //! Handles lost keys. See `quorate_api::loss`.
 
-use std::ops::Bound;
-
+use quorate_api::Meter;
 use quorate_api::loss::{KeyRange, Loss, LostRange, REVISION_JUMP};
-use quorate_tables::access::AlwaysOk;
+use quorate_tables::access::{AlwaysOk, Cursor};
 use quorate_tables::table::ScanRange;
 use quorate_tables::{Command, Table};
 
 use super::Kv;
 use super::ops::{self, ArchivedOp, ArchivedStep, GuardedPut, Write};
-use super::store::{KEYS, LEASE_KEYS, table_key};
+use super::store::{KEYS, table_key};
 use super::version::split_record;
 
 pub(super) fn is_blocked_by(command: &Command<'_>, loss: &Loss) -> bool {
@@ -62,10 +61,10 @@ pub(super) fn is_blocked_by(command: &Command<'_>, loss: &Loss) -> bool {
 }
 
 impl Kv {
-    pub(super) fn has_tombstone_in(&self, keys: &KeyRange) -> bool {
+    pub(super) fn has_tombstone_in(&self, keys: &KeyRange, meter: &Meter) -> bool {
         self.store
             .deleted_keys
-            .first_from(&keys.start)
+            .first_from(&keys.start, meter)
             .is_some_and(|(key, _)| keys.contains(&key.to_vec()))
     }
 
@@ -79,47 +78,47 @@ impl Kv {
     }
 
     /// The keys in a range that are attached to a lease, each with its lease.
-    pub(super) fn attachments_in(&self, keys: &KeyRange) -> impl Iterator<Item = (u64, Vec<u8>)> {
-        let mut attachment = Vec::new();
-        self.store.tables[LEASE_KEYS].ascend(Bound::Unbounded).filter_map(move |(stored_key, _)| {
-            stored_key.copy_to(&mut attachment);
-            let (lease, key) = attachment.split_first_chunk()?;
-            keys.contains(key).then(|| (u64::from_be_bytes(*lease), key.to_vec()))
-        })
+    pub(super) fn attachments_in(
+        &self,
+        keys: &KeyRange,
+        meter: &Meter,
+    ) -> impl Iterator<Item = (u64, Vec<u8>)> {
+        self.store.attachments(Vec::new(), meter).filter(|(_, key)| keys.contains(key))
     }
 
-    pub(super) fn recount(&mut self, dropped_ranges: &[LostRange]) {
-        for (lease, key) in
-            Vec::from_iter(dropped_ranges.iter().flat_map(|range| self.attachments_in(&range.keys)))
-        {
-            self.attach(&key, lease, 0);
+    pub(super) fn recount(&mut self, dropped_ranges: &[LostRange], meter: &Meter) {
+        let attachments =
+            dropped_ranges.iter().flat_map(|range| self.attachments_in(&range.keys, meter));
+        for (lease, key) in Vec::from_iter(attachments) {
+            self.store.detach(&key, lease, meter);
         }
+
         let store = &mut self.store;
+        let access = store.required(meter);
         for LostRange { keys, .. } in dropped_ranges {
             let tombstones = store.tombstones.clone();
             let end = (!keys.end.is_empty()).then_some(&keys.end[..]);
             for (range, tombstone) in
                 tombstones.split(ScanRange { from: &keys.start, end, reverse: false })
             {
-                let keys = Vec::from_iter(
-                    tombstone
-                        .into_iter()
-                        .flat_map(|tombstone| store.indexed_keys(tombstone, range)),
-                );
-                keys.iter().for_each(|key| store.index_key(key, false));
+                let Some(tombstone) = tombstone else { continue };
+                let keys =
+                    store.indexed_keys(tombstone, range, access).always_ok().into_vec().always_ok();
+                keys.iter().for_each(|key| store.index_key(key, false, meter));
             }
         }
+
         store.live_keys = 0;
         store.live_bytes = 0;
         store.deleted_keys = Table::new();
-        let access = store.required();
+
         store.tables[KEYS]
             .for_each_record(access, |key, record| match split_record(record) {
                 (change, version) if version.is_live() => {
                     store.live_keys += u64::from(store.tombstones.covering(key, change).is_none());
                     store.live_bytes += (key.len() + record.len()) as u64;
                 }
-                _ => _ = store.deleted_keys.put(table_key(key), &[]),
+                _ => _ = store.deleted_keys.put(table_key(key), &[], meter),
             })
             .always_ok();
     }
@@ -134,16 +133,19 @@ impl Kv {
     }
 
     /// Has the effect of a complete compaction, but does not read the history.
-    pub(super) fn discard_history(&mut self) {
+    pub(super) fn discard_history(&mut self, meter: &Meter) {
         self.store.history.clear();
         self.store.first_unfreed_change = self.store.history.end();
         self.store.change_bytes = 0;
         self.store.compact_revision = self.store.revision;
-        self.is_freeing_history = self.store.needs_cleanup();
+        self.is_freeing_history = self.store.needs_cleanup(meter);
+
+        let access = self.store.required(meter);
         let keys = &mut self.store.tables[KEYS];
-        std::mem::take(&mut self.store.deleted_keys).for_each_record(|key, _| {
-            keys.remove(key);
-            keys.trim_read_cache();
-        });
+        let Ok(()) =
+            std::mem::take(&mut self.store.deleted_keys).for_each_record(access, |key, _| {
+                keys.remove(key, meter);
+                keys.trim_read_cache();
+            });
     }
 }

@@ -4,6 +4,7 @@
 //! the same writes. Free disk space is not replicated, so the leader checks it before a command
 //! enters the log.
 
+use quorate_api::Meter;
 use quorate_api::level::{LIMITS_LEVEL, STORAGE_LEVEL};
 use quorate_base::Nanos;
 use quorate_frames::reply::{self, Status};
@@ -114,18 +115,10 @@ impl MaintenanceOp {
     }
 }
 
-impl super::ReadView {
-    /// The target etcd minor version, if a downgrade is in progress.
-    pub fn downgrade(&self) -> Option<u64> {
-        let maintenance = Maintenance::rebuild(&self.store.tables[META])?;
-        (maintenance.downgrade != 0).then_some(maintenance.downgrade)
-    }
-}
-
 impl Maintenance {
     /// Decodes the record from a loaded table.
-    pub fn rebuild(table: &Table) -> Option<Maintenance> {
-        let record = table.get(META_KEY);
+    pub fn rebuild(table: &Table, meter: &Meter) -> Option<Maintenance> {
+        let record = table.get(META_KEY, meter);
         record.map_or(Some(Maintenance::default()), |record| {
             rkyv::from_bytes::<_, Failure>(record).ok()
         })
@@ -166,12 +159,18 @@ impl Kv {
     }
 
     /// Executes a `MAINTAIN` command.
-    pub(super) fn apply_maintenance(&mut self, user: u32, payload: &[u8], out: &mut Vec<u8>) {
+    pub(super) fn apply_maintenance(
+        &mut self,
+        user: u32,
+        payload: &[u8],
+        out: &mut Vec<u8>,
+        meter: &Meter,
+    ) {
         let start = reply::begin(out);
         let op = rkyv::from_bytes::<MaintenanceOp, Failure>(payload).map_err(|_| Status::Malformed);
         let result = op.and_then(|op| {
             self.authorize_maintenance(user, &op)?;
-            self.execute_maintenance(op, out)
+            self.execute_maintenance(op, out, meter)
         });
         reply::finish(out, start, result.err().unwrap_or(Status::Ok), 0, self.store.revision);
     }
@@ -186,7 +185,7 @@ impl Kv {
         if !self.auth.is_enabled() || user == INTERNAL_USER {
             return Ok(());
         }
-        let is_root = self.auth.permissions(user)?.is_root;
+        let is_root = self.auth.permissions(user)?.is_root();
         if is_root || matches!(op, MaintenanceOp::ListAlarms { .. }) {
             Ok(())
         } else {
@@ -194,7 +193,12 @@ impl Kv {
         }
     }
 
-    fn execute_maintenance(&mut self, op: MaintenanceOp, out: &mut Vec<u8>) -> Result<(), Status> {
+    fn execute_maintenance(
+        &mut self,
+        op: MaintenanceOp,
+        out: &mut Vec<u8>,
+        meter: &Meter,
+    ) -> Result<(), Status> {
         let maintenance = &mut self.maintenance;
         match op {
             MaintenanceOp::ListAlarms { kind } => {
@@ -224,20 +228,20 @@ impl Kv {
             MaintenanceOp::Downgrade { validate_only: true, .. } => return Ok(()),
             MaintenanceOp::Downgrade { minor, .. } => maintenance.downgrade = minor,
         }
-        self.store_maintenance();
+        self.store_maintenance(meter);
         Ok(())
     }
 
-    fn store_maintenance(&mut self) {
+    fn store_maintenance(&mut self, meter: &Meter) {
         let record = rkyv::to_bytes::<Failure>(&self.maintenance).expect("an archive in memory");
-        self.store.tables[META].put(META_KEY, &record);
+        self.store.tables[META].put(META_KEY, &record, meter);
         self.leader.proposed_compaction = 0; // Retry a compaction that an alarm has blocked.
     }
 
     /// Checks that the phase of a move, the alarms, the quota and the size of the history all allow
     /// an operation.
-    pub(super) fn admit(&mut self, op: &ArchivedOp) -> Result<(), Status> {
-        let access = self.store.required();
+    pub(super) fn admit(&mut self, op: &ArchivedOp, meter: &Meter) -> Result<(), Status> {
+        let access = self.store.required(meter);
         let added_bytes = estimate_added_bytes(op, |put| self.put_size_bytes(put, access));
         self.move_state.admit(added_bytes)?;
         if added_bytes > ADDED_BYTES_MAX && self.level >= LIMITS_LEVEL {
@@ -246,34 +250,37 @@ impl Kv {
         if self.maintenance.has_alarm(alarm::CORRUPT) && !is_read_only(op) {
             return Err(Status::Corrupt);
         }
-        self.check_quota(added_bytes)?;
+        self.check_quota(added_bytes, meter)?;
         match op {
             ArchivedOp::Grant(_) => Ok(()),
-            _ => self.admit_copies(estimate_added_bytes(op, |put| self.copied_bytes(put, access))),
+            _ => self.admit_copies(
+                estimate_added_bytes(op, |put| self.copied_bytes(put, access)),
+                meter,
+            ),
         }
     }
 
     /// Like `admit`, for a single put.
-    pub(super) fn admit_put(&mut self, put: &PutRef<'_>) -> Result<(), Status> {
-        let access = self.store.required();
+    pub(super) fn admit_put(&mut self, put: &PutRef<'_>, meter: &Meter) -> Result<(), Status> {
+        let access = self.store.required(meter);
         let added_bytes = self.put_size_bytes(put, access);
         self.move_state.admit(added_bytes)?;
         if self.maintenance.has_alarm(alarm::CORRUPT) {
             return Err(Status::Corrupt);
         }
-        self.check_quota(added_bytes)?;
-        self.admit_copies(self.copied_bytes(put, access))
+        self.check_quota(added_bytes, meter)?;
+        self.admit_copies(self.copied_bytes(put, access), meter)
     }
 
     #[inline]
-    fn admit_copies(&mut self, bytes: u64) -> Result<(), Status> {
+    fn admit_copies(&mut self, bytes: u64, meter: &Meter) -> Result<(), Status> {
         if bytes == 0 || self.level < STORAGE_LEVEL {
             return Ok(());
         }
         let table = &mut self.store.tables[META];
         let now = self.applied_at;
         let stored_time = table
-            .get(COPY_TIME_KEY)
+            .get(COPY_TIME_KEY, meter)
             .and_then(<[u8]>::first_chunk)
             .map_or(0, |bytes| u64::from_le_bytes(*bytes));
         // A restore can set the cluster time back.
@@ -286,18 +293,18 @@ impl Kv {
         if end > now.plus(COPY_BURST) {
             return Err(Status::TooManyCopies);
         }
-        table.put(COPY_TIME_KEY, &end.0.to_le_bytes());
+        table.put(COPY_TIME_KEY, &end.0.to_le_bytes(), meter);
         Ok(())
     }
 
-    fn check_quota(&mut self, added_bytes: u64) -> Result<(), Status> {
+    fn check_quota(&mut self, added_bytes: u64, meter: &Meter) -> Result<(), Status> {
         if added_bytes == 0 {
             return Ok(());
         }
         let StoragePolicy { quota, retention, member } = self.maintenance.policy;
         let is_full = quota > 0 && self.store.size_bytes() + added_bytes >= quota;
         if is_full && self.maintenance.raise_alarm(Alarm { kind: alarm::NO_SPACE, member }) {
-            self.store_maintenance();
+            self.store_maintenance(meter);
         }
         // A compaction keeps the changes of its own revision. If these changes alone exceed the
         // history's maximum size, only a later revision can free them, so a fully compacted store
@@ -310,7 +317,7 @@ impl Kv {
             && self.store.history_bytes() >= self.history_bytes_max
             && can_shrink
             && !is_shrinking;
-        let access = self.store.required();
+        let access = self.store.required(meter);
         let history = &self.store.history;
         if (is_full || is_over_budget)
             && history.last_lost_block().is_some()
@@ -328,16 +335,16 @@ impl Kv {
 
     /// Estimates the bytes that a put adds. With `KEEP_VALUE` the existing value counts, because it
     /// is written again.
-    fn put_size_bytes(&self, put: &PutRef<'_>, access: Required) -> u64 {
+    fn put_size_bytes(&self, put: &PutRef<'_>, access: Required<'_>) -> u64 {
         PUT_OVERHEAD_BYTES
             + (put.key.len() + self.kept_value_len(put, access).unwrap_or(put.value.len())) as u64
     }
 
-    fn copied_bytes(&self, put: &PutRef<'_>, access: Required) -> u64 {
+    fn copied_bytes(&self, put: &PutRef<'_>, access: Required<'_>) -> u64 {
         self.kept_value_len(put, access).filter(|len| *len > SMALL_COPY_BYTES).unwrap_or(0) as u64
     }
 
-    fn kept_value_len(&self, put: &PutRef<'_>, access: Required) -> Option<usize> {
+    fn kept_value_len(&self, put: &PutRef<'_>, access: Required<'_>) -> Option<usize> {
         let keeps_value =
             put.flags & super::ops::flag::KEEP_VALUE != 0 && self.level >= LIMITS_LEVEL;
         keeps_value.then(|| self.current_value_len(put.key, access)).flatten()

@@ -3,8 +3,8 @@
 //!
 //! While the source cluster is the primary, only `MOVE` commands change the realm.
 
-use quorate_api::{ApplyContext, Effects};
-use quorate_base::{Nanos, work};
+use quorate_api::{ApplyContext, Effects, Meter, Progress, Rate};
+use quorate_base::Nanos;
 use quorate_frames::reply::{self, Status};
 use quorate_tables::Table;
 use quorate_tables::access::AlwaysOk;
@@ -191,13 +191,20 @@ impl MoveOp {
     }
 }
 
+impl Comparison {
+    pub(super) fn rebuild(table: &Table, meter: &Meter) -> Comparison {
+        let record = table.get(COMPARISON_KEY, meter);
+        record.and_then(|record| rkyv::from_bytes::<_, Failure>(record).ok()).unwrap_or_default()
+    }
+}
+
 impl MoveState {
     pub fn decode(bytes: &[u8]) -> Option<MoveState> {
         rkyv::from_bytes::<_, Failure>(bytes).ok()
     }
 
-    pub(super) fn rebuild(table: &Table) -> Option<MoveState> {
-        table.get(MOVE_STATE_KEY).map_or(Some(MoveState::default()), MoveState::decode)
+    pub(super) fn rebuild(table: &Table, meter: &Meter) -> Option<MoveState> {
+        table.get(MOVE_STATE_KEY, meter).map_or(Some(MoveState::default()), MoveState::decode)
     }
 
     /// Whether the realm is a complete, but possibly lagging, copy of the source.
@@ -247,8 +254,7 @@ impl Kv {
     }
 
     pub fn comparison(&self) -> Comparison {
-        let record = self.store.tables[META].get(COMPARISON_KEY);
-        record.and_then(|record| rkyv::from_bytes::<_, Failure>(record).ok()).unwrap_or_default()
+        self.comparison.clone()
     }
 
     /// Whether the history has nearly reached its maximum size, or the quota is used up. As the
@@ -263,8 +269,8 @@ impl Kv {
     /// Returns the revision below which history may be freed. If the history kept for the source
     /// has nearly reached the history's maximum size, gives up that history, which makes a rollback
     /// impossible.
-    pub(super) fn freeable_revision(&mut self) -> u64 {
-        let access = self.store.required();
+    pub(super) fn freeable_revision(&mut self, meter: &Meter) -> u64 {
+        let access = self.store.required(meter);
         let compacted = self.store.compact_revision;
         let next = self.move_state.replicated_revision + 1;
         if !self.move_state.is_reverse_replicating() || next >= compacted {
@@ -278,31 +284,43 @@ impl Kv {
         }
         self.move_state.close_reason =
             Some("the old cluster lagged by more history than this cluster can keep".into());
-        self.store_move_state();
+        self.store_move_state(meter);
         compacted
     }
 
-    pub(super) fn store_move_state(&mut self) {
+    pub(super) fn store_move_state(&mut self, meter: &Meter) {
         self.move_state.version += 1;
         let record = rkyv::to_bytes::<Failure>(&self.move_state).expect("an archive in memory");
-        self.store.tables[META].put(MOVE_STATE_KEY, &record);
+        self.store.tables[META].put(MOVE_STATE_KEY, &record, meter);
     }
 
-    /// Executes a `MOVE` command.
-    pub(super) fn on_move(&mut self, ctx: &ApplyContext, payload: &[u8], effects: &mut Effects) {
+    /// Executes a `MOVE` command. One that yields sets `self.execution`, and changes the `MoveState`
+    /// only in its last turn.
+    pub(super) fn on_move(
+        &mut self,
+        ctx: &ApplyContext,
+        payload: &[u8],
+        effects: &mut Effects,
+        meter: &Meter,
+    ) -> Progress {
         let old_state = self.move_state.clone();
         let result = match MoveOp::decode(payload) {
             None => Err(Status::Malformed),
             Some((_, op @ (MoveOp::Claim | MoveOp::Compared(_)))) => {
-                self.execute_move(ctx, op, effects)
+                self.execute_move(ctx, op, effects, meter)
             }
             Some((owner, op)) if owner == self.move_state.owner => {
-                self.execute_move(ctx, op, effects)
+                self.execute_move(ctx, op, effects, meter)
             }
             Some(_) => Err(Status::Stale),
         };
+        meter.charge_each(Rate::STORE, payload.len());
+        if self.execution.is_some() {
+            return Progress::Pending;
+        }
+
         if self.move_state != old_state {
-            self.store_move_state();
+            self.store_move_state(meter);
         }
         if self.move_state.is_diverged() && !old_state.is_diverged() {
             // The copy rejects that query, which ends the watches.
@@ -321,6 +339,7 @@ impl Kv {
             result.unwrap_or(0),
             self.store.revision,
         );
+        Progress::Done
     }
 
     /// Executes a `MoveOp` and returns the flags of the reply. Fails with `Stale` if the command is
@@ -330,6 +349,7 @@ impl Kv {
         ctx: &ApplyContext,
         op: MoveOp,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> Result<u16, Status> {
         use Phase::{Fencing, Following, Leading, Loading, Returning};
         let is_unused = self.store.revision == 1 && !self.auth.is_enabled();
@@ -348,22 +368,21 @@ impl Kv {
             {
                 self.begin_load(cluster_id, effects)
             }
-            (Loading, MoveOp::Clear) => return Ok(self.clear(effects)),
-            (Loading, MoveOp::Load { changes }) => self.load(&changes, effects)?,
+            (Loading, MoveOp::Clear) => return Ok(self.clear(meter)),
+            (Loading, MoveOp::Load { changes }) => self.load(&changes, meter)?,
             (Loading, MoveOp::Loaded { revision, compacted }) => {
                 self.finish_load(revision, compacted)
             }
             // The source's changes still arrive in the phase `Fencing`, up to its last revision.
             (Following | Fencing, MoveOp::Follow { after, changes, complete_revision }) => {
-                self.apply_source_changes(ctx, after, &changes, complete_revision, effects)?;
+                self.apply_source_changes(ctx, after, &changes, complete_revision, effects, meter)?;
             }
             (Loading | Following | Fencing, MoveOp::SetLeases(leases)) => {
-                self.copy_leases(&leases, ctx.ticks, effects)
+                self.copy_leases(&leases, ctx.ticks, meter)
             }
             (Loading | Following, MoveOp::SetAuth { users, secret }) => {
-                effects.work = work::TURN_BUDGET;
-                self.auth_mut().replace(users, secret)?;
-                self.store_auth();
+                self.auth_mut(meter).replace(users, secret)?;
+                self.store_auth(meter);
                 self.force_watch_resync(effects);
             }
             (Following | Fencing | Leading | Returning, MoveOp::Compact { revision }) => {
@@ -428,13 +447,13 @@ impl Kv {
             (Loading | Following | Leading, MoveOp::Finish)
                 if self.move_state.partial_changes == 0 =>
             {
-                self.finish_move(ctx.ticks)
+                self.finish_move(ctx.ticks, meter)
             }
             (Phase::None, _) => return Err(Status::Stale),
             (_, MoveOp::SetSampling { sample_interval }) => {
                 self.move_state.sample_interval = sample_interval
             }
-            (_, MoveOp::Compared(comparison)) => self.add_comparison(comparison),
+            (_, MoveOp::Compared(comparison)) => self.add_comparison(comparison, meter),
             _ => return Err(Status::Stale),
         }
         Ok(0)
@@ -465,14 +484,15 @@ impl Kv {
         self.take_over(Phase::Leading, now);
     }
 
-    fn finish_move(&mut self, now: Nanos) {
+    fn finish_move(&mut self, now: Nanos, meter: &Meter) {
         let was_primary = self.move_state.is_primary();
 
         // Keep the counters, so that they never repeat in a later move.
         let MoveState { version, owner, loads, fences, switches, .. } = self.move_state;
         self.move_state =
             MoveState { version, owner, loads, fences, switches, ..MoveState::default() };
-        self.store.tables[META].remove(COMPARISON_KEY);
+        self.store.tables[META].remove(COMPARISON_KEY, meter);
+        self.comparison = Comparison::default();
         self.is_freeing_history = true;
         self.leader.proposed_compaction = 0;
 
@@ -495,15 +515,16 @@ impl Kv {
         self.timers.restart_all(now);
     }
 
-    fn add_comparison(&mut self, comparison: Comparison) {
-        let mut total = self.comparison();
+    fn add_comparison(&mut self, comparison: Comparison, meter: &Meter) {
+        let total = &mut self.comparison;
         total.reads += comparison.reads;
         total.skipped += comparison.skipped;
         total.mismatches += comparison.mismatches;
         total.differences.extend(comparison.differences);
         total.differences.drain(..total.differences.len().saturating_sub(DIFFERENCES_MAX));
-        self.store.tables[META]
-            .put(COMPARISON_KEY, &rkyv::to_bytes::<Failure>(&total).expect("an archive in memory"));
+
+        let record = rkyv::to_bytes::<Failure>(&*total).expect("an archive in memory");
+        self.store.tables[META].put(COMPARISON_KEY, &record, meter);
         self.move_state.version += 1;
     }
 }

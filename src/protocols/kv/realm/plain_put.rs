@@ -3,12 +3,12 @@
 //! The disk's bandwidth often limits writes. The doors therefore propose `ops::PUT`, which is 33
 //! bytes shorter than the equivalent `ops::WRITE`, and has the same effects and reply.
 
-use quorate_api::{Effects, Progress};
+use quorate_api::{Effects, Meter, Progress};
 use quorate_frames::reply::Status;
 use quorate_tables::Command;
 
+use super::Kv;
 use super::ops::{ArchivedOp, ArchivedWrite, Op, Put, PutRef};
-use super::{Kv, visits_to_work};
 
 /// The payload of a `PUT` command: `key length u16 | key | value`.
 #[derive(Clone, Copy, Debug)]
@@ -57,12 +57,12 @@ impl Kv {
         &mut self,
         command: &Command<'_>,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> Progress {
-        if let Err(status) = self.execute_plain_put(command, effects) {
+        if let Err(status) = self.execute_plain_put(command, effects, meter) {
             self.reject_command(command, status, effects);
         }
-        effects.work = visits_to_work(4 + self.take_copy_cost());
-        self.free_history(2, 1);
+        self.free_history(2, 1, meter);
         Progress::Done
     }
 
@@ -70,13 +70,14 @@ impl Kv {
         &mut self,
         command: &Command<'_>,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> Result<(), Status> {
         let PlainPut(put) = PlainPut::parse(command.payload).ok_or(Status::Malformed)?;
-        self.authorize_key_write(command.envelope.principal, put.key)?;
+        self.authorize_key_write(command.envelope.principal, put.key, meter)?;
         put.check()?;
-        self.admit_put(&put)?;
+        self.admit_put(&put, meter)?;
         let mut execution = self.begin_execution();
-        self.put(&put, &mut execution, effects);
+        self.put(&put, &mut execution, effects, meter);
         self.commit(&mut execution, effects);
         self.spare_execution = Some(execution);
         Ok(())

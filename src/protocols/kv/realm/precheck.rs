@@ -1,17 +1,15 @@
 //! Answers `Cx::precheck`: runs the permission checks of a command without executing it.
 
-use quorate_api::QueryBudget;
 use quorate_api::core::{self, RequestState};
+use quorate_api::{Meter, Progress};
 use quorate_frames::reply::{self, Status};
 use quorate_tables::{Command, RealmId};
 use rkyv::rancor::Failure;
 
-use super::ops::{self, AuthOp, MaintenanceOp, Write};
-use super::permissions::{LeaseChecks, UserPermissions};
-use super::{Kv, VISITS_PER_TURN, to_status};
-
-/// The cost of verifying a token, in record visits.
-const AUTH_LOOKUP_VISITS: usize = 16;
+use super::auth::ranges::UserPermissions;
+use super::ops::{self, ArchivedWrite, AuthOp, MaintenanceOp, Write};
+use super::permissions::LeaseChecks;
+use super::{Kv, to_status};
 
 /// The result of a precheck.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,12 +51,12 @@ impl Kv {
         &self,
         command: &Command<'_>,
         request: RequestState<'_>,
-        budget: &mut QueryBudget,
+        meter: &Meter,
         out: &mut Vec<u8>,
     ) {
         let mut buffer = Vec::new();
         let result = if command.envelope.realm != RealmId::CORE && command.envelope.session == 0 {
-            self.check_permissions(command, budget, &mut buffer)
+            self.check_permissions(command, meter, &mut buffer)
         } else {
             self.check_session(command, request)
         };
@@ -100,26 +98,24 @@ impl Kv {
     pub(super) fn check_permissions<'a>(
         &self,
         command: &Command<'_>,
-        query_budget: &mut QueryBudget,
+        meter: &Meter,
         buffer: &'a mut Vec<u8>,
     ) -> Result<PrecheckResult<'a>, Status> {
         let user = command.envelope.principal;
         let payload = command.payload;
-        let mut remaining_visits = VISITS_PER_TURN;
-        // If `remaining_visits` runs out, the precheck passes, and the remaining leases are checked
-        // when the command is applied. Only users with write permissions can use up that many
-        // visits.
+        // If the check of a lease needs another turn, the precheck passes, and the command repeats
+        // the check. Only users with write permissions can cause that much work.
         let result = match command.envelope.kind {
             ops::AUTH => {
                 let auth_op = AuthOp::decode(payload).ok_or(Status::Malformed)?;
-                query_budget.spend(AUTH_LOOKUP_VISITS, 0);
+
                 if auth_op.is_public() {
                     let start = reply::begin(buffer);
-                    self.auth.query(auth_op, self.applied_at, buffer)?;
+                    self.auth.query(auth_op, self.applied_at, buffer, meter)?;
                     reply::finish(buffer, start, Status::Ok, 0, self.store.revision);
                     return Ok(PrecheckResult::Reply(buffer));
                 }
-                query_budget.spend(self.auth.users().size_hint().0 / 16, 0);
+
                 self.authorize_auth_op(user, &auth_op)
             }
             _ if !self.auth.is_enabled() => Ok(()),
@@ -131,29 +127,26 @@ impl Kv {
             ops::RENEW => {
                 let lease =
                     payload.try_into().map(u64::from_le_bytes).map_err(|_| Status::Malformed)?;
-                self.authorize_renew(
-                    user,
-                    lease,
-                    &mut LeaseChecks::default(),
-                    &mut remaining_visits,
-                )
-                .map(drop)
+                self.authorize_renew(user, lease, &mut LeaseChecks::default(), meter).map(drop)
             }
             _ if payload.is_empty() => self.auth.permissions(user).map(drop),
-            _ => {
-                let mut write_ops = Write::open(payload).ok_or(Status::Malformed)?.ops.iter();
-                write_ops.try_for_each(|op| {
-                    self.authorize(user, op, &mut LeaseChecks::default(), &mut remaining_visits)
-                        .map(drop)
-                })
-            }
+            _ => self.precheck_ops(user, Write::open(payload).ok_or(Status::Malformed)?, meter),
         };
-        query_budget.spend(VISITS_PER_TURN - remaining_visits, 0);
         result.map(|()| {
             match self.auth.permissions(user).is_ok_and(UserPermissions::can_write_some_key) {
                 true => PrecheckResult::Writer { auth_revision: self.auth.revision() },
                 false => PrecheckResult::Permitted,
             }
         })
+    }
+
+    fn precheck_ops(&self, user: u32, write: &ArchivedWrite, meter: &Meter) -> Result<(), Status> {
+        for op in write.ops.iter() {
+            let progress = self.authorize(user, op, &mut LeaseChecks::default(), meter)?;
+            if progress == Progress::Pending || meter.check().is_err() {
+                break;
+            }
+        }
+        Ok(())
     }
 }

@@ -1,34 +1,31 @@
 //! Determines which evicted leaves of the `KEYS` table a command or query needs, so that they can
 //! be loaded before it runs.
 
-use std::ops::Bound;
-
-use quorate_tables::access::{Cursor, Fallible};
+use quorate_api::{Meter, Rate};
+use quorate_base::work::{RECORDS_PER_TURN, TURN_BUDGET};
+use quorate_tables::access::{Cursor, Fallible, ReadError};
 use quorate_tables::table::{LeafPrefetcher, ScanRange};
 use quorate_tables::{Command, PrefetchSet};
 
-use super::execution::PlanItem;
 use super::guarded_put::GuardedPut;
-use super::lease::attachment_key;
+
 use super::limits::count_records;
 use super::move_state::{MOVE, MoveOp};
 use super::ops::{
     self, ArchivedHistoryQuery, ArchivedOp, ArchivedQuery, ArchivedRange, ArchivedSort,
-    ArchivedStep, Query, TXN_STEPS_MAX, Write, flag,
+    ArchivedStep, Query, Write, flag,
 };
-use super::permissions::LeaseChecks;
-use super::store::{KEYS, LEASE_KEYS};
-use super::tombstones::scan_range;
+use super::store::KEYS;
+use super::tombstones::{Tombstone, scan_range};
 use super::version::Change;
-use super::{DELETES_PER_TURN, Kv, VISITS_PER_TURN, follow, remaining_range};
-
-/// The maximum number of records prefetched for the ranges of one turn. The limit covers a
-/// transaction's compares and its steps.
-const PREFETCH_RECORDS_MAX: usize = 2 * VISITS_PER_TURN + TXN_STEPS_MAX;
+use super::{Kv, SCAN_RECORDS_MAX, STEP_DELETIONS_MAX, follow, remaining_range};
 
 struct Prefetcher<'a> {
     kv: &'a Kv,
     leaves: LeafPrefetcher<'a>,
+    meter: &'a Meter,
+    /// The prefetcher does one slice of work, because the turn cannot do more either.
+    work_end: usize,
     /// The number of records that may still be prefetched for ranges.
     remaining_records: usize,
     /// Whether the requested leaves are certain to be all that is needed. This holds as long as
@@ -37,19 +34,26 @@ struct Prefetcher<'a> {
 }
 
 impl<'a> Prefetcher<'a> {
-    fn new(kv: &'a Kv, prefetch: &'a mut PrefetchSet) -> Prefetcher<'a> {
+    fn new(kv: &'a Kv, prefetch: &'a mut PrefetchSet, meter: &'a Meter) -> Prefetcher<'a> {
         // With authentication enabled, the requested leaves may be incomplete, because a permission
         // check may read the keys of a lease.
         let is_exact = !kv.auth.is_enabled();
         Prefetcher {
             kv,
             leaves: kv.store.tables[KEYS].prefetcher(prefetch),
-            remaining_records: PREFETCH_RECORDS_MAX,
+            meter,
+            work_end: meter.work().saturating_add(TURN_BUDGET),
+            remaining_records: RECORDS_PER_TURN,
             is_exact,
         }
     }
 
+    fn is_full(&self) -> bool {
+        self.leaves.is_full() || self.meter.work() >= self.work_end
+    }
+
     fn add_key(&mut self, key: &[u8]) {
+        self.meter.charge_each(Rate::ITEM, 1);
         self.leaves.add_key(key);
     }
 
@@ -72,16 +76,30 @@ impl<'a> Prefetcher<'a> {
             store.tombstones.split(ScanRange { reverse, ..scan_range((from, end)) })
         {
             match tombstone {
-                Some(tombstone) => {
-                    let granted_records = self.reserve_records(record_count + 1);
-                    let keys =
-                        Vec::from_iter(store.indexed_keys(tombstone, range).take(granted_records));
-                    keys.iter().for_each(|key| self.add_key(key));
-                    self.remaining_records += granted_records - keys.len();
-                }
+                _ if self.is_full() => return,
+                // After an error, the turn reads these leaves itself.
+                Some(tombstone) => _ = self.add_indexed_keys(tombstone, range, record_count + 1),
                 None => self.add_records(range, record_count),
             }
         }
+    }
+
+    fn add_indexed_keys(
+        &mut self,
+        tombstone: &Tombstone,
+        range: ScanRange<'_>,
+        record_count: usize,
+    ) -> Result<(), ReadError> {
+        self.is_exact = false;
+
+        let store = &self.kv.store;
+        let mut keys = store.indexed_keys(tombstone, range, Fallible::retry(self.meter))?;
+        for _ in 0..record_count.min(self.remaining_records) {
+            let Some(key) = keys.try_next()?.filter(|_| !self.is_full()) else { break };
+            self.add_key(&key);
+            self.remaining_records -= 1;
+        }
+        Ok(())
     }
 
     /// Like `add_range`, but includes the records that tombstones cover.
@@ -105,13 +123,14 @@ impl<'a> Prefetcher<'a> {
         // The scan may visit more than `limit` records, because it skips keys that are deleted,
         // filtered out or newer than its revision.
         let deleted_count =
-            count_records(&self.kv.store.deleted_keys, (&range.key, &range.end)) as usize;
+            count_records(&self.kv.store.deleted_keys, (&range.key, &range.end), self.meter)
+                as usize;
         let is_limited =
             limit > 0 && is_sorted_by_key && !range.has_filters() && range.revision == 0;
         let record_count = if is_limited {
-            VISITS_PER_TURN.min(limit + 1 + deleted_count)
+            SCAN_RECORDS_MAX.min(limit + 1 + deleted_count)
         } else {
-            VISITS_PER_TURN
+            SCAN_RECORDS_MAX
         };
         let bounds = remaining_range(&range.key, &range.end, reverse, next_key);
         let revision = range.revision.to_native();
@@ -123,11 +142,12 @@ impl<'a> Prefetcher<'a> {
 
     fn add_step(&mut self, step: &ArchivedStep, next_key: Option<&[u8]>) {
         match step {
+            _ if self.is_full() => {}
             ArchivedStep::Put(put) => self.add_key(&put.key),
             ArchivedStep::Delete(delete) => self.add_range(
                 remaining_range(&delete.key, &delete.end, false, next_key),
                 false,
-                VISITS_PER_TURN,
+                SCAN_RECORDS_MAX,
             ),
             ArchivedStep::Range(range) => self.add_read(range, next_key),
             ArchivedStep::Node(_) => {}
@@ -136,17 +156,14 @@ impl<'a> Prefetcher<'a> {
 
     /// Requests the leaves for up to `max_keys` keys of a lease, starting at the key `from`.
     fn add_lease_keys(&mut self, lease: u64, from: &[u8], max_keys: usize) {
-        let lease_prefix = lease.to_be_bytes();
-        let start_key = attachment_key(lease, from);
-        let kv = self.kv;
-        let entries = kv.store.tables[LEASE_KEYS].ascend(Bound::Included(&start_key));
-        for (key, _) in entries
-            .take_while(|(key, _)| key.starts_with(&lease_prefix))
-            .take(self.reserve_records(max_keys))
-        {
-            let key = &key.to_vec()[lease_prefix.len()..];
-            if !kv.store.is_covered(key) {
-                self.add_key(key);
+        let store = &self.kv.store;
+        let meter = self.meter;
+        for key in store.lease_keys(lease, from, meter).take(self.reserve_records(max_keys)) {
+            if self.is_full() {
+                break;
+            }
+            if !store.is_covered(&key, meter) {
+                self.add_key(&key);
             }
         }
     }
@@ -155,20 +172,23 @@ impl<'a> Prefetcher<'a> {
     /// of the keys that they deleted.
     fn add_compacted_keys(&mut self, change_count: usize) {
         let kv = self.kv;
+        let meter = self.meter;
         if kv.store.history.last_lost_block().is_some() {
             self.is_exact = false;
         } else if kv.is_freeing_history {
             let history = &kv.store.history;
             let first = kv.store.first_unfreed_change;
             // Read at most one evicted block, and none that is known to hold no deletion.
-            let has_deletions =
-                || history.skip_entries(first, 1, |_| true).is_none() && history.cache_entry(first);
+            let has_deletions = || {
+                history.skip_entries(first, 1, |_| true).is_none()
+                    && history.cache_entry(first, meter)
+            };
             let limit = history
                 .evicted_run_len(first)
                 .map_or(usize::MAX, |len| if has_deletions() { len } else { 0 });
             let change_count = self.reserve_records(change_count.min(limit));
             self.add_changed_keys(first, change_count, |change| {
-                change.is_deletion && kv.store.deleted_keys.contains(change.key)
+                change.is_deletion && kv.store.deleted_keys.contains(change.key, meter)
             });
         }
     }
@@ -181,7 +201,7 @@ impl<'a> Prefetcher<'a> {
         is_needed: impl Fn(&Change<'_>) -> bool,
     ) {
         let kv = self.kv;
-        let mut changes = kv.store.changes(first, Fallible::RETRY);
+        let mut changes = kv.store.changes(first, Fallible::retry(self.meter));
         for _ in 0..count {
             match changes.try_next() {
                 Ok(Some((_, change))) if is_needed(&change) => self.add_key(change.key),
@@ -196,31 +216,35 @@ impl<'a> Prefetcher<'a> {
     fn add_events(&mut self, request: &ArchivedHistoryQuery) {
         let store = &self.kv.store;
         let revision = request.revision.to_native();
-        let event = store.find_event(revision, request.sub_revision.to_native(), Fallible::RETRY);
+        let event = store.find_event(
+            revision,
+            request.sub_revision.to_native(),
+            Fallible::retry(self.meter),
+        );
         let Ok((first_change, position)) = event else { return };
 
         if let Some(tombstone) = store.tombstones.get(first_change)
             && let Some((_, from)) = tombstone.resume_point(request, position)
         {
             return self
-                .add_records(ScanRange { from: &from, ..tombstone.range() }, VISITS_PER_TURN);
+                .add_records(ScanRange { from: &from, ..tombstone.range() }, SCAN_RECORDS_MAX);
         }
-        self.add_changed_keys(first_change, VISITS_PER_TURN, |change| {
+        self.add_changed_keys(first_change, SCAN_RECORDS_MAX, |change| {
             ops::in_range(change.key, &request.key, &request.end)
         });
     }
 
     fn add_written_key(&mut self, user: u32, key: Option<&[u8]>) {
-        if let Some(key) = key.filter(|key| self.kv.authorize_key_write(user, key).is_ok()) {
+        if let Some(key) =
+            key.filter(|key| self.kv.authorize_key_write(user, key, self.meter).is_ok())
+        {
             self.add_key(key);
         }
     }
 
     fn add_op(&mut self, user: u32, op: &ArchivedOp, next_key: Option<&[u8]>) {
         // A denied operation reads nothing, so it must not make the log wait for the disk.
-        if self.leaves.is_full()
-            || self.kv.authorize(user, op, &mut LeaseChecks::default(), &mut 1).is_err()
-        {
+        if self.kv.is_denied_at_once(user, op, self.meter) {
             return;
         }
         match op {
@@ -228,10 +252,10 @@ impl<'a> Prefetcher<'a> {
             ArchivedOp::Delete(delete) => self.add_range(
                 remaining_range(&delete.key, &delete.end, false, next_key),
                 false,
-                VISITS_PER_TURN,
+                SCAN_RECORDS_MAX,
             ),
             ArchivedOp::Revoke { lease } => {
-                self.add_lease_keys(lease.to_native(), &[], DELETES_PER_TURN)
+                self.add_lease_keys(lease.to_native(), &[], STEP_DELETIONS_MAX)
             }
             ArchivedOp::Grant(_) => {}
             ArchivedOp::Compact { .. } => self.is_exact = false,
@@ -241,7 +265,7 @@ impl<'a> Prefetcher<'a> {
                         self.add_range(
                             (&compare.key, &compare.end),
                             false,
-                            VISITS_PER_TURN + TXN_STEPS_MAX,
+                            self.kv.page_sizes.compared_records.max(SCAN_RECORDS_MAX),
                         );
                     }
                     node.then
@@ -271,37 +295,34 @@ impl<'a> Prefetcher<'a> {
         let (items, mut next_key) =
             execution.map_or((&[][..], None), |execution| execution.remaining());
         match rest.next() {
-            Some(ArchivedOp::Txn(txn)) if !items.is_empty() => {
-                for item in items {
-                    if let PlanItem::Step { node, is_then, index } = *item
-                        && let Some(node) = txn.nodes.get(node)
-                        && let Some(step) =
-                            (if is_then { &node.then } else { &node.otherwise }).get(index)
-                    {
-                        self.add_step(step, next_key.take());
-                    }
+            Some(op @ ArchivedOp::Txn(_)) if !items.is_empty() => {
+                for step in items.iter().filter_map(|item| item.step(op)) {
+                    self.add_step(step, next_key.take());
                 }
             }
             Some(op) => self.add_op(user, op, next_key),
             None => {}
         }
-        rest.for_each(|op| self.add_op(user, op, None));
+
+        while let Some(op) = rest.next().filter(|_| !self.is_full()) {
+            self.add_op(user, op, None);
+        }
     }
 }
 
 impl Kv {
     /// The number of records that a range query may visit. The number is lower if the records are
     /// large, because all visited records must fit in memory at once.
-    pub(super) fn visit_budget(&self, range: &ArchivedRange) -> usize {
+    pub(super) fn page_records(&self, range: &ArchivedRange) -> usize {
         if range.end.is_empty() || range.sort != ArchivedSort::Key {
-            return VISITS_PER_TURN;
+            return SCAN_RECORDS_MAX;
         }
         let limit = range.limit.to_native() as usize;
         let reverse = range.flags.to_native() & flag::DESCEND != 0;
         let record_count = if limit > 0 && !range.has_filters() {
-            VISITS_PER_TURN.min(limit + 1)
+            SCAN_RECORDS_MAX.min(limit + 1)
         } else {
-            VISITS_PER_TURN
+            SCAN_RECORDS_MAX
         };
         let range = ScanRange {
             from: &range.key,
@@ -310,15 +331,16 @@ impl Kv {
         };
         self.store.tables[KEYS]
             .record_limit(range, record_count)
-            .map_or(VISITS_PER_TURN, |max| max.min(VISITS_PER_TURN))
+            .map_or(SCAN_RECORDS_MAX, |max| max.min(SCAN_RECORDS_MAX))
     }
 
     pub(super) fn prefetch_command(
         &self,
         command: &Command<'_>,
         prefetch: &mut PrefetchSet,
+        meter: &Meter,
     ) -> bool {
-        let mut prefetcher = Prefetcher::new(self, prefetch);
+        let mut prefetcher = Prefetcher::new(self, prefetch, meter);
         let payload = command.payload;
         let user = command.envelope.principal;
         match command.envelope.kind {
@@ -330,24 +352,26 @@ impl Kv {
                 .add_written_key(user, GuardedPut::parse(payload).map(|update| update.put.key)),
             ops::EXPIRE => {
                 if let Some(lease) = payload.first_chunk() {
-                    prefetcher.add_lease_keys(u64::from_le_bytes(*lease), &[], DELETES_PER_TURN);
+                    prefetcher.add_lease_keys(u64::from_le_bytes(*lease), &[], STEP_DELETIONS_MAX);
                 }
             }
             ops::COMPACT_STEP => match self.store.compacted_tombstone() {
                 Some(tombstone) => {
                     prefetcher.add_records(tombstone.range(), self.cleanup_records())
                 }
-                None => prefetcher.add_compacted_keys(2 * VISITS_PER_TURN),
+                None => prefetcher.add_compacted_keys(2 * SCAN_RECORDS_MAX),
             },
             MOVE => {
                 match MoveOp::decode(payload).map(|(_, op)| op) {
                     Some(MoveOp::Load { changes } | MoveOp::Follow { changes, .. }) => {
                         let changes = follow::parse_changes(&changes).unwrap_or_default();
-                        changes.iter().for_each(|change| prefetcher.add_key(change.record.key));
+                        let done_count = self.execution.as_ref().map_or(0, |done| done.op_index);
+                        for change in changes.iter().skip(done_count).take(RECORDS_PER_TURN) {
+                            prefetcher.add_key(change.record.key);
+                        }
                     }
-                    Some(MoveOp::Clear) => {
-                        prefetcher.add_records(scan_range((&[0], &[0])), DELETES_PER_TURN)
-                    }
+                    Some(MoveOp::Clear) => prefetcher
+                        .add_records(scan_range((&[0], &[0])), follow::CLEARED_RECORDS_MAX),
                     _ => {}
                 }
                 return false;
@@ -355,21 +379,26 @@ impl Kv {
             _ => return prefetcher.is_exact,
         }
         prefetcher.add_compacted_keys(2); // Every write also frees some compacted history.
-        prefetcher.is_exact && !prefetcher.leaves.is_full()
+        prefetcher.is_exact && !prefetcher.is_full()
     }
 
     /// Adds the leaves that a query needs to `prefetch`. Returns true if the query reads a single
     /// key.
-    pub(super) fn prefetch_query(&self, query: &[u8], prefetch: &mut PrefetchSet) -> bool {
-        let mut prefetcher = Prefetcher::new(self, prefetch);
+    pub(super) fn prefetch_query(
+        &self,
+        query: &[u8],
+        prefetch: &mut PrefetchSet,
+        meter: &Meter,
+    ) -> bool {
+        let mut prefetcher = Prefetcher::new(self, prefetch, meter);
         match Query::open(ops::strip_view_prefix(query).unwrap_or(query)) {
             Some(ArchivedQuery::Range(range)) => {
-                prefetcher.remaining_records = self.visit_budget(range);
+                prefetcher.remaining_records = self.page_records(range);
                 prefetcher.add_read(range, None);
                 return range.end.is_empty() && ops::strip_view_prefix(query).is_none();
             }
             Some(ArchivedQuery::Lease { lease, keys: true, from }) => {
-                prefetcher.add_lease_keys(lease.to_native(), from, VISITS_PER_TURN)
+                prefetcher.add_lease_keys(lease.to_native(), from, SCAN_RECORDS_MAX)
             }
             // A history query also reads `KEYS`, because the newest version of each key is stored
             // there.

@@ -1,14 +1,16 @@
 //! Executes queries. Each query visits a bounded number of records.
 
-use std::ops::Bound;
+use std::ops::{Bound, ControlFlow};
 
+use quorate_api::{Meter, Rate};
 use quorate_frames::reply::{self, Status};
-use quorate_tables::access::{Access, Fallible, ReadError};
+use quorate_tables::access::{Access, Cursor, Fallible, ReadError};
 
 use super::Kv;
 use super::maintenance::{Maintenance, write_alarms};
 use super::ops::{ArchivedQuery, ArchivedRange, ArchivedSort, Query, Record, flag, reply_flag};
-use super::store::{LEASE_KEYS, LEASES, ResumeKey, Store};
+use super::scan_limit::ScanLimit;
+use super::store::{LEASES, ResumeKey, Store};
 use super::version::Version;
 
 /// A reply is truncated after the record that brings it to this size.
@@ -41,6 +43,20 @@ pub fn continuation_key(key: &[u8], reverse: bool) -> Vec<u8> {
     if reverse { [key, &[0]].concat() } else { key.to_vec() }
 }
 
+/// Whether a range is scanned in descending order.
+pub(super) fn is_reversed(range: &ArchivedRange) -> bool {
+    range.sort == ArchivedSort::Key && range.flags.to_native() & flag::DESCEND != 0
+}
+
+/// Why a reply takes no further record.
+enum Stop {
+    Complete,
+    /// The reply has reached its maximum size. The client continues at this key.
+    Full(Vec<u8>),
+    /// The keys from this one on are only counted.
+    CountFrom(Vec<u8>),
+}
+
 /// Builds the reply to a range read. A query does this in one turn, and a step of a transaction may
 /// take several turns.
 #[derive(Clone, Default)]
@@ -52,9 +68,8 @@ pub(super) struct RangeBuilder {
     count: u64,
     record_count: u32,
     has_more: bool,
-    /// The number of record visits that the scan may not use. They remain available for counting
-    /// keys after the scan.
-    reserved_visits: usize,
+    /// Set once the reply has all its records, if the remaining keys must be counted by a scan.
+    is_counting: bool,
 }
 
 impl RangeBuilder {
@@ -64,8 +79,8 @@ impl RangeBuilder {
         RangeBuilder { start, len_limit: start + RESPONSE_BYTES_MAX, ..RangeBuilder::default() }
     }
 
-    /// Adds the records that one turn can visit, starting at the continuation key `from`. Returns
-    /// the next continuation key, and whether the reply is full.
+    /// Runs one step, starting at the continuation key `from`. Returns the next continuation key,
+    /// and whether the reply is full.
     #[expect(clippy::too_many_arguments, reason = "the parts of a turn are borrowed separately")]
     pub fn scan_step<A: Access>(
         &mut self,
@@ -73,71 +88,102 @@ impl RangeBuilder {
         request: &ArchivedRange,
         from: Option<&[u8]>,
         revision: u64,
-        visits: &mut usize,
+        scan_limit: &mut ScanLimit,
         out: &mut Vec<u8>,
         access: A,
     ) -> Result<(ResumeKey, bool), A::Error> {
+        let reverse = is_reversed(request);
+        let mut range = remaining_range(&request.key, &request.end, reverse, from);
+
+        let count_from;
+        if !self.is_counting {
+            let mut stop = None;
+            let next_key = store.scan_directed(
+                range,
+                reverse,
+                revision,
+                scan_limit,
+                access,
+                |key, version| {
+                    let visit = self.add(request, key, version, out);
+                    stop = visit.break_value();
+                    stop.is_none()
+                },
+            )?;
+            count_from = match stop {
+                None | Some(Stop::Complete) => return Ok((next_key, false)),
+                Some(Stop::Full(key)) => return Ok((Some(key), true)),
+                Some(Stop::CountFrom(key)) => key,
+            };
+
+            range = remaining_range(range.0, range.1, reverse, Some(&count_from));
+            if let Some(count) = store.count_by_rank(range, revision, scan_limit, access)? {
+                self.count += count;
+                return Ok((None, false));
+            }
+            self.is_counting = true;
+            scan_limit.renew(access.meter());
+        }
+
+        let (count, next_key) =
+            store.count_by_scan(range, reverse, revision, scan_limit, access)?;
+        self.count += count;
+        Ok((next_key, false))
+    }
+
+    /// Counts a key, and adds its record if the reply should have it.
+    #[inline]
+    fn add(
+        &mut self,
+        request: &ArchivedRange,
+        key: &[u8],
+        version: Version<'_>,
+        out: &mut Vec<u8>,
+    ) -> ControlFlow<Stop> {
+        if !matches_filters(request, &version) {
+            self.count += 1;
+            return ControlFlow::Continue(());
+        }
+
         let flags = request.flags.to_native();
         let limit = request.limit.to_native();
-        let is_sorted_by_key = request.sort == ArchivedSort::Key;
-        let reverse = is_sorted_by_key && flags & flag::DESCEND != 0;
-        let expected_records = if limit > 0 { limit } else { DEFAULT_PAGE_RECORDS };
-        let needs_count = flags & (flag::COUNT | flag::COUNT_ONLY) != 0;
-        // `full_at_key` is the key at which the reply became full. `count_from` is the key from
-        // which on keys are only counted.
-        let mut full_at_key = None;
-        let mut count_from = None;
-        let reserved_visits = self.reserved_visits;
-        let visit = |key: &[u8], version: Version<'_>| {
-            if !matches_filters(request, &version) {
-                self.count += 1;
-                return true;
-            }
-            let is_over_limit = is_sorted_by_key && limit > 0 && self.record_count == limit;
-            if is_over_limit && !needs_count {
-                self.has_more = true;
-                return false;
-            }
-            if (is_over_limit || flags & flag::COUNT_ONLY != 0) && !request.has_filters() {
-                self.has_more |= is_over_limit;
-                count_from = Some(continuation_key(key, reverse));
-                return false;
-            }
-            if !is_over_limit && out.len() >= self.len_limit {
-                full_at_key = Some(continuation_key(key, reverse));
-                return false;
-            }
-            self.count += 1;
-            self.has_more |= is_over_limit;
-            if !is_over_limit && flags & flag::COUNT_ONLY == 0 {
-                // Sorting by value needs the values. `sort` removes them afterwards.
-                let with_value =
-                    flags & flag::KEYS_ONLY == 0 || request.sort == ArchivedSort::Value;
-                version.write_record(key, with_value, 0, out);
-                self.record_count += 1;
-                if self.record_count == SAMPLE_RECORDS {
-                    let record_bytes = (out.len() - self.start) / SAMPLE_RECORDS as usize;
-                    let remaining_records =
-                        expected_records.saturating_sub(SAMPLE_RECORDS) as usize;
-                    out.reserve((record_bytes * remaining_records).min(RESPONSE_BYTES_MAX));
-                }
-            }
-            true
-        };
-        let range = remaining_range(request.key.as_slice(), request.end.as_slice(), reverse, from);
-        *visits -= reserved_visits;
-        let result = store.scan_directed(range, reverse, revision, visits, access, visit);
-        *visits += reserved_visits;
-        let mut next_key = result?;
+        let is_over_limit =
+            request.sort == ArchivedSort::Key && limit > 0 && self.record_count == limit;
+        let is_counted_only = is_over_limit || flags & flag::COUNT_ONLY != 0;
+        self.has_more |= is_over_limit;
 
-        if let Some(count_from) = count_from {
-            let range = remaining_range(range.0, range.1, reverse, Some(&count_from));
-            let (count, resume_key) = store.count(range, reverse, revision, visits, access)?;
-            self.count += count;
-            next_key = resume_key;
+        if is_over_limit && flags & (flag::COUNT | flag::COUNT_ONLY) == 0 {
+            return ControlFlow::Break(Stop::Complete);
         }
-        let is_truncated = full_at_key.is_some();
-        Ok((full_at_key.or(next_key), is_truncated))
+        if is_counted_only && !request.has_filters() {
+            return ControlFlow::Break(Stop::CountFrom(continuation_key(
+                key,
+                is_reversed(request),
+            )));
+        }
+        if !is_over_limit && out.len() >= self.len_limit {
+            return ControlFlow::Break(Stop::Full(continuation_key(key, is_reversed(request))));
+        }
+
+        self.count += 1;
+        if !is_counted_only {
+            // Sorting by value needs the values. `sort` removes them afterwards.
+            let with_value = flags & flag::KEYS_ONLY == 0 || request.sort == ArchivedSort::Value;
+            version.write_record(key, with_value, 0, out);
+            self.record_count += 1;
+            if self.record_count == SAMPLE_RECORDS {
+                self.reserve(limit, out);
+            }
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Reserves memory for the records that are expected after the sample.
+    fn reserve(&self, limit: u32, out: &mut Vec<u8>) {
+        let expected_records = if limit > 0 { limit } else { DEFAULT_PAGE_RECORDS };
+        let remaining_records = expected_records.saturating_sub(SAMPLE_RECORDS) as usize;
+        let record_bytes = (out.len() - self.start) / SAMPLE_RECORDS as usize;
+        out.reserve((record_bytes * remaining_records).min(RESPONSE_BYTES_MAX));
     }
 
     /// Sorts the records if requested, appends the continuation key and fills in the header.
@@ -147,8 +193,11 @@ impl RangeBuilder {
         next_key: ResumeKey,
         revision: u64,
         out: &mut Vec<u8>,
+        meter: &Meter,
     ) {
         if request.sort != ArchivedSort::Key {
+            meter.charge_each(Rate::RECORD, self.record_count as usize);
+            meter.charge_each(Rate::TRANSFER, out.len() - self.start);
             self.sort(request, out);
         }
         let flags = u16::from(self.has_more) * reply_flag::MORE
@@ -200,6 +249,26 @@ fn matches_filters(request: &ArchivedRange, version: &Version<'_>) -> bool {
         )
 }
 
+impl Store {
+    /// Writes the reply to a range query, which visits at most `max_records` records.
+    #[inline]
+    pub(super) fn write_range_page(
+        &self,
+        request: &ArchivedRange,
+        revision: u64,
+        max_records: usize,
+        out: &mut Vec<u8>,
+        access: Fallible<'_>,
+    ) -> Result<(), ReadError> {
+        let mut limit = ScanLimit::new(max_records, access.meter());
+        let mut builder = RangeBuilder::begin(out);
+        let (next_key, _) =
+            builder.scan_step(self, request, None, revision, &mut limit, out, access)?;
+        builder.finish(request, next_key, self.revision, out, access.meter());
+        Ok(())
+    }
+}
+
 impl Kv {
     /// Checks that the requested revision is readable, and returns the revision to read at. 0
     /// stands for the current revision.
@@ -213,27 +282,25 @@ impl Kv {
         }
     }
 
-    /// Executes a query and subtracts the visited records from `visits`.
+    /// Executes a query, without a check of permissions.
     pub(super) fn execute_query(
         &self,
         query: &[u8],
-        visits: &mut usize,
+
         out: &mut Vec<u8>,
-        access: Fallible,
+        access: Fallible<'_>,
     ) -> Result<(), ReadError> {
         match Query::open(query) {
             None => self.write_failure(Status::Malformed, out),
-            Some(ArchivedQuery::Range(request)) => {
-                self.query_range(request, visits, out, access)?
-            }
+            Some(ArchivedQuery::Range(request)) => self.query_range(request, out, access)?,
             Some(ArchivedQuery::HistoryQuery(request)) => {
-                self.query_history(request, visits, out, access)?
+                self.query_history(request, out, access)?
             }
             Some(ArchivedQuery::Lease { lease, keys, from }) => {
-                self.query_lease(lease.to_native(), *keys, from, visits, out, access)?
+                self.query_lease(lease.to_native(), *keys, from, out, access)?
             }
             Some(ArchivedQuery::Leases { after }) => {
-                self.query_leases(after.to_native(), visits, out)
+                self.query_leases(after.to_native(), out, access)?
             }
             Some(ArchivedQuery::Totals) => self.query_totals(out),
         }
@@ -247,17 +314,14 @@ impl Kv {
     fn query_range(
         &self,
         request: &ArchivedRange,
-        visits: &mut usize,
+
         out: &mut Vec<u8>,
-        access: Fallible,
+        access: Fallible<'_>,
     ) -> Result<(), ReadError> {
         match request.check().and_then(|()| self.resolve_revision(request.revision.to_native())) {
             Ok(revision) => {
-                let mut builder = RangeBuilder::begin(out);
-                builder.reserved_visits = visits.saturating_sub(self.visit_budget(request));
-                let (next_key, _) =
-                    builder.scan_step(&self.store, request, None, revision, visits, out, access)?;
-                builder.finish(request, next_key, self.store.revision, out);
+                let max_records = self.page_records(request).min(self.page_sizes.query_records);
+                self.store.write_range_page(request, revision, max_records, out, access)?;
             }
             Err(status) => self.write_failure(status, out),
         }
@@ -269,11 +333,11 @@ impl Kv {
         id: u64,
         with_keys: bool,
         from: &[u8],
-        visits: &mut usize,
+
         out: &mut Vec<u8>,
-        access: Fallible,
+        access: Fallible<'_>,
     ) -> Result<(), ReadError> {
-        let Some(ttl_s) = self.lease_ttl(id) else {
+        let Some(ttl_s) = self.lease_ttl(id, access.meter()) else {
             self.write_failure(Status::LeaseNotFound, out);
             return Ok(());
         };
@@ -289,26 +353,7 @@ impl Kv {
             // An unfinished command may be changing the lease's keys, so make the client retry.
             next_key = if from.is_empty() { vec![0] } else { from.to_vec() };
         } else if with_keys {
-            let start_key = super::lease::attachment_key(id, from);
-            let mut key = Vec::new();
-            let attachments = self.store.tables[LEASE_KEYS].ascend(Bound::Included(&start_key));
-            for (stored_key, _) in
-                attachments.take_while(|(stored_key, _)| stored_key.starts_with(&id.to_be_bytes()))
-            {
-                stored_key.copy_to(&mut key);
-                if *visits == 0 || count > 0 && self.store.should_pause() {
-                    next_key = key[8..].to_vec();
-                    break;
-                }
-                *visits -= 1;
-                if !self.store.is_covered(&key[8..])
-                    && let Some(version) =
-                        self.store.get_at(&key[8..], self.store.revision, access)?
-                {
-                    version.write_record(&key[8..], false, 0, out);
-                    count += 1;
-                }
-            }
+            (count, next_key) = self.write_lease_keys(id, from, out, access)?;
         }
         let body_offset = start + reply::HEADER_BYTES;
         out[body_offset + 24..body_offset + 28].copy_from_slice(&count.to_le_bytes());
@@ -320,24 +365,57 @@ impl Kv {
         Ok(())
     }
 
-    fn query_leases(&self, after: u64, visits: &mut usize, out: &mut Vec<u8>) {
+    /// Appends a page of a lease's keys. Returns their number, and the first key of the next page,
+    /// which is empty after the last page.
+    fn write_lease_keys(
+        &self,
+        lease: u64,
+        from: &[u8],
+        out: &mut Vec<u8>,
+        access: Fallible<'_>,
+    ) -> Result<(u32, Vec<u8>), ReadError> {
+        let meter = access.meter();
+        let len_limit = out.len() + RESPONSE_BYTES_MAX;
+        let mut limit = ScanLimit::new(self.page_sizes.query_records, meter);
+        let mut count = 0;
+
+        for key in self.store.lease_keys(lease, from, meter) {
+            if self.store.is_at_limit(&limit, meter) || out.len() >= len_limit {
+                return Ok((count, key));
+            }
+
+            limit.on_record(0);
+            if !self.store.is_covered(&key, meter)
+                && let Some(version) = self.store.get_at(&key, self.store.revision, access)?
+            {
+                version.write_record(&key, false, 0, out);
+                count += 1;
+            }
+        }
+        Ok((count, Vec::new()))
+    }
+
+    fn query_leases(
+        &self,
+        after: u64,
+        out: &mut Vec<u8>,
+        access: Fallible<'_>,
+    ) -> Result<(), ReadError> {
         let table = &self.store.tables[LEASES];
         let start = reply::begin(out);
         out.extend_from_slice(&table.len().to_le_bytes());
-        let mut is_partial = false;
-        for (key, _) in table.ascend(Bound::Excluded(&after.to_be_bytes())) {
-            if *visits == 0 {
-                is_partial = true;
-                break;
-            }
-            *visits -= 1;
-            let mut id = [0; 8];
+
+        let mut leases = table.ascend(Bound::Excluded(&after.to_be_bytes()), access)?;
+        for _ in 0..self.page_sizes.query_records {
+            let Some((key, _)) = leases.try_next()? else { break };
+            // The table has the id in big-endian order.
             let (head, tail) = key.parts();
-            id.iter_mut().zip(head.iter().chain(tail)).for_each(|(dst, src)| *dst = *src);
-            out.extend_from_slice(&u64::from_be_bytes(id).to_le_bytes());
+            out.extend(head.iter().chain(tail).rev());
         }
-        let flags = u16::from(is_partial) * reply_flag::PARTIAL;
+
+        let flags = u16::from(leases.try_next()?.is_some()) * reply_flag::PARTIAL;
         reply::finish(out, start, Status::Ok, flags, self.store.revision);
+        Ok(())
     }
 
     fn query_totals(&self, out: &mut Vec<u8>) {

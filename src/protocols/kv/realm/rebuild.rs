@@ -2,13 +2,15 @@
 
 use std::ops::Bound;
 
+use quorate_api::Meter;
 use quorate_tables::Table;
+use quorate_tables::access::AlwaysOk;
 
 use super::auth::Auth;
 use super::auto_compaction::AutoCompactor;
 use super::lease::{LeaseRecord, ttl_nanos};
 use super::maintenance::Maintenance;
-use super::move_state::MoveState;
+use super::move_state::{Comparison, MoveState};
 use super::store::{KEYS, LEASES, META};
 use super::tombstones::Tombstones;
 use super::{Kv, LeaderState};
@@ -29,28 +31,30 @@ impl Kv {
             LeaderState { proposed_compaction: 0, pending_compact_steps: 0, ..old_kv.leader };
     }
 
-    pub(super) fn derive_state(&mut self) -> LoadResult {
-        let Some(record) = self.store.tables[META].get(b"m").map(<[u8]>::to_vec) else {
+    pub(super) fn derive_state(&mut self, meter: &Meter) -> LoadResult {
+        let Some(record) = self.store.tables[META].get(b"m", meter).map(<[u8]>::to_vec) else {
             let is_empty =
                 self.store.tables.iter().all(Table::is_empty) && self.store.history.is_empty();
             return if is_empty { Ok(()) } else { Err("its counters are missing") };
         };
         let (counters, []) = record.as_chunks() else { return Err("its counters' size") };
 
-        self.load_settings()?;
+        self.load_settings(meter)?;
         self.load_counters(counters)?;
-        self.load_deletions()?;
+        self.load_deletions(meter)?;
         if self.store.revision < self.store.compact_revision {
             return Err("its revision is below the compacted one");
         }
-        self.start_lease_timers()
+        self.start_lease_timers(meter)
     }
 
-    fn load_settings(&mut self) -> LoadResult {
+    fn load_settings(&mut self, meter: &Meter) -> LoadResult {
+        let access = self.store.required(meter);
         let meta = &self.store.tables[META];
-        self.auth = Auth::rebuild(meta).ok_or("users and roles")?.into();
-        self.maintenance = Maintenance::rebuild(meta).ok_or("the alarms and the quota")?;
-        self.move_state = MoveState::rebuild(meta).ok_or("the record of a move")?;
+        self.auth = Auth::rebuild(meta, access).ok_or("users and roles")?.into();
+        self.maintenance = Maintenance::rebuild(meta, meter).ok_or("the alarms and the quota")?;
+        self.move_state = MoveState::rebuild(meta, meter).ok_or("the record of a move")?;
+        self.comparison = Comparison::rebuild(meta, meter);
         self.auto_compactor = AutoCompactor::new(self.maintenance.policy.retention);
         Ok(())
     }
@@ -87,10 +91,12 @@ impl Kv {
     }
 
     /// Finds the deleted keys and the range tombstones, and checks their counts.
-    fn load_deletions(&mut self) -> LoadResult {
+    fn load_deletions(&mut self, meter: &Meter) -> LoadResult {
         let store = &mut self.store;
-        store.rebuild_deleted_keys();
-        store.tombstones = Tombstones::load(&store.tables[META]).ok_or("its range tombstones")?;
+        store.rebuild_deleted_keys(meter);
+        let access = store.required(meter);
+        store.tombstones =
+            Tombstones::load(&store.tables[META], access).ok_or("its range tombstones")?;
 
         let uncovered_count = store.deleted_keys.len() + store.live_keys;
         let covered_max = store.tombstones.iter().map(|tombstone| tombstone.key_count).sum();
@@ -100,8 +106,9 @@ impl Kv {
         }
     }
 
-    fn start_lease_timers(&mut self) -> LoadResult {
-        for (key, value) in self.store.tables[LEASES].ascend(Bound::Unbounded) {
+    fn start_lease_timers(&mut self, meter: &Meter) -> LoadResult {
+        let access = self.store.required(meter);
+        for (key, value) in self.store.tables[LEASES].ascend(Bound::Unbounded, access).always_ok() {
             let lease = key.to_vec().try_into().map(u64::from_be_bytes);
             let (Ok(lease), Some(record)) = (lease, LeaseRecord::decode(value)) else {
                 return Err("a lease's record");

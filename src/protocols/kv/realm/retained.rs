@@ -11,8 +11,9 @@ use std::collections::VecDeque;
 use quorate_base::Nanos;
 use quorate_tables::access::ReadError;
 
+use super::Kv;
 use super::store::Store;
-use super::{Kv, ReadView};
+use super::version::entry_revision;
 
 /// A node assumes that watches read the history for this long after they had to start. It also
 /// keeps an unused view for this long.
@@ -20,13 +21,13 @@ const RETENTION: Nanos = Nanos(5_000_000_000);
 const VIEWS_MAX: usize = 16;
 
 struct RetainedView {
-    view: ReadView,
+    view: Store,
     /// The oldest revision whose events the view can serve.
     first_revision: u64,
     /// The local time at which to release the view. A read resets it to `None`, and
     /// `release_history` then sets it again.
     release_at: Cell<Option<Nanos>>,
-    /// Set once a read has failed. The view then serves no more watches.
+    /// Set once a read has met a damaged page. The view then serves no more watches.
     has_failed: Cell<bool>,
 }
 
@@ -48,7 +49,7 @@ impl RetainedHistory {
         read: impl FnOnce(&Store) -> Result<(), ReadError>,
     ) -> Option<Result<(), ReadError>> {
         let includes_revision = |retained: &&RetainedView| {
-            (retained.first_revision..=retained.view.revision()).contains(&revision)
+            (retained.first_revision..=retained.view.revision).contains(&revision)
         };
         let retained = self.views.iter().rfind(includes_revision)?;
 
@@ -56,7 +57,10 @@ impl RetainedHistory {
         if retained.has_failed.get() {
             return None;
         }
-        Some(retained.view.with_store(read).inspect_err(|_| retained.has_failed.set(true)))
+
+        let result = retained.view.run_step(read);
+        retained.has_failed.set(matches!(result, Err(ReadError::Repairing | ReadError::Lost(_))));
+        Some(result)
     }
 }
 
@@ -78,7 +82,7 @@ impl Kv {
         let is_needed =
             self.latest_time < self.retained.needed_until.get() && first_revision < revision;
         let is_retained =
-            self.retained.views.back().is_some_and(|newest| newest.view.revision() + 1 >= revision);
+            self.retained.views.back().is_some_and(|newest| newest.view.revision + 1 >= revision);
         if !is_valid || !is_needed || is_retained {
             return;
         }
@@ -86,7 +90,9 @@ impl Kv {
         if self.retained.views.len() == VIEWS_MAX {
             self.retained.views.pop_front();
         }
-        let view = ReadView::for_watches(&self.store, first_revision);
+        let mut view = self.store.view_of_keys();
+        view.history =
+            self.store.history.view_with_links(|body| entry_revision(body) < first_revision);
         self.retained.views.push_back(RetainedView {
             view,
             first_revision,

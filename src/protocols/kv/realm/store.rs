@@ -7,12 +7,15 @@
 
 use std::sync::Arc;
 
+use quorate_api::Meter;
+use quorate_base::work::TURN_BUDGET;
 use quorate_frames::reply::Status;
 use quorate_tables::access::{Access, AlwaysOk, Cursor, Required, cursor_from_fn};
 use quorate_tables::table::{KeyValue, ScanRange};
 use quorate_tables::{History, Paged, Table, TableKey};
 
 use super::ops::in_range;
+use super::scan_limit::ScanLimit;
 use super::tombstones::{Tombstone, Tombstones, records_in, scan_range};
 use super::version::{
     CHANGE_NUMBER_BYTES, Change, HAS_SUB_REVISION, Version, append_change, append_recreation,
@@ -34,9 +37,14 @@ pub(super) fn table_key(key: &[u8]) -> TableKey<'_> {
 /// If more keys than this were created or deleted since a revision, a count at that revision falls
 /// back to a scan.
 const COUNT_CHANGES_MAX: usize = 4_096;
-/// When keys are counted, examining this many creations and deletions in the history costs as much
-/// as one record visit.
-const COUNT_CHANGES_PER_VISIT: usize = 8;
+/// A query also falls back to a scan if these changes take more work than this.
+const COUNT_WORK_MAX: usize = 4 * TURN_BUDGET;
+/// A command with a phase does so if all changes since the revision are larger than this.
+const COUNT_BYTES_MAX: u64 = 2 << 20;
+
+/// What a phase counts for a record that a scan finds in the history. The block of such a record
+/// may have to be read from the disk.
+const HISTORY_READ_BYTES: usize = 64 << 10;
 
 /// A read at this revision sees the newest version, even one that an unfinished command has
 /// written.
@@ -47,7 +55,7 @@ pub struct Store {
     /// - `KEYS` maps a key to its change number (u64) and its `Version`. Version number 0 marks a
     ///   deletion that is not yet compacted.
     /// - `LEASES` maps a lease (u64 BE) to its `LeaseRecord`.
-    /// - `LEASE_KEYS` has keys that consist of a lease (u64 BE) and a key, with empty values.
+    /// - `LEASE_KEYS` lists the keys of each lease; see `attachments`.
     /// - `META` holds the realm's counters, settings, users, roles and range tombstones.
     pub tables: [Table; TABLE_COUNT],
     /// One entry for each `Change`, linked to the previous change of the same key.
@@ -71,9 +79,6 @@ pub struct Store {
     /// The total size of the history entries that have not been freed.
     pub change_bytes: u64,
     record_buf: Vec<u8>,
-    /// The number of bytes that recent writes have copied. `Kv::take_copy_cost` converts it to
-    /// record visits and resets it.
-    pub copied_bytes: usize,
     pub activity: super::activity::Activity,
 }
 
@@ -97,7 +102,7 @@ struct ChainedVersion<'a> {
 /// The revision and sub-revision of a change.
 pub type Revision = (u64, u32);
 
-/// The key at which to resume a scan that has used up its visit budget.
+/// The key at which to resume a scan that has reached its limit.
 pub type ResumeKey = Option<Vec<u8>>;
 
 /// The revision at which a scan reads.
@@ -117,6 +122,14 @@ impl ReadPoint {
     fn includes(&self, revision: u64, change: u64) -> bool {
         self.first_later_change.map_or(revision <= self.revision, |limit| change < limit)
     }
+
+    /// What a phase counts for reading this record of `KEYS`.
+    #[inline]
+    fn logical_bytes(&self, key: &[u8], record: &[u8]) -> usize {
+        let (change, version) = split_record(record);
+        let needs_history = !self.includes(version.mod_revision(), change);
+        key.len() + record.len() + usize::from(needs_history) * HISTORY_READ_BYTES
+    }
 }
 
 impl Store {
@@ -126,8 +139,8 @@ impl Store {
 
     /// The access with which a command reads the keys and the history.
     #[inline]
-    pub fn required(&mut self) -> Required {
-        self.tables[KEYS].required()
+    pub fn required<'m>(&mut self, meter: &'m Meter) -> Required<'m> {
+        self.tables[KEYS].required(meter)
     }
 
     /// A copy-on-write view of the current state.
@@ -143,7 +156,7 @@ impl Store {
             deleted_keys: self.deleted_keys.view(),
             tombstones: self.tombstones.clone(),
             record_buf: Vec::new(),
-            copied_bytes: 0,
+
             ..*self
         }
     }
@@ -178,18 +191,17 @@ impl Store {
         access: A,
     ) -> Result<Option<Version<'_>>, A::Error> {
         let Some(record) = self.tables[KEYS].get(key, access)? else { return Ok(None) };
-        self.version_at(key, record, &mut ReadPoint::at(revision), &mut 0, access)
+        self.version_at(key, record, &mut ReadPoint::at(revision), access)
     }
 
-    /// Like `get_at`, but starts from a record of the `KEYS` table. Adds the number of skipped
-    /// versions to `steps`.
+    /// Like `get_at`, but starts from a record of the `KEYS` table.
     #[inline]
     fn version_at<'a, A: Access>(
         &'a self,
         key: &[u8],
         record: &'a [u8],
         point: &mut ReadPoint,
-        steps: &mut usize,
+
         access: A,
     ) -> Result<Option<Version<'a>>, A::Error> {
         let (change, version) = split_record(record);
@@ -211,7 +223,8 @@ impl Store {
         };
         point.first_later_change = Some(limit);
 
-        let next_change = self.change(self.history.walk_back(change, limit, steps), access)?;
+        let next_number = self.history.walk_back(change, limit, access.meter());
+        let next_change = self.change(next_number, access)?;
         Ok(next_change.and_then(|next| {
             next.superseded().filter(|_| next.deleted_by.is_none_or(|tombstone| tombstone >= limit))
         }))
@@ -227,6 +240,7 @@ impl Store {
         value: &[u8],
         lease: u64,
         metadata: Option<(u64, u64)>,
+        meter: &Meter,
     ) -> Option<PreviousRef> {
         let change = self.history.end();
         let history = &mut self.history;
@@ -236,7 +250,7 @@ impl Store {
         let mut old_size_bytes = 0;
         let mut entry_bytes = 0;
         let mut was_deleted = false;
-        self.tables[KEYS].put_with(table_key(key), &mut self.record_buf, |old, record| {
+        self.tables[KEYS].put_with(table_key(key), &mut self.record_buf, meter, |old, record| {
             let stored = old.map(split_record).filter(|(_, version)| version.is_live());
             let tombstone = stored.and_then(|(change, _)| tombstones.covering(key, change));
             let old_version = stored.map(|(_, version)| version).filter(|_| tombstone.is_none());
@@ -267,20 +281,20 @@ impl Store {
             entry_bytes = match tombstone.zip(old) {
                 Some((tombstone, old)) => {
                     covered_lease = split_record(old).1.lease();
-                    append_recreation(history, revision, key, tombstone.change, old)
+                    append_recreation(history, revision, key, tombstone.change, old, meter)
                 }
-                None => append_change(history, revision, key, false, old),
+                None => append_change(history, revision, key, false, old, meter),
             };
         });
         if previous.is_none() && !self.tombstones.is_empty() {
-            self.detach(key, covered_lease);
-            self.index_key(key, true);
+            self.detach(key, covered_lease, meter);
+            self.index_key(key, true, meter);
         }
         if was_deleted {
-            self.deleted_keys.remove(key);
+            self.deleted_keys.remove(key, meter);
         }
         self.change_bytes += entry_bytes;
-        self.copied_bytes += entry_bytes as usize + self.record_buf.len();
+
         self.live_keys += u64::from(previous.is_none());
         self.activity.puts += 1;
         self.activity.put_bytes += (key.len() + value.len()) as u64;
@@ -291,23 +305,24 @@ impl Store {
 
     /// Marks a key as deleted and returns the previous version. Does nothing if the key does not
     /// exist.
-    pub fn delete(&mut self, revision: u64, key: &[u8]) -> Option<PreviousRef> {
-        let access = self.required();
+    pub fn delete(&mut self, revision: u64, key: &[u8], meter: &Meter) -> Option<PreviousRef> {
+        let access = self.required(meter);
         let record = self.tables[KEYS].get(key, access).always_ok()?;
         let version = self.current_version(key, record)?;
         let previous = PreviousRef { lease: version.lease(), change: self.history.end() };
         self.live_keys -= 1;
         self.activity.deletions += 1;
         self.live_bytes -= (key.len() + record.len()) as u64;
-        let entry_bytes = append_change(&mut self.history, revision, key, true, Some(record));
+        let entry_bytes =
+            append_change(&mut self.history, revision, key, true, Some(record), meter);
         self.change_bytes += entry_bytes;
-        self.copied_bytes += entry_bytes as usize;
+
         self.record_buf.clear();
         self.record_buf.extend_from_slice(&previous.change.to_le_bytes());
         self.record_buf.extend_from_slice(&version_header(revision, 0, 0, 0));
-        self.tables[KEYS].put(table_key(key), &self.record_buf);
-        self.deleted_keys.put(table_key(key), &[]);
-        self.index_key(key, false);
+        self.tables[KEYS].put(table_key(key), &self.record_buf, meter);
+        self.deleted_keys.put(table_key(key), &[], meter);
+        self.index_key(key, false, meter);
         Some(previous)
     }
 
@@ -348,7 +363,7 @@ impl Store {
             {
                 Some(ChainedVersion { change, .. }) if change > limit => self.replaced_version(
                     key,
-                    self.history.walk_back(change, limit, &mut 0),
+                    self.history.walk_back(change, limit, access.meter()),
                     access,
                 )?,
                 newest => newest,
@@ -442,18 +457,17 @@ impl Store {
         })
     }
 
-    /// Scans a range at a revision in key order, until `visitor` returns false. Each visited
-    /// version decrements `visits`. If `visits` reaches 0 or `should_yield` stops the scan earlier,
-    /// returns the key at which to continue.
+    /// Scans a range at a revision in key order, until `visitor` returns false.  If the step reaches
+    /// its limit first, returns the key at which to continue.
     pub fn scan<A: Access>(
         &self,
         range: (&[u8], &[u8]),
         revision: u64,
-        visits: &mut usize,
+        limit: &mut ScanLimit,
         access: A,
         visitor: impl FnMut(&[u8], Version<'_>) -> bool,
     ) -> Result<ResumeKey, A::Error> {
-        self.scan_directed(range, false, revision, visits, access, visitor)
+        self.scan_directed(range, false, revision, limit, access, visitor)
     }
 
     /// Like `scan`, but in descending order if `reverse` is set. In that case the returned key is
@@ -463,13 +477,18 @@ impl Store {
         (from, end): (&[u8], &[u8]),
         reverse: bool,
         revision: u64,
-        visits: &mut usize,
+        limit: &mut ScanLimit,
         access: A,
         mut visitor: impl FnMut(&[u8], Version<'_>) -> bool,
     ) -> Result<ResumeKey, A::Error> {
         if end.is_empty() {
-            *visits = visits.saturating_sub(1);
-            if let Some(version) = self.get_at(from, revision, access)? {
+            let mut point = ReadPoint::at(revision);
+            let record = self.tables[KEYS].get(from, access)?;
+            limit.on_record(record.map_or(0, |record| point.logical_bytes(from, record)));
+
+            if let Some(record) = record
+                && let Some(version) = self.version_at(from, record, &mut point, access)?
+            {
                 visitor(from, version);
             }
             return Ok(None);
@@ -478,16 +497,10 @@ impl Store {
         let range = ScanRange { reverse, ..scan_range((from, end)) };
         let point = ReadPoint::at(revision);
         let mut next_key = if self.can_skip_covered(revision, access)? {
-            self.scan_records(
-                self.uncovered_records(range, access),
-                point,
-                visits,
-                access,
-                visitor,
-            )?
+            self.scan_records(self.uncovered_records(range, access), point, limit, access, visitor)?
         } else {
             let records = records_in(&self.tables[KEYS], range, access)?;
-            self.scan_records(records, point, visits, access, visitor)?
+            self.scan_records(records, point, limit, access, visitor)?
         };
 
         if reverse && let Some(key) = &mut next_key {
@@ -501,7 +514,7 @@ impl Store {
         &self,
         tombstone: &Tombstone,
         from: &[u8],
-        visits: &mut usize,
+        limit: &mut ScanLimit,
         access: A,
         visitor: impl FnMut(&[u8], Version<'_>) -> bool,
     ) -> Result<ResumeKey, A::Error> {
@@ -509,30 +522,28 @@ impl Store {
             ReadPoint { revision: tombstone.revision, first_later_change: Some(tombstone.change) };
         let records =
             records_in(&self.tables[KEYS], ScanRange { from, ..tombstone.range() }, access)?;
-        self.scan_records(records, point, visits, access, visitor)
+        self.scan_records(records, point, limit, access, visitor)
     }
 
-    /// Visits the version of each record at `point`. Returns the first unvisited key if the scan
-    /// must yield.
+    /// Visits the version of each record at `point`. Returns the first unvisited key if the step
+    /// reaches its limit.
     fn scan_records<'a, A: Access>(
         &'a self,
         mut records: impl Cursor<Item = KeyValue<'a>, Error = A::Error>,
         mut point: ReadPoint,
-        visits: &mut usize,
+        limit: &mut ScanLimit,
         access: A,
         mut visitor: impl FnMut(&[u8], Version<'_>) -> bool,
     ) -> Result<ResumeKey, A::Error> {
         let mut key = Vec::new();
-        let initial_budget = *visits;
         while let Some((stored_key, record)) = records.try_next()? {
             stored_key.copy_to(&mut key);
-            if self.should_yield(*visits, initial_budget) {
+            if self.is_at_limit(limit, access.meter()) {
                 return Ok(Some(key));
             }
 
-            let mut steps = 1;
-            let version = self.version_at(&key, record, &mut point, &mut steps, access)?;
-            *visits = visits.saturating_sub(steps);
+            limit.on_record(point.logical_bytes(&key, record));
+            let version = self.version_at(&key, record, &mut point, access)?;
             if version.is_some_and(|version| !visitor(&key, version)) {
                 break;
             }
@@ -542,20 +553,16 @@ impl Store {
 
     /// Counts the keys of a range at a revision. If the count is incomplete, also returns the key
     /// at which to continue.
-    pub fn count<A: Access>(
+    pub fn count_by_scan<A: Access>(
         &self,
         range: (&[u8], &[u8]),
         reverse: bool,
         revision: u64,
-        visits: &mut usize,
+        limit: &mut ScanLimit,
         access: A,
     ) -> Result<(u64, ResumeKey), A::Error> {
-        if let Some(count) = self.count_by_rank(range, revision, visits, access)? {
-            return Ok((count, None));
-        }
-
         let mut count = 0;
-        let next_key = self.scan_directed(range, reverse, revision, visits, access, |_, _| {
+        let next_key = self.scan_directed(range, reverse, revision, limit, access, |_, _| {
             count += 1;
             true
         })?;
@@ -564,57 +571,79 @@ impl Store {
 
     /// Counts without a scan: the current keys, minus those created after `revision`, plus those
     /// deleted after it. Returns `None` if the caller must scan instead.
-    fn count_by_rank<A: Access>(
+    pub fn count_by_rank<A: Access>(
         &self,
         (from, end): (&[u8], &[u8]),
         revision: u64,
-        visits: &mut usize,
+        limit: &mut ScanLimit,
         access: A,
     ) -> Result<Option<u64>, A::Error> {
-        if end.is_empty() || !self.has_resident_changes(revision.saturating_add(1)) {
-            return Ok(None);
-        }
         let range = scan_range((from, end));
-        if self
-            .tombstones
-            .iter()
-            .any(|tombstone| tombstone.revision > revision && tombstone.overlaps(range))
-        {
+        let is_later_deletion =
+            |tombstone: &Tombstone| tombstone.revision > revision && tombstone.overlaps(range);
+        if end.is_empty() || self.tombstones.iter().any(is_later_deletion) {
             return Ok(None);
         }
+        let Some(first_change) = self.first_change_to_undo(revision, limit, access)? else {
+            return Ok(None);
+        };
 
-        let current_count = self.count_keys(range, access)?.live;
-        let first_change = self.first_change_at(revision.saturating_add(1), access)?;
+        let mut count = self.count_keys(range, access)?.live as i64;
+        let work_end = access.meter().work().saturating_add(COUNT_WORK_MAX);
         let mut entries = self.history.lifecycle_entries(first_change, access);
-        let mut created_count = 0;
-        let mut deleted_count = 0;
-        let mut steps = 0;
+        let mut change_count = 0;
         while let Some(entry) = entries.try_next()? {
-            let change = Change::parse(entry);
-            steps += 1;
-            if steps > COUNT_CHANGES_MAX {
+            change_count += 1;
+            let is_slow = change_count > COUNT_CHANGES_MAX || access.meter().work() > work_end;
+            if is_slow && !limit.phase.has_limit() {
                 return Ok(None);
             }
-            if change.is_tombstone || !in_range(change.key, from, end) {
-                continue;
+
+            let change = Change::parse(entry);
+            if !change.is_tombstone && in_range(change.key, from, end) {
+                count += i64::from(change.is_deletion);
+                count -= i64::from(!change.is_deletion && change.previous().is_none());
             }
-            deleted_count += u64::from(change.is_deletion);
-            created_count += u64::from(!change.is_deletion && change.previous().is_none());
+        }
+        Ok(Some(count.max(0) as u64))
+    }
+
+    /// The first change after `revision`, unless a count should not read these changes. With a
+    /// phase, all members must decide alike, so only logical sizes count.
+    fn first_change_to_undo<A: Access>(
+        &self,
+        revision: u64,
+        limit: &mut ScanLimit,
+        access: A,
+    ) -> Result<Option<u64>, A::Error> {
+        let next_revision = revision.saturating_add(1);
+        if !limit.phase.has_limit() {
+            let is_resident = self.has_resident_changes(next_revision);
+            return is_resident.then(|| self.first_change_at(next_revision, access)).transpose();
         }
 
-        *visits =
-            visits.saturating_sub(1 + self.tombstones.len() + steps / COUNT_CHANGES_PER_VISIT);
-        Ok(Some((current_count + deleted_count).saturating_sub(created_count)))
+        let first_change = self.first_change_at(next_revision, access)?;
+        let change_count = (self.history.end() - first_change) as usize;
+        if change_count > COUNT_CHANGES_MAX {
+            return Ok(None);
+        }
+        let bytes = self.history.bytes_from(first_change);
+        if bytes > COUNT_BYTES_MAX {
+            return Ok(None);
+        }
+
+        limit.phase.add(change_count, bytes as usize);
+        Ok(Some(first_change))
     }
 
     /// Rebuilds `deleted_keys` after the tables and the history have been loaded.
-    pub fn rebuild_deleted_keys(&mut self) {
+    pub fn rebuild_deleted_keys(&mut self, meter: &Meter) {
         if let Some(summaries) = self.tables[KEYS].take_summaries() {
             self.deleted_keys = summaries;
             return;
         }
 
-        let access = self.required();
+        let access = self.required(meter);
         let expected_count = self.tables[KEYS].len() - self.live_keys;
         let mut deleted_keys = Table::new();
         for (number, change) in self.changes(self.first_unfreed_change, access).into_items() {
@@ -625,7 +654,7 @@ impl Store {
             if change.is_deletion
                 && self.tables[KEYS].get(change.key, access).always_ok().is_some_and(is_latest)
             {
-                deleted_keys.put(table_key(change.key), &[]);
+                deleted_keys.put(table_key(change.key), &[], meter);
             }
         }
         self.deleted_keys = deleted_keys;

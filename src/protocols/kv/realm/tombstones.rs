@@ -14,18 +14,22 @@ mod index;
 use std::ops::{Bound, Deref};
 use std::sync::{Arc, Mutex};
 
-use quorate_api::BYTES_PER_VISIT;
+use quorate_api::{Meter, Rate};
 use quorate_base::Nanos;
-use quorate_tables::access::{Access, AlwaysOk, Cursor, cursor_from_fn};
+use quorate_tables::access::{Access, AlwaysOk, Cursor, Required, cursor_from_fn};
 use quorate_tables::table::{KeyValue, ScanRange};
 use quorate_tables::{Key, PagedTable, Table};
 
+use super::events;
+use super::ops::KEY_MAX;
 use super::store::{KEYS, META, Store, table_key};
 use super::version::{append_tombstone, split_record};
-use super::{VISITS_PER_TURN, events};
 
 /// While this many tombstones exist, large deletions proceed key by key.
 pub const TOMBSTONES_MAX: usize = u128::BITS as usize;
+
+/// One cleanup ends once it has read this many bytes. This is a rule of the replicated state.
+const CLEANUP_BYTES_MAX: usize = 2_048_000;
 
 /// A tombstone's key in the `META` table is this byte and its change number (u64 BE). The value is
 /// `revision u64 | key count u64 | start length u64 | start | end`.
@@ -52,14 +56,21 @@ pub struct Tombstone {
 #[derive(Default)]
 pub struct Tombstones {
     list: Vec<Tombstone>,
-    /// Splits the key space at every start and end. Each fragment has its first key, and a bit for
-    /// each tombstone that contains it.
-    fragments: Vec<(Arc<[u8]>, u128)>,
+    /// Splits the key space at every start and end.
+    fragments: Vec<Fragment>,
 }
+
+/// The first key of a fragment, and a bit for each tombstone that contains it.
+type Fragment = (Arc<[u8]>, u128);
 
 /// Converts a range whose end is not empty.
 pub fn scan_range<'a>((from, end): (&'a [u8], &'a [u8])) -> ScanRange<'a> {
     ScanRange { from, end: (end != [0]).then_some(end), reverse: false }
+}
+
+/// Cuts off the bytes of a range's start or end that cannot affect its order with any key.
+pub fn shorten_bound(bound: &[u8]) -> &[u8] {
+    &bound[..bound.len().min(KEY_MAX + 1)]
 }
 
 /// The records of a range, without the key at its end.
@@ -104,11 +115,11 @@ impl Tombstone {
             && self.end.as_deref().is_none_or(|end| range.from < end)
     }
 
-    fn save(&self, table: &mut Table) {
+    fn save(&self, table: &mut Table, meter: &Meter) {
         let header = [self.revision, self.key_count, self.start.len() as u64].map(u64::to_le_bytes);
         let record =
             [header.as_flattened(), &self.start, self.end.as_deref().unwrap_or_default()].concat();
-        table.put(table_key(&meta_key(TOMBSTONE_TAG, self.change, &[])), &record);
+        table.put(table_key(&meta_key(TOMBSTONE_TAG, self.change, &[])), &record, meter);
     }
 
     fn decode((key, record): (Key<'_>, &[u8])) -> Option<Tombstone> {
@@ -138,7 +149,7 @@ impl Deref for Tombstones {
 }
 
 impl Tombstones {
-    fn new(list: Vec<Tombstone>) -> Arc<Tombstones> {
+    fn new(list: Vec<Tombstone>, meter: &Meter) -> Arc<Tombstones> {
         let mut bounds = Vec::new();
         for (position, tombstone) in list.iter().enumerate() {
             bounds.extend(
@@ -150,6 +161,9 @@ impl Tombstones {
             );
         }
         bounds.sort();
+        meter.charge_each(Rate::RECORD, bounds.len());
+        meter.charge_each(Rate::STORE, bounds.iter().map(|(key, _)| key.len()).sum());
+
         let mut fragments = Vec::new();
         let mut mask = 0;
         for group in bounds.chunk_by(|a, b| a.0 == b.0) {
@@ -160,10 +174,10 @@ impl Tombstones {
     }
 
     /// Decodes the tombstones of the `META` table.
-    pub fn load(table: &Table) -> Option<Arc<Tombstones>> {
-        let list: Vec<_> =
-            table.scan_prefix(&[TOMBSTONE_TAG]).map(Tombstone::decode).collect::<Option<_>>()?;
-        (list.len() <= TOMBSTONES_MAX).then(|| Tombstones::new(list))
+    pub fn load(table: &Table, access: Required<'_>) -> Option<Arc<Tombstones>> {
+        let records = table.scan_prefix([TOMBSTONE_TAG], access).always_ok().into_items();
+        let list: Vec<_> = records.map(Tombstone::decode).collect::<Option<_>>()?;
+        (list.len() <= TOMBSTONES_MAX).then(|| Tombstones::new(list, access.meter()))
     }
 
     pub fn get(&self, change: u64) -> Option<&Tombstone> {
@@ -173,10 +187,14 @@ impl Tombstones {
         )
     }
 
+    /// The fragments that begin at or before `key`, and the rest.
+    fn split_fragments(&self, key: &[u8]) -> (&[Fragment], &[Fragment]) {
+        self.fragments.split_at(self.fragments.partition_point(|(start, _)| **start <= *key))
+    }
+
     /// The bits and the end of the fragment that contains `key`.
     fn fragment(&self, key: &[u8]) -> (u128, Option<&[u8]>) {
-        let (before, after) =
-            self.fragments.split_at(self.fragments.partition_point(|(start, _)| **start <= *key));
+        let (before, after) = self.split_fragments(key);
         (before.last().map_or(0, |(_, mask)| *mask), after.first().map(|(start, _)| &**start))
     }
 
@@ -198,16 +216,20 @@ impl Tombstones {
         &'a self,
         range: ScanRange<'a>,
     ) -> Vec<(ScanRange<'a>, Option<&'a Tombstone>)> {
-        let mut parts = Vec::new();
-        let mut next_start = Some(range.from);
-        while let Some(from) = next_start {
-            let (mask, end) = self.fragment(from);
-            next_start = end.filter(|end| range.end.is_none_or(|range_end| *end < range_end));
-            parts.push((
-                ScanRange { from, end: next_start.or(range.end), ..range },
-                self.newest(mask),
-            ));
+        let (before, after) = self.split_fragments(range.from);
+        let inner_count =
+            after.partition_point(|(start, _)| range.end.is_none_or(|end| **start < *end));
+
+        let mut parts = Vec::with_capacity(inner_count + 1);
+        let mut from = range.from;
+        let mut mask = before.last().map_or(0, |(_, mask)| *mask);
+        for (start, next_mask) in &after[..inner_count] {
+            parts.push((ScanRange { from, end: Some(&start[..]), ..range }, self.newest(mask)));
+            from = &start[..];
+            mask = *next_mask;
         }
+        parts.push((ScanRange { from, ..range }, self.newest(mask)));
+
         if range.reverse {
             parts.reverse();
         }
@@ -223,6 +245,7 @@ impl Store {
         range: ScanRange<'_>,
         key_count: u64,
         now: Nanos,
+        meter: &Meter,
     ) {
         let change = self.history.end();
         let start = range.from.into();
@@ -236,9 +259,9 @@ impl Store {
             added_at: now,
             bookmarks: Arc::default(),
         };
-        tombstone.save(&mut self.tables[META]);
-        self.tombstones = Tombstones::new([&self.tombstones[..], &[tombstone]].concat());
-        self.change_bytes += append_tombstone(&mut self.history, revision);
+        tombstone.save(&mut self.tables[META], meter);
+        self.tombstones = Tombstones::new([&self.tombstones[..], &[tombstone]].concat(), meter);
+        self.change_bytes += append_tombstone(&mut self.history, revision, meter);
         self.live_keys -= key_count;
         self.activity.deletions += key_count;
     }
@@ -263,9 +286,9 @@ impl Store {
     }
 
     /// The first index entry whose tombstone no longer exists.
-    fn first_orphan(&self) -> Option<Vec<u8>> {
+    fn first_orphan(&self, meter: &Meter) -> Option<Vec<u8>> {
         let (key, _) = self.tables[META]
-            .first_from(&[INDEX_TAG])
+            .first_from(&[INDEX_TAG], meter)
             .filter(|(key, _)| key.starts_with(&[INDEX_TAG]))?;
         let end = meta_key(
             INDEX_TAG,
@@ -275,18 +298,18 @@ impl Store {
         key.compare(&end).is_lt().then(|| key.to_vec())
     }
 
-    pub fn needs_cleanup(&self) -> bool {
-        self.compacted_tombstone().is_some() || self.first_orphan().is_some()
+    pub fn needs_cleanup(&self, meter: &Meter) -> bool {
+        self.compacted_tombstone().is_some() || self.first_orphan(meter).is_some()
     }
 
     /// Removes up to `max_records` records that a compacted tombstone covers, or that belong to its
     /// index.
-    pub fn clean_up(&mut self, max_records: usize) {
-        let access = self.required();
+    pub fn clean_up(&mut self, max_records: usize, meter: &Meter) {
+        let access = self.required(meter);
         let Some(tombstone) = self.compacted_tombstone() else {
             for _ in 0..max_records {
-                let Some(key) = self.first_orphan() else { break };
-                self.tables[META].remove(&key);
+                let Some(key) = self.first_orphan(meter) else { break };
+                self.tables[META].remove(&key, meter);
             }
             return;
         };
@@ -295,7 +318,7 @@ impl Store {
         let mut bytes = 0;
         let records = records_in(&self.tables[KEYS], tombstone.range(), access).always_ok();
         for (count, (key, record)) in records.into_items().enumerate() {
-            if count == max_records || bytes >= VISITS_PER_TURN * BYTES_PER_VISIT {
+            if count == max_records || bytes >= CLEANUP_BYTES_MAX {
                 next_key = Some(key.to_vec());
                 break;
             }
@@ -307,40 +330,41 @@ impl Store {
             }
         }
         for (key, lease) in covered_keys {
-            self.purge(&key);
-            self.detach(&key, lease);
+            self.purge(&key, meter);
+            self.detach(&key, lease, meter);
         }
         let mut list = self.tombstones.to_vec();
         match next_key {
             Some(key) => {
                 list[0].start = key.into();
-                list[0].save(&mut self.tables[META]);
+                list[0].save(&mut self.tables[META], meter);
             }
             None => {
-                _ = self.tables[META].remove(&meta_key(TOMBSTONE_TAG, list.remove(0).change, &[]))
+                let key = meta_key(TOMBSTONE_TAG, list.remove(0).change, &[]);
+                self.tables[META].remove(&key, meter);
             }
         }
-        self.tombstones = Tombstones::new(list);
+        self.tombstones = Tombstones::new(list, meter);
     }
 
     /// Removes all tombstones from a store that has no keys. `clean_up` then removes their indexes.
-    pub fn clear_tombstones(&mut self) {
+    pub fn clear_tombstones(&mut self, meter: &Meter) {
         for tombstone in std::mem::take(&mut self.tombstones).iter() {
-            self.tables[META].remove(&meta_key(TOMBSTONE_TAG, tombstone.change, &[]));
+            self.tables[META].remove(&meta_key(TOMBSTONE_TAG, tombstone.change, &[]), meter);
         }
     }
 
     /// Removes a key's record without adding a history entry.
-    pub fn purge(&mut self, key: &[u8]) {
-        let access = self.required();
+    pub fn purge(&mut self, key: &[u8], meter: &Meter) {
+        let access = self.required(meter);
         let record = self.tables[KEYS].get(key, access).always_ok();
         match record.filter(|record| split_record(record).1.is_live()) {
             Some(record) => {
                 self.live_keys -= u64::from(self.current_version(key, record).is_some());
                 self.live_bytes -= (key.len() + record.len()) as u64;
             }
-            None => _ = self.deleted_keys.remove(key),
+            None => _ = self.deleted_keys.remove(key, meter),
         }
-        self.tables[KEYS].remove(key);
+        self.tables[KEYS].remove(key, meter);
     }
 }

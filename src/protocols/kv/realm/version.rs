@@ -1,5 +1,6 @@
 //! The formats of a record in the `KEYS` table and of an entry in the history.
 
+use quorate_api::Meter;
 use quorate_tables::history::{ChangeKind, Entry};
 use quorate_tables::{History, table};
 
@@ -192,11 +193,12 @@ fn entry_header(revision: u64, key_len_field: u16) -> [u8; ENTRY_HEADER_BYTES] {
 }
 
 /// Like `append_change`, for a range tombstone.
-pub fn append_tombstone(history: &mut History, revision: u64) -> u64 {
+pub fn append_tombstone(history: &mut History, revision: u64, meter: &Meter) -> u64 {
     history.push(
         None,
         ChangeKind::Deleted,
         &[&entry_header(revision, DELETION_FLAG | TOMBSTONE_FLAG)],
+        meter,
     ) as u64
 }
 
@@ -207,6 +209,7 @@ pub fn append_recreation(
     key: &[u8],
     deleted_by: u64,
     record: &[u8],
+    meter: &Meter,
 ) -> u64 {
     let header = entry_header(revision, key.len() as u16 | TOMBSTONE_FLAG);
     let (change, version) = split_record(record);
@@ -214,6 +217,7 @@ pub fn append_recreation(
         Some(change),
         ChangeKind::Created,
         &[&header, key, &deleted_by.to_le_bytes(), version.0],
+        meter,
     ) as u64
 }
 
@@ -225,6 +229,7 @@ pub fn append_change(
     key: &[u8],
     is_deletion: bool,
     previous: Option<&[u8]>,
+    meter: &Meter,
 ) -> u64 {
     let header =
         entry_header(revision, key.len() as u16 | if is_deletion { DELETION_FLAG } else { 0 });
@@ -236,5 +241,5 @@ pub fn append_change(
         Some((_, version)) if version.is_live() => ChangeKind::Updated,
         _ => ChangeKind::Created,
     };
-    history.push(predecessor, kind, &[&header, key, bytes]) as u64
+    history.push(predecessor, kind, &[&header, key, bytes], meter) as u64
 }

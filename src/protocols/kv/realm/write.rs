@@ -1,87 +1,111 @@
 //! Executes write operations. An operation advances the revision by at most one, and may take
 //! several turns.
 //!
-//! A put runs at once. A deletion, revocation or transaction becomes a plan of steps, which pauses
-//! when the turn has visited its maximum number of records. Readers do not see partial results,
-//! because the store's revision advances only at the end.
+//! A put runs at once. A deletion, revocation or transaction becomes a plan of steps, which yields
+//! by the command's meter. Readers do not see partial results, because the store's revision
+//! advances only at the end.
 
 use quorate_api::level::LIMITS_LEVEL;
-use quorate_api::{ApplyContext, BYTES_PER_VISIT, Effects, Progress};
+use quorate_api::{ApplyContext, Effects, Meter, Progress, Rate};
 use quorate_frames::reply::{self, Status};
 use quorate_tables::Command;
-use quorate_tables::access::{AlwaysOk, Fallible, ReadError, Required};
+use quorate_tables::access::{Access, AlwaysOk, Fallible, ReadError, Required};
 
-use super::Kv;
-use super::execution::{Execution, PlanItem, ScanState};
+use super::execution::{Execution, PlanItem, ScanState, Stage, Totals};
 use super::limits::{REPLY_BYTES_MAX, SCANNED_RECORDS_MAX};
 use super::ops::{
-    ArchivedOp, ArchivedRange, ArchivedSort, ArchivedStep, EVENTS_OMITTED, PREV_KV, PutRef, Write,
-    flag, reply_flag,
+    ArchivedOp, ArchivedRange, ArchivedStep, EVENTS_OMITTED, PREV_KV, PutRef, Write, flag,
+    reply_flag,
 };
-use super::read::RangeBuilder;
+use super::read::{RangeBuilder, is_reversed};
+use super::scan_limit::{ReadPhase, ScanLimit};
 use super::store::{LATEST, PreviousRef, ResumeKey};
-use super::{VISITS_PER_TURN, WatchDetail, visits_to_work};
+use super::{Kv, SCAN_RECORDS_MAX, WatchDetail};
+
+/// The events of one command may be this many times as large as those of one revision. Watches read
+/// further revisions from the history.
+const COMMAND_EVENTS_FACTOR: usize = 4;
 
 impl Kv {
     /// Starts or continues a `WRITE`. Each operation is authorized, planned, executed and committed
-    /// before the next one starts. If the turn's budget runs out, `self.execution` keeps the
-    /// progress for the next call.
+    /// before the next one starts. If the command yields, `self.execution` keeps the progress for
+    /// the next call.
     pub(super) fn apply_write(
         &mut self,
         ctx: &ApplyContext,
         command: &Command<'_>,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> Progress {
         let Some(write) = Write::open(command.payload) else {
             reply::write_status(&mut effects.reply, Status::Malformed, self.store.revision);
             return Progress::Done;
         };
-        let mut execution = self.execution.take().unwrap_or_else(|| self.begin_execution());
-        let mut visits = VISITS_PER_TURN;
+        let mut execution = self.execution.take().unwrap_or_else(|| {
+            let mut execution = self.begin_execution();
+            execution.totals.checks = ReadPhase::begin(ctx);
+            execution.totals.reads = ReadPhase::begin(ctx);
+            execution
+        });
+
+        let user = command.envelope.principal;
         while let Some(op) = write.ops.get(execution.op_index) {
-            let has_started = !execution.plan.is_empty();
-            if !has_started && (visits == 0 || self.store.should_pause()) {
-                self.execution = Some(execution);
-                return Progress::Pending;
-            }
-            let result = match has_started {
-                true => Ok(Progress::Done),
-                false => match self.authorize(
-                    command.envelope.principal,
-                    op,
-                    &mut execution.lease_checks,
-                    &mut visits,
-                ) {
-                    Ok(Progress::Done) => {
-                        self.start_op(ctx, op, &mut execution, &mut visits, effects)
-                    }
-                    other => other,
-                },
-            };
-            match result {
+            match self.run_op(user, op, &mut execution, effects, meter) {
+                Ok(Progress::Pending) => break,
+                Ok(Progress::Done) => self.commit(&mut execution, effects),
                 Err(status) if write.ops.len() == 1 => {
                     self.reject_command(command, status, effects)
                 }
                 Err(status) => reply::write_status(&mut effects.reply, status, self.store.revision),
-                Ok(progress) => {
-                    if progress == Progress::Pending
-                        || self.execute_plan(op, &mut execution, &mut visits, effects)
-                            == Progress::Pending
-                    {
-                        self.execution = Some(execution);
-                        return Progress::Pending;
-                    }
-                    self.commit(&mut execution, effects);
-                }
             }
+
             execution.reset(execution.op_index + 1);
-            visits = visits.saturating_sub(4 + self.take_copy_cost());
+            meter.charge_each(Rate::RECORD, 1);
+            if self.store.should_yield(meter) {
+                break;
+            }
         }
-        effects.work = visits_to_work(VISITS_PER_TURN - visits);
+
+        if execution.op_index < write.ops.len() {
+            // The next turn validates the payload again.
+            meter.charge_each(Rate::STORE, command.payload.len());
+            self.execution = Some(execution);
+            return Progress::Pending;
+        }
+
         self.spare_execution = Some(execution);
         // Each write also frees some compacted history.
-        self.free_history(2 * write.ops.len(), 1);
+        self.free_history(2 * write.ops.len(), 1, meter);
         Progress::Done
+    }
+
+    /// Advances an operation through its stages. It can fail only before its first change.
+    fn run_op(
+        &mut self,
+        user: u32,
+        op: &ArchivedOp,
+        execution: &mut Execution,
+        effects: &mut Effects,
+        meter: &Meter,
+    ) -> Result<Progress, Status> {
+        if let Stage::Start = execution.stage {
+            if self.authorize(user, op, &mut execution.lease_checks, meter)? == Progress::Pending
+                || self.start_op(op, execution, effects, meter)? == Progress::Pending
+            {
+                return Ok(Progress::Pending);
+            }
+            execution.stage = Stage::Check(self.begin_estimate(execution));
+        }
+
+        if let Stage::Check(estimate) = execution.stage {
+            let access = self.store.required(meter);
+            execution.stage = self.check_plan(op, estimate, execution, access)?;
+        }
+
+        Ok(match execution.stage {
+            Stage::Run => self.execute_plan(op, execution, effects, meter),
+            _ => Progress::Pending,
+        })
     }
 
     /// Starts an execution that uses the buffers of `spare_execution`. The caller must store it
@@ -93,60 +117,58 @@ impl Kv {
     }
 
     /// Deletes an expired lease and its keys.
-    pub(super) fn expire(&mut self, lease: u64, effects: &mut Effects) -> Progress {
+    pub(super) fn expire(&mut self, lease: u64, effects: &mut Effects, meter: &Meter) -> Progress {
         let mut execution = match self.execution.take() {
             Some(execution) => execution,
-            None if self.lease_ttl(lease).is_some() => {
+            None if self.lease_ttl(lease, meter).is_some() => {
                 self.store.activity.leases_expired += 1;
-                let plan = vec![PlanItem::Revoke { lease }];
-                Box::new(Execution { plan, ..Execution::default() })
+                self.begin_execution()
             }
             None => {
                 reply::write_status(&mut effects.reply, Status::LeaseNotFound, self.store.revision);
                 return Progress::Done;
             }
         };
-        let mut visits = VISITS_PER_TURN;
-        while execution.plan_index < execution.plan.len() {
-            if self.revoke(lease, &mut execution, &mut visits, effects) == Progress::Pending {
-                self.execution = Some(execution);
-                return Progress::Pending;
-            }
-            execution.plan_index += 1;
+
+        if self.revoke(lease, &mut execution, effects, meter) == Progress::Pending {
+            self.execution = Some(execution);
+            return Progress::Pending;
         }
         self.commit(&mut execution, effects);
-        effects.work = visits_to_work(VISITS_PER_TURN - visits);
+        self.spare_execution = Some(execution);
         Progress::Done
     }
 
     /// Validates an operation, and then either executes it or builds its plan.
     fn start_op(
         &mut self,
-        ctx: &ApplyContext,
         op: &ArchivedOp,
         execution: &mut Execution,
-        visits: &mut usize,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> Result<Progress, Status> {
-        let access = self.store.required();
+        let access = self.store.required(meter);
         op.check()?;
+        if let ArchivedOp::Put(put) = op {
+            self.measure_kept_record(&put.as_put_ref(), &mut execution.totals.checks, access)?;
+        }
         if !matches!(op, ArchivedOp::Txn(_)) {
-            self.admit(op)?;
+            self.admit(op, meter)?;
         }
         match op {
             ArchivedOp::Put(put) => {
                 self.check_put(&put.as_put_ref(), access)?;
-                self.put(&put.as_put_ref(), execution, effects);
+                self.put(&put.as_put_ref(), execution, effects, meter);
             }
             ArchivedOp::Delete(_) => execution.plan.push(PlanItem::Delete),
-            ArchivedOp::Txn(txn) => {
-                if self.plan_txn(op, txn, execution, visits)? == Progress::Pending {
-                    return Ok(Progress::Pending);
-                }
-            }
+            ArchivedOp::Txn(txn) => return self.plan_txn(op, txn, execution, meter),
             ArchivedOp::Grant(grant) => {
-                let (lease, ttl_s) =
-                    self.grant(grant.lease.to_native(), grant.ttl_s.to_native(), ctx.ticks)?;
+                let (lease, ttl_s) = self.grant(
+                    grant.lease.to_native(),
+                    grant.ttl_s.to_native(),
+                    self.applied_at,
+                    meter,
+                )?;
                 let start = reply::begin(&mut effects.reply);
                 effects
                     .reply
@@ -155,7 +177,7 @@ impl Kv {
             }
             ArchivedOp::Revoke { lease } => {
                 let lease = lease.to_native();
-                self.lease_ttl(lease).ok_or(Status::LeaseNotFound)?;
+                self.lease_ttl(lease, meter).ok_or(Status::LeaseNotFound)?;
                 execution.plan.push(PlanItem::Revoke { lease });
             }
             ArchivedOp::Compact { revision } => {
@@ -164,34 +186,33 @@ impl Kv {
                 reply::write_status(&mut effects.reply, Status::Ok, self.store.revision);
             }
         }
-        self.check_atomic_limit(op, execution, access).map(|()| Progress::Done)
+        Ok(Progress::Done)
     }
 
-    pub(super) fn check_put(&self, put: &PutRef<'_>, access: Required) -> Result<(), Status> {
-        if put.lease != 0 && self.lease_ttl(put.lease).is_none() {
+    pub(super) fn check_put(&self, put: &PutRef<'_>, access: Required<'_>) -> Result<(), Status> {
+        if put.lease != 0 && self.lease_ttl(put.lease, access.meter()).is_none() {
             return Err(Status::LeaseNotFound);
         }
-        if put.lease != 0 && self.is_lease_full(put.lease, put.key) {
+        if put.lease != 0 && self.is_lease_full(put.lease, put.key, access.meter()) {
             return Err(Status::TooManyRecords);
         }
-        if put.flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) != 0
-            && self.current_value_len(put.key, access).is_none()
-        {
+        if super::plan::keeps_old_record(put) && self.current_value_len(put.key, access).is_none() {
             return Err(Status::KeyNotFound);
         }
         Ok(())
     }
 
-    /// Executes the plan until it is done or `visits` runs out.
+    /// Executes the plan until it is done or must yield.
     fn execute_plan(
         &mut self,
         op: &ArchivedOp,
         execution: &mut Execution,
-        visits: &mut usize,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> Progress {
+        let first_index = execution.plan_index;
         while let Some(item) = execution.plan.get(execution.plan_index) {
-            if *visits == 0 || self.store.should_pause() {
+            if execution.plan_index > first_index && self.store.should_yield(meter) {
                 return Progress::Pending;
             }
             let progress = match (item, op) {
@@ -213,22 +234,22 @@ impl Kv {
                     Progress::Done
                 }
                 (PlanItem::Delete, ArchivedOp::Delete(delete)) => {
-                    self.delete(delete, execution, visits, effects)
+                    self.delete(delete, execution, effects, meter)
                 }
-                (PlanItem::Revoke { lease }, _) => self.revoke(*lease, execution, visits, effects),
+                (PlanItem::Revoke { lease }, _) => self.revoke(*lease, execution, effects, meter),
                 (PlanItem::Step { node, is_then, index }, ArchivedOp::Txn(txn)) => {
                     let node = &txn.nodes[*node];
                     match &(if *is_then { &node.then } else { &node.otherwise })[*index] {
                         ArchivedStep::Put(put) => {
-                            self.put(&put.as_put_ref(), execution, effects);
-                            *visits = visits.saturating_sub(4 + self.take_copy_cost());
+                            self.put(&put.as_put_ref(), execution, effects, meter);
+
                             Progress::Done
                         }
                         ArchivedStep::Delete(delete) => {
-                            self.delete(delete, execution, visits, effects)
+                            self.delete(delete, execution, effects, meter)
                         }
                         ArchivedStep::Range(range) => {
-                            self.range_step(range, execution, visits, effects)
+                            self.range_step(range, execution, effects, meter)
                         }
                         // A nested node has its own plan items.
                         ArchivedStep::Node(_) => Progress::Done,
@@ -242,11 +263,6 @@ impl Kv {
             execution.plan_index += 1;
         }
         Progress::Done
-    }
-
-    /// Converts the bytes that writes have copied since the last call to a number of record visits.
-    pub(super) fn take_copy_cost(&mut self) -> usize {
-        std::mem::take(&mut self.store.copied_bytes) / BYTES_PER_VISIT
     }
 
     /// The revision as the current operation sees it. Once the operation has changed a key, this is
@@ -283,13 +299,14 @@ impl Kv {
         put: &PutRef<'_>,
         execution: &mut Execution,
         effects: &mut Effects,
+        meter: &Meter,
     ) {
-        let access = self.store.required();
+        let access = self.store.required(meter);
         let PutRef { key, value, mut lease, flags } = *put;
         let revision = self.store.revision + 1;
         let position = (revision, execution.sub_revision);
         let previous = if flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) == 0 {
-            self.store.put(position, key, value, lease, None)
+            self.store.put(position, key, value, lease, None, meter)
         } else {
             let current_version = self
                 .store
@@ -301,9 +318,9 @@ impl Kv {
                 lease = old_lease;
             }
             let value = if flags & flag::KEEP_VALUE != 0 { &old_value } else { value };
-            self.store.put(position, key, value, lease, None)
+            self.store.put(position, key, value, lease, None, meter)
         };
-        self.attach(key, previous.map_or(0, |previous| previous.lease), lease);
+        self.attach(key, previous.map_or(0, |previous| previous.lease), lease, meter);
         execution.sub_revision += 1;
         if effects.needs_reply() {
             let start = reply::begin(&mut effects.reply);
@@ -331,7 +348,7 @@ impl Kv {
         previous: Option<PreviousRef>,
         flags: u16,
         out: &mut Vec<u8>,
-        access: Required,
+        access: Required<'_>,
     ) {
         let revision = self.store.revision;
         let replaced_version =
@@ -360,7 +377,9 @@ impl Kv {
             return false;
         }
         let start = begin_group(execution, effects);
-        execution.has_omitted_events = effects.changes.len() - start > self.page_sizes.event_bytes;
+        let bytes_max = self.page_sizes.event_bytes;
+        execution.has_omitted_events =
+            effects.changes.len() - start > bytes_max || start > COMMAND_EVENTS_FACTOR * bytes_max;
         !execution.has_omitted_events
     }
 
@@ -368,67 +387,78 @@ impl Kv {
         &mut self,
         range: &ArchivedRange,
         execution: &mut Execution,
-        visits: &mut usize,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> Progress {
         if !effects.needs_reply() {
-            *visits = visits.saturating_sub(1);
             return Progress::Done;
         }
 
-        let access = self.store.required();
+        let access = self.store.required(meter);
         let reply = &mut effects.reply;
-        if execution.scan.is_none() && !range.end.is_empty() && self.level >= LIMITS_LEVEL {
-            if execution.scanned_records >= SCANNED_RECORDS_MAX {
-                self.write_skipped_range(range, execution, reply);
-                return Progress::Done;
-            }
-            execution.scanned_records += self.scan_cost(range, access);
+        if execution.scan.is_none() && !self.admit_read(range, &mut execution.totals, access) {
+            let next_key = if is_reversed(range) { &range.end } else { &range.key };
+            let revision = self.pending_revision(execution);
+            RangeBuilder::begin(reply).finish(
+                range,
+                Some(next_key.to_vec()),
+                revision,
+                reply,
+                meter,
+            );
+            return Progress::Done;
         }
 
-        let start_len = reply.len();
         let mut scan = execution.scan.take().unwrap_or_default();
         let builder = scan.builder.get_or_insert_with(|| RangeBuilder::begin(reply));
         // Older feature levels must keep their original size limit, or replicas could diverge.
         // Sorting can shrink a truncated reply so much that an exactly-once session stores it, and
         // stored replies are replicated state.
         builder.len_limit = match self.level >= LIMITS_LEVEL {
-            true => REPLY_BYTES_MAX.saturating_sub(execution.dropped_bytes),
+            true => REPLY_BYTES_MAX.saturating_sub(execution.totals.dropped_bytes),
             false => builder.len_limit.min(REPLY_BYTES_MAX),
         };
 
         let from = scan.next_key.as_deref();
+        let mut limit = ScanLimit::for_phase(execution.totals.reads, SCAN_RECORDS_MAX, meter);
         let Some((next_key, is_full)) =
-            self.scan_range_part(builder, range, from, visits, reply, access)
+            self.scan_range_part(builder, range, from, &mut limit, reply, access)
         else {
             execution.scan = Some(scan);
             return Progress::Pending;
         };
-        *visits = visits.saturating_sub((reply.len() - start_len) / BYTES_PER_VISIT);
-        if next_key.is_some() && !is_full {
+        execution.totals.reads = limit.phase;
+        if next_key.is_some() && !is_full && !limit.phase.is_exceeded() {
             execution.scan = Some(ScanState { next_key, ..scan });
             return Progress::Pending;
         }
 
         if let Some(builder) = scan.builder {
             let unsorted_len = reply.len();
-            builder.finish(range, next_key, self.pending_revision(execution), reply);
-            execution.dropped_bytes += unsorted_len.saturating_sub(reply.len());
+            builder.finish(range, next_key, self.pending_revision(execution), reply, meter);
+            execution.totals.dropped_bytes += unsorted_len.saturating_sub(reply.len());
         }
         Progress::Done
     }
 
-    /// Writes a partial result without records, from which the client can continue.
-    fn write_skipped_range(&self, range: &ArchivedRange, execution: &Execution, out: &mut Vec<u8>) {
-        let reverse =
-            range.sort == ArchivedSort::Key && range.flags.to_native() & flag::DESCEND != 0;
-        let next_key = if reverse { range.end.to_vec() } else { range.key.to_vec() };
-        RangeBuilder::begin(out).finish(
-            range,
-            Some(next_key),
-            self.pending_revision(execution),
-            out,
-        );
+    /// Whether the command may begin another read. If not, the read gets a partial result without
+    /// records, from which the client can continue.
+    fn admit_read(&self, range: &ArchivedRange, totals: &mut Totals, access: Required<'_>) -> bool {
+        let is_single_key = range.end.is_empty();
+        if totals.reads.has_limit() {
+            // A range may cross the fragments of all tombstones without finding a record.
+            totals.reads.add(if is_single_key { 0 } else { self.store.tombstones.len() }, 0);
+            return !totals.reads.is_exceeded();
+        }
+
+        if is_single_key || self.level < LIMITS_LEVEL {
+            return true;
+        }
+        if totals.scanned_records >= SCANNED_RECORDS_MAX {
+            return false;
+        }
+        totals.scanned_records += self.scan_cost(range, access);
+        true
     }
 
     /// Runs `RangeBuilder::scan_step`. Returns `None`, and leaves the reply as it was, while a page
@@ -438,9 +468,9 @@ impl Kv {
         builder: &mut RangeBuilder,
         range: &ArchivedRange,
         from: Option<&[u8]>,
-        visits: &mut usize,
+        limit: &mut ScanLimit,
         out: &mut Vec<u8>,
-        access: Required,
+        access: Required<'_>,
     ) -> Option<(ResumeKey, bool)> {
         let revision = match range.revision.to_native() {
             0 => LATEST,
@@ -448,7 +478,7 @@ impl Kv {
         };
         let initial_builder = builder.clone();
         let initial_len = out.len();
-        let initial_visits = *visits;
+        let initial_limit = *limit;
 
         // The history is not prefetched, so this read may be the first to find damage.
         let error = match builder.scan_step(
@@ -456,9 +486,9 @@ impl Kv {
             range,
             from,
             revision,
-            visits,
+            limit,
             out,
-            Fallible::RETRY,
+            Fallible::retry(access.meter()),
         ) {
             Ok(result) => return Some(result),
             Err(error) => error,
@@ -469,8 +499,8 @@ impl Kv {
         if error == ReadError::Repairing {
             return None;
         }
-        *visits = initial_visits;
-        Some(builder.scan_step(&self.store, range, from, revision, visits, out, access).always_ok())
+        *limit = initial_limit;
+        Some(builder.scan_step(&self.store, range, from, revision, limit, out, access).always_ok())
     }
 }
 

@@ -280,7 +280,9 @@ mod tests {
                 assert_eq!(ranges.len(), model.len());
                 let search_key = random_key(&mut rng);
                 let mut actual = Vec::new();
-                ranges.find(&search_key, |handle, value| actual.push((handle, *value)));
+                ranges.find(&search_key, &Meter::unlimited(), |handle, value| {
+                    actual.push((handle, *value))
+                });
                 actual.sort();
                 let matches = model.iter().filter(|(_, start, end, _)| {
                     *start <= search_key && end.as_ref().is_none_or(|end| search_key < *end)

@@ -1,12 +1,14 @@
 //! One native connection.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use quorate_api::Rate;
 use quorate_api::door::{
     Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason,
     UNSENT_BYTES_MAX, WriteHeader,
 };
-use quorate_base::{Nanos, work};
+use quorate_base::Nanos;
 use quorate_frames::reply::{self, Reply, Status};
 use quorate_kv::ops::{self, GuardedPut, PlainPut, Record};
 use quorate_kv::watch::{self, Events, HistoryPage, WatchRequest, WatchSet, Watcher};
@@ -41,7 +43,7 @@ pub struct Session {
     /// The connection's watches. A watch's id is the id of the request that opened it.
     pub(super) watch_set: WatchSet,
     /// The leases that this connection keeps alive.
-    pub(super) leases: Vec<u64>,
+    pub(super) leases: BTreeSet<u64>,
     /// The request ids of the pending reads, other than single-key reads.
     pending_list_ids: Vec<u64>,
     /// Allocated on first use, so that an idle connection stays small.
@@ -68,9 +70,6 @@ pub enum PrecheckState {
     Responded,
 }
 
-/// The maximum number of leases that are tracked for one connection.
-const LEASES_MAX: usize = 10_000;
-
 /// Set in the token of a local read whose revision must be checked against `Session::min_revision`.
 /// The lower bits of a token hold the request id, and bit 63 is `watch::TOKEN_BIT`.
 const CHECK_REVISION_BIT: u64 = 1 << 62;
@@ -94,7 +93,7 @@ impl Session {
             ttl: Nanos(0),
             min_revision: 0,
             watch_set: WatchSet::default(),
-            leases: Vec::new(),
+            leases: BTreeSet::new(),
             pending_list_ids: Vec::new(),
             confirmations: None,
         }
@@ -120,6 +119,7 @@ impl Session {
                     }
 
                     rest = after_frame;
+                    cx.meter().charge_each(Rate::ITEM, 1);
                     if std::mem::take(&mut self.precheck) != PrecheckState::Responded
                         && let Err(rejection) = self.on_frame(door, cx, &header, body)
                     {
@@ -220,7 +220,12 @@ impl Session {
     fn on_write(&mut self, cx: &mut Cx<'_>, request_id: u64, body: &[u8]) -> Result<(), Rejection> {
         let archived_write = ops::Write::open(body).ok_or(ErrorCode::Malformed)?;
         accounts::begin_write(cx, archived_write);
+        if archived_write.ops.iter().any(|op| matches!(op, ops::ArchivedOp::Txn(_))) {
+            // The check for duplicate keys sorts the keys of each branch.
+            cx.meter().charge_each(Rate::PARSE, body.len());
+        }
         archived_write.check()?;
+
         if self.session_id != 0 && request_id == 0 {
             return Err(ErrorCode::BadRequestId.into());
         }
@@ -326,8 +331,8 @@ impl Session {
         let lease = wire::decode_u64(body).ok_or(ErrorCode::Malformed)?;
         cx.begin_point_request(|| KEYS.label("keep-alive", b""));
         cx.keep_alive(Kv::ID, lease);
-        if self.leases.len() < LEASES_MAX && door.lease_holders.insert((lease, cx.conn)) {
-            self.leases.push(lease);
+        if door.lease_holders.insert((lease, cx.conn)) {
+            self.leases.insert(lease);
         }
         if flags & wire::CONFIRMED != 0 {
             self.renew(cx, Renewal { request_id, lease });
@@ -409,13 +414,13 @@ impl Session {
                 );
                 found.append_to(out);
             }
+            ReadResult::Exhausted => return send_error(cx, request_id, &Status::TooLarge.into()),
             _ => return send_error(cx, request_id, &ErrorCode::Unconfirmed.into()),
         }
         door.watches.resume(self, cx);
     }
 
     fn send_progress(&self, door: &Native, cx: &mut Cx<'_>, request_id: u64, reply: &[u8]) {
-        cx.spend(self.watch_set.len() * work::RECORD_COST / 4);
         let flags = if door.watches.are_all_live(&self.watch_set) { wire::PROGRESS } else { 0 };
         wire::put_flagged_frame(cx.out(), ResponseKind::Reply as u8, flags, request_id, reply);
     }

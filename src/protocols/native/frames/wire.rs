@@ -121,7 +121,7 @@ pub enum ErrorCode {
     UnknownOutcome = ERROR_CODE_BASE + 2,
     #[error("no quorum confirmed the request in time, and it had no effect; try again")]
     Unconfirmed = ERROR_CODE_BASE + 3,
-    #[error("too many watches on this connection or server; cancel some")]
+    #[error("too many watches on this server; cancel some")]
     TooManyWatches = ERROR_CODE_BASE + 4,
     /// Only servers up to 0.2.0 send this code.
     #[error(

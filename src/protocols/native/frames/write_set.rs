@@ -1,8 +1,7 @@
 //! The set of keys that a branch of a transaction may change. It detects keys that are put twice,
 //! or both put and deleted.
 //!
-//! `try_merge` and `union` add the smaller set to the larger one, which keeps the total cost close
-//! to linear.
+//! A merge adds the smaller set to the larger one, which keeps the total cost close to linear.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -51,8 +50,8 @@ impl<'a> WriteSet<'a> {
         if then.puts.iter().chain(&otherwise.puts).any(has_conflict) {
             return Err(Status::DuplicateKey);
         }
-        self.add(then);
-        self.add(otherwise);
+        self.union(then);
+        self.union(otherwise);
         Ok(())
     }
 
@@ -71,8 +70,7 @@ impl<'a> WriteSet<'a> {
         Ok(())
     }
 
-    /// Adds the keys of the other branch of the same transaction. Only one branch runs, so there is
-    /// no check for conflicts.
+    /// Adds the keys of `other`, without a check for conflicts.
     pub fn union(&mut self, mut other: WriteSet<'a>) {
         if other.len() > self.len() {
             std::mem::swap(self, &mut other);

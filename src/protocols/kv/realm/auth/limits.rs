@@ -2,6 +2,7 @@
 //! anything.
 
 use quorate_api::level::LIMITS_LEVEL;
+use quorate_api::{Meter, Rate};
 use quorate_frames::reply::Status;
 use quorate_tables::TableKey;
 
@@ -40,16 +41,17 @@ impl AuthOp {
         )
     }
 
-    pub(super) fn check_size(&self, auth: &Auth, level: u16) -> Result<(), Status> {
+    pub(super) fn check_size(&self, auth: &Auth, level: u16, meter: &Meter) -> Result<(), Status> {
         let record_bytes = match self {
             AuthOp::UserAdd { name, .. } | AuthOp::RoleAdd { name } => return check_name(name),
             AuthOp::UserGrant { name, role } => {
-                let existing_items = auth.users.get(name).into_iter().flat_map(|user| &user.roles);
+                let existing_items =
+                    auth.users.get(&name[..]).into_iter().flat_map(|user| &user.roles);
                 existing_items.chain([role]).map(|role| ITEM_OVERHEAD_BYTES + role.len()).sum()
             }
             AuthOp::RoleGrant { name, permission } => {
                 let existing_items =
-                    auth.roles.get(name).into_iter().flat_map(|role| &role.permissions);
+                    auth.roles.get(&name[..]).into_iter().flat_map(|role| &role.permissions);
                 existing_items
                     .chain(permission)
                     .map(|Permission { key, end, .. }| ITEM_OVERHEAD_BYTES + key.len() + end.len())
@@ -57,6 +59,8 @@ impl AuthOp {
             }
             _ => 0,
         };
+        meter.charge_each(Rate::TRANSFER, record_bytes);
+
         if level >= LIMITS_LEVEL && record_bytes > RECORD_BYTES_MAX {
             Err(Status::TooLarge)
         } else {

@@ -1,12 +1,13 @@
 //! Finds and counts the keys that exist within the ranges of tombstones.
 
-use std::iter::Peekable;
 use std::ops::Bound;
 
+use quorate_api::{Meter, Rate};
+use quorate_tables::Key;
 use quorate_tables::access::{Access, Cursor, cursor_from_fn};
 use quorate_tables::table::{KeyValue, ScanRange};
 
-use super::{INDEX_TAG, Tombstone, meta_key, records_in};
+use super::{INDEX_TAG, Tombstone, meta_key, records_in, shorten_bound};
 use crate::realm::store::{KEYS, META, Store, table_key};
 
 #[derive(Clone, Copy, Default)]
@@ -16,14 +17,21 @@ pub struct KeyCount {
     pub deleted: u64,
 }
 
+/// The key that an index entry lists.
+fn indexed_key(entry: Key<'_>) -> Vec<u8> {
+    entry.to_vec().split_off(1 + size_of::<u64>())
+}
+
 /// The start and the end of the index entries for a range.
-fn entry_bounds(tombstone: &Tombstone, range: ScanRange<'_>) -> [Vec<u8>; 2] {
-    let end = meta_key(
-        INDEX_TAG,
-        tombstone.change + u64::from(range.end.is_none()),
-        range.end.unwrap_or_default(),
-    );
-    [meta_key(INDEX_TAG, tombstone.change, range.from), end]
+fn entry_bounds(tombstone: &Tombstone, range: ScanRange<'_>, meter: &Meter) -> [Vec<u8>; 2] {
+    let start = meta_key(INDEX_TAG, tombstone.change, shorten_bound(range.from));
+    let end = match range.end {
+        Some(end) => meta_key(INDEX_TAG, tombstone.change, shorten_bound(end)),
+        None => meta_key(INDEX_TAG, tombstone.change + 1, &[]),
+    };
+
+    meter.charge_each(Rate::SCAN, start.len() + end.len());
+    [start, end]
 }
 
 impl Store {
@@ -37,42 +45,61 @@ impl Store {
     }
 
     /// Records that a key was created or deleted.
-    pub fn index_key(&mut self, key: &[u8], exists: bool) {
+    pub fn index_key(&mut self, key: &[u8], exists: bool, meter: &Meter) {
         match self.index_entry(key) {
-            Some(entry) if exists => _ = self.tables[META].put(table_key(&entry), &[]),
-            Some(entry) => _ = self.tables[META].remove(&entry),
+            Some(entry) if exists => _ = self.tables[META].put(table_key(&entry), &[], meter),
+            Some(entry) => _ = self.tables[META].remove(&entry, meter),
             None => {}
         }
     }
 
     /// Whether a tombstone shows that this key does not exist. Reads no evicted leaf.
-    pub fn is_covered(&self, key: &[u8]) -> bool {
-        self.index_entry(key).is_some_and(|entry| !self.tables[META].contains(&entry))
+    pub fn is_covered(&self, key: &[u8], meter: &Meter) -> bool {
+        self.index_entry(key).is_some_and(|entry| !self.tables[META].contains(&entry, meter))
     }
 
-    /// For a key that `is_covered`, returns the next key that may exist.
-    pub fn skip_covered(&self, from: &[u8]) -> Option<Vec<u8>> {
-        let (mask, end) = self.tombstones.fragment(from);
-        self.indexed_keys(self.tombstones.newest(mask)?, ScanRange { from, end, reverse: false })
-            .next()
-            .or(end.map(Vec::from))
+    /// The first key from `from` on that may exist, or `None` if there is none.
+    pub fn skip_covered(&self, from: &[u8], meter: &Meter) -> Option<Vec<u8>> {
+        let (mask, fragment_end) = self.tombstones.fragment(from);
+        let Some(tombstone) = self.tombstones.newest(mask) else { return Some(from.to_vec()) };
+
+        let range = ScanRange { from, end: fragment_end, reverse: false };
+        let [start, end] = entry_bounds(tombstone, range, meter);
+        match self.tables[META].first_from(&start, meter) {
+            Some((entry, _)) if entry.compare(&end).is_lt() => Some(indexed_key(entry)),
+            _ => fragment_end.map(|end| shorten_bound(end).to_vec()),
+        }
     }
 
     /// The keys that exist in a result of `Tombstones::split`.
-    pub fn indexed_keys<'a>(
+    pub fn indexed_keys<'a, A: Access>(
         &'a self,
         tombstone: &Tombstone,
         range: ScanRange<'_>,
-    ) -> impl Iterator<Item = Vec<u8>> + use<'a> {
-        let [start, end] = entry_bounds(tombstone, range);
+        access: A,
+    ) -> Result<impl Cursor<Item = Vec<u8>, Error = A::Error> + use<'a, A>, A::Error> {
+        let [start, end] = entry_bounds(tombstone, range, access.meter());
         let table = &self.tables[META];
-        let entries: Box<dyn Iterator<Item = _>> = match range.reverse {
-            true => Box::new(table.descend(Bound::Excluded(&end))),
-            false => Box::new(table.ascend(Bound::Included(&start))),
-        };
-        let entries =
-            entries.map(|(key, _)| key.to_vec()).take_while(move |key| start <= *key && *key < end);
-        entries.map(|mut key| key.split_off(1 + size_of::<u64>()))
+        let mut ascending = None;
+        let mut descending = None;
+        if range.reverse {
+            descending = Some(table.descend(Bound::Excluded(&end), access)?);
+        } else {
+            ascending = Some(table.ascend(Bound::Included(&start), access)?);
+        }
+
+        Ok(cursor_from_fn(move || -> Result<Option<Vec<u8>>, A::Error> {
+            let entry = match (&mut ascending, &mut descending) {
+                (Some(entries), _) => {
+                    entries.try_next()?.filter(|(key, _)| key.compare(&end).is_lt())
+                }
+                (_, Some(entries)) => {
+                    entries.try_next()?.filter(|(key, _)| key.compare(&start).is_ge())
+                }
+                (None, None) => None,
+            };
+            Ok(entry.map(|(key, _)| indexed_key(key)))
+        }))
     }
 
     /// Whether a scan at this revision should use `uncovered_records`. The indexes describe only
@@ -84,24 +111,22 @@ impl Store {
             && self.first_change_at(revision.saturating_add(1), access)? == self.history.end())
     }
 
-    /// The records of a range that no tombstone covers.
+    /// The records of a range that no tombstone covers. An error ends the use of the cursor.
     pub fn uncovered_records<'a, A: Access>(
         &'a self,
         range: ScanRange<'a>,
         access: A,
     ) -> impl Cursor<Item = KeyValue<'a>, Error = A::Error> {
         let keys = &self.tables[KEYS];
-        let mut fragments = self.tombstones.split(range).into_iter().peekable();
+        let mut fragments = self.tombstones.split(range).into_iter();
         // The current fragment is read through a tombstone's index, or else scanned.
         let mut indexed_keys = None;
         let mut records = None;
 
         cursor_from_fn(move || {
             loop {
-                if let Some(key) = indexed_keys.as_mut().and_then(Peekable::peek) {
-                    let record = keys.first_from(Vec::as_slice(key), access)?;
-                    indexed_keys.as_mut().and_then(Iterator::next);
-                    match record {
+                if let Some(key) = indexed_keys.as_mut().map_or(Ok(None), Cursor::try_next)? {
+                    match keys.first_from(Vec::as_slice(&key), access)? {
                         Some(record) => return Ok(Some(record)),
                         None => continue,
                     }
@@ -112,14 +137,13 @@ impl Store {
 
                 indexed_keys = None;
                 records = None;
-                match fragments.peek() {
-                    Some(&(range, Some(tombstone))) => {
-                        indexed_keys = Some(self.indexed_keys(tombstone, range).peekable())
+                match fragments.next() {
+                    Some((range, Some(tombstone))) => {
+                        indexed_keys = Some(self.indexed_keys(tombstone, range, access)?)
                     }
-                    Some(&(range, None)) => records = Some(records_in(keys, range, access)?),
+                    Some((range, None)) => records = Some(records_in(keys, range, access)?),
                     None => return Ok(None),
                 }
-                fragments.next();
             }
         })
     }
@@ -130,14 +154,16 @@ impl Store {
         range: ScanRange<'_>,
         access: A,
     ) -> Result<KeyCount, A::Error> {
+        let meter = access.meter();
         let mut count = KeyCount::default();
         for (range, tombstone) in self.tombstones.split(range) {
-            if let Some([start, end]) = tombstone.map(|tombstone| entry_bounds(tombstone, range)) {
-                count.live += self.tables[META].count_range(&start, Some(&end));
+            if let Some(tombstone) = tombstone {
+                let [start, end] = entry_bounds(tombstone, range, meter);
+                count.live += self.tables[META].count_range(&start, Some(&end), meter);
                 continue;
             }
             let all = self.tables[KEYS].count_range(range.from, range.end, access)?;
-            let deleted = self.deleted_keys.count_range(range.from, range.end);
+            let deleted = self.deleted_keys.count_range(range.from, range.end, meter);
             count.live += all.saturating_sub(deleted);
             count.deleted += deleted;
         }
