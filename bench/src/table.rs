@@ -184,7 +184,7 @@ fn bench_kv(args: &Args) {
     time_total("kv: read one key", queries.len() as u64, || {
         for query in &queries {
             out.clear();
-            kv.read(query, &mut out).expect("no page is evicted");
+            kv.read(query, &mut out, &Meter::unlimited()).expect("no page is evicted");
         }
     });
     let revision = kv.revision();

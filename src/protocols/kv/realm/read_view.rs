@@ -128,6 +128,12 @@ impl ReadView {
         self.store.tables[KEYS].visit_limit(max)
     }
 
+    /// Whether a key exists. Blocks while its leaf is being repaired.
+    pub fn has_key(&self, key: &[u8], meter: &Meter) -> Result<bool, ReadError> {
+        let access = Fallible::wait(meter);
+        self.store.run_step(|store| Ok(store.get_at(key, store.revision, access)?.is_some()))
+    }
+
     /// Calls `visitor` for the readable versions of a key, newest first, until it returns false.
     /// `visitor` receives the change number, the revision and the record (`None` for a deletion).
     /// If `before_change` is given, the first version is the one that the change with that number

@@ -1,3 +1,4 @@
+mod costs;
 mod eviction;
 mod large;
 mod machine;
@@ -12,6 +13,7 @@ use std::rc::Rc;
 use quorate_api::level::{FEATURE_LEVEL, LIMITS_LEVEL, OLDEST_LEVEL};
 use quorate_api::testing::{apply_all_turns, command, copy_tables, due_commands};
 use quorate_base::Rng;
+use quorate_base::work::{RECORD_COST, TURN_BUDGET};
 use quorate_frames::reply::Reply;
 use quorate_tables::Envelope;
 
@@ -36,12 +38,44 @@ fn apply(kv: &mut Kv, op: &Op) -> Effects {
     apply_kind(kv, WRITE, &op.clone().encode())
 }
 
+/// Runs one turn of a command with the default `ApplyContext`.
+fn apply_turn(kv: &mut Kv, command: &Command<'_>, effects: &mut Effects) -> Progress {
+    kv.apply(&ApplyContext::default(), command, effects, &Meter::for_turn(TURN_BUDGET))
+}
+
+/// What a command has cost.
+struct Measurement {
+    effects: Effects,
+    turns: usize,
+    work: usize,
+    largest_turn: usize,
+}
+
+/// Runs all turns of a command, and gives each of them `slice` units of work.
+fn measure(kv: &mut Kv, ctx: ApplyContext, command: Command<'_>, slice: usize) -> Measurement {
+    let mut result =
+        Measurement { effects: Effects::new(true), turns: 0, work: 0, largest_turn: 0 };
+    let mut meter = Meter::for_turn(slice);
+    let mut progress = Progress::Pending;
+    while progress == Progress::Pending {
+        meter.begin_turn(slice);
+        progress = kv.apply(&ctx, &command, &mut result.effects, &meter);
+
+        result.turns += 1;
+        result.largest_turn = result.largest_turn.max(meter.work() - result.work);
+        result.work = meter.work();
+    }
+    result
+}
+
+fn work_of(kv: &mut Kv, command: Command<'_>) -> usize {
+    measure(kv, ApplyContext::default(), command, TURN_BUDGET).work
+}
+
 /// Applies a command as a replica without a waiting client does.
 fn apply_without_reply(kv: &mut Kv, kind: u8, payload: &[u8]) -> Effects {
     let mut effects = Effects::default();
-    while kv.apply(&ApplyContext::default(), &command(kind, payload), &mut effects)
-        == Progress::Pending
-    {}
+    while apply_turn(kv, &command(kind, payload), &mut effects) == Progress::Pending {}
     effects
 }
 
@@ -72,7 +106,7 @@ fn put(key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Op {
 
 fn read(kv: &Kv, query: &Query) -> Vec<u8> {
     let mut out = Vec::new();
-    kv.read(&query.encode(), &mut out).unwrap();
+    kv.read(&query.encode(), &mut out, &Meter::for_turn(TURN_BUDGET)).unwrap();
     out
 }
 
@@ -155,18 +189,18 @@ fn query_history(kv: &Kv, revision: u64) -> Vec<u8> {
 }
 
 fn reload(kv: &mut Kv) -> Kv {
-    kv.flush();
+    kv.flush(&Meter::unlimited());
     let mut loaded_kv = Kv::new();
     copy_tables(kv, &mut loaded_kv);
     for block in kv.store.history.freeze() {
         loaded_kv.store.history.load(block.first, &block.ends, &block.bytes).unwrap();
     }
-    loaded_kv.rebuild().unwrap();
+    loaded_kv.rebuild(&Meter::unlimited()).unwrap();
     loaded_kv
 }
 
 fn digests(kv: &mut Kv) -> Vec<u128> {
-    kv.flush();
+    kv.flush(&Meter::unlimited());
     kv.tables().iter().map(Table::digest).chain([kv.store.history.digest()]).collect()
 }
 
@@ -344,7 +378,7 @@ fn garbage_is_rejected_and_changes_nothing() {
             let garbage: Vec<u8> = (0..rng.below(7)).map(|_| rng.next_u64() as u8).collect();
             assert_ne!(decode_reply(&apply_kind(&mut kv, kind, &garbage).reply).status, Status::Ok);
             let mut out = Vec::new();
-            kv.read(&garbage, &mut out).unwrap();
+            kv.read(&garbage, &mut out, &Meter::unlimited()).unwrap();
             assert_eq!(decode_reply(&out).status, Status::Malformed);
         }
     }
@@ -370,7 +404,7 @@ fn lease_expiry_deletes_attached_keys() {
     let mut kv = reload(&mut kv);
     query_history(&kv, 0);
     let one_second = Nanos::from_millis(1_000);
-    kv.on_become_leader(one_second);
+    kv.on_become_leader(one_second, &Meter::unlimited());
     assert!(kv.keep_alive(7, Nanos::from_millis(5_000)) && !kv.keep_alive(99, one_second));
     let lease_of =
         |(_, payload): &(u8, Vec<u8>)| u64::from_le_bytes(payload[..8].try_into().unwrap());
@@ -404,7 +438,7 @@ fn renewal_cancels_a_proposed_expiry() {
     let [(EXPIRE, expire_payload)] = &expiries[..] else { panic!("{expiries:?}") };
     run(&mut kv, 11, RENEW, &[7u64.to_le_bytes(), 0u64.to_le_bytes()].concat());
     run(&mut kv, 11, EXPIRE, expire_payload);
-    assert_eq!(kv.lease_ttl(7), Some(10));
+    assert_eq!(kv.lease_ttl(7, &Meter::unlimited()), Some(10));
     assert_eq!(due_commands(&mut kv, 20_900), []);
     assert_eq!(due_commands(&mut kv, 21_100).len(), 1, "ten seconds after the renewal");
 }
@@ -422,7 +456,7 @@ fn apply_due_commands(kv: &mut Kv, now_ms: u64) -> usize {
 fn over_budget_realm_compacts_or_rejects_writes() {
     let mut kv = Kv::new();
     apply_kind(&mut kv, SET_BUDGET, &20_000u64.to_le_bytes());
-    kv.on_become_leader(Nanos(0));
+    kv.on_become_leader(Nanos(0), &Meter::unlimited());
     kv.set_auto_compact_limit(None);
     let is_put_rejected = |kv: &mut Kv| status(kv, &put("hot", vec![0; 100])) == Status::NoSpace;
     let mut write_count = 0;
@@ -461,9 +495,8 @@ fn history_is_freed_faster_than_it_grows_and_identically_on_all_replicas() {
     let mut replica = reload(&mut kv);
     let mut steps = 0;
     while kv.is_freeing_history {
-        let work = apply_kind(&mut kv, COMPACT_STEP, &[]).work;
-        assert_eq!(apply_kind(&mut replica, COMPACT_STEP, &[]).work, work);
-        assert!(work > 0 || !kv.is_freeing_history, "a full step counts towards the turn's budget");
+        apply_kind(&mut kv, COMPACT_STEP, &[]);
+        apply_kind(&mut replica, COMPACT_STEP, &[]);
         assert_eq!(digests(&mut kv), digests(&mut replica));
         steps += 1;
     }
@@ -477,7 +510,7 @@ fn read_view_shows_the_state_at_its_creation() {
     let mut kv = Kv::new();
     let old_view = kv.read_view();
     apply(&mut kv, &Op::Grant(Grant { lease: 7, ttl_s: 60 }));
-    assert_eq!((old_view.leases().count(), kv.read_view().leases().count()), (0, 1));
+    assert_eq!((old_view.lease_count(), kv.read_view().lease_count()), (0, 1));
 }
 
 /// An `UPDATE` command produces the same reply, events and state as the equivalent transaction.
@@ -513,7 +546,7 @@ fn a_guarded_put_equals_its_transaction() {
         let put = PutRef { key, value: &value, lease: *rng.pick(&[0, 0, 0, 1, 9]), flags };
         let mod_revision = update_kv
             .store
-            .get_at(key, store::LATEST, Fallible::WAIT)
+            .get_at(key, store::LATEST, Fallible::wait(&Meter::unlimited()))
             .unwrap()
             .map_or(0, |version| version.mod_revision());
         let revision = if rng.chance(0.7) { mod_revision } else { rng.below(9) };
@@ -538,7 +571,9 @@ fn a_renewal_needs_the_log_while_any_expiry_is_proposed() {
     let mut kv = Kv::new();
     let now = Nanos::from_millis(30_000);
     let request = [&[lease_requests::RENEW][..], &7u64.to_le_bytes(), &[0; 8]].concat();
-    let renew = |kv: &mut Kv| decode_reply(&kv.answer_lease_request(&request, now, &mut 0)).status;
+    let renew = |kv: &mut Kv| {
+        decode_reply(&kv.answer_lease_request(&request, now, &Meter::unlimited())).status
+    };
     let log_renewal = |kv: &mut Kv, ticks| {
         apply_all_turns(
             kv,

@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, anyhow, bail, ensure};
-use quorate_kv::Kv;
+use quorate_base::meter::Meter;
 use quorate_kv::move_state::Phase;
+use quorate_kv::{KeyChange, Kv};
 
 use super::TARGET;
 use crate::cluster::simulated::SimCluster;
@@ -70,18 +71,16 @@ impl Oracle {
             }
             let view = kv.read_view();
             let mut changes_by_revision = BTreeMap::<u64, Vec<Change>>::new();
-            view.walk(
-                &mut view.walk_after(scanned_revision).expect("the state is readable"),
-                &mut { usize::MAX },
-                |change| {
-                    let value = (!change.is_deletion).then(|| change.record.value.to_vec());
-                    changes_by_revision
-                        .entry(change.revision.0)
-                        .or_default()
-                        .push((change.record.key.to_vec(), value));
-                },
-            )
-            .expect("the state is readable");
+            let mut add = |change: &KeyChange<'_>| {
+                let value = (!change.is_deletion).then(|| change.record.value.to_vec());
+                let changes = changes_by_revision.entry(change.revision.0).or_default();
+                changes.push((change.record.key.to_vec(), value));
+            };
+
+            let meter = Meter::unlimited();
+            let mut cursor = view.walk_after(scanned_revision, &meter)?;
+            while !view.walk(&mut cursor, usize::MAX, &meter, &mut add)? {}
+
             for revision in scanned_revision + 1..=kv.revision() {
                 self.add(revision, changes_by_revision.remove(&revision).unwrap_or_default())?;
             }

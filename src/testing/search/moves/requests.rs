@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use quorate_base::meter::Meter;
 use quorate_codecs::client::{GrpcClient, GrpcEvent};
 use quorate_codecs::etcd::{AuthenticateRequest, Rpc, rpc};
 use quorate_codecs::protobuf::Message;
@@ -25,9 +26,8 @@ impl World<'_> {
             .newest_state()
             .realm::<Kv>()
             .read_view()
-            .record(key.as_bytes())
+            .has_key(key.as_bytes(), &Meter::unlimited())
             .expect("the state is readable")
-            .is_some()
     }
 
     /// Advances the simulation without the random clients and their oracle.

@@ -3,6 +3,7 @@
 //! A switch must not succeed until the target has loaded the source's data again.
 
 use anyhow::{Context, Result, ensure};
+use quorate_base::meter::Meter;
 use quorate_etcd::mover::{MoveCommand, Overrides};
 use quorate_kv::Kv;
 use quorate_kv::move_state::Phase;
@@ -102,8 +103,7 @@ impl World<'_> {
             .newest_state()
             .realm::<Kv>()
             .read_view()
-            .record(key.as_bytes())?
-            .is_some();
+            .has_key(key.as_bytes(), &Meter::unlimited())?;
         ensure!(has_key, "the source cluster rejects the key `{key}`: {result:?}");
         Ok(())
     }

@@ -75,10 +75,13 @@ impl EvictedKv {
     fn query(&mut self, query: &Query) {
         let label = format!("{query:?}");
         let query = query.encode();
+        let meter = Meter::unlimited();
         let request_leaves = |kv: &Kv, prefetch: &mut PrefetchSet| {
-            _ = kv.request_query_leaves(&quorate_api::Query::new(&query), prefetch)
+            _ = kv.request_query_leaves(&quorate_api::Query::new(&query, &meter), prefetch)
         };
-        self.run_turn(&label, request_leaves, |kv| kv.read(&query, &mut Vec::new()).unwrap());
+        self.run_turn(&label, request_leaves, |kv| {
+            kv.read(&query, &mut Vec::new(), &meter).unwrap()
+        });
     }
 }
 
@@ -142,11 +145,11 @@ fn check_prefetching_of_commands(seeds: std::ops::Range<u64>) {
         let payload = op.encode();
         let mut effects = Effects::default();
         let command = command(WRITE, &payload);
-        let request_leaves =
-            |kv: &Kv, prefetch: &mut PrefetchSet| _ = kv.request_leaves(&command, prefetch);
-        let mut apply_turn =
-            |kv: &mut Kv| kv.apply(&ApplyContext::default(), &command, &mut effects);
-        while node.run_turn(&label, request_leaves, &mut apply_turn) == Progress::Pending {}
+        let request_leaves = |kv: &Kv, prefetch: &mut PrefetchSet| {
+            _ = kv.request_leaves(&command, prefetch, &Meter::unlimited())
+        };
+        let mut run = |kv: &mut Kv| apply_turn(kv, &command, &mut effects);
+        while node.run_turn(&label, request_leaves, &mut run) == Progress::Pending {}
     }
 }
 
@@ -176,7 +179,7 @@ fn scan_step(view: &ReadView, from: &[u8]) -> (u64, Option<Vec<u8>>) {
     let params = RangeParams { revision: u64::MAX, ..Default::default() };
     let mut key_count = 0;
     let next_key = view
-        .scan((from, &[0]), &params, &mut view.visit_budget(VISITS_PER_TURN), |_, _| {
+        .scan((from, &[0]), &params, &Meter::unlimited(), |_, _| {
             key_count += 1;
             true
         })
@@ -191,14 +194,14 @@ fn read_view_scans_in_short_steps_and_retains_no_leaf() {
     let mut key_count = 0;
     while let Some(from) = next {
         let (step_count, next_key) = scan_step(&view, &from);
-        assert!(step_count < VISITS_PER_TURN as u64 / 10);
+        assert!(step_count < SCAN_RECORDS_MAX as u64 / 10);
         key_count += step_count;
         next = next_key;
     }
     let mut cursor = HistoryCursor::default();
     let mut count_key =
         |change: &KeyChange<'_>| key_count += u64::from(change.is_current_at(u64::MAX));
-    while !view.walk(&mut cursor, &mut { VISITS_PER_TURN }, &mut count_key).unwrap() {}
+    while !view.walk(&mut cursor, SCAN_RECORDS_MAX, &Meter::unlimited(), &mut count_key).unwrap() {}
     assert_eq!((key_count, view.store.tables[KEYS].cached_pages()), (2 * KEY_COUNT, 0));
 }
 
@@ -216,11 +219,15 @@ fn scan_step_loads_few_large_values() {
 #[test]
 fn denied_write_prefetches_no_leaves() {
     let mut kv = EvictedKv::with_keys(10, 1_100).kv;
-    kv.auth_mut()
+    kv.auth_mut(&Meter::unlimited())
         .replace(ops::AuthSnapshot { enabled: true, ..Default::default() }, [1; 32])
         .unwrap();
     let mut prefetch = PrefetchSet::new();
-    kv.request_leaves(&command(WRITE, &Op::Delete(delete_all()).encode()), &mut prefetch);
+    kv.request_leaves(
+        &command(WRITE, &Op::Delete(delete_all()).encode()),
+        &mut prefetch,
+        &Meter::unlimited(),
+    );
     assert!(prefetch.is_empty());
 }
 
@@ -238,10 +245,10 @@ fn compare_with_resident(count: u64, value_bytes: usize, op: &Op, should_prefetc
         while progress == Progress::Pending {
             let mut requests = PrefetchSet::new();
             if should_prefetch {
-                kv.request_leaves(&command, &mut requests);
+                kv.request_leaves(&command, &mut requests, &Meter::unlimited());
             }
             disk.load_leaves(&mut kv.store.tables[KEYS.position()], requests);
-            progress = kv.apply(&ctx, &command, &mut effects);
+            progress = kv.apply(&ctx, &command, &mut effects, &Meter::for_turn(TURN_BUDGET));
             disk.end_turn();
         }
         (
@@ -280,7 +287,7 @@ fn a_turn_of_a_write_reads_few_large_records() {
 #[test]
 #[ignore = "extended: builds 28 large states"]
 fn pauses_for_the_disk_do_not_change_the_result_of_a_write() {
-    let limit = (VISITS_PER_TURN + ops::TXN_STEPS_MAX) as u64;
+    let limit = (SCAN_RECORDS_MAX + ops::TXN_STEPS_MAX) as u64;
     let boundary_txns = [limit, limit + 1].map(|end| txn(vec![exists(key(0), key(end))], vec![]));
     for op in (0..12).map(|seed| random_op(&mut Rng::new(seed))).chain(boundary_txns) {
         compare_with_resident(limit + 10, 1_100, &op, false);

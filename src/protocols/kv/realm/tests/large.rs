@@ -32,7 +32,7 @@ fn read_all_pages(kv: &Kv, mut range: Range) -> (Vec<ModelRecord>, u64, u32) {
         if result.next_key.is_empty() {
             return (records, count, page_count);
         }
-        assert!(result.record_count as usize <= VISITS_PER_TURN);
+        assert!(result.record_count as usize <= SCAN_RECORDS_MAX);
         let range_bound =
             if range.flags & flag::DESCEND != 0 { &mut range.end } else { &mut range.key };
         *range_bound = result.next_key.to_vec();
@@ -125,9 +125,7 @@ fn a_long_deletion_takes_several_turns_but_appears_atomic() {
     let revision = kv.revision();
     let mut effects = Effects::new(true);
     let mut turns = 1;
-    while kv.apply(&ApplyContext::default(), &command(WRITE, &payload), &mut effects)
-        == Progress::Pending
-    {
+    while apply_turn(&mut kv, &command(WRITE, &payload), &mut effects) == Progress::Pending {
         turns += 1;
         assert_eq!(
             read_all_pages(&kv, full_range(0)).0.len(),
@@ -202,7 +200,7 @@ fn a_lease_with_many_keys_ends_in_one_revision() {
     query_history(&kv, 0);
     let mut effects = Effects::new(true);
     let mut turns = 1;
-    while kv.apply(&ApplyContext::default(), &command(EXPIRE, &5u64.to_le_bytes()), &mut effects)
+    while apply_turn(&mut kv, &command(EXPIRE, &5u64.to_le_bytes()), &mut effects)
         == Progress::Pending
     {
         turns += 1;
@@ -224,28 +222,31 @@ fn a_lease_with_many_keys_ends_in_one_revision() {
 }
 
 #[test]
-fn deletions_and_large_updates_report_the_work_of_their_last_turn() {
+fn deletions_and_large_updates_are_charged() {
     let mut kv = Kv::new();
     for lease in [5, 6] {
         apply(&mut kv, &Op::Grant(Grant { lease, ttl_s: 10 }));
-        (0..200).for_each(|n| {
-            _ = apply(&mut kv, &Op::Put(Put { key: key(n), lease, ..Put::default() }))
-        });
-        let effects = match lease {
-            5 => apply_kind(&mut kv, EXPIRE, &lease.to_le_bytes()),
-            _ => apply(&mut kv, &Op::Revoke { lease }),
+        for n in 0..200 {
+            apply(&mut kv, &Op::Put(Put { key: key(n), lease, ..Put::default() }));
+        }
+        let work = match lease {
+            5 => work_of(&mut kv, command(EXPIRE, &lease.to_le_bytes())),
+            _ => work_of(&mut kv, command(WRITE, &Op::Revoke { lease }.encode())),
         };
-        assert!(effects.work > 200 * work::RECORD_COST, "lease {lease}: {}", effects.work);
+        assert!(work > 200 * RECORD_COST, "lease {lease}: {work}");
     }
+
     let mut update = |key: &[u8], value: &[u8]| {
         let put = PutRef { key, value, ..PutRef::default() };
         let mut payload = Vec::new();
         GuardedPut { put, revision: 0, get_on_failure: true }.write(&mut payload);
-        apply_kind(&mut kv, UPDATE, &payload).work
+        work_of(&mut kv, command(UPDATE, &payload))
     };
-    assert_eq!(update(b"small", b"value"), 0);
-    assert!(update(b"large", &vec![0; 1 << 20]) > 400 * work::RECORD_COST);
-    assert!(apply(&mut kv, &Op::Delete(delete("large"))).work > 400 * work::RECORD_COST);
+    assert!(update(b"small", b"value") < 10 * RECORD_COST);
+    assert!(update(b"large", &vec![0; 1 << 20]) > 400 * RECORD_COST);
+
+    let deletion = Op::Delete(delete("large")).encode();
+    assert!(work_of(&mut kv, command(WRITE, &deletion)) > 400 * RECORD_COST);
 }
 
 #[test]
@@ -313,9 +314,9 @@ fn watch_started_mid_write_resyncs_from_history() {
     let payload = Op::Delete(delete_all()).encode();
     let command = command(WRITE, &payload);
     let mut effects = Effects::default();
-    assert_eq!(kv.apply(&ApplyContext::default(), &command, &mut effects), Progress::Pending);
+    assert_eq!(apply_turn(&mut kv, &command, &mut effects), Progress::Pending);
     query_history(&kv, 0);
-    while kv.apply(&ApplyContext::default(), &command, &mut effects) == Progress::Pending {}
+    while apply_turn(&mut kv, &command, &mut effects) == Progress::Pending {}
     assert_eq!(event_groups(&effects.changes), [(kv.revision(), EVENTS_OMITTED)]);
 }
 

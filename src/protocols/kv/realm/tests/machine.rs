@@ -3,7 +3,7 @@
 use quorate_api::level::FEATURE_LEVEL;
 use quorate_api::reject::is_expired;
 use quorate_api::testing::{apply, envelope, reload};
-use quorate_api::{ApplyContext, ApplyResult, Effects, Machine, Realms, core};
+use quorate_api::{ApplyContext, ApplyResult, Effects, Machine, Meter, Realms, core};
 use quorate_base::{Nanos, Rng};
 use quorate_frames::OpenSession;
 use quorate_frames::reply::{Reply, Status};
@@ -141,6 +141,7 @@ fn results_are_stored_on_replicas_without_a_waiting_client() {
                 &command,
                 index == 0,
                 &mut Effects::default(),
+                &Meter::unlimited(),
             );
             assert_eq!(result, Ok(ApplyResult::Done));
             // The digest must not depend on batch sizes.
@@ -160,8 +161,14 @@ fn expiry_is_proposed_for_a_silent_session() {
     machine.on_become_leader(Nanos::from_millis(1_000));
     assert!(machine.keep_alive(RealmId::CORE, session, Nanos::from_millis(5_000)));
     let mut out = Vec::new();
-    assert_eq!(machine.poll_due_commands(Nanos::from_millis(14_999), 10, &mut out), 0);
-    assert_eq!(machine.poll_due_commands(Nanos::from_millis(15_000), 10, &mut out), 1);
+    assert_eq!(
+        machine.poll_due_commands(Nanos::from_millis(14_999), 10, &mut out, &Meter::unlimited()),
+        0
+    );
+    assert_eq!(
+        machine.poll_due_commands(Nanos::from_millis(15_000), 10, &mut out, &Meter::unlimited()),
+        1
+    );
     assert!(!machine.keep_alive(RealmId::CORE, session, Nanos::from_millis(15_000)));
     let command = Command::decode_all(&out).next().unwrap();
     let _ = apply(&mut machine, command.envelope, command.payload).unwrap();
@@ -191,7 +198,7 @@ fn the_leader_compacts_although_authentication_is_on() {
         .iter()
         .for_each(|op| drop(apply(&mut machine, envelope(Kv::ID, ops::AUTH), &op.encode())));
     let mut commands = Vec::new();
-    machine.poll_due_commands(Nanos(1), 10, &mut commands);
+    machine.poll_due_commands(Nanos(1), 10, &mut commands, &Meter::unlimited());
     Command::decode_all(&commands)
         .for_each(|command| drop(apply(&mut machine, command.envelope, command.payload)));
     assert!(
@@ -246,7 +253,13 @@ fn an_expired_command_has_no_effect_and_leaves_no_gap() {
     .concat();
 
     for (command, revision) in Command::decode_all(&commands).zip([1, 2]) {
-        let result = machine.apply(&ApplyContext::default(), &command, true, &mut effects);
+        let result = machine.apply(
+            &ApplyContext::default(),
+            &command,
+            true,
+            &mut effects,
+            &Meter::unlimited(),
+        );
         assert_eq!(result, Ok(ApplyResult::Done));
         assert_eq!(is_expired(&command), revision == 1);
         assert_eq!(machine.realm::<Kv>().revision(), revision);
@@ -261,7 +274,9 @@ fn command_after_a_rejection_is_executed() {
     let mut run = |commands: &[u8]| {
         let mut effects = Effects::default();
         let command = Command::decode_all(commands).next().unwrap();
-        let result = machine.apply(&ApplyContext::default(), &command, true, &mut effects).unwrap();
+        let result = machine
+            .apply(&ApplyContext::default(), &command, true, &mut effects, &Meter::unlimited())
+            .unwrap();
         assert_eq!(result, ApplyResult::Done);
         let mut rest = &effects.reply[..];
         let statuses: Vec<_> =

@@ -48,7 +48,7 @@ fn a_write_over_the_quota_raises_the_alarm() {
     assert_eq!(status(&mut kv, &Op::Grant(Grant::default())), Status::NoSpace);
     assert_eq!(status(&mut kv, &single_step_txn(Step::Delete(delete("cold")))), Status::Ok);
     assert_eq!(status(&mut kv, &Op::Delete(delete("hot"))), Status::Ok);
-    kv.on_become_leader(Nanos(0));
+    kv.on_become_leader(Nanos(0), &Meter::unlimited());
     assert_eq!(kv.next_deadline(), Nanos::MAX);
     let revision = kv.revision();
     assert_eq!(status(&mut kv, &Op::Compact { revision }), Status::Ok);
@@ -77,7 +77,7 @@ fn the_corruption_alarm_blocks_writes() {
     let mut kv = Kv::new();
     apply(&mut kv, &Op::Grant(Grant { lease: 7, ttl_s: 10 }));
     apply(&mut kv, &Op::Put(Put { key: b"k".into(), lease: 7, ..Put::default() }));
-    kv.on_become_leader(Nanos(0));
+    kv.on_become_leader(Nanos(0), &Meter::unlimited());
     let corruption_alarm = Alarm { kind: alarm::CORRUPT, member: 0 };
     assert_eq!(
         maintain(&mut kv, &MaintenanceOp::RaiseAlarm(corruption_alarm)),
@@ -123,7 +123,7 @@ fn leader_compacts_periodically() {
         let ctx = ApplyContext { ticks: Nanos(seconds * second), ..ApplyContext::default() };
         assert_eq!(apply_all_turns(&mut kv, ctx, command(WRITE, &put("k", "v").encode())).1, 1);
     }
-    kv.on_become_leader(Nanos(15 * second));
+    kv.on_become_leader(Nanos(15 * second), &Meter::unlimited());
     assert_eq!(kv.next_deadline(), Nanos(0));
     let commands = due_commands(&mut kv, 15_000);
     // The write made at t = 4 s is now 11 s old, which exceeds the retention period of 10 s.

@@ -39,11 +39,13 @@ fn following_kv() -> Kv {
 fn changes_after(kv: &Kv, revision: u64) -> Vec<((u64, u32), Vec<u8>)> {
     let view = kv.read_view();
     let mut all_changes = Vec::new();
-    view.walk(&mut view.walk_after(revision).unwrap(), &mut { usize::MAX }, |change| {
+    let meter = Meter::unlimited();
+    let mut cursor = view.walk_after(revision, &meter).unwrap();
+    let mut add = |change: &KeyChange<'_>| {
         all_changes.push((change.revision, Vec::new()));
         put_change(change, &mut all_changes.last_mut().unwrap().1);
-    })
-    .unwrap();
+    };
+    while !view.walk(&mut cursor, usize::MAX, &meter, &mut add).unwrap() {}
     all_changes
 }
 
@@ -174,4 +176,31 @@ fn history_is_kept_for_rollback_until_it_would_block_writes() {
     assert_eq!((changes_after(&kv, 1).len(), &kv.move_state.close_reason), (700, &None));
     (0..1500).for_each(|_| write_and_compact(&mut kv));
     assert!(kv.move_state.close_reason.is_some());
+}
+
+#[test]
+fn a_small_command_that_replaces_large_values_yields() {
+    let mut source = Kv::new();
+    (0..24u8).for_each(|key| _ = apply(&mut source, &put([key], vec![7; 500_000])));
+    apply(&mut source, &Op::Delete(delete_all()));
+    let changes = changes_after(&source, 1);
+    let (puts, deletions) = changes.split_at(24);
+
+    let results = [usize::MAX, TURN_BUDGET].map(|slice| {
+        let mut copy = following_kv();
+        let mut follow = |after, changes: &[(_, Vec<u8>)], complete_revision| {
+            let changes = changes.iter().flat_map(|(_, bytes)| bytes.clone()).collect();
+            let payload = MoveOp::Follow { after, changes, complete_revision }.encode(1);
+            measure(&mut copy, ApplyContext::default(), command(MOVE, &payload), slice)
+        };
+        for (revision, change) in (2..).zip(puts.chunks(1)) {
+            follow((revision - 1, 0), change, revision);
+        }
+        let largest_turn = follow((25, 0), deletions, 26).largest_turn;
+
+        assert_eq!((copy.revision(), copy.counts()), (26, (0, 0)));
+        assert_eq!(largest_turn < 2 * TURN_BUDGET, slice == TURN_BUDGET);
+        digests(&mut copy)
+    });
+    assert_eq!(results[0], results[1]);
 }

@@ -15,7 +15,11 @@ fn kv_with_permissions(
     let mut kv = Kv::new();
     apply(&mut kv, &Op::Grant(Grant { lease: LEASE, ttl_s: 60 }));
     for key in leased_keys {
-        apply(&mut kv, &leased_put(key));
+        apply_all_turns(
+            &mut kv,
+            at_level(FEATURE_LEVEL),
+            command(WRITE, &leased_put(key).encode()),
+        );
     }
     let make_user = |name: &str, role: &str| (name.into(), Vec::new(), vec![role.into()]);
     let roles = vec![(
@@ -23,7 +27,7 @@ fn kv_with_permissions(
         permissions.map(|(key, end)| Permission { key, end, kind: 2 }).collect(),
     )];
     let users = vec![make_user("root", "root"), make_user("ann", "writer")];
-    kv.auth_mut()
+    kv.auth_mut(&Meter::unlimited())
         .replace(ops::AuthSnapshot { enabled: true, revision: 1, users, roles }, [1; 32])
         .unwrap();
     kv
@@ -56,19 +60,15 @@ fn a_transaction_checks_its_lease_once_instead_of_per_key() {
     let keys = numbered_keys(30_000);
     let kv = kv_with_permissions([(b"k/".to_vec(), b"k0".to_vec())].into_iter(), &keys);
     let payload = leased_puts_txn(keys.into_iter().take(TXN_MAX)).encode();
-    let mut visits = 1_000_000_000;
+    let meter = Meter::unlimited();
     let op = &Write::open(&payload).unwrap().ops[0];
-    assert_eq!(
-        kv.authorize(USER, op, &mut LeaseChecks::default(), &mut visits),
-        Ok(Progress::Done)
-    );
-    let visits_used = 1_000_000_000 - visits;
-    assert!(visits_used <= 2, "{visits_used} visits");
+    assert_eq!(kv.authorize(USER, op, &mut LeaseChecks::default(), &meter), Ok(Progress::Done));
+    assert!(meter.footprint().records_read <= 2, "{:?}", meter.footprint());
 }
 
 #[test]
 fn a_lease_check_with_many_permissions_takes_several_turns() {
-    let keys = numbered_keys(5 * VISITS_PER_TURN);
+    let keys = numbered_keys(5_000);
     let mut kv = kv_with_permissions(keys.iter().map(|key| (key.clone(), Vec::new())), &keys);
     let first_key = &keys[0];
     let last_key = keys.last().unwrap();
@@ -80,14 +80,15 @@ fn a_lease_check_with_many_permissions_takes_several_turns() {
     };
     let renewals = [LEASE, u64::from(USER)].map(u64::to_le_bytes).as_flattened().repeat(2);
     let cases = [
-        (WRITE, leased_put(first_key).encode(), 6),
-        (WRITE, leased_puts_txn([first_key.clone(), last_key.clone()].into_iter()).encode(), 6),
-        (UPDATE, encode_update(LEASE), 6),
-        (UPDATE, encode_update(0), 1),
-        (RENEW, renewals, 11),
+        (WRITE, leased_put(first_key).encode(), true),
+        (WRITE, leased_puts_txn([first_key.clone(), last_key.clone()].into_iter()).encode(), true),
+        (UPDATE, encode_update(LEASE), true),
+        (UPDATE, encode_update(0), false),
+        (RENEW, renewals, true),
     ];
-    for (kind, payload, turns) in &cases {
-        assert_eq!(apply_as(&mut kv, USER, *kind, payload), (Status::Ok, *turns), "kind {kind}");
+    for (kind, payload, should_yield) in &cases {
+        let (status, turns) = apply_as(&mut kv, USER, *kind, payload);
+        assert_eq!((status, turns > 2), (Status::Ok, *should_yield), "kind {kind}");
     }
     // One key without write permission denies the user access to the whole lease.
     assert_eq!(apply_as(&mut kv, 1, WRITE, &leased_put(b"k/000100x").encode()).0, Status::Ok);
@@ -105,7 +106,7 @@ fn a_lease_check_with_many_permissions_takes_several_turns() {
 
 #[test]
 fn a_lease_check_that_fits_into_one_turn_counts_as_work() {
-    let keys = numbered_keys(VISITS_PER_TURN / 2);
+    let keys = numbered_keys(500);
     let mut kv = kv_with_permissions(keys.iter().map(|key| (key.clone(), Vec::new())), &keys);
     let put = PutRef { key: &keys[0], lease: LEASE, ..PutRef::default() };
     let mut update = Vec::new();
@@ -115,9 +116,8 @@ fn a_lease_check_that_fits_into_one_turn_counts_as_work() {
         [(WRITE, &leased_put(&keys[0]).encode()), (UPDATE, &update), (RENEW, &renewal)]
     {
         let envelope = Envelope { kind, principal: USER, ..Envelope::default() };
-        let (effects, _) =
-            apply_all_turns(&mut kv, ApplyContext::default(), Command { envelope, payload });
-        assert!(effects.work >= visits_to_work(keys.len()), "kind {kind} counts {}", effects.work);
+        let work = work_of(&mut kv, Command { envelope, payload });
+        assert!(work >= keys.len() * RECORD_COST, "kind {kind} counts {work}");
     }
 }
 
@@ -126,8 +126,11 @@ fn a_lease_check_that_fits_into_one_turn_counts_as_work() {
 fn the_lease_check_agrees_with_checking_each_key() {
     let mut rng = Rng::new(9);
     let mut allowed_count = 0;
-    let mut random_key = |max: u64| vec![b'a' + rng.below(max) as u8; 1 + rng.below(2) as usize];
-    for _ in 0..300 {
+    let mut random_suffix = |max: u64| vec![b'a' + rng.below(max) as u8; 1 + rng.below(2) as usize];
+    for round in 0..300 {
+        // The attachments of long keys with a common prefix are not in the order of their keys.
+        let prefix = vec![b'p'; [0, 511, 600][round % 3]];
+        let mut random_key = |max: u64| [prefix.clone(), random_suffix(max)].concat();
         let keys: Vec<Vec<u8>> = (0..3).map(|_| random_key(8)).collect();
         let permissions: Vec<(Vec<u8>, Vec<u8>)> = (0..4)
             .map(|_| (random_key(8), random_key(9)))
@@ -152,6 +155,48 @@ fn apply_auth(kv: &mut Kv, op: &AuthOp) {
     );
 }
 
+/// Each user once had a copy of the ranges of its roles, which each change of a role computed again.
+#[test]
+fn a_change_of_a_role_does_not_visit_its_users() {
+    let work_with = |user_count: u32| {
+        let mut kv = Kv::new();
+        let role = || b"role".to_vec();
+        apply_auth(&mut kv, &AuthOp::RoleAdd { name: role() });
+        for name in (0..user_count).map(|n| n.to_string().into_bytes()) {
+            apply_auth(&mut kv, &AuthOp::UserAdd { name: name.clone(), hash: Vec::new() });
+            apply_auth(&mut kv, &AuthOp::UserGrant { name, role: role() });
+        }
+
+        let permission = Some(Permission { key: vec![1; 100_000], ..Permission::default() });
+        work_of(&mut kv, command(AUTH, &AuthOp::RoleGrant { name: role(), permission }.encode()))
+    };
+    assert_eq!(work_with(1), work_with(200));
+}
+
+#[test]
+fn a_deleted_role_is_revoked_in_the_table_too() {
+    let mut kv = kv_with_permissions([(b"k/".to_vec(), b"k0".to_vec())].into_iter(), &[]);
+    kv.store_auth(&Meter::unlimited());
+    let write = put("k/a", "").encode();
+    assert_eq!(apply_as(&mut kv, USER, WRITE, &write).0, Status::Ok);
+
+    for op in [
+        AuthOp::RoleDelete { name: b"writer".into() },
+        AuthOp::RoleAdd { name: b"writer".into() },
+        AuthOp::RoleGrant {
+            name: b"writer".into(),
+            permission: Some(Permission { key: b"k/a".into(), end: Vec::new(), kind: 2 }),
+        },
+    ] {
+        assert_eq!(apply_as(&mut kv, 1, AUTH, &op.encode()).0, Status::Ok);
+    }
+    assert_eq!(apply_as(&mut kv, USER, WRITE, &write).0, Status::Denied);
+
+    let old_digests = digests(&mut kv);
+    kv.store_auth(&Meter::unlimited());
+    assert_eq!(digests(&mut kv), old_digests);
+}
+
 /// A native keep-alive carries no user. If it renewed the lease, an unauthorised client could keep
 /// a dead holder's lock alive.
 #[test]
@@ -165,7 +210,7 @@ fn keep_alive_does_not_renew_with_auth_enabled() {
             apply_auth(&mut kv, &AuthOp::UserGrant { name: root(), role: root() });
             apply_auth(&mut kv, &AuthOp::Enable { secret: [7; 32] });
         }
-        kv.on_become_leader(Nanos(0));
+        kv.on_become_leader(Nanos(0), &Meter::unlimited());
         assert!(kv.keep_alive(7, Nanos::from_millis(5_000)), "the lease is not reported as gone");
         assert_eq!(
             due_commands(&mut kv, 10_000).len(),
@@ -195,7 +240,7 @@ fn a_plain_put_equals_its_write() {
             let envelope = Envelope { kind, principal, ..Envelope::default() };
             let (effects, _) =
                 apply_all_turns(kv, at_level(FEATURE_LEVEL), Command { envelope, payload });
-            (effects.reply, effects.changes, effects.work)
+            (effects.reply, effects.changes)
         };
         assert_eq!(
             run(&mut put_kv, ops::PUT, &payload),

@@ -33,7 +33,7 @@ fn export(kv: &Kv) -> Vec<String> {
     let mut cursor = HistoryCursor::default();
     let mut changes = Vec::new();
     while !view
-        .walk(&mut cursor, &mut 7, |change| {
+        .walk(&mut cursor, 7, &Meter::unlimited(), |change| {
             changes.push(format!("{:?} {:?}", change.revision, change.record))
         })
         .unwrap()
@@ -110,7 +110,7 @@ fn compare_random_operations(seeds: std::ops::Range<u64>) {
             while kv.is_freeing_history {
                 run(&mut kv, threshold, COMPACT_STEP, &[]);
             }
-            kv.flush();
+            kv.flush(&Meter::unlimited());
             (
                 kv.store.live_keys,
                 kv.store.live_bytes,

@@ -29,7 +29,7 @@ pub fn check_walk(kv: &Kv, model: &Model) {
                 );
             }
         };
-        while !view.walk(&mut cursor, &mut 7, &mut check).unwrap() {}
+        while !view.walk(&mut cursor, 7, &Meter::unlimited(), &mut check).unwrap() {}
         assert_eq!(sort_by_revision(records), sort_by_revision(expected.clone()));
         cursor.rewind();
     }
@@ -41,9 +41,12 @@ pub fn check_walk(kv: &Kv, model: &Model) {
     let mut ordered = Vec::new();
     let mut unordered = Vec::new();
     let mut unordered_cursor = UnorderedCursor::default();
-    while !view.walk(&mut cursor, &mut 7, |change| ordered.push(describe(change))).unwrap() {}
     while !view
-        .walk_unordered(&mut unordered_cursor, |number, change| {
+        .walk(&mut cursor, 7, &Meter::unlimited(), |change| ordered.push(describe(change)))
+        .unwrap()
+    {}
+    while !view
+        .walk_unordered(&mut unordered_cursor, &Meter::unlimited(), |number, change| {
             unordered.push(((number, change.revision.1), describe(change)))
         })
         .unwrap()
@@ -76,7 +79,9 @@ fn step_size_is_limited_in_bytes() {
     while !is_done {
         let mut bytes = 0;
         is_done = view
-            .walk(&mut cursor, &mut { STEP_VISITS }, |change| bytes += change.record.value.len())
+            .walk(&mut cursor, STEP_VISITS, &Meter::unlimited(), |change| {
+                bytes += change.record.value.len()
+            })
             .unwrap();
         assert!(bytes < 2 << 20, "{bytes} bytes in one slice");
     }
@@ -91,7 +96,7 @@ fn assert_even_steps(kv: &Kv) {
         let mut cursor = HistoryCursor::default();
         for step in 0.. {
             let start = Instant::now();
-            let is_done = view.walk(&mut cursor, &mut { STEP_VISITS }, |_| {}).unwrap();
+            let is_done = view.walk(&mut cursor, STEP_VISITS, &Meter::unlimited(), |_| {}).unwrap();
             step_durations.resize(step_durations.len().max(step + 1), Duration::MAX);
             step_durations[step] = step_durations[step].min(start.elapsed());
             if is_done {

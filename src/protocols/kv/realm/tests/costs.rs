@@ -1,0 +1,207 @@
+//! Tests requests whose cost could be the product of two sizes.
+
+use quorate_api::level::METER_LEVEL;
+
+use super::*;
+use crate::realm::store::LEASE_KEYS;
+
+const LEASE: u64 = 7;
+const VALUE_BYTES: usize = 10_000;
+
+fn key(number: u32) -> Vec<u8> {
+    format!("k{number:04}").into_bytes()
+}
+
+fn kv_with_values(count: u32, value_bytes: usize) -> Kv {
+    let mut kv = Kv::new();
+    (0..count).for_each(|number| _ = apply(&mut kv, &put(key(number), vec![1; value_bytes])));
+    kv
+}
+
+/// A context in which a phase may read about this many values of `VALUE_BYTES`.
+fn with_phase_limit(level: u16, value_count: usize) -> ApplyContext {
+    let phase_bytes_max = (value_count * VALUE_BYTES) as u32;
+    ApplyContext {
+        limits: WorkLimits { phase_bytes_max, ..WorkLimits::default() },
+        ..at_level(level)
+    }
+}
+
+fn run(kv: &mut Kv, ctx: ApplyContext, ops: Vec<Op>) -> Measurement {
+    measure(kv, ctx, command(WRITE, &Write { ops }.encode()), TURN_BUDGET)
+}
+
+fn statuses(mut replies: &[u8]) -> Vec<Status> {
+    std::iter::from_fn(|| Reply::decode(&mut replies)).map(|reply| reply.status).collect()
+}
+
+fn all_exist(key: Vec<u8>, end: Vec<u8>) -> Compare {
+    Compare { key, end, op: CompareOp::Greater, target: Target::Version(0) }
+}
+
+#[test]
+fn compares_may_read_a_limited_number_of_bytes() {
+    let mut kv = kv_with_values(100, VALUE_BYTES);
+    let one_range = vec![all_exist(vec![0], vec![0])];
+    let single_keys = vec![all_exist(key(0), Vec::new()); 100];
+
+    for compares in [one_range, single_keys] {
+        for (level, value_count, expected) in [
+            (METER_LEVEL - 1, 50, Status::Ok),
+            (METER_LEVEL, 50, Status::RangeTooLarge),
+            (METER_LEVEL, 101, Status::Ok),
+        ] {
+            // The outcome must not depend on where a member yields.
+            for compared_records in [1, 7, 1_000] {
+                kv.page_sizes.compared_records = compared_records;
+                let ctx = with_phase_limit(level, value_count);
+                let result = run(&mut kv, ctx, vec![txn(compares.clone(), Vec::new())]);
+                assert_eq!(statuses(&result.effects.reply), [expected], "level {level}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_compare_of_large_values_yields() {
+    let mut kv = kv_with_values(8, 1 << 20);
+    let op = txn(vec![all_exist(vec![0], vec![0]); 128], Vec::new());
+    let result = run(&mut kv, at_level(METER_LEVEL), vec![op]);
+
+    assert_eq!(statuses(&result.effects.reply), [Status::RangeTooLarge]);
+    assert!(result.turns > 8 && result.largest_turn < 3 * TURN_BUDGET, "{}", result.largest_turn);
+}
+
+#[test]
+fn puts_that_keep_their_record_count_even_if_they_do_not_run() {
+    let mut kv = kv_with_values(100, VALUE_BYTES);
+    let keep_lease = |number| Put { key: key(number), flags: flag::KEEP_LEASE, ..Put::default() };
+    let otherwise = (0..100).map(keep_lease).map(Step::Put).collect();
+    let op = Op::Txn(Txn { nodes: vec![Node { otherwise, ..Node::default() }] });
+    let result = run(&mut kv, with_phase_limit(METER_LEVEL, 50), vec![op]);
+    assert_eq!(statuses(&result.effects.reply), [Status::TooLarge]);
+
+    let ops = (0..4).map(keep_lease).map(Op::Put).collect();
+    let result = run(&mut kv, with_phase_limit(METER_LEVEL, 1), ops);
+    let expected = [Status::Ok, Status::Ok, Status::TooLarge, Status::TooLarge];
+    assert_eq!(statuses(&result.effects.reply), expected);
+}
+
+/// An exactly-once session stores this reply, so it must be the same on all members.
+#[test]
+fn the_reads_of_a_transaction_are_truncated_at_the_same_record_in_any_turn() {
+    let mut kv = kv_with_values(2_500, 100);
+    let old_revision = kv.revision();
+    (0..20).for_each(|number| _ = apply(&mut kv, &put(key(100 * number), "new")));
+
+    let all_keys = Range { key: vec![0], end: vec![0], flags: flag::KEYS_ONLY, ..Range::default() };
+    for range in [
+        Range { min_mod: u64::MAX, ..all_keys.clone() },
+        Range { revision: old_revision, ..all_keys },
+    ] {
+        let payload = txn(Vec::new(), vec![Step::Range(range); 128]).encode();
+        let [whole, sliced] = [usize::MAX, 1].map(|slice| {
+            measure(&mut kv, with_phase_limit(METER_LEVEL, 200), command(WRITE, &payload), slice)
+        });
+        assert!(whole.effects.reply == sliced.effects.reply);
+        assert!(whole.work < 10 * TURN_BUDGET, "{}", whole.work);
+
+        let mut steps = decode_reply(&whole.effects.reply).body;
+        let flags: Vec<u16> =
+            std::iter::from_fn(|| Reply::decode(&mut steps)).map(|step| step.flags).collect();
+        assert_eq!((flags[0], flags[127]), (0, reply_flag::PARTIAL));
+    }
+}
+
+/// While no tombstone is available, each deletion scans the keys that earlier ones have deleted.
+#[test]
+fn a_command_cannot_scan_the_same_deleted_keys_without_end() {
+    let mut kv = Kv::new();
+    let limits =
+        WorkLimits { tombstone_keys: 0, phase_records_max: 1_000, ..WorkLimits::default() };
+    let ctx = ApplyContext { limits, ..at_level(METER_LEVEL) };
+    let delete_range =
+        |key: &str, end: &str| Op::Delete(Delete { key: key.into(), end: end.into(), flags: 0 });
+    while kv.tombstone_count() < 128 {
+        run(&mut kv, ctx, vec![put("a", ""), delete_range("a", "b")]);
+    }
+    run(&mut kv, ctx, (0..2_000).map(|number| put(key(number), "")).collect());
+
+    let ops = vec![delete_range("k", "l"), put("k9", ""), delete_range("k", "l")];
+    let result = run(&mut kv, ctx, ops);
+    assert_eq!(statuses(&result.effects.reply), [Status::Ok, Status::Ok, Status::RangeTooLarge]);
+}
+
+#[test]
+fn the_events_of_a_command_are_bounded() {
+    let mut kv = kv_with_values(40, 500_000);
+    query_history(&kv, 0);
+    let ops = (0..40).map(|number| Op::Delete(delete(key(number)))).collect();
+    let result = run(&mut kv, at_level(METER_LEVEL), ops);
+
+    let changes = &result.effects.changes;
+    assert!(changes.len() < 6 * GROUP_BYTES, "{}", changes.len());
+    assert_eq!(event_groups(changes).last(), Some(&(kv.revision(), EVENTS_OMITTED)));
+    assert!(result.largest_turn < 2 * TURN_BUDGET, "{}", result.largest_turn);
+}
+
+#[test]
+fn many_renewals_yield() {
+    let mut kv = Kv::new();
+    apply(&mut kv, &Op::Grant(Grant { lease: LEASE, ttl_s: 60 }));
+    let payload = [LEASE, 0].map(u64::to_le_bytes).as_flattened().repeat(10_000);
+    let result = measure(&mut kv, at_level(METER_LEVEL), command(RENEW, &payload), TURN_BUDGET);
+
+    assert_eq!(decode_reply(&result.effects.reply).body.len(), 10_000 * size_of::<u64>());
+    assert!(result.largest_turn < 2 * TURN_BUDGET, "{}", result.largest_turn);
+}
+
+/// Lists the keys of `LEASE`, page by page.
+fn list_lease_keys(kv: &Kv) -> Vec<Vec<u8>> {
+    let mut keys = Vec::new();
+    let mut from = Vec::new();
+    loop {
+        let bytes = read(kv, &Query::Lease { lease: LEASE, keys: true, from });
+        assert!(bytes.len() < 2 << 20, "a page has {} bytes", bytes.len());
+
+        let (header, rest) = decode_reply(&bytes).body.split_at(32);
+        let next_len = u32::from_le_bytes(header[28..].try_into().unwrap()) as usize;
+        let (records, next_key) = rest.split_at(rest.len() - next_len);
+        keys.extend(Record::decode_all(records).map(|record| record.key.to_vec()));
+        if next_key.is_empty() {
+            return keys;
+        }
+        from = next_key.to_vec();
+    }
+}
+
+/// Half of the keys are attached before the upgrade, and keep their old layout.
+#[test]
+fn a_long_leased_key_gets_a_short_table_key() {
+    let mut kv = Kv::new();
+    apply(&mut kv, &Op::Grant(Grant { lease: LEASE, ttl_s: 60 }));
+    let long_key = |number| [vec![b'x'; KEY_MAX - 5], key(number)].concat();
+    for number in 0..200 {
+        let level = if number < 100 { METER_LEVEL - 1 } else { METER_LEVEL };
+        let put = Put { key: long_key(number), lease: LEASE, ..Put::default() };
+        run(&mut kv, at_level(level), vec![Op::Put(put)]);
+    }
+
+    let mut short_count = 0;
+    let count_short = |key: &[u8], _: &[u8]| short_count += usize::from(key.len() < 600);
+    let meter = Meter::unlimited();
+    kv.store.tables[LEASE_KEYS].for_each_record(Fallible::retry(&meter), count_short).unwrap();
+    assert_eq!(short_count, 100);
+
+    // A put without a lease detaches a key of either layout.
+    run(&mut kv, at_level(METER_LEVEL), vec![put(long_key(0), ""), put(long_key(199), "")]);
+    let mut kv = reload(&mut kv);
+    let mut keys = list_lease_keys(&kv);
+    keys.sort();
+    assert!(keys == Vec::from_iter((1..199).map(long_key)));
+
+    let expiry = LEASE.to_le_bytes();
+    let result = measure(&mut kv, at_level(METER_LEVEL), command(EXPIRE, &expiry), TURN_BUDGET);
+    assert_eq!((kv.counts(), kv.store.tables[LEASE_KEYS].len()), ((2, 0), 0));
+    assert!(result.largest_turn < 2 * TURN_BUDGET, "{}", result.largest_turn);
+}
