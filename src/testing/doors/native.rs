@@ -5,3 +5,4 @@ mod renewals;
 mod sessions;
 mod slow_readers;
 mod transcripts;
+mod watches;

@@ -24,7 +24,11 @@ impl OpGenerator<'_> {
             1 => b"a\0".to_vec(),
             2 => b"a\0b".to_vec(),
             3 if self.open_end == [0] => vec![0xff; self.rng.between(1, 3) as usize],
-            _ => format!("k{:02}", self.rng.below(12)).into_bytes(),
+            _ => match self.rng.below(12) {
+                // A lease lists a key of this length under its hash.
+                11 => format!("k11{:600}", "").into_bytes(),
+                number => format!("k{number:02}").into_bytes(),
+            },
         }
     }
 
