@@ -10,10 +10,12 @@
 //! - `classify` classifies requests, and `session` keeps them in order. `long_reads` and `reconfig`
 //!   handle the requests that take several steps.
 //! - `watches` stores the watches, and `watch_ops` handles the requests that add and remove them.
-//! - `words` and `pages` serve the four-letter words and admin pages from `stats`, `conn_stats` and
-//!   `listings`.
+//!   `audience` checks who may receive an event.
+//! - `words` and `pages` serve the four-letter words and admin pages from `stats`, `conn_stats`,
+//!   `listings` and `watch_lists`.
 
 mod accounts;
+mod audience;
 mod audit;
 pub mod auth;
 mod classify;
@@ -36,6 +38,7 @@ mod server;
 mod session;
 mod stats;
 mod timeouts;
+mod watch_lists;
 mod watch_ops;
 mod watches;
 pub mod wire;
@@ -63,7 +66,7 @@ use watches::{WatchKind, Watches};
 pub use wire::{DEFAULT_FRAME_MAX, FRAME_LIMIT};
 
 pub use crate::realm::acl::IDS_MAX;
-use crate::realm::acl::{self, Scheme, perm};
+use crate::realm::acl::Scheme;
 use crate::realm::changes::{self, Change};
 use crate::realm::ops::kind;
 use crate::realm::read::event;
@@ -79,9 +82,6 @@ pub const DOOR_ID: u32 = 1;
 // ZooKeeper's protocol has no error for an oversized request, so each frame that the door accepts
 // must fit into a command.
 const _: () = assert!(FRAME_LIMIT as usize + IDS_MAX + 32 <= quorate_tables::PAYLOAD_MAX);
-
-/// The maximum number of watched paths that one turn removes after their connections have closed.
-const CLEANUPS_PER_TURN: usize = 500;
 
 /// The door's configuration, shared by all edges of a node.
 #[derive(Clone, Debug)]
@@ -151,6 +151,7 @@ pub struct Zk {
     /// The users who may log in with SASL, or `None` if SASL is not configured.
     users: Option<Arc<sasl::Users>>,
     watches: Watches,
+    watch_list: watch_lists::WatchList,
     /// The current connection of each session on this edge, by session id. The flag is true if the
     /// session's password is derived from the cluster's secret (see the module `passwords`).
     conns: ById<(ConnId, bool)>,
@@ -165,10 +166,10 @@ pub struct Zk {
     event: Vec<u8>,
     /// The connections that have not received `event` yet.
     recipients: Vec<ConnId>,
+    audience: audience::Audience,
     /// Whether the delivery of `event` has begun and is not finished.
     is_notifying: bool,
-    /// The connections that have a read that takes several turns. Such reads run one at a time,
-    /// because each response can be megabytes long.
+    /// The connection of each read that takes several turns. See `Zk::step_long_reads`.
     long_reads: VecDeque<ConnId>,
     scans: scans::ScanScheduler,
     /// Connections that wait for `/zookeeper/config` to show a membership change, with their
@@ -200,6 +201,7 @@ impl Zk {
             wake_edges: Arc::new(|| ()),
             users: None,
             watches: Watches::default(),
+            watch_list: watch_lists::WatchList::default(),
             conns: ById::default(),
             passwords: passwords::Passwords::default(),
             session_ids: BTreeMap::new(),
@@ -207,6 +209,7 @@ impl Zk {
             zxid: 0,
             event: Vec::new(),
             recipients: Vec::new(),
+            audience: audience::Audience::default(),
             is_notifying: false,
             long_reads: VecDeque::new(),
             scans: scans::ScanScheduler::default(),
@@ -263,7 +266,7 @@ impl Zk {
 
     /// Sends an event to the watchers of the changed znode, or to those of its parent if
     /// `for_parent` is true. Skips watchers that may not read the watched znode. Returns false if
-    /// the turn's work budget ran out before all watchers were served.
+    /// the turn's slice ran out before all watchers were served.
     fn notify_watchers(
         &mut self,
         sessions: &mut impl SessionAccess<Session>,
@@ -285,33 +288,32 @@ impl Zk {
             _ => return true,
         };
 
+        let meter = sessions.meter();
         if !std::mem::replace(&mut self.is_notifying, true) {
             let kind = if for_parent { WatchKind::Child } else { WatchKind::Data };
-            self.watches.fire(kind, path, &mut self.recipients);
+            self.watches.fire(kind, path, &mut self.recipients, &meter);
             if event_type == event::DELETED {
                 // A deletion fires data and child watches, but each connection gets one event.
-                self.watches.fire(WatchKind::Child, path, &mut self.recipients);
+                self.watches.fire(WatchKind::Child, path, &mut self.recipients, &meter);
                 self.recipients.sort_unstable();
                 self.recipients.dedup();
             }
             if !self.recipients.is_empty() {
                 self.update_watch_stats();
+                self.audience.select(acl, &meter);
                 self.event.clear();
                 wire::write_event(&mut self.event, zxid as i64, event_type, path);
             }
         }
 
-        // Each recipient needs an ACL check, which counts towards the turn's work budget. Checking
-        // one byte of an ACL costs as much as copying 8 bytes.
-        let acl_cost = if acl == acl::OPEN { 0 } else { 8 * acl.len() };
         while let Some(&conn) = self.recipients.last() {
-            if !sessions.has_budget(acl_cost) {
+            if !meter.take_step() {
                 return false;
             }
             self.recipients.pop();
             sessions.with_session(conn, |session, cx| {
-                if acl::allows(acl, perm::READ, session.ids()) {
-                    session.out(cx).extend_from_slice(&self.event);
+                if self.audience.includes(acl, session.ids(), cx.meter()) {
+                    session.write_event(cx, &self.event);
                 }
             });
         }
@@ -328,27 +330,6 @@ impl Zk {
     ) {
         if let Some(&(conn, _)) = self.conns.get(&id) {
             sessions.with_session(conn, |session, cx| session.on_session_lost(cx, reason));
-        }
-    }
-
-    /// Asks all edges for their lists of watches.
-    fn request_watch_lists(&self) {
-        self.stats.listings.request_watches();
-        (self.wake_edges)();
-        self.list_watches();
-    }
-
-    /// Builds this edge's list of watches, if it has been requested.
-    fn list_watches(&self) {
-        let listings = &self.stats.listings;
-        if let Some(slot) = listings.watches.get(usize::from(self.origin.edge_id())) {
-            slot.fill(listings.last_request(), || {
-                let to_text = |path: &[u8]| String::from_utf8_lossy(path).into_owned();
-                let paths_by_conn = self.watches.by_conn();
-                paths_by_conn
-                    .map(|(conn, paths)| (self.session_of(conn), paths.map(to_text).collect()))
-                    .collect()
-            });
         }
     }
 }
@@ -500,7 +481,7 @@ impl Door for Zk {
         loop {
             self.changes_offset = changes.offset;
             let Some(change) = changes.next() else { break };
-            if !self.is_notifying && !sessions.has_budget(0) {
+            if !self.is_notifying && !sessions.meter().take_step() {
                 return false;
             }
 
@@ -558,12 +539,14 @@ impl Door for Zk {
 
     fn on_turn(&mut self, now: Nanos) {
         self.audit.flush(now);
-        self.list_watches();
     }
 
     fn deadline(&self) -> Nanos {
         let can_scan = self.scans.next_ready(&self.stats.scan_lock).is_some();
-        match self.watches.has_pending_cleanup() || !self.long_reads.is_empty() || can_scan {
+        let has_work = self.watches.has_pending_cleanup()
+            || !self.long_reads.is_empty()
+            || self.must_list_watches();
+        match has_work || can_scan {
             true => Nanos(0),
             false => self
                 .pending_reconfigs
@@ -575,22 +558,20 @@ impl Door for Zk {
     }
 
     fn on_deadline(&mut self, now: Nanos, sessions: &mut impl SessionAccess<Session>) {
-        for _ in 0..CLEANUPS_PER_TURN {
-            if !self.watches.has_pending_cleanup() || !sessions.has_budget(0) {
-                break;
-            }
-            self.watches.cleanup_step();
+        let meter = sessions.meter();
+        while self.watches.has_pending_cleanup() && meter.take_step() {
+            self.watches.cleanup_step(&meter);
         }
         self.update_watch_stats();
+        self.list_watches(&meter);
+
         self.poll_reconfigs(sessions, |deadline| deadline <= now);
         self.begin_next_scan(sessions);
-        if let Some(conn) = self.long_reads.pop_front() {
-            let mut has_more = false;
-            sessions.with_session(conn, |session, cx| has_more = session.step_long_read(self, cx));
-            if has_more {
-                self.long_reads.push_front(conn);
-            }
-        }
+        self.step_long_reads(sessions);
+    }
+
+    fn shed_caches(&mut self) {
+        self.audience.shed_cache();
     }
 
     fn on_expired(&mut self, _: RealmId, id: u64, sessions: &mut impl SessionAccess<Session>) {

@@ -11,7 +11,7 @@ use quorate_api::browse::{
     LOCKS_PAGE, LockList, PageQuery, PageResult, RealmBrowser, RealmPages, SessionRef,
 };
 use quorate_api::door::WriteHeader;
-use quorate_api::{Machine, ReadError};
+use quorate_api::{Machine, Meter, ReadError};
 
 use crate::realm::ops::kind;
 use crate::realm::{ReadView, Tree};
@@ -35,8 +35,8 @@ impl RealmBrowser for TreeBrowser {
         }
     }
 
-    fn poll(&self, machine: &Machine) -> bool {
-        self.scanner.poll(machine.realm::<Tree>())
+    fn poll(&self, machine: &Machine, meter: &Meter) -> bool {
+        self.scanner.poll(machine.realm::<Tree>(), meter)
     }
 
     fn capture(&self, machine: &Machine) -> Box<dyn RealmPages> {
@@ -63,12 +63,16 @@ struct TreePages {
 }
 
 impl RealmPages for TreePages {
-    fn render(&self, page: &str, query: &PageQuery) -> PageResult {
+    fn render(&self, page: &str, query: &PageQuery, meter: &Meter) -> PageResult {
         match page {
-            "znode" => znodes::node(&self.tree, query),
-            "znodes" => znodes::children(&self.tree, query),
-            "sessions" => Ok(self.ephemerals.as_ref().map(|scan| sessions::list(&self.tree, scan))),
-            "znodes-queue" => sessions::lock_queue(&self.tree, &query.target).map(Some),
+            "znode" => znodes::node(&self.tree, query, meter),
+            "znodes" => znodes::children(&self.tree, query, meter),
+            "sessions" => self
+                .ephemerals
+                .as_ref()
+                .map(|scan| sessions::list(&self.tree, scan, meter))
+                .transpose(),
+            "znodes-queue" => sessions::lock_queue(&self.tree, &query.target, meter).map(Some),
             _ => Ok(None),
         }
     }
@@ -77,14 +81,14 @@ impl RealmPages for TreePages {
         self.ephemerals.is_some() || !EPHEMERAL_PAGES.contains(&page)
     }
 
-    fn list_locks(&self, locks: &mut LockList) -> Result<(), ReadError> {
+    fn list_locks(&self, locks: &mut LockList, _: &Meter) -> Result<(), ReadError> {
         if let Some(scan) = &self.ephemerals {
             locks.add_queues("znodes", &scan.queues);
         }
         Ok(())
     }
 
-    fn contains(&self, session: &SessionRef) -> bool {
-        session.realm() == Tree::ID && self.tree.session(session.id as u64).is_some()
+    fn contains(&self, session: &SessionRef, meter: &Meter) -> bool {
+        session.realm() == Tree::ID && self.tree.session(session.id as u64, meter).is_some()
     }
 }

@@ -15,6 +15,7 @@ pub mod changes;
 pub mod config;
 mod create;
 mod current_nodes;
+mod dump;
 mod execution;
 mod export;
 mod failure;
@@ -28,6 +29,7 @@ pub mod multi;
 mod node;
 pub mod ops;
 pub mod paths;
+mod permissions;
 pub mod precheck;
 mod prefetch;
 mod quota;
@@ -41,25 +43,29 @@ mod tests;
 mod work;
 
 use std::ops::Bound;
+use std::sync::Arc;
 
 use current_nodes::CurrentNodes;
 pub use node::{Node, NodeKind};
-use ops::kind;
+use ops::{code, kind};
 use quorate_api::loss::{KeyStyle, Loss, LostRange, ReadError};
 use quorate_api::{
-    ApplyContext, CurrentView, Effects, Gauges, InconsistentState, LeaderTasks, Member, NodeEvent,
-    Paging, Progress, Query, QueryBudget, QueryStep, Realm, RealmSpec, View,
+    ApplyContext, CurrentView, Effects, Exhausted, Gauges, InconsistentState, LeaderTasks, Member,
+    Meter, NodeEvent, Paging, Progress, Query, QueryCursor, QueryStep, Rate, Realm, RealmSpec,
+    View,
 };
 use quorate_base::Nanos;
 use quorate_tables::access::Fallible;
-use quorate_tables::checkpoint::SummaryFn;
+use quorate_tables::checkpoint::{NO_SUMMARY, SummaryFn};
+use quorate_tables::table::Builder;
 use quorate_tables::{Command, PrefetchSet, RealmId, Table};
-pub use read_view::ReadView;
+pub use read_view::{ReadProgress, ReadView};
 use session::Sessions;
 pub use store::PATH_MAX;
-use store::{Store, table};
+use store::{Slice, Store, table};
 
-/// The size of the record that holds the realm's counters.
+/// The key and the size of the record that holds the realm's counters.
+const META_KEY: &[u8; 4] = b"tree";
 const META_RECORD_BYTES: usize = 17;
 
 /// The approximate number of ephemeral znodes that the proposed but unapplied session expiries may
@@ -105,9 +111,6 @@ pub const REAP_INTERVAL_DEFAULT: Nanos = Nanos(60_000_000_000);
 
 /// The index of the gauge that is 1 if `Tree::has_acls` is true, and 0 otherwise.
 pub(crate) const HAS_ACLS_GAUGE: usize = 0;
-
-/// The maximum number of container and TTL znodes that one turn scans.
-const REAP_SCANS_PER_TURN: usize = 500;
 
 /// The kinds of commands that the server generates itself. All other kinds carry a client's
 /// request.
@@ -171,8 +174,18 @@ impl Tree {
     /// Creates the tree of a new cluster, which holds only the built-in znodes.
     pub fn new() -> Tree {
         let mut tree = Tree::from_store(Store::with_builtin_nodes(), 0);
-        tree.flush();
+        let mut meta = Builder::new();
+        meta.push(META_KEY, &tree.meta_record()).expect("one key is in order");
+        tree.store.tables[table::META] = meta.finish();
         tree
+    }
+
+    fn meta_record(&self) -> [u8; META_RECORD_BYTES] {
+        let mut record = [0; META_RECORD_BYTES];
+        record[..8].copy_from_slice(&self.zxid.to_le_bytes());
+        record[8..16].copy_from_slice(&self.sessions.last_id.to_le_bytes());
+        record[16] = self.settings.to_byte();
+        record
     }
 
     fn from_store(store: Store, zxid: u64) -> Tree {
@@ -194,15 +207,6 @@ impl Tree {
         }
     }
 
-    /// Executes a whole query.
-    pub fn read(&self, query: &[u8], out: &mut Vec<u8>) -> Result<(), ReadError> {
-        let mut budget = QueryBudget::new(usize::MAX);
-        while self.execute_query(query, &mut budget, out, Fallible::WAIT)? == Progress::Pending {
-            budget.visits = usize::MAX;
-        }
-        Ok(())
-    }
-
     pub fn zxid(&self) -> u64 {
         self.zxid
     }
@@ -218,13 +222,14 @@ impl Tree {
     /// in bytes, and the number of sessions.
     pub fn stats(&self) -> [u64; 4] {
         let nodes = &self.store.tables[table::NODES];
-        [nodes.len(), self.store.ephemeral_count, nodes.size_bytes(), self.sessions.len() as u64]
+        let size_bytes = nodes.size_bytes() + self.store.tables[table::VALUES].size_bytes();
+        [nodes.len(), self.store.ephemeral_count, size_bytes, self.sessions.len() as u64]
     }
 
     /// For monitoring: each session's expiry time, in milliseconds of cluster time. Valid only on
     /// the leader.
     pub fn session_deadlines(&self) -> impl Iterator<Item = (u64, u64)> {
-        let ids = session::ids(&self.store.tables[table::SESSIONS]);
+        let ids = self.sessions.starting_at(0).map(|(id, _)| id);
         ids.filter_map(|id| Some((id, self.sessions.timers.remaining(id, Nanos(0))?.as_millis())))
     }
 
@@ -255,8 +260,8 @@ impl Tree {
     }
 
     /// For the simulator's oracles: the zxid of the last write to a znode's data.
-    pub fn mzxid(&self, path: &[u8]) -> Option<i64> {
-        let node = self.store.node(path, Fallible::WAIT).expect("the znode is readable");
+    pub fn mzxid(&self, path: &[u8], meter: &Meter) -> Option<i64> {
+        let node = self.store.node(path, Fallible::wait(meter)).expect("the znode is readable");
         node.map(|node| node.meta().mzxid as i64)
     }
 
@@ -274,6 +279,33 @@ impl Tree {
 
     pub fn settings(&self) -> Settings {
         self.settings
+    }
+
+    /// Leader only: continues the scan for container and TTL znodes that are due for removal.
+    fn poll_reapable(
+        &mut self,
+        now: Nanos,
+        limit: usize,
+        out: &mut Vec<(u8, Vec<u8>)>,
+        meter: &Meter,
+    ) {
+        self.store.trim_read_cache();
+        let last_path = std::mem::take(&mut self.reap_cursor);
+        let range = (Bound::Excluded(&last_path[..]), Bound::Unbounded);
+
+        for path in self.store.reapable_paths.range::<[u8], _>(range) {
+            meter.charge(apply::STEP.cost(1) + Rate::STORE.cost(path.len()));
+            // An unreadable znode waits for the next scan.
+            if self.is_reapable(path, now, Fallible::retry(meter)) == Ok(true) {
+                out.push((kind::REAP, path.clone()));
+            }
+
+            if out.len() >= limit || self.store.should_yield(Slice::of(meter)) {
+                self.reap_cursor = path.clone();
+                return;
+            }
+        }
+        self.next_reap_at = now.plus(self.reap_interval);
     }
 }
 
@@ -302,11 +334,12 @@ impl Realm for Tree {
         ctx: &ApplyContext,
         command: &Command<'_>,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> Progress {
-        self.execute(ctx, command, effects)
+        self.execute(ctx, command, effects, meter)
     }
 
-    fn reject(&mut self, command: &Command<'_>, effects: &mut Effects) {
+    fn reject(&mut self, command: &Command<'_>, effects: &mut Effects, _: &Meter) {
         self.reject_client_command(&command.envelope, effects);
     }
 
@@ -320,31 +353,39 @@ impl Realm for Tree {
         self.prefetch_keys(queries, Tree::query_record);
     }
 
-    /// Hands a listing over to the door if it has not ended in its second turn. The door then gets
-    /// the query back, together with a view.
+    /// Hands a query over to the door if it has not ended in its second turn.
     fn query(
         &self,
         query: &Query<'_>,
-        budget: &mut QueryBudget,
+        resume: &mut Option<QueryCursor>,
         out: &mut Vec<u8>,
     ) -> Result<QueryStep, ReadError> {
-        let is_resumed = budget.resume.is_some();
-        if self.execute_query(query.bytes, budget, out, query.access())? == Progress::Done {
+        let response_offset = resume.as_ref().map(|cursor| cursor.response_offset);
+        let slice = Slice::of(query.meter);
+        if self.execute_query(query.bytes, resume, slice, query.access(), out)? == Progress::Done {
             return Ok(QueryStep::Done);
         }
 
-        let door_visits = query.door_visits_per_turn.filter(|_| is_resumed);
-        let view = door_visits.and_then(|visits| self.view_for_query(query.bytes, visits));
-        let Some(view) = view else { return Ok(QueryStep::Pending) };
+        let Some(response_offset) = response_offset else { return Ok(QueryStep::Pending) };
+        let mut reply = Vec::new();
+        let Ok(view) = self.hand_over(query, &mut reply) else { return Ok(QueryStep::Pending) };
 
-        if let Some(cursor) = budget.resume.take() {
-            out.truncate(cursor.response_offset);
-        }
-        out.extend_from_slice(query.bytes);
-        Ok(QueryStep::View(View::new(view)))
+        *resume = None;
+        out.truncate(response_offset);
+        out.append(&mut reply);
+        Ok(view)
     }
 
-    fn may_take_long(&self, command: &Command<'_>) -> bool {
+    /// The door gets the query back, together with a view. It runs the query in slices, from its
+    /// permission check on.
+    fn hand_over(&self, query: &Query<'_>, out: &mut Vec<u8>) -> Result<QueryStep, ReadError> {
+        let view = query.door_slice.and_then(|slice| self.view_for_query(query.bytes, slice));
+        let view = view.ok_or(Exhausted::Turn)?;
+        out.extend_from_slice(query.bytes);
+        Ok(QueryStep::View(View::new(Arc::new(view))))
+    }
+
+    fn may_take_long(&self, command: &Command<'_>, _: &Meter) -> bool {
         self.may_delete_many(command)
     }
 
@@ -360,20 +401,21 @@ impl Realm for Tree {
         &mut self.store.tables
     }
 
-    fn flush(&mut self) {
-        let mut record = [0; META_RECORD_BYTES];
-        record[..8].copy_from_slice(&self.zxid.to_le_bytes());
-        record[8..16].copy_from_slice(&self.sessions.last_id.to_le_bytes());
-        record[16] = self.settings.to_byte();
-        self.store.tables[table::META].put(b"tree", &record);
+    fn is_optional_table(&self, table_index: usize) -> bool {
+        table_index == table::VALUES.position()
     }
 
-    fn rebuild(&mut self) -> Result<(), InconsistentState> {
+    fn flush(&mut self, meter: &Meter) {
+        let record = self.meta_record();
+        self.store.tables[table::META].put(META_KEY, &record, meter);
+    }
+
+    fn rebuild(&mut self, meter: &Meter) -> Result<(), InconsistentState> {
         let inconsistency_error =
             |reason: &str| InconsistentState { realm: "tree", reason: reason.into() };
         let tables = &mut self.store.tables;
         let Some(record) = tables[table::META]
-            .get(b"tree")
+            .get(META_KEY, meter)
             .and_then(|r| <[u8; META_RECORD_BYTES]>::try_from(r).ok())
         else {
             if tables.iter().all(Table::is_empty) {
@@ -384,12 +426,12 @@ impl Realm for Tree {
         };
         let u64_at =
             |offset: usize| u64::from_le_bytes(record[offset..offset + 8].try_into().unwrap());
-        self.sessions = Sessions::from_table(&tables[table::SESSIONS])
+        self.sessions = Sessions::from_table(&mut tables[table::SESSIONS], meter)
             .ok_or_else(|| inconsistency_error("a session's record is short"))?;
         self.sessions.last_id = u64_at(8);
         self.zxid = u64_at(0);
         self.settings = Settings::from_byte(record[16]);
-        self.store.rebuild().map_err(inconsistency_error)
+        self.store.rebuild(meter).map_err(inconsistency_error)
     }
 
     fn on_event(&mut self, event: NodeEvent<'_>) {
@@ -426,7 +468,7 @@ impl LeaderTasks for Tree {
         self.sessions.timers.renew(id, now)
     }
 
-    fn on_become_leader(&mut self, now: Nanos) {
+    fn on_become_leader(&mut self, now: Nanos, _: &Meter) {
         self.sessions.timers.restart_all(now);
         self.is_leader = true;
         self.pending_expiries = 0;
@@ -434,9 +476,15 @@ impl LeaderTasks for Tree {
         self.next_reap_at = now.plus(self.reap_interval);
     }
 
-    fn poll_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<(u8, Vec<u8>)>) {
+    fn poll_due_commands(
+        &mut self,
+        now: Nanos,
+        limit: usize,
+        out: &mut Vec<(u8, Vec<u8>)>,
+        meter: &Meter,
+    ) {
         if std::mem::take(&mut self.is_config_stale) {
-            out.extend(self.pending_config().map(|text| (kind::CONFIG, text)));
+            out.extend(self.pending_config(meter).map(|text| (kind::CONFIG, text)));
         }
         let limit = limit.saturating_sub(out.len());
         let start_len = out.len();
@@ -444,26 +492,9 @@ impl LeaderTasks for Tree {
             out.push((kind::EXPIRE_SESSION, id.to_be_bytes().to_vec()));
         });
         self.pending_expiries += out.len() - start_len;
-        if now < self.next_reap_at || out.len() >= limit {
-            return;
-        }
-        let range = (Bound::Excluded(&self.reap_cursor[..]), Bound::Unbounded);
-        let mut candidates = self.store.reapable_paths.range::<[u8], _>(range).peekable();
-        let mut last_path = None;
-        for _ in 0..REAP_SCANS_PER_TURN {
-            let Some(path) = candidates.next_if(|_| out.len() < limit) else { break };
-            // An unreadable znode waits for the next scan.
-            if self.is_reapable(path, now, Fallible::RETRY) == Ok(true) {
-                out.push((kind::REAP, path.clone()));
-            }
-            last_path = Some(path);
-        }
-        match last_path.filter(|_| candidates.peek().is_some()).cloned() {
-            Some(last_path) => self.reap_cursor = last_path,
-            None => {
-                self.reap_cursor.clear();
-                self.next_reap_at = now.plus(self.reap_interval);
-            }
+
+        if now >= self.next_reap_at && out.len() < limit {
+            self.poll_reapable(now, limit, out, meter);
         }
     }
 
@@ -483,34 +514,47 @@ impl LeaderTasks for Tree {
 
 impl Paging for Tree {
     fn summary_fn(&self, table_index: usize) -> Option<SummaryFn> {
-        (table_index == table::NODES.position()).then_some(store::summary_len)
+        match table_index {
+            _ if table_index == table::NODES.position() => Some(store::summary_len),
+            _ if table_index == table::VALUES.position() => Some(NO_SUMMARY),
+            _ => None,
+        }
     }
 
-    fn request_leaves(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
-        self.prefetch_command(command, prefetch);
+    fn value_table(&self, table_index: usize) -> Option<usize> {
+        (table_index == table::NODES.position()).then_some(table::VALUES.position())
+    }
+
+    fn request_leaves(
+        &self,
+        command: &Command<'_>,
+        prefetch: &mut PrefetchSet,
+        meter: &Meter,
+    ) -> bool {
+        self.prefetch_command(command, prefetch, meter);
         false // The set may be incomplete: quotas and sequential names may need further znodes.
     }
 
     fn request_query_leaves(&self, query: &Query<'_>, prefetch: &mut PrefetchSet) -> bool {
-        self.prefetch_query(query.bytes, prefetch);
+        self.prefetch_query(query.bytes, prefetch, query.meter);
         false // No overtaking: a session must receive responses and events in zxid order.
     }
 
     fn trim_read_cache(&mut self) -> bool {
-        self.store.tables[table::NODES].trim_read_cache()
+        self.store.trim_read_cache()
     }
 
     fn write_loss_error(&self, _error: ReadError, out: &mut Vec<u8>) {
-        self.write_inconsistency(out);
+        self.write_response_header(code::DATA_INCONSISTENCY, out);
     }
 
-    fn describe_loss(&self, loss: &mut Loss, is_new: bool) {
+    fn describe_loss(&self, loss: &mut Loss, is_new: bool, _: &Meter) {
         if is_new {
             loss.owners = self.sessions_in(&loss.range.keys);
         }
     }
 
-    fn on_dropped(&mut self, _: &[LostRange]) {
-        self.restore_invariants();
+    fn on_dropped(&mut self, _: &[LostRange], meter: &Meter) {
+        self.restore_invariants(meter);
     }
 }

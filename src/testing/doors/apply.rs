@@ -1,6 +1,6 @@
 //! Tests the apply stage in isolation. The harness holds the other end of each channel.
 
-use quorate_api::{ApplyContext, Effects, Machine, Progress, QueryBudget, core};
+use quorate_api::{ApplyContext, Effects, Machine, Meter, Progress, core};
 use quorate_base::channel::{Rx, Tx, channel};
 use quorate_base::{BootCount, Chain, ClusterId, Epoch, Index, Nanos, NodeId, Origin};
 use quorate_checkpoint::message::{StateEvent, StateRequest};
@@ -167,7 +167,13 @@ impl Harness {
         let mut effects = Effects::new(true);
         let ctx = ApplyContext { index: Index(1), wall_ms: 7, ticks, ..ApplyContext::default() };
         let outcome = Machine::new(&quorate_all_protocols::realms())
-            .apply(&ctx, &Command { envelope, payload: &payload }, true, &mut effects)
+            .apply(
+                &ctx,
+                &Command { envelope, payload: &payload },
+                true,
+                &mut effects,
+                &Meter::unlimited(),
+            )
             .unwrap();
         assert_eq!(outcome, quorate_api::ApplyResult::Done);
         self.commit(ticks, &[(kind::OPEN_SESSION, 0, payload.to_vec())]);
@@ -511,11 +517,13 @@ fn no_write_waits_for_a_long_listing() {
     let EdgeOut::ReadResponses(responses) = &edge_messages[0] else {
         panic!("the read came first")
     };
-    let cursor = &mut QueryBudget::default();
+    let progress = &mut tree::ReadProgress::default();
     let reply = &mut Vec::new();
     let mut turn_count = 1;
     let view = responses.view(0).unwrap().downcast::<tree::ReadView>().unwrap();
-    while view.read_step(&responses.bytes, cursor, reply) == Progress::Pending {
+    while view.read_step(&responses.bytes, progress, reply, &Meter::unlimited())
+        == Progress::Pending
+    {
         turn_count += 1;
     }
     assert!(turn_count > 10 && reply[12..16] == 200i32.to_be_bytes(), "{turn_count} turns");

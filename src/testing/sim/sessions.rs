@@ -12,6 +12,7 @@ mod oracle;
 use anyhow::{Result, bail};
 use client::{Client, Cutoff};
 use oracle::SessionOracle;
+use quorate_base::meter::Meter;
 use quorate_base::{ConnId, Nanos, NodeId, Rng};
 use quorate_pipeline::message::AdminRequest;
 use quorate_zookeeper::realm::Tree;
@@ -378,11 +379,12 @@ impl SessionClients {
     fn check_final_tree(&self, host: &Host) -> Result<()> {
         let Some(process) = &host.process else { return Ok(()) };
         let tree = process.core.apply.machine().realm::<Tree>();
+        let meter = &Meter::unlimited();
 
         for ClientSlot { client, .. } in &self.clients {
             let index = client.index;
             for (path, watch_zxid) in client.pending_watches() {
-                let current_zxid = tree.mzxid(path.as_bytes());
+                let current_zxid = tree.mzxid(path.as_bytes(), meter);
                 if current_zxid != Some(watch_zxid) {
                     bail!(
                         "26: client {index}'s watch of {path} was set at zxid {watch_zxid}, and \
@@ -391,8 +393,9 @@ impl SessionClients {
                 }
             }
 
-            if let Some(path) =
-                client.expected_ephemerals().find(|path| tree.mzxid(path.as_bytes()).is_none())
+            if let Some(path) = client
+                .expected_ephemerals()
+                .find(|path| tree.mzxid(path.as_bytes(), meter).is_none())
             {
                 bail!("23: client {index} has a live session, but its ephemeral {path} is missing");
             }
@@ -404,8 +407,10 @@ impl SessionClients {
                     Cutoff::SessionEnd(session) => self.oracle.end_zxids.get(&session).copied(),
                 };
                 let path = &create.path;
-                if let Some((zxid, cutoff)) =
-                    tree.mzxid(path.as_bytes()).zip(cutoff).filter(|(zxid, cutoff)| zxid > cutoff)
+                if let Some((zxid, cutoff)) = tree
+                    .mzxid(path.as_bytes(), meter)
+                    .zip(cutoff)
+                    .filter(|(zxid, cutoff)| zxid > cutoff)
                 {
                     bail!(
                         "22: client {index}'s {path} was created at {zxid}, but its session moved \

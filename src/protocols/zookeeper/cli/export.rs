@@ -5,6 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
+use quorate_api::Meter;
 use quorate_zookeeper::realm::Tree;
 
 use quorate_cli::{Registry, private_file, snapshot};
@@ -32,7 +33,7 @@ pub fn run(registry: &Registry, args: &Args) -> Result<()> {
     let temp_path = version_dir.join("part");
     let write_snapshot = || {
         let mut out = private_file::create(&temp_path)?;
-        tree.export(&mut out)?;
+        tree.export(&mut out, &Meter::unlimited())?;
         out.sync_all()?;
         snapshot::publish(&temp_path, &path)
     };

@@ -8,7 +8,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail};
-use quorate_api::Machine;
+use quorate_api::{Machine, Meter};
 use quorate_zookeeper::realm::import::log::{LogItem, LogReader};
 use quorate_zookeeper::realm::import::{ImportState, snapshot};
 
@@ -74,7 +74,9 @@ pub fn run(registry: &Registry, args: &Args) -> Result<()> {
     let nodes = state.nodes.len();
     let sessions = state.sessions.len();
     let zxid = state.zxid;
-    let tree = state.into_tree().map_err(|error| anyhow!("{}: {error}", args.datadir.display()))?;
+    let tree = state
+        .into_tree(&Meter::unlimited())
+        .map_err(|error| anyhow!("{}: {error}", args.datadir.display()))?;
     let realms = registry.protocols.realms();
     let ready_message = create_data_dir(&config, Machine::with_realm(&realms, tree))?;
     println!("{nodes} nodes and {sessions} sessions as of zxid 0x{zxid:x}; {ready_message}");

@@ -53,8 +53,6 @@ pub enum RequestKind {
     Unknown,
     /// The request has an ACL that is too long to check on every access.
     AclTooLong,
-    /// A `multiRead` that requests more watches than can be set in one turn.
-    TooManyWatches,
 }
 
 pub fn is_watch_op(opcode: i32) -> bool {
@@ -144,9 +142,6 @@ pub fn classify(opcode: i32, record: &[u8], ids: AuthIds<'_>) -> Result<RequestK
         op::MULTI_READ => {
             if !MultiOps::check(record)? && MultiOps::new(record).next().is_some() {
                 return Err(DecodeError::BadMultiOp(op::CREATE));
-            }
-            if super::keeper::has_too_many_watches(record) {
-                return Ok(RequestKind::TooManyWatches);
             }
         }
         op::FILTERED_LIST | op::LIST_WITH_DATA | op::LIST_RECURSIVE => {

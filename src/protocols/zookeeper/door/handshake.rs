@@ -1,8 +1,8 @@
 //! A connection's first request: a four-letter word, or the handshake, which opens or resumes a
 //! session.
 
+use quorate_api::Rate;
 use quorate_api::door::{Consistency, Cx};
-use quorate_base::Nanos;
 
 use super::local_sessions::{LocalSessionMode, Scope};
 use super::passwords::Password;
@@ -12,8 +12,6 @@ use crate::realm::Tree;
 use crate::realm::jute::Reader;
 use crate::realm::ops::{code, kind};
 use crate::realm::read::{Query, internal_op};
-
-const LIST_POLL_INTERVAL: Nanos = Nanos(5_000_000);
 
 impl Session {
     pub(super) fn on_word(&mut self, door: &mut Zk, cx: &mut Cx<'_>, word: words::Word) {
@@ -34,31 +32,18 @@ impl Session {
         }
 
         if let Some(text) = words::immediate_response(word, door, cx.is_serving) {
+            cx.meter().charge_each(Rate::ENCODE, text.len());
             cx.out().extend_from_slice(text.as_bytes());
             return cx.close("a four-letter word");
         }
 
         self.phase = Phase::FourLetterWord(word);
         if matches!(word, words::Word::Wchc | words::Word::Wchp) {
-            door.request_watch_lists();
+            door.request_watch_lists(cx.meter());
             return self.poll_watch_lists(door, cx, word);
         }
         let opcode = if word == words::Word::Dump { internal_op::DUMP } else { internal_op::STATS };
         self.read_internal(cx, Consistency::Local, opcode);
-    }
-
-    /// Responds to `wchc` or `wchp` if all edges have listed their watches. Otherwise tries again
-    /// after `LIST_POLL_INTERVAL`.
-    pub(super) fn poll_watch_lists(&self, door: &Zk, cx: &mut Cx<'_>, word: words::Word) {
-        let listings = &door.stats.listings;
-        if listings.are_watches_ready(listings.last_request()) {
-            if let Some(watches) = listings.take_watches() {
-                cx.out().extend_from_slice(words::list_watches(word, watches).as_bytes());
-                return cx.close("a four-letter word");
-            }
-            door.request_watch_lists(); // Another client has taken the lists.
-        }
-        cx.set_alarm(cx.now.plus(LIST_POLL_INTERVAL));
     }
 
     pub(super) fn on_connect(&mut self, door: &mut Zk, cx: &mut Cx<'_>, body: &[u8]) {

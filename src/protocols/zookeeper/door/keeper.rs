@@ -1,9 +1,10 @@
 //! The door's support for ClickHouse Keeper clients: feature flags, and watches in a `multiRead`.
 
-use quorate_base::ConnId;
+use quorate_api::door::Cx;
+use quorate_base::meter::TURN_LIMIT;
 
 use super::Zk;
-use super::watches::{WatchKind, mode};
+use super::watches::{UPDATE, WatchKind, mode};
 use crate::realm::jute::{self, Reader, Stat, Write};
 use crate::realm::ops::{MultiOp, MultiOps, WatchedPath, code, op};
 
@@ -17,8 +18,9 @@ const FLAGS_PATH: &[u8] = b"/keeper/feature_flags";
 /// and may read one byte too far.
 const FEATURE_FLAGS: [u8; 8] = [0b1111_1110, 0b1111_0000, 0, 0, 0, 0, 0, 0];
 
-/// The maximum number of watches that one `multiRead` may set.
-const WATCHES_MAX: usize = 1000;
+/// The maximum number of watches that one `multiRead` may set. They must all begin between the
+/// same two events, so the door cannot yield while it sets them.
+const WATCHES_MAX: usize = TURN_LIMIT / UPDATE.cost(1);
 
 /// Returns the body of the response if the request reads the feature flags.
 pub fn feature_flags_response(opcode: i32, record: &[u8]) -> Option<Vec<u8>> {
@@ -76,7 +78,7 @@ impl Zk {
     /// the read takes several turns and has no result yet, and all its watches are set.
     pub(super) fn set_read_watches(
         &mut self,
-        conn: ConnId,
+        cx: &Cx<'_>,
         opcode: i32,
         target: &[u8],
         reply: Option<&[u8]>,
@@ -90,7 +92,7 @@ impl Zk {
         }
         match opcode {
             op::EXISTS | op::GET_DATA => {
-                self.watches.add(WatchKind::Data, target, conn, mode::ONCE)
+                self.watches.add(WatchKind::Data, target, cx.conn, mode::ONCE, cx.meter())
             }
             op::MULTI_READ => {
                 for part in MultiOps::new(target).flatten() {
@@ -99,11 +101,11 @@ impl Zk {
                         .map_or(Ok(code::OK), |results| take_result(&part, results));
                     let should_watch = err.is_ok_and(|err| sets_watch(part.opcode(), err));
                     if should_watch && let Some((kind, path)) = watch_of(&part) {
-                        self.watches.add(kind, path, conn, mode::ONCE);
+                        self.watches.add(kind, path, cx.conn, mode::ONCE, cx.meter());
                     }
                 }
             }
-            _ => self.watches.add(WatchKind::Child, target, conn, mode::ONCE),
+            _ => self.watches.add(WatchKind::Child, target, cx.conn, mode::ONCE, cx.meter()),
         }
         self.update_watch_stats();
     }

@@ -96,13 +96,20 @@ impl Listings {
         self.dump.is_ready(request_id) && self.are_watches_ready(request_id)
     }
 
+    /// Whether an edge has yet to list its watches for the last request.
+    pub fn awaits_watches(&self, edge_id: u8) -> bool {
+        let slot = self.watches.get(usize::from(edge_id));
+        slot.is_some_and(|slot| !slot.is_ready(self.last_request()))
+    }
+
     pub fn are_watches_ready(&self, request_id: u64) -> bool {
         self.watches.iter().all(|slot| slot.is_ready(request_id))
     }
 
     pub fn take_watches(&self) -> Option<SessionPaths> {
         let lists: Vec<Option<SessionPaths>> = self.watches.iter().map(Slot::take).collect();
-        let mut watches: SessionPaths = lists.into_iter().collect::<Option<Vec<_>>>()?.concat();
+        let mut watches: SessionPaths =
+            lists.into_iter().collect::<Option<Vec<_>>>()?.into_iter().flatten().collect();
         watches.sort_unstable();
         Some(watches)
     }

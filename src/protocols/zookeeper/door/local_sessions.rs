@@ -45,6 +45,13 @@ pub const UPGRADE_TOKEN: u64 = 1;
 /// The bits of a session id below the byte that holds the node id.
 const COUNTER_MASK: u64 = (1 << 56) - 1;
 
+/// The memory for sessions without a connection. No client's account includes them, and anybody can
+/// leave thousands of them in a second. Beyond this size, they expire early.
+const DETACHED_BYTES_MAX: usize = 4 << 20;
+
+/// An estimate of the memory for one session, with its share of the table.
+const SESSION_BYTES: usize = 128;
+
 /// All local sessions of a node.
 #[derive(Debug, Default)]
 pub struct LocalSessions {
@@ -75,6 +82,19 @@ struct LocalSession {
     is_pinned: bool,
 }
 
+impl SessionTable {
+    fn sweep(&mut self, now: Nanos) {
+        let is_attached = |session: &LocalSession| session.connection_count > 0;
+        self.sessions.retain(|_, session| is_attached(session) || now < session.expires_at);
+
+        let detached_count = self.sessions.values().filter(|session| !is_attached(session)).count();
+        if detached_count * SESSION_BYTES > DETACHED_BYTES_MAX {
+            self.sessions.retain(|_, session| is_attached(session));
+        }
+        self.sweep_threshold = 2 * self.sessions.len() + 64;
+    }
+}
+
 impl LocalSessions {
     /// Sets the start of the counter from which session ids are taken. It should differ in each
     /// boot.
@@ -95,10 +115,7 @@ impl LocalSessions {
             u64::from(node.0) << 56 | self.next_id.fetch_add(1, Ordering::Relaxed) & COUNTER_MASK;
         let mut table = self.table();
         if table.sessions.len() >= table.sweep_threshold {
-            table
-                .sessions
-                .retain(|_, session| session.connection_count > 0 || now < session.expires_at);
-            table.sweep_threshold = 2 * table.sessions.len() + 64;
+            table.sweep(now);
         }
         table.sessions.insert(
             id,
@@ -268,5 +285,18 @@ mod tests {
         registry.close(second);
         (0..64).for_each(|_| _ = registry.open(NodeId(3), Nanos(99), true));
         assert_eq!(registry.len(), 64, "expired sessions are removed");
+    }
+
+    #[test]
+    fn disconnected_sessions_take_bounded_memory() {
+        let registry = LocalSessions::default();
+        let attached = registry.open(NodeId(3), Nanos(0), true);
+        let count_max = DETACHED_BYTES_MAX / SESSION_BYTES;
+        for _ in 0..3 * count_max {
+            registry.detach(registry.open(NodeId(3), Nanos(0), true), Nanos::MAX, false);
+        }
+
+        assert!(registry.len() < 2 * count_max + 100);
+        assert!(registry.attach(attached, Nanos(0), true));
     }
 }

@@ -1,5 +1,6 @@
 //! Authenticates a connection with auth packets or SASL, and enforces the required schemes.
 
+use quorate_api::Rate;
 use quorate_api::door::Cx;
 
 use super::audit::log_success;
@@ -31,6 +32,7 @@ impl Session {
         let super_digest = door.config.super_digest.as_deref();
         let scheme = scheme.unwrap_or_default();
         let credentials = credentials.unwrap_or_default();
+        cx.meter().charge_each(Rate::PARSE, credentials.len() + self.ids.bytes().len());
         let result = auth::authenticate(
             scheme,
             credentials,
@@ -72,6 +74,7 @@ impl Session {
         };
 
         let token = Reader::new(record).bytes().ok().flatten().unwrap_or_default();
+        cx.meter().charge_each(Rate::PARSE, token.len());
         let result = match self.nonce.take() {
             None if token.is_empty() => {
                 let nonce = users.nonce();

@@ -7,13 +7,20 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use quorate_api::door::{Cx, PENDING_LISTS_MAX, RevokedViews};
-use quorate_api::{Progress, QueryBudget};
+use quorate_api::door::{Cx, PENDING_LISTS_MAX, RevokedViews, SessionAccess};
+use quorate_api::{Progress, Rate};
+use quorate_base::meter::TURN_LIMIT;
 
+use super::precheck::PrecheckState;
 use super::queue::{QueuedRequest, RequestState};
 use super::session::Session;
 use super::{Zk, wire};
-use crate::realm::ReadView;
+use crate::realm::read::internal_op;
+use crate::realm::{ReadProgress, ReadView};
+
+/// Long reads run one after the other, because each response can be megabytes long. After this much
+/// work, which lists about half a million znodes, a read lets the others pass after each slice.
+const EXCLUSIVE_WORK_MAX: usize = 8 * TURN_LIMIT;
 
 /// A large response grows in steps of this size.
 const GROWTH_BYTES: usize = 4 << 20;
@@ -26,15 +33,31 @@ pub(super) type LongReads = Option<Box<VecDeque<LongRead>>>;
 #[derive(Debug)]
 pub(super) struct LongRead {
     xid: i32,
+    /// `internal_op::PRECHECK` for the precheck of a write, which stays in the queue meanwhile.
     opcode: i32,
     view: Arc<ReadView>,
     query: Vec<u8>,
-    budget: QueryBudget,
+    progress: ReadProgress,
     reply: Vec<u8>,
     /// Output to send after this read's response.
     queued_output: Vec<u8>,
     /// If set, the connection is closed for this reason after `queued_output` is sent.
     close_reason: Option<&'static str>,
+}
+
+impl Zk {
+    /// Works on the first long read of this edge for one slice.
+    pub(super) fn step_long_reads(&mut self, sessions: &mut impl SessionAccess<Session>) {
+        let Some(conn) = self.long_reads.pop_front() else { return };
+        let mut work = None;
+        sessions.with_session(conn, |session, cx| work = session.step_long_read(self, cx));
+
+        match work {
+            Some(work) if work < EXCLUSIVE_WORK_MAX => self.long_reads.push_front(conn),
+            Some(_) => self.long_reads.push_back(conn),
+            None => {}
+        }
+    }
 }
 
 impl Session {
@@ -45,6 +68,16 @@ impl Session {
             Some(read) => &mut read.queued_output,
             None => cx.out(),
         }
+    }
+
+    /// Sends an encoded event.
+    #[inline]
+    pub(super) fn write_event(&mut self, cx: &mut Cx<'_>, event: &[u8]) {
+        if self.long_reads.is_some() {
+            // The edge charges only for the bytes in its own buffer.
+            cx.meter().charge_each(Rate::TRANSFER, event.len());
+        }
+        self.out(cx).extend_from_slice(event);
     }
 
     fn long_reads(&self) -> impl Iterator<Item = &LongRead> {
@@ -96,19 +129,17 @@ impl Session {
         view: &Arc<ReadView>,
         query: &[u8],
     ) {
-        let QueuedRequest { xid, opcode, state, .. } = self.complete_front(door, cx.now);
-        let RequestState::Issued(watch_target) = state else {
-            unreachable!("only a plain read can be a long read")
+        let (xid, opcode) = match self.precheck {
+            PrecheckState::Pending => (self.queue[0].xid, internal_op::PRECHECK),
+            _ => self.detach_front(door, cx),
         };
-        if let Some(target) = watch_target {
-            door.set_read_watches(cx.conn, opcode, &target, None);
-        }
+
         self.long_reads.get_or_insert_default().push_back(LongRead {
             xid,
             opcode,
             view: view.clone(),
             query: query.to_vec(),
-            budget: QueryBudget::default(),
+            progress: ReadProgress::default(),
             reply: Vec::new(),
             queued_output: Vec::new(),
             close_reason: None,
@@ -117,34 +148,60 @@ impl Session {
         cx.suspend_request(xid as u64);
     }
 
-    /// Works on the oldest long read for one turn. Returns false when that read is finished.
-    pub(super) fn step_long_read(&mut self, door: &mut Zk, cx: &mut Cx<'_>) -> bool {
-        let Some(reads) = &mut self.long_reads else { return false };
+    /// Takes a read out of the queue and sets its watches. Returns its xid and its opcode.
+    fn detach_front(&mut self, door: &mut Zk, cx: &Cx<'_>) -> (i32, i32) {
+        let QueuedRequest { xid, opcode, state, .. } = self.complete_front(door, cx.now);
+        let RequestState::Issued(watch_target) = state else {
+            unreachable!("only a plain read can be a long read")
+        };
+        if let Some(target) = watch_target {
+            door.set_read_watches(cx, opcode, &target, None);
+        }
+        (xid, opcode)
+    }
+
+    /// Works on the oldest long read for one slice. Returns its work so far if it is unfinished.
+    fn step_long_read(&mut self, door: &mut Zk, cx: &mut Cx<'_>) -> Option<usize> {
+        let reads = self.long_reads.as_mut()?;
         let read = reads.front_mut().expect("an empty queue is removed");
         cx.resume_request(read.xid as u64);
+
         // Doubling a large buffer could exceed the memory for clients, although the response fits.
         if read.reply.len() > GROWTH_BYTES
             && read.reply.capacity() - read.reply.len() < GROWTH_BYTES / 2
         {
             read.reply.reserve_exact(GROWTH_BYTES);
         }
-        if read.view.read_step(&read.query, &mut read.budget, &mut read.reply) == Progress::Pending
-        {
+
+        let step =
+            read.view.read_step(&read.query, &mut read.progress, &mut read.reply, cx.meter());
+        if step == Progress::Pending {
             cx.suspend_request(read.xid as u64);
-            return true;
+            return Some(read.progress.work());
         }
-        let LongRead { xid, opcode, mut reply, queued_output, close_reason, .. } =
-            reads.pop_front().expect("not empty");
+
+        let read = reads.pop_front().expect("not empty");
         if reads.is_empty() {
             self.long_reads = None;
         }
-        let reply_len = door.audit_reply(self, cx.now, opcode, &reply).len();
-        reply.truncate(reply_len);
-        wire::move_reply(cx.out(), xid, reply);
+        self.finish_long_read(door, cx, read);
+        None
+    }
+
+    fn finish_long_read(&mut self, door: &mut Zk, cx: &mut Cx<'_>, read: LongRead) {
+        let LongRead { xid, opcode, mut reply, queued_output, close_reason, .. } = read;
+        if opcode == internal_op::PRECHECK {
+            // No later long read exists, because a precheck blocks the input.
+            self.on_precheck(door, cx, &reply);
+        } else {
+            let reply_len = door.audit_reply(self, cx.now, opcode, &reply).len();
+            reply.truncate(reply_len);
+            wire::move_reply(cx.out(), xid, reply);
+        }
+
         cx.out().extend_from_slice(&queued_output);
         if let Some(reason) = close_reason {
             cx.close(reason);
         }
-        false
     }
 }

@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 
+use quorate_api::Rate;
 use quorate_api::door::{
     Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason, UNSENT_BYTES_MAX,
 };
@@ -282,7 +283,9 @@ impl Session {
                 let body = flags_response.unwrap_or_default();
                 RequestState::Ready { err: code::OK, body, close_after: false }
             }
-            Ok(RequestKind::TooManyWatches) => ready_state(code::BAD_ARGUMENTS, false),
+            Ok(_) if self.is_keeper_multi(opcode) && keeper::has_too_many_watches(record) => {
+                ready_state(code::BAD_ARGUMENTS, false)
+            }
             Ok(RequestKind::Realm) if opcode == op::CLOSE_SESSION && self.scope == Scope::Local => {
                 door.stats.local_sessions.close(self.id);
                 ready_state(code::OK, true)
@@ -463,7 +466,7 @@ impl Session {
             return RequestState::SetWatches(chunks);
         }
 
-        let is_keeper_multi = opcode == op::MULTI_READ && self.is_keeper;
+        let is_keeper_multi = self.is_keeper_multi(opcode);
         self.issue_query(
             cx,
             if is_keeper_multi { internal_op::KEEPER_MULTI_READ } else { opcode },
@@ -479,6 +482,11 @@ impl Session {
             _ if is_keeper_multi && keeper::has_watches(record) => Some(record.into()),
             _ => None,
         })
+    }
+
+    /// Whether a request is a `multiRead` of a client of ClickHouse Keeper, which may set watches.
+    fn is_keeper_multi(&self, opcode: i32) -> bool {
+        opcode == op::MULTI_READ && self.is_keeper
     }
 
     fn issue_query(&self, cx: &mut Cx<'_>, opcode: i32, record: &[u8]) {
@@ -520,17 +528,37 @@ impl Session {
         if self.reconfig().is_some() {
             return self.continue_reconfig(door, cx, result);
         }
-        if let ReadResult::View(view, query) = result
-            && let Some(view) = view.downcast::<ReadView>()
-        {
-            self.last_reply_zxid = door.observe_zxid(view.zxid());
-            self.start_long_read(door, cx, &view, query);
-            return self.process_queue(door, cx);
+        if let Phase::FourLetterWord(word @ (words::Word::Wchc | words::Word::Wchp)) = self.phase {
+            return self.on_watch_lists(door, cx, word, result);
         }
-        let ReadResult::Reply(reply) = result else {
-            return cx.close("no quorum confirmed a read");
-        };
 
+        match result {
+            ReadResult::Reply(reply) => self.on_read_reply(door, cx, reply),
+            ReadResult::View(view, query) => {
+                let view = view.downcast::<ReadView>().expect("the tree has one kind of view");
+                self.last_reply_zxid = door.observe_zxid(view.zxid());
+                self.start_long_read(door, cx, &view, query);
+                self.process_queue(door, cx);
+            }
+            ReadResult::Exhausted => self.on_read_exhausted(door, cx),
+            _ => cx.close("no quorum confirmed a read"),
+        }
+    }
+
+    /// Responds with `SYSTEM_ERROR` to a read that was too expensive.
+    #[cold]
+    fn on_read_exhausted(&mut self, door: &mut Zk, cx: &mut Cx<'_>) {
+        // A handshake has no such error, and clients ignore the result of `setWatches`.
+        let front = self.queue.front().map(|request| &request.state);
+        if matches!(front, None | Some(RequestState::SetWatches(_))) {
+            return cx.close("a read is too expensive");
+        }
+
+        let zxid = self.last_reply_zxid.to_be_bytes();
+        self.on_read_reply(door, cx, &[&zxid[..], &code::SYSTEM_ERROR.to_be_bytes()].concat());
+    }
+
+    fn on_read_reply(&mut self, door: &mut Zk, cx: &mut Cx<'_>, reply: &[u8]) {
         if self.phase == Phase::Opening {
             return self.on_handshake_reply(door, cx, reply);
         }
@@ -541,6 +569,7 @@ impl Session {
         let zxid = door.observe_reply(reply);
         if let Phase::FourLetterWord(word) = self.phase {
             words::write_response(word, door, zxid, &reply[12..], cx.out());
+            cx.meter().charge_each(Rate::ENCODE, cx.out_len().saturating_sub(reply.len()));
             return cx.close("a four-letter word");
         }
         self.last_reply_zxid = zxid;
@@ -567,7 +596,7 @@ impl Session {
         let request = self.complete_front(door, cx.now);
         let reply = door.audit_reply(self, cx.now, request.opcode, reply);
         if let RequestState::Issued(Some(watch_target)) = request.state {
-            door.set_read_watches(cx.conn, request.opcode, &watch_target, Some(reply));
+            door.set_read_watches(cx, request.opcode, &watch_target, Some(reply));
         }
         wire::write_reply(self.out(cx), request.xid, reply);
         self.process_queue(door, cx);

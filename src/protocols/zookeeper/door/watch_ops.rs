@@ -18,9 +18,6 @@ const WATCHES_PER_CHUNK: usize = 16;
 /// read, during which writes wait.
 pub(super) const CHUNKS_IN_FLIGHT_MAX: usize = VECTOR_COUNT;
 
-/// The cost of adding one watch, in the unit of `Cx::spend`.
-const WATCH_COST: usize = 1 << 10;
-
 /// The number of path vectors in a `setWatches2` record.
 const VECTOR_COUNT: usize = 5;
 
@@ -75,14 +72,15 @@ impl Session {
         let path = path.unwrap_or(b"\0");
 
         let conn = cx.conn;
+        let meter = cx.meter();
         let watches = &mut door.watches;
         if opcode == op::ADD_WATCH {
             match watch_type {
                 0 => {
-                    watches.add(WatchKind::Data, path, conn, mode::PERSISTENT);
-                    watches.add(WatchKind::Child, path, conn, mode::PERSISTENT);
+                    watches.add(WatchKind::Data, path, conn, mode::PERSISTENT, meter);
+                    watches.add(WatchKind::Child, path, conn, mode::PERSISTENT, meter);
                 }
-                1 => watches.add(WatchKind::Data, path, conn, mode::RECURSIVE),
+                1 => watches.add(WatchKind::Data, path, conn, mode::RECURSIVE, meter),
                 _ => return (code::MARSHALLING_ERROR, Vec::new()),
             }
             door.update_watch_stats();
@@ -102,7 +100,7 @@ impl Session {
         let mut has_watch = false;
         for &(kind, modes) in targets {
             has_watch |= match opcode {
-                op::REMOVE_WATCHES => watches.remove(kind, path, conn, modes),
+                op::REMOVE_WATCHES => watches.remove(kind, path, conn, modes, meter),
                 _ => watches.modes(kind, path, conn) & modes != 0,
             };
         }
@@ -139,10 +137,9 @@ impl Session {
             for path in strings(vector) {
                 match missed_events.next() {
                     None | Some(&event::NONE) => {
-                        cx.spend(WATCH_COST);
-                        door.watches.add(kind, path, cx.conn, modes);
+                        door.watches.add(kind, path, cx.conn, modes, cx.meter());
                         if modes == mode::PERSISTENT {
-                            door.watches.add(WatchKind::Child, path, cx.conn, modes);
+                            door.watches.add(WatchKind::Child, path, cx.conn, modes, cx.meter());
                         }
                     }
                     Some(&event_type) => wire::write_event(self.out(cx), -1, event_type, path),

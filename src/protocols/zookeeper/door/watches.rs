@@ -4,14 +4,22 @@
 //! connection gets one event per change and table, even if it watches in several modes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::Arc;
 
+use quorate_api::{Meter, Rate};
 use quorate_base::ConnId;
 
 use crate::realm::paths;
 
 /// The estimated memory use of a watch, excluding its path.
 const WATCH_BYTES: usize = 192;
+
+/// Adding or removing one watch, without the comparisons of its path.
+pub const UPDATE: Rate = Rate::units(1 << 10);
+
+/// Searching a table for a path, for each byte. Paths with a long common prefix are compared often.
+const SEARCH: Rate = Rate::units(1);
 
 /// Watch modes, as bits that can be combined.
 pub mod mode {
@@ -124,13 +132,15 @@ impl PathSet {
         true
     }
 
-    fn iter(&self) -> impl Iterator<Item = &Arc<[u8]>> {
-        let (only_path, set) = match self {
-            PathSet::None => (None, None),
-            PathSet::One(only_path) => (Some(only_path), None),
-            PathSet::Many(set, _) => (None, Some(set)),
+    /// The paths that sort after `after`, in order.
+    fn iter_after<'a>(&'a self, after: Option<&[u8]>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        let range = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        let (only_path, paths) = match self {
+            PathSet::One(path) if Some(&path[..]) > after => (Some(path), None),
+            PathSet::None | PathSet::One(_) => (None, None),
+            PathSet::Many(set, _) => (None, Some(set.range::<[u8], _>(range))),
         };
-        only_path.into_iter().chain(set.into_iter().flatten())
+        only_path.into_iter().chain(paths.into_iter().flatten()).map(|path| &path[..])
     }
 }
 
@@ -174,9 +184,9 @@ impl PathsByConn {
         }
     }
 
-    fn iter(&self) -> impl Iterator<Item = (ConnId, &PathSet)> {
-        (0..)
-            .zip(&self.slots)
+    fn starting_at(&self, slot: u32) -> impl Iterator<Item = (ConnId, &PathSet)> {
+        (slot..)
+            .zip(self.slots.iter().skip(slot as usize))
             .map(|(slot, (generation, paths))| (ConnId { slot, generation: *generation }, paths))
     }
 }
@@ -306,11 +316,13 @@ impl Watches {
         table.modes(path, conn)
     }
 
-    fn set(&mut self, kind: WatchKind, path: &[u8], conn: ConnId, modes: u8) {
+    fn set(&mut self, kind: WatchKind, path: &[u8], conn: ConnId, modes: u8, meter: &Meter) {
+        meter.charge(Rate::RECORD.cost(1) + SEARCH.cost(path.len()));
         let old_modes = self.modes(kind, path, conn);
         if old_modes == modes {
             return;
         }
+        meter.charge(UPDATE.cost(1) + SEARCH.cost(4 * path.len()));
 
         match (old_modes & mode::RECURSIVE != 0, modes & mode::RECURSIVE != 0) {
             (false, true) => *self.recursive_counts.entry(path.len()).or_default() += 1,
@@ -347,21 +359,28 @@ impl Watches {
     }
 
     /// Adds modes to a connection's watch on a path.
-    pub fn add(&mut self, kind: WatchKind, path: &[u8], conn: ConnId, modes: u8) {
+    pub fn add(&mut self, kind: WatchKind, path: &[u8], conn: ConnId, modes: u8, meter: &Meter) {
         // Free at least as much memory as the new watch takes. Otherwise clients could add watches
         // faster than the door removes the watches of closed connections.
         let mut freed_bytes = 0;
         while freed_bytes < WATCH_BYTES + path.len() && self.has_pending_cleanup() {
-            freed_bytes += self.cleanup_step();
+            freed_bytes += self.cleanup_step(meter);
         }
-        self.set(kind, path, conn, self.modes(kind, path, conn) | modes);
+        self.set(kind, path, conn, self.modes(kind, path, conn) | modes, meter);
     }
 
     /// Removes modes from a connection's watch on a path. Returns true if the watch had any of
     /// them.
-    pub fn remove(&mut self, kind: WatchKind, path: &[u8], conn: ConnId, modes: u8) -> bool {
+    pub fn remove(
+        &mut self,
+        kind: WatchKind,
+        path: &[u8],
+        conn: ConnId,
+        modes: u8,
+        meter: &Meter,
+    ) -> bool {
         let old_modes = self.modes(kind, path, conn);
-        self.set(kind, path, conn, old_modes & !modes);
+        self.set(kind, path, conn, old_modes & !modes, meter);
         old_modes & modes != 0
     }
 
@@ -377,21 +396,28 @@ impl Watches {
     }
 
     /// Removes one watched path of a closed connection, and returns the number of bytes freed.
-    pub fn cleanup_step(&mut self) -> usize {
+    pub fn cleanup_step(&mut self, meter: &Meter) -> usize {
         let Some((conn, path)) =
             self.closed_conns.last_mut().and_then(|(conn, paths)| Some((*conn, paths.pop()?)))
         else {
             self.closed_conns.pop();
             return 0;
         };
-        self.set(WatchKind::Data, &path, conn, 0);
-        self.set(WatchKind::Child, &path, conn, 0);
+        self.set(WatchKind::Data, &path, conn, 0, meter);
+        self.set(WatchKind::Child, &path, conn, 0, meter);
         WATCH_BYTES + path.len()
     }
 
     /// Appends the connections that must be notified of a change at `path` to `recipients`, without
     /// duplicates. Removes the one-time watches on `path`.
-    pub fn fire(&mut self, kind: WatchKind, path: &[u8], recipients: &mut Vec<ConnId>) {
+    pub fn fire(
+        &mut self,
+        kind: WatchKind,
+        path: &[u8],
+        recipients: &mut Vec<ConnId>,
+        meter: &Meter,
+    ) {
+        meter.charge(Rate::ITEM.cost(1) + SEARCH.cost(path.len()));
         let start = recipients.len();
         let (table, other_table) = match kind {
             WatchKind::Data => (&mut self.data_table, &self.child_table),
@@ -414,10 +440,12 @@ impl Watches {
                 table.paths.remove(path);
             }
             table.count -= removed_count;
+            meter.charge_each(Rate::ITEM, recipients.len() - start);
+            meter.charge_each(Rate::SCAN, removed_count * path.len());
         }
 
         if kind == WatchKind::Data && !self.recursive_counts.is_empty() {
-            self.fire_recursive(path, recipients);
+            self.fire_recursive(path, recipients, meter);
             let mut conns = recipients.split_off(start);
             conns.sort_unstable();
             conns.dedup();
@@ -425,37 +453,42 @@ impl Watches {
         }
     }
 
-    fn fire_recursive(&self, path: &[u8], recipients: &mut Vec<ConnId>) {
+    fn fire_recursive(&self, path: &[u8], recipients: &mut Vec<ConnId>, meter: &Meter) {
         if paths::is_root(path) {
             return;
         }
         for &length in self.recursive_counts.range(..path.len()).map(|(length, _)| length).rev() {
-            let is_ancestor = length == 1 || path[length] == b'/';
-            if let Some(watchers) =
-                self.data_table.paths.get(&path[..length]).filter(|_| is_ancestor)
-            {
-                watchers.for_each(|conn, modes| {
-                    if modes & mode::RECURSIVE != 0 {
-                        recipients.push(conn);
-                    }
-                });
+            meter.charge_each(Rate::ITEM, 1);
+            if length != 1 && path[length] != b'/' {
+                continue;
             }
+
+            meter.charge(Rate::RECORD.cost(1) + SEARCH.cost(length));
+            let Some(watchers) = self.data_table.paths.get(&path[..length]) else { continue };
+            watchers.for_each(|conn, modes| {
+                meter.charge_each(Rate::ITEM, 1);
+                if modes & mode::RECURSIVE != 0 {
+                    recipients.push(conn);
+                }
+            });
         }
     }
 
-    /// Each connection with the paths that it watches in the data table.
-    pub fn by_conn(&self) -> impl Iterator<Item = (ConnId, impl Iterator<Item = &[u8]>)> {
-        self.by_conn.iter().filter(|(_, paths)| !matches!(paths, PathSet::None)).map(
-            move |(conn, paths)| {
-                (
-                    conn,
-                    paths
-                        .iter()
-                        .map(|path| &path[..])
-                        .filter(move |path| self.data_table.modes(path, conn) != 0),
-                )
-            },
-        )
+    /// Each connection's paths in either table, ordered by the connection's slot and by the path.
+    /// Begins after the given connection and path.
+    pub fn paths_after<'a>(
+        &'a self,
+        after: Option<(ConnId, &'a [u8])>,
+    ) -> impl Iterator<Item = (ConnId, &'a [u8])> {
+        let first_slot = after.map_or(0, |(conn, _)| conn.slot);
+        self.by_conn.starting_at(first_slot).flat_map(move |(conn, paths)| {
+            let last_path = after.filter(|(last_conn, _)| *last_conn == conn).map(|(_, path)| path);
+            paths.iter_after(last_path).map(move |path| (conn, path))
+        })
+    }
+
+    pub fn has_data_watch(&self, path: &[u8], conn: ConnId) -> bool {
+        self.data_table.modes(path, conn) != 0
     }
 }
 
@@ -469,23 +502,24 @@ mod tests {
 
     fn fire(watches: &mut Watches, kind: WatchKind, path: &str) -> Vec<u32> {
         let mut recipients = Vec::new();
-        watches.fire(kind, path.as_bytes(), &mut recipients);
+        watches.fire(kind, path.as_bytes(), &mut recipients, &Meter::unlimited());
         recipients.iter().map(|conn| conn.slot).collect()
     }
 
     #[test]
     fn one_time_watches_fire_once_and_persistent_watches_remain() {
+        let meter = &Meter::unlimited();
         let mut watches = Watches::default();
-        watches.add(WatchKind::Data, b"/a", conn(1), mode::ONCE);
-        watches.add(WatchKind::Data, b"/a", conn(1), mode::ONCE);
-        watches.add(WatchKind::Data, b"/a", conn(2), mode::ONCE);
-        watches.add(WatchKind::Data, b"/a", conn(2), mode::PERSISTENT);
+        watches.add(WatchKind::Data, b"/a", conn(1), mode::ONCE, meter);
+        watches.add(WatchKind::Data, b"/a", conn(1), mode::ONCE, meter);
+        watches.add(WatchKind::Data, b"/a", conn(2), mode::ONCE, meter);
+        watches.add(WatchKind::Data, b"/a", conn(2), mode::PERSISTENT, meter);
         assert_eq!(watches.len(), 2);
         assert_eq!(fire(&mut watches, WatchKind::Child, "/a"), [0; 0]);
         assert_eq!(fire(&mut watches, WatchKind::Data, "/a"), [1, 2]);
         assert_eq!(fire(&mut watches, WatchKind::Data, "/a"), [2]);
-        assert!(watches.remove(WatchKind::Data, b"/a", conn(2), mode::PERSISTENT));
-        assert!(!watches.remove(WatchKind::Data, b"/a", conn(2), mode::ANY));
+        assert!(watches.remove(WatchKind::Data, b"/a", conn(2), mode::PERSISTENT, meter));
+        assert!(!watches.remove(WatchKind::Data, b"/a", conn(2), mode::ANY, meter));
         assert!(
             watches.is_empty() && watches.by_conn.count == 0 && watches.data_table.paths.is_empty()
         );
@@ -496,6 +530,7 @@ mod tests {
     #[test]
     fn tables_agree_with_a_model() {
         let mut rng = quorate_base::Rng::new(5);
+        let meter = &Meter::unlimited();
         let mut watches = Watches::default();
         let mut model = BTreeMap::<(bool, String, u32), u8>::new();
         for _ in 0..20_000 {
@@ -506,17 +541,17 @@ mod tests {
             let modes = if rng.below(4) == 0 { mode::PERSISTENT } else { mode::ONCE };
             match rng.below(8) {
                 0..4 => {
-                    watches.add(kind, path.as_bytes(), conn(slot), modes);
+                    watches.add(kind, path.as_bytes(), conn(slot), modes, meter);
                     *model.entry((is_data, path, slot)).or_default() |= modes;
                 }
                 4 => {
-                    watches.remove(kind, path.as_bytes(), conn(slot), modes);
+                    watches.remove(kind, path.as_bytes(), conn(slot), modes, meter);
                     model.entry((is_data, path, slot)).and_modify(|old_modes| *old_modes &= !modes);
                 }
                 5 => {
                     watches.on_closed(conn(slot));
                     while watches.has_pending_cleanup() {
-                        watches.cleanup_step();
+                        watches.cleanup_step(meter);
                     }
                     model.retain(|(_, _, other_slot), _| *other_slot != slot);
                 }
@@ -540,17 +575,18 @@ mod tests {
 
     #[test]
     fn recursive_watchers_get_one_event_for_each_change_in_their_subtree() {
+        let meter = &Meter::unlimited();
         let mut watches = Watches::default();
-        watches.add(WatchKind::Data, b"/", conn(1), mode::RECURSIVE);
-        watches.add(WatchKind::Data, b"/a", conn(1), mode::RECURSIVE);
-        watches.add(WatchKind::Data, b"/a", conn(2), mode::PERSISTENT);
+        watches.add(WatchKind::Data, b"/", conn(1), mode::RECURSIVE, meter);
+        watches.add(WatchKind::Data, b"/a", conn(1), mode::RECURSIVE, meter);
+        watches.add(WatchKind::Data, b"/a", conn(2), mode::PERSISTENT, meter);
         assert_eq!(fire(&mut watches, WatchKind::Data, "/a/b/c"), [1]);
         assert_eq!(fire(&mut watches, WatchKind::Data, "/ab"), [1]);
         assert_eq!(fire(&mut watches, WatchKind::Data, "/a"), [1, 2]);
         assert_eq!(fire(&mut watches, WatchKind::Data, "/"), [1]);
         watches.on_closed(conn(1));
         while watches.has_pending_cleanup() {
-            watches.cleanup_step();
+            watches.cleanup_step(meter);
         }
         assert!(watches.recursive_counts.is_empty());
         assert_eq!(fire(&mut watches, WatchKind::Data, "/a/b"), [0; 0]);

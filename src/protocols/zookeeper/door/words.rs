@@ -6,6 +6,7 @@
 
 use std::fmt::Write;
 
+use quorate_api::{Exhausted, Meter, Rate};
 use serde_json::Value;
 
 use super::Zk;
@@ -96,7 +97,14 @@ pub fn immediate_response(word: Word, door: &Zk, is_serving: bool) -> Option<Str
 }
 
 /// The response to `wchc` or `wchp`.
-pub fn list_watches(word: Word, watches: SessionPaths) -> String {
+pub fn list_watches(word: Word, watches: SessionPaths, meter: &Meter) -> Result<String, Exhausted> {
+    /// A line with a session id, and the white space of a line with a path.
+    const OVERHEAD_BYTES: usize = 24;
+    for path in watches.iter().flat_map(|(_, paths)| paths) {
+        meter.try_charge(Rate::RECORD.cost(2) + Rate::PARSE.cost(path.len()))?;
+        meter.reserve(path.len() + OVERHEAD_BYTES)?;
+    }
+
     let mut text = String::new();
     if word == Word::Wchc {
         for (session, paths) in watches {
@@ -109,7 +117,7 @@ pub fn list_watches(word: Word, watches: SessionPaths) -> String {
             sessions.iter().for_each(|session| _ = writeln!(text, "\t0x{session:x}"));
         }
     }
-    text + "\n"
+    Ok(text + "\n")
 }
 
 /// Writes the response to a word that needed data from the realm.

@@ -5,11 +5,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use quorate_api::browse::{LockQueues, TopN};
+use quorate_api::{Meter, Rate};
 
 use crate::realm::{Tree, paths};
 
-/// The maximum number of ephemeral znodes scanned in one turn.
-const ZNODES_PER_TURN: usize = 1_000;
+/// Searching a path for the keywords of locks, for each byte.
+const SEARCH: Rate = Rate::units(16);
 /// The maximum number of ephemeral znodes in a whole scan.
 const ZNODES_MAX: usize = 200_000;
 
@@ -38,13 +39,13 @@ impl EphemeralScanner {
     }
 
     /// Scans the next slice if a scan was requested. Returns false while the scan is unfinished.
-    pub fn poll(&self, tree: &Tree) -> bool {
+    pub fn poll(&self, tree: &Tree, meter: &Meter) -> bool {
         if !self.is_requested.load(Ordering::Acquire) {
             return true;
         }
 
         let mut scan = self.scan.lock().expect("the lock is not poisoned");
-        if !scan.step(tree) {
+        if !scan.step(tree, meter) {
             return false;
         }
         *self.result.lock().expect("the lock is not poisoned") =
@@ -61,32 +62,33 @@ impl EphemeralScanner {
 
 impl EphemeralScan {
     /// Scans one slice. Returns true when the scan is finished.
-    fn step(&mut self, tree: &Tree) -> bool {
-        let mut last_path = None;
-        let mut remaining_visits = ZNODES_PER_TURN;
-        let (session, after) = std::mem::take(&mut self.resume_after);
-        let mut current_session = session;
+    fn step(&mut self, tree: &Tree, meter: &Meter) -> bool {
+        let (mut current_session, last_path) = std::mem::take(&mut self.resume_after);
+        let remaining_count = ZNODES_MAX - self.scanned_znode_count;
 
-        for (session, path) in tree.ephemerals_after(session, &after).take(ZNODES_PER_TURN) {
+        for (session, path) in
+            tree.ephemerals_after(current_session, &last_path).take(remaining_count)
+        {
+            meter.charge(Rate::RECORD.cost(2) + SEARCH.cost(path.len()));
             if session != current_session {
                 self.finish_session(current_session);
                 current_session = session;
             }
+
             self.session_znode_count += 1;
+            self.scanned_znode_count += 1;
             if let Some((lock_path, sequence)) = parse_lock_path(path) {
                 self.queues.add_contender(lock_path, sequence, session);
             }
-            last_path = Some(path);
-            remaining_visits -= 1;
+
+            if meter.should_yield() {
+                self.resume_after = (session, path.to_vec());
+                return false;
+            }
         }
 
-        self.scanned_znode_count += ZNODES_PER_TURN - remaining_visits;
-        if remaining_visits > 0 || self.scanned_znode_count >= ZNODES_MAX {
-            self.finish_session(current_session);
-            return true;
-        }
-        self.resume_after = (current_session, last_path.unwrap_or_default().to_vec());
-        false
+        self.finish_session(current_session);
+        true
     }
 
     fn finish_session(&mut self, session: u64) {

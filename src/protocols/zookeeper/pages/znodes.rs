@@ -1,5 +1,8 @@
 //! Pages for a znode's details and for its children.
 
+use std::ops::ControlFlow;
+
+use quorate_api::Meter;
 use quorate_api::browse::{PageQuery, PageResult, ROWS_MAX, page_json, to_latin1, value_json};
 use quorate_observe::date;
 use serde_json::{Value, json};
@@ -8,8 +11,9 @@ use crate::realm::acl::{entries, perm};
 use crate::realm::jute::AclEntry;
 use crate::realm::{NodeKind, ReadView};
 
-pub fn node(tree: &ReadView, query: &PageQuery) -> PageResult {
-    let Some((node, acl)) = tree.node(&query.target)? else { return Ok(None) };
+pub fn node(tree: &ReadView, query: &PageQuery, meter: &Meter) -> PageResult {
+    let Some(node) = tree.node(&query.target, meter)? else { return Ok(None) };
+    let data = tree.data(&query.target, node, meter)?;
     let stat = node.stat();
     let zxid = |zxid: i64| format!("0x{zxid:x}");
     let date = |ms: i64| date::format(ms as u64);
@@ -25,31 +29,33 @@ pub fn node(tree: &ReadView, query: &PageQuery) -> PageResult {
             ["dataLength", stat.data_length.to_string()],
             ["numChildren", stat.num_children.to_string()],
         ],
-        "acl": entries(acl).map(acl_entry_json).collect::<Vec<_>>(),
-        "value": node.data().map(value_json),
+        "acl": entries(tree.acl(node, meter)).map(acl_entry_json).collect::<Vec<_>>(),
+        "value": data.map(value_json),
     })))
 }
 
-pub fn children(tree: &ReadView, query: &PageQuery) -> PageResult {
-    if tree.node(&query.target)?.is_none() {
+pub fn children(tree: &ReadView, query: &PageQuery, meter: &Meter) -> PageResult {
+    if tree.node(&query.target, meter)?.is_none() {
         return Ok(None);
     }
 
     let mut rows = Vec::new();
     let mut last_name = Vec::new();
     let mut has_more = false;
-    tree.children(&query.target, &query.after, |name, node| {
+    tree.children(&query.target, &query.after, meter, |name, node| {
         has_more = rows.len() == ROWS_MAX;
-        if !has_more {
-            rows.push(json!({
-                "name": to_latin1(name),
-                "kind": kind_name(node.kind()),
-                "children": node.children(),
-                "length": node.data().map_or(0, <[u8]>::len),
-            }));
-            last_name = name.to_vec();
+        if has_more {
+            return ControlFlow::Break(());
         }
-        !has_more
+
+        rows.push(json!({
+            "name": to_latin1(name),
+            "kind": kind_name(node.kind()),
+            "children": node.children(),
+            "length": node.data_len(),
+        }));
+        last_name = name.to_vec();
+        ControlFlow::Continue(())
     })?;
 
     Ok(Some(page_json(rows, &last_name, has_more)))

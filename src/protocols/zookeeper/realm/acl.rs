@@ -3,7 +3,13 @@
 //! An ACL is stored as the jute vector that clients read. Every command and query carries its
 //! connection's ids in a compact encoding, because the realm checks permissions during execution.
 
+mod readers;
+
+use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
+
+use quorate_api::{Meter, Rate};
+pub use readers::Readers;
 
 use super::jute::{AclEntry, Reader, Write};
 use super::ops::code;
@@ -124,8 +130,9 @@ pub const OPEN: &[u8] = b"\0\0\0\x01\0\0\0\x1f\0\0\0\x05world\0\0\0\x06anyone";
 /// The ACL `world:anyone` with only the `READ` permission, in wire format.
 pub const READ_ONLY: &[u8] = b"\0\0\0\x01\0\0\0\x01\0\0\0\x05world\0\0\0\x06anyone";
 
-/// The maximum size of an ACL after its `auth` entries are expanded. Every access to a znode scans
-/// its ACL. The door enforces this limit, and commands in the log are not checked again.
+/// The maximum size of an ACL after its `auth` entries are expanded. ACLs stay in memory, and each
+/// change of a znode carries its ACL to the edges. The door enforces this limit, and commands in the
+/// log are not checked again.
 const ACL_BYTES_MAX: usize = 16 << 10;
 
 /// The size of this ACL after its `auth` entries are expanded to `ids`. Returns `None` if it
@@ -148,12 +155,21 @@ pub fn entries(acl: &[u8]) -> impl Iterator<Item = AclEntry<'_>> {
 }
 
 /// Whether this ACL grants `ids` at least one of `perms`.
-pub fn allows(acl: &[u8], perms: i32, ids: AuthIds<'_>) -> bool {
-    if acl == OPEN {
-        return true;
-    }
+#[inline]
+pub fn allows(acl: &[u8], perms: i32, ids: AuthIds<'_>, meter: &Meter) -> bool {
+    // Each entry is compared with each id.
+    let entry_cost = Rate::RECORD.cost(1) + Rate::STORE.cost(ids.0.len());
+    acl == OPEN || grants(entries(acl).inspect(|_| meter.charge(entry_cost)), perms, ids)
+}
+
+/// Like `allows`, for the entries of an ACL.
+pub(super) fn grants<'a>(
+    entries: impl Iterator<Item = AclEntry<'a>>,
+    perms: i32,
+    ids: AuthIds<'_>,
+) -> bool {
     let mut has_entries = false;
-    for entry in entries(acl) {
+    for entry in entries {
         has_entries = true;
         if entry.perms & perms != 0 && ids_match(&entry, ids) {
             return true;
@@ -180,7 +196,11 @@ fn ids_match(entry: &AclEntry<'_>, ids: AuthIds<'_>) -> bool {
 
 /// Validates a client's ACL and normalizes it for storage: removes duplicates and expands `auth`
 /// entries.
-pub fn normalize(acl: Option<&[u8]>, ids: AuthIds<'_>, out: &mut Vec<u8>) -> Result<(), i32> {
+pub(super) fn normalize(
+    acl: Option<&[u8]>,
+    ids: AuthIds<'_>,
+    out: &mut Vec<u8>,
+) -> Result<(), i32> {
     out.clear();
     let acl = acl.ok_or(code::INVALID_ACL)?;
     if acl == OPEN {
@@ -189,12 +209,11 @@ pub fn normalize(acl: Option<&[u8]>, ids: AuthIds<'_>, out: &mut Vec<u8>) -> Res
     }
     let mut count = 0;
     out.put_i32(0);
-    let mut seen_entries: Vec<AclEntry<'_>> = Vec::new();
+    let mut seen_entries = BTreeSet::new();
     for entry in entries(acl) {
-        if seen_entries.contains(&entry) {
+        if !seen_entries.insert(entry) {
             continue;
         }
-        seen_entries.push(entry);
         let scheme = entry.scheme.ok_or(code::INVALID_ACL)?;
         if scheme == b"auth" {
             let start_count = count;
@@ -281,12 +300,7 @@ fn is_valid(scheme: &[u8], id: &[u8]) -> bool {
             let end = id.iter().rposition(|&b| b != b':').map_or(0, |index| index + 1);
             id[..end].iter().filter(|&&b| b == b':').count() == 1
         }
-        b"ip" => {
-            let (address, bits) = split_cidr(id);
-            parse_ip(address).is_some_and(|ip| {
-                bits.is_none_or(|bits| parse_prefix_len(bits, ip.len()).is_some())
-            })
-        }
+        b"ip" => parse_network(id).is_some(),
         b"x509" => id.contains(&b'='),
         _ => false,
     }
@@ -322,11 +336,19 @@ fn parse_ip(text: &[u8]) -> Option<Vec<u8>> {
     text.parse::<Ipv4Addr>().ok().map(|ip| ip.octets().to_vec())
 }
 
-fn ip_matches(id: &[u8], expression: &[u8]) -> bool {
+/// Parses `ADDRESS[/BITS]`. Returns the address and the length of the network's prefix in bits.
+fn parse_network(expression: &[u8]) -> Option<(Vec<u8>, usize)> {
     let (address, bits) = split_cidr(expression);
-    let (Some(network), Some(client_ip)) = (parse_ip(address), parse_ip(id)) else { return false };
-    let bits = bits.map_or(Some(network.len() * 8), |bits| parse_prefix_len(bits, network.len()));
-    let Some(bits) = bits else { return false };
+    let address = parse_ip(address)?;
+    let bits =
+        bits.map_or(Some(address.len() * 8), |bits| parse_prefix_len(bits, address.len()))?;
+    Some((address, bits))
+}
+
+fn ip_matches(id: &[u8], expression: &[u8]) -> bool {
+    let (Some((network, bits)), Some(client_ip)) = (parse_network(expression), parse_ip(id)) else {
+        return false;
+    };
     network.len() == client_ip.len()
         && (0..bits).all(|bit| (network[bit / 8] ^ client_ip[bit / 8]) & (0x80 >> (bit % 8)) == 0)
 }
@@ -348,6 +370,10 @@ mod tests {
         let mut set = AuthIdSet::default();
         ids.iter().for_each(|(scheme, id)| assert!(set.add(*scheme, id.as_bytes())));
         set
+    }
+
+    fn allows(acl: &[u8], perms: i32, ids: AuthIds<'_>) -> bool {
+        super::allows(acl, perms, ids, &Meter::unlimited())
     }
 
     fn normalize_entries(entries: &[(i32, &str, &str)], ids: &AuthIdSet) -> Result<Vec<u8>, i32> {

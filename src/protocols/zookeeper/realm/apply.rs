@@ -1,44 +1,45 @@
 //! Executes commands: parses the payload, updates the tree, and writes the reply and the changes.
 
-use quorate_api::{ApplyContext, Effects, Progress};
+use quorate_api::{ApplyContext, Effects, Meter, Progress, Rate};
 use quorate_base::{Nanos, Origin};
 use quorate_tables::access::{Access, AlwaysOk};
 use quorate_tables::{Command, Envelope};
 
 use super::acl::{self, AuthIds, perm};
-use super::changes::{AclOffsets, Change as Event};
+use super::changes::{self, ChangeWriter, StoredAcl};
 use super::execution::{Execution, Task};
 use super::failure::Failure;
 use super::jute::{Reader, Stat, Write};
 use super::keeper::{self, SubtreeDeletion};
 use super::node::{NodeKind, NodeMeta};
 use super::ops::{Change, SetAcl, SetData, VersionedPath, code, kind, op, opcode_of};
+use super::permissions::Permissions;
 use super::session::Session;
-use super::store::{OPEN_ACL, table};
-use super::{Settings, Tree, paths, quota, work};
+use super::store::table;
+use super::work::CommandWork;
+use super::{Settings, Tree, paths, quota};
 
-/// Scanning this many bytes of an ACL costs as much as visiting one record. For comparison, an `ip`
-/// entry has about 20 bytes.
-pub(super) const ACL_BYTES_PER_VISIT: usize = 64;
+/// What one step of a long command costs besides its reads and writes: the decoding, the indexes,
+/// the event and the result. A command with one step pays for this with `COMMAND_COST`.
+pub(super) const STEP: Rate = Rate::units(quorate_base::work::COMMAND_COST);
 
 /// The key of the secret for session passwords in `table::META`.
 const SECRET_KEY: &[u8; 6] = b"secret";
 
 /// Buffers that keep their capacity from command to command.
 #[derive(Default)]
-pub struct Scratch {
+pub(super) struct Scratch {
     /// The keys of the znodes that will be looked up next.
     pub prefetch_keys: Vec<Vec<u8>>,
     pub path: Vec<u8>,
     pub acl: Vec<u8>,
-    /// The offsets of the long ACLs that the command has already written to its changes.
-    pub acl_offsets: AclOffsets,
+    pub changes: ChangeWriter,
 }
 
 /// Who sent a command, and the zxid, time and feature level at which it is applied.
-#[derive(Clone, Copy)]
 pub struct RequestContext<'a> {
-    pub ids: AuthIds<'a>,
+    pub permissions: Permissions<'a>,
+    pub meter: &'a Meter,
     pub session: u64,
     pub zxid: u64,
     pub wall_ms: u64,
@@ -64,12 +65,14 @@ impl<'a> RequestContext<'a> {
         ctx: &ApplyContext,
         command: &Command<'a>,
         zxid: u64,
+        meter: &'a Meter,
     ) -> Option<(RequestContext<'a>, &'a [u8])> {
         let (ids, record) = AuthIds::take(command.payload)?;
         let session = command.envelope.session;
         Some((
             RequestContext {
-                ids,
+                permissions: Permissions::new(ids, meter),
+                meter,
                 session,
                 zxid,
                 wall_ms: ctx.wall_ms,
@@ -88,17 +91,18 @@ impl Tree {
         ctx: &ApplyContext,
         command: &Command<'_>,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> Progress {
-        self.store.begin_turn();
+        self.store.begin_turn(ctx.level);
         let mut execution = match self.execution.take() {
             Some(execution) => execution,
-            None => self.start(ctx, command, effects),
+            None => self.start(ctx, command, effects, meter),
         };
-        if !self.run_task(ctx, command, &mut execution.task, effects) {
+        if !self.run_task(ctx, command, &mut execution.task, effects, meter) {
             self.execution = Some(execution);
             return Progress::Pending;
         }
-        effects.work = self.store.turn_work();
+
         let Execution { reply_offset, changes_offset, has_zxid, .. } = execution;
         if !effects.needs_reply() {
             effects.reply.truncate(reply_offset);
@@ -121,38 +125,47 @@ impl Tree {
         ctx: &ApplyContext,
         command: &Command<'_>,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> Execution {
         let reply_offset = effects.reply.len();
         let changes_offset = effects.changes.len();
-        self.scratch.acl_offsets.begin(changes_offset);
+        self.store.work = CommandWork::new(ctx);
+        self.scratch.changes.begin(changes_offset);
         effects.changes.extend_from_slice(&[0; 8]);
+
         let envelope = &command.envelope;
         // Remember the zxid to see whether the command takes a new one. Some commands, such as a
         // change of the settings, take none.
         let old_zxid = self.zxid;
         match envelope.kind {
             kind::ATTACH_SESSION => {
-                if let Err(err) = self.attach_session(ctx, command, effects) {
+                if let Err(err) = self.attach_session(ctx, command, effects, meter) {
                     self.write_reply_header(err, effects);
                 }
             }
-            kind::OPEN_SESSION => self.with_next_zxid().open_session(ctx, command, effects),
-            kind::UPGRADE_SESSION => self.with_next_zxid().upgrade_session(ctx, command, effects),
+            kind::OPEN_SESSION => self.with_next_zxid().open_session(ctx, command, effects, meter),
+            kind::UPGRADE_SESSION => {
+                self.with_next_zxid().upgrade_session(ctx, command, effects, meter)
+            }
             kind::CLOSE_SESSION => {
-                self.with_next_zxid().end_session(envelope.session);
+                self.with_next_zxid().end_session(envelope.session, meter);
                 self.write_reply_header(code::OK, effects);
             }
-            kind::EXPIRE_SESSION => self.with_next_zxid().expire_session(ctx, command.payload),
-            kind::REAP => self.with_next_zxid().reap(ctx, command.payload, effects),
-            kind::CONFIG => self.with_next_zxid().apply_config(ctx, command.payload, effects),
+            kind::EXPIRE_SESSION => {
+                self.with_next_zxid().expire_session(ctx, command.payload, meter)
+            }
+            kind::REAP => self.with_next_zxid().reap(ctx, command.payload, effects, meter),
+            kind::CONFIG => {
+                self.with_next_zxid().apply_config(ctx, command.payload, effects, meter)
+            }
             kind::SETTINGS => {
                 if let &[byte] = command.payload {
                     self.settings = Settings::from_byte(byte);
                 }
             }
-            kind::SECRET => self.set_secret(command.payload, effects),
-            kind::ANNOUNCE => self.announce(envelope.origin.node(), command.payload),
-            _ => self.apply_client_command(ctx, command, effects),
+            kind::SECRET => self.set_secret(command.payload, effects, meter),
+            kind::ANNOUNCE => self.announce(envelope.origin.node(), command.payload, meter),
+            _ => self.apply_client_command(ctx, command, effects, meter),
         }
         Execution {
             reply_offset,
@@ -170,8 +183,7 @@ impl Tree {
 
     /// Writes a reply header with the current zxid and an error code.
     fn write_reply_header(&self, err: i32, effects: &mut Effects) {
-        effects.reply.put_i64(self.zxid as i64);
-        effects.reply.put_i32(err);
+        self.write_response_header(err, &mut effects.reply);
     }
 
     fn apply_client_command(
@@ -179,19 +191,19 @@ impl Tree {
         ctx: &ApplyContext,
         command: &Command<'_>,
         effects: &mut Effects,
+        meter: &Meter,
     ) {
         let opcode = opcode_of(command.envelope.kind);
-        let parsed_command =
-            RequestContext::parse(ctx, command, self.zxid + 1).and_then(|(request, record)| {
-                match opcode {
-                    op::MULTI | op::RECONFIG => Some((request, record, None)),
-                    _ => Some((
-                        request,
-                        record,
-                        Some(Change::read(opcode, &mut Reader::new(record)).ok()??),
-                    )),
-                }
-            });
+        let parsed_command = RequestContext::parse(ctx, command, self.zxid + 1, meter).and_then(
+            |(request, record)| match opcode {
+                op::MULTI | op::RECONFIG => Some((request, record, None)),
+                _ => Some((
+                    request,
+                    record,
+                    Some(Change::read(opcode, &mut Reader::new(record)).ok()??),
+                )),
+            },
+        );
         let Some((request, record, change)) = parsed_command else {
             // The door rejects malformed records. A malformed record that still reaches the log
             // changes nothing and takes no zxid.
@@ -291,19 +303,22 @@ impl Tree {
         deletion: &mut SubtreeDeletion,
         events: &mut Vec<u8>,
     ) -> Option<Outcome> {
-        let access = self.store.required();
+        let access = self.store.required(request.meter);
+        let permissions = &request.permissions;
+        request.meter.charge_each(Rate::PARSE, change.path().map_or(0, <[u8]>::len));
+
         Some(match change {
             Change::Create(create) => self.create(request, create, events),
             Change::Delete(delete) => self.delete(request, delete, events),
             Change::SetData(set) => self.set_data(request, set, events),
             Change::SetAcl(set) => self.set_acl(request, set),
-            Change::Check(check) => self.check(request, check, access).map_err(i32::from),
+            Change::Check(check) => self.check(permissions, check, access).map_err(i32::from),
             Change::CheckAbsent(check) => keeper::check_not_exists_result(
-                self.check(request, check, access).map_err(i32::from),
+                self.check(permissions, check, access).map_err(i32::from),
             )
             .map(|()| OpResult::Empty),
             Change::CheckStat(check, stat) => {
-                self.check_stat(request, check, stat, access).map_err(i32::from)
+                self.check_stat(permissions, check, stat, access).map_err(i32::from)
             }
             Change::TryDelete(delete) => {
                 keeper::try_remove_result(self.delete(request, delete, events))
@@ -319,24 +334,13 @@ impl Tree {
         })
     }
 
-    pub fn check_acl(&self, acl: u32, perms: i32, ids: AuthIds<'_>) -> Result<(), i32> {
-        if acl == OPEN_ACL {
-            return Ok(());
-        }
-        let acl = self.store.acl(acl);
-        self.store.spend(acl.len() / ACL_BYTES_PER_VISIT);
-        self.store.work.add(work::parse_cost(acl));
-        if acl::allows(acl, perms, ids) { Ok(()) } else { Err(code::NO_AUTH) }
-    }
-
     /// The metadata of the znode at `path`, or `NO_NODE`.
     pub fn node_meta<A: Access>(
         &self,
         path: &[u8],
         access: A,
     ) -> Result<NodeMeta, Failure<A::Error>> {
-        let node = self.store.node(path, access).map_err(Failure::Read)?;
-        Ok(node.ok_or(code::NO_NODE)?.meta())
+        Ok(self.store.meta(path, access).map_err(Failure::Read)?.ok_or(code::NO_NODE)?)
     }
 
     /// Validates the path of a delete and checks the permission on the parent. Returns the path and
@@ -344,7 +348,7 @@ impl Tree {
     #[inline]
     pub(super) fn check_delete<'a, A: Access>(
         &self,
-        request: &RequestContext<'_>,
+        permissions: &Permissions<'_>,
         delete: &VersionedPath<'a>,
         access: A,
     ) -> Result<(&'a [u8], NodeMeta), Failure<A::Error>> {
@@ -353,7 +357,7 @@ impl Tree {
             return Err(code::BAD_ARGUMENTS.into());
         }
         let parent = self.node_meta(paths::split(path).0, access)?;
-        self.check_acl(parent.acl, perm::DELETE, request.ids)?;
+        permissions.check(&self.store, parent.acl, perm::DELETE)?;
         Ok((path, parent))
     }
 
@@ -363,14 +367,14 @@ impl Tree {
         delete: &VersionedPath<'_>,
         events: &mut Vec<u8>,
     ) -> Outcome {
-        let access = self.store.required();
-        let (path, parent) = self.check_delete(request, delete, access)?;
+        let access = self.store.required(request.meter);
+        let (path, parent) = self.check_delete(&request.permissions, delete, access)?;
         let node = self.node_meta(path, access)?;
         expect_version(node.version, delete.version)?;
         if node.children > 0 {
             return Err(code::NOT_EMPTY);
         }
-        self.unlink(path, &node, parent, request.zxid, events);
+        self.unlink(path, &node, parent, events, request.meter);
         Ok(OpResult::Empty)
     }
 
@@ -380,24 +384,17 @@ impl Tree {
         path: &[u8],
         node: &NodeMeta,
         mut parent: NodeMeta,
-        zxid: u64,
         events: &mut Vec<u8>,
+        meter: &Meter,
     ) {
-        let access = self.store.required();
-        let acl = self.store.acl(node.acl);
-        let parent_acl = self.store.acl(parent.acl);
-        Event::Deleted { path, acl, parent_acl }.write(&mut self.scratch.acl_offsets, events);
-        let data_len = self
-            .store
-            .node(path, access)
-            .always_ok()
-            .and_then(|node| node.data())
-            .map_or(0, <[u8]>::len);
-        self.store.remove(path);
+        let acls = [node.acl, parent.acl].map(|acl| StoredAcl::read(&self.store, acl, meter));
+        self.scratch.changes.deleted(path, acls, events);
+        self.store.remove(path, node, meter);
+
         parent.children -= 1;
-        parent.pzxid = parent.pzxid.max(zxid);
-        self.store.put_meta(paths::split(path).0, &parent);
-        quota::update_usage(&mut self.store, path, -(data_len as i64), -1);
+        parent.pzxid = parent.pzxid.max(self.zxid);
+        self.store.put_meta(paths::split(path).0, &parent, meter);
+        quota::update_usage(&mut self.store, path, -i64::from(node.data_len), -1, meter);
     }
 
     fn set_data(
@@ -406,88 +403,91 @@ impl Tree {
         set: &SetData<'_>,
         events: &mut Vec<u8>,
     ) -> Outcome {
-        let access = self.store.required();
+        let meter = request.meter;
+        let access = self.store.required(meter);
         let path = valid_path(set.path)?;
-        let node = self.store.node(path, access).always_ok().ok_or(code::NO_NODE)?;
-        let mut meta = node.meta();
-        let data_len = node.data().map_or(0, <[u8]>::len) as i64;
-        self.check_acl(meta.acl, perm::WRITE, request.ids)?;
-        let size_delta = set.data.map_or(0, <[u8]>::len) as i64 - data_len;
+        let mut meta = self.node_meta(path, access)?;
+        request.permissions.check(&self.store, meta.acl, perm::WRITE)?;
+
+        let size_delta = set.data.map_or(0, <[u8]>::len) as i64 - i64::from(meta.data_len);
         if self.settings.enforce_quota {
-            quota::check(&self.store, path, size_delta, 0, access)?;
+            quota::check(&mut self.store, path, size_delta, 0, meter)?;
         }
         expect_version(meta.version, set.version)?;
+
         meta.version = meta.version.wrapping_add(1);
         meta.mzxid = request.zxid;
         meta.mtime = request.wall_ms;
         if let NodeKind::Ttl { written_at, .. } = &mut meta.kind {
             *written_at = request.ticks;
         }
-        self.store.replace(path, &meta, set.data);
-        quota::update_usage(&mut self.store, path, size_delta, 0);
-        Event::DataChanged { path, acl: self.store.acl(meta.acl) }
-            .write(&mut self.scratch.acl_offsets, events);
-        Ok(OpResult::Stat(meta.stat(set.data)))
+        self.store.replace(path, &mut meta, set.data, meter);
+        quota::update_usage(&mut self.store, path, size_delta, 0, meter);
+
+        let acl = StoredAcl::read(&self.store, meta.acl, meter);
+        self.scratch.changes.data_changed(path, acl, events);
+        Ok(OpResult::Stat(meta.stat()))
     }
 
     fn set_acl(&mut self, request: &RequestContext<'_>, set: &SetAcl<'_>) -> Outcome {
-        let access = self.store.required();
+        let access = self.store.required(request.meter);
         let path = valid_path(set.path)?;
-        acl::normalize(set.acl, request.ids, &mut self.scratch.acl)?;
+        request.permissions.normalize(set.acl, &mut self.scratch.acl)?;
         let mut meta = self.node_meta(path, access)?;
-        self.check_acl(meta.acl, perm::ADMIN, request.ids)?;
+        request.permissions.check(&self.store, meta.acl, perm::ADMIN)?;
         expect_version(meta.aversion, set.version)?;
+
         meta.aversion = meta.aversion.wrapping_add(1);
-        meta.acl = self.store.intern_acl(&self.scratch.acl);
-        let data = self
-            .store
-            .node(path, access)
-            .always_ok()
-            .and_then(|node| node.data())
-            .map(<[u8]>::to_vec);
-        self.store.put(path, &meta, data.as_deref());
-        Ok(OpResult::Stat(meta.stat(data.as_deref())))
+        let old_acl = meta.acl;
+        meta.acl = self.store.intern_acl(&self.scratch.acl, request.meter);
+        self.store.put_acl(path, &meta, old_acl, request.meter);
+        Ok(OpResult::Stat(meta.stat()))
     }
 
     pub(super) fn check<A: Access>(
         &self,
-        request: &RequestContext<'_>,
+        permissions: &Permissions<'_>,
         check: &VersionedPath<'_>,
         access: A,
     ) -> Result<OpResult, Failure<A::Error>> {
-        self.store.spend(1);
         let path = valid_path(check.path)?;
         let meta = self.node_meta(path, access)?;
-        self.check_acl(meta.acl, perm::READ, request.ids)?;
+        permissions.check(&self.store, meta.acl, perm::READ)?;
         expect_version(meta.version, check.version)?;
         Ok(OpResult::Empty)
     }
 
     /// The secret from which session passwords are derived. Empty until a door has proposed a
     /// secret.
-    pub(super) fn secret(&self) -> &[u8] {
-        self.store.tables[table::META].get(SECRET_KEY).unwrap_or_default()
+    pub(super) fn secret(&self, meter: &Meter) -> &[u8] {
+        self.store.tables[table::META].get(SECRET_KEY, meter).unwrap_or_default()
     }
 
-    fn set_secret(&mut self, proposed_secret: &[u8], effects: &mut Effects) {
+    fn set_secret(&mut self, proposed_secret: &[u8], effects: &mut Effects, meter: &Meter) {
         if proposed_secret.len() != 32 {
             return self.write_reply_header(code::MARSHALLING_ERROR, effects);
         }
-        if self.secret().is_empty() {
-            self.store.tables[table::META].put(SECRET_KEY, proposed_secret);
+        if self.secret(meter).is_empty() {
+            self.store.tables[table::META].put(SECRET_KEY, proposed_secret, meter);
         }
         self.write_reply_header(code::OK, effects);
-        effects.reply.extend_from_slice(self.secret());
+        effects.reply.extend_from_slice(self.secret(meter));
     }
 
-    fn open_session(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) {
+    fn open_session(
+        &mut self,
+        ctx: &ApplyContext,
+        command: &Command<'_>,
+        effects: &mut Effects,
+        meter: &Meter,
+    ) {
         let Some(session) =
             Session::from_request(command.payload, command.envelope.origin, ctx.ticks)
         else {
             return self.write_reply_header(code::MARSHALLING_ERROR, effects);
         };
         let id = self.sessions.next_id(session.owner, ctx.wall_ms);
-        self.sessions.put(&mut self.store.tables[table::SESSIONS], id, session);
+        self.sessions.put(&mut self.store.tables[table::SESSIONS], id, session, meter);
         self.write_reply_header(code::OK, effects);
         effects.reply.put_i64(id as i64);
         effects.reply.put_i32(session.timeout_ms as i32);
@@ -498,13 +498,14 @@ impl Tree {
         ctx: &ApplyContext,
         command: &Command<'_>,
         effects: &mut Effects,
+        meter: &Meter,
     ) {
         let id = command.envelope.session;
         let session = Session::from_request(command.payload, command.envelope.origin, ctx.ticks);
         let (Some(session), None) = (session, self.sessions.get(id)) else {
             return self.write_reply_header(code::SESSION_EXPIRED, effects);
         };
-        self.sessions.put(&mut self.store.tables[table::SESSIONS], id, session);
+        self.sessions.put(&mut self.store.tables[table::SESSIONS], id, session, meter);
         self.write_reply_header(code::OK, effects);
     }
 
@@ -514,6 +515,7 @@ impl Tree {
         ctx: &ApplyContext,
         command: &Command<'_>,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> Result<(), i32> {
         let mut reader = Reader::new(command.payload);
         let owner = command.envelope.origin;
@@ -526,10 +528,9 @@ impl Tree {
         if old_session.has_secret != session.has_secret {
             return Err(code::AUTH_FAILED);
         }
-        self.sessions.put(&mut self.store.tables[table::SESSIONS], id, session);
+        self.sessions.put(&mut self.store.tables[table::SESSIONS], id, session, meter);
         if old_session.owner != owner {
-            let event = Event::SessionMoved { session: id, origin: owner.0 };
-            event.write(&mut self.scratch.acl_offsets, &mut effects.changes);
+            changes::write_session_moved(id, owner.0, &mut effects.changes);
         }
         self.write_reply_header(code::OK, effects);
         effects.reply.put_i64(id as i64);
@@ -539,11 +540,11 @@ impl Tree {
 
     /// Ends a session that has timed out, unless a handshake has restarted its timeout since the
     /// expiry was proposed.
-    fn expire_session(&mut self, ctx: &ApplyContext, payload: &[u8]) {
+    fn expire_session(&mut self, ctx: &ApplyContext, payload: &[u8], meter: &Meter) {
         self.pending_expiries = self.pending_expiries.saturating_sub(1);
         let Ok(id) = payload.try_into().map(u64::from_be_bytes) else { return };
         if self.sessions.get(id).is_some_and(|session| session.can_expire(ctx.ticks)) {
-            self.end_session(id);
+            self.end_session(id, meter);
         }
     }
 
@@ -554,8 +555,7 @@ impl Tree {
         ticks: Nanos,
         access: A,
     ) -> Result<bool, A::Error> {
-        let Some(node) = self.store.node(path, access)? else { return Ok(false) };
-        let meta = node.meta();
+        let Some(meta) = self.store.meta(path, access)? else { return Ok(false) };
         Ok(meta.children == 0
             && match meta.kind {
                 NodeKind::Container => meta.children_created > 0,
@@ -566,8 +566,8 @@ impl Tree {
             })
     }
 
-    fn reap(&mut self, ctx: &ApplyContext, path: &[u8], effects: &mut Effects) {
-        let access = self.store.required();
+    fn reap(&mut self, ctx: &ApplyContext, path: &[u8], effects: &mut Effects, meter: &Meter) {
+        let access = self.store.required(meter);
         // Check again, because the znode may have gained a child or been written since the
         // proposal.
         if !self.is_reapable(path, ctx.ticks, access).always_ok() {
@@ -575,18 +575,18 @@ impl Tree {
         }
         let node = self.node_meta(path, access).expect("a reapable znode exists");
         let parent = self.node_meta(paths::split(path).0, access).expect("a node has a parent");
-        self.unlink(path, &node, parent, self.zxid, &mut effects.changes);
+        self.unlink(path, &node, parent, &mut effects.changes, meter);
     }
 
     /// Adds an imported session. No edge owns it until its client reconnects.
-    pub fn import_session(&mut self, id: u64, timeout_ms: u32) {
+    pub fn import_session(&mut self, id: u64, timeout_ms: u32, meter: &Meter) {
         let session = Session {
             timeout_ms,
             owner: Origin::default(),
             handshake_at: Nanos(0),
             has_secret: false,
         };
-        self.sessions.put(&mut self.store.tables[table::SESSIONS], id, session);
+        self.sessions.put(&mut self.store.tables[table::SESSIONS], id, session, meter);
     }
 }
 

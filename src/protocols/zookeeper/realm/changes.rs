@@ -10,32 +10,47 @@
 //! acl       = u32::MAX, offset u32: refers to the earlier ACL at that offset in this command's changes
 //! ```
 //! Numbers are big-endian. A change includes the ACLs in effect at the time, because events go only
-//! to clients with read permission. The open ACL is encoded as empty. A long ACL is written only
-//! once per command, because a multi may repeat it thousands of times.
+//! to clients with read permission. The open ACL is encoded as empty. A large command writes each
+//! ACL only once, because it may change thousands of znodes with that ACL.
 
 use std::collections::BTreeMap;
 
-use quorate_base::checksum::hash64;
+use quorate_api::Meter;
 
 use super::acl;
 use super::jute::{Reader, Write};
+use super::store::{OPEN_ACL, Store};
 
-/// An ACL of at least this size counts as long, and is written only once per command. Later changes
-/// refer to that copy.
-const LONG_ACL_BYTES: usize = 128;
+/// A command writes its ACLs in full, without remembering them, while its changes fit into this
+/// size.
+const SMALL_CHANGES_BYTES: usize = 1 << 10;
 
-/// The offsets of the long ACLs in a command's changes, keyed by the hash of the ACL.
+const CREATED: u8 = 1;
+const DELETED: u8 = 2;
+const DATA_CHANGED: u8 = 3;
+const SESSION_ENDED: u8 = 10;
+const SESSION_MOVED: u8 = 11;
+
+/// Writes the changes of the current command.
 #[derive(Default)]
-pub struct AclOffsets {
+pub(super) struct ChangeWriter {
     /// The offset at which the command's changes begin.
     start: usize,
-    by_hash: BTreeMap<u64, u32>,
+    /// The offsets of the ACLs to which later changes may refer, by ACL id.
+    acl_offsets: BTreeMap<u32, u32>,
 }
 
-impl AclOffsets {
-    pub fn begin(&mut self, start: usize) {
-        self.start = start;
-        self.by_hash.clear();
+/// An ACL with its id.
+#[derive(Clone, Copy)]
+pub(super) struct StoredAcl<'a> {
+    id: u32,
+    bytes: &'a [u8],
+}
+
+impl<'a> StoredAcl<'a> {
+    #[inline]
+    pub fn read(store: &'a Store, id: u32, meter: &Meter) -> StoredAcl<'a> {
+        StoredAcl { id, bytes: store.acl(id, meter) }
     }
 }
 
@@ -55,47 +70,62 @@ pub enum Change<'a> {
     SessionMoved { session: u64, origin: u64 },
 }
 
-impl Change<'_> {
-    pub fn write(&self, acl_offsets: &mut AclOffsets, out: &mut Vec<u8>) {
-        match *self {
-            Change::Created { path, acl, parent_acl }
-            | Change::Deleted { path, acl, parent_acl } => {
-                out.push(if matches!(self, Change::Created { .. }) { 1 } else { 2 });
-                out.put_bytes(path);
-                put_acl(acl, acl_offsets, out);
-                put_acl(parent_acl, acl_offsets, out);
-            }
-            Change::DataChanged { path, acl } => {
-                out.push(3);
-                out.put_bytes(path);
-                put_acl(acl, acl_offsets, out);
-            }
-            Change::SessionEnded { session } => {
-                out.push(10);
-                out.extend_from_slice(&session.to_be_bytes());
-            }
-            Change::SessionMoved { session, origin } => {
-                out.push(11);
-                out.extend_from_slice(&session.to_be_bytes());
-                out.extend_from_slice(&origin.to_be_bytes());
-            }
+/// `acls` are those of the znode and of its parent.
+impl ChangeWriter {
+    pub fn begin(&mut self, start: usize) {
+        self.start = start;
+        self.acl_offsets.clear();
+    }
+
+    pub fn created(&mut self, path: &[u8], acls: [StoredAcl<'_>; 2], out: &mut Vec<u8>) {
+        self.put_change(CREATED, path, &acls, out);
+    }
+
+    pub fn deleted(&mut self, path: &[u8], acls: [StoredAcl<'_>; 2], out: &mut Vec<u8>) {
+        self.put_change(DELETED, path, &acls, out);
+    }
+
+    pub fn data_changed(&mut self, path: &[u8], acl: StoredAcl<'_>, out: &mut Vec<u8>) {
+        self.put_change(DATA_CHANGED, path, &[acl], out);
+    }
+
+    #[inline]
+    fn put_change(&mut self, tag: u8, path: &[u8], acls: &[StoredAcl<'_>], out: &mut Vec<u8>) {
+        out.push(tag);
+        out.put_bytes(path);
+        acls.iter().for_each(|acl| self.put_acl(*acl, out));
+    }
+
+    #[inline]
+    fn put_acl(&mut self, acl: StoredAcl<'_>, out: &mut Vec<u8>) {
+        if acl.id == OPEN_ACL {
+            return out.put_bytes(b"");
+        }
+
+        let offset = out.len() - self.start;
+        if offset + acl.bytes.len() <= SMALL_CHANGES_BYTES {
+            return out.put_bytes(acl.bytes);
+        }
+
+        let first_offset = *self.acl_offsets.entry(acl.id).or_insert(offset as u32);
+        if first_offset == offset as u32 {
+            out.put_bytes(acl.bytes);
+        } else {
+            out.put_nullable(None);
+            out.extend_from_slice(&first_offset.to_be_bytes());
         }
     }
 }
 
-fn put_acl(acl: &[u8], acl_offsets: &mut AclOffsets, out: &mut Vec<u8>) {
-    if acl.len() < LONG_ACL_BYTES {
-        return out.put_bytes(if acl == acl::OPEN { b"" } else { acl });
-    }
-    let hash = hash64(acl);
-    let offset = (out.len() - acl_offsets.start) as u32;
-    let first_offset = *acl_offsets.by_hash.entry(hash).or_insert(offset);
-    if first_offset != offset && acl_at(&out[acl_offsets.start..], first_offset as usize) == acl {
-        out.extend_from_slice(&[0xff; 4]);
-        out.extend_from_slice(&first_offset.to_be_bytes());
-    } else {
-        out.put_bytes(acl);
-    }
+pub(super) fn write_session_ended(session: u64, out: &mut Vec<u8>) {
+    out.push(SESSION_ENDED);
+    out.extend_from_slice(&session.to_be_bytes());
+}
+
+pub(super) fn write_session_moved(session: u64, origin: u64, out: &mut Vec<u8>) {
+    out.push(SESSION_MOVED);
+    out.extend_from_slice(&session.to_be_bytes());
+    out.extend_from_slice(&origin.to_be_bytes());
 }
 
 /// Returns a command's zxid and an iterator over its changes.
@@ -118,17 +148,19 @@ impl<'a> Iterator for Changes<'a> {
         let bytes = self.bytes;
         let reader = &mut Reader::new(rest);
         let change = match tag {
-            1..=3 => {
+            CREATED | DELETED | DATA_CHANGED => {
                 let path = take_bytes(reader).expect("a path is never null");
                 let acl = take_acl(bytes, reader);
                 match tag {
-                    1 => Change::Created { path, acl, parent_acl: take_acl(bytes, reader) },
-                    2 => Change::Deleted { path, acl, parent_acl: take_acl(bytes, reader) },
+                    CREATED => Change::Created { path, acl, parent_acl: take_acl(bytes, reader) },
+                    DELETED => Change::Deleted { path, acl, parent_acl: take_acl(bytes, reader) },
                     _ => Change::DataChanged { path, acl },
                 }
             }
-            10 => Change::SessionEnded { session: take_u64(reader) },
-            11 => Change::SessionMoved { session: take_u64(reader), origin: take_u64(reader) },
+            SESSION_ENDED => Change::SessionEnded { session: take_u64(reader) },
+            SESSION_MOVED => {
+                Change::SessionMoved { session: take_u64(reader), origin: take_u64(reader) }
+            }
             tag => unreachable!("the realm writes no change {tag}"),
         };
         self.offset = bytes.len() - reader.rest().len();
@@ -164,22 +196,32 @@ mod tests {
 
     #[test]
     fn changes_round_trip() {
-        let long_acl = [7; 500];
-        let other_acl = [8; 500];
-        let changes = [
-            Change::Created { path: b"/l", acl: &long_acl, parent_acl: &other_acl },
-            Change::Deleted { path: b"/l", acl: &other_acl, parent_acl: &long_acl },
+        let long = StoredAcl { id: 7, bytes: &[7; 2000] };
+        let other = StoredAcl { id: 8, bytes: &[8; 2000] };
+        let open = StoredAcl { id: OPEN_ACL, bytes: acl::OPEN };
+        let read_only = StoredAcl { id: 1, bytes: acl::READ_ONLY };
+
+        let mut out = 42u64.to_be_bytes().to_vec();
+        let mut writer = ChangeWriter::default();
+        writer.created(b"/a", [open, read_only], &mut out);
+        writer.created(b"/l", [long, other], &mut out);
+        writer.deleted(b"/l", [other, long], &mut out);
+        writer.deleted(b"/a", [read_only, open], &mut out);
+        writer.data_changed(b"/", open, &mut out);
+        write_session_ended(7, &mut out);
+        write_session_moved(8, 9, &mut out);
+        assert!(out.len() < 4_300, "each long ACL is written once");
+
+        let expected = [
             Change::Created { path: b"/a", acl: acl::OPEN, parent_acl: acl::READ_ONLY },
+            Change::Created { path: b"/l", acl: long.bytes, parent_acl: other.bytes },
+            Change::Deleted { path: b"/l", acl: other.bytes, parent_acl: long.bytes },
             Change::Deleted { path: b"/a", acl: acl::READ_ONLY, parent_acl: acl::OPEN },
             Change::DataChanged { path: b"/", acl: acl::OPEN },
             Change::SessionEnded { session: 7 },
             Change::SessionMoved { session: 8, origin: 9 },
         ];
-        let mut out = 42u64.to_be_bytes().to_vec();
-        let mut acl_offsets = AclOffsets::default();
-        changes.iter().for_each(|change| change.write(&mut acl_offsets, &mut out));
-        assert!(out.len() < 1_300, "each long ACL is written once");
         let (zxid, decoded) = parse(&out);
-        assert_eq!((zxid, decoded.collect::<Vec<_>>()), (42, changes.to_vec()));
+        assert_eq!((zxid, decoded.collect::<Vec<_>>()), (42, expected.to_vec()));
     }
 }

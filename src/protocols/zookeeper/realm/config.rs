@@ -4,12 +4,12 @@
 //! with the current members, and proposes new text if they differ. In a cluster of one the znode
 //! stays empty, as on a standalone ZooKeeper server.
 
-use quorate_api::{ApplyContext, Effects, Member};
+use quorate_api::{ApplyContext, Effects, Member, Meter};
 use quorate_base::NodeId;
 use quorate_tables::access::{Access, AlwaysOk, Fallible};
 
 use super::Tree;
-use super::changes::Change as Event;
+use super::changes::StoredAcl;
 use super::store::table;
 
 pub const PATH: &[u8] = b"/zookeeper/config";
@@ -27,37 +27,36 @@ impl Tree {
         self.is_config_stale = true;
     }
 
-    pub(super) fn announce(&mut self, node: NodeId, address: &[u8]) {
+    pub(super) fn announce(&mut self, node: NodeId, address: &[u8], meter: &Meter) {
         let meta = &mut self.store.tables[table::META];
         if address.is_empty() {
-            meta.remove(&address_key(node));
+            meta.remove(&address_key(node), meter);
         } else if address.len() <= ADDRESS_BYTES_MAX && address.is_ascii() {
-            meta.put(&address_key(node), address);
+            meta.put(&address_key(node), address, meter);
         }
         self.is_config_stale = true;
     }
 
     /// Leader only: the new text of `/zookeeper/config`, if the znode is outdated.
-    pub(super) fn pending_config(&self) -> Option<Vec<u8>> {
+    pub(super) fn pending_config(&self, meter: &Meter) -> Option<Vec<u8>> {
         if !self.is_leader || self.members.len() < 2 {
             return None;
         }
-        let expected_text = self.render_config();
+        let expected_text = self.render_config(meter);
         // An unreadable znode counts as outdated. The command compares the texts again.
-        let is_current = self.is_config_current(&expected_text, Fallible::RETRY) == Ok(true);
+        let is_current = self.is_config_current(&expected_text, Fallible::retry(meter)) == Ok(true);
         (!is_current).then_some(expected_text)
     }
 
     fn is_config_current<A: Access>(&self, text: &[u8], access: A) -> Result<bool, A::Error> {
-        let current_text =
-            self.store.node(PATH, access)?.and_then(|node| node.data()).unwrap_or_default();
+        let current_text = self.store.data(PATH, access)?.unwrap_or_default();
         Ok(current_text.strip_prefix(text).is_some_and(|rest| rest.starts_with(b"version=")))
     }
 
     /// Returns a line `server.ID=HOST:PORT:PORT+1000:ROLE[;CLIENT_ADDRESS]` for every member. A
     /// member has only one peer port. The second port is made up, because the Java client rejects a
     /// line whose quorum and election ports are equal.
-    fn render_config(&self) -> Vec<u8> {
+    fn render_config(&self, meter: &Meter) -> Vec<u8> {
         let mut text = Vec::new();
         for Member { node, is_voter, address } in &self.members {
             let port =
@@ -65,7 +64,8 @@ impl Tree {
             let port = port.checked_add(1000).unwrap_or(port.wrapping_sub(1000));
             let role = if *is_voter { "participant" } else { "observer" };
             text.extend_from_slice(format!("server.{}={address}:{port}:{role}", node.0).as_bytes());
-            if let Some(client_address) = self.store.tables[table::META].get(&address_key(*node)) {
+            let client_address = self.store.tables[table::META].get(&address_key(*node), meter);
+            if let Some(client_address) = client_address {
                 text.push(b';');
                 text.extend_from_slice(client_address);
             }
@@ -74,8 +74,14 @@ impl Tree {
         text
     }
 
-    pub(super) fn apply_config(&mut self, ctx: &ApplyContext, text: &[u8], effects: &mut Effects) {
-        let access = self.store.required();
+    pub(super) fn apply_config(
+        &mut self,
+        ctx: &ApplyContext,
+        text: &[u8],
+        effects: &mut Effects,
+        meter: &Meter,
+    ) {
+        let access = self.store.required(meter);
         if self.is_config_current(text, access).always_ok() {
             return; // A leader change can duplicate the proposal.
         }
@@ -84,9 +90,10 @@ impl Tree {
         meta.mzxid = self.zxid;
         meta.mtime = ctx.wall_ms;
         let text = [text, format!("version={:x}", self.zxid).as_bytes()].concat();
-        self.store.put(PATH, &meta, Some(&text));
-        let change = Event::DataChanged { path: PATH, acl: self.store.acl(meta.acl) };
-        change.write(&mut self.scratch.acl_offsets, &mut effects.changes);
+        self.store.replace(PATH, &mut meta, Some(&text), meter);
+
+        let acl = StoredAcl::read(&self.store, meta.acl, meter);
+        self.scratch.changes.data_changed(PATH, acl, &mut effects.changes);
     }
 }
 
@@ -113,24 +120,26 @@ mod tests {
             is_voter,
             address: format!("10.0.0.{node}:2888"),
         };
+        let meter = &Meter::unlimited();
         let mut tree = Tree::new();
         tree.set_members(vec![member(1, true), member(2, true), member(3, false)]);
         apply(&mut tree, 1, kind::ANNOUNCE, b"10.0.0.1:2181");
         assert_eq!(due_commands(&mut tree, 1), [], "a follower proposes nothing");
-        tree.on_become_leader(Nanos(0));
+        tree.on_become_leader(Nanos(0), meter);
         assert_eq!(tree.next_deadline(), Nanos(0));
         let text = b"server.1=10.0.0.1:2888:3888:participant;10.0.0.1:2181\n\
             server.2=10.0.0.2:2888:3888:participant\nserver.3=10.0.0.3:2888:3888:observer\n";
         let proposals = due_commands(&mut tree, 1);
         assert_eq!(proposals, [(kind::CONFIG, text.to_vec())]);
         apply(&mut tree, 1, kind::CONFIG, &proposals[0].1);
-        let node = tree.store.node(PATH, Fallible::WAIT).unwrap().unwrap();
+        let node = tree.store.node(PATH, Fallible::wait(meter)).unwrap().unwrap();
         let stat = node.stat();
         assert_eq!((stat.version, stat.aversion, stat.mzxid), (-1, -1, 1));
-        assert_eq!(node.data().unwrap(), [&text[..], b"version=1"].concat());
+        let data = tree.store.data(PATH, Fallible::wait(meter)).unwrap();
+        assert_eq!(data.unwrap(), [&text[..], b"version=1"].concat());
         apply(&mut tree, 1, kind::CONFIG, &proposals[0].1);
         assert_eq!(
-            tree.store.node(PATH, Fallible::WAIT).unwrap().unwrap().stat().mzxid,
+            tree.store.node(PATH, Fallible::wait(meter)).unwrap().unwrap().stat().mzxid,
             1,
             "a duplicate proposal has no effect"
         );
@@ -140,7 +149,7 @@ mod tests {
 
         let mut standalone_tree = Tree::new();
         standalone_tree.set_members(vec![member(1, true)]);
-        standalone_tree.on_become_leader(Nanos(0));
+        standalone_tree.on_become_leader(Nanos(0), meter);
         assert_eq!(due_commands(&mut standalone_tree, 1), [], "a standalone server shows nothing");
     }
 }

@@ -2,9 +2,9 @@
 
 use quorate_tables::access::AlwaysOk;
 
-use super::acl::{self, perm};
+use super::acl::perm;
 use super::apply::{OpResult, Outcome, RequestContext};
-use super::changes::Change as Event;
+use super::changes::StoredAcl;
 use super::jute::Stat;
 use super::node::{NodeKind, NodeMeta};
 use super::ops::{Create, code, op};
@@ -56,7 +56,7 @@ impl Tree {
     #[inline]
     pub(super) fn validate_create<'a>(
         &self,
-        request: &RequestContext<'_>,
+        session: u64,
         create: &Create<'a>,
     ) -> Result<(CreateMode, &'a [u8], &'a [u8]), i32> {
         let mode = CreateMode::from_request(create)?;
@@ -70,7 +70,7 @@ impl Tree {
         if !is_ttl_valid {
             return Err(code::BAD_ARGUMENTS);
         }
-        if mode.is_ephemeral && request.session == 0 {
+        if mode.is_ephemeral && session == 0 {
             return Err(code::EPHEMERAL_ON_LOCAL_SESSION);
         }
         let requested_path = create.path.ok_or(code::MARSHALLING_ERROR)?;
@@ -113,14 +113,15 @@ impl Tree {
         create: &Create<'_>,
         events: &mut Vec<u8>,
     ) -> Outcome {
-        let access = self.store.required();
-        let (mode, path, parent_path) = self.validate_create(request, create)?;
-        acl::normalize(create.acl, request.ids, &mut self.scratch.acl)?;
+        let meter = request.meter;
+        let access = self.store.required(meter);
+        let (mode, path, parent_path) = self.validate_create(request.session, create)?;
+        request.permissions.normalize(create.acl, &mut self.scratch.acl)?;
         let mut parent = self.node_meta(parent_path, access)?;
-        self.check_acl(parent.acl, perm::CREATE, request.ids)?;
+        request.permissions.check(&self.store, parent.acl, perm::CREATE)?;
 
         self.choose_path(path, mode, &parent)?;
-        if self.store.node(&self.scratch.path, access).always_ok().is_some() {
+        if self.store.meta(&self.scratch.path, access).always_ok().is_some() {
             let is_allowed = create.op == op::CREATE_IF_NOT_EXISTS;
             return if is_allowed {
                 Ok(OpResult::Created(Stat::default()))
@@ -138,12 +139,12 @@ impl Tree {
         }
         let data_len = create.data.map_or(0, <[u8]>::len) as i64;
         if self.settings.enforce_quota {
-            quota::check(&self.store, &self.scratch.path, data_len, 1, access)?;
+            quota::check(&mut self.store, &self.scratch.path, data_len, 1, meter)?;
         }
 
-        let meta = NodeMeta {
+        let mut meta = NodeMeta {
             kind: mode.node_kind(request, create),
-            acl: self.store.intern_acl(&self.scratch.acl),
+            acl: self.store.intern_acl(&self.scratch.acl, meter),
             czxid: request.zxid,
             mzxid: request.zxid,
             pzxid: request.zxid,
@@ -151,16 +152,16 @@ impl Tree {
             mtime: request.wall_ms,
             ..NodeMeta::default()
         };
-        self.store.insert(&self.scratch.path, &meta, create.data);
+        self.store.insert(&self.scratch.path, &mut meta, create.data, meter);
+
         parent.children_created += 1;
         parent.children += 1;
         parent.pzxid = request.zxid;
-        self.store.put_meta(parent_path, &parent);
-        quota::update_usage(&mut self.store, &self.scratch.path, data_len, 1);
-        let acl = self.store.acl(meta.acl);
-        let parent_acl = self.store.acl(parent.acl);
-        Event::Created { path: &self.scratch.path, acl, parent_acl }
-            .write(&mut self.scratch.acl_offsets, events);
-        Ok(OpResult::Created(meta.stat(create.data)))
+        self.store.put_meta(parent_path, &parent, meter);
+        quota::update_usage(&mut self.store, &self.scratch.path, data_len, 1, meter);
+
+        let acls = [meta.acl, parent.acl].map(|acl| StoredAcl::read(&self.store, acl, meter));
+        self.scratch.changes.created(&self.scratch.path, acls, events);
+        Ok(OpResult::Created(meta.stat()))
     }
 }

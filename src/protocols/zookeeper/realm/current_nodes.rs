@@ -1,15 +1,19 @@
 //! The realm's `CurrentView`, from which the edges serve short reads of znodes.
 
-use quorate_api::{CurrentView, Progress, Query, QueryBudget, Realm};
+use quorate_api::{CurrentView, Meter, Progress, Query, Realm};
+use quorate_base::work::{RECORD_COST, TURN_BUDGET};
+use quorate_tables::StoredValue;
 
 use super::Tree;
+use super::node::Node;
 use super::ops::op;
 use super::prefetch::first_path;
 use super::read_view::is_listing;
-use super::store::{table, with_key};
+use super::store::table::{NODES, VALUES};
+use super::store::{Slice, with_key};
 
-/// A query that needs more record visits goes to the apply stage.
-const VISITS_MAX: usize = 500;
+/// A listing that needs more work than this goes to the apply stage.
+const SLICE: usize = TURN_BUDGET / 8;
 
 /// The znodes and their ACLs, without the indexes that are derived from them.
 pub(super) struct CurrentNodes(Tree);
@@ -18,32 +22,48 @@ fn reads_one_node(opcode: i32) -> bool {
     matches!(opcode, op::EXISTS | op::GET_DATA | op::GET_ACL | op::SYNC)
 }
 
+fn first_path_of(query: &[u8]) -> Option<&[u8]> {
+    Tree::query_record(query).and_then(first_path)
+}
+
 impl CurrentNodes {
     pub fn new(tree: &Tree) -> CurrentNodes {
-        CurrentNodes(Tree::from_store(tree.store.view(), tree.zxid))
+        CurrentNodes(tree.view())
     }
 
     pub fn supports(query: &[u8]) -> bool {
         Tree::query_opcode(query).is_some_and(|opcode| reads_one_node(opcode) || is_listing(opcode))
     }
 
-    fn lists_many_children(&self, query: &Query<'_>) -> bool {
+    fn lists_many_children(&self, opcode: i32, query: &Query<'_>) -> bool {
         let has_many_children = |path| {
             let node = self.0.store.node(path, query.access());
-            matches!(node, Ok(Some(node)) if node.children() as usize >= VISITS_MAX)
+            matches!(node, Ok(Some(node)) if node.children() as usize >= SLICE / RECORD_COST)
         };
-        Tree::query_opcode(query.bytes).is_some_and(is_listing)
-            && Tree::query_record(query.bytes).and_then(first_path).is_some_and(has_many_children)
+        is_listing(opcode) && first_path_of(query.bytes).is_some_and(has_many_children)
     }
 
-    fn may_need_disk(&self, query: &[u8]) -> bool {
-        let nodes = &self.0.store.tables[table::NODES];
-        if nodes.evicted_count() == 0 {
-            return false;
+    fn may_need_disk(&self, opcode: i32, query: &Query<'_>) -> bool {
+        let store = &self.0.store;
+        match opcode {
+            _ if !store.has_evicted_leaves() => false,
+            op::GET_CHILDREN | op::GET_CHILDREN2 | op::FILTERED_LIST => {
+                store.tables[NODES].evicted_count() > 0
+            }
+            _ if is_listing(opcode) => true,
+            _ => first_path_of(query.bytes).is_none_or(|path| {
+                !with_key(path, |key| self.is_resident(key, opcode == op::GET_DATA, query.meter))
+            }),
         }
-        let path = Tree::query_record(query).and_then(first_path);
-        !Tree::query_opcode(query).is_some_and(reads_one_node)
-            || path.is_none_or(|path| with_key(path, |key| nodes.get_resident(key).is_none()))
+    }
+
+    fn is_resident(&self, key: &[u8], needs_data: bool, meter: &Meter) -> bool {
+        let tables = &self.0.store.tables;
+        let Some((record, _)) = tables[NODES].get_resident(key, meter) else { return false };
+        match record.filter(|_| needs_data).and_then(|record| Node::new(record).data()) {
+            Some(StoredValue::Large(_)) => tables[VALUES].get_resident(key, meter).is_some(),
+            _ => true,
+        }
     }
 }
 
@@ -52,21 +72,17 @@ impl CurrentView for CurrentNodes {
         self.0.prefetch_reads(queries);
     }
 
-    fn read(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> bool {
-        if !CurrentNodes::supports(query.bytes)
-            || self.may_need_disk(query.bytes)
-            || self.lists_many_children(query)
+    fn read(&self, query: &Query<'_>, out: &mut Vec<u8>) -> bool {
+        let Some(opcode) = Tree::query_opcode(query.bytes) else { return false };
+        if !(reads_one_node(opcode) || is_listing(opcode))
+            || self.may_need_disk(opcode, query)
+            || self.lists_many_children(opcode, query)
         {
             return false;
         }
-        let mut query_budget = QueryBudget { visits: VISITS_MAX, resume: None };
-        let work_start = self.0.store.work.read();
-        let progress = self.0.execute_query(query.bytes, &mut query_budget, out, query.access());
-        budget.spend(VISITS_MAX - query_budget.visits, 0);
-        if query_budget.visits == 0 {
-            // A large ACL or value may have cost far more than the limit.
-            budget.spend(self.0.store.work.visits_since(work_start), out.len());
-        }
+
+        let slice = Slice::with_length(query.meter, SLICE);
+        let progress = self.0.execute_query(query.bytes, &mut None, slice, query.access(), out);
         progress == Ok(Progress::Done)
     }
 }

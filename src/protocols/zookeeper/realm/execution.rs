@@ -3,16 +3,18 @@
 
 use std::collections::BTreeSet;
 
-use quorate_api::{ApplyContext, Effects};
+use quorate_api::{ApplyContext, Effects, Meter, Rate};
 use quorate_tables::Command;
-use quorate_tables::access::AlwaysOk;
+use quorate_tables::access::{Access, Required};
 
-use super::apply::RequestContext;
-use super::changes::Change as Event;
+use super::apply::{RequestContext, STEP};
+use super::changes::{self, StoredAcl};
 use super::jute::Reader;
 use super::keeper::SubtreeDeletion;
 use super::multi::MultiState;
+use super::node::NodeMeta;
 use super::ops::{Change, kind, op};
+use super::store::{Slice, table};
 use super::{Tree, paths, quota};
 
 /// A command in progress.
@@ -30,12 +32,12 @@ pub struct Execution {
 /// The remaining work of a command.
 #[derive(Default)]
 pub enum Task {
-    /// Only the final steps remain: counting quota usage and removing unused ACLs.
+    /// Only the final steps remain: counting quota usage and the references to ACLs.
     #[default]
     Cleanup,
     /// Deletes the ephemeral znodes of an ended session.
     EndSession { session: u64, ephemerals: BTreeSet<Vec<u8>> },
-    /// Executes the remaining parts of a multi, or rolls it back.
+    /// Executes the remaining parts of a multi, and then commits or discards its changes.
     Multi(MultiState),
     /// Continues a `removeRecursive` that is not part of a multi.
     DeleteSubtree(SubtreeDeletion),
@@ -68,20 +70,21 @@ impl Tree {
         command: &Command<'_>,
         task: &mut Task,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> bool {
         let is_done = match task {
             Task::Cleanup => true,
             Task::EndSession { session, ephemerals } => {
-                self.delete_ephemerals(*session, ephemerals, effects)
+                self.delete_ephemerals(*session, ephemerals, &mut effects.changes, meter)
             }
             Task::Multi(multi) => {
-                let (request, record) = RequestContext::parse(ctx, command, self.zxid)
+                let (request, record) = RequestContext::parse(ctx, command, self.zxid, meter)
                     .expect("the command was parsed in its first turn");
                 self.multi_step(&request, record, multi, effects)
             }
             Task::DeleteSubtree(deletion) => {
-                let parsed_command =
-                    RequestContext::parse(ctx, command, self.zxid).and_then(|(request, record)| {
+                let parsed_command = RequestContext::parse(ctx, command, self.zxid, meter)
+                    .and_then(|(request, record)| {
                         Some((
                             request,
                             Change::read(op::REMOVE_RECURSIVE, &mut Reader::new(record)).ok()??,
@@ -95,12 +98,14 @@ impl Tree {
         if is_done {
             *task = Task::Cleanup;
         }
-        is_done && quota::count_step(&mut self.store) && self.store.remove_unused_acls()
+        is_done
+            && quota::count_step(&mut self.store, meter)
+            && self.store.write_acl_references(meter)
     }
 
     /// Ends a session. `run_task` deletes its ephemeral znodes as part of the same command.
-    pub(super) fn end_session(&mut self, session: u64) {
-        if self.sessions.close(&mut self.store.tables[super::table::SESSIONS], session) {
+    pub(super) fn end_session(&mut self, session: u64, meter: &Meter) {
+        if self.sessions.close(&mut self.store.tables[table::SESSIONS], session, meter) {
             self.task =
                 Task::EndSession { session, ephemerals: self.store.take_ephemerals(session) };
         }
@@ -110,45 +115,72 @@ impl Tree {
         &mut self,
         session: u64,
         ephemerals: &mut BTreeSet<Vec<u8>>,
-        effects: &mut Effects,
+        events: &mut Vec<u8>,
+        meter: &Meter,
     ) -> bool {
-        let access = self.store.required();
+        let access = self.store.required(meter);
         while let Some(first_path) = ephemerals.first() {
-            let read_first = |access| {
+            let awaits_repair = self.store.awaits_repair(access, |access| {
                 // Try both leaves, so that their repairs run in parallel.
                 let node = self.store.node(first_path, access);
                 node.and(self.store.node(paths::split(first_path).0, access))
-            };
-            if self.store.is_budget_exhausted() || self.store.awaits_repair(access, read_first) {
+            });
+            if awaits_repair {
                 return false;
             }
-            // Write the parent's record only once for each group of consecutive siblings.
-            let parent_path = paths::split(first_path).0.to_vec();
-            let mut parent = self.node_meta(&parent_path, access).expect("a node has a parent");
-            parent.pzxid = parent.pzxid.max(self.zxid);
-            while !self.store.is_budget_exhausted()
-                && let Some(path) =
-                    ephemerals.first().filter(|path| paths::split(path).0 == parent_path)
-                && !self.store.awaits_repair(access, |access| self.store.node(path, access))
-            {
-                let node = self
-                    .store
-                    .node(path, access)
-                    .always_ok()
-                    .expect("an indexed ephemeral znode exists");
-                let acl = node.acl();
-                let data_len = node.data().map_or(0, <[u8]>::len);
-                let parent_acl = self.store.acl(parent.acl);
-                Event::Deleted { path, acl: self.store.acl(acl), parent_acl }
-                    .write(&mut self.scratch.acl_offsets, &mut effects.changes);
-                self.store.remove_ephemeral(path, acl);
-                parent.children -= 1;
-                quota::update_usage(&mut self.store, path, -(data_len as i64), -1);
-                ephemerals.pop_first();
+
+            self.delete_siblings(ephemerals, events, access);
+            if !ephemerals.is_empty() && self.store.should_yield(Slice::of(meter)) {
+                return false;
             }
-            self.store.put_meta(&parent_path, &parent);
         }
-        Event::SessionEnded { session }.write(&mut self.scratch.acl_offsets, &mut effects.changes);
+
+        changes::write_session_ended(session, events);
         true
+    }
+
+    /// Deletes the first znode, and the siblings that follow it within this turn. Writes their
+    /// parent only once.
+    fn delete_siblings(
+        &mut self,
+        ephemerals: &mut BTreeSet<Vec<u8>>,
+        events: &mut Vec<u8>,
+        access: Required<'_>,
+    ) {
+        let meter = access.meter();
+        let Some(first_path) = ephemerals.pop_first() else { return };
+        let parent_path = paths::split(&first_path).0;
+        let mut parent = self.node_meta(parent_path, access).expect("a node has a parent");
+        parent.pzxid = parent.pzxid.max(self.zxid);
+        self.delete_ephemeral(&first_path, &mut parent, events, access);
+
+        while let Some(path) = ephemerals.first()
+            && paths::split(path).0 == parent_path
+            && !self.store.should_yield(Slice::of(meter))
+            && !self.store.awaits_repair(access, |access| self.store.node(path, access))
+        {
+            self.delete_ephemeral(path, &mut parent, events, access);
+            ephemerals.pop_first();
+        }
+        self.store.put_meta(parent_path, &parent, meter);
+    }
+
+    fn delete_ephemeral(
+        &mut self,
+        path: &[u8],
+        parent: &mut NodeMeta,
+        events: &mut Vec<u8>,
+        access: Required<'_>,
+    ) {
+        let meter = access.meter();
+        meter.charge(STEP.cost(1) + Rate::PARSE.cost(path.len()));
+
+        let node = self.node_meta(path, access).expect("an indexed ephemeral znode exists");
+        let acls = [node.acl, parent.acl].map(|acl| StoredAcl::read(&self.store, acl, meter));
+        self.scratch.changes.deleted(path, acls, events);
+
+        self.store.remove_ephemeral(path, &node, meter);
+        parent.children -= 1;
+        quota::update_usage(&mut self.store, path, -i64::from(node.data_len), -1, meter);
     }
 }

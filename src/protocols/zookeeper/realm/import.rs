@@ -11,7 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use log::{Entry, Txn};
+use quorate_api::Meter;
 use quorate_base::Nanos;
+use quorate_tables::access::AlwaysOk;
 
 use super::jute::DecodeError;
 use super::node::{NodeKind, NodeMeta};
@@ -262,9 +264,11 @@ impl ImportState {
             .fold(0, |total, (path, node)| total.wrapping_add(u64::from(node_hash(path, node))))
     }
 
-    /// Converts the state to the tree of a new cluster.
-    pub fn into_tree(self) -> Result<Tree, InvalidTree> {
+    /// Converts the state to the tree of a new cluster. All data stays in the records of its
+    /// znodes, because a new cluster begins below `METER_LEVEL`.
+    pub fn into_tree(self, meter: &Meter) -> Result<Tree, InvalidTree> {
         let mut tree = Tree::new();
+        let access = tree.store.required(meter);
         let mut children: BTreeMap<&[u8], u32> = BTreeMap::new();
         for path in self.nodes.keys().filter(|path| !path.is_empty()) {
             let parent = parent_of(path);
@@ -282,13 +286,11 @@ impl ImportState {
             if path == b"/zookeeper/config" {
                 continue;
             }
-            let meta = NodeMeta {
+
+            let acl = if node.acl.is_empty() { DENY_ALL_ACL } else { &node.acl };
+            let mut meta = NodeMeta {
                 kind: node.kind(),
-                acl: tree.store.intern_acl(if node.acl.is_empty() {
-                    DENY_ALL_ACL
-                } else {
-                    &node.acl
-                }),
+                acl: tree.store.intern_acl(acl, meter),
                 czxid: node.czxid as u64,
                 mzxid: node.mzxid as u64,
                 pzxid: node.pzxid as u64,
@@ -298,14 +300,19 @@ impl ImportState {
                 version: node.version,
                 aversion: node.aversion,
                 children: children.get(&path[..]).copied().unwrap_or(0),
+                ..NodeMeta::default()
             };
-            tree.store.put(if path.is_empty() { b"/" } else { path }, &meta, node.data.as_deref());
+
+            let path = if path.is_empty() { b"/" } else { &path[..] };
+            if let Some(builtin) = tree.store.meta(path, access).always_ok() {
+                tree.store.remove(path, &builtin, meter);
+            }
+            tree.store.insert(path, &mut meta, node.data.as_deref(), meter);
         }
-        while !tree.store.remove_unused_acls() {
-            tree.store.begin_turn();
-        }
+        while !tree.store.write_acl_references(meter) {}
+
         for (&id, &timeout_ms) in &self.sessions {
-            tree.import_session(id as u64, timeout_ms.max(1) as u32);
+            tree.import_session(id as u64, timeout_ms.max(1) as u32, meter);
         }
         tree.zxid = self.zxid as u64;
         tree.is_config_stale = true;

@@ -126,7 +126,7 @@ pub fn strings(vector: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 /// One decoded ACL entry. `scheme` and `id` are `None` if the client sent null, which
 /// `acl::normalize` rejects later.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AclEntry<'a> {
     pub perms: i32,
     pub scheme: Option<&'a [u8]>,

@@ -4,23 +4,23 @@
 mod lists;
 
 use std::collections::BTreeSet;
-use std::ops::Bound;
 
 pub use lists::ListRequest;
-use quorate_api::QueryCursor;
-use quorate_tables::access::{Access, AlwaysOk, Cursor, Required};
+use quorate_api::{Meter, QueryCursor, Rate};
+use quorate_tables::access::{Access, AlwaysOk};
 
 use super::acl::perm;
-use super::apply::{OpResult, RequestContext};
+use super::apply::{OpResult, RequestContext, STEP};
 use super::failure::Failure;
 use super::jute::Stat;
-use super::node::Node;
+use super::node::NodeMeta;
 use super::ops::{Change, VersionedPath, code, op};
-use super::store::table::NODES;
+use super::permissions::Permissions;
+use super::store::Slice;
 use super::{Tree, paths, quota, work};
 
-/// The number of znodes that one turn checks while it validates the deletion of a subtree.
-const SCANS_PER_TURN: usize = 1000;
+/// An upper bound of what a deletion adds to the changes of a command, besides its path.
+const EVENT_BYTES: usize = 24;
 
 pub fn is_op(opcode: i32) -> bool {
     (op::FILTERED_LIST..=op::LIST_RECURSIVE).contains(&opcode)
@@ -72,15 +72,15 @@ pub(super) fn expect_stat(actual: &Stat, expected: &Stat) -> Result<(), i32> {
 /// The progress of a subtree's deletion.
 #[derive(Default)]
 pub struct SubtreeDeletion {
-    /// Whether the deletion's cost is limited to `work::MULTI_MAX`, because a later part of a multi
-    /// may roll it back.
-    pub(super) is_cost_limited: bool,
-    /// Whether the deletion is the last part of a multi.
-    pub(super) is_last_part: bool,
+    /// Whether the deletion is part of a multi that may still fail afterwards.
+    pub(super) has_later_parts: bool,
     pub(super) has_started: bool,
-    /// The position of the scan that validates the subtree. Its `bytes` field accumulates the cost
-    /// of deleting the scanned znodes.
-    scan: QueryCursor,
+    /// The position of the scan that validates the subtree, and then that of the deletion.
+    cursor: QueryCursor,
+    /// The number of descendants that the scan has found.
+    descendant_count: u64,
+    /// The sum of `Tree::removal_cost`, if `work::MULTI_MAX` limits it.
+    cost: Option<u64>,
     /// The ids of the ACLs that have already been checked.
     checked_acls: BTreeSet<u32>,
     /// Whether the whole subtree has passed validation, after which the operation cannot fail.
@@ -90,15 +90,13 @@ pub struct SubtreeDeletion {
 impl Tree {
     pub(super) fn check_stat<A: Access>(
         &self,
-        request: &RequestContext<'_>,
+        permissions: &Permissions<'_>,
         check: &VersionedPath<'_>,
         expected: &Stat,
         access: A,
     ) -> Result<OpResult, Failure<A::Error>> {
-        self.check(request, check, access)?;
-        let node =
-            self.store.node(check.path.unwrap_or_default(), access).map_err(Failure::Read)?;
-        expect_stat(&node.ok_or(code::NO_NODE)?.stat(), expected)?;
+        self.check(permissions, check, access)?;
+        expect_stat(&self.node_meta(check.path.unwrap_or_default(), access)?.stat(), expected)?;
         Ok(OpResult::Empty)
     }
 
@@ -112,122 +110,144 @@ impl Tree {
         deletion: &mut SubtreeDeletion,
         events: &mut Vec<u8>,
     ) -> Result<Option<OpResult>, i32> {
-        let access = self.store.required();
-        self.store.spend(1);
         if !paths::is_valid(path) || paths::is_builtin(path) {
             return Err(code::BAD_ARGUMENTS);
         }
-        if !std::mem::replace(&mut deletion.has_started, true) {
-            let Ok(parent) = self.node_meta(paths::split(path).0, access) else {
-                return Ok(Some(OpResult::Empty));
-            };
-            self.check_acl(parent.acl, perm::DELETE, request.ids)?;
-            let Some(root) = self.store.node(path, access).always_ok() else {
-                return Ok(Some(OpResult::Empty));
-            };
-            self.check_acl(root.acl(), perm::DELETE, request.ids)?;
-            deletion.scan.bytes = self.removal_cost(path.len(), root);
+        if !deletion.has_started && !self.begin_deletion(request, path, deletion)? {
+            return Ok(Some(OpResult::Empty));
         }
+
         if !deletion.is_validated {
-            if !self.validate_subtree(
-                request,
-                path,
-                request.limits.cap(node_limit),
-                deletion,
-                access,
-            )? {
-                self.store.spend(usize::MAX);
+            let node_limit = request.limits.cap(node_limit);
+            if !self.validate_subtree(request, path, node_limit, deletion)? {
                 return Ok(None);
             }
             deletion.is_validated = true;
-            if deletion.is_last_part {
-                self.store.drop_undo();
-            }
-            self.store.work.add(deletion.scan.count * work::REMOVAL_COST);
+            self.store.work.copies += deletion.descendant_count * work::REMOVAL_COST;
         }
-        let awaits_repair = |tree: &Tree| {
-            tree.store.awaits_repair(access, |access| match tree.last_descendant(path, access)? {
-                Some(descendant) => tree.store.node(paths::split(&descendant).0, access),
-                None => Ok(None),
-            })
-        };
-        while !self.store.is_budget_exhausted() && !awaits_repair(self) {
-            let descendant = self.last_descendant(path, access).always_ok();
-            let next_path = descendant.as_deref().unwrap_or(path);
-            let node = self.node_meta(next_path, access)?;
-            let parent = self.node_meta(paths::split(next_path).0, access)?;
-            self.unlink(next_path, &node, parent, request.zxid, events);
-            if descendant.is_none() {
-                return Ok(Some(OpResult::Empty));
-            }
-        }
-        Ok(None)
+
+        // If nothing can fail any more, the subtree need not fit into the buffer of a multi.
+        let is_done = (deletion.has_later_parts || self.store.commit(request.meter))
+            && self.delete_validated(path, &mut deletion.cursor.key, events, request.meter);
+        Ok(is_done.then_some(OpResult::Empty))
+    }
+
+    /// Checks the permissions on the subtree's root and on its parent. Returns false if one of them
+    /// does not exist.
+    fn begin_deletion(
+        &mut self,
+        request: &RequestContext<'_>,
+        path: &[u8],
+        deletion: &mut SubtreeDeletion,
+    ) -> Result<bool, i32> {
+        let access = self.store.required(request.meter);
+        let Ok(parent) = self.node_meta(paths::split(path).0, access) else { return Ok(false) };
+        request.permissions.check(&self.store, parent.acl, perm::DELETE)?;
+        let Ok(root) = self.node_meta(path, access) else { return Ok(false) };
+        request.permissions.check(&self.store, root.acl, perm::DELETE)?;
+
+        let is_cost_limited = deletion.has_later_parts && work::has_copy_limit(request.level);
+        deletion.cost =
+            is_cost_limited.then(|| self.removal_cost(path.len(), &root, request.meter));
+        deletion.has_started = true;
+        Ok(true)
     }
 
     /// Checks the number and the ACLs of a znode's descendants. Returns false if the check needs
     /// another turn. The first failure in key order determines the error, so the result does not
     /// depend on the length of a turn.
     fn validate_subtree(
-        &self,
+        &mut self,
         request: &RequestContext<'_>,
         path: &[u8],
         node_limit: u32,
         deletion: &mut SubtreeDeletion,
-        access: Required,
     ) -> Result<bool, i32> {
-        let SubtreeDeletion { scan, checked_acls, is_cost_limited, .. } = deletion;
-        let mut visits = self.store.tables[NODES].visit_limit(SCANS_PER_TURN);
-        let mut result = if node_limit == 0 { Err(code::NOT_EMPTY) } else { Ok(()) };
-        for prefix in paths::descendant_prefixes(path).iter().skip(scan.finished_scans) {
-            let Ok(is_done) =
-                self.store.scan_prefix(prefix, scan, &mut visits, access, |scan, key, node| {
-                    scan.count += 1;
-                    scan.bytes += self.removal_cost(key.len(), node);
-                    let is_within_limit = scan.count < u64::from(node_limit)
-                        && (!*is_cost_limited || scan.bytes <= work::MULTI_MAX);
-                    result = result.and_then(|()| match is_within_limit {
-                        true if !checked_acls.insert(node.acl()) => Ok(()),
-                        true => self.check_acl(node.acl(), perm::DELETE, request.ids),
-                        false => Err(code::NOT_EMPTY),
-                    });
-                    self.store.spend(1);
-                    if result.is_ok() { self.acl_cost(node) } else { SCANS_PER_TURN }
-                });
-            result?;
-            if !is_done {
-                return Ok(false);
-            }
-            scan.finished_scans += 1;
+        if node_limit == 0 {
+            return Err(code::NOT_EMPTY);
         }
-        Ok(true)
+
+        let access = self.store.required(request.meter);
+        let SubtreeDeletion { cursor, descendant_count, cost, checked_acls, .. } = deletion;
+        let buffer_cost = if deletion.has_later_parts { work::REMOVAL_COST } else { 0 };
+        let mut phase = self.store.work.phase;
+
+        let result = self.store.scan_descendants(path, cursor, access, |path_len, node| {
+            request.meter.charge_each(Rate::ITEM, 1);
+            let Some(node) = node else {
+                phase.add(1, path_len as u64);
+                return Ok(());
+            };
+
+            *descendant_count += 1;
+            phase.add(1, buffer_cost + work::RETAINED_BYTE_COST * (path_len + EVENT_BYTES) as u64);
+            if let Some(cost) = cost {
+                *cost += self.removal_cost(path_len, &node, request.meter);
+            }
+
+            let is_too_large = *descendant_count >= u64::from(node_limit)
+                || cost.is_some_and(|cost| cost > work::MULTI_MAX)
+                || phase.is_exceeded();
+            if is_too_large {
+                return Err(code::NOT_EMPTY);
+            }
+            if checked_acls.insert(node.acl) {
+                request.permissions.check(&self.store, node.acl, perm::DELETE)?;
+            }
+            Ok(())
+        });
+
+        self.store.work.phase = phase;
+        result
     }
 
-    /// Estimates the work of deleting a znode. The size of its data counts once for itself and once
-    /// for each child, because deleting a child rewrites the parent's record.
-    fn removal_cost(&self, path_bytes: usize, node: Node<'_>) -> u64 {
-        let data_cost =
-            node.data().map_or(0, <[u8]>::len) as u64 * (1 + u64::from(node.children()));
-        work::REMOVAL_COST + data_cost + (path_bytes + self.store.acl(node.acl()).len()) as u64
+    /// The work of deleting a znode below `METER_LEVEL`. The size of its data counts once for
+    /// itself and once for each child.
+    fn removal_cost(&self, path_len: usize, node: &NodeMeta, meter: &Meter) -> u64 {
+        let data_cost = u64::from(node.data_len) * (1 + u64::from(node.children));
+        work::REMOVAL_COST + data_cost + (path_len + self.store.acl(node.acl, meter).len()) as u64
     }
 
-    /// Returns the path of the descendant with the highest key. That descendant never has children.
-    fn last_descendant<A: Access>(
+    /// Deletes the descendants in descending key order, in which each comes before its parent, and
+    /// then the znode itself. Returns false if that needs another turn with `last_key`.
+    fn delete_validated(
+        &mut self,
+        path: &[u8],
+        last_key: &mut Vec<u8>,
+        events: &mut Vec<u8>,
+        meter: &Meter,
+    ) -> bool {
+        let access = self.store.required(meter);
+        while !self.store.awaits_repair(access, |access| self.read_next(path, last_key, access)) {
+            let key = self.store.previous_descendant(path, last_key, access).always_ok();
+            let descendant = key.as_deref().map(paths::key_to_new_path);
+            let next_path = descendant.as_deref().unwrap_or(path);
+            meter.charge(STEP.cost(1) + Rate::PARSE.cost(next_path.len()));
+
+            if let Ok(node) = self.node_meta(next_path, access) {
+                let parent = self.node_meta(paths::split(next_path).0, access);
+                self.unlink(next_path, &node, parent.expect("a node has a parent"), events, meter);
+            }
+
+            let Some(key) = key else { return true };
+            *last_key = key;
+            if self.store.should_yield(Slice::of(meter)) {
+                break;
+            }
+        }
+        false
+    }
+
+    /// Reads what the next step of `delete_validated` needs.
+    fn read_next<A: Access>(
         &self,
         path: &[u8],
+        last_key: &[u8],
         access: A,
-    ) -> Result<Option<Vec<u8>>, A::Error> {
-        for prefix in paths::descendant_prefixes(path).into_iter().rev() {
-            let mut end = prefix.clone();
-            let Some(last_byte) = end.last_mut() else { continue };
-            *last_byte += 1;
-
-            let mut records = self.store.tables[NODES].descend(Bound::Excluded(&end), access)?;
-            if let Some((key, _)) = records.try_next()?
-                && key.starts_with(&prefix)
-            {
-                return Ok(Some(paths::key_to_new_path(&key.to_vec())));
-            }
+    ) -> Result<(), A::Error> {
+        if let Some(key) = self.store.previous_descendant(path, last_key, access)? {
+            self.store.node(paths::split(&paths::key_to_new_path(&key)).0, access)?;
         }
-        Ok(None)
+        Ok(())
     }
 }

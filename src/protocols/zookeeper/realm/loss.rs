@@ -2,16 +2,18 @@
 
 use std::collections::BTreeMap;
 
+use quorate_api::Meter;
+use quorate_api::level::BASE_LEVEL;
 use quorate_api::loss::{KeyRange, Loss};
 use quorate_tables::Command;
-use quorate_tables::access::{AlwaysOk, Required};
+use quorate_tables::access::AlwaysOk;
+use quorate_tables::large_values::INLINE_VALUE_MAX;
 
-use super::jute::Write;
 use super::node::{Node, NodeMeta};
-use super::ops::{self, MultiOps, code, kind, op};
+use super::ops::{self, MultiOps, kind, op};
 use super::prefetch::first_path;
-use super::store::table::{ACLS, NODES};
-use super::store::{OPEN_ACL, READ_ONLY_ACL, Store, with_key};
+use super::store::table::{ACLS, NODES, VALUES};
+use super::store::{OPEN_ACL, READ_ONLY_ACL, builtin_nodes, with_key};
 use super::{Tree, config, paths};
 
 /// The number of digits that a sequential znode has at the end of its name.
@@ -24,10 +26,18 @@ fn has_node_or_parent(keys: &KeyRange, path: &[u8]) -> bool {
 
 pub(super) fn is_blocked_by(command: &Command<'_>, loss: &Loss) -> bool {
     let keys = &loss.range.keys;
+    // The insertion of a large value reads the adjacent one.
+    let [_, table] = loss.range.table;
+    let may_read_neighbour =
+        usize::from(table) == VALUES.position() && command.payload.len() > INLINE_VALUE_MAX;
+    let is_adjacent = |path: &[u8]| with_key(path, |key| loss.neighbourhood.overlaps_prefix(key));
+
     let blocks_op = |opcode: i32, path: &[u8]| match opcode {
         _ if !path.starts_with(b"/") => false,
         _ if has_node_or_parent(keys, path) => true,
-        op::DELETE | op::SET_DATA | op::SET_ACL | op::CHECK => false,
+        op::DELETE | op::SET_ACL | op::CHECK => false,
+        _ if may_read_neighbour && is_adjacent(path) => true,
+        op::SET_DATA => false,
         op::REMOVE_RECURSIVE => paths::descendant_prefixes(path)
             .iter()
             .any(|prefix| loss.neighbourhood.overlaps_prefix(prefix)),
@@ -61,18 +71,16 @@ impl Tree {
             .collect()
     }
 
-    pub(super) fn write_inconsistency(&self, out: &mut Vec<u8>) {
-        out.put_i64(self.zxid as i64);
-        out.put_i32(code::DATA_INCONSISTENCY);
-    }
-
     /// Recreates the built-in znodes and the missing parents without data, and corrects all counts
     /// of children and of ACLs.
-    pub(super) fn restore_invariants(&mut self) {
+    pub(super) fn restore_invariants(&mut self, meter: &Meter) {
+        // A drop has no feature level, so it must keep each znode's data where it is.
+        self.store.begin_turn(BASE_LEVEL);
+
         // The lost ACLs are unknown, so no client may gain the permission to change anything.
         let acl = if self.store.tables[ACLS].is_empty() { OPEN_ACL } else { READ_ONLY_ACL };
-        let access = self.store.required();
-        self.restore_builtin_nodes(acl, access);
+        let access = self.store.required(meter);
+        self.restore_builtin_nodes(acl, meter);
 
         let mut parents = BTreeMap::new();
         let mut acl_counts = BTreeMap::<u32, u64>::new();
@@ -88,24 +96,24 @@ impl Tree {
             }
         });
 
-        self.restore_parents(parents, acl, access);
-        self.set_acl_counts(&acl_counts);
-        self.store.rebuild().expect("the remaining records are well formed");
+        self.restore_parents(parents, acl, meter);
+        self.set_acl_counts(&acl_counts, meter);
+        self.store.rebuild(meter).expect("the remaining records are well formed");
         self.is_config_stale = true;
     }
 
-    fn restore_builtin_nodes(&mut self, acl: u32, access: Required) {
-        let builtin_nodes = Store::with_builtin_nodes();
-        let Ok(()) = builtin_nodes.tables[NODES].for_each_record(access, |key, record| {
-            if self.store.tables[NODES].get(key, access).always_ok().is_none() {
-                let meta = Node::new(record).meta();
-                self.store.write(
-                    &paths::key_to_new_path(key),
-                    &NodeMeta { acl: acl.max(meta.acl), ..meta },
-                    Some(b""),
-                );
+    fn restore_builtin_nodes(&mut self, acl: u32, meter: &Meter) {
+        let access = self.store.required(meter);
+        for (path, meta) in builtin_nodes() {
+            if self.store.node(path, access).always_ok().is_none() {
+                self.recreate(path, &NodeMeta { acl: acl.max(meta.acl), ..meta }, meter);
             }
-        });
+        }
+    }
+
+    /// Writes a znode without data, and leaves the indexes to `Store::rebuild`.
+    fn recreate(&mut self, path: &[u8], meta: &NodeMeta, meter: &Meter) {
+        with_key(path, |key| self.store.write_record(key, None, meta, Some(b""), meter));
     }
 
     /// Corrects or recreates the znodes in `parents`, which has the metadata that their children
@@ -114,11 +122,12 @@ impl Tree {
         &mut self,
         mut parents: BTreeMap<Vec<u8>, NodeMeta>,
         acl: u32,
-        access: Required,
+        meter: &Meter,
     ) {
+        let access = self.store.required(meter);
         // A path sorts after its parent's, so the count of each znode is complete at its turn.
         while let Some((path, derived)) = parents.pop_last() {
-            self.store.begin_turn();
+            self.store.trim_read_cache();
             match self.store.node(&path, access).always_ok().map(Node::meta) {
                 Some(meta) if meta.children == derived.children && meta.children_created > 0 => {}
                 Some(meta) => {
@@ -132,14 +141,15 @@ impl Tree {
                     self.store.put_meta(
                         &path,
                         &NodeMeta { children: derived.children, children_created, pzxid, ..meta },
+                        meter,
                     );
                 }
                 None => {
                     let zxid = self.zxid + 1;
-                    self.store.write(
+                    self.recreate(
                         &path,
                         &NodeMeta { acl, czxid: zxid, mzxid: zxid, pzxid: zxid, ..derived },
-                        Some(b""),
+                        meter,
                     );
                     add_child(&mut parents, &path);
                 }
@@ -148,13 +158,16 @@ impl Tree {
     }
 
     /// Sets the reference counts of the ACLs, and removes those without references.
-    fn set_acl_counts(&mut self, acl_counts: &BTreeMap<u32, u64>) {
+    fn set_acl_counts(&mut self, acl_counts: &BTreeMap<u32, u64>, meter: &Meter) {
         let acls = &mut self.store.tables[ACLS];
-        acls.view().for_each_record(|key, record| {
+        let access = acls.required(meter);
+        let Ok(()) = acls.view().for_each_record(access, |key, record| {
             let key = key.try_into().expect("an ACL id has four bytes");
             match acl_counts.get(&u32::from_be_bytes(key)) {
-                Some(count) => acls.put(&key, &[&count.to_le_bytes(), &record[8..]].concat()),
-                None => acls.remove(&key),
+                Some(count) => {
+                    acls.put(&key, &[&count.to_le_bytes(), &record[8..]].concat(), meter)
+                }
+                None => acls.remove(&key, meter),
             };
         });
     }

@@ -115,8 +115,12 @@ fn expect_version(current: i32, expected: i32) -> Result<(), i32> {
     if expected == -1 || expected == current { Ok(()) } else { Err(code::BAD_VERSION) }
 }
 
+fn allows(acl: &[u8], perms: i32, ids: AuthIds<'_>) -> bool {
+    acl::grants(acl::entries(acl), perms, ids)
+}
+
 fn check_acl(acl: &[u8], perms: i32, ids: AuthIds<'_>) -> Result<(), i32> {
-    if acl::allows(acl, perms, ids) { Ok(()) } else { Err(code::NO_AUTH) }
+    if allows(acl, perms, ids) { Ok(()) } else { Err(code::NO_AUTH) }
 }
 
 impl Node {
@@ -142,7 +146,7 @@ impl Node {
 
 impl Event {
     pub fn is_visible_to(&self, ids: AuthIds<'_>) -> bool {
-        acl::allows(&self.acl, perm::READ, ids)
+        allows(&self.acl, perm::READ, ids)
     }
 }
 
@@ -604,9 +608,7 @@ impl Model {
                 out.put_i32(names.len() as i32);
                 names.iter().for_each(|name| out.put_bytes(name));
             }
-            op::GET_ACL if acl::allows(&node.acl, perm::ADMIN, ids) => {
-                out.extend_from_slice(&node.acl)
-            }
+            op::GET_ACL if allows(&node.acl, perm::ADMIN, ids) => out.extend_from_slice(&node.acl),
             op::GET_ACL => acl::write_masked(&node.acl, out),
             op::GET_ALL_CHILDREN_NUMBER => out.put_i32(descendants.count() as i32),
             _ => {}
@@ -631,7 +633,7 @@ impl Model {
         ids: AuthIds<'_>,
     ) -> u8 {
         match (watch_kind, self.node_at(path, zxid)) {
-            (_, Some(node)) if !acl::allows(&node.acl, perm::READ, ids) => event::NONE,
+            (_, Some(node)) if !allows(&node.acl, perm::READ, ids) => event::NONE,
             (WatchKind::Recursive, _) => event::NONE,
             (_, Some(_)) if is_exists_watch => event::CREATED,
             (_, None) if is_exists_watch => event::NONE,

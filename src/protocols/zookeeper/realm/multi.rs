@@ -3,16 +3,17 @@
 
 use std::cmp::Ordering;
 
-use quorate_api::Effects;
-use quorate_api::level::LIMITS_LEVEL;
+use quorate_api::{Effects, Rate};
 
 use super::Tree;
 use super::acl;
-use super::apply::{Outcome, RequestContext};
+use super::apply::{Outcome, RequestContext, STEP};
 use super::execution::Task;
 use super::jute::Write;
 use super::keeper::SubtreeDeletion;
 use super::ops::{Change, MultiOp, MultiOps, code, op};
+use super::permissions::AclChecks;
+use super::store::Slice;
 use super::{quota, work};
 
 /// The progress of a multi.
@@ -30,8 +31,8 @@ pub struct MultiState {
     events_offset: usize,
     /// The progress of the current part, if it deletes a subtree.
     deletion: SubtreeDeletion,
-    /// The work that the multi has done in earlier turns, in the unit of `work::MULTI_MAX`.
-    earlier_work: u64,
+    /// The checks of the earlier turns.
+    acl_checks: AclChecks,
 }
 
 impl Tree {
@@ -45,7 +46,7 @@ impl Tree {
         effects.reply.put_i32(code::OK);
         let results_offset = effects.reply.len();
         let events_offset = effects.changes.len();
-        self.store.begin_txn();
+        self.store.begin_multi();
         self.task =
             Task::Multi(MultiState { results_offset, events_offset, ..MultiState::default() });
     }
@@ -58,17 +59,49 @@ impl Tree {
         multi: &mut MultiState,
         effects: &mut Effects,
     ) -> bool {
+        request.permissions.swap_checks(&mut multi.acl_checks);
+        let has_outcome = self.execute_parts(request, record, multi, effects);
+        request.permissions.swap_checks(&mut multi.acl_checks);
+        if !has_outcome {
+            return false;
+        }
+
+        let Some((failed_index, err, path)) = &multi.failure else {
+            let is_committed = self.store.commit(request.meter);
+            if is_committed {
+                write_end(&mut effects.reply);
+            }
+            return is_committed;
+        };
+        if !self.store.abort(request.meter) {
+            return false;
+        }
+
+        let skipped_parts = MultiOps::new(&record[multi.next_part_offset..]).count();
+        request.meter.charge_each(Rate::ITEM, skipped_parts);
+        let part_count = multi.executed_parts + skipped_parts as i32;
+
+        effects.changes.truncate(multi.events_offset);
+        effects.reply.truncate(multi.results_offset - 4);
+        write_failed(part_count, *failed_index, *err, path, &mut effects.reply);
+        true
+    }
+
+    /// Returns true once all parts have succeeded, or one has failed.
+    fn execute_parts(
+        &mut self,
+        request: &RequestContext<'_>,
+        record: &[u8],
+        multi: &mut MultiState,
+        effects: &mut Effects,
+    ) -> bool {
+        let meter = request.meter;
         let mut parts = MultiOps::new(&record[multi.next_part_offset..]);
-        // Queries between turns also advance the work meter. Exclude their work, because it differs
-        // between replicas.
-        let work_start = self.store.work.read().wrapping_sub(multi.earlier_work);
-        let is_limited = request.level >= LIMITS_LEVEL;
 
         while multi.failure.is_none() {
             // Finish counting quota usage first, so that each part sees the effect of the previous
             // part.
-            if self.store.is_budget_exhausted() || !quota::count_step(&mut self.store) {
-                multi.earlier_work = self.store.work.since(work_start);
+            if !quota::count_step(&mut self.store, meter) {
                 return false;
             }
 
@@ -76,47 +109,33 @@ impl Tree {
             let Ok(MultiOp::Change(change)) = part else {
                 unreachable!("`start_multi` has validated all parts")
             };
+            meter.charge_each(STEP, 1);
             if matches!(change, Change::DeleteTree(..)) {
-                // A deletion in the last part needs no cost limit, because no later part can fail
-                // and force a rollback.
-                multi.deletion.is_last_part = MultiOps::new(parts.rest()).next().is_none();
-                multi.deletion.is_cost_limited = is_limited && !multi.deletion.is_last_part;
+                multi.deletion.has_later_parts = MultiOps::new(parts.rest()).next().is_some();
             }
 
-            let is_over_limit = is_limited
-                && !multi.deletion.has_started
-                && self.store.work.since(work_start) > work::MULTI_MAX;
-            let outcome = match is_over_limit {
+            let outcome = match !multi.deletion.has_started && self.is_over_limit(request) {
                 true => Some(Err(code::BAD_ARGUMENTS)),
                 false => {
                     self.apply_write(request, &change, &mut multi.deletion, &mut effects.changes)
                 }
             };
-            let Some(outcome) = outcome else {
-                multi.earlier_work = self.store.work.since(work_start);
-                return false;
-            };
+            let Some(outcome) = outcome else { return false };
             self.record_part(&change, outcome, multi, effects);
             multi.next_part_offset = record.len() - parts.rest().len();
-        }
 
-        if !self.store.end_txn(multi.failure.is_some()) {
-            return false;
+            if self.store.should_yield(Slice::of(meter)) {
+                return false;
+            }
         }
-        let Some((failed_index, err, path)) = &multi.failure else {
-            write_end(&mut effects.reply);
-            return true;
-        };
-        effects.changes.truncate(multi.events_offset);
-        effects.reply.truncate(multi.results_offset - 4);
-        write_failed(
-            multi.executed_parts + parts.count() as i32,
-            *failed_index,
-            *err,
-            path,
-            &mut effects.reply,
-        );
         true
+    }
+
+    /// Whether the earlier parts have done so much that no other part may begin.
+    fn is_over_limit(&self, request: &RequestContext<'_>) -> bool {
+        let copies = self.store.work.copies + request.permissions.parse_cost();
+        self.store.work.phase.is_exceeded()
+            || work::has_copy_limit(request.level) && copies > work::MULTI_MAX
     }
 
     /// Writes the result of a part, or remembers its failure.

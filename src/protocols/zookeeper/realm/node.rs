@@ -1,20 +1,22 @@
 //! The stored record of a znode.
 //!
 //! ```text
-//!  0 kind u8 | 1 data_is_null u8 | 2 padding u16 | 4 acl u32 | 8 czxid | 16 mzxid | 24 pzxid | 32 ctime | 40 mtime
+//!  0 kind u8 | 1 data_is_null u8 | 2 data_is_large u8 | 4 acl u32 | 8 czxid | 16 mzxid | 24 pzxid | 32 ctime | 40 mtime
 //! 48 children_created u64 | 56 version i32 | 60 aversion i32 | 64 children u32
 //! 68 only in an ephemeral znode: session u64
 //! 68 only in a TTL znode: ttl_ms u64 | 76 written_at u64
 //! the data follows
 //! ```
 //! Numbers are little-endian, and fields without a type are u64. `data_is_null` is 1 if the znode's
-//! data is jute's null, which differs from empty data.
+//! data is jute's null, which differs from empty data. If `data_is_large` is 1, a `LargeValue`
+//! takes the place of the data.
 //!
 //! `children_created` counts the children ever created, and supplies the suffix of sequential
 //! names. It has 64 bits, so suffixes grow longer where ZooKeeper's 32-bit counter would overflow.
 //! The cversion that clients see is derived from `children_created` and `children`.
 
 use quorate_base::Nanos;
+use quorate_tables::{LargeValue, StoredValue};
 
 use super::jute::Stat;
 
@@ -64,6 +66,22 @@ pub struct NodeMeta {
     pub version: i32,
     pub aversion: i32,
     pub children: u32,
+    /// The length of the data. The record has no such field, so `write` ignores it.
+    pub data_len: u32,
+}
+
+/// What a write must know about the znode that it replaces.
+#[derive(Clone, Copy, Debug)]
+pub struct NodeShape {
+    pub kind: NodeKind,
+    pub data_len: u32,
+}
+
+impl NodeShape {
+    /// The size of the record if it contains its data.
+    pub fn inline_record_len(self) -> u64 {
+        (FIXED_BYTES + self.kind.extra_bytes()) as u64 + u64::from(self.data_len)
+    }
 }
 
 impl<'a> Node<'a> {
@@ -81,7 +99,8 @@ impl<'a> Node<'a> {
             3 => 16,
             _ => return None,
         };
-        (record.len() >= FIXED_BYTES + extra_bytes).then_some(Node(record))
+        let data = record.get(FIXED_BYTES + extra_bytes..)?;
+        (record[2] == 0 || data.len() == LargeValue::ENCODED_BYTES).then_some(Node(record))
     }
 
     fn u64_at(self, offset: usize) -> u64 {
@@ -126,20 +145,35 @@ impl<'a> Node<'a> {
             version: self.u32_at(56) as i32,
             aversion: self.u32_at(60) as i32,
             children: self.children(),
+            data_len: self.data_len() as u32,
         }
     }
 
-    pub fn data(self) -> Option<&'a [u8]> {
-        (self.0[1] == 0).then(|| &self.0[FIXED_BYTES + self.kind().extra_bytes()..])
+    /// The data as the record holds it, or `None` if it is null. See `Store::load_data`.
+    #[inline]
+    pub fn data(self) -> Option<StoredValue<'a>> {
+        let bytes = &self.0[FIXED_BYTES + self.kind().extra_bytes()..];
+        let decode = || StoredValue::decode(bytes, self.0[2] != 0).expect("the record is complete");
+        (self.0[1] == 0).then(decode)
+    }
+
+    #[inline]
+    pub fn data_len(self) -> usize {
+        self.data().map_or(0, StoredValue::len)
     }
 
     pub fn stat(self) -> Stat {
-        self.meta().stat(self.data())
+        self.meta().stat()
     }
 }
 
 impl NodeMeta {
-    pub fn stat(&self, data: Option<&[u8]>) -> Stat {
+    #[inline]
+    pub fn shape(&self) -> NodeShape {
+        NodeShape { kind: self.kind, data_len: self.data_len }
+    }
+
+    pub fn stat(&self) -> Stat {
         Stat {
             czxid: self.czxid as i64,
             mzxid: self.mzxid as i64,
@@ -156,14 +190,14 @@ impl NodeMeta {
                 NodeKind::Ephemeral { session } => session as i64,
                 _ => 0,
             },
-            data_length: data.map_or(0, <[u8]>::len) as i32,
+            data_length: self.data_len as i32,
             num_children: self.children as i32,
             pzxid: self.pzxid as i64,
         }
     }
 
     /// Encodes the record into `out`, replacing its contents.
-    pub fn write(&self, data: Option<&[u8]>, out: &mut Vec<u8>) {
+    pub fn write(&self, data: Option<StoredValue<'_>>, out: &mut Vec<u8>) {
         out.clear();
         let mut header = [0; FIXED_BYTES];
         header[0] = match self.kind {
@@ -173,6 +207,7 @@ impl NodeMeta {
             NodeKind::Ttl { .. } => 3,
         };
         header[1] = data.is_none().into();
+        header[2] = data.and_then(StoredValue::large).is_some().into();
         header[4..8].copy_from_slice(&self.acl.to_le_bytes());
         let words =
             [self.czxid, self.mzxid, self.pzxid, self.ctime, self.mtime, self.children_created];
@@ -189,7 +224,7 @@ impl NodeMeta {
                 out.extend_from_slice(&written_at.0.to_le_bytes());
             }
         }
-        out.extend_from_slice(data.unwrap_or_default());
+        data.unwrap_or_default().append_to(out);
     }
 }
 
@@ -206,7 +241,9 @@ mod tests {
             NodeKind::Ttl { ttl_ms: 5000, written_at: Nanos(77) },
         ];
         for kind in kinds {
-            for data in [None, Some(&b""[..]), Some(&b"some data"[..])] {
+            let large = LargeValue::from_bytes(&[1; LargeValue::ENCODED_BYTES]);
+            let inline = |bytes: &'static [u8]| Some(StoredValue::Inline(bytes));
+            for data in [None, inline(b""), inline(b"some data"), large.map(StoredValue::Large)] {
                 let meta = NodeMeta {
                     kind,
                     acl: 9,
@@ -219,6 +256,7 @@ mod tests {
                     version: 7,
                     aversion: -8,
                     children: 2,
+                    data_len: data.map_or(0, StoredValue::len) as u32,
                 };
                 let mut record = Vec::new();
                 meta.write(data, &mut record);

@@ -3,17 +3,15 @@
 //! write with such a change is logged. Any other write fails or changes nothing, so the precheck
 //! returns the reply that applying it would give.
 
-use quorate_api::{BYTES_PER_VISIT, QueryCursor};
-use quorate_base::Nanos;
-use quorate_tables::access::Fallible;
+use quorate_api::{QueryCursor, Rate};
 
-use super::acl::{self, AuthIds, perm};
-use super::apply::RequestContext;
+use super::acl::{self, perm};
 use super::failure::{Failure, split_failure};
 use super::jute::{DecodeError, Reader, Write};
 use super::ops::{Change, MultiOp, MultiOps, code, op};
+use super::read::{HEADER_BYTES, ReadContext};
 use super::store::table;
-use super::{Tree, keeper, multi, paths, work};
+use super::{Tree, keeper, multi, paths};
 
 /// Encodes the record of the query `internal_op::PRECHECK`. `opcode` and `record` are the client's
 /// write.
@@ -45,40 +43,26 @@ impl Tree {
 
     /// Prechecks a write and appends its reply to `out`. Appends nothing if the write has to be
     /// logged. Returns false if the precheck needs another turn.
-    #[expect(clippy::too_many_arguments, reason = "the parts of a turn are borrowed separately")]
-    pub(super) fn precheck(
+    pub(super) fn precheck_write(
         &self,
-        session: u64,
-        ids: AuthIds<'_>,
+        read: &ReadContext<'_>,
         record: &[u8],
         cursor: &mut QueryCursor,
-        visits: &mut usize,
         out: &mut Vec<u8>,
-        access: Fallible,
     ) -> Result<bool, Failure> {
         let (opcode, record) = decode_record(record)?;
-        let request = RequestContext {
-            ids,
-            session,
-            level: 0,
-            zxid: self.zxid,
-            wall_ms: 0,
-            ticks: Nanos(0),
-            limits: Default::default(),
-        };
         let (result, path) = match opcode {
-            op::MULTI => return self.precheck_multi(&request, record, cursor, visits, out, access),
+            op::MULTI => return self.precheck_multi(read, record, cursor, out),
             op::RECONFIG => (Err(code::RECONFIG_DISABLED), None),
             _ => {
                 let change = Change::read(opcode, &mut Reader::new(record))?
                     .ok_or(DecodeError::BadMultiOp(opcode))?;
-                (split_failure(self.check_change(&request, &change, access))?, change.path())
+                (split_failure(self.check_change(read, &change))?, change.path())
             }
         };
-        *visits = visits.saturating_sub(record.len() / BYTES_PER_VISIT);
+
         if result != Ok(true) {
-            out.put_i64(self.zxid as i64);
-            out.put_i32(result.err().unwrap_or(code::OK));
+            self.write_response_header(result.err().unwrap_or(code::OK), out);
         }
         if result == Err(code::NO_AUTH) {
             acl::append_denied_path(path.unwrap_or_default(), out);
@@ -86,32 +70,25 @@ impl Tree {
         Ok(true)
     }
 
-    /// Like `precheck`, for a multi. `cursor.bytes` accumulates the work done so far.
+    /// Like `precheck_write`, for a multi. `cursor.count` is the number of checked parts.
     fn precheck_multi(
         &self,
-        request: &RequestContext<'_>,
+        read: &ReadContext<'_>,
         record: &[u8],
         cursor: &mut QueryCursor,
-        visits: &mut usize,
         out: &mut Vec<u8>,
-        access: Fallible,
     ) -> Result<bool, Failure> {
-        let start = cursor.response_offset + 12;
+        let start = cursor.response_offset + HEADER_BYTES;
         let mut parts = MultiOps::new(&record[cursor.next_part..]);
         if out.len() == start {
-            out.put_i64(self.zxid as i64);
-            out.put_i32(code::OK);
+            self.write_response_header(code::OK, out);
         }
+
         while let Some(part) = parts.next() {
             let MultiOp::Change(change) = part? else {
                 return Err(DecodeError::BadMultiOp(op::GET_DATA).into());
             };
-            let work_before = self.store.work.read();
-            let result = match cursor.bytes > work::MULTI_MAX {
-                true => Err(code::BAD_ARGUMENTS),
-                false => split_failure(self.check_change(request, &change, access))?,
-            };
-            match result {
+            match split_failure(self.check_change(read, &change))? {
                 Ok(false) => multi::write_header(multi::result_opcode(&change), code::OK, out),
                 Ok(true) => {
                     out.truncate(start);
@@ -120,7 +97,7 @@ impl Tree {
                 Err(err) => {
                     let failed_index = cursor.count as i32;
                     let remaining_parts = parts.count();
-                    *visits = visits.saturating_sub(remaining_parts / 8);
+                    read.meter().charge_each(Rate::ITEM, remaining_parts);
                     out.truncate(start + 8);
                     let part_count = failed_index + 1 + remaining_parts as i32;
                     multi::write_failed(
@@ -133,12 +110,10 @@ impl Tree {
                     return Ok(true);
                 }
             }
+
             cursor.count += 1;
             cursor.next_part = record.len() - parts.rest().len();
-            cursor.bytes += self.store.work.since(work_before);
-            *visits = visits.saturating_sub(1 + self.store.work.visits_since(work_before));
-            if *visits == 0 || self.store.tables[table::NODES].should_pause() {
-                *visits = 0;
+            if self.store.should_yield(read.slice) {
                 return Ok(false);
             }
         }
@@ -149,27 +124,26 @@ impl Tree {
     /// Returns true if the client is permitted to change the tree with this operation, and false if
     /// the operation succeeds without changing anything. Reports the same errors as
     /// `Tree::apply_write`, in the same order.
-    fn check_change(
-        &self,
-        request: &RequestContext<'_>,
-        change: &Change<'_>,
-        access: Fallible,
-    ) -> Result<bool, Failure> {
+    fn check_change(&self, read: &ReadContext<'_>, change: &Change<'_>) -> Result<bool, Failure> {
+        let ReadContext { permissions, access, .. } = read;
+        let access = *access;
         let check_permission = |path, perms| {
-            self.check_acl(self.node_meta(path, access)?.acl, perms, request.ids)?;
+            permissions.check(&self.store, self.node_meta(path, access)?.acl, perms)?;
             Ok(true)
         };
-        let validate_acl = |acl| acl::normalize(acl, request.ids, &mut Vec::new());
+        let validate_acl = |acl| permissions.normalize(acl, &mut Vec::new());
+
         let path = change.path().unwrap_or_default();
+        read.meter().charge(Rate::RECORD.cost(1) + Rate::PARSE.cost(path.len()));
         match change {
             Change::Create(create) => {
-                let (.., parent) = self.validate_create(request, create)?;
+                let (.., parent) = self.validate_create(read.session, create)?;
                 validate_acl(create.acl)?;
                 check_permission(parent, perm::CREATE)
             }
-            Change::Delete(delete) => self.check_delete(request, delete, access).map(|_| true),
+            Change::Delete(delete) => self.check_delete(permissions, delete, access).map(|_| true),
             Change::TryDelete(delete) => {
-                match split_failure(self.check_delete(request, delete, access))? {
+                match split_failure(self.check_delete(permissions, delete, access))? {
                     Ok(_) => Ok(true),
                     failure => Ok(keeper::try_remove_result(failure).map(|()| false)?),
                 }
@@ -180,15 +154,17 @@ impl Tree {
                 validate_acl(set.acl)?;
                 check_permission(path, perm::ADMIN)
             }
-            Change::Check(check) => self.check(request, check, access).map(|_| false),
+            Change::Check(check) => self.check(permissions, check, access).map(|_| false),
             Change::CheckAbsent(check) => {
-                keeper::check_not_exists_result(split_failure(
-                    self.check(request, check, access),
-                )?)?;
+                keeper::check_not_exists_result(split_failure(self.check(
+                    permissions,
+                    check,
+                    access,
+                ))?)?;
                 Ok(false)
             }
             Change::CheckStat(check, stat) => {
-                self.check_stat(request, check, stat, access).map(|_| false)
+                self.check_stat(permissions, check, stat, access).map(|_| false)
             }
             Change::DeleteTree(..) if paths::is_builtin(path) => Err(code::BAD_ARGUMENTS.into()),
             Change::DeleteTree(..) => {

@@ -1,20 +1,22 @@
 //! Quotas. Limits and usage are stored in ordinary znodes under `/zookeeper/quota`, where clients
 //! write and read them.
 
-use quorate_api::{BYTES_PER_VISIT, QueryCursor};
-use quorate_tables::access::{AlwaysOk, Required};
+mod index;
 
-use super::node::Node;
+pub use index::QuotaIndex;
+use quorate_api::{Meter, QueryCursor, Rate};
+use quorate_tables::access::AlwaysOk;
+
 use super::ops::code;
-use super::store::{Store, WRITES_PER_TURN};
+use super::store::Store;
 use super::{paths, work};
 
 pub const ROOT: &[u8] = b"/zookeeper/quota";
 pub const LIMITS_NODE: &[u8] = b"zookeeper_limits";
 pub const STATS_NODE: &[u8] = b"zookeeper_stats";
 
-/// The number of znodes that one turn visits while it counts a new quota's usage.
-const NODES_PER_TURN: usize = 5_000;
+/// Parsing and formatting the numbers of a quota, for each byte.
+const TEXT: Rate = Rate::units(16);
 
 /// The parsed data of a quota's `zookeeper_limits` or `zookeeper_stats` znode. A field is -1 if it
 /// is not set.
@@ -79,43 +81,32 @@ pub fn node_path(path: &[u8], name: &[u8]) -> Vec<u8> {
     [ROOT, path, b"/", name].concat()
 }
 
-/// The nearest path at or above `path` that has a quota.
-fn nearest_quota_root<'a>(store: &Store, path: &'a [u8]) -> Option<&'a [u8]> {
-    if store.quotas.is_empty() {
-        return None;
-    }
-    let mut ancestor = path;
-    while !ancestor.is_empty() {
-        if store.quotas.contains(ancestor) {
-            return Some(ancestor);
-        }
-        ancestor = paths::split(ancestor).0;
-    }
-    None
-}
+/// Parses the data of a limits or stats znode, if that znode exists.
+fn read_stats(store: &mut Store, path: &[u8], meter: &Meter) -> Option<QuotaStats> {
+    let access = store.required(meter);
+    let text = store.data(path, access).always_ok()?;
+    meter.charge_each(TEXT, text.len());
+    let stats = QuotaStats::parse(text);
 
-fn parse(store: &Store, node: Node<'_>) -> QuotaStats {
-    let text = node.data().unwrap_or_default();
-    store.spend(text.len() / BYTES_PER_VISIT);
-    store.work.add(work::parse_cost(text));
-    QuotaStats::parse(text)
+    let cost = work::parse_cost(text);
+    store.work.copies += cost;
+    store.work.phase.add(0, cost);
+    Some(stats)
 }
 
 /// Checks that the hard limits allow adding `bytes` bytes and `count` znodes at `path`.
 pub fn check(
-    store: &Store,
+    store: &mut Store,
     path: &[u8],
     bytes: i64,
     count: i64,
-    access: Required,
+    meter: &Meter,
 ) -> Result<(), i32> {
-    let Some(quota_root) = nearest_quota_root(store, path) else { return Ok(()) };
-    let read_stats = |name| {
-        store.node(&node_path(quota_root, name), access).always_ok().map(|n| parse(store, n))
-    };
-    let (Some(limits), Some(stats)) = (read_stats(LIMITS_NODE), read_stats(STATS_NODE)) else {
-        return Ok(());
-    };
+    let Some(quota_root) = store.quotas.nearest(path, meter) else { return Ok(()) };
+    let limits = read_stats(store, &node_path(quota_root, LIMITS_NODE), meter);
+    let stats = read_stats(store, &node_path(quota_root, STATS_NODE), meter);
+    let (Some(limits), Some(stats)) = (limits, stats) else { return Ok(()) };
+
     let exceeds_limit = |delta: i64, usage: i64, limit: i64| {
         delta != 0 && limit > -1 && usage.wrapping_add(delta) > limit
     };
@@ -129,74 +120,102 @@ pub fn check(
 
 /// The progress of counting a new quota's usage. The count starts when the quota's stats znode is
 /// created.
+#[derive(Default)]
 pub struct UsageScan {
     stats_path: Vec<u8>,
     /// The size of the stats znode's own data.
     bytes: i64,
     cursor: QueryCursor,
+    /// The number of descendants so far, and the size of their data.
+    descendant_count: i64,
+    descendant_bytes: i64,
 }
 
 /// Continues the initial count of a new quota's usage, which must finish before any other change.
 /// Returns false if the count needs another turn.
-pub fn count_step(store: &mut Store) -> bool {
-    let access = store.required();
+#[inline]
+pub fn count_step(store: &mut Store, meter: &Meter) -> bool {
     let Some(mut scan) = store.usage_scan.take() else { return true };
-    let target =
-        target_path(&scan.stats_path, STATS_NODE).expect("only a stats znode starts a scan");
-    let mut visits = NODES_PER_TURN;
-    if !store.count_descendants(target, &mut scan.cursor, &mut visits, access).always_ok() {
-        store.spend(usize::MAX);
+    let is_done = scan.advance(store, meter);
+    if is_done {
+        scan.finish(store, meter);
+    } else {
         store.usage_scan = Some(scan);
-        return false;
     }
-    let root_bytes = store
-        .node(target, access)
-        .always_ok()
-        .map(|node| node.data().map_or(0, <[u8]>::len) as u64);
-    let QueryCursor { count, bytes, .. } = scan.cursor;
-    store.work.add(count * work::COUNT_COST);
-    store.spend((NODES_PER_TURN - visits) * WRITES_PER_TURN / NODES_PER_TURN);
-    let (count, bytes) = root_bytes.map_or((0, 0), |root_bytes| (count + 1, bytes + root_bytes));
-    let usage = QuotaStats {
-        count: count as i64,
-        bytes: bytes as i64,
-        count_hard_limit: -1,
-        byte_hard_limit: -1,
-    };
-    write_stats(store, &scan.stats_path, &usage);
-    add_usage(store, &scan.stats_path, scan.bytes, 1);
-    true
+    is_done
+}
+
+impl UsageScan {
+    fn target(stats_path: &[u8]) -> &[u8] {
+        target_path(stats_path, STATS_NODE).expect("only a stats znode starts a scan")
+    }
+
+    fn advance(&mut self, store: &mut Store, meter: &Meter) -> bool {
+        let access = store.required(meter);
+        let target = UsageScan::target(&self.stats_path);
+        let mut phase = store.work.phase;
+
+        let result = store.scan_descendants(target, &mut self.cursor, access, |path_len, node| {
+            meter.charge_each(Rate::ITEM, 1);
+            phase.add(1, path_len as u64);
+            if let Some(node) = node {
+                self.descendant_count += 1;
+                self.descendant_bytes += i64::from(node.data_len);
+            }
+            Ok(())
+        });
+
+        store.work.phase = phase;
+        result == Ok(true)
+    }
+
+    fn finish(self, store: &mut Store, meter: &Meter) {
+        let access = store.required(meter);
+        store.work.copies += self.descendant_count as u64 * work::COUNT_COST;
+
+        let mut usage =
+            QuotaStats { count: 0, bytes: 0, count_hard_limit: -1, byte_hard_limit: -1 };
+        if let Some(root) = store.meta(UsageScan::target(&self.stats_path), access).always_ok() {
+            usage.count = self.descendant_count + 1;
+            usage.bytes = self.descendant_bytes + i64::from(root.data_len);
+        }
+        write_stats(store, &self.stats_path, &usage, meter);
+        add_usage(store, &self.stats_path, self.bytes, 1, meter);
+    }
 }
 
 /// Adds `bytes` and `count` znodes to the usage of the quota that covers `path`. If `path` is a new
 /// stats znode, starts to count that quota's usage instead. An update changes no version or zxid of
 /// the stats znode, and fires no watches.
-pub fn update_usage(store: &mut Store, path: &[u8], bytes: i64, count: i64) {
+#[inline]
+pub fn update_usage(store: &mut Store, path: &[u8], bytes: i64, count: i64, meter: &Meter) {
     if count > 0 && target_path(path, STATS_NODE).is_some() {
         store.usage_scan =
-            Some(UsageScan { stats_path: path.to_vec(), bytes, cursor: QueryCursor::default() });
+            Some(UsageScan { stats_path: path.to_vec(), bytes, ..UsageScan::default() });
     } else {
-        add_usage(store, path, bytes, count);
+        add_usage(store, path, bytes, count, meter);
     }
 }
 
-fn add_usage(store: &mut Store, path: &[u8], bytes: i64, count: i64) {
-    let access = store.required();
-    let Some(quota_root) = nearest_quota_root(store, path) else { return };
+fn add_usage(store: &mut Store, path: &[u8], bytes: i64, count: i64, meter: &Meter) {
+    let Some(quota_root) = store.quotas.nearest(path, meter) else { return };
     let stats_path = node_path(quota_root, STATS_NODE);
-    let Some(node) = store.node(&stats_path, access).always_ok() else { return };
-    let mut usage = parse(store, node);
+    let Some(mut usage) = read_stats(store, &stats_path, meter) else { return };
+
     // Clients can write any number to the stats znode, so the sums may overflow. They wrap, as in
     // ZooKeeper.
     usage.count = usage.count.wrapping_add(count);
     usage.bytes = usage.bytes.wrapping_add(bytes);
-    write_stats(store, &stats_path, &usage);
+    write_stats(store, &stats_path, &usage, meter);
 }
 
-fn write_stats(store: &mut Store, path: &[u8], usage: &QuotaStats) {
-    let access = store.required();
-    let meta = store.node(path, access).always_ok().expect("the stats znode exists").meta();
-    store.put(path, &meta, Some(&usage.encode()));
+fn write_stats(store: &mut Store, path: &[u8], usage: &QuotaStats, meter: &Meter) {
+    let access = store.required(meter);
+    let text = usage.encode();
+    meter.charge_each(TEXT, text.len());
+
+    let mut meta = store.meta(path, access).always_ok().expect("the stats znode exists");
+    store.replace(path, &mut meta, Some(&text), meter);
 }
 
 #[cfg(test)]

@@ -8,7 +8,9 @@
 //! request order: the type of the missed event, or 0. A `NO_AUTH` response includes the denied path
 //! (see `acl::append_denied_path`).
 
-use quorate_api::{BYTES_PER_VISIT, Progress, QueryBudget, QueryCursor};
+use std::ops::{Bound, ControlFlow};
+
+use quorate_api::{Meter, Progress, QueryCursor, Rate};
 use quorate_tables::access::{Fallible, ReadError};
 
 use super::acl::{self, AuthIds, perm};
@@ -16,10 +18,11 @@ use super::failure::{Failure, split_failure};
 use super::jute::{Reader, Write, strings};
 use super::keeper::ListRequest;
 use super::multi::{write_end, write_error, write_header};
-use super::node::{Node, NodeMeta};
+use super::node::Node;
 use super::ops::{MultiOp, MultiOps, WatchedPath, code, op};
-use super::store::table;
-use super::{Tree, config, session};
+use super::permissions::Permissions;
+use super::store::Slice;
+use super::{Tree, config, paths};
 
 /// The types of watch events, with ZooKeeper's numbers.
 pub mod event {
@@ -48,21 +51,15 @@ pub mod internal_op {
     pub const PRECHECK: i32 = 1006;
 }
 
-/// The fixed cost of a query, expressed as a number of visited records.
-const QUERY_BASE_VISITS: usize = 2;
-
 /// The maximum size of a query's response. Clients and the output buffer of a connection have lower
 /// limits of their own.
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 
-/// A `multiRead` fails if a part would begin after this many bytes of results. A small request can
-/// repeat a large znode.
-const MULTI_READ_BYTES_MAX: usize = 8 << 20;
+/// Copying bytes into a response that grows. Such a copy also touches new memory.
+pub(super) const OUTPUT: Rate = Rate::STORE;
 
-/// A `multiRead` fails once it has scanned more znodes than this. In a large tree, the limit rises
-/// to three times the number of znodes, because one listing with names, `Stat`s and data scans its
-/// znodes three times.
-const SCANNED_NODES_MAX: u64 = 500_000;
+/// The size of a response's zxid and error code.
+pub(super) const HEADER_BYTES: usize = 12;
 
 /// A query before it is encoded.
 pub struct Query<'a> {
@@ -82,47 +79,68 @@ impl Query<'_> {
     }
 }
 
+/// Who sent a query, and how it may read in this turn.
+pub(super) struct ReadContext<'a> {
+    pub session: u64,
+    pub permissions: Permissions<'a>,
+    pub slice: Slice<'a>,
+    pub access: Fallible<'a>,
+}
+
+impl<'a> ReadContext<'a> {
+    /// Splits a query into its context, and its opcode with the record.
+    #[inline]
+    fn parse(
+        query: &'a [u8],
+        slice: Slice<'a>,
+        access: Fallible<'a>,
+    ) -> Option<(ReadContext<'a>, Reader<'a>)> {
+        let (session, rest) = query.split_first_chunk()?;
+        let (ids, rest) = AuthIds::take(rest)?;
+        let session = u64::from_be_bytes(*session);
+        let permissions = Permissions::new(ids, slice.meter);
+        Some((ReadContext { session, permissions, slice, access }, Reader::new(rest)))
+    }
+
+    #[inline]
+    pub fn meter(&self) -> &'a Meter {
+        self.slice.meter
+    }
+}
+
 impl Tree {
+    /// Runs one turn of a query. Each turn makes progress, however short its slice is.
     pub(super) fn execute_query(
         &self,
         query: &[u8],
-        budget: &mut QueryBudget,
+        resume: &mut Option<QueryCursor>,
+        slice: Slice<'_>,
+        access: Fallible<'_>,
         out: &mut Vec<u8>,
-        access: Fallible,
     ) -> Result<Progress, ReadError> {
-        let start_len = out.len();
-        let mut cursor = budget.resume.take().unwrap_or_else(|| {
-            out.put_i64(self.zxid as i64);
-            out.put_i32(code::OK);
-            QueryCursor { response_offset: start_len, ..QueryCursor::default() }
+        let mut cursor = resume.take().unwrap_or_else(|| {
+            let response_offset = out.len();
+            self.write_response_header(code::OK, out);
+            QueryCursor { response_offset, ..QueryCursor::default() }
         });
         let start = cursor.response_offset;
-        let reserved_visits =
-            budget.visits - self.store.tables[table::NODES].visit_limit(budget.visits);
-        budget.visits -= reserved_visits;
-        let work_start = self.store.work.read();
-        let result = self.try_execute_query(query, &mut cursor, &mut budget.visits, out, access);
 
-        if result != Ok(false) {
-            budget.visits += reserved_visits;
-        }
-
-        budget.spend(
-            QUERY_BASE_VISITS + self.store.work.visits_since(work_start),
-            out.len().saturating_sub(start_len),
-        );
-
+        let result = match ReadContext::parse(query, slice, access) {
+            Some((read, mut reader)) => self.dispatch_query(&read, &mut reader, &mut cursor, out),
+            None => Err(code::MARSHALLING_ERROR.into()),
+        };
         let error_code = match split_failure(result)? {
             _ if out.len() - start > RESPONSE_BYTES_MAX => code::SYSTEM_ERROR,
             Ok(true) => return Ok(Progress::Done),
             Ok(false) => {
-                budget.resume = Some(cursor);
+                *resume = Some(cursor);
                 return Ok(Progress::Pending);
             }
             Err(code) => code,
         };
-        out.truncate(start + 8);
-        out.put_i32(error_code);
+
+        out.truncate(start);
+        self.write_response_header(error_code, out);
         if error_code == code::NO_AUTH {
             // Every request record that can be denied starts with its path.
             let path = Tree::query_record(query)
@@ -132,55 +150,44 @@ impl Tree {
         Ok(Progress::Done)
     }
 
-    /// Runs a query, or resumes it from `cursor`. Returns false if the query needs another turn.
-    fn try_execute_query(
-        &self,
-        query: &[u8],
-        cursor: &mut QueryCursor,
-        visits: &mut usize,
-        out: &mut Vec<u8>,
-        access: Fallible,
-    ) -> Result<bool, Failure> {
-        let (session, rest) = query.split_first_chunk::<8>().ok_or(code::MARSHALLING_ERROR)?;
-        let (ids, rest) = AuthIds::take(rest).ok_or(code::MARSHALLING_ERROR)?;
-        let session = u64::from_be_bytes(*session);
-        let mut reader = Reader::new(rest);
-        let opcode = reader.i32()?;
+    #[inline]
+    pub(super) fn write_response_header(&self, err: i32, out: &mut Vec<u8>) {
+        out.put_i64(self.zxid as i64);
+        out.put_i32(err);
+    }
 
+    /// Runs a query, or resumes it from `cursor`. Returns false if the query needs another turn.
+    fn dispatch_query(
+        &self,
+        read: &ReadContext<'_>,
+        reader: &mut Reader<'_>,
+        cursor: &mut QueryCursor,
+        out: &mut Vec<u8>,
+    ) -> Result<bool, Failure> {
+        let opcode = reader.i32()?;
         match opcode {
             op::GET_CHILDREN | op::GET_CHILDREN2 => {
-                let path = read_watched_path(&mut reader)?;
-                let node = self.get_children(path, ids, cursor, visits, out, access)?;
+                let node = self.get_children(read, read_watched_path(reader)?, cursor, out)?;
                 if let Some(node) = node.filter(|_| opcode == op::GET_CHILDREN2) {
                     node.stat().write(out);
                 }
                 Ok(node.is_some())
             }
             op::FILTERED_LIST | op::LIST_WITH_DATA | op::LIST_RECURSIVE => {
-                let request = ListRequest::read(opcode, &mut reader)?;
-                self.list(&request, ids, cursor, visits, out, access)
+                self.list(read, &ListRequest::read(opcode, reader)?, cursor, out)
             }
             op::MULTI_READ | internal_op::KEEPER_MULTI_READ => {
-                self.multi_read(opcode, reader.rest(), ids, cursor, visits, out, access)
+                self.multi_read(read, opcode, reader.rest(), cursor, out)
             }
             op::GET_EPHEMERALS => {
-                let prefix = reader.bytes()?.unwrap_or_default();
-                Ok(self.get_ephemerals(session, prefix, cursor, visits, out))
-            }
-            op::GET_ALL_CHILDREN_NUMBER => {
-                let path = reader.bytes()?.ok_or(code::MARSHALLING_ERROR)?;
-                self.get_descendant_count(path, ids, cursor, visits, out, access)
+                Ok(self.get_ephemerals(read, reader.bytes()?.unwrap_or_default(), cursor, out))
             }
             op::SET_WATCHES | op::SET_WATCHES2 => {
-                let start_len = out.len();
-                self.write_missed_events(opcode, &mut reader, ids, out, access)?;
-                *visits = visits.saturating_sub(out.len() - start_len);
-                Ok(true)
+                self.write_missed_events(read, opcode, reader, cursor, out)
             }
-            internal_op::PRECHECK => {
-                self.precheck(session, ids, reader.rest(), cursor, visits, out, access)
-            }
-            _ => self.execute_short_query(opcode, &mut reader, ids, out, access).map(|()| true),
+            internal_op::PRECHECK => self.precheck_write(read, reader.rest(), cursor, out),
+            internal_op::DUMP => Ok(self.dump(cursor, read.slice, out)),
+            _ => self.execute_short_query(read, opcode, reader, out).map(|()| true),
         }
     }
 
@@ -188,11 +195,10 @@ impl Tree {
     #[inline]
     fn execute_short_query(
         &self,
+        read: &ReadContext<'_>,
         opcode: i32,
         reader: &mut Reader<'_>,
-        ids: AuthIds<'_>,
         out: &mut Vec<u8>,
-        access: Fallible,
     ) -> Result<(), Failure> {
         match opcode {
             op::EXISTS => {
@@ -200,22 +206,22 @@ impl Tree {
                 if path.contains(&0) {
                     return Err(code::BAD_ARGUMENTS.into());
                 }
-                self.authorized_node(path, perm::READ, ids, access)?.stat().write(out);
+                self.authorized_node(read, path, perm::READ)?.stat().write(out);
             }
-            op::GET_DATA => self.get_data(read_watched_path(reader)?, ids, out, access)?,
-            op::GET_ACL => {
-                self.get_acl(reader.bytes()?.ok_or(code::MARSHALLING_ERROR)?, ids, out, access)?
+            op::GET_DATA => self.get_data(read, read_watched_path(reader)?, out)?,
+            op::GET_ACL => self.get_acl(read, read_path(reader)?, out)?,
+            op::GET_ALL_CHILDREN_NUMBER => {
+                out.put_i32(self.descendant_count(read, read_path(reader)?)? as i32)
             }
             op::SYNC => out.put_nullable(reader.bytes()?),
             internal_op::STATS => {
                 out.extend_from_slice(self.stats().map(u64::to_be_bytes).as_flattened())
             }
-            internal_op::SECRET => out.extend_from_slice(self.secret()),
-            internal_op::DUMP => self.dump(out),
+            internal_op::SECRET => out.extend_from_slice(self.secret(read.meter())),
             internal_op::CONFIG => {
-                let node = self.store.node(config::PATH, access)?.ok_or(code::NO_NODE)?;
-                out.put_bool(self.check_acl(node.acl(), perm::WRITE, ids).is_ok());
-                out.put_nullable(node.data());
+                let node = self.store.node(config::PATH, read.access)?.ok_or(code::NO_NODE)?;
+                out.put_bool(read.permissions.check(&self.store, node.acl(), perm::WRITE).is_ok());
+                out.put_nullable(self.store.load_data(config::PATH, node, read.access)?);
                 node.stat().write(out);
             }
             _ => return Err(code::UNIMPLEMENTED.into()),
@@ -223,48 +229,37 @@ impl Tree {
         Ok(())
     }
 
-    /// Appends the number of a znode's descendants. Returns false if the query needs another turn.
-    fn get_descendant_count(
-        &self,
-        path: &[u8],
-        ids: AuthIds<'_>,
-        cursor: &mut QueryCursor,
-        visits: &mut usize,
-        out: &mut Vec<u8>,
-        access: Fallible,
-    ) -> Result<bool, Failure> {
-        self.authorized_node(path, perm::READ, ids, access)?;
-        if !self.store.count_descendants(path, cursor, visits, access)? {
-            return Ok(false);
-        }
+    fn descendant_count(&self, read: &ReadContext<'_>, path: &[u8]) -> Result<u64, Failure> {
+        self.authorized_node(read, path, perm::READ)?;
 
         // For the empty path, the count covers every path that starts with "/", including the root.
         let root_count = u64::from(path.is_empty());
-        out.put_i32((cursor.count + root_count) as i32);
-        Ok(true)
+        Ok(self.store.count_descendants(path, read.access)? + root_count)
     }
 
+    #[inline]
     pub(super) fn authorized_node(
         &self,
+        read: &ReadContext<'_>,
         path: &[u8],
         perms: i32,
-        ids: AuthIds<'_>,
-        access: Fallible,
     ) -> Result<Node<'_>, Failure> {
-        let node = self.store.node(path, access)?.ok_or(code::NO_NODE)?;
-        self.check_acl(node.acl(), perms, ids)?;
+        let node = self.store.node(path, read.access)?.ok_or(code::NO_NODE)?;
+        read.permissions.check(&self.store, node.acl(), perms)?;
         Ok(node)
     }
 
     fn get_data(
         &self,
+        read: &ReadContext<'_>,
         path: &[u8],
-        ids: AuthIds<'_>,
         out: &mut Vec<u8>,
-        access: Fallible,
     ) -> Result<(), Failure> {
-        let node = self.authorized_node(path, perm::READ, ids, access)?;
-        out.put_nullable(node.data());
+        let node = self.authorized_node(read, path, perm::READ)?;
+        let data = self.store.load_data(path, node, read.access)?;
+        read.meter().charge_each(OUTPUT, data.map_or(0, <[u8]>::len));
+
+        out.put_nullable(data);
         node.stat().write(out);
         Ok(())
     }
@@ -273,83 +268,80 @@ impl Tree {
     /// another turn.
     fn get_children(
         &self,
+        read: &ReadContext<'_>,
         path: &[u8],
-        ids: AuthIds<'_>,
         cursor: &mut QueryCursor,
-        visits: &mut usize,
         out: &mut Vec<u8>,
-        access: Fallible,
     ) -> Result<Option<Node<'_>>, Failure> {
-        let node = self.authorized_node(path, perm::READ, ids, access)?;
+        let node = self.authorized_node(read, path, perm::READ)?;
         if cursor.key.is_empty() {
             out.put_i32(node.children() as i32);
         }
-        let is_done = node.children() == 0
-            || self.store.children(path, cursor, visits, access, |name| out.put_bytes(name))?
-            || out.len() - cursor.response_offset > RESPONSE_BYTES_MAX;
+        if node.children() == 0 {
+            return Ok(Some(node));
+        }
+
+        let prefix = paths::children_prefix(path);
+        let mut key_buf = Vec::new();
+        let is_done = self.store.scan_prefix(
+            &prefix,
+            &mut cursor.key,
+            read.slice,
+            read.access,
+            |key, _| {
+                read.meter().charge_each(OUTPUT, key.len());
+                key.copy_to(&mut key_buf);
+                out.put_bytes(&key_buf[prefix.len()..]);
+                ControlFlow::Continue(())
+            },
+        )?;
         Ok(is_done.then_some(node))
     }
 
     fn get_acl(
         &self,
+        read: &ReadContext<'_>,
         path: &[u8],
-        ids: AuthIds<'_>,
         out: &mut Vec<u8>,
-        access: Fallible,
     ) -> Result<(), Failure> {
-        let node = self.authorized_node(path, perm::READ | perm::ADMIN, ids, access)?;
-        let acl = self.store.acl(node.acl());
-        match acl::allows(acl, perm::ADMIN, ids) {
-            true => out.extend_from_slice(acl),
-            false => acl::write_masked(acl, out),
+        let node = self.authorized_node(read, path, perm::READ | perm::ADMIN)?;
+        let acl = self.store.acl(node.acl(), read.meter());
+        match read.permissions.check(&self.store, node.acl(), perm::ADMIN) {
+            Ok(()) => out.extend_from_slice(acl),
+            Err(_) => {
+                read.meter().charge_each(Rate::PARSE, acl.len());
+                acl::write_masked(acl, out);
+            }
         }
         node.stat().write(out);
         Ok(())
     }
 
     /// Appends the results of a `multiRead`. Returns false if the query needs another turn.
-    #[expect(clippy::too_many_arguments, reason = "the parts of a turn are borrowed separately")]
     fn multi_read(
         &self,
+        read: &ReadContext<'_>,
         opcode: i32,
         record: &[u8],
-        ids: AuthIds<'_>,
         cursor: &mut QueryCursor,
-        visits: &mut usize,
         out: &mut Vec<u8>,
-        access: Fallible,
     ) -> Result<bool, Failure> {
         let is_first_turn = cursor.next_part == 0 && cursor.key.is_empty();
         if is_first_turn && !MultiOps::check(record)? && MultiOps::new(record).next().is_some() {
             return Err(code::MARSHALLING_ERROR.into());
         }
+
         let mut parts = MultiOps::new(&record[cursor.next_part..]);
-        loop {
-            let start_len = out.len();
-            let work_start = self.store.work.read();
-            if *visits == 0 || start_len - cursor.response_offset > RESPONSE_BYTES_MAX {
-                return Ok(start_len - cursor.response_offset > RESPONSE_BYTES_MAX);
-            }
-            let Some(part) = parts.next() else { break };
+        while let Some(part) = parts.next() {
             let part = part?;
             if cursor.key.is_empty() {
-                self.begin_part(part.opcode(), cursor, out)?;
+                cursor.part_result_offset = out.len() - cursor.response_offset;
+                write_header(part.opcode(), code::OK, out);
             }
 
             let path = part.path().ok_or(code::MARSHALLING_ERROR)?;
-            let is_done = match part {
-                MultiOp::GetData(_) => self.get_data(path, ids, out, access).map(|()| true),
-                MultiOp::Exists(_) => self
-                    .authorized_node(path, perm::READ, ids, access)
-                    .map(|node| node.stat().write(out))
-                    .map(|()| true),
-                MultiOp::GetChildren(_) => self
-                    .get_children(path, ids, cursor, visits, out, access)
-                    .map(|node| node.is_some()),
-                MultiOp::List(listing) => self.list(&listing, ids, cursor, visits, out, access),
-                MultiOp::Change(_) => return Err(code::MARSHALLING_ERROR.into()),
-            };
-            match split_failure(is_done)? {
+            read.meter().charge(Rate::RECORD.cost(1) + Rate::TRANSFER.cost(path.len()));
+            match split_failure(self.read_part(read, &part, path, cursor, out))? {
                 Ok(true) => {}
                 Ok(false) => return Ok(false),
                 Err(err) => write_part_error(opcode, part.opcode(), err, cursor, out),
@@ -358,13 +350,11 @@ impl Tree {
             cursor.next_part = record.len() - parts.rest().len();
             cursor.finished_scans = 0;
             cursor.key.clear();
-            let copy_cost = out.len().saturating_sub(start_len) / BYTES_PER_VISIT;
-            *visits =
-                visits.saturating_sub(1 + copy_cost + self.store.work.visits_since(work_start));
-            if self.store.tables[table::NODES].should_pause() {
-                *visits = 0;
+            if self.store.should_yield(read.slice) {
+                return Ok(false);
             }
         }
+
         write_end(out);
         if let Some(part_offset) = cursor.denied_part_offset {
             let path =
@@ -374,132 +364,119 @@ impl Tree {
         Ok(true)
     }
 
-    /// Writes the header of a part of a `multiRead`, unless the earlier parts were too expensive.
-    fn begin_part(
+    /// Appends the body of one result of a `multiRead`. Returns false if it needs another turn.
+    fn read_part(
         &self,
-        opcode: i32,
+        read: &ReadContext<'_>,
+        part: &MultiOp<'_>,
+        path: &[u8],
         cursor: &mut QueryCursor,
         out: &mut Vec<u8>,
-    ) -> Result<(), i32> {
-        let response_len = out.len() - cursor.response_offset;
-        let scanned_max = SCANNED_NODES_MAX.max(3 * self.store.tables[table::NODES].len());
-        if cursor.scanned_records > scanned_max || response_len > MULTI_READ_BYTES_MAX {
-            return Err(code::SYSTEM_ERROR);
+    ) -> Result<bool, Failure> {
+        match part {
+            MultiOp::GetData(_) => self.get_data(read, path, out)?,
+            MultiOp::Exists(_) => self.authorized_node(read, path, perm::READ)?.stat().write(out),
+            MultiOp::GetChildren(_) => {
+                return Ok(self.get_children(read, path, cursor, out)?.is_some());
+            }
+            MultiOp::List(listing) => return self.list(read, listing, cursor, out),
+            MultiOp::Change(_) => return Err(code::MARSHALLING_ERROR.into()),
         }
-
-        cursor.part_result_offset = response_len;
-        write_header(opcode, code::OK, out);
-        Ok(())
+        Ok(true)
     }
 
     /// Appends the session's ephemeral paths that start with `prefix`. Returns false if the query
     /// needs another turn.
     fn get_ephemerals(
         &self,
-        session: u64,
+        read: &ReadContext<'_>,
         prefix: &[u8],
         cursor: &mut QueryCursor,
-        visits: &mut usize,
         out: &mut Vec<u8>,
     ) -> bool {
-        let matches_all = matches!(prefix.trim_ascii(), b"" | b"/");
-        if cursor.key.is_empty() {
-            out.put_i32(0);
-        }
+        let prefix = if matches!(prefix.trim_ascii(), b"" | b"/") { b"" } else { prefix };
         let last_path = std::mem::take(&mut cursor.key);
-        for path in self.store.ephemerals_of(session, &last_path) {
-            if matches_all || path.starts_with(prefix) {
-                out.put_bytes(path);
-                cursor.count += 1;
-            }
-            *visits = visits.saturating_sub(1 + path.len() / BYTES_PER_VISIT);
-            if *visits == 0 {
+        let from = if last_path.is_empty() {
+            out.put_i32(0);
+            Bound::Included(prefix)
+        } else {
+            Bound::Excluded(&last_path[..])
+        };
+
+        let paths = self.store.ephemerals_of(read.session, from);
+        for path in paths.take_while(|path| path.starts_with(prefix)) {
+            read.meter().charge(Rate::ITEM.cost(2) + OUTPUT.cost(path.len()));
+            out.put_bytes(path);
+            cursor.count += 1;
+
+            if self.store.should_yield(read.slice) {
                 cursor.key = path.to_vec();
                 return false;
             }
         }
-        let count_offset = cursor.response_offset + 12;
+
+        let count_offset = cursor.response_offset + HEADER_BYTES;
         out[count_offset..count_offset + 4].copy_from_slice(&(cursor.count as i32).to_be_bytes());
         true
     }
 
     /// Appends one byte for each watch of a reconnected client: the event that the watch has missed
-    /// since the client's last zxid. Events other than deletions are suppressed for znodes that the
-    /// client may not read.
+    /// since the client's last zxid. Returns false if the query needs another turn.
     fn write_missed_events(
         &self,
+        read: &ReadContext<'_>,
         opcode: i32,
         reader: &mut Reader<'_>,
-        ids: AuthIds<'_>,
+        cursor: &QueryCursor,
         out: &mut Vec<u8>,
-        access: Fallible,
-    ) -> Result<(), Failure> {
+    ) -> Result<bool, Failure> {
         let since_zxid = reader.i64()?;
-        let data_watches = reader.string_vector()?;
-        let exist_watches = reader.string_vector()?;
-        let child_watches = reader.string_vector()?;
-        let persistent_watches = match opcode {
-            op::SET_WATCHES2 => [reader.string_vector()?, reader.string_vector()?],
-            _ => [&[][..], &[][..]],
+        let mut read_vector = |event_type| -> Result<_, Failure> {
+            Ok(strings(reader.string_vector()?).map(move |path| (event_type, path)))
         };
+        let vectors = [
+            read_vector(event::DATA_CHANGED)?,
+            read_vector(event::CREATED)?,
+            read_vector(event::CHILDREN_CHANGED)?,
+        ];
 
-        let paths = [data_watches, exist_watches, child_watches].into_iter().flat_map(strings);
-        let metas = match self.store.tables[table::NODES].evicted_count() {
-            0 => None,
-            _ => Some(self.store.node_metas(paths, access)?),
-        };
-        let find_meta = |path| match &metas {
-            Some(metas) => Ok(metas.get(path).copied()),
-            None => self.store.node(path, access).map(|node| node.map(Node::meta)),
-        };
-        let visible_event =
-            |node: &NodeMeta, event: u8| match self.check_acl(node.acl, perm::READ, ids) {
-                Ok(()) => event,
-                Err(_) => event::NONE,
-            };
-
-        for path in strings(data_watches) {
-            out.push(match find_meta(path)? {
-                None => event::DELETED,
-                Some(node) if node.mzxid as i64 > since_zxid => {
-                    visible_event(&node, event::DATA_CHANGED)
-                }
-                Some(_) => event::NONE,
-            });
-        }
-        for path in strings(exist_watches) {
-            out.push(
-                find_meta(path)?.map_or(event::NONE, |node| visible_event(&node, event::CREATED)),
-            );
-        }
-        for path in strings(child_watches) {
-            out.push(match find_meta(path)? {
-                None => event::DELETED,
-                Some(node) if node.pzxid as i64 > since_zxid => {
-                    visible_event(&node, event::CHILDREN_CHANGED)
-                }
-                Some(_) => event::NONE,
-            });
-        }
-        out.extend(persistent_watches.into_iter().flat_map(strings).map(|_| event::NONE));
-        Ok(())
-    }
-
-    fn dump(&self, out: &mut Vec<u8>) {
-        use std::io::Write;
-        let _ = writeln!(out, "SessionTracker dump:\nGlobal Sessions({}):", self.sessions.len());
-        for id in session::ids(&self.store.tables[table::SESSIONS]) {
-            let timeout_ms = self.sessions.get(id).map_or(0, |session| session.timeout_ms);
-            let _ = writeln!(out, "0x{id:x}\t{timeout_ms}ms");
-        }
-        let owner_count = self.store.ephemeral_owners().count();
-        let _ = writeln!(out, "ephemeral nodes dump:\nSessions with Ephemerals ({owner_count}):");
-        for (session, ephemerals) in self.store.ephemeral_owners() {
-            let _ = writeln!(out, "0x{session:x}:");
-            for path in ephemerals {
-                let _ = writeln!(out, "\t{}", String::from_utf8_lossy(path));
+        let finished_count = out.len() - cursor.response_offset - HEADER_BYTES;
+        let mut watches = vectors.into_iter().flatten().skip(finished_count).peekable();
+        while let Some((event_type, path)) = watches.next() {
+            out.push(self.missed_event(read, event_type, path, since_zxid)?);
+            if watches.peek().is_some() && self.store.should_yield(read.slice) {
+                return Ok(false);
             }
         }
+
+        if opcode == op::SET_WATCHES2 {
+            let persistent_watches = [reader.string_vector()?, reader.string_vector()?];
+            out.extend(persistent_watches.into_iter().flat_map(strings).map(|_| event::NONE));
+        }
+        Ok(true)
+    }
+
+    /// The event that a watch for `event_type` has missed. Events other than deletions are
+    /// suppressed for znodes that the client may not read.
+    fn missed_event(
+        &self,
+        read: &ReadContext<'_>,
+        event_type: u8,
+        path: &[u8],
+        since_zxid: i64,
+    ) -> Result<u8, ReadError> {
+        let Some(node) = self.store.node(path, read.access)?.map(Node::meta) else {
+            return Ok(if event_type == event::CREATED { event::NONE } else { event::DELETED });
+        };
+
+        let has_changed = match event_type {
+            event::DATA_CHANGED => node.mzxid as i64 > since_zxid,
+            event::CHILDREN_CHANGED => node.pzxid as i64 > since_zxid,
+            _ => true,
+        };
+        let is_visible =
+            has_changed && read.permissions.check(&self.store, node.acl, perm::READ).is_ok();
+        Ok(if is_visible { event_type } else { event::NONE })
     }
 }
 
@@ -525,4 +502,8 @@ fn write_part_error(
 /// error.
 fn read_watched_path<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], i32> {
     WatchedPath::read(reader)?.path.ok_or(code::MARSHALLING_ERROR)
+}
+
+fn read_path<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], i32> {
+    reader.bytes()?.ok_or(code::MARSHALLING_ERROR)
 }

@@ -3,7 +3,9 @@
 
 use std::ops::Bound;
 
+use quorate_api::Meter;
 use quorate_base::{Nanos, NodeId, Origin};
+use quorate_tables::access::AlwaysOk;
 use quorate_tables::timers::ById;
 use quorate_tables::{Table, Timers};
 
@@ -41,9 +43,10 @@ const TTL_MARKER: u8 = 0xff;
 
 impl Sessions {
     /// Loads the sessions from their table. Returns `None` if a record is malformed.
-    pub fn from_table(table: &Table) -> Option<Sessions> {
+    pub fn from_table(table: &mut Table, meter: &Meter) -> Option<Sessions> {
+        let access = table.required(meter);
         let mut sessions = Sessions::default();
-        for (key, value) in table.ascend(Bound::Unbounded) {
+        for (key, value) in table.ascend(Bound::Unbounded, access).always_ok() {
             let session = Session::decode(value)?;
             let id = u64::from_be_bytes(key.to_vec().try_into().ok()?);
             sessions.by_id.insert(id, session);
@@ -64,6 +67,11 @@ impl Sessions {
         self.by_id.get(&id).copied()
     }
 
+    /// The sessions in the order of their ids, starting at `from`.
+    pub fn starting_at(&self, from: u64) -> impl Iterator<Item = (u64, Session)> {
+        self.by_id.range(from..).map(|(id, session)| (*id, *session))
+    }
+
     /// Allocates a session id. Its low seven bytes are a counter whose first value comes from the
     /// wall clock, so that a recreated cluster does not reuse the ids of its old clients.
     pub fn next_id(&mut self, owner: Origin, wall_ms: u64) -> u64 {
@@ -82,20 +90,22 @@ impl Sessions {
     }
 
     /// Adds or updates a session, and restarts its timer.
-    pub fn put(&mut self, table: &mut Table, id: u64, session: Session) {
+    pub fn put(&mut self, table: &mut Table, id: u64, session: Session, meter: &Meter) {
         let mut record = [1; RECORD_BYTES + 1];
         record[..4].copy_from_slice(&session.timeout_ms.to_le_bytes());
         record[4..12].copy_from_slice(&session.owner.0.to_le_bytes());
         record[12..RECORD_BYTES].copy_from_slice(&session.handshake_at.0.to_le_bytes());
-        table.put(&id.to_be_bytes(), &record[..RECORD_BYTES + usize::from(session.has_secret)]);
+        let record_len = RECORD_BYTES + usize::from(session.has_secret);
+        table.put(&id.to_be_bytes(), &record[..record_len], meter);
+
         self.by_id.insert(id, session);
         self.timers.set(id, session.timeout(), session.handshake_at);
     }
 
     /// Removes a session. Returns false if it did not exist.
-    pub fn close(&mut self, table: &mut Table, id: u64) -> bool {
+    pub fn close(&mut self, table: &mut Table, id: u64, meter: &Meter) -> bool {
         self.timers.remove(id);
-        table.remove(&id.to_be_bytes());
+        table.remove(&id.to_be_bytes(), meter);
         self.by_id.remove(&id).is_some()
     }
 }
@@ -133,12 +143,4 @@ impl Session {
     fn timeout(&self) -> Nanos {
         Nanos::from_millis(self.timeout_ms.into())
     }
-}
-
-/// The ids in the session table, in ascending order.
-pub fn ids(table: &Table) -> impl Iterator<Item = u64> {
-    table.ascend(Bound::Unbounded).map(|(key, _)| {
-        let key: [u8; 8] = key.to_vec().try_into().expect("ids have eight bytes");
-        u64::from_be_bytes(key)
-    })
 }

@@ -1,18 +1,21 @@
 //! Tests of the tree's semantics, using encoded client requests.
 
+mod agreement;
 mod eviction;
+mod large_values;
 mod random;
 mod work;
 mod world;
 
-use quorate_api::LeaderTasks;
 use quorate_api::testing::due_commands;
+use quorate_api::{LeaderTasks, Meter, Query, Realm};
 use quorate_base::Nanos;
 use world::*;
 
 use super::acl::{self, Scheme, perm};
 use super::jute::{Reader, Stat, Write};
 use super::ops::{code, kind, op};
+use super::read::internal_op;
 use super::store::table;
 use super::{EXPIRING_NODES_MAX, Settings};
 
@@ -274,7 +277,7 @@ fn containers_and_ttl_nodes_are_reaped_when_they_are_due() {
     ttl_request.put_i64(1000);
     assert_eq!(world.apply_request(op::CREATE_TTL, &ttl_request).0, 0);
     assert_eq!(world.stat("/t").unwrap().ephemeral_owner, 0);
-    world.tree.on_become_leader(Nanos(5));
+    world.tree.on_become_leader(Nanos(5), &Meter::unlimited());
     world.tree.keep_alive(world.session, Nanos::from_millis(60_001));
     assert_eq!(
         due_commands(&mut world.tree, 60_001),
@@ -360,7 +363,7 @@ fn quota_usage_wraps_at_the_largest_number() {
 fn silent_sessions_expire_but_never_early() {
     let mut world = World::new();
     let ms = Nanos::from_millis;
-    world.tree.on_become_leader(ms(7));
+    world.tree.on_become_leader(ms(7), &Meter::unlimited());
     let second_session = world.open_session();
     assert_eq!(due_commands(&mut world.tree, 100), []);
     assert!(world.tree.keep_alive(second_session, ms(4000)));
@@ -373,7 +376,7 @@ fn silent_sessions_expire_but_never_early() {
     assert!(!world.tree.keep_alive(world.session, ms(10_028)), "the expiry is already proposed");
     assert_eq!(due_commands(&mut world.tree, 13_999), []);
     assert_eq!(due_commands(&mut world.tree, 14_000).len(), 1);
-    world.tree.on_become_leader(ms(20_000));
+    world.tree.on_become_leader(ms(20_000), &Meter::unlimited());
     assert!(world.tree.keep_alive(world.session, ms(20_001)), "a new leader restarts all timers");
 }
 
@@ -383,7 +386,7 @@ fn silent_sessions_expire_but_never_early() {
 fn sessions_expire_in_groups_with_a_bounded_number_of_nodes() {
     let mut world = World::new();
     let ids: Vec<u64> = (0..3000).map(|_| world.open_session()).collect();
-    world.tree.on_become_leader(Nanos(0));
+    world.tree.on_become_leader(Nanos(0), &Meter::unlimited());
     assert_eq!(
         due_commands(&mut world.tree, 60_000).len(),
         1024,
@@ -393,7 +396,7 @@ fn sessions_expire_in_groups_with_a_bounded_number_of_nodes() {
         world.session = ids[n % ids.len()];
         world.create(&format!("/e{n}"), 1).unwrap();
     }
-    world.tree.on_become_leader(Nanos(0));
+    world.tree.on_become_leader(Nanos(0), &Meter::unlimited());
     // The mean number of ephemeral znodes rounds down to 19, because the world's first session has
     // none. Each expiry counts as one more.
     assert_eq!(due_commands(&mut world.tree, 60_000).len(), EXPIRING_NODES_MAX / 20);
@@ -420,7 +423,30 @@ fn set_watches_reports_missed_events() {
         record.put_i32(paths.len() as i32);
         paths.iter().for_each(|path| record.put_bytes(path.as_bytes()));
     }
-    assert_eq!(world.query(op::SET_WATCHES, &record), (0, vec![0, 3, 2, 0, 1, 0, 4, 2]));
+    for slice in [0, usize::MAX] {
+        world.slice = slice;
+        assert_eq!(world.query(op::SET_WATCHES, &record), (0, vec![0, 3, 2, 0, 1, 0, 4, 2]));
+    }
+}
+
+#[test]
+fn a_dump_does_not_depend_on_the_length_of_a_turn() {
+    let mut world = World::new();
+    let first = world.session;
+    world.create_all(&["/a", "/b"], 1);
+    world.session = world.open_session();
+    world.create("/c", 1).unwrap();
+    let second = world.session;
+
+    let expected = format!(
+        "SessionTracker dump:\nGlobal Sessions(2):\n0x{first:x}\t10000ms\n0x{second:x}\t10000ms\n\
+         ephemeral nodes dump:\nSessions with Ephemerals (2):\n\
+         0x{first:x}:\n\t/a\n\t/b\n0x{second:x}:\n\t/c\n"
+    );
+    for slice in [0, usize::MAX] {
+        world.slice = slice;
+        assert_eq!(world.query(internal_op::DUMP, &[]), (0, expected.clone().into_bytes()));
+    }
 }
 
 #[test]
@@ -433,7 +459,11 @@ fn a_malformed_command_changes_nothing() {
             assert!(err == code::MARSHALLING_ERROR, "{code} {payload:?} {err}");
         }
     }
-    (0..40).for_each(|length| world.tree.read(&vec![0; length], &mut Vec::new()).unwrap());
+    for length in 0..40 {
+        let meter = Meter::unlimited();
+        let query = vec![0; length];
+        assert!(world.tree.query(&Query::new(&query, &meter), &mut None, &mut Vec::new()).is_ok());
+    }
     world.tree.zxid = 1;
     assert_eq!(digest(&mut world.tree), old_digest);
 }

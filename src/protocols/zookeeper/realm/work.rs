@@ -1,47 +1,54 @@
-//! Limits the work of a multi. A multi blocks all other writes, and a client can repeat a failing
-//! multi indefinitely.
+//! Decides when a multi or the removal of a subtree has done too much. Such a command blocks all
+//! other writes, and a client can repeat a failing one indefinitely.
 //!
-//! The unit of work is one byte copied. Work counts only if the size of the request does not bound
-//! it. The total decides whether a multi fails, so it must be the same on all members, however they
-//! split the command into turns. Changing these constants requires a new feature level.
+//! The counts decide outcomes, so they are the same on all members, however these split the command
+//! into turns. Changing them requires a new feature level.
+//!
+//! From `METER_LEVEL` on, a `Phase` counts what the size of the request does not bound: scans of
+//! subtrees, and long quotas. Below that level, a multi also pays for the data that it copies.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use quorate_api::level::{LIMITS_LEVEL, METER_LEVEL};
+use quorate_api::{ApplyContext, Phase};
 
-/// Once a multi has done more work than this, it fails instead of beginning another part. Applies
-/// from the feature level `LIMITS_LEVEL` on.
+/// Below `METER_LEVEL`, a multi that has done more work than this fails instead of beginning
+/// another part. The unit is one byte copied.
 pub const MULTI_MAX: u64 = 64 << 20;
-/// The work of deleting one znode of a subtree and restoring it in a rollback, not counting its
-/// data.
+
+/// The work of deleting one znode of a subtree in a multi that may still fail.
 pub const REMOVAL_COST: u64 = 16 << 10;
-/// The work of counting one znode for a quota.
+
+/// Below `METER_LEVEL`, the work of counting one znode for a quota.
 pub const COUNT_COST: u64 = 256;
+
+/// A byte that a command keeps in memory until its end counts as this many bytes of its phase.
+pub const RETAINED_BYTE_COST: u64 = 4;
 
 /// The work of parsing an ACL or the data of a quota znode. The first 512 bytes are not counted.
 pub fn parse_cost(text: &[u8]) -> u64 {
     16 * text.len().saturating_sub(512) as u64
 }
 
-/// A running total of work. Only the difference between two readings is meaningful. The counter is
-/// atomic only because read views are shared between threads.
-#[derive(Default)]
-pub struct WorkMeter(AtomicU64);
+/// Whether `MULTI_MAX` applies at this feature level.
+pub fn has_copy_limit(level: u16) -> bool {
+    (LIMITS_LEVEL..METER_LEVEL).contains(&level)
+}
 
-impl WorkMeter {
-    pub fn read(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
+/// What the current command has done so far.
+pub struct CommandWork {
+    /// The work for `MULTI_MAX`, without the checks of ACLs.
+    pub copies: u64,
+    pub phase: Phase,
+}
+
+impl CommandWork {
+    #[inline]
+    pub fn new(ctx: &ApplyContext) -> CommandWork {
+        CommandWork { copies: 0, phase: ctx.begin_phase() }
     }
+}
 
-    pub fn add(&self, work: u64) {
-        self.0.store(self.read().wrapping_add(work), Ordering::Relaxed);
-    }
-
-    pub fn since(&self, start: u64) -> u64 {
-        self.read().wrapping_sub(start)
-    }
-
-    /// Returns the work done since `read` returned `start`, converted to record visits. One visit
-    /// equals 1,024 units of work.
-    pub fn visits_since(&self, start: u64) -> usize {
-        (self.read().saturating_sub(start) >> 10) as usize
+impl Default for CommandWork {
+    fn default() -> CommandWork {
+        CommandWork::new(&ApplyContext::default())
     }
 }

@@ -10,7 +10,7 @@ use super::{Case, Harness};
 use crate::zk::records::*;
 
 pub const CASES: &[Case] = &[
-    Case { name: "zk: a multi of creates", min_turns: 5, run: multi_of_creates },
+    Case { name: "zk: a multi of creates", min_turns: 4, run: multi_of_creates },
     Case {
         name: "zk: a multi of checks that fails at its end",
         min_turns: 5,
@@ -18,12 +18,12 @@ pub const CASES: &[Case] = &[
     },
     Case {
         name: "zk: a multi that fails behind its creates",
-        min_turns: 5,
+        min_turns: 4,
         run: rolled_back_multi,
     },
     Case {
         name: "zk: a multi under a parent with much data",
-        min_turns: 5,
+        min_turns: 0,
         run: multi_under_large_parent,
     },
     Case {
@@ -33,13 +33,13 @@ pub const CASES: &[Case] = &[
     },
     Case {
         name: "zk: a multi on nodes with long access lists",
-        min_turns: 5,
+        min_turns: 2,
         run: multi_on_node_with_long_acl,
     },
     Case { name: "zk: children of a large node", min_turns: 2, run: list_many_children },
-    Case { name: "zk: all below a large node is counted", min_turns: 2, run: count_descendants },
+    Case { name: "zk: all below a large node is counted", min_turns: 0, run: count_descendants },
     Case { name: "zk: a quota on a large node", min_turns: 2, run: quota_on_large_subtree },
-    Case { name: "zk: ephemerals of a session", min_turns: 2, run: list_ephemerals },
+    Case { name: "zk: ephemerals of a session", min_turns: 1, run: list_ephemerals },
     Case {
         name: "zk: a session ends with all its ephemerals",
         min_turns: 20,

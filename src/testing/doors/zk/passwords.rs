@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_api::Machine;
+use quorate_api::{Machine, Meter};
 use quorate_tables::snapshot::{EncodeStep, Loader};
 use quorate_zookeeper::door::{Config, LocalSessionMode, ServerStats, wire};
 use quorate_zookeeper::realm::Tree;
@@ -80,7 +80,7 @@ fn each_cluster_has_its_own_passwords() {
 fn imported_and_new_sessions_resume_on_another_node() {
     let mut first_node = new_node(0, LocalSessionMode::Off);
     let mut tree = Tree::new();
-    tree.import_session(77, 10_000);
+    tree.import_session(77, 10_000, &Meter::unlimited());
     *first_node.apply_stage.machine_mut() =
         Machine::with_realm(&quorate_all_protocols::realms(), tree);
     let client = Client::new(&mut first_node);

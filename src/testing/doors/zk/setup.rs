@@ -32,7 +32,7 @@ pub fn world_with_door(door: Zk, edge_id: u8) -> World {
 }
 
 impl World {
-    fn set_level(&mut self, level: u16) {
+    pub(super) fn set_level(&mut self, level: u16) {
         let envelope =
             Envelope { realm: RealmId::CORE, kind: core::RAISE_LEVEL, ..Envelope::default() };
         self.apply_command(envelope, &level.to_le_bytes());

@@ -289,6 +289,7 @@ impl ModelOracle {
     /// `BAD_ARGUMENTS`.
     fn find_over_limit_part(&mut self, ctx: &ApplyContext, command: &Command<'_>) -> Option<usize> {
         use quorate_api::{Effects, Progress, Realm};
+        let meter = &quorate_api::Meter::unlimited();
         let mut effects = Effects::new(true);
         let mut failed_part = Vec::new();
         match command.envelope.rejected_replies {
@@ -297,10 +298,11 @@ impl ModelOracle {
                     &ApplyContext { level: self.level, ..*ctx },
                     command,
                     &mut effects,
+                    meter,
                 ) == Progress::Pending
                 {}
             }
-            _ => self.real_tree.reject(command, &mut effects),
+            _ => self.real_tree.reject(command, &mut effects, meter),
         }
         tree::multi::write_error(tree::ops::code::BAD_ARGUMENTS, &mut failed_part);
         effects.reply.get(12..)?.chunks(failed_part.len()).position(|part| part == failed_part)

@@ -2,6 +2,7 @@
 //! the same few parents, so that their requests conflict.
 
 use quorate_base::Rng;
+use quorate_tables::large_values::INLINE_VALUE_MAX;
 use quorate_zookeeper::realm::jute::Write;
 use quorate_zookeeper::realm::ops::op;
 use quorate_zookeeper::realm::{acl, multi};
@@ -65,6 +66,9 @@ impl ZkGenerator<'_> {
     fn random_data(&mut self) -> Vec<u8> {
         let size_bytes = if self.rng.chance(self.large_data.0 * 0.05) {
             self.large_data.1
+        } else if self.large_data.0 > 0.0 && self.rng.chance(0.2) {
+            // Data of these sizes moves between the znode's record and the table of large values.
+            INLINE_VALUE_MAX - 1 + self.rng.below(5) as usize
         } else {
             self.rng.below(200) as usize
         };

@@ -4,6 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
+use quorate_api::{QueryStep, Realm};
 use quorate_zookeeper::realm::Tree;
 use quorate_zookeeper::realm::acl::{AuthIdSet, Scheme};
 use quorate_zookeeper::realm::jute::{Reader, Stat, Write, strings};
@@ -43,7 +44,9 @@ fn query_tree(tree: &Tree, code: i32, path: &str) -> Vec<u8> {
     let mut query = Vec::new();
     Query { session: 0, ids: ids.bytes(), opcode: code, record: &record }.write(&mut query);
     let mut response = Vec::new();
-    tree.read(&query, &mut response).unwrap();
+    let meter = Meter::unlimited();
+    let step = tree.query(&quorate_api::Query::new(&query, &meter), &mut None, &mut response);
+    assert!(matches!(step, Ok(QueryStep::Done)));
     assert_eq!(response[8..12], [0; 4], "{path}");
     response.split_off(12)
 }
@@ -88,7 +91,7 @@ fn the_tree_is_recovered_from_the_files_of_a_killed_server() {
     let (state, warnings) = import_dir(&fixture_dir()).unwrap();
     assert_eq!(warnings, [""; 0]);
     assert_eq!((state.zxid, state.sessions.len(), state.applied_txns), (0x21, 1, 0x21 - 0xf));
-    let tree = state.into_tree().unwrap();
+    let tree = state.into_tree(&Meter::unlimited()).unwrap();
     let mut lines = Vec::new();
     dump_tree(&tree, "/", &mut lines);
     let expected = std::fs::read_to_string(fixture_dir().join("tree.txt")).unwrap();
@@ -136,7 +139,7 @@ fn an_export_round_trips() {
     let sessions = state.sessions.clone();
     let zxid = state.zxid;
     let mut bytes = Vec::new();
-    state.into_tree().unwrap().export(&mut bytes).unwrap();
+    state.into_tree(&Meter::unlimited()).unwrap().export(&mut bytes, &Meter::unlimited()).unwrap();
     assert!(snapshot::is_complete(&bytes));
     let mut reimported_state = snapshot::read(&bytes, zxid).unwrap();
     // This znode holds each cluster's own member list, so it is not compared.

@@ -1,16 +1,16 @@
 //! ClickHouse Keeper's list operations. They list only the ephemeral or non-ephemeral children of a
 //! znode, its children with their `Stat`s and data, or all its descendants.
 
-use quorate_api::{BYTES_PER_VISIT, QueryCursor};
-use quorate_tables::Key;
-use quorate_tables::access::Fallible;
+use std::ops::ControlFlow;
 
-use super::super::acl::{AuthIds, perm};
-use super::super::apply::ACL_BYTES_PER_VISIT;
+use quorate_api::{QueryCursor, Rate};
+
+use super::super::acl::perm;
 use super::super::failure::Failure;
 use super::super::jute::{self, Reader, Stat, Write};
 use super::super::node::{Node, NodeKind};
 use super::super::ops::{WatchedPath, code, op};
+use super::super::read::{OUTPUT, ReadContext};
 use super::super::{Tree, paths};
 
 /// A list request, such as `getChildren2` or one of Keeper's extensions.
@@ -115,39 +115,19 @@ impl<'a> ListRequest<'a> {
     }
 }
 
-impl Column {
-    fn write(self, path: &[u8], node: Node<'_>, out: &mut Vec<u8>) {
-        match self {
-            Column::Names => out.put_bytes(paths::split(path).1),
-            Column::Paths => out.put_bytes(path),
-            Column::Stats => node.stat().write(out),
-            Column::Data => out.put_bytes(node.data().unwrap_or_default()),
-        }
-    }
-}
-
 impl Tree {
-    pub(super) fn acl_cost(&self, node: Node<'_>) -> usize {
-        self.store.acl(node.acl()).len() / ACL_BYTES_PER_VISIT
-    }
-
     /// Appends the response to a list request. Returns false if the request needs another turn.
     /// `cursor.bytes` is the offset of the current vector in the response, and `cursor.count` is
     /// the vector's length so far.
     pub(in super::super) fn list(
         &self,
+        read: &ReadContext<'_>,
         request: &ListRequest<'_>,
-        ids: AuthIds<'_>,
         cursor: &mut QueryCursor,
-        visits: &mut usize,
         out: &mut Vec<u8>,
-        access: Fallible,
     ) -> Result<bool, Failure> {
         let path = request.target.path.ok_or(code::MARSHALLING_ERROR)?;
-        let parent = self.authorized_node(path, perm::READ, ids, access)?;
-        let mut key = Vec::new();
-        let mut child_path = Vec::new();
-        let mut result = Ok(());
+        let parent = self.authorized_node(read, path, perm::READ)?;
         let is_full = |cursor: &QueryCursor| cursor.count == u64::from(request.limit);
 
         for (column, prefix) in request.scans(path).into_iter().skip(cursor.finished_scans) {
@@ -158,28 +138,10 @@ impl Tree {
                 out.put_i32(0);
             }
 
-            let visit = |cursor: &mut QueryCursor, stored_key: Key<'_>, node: Node<'_>| {
-                if result.is_ok() && !is_full(cursor) && request.needs_child_acls() {
-                    result = self.check_acl(node.acl(), perm::READ, ids);
-                }
-                if result.is_err() || is_full(cursor) {
-                    return 0;
-                }
-
-                stored_key.copy_to(&mut key);
-                paths::key_to_path(&key, &mut child_path);
-                let start_len = out.len();
-                if request.includes(node) {
-                    cursor.count += 1;
-                    column.write(&child_path, node, out);
-                }
-                (out.len() - start_len) / BYTES_PER_VISIT + self.acl_cost(node)
-            };
-            let is_done = match prefix {
-                Some(prefix) => self.store.scan_prefix(&prefix, cursor, visits, access, visit)?,
+            let is_done = match prefix.filter(|_| !is_full(cursor)) {
+                Some(prefix) => self.scan_column(read, request, column, &prefix, cursor, out)?,
                 None => true,
             };
-            result?;
 
             let count_offset = cursor.response_offset + cursor.bytes as usize;
             out[count_offset..count_offset + 4]
@@ -195,6 +157,68 @@ impl Tree {
             }
             cursor.finished_scans += 1;
         }
+        Ok(true)
+    }
+
+    /// Appends one column of the znodes under a key prefix, up to the request's limit. Returns
+    /// false if the scan needs another turn.
+    fn scan_column(
+        &self,
+        read: &ReadContext<'_>,
+        request: &ListRequest<'_>,
+        column: Column,
+        prefix: &[u8],
+        cursor: &mut QueryCursor,
+        out: &mut Vec<u8>,
+    ) -> Result<bool, Failure> {
+        let QueryCursor { key: last_key, count, .. } = cursor;
+        let mut key_buf = Vec::new();
+        let mut path = Vec::new();
+        let mut result = Ok(false);
+
+        let is_done =
+            self.store.scan_prefix(prefix, last_key, read.slice, read.access, |key, node| {
+                read.meter().charge_each(Rate::TRANSFER, key.len());
+                key.copy_to(&mut key_buf);
+                paths::key_to_path(&key_buf, &mut path);
+
+                result = self.write_item(read, request, column, &path, node, out);
+                *count += u64::from(result == Ok(true));
+                match result.is_err() || *count == u64::from(request.limit) {
+                    true => ControlFlow::Break(()),
+                    false => ControlFlow::Continue(()),
+                }
+            })?;
+        result.map(|_| is_done)
+    }
+
+    /// Appends one column of a znode. Returns false if the request does not select the znode.
+    fn write_item(
+        &self,
+        read: &ReadContext<'_>,
+        request: &ListRequest<'_>,
+        column: Column,
+        path: &[u8],
+        node: Node<'_>,
+        out: &mut Vec<u8>,
+    ) -> Result<bool, Failure> {
+        if request.needs_child_acls() {
+            read.permissions.check(&self.store, node.acl(), perm::READ)?;
+        }
+        if !request.includes(node) {
+            return Ok(false);
+        }
+
+        let start_len = out.len();
+        match column {
+            Column::Names => out.put_bytes(paths::split(path).1),
+            Column::Paths => out.put_bytes(path),
+            Column::Stats => node.stat().write(out),
+            Column::Data => {
+                out.put_bytes(self.store.load_data(path, node, read.access)?.unwrap_or_default())
+            }
+        }
+        read.meter().charge_each(OUTPUT, out.len() - start_len);
         Ok(true)
     }
 }

@@ -1,7 +1,6 @@
 //! Tests requests for large znodes whose leaves have been evicted to the disk.
 
 use quorate_api::Realm;
-use quorate_api::testing::MemoryDisk;
 
 use super::world::{World, create_record, digest, versioned_record};
 use crate::realm::acl;
@@ -25,8 +24,9 @@ fn compare_with_resident<R: PartialEq>(request: impl Fn(&mut World) -> R) {
                 &create_record(&path, &vec![0; 1_000_000], acl::OPEN, 1),
             );
         }
-        world.disk =
-            should_evict.then(|| MemoryDisk::evict(&mut world.tree.tables_mut()[NODES.position()]));
+        if should_evict {
+            world.evict(NODES);
+        }
         let result = request(&mut world);
         assert!(world.tree.tables()[NODES].cached_pages() < 10);
         (result, digest(&mut world.tree), world.events)

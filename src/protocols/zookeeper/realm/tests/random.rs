@@ -1,11 +1,12 @@
 //! Applies random commands, and checks that replicas stay equal and the tree stays consistent.
 
+use quorate_api::level::METER_LEVEL;
 use quorate_api::testing::copy_tables;
-use quorate_api::{QueryCursor, Realm};
+use quorate_api::{Meter, Realm};
 use quorate_base::Rng;
 use quorate_tables::access::Fallible;
 
-use super::super::acl;
+use super::super::acl::{self, Scheme};
 use super::super::ops::op;
 use super::super::store::table;
 use super::world::*;
@@ -27,7 +28,9 @@ fn random_command(world: &mut World, rng: &mut Rng) {
             0 | 1 => (op::CREATE2, create_record(path, b"12", acl, rng.below(5) as i32)),
             2 => (op::DELETE, versioned_record(path, -1)),
             3 => (op::CHECK, versioned_record(path, rng.below(3) as i32)),
-            _ => (op::SET_DATA, set_data_record(path, Some(&vec![7; rng.below(300) as usize]), -1)),
+            _ => {
+                (op::SET_DATA, set_data_record(path, Some(&vec![7; rng.below(6000) as usize]), -1))
+            }
         }
     };
     match rng.below(12) {
@@ -55,6 +58,8 @@ fn random_command(world: &mut World, rng: &mut Rng) {
 fn the_same_commands_give_the_same_state_even_across_a_snapshot() {
     for seed in 0..20 {
         let mut worlds = [World::new(), World::new()];
+        worlds.iter_mut().for_each(|world| world.ctx.level = METER_LEVEL - seed as u16 % 2);
+        worlds[1].slice = 0;
         let mut rngs = [Rng::new(seed), Rng::new(seed)];
         for _ in 0..200 {
             worlds.iter_mut().zip(&mut rngs).for_each(|(world, rng)| random_command(world, rng));
@@ -64,7 +69,7 @@ fn the_same_commands_give_the_same_state_even_across_a_snapshot() {
         assert_eq!(first_world.events, second_world.events, "seed {seed}");
         let old_tree = std::mem::take(&mut second_world.tree);
         copy_tables(&old_tree, &mut second_world.tree);
-        assert_eq!(second_world.tree.rebuild(), Ok(()));
+        assert_eq!(second_world.tree.rebuild(&Meter::unlimited()), Ok(()));
         for _ in 0..200 {
             random_command(&mut first_world, &mut rngs[0]);
             random_command(&mut second_world, &mut rngs[1]);
@@ -75,32 +80,22 @@ fn the_same_commands_give_the_same_state_even_across_a_snapshot() {
             "seed {seed} after a load"
         );
         assert_eq!(first_world.events, second_world.events, "seed {seed} after a load");
-        check_consistency(&first_world);
+        check_consistency(&mut first_world);
     }
 }
 
 /// Checks that every znode has a parent with the right child count, and that every ephemeral znode
 /// has a session.
-fn check_consistency(world: &World) {
+fn check_consistency(world: &mut World) {
+    let meter = &Meter::unlimited();
+    world.ids.add(Scheme::Super, b"");
+
     let mut node_count = 1;
     let mut stack = vec!["/".to_string()];
     while let Some(path) = stack.pop() {
-        let stat = world.tree.store.node(path.as_bytes(), Fallible::WAIT).unwrap().unwrap().stat();
-        let mut children = Vec::new();
-        let add_child = |name: &[u8]| children.push(String::from_utf8_lossy(name).into_owned());
-        assert!(
-            world
-                .tree
-                .store
-                .children(
-                    path.as_bytes(),
-                    &mut QueryCursor::default(),
-                    &mut { usize::MAX },
-                    Fallible::WAIT,
-                    add_child
-                )
-                .unwrap()
-        );
+        let stat = world.tree.store.meta(path.as_bytes(), Fallible::wait(meter));
+        let stat = stat.unwrap().unwrap().stat();
+        let children = world.children(&path);
         assert_eq!(stat.num_children as usize, children.len(), "{path}");
         if stat.ephemeral_owner != 0 {
             assert!(

@@ -1,18 +1,23 @@
 //! Test helpers: a tree with one client, and encoders for requests.
 
-use quorate_api::{ApplyContext, Effects, Paging, Progress, QueryBudget, Realm};
+use std::sync::Arc;
+
+use quorate_api::testing::MemoryDisk;
+use quorate_api::{ApplyContext, Effects, Meter, Paging, Progress, Realm};
+use quorate_base::meter::Footprint;
+use quorate_base::work::TURN_BUDGET;
 use quorate_base::{BootCount, Index, Nanos, NodeId, Origin};
 use quorate_tables::access::Fallible;
-use quorate_tables::{Command, Envelope, Table};
+use quorate_tables::{Command, Envelope, Paged, Table};
 
-use super::super::Tree;
 use super::super::acl::{self, AuthIdSet, Scheme};
 use super::super::changes::{self, Change as Event};
 use super::super::jute::{Reader, Stat, Write, strings};
+use super::super::model::Model;
 use super::super::ops::{code, kind, op};
-use super::super::precheck;
 use super::super::read::{Query, internal_op};
-use crate::realm::store::table::NODES;
+use super::super::store::Slice;
+use super::super::{Tree, precheck};
 
 pub struct World {
     pub tree: Tree,
@@ -21,10 +26,16 @@ pub struct World {
     pub origin: Origin,
     pub ids: AuthIdSet,
     pub events: Vec<String>,
-    /// The work that the last command has reported.
+    /// The length of a turn of a command or a query.
+    pub slice: usize,
+    /// What the last command has cost.
     pub work: usize,
-    /// The simulated disk that holds the evicted znodes. `None` if all znodes are in memory.
-    pub disk: Option<std::sync::Arc<quorate_api::testing::MemoryDisk>>,
+    pub footprint: Footprint,
+    pub turns: usize,
+    /// If set, each reply must equal that of this model.
+    pub model: Option<Model>,
+    /// The evicted table and its simulated disk. `None` if all leaves are in memory.
+    disk: Option<(Paged, Arc<MemoryDisk>)>,
 }
 
 /// A reply's error code and body.
@@ -37,6 +48,14 @@ pub fn origin(node: u8) -> Origin {
 impl World {
     /// Creates a fresh tree with one open session.
     pub fn new() -> World {
+        World::build(None)
+    }
+
+    pub fn with_model() -> World {
+        World::build(Some(Model::default()))
+    }
+
+    fn build(model: Option<Model>) -> World {
         let ctx = ApplyContext {
             index: Index(1),
             wall_ms: 1_700_000_000_000,
@@ -52,11 +71,20 @@ impl World {
             origin: origin(1),
             ids,
             events: Vec::new(),
+            slice: TURN_BUDGET,
             work: 0,
+            footprint: Footprint::default(),
+            turns: 0,
+            model,
             disk: None,
         };
         world.session = world.open_session();
         world
+    }
+
+    pub fn evict(&mut self, table: Paged) {
+        let disk = MemoryDisk::evict(&mut self.tree.tables_mut()[table.position()]);
+        self.disk = Some((table, disk));
     }
 
     pub fn open_session(&mut self) -> u64 {
@@ -86,18 +114,14 @@ impl World {
         let envelope =
             Envelope { kind, session: self.session, origin: self.origin, ..Envelope::default() };
         let command = Command { envelope, payload };
-        let mut effects = Effects::new(true);
-        let mut progress = Progress::Pending;
-        while progress == Progress::Pending {
-            if let Some(disk) = &self.disk {
-                let mut requests = Vec::new();
-                self.tree.request_leaves(&command, &mut requests);
-                disk.load_leaves(&mut self.tree.tables_mut()[NODES.position()], requests);
+        let effects = self.apply_in_turns(&command);
+        if let Some(model) = &mut self.model {
+            model.apply(&self.ctx, &command);
+            if let Some(outcome) = model.outcomes.get(&model.zxid) {
+                assert_eq!(effects.reply[8..], outcome.reply);
             }
-            progress = self.tree.apply(&self.ctx, &command, &mut effects);
-            self.disk.iter().for_each(|disk| disk.end_turn());
         }
-        self.work = effects.work;
+
         if !effects.changes.is_empty() {
             for change in changes::parse(&effects.changes).1 {
                 self.events.push(match change {
@@ -120,6 +144,30 @@ impl World {
         };
         assert!(err == 0 || reply.len() == 12, "an error has no body");
         (err, reply[12..].to_vec())
+    }
+
+    fn apply_in_turns(&mut self, command: &Command<'_>) -> Effects {
+        let mut effects = Effects::new(true);
+        let mut meter = Meter::for_command();
+        let mut progress = Progress::Pending;
+        self.turns = 0;
+
+        while progress == Progress::Pending {
+            if let Some((table, disk)) = &self.disk {
+                let mut requests = Vec::new();
+                self.tree.request_leaves(command, &mut requests, &Meter::unlimited());
+                disk.load_leaves(&mut self.tree.tables_mut()[table.position()], requests);
+            }
+
+            meter.begin_turn(self.slice);
+            progress = self.tree.apply(&self.ctx, command, &mut effects, &meter);
+            self.disk.iter().for_each(|(_, disk)| disk.end_turn());
+            self.turns += 1;
+        }
+
+        self.work = meter.work();
+        self.footprint = meter.footprint();
+        effects
     }
 
     pub fn apply_request(&mut self, opcode: i32, record: &[u8]) -> Reply {
@@ -176,17 +224,27 @@ impl World {
     }
 
     pub fn query(&self, opcode: i32, record: &[u8]) -> Reply {
+        self.metered_query(opcode, record, &Meter::unlimited())
+    }
+
+    pub fn metered_query(&self, opcode: i32, record: &[u8], meter: &Meter) -> Reply {
         let mut query = Vec::new();
-        let mut out = Vec::new();
         Query { session: self.session, ids: self.ids.bytes(), opcode, record }.write(&mut query);
-        // Give a precheck the smallest budget per turn, to test that it resumes correctly.
-        let visits = if opcode == internal_op::PRECHECK { 1 } else { usize::MAX };
-        let mut budget = QueryBudget { visits, resume: None };
-        while self.tree.execute_query(&query, &mut budget, &mut out, Fallible::WAIT).unwrap()
-            == Progress::Pending
-        {
-            budget.visits = visits;
-            self.disk.iter().for_each(|disk| disk.end_turn());
+        // Give a precheck the shortest slice, to test that it resumes correctly.
+        let length = if opcode == internal_op::PRECHECK { 0 } else { self.slice };
+
+        let mut out = Vec::new();
+        let mut resume = None;
+        let mut progress = Progress::Pending;
+        while progress == Progress::Pending {
+            // A view stands in for the engine, which clears the read cache between two turns.
+            let view = self.disk.is_some().then(|| self.tree.view());
+            let tree = view.as_ref().unwrap_or(&self.tree);
+            let slice = Slice::with_length(meter, length);
+            progress = tree
+                .execute_query(&query, &mut resume, slice, Fallible::wait(meter), &mut out)
+                .unwrap();
+            self.disk.iter().for_each(|(_, disk)| disk.end_turn());
         }
         (i32::from_be_bytes(out[8..12].try_into().unwrap()), out[12..].to_vec())
     }
@@ -209,14 +267,18 @@ impl World {
     }
 
     pub fn multi(&mut self, parts: &[(i32, Vec<u8>)]) -> Reply {
-        let mut record = Vec::new();
-        for (opcode, part) in parts {
-            crate::realm::multi::write_header(*opcode, -1, &mut record);
-            record.extend_from_slice(part);
-        }
-        crate::realm::multi::write_end(&mut record);
-        self.apply_request(op::MULTI, &record)
+        self.apply_request(op::MULTI, &multi_record(parts))
     }
+}
+
+pub fn multi_record(parts: &[(i32, Vec<u8>)]) -> Vec<u8> {
+    let mut record = Vec::new();
+    for (opcode, part) in parts {
+        crate::realm::multi::write_header(*opcode, -1, &mut record);
+        record.extend_from_slice(part);
+    }
+    crate::realm::multi::write_end(&mut record);
+    record
 }
 
 pub fn create_record(path: &str, data: &[u8], acl: &[u8], flags: i32) -> Vec<u8> {
@@ -278,6 +340,6 @@ pub fn multi_errors(body: &[u8]) -> Vec<i32> {
 }
 
 pub fn digest(tree: &mut Tree) -> Vec<u128> {
-    tree.flush();
+    tree.flush(&Meter::unlimited());
     tree.tables().iter().map(Table::digest).collect()
 }

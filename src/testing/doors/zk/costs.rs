@@ -1,0 +1,100 @@
+//! Tests requests whose cost could grow as the product of two sizes.
+
+use quorate_api::level::METER_LEVEL;
+use quorate_base::Nanos;
+use quorate_zookeeper::realm::acl;
+use quorate_zookeeper::realm::ops::{code, op};
+
+use super::records::*;
+use super::requests::{Client, watch_events, world_with_client};
+
+#[test]
+fn pipelined_creates_do_not_pay_for_the_data_of_their_parents() {
+    const DATA_BYTES: usize = 200_000;
+    let (mut world, mut client) = world_with_client();
+    world.set_level(METER_LEVEL);
+    let parents = Vec::from_iter((0..20).map(|number| format!("/p{number}")));
+    for parent in &parents {
+        client.call(&mut world, op::CREATE, &create_with(parent, &[0; DATA_BYTES], acl::OPEN, 0));
+    }
+
+    let work_before = world.apply_stage.total_work();
+    for parent in &parents {
+        client.send(&mut world, op::CREATE, &ephemeral_record(&format!("{parent}/e")));
+    }
+    client.send(&mut world, op::CLOSE_SESSION, &[]);
+
+    let errors = Vec::from_iter(client.receive_all(&mut world).iter().map(|frame| frame.err));
+    assert_eq!(errors, [code::OK; 21]);
+    assert!(world.apply_stage.total_work() - work_before < DATA_BYTES);
+}
+
+/// The edge's work for one event of a znode with a long ACL. Every second watcher may read it.
+fn work_of_event(watcher_count: usize) -> usize {
+    let (mut world, mut writer) = world_with_client();
+    let mut entries = Vec::from_iter((0..500).map(|n| ("digest", format!("user{n}:hash"))));
+    entries.push(("ip", "10.0.0.0/24".into()));
+
+    let watchers = Vec::from_iter((0..watcher_count).map(|number| {
+        let conn = world.connect_zk(format!("10.0.{}.9:999", number % 2).parse().unwrap());
+        let mut watcher = Client::handshake(&mut world, conn);
+        watcher.call(&mut world, op::EXISTS, &read_record("/n", true));
+        watcher
+    }));
+
+    let work_before = world.edge.total_work();
+    writer.call(&mut world, op::CREATE, &create_with("/n", b"", &encode_acl(&entries), 0));
+    let work = world.edge.total_work() - work_before;
+
+    for (number, watcher) in watchers.iter().enumerate() {
+        assert_eq!(watch_events(&watcher.receive(&mut world)).len(), 1 - number % 2);
+    }
+    work
+}
+
+#[test]
+fn an_event_does_not_scan_a_long_acl_for_each_watcher() {
+    let [few, many] = [2, 40].map(work_of_event);
+    assert!(many < 2 * few, "{few} and {many}");
+}
+
+#[test]
+fn a_long_precheck_delays_no_write_and_keeps_its_place_among_the_events() {
+    let (mut world, mut writer) = world_with_client();
+    let acl = encode_acl(&[("ip", "10.0.0.7")]);
+    writer.call(&mut world, op::CREATE, &create_with("/n", b"", &acl, 0));
+    let mut checker = Client::new(&mut world);
+    checker.call(&mut world, op::EXISTS, &read_record("/n", true));
+    world.apply_stage.set_read_budget(1);
+
+    let checks = vec![(op::CHECK, path_and_int("/n", 0)); 200];
+    let xid = checker.send(&mut world, op::MULTI, &multi_record(&checks));
+    world.run_rounds(5);
+    writer.send(&mut world, op::SET_DATA, &set_record("/n"));
+    world.run_rounds(5);
+    assert_eq!((writer.receive(&mut world).len(), checker.receive(&mut world).len()), (1, 0));
+
+    let frames = checker.receive_all(&mut world);
+    assert_eq!(Vec::from_iter(frames.iter().map(|frame| frame.xid)), [xid, -1]);
+    assert_eq!(frames[0].body[..4], op::CHECK.to_be_bytes(), "the checks saw the old version");
+
+    let mut parts = vec![(op::CHECK, path_and_int("/n", 1)); 200];
+    parts.push((op::DELETE, path_and_int("/n", 1)));
+    checker.call(&mut world, op::MULTI, &multi_record(&parts));
+    assert_eq!(writer.call(&mut world, op::EXISTS, &read_record("/n", false)).err, code::NO_NODE);
+}
+
+#[test]
+fn listing_many_watches_takes_several_turns() {
+    let (mut world, mut watcher) = world_with_client();
+    let paths = Vec::from_iter((0..6000).map(|number| format!("/{number:04}")));
+    watcher.call(&mut world, op::SET_WATCHES, &set_watches_record(0, &[&[], &paths, &[]]));
+
+    let conn = world.connect_zk("10.0.0.7:999".parse().unwrap());
+    assert_eq!(world.exchange_zk(conn, b"wchc"), (vec![], false));
+    world.now = world.now.plus(Nanos::from_millis(10));
+    world.run_until_idle();
+
+    let expected = format!("0x{:x}\n\t{}\n\n", watcher.session, paths.join("\n\t"));
+    assert!(world.take_output(conn) == (expected.into_bytes(), true));
+}
