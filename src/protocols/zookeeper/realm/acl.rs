@@ -131,8 +131,8 @@ pub const OPEN: &[u8] = b"\0\0\0\x01\0\0\0\x1f\0\0\0\x05world\0\0\0\x06anyone";
 pub const READ_ONLY: &[u8] = b"\0\0\0\x01\0\0\0\x01\0\0\0\x05world\0\0\0\x06anyone";
 
 /// The maximum size of an ACL after its `auth` entries are expanded. ACLs stay in memory, and each
-/// change of a znode carries its ACL to the edges. The door enforces this limit, and commands in the
-/// log are not checked again.
+/// change of a znode carries its ACL to the edges. The door enforces this limit, and commands in
+/// the log are not checked again.
 const ACL_BYTES_MAX: usize = 16 << 10;
 
 /// The size of this ACL after its `auth` entries are expanded to `ids`. Returns `None` if it

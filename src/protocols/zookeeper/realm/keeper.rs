@@ -175,7 +175,7 @@ impl Tree {
         let result = self.store.scan_descendants(path, cursor, access, |path_len, node| {
             request.meter.charge_each(Rate::ITEM, 1);
             let Some(node) = node else {
-                phase.add(1, path_len as u64);
+                phase.add(1, work::SCAN_COST + path_len as u64);
                 return Ok(());
             };
 

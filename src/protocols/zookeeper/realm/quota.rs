@@ -157,7 +157,7 @@ impl UsageScan {
 
         let result = store.scan_descendants(target, &mut self.cursor, access, |path_len, node| {
             meter.charge_each(Rate::ITEM, 1);
-            phase.add(1, path_len as u64);
+            phase.add(1, work::SCAN_COST + path_len as u64);
             if let Some(node) = node {
                 self.descendant_count += 1;
                 self.descendant_bytes += i64::from(node.data_len);

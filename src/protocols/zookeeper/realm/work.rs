@@ -20,6 +20,10 @@ pub const REMOVAL_COST: u64 = 16 << 10;
 /// Below `METER_LEVEL`, the work of counting one znode for a quota.
 pub const COUNT_COST: u64 = 256;
 
+/// What a phase adds to its bytes for a znode that it scans without deleting it. A multi can repeat
+/// such scans at no cost to its client.
+pub const SCAN_COST: u64 = 1 << 10;
+
 /// A byte that a command keeps in memory until its end counts as this many bytes of its phase.
 pub const RETAINED_BYTE_COST: u64 = 4;
 
