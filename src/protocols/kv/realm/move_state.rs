@@ -294,8 +294,8 @@ impl Kv {
         self.store.tables[META].put(MOVE_STATE_KEY, &record, meter);
     }
 
-    /// Executes a `MOVE` command. One that yields sets `self.execution`, and changes the `MoveState`
-    /// only in its last turn.
+    /// Executes a `MOVE` command. One that yields sets `self.execution`, and changes the
+    /// `MoveState` only in its last turn.
     pub(super) fn on_move(
         &mut self,
         ctx: &ApplyContext,

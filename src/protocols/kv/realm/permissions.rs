@@ -140,9 +140,9 @@ impl Checker<'_> {
         Ok(Progress::Done)
     }
 
-    /// Checks the lease's first key at or after a table key. Returns the position of the next key to
-    /// check, if there is one. It skips the other keys of the same range, so a lease costs one step
-    /// for each range that holds some of its keys.
+    /// Checks the lease's first key at or after a table key. Returns the position of the next key
+    /// to check, if there is one. It skips the other keys of the same range, so a lease costs one
+    /// step for each range that holds some of its keys.
     fn check_next_key(
         self,
         right: Right,

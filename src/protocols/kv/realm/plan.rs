@@ -26,8 +26,8 @@ use super::version::Version;
 /// Below `LOCKS_LEVEL`, the maximum number of records that the compares of one transaction may
 /// visit.
 const OLD_COMPARED_RECORDS_MAX: usize = 3_048;
-/// The same for the compares of one command, at `LOCKS_LEVEL`. From `METER_LEVEL` on, a phase bounds
-/// their records and bytes.
+/// The same for the compares of one command, at `LOCKS_LEVEL`. From `METER_LEVEL` on, a phase
+/// bounds their records and bytes.
 const COMPARED_RECORDS_MAX: u32 = 1_000_000;
 
 /// Whether a put must read the key's record before the operation's first change.

@@ -173,9 +173,9 @@ impl ReadView {
         Ok(())
     }
 
-    /// Counts the keys of a range at the revision in `params`, usually without a scan. A scan visits
-    /// at most `max_records` records. If the count is incomplete, also returns the key at which to
-    /// continue, as `scan` does.
+    /// Counts the keys of a range at the revision in `params`, usually without a scan. A scan
+    /// visits at most `max_records` records. If the count is incomplete, also returns the key at
+    /// which to continue, as `scan` does.
     pub fn count(
         &self,
         range: (&[u8], &[u8]),

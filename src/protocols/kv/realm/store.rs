@@ -457,7 +457,7 @@ impl Store {
         })
     }
 
-    /// Scans a range at a revision in key order, until `visitor` returns false.  If the step reaches
+    /// Scans a range at a revision in key order, until `visitor` returns false. If the step reaches
     /// its limit first, returns the key at which to continue.
     pub fn scan<A: Access>(
         &self,

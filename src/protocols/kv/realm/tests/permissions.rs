@@ -155,7 +155,8 @@ fn apply_auth(kv: &mut Kv, op: &AuthOp) {
     );
 }
 
-/// Each user once had a copy of the ranges of its roles, which each change of a role computed again.
+/// Each user once had a copy of the ranges of its roles, which each change of a role computed
+/// again.
 #[test]
 fn a_change_of_a_role_does_not_visit_its_users() {
     let work_with = |user_count: u32| {
