@@ -41,6 +41,7 @@ mod cluster_view;
 mod context;
 mod doors;
 mod host;
+mod http_request;
 mod interface;
 mod job;
 mod link;
@@ -60,6 +61,7 @@ pub use doors::Doors;
 pub use host::{
     Host, ListenAddresses, NodeMetrics, NodeSettings, NodeState, Page, Totals, Traffic, Worker,
 };
+pub use http_request::HttpRequest;
 pub use interface::{
     ClientInfo, Consumed, Door, DoorGauges, ListenerSpec, Outcome, PENDING_LISTS_MAX, ReadResult,
     SessionAccess, StopReason, TlsMode, UNSENT_BYTES_MAX,

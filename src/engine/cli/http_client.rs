@@ -8,6 +8,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::sync::Mutex;
 use std::time::Instant;
 
+pub use quorate_api::door::HttpRequest;
 use quorate_tls::Socket;
 use ureq::config::Config;
 use ureq::http::{Request, Uri};
@@ -22,29 +23,6 @@ const INPUT_BYTES: usize = 64 << 10;
 const OUTPUT_BYTES_MIN: usize = 4 << 10;
 
 pub type Response = ureq::http::Response<ureq::Body>;
-
-#[derive(Clone, Debug, Default)]
-pub struct HttpRequest {
-    pub method: String,
-    /// The value of the `Host` header.
-    pub host: String,
-    /// The path and the query.
-    pub target: String,
-    /// `send` adds `Host`, `Connection` and `Content-Length`, so these must not appear here.
-    pub headers: Vec<(String, String)>,
-    pub body: Vec<u8>,
-}
-
-impl HttpRequest {
-    pub fn new(method: &str, host: &str, target: &str) -> HttpRequest {
-        HttpRequest {
-            method: method.into(),
-            host: host.into(),
-            target: target.into(),
-            ..HttpRequest::default()
-        }
-    }
-}
 
 /// Limits on a whole exchange, including the reading of the response's body.
 #[derive(Clone, Copy, Debug, Default)]

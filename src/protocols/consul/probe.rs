@@ -6,8 +6,8 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, Weak};
 
-pub use quorate_api::door::CHECK_HEADER;
 use quorate_api::door::Host;
+pub use quorate_api::door::{CHECK_HEADER, HttpRequest};
 use quorate_base::Nanos;
 
 /// The maximum number of concurrent probes, excluding long-running probes.
@@ -129,29 +129,6 @@ pub enum Step {
     Exec(Vec<String>),
     /// Ends the probe with a health status and an explanation.
     Done(&'static str, String),
-}
-
-#[derive(Clone, Debug, Default)]
-pub struct HttpRequest {
-    pub method: String,
-    /// The value of the `Host` header.
-    pub host: String,
-    /// The path and the query.
-    pub target: String,
-    /// The sender adds `Host`, `Connection` and `Content-Length`, so these must not appear here.
-    pub headers: Vec<(String, String)>,
-    pub body: Vec<u8>,
-}
-
-impl HttpRequest {
-    pub fn new(method: &str, host: &str, target: &str) -> HttpRequest {
-        HttpRequest {
-            method: method.into(),
-            host: host.into(),
-            target: target.into(),
-            ..HttpRequest::default()
-        }
-    }
 }
 
 #[derive(Clone, Copy, Debug, Default)]

@@ -397,12 +397,12 @@ fn receive<'a>(conn: &mut Connection, buf: &'a mut [u8], remaining: Duration) ->
 /// the response and its body.
 fn send_http(
     conn: Connection,
-    HttpRequest { method, host, target, headers, body }: HttpRequest,
+    request: HttpRequest,
     deadline: Instant,
 ) -> io::Result<(Response, Vec<u8>)> {
     let Connection::Stream(socket) = conn else { return Err(ErrorKind::NotConnected.into()) };
     let limits = Limits { deadline: Some(deadline), received_bytes: Some(RESPONSE_BYTES_MAX) };
-    let request = http_client::HttpRequest { method, host, target, headers, body };
+
     let mut response = http_client::send(*socket, &request, limits)?;
 
     let mut body = Vec::new();
