@@ -1,15 +1,17 @@
 //! The catalog realm: Consul's nodes, services, checks, sessions and keys. [`Catalog`] applies
-//! commands and [`State`] serves reads.
+//! commands, and a [`Reader`] reads its [`State`].
 //!
 //! | module | purpose |
 //! |---|---|
 //! | `tables`, `records`, `fields` | the tables, their records and the encoding |
-//! | `state`, `read_ops` | lookups and read-only operations |
+//! | `state`, `reader`, `writer` | the state, and its metered lookups and changes |
+//! | `read_ops` | read-only operations |
+//! | `check_texts` | long texts of checks |
 //! | `topics` | change notifications for blocking queries |
 //! | `ops` | commands, operations and replies |
 //! | `execution` | executes a command over several turns |
 //! | `keys`, `sessions`, `nodes`, `services`, `queries`, `events` | the operations on each kind of record |
-//! | `limits` | the limits of a transaction that writes |
+//! | `limits` | the limits of a command |
 //! | `paging` | evicted and lost keys |
 //! | `key_ttl` | keys with a TTL |
 //! | `restore` | restores a Consul snapshot |
@@ -24,6 +26,7 @@
 //! increments the index.
 
 pub mod acl;
+mod check_texts;
 mod dual_index;
 mod errors;
 mod events;
@@ -40,6 +43,7 @@ mod paging;
 pub mod permissions;
 mod queries;
 mod read_ops;
+mod reader;
 pub mod records;
 pub mod restore;
 pub mod rules;
@@ -50,28 +54,32 @@ pub mod tables;
 #[cfg(test)]
 mod tests;
 pub mod topics;
+mod writer;
 
 use std::cell::{Cell, RefCell};
-use std::ops::Bound;
+
 use std::sync::Arc;
 
 use acl::AclKind;
 pub use errors::{ACL_NOT_FOUND, format_uuid};
-use execution::Execution;
+use execution::{Execution, Executor, KeyExpiry};
 use quorate_api::loss::{KeyStyle, Loss, LostRange};
 use quorate_api::{
-    ApplyContext, Effects, InconsistentState, LeaderTasks, Paging, Progress, Query, QueryBudget,
+    ApplyContext, Effects, InconsistentState, LeaderTasks, Paging, Progress, Query, QueryCursor,
     QueryStep, Realm, RealmSpec, View,
 };
 use quorate_base::Nanos;
+use quorate_base::meter::Meter;
 use quorate_frames::reply::{self, Status};
-use quorate_tables::access::ReadError;
-use quorate_tables::checkpoint::SummaryFn;
+use quorate_tables::access::{AlwaysOk, Cursor, ReadError};
+use quorate_tables::checkpoint::{NO_SUMMARY, SummaryFn};
 use quorate_tables::{Command, PrefetchSet, RealmId, Table, Timers};
-pub use read_ops::execute_read;
-use records::Session;
+pub use read_ops::{check_read, execute_read};
+pub use reader::Reader;
+
 pub use state::State;
-use tables::{KEYS, TableId};
+use tables::{KEYS, TableId, VALUES};
+use writer::Writer;
 
 /// The id of the check that reports whether a node's host is reachable.
 pub const SERF_CHECK_ID: &str = "serfHealth";
@@ -90,8 +98,7 @@ pub struct Catalog {
     timers: Timers,
     heartbeats: Timers,
     execution: Execution,
-    /// Whether this leader has proposed an `EXPIRE_KEYS` command that has not been applied yet.
-    is_key_expiry_pending: bool,
+    key_expiry: KeyExpiry,
     /// Whether a reader on this node has subscribed to changes. The flag is never cleared.
     is_watched: Cell<bool>,
     /// The copy of the state that readers share until the next command.
@@ -128,17 +135,20 @@ impl Catalog {
         self.view.borrow_mut().get_or_insert_with(|| Arc::new(self.state.view())).clone()
     }
 
-    /// Runs the command's queued steps for one turn. Once the queue is empty, ends the command and
-    /// writes an `Ok` reply without a body.
-    fn finish(&mut self, effects: &mut Effects) -> Progress {
-        let mut remaining_steps = execution::STEPS_PER_TURN;
-        if !self.run_steps(&mut remaining_steps) {
-            return Progress::Pending;
+    /// Borrows the catalog for one turn of a command.
+    #[inline]
+    fn executor<'a>(&'a mut self, meter: &'a Meter) -> Executor<'a> {
+        let level = self.execution.level;
+        Executor {
+            state: Writer::new(&mut self.state, &mut self.record_buf, level, meter),
+            execution: &mut self.execution,
+            timers: &mut self.timers,
+            heartbeats: &mut self.heartbeats,
+            key_expiry: &mut self.key_expiry,
+            is_watched: self.is_watched.get(),
+            meter,
+            has_progressed: false,
         }
-        effects.work = execution::steps_to_work(execution::STEPS_PER_TURN - remaining_steps);
-        self.end_command(effects);
-        reply::write_status(&mut effects.reply, Status::Ok, self.state.index);
-        Progress::Done
     }
 }
 
@@ -152,31 +162,37 @@ impl Realm for Catalog {
         ctx: &ApplyContext,
         command: &Command<'_>,
         effects: &mut Effects,
+        meter: &Meter,
     ) -> Progress {
         let is_resumed = self.execution.is_running;
-        self.state.keys_mut().trim_read_cache();
+        self.view.take();
+        self.state.tables[KEYS].trim_read_cache();
+        self.state.tables[VALUES].trim_read_cache();
         if !is_resumed {
-            self.view.take();
-            self.begin_command(ctx);
+            self.execution.begin(ctx, &self.state);
         }
+
+        let payload = command.payload;
+        let mut executor = self.executor(meter);
         match command.envelope.kind {
-            ops::WRITE => return self.write(command.payload, effects),
+            ops::WRITE => return executor.write(payload, effects),
             ops::EXPIRE | ops::EXPIRE_KEYS | ops::HEARTBEAT_MISSED if is_resumed => {
-                return self.finish(effects);
+                return executor.finish(effects);
             }
             ops::EXPIRE_KEYS => {
-                self.save_state();
-                self.execution.push_step(execution::Step::ExpireKeys);
-                return self.finish(effects);
+                executor.save_state();
+                executor.execution.push_step(execution::Step::ExpireKeys);
+                return executor.finish(effects);
             }
-            ops::STAGE_RESTORE => self.stage_restore(command.payload, effects),
-            ops::RESTORE => return self.restore_all(command.payload, is_resumed, effects),
-            ops::EXPIRE => return self.expire(command.payload, effects),
-            ops::HEARTBEAT_MISSED => return self.on_heartbeat_missed(command.payload, effects),
-            ops::RENEW => self.renew(command.payload, ctx.ticks, effects),
-            _ => reply::write_status(&mut effects.reply, Status::Malformed, self.state.index),
+            ops::STAGE_RESTORE => executor.stage_restore(payload, effects),
+            ops::RESTORE => return executor.restore_all(payload, is_resumed, effects),
+            ops::EXPIRE => return executor.expire(payload, effects),
+            ops::HEARTBEAT_MISSED => return executor.on_heartbeat_missed(payload, effects),
+            ops::RENEW => return executor.renew(payload, effects),
+            _ => reply::write_status(&mut effects.reply, Status::Malformed, executor.state.index),
         }
-        self.end_command(effects);
+
+        executor.end_command(effects);
         Progress::Done
     }
 
@@ -184,10 +200,9 @@ impl Realm for Catalog {
     fn query(
         &self,
         query: &Query<'_>,
-        budget: &mut QueryBudget,
+        _resume: &mut Option<QueryCursor>,
         _out: &mut Vec<u8>,
     ) -> Result<QueryStep, ReadError> {
-        budget.spend(1, 0);
         Ok(QueryStep::View(View::new(self.view(query.bytes))))
     }
 
@@ -200,27 +215,32 @@ impl Realm for Catalog {
         &mut self.state.tables
     }
 
-    fn flush(&mut self) {
-        self.state.write_counters();
+    fn is_optional_table(&self, table: usize) -> bool {
+        table >= TableId::CheckTexts as usize
     }
 
-    fn rebuild(&mut self) -> Result<(), InconsistentState> {
+    fn flush(&mut self, meter: &Meter) {
+        self.state.write_counters(meter);
+    }
+
+    fn rebuild(&mut self, meter: &Meter) -> Result<(), InconsistentState> {
         let state = std::mem::take(&mut self.state);
         *self = Catalog { state, is_watched: self.is_watched.clone(), ..Catalog::default() };
         let inconsistency_error =
             |reason: &str| InconsistentState { realm: "catalog", reason: reason.into() };
-        self.state.read_counters().ok_or_else(|| inconsistency_error("its counters"))?;
-        for (id, token) in self.state.grants(AclKind::Token).filter(|(_, token)| token.ttl > 0) {
+        self.state.read_counters(meter).ok_or_else(|| inconsistency_error("its counters"))?;
+        let state = self.state.read_fully(meter);
+        let tokens = state.grants(AclKind::Token).always_ok().into_items();
+        for (id, token) in tokens.filter(|(_, token)| token.ttl > 0) {
             self.timers.set(
                 execution::session_timer_id(&id),
                 Nanos(token.ttl),
                 Nanos(token.issued_at),
             );
         }
-        for (id, record) in self.state.tables[TableId::Sessions as usize].ascend(Bound::Unbounded) {
-            let id = id.to_vec().try_into().map_err(|_| inconsistency_error("a session's id"))?;
-            let session =
-                Session::open(record).ok_or_else(|| inconsistency_error("a session's record"))?;
+        let mut session_count = 0;
+        for (id, session) in state.sessions().always_ok().into_items() {
+            session_count += 1;
             if session.ttl > 0 {
                 self.timers.set(
                     execution::session_timer_id(&id),
@@ -229,7 +249,13 @@ impl Realm for Catalog {
                 );
             }
         }
-        self.rebuild_heartbeats();
+        if session_count != state.table(TableId::Sessions).len() {
+            return Err(inconsistency_error("a session's record"));
+        }
+
+        let mut executor = self.executor(meter);
+        executor.rebuild_heartbeats();
+        executor.update_key_expiry();
         Ok(())
     }
 
@@ -253,21 +279,25 @@ impl LeaderTasks for Catalog {
         self.heartbeats.renew(id, now)
     }
 
-    fn on_become_leader(&mut self, now: Nanos) {
+    fn on_become_leader(&mut self, now: Nanos, _: &Meter) {
         self.timers.restart_all(now);
-        self.is_key_expiry_pending = false;
+        self.key_expiry.is_proposed = false;
         self.heartbeats.restart_all(now);
     }
 
-    fn poll_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<(u8, Vec<u8>)>) {
+    fn poll_due_commands(
+        &mut self,
+        now: Nanos,
+        limit: usize,
+        out: &mut Vec<(u8, Vec<u8>)>,
+        meter: &Meter,
+    ) {
         let mut expired_timers = Vec::new();
         let remaining_limit = limit.saturating_sub(out.len());
         self.timers.expire_due(now, remaining_limit, |timer| expired_timers.push(timer));
-        out.extend(
-            expired_timers
-                .drain(..)
-                .filter_map(|timer| Some((ops::EXPIRE, self.expire_payload(timer)?))),
-        );
+        out.extend(expired_timers.drain(..).filter_map(|timer| {
+            Some((ops::EXPIRE, self.state.read(meter).expire_payload(timer)?))
+        }));
         self.heartbeats
             .expire_due(now, limit.saturating_sub(out.len()), |timer| expired_timers.push(timer));
         out.extend(
@@ -275,27 +305,38 @@ impl LeaderTasks for Catalog {
                 .into_iter()
                 .map(|timer| (ops::HEARTBEAT_MISSED, timer.to_le_bytes().to_vec())),
         );
-        if out.len() < limit && self.next_key_expiry() <= now {
-            self.is_key_expiry_pending = true;
+        if out.len() < limit && self.key_expiry.deadline() <= now {
+            self.key_expiry.is_proposed = true;
             out.push((ops::EXPIRE_KEYS, Vec::new()));
         }
     }
 
     fn next_deadline(&self) -> Nanos {
-        self.timers.next_deadline().min(self.heartbeats.next_deadline()).min(self.next_key_expiry())
+        self.timers
+            .next_deadline()
+            .min(self.heartbeats.next_deadline())
+            .min(self.key_expiry.deadline())
     }
 }
 
 impl Paging for Catalog {
     fn summary_fn(&self, table: usize) -> Option<SummaryFn> {
-        (table == KEYS.position()).then_some(|_, _| None)
+        [KEYS, VALUES].iter().any(|paged| paged.position() == table).then_some(NO_SUMMARY)
     }
 
-    fn request_leaves(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
-        let mut prefetcher = self.state.keys().prefetcher(prefetch);
-        paging::named_keys(command)
-            .filter(|_| !self.execution.is_running)
-            .for_each(|key| prefetcher.add_key(key));
+    fn value_table(&self, table: usize) -> Option<usize> {
+        (table == KEYS.position()).then_some(VALUES.position())
+    }
+
+    fn request_leaves(
+        &self,
+        command: &Command<'_>,
+        prefetch: &mut PrefetchSet,
+        meter: &Meter,
+    ) -> bool {
+        if !self.execution.is_running {
+            self.state.request_leaves(command, prefetch, meter);
+        }
         false
     }
 
@@ -303,18 +344,19 @@ impl Paging for Catalog {
         self.execution.is_running
     }
 
-    fn describe_loss(&self, loss: &mut Loss, is_new: bool) {
+    fn describe_loss(&self, loss: &mut Loss, is_new: bool, meter: &Meter) {
         if is_new {
-            loss.owners = self.sessions_in(&loss.range.keys);
-            loss.blocks_cleanup = self.has_ttl_in(&loss.range.keys);
+            loss.owners = self.state.sessions_in(&loss.range.keys, meter);
+            loss.blocks_cleanup = self.state.has_ttl_in(&loss.range.keys, meter);
         }
     }
 
-    fn on_dropped(&mut self, ranges: &[LostRange]) {
-        self.remove_locks(ranges);
+    fn on_dropped(&mut self, ranges: &[LostRange], meter: &Meter) {
+        self.state.remove_locks(ranges, meter);
     }
 
-    fn end_drop(&mut self) {
-        self.raise_key_indexes();
+    fn end_drop(&mut self, _: &Meter) {
+        self.view.take();
+        self.state.raise_key_indexes();
     }
 }

@@ -4,14 +4,15 @@
 use std::ops::Bound;
 
 use quorate_base::Nanos;
+use quorate_tables::access::{Access, AlwaysOk, Cursor};
 
-use super::execution::OpOutcome;
+use super::execution::{Executor, OpOutcome};
 use super::fields::{FieldReader, FieldWriter};
 use super::ops::{OpResult, Verb};
+use super::reader::Reader;
 use super::records::{Grant, Id};
 use super::tables::{KEY_MAX, TableId};
 use super::topics::Topic;
-use super::{Catalog, State};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
@@ -41,49 +42,52 @@ fn acl_key(kind: AclKind, name: &[u8]) -> Vec<u8> {
     [&[kind as u8], name].concat()
 }
 
-impl State {
-    pub fn grant(&self, kind: AclKind, id: &Id) -> Option<Grant<'_>> {
-        self.table(TableId::Grants).get(&acl_key(kind, id)).and_then(Grant::open)
+impl<'a, A: Access> Reader<'a, A> {
+    pub fn grant(self, kind: AclKind, id: &Id) -> Option<Grant<'a>> {
+        self.get(TableId::Grants, &acl_key(kind, id)).and_then(Grant::open)
     }
 
     /// Returns the id of the grant with this kind and name. A token's name is its secret.
-    pub fn grant_id_by_name(&self, kind: AclKind, name: &str) -> Option<Id> {
-        self.table(TableId::GrantNames).get(&acl_key(kind, name.as_bytes()))?.try_into().ok()
+    pub fn grant_id_by_name(self, kind: AclKind, name: &str) -> Option<Id> {
+        self.get(TableId::GrantNames, &acl_key(kind, name.as_bytes()))?.try_into().ok()
     }
 
     /// All grants of one kind, ordered by id.
-    pub fn grants(&self, kind: AclKind) -> impl Iterator<Item = (Id, Grant<'_>)> {
-        let entries = self.table(TableId::Grants).ascend(Bound::Included(&[kind as u8]));
-        let entries = entries.take_while(move |(key, _)| key.starts_with(&[kind as u8]));
-        entries.filter_map(|(key, record)| {
-            Some((key.to_vec()[1..].try_into().ok()?, Grant::open(record)?))
-        })
+    pub fn grants(
+        self,
+        kind: AclKind,
+    ) -> Result<impl Cursor<Item = (Id, Grant<'a>), Error = A::Error> + use<'a, A>, A::Error> {
+        let prefix = [kind as u8];
+        let records = self.scan_from(TableId::Grants, prefix.into(), Bound::Included(&prefix))?;
+        Ok(records.filter_map_items(|(key, record)| {
+            Some((key[1..].try_into().ok()?, Grant::open(record)?))
+        }))
     }
 
     /// Encodes the names of the policies and roles that `grant` links to. See `OpResult::Grant`.
-    pub fn linked_names(&self, grant: &Grant<'_>) -> Vec<u8> {
+    pub fn linked_names(self, grant: &Grant<'_>) -> Result<Vec<u8>, A::Error> {
         let mut names = Vec::new();
         let policies = grant.policy_ids().map(|id| (AclKind::Policy, id));
         for (kind, id) in policies.chain(grant.role_ids().map(|id| (AclKind::Role, id))) {
+            self.access().charge(0)?;
             names.put_text(self.grant(kind, id).map_or("", |linked| linked.name));
         }
-        names
+        Ok(names)
     }
 
     /// The token whose id starts with `id_prefix`.
-    pub(super) fn token_by_id_prefix(&self, id_prefix: &[u8; 8]) -> Option<(Id, Grant<'_>)> {
+    pub(super) fn token_by_id_prefix(self, id_prefix: &[u8; 8]) -> Option<(Id, Grant<'a>)> {
         let start = acl_key(AclKind::Token, id_prefix);
-        let (found_key, record) = self.table(TableId::Grants).first_from(&start)?;
-        let id = found_key.starts_with(&start).then(|| found_key.to_vec())?[1..].try_into().ok()?;
+        let (found_key, record) = self.first_from(TableId::Grants, &start, &start)?;
+        let id = found_key[1..].try_into().ok()?;
         Some((id, Grant::open(record)?))
     }
 
     /// Whether the id of any session or token starts with the same eight bytes as `id`. These bytes
     /// must be unique, because they identify the timer of the session or token.
-    pub(super) fn has_id_prefix(&self, id: &Id) -> bool {
+    pub(super) fn has_id_prefix(self, id: &Id) -> bool {
         let id_prefix = id.first_chunk().expect("an id has 16 bytes");
-        let session = self.table(TableId::Sessions).first_from(id_prefix);
-        session.is_some_and(|(found_key, _)| found_key.starts_with(id_prefix))
+        self.first_key_with_prefix(TableId::Sessions, id_prefix).is_some()
             || self.token_by_id_prefix(id_prefix).is_some()
     }
 }
@@ -108,7 +112,7 @@ fn expiry_of(requested_grant: &Grant<'_>, wall_ms: u64) -> Result<(u64, u64), St
     Ok((expires_ms, ttl_ms))
 }
 
-impl Catalog {
+impl Executor<'_> {
     pub(super) fn apply_acl_op(
         &mut self,
         verb: Verb,
@@ -118,7 +122,7 @@ impl Catalog {
     ) -> OpOutcome {
         let record = self.state.copy_record(TableId::Grants, &acl_key(kind, &id));
         let old_grant = record.as_deref().and_then(Grant::open);
-        let name_owner = self.state.grant_id_by_name(kind, requested_grant.name);
+        let name_owner = self.state.read().grant_id_by_name(kind, requested_grant.name);
         let index = self.execution.index;
         let now = self.execution.now.0;
         let wall_ms = self.execution.wall_ms;
@@ -143,7 +147,7 @@ impl Catalog {
             }
             (Verb::Cas, None) if name_owner.is_none() && requested_grant.name.len() <= KEY_MAX => {
                 let (expires_ms, ttl_ms) = expiry_of(&requested_grant, wall_ms)?;
-                if expires_ms > 0 && self.state.has_id_prefix(&id) {
+                if expires_ms > 0 && self.state.read().has_id_prefix(&id) {
                     return Ok(false);
                 }
                 let ttl = ttl_ms * 1_000_000;
@@ -170,8 +174,8 @@ impl Catalog {
         if old_grant.is_none_or(|old_grant| !old_grant.same_content(&new_grant)) {
             self.put_grant(kind, id, old_grant, Grant { modify: index, ..new_grant });
         }
-        if let Some(grant) = self.state.grant(kind, &id) {
-            let names = self.state.linked_names(&grant);
+        if let Some(grant) = self.state.read().grant(kind, &id) {
+            let names = self.state.read().linked_names(&grant).always_ok();
             OpResult::Grant(kind, id, grant, &names).write(&mut self.execution.results);
         }
         Ok(true)
@@ -185,9 +189,9 @@ impl Catalog {
         new_grant: Grant<'_>,
     ) {
         self.state.put(TableId::Grants, &acl_key(kind, &id), &new_grant.encode());
-        let names = self.state.table_mut(TableId::GrantNames);
+
         if let Some(old_grant) = old_grant {
-            names.remove(&acl_key(kind, old_grant.name.as_bytes()));
+            self.state.remove(TableId::GrantNames, &acl_key(kind, old_grant.name.as_bytes()));
         } else if new_grant.ttl > 0 {
             self.execution.timers.push((id, Nanos(new_grant.ttl)));
         }
@@ -197,18 +201,18 @@ impl Catalog {
 
     /// Deletes a grant. Other grants may still link to it, but such links confer no permissions.
     pub(super) fn delete_grant(&mut self, kind: AclKind, id: &Id) {
-        let Some(old_grant) = self.state.grant(kind, id) else { return };
+        let Some(old_grant) = self.state.read().grant(kind, id) else { return };
         let name_key = acl_key(kind, old_grant.name.as_bytes());
         if old_grant.ttl > 0 {
             self.execution.timers.push((*id, Nanos(0)));
         }
-        self.state.table_mut(TableId::GrantNames).remove(&name_key);
-        self.state.table_mut(TableId::Grants).remove(&acl_key(kind, id));
+        self.state.remove(TableId::GrantNames, &name_key);
+        self.state.remove(TableId::Grants, &acl_key(kind, id));
         self.mark_changed(Topic::Grants);
     }
 
     pub(super) fn bootstrap(&mut self, reset_index: u64, id: Id, token: Grant<'_>) -> OpOutcome {
-        self.state.check_bootstrap(reset_index)?;
+        self.state.read().check_bootstrap(reset_index)?;
         let succeeded = self.apply_acl_op(Verb::Cas, AclKind::Token, id, token)?;
         if succeeded {
             self.mark_changed(Topic::Bootstrap);

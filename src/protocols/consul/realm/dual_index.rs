@@ -5,16 +5,21 @@
 
 use std::ops::Bound;
 
+use quorate_base::meter::{Meter, Rate};
 use quorate_tables::Table;
+use quorate_tables::access::{Access, Cursor};
 
-use super::State;
-use super::tables::TableId;
+/// Returns the key under which the tombstone table records the deletion of `key`. With `is_tree`,
+/// `key` is a deleted prefix.
+pub fn tombstone_key(key: &[u8], is_tree: bool) -> Vec<u8> {
+    [if is_tree { b"t" } else { b"k" }, key].concat()
+}
 
-fn forward_key(key: &[u8]) -> Vec<u8> {
+pub fn forward_key(key: &[u8]) -> Vec<u8> {
     [b"k", key].concat()
 }
 
-fn reverse_key(number: u64, key: &[u8]) -> Vec<u8> {
+pub fn reverse_key(number: u64, key: &[u8]) -> Vec<u8> {
     [b"n", &number.to_be_bytes()[..], key].concat()
 }
 
@@ -28,72 +33,71 @@ fn decode_number(value: &[u8]) -> u64 {
     value.try_into().map_or(0, u64::from_le_bytes)
 }
 
-pub fn get(table: &Table, key: &[u8]) -> Option<u64> {
-    table.get(&forward_key(key)).map(decode_number)
-}
-
-pub fn set(state: &mut State, table_id: TableId, key: &[u8], number: u64) {
-    remove(state.table_mut(table_id), key);
-    state.put(table_id, &forward_key(key), &number.to_le_bytes());
-    state.put(table_id, &reverse_key(number, key), &[]);
-}
-
-pub fn remove(table: &mut Table, key: &[u8]) {
-    if let Some(old_number) = get(table, key) {
-        table.remove(&forward_key(key));
-        table.remove(&reverse_key(old_number, key));
-    }
+pub fn get(table: &Table, key: &[u8], meter: &Meter) -> Option<u64> {
+    table.get(&forward_key(key), meter).map(decode_number)
 }
 
 /// Returns a key that has this number.
-pub fn find_key(table: &Table, number: u64) -> Option<Vec<u8>> {
+pub fn find_key(table: &Table, number: u64, meter: &Meter) -> Option<Vec<u8>> {
     let start = reverse_key(number, b"");
-    let (found_key, _) = table.first_from(&start)?;
+    let (found_key, _) = table.first_from(&start, meter)?;
     found_key.to_vec().strip_prefix(&start[..]).map(<[u8]>::to_vec)
 }
 
-pub fn entries(table: &Table) -> impl Iterator<Item = (u64, Vec<u8>)> {
-    let records = table.scan_prefix(b"k");
-    records.map(|(key, value)| (decode_number(value), key.to_vec()[1..].to_vec()))
+pub fn entries<A: Access>(
+    table: &Table,
+    access: A,
+) -> Result<impl Cursor<Item = (u64, Vec<u8>), Error = A::Error>, A::Error> {
+    let records = table.scan_prefix(b"k", access)?;
+    Ok(records.map_items(|(key, value)| (decode_number(value), key.to_vec()[1..].to_vec())))
 }
 
 /// The entry with the smallest number, as (number, key).
-pub fn first(table: &Table) -> Option<(u64, Vec<u8>)> {
-    decode_reverse_key(&table.first_from(b"n")?.0.to_vec())
+pub fn first(table: &Table, meter: &Meter) -> Option<(u64, Vec<u8>)> {
+    decode_reverse_key(&table.first_from(b"n", meter)?.0.to_vec())
 }
 
 /// The entries whose number is greater than `threshold`, as (number, key), ordered by number.
-pub fn entries_after(table: &Table, threshold: u64) -> impl Iterator<Item = (u64, Vec<u8>)> {
+pub fn entries_after<A: Access>(
+    table: &Table,
+    threshold: u64,
+    access: A,
+) -> Result<impl Cursor<Item = (u64, Vec<u8>), Error = A::Error>, A::Error> {
     let start = reverse_key(threshold.saturating_add(1), b"");
-    table
-        .ascend(Bound::Included(&start))
-        .map_while(|(table_key, _)| decode_reverse_key(&table_key.to_vec()))
+    let records = table.ascend(Bound::Included(&start), access)?;
+    Ok(records.filter_map_items(|(table_key, _)| decode_reverse_key(&table_key.to_vec())))
 }
 
 /// The largest number among the keys with this prefix.
-pub fn max_number(table: &Table, prefix: &[u8]) -> u64 {
-    table
-        .scan_prefix(&forward_key(prefix))
-        .map(|(_, value)| decode_number(value))
-        .max()
-        .unwrap_or(0)
+pub fn max_number<A: Access>(table: &Table, prefix: &[u8], access: A) -> Result<u64, A::Error> {
+    let mut records = table.scan_prefix(forward_key(prefix), access)?;
+    let mut max = 0;
+    while let Some((_, value)) = records.try_next()? {
+        max = max.max(decode_number(value));
+    }
+    Ok(max)
 }
 
 /// The largest number among the keys that are prefixes of `key`.
-pub fn max_number_of_prefixes(table: &Table, key: &[u8]) -> u64 {
+pub fn max_number_of_prefixes<A: Access>(
+    table: &Table,
+    key: &[u8],
+    access: A,
+) -> Result<u64, A::Error> {
     let target = forward_key(key);
     let mut prefix_len = 1;
     let mut max = 0;
     // Each lookup skips the prefixes that the table cannot contain.
     while let Some(prefix) = target.get(..prefix_len)
-        && let Some((found_key, value)) = table.first_from(prefix)
+        && let Some((found_key, value)) = table.as_paged().first_from(prefix, access)?
         && found_key.starts_with(prefix)
     {
         let shared_len = found_key.to_vec().iter().zip(&target).take_while(|(a, b)| a == b).count();
+        access.charge(Rate::PARSE.cost(shared_len))?;
         if shared_len == found_key.len() {
             max = max.max(decode_number(value));
         }
         prefix_len = shared_len + 1;
     }
-    max
+    Ok(max)
 }

@@ -5,6 +5,9 @@ use super::permissions::ANONYMOUS;
 use super::records::{Entry, Id};
 use super::rules::{Access, Resource};
 
+/// The error text of a failed operation, in Consul's wording.
+pub(super) type OpError = String;
+
 /// Formats an id as a UUID.
 pub fn format_uuid(id: &Id) -> String {
     let hex = |range: std::ops::Range<usize>| hex::encode(&id[range]);

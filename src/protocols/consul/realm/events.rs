@@ -1,6 +1,6 @@
 //! Network coordinates, user events and the autopilot configuration.
 
-use super::Catalog;
+use super::execution::Executor;
 use super::ops::Verb;
 use super::records::{AutopilotConfig, Coordinate, Event};
 use super::tables::{TableId, key};
@@ -9,11 +9,11 @@ use super::topics::Topic;
 /// The number of most recent user events that are kept.
 const EVENTS_MAX: u64 = 256;
 
-impl Catalog {
+impl Executor<'_> {
     /// Sets a node's coordinate. An unknown node is ignored.
     pub(super) fn set_coordinate(&mut self, coordinate: Coordinate<'_>) {
-        let Some(node) = self.state.node(coordinate.node) else { return };
-        let old_coordinate = self.state.coordinate(coordinate.node);
+        let Some(node) = self.state.read().node(coordinate.node) else { return };
+        let old_coordinate = self.state.read().coordinate(coordinate.node);
         let index = self.execution.index;
         let new_coordinate = Coordinate {
             create: old_coordinate.map_or(index, |old_coordinate| old_coordinate.create),
@@ -31,7 +31,7 @@ impl Catalog {
 
     pub(super) fn set_autopilot_config(&mut self, verb: Verb, config: AutopilotConfig<'_>) -> bool {
         let index = self.execution.index;
-        let old_config = self.state.autopilot_config();
+        let old_config = self.state.read().autopilot_config();
         if verb == Verb::Cas
             && old_config.map_or(1, |old_config| old_config.modify) != config.modify
         {
@@ -51,14 +51,14 @@ impl Catalog {
     pub(super) fn fire_event(&mut self, event: Event<'_>) {
         let index = self.execution.index;
         let record = Event { create: index, modify: index, ..event }.encode();
-        let events = self.state.table_mut(TableId::Events);
-        events.put(&index.to_be_bytes(), &record);
-        if events.len() > EVENTS_MAX
-            && let Some(oldest_key) =
-                events.first_from(&[]).map(|(table_key, _)| table_key.to_vec())
+        self.state.put(TableId::Events, &index.to_be_bytes(), &record);
+
+        if self.state.table(TableId::Events).len() > EVENTS_MAX
+            && let Some(oldest_key) = self.state.read().first_key_with_prefix(TableId::Events, &[])
         {
-            events.remove(&oldest_key);
+            self.state.remove(TableId::Events, &oldest_key);
         }
+
         self.execution.results.extend_from_slice(event.id);
         self.mark_changed(Topic::Events);
     }

@@ -2,37 +2,36 @@
 //! releasing a session's locks, is split into steps of one record each. Readers see the previous
 //! state until the command ends, and a failed command rolls back to that state.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use quorate_api::level::{LIMITS_LEVEL, METER_LEVEL};
 use quorate_api::{ApplyContext, Effects, Progress};
 use quorate_base::Nanos;
+use quorate_base::meter::{Meter, Rate};
+use quorate_base::work::COMMAND_COST;
 use quorate_frames::reply::{self, Status};
-use quorate_tables::Table;
 use quorate_tables::access::AlwaysOk;
+use quorate_tables::{Table, Timers};
 
+pub(super) use super::errors::OpError;
 use super::errors::condition_failed;
 use super::fields::FieldReader;
-use super::limits::Usage;
+use super::limits::{TreeRead, Usage};
 use super::ops::{self, CONDITION_FAILED, FLAG_TXN, Op, REJECTED, RESULTS_DROPPED, Verb};
 use super::permissions::Caller;
-use super::read_ops::execute_read;
+use super::read_ops::{check_read, execute_read};
 use super::records::{Id, Service};
-use super::state::topic_key;
+use super::state::{State, topic_key};
 use super::tables::{TableId, key};
 use super::topics::{Notification, Topic};
-use super::{Catalog, State};
+use super::writer::Writer;
 
-/// The number of steps in one turn. Each step changes a few records.
-pub(super) const STEPS_PER_TURN: usize = 200;
+/// The work of an operation or a step besides its reads and writes, such as building their keys.
+const STEP_COST: usize = COMMAND_COST;
 
-/// Converts a number of steps to the unit of `Effects::work`. The first step is not counted,
-/// because it is part of the fixed cost of every command.
-pub(super) fn steps_to_work(steps: usize) -> usize {
-    steps.saturating_sub(1) * (quorate_base::work::TURN_BUDGET / STEPS_PER_TURN)
-}
-
-/// The error text of a failed operation, in Consul's wording.
-pub(super) type OpError = String;
+/// A command whose notifications exceed this size sends `Notification::All` instead.
+const NOTIFICATION_BYTES_MAX: usize = 1 << 20;
 
 /// An operation's result: whether its condition held.
 pub(super) type OpOutcome = Result<bool, OpError>;
@@ -40,6 +39,8 @@ pub(super) type OpOutcome = Result<bool, OpError>;
 /// Work that an operation causes for other records. A step handles one record at a time, and
 /// repeats until none is left.
 pub(super) enum Step {
+    /// Adds the keys with a prefix to the results.
+    ReadTree(TreeRead),
     /// Deletes the keys with this prefix.
     DeleteTree(Vec<u8>),
     /// Releases or deletes the keys that an ended session held.
@@ -77,21 +78,22 @@ pub(super) struct Execution {
     pub level: u16,
     /// The client whose permissions apply to this command, or `None` if no permissions are checked.
     caller: Option<Caller>,
+    is_txn: bool,
     pub has_changed: bool,
     steps: Vec<Step>,
     /// One bit for each `Topic` that this command has changed.
     changed_topics: u32,
     /// The encoded notifications for keys, nodes and services.
     notifications: Vec<u8>,
-    /// Whether notifications were skipped because no reader had subscribed. If a reader subscribes
-    /// before the command ends, it gets `Notification::All` instead.
+    /// Whether notifications were skipped, because no reader had subscribed or there were too
+    /// many. Subscribers then get `Notification::All` instead.
     has_skipped_notifications: bool,
     /// The session and token timers to start, as (id, TTL). A TTL of 0 stops the timer.
     pub timers: Vec<(Id, Nanos)>,
     /// The heartbeat timers to start, as (timer id, timeout). A timeout of 0 stops the timer.
     pub heartbeats: Vec<(u64, Nanos)>,
     /// The offset of the next operation in the payload.
-    next_op_offset: usize,
+    pub next_op_offset: usize,
     op_index: u32,
     reply_flags: u16,
     /// The encoded errors. If there are any, they replace `results` as the reply's body.
@@ -102,8 +104,36 @@ pub(super) struct Execution {
     pub saved_state: Option<Arc<State>>,
     pub is_running: bool,
     usage: Usage,
-    /// The node that `notify_services` was last called for.
-    last_notified_node: String,
+    /// The nodes for which `notify_services` has queued a step.
+    notified_nodes: BTreeSet<String>,
+}
+
+/// When the leader must propose the next `EXPIRE_KEYS` command.
+#[derive(Default)]
+pub(super) struct KeyExpiry {
+    /// The earliest expiry of any key.
+    pub earliest: Option<Nanos>,
+    /// Whether this leader has proposed the command, and it has not been applied yet.
+    pub is_proposed: bool,
+}
+
+impl KeyExpiry {
+    pub fn deadline(&self) -> Nanos {
+        self.earliest.filter(|_| !self.is_proposed).unwrap_or(Nanos::MAX)
+    }
+}
+
+/// The catalog during one turn of a command.
+pub(super) struct Executor<'a> {
+    pub state: Writer<'a>,
+    pub execution: &'a mut Execution,
+    pub timers: &'a mut Timers,
+    pub heartbeats: &'a mut Timers,
+    pub key_expiry: &'a mut KeyExpiry,
+    pub is_watched: bool,
+    pub meter: &'a Meter,
+    /// Whether this turn has run an operation or a step. Before that, it never yields.
+    pub has_progressed: bool,
 }
 
 impl Execution {
@@ -113,14 +143,51 @@ impl Execution {
         old_index.unwrap_or(if self.create_index > 0 { self.create_index } else { self.index })
     }
 
-    /// Queues a step that wakes the blocking queries on each service of a node. A consecutive call
-    /// for the same node is skipped, except in a restore, where the modify index can change between
-    /// calls.
+    /// Queues a step that wakes the blocking queries on each service of a node, unless the command
+    /// has already done so.
     pub fn notify_services(&mut self, node: &str) {
-        if self.last_notified_node != node || self.restored_index > 0 {
-            self.last_notified_node = node.into();
+        // At older levels, the repeated steps count towards a limit, and set indexes in a restore.
+        if self.level < METER_LEVEL
+            && (self.restored_index > 0 || !self.notified_nodes.contains(node))
+        {
+            self.notified_nodes.clear();
+        }
+
+        if self.notified_nodes.insert(node.into()) {
             self.push_step(Step::NotifyServices { node: node.into(), next_key: Vec::new() });
         }
+    }
+
+    /// Forgets the previous command, but keeps its buffers.
+    pub fn begin(&mut self, ctx: &ApplyContext, state: &State) {
+        let Execution { mut notifications, mut steps, mut results, mut errors, mut timers, .. } =
+            std::mem::take(self);
+        notifications.clear();
+        steps.clear();
+        results.clear();
+        errors.clear();
+        timers.clear();
+
+        *self = Execution {
+            // Index 1 means "no data yet" to clients, so changes start at 2.
+            index: state.index.max(1) + 1,
+            now: ctx.ticks,
+            wall_ms: ctx.wall_ms,
+            level: ctx.level,
+            notifications,
+            steps,
+            results,
+            errors,
+            timers,
+            is_running: true,
+            usage: Usage::new(ctx),
+            ..Execution::default()
+        };
+    }
+
+    /// Records the error of the operation whose steps are running.
+    fn fail_last_op(&mut self, error: &str) {
+        ops::put_error(&mut self.errors, self.op_index.saturating_sub(1), error);
     }
 
     pub fn push_step(&mut self, step: Step) {
@@ -128,7 +195,7 @@ impl Execution {
     }
 }
 
-impl Catalog {
+impl Executor<'_> {
     /// Marks a topic as changed by this command.
     pub(super) fn mark_changed(&mut self, topic: Topic) {
         self.execution.has_changed = true;
@@ -137,7 +204,7 @@ impl Catalog {
     }
 
     pub(super) fn notify(&mut self, notification: Notification<'_>) {
-        if self.is_watched.get() {
+        if self.is_watched && self.execution.notifications.len() < NOTIFICATION_BYTES_MAX {
             notification.write(&mut self.execution.notifications);
         } else {
             self.execution.has_skipped_notifications = true;
@@ -159,37 +226,21 @@ impl Catalog {
         }
     }
 
-    pub(super) fn begin_command(&mut self, ctx: &ApplyContext) {
-        let Execution { mut notifications, mut steps, mut results, mut errors, mut timers, .. } =
-            std::mem::take(&mut self.execution);
-        notifications.clear();
-        steps.clear();
-        results.clear();
-        errors.clear();
-        timers.clear();
-        // Index 1 means "no data yet" to clients, so changes start at 2.
-        let index = self.state.index.max(1) + 1;
-        self.execution = Execution {
-            index,
-            now: ctx.ticks,
-            wall_ms: ctx.wall_ms,
-            level: ctx.level,
-            notifications,
-            steps,
-            results,
-            errors,
-            timers,
-            is_running: true,
-            usage: Usage::new(ctx),
-            ..Execution::default()
-        };
+    /// Whether the command must continue in the next turn. If not, charges its next step.
+    fn should_yield(&mut self) -> bool {
+        if !std::mem::replace(&mut self.has_progressed, true) {
+            return false;
+        }
+
+        self.meter.charge(STEP_COST);
+        self.meter.should_yield() || self.state.should_pause()
     }
 
     /// Starts or continues a `WRITE`.
     pub(super) fn write(&mut self, payload: &[u8], effects: &mut Effects) -> Progress {
         let mut header = FieldReader(payload);
         let (flags, caller) = ops::take_header(&mut header).unwrap_or_default();
-        let is_txn = flags & FLAG_TXN != 0;
+        self.execution.is_txn = flags & FLAG_TXN != 0;
         self.execution.caller = caller;
         self.execution.next_op_offset =
             self.execution.next_op_offset.max(payload.len() - header.0.len());
@@ -197,41 +248,34 @@ impl Catalog {
         // Each iteration finishes the cascading steps of the previous operation, and then applies
         // the next operation. The function may return `Pending` between the two, because
         // `self.execution` holds all progress.
-        let access = self.state.required();
-        let mut remaining_steps = STEPS_PER_TURN;
         loop {
             let mut fields =
                 FieldReader(payload.get(self.execution.next_op_offset..).unwrap_or_default());
             if !self.execution.errors.is_empty() {
                 self.execution.steps.clear(); // The rollback would undo these steps anyway.
             }
-            let initial_steps = remaining_steps;
-            let has_finished = self.run_steps(&mut remaining_steps);
-            if is_txn
-                && !fields.0.is_empty()
-                && let Err(error) =
-                    self.execution.usage.add_cascade(initial_steps - remaining_steps)
-            {
-                ops::put_error(&mut self.execution.errors, self.execution.op_index - 1, &error);
-                break;
+
+            match self.run_steps(self.execution.is_txn && !fields.0.is_empty()) {
+                Ok(Progress::Pending) => return Progress::Pending,
+                Ok(Progress::Done) if fields.0.is_empty() => break,
+                Ok(Progress::Done) => {}
+                Err(error) => {
+                    self.execution.fail_last_op(&error);
+                    break;
+                }
             }
-            if !has_finished {
-                return Progress::Pending;
+            if let Err(error) = self.execution.usage.check_phase() {
+                ops::put_error(&mut self.execution.errors, self.execution.op_index, &error);
+                break;
             }
 
-            if fields.0.is_empty() {
-                break;
-            }
-            if remaining_steps == 0 || self.state.should_pause() {
-                return Progress::Pending;
-            }
             let Some(op) = Op::take(&mut fields) else {
                 self.roll_back();
                 self.end_command(effects);
                 reply::write_status(&mut effects.reply, Status::Malformed, self.state.index);
                 return Progress::Done;
             };
-            if self.op_awaits_repair(&op, access) {
+            if self.should_yield() || self.op_awaits_repair(&op) {
                 return Progress::Pending;
             }
 
@@ -243,20 +287,36 @@ impl Catalog {
                 self.save_state();
             }
             self.execution.next_op_offset = payload.len() - fields.0.len();
-            remaining_steps = remaining_steps.saturating_sub(self.run_op(&op, is_txn));
+            self.run_op(&op);
         }
 
-        effects.work = steps_to_work(STEPS_PER_TURN - remaining_steps);
         self.finish_write(effects);
         Progress::Done
     }
 
-    /// Applies one operation of a `WRITE`, and records its outcome. Returns its cost in steps.
-    fn run_op(&mut self, op: &Op<'_>, is_txn: bool) -> usize {
-        let prior_steps = self.execution.usage.steps(&self.execution.results);
+    /// Runs the command's queued steps for one turn. Once the queue is empty, ends the command and
+    /// writes an `Ok` reply without a body.
+    pub(super) fn finish(&mut self, effects: &mut Effects) -> Progress {
+        if self.run_steps(false) == Ok(Progress::Pending) {
+            return Progress::Pending;
+        }
+
+        self.end_command(effects);
+        reply::write_status(&mut effects.reply, Status::Ok, self.state.index);
+        Progress::Done
+    }
+
+    /// Applies one operation of a `WRITE`, and records its outcome.
+    fn run_op(&mut self, op: &Op<'_>) {
+        let is_txn = self.execution.is_txn;
+        let footprint_before = self.meter.footprint();
         let outcome = self.apply_op(op, is_txn);
-        let execution = &mut self.execution;
-        let steps = 1 + execution.usage.steps(&execution.results) - prior_steps;
+
+        // A server would send a rejected result again and again.
+        let execution = &mut *self.execution;
+        if !matches!(op, Op::ProbeResult(..)) {
+            execution.usage.add_footprint(self.meter.footprint() - footprint_before);
+        }
 
         let returns_result = matches!(
             op,
@@ -281,7 +341,6 @@ impl Catalog {
             Err(error) => ops::put_error(&mut execution.errors, execution.op_index, &error),
         }
         execution.op_index += 1;
-        steps
     }
 
     /// Ends a `WRITE`, or rolls it back if an operation has failed, and writes its reply.
@@ -327,11 +386,16 @@ impl Catalog {
     /// notifications.
     pub(super) fn end_command(&mut self, effects: &mut Effects) {
         self.execution.saved_state = None;
+        self.execution.steps.clear();
         self.execution.is_running = false;
+        self.update_key_expiry();
         if !self.execution.has_changed {
             return;
         }
         self.state.index = self.execution.index;
+
+        let timer_count = self.execution.timers.len() + self.execution.heartbeats.len();
+        self.meter.charge_each(Rate::RECORD, timer_count);
         for (id, ttl) in std::mem::take(&mut self.execution.timers) {
             match ttl {
                 Nanos(0) => self.timers.remove(session_timer_id(&id)),
@@ -344,7 +408,7 @@ impl Catalog {
                 ttl => self.heartbeats.set(timer_id, ttl, self.execution.now),
             }
         }
-        if self.is_watched.get() {
+        if self.is_watched {
             let topics = (0..u32::BITS as u8)
                 .filter(|topic| self.execution.changed_topics & 1 << topic != 0);
             topics.for_each(|topic| Notification::Topic(topic).write(&mut effects.changes));
@@ -366,36 +430,32 @@ impl Catalog {
     }
 
     fn execute(&mut self, op: &Op<'_>, is_txn: bool) -> OpOutcome {
-        let access = self.state.required();
-        let authorizer = self.state.authorizer(self.execution.caller)?;
-        self.state.authorize(&authorizer, op)?;
-        if self.execution.usage.is_enforced {
-            self.state.authorize_stored_name(&authorizer, op)?;
-        }
-        // Only a `WRITE` has an offset. Expiries and restores are never rejected.
-        if self.execution.next_op_offset > 0 {
-            self.execution.usage.check_atomic_limit(&self.state, op, access)?;
+        let state = self.state.read();
+        let authorizer = state.authorizer(self.execution.caller).always_ok()?;
+        self.execution.usage.add_rules(&authorizer);
+        state.authorize(&authorizer, op)?;
+        if self.execution.level >= LIMITS_LEVEL {
+            state.authorize_stored_name(&authorizer, op)?;
         }
 
-        if op.is_read_only() {
-            let Execution { usage, results, errors, .. } = &mut self.execution;
-            match *op {
-                // An earlier operation has failed, so the reply will hold only errors. Run the read
-                // only to see whether it fails too, and discard its results.
-                _ if !errors.is_empty() => {
-                    execute_read(&self.state, &authorizer, op, access, |_| {}).always_ok()?
-                }
-                Op::Key(Verb::GetTree, prefix, _) => {
-                    usage.read_tree(&self.state, &authorizer, prefix, results, access)?
-                }
-                _ => execute_read(&self.state, &authorizer, op, access, |result| {
-                    result.write(results)
-                })
-                .always_ok()?,
-            }
-            return Ok(true);
+        // Only a `WRITE` has an offset. Expiries and restores are never rejected.
+        if self.execution.next_op_offset > 0 {
+            self.execution.usage.check_atomic_limit(state, op)?;
         }
-        self.execute_change(op, is_txn)
+        if !op.is_read_only() {
+            return self.execute_change(op, is_txn);
+        }
+
+        let Execution { steps, results, errors, .. } = &mut *self.execution;
+        match *op {
+            // An earlier operation has failed, so the reply will hold only errors.
+            _ if !errors.is_empty() => check_read(state, &authorizer, op).always_ok()?,
+            Op::Key(Verb::GetTree, prefix, _) => steps.push(Step::ReadTree(TreeRead::new(prefix))),
+            _ => {
+                execute_read(state, &authorizer, op, |result| result.write(results)).always_ok()?
+            }
+        }
+        Ok(true)
     }
 
     fn execute_change(&mut self, op: &Op<'_>, is_txn: bool) -> OpOutcome {
@@ -425,8 +485,8 @@ impl Catalog {
             Op::SetKeyTtl(..) if self.execution.reply_flags & CONDITION_FAILED != 0 => {}
             Op::SetKeyTtl(key, ttl) => self.set_key_ttl(key, ttl),
             Op::RegisterHost(node, check) => {
-                if self.state.node_by_address(node.address).is_none()
-                    && self.state.node(node.name).is_none()
+                if self.state.read().node_by_address(node.address).is_none()
+                    && self.state.read().node(node.name).is_none()
                 {
                     self.put_node(node)?;
                     self.put_check(node.name, check)?;
@@ -436,54 +496,86 @@ impl Catalog {
         Ok(true)
     }
 
-    /// Runs up to `remaining_steps` steps. Returns true if all queued steps have run.
-    pub(super) fn run_steps(&mut self, remaining_steps: &mut usize) -> bool {
-        let access = self.state.required();
+    /// Runs queued steps until none is left or the command must yield. With `is_limited`, fails if
+    /// they exceed the limits of a transaction.
+    pub(super) fn run_steps(&mut self, is_limited: bool) -> Result<Progress, OpError> {
         while let Some(mut step) = self.execution.steps.pop() {
-            if *remaining_steps == 0
-                || self.state.should_pause()
-                || self.awaits_repair(&step, access)
-            {
+            if self.should_yield() || self.awaits_repair(&step) {
                 self.execution.steps.push(step);
-                return false;
+                return Ok(Progress::Pending);
             }
-            *remaining_steps -= 1;
+
+            let is_counted = is_limited && !matches!(step, Step::ReadTree(_));
+            let footprint_before = self.meter.footprint();
+
             // Reinsert an unfinished step below the steps that it has just added, so that those run
             // first.
             let queue_index = self.execution.steps.len();
             if self.run_step(&mut step).is_some() {
                 self.execution.steps.insert(queue_index, step);
             }
+
+            if is_counted {
+                self.execution.usage.add_cascade_step(self.meter.footprint() - footprint_before)?;
+            }
         }
-        true
+        Ok(Progress::Done)
+    }
+
+    /// Continues a `get-tree`. Returns `None` if it has ended.
+    fn read_tree(&mut self, tree: &mut TreeRead) -> Option<()> {
+        let footprint_before = self.meter.footprint();
+        let state = self.state.read();
+        let Execution { caller, usage, results, .. } = &mut *self.execution;
+        let authorizer = state.authorizer(*caller).always_ok();
+        let result =
+            authorizer.and_then(|authorizer| usage.read_tree(state, &authorizer, tree, results));
+
+        usage.add_footprint(self.meter.footprint() - footprint_before);
+
+        match result.and_then(|has_ended| usage.check_phase().map(|()| has_ended)) {
+            Ok(false) => return Some(()),
+            Ok(true) => {}
+            Err(error) => self.execution.fail_last_op(&error),
+        }
+        if !self.execution.is_txn {
+            self.execution.results.clear();
+        }
+        None
     }
 
     /// Processes the step's next record. Returns `None` if the step has no more records.
     fn run_step(&mut self, step: &mut Step) -> Option<()> {
-        let access = self.state.required();
         let extract_last_name = |table_key: &[u8]| {
             let name = table_key.rsplit(|byte| *byte == 0).next().unwrap_or_default();
             String::from_utf8_lossy(name).into_owned()
         };
         match step {
+            Step::ReadTree(tree) => self.read_tree(tree)?,
             Step::DeleteTree(prefix) => {
-                self.remove_key(&self.state.first_key(prefix, access).always_ok()?, false)
+                let key = self.state.read().first_key(prefix).always_ok()?;
+                self.remove_key(&key, false);
             }
             Step::ReleaseLocks { id, lock_delay, delete_keys } => {
-                let lock_key = self.first_key_with_prefix(TableId::SessionLocks, id)?;
+                let lock_key =
+                    self.state.read().first_key_with_prefix(TableId::SessionLocks, id)?;
                 self.release_lock(id, &lock_key[id.len()..], *lock_delay, *delete_keys);
             }
             Step::InvalidateSessions(prefix) => {
-                let binding_key = self.first_key_with_prefix(TableId::SessionBindings, prefix)?;
+                let binding_key =
+                    self.state.read().first_key_with_prefix(TableId::SessionBindings, prefix)?;
                 self.destroy_session(binding_key.last_chunk().expect("the key ends with an id"));
             }
             Step::DeleteChecks { node, prefix } => {
-                let check_key = self.first_key_with_prefix(TableId::ChecksByService, prefix)?;
+                let check_key =
+                    self.state.read().first_key_with_prefix(TableId::ChecksByService, prefix)?;
                 self.delete_check(node, &extract_last_name(&check_key));
             }
             Step::DeleteServices(node) => {
-                let service_key =
-                    self.first_key_with_prefix(TableId::Services, &key(&[node, ""]))?;
+                let service_key = self
+                    .state
+                    .read()
+                    .first_key_with_prefix(TableId::Services, &key(&[node, ""]))?;
                 self.delete_service(node, &extract_last_name(&service_key));
             }
             Step::Replay { ops, offset } => self.replay(ops, offset)?,
@@ -492,25 +584,16 @@ impl Catalog {
             Step::DeleteQueries(session) => self.delete_query(&self.first_session_query(session)?),
             Step::NotifyServices { node, next_key } => {
                 let prefix = key(&[node, ""]);
-                let next_service =
-                    self.state.table(TableId::Services).first_from((&*next_key).max(&prefix));
+                let from = (&*next_key).max(&prefix);
                 let (service_key, record) =
-                    next_service.filter(|(service_key, _)| service_key.starts_with(&prefix))?;
-                *next_key = [&service_key.to_vec()[..], &[0]].concat();
+                    self.state.read().first_from(TableId::Services, &prefix, from)?;
+                *next_key = [&service_key[..], &[0]].concat();
+
                 let name = Service::open(record).map_or("", |service| service.name).to_string();
                 self.mark_named_changed(b's', &name);
             }
         }
         Some(())
-    }
-
-    pub(super) fn first_key_with_prefix(
-        &self,
-        table_id: TableId,
-        prefix: &[u8],
-    ) -> Option<Vec<u8>> {
-        let (found_key, _) = self.state.table(table_id).first_from(prefix)?;
-        found_key.starts_with(prefix).then(|| found_key.to_vec())
     }
 }
 

@@ -1,70 +1,119 @@
-//! The limits of a transaction that writes. Every member executes such a transaction while other
-//! writes wait, so a small request must not cause much work or a large reply.
+//! The limits of a client's `WRITE`. Every member executes it while other writes wait, so a small
+//! request must not cause much work or a large reply.
+//!
+//! From `METER_LEVEL` on, one `Phase` covers the operations and the cascades between them. The
+//! cascade of the last operation is not limited, because it visits each record only once.
 
-use quorate_api::{ApplyContext, WorkLimits};
+use quorate_api::level::{LIMITS_LEVEL, METER_LEVEL};
+use quorate_api::{ApplyContext, Phase, WorkLimits};
+use quorate_base::meter::Footprint;
 use quorate_tables::access::{AlwaysOk, Cursor, Required};
 
-use super::State;
-use super::execution::OpError;
+use super::errors::OpError;
 use super::ops::{Op, OpResult, Verb};
 use super::permissions::Authorizer;
+use super::reader::Reader;
 use super::rules::Resource;
 use super::tables::{TableId, key};
 
-/// The maximum number of keys that one `get-tree` may return.
-pub const TREE_KEYS_MAX: usize = 1_000;
-/// The maximum number of keys that the `get-tree` operations of one transaction may visit in total,
-/// including keys that the caller may not read.
-const VISITED_KEYS_MAX: usize = 10_000;
 const RESULT_BYTES_MAX: usize = 4 << 20;
-/// The maximum number of cascading steps (see `execution::Step`) that may precede a transaction's
-/// last operation. A later failure would have to undo them all.
-const CASCADE_STEPS_MAX: usize = 10_000;
 
-/// Visiting this many keys takes about as long as one step of a command. So does copying
-/// `BYTES_PER_STEP` bytes.
-const VISITS_PER_STEP: usize = 16;
-const BYTES_PER_STEP: usize = 4 << 10;
+/// Below `METER_LEVEL`, the maximum number of keys that one `get-tree` may return.
+const TREE_KEYS_MAX: usize = 1_000;
+
+/// Below `METER_LEVEL`, the maximum number of keys that the `get-tree` operations of one
+/// transaction may visit in total, including keys that the caller may not read.
+const VISITED_KEYS_MAX: usize = 10_000;
+
+/// Below `METER_LEVEL`, the maximum number of cascading steps (see `execution::Step`) that may
+/// precede a transaction's last operation. A later failure would have to undo them all.
+const CASCADE_STEPS_MAX: u32 = 10_000;
 
 /// The resources that a command has used so far.
-#[derive(Default)]
 pub(super) struct Usage {
-    /// Whether the cluster's feature level enforces the limits of this module. If not, only
-    /// `TREE_KEYS_MAX` can fail a transaction.
-    pub is_enforced: bool,
-    pub limits: WorkLimits,
+    level: u16,
+    limits: WorkLimits,
+    phase: Phase,
     visits: usize,
-    cascade_steps: usize,
-    dropped_bytes: usize,
+    cascade_steps: u32,
+    has_dropped_results: bool,
+}
+
+/// One step of a `get-tree` ends after this many keys or bytes. All members take the same steps.
+pub(super) const TREE_STEP_KEYS: usize = 64;
+pub(super) const TREE_STEP_BYTES: usize = 256 << 10;
+
+/// The progress of a `get-tree`.
+pub(super) struct TreeRead {
+    prefix: Vec<u8>,
+    next_key: Vec<u8>,
+    visible_key_count: usize,
+}
+
+impl TreeRead {
+    pub fn new(prefix: &[u8]) -> TreeRead {
+        TreeRead { prefix: prefix.into(), next_key: Vec::new(), visible_key_count: 0 }
+    }
+
+    /// The prefix, and the key at which the read continues.
+    pub fn position(&self) -> (&[u8], &[u8]) {
+        (&self.prefix, &self.next_key)
+    }
+}
+
+impl Default for Usage {
+    fn default() -> Usage {
+        Usage::new(&ApplyContext::default())
+    }
 }
 
 impl Usage {
     pub fn new(ctx: &ApplyContext) -> Usage {
         Usage {
-            is_enforced: ctx.level >= quorate_api::level::LIMITS_LEVEL,
+            level: ctx.level,
             limits: ctx.limits,
-            ..Usage::default()
+            phase: ctx.begin_phase(),
+            visits: 0,
+            cascade_steps: 0,
+            has_dropped_results: false,
         }
     }
 
-    /// The cost of the command's reads so far, converted to a number of steps. `results` holds the
-    /// results that have not been dropped.
-    pub fn steps(&self, results: &[u8]) -> usize {
-        self.visits / VISITS_PER_STEP + (self.dropped_bytes + results.len()) / BYTES_PER_STEP
-    }
-
     pub fn has_dropped_results(&self) -> bool {
-        self.dropped_bytes > 0
+        self.has_dropped_results
     }
 
-    /// Drops the results if they exceed `RESULT_BYTES_MAX`. If the limits are enforced, the
+    /// Adds what the tables have counted for one operation or step.
+    pub fn add_footprint(&mut self, footprint: Footprint) {
+        self.phase.add(footprint.records(), footprint.bytes());
+    }
+
+    /// Adds the rules that one permission check visits.
+    pub fn add_rules(&mut self, authorizer: &Authorizer<'_>) {
+        self.phase.add(0, authorizer.rule_bytes() as u64);
+    }
+
+    pub fn check_phase(&self) -> Result<(), OpError> {
+        if !self.phase.is_exceeded() {
+            return Ok(());
+        }
+
+        let WorkLimits { phase_records_max, phase_bytes_max, .. } = self.limits;
+        Err(format!(
+            "a request that writes may read and change at most {phase_records_max} records and \
+             {phase_bytes_max} bytes before its last operation; split it"
+        ))
+    }
+
+    /// Drops the results if they exceed `RESULT_BYTES_MAX`. From `LIMITS_LEVEL` on, the
     /// operation also fails.
     pub fn check_results(&mut self, results: &mut Vec<u8>) -> Result<(), OpError> {
         if results.len() <= RESULT_BYTES_MAX {
             return Ok(());
         }
-        self.dropped_bytes += std::mem::take(results).len();
-        if !self.is_enforced {
+        *results = Vec::new();
+        self.has_dropped_results = true;
+        if self.level < LIMITS_LEVEL {
             return Ok(());
         }
         Err(format!(
@@ -73,15 +122,19 @@ impl Usage {
         ))
     }
 
-    /// Counts the cascading steps of an operation that is not the transaction's last. Fails if
-    /// their total exceeds `CASCADE_STEPS_MAX`.
-    pub fn add_cascade(&mut self, steps: usize) -> Result<(), OpError> {
-        self.cascade_steps += steps;
-        let steps_max = self.limits.cap(CASCADE_STEPS_MAX as u32) as usize;
-        if !self.is_enforced || self.cascade_steps <= steps_max {
+    /// Counts a cascading step of an operation that is not the transaction's last.
+    pub fn add_cascade_step(&mut self, footprint: Footprint) -> Result<(), OpError> {
+        self.add_footprint(footprint);
+        self.check_phase()?;
+
+        self.cascade_steps = self.cascade_steps.saturating_add(1);
+        let level_max = if self.level < METER_LEVEL { CASCADE_STEPS_MAX } else { u32::MAX };
+        let steps_max = self.limits.cap(level_max);
+        if self.level < LIMITS_LEVEL || self.cascade_steps <= steps_max {
             return Ok(());
         }
-        let flag = if steps_max < CASCADE_STEPS_MAX { " (--max-atomic-records)" } else { "" };
+
+        let flag = if steps_max < level_max { " (--max-atomic-records)" } else { "" };
         Err(format!(
             "only the last operation of a transaction may affect more than {steps_max} \
              records{flag}; move this one to the end, or send it alone"
@@ -92,24 +145,24 @@ impl Usage {
     /// `WorkLimits`.
     pub fn check_atomic_limit(
         &self,
-        state: &State,
+        state: Reader<'_, Required<'_>>,
         op: &Op<'_>,
-        access: Required,
     ) -> Result<(), OpError> {
+        let meter = state.meter();
         let session_count =
-            |node| state.table(TableId::SessionBindings).count_prefix(&key(&[node, "", ""]));
+            |node| state.table(TableId::SessionBindings).count_prefix(&key(&[node, "", ""]), meter);
         let record_count = || match *op {
             Op::Key(Verb::DeleteTree, prefix, _) => {
-                state.keys().count_prefix(prefix, access).always_ok()
+                state.keys().count_prefix(prefix, state.access()).always_ok()
             }
             Op::Key(Verb::Lock, key, entry) => {
                 let locks = state.table(TableId::SessionLocks);
                 let session = entry.session.unwrap_or_default();
-                if locks.contains(&[&session[..], key].concat()) {
+                if locks.contains(&[&session[..], key].concat(), meter) {
                     0
                 } else {
                     // One failed check can end all sessions of a node, so they share the limit.
-                    (locks.count_prefix(&session) + 1)
+                    (locks.count_prefix(&session, meter) + 1)
                         * state.session(&session).map_or(1, |session| session_count(session.node))
                 }
             }
@@ -117,7 +170,7 @@ impl Usage {
             Op::Node(Verb::Delete | Verb::DeleteCas, node) => {
                 let tables = [TableId::Services, TableId::Checks, TableId::SessionBindings];
                 tables
-                    .map(|table| state.table(table).count_prefix(&key(&[node.name, ""])))
+                    .map(|table| state.table(table).count_prefix(&key(&[node.name, ""]), meter))
                     .iter()
                     .sum()
             }
@@ -133,49 +186,57 @@ impl Usage {
         ))
     }
 
-    /// Appends the entries whose keys start with `prefix` to `results`, except those that the
-    /// caller may not read.
+    /// Appends the next entries of a tree to `results`, except those that the caller may not read.
+    /// Returns false if some remain for the next step.
     pub fn read_tree(
         &mut self,
-        state: &State,
+        state: Reader<'_, Required<'_>>,
         authorizer: &Authorizer<'_>,
-        prefix: &[u8],
+        tree: &mut TreeRead,
         results: &mut Vec<u8>,
-        access: Required,
-    ) -> Result<(), OpError> {
-        let mut visible_key_count = 0;
-        let mut next_key = Some(Vec::new());
-        while let Some(from) = next_key.take() {
-            // Each view frees the evicted leaves that it has read.
-            let view = state.view();
-            for (key, entry) in view.entries(prefix, &from, access).always_ok().into_items() {
-                if view.should_pause() {
-                    next_key = Some(key);
-                    break;
-                }
-                self.visits += 1;
-                if self.is_enforced && self.visits > VISITED_KEYS_MAX {
-                    return Err(format!(
-                        "a transaction that writes may visit at most {VISITED_KEYS_MAX} keys; use \
-                         a read-only one"
-                    ));
-                }
-                if !authorizer.can_read(Resource::Key, &key) {
-                    continue;
-                }
-                visible_key_count += 1;
-                if visible_key_count > TREE_KEYS_MAX {
-                    return Err(format!(
-                        "a transaction that writes reads at most {TREE_KEYS_MAX} keys with one \
-                         operation; read them in one of their own"
-                    ));
-                }
-                if !self.has_dropped_results() {
-                    OpResult::Key(&key, entry).write(results);
-                    self.check_results(results)?;
-                }
+    ) -> Result<bool, OpError> {
+        let mut entries = state.entries(&tree.prefix, &tree.next_key).always_ok();
+        let mut step_keys = 0;
+        let mut step_bytes = 0;
+
+        while let Some((key, entry)) = entries.try_next().always_ok() {
+            if step_keys == TREE_STEP_KEYS || step_bytes >= TREE_STEP_BYTES {
+                tree.next_key = key;
+                return Ok(false);
+            }
+            step_keys += 1;
+            step_bytes += key.len() + entry.value.len() + authorizer.rule_bytes();
+
+            self.add_rules(authorizer);
+            self.add_visit()?;
+            if !authorizer.can_read(Resource::Key, &key) {
+                continue;
+            }
+
+            tree.visible_key_count += 1;
+            if self.level < METER_LEVEL && tree.visible_key_count > TREE_KEYS_MAX {
+                return Err(format!(
+                    "a transaction that writes reads at most {TREE_KEYS_MAX} keys with one \
+                     operation; read them in one of their own"
+                ));
+            }
+            if !self.has_dropped_results {
+                OpResult::Key(&key, state.load(&key, entry).always_ok()).write(results);
+                self.check_results(results)?;
             }
         }
+        Ok(true)
+    }
+
+    fn add_visit(&mut self) -> Result<(), OpError> {
+        self.visits += 1;
+        if (LIMITS_LEVEL..METER_LEVEL).contains(&self.level) && self.visits > VISITED_KEYS_MAX {
+            return Err(format!(
+                "a transaction that writes may visit at most {VISITED_KEYS_MAX} keys; use a \
+                 read-only one"
+            ));
+        }
+
         Ok(())
     }
 }

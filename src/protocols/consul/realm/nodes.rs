@@ -1,25 +1,29 @@
 //! Operations on nodes.
 
-use super::execution::{OpError, OpOutcome, Step};
+use super::SERF_CHECK_ID;
+use super::execution::{Executor, OpError, OpOutcome, Step};
 use super::ops::{OpResult, Verb};
 use super::records::{CRITICAL, Node};
 use super::state::{node_address_key, node_id_key, topic_key};
 use super::tables::{TableId, is_valid_name, key};
 use super::topics::{Notification, Topic};
-use super::{Catalog, SERF_CHECK_ID};
 
-impl Catalog {
+impl Executor<'_> {
     pub(super) fn apply_node_op(&mut self, verb: Verb, requested_node: Node<'_>) -> OpOutcome {
         let old_node = if requested_node.id.is_empty() {
-            self.state.node(requested_node.name)
+            self.state.read().node(requested_node.name)
         } else {
-            self.state.node_by_id(requested_node.id)
+            self.state.read().node_by_id(requested_node.id)
         };
         let modify_index = old_node.map(|old_node| old_node.modify);
         match verb {
             Verb::Set => self.put_node(requested_node)?,
             Verb::Cas
-                if self.state.node(requested_node.name).map_or(0, |old_node| old_node.modify)
+                if self
+                    .state
+                    .read()
+                    .node(requested_node.name)
+                    .map_or(0, |old_node| old_node.modify)
                     == requested_node.modify =>
             {
                 self.put_node(requested_node)?;
@@ -31,7 +35,7 @@ impl Catalog {
             }
             _ => return Ok(false),
         }
-        if let Some(node) = self.state.node(requested_node.name) {
+        if let Some(node) = self.state.read().node(requested_node.name) {
             OpResult::Node(node).write(&mut self.execution.results);
         }
         Ok(true)
@@ -47,7 +51,7 @@ impl Catalog {
         }
         if !requested_node.id.is_empty() {
             let existing_name =
-                self.state.node_by_id(requested_node.id).map(|node| node.name.to_string());
+                self.state.read().node_by_id(requested_node.id).map(|node| node.name.to_string());
             self.check_name(&requested_node, existing_name.is_none())?;
             if let Some(old_name) =
                 existing_name.filter(|name| !name.eq_ignore_ascii_case(requested_node.name))
@@ -86,6 +90,7 @@ impl Catalog {
     fn check_name(&self, requested_node: &Node<'_>, can_adopt: bool) -> Result<(), OpError> {
         let Some(holder) = self
             .state
+            .read()
             .node(requested_node.name)
             .filter(|holder| !holder.id.eq_ignore_ascii_case(requested_node.id))
         else {
@@ -93,7 +98,8 @@ impl Catalog {
         };
         let is_healthy = self
             .state
-            .check(holder.name, SERF_CHECK_ID)
+            .read()
+            .check_head(holder.name, SERF_CHECK_ID)
             .is_some_and(|check| check.status != CRITICAL);
         if !is_healthy || holder.id.is_empty() && can_adopt {
             return Ok(());
@@ -107,10 +113,9 @@ impl Catalog {
     }
 
     fn unindex_node(&mut self, node: &Node<'_>) {
-        let node_index = self.state.table_mut(TableId::NodeIndex);
-        node_index.remove(&node_address_key(node.address, Some(node.create)));
+        self.state.remove(TableId::NodeIndex, &node_address_key(node.address, Some(node.create)));
         if !node.id.is_empty() {
-            node_index.remove(&node_id_key(node.id));
+            self.state.remove(TableId::NodeIndex, &node_id_key(node.id));
         }
     }
 
@@ -119,11 +124,11 @@ impl Catalog {
         let record = self.state.copy_record(TableId::Nodes, &key(&[name]));
         let Some(node) = record.as_deref().and_then(Node::open) else { return };
         self.unindex_node(&node);
-        self.state.table_mut(TableId::Nodes).remove(&key(&[name]));
+        self.state.remove(TableId::Nodes, &key(&[name]));
         self.clear_suspicions(name);
-        self.state.table_mut(TableId::Topics).remove(&topic_key(b'n', name));
+        self.state.remove(TableId::Topics, &topic_key(b'n', name));
         self.notify(Notification::Node(&key(&[name])));
-        if self.state.table_mut(TableId::Coordinates).remove(&key(&[name])) {
+        if self.state.remove(TableId::Coordinates, &key(&[name])) {
             self.mark_changed(Topic::Coordinates);
         }
         self.mark_changed(Topic::Nodes);

@@ -3,22 +3,15 @@
 //! late results are harmless.
 
 use quorate_base::checksum::hash128;
+use quorate_tables::access::AlwaysOk;
 
-use super::execution::OpOutcome;
+use super::SERF_CHECK_ID;
+use super::execution::{Executor, OpOutcome};
 use super::records::{CRITICAL, Check};
 use super::tables::{TableId, key};
-use super::{Catalog, SERF_CHECK_ID, SERVER_SERVICE, State};
 
 /// The node name of a server.
 type Server<'a> = &'a str;
-
-impl State {
-    /// The node names of the servers whose heartbeat timers have not expired.
-    pub fn servers(&self) -> Vec<Server<'_>> {
-        let names = self.instances(SERVER_SERVICE).map(|(node, _)| node.name);
-        names.filter(|node| self.server_timer(node).is_some()).collect()
-    }
-}
 
 /// Returns the servers that probe a check. If a server runs on the check's node, it is the only
 /// owner. Otherwise rendezvous hashing chooses one owner, or two for `serfHealth`. Unused entries
@@ -34,16 +27,16 @@ pub fn owners<'a>(servers: &[Server<'a>], node: &str, check: &str) -> [Option<Se
     [first_owner, other_servers.max_by_key(server_weight).copied()]
 }
 
-impl Catalog {
+impl Executor<'_> {
     pub(super) fn apply_probe_result(
         &mut self,
         server: &str,
         node: &str,
         result: Check<'_>,
     ) -> OpOutcome {
-        let owners =
-            owners(&self.state.servers(), node, result.id).map(|owner| owner.map(str::to_owned));
-        let record = self.state.copy_record(TableId::Checks, &key(&[node, result.id]));
+        let servers = self.state.read().servers().always_ok();
+        let owners = owners(&servers, node, result.id).map(|owner| owner.map(str::to_owned));
+        let record = self.state.copy_check(node, result.id);
         let old_check =
             record.as_deref().and_then(Check::open).filter(|old_check| !old_check.probe.is_empty());
         let Some(old_check) =
@@ -58,7 +51,7 @@ impl Catalog {
                 self.state.put(TableId::Suspicions, &key(&[node, server]), &[]);
                 self.execution.has_changed = true;
                 let has_reported = |owner: &String| {
-                    self.state.table(TableId::Suspicions).contains(&key(&[node, owner]))
+                    self.state.table(TableId::Suspicions).contains(&key(&[node, owner]), self.meter)
                 };
                 if !owners.iter().flatten().all(has_reported) {
                     return Ok(false);
@@ -74,9 +67,9 @@ impl Catalog {
     /// Clears the reports that a host is unreachable, after it has responded or been deleted.
     pub(super) fn clear_suspicions(&mut self, node: &str) {
         while let Some(suspicion) =
-            self.first_key_with_prefix(TableId::Suspicions, &key(&[node, ""]))
+            self.state.read().first_key_with_prefix(TableId::Suspicions, &key(&[node, ""]))
         {
-            self.state.table_mut(TableId::Suspicions).remove(&suspicion);
+            self.state.remove(TableId::Suspicions, &suspicion);
             self.execution.has_changed = true;
         }
     }

@@ -1,12 +1,16 @@
 //! ACL checks for reads and writes. Writes are checked in log order.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 
-use super::State;
+use quorate_base::meter::{Meter, Rate};
+use quorate_tables::access::Access as TableAccess;
+
 use super::acl::AclKind;
 use super::errors;
 use super::fields::FieldReader;
 use super::ops::{self, Op, Verb};
+use super::reader::Reader;
 use super::records::{Check, Grant, Id, Node, Service};
 use super::rules::{Access, AccessLevel, Resource, Rule, level_for_name, level_for_prefix};
 
@@ -45,8 +49,14 @@ impl Caller {
     }
 }
 
-/// A caller's resolved permissions.
-#[derive(Clone, Debug, Default)]
+/// The cost of a byte of the encoded rules, in one pass over them.
+const RULE_BYTE: Rate = Rate::units(1);
+
+/// The number of passes that sorting the rules for a prefix costs.
+const SORT_PASSES: usize = 16;
+
+/// A caller's resolved permissions. Each check charges the meter for a pass over the rules.
+#[derive(Clone, Debug)]
 pub struct Authorizer<'a> {
     /// The caller whose permissions these are. If it is `None`, everything is permitted.
     caller: Option<Caller>,
@@ -54,10 +64,29 @@ pub struct Authorizer<'a> {
     rules: Vec<&'a [u8]>,
     /// Whether `can_read` has hidden a result from the caller.
     has_filtered: Cell<bool>,
+    rule_bytes: usize,
+    meter: &'a Meter,
 }
 
-impl Authorizer<'_> {
+impl<'a> Authorizer<'a> {
+    /// An authorizer that permits everything.
+    pub fn unrestricted(meter: &'a Meter) -> Authorizer<'a> {
+        let has_filtered = Cell::new(false);
+        Authorizer { caller: None, rules: Vec::new(), has_filtered, rule_bytes: 0, meter }
+    }
+
+    /// The size of the rules that each check visits. It is the same on all members.
+    pub(super) fn rule_bytes(&self) -> usize {
+        self.rule_bytes
+    }
+
+    fn add_rules(&mut self, rules: &'a [u8]) {
+        self.rules.push(rules);
+        self.rule_bytes += size_of::<&[u8]>() + rules.len();
+    }
+
     fn rules(&self) -> impl Iterator<Item = Rule<'_>> + Clone {
+        self.meter.charge_each(RULE_BYTE, self.rule_bytes);
         self.rules.iter().flat_map(|rules| Rule::decode_all(rules))
     }
 
@@ -122,6 +151,7 @@ impl Authorizer<'_> {
     fn require_prefix_write(&self, prefix: &[u8]) -> Result<(), String> {
         let resource = Resource::Key;
         let access = Access::ToWrite;
+        self.meter.charge_each(RULE_BYTE, SORT_PASSES * self.rule_bytes);
         let is_allowed =
             self.decide(resource, access, || level_for_prefix(self.rules(), resource, prefix));
         if is_allowed { Ok(()) } else { Err(self.denied_error(resource, access, prefix)) }
@@ -137,35 +167,48 @@ impl Authorizer<'_> {
     }
 }
 
-impl State {
-    /// Resolves a caller's permissions. Fails if the token does not exist.
-    pub fn authorizer(&self, caller: Option<Caller>) -> Result<Authorizer<'_>, String> {
-        let mut authorizer = Authorizer { caller, ..Authorizer::default() };
-        let Some(Caller { token: id, .. }) = caller else { return Ok(authorizer) };
+impl<'a, A: TableAccess> Reader<'a, A> {
+    /// Resolves a caller's permissions. The inner result is an error if the token does not exist.
+    pub fn authorizer(
+        self,
+        caller: Option<Caller>,
+    ) -> Result<Result<Authorizer<'a>, String>, A::Error> {
+        let mut authorizer = Authorizer { caller, ..Authorizer::unrestricted(self.meter()) };
+        let Some(Caller { token: id, .. }) = caller else { return Ok(Ok(authorizer)) };
         let token =
             self.grant(AclKind::Token, &id).or_else(|| (id == ANONYMOUS).then(Grant::default));
-        let token = token.ok_or(errors::ACL_NOT_FOUND)?;
+        let Some(token) = token else { return Ok(Err(errors::ACL_NOT_FOUND.into())) };
+
+        // Many roles can link to one policy. Its rules count only once.
+        let mut policy_ids = BTreeSet::new();
         let roles = token.role_ids().filter_map(|id| self.grant(AclKind::Role, id));
         for grant in std::iter::once(token).chain(roles) {
-            let policies = grant.policy_ids().filter_map(|id| self.grant(AclKind::Policy, id));
-            authorizer
-                .rules
-                .extend(std::iter::once(grant.rules).chain(policies.map(|policy| policy.rules)));
+            self.access().charge(Rate::ITEM.cost(grant.policy_ids().count()))?;
+            authorizer.add_rules(grant.rules);
+
+            let has_one_grant = token.roles.is_empty();
+            for id in grant.policy_ids().filter(|id| has_one_grant || policy_ids.insert(*id)) {
+                authorizer.add_rules(self.grant(AclKind::Policy, id).unwrap_or_default().rules);
+                self.access().charge(0)?;
+            }
         }
-        Ok(authorizer)
+        Ok(Ok(authorizer))
     }
 
     /// Authorizes a `WRITE` before it is logged. Returns the errors of the operations that the
     /// realm would deny, encoded as in the realm's reply. Skips an operation if an earlier
     /// operation may change the required permission. The realm checks skipped operations when it
     /// applies the command.
-    pub fn denials(&self, payload: &[u8]) -> Vec<u8> {
+    pub fn denials(self, payload: &[u8]) -> Result<Vec<u8>, A::Error> {
         let mut fields = FieldReader(payload);
         let mut errors = Vec::new();
-        let Some((flags, caller @ Some(_))) = ops::take_header(&mut fields) else { return errors };
-        let Ok(authorizer) = self.authorizer(caller) else { return errors };
+        let Some((flags, caller @ Some(_))) = ops::take_header(&mut fields) else {
+            return Ok(errors);
+        };
+        let Ok(authorizer) = self.authorizer(caller)? else { return Ok(errors) };
         let mut has_changed = false;
         for (op_index, op) in (0..).zip(std::iter::from_fn(|| Op::take(&mut fields))) {
+            self.access().charge(Rate::RECORD.cost(1))?;
             if has_changed && !matches!(op, Op::Key(..)) {
                 continue;
             }
@@ -184,13 +227,13 @@ impl State {
                 _ => has_changed |= !op.is_read_only(),
             }
         }
-        errors
+        Ok(errors)
     }
 
     /// Checks the operations that the realm permits to all callers, so that a client without
     /// permissions cannot fill the log.
     fn authorize_logging(
-        &self,
+        self,
         authorizer: &Authorizer<'_>,
         op: &Op<'_>,
         flags: u8,
@@ -217,7 +260,7 @@ impl State {
         }
     }
 
-    pub(super) fn check_bootstrap(&self, reset_index: u64) -> Result<(), String> {
+    pub(super) fn check_bootstrap(self, reset_index: u64) -> Result<(), String> {
         match self.topic_index(super::topics::Topic::Bootstrap) {
             index if index == reset_index => Ok(()),
             index => Err(format!(
@@ -228,19 +271,26 @@ impl State {
 
     /// Whether all operations of a `WRITE` change nothing and therefore need no permission. Such a
     /// command need not be logged.
-    pub fn is_no_op(&self, payload: &[u8]) -> bool {
+    pub fn is_no_op(self, payload: &[u8]) -> Result<bool, A::Error> {
         let mut fields = FieldReader(payload);
-        matches!(ops::take_header(&mut fields), Some((0, Some(_))))
-            && std::iter::from_fn(|| Op::take(&mut fields)).all(|op| match op {
-                Op::DestroySession(id) => self.session(&id).is_none(),
-                Op::Node(Verb::Set, node) => self.has_identical_node(&node),
-                _ => false,
-            })
+        if !matches!(ops::take_header(&mut fields), Some((0, Some(_)))) {
+            return Ok(false);
+        }
+
+        while let Some(op) = Op::take(&mut fields) {
+            self.access().charge(0)?;
+            match op {
+                Op::DestroySession(id) if self.session(&id).is_none() => {}
+                Op::Node(Verb::Set, node) if self.has_identical_node(&node) => {}
+                _ => return Ok(false),
+            }
+        }
+        Ok(true)
     }
 
     /// The name of a node as it was spelled at registration. Node lookups ignore case, but ACL
     /// rules do not.
-    pub fn stored_name<'a>(&'a self, node: &'a str) -> &'a str {
+    pub fn stored_name(self, node: &'a str) -> &'a str {
         self.node(node).map_or(node, |node| node.name)
     }
 
@@ -248,7 +298,7 @@ impl State {
     /// name differently. Node lookups ignore case but ACL rules do not, so another spelling could
     /// otherwise bypass a rule.
     pub(super) fn authorize_stored_name(
-        &self,
+        self,
         authorizer: &Authorizer<'_>,
         op: &Op<'_>,
     ) -> Result<(), String> {
@@ -275,12 +325,12 @@ impl State {
         }
     }
 
-    fn has_identical_node(&self, node: &Node<'_>) -> bool {
+    fn has_identical_node(self, node: &Node<'_>) -> bool {
         self.node(node.name).is_some_and(|old| old.same_content(node))
     }
 
     /// Authorizes an operation. The results of reads are filtered separately, by `execute_read`.
-    pub fn authorize(&self, authorizer: &Authorizer<'_>, op: &Op<'_>) -> Result<(), String> {
+    pub fn authorize(self, authorizer: &Authorizer<'_>, op: &Op<'_>) -> Result<(), String> {
         if authorizer.caller.is_none() {
             return Ok(());
         }
@@ -343,7 +393,7 @@ impl State {
     }
 
     fn authorize_service(
-        &self,
+        self,
         authorizer: &Authorizer<'_>,
         node: &str,
         service: &Service<'_>,
@@ -363,7 +413,7 @@ impl State {
 
     /// `is_new` is true if the operation stores `check`.
     fn authorize_check(
-        &self,
+        self,
         authorizer: &Authorizer<'_>,
         node: &str,
         check: &Check<'_>,
@@ -371,7 +421,7 @@ impl State {
     ) -> Result<(), String> {
         let require_write =
             |resource, name: &str| authorizer.require(resource, Access::ToWrite, name.as_bytes());
-        let old_service_id = self.check(node, check.id).map(|old| old.service);
+        let old_service_id = self.check_head(node, check.id).map(|old| old.service);
         let require_owner_write = |service| match self.service(node, service) {
             Some(service) => require_write(Resource::Service, service.name),
             None => require_write(Resource::Node, node),

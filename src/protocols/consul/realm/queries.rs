@@ -1,8 +1,7 @@
 //! Prepared queries, indexed by id, by name and, for templates, by name prefix.
 
-use super::Catalog;
 use super::errors::{format_uuid, invalid_session};
-use super::execution::{OpError, OpOutcome};
+use super::execution::{Executor, OpError, OpOutcome};
 use super::ops::Verb;
 use super::records::{Id, Query};
 use super::tables::TableId;
@@ -26,14 +25,14 @@ fn index_keys(id: &Id, query: &Query<'_>) -> Vec<Vec<u8>> {
     keys
 }
 
-impl Catalog {
+impl Executor<'_> {
     pub(super) fn apply_query_op(
         &mut self,
         verb: Verb,
         id: &Id,
         requested_query: Query<'_>,
     ) -> OpOutcome {
-        let is_new = self.state.query(id).is_none();
+        let is_new = self.state.read().query(id).is_none();
         if is_new && verb != Verb::Set {
             return Err(format!(
                 "Cannot modify non-existent prepared query: '{}'",
@@ -50,20 +49,21 @@ impl Catalog {
     }
 
     fn put_query(&mut self, id: &Id, requested_query: Query<'_>) -> Result<(), OpError> {
-        let query_index = self.state.table(TableId::QueryIndex);
+        let owner = |key: &[u8]| self.state.read().get(TableId::QueryIndex, key);
         let keys = index_keys(id, &requested_query);
-        if keys.iter().any(|key| query_index.get(key).is_some_and(|other| other != id)) {
+        if keys.iter().any(|key| owner(key).is_some_and(|other| other != id)) {
             return Err(match requested_query.name {
                 "" => "a query template with an empty name already exists".into(),
                 name => format!("name '{name}' aliases an existing query name"),
             });
         }
         if let Ok(session) = requested_query.session.try_into()
-            && self.state.session(session).is_none()
+            && self.state.read().session(session).is_none()
         {
             return Err(invalid_session(session));
         }
-        let create = self.execution.create_index_for(self.state.query(id).map(|old| old.create));
+        let create =
+            self.execution.create_index_for(self.state.read().query(id).map(|old| old.create));
         let record = Query { create, modify: self.execution.index, ..requested_query }.encode();
         self.delete_query(id);
         self.state.put(TableId::Queries, id, &record);
@@ -78,16 +78,18 @@ impl Catalog {
         let Some(record) = self.state.copy_record(TableId::Queries, id) else { return };
         let Some(query) = Query::open(&record) else { return };
         for key in index_keys(id, &query) {
-            self.state.table_mut(TableId::QueryIndex).remove(&key);
+            self.state.remove(TableId::QueryIndex, &key);
         }
-        self.state.table_mut(TableId::Queries).remove(id);
+        self.state.remove(TableId::Queries, id);
         self.mark_changed(Topic::Queries);
     }
 
     /// The first query that is bound to this session.
     pub(super) fn first_session_query(&self, session: &Id) -> Option<Id> {
-        let key =
-            self.first_key_with_prefix(TableId::QueryIndex, &[b"s", &session[..]].concat())?;
+        let key = self
+            .state
+            .read()
+            .first_key_with_prefix(TableId::QueryIndex, &[b"s", &session[..]].concat())?;
         key.last_chunk().copied()
     }
 }

@@ -3,31 +3,58 @@
 
 use quorate_tables::access::Access;
 
+use super::errors;
 use super::ops::{Op, OpResult, Verb};
 use super::permissions::Authorizer;
+use super::reader::Reader;
 use super::records::Entry;
 use super::rules::Resource;
-use super::{State, errors};
 
 /// Executes a read-only operation, and passes its result to `emit` if the caller may read it. An
 /// error fails the transaction. `GetTree` emits nothing here. The realm and the door each read the
-/// keys themselves, with their own limits. The outer error means that a key is unreadable.
+/// keys themselves, over several turns. The outer error means that a key is unreadable.
 pub fn execute_read<A: Access>(
-    state: &State,
+    state: Reader<'_, A>,
     authorizer: &Authorizer<'_>,
     op: &Op<'_>,
-    access: A,
-    emit: impl FnMut(OpResult<'_>),
+    mut emit: impl FnMut(OpResult<'_>),
 ) -> Result<Result<(), String>, A::Error> {
     let Op::Key(verb, key, requested) = *op else {
         return Ok(read_catalog(state, authorizer, op, emit));
     };
-    let entry = state.entry(key, access)?;
-    Ok(read_key(entry, authorizer, verb, key, &requested, emit))
+
+    let entry = state.stored_entry(key)?;
+    if let Err(error) = check_key(entry.map(|entry| entry.head), verb, key, &requested) {
+        return Ok(Err(error));
+    }
+
+    let result = match (verb, entry) {
+        (Verb::Get | Verb::GetOrEmpty, _) if !authorizer.can_read(Resource::Key, key) => None,
+        (Verb::Get | Verb::GetOrEmpty, Some(entry)) => Some(state.load(key, entry)?),
+        (Verb::GetOrEmpty, None) => Some(requested.head()),
+        (Verb::CheckSession | Verb::CheckIndex, Some(entry)) => Some(entry.head),
+        _ => None,
+    };
+    if let Some(entry) = result {
+        emit(OpResult::Key(key, entry));
+    }
+    Ok(Ok(()))
 }
 
-fn read_catalog(
-    state: &State,
+/// Finds out whether `execute_read` would fail, without reading a large value.
+pub fn check_read<A: Access>(
+    state: Reader<'_, A>,
+    authorizer: &Authorizer<'_>,
+    op: &Op<'_>,
+) -> Result<Result<(), String>, A::Error> {
+    let Op::Key(verb, key, requested) = *op else {
+        return Ok(read_catalog(state, authorizer, op, |_| {}));
+    };
+    Ok(check_key(state.stored_entry(key)?.map(|entry| entry.head), verb, key, &requested))
+}
+
+fn read_catalog<A: Access>(
+    state: Reader<'_, A>,
     authorizer: &Authorizer<'_>,
     op: &Op<'_>,
     mut emit: impl FnMut(OpResult<'_>),
@@ -75,32 +102,18 @@ fn read_catalog(
     Ok(())
 }
 
-fn read_key(
+fn check_key(
     entry: Option<Entry<'_>>,
-    authorizer: &Authorizer<'_>,
     verb: Verb,
     key: &[u8],
     requested_entry: &Entry<'_>,
-    mut emit: impl FnMut(OpResult<'_>),
 ) -> Result<(), String> {
-    let can_read = |key: &[u8]| authorizer.can_read(Resource::Key, key);
     match (verb, entry) {
-        (Verb::Get, None) => return Err(format!("key {} doesn't exist", errors::quoted(key))),
-        (Verb::Get | Verb::GetOrEmpty, _) if !can_read(key) => {}
-        (Verb::Get | Verb::GetOrEmpty, Some(entry)) => emit(OpResult::Key(key, entry)),
-        (Verb::GetOrEmpty, None) => {
-            emit(OpResult::Key(key, Entry { value: &[], ..*requested_entry }))
-        }
-        (Verb::GetTree, _) | (Verb::CheckNotExists, None) => {}
-        (Verb::CheckNotExists, Some(_)) => {
-            return Err(format!("key {} exists", errors::quoted(key)));
-        }
-        (Verb::CheckSession, entry) => errors::check_session(key, entry, requested_entry.session)?,
-        (Verb::CheckIndex, entry) => errors::check_index(key, entry, requested_entry.modify)?,
-        _ => return Err("unknown operation type".into()),
+        (Verb::Get, None) => Err(format!("key {} doesn't exist", errors::quoted(key))),
+        (Verb::Get | Verb::GetOrEmpty | Verb::GetTree, _) | (Verb::CheckNotExists, None) => Ok(()),
+        (Verb::CheckNotExists, Some(_)) => Err(format!("key {} exists", errors::quoted(key))),
+        (Verb::CheckSession, entry) => errors::check_session(key, entry, requested_entry.session),
+        (Verb::CheckIndex, entry) => errors::check_index(key, entry, requested_entry.modify),
+        _ => Err("unknown operation type".into()),
     }
-    if let (Verb::CheckSession | Verb::CheckIndex, Some(entry)) = (verb, entry) {
-        emit(OpResult::Key(key, Entry { value: &[], ..entry }));
-    }
-    Ok(())
 }

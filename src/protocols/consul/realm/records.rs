@@ -2,6 +2,8 @@
 //! typed. The others are in `body`, as JSON that the door writes and the realm does not parse. The
 //! door can therefore add fields without a change to the realm.
 
+use quorate_tables::{LargeValue, StoredValue};
+
 use super::fields::{FieldReader, FieldWriter};
 
 /// The UUID of a session, a prepared query or an ACL record.
@@ -24,6 +26,12 @@ pub struct Entry<'a> {
 /// If this bit of the encoded `lock_index` is set, a session's id precedes the value.
 const HAS_SESSION_BIT: u64 = 1 << 63;
 
+/// If this bit of a stored `lock_index` is set, the record ends with a `LargeValue`.
+const IS_LARGE_BIT: u64 = 1 << 62;
+
+/// The highest lock index that a key may be given. It leaves room for the two bits above.
+pub const LOCK_INDEX_MAX: u64 = IS_LARGE_BIT >> 1;
+
 impl<'a> Entry<'a> {
     pub fn open(record: &'a [u8]) -> Option<Entry<'a>> {
         let mut fields = FieldReader(record);
@@ -42,6 +50,13 @@ impl<'a> Entry<'a> {
         })
     }
 
+    /// This entry with an empty value.
+    #[inline]
+    pub fn head(&self) -> Entry<'static> {
+        let Entry { create, modify, lock_index, flags, session, value: _ } = *self;
+        Entry { create, modify, lock_index, flags, session, value: &[] }
+    }
+
     pub fn write(&self, out: &mut Vec<u8>) {
         out.put_number(self.create);
         out.put_number(self.modify);
@@ -49,6 +64,37 @@ impl<'a> Entry<'a> {
         out.put_number(self.flags);
         out.extend_from_slice(self.session.as_ref().map_or(&[][..], |id| id));
         out.extend_from_slice(self.value);
+    }
+}
+
+/// An entry as the table of keys holds it. `Reader::load` adds a large value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StoredEntry<'a> {
+    /// The entry with an empty value.
+    pub head: Entry<'static>,
+    pub value: StoredValue<'a>,
+}
+
+impl<'a> StoredEntry<'a> {
+    #[inline]
+    pub fn open(record: &'a [u8]) -> Option<StoredEntry<'a>> {
+        let entry = Entry::open(record)?;
+        let mut head = entry.head();
+        let mut value = StoredValue::Inline(entry.value);
+
+        if entry.lock_index & IS_LARGE_BIT != 0
+            && let Some(large_value) = LargeValue::from_bytes(entry.value)
+        {
+            head.lock_index &= !IS_LARGE_BIT;
+            value = StoredValue::Large(large_value);
+        }
+        Some(StoredEntry { head, value })
+    }
+
+    pub fn write(&self, out: &mut Vec<u8>) {
+        let mark = if self.value.large().is_some() { IS_LARGE_BIT } else { 0 };
+        Entry { lock_index: self.head.lock_index | mark, ..self.head }.write(out);
+        self.value.append_to(out);
     }
 }
 

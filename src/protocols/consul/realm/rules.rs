@@ -1,6 +1,8 @@
 //! ACL rules. Each rule assigns an access level to one resource, or to all resources with a name
 //! prefix.
 
+use std::collections::BTreeMap;
+
 use super::fields::{FieldReader, FieldWriter};
 
 /// The kinds of things that ACL rules protect.
@@ -112,11 +114,6 @@ impl<'a> Rule<'a> {
         self.resource == resource
             && if self.is_exact { self.name == name } else { name.starts_with(self.name) }
     }
-
-    /// Whether both rules match the same resources, so that only one of them takes effect.
-    fn has_same_target(&self, other: &Rule<'_>) -> bool {
-        (self.resource, self.name, self.is_exact) == (other.resource, other.name, other.is_exact)
-    }
 }
 
 /// The access level that the rules give to a name, or `None` if no rule matches. An exact rule
@@ -140,13 +137,16 @@ pub fn level_for_prefix<'a>(
     resource: Resource,
     prefix: &[u8],
 ) -> Option<AccessLevel> {
-    let mut nested_rules =
-        rules.clone().filter(|rule| rule.resource == resource && rule.name.starts_with(prefix));
-    let allows_write = |rule: &Rule<'a>| {
-        let competing_rules = rules.clone().filter(|other| other.has_same_target(rule));
-        competing_rules.map(|other| other.level).max() == Some(AccessLevel::Write)
-    };
-    if !nested_rules.all(|rule| allows_write(&rule)) {
+    // Among the rules for the same names, only the one with the highest precedence takes effect.
+    let mut nested_levels = BTreeMap::new();
+    for rule in
+        rules.clone().filter(|rule| rule.resource == resource && rule.name.starts_with(prefix))
+    {
+        let level = nested_levels.entry((rule.name, rule.is_exact)).or_insert(rule.level);
+        *level = rule.level.max(*level);
+    }
+
+    if nested_levels.values().any(|level| *level != AccessLevel::Write) {
         return Some(AccessLevel::Deny);
     }
     level_for_name(rules.filter(|rule| !rule.is_exact), resource, prefix)

@@ -3,22 +3,23 @@
 use quorate_api::level::LOCKS_LEVEL;
 use quorate_base::checksum::hash64;
 
-use super::execution::{OpError, OpOutcome, Step};
+use super::SERVER_SERVICE;
+use super::execution::{Executor, OpError, OpOutcome, Step};
 use super::ops::{OpResult, Verb};
 use super::records::{CRITICAL, Check, Service};
 use super::state::topic_key;
 use super::tables::{TableId, is_valid_name, key};
 use super::topics::{Notification, Topic};
-use super::{Catalog, SERVER_SERVICE};
 
-impl Catalog {
+impl Executor<'_> {
     pub(super) fn apply_service_op(
         &mut self,
         verb: Verb,
         node: &str,
         requested_service: Service<'_>,
     ) -> OpOutcome {
-        let modify_index = self.state.service(node, requested_service.id).map(|old| old.modify);
+        let modify_index =
+            self.state.read().service(node, requested_service.id).map(|old| old.modify);
         match verb {
             Verb::Set => self.put_service(node, requested_service)?,
             Verb::Cas if modify_index.unwrap_or(0) == requested_service.modify => {
@@ -31,7 +32,7 @@ impl Catalog {
             }
             _ => return Ok(false),
         }
-        if let Some(service) = self.state.service(node, requested_service.id) {
+        if let Some(service) = self.state.read().service(node, requested_service.id) {
             OpResult::Service(service).write(&mut self.execution.results);
         }
         Ok(true)
@@ -43,7 +44,7 @@ impl Catalog {
         {
             return Err("Must provide service name (Service.Service)".into());
         }
-        if self.state.node(node).is_none() {
+        if self.state.read().node(node).is_none() {
             return Err("Missing node registration".into());
         }
         let table_key = key(&[node, requested_service.id]);
@@ -76,16 +77,13 @@ impl Catalog {
     }
 
     fn unindex_instance(&mut self, node: &str, service: &Service<'_>) {
-        let instances = self.state.table_mut(TableId::Instances);
-        instances.remove(&key(&[service.name, node, service.id]));
+        self.state.remove(TableId::Instances, &key(&[service.name, node, service.id]));
+
         let prefix = key(&[service.name, ""]);
-        if instances
-            .first_from(&prefix)
-            .is_some_and(|(found_key, _)| found_key.starts_with(&prefix))
-        {
+        if self.state.read().first_key_with_prefix(TableId::Instances, &prefix).is_some() {
             return self.mark_named_changed(b's', service.name);
         }
-        self.state.table_mut(TableId::Topics).remove(&topic_key(b's', service.name));
+        self.state.remove(TableId::Topics, &topic_key(b's', service.name));
         self.mark_changed(Topic::ServiceDeleted);
         self.notify(Notification::Service(&key(&[service.name])));
     }
@@ -95,12 +93,12 @@ impl Catalog {
         let table_key = key(&[node, id]);
         let record = self.state.copy_record(TableId::Services, &table_key);
         let Some(service) = record.as_deref().and_then(Service::open) else { return };
-        self.state.table_mut(TableId::Services).remove(&table_key);
+        self.state.remove(TableId::Services, &table_key);
         self.unindex_instance(node, &service);
         if service.id == SERVER_SERVICE {
             self.stop_server_timer(node);
         }
-        if self.state.node(node).is_some() {
+        if self.state.read().node(node).is_some() {
             self.mark_services_changed(node);
         } else {
             self.mark_changed(Topic::Services);
@@ -115,7 +113,8 @@ impl Catalog {
         node: &str,
         requested_check: Check<'_>,
     ) -> OpOutcome {
-        let modify_index = self.state.check(node, requested_check.id).map(|old| old.modify);
+        let modify_index =
+            self.state.read().check_head(node, requested_check.id).map(|old| old.modify);
         match verb {
             Verb::Set => self.set_check(node, requested_check)?,
             Verb::Cas if modify_index.unwrap_or(0) == requested_check.modify => {
@@ -128,8 +127,8 @@ impl Catalog {
             }
             _ => return Ok(false),
         }
-        if let Some(check) = self.state.check(node, requested_check.id) {
-            let service = self.state.service(node, check.service).unwrap_or_default();
+        if let Some(check) = self.state.read().check(node, requested_check.id) {
+            let service = self.state.read().service(node, check.service).unwrap_or_default();
             OpResult::Check(node, check, service).write(&mut self.execution.results);
         }
         Ok(true)
@@ -137,7 +136,7 @@ impl Catalog {
 
     /// Updates a check's status and output. Returns false if the check does not exist.
     pub(super) fn set_status(&mut self, node: &str, requested_check: Check<'_>) -> OpOutcome {
-        let record = self.state.copy_record(TableId::Checks, &key(&[node, requested_check.id]));
+        let record = self.state.copy_check(node, requested_check.id);
         let Some(old_check) = record.as_deref().and_then(Check::open) else { return Ok(false) };
         self.set_check(
             node,
@@ -150,7 +149,7 @@ impl Catalog {
     fn set_check(&mut self, node: &str, requested_check: Check<'_>) -> Result<(), OpError> {
         let status_differs = |old: Check<'_>| old.status != requested_check.status;
         let has_status_changed = !requested_check.probe.is_empty()
-            && self.state.check(node, requested_check.id).is_some_and(status_differs);
+            && self.state.read().check_head(node, requested_check.id).is_some_and(status_differs);
         self.put_check(node, requested_check)?;
         if has_status_changed {
             // The probing server reports only changes of the status, so it must learn the new
@@ -171,10 +170,10 @@ impl Catalog {
         {
             return Err("Must provide a check's id".into());
         }
-        if self.state.node(node).is_none() {
+        if self.state.read().node(node).is_none() {
             return Err("Missing node registration".into());
         }
-        let service = self.state.service(node, requested_check.service);
+        let service = self.state.read().service(node, requested_check.service);
         if !requested_check.service.is_empty() && service.is_none() {
             return Err("Missing service registration".into());
         }
@@ -190,20 +189,17 @@ impl Catalog {
             ])));
         }
         let table_key = key(&[node, requested_check.id]);
-        let old_check = self.state.copy_record(TableId::Checks, &table_key);
+        let old_check = self.state.copy_check(node, requested_check.id);
         let old_check = old_check.as_deref().and_then(Check::open);
         if old_check.is_some_and(|old_check| old_check.same_content(&requested_check)) {
             return Ok(());
         }
         let create = self.execution.create_index_for(old_check.map(|old_check| old_check.create));
         let check = Check { create, modify: self.execution.index, ..requested_check };
-        self.state.put(TableId::Checks, &table_key, &check.encode());
+        self.state.put_check(&table_key, check);
         if let Some(old_check) = old_check {
-            self.state.table_mut(TableId::ChecksByService).remove(&key(&[
-                node,
-                old_check.service,
-                old_check.id,
-            ]));
+            self.state
+                .remove(TableId::ChecksByService, &key(&[node, old_check.service, old_check.id]));
         }
         self.state.put(TableId::ChecksByService, &key(&[node, check.service, check.id]), &[]);
         self.mark_changed(Topic::Checks);
@@ -227,18 +223,17 @@ impl Catalog {
             return self.execution.notify_services(node);
         }
         // If the check is being deleted together with its service, the service no longer exists.
-        let name = self.state.service(node, service).map(|service| service.name.to_string());
+        let name = self.state.read().service(node, service).map(|service| service.name.to_string());
         if let Some(name) = name {
             self.mark_named_changed(b's', &name);
         }
     }
 
     pub(super) fn delete_check(&mut self, node: &str, id: &str) {
-        let table_key = key(&[node, id]);
-        let record = self.state.copy_record(TableId::Checks, &table_key);
+        let record = self.state.copy_check(node, id);
         let Some(check) = record.as_deref().and_then(Check::open) else { return };
-        self.state.table_mut(TableId::Checks).remove(&table_key);
-        self.state.table_mut(TableId::ChecksByService).remove(&key(&[node, check.service, id]));
+        self.state.remove_check(&key(&[node, id]));
+        self.state.remove(TableId::ChecksByService, &key(&[node, check.service, id]));
         self.execution.push_step(Step::InvalidateSessions(key(&[node, id, ""])));
         self.stop_check_timers(node, id);
         if !check.probe.is_empty() {

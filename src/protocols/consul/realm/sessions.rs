@@ -8,14 +8,15 @@
 use quorate_api::{Effects, Progress};
 use quorate_base::Nanos;
 use quorate_frames::reply::{self, Status};
+use quorate_tables::access::{Access, AlwaysOk};
 
-use super::Catalog;
 use super::acl::AclKind;
 use super::errors::format_uuid;
-use super::execution::{OpOutcome, Step, session_timer_id};
+use super::execution::{Executor, OpOutcome, Step, session_timer_id};
 use super::fields::{FieldReader, FieldWriter};
 use super::ops::Op;
 use super::permissions::Caller;
+use super::reader::Reader;
 use super::records::{CRITICAL, Id, Session};
 use super::tables::{TableId, key};
 use super::topics::Topic;
@@ -25,16 +26,16 @@ fn binding_key(node: &str, check: &str, id: &Id) -> Vec<u8> {
     [&key(&[node, check, ""])[..], id].concat()
 }
 
-impl Catalog {
+impl Executor<'_> {
     pub(super) fn create_session(&mut self, id: Id, requested_session: Session<'_>) -> OpOutcome {
-        if self.state.has_id_prefix(&id) {
+        if self.state.read().has_id_prefix(&id) {
             return Err(format!("the id {} is taken", format_uuid(&id)));
         }
-        if self.state.node(requested_session.node).is_none() {
+        if self.state.read().node(requested_session.node).is_none() {
             return Err("Missing node registration".into());
         }
         for check in requested_session.check_ids() {
-            let stored_check = self.state.check(requested_session.node, check);
+            let stored_check = self.state.read().check_head(requested_session.node, check);
             let stored_check =
                 stored_check.ok_or_else(|| format!("Missing check '{check}' registration"))?;
             if stored_check.status == CRITICAL {
@@ -65,13 +66,9 @@ impl Catalog {
     pub(super) fn destroy_session(&mut self, id: &Id) {
         let Some(record) = self.state.copy_record(TableId::Sessions, id) else { return };
         let Some(session) = Session::open(&record) else { return };
-        self.state.table_mut(TableId::Sessions).remove(id);
+        self.state.remove(TableId::Sessions, id);
         for check in std::iter::once("").chain(session.check_ids()) {
-            self.state.table_mut(TableId::SessionBindings).remove(&binding_key(
-                session.node,
-                check,
-                id,
-            ));
+            self.state.remove(TableId::SessionBindings, &binding_key(session.node, check, id));
         }
         self.execution.timers.push((*id, Nanos(0)));
         if self.first_session_query(id).is_some() {
@@ -85,33 +82,47 @@ impl Catalog {
         self.mark_changed(Topic::Sessions);
     }
 
-    /// Applies `ops::RENEW`.
-    pub(super) fn renew(&mut self, payload: &[u8], now: Nanos, effects: &mut Effects) {
-        let start = reply::begin(&mut effects.reply);
-        let mut fields = FieldReader(payload);
+    /// Starts or continues `ops::RENEW`. Queries do not show the time of a renewal, so they may run
+    /// between its turns.
+    pub(super) fn renew(&mut self, payload: &[u8], effects: &mut Effects) -> Progress {
+        let mut fields = FieldReader(&payload[self.execution.next_op_offset..]);
         while let Some((caller, id)) = Caller::take(&mut fields).zip(fields.array()) {
-            let record = self.state.copy_record(TableId::Sessions, &id);
-            let Some(session) = record.as_deref().and_then(Session::open) else {
-                effects.reply.push(0);
-                continue;
-            };
-            // Renewing a session needs the same permission as destroying it.
-            let authorizer = self.state.authorizer(caller);
-            if let Err(error) = authorizer
-                .and_then(|authorizer| self.state.authorize(&authorizer, &Op::DestroySession(id)))
-            {
-                effects.reply.push(2);
-                effects.reply.put_text(&error);
-                continue;
+            self.renew_session(caller, id);
+
+            if !fields.0.is_empty() && self.meter.should_yield() {
+                self.execution.next_op_offset = payload.len() - fields.0.len();
+                return Progress::Pending;
             }
-            let session = Session { renewed_at: now.0, ..session };
-            self.state.put(TableId::Sessions, &id, &session.encode());
-            self.restart_session_timer(&id, &session);
-            effects.reply.push(1);
-            session.write(&mut effects.reply);
         }
-        effects.work = 8 * effects.reply.len(); // Each record is read, written and returned.
+
+        let start = reply::begin(&mut effects.reply);
+        effects.reply.extend_from_slice(&self.execution.results);
         reply::finish(&mut effects.reply, start, Status::Ok, 0, self.state.index);
+        self.end_command(effects);
+        Progress::Done
+    }
+
+    fn renew_session(&mut self, caller: Option<Caller>, id: Id) {
+        let record = self.state.copy_record(TableId::Sessions, &id);
+        let Some(session) = record.as_deref().and_then(Session::open) else {
+            return self.execution.results.push(0);
+        };
+
+        // Renewing a session needs the same permission as destroying it.
+        let state = self.state.read();
+        let authorizer = state.authorizer(caller).always_ok();
+        if let Err(error) =
+            authorizer.and_then(|authorizer| state.authorize(&authorizer, &Op::DestroySession(id)))
+        {
+            self.execution.results.push(2);
+            return self.execution.results.put_text(&error);
+        }
+
+        let session = Session { renewed_at: self.execution.now.0, ..session };
+        self.state.put(TableId::Sessions, &id, &session.encode());
+        self.restart_session_timer(&id, &session);
+        self.execution.results.push(1);
+        session.write(&mut self.execution.results);
     }
 
     fn restart_session_timer(&mut self, id: &Id, session: &Session<'_>) {
@@ -136,6 +147,7 @@ impl Catalog {
                 }
             } else if self
                 .state
+                .read()
                 .grant(AclKind::Token, &id)
                 .is_some_and(|token| token.issued_at == last_renewal)
             {
@@ -144,18 +156,18 @@ impl Catalog {
         }
         self.finish(effects)
     }
+}
 
+impl<A: Access> Reader<'_, A> {
     /// Returns the payload of the `EXPIRE` command for the session or token with this timer id, or
     /// `None` if it no longer exists.
-    pub(super) fn expire_payload(&self, timer: u64) -> Option<Vec<u8>> {
+    pub(super) fn expire_payload(self, timer: u64) -> Option<Vec<u8>> {
         let id_prefix = timer.to_be_bytes();
-        let entry = self.state.table(TableId::Sessions).first_from(&id_prefix);
-        if let Some((id, record)) = entry.filter(|(id, _)| id.starts_with(&id_prefix)) {
-            return Some(
-                [&id.to_vec()[..], &Session::open(record)?.renewed_at.to_le_bytes()].concat(),
-            );
+        if let Some((id, record)) = self.first_from(TableId::Sessions, &id_prefix, &id_prefix) {
+            return Some([&id[..], &Session::open(record)?.renewed_at.to_le_bytes()].concat());
         }
-        let (id, token) = self.state.token_by_id_prefix(&id_prefix)?;
+
+        let (id, token) = self.token_by_id_prefix(&id_prefix)?;
         Some([&id[..], &token.issued_at.to_le_bytes()].concat())
     }
 }

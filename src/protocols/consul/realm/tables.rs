@@ -5,8 +5,11 @@
 
 use quorate_tables::Paged;
 
-/// Maps a key of the KV store to its `Entry`. Only this table may be evicted.
+/// Maps a key of the KV store to its `StoredEntry`. Only this table and `VALUES` may be evicted.
 pub const KEYS: Paged = Paged::at(2);
+
+/// The large values of `KEYS`, from `METER_LEVEL` on. See `quorate_tables::large_values`.
+pub const VALUES: Paged = Paged::at(TableId::CheckTexts as usize + 1);
 
 /// The tables that stay in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,9 +64,12 @@ pub enum TableId {
     /// A set of (node, server), where the server has reported that it cannot reach the node's host.
     /// See `owners`.
     Suspicions,
+    /// Maps (node, check id, field) to a long text of a check, from `METER_LEVEL` on. See
+    /// `check_texts`.
+    CheckTexts,
 }
 
-pub const TABLE_COUNT: usize = TableId::Suspicions as usize + 1;
+pub const TABLE_COUNT: usize = VALUES.position() + 1;
 
 /// The maximum size in bytes of a name, such as that of a node or service. `KEY_MAX` is the limit
 /// for keys of the KV store.

@@ -1,9 +1,12 @@
 //! Tests of the realm without a door: commands and their effects on the state.
 
+mod large_values;
 mod limits;
 mod permissions;
 
 use quorate_api::{ApplyResult, Machine, Realms, core};
+use quorate_base::meter::Footprint;
+use quorate_base::work::TURN_BUDGET;
 use quorate_tables::access::Fallible;
 use quorate_tables::{Envelope, RealmId};
 
@@ -24,6 +27,8 @@ struct Harness {
     changes: Vec<u8>,
     /// The number of turns that the last command took.
     turns: usize,
+    /// What the last command has read and changed.
+    footprint: Footprint,
 }
 
 impl Harness {
@@ -40,6 +45,7 @@ impl Harness {
             now: SECOND,
             changes: Vec::new(),
             turns: 0,
+            footprint: Footprint::default(),
         };
         harness.raise_level(quorate_api::level::OLDEST_LEVEL);
         harness.write(&[Op::Node(
@@ -58,12 +64,16 @@ impl Harness {
 
     fn apply_turn(&mut self, command: &Command<'_>, effects: &mut Effects) -> ApplyResult {
         let ctx = ApplyContext { ticks: Nanos(self.now), ..ApplyContext::default() };
-        self.machine.apply(&ctx, command, true, effects).unwrap()
+        let meter = Meter::for_turn(TURN_BUDGET);
+        let result = self.machine.apply(&ctx, command, true, effects, &meter).unwrap();
+        self.footprint += meter.footprint();
+        result
     }
 
     fn command(&mut self, kind: u8, payload: &[u8]) -> (u16, Vec<u8>) {
         let mut effects = Effects::new(true);
         self.turns = 1;
+        self.footprint = Footprint::default();
         while self.apply_turn(&catalog_command(kind, payload), &mut effects) == ApplyResult::Pending
         {
             self.turns += 1;
@@ -93,13 +103,15 @@ impl Harness {
         flags & CONDITION_FAILED == 0
     }
 
-    fn state(&self) -> Arc<State> {
-        self.machine.realm::<Catalog>().view(&[QUERY_STATE])
+    /// A reader of the current state. Its view is never freed.
+    fn state(&self) -> Reader<'static> {
+        let view = Box::leak(Box::new(self.machine.realm::<Catalog>().view(&[QUERY_STATE])));
+        view.read(Box::leak(Box::new(Meter::unlimited())))
     }
 
     fn due_commands(&mut self) -> Vec<Vec<u8>> {
         let mut out = Vec::new();
-        self.machine.poll_due_commands(Nanos(self.now), 100, &mut out);
+        self.machine.poll_due_commands(Nanos(self.now), 100, &mut out, &Meter::unlimited());
         Command::decode_all(&out).map(|command| command.payload.to_vec()).collect()
     }
 
@@ -142,7 +154,7 @@ fn the_index_advances_only_on_real_changes() {
     harness.write(&[key_op(Verb::Set, "b", "1"), key_op(Verb::Set, "c", "1")]);
     let state = harness.state();
     assert_eq!(
-        [b"b", b"c"].map(|key| state.entry(key, Fallible::WAIT).unwrap().unwrap().modify),
+        [b"b", b"c"].map(|key| state.entry(key).unwrap().unwrap().modify),
         [start_index + 2; 2]
     );
     let expected =
@@ -158,7 +170,7 @@ fn a_failed_condition_changes_nothing() {
     assert!(
         !harness.write(&[cas_op(7)]) && harness.write(&[cas_op(0)]) && !harness.write(&[cas_op(0)])
     );
-    let index = harness.state().entry(b"a", Fallible::WAIT).unwrap().unwrap().modify;
+    let index = harness.state().entry(b"a").unwrap().unwrap().modify;
     let (flags, error) = harness.write_with_flags(
         FLAG_TXN,
         &[key_op(Verb::Set, "b", ""), cas_op(index + 1), key_op(Verb::Get, "c", "")],
@@ -166,10 +178,7 @@ fn a_failed_condition_changes_nothing() {
     assert_eq!(flags, REJECTED);
     assert!(error.contains("failed to set key \"a\", index is stale"), "{error}");
     assert!(error.contains("key \"c\" doesn't exist"), "{error}");
-    assert!(
-        harness.state().entry(b"b", Fallible::WAIT).unwrap().is_none(),
-        "earlier operations are rolled back"
-    );
+    assert!(harness.state().entry(b"b").unwrap().is_none(), "earlier operations are rolled back");
     assert_eq!(harness.state().index(), index, "a rollback does not advance the index");
 }
 
@@ -185,12 +194,7 @@ fn lock_has_one_holder_and_lock_index_never_decreases() {
     );
     assert!(harness.write(&[key_op(Verb::Set, "a", "by anybody")]));
     let lock_state = |harness: &Harness| {
-        harness
-            .state()
-            .entry(b"a", Fallible::WAIT)
-            .unwrap()
-            .map(|entry| (entry.lock_index, entry.session))
-            .unwrap()
+        harness.state().entry(b"a").unwrap().map(|entry| (entry.lock_index, entry.session)).unwrap()
     };
     assert_eq!(lock_state(&harness), (1, Some([1; 16])));
     assert!(
@@ -231,7 +235,7 @@ fn a_session_expires_unless_it_is_renewed() {
     harness.command(ops::EXPIRE, &expiries[0]);
     assert!(
         harness.state().session(&[1; 16]).is_none()
-            && harness.state().entry(b"a", Fallible::WAIT).unwrap().is_none()
+            && harness.state().entry(b"a").unwrap().is_none()
     );
 }
 
@@ -262,7 +266,7 @@ fn dependent_records_are_removed_in_cascade() {
     let mut harness = Harness::new();
     harness.write(&[service_op("w1"), service_op("w2")]);
     harness.write(&[check_op("c", "w1", "passing"), check_op("host", "", "passing")]);
-    assert_eq!(harness.state().instances("web").count(), 2);
+    assert_eq!(harness.state().instances("web").unwrap().count_items().unwrap(), 2);
     let mut checks = Vec::new();
     fields::FieldWriter::put_text(&mut checks, "c");
     let bound_session = |id: Id| {
@@ -286,8 +290,11 @@ fn dependent_records_are_removed_in_cascade() {
     harness.write(&[session_op(3, 0, 0)]);
     harness.write(&[Op::Node(Verb::Delete, Node { name: "n1", ..Node::default() })]);
     let state = harness.state();
-    let remaining_counts =
-        (state.nodes().count(), state.instances("web").count(), state.sessions().count());
+    let remaining_counts = (
+        state.nodes().unwrap().count_items().unwrap(),
+        state.instances("web").unwrap().count_items().unwrap(),
+        state.sessions().unwrap().count_items().unwrap(),
+    );
     assert_eq!(remaining_counts, (0, 0, 0));
     assert_eq!(
         state.service_index("web"),
@@ -319,7 +326,7 @@ fn a_query_that_arrives_between_two_turns_is_reevaluated_after_the_command() {
             .realm::<Catalog>()
             .view(&[QUERY_AND_WATCH])
             .keys()
-            .count_prefix(b"a/", Fallible::WAIT)
+            .count_prefix(b"a/", Fallible::retry(&Meter::unlimited()))
             .unwrap(),
         1_000
     );
@@ -346,12 +353,22 @@ fn a_long_command_takes_many_turns_but_appears_atomic() {
         == ApplyResult::Pending
     {
         turns += 1;
-        assert_eq!(harness.state().keys().count_prefix(b"t/", Fallible::WAIT).unwrap(), 2000);
+        assert_eq!(
+            harness
+                .state()
+                .keys()
+                .count_prefix(b"t/", Fallible::retry(&Meter::unlimited()))
+                .unwrap(),
+            2000
+        );
     }
-    assert!(turns > 5, "{turns}");
+    assert!(turns > 2, "{turns}");
     let state = harness.state();
     assert_eq!(
-        (state.keys().count_prefix(b"t/", Fallible::WAIT).unwrap(), state.tombstone_index(b"t/")),
+        (
+            state.keys().count_prefix(b"t/", Fallible::retry(&Meter::unlimited())).unwrap(),
+            state.tombstone_index(b"t/").unwrap()
+        ),
         (0, state.index())
     );
 }
@@ -362,7 +379,7 @@ fn prefix_index_never_decreases() {
     harness.write(&[key_op(Verb::Set, "p/a", "1")]);
     harness.write(&[key_op(Verb::Set, "p/b", "1")]);
     harness.write(&[key_op(Verb::Delete, "p/b", "")]);
-    let deletion_index = harness.state().tombstone_index(b"p/");
+    let deletion_index = harness.state().tombstone_index(b"p/").unwrap();
     assert_eq!(deletion_index, harness.state().index());
     for index in 0..5000 {
         let name = format!("q/{index}");
@@ -370,7 +387,7 @@ fn prefix_index_never_decreases() {
         harness.write(&[key_op(Verb::Delete, &name, "")]);
     }
     assert!(
-        harness.state().tombstone_index(b"p/") >= deletion_index,
+        harness.state().tombstone_index(b"p/").unwrap() >= deletion_index,
         "the index outlives the tombstone"
     );
     assert!(harness.state().table(TableId::Tombstones).len() <= 8193);
@@ -387,9 +404,9 @@ fn a_snapshot_restores_the_whole_state() {
     for (to, from) in restored_catalog.tables_mut().iter_mut().zip(&harness.state().tables) {
         *to = from.view();
     }
-    restored_catalog.rebuild().unwrap();
+    restored_catalog.rebuild(&Meter::unlimited()).unwrap();
     assert_eq!((restored_catalog.state.index(), restored_catalog.timers.len()), (index, 1));
-    restored_catalog.flush();
+    restored_catalog.flush(&Meter::unlimited());
     let digests = |tables: &[Table]| tables.iter().map(Table::digest).collect::<Vec<_>>();
     assert_eq!(digests(restored_catalog.tables()), digests(&harness.state().tables));
     assert_eq!(harness.machine.digest(), digest);
@@ -470,7 +487,7 @@ fn only_results_from_the_owner_of_a_check_count() {
     harness.write(&["c", SERF_CHECK_ID].map(|id| Op::Check(Verb::Set, "n1", probed_check(id))));
     harness.write(&[Op::Check(Verb::Set, "s2", probed_check("c"))]);
     let owners = |harness: &Harness, node: &str, check: &str| -> Vec<String> {
-        owners::owners(&harness.state().servers(), node, check)
+        owners::owners(&harness.state().servers().unwrap(), node, check)
             .into_iter()
             .flatten()
             .map(str::to_owned)

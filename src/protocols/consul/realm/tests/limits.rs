@@ -1,6 +1,7 @@
 //! Tests of committed commands that exceed a limit. Each command must fail and change nothing.
 
-use quorate_api::level::LIMITS_LEVEL;
+use quorate_api::WorkLimits;
+use quorate_api::level::{LIMITS_LEVEL, METER_LEVEL};
 
 use super::*;
 use crate::realm::acl::AclKind;
@@ -14,6 +15,12 @@ fn harness_with_keys(key_count: usize, value: &str) -> Harness {
         harness.write(&[key_op(Verb::Set, &format!("k/{n}"), value)]);
     }
     harness
+}
+
+fn set_limits(harness: &mut Harness, limits: WorkLimits) {
+    let envelope = Envelope { realm: RealmId::CORE, kind: core::SET_LIMITS, ..Envelope::default() };
+    let command = Command { envelope, payload: &limits.encode() };
+    _ = harness.apply_turn(&command, &mut Effects::default());
 }
 
 fn assert_fails(harness: &mut Harness, caller: Option<Caller>, ops: &[Op<'_>], error: &str) {
@@ -64,7 +71,7 @@ fn at_an_old_level_large_results_are_dropped_and_the_write_takes_effect() {
         [&[key_op(Verb::GetTree, "k/", ""); 127][..], &[key_op(Verb::Set, "a", "1")]].concat();
     let (flags, body) = harness.write_with_flags(FLAG_TXN, &ops);
     assert_eq!((flags, body.len()), (ops::RESULTS_DROPPED, 0));
-    assert!(harness.state().entry(b"a", Fallible::WAIT).unwrap().is_some());
+    assert!(harness.state().entry(b"a").unwrap().is_some());
 }
 
 #[test]
@@ -86,7 +93,7 @@ fn a_failing_transaction_does_not_delete_a_large_tree_first() {
     let mut harness = harness_with_keys(15_000, "");
     let delete = key_op(Verb::DeleteTree, "k/", "");
     let failing_read = key_op(Verb::Get, "missing", "");
-    for (ops, turns) in [([failing_read, delete], 1), ([delete, failing_read], 52)] {
+    for (ops, turns) in [([failing_read, delete], 1), ([delete, failing_read], 40)] {
         assert_fails(&mut harness, None, &ops, "");
         assert!(harness.turns <= turns, "{}", harness.turns);
     }
@@ -100,17 +107,15 @@ fn many_checks_of_a_node_visit_its_services_once() {
     (0..100).for_each(|n| _ = harness.write(&[service_op(&format!("w{n}"))]));
     let ids: Vec<String> = (0..100).map(|n| format!("c{n}")).collect();
     harness.write(&ids.iter().map(|id| check_op(id, "", "passing")).collect::<Vec<_>>());
-    assert!(harness.turns <= 2, "{}", harness.turns);
+    assert!(harness.footprint.records_changed < 500, "{:?}", harness.footprint);
 }
 
 #[test]
 fn the_sessions_of_a_node_share_the_atomic_limit() {
     let mut harness = harness_with_keys(0, "");
-    let limits = quorate_api::WorkLimits { atomic_records_max: 4, ..Default::default() };
     harness.raise_level(quorate_api::level::STORAGE_LEVEL);
-    let envelope = Envelope { realm: RealmId::CORE, kind: core::SET_LIMITS, ..Envelope::default() };
-    _ = harness
-        .apply_turn(&Command { envelope, payload: &limits.encode() }, &mut Effects::default());
+    set_limits(&mut harness, WorkLimits { atomic_records_max: 4, ..WorkLimits::default() });
+
     let mut is_accepted = |op| harness.write_with_flags(0, &[op]).0 & REJECTED == 0;
     assert_eq!([1, 2].map(|id| is_accepted(session_op(id, 1, 0))), [true, true]);
     assert_eq!(
@@ -118,4 +123,76 @@ fn the_sessions_of_a_node_share_the_atomic_limit() {
         [true, true, false]
     );
     assert_eq!([3, 4, 5].map(|id| is_accepted(session_op(id, 1, 0))), [true, true, false]);
+}
+
+#[test]
+fn the_phase_replaces_the_limits_on_keys_and_cascades() {
+    let mut harness = harness_with_keys(11_000, "");
+    let read = [key_op(Verb::GetTree, "k/", ""), key_op(Verb::Set, "a", "1")];
+    let delete = [key_op(Verb::DeleteTree, "k/", ""), key_op(Verb::Set, "a", "2")];
+    assert_fails(&mut harness, None, &read, "reads at most 1000 keys");
+    assert_fails(&mut harness, None, &delete, "more than 10000 records");
+
+    harness.raise_level(METER_LEVEL);
+    set_limits(&mut harness, WorkLimits { phase_records_max: 500, ..WorkLimits::default() });
+    for ops in [read, delete] {
+        assert_fails(&mut harness, None, &ops, "at most 500 records");
+        assert!(harness.footprint.records() < 600, "{:?}", harness.footprint);
+    }
+
+    set_limits(&mut harness, WorkLimits::default());
+    for ops in [read, delete] {
+        assert_eq!(harness.write_with_flags(FLAG_TXN, &ops).0, 0);
+        assert!(harness.turns > 1);
+    }
+}
+
+#[test]
+fn checks_that_alternate_between_nodes_visit_their_services_once() {
+    let mut harness = Harness::new();
+    harness.raise_level(METER_LEVEL);
+    harness.write(&[Op::Node(Verb::Set, Node { name: "n2", ..Node::default() })]);
+    (0..100).for_each(|n| _ = harness.write(&[service_op(&format!("w{n}"))]));
+
+    let ids: Vec<String> = (0..100).map(|n| format!("c{n}")).collect();
+    let checks = ids.iter().zip(["n1", "n2"].into_iter().cycle()).map(|(id, node)| {
+        Op::Check(Verb::Set, node, Check { id, status: "passing", ..Check::default() })
+    });
+    harness.write(&checks.collect::<Vec<_>>());
+    assert!(harness.footprint.records_changed < 500, "{:?}", harness.footprint);
+}
+
+#[test]
+fn roles_that_share_a_policy_do_not_multiply_its_rules() {
+    let mut harness = Harness::new();
+    let rules = vec![0; 7000];
+    let role_ids: Vec<Id> = (2..100).map(|number| [number; 16]).collect();
+    let mut create = |kind, id: Id, grant: Grant<'_>| {
+        let name = &format_uuid(&id);
+        harness.write(&[Op::Grant(Verb::Cas, kind, id, Grant { name, ..grant })]);
+    };
+    create(AclKind::Policy, [1; 16], Grant { rules: &rules, ..Grant::default() });
+    for id in &role_ids {
+        create(AclKind::Role, *id, Grant { policies: &[1; 16], ..Grant::default() });
+    }
+    create(AclKind::Token, [1; 16], Grant { roles: role_ids.as_flattened(), ..Grant::default() });
+
+    let caller = Some(Caller { token: [1; 16], default_allow: false });
+    let authorizer = harness.state().authorizer(caller).unwrap().unwrap();
+    assert!((rules.len()..2 * rules.len()).contains(&authorizer.rule_bytes()));
+}
+
+#[test]
+fn tombstones_and_notifications_are_bounded_in_bytes() {
+    let mut harness = Harness::new();
+    harness.raise_level(METER_LEVEL);
+    harness.write(&[session_op(1, 1, 0)]);
+    for n in 0..200 {
+        harness.write(&[lock_op(Verb::Lock, &format!("{n}{}", "k".repeat(16_000)), 1)]);
+    }
+
+    harness.write(&[Op::DestroySession([1; 16])]);
+    assert!(harness.state().table(TableId::Tombstones).size_bytes() <= 4 << 20);
+    assert!(harness.changes.len() < 1_100_000);
+    assert_eq!(Notification::decode_all(&harness.changes).last(), Some(Notification::All));
 }

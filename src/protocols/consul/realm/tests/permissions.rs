@@ -126,7 +126,7 @@ fn a_token_expires() {
     let expiries = harness.due_commands();
     assert_eq!(expiries.len(), 1);
     harness.command(ops::EXPIRE, &expiries[0]);
-    assert_eq!(harness.state().grants(AclKind::Token).count(), 1);
+    assert_eq!(harness.state().grants(AclKind::Token).unwrap().count_items().unwrap(), 1);
     assert!(harness.state().grant_id_by_name(AclKind::Token, "a").is_none());
 }
 
