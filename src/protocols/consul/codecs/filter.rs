@@ -4,6 +4,7 @@
 mod parse;
 
 use parse::{Expr, Operator};
+use quorate_base::meter::{Exhausted, Meter, Rate};
 use serde_json::Value;
 
 use super::pattern::{self, Pattern, PatternError};
@@ -24,12 +25,11 @@ pub enum FieldType {
 
 pub type Fields = [(&'static str, FieldType)];
 
-/// The maximum number of regular expressions in a filter.
-const PATTERNS_MAX: usize = 16;
-/// The maximum number of comparisons in a filter.
-const TERMS_MAX: usize = 128;
+/// The work of parsing one byte of a filter, and the memory that the result takes.
+const FILTER_BYTE: Rate = Rate::units(64);
+const FILTER_BYTE_MEMORY: usize = 32;
 
-/// The error for an invalid filter. The texts match Consul's, except for the errors about limits.
+/// The error for an invalid filter. The texts match Consul's.
 #[derive(Debug, thiserror::Error)]
 #[error("Failed to create boolean expression evaluator: {0}")]
 pub struct FilterError(Reason);
@@ -49,19 +49,30 @@ enum Reason {
     WrongType { value: String, selector: String },
     #[error("Failed to compile regular expression {0:?}: {1}")]
     Pattern(String, PatternError),
-    #[error("a filter has at most {PATTERNS_MAX} regular expressions")]
-    TooManyPatterns,
-    #[error("a filter has at most {TERMS_MAX} terms")]
-    TooManyTerms,
+}
+
+/// Why a term has no predicate.
+enum Failure {
+    Invalid(Reason),
+    Exhausted(Exhausted),
+}
+
+impl From<Reason> for Failure {
+    fn from(reason: Reason) -> Failure {
+        Failure::Invalid(reason)
+    }
+}
+
+impl From<Exhausted> for Failure {
+    fn from(error: Exhausted) -> Failure {
+        Failure::Exhausted(error)
+    }
 }
 
 #[derive(Debug)]
 pub struct Filter {
     expr: Expr<Predicate>,
-    /// The cost of evaluating the filter on a row, as a multiple of the cost of parsing the row.
-    pub cost: usize,
-    /// The memory that the filter's regular expressions use, in bytes.
-    pub pattern_bytes: usize,
+    memory_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -81,42 +92,49 @@ enum Condition {
 }
 
 impl Filter {
-    /// Parses and type-checks a filter.
-    pub fn new(text: &str, fields: &'static Fields) -> Result<Filter, FilterError> {
-        let mut pattern_count = 0;
-        let mut term_count = 0;
-        let mut pattern_bytes = 0;
-        let mut check_term = |term: parse::Comparison| {
-            pattern_count += usize::from(term.operator == Operator::Matches);
-            term_count += 1;
-            if pattern_count > PATTERNS_MAX {
-                return Err(Reason::TooManyPatterns);
-            }
-            if term_count > TERMS_MAX {
-                return Err(Reason::TooManyTerms);
-            }
+    /// Parses and type-checks a filter. The inner result says whether it is valid.
+    pub fn new(
+        text: &str,
+        fields: &'static Fields,
+        meter: &Meter,
+    ) -> Result<Result<Filter, FilterError>, Exhausted> {
+        meter.try_charge_each(FILTER_BYTE, text.len())?;
 
-            let predicate = Predicate::new(term, fields)?;
+        let mut memory_bytes = text.len() * FILTER_BYTE_MEMORY;
+        let mut check_term = |term: parse::Comparison| -> Result<Predicate, Failure> {
+            let predicate = Predicate::new(term, fields, meter)?;
             if let Condition::Matches(pattern) = &predicate.condition {
-                pattern_bytes += pattern.memory_bytes();
+                memory_bytes += pattern.memory_bytes();
             }
+            meter.check_memory(memory_bytes)?;
             Ok(predicate)
         };
-        let expr = parse::parse(text)
-            .and_then(|expr| expr.try_map(&mut check_term))
-            .map_err(FilterError)?;
-        Ok(Filter { expr, cost: pattern_count.max(1) + term_count / 8, pattern_bytes })
+
+        let terms = parse::parse(text).map_err(Failure::Invalid);
+        match terms.and_then(|terms| terms.try_map(&mut check_term)) {
+            Ok(expr) => Ok(Ok(Filter { expr, memory_bytes })),
+            Err(Failure::Invalid(reason)) => Ok(Err(FilterError(reason))),
+            Err(Failure::Exhausted(error)) => Err(error),
+        }
     }
 
-    pub fn matches(&self, row: &Value) -> bool {
+    pub fn memory_bytes(&self) -> usize {
+        self.memory_bytes
+    }
+
+    pub fn matches(&self, row: &Value, meter: &Meter) -> Result<bool, Exhausted> {
         self.expr.evaluate(&|predicate| {
-            predicate.matches_field(predicate.fields, &predicate.path, Some(row))
+            predicate.matches_field(predicate.fields, &predicate.path, Some(row), meter)
         })
     }
 }
 
 impl Predicate {
-    fn new(term: parse::Comparison, fields: &'static Fields) -> Result<Predicate, Reason> {
+    fn new(
+        term: parse::Comparison,
+        fields: &'static Fields,
+        meter: &Meter,
+    ) -> Result<Predicate, Failure> {
         let parse::Comparison { path, operator, is_negated, value } = term;
         let selector = path.join(".");
         let field_type = type_at_path(fields, &path)?;
@@ -135,16 +153,14 @@ impl Predicate {
                 Condition::Contains(value)
             }
             (Operator::Matches, FieldType::Text) => Condition::Matches(
-                pattern::compile(&value).map_err(|error| Reason::Pattern(value, error))?,
+                pattern::compile(&value, meter)?.map_err(|error| Reason::Pattern(value, error))?,
             ),
             (Operator::Empty, FieldType::StringList | FieldType::List(_) | FieldType::Map(_)) => {
                 Condition::Empty
             }
             _ => {
-                return Err(Reason::WrongOperator {
-                    operator: operator.name(is_negated),
-                    selector,
-                });
+                let operator = operator.name(is_negated);
+                return Err(Reason::WrongOperator { operator, selector }.into());
             }
         };
 
@@ -156,11 +172,12 @@ impl Predicate {
         fields: &'static Fields,
         path: &[String],
         value: Option<&Value>,
-    ) -> bool {
-        let Some((name, rest)) = path.split_first() else { return false };
-        let value = value.and_then(|value| value.get(name));
-        field_type(fields, name)
-            .is_some_and(|field_type| self.matches_path(field_type, rest, value))
+        meter: &Meter,
+    ) -> Result<bool, Exhausted> {
+        meter.try_charge_each(Rate::ITEM, 2)?;
+        let Some((name, rest)) = path.split_first() else { return Ok(false) };
+        let Some(field_type) = field_type(fields, name) else { return Ok(false) };
+        self.matches_path(field_type, rest, value.and_then(|value| value.get(name)), meter)
     }
 
     fn matches_path(
@@ -168,16 +185,24 @@ impl Predicate {
         field_type: &'static FieldType,
         path: &[String],
         value: Option<&Value>,
-    ) -> bool {
-        match field_type {
-            _ if path.is_empty() => self.matches_value(field_type, value) != self.is_negated,
-            FieldType::Struct(fields) => self.matches_field(fields, path, value),
+        meter: &Meter,
+    ) -> Result<bool, Exhausted> {
+        Ok(match field_type {
+            _ if path.is_empty() => {
+                self.matches_value(field_type, value, meter)? != self.is_negated
+            }
+            FieldType::Struct(fields) => self.matches_field(fields, path, value, meter)?,
             // An empty list never matches, even if the predicate is negated.
-            FieldType::List(fields) => value.and_then(Value::as_array).is_some_and(|items| {
-                items.iter().any(|item| self.matches_field(fields, path, Some(item)))
-            }),
+            FieldType::List(fields) => {
+                for item in value.and_then(Value::as_array).into_iter().flatten() {
+                    if self.matches_field(fields, path, Some(item), meter)? {
+                        return Ok(true);
+                    }
+                }
+                false
+            }
             FieldType::Map(value_type) => match value.and_then(|value| value.get(&path[0])) {
-                Some(value) => self.matches_path(value_type, &path[1..], Some(value)),
+                Some(value) => self.matches_path(value_type, &path[1..], Some(value), meter)?,
                 // As in Consul, `matches` is true for an absent key, even if it is negated.
                 None => match self.condition {
                     Condition::Equal(_) | Condition::Contains(_) => self.is_negated,
@@ -186,12 +211,17 @@ impl Predicate {
                 },
             },
             FieldType::Text | FieldType::Integer | FieldType::Bool | FieldType::StringList => false,
-        }
+        })
     }
 
-    fn matches_value(&self, field_type: &FieldType, value: Option<&Value>) -> bool {
+    fn matches_value(
+        &self,
+        field_type: &FieldType,
+        value: Option<&Value>,
+        meter: &Meter,
+    ) -> Result<bool, Exhausted> {
         let text = || value.and_then(Value::as_str).unwrap_or("");
-        match (&self.condition, field_type) {
+        Ok(match (&self.condition, field_type) {
             (Condition::Equal(expected), FieldType::Text) => expected == text(),
             (Condition::Equal(expected), FieldType::Bool) => {
                 *expected == value.and_then(Value::as_bool).unwrap_or(false)
@@ -199,20 +229,27 @@ impl Predicate {
             (Condition::Equal(expected), _) => {
                 *expected == value.and_then(Value::as_i64).unwrap_or(0)
             }
-            (Condition::Contains(part), FieldType::Text) => text().contains(&**part),
+            (Condition::Contains(part), FieldType::Text) => {
+                meter.try_charge_each(Rate::TRANSFER, text().len())?;
+                text().contains(&**part)
+            }
             (Condition::Contains(key), FieldType::Map(_)) => {
                 value.is_some_and(|value| value.get(key).is_some())
             }
-            (Condition::Contains(item), _) => value
-                .and_then(Value::as_array)
-                .is_some_and(|items| items.iter().any(|value| value == item)),
-            (Condition::Matches(pattern), _) => pattern.is_match(text()),
+            (Condition::Contains(item), _) => {
+                let items = value.and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
+                meter.try_charge(
+                    items.len() * (Rate::PARSE.cost(4) + Rate::SCAN.cost(item.len())),
+                )?;
+                items.iter().any(|value| value == item)
+            }
+            (Condition::Matches(pattern), _) => pattern.is_match(text(), meter)?,
             (Condition::Empty, _) => match value {
                 Some(Value::Array(items)) => items.is_empty(),
                 Some(Value::Object(items)) => items.is_empty(),
                 _ => true,
             },
-        }
+        })
     }
 }
 

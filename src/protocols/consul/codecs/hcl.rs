@@ -2,6 +2,7 @@
 //! equivalent JSON. A block with labels becomes nested objects, and repeated blocks become a list.
 //! JSON input is accepted too.
 
+use quorate_base::meter::{Exhausted, Meter, Rate};
 use serde_json::{Map, Number, Value};
 
 use super::DecodeError;
@@ -10,21 +11,48 @@ use super::scanner::Scanner;
 /// The maximum nesting depth of objects and lists.
 const DEPTH_MAX: u32 = 64;
 
-pub fn parse(text: &str) -> Result<Map<String, Value>, DecodeError> {
+/// The memory of a name or a value, and that of an object, without their texts.
+const ITEM_BYTES: usize = 64;
+const OBJECT_BYTES: usize = 640;
+
+/// Parses a text. The inner result says whether it is valid.
+pub fn parse(
+    text: &str,
+    meter: &Meter,
+) -> Result<Result<Map<String, Value>, DecodeError>, Exhausted> {
     if text.trim_start().starts_with('{') {
-        return serde_json::from_str(text)
-            .map_err(|error| DecodeError(format!("invalid JSON object: {error}")));
+        let result = super::parse_json(text.as_bytes(), meter)?;
+        return Ok(result.map_err(|error| DecodeError(format!("invalid JSON object: {error}"))));
     }
-    let mut parser = Parser { input: Scanner { text, position: 0 } };
-    let items = parser.parse_items(DEPTH_MAX)?;
-    if parser.input.position < text.len() { parser.syntax_error("a name") } else { Ok(items) }
+
+    meter.try_charge_each(Rate::ENCODE, text.len())?;
+    let input = Scanner { text, position: 0 };
+    let mut parser = Parser { input, meter, memory_bytes: text.len(), exhaustion: None };
+    let result = match parser.parse_items(DEPTH_MAX) {
+        Ok(_) if parser.input.position < text.len() => parser.syntax_error("a name"),
+        result => result,
+    };
+    parser.exhaustion.map_or(Ok(result), Err)
 }
 
 struct Parser<'a> {
     input: Scanner<'a>,
+    meter: &'a Meter,
+    /// The estimated size of the result so far.
+    memory_bytes: usize,
+    /// Set if the parser has stopped because of the meter.
+    exhaustion: Option<Exhausted>,
 }
 
 impl Parser<'_> {
+    /// Charges a part of the result that takes this much memory.
+    fn add_item(&mut self, bytes: usize) -> Result<(), DecodeError> {
+        self.memory_bytes += bytes;
+        let result = self.meter.try_charge_each(Rate::RECORD, 2);
+        self.exhaustion = result.and(self.meter.check_memory(self.memory_bytes)).err();
+        self.exhaustion.map_or(Ok(()), |error| Err(DecodeError(error.to_string())))
+    }
+
     fn syntax_error<T>(&self, expected: &str) -> Result<T, DecodeError> {
         let (line, column) = self.input.line_and_column();
         Err(DecodeError(format!("at {line}:{column}: {expected} is expected")))
@@ -77,6 +105,7 @@ impl Parser<'_> {
             };
 
             let label_count = labels.len();
+            self.add_item(ITEM_BYTES + label_count.saturating_sub(1) * OBJECT_BYTES)?;
             let value = labels
                 .into_iter()
                 .rev()
@@ -106,6 +135,7 @@ impl Parser<'_> {
         }
 
         let rest = self.input.rest();
+        self.add_item(if rest.starts_with('{') { OBJECT_BYTES } else { ITEM_BYTES })?;
         if rest.starts_with('"') {
             return self.parse_string().map(Value::from);
         }
@@ -233,6 +263,16 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    fn parse(text: &str) -> Result<Map<String, Value>, DecodeError> {
+        super::parse(text, &Meter::unlimited()).unwrap()
+    }
+
+    #[test]
+    fn a_text_that_expands_to_many_objects_exhausts_the_meter() {
+        let text = "a b c d e f g h {}".repeat(10_000);
+        assert_eq!(super::parse(&text, &Meter::for_turn(0)).err(), Some(Exhausted::Turn));
+    }
 
     #[test]
     fn rules_and_files_are_read_as_json() {

@@ -1,6 +1,7 @@
 //! MessagePack in the dialect that Consul writes: strings and byte arrays are one type, and structs
 //! are maps.
 
+use quorate_base::meter::{Exhausted, Meter, Rate};
 use serde_json::Value as Json;
 
 use super::DecodeError;
@@ -8,9 +9,9 @@ use super::DecodeError;
 /// The maximum nesting depth of lists and maps. A record of a snapshot can be one level deeper than
 /// the deepest JSON that `serde_json` accepts.
 const DEPTH_MAX: usize = 128;
-/// The maximum total number of elements in one parsed value. The limit bounds memory use, because
-/// one byte of input can become an element that occupies up to 50 bytes.
-const VALUES_MAX: usize = 2 << 20;
+/// The memory of a value and of a map, including their copies as JSON.
+const VALUE_BYTES: usize = 128;
+const MAP_BYTES: usize = 768;
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value<'a> {
@@ -28,15 +29,17 @@ pub enum Value<'a> {
 enum ParseError {
     Incomplete,
     Invalid(&'static str),
+    Exhausted(Exhausted),
 }
 
-struct Reader<'a> {
+struct Reader<'a, 'm> {
     rest: &'a [u8],
-    /// The number of values read so far, including nested ones.
-    value_count: usize,
+    meter: &'m Meter,
+    /// The estimated size of the values read so far.
+    memory_bytes: usize,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> Reader<'a, '_> {
     fn read_bytes(&mut self, length: usize) -> Result<&'a [u8], ParseError> {
         self.rest.split_off(..length).ok_or(ParseError::Incomplete)
     }
@@ -64,13 +67,14 @@ impl<'a> Reader<'a> {
         if depth > DEPTH_MAX {
             return Err(ParseError::Invalid("MessagePack values are nested too deeply"));
         }
-        self.value_count += 1;
-        if self.value_count > VALUES_MAX {
-            return Err(ParseError::Invalid("a MessagePack value has too many elements"));
-        }
-
         let tag = self.read_bytes(1)?[0];
         let length = self.read_length(tag)?;
+
+        let is_map = matches!(tag, 0x80..=0x8f | 0xde | 0xdf);
+        self.memory_bytes += if is_map { MAP_BYTES } else { VALUE_BYTES };
+        self.meter.check_memory(self.memory_bytes).map_err(ParseError::Exhausted)?;
+        self.meter.try_charge_each(Rate::RECORD, 1).map_err(ParseError::Exhausted)?;
+
         Ok(match tag {
             0..=0x7f | 0xe0..=0xff => Value::Int((tag as i8).into()),
             0x80..=0x8f | 0xde | 0xdf => Value::Map(
@@ -107,16 +111,20 @@ impl<'a> Reader<'a> {
 }
 
 impl<'a> Value<'a> {
-    /// Takes one value off the front of `input`. Returns `None` if it is incomplete.
-    pub fn take(input: &mut &'a [u8]) -> Result<Option<Value<'a>>, DecodeError> {
-        let mut reader = Reader { rest: input, value_count: 0 };
+    /// Takes one value off the front of `input`. The inner result is `None` if it is incomplete.
+    pub fn take(
+        input: &mut &'a [u8],
+        meter: &Meter,
+    ) -> Result<Result<Option<Value<'a>>, DecodeError>, Exhausted> {
+        let mut reader = Reader { rest: input, meter, memory_bytes: 0 };
         match reader.read_value(0) {
             Ok(value) => {
                 *input = reader.rest;
-                Ok(Some(value))
+                Ok(Ok(Some(value)))
             }
-            Err(ParseError::Incomplete) => Ok(None),
-            Err(ParseError::Invalid(reason)) => Err(DecodeError(reason.into())),
+            Err(ParseError::Incomplete) => Ok(Ok(None)),
+            Err(ParseError::Invalid(reason)) => Ok(Err(DecodeError(reason.into()))),
+            Err(ParseError::Exhausted(error)) => Err(error),
         }
     }
 
@@ -236,6 +244,10 @@ mod tests {
 
     use super::*;
 
+    fn take<'a>(input: &mut &'a [u8]) -> Result<Option<Value<'a>>, DecodeError> {
+        Value::take(input, &Meter::unlimited()).unwrap()
+    }
+
     #[test]
     fn values_round_trip_and_partial_input_yields_nothing() {
         let long_list: Vec<u32> = (0..40).collect();
@@ -247,24 +259,18 @@ mod tests {
         let mut out = Vec::new();
         put_json(&mut out, &value);
         for end in [0, 1, 5, 100, out.len() - 1] {
-            assert_eq!(
-                Value::take(&mut &out[..end]).unwrap(),
-                None,
-                "{end} bytes of {}",
-                out.len()
-            );
+            assert_eq!(take(&mut &out[..end]).unwrap(), None, "{end} bytes of {}", out.len());
         }
         out.push(7);
         let mut rest = &out[..];
-        assert_eq!(Value::take(&mut rest).unwrap().unwrap().to_json(), value);
+        assert_eq!(take(&mut rest).unwrap().unwrap().to_json(), value);
         assert_eq!(rest, [7]);
     }
 
     #[test]
     fn all_formats_are_read_and_hostile_input_is_bounded() {
-        let read = |bytes: &[u8]| {
-            Value::take(&mut &bytes[..]).map(|parsed| parsed.map(|value| value.to_json()))
-        };
+        let read =
+            |bytes: &[u8]| take(&mut &bytes[..]).map(|parsed| parsed.map(|value| value.to_json()));
         assert_eq!(read(&[0xd0, 0xff]).unwrap(), Some(json!(-1)));
         assert_eq!(read(&[0xd9, 1, b'a']).unwrap(), Some(json!("a")));
         assert_eq!(read(&[0xc4, 1, b'a']).unwrap(), Some(json!("a")));
@@ -275,7 +281,8 @@ mod tests {
             "a claimed length allocates nothing"
         );
         let huge_list = [&[0xdd, 0, 0xff, 0, 0][..], &vec![0; 3 << 20]].concat();
-        assert!(read(&huge_list).is_err(), "the list has too many elements");
+        let meter = Meter::for_turn(0);
+        assert_eq!(Value::take(&mut &huge_list[..], &meter).err(), Some(Exhausted::Turn));
         assert!(read(&[0xc1]).is_err() && read(&[0x81, 1, 1]).is_err());
     }
 }

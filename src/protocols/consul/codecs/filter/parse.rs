@@ -64,13 +64,20 @@ impl<T> Expr<T> {
         })
     }
 
-    pub fn evaluate(&self, test_leaf: &impl Fn(&T) -> bool) -> bool {
-        match self {
-            Expr::Or(operands) => operands.iter().any(|operand| operand.evaluate(test_leaf)),
-            Expr::And(operands) => operands.iter().all(|operand| operand.evaluate(test_leaf)),
-            Expr::Not(operand) => !operand.evaluate(test_leaf),
-            Expr::Leaf(operand) => test_leaf(operand),
+    pub fn evaluate<E>(&self, test_leaf: &impl Fn(&T) -> Result<bool, E>) -> Result<bool, E> {
+        let (operands, deciding_result) = match self {
+            Expr::Or(operands) => (operands, true),
+            Expr::And(operands) => (operands, false),
+            Expr::Not(operand) => return Ok(!operand.evaluate(test_leaf)?),
+            Expr::Leaf(operand) => return test_leaf(operand),
+        };
+
+        for operand in operands {
+            if operand.evaluate(test_leaf)? == deciding_result {
+                return Ok(deciding_result);
+            }
         }
+        Ok(!deciding_result)
     }
 }
 

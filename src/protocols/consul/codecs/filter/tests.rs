@@ -18,6 +18,15 @@ static ROW_FIELDS: &Fields = &[
     ),
 ];
 
+fn new_filter(text: &str) -> Result<Filter, FilterError> {
+    Filter::new(text, ROW_FIELDS, &Meter::unlimited()).unwrap()
+}
+
+fn matches(text: &str, row: &Value) -> bool {
+    let filter = new_filter(text).unwrap_or_else(|error| panic!("{text}: {error}"));
+    filter.matches(row, &Meter::unlimited()).unwrap()
+}
+
 #[test]
 fn filters_match_rows_as_in_consul() {
     let row = json!({
@@ -51,9 +60,7 @@ fn filters_match_rows_as_in_consul() {
         ("Node matches `^db-[0-9]+$`", true),
         ("b in Node", true),
     ] {
-        let filter =
-            Filter::new(text, ROW_FIELDS).unwrap_or_else(|error| panic!("{text}: {error}"));
-        assert_eq!(filter.matches(&row), expected, "{text}");
+        assert_eq!(matches(text, &row), expected, "{text}");
     }
     let empty_row = json!({});
     for (text, expected) in [
@@ -61,7 +68,7 @@ fn filters_match_rows_as_in_consul() {
         ("Checks is empty and Tags is empty and Meta is empty", true),
         (r#"Node == "" and Port == 0"#, true),
     ] {
-        assert_eq!(Filter::new(text, ROW_FIELDS).unwrap().matches(&empty_row), expected, "{text}");
+        assert_eq!(matches(text, &empty_row), expected, "{text}");
     }
 }
 
@@ -84,26 +91,26 @@ fn malformed_filters_are_rejected_with_a_reason() {
         ("(Node == x", "expected: \")\""),
         ("Meta[\"x\" == 3", "Unclosed index expression"),
     ] {
-        let error = Filter::new(text, ROW_FIELDS).expect_err(text).to_string();
+        let error = new_filter(text).expect_err(text).to_string();
         assert!(error.starts_with("Failed to create boolean expression evaluator: "), "{error}");
         assert!(error.contains(expected), "{text}: {error}");
     }
 }
 
 #[test]
-fn nesting_and_length_are_limited() {
+fn only_the_nesting_is_limited() {
     for opener in ["(", "not "] {
-        assert!(Filter::new(&(opener.repeat(100_000) + "Port == 80"), ROW_FIELDS).is_err());
+        assert!(new_filter(&(opener.repeat(100_000) + "Port == 80")).is_err());
     }
-    let filter_with_patterns = |count| vec!["Node matches `a`"; count].join(" or ");
-    assert!(Filter::new(&filter_with_patterns(PATTERNS_MAX), ROW_FIELDS).is_ok());
-    assert!(
-        Filter::new(&filter_with_patterns(PATTERNS_MAX + 1), ROW_FIELDS)
-            .unwrap_err()
-            .to_string()
-            .ends_with("16 regular expressions")
-    );
-    let long_filter = vec!["Port == 80"; TERMS_MAX].join(" and ");
-    assert!(Filter::new(&long_filter, ROW_FIELDS).unwrap().matches(&json!({"Port": 80})));
-    assert!(Filter::new(&(long_filter + " and Port == 80"), ROW_FIELDS).is_err());
+
+    let row = json!({"Node": "a", "Port": 80});
+    assert!(matches(&["Node matches `a`"; 40].join(" and "), &row));
+    assert!(matches(&["Port == 80"; 1000].join(" and "), &row));
+}
+
+#[test]
+fn terms_times_elements_exhaust_the_meter() {
+    let filter = new_filter(&["Checks.Status == x"; 500].join(" or ")).unwrap();
+    let row = json!({"Checks": vec![json!({"Status": "passing"}); 1000]});
+    assert_eq!(filter.matches(&row, &Meter::for_turn(0)), Err(Exhausted::Turn));
 }

@@ -86,7 +86,7 @@ impl Translator<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::compile;
+    use super::super::tests::{is_match, try_compile};
     use super::*;
 
     #[test]
@@ -110,9 +110,9 @@ mod tests {
             ("^münchen$", "münchen", true),
             (r"^\p{Greek}$", "α", true),
         ] {
-            assert_eq!(compile(pattern).unwrap().is_match(text), expected, "{pattern} on {text}");
+            assert_eq!(is_match(pattern, text), expected, "{pattern} on {text}");
         }
-        assert!(compile("a\\").is_err() && compile("[a").is_err() && compile("[[:x").is_err());
+        assert!(["a\\", "[a", "[[:x"].iter().all(|pattern| try_compile(pattern).is_err()));
     }
 
     /// Regression test: the `regex` crate read `[[^a]b]` as a nested class, and 500 copies of that

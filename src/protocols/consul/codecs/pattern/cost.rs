@@ -1,5 +1,5 @@
-//! Rejects patterns that are slow to compile. The checks read the syntax tree that is then
-//! compiled, so no spelling can hide an item from them.
+//! Estimates the cost of compiling a pattern. The estimate reads the syntax tree that is then
+//! compiled, so no spelling can hide an item from it.
 
 use regex_syntax::ast::{
     self, Ast, ClassSetItem, Flag, Flags, FlagsItemKind, RepetitionKind, RepetitionRange,
@@ -7,23 +7,29 @@ use regex_syntax::ast::{
 
 use super::PatternError;
 
-/// The maximum of `Checker::size`. Compiling a repetition compiles its content once for each
-/// repeat.
-const SIZE_MAX: usize = 8 << 10;
+/// The work of compiling any pattern.
+const BASE_COST: usize = 64 << 10;
 
-/// The maximum of `Checker::wide_item_count`. Each such item can take about 0.1 ms to compile.
-const WIDE_ITEMS_MAX: usize = 16;
+/// The work for each item. Compiling a repetition compiles its content once for each repeat.
+const ITEM_COST: usize = 1 << 10;
 
-/// The maximum of `Checker::class_item_count` in a pattern with a wide item. Each item may be
-/// merged with a large class.
-const MERGED_ITEMS_MAX: usize = 256;
+/// The work and the memory for each wide item; see `Counter::wide_item_count`.
+const WIDE_ITEM_COST: usize = 256 << 10;
+const WIDE_ITEM_BYTES: usize = 8 << 10;
 
-/// The maximum number of capturing groups. A match needs memory for each pair of a group and a
-/// state.
-const GROUPS_MAX: u32 = 64;
+/// The work of merging one item of a class with one wide item.
+const MERGE_COST: usize = 4 << 10;
+
+/// The work of folding the case of a wide item, which may visit every Unicode character.
+const FOLD_COST: usize = 40 << 20;
+
+pub struct Estimate {
+    pub work: usize,
+    pub memory_bytes: usize,
+}
 
 #[derive(Default)]
-struct Checker {
+struct Counter {
     /// The number of items so far, with all repetitions written out.
     size: usize,
     /// For each enclosing repetition, how often its content occurs in the whole pattern.
@@ -31,14 +37,17 @@ struct Checker {
     /// The number of items so far that can make a class cover many characters: Unicode classes and,
     /// inside brackets, non-ASCII characters and negated classes.
     wide_item_count: usize,
+    /// The same, with all repetitions written out.
+    wide_size: usize,
     /// The number of items inside brackets so far.
     class_item_count: usize,
     /// Whether the pattern sets or clears the flag `i`.
     has_case_flag: bool,
 }
 
-pub fn check(syntax_tree: &Ast) -> Result<(), PatternError> {
-    ast::visit(syntax_tree, Checker::default())
+/// Fails if the pattern uses a flag that Go does not know.
+pub fn estimate(syntax_tree: &Ast) -> Result<Estimate, PatternError> {
+    ast::visit(syntax_tree, Counter::default())
 }
 
 fn repeat_count(kind: &RepetitionKind) -> usize {
@@ -51,16 +60,18 @@ fn repeat_count(kind: &RepetitionKind) -> usize {
     }
 }
 
-impl Checker {
+impl Counter {
     /// How often the current item occurs in the whole pattern.
     fn occurrences(&self) -> usize {
         self.repeat_counts.last().copied().unwrap_or(1)
     }
 
-    fn add_item(&mut self, is_wide: bool) -> Result<(), PatternError> {
-        self.wide_item_count += usize::from(is_wide);
+    fn add_item(&mut self, is_wide: bool) {
         self.size = self.size.saturating_add(self.occurrences());
-        if self.size > SIZE_MAX { Err(PatternError::TooLarge) } else { Ok(()) }
+        if is_wide {
+            self.wide_item_count += 1;
+            self.wide_size = self.wide_size.saturating_add(self.occurrences());
+        }
     }
 
     /// Accepts only the flags that Go knows.
@@ -83,17 +94,14 @@ impl Checker {
     }
 }
 
-impl ast::Visitor for Checker {
-    type Output = ();
+impl ast::Visitor for Counter {
+    type Output = Estimate;
     type Err = PatternError;
 
     fn visit_pre(&mut self, item: &Ast) -> Result<(), PatternError> {
-        self.add_item(matches!(item, Ast::ClassUnicode(_) | Ast::ClassPerl(_)))?;
+        self.add_item(matches!(item, Ast::ClassUnicode(_) | Ast::ClassPerl(_)));
         match item {
             Ast::Flags(setting) => self.add_flags(&setting.flags),
-            Ast::Group(group) if group.capture_index() > Some(GROUPS_MAX) => {
-                Err(PatternError::TooManyGroups)
-            }
             Ast::Group(group) => group.flags().map_or(Ok(()), |flags| self.add_flags(flags)),
             Ast::Repetition(repetition) => {
                 self.repeat_counts
@@ -120,43 +128,21 @@ impl ast::Visitor for Checker {
             ClassSetItem::Ascii(class) => class.negated,
             ClassSetItem::Bracketed(class) => class.negated,
             ClassSetItem::Empty(_) | ClassSetItem::Union(_) => false,
-        })
+        });
+        Ok(())
     }
 
-    fn finish(self) -> Result<(), PatternError> {
-        // Case folding visits every character of a class. For a large class, that takes up to 20
-        // ms.
-        match self.has_case_flag {
-            true if self.wide_item_count > 0 => Err(PatternError::CannotFoldCase),
-            false if self.wide_item_count > WIDE_ITEMS_MAX => Err(PatternError::TooManyClasses),
-            false if self.wide_item_count > 0 && self.class_item_count > MERGED_ITEMS_MAX => {
-                Err(PatternError::TooLarge)
-            }
-            _ => Ok(()),
-        }
-    }
-}
+    fn finish(self) -> Result<Estimate, PatternError> {
+        let fold_count = if self.has_case_flag { self.wide_item_count } else { 0 };
+        let parts = [
+            (self.size, ITEM_COST),
+            (self.wide_size, WIDE_ITEM_COST),
+            (self.wide_item_count.saturating_mul(self.class_item_count), MERGE_COST),
+            (fold_count, FOLD_COST),
+        ];
 
-#[cfg(test)]
-mod tests {
-    use super::super::compile;
-    use super::*;
-
-    #[test]
-    fn classes_that_are_slow_to_compile_are_rejected() {
-        for text in [
-            r"(?i)[\Wa]",
-            "(?i)[ -\u{ffff}]",
-            r"(?i)[\x{0}-\x{ffff}]",
-            "(?i:[[:^alpha:]a])",
-            r"(?s-i)\pL",
-        ] {
-            assert_eq!(compile(text).unwrap_err(), PatternError::CannotFoldCase, "{text}");
-        }
-        assert_eq!(
-            compile(&r"\pL".repeat(WIDE_ITEMS_MAX + 1)).unwrap_err(),
-            PatternError::TooManyClasses
-        );
-        assert_eq!(compile("(?x)#[\n[[^a]b]").unwrap_err(), PatternError::UnknownFlag('x'));
+        let costs = parts.into_iter().map(|(count, cost)| count.saturating_mul(cost));
+        let work = costs.fold(BASE_COST, usize::saturating_add);
+        Ok(Estimate { work, memory_bytes: self.wide_item_count * WIDE_ITEM_BYTES })
     }
 }
