@@ -7,6 +7,8 @@
 //! | `names` | parses a name into a lookup |
 //! | `question` | parses and validates a query |
 //! | `resolver` | runs a lookup on the catalog |
+//! | `cache` | keeps the records that lookups have built |
+//! | `lookups` | decides how a query is answered, on an event loop or on a worker |
 //! | `message`, `answer` | encode a response and choose its records |
 //! | `recursors` | forwards queries for other domains |
 //! | `remote` | resolves names in other datacenters |
@@ -17,7 +19,9 @@
 
 mod accounts;
 pub mod answer;
+mod cache;
 mod door;
+mod lookups;
 mod message;
 mod names;
 pub mod question;
@@ -29,6 +33,7 @@ mod server;
 mod session;
 mod types;
 
+pub use cache::Slot;
 pub use door::Dns;
 pub use names::KINDS;
 pub use question::{InvalidQuery, Question};

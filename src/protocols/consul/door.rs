@@ -16,6 +16,12 @@
 //!    them. Either may fail with an `ApiError`. A validation function returns its error as a
 //!    `String`. The handler adds a status to that text.
 //!
+//! # Expensive requests
+//!
+//! A handler passes the errors of its meter on with `?`. If it has exhausted its turn,
+//! `worker::job` runs it again on a worker thread, with the same state. A list continues there with
+//! its next record. Handlers therefore must have no side effects before their last fallible step.
+//!
 //! # Layers
 //!
 //! Each module imports only from its own layer and from those below it, and there are no cycles.
@@ -25,7 +31,8 @@
 //! | door | `server`, `consul`; `local`: the registrations of a client agent |
 //! | connections | `session` |
 //! | work shared by an edge | `edge`, `blocking_queries`, `long_response`, `renewals` |
-//! | | `refreshes`, `probes` (health checks) |
+//! | | `shared_response`, `refreshes`, `probes` (health checks) |
+//! | running a handler | `evaluation`, `worker` |
 //! | route table | `routes` |
 //! | handlers | `kv`, `txn`, `sessions`, `catalog`, `health`, `coordinates`, `events`, `agent` |
 //! | | `operator`, `status`, `archive`, `unsupported` |
@@ -55,6 +62,7 @@ pub mod datacenters;
 mod definitions;
 mod edge;
 mod error;
+mod evaluation;
 mod events;
 mod execute;
 mod filter_fields;
@@ -93,10 +101,12 @@ pub mod secrets;
 pub(crate) mod server;
 mod session;
 mod sessions;
+mod shared_response;
 mod status;
 mod tokens;
 mod txn;
 mod unsupported;
+mod worker;
 
 pub use config::{Config, ProcessHooks, VERSION};
 pub use consul::Consul;

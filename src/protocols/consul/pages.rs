@@ -10,6 +10,8 @@ use quorate_api::browse::{
 };
 use quorate_api::door::WriteHeader;
 use quorate_api::{Machine, ReadError};
+use quorate_base::meter::Meter;
+use quorate_tables::access::Cursor;
 
 use crate::realm::ops::{self, Op};
 use crate::realm::permissions::Caller;
@@ -54,21 +56,24 @@ struct CatalogPages {
 }
 
 impl RealmPages for CatalogPages {
-    fn render(&self, page: &str, query: &PageQuery) -> PageResult {
+    fn render(&self, page: &str, query: &PageQuery, meter: &Meter) -> PageResult {
+        let state = self.state.view();
+        let state = state.read_waiting(meter);
         match page {
-            "services" => Ok(Some(catalog::services(&self.state, query))),
-            "service" => Ok(catalog::instances(&self.state, query)),
-            "entries" => catalog::entries(&self.state.view(), query).map(Some),
-            "entry" => catalog::entry(&self.state.view(), query),
+            "services" => catalog::services(state, query).map(Some),
+            "service" => catalog::instances(state, query),
+            "entries" => catalog::entries(state, query).map(Some),
+            "entry" => catalog::entry(state, query),
             _ => Ok(None),
         }
     }
 
     /// Lists the keys that sessions hold. Their waiters are unknown.
-    fn list_locks(&self, locks: &mut LockList) -> Result<(), ReadError> {
-        let records = self.state.table(TableId::SessionLocks).ascend(Bound::Unbounded);
-        for (lock_key, _) in records.take(ROWS_MAX) {
-            let lock_key = lock_key.to_vec();
+    fn list_locks(&self, locks: &mut LockList, meter: &Meter) -> Result<(), ReadError> {
+        let state = self.state.read(meter);
+        let mut records = state.scan_from(TableId::SessionLocks, Vec::new(), Bound::Unbounded)?;
+        for _ in 0..ROWS_MAX {
+            let Some((lock_key, _)) = records.try_next()? else { break };
             if let Some((session, key)) = lock_key.split_first_chunk::<16>() {
                 locks.add("entries", key, format_uuid(session), 0);
             }
@@ -76,7 +81,8 @@ impl RealmPages for CatalogPages {
         Ok(())
     }
 
-    fn contains(&self, session: &SessionRef) -> bool {
-        session.realm() == Catalog::ID && self.state.session(&session.id.to_be_bytes()).is_some()
+    fn contains(&self, session: &SessionRef, meter: &Meter) -> bool {
+        session.realm() == Catalog::ID
+            && self.state.read(meter).session(&session.id.to_be_bytes()).is_some()
     }
 }

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use quorate_api::Machine;
+use quorate_base::meter::Meter;
 use quorate_consul::door::archive::{ArchiveReader, Importer};
 use quorate_consul::door::default_node_name;
 use quorate_consul::realm::Catalog;
@@ -62,15 +63,18 @@ fn format_counts(counts: &BTreeMap<&'static str, u64>) -> String {
 fn read_snapshot(path: &Path, importer: Importer) -> Result<(Catalog, Importer)> {
     let mut file = File::open(path)?;
     let mut reader = ArchiveReader::new(importer);
+    let meter = Meter::unlimited();
     let mut import = CatalogImporter::default();
     let mut buf = vec![0; 64 << 10];
 
     while let length @ 1.. = file.read(&mut buf)? {
-        reader.feed(&buf[..length])?;
-        std::iter::from_fn(|| reader.importer.take_chunk(1)).for_each(|ops| import.add_slice(&ops));
+        reader.feed(&buf[..length], &meter)?;
+        std::iter::from_fn(|| reader.importer.take_chunk(1))
+            .for_each(|ops| import.add_slice(&ops, &meter));
     }
 
-    reader.verify()?;
-    std::iter::from_fn(|| reader.importer.take_chunk(1)).for_each(|ops| import.add_slice(&ops));
-    Ok((import.finish(reader.importer.last_index), reader.importer))
+    reader.verify(&meter)?;
+    std::iter::from_fn(|| reader.importer.take_chunk(1))
+        .for_each(|ops| import.add_slice(&ops, &meter));
+    Ok((import.finish(reader.importer.last_index, &meter), reader.importer))
 }

@@ -10,10 +10,8 @@ static SERVICES: KeySpace = KeySpace { protocol: "consul_dns", kind: "service" }
 static NODES: KeySpace = KeySpace { protocol: "consul_dns", kind: "node" };
 
 pub fn begin_request(cx: &mut Cx<'_>, lookup: &Lookup, destination: &Destination) {
-    match destination {
-        Destination::Datagram(from) => cx.begin_datagram_request(from.remote.ip(), label(lookup)),
-        Destination::Connection(..) => cx.begin_request(label(lookup)),
-    }
+    // The door looks up the queries of connections in its own context, too.
+    cx.begin_datagram_request(destination.address(), label(lookup));
 }
 
 fn label(lookup: &Lookup) -> Label<'_> {

@@ -1,46 +1,77 @@
-//! Handles DNS queries on one edge. One read of the catalog serves all datagrams that have arrived
+//! Handles DNS queries on one edge. One read of the catalog serves all queries that have arrived
 //! since the previous read.
+//!
+//! A lookup that exhausts its turn starts again on a worker. Later queries for the same records
+//! wait for that job, and then find the records in the cache.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use quorate_api::door::{
-    Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, SessionAccess, StopReason,
-    TlsMode, Usage,
+    Consistency, Consumed, Cx, Door, Job, Lane, ListenerSpec, Outcome, ReadResult, SessionAccess,
+    StopReason, TlsMode,
 };
+use quorate_api::{Exhausted, ReadError};
+use quorate_base::meter::Rate;
 use quorate_base::ports::{Datagrams, Endpoints, Listener};
 use quorate_base::{ConnId, Identity, Nanos, Rng};
 
-use super::answer::{
-    build_response, cname_target, truncated_response, wants_addresses, with_cname_target,
-};
+use super::answer::{build_response, truncated_response, with_cname_target};
 use super::question::{InvalidQuery, Question};
 use super::rate::RateLimiter;
 use super::recursors::{Destination, PendingQuery, Recursors};
 use super::remote::{self, RemoteResolver};
-use super::resolver::Resolver;
+
+use super::accounts;
+use super::cache::{RecordCache, Slot, Subject};
+use super::lookups::{Answer, Inputs, answer};
 use super::session::{DOOR_ID, LISTENER, Session};
-use super::types::{Config, Lookup, LookupResult};
-use super::{accounts, names};
+use super::types::{Config, LookupResult};
 use crate::door::ops::read_catalog;
 use crate::realm::{QUERY_STATE, State};
 
-/// The maximum number of datagrams waiting for the catalog. Further datagrams are dropped, and
-/// their clients retry.
-const PENDING_MAX: usize = 4096;
+/// The memory for queries that wait for the catalog or for a job. Further datagrams are dropped,
+/// and their clients retry.
+const PENDING_BYTES_MAX: usize = 2 << 20;
+
+/// The work of parsing a query, besides its bytes.
+const QUERY_COST: usize = 2 << 10;
+
+/// The token of the reads of the catalog. The tokens of jobs are higher.
+const STATE_TOKEN: u64 = 0;
+
+struct Query {
+    question: Question,
+    destination: Destination,
+}
+
+/// A lookup that runs on a worker.
+struct PendingJob {
+    query: Query,
+    subject: Option<Subject>,
+    /// Whether a snapshot has replaced the state that the job reads.
+    is_outdated: bool,
+}
 
 /// The DNS door on one edge.
 pub struct Dns {
     config: Arc<Config>,
     rng: Rng,
     wall_ms: fn() -> u64,
-    pending_datagrams: VecDeque<(Endpoints, Question)>,
-    /// Whether a catalog read is in flight for the pending datagrams.
+    pending_queries: VecDeque<Query>,
+    /// The size of the queries in `pending_queries`, `jobs` and `waiting_queries`.
+    pending_bytes: usize,
+    /// The running jobs, by their tokens.
+    jobs: BTreeMap<u64, PendingJob>,
+    job_count: u64,
+    /// The subjects of those jobs, each with the further queries that wait for it.
+    waiting_queries: BTreeMap<Subject, Vec<Query>>,
+    /// Whether a catalog read is in flight for the pending queries.
     is_reading: bool,
-    /// The result of the catalog read, kept until all pending datagrams are answered.
+    /// The result of the catalog read, kept until all pending queries are answered.
     state: Option<Arc<State>>,
-    resolver: Resolver,
+    cache: RecordCache,
     recursors: Recursors,
     remote: RemoteResolver,
     rate_limiter: Arc<RateLimiter>,
@@ -56,10 +87,14 @@ impl Dns {
             config,
             rng: Rng::new(seed),
             wall_ms,
-            pending_datagrams: VecDeque::new(),
+            pending_queries: VecDeque::new(),
+            pending_bytes: 0,
+            jobs: BTreeMap::new(),
+            job_count: 0,
+            waiting_queries: BTreeMap::new(),
             is_reading: false,
             state: None,
-            resolver: Resolver::default(),
+            cache: RecordCache::default(),
             recursors: Recursors::new(&seed.to_le_bytes()),
             remote: RemoteResolver::default(),
             rate_limiter: Arc::default(),
@@ -77,70 +112,136 @@ impl Dns {
         Dns { recursors: Recursors::new(secret), ..self }
     }
 
-    /// Returns the response, or `None` if the query was forwarded to a recursor or another
+    /// Returns the response, or `None` if the query waits for a worker, a recursor or another
     /// datacenter.
-    pub fn resolve(
+    fn resolve(
         &mut self,
         cx: &mut Cx<'_>,
-        mut question: Question,
-        destination: Destination,
+        query: Query,
         state: Option<&Arc<State>>,
     ) -> Option<Vec<u8>> {
-        accounts::begin_request(cx, &question.lookup, &destination);
+        accounts::begin_request(cx, &query.question.lookup, &query.destination);
+        let subject = Subject::of(&query.question.lookup);
+        if let Some(queries) =
+            subject.as_ref().and_then(|subject| self.waiting_queries.get_mut(subject))
+        {
+            self.pending_bytes += query.question.memory_bytes();
+            queries.push(query);
+            return None;
+        }
+
+        let mut slot = self.cache.slot(subject.as_ref(), cx.now);
         let serial = self.serial();
-        let result = match state {
-            Some(state) => {
-                self.resolver.resolve(&question.lookup, state, &self.config, cx.now, &mut self.rng)
-            }
-            None => LookupResult::NotFound,
+        let inputs = Inputs {
+            config: &self.config,
+            serial,
+            slot: &mut slot,
+            rng: &mut self.rng,
+            meter: cx.meter(),
         };
-        if let LookupResult::Instances { instances, .. } = &result {
-            cx.spend(instances.len() * quorate_base::work::RECORD_COST / 4);
-        }
+        let result = answer(&query.question, state.map(Arc::as_ref), inputs);
+        self.cache.store(subject.as_ref(), &slot, cx.now);
 
-        let config = &self.config;
-        let calls = match (&question.lookup, &result, state) {
-            (Lookup::Remote(datacenter, lookup), ..) => {
-                remote::lookup_calls(datacenter, lookup, config)
-            }
-            (
-                Lookup::PreparedQuery(name),
-                LookupResult::Instances { instances, .. },
-                Some(state),
-            ) if instances.is_empty() => remote::failover_calls(name, state, config),
-            _ => None,
-        };
-        match calls {
-            Some(calls) if self.remote.has_capacity(&destination) => {
-                let handle = config.datacenters.start(calls, "", destination.address(), cx.now);
+        if let (Err(ReadError::Exhausted(Exhausted::Turn)), Some(state)) = (&result, state) {
+            self.submit_job(cx, PendingJob { query, subject, is_outdated: false }, state, slot);
+            return None;
+        }
+        self.on_answer(cx, query, result.ok())
+    }
+
+    /// Acts on the result of a lookup, which is `None` after a failure. Returns the response,
+    /// unless the query was forwarded.
+    fn on_answer(
+        &mut self,
+        cx: &mut Cx<'_>,
+        query: Query,
+        answer: Option<Answer>,
+    ) -> Option<Vec<u8>> {
+        let Query { question, destination } = query;
+        match answer {
+            Some(Answer::Respond(response)) => Some(response),
+            Some(Answer::Remote(calls)) if self.remote.has_capacity(&destination) => {
+                let handle =
+                    self.config.datacenters.start(calls, "", destination.address(), cx.now);
                 self.remote.push(handle, question, destination, cx.now);
-                return None;
+                None
             }
-            Some(_) => question.fail(),
-            None => {}
+            Some(Answer::Recurse(alias)) => {
+                let pending = PendingQuery::new(question, destination, alias);
+                let outcome = self.recursors.forward(cx, &self.config.recursors, pending);
+                outcome.err().map(|pending| self.failure_response(pending))
+            }
+            Some(Answer::Remote(_)) | None => Some(self.server_failure(question)),
         }
+    }
 
-        if config.recursors.is_empty() {
-            return Some(build_response(&question, &result, config, serial));
-        }
+    fn submit_job(
+        &mut self,
+        cx: &mut Cx<'_>,
+        pending: PendingJob,
+        state: &Arc<State>,
+        mut slot: Slot,
+    ) {
+        let question = pending.query.question.clone();
+        let input_bytes = question.memory_bytes();
+        let config = self.config.clone();
+        let serial = self.serial();
+        let mut rng = Rng::new(self.rng.next_u64());
+        let view = state.clone();
 
-        let is_external = matches!(
-            (&question.lookup, &result),
-            (Lookup::External | Lookup::Reverse(_), LookupResult::NotFound)
-        );
-        let alias = cname_target(&question, &result, config).filter(|alias| {
-            // Never forward a name in this server's own domain: the recursor could send the query
-            // back here.
-            wants_addresses(question.rtype)
-                && names::parse(&alias.name, question.rtype, config) == Lookup::External
+        let job = Job::new(Lane::Read, input_bytes, move |meter| {
+            let inputs = Inputs { config: &config, serial, slot: &mut slot, rng: &mut rng, meter };
+            let answer = answer(&question, Some(&view), inputs).ok();
+            answer.map(|answer| (answer, slot))
         });
-        if !is_external && alias.is_none() {
-            return Some(build_response(&question, &result, config, serial));
-        }
+        self.job_count += 1;
+        cx.submit_job(
+            self.job_count,
+            job.holding(state).for_address(pending.query.destination.address()),
+        );
 
-        let pending = PendingQuery::new(question, destination, alias);
-        let outcome = self.recursors.forward(cx, &config.recursors, pending);
-        outcome.err().map(|pending| self.failure_response(pending))
+        self.pending_bytes += input_bytes;
+        self.waiting_queries.extend(pending.subject.clone().map(|subject| (subject, Vec::new())));
+        self.jobs.insert(self.job_count, pending);
+    }
+
+    fn on_job_result(
+        &mut self,
+        token: u64,
+        result: ReadResult<'_>,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
+        let Some(PendingJob { query, subject, is_outdated }) = self.jobs.remove(&token) else {
+            return;
+        };
+        let output = if let ReadResult::Job(output) = result { output.take() } else { None };
+        let output: Option<(Answer, Slot)> = output.flatten();
+
+        // If the lookup has failed, those of the waiting queries would fail too.
+        let waiting = subject.as_ref().and_then(|subject| self.waiting_queries.remove(subject));
+        let mut waiting = waiting.unwrap_or_default();
+        if output.is_none() {
+            waiting.iter_mut().for_each(|query| query.question.fail());
+        }
+        self.pending_queries.extend(waiting);
+        self.pending_bytes -= query.question.memory_bytes();
+
+        let destination = query.destination;
+        let mut response = None;
+        sessions.with_door_context(|cx| {
+            if let Some((_, slot)) = output.as_ref().filter(|_| !is_outdated) {
+                self.cache.store(subject.as_ref(), slot, cx.now);
+            }
+            response = self.on_answer(cx, query, output.map(|(answer, _)| answer));
+        });
+
+        response.into_iter().for_each(|response| Dns::send(destination, &response, sessions));
+        self.read_state(sessions);
+    }
+
+    fn server_failure(&self, mut question: Question) -> Vec<u8> {
+        question.fail();
+        build_response(&question, &LookupResult::NotFound, &self.config, self.serial())
     }
 
     fn serial(&self) -> u32 {
@@ -148,43 +249,63 @@ impl Dns {
     }
 
     /// Builds the response for a forwarded query that no recursor has answered.
-    fn failure_response(&self, mut pending: Box<PendingQuery>) -> Vec<u8> {
+    fn failure_response(&self, pending: Box<PendingQuery>) -> Vec<u8> {
         if let Some(alias) = &pending.alias {
             return with_cname_target(&pending.question, alias, &[], &self.config);
         }
-        pending.question.fail();
-        build_response(&pending.question, &LookupResult::NotFound, &self.config, self.serial())
+        self.server_failure(pending.question)
     }
 
     fn read_state(&mut self, sessions: &mut impl SessionAccess<Session>) {
-        if !self.is_reading && self.state.is_none() && !self.pending_datagrams.is_empty() {
+        if !self.is_reading && self.state.is_none() && !self.pending_queries.is_empty() {
             self.is_reading = true;
-            sessions.with_door_context(|cx| read_catalog(cx, Consistency::Local, 0, QUERY_STATE));
+            sessions.with_door_context(|cx| {
+                read_catalog(cx, Consistency::Local, STATE_TOKEN, QUERY_STATE)
+            });
         }
     }
 
-    /// Answers pending datagrams until the work budget of this turn runs out.
+    /// Answers pending queries until the slice is used up.
     fn serve_pending(&mut self, sessions: &mut impl SessionAccess<Session>) {
         while let Some(state) = self.state.clone()
-            && let Some((from, question)) = self.pending_datagrams.pop_front()
+            && let Some(query) = self.pending_queries.pop_front()
         {
-            let mut response_len = 0;
-            sessions.with_door_context(|cx| {
-                if let Some(response) =
-                    self.resolve(cx, question, Destination::Datagram(from), Some(&state))
-                {
-                    response_len = response.len();
-                    send_datagram(cx, from, &response);
-                }
-            });
-            if !sessions.has_budget(response_len) {
+            self.pending_bytes -= query.question.memory_bytes();
+            self.serve_query(query, Some(&state), sessions);
+            if sessions.meter().should_yield() {
                 return;
             }
         }
         self.state = None;
     }
 
+    /// Resolves a query in the door's own context, because its job may serve other clients too.
+    fn serve_query(
+        &mut self,
+        query: Query,
+        state: Option<&Arc<State>>,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
+        let destination = query.destination;
+        let mut response = None;
+        sessions.with_door_context(|cx| {
+            response = self.resolve(cx, query, state);
+            if let Destination::Datagram(to) = destination
+                && let Some(response) = response.take()
+            {
+                send_datagram(cx, to, &response);
+            }
+        });
+        response.into_iter().for_each(|response| Dns::send(destination, &response, sessions));
+    }
+
+    fn enqueue(&mut self, query: Query) {
+        self.pending_bytes += query.question.memory_bytes();
+        self.pending_queries.push_back(query);
+    }
+
     fn on_datagram(&mut self, cx: &mut Cx<'_>, from: Endpoints, bytes: &[u8]) {
+        cx.meter().charge(QUERY_COST + Rate::PARSE.cost(bytes.len()));
         let question = match Question::parse(bytes, true, &self.config) {
             Ok(question) => question,
             Err(InvalidQuery::Respond(rejection)) => return send_datagram(cx, from, &rejection),
@@ -195,11 +316,12 @@ impl Dns {
         {
             send_datagram(cx, from, &truncated_response(&question));
         } else if !question.needs_catalog() {
-            if let Some(response) = self.resolve(cx, question, Destination::Datagram(from), None) {
+            let query = Query { question, destination: Destination::Datagram(from) };
+            if let Some(response) = self.resolve(cx, query, None) {
                 send_datagram(cx, from, &response);
             }
-        } else if self.pending_datagrams.len() < PENDING_MAX {
-            self.pending_datagrams.push_back((from, question));
+        } else if self.pending_bytes < PENDING_BYTES_MAX {
+            self.enqueue(Query { question, destination: Destination::Datagram(from) });
         }
     }
 
@@ -214,18 +336,17 @@ impl Dns {
         }
     }
 
-    /// Resolves a query that arrived over TCP, and responds unless the query was forwarded.
-    fn serve_session(
-        &mut self,
-        session: &mut Session,
-        cx: &mut Cx<'_>,
-        question: Question,
-        state: Option<&Arc<State>>,
-    ) {
-        let destination = Destination::Connection(cx.conn, session.remote_ip);
-        if let Some(response) = self.resolve(cx, question, destination, state) {
-            session.respond(cx, &response);
-        }
+    /// Handles a query that arrived over TCP.
+    fn serve_session(&mut self, session: &mut Session, cx: &mut Cx<'_>, question: Question) {
+        let query =
+            Query { question, destination: Destination::Connection(cx.conn, session.remote_ip) };
+        let response = match query.question.needs_catalog() {
+            // A flood of datagrams must leave room for the queries of connections.
+            true if self.pending_bytes < 2 * PENDING_BYTES_MAX => return self.enqueue(query),
+            true => Some(self.server_failure(query.question)),
+            false => self.resolve(cx, query, None),
+        };
+        response.into_iter().for_each(|response| session.respond(cx, &response));
     }
 
     /// Tries the next recursor after an error or a timeout.
@@ -285,15 +406,11 @@ impl Door for Dns {
                 break StopReason::NoPermits;
             }
             rest = tail;
+            cx.meter().charge(QUERY_COST + Rate::PARSE.cost(message.len()));
             match Question::parse(message, false, &self.config) {
                 Ok(question) => {
                     session.has_pending_query = true;
-                    if question.needs_catalog() {
-                        read_catalog(cx, Consistency::Local, 0, QUERY_STATE);
-                        session.question = Some(question);
-                    } else {
-                        self.serve_session(session, cx, question, None);
-                    }
+                    self.serve_session(session, cx, question);
                 }
                 Err(InvalidQuery::Respond(rejection)) => session.respond(cx, &rejection),
                 Err(InvalidQuery::Ignore) => cx.close("the message is not a DNS query"),
@@ -333,47 +450,45 @@ impl Door for Dns {
 
     fn on_outcome(&mut self, _: &mut Session, _: &mut Cx<'_>, _: u64, _: Outcome<'_>) {}
 
-    fn on_read_result(
-        &mut self,
-        session: &mut Session,
-        cx: &mut Cx<'_>,
-        _: u64,
-        response: ReadResult<'_>,
-    ) {
-        let Some((question, state)) = session.question.take().zip(response.view::<State>()) else {
-            return cx.close("the catalog cannot be read");
-        };
-        self.serve_session(session, cx, question, Some(&state));
-    }
+    fn on_read_result(&mut self, _: &mut Session, _: &mut Cx<'_>, _: u64, _: ReadResult<'_>) {}
 
     fn on_internal_read(
         &mut self,
-        _: u64,
+        token: u64,
         response: ReadResult<'_>,
         sessions: &mut impl SessionAccess<Session>,
     ) {
-        self.is_reading = false;
-        match response.view() {
-            Some(state) => self.state = Some(state),
-            None => self.pending_datagrams.clear(), // The clients will retry.
+        if token != STATE_TOKEN {
+            return self.on_job_result(token, response, sessions);
         }
-        self.serve_pending(sessions);
+
+        self.is_reading = false;
+        self.state = response.view();
+        if self.state.is_some() {
+            return self.serve_pending(sessions);
+        }
+
+        for Query { question, destination } in std::mem::take(&mut self.pending_queries) {
+            self.pending_bytes -= question.memory_bytes();
+            Dns::send(destination, &self.server_failure(question), sessions);
+        }
     }
 
     fn on_alarm(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
         session.on_alarm(cx);
     }
 
-    fn memory_usage(&self, _session: &mut Session, _conn: ConnId) -> Usage {
-        Usage::default() // A session holds at most one question of a few hundred bytes.
+    fn on_snapshot_restored(&mut self, _: &mut impl SessionAccess<Session>) {
+        self.cache.clear();
+        self.jobs.values_mut().for_each(|job| job.is_outdated = true);
     }
 
-    fn on_snapshot_restored(&mut self, _: &mut impl SessionAccess<Session>) {
-        self.resolver = Resolver::default();
+    fn shed_caches(&mut self) {
+        self.cache.clear();
     }
 
     fn deadline(&self) -> Nanos {
-        if self.state.is_some() {
+        if self.state.is_some() || !self.is_reading && !self.pending_queries.is_empty() {
             Nanos(0)
         } else {
             self.recursors.deadline().min(self.remote.deadline())
@@ -385,15 +500,18 @@ impl Door for Dns {
         self.read_state(sessions);
         while now >= self.remote.deadline()
             && let Some((destination, response)) =
-                self.remote.pop_finished(&self.config, self.serial(), now)
+                self.remote.pop_finished(&self.config, self.serial(), now, &sessions.meter())
         {
             Dns::send(destination, &response, sessions);
-            if !sessions.has_budget(response.len()) {
+            if sessions.meter().should_yield() {
                 break;
             }
         }
         while let Some(pending) = self.recursors.pop_expired(now) {
             self.forward_to_next(pending, sessions);
+            if sessions.meter().should_yield() {
+                break;
+            }
         }
     }
 }

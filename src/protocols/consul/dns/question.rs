@@ -81,6 +81,11 @@ impl Question {
         self.message.as_slice()
     }
 
+    pub fn memory_bytes(&self) -> usize {
+        // The name also occurs in `lookup`.
+        size_of::<Question>() + self.bytes().len() + 2 * self.name.len()
+    }
+
     pub fn needs_catalog(&self) -> bool {
         use Lookup::{Address, External, NonExistent, Rejected, Remote};
         !matches!(self.lookup, Remote(..) | Address(_) | NonExistent | External | Rejected(_))

@@ -121,15 +121,19 @@ impl Recursors {
         u16::from_le_bytes(*signature.as_ref().first_chunk().expect("a signature has 32 bytes"))
     }
 
-    /// Sends the query to the next recursor. Returns the query as an error if no recursor is left
-    /// or too many queries are in flight.
+    /// Sends the query to the next recursor. Returns the query as an error if no recursor is left,
+    /// the query is too large, or too many queries are in flight.
     pub fn forward(
         &mut self,
         cx: &mut Cx<'_>,
         servers: &[SocketAddr],
         mut pending: Box<PendingQuery>,
     ) -> Result<(), Box<PendingQuery>> {
-        if pending.failure_count >= servers.len() || self.pending.len() >= PENDING_MAX {
+        let is_too_large = pending.question.bytes().len() > DATAGRAM_MAX.into();
+        if is_too_large
+            || pending.failure_count >= servers.len()
+            || self.pending.len() >= PENDING_MAX
+        {
             return Err(pending);
         }
         pending.server_index = (self.preferred_server + pending.failure_count) % servers.len();

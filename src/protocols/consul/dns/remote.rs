@@ -1,6 +1,7 @@
 //! Uses the HTTP API of other datacenters to resolve names in them, and to fail over prepared
 //! queries to them.
 
+use quorate_base::meter::{Exhausted, Meter, Rate};
 use quorate_base::{Nanos, parse_duration_or_zero};
 use quorate_codecs::http1::percent_encode;
 use serde_json::{Value, json};
@@ -10,8 +11,9 @@ use super::question::Question;
 use super::recursors::Destination;
 use super::types::{Config, Host, Instance, Lookup, LookupResult};
 use crate::door::datacenters::{CallHandle, CallPlan};
+use crate::door::error::ok_unless_exhausted;
 use crate::door::prepared::{PreparedQuery, REMOTE_EXECUTE};
-use crate::realm::State;
+use crate::realm::Reader;
 
 /// The query parameters of a remote lookup. They limit the number of instances and let any server
 /// respond.
@@ -61,13 +63,18 @@ pub fn lookup_calls(datacenter: &str, lookup: &Lookup, config: &Config) -> Optio
 }
 
 /// Builds the failover calls for a prepared query that has no local instances.
-pub fn failover_calls(name: &str, state: &State, config: &Config) -> Option<CallPlan> {
-    config.datacenters.remote_names().next()?;
-    PreparedQuery::find(state, name).ok()??.failover_calls(
-        &config.datacenters,
-        &config.token.get(),
-        PARAMS,
-    )
+pub fn failover_calls(
+    name: &str,
+    state: Reader<'_>,
+    config: &Config,
+) -> Result<Option<CallPlan>, Exhausted> {
+    if config.datacenters.remote_names().next().is_none() {
+        return Ok(None);
+    }
+
+    let query = ok_unless_exhausted(PreparedQuery::find(state, name))?.flatten();
+    Ok(query
+        .and_then(|query| query.failover_calls(&config.datacenters, &config.token.get(), PARAMS)))
 }
 
 #[derive(Default)]
@@ -109,7 +116,9 @@ impl RemoteResolver {
         config: &Config,
         serial: u32,
         now: Nanos,
+        meter: &Meter,
     ) -> Option<(Destination, Vec<u8>)> {
+        meter.charge_each(Rate::ITEM, self.pending.len());
         let mut earliest_poll = Nanos::MAX;
         let mut polls = self.pending.iter().map(|(handle, ..)| handle.poll(now)).enumerate();
         let Some((index, response)) = polls.find_map(|(index, poll)| {
@@ -123,6 +132,8 @@ impl RemoteResolver {
         if is_failure && matches!(question.lookup, Lookup::Remote(..)) {
             question.fail();
         }
+        meter
+            .charge_each(Rate::ENCODE, response.as_ref().map_or(0, |response| response.body.len()));
         let json = response.map(|response| response.json).unwrap_or_default();
         Some((destination, response_from_json(&question, &json, config, serial)))
     }

@@ -1,241 +1,172 @@
-//! Looks up DNS names in the catalog and caches the results.
+//! Looks up DNS names in the catalog.
 
-use std::collections::BTreeMap;
-
-use quorate_base::{Nanos, Rng, parse_duration_or_zero};
+use quorate_base::meter::{Exhausted, Meter, Rate};
+use quorate_base::{Rng, parse_duration_or_zero};
+use quorate_tables::access::{Cursor, ReadError};
 use serde_json::Value;
 
+use super::cache::{Records, Slot};
 use super::types::{Config, Host, Instance, Lookup, LookupResult};
 use crate::door::coordinates::Point;
+use crate::door::error::ok_unless_exhausted;
 use crate::door::instance_health::{HealthReader, InstanceHealth};
 use crate::door::prepared::PreparedQuery;
-use crate::door::records::parse_fields;
+use crate::door::records::{parse_fields, parse_tags};
 use crate::realm::acl::AclKind;
 use crate::realm::permissions::Authorizer;
 use crate::realm::records::{Node, Service};
 use crate::realm::rules::{Access, Resource};
 use crate::realm::topics::Topic;
-use crate::realm::{SERVER_SERVICE, State};
+use crate::realm::{Reader, SERVER_SERVICE};
 
-/// The maximum number of cached names.
-const CACHED_NAMES_MAX: usize = 1000;
-/// A cache that exceeds this many bytes is cleared before the next insertion. `CACHED_NAMES_MAX`
-/// alone is not enough, because a query template can map many names to one large service.
-const CACHE_BYTES_MAX: usize = 8 << 20;
-/// A result stays cached for this many nanoseconds per scanned record, even if the catalog changes.
-/// This bounds the share of time spent on rebuilding results, even for a large service that changes
-/// often.
-const CACHE_NANOS_PER_RECORD: u64 = 50_000;
+/// Resolves a lookup. `slot` holds the cached records of its subject, and receives new ones.
+pub fn resolve<'s>(
+    lookup: &Lookup,
+    state: Reader<'_>,
+    config: &Config,
+    slot: &'s mut Slot,
+    rng: &mut Rng,
+) -> Result<LookupResult<'s>, ReadError> {
+    let prepared_query = match lookup {
+        Lookup::PreparedQuery(name) => ok_unless_exhausted(PreparedQuery::find(state, name))?,
+        _ => None,
+    };
+    let prepared_query = prepared_query.flatten();
+    let Some(authorizer) = authorizer(prepared_query.as_ref(), state, config)? else {
+        return Ok(LookupResult::NotFound);
+    };
+    let resolver = Resolver { state, config, authorizer };
 
-/// Resolves lookups against the catalog, and caches recent results.
-#[derive(Default)]
-pub struct Resolver {
-    services: Cache,
-    /// The results of prepared queries, by requested name.
-    queries: Cache,
-    /// Maps an instance's own address to its node and service, for reverse lookups.
-    by_address: Cached<BTreeMap<String, (String, String)>>,
-}
-
-type Cache = BTreeMap<String, Cached<Vec<Instance>>>;
-
-#[derive(Default)]
-struct Cached<T> {
-    value: T,
-    /// The catalog index of the last change to the records from which `value` was built.
-    change_index: u64,
-    /// Until this time, `value` is used even if the catalog has changed.
-    fresh_until: Nanos,
-    size_bytes: usize,
-}
-
-impl<T> Cached<T> {
-    fn is_valid(&self, now: Nanos, change_index: u64) -> bool {
-        self.change_index == change_index || now < self.fresh_until
-    }
-}
-
-impl Resolver {
-    pub fn resolve(
-        &mut self,
-        lookup: &Lookup,
-        state: &State,
-        config: &Config,
-        now: Nanos,
-        rng: &mut Rng,
-    ) -> LookupResult<'_> {
-        let prepared_query = match lookup {
-            Lookup::PreparedQuery(name) => PreparedQuery::find(state, name).ok().flatten(),
-            _ => None,
-        };
-        let Some(authorizer) = authorizer(prepared_query.as_ref(), state, config) else {
-            return LookupResult::NotFound;
-        };
-        let can_read = |node: &str, service: &str| {
-            authorizer.allows(Resource::Node, Access::ToRead, node.as_bytes())
-                && (service.is_empty()
-                    || authorizer.allows(Resource::Service, Access::ToRead, service.as_bytes()))
-        };
-        let is_visible = |instance: &&Instance| can_read(&instance.host.node, &instance.service);
-
-        match lookup {
-            Lookup::Service { name, tag } => {
-                let has_tag =
-                    |instance: &&Instance| tag.as_ref().is_none_or(|tag| instance.has_tag(tag));
-                let instances = self.instances(name, state, config, now);
-                LookupResult::Instances {
-                    instances: shuffled(instances.iter().filter(has_tag).filter(is_visible), rng),
-                    ttl: config.service_ttl(name),
-                }
+    Ok(match (lookup, &prepared_query) {
+        (Lookup::Service { name, tag }, _) => {
+            let instances = resolver.select(resolver.instances(name, slot)?, tag.as_deref())?;
+            LookupResult::Instances {
+                instances: shuffled(instances, rng),
+                ttl: config.service_ttl(name),
             }
-            Lookup::Servers => {
-                let instances = self.instances(SERVER_SERVICE, state, config, now);
-                LookupResult::Servers(shuffled(
-                    instances.iter().filter(is_visible).map(|instance| &instance.host),
-                    rng,
-                ))
-            }
-            Lookup::Node(name) => match state.node(name).filter(|node| can_read(node.name, "")) {
-                Some(node) => LookupResult::Node(build_host(&node)),
-                None => LookupResult::NotFound,
-            },
-            Lookup::Reverse(address) => {
-                self.resolve_address(&address.to_string(), state, now, can_read)
-            }
-            Lookup::PreparedQuery(name) => {
-                let Some(prepared_query) = prepared_query else { return LookupResult::NotFound };
-                let (mut instances, ttl) =
-                    self.execute(name, &prepared_query, state, config, now, rng);
-                instances.retain(is_visible);
-                LookupResult::Instances { instances, ttl }
-            }
-            Lookup::Remote(..)
-            | Lookup::Address(_)
-            | Lookup::NonExistent
-            | Lookup::External
-            | Lookup::Rejected(_) => LookupResult::NotFound,
         }
+        (Lookup::Servers, _) => {
+            let instances = resolver.select(resolver.instances(SERVER_SERVICE, slot)?, None)?;
+            LookupResult::Servers(shuffled(
+                instances.iter().map(|instance| &instance.host).collect(),
+                rng,
+            ))
+        }
+        (Lookup::Node(name), _) => match state.node(name) {
+            Some(node) if resolver.can_read(node.name, "") => {
+                LookupResult::Node(build_host(&node, state.meter())?)
+            }
+            _ => LookupResult::NotFound,
+        },
+        (Lookup::Reverse(address), _) => resolver.resolve_address(&address.to_string(), slot)?,
+        (_, Some(prepared_query)) => resolver.execute(prepared_query, slot, rng)?,
+        _ => LookupResult::NotFound,
+    })
+}
+
+struct Resolver<'a> {
+    state: Reader<'a>,
+    config: &'a Config,
+    authorizer: Authorizer<'a>,
+}
+
+impl Resolver<'_> {
+    fn can_read(&self, node: &str, service: &str) -> bool {
+        self.authorizer.allows(Resource::Node, Access::ToRead, node.as_bytes())
+            && (service.is_empty()
+                || self.authorizer.allows(Resource::Service, Access::ToRead, service.as_bytes()))
+    }
+
+    /// The instances that have the tag, and that the caller may read.
+    fn select<'s>(
+        &self,
+        instances: &'s [Instance],
+        tag: Option<&str>,
+    ) -> Result<Vec<&'s Instance>, Exhausted> {
+        let mut selected = Vec::new();
+        for instance in instances {
+            let tag_count = tag.map_or(0, |_| instance.tags.len());
+            self.state.meter().try_charge(Rate::ITEM.cost(1) + Rate::ENCODE.cost(tag_count))?;
+
+            if tag.is_none_or(|tag| instance.has_tag(tag))
+                && self.can_read(&instance.host.node, &instance.service)
+            {
+                selected.push(instance);
+            }
+        }
+        Ok(selected)
     }
 
     /// Finds the node that has this address, or else the service.
     fn resolve_address(
-        &mut self,
+        &self,
         address: &str,
-        state: &State,
-        now: Nanos,
-        can_read: impl Fn(&str, &str) -> bool,
-    ) -> LookupResult<'_> {
-        if let Some(node) = state.node_by_address(address).filter(|node| can_read(node.name, "")) {
-            return LookupResult::ReverseNode(node.name.into());
+        slot: &mut Slot,
+    ) -> Result<LookupResult<'static>, ReadError> {
+        let state = self.state;
+        if let Some(node) =
+            state.node_by_address(address).filter(|node| self.can_read(node.name, ""))
+        {
+            return Ok(LookupResult::ReverseNode(node.name.into()));
         }
 
-        let instance = self.reverse_lookup(address, state, now);
-        match instance.filter(|(node, service)| can_read(node, service)) {
-            Some((_, service)) => LookupResult::ReverseService(service.clone()),
-            None => LookupResult::NotFound,
-        }
-    }
-
-    /// The healthy instances of a service.
-    fn instances(&mut self, name: &str, state: &State, config: &Config, now: Nanos) -> &[Instance] {
-        get_or_build(&mut self.services, name, now, state.service_index(name), || {
-            let mut scan_count = 0;
-            let mut last_host = Host::default();
-            let records = state.instances(name).inspect(|_| scan_count += 1);
-            let mut health_reader = HealthReader::default();
-            let build = |(node, service): (Node<'_>, Service<'_>)| {
-                let health = health_reader.read(state, node.name, service.id);
-                health
-                    .is_healthy(config.only_passing)
-                    .then(|| build_instance(&node, &service, health, &mut last_host))
-            };
-            (records.filter_map(build).collect(), scan_count)
+        let change_index = state.topic_index(Topic::Services);
+        let records = slot
+            .get_or_build(change_index, state.meter(), |records| index_addresses(state, records))?;
+        Ok(match records.by_address.get(address) {
+            Some((node, service)) if self.can_read(node, service) => {
+                LookupResult::ReverseService(service.clone())
+            }
+            _ => LookupResult::NotFound,
         })
     }
 
-    /// Returns a prepared query's instances and TTL. The instances are sorted by distance if the
-    /// query sets `Near`, and shuffled otherwise.
-    fn execute(
-        &mut self,
-        name: &str,
-        prepared_query: &PreparedQuery<'_>,
-        state: &State,
-        config: &Config,
-        now: Nanos,
-        rng: &mut Rng,
-    ) -> (Vec<&Instance>, u32) {
-        let near = Point::for_node(state, prepared_query.near());
-        let coordinates_index =
-            if near.is_some() { state.topic_index(Topic::Coordinates) } else { 0 };
-        let change_index = [
-            state.service_index(prepared_query.service()),
-            state.topic_index(Topic::Queries),
-            coordinates_index,
-        ];
-        let change_index = change_index.into_iter().fold(0, u64::max);
-        let instances = get_or_build(&mut self.queries, name, now, change_index, || {
-            let mut scan_count = 0;
-            let mut last_host = Host::default();
-            let instances = state.instances(prepared_query.service()).inspect(|_| scan_count += 1);
-            let mut query_reader = prepared_query.health_reader();
-            let matches = instances.filter(|(node, service)| {
-                prepared_query.matches(state, node, service, &mut query_reader)
-            });
-
-            // The checks that the query ignores still determine the weight of an instance.
+    /// The healthy instances of a service.
+    fn instances<'s>(&self, name: &str, slot: &'s mut Slot) -> Result<&'s [Instance], ReadError> {
+        let state = self.state;
+        let records = slot.get_or_build(state.service_index(name), state.meter(), |records| {
             let mut health_reader = HealthReader::default();
-            let results = matches.map(|(node, service)| {
-                build_instance(
-                    &node,
-                    &service,
-                    health_reader.read(state, node.name, service.id),
-                    &mut last_host,
-                )
-            });
-            let mut results: Vec<Instance> = results.collect();
-            if let Some(near) = &near {
-                // Nonnegative floats sort like their bit patterns.
-                results.sort_by_cached_key(|instance| {
-                    near.distance(state, &instance.host.node).to_bits()
-                });
-            }
-            (results, scan_count)
-        });
-        let ttl =
-            parse_duration_or_zero(prepared_query.ttl()).map(|ttl| (ttl.0 / 1_000_000_000) as u32);
-        let instances = if near.is_some() {
-            instances.iter().collect()
-        } else {
-            shuffled(instances.iter(), rng)
-        };
-        (instances, ttl.unwrap_or_else(|_| config.service_ttl(prepared_query.service())))
+            add_instances(state, name, records, |node, service| {
+                let health = health_reader.read(state, node.name, service.id)?;
+                Ok(health.is_healthy(self.config.only_passing).then_some(health))
+            })
+        })?;
+        Ok(&records.instances)
     }
 
-    fn reverse_lookup(
-        &mut self,
-        address: &str,
-        state: &State,
-        now: Nanos,
-    ) -> Option<&(String, String)> {
-        let change_index = state.topic_index(Topic::Services);
-        if !self.by_address.is_valid(now, change_index) {
-            let mut by_address = BTreeMap::new();
-            let mut scan_count = 0;
-            for (node, service) in state.services() {
-                scan_count += 1;
-                if let Some(Value::String(service_address)) =
-                    parse_fields(service.body).remove("Address")
-                {
-                    by_address
-                        .entry(service_address)
-                        .or_insert_with(|| (node.name.into(), service.name.into()));
-                }
-            }
-            let fresh_until = now.plus(Nanos(scan_count * CACHE_NANOS_PER_RECORD));
-            self.by_address =
-                Cached { value: by_address, change_index, size_bytes: 0, fresh_until };
-        }
-        self.by_address.value.get(address)
+    /// Returns a prepared query's instances. They are sorted by distance if the query sets `Near`,
+    /// and shuffled otherwise.
+    fn execute<'s>(
+        &self,
+        query: &PreparedQuery<'_>,
+        slot: &'s mut Slot,
+        rng: &mut Rng,
+    ) -> Result<LookupResult<'s>, ReadError> {
+        let state = self.state;
+        let near = Point::for_node(state, query.near())?;
+        let coordinates_index =
+            if near.is_some() { state.topic_index(Topic::Coordinates) } else { 0 };
+        let change_index = state.service_index(query.service());
+        let change_index =
+            change_index.max(state.topic_index(Topic::Queries)).max(coordinates_index);
+
+        let records = slot.get_or_build(change_index, state.meter(), |records| {
+            // The checks that the query ignores still determine the weight of an instance.
+            let mut query_reader = query.health_reader();
+            let mut health_reader = HealthReader::default();
+            add_instances(state, query.service(), records, |node, service| {
+                let is_match = query.matches(state, node, service, &mut query_reader)?;
+                is_match.then(|| health_reader.read(state, node.name, service.id)).transpose()
+            })?;
+            near.as_ref()
+                .map_or(Ok(()), |near| sort_by_distance(state, near, &mut records.instances))
+        })?;
+
+        let instances = self.select(&records.instances, None)?;
+        let instances = if near.is_some() { instances } else { shuffled(instances, rng) };
+        let ttl = parse_duration_or_zero(query.ttl()).map(|ttl| (ttl.0 / 1_000_000_000) as u32);
+        let ttl = ttl.unwrap_or_else(|_| self.config.service_ttl(query.service()));
+        Ok(LookupResult::Instances { instances, ttl })
     }
 }
 
@@ -243,89 +174,91 @@ impl Resolver {
 /// token takes precedence over the configured one.
 fn authorizer<'a>(
     prepared_query: Option<&PreparedQuery<'_>>,
-    state: &'a State,
+    state: Reader<'a>,
     config: &Config,
-) -> Option<Authorizer<'a>> {
+) -> Result<Option<Authorizer<'a>>, ReadError> {
     let mut caller = config.caller;
     if let Some(caller) = &mut caller {
         let query_token = prepared_query.and_then(PreparedQuery::token);
         let secret = query_token.map_or_else(|| config.token.get(), String::from);
         if !secret.is_empty() {
-            caller.token = state.grant_id_by_name(AclKind::Token, &secret)?;
+            let Some(id) = state.grant_id_by_name(AclKind::Token, &secret) else { return Ok(None) };
+            caller.token = id;
         }
     }
-    state.authorizer(caller).ok()
+    Ok(state.authorizer(caller)?.ok())
 }
 
-/// Returns the cached instances of a name, rebuilding them if necessary. `build` also returns how
-/// many records it scanned.
-fn get_or_build<'a>(
-    cache: &'a mut Cache,
+/// Adds the instances of a service for which `select` returns their health.
+fn add_instances(
+    state: Reader<'_>,
     name: &str,
-    now: Nanos,
-    change_index: u64,
-    build: impl FnOnce() -> (Vec<Instance>, u64),
-) -> &'a [Instance] {
-    if !cache.get(name).is_some_and(|cached| cached.is_valid(now, change_index)) {
-        let (instances, scan_count) = build();
-        if scan_count == 0 {
-            return &[]; // Unknown names are not cached.
+    records: &mut Records,
+    mut select: impl FnMut(&Node<'_>, &Service<'_>) -> Result<Option<InstanceHealth>, ReadError>,
+) -> Result<(), ReadError> {
+    let meter = state.meter();
+    let mut host = Host::default();
+    let mut instances = state.instances(name)?;
+
+    while let Some((node, service)) = instances.try_next()? {
+        records.is_known = true;
+        let Some(health) = select(&node, &service)? else { continue };
+
+        // The instances of a node share its metadata.
+        if host.node != node.name {
+            host = build_host(&node, meter)?;
+            records.add_size(host.meta.iter().flat_map(|(name, value)| [name, value]), meter)?;
         }
-        cache.remove(name);
-        if cache.len() >= CACHED_NAMES_MAX
-            || cache.values().map(|cached| cached.size_bytes).sum::<usize>() > CACHE_BYTES_MAX
+
+        let fields = parse_fields(service.body, meter)?.into();
+        let instance = Instance::new(host.clone(), service.name, &fields, health.has_warning);
+        let instance = Instance { tags: parse_tags(&service, meter)?, ..instance };
+        let texts = [&instance.service, &instance.address, &host.node, &host.address];
+        records.add_size(instance.tags.iter().chain(texts), meter)?;
+        records.instances.push(instance);
+    }
+    Ok(())
+}
+
+fn sort_by_distance(
+    state: Reader<'_>,
+    origin: &Point,
+    instances: &mut Vec<Instance>,
+) -> Result<(), ReadError> {
+    let mut ranked = Vec::new();
+    for instance in instances.drain(..) {
+        ranked.push((origin.distance(state, &instance.host.node)?, instance));
+    }
+
+    state.meter().try_charge_each(Rate::RECORD, 4 * ranked.len())?;
+    ranked.sort_by(|(a, _), (b, _)| a.total_cmp(b));
+    instances.extend(ranked.into_iter().map(|(_, instance)| instance));
+    Ok(())
+}
+
+fn index_addresses(state: Reader<'_>, records: &mut Records) -> Result<(), ReadError> {
+    records.is_known = true;
+    let mut services = state.services()?;
+
+    while let Some((node, service)) = services.try_next()? {
+        if let Some(Value::String(address)) =
+            parse_fields(service.body, state.meter())?.remove("Address")
+            && !records.by_address.contains_key(&address)
         {
-            cache.clear();
+            let names = (node.name.to_owned(), service.name.to_owned());
+            records.add_size([&address, &names.0, &names.1], state.meter())?;
+            records.by_address.insert(address, names);
         }
-        let fresh_until = now.plus(Nanos(scan_count * CACHE_NANOS_PER_RECORD));
-        let size_bytes = memory_bytes(&instances);
-        cache.insert(
-            name.into(),
-            Cached { value: instances, change_index, fresh_until, size_bytes },
-        );
     }
-    &cache[name].value
+    Ok(())
 }
 
-/// Estimates the memory use of these instances, in bytes.
-fn memory_bytes(instances: &[Instance]) -> usize {
-    let strings = instances.iter().flat_map(|instance| {
-        instance.tags.iter().chain([
-            &instance.service,
-            &instance.address,
-            &instance.host.node,
-            &instance.host.address,
-        ])
-    });
-    let hosts = instances
-        .chunk_by(|instance, next| std::sync::Arc::ptr_eq(&instance.host.meta, &next.host.meta));
-    let meta =
-        hosts.flat_map(|group| group[0].host.meta.iter()).flat_map(|(name, value)| [name, value]);
-    strings.chain(meta).map(|text| 2 * size_of::<String>() + text.len()).sum()
+fn build_host(node: &Node<'_>, meter: &Meter) -> Result<Host, Exhausted> {
+    let meta = parse_fields(node.body, meter)?.remove("Meta").unwrap_or_default();
+    Ok(Host::new(node.name, node.address, &meta))
 }
 
-/// Builds an instance. `last_host` holds the host of the previous instance, and is reused if this
-/// instance is on the same node.
-fn build_instance(
-    node: &Node<'_>,
-    service: &Service<'_>,
-    health: InstanceHealth,
-    last_host: &mut Host,
-) -> Instance {
-    let tags = serde_json::from_str(service.tags).unwrap_or_default();
-    if last_host.node != node.name {
-        *last_host = build_host(node);
-    }
-    let fields = parse_fields(service.body).into();
-    Instance { tags, ..Instance::new(last_host.clone(), service.name, &fields, health.has_warning) }
-}
-
-fn build_host(node: &Node<'_>) -> Host {
-    Host::new(node.name, node.address, &parse_fields(node.body).remove("Meta").unwrap_or_default())
-}
-
-fn shuffled<'a, T>(items: impl Iterator<Item = &'a T>, rng: &mut Rng) -> Vec<&'a T> {
-    let mut items: Vec<&T> = items.collect();
+fn shuffled<T>(mut items: Vec<T>, rng: &mut Rng) -> Vec<T> {
     (1..items.len()).for_each(|index| items.swap(index, rng.below(index as u64 + 1) as usize));
     items
 }

@@ -6,8 +6,6 @@ use quorate_api::door::Cx;
 use quorate_base::Nanos;
 use quorate_base::ports::Listener;
 
-use super::question::Question;
-
 pub const LISTENER: Listener = Listener { door: DOOR_ID, index: 0 };
 
 /// A connection is closed after this time without a complete query.
@@ -15,15 +13,14 @@ const IDLE_TIMEOUT: Nanos = Nanos(10_000_000_000);
 
 pub struct Session {
     pub(super) remote_ip: IpAddr,
-    /// The query that is waiting for the catalog.
-    pub(super) question: Option<Question>,
+
     pub(super) has_pending_query: bool,
 }
 
 impl Session {
     pub fn open(cx: &mut Cx<'_>, remote_ip: IpAddr) -> Session {
         cx.set_alarm(cx.now.plus(IDLE_TIMEOUT));
-        Session { remote_ip, question: None, has_pending_query: false }
+        Session { remote_ip, has_pending_query: false }
     }
 
     pub fn respond(&mut self, cx: &mut Cx<'_>, message: &[u8]) {

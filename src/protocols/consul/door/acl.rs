@@ -1,7 +1,12 @@
 //! `/v1/acl/`: policies, roles and tokens.
 
+use std::collections::BTreeSet;
+
 use quorate_observe::date;
+use quorate_tables::access::cursor_from_fn;
 use serde_json::{Map, Value, json};
+
+use crate::door::lists::RowWriter;
 
 use crate::door::config::AclMode;
 use crate::door::identities::identity_rules;
@@ -13,6 +18,7 @@ use crate::realm::acl::AclKind;
 use crate::realm::fields::FieldReader;
 use crate::realm::ops::OpResult;
 use crate::realm::records::{Grant, Id};
+use crate::realm::tables::TableId;
 use crate::realm::{ACL_NOT_FOUND, format_uuid};
 
 pub fn kind_name(kind: AclKind) -> &'static str {
@@ -37,7 +43,7 @@ pub fn required_id(request: &Request) -> Result<&str, ApiError> {
 }
 
 /// Looks up an ACL record, and returns it together with its id.
-pub fn find_record(state: &State, kind: AclKind, id: Option<Id>) -> Option<(Id, Grant<'_>)> {
+pub fn find_record(state: Reader<'_>, kind: AclKind, id: Option<Id>) -> Option<(Id, Grant<'_>)> {
     Some((id?, state.grant(kind, &id?)?))
 }
 
@@ -91,69 +97,84 @@ pub fn put_record(
 }
 
 /// Whether a token or a binding rule belongs to this auth method.
-pub fn belongs_to_method(grant: &Grant<'_>, method: &str) -> bool {
-    grant.body.contains(&format!(r#""AuthMethod":"{method}""#))
-        && parse_fields(grant.body).get("AuthMethod").is_some_and(|value| value == method)
+pub fn belongs_to_method(
+    grant: &Grant<'_>,
+    method: &str,
+    meter: &Meter,
+) -> Result<bool, Exhausted> {
+    Ok(grant.body.contains(&format!(r#""AuthMethod":"{method}""#))
+        && parse_fields(grant.body, meter)?.get("AuthMethod").is_some_and(|value| value == method))
 }
 
-/// Lists the policies, roles or tokens that match the parameters `policy`, `role`, `authmethod` and
-/// `servicename`.
+/// Writes a list with the rows that `render` adds for each ACL record of one kind. Tokens and
+/// binding rules are ordered by id, and all others by name.
+pub fn list_grants(
+    kind: AclKind,
+    request: &Request,
+    state: Reader<'_>,
+    reply: &mut Reply,
+    mut render: impl FnMut(&mut RowWriter<'_>, Id, Grant<'_>) -> Result<(), ReadError>,
+) -> ReadResult {
+    ready!(reply.block_on_topic(request, state, Topic::Grants));
+
+    let is_by_id = matches!(kind, AclKind::Token | AclKind::BindingRule);
+    let table = if is_by_id { TableId::Grants } else { TableId::GrantNames };
+    let source = ListSource::by_prefix(state, table, vec![kind as u8]);
+    reply.list(request, &[], &source, |rows, key, record| {
+        let id = if is_by_id { key } else { record }.last_chunk().copied();
+        find_record(state, kind, id).map_or(Ok(()), |(id, grant)| render(rows, id, grant))
+    })
+}
+
+/// Whether a record matches the parameters `policy`, `role`, `authmethod` and `servicename`.
+fn matches_params(request: &Request, grant: &Grant<'_>, meter: &Meter) -> Result<bool, Exhausted> {
+    let has_link = |name, ids: &[u8]| {
+        let is_linked = |id: Id| ids.as_chunks().0.contains(&id);
+        request.non_empty_param(name).is_none_or(|id| parse_uuid(&id).is_some_and(is_linked))
+    };
+    if !has_link("policy", grant.policies) || !has_link("role", grant.roles) {
+        return Ok(false);
+    }
+    if let Some(method) = request.non_empty_param("authmethod")
+        && !belongs_to_method(grant, &method, meter)?
+    {
+        return Ok(false);
+    }
+
+    let Some(service) = request.non_empty_param("servicename") else { return Ok(true) };
+    let fields = parse_fields(grant.body, meter)?;
+    let mut identities = schema::list(&fields, "ServiceIdentities").iter();
+    Ok(identities.any(|identity| identity["ServiceName"] == *service))
+}
+
+/// Lists policies, roles or tokens.
 pub fn list(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let kind = route_kind(request);
-    ready!(reply.block_on_topic(request, state, Topic::Grants));
-
-    let param = |name| request.non_empty_param(name);
-    let has_link = |name, ids: &[u8]| {
-        param(name).is_none_or(|id| {
-            ids.as_chunks().0.iter().any(|linked_id| format_uuid(linked_id) == *id)
-        })
-    };
-    let service = param("servicename");
-    let matches_filter = |grant: &Grant<'_>| {
-        has_link("policy", grant.policies)
-            && has_link("role", grant.roles)
-            && param("authmethod").is_none_or(|name| belongs_to_method(grant, &name))
-            && service.as_deref().is_none_or(|name| {
-                let identities =
-                    parse_fields(grant.body).remove("ServiceIdentities").unwrap_or_default();
-                identities.as_array().is_some_and(|items| {
-                    items.iter().any(|identity| identity["ServiceName"] == name)
-                })
-            })
-    };
-
     let include_secret = context.can_read_secrets();
-    let mut records: Vec<_> =
-        state.grants(kind).filter(|(_, grant)| matches_filter(grant)).collect();
-    if kind != AclKind::Token {
-        records.sort_by_key(|(_, grant)| grant.name);
-    }
 
-    put_list(&mut reply.body, records, |out, (id, grant)| {
+    list_grants(kind, request, state, reply, |rows, id, grant| {
+        if !matches_params(request, &grant, context.meter)? {
+            return Ok(());
+        }
+
         let mut body = String::new();
         if kind == AclKind::Policy {
             // As in Consul, a list of policies omits their rules.
-            let mut fields = parse_fields(grant.body);
+            let mut fields = parse_fields(grant.body, context.meter)?;
             fields.remove("Rules");
             fields.entry("Datacenters").or_insert(Value::Null);
             body = Value::from(fields).to_string();
         }
-        let listed_body = if body.is_empty() { grant.body } else { &body[1..body.len() - 1] };
-        put_record(
-            out,
-            kind,
-            &id,
-            &Grant { body: listed_body, ..grant },
-            &state.linked_names(&grant),
-            include_secret,
-        );
-    });
-    Ok(Progress::Done)
+
+        let body = if body.is_empty() { grant.body } else { &body[1..body.len() - 1] };
+        let names = state.linked_names(&grant)?;
+        rows.add(|out| put_record(out, kind, &id, &Grant { body, ..grant }, &names, include_secret))
+    })
 }
 
 /// Whether a policy takes effect in this datacenter.
@@ -166,7 +187,7 @@ pub fn applies_in(policy: &JsonObject, datacenter: &str) -> Result<bool, String>
 pub fn read(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let kind = route_kind(request);
@@ -185,35 +206,33 @@ pub fn read(
         kind,
         &id,
         &grant,
-        &state.linked_names(&grant),
+        &state.linked_names(&grant)?,
         context.can_read_secrets(),
     );
     if kind == AclKind::Token && request.has_param("expanded") {
         reply.body.pop();
-        put_expanded(&mut reply.body, context, state, &grant);
+        put_expanded(&mut reply.body, context, state, &grant)?;
     }
     Ok(Progress::Done)
 }
 
 /// Appends the extra fields of a token that `?expanded` requests.
-fn put_expanded(out: &mut Vec<u8>, context: &Context<'_>, state: &State, token: &Grant<'_>) {
-    let roles: Vec<_> =
-        token.role_ids().filter_map(|id| Some((*id, state.grant(AclKind::Role, id)?))).collect();
-    let mut policies: Vec<&Id> = roles.iter().flat_map(|(_, role)| role.policy_ids()).collect();
-    policies.extend(token.policy_ids());
-    policies.sort();
-    policies.dedup();
-    let policies =
-        policies.into_iter().filter_map(|id| Some((*id, state.grant(AclKind::Policy, id)?)));
-    let put_records = |out: &mut Vec<u8>, kind, records: Vec<(Id, Grant<'_>)>| {
-        put_list(out, records, |out, (id, grant)| {
-            put_record(out, kind, &id, &grant, &state.linked_names(&grant), false)
-        });
-    };
+fn put_expanded(
+    out: &mut Vec<u8>,
+    context: &Context<'_>,
+    state: Reader<'_>,
+    token: &Grant<'_>,
+) -> Result<(), ReadError> {
+    let mut policy_ids: BTreeSet<&Id> = token.policy_ids().collect();
+    for role in token.role_ids().filter_map(|id| state.grant(AclKind::Role, id)) {
+        context.meter.try_charge_each(Rate::ITEM, role.policy_ids().count())?;
+        policy_ids.extend(role.policy_ids());
+    }
+
     out.extend_from_slice(b",\"ExpandedPolicies\":");
-    put_records(out, AclKind::Policy, policies.collect());
+    put_linked_records(out, state, AclKind::Policy, policy_ids.into_iter())?;
     out.extend_from_slice(b",\"ExpandedRoles\":");
-    put_records(out, AclKind::Role, roles);
+    put_linked_records(out, state, AclKind::Role, token.role_ids())?;
 
     let default_policy = if context.config.acl_mode == AclMode::Allow { "allow" } else { "deny" };
     let extra_fields = json!({
@@ -224,32 +243,47 @@ fn put_expanded(out: &mut Vec<u8>, context: &Context<'_>, state: &State, token: 
     });
     out.push(b',');
     out.extend_from_slice(&extra_fields.to_string().as_bytes()[1..]);
+    Ok(())
+}
+
+fn put_linked_records<'i>(
+    out: &mut Vec<u8>,
+    state: Reader<'_>,
+    kind: AclKind,
+    mut ids: impl Iterator<Item = &'i Id>,
+) -> Result<(), ReadError> {
+    let records = cursor_from_fn(|| Ok(ids.find_map(|id| find_record(state, kind, Some(*id)))));
+    put_records(out, records, state.meter(), |out, (id, grant)| {
+        put_record(out, kind, &id, &grant, &state.linked_names(&grant)?, false);
+        Ok(())
+    })
 }
 
 /// Returns the caller's own token. The route needs no permission.
 pub fn read_self(
     request: &Request,
     _: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     ready!(reply.block_on_topic(request, state, Topic::Grants));
     let id = state.grant_id_by_name(AclKind::Token, &request.token);
     let (id, token) =
         find_record(state, AclKind::Token, id).ok_or(ApiError::new(403, ACL_NOT_FOUND))?;
-    put_record(&mut reply.body, AclKind::Token, &id, &token, &state.linked_names(&token), true);
+    put_record(&mut reply.body, AclKind::Token, &id, &token, &state.linked_names(&token)?, true);
     Ok(Progress::Done)
 }
 
 /// Resolves the links to policies or roles in the JSON field `name`. Each link gives either an id
 /// or a name. Returns the ids of the linked records, concatenated and without duplicates.
 pub fn resolve_links(
-    state: &State,
+    state: Reader<'_>,
     kind: AclKind,
     object: &JsonObject,
     name: &str,
 ) -> Result<Vec<u8>, ApiError> {
     let mut ids: Vec<Id> = Vec::new();
+    let mut known_ids = BTreeSet::new();
     let empty_object = Map::new();
     for link in schema::list(object, name) {
         let text = |name| {
@@ -266,7 +300,8 @@ pub fn resolve_links(
             id => server_error(format!("No such ACL {} with ID {id:?}", kind_name(kind))),
         };
         let linked_id = linked_id.ok_or_else(not_found)?;
-        if !ids.contains(&linked_id) {
+        state.meter().check()?;
+        if known_ids.insert(linked_id) {
             ids.push(linked_id);
         }
     }
@@ -277,9 +312,10 @@ pub fn resolve_links(
 pub fn parse_request(
     request: &Request,
     kind: AclKind,
+    meter: &Meter,
 ) -> Result<(JsonObject, Option<Id>), ApiError> {
     let title = ["Policy", "Role", "Token"][kind as usize];
-    let object = match serde_json::from_slice(&request.body) {
+    let object = match schema::parse_body(&request.body, meter)? {
         Ok(Value::Object(object)) => object,
         Ok(_) => {
             return Err(bad_request(format!(
@@ -349,9 +385,14 @@ fn check_name(kind: AclKind, name: &str) -> Result<(), &'static str> {
 }
 
 /// Creates or updates a policy or a role.
-pub fn put(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+pub fn put(
+    request: &Request,
+    context: &Context<'_>,
+    state: Reader<'_>,
+    ops: &mut Ops,
+) -> WriteResult {
     let kind = route_kind(request);
-    let (fields, id) = parse_request(request, kind)?;
+    let (fields, id) = parse_request(request, kind, context.meter)?;
     let title = if kind == AclKind::Policy { "Policy" } else { "Role" };
     let name = schema::text(&fields, "Name").map_err(server_error)?;
     let not_found =
@@ -372,19 +413,20 @@ pub fn put(request: &Request, context: &Context<'_>, state: &State, ops: &mut Op
         }
     }
 
-    let (schema, rules, policies) = match kind {
-        AclKind::Policy => (
-            schema::POLICY,
-            compile(schema::text(&fields, "Rules").map_err(server_error)?),
-            Vec::new(),
-        ),
+    let (schema, mut rules, policies) = match kind {
+        AclKind::Policy => {
+            (schema::POLICY, compile(schema::text(&fields, "Rules")?, context.meter)?, Vec::new())
+        }
         _ => {
             let policies = resolve_links(state, AclKind::Policy, &fields, "Policies")?;
-            (schema::ROLE, identity_rules(&fields, "role", context.datacenter()), policies)
+            (
+                schema::ROLE,
+                identity_rules(&fields, "role", context.datacenter(), context.meter)?,
+                policies,
+            )
         }
     };
 
-    let mut rules = rules.map_err(server_error)?;
     if !applies_in(&fields, context.datacenter()).map_err(server_error)? {
         rules.clear();
     }

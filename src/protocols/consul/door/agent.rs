@@ -32,31 +32,32 @@ const FAILED: u64 = 4;
 pub fn members(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let is_wan = request.non_empty_param("wan").is_some();
-    let servers = context.cluster_view.members.iter().zip(0..).filter_map(|(member, index)| {
-        let name = context.member_name(member.node, state);
-        let mut row = Vec::new();
-        put_member(&mut row, context, member, state, is_wan);
-        let rank = Rank { distance: 0.0, order: index };
-        context.can_read(Resource::Node, name).then_some((rank, Vec::new(), row))
-    });
-    reply.add_extra_rows(servers);
+    let is_first_step = reply.is_first_step();
+    for (member, order) in context.cluster_view.members.iter().zip(0..).filter(|_| is_first_step) {
+        if context.can_read(Resource::Node, context.member_name(member.node, state)?) {
+            let mut row = Vec::new();
+            put_member(&mut row, context, member, state, is_wan)?;
+            reply.add_extra_row(Rank { distance: 0.0, order }, Vec::new(), row, context.meter)?;
+        }
+    }
+
     let source = ListSource::by_names(state, TableId::Nodes, &[]);
     ready!(reply.sort(&source, |key, _| {
         let check = clients::serf_check(state, source.node_name(key)).filter(|_| !is_wan);
-        check.map(|_| Rank { distance: 1.0, order: 0 })
+        Ok(check.map(|_| Rank { distance: 1.0, order: 0 }))
     })?);
-    reply.list(request, filter_fields::MEMBER, &source, |rows, key, record| match key {
-        [] => rows.add(|out| out.extend_from_slice(record)),
-        _ => {
-            let node =
-                Node::open(record).filter(|node| context.can_read(Resource::Node, node.name));
-            node.iter()
-                .for_each(|node| rows.add(|out| put_client_member(out, context, node, state)));
+
+    reply.list(request, filter_fields::MEMBER, &source, |rows, key, record| {
+        if key.is_empty() {
+            return rows.add(|out| out.extend_from_slice(record));
         }
+
+        let node = Node::open(record).filter(|node| context.can_read(Resource::Node, node.name));
+        node.map_or(Ok(()), |node| rows.add(|out| put_client_member(out, context, &node, state)))
     })
 }
 
@@ -66,13 +67,13 @@ fn put_member(
     out: &mut Vec<u8>,
     context: &Context<'_>,
     member: &Member,
-    state: &State,
+    state: Reader<'_>,
     is_wan: bool,
-) {
+) -> Result<(), ReadError> {
     let id = host::member_uuid(context.cluster_view.cluster, member.node);
     let default_name = host::default_node_name(member.node);
     let host::HostPort { host: address, port } = host::split_address(&member.address);
-    let registered_node = context.member_node(member.node, state);
+    let registered_node = context.member_node(member.node, state)?;
     let node = registered_node.unwrap_or(Node {
         name: &default_name,
         address: &address,
@@ -121,12 +122,13 @@ fn put_member(
         r#""DelegateCur":4"#,
     ));
     object.end();
+    Ok(())
 }
 
 pub fn read_self(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let host = context.agent_host(request, state)?;
@@ -153,7 +155,7 @@ pub fn read_self(
     object.raw("Coord", r#"{"Vec":[0,0,0,0,0,0,0,0],"Error":1.5,"Adjustment":0,"Height":0.00001}"#);
     match context.cluster_view.local_member().filter(|_| host.is_local) {
         Some(local_member) => {
-            put_member(object.field("Member"), context, local_member, state, false)
+            put_member(object.field("Member"), context, local_member, state, false)?
         }
         None => put_client_member(object.field("Member"), context, &node, state),
     }
@@ -164,7 +166,7 @@ pub fn read_self(
         "Stats",
         &format!(r#"{{"consul":{{"leader":"{is_leader}","server":"{is_server}"}}}}"#),
     );
-    let meta = parse_fields(node.body).remove("Meta").unwrap_or_default();
+    let meta = parse_fields(node.body, context.meter)?.remove("Meta").unwrap_or_default();
     put_value(object.field("Meta"), &meta);
     object.raw("xDS", "null");
     object.end();
@@ -172,7 +174,7 @@ pub fn read_self(
 }
 
 /// Writes a client host in the format of a Serf member, whether or not the host runs an agent.
-fn put_client_member(out: &mut Vec<u8>, context: &Context<'_>, node: &Node<'_>, state: &State) {
+fn put_client_member(out: &mut Vec<u8>, context: &Context<'_>, node: &Node<'_>, state: Reader<'_>) {
     let mut object = ObjectWriter::begin(out);
     object.text("Name", node.name);
     object.text("Addr", node.address);
@@ -259,7 +261,7 @@ pub fn leave(request: &Request, context: &Context<'_>, _: &mut Reply) -> ReadRes
 pub fn force_leave(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     ops: &mut Ops,
 ) -> WriteResult {
     let name = request.key_text();
@@ -267,12 +269,11 @@ pub fn force_leave(
     let node = state
         .node(name)
         .ok_or_else(|| server_error(format!("agent: No node found with name '{name}'")))?;
-    let mut server_nodes = context
-        .cluster_view
-        .members
-        .iter()
-        .filter_map(|member| context.member_node(member.node, state));
-    let is_server = server_nodes.any(|server_node| server_node.name == node.name);
+    let mut is_server = false;
+    for member in &context.cluster_view.members {
+        let server_node = context.member_node(member.node, state)?;
+        is_server |= server_node.is_some_and(|server_node| server_node.name == node.name);
+    }
     let is_reachable = match is_server {
         true => state.server_timer(node.name).is_some(),
         false => {
@@ -290,8 +291,12 @@ pub fn force_leave(
 }
 
 /// Parses `PUT /v1/agent/token/KIND`. Returns the canonical name of the token kind, and the secret.
-pub fn parse_token_update(kind: &[u8], body: &[u8]) -> Result<(&'static str, String), ApiError> {
-    let object = schema::decode(body)?;
+pub fn parse_token_update(
+    kind: &[u8],
+    body: &[u8],
+    meter: &Meter,
+) -> Result<(&'static str, String), ApiError> {
+    let object = schema::decode(body, meter)?;
     let kind = match kind {
         b"default" | b"acl_token" => "default",
         b"agent" | b"acl_agent_token" => "agent",
@@ -316,7 +321,7 @@ pub fn set_token(request: &Request, context: &Context<'_>, _: &mut Reply) -> Rea
     if context.config.acl_mode == AclMode::Off {
         return Err(ApiError::new(401, "ACL support disabled"));
     }
-    if let ("default", secret) = parse_token_update(request.key(), &request.body)? {
+    if let ("default", secret) = parse_token_update(request.key(), &request.body, context.meter)? {
         context.config.secrets.default.set(&secret);
     }
     Ok(Progress::Done)

@@ -3,7 +3,9 @@
 
 use quorate_base::checksum::hash128;
 
-use crate::door::acl::{belongs_to_method, find_record, put_record, respond_with_record};
+use crate::door::acl::{
+    belongs_to_method, find_record, list_grants, put_record, respond_with_record,
+};
 use crate::door::claims::{BindingRule, Verifier};
 use crate::door::prelude::*;
 use crate::door::records::{parse_fields, parse_uuid};
@@ -14,8 +16,6 @@ use crate::realm::{ACL_NOT_FOUND, format_uuid};
 /// The maximum size in bytes of an auth method or a binding rule. Any client can make a server
 /// parse these records by attempting a login.
 const BODY_MAX: usize = 32 << 10;
-/// The maximum number of binding rules per auth method. Each login evaluates all of them.
-const RULES_MAX: usize = 256;
 /// The maximum number of tokens that one request to delete an auth method removes.
 const TOKENS_MAX: usize = 4000;
 
@@ -23,17 +23,19 @@ pub fn method_id(method: &str) -> Id {
     hash128(method.as_bytes()).to_be_bytes()
 }
 
-pub fn find_method<'a>(state: &'a State, name: &str) -> Option<Grant<'a>> {
+pub fn find_method<'a>(state: Reader<'a>, name: &str) -> Option<Grant<'a>> {
     state.grant(AclKind::AuthMethod, &method_id(name)).filter(|method| method.name == name)
 }
 
 /// The tokens or binding rules that belong to an auth method.
 pub fn grants_of_method<'a>(
-    state: &'a State,
+    state: Reader<'a>,
     kind: AclKind,
     method: &'a str,
-) -> impl Iterator<Item = (Id, Grant<'a>)> {
-    state.grants(kind).filter(move |(_, grant)| belongs_to_method(grant, method))
+) -> Result<impl Cursor<Item = (Id, Grant<'a>), Error = ReadError>, ReadError> {
+    Ok(state.grants(kind)?.try_filter_map(move |(id, grant)| {
+        Ok(belongs_to_method(&grant, method, state.meter())?.then_some((id, grant)))
+    }))
 }
 
 /// Makes the command fail if the auth method is changed or deleted before the command is applied.
@@ -42,18 +44,23 @@ pub fn require_unchanged(method: &Grant<'_>, ops: &mut Ops) {
     ops.push(&Op::Grant(Verb::CheckIndex, AclKind::AuthMethod, method_id(method.name), expected));
 }
 
-fn parse_body(request: &Request) -> Result<JsonObject, ApiError> {
+fn parse_body(request: &Request, meter: &Meter) -> Result<JsonObject, ApiError> {
     if request.body.len() > BODY_MAX {
         return Err(ApiError::new(
             413,
             format!("an auth method or a binding rule may have {BODY_MAX} bytes"),
         ));
     }
-    decode(&request.body)
+    decode(&request.body, meter)
 }
 
-pub fn put_method(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
-    let object = parse_body(request)?;
+pub fn put_method(
+    request: &Request,
+    _: &Context<'_>,
+    state: Reader<'_>,
+    ops: &mut Ops,
+) -> WriteResult {
+    let object = parse_body(request, state.meter())?;
     let text = |name| schema::text(&object, name).map_err(server_error);
     let path = request.key_text();
     let name = match text("Name")? {
@@ -95,7 +102,7 @@ pub fn put_method(request: &Request, _: &Context<'_>, state: &State, ops: &mut O
 pub fn delete_method(
     request: &Request,
     _: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     ops: &mut Ops,
 ) -> WriteResult {
     let name = request.required_name("Missing auth method name")?;
@@ -107,11 +114,16 @@ pub fn delete_method(
     let expected = Grant { modify: state.topic_index(Topic::Grants), ..Grant::default() };
     ops.push(&Op::Grant(Verb::CheckIndex, AclKind::Token, [0; 16], expected));
     let mut push_delete = |kind, id| ops.push(&Op::Grant(Verb::Delete, kind, id, Grant::default()));
-    grants_of_method(state, AclKind::BindingRule, name)
-        .for_each(|(id, _)| push_delete(AclKind::BindingRule, id));
-    let mut tokens = grants_of_method(state, AclKind::Token, name);
-    tokens.by_ref().take(TOKENS_MAX).for_each(|(id, _)| push_delete(AclKind::Token, id));
-    if tokens.next().is_some() {
+    for (id, _) in grants_of_method(state, AclKind::BindingRule, name)?.into_vec()? {
+        push_delete(AclKind::BindingRule, id);
+    }
+
+    let mut tokens = grants_of_method(state, AclKind::Token, name)?;
+    for _ in 0..TOKENS_MAX {
+        let Some((id, _)) = tokens.try_next()? else { break };
+        push_delete(AclKind::Token, id);
+    }
+    if tokens.try_next()?.is_some() {
         return Ok(WritePlan::Commit(respond_partly_deleted));
     }
     push_delete(AclKind::AuthMethod, method_id(name));
@@ -130,15 +142,22 @@ fn respond_partly_deleted(
     )))
 }
 
-pub fn put_rule(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
-    let mut object = parse_body(request)?;
+pub fn put_rule(
+    request: &Request,
+    _: &Context<'_>,
+    state: Reader<'_>,
+    ops: &mut Ops,
+) -> WriteResult {
+    let mut object = parse_body(request, state.meter())?;
     let (verb, id) = match request.key_text() {
         path if path.is_empty() => (Verb::Cas, ops.new_id),
         path => {
             let old_rule = find_record(state, AclKind::BindingRule, parse_uuid(&path));
             let (id, old_rule) =
                 old_rule.ok_or_else(|| server_error(format!("cannot find binding rule {path}")))?;
-            let auth_method = parse_fields(old_rule.body).remove("AuthMethod").unwrap_or_default();
+            let auth_method = parse_fields(old_rule.body, state.meter())?
+                .remove("AuthMethod")
+                .unwrap_or_default();
             if schema::text(&object, "AuthMethod")
                 .is_ok_and(|name| !name.is_empty() && auth_method != name)
             {
@@ -152,14 +171,9 @@ pub fn put_rule(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops
     let name = schema::text(&object, "AuthMethod").map_err(server_error)?;
     let auth_method = find_method(state, name)
         .ok_or_else(|| server_error(format!("cannot find auth method with name {name:?}")))?;
-    let validation = Verifier::new(&parse_fields(auth_method.body))
-        .and_then(|verifier| BindingRule::new(&object)?.validate(&verifier));
-    validation.map_err(|error| server_error(format!("Invalid Binding Rule: {error}")))?;
-
-    if verb == Verb::Cas && grants_of_method(state, AclKind::BindingRule, name).count() >= RULES_MAX
-    {
-        return Err(server_error(format!("an auth method may have {RULES_MAX} binding rules")));
-    }
+    let verifier = Verifier::new(&parse_fields(auth_method.body, state.meter())?);
+    let validate = || Ok(BindingRule::new(&object, state.meter())?.validate(&verifier?)?);
+    validate().map_err(|error: ApiError| error.with_prefix("Invalid Binding Rule: "))?;
 
     let body = schema::normalize(schema::BINDING_RULE, &object).map_err(server_error)?;
     require_unchanged(&auth_method, ops);
@@ -176,7 +190,7 @@ pub fn put_rule(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops
 pub fn delete_rule(
     request: &Request,
     _: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     ops: &mut Ops,
 ) -> WriteResult {
     let id = parse_uuid(request.required_name("Missing binding rule ID")?);
@@ -191,7 +205,7 @@ fn read_record(
     kind: AclKind,
     id: Option<Id>,
     request: &Request,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     ready!(reply.block_on_topic(request, state, Topic::Grants));
@@ -203,7 +217,7 @@ fn read_record(
 pub fn read_method(
     request: &Request,
     _: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let id = method_id(request.required_name("Missing auth method name")?);
@@ -213,7 +227,7 @@ pub fn read_method(
 pub fn read_rule(
     request: &Request,
     _: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let id = parse_uuid(request.required_name("Missing binding rule ID")?);
@@ -224,32 +238,27 @@ pub fn read_rule(
 pub fn list_methods(
     request: &Request,
     _: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
-    ready!(reply.block_on_topic(request, state, Topic::Grants));
-    let mut records: Vec<_> = state.grants(AclKind::AuthMethod).collect();
-    records.sort_by_key(|(_, method)| method.name);
-    put_list(&mut reply.body, records, |out, (id, method)| {
+    list_grants(AclKind::AuthMethod, request, state, reply, |rows, id, method| {
         let body = method.body.split_once(r#","Config":"#).map_or(method.body, |(head, _)| head);
-        put_record(out, AclKind::AuthMethod, &id, &Grant { body, ..method }, &[], false);
-    });
-    Ok(Progress::Done)
+        let method = Grant { body, ..method };
+        rows.add(|out| put_record(out, AclKind::AuthMethod, &id, &method, &[], false))
+    })
 }
 
 pub fn list_rules(
     request: &Request,
     _: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
-    ready!(reply.block_on_topic(request, state, Topic::Grants));
     let method = request.param("authmethod").unwrap_or_default();
-    let records = state
-        .grants(AclKind::BindingRule)
-        .filter(|(_, rule)| method.is_empty() || belongs_to_method(rule, &method));
-    put_list(&mut reply.body, records, |out, (id, rule)| {
-        put_record(out, AclKind::BindingRule, &id, &rule, &[], false)
-    });
-    Ok(Progress::Done)
+    list_grants(AclKind::BindingRule, request, state, reply, |rows, id, rule| {
+        if !method.is_empty() && !belongs_to_method(&rule, &method, state.meter())? {
+            return Ok(());
+        }
+        rows.add(|out| put_record(out, AclKind::BindingRule, &id, &rule, &[], false))
+    })
 }

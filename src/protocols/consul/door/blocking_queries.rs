@@ -5,7 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use quorate_api::door::JobGuard;
 use quorate_base::ConnId;
+use quorate_base::meter::{Meter, Rate};
 use quorate_kv::watch::{Handle, IntervalTree};
 
 use crate::door::lists::prefix_end;
@@ -21,6 +23,7 @@ pub struct BlockingQueries {
     /// them.
     notifications: IntervalTree<u32>,
     last_group_id: u32,
+    job_count: u32,
     /// The groups affected by changes that the edge's current copy of the catalog does not include
     /// yet.
     woken_groups: BTreeSet<u32>,
@@ -39,6 +42,10 @@ struct QueryGroup {
     waiters: BTreeMap<ConnId, u64>,
     notifications: Vec<Handle>,
     size_bytes: usize,
+    /// The token of the job that evaluates the group, and the guard that cancels it.
+    job: Option<(u64, JobGuard)>,
+    /// Whether the group was woken again while that job was running.
+    is_deferred: bool,
 }
 
 /// The estimated size in bytes of one entry in the maps of `BlockingQueries`, excluding its key.
@@ -77,7 +84,14 @@ impl BlockingQueries {
             let notifications: Vec<_> =
                 Notification::decode_all(notifications).map(subscribe).collect();
             let size_bytes = size_bytes + (3 + notifications.len()) * ENTRY_BYTES;
-            QueryGroup { request, waiters: BTreeMap::new(), notifications, size_bytes }
+            QueryGroup {
+                request,
+                waiters: BTreeMap::new(),
+                notifications,
+                size_bytes,
+                job: None,
+                is_deferred: false,
+            }
         });
         group.waiters.insert(conn, seen_index);
         group_id
@@ -113,38 +127,58 @@ impl BlockingQueries {
 
     /// Wakes the groups that a command's changes affect. Returns whether any woken group now needs
     /// a newer state.
-    pub fn wake(&mut self, changes: &[u8]) -> bool {
+    pub fn wake(&mut self, changes: &[u8], meter: &Meter) -> bool {
         if self.groups.is_empty() {
             return false;
         }
 
+        // Many changes can each match many groups. Beyond this number of matches, it is cheaper to
+        // wake all groups. Those whose result has not changed keep waiting.
+        let visits_max = 4 * self.notifications.len();
+        let mut visits = 0;
+
         for notification in Notification::decode_all(changes) {
             if notification == Notification::All {
                 self.has_pending_reset = true;
-                self.wake_all();
+                self.wake_all(meter);
                 return true;
             }
 
-            let key = range_key(&notification);
-            let woken_groups = &mut self.woken_groups;
-            if let Notification::Tree(_) = notification {
-                // A change to a whole prefix also wakes all queries for keys under that prefix.
-                for (handle, group_id) in self.notifications.iter() {
-                    if self
-                        .notifications
-                        .range(handle)
-                        .is_some_and(|(start, _)| start.starts_with(&key))
-                    {
-                        woken_groups.insert(*group_id);
-                    }
+            meter.charge_each(Rate::RECORD, 1);
+            if self.woken_groups.len() == self.groups.len() {
+                continue;
+            }
+            if visits > visits_max {
+                self.woken_groups.extend(self.groups.keys());
+            } else {
+                visits += self.wake_matching(&notification, meter);
+            }
+        }
+        !self.woken_groups.is_empty()
+    }
+
+    /// Wakes the groups that wait for a notification. Returns the number of subscriptions visited.
+    fn wake_matching(&mut self, notification: &Notification<'_>, meter: &Meter) -> usize {
+        let BlockingQueries { notifications, woken_groups, .. } = self;
+        let key = range_key(notification);
+        let mut visits = 0;
+
+        if let Notification::Tree(_) = notification {
+            // A change to a whole prefix also wakes all queries for keys under that prefix.
+            visits += notifications.len();
+            meter.charge(visits * (Rate::ITEM.cost(1) + Rate::SCAN.cost(key.len())));
+            for (handle, group_id) in notifications.iter() {
+                if notifications.range(handle).is_some_and(|(start, _)| start.starts_with(&key)) {
+                    woken_groups.insert(*group_id);
                 }
             }
-            self.notifications.find(&key, |_, group_id| {
-                woken_groups.insert(*group_id);
-            });
         }
+        notifications.find(&key, meter, |_, group_id| {
+            visits += 1;
+            woken_groups.insert(*group_id);
+        });
 
-        !self.woken_groups.is_empty()
+        visits
     }
 
     /// Wakes a group that may have missed a change.
@@ -153,7 +187,10 @@ impl BlockingQueries {
     }
 
     /// Wakes all groups and discards the evaluations planned for the current state.
-    pub fn wake_all(&mut self) {
+    pub fn wake_all(&mut self, meter: &Meter) {
+        meter.charge_each(Rate::RECORD, self.groups.len());
+        self.groups.values_mut().for_each(|group| group.job = None);
+
         self.woken_groups.extend(self.groups.keys());
         self.ready_groups = BTreeSet::new();
         self.is_replaced = false;
@@ -172,11 +209,41 @@ impl BlockingQueries {
 
     /// Takes the next group to evaluate, and returns its id and its request. The request carries
     /// the lowest `?index` of the group's connections.
-    pub fn next_group(&mut self) -> Option<(u32, Request)> {
-        let mut ready_ids = std::iter::from_fn(|| self.ready_groups.pop_first());
-        let (group_id, group) = ready_ids.find_map(|id| Some((id, self.groups.get(&id)?)))?;
-        let index = group.waiters.values().min().copied().unwrap_or(0);
-        Some((group_id, Request { index, ..group.request.clone() }))
+    pub fn next_group(&mut self, meter: &Meter) -> Option<(u32, Request)> {
+        while let Some(group_id) = self.ready_groups.pop_first() {
+            meter.charge_each(Rate::ITEM, 1);
+            let Some(group) = self.groups.get_mut(&group_id) else { continue };
+            group.is_deferred = group.job.is_some();
+            if group.is_deferred {
+                continue;
+            }
+
+            meter.charge(Rate::ITEM.cost(group.waiters.len()) + Rate::SCAN.cost(group.size_bytes));
+            let index = group.waiters.values().min().copied().unwrap_or(0);
+            return Some((group_id, Request { index, ..group.request.clone() }));
+        }
+        None
+    }
+
+    /// Notes that a job evaluates a group. Returns the job's token, which exceeds `u32::MAX`, or
+    /// `None` if the group no longer exists.
+    pub fn begin_job(&mut self, group_id: u32, guard: JobGuard) -> Option<u64> {
+        self.job_count = self.job_count.wrapping_add(1).max(1);
+        let token = u64::from(self.job_count) << 32 | u64::from(group_id);
+        self.groups.get_mut(&group_id)?.job = Some((token, guard));
+        Some(token)
+    }
+
+    /// Returns the id of a job's group, unless the job has been cancelled.
+    pub fn end_job(&mut self, token: u64) -> Option<u32> {
+        let group_id = token as u32;
+        let group = self.groups.get_mut(&group_id)?;
+        group.job.take_if(|(job_token, _)| *job_token == token)?;
+
+        if std::mem::take(&mut group.is_deferred) {
+            self.woken_groups.insert(group_id);
+        }
+        Some(group_id)
     }
 
     /// Removes and returns the group's connections whose `?index` is below `index`. If `index` is
@@ -212,36 +279,53 @@ mod tests {
 
     use super::*;
 
-    /// Regression test: responding to thousands of queries takes several turns. A query that was
-    /// woken during these turns was evaluated against the old state, saw no change, and slept until
-    /// its timeout.
-    #[test]
-    fn a_change_after_the_current_state_is_evaluated_on_the_next_one() {
+    fn request(target: &str) -> Request {
         let request = http1::Request {
             method: "GET",
-            target: "/v1/kv/a?index=5",
+            target,
             headers: Headers(&[]),
             body: Default::default(),
             should_close: false,
             is_http10: false,
         };
-        let request = Request::new(
-            request,
-            IpAddr::from([127, 0, 0, 1]),
-            Nanos(0),
-            crate::door::routes::find,
-        )
-        .unwrap();
+        let address = IpAddr::from([127, 0, 0, 1]);
+        Request::new(request, address, Nanos(0), crate::door::routes::find).unwrap()
+    }
+
+    #[test]
+    fn many_changes_that_match_many_groups_cost_their_sum() {
+        let mut queries = BlockingQueries::default();
+        for slot in 0..=1000 {
+            let mut subscription = Vec::new();
+            Notification::Tree(if slot == 0 { b"other" } else { b"" }).write(&mut subscription);
+            let request = request(&format!("/v1/kv/?recurse&index=5&{slot}"));
+            queries.join(request, &subscription, ConnId { slot, generation: 1 });
+        }
+
+        let mut changes = Vec::new();
+        (0..1000).for_each(|_| Notification::Key(b"a").write(&mut changes));
+        let meter = Meter::unlimited();
+        assert!(queries.wake(&changes, &meter));
+        assert!(meter.work() < Rate::RECORD.cost(4000), "{}", meter.work());
+    }
+
+    /// Regression test: responding to thousands of queries takes several turns. A query that was
+    /// woken during these turns was evaluated against the old state, saw no change, and slept until
+    /// its timeout.
+    #[test]
+    fn a_change_after_the_current_state_is_evaluated_on_the_next_one() {
+        let request = request("/v1/kv/a?index=5");
         let mut encoded_change = Vec::new();
         Notification::Key(b"a").write(&mut encoded_change);
+        let meter = Meter::unlimited();
         let mut queries = BlockingQueries::default();
         let group = queries.join(request, &encoded_change, ConnId { slot: 1, generation: 1 });
-        assert!(queries.wake(&encoded_change));
+        assert!(queries.wake(&encoded_change, &meter));
         queries.on_state();
-        assert!(queries.wake(&encoded_change));
-        assert_eq!(queries.next_group().map(|(group, _)| group), Some(group));
-        assert!(queries.next_group().is_none() && queries.has_woken());
+        assert!(queries.wake(&encoded_change, &meter));
+        assert_eq!(queries.next_group(&meter).map(|(group, _)| group), Some(group));
+        assert!(queries.next_group(&meter).is_none() && queries.has_woken());
         queries.on_state();
-        assert_eq!(queries.next_group().map(|(group, _)| group), Some(group));
+        assert_eq!(queries.next_group(&meter).map(|(group, _)| group), Some(group));
     }
 }

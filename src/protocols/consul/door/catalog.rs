@@ -1,11 +1,15 @@
 //! `/v1/catalog/`: lists, registers and deregisters nodes and services.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 
 use crate::door::definitions::{CheckDefinition, Registrant};
 use crate::door::lists::RowWriter;
 use crate::door::prelude::*;
-use crate::door::records::{parse_fields, parse_uuid, put_instance, put_node, put_service};
+use crate::door::records::{
+    parse_fields, parse_tags, parse_uuid, put_instance, put_node, put_service,
+};
 use crate::door::{coordinates, filter_fields};
 use crate::realm::records::{Check, Node, Service};
 use crate::realm::tables::{NAME_MAX, TableId, key};
@@ -17,59 +21,66 @@ pub fn datacenters(_: &Request, context: &Context<'_>, reply: &mut Reply) -> Rea
 }
 
 /// Whether the node matches every `node-meta=NAME:VALUE` parameter.
-pub fn matches_node_meta(request: &Request, node: &Node<'_>) -> bool {
+pub fn matches_node_meta(
+    request: &Request,
+    node: &Node<'_>,
+    meter: &Meter,
+) -> Result<bool, Exhausted> {
     if !request.has_param("node-meta") {
-        return true;
+        return Ok(true);
     }
-    let body = parse_fields(node.body);
-    request.param_values("node-meta").all(|pair| {
+
+    let body = parse_fields(node.body, meter)?;
+    Ok(request.param_values("node-meta").all(|pair| {
         let (name, value) = pair.split_once(':').unwrap_or((&pair, ""));
         body["Meta"][name].as_str() == Some(value)
-    })
-}
-
-fn parse_tags(service: &Service<'_>) -> Vec<String> {
-    serde_json::from_str(service.tags).unwrap_or_default()
+    }))
 }
 
 /// Returns the tags in lower case, because queries match them case-insensitively.
-pub fn lowercase_tags(service: &Service<'_>) -> std::collections::BTreeSet<String> {
-    parse_tags(service).iter().map(|tag| tag.to_ascii_lowercase()).collect()
+pub fn lowercase_tags(service: &Service<'_>, meter: &Meter) -> Result<BTreeSet<String>, Exhausted> {
+    Ok(parse_tags(service, meter)?.iter().map(|tag| tag.to_ascii_lowercase()).collect())
 }
 
 /// Whether the service matches every `tag=NAME` parameter.
-pub fn matches_tags(request: &Request, service: &Service<'_>) -> bool {
+pub fn matches_tags(
+    request: &Request,
+    service: &Service<'_>,
+    meter: &Meter,
+) -> Result<bool, Exhausted> {
     if !request.has_param("tag") {
-        return true;
+        return Ok(true);
     }
-    let tags = lowercase_tags(service);
-    request
-        .param_values("tag")
-        .filter(|tag| !tag.is_empty())
-        .all(|tag| tags.contains(&tag.to_ascii_lowercase()))
+
+    let tags = lowercase_tags(service, meter)?;
+    let mut wanted_tags = request.param_values("tag").filter(|tag| !tag.is_empty());
+    Ok(wanted_tags.all(|tag| tags.contains(&tag.to_ascii_lowercase())))
 }
 
 pub fn nodes(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     ready!(reply.block_on_topic(request, state, Topic::Nodes));
     let source = ListSource::by_names(state, TableId::Nodes, &[]);
     ready!(coordinates::sort_by_distance(request, context, state, &source, reply)?);
     reply.list(request, filter_fields::NODE, &source, |rows, _, record| {
-        let node = Node::open(record).filter(|node| {
-            matches_node_meta(request, node) && context.can_read(Resource::Node, node.name)
-        });
-        node.iter().for_each(|node| rows.add(|out| put_node(out, node)));
+        if let Some(node) = Node::open(record)
+            && matches_node_meta(request, &node, context.meter)?
+            && context.can_read(Resource::Node, node.name)
+        {
+            rows.add(|out| put_node(out, &node))?;
+        }
+        Ok(())
     })
 }
 
 pub fn services(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let mut notifications = vec![Notification::Topic(Topic::Services as u8)];
@@ -82,27 +93,29 @@ pub fn services(
     ready!(reply.block_on(request, index, &notifications));
 
     let source = ListSource::by_names(state, TableId::Instances, &[]);
-    let render = |rows: &mut RowWriter<'_>, row_key: &[u8], _: &[u8]| {
-        let instance = state.instance(row_key).filter(|(node, _)| matches_node_meta(request, node));
-        if let Some((node, service)) = instance
+    let meter = context.meter;
+    let render = |rows: &mut RowWriter<'_>, row_key: &[u8], _: &[u8]| -> Result<(), ReadError> {
+        if let Some((node, service)) = state.instance(row_key)
+&& matches_node_meta(request, &node, meter)?
             && context.can_read(Resource::Service, service.name)
             // A filter can test a node's fields, so its result could reveal them. Therefore skip
             // the nodes that the caller may not read.
             && (!is_filtered || context.can_read(Resource::Node, node.name))
-            && (!is_filtered || rows.accepts(|out| put_instance(out, &node, &service)))
+            && (!is_filtered || rows.accepts(|out| Ok(put_instance(out, &node, &service, meter)?))?)
         {
-            rows.tags.entry(service.name.into()).or_default().extend(parse_tags(&service));
+            rows.tags.add(service.name, parse_tags(&service, meter)?, meter)?;
         }
 
         // At the last instance of a service, write one row with the tags of all its instances.
         let name_end = row_key.iter().position(|byte| *byte == 0);
         let service_prefix = &row_key[..name_end.map_or(0, |offset| offset + 1)];
-        let next_row = state.table(TableId::Instances).first_from(&[row_key, &[0]].concat());
+        let next_row = state.table(TableId::Instances).first_from(&[row_key, &[0]].concat(), meter);
         if next_row.is_none_or(|(next_key, _)| !next_key.starts_with(service_prefix)) {
-            for (name, tags) in std::mem::take(rows.tags) {
+            for (name, tags) in rows.tags.take() {
                 rows.add_summary(&name, |out| put_list(out, &tags, |out, tag| put_text(out, tag)));
             }
         }
+        Ok(())
     };
     reply.list_enclosed(request, filter_fields::INSTANCE, &source, (b"{", b"}"), render)
 }
@@ -110,7 +123,7 @@ pub fn services(
 pub fn service(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let name = request.required_name("Missing service name")?;
@@ -123,12 +136,13 @@ pub fn service(
     ready!(coordinates::sort_by_distance(request, context, state, &source, reply)?);
     reply.list(request, filter_fields::INSTANCE, &source, |rows, row_key, _| {
         if let Some((node, service)) = state.instance(row_key)
-            && matches_node_meta(request, &node)
-            && matches_tags(request, &service)
+            && matches_node_meta(request, &node, context.meter)?
+            && matches_tags(request, &service, context.meter)?
             && context.can_read_instance(node.name, service.name)
         {
-            rows.add(|out| put_instance(out, &node, &service));
+            rows.try_add(None, |out| Ok(put_instance(out, &node, &service, context.meter)?))?;
         }
+        Ok(())
     })
 }
 
@@ -137,7 +151,7 @@ pub fn service(
 fn find_node<'a>(
     request: &Request,
     context: &Context<'_>,
-    state: &'a State,
+    state: Reader<'a>,
     reply: &mut Reply,
 ) -> Result<(Progress, Option<Node<'a>>), ApiError> {
     let name = request.required_name("Missing node name")?;
@@ -156,7 +170,7 @@ fn find_node<'a>(
 pub fn node(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let (progress, node) = find_node(request, context, state, reply)?;
@@ -177,9 +191,11 @@ pub fn node(
         |rows, _, record| {
             let service = Service::open(record)
                 .filter(|service| context.can_read(Resource::Service, service.name));
-            service
-                .iter()
-                .for_each(|service| rows.add_named(service.id, |out| put_service(out, service)));
+            let Some(service) = service else { return Ok(()) };
+            rows.try_add(Some(service.id), |out| {
+                put_service(out, &service);
+                Ok(())
+            })
         },
     )
 }
@@ -187,7 +203,7 @@ pub fn node(
 pub fn node_services(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let (progress, node) = find_node(request, context, state, reply)?;
@@ -198,7 +214,7 @@ pub fn node_services(
     };
     let mut head = b"{\"Node\":".to_vec();
     put_node(&mut head, &node);
-    let has_services = state.node_services(node.name).next().is_some();
+    let has_services = state.node_services(node.name)?.try_next()?.is_some();
     head.extend_from_slice(if has_services { b",\"Services\":[" } else { b",\"Services\":null" });
     let source = ListSource::by_names(state, TableId::Services, &[node.name]);
     let tail: &[u8] = if has_services { b"]}" } else { b"}" };
@@ -210,16 +226,10 @@ pub fn node_services(
         |rows, _, record| {
             let service = Service::open(record)
                 .filter(|service| context.can_read(Resource::Service, service.name));
-            service.iter().for_each(|service| rows.add(|out| put_service(out, service)));
+            service.map_or(Ok(()), |service| rows.add(|out| put_service(out, &service)))
         },
     )
 }
-
-/// The maximum number of tags of one service. This limit and the next bound the work of a turn, in
-/// which a query may parse hundreds of services.
-const TAGS_MAX: usize = 512;
-/// The maximum size in bytes of a service's tags and other fields, encoded as JSON.
-const SERVICE_MAX: usize = 64 << 10;
 
 /// The parsed fields of a service. `record` borrows from them to build the catalog record.
 pub struct ServiceParts<'a> {
@@ -230,24 +240,17 @@ pub struct ServiceParts<'a> {
 }
 
 impl<'a> ServiceParts<'a> {
-    /// Parses a service and checks its size. `name_field` is the JSON field that holds the
-    /// service's name.
+    /// Parses a service. `name_field` is the JSON field that holds the service's name.
     pub fn parse(object: &'a JsonObject, name_field: &str) -> Result<ServiceParts<'a>, ApiError> {
         let name = schema::text(object, name_field).map_err(decode_error)?;
         let id = schema::text(object, "ID").map_err(decode_error)?;
         let tag_list =
             schema::string_list(object, "Tags").map_err(decode_error)?.unwrap_or_default();
-        let tag_count = tag_list.len();
+
         let tags = to_json_text(|out| put_list(out, tag_list, put_text));
         let body = schema::normalize(schema::SERVICE, object).map_err(decode_error)?;
-        if name.len().max(id.len()) > NAME_MAX
-            || tag_count > TAGS_MAX
-            || tags.len() + body.len() > SERVICE_MAX
-        {
-            let text = format!(
-                "a service has at most {TAGS_MAX} tags, {NAME_MAX} bytes in its name or id, and \
-                 {SERVICE_MAX} bytes in its other fields"
-            );
+        if name.len().max(id.len()) > NAME_MAX {
+            let text = format!("a service has at most {NAME_MAX} bytes in its name or id");
             return Err(ApiError::new(413, text));
         }
         Ok(ServiceParts { id: if id.is_empty() { name } else { id }, name, tags, body })
@@ -265,7 +268,7 @@ impl<'a> ServiceParts<'a> {
 }
 
 pub fn register(request: &Request, context: &Context<'_>, ops: &mut Ops) -> WriteResult {
-    let object = decode(&request.body)?;
+    let object = decode(&request.body, context.meter)?;
     if schema::get(&object, "SkipNodeUpdate") == true {
         return Ok(WritePlan::NeedsState);
     }
@@ -278,10 +281,10 @@ pub fn register(request: &Request, context: &Context<'_>, ops: &mut Ops) -> Writ
 pub fn register_keeping_node(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     ops: &mut Ops,
 ) -> WriteResult {
-    let object = decode(&request.body)?;
+    let object = decode(&request.body, context.meter)?;
     if schema::text(&object, "Node")
         .is_ok_and(|name| !name.is_empty() && state.node(name).is_none())
     {
@@ -300,7 +303,7 @@ fn push_node_op(
     object.entry("Datacenter").or_insert(datacenter.into());
     object.insert("Meta".into(), schema::get(object, "NodeMeta").clone());
     let text = |name| schema::text(object, name).map_err(decode_error);
-    let body = schema::node_body(object).map_err(decode_error)?;
+    let body = schema::normalize(schema::NODE, object).map_err(decode_error)?;
     let node = Node {
         name: text("Node")?,
         id: text("ID")?,
@@ -394,8 +397,8 @@ impl CheckParts {
     }
 }
 
-pub fn deregister(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
-    let object = decode(&request.body)?;
+pub fn deregister(request: &Request, context: &Context<'_>, ops: &mut Ops) -> WriteResult {
+    let object = decode(&request.body, context.meter)?;
     let text = |name| schema::text(&object, name).map_err(decode_error);
     let node = text("Node")?;
     let service = text("ServiceID")?;

@@ -4,17 +4,23 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quorate_base::Nanos;
+use quorate_base::meter::{Exhausted, Meter, Rate};
+use quorate_base::work::TURN_BUDGET;
 use quorate_codecs::jwt::{ALGORITHMS, Token, public_key};
 use serde_json::{Value, json};
 
 use crate::codecs::filter::FieldType::{Map as MapOf, StringList, Text};
 use crate::codecs::filter::{Fields, Filter};
+use crate::door::error::{ApiError, server_error};
 use crate::door::identities::is_valid_identity;
 use crate::door::json::JsonObject;
 use crate::door::schema::{self, as_list, string_list, text};
 
 /// The maximum number of public keys of an auth method. A login may have to try every key.
 const KEYS_MAX: usize = 8;
+
+/// The work of checking a signature with a large key.
+const SIGNATURE_COST: usize = TURN_BUDGET;
 
 /// The fields that a binding rule's selector can refer to.
 const SELECTOR_FIELDS: &Fields = &[("value", MapOf(&Text)), ("list", MapOf(&StringList))];
@@ -106,17 +112,19 @@ impl Verifier {
 
     /// Verifies a token's signature and claims. Returns the claims under the names that the auth
     /// method maps them to.
-    pub fn verify(&self, token: &str, now_ms: u64) -> Result<Value, String> {
+    pub fn verify(&self, token: &str, now_ms: u64, meter: &Meter) -> Result<Value, ApiError> {
+        meter.try_charge(Rate::RECORD.cost(token.len()) + self.keys.len() * SIGNATURE_COST)?;
+
         let token = Token::parse(token.trim().as_bytes())
-            .ok_or("error parsing token: it is not a JSON Web Token")?;
+            .ok_or_else(|| server_error("error parsing token: it is not a JSON Web Token"))?;
         if !self.algorithms.contains(&token.algorithm)
             || !self.keys.iter().any(|key| token.is_signed_by(key))
         {
-            return Err("no known key successfully validated the token signature".into());
+            return Err(server_error("no known key successfully validated the token signature"));
         }
         self.validate(&token.claims, now_ms as f64 / 1000.0)
             .map_err(|error| format!("error validating claims: {error}"))?;
-        self.map_claims(&token.claims)
+        Ok(self.map_claims(&token.claims)?)
     }
 
     fn validate(&self, claims: &Value, now_s: f64) -> Result<(), &'static str> {
@@ -182,17 +190,19 @@ pub struct BindingRule<'a> {
 }
 
 impl<'a> BindingRule<'a> {
-    pub fn new(rule: &'a JsonObject) -> Result<BindingRule<'a>, String> {
+    pub fn new(rule: &'a JsonObject, meter: &Meter) -> Result<BindingRule<'a>, ApiError> {
         let selector = text(rule, "Selector")?;
         let kind = text(rule, "BindType")?;
         let name = text(rule, "BindName")?;
+        let selector = (!selector.is_empty())
+            .then(|| Filter::new(selector, SELECTOR_FIELDS, meter))
+            .transpose()?;
         let selector =
-            (!selector.is_empty()).then(|| Filter::new(selector, SELECTOR_FIELDS)).transpose();
-        let selector = selector.map_err(|error| format!("Selector is invalid: {error}"))?;
+            selector.transpose().map_err(|error| format!("Selector is invalid: {error}"))?;
         match kind {
-            _ if name.is_empty() => Err("no BindName is set".into()),
+            _ if name.is_empty() => Err(server_error("no BindName is set")),
             "service" | "node" | "role" => Ok(BindingRule { selector, kind, name }),
-            other => Err(format!("unknown BindType {other:?}")),
+            other => Err(format!("unknown BindType {other:?}").into()),
         }
     }
 
@@ -204,8 +214,8 @@ impl<'a> BindingRule<'a> {
         self.render_name(&json!({ "value": values })).map(drop)
     }
 
-    pub fn matches(&self, mapped_claims: &Value) -> bool {
-        self.selector.as_ref().is_none_or(|selector| selector.matches(mapped_claims))
+    pub fn matches(&self, mapped_claims: &Value, meter: &Meter) -> Result<bool, Exhausted> {
+        self.selector.as_ref().map_or(Ok(true), |selector| selector.matches(mapped_claims, meter))
     }
 
     /// Expands each `${value.NAME}` in `BindName`. As in Consul, the values are converted to lower

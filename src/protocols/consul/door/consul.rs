@@ -1,6 +1,7 @@
 //! The `Door` implementation. It passes events to the sessions, and completes blocking queries when
 //! the catalog changes.
 
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -8,31 +9,29 @@ use quorate_api::door::{
     ClientInfo, Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews,
     SessionAccess, TlsMode, Usage,
 };
+use quorate_base::meter::Meter;
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos};
 use quorate_tables::RealmId;
 
 use crate::door::blocking_queries::SharedResult;
 use crate::door::config::Config;
+use crate::door::context::Context;
 use crate::door::edge::EdgeState;
 use crate::door::error::{ApiError, LEADERSHIP_LOST, server_error};
-use crate::door::long_response::LongResponse;
+use crate::door::shared_response::{GroupEvaluation, GroupStep};
+
 use crate::door::ops::{
-    ApplyResult, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REFRESH,
-    TOKEN_REGISTRATION, TOKEN_RENEWALS, abort_restore, read_catalog, write_ops,
+    ApplyResult, TOKEN_DUE_PROBES, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS,
+    TOKEN_REFRESH, TOKEN_REGISTRATION, TOKEN_RENEWALS, abort_restore, read_catalog, write_ops,
 };
 use crate::door::probes::Maintainer;
-use crate::door::progress::Progress;
-use crate::door::reply::NodeStatus;
+
 use crate::door::session::{DOOR_ID, Session};
 use crate::realm::{Catalog, QUERY_AND_WATCH, State};
 
 const TOO_MANY_CONNECTIONS: &str =
     "Your IP is issuing too many concurrent connections, please rate limit your calls\n";
-
-/// The maximum size in bytes of a response that is encoded once and shared by a group of identical
-/// blocking queries.
-const SHARED_RESPONSE_MAX: usize = 4 << 20;
 
 /// The Consul door on one edge. It serves the edge's connections and their blocking queries.
 pub struct Consul {
@@ -44,9 +43,9 @@ pub struct Consul {
     state: Option<Arc<State>>,
     /// The id of the group of blocking queries whose shared response is being built, and that
     /// response.
-    shared_response: Option<(u32, LongResponse)>,
-    /// A finished shared response that is being sent to the connections of its group.
-    delivery: Option<Delivery>,
+    shared_response: Option<(u32, Box<GroupEvaluation>)>,
+    /// The finished shared responses that are being sent to the connections of their groups.
+    deliveries: VecDeque<Delivery>,
     /// The ids of aborted snapshot uploads. The catalog must discard the records that these uploads
     /// have already logged.
     aborted_uploads: Vec<u64>,
@@ -68,7 +67,7 @@ impl Consul {
             is_reading: false,
             state: None,
             shared_response: None,
-            delivery: None,
+            deliveries: VecDeque::new(),
             aborted_uploads: Vec::new(),
             maintainer: (edge_index == 0).then(Maintainer::default),
         }
@@ -85,96 +84,91 @@ impl Consul {
 
     /// Responds to woken blocking queries until the work budget of this turn runs out.
     fn serve_woken_queries(&mut self, sessions: &mut impl SessionAccess<Session>) {
+        let meter = sessions.meter();
         loop {
-            while let Some(Delivery { group_id, result, mut recipients }) = self.delivery.take() {
-                let Some(conn) = recipients.pop() else { break };
-                sessions.with_session(conn, |session, cx| {
-                    session.on_group_result(&mut self.edge, cx, group_id, &result)
-                });
-                let bytes =
-                    if let SharedResult::Response(response) = &result { response.len() } else { 0 };
-                self.delivery = Some(Delivery { group_id, result, recipients });
-                if !sessions.has_budget(bytes) {
-                    return;
-                }
+            if !self.deliveries.is_empty() {
+                self.deliver_next(sessions);
+            } else if let Some((group_id, evaluation)) = self.take_evaluation(&meter) {
+                sessions.with_door_context(|cx| self.step_group(cx, group_id, evaluation));
+            } else {
+                return;
             }
 
-            if let Some((group_id, long_response)) = self.shared_response.take() {
-                self.step_group(group_id, long_response, sessions);
-                if !sessions.has_budget(0) {
-                    return;
-                }
-                continue;
+            if meter.should_yield() {
+                return;
             }
+        }
+    }
 
-            let Some(state) = self.state.clone() else { return };
-            let Some((group_id, mut request)) = self.edge.blocking_queries.next_group() else {
-                break;
-            };
-            request.is_wait_over = self.edge.blocking_queries.is_replaced;
-            self.shared_response =
-                Some((group_id, LongResponse::new(request.into(), state, Nanos(0))));
+    fn deliver_next(&mut self, sessions: &mut impl SessionAccess<Session>) {
+        let Some(Delivery { group_id, result, recipients }) = self.deliveries.front_mut() else {
+            return;
+        };
+        if let Some(conn) = recipients.pop() {
+            sessions.with_session(conn, |session, cx| {
+                session.on_group_result(&mut self.edge, cx, *group_id, result)
+            });
         }
 
-        self.state = None;
-        self.edge.blocking_queries.is_replaced = false;
+        if recipients.is_empty() {
+            self.deliveries.pop_front();
+        }
+    }
+
+    /// Takes the evaluation that is in progress, or begins that of the next woken group.
+    fn take_evaluation(&mut self, meter: &Meter) -> Option<(u32, Box<GroupEvaluation>)> {
+        if let Some(evaluation) = self.shared_response.take() {
+            return Some(evaluation);
+        }
+
+        let state = self.state.clone()?;
+        let queries = &mut self.edge.blocking_queries;
+        let Some((group_id, request)) = queries.next_group(meter) else {
+            self.state = None;
+            queries.is_replaced = false;
+            return None;
+        };
+        Some((group_id, GroupEvaluation::new(request, state, queries.is_replaced)))
     }
 
     /// Runs one step of the handler for a group of blocking queries. Starts the delivery once the
     /// response is ready.
-    fn step_group(
+    fn step_group(&mut self, cx: &mut Cx<'_>, group_id: u32, evaluation: Box<GroupEvaluation>) {
+        let node = Context::new(&self.edge.config, cx.cluster_view(), cx.meter());
+        let step = evaluation.step(&node, cx.now, &mut self.edge.compressor);
+        self.on_group_step(cx, group_id, step);
+    }
+
+    fn on_group_step(&mut self, cx: &mut Cx<'_>, group_id: u32, step: GroupStep) {
+        let queries = &mut self.edge.blocking_queries;
+        match step {
+            GroupStep::Wait => {}
+            GroupStep::Continue(evaluation) if evaluation.needs_worker() => {
+                let job = evaluation.into_job(&self.edge.config, cx);
+                if let Some(token) = queries.begin_job(group_id, job.guard()) {
+                    cx.submit_job(token, job);
+                }
+            }
+            GroupStep::Continue(evaluation) => self.shared_response = Some((group_id, evaluation)),
+            GroupStep::Done(index, result) => {
+                let recipients = queries.release(group_id, index);
+                self.deliveries.push_back(Delivery { group_id, result, recipients });
+            }
+        }
+    }
+
+    fn on_group_job(
         &mut self,
-        group_id: u32,
-        mut long_response: LongResponse,
+        token: u64,
+        result: ReadResult<'_>,
         sessions: &mut impl SessionAccess<Session>,
     ) {
-        sessions.with_door_context(|cx| {
-            // `step` checks the permissions again, because they may have been revoked during the
-            // wait.
-            let outcome = long_response.step(&self.edge.config, cx.cluster_view());
-            cx.spend(std::mem::take(&mut long_response.reply.work));
-            match &outcome {
-                Ok(Progress::Wait(_)) => return,
-                Ok(Progress::Continue) if long_response.reply.body.len() < SHARED_RESPONSE_MAX => {
-                    cx.spend(crate::door::lists::SLICE_WORK);
-                    self.shared_response = Some((group_id, long_response));
-                    return;
-                }
-                _ => {}
-            }
+        let Some(group_id) = self.edge.blocking_queries.end_job(token) else { return };
+        let step = if let ReadResult::Job(output) = result { output.take() } else { None };
+        let step = step.unwrap_or_else(|| GroupStep::busy(&self.edge.config));
 
-            let queries = &mut self.edge.blocking_queries;
-            // An error ends the wait of all connections, because its index may be lower than those
-            // that they have seen.
-            let index =
-                long_response.reply.index().filter(|_| !queries.is_replaced && outcome.is_ok());
-            let recipients = queries.release(group_id, index);
-
-            let result = match outcome {
-                Ok(Progress::Continue) => {
-                    SharedResult::State(long_response.request, long_response.state)
-                }
-                outcome => {
-                    if let Err(error) = outcome {
-                        long_response.reply.set_error(error);
-                    }
-                    let acl_mode = self.edge.config.acl_mode;
-                    let status =
-                        NodeStatus { cluster_view: cx.cluster_view(), now: cx.now, acl_mode };
-                    let mut response = Vec::new();
-                    long_response.reply.write(
-                        &long_response.request,
-                        status,
-                        &mut self.edge.compressor,
-                        &mut response,
-                    );
-                    SharedResult::Response(response.into())
-                }
-            };
-
-            cx.spend(long_response.reply.body.len());
-            self.delivery = Some(Delivery { group_id, result, recipients });
-        });
+        sessions.with_door_context(|cx| self.on_group_step(cx, group_id, step));
+        self.read_state(sessions);
     }
 
     /// Continues the responses that take several turns, until the work budget of this turn runs
@@ -185,7 +179,7 @@ impl Consul {
             sessions.with_session(conn, |session, cx| {
                 session.continue_long_response(&mut self.edge, cx)
             });
-            if !sessions.has_budget(0) {
+            if sessions.meter().should_yield() {
                 return;
             }
         }
@@ -291,7 +285,7 @@ impl Door for Consul {
         sessions: &mut impl SessionAccess<Session>,
     ) -> bool {
         let had_pending_reset = self.edge.blocking_queries.has_pending_reset;
-        if self.edge.blocking_queries.wake(changes) {
+        if self.edge.blocking_queries.wake(changes, &sessions.meter()) {
             if self.edge.blocking_queries.has_pending_reset && !had_pending_reset {
                 self.state = None;
                 self.shared_response = None;
@@ -307,15 +301,21 @@ impl Door for Consul {
         response: ReadResult<'_>,
         sessions: &mut impl SessionAccess<Session>,
     ) {
-        let new_id = self.edge.generate_id();
-        if let Some(maintainer) = self.maintainer.as_mut().filter(|_| token == TOKEN_MAINTAINER) {
-            return maintainer.on_state(
-                response.view().as_ref(),
-                new_id,
-                &self.edge.config,
-                sessions,
-            );
+        if token > u32::MAX.into() {
+            return self.on_group_job(token, response, sessions);
         }
+        if let (TOKEN_MAINTAINER | TOKEN_DUE_PROBES, Some(maintainer)) =
+            (token, &mut self.maintainer)
+        {
+            let state = response.view();
+            if token == TOKEN_DUE_PROBES {
+                return maintainer.start_due_probes(state.as_deref(), &self.edge.config, sessions);
+            }
+
+            let new_id = self.edge.generate_id();
+            return maintainer.on_state(state.as_ref(), new_id, &self.edge.config, sessions);
+        }
+
         self.is_reading = false;
         match response.view() {
             Some(state) => {
@@ -355,7 +355,7 @@ impl Door for Consul {
         self.edge.blocking_queries.has_pending_reset = true;
         self.state = None;
         self.shared_response = None;
-        self.edge.blocking_queries.wake_all();
+        self.edge.blocking_queries.wake_all(&sessions.meter());
         self.read_state(sessions);
     }
 
@@ -366,7 +366,7 @@ impl Door for Consul {
         sessions: &mut impl SessionAccess<Session>,
     ) {
         if realm == Catalog::ID
-            && let Some(payload) = self.edge.refreshes.take_payload(timer)
+            && let Some(payload) = self.edge.refreshes.take_payload(timer, &sessions.meter())
         {
             sessions.with_door_context(|cx| write_ops(cx, TOKEN_REFRESH, &payload));
         }
@@ -381,8 +381,12 @@ impl Door for Consul {
     }
 
     fn deadline(&self) -> Nanos {
-        let is_delivering = self.state.is_some() || self.delivery.is_some();
-        if is_delivering || !self.edge.long_responses.is_empty() || !self.aborted_uploads.is_empty()
+        let is_delivering = self.state.is_some() || !self.deliveries.is_empty();
+        let must_read = !self.is_reading && self.edge.blocking_queries.has_woken();
+        if is_delivering
+            || must_read
+            || !self.edge.long_responses.is_empty()
+            || !self.aborted_uploads.is_empty()
         {
             return Nanos(0);
         }

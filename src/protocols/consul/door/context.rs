@@ -2,13 +2,14 @@
 //! permissions.
 
 use quorate_api::door::ClusterView;
+use quorate_base::meter::Meter;
 
 use crate::door::config::{AclMode, Config};
 use crate::door::error::ApiError;
 use crate::realm::acl::AclKind;
 use crate::realm::permissions::{ANONYMOUS, Authorizer, Caller};
 use crate::realm::rules::{Access, Resource};
-use crate::realm::{ACL_NOT_FOUND, State};
+use crate::realm::{ACL_NOT_FOUND, Reader};
 
 /// A handler's view of the node and of the caller's permissions.
 pub struct Context<'a> {
@@ -17,17 +18,29 @@ pub struct Context<'a> {
     /// The caller's identity. It is `None` if ACLs are off or if the node itself is acting.
     pub caller: Option<Caller>,
     pub authorizer: Authorizer<'a>,
+    pub meter: &'a Meter,
 }
 
 impl<'a> Context<'a> {
     /// A context for the node itself, which has all permissions.
-    pub fn new(config: &'a Config, cluster_view: &'a ClusterView) -> Context<'a> {
-        Context { config, cluster_view, caller: None, authorizer: Authorizer::default() }
+    pub fn new(config: &'a Config, cluster_view: &'a ClusterView, meter: &'a Meter) -> Context<'a> {
+        Context {
+            config,
+            cluster_view,
+            caller: None,
+            authorizer: Authorizer::unrestricted(meter),
+            meter,
+        }
+    }
+
+    /// The same node and meter, with the node's own permissions.
+    pub fn for_node(&self) -> Context<'a> {
+        Context::new(self.config, self.cluster_view, self.meter)
     }
 
     /// Restricts the context to the permissions of the token whose secret is `token`. An empty
     /// secret selects the anonymous token.
-    pub fn with_token(self, token: &str, state: &'a State) -> Result<Context<'a>, ApiError> {
+    pub fn with_token(self, token: &str, state: Reader<'a>) -> Result<Context<'a>, ApiError> {
         let default_allow = match self.config.acl_mode {
             AclMode::Off => return Ok(self),
             acl_mode => acl_mode == AclMode::Allow,
@@ -41,7 +54,7 @@ impl<'a> Context<'a> {
             Some(Caller { token: id.ok_or(ApiError::new(403, ACL_NOT_FOUND))?, default_allow });
         Ok(Context {
             caller,
-            authorizer: state.authorizer(caller).map_err(|error| ApiError::new(403, error))?,
+            authorizer: state.authorizer(caller)?.map_err(|error| ApiError::new(403, error))?,
             ..self
         })
     }

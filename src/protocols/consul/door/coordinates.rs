@@ -38,20 +38,21 @@ impl Point {
     }
 
     /// The coordinate of a node, or `None` if the catalog has no coordinate for it.
-    pub fn for_node(state: &State, node: &str) -> Option<Point> {
-        let fields = crate::door::records::parse_fields(state.coordinate(node)?.body);
-        Point::parse(fields.get("Coord")?.as_object()?)
+    pub fn for_node(state: Reader<'_>, node: &str) -> Result<Option<Point>, Exhausted> {
+        let Some(coordinate) = state.coordinate(node) else { return Ok(None) };
+        let fields = crate::door::records::parse_fields(coordinate.body, state.meter())?;
+        Ok(fields.get("Coord").and_then(Value::as_object).and_then(Point::parse))
     }
 
     /// The estimated round-trip time to a node in seconds. The result is infinite if the node has
     /// no coordinate.
-    pub fn distance(&self, state: &State, node: &str) -> f64 {
-        let Some(other) = Point::for_node(state, node) else { return f64::INFINITY };
+    pub fn distance(&self, state: Reader<'_>, node: &str) -> Result<f64, Exhausted> {
+        let Some(other) = Point::for_node(state, node)? else { return Ok(f64::INFINITY) };
         let sum_of_squares: f64 =
             self.vec.iter().zip(&other.vec).map(|(a, b)| (a - b) * (a - b)).sum();
         let raw_distance = sum_of_squares.sqrt() + self.height + other.height;
         let adjusted_distance = raw_distance + self.adjustment + other.adjustment;
-        if adjusted_distance > 0.0 { adjusted_distance } else { raw_distance }
+        Ok(if adjusted_distance > 0.0 { adjusted_distance } else { raw_distance })
     }
 
     fn write_json(&self, out: &mut Vec<u8>) {
@@ -76,7 +77,7 @@ fn put_float(out: &mut Vec<u8>, number: f64) {
 pub fn sort_by_distance(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     source: &ListSource<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
@@ -84,9 +85,9 @@ pub fn sort_by_distance(
     if node == "_agent" {
         node = context.host(request, state).name.into();
     }
-    let Some(origin) = Point::for_node(state, &node) else { return Ok(Progress::Done) };
+    let Some(origin) = Point::for_node(state, &node)? else { return Ok(Progress::Done) };
     Ok(reply.sort(source, |key, _| {
-        Some(Rank { distance: origin.distance(state, source.node_name(key)), order: 0 })
+        Ok(Some(Rank { distance: origin.distance(state, source.node_name(key))?, order: 0 }))
     })?)
 }
 
@@ -105,7 +106,7 @@ fn is_default_segment(request: &Request) -> bool {
 pub fn nodes(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     ready!(reply.block_on_topic(request, state, Topic::Coordinates));
@@ -117,7 +118,7 @@ pub fn nodes(
             let coordinate = Coordinate::open(record).filter(|coordinate| {
                 is_default_segment(request) && context.can_read(Resource::Node, coordinate.node)
             });
-            coordinate.iter().for_each(|coordinate| rows.add(|out| write_json(out, coordinate)));
+            coordinate.map_or(Ok(()), |coordinate| rows.add(|out| write_json(out, &coordinate)))
         },
     )
 }
@@ -125,7 +126,7 @@ pub fn nodes(
 pub fn node(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let name = request.required_name("Missing node name")?;
@@ -143,25 +144,26 @@ pub fn node(
 pub fn datacenters(
     _: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let mut object = ObjectWriter::begin(&mut reply.body);
     object.text("Datacenter", context.datacenter());
     object.text("AreaID", "wan");
-    let servers = state.instances(SERVER_SERVICE);
-    let coordinates = servers.filter_map(|(node, _)| state.coordinate(node.name));
-    put_list(object.field("Coordinates"), coordinates, |out, coordinate| {
-        write_json(out, &coordinate)
-    });
+    let servers = state.instances(SERVER_SERVICE)?;
+    let coordinates = servers.filter_map_items(|(node, _)| state.coordinate(node.name));
+    put_records(object.field("Coordinates"), coordinates, context.meter, |out, coordinate| {
+        write_json(out, &coordinate);
+        Ok(())
+    })?;
     object.end();
     reply.body.insert(0, b'[');
     reply.body.push(b']');
     Ok(Progress::Done)
 }
 
-pub fn update(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
-    put_coordinate(&decode(&request.body)?, ops)?;
+pub fn update(request: &Request, context: &Context<'_>, ops: &mut Ops) -> WriteResult {
+    put_coordinate(&decode(&request.body, context.meter)?, ops)?;
     Ok(WritePlan::Commit(respond_empty))
 }
 

@@ -4,10 +4,12 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_base::meter::{Exhausted, Meter};
 use quorate_codecs::gzip::{Compressor, GzipStream};
 use ring::digest::{Context, SHA256};
 
 use crate::codecs::filter::Filter;
+use crate::realm::Reader;
 
 /// The progress of a response that lists many records and is written over several turns.
 #[derive(Debug, Default)]
@@ -18,11 +20,8 @@ pub struct ListCursor {
     pub has_started: bool,
     pub row_count: u64,
     pub filter: Option<Filter>,
-    /// The number of bytes that were matched against the filter's regular expressions. They count
-    /// towards the work limit of the turn.
-    pub matched_bytes: usize,
     /// The tags collected so far for each service name. See `RowWriter::tags`.
-    pub tags: BTreeMap<String, BTreeSet<String>>,
+    pub tags: TagsByService,
     /// The largest index that `Reply::scan_max_index` has found so far.
     pub max_index: u64,
     /// Whether `Reply::scan_max_index` has found a record that the caller may read.
@@ -39,29 +38,61 @@ pub struct ListCursor {
     pub op_offset: usize,
     /// Whether the transaction has skipped a record that the caller may not read.
     pub has_filtered: bool,
-    /// For each user event that has been visited, whether the response includes it.
-    pub selected_events: Vec<bool>,
-    /// The work that visiting these events has taken.
-    pub event_work: usize,
+    /// The size of `sorted_rows`.
+    pub sorted_bytes: usize,
 }
 
-/// The estimated size in bytes of an entry of `sorted_rows` or `tags`.
+/// The estimated size in bytes of a sorted row or a collected tag, without its texts.
 const ROW_BYTES: usize = 128;
-/// The estimated memory use in bytes of a filter without its regular expressions.
-const FILTER_BYTES: usize = 64 << 10;
 
-impl ListCursor {
-    pub fn memory_bytes(&self) -> usize {
-        let filter_bytes =
-            self.filter.as_ref().map_or(0, |filter| FILTER_BYTES + filter.pattern_bytes);
-        self.next_key.len()
-            + self.ops.capacity()
-            + (self.sorted_rows.len() + self.tags.len()) * ROW_BYTES
-            + filter_bytes
+/// The distinct tags of the instances of each service.
+#[derive(Debug, Default)]
+pub struct TagsByService {
+    tags: BTreeMap<String, BTreeSet<String>>,
+    size_bytes: usize,
+}
+
+impl TagsByService {
+    /// Adding the same tags again has no effect.
+    pub fn add(
+        &mut self,
+        service: &str,
+        tags: Vec<String>,
+        meter: &Meter,
+    ) -> Result<(), Exhausted> {
+        let is_new = !self.tags.contains_key(service);
+        self.size_bytes += if is_new { ROW_BYTES + service.len() } else { 0 };
+
+        let known_tags = self.tags.entry(service.into()).or_default();
+        for tag in tags {
+            let tag_bytes = ROW_BYTES + tag.len();
+            self.size_bytes += if known_tags.insert(tag) { tag_bytes } else { 0 };
+        }
+        meter.check_memory(self.size_bytes)
+    }
+
+    pub fn take(&mut self) -> BTreeMap<String, BTreeSet<String>> {
+        std::mem::take(self).tags
     }
 }
 
-#[derive(Debug)]
+impl ListCursor {
+    pub fn memory_bytes(&self) -> usize {
+        self.next_key.len()
+            + self.ops.capacity()
+            + self.sorted_bytes
+            + self.tags.size_bytes
+            + self.filter.as_ref().map_or(0, Filter::memory_bytes)
+    }
+
+    pub fn push_sorted_row(&mut self, row: SortedRow, meter: &Meter) -> Result<(), Exhausted> {
+        self.sorted_bytes += ROW_BYTES + row.key.len() + row.record.as_ref().map_or(0, Vec::len);
+        self.sorted_rows.push(row);
+        meter.check_memory(self.sorted_bytes)
+    }
+}
+
+#[derive(Clone, Debug)]
 pub struct SortedRow {
     pub rank: Rank,
     pub key: Vec<u8>,
@@ -111,5 +142,37 @@ impl Default for ArchiveCursor {
             gzip: GzipStream::default(),
             compressor: Compressor::default(),
         }
+    }
+}
+
+/// A step of a response on an event loop ends after this many bytes.
+pub const PART_BYTES: usize = 64 << 10;
+
+/// The same on a worker, where a step has a higher fixed cost.
+pub const WORKER_PART_BYTES: usize = 1 << 20;
+
+/// Decides when a loop over records must leave the rest to the next step.
+pub struct StepLimit<'a> {
+    state: Reader<'a>,
+    /// The work that the handler has done before the loop. It does so again in each step.
+    setup_work: usize,
+    end_len: usize,
+    has_progressed: bool,
+}
+
+impl<'a> StepLimit<'a> {
+    /// The loop may fill its output up to the length `end_len`.
+    pub fn new(state: Reader<'a>, end_len: usize) -> StepLimit<'a> {
+        StepLimit { state, setup_work: state.meter().work(), end_len, has_progressed: false }
+    }
+
+    /// Whether the next record must wait. The output has the length `len`. The first record never
+    /// waits.
+    pub fn is_reached(&mut self, len: usize) -> bool {
+        let meter = self.state.meter();
+        let has_used_slice = meter.should_yield() && meter.work() >= 2 * self.setup_work;
+
+        std::mem::replace(&mut self.has_progressed, true)
+            && (has_used_slice || len >= self.end_len || self.state.should_pause())
     }
 }

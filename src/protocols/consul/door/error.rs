@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt::Display;
 
-use quorate_api::ReadError;
+use quorate_api::{Exhausted, ReadError};
 use quorate_codecs::http1;
 
 use crate::door::config::AclMode;
@@ -24,14 +24,37 @@ pub struct ApiError {
     /// Whether the request was rejected before it reached a route. The response then omits the
     /// headers of `put_api_headers`.
     is_unrouted: bool,
-    /// Set if a key was unreadable. The request may then be repeated after a repair.
+    /// Set if a key was unreadable or the meter is exhausted. The request may then be repeated
+    /// after a repair, or on a worker.
     pub read_error: Option<ReadError>,
 }
 
 impl From<ReadError> for ApiError {
     fn from(error: ReadError) -> ApiError {
         let text = error.clone().for_client(true).to_string();
-        ApiError { read_error: Some(error), ..ApiError::new(500, text) }
+        let status = if error == ReadError::Exhausted(Exhausted::Cancelled) { 429 } else { 500 };
+        ApiError { read_error: Some(error), ..ApiError::new(status, text) }
+    }
+}
+
+impl From<Exhausted> for ApiError {
+    fn from(error: Exhausted) -> ApiError {
+        ReadError::Exhausted(error).into()
+    }
+}
+
+/// Validation functions return their errors as text. Consul reports most of them with status 500.
+impl From<String> for ApiError {
+    fn from(text: String) -> ApiError {
+        ApiError::new(500, text)
+    }
+}
+
+/// Separates an exhausted meter from the errors that the caller may ignore.
+pub fn ok_unless_exhausted<T>(result: Result<T, ApiError>) -> Result<Option<T>, Exhausted> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(error) => error.exhaustion().map_or(Ok(None), Err),
     }
 }
 
@@ -50,6 +73,25 @@ impl ApiError {
     pub fn after_read(text: &'static str) -> ApiError {
         let header = Some(("X-Consul-Effective-Consistency", "leader".into()));
         ApiError { header, ..ApiError::new(400, text) }
+    }
+
+    /// Creates the error for a job that has not run.
+    pub fn busy() -> ApiError {
+        ApiError::new(429, "the server has too many expensive requests; try again later")
+    }
+
+    pub fn exhaustion(&self) -> Option<Exhausted> {
+        if let Some(ReadError::Exhausted(error)) = self.read_error { Some(error) } else { None }
+    }
+
+    /// Whether the request must continue on a worker.
+    pub fn needs_worker(&self) -> bool {
+        self.exhaustion() == Some(Exhausted::Turn)
+    }
+
+    #[must_use]
+    pub fn with_prefix(self, prefix: &str) -> ApiError {
+        ApiError { text: format!("{prefix}{}", self.text).into(), ..self }
     }
 
     pub fn options(allowed_methods: String) -> ApiError {

@@ -1,20 +1,18 @@
 //! `/v1/event/`: user events. They are replicated through the log, so all hosts see all events in
 //! the same order.
 
-use quorate_base::work;
+use std::collections::BTreeMap;
 
-use crate::codecs::pattern;
+use crate::codecs::pattern::{self, Pattern};
 use crate::door::json::put_base64;
 use crate::door::prelude::*;
+use crate::door::records::parse_tags;
 use crate::realm::format_uuid;
 use crate::realm::records::{Event, Id};
 
 /// The maximum total size in bytes of an event's name, payload and filters. Consul has the same
 /// limit.
 const EVENT_MAX: usize = 512;
-/// The maximum work that one request for the list of events may spend on evaluating their filters,
-/// in the unit of `work::TURN_BUDGET`.
-const WORK_MAX: usize = 32 * work::TURN_BUDGET;
 
 /// Writes an event as JSON. `lamport_time` is the catalog index at which the event was fired. It is
 /// 0 in the response to `fire`, which does not know that index.
@@ -53,11 +51,6 @@ fn with_event<T>(
         );
         return Err(server_error(text));
     }
-    for (kind, text) in [("node", &node), ("service", &service), ("tag", &tag)] {
-        pattern::compile(text)
-            .map_err(|error| server_error(format!("Invalid {kind} filter: {error}")))?;
-    }
-
     let payload = if request.body.is_empty() {
         "null".into()
     } else {
@@ -69,9 +62,16 @@ fn with_event<T>(
     Ok(f(&event))
 }
 
-pub fn fire(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
+pub fn fire(request: &Request, context: &Context<'_>, ops: &mut Ops) -> WriteResult {
     let id = ops.new_id;
     with_event(request, &id, |event| ops.push(&Op::FireEvent(*event)))?;
+
+    for kind in ["node", "service", "tag"] {
+        if let Some(text) = request.non_empty_param(kind) {
+            pattern::compile(&text, context.meter)?
+                .map_err(|error| server_error(format!("Invalid {kind} filter: {error}")))?;
+        }
+    }
     Ok(WritePlan::Commit(respond_fired))
 }
 
@@ -86,68 +86,67 @@ fn respond_fired(
     Ok(())
 }
 
-/// Whether the event's filters match the client's node and one of that node's services. Adds the
-/// work done to `cost`.
-fn matches_host(
-    event: &Event<'_>,
-    request: &Request,
-    context: &Context<'_>,
-    state: &State,
-    cost: &mut usize,
-) -> bool {
-    if event.node.is_empty() && event.service.is_empty() {
-        return true;
-    }
-    let host = context.host(request, state);
-    let is_match =
-        |text: &str, value: &str| pattern::compile(text).is_ok_and(|regex| regex.is_match(value));
-    let has_tag = |tags: &str| {
-        let tags: Vec<String> = serde_json::from_str(tags).unwrap_or_default();
-        event.tag.is_empty() || tags.iter().any(|tag| is_match(event.tag, tag))
-    };
-    is_match(event.node, &host.name)
-        && (event.service.is_empty()
-            || state.node_services(&host.name).any(|service| {
-                *cost += work::RECORD_COST + 8 * (service.id.len() + service.tags.len());
-                *cost > WORK_MAX || is_match(event.service, service.id) && has_tag(service.tags)
-            }))
+/// The compiled filters of events. Events often share their filters.
+struct Filters<'a> {
+    /// An invalid pattern is `None`. An older release may have stored one.
+    patterns: BTreeMap<&'a str, Option<Pattern>>,
+    size_bytes: usize,
+    meter: &'a Meter,
 }
 
-/// Fills `ListCursor::selected_events`. An event whose filters had to be compiled ends the turn, so
-/// that other clients can run.
-fn select_events(
-    request: &Request,
-    context: &Context<'_>,
-    state: &State,
-    reply: &mut Reply,
-) -> ReadResult {
-    let name = request.param("name").unwrap_or_default();
-    let compile_count_before = pattern::compile_count();
-    let Reply { cursor, work: turn_work, .. } = reply;
-    for event in state.events().skip(cursor.selected_events.len()) {
-        // Count the work for every event, because evaluating its filters takes time even if they
-        // reject the event.
-        let work_before = cursor.event_work;
-        cursor.event_work += work::RECORD_COST
-            * if event.node.is_empty() && event.service.is_empty() { 1 } else { 4 };
-        let is_selected = (name.is_empty() || name == event.name)
-            && context.can_read(Resource::Event, event.name)
-            && matches_host(&event, request, context, state, &mut cursor.event_work);
-        cursor.selected_events.push(is_selected);
-        *turn_work += cursor.event_work - work_before;
+impl<'a> Filters<'a> {
+    const BYTES_MAX: usize = 8 << 20;
 
-        if cursor.event_work > WORK_MAX {
-            return Err(server_error(
-                "too many events filter on too many services of this node; select events with \
-                 ?name",
-            ));
+    /// An empty filter matches everything.
+    fn is_match(&mut self, filter: &'a str, text: &str) -> Result<bool, Exhausted> {
+        if filter.is_empty() {
+            return Ok(true);
         }
-        if pattern::compile_count() != compile_count_before {
-            *turn_work += work::TURN_BUDGET;
-            return Ok(Progress::Continue);
+
+        if !self.patterns.contains_key(filter) {
+            if self.size_bytes > Filters::BYTES_MAX {
+                self.patterns.clear();
+                self.size_bytes = 0;
+            }
+            let pattern = pattern::compile(filter, self.meter)?.ok();
+            self.size_bytes += pattern.as_ref().map_or(0, Pattern::memory_bytes);
+            self.patterns.insert(filter, pattern);
         }
+
+        self.meter.try_charge_each(Rate::RECORD, 1)?;
+        self.patterns[filter]
+            .as_ref()
+            .map_or(Ok(false), |pattern| pattern.is_match(text, self.meter))
     }
-    Ok(Progress::Done)
+
+    /// Whether the event's filters match the node and one of its services.
+    fn match_node(
+        &mut self,
+        event: &Event<'a>,
+        node: &str,
+        state: Reader<'_>,
+    ) -> Result<bool, ReadError> {
+        let is_node_match = self.is_match(event.node, node)?;
+        if !is_node_match || event.service.is_empty() {
+            return Ok(is_node_match);
+        }
+
+        let mut services = state.node_services(node)?;
+        while let Some(service) = services.try_next()? {
+            if !self.is_match(event.service, service.id)? {
+                continue;
+            }
+            if event.tag.is_empty() {
+                return Ok(true);
+            }
+            for tag in parse_tags(&service, self.meter)? {
+                if self.is_match(event.tag, &tag)? {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
 }
 
 /// Lists recent events. The response's `X-Consul-Index` is derived from the newest event's id and
@@ -155,13 +154,24 @@ fn select_events(
 pub fn list(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
-    ready!(select_events(request, context, state, reply)?);
-    let events = state.events().zip(&reply.cursor.selected_events);
-    let events: Vec<Event<'_>> =
-        events.filter_map(|(event, is_selected)| is_selected.then_some(event)).collect();
+    let name = request.param("name").unwrap_or_default();
+    let node = context.host(request, state).name;
+    let mut filters = Filters { patterns: BTreeMap::new(), size_bytes: 0, meter: context.meter };
+
+    let mut events = Vec::new();
+    for event in state.events()?.into_vec()? {
+        context.meter.check()?;
+        if (name.is_empty() || name == event.name)
+            && context.can_read(Resource::Event, event.name)
+            && filters.match_node(&event, &node, state)?
+        {
+            events.push(event);
+        }
+    }
+
     let index = events.last().map_or(1, |event| {
         let halves = event.id.as_chunks().0.iter().map(|half| u64::from_be_bytes(*half));
         halves.fold(0, |bits, half| bits ^ half)

@@ -11,27 +11,17 @@ use crate::door::prepared::{META, PreparedQuery};
 use crate::door::records::parse_fields;
 use crate::realm::tables::TableId;
 
-/// The maximum size in bytes of a query that another datacenter sends. It is small because the
-/// query is parsed again in each turn.
-const BODY_MAX: usize = 8 << 10;
-
 /// Executes a query definition that another datacenter has sent in the request's body. The
 /// definition's failover settings are ignored.
 pub fn execute_remote(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
-    if request.body.len() > BODY_MAX {
-        return Err(ApiError::new(
-            413,
-            format!("a query for another datacenter may have {BODY_MAX} bytes"),
-        ));
-    }
-    let mut body = parse_fields(
-        &schema::normalize(schema::QUERY, &decode(&request.body)?).map_err(decode_error)?,
-    );
+    let object = decode(&request.body, context.meter)?;
+    let body = schema::normalize(schema::QUERY, &object).map_err(decode_error)?;
+    let mut body = parse_fields(&body, context.meter)?;
     body["Service"]["Failover"].take();
     reply.set_index(1);
     execute(request, context, state, &PreparedQuery::from_body(body), reply)
@@ -41,12 +31,11 @@ pub fn execute_remote(
 pub fn execute(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     prepared_query: &PreparedQuery<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
-    let with_token =
-        |token| Context::new(context.config, context.cluster_view).with_token(token, state);
+    let with_token = |token| context.for_node().with_token(token, state);
     let query_context = prepared_query.token().map(with_token).transpose()?;
     let context = query_context.as_ref().unwrap_or(context);
 
@@ -56,23 +45,23 @@ pub fn execute(
     let limit: i64 = limit.parse().map_err(invalid_limit)?;
 
     let near = nearest_node(request, context, state, prepared_query);
-    let origin = Point::for_node(state, &near);
+    let origin = Point::for_node(state, &near)?;
     let source = ListSource::by_names(state, TableId::Instances, &[prepared_query.service()]);
     let mut health_reader = prepared_query.health_reader();
     ready!(reply.sort(&source, |key, _| {
-        let (node, service) = state.instance(key)?;
+        let Some((node, service)) = state.instance(key) else { return Ok(None) };
         if !context.can_read_instance(node.name, service.name)
-            || !prepared_query.matches(state, &node, &service, &mut health_reader)
+            || !prepared_query.matches(state, &node, &service, &mut health_reader)?
         {
-            return None;
+            return Ok(None);
         }
         let distance = match &origin {
             _ if node.name.eq_ignore_ascii_case(&near) => -1.0,
-            Some(origin) => origin.distance(state, node.name),
+            Some(origin) => origin.distance(state, node.name)?,
             None => 0.0,
         };
         let order = hash64(&[&request.received_at.0.to_le_bytes(), key].concat());
-        Some(Rank { distance, order })
+        Ok(Some(Rank { distance, order }))
     })?);
     if limit > 0 {
         reply.truncate_rows(limit as usize);
@@ -91,9 +80,8 @@ pub fn execute(
 
     let (head, tail) = envelope(prepared_query, context.datacenter(), failover_count);
     ready!(reply.list_enclosed(request, &[], &source, (&head, &tail), |rows, key, _| {
-        if let Some((node, service)) = state.instance(key) {
-            rows.add(|out| put_health(out, state, &node, &service));
-        }
+        let Some((node, service)) = state.instance(key) else { return Ok(()) };
+        rows.try_add(None, |out| put_health(out, state, &node, &service))
     })?);
     Ok(calls.map_or(Progress::Done, |calls| Progress::Forward(calls.into())))
 }
@@ -102,7 +90,7 @@ pub fn execute(
 fn nearest_node(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     prepared_query: &PreparedQuery<'_>,
 ) -> String {
     let near = request.non_empty_param("near").unwrap_or(prepared_query.near().into());

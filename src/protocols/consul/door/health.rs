@@ -14,21 +14,22 @@ use crate::realm::tables::{TableId, key};
 fn add_check(
     rows: &mut RowWriter<'_>,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     node: &str,
     check: &Check<'_>,
-) {
+) -> Result<(), ReadError> {
     let service = state.service(node, check.service).unwrap_or_default();
-    if context.can_read_instance(node, service.name) {
-        rows.add(|out| put_check(out, node, check, &service));
+    if !context.can_read_instance(node, service.name) {
+        return Ok(());
     }
+    rows.add(|out| put_check(out, node, check, &service))
 }
 
 /// Blocks on a list of checks. Its rows also depend on the checks' nodes and services, whose last
 /// change has the index `owners_index`, and whose next change sends `owners`.
 fn block_on_checks(
     request: &Request,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
     owners_index: u64,
     owners: Notification<'_>,
@@ -40,7 +41,7 @@ fn block_on_checks(
 pub fn node(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let name = request.required_name("Missing node name")?;
@@ -53,15 +54,16 @@ pub fn node(
     ));
     let node = state.node(name).map_or(name, |node| node.name);
     let source = ListSource::by_names(state, TableId::Checks, &[name]);
-    reply.list(request, filter_fields::CHECK, &source, |rows, _, record| {
-        Check::open(record).iter().for_each(|check| add_check(rows, context, state, node, check));
+    reply.list(request, filter_fields::CHECK, &source, |rows, row_key, record| {
+        let check = state.open_check(row_key, record);
+        check.map_or(Ok(()), |check| add_check(rows, context, state, node, &check))
     })
 }
 
 pub fn checks(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let name = request.required_name("Missing service name")?;
@@ -75,20 +77,20 @@ pub fn checks(
     let source = ListSource::by_names(state, TableId::Instances, &[name]);
     ready!(coordinates::sort_by_distance(request, context, state, &source, reply)?);
     reply.list(request, filter_fields::CHECK, &source, |rows, row_key, _| {
-        if let Some((node, service)) =
-            state.instance(row_key).filter(|(node, _)| matches_node_meta(request, node))
+        if let Some((node, service)) = state.instance(row_key)
+            && matches_node_meta(request, &node, context.meter)?
         {
-            let checks =
-                limit_checks(node.name, &service, state.service_checks(node.name, service.id));
-            checks.for_each(|check| add_check(rows, context, state, node.name, &check));
+            let checks = state.service_checks(node.name, service.id)?;
+            checks.visit_items(|check| add_check(rows, context, state, node.name, &check))?;
         }
+        Ok(())
     })
 }
 
 pub fn state(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let status = request.required_name("Missing check state")?;
@@ -103,21 +105,21 @@ pub fn state(
     let source = ListSource::by_names(state, TableId::Checks, &[]);
     ready!(coordinates::sort_by_distance(request, context, state, &source, reply)?);
     reply.list(request, filter_fields::CHECK, &source, |rows, row_key, record| {
-        if let Some(check) =
-            Check::open(record).filter(|check| status == "any" || check.status == status)
-            && let Some(node) = state
-                .node(source.node_name(row_key))
-                .filter(|node| matches_node_meta(request, node))
+        if Check::open(record).is_some_and(|check| status == "any" || check.status == status)
+            && let Some(node) = state.node(source.node_name(row_key))
+            && matches_node_meta(request, &node, context.meter)?
+            && let Some(check) = state.open_check(row_key, record)
         {
-            add_check(rows, context, state, node.name, &check);
+            add_check(rows, context, state, node.name, &check)?;
         }
+        Ok(())
     })
 }
 
 pub fn service(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let name = request.required_name("Missing service name")?;
@@ -135,61 +137,35 @@ pub fn service(
     let mut health_reader = HealthReader::default();
     reply.list(request, filter_fields::HEALTH, &source, |rows, row_key, _| {
         if let Some((node, service)) = state.instance(row_key)
-            && matches_node_meta(request, &node)
-            && matches_tags(request, &service)
+            && matches_node_meta(request, &node, context.meter)?
+            && matches_tags(request, &service, context.meter)?
             && context.can_read_instance(node.name, service.name)
-            && (!only_passing || health_reader.read(state, node.name, service.id).is_healthy(true))
+            && (!only_passing || health_reader.read(state, node.name, service.id)?.is_healthy(true))
         {
-            rows.add(|out| put_health(out, state, &node, &service));
+            rows.try_add(None, |out| put_health(out, state, &node, &service))?;
         }
+        Ok(())
     })
 }
 
-/// Writes an instance with its node and all checks that determine its health.
-pub fn put_health(out: &mut Vec<u8>, state: &State, node: &Node<'_>, service: &Service<'_>) {
+/// Writes an instance with its node and all checks that determine its health: those of its node,
+/// followed by its own.
+pub fn put_health(
+    out: &mut Vec<u8>,
+    state: Reader<'_>,
+    node: &Node<'_>,
+    service: &Service<'_>,
+) -> Result<(), ReadError> {
     let mut object = ObjectWriter::begin(out);
     put_node(object.field("Node"), node);
     put_service(object.field("Service"), service);
-    let checks = limit_checks(node.name, service, instance_checks(state, node.name, service.id));
-    put_list(object.field("Checks"), checks, |out, check| {
+
+    let checks = state.checks_of(node.name, ["", service.id].into_iter());
+    put_records(object.field("Checks"), checks, state.meter(), |out, check| {
         let service = if check.service.is_empty() { &Service::default() } else { service };
         put_check(out, node.name, &check, service);
-    });
+        Ok(())
+    })?;
     object.end();
-}
-
-/// Limits the checks that are listed for one instance to about 1 MiB, because they are written in
-/// one turn and each repeats the service's tags. The first check with a warning and the first
-/// critical check are always kept, so that clients still derive the correct health.
-pub fn limit_checks<'a>(
-    node: &str,
-    service: &Service<'_>,
-    checks: impl Iterator<Item = Check<'a>>,
-) -> impl Iterator<Item = Check<'a>> {
-    let repeated_bytes = node.len() + service.id.len() + service.name.len() + service.tags.len();
-    let mut total_bytes = 0;
-    let mut has_warning = false;
-    let mut has_critical = false;
-    checks.filter(move |check| {
-        total_bytes += repeated_bytes
-            + check.id.len()
-            + check.status.len()
-            + check.output.len()
-            + check.body.len();
-        let is_first_of_status = match check.status {
-            "warning" => !std::mem::replace(&mut has_warning, true),
-            "critical" => !std::mem::replace(&mut has_critical, true),
-            _ => false,
-        };
-        total_bytes <= 1 << 20 || is_first_of_status
-    })
-}
-
-/// Returns the checks that determine an instance's health: those of its node, followed by its own.
-fn instance_checks<'a>(
-    state: &'a State,
-    node: &str,
-    service: &str,
-) -> impl Iterator<Item = Check<'a>> + use<'a> {
-    state.service_checks(node, "").chain(state.service_checks(node, service))
+    Ok(())
 }

@@ -9,6 +9,7 @@ use quorate_api::Member;
 use quorate_api::door::{ClusterView, secret};
 use quorate_base::checksum::{hash64, hash128};
 use quorate_base::{ClusterId, NodeId};
+use quorate_tables::access::{Cursor, ReadError};
 use serde_json::Value;
 
 use crate::door::config::{AclMode, VERSION};
@@ -21,7 +22,7 @@ use crate::door::request::{Request, Via};
 use crate::realm::ops::{Op, Verb};
 use crate::realm::records::{Check, Coordinate, Node, Service};
 use crate::realm::rules::{Access, Resource};
-use crate::realm::{SERF_CHECK_ID, SERVER_SERVICE, State, format_uuid};
+use crate::realm::{Reader, SERF_CHECK_ID, SERVER_SERVICE, format_uuid};
 
 /// The network coordinate that a server has until a client updates it.
 pub const DEFAULT_COORDINATE: &str =
@@ -43,10 +44,6 @@ pub struct Host {
 
 /// The name of the node that all clients share with `--consul-hosts one`.
 const SHARED_NODE_NAME: &str = "hosts";
-
-/// The maximum number of instances of the `consul` service that `Context::member_node` searches.
-/// The limit is needed because clients can register any number of instances.
-const SERVERS_MAX: usize = 256;
 
 impl Host {
     fn from_node(node: Node<'_>) -> Host {
@@ -122,7 +119,7 @@ impl Context<'_> {
         self.local_address().parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
     }
 
-    pub fn host(&self, request: &Request, state: &State) -> Host {
+    pub fn host(&self, request: &Request, state: Reader<'_>) -> Host {
         match &request.via {
             // Do not create the node here. Only the agent's heartbeat creates it, after checking
             // for `node:write`.
@@ -136,7 +133,7 @@ impl Context<'_> {
         }
     }
 
-    fn host_for_ip(&self, ip: IpAddr, state: &State) -> Host {
+    fn host_for_ip(&self, ip: IpAddr, state: Reader<'_>) -> Host {
         if self.is_local_ip(ip) {
             let name = self.local_name();
             let address = self.local_address();
@@ -161,7 +158,7 @@ impl Context<'_> {
 
     /// The host that an agent request applies to: the node in `?node`, or the client's host by
     /// default.
-    pub fn agent_host(&self, request: &Request, state: &State) -> Result<Host, ApiError> {
+    pub fn agent_host(&self, request: &Request, state: Reader<'_>) -> Result<Host, ApiError> {
         let client_host = self.host(request, state);
         let Some(name) =
             request.param("node").filter(|name| !name.eq_ignore_ascii_case(&client_host.name))
@@ -175,20 +172,26 @@ impl Context<'_> {
 
     /// Returns the catalog node of a cluster member, or `None` if the member has not registered
     /// yet.
-    pub fn member_node<'s>(&self, member: NodeId, state: &'s State) -> Option<Node<'s>> {
+    pub fn member_node<'s>(
+        &self,
+        member: NodeId,
+        state: Reader<'s>,
+    ) -> Result<Option<Node<'s>>, ReadError> {
         let id = member_uuid(self.cluster_view.cluster, member);
-        let find_by_meta = || {
-            state
-                .instances(SERVER_SERVICE)
-                .take(SERVERS_MAX)
-                .find(|(_, service)| service.body.contains(&id))
-        };
-        state.node_by_id(&id).or_else(|| Some(find_by_meta()?.0))
+        if let Some(node) = state.node_by_id(&id) {
+            return Ok(Some(node));
+        }
+
+        let instance = state
+            .instances(SERVER_SERVICE)?
+            .find_item(|(_, service)| service.body.contains(&id))?;
+        Ok(instance.map(|(node, _)| node))
     }
 
     /// The name of a member's node, or its default name if the member has not registered yet.
-    pub fn member_name(&self, member: NodeId, state: &State) -> String {
-        self.member_node(member, state).map_or(default_node_name(member), |node| node.name.into())
+    pub fn member_name(&self, member: NodeId, state: Reader<'_>) -> Result<String, ReadError> {
+        let node = self.member_node(member, state)?;
+        Ok(node.map_or_else(|| default_node_name(member), |node| node.name.into()))
     }
 
     pub fn local_name(&self) -> String {
@@ -254,8 +257,8 @@ pub fn record_leave(name: &str, ops: &mut Ops) {
     ops.push(&Op::Check(Verb::Set, name, Check { body: &body, ..check }));
 }
 
-pub fn has_left(state: &State, name: &str) -> bool {
-    state.check(name, SERF_CHECK_ID).is_some_and(|check| check.body.contains(LEFT_MARKER))
+pub fn has_left(state: Reader<'_>, name: &str) -> bool {
+    state.check_head(name, SERF_CHECK_ID).is_some_and(|check| check.body.contains(LEFT_MARKER))
 }
 
 /// Builds the JSON fields of the node record for a server or an agent.
@@ -345,9 +348,11 @@ mod tests {
     #[test]
     fn addresses_map_to_distinct_hosts_unless_configured_as_one() {
         let cluster_view = ClusterView { node_id: NodeId(1), ..ClusterView::default() };
-        let state = State::default();
+        let state = crate::realm::State::default();
+        let meter = quorate_base::meter::Meter::unlimited();
         let name = |config: &Config, ip: &str| {
-            Context::new(config, &cluster_view).host_for_ip(ip.parse().unwrap(), &state).name
+            let context = Context::new(config, &cluster_view, &meter);
+            context.host_for_ip(ip.parse().unwrap(), state.read(&meter)).name
         };
         let per_host_config =
             Config { address: Some("10.0.0.1".parse().unwrap()), ..Config::default() };

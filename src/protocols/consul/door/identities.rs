@@ -14,10 +14,6 @@ struct Template {
     text: &'static str,
 }
 
-/// The maximum number of identities and templated policies of one token or role. The limit exists
-/// because their rules are compiled in one turn.
-const IDENTITIES_MAX: usize = 1000;
-
 const SERVICE_TEMPLATE: &str = "builtin/service";
 const NODE_TEMPLATE: &str = "builtin/node";
 
@@ -124,7 +120,8 @@ pub fn identity_rules(
     object: &JsonObject,
     owner: &str,
     datacenter: &str,
-) -> Result<Vec<u8>, String> {
+    meter: &Meter,
+) -> Result<Vec<u8>, ApiError> {
     let empty_object = Map::new();
     let entries = |name| {
         schema::list(object, name).iter().map(|entry| entry.as_object().unwrap_or(&empty_object))
@@ -140,7 +137,7 @@ pub fn identity_rules(
         let name = schema::text(identity, "ServiceName")?;
         require_field("Service", "service name", name)?;
         if !is_valid_identity(name) {
-            return Err(format!("Service identity {name:?} has an invalid name. {hint}"));
+            return Err(format!("Service identity {name:?} has an invalid name. {hint}").into());
         }
         bindings.push((
             SERVICE_TEMPLATE,
@@ -155,7 +152,7 @@ pub fn identity_rules(
         require_field("Node", "node name", name)?;
         require_field("Node", "datacenter", node_datacenter)?;
         if !is_valid_identity(name) {
-            return Err(format!("Node identity has an invalid name. {hint}"));
+            return Err(format!("Node identity has an invalid name. {hint}").into());
         }
         bindings.push((NODE_TEMPLATE, name, vec![node_datacenter]));
     }
@@ -171,13 +168,7 @@ pub fn identity_rules(
         ));
     }
 
-    if bindings.len() > IDENTITIES_MAX {
-        return Err(format!(
-            "A {owner} has at most {IDENTITIES_MAX} identities and templated policies; use a policy"
-        ));
-    }
-
-    compile_bindings(bindings, datacenter)
+    compile_bindings(bindings, datacenter, meter)
 }
 
 /// Compiles the templates that apply in `datacenter`. Each binding consists of a template, the name
@@ -185,12 +176,13 @@ pub fn identity_rules(
 fn compile_bindings(
     bindings: Vec<(&str, &str, Vec<&str>)>,
     datacenter: &str,
-) -> Result<Vec<u8>, String> {
+    meter: &Meter,
+) -> Result<Vec<u8>, ApiError> {
     let mut rules = Vec::new();
     for (template, name, datacenters) in bindings {
         let text = Template::find(template)?.render(name)?;
         if datacenters.is_empty() || datacenters.contains(&datacenter) {
-            rules.extend(compile(&text)?);
+            rules.extend(compile(&text, meter)?);
         }
     }
     Ok(rules)
@@ -214,9 +206,10 @@ pub fn read(request: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResult
 }
 
 /// Returns the policy that a template renders to.
-pub fn preview(request: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResult {
+pub fn preview(request: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadResult {
     let template = requested_template(request)?;
-    let variables: JsonObject = serde_json::from_slice(&request.body).unwrap_or_default();
+    let variables: JsonObject =
+        schema::parse_body(&request.body, context.meter)?.unwrap_or_default();
     let name = schema::text(&variables, "Name").map_err(server_error)?;
     let text = template.render(name).map_err(bad_request)?;
     let id = format!("{:x}", hash128(text.as_bytes()));
@@ -258,7 +251,9 @@ mod tests {
                 { "TemplateName": "builtin/api-gateway", "TemplateVariables": { "Name": "gate" } },
             ],
         });
-        let rules = identity_rules(object.as_object().unwrap(), "token", "dc1").unwrap();
+        let rules =
+            identity_rules(object.as_object().unwrap(), "token", "dc1", &Meter::unlimited())
+                .unwrap();
         let write_rules = Rule::decode_all(&rules).filter(|rule| rule.level == AccessLevel::Write);
         let write_rules: Vec<_> = write_rules
             .map(|rule| (rule.resource, std::str::from_utf8(rule.name).unwrap()))
@@ -274,7 +269,10 @@ mod tests {
             ),
             (json!({ "TemplatedPolicies": [{ "TemplateName": NODE_TEMPLATE }] }), "needs a Name"),
         ] {
-            let error = identity_rules(input.as_object().unwrap(), "role", "dc1").unwrap_err();
+            let error =
+                identity_rules(input.as_object().unwrap(), "role", "dc1", &Meter::unlimited())
+                    .unwrap_err()
+                    .text;
             assert!(error.contains(expected), "{error}");
         }
     }
@@ -283,7 +281,7 @@ mod tests {
     fn every_template_has_rules() {
         for template in &TEMPLATES {
             assert!(
-                !compile(&template.render("x").unwrap()).unwrap().is_empty(),
+                !compile(&template.render("x").unwrap(), &Meter::unlimited()).unwrap().is_empty(),
                 "{}",
                 template.name
             );

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::realm::State;
+use quorate_tables::access::{Cursor, ReadError};
+
+use crate::realm::Reader;
 use crate::realm::records::{CRITICAL, PASSING};
 
 /// The statuses among the checks of an instance and of its node.
@@ -38,10 +40,15 @@ impl<'a> HealthReader<'a> {
 
     /// Returns the health of the instance with the id `service`. All calls must pass the same
     /// state.
-    pub fn read(&mut self, state: &State, node: &str, service: &str) -> InstanceHealth {
+    pub fn read(
+        &mut self,
+        state: Reader<'_>,
+        node: &str,
+        service: &str,
+    ) -> Result<InstanceHealth, ReadError> {
         if self.last_node != node {
+            self.last_node_health = self.add_checks(InstanceHealth::default(), state, node, "")?;
             node.clone_into(&mut self.last_node);
-            self.last_node_health = self.add_checks(InstanceHealth::default(), state, node, "");
         }
         self.add_checks(self.last_node_health, state, node, service)
     }
@@ -49,17 +56,17 @@ impl<'a> HealthReader<'a> {
     fn add_checks(
         &self,
         mut health: InstanceHealth,
-        state: &State,
+        state: Reader<'_>,
         node: &str,
         service: &str,
-    ) -> InstanceHealth {
-        for check in
-            state.service_checks(node, service).filter(|check| !self.ignored_ids.contains(check.id))
-        {
+    ) -> Result<InstanceHealth, ReadError> {
+        let checks = state.service_check_heads(node, service)?;
+        let mut checks = checks.filter_items(|check| !self.ignored_ids.contains(check.id));
+        while let Some(check) = checks.try_next()? {
             health.has_warning |= check.status == "warning";
             health.has_critical |= check.status == CRITICAL;
             health.has_failure |= check.status != PASSING;
         }
-        health
+        Ok(health)
     }
 }

@@ -1,11 +1,16 @@
 //! Writes JSON in the same format as Go's `encoding/json`.
 
+use quorate_base::meter::{Exhausted, Meter, Rate};
+use quorate_tables::access::{Cursor, ReadError};
 use serde_json::{Map, Value};
 
 pub use quorate_codecs::http1::put_decimal;
 pub use quorate_codecs::json::put_base64;
 
 pub type JsonObject = Map<String, Value>;
+
+/// The work of writing one byte of a response's body.
+pub const BODY_BYTE: Rate = Rate::units(4);
 
 /// Returns the JSON text that `write` produces.
 pub fn to_json_text(write: impl FnOnce(&mut Vec<u8>)) -> String {
@@ -96,6 +101,32 @@ pub fn put_list<T>(
     out.push(b']');
 }
 
+/// Like `put_list`, for any number of records. Fails if `out` outgrows the meter.
+pub fn put_records<T>(
+    out: &mut Vec<u8>,
+    mut records: impl Cursor<Item = T, Error = ReadError>,
+    meter: &Meter,
+    mut write_item: impl FnMut(&mut Vec<u8>, T) -> Result<(), ReadError>,
+) -> Result<(), ReadError> {
+    out.push(b'[');
+    let start = out.len();
+    while let Some(record) = records.try_next()? {
+        let item_start = out.len();
+        out.extend((item_start > start).then_some(b','));
+        write_item(out, record)?;
+        check_growth(out, item_start, meter)?;
+    }
+    out.push(b']');
+    Ok(())
+}
+
+/// Fails if a loop that has appended to `out` from `start` on must not go on.
+pub fn check_growth(out: &[u8], start: usize, meter: &Meter) -> Result<(), Exhausted> {
+    meter.charge_each(Rate::TRANSFER, out.len() - start);
+    meter.check()?;
+    meter.check_memory(out.len())
+}
+
 /// Writes a quoted string, with HTML characters escaped.
 pub fn put_text(out: &mut Vec<u8>, text: &str) {
     out.push(b'"');
@@ -114,7 +145,12 @@ pub fn put_text(out: &mut Vec<u8>, text: &str) {
             '\t' => out.extend_from_slice(b"\\t"),
             '\u{8}' => out.extend_from_slice(b"\\b"),
             '\u{c}' => out.extend_from_slice(b"\\f"),
-            other => out.extend_from_slice(format!("\\u{:04x}", other as u32).as_bytes()),
+            other => {
+                let mut escape = *b"\\u0000";
+                hex::encode_to_slice((other as u16).to_be_bytes(), &mut escape[2..])
+                    .expect("two bytes have four digits");
+                out.extend_from_slice(&escape);
+            }
         }
         rest = &rest[offset + character.len_utf8()..];
     }
@@ -133,26 +169,6 @@ pub fn put_value(out: &mut Vec<u8>, value: &Value) {
         }
         scalar => out.extend_from_slice(scalar.to_string().as_bytes()),
     }
-}
-
-/// Estimates how many bytes of memory `json` needs once parsed, excluding the contents of strings.
-/// The result can be a hundred times the input length.
-pub fn parsed_size(json: &[u8]) -> usize {
-    let mut size = 0;
-    let mut in_string = false;
-    let mut is_escaped = false;
-    for &byte in json {
-        match byte {
-            _ if is_escaped => is_escaped = false,
-            b'"' => in_string = !in_string,
-            _ if in_string => is_escaped = byte == b'\\',
-            b'{' => size += 640,
-            b'[' => size += 128,
-            b',' | b':' => size += 64,
-            _ => {}
-        }
-    }
-    size
 }
 
 /// Indentation may add this many bytes, plus twice the input length. Beyond that, line breaks and

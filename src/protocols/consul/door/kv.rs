@@ -1,14 +1,14 @@
 //! `/v1/kv/`: the key-value store.
 
-use quorate_api::ReadError;
 use quorate_base::parse_duration_or_zero;
 
 use crate::door::cursor::Rank;
+use crate::door::lists::RowWriter;
 use crate::door::lists::prefix_end;
 use crate::door::prelude::*;
-use crate::door::progress::ACCESS;
+
 use crate::door::records::{parse_uuid, put_entry};
-use crate::realm::records::Entry;
+use crate::realm::records::{Entry, StoredEntry};
 
 /// The maximum size of a value in bytes.
 pub const VALUE_MAX: usize = 512 << 10;
@@ -16,7 +16,7 @@ pub const VALUE_MAX: usize = 512 << 10;
 pub fn get(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let key = request.key();
@@ -35,8 +35,8 @@ pub fn get(
             return Ok(Progress::Done);
         }
         return reply.list(request, &[], &page_source(request, state)?, |rows, key, record| {
-            let entry = Entry::open(record).filter(|_| context.can_read(Resource::Key, key));
-            entry.iter().for_each(|entry| rows.add(|out| put_entry(out, key, entry)));
+            let entry = StoredEntry::open(record).filter(|_| context.can_read(Resource::Key, key));
+            entry.map_or(Ok(()), |entry| add_entry(rows, state, key, entry))
         });
     }
 
@@ -44,12 +44,13 @@ pub fn get(
         return Err(missing_key_error());
     }
     context.require(Resource::Key, Access::ToRead, key)?;
-    let Some(entry) = state.entry(key, ACCESS)? else {
+    let Some(entry) = state.stored_entry(key)? else {
         ready!(reply.block_on_missing(request, state, Topic::Keys, Notification::Key(key)));
         reply.status = 404;
         return Ok(Progress::Done);
     };
-    ready!(reply.block_on(request, entry.modify, &[Notification::Key(key)]));
+    ready!(reply.block_on(request, entry.head.modify, &[Notification::Key(key)]));
+    let entry = state.load(key, entry)?;
 
     if request.has_param("raw") {
         reply.content_type = "text/plain";
@@ -62,6 +63,16 @@ pub fn get(
     Ok(Progress::Done)
 }
 
+fn add_entry<'a>(
+    rows: &mut RowWriter<'_>,
+    state: Reader<'a>,
+    key: &[u8],
+    entry: StoredEntry<'a>,
+) -> Result<(), ReadError> {
+    let entry = state.load(key, entry)?;
+    rows.add(|out| put_entry(out, key, &entry))
+}
+
 fn missing_key_error() -> ApiError {
     bad_request("Missing key name")
 }
@@ -72,9 +83,13 @@ fn missing_key_error() -> ApiError {
 fn block_on_prefix(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> Result<(Progress, bool), ReadError> {
+    if reply.has_started() {
+        return Ok((Progress::Done, true));
+    }
+
     let prefix = request.key();
     if request.has_param("after") || request.has_param("limit") {
         // A paginated request uses the index of the whole store. Finding the prefix's index would
@@ -85,7 +100,7 @@ fn block_on_prefix(
         // prefixes have hidden keys.
         let has_keys = context.caller.is_some()
             || request.has_param("after")
-            || state.first_key(prefix, ACCESS)?.is_some();
+            || state.first_key(prefix)?.is_some();
         return Ok((progress, has_keys));
     }
 
@@ -101,8 +116,8 @@ fn block_on_prefix(
     // Deleting an enclosing tree leaves no key under the prefix, so any key there is newer than
     // that deletion.
     let newest_index =
-        if last_index == 0 { state.enclosing_tombstone_index(prefix) } else { last_index };
-    let index = match newest_index.max(state.tombstone_index(prefix)) {
+        if last_index == 0 { state.enclosing_tombstone_index(prefix)? } else { last_index };
+    let index = match newest_index.max(state.tombstone_index(prefix)?) {
         _ if prefix.is_empty() => state.topic_index(Topic::Keys),
         0 => state.topic_index(Topic::Keys),
         index => index,
@@ -111,17 +126,14 @@ fn block_on_prefix(
     // A query on an empty folder also wakes on changes in sibling folders. Spring Cloud relies on
     // this behaviour: it blocks on each of its folders in turn for a minute, and most of them are
     // empty.
-    let watch_prefix = if last_index == 0 {
-        &prefix[..state.longest_shared_prefix(prefix, ACCESS)?]
-    } else {
-        prefix
-    };
+    let watch_prefix =
+        if last_index == 0 { &prefix[..state.longest_shared_prefix(prefix)?] } else { prefix };
     Ok((reply.block_on(request, index, &[Notification::Tree(watch_prefix)]), has_visible_key))
 }
 
 /// Selects the keys under the requested prefix, restricted to the page that `?after` and `?limit`
 /// describe.
-fn page_source<'a>(request: &Request, state: &'a State) -> Result<ListSource<'a>, ApiError> {
+fn page_source<'a>(request: &Request, state: Reader<'a>) -> Result<ListSource<'a>, ApiError> {
     let after = request.non_empty_param("after");
     let start_key = after.map_or(Vec::new(), |after| match request.param("separator") {
         // `after` is a folder, so skip all keys in it.
@@ -139,7 +151,7 @@ fn page_source<'a>(request: &Request, state: &'a State) -> Result<ListSource<'a>
 fn list_changes(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     for param in ["after", "limit"] {
@@ -160,18 +172,22 @@ fn list_changes(
 
     let is_selected =
         |is_tree: bool, key: &[u8]| key.starts_with(prefix) || is_tree && prefix.starts_with(key);
-    let deletions = state.deletions(since).filter(|(_, is_tree, key)| is_selected(*is_tree, key));
-    // At equal indexes, deletions sort before writes, because a key that still exists was written
-    // after the deletion.
-    reply.add_extra_rows(deletions.map(|(index, is_tree, key)| {
-        let record = [&index.to_le_bytes()[..], &[u8::from(is_tree)]].concat();
-        (Rank { distance: 0.0, order: index << 1 }, key, record)
-    }));
+    if reply.is_first_step() {
+        let deletions = state.deletions(since)?;
+        let mut deletions = deletions.filter_items(|(_, is_tree, key)| is_selected(*is_tree, key));
+        while let Some((index, is_tree, key)) = deletions.try_next()? {
+            // At equal indexes, deletions sort before writes, because a key that still exists was
+            // written after the deletion.
+            let rank = Rank { distance: 0.0, order: index << 1 };
+            let record = [&index.to_le_bytes()[..], &[u8::from(is_tree)]].concat();
+            reply.add_extra_row(rank, key, record, context.meter)?;
+        }
+    }
 
     let source = ListSource::keys(state, prefix);
     ready!(reply.sort(&source, |_, record| {
-        let modify_index = Entry::open(record)?.modify;
-        (modify_index > since).then_some(Rank { distance: 0.0, order: modify_index << 1 | 1 })
+        let modify_index = Entry::open(record).map_or(0, |entry| entry.modify);
+        Ok((modify_index > since).then_some(Rank { distance: 0.0, order: modify_index << 1 | 1 }))
     })?);
 
     let last_index = reply.last_rank().map_or(since, |rank| rank.order >> 1);
@@ -182,10 +198,10 @@ fn list_changes(
 
     reply.list(request, &[], &source, |rows, key, record| {
         if !context.can_read(Resource::Key, key) {
-            return;
+            return Ok(());
         }
-        match (Entry::open(record), record.split_first_chunk()) {
-            (Some(entry), _) => rows.add(|out| put_entry(out, key, &entry)),
+        match (StoredEntry::open(record), record.split_first_chunk()) {
+            (Some(entry), _) => add_entry(rows, state, key, entry),
             (None, Some((index, is_tree))) => rows.add(|out| {
                 let mut object = ObjectWriter::begin(out);
                 object.text("Key", &String::from_utf8_lossy(key));
@@ -194,7 +210,7 @@ fn list_changes(
                 object.number("ModifyIndex", u64::from_le_bytes(*index));
                 object.end();
             }),
-            _ => {}
+            _ => Ok(()),
         }
     })
 }
@@ -204,7 +220,7 @@ fn list_changes(
 fn list_keys(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let prefix = request.key();
@@ -222,9 +238,10 @@ fn list_keys(
         .into_owned();
     reply.list(request, &[], &page_source(request, state)?, |rows, mut key, _| {
         if !context.can_read(Resource::Key, key) {
-            return;
+            return Ok(());
         }
 
+        context.meter.try_charge(key.len() * (4 + Rate::SCAN.cost(separator.len())))?;
         let mut parts = key[prefix.len()..].windows(separator.len().max(1));
         let end = if separator.is_empty() {
             None
@@ -235,7 +252,7 @@ fn list_keys(
             key = &key[..prefix.len() + offset + separator.len()];
             rows.skip_prefix = Some(key.to_vec());
         }
-        rows.add(|out| put_text(out, &String::from_utf8_lossy(key)));
+        rows.add(|out| put_text(out, &String::from_utf8_lossy(key)))
     })
 }
 

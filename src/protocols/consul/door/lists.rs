@@ -3,37 +3,29 @@
 //! clients.
 //!
 //! The session calls a handler again, with the same `Reply`, as long as the handler returns
-//! `Progress::Continue`.
+//! `Progress::Continue`. If the meter runs out within a record, the list takes back that record's
+//! rows, so that a worker can continue with it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use quorate_base::meter::{Meter, Rate};
 use quorate_tables::PagedTable;
 use quorate_tables::access::{Cursor, ReadError};
 
 use crate::codecs::filter::{Fields, Filter};
-use crate::door::cursor::{ListCursor, Rank, SortedRow};
+use crate::codecs::parse_json;
+use crate::door::cursor::{ListCursor, Rank, SortedRow, StepLimit, TagsByService};
 use crate::door::error::server_error;
-use crate::door::json::put_text;
-use crate::door::progress::{ACCESS, Progress, ReadResult};
+use crate::door::json::{BODY_BYTE, check_growth, put_text};
+use crate::door::progress::{Progress, ReadResult};
 use crate::door::reply::Reply;
 use crate::door::request::Request;
-use crate::realm::State;
+use crate::realm::Reader;
 use crate::realm::tables::{TableId, key};
-
-/// The maximum number of records that one turn converts to JSON rows. Each row may also read a few
-/// related records.
-const ROWS_PER_TURN: usize = 250;
-/// The maximum number of records that one turn scans if it writes no rows for them.
-pub const SCANS_PER_TURN: usize = 1_000;
-/// Once a turn has written or filtered this many bytes, it starts no further row.
-pub const BYTES_PER_TURN: usize = 64 << 10;
-/// The work that each turn of a list response charges to the edge's work budget, even if a filter
-/// rejects all its rows.
-pub const SLICE_WORK: usize = quorate_base::work::TURN_BUDGET / 4;
 
 /// The records of a table whose keys have a given prefix.
 pub struct ListSource<'a> {
+    state: Reader<'a>,
     table: &'a PagedTable,
     prefix: Vec<u8>,
     /// Which of the zero-separated parts of a record's key holds the node's name, counted from 0.
@@ -46,13 +38,17 @@ pub struct ListSource<'a> {
 impl<'a> ListSource<'a> {
     /// Selects the records of `table` whose keys start with the parts in `names`. If `names` is
     /// empty, selects all records.
-    pub fn by_names(state: &'a State, table: TableId, names: &[&str]) -> ListSource<'a> {
+    pub fn by_names(state: Reader<'a>, table: TableId, names: &[&str]) -> ListSource<'a> {
         let prefix = if names.is_empty() { Vec::new() } else { key(&[names, &[""]].concat()) };
-        let node_name_part = usize::from(table == TableId::Instances);
+        ListSource::by_prefix(state, table, prefix)
+    }
+
+    pub fn by_prefix(state: Reader<'a>, table: TableId, prefix: Vec<u8>) -> ListSource<'a> {
         ListSource {
-            table: state.table(table).as_paged(),
+            state,
+            table: state.state().table(table).as_paged(),
             prefix,
-            node_name_part,
+            node_name_part: usize::from(table == TableId::Instances),
             start_key: Vec::new(),
             limit: None,
         }
@@ -65,9 +61,10 @@ impl<'a> ListSource<'a> {
     }
 
     /// Selects the entries of the key-value store under `prefix`.
-    pub fn keys(state: &'a State, prefix: &[u8]) -> ListSource<'a> {
+    pub fn keys(state: Reader<'a>, prefix: &[u8]) -> ListSource<'a> {
         ListSource {
-            table: state.keys(),
+            state,
+            table: state.state().keys(),
             prefix: prefix.to_vec(),
             node_name_part: 0,
             start_key: Vec::new(),
@@ -81,119 +78,105 @@ impl<'a> ListSource<'a> {
     }
 }
 
-/// Limits the rows and bytes that a list produces in one turn.
-struct TurnLimit {
-    remaining_rows: usize,
-    start_bytes: usize,
+/// One step of a list, which calls `render` for each record.
+struct ListStep<'a, F> {
+    source: &'a ListSource<'a>,
+    body: &'a mut Vec<u8>,
+    cursor: &'a mut ListCursor,
+    limit: StepLimit<'a>,
+    /// The work of each record besides its reads and its output.
+    record_cost: usize,
+    render: F,
 }
 
-impl TurnLimit {
-    fn new(start_bytes: usize) -> TurnLimit {
-        TurnLimit { remaining_rows: ROWS_PER_TURN, start_bytes }
+impl<F: FnMut(&mut RowWriter<'_>, &[u8], &[u8]) -> Result<(), ReadError>> ListStep<'_, F> {
+    fn is_page_full(&self) -> bool {
+        self.source.limit.is_some_and(|limit| self.cursor.row_count >= limit)
     }
 
-    /// Counts another row, or returns false if that row must wait for the next turn. The list has
-    /// written or filtered `bytes` bytes so far.
-    fn admit_row(&mut self, bytes: usize, table: &PagedTable) -> bool {
-        if self.remaining_rows == 0
-            || bytes - self.start_bytes >= BYTES_PER_TURN
-            || table.should_pause()
+    /// Writes the next of the sorted rows. Returns false if some remain for the next step.
+    fn add_sorted_rows(&mut self) -> Result<bool, ReadError> {
+        while let Some(row) = self.cursor.sorted_rows.get(self.cursor.sorted_position).cloned()
+            && !self.is_page_full()
         {
-            return false;
-        }
-        self.remaining_rows -= 1;
-        true
-    }
-}
-
-impl ListCursor {
-    /// Writes the next of the sorted rows. Returns false if some remain for the next turn.
-    fn add_sorted_rows(
-        &mut self,
-        body: &mut Vec<u8>,
-        source: &ListSource<'_>,
-        turn: &mut TurnLimit,
-        render: &mut impl FnMut(&mut RowWriter<'_>, &[u8], &[u8]),
-    ) -> Result<bool, ReadError> {
-        let limit = source.limit.unwrap_or(u64::MAX);
-        while let Some(SortedRow { key: row_key, record, .. }) =
-            self.sorted_rows.get_mut(self.sorted_position)
-            && self.row_count < limit
-        {
-            if !turn.admit_row(body.len() + self.matched_bytes, source.table) {
+            if self.limit.is_reached(self.body.len()) {
                 return Ok(false);
             }
 
-            self.sorted_position += 1;
-            let row_key = std::mem::take(row_key);
-            let record = record.take();
-            let record = match record.as_deref() {
-                None => source.table.get(&row_key, ACCESS)?,
+            let record = match row.record.as_deref() {
+                None => self.source.table.get(&row.key, self.source.state.access())?,
                 record => record,
             };
-            record.map(|record| self.add(body, &row_key, record, render));
+            if let Some(record) = record {
+                self.add(&row.key, record)?;
+            }
+            self.cursor.sorted_position += 1;
         }
         Ok(true)
     }
 
-    /// Writes the next rows in the order of the table, unless the list is sorted. Returns false if
-    /// some remain for the next turn.
-    fn add_table_rows(
-        &mut self,
-        body: &mut Vec<u8>,
-        source: &ListSource<'_>,
-        turn: &mut TurnLimit,
-        render: &mut impl FnMut(&mut RowWriter<'_>, &[u8], &[u8]),
-    ) -> Result<bool, ReadError> {
-        let limit = source.limit.unwrap_or(u64::MAX);
+    /// Writes the next rows in the order of the table. Returns false if some remain for the next
+    /// step.
+    fn add_table_rows(&mut self) -> Result<bool, ReadError> {
+        let ListSource { state, table, prefix, .. } = self.source;
         let mut key = Vec::new();
 
         // Restart the table scan at `next_key` each time `render` asks to skip a prefix.
-        'seek: while !self.is_sorted {
-            let mut records = source.table.ascend(Bound::Included(&self.next_key), ACCESS)?;
+        'seek: loop {
+            let mut records =
+                table.ascend(Bound::Included(&self.cursor.next_key), state.access())?;
             while let Some((table_key, record)) = records.try_next()? {
-                if !table_key.starts_with(&source.prefix) || self.row_count == limit {
-                    break 'seek;
+                if !table_key.starts_with(prefix) || self.is_page_full() {
+                    break;
                 }
-                if !turn.admit_row(body.len() + self.matched_bytes, source.table) {
-                    self.next_key = table_key.to_vec();
+                if self.limit.is_reached(self.body.len()) {
                     return Ok(false);
                 }
 
                 table_key.copy_to(&mut key);
-                if let Some(prefix) = self.add(body, &key, record, render) {
-                    self.next_key = prefix_end(&prefix);
-                    match self.next_key.is_empty() {
-                        true => break 'seek,
-                        false => continue 'seek,
-                    }
+                let Some(skipped_prefix) = self.add(&key, record)? else {
+                    self.cursor.next_key.clone_from(&key);
+                    self.cursor.next_key.push(0);
+                    continue;
+                };
+
+                self.cursor.next_key = prefix_end(&skipped_prefix);
+                if self.cursor.next_key.is_empty() {
+                    break;
                 }
+                continue 'seek;
             }
-            break;
+            return Ok(true);
         }
-        Ok(true)
     }
 
-    /// Calls `render` to write the rows of one record. Returns `RowWriter::skip_prefix`, if
-    /// `render` has set it.
-    fn add(
-        &mut self,
-        out: &mut Vec<u8>,
-        key: &[u8],
-        record: &[u8],
-        render: &mut impl FnMut(&mut RowWriter<'_>, &[u8], &[u8]),
-    ) -> Option<Vec<u8>> {
-        let ListCursor { row_count, filter, matched_bytes, tags, .. } = self;
+    /// Writes all rows of one record, or none. Returns `RowWriter::skip_prefix`, if `render` has
+    /// set it.
+    fn add(&mut self, key: &[u8], record: &[u8]) -> Result<Option<Vec<u8>>, ReadError> {
+        let meter = self.source.state.meter();
+        meter.charge(self.record_cost + Rate::TRANSFER.cost(key.len() + record.len()));
+
+        let body_len = self.body.len();
+        let ListCursor { row_count, filter, tags, .. } = &mut *self.cursor;
         let mut rows = RowWriter {
-            out,
-            row_count,
+            out: &mut *self.body,
+            row_count: *row_count,
             filter: filter.as_ref(),
-            matched_bytes,
+            meter,
             tags,
             skip_prefix: None,
         };
-        render(&mut rows, key, record);
-        rows.skip_prefix
+
+        match (self.render)(&mut rows, key, record) {
+            Ok(()) => {
+                *row_count = rows.row_count;
+                Ok(rows.skip_prefix)
+            }
+            Err(error) => {
+                self.body.truncate(body_len);
+                Err(error)
+            }
+        }
     }
 }
 
@@ -201,65 +184,84 @@ impl ListCursor {
 /// of rows.
 pub struct RowWriter<'a> {
     out: &'a mut Vec<u8>,
-    row_count: &'a mut u64,
+    row_count: u64,
     filter: Option<&'a Filter>,
-    matched_bytes: &'a mut usize,
-    /// The tags of each service name. A handler collects them here over several records, and then
-    /// writes one row for them all.
-    pub tags: &'a mut BTreeMap<String, BTreeSet<String>>,
+    meter: &'a Meter,
+    /// A handler collects tags here over several records, and then writes one row for them all.
+    pub tags: &'a mut TagsByService,
     /// If set, the list skips all remaining records with this key prefix.
     pub skip_prefix: Option<Vec<u8>>,
 }
 
 impl RowWriter<'_> {
-    pub fn add(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
-        self.put(None, write);
+    pub fn add(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> Result<(), ReadError> {
+        self.try_add(None, |out| {
+            write(out);
+            Ok(())
+        })
     }
 
-    /// Adds a row as the value of the key `name`. Use this method if the response is a JSON object
-    /// instead of an array.
-    pub fn add_named(&mut self, name: &str, write: impl FnOnce(&mut Vec<u8>)) {
-        self.put(Some(name), write);
+    /// Like `add`, for a row that takes further reads. If the response is a JSON object instead of
+    /// an array, the row is the value of the key `name`.
+    pub fn try_add(
+        &mut self,
+        name: Option<&str>,
+        write: impl FnOnce(&mut Vec<u8>) -> Result<(), ReadError>,
+    ) -> Result<(), ReadError> {
+        let rollback_len = self.out.len();
+        self.begin_row(name);
+
+        let start = self.out.len();
+        write(self.out)?;
+        self.meter.charge_each(BODY_BYTE, self.out.len() - rollback_len);
+        self.meter.check_memory(self.out.len())?;
+
+        match self.matches_filter(start)? {
+            true => self.row_count += 1,
+            false => self.out.truncate(rollback_len),
+        }
+        Ok(())
     }
 
     /// Tests a row against the filter without adding it.
-    pub fn accepts(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> bool {
-        let length = self.out.len();
-        let row_count = *self.row_count;
-        if self.filter.is_some() {
-            self.put(None, write);
-            self.out.truncate(length);
-        }
-        std::mem::replace(self.row_count, row_count) > row_count || self.filter.is_none()
+    pub fn accepts(
+        &mut self,
+        write: impl FnOnce(&mut Vec<u8>) -> Result<(), ReadError>,
+    ) -> Result<bool, ReadError> {
+        let start = self.out.len();
+        write(self.out)?;
+        check_growth(self.out, start, self.meter)?;
+
+        let is_match = self.matches_filter(start)?;
+        self.out.truncate(start);
+        Ok(is_match)
     }
 
-    /// Like `add_named`, but bypasses the filter. Use this method for a row that aggregates rows
-    /// already tested with `accepts`.
+    /// Adds the value of the key `name`, bypassing the filter. Use this method for a row that
+    /// aggregates rows already tested with `accepts`.
     pub fn add_summary(&mut self, name: &str, write: impl FnOnce(&mut Vec<u8>)) {
-        let filter = self.filter.take();
-        self.put(Some(name), write);
-        self.filter = filter;
+        let start = self.out.len();
+        self.begin_row(Some(name));
+        write(self.out);
+
+        self.row_count += 1;
+        self.meter.charge_each(BODY_BYTE, self.out.len() - start);
     }
 
-    fn put(&mut self, name: Option<&str>, write: impl FnOnce(&mut Vec<u8>)) {
-        let rollback_len = self.out.len();
-        if *self.row_count > 0 {
+    fn begin_row(&mut self, name: Option<&str>) {
+        if self.row_count > 0 {
             self.out.push(b',');
         }
         if let Some(name) = name {
             put_text(self.out, name);
             self.out.push(b':');
         }
-        let start = self.out.len();
-        write(self.out);
-        let is_match = |filter: &Filter| {
-            *self.matched_bytes += filter.cost * (self.out.len() - start);
-            filter.matches(&serde_json::from_slice(&self.out[start..]).unwrap_or_default())
-        };
-        match self.filter.is_none_or(is_match) {
-            true => *self.row_count += 1,
-            false => self.out.truncate(rollback_len),
-        }
+    }
+
+    fn matches_filter(&self, row_start: usize) -> Result<bool, ReadError> {
+        let Some(filter) = self.filter else { return Ok(true) };
+        let row = parse_json(&self.out[row_start..], self.meter)?.unwrap_or_default();
+        Ok(filter.matches(&row, self.meter)?)
     }
 }
 
@@ -282,7 +284,7 @@ impl Reply {
         request: &Request,
         fields: &'static Fields,
         source: &ListSource<'_>,
-        render: impl FnMut(&mut RowWriter<'_>, &[u8], &[u8]),
+        render: impl FnMut(&mut RowWriter<'_>, &[u8], &[u8]) -> Result<(), ReadError>,
     ) -> ReadResult {
         self.list_enclosed(request, fields, source, (b"[", b"]"), render)
     }
@@ -294,27 +296,57 @@ impl Reply {
         fields: &'static Fields,
         source: &ListSource<'_>,
         (head, tail): (&[u8], &[u8]),
-        mut render: impl FnMut(&mut RowWriter<'_>, &[u8], &[u8]),
+        render: impl FnMut(&mut RowWriter<'_>, &[u8], &[u8]) -> Result<(), ReadError>,
     ) -> ReadResult {
-        let Reply { body, cursor, .. } = self;
-        if !cursor.has_started {
+        let meter = source.state.meter();
+        if !self.cursor.has_started {
             if let Some(text) = request.non_empty_param("filter").filter(|_| !fields.is_empty()) {
-                cursor.filter = Some(Filter::new(&text, fields).map_err(server_error)?);
+                self.cursor.filter =
+                    Some(Filter::new(&text, fields, meter)?.map_err(server_error)?);
             }
-            cursor.has_started = true;
-            cursor.next_key.clone_from((&source.prefix).max(&source.start_key));
-            body.extend_from_slice(head);
+            self.cursor.has_started = true;
+            self.cursor.next_key.clone_from((&source.prefix).max(&source.start_key));
+            self.body.extend_from_slice(head);
         }
 
-        let mut turn = TurnLimit::new(body.len() + cursor.matched_bytes);
-        if !cursor.add_sorted_rows(body, source, &mut turn, &mut render)?
-            || !cursor.add_table_rows(body, source, &mut turn, &mut render)?
-        {
+        // Handlers look up the request's parameters for each record.
+        let record_cost = Rate::RECORD.cost(1) + Rate::PARSE.cost(request.query.len());
+        let limit = self.step_limit(source.state);
+        let Reply { body, cursor, .. } = self;
+        let is_sorted = cursor.is_sorted;
+        let mut step = ListStep { source, body, cursor, limit, record_cost, render };
+
+        let has_ended = if is_sorted { step.add_sorted_rows()? } else { step.add_table_rows()? };
+        if !has_ended {
             return Ok(Progress::Continue);
         }
-
-        body.extend_from_slice(tail);
+        self.body.extend_from_slice(tail);
         Ok(Progress::Done)
+    }
+
+    /// Calls `visit` for the next records of a pass that writes nothing. Returns false if some
+    /// remain for the next step.
+    fn scan(
+        &mut self,
+        source: &ListSource<'_>,
+        mut visit: impl FnMut(&mut ListCursor, &[u8], &[u8]) -> Result<(), ReadError>,
+    ) -> Result<bool, ReadError> {
+        let mut limit = StepLimit::new(source.state, usize::MAX);
+        let start_key = self.cursor.next_key.as_slice().max(&source.prefix);
+        let mut records = source.table.ascend(Bound::Included(start_key), source.state.access())?;
+        let mut key = Vec::new();
+
+        while let Some((table_key, record)) = records.try_next()?
+            && table_key.starts_with(&source.prefix)
+        {
+            table_key.copy_to(&mut key);
+            if limit.is_reached(0) {
+                self.cursor.next_key = key;
+                return Ok(false);
+            }
+            visit(&mut self.cursor, &key, record)?;
+        }
+        Ok(true)
     }
 
     /// Orders the records by the result of `rank` for their key and data, and drops those for which
@@ -322,47 +354,41 @@ impl Reply {
     pub fn sort(
         &mut self,
         source: &ListSource<'_>,
-        mut rank: impl FnMut(&[u8], &[u8]) -> Option<Rank>,
+        mut rank: impl FnMut(&[u8], &[u8]) -> Result<Option<Rank>, ReadError>,
     ) -> Result<Progress, ReadError> {
-        let ListCursor { next_key, sorted_rows, is_sorted, .. } = &mut self.cursor;
-        if *is_sorted {
+        if self.cursor.is_sorted {
             return Ok(Progress::Done);
         }
-        let start_key = next_key.as_slice().max(&source.prefix).to_vec();
-        let mut records = source.table.ascend(Bound::Included(&start_key), ACCESS)?;
-        for index in 0.. {
-            let Some((table_key, record)) = records.try_next()? else { break };
-            if !table_key.starts_with(&source.prefix) {
-                break;
-            }
-            let row_key = table_key.to_vec();
-            if index == ROWS_PER_TURN || source.table.should_pause() {
-                *next_key = row_key;
-                return Ok(Progress::Continue);
-            }
-            sorted_rows.extend(rank(&row_key, record).map(|rank| SortedRow {
-                rank,
-                key: row_key,
-                record: None,
-            }));
+
+        let meter = source.state.meter();
+        let has_ended = self.scan(source, |cursor, key, record| {
+            let Some(rank) = rank(key, record)? else { return Ok(()) };
+            Ok(cursor.push_sorted_row(SortedRow { rank, key: key.into(), record: None }, meter)?)
+        })?;
+        if !has_ended {
+            return Ok(Progress::Continue);
         }
-        sorted_rows.sort_by(|a, b| a.rank.total_cmp(&b.rank));
-        *is_sorted = true;
+
+        meter.try_charge_each(Rate::RECORD, 2 * self.cursor.sorted_rows.len())?;
+        self.cursor.sorted_rows.sort_by(|a, b| a.rank.total_cmp(&b.rank));
+        self.cursor.is_sorted = true;
         Ok(Progress::Done)
     }
 
-    /// Adds rows that are not in the table, each with its rank, key and data. Call this method
-    /// before `sort`.
-    pub fn add_extra_rows(&mut self, extra_rows: impl Iterator<Item = (Rank, Vec<u8>, Vec<u8>)>) {
-        let ListCursor { next_key, sorted_rows, is_sorted, .. } = &mut self.cursor;
-        if next_key.is_empty() && !*is_sorted {
-            let rows = extra_rows.map(|(rank, row_key, record)| SortedRow {
-                rank,
-                key: row_key,
-                record: Some(record),
-            });
-            *sorted_rows = rows.collect();
-        }
+    /// Adds a row that is not in the table. Call this method before `sort`, if `is_first_step`.
+    pub fn add_extra_row(
+        &mut self,
+        rank: Rank,
+        key: Vec<u8>,
+        record: Vec<u8>,
+        meter: &Meter,
+    ) -> Result<(), ReadError> {
+        Ok(self.cursor.push_sorted_row(SortedRow { rank, key, record: Some(record) }, meter)?)
+    }
+
+    /// Whether `sort` has not run yet.
+    pub fn is_first_step(&self) -> bool {
+        self.cursor.next_key.is_empty() && !self.cursor.is_sorted
     }
 
     /// The highest rank among the rows that `sort` has ordered, or `None` if there are no rows.
@@ -384,31 +410,19 @@ impl Reply {
         source: &ListSource<'_>,
         inspect: impl Fn(&[u8], &[u8]) -> Option<(u64, bool)>,
     ) -> Result<Option<(u64, bool)>, ReadError> {
-        let ListCursor { next_key, max_index, has_visible_record, is_scan_complete, .. } =
-            &mut self.cursor;
-        if *is_scan_complete {
-            return Ok(Some((*max_index, *has_visible_record)));
+        let add_record = |cursor: &mut ListCursor, key: &[u8], record: &[u8]| {
+            if let Some((record_index, is_visible)) = inspect(key, record) {
+                cursor.max_index = cursor.max_index.max(record_index);
+                cursor.has_visible_record |= is_visible;
+            }
+            Ok(())
+        };
+        if !self.cursor.is_scan_complete {
+            self.cursor.is_scan_complete = self.scan(source, add_record)?;
         }
-        let start_key = next_key.as_slice().max(&source.prefix).to_vec();
-        let mut key = Vec::new();
-        let mut records = source.table.ascend(Bound::Included(&start_key), ACCESS)?;
-        for index in 0.. {
-            let Some((table_key, record)) = records.try_next()? else { break };
-            if !table_key.starts_with(&source.prefix) {
-                break;
-            }
-            table_key.copy_to(&mut key);
-            if index == SCANS_PER_TURN || source.table.should_pause() {
-                *next_key = key;
-                return Ok(None);
-            }
-            if let Some((record_index, is_visible)) = inspect(&key, record) {
-                *max_index = (*max_index).max(record_index);
-                *has_visible_record = *has_visible_record || is_visible;
-            }
-        }
-        *is_scan_complete = true;
-        Ok(Some((*max_index, *has_visible_record)))
+
+        let ListCursor { max_index, has_visible_record, is_scan_complete, .. } = self.cursor;
+        Ok(is_scan_complete.then_some((max_index, has_visible_record)))
     }
 
     /// Whether the headers are final, so that the body written so far can be sent.

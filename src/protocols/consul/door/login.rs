@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use crate::door::acl::respond_with_record;
 use crate::door::auth_methods::{find_method, grants_of_method, require_unchanged};
 use crate::door::claims::{BindingRule, Verifier};
+use crate::door::error::ok_unless_exhausted;
 use crate::door::identities::identity_rules;
 use crate::door::prelude::*;
 use crate::door::records::parse_fields;
@@ -26,18 +27,22 @@ struct Bindings {
 }
 
 impl Bindings {
-    fn find(state: &State, method: &str, claims: &Value) -> Result<Bindings, ApiError> {
+    fn find(state: Reader<'_>, method: &str, claims: &Value) -> Result<Bindings, ApiError> {
         let mut services = BTreeSet::new();
         let mut nodes = BTreeSet::new();
         let mut roles = BTreeSet::new();
 
-        for (_, rule) in grants_of_method(state, AclKind::BindingRule, method) {
-            let rule = parse_fields(rule.body);
+        let meter = state.meter();
+        let mut rules = grants_of_method(state, AclKind::BindingRule, method)?;
+        while let Some((_, rule)) = rules.try_next()? {
+            let rule = parse_fields(rule.body, meter)?;
+
             // Skip rules that this server cannot evaluate. A restored snapshot may contain them.
-            let Some(rule) = BindingRule::new(&rule).ok().filter(|rule| rule.matches(claims))
-            else {
+            let Some(rule) = ok_unless_exhausted(BindingRule::new(&rule, meter))? else { continue };
+            if !rule.matches(claims, meter)? {
                 continue;
-            };
+            }
+
             let name = rule.render_name(claims).map_err(server_error)?;
             match rule.kind {
                 "service" => services.extend([name]),
@@ -52,25 +57,23 @@ impl Bindings {
 pub fn login(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     ops: &mut Ops,
 ) -> WriteResult {
     if request.body.len() > BODY_MAX {
         return Err(ApiError::new(413, format!("a login may have {BODY_MAX} bytes")));
     }
 
-    let object = decode(&request.body)?;
+    let object = decode(&request.body, context.meter)?;
     let name = schema::text(&object, "AuthMethod").map_err(server_error)?;
     let method = find_method(state, name).ok_or_else(|| {
         ApiError::new(403, format!("{ACL_NOT_FOUND}: auth method {name:?} not found"))
     })?;
 
-    let method_fields = parse_fields(method.body);
+    let method_fields = parse_fields(method.body, context.meter)?;
     let now_ms = context.wall_ms();
     let bearer_token = schema::text(&object, "BearerToken").map_err(server_error)?;
-    let claims = Verifier::new(&method_fields)
-        .and_then(|verifier| verifier.verify(bearer_token, now_ms))
-        .map_err(server_error)?;
+    let claims = Verifier::new(&method_fields)?.verify(bearer_token, now_ms, context.meter)?;
 
     let Bindings { services, nodes, roles } = Bindings::find(state, name, &claims)?;
     if services.is_empty() && nodes.is_empty() && roles.is_empty() {
@@ -89,7 +92,7 @@ pub fn login(
         "AuthMethod": name,
     });
     let fields = token.as_object().expect("the value is an object");
-    let rules = identity_rules(fields, "token", context.datacenter()).map_err(server_error)?;
+    let rules = identity_rules(fields, "token", context.datacenter(), context.meter)?;
     let roles: Vec<u8> = roles.into_iter().flatten().collect();
     let body = hashed_body(schema::TOKEN, &token, &[&roles]).map_err(server_error)?;
 
@@ -106,14 +109,12 @@ pub fn login(
     Ok(WritePlan::Commit(respond_with_record))
 }
 
-pub fn logout(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+pub fn logout(request: &Request, _: &Context<'_>, state: Reader<'_>, ops: &mut Ops) -> WriteResult {
     let id = state
         .grant_id_by_name(AclKind::Token, &request.token)
         .ok_or(ApiError::new(403, ACL_NOT_FOUND))?;
-    if !state
-        .grant(AclKind::Token, &id)
-        .is_some_and(|token| parse_fields(token.body).contains_key("AuthMethod"))
-    {
+    let token = state.grant(AclKind::Token, &id).unwrap_or_default();
+    if !parse_fields(token.body, state.meter())?.contains_key("AuthMethod") {
         return Err(ApiError::new(403, "Permission denied: token wasn't created via login"));
     }
     *ops = Ops::new(ops.new_id, None);

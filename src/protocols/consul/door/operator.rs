@@ -19,20 +19,23 @@ struct Server<'a> {
     is_reachable: bool,
 }
 
-fn list_servers<'a>(context: &Context<'a>, state: &State) -> Vec<Server<'a>> {
+fn list_servers<'a>(
+    context: &Context<'a>,
+    state: Reader<'_>,
+) -> Result<Vec<Server<'a>>, ReadError> {
     let cluster_view = context.cluster_view;
     let describe_member = |member: &'a Member| {
         let id = member_uuid(cluster_view.cluster, member.node);
-        let name = context.member_name(member.node, state);
+        let name = context.member_name(member.node, state)?;
         let is_reachable =
-            state.check(&name, SERF_CHECK_ID).is_none_or(|check| check.status != CRITICAL);
-        Server {
+            state.check_head(&name, SERF_CHECK_ID).is_none_or(|check| check.status != CRITICAL);
+        Ok(Server {
             id,
             name,
             member,
             is_leader: cluster_view.leader == Some(member.node),
             is_reachable,
-        }
+        })
     };
     cluster_view.members.iter().map(describe_member).collect()
 }
@@ -42,11 +45,11 @@ fn list_servers<'a>(context: &Context<'a>, state: &State) -> Vec<Server<'a>> {
 pub fn configuration(
     _: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let mut root = ObjectWriter::begin(&mut reply.body);
-    put_list(root.field("Servers"), list_servers(context, state), |out, server| {
+    put_list(root.field("Servers"), list_servers(context, state)?, |out, server| {
         let mut object = ObjectWriter::begin(out);
         object.text("ID", &server.id);
         object.text("Node", &server.name);
@@ -88,10 +91,10 @@ fn put_server(object: &mut ObjectWriter<'_>, server: &Server<'_>, status_field: 
 pub fn server_health(
     _: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
-    let servers = list_servers(context, state);
+    let servers = list_servers(context, state)?;
     let (is_healthy, failure_tolerance) = cluster_health(&servers);
     if !is_healthy {
         reply.status = 429;
@@ -113,10 +116,10 @@ pub fn server_health(
 pub fn autopilot_state(
     _: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
-    let servers = list_servers(context, state);
+    let servers = list_servers(context, state)?;
     let (is_healthy, failure_tolerance) = cluster_health(&servers);
     let mut object = ObjectWriter::begin(&mut reply.body);
     object.bool("Healthy", is_healthy);
@@ -147,7 +150,7 @@ pub fn autopilot_state(
 }
 
 /// Returns the autopilot configuration. The configuration is stored but has no effect.
-pub fn autopilot(_: &Request, _: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn autopilot(_: &Request, _: &Context<'_>, state: Reader<'_>, reply: &mut Reply) -> ReadResult {
     let default_body = schema::normalize(schema::AUTOPILOT, &Map::new()).unwrap_or_default();
     let config = state.autopilot_config().unwrap_or(AutopilotConfig {
         create: 1,
@@ -160,10 +163,10 @@ pub fn autopilot(_: &Request, _: &Context<'_>, state: &State, reply: &mut Reply)
     Ok(Progress::Done)
 }
 
-pub fn set_autopilot(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
+pub fn set_autopilot(request: &Request, context: &Context<'_>, ops: &mut Ops) -> WriteResult {
     let parse_error =
         |error: String| bad_request(format!("Error parsing autopilot config: {error}"));
-    let object = decode(&request.body)?;
+    let object = decode(&request.body, context.meter)?;
     let body = schema::normalize(schema::AUTOPILOT, &object).map_err(parse_error)?;
     let cas = request.number_param("cas").map_err(|error| parse_error(error.text.into_owned()))?;
     let verb = if cas.is_some() { Verb::Cas } else { Verb::Set };
@@ -179,8 +182,8 @@ fn respond_cas(_: &Request, result: &ApplyResult<'_>, reply: &mut Reply) -> Resu
     Ok(())
 }
 
-pub fn keyring(_: &Request, context: &Context<'_>, state: &State, _: &mut Reply) -> ReadResult {
-    let servers = list_servers(context, state);
+pub fn keyring(_: &Request, context: &Context<'_>, state: Reader<'_>, _: &mut Reply) -> ReadResult {
+    let servers = list_servers(context, state)?;
     let mut text = format!(
         "{} errors occurred:\n\t* {} (LAN) error: ",
         servers.len() + 1,

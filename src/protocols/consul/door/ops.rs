@@ -25,6 +25,8 @@ pub const TOKEN_LEAVE: u64 = 6;
 /// The value of the `token` argument of `Cx::read` that identifies the results of the
 /// `Maintainer`'s reads.
 pub const TOKEN_MAINTAINER: u64 = 5;
+/// The same for the reads after which it starts probes.
+pub const TOKEN_DUE_PROBES: u64 = 7;
 
 /// A list of operations that are applied atomically.
 pub struct Ops {
@@ -45,10 +47,10 @@ impl Ops {
         Ops { payload, new_id, limit: PAYLOAD_MAX }
     }
 
-    /// Creates an empty list of operations that has no command header and no size limit, for
-    /// restoring a snapshot.
+    /// Creates an empty list of operations that has no command header, for restoring a snapshot. It
+    /// can hold one full command and a record that is too large for the next.
     pub fn without_header() -> Ops {
-        Ops { payload: Vec::new(), new_id: [0; 16], limit: usize::MAX }
+        Ops { payload: Vec::new(), new_id: [0; 16], limit: 2 * PAYLOAD_MAX }
     }
 
     pub fn push(&mut self, op: &Op<'_>) {

@@ -2,15 +2,13 @@
 //! that list rows call `Context::can_read` for each row. The realm authorizes writes in log order.
 //! All three checks use `Authorizer`.
 
-use quorate_api::door::ClusterView;
-
 pub use crate::door::config::AclMode;
 use crate::door::config::Config;
 use crate::door::context::Context;
 use crate::door::error::ApiError;
 pub use crate::door::request::Permission;
 use crate::door::request::Request;
-use crate::realm::State;
+use crate::realm::Reader;
 use crate::realm::acl::AclKind;
 use crate::realm::permissions::ANONYMOUS;
 use crate::realm::records::Id;
@@ -21,7 +19,7 @@ pub use crate::realm::rules::{Access, Resource};
 pub const UNCHECKED_BODY_MAX: usize = 8 << 10;
 
 /// The accessor id of the request's token, if the token is valid and is not the anonymous one.
-pub fn own_token(request: &Request, config: &Config, state: &State) -> Option<Id> {
+pub fn own_token(request: &Request, config: &Config, state: Reader<'_>) -> Option<Id> {
     if config.acl_mode == AclMode::Off {
         return None;
     }
@@ -32,15 +30,14 @@ pub fn own_token(request: &Request, config: &Config, state: &State) -> Option<Id
 /// crate's README lists them in a table.
 pub fn authorize<'a>(
     request: &Request,
-    config: &'a Config,
-    cluster_view: &'a ClusterView,
-    state: &'a State,
+    node: &Context<'a>,
+    state: Reader<'a>,
 ) -> Result<Context<'a>, ApiError> {
     let Permission(resource, access) = request.route.permission;
-    let context = match Context::new(config, cluster_view).with_token(&request.token, state) {
+    let context = match node.for_node().with_token(&request.token, state) {
         // A public route needs no token, so an invalid token is ignored.
-        Err(_) if resource == Resource::Public => {
-            Context::new(config, cluster_view).with_token("", state)?
+        Err(error) if resource == Resource::Public && error.exhaustion().is_none() => {
+            node.for_node().with_token("", state)?
         }
         context => context?,
     };
@@ -73,4 +70,16 @@ pub fn authorize<'a>(
         _ => {}
     }
     Ok(context)
+}
+
+/// Keeps a caller without any permission from the workers, unless the route needs none.
+pub fn restrict_worker(error: ApiError, request: &Request, context: &Context<'_>) -> ApiError {
+    // A prepared query may have a token of its own.
+    let Permission(resource, _) = request.route.permission;
+    let is_open = resource == Resource::Public || request.route.path == "/v1/query/";
+
+    if !error.needs_worker() || is_open || context.authorizer.allows_any(Access::ToRead) {
+        return error;
+    }
+    ApiError::new(403, "Permission denied")
 }

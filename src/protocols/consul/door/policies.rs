@@ -1,8 +1,10 @@
 //! Compiles policy texts into rules, and defines the built-in policies.
 
+use quorate_base::meter::Meter;
 use serde_json::{Value, json};
 
 use crate::codecs::hcl;
+use crate::door::error::ApiError;
 use crate::door::ops::Ops;
 use crate::door::schema::{self, as_list, hashed_body};
 use crate::realm::acl::AclKind;
@@ -16,8 +18,9 @@ pub const MANAGEMENT_POLICY_ID: Id = reserved_id(1);
 const READ_ONLY_POLICY_ID: Id = reserved_id(2);
 
 /// Compiles a policy written in HCL or JSON. Unknown resource types are ignored, as in Consul.
-pub fn compile(text: &str) -> Result<Vec<u8>, String> {
-    let items = hcl::parse(text).map_err(|error| format!("Failed to parse ACL rules: {error}"))?;
+pub fn compile(text: &str, meter: &Meter) -> Result<Vec<u8>, ApiError> {
+    let items =
+        hcl::parse(text, meter)?.map_err(|error| format!("Failed to parse ACL rules: {error}"))?;
     let mut rules = Vec::new();
     for (name, value) in &items {
         let kind = name.strip_suffix("_prefix").unwrap_or(name);
@@ -26,6 +29,8 @@ pub fn compile(text: &str) -> Result<Vec<u8>, String> {
             Some(resource) if resource.has_names() => {
                 let is_exact = kind == name;
                 for (name, block) in blocks(value) {
+                    // A label is repeated for each of its blocks.
+                    meter.check_memory(rules.len() + name.len())?;
                     let level = parse_level(resource, &block["policy"])?;
                     if !block["intentions"].is_null() {
                         parse_level(resource, &block["intentions"])?;
@@ -72,13 +77,13 @@ fn parse_level(resource: Resource, value: &Value) -> Result<AccessLevel, String>
 }
 
 /// Appends the operations that create the built-in policies and the anonymous token.
-pub fn register_builtins(ops: &mut Ops) {
+pub fn register_builtins(ops: &mut Ops, meter: &Meter) {
     for (id, name, level, description) in [
         (MANAGEMENT_POLICY_ID, "global-management", "write", "read and write access"),
         (READ_ONLY_POLICY_ID, "builtin/global-read-only", "read", "read-only access"),
     ] {
         let text = policy_for_all_resources(level);
-        let rules = compile(&text).expect("the built-in policies are valid");
+        let Ok(rules) = compile(&text, meter) else { return }; // The next poll tries again.
         let description =
             format!("A built-in policy that grants {description} to all Consul features");
         let body = hashed_body(
@@ -124,7 +129,8 @@ mod tests {
         let to_tuple = |rule: Rule<'_>| {
             (rule.resource, String::from_utf8_lossy(rule.name).into(), rule.is_exact, rule.level)
         };
-        Ok(Rule::decode_all(&compile(text)?).map(to_tuple).collect())
+        let rules = compile(text, &Meter::unlimited()).map_err(|error| error.text.into_owned())?;
+        Ok(Rule::decode_all(&rules).map(to_tuple).collect())
     }
 
     #[test]

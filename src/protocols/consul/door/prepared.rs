@@ -2,6 +2,8 @@
 //! DNS door use this module.
 
 use quorate_base::Nanos;
+use quorate_base::meter::{Meter, Rate};
+use quorate_tables::access::ReadError;
 use serde_json::{Value, json};
 
 use crate::door::datacenters::{CallPlan, Datacenters};
@@ -10,7 +12,7 @@ use crate::door::instance_health::HealthReader;
 use crate::door::json::{JsonObject, put_value, to_json_text};
 use crate::door::query_templates::TemplateScope;
 use crate::door::records::{parse_fields, parse_uuid, put_query};
-use crate::realm::State;
+use crate::realm::Reader;
 use crate::realm::records::{Id, Node, Query, Service};
 
 pub const NOT_FOUND: &str = "Query not found";
@@ -34,19 +36,19 @@ pub struct PreparedQuery<'a> {
 
 impl<'a> PreparedQuery<'a> {
     /// Resolves a query by name or id. Returns `None` if no query matches.
-    pub fn find(state: &'a State, name: &str) -> Result<Option<PreparedQuery<'a>>, String> {
+    pub fn find(state: Reader<'a>, name: &str) -> Result<Option<PreparedQuery<'a>>, ApiError> {
         let by_id = parse_uuid(name).and_then(|id| Some((id, state.query(&id)?)));
         if by_id.is_some_and(|(_, record)| record.is_template == 1) {
-            return Err(
-                "prepared query templates can only be resolved up by name, not by ID".into()
-            );
+            return Err(server_error(
+                "prepared query templates can only be resolved up by name, not by ID",
+            ));
         }
         let Some((id, record)) = by_id.or_else(|| state.query_by_name(name)) else {
             return Ok(None);
         };
-        let mut body = parse_fields(record.body);
+        let mut body = parse_fields(record.body, state.meter())?;
         if record.is_template == 1 {
-            render_template(&mut body, record.name, name)?;
+            render_template(&mut body, record.name, name, state.meter())?;
         }
         Ok(Some(PreparedQuery { id, record, body }))
     }
@@ -57,10 +59,8 @@ impl<'a> PreparedQuery<'a> {
     }
 
     /// Resolves a query for an HTTP request.
-    pub fn find_or_404(state: &'a State, name: &str) -> Result<PreparedQuery<'a>, ApiError> {
-        PreparedQuery::find(state, name)
-            .map_err(server_error)?
-            .ok_or_else(|| ApiError::new(404, NOT_FOUND))
+    pub fn find_or_404(state: Reader<'a>, name: &str) -> Result<PreparedQuery<'a>, ApiError> {
+        PreparedQuery::find(state, name)?.ok_or_else(|| ApiError::new(404, NOT_FOUND))
     }
 
     /// Builds the calls that try this query in its failover datacenters, until one of them returns
@@ -142,33 +142,38 @@ impl<'a> PreparedQuery<'a> {
     /// Whether an instance of the service belongs in the result.
     pub fn matches(
         &self,
-        state: &State,
+        state: Reader<'_>,
         node: &Node<'_>,
         service: &Service<'_>,
         health_reader: &mut HealthReader<'_>,
-    ) -> bool {
-        let criteria = &self.body["Service"];
-        let only_passing = criteria["OnlyPassing"] == true;
-        let has_meta = |key: &str, body: &str| {
-            let Some(pairs) = criteria[key].as_object().filter(|pairs| !pairs.is_empty()) else {
-                return true;
-            };
-            let meta = &parse_fields(body)["Meta"];
-            pairs.iter().all(|(name, value)| meta.get(name) == Some(value))
-        };
-        let tags = crate::door::catalog::lowercase_tags(service);
-        let has_tag = |key: &str| tags.contains(&key.to_ascii_lowercase());
-        let is_selected = |tag: &str| {
-            tag.strip_prefix('!')
-                .map_or_else(|| has_tag(tag), |excluded_tag| !has_tag(excluded_tag))
-        };
+    ) -> Result<bool, ReadError> {
         // This server has no service mesh, so a query that asks for `Connect` instances matches
         // nothing.
-        criteria["Connect"] != true
-            && health_reader.read(state, node.name, service.id).is_healthy(only_passing)
-            && has_meta("NodeMeta", node.body)
-            && has_meta("ServiceMeta", service.body)
-            && self.service_list("Tags").all(is_selected)
+        let criteria = &self.body["Service"];
+        let health = health_reader.read(state, node.name, service.id)?;
+        if criteria["Connect"] == true || !health.is_healthy(criteria["OnlyPassing"] == true) {
+            return Ok(false);
+        }
+
+        for (name, body) in [("NodeMeta", node.body), ("ServiceMeta", service.body)] {
+            let pairs = criteria[name].as_object().filter(|pairs| !pairs.is_empty());
+            let Some(pairs) = pairs else { continue };
+            let meta = &parse_fields(body, state.meter())?["Meta"];
+            if !pairs.iter().all(|(name, value)| meta.get(name) == Some(value)) {
+                return Ok(false);
+            }
+        }
+
+        let tags = crate::door::catalog::lowercase_tags(service, state.meter())?;
+        for tag in self.service_list("Tags") {
+            state.meter().try_charge(Rate::ITEM.cost(2) + tag.len())?;
+            let excluded_tag = tag.strip_prefix('!');
+            let has_tag = tags.contains(&excluded_tag.unwrap_or(tag).to_ascii_lowercase());
+            if has_tag == excluded_tag.is_some() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     pub fn put(&self, out: &mut Vec<u8>) {
@@ -177,16 +182,22 @@ impl<'a> PreparedQuery<'a> {
     }
 }
 
-pub fn render_template(body: &mut JsonObject, prefix: &str, name: &str) -> Result<(), String> {
+pub fn render_template(
+    body: &mut JsonObject,
+    prefix: &str,
+    name: &str,
+    meter: &Meter,
+) -> Result<(), ApiError> {
     let template = body["Template"].clone();
     if template["Type"] != "name_prefix_match" {
         return Err(format!(
             "Bad Template.Type '{}'",
             template["Type"].as_str().unwrap_or_default()
-        ));
+        )
+        .into());
     }
     let service = &mut body["Service"];
-    TemplateScope::new(&template, prefix, name)?.render_all(service)?;
+    TemplateScope::new(&template, prefix, name, meter)?.render_all(service)?;
     if template["RemoveEmptyTags"] == true
         && let Some(tags) = service["Tags"].as_array_mut()
     {

@@ -16,14 +16,17 @@ mod protocols;
 pub mod tracker;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use quorate_api::door::{Consistency, Cx, SessionAccess};
 use quorate_base::Nanos;
 use quorate_base::checksum::hash128;
+use quorate_base::meter::{Meter, Rate};
+use quorate_tables::access::{Cursor, ReadError};
 
-use self::alias::AliasScan;
+use self::alias::{AliasScan, Evaluation};
 use self::plan::ProbePlan;
 use self::tracker::{CheckTracker, ProbeSlots};
 use crate::door::config::{AclMode, Config};
@@ -31,16 +34,17 @@ use crate::door::context::Context;
 use crate::door::definitions::OUTPUT_MAX;
 use crate::door::inbox::ProbeResult;
 use crate::door::ops::{
-    Ops, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REGISTRATION, read_catalog,
-    write_ops,
+    Ops, TOKEN_DUE_PROBES, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REGISTRATION,
+    read_catalog, write_ops,
 };
 use crate::door::{host, tokens};
 use crate::probe::AddressPolicy;
 use crate::realm::ops::Op;
 use crate::realm::owners::owners;
 use crate::realm::records::{Check, Id, Node};
+use crate::realm::tables::TableId;
 use crate::realm::topics::Topic;
-use crate::realm::{Catalog, QUERY_STATE, State};
+use crate::realm::{Catalog, QUERY_STATE, Reader, State};
 
 /// The interval at which the server reads the catalog and sends a heartbeat. A server counts as
 /// dead after it misses four heartbeats.
@@ -50,14 +54,18 @@ const POLL_INTERVAL: Nanos = Nanos(200_000_000);
 const FULL_SCAN_INTERVAL: Nanos = Nanos(60_000_000_000);
 /// How long a server that was asked to leave waits for the record of its departure to be committed.
 const LEAVE_TIMEOUT: Nanos = Nanos(2_000_000_000);
-/// The maximum number of checks or probe results handled in one turn.
-const CHECKS_PER_TURN: usize = 500;
+/// The maximum number of probe results handled in one turn.
+const RESULTS_PER_TURN: usize = 500;
+
+/// After a pass over all checks or aliases, the next one waits this many nanoseconds for each unit
+/// of its work. Frequent changes then cannot keep the edge busy.
+const PAUSE_NANOS_PER_UNIT: u64 = 4;
 /// The maximum number of probe results in one command. This many fit into a command even with the
 /// longest names and outputs.
 const RESULTS_PER_COMMAND: usize = 100;
 
 /// A check's key in the catalog.
-type Key = Vec<u8>;
+type Key = Arc<[u8]>;
 
 /// Keeps this server registered in the catalog and runs the health checks assigned to it. Each node
 /// has one maintainer, on edge 0.
@@ -77,15 +85,13 @@ pub struct Maintainer {
     /// began.
     last_scan: (u64, Nanos),
     scan: Option<Scan>,
+    next_scan_at: Nanos,
     trackers: BTreeMap<Key, CheckTracker>,
     /// The checks that wait for their next probe, ordered by due time.
     probe_queue: BTreeSet<(Nanos, Key)>,
-    aliases: BTreeSet<Key>,
-    /// The catalog index at which the aliases were last evaluated.
-    aliases_index: u64,
-    alias_scan: Option<AliasScan>,
-    /// The number of the last command that carried results of aliases.
-    last_alias_write: u64,
+    /// Whether a catalog read is in flight, after which the due probes start.
+    is_reading_probes: bool,
+    aliases: Aliases,
     /// The number of probes started so far. It supplies each probe's sequence number.
     probe_count: u64,
     probe_slots: ProbeSlots,
@@ -100,18 +106,36 @@ pub struct Maintainer {
     stop_deadline: Option<Nanos>,
 }
 
+/// The alias checks that are assigned to this server.
+#[derive(Default)]
+struct Aliases {
+    keys: BTreeSet<Key>,
+    /// The catalog index at which they were last evaluated.
+    index: u64,
+    scan: Option<AliasScan>,
+    next_scan_at: Nanos,
+    /// The number of the last command that carried their results.
+    last_write: u64,
+}
+
 /// A scan of all checks that finds those assigned to this server.
 struct Scan {
     state: Arc<State>,
     /// How many of this server's commands with probe results had been applied when `state` was
     /// read.
     applied_writes: u64,
-    start_key: Key,
-    assigned_keys: BTreeSet<Key>,
+    /// Distinguishes this scan from the earlier ones.
+    number: u64,
+    start_key: Vec<u8>,
+    work: usize,
 }
 
 fn split_key(key: &[u8]) -> (&str, &str) {
     std::str::from_utf8(key).ok().and_then(|key| key.split_once('\0')).unwrap_or_default()
+}
+
+fn pause_after(work: usize) -> Nanos {
+    Nanos(PAUSE_NANOS_PER_UNIT.saturating_mul(work as u64))
 }
 
 fn truncate_output(output: &str) -> &str {
@@ -132,8 +156,13 @@ impl Maintainer {
         {
             return Nanos(0);
         }
-        let next_probe_at = self.probe_queue.first().map_or(Nanos::MAX, |(time, _)| *time);
+        let next_probe_at = self.next_probe_at(config);
         if self.is_polling { next_probe_at } else { next_probe_at.min(self.next_poll) }
+    }
+
+    fn next_probe_at(&self, config: &Config) -> Nanos {
+        let can_start = config.hooks.is_some() && !self.is_reading_probes;
+        self.probe_queue.first().filter(|_| can_start).map_or(Nanos::MAX, |(time, _)| *time)
     }
 
     pub fn on_deadline<S>(
@@ -145,13 +174,22 @@ impl Maintainer {
         if config.leave_requested.load(Ordering::Acquire) {
             return self.leave(now, config, sessions);
         }
-        let results = config.probe_results.take(CHECKS_PER_TURN);
+        let results = config.probe_results.take(RESULTS_PER_TURN);
         let updates =
             results.into_iter().filter_map(|result| self.on_probe_result(now, result)).collect();
         self.write_results(updates, sessions);
-        self.continue_scan(now, config);
+        if self.scan.is_some() {
+            sessions.with_door_context(|cx| self.continue_scan(now, config, cx.meter()));
+        }
         self.evaluate_aliases(now, sessions);
-        self.start_due_probes(now, config);
+
+        // The trackers do not keep the settings of their probes.
+        if self.next_probe_at(config) <= now {
+            self.is_reading_probes = true;
+            sessions.with_door_context(|cx| {
+                read_catalog(cx, Consistency::Local, TOKEN_DUE_PROBES, QUERY_STATE)
+            });
+        }
         if !self.is_polling && self.next_poll <= now {
             self.next_poll = now.plus(POLL_INTERVAL);
             sessions.with_door_context(|cx| {
@@ -202,24 +240,23 @@ impl Maintainer {
         });
         let (scanned_index, scanned_at) = self.last_scan;
         if self.scan.is_none()
+            && self.next_scan_at <= now
             && (state.topic_index(Topic::Probes) != scanned_index
                 || scanned_at.plus(FULL_SCAN_INTERVAL) <= now)
         {
             self.last_scan = (state.topic_index(Topic::Probes), now);
             let state = state.clone();
             let applied_writes = self.completed_writes_at_read;
-            self.scan = Some(Scan {
-                state,
-                applied_writes,
-                start_key: Key::new(),
-                assigned_keys: BTreeSet::new(),
-            });
+            self.scan =
+                Some(Scan { state, applied_writes, number: now.0, start_key: Vec::new(), work: 0 });
         }
         let change_index = state.topic_index(Topic::Checks).max(state.topic_index(Topic::Services));
-        if self.alias_scan.is_none()
-            && std::mem::replace(&mut self.aliases_index, change_index) != change_index
+        if self.aliases.scan.is_none()
+            && self.aliases.next_scan_at <= now
+            && std::mem::replace(&mut self.aliases.index, change_index) != change_index
         {
-            self.alias_scan = Some(AliasScan::new(state.clone(), config.acl_mode != AclMode::Off));
+            self.aliases.scan =
+                Some(AliasScan::new(state.clone(), config.acl_mode != AclMode::Off));
             self.evaluate_aliases(now, sessions);
         }
     }
@@ -227,7 +264,8 @@ impl Maintainer {
     /// Sends the leader a heartbeat, and registers this server and the built-in ACL records if they
     /// are missing. `new_id` is an unused id for a record that may have to be created.
     fn send_heartbeat(&mut self, cx: &mut Cx<'_>, new_id: Id, config: &Config, state: &State) {
-        let context = Context::new(config, cx.cluster_view());
+        let state = state.read(cx.meter());
+        let context = Context::new(config, cx.cluster_view(), cx.meter());
         self.local_name = context.local_name();
         self.is_on_loopback = context.is_on_loopback();
         let mut ops = Ops::new(new_id, None);
@@ -262,50 +300,79 @@ impl Maintainer {
         }
     }
 
-    /// Continues the scan for this server's checks by up to `CHECKS_PER_TURN` checks.
-    fn continue_scan(&mut self, now: Nanos, config: &Config) {
+    /// Continues the scan for this server's checks for one slice.
+    fn continue_scan(&mut self, now: Nanos, config: &Config, meter: &Meter) {
         let Some(mut scan) = self.scan.take() else { return };
-        let state = scan.state.clone();
-        let servers = state.servers();
-        let mut scanned_check_count = 0;
-        let start_key = std::mem::take(&mut scan.start_key);
-        for (key, check) in state.checks_after(&start_key).take(CHECKS_PER_TURN) {
-            scanned_check_count += 1;
-            let (node, _) = split_key(&key);
-            let is_local = |owner: &&str| *owner == self.local_name;
-            if !check.probe.is_empty()
-                && owners(&servers, node, check.id).iter().flatten().any(is_local)
-            {
-                self.track(now, config, &scan, &key, &check);
-                scan.assigned_keys.insert(key.clone());
-            }
-            scan.start_key = key;
-        }
-        if scanned_check_count == CHECKS_PER_TURN {
+        let has_ended = self.scan_checks(now, config, &mut scan, meter) == Ok(true);
+        scan.work += meter.work();
+        if !has_ended {
             self.scan = Some(scan);
             return;
         }
-        let unassigned_keys: Vec<Key> = self
-            .trackers
-            .keys()
-            .filter(|key| !scan.assigned_keys.contains(*key))
-            .cloned()
-            .collect();
+
+        meter.charge_each(Rate::ITEM, self.trackers.len());
+        let trackers =
+            self.trackers.iter().filter(|(_, tracker)| tracker.scan_number != scan.number);
+        let unassigned_keys: Vec<Key> = trackers.map(|(key, _)| key.clone()).collect();
+        meter.charge_each(Rate::RECORD, 2 * unassigned_keys.len());
         unassigned_keys.iter().for_each(|key| self.untrack(key));
+        self.next_scan_at = now.plus(pause_after(scan.work).max(Nanos(1)));
+    }
+
+    /// Returns false if some checks remain for the next turn.
+    fn scan_checks(
+        &mut self,
+        now: Nanos,
+        config: &Config,
+        scan: &mut Scan,
+        meter: &Meter,
+    ) -> Result<bool, ReadError> {
+        let state = scan.state.clone();
+        let state = state.read(meter);
+        let servers = state.servers()?;
+        let mut records =
+            state.scan_from(TableId::Checks, Vec::new(), Bound::Excluded(&scan.start_key))?;
+
+        while let Some((key, record)) = records.try_next()? {
+            let (node, _) = split_key(&key);
+            let check = state.open_check(&key, record).unwrap_or_default();
+            let is_local = |owner: &&str| *owner == self.local_name;
+            if !check.probe.is_empty() {
+                meter.charge(servers.len() * (Rate::RECORD.cost(1) + key.len()));
+                if owners(&servers, node, check.id).iter().flatten().any(is_local) {
+                    self.track(now, config, scan, state, &key, &check);
+                }
+            }
+
+            scan.start_key = key;
+            if meter.should_yield() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Starts or keeps tracking a check that is assigned to this server.
-    fn track(&mut self, now: Nanos, config: &Config, scan: &Scan, key: &Key, check: &Check<'_>) {
+    fn track(
+        &mut self,
+        now: Nanos,
+        config: &Config,
+        scan: &Scan,
+        state: Reader<'_>,
+        key: &[u8],
+        check: &Check<'_>,
+    ) {
         let (node, _) = split_key(key);
-        let Some(node) = scan.state.node(node) else { return };
-        let has_same_definition = |tracker: &&mut CheckTracker| {
-            tracker.probe == check.probe && tracker.address == node.address
-        };
+        let Some(node) = state.node(node) else { return };
+        let has_same_definition =
+            |tracker: &&mut CheckTracker| tracker.has_definition(check, node.address);
         if let Some(tracker) = self.trackers.get_mut(key).filter(has_same_definition) {
+            tracker.scan_number = scan.number;
+
             // An alias has no next probe that would correct the catalog, so it must be evaluated
             // again.
-            if tracker.plan.alias.is_some() && !tracker.agrees_with(check) {
-                self.aliases_index = 0;
+            if tracker.rules.is_alias && !tracker.agrees_with(check) {
+                self.aliases.index = 0;
             }
 
             // The stored status can differ from the tracker's for two reasons: the scanned state
@@ -317,59 +384,108 @@ impl Maintainer {
             return;
         }
         self.untrack(key);
-        let is_local = node.name.eq_ignore_ascii_case(&self.local_name);
-        let plan = ProbePlan::parse(check.probe, node.name, node.address, is_local);
-        let is_script = plan.protocol.kind == "script";
-        if is_script && !(config.enable_scripts && plan.is_local && is_local) {
-            return; // A script runs only on the server where it was registered.
-        }
-        let delay_ns = if plan.interval.0 == 0 { 0 } else { hash128(key) as u64 % plan.interval.0 };
+        let Some(ProbePlan { rules, .. }) = self.parse_plan(config, &node, check, state.meter())
+        else {
+            return;
+        };
+        let key = Key::from(key);
+        let delay_ns =
+            if rules.interval.0 == 0 { 0 } else { hash128(&key) as u64 % rules.interval.0 };
         let first_probe_at = now.plus(Nanos(delay_ns));
-        if plan.alias.is_some() {
-            self.aliases.insert(key.clone());
-            self.aliases_index = 0;
+        if rules.is_alias {
+            self.aliases.keys.insert(key.clone());
+            self.aliases.index = 0;
         } else {
             self.probe_queue.insert((first_probe_at, key.clone()));
         }
-        self.trackers
-            .insert(key.clone(), CheckTracker::new(check, node.address, plan, now, first_probe_at));
+
+        let mut tracker = CheckTracker::new(check, node.address, rules, now, first_probe_at);
+        tracker.scan_number = scan.number;
+        self.trackers.insert(key, tracker);
     }
 
-    fn untrack(&mut self, key: &Key) {
-        if let Some(tracker) = self.trackers.remove(key) {
-            self.probe_queue.remove(&(tracker.next_probe_at, key.clone()));
-            self.aliases.remove(key);
+    /// Returns `None` if this server must not run the check, or cannot parse it within a turn.
+    fn parse_plan(
+        &self,
+        config: &Config,
+        node: &Node<'_>,
+        check: &Check<'_>,
+        meter: &Meter,
+    ) -> Option<ProbePlan> {
+        let is_local = node.name.eq_ignore_ascii_case(&self.local_name);
+        let plan = ProbePlan::parse(check.probe, node.name, node.address, is_local, meter).ok()?;
+
+        // A script runs only on the server where it was registered.
+        let allows_script = config.enable_scripts && plan.rules.is_local && is_local;
+        (plan.protocol.kind != "script" || allows_script).then_some(plan)
+    }
+
+    fn untrack(&mut self, key: &[u8]) {
+        if let Some((key, tracker)) = self.trackers.remove_entry(key) {
+            self.aliases.keys.remove(&key);
+            self.probe_queue.remove(&(tracker.next_probe_at, key));
         }
     }
 
-    /// Starts the probes that are due.
-    fn start_due_probes(&mut self, now: Nanos, config: &Config) {
-        let Some(hooks) = config.hooks else { return };
-        for _ in 0..CHECKS_PER_TURN {
-            if self.probe_queue.first().is_none_or(|(due_at, _)| *due_at > now) {
-                return;
+    /// Starts the probes that are due, for one slice. `state` is `None` if the read failed.
+    pub fn start_due_probes<S>(
+        &mut self,
+        state: Option<&State>,
+        config: &Config,
+        sessions: &mut impl SessionAccess<S>,
+    ) {
+        self.is_reading_probes = false;
+        let Some(state) = state else { return };
+
+        sessions.with_door_context(|cx| {
+            while self.probe_queue.first().is_some_and(|(due_at, _)| *due_at <= cx.now)
+                && cx.meter().take_step()
+                && let Some((_, key)) = self.probe_queue.pop_first()
+            {
+                if self.start_probe(cx.now, config, state.read(cx.meter()), &key).is_none()
+                    && let Some(tracker) = self.trackers.get(&key)
+                {
+                    self.probe_queue.insert((tracker.next_probe_at, key));
+                }
             }
-            let Some((_, key)) = self.probe_queue.pop_first() else { return };
-            let Some(tracker) = self.trackers.get_mut(&key) else { continue };
-            self.probe_count += 1;
-            let number = self.probe_count;
-            let inbox = config.probe_results.clone();
-            let is_local =
-                self.is_on_loopback || split_key(&key).0.eq_ignore_ascii_case(&self.local_name);
-            let policy = AddressPolicy {
-                allows_all: tracker.plan.is_local && is_local,
-                nets: config.probe_networks.clone(),
-            };
-            let result_key = key.clone();
-            let on_done = move |status, output| {
-                inbox.push(ProbeResult { key: result_key, number, status, output })
-            };
-            self.probe_slots.limit = config.check_threads;
-            match tracker.start(&self.probe_slots, now, number, policy, on_done) {
-                Some(probe) => (hooks.probe)(probe),
-                None => _ = self.probe_queue.insert((tracker.next_probe_at, key)),
-            }
-        }
+        });
+    }
+
+    /// Returns `None`, and postpones the probe, if no thread is free or the check has changed.
+    fn start_probe(
+        &mut self,
+        now: Nanos,
+        config: &Config,
+        state: Reader<'_>,
+        key: &Key,
+    ) -> Option<()> {
+        self.probe_count += 1;
+        let number = self.probe_count;
+        self.probe_slots.limit = config.check_threads;
+
+        let tracker = self.trackers.get_mut(key)?;
+        tracker.next_probe_at = now.plus(POLL_INTERVAL);
+        let slot = tracker.acquire_slot(&self.probe_slots, now, number)?;
+
+        let (node, id) = split_key(key);
+        let node = state.node(node)?;
+        let check = state
+            .check(node.name, id)
+            .filter(|check| tracker.has_definition(check, node.address))?;
+        let plan = self.parse_plan(config, &node, &check, state.meter())?;
+
+        let is_local = self.is_on_loopback || node.name.eq_ignore_ascii_case(&self.local_name);
+        let allows_all = plan.rules.is_local && is_local;
+        let policy = AddressPolicy { allows_all, nets: config.probe_networks.clone() };
+        let inbox = config.probe_results.clone();
+        let result_key = key.to_vec();
+        let on_done = move |status, output| {
+            inbox.push(ProbeResult { key: result_key, number, status, output })
+        };
+
+        let probe = self.trackers.get_mut(key)?.start(slot, &plan, number, policy, on_done);
+        (config.hooks?.probe)(probe);
+        Some(())
     }
 
     /// Records a probe's result and schedules the check's next probe. If the catalog must be
@@ -379,47 +495,58 @@ impl Maintainer {
         now: Nanos,
         result: ProbeResult,
     ) -> Option<(Key, String, String)> {
+        let key = self.trackers.get_key_value(&result.key[..])?.0.clone();
         let tracker = self
             .trackers
-            .get_mut(&result.key)
+            .get_mut(&key)
             .filter(|tracker| tracker.in_flight == Some(result.number))?;
         tracker.in_flight = None;
-        tracker.next_probe_at = now.plus(tracker.plan.interval);
-        self.probe_queue.insert((tracker.next_probe_at, result.key.clone()));
+        tracker.next_probe_at = now.plus(tracker.rules.interval);
+        self.probe_queue.insert((tracker.next_probe_at, key.clone()));
         let (status, output) = tracker.record(now, result.status, &result.output)?;
-        Some((result.key, status, output))
+        Some((key, status, output))
     }
 
     /// Whether a pass over the aliases can go on. It waits for its last command, so that its
     /// results cannot crowd out the writes of clients.
     fn can_evaluate_aliases(&self) -> bool {
-        self.alias_scan.is_some() && self.completed_writes >= self.last_alias_write
+        self.aliases.scan.is_some() && self.completed_writes >= self.aliases.last_write
     }
 
     /// Continues the pass over the aliases for one turn, and writes at most one command.
     fn evaluate_aliases<S>(&mut self, now: Nanos, sessions: &mut impl SessionAccess<S>) {
         let can_evaluate = self.can_evaluate_aliases();
-        let Some(mut scan) = self.alias_scan.take_if(|_| can_evaluate) else { return };
-        scan.begin_turn();
-
+        let Some(mut scan) = self.aliases.scan.take_if(|_| can_evaluate) else { return };
         let mut updates = Vec::new();
-        for key in self.aliases.range(std::mem::take(&mut scan.next_key)..) {
-            let Some(tracker) = self.trackers.get_mut(key) else { continue };
-            let Some((node, service)) = &tracker.plan.alias else { continue };
-            let result = (updates.len() < RESULTS_PER_COMMAND)
-                .then(|| scan.evaluate(split_key(key), node, service));
-            let Some((status, output)) = result.flatten() else {
-                scan.next_key = key.clone();
-                self.alias_scan = Some(scan);
-                break;
-            };
-            let update = tracker.record(now, status, truncate_output(&output));
-            updates.extend(update.map(|(status, output)| (key.clone(), status, output)));
-        }
+        let mut has_ended = true;
+        sessions.with_door_context(|cx| {
+            for key in self.aliases.keys.range(std::mem::take(&mut scan.next_key)..) {
+                let has_time = updates.len() < RESULTS_PER_COMMAND && cx.meter().take_step();
+                let (node, id) = split_key(key);
+                match has_time.then(|| scan.evaluate(node, id, cx.meter())) {
+                    Some(Evaluation::Skipped) => {}
+                    Some(Evaluation::Done(status, output)) => {
+                        let tracker = self.trackers.get_mut(key);
+                        let update =
+                            tracker.and_then(|tracker| tracker.record(now, status, &output));
+                        updates
+                            .extend(update.map(|(status, output)| (key.clone(), status, output)));
+                    }
+                    Some(Evaluation::Pending) | None => {
+                        scan.next_key = key.clone();
+                        has_ended = false;
+                        break;
+                    }
+                }
+            }
+            scan.work += cx.meter().work();
+        });
 
+        self.aliases.next_scan_at = now.plus(pause_after(scan.work));
+        self.aliases.scan = (!has_ended).then_some(scan);
         if !updates.is_empty() {
             self.write_results(updates, sessions);
-            self.last_alias_write = self.submitted_writes;
+            self.aliases.last_write = self.submitted_writes;
         }
     }
 

@@ -1,7 +1,6 @@
 //! The outcomes of a read handler. For write handlers, see `ops::WritePlan`.
 
 use quorate_base::Nanos;
-use quorate_tables::access::Fallible;
 
 use crate::door::datacenters::CallPlan;
 use crate::door::error::ApiError;
@@ -29,9 +28,6 @@ pub enum Progress {
     /// local reply unchanged.
     Forward(Box<CallPlan>),
 }
-
-/// The access with which handlers read keys. `long_response::run_step` handles the error.
-pub const ACCESS: Fallible = Fallible::RETRY;
 
 pub type ReadResult = Result<Progress, ApiError>;
 

@@ -14,7 +14,7 @@ use crate::realm::tables::TableId;
 pub fn list(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     ready!(reply.block_on_topic(request, state, Topic::Queries));
@@ -26,8 +26,11 @@ pub fn list(
             let query =
                 Query::open(record).filter(|query| query_permissions::is_listed(context, query));
             if let (Some(id), Some(query)) = (id.last_chunk(), query) {
-                rows.add(|out| query_permissions::put_redacted(out, context, id, &query));
+                rows.try_add(None, |out| {
+                    Ok(query_permissions::put_redacted(out, context, id, &query)?)
+                })?;
             }
+            Ok(())
         },
     )
 }
@@ -36,7 +39,7 @@ pub fn list(
 pub fn get(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let name = request.required_name("Missing query")?;
@@ -58,9 +61,9 @@ pub fn get(
     let query = state.query(&id).ok_or_else(|| ApiError::new(404, NOT_FOUND))?;
     query_permissions::check_read(context, &query, true)?;
     ready!(reply.block_on_topic(request, state, Topic::Queries));
-    put_list(&mut reply.body, [query], |out, query| {
-        query_permissions::put_redacted(out, context, &id, &query)
-    });
+    reply.body.push(b'[');
+    query_permissions::put_redacted(&mut reply.body, context, &id, &query)?;
+    reply.body.push(b']');
     Ok(Progress::Done)
 }
 
@@ -74,7 +77,7 @@ fn parse_id(text: &str, prefix: &str) -> Result<Id, ApiError> {
 fn writable_query_id(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
 ) -> Result<Id, ApiError> {
     let text = request.required_name("Missing query")?;
     let id = parse_id(text, "Prepared Query lookup failed: ")?;
@@ -86,10 +89,10 @@ fn writable_query_id(
 pub fn create(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     ops: &mut Ops,
 ) -> WriteResult {
-    let object = decode(&request.body)?;
+    let object = decode(&request.body, context.meter)?;
     if schema::text(&object, "ID") != Ok("") {
         return Err(server_error("ID must be empty when creating a new prepared query"));
     }
@@ -100,10 +103,11 @@ pub fn create(
 pub fn update(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     ops: &mut Ops,
 ) -> WriteResult {
-    let object = if request.body.is_empty() { Map::new() } else { decode(&request.body)? };
+    let object =
+        if request.body.is_empty() { Map::new() } else { decode(&request.body, context.meter)? };
     put(&object, Verb::Cas, &writable_query_id(request, context, state)?, context, state, ops)?;
     Ok(WritePlan::Commit(respond_changed))
 }
@@ -111,7 +115,7 @@ pub fn update(
 pub fn delete(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     ops: &mut Ops,
 ) -> WriteResult {
     ops.push(&Op::Query(
@@ -127,7 +131,7 @@ fn put(
     verb: Verb,
     id: &Id,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     ops: &mut Ops,
 ) -> Result<(), ApiError> {
     let name = schema::text(object, "Name").unwrap_or_default();
@@ -142,7 +146,7 @@ fn put(
             "raft apply failed: name '{name}' aliases an existing query ID"
         )));
     }
-    put_definition(object, verb, id, ops)
+    put_definition(object, verb, id, ops, context.meter)
 }
 
 /// Validates a query's definition and appends the operation that stores it.
@@ -151,23 +155,24 @@ pub fn put_definition(
     verb: Verb,
     id: &Id,
     ops: &mut Ops,
+    meter: &Meter,
 ) -> Result<(), ApiError> {
     let text = |name| schema::text(object, name).map_err(decode_error);
     let name = text("Name")?;
     let session = text("Session")?;
     let body = schema::normalize(schema::QUERY, object).map_err(decode_error)?;
-    let mut fields = parse_fields(&body);
+    let mut fields = parse_fields(&body, meter)?;
     let is_template = fields["Template"]["Type"] != "";
     validate(&fields, name.is_empty() && session.is_empty() && !is_template)
         .map_err(|error| server_error(format!("Invalid prepared query: {error}")))?;
-    let apply_error = |error: String| server_error(format!("raft apply failed: {error}"));
+
     if is_template {
-        render_template(&mut fields, name, name)
-            .map_err(|error| apply_error(format!("failed compiling template: {error}")))?;
+        render_template(&mut fields, name, name, meter)
+            .map_err(|error| error.with_prefix("raft apply failed: failed compiling template: "))?;
     }
     let session_id = parse_uuid(session);
     if session_id.is_none() && !session.is_empty() {
-        return Err(apply_error(format!("invalid session {session:?}")));
+        return Err(server_error(format!("raft apply failed: invalid session {session:?}")));
     }
     let session = session_id.as_ref().map_or(&[][..], |id| id);
     let is_template = is_template.into();

@@ -2,6 +2,7 @@
 //! is omitted from lists but can be read by id. A query's token is shown only to callers who may
 //! write ACLs.
 
+use quorate_base::meter::Exhausted;
 use serde_json::Value;
 
 use crate::door::context::Context;
@@ -53,11 +54,16 @@ pub fn redact_token(context: &Context<'_>, fields: &mut JsonObject) -> bool {
 }
 
 /// Writes a query as JSON, with its token redacted if necessary.
-pub fn put_redacted(out: &mut Vec<u8>, context: &Context<'_>, id: &Id, query: &Query<'_>) {
-    let mut fields = parse_fields(query.body);
-    if !redact_token(context, &mut fields) {
-        return put_query(out, id, query);
-    }
-    let body = schema::normalize(schema::QUERY, &fields).unwrap_or_default();
-    put_query(out, id, &Query { body: &body, ..*query });
+pub fn put_redacted(
+    out: &mut Vec<u8>,
+    context: &Context<'_>,
+    id: &Id,
+    query: &Query<'_>,
+) -> Result<(), Exhausted> {
+    let mut fields = parse_fields(query.body, context.meter)?;
+    let redacted_body = redact_token(context, &mut fields)
+        .then(|| schema::normalize(schema::QUERY, &fields).unwrap_or_default());
+
+    put_query(out, id, &Query { body: redacted_body.as_deref().unwrap_or(query.body), ..*query });
+    Ok(())
 }

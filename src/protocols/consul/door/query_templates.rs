@@ -4,12 +4,11 @@
 
 use std::cell::Cell;
 
+use quorate_base::meter::{Meter, Rate};
 use serde_json::Value;
 
 use crate::codecs::pattern;
-
-/// The maximum number of bytes that variable expansion may add to one query.
-const EXPANDED_MAX: usize = 64 << 10;
+use crate::door::error::ApiError;
 
 /// The values of the template variables for one requested name.
 pub struct TemplateScope<'a> {
@@ -19,6 +18,7 @@ pub struct TemplateScope<'a> {
     capture_groups: Vec<&'a str>,
     /// The bytes that variables have added so far.
     expanded_bytes: Cell<usize>,
+    meter: &'a Meter,
 }
 
 impl<'a> TemplateScope<'a> {
@@ -26,11 +26,15 @@ impl<'a> TemplateScope<'a> {
         template: &Value,
         prefix: &'a str,
         name: &'a str,
-    ) -> Result<TemplateScope<'a>, String> {
-        let pattern = template["Regexp"].as_str().unwrap_or_default();
-        let pattern = pattern::compile(pattern).map_err(|error| format!("Bad Regexp: {error}"))?;
-        let capture_groups = pattern.captures(name).unwrap_or_default();
-        Ok(TemplateScope { prefix, name, capture_groups, expanded_bytes: Cell::new(0) })
+        meter: &'a Meter,
+    ) -> Result<TemplateScope<'a>, ApiError> {
+        let mut capture_groups = Vec::new();
+        if let Some(text) = template["Regexp"].as_str().filter(|text| !text.is_empty()) {
+            let pattern =
+                pattern::compile(text, meter)?.map_err(|error| format!("Bad Regexp: {error}"))?;
+            capture_groups = pattern.captures(name, meter)?.unwrap_or_default();
+        }
+        Ok(TemplateScope { prefix, name, capture_groups, expanded_bytes: Cell::new(0), meter })
     }
 
     fn value(&self, expression: &str) -> Option<&'a str> {
@@ -51,7 +55,7 @@ impl<'a> TemplateScope<'a> {
         })
     }
 
-    fn render(&self, text: &str) -> Result<String, String> {
+    fn render(&self, text: &str) -> Result<String, ApiError> {
         let mut out = String::new();
         let mut rest = text;
         while let Some((before, after)) = rest.split_once("${") {
@@ -72,11 +76,8 @@ impl<'a> TemplateScope<'a> {
             out.push_str(before);
             let value = self.value(expression.trim()).ok_or_else(format_error)?;
             self.expanded_bytes.set(self.expanded_bytes.get() + value.len());
-            if self.expanded_bytes.get() > EXPANDED_MAX {
-                return Err(format!(
-                    "The template adds more than {EXPANDED_MAX} bytes; use a shorter name"
-                ));
-            }
+            self.meter.check_memory(self.expanded_bytes.get())?;
+            self.meter.try_charge(Rate::ITEM.cost(1) + Rate::PARSE.cost(value.len()))?;
             out.push_str(value);
             rest = after;
         }
@@ -84,7 +85,7 @@ impl<'a> TemplateScope<'a> {
     }
 
     /// Renders every string in `value`. Field names are left unchanged.
-    pub fn render_all(&self, value: &mut Value) -> Result<(), String> {
+    pub fn render_all(&self, value: &mut Value) -> Result<(), ApiError> {
         match value {
             Value::String(text) if text.contains("${") => *text = self.render(text)?,
             Value::Array(items) => items.iter_mut().try_for_each(|item| self.render_all(item))?,
@@ -106,7 +107,8 @@ mod tests {
     #[test]
     fn a_template_is_filled_in_from_the_query_name() {
         let template = json!({"Regexp": "^geo-(.*)-([^-]+)$"});
-        let scope = TemplateScope::new(&template, "geo-", "geo-db-main-eu").unwrap();
+        let meter = Meter::unlimited();
+        let scope = TemplateScope::new(&template, "geo-", "geo-db-main-eu", &meter).unwrap();
         let mut service = json!({
             "Service": "${match(1)}",
             "Tags": [
@@ -125,8 +127,12 @@ mod tests {
             })
         );
         assert!(
-            scope.render_all(&mut json!("${nix}")).unwrap_err().starts_with("Bad format '${nix}'")
+            scope
+                .render_all(&mut json!("${nix}"))
+                .unwrap_err()
+                .text
+                .starts_with("Bad format '${nix}'")
         );
-        assert!(TemplateScope::new(&json!({"Regexp": "("}), "", "").is_err());
+        assert!(TemplateScope::new(&json!({"Regexp": "("}), "", "", &meter).is_err());
     }
 }

@@ -1,7 +1,9 @@
 //! Writes the catalog's records as the JSON objects of Consul's API.
 
+use quorate_base::meter::{Exhausted, Meter};
 use serde_json::{Map, Value};
 
+use crate::codecs::parse_json;
 use crate::door::json::{JsonObject, ObjectWriter, put_base64, put_decimal, put_text, put_value};
 use crate::realm::records::{CRITICAL, Check, Entry, Id, Node, Query, Service, Session};
 use crate::realm::{SERF_CHECK_ID, format_uuid};
@@ -77,25 +79,34 @@ pub fn put_session(out: &mut Vec<u8>, id: &[u8; 16], session: &Session<'_>) {
 }
 
 /// Parses a record's `body`, which holds the fields of a JSON object without the enclosing braces.
-pub fn parse_fields(body: &str) -> JsonObject {
-    serde_json::from_str(&format!("{{{body}}}")).unwrap_or_default()
+pub fn parse_fields(body: &str, meter: &Meter) -> Result<JsonObject, Exhausted> {
+    Ok(parse_json(format!("{{{body}}}").as_bytes(), meter)?.unwrap_or_default())
+}
+
+pub fn parse_tags(service: &Service<'_>, meter: &Meter) -> Result<Vec<String>, Exhausted> {
+    Ok(parse_json(service.tags.as_bytes(), meter)?.unwrap_or_default())
 }
 
 /// Writes a node and one of its services as one flat object, for `/v1/catalog/service/`.
-pub fn put_instance(out: &mut Vec<u8>, node: &Node<'_>, service: &Service<'_>) {
+pub fn put_instance(
+    out: &mut Vec<u8>,
+    node: &Node<'_>,
+    service: &Service<'_>,
+    meter: &Meter,
+) -> Result<(), Exhausted> {
     let mut object = ObjectWriter::begin(out);
     object.text("ID", node.id);
     object.text("Node", node.name);
     object.text("Address", node.address);
 
-    for (name, value) in parse_fields(node.body) {
+    for (name, value) in parse_fields(node.body, meter)? {
         put_value(object.field(if name == "Meta" { "NodeMeta" } else { &name }), &value);
     }
 
     object.text("ServiceID", service.id);
     object.text("ServiceName", service.name);
     object.raw("ServiceTags", service.tags);
-    let mut service_fields = parse_fields(service.body);
+    let mut service_fields = parse_fields(service.body, meter)?;
     // This endpoint always includes these fields, and shows missing metadata as an empty object.
     let defaults = [
         ("Kind", "".into()),
@@ -116,6 +127,7 @@ pub fn put_instance(out: &mut Vec<u8>, node: &Node<'_>, service: &Service<'_>) {
     }
 
     object.end_with_indexes(service.create, service.modify);
+    Ok(())
 }
 
 pub fn put_query(out: &mut Vec<u8>, id: &Id, query: &Query<'_>) {

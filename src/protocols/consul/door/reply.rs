@@ -5,18 +5,19 @@ use std::borrow::Cow;
 use quorate_api::ReadError;
 use quorate_api::door::ClusterView;
 use quorate_base::Nanos;
+use quorate_base::meter::{Meter, Rate};
 use quorate_codecs::chunks::{LAST_CHUNK, put_chunk};
 use quorate_codecs::gzip::{Compressor, GzipStream};
 use quorate_codecs::http1;
 
 use crate::door::config::AclMode;
 use crate::door::context::Context;
-use crate::door::cursor::{ArchiveCursor, ListCursor};
+use crate::door::cursor::{ArchiveCursor, ListCursor, PART_BYTES, StepLimit, WORKER_PART_BYTES};
 use crate::door::error::{ApiError, PLAIN_TEXT, put_api_headers};
 use crate::door::json::{Indenter, put_decimal};
 use crate::door::progress::Progress;
 use crate::door::request::Request;
-use crate::realm::State;
+use crate::realm::Reader;
 use crate::realm::topics::{Notification, Topic};
 
 const JSON: &str = "application/json";
@@ -44,9 +45,10 @@ pub struct Reply {
     /// Whether the requested record does not exist, and did not exist at the index that the client
     /// has seen.
     pub is_missing: bool,
-    /// Work that the handler has done beyond what the body's length reflects. The caller charges it
-    /// to the turn through `Cx::spend`.
-    pub work: usize,
+    /// Whether the handler runs on a worker.
+    pub(super) is_on_worker: bool,
+    /// The number of bytes of `body` that `write_part` has sent.
+    sent_len: usize,
     headers: Vec<(&'static str, Cow<'static, str>)>,
     pub(super) cursor: ListCursor,
     archive: Option<Box<ArchiveCursor>>,
@@ -76,28 +78,31 @@ impl Encoding {
         compressor: &mut Compressor,
         part: &'a [u8],
         is_last: bool,
+        meter: &Meter,
     ) -> Cow<'a, [u8]> {
         let mut part = Cow::Borrowed(part);
         if let Some(indenter) = &mut self.indenter {
             let mut indented_part = Vec::with_capacity(part.len() * 2);
             indenter.put(&part, is_last, &mut indented_part);
+            meter.charge_each(Rate::ENCODE, indented_part.len());
             part = indented_part.into();
         }
         if let Some(gzip) = &mut self.gzip {
             let mut compressed_part = Vec::new();
-            gzip.put(compressor, &part, is_last, &mut compressed_part);
+            gzip.put(compressor, &part, is_last, &mut compressed_part, meter);
             part = compressed_part.into();
         }
         part
     }
 }
 
-/// The facts about this node that response headers report.
+/// The facts about this node that response headers report, and the meter for the encoding.
 #[derive(Clone, Copy)]
 pub struct NodeStatus<'a> {
     pub cluster_view: &'a ClusterView,
     pub now: Nanos,
     pub acl_mode: AclMode,
+    pub meter: &'a Meter,
 }
 
 impl From<ApiError> for Reply {
@@ -115,6 +120,21 @@ impl Reply {
             + self.body.capacity()
             + self.cursor.memory_bytes()
             + self.archive.as_ref().map_or(0, |_| COMPRESSOR_BYTES)
+    }
+
+    /// The number of bytes after which a step of the handler ends.
+    pub fn part_bytes(&self) -> usize {
+        if self.is_on_worker { WORKER_PART_BYTES } else { PART_BYTES }
+    }
+
+    /// Begins a loop that appends to the body.
+    pub fn step_limit<'a>(&self, state: Reader<'a>) -> StepLimit<'a> {
+        StepLimit::new(state, self.body.len() + self.part_bytes())
+    }
+
+    /// Discards all progress, so that the handler starts again.
+    pub fn restart(&mut self) {
+        *self = Reply { is_on_worker: self.is_on_worker, ..Reply::default() };
     }
 
     /// Sets the response's index to `index`, the index of the data's last change. If the request is
@@ -139,7 +159,12 @@ impl Reply {
     }
 
     /// Like `block_on`, for data that any change to the topic may affect.
-    pub fn block_on_topic(&mut self, request: &Request, state: &State, topic: Topic) -> Progress {
+    pub fn block_on_topic(
+        &mut self,
+        request: &Request,
+        state: Reader<'_>,
+        topic: Topic,
+    ) -> Progress {
         self.block_on(request, state.topic_index(topic), &[Notification::Topic(topic as u8)])
     }
 
@@ -156,7 +181,7 @@ impl Reply {
     /// has written the last part.
     pub fn write_archive(
         &mut self,
-        mut step: impl FnMut(&mut ArchiveCursor, &mut Vec<u8>) -> Result<bool, ReadError>,
+        step: impl FnOnce(&mut ArchiveCursor, &mut Vec<u8>) -> Result<bool, ReadError>,
     ) -> Result<Progress, ReadError> {
         let is_last = step(self.archive.get_or_insert_default(), &mut self.body)?;
         if !self.body.is_empty() {
@@ -175,7 +200,7 @@ impl Reply {
     pub fn block_on_missing(
         &mut self,
         request: &Request,
-        state: &State,
+        state: Reader<'_>,
         topic: Topic,
         notification: Notification<'_>,
     ) -> Progress {
@@ -236,6 +261,29 @@ impl Reply {
         out.extend_from_slice(b"\r\n");
     }
 
+    /// Whether `write` can indent, compress and copy the body within this turn.
+    #[inline]
+    pub fn can_write_at_once(&self, request: &Request, meter: &Meter) -> bool {
+        if self.body.len() <= PART_BYTES {
+            return true;
+        }
+
+        // Indentation can triple the size.
+        let is_indented = request.has_param("pretty");
+        let size_bytes = self.body.len() * if is_indented { 3 } else { 1 };
+        let rate = match (request.accepts_gzip, is_indented) {
+            (true, _) => Rate::COMPRESS,
+            (false, true) => Rate::ENCODE,
+            (false, false) => Rate::TRANSFER,
+        };
+        meter.can_afford(rate.cost(size_bytes))
+    }
+
+    /// Whether `write_part` has left a part of the body for its next call.
+    pub fn has_unsent_part(&self) -> bool {
+        self.has_started() && !self.body.is_empty()
+    }
+
     /// Appends the complete response to `out`.
     pub fn write(
         &self,
@@ -245,22 +293,22 @@ impl Reply {
         out: &mut Vec<u8>,
     ) {
         let mut encoding = Encoding::new(request, self, true);
-        let body = encoding.encode(compressor, &self.body, true);
+        let body = encoding.encode(compressor, &self.body, true, status.meter);
         self.put_head(request, status, &encoding, out);
         http1::put_body(out, &body);
     }
 
-    /// Appends the body written so far to `out` and clears it. The first call also writes the head
-    /// and initializes `encoding`.
+    /// Moves the next part of the body to `out`. The first call also writes the head and
+    /// initializes `encoding`. Returns true if the part has ended the response.
     pub fn write_part(
         &mut self,
         request: &Request,
         status: NodeStatus<'_>,
         encoding: &mut Option<Encoding>,
-        is_last: bool,
+        is_complete: bool,
         compressor: &mut Compressor,
         out: &mut Vec<u8>,
-    ) {
+    ) -> bool {
         let encoding = encoding.get_or_insert_with(|| {
             let encoding = Encoding::new(request, self, false);
             self.put_head(request, status, &encoding, out);
@@ -269,7 +317,12 @@ impl Reply {
             out.extend_from_slice(framing);
             encoding
         });
-        let part = encoding.encode(compressor, &self.body, is_last);
+
+        // A step exceeds `PART_BYTES` by its last row, which usually fits into the same part.
+        let end = self.body.len().min(self.sent_len + 2 * PART_BYTES);
+        let is_last = is_complete && end == self.body.len();
+        let part =
+            encoding.encode(compressor, &self.body[self.sent_len..end], is_last, status.meter);
         match request.is_http10 {
             true => out.extend_from_slice(&part),
             false if part.is_empty() => {} // An empty chunk would end the body.
@@ -278,7 +331,14 @@ impl Reply {
         if is_last && !request.is_http10 {
             out.extend_from_slice(LAST_CHUNK);
         }
-        self.body.clear();
+
+        self.sent_len = end;
+        if end == self.body.len() {
+            self.body.clear();
+            self.body.shrink_to(2 * PART_BYTES);
+            self.sent_len = 0;
+        }
+        is_last
     }
 
     fn put_head(

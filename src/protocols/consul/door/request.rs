@@ -418,6 +418,12 @@ impl Request {
         self.client_address.0
     }
 
+    /// The address of the client that has created a group of blocking queries. Only the scheduling
+    /// of jobs may use it.
+    pub fn first_client_ip(&self) -> IpAddr {
+        self.client_address.0
+    }
+
     /// Whether the response depends on the client's host.
     fn depends_on_host(&self) -> bool {
         ["/v1/agent/", "/v1/event/list", "/v1/query/"]

@@ -18,7 +18,7 @@ use crate::door::{
     acl, archive, auth_methods, catalog, coordinates, events, execute, health, identities, kv,
     login, operator, queries, sessions, status, tokens, txn, unsupported,
 };
-use crate::realm::State;
+use crate::realm::Reader;
 use crate::realm::rules::Access::*;
 use crate::realm::rules::Resource::*;
 
@@ -30,21 +30,23 @@ pub struct Route {
     pub action: Action,
 }
 
+pub type ReadHandler = fn(&Request, &Context<'_>, Reader<'_>, &mut Reply) -> ReadResult;
+
 #[derive(Clone, Copy, Debug)]
 pub enum Action {
     /// Responds without reading the catalog.
     Local(fn(&Request, &Context<'_>, &mut Reply) -> ReadResult),
     /// Responds from the catalog. The handler supports blocking queries by calling
     /// `Reply::block_on`.
-    Read(fn(&Request, &Context<'_>, &State, &mut Reply) -> ReadResult),
+    Read(ReadHandler),
     /// Builds operations from the request alone.
     Write(fn(&Request, &Context<'_>, &mut Ops) -> WriteResult),
     /// Builds operations after a linearizable read of the catalog.
-    ReadWrite(fn(&Request, &Context<'_>, &State, &mut Ops) -> WriteResult),
+    ReadWrite(fn(&Request, &Context<'_>, Reader<'_>, &mut Ops) -> WriteResult),
     /// Updates a TTL check, which usually changes nothing. The handler first runs on the local
     /// state, to find out whether resetting the check's timer is enough. It then runs again after a
     /// linearizable read.
-    Refresh(fn(&Request, &Context<'_>, &State, &mut Ops) -> WriteResult),
+    Refresh(fn(&Request, &Context<'_>, Reader<'_>, &mut Ops) -> WriteResult),
     /// Renews a session. See `renewals`.
     Renew,
     /// Restores a snapshot. See `archive`.

@@ -3,10 +3,14 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use quorate_base::meter::{Exhausted, Meter};
 use quorate_base::{Nanos, parse_duration_or_zero};
 use ring::digest::{Context, SHA256};
+use serde::Deserializer;
+use serde::de::{DeserializeOwned, IgnoredAny, MapAccess, Visitor};
 use serde_json::{Map, Value};
 
+use crate::codecs::parse_json;
 use crate::door::error::{ApiError, decode_error};
 use crate::door::json::{JsonObject, ObjectWriter, put_text, put_value};
 
@@ -212,15 +216,42 @@ pub const PROBE: &[Field] = &[
     field("OutputMaxSize", OmitEmpty(&Number)),
 ];
 
+fn is_name(key: &str, name: &str) -> bool {
+    let letters = key.bytes().filter(|byte| *byte != b'_');
+    letters
+        .map(|byte| byte.to_ascii_lowercase())
+        .eq(name.bytes().map(|byte| byte.to_ascii_lowercase()))
+}
+
+/// Reads one string field of an encoded object, without building the others.
+pub fn find_text(json: &[u8], name: &str) -> Option<String> {
+    struct Finder<'a>(&'a str);
+
+    impl<'de> Visitor<'de> for Finder<'_> {
+        type Value = Option<String>;
+
+        fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("an object")
+        }
+
+        fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Option<String>, A::Error> {
+            let mut text = None;
+            while let Some(key) = map.next_key::<String>()? {
+                match is_name(&key, self.0) {
+                    true => text = map.next_value()?,
+                    false => _ = map.next_value::<IgnoredAny>()?,
+                }
+            }
+            Ok(text)
+        }
+    }
+
+    serde_json::Deserializer::from_slice(json).deserialize_map(Finder(name)).ok()?
+}
+
 /// Looks up a field, ignoring case and underscores. Returns `Null` if the field is missing.
 pub fn get<'a>(object: &'a JsonObject, name: &str) -> &'a Value {
-    let is_match = |key: &str| {
-        let letters = key.bytes().filter(|byte| *byte != b'_');
-        letters
-            .map(|byte| byte.to_ascii_lowercase())
-            .eq(name.bytes().map(|byte| byte.to_ascii_lowercase()))
-    };
-    let find_inexact = || object.iter().find(|(key, _)| is_match(key)).map(|(_, value)| value);
+    let find_inexact = || object.iter().find(|(key, _)| is_name(key, name)).map(|(_, value)| value);
     object.get(name).or_else(find_inexact).unwrap_or(&Value::Null)
 }
 
@@ -412,12 +443,25 @@ pub fn format_duration(Nanos(nanos): Nanos) -> String {
     }
 }
 
+/// Parses a request's body, and charges the passes that copy and normalize it.
+pub fn parse_body<T: DeserializeOwned>(
+    body: &[u8],
+    meter: &Meter,
+) -> Result<serde_json::Result<T>, Exhausted> {
+    const FURTHER_PASSES: usize = 3;
+
+    let work_before = meter.work();
+    let result = parse_json(body, meter)?;
+    meter.try_charge(FURTHER_PASSES * (meter.work() - work_before))?;
+    Ok(result)
+}
+
 /// Parses a request body that holds one JSON object.
-pub fn decode(body: &[u8]) -> Result<JsonObject, ApiError> {
+pub fn decode(body: &[u8], meter: &Meter) -> Result<JsonObject, ApiError> {
     if body.trim_ascii().is_empty() {
         return Err(decode_error("EOF"));
     }
-    match serde_json::from_slice(body) {
+    match parse_body(body, meter)? {
         Ok(Value::Object(object)) => Ok(object),
         Ok(Value::Null) => Ok(Map::new()),
         Ok(_) => Err(decode_error("json: cannot unmarshal it into an object")),
@@ -437,17 +481,6 @@ pub fn hashed_body(
     extra_parts.iter().for_each(|part| hash.update(part));
     body += &format!(",\"Hash\":\"{}\"", STANDARD.encode(hash.finish()));
     Ok(body)
-}
-
-/// Builds the `body` of a node's record. Its size is limited, because responses repeat it for each
-/// service of the node.
-pub fn node_body(object: &JsonObject) -> Result<String, String> {
-    let body = normalize(NODE, object)?;
-    if body.len() > 64 << 10 {
-        Err("a node's metadata and addresses may have at most 64 KiB".into())
-    } else {
-        Ok(body)
-    }
 }
 
 #[cfg(test)]

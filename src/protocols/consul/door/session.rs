@@ -3,6 +3,7 @@
 mod dispatch;
 mod forward;
 mod input;
+mod jobs;
 mod upload;
 
 use std::net::IpAddr;
@@ -84,6 +85,10 @@ enum Pending {
     Restoring(Box<Restore>),
     /// Waiting for a command with records of an uploaded snapshot to be applied.
     Staged(Box<Restore>),
+    /// Waiting for a worker. The flag says whether the response's headers have been sent.
+    Worker(bool),
+    /// Waiting for a worker to read a part of an upload, with the result of `staging_id`.
+    Importing(Option<u64>),
     /// Waiting to send the next part of a streaming response.
     Repeat(Box<Request>),
     /// Waiting for a remote datacenter.
@@ -116,7 +121,10 @@ impl Session {
 
     pub(crate) fn usage(&self, blocking_queries: &BlockingQueries) -> Usage {
         let (request_bytes, responses) = match &self.pending {
-            Pending::Idle | Pending::Blocked(..) => (0, 0),
+            // The queue of the workers counts the memory of a job.
+            Pending::Idle | Pending::Blocked(..) | Pending::Worker(_) | Pending::Importing(_) => {
+                (0, 0)
+            }
             Pending::Leader(request)
             | Pending::State(request)
             | Pending::Outcome(request, _)
@@ -129,9 +137,7 @@ impl Session {
             Pending::SharedResponse(response, _) => {
                 (0, response.capacity() / Arc::strong_count(response))
             }
-            Pending::Restoring(restore) | Pending::Staged(restore) => {
-                (restore.request.memory_bytes() + restore.reader.memory_bytes(), 0)
-            }
+            Pending::Restoring(restore) | Pending::Staged(restore) => (restore.memory_bytes(), 0),
             // Count the request twice, because the call to the other datacenter holds a copy of it.
             Pending::Forwarded(forwarded) => {
                 (2 * forwarded.request.memory_bytes(), forwarded.fallback.memory_bytes())
@@ -149,7 +155,7 @@ impl Session {
 
     pub(crate) fn holds_revoked_view(&self, revoked: &RevokedViews) -> bool {
         let Pending::LongResponse(response) = &self.pending else { return false };
-        revoked.contains(&response.state)
+        response.state.as_ref().is_some_and(|state| revoked.contains(state))
     }
 
     fn respond(
@@ -160,11 +166,12 @@ impl Session {
         compressor: &mut Compressor,
     ) {
         let now = cx.now;
+        let meter = cx.meter();
         let (out, cluster_view) = cx.out_and_cluster_view();
         let start = out.len();
         reply.write(
             request,
-            NodeStatus { cluster_view, now, acl_mode: self.acl_mode },
+            NodeStatus { cluster_view, now, acl_mode: self.acl_mode, meter },
             compressor,
             out,
         );
@@ -224,10 +231,11 @@ impl Session {
     /// The id of this connection's snapshot upload, if some of its records have already been
     /// logged.
     pub fn staging_id(&self) -> Option<u64> {
-        let (Pending::Restoring(restore) | Pending::Staged(restore)) = &self.pending else {
-            return None;
-        };
-        restore.staging_id()
+        match &self.pending {
+            Pending::Restoring(restore) | Pending::Staged(restore) => restore.staging_id(),
+            Pending::Importing(id) => *id,
+            _ => None,
+        }
     }
 
     /// The id of the group in `BlockingQueries` in which this connection's blocking query waits.

@@ -19,10 +19,11 @@ const RECORD_MAX: usize = 16 << 10;
 pub fn create(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     ops: &mut Ops,
 ) -> WriteResult {
-    let object = if request.body.is_empty() { Map::new() } else { decode(&request.body)? };
+    let object =
+        if request.body.is_empty() { Map::new() } else { decode(&request.body, context.meter)? };
     let host = context.host(request, state);
     let node = schema::text(&object, "Node").map_err(decode_error)?;
     let node = if node.is_empty() { &host.name } else { node };
@@ -164,7 +165,7 @@ pub fn destroy(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult
 pub fn info(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let id = parse_uuid(request.required_name("Missing session")?);
@@ -186,7 +187,7 @@ pub fn info(
 pub fn list_for_node(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let node = request.required_name("Missing node name")?;
@@ -198,15 +199,16 @@ pub fn list_for_node(
                 .session(id)
                 .filter(|session| context.can_read(Resource::Session, session.node))
         {
-            rows.add(|out| put_session(out, id, &session));
+            rows.add(|out| put_session(out, id, &session))?;
         }
+        Ok(())
     })
 }
 
 pub fn list(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     ready!(reply.block_on_topic(request, state, Topic::Sessions));
@@ -218,8 +220,9 @@ pub fn list(
             let session = Session::open(record)
                 .filter(|session| context.can_read(Resource::Session, session.node));
             if let (Some(id), Some(session)) = (id.last_chunk(), session) {
-                rows.add(|out| put_session(out, id, &session));
+                rows.add(|out| put_session(out, id, &session))?;
             }
+            Ok(())
         },
     )
 }

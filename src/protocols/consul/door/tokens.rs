@@ -24,14 +24,14 @@ use crate::realm::{ACL_NOT_FOUND, format_uuid};
 pub fn put_token(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     ops: &mut Ops,
 ) -> WriteResult {
     if let Some(path) = request.key().strip_suffix(b"/clone") {
         return clone_token(request, path, context, state, ops);
     }
 
-    let (fields, id) = parse_request(request, AclKind::Token)?;
+    let (fields, id) = parse_request(request, AclKind::Token, context.meter)?;
     let text = |name| schema::text(&fields, name).map_err(server_error);
     let accessor = text("AccessorID")?;
     let secret = text("SecretID")?;
@@ -41,8 +41,8 @@ pub fn put_token(
 
     let policies = resolve_links(state, AclKind::Policy, &fields, "Policies")?;
     let roles = resolve_links(state, AclKind::Role, &fields, "Roles")?;
-    let rules = identity_rules(&fields, "token", context.datacenter()).map_err(server_error)?;
-    let body = token_body(&fields, old_token, &[&policies, &roles])?;
+    let rules = identity_rules(&fields, "token", context.datacenter(), context.meter)?;
+    let body = token_body(&fields, old_token, &[&policies, &roles], context.meter)?;
     let grant = Grant {
         policies: &policies,
         roles: &roles,
@@ -88,9 +88,10 @@ fn token_body(
     fields: &JsonObject,
     old_token: Option<Grant<'_>>,
     links: &[&[u8]],
+    meter: &Meter,
 ) -> Result<String, ApiError> {
     let mut body_fields = fields.clone();
-    let method = old_token.and_then(|old_token| parse_fields(old_token.body).remove("AuthMethod"));
+    let method = parse_fields(old_token.unwrap_or_default().body, meter)?.remove("AuthMethod");
     body_fields.insert("AuthMethod".into(), method.unwrap_or_default());
     hashed_body(schema::TOKEN, &body_fields.into(), links).map_err(server_error)
 }
@@ -113,7 +114,7 @@ fn check_update(
 }
 
 /// Validates an accessor id or a secret that the client has chosen for a new token.
-fn validate_chosen_id(field: &str, text: &str, state: &State) -> Result<Id, ApiError> {
+fn validate_chosen_id(field: &str, text: &str, state: Reader<'_>) -> Result<Id, ApiError> {
     let token_error = |error: &str| server_error(format!("Invalid Token: {field} {error}"));
     let id = parse_uuid(text).ok_or_else(|| token_error("- not a valid UUID"))?;
     if is_builtin(&id) {
@@ -130,15 +131,15 @@ fn clone_token(
     request: &Request,
     path: &[u8],
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     ops: &mut Ops,
 ) -> WriteResult {
     let id = std::str::from_utf8(path).ok().and_then(parse_uuid);
     let old_token = id
         .and_then(|id| state.grant(AclKind::Token, &id))
         .ok_or(ApiError::new(403, ACL_NOT_FOUND))?;
-    let overrides: Value = serde_json::from_slice(&request.body).unwrap_or_default();
-    let mut fields = parse_fields(old_token.body);
+    let overrides: Value = schema::parse_body(&request.body, context.meter)?.unwrap_or_default();
+    let mut fields = parse_fields(old_token.body, context.meter)?;
     if fields.contains_key("AuthMethod") {
         return Err(server_error("Cannot clone a token created from an auth method"));
     }
@@ -156,7 +157,7 @@ fn clone_token(
 }
 
 /// Deletes a token, policy or role.
-pub fn delete(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+pub fn delete(request: &Request, _: &Context<'_>, state: Reader<'_>, ops: &mut Ops) -> WriteResult {
     let kind = route_kind(request);
     let record = find_record(state, kind, parse_uuid(required_id(request)?));
     let (id, record) = record
@@ -193,7 +194,12 @@ fn push_bootstrap(last_index: u64, secret: &str, description: &str, ops: &mut Op
 
 /// Creates the first management token. The request succeeds only once, unless the operator
 /// configures the reset index.
-pub fn bootstrap(_: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+pub fn bootstrap(
+    _: &Request,
+    context: &Context<'_>,
+    state: Reader<'_>,
+    ops: &mut Ops,
+) -> WriteResult {
     let last_index = state.topic_index(Topic::Bootstrap);
     let reset_index = context.config.bootstrap_reset_index;
     if last_index > 0 && reset_index > 0 && last_index != reset_index {
@@ -231,13 +237,13 @@ fn respond_bootstrapped(
 
 /// If ACLs are enabled, appends the operations that create the built-in policies and the initial
 /// management token, unless they already exist.
-pub fn register_builtins(config: &Config, state: &State, ops: &mut Ops) {
+pub fn register_builtins(config: &Config, state: Reader<'_>, ops: &mut Ops) {
     let management_secret = &config.secrets.management;
     if config.acl_mode == AclMode::Off {
         return;
     }
     if state.grant_id_by_name(AclKind::Policy, "global-management").is_none() {
-        policies::register_builtins(ops);
+        policies::register_builtins(ops, state.meter());
     }
     if !management_secret.is_empty()
         && state.grant_id_by_name(AclKind::Token, management_secret).is_none()
@@ -255,17 +261,18 @@ pub fn register_builtins(config: &Config, state: &State, ops: &mut Ops) {
 pub fn authorize(
     request: &Request,
     context: &Context<'_>,
-    _: &State,
+    _: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let decode_error =
         |error: String| bad_request(format!("Failed to decode request body: {error}"));
-    let mut entries: Vec<Value> =
-        serde_json::from_slice(&request.body).map_err(|error| decode_error(error.to_string()))?;
+    let mut entries: Vec<Value> = schema::parse_body(&request.body, context.meter)?
+        .map_err(|error| decode_error(error.to_string()))?;
     if entries.len() > 64 {
         return Err(bad_request("Refusing to process more than 64 authorizations at once"));
     }
     for entry in &mut entries {
+        context.meter.check()?;
         let resource = Resource::ALL.into_iter().find(|resource| {
             *resource != Resource::Public && entry["Resource"] == resource.as_str()
         });

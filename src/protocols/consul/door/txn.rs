@@ -5,20 +5,18 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
-use quorate_tables::access::{Cursor, ReadError};
-
 use crate::door::catalog::{CheckParts, ServiceParts};
 use crate::door::cursor::ListCursor;
 use crate::door::definitions::Registrant;
+use crate::door::json::BODY_BYTE;
 use crate::door::kv::VALUE_MAX;
-use crate::door::lists::{BYTES_PER_TURN, SCANS_PER_TURN};
 use crate::door::prelude::*;
-use crate::door::progress::ACCESS;
+
 use crate::door::records::{parse_uuid, put_check, put_entry, put_node, put_service};
-use crate::realm::execute_read;
 use crate::realm::fields::FieldReader;
 use crate::realm::ops::OpResult;
 use crate::realm::records::{Check, Entry, Node, Service};
+use crate::realm::{check_read, execute_read};
 
 const OPS_MAX: usize = 128;
 
@@ -65,7 +63,7 @@ fn parse_ops(
     context: &Context<'_>,
     ops: &mut Ops,
 ) -> Result<ParsedTxn, ApiError> {
-    let items: Vec<Value> = match serde_json::from_slice(&request.body) {
+    let items: Vec<Value> = match schema::parse_body(&request.body, context.meter)? {
         Ok(items) => items,
         Err(_) if request.body.is_empty() => return Err(parse_error("EOF".into())),
         Err(error) => return Err(parse_error(error.to_string())),
@@ -170,7 +168,7 @@ fn parse_node_op(verb: Verb, fields: &JsonObject, datacenter: &str, ops: &mut Op
     let name = text("Node")?;
     let id = text("ID")?;
     let address = text("Address")?;
-    let body = schema::node_body(&node).map_err(parse_error)?;
+    let body = schema::normalize(schema::NODE, &node).map_err(parse_error)?;
     ops.push(&Op::Node(verb, Node { modify, name, id, address, body: &body, ..Node::default() }));
     Ok(Ok(()))
 }
@@ -240,7 +238,7 @@ fn respond(_: &Request, result: &ApplyResult<'_>, reply: &mut Reply) -> Result<(
 pub fn run_read_only(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     if !reply.cursor.has_started {
@@ -253,11 +251,12 @@ pub fn run_read_only(
         let mut failures = Vec::new();
         for (index, op) in (0..).zip(std::iter::from_fn(|| Op::take(&mut fields))) {
             // A separate view frees the evicted leaf of each operation.
-            let authorizer = &context.authorizer;
             let view = state.should_pause().then(|| state.view());
-            let state = view.as_ref().unwrap_or(state);
-            let result = match state.authorize(authorizer, &op) {
-                Ok(()) => execute_read(state, authorizer, &op, ACCESS, |_| {})?,
+            let state = view.as_ref().map_or(state, |view| view.read(context.meter));
+            context.meter.check()?;
+
+            let result = match state.authorize(&context.authorizer, &op) {
+                Ok(()) => check_read(state, &context.authorizer, &op)?,
                 denial => denial,
             };
             failures.extend(result.err().map(|error| (index, error)));
@@ -272,9 +271,9 @@ pub fn run_read_only(
         reply.body.extend_from_slice(b"{\"Results\":[");
     }
 
-    let progress = put_next_results(context, state, reply)?;
+    let progress = put_next_results(context, state, reply);
     reply.cursor.has_filtered |= context.authorizer.has_filtered();
-    ready!(progress);
+    ready!(progress?);
     reply.body.extend_from_slice(b"],\"Errors\":null");
     end_read_only(request, reply)
 }
@@ -283,49 +282,48 @@ pub fn run_read_only(
 /// has already checked each of them against this state.
 fn put_next_results(
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> Result<Progress, ReadError> {
-    let Reply {
-        cursor: ListCursor { ops, op_offset, next_key, row_count, .. }, body, work, ..
-    } = reply;
+    let mut step_limit = reply.step_limit(state);
+    let Reply { cursor: ListCursor { ops, op_offset, next_key, row_count, .. }, body, .. } = reply;
     let mut append_result = |body: &mut Vec<u8>, result: OpResult<'_>| {
+        let start = body.len();
         body.extend((*row_count > 0).then_some(b','));
         *row_count += 1;
         put_result(body, result);
+        context.meter.charge_each(BODY_BYTE, body.len() - start);
     };
 
+    // The cursor follows each result, so that a worker can continue after any error.
     let mut fields = FieldReader(&ops[*op_offset..]);
-    let len_max = body.len() + BYTES_PER_TURN;
-    let mut visits = 0;
     while let Some(op) = Op::take(&mut fields) {
-        if body.len() >= len_max || state.should_pause() {
-            return Ok(Progress::Continue);
-        }
         if let Op::Key(Verb::GetTree, prefix, _) = op {
             // If the caller may read no key under the prefix, visit only the first key. That is
             // enough to record that ACLs filtered the results.
             let limit = if context.authorizer.can_read_any_under(prefix) { usize::MAX } else { 1 };
-            let mut entries = state.entries(prefix, &std::mem::take(next_key), ACCESS)?;
+            let mut entries = state.entries(prefix, next_key)?;
             for _ in 0..limit {
                 let Some((key, entry)) = entries.try_next()? else { break };
-                if visits == SCANS_PER_TURN || body.len() >= len_max || state.should_pause() {
-                    *next_key = key;
+                if step_limit.is_reached(body.len()) {
                     return Ok(Progress::Continue);
                 }
-                visits += 1;
                 if context.can_read(Resource::Key, &key) {
-                    append_result(body, OpResult::Key(&key, entry));
+                    append_result(body, OpResult::Key(&key, state.load(&key, entry)?));
                 }
+                *next_key = key;
+                next_key.push(0);
             }
+        } else if step_limit.is_reached(body.len()) {
+            return Ok(Progress::Continue);
         } else {
             let emit = |result: OpResult<'_>| append_result(body, result);
-            _ = execute_read(state, &context.authorizer, &op, ACCESS, emit)?;
+            _ = execute_read(state, &context.authorizer, &op, emit)?;
         }
 
+        next_key.clear();
         *op_offset = ops.len() - fields.0.len();
     }
-    *work += visits * quorate_base::work::RECORD_COST;
     Ok(Progress::Done)
 }
 

@@ -9,7 +9,12 @@ pub fn mesh_disabled(_: &Request, _: &Context<'_>, _: &mut Reply) -> ReadResult 
 }
 
 /// Returns an empty list. A blocking query waits until its timeout, because the list never changes.
-pub fn empty_list(request: &Request, _: &Context<'_>, _: &State, reply: &mut Reply) -> ReadResult {
+pub fn empty_list(
+    request: &Request,
+    _: &Context<'_>,
+    _: Reader<'_>,
+    reply: &mut Reply,
+) -> ReadResult {
     ready!(reply.block_on(request, 1, &[]));
     reply.body.extend_from_slice(b"[]");
     Ok(Progress::Done)
@@ -20,7 +25,7 @@ pub fn empty_list(request: &Request, _: &Context<'_>, _: &State, reply: &mut Rep
 pub fn mesh_instances(
     request: &Request,
     _: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let name = request.required_name("Missing service name")?;
@@ -50,7 +55,7 @@ const CONFIG_ENTRY_KINDS: &[&str] = &[
 pub fn config_entries(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let path = std::str::from_utf8(request.key()).unwrap_or_default();
@@ -65,8 +70,8 @@ pub fn config_entries(
     empty_list(request, context, state, reply)
 }
 
-pub fn put_entry(request: &Request, _: &Context<'_>, _: &mut Ops) -> WriteResult {
-    decode(&request.body)?;
+pub fn put_entry(request: &Request, context: &Context<'_>, _: &mut Ops) -> WriteResult {
+    decode(&request.body, context.meter)?;
     Err(server_error(
         "configuration entries are not supported, because this server has no service mesh",
     ))

@@ -5,6 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
+use quorate_base::meter::Meter;
 use quorate_consul::codecs::hcl;
 use serde_json::{Map, Value};
 
@@ -83,7 +84,7 @@ impl RawSettings {
     fn read_file(&mut self, file: &Path) -> Result<()> {
         let error_context = || format!("cannot read {}", file.display());
         let text = std::fs::read_to_string(file).with_context(error_context)?;
-        self.add(&hcl::parse(&text).with_context(error_context)?, "");
+        self.add(&hcl::parse(&text, &Meter::unlimited())?.with_context(error_context)?, "");
         Ok(())
     }
 

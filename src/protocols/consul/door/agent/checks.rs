@@ -38,7 +38,7 @@ impl CheckRegistration<'_> {
         request: &Request,
         context: &Context<'_>,
         host: &Host,
-        state: &State,
+        state: Reader<'_>,
         ops: &mut Ops,
     ) -> Result<(), ApiError> {
         let CheckRegistration { id, service, object, definition, format_duration } = self;
@@ -68,6 +68,7 @@ impl CheckRegistration<'_> {
         });
         let body = &schema::normalize_value(schema::CHECK, &fields).map_err(decode_error)?;
 
+        context.meter.check()?;
         let status = if status.is_empty() { "critical" } else { status };
         let (status, output) =
             state.check(&host.name, id).map_or((status, ""), |old| (old.status, old.output));
@@ -142,10 +143,10 @@ pub fn parse_definition(check: &JsonObject) -> Result<CheckDefinition, ApiError>
 pub fn register(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     ops: &mut Ops,
 ) -> WriteResult {
-    let object = decode(&request.body)?;
+    let object = decode(&request.body, context.meter)?;
     let text = |name| schema::text(&object, name).map_err(decode_error);
     // As in Consul, a field of the wrong type is reported before any other error.
     let _name = text("Name")?;
@@ -165,7 +166,11 @@ pub fn register(
 }
 
 /// Finds the check whose id is in the request path.
-fn find_check<'a>(request: &Request, host: &Host, state: &'a State) -> Result<Check<'a>, ApiError> {
+fn find_check<'a>(
+    request: &Request,
+    host: &Host,
+    state: Reader<'a>,
+) -> Result<Check<'a>, ApiError> {
     let id = request.key_text();
     let check = state.check(&host.name, &id).filter(|check| check.id != SERF_CHECK_ID);
     check.ok_or_else(|| {
@@ -181,7 +186,7 @@ fn require_write(
     check: &Check<'_>,
     context: &Context<'_>,
     host: &Host,
-    state: &State,
+    state: Reader<'_>,
 ) -> Result<(), ApiError> {
     match state.service(&host.name, check.service) {
         Some(service) => context.require(Resource::Service, Access::ToWrite, service.name),
@@ -192,13 +197,17 @@ fn require_write(
 pub fn deregister(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     ops: &mut Ops,
 ) -> WriteResult {
     let host = context.agent_host(request, state)?;
     let check = find_check(request, &host, state)?;
     require_write(&check, context, &host, state)?;
-    ops.push(&Op::Check(Verb::Delete, &host.name, check));
+    ops.push(&Op::Check(
+        Verb::Delete,
+        &host.name,
+        Check { id: check.id, service: check.service, ..Check::default() },
+    ));
     Ok(WritePlan::Commit(respond_empty))
 }
 
@@ -217,7 +226,7 @@ fn truncate_output(output: &str) -> String {
 fn update_ttl_check(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     ops: &mut Ops,
     status: &str,
     output: &str,
@@ -250,7 +259,7 @@ fn update_ttl_check(
 pub fn set_status(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     ops: &mut Ops,
 ) -> WriteResult {
     let status = match request.route.path {
@@ -271,10 +280,10 @@ pub fn set_status(
 pub fn update(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     ops: &mut Ops,
 ) -> WriteResult {
-    let object = decode(&request.body)?;
+    let object = decode(&request.body, context.meter)?;
     let text = |name| schema::text(&object, name).map_err(decode_error);
     let status = text("Status")?;
     let output = text("Output")?;
@@ -288,23 +297,32 @@ pub fn update(
 pub fn list(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let host = context.agent_host(request, state)?;
     let source = ListSource::by_names(state, TableId::Checks, &[&host.name]);
-    reply.list_enclosed(request, filter_fields::CHECK, &source, (b"{", b"}"), |rows, _, record| {
-        let Some(check) = Check::open(record).filter(|check| check.id != SERF_CHECK_ID) else {
-            return;
-        };
-        let service = state.service(&host.name, check.service).unwrap_or_default();
-        let is_visible = match service.name {
-            "" => context.can_read(Resource::Node, state.stored_name(&host.name)),
-            name => context.can_read(Resource::Service, name),
-        };
-        if is_visible {
-            let check = Check { create: 0, modify: 0, ..check };
-            rows.add_named(check.id, |out| put_check(out, &host.name, &check, &service));
-        }
-    })
+    reply.list_enclosed(
+        request,
+        filter_fields::CHECK,
+        &source,
+        (b"{", b"}"),
+        |rows, key, record| {
+            let check = state.open_check(key, record).filter(|check| check.id != SERF_CHECK_ID);
+            let Some(check) = check else { return Ok(()) };
+            let service = state.service(&host.name, check.service).unwrap_or_default();
+            let is_visible = match service.name {
+                "" => context.can_read(Resource::Node, state.stored_name(&host.name)),
+                name => context.can_read(Resource::Service, name),
+            };
+            if !is_visible {
+                return Ok(());
+            }
+
+            rows.try_add(Some(check.id), |out| {
+                put_check(out, &host.name, &Check { create: 0, modify: 0, ..check }, &service);
+                Ok(())
+            })
+        },
+    )
 }

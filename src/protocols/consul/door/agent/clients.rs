@@ -16,8 +16,8 @@ use crate::realm::records::{Check, Node};
 const HEARTBEAT_TTL_NS: u64 = 10_000_000_000;
 
 /// Returns a node's `serfHealth` check, but only if the node runs a client agent.
-pub fn serf_check<'a>(state: &'a State, node: &str) -> Option<Check<'a>> {
-    state.check(node, SERF_CHECK_ID).filter(|check| check.ttl > 0)
+pub fn serf_check<'a>(state: Reader<'a>, node: &str) -> Option<Check<'a>> {
+    state.check_head(node, SERF_CHECK_ID).filter(|check| check.ttl > 0)
 }
 
 pub fn server_info(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadResult {
@@ -40,10 +40,10 @@ pub fn server_info(_: &Request, context: &Context<'_>, reply: &mut Reply) -> Rea
 pub fn heartbeat(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     ops: &mut Ops,
 ) -> WriteResult {
-    let object = decode(&request.body)?;
+    let object = decode(&request.body, context.meter)?;
     let text = |name| schema::text(&object, name).map_err(decode_error);
     let name = text("Node")?;
     let client_ip = request.client_ip().to_canonical().to_string();
@@ -59,7 +59,9 @@ pub fn heartbeat(
     }
 
     let meta = schema::get(&object, "Meta").as_object().cloned().unwrap_or_default();
-    if let Some(error) = validate_meta(&meta).or_else(|| schema::node_body(&object).err()) {
+    if let Some(error) =
+        validate_meta(&meta).or_else(|| schema::normalize(schema::NODE, &object).err())
+    {
         return Err(bad_request(format!("node_meta is invalid: {error}")));
     }
 

@@ -2,7 +2,7 @@
 //! for load balancers.
 
 use super::services::{self, NODE_MAINTENANCE, SERVICE_MAINTENANCE};
-use crate::door::health;
+
 use crate::door::prelude::*;
 use crate::door::records::parse_fields;
 use crate::realm::SERF_CHECK_ID;
@@ -38,26 +38,21 @@ impl Health {
     }
 }
 
-/// Returns the checks of a service instance, or those of the node if `service` is empty. Omits
-/// `serfHealth`.
-fn own_checks<'a>(
-    state: &'a State,
-    node: &str,
-    service: &str,
-) -> impl Iterator<Item = Check<'a>> + use<'a> {
-    state.service_checks(node, service).filter(|check| check.id != SERF_CHECK_ID)
-}
-
-fn worst_health(state: &State, node: &str, service: &str) -> Health {
-    own_checks(state, node, service)
-        .map(|check| Health::from_check(&check))
-        .max()
-        .unwrap_or(Health::Passing)
+/// The worst health among the checks of a service instance, or among those of the node if `service`
+/// is empty. `serfHealth` does not count.
+fn worst_health(state: Reader<'_>, node: &str, service: &str) -> Result<Health, ReadError> {
+    let checks = state.service_check_heads(node, service)?;
+    let mut checks = checks.filter_items(|check| check.id != SERF_CHECK_ID);
+    let mut health = Health::Passing;
+    while let Some(check) = checks.try_next()? {
+        health = health.max(Health::from_check(&check));
+    }
+    Ok(health)
 }
 
 /// The node whose services a response describes.
 struct HostHealth<'a> {
-    state: &'a State,
+    state: Reader<'a>,
     node: &'a str,
     /// The worst health among the node's own checks.
     health: Health,
@@ -66,42 +61,40 @@ struct HostHealth<'a> {
 }
 
 impl<'a> HostHealth<'a> {
-    fn new(context: &Context<'_>, state: &'a State, node: &'a str) -> HostHealth<'a> {
+    fn new(
+        context: &Context<'_>,
+        state: Reader<'a>,
+        node: &'a str,
+    ) -> Result<HostHealth<'a>, ReadError> {
         let is_readable = context.authorizer.allows(
             Resource::Node,
             Access::ToRead,
             state.stored_name(node).as_bytes(),
         );
-        HostHealth { state, node, health: worst_health(state, node, ""), is_readable }
+        Ok(HostHealth { state, node, health: worst_health(state, node, "")?, is_readable })
     }
 
-    fn health_of(&self, service: &Service<'_>) -> Health {
-        self.health.max(worst_health(self.state, self.node, service.id))
-    }
-
-    fn put_service(&self, out: &mut Vec<u8>, context: &Context<'_>, service: &Service<'_>) {
+    /// Writes an instance with its checks, and returns its health.
+    fn put_service(
+        &self,
+        out: &mut Vec<u8>,
+        context: &Context<'_>,
+        service: &Service<'_>,
+    ) -> Result<Health, ReadError> {
         let HostHealth { state, node, .. } = *self;
+        let health = self.health.max(worst_health(state, node, service.id)?);
         let mut object = ObjectWriter::begin(out);
-        object.text("AggregatedStatus", self.health_of(service).name());
-        services::put_agent_service(object.field("Service"), context, service, "");
+        object.text("AggregatedStatus", health.name());
+        services::put_agent_service(object.field("Service"), context, service, "")?;
 
-        let node_checks =
-            self.is_readable.then(|| own_checks(state, node, "")).into_iter().flatten();
-        let checks = health::limit_checks(
-            node,
-            service,
-            node_checks.chain(own_checks(state, node, service.id)),
-        );
-        put_list(object.field("Checks"), checks, |out, check| {
-            put_check(
-                out,
-                node,
-                &check,
-                if check.service.is_empty() { "" } else { service.name },
-                service.tags,
-            );
-        });
+        let owners = self.is_readable.then_some("").into_iter().chain([service.id]);
+        let checks = state.checks_of(node, owners).filter_items(|check| check.id != SERF_CHECK_ID);
+        put_records(object.field("Checks"), checks, context.meter, |out, check| {
+            let name = if check.service.is_empty() { "" } else { service.name };
+            Ok(put_check(out, node, &check, name, service.tags, context.meter)?)
+        })?;
         object.end();
+        Ok(health)
     }
 }
 
@@ -120,7 +113,7 @@ fn set_status(request: &Request, reply: &mut Reply, code: u16, reason: String) -
 pub fn by_id(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let host = context.agent_host(request, state)?;
@@ -136,21 +129,16 @@ pub fn by_id(
     };
     context.require(Resource::Service, Access::ToRead, service.name)?;
 
-    let host = HostHealth::new(context, state, &host.name);
-    let health = host.health_of(&service);
-    host.put_service(&mut reply.body, context, &service);
+    let host = HostHealth::new(context, state, &host.name)?;
+    let health = host.put_service(&mut reply.body, context, &service)?;
     set_status(request, reply, health.http_status(), health.name().into())
 }
-
-/// The maximum size in bytes of a response from `by_name`. The limit exists because that response
-/// is built in a single turn.
-const RESPONSE_MAX: usize = 4 << 20;
 
 /// Reports the worst status among the host's instances of the service.
 pub fn by_name(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let host = context.agent_host(request, state)?;
@@ -162,20 +150,19 @@ pub fn by_name(
 
     // The lookup ignores case but ACL rules do not, so each instance needs a check under its own
     // spelling.
-    let instances =
-        state.node_services(&host.name).filter(|service| service.name.eq_ignore_ascii_case(&name));
-    let instances: Vec<_> =
-        instances.filter(|instance| context.can_read(Resource::Service, instance.name)).collect();
-    let host = HostHealth::new(context, state, &host.name);
-    put_list(&mut reply.body, &instances, |out, service| {
-        if out.len() <= RESPONSE_MAX {
-            host.put_service(out, context, service);
-        }
+    let instances = state.node_services(&host.name)?.filter_items(|instance| {
+        instance.name.eq_ignore_ascii_case(&name)
+            && context.can_read(Resource::Service, instance.name)
     });
-    if reply.body.len() > RESPONSE_MAX {
-        return Err(server_error("the response is too large; use /v1/health/service/NAME"));
-    }
-    match instances.iter().map(|service| host.health_of(service)).max() {
+
+    let host = HostHealth::new(context, state, &host.name)?;
+    let mut worst_health = None;
+    put_records(&mut reply.body, instances, context.meter, |out, service| {
+        worst_health = worst_health.max(Some(host.put_service(out, context, &service)?));
+        Ok(())
+    })?;
+
+    match worst_health {
         Some(health) => set_status(request, reply, health.http_status(), health.name().into()),
         None => set_status(request, reply, 404, format!("ServiceName {name} Not Found")),
     }
@@ -188,8 +175,15 @@ const EMPTY_DEFINITION: &str = concat!(
     r#""UDP":"","GRPC":"","OSService":"","GRPCUseTLS":false}"#,
 );
 
-fn put_check(out: &mut Vec<u8>, node: &str, check: &Check<'_>, service: &str, tags: &str) {
-    let body = parse_fields(check.body);
+fn put_check(
+    out: &mut Vec<u8>,
+    node: &str,
+    check: &Check<'_>,
+    service: &str,
+    tags: &str,
+    meter: &Meter,
+) -> Result<(), Exhausted> {
+    let body = parse_fields(check.body, meter)?;
     let mut object = ObjectWriter::begin(out);
     object.text("Node", node);
     object.text("CheckID", check.id);
@@ -204,4 +198,5 @@ fn put_check(out: &mut Vec<u8>, node: &str, check: &Check<'_>, service: &str, ta
     object.number("ExposedPort", 0);
     object.raw("Definition", EMPTY_DEFINITION);
     object.end_with_indexes(0, 0);
+    Ok(())
 }

@@ -1,5 +1,6 @@
 //! `/v1/agent/service/`: the services of the client's host.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use quorate_base::Nanos;
@@ -18,9 +19,8 @@ use crate::realm::SERVER_SERVICE;
 use crate::realm::records::{Check, Service};
 use crate::realm::tables::{TableId, key};
 
-/// The maximum number of checks in one service registration. They are all parsed in one turn, so
-/// the limit bounds that turn's work.
-const CHECKS_MAX: usize = 256;
+/// An estimate of the memory that a check of a registration needs, besides its names.
+const CHECK_BYTES: usize = 1 << 10;
 
 /// A validated registration of a service.
 pub struct Registration {
@@ -31,8 +31,8 @@ pub struct Registration {
 }
 
 impl Registration {
-    pub fn parse(body: &[u8]) -> Result<Registration, ApiError> {
-        let mut service = decode(body)?;
+    pub fn parse(body: &[u8], meter: &Meter) -> Result<Registration, ApiError> {
+        let mut service = decode(body, meter)?;
         // For a service without metadata, the agent endpoints show `{}`, whereas the catalog
         // endpoints show `null`.
         if schema::get(&service, "Meta").is_null() {
@@ -47,16 +47,13 @@ impl Registration {
 
         let check_specs: Vec<_> =
             schema::checks(&service).filter(|check| !check.is_empty()).collect();
-        if check_specs.len() > CHECKS_MAX {
-            let text = format!(
-                "a registration has at most {CHECKS_MAX} checks; add more with \
-                 /v1/agent/check/register"
-            );
-            return Err(ApiError::new(413, text));
-        }
-
         let mut checks = Vec::new();
         for (index, check) in check_specs.iter().enumerate() {
+            // The default id and name of each check repeat those of the service.
+            let check_bytes = CHECK_BYTES + parts.id.len() + parts.name.len();
+            meter.try_charge_each(Rate::ENCODE, check_bytes)?;
+            meter.check_memory((index + 1) * check_bytes)?;
+
             let definition = CheckDefinition::parse(check)
                 .map_err(|error| bad_request(format!("Invalid check: {error}")))?;
             let text = |name| schema::text(check, name).map_err(decode_error);
@@ -87,16 +84,17 @@ impl Registration {
 pub fn register(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     ops: &mut Ops,
 ) -> WriteResult {
-    let Registration { service, checks: check_specs } = Registration::parse(&request.body)?;
+    let Registration { service, checks: check_specs } =
+        Registration::parse(&request.body, context.meter)?;
     let parts = ServiceParts::parse(&service, "Name")?;
     let host = context.agent_host(request, state)?;
     host.register(ops);
     ops.push(&Op::Service(Verb::Set, &host.name, parts.record()));
 
-    let mut check_ids = Vec::new();
+    let mut check_ids = BTreeSet::new();
     // Unlike a standalone check, a check inside a service definition shows an unset duration as an
     // empty string.
     let format_duration = |duration: Nanos| {
@@ -112,15 +110,20 @@ pub fn register(
             format_duration,
         };
         registration.push(request, context, &host, state, ops)?;
-        check_ids.push(id.to_owned());
+        check_ids.insert(id.to_ascii_lowercase());
     }
 
     if request.param("replace-existing-checks").is_some_and(|value| matches!(&*value, "" | "true"))
     {
-        let is_stale =
-            |check: &Check<'_>| !check_ids.iter().any(|id| id.eq_ignore_ascii_case(check.id));
-        for check in state.service_checks(&host.name, parts.id).filter(is_stale) {
-            ops.push(&Op::Check(Verb::Delete, &host.name, check));
+        let mut old_checks = state.service_check_heads(&host.name, parts.id)?;
+        while let Some(Check { id, service, .. }) = old_checks.try_next()? {
+            if !check_ids.contains(&id.to_ascii_lowercase()) {
+                ops.push(&Op::Check(
+                    Verb::Delete,
+                    &host.name,
+                    Check { id, service, ..Check::default() },
+                ));
+            }
         }
     }
     Ok(WritePlan::Commit(respond_empty))
@@ -196,7 +199,7 @@ pub fn validate_meta(meta: &JsonObject) -> Option<String> {
 fn find_service<'a>(
     request: &Request,
     host: &Host,
-    state: &'a State,
+    state: Reader<'a>,
 ) -> Result<Service<'a>, ApiError> {
     let id = request.key_text();
     let service = state.service(&host.name, &id).filter(|service| service.id != SERVER_SERVICE);
@@ -211,13 +214,17 @@ fn find_service<'a>(
 pub fn deregister(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     ops: &mut Ops,
 ) -> WriteResult {
     let host = context.agent_host(request, state)?;
     let service = find_service(request, &host, state)?;
     context.require(Resource::Service, Access::ToWrite, service.name)?;
-    ops.push(&Op::Service(Verb::Delete, &host.name, service));
+    ops.push(&Op::Service(
+        Verb::Delete,
+        &host.name,
+        Service { id: service.id, name: service.name, ..Service::default() },
+    ));
     Ok(WritePlan::Commit(respond_empty))
 }
 
@@ -237,7 +244,7 @@ fn parse_enable(request: &Request) -> Result<bool, ApiError> {
 fn set_maintenance(
     request: &Request,
     host: &Host,
-    state: &State,
+    state: Reader<'_>,
     service: &str,
     ops: &mut Ops,
 ) -> WriteResult {
@@ -277,7 +284,7 @@ fn set_maintenance(
 pub fn maintenance(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     ops: &mut Ops,
 ) -> WriteResult {
     request.required_name("Missing service ID")?;
@@ -289,7 +296,7 @@ pub fn maintenance(
 pub fn node_maintenance(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     ops: &mut Ops,
 ) -> WriteResult {
     set_maintenance(request, &context.agent_host(request, state)?, state, "", ops)
@@ -298,7 +305,7 @@ pub fn node_maintenance(
 pub fn list(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let host = context.agent_host(request, state)?;
@@ -313,8 +320,11 @@ pub fn list(
             if let Some(service) =
                 service.filter(|service| context.can_read(Resource::Service, service.name))
             {
-                rows.add_named(service.id, |out| put_agent_service(out, context, &service, ""));
+                rows.try_add(Some(service.id), |out| {
+                    Ok(put_agent_service(out, context, &service, "")?)
+                })?;
             }
+            Ok(())
         },
     )
 }
@@ -324,7 +334,7 @@ pub fn list(
 pub fn read_service(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     let host = context.agent_host(request, state)?;
@@ -333,7 +343,7 @@ pub fn read_service(
     let service = state.service(&host.name, &id).ok_or_else(not_found)?;
     context.require(Resource::Service, Access::ToRead, service.name)?;
     let mut json = Vec::new();
-    put_agent_service(&mut json, context, &service, "");
+    put_agent_service(&mut json, context, &service, "")?;
     let hash = format!("{:x}", hash128(&json) as u64);
     if request.param("hash").is_some_and(|client_hash| client_hash == hash) && !request.is_wait_over
     {
@@ -341,7 +351,7 @@ pub fn read_service(
         Notification::Node(&key(&[&host.name])).write(&mut notifications);
         return Ok(Progress::Wait(notifications));
     }
-    put_agent_service(&mut reply.body, context, &service, &hash);
+    put_agent_service(&mut reply.body, context, &service, &hash)?;
     reply.add_header("X-Consul-Contenthash", hash);
     Ok(Progress::Done)
 }
@@ -353,12 +363,12 @@ pub fn put_agent_service(
     context: &Context<'_>,
     service: &Service<'_>,
     hash: &str,
-) {
+) -> Result<(), Exhausted> {
     let mut object = ObjectWriter::begin(out);
     object.text("ID", service.id);
     object.text("Service", service.name);
     object.raw("Tags", service.tags);
-    let mut fields = parse_fields(service.body);
+    let mut fields = parse_fields(service.body, context.meter)?;
     fields.entry("Port").or_insert(0.into());
     for name in ["Proxy", "Connect", "PeerName"] {
         fields.remove(name);
@@ -369,4 +379,5 @@ pub fn put_agent_service(
     }
     object.text("Datacenter", context.datacenter());
     object.end();
+    Ok(())
 }

@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use quorate_base::Nanos;
+use quorate_base::work::BLOCKING_READ_COST;
 use quorate_observe::{SharedHistogram, date};
 use serde_json::{Value, json};
 
@@ -12,7 +13,9 @@ use crate::door::prelude::*;
 /// Reads a system file. Returns an empty string on failure.
 fn read_file(context: &Context<'_>, path: &str) -> String {
     let content = context.config.hooks.and_then(|hooks| (hooks.read_file)(Path::new(path)).ok());
-    String::from_utf8_lossy(&content.unwrap_or_default()).trim_end().to_owned()
+    let content = content.unwrap_or_default();
+    context.meter.charge(BLOCKING_READ_COST + Rate::units(32).cost(content.len()));
+    String::from_utf8_lossy(&content).trim_end().to_owned()
 }
 
 /// Finds the line that starts with `name`, such as `MemTotal:  123 kB`, and returns the value after
@@ -122,7 +125,7 @@ const METRICS_INTERVAL: Nanos = Nanos(10_000_000_000);
 pub fn stream_metrics(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     ready!(metrics(request, context, state, reply)?);
@@ -133,7 +136,7 @@ pub fn stream_metrics(
 pub fn metrics(
     request: &Request,
     context: &Context<'_>,
-    state: &State,
+    state: Reader<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
     if request.param("format").is_some_and(|format| format == "prometheus") {

@@ -3,18 +3,22 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use quorate_base::meter::{Exhausted, Meter};
 use quorate_observe::date;
+use quorate_tables::access::ReadError;
 use serde_json::{Map, Value as Json};
 
 use super::format::{number_field, string_field};
 use crate::codecs::msgpack::{Value, put_json, put_map_header, put_raw};
+use crate::codecs::parse_json;
+use crate::door::error::{ApiError, ok_unless_exhausted};
 use crate::door::identities::identity_rules;
 use crate::door::ops::Ops;
 use crate::door::policies::compile;
 use crate::door::records::parse_uuid;
 use crate::door::schema::{self, hashed_body};
 use crate::door::{acl, auth_methods};
-use crate::realm::State;
+use crate::realm::Reader;
 use crate::realm::acl::AclKind;
 use crate::realm::ops::{Op, Verb};
 use crate::realm::records::{Grant, Id};
@@ -48,13 +52,18 @@ fn decode_go_time(bytes: &[u8]) -> Option<u64> {
 
 /// Writes an ACL record of any kind in Consul's snapshot format. `key` is the record's key in its
 /// table: one byte for the kind, followed by the id.
-pub fn export(out: &mut Vec<u8>, state: &State, key: &[u8], grant: &Grant<'_>) {
-    let Some((kind, id)) = key.split_first() else { return };
+pub fn export(
+    out: &mut Vec<u8>,
+    state: Reader<'_>,
+    key: &[u8],
+    grant: &Grant<'_>,
+) -> Result<(), ReadError> {
+    let Some((kind, id)) = key.split_first() else { return Ok(()) };
     let id: &Id = id.try_into().unwrap_or(&[0; 16]);
     let kind = AclKind::ALL[usize::from(*kind)];
     let mut json = Vec::new();
-    acl::put_record(&mut json, kind, id, grant, &state.linked_names(grant), true);
-    let fields: Map<String, Json> = serde_json::from_slice(&json).unwrap_or_default();
+    acl::put_record(&mut json, kind, id, grant, &state.linked_names(grant)?, true);
+    let fields: Map<String, Json> = parse_json(&json, state.meter())?.unwrap_or_default();
     out.push(RECORD_TYPES[kind as usize]);
     put_map_header(out, fields.len());
     for (name, value) in &fields {
@@ -71,18 +80,36 @@ pub fn export(out: &mut Vec<u8>, state: &State, key: &[u8], grant: &Grant<'_>) {
             _ => put_json(out, value),
         }
     }
+    Ok(())
 }
 
 /// Appends the operations that restore an ACL record of the given kind. Returns `None` if the
 /// record is invalid.
-pub fn import(kind: AclKind, value: &Value<'_>, datacenter: &str, ops: &mut Ops) -> Option<()> {
+pub fn import(
+    kind: AclKind,
+    value: &Value<'_>,
+    datacenter: &str,
+    ops: &mut Ops,
+    meter: &Meter,
+) -> Result<Option<()>, Exhausted> {
+    ok_unless_exhausted(convert(kind, value, datacenter, ops, meter))
+}
+
+fn convert(
+    kind: AclKind,
+    value: &Value<'_>,
+    datacenter: &str,
+    ops: &mut Ops,
+    meter: &Meter,
+) -> Result<(), ApiError> {
+    let invalid = || ApiError::new(500, "the record is invalid");
     let object = value.to_json();
-    let fields = object.as_object()?;
+    let fields = object.as_object().ok_or_else(invalid)?;
     let text = |name| string_field(&object, name);
     let id = match kind {
         AclKind::AuthMethod => auth_methods::method_id(text("Name")),
-        AclKind::Token => parse_uuid(text("AccessorID"))?,
-        _ => parse_uuid(text("ID"))?,
+        AclKind::Token => parse_uuid(text("AccessorID")).ok_or_else(invalid)?,
+        _ => parse_uuid(text("ID")).ok_or_else(invalid)?,
     };
 
     let collect_linked_ids = |name: &str| -> Vec<u8> {
@@ -93,13 +120,15 @@ pub fn import(kind: AclKind, value: &Value<'_>, datacenter: &str, ops: &mut Ops)
     let roles = collect_linked_ids("Roles");
 
     let (schema, name, rules) = match kind {
-        AclKind::Policy if !acl::applies_in(fields, datacenter).ok()? => {
+        AclKind::Policy if !acl::applies_in(fields, datacenter)? => {
             (schema::POLICY, text("Name"), Ok(Vec::new()))
         }
-        AclKind::Policy => (schema::POLICY, text("Name"), compile(text("Rules"))),
-        AclKind::Role => (schema::ROLE, text("Name"), identity_rules(fields, "role", datacenter)),
+        AclKind::Policy => (schema::POLICY, text("Name"), compile(text("Rules"), meter)),
+        AclKind::Role => {
+            (schema::ROLE, text("Name"), identity_rules(fields, "role", datacenter, meter))
+        }
         AclKind::Token => {
-            (schema::TOKEN, text("SecretID"), identity_rules(fields, "token", datacenter))
+            (schema::TOKEN, text("SecretID"), identity_rules(fields, "token", datacenter, meter))
         }
         AclKind::AuthMethod => (schema::AUTH_METHOD, text("Name"), Ok(Vec::new())),
         AclKind::BindingRule => (schema::BINDING_RULE, text("ID"), Ok(Vec::new())),
@@ -109,8 +138,8 @@ pub fn import(kind: AclKind, value: &Value<'_>, datacenter: &str, ops: &mut Ops)
         AclKind::AuthMethod | AclKind::BindingRule => schema::normalize(schema, fields),
         _ => hashed_body(schema, &object, &[&policies, &roles]),
     };
-    let rules = &rules.ok()?;
-    let body = &body.ok()?;
+    let rules = &rules?;
+    let body = &body?;
     let expires_ms = decode_go_time(value.get("ExpirationTime").as_bytes()).unwrap_or(0);
 
     ops.push(&Op::SetIndexes(
@@ -127,7 +156,7 @@ pub fn import(kind: AclKind, value: &Value<'_>, datacenter: &str, ops: &mut Ops)
         ..Grant::default()
     };
     ops.push(&Op::Grant(Verb::Cas, kind, id, grant));
-    Some(())
+    Ok(())
 }
 
 #[cfg(test)]
@@ -153,10 +182,11 @@ mod tests {
         });
         let mut bytes = Vec::new();
         put_json(&mut bytes, &policy);
-        let value = Value::take(&mut &bytes[..]).unwrap().unwrap();
+        let meter = Meter::unlimited();
+        let value = Value::take(&mut &bytes[..], &meter).unwrap().unwrap().unwrap();
         let [without_rules, with_rules] = ["dc1", "dc2"].map(|datacenter| {
             let mut ops = Ops::without_header();
-            import(AclKind::Policy, &value, datacenter, &mut ops).unwrap();
+            import(AclKind::Policy, &value, datacenter, &mut ops, &meter).unwrap().unwrap();
             ops.payload.len()
         });
         assert!(without_rules < with_rules);

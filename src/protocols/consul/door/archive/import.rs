@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use quorate_base::meter::{Exhausted, Meter, Rate};
 use quorate_tables::PAYLOAD_MAX;
 use serde_json::Value as Json;
 
@@ -15,6 +16,7 @@ use crate::codecs::msgpack::Value;
 use crate::door::catalog::put_registration;
 use crate::door::coordinates::put_coordinate;
 use crate::door::definitions::Registrant;
+use crate::door::error::ok_unless_exhausted;
 use crate::door::kv::VALUE_MAX;
 use crate::door::ops::Ops;
 use crate::door::queries::put_definition;
@@ -22,7 +24,7 @@ use crate::door::records::parse_uuid;
 use crate::door::schema;
 use crate::door::sessions::with_session;
 use crate::realm::ops::{Op, Verb};
-use crate::realm::records::{AutopilotConfig, Entry};
+use crate::realm::records::{AutopilotConfig, Entry, LOCK_INDEX_MAX};
 use crate::realm::{SERF_CHECK_ID, SERVER_SERVICE};
 
 /// The maximum size in bytes of a chunk of operations. The command that stages a chunk also holds
@@ -31,6 +33,9 @@ const CHUNK_BYTES_MAX: usize = PAYLOAD_MAX - 2 * size_of::<u64>();
 /// The deepest JSON that `serde_json` parses. The door could not read a deeper record from the
 /// catalog.
 const JSON_DEPTH_MAX: usize = 127;
+
+/// The work of converting a record, besides parsing and writing its bytes.
+const RECORD_IMPORT_COST: usize = 4 << 10;
 
 pub struct Importer {
     /// The chunks that precede `ops`. A small part of an archive can expand to several of them.
@@ -83,11 +88,21 @@ impl Importer {
         has_enough.then(|| std::mem::take(&mut self.ops.payload))
     }
 
+    /// The size of the operations that `take_chunk` has not returned yet.
+    pub fn buffered_bytes(&self) -> usize {
+        self.full_chunks.iter().map(Vec::len).sum::<usize>() + self.ops.payload.len()
+    }
+
     pub fn observe_index(&mut self, index: u64) {
         self.last_index = self.last_index.max(index);
     }
 
-    pub fn import_record(&mut self, kind: u8, value: &Value<'_>) {
+    pub fn import_record(
+        &mut self,
+        kind: u8,
+        value: &Value<'_>,
+        meter: &Meter,
+    ) -> Result<(), Exhausted> {
         let label = match kind {
             REGISTRATION => "registrations",
             KEY => "keys",
@@ -95,8 +110,11 @@ impl Importer {
             COORDINATES => "coordinates",
             QUERY => "prepared queries",
             AUTOPILOT => "autopilot settings",
-            TOMBSTONE => return,
-            INDEX => return self.observe_index(value.get("Value").as_u64()),
+            TOMBSTONE => return Ok(()),
+            INDEX => {
+                self.observe_index(value.get("Value").as_u64());
+                return Ok(());
+            }
             12 => "intentions",
             13..=15 => "certificates of the mesh",
             17 => "tokens",
@@ -105,7 +123,7 @@ impl Importer {
             23 => "roles",
             25 => "binding rules",
             27 => "auth methods",
-            29..=31 => return, // Internal bookkeeping of Consul's servers.
+            29..=31 => return Ok(()), // Internal bookkeeping of Consul's servers.
             32 | 33 => "virtual addresses of the mesh",
             35..=40 => "peers",
             _ => "others",
@@ -119,15 +137,18 @@ impl Importer {
             _ if value.depth() > depth_max => false,
             Some(acl_kind) => {
                 self.observe_index(value.get("ModifyIndex").as_u64());
-                acl_records::import(acl_kind, value, &self.datacenter, &mut self.ops).is_some()
+                acl_records::import(acl_kind, value, &self.datacenter, &mut self.ops, meter)?
+                    .is_some()
             }
             None if kind == KEY => self.import_key(value),
-            None => self.import_object(kind, value.to_json()),
+            None => self.import_object(kind, value.to_json(), meter)?,
         };
 
+        meter.charge(RECORD_IMPORT_COST + Rate::ENCODE.cost(self.ops.payload.len() - record_start));
         let fits = self.end_record(record_start);
         let counts = if is_converted && fits { &mut self.imported } else { &mut self.skipped };
         *counts.entry(label).or_default() += 1;
+        meter.check_memory(self.buffered_bytes())
     }
 
     /// Moves the operations from the offset `start` on to a new chunk if the current one is full.
@@ -158,7 +179,7 @@ impl Importer {
         let holder = std::str::from_utf8(value.get("Session").as_bytes()).ok().and_then(parse_uuid);
         let session = holder.filter(|_| self.with_sessions);
         let flags = read_number("Flags");
-        let lock_index = read_number("LockIndex");
+        let lock_index = read_number("LockIndex").min(LOCK_INDEX_MAX);
         self.set_indexes(read_number("CreateIndex"), read_number("ModifyIndex"));
         // A locked key is restored with `Verb::Lock`, which increments `LockIndex`. Subtract one to
         // compensate.
@@ -175,12 +196,12 @@ impl Importer {
         true
     }
 
-    fn import_object(&mut self, kind: u8, value: Json) -> bool {
-        match kind {
+    fn import_object(&mut self, kind: u8, value: Json, meter: &Meter) -> Result<bool, Exhausted> {
+        Ok(match kind {
             REGISTRATION => self.import_registration(value),
             SESSION => {
                 let id = parse_uuid(string_field(&value, "ID")).filter(|_| self.with_sessions);
-                let (Some(id), Some(object)) = (id, value.as_object()) else { return false };
+                let (Some(id), Some(object)) = (id, value.as_object()) else { return Ok(false) };
                 self.set_indexes(
                     number_field(&value, "CreateIndex"),
                     number_field(&value, "ModifyIndex"),
@@ -195,17 +216,17 @@ impl Importer {
                 coordinates.all(|coordinate| put_coordinate(coordinate, &mut self.ops).is_ok())
             }
             QUERY => {
-                let Some(id) = parse_uuid(string_field(&value, "ID")) else { return false };
+                let Some(id) = parse_uuid(string_field(&value, "ID")) else { return Ok(false) };
                 if !self.with_sessions && !string_field(&value, "Session").is_empty() {
-                    return false;
+                    return Ok(false);
                 }
                 self.set_indexes(
                     number_field(&value, "CreateIndex"),
                     number_field(&value, "ModifyIndex"),
                 );
-                value.as_object().is_some_and(|query| {
-                    put_definition(query, Verb::Set, &id, &mut self.ops).is_ok()
-                })
+                let Some(query) = value.as_object() else { return Ok(false) };
+                ok_unless_exhausted(put_definition(query, Verb::Set, &id, &mut self.ops, meter))?
+                    .is_some()
             }
             AUTOPILOT => {
                 let body = value
@@ -217,7 +238,7 @@ impl Importer {
                 config.map(|config| self.ops.push(&Op::Autopilot(Verb::Set, config))).is_some()
             }
             _ => false,
-        }
+        })
     }
 
     /// Converts the registration of a node, a service or a check. In a snapshot, a node precedes

@@ -4,6 +4,7 @@
 use std::io::Write;
 
 use flate2::write::GzDecoder;
+use quorate_base::meter::{Exhausted, Meter, Rate};
 use quorate_base::tar::{self, BLOCK_BYTES};
 use quorate_codecs::DecodeError;
 use ring::digest::{Context, SHA256};
@@ -40,6 +41,8 @@ pub enum ArchiveError {
     RecordTooLarge,
     #[error("failed checking integrity of snapshot: hash check failed for {0:?}")]
     Checksum(&'static str),
+    #[error("failed to read snapshot file: {0}")]
+    Exhausted(#[from] Exhausted),
 }
 
 pub struct ArchiveReader {
@@ -64,12 +67,13 @@ pub struct ArchiveReader {
 }
 
 impl ArchiveReader {
-    /// The memory used by data that has been decompressed but not yet imported.
+    /// The memory used by data that has been decompressed but not yet staged.
     pub fn memory_bytes(&self) -> usize {
         [self.decoder.get_ref(), &self.buffer, &self.expected_checksums, &self.record]
             .map(Vec::capacity)
             .iter()
-            .sum()
+            .sum::<usize>()
+            + self.importer.buffered_bytes()
     }
 
     pub fn new(importer: Importer) -> ArchiveReader {
@@ -88,16 +92,19 @@ impl ArchiveReader {
         }
     }
 
-    pub fn feed(&mut self, compressed_bytes: &[u8]) -> Result<(), ArchiveError> {
+    pub fn feed(&mut self, compressed_bytes: &[u8], meter: &Meter) -> Result<(), ArchiveError> {
         for part in compressed_bytes.chunks(DECOMPRESS_CHUNK_BYTES) {
             self.decoder.write_all(part).map_err(ArchiveError::Gzip)?;
             self.buffer.append(self.decoder.get_mut());
-            self.parse_buffer()?;
+            self.parse_buffer(meter)?;
         }
         Ok(())
     }
 
-    fn parse_buffer(&mut self) -> Result<(), ArchiveError> {
+    fn parse_buffer(&mut self, meter: &Meter) -> Result<(), ArchiveError> {
+        // The bytes are decompressed, hashed and copied.
+        meter.try_charge_each(Rate::DECOMPRESS, 2 * self.buffer.len())?;
+
         let buffer = std::mem::take(&mut self.buffer);
         let mut rest = &buffer[..];
         while !self.has_ended {
@@ -129,7 +136,7 @@ impl ArchiveReader {
                         _ => {}
                     }
                     if self.record.len() >= self.retry_len || *remaining == 0 {
-                        self.parse_records()?;
+                        self.parse_records(meter)?;
                     }
                 }
             }
@@ -164,7 +171,7 @@ impl ArchiveReader {
         Ok(())
     }
 
-    fn parse_records(&mut self) -> Result<(), ArchiveError> {
+    fn parse_records(&mut self, meter: &Meter) -> Result<(), ArchiveError> {
         let record = std::mem::take(&mut self.record);
         let mut rest = &record[..];
         loop {
@@ -177,12 +184,14 @@ impl ArchiveReader {
                 Some(u8::MAX)
             };
             let Some(kind) = kind else { break };
-            let Some(value) = Value::take(&mut after_value).map_err(ArchiveError::Record)? else {
+            let Some(value) =
+                Value::take(&mut after_value, meter)?.map_err(ArchiveError::Record)?
+            else {
                 break;
             };
 
             match std::mem::replace(&mut self.has_read_header, true) {
-                true => self.importer.import_record(kind, &value),
+                true => self.importer.import_record(kind, &value, meter)?,
                 false => self.importer.observe_index(value.get("LastIndex").as_u64()),
             }
             rest = after_value;
@@ -199,10 +208,10 @@ impl ArchiveReader {
     }
 
     /// Verifies the checksums after the last byte has arrived.
-    pub fn verify(&mut self) -> Result<(), ArchiveError> {
+    pub fn verify(&mut self, meter: &Meter) -> Result<(), ArchiveError> {
         self.decoder.try_finish().map_err(ArchiveError::Gzip)?;
         self.buffer.append(self.decoder.get_mut());
-        self.parse_buffer()?;
+        self.parse_buffer(meter)?;
         let expected_checksums = String::from_utf8_lossy(&self.expected_checksums);
         for name in ["meta.json", "state.bin"] {
             let entry = self.checksums.iter().find(|(file_name, _)| file_name == name);
@@ -230,7 +239,9 @@ mod tests {
         let mut encoder = GzEncoder::new(Vec::new(), flate2::Compression::fast());
         encoder.write_all(&archive).unwrap();
         let mut reader = ArchiveReader::new(Importer::new("dc1", Vec::new(), false, false));
-        let result = reader.feed(&encoder.finish().unwrap()).and_then(|()| reader.verify());
+        let meter = Meter::unlimited();
+        let result =
+            reader.feed(&encoder.finish().unwrap(), &meter).and_then(|()| reader.verify(&meter));
         assert!(matches!(result, Err(ArchiveError::UnexpectedFile(_))), "{result:?}");
     }
 }

@@ -5,29 +5,25 @@
 use std::ops::Bound;
 
 use quorate_base::tar;
-use quorate_tables::access::{Cursor, ReadError};
+
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
 use super::acl_records;
 use super::format::{AUTOPILOT, COORDINATES, INDEX, KEY, QUERY, REGISTRATION, SESSION};
 use crate::codecs::msgpack::{put_json, put_list_header, put_map_header, put_number, put_raw};
-use crate::door::cursor::ArchiveCursor;
+use crate::codecs::parse_json;
+use crate::door::cursor::{ArchiveCursor, StepLimit};
 use crate::door::host::{display_address, member_uuid};
+use crate::door::json::BODY_BYTE;
 use crate::door::prelude::*;
-use crate::door::progress::ACCESS;
 use crate::door::records::{
     parse_fields, put_check, put_node, put_query, put_service, put_session,
 };
 use crate::door::schema::parse_duration;
 use crate::realm::format_uuid;
-use crate::realm::records::{Check, Coordinate, Entry, Grant, Node, Query, Service, Session};
+use crate::realm::records::{Coordinate, Entry, Grant, Node, Query, Service, Session, StoredEntry};
 use crate::realm::tables::TableId;
-
-/// The maximum number of records written in one turn.
-const RECORDS_PER_TURN: usize = 250;
-/// A turn ends once it has written this many bytes of records.
-const BYTES_PER_TURN: usize = 64 << 10;
 
 /// The records of one table.
 #[derive(Clone, Copy)]
@@ -61,10 +57,16 @@ const INDEXES: &[(&str, Topic)] = &[
     ("prepared-queries", Topic::Queries),
 ];
 
-pub fn save(_: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn save(
+    _: &Request,
+    context: &Context<'_>,
+    state: Reader<'_>,
+    reply: &mut Reply,
+) -> ReadResult {
     reply.set_index(state.index().max(1));
     reply.content_type = "application/x-gzip";
-    Ok(reply.write_archive(|archive, out| archive.step(context, state, out))?)
+    let part_bytes = reply.part_bytes();
+    Ok(reply.write_archive(|archive, out| archive.step(context, state, part_bytes, out))?)
 }
 
 impl ArchiveCursor {
@@ -73,7 +75,8 @@ impl ArchiveCursor {
     fn step(
         &mut self,
         context: &Context<'_>,
-        state: &State,
+        state: Reader<'_>,
+        part_bytes: usize,
         out: &mut Vec<u8>,
     ) -> Result<bool, ReadError> {
         let mut part = Vec::new();
@@ -89,7 +92,8 @@ impl ArchiveCursor {
             put_number(&mut part, state.index());
         }
 
-        let is_last = self.put_records(state, &mut part)?;
+        let is_last =
+            self.put_records(state, StepLimit::new(state, start + part_bytes), &mut part)?;
         if !self.is_measured {
             self.state_bytes += part.len() as u64;
             if is_last {
@@ -109,12 +113,12 @@ impl ArchiveCursor {
             part.extend_from_slice(&tar::END_MARKER);
         }
 
-        self.gzip.put(&mut self.compressor, &part, is_last, out);
+        self.gzip.put(&mut self.compressor, &part, is_last, out, context.meter);
         Ok(is_last)
     }
 
     /// Writes `meta.json` and the tar header of `state.bin`.
-    fn put_meta(&mut self, context: &Context<'_>, state: &State, out: &mut Vec<u8>) {
+    fn put_meta(&mut self, context: &Context<'_>, state: Reader<'_>, out: &mut Vec<u8>) {
         let cluster_view = context.cluster_view;
         let server_json = |member: &quorate_api::Member| {
             let id = member_uuid(cluster_view.cluster, member.node);
@@ -142,33 +146,44 @@ impl ArchiveCursor {
         tar::put_header(out, "state.bin", self.state_bytes);
     }
 
-    fn put_records(&mut self, state: &State, out: &mut Vec<u8>) -> Result<bool, ReadError> {
-        let mut remaining_records = RECORDS_PER_TURN;
-        let start = out.len();
-        while let Some(&section) = TABLES.get(self.table_index) {
+    /// Writes the next records. Returns true after the last one. An error leaves the cursor
+    /// unchanged.
+    fn put_records(
+        &mut self,
+        state: Reader<'_>,
+        mut limit: StepLimit<'_>,
+        out: &mut Vec<u8>,
+    ) -> Result<bool, ReadError> {
+        for (table_index, &section) in TABLES.iter().enumerate().skip(self.table_index) {
             let table = match section {
                 Section::Table(table_id) => state.table(table_id).as_paged(),
                 Section::Keys => state.keys(),
             };
-            let mut records = table.ascend(Bound::Included(&self.next_key), ACCESS)?;
+            let start_key = if table_index == self.table_index { &self.next_key[..] } else { &[] };
+            let mut records = table.ascend(Bound::Included(start_key), state.access())?;
+
             while let Some((key, record)) = records.try_next()? {
-                if remaining_records == 0 || out.len() - start >= BYTES_PER_TURN {
-                    self.next_key = key.to_vec();
+                let key = key.to_vec();
+                if limit.is_reached(out.len()) {
+                    self.table_index = table_index;
+                    self.next_key = key;
                     return Ok(false);
                 }
-                remaining_records -= 1;
-                let key = key.to_vec();
+
+                let start = out.len();
                 match section {
-                    Section::Table(table_id) => put_record(out, state, table_id, &key, record),
-                    Section::Keys => put_key(out, &key, &Entry::open(record).unwrap_or_default()),
+                    Section::Table(table_id) => put_record(out, state, table_id, &key, record)?,
+                    Section::Keys => {
+                        let entry = StoredEntry::open(record).unwrap_or_default();
+                        put_key(out, &key, &state.load(&key, entry)?);
+                    }
                 }
+                state.meter().charge_each(BODY_BYTE, out.len() - start);
             }
-            self.table_index += 1;
-            self.next_key = Vec::new();
         }
 
         if let Some(autopilot) = state.autopilot_config() {
-            let mut config = parse_fields(autopilot.body);
+            let mut config = parse_fields(autopilot.body, state.meter())?;
             for name in ["LastContactThreshold", "ServerStabilizationTime"] {
                 config.insert(
                     name.into(),
@@ -194,20 +209,27 @@ fn put_file(out: &mut Vec<u8>, name: &str, content: &[u8]) {
 }
 
 /// Parses the JSON that `write` produces.
-fn to_json(write: impl FnOnce(&mut Vec<u8>)) -> Value {
+fn to_json(meter: &Meter, write: impl FnOnce(&mut Vec<u8>)) -> Result<Value, Exhausted> {
     let mut out = Vec::new();
     write(&mut out);
-    serde_json::from_slice(&out).unwrap_or_default()
+    Ok(parse_json(&out, meter)?.unwrap_or_default())
 }
 
 /// Returns the JSON fields that describe a node in a registration record.
-fn registration_fields(node: &Node<'_>) -> Value {
-    let mut fields = to_json(|out| put_node(out, node));
+fn registration_fields(node: &Node<'_>, meter: &Meter) -> Result<Value, Exhausted> {
+    let mut fields = to_json(meter, |out| put_node(out, node))?;
     fields["NodeMeta"] = fields["Meta"].take();
-    fields
+    Ok(fields)
 }
 
-fn put_record(out: &mut Vec<u8>, state: &State, table: TableId, key: &[u8], record: &[u8]) {
+fn put_record(
+    out: &mut Vec<u8>,
+    state: Reader<'_>,
+    table: TableId,
+    key: &[u8],
+    record: &[u8],
+) -> Result<(), ReadError> {
+    let meter = state.meter();
     let node = || {
         let name = key.split(|byte| *byte == 0).next().unwrap_or_default();
         state.node(std::str::from_utf8(name).unwrap_or_default()).unwrap_or_default()
@@ -218,45 +240,47 @@ fn put_record(out: &mut Vec<u8>, state: &State, table: TableId, key: &[u8], reco
             return acl_records::export(out, state, key, &Grant::open(record).unwrap_or_default());
         }
         TableId::Nodes => {
-            (REGISTRATION, registration_fields(&Node::open(record).unwrap_or_default()))
+            (REGISTRATION, registration_fields(&Node::open(record).unwrap_or_default(), meter)?)
         }
         TableId::Services => {
-            let mut fields = registration_fields(&node());
+            let mut fields = registration_fields(&node(), meter)?;
             let service = Service::open(record).unwrap_or_default();
-            fields["Service"] = to_json(|out| put_service(out, &service));
+            fields["Service"] = to_json(meter, |out| put_service(out, &service))?;
             (REGISTRATION, fields)
         }
         TableId::Checks => {
             let node = node();
-            let mut fields = registration_fields(&node);
-            let check = Check::open(record).unwrap_or_default();
+            let mut fields = registration_fields(&node, meter)?;
+            let check = state.open_check(key, record).unwrap_or_default();
             let service = state.service(node.name, check.service).unwrap_or_default();
-            fields["Check"] = to_json(|out| put_check(out, node.name, &check, &service));
+            fields["Check"] = to_json(meter, |out| put_check(out, node.name, &check, &service))?;
             convert_durations(&mut fields["Check"]);
             (REGISTRATION, fields)
         }
         TableId::Coordinates => {
             let coordinate = Coordinate::open(record).unwrap_or_default();
-            let mut fields = parse_fields(coordinate.body);
+            let mut fields = parse_fields(coordinate.body, meter)?;
             fields.insert("Node".into(), coordinate.node.into());
             out.push(COORDINATES);
             put_list_header(out, 1);
-            return put_json(out, &fields.into());
+            put_json(out, &fields.into());
+            return Ok(());
         }
         TableId::Sessions => {
             let id = key.try_into().unwrap_or(&[0; 16]);
             let session = Session::open(record).unwrap_or_default();
-            (SESSION, to_json(|out| put_session(out, id, &session)))
+            (SESSION, to_json(meter, |out| put_session(out, id, &session))?)
         }
         _ => {
             let id = key.try_into().unwrap_or(&[0; 16]);
             let query = Query::open(record).unwrap_or_default();
-            (QUERY, to_json(|out| put_query(out, id, &query)))
+            (QUERY, to_json(meter, |out| put_query(out, id, &query))?)
         }
     };
 
     out.push(kind);
     put_json(out, &value);
+    Ok(())
 }
 
 /// Rewrites the durations in a check's definition as nanoseconds, which is how Consul stores them.

@@ -1,5 +1,7 @@
 //! The requests that change an agent's registrations.
 
+use quorate_base::meter::Meter;
+
 use super::depth::check_depth;
 use crate::door::agent::checks;
 use crate::door::agent::services::Registration;
@@ -42,11 +44,16 @@ fn normalize_check(object: JsonObject, id: &str, service: &str) -> JsonObject {
 impl Change {
     /// Parses a `PUT` request, whose `path` is already decoded. Returns `None` if the request
     /// changes no registration.
-    pub fn parse(path: &str, query: &str, body: &[u8]) -> Result<Option<Change>, ApiError> {
+    pub fn parse(
+        path: &str,
+        query: &str,
+        body: &[u8],
+        meter: &Meter,
+    ) -> Result<Option<Change>, ApiError> {
         let change = match path.strip_prefix("/v1/agent/").and_then(|rest| rest.split_once('/')) {
             Some(("service", "register")) => {
                 check_depth(body)?;
-                let Registration { service, checks } = Registration::parse(body)?;
+                let Registration { service, checks } = Registration::parse(body, meter)?;
                 let id = ServiceParts::parse(&service, "Name")?.id.to_owned();
                 let normalize = |(spec, _): (JsonObject, _)| {
                     normalize_check(spec.clone(), spec["CheckID"].as_str().unwrap_or_default(), &id)
@@ -65,7 +72,7 @@ impl Change {
             }
             Some(("check", "register")) => {
                 check_depth(body)?;
-                let object = decode(body)?;
+                let object = decode(body, meter)?;
                 checks::parse_definition(&object)?;
                 let service = schema::text(&object, "ServiceID").map_err(decode_error)?;
                 let id = checks::check_id(&object).map_err(decode_error)?;

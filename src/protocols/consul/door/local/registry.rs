@@ -1,10 +1,11 @@
 //! An agent's services and checks. They take precedence over the catalog's records for the agent's
 //! node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_base::Nanos;
 use quorate_base::checksum::hash64;
+use quorate_base::meter::{Exhausted, Meter};
 use quorate_codecs::http1::percent_encode;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -85,9 +86,28 @@ impl Entry {
         })
     }
 
+    fn new_tracker(&self, id: &str, now: Nanos, meter: &Meter) -> Option<CheckTracker> {
+        let (ProbePlan { rules, .. }, is_probe) =
+            parse_plan(&self.body, &self.token, meter).ok()?;
+        let delay = Nanos(hash64(id.as_bytes()) % rules.interval.0.max(1));
+        let first_probe_at = if is_probe { now.plus(delay) } else { Nanos::MAX };
+        Some(CheckTracker::new(&records::Check::default(), "", rules, now, first_probe_at))
+    }
+
     fn call(&self, path: String, body: Value) -> Call {
         Call { path, token: Some(self.token.clone()), body }
     }
+}
+
+/// Returns the plan of a check, and whether the agent must probe it.
+fn parse_plan(
+    check: &JsonObject,
+    token: &str,
+    meter: &Meter,
+) -> Result<(ProbePlan, bool), Exhausted> {
+    let registrant = Registrant { is_local: true, client: Some(hash64(token.as_bytes())) };
+    let definition = CheckDefinition::parse(check).unwrap_or_default().registered_by(registrant);
+    Ok((ProbePlan::parse(&definition.probe, "", "", true, meter)?, definition.is_probe()))
 }
 
 /// Indexes the rows of a response to `/v1/agent/services` or `/v1/agent/checks` by their lowercase
@@ -162,9 +182,9 @@ impl Registry {
     fn put(&mut self, change: Change, new_entry: impl Fn() -> Entry) {
         let checks = match change {
             Change::RegisterService { id, body, checks, replace_checks } => {
-                let is_retained = |check: &Entry| {
-                    checks.iter().any(|new| new["CheckID"] == check.text("CheckID"))
-                };
+                let new_ids: BTreeSet<_> =
+                    checks.iter().filter_map(|new| new["CheckID"].as_str()).collect();
+                let is_retained = |check: &Entry| new_ids.contains(check.text("CheckID"));
                 self.checks.retain(|_, check| {
                     !replace_checks || !check.belongs_to(&id) || is_retained(check)
                 });
@@ -212,29 +232,27 @@ impl Registry {
         &mut self,
         now: Nanos,
         on_done: impl FnOnce(u64, &'static str, String) + Clone + Send + 'static,
+        meter: &Meter,
     ) -> Vec<Probe> {
         let mut probes = Vec::new();
         for (id, check) in &mut self.checks {
-            let tracker = check.tracker.get_or_insert_with(|| {
-                let registrant =
-                    Registrant { is_local: true, client: Some(hash64(check.token.as_bytes())) };
-                let definition = CheckDefinition::parse(&check.body)
-                    .unwrap_or_default()
-                    .registered_by(registrant);
-                let plan = ProbePlan::parse(&definition.probe, "", "", true);
-                let delay = Nanos(hash64(id.as_bytes()) % plan.interval.0.max(1));
-                let first_probe_at =
-                    if definition.is_probe() { now.plus(delay) } else { Nanos::MAX };
-                CheckTracker::new(&records::Check::default(), "", plan, now, first_probe_at)
-            });
-            if tracker.next_probe_at <= now && tracker.in_flight.is_none() {
-                self.probe_count += 1;
-                let number = self.probe_count;
-                let on_done = on_done.clone();
-                let policy = AddressPolicy { allows_all: true, ..AddressPolicy::default() };
-                let on_done = move |status, output| on_done(number, status, output);
-                probes.extend(tracker.start(&self.probe_slots, now, number, policy, on_done));
+            if check.tracker.is_none() {
+                check.tracker = check.new_tracker(id, now, meter);
             }
+
+            let is_due = |tracker: &&mut CheckTracker| {
+                tracker.next_probe_at <= now && tracker.in_flight.is_none()
+            };
+            let Some(tracker) = check.tracker.as_mut().filter(is_due) else { continue };
+            self.probe_count += 1;
+            let number = self.probe_count;
+            let Some(slot) = tracker.acquire_slot(&self.probe_slots, now, number) else { continue };
+            let Ok((plan, _)) = parse_plan(&check.body, &check.token, meter) else { continue };
+
+            let on_done = on_done.clone();
+            let policy = AddressPolicy { allows_all: true, ..AddressPolicy::default() };
+            let on_done = move |status, output| on_done(number, status, output);
+            probes.push(tracker.start(slot, &plan, number, policy, on_done));
         }
         probes
     }
@@ -250,7 +268,7 @@ impl Registry {
             return false;
         };
         tracker.in_flight = None;
-        tracker.next_probe_at = now.plus(tracker.plan.interval);
+        tracker.next_probe_at = now.plus(tracker.rules.interval);
         let Some((status, output)) = tracker.record(now, status, output) else { return false };
         *is_critical = status == CRITICAL;
         *result = Some((status, output, true));
@@ -343,6 +361,14 @@ impl Registry {
 
     /// Returns a registration for each service that differs from the catalog's.
     fn register_services(&mut self, services: &BTreeMap<String, &Value>) -> Vec<Call> {
+        let mut checks_by_service = BTreeMap::<String, Vec<&Entry>>::new();
+        for check in self.checks.values() {
+            checks_by_service
+                .entry(check.text("ServiceID").to_ascii_lowercase())
+                .or_default()
+                .push(check);
+        }
+
         let mut calls = Vec::new();
         for (id, service) in &mut self.services {
             let mut catalog_row = services.get(id).map(|row| (*row).clone());
@@ -351,8 +377,7 @@ impl Registry {
                 service.body.insert("Tags".into(), tags);
             }
 
-            let service_checks: Vec<&Entry> =
-                self.checks.values().filter(|check| check.belongs_to(id)).collect();
+            let service_checks = checks_by_service.remove(id).unwrap_or_default();
             let is_intact = catalog_row.as_ref().is_some_and(|row| match &service.synced_row {
                 Some(synced_row) => synced_row == row,
                 None => service.matches_row(row),
@@ -381,8 +406,14 @@ mod tests {
 
     fn registry_with(service: &str) -> Registry {
         let mut registry = Registry::default();
-        let change =
-            Change::parse("/v1/agent/service/register", "", service.as_bytes()).unwrap().unwrap();
+        let change = Change::parse(
+            "/v1/agent/service/register",
+            "",
+            service.as_bytes(),
+            &Meter::unlimited(),
+        )
+        .unwrap()
+        .unwrap();
         registry.apply(change, "t", true);
         registry
     }

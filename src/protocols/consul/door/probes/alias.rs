@@ -9,19 +9,21 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use quorate_base::meter::Meter;
+use quorate_tables::access::{Cursor, ReadError};
 use serde_json::Value;
 
+use super::plan::alias_target;
 use crate::door::records::parse_fields;
-use crate::realm::State;
 use crate::realm::records::{CRITICAL, Check, PASSING};
 use crate::realm::tables::{TableId, key};
+use crate::realm::{Reader, State};
 
 const WARNING: &str = "warning";
 
-/// The work that one turn may do. A byte of a check counts as one unit, and the lookup of a check
-/// as `LOOKUP_WORK`.
-const WORK_PER_TURN: usize = 256 << 10;
-const LOOKUP_WORK: usize = 512;
+/// The maximum size of an alias's output. It quotes another check, and a small request can register
+/// thousands of aliases.
+const OUTPUT_MAX: usize = 256;
 
 /// The number of checks that a `Summary` keeps for each status. One of them may be the alias
 /// itself, which does not count.
@@ -34,11 +36,13 @@ pub struct AliasScan {
     /// alias may have no permission to read that check.
     has_acls: bool,
     /// The key of the next alias to evaluate.
-    pub next_key: Vec<u8>,
+    pub next_key: Arc<[u8]>,
     /// The summaries, by the prefix that their checks have in the table `ChecksByService`.
     summaries: BTreeMap<Vec<u8>, Summary>,
-    /// The work done in this turn.
-    work: usize,
+    /// The output of the aliases that each check makes fail, by the check's key.
+    outputs: BTreeMap<Vec<u8>, String>,
+    /// The work of the pass so far.
+    pub work: usize,
 }
 
 /// The ids of the checks that can determine the result of an alias, among those of one service or
@@ -69,46 +73,60 @@ impl Summary {
     }
 }
 
-fn work_of(check: &Check<'_>) -> usize {
-    LOOKUP_WORK
-        + check.id.len()
-        + check.status.len()
-        + check.output.len()
-        + check.probe.len()
-        + check.body.len()
+fn truncate(text: &str) -> &str {
+    &text[..text.floor_char_boundary(OUTPUT_MAX)]
 }
 
 impl AliasScan {
     pub fn new(state: Arc<State>, has_acls: bool) -> AliasScan {
-        AliasScan { state, has_acls, next_key: Vec::new(), summaries: BTreeMap::new(), work: 0 }
-    }
-
-    pub fn begin_turn(&mut self) {
-        self.work = 0;
+        AliasScan {
+            state,
+            has_acls,
+            next_key: Arc::default(),
+            summaries: BTreeMap::new(),
+            outputs: BTreeMap::new(),
+            work: 0,
+        }
     }
 
     /// Returns the worst status among the checks of the aliased node or service, and the output for
-    /// the alias check. `alias_node` and `alias_id` name the alias check itself, which is ignored.
-    /// Returns `None` if the caller must try again in the next turn.
-    pub fn evaluate(
+    /// the alias check `alias_id` of `alias_node`.
+    pub fn evaluate(&mut self, alias_node: &str, alias_id: &str, meter: &Meter) -> Evaluation {
+        let state = self.state.clone();
+        let state = state.read(meter);
+        let alias = state.check(alias_node, alias_id).filter(|alias| !alias.probe.is_empty());
+        let target = alias.map(|alias| alias_target(alias.probe, alias_node, meter));
+        let Some(Ok((node, service))) = target else { return Evaluation::Skipped };
+
+        match self.find_result(state, (alias_node, alias_id), &node, &service) {
+            Ok(Some((status, output))) => Evaluation::Done(status, truncate(&output).into()),
+            Ok(None) | Err(_) => Evaluation::Pending,
+        }
+    }
+
+    /// Returns `None` if a summary is incomplete. The alias check itself does not count.
+    fn find_result(
         &mut self,
+        state: Reader<'_>,
         (alias_node, alias_id): (&str, &str),
         node: &str,
         service: &str,
-    ) -> Option<(&'static str, String)> {
-        if self.work >= WORK_PER_TURN {
-            return None;
+    ) -> Result<Option<(&'static str, String)>, ReadError> {
+        // If the target is a node, both prefixes are the same.
+        let prefixes = ["", service].map(|service| key(&[node, service, ""]));
+        let service_key = key(&[node, service]);
+        if !service.is_empty()
+            && !state.table(TableId::Services).contains(&service_key, state.meter())
+        {
+            let output = format!("Service {service} could not be found on node {node}");
+            return Ok(Some((CRITICAL, output)));
         }
-        self.work += LOOKUP_WORK + node.len() + service.len();
-        if !service.is_empty() && self.state.service(node, service).is_none() {
-            return Some((
-                CRITICAL,
-                format!("Service {service} could not be found on node {node}"),
-            ));
+        for prefix in &prefixes {
+            if !self.summarize(state, node, prefix)? {
+                return Ok(None);
+            }
         }
 
-        // If the target is a node, both prefixes are the same.
-        let prefixes = [self.summarize(node, "")?, self.summarize(node, service)?];
         let summaries = prefixes.map(|prefix| &self.summaries[&prefix]);
         let is_other = |id: &&String| {
             !(id.eq_ignore_ascii_case(alias_id) && node.eq_ignore_ascii_case(alias_node))
@@ -120,45 +138,62 @@ impl AliasScan {
         let (status, id) = match (critical, warning, passing) {
             (Some(id), ..) => (CRITICAL, id),
             (None, Some(id), _) => (WARNING, id),
-            (None, None, Some(_)) => return Some((PASSING, "All checks passing.".into())),
-            (None, None, None) => return Some((PASSING, "No checks found.".into())),
+            (None, None, Some(_)) => return Ok(Some((PASSING, "All checks passing.".into()))),
+            (None, None, None) => return Ok(Some((PASSING, "No checks found.".into()))),
         };
         if self.has_acls {
-            return Some((status, format!("Aliased check on node {node} failing")));
+            return Ok(Some((status, format!("Aliased check on node {node} failing"))));
         }
 
-        let check = self.state.check(node, id).unwrap_or_default();
-        self.work += work_of(&check);
-        let body = parse_fields(check.body);
-        let name = body.get("Name").and_then(Value::as_str).unwrap_or(check.id);
-        Some((status, format!("Aliased check {name:?} failing: {}", check.output)))
+        let output = self.outputs.entry(key(&[node, id])).or_insert_with(|| quote(state, node, id));
+        Ok(Some((status, output.clone())))
     }
 
-    /// Continues the summary of a service's checks, or of the node's own checks if `service` is
-    /// empty. Returns the summary's key once it is complete.
-    fn summarize(&mut self, node: &str, service: &str) -> Option<Vec<u8>> {
-        let prefix = key(&[node, service, ""]);
-        let summary = self.summaries.entry(prefix.clone()).or_default();
+    /// Continues the summary of the checks with this prefix in `ChecksByService`. Returns true once
+    /// it is complete.
+    fn summarize(
+        &mut self,
+        state: Reader<'_>,
+        node: &str,
+        prefix: &[u8],
+    ) -> Result<bool, ReadError> {
+        let summary = self.summaries.entry(prefix.into()).or_default();
         if summary.is_complete {
-            return Some(prefix);
+            return Ok(true);
         }
 
-        let start = [&prefix[..], &summary.last_id].concat();
-        let rows = self.state.table(TableId::ChecksByService).ascend(Bound::Excluded(&start));
-        for (row_key, _) in rows.take_while(|(row_key, _)| row_key.starts_with(&prefix)) {
-            summary.last_id = row_key.to_vec().split_off(prefix.len());
-            let check = self
-                .state
-                .check(node, &String::from_utf8_lossy(&summary.last_id))
-                .unwrap_or_default();
-            summary.add(&check);
-
-            self.work += node.len() + work_of(&check);
-            if self.work >= WORK_PER_TURN {
-                return None;
+        let start = [prefix, &summary.last_id].concat();
+        let mut rows =
+            state.scan_from(TableId::ChecksByService, prefix.into(), Bound::Excluded(&start))?;
+        let mut has_progressed = false;
+        while let Some((mut row_key, _)) = rows.try_next()? {
+            if std::mem::replace(&mut has_progressed, true) && state.meter().should_yield() {
+                return Ok(false);
             }
+
+            summary.last_id = row_key.split_off(prefix.len());
+            let check = state.check_head(node, &String::from_utf8_lossy(&summary.last_id));
+            summary.add(&check.unwrap_or_default());
         }
         summary.is_complete = true;
-        Some(prefix)
+        Ok(true)
     }
+}
+
+/// The result of `AliasScan::evaluate`.
+pub enum Evaluation {
+    Done(&'static str, String),
+    /// The caller must try again in the next turn.
+    Pending,
+    /// The check is no longer an alias.
+    Skipped,
+}
+
+/// The output of an alias that fails because of this check.
+fn quote(state: Reader<'_>, node: &str, id: &str) -> String {
+    let check = state.check(node, id).unwrap_or_default();
+    let body = parse_fields(check.body, state.meter()).unwrap_or_default();
+    let name = body.get("Name").and_then(Value::as_str).unwrap_or(check.id);
+    truncate(&format!("Aliased check {:?} failing: {}", truncate(name), truncate(check.output)))
+        .into()
 }

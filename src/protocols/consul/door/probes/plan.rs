@@ -2,6 +2,7 @@
 
 use quorate_base::Nanos;
 use quorate_base::checksum::hash64;
+use quorate_base::meter::{Exhausted, Meter, Rate};
 use serde_json::Value;
 
 use super::http::{HttpProbe, Url, split_host_port, tls_settings};
@@ -21,9 +22,20 @@ const HOST_INTERVAL: Nanos = Nanos(5_000_000_000);
 /// proves that the host is up.
 const HOST_PORT: u16 = 8500;
 
+/// The work of building a plan, besides parsing its JSON.
+const PLAN_COST: usize = 8 << 10;
+
 #[derive(Clone, Debug, Default)]
 pub struct ProbePlan {
     pub protocol: Protocol,
+    pub rules: ProbeRules,
+}
+
+/// The part of a plan that has a fixed size. A `CheckTracker` keeps only this part.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ProbeRules {
+    pub is_host: bool,
+    pub is_alias: bool,
     pub interval: Nanos,
     pub timeout: Nanos,
     /// Whether the client that registered the check may probe the server's loopback addresses. See
@@ -41,8 +53,6 @@ pub struct ProbePlan {
     pub warning_threshold: u64,
     /// The number of consecutive failures after which the check becomes critical.
     pub critical_threshold: u64,
-    /// The node and service that an alias check mirrors.
-    pub alias: Option<(String, String)>,
 }
 
 /// Whether `host` refers to the local machine: `localhost`, a loopback or unspecified address, or
@@ -140,8 +150,15 @@ impl Settings {
 impl ProbePlan {
     /// Parses the JSON fields in `probe`. `node` and `address` are the name and address of the
     /// check's node. `is_local_node` is true if that node is this server's.
-    pub fn parse(probe: &str, node: &str, address: &str, is_local_node: bool) -> ProbePlan {
-        let settings = Settings(parse_fields(probe));
+    pub fn parse(
+        probe: &str,
+        node: &str,
+        address: &str,
+        is_local_node: bool,
+        meter: &Meter,
+    ) -> Result<ProbePlan, Exhausted> {
+        let settings = Settings(parse_fields(probe, meter)?);
+        meter.charge(PLAN_COST + Rate::PARSE.cost(probe.len() + address.len()));
         let is_local = settings.flag("Local");
         let host_override = |host: &str| {
             (is_localhost(host) && !(is_local && is_local_node)).then(|| address.to_owned())
@@ -155,14 +172,12 @@ impl ProbePlan {
 
         let default_timeout = if kind == "script" { SCRIPT_TIMEOUT } else { DEFAULT_TIMEOUT };
         let timeout = Some(settings.duration("Timeout")).filter(|timeout| timeout.0 > 0);
-        let alias = (kind == "alias").then(|| {
-            let alias_node = Some(settings.text("AliasNode")).filter(|name| !name.is_empty());
-            (alias_node.unwrap_or_else(|| node.into()), settings.text("AliasService"))
-        });
         let warning_threshold = settings.number("FailuresBeforeWarning").filter(|count| *count > 0);
         let critical_threshold = settings.number("FailuresBeforeCritical").unwrap_or(0);
 
-        ProbePlan {
+        let rules = ProbeRules {
+            is_host: kind == "host",
+            is_alias: kind == "alias",
             client: settings.number("Client").unwrap_or_else(|| hash64(node.as_bytes())),
             target: hash64(format!("{endpoint:?} {:?}", args.first()).as_bytes()),
             interval: if kind == "host" { HOST_INTERVAL } else { settings.duration("Interval") },
@@ -171,10 +186,16 @@ impl ProbePlan {
             success_threshold: settings.number("SuccessBeforePassing").unwrap_or(0),
             warning_threshold: warning_threshold.unwrap_or(critical_threshold),
             critical_threshold,
-            alias,
-            protocol,
-        }
+        };
+        Ok(ProbePlan { protocol, rules })
     }
+}
+
+/// The node and the service that an alias check mirrors. `node` is the alias's own node.
+pub fn alias_target(probe: &str, node: &str, meter: &Meter) -> Result<(String, String), Exhausted> {
+    let settings = Settings(parse_fields(probe, meter)?);
+    let target_node = Some(settings.text("AliasNode")).filter(|name| !name.is_empty());
+    Ok((target_node.unwrap_or_else(|| node.into()), settings.text("AliasService")))
 }
 
 #[cfg(test)]
@@ -184,7 +205,9 @@ mod tests {
     #[test]
     fn localhost_is_the_host_that_registered_the_check() {
         let parse_protocol = |probe: &str, is_local_node| {
-            ProbePlan::parse(probe, "n", "10.0.0.7", is_local_node).protocol
+            ProbePlan::parse(probe, "n", "10.0.0.7", is_local_node, &Meter::unlimited())
+                .unwrap()
+                .protocol
         };
         let tcp_host = |target: &str, extra_fields: &str, is_local_node| {
             parse_protocol(
@@ -207,7 +230,11 @@ mod tests {
     #[test]
     fn headers_cannot_contain_line_breaks() {
         let probe = r#""Kind":"http","HTTP":"http://a","Header":{"A":["1","2"],"B":["x\r\nC: y"]}"#;
-        let headers = ProbePlan::parse(probe, "n", "", false).protocol.http.headers;
+        let headers = ProbePlan::parse(probe, "n", "", false, &Meter::unlimited())
+            .unwrap()
+            .protocol
+            .http
+            .headers;
         assert_eq!(headers, [("A".to_string(), "1".to_string()), ("A".into(), "2".into())]);
     }
 }

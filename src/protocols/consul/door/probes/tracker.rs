@@ -4,9 +4,9 @@
 use quorate_base::Nanos;
 use quorate_base::checksum::hash64;
 
-use super::plan::ProbePlan;
+use super::plan::{ProbePlan, ProbeRules};
 use crate::door::host::ALIVE_OUTPUT;
-use crate::door::pool::SlotPool;
+use crate::door::pool::{Slot, SlotPool};
 use crate::probe::{AddressPolicy, CancelGuard, Probe, RUNNING_MAX};
 use crate::realm::records::{CRITICAL, Check};
 
@@ -22,13 +22,14 @@ const RETRY_DELAY: Nanos = Nanos(500_000_000);
 /// registered its check, and to its target.
 pub type ProbeSlots = SlotPool<RUNNING_MAX>;
 
+/// A tracker has a fixed size, however long the texts of its check are.
 pub struct CheckTracker {
-    /// The probe's settings as stored in the check. If they or `address` change, the `Maintainer`
+    /// A hash of the probe's settings and of the node's address. If they change, the `Maintainer`
     /// replaces the tracker.
-    pub probe: String,
-    /// The address of the check's node.
-    pub address: String,
-    pub plan: ProbePlan,
+    definition_hash: u64,
+    pub rules: ProbeRules,
+    /// The number of the last scan that has assigned the check to this server.
+    pub scan_number: u64,
     /// The scheduled time of the next or current probe.
     pub next_probe_at: Nanos,
     /// The sequence number of the probe in flight. Results with another number belong to an earlier
@@ -38,9 +39,9 @@ pub struct CheckTracker {
     cancel_guard: CancelGuard,
     success_count: u64,
     failure_count: u64,
-    /// The check's status in the catalog, as far as this server knows. The same holds for `output`.
-    status: String,
-    output: String,
+    /// Hashes of the check's status and output in the catalog, as far as this server knows.
+    status_hash: u64,
+    output_hash: u64,
     /// When this server last wrote a result of the check.
     last_write_at: Nanos,
     /// For a host check, when the host last responded.
@@ -50,61 +51,74 @@ pub struct CheckTracker {
     pub last_command: u64,
 }
 
+fn text_hash(text: &str) -> u64 {
+    hash64(text.as_bytes())
+}
+
+fn definition_hash(check: &Check<'_>, address: &str) -> u64 {
+    text_hash(check.probe) ^ text_hash(address).rotate_left(1)
+}
+
 impl CheckTracker {
     pub fn new(
         check: &Check<'_>,
         address: &str,
-        plan: ProbePlan,
+        rules: ProbeRules,
         now: Nanos,
         next_probe_at: Nanos,
     ) -> CheckTracker {
         CheckTracker {
-            probe: check.probe.into(),
-            address: address.into(),
+            definition_hash: definition_hash(check, address),
+            scan_number: 0,
             next_probe_at,
             in_flight: None,
             cancel_guard: CancelGuard::default(),
             // Start both counters at their thresholds, so that the first result takes effect at
             // once.
-            success_count: plan.success_threshold,
-            failure_count: plan.critical_threshold,
-            plan,
-            status: check.status.into(),
-            output: check.output.into(),
+            success_count: rules.success_threshold,
+            failure_count: rules.critical_threshold,
+            rules,
+            status_hash: text_hash(check.status),
+            output_hash: text_hash(check.output),
             last_write_at: now,
             last_seen_at: now,
             last_command: 0,
         }
     }
 
-    /// Builds the probe with the sequence number `number`. If no thread is free, postpones
+    pub fn has_definition(&self, check: &Check<'_>, address: &str) -> bool {
+        self.definition_hash == definition_hash(check, address)
+    }
+
+    /// Takes a thread for the probe with the sequence number `number`. If none is free, postpones
     /// `next_probe_at` and returns `None`.
+    pub fn acquire_slot(&mut self, slots: &ProbeSlots, now: Nanos, number: u64) -> Option<Slot> {
+        let slot = slots.try_acquire([self.rules.client, self.rules.target]);
+        if slot.is_none() {
+            let jitter = hash64(&number.to_le_bytes()) % RETRY_DELAY.0;
+            self.next_probe_at = now.plus(Nanos(RETRY_DELAY.0 + jitter));
+        }
+        slot
+    }
+
+    /// Builds the probe with the sequence number `number`.
     pub fn start(
         &mut self,
-        slots: &ProbeSlots,
-        now: Nanos,
+        slot: Slot,
+        plan: &ProbePlan,
         number: u64,
         policy: AddressPolicy,
         on_done: impl FnOnce(&'static str, String) + Send + 'static,
-    ) -> Option<Probe> {
-        let Some(slot) = slots.try_acquire([self.plan.client, self.plan.target]) else {
-            self.next_probe_at =
-                now.plus(Nanos(RETRY_DELAY.0 + hash64(&number.to_le_bytes()) % RETRY_DELAY.0));
-            return None;
-        };
+    ) -> Probe {
         self.in_flight = Some(number);
         let on_done = Box::new(move |status, output| {
             drop(slot);
             on_done(status, output);
         });
+
+        let protocol = plan.protocol.new_exchange();
         let cancel = Some(self.cancel_guard.token());
-        Some(Probe {
-            protocol: self.plan.protocol.new_exchange(),
-            timeout: self.plan.timeout,
-            policy,
-            cancel,
-            on_done,
-        })
+        Probe { protocol, timeout: plan.rules.timeout, policy, cancel, on_done }
     }
 
     /// Adopts the status and output of the check's catalog record, which reflects this server's
@@ -113,32 +127,33 @@ impl CheckTracker {
     /// caller must read the catalog again.
     pub fn reconcile(&mut self, check: &Check<'_>, applied_writes: u64) -> bool {
         if self.last_command <= applied_writes {
-            check.status.clone_into(&mut self.status);
-            check.output.clone_into(&mut self.output);
+            self.status_hash = text_hash(check.status);
+            self.output_hash = text_hash(check.output);
         }
         self.agrees_with(check)
     }
 
     pub fn agrees_with(&self, check: &Check<'_>) -> bool {
-        self.status == check.status && self.output == check.output
+        self.status_hash == text_hash(check.status) && self.output_hash == text_hash(check.output)
     }
 
     /// Records a probe's result. Returns the status and output to write, if any.
     pub fn record(&mut self, now: Nanos, status: &str, output: &str) -> Option<(String, String)> {
-        let status = match self.plan.protocol.kind == "host" {
+        let status = match self.rules.is_host {
             true => self.host_status(now, status, output)?,
             false => self.apply_thresholds(status)?,
         };
-        let is_unthrottled = self.plan.protocol.kind == "host" || self.plan.alias.is_some();
+        let is_unthrottled = self.rules.is_host || self.rules.is_alias;
         let can_write = is_unthrottled
-            || self.output.is_empty()
+            || self.output_hash == text_hash("")
             || self.last_write_at.plus(OUTPUT_SYNC_INTERVAL) <= now;
-        let has_changed = status != self.status || output != self.output && can_write;
+        let has_changed = text_hash(status) != self.status_hash
+            || text_hash(output) != self.output_hash && can_write;
         if !has_changed {
             return None;
         }
-        self.status = status.into();
-        self.output = output.into();
+        self.status_hash = text_hash(status);
+        self.output_hash = text_hash(output);
         self.last_write_at = now;
         Some((status.into(), output.into()))
     }
@@ -149,13 +164,13 @@ impl CheckTracker {
         if status != CRITICAL {
             self.success_count += 1;
             self.failure_count = 0;
-            return (self.success_count >= self.plan.success_threshold).then_some(status);
+            return (self.success_count >= self.rules.success_threshold).then_some(status);
         }
         self.success_count = 0;
         self.failure_count += 1;
         match self.failure_count {
-            failure_count if failure_count >= self.plan.critical_threshold => Some(status),
-            failure_count if failure_count >= self.plan.warning_threshold => Some("warning"),
+            failure_count if failure_count >= self.rules.critical_threshold => Some(status),
+            failure_count if failure_count >= self.rules.warning_threshold => Some("warning"),
             _ => None,
         }
     }
@@ -167,13 +182,15 @@ impl CheckTracker {
             self.last_seen_at = now;
             return Some(status);
         }
-        let has_responded = self.output == ALIVE_OUTPUT || self.output == output;
+        let has_responded = [ALIVE_OUTPUT, output].map(text_hash).contains(&self.output_hash);
         (has_responded && self.last_seen_at.plus(HOST_TIMEOUT) <= now).then_some(status)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use quorate_base::meter::Meter;
+
     use super::*;
     use crate::door::records::UNREACHABLE_OUTPUT;
 
@@ -182,7 +199,7 @@ mod tests {
         CheckTracker::new(
             &check,
             "",
-            ProbePlan::parse(probe, "n", "10.0.0.7", false),
+            ProbePlan::parse(probe, "n", "10.0.0.7", false, &Meter::unlimited()).unwrap().rules,
             Nanos(0),
             Nanos(0),
         )
@@ -225,13 +242,7 @@ mod tests {
     #[test]
     fn a_check_that_is_overwritten_while_a_result_is_in_flight_is_read_again() {
         let check = Check { status: "passing", ..Check::default() };
-        let mut tracker = CheckTracker::new(
-            &check,
-            "",
-            ProbePlan::parse("{}", "", "", false),
-            Nanos(0),
-            Nanos(0),
-        );
+        let mut tracker = CheckTracker::new(&check, "", ProbeRules::default(), Nanos(0), Nanos(0));
         tracker.last_command = 1;
         assert!(tracker.reconcile(&check, 0));
         let overwritten_check = Check { status: "warning", ..check };

@@ -4,27 +4,24 @@
 use std::sync::Arc;
 
 use quorate_api::door::{Consistency, Cx, UNSENT_BYTES_MAX};
-use quorate_base::{Nanos, work};
+use quorate_base::Nanos;
 use quorate_codecs::chunks::put_chunk;
-use quorate_tables::PAYLOAD_MAX;
 
+use super::jobs::Call;
 use super::{Forwarded, Pending, Session};
 use crate::door::archive::restore::Restore;
 use crate::door::config::{AclMode, Config};
 use crate::door::context::Context;
 use crate::door::edge::EdgeState;
 use crate::door::error::{ApiError, NO_LEADER, bad_request, server_error};
-use crate::door::lists::SLICE_WORK;
-use crate::door::long_response::{LongResponse, SLOW_READER_TIMEOUT, run_step};
-use crate::door::ops::{ApplyResult, Ops, WritePlan, WriteResult, read_catalog, write_ops};
+use crate::door::evaluation::{RenewalCheck, Verdict, Write, evaluate};
+use crate::door::long_response::{LongResponse, SLOW_READER_TIMEOUT};
+use crate::door::ops::{ApplyResult, WritePlan, read_catalog, write_ops};
 use crate::door::progress::{Progress, ReadResult};
-use crate::door::records::parse_uuid;
 use crate::door::reply::{NodeStatus, Reply};
 use crate::door::request::{Permission, Request};
 use crate::door::routes::{self, Action};
 use crate::door::{accounts, log_tail, permissions};
-use crate::realm::ops::Op;
-use crate::realm::records::Id;
 use crate::realm::rules::Resource;
 use crate::realm::{ACL_NOT_FOUND, QUERY_AND_WATCH, QUERY_STATE, State};
 
@@ -33,55 +30,6 @@ const LEADER_TIMEOUT: Nanos = Nanos(7_000_000_000);
 
 /// The delay before retrying a read that no quorum confirmed.
 const RETRY_DELAY: Nanos = Nanos(50_000_000);
-
-/// The work that is charged to the turn for parsing and converting one byte of a JSON body.
-pub const JSON_BYTE_COST: usize = work::RECORD_COST / 2;
-
-/// The maximum memory in bytes that a parsed JSON body may use.
-pub const PARSED_MAX: usize = 8 << 20;
-
-/// Charges the turn for parsing a request's JSON body. Fails if the body has too many values.
-fn charge_for_json(cx: &mut Cx<'_>, request: &Request) -> Result<(), ApiError> {
-    if request.route.path == "/v1/kv/" {
-        return Ok(());
-    }
-
-    cx.spend(request.body.len() * JSON_BYTE_COST);
-    if crate::door::json::parsed_size(&request.body) > PARSED_MAX {
-        return Err(bad_request("the request has too many JSON values; split it"));
-    }
-    Ok(())
-}
-
-/// Whether a request may renew the session that it names.
-enum RenewalCheck {
-    Permitted(Id),
-    Denied(ApiError),
-    /// The id is not a UUID, so no session has it.
-    NotFound(ApiError),
-    Malformed(ApiError),
-}
-
-fn check_renewal(
-    request: &Request,
-    context: &Context<'_>,
-    state: Option<&Arc<State>>,
-) -> RenewalCheck {
-    let id = match request.required_name("Missing session").map(parse_uuid) {
-        Ok(Some(id)) => id,
-        Ok(None) => {
-            let text = format!("Session id '{}' not found", request.key_text());
-            return RenewalCheck::NotFound(ApiError::new(404, text));
-        }
-        Err(error) => return RenewalCheck::Malformed(error),
-    };
-
-    // Renewing a session needs the same permission as destroying it.
-    match state.map(|state| state.authorize(&context.authorizer, &Op::DestroySession(id))) {
-        Some(Err(error)) => RenewalCheck::Denied(ApiError::new(403, error)),
-        _ => RenewalCheck::Permitted(id),
-    }
-}
 
 impl Session {
     pub(super) fn dispatch(
@@ -128,9 +76,6 @@ impl Session {
                     if request.is_retry { Consistency::Linearizable } else { Consistency::Local };
                 self.read_state(cx, request, consistency);
             }
-            // Handlers for user events compile regular expressions. Reading the state first moves
-            // that work to the delivery of read results, where the turn's work budget is enforced.
-            _ if resource == Resource::Event => self.read_state(cx, request, Consistency::Local),
             _ => self.run_handler(edge, cx, request, None),
         }
     }
@@ -173,14 +118,11 @@ impl Session {
         edge: &mut EdgeState,
         cx: &mut Cx<'_>,
         request: Box<Request>,
-        ops: &Ops,
-        plan: WriteResult,
-        state: Option<&Arc<State>>,
+        Write { ops, plan, refusal }: Write,
     ) {
-        match ops.check_size(PAYLOAD_MAX).and(plan) {
+        match plan {
             Ok(WritePlan::Commit(respond)) => {
-                let denials = state.map(|state| state.denials(&ops.payload)).unwrap_or_default();
-                if !denials.is_empty() || state.is_some_and(|state| state.is_no_op(&ops.payload)) {
+                if let Some(denials) = refusal {
                     // A write that would be denied or would change nothing is not logged. Confirm
                     // this with a linearizable read first, because the local state may be stale.
                     if !request.is_retry {
@@ -225,86 +167,73 @@ impl Session {
         edge: &mut EdgeState,
         cx: &mut Cx<'_>,
         request: Box<Request>,
-        state: Option<&Arc<State>>,
+        state: Option<Arc<State>>,
     ) {
-        let action = routes::action(&request);
         // Generating an id costs an HMAC, so skip it for the most frequent requests, which need no
         // id.
-        let needs_id =
-            request.route.path != "/v1/kv/" && !matches!(action, Action::Read(_) | Action::Renew);
+        let needs_id = request.route.path != "/v1/kv/"
+            && !matches!(routes::action(&request), Action::Read(_) | Action::Renew);
         let new_id = if needs_id { edge.generate_id() } else { [0; 16] };
+        self.identify(&edge.config, cx, &request, state.as_deref());
 
-        if let Err(error) = charge_for_json(cx, &request) {
-            return self.reject(cx, &error);
+        let node = Context::new(&edge.config, cx.cluster_view(), cx.meter());
+        let verdict = evaluate(&request, node, state.as_deref(), new_id);
+        let call = Call { request, state, new_id };
+        match verdict {
+            Err(error) if error.needs_worker() => self.submit_call(edge, cx, call),
+            verdict => self.on_verdict(edge, cx, call, verdict),
         }
+    }
 
-        let authorization = self.authorize(&edge.config, cx, &request, state);
-        let is_write = matches!(action, Action::Refresh(_) | Action::Write(_));
-        let context = match authorization {
-            Ok(context) => context,
+    #[inline]
+    pub(super) fn on_verdict(
+        &mut self,
+        edge: &mut EdgeState,
+        cx: &mut Cx<'_>,
+        Call { request, state, new_id }: Call,
+        verdict: Result<Verdict, ApiError>,
+    ) {
+        let is_refresh = || matches!(routes::action(&request), Action::Refresh(_));
+        let is_write = || is_refresh() || matches!(routes::action(&request), Action::Write(_));
+
+        match verdict {
             // Retry before rejecting, because the local state may lack a token or a rule that was
             // just created through another node.
-            Err(error) if !request.is_retry && (error.text == ACL_NOT_FOUND || is_write) => {
-                return self.retry_linearizable(cx, request);
+            Ok(Verdict::Unauthorized(error))
+                if !request.is_retry && (error.text == ACL_NOT_FOUND || is_write()) =>
+            {
+                self.retry_linearizable(cx, request)
             }
-            Err(error) => return self.reject(cx, &error),
-        };
-
-        let mut reply = Reply::default();
-        let caller = context.caller;
-        let mut ops = Ops::new(new_id, caller);
-        match (action, state) {
-            (Action::Local(handler), _) => {
-                let result = handler(&request, &context, &mut reply);
-                self.finish(edge, cx, request, reply, result);
+            Ok(Verdict::Read(reply, Ok(Progress::Continue))) => {
+                let response = LongResponse::new(request, state, reply, cx.now);
+                self.queue_long_response(edge, cx, response.into());
             }
-            (Action::Read(handler), Some(state)) => {
-                let result =
-                    run_step(state, &mut reply, false, caller.is_some(), |state, reply| {
-                        handler(&request, &context, state, reply)
-                    });
-                reply.report_filtered(&request, &context);
-                self.on_first_read_step(edge, cx, request, state, reply, result);
-            }
-            (Action::Write(handler), _) => {
-                let write_plan = handler(&request, &context, &mut ops);
-                self.submit_write(edge, cx, request, &ops, write_plan, state);
-            }
-            (Action::ReadWrite(handler), Some(state)) => {
-                let write_plan = handler(&request, &context, state, &mut ops);
-                self.submit_write(edge, cx, request, &ops, write_plan, Some(state));
-            }
-            (Action::Refresh(handler), Some(state)) => {
-                let write_plan = handler(&request, &context, state, &mut ops);
-                if !request.is_retry && !matches!(write_plan, Ok(WritePlan::ResetTimer(_))) {
+            Ok(Verdict::Read(reply, result)) => self.finish(edge, cx, request, reply, result),
+            Ok(Verdict::Write(write)) => {
+                let is_reset = matches!(write.plan, Ok(WritePlan::ResetTimer(_)));
+                if !request.is_retry && !is_reset && is_refresh() {
                     return self.retry_linearizable(cx, request);
                 }
-                self.submit_write(edge, cx, request, &ops, write_plan, Some(state));
+                self.submit_write(edge, cx, request, write);
             }
-            (Action::Renew, _) => match check_renewal(&request, &context, state) {
-                RenewalCheck::Permitted(id) => {
-                    edge.renewals.push(cx.conn, caller, id);
-                    self.pending = Pending::Renewal(request);
-                }
-                RenewalCheck::Denied(_) if !request.is_retry => {
-                    self.retry_linearizable(cx, request)
-                }
-                RenewalCheck::Denied(error) | RenewalCheck::NotFound(error) => {
-                    self.reject(cx, &error)
-                }
-                RenewalCheck::Malformed(error) => self.finish(edge, cx, request, reply, Err(error)),
-            },
-            (Action::Members(handler), _) => match handler(&request, &context) {
-                Ok(change) => {
-                    cx.change_members(change, 0);
-                    self.pending = Pending::State(request);
-                }
-                Err(error) => self.reject(cx, &error),
-            },
-            (Action::Restore, Some(state)) => match self.upload.take() {
+            Ok(Verdict::Renew(caller, RenewalCheck::Permitted(id))) => {
+                edge.renewals.push(cx.conn, caller, id);
+                self.pending = Pending::Renewal(request);
+            }
+            Ok(Verdict::Renew(_, RenewalCheck::Denied(_))) if !request.is_retry => {
+                self.retry_linearizable(cx, request)
+            }
+            Ok(Verdict::Renew(_, RenewalCheck::Malformed(error))) => {
+                self.finish(edge, cx, request, Reply::default(), Err(error))
+            }
+            Ok(Verdict::Members(Ok(change))) => {
+                cx.change_members(change, 0);
+                self.pending = Pending::State(request);
+            }
+            Ok(Verdict::Restore(importer)) => match self.upload.take() {
                 Some(upload) => {
-                    let restore = Restore::new(request, upload, &context, state, new_id);
-                    self.continue_upload(cx, restore.into());
+                    let restore = Restore::new(request, upload, importer, new_id);
+                    self.continue_upload(edge, cx, restore.into());
                 }
                 // The session recognizes an upload by the undecoded path, before it reads the body.
                 // This request has encoded the path differently, so its body was not streamed.
@@ -312,55 +241,21 @@ impl Session {
                     self.reject(cx, &bad_request("upload snapshots to the exact path /v1/snapshot"))
                 }
             },
-            (
-                Action::Read(_) | Action::ReadWrite(_) | Action::Refresh(_) | Action::Restore,
-                None,
-            ) => {
-                unreachable!("these actions always read the state")
-            }
+            Ok(Verdict::Unauthorized(error) | Verdict::Members(Err(error)))
+            | Ok(Verdict::Renew(_, RenewalCheck::Denied(error) | RenewalCheck::NotFound(error)))
+            | Err(error) => self.reject(cx, &error),
         }
     }
 
-    /// Checks the permission that the request's route needs. A valid token also marks the
-    /// connection as authenticated.
-    fn authorize<'a>(
-        &self,
-        config: &'a Config,
-        cx: &'a mut Cx<'_>,
-        request: &Request,
-        state: Option<&'a Arc<State>>,
-    ) -> Result<Context<'a>, ApiError> {
-        let own_state = state.filter(|_| self.has_sent_token);
-        let token = own_state.and_then(|state| permissions::own_token(request, config, state));
+    /// Assigns the request to its token. A valid token also marks the connection as authenticated.
+    fn identify(&self, config: &Config, cx: &mut Cx<'_>, request: &Request, state: Option<&State>) {
+        let state = state.filter(|_| self.has_sent_token).map(|state| state.read(cx.meter()));
+        let token = state.and_then(|state| permissions::own_token(request, config, state));
+
         accounts::set_token(cx, token);
         if token.is_some() {
             cx.mark_authenticated();
         }
-
-        match state {
-            Some(state) => permissions::authorize(request, config, cx.cluster_view(), state),
-            None => Ok(Context::new(config, cx.cluster_view())),
-        }
-    }
-
-    /// Finishes a read, or queues it if its handler needs more turns.
-    fn on_first_read_step(
-        &mut self,
-        edge: &mut EdgeState,
-        cx: &mut Cx<'_>,
-        request: Box<Request>,
-        state: &Arc<State>,
-        mut reply: Reply,
-        result: ReadResult,
-    ) {
-        cx.spend(std::mem::take(&mut reply.work));
-        if let Ok(Progress::Continue) = result {
-            cx.spend(SLICE_WORK);
-            let mut long_response = LongResponse::new(request, state.clone(), cx.now);
-            long_response.reply = reply;
-            return self.queue_long_response(edge, cx, long_response.into());
-        }
-        self.finish(edge, cx, request, reply, result);
     }
 
     /// Acts on a handler's result: responds, starts a stream, or parks a blocking query.
@@ -403,7 +298,11 @@ impl Session {
                 return;
             }
         }
-        self.respond(cx, &request, &reply, &mut edge.compressor);
+        if reply.can_write_at_once(&request, cx.meter()) {
+            return self.respond(cx, &request, &reply, &mut edge.compressor);
+        }
+        let response = LongResponse::new(request, None, reply, cx.now);
+        self.queue_long_response(edge, cx, response.into());
     }
 
     /// Sends a part of an endless response. The request is authorized and run again after
@@ -456,36 +355,68 @@ impl Session {
         }
 
         cx.resume_request(0);
-        let result = long_response.step(&edge.config, cx.cluster_view());
-        cx.spend(SLICE_WORK + std::mem::take(&mut long_response.reply.work));
-        let is_last = !matches!(result, Ok(Progress::Continue));
-        if is_last && long_response.encoding.is_none() {
-            let LongResponse { request, reply, .. } = *long_response;
-            self.finish(edge, cx, request, reply, result);
-            // The handler has read one state for several turns. If the query now waits, it may have
-            // missed a change already.
-            return self
-                .group()
-                .into_iter()
-                .for_each(|group| edge.blocking_queries.wake_group(group));
+        // The headers wait for the second step, which often completes the response.
+        let has_unsent_part =
+            long_response.encoding.is_some() && long_response.reply.has_unsent_part();
+        if long_response.state.is_none() || has_unsent_part {
+            return self.send_part(edge, cx, long_response);
+        }
+        if long_response.reply.is_on_worker {
+            return self.submit_step(edge, cx, long_response);
         }
 
-        if result.is_err() {
-            return cx.close("the rest of the response cannot be read");
-        }
-        let LongResponse { request, reply, encoding, .. } = &mut *long_response;
-        if reply.has_started() {
-            let now = cx.now;
-            let (out, cluster_view) = cx.out_and_cluster_view();
-            let status = NodeStatus { cluster_view, now, acl_mode: edge.config.acl_mode };
-            let start = out.len();
-            let is_first = encoding.is_none();
-            reply.write_part(request, status, encoding, is_last, &mut edge.compressor, out);
-            if is_first {
-                // HTTP/1.0 has no chunks: closing the connection ends the body.
-                self.should_close |= request.is_http10;
-                self.add_close_header(out, start);
+        let result = long_response.step(&Context::new(&edge.config, cx.cluster_view(), cx.meter()));
+        self.on_step(edge, cx, long_response, result);
+    }
+
+    /// Acts on the result of `LongResponse::step`.
+    pub(super) fn on_step(
+        &mut self,
+        edge: &mut EdgeState,
+        cx: &mut Cx<'_>,
+        mut long_response: Box<LongResponse>,
+        result: ReadResult,
+    ) {
+        match result {
+            Ok(Progress::Continue) if long_response.reply.has_started() => {}
+            Ok(Progress::Continue) => return self.queue_long_response(edge, cx, long_response),
+            _ if long_response.encoding.is_none() => {
+                let LongResponse { request, reply, .. } = *long_response;
+                self.finish(edge, cx, request, reply, result);
+                return self.recheck_group(edge);
             }
+            Ok(_) => long_response.state = None,
+            Err(_) => return cx.close("the rest of the response cannot be read"),
+        }
+        self.send_part(edge, cx, long_response);
+    }
+
+    /// The handler has read one state for several turns. If the query now waits, it may have missed
+    /// a change already.
+    pub(super) fn recheck_group(&self, edge: &mut EdgeState) {
+        self.group().into_iter().for_each(|group| edge.blocking_queries.wake_group(group));
+    }
+
+    fn send_part(
+        &mut self,
+        edge: &mut EdgeState,
+        cx: &mut Cx<'_>,
+        mut long_response: Box<LongResponse>,
+    ) {
+        let LongResponse { request, state, reply, encoding, .. } = &mut *long_response;
+        let now = cx.now;
+        let meter = cx.meter();
+        let (out, cluster_view) = cx.out_and_cluster_view();
+        let status = NodeStatus { cluster_view, now, acl_mode: edge.config.acl_mode, meter };
+
+        let start = out.len();
+        let is_first = encoding.is_none();
+        let is_last =
+            reply.write_part(request, status, encoding, state.is_none(), &mut edge.compressor, out);
+        if is_first {
+            // HTTP/1.0 has no chunks: closing the connection ends the body.
+            self.should_close |= request.is_http10;
+            self.add_close_header(out, start);
         }
 
         if is_last {

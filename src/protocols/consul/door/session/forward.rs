@@ -2,9 +2,9 @@
 
 use quorate_api::door::Cx;
 use quorate_base::Nanos;
+use quorate_base::meter::Rate;
 use quorate_codecs::http1::{put_body, put_status};
 
-use super::dispatch::{JSON_BYTE_COST, PARSED_MAX};
 use super::{Forwarded, Pending, Session};
 use crate::door::datacenters::{CallPlan, Datacenters};
 use crate::door::edge::EdgeState;
@@ -18,20 +18,12 @@ use crate::door::schema;
 const FORWARD_TIMEOUT: Nanos = Nanos(10_000_000_000);
 
 /// The remote datacenter that the request is addressed to, if any.
-pub fn destination(
-    cx: &mut Cx<'_>,
-    request: &Request,
-    datacenters: &Datacenters,
-) -> Option<String> {
+pub fn destination(cx: &Cx<'_>, request: &Request, datacenters: &Datacenters) -> Option<String> {
     let is_registration =
         matches!(request.route.path, "/v1/catalog/register" | "/v1/catalog/deregister");
     let from_body = || {
-        cx.spend(request.body.len() * JSON_BYTE_COST);
-        if crate::door::json::parsed_size(&request.body) > PARSED_MAX {
-            return None; // The local handler will reject this oversized body.
-        }
-        let object = schema::decode(&request.body).ok()?;
-        schema::text(&object, "Datacenter").ok().filter(|name| !name.is_empty()).map(str::to_owned)
+        cx.meter().charge_each(Rate::PARSE, request.body.len());
+        schema::find_text(&request.body, "Datacenter").filter(|name| !name.is_empty())
     };
     let has_remotes = datacenters.remote_names().next().is_some();
     let datacenter = (is_registration && has_remotes)
@@ -102,7 +94,7 @@ impl Session {
                 put_status(&mut response, remote_response.status);
                 response.extend_from_slice(&remote_response.headers);
                 put_body(&mut response, &remote_response.body);
-                cx.spend(response.len() / 16);
+                cx.meter().charge_each(Rate::SCAN, response.len());
                 self.send_shared(cx, response.into(), 0);
             }
         }

@@ -6,7 +6,8 @@ use quorate_codecs::gzip::Compressor;
 use quorate_codecs::http1::{EMPTY_HEADERS, ParseResult, take_head};
 
 use super::{Pending, READ_TIMEOUT, Session, forward};
-use crate::codecs::pattern;
+use crate::door::json::BODY_BYTE;
+
 use crate::door::archive::restore::UploadHead;
 use crate::door::blocking_queries::SharedResult;
 use crate::door::config::AclMode;
@@ -38,7 +39,7 @@ impl Session {
         let mut rest = bytes;
         let stop = loop {
             if let Pending::Restoring(_) = self.pending
-                && let Some(stop) = self.feed_archive(cx, &mut rest)
+                && let Some(stop) = self.feed_archive(edge, cx, &mut rest)
             {
                 break stop;
             }
@@ -140,6 +141,10 @@ impl Session {
         cx: &mut Cx<'_>,
         response: ReadResult<'_>,
     ) {
+        if let Pending::Worker(_) | Pending::Importing(_) = self.pending {
+            return self.on_job_result(edge, cx, response);
+        }
+
         let Pending::State(mut request) = std::mem::take(&mut self.pending) else { return };
         if let ReadResult::MemberChange(outcome) = response {
             let mut reply = Reply::default();
@@ -151,12 +156,7 @@ impl Session {
             request.reset_timer = 0; // The next leader has not received the timer reset.
             return self.wait_for_leader(cx, request);
         };
-        let compile_count_before = pattern::compile_count();
-        self.run_handler(edge, cx, request, Some(&state));
-        // Compiling a regular expression can take a whole turn.
-        cx.spend(
-            (pattern::compile_count() - compile_count_before) * quorate_base::work::TURN_BUDGET,
-        );
+        self.run_handler(edge, cx, request, Some(state));
     }
 
     /// Delivers the result that a group of identical blocking queries shares, if this connection's
@@ -178,7 +178,13 @@ impl Session {
                 self.queue_long_response(
                     edge,
                     cx,
-                    LongResponse::new(request.clone(), state.clone(), cx.now).into(),
+                    LongResponse::new(
+                        request.clone(),
+                        Some(state.clone()),
+                        Reply::default(),
+                        cx.now,
+                    )
+                    .into(),
                 );
             }
         }
@@ -201,8 +207,8 @@ impl Session {
                 .and_then(|apply_result| respond(&request, &apply_result, &mut reply)),
             Outcome::Unknown => Err(server_error(LEADERSHIP_LOST)),
         };
-        result.err().into_iter().for_each(|error| reply.set_error(error));
-        self.respond(cx, &request, &reply, &mut edge.compressor);
+        cx.meter().charge_each(BODY_BYTE, reply.body.len());
+        self.finish(edge, cx, request, reply, result.map(|()| Progress::Done));
     }
 
     pub(crate) fn on_alarm(&mut self, edge: &mut EdgeState, cx: &mut Cx<'_>) {

@@ -20,14 +20,24 @@ const PROGRESS_BYTES_MIN: usize = 64 << 10;
 impl Session {
     /// Advances the upload as far as possible without new input. Input that arrives later goes to
     /// `feed_archive`.
-    pub(super) fn continue_upload(&mut self, cx: &mut Cx<'_>, restore: Box<Restore>) {
+    pub(super) fn continue_upload(
+        &mut self,
+        edge: &EdgeState,
+        cx: &mut Cx<'_>,
+        restore: Box<Restore>,
+    ) {
         self.pending = Pending::Restoring(restore);
-        self.feed_archive(cx, &mut &[][..]);
+        self.feed_archive(edge, cx, &mut &[][..]);
     }
 
     /// Consumes bytes of an archive. Returns `None` when the upload is over and other requests may
     /// follow.
-    pub(super) fn feed_archive(&mut self, cx: &mut Cx<'_>, rest: &mut &[u8]) -> Option<StopReason> {
+    pub(super) fn feed_archive(
+        &mut self,
+        edge: &EdgeState,
+        cx: &mut Cx<'_>,
+        rest: &mut &[u8],
+    ) -> Option<StopReason> {
         let mut restore = match std::mem::take(&mut self.pending) {
             Pending::Restoring(restore) => restore,
             other => {
@@ -51,6 +61,10 @@ impl Session {
             Ok(RestoreStep::NeedInput) => {
                 self.await_input(cx, restore, rest.len());
                 return Some(StopReason::NeedBytes(rest.len() + 1));
+            }
+            Ok(RestoreStep::Import) => {
+                self.submit_import(edge, cx, restore);
+                return Some(StopReason::SessionBusy);
             }
             Ok(RestoreStep::Stage(ops)) => submit_command(STAGE_RESTORE, &|out| {
                 encode_stage_restore(out, id, slice_index, &ops)
@@ -84,12 +98,33 @@ impl Session {
         stop
     }
 
+    /// Continues after a worker has run `Restore::import`.
+    pub(super) fn on_imported(
+        &mut self,
+        edge: &EdgeState,
+        cx: &mut Cx<'_>,
+        mut restore: Box<Restore>,
+        result: Result<(), ApiError>,
+    ) {
+        if let Err(error) = result {
+            self.should_close = true; // The rest of the body will not be read.
+            return self.abort_upload(cx, &restore, error);
+        }
+
+        // The alarm for the check of progress may have fired meanwhile.
+        if restore.last_checked_bytes.is_some() && restore.check_at <= cx.now {
+            restore.last_checked_bytes = None;
+        }
+        self.continue_upload(edge, cx, restore);
+    }
+
     /// Waits for more of the archive. `buffered_len` bytes have arrived but cannot be parsed yet.
     fn await_input(&mut self, cx: &mut Cx<'_>, mut restore: Box<Restore>, buffered_len: usize) {
         restore.received_bytes = restore.consumed_bytes + buffered_len;
         if restore.last_checked_bytes.is_none() {
             restore.last_checked_bytes = Some(restore.received_bytes);
-            cx.set_alarm(cx.now.plus(READ_TIMEOUT));
+            restore.check_at = cx.now.plus(READ_TIMEOUT);
+            cx.set_alarm(restore.check_at);
         }
         self.pending = Pending::Restoring(restore);
     }
@@ -113,7 +148,8 @@ impl Session {
             return self.abort_upload(cx, &restore, error);
         }
         restore.last_checked_bytes = Some(restore.received_bytes);
-        cx.set_alarm(cx.now.plus(READ_TIMEOUT));
+        restore.check_at = cx.now.plus(READ_TIMEOUT);
+        cx.set_alarm(restore.check_at);
         self.pending = Pending::Restoring(restore);
     }
 
@@ -140,7 +176,7 @@ impl Session {
                         &mut edge.compressor,
                     );
                 }
-                return self.continue_upload(cx, restore);
+                return self.continue_upload(edge, cx, restore);
             }
             Some((reply::Status::Ok | reply::Status::Malformed, _)) => {
                 "another client has started a restore; try again when it has finished".into()

@@ -4,6 +4,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::Context;
+use quorate_base::meter::{CancelFlag, Meter, TURN_MEMORY};
 use quorate_consul::door::local::{ApiError, Change, NO_LEADER, parse_token_update};
 use serde_json::{Value, json};
 
@@ -41,7 +42,8 @@ pub fn respond(
         ));
     }
 
-    if let Some(change) = Change::parse(&request.path, request.query, request.body)? {
+    let meter = Meter::for_job(TURN_MEMORY, CancelFlag::default());
+    if let Some(change) = Change::parse(&request.path, request.query, request.body, &meter)? {
         return register(agent, request, change).map(Some);
     }
     run_command(agent, request, endpoint)
@@ -73,7 +75,7 @@ fn run_command(
                 .map_err(internal_error)?;
         }
         "token" if !agent.config.has_acl => return Err(ApiError::new(401, "ACL support disabled")),
-        "token" => match parse_token_update(argument.as_bytes(), request.body)? {
+        "token" => match parse_token_update(argument.as_bytes(), request.body, &meter)? {
             ("default", secret) => agent.default_token.set(&secret),
             ("agent", secret) => agent.agent_token.set(&secret),
             _ => {}

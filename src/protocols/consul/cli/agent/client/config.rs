@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow, bail};
+use quorate_base::meter::Meter;
 use quorate_consul::door::datacenters::{self, host_and_port};
 use quorate_consul::door::local::Change;
 use rustls::ClientConfig;
@@ -161,7 +162,8 @@ fn parse_recursor(text: &str) -> Result<SocketAddr> {
 
 /// Returns the registration of a service or a check, and its token.
 fn parse_definition(definition: &Definition, allows_scripts: bool) -> Result<(Change, String)> {
-    let error = match Change::parse(definition.path, "", definition.body.to_string().as_bytes()) {
+    let body = definition.body.to_string();
+    let error = match Change::parse(definition.path, "", body.as_bytes(), &Meter::unlimited()) {
         Ok(Some(change)) if allows_scripts || !change.has_script() => {
             return Ok((change, definition.token.clone()));
         }

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use quorate_base::meter::Meter;
 use quorate_consul::door::local::{Call, without_deep_values};
 use quorate_runtime as runtime;
 use serde_json::Value;
@@ -62,7 +63,8 @@ pub fn run_probes(agent: &Arc<Agent>) {
         }
     };
     loop {
-        let probes = lock(&agent.registry).due_probes(runtime::now(), on_done.clone());
+        let probes =
+            lock(&agent.registry).due_probes(runtime::now(), on_done.clone(), &Meter::unlimited());
         probes.into_iter().for_each(crate::probes::start);
         std::thread::sleep(PROBE_POLL_INTERVAL);
     }
@@ -154,6 +156,7 @@ mod tests {
     use std::sync::mpsc;
 
     use quorate_base::Nanos;
+    use quorate_base::meter::Meter;
     use quorate_consul::door::local::{Change, Registry};
     use serde_json::json;
 
@@ -163,7 +166,9 @@ mod tests {
             json!({ "Name": "c", "HTTP": url, "Interval": "1s", "Timeout": "30s" }).to_string();
         let mut registry = Registry::default();
         registry.apply(
-            Change::parse("/v1/agent/check/register", "", check.as_bytes()).unwrap().unwrap(),
+            Change::parse("/v1/agent/check/register", "", check.as_bytes(), &Meter::unlimited())
+                .unwrap()
+                .unwrap(),
             "",
             true,
         );
@@ -171,7 +176,7 @@ mod tests {
         let on_done = move |_, status, output| _ = sender.send((status, output));
         let mut probes = [0, 2_000_000_000]
             .into_iter()
-            .flat_map(|now| registry.due_probes(Nanos(now), on_done.clone()));
+            .flat_map(|now| registry.due_probes(Nanos(now), on_done.clone(), &Meter::unlimited()));
         let mut probe = probes.next().unwrap();
         probe.policy.allows_all = allows_loopback;
         crate::probes::start(probe);

@@ -1,5 +1,6 @@
 //! Tests the conversion of Consul's keys for a server.
 
+use quorate_base::meter::Meter;
 use quorate_consul::codecs::hcl;
 
 use super::super::raw_settings::{RawSettings, read};
@@ -9,7 +10,7 @@ use quorate_cli::error::message;
 fn build_plan(flags: &[&str], file: &str) -> Result<StartupPlan> {
     let mut settings = Settings::new();
     let mut raw_settings = RawSettings::default();
-    raw_settings.add(&hcl::parse(file).unwrap(), "");
+    raw_settings.add(&hcl::parse(file, &Meter::unlimited()).unwrap().unwrap(), "");
     let mut warnings = raw_settings.apply(&mut settings)?;
     let flags: Vec<String> = flags.iter().map(|flag| flag.to_string()).collect();
     let raw_settings = read(&flags)?;
