@@ -1,5 +1,6 @@
 //! Tests of the agent endpoints, called from the server's host and from other hosts.
 
+use quorate_base::meter::Meter;
 use quorate_consul::realm::{Catalog, QUERY_STATE};
 use quorate_observe::recent_log::{self, LogLine};
 use quorate_tables::RealmId;
@@ -27,8 +28,13 @@ fn an_unchanged_refresh_is_not_logged() {
     world.now.0 += 9 * SECOND;
     put(&mut world, conn, "check/pass/service:web?note=fine", "");
     assert!(world.logged_commands.is_empty(), "{:?}", world.logged_commands);
-    let server_timer =
-        world.machine().realm::<Catalog>().view(&[QUERY_STATE]).server_timer("node-1").unwrap();
+    let server_timer = world
+        .machine()
+        .realm::<Catalog>()
+        .view(&[QUERY_STATE])
+        .read(&Meter::unlimited())
+        .server_timer("node-1")
+        .unwrap();
     let mut keep_alives = std::mem::take(&mut world.keep_alives);
     keep_alives.retain(|(_, timer)| *timer != server_timer);
     let [(realm, timer)] = keep_alives[..] else {

@@ -2,6 +2,7 @@
 
 use std::io::Write;
 
+use quorate_base::meter::{Meter, Rate};
 use quorate_base::tar;
 use quorate_consul::codecs::msgpack::Value;
 use quorate_consul::door::archive::{ArchiveReader, Importer};
@@ -125,8 +126,9 @@ fn malformed_snapshot_records_are_skipped() {
     for bytes in
         [&b"\xa1x"[..], b"\x90", b"\x91\xa1x", b"\x07", b"\xc0", b"\x80", b"\x81\xa7Service\xa1x"]
     {
-        let value = Value::take(&mut &bytes[..]).unwrap().unwrap();
-        (0..=u8::MAX).for_each(|kind| importer.import_record(kind, &value));
+        let meter = Meter::unlimited();
+        let value = Value::take(&mut &bytes[..], &meter).unwrap().unwrap().unwrap();
+        (0..=u8::MAX).for_each(|kind| importer.import_record(kind, &value, &meter).unwrap());
     }
     assert_eq!(importer.skipped["registrations"], 7);
 }
@@ -134,7 +136,6 @@ fn malformed_snapshot_records_are_skipped() {
 /// Checks that a long record is not parsed again from its start whenever another part of it
 /// arrives.
 #[test]
-#[ignore = "extended: measures time"]
 fn a_long_record_is_parsed_in_linear_time() {
     let state = [&[0x80, 2, 0xdd, 0, 8, 0, 0][..], &vec![0; 0x8_0000 - 1]].concat();
     let mut text = Vec::new();
@@ -144,13 +145,10 @@ fn a_long_record_is_parsed_in_linear_time() {
     encoder.write_all(&text).unwrap();
     let archive = encoder.finish().unwrap();
     let mut reader = ArchiveReader::new(Importer::new("dc1", vec![], false, true));
-    let start = std::time::Instant::now();
-    archive.chunks(1000).for_each(|part| reader.feed(part).unwrap());
-    assert!(
-        reader.verify().is_err() && start.elapsed().as_secs() < 5,
-        "it took {:?}",
-        start.elapsed()
-    );
+    let meter = Meter::unlimited();
+    archive.chunks(1000).for_each(|part| reader.feed(part, &meter).unwrap());
+    assert!(reader.verify(&meter).is_err());
+    assert!(meter.work() < 5 * Rate::RECORD.cost(state.len()), "{}", meter.work());
 }
 
 /// Checks that a stalled upload is aborted, because the records uploaded so far occupy every

@@ -1,15 +1,39 @@
 //! Tests of patterns and registrations that once took the memory or the time of the whole node.
 
+use quorate_base::Rng;
+use quorate_base::meter::{Meter, TURN_LIMIT};
 use quorate_codecs::http1::percent_encode;
-use quorate_consul::codecs::pattern;
+
 use quorate_consul::realm::Catalog;
 use serde_json::json;
 
+use super::lists::split_response;
 use super::probes::wait_for_probes;
 use super::*;
 
-/// The CPU time in milliseconds that no turn of these tests may reach, even in a development build.
-const TURN_MS_MAX: f64 = 1000.0;
+/// The work that no turn of the edge may reach.
+pub(super) const TURN_WORK_MAX: usize = 2 * TURN_LIMIT;
+
+/// Like `World::run_until_idle`, but checks the work of each turn.
+pub(super) fn run_in_short_turns(world: &mut World) {
+    loop {
+        let work_before = world.edge.total_work();
+        let is_busy = world.turn();
+        let work = world.edge.total_work() - work_before;
+        assert!(work < TURN_WORK_MAX, "a turn did {work} units of work");
+
+        if !world.apply() && !is_busy {
+            return;
+        }
+    }
+}
+
+/// Returns the body of the response to a GET request.
+fn get_in_short_turns(world: &mut World, conn: ConnId, path: &str) -> String {
+    send_get(world, conn, path);
+    run_in_short_turns(world);
+    String::from_utf8(split_response(&world.take_bytes(conn)).1).unwrap()
+}
 
 const ALPHANUMERICS: &str = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789";
 
@@ -27,38 +51,7 @@ fn the_patterns_of_anonymous_clients_take_little_memory() {
     assert!(usage.bytes_max < 8 << 20, "{} bytes", usage.bytes_max);
 }
 
-#[test]
-fn matching_leaves_little_memory_behind() {
-    let usage = allocation_counter::measure(|| {
-        for number in 0..40 {
-            let text = format!("{}[a-z]{{1,200}}{number}", "(a?)".repeat(60));
-            assert!(
-                pattern::compile(&text)
-                    .unwrap()
-                    .captures(&format!("{}{number}", "a".repeat(70)))
-                    .is_some()
-            );
-        }
-    });
-    assert!(usage.bytes_current < 8 << 20, "{} bytes", usage.bytes_current);
-}
-
-#[test]
-fn no_spelling_hides_an_expensive_pattern() {
-    let equal_branches = format!("(?:{}){{300}}", ["ab"; 1000].join("|"));
-    for text in [
-        r"(?P<a[>)(?i)][\x{0}-\x{10ffff}]",
-        r"(?<a[>)(?i:\p{Any})",
-        r"(?P<a[>)(?x)a",
-        &"(a)".repeat(500),
-        &equal_branches,
-        &format!(r"[\pL{}]", r"\d".repeat(2000)),
-    ] {
-        assert!(pattern::compile(text).is_err(), "{text:.80}");
-    }
-}
-
-/// The cache cannot hold the patterns of all these events at once.
+/// An event loop cannot compile the patterns of all these events in one turn.
 #[test]
 fn events_with_large_patterns_are_listed() {
     let (mut world, conn) = setup();
@@ -80,8 +73,15 @@ fn register(world: &mut World, conn: ConnId, field: &str, records: Value) {
     assert_eq!(call(world, conn, "PUT /v1/catalog/register", &body.to_string()).1, "true");
 }
 
+/// Registers `count` instances of the service `web` on the node `n`.
+pub(super) fn register_instances(world: &mut World, conn: ConnId, count: usize) {
+    for id in 0..count {
+        register(world, conn, "Service", json!({"ID": id.to_string(), "Service": "web"}));
+    }
+}
+
 /// Registers `count` checks of the node `n` that have this status.
-fn register_node_checks(world: &mut World, conn: ConnId, status: &str, count: usize) {
+pub(super) fn register_node_checks(world: &mut World, conn: ConnId, status: &str, count: usize) {
     let ids: Vec<usize> = (0..count).collect();
     for ids in ids.chunks(1000) {
         let checks = ids.iter().map(|id| {
@@ -104,13 +104,15 @@ fn aliases_of_many_checks_are_evaluated_in_short_turns() {
     };
     register(&mut world, conn, "Checks", (0..40).map(alias).collect());
 
-    world.cost = Default::default();
-    wait_for_probes(&mut world, conn, 1);
-    assert!(world.cost.longest_ms() < TURN_MS_MAX, "{}", world.cost);
+    for _ in 0..20 {
+        world.now.0 += SECOND / 10;
+        run_in_short_turns(&mut world);
+    }
 
+    let meter = Meter::unlimited();
     let state = world.machine().realm::<Catalog>().view(&[quorate_consul::realm::QUERY_STATE]);
     for id in 0..40 {
-        let alias = state.check("n", &format!("alias-{id}")).unwrap();
+        let alias = state.read(&meter).check("n", &format!("alias-{id}")).unwrap();
         assert_eq!((alias.status, alias.output), ("warning", "Aliased check \"4999\" failing: "));
     }
 }
@@ -119,22 +121,96 @@ fn aliases_of_many_checks_are_evaluated_in_short_turns() {
 #[test]
 fn the_checks_of_a_node_are_not_read_again_for_each_instance() {
     let (mut world, conn) = setup();
-    for id in 0..250 {
-        register(&mut world, conn, "Service", json!({"ID": id.to_string(), "Service": "web"}));
-    }
-    register_node_checks(&mut world, conn, "passing", 5000);
+    register_instances(&mut world, conn, 250);
+    register_node_checks(&mut world, conn, "passing", 2000);
     register(&mut world, conn, "Check", json!({"CheckID": "last", "Status": "critical"}));
     call(&mut world, conn, "POST /v1/query", r#"{"Name":"q","Service":{"Service":"web"}}"#);
 
-    let mut slow_paths = Vec::new();
-    for path in
-        ["health/service/web?passing", "query/q/execute", "agent/health/service/name/web?node=n"]
-    {
-        world.cost = Default::default();
-        call(&mut world, conn, &format!("GET /v1/{path}"), "");
-        slow_paths.extend(
-            (world.cost.longest_ms() >= TURN_MS_MAX).then(|| format!("{path}: {}", world.cost)),
-        );
+    for path in ["health/service/web?passing", "query/q/execute"] {
+        let work_before = world.edge.total_work();
+        assert!(!get_in_short_turns(&mut world, conn, &format!("/v1/{path}")).contains("CheckID"));
+        assert!(world.edge.total_work() - work_before < 2 * TURN_WORK_MAX, "{path}");
     }
-    assert_eq!(slow_paths, [""; 0]);
+}
+
+#[test]
+fn aliases_do_not_copy_a_large_output() {
+    let (mut world, conn) = setup();
+    let check = json!({"CheckID": "a", "Status": "critical", "Output": "x".repeat(200_000)});
+    register(&mut world, conn, "Check", check);
+    let alias = |id| json!({"CheckID": format!("alias-{id}"), "Definition": {"AliasNode": "n"}});
+    register(&mut world, conn, "Checks", (0..500).map(alias).collect());
+
+    let usage = allocation_counter::measure(|| drop(wait_for_probes(&mut world, conn, 2)));
+    assert!(usage.bytes_max < 500 * 4096, "{} bytes", usage.bytes_max);
+    let checks = get_in_short_turns(&mut world, conn, "/v1/health/node/n");
+    assert_eq!(checks.matches("failing: xxx").count(), 500);
+}
+
+/// The pattern builds a new state of its automaton for almost each byte of a long output.
+const SLOW_FILTER: &str = "filter=Output+matches+%60a[ab]{50}c%60";
+
+/// Registers 30 checks that `SLOW_FILTER` accepts. Each tenth has a long output.
+fn register_outputs(world: &mut World, conn: ConnId) {
+    let mut rng = Rng::new(1);
+    for id in 0..30 {
+        let len = if id % 10 == 9 { 15_000 } else { 0 };
+        let noise: String = (0..len).map(|_| ['a', 'b'][rng.below(2) as usize]).collect();
+        let output = format!("{noise}{}c", "a".repeat(51));
+        register(world, conn, "Check", json!({"CheckID": format!("{id:02}"), "Output": output}));
+    }
+}
+
+fn check_ids(body: &str) -> Vec<String> {
+    let rows = parse_json(body);
+    rows.as_array().unwrap().iter().map(|row| row["CheckID"].as_str().unwrap().into()).collect()
+}
+
+#[test]
+fn a_slow_filter_continues_on_a_worker() {
+    let (mut world, conn) = setup();
+    register_outputs(&mut world, conn);
+
+    let body = get_in_short_turns(&mut world, conn, &format!("/v1/health/node/n?{SLOW_FILTER}"));
+    assert_eq!(check_ids(&body), Vec::from_iter((0..30).map(|id| format!("{id:02}"))));
+}
+
+#[test]
+fn a_list_that_has_been_partly_sent_continues_on_a_worker() {
+    let (mut world, conn) = setup();
+    register_outputs(&mut world, conn);
+    let output = "a".repeat(51) + "c";
+    let early_check = |id| json!({"CheckID": format!("-{id:03}"), "Output": output});
+    register(&mut world, conn, "Checks", (0..600).map(early_check).collect());
+
+    let body = get_in_short_turns(&mut world, conn, &format!("/v1/health/node/n?{SLOW_FILTER}"));
+    let ids = check_ids(&body);
+    assert!(ids.len() == 630 && ids.is_sorted_by(|a, b| a < b), "{ids:?}");
+}
+
+#[test]
+fn blocking_queries_with_a_slow_filter_share_a_worker() {
+    let (mut world, conn) = setup();
+    register_outputs(&mut world, conn);
+    let index = call(&mut world, conn, "GET /v1/health/node/n", "").2;
+    let waiters = [2, 3].map(|slot| connect(&mut world, slot));
+    for waiter in waiters {
+        let path = format!("/v1/health/node/n?{SLOW_FILTER}&index={index}");
+        start_blocking_query(&mut world, waiter, &path);
+    }
+
+    let body = json!({"Node": "n", "CheckID": "00"}).to_string();
+    send(&mut world, conn, "PUT /v1/catalog/deregister", &body);
+    run_in_short_turns(&mut world);
+    for waiter in waiters {
+        assert_eq!(check_ids(&parse(&receive(&mut world, waiter)).1).len(), 29);
+    }
+}
+
+#[test]
+fn a_caller_without_permissions_gets_no_worker() {
+    let (mut world, conn) = setup_with(acl_config());
+    let request = "GET /v1/catalog/nodes?filter=Node+matches+%60(%3Fi)[%5CWa]%60";
+    assert_eq!(call(&mut world, conn, request, "").0, 403);
+    assert_eq!(call(&mut world, conn, &format!("{request}&token=root"), "").0, 200);
 }

@@ -90,14 +90,10 @@ fn a_read_only_transaction_skips_a_prefix_without_readable_keys() {
 }
 
 #[test]
-fn a_role_with_too_many_identities_is_rejected() {
+fn a_role_may_have_many_identities() {
     let (mut world, conn) = setup_with(acl_config());
-    let body = json!({"Name": "r", "ServiceIdentities": vec![json!({"ServiceName": "a"}); 1001]});
-    assert!(
-        call(&mut world, conn, "PUT /v1/acl/role?token=root", &body.to_string())
-            .1
-            .contains("at most 1000")
-    );
+    let body = json!({"Name": "r", "ServiceIdentities": vec![json!({"ServiceName": "a"}); 1500]});
+    assert_eq!(call(&mut world, conn, "PUT /v1/acl/role?token=root", &body.to_string()).0, 200);
 }
 
 #[test]
@@ -147,11 +143,12 @@ fn a_denied_write_does_not_enter_the_log() {
 #[test]
 fn a_template_cannot_repeat_a_long_name() {
     let (mut world, conn) = setup();
-    let service = json!({"Service": "${name.full}".repeat(1000)});
+    let service = json!({"Service": "${name.full}".repeat(60_000)});
     let body = json!({"Name": "q", "Template": {"Type": "name_prefix_match"}, "Service": service});
     assert_eq!(call(&mut world, conn, "POST /v1/query", &body.to_string()).0, 200);
-    let text = call(&mut world, conn, &format!("GET /v1/query/{}/explain", "q".repeat(1000)), "").1;
-    assert!(text.contains("use a shorter name"), "{} bytes", text.len());
+    let text =
+        call(&mut world, conn, &format!("GET /v1/query/{}/explain", "q".repeat(15_000)), "").1;
+    assert!(text.contains("too much memory"), "{} bytes", text.len());
 }
 
 #[test]
@@ -160,8 +157,6 @@ fn a_service_with_oversized_parts_is_rejected() {
     let header = json!({"h".repeat(1000): vec![""; 100]});
     for body in [
         json!({"Name": "web", "Check": {"HTTP": "http://a", "Interval": "9s", "Header": header}}),
-        json!({"Name": "web", "Tags": vec!["a"; 1000]}),
-        json!({"Name": "web", "Tags": ["a".repeat(100_000)]}),
         json!({"Name": "w".repeat(5000)}),
     ] {
         let (status, text, _) =
@@ -170,35 +165,31 @@ fn a_service_with_oversized_parts_is_rejected() {
     }
 }
 
-/// Checks that the health entry of a service has a size limit and still includes the worst check.
-/// Without the limit it could grow very large, because each check repeats the service's tags.
+/// Each check repeats the tags of its service.
 #[test]
-fn a_health_row_is_bounded_and_keeps_its_worst_check() {
+fn a_health_row_lists_all_checks() {
     let (mut world, conn) = setup();
-    let mut checks = vec![json!({"TTL": "9s", "Status": "passing"}); 100];
-    checks.push(json!({"TTL": "9s", "CheckID": "zz"}));
-    let body = json!({"Name": "web", "Tags": ["a".repeat(30_000)], "Checks": checks});
+    let checks = vec![json!({"TTL": "9s"}); 300];
+    let body = json!({"Name": "web", "Tags": vec!["a"; 1000], "Checks": checks});
     assert_eq!(call(&mut world, conn, "PUT /v1/agent/service/register", &body.to_string()).0, 200);
+
     for path in ["health/service", "health/checks", "agent/health/service/id"] {
-        let text = call(&mut world, conn, &format!("GET /v1/{path}/web"), "").1;
-        assert!(
-            text.len() < 1_500_000 && text.contains(r#""CheckID":"zz""#),
-            "{path}: {}",
-            text.len()
+        send(&mut world, conn, &format!("GET /v1/{path}/web"), "");
+        let (_, body) = split_response(receive(&mut world, conn).as_bytes());
+        assert_eq!(
+            String::from_utf8_lossy(&body).matches(r#""service:web:"#).count(),
+            300,
+            "{path}"
         );
     }
 }
 
 #[test]
-fn filters_that_take_long_are_rejected() {
+fn long_filters_are_accepted() {
     let (mut world, conn) = setup();
-    for filter in
-        ["Node+matches+%60(%3Fi)[[:%5Cp%7BAny%7D]]%60".into(), ["Node==a"; 200].join("+or+")]
-    {
-        assert_eq!(
-            call(&mut world, conn, &format!("GET /v1/catalog/nodes?filter={filter}"), "").0,
-            500
-        );
+    for term in ["Node+matches+a", "Node==a"] {
+        let request = format!("GET /v1/catalog/nodes?filter={}", [term; 150].join("+or+"));
+        assert_eq!(call(&mut world, conn, &request, "").1, "[]");
     }
 }
 
@@ -224,17 +215,12 @@ fn a_page_does_not_reveal_whether_hidden_keys_exist() {
 }
 
 #[test]
-fn a_node_with_huge_metadata_is_rejected() {
-    let (mut world, conn) = setup();
-    let body = json!({"Node": "n", "Address": "10.0.0.1", "NodeMeta": {"a": "b".repeat(100_000)}});
-    assert_eq!(call(&mut world, conn, "PUT /v1/catalog/register", &body.to_string()).0, 400);
-}
-
-#[test]
-fn a_body_with_too_many_json_values_is_not_parsed() {
+fn a_body_with_many_json_values_is_parsed_on_a_worker() {
     let (mut world, conn) = setup();
     let body = json!({"Node": "n", "Address": "10.0.0.1", "X": vec![json!({"": 0}); 20_000]});
-    assert_eq!(call(&mut world, conn, "PUT /v1/catalog/register", &body.to_string()).0, 400);
+    send(&mut world, conn, "PUT /v1/catalog/register", &body.to_string());
+    super::expensive::run_in_short_turns(&mut world);
+    assert_eq!(parse(&receive(&mut world, conn)).1, "true");
 }
 
 #[test]

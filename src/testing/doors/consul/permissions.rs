@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use quorate_base::ConnId;
-use quorate_consul::codecs::pattern;
+
 use quorate_consul::door::permissions::*;
 use quorate_consul::door::routes::{ROUTES, Route};
 use quorate_consul::realm::ACL_NOT_FOUND;
@@ -453,9 +453,11 @@ fn an_unnamed_prepared_query_is_only_accessible_by_id() {
     // not create one.
     let template =
         r#"{"Template":{"Type":"name_prefix_match","Regexp":"^x"},"Service":{"Service":"web"}}"#;
-    let compile_count = pattern::compile_count();
+
     assert_eq!(fixture.request(TEST_TOKEN, "POST /v1/query", template).0, 403);
-    assert_eq!(pattern::compile_count(), compile_count, "a denied request compiles no pattern");
+    let invalid_template = template.replace("^x", "(");
+    let status = fixture.request(TEST_TOKEN, "POST /v1/query", &invalid_template).0;
+    assert_eq!(status, 403, "a denied request compiles no pattern");
     assert_eq!(fixture.request("root", "POST /v1/query", template).0, 200);
 }
 

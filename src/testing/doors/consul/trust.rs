@@ -1,5 +1,6 @@
 //! Tests that privileges come from tokens, and that a single client cannot exhaust a shared pool.
 
+use quorate_base::meter::Meter;
 use quorate_base::{ConnId, Rng};
 use quorate_consul::dns;
 use quorate_consul::door::Config;
@@ -244,14 +245,17 @@ fn a_prepared_query_runs_with_its_own_token() {
             ..dns::Config::default()
         };
         let state = world.machine().realm::<Catalog>().view(&[QUERY_STATE]);
-        let mut resolver = dns::resolver::Resolver::default();
-        let result = resolver.resolve(
-            &dns::Lookup::PreparedQuery(name.into()),
-            &state,
+        let lookup = dns::Lookup::PreparedQuery(name.into());
+        let meter = Meter::unlimited();
+        let mut slot = dns::Slot::default();
+        let result = dns::resolver::resolve(
+            &lookup,
+            state.read(&meter),
             &config,
-            world.now,
+            &mut slot,
             &mut Rng::new(1),
-        );
+        )
+        .unwrap();
         let has_instances = matches!(
             result,
             dns::LookupResult::Instances { instances, .. } if !instances.is_empty()
@@ -274,7 +278,9 @@ fn a_deeply_nested_service_does_not_keep_an_agent_from_starting() {
             .has_target(&Change::DeregisterService("web".into()))
     );
     assert_eq!(
-        Change::parse("/v1/agent/service/register", "", service.as_bytes()).unwrap_err().status,
+        Change::parse("/v1/agent/service/register", "", service.as_bytes(), &Meter::unlimited())
+            .unwrap_err()
+            .status,
         400
     );
 }

@@ -17,6 +17,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use oracle::TtlState;
 use quorate_base::Nanos;
+use quorate_tables::large_values::INLINE_VALUE_MAX;
 use serde_json::{Value, json};
 use wire::{Response, encode_request, parse_response};
 
@@ -64,7 +65,7 @@ impl ConsulClient {
         shared: &mut SharedState,
     ) -> (PendingRequest, Vec<u8>) {
         let key = format!("k{}", self.conn.rng.below(KEY_COUNT));
-        let value = STANDARD.encode(format!("{}-{}", self.conn.client_id, shared.next_id()));
+        let value = STANDARD.encode(unique_value(self.conn.client_id, shared.next_id()));
         let min_index = shared.consul.min_index(&key);
         let seen_index = self.seen_indexes.get(&key).copied();
         let read_request = |parameters: &str, min_index| {
@@ -209,6 +210,12 @@ impl ConsulClient {
         }
         Ok(())
     }
+}
+
+/// Each eighth value is large enough to be stored apart from its key.
+fn unique_value(client_id: impl std::fmt::Display, id: u64) -> String {
+    let padding = if id.is_multiple_of(8) { INLINE_VALUE_MAX } else { 0 };
+    format!("{client_id}-{id}{}", " ".repeat(padding))
 }
 
 fn txn_request(fields: Value) -> Vec<u8> {

@@ -3,12 +3,13 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use quorate_base::meter::Meter;
 use quorate_base::ports::Datagrams;
 use quorate_consul::door as consul;
 use quorate_consul::realm::Catalog;
 
 use super::*;
-use crate::consul::{SECOND, call as http, setup, world};
+use crate::consul::{SECOND, call as http, expensive, setup, world};
 use crate::world::World;
 
 const RATE_LIMIT: usize = 200;
@@ -171,8 +172,10 @@ fn lookups_use_the_anonymous_token() {
         let config = Config { caller, ..Config::default() };
         let lookup = question(name, rtype, None).lookup;
         let mut rng = quorate_base::Rng::new(1);
-        let mut resolver = resolver::Resolver::default();
-        match resolver.resolve(&lookup, &state, &config, quorate_base::Nanos(0), &mut rng) {
+        let meter = Meter::unlimited();
+        let mut slot = Slot::default();
+        match resolver::resolve(&lookup, state.read(&meter), &config, &mut slot, &mut rng).unwrap()
+        {
             LookupResult::Instances { instances: items, .. } => !items.is_empty(),
             LookupResult::Servers(items) => !items.is_empty(),
             LookupResult::NotFound => false,
@@ -350,4 +353,25 @@ fn the_ids_of_forwarded_queries_do_not_come_from_the_shuffling_generator() {
         send(&mut world(), LISTENER, &vec![(client(1), query_bytes("example.com", Rtype::A)); 8]);
     assert_eq!(queries.len(), 8);
     assert!(queries.iter().all(|(_, query)| query[..2] != (rng.next_u64() as u16).to_be_bytes()));
+}
+
+#[test]
+#[ignore = "extended: registers 20,000 checks"]
+fn queries_for_a_node_with_many_checks_share_one_job() {
+    let (mut world, conn) = setup();
+    expensive::register_instances(&mut world, conn, 200);
+    expensive::register_node_checks(&mut world, conn, "passing", 20_000);
+
+    let mut datagrams = Datagrams::default();
+    for network in 0..20 {
+        datagrams
+            .push(client(network), |out| out.extend(query_bytes("web.service.consul", Rtype::A)));
+    }
+    world.send_datagrams(LISTENER, &datagrams);
+    let work_before = world.edge.total_work();
+    expensive::run_in_short_turns(&mut world);
+
+    assert!(world.edge.total_work() - work_before < 4 * expensive::TURN_WORK_MAX);
+    assert_eq!(world.net.datagrams.len(), 20);
+    assert!(world.net.datagrams.iter().all(|(_, _, response)| answers(response).len() == 1));
 }

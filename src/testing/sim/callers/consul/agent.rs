@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use anyhow::{Context, Result, ensure};
 use quorate_base::Nanos;
+use quorate_base::meter::Meter;
 use quorate_consul::door::local::{AGENT_HEADER, Change, Registry};
 use serde_json::{Value, json};
 
@@ -44,7 +45,12 @@ impl Agent {
         match self.conn.rng.below(10) {
             0..5 => {
                 let body = json!({"Name": id, "Port": port, "Check": {"TTL": "1h"}}).to_string();
-                let change = Change::parse("/v1/agent/service/register", "", body.as_bytes());
+                let change = Change::parse(
+                    "/v1/agent/service/register",
+                    "",
+                    body.as_bytes(),
+                    &Meter::unlimited(),
+                );
                 self.registry.apply(
                     change.ok().flatten().expect("the request is valid"),
                     "",

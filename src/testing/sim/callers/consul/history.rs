@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quorate_base::meter::Meter;
 use quorate_consul::realm::State;
-use quorate_tables::access::{Cursor, Fallible};
+use quorate_tables::access::Cursor;
 
 /// The combined observations of all Consul clients.
 #[derive(Default)]
@@ -59,8 +59,13 @@ impl ConsulHistory {
             return Ok(());
         }
         self.state_index = state.index();
-        let entries = state.entries(b"", b"", Fallible::wait(&Meter::unlimited()))?.into_vec()?;
-        entries.into_iter().try_for_each(|(_, entry)| self.on_applied(STANDARD.encode(entry.value)))
+
+        let meter = Meter::unlimited();
+        let state = state.read_waiting(&meter);
+        for (key, entry) in state.entries(b"", b"")?.into_vec()? {
+            self.on_applied(STANDARD.encode(state.load(&key, entry)?.value))?;
+        }
+        Ok(())
     }
 
     /// Checks and records that `key` had `value` at `index`. `min_index` is the lowest index

@@ -2,16 +2,18 @@
 //! check TTLs, blocking queries and the assignment of health checks to servers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::Arc;
 
 use anyhow::{Result, bail, ensure};
 use quorate_base::meter::Meter;
 use quorate_base::{Epoch, Nanos, NodeId};
 use quorate_consul::probe::Endpoint;
-use quorate_consul::realm::records::{CRITICAL, Check};
+use quorate_consul::realm::records::{CRITICAL, Check, Id, Session};
+use quorate_consul::realm::tables::TableId;
 use quorate_consul::realm::topics::Topic;
 use quorate_consul::realm::{State, format_uuid};
-use quorate_tables::access::{Cursor, Fallible};
+use quorate_tables::access::Cursor;
 
 /// How late an expiry, a probe or a response may come in the absence of faults. This covers a round
 /// of heartbeats, a commit and the delivery to a client.
@@ -41,7 +43,23 @@ pub const QUERIES: [(&str, ChangeIndexFn); 6] = [
 ];
 
 fn health_index(service: &str, state: &State) -> Option<u64> {
-    state.instances(service).next().map(|_| state.health_index(service))
+    let meter = Meter::unlimited();
+    let state = state.read(&meter);
+    let instances = state.instances(service).and_then(Cursor::count_items).expect(RESIDENT);
+    (instances > 0).then(|| state.health_index(service))
+}
+
+const RESIDENT: &str = "only keys can be unreadable";
+
+fn sessions<'a>(state: &'a State, meter: &'a Meter) -> impl Iterator<Item = (Id, Session<'a>)> {
+    state.read(meter).sessions().and_then(Cursor::into_vec).expect(RESIDENT).into_iter()
+}
+
+fn checks<'a>(state: &'a State, meter: &'a Meter) -> impl Iterator<Item = Check<'a>> {
+    let state = state.read(meter);
+    let records = state.scan_from(TableId::Checks, Vec::new(), Bound::Unbounded);
+    let records = records.and_then(Cursor::into_vec).expect(RESIDENT);
+    records.into_iter().filter_map(move |(key, record)| state.open_check(&key, record))
 }
 
 /// Returns the shortest true time that can pass while a drifting clock measures `duration`.
@@ -183,7 +201,9 @@ impl CatalogOracle {
     pub fn check_state(&mut self, node: NodeId, state: Arc<State>, now: Nanos) -> Result<()> {
         self.server_indexes.insert(node, (state.index(), now));
         if state.index() > self.state.index() {
-            let servers: Vec<String> = state.servers().into_iter().map(str::to_owned).collect();
+            let meter = Meter::unlimited();
+            let servers: Vec<String> =
+                state.read(&meter).servers()?.into_iter().map(str::to_owned).collect();
             if servers != self.live_servers {
                 self.live_servers = servers;
                 self.servers_changed_at = now;
@@ -227,9 +247,12 @@ impl CatalogOracle {
     /// Invariant 23: every lock is held by a live session.
     fn check_locks(&self, state: &State) -> Result<()> {
         let meter = Meter::unlimited();
-        let mut entries = state.entries(b"", b"", Fallible::wait(&meter))?;
+        let state = state.read_waiting(&meter);
+        let mut entries = state.entries(b"", b"")?;
         while let Some((key, entry)) = entries.try_next()? {
-            if let Some(holder) = entry.session.filter(|holder| state.session(holder).is_none()) {
+            if let Some(holder) =
+                entry.head.session.filter(|holder| state.session(holder).is_none())
+            {
                 bail!(
                     "23: {} is held by session {}, which has ended",
                     key.escape_ascii(),
@@ -242,7 +265,8 @@ impl CatalogOracle {
 
     /// Invariant 24: no session expires early.
     fn check_sessions(&mut self, state: &State, now: Nanos) -> Result<()> {
-        let live_ids: BTreeSet<String> = state.sessions().map(|(id, _)| format_uuid(&id)).collect();
+        let live_ids: BTreeSet<String> =
+            sessions(state, &Meter::unlimited()).map(|(id, _)| format_uuid(&id)).collect();
         for id in &live_ids {
             self.first_seen_at.entry(id.clone()).or_insert(now);
         }
@@ -259,7 +283,7 @@ impl CatalogOracle {
     /// Invariant 24: no TTL check expires early.
     fn check_ttl_checks(&mut self, state: &State, now: Nanos) -> Result<()> {
         let mut critical_checks = BTreeSet::new();
-        for (_, check) in state.checks_after(b"") {
+        for check in checks(state, &Meter::unlimited()) {
             self.first_seen_at.entry(check.id.into()).or_insert(now);
             if check.status == CRITICAL {
                 critical_checks.insert(check.id.to_owned());
@@ -294,20 +318,20 @@ impl CatalogOracle {
             );
             Ok(())
         };
-        for (id, session) in self.state.sessions() {
+        for (id, session) in sessions(&self.state, &Meter::unlimited()) {
             let id = format_uuid(&id);
             check_deadline("session", &id, self.sessions.get(&id), Nanos(session.ttl))?;
         }
-        for check in self.live_ttl_checks() {
+        for check in self.live_ttl_checks(&Meter::unlimited()) {
             check_deadline("check", check.id, self.checks.get(check.id), Nanos(check.ttl))?;
         }
         Ok(())
     }
 
     /// The TTL checks that will become critical unless they are refreshed.
-    fn live_ttl_checks(&self) -> impl Iterator<Item = Check<'_>> {
+    fn live_ttl_checks<'a>(&'a self, meter: &'a Meter) -> impl Iterator<Item = Check<'a>> {
         let is_live = |check: &Check<'_>| check.ttl > 0 && check.status != CRITICAL;
-        self.state.checks_after(b"").map(|(_, check)| check).filter(is_live)
+        checks(&self.state, meter).filter(is_live)
     }
 
     /// Invariant 28: a blocking query returns once all running servers have applied a change to its
@@ -362,7 +386,7 @@ impl CatalogOracle {
 
     /// Checks that every TCP check is probed regularly and reflects the state of its port.
     fn check_probes(&self, settled_at: Nanos, now: Nanos) -> Result<()> {
-        for (_, check) in self.state.checks_after(b"") {
+        for check in checks(&self.state, &Meter::unlimited()) {
             let Some(port) = port_of(check.id) else { continue };
             let assigned_at =
                 self.first_seen_at.get(check.id).copied().unwrap_or(now).max(settled_at);
@@ -397,8 +421,10 @@ impl CatalogOracle {
     /// Describes the sessions and checks that must expire before the run can end, or returns `None`
     /// if there are none.
     pub fn busy_reason(&self) -> Option<String> {
-        let session_count = self.state.sessions().filter(|(_, session)| session.ttl > 0).count();
-        let check_count = self.live_ttl_checks().count();
+        let session_count = sessions(&self.state, &Meter::unlimited())
+            .filter(|(_, session)| session.ttl > 0)
+            .count();
+        let check_count = self.live_ttl_checks(&Meter::unlimited()).count();
         (session_count + check_count > 0).then(|| {
             format!("{session_count} sessions and {check_count} checks have yet to expire")
         })

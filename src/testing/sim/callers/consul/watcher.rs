@@ -15,6 +15,10 @@ use super::wire::{Response, encode_request, parse_response};
 /// query.
 const WAIT_TIME: &str = "10m";
 
+/// A filter that accepts all nodes. Its pattern compiles quickly, but has a high estimate, so the
+/// server gives the query to a worker.
+const WORKER_FILTER: &str = "&filter=Node+not+matches+%60(%3Fi)[%C3%A4]%60";
+
 struct PendingQuery {
     /// The highest index that any client had seen when the query was sent.
     min_index: u64,
@@ -84,7 +88,9 @@ impl ProtocolClient for Watcher {
         let sent_at = if is_conn_reliable { now } else { Nanos(0) };
         catalog_oracle.record_blocked_query(self.conn.client_id, self.query_id, index, sent_at);
         let path = QUERIES[self.query_id].0;
-        encode_request("GET", &format!("{path}?index={index}&wait={WAIT_TIME}"), "")
+        let needs_worker = path == "catalog/nodes" && self.conn.client_id.is_multiple_of(2);
+        let filter = if needs_worker { WORKER_FILTER } else { "" };
+        encode_request("GET", &format!("{path}?index={index}&wait={WAIT_TIME}{filter}"), "")
     }
 
     fn receive(&mut self, now: Nanos, bytes: &[u8], shared: &mut SharedState) -> Result<Vec<u8>> {
@@ -94,7 +100,7 @@ impl ProtocolClient for Watcher {
             let pending = self.pending.take().context("a response without a request")?;
             let catalog_oracle = &mut shared.catalog_oracle;
             catalog_oracle.blocked_queries.remove(&self.conn.client_id);
-            if response.status >= 500 {
+            if response.status >= 500 || response.status == 429 {
                 continue;
             }
             shared.stats.consul_blocking_replies += 1;

@@ -97,7 +97,7 @@ impl Progress {
                 .entry(CONSUL_KEY.as_bytes(), Fallible::wait(&Meter::unlimited()))
                 .expect("the state is readable")
                 .map_or(0, |entry| entry.modify),
-            has_host: catalog.node(&host_name()).is_some(),
+            has_host: catalog.read(&Meter::unlimited()).node(&host_name()).is_some(),
         }
     }
 }

@@ -11,7 +11,7 @@ use anyhow::{Result, bail, ensure};
 use quorate_base::Nanos;
 use quorate_base::meter::Meter;
 use quorate_consul::realm::{State, format_uuid};
-use quorate_tables::access::Fallible;
+use quorate_tables::access::Cursor;
 use quorate_zookeeper::realm::model::Model;
 
 /// The parent of the ZooKeeper contenders' znodes.
@@ -51,7 +51,11 @@ impl Claim {
         match self {
             Claim::Znode { session, .. } => tree.sessions.contains_key(session),
             Claim::Key { session } => {
-                catalog.sessions().any(|(id, _)| format_uuid(&id) == *session)
+                let meter = Meter::unlimited();
+                let sessions = catalog.read(&meter).sessions().and_then(Cursor::into_vec);
+                sessions.is_ok_and(|sessions| {
+                    sessions.iter().any(|(id, _)| format_uuid(id) == *session)
+                })
             }
         }
     }
@@ -67,8 +71,10 @@ impl Claim {
                 first.is_none_or(|path| path.starts_with(prefix.as_bytes()))
             }
             Claim::Key { session } => {
+                let meter = Meter::unlimited();
                 let owner = catalog
-                    .entry(LOCK_KEY.as_bytes(), Fallible::wait(&Meter::unlimited()))
+                    .read_waiting(&meter)
+                    .entry(LOCK_KEY.as_bytes())
                     .expect("the state is readable")
                     .and_then(|entry| entry.session);
                 owner.is_none_or(|id| format_uuid(&id) == *session)

@@ -5,6 +5,7 @@ use std::io::{Read, Write};
 use std::sync::LazyLock;
 
 use quorate_base::Rng;
+use quorate_base::meter::{CancelFlag, Meter, TURN_MEMORY};
 use quorate_codecs::http1::{EMPTY_HEADERS, ParseResult, RequestReader};
 use quorate_consul::codecs::filter::{FieldType, Fields, Filter};
 use quorate_consul::codecs::hcl;
@@ -183,15 +184,21 @@ pub fn check_filter(_: u8, text: &[u8]) -> bool {
     });
 
     let text = String::from_utf8_lossy(text);
-    let Ok(filter) = Filter::new(&text, FILTER_FIELDS) else { return false };
+    let meter = Meter::for_job(TURN_MEMORY, CancelFlag::default());
+    let Ok(Ok(filter)) = Filter::new(&text, FILTER_FIELDS, &meter) else { return false };
     // The negation of a filter that is nested this deeply may exceed the parser's limit.
     if text.matches('(').count() + text.matches("not").count() > 40 {
         return true;
     }
 
-    let negated_filter = Filter::new(&format!("not ({text})"), FILTER_FIELDS)
+    let meter = Meter::unlimited();
+    let negated_filter = Filter::new(&format!("not ({text})"), FILTER_FIELDS, &meter)
+        .expect("the meter has no limit")
         .expect("the negation of a filter is valid");
-    assert!(ROWS.iter().all(|row| filter.matches(row) != negated_filter.matches(row)), "{text}");
+    assert!(
+        ROWS.iter().all(|row| filter.matches(row, &meter) != negated_filter.matches(row, &meter)),
+        "{text}"
+    );
     true
 }
 
@@ -217,9 +224,10 @@ pub fn generate_rules(rng: &mut Rng) -> Vec<u8> {
 /// parsed again.
 pub fn check_rules(_: u8, text: &[u8]) -> bool {
     let text = String::from_utf8_lossy(text);
-    let Ok(value) = hcl::parse(&text) else { return false };
+    let meter = Meter::unlimited();
+    let Ok(Ok(value)) = hcl::parse(&text, &meter) else { return false };
     let json = serde_json::to_string(&value).expect("it can be written");
-    assert_eq!(hcl::parse(&json), Ok(value), "{text}");
+    assert_eq!(hcl::parse(&json, &meter), Ok(Ok(value)), "{text}");
     true
 }
 
@@ -250,18 +258,23 @@ pub fn generate_archive(rng: &mut Rng) -> Vec<u8> {
 /// archive arrives.
 pub fn check_archive(argument: u8, archive: &[u8]) -> bool {
     let mut reader = ArchiveReader::new(Importer::new("dc1", vec!["node-1".into()], false, true));
+    let meter = Meter::for_job(TURN_MEMORY, CancelFlag::default());
     let mut catalog_importer = CatalogImporter::default();
     for chunk in archive.chunks(1 + 31 * usize::from(argument)) {
-        let result = reader.feed(chunk);
-        reader.importer.take_chunk(1).into_iter().for_each(|ops| catalog_importer.add_slice(&ops));
+        let result = reader.feed(chunk, &meter);
+        reader
+            .importer
+            .take_chunk(1)
+            .into_iter()
+            .for_each(|ops| catalog_importer.add_slice(&ops, &meter));
         if result.is_err() {
             break;
         }
     }
 
-    let is_valid = reader.verify().is_ok();
+    let is_valid = reader.verify(&meter).is_ok();
     // Finish the import even if a checksum is wrong, because the importer must not rely on
     // checksums to avoid a panic.
-    drop(catalog_importer.finish(reader.importer.last_index));
+    drop(catalog_importer.finish(reader.importer.last_index, &meter));
     is_valid
 }
