@@ -126,6 +126,12 @@ impl AccountTable {
         AccountId { slot, generation: self.slots[slot as usize].generation }
     }
 
+    /// The account for the connections from `address` that have no credentials.
+    pub(crate) fn of_address(&mut self, address: IpAddr) -> AccountId {
+        let slot = self.find_or_open(ClientId::address(address), Vec::new);
+        self.id_of(slot)
+    }
+
     /// The account for the datagrams from `address`.
     pub(crate) fn of_datagrams(&mut self, address: IpAddr) -> AccountId {
         let slot = self.find_or_open(ClientId::datagrams(address), Vec::new);

@@ -11,7 +11,10 @@ static NODES: KeySpace = KeySpace { protocol: "consul_dns", kind: "node" };
 
 pub fn begin_request(cx: &mut Cx<'_>, lookup: &Lookup, destination: &Destination) {
     // The door looks up the queries of connections in its own context, too.
-    cx.begin_datagram_request(destination.address(), label(lookup));
+    match destination {
+        Destination::Datagram(from) => cx.begin_datagram_request(from.remote.ip(), label(lookup)),
+        Destination::Connection(_, from) => cx.begin_request_from(*from, label(lookup)),
+    }
 }
 
 fn label(lookup: &Lookup) -> Label<'_> {

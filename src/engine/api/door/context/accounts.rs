@@ -29,6 +29,14 @@ impl Cx<'_> {
         self.pending.ledger.begin_point_request(account, label, call_work);
     }
 
+    /// Like `begin_request`, for a request that the door serves in its own context. It has arrived
+    /// on a connection without credentials.
+    pub fn begin_request_from(&mut self, from: IpAddr, label: Label<'_>) {
+        let account = self.pending.ledger.accounts.of_address(from);
+        let call_work = self.call_work();
+        self.pending.ledger.begin_request(account, label, call_work);
+    }
+
     /// Like `begin_request`, for a request that has arrived in a datagram.
     pub fn begin_datagram_request(&mut self, from: IpAddr, label: Label<'_>) {
         let account = self.pending.ledger.accounts.of_datagrams(from);
