@@ -2,6 +2,7 @@
 
 use quorate_api::register::{self, Registers};
 use quorate_api::{ApplyContext, Effects};
+use quorate_base::meter::Meter;
 use quorate_base::{Chain, Epoch, Nanos};
 use quorate_tables::snapshot::EncodeStep;
 use quorate_tables::{Command, Envelope};
@@ -22,7 +23,13 @@ fn machine_with_registers(count: u32) -> Machine {
             Envelope { realm: Registers::ID, kind: register::WRITE, ..Envelope::default() };
         let command = Command { envelope, payload: &register::encode_write(n, n.into()) };
         _ = machine
-            .apply(&ApplyContext::default(), &command, false, &mut Effects::default())
+            .apply(
+                &ApplyContext::default(),
+                &command,
+                false,
+                &mut Effects::default(),
+                &Meter::unlimited(),
+            )
             .unwrap();
     }
     machine
