@@ -19,7 +19,7 @@ use super::ops::{
     PutRef, flag,
 };
 use super::scan_limit::{ReadPhase, ScanLimit};
-use super::store::{KEYS, LATEST};
+use super::store::LATEST;
 use super::tombstones::{scan_range, shorten_bound};
 use super::version::Version;
 

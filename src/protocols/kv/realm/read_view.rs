@@ -109,10 +109,10 @@ impl ReadView {
     }
 
     /// The keys attached to a lease. The iterator ends early once `should_continue` returns false.
-    pub(crate) fn lease_keys(
-        &self,
+    pub(crate) fn lease_keys<'a>(
+        &'a self,
         lease: u64,
-        meter: &Meter,
+        meter: &'a Meter,
         should_continue: impl Fn() -> bool,
     ) -> impl Iterator<Item = Vec<u8>> {
         let keys = self.store.lease_keys(lease, &[], meter).take_while(move |_| should_continue());
