@@ -321,7 +321,7 @@ impl Checkpointer {
         else {
             return;
         };
-        crate::spill::free_copied_block(&mut active.writer, cx);
+        crate::spill::free_copied_spills(&mut active.writer, cx);
 
         let counters = &cx.config.volume.checkpoints;
         let written_bytes = cx.pages.written_bytes();

@@ -3,7 +3,7 @@
 //!
 //! The apply stage executes [`StateRequest`]s in the order in which they were sent. Correctness
 //! depends on that order. For example, a leaf's location in `Evict` is valid only until the next
-//! `Commit`.
+//! `Commit`. `StateRequest::can_overtake` lists the exceptions.
 
 use std::sync::Arc;
 
@@ -205,10 +205,11 @@ pub enum StateRequest {
 
 impl StateRequest {
     /// Whether the request may run before earlier ones, and even if a rollback then undoes it.
-    /// Queries may wait for these requests.
+    /// Queries and the memory budget may wait for these requests. `Evict` may overtake `Commit`,
+    /// because a leaf that the earlier checkpoint lets it evict has not moved since.
     pub fn can_overtake(&self) -> bool {
         use StateRequest::*;
-        matches!(self, Install { .. } | RepairOverdue(_) | Restart | Lost(_) | Find(..))
+        matches!(self, Install { .. } | Evict(_) | RepairOverdue(_) | Restart | Lost(_) | Find(..))
     }
 
     /// The size of the leaves that this message adds to the state.

@@ -1,6 +1,7 @@
-//! Keeps spilled history within the disk limit.
+//! Provides the temporary files for spilled leaves and history, and keeps them within the disk
+//! limit.
 //!
-//! The disk is planned for two copies of the state. After a large deletion, these are the last
+//! The disk is planned for two copies of the state. After a large change, these are the last
 //! checkpoint and the spill file. The next checkpoint would be a third copy, so it frees the spill
 //! file as it goes.
 
@@ -9,12 +10,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_base::PAGE;
 use quorate_base::ports::{PageReader, TempFile};
-use quorate_tables::checkpoint::{CheckpointWriter, CopiedSpill};
+use quorate_tables::checkpoint::CheckpointWriter;
+use quorate_tables::spill::{SpillHost, Spiller};
 use quorate_wal::pages::Root;
 
 use crate::stage::Context;
 use crate::volume::VolumeStats;
 use crate::{CheckpointConfig, read_blocking};
+
+/// The groups of copies that one turn frees. That is more than a turn of the writer appends.
+const COPIES_PER_TURN: usize = 6;
 
 /// The space of a temporary file. It counts towards the limit of the page files until it is
 /// dropped.
@@ -64,6 +69,23 @@ impl CheckpointConfig {
         let file = self.reader.as_ref()?.create_temp_file()?;
         Some(Arc::new(SpillFile { file, reservation: DiskReservation::new(self.volume.clone()) }))
     }
+
+    /// A table may keep as many changed leaves in memory as make a checkpoint due.
+    pub fn new_spiller(&self) -> Arc<Spiller> {
+        Arc::new(Spiller::new(Box::new(self.clone()), self.limits.dirty_bytes_max))
+    }
+}
+
+impl SpillHost for CheckpointConfig {
+    /// Eviction, and the waits between batches, begin at a smaller excess. So an ordinary load
+    /// spills nothing.
+    fn is_memory_short(&self) -> bool {
+        self.limits.excess_bytes() > self.limits.memory_budget / 8
+    }
+
+    fn create_file(&self) -> Option<Arc<dyn TempFile>> {
+        self.create_spill_file()
+    }
 }
 
 impl TempFile for SpillFile {
@@ -92,7 +114,7 @@ impl TempFile for SpillFile {
     }
 }
 
-/// The copy of a block in an unfinished checkpoint. Its slots stay in use even if that checkpoint
+/// The copy of spilled bytes in an unfinished checkpoint. Its slots stay in use even if that checkpoint
 /// is abandoned.
 struct PinnedCopy {
     extents: Arc<Root>,
@@ -115,14 +137,17 @@ impl TempFile for PinnedCopy {
     }
 }
 
-/// Frees the oldest spilled block that the checkpoint has written, if disk space is short.
-pub(crate) fn free_copied_block(writer: &mut CheckpointWriter, cx: &mut Context) {
-    if let Some(CopiedSpill { spilled, positions }) = writer.oldest_copied_spill()
-        && cx.config.volume.is_space_short()
-        && let Some(reader) = cx.config.reader.clone()
-        && let Some(extents) = cx.pages.pin_written(positions)
-    {
-        spilled.relocate(Arc::new(PinnedCopy { extents, reader }), positions.start);
-        writer.pop_copied_spill();
+/// Frees the oldest spilled bytes that the checkpoint has written, if disk space is short.
+pub(crate) fn free_copied_spills(writer: &mut CheckpointWriter, cx: &mut Context) {
+    let copies = writer.copied_spills();
+    for _ in 0..COPIES_PER_TURN {
+        let Some(copy) = copies.oldest().filter(|_| cx.config.volume.is_space_short()) else {
+            return;
+        };
+        let Some(reader) = cx.config.reader.clone() else { return };
+        let Some(extents) = cx.pages.pin_written(copy.positions()) else { return };
+
+        copy.relocate(Arc::new(PinnedCopy { extents, reader }));
+        copies.pop_oldest();
     }
 }

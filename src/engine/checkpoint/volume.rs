@@ -68,6 +68,8 @@ counters! {
         leaf_reads: Total,
         /// Leaves that were dropped from memory.
         evicted_leaves: Total,
+        /// Changed leaves that were moved to a temporary file, because a batch exceeded the memory.
+        spilled_leaves: Total,
         /// Blocking reads of leaves, mostly for long lists and backups.
         blocking_reads: Total,
         /// Commands that caused a blocking read although all their leaves should have been

@@ -35,7 +35,7 @@ pub use open::{CheckpointOpener, LeafMode, OpenedCheckpoint};
 pub use repair::{RepairRequest, RepairResponder, RepairSource};
 pub use saved_tables::{ChangedLeaves, CheckpointStart, FoundLeaves, SavedTables, TableReplaced};
 pub use scan::IndexScan;
-pub use write::{CheckpointWriter, CopiedSpill, WriteStep};
+pub use write::{CheckpointWriter, WriteStep};
 
 pub use crate::location::{CorruptionError, Location, PartId};
 pub use crate::table::LeafReader;

@@ -21,7 +21,7 @@ use std::collections::VecDeque;
 
 use links::Links;
 use paging::{Paging, Summary};
-pub use paging::{SavedBlocks, SpillBlocked, SpilledBytes};
+pub use paging::SavedBlocks;
 use quorate_base::checksum::{hash64, hash128_seeded};
 use quorate_base::meter::{Meter, Rate};
 use quorate_base::work::RECORD_COST;

@@ -13,6 +13,7 @@ pub mod history;
 mod location;
 pub mod loss;
 pub mod snapshot;
+pub mod spill;
 pub mod table;
 pub mod timers;
 mod varint;

@@ -9,6 +9,7 @@
 //!
 //! For checkpoints, a table tracks its changed leaves (`changes`), and its leaves may be on disk
 //! only (`paging`). A realm reads such a table as a [`PagedTable`], whose reads can fail.
+//! Changed leaves that do not fit into memory go to a temporary file (`spilling`).
 //!
 //! The methods for realms take a meter or an access, and are in `metered`. The `raw_` methods here
 //! charge nothing, and serve only this crate.
@@ -32,6 +33,7 @@ mod page_pool;
 mod paged;
 mod paging;
 mod prefetch;
+mod spilling;
 #[cfg(test)]
 mod tests;
 mod unordered;
@@ -51,7 +53,7 @@ pub use leaf_requests::{LeafPrefetcher, ScanRange};
 pub(crate) use load::InnerNodeBuilder;
 pub use load::{Builder, OutOfOrder};
 pub use page::Key;
-pub(crate) use page::PAGE_MAX;
+pub(crate) use page::{PAGE_MAX, common_prefix_len};
 use page::{PageView, Put};
 use page_pool::PagePool;
 pub use paged::{Paged, PagedTable};
@@ -61,6 +63,7 @@ pub(crate) use prefetch::prefetch_line;
 pub use prefetch::prefetch_lines;
 use quorate_base::checksum::{hash64, hash128_seeded};
 use quorate_base::work::RECORD_COST;
+pub(crate) use spilling::ChangedLeaf;
 use triomphe::Arc;
 pub use unordered::UnorderedScan;
 
@@ -137,6 +140,12 @@ impl TreePath {
 impl Table {
     pub fn new() -> Table {
         Table::default()
+    }
+
+    /// Creates a table for the checkpoint index. Its leaves are never stored, so keys with a long
+    /// common prefix may share a page that exceeds `PAGE_MAX`.
+    pub(crate) fn for_index() -> Table {
+        Table { pool: PagePool::for_index(), ..Table::default() }
     }
 
     /// The number of records.
@@ -345,6 +354,7 @@ impl Table {
             .wrapping_sub(record_hash(key_hash, old_value))
             .wrapping_add(record_hash(key_hash, value));
         old_value.copy_from_slice(value);
+        self.end_write();
     }
 
     fn put_at(&mut self, path: TreePath, key: &[u8], value: &[u8]) -> bool {
@@ -370,6 +380,8 @@ impl Table {
                 self.bytes += (key.len() + value.len()) as u64;
             }
         }
+
+        self.end_write();
         replaced.is_some()
     }
 
@@ -394,6 +406,7 @@ impl Table {
         self.digest = self.digest.wrapping_sub(old_hash);
         self.count -= 1;
         self.bytes -= len as u64;
+        self.end_write();
         true
     }
 

@@ -30,7 +30,7 @@ pub struct Slots {
     /// All roots that the state, a read view or a transfer to a peer may still use. Their files may
     /// already be removed.
     live_roots: Vec<Weak<Root>>,
-    /// Extents of unfinished checkpoints from which spilled history is read.
+    /// Extents of unfinished checkpoints from which spilled leaves and history are read.
     pub pinned: Vec<Weak<Root>>,
     /// Files that may be roots but were not read at startup.
     unread_files: Vec<File>,

@@ -46,7 +46,7 @@ pub(super) struct PendingLoad {
 impl PendingLoad {
     /// `runs` must hold all its chunks, and they must be verified.
     pub fn new(runs: RunMerger) -> PendingLoad {
-        PendingLoad { runs, builder: Builder::new() }
+        PendingLoad { runs, builder: Builder::for_index() }
     }
 
     /// Loads the next entry. Returns false if none is left.
@@ -131,7 +131,7 @@ impl CheckpointIndex {
     /// Creates an empty index, for a state that has no checkpoint yet.
     pub fn new(extent_bytes: u64) -> CheckpointIndex {
         let usage = ExtentUsage::new(extent_bytes, std::iter::empty());
-        CheckpointIndex { usage, ..CheckpointIndex::default() }
+        CheckpointIndex { index: Table::for_index(), usage, ..CheckpointIndex::default() }
     }
 
     /// The total size of the extents that the newest checkpoint uses.

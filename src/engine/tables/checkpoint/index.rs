@@ -13,7 +13,7 @@
 //! The value of a removed leaf is empty.
 
 use super::{CorruptionError, Location, PartId, SummaryFn};
-use crate::table::{LeafImage, LeafRef};
+use crate::table::{LeafImage, LeafRef, common_prefix_len};
 use crate::varint;
 
 pub const MALFORMED: CorruptionError = CorruptionError::Malformed("its index is malformed");
@@ -57,17 +57,6 @@ impl<'a> Entry<'a> {
     pub fn decode_trusted(value: &'a [u8]) -> Entry<'a> {
         Entry::decode(value).expect("the entry was checked when it was read")
     }
-}
-
-/// The length of the prefix that two keys share.
-#[inline]
-pub fn common_prefix_len(left: &[u8], right: &[u8]) -> usize {
-    let (left_words, _) = left.as_chunks::<8>();
-    let (right_words, _) = right.as_chunks::<8>();
-    let equal_len = 8 * left_words.iter().zip(right_words).take_while(|(a, b)| a == b).count();
-
-    let rest = left[equal_len..].iter().zip(&right[equal_len..]);
-    equal_len + rest.take_while(|(a, b)| a == b).count()
 }
 
 /// Encodes records in key order, with prefix compression of the keys.

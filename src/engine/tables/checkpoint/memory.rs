@@ -8,7 +8,7 @@ use super::index::Entry;
 use super::{CheckpointIndex, CorruptionError, PartId, StateParts, table_of};
 use crate::history::SavedBlocks;
 use crate::table::{
-    KeyList, LeafDecoder, LeafImage, LeafReader, LeafRef, LeafRequest, PrefetchSet,
+    Key, KeyList, LeafDecoder, LeafImage, LeafReader, LeafRef, LeafRequest, PrefetchSet,
 };
 
 /// The number of index entries that one call of `Preloader::scan_index` visits.
@@ -87,6 +87,11 @@ pub struct ColdLeaves {
 impl ColdLeaves {
     pub fn count(&self) -> usize {
         self.keys.len()
+    }
+
+    pub(super) fn push(&mut self, id: PartId, first_key: Key<'_>, bytes: usize) {
+        self.keys.push(&id, first_key);
+        self.bytes += bytes as u64;
     }
 }
 

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::snapshot::{HISTORY_TABLE, LoadedPart};
 use crate::table::{
-    Builder, FIRST_GENERATION, InnerNodeBuilder, KEY_MAX, LeafDecoder, LeafRequest, PrefetchSet,
+    Builder, FIRST_GENERATION, InnerNodeBuilder, KEY_MAX, LeafDecoder, LeafRequest, PAGE_MAX, PrefetchSet, common_prefix_len,
 };
 use crate::{History, Table};
 
@@ -358,10 +358,11 @@ impl TableBuilders {
         builder.checksum_total = builder.checksum_total.wrapping_add(leaf_ref.location.checksum);
 
         // The separator in the inner node only has to sort after the previous leaf's last key. If
-        // that key is known, use the shortest prefix of `key` that sorts after it.
+        // that key is known, use the shortest prefix of `key` that sorts after it. Otherwise that
+        // key has shared a page, so it is shorter than `PAGE_MAX`.
         let separator_len = match &self.previous_sole_key[..] {
-            [] => key.len(),
-            previous_key => index::common_prefix_len(previous_key, key) + 1,
+            [] => key.len().min(PAGE_MAX),
+            previous_key => common_prefix_len(previous_key, key) + 1,
         };
         builder.inner_nodes.push(&key[..separator_len], leaf_ref);
         self.previous_sole_key.clear();

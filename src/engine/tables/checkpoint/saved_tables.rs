@@ -12,8 +12,8 @@ use super::{
     COPIED_TABLE_BYTES_MAX, ColdLeaves, IndexedLeaf, LeafReader, PartId, StateParts, SummaryFn,
     WHOLE_RECORD, split_key,
 };
-use crate::table::{FIRST_GENERATION, KeyList, LeafImage, SavedLeaf};
-use crate::{Key, history};
+use crate::table::{ChangedLeaf, FIRST_GENERATION, KeyList, SavedLeaf};
+use crate::{Table, history};
 
 /// The number of inner nodes that one call of `collect` visits. That takes about a quarter of a
 /// millisecond when the table is far larger than the CPU's caches.
@@ -32,6 +32,8 @@ pub struct SavedTables {
     /// yet.
     uncollected_tables: VecDeque<PartId>,
     clock_hand: ClockHand,
+    /// The position of the search for spilled leaves that are saved.
+    spill_hand: ClockHand,
 }
 
 /// The hand of the CLOCK eviction algorithm.
@@ -56,7 +58,7 @@ pub struct CheckpointStart {
 
 /// Some of the changed leaves, as they were at the start of the checkpoint.
 pub struct ChangedLeaves {
-    pub(super) leaves: Vec<(PartId, LeafImage)>,
+    pub(super) leaves: Vec<(PartId, ChangedLeaf)>,
     pub(super) is_last: bool,
 }
 
@@ -78,6 +80,7 @@ impl Default for SavedTables {
             saved_generations: BTreeMap::new(),
             uncollected_tables: VecDeque::new(),
             clock_hand: ClockHand::default(),
+            spill_hand: ClockHand::default(),
         }
     }
 }
@@ -158,7 +161,7 @@ impl SavedTables {
                 return Err(TableReplaced);
             }
 
-            if table.collect(|image| leaves.push((id, image))) {
+            if table.collect(|leaf| leaves.push((id, leaf))) {
                 self.uncollected_tables.pop_front();
             }
         }
@@ -189,6 +192,8 @@ impl SavedTables {
     /// Records that the checkpoint in progress is durable. Without a `reader` for that checkpoint,
     /// no leaf can be evicted.
     pub fn commit(&mut self, parts: &mut impl StateParts, reader: Option<Arc<dyn LeafReader>>) {
+        self.spill_hand = ClockHand::default();
+
         for (id, summary_fn) in parts.tables() {
             self.saved_generations.insert(id, self.generation - 1);
 
@@ -221,26 +226,47 @@ impl SavedTables {
     /// Adds the unchanged leaves below the next inner node that were not used recently to `cold`.
     /// Returns true at the end of a sweep over all leaves. Changes no node of a table.
     pub fn find_cold(&mut self, parts: &mut impl StateParts, cold: &mut ColdLeaves) -> bool {
-        let hand = std::mem::take(&mut self.clock_hand);
-        let mut ids = self.saved_generations.keys().copied().enumerate().skip(hand.table);
-        let Some((position, id)) = ids.find(|(_, id)| parts.table(*id).is_attached()) else {
-            return true;
-        };
-
         let skips_shared = cold.skips_shared;
-        let add_leaf = |first_key: Key<'_>, bytes: usize| {
-            cold.keys.push(&id, first_key);
-            cold.bytes += bytes as u64;
-        };
-        let next_key = self.saved_generation(id, parts).and_then(|saved_generation| {
-            parts.table(id).find_cold(&hand.key, saved_generation, skips_shared, add_leaf)
+        let hand = std::mem::take(&mut self.clock_hand);
+        let next_hand = self.advance(hand, parts, |id, table, key, saved_generation| {
+            table.find_cold(key, saved_generation, skips_shared, |key, len| cold.push(id, key, len))
         });
 
-        self.clock_hand = match next_key {
+        let is_done = next_hand.is_none();
+        self.clock_hand = next_hand.unwrap_or_default();
+        is_done
+    }
+
+    /// Like `find_cold`, for the spilled leaves that the newest checkpoint has.
+    pub fn find_saved_spills(&mut self, parts: &mut impl StateParts, cold: &mut ColdLeaves) -> bool {
+        let hand = std::mem::take(&mut self.spill_hand);
+        let next_hand = self.advance(hand, parts, |id, table, key, saved_generation| {
+            table.find_saved_spills(key, saved_generation, |key, len| cold.push(id, key, len))
+        });
+
+        let is_done = next_hand.is_none();
+        self.spill_hand = next_hand.unwrap_or_default();
+        is_done
+    }
+
+    /// Calls `visit` with the evictable table and the key at `hand`, and with the table's saved
+    /// generation. `visit` returns the next key. Returns `None` after the last table.
+    fn advance(
+        &self,
+        hand: ClockHand,
+        parts: &mut impl StateParts,
+        visit: impl FnOnce(PartId, &Table, &[u8], u32) -> Option<Vec<u8>>,
+    ) -> Option<ClockHand> {
+        let mut ids = self.saved_generations.keys().copied().enumerate().skip(hand.table);
+        let (position, id) = ids.find(|(_, id)| parts.table(*id).is_attached())?;
+
+        let next_key = self
+            .saved_generation(id, parts)
+            .and_then(|saved_generation| visit(id, parts.table(id), &hand.key, saved_generation));
+        Some(match next_key {
             Some(key) => ClockHand { table: position, key },
             None => ClockHand { table: position + 1, key: Vec::new() },
-        };
-        false
+        })
     }
 
     /// Evicts the leaves that `CheckpointIndex::locate` has located, unless they were changed or

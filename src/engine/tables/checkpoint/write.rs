@@ -15,7 +15,6 @@ mod index;
 mod leaves;
 
 use cleaner::Cleaner;
-pub use history::CopiedSpill;
 use history::HistoryWriter;
 use index::IndexWriter;
 use leaves::LeafWriter;
@@ -28,6 +27,7 @@ use super::{
     PartId, ReadRequest, ReadTag, ReadTask,
 };
 use crate::PrefetchSet;
+use crate::spill::CopiedSpills;
 
 /// The maximum number of index entries that one step removes. That takes about a quarter of a
 /// millisecond when the index is far larger than the CPU's caches.
@@ -87,6 +87,7 @@ pub struct CheckpointWriter {
     cleaner: Cleaner,
     history: HistoryWriter,
     index: IndexWriter,
+    copied_spills: CopiedSpills,
 }
 
 impl CheckpointWriter {
@@ -115,6 +116,7 @@ impl CheckpointWriter {
             cleaner: Cleaner::new(disk_limit),
             history: HistoryWriter::new(blocks, log_index),
             index: IndexWriter::new(log_index),
+            copied_spills: CopiedSpills::default(),
         }
     }
 
@@ -122,8 +124,8 @@ impl CheckpointWriter {
     pub fn on_changed(&mut self, changed: ChangedLeaves) {
         assert_eq!(self.phase, Phase::Collect, "changed leaves arrive after the last ones");
 
-        for (id, image) in changed.leaves {
-            self.leaves.push_changed(id, image, self.log_index);
+        for (id, leaf) in changed.leaves {
+            self.leaves.push_changed(id, leaf, self.log_index);
         }
         if changed.is_last {
             self.phase = Phase::Retire { list: 0, position: 0 };
@@ -161,7 +163,8 @@ impl CheckpointWriter {
                 Phase::Retire { list, position } => self.retire_stale(list, position, checkpoint),
                 Phase::Replace => return self.retire_replaced(checkpoint),
                 Phase::Leaves if !self.leaves.is_empty() => {
-                    self.leaves.write(&mut self.stream, &mut self.index, &mut checkpoint.index);
+                    let CheckpointWriter { leaves, stream, index, copied_spills, .. } = self;
+                    leaves.write(stream, index, &mut checkpoint.index, copied_spills);
                 }
                 Phase::Leaves if self.cleaner.is_copying() => {}
                 Phase::Leaves => return self.clean(checkpoint),
@@ -268,7 +271,7 @@ impl CheckpointWriter {
             self.manifest.blocks.sort_by_key(|block| (block.id, block.first_entry));
             self.phase = Phase::Index;
         } else {
-            let block = self.history.write_next(&mut self.stream);
+            let block = self.history.write_next(&mut self.stream, &mut self.copied_spills);
             self.manifest.blocks.push(block);
         }
     }
@@ -317,13 +320,9 @@ impl CheckpointWriter {
         self.history.end_move();
     }
 
-    /// The oldest spilled block that was appended to the stream, until `pop_copied_spill`.
-    pub fn oldest_copied_spill(&self) -> Option<&CopiedSpill> {
-        self.history.oldest_copied_spill()
-    }
-
-    pub fn pop_copied_spill(&mut self) {
-        self.history.pop_copied_spill();
+    /// The spilled leaves and history blocks that were appended to the stream.
+    pub fn copied_spills(&mut self) -> &mut CopiedSpills {
+        &mut self.copied_spills
     }
 }
 

@@ -13,13 +13,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use elsa::sync::FrozenMap;
-use quorate_base::checksum::hash64;
 use quorate_base::meter::Meter;
 use quorate_base::ports::TempFile;
 
 use super::{Block, History};
 use crate::access::{Fallible, PageAccess, ReadError};
 use crate::location::CorruptionError;
+use crate::spill::{Region, SpillBlocked, SpilledBytes};
 use crate::table::{LeafReader, LeafRequest};
 
 /// Readers pause once the cached blocks have this size.
@@ -56,38 +56,6 @@ fn prefix_of(body: &[u8]) -> Vec<u8> {
     body[..body.len().min(8)].to_vec()
 }
 
-/// The entries of a spilled block. The history and all its views share this value.
-pub struct SpilledBytes {
-    place: Mutex<Place>,
-    len: usize,
-    checksum: u64,
-}
-
-struct Place {
-    file: Arc<dyn TempFile>,
-    offset: u64,
-}
-
-impl SpilledBytes {
-    fn read_from(&self, file: &dyn TempFile, offset: u64) -> Option<Vec<u8>> {
-        file.read(offset, self.len).filter(|bytes| hash64(bytes) == self.checksum)
-    }
-
-    /// Directs readers to the copy at `offset` in `file`, and frees the previous place. Does
-    /// nothing if that copy is damaged.
-    pub fn relocate(&self, file: Arc<dyn TempFile>, offset: u64) {
-        if self.read_from(&*file, offset).is_some() {
-            let mut place = self.place.lock().expect("no holder of this lock can panic");
-            place.file.discard(place.offset, self.len);
-            *place = Place { file, offset };
-        }
-    }
-}
-
-/// The temporary file has no space for another block.
-#[derive(Debug, PartialEq, Eq)]
-pub struct SpillBlocked;
-
 #[derive(Default)]
 pub(super) struct Paging {
     saved: Option<SavedBlocks>,
@@ -122,13 +90,7 @@ impl Block {
 
     /// Returns the entries of a spilled block, and `None` for any other block.
     pub(super) fn read_spilled(&self) -> Option<Vec<u8>> {
-        let spilled = self.spilled()?;
-        let place = spilled.place.lock().ok();
-        let bytes = place.and_then(|place| spilled.read_from(&*place.file, place.offset));
-        Some(bytes.expect(
-            "a temporary file is damaged; check the disk, and start the node again \
-            to replay its log",
-        ))
+        self.spilled().map(|spilled| spilled.read())
     }
 
     /// The body of the first entry. An evicted block knows only its first eight bytes.
@@ -303,9 +265,9 @@ impl History {
         self.paging.spill_file = Some(Arc::downgrade(&file));
 
         let bytes = &self.blocks[position].bytes;
-        let offset = file.append(bytes).ok_or(SpillBlocked)?;
-        let place = Mutex::new(Place { file, offset });
-        let spilled = SpilledBytes { place, len: bytes.len(), checksum: hash64(bytes) };
+        // `attach` drops all blocks at once, and closing the file is faster than freeing each.
+        let region = Region::append(&file, bytes, false)?;
+        let spilled = SpilledBytes::new(region, 0, bytes, Box::default());
 
         self.evict_oldest();
         Block::summary_mut(&mut self.blocks[position]).spilled = Some(Arc::new(spilled));

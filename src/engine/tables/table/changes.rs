@@ -9,6 +9,7 @@ use super::image::LeafImage;
 use super::inner::{Children, Node};
 use super::leaf::{Leaf, ResidentLeaf};
 use super::page::{Key, Page, PageView};
+use super::spilling::{ChangedLeaf, SpilledLeaf};
 use super::{Table, prefetch_line};
 
 /// The generation of a new table, and of leaves that were loaded.
@@ -21,9 +22,11 @@ pub(super) struct ChangeTracker {
     stale_keys: KeyList,
     /// The estimated number and size of the leaves that have changed in this generation.
     dirty_stats: DirtyStats,
+    /// The size of the pages that writes have changed or created since `Table::limit_memory`.
+    pub unchecked_bytes: u64,
     collector: Option<Collector>,
     /// Old pages that writes have preserved for the checkpoint in progress.
-    preserved_pages: Vec<LeafImage>,
+    preserved_pages: Vec<ChangedLeaf>,
     /// Set only in a view.
     savepoint: Savepoint,
 }
@@ -91,6 +94,7 @@ impl Default for ChangeTracker {
             generation: FIRST_GENERATION,
             stale_keys: KeyList::default(),
             dirty_stats: DirtyStats::default(),
+            unchecked_bytes: 0,
             collector: None,
             preserved_pages: Vec::new(),
             savepoint: Savepoint::default(),
@@ -126,9 +130,24 @@ impl ChangeTracker {
 
     #[cold]
     fn on_first_write(&mut self, leaf: &mut ResidentLeaf) {
-        self.count_dirty(&leaf.page);
+        self.count_dirty(leaf.page.len());
+        self.unchecked_bytes += leaf.page.len() as u64;
         if self.is_uncollected(leaf) {
-            self.preserved_pages.push(LeafImage(leaf.page.clone()));
+            self.preserved_pages.push(ChangedLeaf::Resident(LeafImage(leaf.page.clone())));
+        }
+        leaf.generation = self.generation;
+    }
+
+    /// Like `mark_dirty`, for a leaf that is about to return to memory. Its old version stays in
+    /// the temporary file if the checkpoint still needs it.
+    #[cold]
+    pub fn mark_spilled_dirty(&mut self, leaf: &mut SpilledLeaf) {
+        self.unchecked_bytes += leaf.bytes.size_bytes() as u64;
+        if leaf.generation != self.generation {
+            self.count_dirty(leaf.bytes.size_bytes());
+        }
+        if self.is_spill_uncollected(leaf) {
+            self.preserved_pages.push(ChangedLeaf::Spilled(leaf.clone()));
         }
         leaf.generation = self.generation;
     }
@@ -143,24 +162,49 @@ impl ChangeTracker {
 
     /// Wraps a page created by a split in a new dirty leaf.
     pub fn new_leaf(&mut self, page: Page) -> Leaf {
-        self.count_dirty(&page);
+        self.count_dirty(page.len());
         Leaf::new(page, self.generation)
     }
 
-    fn count_dirty(&mut self, page: &[u8]) {
+    fn count_dirty(&mut self, bytes: usize) {
         self.dirty_stats.leaves += 1;
-        self.dirty_stats.bytes += page.len() as u64;
+        self.count_growth(bytes);
+    }
+
+    /// Records that a changed leaf has grown.
+    pub fn count_growth(&mut self, bytes: usize) {
+        self.dirty_stats.bytes += bytes as u64;
     }
 
     /// Whether the checkpoint in progress has yet to collect this leaf.
     fn is_uncollected(&self, leaf: &ResidentLeaf) -> bool {
-        let Some(Collector { saved_generation, next_key }) = &self.collector else { return false };
-        let is_newer = leaf.generation == self.generation;
         let page = PageView(&leaf.page);
-        leaf.generation > *saved_generation
-            && !is_newer
+        self.collector.is_some()
             && page.count() > 0
-            && page.key(0).compare(next_key).is_ge()
+            && self.awaits_collection(leaf.generation, page.key(0))
+    }
+
+    fn is_spill_uncollected(&self, leaf: &SpilledLeaf) -> bool {
+        self.awaits_collection(leaf.generation, Key::from_slice(leaf.bytes.first_key()))
+    }
+
+    fn awaits_collection(&self, generation: u32, first_key: Key<'_>) -> bool {
+        let Some(Collector { saved_generation, next_key }) = &self.collector else { return false };
+        let is_newer = generation == self.generation;
+        generation > *saved_generation && !is_newer && first_key.compare(next_key).is_ge()
+    }
+
+    /// Returns the leaf if the checkpoint in progress has yet to collect it.
+    fn clone_if_uncollected(&self, leaf: &Leaf) -> Option<ChangedLeaf> {
+        match leaf {
+            Leaf::Resident(resident) if self.is_uncollected(resident) => {
+                Some(ChangedLeaf::Resident(LeafImage(resident.page.clone())))
+            }
+            Leaf::Spilled(spilled) if self.is_spill_uncollected(spilled) => {
+                Some(ChangedLeaf::Spilled(spilled.clone()))
+            }
+            _ => None,
+        }
     }
 }
 
@@ -184,7 +228,8 @@ impl Table {
         self.count = view.count;
         self.bytes = view.bytes;
         self.digest = view.digest;
-        self.pool.paging.evicted_count = view.evicted_count();
+        self.pool.paging.evicted_count = view.pool.paging.evicted_count;
+        self.pool.paging.spilled_count = view.pool.paging.spilled_count;
 
         let savepoint = view.pool.changes.savepoint;
         self.pool.changes.stale_keys.truncate(savepoint.stale_keys);
@@ -207,27 +252,24 @@ impl Table {
         let collector = saved_generation
             .map(|saved_generation| Collector { saved_generation, next_key: Vec::new() });
         let tracker = ChangeTracker { generation: next, collector, ..ChangeTracker::default() };
+        self.pool.spilling.held_bytes = 0;
         std::mem::replace(&mut self.pool.changes, tracker).stale_keys
     }
 
     /// Passes the changed leaves below the next inner node to `visit`. Returns true once all
     /// changed leaves of the table have been collected. No command may be in progress.
-    pub(crate) fn collect(&mut self, mut visit: impl FnMut(LeafImage)) -> bool {
+    pub(crate) fn collect(&mut self, mut visit: impl FnMut(ChangedLeaf)) -> bool {
         let changes = &self.pool.changes;
         let Some(collector) = &changes.collector else { return true };
         let (leaves, upper_bound) =
             self.dirty_leaves_from(&collector.next_key, collector.saved_generation);
 
-        let dirty_leaves = || {
-            leaves
-                .iter()
-                .filter_map(Leaf::resident)
-                .filter(|leaf| leaf.generation > collector.saved_generation)
-        };
-        dirty_leaves().for_each(|leaf| prefetch_line(leaf.page[..].as_ptr()));
+        let dirty_leaves =
+            || leaves.iter().filter(|leaf| leaf.generation() > collector.saved_generation);
         dirty_leaves()
-            .filter(|leaf| changes.is_uncollected(leaf))
-            .for_each(|leaf| visit(LeafImage(leaf.page.clone())));
+            .filter_map(Leaf::resident_page)
+            .for_each(|page| prefetch_line(page[..].as_ptr()));
+        dirty_leaves().filter_map(|leaf| changes.clone_if_uncollected(leaf)).for_each(&mut visit);
 
         let collector = upper_bound.map(|next_key| Collector {
             saved_generation: collector.saved_generation,
@@ -255,7 +297,7 @@ impl Table {
     /// Like `leaves_from`, but if `key` lies in a subtree that has not changed after
     /// `saved_generation`, returns no leaves and the upper bound of that subtree.
     #[inline]
-    fn dirty_leaves_from(&self, key: &[u8], saved_generation: u32) -> (&[Leaf], Option<&[u8]>) {
+    pub(super) fn dirty_leaves_from(&self, key: &[u8], saved_generation: u32) -> (&[Leaf], Option<&[u8]>) {
         let mut node = match &self.root {
             Node::Leaf(leaf) => return (std::slice::from_ref(leaf), None),
             Node::Inner(inner) => inner,

@@ -55,7 +55,7 @@ impl FrozenTable {
     /// Whether the next record may cost a blocking read.
     pub fn may_block(&self) -> bool {
         let is_evicted = |level: &vec::IntoIter<Node>| {
-            matches!(level.as_slice(), [Node::Leaf(Leaf::Evicted(_)), ..])
+            matches!(level.as_slice(), [Node::Leaf(Leaf::Evicted(_) | Leaf::Spilled(_)), ..])
         };
         self.is_page_done()
             && self.read_ahead.is_empty()
@@ -99,6 +99,7 @@ impl FrozenTable {
             match level.next() {
                 Some(Node::Leaf(Leaf::Resident(resident))) => return Ok(Some(resident.page)),
                 Some(Node::Leaf(Leaf::Evicted(_))) => return Ok(self.read_ahead.pop()),
+                Some(Node::Leaf(Leaf::Spilled(leaf))) => return Ok(Some(leaf.read().into_page())),
                 Some(Node::Inner(inner)) => self.levels.push(into_children(inner).into_iter()),
                 None => drop(self.levels.pop()),
             }

@@ -24,6 +24,8 @@ const MERGE_THRESHOLD: usize = FANOUT / 4;
 /// The increment by which a node's vector of leaves grows. Doubling would waste memory that cannot
 /// be evicted.
 const GROWTH_STEP: usize = 16;
+/// Separators above this total size get no spare capacity, because they are never evicted.
+const EXACT_BYTES_MIN: usize = 16 << 10;
 /// The number of separator heads per cache line.
 const HEADS_PER_LINE: usize = 8;
 
@@ -200,6 +202,10 @@ impl Separators {
     }
 
     fn insert(&mut self, index: usize, separator: &[u8]) {
+        if self.bytes.len() > EXACT_BYTES_MIN {
+            self.bytes.reserve_exact(separator.len());
+        }
+
         let start = self.start(index);
         self.bytes.splice(start..start, separator.iter().copied());
         self.ends.insert(index, start as u32);
@@ -219,6 +225,9 @@ impl Separators {
         let start = self.start(index);
         let end = self.ends[index] as usize;
         self.bytes.drain(start..end);
+        if self.bytes.capacity() - self.bytes.len() > EXACT_BYTES_MIN {
+            self.bytes.shrink_to_fit();
+        }
         self.ends.remove(index);
         self.ends[index..].iter_mut().for_each(|later_end| *later_end -= (end - start) as u32);
 
@@ -239,6 +248,7 @@ impl Separators {
         let mut right = Separators::default();
         (index..self.len()).for_each(|moved| right.push(self.get(moved)));
         right.rebuild_heads();
+        right.shrink();
 
         self.bytes.truncate(self.start(index));
         self.ends.truncate(index);
@@ -322,9 +332,10 @@ impl Inner {
             }
         }
         separators.rebuild_heads();
+        separators.shrink();
         assert!(leaves.is_empty() || inners.is_empty(), "all leaves have the same depth");
 
-        let generations = leaves.iter().filter_map(Leaf::resident).map(|leaf| leaf.generation);
+        let generations = leaves.iter().map(Leaf::generation);
         let max_generation = generations
             .chain(inners.iter().map(|inner| inner.max_generation))
             .fold(FIRST_GENERATION, u32::max);
@@ -420,9 +431,9 @@ impl Inner {
     /// reference count of every child, each in a different cache line.
     fn make_mut<'a>(node: &'a mut Arc<Inner>, pool: &mut PagePool) -> &'a mut Inner {
         if Arc::strong_count(node) > 1 {
-            // Estimate the node's size as two `Leaf`s per child: one for the child, and one for its
-            // separator.
-            pool.superseded_bytes += (node.children.len() * 2 * size_of::<Leaf>()) as u64;
+            // Each child has a `Leaf`, and about as much in the arrays beside its separator.
+            let child_bytes = node.children.len() * 2 * size_of::<Leaf>();
+            pool.superseded_bytes += (child_bytes + node.separators.bytes.len()) as u64;
         }
 
         let inner = Arc::make_mut(node);
@@ -595,6 +606,7 @@ impl Inner {
             self.separators.push(right.separators.get(index));
         }
         self.separators.rebuild_heads();
+        self.separators.shrink();
 
         self.record_count += right.record_count;
         self.max_generation = self.max_generation.max(right.max_generation);

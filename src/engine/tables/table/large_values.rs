@@ -38,7 +38,7 @@ use quorate_base::meter::{Meter, Rate};
 
 use super::leaf::Leaf;
 use super::page::{self, Key, PAGE_MAX, PageView};
-use super::{FIRST_GENERATION, PagedTable, Table, TableKey, record_hash};
+use super::{PagedTable, Table, TableKey, record_hash};
 use crate::access::Access;
 
 /// The longest value that stays in its record. This is part of the replicated state's format.
@@ -215,6 +215,7 @@ impl Table {
     fn clear_large(&mut self, key: &[u8], value: LargeValue) -> u128 {
         let is_found = match self.find_leaf(key) {
             Leaf::Evicted(leaf_ref) => value.hash as u64 == { leaf_ref.location.checksum },
+            Leaf::Spilled(spilled) => spilled.bytes.first_key() == key,
             Leaf::Resident(leaf) => PageView(&leaf.page).find(key).is_ok(),
         };
         assert!(is_found, "a record and its value table disagree");
@@ -222,9 +223,11 @@ impl Table {
         let mut pool = std::mem::take(&mut self.pool);
         let page = page::pack(&[(Key::from_slice(key), &[])], &mut pool);
         let leaf = &mut self.leaves_from_mut(key, pool.changes.generation)[0];
+        if let Leaf::Spilled(spilled) = leaf {
+            pool.changes.mark_spilled_dirty(spilled);
+        }
         if leaf.resident().is_none() {
-            *leaf = Leaf::new(page.clone(), FIRST_GENERATION);
-            pool.paging.evicted_count -= 1;
+            *leaf = pool.paging.with_page(leaf, page.clone());
         }
         *pool.mark_dirty(leaf, false) = page;
         self.pool = pool;

@@ -1,11 +1,13 @@
-//! A parent's reference to a leaf, which is either a page in memory or a location in a checkpoint.
+//! A parent's reference to a leaf, which is in memory, in a checkpoint or in a temporary file.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_base::checksum::hash64;
 
+use super::FIRST_GENERATION;
 use super::image::LeafDecoder;
 use super::page::{Page, PageView};
+use super::spilling::SpilledLeaf;
 use crate::access::{OnDamage, PageAccess, ReadError};
 use crate::location::{CorruptionError, Location, PartId};
 use crate::snapshot::HISTORY_TABLE;
@@ -14,6 +16,7 @@ use crate::snapshot::HISTORY_TABLE;
 pub(super) enum Leaf {
     Resident(ResidentLeaf),
     Evicted(LeafRef),
+    Spilled(SpilledLeaf),
 }
 
 // `Leaf` must stay small, because a large state has tens of millions of leaves.
@@ -29,6 +32,8 @@ pub(super) struct ResidentLeaf {
     /// The CLOCK reference bit. Set if a command or query used the leaf since the last eviction
     /// pass.
     pub is_used: AtomicBool,
+    /// Always false. The compiler stores the variant of `Leaf` in the other values of this byte.
+    _niche: bool,
 }
 
 /// The location and record count of a leaf in a checkpoint.
@@ -122,23 +127,37 @@ impl Clone for ResidentLeaf {
 
 impl Leaf {
     pub fn new(page: Page, generation: u32) -> Leaf {
+        Leaf::with_generations(page, generation, generation)
+    }
+
+    pub fn with_generations(page: Page, generation: u32, first_key_generation: u32) -> Leaf {
         Leaf::Resident(ResidentLeaf {
             page,
             generation,
-            first_key_generation: generation,
+            first_key_generation,
             is_used: true.into(),
+            _niche: false,
         })
+    }
+
+    /// The generation in which the leaf was last changed. An evicted leaf counts as unchanged.
+    pub fn generation(&self) -> u32 {
+        match self {
+            Leaf::Resident(resident) => resident.generation,
+            Leaf::Evicted(_) => FIRST_GENERATION,
+            Leaf::Spilled(spilled) => spilled.generation,
+        }
     }
 
     #[inline]
     pub fn resident(&self) -> Option<&ResidentLeaf> {
         match self {
             Leaf::Resident(resident) => Some(resident),
-            Leaf::Evicted(_) => None,
+            Leaf::Evicted(_) | Leaf::Spilled(_) => None,
         }
     }
 
-    /// The page, or `None` if the leaf is evicted.
+    /// The page, or `None` if the leaf is not in memory.
     #[inline]
     pub fn resident_page(&self) -> Option<&Page> {
         self.resident().map(|resident| &resident.page)
@@ -149,6 +168,7 @@ impl Leaf {
         match self {
             Leaf::Resident(resident) => resident.page.len(),
             Leaf::Evicted(leaf_ref) => leaf_ref.location.len as usize,
+            Leaf::Spilled(spilled) => spilled.bytes.size_bytes(),
         }
     }
 
@@ -157,6 +177,7 @@ impl Leaf {
         match self {
             Leaf::Resident(resident) => PageView(&resident.page).count(),
             Leaf::Evicted(leaf_ref) => leaf_ref.records as usize,
+            Leaf::Spilled(spilled) => spilled.records as usize,
         }
     }
 }

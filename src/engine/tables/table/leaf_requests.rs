@@ -7,7 +7,7 @@ use quorate_base::meter::Meter;
 use super::image::LeafImage;
 use super::inner::{Children, Inner, Node};
 use super::leaf::{Leaf, LeafRequest, PrefetchSet};
-use super::{SavedLeaf, Table};
+use super::{PAGE_MAX, SavedLeaf, Table};
 
 /// The maximum number of records that a scan visits per step if each record may cost a blocking
 /// read.
@@ -73,6 +73,8 @@ impl LeafPrefetcher<'_> {
             &Leaf::Evicted(leaf_ref) => {
                 self.requests.push(LeafRequest { id: self.table.pool.paging.id, leaf_ref });
             }
+            // The reader gets it from the temporary file, with a blocking call.
+            Leaf::Spilled(_) => {}
         }
     }
 }
@@ -145,6 +147,9 @@ impl Table {
             leaves.push(match leaf {
                 Leaf::Resident(resident) => SavedLeaf::Resident(LeafImage(resident.page.clone())),
                 &Leaf::Evicted(leaf_ref) => SavedLeaf::Evicted(LeafRequest { id, leaf_ref }),
+                // A large record has a leaf of its own, so it cannot be among several records.
+                Leaf::Spilled(_) if max_records > 1 && leaf.size_bytes() > PAGE_MAX => return,
+                Leaf::Spilled(spilled) => SavedLeaf::Resident(spilled.read()),
             });
         });
         leaves

@@ -40,18 +40,17 @@ impl Builder {
         Builder::default()
     }
 
+    /// See `Table::for_index`.
+    pub(crate) fn for_index() -> Builder {
+        Builder { pool: PagePool::for_index(), ..Builder::default() }
+    }
+
     pub fn push(&mut self, key: &[u8], value: &[u8]) -> Result<(), OutOfOrder> {
         if key.len() > STORED_KEY_MAX || (self.record_count > 0 && key <= self.last_key()) {
             return Err(OutOfOrder { index: self.record_count });
         }
 
-        // The bytes that a record needs in a page besides its key and value, rounded up. The
-        // estimate below ignores the savings from a shared key prefix.
-        const RECORD_OVERHEAD: usize = 16;
-        let used_bytes = self.bytes.len() + RECORD_OVERHEAD * (self.ends.len() + 2);
-        if !self.ends.is_empty()
-            && !page::fits(used_bytes + key.len() + value.len(), self.ends.len() + 1)
-        {
+        if !self.has_room_for(key, value) {
             self.seal();
         }
 
@@ -64,6 +63,19 @@ impl Builder {
         self.total_bytes += (key.len() + value.len()) as u64;
         self.digest = self.digest.wrapping_add(record_hash(hash64(key), value));
         Ok(())
+    }
+
+    fn has_room_for(&self, key: &[u8], value: &[u8]) -> bool {
+        // The bytes that a record needs in a page besides its key and value, rounded up. The
+        // estimate ignores the savings from a shared key prefix, unless that prefix is free.
+        const RECORD_OVERHEAD: usize = 16;
+
+        let Some(&(first_key_end, _)) = self.ends.first() else { return true };
+        let prefix_len = || page::common_prefix_len(&self.bytes[..first_key_end], key);
+        let count = self.ends.len() + 1;
+
+        let bytes = self.bytes.len() + key.len() + value.len() + RECORD_OVERHEAD * (count + 1);
+        page::fits(bytes - count * self.pool.free_prefix_bytes(prefix_len), count)
     }
 
     fn last_key(&self) -> &[u8] {

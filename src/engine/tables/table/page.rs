@@ -10,9 +10,10 @@
 //! A key's *tail* is its remainder after the prefix, and its *hint* is the first four bytes of the
 //! tail. Thanks to the hints, a search usually reads only the slots and one record. The header
 //! field `heap` is the size of the heap, and `dead` counts the heap bytes that belong to no record.
-//! Offsets count from the end of the page, so a page can grow by copying two ranges. Only a page
-//! with a single record may exceed `PAGE_MAX` bytes. That record has offset 0 and starts right
-//! after its slot. A value length of 65535 means that the value extends to the end of the page.
+//! Offsets count from the end of the page, so a page can grow by copying two ranges. A page with
+//! a single record may exceed `PAGE_MAX` bytes. That record has offset 0 and starts right after its
+//! slot. A value length of 65535 means that the value extends to the end of the page. A page of the
+//! checkpoint index may also exceed `PAGE_MAX` by a long prefix.
 
 use std::cmp::Ordering;
 
@@ -117,13 +118,42 @@ impl<'a> Key<'a> {
         }
     }
 
-    fn bytes(&self) -> impl Iterator<Item = &'a u8> + use<'a> {
-        self.prefix.iter().chain(self.tail)
+    /// The key without its first `skip` bytes, up to the end of one of its two parts.
+    fn part_from(&self, skip: usize) -> &'a [u8] {
+        match skip.checked_sub(self.prefix.len()) {
+            Some(skip) => &self.tail[skip..],
+            None => &self.prefix[skip..],
+        }
     }
 
     pub(super) fn common_prefix_len(&self, other: &Key<'_>) -> usize {
-        self.bytes().zip(other.bytes()).take_while(|(a, b)| a == b).count()
+        let mut len = 0;
+        loop {
+            let equal_len = common_prefix_len(self.part_from(len), other.part_from(len));
+            if equal_len == 0 {
+                return len;
+            }
+            len += equal_len;
+        }
     }
+
+    /// Appends the first `len` bytes of the key.
+    fn append_prefix(&self, len: usize, out: &mut Vec<u8>) {
+        let head_len = len.min(self.prefix.len());
+        out.extend_from_slice(&self.prefix[..head_len]);
+        out.extend_from_slice(&self.tail[..len - head_len]);
+    }
+}
+
+/// The length of the prefix that two keys share.
+#[inline]
+pub fn common_prefix_len(left: &[u8], right: &[u8]) -> usize {
+    let (left_words, _) = left.as_chunks::<8>();
+    let (right_words, _) = right.as_chunks::<8>();
+    let equal_len = 8 * left_words.iter().zip(right_words).take_while(|(a, b)| a == b).count();
+
+    let rest = left[equal_len..].iter().zip(&right[equal_len..]);
+    equal_len + rest.take_while(|(a, b)| a == b).count()
 }
 
 impl PartialEq<[u8]> for Key<'_> {
@@ -533,9 +563,9 @@ fn rebuild(page: &mut Page, index: usize, is_replace: bool, put: &mut Put<'_>) -
         entries.insert(index, new_entry);
     }
 
-    if fits(packed_size(&entries), entries.len()) {
+    if can_share_page(&entries, put.pool) {
         let new_page = pack(&entries, put.pool);
-        put.pool.recycle(std::mem::replace(page, new_page));
+        replace(page, new_page, put.pool);
         return Split::new();
     }
 
@@ -545,18 +575,32 @@ fn rebuild(page: &mut Page, index: usize, is_replace: bool, put: &mut Put<'_>) -
         return vec![(separator_before(&entries, index), right)];
     }
 
-    let mut start = fitting_count(&entries);
+    let mut start = fitting_count(&entries, put.pool);
     let left = pack(&entries[..start], put.pool);
     let mut pages = Split::new();
     while start < entries.len() {
         let rest = &entries[start..];
-        let count = fitting_count(rest);
+        let count = fitting_count(rest, put.pool);
         pages.push((separator_before(&entries, start), pack(&rest[..count], put.pool)));
         start += count;
     }
 
-    put.pool.recycle(std::mem::replace(page, left));
+    replace(page, left, put.pool);
     pages
+}
+
+/// Replaces the page of a changed leaf.
+fn replace(page: &mut Page, new_page: Page, pool: &mut PagePool) {
+    if new_page.len() > PAGE_MAX {
+        pool.changes.count_growth(new_page.len().saturating_sub(page.len()));
+    }
+    pool.recycle(std::mem::replace(page, new_page));
+}
+
+/// Whether these records may share one page. `entries` must not be empty.
+fn can_share_page(entries: &[(Key<'_>, &[u8])], pool: &PagePool) -> bool {
+    let prefix_len = || entries[0].0.common_prefix_len(&entries[entries.len() - 1].0);
+    fits(packed_size(entries) - pool.free_prefix_bytes(prefix_len), entries.len())
 }
 
 /// The shortest separator between the record at `index` and the record before it.
@@ -568,15 +612,15 @@ fn separator_before(entries: &[(Key<'_>, &[u8])], index: usize) -> Vec<u8> {
 }
 
 /// The number of leading records that go into the next page of a split.
-fn fitting_count(entries: &[(Key<'_>, &[u8])]) -> usize {
+fn fitting_count(entries: &[(Key<'_>, &[u8])], pool: &PagePool) -> usize {
     let mut count = entries.len();
-    if !fits(packed_size(entries), count) {
+    if !can_share_page(entries, pool) {
         count = split_point(entries);
     }
 
     // The first half may still be too large: one dissimilar key shortens the common prefix, so
     // every stored tail gets longer.
-    while !fits(packed_size(&entries[..count]), count) {
+    while !can_share_page(&entries[..count], pool) {
         count /= 2;
     }
     count
@@ -616,7 +660,7 @@ pub(super) fn packed_size(entries: &[(Key<'_>, &[u8])]) -> usize {
     HEADER_BYTES + prefix_len + entries.len() * (SLOT_BYTES + LEN_BYTES) + bytes
 }
 
-/// Packs these records into a page. Two or more records must fit into `PAGE_MAX` bytes.
+/// Packs these records into a page. Two or more records must satisfy `can_share_page`.
 pub(super) fn pack(entries: &[(Key<'_>, &[u8])], pool: &mut PagePool) -> Page {
     let (Some((first, first_value)), Some((last, _))) = (entries.first(), entries.last()) else {
         return empty();
@@ -625,7 +669,7 @@ pub(super) fn pack(entries: &[(Key<'_>, &[u8])], pool: &mut PagePool) -> Page {
     let needed_bytes = packed_size(entries);
     let is_oversized = entries.len() == 1 && needed_bytes > PAGE_MAX;
     let size = match entries.len() {
-        _ if is_oversized => needed_bytes,
+        _ if needed_bytes > PAGE_MAX => needed_bytes,
         // A large record rarely gets a neighbour, so its page needs no spare capacity.
         1 if needed_bytes > LARGE_RECORD_BYTES => needed_bytes.next_multiple_of(16),
         _ => size_class(needed_bytes).min(PAGE_MAX),
@@ -638,8 +682,7 @@ pub(super) fn pack(entries: &[(Key<'_>, &[u8])], pool: &mut PagePool) -> Page {
     set_u16(scratch, 0, entries.len());
     set_u16(scratch, 2, prefix_len);
 
-    let (head, tail) = first.parts();
-    scratch.extend(head.iter().chain(tail).take(prefix_len));
+    first.append_prefix(prefix_len, scratch);
     let front_len = scratch.len();
     scratch.resize(front_len + SLOT_BYTES * entries.len(), 0);
 
@@ -688,5 +731,7 @@ fn pack_heap(
 /// The shortest separator that is greater than `left` and not greater than `right`.
 pub(super) fn shortest_separator(left: &Key<'_>, right: &Key<'_>) -> Vec<u8> {
     let len = left.common_prefix_len(right) + 1;
-    right.bytes().take(len).copied().collect()
+    let mut separator = Vec::with_capacity(len);
+    right.append_prefix(len.min(right.len()), &mut separator);
+    separator
 }

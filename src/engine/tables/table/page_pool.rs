@@ -10,11 +10,14 @@ use super::changes::ChangeTracker;
 use super::leaf::Leaf;
 use super::page::{ALLOC_OVERHEAD, Page, SIZE_STEP};
 use super::paging::Paging;
+use super::spilling::Spilling;
 
 /// The maximum number of free pages kept of each size.
 const FREE_PAGES_MAX: usize = 4;
 /// The pooled sizes are one to eight times `SIZE_STEP`.
 const SIZE_CLASSES: usize = 8;
+/// The length from which a common prefix of keys counts as long.
+const LONG_PREFIX_BYTES: usize = 512;
 
 #[derive(Default)]
 pub(super) struct PagePool {
@@ -25,9 +28,23 @@ pub(super) struct PagePool {
     pub superseded_bytes: u64,
     pub changes: ChangeTracker,
     pub paging: Paging,
+    pub spilling: Spilling,
+    /// See `Table::for_index`.
+    shares_long_prefixes: bool,
 }
 
 impl PagePool {
+    pub fn for_index() -> PagePool {
+        PagePool { shares_long_prefixes: true, ..PagePool::default() }
+    }
+
+    /// The bytes of a page's common prefix that do not count towards `PAGE_MAX`.
+    #[inline]
+    pub fn free_prefix_bytes(&self, prefix_len: impl FnOnce() -> usize) -> usize {
+        let prefix_len = if self.shares_long_prefixes { prefix_len() } else { 0 };
+        if prefix_len >= LONG_PREFIX_BYTES { prefix_len } else { 0 }
+    }
+
     pub fn for_view(&self) -> PagePool {
         PagePool {
             changes: self.changes.for_view(),
@@ -40,15 +57,21 @@ impl PagePool {
     /// the first key or removes the leaf.
     #[inline]
     pub fn mark_dirty<'a>(&mut self, leaf: &'a mut Leaf, changes_first_key: bool) -> &'a mut Page {
+        if let Leaf::Spilled(spilled) = leaf {
+            self.changes.mark_spilled_dirty(spilled);
+        }
+
         let leaf = self.paging.make_resident(leaf);
         if Arc::strong_count(&leaf.page) > 1 {
             self.superseded_bytes += leaf.page.len() as u64;
+            self.changes.unchecked_bytes += leaf.page.len() as u64;
         }
         self.changes.mark_dirty(leaf, changes_first_key)
     }
 
     /// An exclusively owned page of `size` bytes, with arbitrary content.
     pub fn allocate(&mut self, size: usize) -> Page {
+        self.changes.unchecked_bytes += size as u64;
         let free_page = class_index(size).and_then(|class| self.free_pages[class].pop());
         free_page.unwrap_or_else(|| std::iter::repeat_n(0, size).collect())
     }

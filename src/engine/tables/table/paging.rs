@@ -14,14 +14,18 @@ use super::image::{LeafDecoder, LeafImage};
 use super::inner::{Children, Inner, Node};
 use super::leaf::{Leaf, LeafReader, LeafRef, LeafRequest, ResidentLeaf};
 use super::page::{Key, Page, PageView};
+use super::spilling::SpilledLeaf;
 use super::{FIRST_GENERATION, Table};
 use crate::access::{AlwaysOk, Fallible, PageAccess, REQUIRED, ReadError};
 use crate::location::{CorruptionError, Location, PartId};
+use crate::spill::SpilledBytes;
 
 /// The bytes of leaves that one turn may read with blocking calls. Each leaf counts as at least
 /// `CACHED_LEAF_BYTES_MIN`.
 const READ_CACHE_BYTES_MAX: usize = 4 << 20;
 const CACHED_LEAF_BYTES_MIN: usize = 64 << 10;
+/// The bytes that one call of `find_saved_spills` reports. Freeing their space takes time.
+const SAVED_SPILL_BYTES_MAX: usize = 2 << 20;
 
 #[derive(Default)]
 pub(super) struct Paging {
@@ -30,14 +34,23 @@ pub(super) struct Paging {
     /// not reused while any table holds the reader.
     pub reader: Option<Arc<dyn LeafReader>>,
     pub evicted_count: u64,
+    pub spilled_count: u64,
     /// Pages from blocking reads, keyed by their offset in the checkpoint stream. Each view has its
     /// own cache, which is dropped with the view.
     read_cache: OnceLock<Box<FrozenMap<u64, Page>>>,
-    /// The bytes that on-demand reads have added to `read_cache`. Leaves that `cache_leaves` read
+    /// The same for spilled leaves, keyed by the address of their `SpilledBytes`.
+    spill_cache: OnceLock<Box<FrozenMap<usize, Box<CachedSpill>>>>,
+    /// The bytes that on-demand reads have added to the caches. Leaves that `cache_leaves` read
     /// in advance do not count.
     read_cache_bytes: AtomicUsize,
     /// The real size of the pages that `read_cached` has added. The reader's meter limits it.
     held_bytes: AtomicUsize,
+}
+
+struct CachedSpill {
+    page: Page,
+    /// Keeps other leaves from getting the same address.
+    _bytes: Arc<SpilledBytes>,
 }
 
 /// The current state of a leaf that the checkpoint index lists.
@@ -65,7 +78,7 @@ impl Paging {
     pub fn for_view(&self) -> Paging {
         // A view that needs no checkpoint must not keep one on the disk.
         let reader = self.reader.as_ref().filter(|_| self.evicted_count > 0).cloned();
-        Paging::new(self.id, reader, self.evicted_count)
+        Paging { spilled_count: self.spilled_count, ..Paging::new(self.id, reader, self.evicted_count) }
     }
 
     /// Returns the leaf's page, with a blocking read if the leaf is evicted.
@@ -78,6 +91,40 @@ impl Paging {
         match leaf {
             Leaf::Resident(resident) => Ok(PageView(&resident.page)),
             Leaf::Evicted(leaf_ref) => self.read_cached(*leaf_ref, access).map(PageView),
+            Leaf::Spilled(spilled) => Ok(PageView(self.read_spilled(spilled))),
+        }
+    }
+
+    #[cold]
+    fn read_spilled(&self, leaf: &SpilledLeaf) -> &Page {
+        let cache = self.spill_cache.get_or_init(Box::default);
+        let address = Arc::as_ptr(&leaf.bytes).addr();
+        if let Some(cached) = cache.get(&address) {
+            return &cached.page;
+        }
+
+        let page = leaf.read().into_page();
+        self.read_cache_bytes.fetch_add(CACHED_LEAF_BYTES_MIN.max(page.len()), Ordering::Relaxed);
+        &cache.insert(address, Box::new(CachedSpill { page, _bytes: leaf.bytes.clone() })).page
+    }
+
+    fn clear_caches(&mut self) {
+        self.read_cache.take();
+        self.spill_cache.take();
+        *self.read_cache_bytes.get_mut() = 0;
+    }
+
+    /// Whether a command has gone on reading long after it should have paused.
+    #[inline]
+    pub fn is_overfull(&mut self) -> bool {
+        *self.read_cache_bytes.get_mut() >= 2 * READ_CACHE_BYTES_MAX
+    }
+
+    /// Frees the pages of an overfull cache. The command should still pause.
+    pub fn free_overfull_cache(&mut self) {
+        if self.is_overfull() {
+            self.clear_caches();
+            *self.read_cache_bytes.get_mut() = READ_CACHE_BYTES_MAX;
         }
     }
 
@@ -138,13 +185,28 @@ impl Paging {
     /// Brings the leaf into memory, with a blocking read if it is evicted.
     #[inline]
     pub fn make_resident<'a>(&mut self, leaf: &'a mut Leaf) -> &'a mut ResidentLeaf {
-        if let Leaf::Evicted(leaf_ref) = leaf {
-            let page = self.read_cached(*leaf_ref, REQUIRED).always_ok();
-            *leaf = Leaf::new(page.into(), FIRST_GENERATION);
-            self.evicted_count -= 1;
+        if leaf.resident().is_none() {
+            *leaf = self.load(leaf);
         }
         let Leaf::Resident(resident) = leaf else { unreachable!("set above") };
         resident
+    }
+
+    #[cold]
+    fn load(&mut self, leaf: &Leaf) -> Leaf {
+        let page = self.page(leaf, REQUIRED).always_ok().0.into();
+        self.with_page(leaf, page)
+    }
+
+    /// Returns the resident leaf that takes the place of an evicted or spilled one.
+    pub fn with_page(&mut self, leaf: &Leaf, page: Page) -> Leaf {
+        let Leaf::Spilled(spilled) = leaf else {
+            self.evicted_count -= 1;
+            return Leaf::new(page, FIRST_GENERATION);
+        };
+
+        self.spilled_count -= 1;
+        Leaf::with_generations(page, spilled.generation, spilled.first_key_generation)
     }
 
     /// Reads `leaves` with blocking calls.
@@ -193,9 +255,9 @@ impl Paging {
 }
 
 impl Table {
-    /// The number of leaves that are on disk only.
+    /// The number of leaves that are on disk only, including the spilled ones.
     pub fn evicted_count(&self) -> u64 {
-        self.pool.paging.evicted_count
+        self.pool.paging.evicted_count + self.pool.paging.spilled_count
     }
 
     /// The size of the leaves that are in memory. Visits all leaves.
@@ -216,14 +278,14 @@ impl Table {
         }
     }
 
-    /// The number of pages in the read cache.
+    /// The number of pages in the read cache. Spilled leaves do not count, because nobody can
+    /// request them in advance.
     pub fn cached_pages(&self) -> usize {
         self.pool.paging.read_cache.get().map_or(0, |read_cache| read_cache.len())
     }
 
     pub fn clear_read_cache(&mut self) {
-        self.pool.paging.read_cache.take();
-        *self.pool.paging.read_cache_bytes.get_mut() = 0;
+        self.pool.paging.clear_caches();
         *self.pool.paging.held_bytes.get_mut() = 0;
     }
 
@@ -248,7 +310,10 @@ impl Table {
 
     /// Sets the checkpoint reader for evicted leaves.
     pub fn attach(&mut self, id: PartId, reader: Arc<dyn LeafReader>) {
-        self.pool.paging = Paging::new(id, Some(reader), self.evicted_count());
+        let paging = &mut self.pool.paging;
+        paging.id = id;
+        paging.reader = Some(reader);
+        paging.clear_caches();
     }
 
     pub(crate) fn is_attached(&self) -> bool {
@@ -289,18 +354,26 @@ impl Table {
             Leaf::Resident(leaf) if leaf.is_saved(key, saved_generation) => {
                 SavedLeaf::Resident(LeafImage(leaf.page.clone()))
             }
+            Leaf::Spilled(spilled) if spilled.is_saved(key, saved_generation) => {
+                SavedLeaf::Resident(spilled.read())
+            }
             _ => SavedLeaf::Superseded,
         }
     }
 
-    /// Keeps the leaf of `key` in memory until the checkpoint of this generation is complete,
+    /// Keeps the leaf of `key` from being evicted until the checkpoint of this generation is complete,
     /// because that checkpoint moves the leaf.
     pub(crate) fn pin(&mut self, key: &[u8], generation: u32) {
-        if self.is_attached()
-            && let Leaf::Resident(resident) = &mut self.leaves_from_mut(key, generation)[0]
-        {
-            resident.generation = resident.generation.max(generation);
+        if !self.is_attached() {
+            return;
         }
+
+        let leaf_generation = match &mut self.leaves_from_mut(key, generation)[0] {
+            Leaf::Resident(resident) => &mut resident.generation,
+            Leaf::Spilled(spilled) => &mut spilled.generation,
+            Leaf::Evicted(_) => return,
+        };
+        *leaf_generation = generation.max(*leaf_generation);
     }
 
     /// Makes the next checkpoint write the leaf of `key` again.
@@ -343,8 +416,37 @@ impl Table {
         next_key.map(<[u8]>::to_vec)
     }
 
+    /// Like `find_cold`, for the spilled leaves that the checkpoint has. They need not be cold,
+    /// because their eviction only frees the temporary file.
+    pub(crate) fn find_saved_spills(
+        &self,
+        key: &[u8],
+        saved_generation: u32,
+        mut visit: impl FnMut(Key<'_>, usize),
+    ) -> Option<Vec<u8>> {
+        if self.spilled_count() == 0 {
+            return None;
+        }
+
+        let (leaves, next_key) = self.leaves_from(key);
+        let mut bytes = 0;
+        for leaf in leaves {
+            let Leaf::Spilled(spilled) = leaf else { continue };
+            if spilled.generation > saved_generation {
+                continue;
+            }
+            if bytes >= SAVED_SPILL_BYTES_MAX {
+                return Some(spilled.bytes.first_key().to_vec());
+            }
+
+            bytes += leaf.size_bytes();
+            visit(Key::from_slice(spilled.bytes.first_key()), leaf.size_bytes());
+        }
+        next_key.map(<[u8]>::to_vec)
+    }
+
     /// Whether a view shares an inner node on the path to `key`, and thus all leaves below it.
-    fn is_path_shared(&self, key: &[u8]) -> bool {
+    pub(super) fn is_path_shared(&self, key: &[u8]) -> bool {
         let Node::Inner(root) = &self.root else { return false };
         let mut path = std::iter::successors(Some(root), |node| match &node.children {
             Children::Leaves(_) => None,
@@ -357,8 +459,14 @@ impl Table {
     /// is changed or in use.
     pub(crate) fn evict(&mut self, key: &[u8], leaf_ref: LeafRef, saved_generation: u32) {
         let leaf = &mut self.leaves_from_mut(key, FIRST_GENERATION)[0];
-        let Some(resident) = leaf.resident() else { return };
+        if matches!(leaf, Leaf::Spilled(spilled) if spilled.is_saved(key, saved_generation)) {
+            *leaf = Leaf::Evicted(leaf_ref);
+            self.pool.paging.evicted_count += 1;
+            self.pool.paging.spilled_count -= 1;
+            return;
+        }
 
+        let Some(resident) = leaf.resident() else { return };
         if resident.is_saved(key, saved_generation) && !resident.is_used.load(Ordering::Relaxed) {
             let is_shared = triomphe::Arc::strong_count(&resident.page) > 1;
             let shared_bytes = if is_shared { resident.page.len() } else { 0 };

@@ -69,8 +69,11 @@ impl UnorderedScan {
                     _ if bytes >= max_bytes => return,
                     Leaf::Evicted(leaf_ref) => self.evicted_leaves.push(*leaf_ref),
                     Leaf::Resident(resident) => visit(PageView(&resident.page)),
+                    Leaf::Spilled(spilled) => visit(PageView(&spilled.read().into_page())),
                 }
-                bytes += leaf.resident_page().map_or(size_of::<LeafRef>(), |page| page.len());
+
+                let is_deferred = matches!(leaf, Leaf::Evicted(_));
+                bytes += if is_deferred { size_of::<LeafRef>() } else { leaf.size_bytes() };
                 self.leaf_index += 1;
             }
 

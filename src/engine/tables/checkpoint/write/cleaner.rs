@@ -88,7 +88,9 @@ impl Cleaner {
         let live_bytes = u128::from(pass.live_bytes);
         let entry_count = u128::from(checkpoint.index.len().max(1));
         let share_bytes = (live_bytes * self.visit_quota as u128 / entry_count).min(live_bytes);
-        let expected_bytes = (share_bytes as usize).min(3 * leaves.changed_bytes());
+        // The moved leaves stay in memory until the checkpoint ends, so spilled leaves, which did
+        // not fit there, do not raise the quota.
+        let expected_bytes = (share_bytes as usize).min(3 * leaves.resident_bytes());
 
         // The leaves to move are not spread evenly over the index, so allow 50 % more bytes than
         // the estimate.

@@ -1,8 +1,6 @@
 //! Appends history blocks to a checkpoint.
 
 use std::collections::VecDeque;
-use std::ops::Range;
-use std::sync::Arc;
 
 use quorate_base::checksum::hash64;
 
@@ -10,14 +8,8 @@ use crate::checkpoint::manifest::HistoryBlock;
 use crate::checkpoint::stream::Appender;
 use crate::checkpoint::usage::ExtentUsage;
 use crate::checkpoint::{CorruptionError, Location, PartId};
-use crate::history::{Block, SpilledBytes};
-
-/// A spilled block that was appended to the stream.
-pub struct CopiedSpill {
-    pub spilled: Arc<SpilledBytes>,
-    /// The place of the block's entries in the stream.
-    pub positions: Range<u64>,
-}
+use crate::history::Block;
+use crate::spill::CopiedSpills;
 
 /// Writes the history blocks that are new or must move. After `plan`, each block of the state is
 /// either in `queue` or in the manifest. Evicted blocks move one at a time.
@@ -27,7 +19,6 @@ pub struct HistoryWriter {
     /// The evicted blocks that must move, as positions in the manifest. The last one is next.
     moves: Vec<usize>,
     is_reading: bool,
-    copied_spills: VecDeque<CopiedSpill>,
     scratch: Vec<u8>,
 }
 
@@ -93,15 +84,14 @@ impl HistoryWriter {
     }
 
     /// Appends the next block, and returns its entry for the manifest.
-    pub fn write_next(&mut self, stream: &mut Appender) -> HistoryBlock {
+    pub fn write_next(&mut self, stream: &mut Appender, copies: &mut CopiedSpills) -> HistoryBlock {
         let QueuedBlock { id, block, modified_index } =
             self.queue.pop_front().expect("a block is queued");
         block.store(&mut self.scratch);
         let location = stream.append_raw(&self.scratch);
 
         if let Some(spilled) = block.spilled() {
-            let positions = location.end() - block.entry_bytes() as u64..location.end();
-            self.copied_spills.push_back(CopiedSpill { spilled: spilled.clone(), positions });
+            copies.push(spilled.clone(), location.end());
         }
 
         HistoryBlock::new(id, &block, modified_index, location)
@@ -136,13 +126,5 @@ impl HistoryWriter {
     pub fn end_move(&mut self) {
         self.moves.pop();
         self.is_reading = false;
-    }
-
-    pub fn oldest_copied_spill(&self) -> Option<&CopiedSpill> {
-        self.copied_spills.front()
-    }
-
-    pub fn pop_copied_spill(&mut self) {
-        self.copied_spills.pop_front();
     }
 }

@@ -38,7 +38,7 @@ pub struct IndexWriter {
 
 impl IndexWriter {
     pub fn new(log_index: u64) -> IndexWriter {
-        IndexWriter { log_index, ..IndexWriter::default() }
+        IndexWriter { log_index, changes: Table::for_index(), ..IndexWriter::default() }
     }
 
     /// Sets an entry, or removes it if `value` is empty. A step must set each key at most once,

@@ -7,7 +7,8 @@ use crate::Table;
 use crate::checkpoint::index::{Entry, RecordEncoder};
 use crate::checkpoint::stream::Appender;
 use crate::checkpoint::{PartId, SummaryFn, summary_fn_of};
-use crate::table::{LeafImage, LeafRef, PREFETCH_KEYS_MAX};
+use crate::spill::CopiedSpills;
+use crate::table::{ChangedLeaf, LeafImage, LeafRef, PREFETCH_KEYS_MAX};
 
 /// A step ends once it has written this many leaves, or `BYTES_PER_STEP` bytes.
 const LEAVES_PER_STEP: usize = 96;
@@ -20,13 +21,15 @@ pub struct LeafWriter {
     tables: Vec<(PartId, Option<SummaryFn>)>,
     queue: VecDeque<QueuedLeaf>,
     changed_bytes: usize,
+    /// The part of `changed_bytes` that is in a temporary file.
+    spilled_bytes: usize,
     summaries: RecordEncoder,
     scratch: Vec<u8>,
 }
 
 struct QueuedLeaf {
     id: PartId,
-    image: LeafImage,
+    source: ChangedLeaf,
     modified_index: u64,
 }
 
@@ -48,19 +51,31 @@ impl LeafWriter {
         self.changed_bytes
     }
 
-    pub fn push_changed(&mut self, id: PartId, image: LeafImage, log_index: u64) {
-        self.changed_bytes += image.size();
-        self.queue.push_back(QueuedLeaf { id, image, modified_index: log_index });
+    /// The part of `changed_bytes` that is in memory.
+    pub fn resident_bytes(&self) -> usize {
+        self.changed_bytes - self.spilled_bytes
+    }
+
+    pub fn push_changed(&mut self, id: PartId, source: ChangedLeaf, log_index: u64) {
+        match &source {
+            ChangedLeaf::Resident(image) => self.changed_bytes += image.size(),
+            ChangedLeaf::Spilled(leaf) => {
+                self.changed_bytes += leaf.bytes.size_bytes();
+                self.spilled_bytes += leaf.bytes.size_bytes();
+            }
+        }
+        self.queue.push_back(QueuedLeaf { id, source, modified_index: log_index });
     }
 
     /// Queues a leaf that only changes its place, and therefore keeps its `modified_index`.
     pub fn push_moved(&mut self, id: PartId, image: LeafImage, modified_index: u64) {
-        self.queue.push_back(QueuedLeaf { id, image, modified_index });
+        let source = ChangedLeaf::Resident(image);
+        self.queue.push_back(QueuedLeaf { id, source, modified_index });
     }
 
     /// Writes the next leaves. They are handled in groups, so that the CPU can wait for the cache
     /// misses of a whole group at once.
-    pub fn write(&mut self, stream: &mut Appender, entries: &mut IndexWriter, index: &mut Table) {
+    pub fn write(&mut self, stream: &mut Appender, entries: &mut IndexWriter, index: &mut Table, copies: &mut CopiedSpills) {
         let mut keys: [Vec<u8>; PREFETCH_KEYS_MAX] = Default::default();
         let mut values: [Vec<u8>; PREFETCH_KEYS_MAX] = Default::default();
         let mut leaf_count = 0;
@@ -72,12 +87,15 @@ impl LeafWriter {
                 && bytes < BYTES_PER_STEP
                 && let Some(leaf) = self.queue.pop_front()
             {
-                if let Some(later_leaf) = self.queue.get(1) {
-                    later_leaf.image.prefetch();
+                if let Some(QueuedLeaf { source: ChangedLeaf::Resident(image), .. }) =
+                    self.queue.get(1)
+                {
+                    image.prefetch();
                 }
-                self.write_leaf(&leaf, stream, &mut keys[group_len], &mut values[group_len]);
+
+                let key = &mut keys[group_len];
+                bytes += self.write_leaf(leaf, stream, key, &mut values[group_len], copies);
                 group_len += 1;
-                bytes += leaf.image.size();
             }
 
             index.prefetch_paths(&keys[..group_len]);
@@ -90,24 +108,35 @@ impl LeafWriter {
         entries.end_step();
     }
 
-    /// Appends a leaf to the stream, and stores its index entry in `key` and `value`.
+    /// Appends a leaf to the stream, and stores its index entry in `key` and `value`. Returns the
+    /// size of its page.
     fn write_leaf(
         &mut self,
-        leaf: &QueuedLeaf,
+        leaf: QueuedLeaf,
         stream: &mut Appender,
         key: &mut Vec<u8>,
         value: &mut Vec<u8>,
-    ) {
+        copies: &mut CopiedSpills,
+    ) -> usize {
+        let (image, spilled) = match leaf.source {
+            ChangedLeaf::Resident(image) => (image, None),
+            ChangedLeaf::Spilled(spilled) => (spilled.read(), Some(spilled.bytes)),
+        };
+
         self.scratch.clear();
-        let checksum = leaf.image.encode(&mut self.scratch);
+        let checksum = image.encode(&mut self.scratch);
         let location = stream.append(&self.scratch, checksum);
-        let leaf_ref = LeafRef { location, records: leaf.image.count() as u32 };
+        let leaf_ref = LeafRef { location, records: image.count() as u32 };
+        if let Some(spilled) = spilled {
+            copies.push(spilled, location.end());
+        }
 
         let summary_fn = summary_fn_of(&self.tables, leaf.id);
-        self.summaries.summarize_leaf(leaf.id, &leaf.image, summary_fn, key);
+        self.summaries.summarize_leaf(leaf.id, &image, summary_fn, key);
 
         value.clear();
         let summaries = &self.summaries.bytes;
         Entry { leaf_ref, modified_index: leaf.modified_index, summaries }.encode(value);
+        image.size()
     }
 }
