@@ -269,6 +269,12 @@ impl Machine {
             .is_some_and(|realm| realm.may_take_long(command, meter))
     }
 
+    /// See `Realm::discard_changes`.
+    pub fn discard_changes(&mut self, effects: &mut Effects) -> bool {
+        let realm = self.busy_realm.and_then(|id| self.realms.get_mut(id));
+        realm.is_some_and(|realm| realm.discard_changes(&mut effects.changes))
+    }
+
     /// Whether queries must wait for a partly applied command.
     #[inline]
     pub fn is_partially_applied(&self) -> bool {

@@ -30,6 +30,20 @@ use crate::reject;
 /// for checkpoints and digests. All methods run on the thread of the apply stage, and must return
 /// quickly. Longer work takes several turns.
 ///
+/// # Memory
+///
+/// The engine bounds the memory that a command's writes to evictable tables take, even if the
+/// command never yields. For the rest, a realm must keep these rules:
+///
+/// - A loop that reads an evictable table or the history without writing to that table, or that
+///   appends to the history, yields when its meter says so.
+/// - The other tables and the derived indexes stay in memory. A command adds to them only in
+///   proportion to its own size, or within a replicated limit.
+/// - A command keeps no copies of an unbounded number of records. It rolls back with `Table::view`.
+/// - A reply has a bounded size. So have the changes, unless the realm has `discard_changes`.
+///
+/// # Optional parts
+///
 /// A realm needs only the first five methods. It opts into more of the engine with [`LeaderTasks`],
 /// [`Paging`] and [`CurrentView`].
 #[allow(unused_variables, reason = "the default methods ignore their arguments")]
@@ -142,6 +156,14 @@ pub trait Realm: Any + Send {
     /// Whether this command is about to block queries for many turns. The edges then get current
     /// views first, so that they can serve reads meanwhile.
     fn may_take_long(&self, command: &Command<'_>, meter: &Meter) -> bool {
+        false
+    }
+
+    /// Called between two turns of a command whose `Effects::changes` no longer fit into memory.
+    /// The realm shortens them as far as it can, and returns true. When the command ends, the doors
+    /// then get no changes, but `Door::on_snapshot_restored`. A realm that bounds its changes itself
+    /// needs no such method.
+    fn discard_changes(&mut self, changes: &mut Vec<u8>) -> bool {
         false
     }
 

@@ -65,6 +65,12 @@ impl CheckpointLimits {
         (self.memory_used)().saturating_sub(self.memory_budget)
     }
 
+    /// Whether a batch must keep its changes out of memory. Eviction and the waits between batches
+    /// begin at a smaller excess, so an ordinary load never gets here.
+    pub fn is_memory_short(&self) -> bool {
+        self.excess_bytes() > self.memory_budget / 8
+    }
+
     /// How many of the history's `resident_bytes` should leave memory. Reading evicted history is
     /// slow, so it may take half of the budget, unless the eviction of leaves fails to keep the
     /// budget.

@@ -77,10 +77,8 @@ impl CheckpointConfig {
 }
 
 impl SpillHost for CheckpointConfig {
-    /// Eviction, and the waits between batches, begin at a smaller excess. So an ordinary load
-    /// spills nothing.
     fn is_memory_short(&self) -> bool {
-        self.limits.excess_bytes() > self.limits.memory_budget / 8
+        self.limits.is_memory_short()
     }
 
     fn create_file(&self) -> Option<Arc<dyn TempFile>> {

@@ -25,6 +25,9 @@
 //! | `leader`, `keep_alives`, `lease_requests` | the cluster time and the realms' timers |
 //! | `checkpoints` | measures the state, and hands its changed leaves over |
 //! | `paging`, `eviction` | load and evict leaves |
+//! | `read_ahead` | requests the leaves of queued commands |
+//! | `spilling` | keeps the changes of a large batch out of memory |
+//! | `memory_status` | decides when the node has no memory for more data |
 //! | `caches` | has caches cleared when memory is short |
 //! | `losses` | reports and drops the ranges that no member can read |
 //! | `context`, `edges`, `links` | what the parts share |
@@ -41,11 +44,14 @@ mod leader;
 mod lease_requests;
 mod links;
 mod losses;
+mod memory_status;
 mod outcomes;
 mod paging;
 mod queries;
+mod read_ahead;
 mod read_views;
 mod reads;
+mod spilling;
 mod stats;
 #[cfg(any(test, feature = "testing"))]
 mod testing;
@@ -71,6 +77,7 @@ use quorate_tables::checkpoint::{IndexedLeaf, SavedTables};
 use quorate_wal::message::Base;
 use quorate_wal::{Batch, flag};
 use reads::ReadScheduler;
+use spilling::Spilling;
 use stats::Stats;
 
 use crate::account::AbandonedReads;
@@ -91,6 +98,7 @@ pub struct Apply {
     checkpoints: Checkpoints,
     paging: Paging,
     eviction: Eviction,
+    spilling: Spilling,
     caches: CacheShedder,
     losses: Losses,
     stats: Stats,
@@ -132,6 +140,7 @@ impl Apply {
             checkpoints: Checkpoints::default(),
             paging: Paging::default(),
             eviction: Eviction::default(),
+            spilling: Spilling::default(),
             caches: CacheShedder::default(),
             losses: Losses::default(),
             stats: Stats::default(),
@@ -305,23 +314,26 @@ impl Apply {
             has_more_work: next_collection_at <= self.cx.now
                 || has_paging_work
                 || can_resume_requests,
-            deadline: next_collection_at.min(next_release_at),
+            deadline: next_collection_at
+                .min(next_release_at)
+                .min(memory_status::next_update_at(&self.cx)),
         }
     }
 
     /// Sends this turn's requests for leaves, and looks for leaves to evict. Returns true if more
     /// work is ready.
     fn poll_paging(&mut self) -> bool {
-        let Apply { cx, reads, checkpoints, paging, eviction, .. } = self;
+        let Apply { cx, reads, checkpoints, paging, eviction, spilling, .. } = self;
         if paging.is_active() {
             cx.machine.unshared_mut().clear_read_cache();
         }
 
         let views = reads.queries().issued_views();
         let meter = Meter::unlimited();
-        let has_more_work = paging.prefetch_next_batch(cx, &meter)
-            | eviction.evict_history(cx, paging, views)
-            | eviction.find_cold_leaves(cx, paging, views, checkpoints.saved_tables());
+        let threshold_bytes = eviction::threshold_bytes(cx, paging, views);
+        let has_more_work = paging.read_ahead(cx, &meter)
+            | spilling.poll(cx, threshold_bytes)
+            | eviction.find_leaves(cx, threshold_bytes, views, checkpoints.saved_tables());
 
         paging.send_requests(cx);
         self.stats.add_work(meter.work());
@@ -332,6 +344,11 @@ impl Apply {
     fn update_paging_status(&mut self) {
         self.paging.update_activity(&self.cx.machine, self.checkpoints.is_memory_low());
         self.eviction.publish_metrics(&self.cx);
+
+        let views = self.reads.queries().issued_views();
+        let transient_bytes =
+            || self.checkpoints.unsaved_bytes(&self.cx) + views.retained_bytes(&self.cx.machine);
+        memory_status::update(&self.cx, self.eviction.is_exhausted(), transient_bytes);
     }
 
     /// Whether another turn could apply a command or serve a read without new input.
@@ -359,7 +376,7 @@ impl Apply {
     /// Whether the next batch must wait for the checkpoint stage.
     fn is_write_stalled(&self) -> bool {
         self.checkpoints.stalls_writes(&self.cx, self.losses.has_drops())
-            || self.eviction.awaits_disk_space()
+            || self.spilling.awaits_disk_space()
     }
 
     /// Sends the queued messages. Returns the time at which to try again, if anything still waits.
@@ -399,6 +416,9 @@ impl Apply {
     fn apply_batches(&mut self) {
         let mut is_turn_over = false;
         let applied_before = self.applied();
+        if !self.cx.batches.is_empty() {
+            self.spilling.prepare_tables(&mut self.cx);
+        }
 
         while !is_turn_over && let Some(batch) = self.next_batch() {
             match self.apply_batch(&batch, &mut is_turn_over) {
@@ -534,10 +554,12 @@ impl Apply {
         if result == ApplyResult::Pending {
             let turn_count = self.cx.batches.pause_command();
             self.stats.on_long_command(turn_count + 1);
+            self.outcomes.limit_changes(&mut self.cx);
             return Ok(CommandStep::Pending);
         }
 
         self.cx.machine.close_views();
+        self.outcomes.report_lost_changes(&mut self.cx);
         self.stats.on_command(command, self.outcomes.last_command_bytes());
         // A dropped command is a duplicate of one that has already produced its outcome.
         let is_new = result == ApplyResult::Done;
@@ -623,8 +645,9 @@ impl Apply {
             }
             StateRequest::Commit(reader, blocks) => {
                 blocks.into_iter().for_each(|blocks| cx.machine.history_mut().attach(blocks));
-                checkpoints.saved_tables().commit(&mut *cx.machine, reader);
-                eviction.resume();
+                checkpoints.commit(cx, reader);
+                eviction.on_checkpoint();
+                self.spilling.on_checkpoint();
             }
             StateRequest::Install { leaves, offsets } => {
                 // A long command keeps the views open.
@@ -702,6 +725,7 @@ impl Apply {
         self.outcomes.end_command();
         self.paging.on_state_replaced();
         self.eviction.on_state_replaced();
+        self.spilling = Spilling::default();
         self.update_paging_status();
         self.set_lost_leaves(None);
     }

@@ -20,8 +20,8 @@ mod tests;
 use std::collections::VecDeque;
 
 use links::Links;
-use paging::{Paging, Summary};
 pub use paging::SavedBlocks;
+use paging::{Paging, Summary};
 use quorate_base::checksum::{hash64, hash128_seeded};
 use quorate_base::meter::{Meter, Rate};
 use quorate_base::work::RECORD_COST;

@@ -56,9 +56,10 @@ impl Spiller {
         self.has_failed.load(Ordering::Relaxed) && self.has_failed.swap(false, Ordering::Relaxed)
     }
 
-    /// The number of leaves that were spilled so far.
-    pub fn leaf_count(&self) -> u64 {
-        self.leaf_count.load(Ordering::Relaxed)
+    /// The number of leaves that were spilled since the last call.
+    pub fn take_leaf_count(&self) -> u64 {
+        let has_spilled = self.leaf_count.load(Ordering::Relaxed) > 0;
+        if has_spilled { self.leaf_count.swap(0, Ordering::Relaxed) } else { 0 }
     }
 
     /// Sends further leaves to another file, so that no file grows forever.

@@ -393,6 +393,12 @@ impl Realm for Tree {
         self.execution.is_some()
     }
 
+    fn discard_changes(&mut self, changes: &mut Vec<u8>) -> bool {
+        changes.truncate(size_of::<u64>()); // The command's zxid goes there when it ends.
+        self.scratch.acl_offsets.begin(0);
+        true
+    }
+
     fn tables(&self) -> &[Table] {
         &self.store.tables
     }

@@ -80,6 +80,7 @@ stats! {
     /// Table pages that were read with a blocking call.
     blocking_reads,
     evicted_leaves,
+    spilled_leaves,
     repaired_leaves,
     /// Bytes of checkpoint deltas that members have received.
     received_bytes,
@@ -186,6 +187,7 @@ impl Stats {
         self.checkpoints_abandoned += checkpoints.abandoned.read();
         self.blocking_reads += checkpoints.blocking_reads.read();
         self.evicted_leaves += checkpoints.evicted_leaves.read();
+        self.spilled_leaves += checkpoints.spilled_leaves.read();
         self.repaired_leaves += checkpoints.repaired_leaves.read();
         self.received_bytes += checkpoints.received_bytes.read();
         self.elections += replica_stats.elections;
@@ -325,6 +327,7 @@ impl Stats {
                 ("of them, checkpoints", self.checkpoints),
                 ("checkpoints abandoned", self.checkpoints_abandoned),
                 ("leaves evicted", self.evicted_leaves),
+                ("leaves spilled", self.spilled_leaves),
                 ("leaves repaired by a peer", self.repaired_leaves),
                 ("bytes of deltas", self.received_bytes),
                 ("snapshot installs", self.installs),

@@ -126,6 +126,9 @@ impl Script<'_> {
         if self.world.env.swarm.cores > 1 {
             self.open_many_watches()?;
         }
+        if is_large {
+            self.change_all_leaves_at_once()?;
+        }
         self.delete_everything()
     }
 
@@ -195,6 +198,31 @@ impl Script<'_> {
         self.limit_states(None);
         self.sleep(1_000)?; // The leader learns of the new limits.
         self.check_keys(None)
+    }
+
+    /// Invariant 46: tiny writes in one batch change more leaves than fit into memory. A follower
+    /// may have no space for its temporary file, and may crash before it has saved the changes.
+    fn change_all_leaves_at_once(&mut self) -> Result<()> {
+        let follower = (self.world.env.swarm.voter_count > 1).then_some(self.follower()?);
+        let full_node = follower.filter(|_| self.rng.chance(0.5));
+        let crashed_node = follower.filter(|_| self.rng.chance(0.5));
+
+        self.set_temp_files_full(full_node, true);
+        self.put_beside_all_keys()?;
+        if let Some(node) = crashed_node {
+            self.stop(node);
+            self.start(node);
+        }
+
+        self.sleep(300)?;
+        self.set_temp_files_full(full_node, false);
+        self.await_applied()
+    }
+
+    fn set_temp_files_full(&self, node: Option<NodeId>, is_full: bool) {
+        if let Some(node) = node {
+            self.world.env.cluster[node].disk.extent_store.set_temp_files_full(is_full);
+        }
     }
 
     /// Gives the page files of all members the space that `DiskSpace::dense_state_limit` plans for

@@ -1,10 +1,13 @@
 //! The machine's tables, for digests, checkpoints and eviction.
 
+use std::sync::Arc;
+
 use quorate_base::checksum::hash128;
 use quorate_base::meter::Meter;
 use quorate_base::{Index, Nanos};
 use quorate_tables::checkpoint::{PartId, StateParts, SummaryFn};
 use quorate_tables::snapshot::{HISTORY_TABLE, LoadedPart, Part, SnapshotEncoder};
+use quorate_tables::spill::Spiller;
 use quorate_tables::table::DirtyStats;
 use quorate_tables::{Command, History, PrefetchSet, RealmId, Table};
 
@@ -158,6 +161,16 @@ impl Machine {
         self.realms.paged_tables().map(Table::evicted_count).sum()
     }
 
+    /// The number of leaves that are in a temporary file.
+    pub fn spilled_count(&self) -> u64 {
+        self.realms.paged_tables().map(Table::spilled_count).sum()
+    }
+
+    /// The size of the changed leaves that can be evicted after the next checkpoint.
+    pub fn evictable_dirty_bytes(&self) -> u64 {
+        self.realms.paged_tables().map(|table| table.dirty_stats().bytes).sum()
+    }
+
     /// The size of the leaves and history blocks in memory. Visits all leaves.
     pub fn resident_bytes(&self) -> u64 {
         let leaf_bytes: usize = self.all_tables().map(Table::resident_bytes).sum();
@@ -214,6 +227,17 @@ impl Machine {
 
     pub fn clear_read_cache(&mut self) {
         self.realms.for_each_paged_table(Table::clear_read_cache);
+    }
+
+    /// Lets the evictable tables spill their changed leaves. A command may replace a table, so
+    /// repeat the call in each turn.
+    pub fn set_spiller(&mut self, spiller: &Arc<Spiller>) {
+        self.realms.for_each_paged_table(|table| table.set_spiller(spiller));
+    }
+
+    /// See `Table::limit_memory`.
+    pub fn retry_spilling(&mut self) {
+        self.realms.for_each_paged_table(Table::limit_memory);
     }
 
     /// See `Paging::may_roll_back`.

@@ -40,6 +40,9 @@ pub struct Effects {
 }
 
 impl Effects {
+    /// The capacity up to which a buffer is reused.
+    pub const KEPT_BYTES_MAX: usize = 2 << 20;
+
     /// Creates the effects of one command. `needs_reply` stays fixed even if the command takes
     /// several turns, because a reply may become replicated state.
     pub fn new(needs_reply: bool) -> Effects {
@@ -51,6 +54,15 @@ impl Effects {
         self.reply.clear();
         self.changes.clear();
         self.needs_reply = needs_reply;
+    }
+
+    /// Frees the buffers if a command has made them unusually large. Call this between commands.
+    pub fn free_large_buffers(&mut self) {
+        for buffer in [&mut self.reply, &mut self.changes] {
+            if buffer.capacity() > Effects::KEPT_BYTES_MAX {
+                *buffer = Vec::new();
+            }
+        }
     }
 
     /// Whether the realm must write the reply.

@@ -59,7 +59,7 @@ pub trait Paging {
     // Old versions of leaves.
 
     /// Whether the unfinished command may return to an earlier version of the tables. Checkpoints
-    /// and eviction then wait for its end.
+    /// then wait for its end, and eviction skips the leaves of that version.
     fn may_roll_back(&self) -> bool {
         false
     }

@@ -88,12 +88,9 @@ impl BatchQueue {
         self.queue.back().map_or(self.applied(), Batch::index)
     }
 
-    /// The index of the batch at this position in the queue, and its commands that are not applied
-    /// yet.
-    pub fn unapplied_commands(&self, position: usize) -> Option<(Index, &[u8])> {
-        let batch = self.queue.get(position)?;
-        let start = if position == 0 { self.cursor.offset } else { 0 };
-        Some((batch.index(), &batch.body()[start..]))
+    /// The commands of the first batch that are not applied yet.
+    pub fn unapplied_commands(&self) -> Option<&[u8]> {
+        Some(&self.queue.front()?.body()[self.cursor.offset..])
     }
 
     /// Drops the queued batches, because the state is being replaced.

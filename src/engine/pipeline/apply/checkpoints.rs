@@ -1,11 +1,13 @@
 //! The apply stage's part of checkpoints and backups. It measures the state, ends a generation when
 //! the checkpoint stage asks for that, and hands over the changed leaves.
 
+use std::sync::Arc;
+
 use quorate_api::StateSize;
 use quorate_base::{Index, Nanos};
 use quorate_checkpoint::CheckpointConfig;
 use quorate_checkpoint::message::{StateEvent, StateProgress};
-use quorate_tables::checkpoint::{IndexedLeaf, SavedTables};
+use quorate_tables::checkpoint::{IndexedLeaf, LeafReader, SavedTables};
 use quorate_tables::snapshot::SizeCalculator;
 use quorate_wal::{Batch, flag};
 
@@ -31,6 +33,8 @@ pub(super) struct Checkpoints {
     log_bytes: u64,
     /// The end of the history at that time.
     history_end: u64,
+    /// The evictable leaves of the checkpoints that have begun since the last one was committed.
+    uncommitted_bytes: u64,
     /// The last measurement of the state.
     progress: StateProgress,
     is_progress_unsent: bool,
@@ -115,6 +119,7 @@ impl Checkpoints {
         self.saved_tables = saved_tables;
         self.begin_after = None;
         self.awaits_continue = false;
+        self.uncommitted_bytes = 0;
         self.restart_measurement(cx);
     }
 
@@ -122,6 +127,11 @@ impl Checkpoints {
 
     pub fn is_memory_low(&self) -> bool {
         self.progress.is_memory_low
+    }
+
+    /// An estimate of the changed leaves that eviction can free after the next checkpoint.
+    pub fn unsaved_bytes(&self, cx: &Context) -> u64 {
+        self.uncommitted_bytes + cx.machine.evictable_dirty_bytes()
     }
 
     pub fn has_unsent_progress(&self) -> bool {
@@ -154,7 +164,8 @@ impl Checkpoints {
 
         let StateSize { records, bytes } = cx.machine.table_size();
         let is_memory_low = !limits.fits_in_memory(cx.machine.size().bytes)
-            || (limits.memory_used)() > limits.memory_budget / 8 * 7;
+            || (limits.memory_used)() > limits.memory_budget / 8 * 7
+            || cx.machine.spilled_count() > 0;
         self.progress = StateProgress {
             log_bytes: self.log_bytes,
             dirty,
@@ -215,11 +226,18 @@ impl Checkpoints {
         }
 
         cx.machine.flush();
+        self.uncommitted_bytes = self.unsaved_bytes(cx);
         let start = self.saved_tables.begin_checkpoint(&mut *cx.machine);
         cx.checkpoint.send(StateEvent::CheckpointBegun(cx.batches.last_applied(), Box::new(start)));
 
         self.begin_after = None;
         self.restart_measurement(cx);
+    }
+
+    /// See `StateRequest::Commit`.
+    pub fn commit(&mut self, cx: &mut Context, reader: Option<Arc<dyn LeafReader>>) {
+        self.saved_tables.commit(&mut *cx.machine, reader);
+        self.uncommitted_bytes = 0;
     }
 
     /// Sends the newest measurement and the next changed leaves to the checkpoint stage. Returns

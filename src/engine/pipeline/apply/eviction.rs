@@ -1,10 +1,8 @@
-//! Keeps the state within its memory budget, by evicting old blocks of the history and the leaves
-//! that were not used recently.
+//! Keeps the state within its memory budget, by evicting the leaves that were not used recently.
 
 use std::sync::atomic::Ordering;
 
 use quorate_api::Machine;
-use quorate_base::Nanos;
 use quorate_checkpoint::message::StateEvent;
 use quorate_checkpoint::{CheckpointConfig, CheckpointLimits};
 use quorate_tables::checkpoint::{ColdLeaves, SavedTables};
@@ -21,15 +19,14 @@ const EVICTION_NODES_MAX: u64 = 512;
 /// A turn stops evicting after this many leaves. Evicting them takes about a third of a
 /// millisecond.
 const EVICTIONS_PER_TURN: usize = 1024;
-/// A turn evicts at most this many blocks of the history, which is more than a turn of a command
-/// adds.
-const HISTORY_BLOCKS_PER_TURN: usize = 10;
 /// Eviction pauses after this many sweeps over all leaves have evicted nothing, because only dirty
 /// leaves can then remain. The first sweep may be partial, and the second clears every
 /// recently-used mark.
 const IDLE_SWEEPS_MAX: u8 = 3;
-const SPILL_RETRY_INTERVAL: Nanos = Nanos(50_000_000);
-const SPILL_ATTEMPTS_BEFORE_ERROR: u64 = 100;
+/// A turn visits at most this many inner nodes to find spilled leaves that a checkpoint has.
+const SPILL_NODES_MAX: usize = 64;
+/// It stops once it has found this many bytes, because freeing their space takes time.
+const SPILL_BYTES_MAX: u64 = 1 << 20;
 /// See `threshold_bytes`.
 const HEADROOM_BYTES_MAX: u64 = 256 << 20;
 
@@ -44,15 +41,8 @@ pub(super) struct Eviction {
     /// Whether eviction skips the leaves that read views share.
     skips_shared: bool,
     has_warned: bool,
-    /// Set while the batch waits for disk space.
-    spill_wait: Option<SpillWait>,
-}
-
-/// The failed attempts to move history into a temporary file.
-#[derive(Clone, Copy)]
-struct SpillWait {
-    attempts: u64,
-    retry_at: Nanos,
+    /// Whether the newest checkpoint may have leaves that are still in a temporary file.
+    has_saved_spills: bool,
 }
 
 impl Eviction {
@@ -66,87 +56,67 @@ impl Eviction {
         self.resume();
     }
 
-    // The history.
-
-    pub fn awaits_disk_space(&self) -> bool {
-        self.spill_wait.is_some()
+    /// Resumes the work that has waited for a checkpoint.
+    pub fn on_checkpoint(&mut self) {
+        self.has_saved_spills = true;
+        self.resume();
     }
 
-    /// Evicts the oldest blocks of the history if necessary. Returns true if more may follow.
-    pub fn evict_history(
+    /// Whether the sweeps have evicted all that they can.
+    pub fn is_exhausted(&self) -> bool {
+        self.remaining_sweeps == 0
+    }
+
+    /// Sends candidates for eviction to the checkpoint stage, which knows their places on disk.
+    /// Returns true if the search should continue in the next turn.
+    pub fn find_leaves(
         &mut self,
         cx: &mut Context,
-        paging: &Paging,
-        views: &IssuedViews,
-    ) -> bool {
-        if self.spill_wait.is_some_and(|wait| cx.now < wait.retry_at) {
-            return false;
-        }
-
-        let threshold_bytes = threshold_bytes(cx, paging, views);
-        let is_within_batch = !cx.batches.is_between_batches();
-        let limits = &cx.config.limits;
-        let history = cx.machine.unshared_mut().history_mut();
-
-        let mut is_blocked = false;
-        let has_more = (0..HISTORY_BLOCKS_PER_TURN).all(|_| match limits.excess_bytes() {
-            0 if (limits.memory_used)() <= threshold_bytes => false,
-            _ if limits.excess_history_bytes(history.resident_bytes()) == 0 => false,
-            // A batch cannot wait for a checkpoint.
-            bytes if is_within_batch && bytes > limits.memory_budget / 16 => {
-                let result = history.spill(|| cx.config.create_spill_file());
-                is_blocked = result.is_err() && limits.memory_budget > 0;
-                result == Ok(true)
-            }
-            _ => history.evict(),
-        });
-
-        let earlier_attempts = self.spill_wait.take().map_or(0, |wait| wait.attempts);
-        if is_blocked {
-            self.wait_for_disk_space(cx, earlier_attempts + 1);
-        }
-        has_more
-    }
-
-    fn wait_for_disk_space(&mut self, cx: &mut Context, attempts: u64) {
-        self.spill_wait = Some(SpillWait { attempts, retry_at: cx.now.plus(SPILL_RETRY_INTERVAL) });
-        cx.checkpoint.send(StateEvent::SpillBlocked);
-
-        if attempts == SPILL_ATTEMPTS_BEFORE_ERROR {
-            tracing::error!(
-                "a large deletion fits neither into memory nor on the disk, so this node applies \
-                 no writes; free disk space, or restart the node with a larger --disk or --memory"
-            );
-        }
-    }
-
-    // The leaves.
-
-    /// If memory use exceeds the budget, sends candidates for eviction to the checkpoint stage,
-    /// which knows their places on disk. Returns true if the search should continue in the next
-    /// turn.
-    pub fn find_cold_leaves(
-        &mut self,
-        cx: &mut Context,
-        paging: &Paging,
+        threshold_bytes: u64,
         views: &IssuedViews,
         saved_tables: &mut SavedTables,
     ) -> bool {
-        let threshold_bytes = threshold_bytes(cx, paging, views);
-        let excess_bytes = (cx.config.limits.memory_used)().saturating_sub(threshold_bytes);
-        if excess_bytes == 0 || self.awaits_locations {
+        if self.awaits_locations {
             return false;
         }
 
+        let cold = self.find_cold(cx, threshold_bytes, views, saved_tables);
+        let is_sweeping = cold.is_some();
+        let mut cold = cold.unwrap_or_default();
+        if self.has_saved_spills {
+            self.add_saved_spills(cx.machine.unshared_mut(), saved_tables, &mut cold);
+        }
+        if cold.count() == 0 {
+            return is_sweeping || self.has_saved_spills;
+        }
+
+        self.awaits_locations = true;
+        cx.checkpoint.send(StateEvent::Cold(cold));
+        false
+    }
+
+    /// Continues the sweep if memory use exceeds the threshold, and leaves may be left to evict.
+    fn find_cold(
+        &mut self,
+        cx: &mut Context,
+        threshold_bytes: u64,
+        views: &IssuedViews,
+        saved_tables: &mut SavedTables,
+    ) -> Option<ColdLeaves> {
+        let excess_bytes = (cx.config.limits.memory_used)().saturating_sub(threshold_bytes);
+        if excess_bytes == 0 {
+            return None;
+        }
+
         // A shared leaf stays in memory until its views end. Evict only as many of these as the
-        // budget will then require.
-        let skips_shared =
-            cx.config.limits.memory_budget > 0 && views.retained_bytes(&cx.machine) >= excess_bytes;
+        // budget will then require, and none that a rollback may bring back.
+        let skips_shared = cx.config.limits.memory_budget > 0
+            && (views.retained_bytes(&cx.machine) >= excess_bytes || cx.machine.may_roll_back());
         if std::mem::replace(&mut self.skips_shared, skips_shared) && !skips_shared {
             self.resume();
         }
         if self.remaining_sweeps == 0 {
-            return false;
+            return None;
         }
 
         // The short views of the edges must be closed, or all leaves would appear shared.
@@ -156,12 +126,24 @@ impl Eviction {
         let cold = self.sweep(cx.machine.unshared_mut(), saved_tables, excess_bytes);
         if cold.count() == 0 {
             self.warn_if_stuck(&cx.config.limits);
-            return true;
         }
+        Some(cold)
+    }
 
-        self.awaits_locations = true;
-        cx.checkpoint.send(StateEvent::Cold(cold));
-        false
+    /// Adds spilled leaves that the checkpoint has. Their eviction frees the temporary file.
+    fn add_saved_spills(
+        &mut self,
+        machine: &mut Machine,
+        saved_tables: &mut SavedTables,
+        cold: &mut ColdLeaves,
+    ) {
+        let bytes_max = cold.bytes + SPILL_BYTES_MAX;
+        for _ in 0..SPILL_NODES_MAX {
+            self.has_saved_spills = !saved_tables.find_saved_spills(machine, cold);
+            if !self.has_saved_spills || cold.bytes >= bytes_max {
+                break;
+            }
+        }
     }
 
     /// Continues the sweep for one turn, until it has found `excess_bytes` of cold leaves.
@@ -223,36 +205,18 @@ impl Eviction {
 
     pub fn publish_metrics(&self, cx: &Context) {
         let CheckpointConfig { limits, volume, .. } = &cx.config;
-        volume.is_memory_full.set(self.is_memory_full(&cx.config).into());
-
         let counters = &volume.checkpoints;
         counters.disk_only_leaves.set(cx.machine.evicted_count());
         counters.disk_only_history_bytes.set(cx.machine.history().evicted_bytes());
         counters.memory_used_bytes.set((limits.memory_used)());
         counters.blocking_reads.set(volume.blocking_reads.load(Ordering::Relaxed));
     }
-
-    /// Whether the data that cannot be evicted exceeds the budget. The two thresholds keep the
-    /// result from flapping.
-    fn is_memory_full(&self, config: &CheckpointConfig) -> bool {
-        let CheckpointConfig { limits, volume, .. } = config;
-        if limits.memory_budget == 0 {
-            return false;
-        }
-
-        let was_full = volume.is_memory_full.read() > 0;
-        if was_full {
-            limits.excess_bytes() > limits.memory_budget / 16
-        } else {
-            self.remaining_sweeps == 0 && limits.excess_bytes() > limits.memory_budget / 8
-        }
-    }
 }
 
 /// The memory use above which data is evicted. Evicting a page that a read view shares frees
 /// nothing. A node that evicts therefore keeps some headroom while it has no read view, and long
 /// reads run within that headroom.
-fn threshold_bytes(cx: &Context, paging: &Paging, views: &IssuedViews) -> u64 {
+pub(super) fn threshold_bytes(cx: &Context, paging: &Paging, views: &IssuedViews) -> u64 {
     let budget = cx.config.limits.memory_budget;
     let keeps_headroom = paging.is_active() && views.is_empty() && cx.machine.evicted_count() > 0;
     let headroom = if keeps_headroom { (budget / 8).min(HEADROOM_BYTES_MAX) } else { 0 };

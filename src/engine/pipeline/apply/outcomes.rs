@@ -12,6 +12,9 @@ use super::context::Context;
 use super::queries::MESSAGE_BYTES;
 use crate::message::{ApplyOut, Changes, EdgeOut, Outcomes};
 
+/// Changes up to this size are never discarded.
+const CHANGE_BYTES_MIN: u64 = 1 << 20;
+
 /// The output of the commands that were applied since the last message to the edges. Every edge
 /// gets all changes, but only the outcomes of its own commands.
 pub(super) struct OutcomeCollector {
@@ -33,6 +36,8 @@ pub(super) struct OutcomeCollector {
     /// stage.
     applied_sequences: Vec<(u8, u64)>,
     has_first_command: bool,
+    /// Whether the unfinished command has lost some of its changes.
+    has_lost_changes: bool,
 }
 
 impl OutcomeCollector {
@@ -49,6 +54,7 @@ impl OutcomeCollector {
             outcomes: (0..edge_count).map(|_| Outcomes::default()).collect(),
             applied_sequences: Vec::new(),
             has_first_command: false,
+            has_lost_changes: false,
         }
     }
 
@@ -106,7 +112,40 @@ impl OutcomeCollector {
     pub fn end_command(&mut self) -> Cost {
         self.counted_work = 0;
         self.counted_bytes = 0;
+        self.has_lost_changes = false;
         replace(&mut self.meter, Meter::for_command()).cost()
+    }
+
+    /// Makes the unfinished command discard its changes if they endanger the node.
+    pub fn limit_changes(&mut self, cx: &mut Context) {
+        let limits = &cx.config.limits;
+        let bytes_max = (limits.memory_budget / 16).max(CHANGE_BYTES_MIN);
+        let is_too_large = self.effects.changes.len() as u64 > bytes_max
+            && (self.has_lost_changes || limits.is_memory_short());
+
+        if is_too_large && cx.machine.unshared_mut().discard_changes(&mut self.effects) {
+            self.effects.changes.shrink_to_fit();
+            self.has_lost_changes = true;
+        }
+    }
+
+    /// If the command that has just ended has lost changes, tells the edges that the state has
+    /// changed without events. Its earlier turn has sent all other output, and this turn has
+    /// checked for free slots. So the notice can go out at once, ahead of the command's outcome.
+    #[inline]
+    pub fn report_lost_changes(&mut self, cx: &mut Context) {
+        if !self.has_lost_changes {
+            return;
+        }
+
+        tracing::warn!(
+            "the events of a command do not fit into memory, so the clients that watch must \
+             read the state again; divide large deletions, or raise --memory"
+        );
+        self.effects.changes.clear();
+        for edge_id in cx.edges.ids() {
+            cx.edges.send(edge_id, EdgeOut::OutcomesUnknown { below_sequence: 0 });
+        }
     }
 
     /// Keeps the output of the command that has just ended. Returns the id of the edge that waits
@@ -118,7 +157,7 @@ impl OutcomeCollector {
         let cost = self.end_command();
 
         if !self.effects.changes.is_empty() {
-            self.changes.bytes.extend_from_slice(&self.effects.changes);
+            append(&mut self.changes.bytes, &mut self.effects.changes);
             self.changes.items.push((realm, self.changes.bytes.len() as u32));
         }
         if !is_new || !self.is_local(origin) {
@@ -130,7 +169,7 @@ impl OutcomeCollector {
         if reject::is_expired(command) {
             outcomes.last_expired = sequence;
         } else {
-            outcomes.replies.extend_from_slice(&self.effects.reply);
+            append(&mut outcomes.replies, &mut self.effects.reply);
             outcomes.items.push((sequence, outcomes.replies.len() as u32));
             outcomes.costs.push(cost);
         }
@@ -158,6 +197,9 @@ impl OutcomeCollector {
     /// edge delivers the changes first.
     pub fn send(&mut self, cx: &mut Context, index: Index) {
         cx.publish_live_status();
+        if !cx.batches.is_within_command() {
+            self.effects.free_large_buffers();
+        }
 
         let changes = Arc::new(take(&mut self.changes));
         for (edge_id, outcomes) in cx.edges.ids().zip(&mut self.outcomes) {
@@ -196,5 +238,15 @@ impl OutcomeCollector {
         let state_size = cx.machine.update_size_estimate();
         let applied_sequences = take(&mut self.applied_sequences);
         cx.order.report(ApplyOut::Applied { index, applied_sequences, state_size });
+    }
+}
+
+/// Appends a command's output to a message. Moves a large buffer instead, if possible.
+#[inline]
+fn append(message: &mut Vec<u8>, output: &mut Vec<u8>) {
+    if output.len() > Effects::KEPT_BYTES_MAX && message.is_empty() {
+        *message = take(output);
+    } else {
+        message.extend_from_slice(output);
     }
 }

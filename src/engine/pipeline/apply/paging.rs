@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 
 use quorate_api::Machine;
-use quorate_base::Index;
 use quorate_base::meter::Meter;
+use quorate_base::{Index, work};
 use quorate_checkpoint::message::StateEvent;
 use quorate_tables::table::LeafRequest;
 use quorate_tables::{Command, PrefetchSet};
 
 use super::context::Context;
+use super::read_ahead::ReadAhead;
 use crate::message::{ReadItem, Reads};
 
 /// The stage stops prefetching leaves for queued batches after this many batches in a row have
@@ -57,8 +58,7 @@ pub(super) struct Paging {
     parked: ParkedReads,
     /// The leaves of the operation that is being prepared. The buffer is reused.
     leaves: PrefetchSet,
-    /// Leaves have been requested for all batches up to this index.
-    prefetched_index: Index,
+    read_ahead: ReadAhead,
     /// The log index at which a command last needed an evicted leaf, either when it was applied or
     /// when its leaves were prefetched.
     last_miss_index: Index,
@@ -131,29 +131,30 @@ impl Paging {
         None
     }
 
-    /// Prefetches the leaves of one more queued batch while earlier batches are applied. Returns
-    /// false if no batch was prefetched.
-    pub fn prefetch_next_batch(&mut self, cx: &Context, meter: &Meter) -> bool {
+    /// Requests the leaves of more queued commands while earlier ones are applied. Returns true if
+    /// it has made progress.
+    pub fn read_ahead(&mut self, cx: &Context, meter: &Meter) -> bool {
         let applied = cx.batches.applied();
-        let expects_misses =
-            self.is_active() && applied.0 <= self.last_miss_index.0 + PREFETCH_IDLE_BATCHES;
-        if !expects_misses || self.requests.is_full() {
+        if !self.is_active() || applied.0 > self.last_miss_index.0 + PREFETCH_IDLE_BATCHES {
             return false;
         }
 
-        let position = self.prefetched_index.0.saturating_sub(applied.0) as usize;
-        let Some((index, commands)) = cx.batches.unapplied_commands(position) else { return false };
+        let mut has_advanced = false;
+        while !self.requests.is_full()
+            && meter.work() < work::TURN_BUDGET
+            && let Some((position, command)) = self.read_ahead.next_command(cx)
+        {
+            has_advanced = true;
+            meter.charge(work::RECORD_COST);
 
-        self.leaves.clear();
-        for command in Command::decode_all(commands) {
+            self.leaves.clear();
             cx.machine.request_leaves(&command, &mut self.leaves, meter);
+            if !self.leaves.is_empty() {
+                self.last_miss_index = position.index;
+                self.read_ahead.add_load(position, self.requests.prefetch(&self.leaves));
+            }
         }
-        if !self.leaves.is_empty() {
-            self.last_miss_index = index;
-        }
-        self.requests.prefetch(&self.leaves);
-        self.prefetched_index = index;
-        true
+        has_advanced
     }
 
     // Queries.
@@ -268,8 +269,8 @@ impl Paging {
     /// one of these leaves could evict another.
     pub fn touch_awaited_leaves(&mut self, cx: &Context, next_read: Option<(ReadItem, &[u8])>) {
         let meter = &Meter::unlimited();
-        let commands = cx.batches.unapplied_commands(0);
-        let next_command = commands.and_then(|(_, mut commands)| Command::decode(&mut commands));
+        let commands = cx.batches.unapplied_commands();
+        let next_command = commands.and_then(|mut commands| Command::decode(&mut commands));
         if let Some(command) = next_command {
             cx.machine.request_leaves(&command, &mut self.leaves, meter);
         }
@@ -324,9 +325,11 @@ impl LeafRequests {
         self.offsets.len() >= REQUESTED_LEAVES_MAX
     }
 
-    /// Requests leaves that will be needed soon.
-    fn prefetch(&mut self, leaves: &[LeafRequest]) {
+    /// Requests leaves that will be needed soon. Returns the size of those that are new.
+    fn prefetch(&mut self, leaves: &[LeafRequest]) -> u64 {
+        let start = self.unsent.len();
         self.unsent.extend(leaves.iter().filter(|leaf| self.offsets.insert(leaf.offset())));
+        self.unsent[start..].iter().map(|leaf| u64::from(leaf.leaf_ref.location.len)).sum()
     }
 
     /// Requests these leaves ahead of all others. `waiter`, if given, is blocked until they are

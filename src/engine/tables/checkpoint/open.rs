@@ -20,7 +20,8 @@ use super::{
 };
 use crate::snapshot::{HISTORY_TABLE, LoadedPart};
 use crate::table::{
-    Builder, FIRST_GENERATION, InnerNodeBuilder, KEY_MAX, LeafDecoder, LeafRequest, PAGE_MAX, PrefetchSet, common_prefix_len,
+    Builder, FIRST_GENERATION, InnerNodeBuilder, KEY_MAX, LeafDecoder, LeafRequest, PAGE_MAX,
+    PrefetchSet, common_prefix_len,
 };
 use crate::{History, Table};
 

@@ -238,7 +238,11 @@ impl SavedTables {
     }
 
     /// Like `find_cold`, for the spilled leaves that the newest checkpoint has.
-    pub fn find_saved_spills(&mut self, parts: &mut impl StateParts, cold: &mut ColdLeaves) -> bool {
+    pub fn find_saved_spills(
+        &mut self,
+        parts: &mut impl StateParts,
+        cold: &mut ColdLeaves,
+    ) -> bool {
         let hand = std::mem::take(&mut self.spill_hand);
         let next_hand = self.advance(hand, parts, |id, table, key, saved_generation| {
             table.find_saved_spills(key, saved_generation, |key, len| cold.push(id, key, len))

@@ -1,6 +1,7 @@
 mod delta;
 mod harness;
 mod history;
+mod memory;
 
 use std::ops::Bound;
 use std::sync::atomic::Ordering;
@@ -29,6 +30,9 @@ fn check_isolation(seeds: std::ops::Range<u64>) {
         let mut node = Node::new(seed);
         let key_space = *node.rng.pick(&[30, 2_000, 12_000]);
         node.disk_limit = *node.rng.pick(&[0, u64::MAX]);
+        if seed % 2 == 1 {
+            node.enable_spilling(4 << 10);
+        }
         for round in 0..24 {
             // Tables grow and shrink, so that leaves split, merge and vanish.
             let remove_rate = if round % 8 < 5 { 0.1 } else { 0.9 };
@@ -82,7 +86,8 @@ fn check_isolation(seeds: std::ops::Range<u64>) {
                 while let Some(group) = preloader.next_group() {
                     assert!(node.load_leaves(group).is_empty());
                 }
-                assert_eq!(node.state.tables[0].evicted_count(), 0);
+                let table = &node.state.tables[0];
+                assert_eq!(table.evicted_count(), table.spilled_count());
             }
         }
         assert!(node.state.tables.iter().map(records).eq(node.models), "seed {seed}");

@@ -22,8 +22,8 @@ pub(super) struct ChangeTracker {
     stale_keys: KeyList,
     /// The estimated number and size of the leaves that have changed in this generation.
     dirty_stats: DirtyStats,
-    /// The size of the pages that writes have changed or created since `Table::limit_memory`.
-    pub unchecked_bytes: u64,
+    /// The size of the pages that writes have changed, loaded or created in this generation.
+    pub page_bytes: u64,
     collector: Option<Collector>,
     /// Old pages that writes have preserved for the checkpoint in progress.
     preserved_pages: Vec<ChangedLeaf>,
@@ -94,7 +94,7 @@ impl Default for ChangeTracker {
             generation: FIRST_GENERATION,
             stale_keys: KeyList::default(),
             dirty_stats: DirtyStats::default(),
-            unchecked_bytes: 0,
+            page_bytes: 0,
             collector: None,
             preserved_pages: Vec::new(),
             savepoint: Savepoint::default(),
@@ -131,7 +131,7 @@ impl ChangeTracker {
     #[cold]
     fn on_first_write(&mut self, leaf: &mut ResidentLeaf) {
         self.count_dirty(leaf.page.len());
-        self.unchecked_bytes += leaf.page.len() as u64;
+        self.page_bytes += leaf.page.len() as u64;
         if self.is_uncollected(leaf) {
             self.preserved_pages.push(ChangedLeaf::Resident(LeafImage(leaf.page.clone())));
         }
@@ -142,7 +142,7 @@ impl ChangeTracker {
     /// the temporary file if the checkpoint still needs it.
     #[cold]
     pub fn mark_spilled_dirty(&mut self, leaf: &mut SpilledLeaf) {
-        self.unchecked_bytes += leaf.bytes.size_bytes() as u64;
+        self.page_bytes += leaf.bytes.size_bytes() as u64;
         if leaf.generation != self.generation {
             self.count_dirty(leaf.bytes.size_bytes());
         }
@@ -252,7 +252,7 @@ impl Table {
         let collector = saved_generation
             .map(|saved_generation| Collector { saved_generation, next_key: Vec::new() });
         let tracker = ChangeTracker { generation: next, collector, ..ChangeTracker::default() };
-        self.pool.spilling.held_bytes = 0;
+        self.pool.spilling.begin_generation();
         std::mem::replace(&mut self.pool.changes, tracker).stale_keys
     }
 
@@ -297,7 +297,11 @@ impl Table {
     /// Like `leaves_from`, but if `key` lies in a subtree that has not changed after
     /// `saved_generation`, returns no leaves and the upper bound of that subtree.
     #[inline]
-    pub(super) fn dirty_leaves_from(&self, key: &[u8], saved_generation: u32) -> (&[Leaf], Option<&[u8]>) {
+    pub(super) fn dirty_leaves_from(
+        &self,
+        key: &[u8],
+        saved_generation: u32,
+    ) -> (&[Leaf], Option<&[u8]>) {
         let mut node = match &self.root {
             Node::Leaf(leaf) => return (std::slice::from_ref(leaf), None),
             Node::Inner(inner) => inner,

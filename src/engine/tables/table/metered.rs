@@ -128,15 +128,19 @@ impl Table {
         existed
     }
 
-    /// Runs a write, and charges its blocking reads and the hashing of the bytes that it frees.
+    /// Runs a write, and charges its blocking calls, the pages that it copies, and the hashing of
+    /// the bytes that it frees.
     #[inline]
     fn change<T>(&mut self, meter: &Meter, write: impl FnOnce(&mut Table) -> T) -> T {
         let bytes_before = self.bytes;
         let read_work_before = self.pool.paging.blocking_work();
+        let page_bytes_before = self.pool.changes.page_bytes;
         let result = write(self);
 
         meter.charge(self.pool.paging.blocking_work().saturating_sub(read_work_before));
-        meter.charge_each(Rate::SCAN, bytes_before.saturating_sub(self.bytes) as usize);
+        let page_bytes = self.pool.changes.page_bytes - page_bytes_before;
+        let freed_bytes = bytes_before.saturating_sub(self.bytes);
+        meter.charge_each(Rate::SCAN, (page_bytes + freed_bytes) as usize);
         result
     }
 }

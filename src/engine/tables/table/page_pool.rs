@@ -64,14 +64,14 @@ impl PagePool {
         let leaf = self.paging.make_resident(leaf);
         if Arc::strong_count(&leaf.page) > 1 {
             self.superseded_bytes += leaf.page.len() as u64;
-            self.changes.unchecked_bytes += leaf.page.len() as u64;
+            self.changes.page_bytes += leaf.page.len() as u64;
         }
         self.changes.mark_dirty(leaf, changes_first_key)
     }
 
     /// An exclusively owned page of `size` bytes, with arbitrary content.
     pub fn allocate(&mut self, size: usize) -> Page {
-        self.changes.unchecked_bytes += size as u64;
+        self.changes.page_bytes += size as u64;
         let free_page = class_index(size).and_then(|class| self.free_pages[class].pop());
         free_page.unwrap_or_else(|| std::iter::repeat_n(0, size).collect())
     }

@@ -43,7 +43,7 @@ pub(super) struct Paging {
     /// The bytes that on-demand reads have added to the caches. Leaves that `cache_leaves` read
     /// in advance do not count.
     read_cache_bytes: AtomicUsize,
-    /// The real size of the pages that `read_cached` has added. The reader's meter limits it.
+    /// The real size of the pages that such reads have added. The reader's meter limits it.
     held_bytes: AtomicUsize,
 }
 
@@ -78,7 +78,10 @@ impl Paging {
     pub fn for_view(&self) -> Paging {
         // A view that needs no checkpoint must not keep one on the disk.
         let reader = self.reader.as_ref().filter(|_| self.evicted_count > 0).cloned();
-        Paging { spilled_count: self.spilled_count, ..Paging::new(self.id, reader, self.evicted_count) }
+        Paging {
+            spilled_count: self.spilled_count,
+            ..Paging::new(self.id, reader, self.evicted_count)
+        }
     }
 
     /// Returns the leaf's page, with a blocking read if the leaf is evicted.
@@ -91,41 +94,48 @@ impl Paging {
         match leaf {
             Leaf::Resident(resident) => Ok(PageView(&resident.page)),
             Leaf::Evicted(leaf_ref) => self.read_cached(*leaf_ref, access).map(PageView),
-            Leaf::Spilled(spilled) => Ok(PageView(self.read_spilled(spilled))),
+            Leaf::Spilled(spilled) => self.read_spilled(spilled, access).map(PageView),
         }
     }
 
     #[cold]
-    fn read_spilled(&self, leaf: &SpilledLeaf) -> &Page {
+    fn read_spilled<A: PageAccess>(
+        &self,
+        leaf: &SpilledLeaf,
+        access: A,
+    ) -> Result<&[u8], A::Error> {
         let cache = self.spill_cache.get_or_init(Box::default);
         let address = Arc::as_ptr(&leaf.bytes).addr();
         if let Some(cached) = cache.get(&address) {
-            return &cached.page;
+            return Ok(&cached.page[..]);
         }
 
-        let page = leaf.read().into_page();
-        self.read_cache_bytes.fetch_add(CACHED_LEAF_BYTES_MIN.max(page.len()), Ordering::Relaxed);
-        &cache.insert(address, Box::new(CachedSpill { page, _bytes: leaf.bytes.clone() })).page
+        let bytes = leaf.bytes.size_bytes();
+        access.on_cache_growth(self.held_bytes.load(Ordering::Relaxed))?;
+        access.on_blocking_read(bytes);
+        self.held_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.count_blocking_call(bytes);
+
+        let cached = CachedSpill { page: leaf.read().into_page(), _bytes: leaf.bytes.clone() };
+        Ok(&cache.insert(address, Box::new(cached)).page[..])
     }
 
-    fn clear_caches(&mut self) {
-        self.read_cache.take();
-        self.spill_cache.take();
-        *self.read_cache_bytes.get_mut() = 0;
+    /// Counts a read or write of a temporary file towards the limit of a turn.
+    pub fn count_blocking_call(&self, bytes: usize) {
+        self.read_cache_bytes.fetch_add(CACHED_LEAF_BYTES_MIN.max(bytes), Ordering::Relaxed);
     }
 
     /// Whether a command has gone on reading long after it should have paused.
     #[inline]
     pub fn is_overfull(&mut self) -> bool {
-        *self.read_cache_bytes.get_mut() >= 2 * READ_CACHE_BYTES_MAX
+        *self.held_bytes.get_mut() >= 2 * READ_CACHE_BYTES_MAX
     }
 
-    /// Frees the pages of an overfull cache. The command should still pause.
-    pub fn free_overfull_cache(&mut self) {
-        if self.is_overfull() {
-            self.clear_caches();
-            *self.read_cache_bytes.get_mut() = READ_CACHE_BYTES_MAX;
-        }
+    /// Frees the cached pages. A command that should pause still does.
+    pub fn free_cached_pages(&mut self) {
+        self.read_cache.take();
+        self.spill_cache.take();
+        *self.held_bytes.get_mut() = 0;
     }
 
     #[cold]
@@ -285,8 +295,8 @@ impl Table {
     }
 
     pub fn clear_read_cache(&mut self) {
-        self.pool.paging.clear_caches();
-        *self.pool.paging.held_bytes.get_mut() = 0;
+        self.pool.paging.free_cached_pages();
+        *self.pool.paging.read_cache_bytes.get_mut() = 0;
     }
 
     /// Whether the blocking reads of this turn have reached `READ_CACHE_BYTES_MAX`. The answer
@@ -310,10 +320,9 @@ impl Table {
 
     /// Sets the checkpoint reader for evicted leaves.
     pub fn attach(&mut self, id: PartId, reader: Arc<dyn LeafReader>) {
-        let paging = &mut self.pool.paging;
-        paging.id = id;
-        paging.reader = Some(reader);
-        paging.clear_caches();
+        self.pool.paging.id = id;
+        self.pool.paging.reader = Some(reader);
+        self.clear_read_cache();
     }
 
     pub(crate) fn is_attached(&self) -> bool {

@@ -54,17 +54,32 @@ pub(crate) enum ChangedLeaf {
 
 pub(super) struct Spilling {
     spiller: Option<Arc<Spiller>>,
-    /// A write checks the memory once `ChangeTracker::unchecked_bytes` has reached this number.
+    /// A write checks the memory once `ChangeTracker::page_bytes` has grown by this much.
     step_bytes: u64,
+    /// `ChangeTracker::page_bytes` at the last check.
+    checked_bytes: u64,
     /// An estimate of the memory that this generation's leaves take. It errs on the high side.
-    pub held_bytes: u64,
+    held_bytes: u64,
     /// The key at which the search for leaves continues.
     hand: Vec<u8>,
 }
 
 impl Default for Spilling {
     fn default() -> Spilling {
-        Spilling { spiller: None, step_bytes: u64::MAX, held_bytes: 0, hand: Vec::new() }
+        Spilling {
+            spiller: None,
+            step_bytes: u64::MAX,
+            checked_bytes: 0,
+            held_bytes: 0,
+            hand: Vec::new(),
+        }
+    }
+}
+
+impl Spilling {
+    pub fn begin_generation(&mut self) {
+        self.checked_bytes = 0;
+        self.held_bytes = 0;
     }
 }
 
@@ -115,7 +130,8 @@ impl Table {
     #[inline]
     pub(super) fn end_write(&mut self) {
         let pool = &mut self.pool;
-        if pool.changes.unchecked_bytes >= pool.spilling.step_bytes || pool.paging.is_overfull() {
+        let new_bytes = pool.changes.page_bytes - pool.spilling.checked_bytes;
+        if new_bytes >= pool.spilling.step_bytes || pool.paging.is_overfull() {
             self.limit_memory();
         }
     }
@@ -125,9 +141,12 @@ impl Table {
     #[cold]
     pub fn limit_memory(&mut self) {
         let Some(spiller) = self.pool.spilling.spiller.clone() else { return };
-        self.pool.paging.free_overfull_cache();
+        if self.pool.paging.is_overfull() {
+            self.pool.paging.free_cached_pages();
+        }
 
-        let new_bytes = std::mem::take(&mut self.pool.changes.unchecked_bytes);
+        let new_bytes = self.pool.changes.page_bytes - self.pool.spilling.checked_bytes;
+        self.pool.spilling.checked_bytes += new_bytes;
         self.pool.spilling.held_bytes += new_bytes;
         let Some(file) = spiller.file_if_needed(self.pool.spilling.held_bytes) else { return };
 
@@ -155,6 +174,7 @@ impl Table {
             }
 
             let region = Region::append(file, &group.bytes, true)?;
+            self.pool.paging.count_blocking_call(group.bytes.len());
             spiller.on_spilled(group.leaves.len());
             target_bytes = target_bytes.saturating_sub(group.page_bytes);
             self.replace_leaves(group, &region);

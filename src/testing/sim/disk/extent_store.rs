@@ -25,11 +25,36 @@ pub struct ExtentStore {
     is_restart_requested: AtomicBool,
     needs_full_check: AtomicBool,
     interrupted_command: Mutex<Option<CommandPosition>>,
+    are_temp_files_full: Arc<AtomicBool>,
+}
+
+/// A temporary file whose appends fail while `is_full` is set.
+struct SpillFile {
+    content: Mutex<Vec<u8>>,
+    is_full: Arc<AtomicBool>,
+}
+
+impl TempFile for SpillFile {
+    fn append(&self, bytes: &[u8]) -> Option<u64> {
+        if self.is_full.load(Ordering::Relaxed) { None } else { self.content.append(bytes) }
+    }
+
+    fn read(&self, offset: u64, len: usize) -> Option<Vec<u8>> {
+        self.content.read(offset, len)
+    }
+
+    fn discard(&self, offset: u64, len: usize) -> bool {
+        self.content.discard(offset, len)
+    }
 }
 
 impl ExtentStore {
     pub fn extents(&self) -> std::sync::MutexGuard<'_, Extents> {
         self.extents.lock().expect("a world has one thread")
+    }
+
+    pub fn set_temp_files_full(&self, is_full: bool) {
+        self.are_temp_files_full.store(is_full, Ordering::Relaxed);
     }
 
     pub fn is_restart_requested(&self) -> bool {
@@ -80,7 +105,8 @@ impl PageReader for ExtentStore {
     }
 
     fn create_temp_file(&self) -> Option<Arc<dyn TempFile>> {
-        Some(Arc::new(Mutex::new(Vec::new())))
+        let is_full = self.are_temp_files_full.clone();
+        Some(Arc::new(SpillFile { content: Mutex::default(), is_full }))
     }
 
     fn interrupted_command(&self) -> Option<CommandPosition> {

@@ -32,21 +32,30 @@ impl Script<'_> {
     /// Proposes a command, and waits until the leader has applied it. Repeats it if that node
     /// restarts.
     pub fn submit(&mut self, realm: RealmId, kind: u8, payload: &[u8]) -> Result<()> {
+        self.submit_all(realm, kind, &[payload])
+    }
+
+    /// Like `submit`, for several commands in one proposal.
+    fn submit_all(&mut self, realm: RealmId, kind: u8, payloads: &[&[u8]]) -> Result<()> {
         let session = if realm == Tree::ID { SESSION } else { 0 };
         loop {
             let node = self.leader()?;
             let process =
                 self.world.env.cluster[node].process.as_mut().expect("the leader is running");
             let origin = process.in_flight[0].origin;
-            let sequence = process.in_flight[0].next_sequence;
+            let first_sequence = process.in_flight[0].next_sequence;
+            process.in_flight[0].next_sequence += payloads.len() as u64;
+            let sequence = process.in_flight[0].next_sequence - 1;
+
             let mut commands = Vec::new();
-            process.in_flight[0].next_sequence += 1;
-            Envelope { realm, kind, origin, sequence, session, ..Envelope::default() }
-                .write(payload, &mut commands);
+            for (sequence, payload) in (first_sequence..).zip(payloads) {
+                Envelope { realm, kind, origin, sequence, session, ..Envelope::default() }
+                    .write(payload, &mut commands);
+            }
             process.edges[0].to_order.send(EdgeIn::Proposals(Proposals {
                 origin,
-                first_sequence: sequence,
-                count: 1,
+                first_sequence,
+                count: payloads.len() as u32,
                 commands,
             }));
             self.world.env.wake(node, Nanos(0));
@@ -78,6 +87,18 @@ impl Script<'_> {
             value: vec![byte; self.value_bytes as usize],
             ..Put::default()
         }))
+    }
+
+    /// Writes an empty value right after each key, which changes the leaf of that key. `delete`
+    /// removes the new keys too.
+    pub fn put_beside_all_keys(&mut self) -> Result<()> {
+        let encode = |key: &u16| {
+            let key = [key_bytes(*key), vec![0]].concat();
+            Op::Put(Put { key, ..Put::default() }).encode()
+        };
+        let commands = Vec::from_iter(self.values.keys().map(encode));
+        let payloads = Vec::from_iter(commands.iter().map(|command| &command[..]));
+        self.submit_all(Kv::ID, ops::WRITE, &payloads)
     }
 
     pub fn delete(&mut self, keys: std::ops::Range<u16>) -> Result<()> {

@@ -2,14 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
+use quorate_base::ports::TempFile;
 use quorate_base::{Block, Rng};
 
 use crate::checkpoint::*;
 use crate::history::ChangeKind;
 use crate::snapshot::{HISTORY_TABLE, LoadedPart};
+use crate::spill::{SpillHost, Spiller};
 use crate::table::PrefetchSet;
 use crate::{History, Table};
 
@@ -78,6 +80,68 @@ impl LeafReader for Disk {
     fn on_fatal_damage(&self, _error: &CorruptionError) {}
 }
 
+/// Spilled leaves are read from here once a checkpoint has written them.
+impl TempFile for Disk {
+    fn append(&self, _: &[u8]) -> Option<u64> {
+        None
+    }
+
+    fn read(&self, offset: u64, len: usize) -> Option<Vec<u8>> {
+        Some(self.bytes(offset, len))
+    }
+
+    fn discard(&self, _: u64, _: usize) -> bool {
+        false
+    }
+}
+
+/// The temporary file of a node whose memory is always short.
+#[derive(Default)]
+pub struct SpillFile {
+    /// The appends that are not discarded, by offset.
+    regions: Mutex<BTreeMap<u64, Vec<u8>>>,
+    len: AtomicU64,
+    pub is_full: AtomicBool,
+}
+
+impl SpillFile {
+    pub fn used_bytes(&self) -> usize {
+        self.regions.lock().unwrap().values().map(Vec::len).sum()
+    }
+}
+
+impl TempFile for SpillFile {
+    fn append(&self, bytes: &[u8]) -> Option<u64> {
+        if self.is_full.load(Ordering::Relaxed) {
+            return None;
+        }
+
+        let offset = self.len.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+        self.regions.lock().unwrap().insert(offset, bytes.to_vec());
+        Some(offset)
+    }
+
+    fn read(&self, offset: u64, len: usize) -> Option<Vec<u8>> {
+        let regions = self.regions.lock().unwrap();
+        let (start, bytes) = regions.range(..=offset).next_back()?;
+        Some(bytes.get((offset - start) as usize..)?.get(..len)?.to_vec())
+    }
+
+    fn discard(&self, offset: u64, _: usize) -> bool {
+        self.regions.lock().unwrap().remove(&offset).is_some()
+    }
+}
+
+impl SpillHost for Arc<SpillFile> {
+    fn is_memory_short(&self) -> bool {
+        true
+    }
+
+    fn create_file(&self) -> Option<Arc<dyn TempFile>> {
+        Some(self.clone())
+    }
+}
+
 pub struct Node {
     pub rng: Rng,
     pub state: State,
@@ -93,6 +157,8 @@ pub struct Node {
     /// The log index of the in-memory state.
     pub index: u64,
     pub disk_limit: u64,
+    pub spiller: Option<Arc<Spiller>>,
+    pub spill_file: Arc<SpillFile>,
 }
 
 impl Node {
@@ -111,6 +177,28 @@ impl Node {
             checkpoint_log_index: 0,
             index: 0,
             disk_limit: u64::MAX,
+            spiller: None,
+            spill_file: Arc::default(),
+        }
+    }
+
+    /// Makes the first table spill its changed leaves beyond `held_bytes_min`.
+    pub fn enable_spilling(&mut self, held_bytes_min: u64) {
+        let spiller = Arc::new(Spiller::new(Box::new(self.spill_file.clone()), held_bytes_min));
+        self.state.tables[0].set_spiller(&spiller);
+        self.spiller = Some(spiller);
+    }
+
+    /// Frees the spilled bytes whose copies lie before the end of extent `number`.
+    fn free_copied_spills(&self, writer: &mut CheckpointWriter, number: u64) {
+        let copies = writer.copied_spills();
+        while let Some(copy) = copies.oldest()
+            && copy.positions().end <= (number + 1) * EXTENT_BYTES
+        {
+            let extents = self.disk.extents.range(copy.positions().start / EXTENT_BYTES..);
+            let extents = extents.map(|(number, block)| (*number, block.clone())).collect();
+            copy.relocate(Arc::new(Disk { extents, ..Disk::default() }));
+            copies.pop_oldest();
         }
     }
 
@@ -170,6 +258,7 @@ impl Node {
                 WriteStep::Extent(number, block) => {
                     self.written_bytes += EXTENT_BYTES;
                     self.disk.extents.insert(number, block);
+                    self.free_copied_spills(&mut writer, number);
                 }
                 WriteStep::Done { manifest, extents } => {
                     writer.commit(&mut self.checkpoint);
@@ -234,6 +323,7 @@ impl Node {
     pub fn find_cold(&mut self) -> ColdLeaves {
         let mut cold = ColdLeaves::default();
         while !self.saved_tables.find_cold(&mut self.state, &mut cold) {}
+        while !self.saved_tables.find_saved_spills(&mut self.state, &mut cold) {}
         self.checkpoint.locate(&mut cold);
         cold
     }
@@ -268,6 +358,7 @@ impl Node {
     pub fn restart(&mut self) {
         (self.state, self.checkpoint, self.saved_tables) = self.open(LeafMode::Lazy).unwrap();
         self.attach();
+        self.spiller.iter().for_each(|spiller| self.state.tables[0].set_spiller(spiller));
     }
 
     pub fn open(

@@ -75,7 +75,13 @@ impl LeafWriter {
 
     /// Writes the next leaves. They are handled in groups, so that the CPU can wait for the cache
     /// misses of a whole group at once.
-    pub fn write(&mut self, stream: &mut Appender, entries: &mut IndexWriter, index: &mut Table, copies: &mut CopiedSpills) {
+    pub fn write(
+        &mut self,
+        stream: &mut Appender,
+        entries: &mut IndexWriter,
+        index: &mut Table,
+        copies: &mut CopiedSpills,
+    ) {
         let mut keys: [Vec<u8>; PREFETCH_KEYS_MAX] = Default::default();
         let mut values: [Vec<u8>; PREFETCH_KEYS_MAX] = Default::default();
         let mut leaf_count = 0;

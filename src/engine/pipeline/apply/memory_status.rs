@@ -1,0 +1,71 @@
+//! Decides when this node has no memory for more data. The leader rejects the writes of all clients
+//! while a majority says so. Only the data that must stay in memory should therefore count.
+
+use quorate_base::Nanos;
+
+use super::context::Context;
+
+/// While the memory is full, the stage checks this often whether other threads have freed some.
+const UPDATE_INTERVAL: Nanos = Nanos(50_000_000);
+
+/// Sets `VolumeStats::is_memory_full`. `has_evicted_all` means that eviction can free no more.
+/// `transient_bytes` estimates the memory that a checkpoint or the end of a read view will free.
+pub(super) fn update(cx: &Context, has_evicted_all: bool, transient_bytes: impl FnOnce() -> u64) {
+    let limits = &cx.config.limits;
+    let is_memory_full = &cx.config.volume.is_memory_full;
+    let status = Status {
+        budget: limits.memory_budget,
+        excess_bytes: limits.excess_bytes(),
+        was_full: is_memory_full.read() > 0,
+        // An unfinished command holds its output, and perhaps a view of the earlier state.
+        is_settled: has_evicted_all && !cx.batches.is_within_command(),
+    };
+    is_memory_full.set(status.is_full(transient_bytes).into());
+}
+
+pub(super) fn next_update_at(cx: &Context) -> Nanos {
+    let is_full = cx.config.volume.is_memory_full.read() > 0;
+    if is_full { cx.now.plus(UPDATE_INTERVAL) } else { Nanos::MAX }
+}
+
+#[derive(Clone, Copy)]
+struct Status {
+    budget: u64,
+    excess_bytes: u64,
+    was_full: bool,
+    /// Whether the apply stage has freed all that it can.
+    is_settled: bool,
+}
+
+impl Status {
+    fn is_full(self, transient_bytes: impl FnOnce() -> u64) -> bool {
+        // Simulations set the budget to 0 in order to evict all leaves.
+        if self.budget == 0 || self.excess_bytes == 0 || !(self.was_full || self.is_settled) {
+            return false;
+        }
+
+        // The estimate errs on the high side, so it may excuse only a part of the excess.
+        let lasting_bytes =
+            self.excess_bytes.saturating_sub(transient_bytes().min(self.budget / 8));
+
+        // The two thresholds keep the result from flapping.
+        lasting_bytes > self.budget / if self.was_full { 16 } else { 8 }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_lasting_memory_rejects_writes() {
+        let status = Status { budget: 1600, excess_bytes: 250, was_full: false, is_settled: true };
+        assert!(status.is_full(|| 0));
+        assert!(!status.is_full(|| 100));
+        assert!(!Status { is_settled: false, ..status }.is_full(|| 0));
+
+        assert!(Status { was_full: true, ..status }.is_full(|| 100));
+        assert!(!Status { was_full: true, ..status }.is_full(|| 150));
+        assert!(Status { excess_bytes: 450, ..status }.is_full(|| u64::MAX));
+    }
+}

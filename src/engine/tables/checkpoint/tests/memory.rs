@@ -1,0 +1,176 @@
+//! Tests of spilled leaves, of large values, and of the memory that long keys take.
+
+use quorate_base::meter::Meter;
+
+use super::*;
+use crate::access::{AlwaysOk, Required};
+use crate::{LargeValue, Paged, StoredValue, TableKey};
+
+const HELD_BYTES_MIN: u64 = 64 << 10;
+const VALUES: Paged = Paged::at(0);
+
+fn spilling_node(records: u64, length: usize) -> Node {
+    let mut node = filled_node(records, length);
+    node.evict(2);
+    node.enable_spilling(HELD_BYTES_MIN);
+    node
+}
+
+/// Without a pause, changes the leaf of each record, but not the record itself.
+fn touch_all(node: &mut Node, records: u64) {
+    (0..records).for_each(|n| node.put(0, [key(n), vec![0]].concat(), Vec::new()));
+}
+
+#[test]
+fn a_command_that_never_yields_keeps_its_memory_bounded() {
+    let mut node = spilling_node(400, 40_000);
+    for n in 0..400 {
+        node.put(0, [key(n), vec![0]].concat(), Vec::new());
+
+        let table = &node.state.tables[0];
+        assert!(table.resident_bytes() < 4 * HELD_BYTES_MIN as usize);
+        assert!(table.cached_pages() * 40_000 < 9 << 20);
+    }
+    assert_eq!(records(&node.state.tables[0]), node.models[0]);
+}
+
+#[test]
+fn a_checkpoint_takes_spilled_leaves_and_frees_their_file() {
+    let mut node = spilling_node(100, 10_000);
+    touch_all(&mut node, 100);
+    assert!(node.state.tables[0].spilled_count() > 80);
+    let view = node.state.tables[0].view();
+    let model = node.models[0].clone();
+
+    // The checkpoint must save the spilled versions, although writes replace half of them.
+    let mut numbers = (0..100).step_by(2);
+    assert!(node.save_with(|node| {
+        numbers.by_ref().for_each(|n| node.put(0, key(n), vec![2; 10_000]));
+        true
+    }));
+    assert_eq!(records(&node.saved_state().tables[0]), model);
+    assert_eq!(records(&view), model);
+    drop(view);
+
+    node.evict(1);
+    assert_eq!(records(&node.state.tables[0]), node.models[0]);
+    node.save();
+    node.evict(1);
+    assert_eq!(node.state.tables[0].spilled_count(), 0);
+    assert_eq!(node.spill_file.used_bytes(), 0);
+    assert_eq!(records(&node.state.tables[0]), node.models[0]);
+}
+
+#[test]
+fn a_checkpoint_frees_the_file_while_it_is_written() {
+    let mut node = spilling_node(200, 10_000);
+    touch_all(&mut node, 200);
+    let spilled_bytes = node.spill_file.used_bytes();
+
+    node.save();
+    assert!(node.spill_file.used_bytes() < spilled_bytes / 4);
+    assert_eq!(records(&node.state.tables[0]), node.models[0]);
+}
+
+#[test]
+fn a_rollback_discards_spilled_changes() {
+    let mut node = spilling_node(100, 10_000);
+    let view = node.state.tables[0].view();
+    let model = node.models[0].clone();
+    touch_all(&mut node, 100);
+    assert!(node.state.tables[0].resident_bytes() < 4 * HELD_BYTES_MIN as usize);
+
+    node.state.tables[0].roll_back(&view);
+    node.state.tables[0].clear_read_cache();
+    assert_eq!(node.state.tables[0].spilled_count(), 0);
+    assert_eq!(node.spill_file.used_bytes(), 0);
+    assert_eq!(records(&node.state.tables[0]), model);
+}
+
+#[test]
+fn a_full_disk_is_reported_and_loses_nothing() {
+    let mut node = spilling_node(100, 10_000);
+    let spiller = node.spiller.clone().unwrap();
+    node.spill_file.is_full.store(true, Ordering::Relaxed);
+    touch_all(&mut node, 100);
+    assert!(spiller.take_failure());
+    assert_eq!(node.state.tables[0].spilled_count(), 0);
+
+    node.spill_file.is_full.store(false, Ordering::Relaxed);
+    node.state.tables[0].limit_memory();
+    assert!(!spiller.take_failure() && node.state.tables[0].spilled_count() > 0);
+    assert_eq!(records(&node.state.tables[0]), node.models[0]);
+}
+
+#[test]
+fn a_value_that_grows_counts_as_changed_bytes() {
+    let mut node = filled_node(1, 10);
+    node.put(0, key(0), vec![1; 100_000]);
+    assert!(node.state.tables[0].dirty_stats().bytes >= 100_000);
+}
+
+#[test]
+fn long_keys_with_a_common_prefix_share_the_pages_of_the_index() {
+    let mut node = Node::new(1);
+    for n in 0..300 {
+        node.put(0, [vec![n as u8 % 3; 16_000], key(n * 7 % 300)].concat(), Vec::new());
+    }
+
+    for _ in 0..2 {
+        node.save();
+        assert_eq!(node.checkpoint.index.len(), 300);
+        assert!(node.checkpoint.index.resident_bytes() < 300 * 16_000 / 8);
+        node.restart();
+    }
+    assert_eq!(records(&node.state.tables[0]), node.models[0]);
+}
+
+fn store(node: &mut Node, n: u64, value: &[u8], old: Option<LargeValue>) -> Option<LargeValue> {
+    let key = key(n);
+    let table = &mut node.state.tables[VALUES];
+    table.store_value(TableKey::new(&key).unwrap(), value, old, true, &Meter::unlimited()).large()
+}
+
+#[test]
+fn large_values_are_replaced_and_removed_without_a_read() {
+    let meter = Meter::unlimited();
+    let mut node = Node::new(1);
+    let values = Vec::from_iter((0..60).map(|n| store(&mut node, n, &[1; 5_000], None)));
+    node.save();
+    node.evict(2);
+    node.enable_spilling(8 << 10);
+
+    // The second round meets spilled and resident values.
+    let replace = |(n, old)| store(&mut node, n, &[2; 6_000], old);
+    let values = Vec::from_iter((0..).zip(values).map(replace));
+    for (n, old) in (0..30).zip(&values) {
+        node.state.tables[VALUES].free_value(&key(n), *old, &meter);
+    }
+    assert_eq!(store(&mut node, 30, b"small", values[30]), None);
+    assert_eq!(node.disk.blocking_reads.load(Ordering::Relaxed), 0);
+
+    let mut expected = Table::new();
+    (31..60u64).for_each(|n| _ = expected.raw_put(&n.to_be_bytes(), &[2; 6_000]));
+    node.save();
+    for table in [&node.state.tables[0], &node.saved_state().tables[0]] {
+        assert_eq!(table.digest(), expected.digest());
+        assert_eq!(table.size_bytes(), expected.size_bytes());
+        assert_eq!(records(table), records(&expected));
+    }
+}
+
+#[test]
+fn only_an_equal_large_value_is_read_for_a_comparison() {
+    let meter = Meter::unlimited();
+    let mut node = Node::new(1);
+    let bytes = store(&mut node, 0, &[1; 5_000], None).unwrap().to_bytes();
+    let value = StoredValue::decode(&bytes, true).unwrap();
+    node.save();
+    node.evict(2);
+
+    let table = &node.state.tables[VALUES];
+    let equals = |other: &[u8]| table.value_equals(&key(0), value, other, Required(&meter));
+    assert!(!equals(&[2; 5_000]).always_ok());
+    assert_eq!(node.disk.blocking_reads.load(Ordering::Relaxed), 0);
+    assert!(equals(&[1; 5_000]).always_ok());
+}
