@@ -395,7 +395,7 @@ impl Realm for Tree {
 
     fn discard_changes(&mut self, changes: &mut Vec<u8>) -> bool {
         changes.truncate(size_of::<u64>()); // The command's zxid goes there when it ends.
-        self.scratch.acl_offsets.begin(0);
+        self.scratch.changes.begin(0);
         true
     }
 

@@ -79,7 +79,7 @@ pub struct CheckpointWriter {
     phase: Phase,
     /// The log index of the state that this checkpoint saves.
     log_index: u64,
-    /// The tables that are rewritten in full, and whose old entries are still in the index.
+    /// The tables that are rewritten in full or omitted, and whose old entries are still in the index.
     unsaved_tables: Vec<PartId>,
     manifest: Manifest,
     stream: Appender,
@@ -101,8 +101,12 @@ impl CheckpointWriter {
     ) -> CheckpointWriter {
         assert!(!checkpoint.is_merging(), "a checkpoint begins before its index is complete");
 
-        let CheckpointStart { tables, unsaved_tables, parts, stale_keys, blocks } = start;
+        let CheckpointStart { tables, mut unsaved_tables, parts, stale_keys, blocks } = start;
         checkpoint.stale_keys.extend(stale_keys);
+
+        // An optional table is no longer listed if a command has replaced it by an empty one.
+        let saved_ids = checkpoint.manifest.parts.iter().map(|part| part.id);
+        unsaved_tables.extend(saved_ids.filter(|id| parts.iter().all(|part| part.id != *id)));
 
         let manifest = Manifest { parts, ..checkpoint.manifest.clone() };
         let stream = Appender::new(checkpoint.usage.fork(), manifest.next_extent);

@@ -236,7 +236,7 @@ impl Table {
         self.pool.changes.preserved_pages.truncate(savepoint.preserved_pages);
     }
 
-    /// Whether a checkpoint has listed this table. All later checkpoints must then list it too.
+    /// Whether a checkpoint has listed this table. Later checkpoints then list it too.
     pub fn is_in_checkpoint(&self) -> bool {
         self.generation() != FIRST_GENERATION
     }

@@ -25,11 +25,15 @@ pub type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 pub struct State {
     pub tables: [Table; 2],
     pub history: History,
+    pub omits_second_table: bool,
 }
 
 impl StateParts for State {
     fn tables(&self) -> Vec<(PartId, Option<SummaryFn>)> {
-        vec![([0, 0], Some(|_, value| (value.first() == Some(&0)).then_some(1))), ([1, 0], None)]
+        let summary_fn: SummaryFn = |_, value| (value.first() == Some(&0)).then_some(1);
+        let mut tables = vec![([0, 0], Some(summary_fn))];
+        tables.extend((!self.omits_second_table).then_some(([1, 0], None)));
+        tables
     }
 
     fn table(&mut self, id: PartId) -> &mut Table {

@@ -174,3 +174,20 @@ fn only_an_equal_large_value_is_read_for_a_comparison() {
     assert_eq!(node.disk.blocking_reads.load(Ordering::Relaxed), 0);
     assert!(equals(&[1; 5_000]).always_ok());
 }
+
+#[test]
+fn an_optional_table_can_enter_and_leave_the_checkpoints() {
+    let mut node = Node::new(1);
+    node.put(0, key(0), vec![1]);
+    for round in 0..4 {
+        node.state.omits_second_table = round % 2 == 0;
+        node.state.tables[1] = Table::new();
+        node.models[1].clear();
+        if !node.state.omits_second_table {
+            node.put(1, key(round), vec![1]);
+        }
+
+        node.save();
+        assert!(node.saved_state().tables.iter().map(records).eq(node.models.clone()));
+    }
+}
