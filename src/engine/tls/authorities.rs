@@ -11,8 +11,8 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use yasna::models::TaggedDerValue;
-use yasna::{ASN1Result, Tag};
 
+use super::x509::{self, Certificate, Extension};
 use super::{TlsError, root_store};
 
 const BASIC_CONSTRAINTS: &[u8] = &[0x55, 0x1D, 0x13];
@@ -64,50 +64,35 @@ impl<V: ?Sized> Verifiers<V> {
     }
 }
 
-/// Parses the elements of a DER sequence.
-fn elements(sequence: &[u8]) -> ASN1Result<Vec<TaggedDerValue>> {
-    yasna::parse_der(sequence, |reader| {
-        reader.collect_sequence_of(|element| element.read_tagged_der())
-    })
-}
-
-/// Parses the elements of a nested DER sequence.
-fn nested_elements(sequence: &TaggedDerValue) -> ASN1Result<Vec<TaggedDerValue>> {
-    elements(&yasna::construct_der(|writer| writer.write_tagged_der(sequence)))
-}
-
 /// Whether a certificate may issue other certificates. The rules are those of Go's `crypto/x509`:
 /// an issuer needs `CA:TRUE`, and also `keyCertSign` if it has a key usage extension. A version 1
 /// certificate has no extensions, and may issue.
-fn can_issue(certificate: &[u8]) -> ASN1Result<bool> {
-    let Some(fields) = elements(certificate)?.first().map(nested_elements).transpose()? else {
-        return Ok(false);
-    };
-
-    let [version, extensions] =
-        [0, 3].map(|tag| fields.iter().find(|field| field.tag() == Tag::context(tag)));
-    let Some(extensions) = extensions else { return Ok(version.is_none()) };
+fn can_issue(certificate: &[u8]) -> Option<bool> {
+    let certificate = Certificate::parse(certificate)?;
+    let extensions = certificate.extensions()?;
+    if extensions.is_empty() {
+        return Some(certificate.is_version_1());
+    }
 
     let mut is_authority = false;
     let mut can_sign = true;
-    for extension in elements(extensions.value())? {
-        let [name, .., value] = &nested_elements(&extension)?[..] else { return Ok(false) };
-        match name.value() {
+    for Extension { id, value } in extensions {
+        match &id[..] {
             BASIC_CONSTRAINTS => {
                 let is_true = |flag: &TaggedDerValue| {
                     flag.tag() == yasna::tags::TAG_BOOLEAN && flag.value() == [0xFF]
                 };
-                is_authority = elements(value.value())?.first().is_some_and(is_true);
+                is_authority = x509::elements(&value)?.first().is_some_and(is_true);
             }
             KEY_USAGE => {
                 let (bits, _) =
-                    yasna::parse_ber(value.value(), |reader| reader.read_bitvec_bytes())?;
+                    yasna::parse_ber(&value, |reader| reader.read_bitvec_bytes()).ok()?;
                 can_sign = bits.first().is_some_and(|bits| bits & KEY_CERT_SIGN != 0);
             }
             _ => {}
         }
     }
-    Ok(is_authority && can_sign)
+    Some(is_authority && can_sign)
 }
 
 impl ServerCertVerifier for Verifiers<WebPkiServerVerifier> {

@@ -5,11 +5,17 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use rustls::pki_types::CertificateDer;
-use x509_parser::prelude::{
-    ASN1Time, GeneralName, X509Certificate, parse_x509_certificate, parse_x509_crl,
-};
+use yasna::Tag;
+use yasna::models::TaggedDerValue;
+use yasna::tags::{TAG_GENERALIZEDTIME, TAG_UTCTIME};
 
 use super::name::format_rfc2253;
+use super::x509::{self, Certificate, RevocationList};
+
+const SUBJECT_ALT_NAME: &[u8] = &[0x55, 0x1D, 0x11];
+/// The tags of two kinds of alternative names.
+const DNS_NAME: u64 = 2;
+const IP_ADDRESS: u64 = 7;
 
 /// A description of a certificate or revocation list in use.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,54 +35,76 @@ pub fn describe_cert(
     file: &Path,
     certificate: &CertificateDer<'_>,
 ) -> CertInfo {
-    let fields = parse_x509_certificate(certificate).map(|(_, certificate)| {
-        (
-            format_rfc2253(certificate.subject().as_raw()),
-            format_time(certificate.validity().not_after),
-        )
-    });
-    let (name, expires_at) = fields.unwrap_or_default();
-    CertInfo { kind, file: file.to_owned(), name: name.unwrap_or_default(), expires_at }
+    let not_after = Certificate::parse(certificate).and_then(|parsed| parsed.not_after());
+    CertInfo {
+        kind,
+        file: file.to_owned(),
+        name: subject_name(certificate).unwrap_or_default(),
+        expires_at: not_after.and_then(format_time).unwrap_or_default(),
+    }
 }
 
 pub fn describe_crl(file: &Path, crl: &[u8]) -> Option<CertInfo> {
-    let (_, crl) = parse_x509_crl(crl).ok()?;
-    let name = format_rfc2253(crl.issuer().as_raw())?;
-    let expires_at = crl.next_update().map(format_time).unwrap_or_default();
+    let crl = RevocationList::parse(crl)?;
+    let name = format_rfc2253(&crl.issuer)?;
+    let expires_at = crl.next_update.and_then(format_time).unwrap_or_default();
     Some(CertInfo { kind: "revocation list", file: file.to_owned(), name, expires_at })
 }
 
 /// Returns the encoded subject of a certificate.
-pub fn subject(certificate: &[u8]) -> Option<&[u8]> {
-    let (_, certificate) = parse_x509_certificate(certificate).ok()?;
-    Some(certificate.tbs_certificate.subject.as_raw())
+pub fn subject(certificate: &[u8]) -> Option<Vec<u8>> {
+    Certificate::parse(certificate)?.subject()
+}
+
+/// Returns the subject of a certificate as ACLs name it.
+pub fn subject_name(certificate: &[u8]) -> Option<String> {
+    format_rfc2253(&subject(certificate)?)
 }
 
 /// Returns the encoded issuer of a revocation list, or `None` if the list is malformed or not of
 /// version 2.
-pub fn crl_issuer(crl: &[u8]) -> Option<&[u8]> {
-    let (_, crl) = parse_x509_crl(crl).ok()?;
-    let list = crl.tbs_cert_list;
-    list.version.and(Some(list.issuer.as_raw()))
+pub fn crl_issuer(crl: &[u8]) -> Option<Vec<u8>> {
+    let crl = RevocationList::parse(crl)?;
+    crl.is_version_2.then_some(crl.issuer)
 }
 
-fn format_time(time: ASN1Time) -> String {
-    let time = time.to_datetime();
-    format!("{}T{:02}:{:02}:{:02}Z", time.date(), time.hour(), time.minute(), time.second())
+/// Converts `YYMMDDhhmmssZ` or `YYYYMMDDhhmmssZ`, the only forms that RFC 5280 allows.
+fn format_time(time: TaggedDerValue) -> Option<String> {
+    let digits = std::str::from_utf8(time.value()).ok()?.strip_suffix('Z')?;
+    let century = match time.tag() {
+        TAG_UTCTIME if digits < "50" => "20",
+        TAG_UTCTIME => "19",
+        TAG_GENERALIZEDTIME => "",
+        _ => return None,
+    };
+
+    let digits = format!("{century}{digits}");
+    if digits.len() != 14 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+
+    let year = &digits[..4];
+    let [month, day, hour, minute, second] = [4, 6, 8, 10, 12].map(|at| &digits[at..at + 2]);
+    Some(format!("{year}-{month}-{day}T{hour}:{minute}:{second}Z"))
 }
 
 /// Returns the DNS names and IP addresses among a certificate's subject alternative names.
-pub fn hosts(certificate: &X509Certificate<'_>) -> Vec<String> {
-    let Ok(Some(extension)) = certificate.subject_alternative_name() else { return Vec::new() };
-    let host = |name: &GeneralName<'_>| match *name {
-        GeneralName::DNSName(name) => Some(name.to_owned()),
-        GeneralName::IPAddress(bytes) => {
-            let ipv4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-            ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
-                .ok()
-                .map(|address| address.to_string())
-        }
-        _ => None,
-    };
-    extension.value.general_names.iter().filter_map(host).collect()
+pub fn hosts(certificate: &[u8]) -> Option<Vec<String>> {
+    let extensions = Certificate::parse(certificate)?.extensions()?;
+    let names = extensions.iter().find(|extension| extension.id == SUBJECT_ALT_NAME)?;
+    Some(x509::elements(&names.value)?.iter().filter_map(host).collect())
+}
+
+fn host(name: &TaggedDerValue) -> Option<String> {
+    let bytes = name.value();
+    if name.tag() == Tag::context(DNS_NAME) {
+        return String::from_utf8(bytes.to_vec()).ok();
+    }
+    if name.tag() != Tag::context(IP_ADDRESS) {
+        return None;
+    }
+
+    let ipv4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    let address = ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
+    address.ok().map(|address| address.to_string())
 }

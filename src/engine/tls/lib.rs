@@ -22,6 +22,7 @@ mod socket;
 mod tests;
 #[cfg(feature = "server")]
 mod trust;
+mod x509;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

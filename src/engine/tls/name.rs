@@ -22,9 +22,7 @@ const ATTRIBUTE_NAMES: [(&[u64], &str); 9] = [
 /// Formats a DER-encoded X.509 `Name`. Returns `None` if the name is malformed. The encoding lists
 /// the most general attribute first, and the text lists it last.
 ///
-/// The name is parsed with the crate `yasna`, because `x509-parser` silently drops all attributes
-/// after a malformed one. ACLs compare the resulting texts, so two different names must never
-/// produce the same text.
+/// ACLs compare the resulting texts, so two different names must never produce the same text.
 pub fn format_rfc2253(name: &[u8]) -> Option<String> {
     // Parse the name as BER, because some CAs do not sort the attributes of a set, although DER
     // requires that.

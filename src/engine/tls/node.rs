@@ -11,7 +11,7 @@ use rustls::{ClientConfig, Error, RootCertStore, ServerConfig, SupportedProtocol
 
 use crate::{
     AllowedNames, CertInfo, ServerVerifier, TlsError, TrustStore, cert_info, describe_error,
-    load_certificates, load_private_key, name, provider, tls_error,
+    load_certificates, load_private_key, provider, tls_error,
 };
 
 /// The TLS settings of a node. `cert` holds the node's certificate, followed by any intermediates.
@@ -175,15 +175,12 @@ pub fn insecure_client_config() -> Arc<ClientConfig> {
 /// Returns the identity in a certificate chain that the handshake has verified.
 pub fn identity(chain: Option<&[CertificateDer<'_>]>) -> Option<Arc<Identity>> {
     let end_entity = chain?.first()?;
-    let fields = x509_parser::parse_x509_certificate(end_entity).map(|(_, certificate)| {
-        (name::format_rfc2253(certificate.subject().as_raw()), cert_info::hosts(&certificate))
-    });
+
     // A certificate that cannot be parsed has no subject and no hosts, so no ACL matches it.
-    let (subject, hosts) = fields.unwrap_or_default();
     Some(Arc::new(Identity {
-        subject: subject.unwrap_or_default(),
+        subject: cert_info::subject_name(end_entity).unwrap_or_default(),
         nodes: node_ids(end_entity),
-        hosts,
+        hosts: cert_info::hosts(end_entity).unwrap_or_default(),
     }))
 }
 

@@ -90,14 +90,33 @@ fn the_subject_hosts_and_expiry_are_read() {
         CertificateParams::new(["node-2.quorate", "10.0.0.2", "::1"].map(String::from)).unwrap();
     params.distinguished_name.push(DnType::CommonName, "ann");
     params.distinguished_name.push(DnType::OrganizationName, "a,b");
-    for (year, expires_at) in [(2027, "2027-12-31T00:00:00Z"), (9999, "9999-12-31T00:00:00Z")] {
+    for (year, expires_at) in
+        [1999, 2027, 2049, 2050, 9999].map(|year| (year, format!("{year}-12-31T00:00:00Z")))
+    {
         params.not_after = rcgen::date_time_ymd(year, 12, 31);
         let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap().der().clone();
         let info = cert_info::describe_cert("certificate", Path::new(""), &certificate);
-        assert_eq!((&*info.name, &*info.expires_at), ("O=a\\,b,CN=ann", expires_at));
+        assert_eq!((&*info.name, &*info.expires_at), ("O=a\\,b,CN=ann", &*expires_at));
         let identity = identity(Some(&[certificate])).unwrap();
         assert_eq!(identity.subject, info.name);
         assert_eq!(identity.hosts, ["node-2.quorate", "10.0.0.2", "::1"]);
         assert_eq!(identity.nodes, [quorate_base::NodeId(2)]);
+    }
+}
+
+#[test]
+fn a_damaged_certificate_causes_no_panic() {
+    let params = CertificateParams::new(["ann", "10.0.0.2"].map(String::from)).unwrap();
+    let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+
+    for position in 0..certificate.der().len() {
+        for byte in [0, 0x30, 0x80, 0xC3, 0xFF] {
+            let mut damaged = certificate.der().to_vec();
+            damaged[position] = byte;
+
+            cert_info::hosts(&damaged);
+            cert_info::describe_crl(Path::new(""), &damaged);
+            cert_info::describe_cert("certificate", Path::new(""), &damaged.into());
+        }
     }
 }

@@ -179,8 +179,9 @@ fn load_crls(
             return Err(tls_error(file, reason));
         };
 
-        if !authorities.iter().any(|authority| cert_info::subject(authority) == Some(issuer)) {
-            let issuer = super::name::format_rfc2253(issuer).unwrap_or_default();
+        let mut subjects = authorities.iter().filter_map(|authority| cert_info::subject(authority));
+        if !subjects.any(|subject| subject == issuer) {
+            let issuer = super::name::format_rfc2253(&issuer).unwrap_or_default();
             let ca = ca.display();
             return Err(tls_error(
                 file,
