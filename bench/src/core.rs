@@ -18,8 +18,7 @@ use quorate_pipeline::edge::EdgeChannels;
 use quorate_pipeline::message::{EdgeIn, EdgeOut, Proposals};
 use quorate_pipeline::node::{CoreStages, Tuning};
 use quorate_pipeline::stage_group::{Ports, StageGroup};
-use quorate_runtime::config::Runtime;
-use quorate_runtime::{self as runtime, DataDir, FileDisk, LoopSetup, LoopWaker};
+use quorate_runtime::{self as runtime, DataDir, FileDisk, LoopSetup, LoopWaker, Runtime};
 use quorate_tables::Envelope;
 use quorate_wal::{ExpectedOwner, Params, format, open};
 

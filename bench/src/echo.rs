@@ -15,8 +15,7 @@ use anyhow::{Context, Result};
 use hdrhistogram::Histogram;
 use quorate_base::Nanos;
 use quorate_native::door as native;
-use quorate_runtime::config::Runtime;
-use quorate_runtime::{self as runtime, LoopSetup, LoopWaker};
+use quorate_runtime::{self as runtime, LoopSetup, LoopWaker, Runtime};
 
 use crate::cpu_time;
 

@@ -21,8 +21,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use quorate_base::ports::{BlockingDisk, Listener};
 use quorate_native::door as native;
-use quorate_runtime::config::Runtime;
-use quorate_runtime::{self as runtime, DataDir, FileDisk, LoopSetup, LoopWaker};
+use quorate_runtime::{self as runtime, DataDir, FileDisk, LoopSetup, LoopWaker, Runtime};
 
 const NODE_COUNT: u8 = 3;
 const NATIVE_PORT: u16 = 7411;

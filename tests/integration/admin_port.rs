@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use quorate_base::Permission;
-use quorate_runtime::admin::{self, Endpoint};
+use quorate_server::admin::{self, Endpoint};
 use quorate_zookeeper::door::pages::COMMANDS;
 use testkit::certificates::{Authority, Credentials};
 use testkit::{

@@ -7,8 +7,8 @@ use quorate_base::{NodeId, Permissions};
 use quorate_etcd::Etcd;
 use quorate_etcd::door::HistoryRetention;
 use quorate_kv::ops::{Retention, StoragePolicy};
-use quorate_runtime::Registry;
-use quorate_runtime::config::{Args, Config, ConfigError, RawConfig, Size, Topology};
+use quorate_server::Registry;
+use quorate_server::config::{Args, Config, ConfigError, RawConfig, Size, Topology};
 use quorate_zookeeper::{ZooKeeper, door as zk};
 
 const TLS: &str = "tls-cert = 'c'\ntls-key = 'k'\ntls-ca = 'a'\n";

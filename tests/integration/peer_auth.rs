@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_base::{Membership, NodeId};
 use quorate_pipeline::peer::{DirKey, MemberList, PeerQuery, Secrets};
-use quorate_runtime::{QueryTarget, query_peer};
+use quorate_server::{QueryTarget, query_peer};
 use serde_json::Value;
 use testkit::zk::ZkClient;
 use testkit::{Cluster, Node, TIMEOUT, poll_until, wait_for, wait_for_ok, wait_until};

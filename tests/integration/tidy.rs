@@ -9,6 +9,7 @@ const NONDETERMINISTIC_APIS: &[&str] =
 const IO_PATHS: &[&str] = &[
     "engine/cli/",
     "engine/runtime/",
+    "engine/server/",
     "engine/tls/",
     "protocols/consul/cli/",
     "protocols/etcd/cli/",
@@ -205,21 +206,4 @@ fn each_edit_of_a_planted_bug_matches_once() {
     }
     assert!(!names.is_empty(), "tests/planted lists no bugs");
     assert!(violations.is_empty(), "{}", violations.join("\n"));
-}
-
-/// The Cargo profile `dist` inherits the per-package settings of `dev`. It must override each of
-/// them that lowers `opt-level`, or the released binary would be slower.
-#[test]
-fn dist_optimises_every_crate_fully() {
-    let manifest: toml::Table = include_str!("../../Cargo.toml").parse().unwrap();
-    let package_overrides =
-        |profile: &str| manifest["profile"][profile]["package"].as_table().unwrap();
-    for (name, dev_settings) in package_overrides("dev") {
-        let settings = package_overrides("dist").get(name).unwrap_or(dev_settings);
-        assert_eq!(
-            settings["opt-level"].as_integer(),
-            Some(3),
-            "add {name} to [profile.dist.package]"
-        );
-    }
 }

@@ -9,7 +9,7 @@ use anyhow::Result;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::{ArgMatches, FromArgMatches, Subcommand};
 use quorate_api::RealmId;
-use quorate_runtime::Registry;
+use quorate_server::Registry;
 use quorate_state_machine::StateMachine;
 
 use crate::config_file::{self, ConfigArgs, ConfigFormat};

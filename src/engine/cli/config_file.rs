@@ -6,8 +6,8 @@ use anyhow::{Context as _, Result};
 use clap::builder::Resettable;
 use clap::{ArgMatches, Args as _};
 use quorate_base::ClusterId;
-use quorate_runtime::config::{self, Config, RawConfig};
-use quorate_runtime::{Registry, detect_topology};
+use quorate_server::config::{self, Config, RawConfig};
+use quorate_server::{Registry, detect_topology};
 
 use crate::error::Hint;
 

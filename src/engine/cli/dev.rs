@@ -18,8 +18,9 @@ use anyhow::{Context, Result, bail};
 use control::ControlSocket;
 use nodes::{Node, Program};
 use options::{Action, path_error};
+
 pub use options::{Args, PluginSettings};
-use quorate_runtime::Registry;
+use quorate_server::Registry;
 use rustix::process::Signal;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 

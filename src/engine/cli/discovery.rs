@@ -9,8 +9,8 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, bail};
 use quorate_base::{ClusterId, Membership, NodeId, host_of};
 use quorate_pipeline::peer::{MemberList, PeerQuery, Secrets};
-use quorate_runtime::config::Config;
-use quorate_runtime::{self as runtime, QueryTarget};
+use quorate_server::QueryTarget;
+use quorate_server::config::Config;
 use rustls::ClientConfig;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,7 +24,7 @@ pub fn query_members<'p>(
     tls: Option<&Arc<ClientConfig>>,
     addresses: impl Iterator<Item = &'p str>,
 ) -> Result<Vec<MembersResult>> {
-    let secrets = runtime::load_secrets(config)?;
+    let secrets = quorate_server::load_secrets(config)?;
     let spawn_query = |address: &str| {
         let address = address.to_owned();
         let tls = tls.cloned();
@@ -56,7 +56,7 @@ fn query_member(
         key: None,
     };
 
-    let response = runtime::query_peer(&target, &PeerQuery::Members, QUERY_TIMEOUT)?;
+    let response = quorate_server::query_peer(&target, &PeerQuery::Members, QUERY_TIMEOUT)?;
     MemberList::decode(&response).map_err(io::Error::other)
 }
 

@@ -15,11 +15,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+
 pub use ports::{has_socket, listening_sockets};
 use quorate_observe::date;
-use quorate_runtime::admin::json;
-use quorate_runtime::config::Config;
-use quorate_runtime::{self as runtime, DataDir, DirError, Registry, admin};
+use quorate_runtime::{self as runtime, DataDir, DirError};
+use quorate_server::admin::json;
+use quorate_server::config::Config;
+use quorate_server::{Registry, admin};
 use quorate_tls as tls;
 use serde_json::{Value, json};
 
@@ -49,7 +51,7 @@ pub struct Args {
 pub fn run(registry: &Registry, args: &Args) -> Result<ExitCode> {
     let mut config = args.node.load(registry)?;
     let mut report = Report::default();
-    if let Some(note) = runtime::limit_edges(&mut config) {
+    if let Some(note) = quorate_server::limit_edges(&mut config) {
         report.info("threads", note, "");
     }
 
@@ -175,7 +177,7 @@ fn fetch_page(endpoint: &AdminEndpoint, path: &str) -> Result<String> {
 
 /// Checks the members' shared secret and the node's certificates.
 fn check_credentials(config: &Config, report: &mut Report) {
-    match runtime::load_secrets(config) {
+    match quorate_server::load_secrets(config) {
         Err(error) => report.error("secret", "critical", &error),
         Ok(None) => {}
         Ok(Some(_)) => report.ok("secret", "the members' secret can be read"),

@@ -5,7 +5,7 @@
 //! incarnation, and stays a learner until it is promoted.
 
 use anyhow::Result;
-use quorate_runtime::{self as runtime, Registry};
+use quorate_server::Registry;
 
 use crate::config_file::{self, ConfigArgs, ConfigFormat};
 use crate::{discovery, serve};
@@ -33,7 +33,7 @@ pub fn run(registry: &Registry, formats: &[ConfigFormat], args: &Args) -> Result
     if args.join && config.cluster.is_none() {
         config.cluster = Some(discovery::discover_cluster_id(&config)?);
     }
-    let (cluster, incarnation) = runtime::format(&config, args.join)?;
+    let (cluster, incarnation) = quorate_server::format(&config, args.join)?;
 
     println!("{}", config_file::ready_message(&config, cluster));
     println!("this is its incarnation {incarnation}");

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_runtime::admin::token;
+use quorate_server::admin::token;
 use quorate_tls::Socket;
 use serde_json::Value;
 

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use quorate_api::Machine;
 use quorate_base::Index;
-use quorate_runtime::config::Config;
+use quorate_server::config::Config;
 
 use crate::config_file;
 use crate::snapshot_chunks::SnapshotChunks;
@@ -13,6 +13,6 @@ use crate::snapshot_chunks::SnapshotChunks;
 pub fn create_data_dir(config: &Config, mut machine: Machine) -> Result<String> {
     let encoder = machine.freeze(Index(1));
     drop(machine);
-    let cluster = quorate_runtime::import(config, SnapshotChunks(encoder))?;
+    let cluster = quorate_server::import(config, SnapshotChunks(encoder))?;
     Ok(config_file::ready_message(config, cluster))
 }

@@ -36,5 +36,5 @@ mod transfer;
 
 pub use app::App;
 pub use plugin::{CommandKind, Commands, HelperProgram, Plugin};
-pub use quorate_runtime::Registry;
 pub use quorate_runtime::budget::CountingAllocator;
+pub use quorate_server::Registry;

@@ -4,7 +4,7 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
-use quorate_runtime::admin::json;
+use quorate_server::admin::json;
 use serde_json::Value;
 
 use crate::error::Hint;

@@ -1,7 +1,7 @@
 //! `quorate member` lists and changes the cluster's members. Changes are sent to the leader.
 
 use anyhow::{Context, Result, anyhow, bail};
-use quorate_runtime::admin::json;
+use quorate_server::admin::json;
 use serde_json::Value;
 
 use crate::nodes::{AdminTargets, NodeStatus};

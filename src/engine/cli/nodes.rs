@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use quorate_base::host_of;
-use quorate_runtime::admin::json;
+use quorate_server::admin::json;
 use quorate_tls as tls;
 use serde_json::Value;
 
 use crate::error::Hint;
 use crate::http;
+
 pub use crate::http::AdminEndpoint;
 
 #[derive(Clone, clap::Args)]

@@ -5,7 +5,7 @@ use std::process::{ExitCode, Termination};
 use anyhow::Result;
 use clap::{ArgMatches, Subcommand};
 use quorate_api::Protocols;
-use quorate_runtime::{Registry, SetupHook};
+use quorate_server::{Registry, SetupHook};
 
 use crate::config_file::ConfigFormat;
 

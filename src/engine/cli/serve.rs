@@ -8,8 +8,9 @@ use anyhow::{Context as _, Result, bail};
 use quorate_observe::audit;
 use quorate_observe::recent_log::{self, LogLine};
 use quorate_runtime as runtime;
-use quorate_runtime::config::Config;
-use quorate_runtime::{ExitStatus, Registry, Reloader, ServeError, StartError};
+use quorate_runtime::ExitStatus;
+use quorate_server::config::Config;
+use quorate_server::{Registry, Reloader, ServeError, StartError};
 use tracing::field::Field;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::{LevelFilter, Targets};
@@ -38,7 +39,7 @@ pub(crate) fn run(registry: &Registry, formats: &[ConfigFormat], args: ConfigArg
         result.map_err(error::message)
     };
     let reloader = file.map(|file| Reloader::new(vec![file], reload));
-    Ok(runtime::serve(config, reloader.into_iter().collect())?)
+    Ok(quorate_server::serve(config, reloader.into_iter().collect())?)
 }
 
 /// An error context that marks an error as a mistake in the node's settings.
@@ -136,7 +137,7 @@ pub fn raise_file_limit() {
 /// Returns whether the data directory is already formatted. If so, sets `config.node` to the node
 /// id on disk, and clears `config.cluster`, so that the cluster id on disk applies.
 pub fn load_owner(config: &mut Config) -> Result<bool> {
-    let owner = runtime::data_dir_owner(config)?;
+    let owner = quorate_server::data_dir_owner(config)?;
     if let Some(node) = owner {
         config.node = node;
         config.cluster = None;

@@ -12,8 +12,10 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use quorate_api::Realms;
 use quorate_base::ClusterId;
-use quorate_runtime::config::Config;
-use quorate_runtime::{self as runtime, Registry};
+use quorate_runtime::{self as runtime};
+use quorate_server::Registry;
+use quorate_server::config::Config;
+
 pub use replay::replay_all;
 pub use save::{publish, temp_path_for};
 pub use standalone::load;
@@ -89,5 +91,5 @@ pub fn restore(file: &Path, config: &Config) -> Result<ClusterId> {
 
     let max_boot = machine.core().max_boot_count();
     drop(machine);
-    Ok(runtime::format_from_snapshot(config, &snapshot, max_boot, &mut snapshot_file)?)
+    Ok(quorate_server::format_from_snapshot(config, &snapshot, max_boot, &mut snapshot_file)?)
 }

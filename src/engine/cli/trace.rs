@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use quorate_observe::date;
-use quorate_runtime::admin::json;
+use quorate_server::admin::json;
 use serde_json::Value;
 
 use crate::http;

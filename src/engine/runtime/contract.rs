@@ -14,7 +14,7 @@ use quorate_observe::LoopCounters;
 use quorate_pipeline::stage_group::{Ports, StageGroup};
 use testkit::{TIMEOUT, wait_for, wait_until};
 
-use crate::config::Runtime;
+use crate::Runtime;
 use crate::{DataDir, LoopSetup, LoopWaker, run};
 
 mod datagrams;

@@ -69,9 +69,9 @@ pub struct DataDir {
     /// `O_DIRECT`, or 0 if the files are accessed through the page cache.
     direct_flag: i32,
     /// Set when the node's stages exist.
-    pub(crate) pacer: OnceLock<Arc<IoPacer>>,
+    pub pacer: OnceLock<Arc<IoPacer>>,
     /// The value of `--disk`, if any. No segment is created beyond it.
-    pub(crate) disk_limit: OnceLock<u64>,
+    pub disk_limit: OnceLock<u64>,
     _lock: Option<File>,
 }
 

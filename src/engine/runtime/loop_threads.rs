@@ -4,13 +4,16 @@ use std::io;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
+use quorate_api::door::Budget;
 use quorate_pipeline::layout::LoopSpec;
-use quorate_pipeline::stage_group::StageGroup;
+use quorate_pipeline::loop_stages::LoopStages;
 
-use crate::config::Runtime;
-use crate::exit::{LoopError, ServeError};
+use crate::exit::{LoopError, LoopFailure};
+use crate::key_ring::KeyRing;
+use crate::kind::Runtime;
 use crate::setup::LoopSetup;
 use crate::threads::{next_signal, pin_to_cpu, spawn, stop_after};
+use crate::tls_layer::TlsLayer;
 use crate::waker::LoopWaker;
 
 /// The threads of the running event loops.
@@ -31,14 +34,15 @@ impl LoopThreads {
         LoopThreads { runtime, threads: Vec::new() }
     }
 
-    /// Starts an event loop thread. `build` creates the stage group on that thread. After the loop
-    /// exits, `exit_result` reports whether the stage group stopped cleanly.
-    pub fn spawn<S: StageGroup>(
+    /// Starts an event loop thread. This method is not generic, so that the loop compiles in this
+    /// crate, at its level of optimisation.
+    pub fn spawn(
         &mut self,
         spec: &LoopSpec,
         setup: LoopSetup,
-        build: impl FnOnce() -> S + Send + 'static,
-        exit_result: impl FnOnce(S) -> Result<(), LoopError> + Send + 'static,
+        stages: LoopStages,
+        keys: Option<Arc<KeyRing>>,
+        handshake_budget: Budget,
     ) -> io::Result<()> {
         let runtime = self.runtime;
         let cpu = spec.cpu;
@@ -50,8 +54,11 @@ impl LoopThreads {
             }
             crate::budget::count_in_batches();
 
+            let counters = setup.counters.clone();
+            let stages = move || TlsLayer::new(stages, keys, counters, handshake_budget);
+
             // The node cannot run without this loop, so the other loops stop with it.
-            let result = stop_after(|| crate::run(runtime, setup, build()));
+            let result = stop_after(|| crate::run(runtime, setup, stages()));
             result.map_err(LoopError::Io).and_then(exit_result)
         };
 
@@ -62,7 +69,7 @@ impl LoopThreads {
 
     /// Waits for SIGTERM, SIGINT or the exit of a loop, then stops all loops in the order in which
     /// they were started. A SIGINT during the shutdown exits the process immediately.
-    pub fn wait(self) -> Result<(), ServeError> {
+    pub fn wait(self) -> Result<(), LoopFailure> {
         let signal = next_signal();
         let has_loop_exited = self.threads.iter().any(|event_loop| event_loop.thread.is_finished());
         let cause = match signal {
@@ -79,10 +86,16 @@ impl LoopThreads {
         for LoopThread { name, waker, thread } in self.threads {
             waker.stop();
             let loop_result = thread.join().unwrap_or(Err(LoopError::Panicked));
-            result = result.and(loop_result.map_err(|error| ServeError::Loop { name, error }));
+            result = result.and(loop_result.map_err(|error| LoopFailure { name, error }));
         }
         result
     }
+}
+
+fn exit_result(tls_layer: TlsLayer<LoopStages>) -> Result<(), LoopError> {
+    let stages = tls_layer.into_inner();
+    let Some(reason) = stages.halt_reason() else { return Ok(()) };
+    Err(LoopError::Halted { reason: reason.to_owned(), is_data_damaged: stages.is_data_damaged() })
 }
 
 fn exit_on_next_interrupt() {

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 static THREAD_LIMIT: LazyLock<u64> = LazyLock::new(crate::budget::thread_limit);
 
 /// The admin port's queries to other members.
-pub(crate) static PEER_QUERIES: ThreadQuota = ThreadQuota::new(8, 128);
+pub static PEER_QUERIES: ThreadQuota = ThreadQuota::new(8, 128);
 
 pub struct ThreadQuota {
     limit_divisor: u64,

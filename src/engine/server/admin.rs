@@ -60,7 +60,7 @@ use server::Server;
 use tokio::task::{LocalSet, spawn_local};
 use tokio::{net, runtime, time};
 
-use crate::descriptors::{self, Purpose};
+use quorate_runtime::descriptors::{self, Purpose};
 
 /// How often the node logs the number of rejection messages that the rate limit has suppressed.
 const SUPPRESSED_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -92,7 +92,8 @@ pub(crate) fn start(
             None => std::future::pending().await,
         }
     };
-    crate::threads::spawn("admin", move || LocalSet::new().block_on(&runtime, serve())).map(drop)
+    quorate_runtime::threads::spawn("admin", move || LocalSet::new().block_on(&runtime, serve()))
+        .map(drop)
 }
 
 async fn accept(listener: net::TcpListener, server: Rc<Server>) {
@@ -136,7 +137,8 @@ mod tests {
 
     use super::*;
     use crate::config::RawConfig;
-    use crate::{LoopWaker, Registry, start};
+    use crate::{Registry, start};
+    use quorate_runtime::LoopWaker;
 
     fn send_raw(address: SocketAddr, request: &str) -> String {
         let mut stream = TcpStream::connect(address).unwrap();
@@ -162,7 +164,7 @@ mod tests {
             Servers::open(
                 &config.protocols,
                 &config.listen,
-                &start::host(vec![crate::LoopWaker::new().unwrap()]),
+                &start::host(vec![quorate_runtime::LoopWaker::new().unwrap()]),
             )
             .unwrap(),
         );

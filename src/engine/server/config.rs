@@ -22,24 +22,9 @@ pub use quorate_pipeline::layout::Topology;
 use quorate_pipeline::layout::{self, LoopSpec, PinPolicy};
 use quorate_tls as tls;
 
-use crate::budget::{self, BUDGET_MIN};
 use crate::registry::Registry;
-
-/// The I/O runtime of the event loops.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Runtime {
-    /// An event loop on io_uring.
-    #[value(name = "io_uring")]
-    IoUring,
-    /// An event loop on epoll and helper threads, for systems that forbid io_uring.
-    Epoll,
-    /// A glommio executor, in builds with the Cargo feature `glommio`.
-    Glommio,
-}
-
-pub(crate) const NO_GLOMMIO: &str =
-    "this build has no glommio; choose `io_uring`, or build with `--features glommio`";
+use quorate_runtime::budget::{self, BUDGET_MIN};
+use quorate_runtime::{HAS_GLOMMIO, NO_GLOMMIO, Runtime};
 
 keys! {
     /// The engine's own keys. Every key of the configuration file is also a flag, which takes
@@ -236,12 +221,8 @@ impl Config {
 
     /// Returns the name of a listener, which is also its configuration key.
     pub fn listener_name(&self, listener: Listener) -> &'static str {
-        listener_name(&self.registry.protocols, listener)
+        quorate_runtime::key_ring::listener_name(&self.registry.protocols, listener)
     }
-}
-
-pub(crate) fn listener_name(protocols: &Protocols, listener: Listener) -> &'static str {
-    protocols.listener(listener).map_or("peer", |spec| spec.name)
 }
 
 /// The largest configurable number of client connections.
@@ -593,7 +574,7 @@ impl Args {
     }
 
     fn check_io(&self) -> Result<(), ConfigError> {
-        if self.runtime == Some(Runtime::Glommio) && !cfg!(feature = "glommio") {
+        if self.runtime == Some(Runtime::Glommio) && !HAS_GLOMMIO {
             return Err(config_error("runtime", NO_GLOMMIO));
         }
         if self.max_replay.is_some_and(|Size(bytes)| bytes < REPLAY_BYTES_MIN) {

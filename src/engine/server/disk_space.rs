@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use quorate_base::ports::BlockingDisk;
 use quorate_checkpoint::volume::VolumeStats;
+use quorate_runtime::dir::DataDir;
+use quorate_runtime::dir::usage::{allocated_bytes, allocated_bytes_of};
 use quorate_wal::{DiskSpace, LimitTooSmall, Params, superblock};
 
 use crate::config::Config;
-use crate::dir::DataDir;
-use crate::dir::usage::{allocated_bytes, allocated_bytes_of};
 use crate::start_error::StartError;
 
 /// The lower and upper bound of the space that a node leaves free for other programs and for the
@@ -134,11 +134,11 @@ pub fn watch(
 
     let mut watcher = SpaceWatcher { dir, params, volume, configured_limit, reserved_at: None };
     watcher.refresh();
-    crate::threads::spawn("disk-space", move || {
+    quorate_runtime::threads::spawn("disk-space", move || {
         loop {
             std::thread::sleep(MEASURE_INTERVAL);
             watcher.refresh();
-            crate::budget::decay_peak();
+            quorate_runtime::budget::decay_peak();
         }
     })?;
     Ok(())

@@ -1,36 +1,20 @@
 //! The reasons why a node stops, and the exit status for each. `docs/operations.md` lists the
 //! statuses.
 
-use std::io;
-
+use quorate_runtime::{DirError, ExitStatus, LoopError, LoopFailure};
 use quorate_wal::OpenError;
 use quorate_wal::snapshot::SnapshotFileError;
 
-use crate::dir::DirError;
 use crate::start_error::StartError;
 
 /// The exit status of a node that has failed. A service manager should restart the node only after
 /// `Failure`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ExitStatus {
-    /// A failure that may be temporary, such as a port in use or an I/O error.
-    Failure = 1,
-    /// The configuration is invalid, or does not match the data directory. An invalid command line
-    /// has the same status.
-    InvalidConfig = 2,
-    /// The data directory is damaged, and the node cannot repair it.
-    DamagedData = 3,
-    /// The node has been removed from the cluster.
-    Removed = 4,
-}
-
-/// The reason why [`serve`](crate::serve()) returned without a stop signal.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     #[error(transparent)]
     Start(#[from] StartError),
-    #[error("loop {name}: {error}")]
-    Loop { name: String, error: LoopError },
+    #[error(transparent)]
+    Loop(#[from] LoopFailure),
     #[error(
         "this node has been removed from the cluster; to add it again, format a new data directory \
          with --join"
@@ -39,25 +23,15 @@ pub enum ServeError {
 }
 
 /// The reason why an event loop ended without a stop signal.
-#[derive(Debug, thiserror::Error)]
-pub enum LoopError {
-    #[error("its I/O runtime failed: {0}")]
-    Io(io::Error),
-    #[error("its thread panicked")]
-    Panicked,
-    /// The `order` stage has halted the node.
-    #[error("{reason}")]
-    Halted { reason: String, is_data_damaged: bool },
-}
-
 impl ServeError {
     pub fn exit_status(&self) -> ExitStatus {
         match self {
             ServeError::Start(error) => error.exit_status(),
-            ServeError::Loop { error: LoopError::Halted { is_data_damaged: true, .. }, .. } => {
-                ExitStatus::DamagedData
-            }
-            ServeError::Loop { .. } => ExitStatus::Failure,
+            ServeError::Loop(LoopFailure {
+                error: LoopError::Halted { is_data_damaged: true, .. },
+                ..
+            }) => ExitStatus::DamagedData,
+            ServeError::Loop(_) => ExitStatus::Failure,
             ServeError::Removed => ExitStatus::Removed,
         }
     }

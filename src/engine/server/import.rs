@@ -7,6 +7,7 @@ use quorate_base::checksum::{Hasher, hash128};
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{Block, BootCount, Chain, ClusterId, Epoch, Index, Nanos};
 use quorate_checkpoint::{Conversion, ConvertError};
+use quorate_runtime::{DataDir, FileDisk};
 use quorate_wal::message::Base;
 use quorate_wal::snapshot::{self, VerifiedSnapshot};
 use quorate_wal::{self as wal, OpenError};
@@ -14,7 +15,7 @@ use quorate_wal::{self as wal, OpenError};
 use super::serve::Bootstrap;
 use crate::config::Config;
 use crate::start_error::{StartError, wal_error};
-use crate::{DataDir, FileDisk, blocker_files, disk_space};
+use crate::{blocker_files, disk_space};
 
 /// Formats the data directory and returns the cluster id. `chunks` are the consecutive parts of a
 /// snapshot at log index 1. All founding members must receive the same chunks, or their logs will

@@ -10,9 +10,9 @@ use quorate_pipeline::account::MemoryAccount;
 use quorate_pipeline::edge::{Counters, Edge, OpLatency};
 use quorate_pipeline::order::Order;
 use quorate_pipeline::peer::Peers;
+use quorate_runtime::Runtime;
 
 use crate::admin::{LatencySource, LatencyTrackers, MetricsSource};
-use crate::config::Runtime;
 use crate::start::files_max;
 
 pub fn loop_metrics(name: String, counters: Arc<LoopCounters>) -> MetricsSource {

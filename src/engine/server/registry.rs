@@ -6,8 +6,8 @@ use std::sync::Arc;
 use quorate_api::door::Host;
 use quorate_api::{ProtocolConfigs, Protocols};
 use quorate_checkpoint::volume::VolumeStats;
+use quorate_runtime::LoopWaker;
 
-use crate::LoopWaker;
 use crate::admin::Extensions;
 
 /// The protocols of a program, and their hooks. All members of a cluster need the same protocols.

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::threads;
+use quorate_runtime::threads;
 
 /// The time between two checks of whether the files have changed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

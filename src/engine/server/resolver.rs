@@ -33,7 +33,7 @@ impl Resolver {
     pub fn start() -> io::Result<Resolver> {
         let cache = Arc::new(AddressCache::default());
         let resolver = Resolver { cache: cache.clone() };
-        crate::threads::spawn("resolver", move || {
+        quorate_runtime::threads::spawn("resolver", move || {
             loop {
                 let host_count = cache.refresh();
                 cache.wait_for_new_host(host_count, REFRESH_INTERVAL);

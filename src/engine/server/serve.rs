@@ -7,18 +7,19 @@ use std::sync::Arc;
 
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{BootCount, ClusterId, Incarnation, Member, MemberId, Membership, NodeId, Role};
+use quorate_runtime::entropy::random;
+use quorate_runtime::{DataDir, FileDisk, Runtime, threads};
 use quorate_wal::{self as wal, ExpectedOwner, OpenError, OpenedWal, Params, superblock};
 
 use self::node::Node;
 use self::security::Security;
 use crate::admin::Lifecycle;
 use crate::admin::token::Token;
-use crate::config::{Config, Runtime};
-use crate::entropy::random;
+use crate::config::Config;
 use crate::exit::ServeError;
 use crate::reload::Reloader;
 use crate::start_error::{StartError, wal_error};
-use crate::{DataDir, FileDisk, admin, blocker_files, disk_space, start, threads};
+use crate::{admin, blocker_files, disk_space, start};
 
 /// Runs a node until it receives SIGTERM or SIGINT, or fails. Each reloader runs on SIGHUP, and
 /// when one of its files changes.
@@ -149,7 +150,7 @@ impl Bootstrap {
             cluster,
             member_id: MemberId { id: config.node, incarnation },
             founders: Membership::new(founders),
-            first_boot: BootCount(crate::wall_ms()),
+            first_boot: BootCount(quorate_runtime::wall_ms()),
         }
     }
 }

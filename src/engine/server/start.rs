@@ -11,15 +11,14 @@ use quorate_base::channel::ChannelWaker;
 use quorate_base::ports::Listener;
 use quorate_pipeline::layout;
 use quorate_pipeline::peer::Secrets;
+use quorate_runtime::dir::retry_while_busy;
+use quorate_runtime::entropy::random;
+use quorate_runtime::{LoopWaker, Runtime, clock, descriptors};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::config::{Config, Runtime};
-use crate::dir::retry_while_busy;
-use crate::entropy::random;
+use crate::config::Config;
 use crate::reload::Reloader;
 use crate::start_error::StartError;
-use crate::waker::LoopWaker;
-use crate::{clock, descriptors, kernel};
 
 /// Returns the number of receive buffers per loop. With io_uring, the buffers are locked memory, so
 /// all loops together get 1 MiB, but each loop gets at least 8 buffers.
@@ -32,7 +31,7 @@ pub fn buffer_count(runtime: Runtime, loop_count: usize) -> u16 {
 /// needs its queues (56 KiB) and its receive buffers (see `buffer_count`). All other memory,
 /// including the log's blocks, is not locked.
 pub fn locked_bytes(loop_count: usize) -> usize {
-    loop_count * kernel::footprint(buffer_count(Runtime::IoUring, loop_count))
+    loop_count * quorate_runtime::ring_footprint(buffer_count(Runtime::IoUring, loop_count))
 }
 
 /// The default limit of client connections. This limit leaves room for the 10,000 blocking queries
@@ -69,7 +68,7 @@ const CLIENTS_PER_EDGE_MIN: usize = 64;
 /// Removes the edges from the layout for which the node has too little memory or too few
 /// connections. Returns a note for the operator if it has removed any.
 pub fn limit_edges(config: &mut Config) -> Option<String> {
-    let memory_bytes = config.memory_limit.unwrap_or_else(crate::budget::default);
+    let memory_bytes = config.memory_limit.unwrap_or_else(quorate_runtime::budget::default);
     let max_by_memory = (memory_bytes / MEMORY_PER_EDGE) as usize;
     let max_by_clients = clients_max(config) / CLIENTS_PER_EDGE_MIN;
     let edges_max = max_by_memory.min(max_by_clients).max(1);
@@ -178,7 +177,7 @@ pub fn host(edge_wakers: Vec<Arc<LoopWaker>>) -> Host {
         now: clock::now(),
         wall_ms: clock::wall_ms,
         random,
-        stop: crate::threads::request_stop,
+        stop: quorate_runtime::threads::request_stop,
         reload: crate::reload::request,
         read_file: read,
         forward_budget: Default::default(),
@@ -205,7 +204,7 @@ fn check_ring(loops: usize) -> Result<(), StartError> {
 
 /// Checks that io_uring is available, and diagnoses the cause if it is not.
 pub fn probe_ring() -> Result<(), StartError> {
-    kernel::probe().map_err(diagnose_ring_error)
+    quorate_runtime::probe_ring().map_err(diagnose_ring_error)
 }
 
 fn diagnose_ring_error(error: io::Error) -> StartError {
@@ -299,7 +298,7 @@ fn bind_or_skip(
 fn bind_unix(config: &Config, path: &Path) -> Result<TcpListener, StartError> {
     let listen = || match config.runtime {
         Some(Runtime::Glommio) => Err(io::Error::other("the runtime glommio has no Unix sockets")),
-        _ => crate::socket::listen_unix(path),
+        _ => quorate_runtime::listen_unix(path),
     };
     retry_while_busy(listen, is_address_in_use)
         .map_err(|error| StartError::ListenUnix { path: path.to_owned(), error })

@@ -4,11 +4,11 @@ use std::io;
 use std::net::SocketAddr;
 
 use quorate_base::ports::DiskFault;
+use quorate_runtime::dir::DirError;
 use quorate_tls as tls;
 use quorate_wal::OpenError;
 
 use crate::config::{Config, ConfigError};
-use crate::dir::DirError;
 
 /// A startup failure. The message states what failed, where, and how to fix it.
 #[derive(Debug, thiserror::Error)]
@@ -38,7 +38,7 @@ pub enum StartError {
     #[error(
         "at most {limit} files may be open, but a node needs {}; raise the limit with `ulimit -Hn \
          {recommended_limit}` (LimitNOFILE= in a systemd unit)",
-        crate::descriptors::FILE_LIMIT_MIN
+        quorate_runtime::descriptors::FILE_LIMIT_MIN
     )]
     FileLimit { limit: u64, recommended_limit: u64 },
     #[error(

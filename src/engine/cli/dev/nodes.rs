@@ -9,9 +9,10 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::LazyLock;
 
 use anyhow::{Context, Result, anyhow, bail};
-use quorate_runtime::admin::token;
-use quorate_runtime::config::{Config, RawConfig, Size};
-use quorate_runtime::{self as runtime, Registry};
+use quorate_runtime::{self as runtime};
+use quorate_server::Registry;
+use quorate_server::admin::token;
+use quorate_server::config::{Config, RawConfig, Size};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::options::{Args, PluginSettings, path_error};
@@ -82,7 +83,8 @@ impl NodeSpec {
 
     fn load_config(&self, registry: &Registry) -> Result<Config> {
         let keys = config_file::read_args_file(registry, Some(&self.config), "--config")?;
-        keys.check(runtime::detect_topology()).with_context(|| self.config.display().to_string())
+        keys.check(quorate_server::detect_topology())
+            .with_context(|| self.config.display().to_string())
     }
 
     /// Reads the ports from the node's configuration. An existing cluster must keep its ports,
@@ -173,7 +175,7 @@ fn count_existing_nodes(dir: &Path) -> Result<u8> {
 fn divide_host(program: Program<'_>, dir: &Path, args: &Args, count: u8) -> Result<Vec<NodeSpec>> {
     let disk_bytes = match args.disk {
         Some(Size(bytes)) => bytes / u64::from(count),
-        None => runtime::disk_space::space_per_node(dir, count.into())
+        None => quorate_server::disk_space::space_per_node(dir, count.into())
             .map_err(|e| path_error(dir, e))?,
     };
     let memory_bytes = match args.memory {
@@ -181,7 +183,7 @@ fn divide_host(program: Program<'_>, dir: &Path, args: &Args, count: u8) -> Resu
         None => (runtime::budget::default() / u64::from(count)).max(runtime::budget::BUDGET_MIN),
     };
 
-    let topology = runtime::detect_topology();
+    let topology = quorate_server::detect_topology();
     let cpus = topology.physical_cores(usize::MAX).concat();
     let cores_per_node =
         if count > 1 { topology.quota.unwrap_or(cpus.len()) / usize::from(count) } else { 0 };
@@ -206,9 +208,11 @@ fn divide_host(program: Program<'_>, dir: &Path, args: &Args, count: u8) -> Resu
 
 /// Converts a startup error for display. `DiskTooSmall` reports the space that one node needs. The
 /// message multiplies it by `node_count`, because `--disk` covers all nodes together.
-fn describe_error(error: runtime::StartError, node_count: u64) -> anyhow::Error {
+fn describe_error(error: quorate_server::StartError, node_count: u64) -> anyhow::Error {
     match error {
-        runtime::StartError::DiskTooSmall { available_mib, required_mib, .. } if node_count > 1 => {
+        quorate_server::StartError::DiskTooSmall { available_mib, required_mib, .. }
+            if node_count > 1 =>
+        {
             anyhow!(
                 "each of the {node_count} nodes gets {available_mib} MiB, but an empty node needs \
                  {required_mib}: pass --disk {}M or more, on a file system with that much free \
@@ -224,7 +228,7 @@ fn describe_error(error: runtime::StartError, node_count: u64) -> anyhow::Error 
 /// The file of the first node is written last, so that an interrupted bootstrap can be detected and
 /// repeated.
 fn bootstrap(program: Program<'_>, dir: &Path, nodes: &[NodeSpec]) -> Result<()> {
-    let cluster = format!("{:032x}", runtime::random_cluster_id().0);
+    let cluster = format!("{:032x}", quorate_server::random_cluster_id().0);
     let member_entry =
         |node: &NodeSpec| Some(format!("\"{}=127.0.0.1:{}\"", node.id, node.port("peer")?));
     let members = nodes.iter().filter_map(member_entry).collect::<Vec<_>>().join(", ");
@@ -258,7 +262,7 @@ fn bootstrap(program: Program<'_>, dir: &Path, nodes: &[NodeSpec]) -> Result<()>
         let _ = std::fs::remove_dir_all(&data_dir);
         let mut keys = RawConfig::from_toml(program.registry, &text)?;
         keys.engine.disk = Some(Size(node.disk_bytes));
-        runtime::format(&keys.check(runtime::detect_topology())?, false)
+        quorate_server::format(&keys.check(quorate_server::detect_topology())?, false)
             .map_err(|error| describe_error(error, nodes.len() as u64))?;
         std::fs::write(&node.config, text).map_err(|e| path_error(&node.config, e))?;
     }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
-use quorate_runtime::config::Size;
+use quorate_server::config::Size;
 
 #[derive(clap::Args)]
 pub struct Args {

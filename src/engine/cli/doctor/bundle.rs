@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use quorate_base::tar;
-use quorate_runtime::config::Config;
+use quorate_server::config::Config;
 use serde_json::{Value, json};
 
 use super::secrets::Redactor;

@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quorate_base::{BlockMut, PAGE};
-use quorate_runtime::config::Config;
-use quorate_runtime::{disk_space, probe_direct_flag};
+use quorate_runtime::probe_direct_flag;
+use quorate_server::config::Config;
+use quorate_server::disk_space;
 use quorate_wal::{DiskSpace, LimitTooSmall, Params};
 
 use super::report::Report;

@@ -1,7 +1,8 @@
 //! Checks the host's clock, io_uring and limits.
 
 use quorate_runtime as runtime;
-use quorate_runtime::config::{Config, Runtime};
+use quorate_runtime::Runtime;
+use quorate_server::config::Config;
 
 use super::report::Report;
 
@@ -26,7 +27,7 @@ pub fn check_clock(report: &mut Report) {
 }
 
 pub fn check_io_uring(config: &Config, report: &mut Report) {
-    match runtime::probe_ring() {
+    match quorate_server::probe_ring() {
         _ if config.runtime == Some(Runtime::Epoll) => {
             report.ok("io_uring", "it is disabled (--runtime epoll)")
         }
@@ -62,7 +63,7 @@ pub fn check_limits(config: &Config, node_pid: Option<u32>, report: &mut Report)
 
 /// `limits` is the text of `/proc/PID/limits`, and `process` names that process in messages.
 fn check_open_files(config: &Config, limits: &str, process: &str, report: &mut Report) {
-    let files_needed = runtime::recommended_file_limit(config);
+    let files_needed = quorate_server::recommended_file_limit(config);
     match hard_limit(limits, "Max open files") {
         Some(limit) if limit < files_needed => report.warn(
             "open files",
@@ -86,7 +87,7 @@ fn check_open_files(config: &Config, limits: &str, process: &str, report: &mut R
 }
 
 fn check_locked_memory(config: &Config, limits: &str, process: &str, report: &mut Report) {
-    let locked_bytes = runtime::locked_bytes(config.loops.len()) as u64;
+    let locked_bytes = quorate_server::locked_bytes(config.loops.len()) as u64;
     let locked_kib = locked_bytes.div_ceil(1024);
 
     match hard_limit(limits, "Max locked memory") {

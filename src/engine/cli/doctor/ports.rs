@@ -4,7 +4,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 
-use quorate_runtime::config::Config;
+use quorate_server::config::Config;
 
 use super::report::Report;
 

@@ -1,6 +1,6 @@
 //! The findings of `quorate doctor`.
 
-use quorate_runtime::admin::json;
+use quorate_server::admin::json;
 use serde_json::{Value, json};
 
 /// All findings, including those that need no action.

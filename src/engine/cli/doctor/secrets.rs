@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use quorate_runtime::config::Config;
+use quorate_server::config::Config;
 use regex::Regex;
 
 const REDACTED: &str = "(left out)";
@@ -65,14 +65,14 @@ impl Redactor {
 
 #[cfg(test)]
 mod tests {
-    use quorate_runtime::config::RawConfig;
+    use quorate_server::config::RawConfig;
 
     use super::*;
 
     #[test]
     fn secrets_are_redacted_and_other_text_is_kept() {
         let redactor = Redactor::new(
-            &RawConfig::new(&Default::default()).check(quorate_runtime::detect_topology()).unwrap(),
+            &RawConfig::new(&Default::default()).check(quorate_server::detect_topology()).unwrap(),
             "",
         );
         for text in [

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_pipeline::layout::Stage;
-use quorate_runtime::config::Config;
+use quorate_server::config::Config;
 
 use super::report::Report;
 
@@ -276,7 +276,7 @@ fn long_commands(host: &Host<'_>) -> Finding {
 #[cfg(test)]
 mod tests {
     use quorate_pipeline::layout::Topology;
-    use quorate_runtime::config::RawConfig;
+    use quorate_server::config::RawConfig;
 
     use super::*;
 

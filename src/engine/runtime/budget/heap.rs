@@ -125,9 +125,7 @@ unsafe fn record_allocation(sign: i64, ptr: *mut u8, size: usize) {
     UNFLUSHED_BYTES.set(unflushed_bytes);
 }
 
-/// The system's allocator, with a count of the bytes in use. Its methods are not `#[inline]`,
-/// because they would then be compiled with the root crate, which the profile `release` does not
-/// optimise.
+/// The system's allocator, with a count of the bytes in use.
 pub struct CountingAllocator;
 
 // SAFETY: every block comes from `System`, which is glibc's allocator and frees a block without

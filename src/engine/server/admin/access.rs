@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use quorate_base::{ANYBODY, Identity, Permission, permissions};
 use quorate_observe::{Audit, AuditEvent};
+use quorate_runtime::clock;
 use serde_json::{Value, json};
 
 use super::csrf;
 use super::http::{Reply, Request};
 use super::token::{self, Token};
-use crate::clock;
 use crate::config::{Config, SharedPermissions};
 
 #[derive(Clone)]

@@ -11,13 +11,13 @@ use futures_lite::future::zip;
 use quorate_base::Nanos;
 use quorate_base::channel::ChannelWaker;
 use quorate_pipeline::edge::{ConnectionList, EdgeAdminHandle, EdgeCommand, SortKey};
+use quorate_runtime::{LoopWaker, clock};
 use serde_json::{Value, json};
 use tokio::{sync, time};
 
 use super::cluster::Cluster;
 use super::json;
 use super::node_client::NodeError;
-use crate::{LoopWaker, clock};
 
 /// The maximum number of connections in a response. Each edge reports at most the same number.
 const ROWS_MAX: usize = 200;

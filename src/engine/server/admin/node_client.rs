@@ -10,10 +10,10 @@ use std::time::Duration;
 use quorate_base::Nanos;
 use quorate_base::channel::{ChannelWaker, Rx, Tx};
 use quorate_pipeline::message::{AdminRequest, AdminResponse, Status};
+use quorate_runtime::LoopWaker;
 use tokio::time;
 
 use super::response_cache::ResponseCache;
-use crate::waker::LoopWaker;
 
 /// The timeout for an ordinary request.
 const TIMEOUT: Duration = Duration::from_secs(1);

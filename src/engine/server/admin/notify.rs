@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use quorate_runtime::threads;
 use tokio::task::spawn_local;
 use tokio::time;
 
 use super::server::Server;
 use super::status::readyz;
-use crate::threads;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The interval between two checks of whether this node has been removed. Also the delay between

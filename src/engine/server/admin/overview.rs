@@ -9,6 +9,8 @@ use quorate_api::Servers;
 use quorate_base::{Member, NodeId, Role, host_of};
 use quorate_observe::date;
 use quorate_pipeline::message::Status;
+use quorate_runtime::clock;
+use quorate_runtime::key_ring::KeyRing;
 use serde_json::{Value, json};
 
 use super::cluster::Cluster;
@@ -19,8 +21,6 @@ use super::node_client::NodeError;
 use super::peer_client::{PEER_TIMEOUT, PeerError};
 use super::status::{FileStatus, status_json};
 use super::{heatmap, json};
-use crate::clock;
-use crate::key_ring::KeyRing;
 use crate::reload::ReloadErrors;
 
 /// Holds what this node knows about itself apart from the replica's status, and builds the reports.

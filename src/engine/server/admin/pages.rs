@@ -7,9 +7,9 @@ use quorate_api::Servers;
 use quorate_api::browse::StateView;
 use quorate_api::door::Page;
 use quorate_base::channel::ChannelWaker;
+use quorate_runtime::{LoopWaker, clock};
 
 use super::http::{CSP_DENY_ALL, Reply};
-use crate::{LoopWaker, clock};
 
 /// How many times to check, `PAGE_POLL_INTERVAL` apart, whether the event loops have collected the
 /// data for a page.

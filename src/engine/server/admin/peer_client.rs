@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use quorate_base::Member;
 use quorate_pipeline::peer::{DirKey, PeerQuery, Secrets};
+use quorate_runtime::clock;
+use quorate_runtime::key_ring::KeyRing;
 use serde_json::Value;
 use tokio::sync::oneshot;
 
-use crate::clock;
-use crate::key_ring::KeyRing;
 use crate::peer_query::{QueryTarget, query_peer};
 
 /// The timeout for each network operation of a status query. It is short because open dashboards
@@ -98,8 +98,8 @@ impl PeerClient {
 
         // Unlike `spawn_blocking`, this does not panic if the process may start no more threads.
         let (sender, receiver) = oneshot::channel();
-        let thread = crate::thread_quota::PEER_QUERIES.acquire().and_then(|permit| {
-            crate::threads::spawn("peer-query", move || {
+        let thread = quorate_runtime::thread_quota::PEER_QUERIES.acquire().and_then(|permit| {
+            quorate_runtime::threads::spawn("peer-query", move || {
                 let _permit = permit;
                 let result = client.query_blocking(&member, &PeerQuery::Page(page), timeout);
                 let _ = sender.send(result);

@@ -8,11 +8,10 @@ use std::sync::Arc;
 use quorate_base::ConnId;
 use quorate_base::channel::{ChannelWaker, Rx, Tx, channel_with_waker};
 use quorate_pipeline::peer::{self, AdminQuery};
+use quorate_runtime::LoopWaker;
 use serde_json::Value;
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
-
-use crate::waker::LoopWaker;
 
 /// The maximum number of queued queries. Each node with an open dashboard sends one per second.
 const CHANNEL_CAPACITY: usize = 32;

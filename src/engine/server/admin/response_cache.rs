@@ -1,9 +1,8 @@
 //! Caches a response briefly, so that concurrent requests share one fetch.
 
 use quorate_base::Nanos;
+use quorate_runtime::clock;
 use tokio::sync::Mutex;
-
-use crate::clock;
 
 pub struct ResponseCache<T> {
     ttl: Nanos,

@@ -282,7 +282,7 @@ mod tests {
         let (method, target) = line.split_once(' ').unwrap();
         let request = Request::new(method, target);
         let config = RawConfig::new(&Registry::default()).check(crate::detect_topology()).unwrap();
-        let host = crate::start::host(vec![crate::LoopWaker::new().unwrap()]);
+        let host = crate::start::host(vec![quorate_runtime::LoopWaker::new().unwrap()]);
         let doors = Servers::open(&config.protocols, &config.listen, &host).unwrap();
 
         let mut extensions = Extensions::default();

@@ -10,6 +10,7 @@ use quorate_api::Realms;
 use quorate_base::{Nanos, Permission};
 use quorate_observe::{AuditEvent, MetricsWriter, recent_log};
 use quorate_pipeline::peer::AdminQuery;
+use quorate_runtime::key_ring::KeyRing;
 use serde_json::{Value, json};
 use tokio::task::spawn_local;
 use tokio::time;
@@ -30,7 +31,6 @@ use super::response_cache::ResponseCache;
 use super::routes::{self, Route, RouteMatch};
 use super::status::{readyz, status_json};
 use super::{dashboard, gauges, json, lost, terminate, traces};
-use crate::key_ring::KeyRing;
 
 /// The lifetime of the cached cluster status, which limits how often dashboards query all members.
 const CLUSTER_CACHE_TTL: Nanos = Nanos(900_000_000);

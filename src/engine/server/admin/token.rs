@@ -14,11 +14,11 @@ use std::path::{Path, PathBuf};
 
 use quorate_api::door::secret::matches;
 use quorate_base::{Nanos, Permission};
+use quorate_runtime::entropy::random_bytes;
 use ring::hmac;
 use serde_json::json;
 
 use super::http::{Reply, Request};
-use crate::entropy::random_bytes;
 
 /// The name of the token's file in the data directory.
 pub const FILE_NAME: &str = "admin-token";
@@ -161,7 +161,7 @@ impl Token {
 
 /// Overwrites the file in place, which needs no free space if the file exists.
 fn overwrite(path: &Path, text: &str) -> io::Result<()> {
-    let mut file = crate::dir::private_options().open(path)?;
+    let mut file = quorate_runtime::dir::private_options().open(path)?;
     file.write_all(text.as_bytes())?;
     file.set_len(text.len() as u64)
 }

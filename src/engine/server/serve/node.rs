@@ -18,24 +18,22 @@ use quorate_pipeline::node::{AdminChannels, CoreStages, Tuning};
 use quorate_pipeline::order::OrderLimits;
 use quorate_pipeline::peer::{DirKey, Peers};
 use quorate_replica::Replica;
+use quorate_runtime::balancer::Balancer;
+use quorate_runtime::entropy::{random, random_bytes};
+use quorate_runtime::loop_threads::LoopThreads;
+use quorate_runtime::{DataDir, LoopSetup, LoopWaker, Runtime, budget, clock, memory, threads};
 use quorate_wal::Params;
 
 use super::Storage;
 use super::security::Security;
 use crate::admin::token::Token;
 use crate::admin::{self, MetricsSource};
-use crate::balancer::Balancer;
-use crate::config::{Config, Runtime};
-use crate::entropy::{random, random_bytes};
-use crate::exit::LoopError;
-use crate::loop_threads::LoopThreads;
+use crate::config::Config;
 use crate::registry::{HelperThread, NodeSetup};
 use crate::resolver::Resolver;
 use crate::start::{self, Listeners};
 use crate::start_error::{StartError, wal_error};
-use crate::threads;
-use crate::tls_layer::TlsLayer;
-use crate::{DataDir, LoopSetup, LoopWaker, budget, clock, disk_space, memory, metric_sources};
+use crate::{disk_space, metric_sources};
 
 /// About how long one job of a paced worker uses the disk.
 const PACED_JOB_TIME: Nanos = Nanos(300_000);
@@ -213,16 +211,10 @@ impl<'a> Node<'a> {
         let mut threads = LoopThreads::new(runtime);
         for (index, ((spec, setup), stages)) in start_order {
             let tls = self.security.tls.clone();
-            let counters = setup.counters.clone();
             // Only the first loops have an edge. The others have no client connections.
             let handshake_budget =
                 self.account.handshake_budgets.get(index).cloned().unwrap_or_default();
-            threads.spawn(
-                spec,
-                setup,
-                move || TlsLayer::new(stages, tls, counters, handshake_budget),
-                exit_result,
-            )?;
+            threads.spawn(spec, setup, stages, tls, handshake_budget)?;
         }
         Ok(threads)
     }
@@ -496,10 +488,4 @@ fn duplicate_sockets<S>(
 ) -> io::Result<Vec<(Listener, S)>> {
     let own_sockets = sockets.iter().filter(|(listener, _)| is_selected(*listener));
     own_sockets.map(|(listener, socket)| Ok((*listener, duplicate(socket)?))).collect()
-}
-
-fn exit_result(tls_layer: TlsLayer<LoopStages>) -> Result<(), LoopError> {
-    let stages = tls_layer.into_inner();
-    let Some(reason) = stages.halt_reason() else { return Ok(()) };
-    Err(LoopError::Halted { reason: reason.to_owned(), is_data_damaged: stages.is_data_damaged() })
 }

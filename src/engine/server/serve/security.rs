@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use quorate_pipeline::peer::Secrets;
+use quorate_runtime::key_ring::KeyRing;
 
 use crate::config::Config;
-use crate::key_ring::KeyRing;
+use crate::key_files;
 use crate::reload::{self, ReloadErrors, Reloader};
 use crate::start;
 use crate::start_error::StartError;
@@ -22,8 +23,9 @@ impl Security {
     /// Loads the certificates and secrets. Also starts the thread that reloads them and runs
     /// `other_reloaders`.
     pub fn load(config: &Config, other_reloaders: Vec<Reloader>) -> Result<Security, StartError> {
-        let tls = KeyRing::open(config)?;
-        let mut reloaders: Vec<Reloader> = tls.iter().map(|tls| tls.reloader(config)).collect();
+        let tls = key_files::open(config)?;
+        let mut reloaders: Vec<Reloader> =
+            tls.iter().map(|tls| key_files::reloader(tls, config)).collect();
         reloaders.extend(other_reloaders);
         let peer_secrets = start::load_secrets(config)?;
         reloaders.extend(

@@ -22,13 +22,13 @@ use std::os::unix::fs::DirBuilderExt;
 
 use anyhow::{Context, Result, anyhow, bail};
 use keys::KEYS;
+use quorate_cli::{config_file, error, serve};
 use quorate_consul::Consul;
 use quorate_consul::door::VERSION;
-use quorate_runtime::{self as runtime, Registry};
+use quorate_runtime::{self as runtime};
+use quorate_server::Registry;
 use raw_settings::HelpRequested;
 use settings::{Settings, StartupPlan};
-
-use quorate_cli::{config_file, error, serve};
 
 pub fn run(registry: &Registry, args: &[String]) -> Result<()> {
     let flags = match args.split_first() {
@@ -97,8 +97,9 @@ fn run_server(mut plan: StartupPlan, flags: Vec<String>) -> Result<()> {
     };
 
     let data_dir = plan.config.data_dir.clone();
-    let reloader = runtime::Reloader::new(Vec::new(), move || reload().map_err(error::message));
-    let result = runtime::serve(plan.config, vec![reloader]);
+    let reloader =
+        quorate_server::Reloader::new(Vec::new(), move || reload().map_err(error::message));
+    let result = quorate_server::serve(plan.config, vec![reloader]);
     if plan.is_ephemeral {
         let _ = std::fs::remove_dir_all(data_dir);
     }
@@ -141,7 +142,7 @@ fn prepare_data_dir(plan: &mut StartupPlan) -> Result<()> {
         return Err(error.context(serve::InvalidConfig));
     }
 
-    let (cluster, _) = runtime::format(&plan.config, false)?;
+    let (cluster, _) = quorate_server::format(&plan.config, false)?;
     tracing::info!(
         "{} was empty, and has been formatted for cluster {cluster}",
         data_dir.display()

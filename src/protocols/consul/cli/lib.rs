@@ -8,7 +8,7 @@ mod probes;
 
 use quorate_cli::{CommandKind, Commands, Plugin};
 use quorate_consul::{Consul, Dns};
-use quorate_runtime::{NodeSetup, StartError};
+use quorate_server::{NodeSetup, StartError};
 
 #[derive(clap::Subcommand)]
 enum Server {

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use quorate_base::Permission;
 use quorate_etcd::mover::{Mailbox, MoveCommand};
-use quorate_runtime::admin::{Action, BadRequest, DashboardPage, Endpoint, Extensions, Reply};
-use quorate_runtime::dashboard_files;
+use quorate_server::admin::{Action, BadRequest, DashboardPage, Endpoint, Extensions, Reply};
+use quorate_server::dashboard_files;
 use serde_json::{Value, json};
 
 const STATUS: Endpoint = Endpoint { name: "GET /move", permission: Some(Permission::View) };

@@ -14,6 +14,7 @@ use anyhow::{Context, Result, bail};
 use quorate_api::Machine;
 use quorate_base::ClusterId;
 use quorate_cli::Registry;
+use quorate_cli::config_file::{self, ConfigArgs};
 use quorate_cli::import::create_data_dir;
 use quorate_etcd::Etcd;
 use quorate_etcd::bolt::records::{self, Change};
@@ -21,13 +22,11 @@ use quorate_etcd::bolt::{Database, Error, Source};
 use quorate_etcd::mover::MoveConfig;
 use quorate_etcd::mover::{Spool, snapshot};
 use quorate_kv::{Kv, KvImporter};
-use quorate_runtime as runtime;
-use quorate_runtime::config::Config;
+use quorate_server::config::Config;
 use ring::hmac;
 
 use crate::client::EtcdClient;
 use crate::mover::{self, TempFile};
-use quorate_cli::config_file::{self, ConfigArgs};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -76,7 +75,7 @@ struct ImportStats {
 
 pub fn run(registry: &Registry, args: &Args) -> Result<()> {
     let (mut config, move_config) = load_config(registry, args)?;
-    let cluster = *config.cluster.get_or_insert_with(runtime::random_cluster_id);
+    let cluster = *config.cluster.get_or_insert_with(quorate_server::random_cluster_id);
 
     let (kv, ImportStats { changes, leases, users }) = match &args.file {
         Some(file) => read(file, args.bump_revision, cluster)

@@ -12,7 +12,7 @@ mod serve;
 pub use admin::ENDPOINTS;
 use quorate_cli::{CommandKind, Commands, Plugin};
 use quorate_etcd::Etcd;
-use quorate_runtime::{NodeSetup, StartError};
+use quorate_server::{NodeSetup, StartError};
 
 #[derive(clap::Subcommand)]
 enum Server {

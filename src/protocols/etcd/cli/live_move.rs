@@ -7,10 +7,9 @@ use std::io::{BufRead, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
-use quorate_runtime::admin::json;
-use serde_json::Value;
-
 use quorate_cli::nodes::{self, AdminTargets, SETTLE_TIMEOUT};
+use quorate_server::admin::json;
+use serde_json::Value;
 
 #[derive(clap::Args)]
 pub struct Args {

@@ -15,17 +15,15 @@ use quorate_base::channel::ChannelWaker;
 use quorate_base::keys::{ConfigError, config_error};
 use quorate_base::{Nanos, host_of};
 use quorate_checkpoint::DiskReservation;
+use quorate_etcd::Etcd;
 use quorate_etcd::exchange::MoverChannels;
+use quorate_etcd::mover::MoveConfig;
 use quorate_etcd::mover::{Endpoint, IoRequest, LinkId, Mailbox, Mover, Services, Spool};
+use quorate_runtime::{self as runtime, LoopWaker, TEMP_FILE_BYTES};
+use quorate_server::{HelperThread, NodeSetup, StartError};
 use quorate_tls::{self as tls, Socket, TlsError};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::ClientConfig;
-
-use quorate_etcd::Etcd;
-use quorate_etcd::mover::MoveConfig;
-use quorate_runtime::{
-    self as runtime, HelperThread, LoopWaker, NodeSetup, StartError, TEMP_FILE_BYTES,
-};
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of bytes read from one connection in a turn.

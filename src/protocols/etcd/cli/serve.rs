@@ -21,13 +21,13 @@ mod urls;
 
 use anyhow::{Context, Result, anyhow, bail};
 use flags::{Effect, FLAGS};
+use quorate_cli::{config_file, serve};
 use quorate_etcd::door::VERSION;
-use quorate_runtime::config::Config;
-use quorate_runtime::{self as runtime, Registry};
+use quorate_runtime::{self as runtime};
+use quorate_server::Registry;
+use quorate_server::config::Config;
 use raw_settings::{EarlyExit, RawSettings};
 use settings::{Settings, StartupPlan};
-
-use quorate_cli::{config_file, serve};
 
 /// The exit status of etcd for an invalid command line.
 const USAGE_EXIT_CODE: i32 = 2;
@@ -54,9 +54,9 @@ pub fn run(registry: &Registry, args: &[String]) -> Result<()> {
         self_signed::generate(&options.cert, &options.key, hosts, years)?;
     }
 
-    match runtime::serve(plan.config, Vec::new()) {
+    match quorate_server::serve(plan.config, Vec::new()) {
         // etcd exits with status 0, and existing service units rely on that.
-        Err(runtime::ServeError::Removed) => Ok(()),
+        Err(quorate_server::ServeError::Removed) => Ok(()),
         result => Ok(result?),
     }
 }
@@ -150,7 +150,7 @@ fn prepare_data_dir(plan: &mut StartupPlan) -> Result<()> {
         join::check_founder(plan)?;
     }
 
-    let (cluster, _) = runtime::format(&plan.config, plan.is_joining)?;
+    let (cluster, _) = quorate_server::format(&plan.config, plan.is_joining)?;
     let data_dir = data_dir.display();
     let node = plan.config.node;
     tracing::info!(

@@ -17,15 +17,14 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, anyhow};
 use ensemble::Ensemble;
 use environment::Environment;
-use quorate_runtime::config::{self, ClientAuth, RawConfig};
-use quorate_runtime::{Registry, detect_topology};
+use quorate_cli::config_file::{self, ConfigArgs, ConfigFormat, LoadedConfig};
+use quorate_server::config::{self, ClientAuth, RawConfig};
+use quorate_server::{Registry, detect_topology};
 use quorate_tls as tls;
 use quorate_zookeeper::ZooKeeper;
 use quorate_zookeeper::door::LocalSessionMode;
 use quorate_zookeeper::door::{self, FRAME_LIMIT};
 use quorate_zookeeper::realm::servers::ServerSpec;
-
-use quorate_cli::config_file::{self, ConfigArgs, ConfigFormat, LoadedConfig};
 
 /// Keys that are ignored silently, because quorate manages election timing, file sizes and the
 /// purging of old files automatically.

@@ -7,7 +7,7 @@ use quorate_calls::{
     Dictionary, RandomClient, ReceiveError, ResponseCounts, admin, consul, dns, etcd, native, zk,
 };
 use quorate_pipeline::peer::{CHALLENGE_PREFIX, DirKey, PeerQuery, Secrets, decode_response};
-use quorate_runtime::admin::Endpoint;
+use quorate_server::admin::Endpoint;
 use quorate_zookeeper::door::pages::COMMANDS;
 
 use super::fixture;
@@ -97,7 +97,7 @@ fn admin_calls() -> Vec<String> {
 }
 
 fn endpoints() -> impl Iterator<Item = Endpoint> {
-    quorate_runtime::admin::endpoints().chain(quorate_etcd_cli::ENDPOINTS)
+    quorate_server::admin::endpoints().chain(quorate_etcd_cli::ENDPOINTS)
 }
 
 /// A removed member, which still has its key, its certificate and the cluster's secret. It makes

@@ -11,8 +11,8 @@ use quorate_base::parse_duration;
 use quorate_consul::door::permissions::AclMode;
 use quorate_consul::door::{LISTENER, TLS_LISTENER, datacenters};
 use quorate_consul::{Consul, Dns};
-use quorate_runtime::config::{self, ClientAuth, Config, HostTls, RawConfig};
-use quorate_runtime::{Registry, detect_topology};
+use quorate_server::config::{self, ClientAuth, Config, HostTls, RawConfig};
+use quorate_server::{Registry, detect_topology};
 use serde_json::{Map, Value};
 
 use super::register::{Definition, Endpoint};

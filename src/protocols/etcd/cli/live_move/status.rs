@@ -1,6 +1,6 @@
 //! Formats the output of `quorate move status` and `quorate move compare`.
 
-use quorate_runtime::admin::json;
+use quorate_server::admin::json;
 use serde_json::Value;
 
 fn megabytes(bytes: &Value) -> String {

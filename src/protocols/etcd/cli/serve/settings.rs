@@ -10,8 +10,8 @@ use quorate_base::ports::Listener;
 use quorate_base::{ClusterId, MEMBERS_MAX, Nanos, NodeId, parse_duration};
 use quorate_etcd::{Etcd, door as etcd};
 use quorate_kv::ops::{Retention, StoragePolicy};
-use quorate_runtime::config::{self, Config, HostTls, RawConfig};
-use quorate_runtime::{Registry, detect_topology};
+use quorate_server::config::{self, Config, HostTls, RawConfig};
+use quorate_server::{Registry, detect_topology};
 use quorate_tls::{self as tls, AllowedNames};
 
 use crate::serve::urls::{self, Url};

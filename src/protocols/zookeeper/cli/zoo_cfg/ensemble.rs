@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail};
 use quorate_base::checksum::hash128;
 use quorate_base::ports::Listener;
 use quorate_base::{ClusterId, MEMBERS_MAX, NodeId};
-use quorate_runtime::config::{self, ClientAuth, Config, HostTls};
+use quorate_server::config::{self, ClientAuth, Config, HostTls};
 use quorate_tls as tls;
 use quorate_zookeeper::realm::servers::ServerSpec;
 

@@ -102,7 +102,7 @@ fn members_do_not_authenticate_each_other_by_default() {
         let ZooConfig { args, ensemble, .. } = parse_config(text, "1").unwrap();
         let mut keys = args.clone();
         keys.engine = flags.or(keys.engine);
-        let mut config = keys.check(quorate_runtime::detect_topology()).unwrap();
+        let mut config = keys.check(quorate_server::detect_topology()).unwrap();
         let warning = ensemble.unwrap().apply_to(&mut config, &args.engine, is_bootstrap).unwrap();
         (config, warning)
     };
@@ -129,7 +129,7 @@ fn an_ensemble_keeps_its_certificates() {
         ssl.clientAuth=want\n";
     let apply = |text: &str| {
         let ZooConfig { args, ensemble, .. } = parse_config(text, "1").unwrap();
-        let mut config = args.clone().check(quorate_runtime::detect_topology()).unwrap();
+        let mut config = args.clone().check(quorate_server::detect_topology()).unwrap();
         ensemble.unwrap().apply_to(&mut config, &args.engine, true).map(|warning| (config, warning))
     };
     let error = apply(text).unwrap_err().to_string();
@@ -164,10 +164,7 @@ fn the_secure_port_serves_the_door_with_tls() {
         parse_config("secureClientPort=1\nssl.keyStore.location=/k.jks", "1").unwrap();
     assert!(warnings[0].contains("--tls-cert"), "{warnings:?}");
     assert!(
-        args.check(quorate_runtime::detect_topology())
-            .unwrap_err()
-            .to_string()
-            .contains("tls-cert")
+        args.check(quorate_server::detect_topology()).unwrap_err().to_string().contains("tls-cert")
     );
 }
 
