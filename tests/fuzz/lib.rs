@@ -77,7 +77,8 @@ macro_rules! target {
 
         libfuzzer_sys::fuzz_target!(init: initialize(), |input: &[u8]| run(Target::$target, input));
         libfuzzer_sys::fuzz_mutator!(|data: &mut [u8], size: usize, size_max: usize, seed: u32| {
-            copy(&Target::$target.mutate(&data[..size], seed.into(), mutate_bytes), &mut data[..size_max])
+            let mutated = Target::$target.mutate(&data[..size], seed.into(), mutate_bytes);
+            copy(&mutated, &mut data[..size_max])
         });
         libfuzzer_sys::fuzz_crossover!(|input: &[u8], other: &[u8], out: &mut [u8], seed: u32| {
             // libFuzzer would use a crossover for half of all mutations, which is too often.

@@ -1,8 +1,8 @@
 //! The runtime of a node: its clock, sockets, files, threads and allocator.
 //!
-//! Start with [`run`], which runs the stages of one thread on an event loop. That loop uses io_uring
-//! or, where io_uring is forbidden, epoll and helper threads. The feature `glommio` adds another
-//! runtime. All runtimes implement `quorate_base::ports` and behave alike.
+//! Start with [`run`], which runs the stages of one thread on an event loop. That loop uses
+//! io_uring or, where io_uring is forbidden, epoll and helper threads. The feature `glommio` adds
+//! another runtime. All runtimes implement `quorate_base::ports` and behave alike.
 
 pub mod balancer;
 mod blocking_disk;

@@ -8,7 +8,7 @@
 //! | `topics` | change notifications for blocking queries |
 //! | `ops` | commands, operations and replies |
 //! | `execution` | executes a command over several turns |
-//! | `keys`, `sessions`, `nodes`, `services`, `queries`, `events` | the operations on each kind of record |
+//! | `keys`, `sessions`, `nodes`, `services`, `queries`, `events` | their operations |
 //! | `limits` | the limits of a transaction that writes |
 //! | `paging` | evicted and lost keys |
 //! | `key_ttl` | keys with a TTL |
@@ -144,7 +144,8 @@ impl Catalog {
 
 impl Realm for Catalog {
     fn supports(&self, kind: u8) -> bool {
-        matches!(kind, ops::WRITE..=ops::EXPIRE | ops::HEARTBEAT_MISSED | ops::STAGE_RESTORE..=ops::EXPIRE_KEYS)
+        matches!(kind, ops::WRITE..=ops::EXPIRE | ops::HEARTBEAT_MISSED)
+            || matches!(kind, ops::STAGE_RESTORE..=ops::EXPIRE_KEYS)
     }
 
     fn apply(

@@ -91,8 +91,12 @@ impl Kv {
         if !self.move_state.is_following() || user == INTERNAL_USER {
             return false;
         }
-        let should_forward = is_linearizable
-            || matches!(Query::open(query), Some(ArchivedQuery::Lease { lease, .. }) if *lease != 0);
+
+        let names_lease = || match Query::open(query) {
+            Some(ArchivedQuery::Lease { lease, .. }) => *lease != 0,
+            _ => false,
+        };
+        let should_forward = is_linearizable || names_lease();
         if should_forward {
             self.write_forward_reply(QUERY, user, query, out);
         }

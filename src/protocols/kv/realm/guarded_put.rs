@@ -20,7 +20,8 @@ use super::{Kv, VISITS_PER_TURN, visits_to_work};
 /// The payload of an `UPDATE` command:
 ///
 /// ```text
-/// 0 revision u64 | 8 lease u64 | 16 flags u16 | 18 get_on_failure u16 | 20 key length u32 | 24 key | value
+///  0 revision u64 | 8 lease u64 | 16 flags u16 | 18 get_on_failure u16 | 20 key length u32
+/// 24 key | value
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GuardedPut<'a> {

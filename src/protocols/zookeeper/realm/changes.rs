@@ -7,7 +7,7 @@
 //!         | 10 session ended        session u64
 //!         | 11 session moved        session u64, origin u64
 //! path, acl = length u32, bytes
-//! acl       = u32::MAX, offset u32: refers to the earlier ACL at that offset in this command's changes
+//! acl       = u32::MAX, offset u32: the earlier ACL at that offset in this command's changes
 //! ```
 //! Numbers are big-endian. A change includes the ACLs in effect at the time, because events go only
 //! to clients with read permission. The open ACL is encoded as empty. A long ACL is written only

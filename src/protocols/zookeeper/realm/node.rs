@@ -1,7 +1,8 @@
 //! The stored record of a znode.
 //!
 //! ```text
-//!  0 kind u8 | 1 data_is_null u8 | 2 padding u16 | 4 acl u32 | 8 czxid | 16 mzxid | 24 pzxid | 32 ctime | 40 mtime
+//!  0 kind u8 | 1 data_is_null u8 | 2 padding u16 | 4 acl u32 | 8 czxid | 16 mzxid | 24 pzxid
+//! 32 ctime | 40 mtime
 //! 48 children_created u64 | 56 version i32 | 60 aversion i32 | 64 children u32
 //! 68 only in an ephemeral znode: session u64
 //! 68 only in a TTL znode: ttl_ms u64 | 76 written_at u64

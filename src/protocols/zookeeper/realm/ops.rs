@@ -15,7 +15,8 @@ macro_rules! ops {
             pub const ALL: &[(i32, &str)] = &[$(($code, $text),)*];
 
             pub fn name(code: i32) -> &'static str {
-                ALL.iter().find(|(known, _)| *known == code).map_or("an unknown operation", |(_, name)| name)
+                let entry = ALL.iter().find(|(known, _)| *known == code);
+                entry.map_or("an unknown operation", |(_, name)| name)
             }
         }
     };

@@ -185,7 +185,8 @@ impl Script<'_> {
     }
 
     pub fn await_applied(&mut self) -> Result<()> {
-        self.submit(Kv::ID, ops::SET_BUDGET, &quorate_kv::BUDGET_DEFAULT.to_le_bytes())?; // This changes nothing.
+        // This command changes nothing.
+        self.submit(Kv::ID, ops::SET_BUDGET, &quorate_kv::BUDGET_DEFAULT.to_le_bytes())?;
         let index = self.world.env.oracles.commit_index();
         self.await_all("44: all members serve", |process| process.core.apply.applied() >= index)
     }

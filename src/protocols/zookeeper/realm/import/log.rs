@@ -2,8 +2,10 @@
 //!
 //! ```text
 //! "ZKLG", version 2 i32, database i64
-//! each entry: Adler-32 of the body i64, length i32, body, 'B'; then zeros up to the preallocated size
-//! body = session i64, cxid i32, zxid i64, time i64, kind i32, record, optional digest (version i32, value i64)
+//! each entry: Adler-32 of the body i64, length i32, body, 'B'
+//! then zeros up to the preallocated size
+//! body = session i64, cxid i32, zxid i64, time i64, kind i32, record,
+//!        optional digest (version i32, value i64)
 //! ```
 
 use super::{CONTAINER_OWNER, ImportError, TTL_OWNER_MASK, acl_or_open, adler32};

@@ -6,7 +6,8 @@
 //! ACL count i32, then for each: id i64, ACL vector
 //! each znode: path, data, ACL id i64 (-1: open), 60-byte stat; the path "/" ends the list
 //! seal: Adler-32 of all preceding bytes i64, "/"
-//! optional digest (zxid i64, version i32, value) and optional last zxid i64, each followed by a seal
+//! optional digest (zxid i64, version i32, value) and optional last zxid i64,
+//!     each followed by a seal
 //! ```
 
 use std::collections::BTreeMap;

@@ -175,8 +175,10 @@ pub fn generate_filter(rng: &mut Rng) -> Vec<u8> {
 pub fn check_filter(_: u8, text: &[u8]) -> bool {
     static ROWS: LazyLock<Vec<Value>> = LazyLock::new(|| {
         let rows = [
-            r#"{"Node":"a","Meta":{"canary":"1","a-b":"v1"},"Service":{"Tags":["eu","x"],"Port":80,"Meta":{}}}"#,
-            r#"{"Node":"b","Service":{"Connect":true},"Checks":[{"Status":"passing"},{"Output":"no route"}]}"#,
+            r#"{"Node":"a","Meta":{"canary":"1","a-b":"v1"},
+                "Service":{"Tags":["eu","x"],"Port":80,"Meta":{}}}"#,
+            r#"{"Node":"b","Service":{"Connect":true},
+                "Checks":[{"Status":"passing"},{"Output":"no route"}]}"#,
             "{}",
         ];
         rows.iter().map(|row| serde_json::from_str(row).expect("a row")).collect()
