@@ -106,7 +106,7 @@ pub const MEMBERS_MAX: usize = 16;
 
 impl Membership {
     pub fn new(mut members: Vec<Member>) -> Membership {
-        members.sort();
+        members.sort_unstable();
         members.dedup_by_key(|member| member.id);
         assert!(members.len() <= MEMBERS_MAX);
         Membership { members, plan: Plan::default() }
@@ -206,7 +206,7 @@ impl Membership {
     pub fn with_member(&self, member: Member) -> Membership {
         let mut config = self.without_member(member.id);
         config.members.push(member);
-        config.members.sort();
+        config.members.sort_unstable();
         assert!(config.members.len() <= MEMBERS_MAX);
         config
     }

@@ -481,7 +481,7 @@ impl Log {
         slot.header = Some(*batch.header());
         if batch.has_flag(flag::CONFIG) && self.lacks_config(index) {
             self.configs.push((index, decode_config(batch)));
-            self.configs.sort_by_key(|&(config_index, _)| config_index);
+            self.configs.sort_unstable_by_key(|&(config_index, _)| config_index);
         }
     }
 

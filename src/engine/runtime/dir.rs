@@ -212,7 +212,7 @@ impl DataDir {
             }
         }
 
-        files.sort();
+        files.sort_unstable();
         Ok(files)
     }
 

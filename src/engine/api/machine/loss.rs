@@ -64,7 +64,7 @@ impl Machine {
         assert!(!self.is_busy(), "records are dropped within a command");
         let mut ranges = ranges.to_vec();
         ranges.retain(|range| self.needs_drop(range));
-        ranges.sort();
+        ranges.sort_unstable();
 
         for ranges in group_by_table(&ranges) {
             self.table(ranges[0].table).check_drop(ranges)?;

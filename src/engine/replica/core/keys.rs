@@ -22,7 +22,7 @@ impl Replica {
         let members = self.log.configs().iter().flat_map(|(_, config)| config.members());
         let member_key = |member: &Member| Some((member.member_id(), member.key?));
         let mut keys: Vec<_> = members.filter_map(member_key).collect();
-        keys.sort();
+        keys.sort_unstable();
         keys.dedup();
         keys
     }

@@ -18,7 +18,7 @@ impl Replica {
             }
         }
 
-        other_members.sort_by_key(|member| member.id);
+        other_members.sort_unstable_by_key(|member| member.id);
         other_members
     }
 

@@ -245,7 +245,7 @@ impl Replica {
         let mut obsolete: Vec<Index> =
             self.snapshots().iter().map(|snapshot| snapshot.index).collect();
         obsolete.push(self.log.base().index);
-        obsolete.sort();
+        obsolete.sort_unstable();
         obsolete.dedup();
         obsolete.retain(|&older| older.0 > 0 && older < index);
         obsolete

@@ -275,7 +275,7 @@ impl Peers {
                 self.list.push(Peer::new(id, is_connected, last_index.next(), now));
             }
         }
-        self.list.sort_by_key(|peer| peer.id);
+        self.list.sort_unstable_by_key(|peer| peer.id);
     }
 
     // Connections.

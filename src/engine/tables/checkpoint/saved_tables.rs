@@ -134,7 +134,7 @@ impl SavedTables {
             start.parts.push(Part { id, has_summaries: false, count, bytes, digest });
             start.blocks.extend(history.freeze().blocks.into_iter().map(|block| (id, block)));
         }
-        start.parts.sort_by_key(|part| part.id);
+        start.parts.sort_unstable_by_key(|part| part.id);
 
         self.generation += 1;
         self.uncollected_tables = start.tables.iter().map(|(id, _)| *id).collect();

@@ -201,7 +201,7 @@ fn put_expanded(out: &mut Vec<u8>, context: &Context<'_>, state: &State, token: 
         token.role_ids().filter_map(|id| Some((*id, state.grant(AclKind::Role, id)?))).collect();
     let mut policies: Vec<&Id> = roles.iter().flat_map(|(_, role)| role.policy_ids()).collect();
     policies.extend(token.policy_ids());
-    policies.sort();
+    policies.sort_unstable();
     policies.dedup();
     let policies =
         policies.into_iter().filter_map(|id| Some((*id, state.grant(AclKind::Policy, id)?)));

@@ -158,7 +158,7 @@ impl BucketWriter {
 
     fn finish(&mut self) -> Layout {
         self.finish_bucket();
-        self.finished_buckets.sort();
+        self.finished_buckets.sort_unstable();
         let mut root = TreeBuilder::default();
         for (name, value) in &self.finished_buckets {
             root.put(IS_BUCKET, name.as_bytes(), value, value.len(), &mut self.pages);

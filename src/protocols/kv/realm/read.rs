@@ -167,13 +167,13 @@ impl RangeBuilder {
         let flags = request.flags.to_native();
         let unsorted_bytes = out.split_off(self.start + reply::HEADER_BYTES + 16);
         let mut records: Vec<_> = Record::decode_all(&unsorted_bytes).collect();
-        match request.sort {
-            ArchivedSort::Key => {}
-            ArchivedSort::Version => records.sort_by_key(|record| record.version),
-            ArchivedSort::Create => records.sort_by_key(|record| record.create_revision),
-            ArchivedSort::Mod => records.sort_by_key(|record| record.mod_revision),
-            ArchivedSort::Value => records.sort_by(|a, b| a.value.cmp(b.value)),
-        }
+        records.sort_by(|a, b| match request.sort {
+            ArchivedSort::Key => std::cmp::Ordering::Equal,
+            ArchivedSort::Version => a.version.cmp(&b.version),
+            ArchivedSort::Create => a.create_revision.cmp(&b.create_revision),
+            ArchivedSort::Mod => a.mod_revision.cmp(&b.mod_revision),
+            ArchivedSort::Value => a.value.cmp(b.value),
+        });
         if flags & flag::DESCEND != 0 {
             records.reverse();
         }

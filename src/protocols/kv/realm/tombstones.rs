@@ -149,7 +149,7 @@ impl Tombstones {
                     .map(|key| (key.clone(), 1u128 << position)),
             );
         }
-        bounds.sort();
+        bounds.sort_unstable();
         let mut fragments = Vec::new();
         let mut mask = 0;
         for group in bounds.chunk_by(|a, b| a.0 == b.0) {

@@ -196,13 +196,13 @@ pub(crate) trait Calls {
             }
         }
 
-        match range.sort {
-            Sort::Key => {}
-            Sort::Version => result.kvs.sort_by_key(|kv| kv.version),
-            Sort::Create => result.kvs.sort_by_key(|kv| kv.created),
-            Sort::Mod => result.kvs.sort_by_key(|kv| kv.modified),
-            Sort::Value => result.kvs.sort_by(|a, b| a.value.cmp(&b.value)),
-        }
+        result.kvs.sort_by(|a, b| match range.sort {
+            Sort::Key => std::cmp::Ordering::Equal,
+            Sort::Version => a.version.cmp(&b.version),
+            Sort::Create => a.created.cmp(&b.created),
+            Sort::Mod => a.modified.cmp(&b.modified),
+            Sort::Value => a.value.cmp(&b.value),
+        });
         if range.sort != Sort::Key && is_descending {
             result.kvs.reverse();
         }

@@ -170,7 +170,7 @@ impl Reconfig {
             servers.push(server);
         }
 
-        servers.sort_by_key(|server| server.id);
+        servers.sort_unstable_by_key(|server| server.id);
         let voter_count = servers.iter().filter(|server| server.is_voter).count();
         if is_full_list && voter_count == 0 && !servers.is_empty() {
             // ZooKeeper returns this code for a membership without voters.

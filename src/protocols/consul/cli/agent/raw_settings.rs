@@ -75,7 +75,7 @@ fn config_files(path: &Path) -> Result<Vec<PathBuf>> {
     };
     let mut paths: Vec<PathBuf> =
         entries.flatten().map(|entry| entry.path()).filter(is_config_file).collect();
-    paths.sort();
+    paths.sort_unstable();
     Ok(paths)
 }
 

@@ -301,7 +301,7 @@ impl Settings {
         // Hash the sorted member list, so that all founding members independently derive the same
         // cluster id.
         let mut members = self.members.clone();
-        members.sort();
+        members.sort_unstable();
         args.node = Some(extra_args.node.map_or_else(|| self.local_member_id(), Ok)?);
         args.cluster = Some(format!("{:032x}", hash128(members.join("\n").as_bytes()).max(1)));
         args.members = Some(members);

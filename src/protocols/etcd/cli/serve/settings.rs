@@ -372,7 +372,7 @@ impl Settings {
         };
         let mut hosts: Vec<String> =
             urls.iter().chain(&advertised_urls).map(|url| url.host().to_owned()).collect();
-        hosts.sort();
+        hosts.sort_unstable();
         hosts.dedup();
 
         let dir = data_dir.join("fixtures").join(dir);

@@ -306,9 +306,9 @@ impl SnapshotExport {
 
         let mut leases: Vec<Pair> =
             view.leases().map(|(id, ttl)| Lease { id, ttl, remaining_ttl: 0 }.to_entry()).collect();
-        leases.sort();
+        leases.sort_unstable();
         let mut members = cluster::members_bucket(cluster_view);
-        members.sort();
+        members.sort_unstable();
 
         SnapshotExport {
             cursor: HistoryCursor::default(),

@@ -70,7 +70,7 @@ impl Auth {
             return Ok(false);
         }
         user.roles.push(role);
-        user.roles.sort();
+        user.roles.sort_unstable();
         Ok(true)
     }
 

@@ -138,7 +138,7 @@ impl Heartbeat {
             bail!("the servers have no leader");
         }
         agent.servers.all_unreachable.store(true, Relaxed);
-        errors.sort();
+        errors.sort_unstable();
         bail!(
             "no server responds; check retry_join, and client_addr on the servers. {}",
             errors.join("; ")
