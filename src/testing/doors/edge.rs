@@ -10,7 +10,7 @@ use quorate_api::door::{Doors, RequestLimits, WriteHeader};
 use quorate_base::ports::NetEvent;
 use quorate_base::{ConnId, Nanos};
 use quorate_kv::Kv;
-use quorate_kv::ops::{Query, Range};
+use quorate_kv::ops::{PlainPut, Query, Range};
 use quorate_native::door as native;
 use quorate_native::door::wire;
 use quorate_native::door::wire::{RequestKind, ResponseKind};
@@ -28,6 +28,12 @@ fn get(key: &[u8]) -> Vec<u8> {
 
 fn payloads(proposals: &Proposals) -> Vec<Vec<u8>> {
     Command::decode_all(&proposals.commands).map(|command| command.payload.to_vec()).collect()
+}
+
+/// The proposed plain puts, in the encoding in which a client sends them.
+fn proposed_puts(proposals: &Proposals) -> Vec<Vec<u8>> {
+    let as_request = |payload: &Vec<u8>| PlainPut::parse(payload).unwrap().to_op().encode();
+    payloads(proposals).iter().map(as_request).collect()
 }
 
 #[test]
@@ -50,7 +56,7 @@ fn writes_and_replies_are_batched_per_turn() {
     harness.turn();
     let proposals = harness.take_proposals().unwrap();
     assert_eq!((proposals.first_sequence, proposals.count, proposals.origin.edge_id()), (1, 4, 2));
-    assert_eq!(payloads(&proposals), [put(&[0; 20]), put(&[1; 20]), put(&[2; 20]), put(b"x")]);
+    assert_eq!(proposed_puts(&proposals), [put(&[0; 20]), put(&[1; 20]), put(&[2; 20]), put(b"x")]);
     assert!(
         Command::decode_all(&proposals.commands).map(|command| command.envelope.sequence).eq(1..=4)
     );
@@ -75,7 +81,11 @@ fn frames_split_at_any_byte_are_reassembled() {
         let mut harness = Harness::with_clients(1);
         stream.chunks(chunk_size).for_each(|chunk| harness.receive(0, chunk));
         harness.turn();
-        assert_eq!(payloads(&harness.take_proposals().unwrap()), puts, "in pieces of {chunk_size}");
+        assert_eq!(
+            proposed_puts(&harness.take_proposals().unwrap()),
+            puts,
+            "in pieces of {chunk_size}"
+        );
     }
 }
 
@@ -100,9 +110,9 @@ fn connection_pauses_without_permits_and_resumes() {
     // Two writes complete, which makes room for two more. Both places go to the connection that has
     // waited longest, which then queues behind the other connection.
     harness.send_outcomes(&[(1, b""), (2, b"")]);
-    assert_eq!(payloads(&harness.take_proposals().unwrap()), [put(b"x"), put(b"x")]);
+    assert_eq!(proposed_puts(&harness.take_proposals().unwrap()), [put(b"x"), put(b"x")]);
     harness.send_outcomes(&[(3, b""), (4, b"")]);
-    assert_eq!(payloads(&harness.take_proposals().unwrap()), [put(b"y"), put(b"x")]);
+    assert_eq!(proposed_puts(&harness.take_proposals().unwrap()), [put(b"y"), put(b"x")]);
     assert_eq!(harness.net.paused.get(&conn(0)), Some(&false), "all its input was consumed");
     assert_eq!(harness.edge.counters().throttled.read(), 3);
 }
@@ -267,7 +277,10 @@ fn full_channel_applies_backpressure() {
     (0..4).for_each(|_| assert_eq!(harness.take_proposals().unwrap().count, 1));
     harness.turn();
     let proposals = harness.take_proposals().unwrap();
-    assert_eq!((proposals.first_sequence, payloads(&proposals)), (5, vec![put(b"y"), put(b"z")]));
+    assert_eq!(
+        (proposals.first_sequence, proposed_puts(&proposals)),
+        (5, vec![put(b"y"), put(b"z")])
+    );
 }
 
 #[test]

@@ -279,6 +279,7 @@ fn resuming_a_session_with_its_password_closes_the_old_connection() {
     // The session moves to an edge of another node.
     let mut payload = new_client.session.to_be_bytes().to_vec();
     payload.extend_from_slice(&5000i32.to_be_bytes());
+    payload.push(1); // The password depends on the secret.
     let origin = Origin::new(NodeId(2), 0, BootCount(1));
     let envelope = Envelope {
         realm: Tree::ID,
