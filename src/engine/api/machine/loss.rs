@@ -91,7 +91,7 @@ impl Machine {
         assert!(!self.is_busy(), "records are dropped within a command");
         let mut ranges = ranges.to_vec();
         ranges.retain(|range| self.needs_drop(range));
-        ranges.sort();
+        ranges.sort_unstable();
 
         let mut groups = BTreeMap::<PartId, Vec<LostRange>>::new();
         for range in ranges.iter().filter(|range| !range.is_history()) {

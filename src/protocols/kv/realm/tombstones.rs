@@ -160,7 +160,7 @@ impl Tombstones {
                     .map(|key| (key.clone(), 1u128 << position)),
             );
         }
-        bounds.sort();
+        bounds.sort_unstable();
         meter.charge_each(Rate::RECORD, bounds.len());
         meter.charge_each(Rate::STORE, bounds.iter().map(|(key, _)| key.len()).sum());
 

@@ -11,8 +11,8 @@ use quorate_base::parse_duration;
 use quorate_consul::door::permissions::AclMode;
 use quorate_consul::door::{LISTENER, TLS_LISTENER, datacenters};
 use quorate_consul::{Consul, Dns};
-use quorate_runtime::config::{self, ClientAuth, Config, HostTls, RawConfig};
-use quorate_runtime::{Registry, detect_topology};
+use quorate_server::config::{self, ClientAuth, Config, HostTls, RawConfig};
+use quorate_server::{Registry, detect_topology};
 use serde_json::{Map, Value};
 
 use super::register::{Definition, Endpoint};
@@ -301,7 +301,7 @@ impl Settings {
         // Hash the sorted member list, so that all founding members independently derive the same
         // cluster id.
         let mut members = self.members.clone();
-        members.sort();
+        members.sort_unstable();
         args.node = Some(extra_args.node.map_or_else(|| self.local_member_id(), Ok)?);
         args.cluster = Some(format!("{:032x}", hash128(members.join("\n").as_bytes()).max(1)));
         args.members = Some(members);

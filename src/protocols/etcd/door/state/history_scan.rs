@@ -304,7 +304,7 @@ impl SnapshotExport {
         let versions = records::Cluster { version: storage_version.clone(), downgrade: None };
 
         let mut members = cluster::members_bucket(cluster_view);
-        members.sort();
+        members.sort_unstable();
 
         SnapshotExport {
             cursor: HistoryCursor::default(),

@@ -84,7 +84,7 @@ impl Auth {
 
         let user = self.user_mut(name)?;
         user.roles.push(role);
-        user.roles.sort();
+        user.roles.sort_unstable();
         Ok(true)
     }
 
