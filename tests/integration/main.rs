@@ -23,6 +23,7 @@ mod key_commands;
 mod limits;
 mod lock_command;
 mod lost_keys;
+mod multiplied_sizes;
 mod native_client;
 mod old_releases;
 mod operator;

@@ -18,7 +18,7 @@ pub const BUDGET_MIN: u64 = 128 << 20;
 
 /// The bytes of resident memory that the allocator does not count: code, stacks, kernel buffers,
 /// and the unused top of the heap.
-const FIXED_OVERHEAD: u64 = 48 << 20;
+pub const FIXED_OVERHEAD: u64 = 48 << 20;
 
 /// Returns the default memory budget in bytes: four fifths of the machine's memory or of the
 /// container's limit, whichever is less.

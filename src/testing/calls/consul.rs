@@ -8,6 +8,7 @@ use quorate_consul::door::routes::{ROUTES, Route};
 use serde_json::Value;
 use templates::{COMMON_PARAMS, RouteTemplate, TEMPLATES};
 
+use crate::edits::Language;
 use crate::responses::{ResponseReader, format_request, percent_encode_except};
 use crate::{Account, Dictionary, RandomClient, ReceiveError, ResponseCounts};
 
@@ -60,7 +61,7 @@ impl RandomClient for ConsulClient {
         let body = match has_body.then(|| values::random_value(route_template.body, rng, dict)) {
             None => String::new(),
             Some(Value::String(text)) => text,
-            Some(json) => json.to_string(),
+            Some(json) => dict.edits.apply(Language::Json, json.to_string()),
         };
 
         let mut headers = String::new();

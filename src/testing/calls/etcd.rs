@@ -1,7 +1,7 @@
 //! Random etcd requests, over gRPC and through the JSON gateway. The methods come from `METHODS`.
 //! The gateway's paths and all message layouts come from `schema`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
 use flate2::Compression;
@@ -17,6 +17,7 @@ use quorate_etcd::door::methods::{METHODS, Method};
 use quorate_etcd::door::schema;
 use serde_json::{Value, json};
 
+use crate::edits::Language;
 use crate::responses::{ResponseReader, format_request, percent_encode};
 use crate::{Account, Dictionary, RandomClient, ReceiveError, ResponseCounts};
 
@@ -157,6 +158,8 @@ pub struct EtcdClient {
     pending_streams: BTreeSet<u32>,
     /// The stream of the latest call, if that call has not ended.
     latest_stream: Option<u32>,
+    /// The latest stream of each method that takes several messages, by the method's path.
+    open_streams: BTreeMap<String, u32>,
     /// The most recently compressed message and its compressed form, so that a repeated message is
     /// compressed only once.
     compression_cache: Option<(Vec<u8>, Vec<u8>)>,
@@ -232,7 +235,12 @@ impl RandomClient for EtcdClient {
         let &(method, service, name) = dict.pick_call(rng, METHODS);
         self.grpc.timeout =
             if rng.chance(0.05) { format!("{}u", rng.between(1, 2000)) } else { String::new() };
-        let stream = self.begin_call(&format!("/{service}/{name}"), dict, out);
+
+        let path = format!("/{service}/{name}");
+        let stream = match self.open_streams.get(&path) {
+            Some(&stream) if dict.continues_stream => stream,
+            _ => self.begin_call(&path, dict, out),
+        };
         let flags =
             if method.is_bidi_stream() || dict.is_unfinished { 0 } else { frame::END_STREAM };
         let mut send = |rng: &mut Rng, dict: &Dictionary| {
@@ -242,6 +250,7 @@ impl RandomClient for EtcdClient {
         send(rng, dict);
         if method.is_bidi_stream() {
             dict.list(rng, 2, send);
+            self.open_streams.insert(path, stream);
         }
         self.pending_streams.insert(stream);
         self.latest_stream = Some(stream);
@@ -268,6 +277,7 @@ impl RandomClient for EtcdClient {
                 GrpcEvent::Ended(stream, code, text) => {
                     self.login_stream.take_if(|login_stream| *login_stream == stream);
                     self.latest_stream.take_if(|latest_stream| *latest_stream == stream);
+                    self.open_streams.retain(|_, open_stream| *open_stream != stream);
                     self.record_response(stream, code == 0);
                     decoded.extend_from_slice(text.as_bytes());
                 }
@@ -338,6 +348,7 @@ impl RandomClient for GatewayClient {
         let path = format!("/v3/{}", dict.pick_call(rng, schema::PATHS));
         let layout = schema::call(&path).expect("the path is from the gateway's table").request;
         let body = json::from_protobuf(layout, &random_message(layout, rng, dict));
+        let body = dict.edits.apply(Language::Json, body);
         out.extend_from_slice(format_request("POST", &path, &self.authorization, &body).as_bytes());
         format!("POST {path}")
     }

@@ -5,6 +5,7 @@
 pub mod admin;
 pub mod consul;
 pub mod dns;
+pub mod edits;
 pub mod etcd;
 pub mod http2;
 pub mod native;
@@ -53,6 +54,11 @@ pub struct Dictionary {
     /// Whether each gRPC message announces one more byte than is sent, so that the server keeps
     /// waiting for its end.
     pub is_unfinished: bool,
+    /// Whether a streaming gRPC call sends its messages on the method's latest stream, instead of
+    /// opening a new one.
+    pub continues_stream: bool,
+    /// The changes to the request's patterns, filters, rules and JSON.
+    pub edits: edits::Edits,
 }
 
 impl Dictionary {
@@ -109,7 +115,8 @@ impl Dictionary {
         dict
     }
 
-    fn advance(&mut self, steps: usize) {
+    /// Increases every counter by `steps`.
+    pub fn advance(&mut self, steps: usize) {
         let advance = |number: u64| {
             (COUNTER_BASE..10 * COUNTER_BASE).contains(&number).then(|| number + steps as u64)
         };

@@ -6,6 +6,7 @@ pub mod corpus;
 mod execution;
 mod finding;
 mod flood;
+pub mod growth;
 mod measurement;
 mod population;
 mod program;
@@ -65,9 +66,9 @@ impl Args {
     }
 }
 
-pub fn run(args: &Args) -> Result<()> {
-    // As in the server, tell malloc to keep freed memory. Otherwise page faults would dominate the
-    // time of large requests.
+/// As in the server, tells malloc to keep freed memory. Otherwise page faults would dominate the
+/// time of large requests.
+fn keep_freed_memory() {
     #[cfg(target_env = "gnu")]
     for (parameter, bytes) in
         [(libc::M_MMAP_THRESHOLD, 32 << 20), (libc::M_TRIM_THRESHOLD, 128 << 20)]
@@ -75,6 +76,10 @@ pub fn run(args: &Args) -> Result<()> {
         // SAFETY: the call takes no pointers, and no other thread runs.
         unsafe { libc::mallopt(parameter, bytes) };
     }
+}
+
+pub fn run(args: &Args) -> Result<()> {
+    keep_freed_memory();
     // A planted bug must not be active while a node's initial state is built.
     planted::set_enabled(false);
     let finding_count =

@@ -19,6 +19,8 @@ static ALLOCATOR: quorate_harness::heap::CountingAllocator =
 enum Command {
     /// Look for requests that stop a node, or take too much time or memory
     Cost(cost::Args),
+    /// Look for costs that grow faster than the bytes that a client sends
+    Growth(cost::growth::Args),
     /// Simulate live moves from etcd, and back, under faults
     Move(moves::Args),
     /// Look for requests that read or change data without permission
@@ -39,6 +41,7 @@ fn on_new_thread<R: Send>(run: impl FnOnce() -> R + Send) -> R {
 fn main() -> ExitCode {
     let result = match Command::parse() {
         Command::Cost(args) => cost::run(&args),
+        Command::Growth(args) => cost::growth::run(&args),
         Command::Move(args) => moves::run(&args),
         Command::Permissions(args) => permissions::run(args),
         Command::Attacks(args) => attacks::run(args),

@@ -13,6 +13,7 @@ use quorate_base::Rng;
 use serde_json::{Map, Value};
 
 use crate::Dictionary;
+use crate::edits::Language;
 
 static BODIES: LazyLock<Value> =
     LazyLock::new(|| serde_json::from_str(super::templates::BODIES).expect("valid JSON"));
@@ -94,9 +95,18 @@ fn fill_placeholder(kind: &str, rng: &mut Rng, dict: &Dictionary) -> String {
         }
         "number" => return dict.number(rng).to_string(),
         "base64" => return BASE64_STANDARD.encode(dict.text(rng)),
-        "filter" => return join_random_parts("<test>", pick_alternative(" or | and ", rng), rng),
-        "pattern" => return join_random_parts("<atom><repeat>", *rng.pick(&["", "|"]), rng),
-        "rules" => return join_random_parts("<rule>", "\n", rng),
+        "filter" => {
+            let filter = join_random_parts("<test>", pick_alternative(" or | and ", rng), rng);
+            return dict.edits.apply(Language::Filter, filter);
+        }
+        "pattern" => {
+            let pattern = join_random_parts("<atom><repeat>", *rng.pick(&["", "|"]), rng);
+            return dict.edits.apply(Language::Pattern, pattern);
+        }
+        "rules" => {
+            let rules = join_random_parts("<rule>", "\n", rng);
+            return dict.edits.apply(Language::Rules, rules);
+        }
         "template" => {
             return join_random_parts(
                 "<word>|${name.full}|${name.prefix}|${name.suffix}|${match(0)}",

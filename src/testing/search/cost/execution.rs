@@ -17,9 +17,9 @@ use super::recording;
 
 /// The maximum number of new connections per step. It equals the server's default limit per
 /// address.
-const CONNECTIONS_MAX: usize = 1000;
+pub const CONNECTIONS_MAX: usize = 1000;
 /// Generated requests are queued, and delivered to the node whenever the queue reaches this size.
-const QUEUE_BYTES: usize = 2 << 20;
+pub const QUEUE_BYTES: usize = 2 << 20;
 /// An execution ends after this much time, plus `NANOS_PER_BYTE_HELD` for each byte of the node's
 /// peak memory.
 pub const TIME_BUDGET: Duration = Duration::from_millis(300);
@@ -62,6 +62,17 @@ impl Meter {
 /// optimized build.
 pub fn nominal_time(amount: usize) -> Duration {
     Duration::from_nanos((amount * 500_000 / work::TURN_BUDGET) as u64)
+}
+
+pub fn to_printable(&byte: &u8) -> char {
+    if matches!(byte, b' '..=b'~') { byte.into() } else { '.' }
+}
+
+/// Finds the id of a new object in the first response of the Consul door.
+pub fn created_id(output: &[u8]) -> Option<&[u8]> {
+    const ID_PREFIX: &[u8] = b"\n{\"ID\":\"";
+    let start = &output[..output.len().min(1024)];
+    start.windows(ID_PREFIX.len() + 36).find_map(|text| text.strip_prefix(ID_PREFIX))
 }
 
 fn repetitions(call: &Call) -> usize {
@@ -189,14 +200,13 @@ impl<'a> Execution<'a> {
         });
         self.has_ended |= self.violated_rule.is_some();
         self.logged_bytes += cost.logged_bytes;
-        self.reporter.send(&Report::Ended(cost.clone()));
+        self.reporter.send(&Report::<(), _>::Ended(&cost));
         cost
     }
 
     fn begin_step(&mut self, step: &Step, name: String, request: &[u8]) {
-        let to_printable = |&byte: &u8| if matches!(byte, b' '..=b'~') { byte.into() } else { '.' };
         let sample = request.iter().take(240).map(to_printable).collect();
-        self.reporter.send(&Report::Started(step.clone(), name.clone(), sample));
+        self.reporter.send(&Report::<_, ()>::Started(step, name.clone(), sample));
         self.cost.name = name;
     }
 
@@ -320,12 +330,7 @@ impl<'a> Execution<'a> {
     }
 
     fn record_id(&mut self, slot: u32) {
-        const ID_PREFIX: &[u8] = b"\n{\"ID\":\"";
-        let output =
-            self.node.output.get(&slot).map_or(&[][..], |output| &output[..output.len().min(1024)]);
-        if let Some(id) =
-            output.windows(ID_PREFIX.len() + 36).find_map(|text| text.strip_prefix(ID_PREFIX))
-        {
+        if let Some(id) = self.node.output.get(&slot).and_then(|output| created_id(output)) {
             self.consul_ids.truncate(1);
             self.consul_ids.resize(2, id.into());
         }

@@ -25,7 +25,14 @@ pub struct Recording {
     pub events: Vec<Event>,
 }
 
-fn write_entry(mut out: impl Write, tag: &str, number: u32, bytes: &[u8]) -> io::Result<()> {
+/// The name of the recording of a finding.
+pub fn file_name(protocol: Protocol, signature: &str) -> String {
+    let words: Vec<&str> =
+        signature.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()).collect();
+    format!("{protocol:?}-{}.gz", words.join("-")).to_lowercase()
+}
+
+pub fn write_entry(mut out: impl Write, tag: &str, number: u32, bytes: &[u8]) -> io::Result<()> {
     out.write_all(format!("{tag} {number} {}\n", bytes.len()).as_bytes())?;
     out.write_all(bytes)
 }
@@ -100,38 +107,64 @@ impl Recording {
     }
 
     pub fn decode(file: &[u8]) -> Option<Recording> {
-        let mut decompressed = Vec::new();
         let mut recording = Recording::default();
-        GzDecoder::new(file).read_to_end(&mut decompressed).ok()?;
-        let mut rest = &decompressed[..];
-        while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
-            let mut fields = str::from_utf8(&rest[..end]).ok()?.split(' ');
-            let tag = fields.next()?;
-            let number = fields.next()?.parse().ok()?;
-            let length = fields.next()?.parse().ok()?;
-            let bytes;
-            (bytes, rest) = rest[end + 1..].split_at_checked(length)?;
-            let parse_protocol =
-                || Protocol::value_variants().get(usize::from(*bytes.first()?)).copied();
-            match tag {
-                "guarded" => recording.setup.has_auth = number == 1,
-                "keys" => recording.setup.keys = Some((parse_protocol()?, number as usize)),
-                "values" => recording.setup.value_bytes = number as usize,
-                "stall" => recording.events.push(Event::Stall { slot: number }),
-                "connect" | "stranger" => recording.events.push(Event::Connect {
-                    slot: number,
-                    protocol: parse_protocol()?,
-                    is_anonymous: tag == "stranger",
-                }),
-                "bytes" => {
-                    recording.events.push(Event::Bytes { slot: number, bytes: bytes.into() })
-                }
-                "datagram" => recording.events.push(Event::Datagram(bytes.into())),
-                "close" => recording.events.push(Event::Close { slot: number }),
-                "run" => recording.events.push(Event::Run { millis: number }),
-                _ => return None,
+        for entry in read_entries(file)? {
+            match &entry.tag[..] {
+                "guarded" => recording.setup.has_auth = entry.number == 1,
+                "keys" => recording.setup.keys = Some((entry.protocol()?, entry.number as usize)),
+                "values" => recording.setup.value_bytes = entry.number as usize,
+                _ => recording.events.push(entry.into_event()?),
             }
         }
-        rest.is_empty().then_some(recording)
+        Some(recording)
     }
+}
+
+#[derive(Clone)]
+pub struct Entry {
+    pub tag: String,
+    pub number: u32,
+    pub bytes: Vec<u8>,
+}
+
+impl Entry {
+    fn protocol(&self) -> Option<Protocol> {
+        Protocol::value_variants().get(usize::from(*self.bytes.first()?)).copied()
+    }
+
+    pub fn into_event(self) -> Option<Event> {
+        let slot = self.number;
+        Some(match &self.tag[..] {
+            "connect" | "stranger" => Event::Connect {
+                slot,
+                protocol: self.protocol()?,
+                is_anonymous: self.tag == "stranger",
+            },
+            "bytes" => Event::Bytes { slot, bytes: self.bytes },
+            "datagram" => Event::Datagram(self.bytes),
+            "stall" => Event::Stall { slot },
+            "close" => Event::Close { slot },
+            "run" => Event::Run { millis: self.number },
+            _ => return None,
+        })
+    }
+}
+
+/// Returns `None` if the file is not a recording.
+pub fn read_entries(file: &[u8]) -> Option<Vec<Entry>> {
+    let mut decompressed = Vec::new();
+    GzDecoder::new(file).read_to_end(&mut decompressed).ok()?;
+
+    let mut entries = Vec::new();
+    let mut rest = &decompressed[..];
+    while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
+        let mut fields = str::from_utf8(&rest[..end]).ok()?.split(' ');
+        let tag = fields.next()?.into();
+        let number = fields.next()?.parse().ok()?;
+        let length = fields.next()?.parse().ok()?;
+        let bytes;
+        (bytes, rest) = rest[end + 1..].split_at_checked(length)?;
+        entries.push(Entry { tag, number, bytes: bytes.into() });
+    }
+    rest.is_empty().then_some(entries)
 }

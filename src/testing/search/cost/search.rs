@@ -32,6 +32,8 @@ const PROBE_COUNT_RANGE: std::ops::Range<usize> = 64..2000;
 /// This many probes at the start are variants of the program's last step, instead of unrelated
 /// calls.
 const VARIANT_PROBES: usize = 40;
+/// The kernel kills an execution after this many seconds of CPU time.
+const CPU_SECONDS_MAX: u64 = 5;
 /// The time of a turn that does nothing.
 const TURN_OVERHEAD: Duration = Duration::from_micros(20);
 /// The maximum number of executions that `shrink` spends on one finding.
@@ -65,7 +67,7 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    fn from_reports(initial_state: InitialState, reports: Vec<Report>) -> Outcome {
+    fn from_reports(initial_state: InitialState, reports: Vec<Report<Step, Cost>>) -> Outcome {
         let mut outcome = Outcome::default();
         outcome.program.initial_state = initial_state;
         for report in reports {
@@ -281,7 +283,7 @@ impl Search<'_> {
         let run_in_child =
             |reporter: &child::Reporter| self.run_program(&mut node, program, mode, reporter);
         // SAFETY: the cost search starts no threads.
-        let (reports, time) = unsafe { child::run(run_in_child) };
+        let (reports, time) = unsafe { child::run(CPU_SECONDS_MAX, run_in_child) };
         self.nodes.insert(setup, node);
         self.children_cpu_time += time;
         let outcome = Outcome::from_reports(program.initial_state, reports);
@@ -336,9 +338,7 @@ impl Search<'_> {
             _ => {}
         }
 
-        execution
-            .violated_rule
-            .inspect(|rule| reporter.send(&Report::Found(Finding::Exceeded(*rule))));
+        execution.violated_rule.inspect(|rule| reporter.send_finding(Finding::Exceeded(*rule)));
     }
 
     fn probe(
@@ -496,12 +496,7 @@ impl Search<'_> {
             }
         }
         let Some(directory) = &self.args.keep else { return Ok(()) };
-        let words: Vec<&str> = signature
-            .split(|c: char| !c.is_alphanumeric())
-            .filter(|word| !word.is_empty())
-            .collect();
-        let path =
-            directory.join(format!("{:?}-{}.gz", self.protocol, words.join("-")).to_lowercase());
+        let path = directory.join(recording::file_name(self.protocol, signature));
         let result = std::fs::create_dir_all(directory)
             .and_then(|()| self.write_recording(&outcome.program, &path));
         result.map_err(|error| anyhow!("cannot write {}: {error}; check --keep", path.display()))

@@ -19,6 +19,7 @@ use quorate_zookeeper::door as zk;
 use crate::builder::{EdgeBuilder, NodeBuilder, voter};
 
 pub const CLUSTER: ClusterId = ClusterId(1);
+pub(crate) const NODE: NodeId = NodeId(1);
 /// The node's memory budget: the smallest that `--memory` accepts.
 pub const MEMORY_BYTES: usize = 128 << 20;
 /// The clients' share of the memory budget, as in the runtime's `budget.rs`.
@@ -127,6 +128,10 @@ pub fn consul_put(path: &str, body: &str) -> Vec<u8> {
     .into()
 }
 
+pub(crate) fn members() -> Membership {
+    Membership::new(vec![voter(NODE.0, "127.0.0.1:7400")])
+}
+
 /// Formats the disk for a single voter, and builds the core stages with channels for two edges.
 pub(crate) fn build_core(
     setup: Setup,
@@ -159,8 +164,7 @@ pub(crate) fn build_core(
         tuning.timing.heartbeat = Nanos::from_millis(300);
     }
 
-    let members = Membership::new(vec![voter(1, "127.0.0.1:7400")]);
-    builder.format(disk, CLUSTER, &members, NodeId(1), BootCount(0));
+    builder.format(disk, CLUSTER, &members(), NODE, BootCount(0));
     let (core, channels, _) = builder.open(now, disk).expect("an empty log");
     (core, channels)
 }
@@ -179,11 +183,11 @@ pub(crate) fn consul_hooks(probe: fn(Probe), wall_ms: fn() -> u64) -> consul::Pr
 pub(crate) fn build_edge(
     origin: Origin,
     has_auth: bool,
+    start_probe: fn(Probe),
     passwords: Arc<etcd::JobQueue>,
     channels: EdgeChannels,
 ) -> Edge {
-    // The hooks drop the probes of health checks, so a probe never returns a result.
-    let hooks = consul_hooks(drop, || 0);
+    let hooks = consul_hooks(start_probe, || 0);
     let mut consul_config = consul::Config { hooks: Some(hooks), ..consul::Config::default() };
     if has_auth {
         consul_config.acl_mode = "deny".parse().expect("a valid policy");

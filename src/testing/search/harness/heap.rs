@@ -8,15 +8,28 @@ use std::cell::Cell;
 const GROWTH_MAX: isize = 1 << 30;
 
 /// The change in allocated bytes during a measurement: `net_bytes` at its end, and `peak_bytes` at
-/// its highest point.
+/// its highest point. `total_bytes` is the sum of all allocations, even if they were freed again.
 #[derive(Clone, Copy, Default)]
 pub struct Growth {
     pub net_bytes: isize,
     pub peak_bytes: isize,
+    pub total_bytes: usize,
 }
 
 thread_local! {
     static GROWTH: Cell<Option<Growth>> = const { Cell::new(None) };
+    static BASE_BYTES: Cell<isize> = const { Cell::new(0) };
+}
+
+/// Sets the bytes that the node holds at the start of the next measurement.
+pub(crate) fn set_base(bytes: isize) {
+    BASE_BYTES.set(bytes);
+}
+
+/// The bytes that the node holds now. A node with a memory budget calls this during its turns.
+pub(crate) fn in_use() -> u64 {
+    let net_bytes = GROWTH.get().map_or(0, |growth| growth.net_bytes);
+    (BASE_BYTES.get() + net_bytes).max(0) as u64
 }
 
 /// Runs `f` and measures its heap growth. The growth is zero unless [`CountingAllocator`] is the
@@ -37,10 +50,12 @@ pub fn exclude<T>(f: impl FnOnce() -> T) -> T {
 /// Adds `bytes` to the current measurement, if one is running. Returns false, and adds nothing, if
 /// the growth would exceed `GROWTH_MAX`. The allocation must then fail.
 fn try_add(bytes: isize) -> bool {
-    let Some(Growth { net_bytes, peak_bytes }) = GROWTH.get() else { return true };
+    let Some(Growth { net_bytes, peak_bytes, total_bytes }) = GROWTH.get() else { return true };
     let net_bytes = net_bytes.saturating_add(bytes);
     if net_bytes <= GROWTH_MAX {
-        GROWTH.set(Some(Growth { net_bytes, peak_bytes: peak_bytes.max(net_bytes) }));
+        let peak_bytes = peak_bytes.max(net_bytes);
+        let total_bytes = total_bytes + bytes.max(0) as usize;
+        GROWTH.set(Some(Growth { net_bytes, peak_bytes, total_bytes }));
     }
     net_bytes <= GROWTH_MAX
 }

@@ -45,6 +45,13 @@ const STAGES: [(Stage, &str); 6] = [
     (Stage::Apply, "apply"),
 ];
 
+/// The names of the jobs that serve no request. `Host` runs them.
+const HARNESS_JOBS: [&str; 4] = [PROBES_JOB, STARTUP_JOB, BACKUP_JOB, RESTORE_JOB];
+pub(crate) const PROBES_JOB: &str = "probes";
+pub(crate) const STARTUP_JOB: &str = "startup";
+pub(crate) const BACKUP_JOB: &str = "backup";
+pub(crate) const RESTORE_JOB: &str = "restore";
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A client connects. An anonymous client has a remote address and no certificate.
@@ -83,8 +90,23 @@ pub struct Turn {
     pub work: usize,
     /// The node's peak allocation during the turn, in bytes, excluding its initial state.
     pub peak_bytes: usize,
+    /// The sum of the turn's allocations, including those that it has freed again.
+    pub allocated_bytes: usize,
     /// Whether committed writes were waiting for the apply stage when the turn began.
     pub has_backlog: bool,
+}
+
+impl Turn {
+    /// Whether the turn holds an event loop. Other work runs on a thread of its own.
+    pub fn is_on_loop(&self) -> bool {
+        STAGES.iter().any(|(_, name)| *name == self.stage)
+    }
+
+    /// Whether the node should charge a client for this turn.
+    pub fn is_chargeable(&self) -> bool {
+        let is_worker = !self.is_on_loop() && !HARNESS_JOBS.contains(&self.stage);
+        is_worker || matches!(self.stage, "edge" | "apply")
+    }
 }
 
 impl std::fmt::Display for Turn {
@@ -113,21 +135,23 @@ pub struct Node {
     submitted_commands: u64,
     completed_commands: u64,
     conn_generation: u32,
-    allocated_bytes: isize,
+    pub(crate) allocated_bytes: isize,
     /// The last reading of the thread's CPU clock, or `None` if turns are not timed.
     last_cpu_time: Option<Duration>,
     pub(crate) stalled_conns: BTreeSet<ConnId>,
     /// Events not yet delivered to the edge, each with the number of its bytes delivered so far.
-    input: VecDeque<(Event, usize)>,
-    /// The first bytes that the node has sent on each connection, by slot. The rest is dropped,
-    /// because the clients need only handshake responses and new ids.
+    pub(crate) input: VecDeque<(Event, usize)>,
+    /// The first `output_bytes_max` bytes that the node has sent on each connection, by slot. The
+    /// rest is dropped, because most clients need only handshake responses and new ids.
     pub output: BTreeMap<u32, Vec<u8>>,
+    pub output_bytes_max: usize,
 }
 
 impl Node {
     pub fn new(setup: Setup) -> Node {
         Node::with_edge(setup, |_, origin, passwords, channels| {
-            fixture::build_edge(origin, setup.has_auth, passwords, channels)
+            // This node drops the probes of health checks, so a probe never returns a result.
+            fixture::build_edge(origin, setup.has_auth, drop, passwords, channels)
         })
     }
 
@@ -137,7 +161,21 @@ impl Node {
     ) -> Node {
         let mut ports = MemoryPorts::default();
         ports.now = Nanos::from_millis(1000);
-        let (core, [edge_channels, channels]) = fixture::build_core(setup, ports.now, &mut ports);
+        let (core, channels) = fixture::build_core(setup, ports.now, &mut ports);
+
+        let mut node = Node::from_stages(setup, ports, core, channels, edge);
+        node.write_initial_state(setup);
+        node.allocated_bytes = 0;
+        node
+    }
+
+    pub(crate) fn from_stages(
+        setup: Setup,
+        ports: MemoryPorts,
+        core: CoreStages,
+        [edge_channels, channels]: [EdgeChannels; 2],
+        edge: impl FnOnce(&CoreStages, Origin, Arc<JobQueue>, EdgeChannels) -> Edge,
+    ) -> Node {
         let passwords = builder::password_queue();
         let mut node = Node {
             edge: edge(&core, builder::origin(&core, 0), passwords.clone(), edge_channels),
@@ -155,19 +193,28 @@ impl Node {
             stalled_conns: BTreeSet::new(),
             input: VecDeque::new(),
             output: BTreeMap::new(),
+            output_bytes_max: BUFFER_BYTES,
         };
         node.core.apply.set_abandoned_reads(vec![node.edge.abandoned_reads()]);
-        node.run_until("reach the newest feature level", |node| {
+        node
+    }
+
+    pub(crate) fn write_initial_state(&mut self, setup: Setup) {
+        self.run_until("reach the newest feature level", |node| {
             node.core.order.level() == ADVERTISED_LEVEL
         });
-        node.commit(Kv::ID, &fixture::setup_commands(setup.has_auth));
+        self.commit(Kv::ID, &fixture::setup_commands(setup.has_auth));
         if let Some((protocol, count)) = setup.keys {
-            crate::keys::write(&mut node, protocol, count, setup.value_bytes);
+            crate::keys::write(self, protocol, count, setup.value_bytes);
         }
-        node.output.clear();
-        node.conn_generation += 1;
-        node.allocated_bytes = 0;
-        node
+        self.output.clear();
+        self.conn_generation += 1;
+    }
+
+    /// The work that the node has charged so far, in the unit of `quorate_base::work`. The searches
+    /// read all charges through this function.
+    fn charged_work(&self) -> usize {
+        self.edge.total_work() + self.core.apply.total_work()
     }
 
     /// The size of the state, in records and in bytes.
@@ -245,18 +292,24 @@ impl Node {
     /// Runs rounds until `duration` of virtual time has passed and all stages are idle.
     fn run(&mut self, duration: Nanos, should_continue: &mut dyn FnMut(Turn) -> bool) {
         let end = self.ports.now.plus(duration);
-        for _ in 0..ROUNDS_MAX {
-            self.ports.now = self.ports.now.plus(ROUND_DURATION);
-            let Some(next_round_at) = self.round(should_continue) else { return };
-            if self.job_ends_at.is_none()
-                && next_round_at > end.max(self.ports.now.plus(ROUND_DURATION))
-            {
-                self.ports.now = self.ports.now.max(end);
-                return;
-            }
-            self.ports.now = self.ports.now.max(next_round_at);
-        }
-        panic!("the node never becomes idle: {}", self.core.describe_progress());
+        let has_ended = (0..ROUNDS_MAX).any(|_| !self.advance(end, should_continue));
+        assert!(has_ended, "the node never becomes idle: {}", self.core.describe_progress());
+    }
+
+    /// Runs one round, and sets the clock to the time of the next. Returns false if the stages are
+    /// idle until `end`, or if `should_continue` has ended the run.
+    pub(crate) fn advance(
+        &mut self,
+        end: Nanos,
+        should_continue: &mut dyn FnMut(Turn) -> bool,
+    ) -> bool {
+        self.ports.now = self.ports.now.plus(ROUND_DURATION);
+        let Some(next_round_at) = self.round(should_continue) else { return false };
+
+        let is_idle = self.job_ends_at.is_none()
+            && next_round_at > end.max(self.ports.now.plus(ROUND_DURATION));
+        self.ports.now = self.ports.now.max(if is_idle { end } else { next_round_at });
+        !is_idle
     }
 
     /// Gives each stage one turn. Returns the time at which the next round is due, or `None` if
@@ -300,18 +353,25 @@ impl Node {
         now.saturating_sub(std::mem::replace(last_reading, now))
     }
 
+    /// Measures work that the node does between two rounds.
+    pub(crate) fn measure_job(&mut self, name: &'static str, f: impl FnOnce(&mut Node)) -> Turn {
+        self.cpu_time_since_last_call();
+        self.measure(name, f)
+    }
+
     fn measure(&mut self, stage: &'static str, f: impl FnOnce(&mut Node)) -> Turn {
-        let total_work = |node: &Node| node.edge.total_work() + node.core.apply.total_work();
-        let work_before = total_work(self);
+        let work_before = self.charged_work();
         let has_backlog = self.has_backlog();
+        heap::set_base(self.allocated_bytes);
         let ((), growth) = heap::measure(|| f(self));
         let peak_bytes = (self.allocated_bytes + growth.peak_bytes).max(0) as usize;
         self.allocated_bytes += growth.net_bytes;
         Turn {
             stage,
             cpu_time: self.cpu_time_since_last_call(),
-            work: total_work(self) - work_before,
+            work: self.charged_work() - work_before,
             peak_bytes,
+            allocated_bytes: growth.total_bytes,
             has_backlog,
         }
     }
@@ -428,7 +488,8 @@ impl Node {
             }
             heap::exclude(|| {
                 let output = self.output.entry(conn.slot).or_default();
-                output.extend_from_slice(&buffer[..buffer.len().min(BUFFER_BYTES - output.len())]);
+                let free_bytes = self.output_bytes_max.saturating_sub(output.len());
+                output.extend_from_slice(&buffer[..buffer.len().min(free_bytes)]);
             });
             buffer.clear();
             self.on_net(NetEvent::Sent { conn, buffer });

@@ -4,9 +4,11 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::Range;
+use std::sync::{Arc, Mutex};
 
 use quorate_base::ports::{
-    BlockingDisk, Datagrams, Disk, DiskEvent, DiskFault, File, Listener, Net,
+    BlockingDisk, CommandPosition, Datagrams, Disk, DiskEvent, DiskFault, File, Listener, Net,
+    PageReader, TempFile,
 };
 use quorate_base::{Block, BlockMut, ConnId, Nanos, PAGE};
 use quorate_pipeline::stage_group::Ports;
@@ -29,32 +31,133 @@ pub struct MemoryPorts {
     pub sent_bytes: usize,
     pub logged_bytes: usize,
     pub completions: Vec<DiskEvent>,
-    file_lengths: BTreeMap<File, u64>,
-    /// The file contents in pages, by file and offset. They are excluded from the measurements of
-    /// the node's memory.
-    pages: BTreeMap<(File, u64), Box<[u8]>>,
+    /// Whether the node may evict leaves and spill data, for which it needs a `PageReader`.
+    pub(crate) has_page_reader: bool,
+    files: SharedFiles,
 }
 
 impl MemoryPorts {
-    fn store(&mut self, file: File, offset: u64, bytes: &[u8]) {
-        self.file_lengths
-            .entry(file)
-            .and_modify(|length| *length = (offset + bytes.len() as u64).max(*length));
-        let pages = (offset..).step_by(PAGE).zip(bytes.chunks(PAGE));
-        // Do not store pages of zeros. Most of a new log is zeros, and storing them would slow down
-        // every fork of the cost search.
-        for (page_offset, page) in pages {
-            heap::exclude(|| match page == [0; PAGE] {
-                true => drop(self.pages.remove(&(file, page_offset))),
-                false => drop(self.pages.insert((file, page_offset), page.into())),
-            });
+    /// The ports of a new process at the same time, with an empty disk.
+    pub(crate) fn with_empty_disk(&self) -> MemoryPorts {
+        MemoryPorts {
+            now: self.now,
+            sent_bytes: self.sent_bytes,
+            logged_bytes: self.logged_bytes,
+            has_page_reader: self.has_page_reader,
+            ..MemoryPorts::default()
         }
     }
 
+    /// The ports of a new process with the same disk.
+    pub(crate) fn with_same_disk(&self) -> MemoryPorts {
+        MemoryPorts { files: self.files.clone(), ..self.with_empty_disk() }
+    }
+}
+
+#[derive(Clone, Default)]
+struct SharedFiles(Arc<Mutex<Files>>);
+
+impl SharedFiles {
+    /// Calls `f` with the files. Their contents do not count as the node's memory.
+    fn with<T>(&self, f: impl FnOnce(&mut Files) -> T) -> T {
+        heap::exclude(|| f(&mut self.0.lock().expect("no holder of this lock can panic")))
+    }
+}
+
+#[derive(Default)]
+struct Files {
+    lengths: BTreeMap<File, u64>,
+    /// The contents in pages, by file and offset.
+    pages: BTreeMap<(File, u64), Box<[u8]>>,
+}
+
+impl Files {
+    fn store(&mut self, file: File, offset: u64, bytes: &[u8]) {
+        self.lengths
+            .entry(file)
+            .and_modify(|length| *length = (offset + bytes.len() as u64).max(*length));
+
+        // Do not store pages of zeros. Most of a new log is zeros, and storing them would slow down
+        // every fork of the cost search.
+        for (page_offset, page) in (offset..).step_by(PAGE).zip(bytes.chunks(PAGE)) {
+            match page == [0; PAGE] {
+                true => self.pages.remove(&(file, page_offset)),
+                false => self.pages.insert((file, page_offset), page.into()),
+            };
+        }
+    }
+
+    /// Returns false if the file is too short.
+    fn load(&self, file: File, offset: u64, buf: &mut [u8]) -> bool {
+        let end = offset + buf.len() as u64;
+        if self.lengths.get(&file).is_none_or(|length| end > *length) {
+            return false;
+        }
+
+        buf.fill(0);
+        for ((_, page_offset), page) in self.pages.range((file, offset)..(file, end)) {
+            buf[(page_offset - offset) as usize..][..PAGE].copy_from_slice(page);
+        }
+        true
+    }
+
     fn erase(&mut self, file: File, range: Range<u64>) {
-        heap::exclude(|| {
-            self.pages.extract_if((file, range.start)..(file, range.end), |_, _| true).count()
-        });
+        self.pages.extract_if((file, range.start)..(file, range.end), |_, _| true).count();
+    }
+
+    /// Keeps the first `kept_bytes` of the file, and sets its length.
+    fn resize(&mut self, file: File, kept_bytes: u64, len: u64) {
+        self.erase(file, kept_bytes..u64::MAX);
+        self.lengths.insert(file, len);
+    }
+}
+
+impl PageReader for SharedFiles {
+    fn read(&self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
+        if self.with(|files| files.load(file, offset, buf)) {
+            return Ok(());
+        }
+        Err(DiskFault { operation: "read", file, offset, reason: "beyond the end".into() })
+    }
+
+    fn needs_full_check(&self) -> bool {
+        false
+    }
+
+    fn restart(&self, reason: &str, _: Option<CommandPosition>) {
+        panic!("the node has found damage on an intact disk: {reason}");
+    }
+
+    fn interrupted_command(&self) -> Option<CommandPosition> {
+        None
+    }
+
+    fn create_temp_file(&self) -> Option<Arc<dyn TempFile>> {
+        Some(Arc::new(UncountedFile::default()))
+    }
+}
+
+/// A temporary file whose contents do not count as the node's memory.
+#[derive(Default)]
+struct UncountedFile(Mutex<Vec<u8>>);
+
+impl TempFile for UncountedFile {
+    fn append(&self, bytes: &[u8]) -> Option<u64> {
+        heap::exclude(|| self.0.append(bytes))
+    }
+
+    fn read(&self, offset: u64, len: usize) -> Option<Vec<u8>> {
+        self.0.read(offset, len)
+    }
+
+    fn discard(&self, offset: u64, len: usize) -> bool {
+        self.0.discard(offset, len)
+    }
+}
+
+impl Drop for UncountedFile {
+    fn drop(&mut self) {
+        heap::exclude(|| drop(std::mem::take(&mut self.0)));
     }
 }
 
@@ -97,7 +200,7 @@ impl Disk for MemoryPorts {
         if let File::Segment(_) = file {
             self.logged_bytes += block.len();
         }
-        self.store(file, offset, block.padded());
+        self.files.with(|files| files.store(file, offset, block.padded()));
         self.completions.push(DiskEvent::Written { token, result: Ok(()) });
     }
 
@@ -114,13 +217,12 @@ impl Disk for MemoryPorts {
     }
 
     fn truncate(&mut self, token: u64, file: File, len: u64) {
-        self.erase(file, len..u64::MAX);
-        self.file_lengths.insert(file, len);
+        self.files.with(|files| files.resize(file, len, len));
         self.completions.push(DiskEvent::Written { token, result: Ok(()) });
     }
 
     fn discard(&mut self, token: u64, file: File, offset: u64, len: u64) {
-        self.erase(file, offset..offset + len);
+        self.files.with(|files| files.erase(file, offset..offset + len));
         self.completions.push(DiskEvent::Written { token, result: Ok(()) });
     }
 
@@ -132,41 +234,33 @@ impl Disk for MemoryPorts {
 
 impl BlockingDisk for MemoryPorts {
     fn files(&mut self) -> Result<Vec<(File, u64)>, DiskFault> {
-        Ok(self.file_lengths.clone().into_iter().collect())
+        let files = self.files.0.lock().expect("no holder of this lock can panic");
+        Ok(files.lengths.clone().into_iter().collect())
     }
 
     fn read(&mut self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
-        if self.file_lengths.get(&file).is_none_or(|length| offset + buf.len() as u64 > *length) {
-            return Err(DiskFault {
-                operation: "read",
-                file,
-                offset,
-                reason: "beyond the end".into(),
-            });
-        }
-        buf.fill(0);
-        for ((_, page_offset), page) in
-            self.pages.range((file, offset)..(file, offset + buf.len() as u64))
-        {
-            buf[(page_offset - offset) as usize..][..PAGE].copy_from_slice(page);
-        }
-        Ok(())
+        self.files.read(file, offset, buf)
     }
 
     fn write(&mut self, file: File, offset: u64, block: &Block) -> Result<(), DiskFault> {
-        self.store(file, offset, block.padded());
+        self.files.with(|files| files.store(file, offset, block.padded()));
         Ok(())
     }
 
     fn create(&mut self, file: File, len: u64) -> Result<(), DiskFault> {
-        self.erase(file, 0..u64::MAX);
-        self.file_lengths.insert(file, len);
+        self.files.with(|files| files.resize(file, 0, len));
         Ok(())
     }
 
     fn remove(&mut self, file: File) -> Result<(), DiskFault> {
-        self.erase(file, 0..u64::MAX);
-        self.file_lengths.remove(&file);
+        self.files.with(|files| {
+            files.erase(file, 0..u64::MAX);
+            files.lengths.remove(&file);
+        });
         Ok(())
+    }
+
+    fn page_reader(&mut self) -> Option<Arc<dyn PageReader>> {
+        self.has_page_reader.then(|| Arc::new(self.files.clone()) as Arc<dyn PageReader>)
     }
 }

@@ -1,17 +1,14 @@
 //! The node that the fuzz targets for the doors run against. Unlike the cost search, the fuzzers
 //! vary its configuration.
 
-use std::cell::RefCell;
-use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use quorate_api::door::{Doors, NodeMetrics, NodeState};
 use quorate_base::{MemberChange, Nanos, NodeId, Origin};
 use quorate_consul::door::datacenters::Datacenters;
-use quorate_consul::probe::{Probe, Step};
 use quorate_consul::realm::permissions::{ANONYMOUS, Caller};
-use quorate_consul::{dns as consul_dns, door as consul, probe};
+use quorate_consul::{dns as consul_dns, door as consul};
 use quorate_etcd::door as etcd;
 use quorate_kv::Kv;
 use quorate_kv::ops::{self, AuthOp};
@@ -28,7 +25,7 @@ use crate::builder::EdgeBuilder;
 use crate::fixture::{
     CATALOG_REQUESTS, CLIENT_BYTES, CLUSTER, TOKEN, USER, consul_hooks, consul_put,
 };
-use crate::{Event, Node, Protocol, Setup};
+use crate::{Event, Node, Protocol, Setup, probes};
 
 // The following constants are the bits of `Options`.
 /// Access control is on.
@@ -54,12 +51,6 @@ pub const RECURSOR: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0
 const PASSWORD_HASH: &str = "$2b$04$......................ab4uk7zdS0i/IlhKXBIf8klDpk4gLJu";
 const WALL_MS: u64 = 1_800_000_000_000;
 
-thread_local! {
-    /// The probes that wait for a response, oldest first. A probe is an outgoing health check or a
-    /// request to another datacenter.
-    static PROBES: RefCell<VecDeque<Probe>> = RefCell::default();
-}
-
 pub struct Server {
     pub node: Node,
     zk_config: Arc<zk::Config>,
@@ -68,7 +59,7 @@ pub struct Server {
 
 impl Server {
     pub fn new(target: Target, options: Options) -> Server {
-        PROBES.take();
+        probes::clear();
         let zk_config = Arc::new(zk_config(options));
         let stats = Arc::new(zk::ServerStats::new(1));
         let keys = options.has(POPULATED).then_some((target.protocol(0), 20));
@@ -114,36 +105,11 @@ impl Server {
         zk::pages::render(name, &self.stats, &self.zk_config, now.as_millis());
     }
 
-    /// Plays the remote host, and responds to the oldest probe. The low two bits of `mode` select
-    /// how the exchange ends, and the other bits select the size of the chunks in which `response`
-    /// arrives.
+    /// See `probes::respond`.
     pub fn respond_to_probe(&mut self, mode: u8, response: &[u8]) {
-        let Some(mut probe) = PROBES.with_borrow_mut(VecDeque::pop_front) else { return };
-        let mut event = probe::Event::Started;
-        let mut parts = response.chunks(4096 >> (mode / 4 % 12));
-        for _ in 0..response.len() + 100 {
-            event = match (probe.protocol.on_event(event), mode % 4) {
-                (Step::Done(status, output), _) => {
-                    (probe.on_done)(status, output);
-                    break;
-                }
-                (_, 3) => probe::Event::Failed {
-                    reason: "refused".into(),
-                    is_reachable: response.is_empty(),
-                },
-                (Step::Connect(_), _) => probe::Event::Connected,
-                (Step::Http(_), code) => probe::Event::Response(probe::HttpResponse {
-                    status: [200, 302, 307][usize::from(code)],
-                    reason: "",
-                    location: str::from_utf8(response).ok(),
-                    body: response,
-                }),
-                (Step::Exec(_), code) => probe::Event::Exited(Some(code.into()), response),
-                (_, 2) => parts.next().map_or(probe::Event::TimedOut, probe::Event::Received),
-                _ => parts.next().map_or(probe::Event::Closed, probe::Event::Received),
-            };
+        if probes::respond(mode, response) {
+            self.wake();
         }
-        self.wake();
     }
 
     fn wake(&mut self) {
@@ -290,20 +256,16 @@ fn node_metrics(core: &CoreStages) -> Arc<NodeMetrics> {
     })
 }
 
-fn start_probe(probe: Probe) {
-    PROBES.with_borrow_mut(|probes| probes.push_back(probe));
-}
-
 fn datacenters() -> Datacenters {
     let mut datacenters = Datacenters::new(None, &["dc2=192.0.2.2".into(), "dc2=192.0.2.3".into()])
         .expect("valid addresses");
-    datacenters.probe = Some(start_probe);
+    datacenters.probe = Some(probes::start);
     datacenters
 }
 
 fn consul_door(options: Options, core: &CoreStages) -> consul::Consul {
     let mut config = consul::Config {
-        hooks: Some(consul_hooks(start_probe, || WALL_MS)),
+        hooks: Some(consul_hooks(probes::start, || WALL_MS)),
         datacenters: datacenters(),
         metrics: Arc::new(node_metrics(core).into()),
         enable_scripts: options.has(PRIVILEGED),

@@ -1,0 +1,265 @@
+//! What a step costs, the metrics that guide the search, and the rules.
+
+use std::fmt;
+use std::time::Duration;
+
+use quorate_harness::fixture::MEMORY_BYTES;
+use quorate_runtime::budget::FIXED_OVERHEAD;
+use serde::{Deserialize, Serialize};
+
+/// A node may use a quarter more than its budget. The harness measures only the heap.
+const HEAP_BYTES_MAX: usize = MEMORY_BYTES / 4 * 5 - FIXED_OVERHEAD as usize;
+/// A request may take this many times its charge, and be charged this many times its CPU time.
+pub const CHARGE_FACTOR: u32 = 4;
+/// A shorter request need not be charged accurately.
+const CHARGED_TIME_MIN: Duration = Duration::from_millis(1);
+/// The time of the turns that a step takes even if its requests do nothing.
+const STEP_OVERHEAD: Duration = Duration::from_micros(300);
+const REQUEST_OVERHEAD: Duration = Duration::from_micros(10);
+/// A score adds this to the bytes sent, so that a tiny step cannot score through its fixed costs.
+const SENT_BYTES_MIN: usize = 4096;
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Cost {
+    /// The name of the call or phase.
+    pub name: String,
+    /// The first request, with its long texts shortened.
+    pub sample: String,
+    pub requests: usize,
+    /// Whether the first request has received an error.
+    pub is_rejected: bool,
+    /// Whether the execution has stopped within the step, because it exceeded its time or memory.
+    pub is_cut: bool,
+    pub effect: Effect,
+    pub times: Times,
+    pub bytes: Bytes,
+    /// The number of the other client's writes that have failed.
+    pub rejected_writes: usize,
+}
+
+/// What a step did to the state, in coarse classes.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct Effect {
+    /// A hash of the classes. The search keeps one step for each.
+    pub signature: u64,
+    /// Whether the step has added records, or has left objects in memory, such as watches.
+    pub has_built: bool,
+    /// Whether the step has changed so much that later steps have other costs.
+    pub is_large: bool,
+}
+
+/// CPU times.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Times {
+    /// All turns and jobs.
+    pub total: Duration,
+    /// The turns and jobs that should be charged to a client.
+    pub chargeable: Duration,
+    /// The time that the charged work stands for.
+    pub charged: Duration,
+    /// The longest turn of an event loop, and its stage.
+    pub longest_turn: (Duration, String),
+    /// The longest wait of the other client's writes.
+    pub longest_wait: Duration,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Bytes {
+    pub sent: usize,
+    pub sent_by_earlier_steps: usize,
+    pub received: usize,
+    /// The sum of all allocations. Unlike time, it has no noise.
+    pub allocated: usize,
+    /// The heap before the step, at its peak, and after the step.
+    pub initial_heap: usize,
+    pub peak_heap: usize,
+    pub final_heap: usize,
+    /// See `Totals::changed_bytes`.
+    pub changed: usize,
+    /// The size of the state after the step.
+    pub state: usize,
+}
+
+impl Cost {
+    /// Adds the extremes of work that the step has caused, but that is not part of its requests.
+    pub fn include_extremes(&mut self, other: &Cost) {
+        self.is_cut |= other.is_cut;
+        self.rejected_writes += other.rejected_writes;
+        self.bytes.peak_heap = self.bytes.peak_heap.max(other.bytes.peak_heap);
+        self.times.longest_wait = self.times.longest_wait.max(other.times.longest_wait);
+        if other.times.longest_turn > self.times.longest_turn {
+            self.times.longest_turn = other.times.longest_turn.clone();
+        }
+    }
+
+    pub fn exceeds_memory(&self) -> bool {
+        self.bytes.peak_heap > HEAP_BYTES_MAX
+    }
+}
+
+impl fmt::Display for Cost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Times { total, chargeable, charged, longest_turn: (turn, stage), longest_wait } =
+            &self.times;
+        let Bytes { sent, received, changed, peak_heap, initial_heap, final_heap, .. } = self.bytes;
+        let retained = final_heap.saturating_sub(initial_heap);
+
+        write!(f, "{} requests, {sent} bytes sent, {received} received, ", self.requests)?;
+        write!(f, "{changed} changed, {retained} retained; heap {} MiB; ", peak_heap >> 20)?;
+        write!(f, "CPU {total:.1?}, of which {chargeable:.1?} was charged as {charged:.1?}; ")?;
+        write!(f, "{stage} turn of {turn:.1?}; a write waited {longest_wait:.1?}")?;
+        if self.is_rejected {
+            write!(f, "; rejected")?;
+        }
+        if self.is_cut {
+            write!(f, "; stopped early")?;
+        }
+        Ok(())
+    }
+}
+
+/// An amount that predicts at small sizes whether a step breaks a rule at large ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Metric {
+    Time,
+    UnchargedTime,
+    AllocatedBytes,
+    PeakBytes,
+    RetainedBytes,
+    ChangedBytes,
+}
+
+impl Metric {
+    pub const ALL: [Metric; 6] = {
+        use Metric::*;
+        [Time, UnchargedTime, AllocatedBytes, PeakBytes, RetainedBytes, ChangedBytes]
+    };
+
+    /// Whether the metric predicts the use of memory, rather than of time.
+    pub fn is_memory(self) -> bool {
+        matches!(self, Metric::PeakBytes | Metric::RetainedBytes | Metric::ChangedBytes)
+    }
+
+    /// The step's cost, in nanoseconds or bytes.
+    pub fn amount(self, cost: &Cost) -> f64 {
+        let Cost { times, bytes, .. } = cost;
+        let uncharged_time = || {
+            let overhead = STEP_OVERHEAD + REQUEST_OVERHEAD * cost.requests as u32;
+            times.chargeable.saturating_sub(overhead + times.charged * CHARGE_FACTOR)
+        };
+        let amount = match self {
+            Metric::Time => times.total.as_nanos() as usize,
+            Metric::UnchargedTime => uncharged_time().as_nanos() as usize,
+            Metric::AllocatedBytes => bytes.allocated,
+            Metric::PeakBytes => bytes.peak_heap.saturating_sub(bytes.initial_heap),
+            Metric::RetainedBytes => bytes.final_heap.saturating_sub(bytes.initial_heap),
+            Metric::ChangedBytes => bytes.changed,
+        };
+        amount as f64
+    }
+
+    /// The step's cost for each byte sent. Retained memory may be data of earlier steps that has
+    /// only moved, so their bytes count too.
+    pub fn per_byte(self, cost: &Cost) -> f64 {
+        let earlier_bytes =
+            if self == Metric::RetainedBytes { cost.bytes.sent_by_earlier_steps } else { 0 };
+        self.amount(cost) / (SENT_BYTES_MIN + cost.bytes.sent + earlier_bytes) as f64
+    }
+
+    /// `per_byte` as a multiple of the value that ordinary requests reach. The search pursues
+    /// scores above 1.
+    pub fn score(self, cost: &Cost) -> f64 {
+        let (usual_per_byte, fixed_amount) = match self {
+            Metric::Time => (200.0, 1e6),
+            Metric::UnchargedTime => (50.0, 3e5),
+            Metric::AllocatedBytes => (32.0, 3e5),
+            Metric::PeakBytes => (4.0, 3e5),
+            Metric::RetainedBytes => (1.5, 5e4),
+            Metric::ChangedBytes => (2.0, 3e4),
+        };
+        let variable_share = (1.0 - fixed_amount / self.amount(cost)).max(0.0);
+        self.per_byte(cost) * variable_share / usual_per_byte
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rule {
+    Memory,
+    RejectedWrite,
+    Turn,
+    Wait,
+    Charge,
+}
+
+impl Rule {
+    pub const ALL: [Rule; 5] =
+        [Rule::Memory, Rule::RejectedWrite, Rule::Turn, Rule::Wait, Rule::Charge];
+
+    /// The metric that predicts a violation.
+    pub fn metric(self) -> Metric {
+        match self {
+            Rule::Memory | Rule::RejectedWrite => Metric::PeakBytes,
+            Rule::Turn | Rule::Wait | Rule::Charge => Metric::Time,
+        }
+    }
+}
+
+impl fmt::Display for Rule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Rule::Memory => "too much memory",
+            Rule::RejectedWrite => "another write fails",
+            Rule::Turn => "long turn",
+            Rule::Wait => "another write waits",
+            Rule::Charge => "undercharged",
+        })
+    }
+}
+
+#[derive(Clone, Copy)]
+pub struct Limits {
+    pub turn: Duration,
+    pub wait: Duration,
+}
+
+impl Limits {
+    /// The fraction of a rule's limit that the step has used.
+    pub fn utilization(self, rule: Rule, cost: &Cost) -> f64 {
+        let times = &cost.times;
+        match rule {
+            Rule::Memory => cost.bytes.peak_heap as f64 / HEAP_BYTES_MAX as f64,
+            Rule::RejectedWrite => 2.0 * cost.rejected_writes as f64,
+            Rule::Turn => times.longest_turn.0.div_duration_f64(self.turn),
+            Rule::Wait => times.longest_wait.div_duration_f64(self.wait),
+            Rule::Charge if cost.requests == 0 => 0.0,
+            Rule::Charge => {
+                let allowed_time =
+                    (CHARGED_TIME_MIN * cost.requests as u32).max(times.charged * CHARGE_FACTOR);
+                times.chargeable.div_duration_f64(allowed_time + CHARGED_TIME_MIN)
+            }
+        }
+    }
+
+    pub fn broken_rules(self, cost: &Cost) -> impl Iterator<Item = Rule> {
+        Rule::ALL.into_iter().filter(move |rule| self.utilization(*rule, cost) > 1.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_long_request_must_be_charged() {
+        let limits = Limits { turn: Duration::MAX, wait: Duration::MAX };
+        let is_undercharged = |requests, time_ms, charged_ms| {
+            let mut cost = Cost { requests, ..Cost::default() };
+            cost.times.chargeable = Duration::from_millis(time_ms);
+            cost.times.charged = Duration::from_millis(charged_ms);
+            limits.broken_rules(&cost).eq([Rule::Charge])
+        };
+        assert!(is_undercharged(1, 100, 20));
+        assert!(!is_undercharged(1, 100, 25));
+        assert!(!is_undercharged(100, 100, 0));
+    }
+}

@@ -1,0 +1,506 @@
+//! The inputs of the growth search.
+//!
+//! A program has no scripted relations between objects. They follow from the kinds of its texts: if
+//! one field has a counter and another has none, the repetitions of a call attach many objects to
+//! one. If two steps use the same counter, the second step refers to each object of the first.
+
+use std::fmt;
+
+use quorate_base::Rng;
+use quorate_calls::edits::Edits;
+use quorate_calls::{COUNTER_BASE, Dictionary};
+use quorate_harness::Protocol;
+use quorate_harness::fixture::LEASE;
+use serde::{Deserialize, Serialize};
+
+/// The number of texts in a call's dictionary. With this many, most fields of a request get a text
+/// of their own, which a mutation can change separately.
+const TEXT_COUNT: usize = 16;
+const NUMBER_COUNT: usize = 6;
+const NUMBERS: [u64; 9] = [0, 1, LEASE, LEASE, LEASE, COUNTER_BASE, COUNTER_BASE, 60, 500];
+const EDITS_MAX: usize = 6;
+/// Most mutations hit a value that the request does not use, so they are tried this many times.
+const MUTATION_ATTEMPTS: usize = 24;
+
+/// The sizes at which the search explores. A product of a count and a length shows at the first
+/// scale, and a product of two counts at the second.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Scale {
+    Lengths,
+    Counts,
+}
+
+impl Scale {
+    pub const ALL: [Scale; 2] = [Scale::Lengths, Scale::Counts];
+
+    fn repetitions(self) -> usize {
+        if self == Scale::Lengths { 32 } else { 256 }
+    }
+
+    /// The length of a list. It is below the protocols' limits for a transaction.
+    fn width(self) -> usize {
+        if self == Scale::Lengths { 14 } else { 100 }
+    }
+}
+
+/// The lengths of the long texts. All steps share them, so that equal names stay equal.
+#[derive(Clone, Copy, Debug)]
+pub struct Lengths {
+    name_bytes: usize,
+    value_bytes: usize,
+}
+
+impl Default for Lengths {
+    fn default() -> Lengths {
+        Lengths { name_bytes: 4000, value_bytes: 16_000 }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Text {
+    Same,
+    Other,
+    Empty,
+    Counter,
+    /// A counter below the path `Same`.
+    Child,
+    LongName,
+    LongCounter,
+    DeepPath,
+    LongValue,
+    /// A long value without repetitions.
+    Noise,
+    /// A long value that JSON and URLs must escape.
+    Escapes,
+}
+
+impl Text {
+    fn random(scale: Scale, rng: &mut Rng) -> Text {
+        let text = match rng.below(100) {
+            0..34 => Text::Same,
+            34..37 => Text::Other,
+            37..39 => Text::Empty,
+            39..63 => Text::Counter,
+            63..68 => Text::Child,
+            68..71 => Text::LongName,
+            71..79 => Text::LongCounter,
+            79..80 => Text::DeepPath,
+            80..96 => Text::LongValue,
+            96..98 => Text::Noise,
+            _ => Text::Escapes,
+        };
+        if scale == Scale::Counts { text.shortened() } else { text }
+    }
+
+    fn shortened(self) -> Text {
+        match self {
+            Text::LongCounter => Text::Counter,
+            _ if self.length().is_some() => Text::Same,
+            _ => self,
+        }
+    }
+
+    /// The dimension that determines the length of a long text.
+    fn length(self) -> Option<Dimension> {
+        match self {
+            Text::Same | Text::Other | Text::Empty | Text::Counter | Text::Child => None,
+            Text::LongName | Text::LongCounter | Text::DeepPath => Some(Dimension::NameBytes),
+            Text::LongValue | Text::Noise | Text::Escapes => Some(Dimension::ValueBytes),
+        }
+    }
+
+    fn expand(self, Lengths { name_bytes, value_bytes }: Lengths) -> Vec<u8> {
+        let with_counter = |prefix: &str| format!("{prefix}{COUNTER_BASE}").into_bytes();
+        match self {
+            Text::Same => b"a".into(),
+            Text::Other => b"b".into(),
+            Text::Empty => Vec::new(),
+            Text::Counter => with_counter("a"),
+            Text::Child => with_counter("a/"),
+            Text::LongName => vec![b'a'; name_bytes],
+            Text::LongCounter => with_counter(&"a".repeat(name_bytes.saturating_sub(7).max(2))),
+            Text::DeepPath => b"a/".repeat(name_bytes / 2),
+            Text::LongValue => vec![b'a'; value_bytes],
+            Text::Noise => {
+                let mut rng = Rng::new(0);
+                (0..value_bytes).map(|_| *rng.pick(b"ab")).collect()
+            }
+            Text::Escapes => vec![1; value_bytes],
+        }
+    }
+}
+
+/// A size that can grow. The number is the index of a step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Dimension {
+    NameBytes,
+    ValueBytes,
+    Repetitions(usize),
+    Width(usize),
+    Depth(usize),
+    Copies(usize),
+}
+
+impl fmt::Display for Dimension {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Dimension::NameBytes => write!(f, "the length of names"),
+            Dimension::ValueBytes => write!(f, "the length of values"),
+            Dimension::Repetitions(step) => write!(f, "the repetitions of step {step}"),
+            Dimension::Width(step) => write!(f, "the length of lists in step {step}"),
+            Dimension::Depth(step) => write!(f, "the depth of JSON in step {step}"),
+            Dimension::Copies(step) => write!(f, "the copies of an edit in step {step}"),
+        }
+    }
+}
+
+/// How a client sends a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Flag {
+    /// Each repetition opens a connection, or is a datagram.
+    NewConnections,
+    /// The repetitions use the stream of an earlier call of the same method.
+    SameStream,
+    Anonymous,
+    Compressed,
+    /// The client stops reading.
+    Stalled,
+}
+
+/// Each flag with its probability in a random call.
+const FLAGS: [(Flag, f64); 5] = [
+    (Flag::NewConnections, 0.06),
+    (Flag::SameStream, 0.6),
+    (Flag::Anonymous, 0.05),
+    (Flag::Compressed, 0.05),
+    (Flag::Stalled, 0.04),
+];
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Call {
+    pub protocol: Protocol,
+    /// See `Dictionary::call_index`.
+    index: usize,
+    /// Determines the structure of the request, and which text or number goes into which field.
+    pub seed: u64,
+    texts: [Text; TEXT_COUNT],
+    numbers: [u64; NUMBER_COUNT],
+    /// See `Edits`.
+    edit_seeds: Vec<u64>,
+    copies: usize,
+    /// See `Dictionary`.
+    pub width: usize,
+    depth: usize,
+    pub repetitions: usize,
+    flags: Vec<Flag>,
+}
+
+impl Call {
+    pub fn random(protocol: Protocol, index: usize, scale: Scale, rng: &mut Rng) -> Call {
+        let flags = FLAGS.iter().filter(|(_, probability)| rng.chance(*probability));
+        let mut call = Call {
+            protocol,
+            index,
+            flags: flags.map(|(flag, _)| *flag).collect(),
+            seed: rng.next_u64(),
+            texts: std::array::from_fn(|_| Text::random(scale, rng)),
+            numbers: std::array::from_fn(|_| *rng.pick(&NUMBERS)),
+            edit_seeds: Vec::new(),
+            copies: 0,
+            width: 0,
+            depth: 0,
+            repetitions: 1,
+        };
+        call.choose_counts(scale, rng);
+        call
+    }
+
+    fn choose_counts(&mut self, scale: Scale, rng: &mut Rng) {
+        self.repetitions = 1;
+        self.width = 0;
+        self.depth = if rng.chance(0.1) { scale.width() / 2 } else { 0 };
+        match rng.below(10) {
+            0..4 => self.repetitions = scale.repetitions(),
+            4..6 => self.width = scale.width(),
+            _ => {}
+        }
+    }
+
+    pub fn has(&self, flag: Flag) -> bool {
+        self.flags.contains(&flag)
+    }
+
+    /// The dictionary of the first repetition. `ids` are the ids of existing objects.
+    pub fn dictionary(&self, lengths: Lengths, ids: &[Vec<u8>]) -> Dictionary {
+        let texts = self.texts.iter().map(|text| text.expand(lengths));
+        Dictionary {
+            texts: texts.chain(ids.iter().cloned()).collect(),
+            numbers: self.numbers.into(),
+            call_index: Some(self.index),
+            is_hashing_fast: true,
+            width: self.width,
+            depth: self.depth,
+            is_compressed: self.has(Flag::Compressed),
+            continues_stream: self.has(Flag::SameStream),
+            edits: Edits { seeds: self.edit_seeds.clone(), copies: self.copies },
+            ..Dictionary::default()
+        }
+    }
+
+    /// A small version of the request. It shows whether a change of the call has any effect.
+    fn sample(&self) -> Vec<u8> {
+        let id_count = if self.protocol == Protocol::Consul { 2 } else { 0 };
+        let ids = vec![b"00000000-0000-0000-0000-000000000000".to_vec(); id_count];
+        let mut dict = self.dictionary(Lengths { name_bytes: 10, value_bytes: 12 }, &ids);
+        dict.width = dict.width.min(4);
+        dict.depth = dict.depth.min(2);
+        dict.edits.copies = dict.edits.copies.min(2);
+        dict.is_compressed = false;
+
+        let mut bytes = Vec::new();
+        self.protocol.client(true).write_call(&mut Rng::new(self.seed), &dict, &mut bytes);
+        bytes
+    }
+
+    pub fn mutate(&mut self, scale: Scale, rng: &mut Rng) {
+        match rng.below(16) {
+            0..4 => self.seed = rng.next_u64(),
+            4..6 => self.choose_counts(scale, rng),
+            6 => {
+                let (flag, _) = *rng.pick(&FLAGS);
+                match self.flags.iter().position(|other| *other == flag) {
+                    Some(position) => drop(self.flags.remove(position)),
+                    None => self.flags.push(flag),
+                }
+            }
+            _ => self.mutate_arguments(scale, rng),
+        }
+    }
+
+    fn mutate_arguments(&mut self, scale: Scale, rng: &mut Rng) {
+        let sample = self.sample();
+        let is_http = matches!(self.protocol, Protocol::Consul | Protocol::Gateway);
+        let changes_edits = is_http && rng.chance(0.4);
+
+        for _ in 0..MUTATION_ATTEMPTS {
+            let mut call = self.clone();
+            if changes_edits {
+                call.mutate_edits(scale, rng);
+            } else if rng.chance(0.8) {
+                call.texts[rng.below(TEXT_COUNT as u64) as usize] = Text::random(scale, rng);
+            } else {
+                call.numbers[rng.below(NUMBER_COUNT as u64) as usize] = *rng.pick(&NUMBERS);
+            }
+
+            if call.sample() != sample {
+                *self = call;
+                return;
+            }
+        }
+        self.seed = rng.next_u64();
+    }
+
+    fn mutate_edits(&mut self, scale: Scale, rng: &mut Rng) {
+        let count = self.edit_seeds.len();
+        if count == EDITS_MAX || count > 0 && rng.chance(0.3) {
+            self.edit_seeds.remove(rng.below(count as u64) as usize);
+        }
+        self.edit_seeds.push(rng.next_u64());
+        self.copies = scale.width();
+    }
+
+    /// The calls that differ from this one by one simplification.
+    fn simplifications(&self) -> Vec<Call> {
+        let mut calls = Vec::new();
+        let mut add = |change: &dyn Fn(&mut Call)| {
+            let mut call = self.clone();
+            change(&mut call);
+            calls.extend((call != *self).then_some(call));
+        };
+
+        add(&|call| call.width = 0);
+        add(&|call| call.depth = 0);
+        add(&|call| call.copies = 0);
+        for index in 0..TEXT_COUNT {
+            add(&|call| call.texts[index] = call.texts[index].shortened());
+        }
+        for index in 0..self.edit_seeds.len() {
+            add(&|call| _ = call.edit_seeds.remove(index));
+        }
+        calls
+    }
+
+    /// Removes the sizes and edits that do not change the request.
+    fn remove_unused(&mut self) {
+        let sample = self.sample();
+        let is_equivalent = |call: &Call| call.sample() == sample;
+        while let Some(call) = self.simplifications().into_iter().find(is_equivalent) {
+            *self = call;
+        }
+        if self.protocol != Protocol::Etcd {
+            self.flags.retain(|flag| *flag != Flag::SameStream);
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Step {
+    Call(Call),
+    /// All clients disconnect.
+    Disconnect,
+    /// Time passes, so that health checks run, and sessions and leases expire.
+    Idle,
+    /// A client saves and restores a snapshot in Consul's format.
+    Reimport,
+    Restart,
+    /// A new node starts from a backup.
+    Restore,
+}
+
+impl Step {
+    /// The steps that follow a program.
+    pub const PHASES: &[Step] =
+        &[Step::Disconnect, Step::Idle, Step::Reimport, Step::Restart, Step::Restore];
+
+    pub fn is_repeated(&self) -> bool {
+        matches!(self, Step::Call(call) if call.repetitions > 1)
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Step::Call(call) = self else { return write!(f, "once") };
+        write!(f, "{} times", call.repetitions)?;
+        for (name, size) in [("lists", call.width), ("depth", call.depth), ("copies", call.copies)]
+        {
+            if size > 0 {
+                write!(f, ", {name} {size}")?;
+            }
+        }
+        call.flags.iter().try_for_each(|flag| write!(f, ", {flag:?}"))
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Program {
+    pub has_auth: bool,
+    pub lengths: Lengths,
+    pub steps: Vec<Step>,
+}
+
+impl Program {
+    /// Returns the first `len` steps.
+    pub fn prefix(&self, len: usize) -> Program {
+        Program { steps: self.steps[..len].into(), ..*self }
+    }
+
+    pub fn followed_by(mut self, steps: &[Step]) -> Program {
+        self.steps.extend_from_slice(steps);
+        self
+    }
+
+    pub fn without_step(&self, index: usize) -> Program {
+        let mut program = self.clone();
+        program.steps.remove(index);
+        program
+    }
+
+    pub fn calls(&self) -> impl Iterator<Item = (usize, &Call)> {
+        self.steps.iter().enumerate().filter_map(|(index, step)| match step {
+            Step::Call(call) => Some((index, call)),
+            _ => None,
+        })
+    }
+
+    pub fn remove_unused(&mut self) {
+        for step in &mut self.steps {
+            if let Step::Call(call) = step {
+                call.remove_unused();
+            }
+        }
+    }
+
+    /// The programs that differ from this one by one simplification, the largest ones first. The
+    /// last step and its repetitions stay.
+    pub fn simplifications(&self) -> Vec<Program> {
+        let last_index = self.steps.len() - 1;
+        let mut programs: Vec<_> = (0..last_index).map(|index| self.without_step(index)).collect();
+        programs.extend(self.has_auth.then(|| Program { has_auth: false, ..self.clone() }));
+
+        for (index, call) in self.calls() {
+            let mut calls = call.simplifications();
+            if index < last_index && call.repetitions > 1 {
+                calls.push(Call { repetitions: 1, ..call.clone() });
+            }
+            for position in 0..call.flags.len() {
+                let mut simpler_call = call.clone();
+                simpler_call.flags.remove(position);
+                calls.push(simpler_call);
+            }
+
+            programs.extend(calls.into_iter().map(|call| {
+                let mut program = self.clone();
+                program.steps[index] = Step::Call(call);
+                program
+            }));
+        }
+        programs
+    }
+
+    /// The sizes that are larger than 1. Call `remove_unused` first.
+    pub fn dimensions(&self) -> Vec<Dimension> {
+        use Dimension::*;
+        let is_used = |length: &Dimension| {
+            self.calls()
+                .any(|(_, call)| call.texts.iter().any(|text| text.length() == Some(*length)))
+        };
+        let counts = self
+            .calls()
+            .flat_map(|(step, _)| [Repetitions(step), Width(step), Depth(step), Copies(step)]);
+
+        let lengths = [NameBytes, ValueBytes].into_iter().filter(is_used);
+        lengths.chain(counts.filter(|dimension| self.size(*dimension) > 1)).collect()
+    }
+
+    pub fn size(&self, dimension: Dimension) -> usize {
+        *self.clone().size_mut(dimension)
+    }
+
+    /// Multiplies the sizes of `dimensions` by `factor`.
+    pub fn scaled(&self, dimensions: &[Dimension], factor: f64) -> Program {
+        let mut program = self.clone();
+        for dimension in dimensions {
+            let size = program.size_mut(*dimension);
+            *size = ((*size as f64 * factor).round() as usize).max(1);
+        }
+        program
+    }
+
+    fn size_mut(&mut self, dimension: Dimension) -> &mut usize {
+        let step = match dimension {
+            Dimension::NameBytes => return &mut self.lengths.name_bytes,
+            Dimension::ValueBytes => return &mut self.lengths.value_bytes,
+            Dimension::Repetitions(step)
+            | Dimension::Width(step)
+            | Dimension::Depth(step)
+            | Dimension::Copies(step) => step,
+        };
+        let Step::Call(call) = &mut self.steps[step] else { panic!("only a call has sizes") };
+        match dimension {
+            Dimension::Width(_) => &mut call.width,
+            Dimension::Depth(_) => &mut call.depth,
+            Dimension::Copies(_) => &mut call.copies,
+            _ => &mut call.repetitions,
+        }
+    }
+}
+
+impl fmt::Display for Program {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} access control", if self.has_auth { "with" } else { "without" })?;
+        for dimension in self.dimensions() {
+            write!(f, "; {dimension}: {}", self.size(dimension))?;
+        }
+        Ok(())
+    }
+}
