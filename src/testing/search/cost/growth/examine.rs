@@ -15,6 +15,7 @@ use super::cost::{Cost, Metric, Rule};
 use super::lab::{Lab, Mode, Outcome};
 use super::program::{Dimension, Program, Step};
 use super::report::Report;
+use crate::cost::finding::Finding;
 
 /// A simpler program must keep this share of the score.
 const KEPT_SCORE_MIN: f64 = 0.7;
@@ -93,16 +94,23 @@ struct Sample {
 
 impl Sample {
     fn of(program: &Program, lab: &mut Lab) -> Option<Sample> {
-        let outcome = lab.run(program, Mode::Measure);
+        Sample::from_outcome(program, &lab.run(program, Mode::Measure))
+    }
+
+    fn from_outcome(program: &Program, outcome: &Outcome) -> Option<Sample> {
         let cost = outcome.cost(program.steps.len() - 1)?.clone();
         Some(Sample { program: program.clone(), names: outcome.names(), cost })
     }
 
-    /// Shrinks a program until it runs to its end. Returns `None` if it never does.
+    /// Shrinks a program that takes too long. Returns `None` if that does not help, or if the node
+    /// panics.
     fn of_measurable(program: &Program, lab: &mut Lab) -> Option<Sample> {
-        let dimensions = program.dimensions();
-        let mut factors = [1.0, 1.0 / SIZE_FACTOR].into_iter();
-        factors.find_map(|factor| Sample::of(&program.scaled(&dimensions, factor), lab))
+        let outcome = lab.run(program, Mode::Measure);
+        if matches!(outcome.trials.last()?.crash, Some(Finding::Panic { .. })) {
+            return None;
+        }
+        let shrink = || Sample::of(&program.scaled(&program.dimensions(), 1.0 / SIZE_FACTOR), lab);
+        Sample::from_outcome(program, &outcome).or_else(shrink)
     }
 
     fn simplify(&mut self, metric: Metric, lab: &mut Lab) {

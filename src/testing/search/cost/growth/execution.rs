@@ -39,6 +39,10 @@ pub struct Execution<'a> {
     lengths: Lengths,
     /// The process is killed if a step takes longer than this.
     kill_after: Duration,
+    /// Whether the reports include the first request of each step.
+    pub has_samples: bool,
+    /// The bytes that `prepare` has sent.
+    prefix_bytes: usize,
     /// The connections that later calls reuse, by protocol and by whether they are anonymous.
     connections: BTreeMap<(Protocol, bool), Connection>,
     next_slot: u32,
@@ -60,6 +64,8 @@ impl<'a> Execution<'a> {
             reporter,
             lengths,
             kill_after,
+            has_samples: false,
+            prefix_bytes: 0,
             connections: BTreeMap::new(),
             next_slot: FIRST_SLOT,
             consul_ids: [session_id.into(), session_id.into()],
@@ -74,6 +80,7 @@ impl<'a> Execution<'a> {
     /// leaves unchanged.
     pub fn prepare(&mut self, step: &Step) {
         let mut cost = self.run(step);
+        self.prefix_bytes += cost.bytes.sent;
         if cost.bytes.changed > 0 && !self.has_ended() {
             self.gauge.begin_step();
             self.gauge.cost.name = "checkpoint".into();
@@ -92,6 +99,7 @@ impl<'a> Execution<'a> {
     fn run(&mut self, step: &Step) -> Cost {
         set_cpu_alarm(self.kill_after);
         self.gauge.begin_step();
+        self.gauge.cost.bytes.sent_by_earlier_steps = self.prefix_bytes;
         if !matches!(step, Step::Call(_)) {
             self.announce(step, format!("{step:?}").to_lowercase(), &[]);
         }
@@ -109,7 +117,8 @@ impl<'a> Execution<'a> {
 
     /// Tells the parent which step runs, in case the node crashes in it.
     fn announce(&mut self, step: &Step, name: String, request: &[u8]) {
-        self.reporter.send(&Report::<_, ()>::Started(step, name.clone(), sample(request)));
+        let sample = if self.has_samples { sample(request) } else { String::new() };
+        self.reporter.send(&Report::<_, ()>::Started(step, name.clone(), sample));
         self.gauge.cost.name = name;
     }
 

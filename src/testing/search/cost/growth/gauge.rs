@@ -76,9 +76,9 @@ impl<'a> Gauge<'a> {
 
     pub fn begin_step(&mut self) {
         self.record("begin", 0, &[]);
-        let earlier_bytes = self.cost.bytes.sent_by_earlier_steps + self.cost.bytes.sent;
+
         self.cost = Cost { is_cut: self.cost.is_cut, ..Cost::default() };
-        self.cost.bytes.sent_by_earlier_steps = earlier_bytes;
+
         self.cost.bytes.initial_heap = self.host.node.allocated();
 
         self.charged_work = 0;

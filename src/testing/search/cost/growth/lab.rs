@@ -115,7 +115,8 @@ impl Lab {
         let (host, session_id) = &mut self.hosts[usize::from(prefix.has_auth)];
         let run_in_child = |reporter: &child::Reporter| {
             planted::set_enabled(true);
-            if matches!(mode, Mode::Judge | Mode::Record(_)) {
+            let is_judged = matches!(mode, Mode::Judge | Mode::Record(_));
+            if is_judged {
                 set_huge_pages(true);
                 host.start_bystander();
             }
@@ -125,6 +126,7 @@ impl Lab {
             let kill_after = mode.step_time_max() * KILL_FACTOR;
             let mut execution =
                 Execution::new(gauge, reporter, prefix.lengths, kill_after, session_id);
+            execution.has_samples = is_judged;
             for step in &prefix.steps {
                 execution.prepare(step);
                 if execution.has_ended() {

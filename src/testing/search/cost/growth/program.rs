@@ -360,7 +360,7 @@ pub enum Step {
 impl Step {
     /// The steps that follow a program.
     pub const PHASES: &[Step] =
-        &[Step::Disconnect, Step::Idle, Step::Reimport, Step::Restart, Step::Restore];
+        &[Step::Disconnect, Step::Idle, Step::Restart, Step::Restore, Step::Reimport];
 
     pub fn is_repeated(&self) -> bool {
         matches!(self, Step::Call(call) if call.repetitions > 1)
