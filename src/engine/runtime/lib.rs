@@ -36,7 +36,7 @@ pub mod thread_quota;
 pub mod threads;
 mod tls_layer;
 mod waker;
-mod worker_threads;
+pub mod worker_threads;
 
 use std::io;
 

@@ -224,7 +224,7 @@ impl<'a> Node<'a> {
         let edge_wakers: Vec<_> =
             (0..self.edges.len()).map(|index| self.waker(Endpoint::Edge(index))).collect();
         let pacer = self.core.order.volume().pacer.clone();
-        worker_threads::start(&self.account.workers, &edge_wakers, move || {
+        quorate_runtime::worker_threads::start(&self.account.workers, &edge_wakers, move || {
             pacer.mark(Task::Scan, clock::now());
             sleep(pacer.pause_after(clock::now(), PACED_JOB_TIME));
         })?;
