@@ -102,7 +102,7 @@ impl ApplyHarness<'_> {
 
     fn apply_batch(&mut self, body: &mut Vec<u8>) -> Result<()> {
         // Append the commands that timers propose, such as compactions.
-        self.machine.poll_due_commands(Nanos(self.index + 1), 1, body);
+        self.machine.poll_due_commands(Nanos(self.index + 1), 1, body, &Meter::unlimited());
         let mut rest = &body[..];
         while !rest.is_empty() {
             runtime::check_heap_growth();

@@ -61,7 +61,7 @@ mod cursor;
 pub mod datacenters;
 mod definitions;
 mod edge;
-mod error;
+pub(crate) mod error;
 mod evaluation;
 mod events;
 mod execute;

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use quorate_runtime::admin::json;
+use quorate_server::admin::json;
 use serde_json::{Value, json};
 
 use crate::http::{self, AdminEndpoint};

@@ -15,13 +15,13 @@ use quorate_api::door::{
 use quorate_api::{Exhausted, ReadError};
 use quorate_base::meter::Rate;
 use quorate_base::ports::{Datagrams, Endpoints, Listener};
-use quorate_base::{ConnId, Identity, Nanos, Rng};
+use quorate_base::{Identity, Nanos, Rng};
 
 use super::answer::{build_response, truncated_response, with_cname_target};
 use super::question::{InvalidQuery, Question};
 use super::rate::RateLimiter;
 use super::recursors::{Destination, PendingQuery, Recursors};
-use super::remote::{self, RemoteResolver};
+use super::remote::RemoteResolver;
 
 use super::accounts;
 use super::cache::{RecordCache, Slot, Subject};

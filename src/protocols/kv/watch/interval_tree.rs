@@ -110,6 +110,11 @@ impl<T> IntervalTree<T> {
         (first.0..self.nodes.len() as u32).map(Handle)
     }
 
+    /// All ranges with their values, in no particular order.
+    pub fn iter(&self) -> impl Iterator<Item = (Handle, &T)> {
+        self.handles_from(Handle(0)).filter_map(|handle| Some((handle, self.get(handle)?)))
+    }
+
     /// Calls `visitor` for every range that contains `key`, ordered by range start.
     pub fn find(&self, key: &[u8], meter: &Meter, mut visitor: impl FnMut(Handle, &T)) {
         let node_count = self.find_in_subtree(self.root, key, &mut visitor);

@@ -528,8 +528,8 @@ impl Session {
         if self.reconfig().is_some() {
             return self.continue_reconfig(door, cx, result);
         }
-        if let Phase::FourLetterWord(word @ (words::Word::Wchc | words::Word::Wchp)) = self.phase {
-            return self.on_watch_lists(door, cx, word, result);
+        if let Phase::FourLetterWord(words::Word::Wchc | words::Word::Wchp) = self.phase {
+            return self.on_watch_lists(door, cx, result);
         }
 
         match result {

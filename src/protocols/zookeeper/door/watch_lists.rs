@@ -89,7 +89,6 @@ impl Session {
         &self,
         door: &mut Zk,
         cx: &mut Cx<'_>,
-        word: Word,
         result: ReadResult<'_>,
     ) {
         let ReadResult::Job(output) = result else {

@@ -7,7 +7,7 @@ use quorate_api::{QueryCursor, Rate};
 
 use super::acl::{self, perm};
 use super::failure::{Failure, split_failure};
-use super::jute::{DecodeError, Reader, Write};
+use super::jute::{DecodeError, Reader};
 use super::ops::{Change, MultiOp, MultiOps, code, op};
 use super::read::{HEADER_BYTES, ReadContext};
 use super::store::table;

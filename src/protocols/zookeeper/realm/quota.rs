@@ -9,7 +9,7 @@ use quorate_tables::access::AlwaysOk;
 
 use super::ops::code;
 use super::store::Store;
-use super::{paths, work};
+use super::work;
 
 pub const ROOT: &[u8] = b"/zookeeper/quota";
 pub const LIMITS_NODE: &[u8] = b"zookeeper_limits";

@@ -2,6 +2,7 @@
 
 use quorate_api::{ApplyContext, Effects, Machine, Realm};
 use quorate_base::Index;
+use quorate_base::meter::Meter;
 use quorate_base::ports::NetEvent;
 use quorate_kv::ops::{AuthOp, Found, Query, Range};
 use quorate_kv::{Kv, ops};
@@ -54,7 +55,7 @@ impl Node {
             Command { envelope: Envelope { realm: Kv::ID, kind, ..Envelope::default() }, payload };
         let _ = self
             .gate
-            .apply(&ApplyContext::default(), &command, false, &mut Effects::default())
+            .apply(&ApplyContext::default(), &command, false, &mut Effects::default(), &Meter::unlimited())
             .unwrap();
         self.applied = self.applied.next();
     }
@@ -216,7 +217,7 @@ fn a_large_value_is_sent_from_its_page() {
     node.harness.receive(0, &get_frame(RequestKind::ReadLocal).repeat(3));
     node.harness.turn();
     let keys = &node.gate.realm::<Kv>().tables()[0];
-    let (_, page) = keys.get_resident(b"k").unwrap();
+    let (_, page) = keys.get_resident(b"k", &Meter::unlimited()).unwrap();
     let page = page.as_ptr_range();
     // A write must not change the bytes of a send that is in flight.
     node.apply(ops::WRITE, &put(&vec![0; value.len()]));

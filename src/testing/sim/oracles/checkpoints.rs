@@ -9,7 +9,9 @@ use quorate_api::register::Registers;
 use quorate_base::checksum::hash64;
 use quorate_base::{Index, NodeId};
 use quorate_pipeline::node::CoreStages;
-use quorate_tables::Table;
+use quorate_base::meter::Meter;
+use quorate_tables::access::{Cursor, Fallible};
+use quorate_tables::{Table, TableKey};
 use quorate_wal::pages::{Root, locate};
 
 use super::Oracles;
@@ -85,9 +87,11 @@ impl Oracles {
 
         if let Some((view, _)) = view.take_if(|(_, age)| *age > READ_VIEW_AGE) {
             let mut copy = Table::new();
-            view.ascend(Bound::Unbounded).for_each(|(key, value)| {
-                _ = copy.put(quorate_tables::TableKey::new(&key.to_vec()).unwrap(), value)
-            });
+            let meter = Meter::unlimited();
+            let mut records = view.ascend(Bound::Unbounded, Fallible::wait(&meter))?;
+            while let Some((key, value)) = records.try_next()? {
+                copy.put(TableKey::new(&key.to_vec()).expect("a stored key"), value, &meter);
+            }
             if copy.digest() != view.digest() {
                 bail!("43: a read view of node {node_id} has changed since it was created");
             }

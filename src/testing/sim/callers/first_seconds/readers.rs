@@ -15,7 +15,6 @@ use quorate_kv::ops::{Query, Range};
 use quorate_native::door::wire;
 use quorate_native::door::wire::{Hello, ParseResult, RequestKind, ResponseKind};
 use quorate_pipeline::apply::Apply;
-use quorate_tables::access::Fallible;
 use serde_json::Value;
 
 use crate::callers::FIRST_HOST;
@@ -94,7 +93,8 @@ impl Progress {
             applied: apply.applied(),
             revision: apply.machine().realm::<Kv>().revision(),
             consul_index: catalog
-                .entry(CONSUL_KEY.as_bytes(), Fallible::wait(&Meter::unlimited()))
+                .read_waiting(&Meter::unlimited())
+.entry(CONSUL_KEY.as_bytes())
                 .expect("the state is readable")
                 .map_or(0, |entry| entry.modify),
             has_host: catalog.read(&Meter::unlimited()).node(&host_name()).is_some(),

@@ -46,7 +46,7 @@ pub fn respond(
     if let Some(change) = Change::parse(&request.path, request.query, request.body, &meter)? {
         return register(agent, request, change).map(Some);
     }
-    run_command(agent, request, endpoint)
+    run_command(agent, request, endpoint, &meter)
 }
 
 /// Handles an endpoint below `/v1/agent/` that registers nothing. Returns `None` if a server must
@@ -55,6 +55,7 @@ fn run_command(
     agent: &Agent,
     request: &ClientRequest<'_>,
     endpoint: &str,
+    meter: &Meter,
 ) -> Result<Option<BufferedResponse>, ApiError> {
     let internal_error = |error: anyhow::Error| ApiError::new(500, format!("{error:#}"));
     let (command, argument) = endpoint.split_once('/').unwrap_or((endpoint, ""));
@@ -75,7 +76,7 @@ fn run_command(
                 .map_err(internal_error)?;
         }
         "token" if !agent.config.has_acl => return Err(ApiError::new(401, "ACL support disabled")),
-        "token" => match parse_token_update(argument.as_bytes(), request.body, &meter)? {
+        "token" => match parse_token_update(argument.as_bytes(), request.body, meter)? {
             ("default", secret) => agent.default_token.set(&secret),
             ("agent", secret) => agent.agent_token.set(&secret),
             _ => {}
