@@ -249,7 +249,7 @@ fn a_reply_above_the_limit_is_discarded() {
 #[test]
 fn a_large_query_runs_as_a_job_within_its_memory_limit() {
     let len = TURN_MEMORY + 1;
-    for (memory_limit, code, body_len) in [(len, 0, len), (len - 1, 6, 0)] {
+    for (memory_limit, body_len) in [(len, len), (len - 1, 0)] {
         let mut node = node_of_zeros();
         let mut door = RequestDoor::new(REALM);
 
@@ -263,8 +263,8 @@ fn a_large_query_runs_as_a_job_within_its_memory_limit() {
         let output = job.run(&Meter::for_job(memory_limit, CancelFlag::default()));
         door.on_read_result(&mut (), &mut node.cx(), 7, ReadResult::Job(&output));
 
-        let response = node.take_output();
-        assert_eq!((response[4], response.len()), (code, 13 + body_len));
+        assert_eq!(node.cx().out_len(), 13 + body_len);
+        assert!(body_len > 0 || node.take_output() == frame(6, 7, b""));
     }
 }
 

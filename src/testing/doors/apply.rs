@@ -449,7 +449,7 @@ fn message_to_the_order_stage_requests_another_turn() {
 fn a_long_command_gives_the_same_state_with_or_without_a_waiter() {
     let digests = [NodeId(1), NodeId(2)].map(|node| {
         let mut harness = Harness::for_node(node);
-        let ops = (0..600u64)
+        let ops = (0..2000u64)
             .map(|key| Op::Put(Put { key: key.to_be_bytes().to_vec(), ..Put::default() }));
         let commands = [
             (
@@ -470,7 +470,7 @@ fn a_long_command_gives_the_same_state_with_or_without_a_waiter() {
             harness.seal(1, builder, 0, Nanos(0));
         }
         assert!(harness.apply_all() > 1, "the command must take several turns");
-        assert_eq!(harness.apply.machine().realm::<Kv>().revision(), 601);
+        assert_eq!(harness.apply.machine().realm::<Kv>().revision(), 2001);
         harness.apply.digest().expect("no batch is partly applied")
     });
     assert_eq!(digests[0], digests[1]);

@@ -329,7 +329,7 @@ fn idle_connections_own_no_buffers() {
         size_of::<quorate_consul::dns::Session>(),
     ];
     let size = Edge::CONNECTION_BYTES + session_sizes.into_iter().max().unwrap();
-    assert!(size <= 448, "a connection takes {size} bytes");
+    assert!(size <= 496, "a connection takes {size} bytes");
 }
 
 /// Listing and disconnecting must work with more connections than one turn can scan.

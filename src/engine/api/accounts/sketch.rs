@@ -35,7 +35,8 @@ pub struct KeySketch {
 
 impl KeySketch {
     pub fn new(rng: Rng) -> KeySketch {
-        KeySketch { current: Vec::new(), previous: Vec::new(), threshold: 1, rng }
+        let samples = || Vec::with_capacity(SAMPLES_MAX);
+        KeySketch { current: samples(), previous: samples(), threshold: 1, rng }
     }
 
     pub fn samples(&self) -> impl Iterator<Item = &KeySample> {

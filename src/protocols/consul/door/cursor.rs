@@ -9,6 +9,7 @@ use quorate_codecs::gzip::{Compressor, GzipStream};
 use ring::digest::{Context, SHA256};
 
 use crate::codecs::filter::Filter;
+use crate::door::instance_health::NodeHealth;
 use crate::realm::Reader;
 
 /// The progress of a response that lists many records and is written over several turns.
@@ -22,6 +23,7 @@ pub struct ListCursor {
     pub filter: Option<Filter>,
     /// The tags collected so far for each service name. See `RowWriter::tags`.
     pub tags: TagsByService,
+    pub last_node: NodeHealth,
     /// The largest index that `Reply::scan_max_index` has found so far.
     pub max_index: u64,
     /// Whether `Reply::scan_max_index` has found a record that the caller may read.

@@ -47,8 +47,10 @@ pub fn execute(
     let near = nearest_node(request, context, state, prepared_query);
     let origin = Point::for_node(state, &near)?;
     let source = ListSource::by_names(state, TableId::Instances, &[prepared_query.service()]);
-    let mut health_reader = prepared_query.health_reader();
-    ready!(reply.sort(&source, |key, _| {
+
+    let last_node = std::mem::take(&mut reply.cursor.last_node);
+    let mut health_reader = prepared_query.health_reader().resume(last_node);
+    let progress = reply.sort(&source, |key, _| {
         let Some((node, service)) = state.instance(key) else { return Ok(None) };
         if !context.can_read_instance(node.name, service.name)
             || !prepared_query.matches(state, &node, &service, &mut health_reader)?
@@ -62,7 +64,10 @@ pub fn execute(
         };
         let order = hash64(&[&request.received_at.0.to_le_bytes(), key].concat());
         Ok(Some(Rank { distance, order }))
-    })?);
+    });
+    reply.cursor.last_node = health_reader.suspend();
+    ready!(progress?);
+
     if limit > 0 {
         reply.truncate_rows(limit as usize);
     }

@@ -134,8 +134,10 @@ pub fn service(
     };
     let source = ListSource::by_names(state, TableId::Instances, &[name]);
     ready!(coordinates::sort_by_distance(request, context, state, &source, reply)?);
-    let mut health_reader = HealthReader::default();
-    reply.list(request, filter_fields::HEALTH, &source, |rows, row_key, _| {
+
+    let last_node = std::mem::take(&mut reply.cursor.last_node);
+    let mut health_reader = HealthReader::default().resume(last_node);
+    let progress = reply.list(request, filter_fields::HEALTH, &source, |rows, row_key, _| {
         if let Some((node, service)) = state.instance(row_key)
             && matches_node_meta(request, &node, context.meter)?
             && matches_tags(request, &service, context.meter)?
@@ -145,7 +147,9 @@ pub fn service(
             rows.try_add(None, |out| put_health(out, state, &node, &service))?;
         }
         Ok(())
-    })
+    });
+    reply.cursor.last_node = health_reader.suspend();
+    progress
 }
 
 /// Writes an instance with its node and all checks that determine its health: those of its node,

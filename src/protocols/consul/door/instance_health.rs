@@ -8,7 +8,7 @@ use crate::realm::Reader;
 use crate::realm::records::{CRITICAL, PASSING};
 
 /// The statuses among the checks of an instance and of its node.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct InstanceHealth {
     pub has_warning: bool,
     has_critical: bool,
@@ -23,19 +23,35 @@ impl InstanceHealth {
     }
 }
 
+/// The health of the node that a `HealthReader` has visited last. A list keeps it between its turns.
+#[derive(Debug, Default)]
+pub struct NodeHealth {
+    name: String,
+    health: InstanceHealth,
+}
+
 /// Reads the health of instances. A node can have many checks, so the reader visits them once for
 /// all consecutive instances on that node.
 #[derive(Default)]
 pub struct HealthReader<'a> {
     /// The ids of the checks that do not count.
     ignored_ids: BTreeSet<&'a str>,
-    last_node: String,
-    last_node_health: InstanceHealth,
+    last_node: NodeHealth,
 }
 
 impl<'a> HealthReader<'a> {
     pub fn ignoring(ids: impl Iterator<Item = &'a str>) -> HealthReader<'a> {
         HealthReader { ignored_ids: ids.collect(), ..HealthReader::default() }
+    }
+
+    /// Continues where the reader of the previous turn has stopped.
+    pub fn resume(self, last_node: NodeHealth) -> HealthReader<'a> {
+        HealthReader { last_node, ..self }
+    }
+
+    /// Returns the argument for `resume`.
+    pub fn suspend(self) -> NodeHealth {
+        self.last_node
     }
 
     /// Returns the health of the instance with the id `service`. All calls must pass the same
@@ -46,11 +62,11 @@ impl<'a> HealthReader<'a> {
         node: &str,
         service: &str,
     ) -> Result<InstanceHealth, ReadError> {
-        if self.last_node != node {
-            self.last_node_health = self.add_checks(InstanceHealth::default(), state, node, "")?;
-            node.clone_into(&mut self.last_node);
+        if self.last_node.name != node {
+            self.last_node.health = self.add_checks(InstanceHealth::default(), state, node, "")?;
+            node.clone_into(&mut self.last_node.name);
         }
-        self.add_checks(self.last_node_health, state, node, service)
+        self.add_checks(self.last_node.health, state, node, service)
     }
 
     fn add_checks(

@@ -85,12 +85,7 @@ impl Session {
         cx.submit_job(0, job);
     }
 
-    pub(super) fn on_watch_lists(
-        &self,
-        door: &mut Zk,
-        cx: &mut Cx<'_>,
-        result: ReadResult<'_>,
-    ) {
+    pub(super) fn on_watch_lists(&self, door: &mut Zk, cx: &mut Cx<'_>, result: ReadResult<'_>) {
         let ReadResult::Job(output) = result else {
             return cx.close("no worker is free to list the watches");
         };

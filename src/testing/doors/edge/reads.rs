@@ -55,7 +55,13 @@ impl Node {
             Command { envelope: Envelope { realm: Kv::ID, kind, ..Envelope::default() }, payload };
         let _ = self
             .gate
-            .apply(&ApplyContext::default(), &command, false, &mut Effects::default(), &Meter::unlimited())
+            .apply(
+                &ApplyContext::default(),
+                &command,
+                false,
+                &mut Effects::default(),
+                &Meter::unlimited(),
+            )
             .unwrap();
         self.applied = self.applied.next();
     }

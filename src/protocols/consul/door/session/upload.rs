@@ -103,7 +103,7 @@ impl Session {
         &mut self,
         edge: &EdgeState,
         cx: &mut Cx<'_>,
-        mut restore: Box<Restore>,
+        restore: Box<Restore>,
         result: Result<(), ApiError>,
     ) {
         if let Err(error) = result {
@@ -111,10 +111,6 @@ impl Session {
             return self.abort_upload(cx, &restore, error);
         }
 
-        // The alarm for the check of progress may have fired meanwhile.
-        if restore.last_checked_bytes.is_some() && restore.check_at <= cx.now {
-            restore.last_checked_bytes = None;
-        }
         self.continue_upload(edge, cx, restore);
     }
 
@@ -124,8 +120,10 @@ impl Session {
         if restore.last_checked_bytes.is_none() {
             restore.last_checked_bytes = Some(restore.received_bytes);
             restore.check_at = cx.now.plus(READ_TIMEOUT);
-            cx.set_alarm(restore.check_at);
         }
+
+        // An earlier alarm may have fired while a worker had the upload.
+        cx.set_alarm(restore.check_at);
         self.pending = Pending::Restoring(restore);
     }
 

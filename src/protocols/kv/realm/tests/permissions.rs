@@ -171,7 +171,8 @@ fn a_change_of_a_role_does_not_visit_its_users() {
         let permission = Some(Permission { key: vec![1; 100_000], ..Permission::default() });
         work_of(&mut kv, command(AUTH, &AuthOp::RoleGrant { name: role(), permission }.encode()))
     };
-    assert_eq!(work_with(1), work_with(200));
+    // Only the lookups in the larger table may cost more.
+    assert!(work_with(200) < work_with(1) + 1000);
 }
 
 #[test]

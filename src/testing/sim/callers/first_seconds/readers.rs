@@ -94,7 +94,7 @@ impl Progress {
             revision: apply.machine().realm::<Kv>().revision(),
             consul_index: catalog
                 .read_waiting(&Meter::unlimited())
-.entry(CONSUL_KEY.as_bytes())
+                .entry(CONSUL_KEY.as_bytes())
                 .expect("the state is readable")
                 .map_or(0, |entry| entry.modify),
             has_host: catalog.read(&Meter::unlimited()).node(&host_name()).is_some(),
