@@ -177,7 +177,7 @@ fn signals_and_exit_statuses_pass_through() {
         assert_contains(&output.stderr, &[program]);
     }
 
-    let script = "trap 'exit 5' HUP; echo $$ >pids; for n in $(seq 2000); do sleep 0.1; done";
+    let script = "trap 'exit 5' USR1; echo $$ >pids; for n in $(seq 2000); do sleep 0.1; done";
     let mut holder = Process::spawn(&mut fixture.lock(3600, script));
     wait_until("the job runs", || !fixture.survivors().is_empty());
 
@@ -188,7 +188,8 @@ fn signals_and_exit_statuses_pass_through() {
     assert_eq!(waiter.await_exit().code(), Some(128 + 15));
     wait_until("the waiter has left", || fixture.keys().len() == 1);
 
-    holder.signal(Signal::HUP);
+    // SIGHUP would not do, because it is ignored if the tests run under nohup.
+    holder.signal(Signal::USR1);
     assert_eq!(holder.await_exit().code(), Some(5));
 }
 
