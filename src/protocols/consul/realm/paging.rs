@@ -16,7 +16,7 @@ use super::state::State;
 
 use super::ops::{self, Op, Verb};
 use super::records::{Id, StoredEntry};
-use super::tables::TableId;
+use super::tables::{TableId, VALUES};
 use super::topics::Topic;
 
 fn operations<'a>(command: &Command<'a>) -> impl Iterator<Item = Op<'a>> {
@@ -27,6 +27,15 @@ fn operations<'a>(command: &Command<'a>) -> impl Iterator<Item = Op<'a>> {
 
 pub(super) fn is_blocked_by(command: &Command<'_>, loss: &Loss) -> bool {
     let is_owner = |id: &Id| loss.owners.contains(&session_timer_id(id));
+
+    // The insertion of a large value reads the adjacent one.
+    let [_, table] = loss.range.table;
+    let may_read_neighbour = |key: &[u8], value: &[u8]| {
+        usize::from(table) == VALUES.position()
+            && value.len() > INLINE_VALUE_MAX
+            && loss.neighbourhood.contains(key)
+    };
+
     match command.envelope.kind {
         ops::EXPIRE => command.payload.first_chunk().is_some_and(is_owner),
         ops::EXPIRE_KEYS => loss.blocks_cleanup,
@@ -34,7 +43,9 @@ pub(super) fn is_blocked_by(command: &Command<'_>, loss: &Loss) -> bool {
             Op::Key(Verb::GetTree | Verb::DeleteTree, prefix, _) => {
                 loss.neighbourhood.overlaps_prefix(prefix)
             }
-            Op::Key(_, key, _) => loss.range.keys.contains(key),
+            Op::Key(_, key, entry) => {
+                loss.range.keys.contains(key) || may_read_neighbour(key, entry.value)
+            }
             Op::DestroySession(id) => is_owner(&id),
             _ => false,
         }),

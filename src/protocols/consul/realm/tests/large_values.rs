@@ -1,6 +1,7 @@
 //! Tests of the values and texts that are stored apart from their records.
 
 use quorate_api::level::{LOCKS_LEVEL, METER_LEVEL};
+use quorate_api::loss::KeyRange;
 
 use super::*;
 
@@ -86,4 +87,29 @@ fn a_new_status_rewrites_no_long_text_of_a_check() {
     assert_eq!(harness.state().table(TableId::CheckTexts).len(), 1);
     harness.write(&[Op::Check(Verb::Delete, "n1", check)]);
     assert!(harness.state().table(TableId::CheckTexts).is_empty());
+}
+
+#[test]
+fn a_lost_value_blocks_a_large_value_beside_it() {
+    let range = LostRange {
+        table: [0, VALUES.position() as u8],
+        keys: KeyRange::single(b"b"),
+        first_key: b"b".to_vec(),
+        checksum: 1,
+        record_count: 1,
+        style: KeyStyle::default(),
+    };
+    let neighbourhood = KeyRange { start: b"a".to_vec(), end: b"d".to_vec() };
+    let loss = Loss { range, neighbourhood, owners: Vec::new(), blocks_cleanup: false };
+
+    let is_blocked = |key: &str, value: &str| {
+        let mut payload = vec![0];
+        Caller::write(None, &mut payload);
+        key_op(Verb::Set, key, value).write(&mut payload);
+        paging::is_blocked_by(&catalog_command(WRITE, &payload), &loss)
+    };
+
+    let large = "v".repeat(VALUE_BYTES);
+    assert!(is_blocked("b", "small") && is_blocked("c", &large));
+    assert!(!is_blocked("c", "small") && !is_blocked("d", &large));
 }
