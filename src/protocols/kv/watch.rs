@@ -17,7 +17,8 @@ mod events;
 mod interval_tree;
 
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use delivery::{Delivery, Resync};
 pub use events::{Events, HistoryPage};
@@ -59,7 +60,8 @@ pub trait Watcher: Sized {
         0
     }
 
-    /// Whether the client has so much unread output that this watch must be suspended.
+    /// Whether the client has so much unread output that this watch must be suspended. The answer
+    /// must be the same for all watches of a group.
     fn is_full(&mut self, cx: &mut Cx<'_>, watch_id: u64) -> bool;
 
     /// Appends an event in wire format. The result is shared by all watchers. The previous value
@@ -105,9 +107,12 @@ pub struct WatchSet {
     size_bytes: usize,
     /// The number of pending history reads.
     pending_history_reads: u32,
-    /// Suspended watches. They resume when the client has read its output, or when other history
-    /// reads have completed.
-    suspended_ids: VecDeque<u64>,
+    /// The group and the id of each suspended watch. They resume in turn, when the client has read
+    /// its output, or when other history reads have completed.
+    suspended: BTreeSet<(u32, u64)>,
+    /// The position in `suspended` after which the next watch resumes.
+    resumed_group: u32,
+    resumed_id: u64,
 }
 
 /// The parameters of a new watch.
@@ -174,7 +179,7 @@ impl WatchSet {
     }
 
     pub fn size_bytes(&self) -> usize {
-        self.size_bytes + self.suspended_ids.capacity() * size_of::<u64>()
+        self.size_bytes + self.suspended.len() * 2 * size_of::<(u32, u64)>()
     }
 
     fn handle(&self, watch_id: u64) -> Option<Handle> {
@@ -186,9 +191,16 @@ impl WatchSet {
     }
 
     /// Queues a watch in `WatchState::Suspended` to be resumed later.
-    fn suspend(&mut self, cx: &mut Cx<'_>, watch_id: u64) {
-        self.suspended_ids.push_back(watch_id);
+    fn suspend(&mut self, cx: &mut Cx<'_>, group: u32, watch_id: u64) {
+        self.suspended.insert((group, watch_id));
         cx.alarm_when_drained();
+    }
+
+    /// The group and the id of the suspended watch whose turn is next.
+    fn next_suspended(&self) -> Option<(u32, u64)> {
+        let position = (self.resumed_group, self.resumed_id);
+        let mut later = self.suspended.range((Bound::Excluded(position), Bound::Unbounded));
+        later.next().or(self.suspended.first()).copied()
     }
 }
 
@@ -277,6 +289,7 @@ impl Watches {
 
         let watch = self.ranges.remove(handle)?;
         watch_set.lagging.remove(&(watch.group, watch_id));
+        watch_set.suspended.remove(&(watch.group, watch_id));
         Some(watch.next_revision)
     }
 
@@ -355,8 +368,9 @@ impl Watches {
         if session.watch_set().pending_history_reads >= HISTORY_READS_MAX
             || session.is_full(cx, watch_id)
         {
-            self.watch_mut(handle).set_state(WatchState::Suspended, session.watch_set());
-            return session.watch_set().suspend(cx, watch_id);
+            let watch = self.watch_mut(handle);
+            watch.set_state(WatchState::Suspended, session.watch_set());
+            return session.watch_set().suspend(cx, watch.group, watch_id);
         }
         session.watch_set().pending_history_reads += 1;
         let query = self.history_query(handle);
@@ -386,32 +400,48 @@ impl Watches {
         self.ranges.get_mut(handle).expect("a session's watch is open")
     }
 
-    /// Resumes suspended watches, oldest first, while the connection can accept output. Call this
-    /// method whenever the client may have read some output.
+    /// Resumes suspended watches in turn, while the connection can accept output. A group that is
+    /// full costs one step, however many watches it has. Call this method whenever the client may
+    /// have read some output.
     pub fn resume<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>) {
-        for _ in 0..session.watch_set().suspended_ids.len() {
-            if session.watch_set().pending_history_reads >= HISTORY_READS_MAX
-                || cx.out_len() > UNSENT_BYTES_MAX
-            {
-                break;
-            }
-            let Some(watch_id) = session.watch_set().suspended_ids.pop_front() else { break };
+        let mut first_full_group = None;
+        while session.watch_set().pending_history_reads < HISTORY_READS_MAX
+            && cx.out_len() <= UNSENT_BYTES_MAX
+            && let Some((group, watch_id)) = session.watch_set().next_suspended()
+            && first_full_group != Some(group)
+        {
             cx.meter().charge_each(Rate::RECORD, 1);
+            session.watch_set().resumed_group = group;
 
-            // The watch has been cancelled.
-            let Some(handle) = session.watch_set().handle(watch_id) else { continue };
-            if self.watch_mut(handle).state != WatchState::Suspended {
-                continue;
-            }
             if session.is_full(cx, watch_id) {
-                session.watch_set().suspended_ids.push_back(watch_id);
-                continue;
+                session.watch_set().resumed_id = u64::MAX;
+                first_full_group = first_full_group.or(Some(group));
+            } else {
+                session.watch_set().resumed_id = watch_id;
+                self.resume_watch(session, cx, group, watch_id);
             }
-            self.watch_mut(handle).set_state(WatchState::CatchingUp, session.watch_set());
-            self.catch_up(session, cx, watch_id, handle);
         }
-        if !session.watch_set().suspended_ids.is_empty() {
+
+        if !session.watch_set().suspended.is_empty() {
             cx.alarm_when_drained();
+        }
+    }
+
+    fn resume_watch<S: Watcher>(
+        &mut self,
+        session: &mut S,
+        cx: &mut Cx<'_>,
+        group: u32,
+        watch_id: u64,
+    ) {
+        let watch_set = session.watch_set();
+        watch_set.suspended.remove(&(group, watch_id));
+        let Some(handle) = watch_set.handle(watch_id) else { return };
+
+        let watch = self.watch_mut(handle);
+        if watch.state == WatchState::Suspended {
+            watch.set_state(WatchState::CatchingUp, watch_set);
+            self.catch_up(session, cx, watch_id, handle);
         }
     }
 

@@ -139,7 +139,7 @@ impl Watch {
         sessions.with_session(self.conn, |session: &mut S, cx| {
             if session.is_full(cx, self.watch_id) {
                 self.restart_at(revision, WatchState::Suspended, session.watch_set());
-                return session.watch_set().suspend(cx, self.watch_id);
+                return session.watch_set().suspend(cx, self.group, self.watch_id);
             }
 
             session.send_events(cx, self.watch_id, revision, events);

@@ -1,6 +1,7 @@
 //! Tests of requests whose cost could grow with the product of two sizes.
 
 use quorate_base::work::TURN_BUDGET;
+use quorate_codecs::http2::{put_settings, setting};
 use quorate_codecs::protobuf::{bytes_field, number_in, put_field, repeated_field};
 use quorate_etcd::bolt::Database;
 use quorate_etcd::mover::snapshot::read_leases;
@@ -74,6 +75,28 @@ fn a_progress_request_costs_the_same_with_many_watches_as_with_one() {
         world.edge.total_work() - work_before
     });
     assert!(many < 2 * one, "{many} and {one}");
+}
+
+#[test]
+fn a_new_watch_does_not_visit_the_suspended_watches_of_a_full_stream() {
+    let (mut world, mut client) = setup();
+    client.call(&mut world, PUT, &pair(b"k", &[0; 500_000]));
+
+    // The stream has no window, so the first event fills it.
+    let mut out = Vec::new();
+    put_settings(&mut out, &[(setting::INITIAL_WINDOW_SIZE, 0)]);
+    let create = bytes(1, &[bytes(1, b"k"), number(3, 1)].concat());
+    let stream = client.grpc.start_call(&mut out, WATCH);
+    let mut add_watches = |count: usize| {
+        (0..count).for_each(|_| client.grpc.write_message(&mut out, stream, &create, false));
+        let work_before = world.edge.total_work();
+        world.exchange(client.conn, &std::mem::take(&mut out));
+        world.edge.total_work() - work_before
+    };
+
+    let [_, with_few, _, with_many] = [20, 20, 2_000, 20].map(&mut add_watches);
+    assert!(with_many < 2 * with_few, "{with_many} and {with_few}");
+    assert_eq!(watch_count(&mut world), 2_060);
 }
 
 #[test]
