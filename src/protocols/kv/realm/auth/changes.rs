@@ -7,6 +7,9 @@ use quorate_frames::reply::Status;
 
 use super::{Auth, AuthOp, Permission, ROOT, Role, User};
 
+/// The maximum size of a list in a reply. The meter of a command has no limit of its own.
+const LIST_BYTES_MAX: usize = 16 << 20;
+
 impl Auth {
     /// Executes an operation that changes users, roles or settings. Returns false if the operation
     /// had no effect. A failed operation changes nothing.
@@ -178,6 +181,9 @@ fn put_permission(out: &mut Vec<u8>, permission: &Permission, meter: &Meter) -> 
 fn put_bytes(out: &mut Vec<u8>, bytes: &[u8], meter: &Meter) -> Result<(), Status> {
     meter.charge_each(Rate::ITEM, 1);
     meter.reserve(size_of::<u32>() + bytes.len()).map_err(|_| Status::TooLarge)?;
+    if meter.reserved_bytes() > LIST_BYTES_MAX {
+        return Err(Status::TooLarge);
+    }
 
     out.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
     out.extend_from_slice(bytes);

@@ -92,4 +92,22 @@ mod tests {
         };
         assert_eq!([1, 2, 3].map(grant), [Status::Ok, Status::Ok, Status::TooLarge]);
     }
+
+    #[test]
+    fn a_huge_list_of_roles_is_refused() {
+        let mut kv = Kv::new();
+        let ctx = quorate_api::ApplyContext::default();
+        let mut run = |op: AuthOp| {
+            let (effects, _) = apply_all_turns(&mut kv, ctx, command(ops::AUTH, &op.encode()));
+            decode_reply(&effects.reply).status
+        };
+
+        for (numbers, expected) in [(0..500u32, Status::Ok), (500..600, Status::TooLarge)] {
+            for number in numbers {
+                let name = [&number.to_be_bytes()[..], &[0; 30_000]].concat();
+                assert_eq!(run(AuthOp::RoleAdd { name }), Status::Ok);
+            }
+            assert_eq!(run(AuthOp::RoleList), expected);
+        }
+    }
 }
