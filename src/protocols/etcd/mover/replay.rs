@@ -229,7 +229,8 @@ impl RevisionChanges {
         let last_step = self.steps.pop();
         if !self.has_duplicate_key && !self.is_oversized {
             let unmerged_steps = self.steps.split_off(self.merged_count);
-            self.steps.extend(merge_deletions(unmerged_steps, view, self.number - 1, meter));
+            let merged = merge_deletions(&self.steps, unmerged_steps, view, self.number - 1, meter);
+            self.steps.extend(merged);
         }
 
         self.is_oversized |= self.steps.iter().map(step_bytes).sum::<usize>() > STEP_BYTES_MAX;
@@ -279,7 +280,8 @@ impl RevisionChanges {
             steps = nest_steps(steps, 1, &mut nodes);
         } else if steps.len() > STEPS_PER_LEVEL {
             let unmerged_steps = steps.split_off(self.merged_count);
-            steps.extend(merge_deletions(unmerged_steps, view, number - 1, meter));
+            let merged = merge_deletions(&steps, unmerged_steps, view, number - 1, meter);
+            steps.extend(merged);
         }
         while steps.len() > STEPS_PER_LEVEL {
             steps = nest_steps(steps, STEPS_PER_LEVEL, &mut nodes);
@@ -314,15 +316,18 @@ fn nest_steps(steps: Vec<Step>, width: usize, nodes: &mut Vec<Node>) -> Vec<Step
 }
 
 /// Replaces each long run of deletions in ascending key order with one range deletion, if that
-/// range contained no other key at `previous_revision`.
+/// range contained no other key at `previous_revision`, and no step has put a key into it.
+/// `earlier_steps` belong to the same revision.
 fn merge_deletions(
+    earlier_steps: &[Step],
     steps: Vec<Step>,
     view: &ReadView,
     previous_revision: u64,
     meter: &Meter,
 ) -> Vec<Step> {
-    let mut put_keys: Vec<&[u8]> = steps
+    let mut put_keys: Vec<&[u8]> = earlier_steps
         .iter()
+        .chain(&steps)
         .filter_map(|step| if let Step::Put(put) = step { Some(&put.key[..]) } else { None })
         .collect();
     put_keys.sort_unstable();
@@ -423,5 +428,32 @@ mod tests {
 
         let replay = revision.into_request(&view, &mut guards, &meter).unwrap();
         assert!(replay.request.len() < 200_000 && guards.last_put.is_none());
+    }
+
+    #[test]
+    fn a_merged_deletion_spares_a_key_that_an_earlier_part_has_put() {
+        let meter = Meter::unlimited();
+        let mut importer = KvImporter::default();
+        let mut steps = Vec::new();
+        for index in 0..100u8 {
+            let key = vec![b'k', index];
+            let record = Record {
+                mod_revision: 2,
+                create_revision: 2,
+                version: 1,
+                ..Record::from_key(&key)
+            };
+            importer.add_change(&KeyChange::new((2, u32::from(index)), record), &meter).unwrap();
+            steps.push(Step::Delete(Delete { key, ..Delete::default() }));
+        }
+        let view = importer.finish(2, 0, &meter).read_view();
+
+        let new_key = vec![b'k', 10, 1];
+        let put = Step::Put(Put { key: new_key.clone(), ..Put::default() });
+        let merged = merge_deletions(&[put], steps, &view, 2, &meter);
+
+        let deletes_new_key =
+            |step: &Step| matches!(step, Step::Delete(delete) if is_deleted_by(&new_key, delete));
+        assert!(merged.len() < 100 && !merged.iter().any(deletes_new_key));
     }
 }
