@@ -10,6 +10,10 @@ use serde_json::Value;
 use crate::codecs::pattern;
 use crate::door::error::ApiError;
 
+/// The memory for each byte that a variable adds. JSON can take six bytes for it, and a response
+/// copies that text.
+const EXPANDED_BYTE_MEMORY: usize = 16;
+
 /// The values of the template variables for one requested name.
 pub struct TemplateScope<'a> {
     /// The template's own name. The template applies to all requested names that start with it.
@@ -76,7 +80,7 @@ impl<'a> TemplateScope<'a> {
             out.push_str(before);
             let value = self.value(expression.trim()).ok_or_else(format_error)?;
             self.expanded_bytes.set(self.expanded_bytes.get() + value.len());
-            self.meter.check_memory(self.expanded_bytes.get())?;
+            self.meter.check_memory(self.expanded_bytes.get() * EXPANDED_BYTE_MEMORY)?;
             self.meter.try_charge(Rate::ITEM.cost(1) + Rate::PARSE.cost(value.len()))?;
             out.push_str(value);
             rest = after;

@@ -151,6 +151,19 @@ fn a_template_cannot_repeat_a_long_name() {
     assert!(text.contains("too much memory"), "{} bytes", text.len());
 }
 
+/// The expansion fits into the memory of a worker, but its JSON is six times as large.
+#[test]
+fn a_template_leaves_room_for_escapes() {
+    let (mut world, conn) = setup();
+    let service = json!({"Service": "${name.full}".repeat(3000)});
+    let body = json!({"Name": "q", "Template": {"Type": "name_prefix_match"}, "Service": service});
+    assert_eq!(call(&mut world, conn, "POST /v1/query", &body.to_string()).0, 200);
+
+    let request = format!("GET /v1/query/q{}/explain", "%3C".repeat(5000));
+    let text = call(&mut world, conn, &request, "").1;
+    assert!(text.contains("too much memory"), "{} bytes", text.len());
+}
+
 #[test]
 fn a_service_with_oversized_parts_is_rejected() {
     let (mut world, conn) = setup();
