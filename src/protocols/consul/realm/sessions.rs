@@ -5,6 +5,8 @@
 //! leader knew of, and has no effect after a newer renewal. An acknowledged renewal is therefore
 //! never lost.
 
+use std::collections::BTreeSet;
+
 use quorate_api::{Effects, Progress};
 use quorate_base::Nanos;
 use quorate_frames::reply::{self, Status};
@@ -34,7 +36,10 @@ impl Executor<'_> {
         if self.state.read().node(requested_session.node).is_none() {
             return Err("Missing node registration".into());
         }
-        for check in requested_session.check_ids() {
+
+        // A session can name one large check thousands of times.
+        let mut seen_ids = BTreeSet::new();
+        for check in requested_session.check_ids().filter(|check| seen_ids.insert(key(&[*check]))) {
             let stored_check = self.state.read().check_head(requested_session.node, check);
             let stored_check =
                 stored_check.ok_or_else(|| format!("Missing check '{check}' registration"))?;

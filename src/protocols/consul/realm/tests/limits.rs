@@ -5,6 +5,7 @@ use quorate_api::level::{LIMITS_LEVEL, METER_LEVEL};
 
 use super::*;
 use crate::realm::acl::AclKind;
+use crate::realm::fields::FieldWriter;
 use crate::realm::records::{Grant, Query};
 
 /// Creates a catalog at `LIMITS_LEVEL`, with `key_count` keys below `k/`.
@@ -195,4 +196,16 @@ fn tombstones_and_notifications_are_bounded_in_bytes() {
     assert!(harness.state().table(TableId::Tombstones).size_bytes() <= 4 << 20);
     assert!(harness.changes.len() < 1_100_000);
     assert_eq!(Notification::decode_all(&harness.changes).last(), Some(Notification::All));
+}
+
+#[test]
+fn a_session_reads_a_repeated_check_once() {
+    let mut harness = Harness::new();
+    harness.write(&[check_op("c", "", &"s".repeat(100_000))]);
+    let mut checks = Vec::new();
+    ["c", "C"].repeat(100).into_iter().for_each(|id| checks.put_text(id));
+
+    let session = Session { node: "n1", checks: &checks, ..Session::default() };
+    harness.write(&[Op::CreateSession([1; 16], session)]);
+    assert!(harness.footprint.bytes_read < 150_000, "{:?}", harness.footprint);
 }
