@@ -253,6 +253,9 @@ impl Executor<'_> {
                 FieldReader(payload.get(self.execution.next_op_offset..).unwrap_or_default());
             if !self.execution.errors.is_empty() {
                 self.execution.steps.clear(); // The rollback would undo these steps anyway.
+                if !self.execution.is_txn {
+                    break; // Only a transaction reports further errors.
+                }
             }
 
             match self.run_steps(self.execution.is_txn && !fields.0.is_empty()) {

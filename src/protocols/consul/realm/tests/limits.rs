@@ -209,3 +209,13 @@ fn a_session_reads_a_repeated_check_once() {
     harness.write(&[Op::CreateSession([1; 16], session)]);
     assert!(harness.footprint.bytes_read < 150_000, "{:?}", harness.footprint);
 }
+
+/// An error can quote a long stored name, and a registration can have thousands of operations.
+#[test]
+fn only_a_transaction_reports_further_errors() {
+    let mut harness = Harness::new();
+    for (flags, error_count) in [(0, 1), (FLAG_TXN, 3)] {
+        let (_, text) = harness.write_with_flags(flags, &[check_op("c", "w", "passing"); 3]);
+        assert_eq!(text.matches("Missing service registration").count(), error_count);
+    }
+}
