@@ -422,7 +422,7 @@ impl<'a, A: TableAccess> Reader<'a, A> {
         let require_write =
             |resource, name: &str| authorizer.require(resource, Access::ToWrite, name.as_bytes());
         let old_service_id = self.check_head(node, check.id).map(|old| old.service);
-        let require_owner_write = |service| match self.service(node, service) {
+        let require_owner_write = |service| match self.service_head(node, service) {
             Some(service) => require_write(Resource::Service, service.name),
             None => require_write(Resource::Node, node),
         };

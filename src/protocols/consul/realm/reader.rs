@@ -11,8 +11,8 @@ use quorate_tables::access::{Access, Cursor, Fallible, Required, cursor_from_fn}
 use super::check_texts;
 use super::dual_index::{self, tombstone_key};
 use super::records::{
-    AutopilotConfig, Check, Coordinate, Entry, Event, Id, Node, Query, Service, Session,
-    StoredEntry,
+    AutopilotConfig, Check, Coordinate, Entry, Event, Id, Node, Query, Service, ServiceHead,
+    Session, StoredEntry,
 };
 use super::state::{State, node_address_key, node_id_key, topic_key};
 use super::tables::{TableId, key};
@@ -256,6 +256,11 @@ impl<'a, A: Access> Reader<'a, A> {
         Ok(self.scan(TableId::Nodes, &[])?.filter_map_items(|(_, record)| Node::open(record)))
     }
 
+    /// Whether a node exists. This does not decode its record, which can be large.
+    pub(super) fn has_node(self, name: &str) -> bool {
+        self.state.table(TableId::Nodes).contains(&key(&[name]), self.meter)
+    }
+
     pub fn node_by_id(self, id: &str) -> Option<Node<'a>> {
         let name = self.get(TableId::NodeIndex, &node_id_key(id))?;
         self.get(TableId::Nodes, name).and_then(Node::open)
@@ -270,6 +275,12 @@ impl<'a, A: Access> Reader<'a, A> {
 
     pub fn service(self, node: &str, id: &str) -> Option<Service<'a>> {
         self.get(TableId::Services, &key(&[node, id])).and_then(Service::open)
+    }
+
+    /// Like `service`, but does not decode the tags and the body, which can be large.
+    pub(super) fn service_head(self, node: &str, id: &str) -> Option<ServiceHead<'a>> {
+        let record = self.state.table(TableId::Services).get(&key(&[node, id]), self.meter)?;
+        ServiceHead::open(record)
     }
 
     pub fn node_services(

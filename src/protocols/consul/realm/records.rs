@@ -169,6 +169,24 @@ record! {
     }
 }
 
+/// What a check needs of its service. Opening it takes no time for the service's long texts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ServiceHead<'a> {
+    pub name: &'a str,
+    pub tags: &'a [u8],
+}
+
+impl<'a> ServiceHead<'a> {
+    /// Decodes the first fields of a `Service`.
+    pub fn open(record: &'a [u8]) -> Option<ServiceHead<'a>> {
+        let mut fields = FieldReader(record);
+        let _create = fields.number()?;
+        let _modify = fields.number()?;
+        let _id = fields.bytes()?;
+        Some(ServiceHead { name: fields.text()?, tags: fields.bytes()? })
+    }
+}
+
 record! {
     Check {
         id: text,

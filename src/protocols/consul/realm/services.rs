@@ -44,7 +44,7 @@ impl Executor<'_> {
         {
             return Err("Must provide service name (Service.Service)".into());
         }
-        if self.state.read().node(node).is_none() {
+        if !self.state.read().has_node(node) {
             return Err("Missing node registration".into());
         }
         let table_key = key(&[node, requested_service.id]);
@@ -98,7 +98,7 @@ impl Executor<'_> {
         if service.id == SERVER_SERVICE {
             self.stop_server_timer(node);
         }
-        if self.state.read().node(node).is_some() {
+        if self.state.read().has_node(node) {
             self.mark_services_changed(node);
         } else {
             self.mark_changed(Topic::Services);
@@ -170,17 +170,15 @@ impl Executor<'_> {
         {
             return Err("Must provide a check's id".into());
         }
-        if self.state.read().node(node).is_none() {
+        if !self.state.read().has_node(node) {
             return Err("Missing node registration".into());
         }
-        let service = self.state.read().service(node, requested_check.service);
+        let service = self.state.read().service_head(node, requested_check.service);
         if !requested_check.service.is_empty() && service.is_none() {
             return Err("Missing service registration".into());
         }
-        let requested_check = Check {
-            tags: service.map_or(0, |service| hash64(service.tags.as_bytes())),
-            ..requested_check
-        };
+        let requested_check =
+            Check { tags: service.map_or(0, |service| hash64(service.tags)), ..requested_check };
         if requested_check.status == CRITICAL {
             self.execution.push_step(Step::InvalidateSessions(key(&[
                 node,
@@ -223,7 +221,8 @@ impl Executor<'_> {
             return self.execution.notify_services(node);
         }
         // If the check is being deleted together with its service, the service no longer exists.
-        let name = self.state.read().service(node, service).map(|service| service.name.to_string());
+        let name =
+            self.state.read().service_head(node, service).map(|service| service.name.to_string());
         if let Some(name) = name {
             self.mark_named_changed(b's', &name);
         }

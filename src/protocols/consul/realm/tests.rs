@@ -29,6 +29,8 @@ struct Harness {
     turns: usize,
     /// What the last command has read and changed.
     footprint: Footprint,
+    /// The work of the last command.
+    work: usize,
 }
 
 impl Harness {
@@ -46,6 +48,7 @@ impl Harness {
             changes: Vec::new(),
             turns: 0,
             footprint: Footprint::default(),
+            work: 0,
         };
         harness.raise_level(quorate_api::level::OLDEST_LEVEL);
         harness.write(&[Op::Node(
@@ -67,6 +70,7 @@ impl Harness {
         let meter = Meter::for_turn(TURN_BUDGET);
         let result = self.machine.apply(&ctx, command, true, effects, &meter).unwrap();
         self.footprint += meter.footprint();
+        self.work += meter.work();
         result
     }
 
@@ -74,6 +78,7 @@ impl Harness {
         let mut effects = Effects::new(true);
         self.turns = 1;
         self.footprint = Footprint::default();
+        self.work = 0;
         while self.apply_turn(&catalog_command(kind, payload), &mut effects) == ApplyResult::Pending
         {
             self.turns += 1;

@@ -219,3 +219,20 @@ fn only_a_transaction_reports_further_errors() {
         assert_eq!(text.matches("Missing service registration").count(), error_count);
     }
 }
+
+/// Thousands of checks can expire at once, and all other writes wait for them.
+#[test]
+fn an_expiring_check_decodes_neither_its_node_nor_its_service() {
+    let mut harness = Harness::new();
+    let body = &"b".repeat(1_000_000);
+    let check = Check { id: "c", service: "w", status: "passing", ttl: SECOND, ..Check::default() };
+    harness.write(&[Op::Node(Verb::Set, Node { name: "n1", body, ..Node::default() })]);
+    harness.write(&[
+        Op::Service(Verb::Set, "n1", Service { id: "w", name: "w", body, ..Service::default() }),
+        Op::Check(Verb::Set, "n1", check),
+    ]);
+
+    harness.miss_heartbeat_after(2);
+    assert_eq!(harness.state().check("n1", "c").unwrap().status, "critical");
+    assert!(harness.work < body.len(), "{}", harness.work);
+}
