@@ -1,6 +1,7 @@
 //! The endpoints that the agent handles itself: registrations, tokens, `reload`, `join` and
 //! `leave`.
 
+use std::sync::MutexGuard;
 use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::Context;
@@ -42,9 +43,15 @@ pub fn respond(
         ));
     }
 
+    // A parsed registration can be a thousand times as large as its request, so it must not wait
+    // for the lock in that form.
+    let is_registration = matches!(endpoint, "service/register" | "check/register");
+    let change_lock = is_registration.then(|| lock(&agent.change_lock));
+
     let meter = Meter::for_job(TURN_MEMORY, CancelFlag::default());
     if let Some(change) = Change::parse(&request.path, request.query, request.body, &meter)? {
-        return register(agent, request, change).map(Some);
+        let change_lock = change_lock.unwrap_or_else(|| lock(&agent.change_lock));
+        return register(agent, request, change, &change_lock).map(Some);
     }
     run_command(agent, request, endpoint, &meter)
 }
@@ -140,6 +147,7 @@ fn register(
     agent: &Agent,
     request: &ClientRequest<'_>,
     change: Change,
+    change_lock: &MutexGuard<'_, ()>,
 ) -> Result<BufferedResponse, ApiError> {
     if change.has_script() && !agent.config.allows_scripts {
         return Err(ApiError::new(500, SCRIPTS_DISABLED_ERROR));
@@ -152,7 +160,6 @@ fn register(
         return Err(ApiError::new(400, message));
     }
 
-    let change_lock = lock(&agent.change_lock);
     let has_target = lock(&agent.registry).has_target(&change);
     let forward = || {
         request
@@ -162,7 +169,7 @@ fn register(
     let mut response = forward();
     // A 404 for a registered service or check means that the catalog has lost it. The server needs
     // that entry to authorize the change, so restore the entry and retry.
-    if response.status == 404 && has_target && sync::reconcile(agent, &change_lock).is_some() {
+    if response.status == 404 && has_target && sync::reconcile(agent, change_lock).is_some() {
         response = forward();
     }
 
