@@ -27,12 +27,18 @@ pub fn create(
     let host = context.host(request, state);
     let node = schema::text(&object, "Node").map_err(decode_error)?;
     let node = if node.is_empty() { &host.name } else { node };
-    with_session(&object, node, |session| {
+    let check_count = with_session(&object, node, |session| {
         if node == host.name {
             host.register(ops);
         }
         ops.push(&Op::CreateSession(ops.new_id, session));
+        session.check_ids().count()
     })?;
+
+    // The catalog stores the node's name once more for each check.
+    if check_count * node.len() > RECORD_MAX {
+        return Err(ApiError::new(413, "the session has too many checks for a node of this name"));
+    }
     ops.check_size(RECORD_MAX)?;
     Ok(WritePlan::Commit(respond_created))
 }

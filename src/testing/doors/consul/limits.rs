@@ -33,6 +33,13 @@ fn a_huge_session_is_rejected() {
 }
 
 #[test]
+fn a_session_cannot_repeat_a_long_node_name() {
+    let (mut world, conn) = setup();
+    let body = json!({"Node": "n".repeat(4000), "NodeChecks": vec!["c"; 900]});
+    assert_eq!(call(&mut world, conn, "PUT /v1/session/create", &body.to_string()).0, 413);
+}
+
+#[test]
 fn a_read_only_transaction_is_built_as_the_client_reads() {
     let mut world = world();
     put_keys(&mut world, 1000);
