@@ -314,7 +314,7 @@ fn dns_query(node: Node) -> Result<Attack> {
 
     let query = b"\0\x01\x01\0\0\x01\0\0\0\0\0\0\x03web\x07service\x06consul\0\0\x01\0\x01";
     Ok(Box::new(move || {
-        let mut socket = testkit::connect(node.address("consul-dns"), None, TIMEOUT)?;
+        let mut socket = testkit::connect(node.address("consul_dns"), None, TIMEOUT)?;
         socket.write_all(&[&(query.len() as u16).to_be_bytes()[..], query].concat())?;
 
         let mut start = [0; 10];

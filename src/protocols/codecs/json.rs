@@ -48,7 +48,7 @@ pub fn charge_parsing(text: &[u8], meter: &Meter) -> Result<(), Exhausted> {
 
 /// Estimates the number of values and names. An object counts as several, because it allocates a
 /// node of a map.
-fn count_items(text: &[u8]) -> usize {
+pub fn count_items(text: &[u8]) -> usize {
     let mut count = 1;
     let mut is_in_string = false;
     let mut bytes = text.iter();

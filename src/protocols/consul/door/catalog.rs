@@ -246,6 +246,10 @@ impl<'a> ServiceParts<'a> {
         let id = schema::text(object, "ID").map_err(decode_error)?;
         let tag_list =
             schema::string_list(object, "Tags").map_err(decode_error)?.unwrap_or_default();
+        if tag_list.len() > schema::RECORD_ITEMS_MAX {
+            let message = format!("a service may have at most {} tags", schema::RECORD_ITEMS_MAX);
+            return Err(decode_error(message));
+        }
 
         let tags = to_json_text(|out| put_list(out, tag_list, put_text));
         let body = schema::normalize(schema::SERVICE, object).map_err(decode_error)?;

@@ -5,6 +5,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quorate_base::meter::{Exhausted, Meter};
 use quorate_base::{Nanos, parse_duration_or_zero};
+use quorate_codecs::json::count_items;
 use ring::digest::{Context, SHA256};
 use serde::Deserializer;
 use serde::de::{DeserializeOwned, IgnoredAny, MapAccess, Visitor};
@@ -13,6 +14,10 @@ use serde_json::{Map, Value};
 use crate::codecs::parse_json;
 use crate::door::error::{ApiError, decode_error};
 use crate::door::json::{JsonObject, ObjectWriter, put_text, put_value};
+
+/// The most JSON values in a record's body, and the most tags of a service. The restore of a
+/// snapshot parses a node and a service at once, and must succeed with the smallest memory budget.
+pub const RECORD_ITEMS_MAX: usize = 32_768;
 
 pub struct Field {
     name: &'static str,
@@ -316,6 +321,10 @@ fn type_error(name: &str, value: &Value, expected: &str) -> String {
 pub fn normalize(schema: &'static [Field], object: &JsonObject) -> Result<String, String> {
     let mut out = Vec::new();
     put_object(schema, object, &mut out)?;
+    if count_items(&out) > RECORD_ITEMS_MAX {
+        return Err(format!("a record may have at most {RECORD_ITEMS_MAX} names and values"));
+    }
+
     out.pop();
     out.remove(0);
     Ok(String::from_utf8(out).expect("JSON is text"))

@@ -38,6 +38,21 @@ fn restore(world: &mut World, conn: ConnId, archive: &[u8]) -> (u16, String, u64
 }
 
 #[test]
+fn a_service_with_the_most_tags_can_be_restored() {
+    let (mut world, conn) = setup();
+    for (tag_count, status) in [(32_768, 200), (150_000, 400)] {
+        let service = serde_json::json!({"Service": "web", "Tags": vec!["a"; tag_count]});
+        let body = serde_json::json!({"Node": "n", "Address": "10.0.0.9", "Service": service});
+        send(&mut world, conn, "PUT /v1/catalog/register", &body.to_string());
+        run_rounds(&mut world);
+        assert_eq!(parse(&receive(&mut world, conn)).0, status);
+    }
+
+    let archive = save(&mut world, conn);
+    assert_eq!(restore(&mut world, conn, &archive).0, 200);
+}
+
+#[test]
 fn a_snapshot_restores_all_data_in_another_cluster_and_keeps_its_servers() {
     let (mut source, conn) = setup();
     let session =
