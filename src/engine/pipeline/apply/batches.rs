@@ -30,6 +30,8 @@ struct Cursor {
     /// The records that the commands before this offset need have been prefetched into the CPU
     /// cache.
     prefetch_offset: usize,
+    /// Whether lost ranges have been dropped at a position in this batch.
+    has_dropped: bool,
 }
 
 impl BatchQueue {
@@ -135,8 +137,15 @@ impl BatchQueue {
         self.cursor.turn_count > 0
     }
 
+    /// Whether the state is exactly that after the last applied batch.
     pub fn is_between_batches(&self) -> bool {
-        self.cursor.offset == 0 && !self.is_within_command()
+        self.cursor.offset == 0 && !self.is_within_command() && !self.cursor.has_dropped
+    }
+
+    /// Records a drop of lost ranges. It belongs to the first batch, even if it precedes all its
+    /// commands.
+    pub fn on_dropped(&mut self) {
+        self.cursor.has_dropped = true;
     }
 
     /// Calls `prefetch` unless an earlier call has covered the next command. `prefetch` returns the

@@ -187,6 +187,7 @@ impl Losses {
             return Ok(false);
         }
 
+        cx.batches.on_dropped();
         for range in ranges {
             tracing::warn!(index = %position.index, "an operator has dropped {range}");
         }
