@@ -132,6 +132,8 @@ impl RangeBuilder {
 
         if let Some(count_from) = count_from {
             let range = remaining_range(range.0, range.1, reverse, Some(&count_from));
+            // The scan may have used up all visits for its first key. The count must pass that key.
+            *visits = (*visits).max(1);
             let (count, resume_key) = store.count(range, reverse, revision, visits, access)?;
             self.count += count;
             next_key = resume_key;
