@@ -83,16 +83,19 @@ impl RangeBuilder {
         let reverse = is_sorted_by_key && flags & flag::DESCEND != 0;
         let expected_records = if limit > 0 { limit } else { DEFAULT_PAGE_RECORDS };
         let needs_count = flags & (flag::COUNT | flag::COUNT_ONLY) != 0;
+
         // `full_at_key` is the key at which the reply became full. `count_from` is the key from
         // which on keys are only counted.
         let mut full_at_key = None;
         let mut count_from = None;
         let reserved_visits = self.reserved_visits;
+
         let visit = |key: &[u8], version: Version<'_>| {
             if !matches_filters(request, &version) {
                 self.count += 1;
                 return true;
             }
+
             let is_over_limit = is_sorted_by_key && limit > 0 && self.record_count == limit;
             if is_over_limit && !needs_count {
                 self.has_more = true;
@@ -107,6 +110,7 @@ impl RangeBuilder {
                 full_at_key = Some(continuation_key(key, reverse));
                 return false;
             }
+
             self.count += 1;
             self.has_more |= is_over_limit;
             if !is_over_limit && flags & flag::COUNT_ONLY == 0 {
@@ -124,6 +128,7 @@ impl RangeBuilder {
             }
             true
         };
+
         let range = remaining_range(request.key.as_slice(), request.end.as_slice(), reverse, from);
         *visits -= reserved_visits;
         let result = store.scan_directed(range, reverse, revision, visits, access, visit);
@@ -138,6 +143,7 @@ impl RangeBuilder {
             self.count += count;
             next_key = resume_key;
         }
+
         let is_truncated = full_at_key.is_some();
         Ok((full_at_key.or(next_key), is_truncated))
     }
