@@ -3,9 +3,10 @@
 //! therefore stay consecutive, and all replicas reject the same commands. A door only has to
 //! translate the error.
 //!
-//! An edge rejects a command that is too large for a batch. The leader rejects commands that add
-//! data unless a majority of the nodes has disk space for a larger state. A node replaces its own
-//! clients' writes when they have waited too long for a leader.
+//! An edge rejects a command that is too large for a batch, or whose client has exceeded its
+//! `MemoryQuota`. The leader rejects commands that add data unless a majority of the nodes has disk
+//! space for a larger state. A node replaces its own clients' writes when they have waited too long
+//! for a leader.
 
 use quorate_tables::{Command, Envelope, RealmId};
 
@@ -62,6 +63,12 @@ pub fn status(rejection: &Command<'_>) -> Status {
 #[cold]
 pub fn write_too_large(envelope: Envelope, out: &mut Vec<u8>) {
     Envelope { rejected_replies: 1, ..envelope }.write(Reason::TooLarge.payload(), out);
+}
+
+/// Appends the rejection entry for a command that adds data for which there is no space. The
+/// envelope must have its `rejected_replies`.
+pub(crate) fn write_no_space(envelope: Envelope, out: &mut Vec<u8>) {
+    envelope.write(Reason::DiskFull.payload(), out);
 }
 
 /// Appends the entry for an expired command, which only advances the origin's sequence number.

@@ -142,7 +142,8 @@ impl Sub for Footprint {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cost {
     pub work: usize,
-    pub changed_bytes: u64,
+    /// The growth of the data that cannot be evicted. It is an estimate, and negative for a deletion.
+    pub unevictable_bytes: i64,
 }
 
 /// Stops a job from another thread. All clones share one flag.
@@ -169,6 +170,7 @@ pub struct Meter {
     scope: Scope,
     reserved_bytes: Cell<usize>,
     memory_limit: usize,
+    unevictable_bytes: Cell<i64>,
 
     records_read: Cell<u64>,
     bytes_read: Cell<u64>,
@@ -223,6 +225,7 @@ impl Meter {
             scope,
             reserved_bytes: Cell::new(0),
             memory_limit,
+            unevictable_bytes: Cell::new(0),
             records_read: Cell::new(0),
             bytes_read: Cell::new(0),
             records_changed: Cell::new(0),
@@ -240,7 +243,7 @@ impl Meter {
 
     #[inline]
     pub fn cost(&self) -> Cost {
-        Cost { work: self.work(), changed_bytes: self.bytes_changed.get() }
+        Cost { work: self.work(), unevictable_bytes: self.unevictable_bytes.get() }
     }
 }
 
@@ -364,6 +367,12 @@ impl Meter {
     #[inline]
     pub fn reserved_bytes(&self) -> usize {
         self.reserved_bytes.get()
+    }
+
+    /// Counts a change of the data that cannot be evicted. The tables call this.
+    #[inline]
+    pub fn count_unevictable(&self, bytes: i64) {
+        self.unevictable_bytes.set(self.unevictable_bytes.get() + bytes);
     }
 
     /// Appends `bytes` to a result, after reserving their memory and charging the copy.

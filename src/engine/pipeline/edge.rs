@@ -99,10 +99,13 @@ impl Edge {
         realms: &Realms,
         channels: EdgeChannels,
     ) -> Edge {
+        let mut connections = Connections::new(origin, request_limits, limits);
+        connections.pending.quota.realms = realms.clone();
+
         Edge {
             edge_id: origin.edge_id(),
             channels,
-            clients: Clients::new(doors, Connections::new(origin, request_limits, limits)),
+            clients: Clients::new(doors, connections),
             reads: ReadQueue::new(realms),
             jobs: Jobs::default(),
             delivery: None,
@@ -294,6 +297,9 @@ impl Edge {
         let clients = &mut self.clients;
         match message {
             EdgeOut::Outcomes(message) => {
+                if let Some(bytes) = message.quota_bytes {
+                    clients.connections.pending.quota.bytes_max = bytes;
+                }
                 self.on_applied(message.index);
                 self.delivery = Some(Delivery::of_outcomes(message));
             }

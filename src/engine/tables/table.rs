@@ -36,6 +36,7 @@ mod prefetch;
 mod spilling;
 #[cfg(test)]
 mod tests;
+mod unevictable;
 mod unordered;
 
 use std::ops::Bound;
@@ -65,6 +66,7 @@ use quorate_base::checksum::{hash64, hash128_seeded};
 use quorate_base::work::RECORD_COST;
 pub(crate) use spilling::ChangedLeaf;
 use triomphe::Arc;
+use unevictable::long_key_bytes;
 pub use unordered::UnorderedScan;
 
 use crate::access::{AlwaysOk, Cursor, PageAccess, REQUIRED, Unmetered};
@@ -92,6 +94,9 @@ pub struct Table {
     root: Node,
     count: u64,
     bytes: u64,
+    /// See `unevictable::long_key_bytes`. After a checkpoint was opened, it may be too low.
+    long_key_bytes: u64,
+    is_evictable: bool,
     digest: u128,
     pool: PagePool,
     /// The paths found by the last `prefetch_paths`.
@@ -378,6 +383,7 @@ impl Table {
             None => {
                 self.count += 1;
                 self.bytes += (key.len() + value.len()) as u64;
+                self.long_key_bytes += long_key_bytes(key);
             }
         }
 
@@ -406,6 +412,7 @@ impl Table {
         self.digest = self.digest.wrapping_sub(old_hash);
         self.count -= 1;
         self.bytes -= len as u64;
+        self.long_key_bytes = self.long_key_bytes.saturating_sub(long_key_bytes(key));
         self.end_write();
         true
     }

@@ -54,6 +54,7 @@ pub struct Account {
 
     connection_count: u32,
     memory_bytes: u64,
+    unevictable_bytes: u64,
 }
 
 impl Account {
@@ -67,6 +68,7 @@ impl Account {
             total_before_period: Tally::default(),
             connection_count: 0,
             memory_bytes: 0,
+            unevictable_bytes: 0,
         }
     }
 
@@ -98,6 +100,16 @@ impl Account {
     /// The memory that the node holds for these connections.
     pub fn memory_bytes(&self) -> u64 {
         self.memory_bytes
+    }
+
+    /// The data that the client has added and that cannot be evicted, less what it has deleted.
+    #[inline]
+    pub fn unevictable_bytes(&self) -> u64 {
+        self.unevictable_bytes
+    }
+
+    pub(super) fn add_unevictable(&mut self, bytes: i64) {
+        self.unevictable_bytes = self.unevictable_bytes.saturating_add_signed(bytes);
     }
 
     #[inline]

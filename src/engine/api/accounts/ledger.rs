@@ -159,6 +159,20 @@ impl Ledger {
         self.post(ticket, Tally { work: work as u64, ..Tally::default() });
     }
 
+    /// Charges the data that a write has added and that cannot be evicted.
+    #[inline]
+    pub fn charge_unevictable(&mut self, ticket: Ticket, bytes: i64) {
+        if bytes != 0 {
+            self.accounts.add_unevictable(ticket.account, bytes);
+        }
+    }
+
+    /// The account that a ticket charges.
+    #[inline]
+    pub(crate) fn account(&self, ticket: Ticket) -> &Account {
+        self.accounts.get(ticket.account)
+    }
+
     /// Gives up a ticket that no call needs.
     #[inline]
     pub fn release(&mut self, ticket: Ticket) {

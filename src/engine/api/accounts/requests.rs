@@ -7,6 +7,8 @@ use super::table::AccountId;
 
 /// Further requests are charged to their clients, but have no label.
 const REQUESTS_MAX: usize = 4096;
+/// Labels are drawn at random, so without this room an edge would still allocate long after its start.
+const INITIAL_SLOTS: usize = 32;
 
 /// A position in `LabelledRequests`, plus one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,10 +33,19 @@ pub struct LabelledRequest {
 
 /// A request stays here while a ticket refers to it. The slot that was freed last is reused first,
 /// because it is still in the processor's cache.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct LabelledRequests {
     slots: Vec<LabelledRequest>,
     free_ids: Vec<RequestId>,
+}
+
+impl Default for LabelledRequests {
+    fn default() -> LabelledRequests {
+        LabelledRequests {
+            slots: Vec::with_capacity(INITIAL_SLOTS),
+            free_ids: Vec::with_capacity(INITIAL_SLOTS),
+        }
+    }
 }
 
 impl LabelledRequests {

@@ -105,6 +105,7 @@ impl AccountTable {
         is_used.then_some(&slot.account)
     }
 
+    #[inline]
     pub fn get(&self, id: AccountId) -> &Account {
         &self.slots[self.slot_of(id)].account
     }
@@ -113,6 +114,14 @@ impl AccountTable {
     pub fn charge(&mut self, id: AccountId, cost: Tally) {
         let slot = self.slot_of(id);
         self.slots[slot].account.charge(self.window, cost);
+    }
+
+    /// The node itself and the evicted clients have no quota, so their data is not counted.
+    pub(super) fn add_unevictable(&mut self, id: AccountId, bytes: i64) {
+        let slot = self.slot_of(id);
+        if !is_permanent(slot as u32) {
+            self.slots[slot].account.add_unevictable(bytes);
+        }
     }
 
     #[inline]

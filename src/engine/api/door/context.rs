@@ -77,17 +77,16 @@ impl<'a> Cx<'a> {
     }
 
     /// Submits a command to the log and returns its sequence number. `payload` must only append to
-    /// the vector. `token` is returned with the outcome. If the log cannot hold the payload, the
-    /// outcome is the realm's error reply.
+    /// the vector. `token` is returned with the outcome. If the log cannot hold the payload, or the
+    /// client has exceeded its `MemoryQuota`, the outcome is the realm's error reply.
     pub fn write(
         &mut self,
         header: &WriteHeader,
         token: u64,
         payload: impl FnOnce(&mut Vec<u8>),
     ) -> u64 {
-        let ticket = self.pending.ledger.issue_ticket();
         self.link.last_write_sequence =
-            self.pending.writes.push(self.now, header, self.conn, token, ticket, payload);
+            self.pending.write(self.now, header, self.conn, token, payload);
         self.link.last_write_sequence
     }
 
@@ -101,9 +100,8 @@ impl<'a> Cx<'a> {
         payload: impl FnOnce(&mut Vec<u8>),
     ) -> u64 {
         let door_conn = ConnId { slot: INTERNAL_SLOT, generation: door_id };
-        let ticket = self.pending.ledger.issue_ticket();
         self.link.last_write_sequence =
-            self.pending.writes.push(self.now, header, door_conn, token, ticket, payload);
+            self.pending.write(self.now, header, door_conn, token, payload);
         self.link.last_write_sequence
     }
 

@@ -3,6 +3,7 @@
 
 pub mod buffers;
 pub mod order_requests;
+pub mod quota;
 pub mod reads;
 pub mod writes;
 
@@ -11,9 +12,10 @@ use std::sync::Arc;
 use buffers::BufferPool;
 use order_requests::OrderRequests;
 use quorate_base::ports::{Datagrams, Listener};
-use quorate_base::{ConnId, Index, Origin};
+use quorate_base::{ConnId, Index, Nanos, Origin};
+use quota::MemoryQuota;
 use reads::PendingReads;
-use writes::PendingWrites;
+use writes::{PendingWrites, WriteHeader};
 
 use super::cluster_view::ClusterView;
 use super::job::Job;
@@ -80,6 +82,7 @@ pub struct PendingRequests {
     /// The jobs that the edge has not passed on yet, each with the tag of its slot in `reads`.
     pub jobs: Vec<(u64, Job)>,
     pub ledger: Ledger,
+    pub quota: MemoryQuota,
     pub cluster_view: Arc<ClusterView>,
     /// The highest applied log index that this edge knows of.
     pub applied: Index,
@@ -97,9 +100,30 @@ impl PendingRequests {
             buffers: BufferPool::new(limits.pool_bytes),
             jobs: Vec::new(),
             ledger: Ledger::new(origin.edge_id().into()),
+            quota: MemoryQuota::new(),
             cluster_view: Arc::default(),
             applied: Index::default(),
         }
+    }
+
+    /// Queues a write of the current request, and returns its sequence number.
+    #[inline]
+    pub(super) fn write(
+        &mut self,
+        now: Nanos,
+        header: &WriteHeader,
+        conn: ConnId,
+        token: u64,
+        payload: impl FnOnce(&mut Vec<u8>),
+    ) -> u64 {
+        let ticket = self.ledger.issue_ticket();
+        let sequence = self.writes.push(now, header, conn, token, ticket, payload);
+
+        let account = self.ledger.account(ticket);
+        if self.quota.is_exceeded_by(account) {
+            self.writes.reject_last(|command| self.quota.reject(now, account, command));
+        }
+        sequence
     }
 
     /// The total size in bytes of the pending writes and reads.

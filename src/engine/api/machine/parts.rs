@@ -147,6 +147,11 @@ impl Machine {
         })
     }
 
+    /// See `Table::unevictable_bytes`.
+    pub fn unevictable_bytes(&self) -> u64 {
+        self.all_tables().map(Table::unevictable_bytes).sum()
+    }
+
     /// The number and size of the changed leaves, which the next checkpoint has to write.
     pub fn dirty_stats(&self) -> DirtyStats {
         let table_stats = self.all_tables().map(Table::dirty_stats);

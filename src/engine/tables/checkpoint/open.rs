@@ -365,7 +365,7 @@ impl TableBuilders {
             [] => key.len().min(PAGE_MAX),
             previous_key => common_prefix_len(previous_key, key) + 1,
         };
-        builder.inner_nodes.push(&key[..separator_len], leaf_ref);
+        builder.inner_nodes.push(key, separator_len, leaf_ref);
         self.previous_sole_key.clear();
         self.previous_sole_key.extend_from_slice(if leaf_ref.records == 1 { key } else { &[] });
 

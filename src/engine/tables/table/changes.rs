@@ -227,6 +227,7 @@ impl Table {
         self.root = view.root.clone();
         self.count = view.count;
         self.bytes = view.bytes;
+        self.long_key_bytes = view.long_key_bytes;
         self.digest = view.digest;
         self.pool.paging.evicted_count = view.pool.paging.evicted_count;
         self.pool.paging.spilled_count = view.pool.paging.spilled_count;

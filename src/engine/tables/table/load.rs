@@ -9,6 +9,7 @@ use super::leaf::{Leaf, LeafRef};
 use super::page::{self, Key};
 use super::page_pool::PagePool;
 use super::paging::Paging;
+use super::unevictable::long_key_bytes;
 use super::{FIRST_GENERATION, STORED_KEY_MAX, Table, record_hash};
 use crate::location::PartId;
 
@@ -31,6 +32,7 @@ pub struct Builder {
     previous_key: Vec<u8>,
     record_count: u64,
     total_bytes: u64,
+    long_key_bytes: u64,
     digest: u128,
     pool: PagePool,
 }
@@ -61,6 +63,7 @@ impl Builder {
 
         self.record_count += 1;
         self.total_bytes += (key.len() + value.len()) as u64;
+        self.long_key_bytes += long_key_bytes(key);
         self.digest = self.digest.wrapping_add(record_hash(hash64(key), value));
         Ok(())
     }
@@ -120,13 +123,14 @@ impl Builder {
 
     pub fn finish(mut self) -> Table {
         self.seal();
-        let Builder { leaves, record_count, total_bytes, digest, pool, .. } = self;
+        let Builder { leaves, record_count, total_bytes, long_key_bytes, digest, pool, .. } = self;
         let nodes =
             leaves.into_iter().map(|(separator, leaf)| (separator, Node::Leaf(leaf))).collect();
         Table {
             root: build_root(nodes),
             count: record_count,
             bytes: total_bytes,
+            long_key_bytes,
             digest,
             pool,
             ..Table::default()
@@ -164,14 +168,17 @@ pub(crate) struct InnerNodeBuilder {
     current_node: Option<(Vec<u8>, Inner)>,
     leaf_count: u64,
     record_count: u64,
+    long_key_bytes: u64,
 }
 
 impl InnerNodeBuilder {
-    /// Appends the next leaf. `separator` must be greater than all earlier keys and not greater
-    /// than the leaf's first key.
-    pub fn push(&mut self, separator: &[u8], leaf_ref: LeafRef) {
+    /// Appends the next leaf. The first `separator_len` bytes of its first key must be greater than
+    /// all earlier keys.
+    pub fn push(&mut self, first_key: &[u8], separator_len: usize, leaf_ref: LeafRef) {
+        let separator = &first_key[..separator_len];
         let leaf = Leaf::Evicted(leaf_ref);
         self.leaf_count += 1;
+        self.long_key_bytes += long_key_bytes(first_key);
         self.record_count += leaf.record_count() as u64;
 
         let (_, inner) = self
@@ -204,6 +211,7 @@ impl InnerNodeBuilder {
         let mut table =
             Table { root, count: self.record_count, bytes, digest, summaries, ..Table::default() };
 
+        table.long_key_bytes = self.long_key_bytes;
         table.pool.paging = Paging::new(id, None, self.leaf_count);
         table.collapse_root();
         table

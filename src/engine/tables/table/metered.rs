@@ -135,8 +135,10 @@ impl Table {
         let bytes_before = self.bytes;
         let read_work_before = self.pool.paging.blocking_work();
         let page_bytes_before = self.pool.changes.page_bytes;
+        let unevictable_bytes_before = self.unevictable_bytes();
         let result = write(self);
 
+        meter.count_unevictable(self.unevictable_bytes() as i64 - unevictable_bytes_before as i64);
         meter.charge(self.pool.paging.blocking_work().saturating_sub(read_work_before));
         let page_bytes = self.pool.changes.page_bytes - page_bytes_before;
         let freed_bytes = bytes_before.saturating_sub(self.bytes);

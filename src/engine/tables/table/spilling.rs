@@ -118,6 +118,7 @@ impl Table {
         if spilling.spiller.is_none() {
             spilling.spiller = Some(spiller.clone());
             spilling.step_bytes = spiller.step_bytes();
+            self.is_evictable = true;
         }
     }
 

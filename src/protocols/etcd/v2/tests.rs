@@ -164,7 +164,7 @@ fn a_refresh_does_not_rewrite_a_large_value() {
 
         let event = Event::decode(decode_reply(&effects.reply).body).unwrap();
         assert_eq!(event.nodes().last().unwrap().1.value, value.as_bytes());
-        (meter.cost().changed_bytes, realm.tables()[VALUES.position()].len())
+        (meter.footprint().bytes_changed, realm.tables()[VALUES.position()].len())
     };
     let refresh = |action| Change { ttl_s: Some(9), ..change(action, flag::REFRESH, "/a", "") };
 

@@ -141,6 +141,24 @@ impl PendingWrites {
         sequence
     }
 
+    /// Replaces the write that was just queued by a rejection for lack of space, if `reject` returns
+    /// its envelope.
+    #[cold]
+    pub(super) fn reject_last(&mut self, reject: impl FnOnce(&Command<'_>) -> Option<Envelope>) {
+        let write = self.queue.back_mut().expect("a write was just queued");
+        let start = self.unsent_commands.len() - write.size_bytes as usize;
+        let command = Command::decode(&mut &self.unsent_commands[start..]);
+        let command = command.filter(|command| !reject::is_rejection(command));
+        let Some(envelope) = command.as_ref().and_then(reject) else { return };
+
+        self.unsent_commands.truncate(start);
+        reject::write_no_space(envelope, &mut self.unsent_commands);
+
+        self.size_bytes -= write.size_bytes as usize;
+        write.size_bytes = (self.unsent_commands.len() - start) as u32;
+        self.size_bytes += write.size_bytes as usize;
+    }
+
     #[inline]
     pub fn has_unsent(&self) -> bool {
         self.unsent_count > 0

@@ -13,6 +13,8 @@ const HEAP_BYTES_MAX: usize = MEMORY_BYTES / 4 * 5 - FIXED_OVERHEAD as usize;
 pub const CHARGE_FACTOR: u32 = 4;
 /// A shorter request need not be charged accurately.
 const CHARGED_TIME_MIN: Duration = Duration::from_millis(1);
+/// The time that no request of a step has caused: idle turns, and the page faults of a new process.
+const UNCHARGED_TIME_MAX: Duration = Duration::from_millis(5);
 /// The time of the turns that a step takes even if its requests do nothing.
 const STEP_OVERHEAD: Duration = Duration::from_micros(300);
 const REQUEST_OVERHEAD: Duration = Duration::from_micros(10);
@@ -235,7 +237,7 @@ impl Limits {
             Rule::Charge => {
                 let allowed_time =
                     (CHARGED_TIME_MIN * cost.requests as u32).max(times.charged * CHARGE_FACTOR);
-                times.chargeable.div_duration_f64(allowed_time + CHARGED_TIME_MIN)
+                times.chargeable.div_duration_f64(allowed_time + UNCHARGED_TIME_MAX)
             }
         }
     }

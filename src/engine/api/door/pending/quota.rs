@@ -1,0 +1,85 @@
+//! Keeps a few clients from filling the memory with data that cannot be evicted.
+//!
+//! The leader rejects the writes of all clients once the memory is full. Long before that, an edge
+//! rejects those of the clients that have added most of that data. See `src/decisions/accounts.md`.
+
+use quorate_base::Nanos;
+use quorate_observe::Throttle;
+use quorate_tables::{Command, Envelope};
+
+use crate::Realms;
+use crate::accounts::{Account, ClientId};
+
+/// Decides which writes of a client an edge rejects.
+#[derive(Debug)]
+pub struct MemoryQuota {
+    /// How much unevictable data one client may have added. The apply stage sets it.
+    pub bytes_max: u64,
+    pub realms: Realms,
+    throttle: Throttle<ClientId>,
+}
+
+impl MemoryQuota {
+    pub(super) fn new() -> MemoryQuota {
+        MemoryQuota {
+            bytes_max: u64::MAX,
+            realms: Realms::default(),
+            throttle: Throttle::default(),
+        }
+    }
+
+    /// The quota of each client on a node whose heap may take `budget_bytes`, and whose state has
+    /// `unevictable_bytes`.
+    ///
+    /// A single client can fill half of the budget. The quota then shrinks, so that many clients
+    /// fill three quarters. A small quota always remains, which suffices for sessions and locks.
+    pub fn bytes_max_for(budget_bytes: u64, unevictable_bytes: u64) -> u64 {
+        // Simulations set the budget to 0 in order to evict all leaves.
+        if budget_bytes == 0 || unevictable_bytes <= budget_bytes / 2 {
+            return u64::MAX;
+        }
+
+        let free_bytes = (budget_bytes / 4 * 3).saturating_sub(unevictable_bytes);
+        (2 * free_bytes).max(budget_bytes / 4096)
+    }
+
+    #[inline]
+    pub(crate) fn is_exceeded_by(&self, account: &Account) -> bool {
+        account.unevictable_bytes() > self.bytes_max
+    }
+
+    /// For the command of a client above its quota, returns the envelope of the rejection that must
+    /// replace it. A command that adds no data is not rejected.
+    #[cold]
+    pub(crate) fn reject(
+        &mut self,
+        now: Nanos,
+        account: &Account,
+        command: &Command<'_>,
+    ) -> Option<Envelope> {
+        let spec = self.realms.get(command.envelope.realm)?;
+        let rejected_replies @ 1.. = (spec.rejection_count)(command) else { return None };
+
+        if self.throttle.record(now, "quota", *account.client()).is_some() {
+            tracing::warn!(
+                "client \"{}\" has added {} KiB that cannot be evicted, and memory is short: its \
+                 requests that add data are rejected; delete leases, services or long keys, or \
+                 raise --memory",
+                account.name(),
+                account.unevictable_bytes() >> 10,
+            );
+        }
+        Some(Envelope { rejected_replies, ..command.envelope })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_quota_shrinks_once_half_of_the_budget_is_taken() {
+        let quotas = [4096, 4100, 6000, 9000].map(|bytes| MemoryQuota::bytes_max_for(8192, bytes));
+        assert_eq!(quotas, [u64::MAX, 4088, 288, 2]);
+    }
+}
