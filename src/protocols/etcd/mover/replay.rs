@@ -31,6 +31,8 @@ const STEP_BYTES_MAX: usize = 8 << 20;
 const JOINED_REVISIONS_MAX: usize = 8;
 const JOINED_STEPS_MAX: usize = 8;
 const JOINED_BYTES_MAX: usize = 16 << 10;
+/// The number of records that one step of a count visits.
+const STEP_RECORDS: usize = 256;
 
 #[derive(Clone, Default)]
 struct KeyRevision {
@@ -275,13 +277,18 @@ impl RevisionChanges {
 
         let mut nodes = vec![Node { compares, ..Node::default() }];
 
-        if has_duplicate_key {
-            // etcd accepts a duplicate key only in separate nested transactions.
-            steps = nest_steps(steps, 1, &mut nodes);
-        } else if steps.len() > STEPS_PER_LEVEL {
+        if !has_duplicate_key && steps.len() > STEPS_PER_LEVEL {
             let unmerged_steps = steps.split_off(self.merged_count);
             let merged = merge_deletions(&steps, unmerged_steps, view, number - 1, meter);
             steps.extend(merged);
+        }
+        if self.merged_count > 0 {
+            steps = spare_new_keys(&steps, view, number - 1, meter);
+        }
+
+        if has_duplicate_key {
+            // etcd accepts a duplicate key only in separate nested transactions.
+            steps = nest_steps(steps, 1, &mut nodes);
         }
         while steps.len() > STEPS_PER_LEVEL {
             steps = nest_steps(steps, STEPS_PER_LEVEL, &mut nodes);
@@ -325,12 +332,7 @@ fn merge_deletions(
     previous_revision: u64,
     meter: &Meter,
 ) -> Vec<Step> {
-    let mut put_keys: Vec<&[u8]> = earlier_steps
-        .iter()
-        .chain(&steps)
-        .filter_map(|step| if let Step::Put(put) = step { Some(&put.key[..]) } else { None })
-        .collect();
-    put_keys.sort_unstable();
+    let put_keys = sorted_put_keys(earlier_steps.iter().chain(&steps));
     let deleted_key =
         |step: &Step| if let Step::Delete(delete) = step { Some(delete.key.clone()) } else { None };
     let is_ascending =
@@ -363,6 +365,61 @@ fn merge_deletions(
     merged_steps
 }
 
+fn sorted_put_keys<'a>(steps: impl Iterator<Item = &'a Step>) -> Vec<&'a [u8]> {
+    let mut keys: Vec<&[u8]> = steps
+        .filter_map(|step| if let Step::Put(put) = step { Some(&put.key[..]) } else { None })
+        .collect();
+    keys.sort_unstable();
+    keys
+}
+
+/// Splits each merged deletion around the keys that the revision creates within its range. `shrink`
+/// merges before it has seen the later puts, and etcd rejects a put into a deleted range.
+fn spare_new_keys(
+    steps: &[Step],
+    view: &ReadView,
+    previous_revision: u64,
+    meter: &Meter,
+) -> Vec<Step> {
+    let mut new_keys = sorted_put_keys(steps.iter());
+    new_keys.retain(|key| was_absent(view, key, previous_revision, meter));
+
+    let mut result = Vec::new();
+    for step in steps {
+        match step {
+            Step::Delete(delete) if !delete.end.is_empty() => {
+                result.extend(split_deletion(delete, &new_keys).into_iter().map(Step::Delete));
+            }
+            _ => result.push(step.clone()),
+        }
+    }
+    result
+}
+
+/// The parts of a range deletion that lie between `spared_keys`, which must be sorted.
+fn split_deletion(delete: &Delete, spared_keys: &[&[u8]]) -> Vec<Delete> {
+    let first = spared_keys.partition_point(|key| **key < *delete.key);
+    let inner_keys = spared_keys[first..].iter().copied().take_while(|key| **key < *delete.end);
+
+    let mut parts = Vec::new();
+    let mut from = delete.key.clone();
+    for key in inner_keys {
+        parts.push(Delete { key: from, end: key.to_vec(), flags: 0 });
+        from = [key, &[0]].concat();
+    }
+    parts.push(Delete { key: from, end: delete.end.clone(), flags: 0 });
+
+    parts.retain(|part| part.key < part.end);
+    parts
+}
+
+/// The answer is also false if the key is unreadable.
+fn was_absent(view: &ReadView, key: &[u8], revision: u64, meter: &Meter) -> bool {
+    let params = RangeParams { revision, ..RangeParams::default() };
+    let end = [key, &[0]].concat();
+    matches!(view.count((key, &end), &params, STEP_RECORDS, meter), Ok((0, None)))
+}
+
 /// Whether a range had exactly `key_count` keys at `revision`. A range that contains other keys may
 /// be huge, so the answer is also false if the count takes too long, or if the range is unreadable.
 fn has_key_count(
@@ -372,7 +429,6 @@ fn has_key_count(
     key_count: usize,
     meter: &Meter,
 ) -> bool {
-    const STEP_RECORDS: usize = 256;
     let params = RangeParams { revision, ..RangeParams::default() };
 
     let mut from = key.to_vec();
@@ -393,6 +449,9 @@ fn has_key_count(
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use quorate_codecs::protobuf::{bytes_field, repeated_field};
     use quorate_kv::KvImporter;
     use quorate_kv::ops::Record;
 
@@ -430,8 +489,8 @@ mod tests {
         assert!(replay.request.len() < 200_000 && guards.last_put.is_none());
     }
 
-    #[test]
-    fn a_merged_deletion_spares_a_key_that_an_earlier_part_has_put() {
+    /// A view with 100 keys at revision 2, and the steps that delete them.
+    fn view_and_deletions() -> (Arc<ReadView>, Vec<Step>) {
         let meter = Meter::unlimited();
         let mut importer = KvImporter::default();
         let mut steps = Vec::new();
@@ -446,7 +505,42 @@ mod tests {
             importer.add_change(&KeyChange::new((2, u32::from(index)), record), &meter).unwrap();
             steps.push(Step::Delete(Delete { key, ..Delete::default() }));
         }
-        let view = importer.finish(2, 0, &meter).read_view();
+        (importer.finish(2, 0, &meter).read_view(), steps)
+    }
+
+    #[test]
+    fn a_merged_deletion_spares_a_key_that_a_later_part_puts() {
+        let meter = Meter::unlimited();
+        let (view, steps) = view_and_deletions();
+        let steps = merge_deletions(&[], steps, &view, 2, &meter);
+        assert_eq!(steps.len(), 1);
+
+        let first_key = KeyRevision { key: vec![b'k', 0], revision: 2 };
+        let mut revision =
+            RevisionChanges { number: 3, steps, merged_count: 1, first_key, ..Default::default() };
+        let new_key = [b'k', 10, 1];
+        let record = Record {
+            mod_revision: 3,
+            create_revision: 3,
+            version: 1,
+            ..Record::from_key(&new_key)
+        };
+        revision.add(&KeyChange::new((3, 100), record));
+
+        let replay = revision.into_request(&view, &mut OrderGuards::default(), &meter).unwrap();
+        let ranges: Vec<(&[u8], &[u8])> = repeated_field(&replay.request, TxnRequest::SUCCESS)
+            .flat_map(|op| repeated_field(op, RequestOp::DELETE_RANGE))
+            .map(|delete| (bytes_field(delete, 1), bytes_field(delete, 2)))
+            .collect();
+        let expected: [(&[u8], &[u8]); 2] =
+            [(&[b'k', 0], &new_key), (&[b'k', 10, 1, 0], &[b'k', 99, 0])];
+        assert_eq!(ranges, expected);
+    }
+
+    #[test]
+    fn a_merged_deletion_spares_a_key_that_an_earlier_part_has_put() {
+        let meter = Meter::unlimited();
+        let (view, steps) = view_and_deletions();
 
         let new_key = vec![b'k', 10, 1];
         let put = Step::Put(Put { key: new_key.clone(), ..Put::default() });
