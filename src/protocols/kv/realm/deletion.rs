@@ -6,6 +6,7 @@ use quorate_api::{Effects, Meter, Progress, Rate};
 use quorate_frames::reply::{self, Status};
 use quorate_tables::access::{Access, AlwaysOk, Required};
 
+use super::attachments::first_position;
 use super::execution::{Execution, PlanItem, ScanState, Stage};
 use super::limits::REPLY_BYTES_MAX;
 use super::ops::{ArchivedDelete, ArchivedOp, ArchivedStep, PREV_KV, flag, reply_flag};
@@ -341,24 +342,32 @@ impl Kv {
         meter: &Meter,
     ) -> Progress {
         Kv::begin_deletion(execution, effects);
+        // An attachment without a key stays in the table, so the walk must keep its position.
+        let saved_position = execution.scan.as_mut().and_then(|scan| scan.next_key.take());
+        let mut position = saved_position.unwrap_or_else(|| first_position(lease));
+
         for _ in 0..STEP_DELETIONS_MAX {
-            // Deleting a key detaches it, so the next key is always the lease's first.
-            let first_key = self.store.lease_keys(lease, &[], meter).next();
-            let Some(key) = first_key else {
+            let attachment = self.store.attachment_from(&position, meter);
+            let Some(attachment) = attachment.filter(|next| next.lease == lease) else {
                 self.remove_lease(lease, meter);
                 self.finish_deletion(execution, effects);
                 return Progress::Done;
             };
 
-            match self.store.is_covered(&key, meter) {
-                true => self.store.detach(&key, lease, meter),
-                false => self.delete_key(&key, false, execution, effects, meter),
+            let key = &attachment.key;
+            match self.store.is_covered(key, meter) {
+                true => self.store.detach(key, lease, meter),
+                false => self.delete_key(key, false, execution, effects, meter),
             }
+
+            position = attachment.into_next_position();
             execution.totals.atomic_records += 1;
             if self.store.should_yield(meter) {
                 break;
             }
         }
+
+        execution.scan.as_mut().expect("the deletion has begun").next_key = Some(position);
         Progress::Pending
     }
 }

@@ -156,6 +156,18 @@ fn many_renewals_yield() {
     assert!(result.largest_turn < 2 * TURN_BUDGET, "{}", result.largest_turn);
 }
 
+#[test]
+fn an_expiry_passes_an_attachment_without_a_key() {
+    let mut kv = Kv::new();
+    apply(&mut kv, &Op::Grant(Grant { lease: LEASE, ttl_s: 60 }));
+    kv.store.attach(&key(0), LEASE, false, &Meter::unlimited());
+    apply(&mut kv, &Op::Put(Put { key: key(1), lease: LEASE, ..Put::default() }));
+
+    let expiry = LEASE.to_le_bytes();
+    let progress = apply_turn(&mut kv, &command(EXPIRE, &expiry), &mut Effects::default());
+    assert_eq!((progress, kv.counts()), (Progress::Done, (0, 0)));
+}
+
 /// Lists the keys of `LEASE`, page by page.
 fn list_lease_keys(kv: &Kv) -> Vec<Vec<u8>> {
     let mut keys = Vec::new();
