@@ -365,7 +365,7 @@ impl Auth {
             return Err(Status::UserEmpty);
         }
         let (_, user) = self.users_by_id.get(&user).ok_or(Status::BadToken)?;
-        Ok(UserPermissions { roles: &user.roles, role_ranges: &self.role_ranges })
+        Ok(UserPermissions::new(&user.roles, &self.role_ranges))
     }
 
     fn sign(&self, body: &[u8]) -> Vec<u8> {

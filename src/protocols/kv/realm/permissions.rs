@@ -50,7 +50,6 @@ impl LeaseChecks {
 }
 
 /// Checks the requests of a user who is not root.
-#[derive(Clone, Copy)]
 struct Checker<'a> {
     kv: &'a Kv,
     permissions: UserPermissions<'a>,
@@ -59,12 +58,12 @@ struct Checker<'a> {
 
 /// The keys that a request names.
 impl Checker<'_> {
-    fn require(self, right: Right, key: &[u8], end: &[u8]) -> Result<(), Status> {
+    fn require(&self, right: Right, key: &[u8], end: &[u8]) -> Result<(), Status> {
         require(self.permissions.covers(right, (key, end), self.meter))
     }
 
     /// Also adds the operation's leases to `leases`.
-    fn check_op(self, op: &ArchivedOp, leases: &mut LeaseChecks) -> Result<(), Status> {
+    fn check_op(&self, op: &ArchivedOp, leases: &mut LeaseChecks) -> Result<(), Status> {
         match op {
             ArchivedOp::Put(put) => self.check_put(&put.as_put_ref(), leases)?,
             ArchivedOp::Delete(delete) => self.check_delete(delete)?,
@@ -76,7 +75,7 @@ impl Checker<'_> {
         Ok(())
     }
 
-    fn check_put(self, put: &PutRef<'_>, leases: &mut LeaseChecks) -> Result<(), Status> {
+    fn check_put(&self, put: &PutRef<'_>, leases: &mut LeaseChecks) -> Result<(), Status> {
         self.require(Right::Write, put.key, &[])?;
         if put.flags & flag::PREV_KV != 0 {
             self.require(Right::Read, put.key, &[])?;
@@ -85,7 +84,7 @@ impl Checker<'_> {
         Ok(())
     }
 
-    fn check_delete(self, delete: &ArchivedDelete) -> Result<(), Status> {
+    fn check_delete(&self, delete: &ArchivedDelete) -> Result<(), Status> {
         self.require(Right::Write, &delete.key, &delete.end)?;
         if delete.flags.to_native() & flag::PREV_KV != 0 {
             self.require(Right::Read, &delete.key, &delete.end)?;
@@ -94,7 +93,7 @@ impl Checker<'_> {
     }
 
     /// Checks all compares, and the steps of both branches, whichever branch will be executed.
-    fn check_txn(self, txn: &ArchivedTxn, leases: &mut LeaseChecks) -> Result<(), Status> {
+    fn check_txn(&self, txn: &ArchivedTxn, leases: &mut LeaseChecks) -> Result<(), Status> {
         for node in txn.nodes.iter() {
             for compare in node.compares.iter() {
                 self.require(Right::Read, &compare.key, &compare.end)?;
@@ -118,7 +117,7 @@ impl Checker<'_> {
 impl Checker<'_> {
     /// Requires write permission for every key attached to the leases, because a key is deleted
     /// when its lease ends. Returns `Pending` after one slice of work.
-    fn check_leases(self, leases: &mut LeaseChecks) -> Result<Progress, Status> {
+    fn check_leases(&self, leases: &mut LeaseChecks) -> Result<Progress, Status> {
         if !leases.is_collected {
             leases.is_collected = true;
             leases.pending.sort_unstable();
@@ -144,12 +143,12 @@ impl Checker<'_> {
     /// to check, if there is one. It skips the other keys of the same range, so a lease costs one
     /// step for each range that holds some of its keys.
     fn check_next_key(
-        self,
+        &self,
         right: Right,
         lease: u64,
         position: &[u8],
     ) -> Result<Option<Vec<u8>>, Status> {
-        let Checker { kv, permissions, meter } = self;
+        let Checker { kv, ref permissions, meter } = *self;
         let attachment = kv.store.attachment_from(position, meter);
         let Some(attachment) = attachment.filter(|next| next.lease == lease) else {
             return Ok(None);
@@ -172,7 +171,7 @@ impl Checker<'_> {
         Ok(next_key.map(|next_key| attachment.skip_to(&next_key)))
     }
 
-    fn can_read_lease_keys(self, lease: u64) -> Result<bool, ReadError> {
+    fn can_read_lease_keys(&self, lease: u64) -> Result<bool, ReadError> {
         let mut position = first_position(lease);
         loop {
             self.meter.check()?;
@@ -185,7 +184,7 @@ impl Checker<'_> {
 
     /// Whether the user may list the next page of leases, whose ids are above `after`. The user
     /// needs read permission for all keys of the listed leases.
-    fn can_list_leases(self, after: u64) -> Result<bool, ReadError> {
+    fn can_list_leases(&self, after: u64) -> Result<bool, ReadError> {
         let table = &self.kv.store.tables[LEASES];
         let access = Fallible::retry(self.meter);
         let mut leases = table.ascend(Bound::Excluded(&after.to_be_bytes()), access)?;
@@ -200,7 +199,7 @@ impl Checker<'_> {
         Ok(true)
     }
 
-    fn can_query(self, query: &[u8]) -> Result<bool, ReadError> {
+    fn can_query(&self, query: &[u8]) -> Result<bool, ReadError> {
         let can_read = |key: &[u8], end: &[u8]| self.require(Right::Read, key, end).is_ok();
         Ok(match Query::open(ops::strip_view_prefix(query).unwrap_or(query)) {
             None => false,

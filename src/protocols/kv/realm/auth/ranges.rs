@@ -1,8 +1,10 @@
 //! The key ranges that roles grant.
 //!
 //! Each role's ranges are merged and stored once. A check looks at the roles of its user. Merging
-//! them for each user would take memory for every pair of a user and a range.
+//! them for each user would take memory for every pair of a user and a range, so only an operation
+//! with many lookups does that, and it frees the result.
 
+use std::cell::{Cell, OnceCell};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -10,6 +12,11 @@ use quorate_api::{Meter, Rate};
 
 use super::{Name, Permission, ROOT};
 use crate::realm::ops::ArchivedRange;
+
+/// Copying and merging a range costs about as much as this many lookups in a role.
+const LOOKUPS_PER_RANGE: usize = 4;
+/// Copying this many bytes costs as much as one lookup.
+const BYTES_PER_LOOKUP: usize = 256;
 
 /// A half-open range of keys. An end of `None` means no upper bound.
 type KeyRange = (Vec<u8>, Option<Vec<u8>>);
@@ -31,14 +38,24 @@ pub enum End<'a> {
 pub struct RoleRanges {
     read: Vec<KeyRange>,
     write: Vec<KeyRange>,
+    /// The cost of merging these ranges with others, in lookups.
+    merge_cost: usize,
 }
 
 impl RoleRanges {
     pub fn new(permissions: &[Permission]) -> RoleRanges {
-        RoleRanges {
-            read: merge(permissions.iter().filter(|permission| permission.kind != 1)),
-            write: merge(permissions.iter().filter(|permission| permission.kind != 0)),
-        }
+        let ranges_except = |kind: u8| {
+            merge(permissions.iter().filter(|permission| permission.kind != kind).map(to_range))
+        };
+        RoleRanges::from_merged(ranges_except(1), ranges_except(0))
+    }
+
+    fn from_merged(read: Vec<KeyRange>, write: Vec<KeyRange>) -> RoleRanges {
+        let cost_of = |(start, end): &KeyRange| {
+            LOOKUPS_PER_RANGE + (start.len() + end.as_ref().map_or(0, Vec::len)) / BYTES_PER_LOOKUP
+        };
+        let merge_cost = read.iter().chain(&write).map(cost_of).sum();
+        RoleRanges { read, write, merge_cost }
     }
 
     /// The end of the last range that starts at or before `key`.
@@ -63,8 +80,8 @@ fn to_range(Permission { key, end, .. }: &Permission) -> KeyRange {
     (key.clone(), end)
 }
 
-fn merge<'a>(permissions: impl Iterator<Item = &'a Permission>) -> Vec<KeyRange> {
-    let mut ranges: Vec<KeyRange> = permissions.map(to_range).collect();
+fn merge(ranges: impl Iterator<Item = KeyRange>) -> Vec<KeyRange> {
+    let mut ranges: Vec<KeyRange> = ranges.collect();
     // Only an import can contain a range that ends before its start.
     ranges.retain(|(start, end)| End::At(start) <= to_end(end));
     ranges.sort();
@@ -79,15 +96,24 @@ fn merge<'a>(permissions: impl Iterator<Item = &'a Permission>) -> Vec<KeyRange>
     ranges
 }
 
-/// What a user may do.
-#[derive(Clone, Copy)]
+/// What a user may do. All checks of one operation should share this value.
 pub struct UserPermissions<'a> {
     pub(super) roles: &'a [Vec<u8>],
-    pub(super) role_ranges: &'a BTreeMap<Name, Arc<RoleRanges>>,
+    role_ranges: &'a BTreeMap<Name, Arc<RoleRanges>>,
+    lookup_count: Cell<usize>,
+    /// The ranges of all roles. They are merged once the lookups have cost as much as that does.
+    merged: OnceCell<RoleRanges>,
 }
 
 impl<'a> UserPermissions<'a> {
-    pub fn is_root(self) -> bool {
+    pub(super) fn new(
+        roles: &'a [Vec<u8>],
+        role_ranges: &'a BTreeMap<Name, Arc<RoleRanges>>,
+    ) -> UserPermissions<'a> {
+        UserPermissions { roles, role_ranges, lookup_count: Cell::new(0), merged: OnceCell::new() }
+    }
+
+    pub fn is_root(&self) -> bool {
         self.roles.iter().any(|role| role == ROOT)
     }
 
@@ -99,18 +125,42 @@ impl<'a> UserPermissions<'a> {
         self.is_root() || self.ranges().any(|ranges| !ranges.write.is_empty())
     }
 
-    fn ranges(self) -> impl Iterator<Item = &'a Arc<RoleRanges>> {
-        self.roles.iter().filter_map(move |role| self.role_ranges.get(&role[..]))
+    fn ranges(&self) -> impl Iterator<Item = &'a Arc<RoleRanges>> {
+        let role_ranges = self.role_ranges;
+        self.roles.iter().filter_map(move |role| role_ranges.get(&role[..]))
     }
 
     /// The greatest end of the ranges that start at or before `key`.
-    pub fn reach(self, right: Right, key: &[u8], meter: &Meter) -> Option<End<'a>> {
+    pub fn reach(&self, right: Right, key: &[u8], meter: &Meter) -> Option<End<'_>> {
+        if let Some(merged) = self.merged.get() {
+            meter.charge_each(Rate::RECORD, 1);
+            return merged.last_end(right, key);
+        }
+
+        let mut reach: Option<End<'_>> = None;
+        let mut merge_cost = 0;
+        for ranges in self.ranges() {
+            reach = reach.max(ranges.last_end(right, key));
+            merge_cost += ranges.merge_cost;
+        }
         meter.charge_each(Rate::RECORD, self.roles.len());
-        self.ranges().filter_map(|ranges| ranges.last_end(right, key)).max()
+        self.lookup_count.set(self.lookup_count.get() + self.roles.len());
+
+        if self.roles.len() > 1 && self.lookup_count.get() > merge_cost {
+            meter.charge_each(Rate::RECORD, merge_cost);
+            self.merged.get_or_init(|| self.merge_roles());
+        }
+        reach
+    }
+
+    fn merge_roles(&self) -> RoleRanges {
+        let read = merge(self.ranges().flat_map(|ranges| ranges.read.iter().cloned()));
+        let write = merge(self.ranges().flat_map(|ranges| ranges.write.iter().cloned()));
+        RoleRanges::from_merged(read, write)
     }
 
     /// Whether the ranges together contain all of `key..end`. Ignores the role `root`.
-    pub fn covers(self, right: Right, (key, end): (&[u8], &[u8]), meter: &Meter) -> bool {
+    pub fn covers(&self, right: Right, (key, end): (&[u8], &[u8]), meter: &Meter) -> bool {
         let mut from = key;
         while let Some(reach) = self.reach(right, from, meter) {
             let End::At(reach) = reach else { return true };
@@ -146,7 +196,7 @@ mod tests {
                 role_ranges.insert(Name::from([number]), Arc::new(RoleRanges::new(chunk)));
             }
 
-            let user = UserPermissions { roles: &roles, role_ranges: &role_ranges };
+            let user = UserPermissions::new(&roles, &role_ranges);
             user.covers(Right::Read, (key.as_bytes(), end.as_bytes()), &Meter::unlimited())
         });
         assert_eq!(together, apart, "{key:?}..{end:?}");
@@ -167,5 +217,25 @@ mod tests {
         assert!(can_read("x", "", single_key));
         assert!(!can_read("x", "y", single_key) && !can_read("x", "\0", single_key));
         assert!(!can_read("a", "", &[]));
+    }
+
+    #[test]
+    fn many_checks_across_many_roles_cost_their_sum() {
+        let key = |number: u16| number.to_be_bytes().to_vec();
+        let roles: Vec<Vec<u8>> = (0..1_000).map(key).collect();
+        let mut role_ranges = BTreeMap::new();
+        for number in 0..1_000 {
+            let permission = Permission { key: key(number), end: key(number + 1), kind: 0 };
+            role_ranges.insert(Name::from(key(number)), Arc::new(RoleRanges::new(&[permission])));
+        }
+
+        let meter = Meter::unlimited();
+        let user = UserPermissions::new(&roles, &role_ranges);
+        for _ in 0..100 {
+            assert!(user.covers(Right::Read, (&key(0), &key(1_000)), &meter));
+            assert!(!user.covers(Right::Read, (&key(0), &key(1_001)), &meter));
+            assert!(!user.covers(Right::Write, (&key(0), &[]), &meter));
+        }
+        assert!(meter.work() < Rate::RECORD.cost(20_000), "{}", meter.work());
     }
 }
