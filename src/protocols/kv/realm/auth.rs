@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use quorate_api::level::METER_LEVEL;
 use quorate_api::{Effects, Meter, Rate};
 use quorate_base::Nanos;
 use quorate_frames::reply::{self, Status};
@@ -366,6 +367,23 @@ impl Auth {
         }
         let (_, user) = self.users_by_id.get(&user).ok_or(Status::BadToken)?;
         Ok(UserPermissions::new(&user.roles, &self.role_ranges))
+    }
+
+    /// Like `permissions`, by the rules of a level. From `METER_LEVEL` on, a range that ends
+    /// before its start has no effect.
+    pub(super) fn permissions_at(
+        &self,
+        level: u16,
+        user: u32,
+        meter: &Meter,
+    ) -> Result<UserPermissions<'_>, Status> {
+        let mut permissions = self.permissions(user)?;
+        if level < METER_LEVEL && !permissions.is_root() && permissions.has_inverted_range() {
+            let names = permissions.roles;
+            let roles = names.iter().filter_map(|name| self.roles.get(&name[..]));
+            permissions.use_old_rule(roles.flat_map(|role| &role.permissions), meter);
+        }
+        Ok(permissions)
     }
 
     fn sign(&self, body: &[u8]) -> Vec<u8> {

@@ -2,6 +2,7 @@
 
 use std::ops::Bound;
 
+use quorate_api::level::METER_LEVEL;
 use quorate_api::{Meter, Progress, ReadError};
 use quorate_frames::reply::Status;
 use quorate_tables::access::{Cursor, Fallible};
@@ -217,13 +218,23 @@ impl Checker<'_> {
 }
 
 impl Kv {
-    /// Returns `None` if the user is unrestricted.
+    /// The checker for a command. Returns `None` if the user is unrestricted.
     #[inline]
     fn checker<'a>(&'a self, user: u32, meter: &'a Meter) -> Result<Option<Checker<'a>>, Status> {
+        self.checker_at(self.level, user, meter)
+    }
+
+    #[inline]
+    fn checker_at<'a>(
+        &'a self,
+        level: u16,
+        user: u32,
+        meter: &'a Meter,
+    ) -> Result<Option<Checker<'a>>, Status> {
         if !self.auth.is_enabled() || user == INTERNAL_USER {
             return Ok(None);
         }
-        let permissions = self.auth.permissions(user)?;
+        let permissions = self.auth.permissions_at(level, user, meter)?;
         Ok((!permissions.is_root()).then_some(Checker { kv: self, permissions, meter }))
     }
 
@@ -314,7 +325,8 @@ impl Kv {
             return Ok(Err(Status::Diverged));
         }
 
-        match self.checker(user, meter) {
+        // A query is not replayed, so it always follows the newest rules.
+        match self.checker_at(METER_LEVEL, user, meter) {
             Ok(Some(checker)) => checker.can_query(query).map(require),
             result => Ok(result.map(drop)),
         }

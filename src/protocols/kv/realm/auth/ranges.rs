@@ -40,6 +40,8 @@ pub struct RoleRanges {
     write: Vec<KeyRange>,
     /// The cost of merging these ranges with others, in lookups.
     merge_cost: usize,
+    /// Whether a permission ends before its start. Only an import can contain one.
+    has_inverted_range: bool,
 }
 
 impl RoleRanges {
@@ -47,7 +49,10 @@ impl RoleRanges {
         let ranges_except = |kind: u8| {
             merge(permissions.iter().filter(|permission| permission.kind != kind).map(to_range))
         };
-        RoleRanges::from_merged(ranges_except(1), ranges_except(0))
+        RoleRanges {
+            has_inverted_range: permissions.iter().any(is_inverted),
+            ..RoleRanges::from_merged(ranges_except(1), ranges_except(0))
+        }
     }
 
     fn from_merged(read: Vec<KeyRange>, write: Vec<KeyRange>) -> RoleRanges {
@@ -55,7 +60,7 @@ impl RoleRanges {
             LOOKUPS_PER_RANGE + (start.len() + end.as_ref().map_or(0, Vec::len)) / BYTES_PER_LOOKUP
         };
         let merge_cost = read.iter().chain(&write).map(cost_of).sum();
-        RoleRanges { read, write, merge_cost }
+        RoleRanges { read, write, merge_cost, has_inverted_range: false }
     }
 
     /// The end of the last range that starts at or before `key`.
@@ -80,9 +85,12 @@ fn to_range(Permission { key, end, .. }: &Permission) -> KeyRange {
     (key.clone(), end)
 }
 
+fn is_inverted(Permission { key, end, .. }: &Permission) -> bool {
+    !matches!(end[..], [] | [0]) && end < key
+}
+
 fn merge(ranges: impl Iterator<Item = KeyRange>) -> Vec<KeyRange> {
     let mut ranges: Vec<KeyRange> = ranges.collect();
-    // Only an import can contain a range that ends before its start.
     ranges.retain(|(start, end)| End::At(start) <= to_end(end));
     ranges.sort();
 
@@ -94,6 +102,27 @@ fn merge(ranges: impl Iterator<Item = KeyRange>) -> Vec<KeyRange> {
         is_connected
     });
     ranges
+}
+
+/// Adds a range by the rule of the levels below `METER_LEVEL`. An inverted range is kept, and hides
+/// the rest of a range that contains its start.
+fn insert_by_old_rule(ranges: &mut Vec<KeyRange>, (mut start, mut end): KeyRange, meter: &Meter) {
+    meter.charge(Rate::RECORD.cost(1) + Rate::ITEM.cost(ranges.len()));
+
+    ranges.retain(|(other_start, other_end)| {
+        let is_disjoint =
+            to_end(other_end) < End::At(&start) || End::At(other_start) > to_end(&end);
+        if !is_disjoint && *other_start < start {
+            start.clone_from(other_start);
+        }
+        if !is_disjoint && to_end(other_end) > to_end(&end) {
+            end.clone_from(other_end);
+        }
+        is_disjoint
+    });
+
+    let index = ranges.partition_point(|(other_start, _)| *other_start < start);
+    ranges.insert(index, (start, end));
 }
 
 /// What a user may do. All checks of one operation should share this value.
@@ -111,6 +140,29 @@ impl<'a> UserPermissions<'a> {
         role_ranges: &'a BTreeMap<Name, Arc<RoleRanges>>,
     ) -> UserPermissions<'a> {
         UserPermissions { roles, role_ranges, lookup_count: Cell::new(0), merged: OnceCell::new() }
+    }
+
+    pub(super) fn has_inverted_range(&self) -> bool {
+        self.ranges().any(|ranges| ranges.has_inverted_range)
+    }
+
+    /// Makes all checks follow `insert_by_old_rule`. Pass the permissions of all roles, in order.
+    pub(super) fn use_old_rule<'p>(
+        &mut self,
+        permissions: impl Iterator<Item = &'p Permission>,
+        meter: &Meter,
+    ) {
+        let mut read = Vec::new();
+        let mut write = Vec::new();
+        for permission in permissions {
+            if permission.kind != 1 {
+                insert_by_old_rule(&mut read, to_range(permission), meter);
+            }
+            if permission.kind != 0 {
+                insert_by_old_rule(&mut write, to_range(permission), meter);
+            }
+        }
+        self.merged = OnceCell::from(RoleRanges::from_merged(read, write));
     }
 
     pub fn is_root(&self) -> bool {

@@ -1,5 +1,7 @@
 //! Tests the result and the cost of checking that a user may write all keys of a lease.
 
+use quorate_api::level::METER_LEVEL;
+
 use super::*;
 use crate::realm::permissions::LeaseChecks;
 
@@ -251,4 +253,22 @@ fn a_plain_put_equals_its_write() {
     }
     assert_eq!(digests(&mut put_kv), digests(&mut write_kv));
     assert_eq!(apply_as(&mut put_kv, USER, ops::PUT, &[9, 0, 1]).0, Status::Malformed);
+}
+
+#[test]
+fn an_imported_inverted_range_has_its_old_effect_at_old_levels() {
+    let ranges = [(b"d".to_vec(), b"z".to_vec()), (b"m".to_vec(), b"c".to_vec())];
+    let mut kv = kv_with_permissions(ranges.into_iter(), &[]);
+    let envelope = Envelope { kind: WRITE, principal: USER, ..Envelope::default() };
+
+    for (level, key, expected) in [
+        (METER_LEVEL - 1, "e", Status::Ok),
+        (METER_LEVEL - 1, "n", Status::Denied),
+        (METER_LEVEL, "n", Status::Ok),
+    ] {
+        let payload = put(key, "").encode();
+        let command = Command { envelope, payload: &payload };
+        let (effects, _) = apply_all_turns(&mut kv, at_level(level), command);
+        assert_eq!(decode_reply(&effects.reply).status, expected, "{key} at level {level}");
+    }
 }
