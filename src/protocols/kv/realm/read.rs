@@ -48,6 +48,11 @@ pub(super) fn is_reversed(range: &ArchivedRange) -> bool {
     range.sort == ArchivedSort::Key && range.flags.to_native() & flag::DESCEND != 0
 }
 
+/// The continuation key of a read that has not advanced.
+pub(super) fn initial_key(range: &ArchivedRange) -> Vec<u8> {
+    if is_reversed(range) { range.end.to_vec() } else { range.key.to_vec() }
+}
+
 /// Why a reply takes no further record.
 enum Stop {
     Complete,
@@ -184,6 +189,15 @@ impl RangeBuilder {
         let remaining_records = expected_records.saturating_sub(SAMPLE_RECORDS) as usize;
         let record_bytes = (out.len() - self.start) / SAMPLE_RECORDS as usize;
         out.reserve((record_bytes * remaining_records).min(RESPONSE_BYTES_MAX));
+    }
+
+    /// If a range has no record yet, forgets its progress, and returns the key at which it begins.
+    pub fn rewind_if_empty(&mut self, request: &ArchivedRange) -> ResumeKey {
+        if self.record_count > 0 || request.end.is_empty() {
+            return None;
+        }
+        self.count = 0;
+        Some(initial_key(request))
     }
 
     /// Sorts the records if requested, appends the continuation key and fills in the header.

@@ -5,7 +5,7 @@
 //! by the command's meter. Readers do not see partial results, because the store's revision
 //! advances only at the end.
 
-use quorate_api::level::LIMITS_LEVEL;
+use quorate_api::level::{LIMITS_LEVEL, METER_LEVEL};
 use quorate_api::{ApplyContext, Effects, Meter, Progress, Rate};
 use quorate_frames::reply::{self, Status};
 use quorate_tables::Command;
@@ -17,7 +17,7 @@ use super::ops::{
     ArchivedOp, ArchivedRange, ArchivedStep, EVENTS_OMITTED, PREV_KV, PutRef, Write, flag,
     reply_flag,
 };
-use super::read::{RangeBuilder, is_reversed};
+use super::read::{RangeBuilder, initial_key};
 use super::scan_limit::{ReadPhase, ScanLimit};
 use super::store::{LATEST, PreviousRef, ResumeKey};
 use super::{Kv, SCAN_RECORDS_MAX, WatchDetail};
@@ -397,11 +397,10 @@ impl Kv {
         let access = self.store.required(meter);
         let reply = &mut effects.reply;
         if execution.scan.is_none() && !self.admit_read(range, &mut execution.totals, access) {
-            let next_key = if is_reversed(range) { &range.end } else { &range.key };
             let revision = self.pending_revision(execution);
             RangeBuilder::begin(reply).finish(
                 range,
-                Some(next_key.to_vec()),
+                Some(initial_key(range)),
                 revision,
                 reply,
                 meter,
@@ -433,7 +432,13 @@ impl Kv {
             return Progress::Pending;
         }
 
-        if let Some(builder) = scan.builder {
+        if let Some(mut builder) = scan.builder {
+            // A stored key may be much longer than the request, so a full reply takes no more.
+            let next_key = match is_full && self.level >= METER_LEVEL {
+                true => builder.rewind_if_empty(range).or(next_key),
+                false => next_key,
+            };
+
             let unsorted_len = reply.len();
             builder.finish(range, next_key, self.pending_revision(execution), reply, meter);
             execution.totals.dropped_bytes += unsorted_len.saturating_sub(reply.len());

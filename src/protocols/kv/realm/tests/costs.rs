@@ -113,6 +113,24 @@ fn the_reads_of_a_transaction_are_truncated_at_the_same_record_in_any_turn() {
     }
 }
 
+#[test]
+fn continuation_keys_do_not_enlarge_a_full_reply() {
+    let mut kv = kv_with_values(4, 1 << 20);
+    apply(&mut kv, &put(vec![b'z'; KEY_MAX], ""));
+
+    let read_from =
+        |key: &str| Step::Range(Range { key: key.into(), end: vec![0], ..Range::default() });
+    let mut steps = vec![read_from("k")];
+    steps.resize(100, read_from("z"));
+    let reply = run(&mut kv, at_level(METER_LEVEL), vec![txn(Vec::new(), steps)]).effects.reply;
+    assert!(reply.len() < (4 << 20) + 2 * KEY_MAX, "{}", reply.len());
+
+    let mut steps = decode_reply(&reply).body;
+    let last_step = std::iter::from_fn(|| Reply::decode(&mut steps)).last().unwrap();
+    assert_eq!(last_step.flags, reply_flag::PARTIAL);
+    assert_eq!(RangeResult::parse(last_step.body).unwrap().next_key, b"z");
+}
+
 /// While no tombstone is available, each deletion scans the keys that earlier ones have deleted.
 #[test]
 fn a_command_cannot_scan_the_same_deleted_keys_without_end() {
