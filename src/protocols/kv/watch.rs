@@ -48,6 +48,16 @@ pub const TOKEN_BIT: u64 = 1 << 63;
 /// Set, in addition to `TOKEN_BIT`, in the token of the read that fetches the current revision.
 const REVISION_READ_BIT: u64 = 1 << 62;
 
+/// The events that a watch wants. Each variant has its own layer of the `IntervalTree`, so that an
+/// event costs nothing for the watches that ignore it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EventKinds {
+    All,
+    Puts,
+    Deletions,
+    Neither,
+}
+
 /// A session that supports watches. The session chooses the watch ids, which must be below 2^62.
 pub trait Watcher: Sized {
     /// If true, every watch first reads the current revision, even one that starts in the past.
@@ -58,6 +68,11 @@ pub trait Watcher: Sized {
     /// The group of a new watch. A client can ask for the progress of one group.
     fn group_of(&mut self, _watch_id: u64) -> u32 {
         0
+    }
+
+    /// The events that a new watch gets while it is live. A page of history has all kinds.
+    fn kinds_of(&mut self, _watch_id: u64) -> EventKinds {
+        EventKinds::All
     }
 
     /// Whether the client has so much unread output that this watch must be suspended. The answer
@@ -224,6 +239,7 @@ impl Watches {
         consistency: Consistency,
     ) -> bool {
         let group = session.group_of(watch_id);
+        let layer = session.kinds_of(watch_id) as u8;
         let watch_set = session.watch_set();
         let Entry::Vacant(entry) = watch_set.entries.entry(watch_id) else { return false };
         if self.ranges.len() >= WATCHES_MAX {
@@ -243,9 +259,14 @@ impl Watches {
             state: WatchState::CatchingUp,
         };
         let handle = match request.end {
-            [] => self.ranges.insert(request.key, Some(&[request.key, &[0]].concat()), watch),
-            [0] => self.ranges.insert(request.key, None, watch),
-            end => self.ranges.insert(request.key, Some(shorten_bound(end)), watch),
+            [] => self.ranges.insert_in(
+                layer,
+                request.key,
+                Some(&[request.key, &[0]].concat()),
+                watch,
+            ),
+            [0] => self.ranges.insert_in(layer, request.key, None, watch),
+            end => self.ranges.insert_in(layer, request.key, Some(shorten_bound(end)), watch),
         };
         entry.insert(handle);
         watch_set.lagging.insert((group, watch_id));

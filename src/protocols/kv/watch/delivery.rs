@@ -5,7 +5,9 @@ use quorate_api::door::SessionAccess;
 use quorate_api::{Meter, Rate};
 
 use super::events::Hit;
-use super::{Events, Handle, IntervalTree, WATCHES_MAX, Watch, WatchState, Watcher, Watches};
+use super::{
+    EventKinds, Events, Handle, IntervalTree, WATCHES_MAX, Watch, WatchState, Watcher, Watches,
+};
 use crate::realm::ops::{self, EventGroup, Record};
 
 /// The maximum number of pairs of an event and a matching watch in one revision, which bounds the
@@ -62,13 +64,7 @@ impl Delivery {
             && let Some((event, previous)) = Record::decode_event(&mut rest)
         {
             let first_hit = self.hits.len();
-            ranges.find(event.key, meter, |handle, watch| {
-                self.match_count += 1;
-                if watch.accepts(group.revision) {
-                    let conn = watch.conn;
-                    self.hits.push(Hit { conn, handle, offsets: [0; 3], is_deletion: false });
-                }
-            });
+            self.add_hits(ranges, &event, group.revision, meter);
             self.encode::<S>(&event, previous.as_ref(), first_hit, meter);
             self.event_offset = group.bytes.len() - rest.len();
 
@@ -80,6 +76,26 @@ impl Delivery {
             }
         }
         true
+    }
+
+    /// Adds a hit for each watch that needs this event.
+    fn add_hits(
+        &mut self,
+        ranges: &IntervalTree<Watch>,
+        event: &Record<'_>,
+        revision: u64,
+        meter: &Meter,
+    ) {
+        let own_kind = if event.is_deletion() { EventKinds::Deletions } else { EventKinds::Puts };
+        for kinds in [EventKinds::All, own_kind] {
+            ranges.find_in(kinds as u8, event.key, meter, |handle, watch| {
+                self.match_count += 1;
+                if watch.accepts(revision) {
+                    let conn = watch.conn;
+                    self.hits.push(Hit { conn, handle, offsets: [0; 3], is_deletion: false });
+                }
+            });
+        }
     }
 
     /// Encodes an event for its hits, which begin at `first_hit`.

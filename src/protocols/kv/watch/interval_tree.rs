@@ -5,8 +5,12 @@
 //! node records the range with the greatest end in its subtree, so a search can skip subtrees that
 //! end before the key. The nodes are stored in one vector, and the order of visits is
 //! deterministic.
+//!
+//! Each range belongs to one *layer*. A layer has its own root, so a search visits no other layer.
 
 use quorate_api::{Meter, Rate};
+
+const LAYER_COUNT: usize = 4;
 
 /// Identifies a range in an `IntervalTree`. The handle may be reused after the range is removed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -17,7 +21,7 @@ pub struct Handle(u32);
 pub struct IntervalTree<T> {
     nodes: Vec<Node<T>>,
     free_nodes: Vec<u32>,
-    root: u32,
+    roots: [u32; LAYER_COUNT],
     len: usize,
 }
 
@@ -28,6 +32,7 @@ struct Node<T> {
     end: Option<Box<[u8]>>,
     /// The range's value, or `None` if the node is in `free_nodes`.
     value: Option<T>,
+    layer: u8,
     height: u8,
     left: u32,
     right: u32,
@@ -39,7 +44,12 @@ const NO_NODE: u32 = u32::MAX;
 
 impl<T> Default for IntervalTree<T> {
     fn default() -> IntervalTree<T> {
-        IntervalTree { nodes: Vec::new(), free_nodes: Vec::new(), root: NO_NODE, len: 0 }
+        IntervalTree {
+            nodes: Vec::new(),
+            free_nodes: Vec::new(),
+            roots: [NO_NODE; LAYER_COUNT],
+            len: 0,
+        }
     }
 }
 
@@ -52,12 +62,24 @@ impl<T> IntervalTree<T> {
         self.len == 0
     }
 
-    /// Adds `start..end`, or `start..` if `end` is `None`. Duplicate ranges are allowed.
+    /// Adds `start..end` to layer 0, or `start..` if `end` is `None`. Duplicate ranges are allowed.
     pub fn insert(&mut self, start: &[u8], end: Option<&[u8]>, value: T) -> Handle {
+        self.insert_in(0, start, end, value)
+    }
+
+    /// Like `insert`, for a layer below `LAYER_COUNT`.
+    pub(super) fn insert_in(
+        &mut self,
+        layer: u8,
+        start: &[u8],
+        end: Option<&[u8]>,
+        value: T,
+    ) -> Handle {
         let node = Node {
             start: start.into(),
             end: end.map(Into::into),
             value: Some(value),
+            layer,
             height: 1,
             left: NO_NODE,
             right: NO_NODE,
@@ -74,7 +96,9 @@ impl<T> IntervalTree<T> {
             }
         };
         self.update_node(index);
-        self.root = self.insert_node(self.root, index);
+
+        let layer = usize::from(layer);
+        self.roots[layer] = self.insert_node(self.roots[layer], index);
         self.len += 1;
         Handle(index)
     }
@@ -82,7 +106,9 @@ impl<T> IntervalTree<T> {
     /// Removes a range and returns its value, if it exists.
     pub fn remove(&mut self, handle: Handle) -> Option<T> {
         let value = self.nodes.get_mut(handle.0 as usize)?.value.take()?;
-        self.root = self.remove_node(self.root, handle.0);
+        let layer = usize::from(self.nodes[handle.0 as usize].layer);
+        self.roots[layer] = self.remove_node(self.roots[layer], handle.0);
+
         let node = &mut self.nodes[handle.0 as usize];
         node.start = Box::default();
         node.end = None;
@@ -115,9 +141,20 @@ impl<T> IntervalTree<T> {
         self.handles_from(Handle(0)).filter_map(|handle| Some((handle, self.get(handle)?)))
     }
 
-    /// Calls `visitor` for every range that contains `key`, ordered by range start.
-    pub fn find(&self, key: &[u8], meter: &Meter, mut visitor: impl FnMut(Handle, &T)) {
-        let node_count = self.find_in_subtree(self.root, key, &mut visitor);
+    /// Calls `visitor` for every range of layer 0 that contains `key`, ordered by range start.
+    pub fn find(&self, key: &[u8], meter: &Meter, visitor: impl FnMut(Handle, &T)) {
+        self.find_in(0, key, meter, visitor);
+    }
+
+    /// Like `find`, for a layer below `LAYER_COUNT`.
+    pub(super) fn find_in(
+        &self,
+        layer: u8,
+        key: &[u8],
+        meter: &Meter,
+        mut visitor: impl FnMut(Handle, &T),
+    ) {
+        let node_count = self.find_in_subtree(self.roots[usize::from(layer)], key, &mut visitor);
         meter.charge_each(Rate::ITEM, node_count);
         meter.charge_each(Rate::SCAN, node_count * key.len());
     }
@@ -317,11 +354,11 @@ mod tests {
         let keys = (0..1000).map(|_| rng.next_u64()).chain(0..1000);
         let handles: Vec<Handle> =
             keys.map(|key| ranges.insert(&key.to_be_bytes(), None, ())).collect();
-        assert!(depth(&ranges, ranges.root) <= 15);
+        assert!(depth(&ranges, ranges.roots[0]) <= 15);
         handles
             .chunks(100)
             .flat_map(|chunk| &chunk[1..])
             .for_each(|handle| ranges.remove(*handle).unwrap());
-        assert!(depth(&ranges, ranges.root) <= 6);
+        assert!(depth(&ranges, ranges.roots[0]) <= 6);
     }
 }

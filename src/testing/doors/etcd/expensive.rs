@@ -12,9 +12,13 @@ use super::*;
 /// Opens a stream with `count` watches on the key `k`.
 fn open_watches(world: &mut World, client: &mut Client, count: usize, start_revision: u64) -> u32 {
     let create = bytes(1, &[bytes(1, b"k"), number(3, start_revision)].concat());
+    create_watches(world, client, count, &create)
+}
+
+fn create_watches(world: &mut World, client: &mut Client, count: usize, create: &[u8]) -> u32 {
     let mut out = Vec::new();
     let stream = client.grpc.start_call(&mut out, WATCH);
-    (0..count).for_each(|_| client.grpc.write_message(&mut out, stream, &create, false));
+    (0..count).for_each(|_| client.grpc.write_message(&mut out, stream, create, false));
 
     let events = exchange_with_window(world, client, &out);
     assert_eq!(messages(events).len(), count);
@@ -72,6 +76,20 @@ fn a_progress_request_costs_the_same_with_many_watches_as_with_one() {
 
         let work_before = world.edge.total_work();
         assert_eq!(messages(client.exchange(&mut world, &requests)).len(), 200);
+        world.edge.total_work() - work_before
+    });
+    assert!(many < 2 * one, "{many} and {one}");
+}
+
+#[test]
+fn a_put_does_not_visit_the_watches_that_ignore_puts() {
+    let create = bytes(1, &[bytes(1, b"k"), bytes(5, &[0])].concat());
+    let [one, many] = [1, 2_000].map(|watch_count| {
+        let (mut world, mut client) = setup();
+        create_watches(&mut world, &mut client, watch_count, &create);
+
+        let work_before = world.edge.total_work();
+        client.call(&mut world, PUT, &pair(b"k", b""));
         world.edge.total_work() - work_before
     });
     assert!(many < 2 * one, "{many} and {one}");

@@ -11,7 +11,7 @@ use quorate_codecs::protobuf::{
 };
 use quorate_frames::reply::{Reply, Status};
 use quorate_kv::ops::{self, KEY_MAX, Record};
-use quorate_kv::watch::{Events, HistoryPage, WatchRequest, WatchSet, Watcher};
+use quorate_kv::watch::{EventKinds, Events, HistoryPage, WatchRequest, WatchSet, Watcher};
 
 use crate::door::codec::grpc::{self, RpcResult, code, rpc_error};
 use crate::door::codec::methods::Method;
@@ -462,6 +462,10 @@ impl Watcher for Session {
 
     fn group_of(&mut self, watch_number: u64) -> u32 {
         self.conn().watches.stream_of(watch_number)
+    }
+
+    fn kinds_of(&mut self, watch_number: u64) -> EventKinds {
+        self.conn().watches.by_number.get(&watch_number).map_or(EventKinds::All, WatchState::kinds)
     }
 
     /// Whether the connection, or the stream of the given watch, has too much unsent output. A

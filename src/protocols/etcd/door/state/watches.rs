@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use quorate_base::Nanos;
 use quorate_codecs::etcd::FilterType;
+use quorate_kv::watch::EventKinds;
 
 /// The watches of one connection. Each watch has an id, which the client sees and which is unique
 /// on its stream, and a watch number, which only the server uses and which is unique on the
@@ -112,6 +113,15 @@ impl WatchState {
             Ok(FilterType::NoPut) => self.no_puts = true,
             Ok(FilterType::NoDelete) => self.no_deletions = true,
             Err(_) => {}
+        }
+    }
+
+    pub fn kinds(&self) -> EventKinds {
+        match (self.no_puts, self.no_deletions) {
+            (false, false) => EventKinds::All,
+            (false, true) => EventKinds::Puts,
+            (true, false) => EventKinds::Deletions,
+            (true, true) => EventKinds::Neither,
         }
     }
 
