@@ -46,6 +46,7 @@ pub struct Workers {
     /// For each edge, whether `State::completions` has entries for it.
     has_completions: Vec<AtomicBool>,
     is_attached: AtomicBool,
+    total_work: AtomicUsize,
     /// The bytes that the jobs in one lane may own.
     queue_limit: usize,
     /// The bytes that one job may reserve. No job begins while undelivered results exceed them.
@@ -75,6 +76,7 @@ impl Workers {
             size_bytes: AtomicUsize::new(0),
             has_completions: (0..edge_count).map(|_| AtomicBool::new(false)).collect(),
             is_attached: AtomicBool::new(false),
+            total_work: AtomicUsize::new(0),
             queue_limit: client_bytes / 8,
             job_limit: (client_bytes / 4).max(TURN_MEMORY),
         }
@@ -101,6 +103,11 @@ impl Workers {
     #[inline]
     pub fn size_bytes(&self) -> usize {
         self.size_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The work of all jobs that have run. The totals of the stages do not include it.
+    pub fn total_work(&self) -> usize {
+        self.total_work.load(Ordering::Relaxed)
     }
 
     pub fn has_jobs(&self) -> bool {
@@ -131,6 +138,7 @@ impl Workers {
         let cancel = job.cancel_flag().clone();
         let meter = Meter::for_job(self.job_limit, cancel.clone());
         let output = (!cancel.is_cancelled()).then(|| job.run(&meter));
+        self.total_work.fetch_add(meter.work(), Ordering::Relaxed);
 
         let result_bytes = meter.reserved_bytes();
         self.complete(Completion { caller, output, cost: meter.cost(), result_bytes });
@@ -358,6 +366,7 @@ mod tests {
         while workers.run_next().is_some() {}
         assert_eq!(completions(&workers), [(0, true), (9, true), (1, true), (2, true)]);
         assert_eq!(workers.size_bytes(), 0);
+        assert_eq!(workers.total_work(), 4 * 7);
     }
 
     #[test]

@@ -205,7 +205,7 @@ impl Node {
     /// The work that the node has charged so far, in the unit of `quorate_base::work`. The searches
     /// read all charges through this function.
     fn charged_work(&self) -> usize {
-        self.edge.total_work() + self.core.apply.total_work()
+        self.edge.total_work() + self.edge.workers().total_work() + self.core.apply.total_work()
     }
 
     /// The size of the state, in records and in bytes.
