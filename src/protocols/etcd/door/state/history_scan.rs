@@ -26,6 +26,8 @@ const SLICE_RECORDS: usize = 250;
 pub const HASH_POLL_INTERVAL: Nanos = Nanos(20_000_000);
 /// A job of a snapshot ends when it has this much output.
 const OUTPUT_BYTES_MAX: usize = 512 << 10;
+/// The work of writing one byte of a snapshot, and of adding it to the SHA-256.
+const FILE_BYTE: Rate = Rate::PARSE;
 
 /// A walk over the retained history of all keys, which computes a hash or writes a snapshot file.
 pub struct HistoryScan {
@@ -126,9 +128,21 @@ impl HistoryPass {
         while self.can_continue() && meter.work() < JOB_WORK {
             // A slice that waits for a repair does no other work.
             meter.charge_each(Rate::RECORD, SLICE_RECORDS);
+
+            let old_len = self.output_len();
             self = self.after_slice(view, meter).unwrap_or_else(HistoryPass::Failed);
+            meter.charge_each(FILE_BYTE, self.output_len().saturating_sub(old_len));
         }
         self
+    }
+
+    fn output_len(&mut self) -> usize {
+        match self {
+            HistoryPass::Write(_, writer) | HistoryPass::Written(_, writer) => {
+                writer.output().len()
+            }
+            _ => 0,
+        }
     }
 
     fn can_continue(&mut self) -> bool {
@@ -263,7 +277,6 @@ fn write_slice(
         change.put_key(&mut key);
         change.put_value(&mut value);
         writer.put(&key, &value);
-        meter.charge_each(Rate::TRANSFER, value.len());
     })
 }
 
