@@ -113,6 +113,24 @@ fn the_reads_of_a_transaction_are_truncated_at_the_same_record_in_any_turn() {
     }
 }
 
+#[test]
+fn continuation_keys_do_not_enlarge_a_full_reply() {
+    let mut kv = kv_with_values(4, 1 << 20);
+    apply(&mut kv, &put(vec![b'z'; KEY_MAX], ""));
+
+    let read_from =
+        |key: &str| Step::Range(Range { key: key.into(), end: vec![0], ..Range::default() });
+    let mut steps = vec![read_from("k")];
+    steps.resize(100, read_from("z"));
+    let reply = run(&mut kv, at_level(METER_LEVEL), vec![txn(Vec::new(), steps)]).effects.reply;
+    assert!(reply.len() < (4 << 20) + 2 * KEY_MAX, "{}", reply.len());
+
+    let mut steps = decode_reply(&reply).body;
+    let last_step = std::iter::from_fn(|| Reply::decode(&mut steps)).last().unwrap();
+    assert_eq!(last_step.flags, reply_flag::PARTIAL);
+    assert_eq!(RangeResult::parse(last_step.body).unwrap().next_key, b"z");
+}
+
 /// While no tombstone is available, each deletion scans the keys that earlier ones have deleted.
 #[test]
 fn a_command_cannot_scan_the_same_deleted_keys_without_end() {
@@ -154,6 +172,18 @@ fn many_renewals_yield() {
 
     assert_eq!(decode_reply(&result.effects.reply).body.len(), 10_000 * size_of::<u64>());
     assert!(result.largest_turn < 2 * TURN_BUDGET, "{}", result.largest_turn);
+}
+
+#[test]
+fn an_expiry_passes_an_attachment_without_a_key() {
+    let mut kv = Kv::new();
+    apply(&mut kv, &Op::Grant(Grant { lease: LEASE, ttl_s: 60 }));
+    kv.store.attach(&key(0), LEASE, false, &Meter::unlimited());
+    apply(&mut kv, &Op::Put(Put { key: key(1), lease: LEASE, ..Put::default() }));
+
+    let expiry = LEASE.to_le_bytes();
+    let progress = apply_turn(&mut kv, &command(EXPIRE, &expiry), &mut Effects::default());
+    assert_eq!((progress, kv.counts()), (Progress::Done, (0, 0)));
 }
 
 /// Lists the keys of `LEASE`, page by page.
