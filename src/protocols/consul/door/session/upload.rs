@@ -122,7 +122,11 @@ impl Session {
             restore.check_at = cx.now.plus(READ_TIMEOUT);
         }
 
-        // An earlier alarm may have fired while a worker had the upload.
+        // The alarm is ignored while a worker has the upload, and a trickle can keep it there.
+        if cx.now >= restore.check_at {
+            return self.check_upload_progress(cx, restore);
+        }
+
         cx.set_alarm(restore.check_at);
         self.pending = Pending::Restoring(restore);
     }
