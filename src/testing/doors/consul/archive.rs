@@ -48,8 +48,7 @@ fn a_service_with_the_most_tags_can_be_restored() {
         assert_eq!(parse(&receive(&mut world, conn)).0, status);
     }
 
-    let archive = save(&mut world, conn);
-    assert_eq!(restore(&mut world, conn, &archive).0, 200);
+    copy_by_snapshot(&mut world, conn);
 }
 
 #[test]
