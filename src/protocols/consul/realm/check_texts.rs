@@ -7,7 +7,7 @@
 
 use quorate_tables::large_values::INLINE_VALUE_MAX;
 
-use super::fields::FieldReader;
+use super::fields::{FieldReader, decode_text};
 use super::records::Check;
 
 /// The number of texts that may be stored apart.
@@ -46,7 +46,7 @@ pub fn open<'a>(
 
     for (index, text) in texts_mut(&mut check).into_iter().enumerate() {
         if marks & 1 << index != 0 {
-            *text = std::str::from_utf8(load(&text_key(check_key, index))?).ok()?;
+            *text = decode_text(load(&text_key(check_key, index))?)?;
         }
     }
     Some(check)

@@ -28,8 +28,14 @@ impl<'a> FieldReader<'a> {
     }
 
     pub fn text(&mut self) -> Option<&'a str> {
-        std::str::from_utf8(self.bytes()?).ok()
+        decode_text(self.bytes()?)
     }
+}
+
+/// Like `str::from_utf8`, whose time for each byte depends too much on the text for a fixed rate.
+#[inline]
+pub(super) fn decode_text(bytes: &[u8]) -> Option<&str> {
+    simdutf8::basic::from_utf8(bytes).ok()
 }
 
 /// Appends fields in the encoding that `FieldReader` decodes.

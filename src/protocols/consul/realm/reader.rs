@@ -18,7 +18,7 @@ use super::state::{State, node_address_key, node_id_key, topic_key};
 use super::tables::{TableId, key};
 use super::topics::Topic;
 
-/// The cost of a byte of a record whose texts are checked for valid UTF-8.
+/// The cost of a byte of a record whose texts `fields::decode_text` checks.
 pub(super) const DECODE: Rate = Rate::units(1);
 
 /// A service instance with its node.
