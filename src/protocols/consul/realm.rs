@@ -8,6 +8,7 @@
 //! | `read_ops` | read-only operations |
 //! | `check_texts` | long texts of checks |
 //! | `topics` | change notifications for blocking queries |
+//! | `crowded_nodes` | the indexes of services on nodes that have many |
 //! | `ops` | commands, operations and replies |
 //! | `execution` | executes a command over several turns |
 //! | `keys`, `sessions`, `nodes`, `services`, `queries`, `events` | their operations |
@@ -27,6 +28,7 @@
 
 pub mod acl;
 mod check_texts;
+mod crowded_nodes;
 mod dual_index;
 mod errors;
 mod events;

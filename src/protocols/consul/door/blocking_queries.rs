@@ -57,6 +57,7 @@ fn range_key(notification: &Notification<'_>) -> Vec<u8> {
         Notification::Topic(topic) => return vec![topic],
         Notification::Node(name) => (0x80, name),
         Notification::Service(name) => (0x81, name),
+        Notification::AnyService => (0x81, &[][..]),
         Notification::Key(key) | Notification::Tree(key) => (0x82, key),
         Notification::All => (0xff, &[][..]),
     };
@@ -163,8 +164,8 @@ impl BlockingQueries {
         let key = range_key(notification);
         let mut visits = 0;
 
-        if let Notification::Tree(_) = notification {
-            // A change to a whole prefix also wakes all queries for keys under that prefix.
+        if let Notification::Tree(_) | Notification::AnyService = notification {
+            // A change to a whole prefix also wakes all queries for names under that prefix.
             visits += notifications.len();
             meter.charge(visits * (Rate::ITEM.cost(1) + Rate::SCAN.cost(key.len())));
             for (handle, group_id) in notifications.iter() {

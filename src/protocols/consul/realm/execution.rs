@@ -585,6 +585,12 @@ impl Executor<'_> {
             Step::ReplayStaged(staging_table) => self.schedule_staged_slice(staging_table)?,
             Step::ExpireKeys => self.expire_next_key()?,
             Step::DeleteQueries(session) => self.delete_query(&self.first_session_query(session)?),
+            Step::NotifyServices { node, next_key }
+                if next_key.is_empty() && self.is_crowded(node) =>
+            {
+                self.mark_crowded_changed(node);
+                return None;
+            }
             Step::NotifyServices { node, next_key } => {
                 let prefix = key(&[node, ""]);
                 let from = (&*next_key).max(&prefix);

@@ -127,6 +127,7 @@ impl Executor<'_> {
         self.state.remove(TableId::Nodes, &key(&[name]));
         self.clear_suspicions(name);
         self.state.remove(TableId::Topics, &topic_key(b'n', name));
+        self.forget_crowded(name);
         self.notify(Notification::Node(&key(&[name])));
         if self.state.remove(TableId::Coordinates, &key(&[name])) {
             self.mark_changed(Topic::Coordinates);

@@ -132,14 +132,18 @@ impl<'a, A: Access> Reader<'a, A> {
     }
 
     pub fn service_index(self, name: &str) -> u64 {
-        self.named_topic_index(b's', name)
+        self.known_service_index(name)
             .unwrap_or_else(|| self.missing_service_index(&[Topic::Nodes, Topic::Services]))
     }
 
     /// The index of the last change to a service's instances or their health.
     pub fn health_index(self, name: &str) -> u64 {
         let topics = [Topic::Nodes, Topic::Services, Topic::Checks];
-        self.named_topic_index(b's', name).unwrap_or_else(|| self.missing_service_index(&topics))
+        self.known_service_index(name).unwrap_or_else(|| self.missing_service_index(&topics))
+    }
+
+    fn known_service_index(self, name: &str) -> Option<u64> {
+        self.named_topic_index(b's', name).map(|index| self.include_crowded(name, index))
     }
 
     /// The index to report for a service without instances. It is the last index at which any

@@ -131,8 +131,8 @@ impl State {
 }
 
 /// Returns the table key for a name, prefixed with a tag. The `Topics` table uses the tag `n` for a
-/// node and `s` for a service. The `QueryIndex` table uses `n` for a query's name and `t` for a
-/// template's.
+/// node, `s` for a service and `w` in `crowded_nodes`. The `QueryIndex` table uses `n` for a
+/// query's name and `t` for a template's.
 pub(super) fn topic_key(tag: u8, name: &str) -> Vec<u8> {
     let mut tagged_key = key(&[name]);
     tagged_key.insert(0, tag);

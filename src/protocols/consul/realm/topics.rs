@@ -49,6 +49,8 @@ pub enum Notification<'a> {
     Topic(u8),
     Node(&'a [u8]),
     Service(&'a [u8]),
+    /// Any service may have changed. The queries whose index has not risen keep waiting.
+    AnyService,
     Key(&'a [u8]),
     /// All keys with this prefix were deleted.
     Tree(&'a [u8]),
@@ -71,6 +73,7 @@ impl<'a> Notification<'a> {
             Notification::Key(key) => (0x82, key),
             Notification::Tree(prefix) => (0x83, prefix),
             Notification::All => (0x84, &[][..]),
+            Notification::AnyService => (0x85, &[][..]),
         };
         out.push(tag);
         out.put_bytes(name);
@@ -88,6 +91,7 @@ impl<'a> Notification<'a> {
                 0x82 => Notification::Key(name),
                 0x83 => Notification::Tree(name),
                 0x84 => Notification::All,
+                0x85 => Notification::AnyService,
                 topic => Notification::Topic(topic),
             })
         })

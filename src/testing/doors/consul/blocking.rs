@@ -208,7 +208,7 @@ impl Waiter {
     }
 }
 
-fn raise_level(world: &mut World, level: u16) {
+pub(super) fn raise_level(world: &mut World, level: u16) {
     let envelope = Envelope { realm: RealmId::CORE, kind: RAISE_LEVEL, ..Envelope::default() };
     world.apply_command(envelope, &level.to_le_bytes());
 }

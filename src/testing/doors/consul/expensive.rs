@@ -1,5 +1,6 @@
 //! Tests of patterns and registrations that once took the memory or the time of the whole node.
 
+use quorate_api::level::METER_LEVEL;
 use quorate_base::Rng;
 use quorate_base::meter::{Meter, TURN_LIMIT};
 use quorate_codecs::http1::percent_encode;
@@ -7,6 +8,7 @@ use quorate_codecs::http1::percent_encode;
 use quorate_consul::realm::Catalog;
 use serde_json::json;
 
+use super::blocking::raise_level;
 use super::lists::split_response;
 use super::probes::wait_for_probes;
 use super::*;
@@ -131,6 +133,24 @@ fn the_checks_of_a_node_are_not_read_again_for_each_instance() {
         assert!(!get_in_short_turns(&mut world, conn, &format!("/v1/{path}")).contains("CheckID"));
         assert!(world.edge.total_work() - work_before < 2 * TURN_WORK_MAX, "{path}");
     }
+}
+
+#[test]
+fn a_check_of_a_crowded_node_ends_only_the_waits_for_its_services() {
+    let (mut world, conn) = setup();
+    raise_level(&mut world, METER_LEVEL);
+    register_instances(&mut world, conn, 300);
+
+    let waiters = [(2, "web"), (3, "consul")].map(|(slot, service)| {
+        let path = format!("/v1/catalog/service/{service}");
+        let index = call(&mut world, conn, &format!("GET {path}"), "").2;
+        let waiter = connect(&mut world, slot);
+        start_blocking_query(&mut world, waiter, &format!("{path}?index={index}"));
+        waiter
+    });
+
+    register_node_checks(&mut world, conn, "passing", 1);
+    assert_eq!(waiters.map(|waiter| receive(&mut world, waiter).is_empty()), [false, true]);
 }
 
 #[test]

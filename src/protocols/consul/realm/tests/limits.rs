@@ -112,6 +112,26 @@ fn many_checks_of_a_node_visit_its_services_once() {
 }
 
 #[test]
+fn a_check_of_a_crowded_node_visits_no_service() {
+    let mut harness = Harness::new();
+    harness.raise_level(METER_LEVEL);
+    harness.write(&[
+        Op::Node(Verb::Set, Node { name: "n2", ..Node::default() }),
+        Op::Service(Verb::Set, "n2", Service { id: "db", name: "db", ..Service::default() }),
+    ]);
+    let db_index = harness.state().index();
+    (0..300).for_each(|n| _ = harness.write(&[service_op(&format!("w{n}"))]));
+
+    harness.write(&[check_op("c", "", "passing")]);
+    assert!(harness.footprint.records() < 50, "{:?}", harness.footprint);
+    assert_eq!(harness.state().health_index("WEB"), harness.state().index());
+    assert_eq!(harness.state().health_index("db"), db_index);
+
+    harness.write(&[Op::Node(Verb::Delete, Node { name: "n1", ..Node::default() })]);
+    assert_eq!(harness.state().table(TableId::Topics).len(), 2, "only n2 and db remain");
+}
+
+#[test]
 fn the_sessions_of_a_node_share_the_atomic_limit() {
     let mut harness = harness_with_keys(0, "");
     harness.raise_level(quorate_api::level::STORAGE_LEVEL);
