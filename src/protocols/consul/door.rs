@@ -106,7 +106,7 @@ mod status;
 mod tokens;
 mod txn;
 mod unsupported;
-mod worker;
+pub(crate) mod worker;
 
 pub use config::{Config, ProcessHooks, VERSION};
 pub use consul::Consul;

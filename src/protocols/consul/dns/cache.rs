@@ -75,6 +75,11 @@ pub struct Slot {
 }
 
 impl Slot {
+    /// The memory of the records that the cache does not have yet.
+    pub fn new_bytes(&self) -> usize {
+        self.records.as_ref().filter(|_| self.is_rebuilt).map_or(0, |records| records.size_bytes)
+    }
+
     /// Returns the records. Calls `build` first if they do not include the last change.
     pub(super) fn get_or_build(
         &mut self,

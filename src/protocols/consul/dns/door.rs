@@ -29,6 +29,7 @@ use super::lookups::{Answer, Inputs, answer};
 use super::session::{DOOR_ID, LISTENER, Session};
 use super::types::{Config, LookupResult};
 use crate::door::ops::read_catalog;
+use crate::door::worker::reserve_result;
 use crate::realm::{QUERY_STATE, State};
 
 /// The memory for queries that wait for the catalog or for a job. Further datagrams are dropped,
@@ -192,6 +193,7 @@ impl Dns {
         let job = Job::new(Lane::Read, input_bytes, move |meter| {
             let inputs = Inputs { config: &config, serial, slot: &mut slot, rng: &mut rng, meter };
             let answer = answer(&question, Some(&view), inputs).ok();
+            reserve_result(meter, slot.new_bytes());
             answer.map(|answer| (answer, slot))
         });
         self.job_count += 1;

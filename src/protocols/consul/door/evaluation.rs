@@ -34,6 +34,16 @@ pub enum Verdict {
     Restore(Importer),
 }
 
+impl Verdict {
+    pub fn memory_bytes(&self) -> usize {
+        match self {
+            Verdict::Read(reply, _) => reply.memory_bytes(),
+            Verdict::Write(write) => write.memory_bytes(),
+            _ => 0,
+        }
+    }
+}
+
 /// The result of a handler that builds operations.
 pub struct Write {
     pub ops: Ops,
@@ -41,6 +51,16 @@ pub struct Write {
     /// Set if the operations need not be logged, because they would be denied or change nothing.
     /// It holds the encoded denials, if there are any.
     pub refusal: Option<Vec<u8>>,
+}
+
+impl Write {
+    fn memory_bytes(&self) -> usize {
+        let reply_bytes = match &self.plan {
+            Ok(WritePlan::Respond(reply)) => reply.memory_bytes(),
+            _ => 0,
+        };
+        reply_bytes + self.ops.payload.capacity() + self.refusal.as_ref().map_or(0, Vec::capacity)
+    }
 }
 
 /// Whether a request may renew the session that it names.

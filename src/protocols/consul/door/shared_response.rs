@@ -36,6 +36,17 @@ pub enum GroupStep {
     Done(Option<u64>, SharedResult),
 }
 
+impl worker::JobResult for GroupStep {
+    fn memory_bytes(&self) -> usize {
+        match self {
+            GroupStep::Continue(evaluation) => evaluation.response.memory_bytes(),
+            GroupStep::Wait => 0,
+            GroupStep::Done(_, SharedResult::Response(response)) => response.capacity(),
+            GroupStep::Done(_, SharedResult::State(request, _)) => request.memory_bytes(),
+        }
+    }
+}
+
 impl GroupStep {
     /// The result for a group whose job has not run.
     pub fn busy(config: &Config) -> GroupStep {

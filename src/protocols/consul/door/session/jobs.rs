@@ -33,6 +33,18 @@ enum Finished {
     Import(Box<Restore>, Result<(), ApiError>),
 }
 
+impl worker::JobResult for Finished {
+    fn memory_bytes(&self) -> usize {
+        match self {
+            Finished::Call(call, verdict) => {
+                call.request.memory_bytes() + (**verdict).as_ref().map_or(0, Verdict::memory_bytes)
+            }
+            Finished::Step(response, _) => response.memory_bytes(),
+            Finished::Import(restore, _) => restore.memory_bytes(),
+        }
+    }
+}
+
 impl Session {
     /// Evaluates a request again, after it has exhausted its turn.
     pub(super) fn submit_call(&mut self, edge: &EdgeState, cx: &mut Cx<'_>, call: Call) {
