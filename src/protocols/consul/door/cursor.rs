@@ -10,6 +10,7 @@ use ring::digest::{Context, SHA256};
 
 use crate::codecs::filter::Filter;
 use crate::door::instance_health::NodeHealth;
+use crate::door::json::escaped_len;
 use crate::realm::Reader;
 
 /// The progress of a response that lists many records and is written over several turns.
@@ -51,6 +52,7 @@ const ROW_BYTES: usize = 128;
 #[derive(Debug, Default)]
 pub struct TagsByService {
     tags: BTreeMap<String, BTreeSet<String>>,
+    /// The texts count with their length in JSON, because one step writes them all.
     size_bytes: usize,
 }
 
@@ -63,11 +65,11 @@ impl TagsByService {
         meter: &Meter,
     ) -> Result<(), Exhausted> {
         let is_new = !self.tags.contains_key(service);
-        self.size_bytes += if is_new { ROW_BYTES + service.len() } else { 0 };
+        self.size_bytes += if is_new { ROW_BYTES + escaped_len(service) } else { 0 };
 
         let known_tags = self.tags.entry(service.into()).or_default();
         for tag in tags {
-            let tag_bytes = ROW_BYTES + tag.len();
+            let tag_bytes = ROW_BYTES + escaped_len(&tag);
             self.size_bytes += if known_tags.insert(tag) { tag_bytes } else { 0 };
         }
         meter.check_memory(self.size_bytes)
@@ -176,5 +178,20 @@ impl<'a> StepLimit<'a> {
 
         std::mem::replace(&mut self.has_progressed, true)
             && (has_used_slice || len >= self.end_len || self.state.should_pause())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_base::meter::CancelFlag;
+
+    use super::*;
+
+    #[test]
+    fn tags_count_with_their_escapes() {
+        let meter = Meter::for_job(5000, CancelFlag::default());
+        let add = |text: &str| TagsByService::default().add("web", vec![text.repeat(1000)], &meter);
+        assert_eq!(add("a"), Ok(()));
+        assert_eq!(add("<"), Err(Exhausted::Memory));
     }
 }

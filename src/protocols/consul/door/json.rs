@@ -127,13 +127,21 @@ pub fn check_growth(out: &[u8], start: usize, meter: &Meter) -> Result<(), Exhau
     meter.check_memory(out.len())
 }
 
+#[inline]
+fn needs_escape(c: char) -> bool {
+    c < ' ' || matches!(c, '"' | '\\' | '<' | '>' | '&' | '\u{2028}' | '\u{2029}')
+}
+
+/// An upper bound for the bytes that `put_text` writes between its quotes.
+pub fn escaped_len(text: &str) -> usize {
+    text.len() + 5 * text.matches(needs_escape).count()
+}
+
 /// Writes a quoted string, with HTML characters escaped.
 pub fn put_text(out: &mut Vec<u8>, text: &str) {
     out.push(b'"');
     let mut rest = text;
-    while let Some(offset) = rest.find(|c: char| {
-        c < ' ' || matches!(c, '"' | '\\' | '<' | '>' | '&' | '\u{2028}' | '\u{2029}')
-    }) {
+    while let Some(offset) = rest.find(needs_escape) {
         out.extend_from_slice(&rest.as_bytes()[..offset]);
         let character =
             rest[offset..].chars().next().expect("`find` returned the offset of a character");
