@@ -26,11 +26,13 @@ pub struct Entry<'a> {
 /// If this bit of the encoded `lock_index` is set, a session's id precedes the value.
 const HAS_SESSION_BIT: u64 = 1 << 63;
 
-/// If this bit of a stored `lock_index` is set, the record ends with a `LargeValue`.
-const IS_LARGE_BIT: u64 = 1 << 62;
+/// If a stored `lock_index` has this value, the record ends with the real one and a `LargeValue`.
+/// No single bit can serve as the mark, because release 0.4 restores any lock index. The number is
+/// arbitrary.
+const LARGE_MARK: u64 = 0x7fa5_c3e1_9b47_d268;
 
-/// The highest lock index that a key may be given. It leaves room for the two bits above.
-pub const LOCK_INDEX_MAX: u64 = IS_LARGE_BIT >> 1;
+/// The highest lock index that a key may be given. Further locks cannot raise it to `LARGE_MARK`.
+pub const LOCK_INDEX_MAX: u64 = 7 << 60;
 
 impl<'a> Entry<'a> {
     pub fn open(record: &'a [u8]) -> Option<Entry<'a>> {
@@ -82,18 +84,24 @@ impl<'a> StoredEntry<'a> {
         let mut head = entry.head();
         let mut value = StoredValue::Inline(entry.value);
 
-        if entry.lock_index & IS_LARGE_BIT != 0
-            && let Some(large_value) = LargeValue::from_bytes(entry.value)
+        if entry.lock_index == LARGE_MARK
+            && let Some((lock_index, rest)) = entry.value.split_first_chunk()
+            && let Some(large_value) = LargeValue::from_bytes(rest)
         {
-            head.lock_index &= !IS_LARGE_BIT;
+            head.lock_index = u64::from_le_bytes(*lock_index);
             value = StoredValue::Large(large_value);
         }
         Some(StoredEntry { head, value })
     }
 
     pub fn write(&self, out: &mut Vec<u8>) {
-        let mark = if self.value.large().is_some() { IS_LARGE_BIT } else { 0 };
-        Entry { lock_index: self.head.lock_index | mark, ..self.head }.write(out);
+        if self.value.large().is_some() {
+            Entry { lock_index: LARGE_MARK, ..self.head }.write(out);
+            out.put_number(self.head.lock_index);
+        } else {
+            self.head.write(out);
+        }
+
         self.value.append_to(out);
     }
 }

@@ -37,6 +37,19 @@ fn the_end_of_a_session_touches_no_large_value() {
 }
 
 #[test]
+fn a_high_lock_index_does_not_mark_a_large_value() {
+    let short_value = vec![7; quorate_tables::LargeValue::ENCODED_BYTES];
+    for (level, value) in [(LOCKS_LEVEL, short_value), (METER_LEVEL, vec![7; VALUE_BYTES])] {
+        let mut harness = harness_at(level);
+        let entry = Entry { lock_index: 1 << 62, value: &value, ..Entry::default() };
+        harness.write(&[Op::Key(Verb::Set, b"a", entry)]);
+
+        assert_eq!(harness.state().entry(b"a").unwrap().unwrap().lock_index, 1 << 62);
+        assert!(value_of(&harness, "a") == value);
+    }
+}
+
+#[test]
 fn an_old_large_value_is_copied_only_once() {
     let mut harness = harness_at(LOCKS_LEVEL);
     let value = vec![7; VALUE_BYTES];
