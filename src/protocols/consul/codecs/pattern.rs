@@ -59,10 +59,13 @@ pub struct Pattern {
 /// Compiles a pattern. The inner result says whether it is valid. A caller that keeps many patterns
 /// must reserve their `memory_bytes`.
 pub fn compile(text: &str, meter: &Meter) -> Result<Result<Pattern, PatternError>, Exhausted> {
-    meter.try_charge_each(SYNTAX_BYTE, text.len())?;
+    meter.try_charge_each(Rate::PARSE, text.len())?;
     meter.check_memory(text.len().saturating_mul(SYNTAX_BYTE_MEMORY))?;
 
+    // The translation can be six times as long, and is parsed even if the estimate is too high.
     let text = go::translate(text);
+    meter.try_charge_each(SYNTAX_BYTE, text.len())?;
+
     let parsed = ast::parse::Parser::new().parse(&text).map_err(syntax_error);
     let (estimate, syntax_tree) = match parsed.and_then(|tree| Ok((cost::estimate(&tree)?, tree))) {
         Ok(result) => result,
@@ -246,6 +249,14 @@ mod tests {
             let meter = Meter::for_job(TURN_MEMORY, CancelFlag::default());
             assert!(compile(text, &meter).unwrap().is_ok(), "{text:.80}");
         }
+    }
+
+    #[test]
+    fn a_rejected_pattern_pays_for_parsing_its_translation() {
+        let text = r"\W".repeat(1000) + "(((){1000}){1000}){1000}";
+        let meter = Meter::for_job(TURN_MEMORY, CancelFlag::default());
+        assert_eq!(compile(&text, &meter).err(), Some(Exhausted::Work));
+        assert!(meter.work() > 6 * SYNTAX_BYTE.cost(text.len()), "{}", meter.work());
     }
 
     #[test]
