@@ -31,6 +31,9 @@ use crate::door::state::session::Session;
 /// An upper bound for the work of converting one byte of JSON, and of handling the result.
 const JSON_BYTE_MAX: Rate = Rate::units(512);
 
+/// The work of collecting and formatting one byte of the metrics page.
+const METRICS_BYTE: Rate = Rate::units(64);
+
 fn not_found() -> Route {
     Route::Immediate(404, TEXT, "404 page not found\n".into())
 }
@@ -299,7 +302,7 @@ impl Session {
             let page = door.config.metrics_page.clone();
             let job = new_job(Lane::Short, size_of::<Scrape>(), move |meter| {
                 let text = page.render(&scrape);
-                meter.charge_each(Rate::ENCODE, text.len());
+                meter.charge_each(METRICS_BYTE, text.len());
                 meter.reserve(text.len())?;
                 Ok(JobResult::MetricsPage(text))
             });

@@ -101,8 +101,13 @@ fn gauge(name: &str, value: u64) -> Value {
     json!({"Name": format!("consul.{name}"), "Value": value, "Labels": {}})
 }
 
+/// The work of copying a histogram, and of walking its buckets several times.
+const SAMPLE_COST: usize = 192 << 10;
+
 /// Summarizes a histogram in milliseconds, Consul's unit for timings.
-fn sample(name: &str, histogram: &SharedHistogram) -> Value {
+fn sample(name: &str, histogram: &SharedHistogram, meter: &Meter) -> Value {
+    meter.charge(SAMPLE_COST);
+
     let histogram = histogram.read();
     let to_ms = |nanos: f64| nanos / 1e6;
     json!({
@@ -164,8 +169,8 @@ pub fn metrics(
     let metrics = context.config.metrics.get();
     let samples = metrics.map(|metrics| {
         [
-            sample("raft.commitTime", &metrics.disk_latency),
-            sample("raft.fsm.apply", &metrics.apply_latency),
+            sample("raft.commitTime", &metrics.disk_latency, context.meter),
+            sample("raft.fsm.apply", &metrics.apply_latency, context.meter),
         ]
         .to_vec()
     });
@@ -182,4 +187,16 @@ pub fn metrics(
     });
     put_value(&mut reply.body, &report);
     Ok(Progress::Done)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sample_is_charged() {
+        let meter = Meter::unlimited();
+        sample("a", &quorate_observe::Latency::default().published(), &meter);
+        assert_eq!(meter.work(), SAMPLE_COST);
+    }
 }
