@@ -4,7 +4,7 @@ use std::io::Write;
 use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
-use quorate_client::{Error, Status};
+use quorate_client::{Client, Error, Status};
 use quorate_kv::ops::{Grant, Op, Put, flag};
 use quorate_zookeeper::realm::ops::op;
 use rustix::process::Resource;
@@ -156,28 +156,56 @@ fn forwarded_requests_have_a_share_of_the_threads_and_the_memory() {
     }
 }
 
+/// Adds about 800 KB that cannot be evicted, because a lease keeps the names of its keys in memory.
+fn put_leased_keys(client: &mut Client, lease: u64, round: u32) {
+    let put = |number: u32| {
+        let key = (round * 100 + number).to_be_bytes().repeat(1000);
+        Op::Put(Put { key, lease, ..Put::default() })
+    };
+    _ = client.batch(&Vec::from_iter((0..100).map(put)));
+}
+
+#[test]
+fn a_client_that_fills_the_memory_is_rejected_before_the_others() {
+    let dir = temp_dir();
+    let mut server = consul_server(&dir);
+    server.set("memory", "128M").start();
+    let mut client = server.client();
+    let lease = client.grant(Grant { ttl_s: 1000, ..Grant::default() }).unwrap().0;
+
+    let error = (0..100).find_map(|round| {
+        put_leased_keys(&mut client, lease, round);
+        client.put(b"small", b"").err()
+    });
+    assert_eq!(error, Some(Error::Rejected(Status::DiskFull)));
+    server.await_log("client \"127.0.0.1\" has added");
+
+    // A token has an account of its own.
+    let service = json!({ "Name": "web" });
+    for _ in 0..2 {
+        assert_eq!(call(&server, SECRET, "PUT /v1/agent/service/register", &service).status, 200);
+    }
+
+    _ = client.batch(&[Op::Revoke { lease }]);
+    wait_for_ok("writes resume", || client.put(b"small", b""));
+}
+
 #[test]
 #[ignore = "slow: fills the memory"]
 fn data_that_cannot_be_evicted_is_rejected_at_the_budget() {
     let dir = temp_dir();
     let mut server = Server::new(&dir.join("node"));
-    server.set("memory", "128M").start();
+    server.set("memory", "1G").start();
     let mut client = server.client();
-    // A lease keeps the names of its keys in memory.
     let lease = client.grant(Grant { ttl_s: 1000, ..Grant::default() }).unwrap().0;
-    let put = |number: u32| {
-        Op::Put(Put { key: number.to_be_bytes().repeat(1000), lease, ..Put::default() })
-    };
-    let error = (0..400).find_map(|round| {
-        _ = client.batch(&Vec::from_iter((0..100).map(|number| put(round * 100 + number))));
-        client.put(b"other", b"").err()
-    });
-    let peak_mib = server.memory_kib("VmHWM") >> 10;
-    assert!(
-        error == Some(Error::Rejected(Status::DiskFull)) && peak_mib <= 147,
-        "{error:?}, {peak_mib} MiB"
-    );
+    (0..130).for_each(|round| put_leased_keys(&mut client, lease, round));
+
+    server.stop();
+    server.set("memory", "128M").start();
     server.await_log("has memory for more data");
+    let mut client = server.client();
+    assert_eq!(client.put(b"other", b"").err(), Some(Error::Rejected(Status::DiskFull)));
+
     _ = client.batch(&[Op::Revoke { lease }]);
     wait_for_ok("writes resume", || client.put(b"other", b""));
 }

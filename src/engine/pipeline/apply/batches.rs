@@ -179,3 +179,17 @@ impl BatchQueue {
         self.recorded.replace(Vec::new()).unwrap_or_default()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_drop_before_the_first_command_belongs_to_the_next_batch() {
+        let mut batches = BatchQueue::new(Base::default());
+        assert!(batches.is_between_batches());
+
+        batches.on_dropped();
+        assert!(!batches.is_between_batches(), "a checkpoint would contain the drop");
+    }
+}
