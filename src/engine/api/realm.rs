@@ -102,6 +102,12 @@ pub trait Realm: Any + Send {
         None
     }
 
+    /// The memory of the derived indexes, if they can take more than a few dozen bytes for each record
+    /// that stays in memory. Commands report its changes with `Meter::count_unevictable`.
+    fn derived_bytes(&self) -> u64 {
+        0
+    }
+
     /// Copies state that `apply` caches in memory, such as counters, into the tables. Must take
     /// only microseconds.
     fn flush(&mut self, meter: &Meter) {}

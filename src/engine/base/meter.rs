@@ -369,10 +369,13 @@ impl Meter {
         self.reserved_bytes.get()
     }
 
-    /// Counts a change of the data that cannot be evicted. The tables call this.
+    /// Counts a change of the data that cannot be evicted, and charges the page faults of its growth.
     #[inline]
     pub fn count_unevictable(&self, bytes: i64) {
-        self.unevictable_bytes.set(self.unevictable_bytes.get() + bytes);
+        if bytes != 0 {
+            self.unevictable_bytes.set(self.unevictable_bytes.get() + bytes);
+            self.charge_each(Rate::STORE, bytes.max(0) as usize);
+        }
     }
 
     /// Appends `bytes` to a result, after reserving their memory and charging the copy.

@@ -460,6 +460,10 @@ impl Realm for Kv {
         &mut self.store.tables
     }
 
+    fn derived_bytes(&self) -> u64 {
+        self.store.deleted_keys.unevictable_bytes()
+    }
+
     fn history(&self) -> Option<&History> {
         Some(&self.store.history)
     }

@@ -45,8 +45,11 @@ pub trait EdgeAccess {
     /// of the call.
     fn with_door_context(&mut self, door_id: u32, f: &mut dyn FnMut(&mut Cx<'_>)) -> usize;
 
-    /// The work that is left in this turn.
+    /// The work that is left in this part of the turn.
     fn slice_left(&self) -> usize;
+
+    /// Gives the next part of this turn a slice of its own.
+    fn begin_slice(&mut self);
 
     /// Adds the work that a door has done outside the calls above.
     fn add_door_work(&mut self, work: usize);

@@ -147,9 +147,12 @@ impl Machine {
         })
     }
 
-    /// See `Table::unevictable_bytes`.
+    /// See `Table::unevictable_bytes` and `Realm::derived_bytes`.
     pub fn unevictable_bytes(&self) -> u64 {
-        self.all_tables().map(Table::unevictable_bytes).sum()
+        let realm_bytes = |realm: &dyn Realm| {
+            realm.derived_bytes() + realm.tables().iter().map(Table::unevictable_bytes).sum::<u64>()
+        };
+        self.realms.iter().map(|(_, realm)| realm_bytes(realm)).sum()
     }
 
     /// The number and size of the changed leaves, which the next checkpoint has to write.

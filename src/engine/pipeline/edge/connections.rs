@@ -375,6 +375,10 @@ impl EdgeAccess for Connections {
         self.work.slice_left()
     }
 
+    fn begin_slice(&mut self) {
+        self.work.begin_turn();
+    }
+
     fn add_door_work(&mut self, work: usize) {
         self.pending.ledger.charge(Ticket::default(), work);
         self.work.add(work);

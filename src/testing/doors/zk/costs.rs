@@ -85,6 +85,29 @@ fn a_long_precheck_delays_no_write_and_keeps_its_place_among_the_events() {
 }
 
 #[test]
+fn long_listings_do_not_keep_the_edge_from_delivering_outcomes() {
+    let (mut world, mut writer) = world_with_client();
+    for number in 0..100 {
+        let path = format!("/{}{number}", "n".repeat(30_000));
+        writer.call(&mut world, op::CREATE, &create_with(&path, b"", OPEN, 0));
+    }
+
+    let mut lister = Client::new(&mut world);
+    for _ in 0..100 {
+        lister.send(&mut world, op::GET_CHILDREN, &read_record("/", false));
+    }
+    world.run_rounds(5);
+    writer.send(&mut world, op::SET_DATA, &set_record("/"));
+
+    let mut listing_count = 0;
+    while writer.receive(&mut world).is_empty() {
+        world.run_rounds(1);
+        listing_count += lister.receive(&mut world).len();
+    }
+    assert!(listing_count < 10, "the write has waited for {listing_count} listings");
+}
+
+#[test]
 fn listing_many_watches_takes_several_turns() {
     let (mut world, mut watcher) = world_with_client();
     let paths = Vec::from_iter((0..6000).map(|number| format!("/{number:04}")));

@@ -214,6 +214,12 @@ impl Node {
         self.edge.total_work() + self.edge.workers().total_work() + self.core.apply.total_work()
     }
 
+    /// The number of reads and writes that the edge has completed.
+    pub fn completed_operations(&self) -> usize {
+        let counters = self.edge.counters();
+        (counters.reads.read() + counters.writes.read()) as usize
+    }
+
     /// The size of the state, in records and in bytes.
     pub fn state_size(&self) -> (u64, u64) {
         let size = self.core.apply.machine().size();
@@ -486,13 +492,17 @@ impl Node {
 
     fn complete_sends(&mut self, stalled_count: usize) {
         for (conn, mut buffer) in self.ports.sends.split_off(stalled_count) {
-            heap::exclude(|| {
-                let output = self.output.entry(conn.slot).or_default();
-                let free_bytes = self.output_bytes_max.saturating_sub(output.len());
-                output.extend_from_slice(&buffer[..buffer.len().min(free_bytes)]);
-            });
+            if conn.generation != OUTBOUND_GENERATION {
+                heap::exclude(|| self.keep_output(conn.slot, &buffer));
+            }
             buffer.clear();
             self.on_net(NetEvent::Sent { conn, buffer });
         }
+    }
+
+    fn keep_output(&mut self, slot: u32, bytes: &[u8]) {
+        let output = self.output.entry(slot).or_default();
+        let free_bytes = self.output_bytes_max.saturating_sub(output.len());
+        output.extend_from_slice(&bytes[..bytes.len().min(free_bytes)]);
     }
 }

@@ -15,6 +15,8 @@ pub const CHARGE_FACTOR: u32 = 4;
 const CHARGED_TIME_MIN: Duration = Duration::from_millis(1);
 /// The time that no request of a step has caused: idle turns, and the page faults of a new process.
 const UNCHARGED_TIME_MAX: Duration = Duration::from_millis(5);
+/// The time of a small read or write that has a round of turns to itself.
+const OPERATION_TIME: Duration = Duration::from_micros(50);
 /// The time of the turns that a step takes even if its requests do nothing.
 const STEP_OVERHEAD: Duration = Duration::from_micros(300);
 const REQUEST_OVERHEAD: Duration = Duration::from_micros(10);
@@ -28,6 +30,8 @@ pub struct Cost {
     /// The first request, with its long texts shortened.
     pub sample: String,
     pub requests: usize,
+    /// The reads and writes that have ended in the step, also those of other steps and clients.
+    pub operations: usize,
     /// Whether the first request has received an error.
     pub is_rejected: bool,
     /// Whether the execution has stopped within the step, because it exceeded its time or memory.
@@ -195,7 +199,13 @@ pub enum Rule {
 
 impl Rule {
     pub const ALL: [Rule; 5] =
-        [Rule::Memory, Rule::RejectedWrite, Rule::Turn, Rule::Wait, Rule::Charge];
+        [Rule::Memory, Rule::RejectedWrite, Rule::Turn, Rule::Charge, Rule::Wait];
+
+    /// Whether a violation fails the search. A write still waits behind the queued requests of other
+    /// clients, so long waits are only listed.
+    pub fn is_binding(self) -> bool {
+        self != Rule::Wait
+    }
 
     /// The metric that predicts a violation.
     pub fn metric(self) -> Metric {
@@ -237,7 +247,9 @@ impl Limits {
             Rule::Charge => {
                 let allowed_time =
                     (CHARGED_TIME_MIN * cost.requests as u32).max(times.charged * CHARGE_FACTOR);
-                times.chargeable.div_duration_f64(allowed_time + UNCHARGED_TIME_MAX)
+                let other_operations = cost.operations.saturating_sub(cost.requests);
+                let other_time = UNCHARGED_TIME_MAX + OPERATION_TIME * other_operations as u32;
+                times.chargeable.div_duration_f64(allowed_time + other_time)
             }
         }
     }

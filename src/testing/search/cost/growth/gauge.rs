@@ -133,6 +133,8 @@ impl<'a> Gauge<'a> {
         let totals = self.host.totals();
         let cost = &mut self.cost;
         cost.rejected_writes = totals.rejected_writes - self.initial_totals.rejected_writes;
+        // A restart resets this count.
+        cost.operations = totals.operations.saturating_sub(self.initial_totals.operations);
 
         cost.times.charged = nominal_time(self.charged_work);
         cost.times.longest_turn = (self.longest_turn.cpu_time, self.longest_turn.stage.into());

@@ -196,6 +196,11 @@ pub struct Call {
 }
 
 impl Call {
+    /// Whether the call's patterns, filters and JSON are as the generator wrote them.
+    pub fn is_typical(&self) -> bool {
+        self.edit_seeds.is_empty()
+    }
+
     pub fn random(protocol: Protocol, index: usize, scale: Scale, rng: &mut Rng) -> Call {
         let flags = FLAGS.iter().filter(|(_, probability)| rng.chance(*probability));
         let mut call = Call {

@@ -52,6 +52,10 @@ enum Problem<'a> {
 }
 
 impl Problem<'_> {
+    fn is_binding(self) -> bool {
+        !matches!(self, Problem::Broken(rule) if !rule.is_binding())
+    }
+
     fn name(self) -> String {
         match self {
             Problem::Crash(finding) => finding.to_string(),
@@ -84,6 +88,8 @@ pub struct Report {
     /// simplification.
     known_signatures: BTreeSet<String>,
     findings: BTreeSet<String>,
+    /// The number of findings that fail the search.
+    binding_count: usize,
     charges: BTreeMap<(String, Scale), Charge>,
 }
 
@@ -108,6 +114,7 @@ impl Report {
             directory: args.keep.clone(),
             known_signatures: BTreeSet::new(),
             findings: BTreeSet::new(),
+            binding_count: 0,
             charges: BTreeMap::new(),
         })
     }
@@ -218,6 +225,7 @@ impl Report {
             return Ok(());
         }
 
+        self.binding_count += usize::from(problem.is_binding());
         println!("finding after {found_s} s of CPU time: {signature}");
         print_finding(&program, &outcome, product);
         let file_name = recording::file_name(self.protocols[0], &signature);
@@ -253,7 +261,7 @@ impl Report {
         out.try_finish()
     }
 
-    /// Prints the summary. Returns the number of findings.
+    /// Prints the summary. Returns the number of findings that fail the search.
     pub fn finish(&self, lab: &Lab, archive: &Archive) -> Result<usize> {
         for ((name, scale), Charge { requests, cpu_time, charged_time }) in &self.charges {
             let scale = format!("{scale:?}");
@@ -291,7 +299,7 @@ impl Report {
 
         println!("{cpu_s} s of CPU time, {} executions, {finding_count} findings", lab.executions);
         self.findings.iter().for_each(|signature| println!("  {signature}"));
-        Ok(finding_count)
+        Ok(self.binding_count)
     }
 }
 
