@@ -166,6 +166,20 @@ fn put_leased_keys(client: &mut Client, lease: u64, round: u32) {
 }
 
 #[test]
+fn a_history_of_large_values_makes_no_write_fail() {
+    let dir = temp_dir();
+    let mut server = Server::new(&dir.join("node"));
+    server.set("memory", "128M").set("kv-auto-compact", false).start();
+    let mut client = server.client();
+
+    let put = Op::Put(Put { key: b"key".into(), value: vec![1; 32_000], ..Put::default() });
+    for _ in 0..100 {
+        _ = client.batch(&vec![put.clone(); 30]);
+    }
+    assert_eq!(client.get(b"key").unwrap().unwrap().version, 3000);
+}
+
+#[test]
 fn a_client_that_fills_the_memory_is_rejected_before_the_others() {
     let dir = temp_dir();
     let mut server = consul_server(&dir);

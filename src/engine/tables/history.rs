@@ -159,6 +159,14 @@ impl Block {
         self.bytes.len() >= BLOCK_BYTES || self.is_evicted()
     }
 
+    /// Keeps a large last entry from doubling the memory of the block.
+    #[inline]
+    fn reserve(&mut self, entry_bytes: usize) {
+        if self.bytes.len() + entry_bytes >= BLOCK_BYTES {
+            self.bytes.reserve_exact(entry_bytes);
+        }
+    }
+
     fn end(&self) -> u64 {
         self.first + self.ends.len() as u64
     }
@@ -306,6 +314,7 @@ impl History {
         // cache.
         prefetch_lines(block.bytes.as_ptr().wrapping_add(old_len + 1024), 3);
         varint::encode(distance, &mut block.bytes);
+        block.reserve(parts.iter().map(|part| part.len()).sum());
         parts.iter().for_each(|part| block.bytes.extend_from_slice(part));
         let new_len = block.bytes.len();
         block.ends.push((new_len as u32).to_le_bytes());

@@ -18,9 +18,14 @@ pub(super) fn update(cx: &Context, has_evicted_all: bool, transient_bytes: impl 
         excess_bytes: limits.excess_bytes(),
         was_full: is_memory_full.read() > 0,
         // An unfinished command holds its output, and perhaps a view of the earlier state.
-        is_settled: has_evicted_all && !cx.batches.is_within_command(),
+        is_settled: has_evicted_all && !cx.batches.is_within_command() && !can_evict_history(cx),
     };
     is_memory_full.set(status.is_full(transient_bytes).into());
+}
+
+/// Whether some of the history will leave memory, at the latest after the next checkpoint.
+fn can_evict_history(cx: &Context) -> bool {
+    cx.config.limits.excess_history_bytes(cx.machine.history().resident_bytes()) > 0
 }
 
 pub(super) fn next_update_at(cx: &Context) -> Nanos {

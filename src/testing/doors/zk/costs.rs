@@ -89,7 +89,7 @@ fn long_listings_do_not_keep_the_edge_from_delivering_outcomes() {
     let (mut world, mut writer) = world_with_client();
     for number in 0..100 {
         let path = format!("/{}{number}", "n".repeat(30_000));
-        writer.call(&mut world, op::CREATE, &create_with(&path, b"", OPEN, 0));
+        writer.call(&mut world, op::CREATE, &create_with(&path, b"", acl::OPEN, 0));
     }
 
     let mut lister = Client::new(&mut world);

@@ -153,6 +153,8 @@ impl PendingWrites {
 
         self.unsent_commands.truncate(start);
         reject::write_no_space(envelope, &mut self.unsent_commands);
+        // The limit on pending writes counts only their sizes, so their buffer must not be far larger.
+        self.unsent_commands.shrink_to(2 * self.unsent_commands.len());
 
         self.size_bytes -= write.size_bytes as usize;
         write.size_bytes = (self.unsent_commands.len() - start) as u32;

@@ -217,8 +217,9 @@ impl Report {
         }
 
         let raw_file = tempfile::tempfile().context("cannot create a temporary file")?;
-        let mode = if self.directory.is_some() { Mode::Record(&raw_file) } else { Mode::Judge };
-        let Some(outcome) = reproduce(&program, mode, lab) else { return Ok(()) };
+        let Some(outcome) = reproduce(&program, Mode::Record(&raw_file), lab) else {
+            return Ok(());
+        };
         let signature = signature(&outcome.trials, problem);
         self.known_signatures.extend([first_signature, signature.clone()]);
         if !self.findings.insert(signature.clone()) {
