@@ -407,10 +407,6 @@ impl Realm for Tree {
         &mut self.store.tables
     }
 
-    fn derived_bytes(&self) -> u64 {
-        self.store.indexed_bytes
-    }
-
     fn is_optional_table(&self, table_index: usize) -> bool {
         table_index == table::VALUES.position()
     }

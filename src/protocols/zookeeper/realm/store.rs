@@ -61,8 +61,6 @@ pub struct Store {
     pub ephemeral_count: u64,
     /// The paths of container and TTL znodes.
     pub reapable_paths: BTreeSet<Vec<u8>>,
-    /// The sum of `indexed_bytes` for the paths in these two indexes.
-    pub indexed_bytes: u64,
     pub quotas: quota::QuotaIndex,
     acls: AclIndex,
 
@@ -85,13 +83,6 @@ pub fn with_key<R>(path: &[u8], action: impl FnOnce(&[u8]) -> R) -> R {
     let mut key = vec![0; path.len()];
     paths::fill_key(path, &mut key);
     action(&key)
-}
-
-/// The memory that a znode takes beside its record if it is not persistent. Its path is in a derived
-/// index, and in the checkpoint's index as a summary. A long summary also makes the inner nodes of
-/// that index grow.
-fn indexed_bytes(path: &[u8]) -> i64 {
-    128 + 4 * path.len() as i64
 }
 
 /// Whether a path has a key.
@@ -294,7 +285,6 @@ impl Store {
 
     /// Removes a znode that `take_ephemerals` has returned.
     pub fn remove_ephemeral(&mut self, path: &[u8], meta: &NodeMeta, meter: &Meter) {
-        self.count_indexed(-indexed_bytes(path), meter);
         if let Some(path) = quota::limited_path(path) {
             self.quotas.remove(path, meter);
         }
@@ -338,10 +328,6 @@ impl Store {
                 self.reapable_paths.insert(path.to_vec());
             }
         }
-
-        if kind != NodeKind::Persistent {
-            self.count_indexed(indexed_bytes(path), meter);
-        }
         if let Some(path) = quota::limited_path(path) {
             self.quotas.insert(path, meter);
         }
@@ -363,18 +349,9 @@ impl Store {
                 self.reapable_paths.remove(path);
             }
         }
-
-        if kind != NodeKind::Persistent {
-            self.count_indexed(-indexed_bytes(path), meter);
-        }
         if let Some(path) = quota::limited_path(path) {
             self.quotas.remove(path, meter);
         }
-    }
-
-    fn count_indexed(&mut self, bytes: i64, meter: &Meter) {
-        self.indexed_bytes = self.indexed_bytes.saturating_add_signed(bytes);
-        meter.count_unevictable(bytes);
     }
 
     /// A session's ephemeral paths in order, starting at `from`.
