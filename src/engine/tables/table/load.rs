@@ -9,7 +9,7 @@ use super::leaf::{Leaf, LeafRef};
 use super::page::{self, Key};
 use super::page_pool::PagePool;
 use super::paging::Paging;
-use super::unevictable::long_key_bytes;
+use super::unevictable::{leaf_key_bytes, long_key_bytes};
 use super::{FIRST_GENERATION, STORED_KEY_MAX, Table, record_hash};
 use crate::location::PartId;
 
@@ -178,7 +178,7 @@ impl InnerNodeBuilder {
         let separator = &first_key[..separator_len];
         let leaf = Leaf::Evicted(leaf_ref);
         self.leaf_count += 1;
-        self.long_key_bytes += long_key_bytes(first_key);
+        self.long_key_bytes += leaf_key_bytes(first_key, leaf_ref.records as usize);
         self.record_count += leaf.record_count() as u64;
 
         let (_, inner) = self

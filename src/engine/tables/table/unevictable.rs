@@ -4,18 +4,29 @@
 //! command. It omits the hundred bytes that each evicted leaf leaves behind.
 
 use super::Table;
+use super::page::PAGE_MAX;
 
 /// This many bytes of each key are ignored. Ordinary keys are shorter, and many of them share a leaf.
 const SHORT_KEY_BYTES: usize = 128;
 
+/// A key of this length has a leaf of its own.
+const SOLE_KEY_BYTES: usize = PAGE_MAX / 2;
+
 /// What a realm typically derives from a record that stays in memory, such as a timer.
 const DERIVED_BYTES: u64 = 64;
 
-/// The part of a key that stays in an inner node or in the checkpoint's index when its leaf is
-/// evicted.
+/// A key's share of what stays in an inner node or in the checkpoint's index when its leaf is
+/// evicted. Only the first key of each leaf stays.
 #[inline]
 pub(super) fn long_key_bytes(key: &[u8]) -> u64 {
-    key.len().saturating_sub(SHORT_KEY_BYTES) as u64
+    leaf_key_bytes(key, 1)
+}
+
+/// The sum of `long_key_bytes` for a leaf whose keys are as long as its first one.
+#[inline]
+pub(super) fn leaf_key_bytes(first_key: &[u8], record_count: usize) -> u64 {
+    let filled_bytes = (first_key.len() * record_count).min(SOLE_KEY_BYTES);
+    (first_key.len().saturating_sub(SHORT_KEY_BYTES) * filled_bytes / SOLE_KEY_BYTES) as u64
 }
 
 impl Table {
@@ -40,14 +51,21 @@ mod tests {
     fn only_the_long_keys_of_an_evictable_table_count() {
         let meter = Meter::unlimited();
         let mut table = Table { is_evictable: true, ..Table::new() };
-        let long_key = [b'k'; SHORT_KEY_BYTES + 500];
+        let long_key = [b'k'; SHORT_KEY_BYTES + 5000];
 
         table.put(b"short", &[0; 10_000], &meter);
         table.put(&long_key, &[0; 10_000], &meter);
-        assert_eq!((table.unevictable_bytes(), meter.cost().unevictable_bytes), (500, 500));
+        assert_eq!((table.unevictable_bytes(), meter.cost().unevictable_bytes), (5000, 5000));
 
         table.remove(&long_key, &meter);
         assert_eq!((table.unevictable_bytes(), meter.cost().unevictable_bytes), (0, 0));
+    }
+
+    #[test]
+    fn keys_that_share_a_leaf_count_once() {
+        let key = [b'k'; 300];
+        assert!(6 * long_key_bytes(&key) < 300);
+        assert_eq!(leaf_key_bytes(&key, 50), 300 - SHORT_KEY_BYTES as u64);
     }
 
     #[test]
