@@ -411,6 +411,10 @@ impl Realm for Tree {
         table_index == table::VALUES.position()
     }
 
+    fn derived_bytes(&self) -> u64 {
+        self.store.derived_bytes()
+    }
+
     fn flush(&mut self, meter: &Meter) {
         let record = self.meta_record();
         self.store.tables[table::META].put(META_KEY, &record, meter);

@@ -6,10 +6,12 @@
 //! - `records` writes znodes to the tables, and keeps large data apart from the metadata.
 //! - `buffer` holds the changes of a multi until it can no longer fail.
 //! - `acls` stores each ACL once.
+//! - `index_size` estimates the memory of the indexes.
 //! - `scans` visits children and descendants.
 
 mod acls;
 mod buffer;
+mod index_size;
 mod records;
 mod scans;
 
@@ -19,6 +21,7 @@ use std::ops::Bound;
 use acls::AclIndex;
 pub use acls::{OPEN_ACL, READ_ONLY_ACL};
 use buffer::WriteBuffer;
+use index_size::{IndexSize, znode_bytes};
 use quorate_api::Meter;
 use quorate_api::level::METER_LEVEL;
 use quorate_tables::access::{Access, Fallible, ReadError, Required};
@@ -63,6 +66,8 @@ pub struct Store {
     pub reapable_paths: BTreeSet<Vec<u8>>,
     pub quotas: quota::QuotaIndex,
     acls: AclIndex,
+    /// The size of the indexes other than `acls`.
+    index_size: IndexSize,
 
     buffer: WriteBuffer,
     /// The unfinished usage count of a new quota, if any.
@@ -285,6 +290,7 @@ impl Store {
 
     /// Removes a znode that `take_ephemerals` has returned.
     pub fn remove_ephemeral(&mut self, path: &[u8], meta: &NodeMeta, meter: &Meter) {
+        self.index_size.remove(znode_bytes(path, meta.kind), meter);
         if let Some(path) = quota::limited_path(path) {
             self.quotas.remove(path, meter);
         }
@@ -317,7 +323,13 @@ impl Store {
         self.ephemerals.get(&session).map_or(0, |paths| paths.len() as u64)
     }
 
+    /// See `Realm::derived_bytes`.
+    pub fn derived_bytes(&self) -> u64 {
+        self.index_size.bytes() + self.acls.size.bytes()
+    }
+
     fn add_to_indexes(&mut self, path: &[u8], kind: NodeKind, meter: &Meter) {
+        self.index_size.add(znode_bytes(path, kind), meter);
         match kind {
             NodeKind::Persistent => {}
             NodeKind::Ephemeral { session } => {
@@ -334,6 +346,7 @@ impl Store {
     }
 
     fn remove_from_indexes(&mut self, path: &[u8], kind: NodeKind, meter: &Meter) {
+        self.index_size.remove(znode_bytes(path, kind), meter);
         match kind {
             NodeKind::Persistent => {}
             NodeKind::Ephemeral { session } => {

@@ -11,6 +11,7 @@ use quorate_tables::access::AlwaysOk;
 use quorate_tables::{Key, Table};
 
 use super::Store;
+use super::index_size::IndexSize;
 use super::table::ACLS;
 use crate::realm::acl;
 
@@ -26,6 +27,8 @@ const COUNT_BYTES: usize = 8;
 #[derive(Default)]
 pub(super) struct AclIndex {
     ids: BTreeMap<Vec<u8>, u32>,
+    /// The size of the keys of `ids`.
+    pub size: IndexSize,
     /// By how much the current command changes the reference count of each ACL that it has used.
     reference_changes: BTreeMap<u32, i64>,
 }
@@ -39,6 +42,7 @@ impl AclIndex {
                 return Err("an access list's record is short");
             }
             index.ids.insert(record[COUNT_BYTES..].to_vec(), decode_acl_id(&key));
+            index.size.add(record.len() - COUNT_BYTES, meter);
         }
         Ok(index)
     }
@@ -81,6 +85,7 @@ impl Store {
         let acl_id = self.next_acl_id(meter);
         self.tables[ACLS].put(&acl_id.to_be_bytes(), &[&[0; COUNT_BYTES], acl].concat(), meter);
         self.acls.ids.insert(acl.to_vec(), acl_id);
+        self.acls.size.add(acl.len(), meter);
         self.acls.reference_changes.insert(acl_id, 0);
         acl_id
     }
@@ -135,6 +140,7 @@ impl Store {
 
         if count == 0 {
             self.acls.ids.remove(&*acl);
+            self.acls.size.remove(acl.len(), meter);
             self.tables[ACLS].remove(&key, meter);
         } else if change != 0 {
             *count_field = count.to_le_bytes();

@@ -1,7 +1,7 @@
 //! Tests the work of expensive requests, and the limits on it.
 
 use quorate_api::level::{LIMITS_LEVEL, METER_LEVEL};
-use quorate_api::{Meter, Progress};
+use quorate_api::{Meter, Progress, Realm};
 use quorate_base::meter::REQUEST_LIMIT;
 use quorate_base::work::TURN_BUDGET;
 
@@ -188,6 +188,22 @@ fn only_the_size_of_a_response_limits_the_data_of_a_multi_read() {
         let record = multi_record(&vec![(op::GET_DATA, read_record("/t")); times]);
         assert_eq!(world.query(op::MULTI_READ, &record).0, expected);
     }
+}
+
+#[test]
+fn indexed_paths_and_acls_count_as_unevictable() {
+    let mut world = World::new();
+    let name = "n".repeat(1000);
+    world.create(&format!("/{name}"), 0).unwrap();
+    assert_eq!(world.tree.derived_bytes(), 0);
+
+    let long_acl = encode_acl(acl::perm::READ, "digest", &format!("{name}:hash"));
+    let record = create_record(&format!("/{name}/e"), b"", &long_acl, 1);
+    assert_eq!(world.apply_request(op::CREATE, &record).0, code::OK);
+    assert!(world.tree.derived_bytes() > 3000);
+
+    world.apply_command(kind::CLOSE_SESSION, &[]);
+    assert_eq!(world.tree.derived_bytes(), 0);
 }
 
 #[test]
