@@ -47,13 +47,13 @@ impl Zk {
         let after = last_watch.as_ref().map(|(conn, path)| (*conn, &path[..]));
 
         for (conn, path) in self.watches.paths_after(after) {
-            meter.charge(Rate::RECORD.cost(2) + Rate::TRANSFER.cost(path.len()));
+            meter.charge(Rate::RECORD.cost(2) + Rate::PARSE.cost(path.len()));
             if last_conn.replace(conn) != Some(conn) {
                 sessions.push((self.session_of(conn), Vec::new()));
             }
             if self.watches.has_data_watch(path, conn) {
                 let (_, paths) = sessions.last_mut().expect("the connection has an entry");
-                paths.push(String::from_utf8_lossy(path).into_owned());
+                paths.push(path_text(path));
             }
 
             if meter.should_yield() {
@@ -66,6 +66,18 @@ impl Zk {
         let slot = &listings.watches[usize::from(self.origin.edge_id())];
         slot.fill(listings.last_request(), || sessions);
     }
+}
+
+/// A watched path may be any bytes. Unicode's replacement character would triple its size.
+fn path_text(path: &[u8]) -> String {
+    let mut text = String::with_capacity(path.len());
+    for chunk in path.utf8_chunks() {
+        text.push_str(chunk.valid());
+        if !chunk.invalid().is_empty() {
+            text.push('?');
+        }
+    }
+    text
 }
 
 impl Session {
@@ -101,5 +113,15 @@ impl Session {
                 cx.set_alarm(cx.now.plus(POLL_INTERVAL));
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_bytes_do_not_make_a_path_longer() {
+        assert_eq!(path_text(b"/a\xff\xffb"), "/a??b");
     }
 }
