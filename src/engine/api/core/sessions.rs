@@ -148,6 +148,7 @@ impl Sessions {
             slot.result.extend_from_slice(result);
             self.result_bytes += result.len();
         }
+        slot.result.shrink_to(2 * slot.result.len());
 
         if !std::mem::replace(&mut session.is_dirty, true) {
             self.dirty_ids.push(id);
@@ -192,13 +193,14 @@ struct Session {
     options: SessionOptions,
     /// The highest request number that the session has used.
     highest_request: u64,
-    /// The result of request `r` is in slot `r % window`.
+    /// The used slots in order. The result of request `r` is in the slot with index `r % window`.
     slots: Vec<Slot>,
     is_dirty: bool,
 }
 
-#[derive(Clone, Default)]
+#[derive(Default)]
 struct Slot {
+    index: u16,
     /// The request number, or 0 if the slot is empty.
     request: u64,
     result: Vec<u8>,
@@ -218,16 +220,29 @@ impl Session {
         self.slots.iter().map(|slot| slot.result.len()).sum()
     }
 
+    fn index_of(&self, request: u64) -> u16 {
+        (request % self.window()) as u16
+    }
+
+    /// Where the slot with this index is in `slots`, or where it belongs.
+    fn position(&self, index: u16) -> Result<usize, usize> {
+        if self.slots.len() == usize::from(self.options.window) {
+            return Ok(index.into());
+        }
+        self.slots.binary_search_by_key(&index, |slot| slot.index)
+    }
+
     fn slot(&self, request: u64) -> Option<&Slot> {
-        self.slots.get((request % self.window()) as usize)
+        self.slots.get(self.position(self.index_of(request)).ok()?)
     }
 
     fn slot_mut(&mut self, request: u64) -> &mut Slot {
-        let index = (request % self.window()) as usize;
-        if self.slots.len() <= index {
-            self.slots.resize(index + 1, Slot::default());
-        }
-        &mut self.slots[index]
+        let index = self.index_of(request);
+        let position = self.position(index).unwrap_or_else(|position| {
+            self.slots.insert(position, Slot { index, ..Slot::default() });
+            position
+        });
+        &mut self.slots[position]
     }
 
     fn find(&self, request: u64) -> RequestState<'_> {
@@ -271,9 +286,38 @@ impl Session {
             let len = u32::from_le_bytes(header[8..].try_into().ok()?);
             let is_lost = len == LOST_RESULT_LEN;
             let (result, tail) = tail.split_at_checked(if is_lost { 0 } else { len as usize })?;
-            *session.slot_mut(request) = Slot { request, result: result.to_vec(), is_lost };
+            let target = session.slot_mut(request);
+            *target = Slot { index: target.index, request, result: result.to_vec(), is_lost };
             rest = tail;
         }
         rest.is_empty().then_some(session)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn open_session(table: &mut Table, meter: &Meter) -> (Sessions, u64) {
+        let mut sessions = Sessions::default();
+        let options = SessionOptions { window: WINDOW_MAX, ttl_ms: TTL_MS_MIN };
+        let id = sessions.open(table, options, Nanos(0), meter).unwrap();
+        (sessions, id)
+    }
+
+    #[test]
+    fn a_session_holds_memory_only_for_its_stored_results() {
+        let (mut sessions, id) = open_session(&mut Table::new(), &Meter::unlimited());
+        sessions.store_result(id, 1000, &[0; RESULT_MAX]);
+        sessions.store_result(id, 2024, b"second");
+        sessions.store_result(id, 2000, b"first");
+
+        assert_eq!(sessions.find(id, 2000), RequestState::Cached(b"first"));
+        assert_eq!(sessions.find(id, 2024), RequestState::Cached(b"second"));
+        assert_eq!(sessions.find(id, 2001), RequestState::New);
+
+        let slots = &sessions.sessions.get(&id).unwrap().slots;
+        assert_eq!(slots.len(), 2);
+        assert!(slots.iter().all(|slot| slot.result.capacity() < 100));
     }
 }
