@@ -22,6 +22,8 @@ pub const TTL_MS_MAX: u32 = 24 * 3_600_000;
 /// If more sessions than this have changed, the end of a batch copies them into the table. The copy
 /// takes about 0.1 ms.
 const DIRTY_SESSIONS_MAX: usize = 256;
+/// The size of an encoded session without results.
+const HEADER_BYTES: usize = 16;
 /// In an encoded session, this value of a length field marks a result that was not stored.
 const LOST_RESULT_LEN: u32 = u32::MAX;
 
@@ -107,7 +109,15 @@ impl Sessions {
         let Some(session) = self.sessions.remove(&id) else { return Status::SessionExpired };
         self.result_bytes -= session.result_bytes();
         self.timers.remove(id);
-        table.remove(&tagged_key(tag::SESSION, id), meter);
+
+        let key = tagged_key(tag::SESSION, id);
+        let bytes_before = table.size_bytes();
+        table.remove(&key, meter);
+
+        // No client was charged for the stored results, so none may be credited with them.
+        let opened_bytes = (key.len() + HEADER_BYTES) as u64;
+        let result_bytes = (bytes_before - table.size_bytes()).saturating_sub(opened_bytes);
+        meter.count_unevictable(result_bytes as i64);
         Status::Ok
     }
 
@@ -276,7 +286,7 @@ impl Session {
     }
 
     fn decode(bytes: &[u8]) -> Option<Session> {
-        let (header, mut rest) = bytes.split_first_chunk::<16>()?;
+        let (header, mut rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
         let options = SessionOptions::decode(&header[..8]).filter(|options| options.window > 0)?;
         let mut session = Session::new(options);
         session.highest_request = decode_u64(&header[8..])?;
@@ -303,6 +313,18 @@ mod tests {
         let options = SessionOptions { window: WINDOW_MAX, ttl_ms: TTL_MS_MIN };
         let id = sessions.open(table, options, Nanos(0), meter).unwrap();
         (sessions, id)
+    }
+
+    #[test]
+    fn closing_a_session_does_not_credit_its_results() {
+        let mut table = Table::new();
+        let (mut sessions, id) = open_session(&mut table, &Meter::unlimited());
+        sessions.store_result(id, 1, &[0; RESULT_MAX]);
+        sessions.flush(&mut table, &Meter::unlimited());
+
+        let meter = Meter::unlimited();
+        assert_eq!(sessions.close(&mut table, id, &meter), Status::Ok);
+        assert!((-100..0).contains(&meter.cost().unevictable_bytes));
     }
 
     #[test]
