@@ -375,7 +375,7 @@ impl Executor<'_> {
 
     fn roll_back(&mut self) {
         if let Some(saved_state) = self.execution.saved_state.take() {
-            self.state.roll_back(&saved_state);
+            self.state.roll_back(&saved_state, self.meter);
         }
         self.execution.has_changed = false;
         self.execution.changed_topics = 0;

@@ -35,13 +35,21 @@ impl State {
         State { tables: self.tables.each_ref().map(Table::view), ..*self }
     }
 
-    /// Rolls back to a view that the current command has taken.
-    pub(super) fn roll_back(&mut self, view: &State) {
+    /// Rolls back to a view that the current command has taken. The client's memory quota then
+    /// counts none of the undone changes.
+    pub(super) fn roll_back(&mut self, view: &State, meter: &Meter) {
+        let bytes_before = self.unevictable_bytes();
         let State { tables, index, topic_indexes, reaped_index, write_error: _ } = view;
         self.tables.iter_mut().zip(tables).for_each(|(table, view)| table.roll_back(view));
         self.index = *index;
         self.topic_indexes = *topic_indexes;
         self.reaped_index = *reaped_index;
+
+        meter.count_unevictable(self.unevictable_bytes() - bytes_before);
+    }
+
+    fn unevictable_bytes(&self) -> i64 {
+        self.tables.iter().map(Table::unevictable_bytes).sum::<u64>() as i64
     }
 
     pub fn table(&self, table_id: TableId) -> &Table {

@@ -31,6 +31,8 @@ struct Harness {
     footprint: Footprint,
     /// The work of the last command.
     work: usize,
+    /// What all commands have added to the memory quota of their client.
+    quota_bytes: i64,
 }
 
 impl Harness {
@@ -49,6 +51,7 @@ impl Harness {
             turns: 0,
             footprint: Footprint::default(),
             work: 0,
+            quota_bytes: 0,
         };
         harness.raise_level(quorate_api::level::OLDEST_LEVEL);
         harness.write(&[Op::Node(
@@ -71,6 +74,7 @@ impl Harness {
         let result = self.machine.apply(&ctx, command, true, effects, &meter).unwrap();
         self.footprint += meter.footprint();
         self.work += meter.work();
+        self.quota_bytes += meter.cost().unevictable_bytes;
         result
     }
 

@@ -256,3 +256,16 @@ fn an_expiring_check_decodes_neither_its_node_nor_its_service() {
     assert_eq!(harness.state().check("n1", "c").unwrap().status, "critical");
     assert!(harness.work < body.len(), "{}", harness.work);
 }
+
+#[test]
+fn a_failed_transaction_leaves_the_memory_quota_unchanged() {
+    let mut harness = Harness::new();
+    harness.write(&[service_op("w1")]);
+    let delete = Op::Service(Verb::Delete, "n1", Service { id: "w1", ..Service::default() });
+
+    for op in [delete, service_op("w2")] {
+        harness.quota_bytes = 0;
+        assert_fails(&mut harness, None, &[op, key_op(Verb::Get, "missing", "")], "doesn't exist");
+        assert_eq!(harness.quota_bytes, 0);
+    }
+}
