@@ -154,6 +154,15 @@ impl Catalog {
     }
 }
 
+/// Runs a part of a restore, which is an operator's task and counts towards no memory quota.
+fn without_quota<T>(meter: &Meter, work: impl FnOnce() -> T) -> T {
+    let bytes_before = meter.cost().unevictable_bytes;
+    let result = work();
+
+    meter.count_unevictable(bytes_before - meter.cost().unevictable_bytes);
+    result
+}
+
 impl Realm for Catalog {
     fn supports(&self, kind: u8) -> bool {
         matches!(kind, ops::WRITE..=ops::EXPIRE | ops::HEARTBEAT_MISSED)
@@ -187,8 +196,10 @@ impl Realm for Catalog {
                 executor.execution.push_step(execution::Step::ExpireKeys);
                 return executor.finish(effects);
             }
-            ops::STAGE_RESTORE => executor.stage_restore(payload, effects),
-            ops::RESTORE => return executor.restore_all(payload, is_resumed, effects),
+            ops::STAGE_RESTORE => without_quota(meter, || executor.stage_restore(payload, effects)),
+            ops::RESTORE => {
+                return without_quota(meter, || executor.restore_all(payload, is_resumed, effects));
+            }
             ops::EXPIRE => return executor.expire(payload, effects),
             ops::HEARTBEAT_MISSED => return executor.on_heartbeat_missed(payload, effects),
             ops::RENEW => return executor.renew(payload, effects),

@@ -269,3 +269,20 @@ fn a_failed_transaction_leaves_the_memory_quota_unchanged() {
         assert_eq!(harness.quota_bytes, 0);
     }
 }
+
+#[test]
+fn a_restore_counts_towards_no_memory_quota() {
+    let mut harness = Harness::new();
+    let mut slice = Vec::new();
+    let mut payload = Vec::new();
+    Op::Node(Verb::Set, Node { name: "n2", ..Node::default() }).write(&mut slice);
+    restore::encode_stage_restore(&mut payload, 0, 0, &slice);
+
+    harness.quota_bytes = 0;
+    harness.command(ops::STAGE_RESTORE, &payload);
+    assert_eq!(harness.quota_bytes, 0);
+
+    harness.command(ops::RESTORE, &[0; 16]);
+    assert!(harness.state().node("n2").is_some());
+    assert_eq!(harness.quota_bytes, 0);
+}
