@@ -435,7 +435,7 @@ impl Executor<'_> {
     fn execute(&mut self, op: &Op<'_>, is_txn: bool) -> OpOutcome {
         let state = self.state.read();
         let authorizer = state.authorizer(self.execution.caller).always_ok()?;
-        self.execution.usage.add_rules(&authorizer);
+        self.execution.usage.add_authorization(&authorizer, op, self.meter);
         state.authorize(&authorizer, op)?;
         if self.execution.level >= LIMITS_LEVEL {
             state.authorize_stored_name(&authorizer, op)?;

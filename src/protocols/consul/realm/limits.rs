@@ -6,12 +6,12 @@
 
 use quorate_api::level::{LIMITS_LEVEL, METER_LEVEL};
 use quorate_api::{ApplyContext, Phase, WorkLimits};
-use quorate_base::meter::Footprint;
+use quorate_base::meter::{Footprint, Meter};
 use quorate_tables::access::{AlwaysOk, Cursor, Required};
 
 use super::errors::OpError;
 use super::ops::{Op, OpResult, Verb};
-use super::permissions::Authorizer;
+use super::permissions::{Authorizer, RULE_BYTE};
 use super::reader::Reader;
 use super::rules::Resource;
 use super::tables::{TableId, key};
@@ -88,8 +88,16 @@ impl Usage {
         self.phase.add(footprint.records(), footprint.bytes());
     }
 
+    /// Adds the work of resolving the caller's permissions, and of checking them for an operation.
+    pub fn add_authorization(&mut self, authorizer: &Authorizer<'_>, op: &Op<'_>, meter: &Meter) {
+        let sort_bytes = authorizer.sort_bytes(op);
+        meter.charge_each(RULE_BYTE, sort_bytes);
+        self.phase.add(authorizer.link_count() as u64, sort_bytes as u64);
+        self.add_rules(authorizer);
+    }
+
     /// Adds the rules that one permission check visits.
-    pub fn add_rules(&mut self, authorizer: &Authorizer<'_>) {
+    fn add_rules(&mut self, authorizer: &Authorizer<'_>) {
         self.phase.add(0, authorizer.rule_bytes() as u64);
     }
 
@@ -195,6 +203,8 @@ impl Usage {
         tree: &mut TreeRead,
         results: &mut Vec<u8>,
     ) -> Result<bool, OpError> {
+        self.phase.add(authorizer.link_count() as u64, 0);
+
         let mut entries = state.entries(&tree.prefix, &tree.next_key).always_ok();
         let mut step_keys = 0;
         let mut step_bytes = 0;

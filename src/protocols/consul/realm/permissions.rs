@@ -50,10 +50,10 @@ impl Caller {
 }
 
 /// The cost of a byte of the encoded rules, in one pass over them.
-const RULE_BYTE: Rate = Rate::units(1);
+pub(super) const RULE_BYTE: Rate = Rate::units(1);
 
-/// The number of passes that sorting the rules for a prefix costs.
-const SORT_PASSES: usize = 16;
+/// Sorting a rule takes as long as a pass over this many bytes of rules.
+const SORTED_RULE_BYTES: usize = 1 << 10;
 
 /// A caller's resolved permissions. Each check charges the meter for a pass over the rules.
 #[derive(Clone, Debug)]
@@ -65,6 +65,8 @@ pub struct Authorizer<'a> {
     /// Whether `can_read` has hidden a result from the caller.
     has_filtered: Cell<bool>,
     rule_bytes: usize,
+    /// The number of links to policies in the token and its roles, including repeated ones.
+    link_count: usize,
     meter: &'a Meter,
 }
 
@@ -72,12 +74,34 @@ impl<'a> Authorizer<'a> {
     /// An authorizer that permits everything.
     pub fn unrestricted(meter: &'a Meter) -> Authorizer<'a> {
         let has_filtered = Cell::new(false);
-        Authorizer { caller: None, rules: Vec::new(), has_filtered, rule_bytes: 0, meter }
+        Authorizer {
+            caller: None,
+            rules: Vec::new(),
+            has_filtered,
+            rule_bytes: 0,
+            link_count: 0,
+            meter,
+        }
     }
 
     /// The size of the rules that each check visits. It is the same on all members.
     pub(super) fn rule_bytes(&self) -> usize {
         self.rule_bytes
+    }
+
+    pub(super) fn link_count(&self) -> usize {
+        self.link_count
+    }
+
+    /// The cost of sorting the rules under a prefix that `op` deletes, in bytes of a pass.
+    pub(super) fn sort_bytes(&self, op: &Op<'_>) -> usize {
+        let Op::Key(Verb::DeleteTree, prefix, _) = *op else { return 0 };
+        SORTED_RULE_BYTES * self.key_rules_under(prefix).count()
+    }
+
+    fn key_rules_under(&self, prefix: &[u8]) -> impl Iterator<Item = Rule<'_>> {
+        self.rules()
+            .filter(move |rule| rule.resource == Resource::Key && rule.name.starts_with(prefix))
     }
 
     fn add_rules(&mut self, rules: &'a [u8]) {
@@ -120,11 +144,9 @@ impl<'a> Authorizer<'a> {
     /// Whether the caller might be able to read some key with this prefix. False means that it
     /// certainly cannot.
     pub fn can_read_any_under(&self, prefix: &[u8]) -> bool {
-        let is_under_prefix =
-            |rule: &Rule<'_>| rule.resource == Resource::Key && rule.name.starts_with(prefix);
         self.decide(Resource::Key, Access::ToRead, || {
             level_for_name(self.rules().filter(|rule| !rule.is_exact), Resource::Key, prefix)
-        }) || self.rules().filter(is_under_prefix).any(|rule| rule.level.allows(Access::ToRead))
+        }) || self.key_rules_under(prefix).any(|rule| rule.level.allows(Access::ToRead))
     }
 
     /// Whether the caller might have this access to some resource. False means that it certainly
@@ -147,11 +169,10 @@ impl<'a> Authorizer<'a> {
         }
     }
 
-    /// Requires write permission on all keys with this prefix.
+    /// Requires write permission on all keys with this prefix. The caller charges `sort_bytes`.
     fn require_prefix_write(&self, prefix: &[u8]) -> Result<(), String> {
         let resource = Resource::Key;
         let access = Access::ToWrite;
-        self.meter.charge_each(RULE_BYTE, SORT_PASSES * self.rule_bytes);
         let is_allowed =
             self.decide(resource, access, || level_for_prefix(self.rules(), resource, prefix));
         if is_allowed { Ok(()) } else { Err(self.denied_error(resource, access, prefix)) }
@@ -183,7 +204,9 @@ impl<'a, A: TableAccess> Reader<'a, A> {
         let mut policy_ids = BTreeSet::new();
         let roles = token.role_ids().filter_map(|id| self.grant(AclKind::Role, id));
         for grant in std::iter::once(token).chain(roles) {
-            self.access().charge(Rate::ITEM.cost(grant.policy_ids().count()))?;
+            let link_count = grant.policy_ids().count();
+            self.access().charge(Rate::RECORD.cost(link_count))?;
+            authorizer.link_count += link_count;
             authorizer.add_rules(grant.rules);
 
             let has_one_grant = token.roles.is_empty();
@@ -208,7 +231,8 @@ impl<'a, A: TableAccess> Reader<'a, A> {
         let Ok(authorizer) = self.authorizer(caller)? else { return Ok(errors) };
         let mut has_changed = false;
         for (op_index, op) in (0..).zip(std::iter::from_fn(|| Op::take(&mut fields))) {
-            self.access().charge(Rate::RECORD.cost(1))?;
+            let sort_cost = RULE_BYTE.cost(authorizer.sort_bytes(&op));
+            self.access().charge(Rate::RECORD.cost(1) + sort_cost)?;
             if has_changed && !matches!(op, Op::Key(..)) {
                 continue;
             }

@@ -7,6 +7,7 @@ use super::*;
 use crate::realm::acl::AclKind;
 use crate::realm::fields::FieldWriter;
 use crate::realm::records::{Grant, Query};
+use crate::realm::rules::{AccessLevel, Resource, Rule};
 
 /// Creates a catalog at `LIMITS_LEVEL`, with `key_count` keys below `k/`.
 fn harness_with_keys(key_count: usize, value: &str) -> Harness {
@@ -285,4 +286,39 @@ fn a_restore_counts_towards_no_memory_quota() {
     harness.command(ops::RESTORE, &[0; 16]);
     assert!(harness.state().node("n2").is_some());
     assert_eq!(harness.quota_bytes, 0);
+}
+
+/// Creates a token with the id `[1; 16]` at `METER_LEVEL`, and returns it as a caller.
+fn create_caller(harness: &mut Harness, token: Grant<'_>) -> Option<Caller> {
+    harness.raise_level(METER_LEVEL);
+    harness.write(&[Op::Grant(Verb::Cas, AclKind::Token, [1; 16], Grant { name: "t", ..token })]);
+    Some(Caller { token: [1; 16], default_allow: true })
+}
+
+#[test]
+fn the_phase_counts_the_rules_that_a_deletion_of_a_tree_sorts() {
+    let mut harness = Harness::new();
+    let mut rules = Vec::new();
+    for name in (0..1000).map(|number| format!("k/{number}")) {
+        let name = name.as_bytes();
+        Rule { resource: Resource::Key, name, is_exact: true, level: AccessLevel::Write }
+            .write(&mut rules);
+    }
+    let caller = create_caller(&mut harness, Grant { rules: &rules, ..Grant::default() });
+    set_limits(&mut harness, WorkLimits { phase_bytes_max: 1 << 20, ..WorkLimits::default() });
+
+    assert_fails(&mut harness, caller, &[key_op(Verb::DeleteTree, "k/", ""); 4], "split it");
+    assert_eq!(harness.write_as(FLAG_TXN, caller, &[key_op(Verb::DeleteTree, "a/", ""); 4]).0, 0);
+}
+
+#[test]
+fn the_phase_counts_the_repeated_links_of_roles() {
+    let mut harness = Harness::new();
+    let policies = vec![3; 1000 * size_of::<Id>()];
+    let role = Grant { name: "r", policies: &policies, ..Grant::default() };
+    harness.write(&[Op::Grant(Verb::Cas, AclKind::Role, [2; 16], role)]);
+    let caller = create_caller(&mut harness, Grant { roles: &[2; 16], ..Grant::default() });
+    set_limits(&mut harness, WorkLimits { phase_records_max: 1500, ..WorkLimits::default() });
+
+    assert_fails(&mut harness, caller, &[key_op(Verb::Set, "a", "1"); 4], "split it");
 }
