@@ -1,6 +1,7 @@
 //! A change of a node, or of one of its own checks, raises the index of each of its services.
 //! Thousands of checks can change in a row, so from `METER_LEVEL` on, a node with many services
-//! stores that index only once. A read of a service's index then looks at each such *crowded* node.
+//! stores that index only once. A read of a service's index then looks at those *crowded* nodes
+//! that have an instance of it.
 
 use quorate_api::level::METER_LEVEL;
 use quorate_tables::access::Access;
@@ -45,24 +46,28 @@ impl Executor<'_> {
 }
 
 impl<A: Access> Reader<'_, A> {
-    /// Raises the index of a service to that of each crowded node that has an instance of it.
+    /// Raises the index of a service to that of each crowded node that has an instance of it. The
+    /// two tables skip ahead in turn, so the shorter one determines the work.
     pub(super) fn include_crowded(self, service: &str, mut index: u64) -> u64 {
         let mut next = self.first_from(TableId::Topics, &[TAG], &[TAG]);
-
-        while let Some((mut topic, record)) = next {
-            let node_index = FieldReader(record).number().unwrap_or(0);
-            if node_index > index && self.has_instance(service, &topic[1..]) {
-                index = node_index;
+        while let Some((topic, record)) = next
+            && let Some(node_key) = self.next_node_with(service, &topic[1..])
+        {
+            let mut from = [&[TAG][..], &node_key].concat();
+            if from == topic {
+                index = index.max(FieldReader(record).number().unwrap_or(0));
+                from.push(0);
             }
-
-            topic.push(0);
-            next = self.first_from(TableId::Topics, &[TAG], &topic);
+            next = self.first_from(TableId::Topics, &[TAG], &from);
         }
         index
     }
 
-    fn has_instance(self, service: &str, node_key: &[u8]) -> bool {
-        let prefix = [&key(&[service, ""])[..], node_key, &[0]].concat();
-        self.first_key_with_prefix(TableId::Instances, &prefix).is_some()
+    /// The key of the first node, starting at `node_key`, that has an instance of the service.
+    fn next_node_with(self, service: &str, node_key: &[u8]) -> Option<Vec<u8>> {
+        let prefix = key(&[service, ""]);
+        let from = [&prefix[..], node_key].concat();
+        let (instance_key, _) = self.first_from(TableId::Instances, &prefix, &from)?;
+        instance_key[prefix.len()..].split(|byte| *byte == 0).next().map(<[u8]>::to_vec)
     }
 }

@@ -133,6 +133,31 @@ fn a_check_of_a_crowded_node_visits_no_service() {
 }
 
 #[test]
+fn the_index_of_a_service_skips_the_crowded_nodes_without_it() {
+    let mut harness = Harness::new();
+    harness.raise_level(METER_LEVEL);
+    harness.write(&[service_op("w1")]);
+    let web_index = harness.state().index();
+
+    let ids: Vec<String> = (0..300).map(|number| number.to_string()).collect();
+    for name in (0..20).map(|number| format!("n{number}x")) {
+        let services = ids.iter().map(|id| {
+            Op::Service(Verb::Set, &name, Service { id, name: "db", ..Service::default() })
+        });
+        let node = Op::Node(Verb::Set, Node { name: &name, ..Node::default() });
+        harness.write(&[node]);
+        harness.write(&services.collect::<Vec<_>>());
+        harness
+            .write(&[Op::Node(Verb::Set, Node { name: &name, address: "a", ..Node::default() })]);
+    }
+
+    let state = harness.state();
+    assert_eq!(state.health_index("web"), web_index);
+    assert!(state.meter().footprint().records() < 10);
+    assert_eq!(state.health_index("db"), state.index());
+}
+
+#[test]
 fn the_sessions_of_a_node_share_the_atomic_limit() {
     let mut harness = harness_with_keys(0, "");
     harness.raise_level(quorate_api::level::STORAGE_LEVEL);
