@@ -119,6 +119,25 @@ fn aliases_of_many_checks_are_evaluated_in_short_turns() {
     }
 }
 
+#[test]
+fn a_large_alias_is_not_parsed_again_for_each_check_of_its_target() {
+    let (mut world, conn) = setup();
+    register_node_checks(&mut world, conn, "warning", 1000);
+    let definition = json!({"AliasNode": "n", "Body": "x".repeat(400_000)});
+    register(&mut world, conn, "Check", json!({"CheckID": "alias", "Definition": definition}));
+
+    let work_before = world.edge.total_work();
+    for _ in 0..20 {
+        world.now.0 += SECOND / 10;
+        run_in_short_turns(&mut world);
+    }
+    assert!(world.edge.total_work() - work_before < 10 * TURN_WORK_MAX);
+
+    let meter = Meter::unlimited();
+    let state = world.machine().realm::<Catalog>().view(&[quorate_consul::realm::QUERY_STATE]);
+    assert_eq!(state.read(&meter).check("n", "alias").unwrap().status, "warning");
+}
+
 /// Every instance depends on all checks of its node.
 #[test]
 fn the_checks_of_a_node_are_not_read_again_for_each_instance() {

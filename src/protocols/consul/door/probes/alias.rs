@@ -14,6 +14,7 @@ use quorate_tables::access::{Cursor, ReadError};
 use serde_json::Value;
 
 use super::plan::alias_target;
+use crate::door::cursor::StepLimit;
 use crate::door::records::parse_fields;
 use crate::realm::records::{CRITICAL, Check, PASSING};
 use crate::realm::tables::{TableId, key};
@@ -100,7 +101,8 @@ impl AliasScan {
 
         match self.find_result(state, (alias_node, alias_id), &node, &service) {
             Ok(Some((status, output))) => Evaluation::Done(status, truncate(&output).into()),
-            Ok(None) | Err(_) => Evaluation::Pending,
+            Ok(None) => Evaluation::Pending,
+            Err(_) => Evaluation::Skipped,
         }
     }
 
@@ -121,8 +123,10 @@ impl AliasScan {
             let output = format!("Service {service} could not be found on node {node}");
             return Ok(Some((CRITICAL, output)));
         }
+        // Each turn parses the alias again, so it must do at least as much other work.
+        let mut limit = StepLimit::new(state, usize::MAX);
         for prefix in &prefixes {
-            if !self.summarize(state, node, prefix)? {
+            if !self.summarize(state, node, prefix, &mut limit)? {
                 return Ok(None);
             }
         }
@@ -156,6 +160,7 @@ impl AliasScan {
         state: Reader<'_>,
         node: &str,
         prefix: &[u8],
+        limit: &mut StepLimit<'_>,
     ) -> Result<bool, ReadError> {
         let summary = self.summaries.entry(prefix.into()).or_default();
         if summary.is_complete {
@@ -165,9 +170,8 @@ impl AliasScan {
         let start = [prefix, &summary.last_id].concat();
         let mut rows =
             state.scan_from(TableId::ChecksByService, prefix.into(), Bound::Excluded(&start))?;
-        let mut has_progressed = false;
         while let Some((mut row_key, _)) = rows.try_next()? {
-            if std::mem::replace(&mut has_progressed, true) && state.meter().should_yield() {
+            if limit.is_reached(0) {
                 return Ok(false);
             }
 
@@ -185,7 +189,7 @@ pub enum Evaluation {
     Done(&'static str, String),
     /// The caller must try again in the next turn.
     Pending,
-    /// The check is no longer an alias.
+    /// The check is no longer an alias, or parsing its definition takes most of a turn.
     Skipped,
 }
 
