@@ -14,6 +14,7 @@ use quorate_frames::reply::{self, Status};
 use quorate_tables::access::AlwaysOk;
 use quorate_tables::{Table, Timers};
 
+use super::crowded_nodes::ServiceWalk;
 pub(super) use super::errors::OpError;
 use super::errors::condition_failed;
 use super::fields::FieldReader;
@@ -21,7 +22,7 @@ use super::limits::{TreeRead, Usage};
 use super::ops::{self, CONDITION_FAILED, FLAG_TXN, Op, REJECTED, RESULTS_DROPPED, Verb};
 use super::permissions::Caller;
 use super::read_ops::{check_read, execute_read};
-use super::records::{Id, Service};
+use super::records::Id;
 use super::state::{State, topic_key};
 use super::tables::{TableId, key};
 use super::topics::{Notification, Topic};
@@ -60,8 +61,8 @@ pub(super) enum Step {
     ReplayStaged(Box<Table>),
     /// Deletes expired keys.
     ExpireKeys,
-    /// Wakes the blocking queries on each service of a node, starting at the key `next_key`.
-    NotifyServices { node: String, next_key: Vec<u8> },
+    /// Wakes the blocking queries on each service of a node.
+    NotifyServices(ServiceWalk),
 }
 
 #[derive(Default)]
@@ -154,7 +155,7 @@ impl Execution {
         }
 
         if self.notified_nodes.insert(node.into()) {
-            self.push_step(Step::NotifyServices { node: node.into(), next_key: Vec::new() });
+            self.push_step(Step::NotifyServices(ServiceWalk::new(node)));
         }
     }
 
@@ -585,22 +586,7 @@ impl Executor<'_> {
             Step::ReplayStaged(staging_table) => self.schedule_staged_slice(staging_table)?,
             Step::ExpireKeys => self.expire_next_key()?,
             Step::DeleteQueries(session) => self.delete_query(&self.first_session_query(session)?),
-            Step::NotifyServices { node, next_key }
-                if next_key.is_empty() && self.is_crowded(node) =>
-            {
-                self.mark_crowded_changed(node);
-                return None;
-            }
-            Step::NotifyServices { node, next_key } => {
-                let prefix = key(&[node, ""]);
-                let from = (&*next_key).max(&prefix);
-                let (service_key, record) =
-                    self.state.read().first_from(TableId::Services, &prefix, from)?;
-                *next_key = [&service_key[..], &[0]].concat();
-
-                let name = Service::open(record).map_or("", |service| service.name).to_string();
-                self.mark_named_changed(b's', &name);
-            }
+            Step::NotifyServices(walk) => self.notify_next_service(walk)?,
         }
         Some(())
     }

@@ -347,3 +347,30 @@ fn the_phase_counts_the_repeated_links_of_roles() {
 
     assert_fails(&mut harness, caller, &[key_op(Verb::Set, "a", "1"); 4], "split it");
 }
+
+#[test]
+fn a_check_of_a_node_decodes_none_of_its_services() {
+    let mut harness = Harness::new();
+    let body = &"b".repeat(1_000_000);
+    let service = Service { id: "w", name: "w", body, ..Service::default() };
+    harness.write(&[Op::Service(Verb::Set, "n1", service)]);
+
+    harness.write(&[check_op("c", "", "passing")]);
+    assert!(harness.work < body.len(), "{}", harness.work);
+    assert_eq!(harness.state().health_index("w"), harness.state().index());
+}
+
+#[test]
+fn long_names_of_services_make_a_node_crowded() {
+    let mut harness = Harness::new();
+    harness.raise_level(METER_LEVEL);
+    let names: Vec<String> = (0..100).map(|number| format!("{number:04000}")).collect();
+    for name in &names {
+        let service = Service { id: name, name, ..Service::default() };
+        harness.write(&[Op::Service(Verb::Set, "n1", service)]);
+    }
+
+    harness.write(&[check_op("c", "", "passing")]);
+    assert!(harness.footprint.records() < 100, "{:?}", harness.footprint);
+    assert_eq!(harness.state().health_index(&names[99]), harness.state().index());
+}
