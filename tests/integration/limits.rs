@@ -5,7 +5,7 @@ use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use quorate_client::{Client, Error, Status};
-use quorate_kv::ops::{Grant, Op, Put, flag};
+use quorate_kv::ops::{Delete, Grant, Op, Put, Range, flag};
 use quorate_zookeeper::realm::ops::op;
 use rustix::process::Resource;
 use serde_json::{Value, json};
@@ -202,6 +202,24 @@ fn a_client_that_fills_the_memory_is_rejected_before_the_others() {
 
     _ = client.batch(&[Op::Revoke { lease }]);
     wait_for_ok("writes resume", || client.put(b"small", b""));
+}
+
+#[test]
+fn stored_results_count_towards_the_quota() {
+    let dir = temp_dir();
+    let mut server = consul_server(&dir);
+    server.set("memory", "128M").start();
+    server.client().put(b"large", &[1; 15_000]).unwrap();
+
+    // Each request adds no data, but its session keeps the value as the result.
+    let delete = Op::Delete(Delete { key: b"absent".into(), ..Delete::default() });
+    let ops = [delete, Op::Range(Range { key: b"large".into(), ..Range::default() })];
+    let mut clients = Vec::from_iter((0..RESULT_CLIENTS).map(|_| impatient_client(&server)));
+    let mut results = (0..4000).map(|number| clients[number % RESULT_CLIENTS].batch(&ops));
+    assert!(results.any(|result| result.is_err()));
+
+    server.await_log("client \"127.0.0.1\" has added");
+    assert_eq!(call(&server, SECRET, "PUT /v1/kv/a", &json!(1)).status, 200);
 }
 
 #[test]

@@ -141,8 +141,14 @@ impl Core {
 
     /// Stores the result of a request that was just executed.
     #[inline]
-    pub(crate) fn store_result(&mut self, session: u64, request: u64, result: &[u8]) {
-        self.sessions.store_result(session, request, result);
+    pub(crate) fn store_result(
+        &mut self,
+        session: u64,
+        request: u64,
+        result: &[u8],
+        meter: &Meter,
+    ) {
+        self.sessions.store_result(session, request, result, meter);
     }
 
     pub(crate) fn end_batch(&mut self) {
@@ -316,6 +322,10 @@ impl Realm for Core {
 
     fn tables_mut(&mut self) -> &mut [Table] {
         std::slice::from_mut(&mut self.table)
+    }
+
+    fn derived_bytes(&self) -> u64 {
+        self.sessions.memory_bytes() as u64
     }
 
     fn flush(&mut self, meter: &Meter) {

@@ -167,7 +167,7 @@ impl Machine {
 
         self.busy_realm = None;
         if is_exactly_once {
-            self.realms.core_mut().store_result(session, request, &effects.reply);
+            self.realms.core_mut().store_result(session, request, &effects.reply, meter);
         }
         Ok(ApplyResult::Done)
     }

@@ -144,6 +144,8 @@ pub struct Cost {
     pub work: usize,
     /// The growth of the data that cannot be evicted. It is an estimate, and negative for a deletion.
     pub unevictable_bytes: i64,
+    /// The same for the results that exactly-once sessions store. They are not part of the above.
+    pub result_bytes: i64,
 }
 
 /// Stops a job from another thread. All clones share one flag.
@@ -171,6 +173,7 @@ pub struct Meter {
     reserved_bytes: Cell<usize>,
     memory_limit: usize,
     unevictable_bytes: Cell<i64>,
+    result_bytes: Cell<i64>,
 
     records_read: Cell<u64>,
     bytes_read: Cell<u64>,
@@ -226,6 +229,7 @@ impl Meter {
             reserved_bytes: Cell::new(0),
             memory_limit,
             unevictable_bytes: Cell::new(0),
+            result_bytes: Cell::new(0),
             records_read: Cell::new(0),
             bytes_read: Cell::new(0),
             records_changed: Cell::new(0),
@@ -243,7 +247,11 @@ impl Meter {
 
     #[inline]
     pub fn cost(&self) -> Cost {
-        Cost { work: self.work(), unevictable_bytes: self.unevictable_bytes.get() }
+        Cost {
+            work: self.work(),
+            unevictable_bytes: self.unevictable_bytes.get(),
+            result_bytes: self.result_bytes.get(),
+        }
     }
 }
 
@@ -376,6 +384,12 @@ impl Meter {
             self.unevictable_bytes.set(self.unevictable_bytes.get() + bytes);
             self.charge_each(Rate::STORE, bytes.max(0) as usize);
         }
+    }
+
+    /// Counts a change of the memory for the results that exactly-once sessions store.
+    #[inline]
+    pub fn count_stored_results(&self, bytes: i64) {
+        self.result_bytes.set(self.result_bytes.get() + bytes);
     }
 
     /// Appends `bytes` to a result, after reserving their memory and charging the copy.

@@ -3,6 +3,8 @@
 use std::ops::{AddAssign, Sub};
 use std::sync::Arc;
 
+use quorate_base::meter::Cost;
+
 use super::client::ClientId;
 use super::window::Window;
 
@@ -55,6 +57,7 @@ pub struct Account {
     connection_count: u32,
     memory_bytes: u64,
     unevictable_bytes: u64,
+    result_bytes: u64,
 }
 
 impl Account {
@@ -69,6 +72,7 @@ impl Account {
             connection_count: 0,
             memory_bytes: 0,
             unevictable_bytes: 0,
+            result_bytes: 0,
         }
     }
 
@@ -108,8 +112,16 @@ impl Account {
         self.unevictable_bytes
     }
 
-    pub(super) fn add_unevictable(&mut self, bytes: i64) {
-        self.unevictable_bytes = self.unevictable_bytes.saturating_add_signed(bytes);
+    /// The same for the results in its exactly-once sessions.
+    #[inline]
+    pub fn result_bytes(&self) -> u64 {
+        self.result_bytes
+    }
+
+    pub(super) fn add_data(&mut self, cost: Cost) {
+        self.unevictable_bytes =
+            self.unevictable_bytes.saturating_add_signed(cost.unevictable_bytes);
+        self.result_bytes = self.result_bytes.saturating_add_signed(cost.result_bytes);
     }
 
     #[inline]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::mem::{replace, take};
 use std::sync::Arc;
 
+use quorate_base::meter::Cost;
 use quorate_base::work::TURN_BUDGET;
 use quorate_base::{ConnId, Nanos, Rng};
 
@@ -161,9 +162,9 @@ impl Ledger {
 
     /// Charges the data that a write has added and that cannot be evicted.
     #[inline]
-    pub fn charge_unevictable(&mut self, ticket: Ticket, bytes: i64) {
-        if bytes != 0 {
-            self.accounts.add_unevictable(ticket.account, bytes);
+    pub fn charge_data(&mut self, ticket: Ticket, cost: Cost) {
+        if cost.unevictable_bytes != 0 || cost.result_bytes != 0 {
+            self.accounts.add_data(ticket.account, cost);
         }
     }
 

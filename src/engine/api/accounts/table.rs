@@ -5,6 +5,7 @@ use std::mem::{replace, take};
 use std::net::IpAddr;
 
 use quorate_base::Identity;
+use quorate_base::meter::Cost;
 
 use super::account::{Account, Tally};
 use super::client::ClientId;
@@ -117,10 +118,10 @@ impl AccountTable {
     }
 
     /// The node itself and the evicted clients have no quota, so their data is not counted.
-    pub(super) fn add_unevictable(&mut self, id: AccountId, bytes: i64) {
+    pub(super) fn add_data(&mut self, id: AccountId, cost: Cost) {
         let slot = self.slot_of(id);
         if !is_permanent(slot as u32) {
-            self.slots[slot].account.add_unevictable(bytes);
+            self.slots[slot].account.add_data(cost);
         }
     }
 

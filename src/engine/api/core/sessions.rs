@@ -22,6 +22,8 @@ pub const TTL_MS_MAX: u32 = 24 * 3_600_000;
 /// If more sessions than this have changed, the end of a batch copies them into the table. The copy
 /// takes about 0.1 ms.
 const DIRTY_SESSIONS_MAX: usize = 256;
+/// The memory of a slot beside its result, with the overhead of the allocator.
+const SLOT_BYTES: usize = size_of::<Slot>() + 16;
 /// The size of an encoded session without results.
 const HEADER_BYTES: usize = 16;
 /// In an encoded session, this value of a length field marks a result that was not stored.
@@ -75,12 +77,26 @@ pub struct Sessions {
     dirty_ids: Vec<u64>,
     /// The total size of all stored results.
     result_bytes: usize,
+    /// The number of slots in all sessions.
+    slot_count: usize,
     timers: Timers,
 }
 
 impl Sessions {
     pub fn contains(&self, id: u64) -> bool {
         self.sessions.contains_key(&id)
+    }
+
+    /// The memory of the stored results. The table has a second copy of them.
+    #[inline]
+    pub fn memory_bytes(&self) -> usize {
+        self.result_bytes + self.slot_count * SLOT_BYTES
+    }
+
+    /// Counts the change of both copies since `memory_bytes` returned `bytes_before`.
+    #[inline]
+    fn count_results(&self, bytes_before: usize, meter: &Meter) {
+        meter.count_stored_results(2 * (self.memory_bytes() as i64 - bytes_before as i64));
     }
 
     /// Returns the id of the new session, or `None` if there are too many sessions.
@@ -107,14 +123,18 @@ impl Sessions {
 
     pub fn close(&mut self, table: &mut Table, id: u64, meter: &Meter) -> Status {
         let Some(session) = self.sessions.remove(&id) else { return Status::SessionExpired };
-        self.result_bytes -= session.result_bytes();
         self.timers.remove(id);
+
+        let memory_before = self.memory_bytes();
+        self.result_bytes -= session.result_bytes();
+        self.slot_count -= session.slots.len();
+        self.count_results(memory_before, meter);
 
         let key = tagged_key(tag::SESSION, id);
         let bytes_before = table.size_bytes();
         table.remove(&key, meter);
 
-        // No client was charged for the stored results, so none may be credited with them.
+        // The results have a count of their own, so the table must not credit them, too.
         let opened_bytes = (key.len() + HEADER_BYTES) as u64;
         let result_bytes = (bytes_before - table.size_bytes()).saturating_sub(opened_bytes);
         meter.count_unevictable(result_bytes as i64);
@@ -125,6 +145,7 @@ impl Sessions {
     pub fn load(&mut self, id: u64, record: &[u8]) -> Option<()> {
         let session = Session::decode(record)?;
         self.result_bytes += session.result_bytes();
+        self.slot_count += session.slots.len();
         self.timers.set(id, session.options.ttl(), Nanos(0));
         self.sessions.insert(id, session);
         Some(())
@@ -144,10 +165,12 @@ impl Sessions {
         session.find(request)
     }
 
-    pub fn store_result(&mut self, id: u64, request: u64, result: &[u8]) {
+    pub fn store_result(&mut self, id: u64, request: u64, result: &[u8], meter: &Meter) {
+        let memory_before = self.memory_bytes();
         let Some(session) = self.sessions.get_mut(&id) else { return };
         session.highest_request = session.highest_request.max(request);
 
+        let slot_count_before = session.slots.len();
         let slot = session.slot_mut(request);
         self.result_bytes -= slot.result.len();
         slot.request = request;
@@ -159,10 +182,12 @@ impl Sessions {
             self.result_bytes += result.len();
         }
         slot.result.shrink_to(2 * slot.result.len());
+        self.slot_count += session.slots.len() - slot_count_before;
 
         if !std::mem::replace(&mut session.is_dirty, true) {
             self.dirty_ids.push(id);
         }
+        self.count_results(memory_before, meter);
     }
 
     /// Copies the changed sessions into the table.
@@ -319,7 +344,7 @@ mod tests {
     fn closing_a_session_does_not_credit_its_results() {
         let mut table = Table::new();
         let (mut sessions, id) = open_session(&mut table, &Meter::unlimited());
-        sessions.store_result(id, 1, &[0; RESULT_MAX]);
+        sessions.store_result(id, 1, &[0; RESULT_MAX], &Meter::unlimited());
         sessions.flush(&mut table, &Meter::unlimited());
 
         let meter = Meter::unlimited();
@@ -330,9 +355,9 @@ mod tests {
     #[test]
     fn a_session_holds_memory_only_for_its_stored_results() {
         let (mut sessions, id) = open_session(&mut Table::new(), &Meter::unlimited());
-        sessions.store_result(id, 1000, &[0; RESULT_MAX]);
-        sessions.store_result(id, 2024, b"second");
-        sessions.store_result(id, 2000, b"first");
+        sessions.store_result(id, 1000, &[0; RESULT_MAX], &Meter::unlimited());
+        sessions.store_result(id, 2024, b"second", &Meter::unlimited());
+        sessions.store_result(id, 2000, b"first", &Meter::unlimited());
 
         assert_eq!(sessions.find(id, 2000), RequestState::Cached(b"first"));
         assert_eq!(sessions.find(id, 2024), RequestState::Cached(b"second"));

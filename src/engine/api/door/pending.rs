@@ -121,7 +121,7 @@ impl PendingRequests {
 
         let account = self.ledger.account(ticket);
         if self.quota.is_exceeded_by(account) {
-            self.writes.reject_last(|command| self.quota.reject(now, account, command));
+            self.writes.replace_last(|command| self.quota.replace(now, account, command));
         }
         sequence
     }

@@ -155,6 +155,11 @@ impl Machine {
         self.realms.iter().map(|(_, realm)| realm_bytes(realm)).sum()
     }
 
+    /// See `Table::checkpoint_key_bytes`.
+    pub fn checkpoint_key_bytes(&self) -> u64 {
+        self.all_tables().map(Table::checkpoint_key_bytes).sum()
+    }
+
     /// The number and size of the changed leaves, which the next checkpoint has to write.
     pub fn dirty_stats(&self) -> DirtyStats {
         let table_stats = self.all_tables().map(Table::dirty_stats);

@@ -163,7 +163,8 @@ impl Checkpoints {
         };
 
         let StateSize { records, bytes } = cx.machine.table_size();
-        let is_memory_low = !limits.fits_in_memory(cx.machine.size().bytes)
+        let needed_bytes = bytes + history.size_bytes() + cx.machine.checkpoint_key_bytes();
+        let is_memory_low = !limits.fits_in_memory(needed_bytes)
             || (limits.memory_used)() > limits.memory_budget / 8 * 7
             || cx.machine.spilled_count() > 0;
         self.progress = StateProgress {

@@ -212,7 +212,8 @@ impl OutcomeCollector {
             let reply_bytes = outcomes.replies.len();
             let mut message = take(outcomes);
             message.index = index;
-            message.quota_bytes = (item_count > 0).then(|| quota_bytes(cx));
+            message.quota_bytes =
+                (item_count > 0 || message.last_expired > 0).then(|| quota_bytes(cx));
             message.changes = changes.clone();
             cx.edges.send(edge_id, EdgeOut::Outcomes(message));
 

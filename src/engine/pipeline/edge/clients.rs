@@ -46,7 +46,7 @@ impl Clients {
         let write = self.connections.pending.writes.complete(sequence);
         let PendingWrite { conn, token, started_at, ticket, .. } = write;
         self.connections.pending.ledger.charge(ticket, write.log_work());
-        self.connections.pending.ledger.charge_unevictable(ticket, cost.unevictable_bytes);
+        self.connections.pending.ledger.charge_data(ticket, cost);
         self.connections.settle(ticket, cost);
         self.record_latency(conn, OpKind::Write, started_at);
 

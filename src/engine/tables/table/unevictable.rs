@@ -30,6 +30,12 @@ pub(super) fn leaf_key_bytes(first_key: &[u8], record_count: usize) -> u64 {
 }
 
 impl Table {
+    /// The memory that a checkpoint of all leaves would take for their long keys. It holds each in its
+    /// index, in its list of changes, and in its undo log.
+    pub fn checkpoint_key_bytes(&self) -> u64 {
+        3 * self.long_key_bytes
+    }
+
     /// The memory that only deletions can free. See the [module](self).
     #[inline]
     pub fn unevictable_bytes(&self) -> u64 {

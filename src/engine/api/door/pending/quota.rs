@@ -7,8 +7,8 @@ use quorate_base::Nanos;
 use quorate_observe::Throttle;
 use quorate_tables::{Command, Envelope};
 
-use crate::Realms;
 use crate::accounts::{Account, ClientId};
+use crate::{Realms, reject};
 
 /// Decides which writes of a client an edge rejects.
 #[derive(Debug)]
@@ -45,31 +45,46 @@ impl MemoryQuota {
 
     #[inline]
     pub(crate) fn is_exceeded_by(&self, account: &Account) -> bool {
-        account.unevictable_bytes() > self.bytes_max
+        account.unevictable_bytes() + account.result_bytes() > self.bytes_max
     }
 
-    /// For the command of a client above its quota, returns the envelope of the rejection that must
-    /// replace it. A command that adds no data is not rejected.
+    /// For the command of a client above its quota, returns the entry that must replace it in the
+    /// log, if any.
     #[cold]
-    pub(crate) fn reject(
+    pub(crate) fn replace(
         &mut self,
         now: Nanos,
         account: &Account,
         command: &Command<'_>,
-    ) -> Option<Envelope> {
-        let spec = self.realms.get(command.envelope.realm)?;
-        let rejected_replies @ 1.. = (spec.rejection_count)(command) else { return None };
+    ) -> Option<Vec<u8>> {
+        let envelope = command.envelope;
+        let spec = self.realms.get(envelope.realm)?;
+        let stores_result = spec.is_exactly_once && envelope.session != 0;
 
+        let mut entry = Vec::new();
+        if stores_result && account.result_bytes() > self.bytes_max / 2 {
+            // Even a rejection would store a result. An entry without the session must not report a
+            // failure, because another member may have executed the same request.
+            reject::write_expired(envelope, &mut entry);
+        } else {
+            let rejected_replies @ 1.. = (spec.rejection_count)(command) else { return None };
+            reject::write_no_space(Envelope { rejected_replies, ..envelope }, &mut entry);
+        }
+
+        self.log(now, account);
+        Some(entry)
+    }
+
+    fn log(&mut self, now: Nanos, account: &Account) {
         if self.throttle.record(now, "quota", *account.client()).is_some() {
             tracing::warn!(
                 "client \"{}\" has added {} KiB that cannot be evicted, and memory is short: its \
-                 requests that add data are rejected; delete leases, services or long keys, or \
-                 raise --memory",
+                 requests that add data are rejected; delete leases, sessions, services or long \
+                 keys, or raise --memory",
                 account.name(),
-                account.unevictable_bytes() >> 10,
+                (account.unevictable_bytes() + account.result_bytes()) >> 10,
             );
         }
-        Some(Envelope { rejected_replies, ..command.envelope })
     }
 }
 

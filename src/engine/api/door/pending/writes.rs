@@ -141,24 +141,22 @@ impl PendingWrites {
         sequence
     }
 
-    /// Replaces the write that was just queued by a rejection for lack of space, if `reject` returns
-    /// its envelope.
+    /// Replaces the command that was just queued, if `replace` returns another entry for it.
     #[cold]
-    pub(super) fn reject_last(&mut self, reject: impl FnOnce(&Command<'_>) -> Option<Envelope>) {
+    pub(super) fn replace_last(&mut self, replace: impl FnOnce(&Command<'_>) -> Option<Vec<u8>>) {
         let write = self.queue.back_mut().expect("a write was just queued");
         let start = self.unsent_commands.len() - write.size_bytes as usize;
         let command = Command::decode(&mut &self.unsent_commands[start..]);
         let command = command.filter(|command| !reject::is_rejection(command));
-        let Some(envelope) = command.as_ref().and_then(reject) else { return };
+        let Some(entry) = command.as_ref().and_then(replace) else { return };
 
         self.unsent_commands.truncate(start);
-        reject::write_no_space(envelope, &mut self.unsent_commands);
+        self.unsent_commands.extend_from_slice(&entry);
         // The limit on pending writes counts only their sizes, so their buffer must not be far larger.
         self.unsent_commands.shrink_to(2 * self.unsent_commands.len());
 
-        self.size_bytes -= write.size_bytes as usize;
-        write.size_bytes = (self.unsent_commands.len() - start) as u32;
-        self.size_bytes += write.size_bytes as usize;
+        self.size_bytes = self.size_bytes - write.size_bytes as usize + entry.len();
+        write.size_bytes = entry.len() as u32;
     }
 
     #[inline]

@@ -272,7 +272,8 @@ impl<'a> Execution<'a> {
         let mut response = Vec::new();
         let is_accepted =
             reader.read(&output, &mut response).is_ok() && reader.counts.accepted == 1;
-        let is_too_large = method == "PUT" && response.starts_with(b"no majority of the nodes has");
+        let is_too_large =
+            method == "PUT" && response.starts_with(b"the cluster has no disk space");
         assert!(
             is_accepted || is_too_large,
             "{method} /v1/snapshot has failed: {}",
