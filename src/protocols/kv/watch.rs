@@ -11,6 +11,8 @@
 //!
 //! A live watch is suspended while its client does not read. It later resumes from history, or ends
 //! if that history has been compacted.
+//!
+//! Events do not visit a watch that is suspended or starts in the future. It waits in `IDLE_LAYER`.
 
 mod delivery;
 mod events;
@@ -23,8 +25,8 @@ use std::ops::Bound;
 use delivery::{Delivery, Resync};
 pub use events::{Events, HistoryPage};
 pub use interval_tree::{Handle, IntervalTree};
-use quorate_api::Rate;
 use quorate_api::door::{Consistency, Cx, SessionAccess, UNSENT_BYTES_MAX};
+use quorate_api::{Meter, Rate};
 use quorate_base::ConnId;
 use quorate_frames::reply::{Reply, Status};
 
@@ -57,6 +59,9 @@ pub enum EventKinds {
     Deletions,
     Neither,
 }
+
+/// The layer of the `IntervalTree` that no event searches.
+const IDLE_LAYER: u8 = EventKinds::Neither as u8;
 
 /// A session that supports watches. The session chooses the watch ids, which must be below 2^62.
 pub trait Watcher: Sized {
@@ -151,6 +156,7 @@ struct Watch {
     conn: ConnId,
     watch_id: u64,
     group: u32,
+    kinds: EventKinds,
     /// Events below this revision have been sent, or are not wanted.
     next_revision: u64,
     /// The number of events of `next_revision` that have been sent.
@@ -176,6 +182,8 @@ enum WatchState {
 #[derive(Debug, Default)]
 pub struct Watches {
     ranges: IntervalTree<Watch>,
+    /// The start revision and the handle of each live watch that waits for that revision.
+    future_starts: BTreeSet<(u64, Handle)>,
     delivery: Delivery,
     /// Set while the live watches are being sent back to the history.
     resync: Option<Resync>,
@@ -239,7 +247,8 @@ impl Watches {
         consistency: Consistency,
     ) -> bool {
         let group = session.group_of(watch_id);
-        let layer = session.kinds_of(watch_id) as u8;
+        let kinds = session.kinds_of(watch_id);
+        let layer = kinds as u8;
         let watch_set = session.watch_set();
         let Entry::Vacant(entry) = watch_set.entries.entry(watch_id) else { return false };
         if self.ranges.len() >= WATCHES_MAX {
@@ -250,6 +259,7 @@ impl Watches {
             conn: cx.conn,
             watch_id,
             group,
+            kinds,
             next_revision: request.revision,
             sub_revision: request.sub_revision,
             with_previous: request.with_previous,
@@ -308,10 +318,16 @@ impl Watches {
         let handle = watch_set.entries.remove(&watch_id)?;
         watch_set.size_bytes -= self.watch_bytes(handle);
 
-        let watch = self.ranges.remove(handle)?;
+        let watch = self.remove(handle)?;
         watch_set.lagging.remove(&(watch.group, watch_id));
         watch_set.suspended.remove(&(watch.group, watch_id));
         Some(watch.next_revision)
+    }
+
+    fn remove(&mut self, handle: Handle) -> Option<Watch> {
+        let watch = self.ranges.remove(handle)?;
+        self.future_starts.remove(&(watch.next_revision, handle));
+        Some(watch)
     }
 
     fn watch_bytes(&self, handle: Handle) -> usize {
@@ -351,7 +367,7 @@ impl Watches {
             return 0;
         };
         let bytes = self.watch_bytes(handle);
-        self.ranges.remove(handle);
+        self.remove(handle);
         bytes
     }
 
@@ -389,6 +405,8 @@ impl Watches {
         if session.watch_set().pending_history_reads >= HISTORY_READS_MAX
             || session.is_full(cx, watch_id)
         {
+            self.ranges.move_to(IDLE_LAYER, handle, cx.meter());
+
             let watch = self.watch_mut(handle);
             watch.set_state(WatchState::Suspended, session.watch_set());
             return session.watch_set().suspend(cx, watch.group, watch_id);
@@ -526,10 +544,28 @@ impl Watches {
         let watch = self.watch_mut(handle);
         if watch.next_revision > revision {
             watch.set_state(WatchState::Live, session.watch_set());
+            if watch.next_revision > revision + 1 {
+                self.wait_for_start(handle, cx.meter());
+            } else {
+                self.activate(handle, cx.meter());
+            }
         } else {
             let watch_id = watch.watch_id;
             self.catch_up(session, cx, watch_id, handle);
         }
+    }
+
+    /// Lets events find a watch.
+    fn activate(&mut self, handle: Handle, meter: &Meter) {
+        let layer = self.watch_mut(handle).kinds as u8;
+        self.ranges.move_to(layer, handle, meter);
+    }
+
+    /// Hides a live watch from the events before its start revision.
+    fn wait_for_start(&mut self, handle: Handle, meter: &Meter) {
+        let start_revision = self.watch_mut(handle).next_revision;
+        self.future_starts.insert((start_revision, handle));
+        self.ranges.move_to(IDLE_LAYER, handle, meter);
     }
 
     fn on_history<S: Watcher>(
@@ -545,6 +581,7 @@ impl Watches {
             watch.send_created(session, cx, None);
             // The watch starts in the future.
             watch.set_state(WatchState::Live, session.watch_set());
+            self.wait_for_start(handle, cx.meter());
             return Ok(());
         }
         let Reply { revision, body, .. } = result?;

@@ -6,7 +6,8 @@ use quorate_api::{Meter, Rate};
 
 use super::events::Hit;
 use super::{
-    EventKinds, Events, Handle, IntervalTree, WATCHES_MAX, Watch, WatchState, Watcher, Watches,
+    EventKinds, Events, Handle, IDLE_LAYER, IntervalTree, WATCHES_MAX, Watch, WatchState, Watcher,
+    Watches,
 };
 use crate::realm::ops::{self, EventGroup, Record};
 
@@ -138,6 +139,9 @@ impl Delivery {
             if let Some(watch) = watch {
                 let events = Events::new(hits, &self.events, watch.with_previous);
                 watch.deliver(revision, events, sessions);
+                if watch.state != WatchState::Live {
+                    ranges.move_to(IDLE_LAYER, hits[0].handle, &sessions.meter());
+                }
             }
             self.sent_hit_count += hits.len();
         }
@@ -191,7 +195,9 @@ impl Watches {
         let meter = sessions.meter();
         let mut rest = &changes[self.delivery.group_offset..];
         while let Some(group) = EventGroup::decode(&mut rest) {
-            if !self.delivery.find_hits::<S>(&self.ranges, &group, &meter) {
+            if !self.start_watches(group.revision, &meter)
+                || !self.delivery.find_hits::<S>(&self.ranges, &group, &meter)
+            {
                 return false;
             }
 
@@ -208,6 +214,22 @@ impl Watches {
             if !rest.is_empty() && meter.should_yield() {
                 return false;
             }
+        }
+        true
+    }
+
+    /// Activates the watches that have waited for this revision. Returns false if it must continue
+    /// in the next turn.
+    fn start_watches(&mut self, revision: u64, meter: &Meter) -> bool {
+        while let Some(&(start_revision, handle)) = self.future_starts.first()
+            && start_revision <= revision
+        {
+            if !meter.take_step() {
+                return false;
+            }
+
+            self.future_starts.pop_first();
+            self.activate(handle, meter);
         }
         true
     }
@@ -257,9 +279,11 @@ impl Watches {
         sessions: &mut impl SessionAccess<S>,
     ) {
         let watch = self.ranges.get(handle).filter(|watch| watch.state == WatchState::Live);
-        let Some(&Watch { conn, watch_id, .. }) = watch else { return };
+        let Some(&Watch { conn, watch_id, next_revision, .. }) = watch else { return };
 
         sessions.with_session(conn, |session: &mut S, cx| {
+            self.future_starts.remove(&(next_revision, handle));
+
             let watch = self.watch_mut(handle);
             let state = WatchState::CatchingUp;
             watch.restart_at(revision.max(watch.next_revision), state, session.watch_set());

@@ -117,6 +117,29 @@ impl<T> IntervalTree<T> {
         Some(value)
     }
 
+    /// Moves a range to another layer. It keeps its handle.
+    pub(super) fn move_to(&mut self, layer: u8, Handle(index): Handle, meter: &Meter) {
+        let Some(node) = self.nodes.get(index as usize) else { return };
+        if node.value.is_none() || node.layer == layer {
+            return;
+        }
+
+        let old_layer = usize::from(node.layer);
+        let new_layer = usize::from(layer);
+        let depth = self.height(self.roots[old_layer]) + self.height(self.roots[new_layer]);
+        meter.charge_each(Rate::ITEM, usize::from(depth));
+        meter.charge_each(Rate::SCAN, usize::from(depth) * node.start.len());
+
+        self.roots[old_layer] = self.remove_node(self.roots[old_layer], index);
+
+        let node = &mut self.nodes[index as usize];
+        node.layer = layer;
+        node.left = NO_NODE;
+        node.right = NO_NODE;
+        self.update_node(index);
+        self.roots[new_layer] = self.insert_node(self.roots[new_layer], index);
+    }
+
     pub fn get(&self, handle: Handle) -> Option<&T> {
         self.nodes.get(handle.0 as usize)?.value.as_ref()
     }
@@ -334,6 +357,26 @@ mod tests {
                 expected.sort();
                 assert_eq!(actual, expected, "seed {seed} step {step} key {search_key:?}");
             }
+        }
+    }
+
+    #[test]
+    fn a_moved_range_is_found_only_in_its_new_layer() {
+        let meter = Meter::unlimited();
+        let mut rng = Rng::new(1);
+        let mut ranges = IntervalTree::default();
+        let handles: Vec<Handle> =
+            (0..100).map(|_| ranges.insert(&random_key(&mut rng), None, ())).collect();
+        let mut layers = [0; 100];
+
+        for _ in 0..1_000 {
+            let index = rng.below(100) as usize;
+            layers[index] = rng.below(2) as u8;
+            ranges.move_to(layers[index], handles[index], &meter);
+
+            let mut found = [0; 100];
+            ranges.find_in(1, b"z", &meter, |handle, _| found[handle.0 as usize] += 1);
+            assert_eq!(found, layers);
         }
     }
 

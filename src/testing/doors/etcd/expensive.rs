@@ -95,6 +95,44 @@ fn a_put_does_not_visit_the_watches_that_ignore_puts() {
     assert!(many < 2 * one, "{many} and {one}");
 }
 
+/// The edge's work for one put.
+fn put_work(world: &mut World, client: &mut Client, key: &[u8]) -> usize {
+    let work_before = world.edge.total_work();
+    assert_eq!(client.call(world, PUT, &pair(key, b"")).1, 0);
+    world.edge.total_work() - work_before
+}
+
+#[test]
+fn a_put_does_not_visit_a_watch_before_its_start_revision() {
+    let [one, many] = [1, 2_000].map(|watch_count| {
+        let (mut world, mut client) = setup();
+        let mut writer = Client::with_subject(&mut world, 2, None);
+        open_watches(&mut world, &mut client, watch_count, 3);
+        let work = put_work(&mut world, &mut writer, b"k");
+
+        put_work(&mut world, &mut writer, b"k");
+        let events = exchange_with_window(&mut world, &mut client, &[]);
+        assert_eq!(messages(events).len(), watch_count);
+        work
+    });
+    assert!(many < 2 * one, "{many} and {one}");
+}
+
+#[test]
+fn a_put_does_not_visit_suspended_watches() {
+    let [few, many] = [20, 2_000].map(|watch_count| {
+        let (mut world, mut client) = setup();
+        let mut writer = Client::with_subject(&mut world, 2, None);
+        open_watches(&mut world, &mut client, watch_count, 0);
+
+        // The client reads nothing, so the first events fill its stream.
+        writer.call(&mut world, PUT, &pair(b"k", &[0; 500_000]));
+        put_work(&mut world, &mut writer, b"k");
+        put_work(&mut world, &mut writer, b"k")
+    });
+    assert!(many < 2 * few, "{many} and {few}");
+}
+
 #[test]
 fn a_new_watch_does_not_visit_the_suspended_watches_of_a_full_stream() {
     let (mut world, mut client) = setup();
