@@ -68,6 +68,7 @@ impl Session {
     pub(crate) fn send(&mut self, cx: &mut Cx<'_>, stream: u32, write: impl FnOnce(&mut Vec<u8>)) {
         let capacity = output_capacity(cx);
         let conn = self.conn();
+        let buffered_before = conn.server.unsent_bytes();
         let mut sent_bytes = 0;
         conn.server.send(stream, capacity, cx.out(), |out| {
             let start_len = out.len();
@@ -75,6 +76,11 @@ impl Session {
             sent_bytes = out.len() - start_len;
         });
         conn.metrics.sent_bytes.add(sent_bytes as u64);
+
+        // The edge charges only the output that has left its stream, and checks the memory only
+        // between turns.
+        let buffered_bytes = conn.server.unsent_bytes().saturating_sub(buffered_before);
+        cx.meter().charge_each(Rate::TRANSFER, buffered_bytes);
         if conn.server.unsent_bytes() > 0 {
             cx.alarm_when_drained();
         }
@@ -175,6 +181,7 @@ impl Session {
             return self.send_json_text(cx, stream, text);
         }
 
+        cx.meter().charge_each(Rate::TRANSFER, message.len());
         output.queued_bytes += message.len();
         output.queued_messages.push(message);
         self.convert_queued_messages(cx, stream);

@@ -106,7 +106,7 @@ fn put_work(world: &mut World, client: &mut Client, key: &[u8]) -> usize {
 fn a_put_does_not_visit_a_watch_before_its_start_revision() {
     let [one, many] = [1, 2_000].map(|watch_count| {
         let (mut world, mut client) = setup();
-        let mut writer = Client::with_subject(&mut world, 2, None);
+        let mut writer = Client::new(&mut world, 1);
         open_watches(&mut world, &mut client, watch_count, 3);
         let work = put_work(&mut world, &mut writer, b"k");
 
@@ -122,7 +122,7 @@ fn a_put_does_not_visit_a_watch_before_its_start_revision() {
 fn a_put_does_not_visit_suspended_watches() {
     let [few, many] = [20, 2_000].map(|watch_count| {
         let (mut world, mut client) = setup();
-        let mut writer = Client::with_subject(&mut world, 2, None);
+        let mut writer = Client::new(&mut world, 1);
         open_watches(&mut world, &mut client, watch_count, 0);
 
         // The client reads nothing, so the first events fill its stream.
@@ -131,6 +131,43 @@ fn a_put_does_not_visit_suspended_watches() {
         put_work(&mut world, &mut writer, b"k")
     });
     assert!(many < 2 * few, "{many} and {few}");
+}
+
+#[test]
+fn an_event_is_charged_although_its_streams_have_no_window() {
+    let (mut world, mut client) = setup();
+    let mut out = Vec::new();
+    put_settings(&mut out, &[(setting::INITIAL_WINDOW_SIZE, 0)]);
+    for _ in 0..20 {
+        let stream = client.grpc.start_call(&mut out, WATCH);
+        client.grpc.write_message(&mut out, stream, &bytes(1, &bytes(1, b"k")), false);
+    }
+    world.exchange(client.conn, &out);
+
+    let mut writer = Client::new(&mut world, 1);
+    let work_before = world.edge.total_work();
+    writer.call(&mut world, PUT, &pair(b"k", &[0; 200_000]));
+    assert!(world.edge.total_work() - work_before > 20 * 200_000);
+}
+
+#[test]
+fn an_event_is_charged_although_a_worker_converts_it() {
+    let (mut world, mut writer) = setup();
+    for slot in 1..=10 {
+        let conn = world.connect_to(slot, CLIENT_LISTENER);
+        world.exchange(conn, &post("/v3/watch", r#"{"create_request":{"key":"aw=="}}"#));
+    }
+
+    let put = writer.encode_calls(PUT, &pair(b"k", &[0; 600_000]), 1);
+    world.send_bytes(writer.conn, &put);
+    while world.turn() {}
+    world.apply();
+    world.turn();
+
+    // The response follows the events, which do not fit into one turn.
+    let events = writer.grpc.receive(&world.take_bytes(writer.conn), &mut Vec::new());
+    assert!(status_codes(&events.expect("valid server output")).is_empty());
+    assert_eq!(status_codes(&writer.exchange(&mut world, &[])), [0]);
 }
 
 #[test]
