@@ -99,8 +99,15 @@ pub trait Watcher: Sized {
         current_revision: Option<u64>,
     );
 
-    /// Sends the events of one revision.
-    fn send_events(&mut self, cx: &mut Cx<'_>, watch_id: u64, revision: u64, events: Events<'_>);
+    /// Sends the events of one revision. Returns false if the watch needs no further events,
+    /// because the session is about to cancel it.
+    fn send_events(
+        &mut self,
+        cx: &mut Cx<'_>,
+        watch_id: u64,
+        revision: u64,
+        events: Events<'_>,
+    ) -> bool;
 
     /// Sends a page of history to a watch that is catching up.
     fn send_history(&mut self, cx: &mut Cx<'_>, watch_id: u64, page: &HistoryPage<'_>);

@@ -138,8 +138,7 @@ impl Delivery {
             let watch = ranges.get_mut(hits[0].handle).filter(|watch| watch.accepts(revision));
             if let Some(watch) = watch {
                 let events = Events::new(hits, &self.events, watch.with_previous);
-                watch.deliver(revision, events, sessions);
-                if watch.state != WatchState::Live {
+                if !watch.deliver(revision, events, sessions) {
                     ranges.move_to(IDLE_LAYER, hits[0].handle, &sessions.meter());
                 }
             }
@@ -150,21 +149,24 @@ impl Delivery {
 }
 
 impl Watch {
+    /// Returns whether the next events must visit this watch.
     fn deliver<S: Watcher>(
         &mut self,
         revision: u64,
         events: Events<'_>,
         sessions: &mut impl SessionAccess<S>,
-    ) {
+    ) -> bool {
+        let mut needs_events = false;
         sessions.with_session(self.conn, |session: &mut S, cx| {
             if session.is_full(cx, self.watch_id) {
                 self.restart_at(revision, WatchState::Suspended, session.watch_set());
                 return session.watch_set().suspend(cx, self.group, self.watch_id);
             }
 
-            session.send_events(cx, self.watch_id, revision, events);
+            needs_events = session.send_events(cx, self.watch_id, revision, events);
             self.next_revision = revision + 1;
         });
+        needs_events
     }
 }
 

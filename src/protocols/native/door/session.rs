@@ -477,7 +477,13 @@ impl Watcher for Session {
         });
     }
 
-    fn send_events(&mut self, cx: &mut Cx<'_>, request_id: u64, revision: u64, events: Events<'_>) {
+    fn send_events(
+        &mut self,
+        cx: &mut Cx<'_>,
+        request_id: u64,
+        revision: u64,
+        events: Events<'_>,
+    ) -> bool {
         wire::put_frame_with(cx.out(), ResponseKind::Event as u8, request_id, |out| {
             let length: usize = events.iter().map(|(_, bytes)| bytes.len()).sum();
             out.extend_from_slice(&revision.to_le_bytes());
@@ -485,6 +491,7 @@ impl Watcher for Session {
             out.extend_from_slice(&(length as u32).to_le_bytes());
             events.iter().for_each(|(_, bytes)| out.extend_from_slice(bytes));
         });
+        true
     }
 
     fn send_history(&mut self, cx: &mut Cx<'_>, request_id: u64, page: &HistoryPage<'_>) {

@@ -133,6 +133,42 @@ fn a_put_does_not_visit_suspended_watches() {
     assert!(many < 2 * few, "{many} and {few}");
 }
 
+/// Starts `count` calls that do not end.
+fn start_calls(world: &mut World, client: &mut Client, path: &str, message: &[u8], count: usize) {
+    let calls = client.encode_calls(path, message, count);
+    assert!(status_codes(&exchange_with_window(world, client, &calls)).is_empty());
+}
+
+#[test]
+fn a_put_does_not_visit_the_contenders_that_wait_for_its_key() {
+    let [one, many] = [1, 500].map(|call_count| {
+        let (mut world, mut client) = setup();
+        let mut writer = Client::new(&mut world, 1);
+        writer.grant_lease(&mut world, 7);
+        put_work(&mut world, &mut writer, b"l/1");
+
+        let lock = [bytes(1, b"l"), number(2, 7)].concat();
+        start_calls(&mut world, &mut client, "/v3lockpb.Lock/Lock", &lock, call_count);
+        put_work(&mut world, &mut writer, b"l/1")
+    });
+    assert!(many < 2 * one, "{many} and {one}");
+}
+
+#[test]
+fn a_candidate_that_does_not_lead_visits_no_observer() {
+    let [one, many] = [1, 500].map(|call_count| {
+        let (mut world, mut client) = setup();
+        let mut writer = Client::new(&mut world, 1);
+        let path = "/v3electionpb.Election/Observe";
+        start_calls(&mut world, &mut client, path, &bytes(1, b"e"), call_count);
+
+        put_work(&mut world, &mut writer, b"e/1");
+        assert_eq!(messages(exchange_with_window(&mut world, &mut client, &[])).len(), call_count);
+        put_work(&mut world, &mut writer, b"e/2")
+    });
+    assert!(many < 2 * one, "{many} and {one}");
+}
+
 #[test]
 fn an_event_is_charged_although_its_streams_have_no_window() {
     let (mut world, mut client) = setup();

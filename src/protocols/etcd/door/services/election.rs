@@ -2,8 +2,8 @@
 //! has it.
 //!
 //! The candidate with the oldest key is the leader. `Leader` searches for that key. `Observe` then
-//! follows the changes under the election's prefix, and sends each value of the leader. When the
-//! leader's key is deleted, it searches again at that revision.
+//! watches that key, and sends each of its values. When the key is deleted, it searches again at
+//! that revision. While an election has no candidate, `Observe` watches its prefix.
 
 use quorate_api::Meter;
 use quorate_api::door::Cx;
@@ -138,7 +138,10 @@ impl Session {
             None => observer.leader_key = None,
         }
 
-        let (key, end) = prefix_range(&observer.name);
+        let (key, end) = match &observer.leader_key {
+            Some(key) => (key.clone(), Vec::new()),
+            None => prefix_range(&observer.name),
+        };
         self.set_phase(stream, Phase::Observing(observer));
         self.cancel_watches(door, cx, stream);
         self.open_internal_watch(door, cx, stream, (&key, &end), revision)
@@ -162,6 +165,11 @@ impl Session {
             return observer.start_search(cx, stream, revision);
         }
 
+        if observer.leader_key.is_none() {
+            // The search ends by narrowing the watch to the leader's key.
+            cx.user = call.user;
+            observer.start_search(cx, stream, revision);
+        }
         observer.set_leader(key, revision);
         let header = Header::new(cx.cluster_view());
         self.send_message(cx, stream, |out| {

@@ -18,7 +18,9 @@ use crate::door::codec::methods::Method;
 use crate::door::codec::records::{Header, put_event};
 use crate::door::realm::read;
 use crate::door::services::election;
+use crate::door::state::call::Phase;
 use crate::door::state::edge::Etcd;
+use crate::door::state::recipe::ContenderStep;
 use crate::door::state::session::{Connection, Session};
 use crate::door::state::watches::{DeferredResponse, WatchState};
 
@@ -49,6 +51,16 @@ impl Session {
             events.for_each(|event| self.on_candidate_event(cx, stream, event));
         } else if events.any(election::is_deletion) {
             self.wake_contender(cx, stream);
+        }
+    }
+
+    /// Whether a lock or election call waits for its watch. Once it reads its keys again, it
+    /// ignores all events, and then replaces the watch.
+    fn awaits_events(&mut self, stream: u32) -> bool {
+        match self.call(stream).map(|call| &call.phase) {
+            Some(Phase::Observing(observer)) => observer.search.is_none(),
+            Some(Phase::Contending(contender)) => contender.step == ContenderStep::Waiting,
+            _ => false,
         }
     }
 
@@ -176,6 +188,8 @@ impl Session {
         revision: u64,
     ) -> RpcResult {
         let id = self.conn().watches.last_number as i64 + 1;
+        // A contender waits only for a deletion.
+        let no_puts = self.method(stream) != Some(Method::Observe);
         let request = WatchRequest {
             key,
             end,
@@ -187,7 +201,7 @@ impl Session {
         match self.open_watch(
             door,
             cx,
-            WatchState { stream, id, is_internal: true, ..WatchState::default() },
+            WatchState { stream, id, no_puts, is_internal: true, ..WatchState::default() },
             &request,
         ) {
             0 => Err(rpc_error(
@@ -519,14 +533,15 @@ impl Watcher for Session {
         watch_number: u64,
         revision: u64,
         events: Events<'_>,
-    ) {
-        let Some(watch) = self.conn().watches.by_number.get(&watch_number) else { return };
-        let WatchState { no_puts, no_deletions, .. } = *watch;
+    ) -> bool {
+        let Some(watch) = self.conn().watches.by_number.get(&watch_number) else { return false };
+        let WatchState { stream, no_puts, no_deletions, is_internal, .. } = *watch;
         let apply_filters = move |(is_deletion, bytes)| {
             let is_filtered = if is_deletion { no_deletions } else { no_puts };
             (!is_filtered).then_some(bytes)
         };
         self.send_events(cx, watch_number, revision, events.iter().filter_map(apply_filters));
+        !is_internal || self.awaits_events(stream)
     }
 
     fn send_history(&mut self, cx: &mut Cx<'_>, watch_number: u64, page: &HistoryPage<'_>) {
