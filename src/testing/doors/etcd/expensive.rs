@@ -125,7 +125,10 @@ fn a_put_does_not_visit_suspended_watches() {
         let mut writer = Client::new(&mut world, 1);
         open_watches(&mut world, &mut client, watch_count, 0);
 
-        // The client reads nothing, so the first events fill its stream.
+        // The stream has no window, so the first event fills it.
+        let mut settings = Vec::new();
+        put_settings(&mut settings, &[(setting::INITIAL_WINDOW_SIZE, 0)]);
+        world.exchange(client.conn, &settings);
         writer.call(&mut world, PUT, &pair(b"k", &[0; 500_000]));
         put_work(&mut world, &mut writer, b"k");
         put_work(&mut world, &mut writer, b"k")
