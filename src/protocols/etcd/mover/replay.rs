@@ -8,6 +8,7 @@
 //! etcd 3.5 cluster diverge. Only the member that received the request executes the read, so only
 //! that member would reject the transaction.
 
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use quorate_api::Meter;
@@ -285,6 +286,9 @@ impl RevisionChanges {
         if self.merged_count > 0 {
             steps = spare_new_keys(&steps, view, number - 1, meter);
         }
+        if steps.len() > 1 {
+            steps = restore_unbounded_deletions(steps, view, number - 1, meter);
+        }
 
         if has_duplicate_key {
             // etcd accepts a duplicate key only in separate nested transactions.
@@ -413,6 +417,50 @@ fn split_deletion(delete: &Delete, spared_keys: &[&[u8]]) -> Vec<Delete> {
     parts
 }
 
+/// Removes the upper bound of each deletion from the first key on that a later step puts again.
+///
+/// etcd accepts a put after a deletion of its key only if that deletion has no upper bound. So the
+/// client's deletion had none, and has removed all greater keys, too.
+fn restore_unbounded_deletions(
+    steps: Vec<Step>,
+    view: &ReadView,
+    previous_revision: u64,
+    meter: &Meter,
+) -> Vec<Step> {
+    let mut later_puts = BTreeSet::<Vec<u8>>::new();
+    let mut result = Vec::new();
+    for step in steps.into_iter().rev() {
+        if let Step::Put(put) = &step {
+            later_puts.insert(put.key.clone());
+        }
+        let Step::Delete(delete) = step else {
+            result.push(step);
+            continue;
+        };
+
+        // A merged deletion may cover a key that did not exist.
+        let was_deleted = |key: &Vec<u8>| {
+            let end = [&key[..], &[0]].concat();
+            is_deleted_by(key, &delete)
+                && (delete.end.is_empty()
+                    || has_key_count(view, (&key[..], &end[..]), previous_revision, 1, meter))
+        };
+        let next_put = later_puts.range(delete.key.clone()..).next();
+        let Some(key) = next_put.cloned().filter(was_deleted) else {
+            result.push(Step::Delete(delete));
+            continue;
+        };
+
+        result.push(Step::Delete(Delete { key: key.clone(), end: vec![0], flags: 0 }));
+        if delete.key < key {
+            result.push(Step::Delete(Delete { end: key, ..delete }));
+        }
+    }
+
+    result.reverse();
+    result
+}
+
 /// The answer is also false if the key is unreadable.
 fn was_absent(view: &ReadView, key: &[u8], revision: u64, meter: &Meter) -> bool {
     let params = RangeParams { revision, ..RangeParams::default() };
@@ -535,6 +583,34 @@ mod tests {
         let expected: [(&[u8], &[u8]); 2] =
             [(&[b'k', 0], &new_key), (&[b'k', 10, 1, 0], &[b'k', 99, 0])];
         assert_eq!(ranges, expected);
+    }
+
+    #[test]
+    fn a_key_that_is_put_again_is_deleted_without_an_upper_bound() {
+        let meter = Meter::unlimited();
+        let (view, steps) = view_and_deletions();
+        let key = vec![b'k', 10];
+        let put = Step::Put(Put { key: key.clone(), ..Put::default() });
+
+        for merged_count in [0, 1] {
+            let mut steps = match merged_count {
+                0 => steps[..20].to_vec(),
+                _ => merge_deletions(&[], steps.clone(), &view, 2, &meter),
+            };
+            steps.push(put.clone());
+
+            let first_key = KeyRevision { key: vec![b'k', 0], revision: 2 };
+            let revision =
+                RevisionChanges { number: 3, steps, merged_count, first_key, ..Default::default() };
+            let replay = revision.into_request(&view, &mut OrderGuards::default(), &meter).unwrap();
+
+            let ends: Vec<&[u8]> = repeated_field(&replay.request, TxnRequest::SUCCESS)
+                .flat_map(|op| repeated_field(op, RequestOp::DELETE_RANGE))
+                .filter(|delete| bytes_field(delete, 1) == key)
+                .map(|delete| bytes_field(delete, 2))
+                .collect();
+            assert_eq!(ends, [[0]]);
+        }
     }
 
     #[test]
