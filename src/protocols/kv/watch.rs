@@ -505,6 +505,10 @@ impl Watches {
         let watch_set = session.watch_set();
         watch_set.pending_history_reads -= u32::from(!is_revision_read);
         if let Some(handle) = watch_set.handle(watch_id) {
+            // A client may reuse the id of a cancelled watch, so even a live watch gets results.
+            let start_revision = self.watch_mut(handle).next_revision;
+            self.future_starts.remove(&(start_revision, handle));
+
             let result = match response {
                 Some(reply) if is_revision_read => {
                     self.on_current_revision(session, cx, handle, reply).map_err(Some)

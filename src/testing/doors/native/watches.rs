@@ -59,6 +59,30 @@ fn a_change_reaches_all_watches() {
 }
 
 #[test]
+fn a_late_result_for_a_reused_id_leaves_nothing_behind() {
+    let mut world = World::new(RequestLimits::default());
+    let conn = open_watches(&mut world);
+    let watch_at = |revision| {
+        HistoryQuery { key: b"k".to_vec(), revision, ..HistoryQuery::default() }.encode()
+    };
+    let id = WATCH_COUNT.to_le_bytes();
+
+    let mut frames = Vec::new();
+    wire::put_frame(&mut frames, RequestKind::Watch as u8, WATCH_COUNT, &watch_at(1_000));
+    wire::put_frame(&mut frames, RequestKind::CancelWatch as u8, 0, &id);
+    wire::put_frame(&mut frames, RequestKind::Watch as u8, WATCH_COUNT, &watch_at(0));
+    world.exchange(conn, &frames);
+
+    world.send_frame(conn, RequestKind::CancelWatch, 0, &id);
+    world.run_until_idle();
+    world.take_frames(conn);
+
+    let writer = world.connect_native(2);
+    world.send_frame(writer, RequestKind::Write, 1, &put());
+    assert_all_receive(&mut world, conn, 2);
+}
+
+#[test]
 fn all_watches_read_the_changes_of_a_snapshot() {
     let mut world = World::new(RequestLimits::default());
     let conn = open_watches(&mut world);
