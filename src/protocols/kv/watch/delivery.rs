@@ -11,8 +11,9 @@ use super::{
 };
 use crate::realm::ops::{self, EventGroup, Record};
 
-/// The maximum number of pairs of an event and a matching watch in one revision, which bounds the
-/// size of `Delivery::hits`. If a revision has more, each watch reads it from the history.
+/// The maximum number of pairs of an event and a matching watch in one command. It bounds the size
+/// of `Delivery::hits`, and the time that later responses wait. If a command has more, each watch
+/// reads the remaining revisions from the history.
 const MATCHES_MAX: usize = WATCHES_MAX;
 
 /// How far the delivery of one command's changes has progressed.
@@ -22,9 +23,9 @@ pub(super) struct Delivery {
     group_offset: usize,
     /// The offset in that group of the first event that has not been matched.
     event_offset: usize,
-    /// The number of the group's matches so far, including those with watches that do not need it.
+    /// The number of the command's matches, including those with watches that do not need them.
     match_count: usize,
-    /// The other matches. Once complete, they are sorted by connection, watch and event.
+    /// The group's needed matches. Once complete, they are sorted by connection, watch and event.
     hits: Vec<Hit>,
     /// The encoded events to which `hits` refer.
     events: Vec<u8>,
@@ -45,7 +46,6 @@ impl Delivery {
     fn begin_group(&mut self, offset: usize) {
         self.group_offset = offset;
         self.event_offset = 0;
-        self.match_count = 0;
         self.hits.clear();
         self.events.clear();
         self.sent_hit_count = 0;
@@ -185,6 +185,7 @@ impl Watches {
                 || self.deliver_groups(changes, sessions));
         if is_done {
             self.delivery.begin_group(0);
+            self.delivery.match_count = 0;
         }
         is_done
     }

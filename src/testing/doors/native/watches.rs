@@ -2,7 +2,7 @@
 
 use quorate_api::door::RequestLimits;
 use quorate_base::ConnId;
-use quorate_kv::ops::{EventGroup, HistoryQuery, Op, Put, Query};
+use quorate_kv::ops::{EventGroup, HistoryQuery, Op, Put, Query, Write};
 use quorate_native::door::wire::{self, RequestKind, ResponseKind};
 
 use crate::world::World;
@@ -56,6 +56,30 @@ fn a_change_reaches_all_watches() {
     let writer = world.connect_native(2);
     world.send_frame(writer, RequestKind::Write, 1, &put());
     assert_all_receive(&mut world, conn, 2);
+}
+
+#[test]
+fn watches_read_a_command_with_too_many_matches_from_the_history() {
+    const PUT_COUNT: u64 = 30;
+
+    let mut world = World::new(RequestLimits::default());
+    let conn = open_watches(&mut world);
+    let writer = world.connect_native(2);
+    let put = Op::Put(Put { key: b"k".to_vec(), ..Put::default() });
+    let write = Write { ops: vec![put; PUT_COUNT as usize] };
+    world.send_frame(writer, RequestKind::Write, 1, &write.encode());
+    world.run_until_idle();
+
+    let frames = world.take_frames(conn);
+    let mut last_revisions = vec![1; WATCH_COUNT as usize];
+    for (header, body) in &frames {
+        for group in EventGroup::decode_all(body) {
+            last_revisions[header.request_id as usize] += 1;
+            assert_eq!(group.revision, last_revisions[header.request_id as usize]);
+        }
+    }
+    assert!(last_revisions.iter().all(|revision| *revision == 1 + PUT_COUNT));
+    assert!((frames.len() as u64) < 25 * WATCH_COUNT);
 }
 
 #[test]
