@@ -205,7 +205,7 @@ impl Kv {
             return Err(Status::LeaseExists);
         }
         let ttl_s = ttl_s.max(TTL_S_MIN);
-        let lease = if lease == 0 { self.next_lease_id(meter) } else { lease };
+        let lease = if lease == 0 { self.next_lease_id(now, meter) } else { lease };
         LeaseRecord { ttl_s, renewed_at: Nanos(0) }.put(
             lease,
             &mut self.store.tables[LEASES],
@@ -217,14 +217,19 @@ impl Kv {
     }
 
     /// Picks an unused lease id that is a positive i64.
-    fn next_lease_id(&mut self, meter: &Meter) -> u64 {
+    fn next_lease_id(&mut self, now: Nanos, meter: &Meter) -> u64 {
         loop {
-            self.lease_id_counter += 1;
+            self.lease_id_counter = self.lease_id_counter.wrapping_add(1);
             // Scramble the counter, so that ids do not look like small sequence numbers.
             let hash = self.lease_id_counter.wrapping_mul(0x9e37_79b9_7f4a_7c15);
             let lease = (hash ^ hash >> 29) & (i64::MAX as u64);
             if lease != 0 && self.lease_ttl(lease, meter).is_none() {
                 return lease;
+            }
+
+            // A client can predict the next ids and take them all, but it cannot predict the time.
+            if self.level >= METER_LEVEL {
+                self.lease_id_counter = self.lease_id_counter.wrapping_add(now.0 % (1 << 32));
             }
         }
     }

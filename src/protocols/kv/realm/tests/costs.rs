@@ -63,6 +63,20 @@ fn compares_may_read_a_limited_number_of_bytes() {
 }
 
 #[test]
+fn a_grant_skips_the_ids_that_a_client_has_taken_in_advance() {
+    let grant = |lease| Op::Grant(Grant { lease, ttl_s: 60 });
+    let mut kv = Kv::new();
+    (0..1_000).for_each(|_| _ = apply(&mut kv, &grant(0)));
+
+    let ctx = |level| ApplyContext { ticks: Nanos(1_234_567), ..at_level(level) };
+    let [old_work, work] = [METER_LEVEL - 1, METER_LEVEL].map(|level| {
+        kv.lease_id_counter = 0;
+        run(&mut kv, ctx(level), vec![grant(0)]).work
+    });
+    assert!(10 * work < old_work, "{work} and {old_work}");
+}
+
+#[test]
 fn a_compare_of_large_values_yields() {
     let mut kv = kv_with_values(8, 1 << 20);
     let op = txn(vec![all_exist(vec![0], vec![0]); 128], Vec::new());
