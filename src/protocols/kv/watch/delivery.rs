@@ -6,12 +6,14 @@ use quorate_api::{Meter, Rate};
 
 use super::events::Hit;
 use super::{
-    EventKinds, Events, Handle, IntervalTree, WATCHES_MAX, Watch, WatchState, Watcher, Watches,
+    EventKinds, Events, Handle, IDLE_LAYER, IntervalTree, WATCHES_MAX, Watch, WatchState, Watcher,
+    Watches,
 };
 use crate::realm::ops::{self, EventGroup, Record};
 
-/// The maximum number of pairs of an event and a matching watch in one revision, which bounds the
-/// size of `Delivery::hits`. If a revision has more, each watch reads it from the history.
+/// The maximum number of pairs of an event and a matching watch in one command. It bounds the size
+/// of `Delivery::hits`, and the time that later responses wait. If a command has more, each watch
+/// reads the remaining revisions from the history.
 const MATCHES_MAX: usize = WATCHES_MAX;
 
 /// How far the delivery of one command's changes has progressed.
@@ -21,9 +23,9 @@ pub(super) struct Delivery {
     group_offset: usize,
     /// The offset in that group of the first event that has not been matched.
     event_offset: usize,
-    /// The number of the group's matches so far, including those with watches that do not need it.
+    /// The number of the command's matches, including those with watches that do not need them.
     match_count: usize,
-    /// The other matches. Once complete, they are sorted by connection, watch and event.
+    /// The group's needed matches. Once complete, they are sorted by connection, watch and event.
     hits: Vec<Hit>,
     /// The encoded events to which `hits` refer.
     events: Vec<u8>,
@@ -44,7 +46,6 @@ impl Delivery {
     fn begin_group(&mut self, offset: usize) {
         self.group_offset = offset;
         self.event_offset = 0;
-        self.match_count = 0;
         self.hits.clear();
         self.events.clear();
         self.sent_hit_count = 0;
@@ -137,7 +138,9 @@ impl Delivery {
             let watch = ranges.get_mut(hits[0].handle).filter(|watch| watch.accepts(revision));
             if let Some(watch) = watch {
                 let events = Events::new(hits, &self.events, watch.with_previous);
-                watch.deliver(revision, events, sessions);
+                if !watch.deliver(revision, events, sessions) {
+                    ranges.move_to(IDLE_LAYER, hits[0].handle, &sessions.meter());
+                }
             }
             self.sent_hit_count += hits.len();
         }
@@ -146,21 +149,24 @@ impl Delivery {
 }
 
 impl Watch {
+    /// Returns whether the next events must visit this watch.
     fn deliver<S: Watcher>(
         &mut self,
         revision: u64,
         events: Events<'_>,
         sessions: &mut impl SessionAccess<S>,
-    ) {
+    ) -> bool {
+        let mut needs_events = false;
         sessions.with_session(self.conn, |session: &mut S, cx| {
             if session.is_full(cx, self.watch_id) {
                 self.restart_at(revision, WatchState::Suspended, session.watch_set());
                 return session.watch_set().suspend(cx, self.group, self.watch_id);
             }
 
-            session.send_events(cx, self.watch_id, revision, events);
+            needs_events = session.send_events(cx, self.watch_id, revision, events);
             self.next_revision = revision + 1;
         });
+        needs_events
     }
 }
 
@@ -179,6 +185,7 @@ impl Watches {
                 || self.deliver_groups(changes, sessions));
         if is_done {
             self.delivery.begin_group(0);
+            self.delivery.match_count = 0;
         }
         is_done
     }
@@ -191,7 +198,9 @@ impl Watches {
         let meter = sessions.meter();
         let mut rest = &changes[self.delivery.group_offset..];
         while let Some(group) = EventGroup::decode(&mut rest) {
-            if !self.delivery.find_hits::<S>(&self.ranges, &group, &meter) {
+            if !self.start_watches(group.revision, &meter)
+                || !self.delivery.find_hits::<S>(&self.ranges, &group, &meter)
+            {
                 return false;
             }
 
@@ -208,6 +217,22 @@ impl Watches {
             if !rest.is_empty() && meter.should_yield() {
                 return false;
             }
+        }
+        true
+    }
+
+    /// Activates the watches that have waited for this revision. Returns false if it must continue
+    /// in the next turn.
+    fn start_watches(&mut self, revision: u64, meter: &Meter) -> bool {
+        while let Some(&(start_revision, handle)) = self.future_starts.first()
+            && start_revision <= revision
+        {
+            if !meter.take_step() {
+                return false;
+            }
+
+            self.future_starts.pop_first();
+            self.activate(handle, meter);
         }
         true
     }
@@ -257,9 +282,11 @@ impl Watches {
         sessions: &mut impl SessionAccess<S>,
     ) {
         let watch = self.ranges.get(handle).filter(|watch| watch.state == WatchState::Live);
-        let Some(&Watch { conn, watch_id, .. }) = watch else { return };
+        let Some(&Watch { conn, watch_id, next_revision, .. }) = watch else { return };
 
         sessions.with_session(conn, |session: &mut S, cx| {
+            self.future_starts.remove(&(next_revision, handle));
+
             let watch = self.watch_mut(handle);
             let state = WatchState::CatchingUp;
             watch.restart_at(revision.max(watch.next_revision), state, session.watch_set());

@@ -95,6 +95,120 @@ fn a_put_does_not_visit_the_watches_that_ignore_puts() {
     assert!(many < 2 * one, "{many} and {one}");
 }
 
+/// The edge's work for one put.
+fn put_work(world: &mut World, client: &mut Client, key: &[u8]) -> usize {
+    let work_before = world.edge.total_work();
+    assert_eq!(client.call(world, PUT, &pair(key, b"")).1, 0);
+    world.edge.total_work() - work_before
+}
+
+#[test]
+fn a_put_does_not_visit_a_watch_before_its_start_revision() {
+    let [one, many] = [1, 2_000].map(|watch_count| {
+        let (mut world, mut client) = setup();
+        let mut writer = Client::new(&mut world, 1);
+        open_watches(&mut world, &mut client, watch_count, 3);
+        let work = put_work(&mut world, &mut writer, b"k");
+
+        put_work(&mut world, &mut writer, b"k");
+        let events = exchange_with_window(&mut world, &mut client, &[]);
+        assert_eq!(messages(events).len(), watch_count);
+        work
+    });
+    assert!(many < 2 * one, "{many} and {one}");
+}
+
+#[test]
+fn a_put_does_not_visit_suspended_watches() {
+    let [few, many] = [20, 2_000].map(|watch_count| {
+        let (mut world, mut client) = setup();
+        let mut writer = Client::new(&mut world, 1);
+        open_watches(&mut world, &mut client, watch_count, 0);
+
+        // The stream has no window, so the first event fills it.
+        let mut settings = Vec::new();
+        put_settings(&mut settings, &[(setting::INITIAL_WINDOW_SIZE, 0)]);
+        world.exchange(client.conn, &settings);
+        writer.call(&mut world, PUT, &pair(b"k", &[0; 500_000]));
+        put_work(&mut world, &mut writer, b"k");
+        put_work(&mut world, &mut writer, b"k")
+    });
+    assert!(many < 2 * few, "{many} and {few}");
+}
+
+/// Starts `count` calls that do not end.
+fn start_calls(world: &mut World, client: &mut Client, path: &str, message: &[u8], count: usize) {
+    let calls = client.encode_calls(path, message, count);
+    assert!(status_codes(&exchange_with_window(world, client, &calls)).is_empty());
+}
+
+#[test]
+fn a_put_does_not_visit_the_contenders_that_wait_for_its_key() {
+    let [one, many] = [1, 500].map(|call_count| {
+        let (mut world, mut client) = setup();
+        let mut writer = Client::new(&mut world, 1);
+        writer.grant_lease(&mut world, 7);
+        put_work(&mut world, &mut writer, b"l/1");
+
+        let lock = [bytes(1, b"l"), number(2, 7)].concat();
+        start_calls(&mut world, &mut client, "/v3lockpb.Lock/Lock", &lock, call_count);
+        put_work(&mut world, &mut writer, b"l/1")
+    });
+    assert!(many < 2 * one, "{many} and {one}");
+}
+
+#[test]
+fn a_candidate_that_does_not_lead_visits_no_observer() {
+    let [one, many] = [1, 500].map(|call_count| {
+        let (mut world, mut client) = setup();
+        let mut writer = Client::new(&mut world, 1);
+        let path = "/v3electionpb.Election/Observe";
+        start_calls(&mut world, &mut client, path, &bytes(1, b"e"), call_count);
+
+        put_work(&mut world, &mut writer, b"e/1");
+        assert_eq!(messages(exchange_with_window(&mut world, &mut client, &[])).len(), call_count);
+        put_work(&mut world, &mut writer, b"e/2")
+    });
+    assert!(many < 2 * one, "{many} and {one}");
+}
+
+#[test]
+fn an_event_is_charged_although_its_streams_have_no_window() {
+    let (mut world, mut client) = setup();
+    let mut out = Vec::new();
+    put_settings(&mut out, &[(setting::INITIAL_WINDOW_SIZE, 0)]);
+    for _ in 0..20 {
+        let stream = client.grpc.start_call(&mut out, WATCH);
+        client.grpc.write_message(&mut out, stream, &bytes(1, &bytes(1, b"k")), false);
+    }
+    world.exchange(client.conn, &out);
+
+    let mut writer = Client::new(&mut world, 1);
+    let work_before = world.edge.total_work();
+    writer.call(&mut world, PUT, &pair(b"k", &[0; 200_000]));
+    assert!(world.edge.total_work() - work_before > 20 * 200_000);
+}
+
+#[test]
+fn an_event_is_charged_although_a_worker_converts_it() {
+    let (mut world, mut writer) = setup();
+    for slot in 1..=10 {
+        let conn = world.connect_to(slot, CLIENT_LISTENER);
+        world.exchange(conn, &post("/v3/watch", r#"{"create_request":{"key":"aw=="}}"#));
+    }
+
+    let put = writer.encode_calls(PUT, &pair(b"k", &[0; 600_000]), 1);
+    world.send_bytes(writer.conn, &put);
+    while world.turn() {}
+    world.apply();
+    world.turn();
+
+    // The response follows the events, which do not fit into one turn.
+    let events = writer.grpc.receive(&world.take_bytes(writer.conn), &mut Vec::new());
+    assert!(status_codes(&events.expect("valid server output")).is_empty());
+    assert_eq!(status_codes(&writer.exchange(&mut world, &[])), [0]);
+}
+
 #[test]
 fn a_new_watch_does_not_visit_the_suspended_watches_of_a_full_stream() {
     let (mut world, mut client) = setup();

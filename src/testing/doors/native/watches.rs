@@ -2,7 +2,7 @@
 
 use quorate_api::door::RequestLimits;
 use quorate_base::ConnId;
-use quorate_kv::ops::{EventGroup, HistoryQuery, Op, Put, Query};
+use quorate_kv::ops::{EventGroup, HistoryQuery, Op, Put, Query, Write};
 use quorate_native::door::wire::{self, RequestKind, ResponseKind};
 
 use crate::world::World;
@@ -53,6 +53,54 @@ fn assert_all_receive(world: &mut World, conn: ConnId, revision: u64) {
 fn a_change_reaches_all_watches() {
     let mut world = World::new(RequestLimits::default());
     let conn = open_watches(&mut world);
+    let writer = world.connect_native(2);
+    world.send_frame(writer, RequestKind::Write, 1, &put());
+    assert_all_receive(&mut world, conn, 2);
+}
+
+#[test]
+fn watches_read_a_command_with_too_many_matches_from_the_history() {
+    const PUT_COUNT: u64 = 30;
+
+    let mut world = World::new(RequestLimits::default());
+    let conn = open_watches(&mut world);
+    let writer = world.connect_native(2);
+    let put = Op::Put(Put { key: b"k".to_vec(), ..Put::default() });
+    let write = Write { ops: vec![put; PUT_COUNT as usize] };
+    world.send_frame(writer, RequestKind::Write, 1, &write.encode());
+    world.run_until_idle();
+
+    let frames = world.take_frames(conn);
+    let mut last_revisions = vec![1; WATCH_COUNT as usize];
+    for (header, body) in &frames {
+        for group in EventGroup::decode_all(body) {
+            last_revisions[header.request_id as usize] += 1;
+            assert_eq!(group.revision, last_revisions[header.request_id as usize]);
+        }
+    }
+    assert!(last_revisions.iter().all(|revision| *revision == 1 + PUT_COUNT));
+    assert!((frames.len() as u64) < 25 * WATCH_COUNT);
+}
+
+#[test]
+fn a_late_result_for_a_reused_id_leaves_nothing_behind() {
+    let mut world = World::new(RequestLimits::default());
+    let conn = open_watches(&mut world);
+    let watch_at = |revision| {
+        HistoryQuery { key: b"k".to_vec(), revision, ..HistoryQuery::default() }.encode()
+    };
+    let id = WATCH_COUNT.to_le_bytes();
+
+    let mut frames = Vec::new();
+    wire::put_frame(&mut frames, RequestKind::Watch as u8, WATCH_COUNT, &watch_at(1_000));
+    wire::put_frame(&mut frames, RequestKind::CancelWatch as u8, 0, &id);
+    wire::put_frame(&mut frames, RequestKind::Watch as u8, WATCH_COUNT, &watch_at(0));
+    world.exchange(conn, &frames);
+
+    world.send_frame(conn, RequestKind::CancelWatch, 0, &id);
+    world.run_until_idle();
+    world.take_frames(conn);
+
     let writer = world.connect_native(2);
     world.send_frame(writer, RequestKind::Write, 1, &put());
     assert_all_receive(&mut world, conn, 2);
