@@ -4,7 +4,7 @@ use std::io::Write;
 use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
-use quorate_client::{Client, Error, Status};
+use quorate_client::{Client, Error, Session, Status};
 use quorate_kv::ops::{Delete, Grant, Op, Put, Range, flag};
 use quorate_zookeeper::realm::ops::op;
 use rustix::process::Resource;
@@ -214,8 +214,10 @@ fn stored_results_count_towards_the_quota() {
     // Each request adds no data, but its session keeps the value as the result.
     let delete = Op::Delete(Delete { key: b"absent".into(), ..Delete::default() });
     let ops = [delete, Op::Range(Range { key: b"large".into(), ..Range::default() })];
-    let mut clients = Vec::from_iter((0..RESULT_CLIENTS).map(|_| impatient_client(&server)));
-    let mut results = (0..4000).map(|number| clients[number % RESULT_CLIENTS].batch(&ops));
+    let config = server.client_config().exactly_once(Session::default());
+    let connect = |_| Client::connect(config.clone().timeout(Duration::from_secs(3))).unwrap();
+    let mut clients = Vec::from_iter((0..16).map(connect));
+    let mut results = (0..4000).map(|number| clients[number % 16].batch(&ops));
     assert!(results.any(|result| result.is_err()));
 
     server.await_log("client \"127.0.0.1\" has added");

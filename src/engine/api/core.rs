@@ -325,7 +325,8 @@ impl Realm for Core {
     }
 
     fn derived_bytes(&self) -> u64 {
-        self.sessions.memory_bytes() as u64
+        // The table gets its copy only at the next flush, which is too late for the quota.
+        2 * self.sessions.memory_bytes() as u64
     }
 
     fn flush(&mut self, meter: &Meter) {
