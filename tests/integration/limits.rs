@@ -5,7 +5,7 @@ use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use quorate_client::{Client, Error, Session, Status};
-use quorate_kv::ops::{Delete, Grant, Op, Put, Range, flag};
+use quorate_kv::ops::{Grant, Node, Op, Put, Range, Step, Txn, flag};
 use quorate_zookeeper::realm::ops::op;
 use rustix::process::Resource;
 use serde_json::{Value, json};
@@ -212,8 +212,9 @@ fn stored_results_count_towards_the_quota() {
     server.client().put(b"large", &[1; 15_000]).unwrap();
 
     // Each request adds no data, but its session keeps the value as the result.
-    let delete = Op::Delete(Delete { key: b"absent".into(), ..Delete::default() });
-    let ops = [delete, Op::Range(Range { key: b"large".into(), ..Range::default() })];
+    let get = Step::Range(Range { key: b"large".into(), ..Range::default() });
+    let ops = [Op::Txn(Txn { nodes: vec![Node { then: vec![get], ..Node::default() }] })];
+
     let config = server.client_config().exactly_once(Session::default());
     let connect = |_| Client::connect(config.clone().timeout(Duration::from_secs(3))).unwrap();
     let mut clients = Vec::from_iter((0..16).map(connect));
