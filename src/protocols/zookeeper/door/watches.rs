@@ -4,6 +4,7 @@
 //! connection gets one event per change and table, even if it watches in several modes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hasher};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -66,9 +67,9 @@ struct Table {
 pub struct Watches {
     data_table: Table,
     child_table: Table,
-    /// The number of recursive watches, by the length of their path. After a change, only the
-    /// ancestors whose paths have one of these lengths need to be looked up.
-    recursive_counts: BTreeMap<usize, usize>,
+    /// The number of recursive watches, by the hash of their path. After a change, only the
+    /// ancestors whose paths have one of these hashes need to be looked up.
+    recursive_counts: BTreeMap<u64, usize>,
     by_conn: PathsByConn,
     /// The watched paths of closed connections that have not been removed yet.
     closed_conns: Vec<(ConnId, PathSet)>,
@@ -82,6 +83,26 @@ struct PathsByConn {
     slots: Vec<(u32, PathSet)>,
     /// The number of slots that have paths.
     count: usize,
+}
+
+fn hash_of(path: &[u8]) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(path);
+    hasher.finish()
+}
+
+/// The length and the `hash_of` of each ancestor, in one pass over the path. This relies on the
+/// hasher treating its input as a stream, which a test checks.
+fn ancestor_hashes(path: &[u8]) -> impl Iterator<Item = (usize, u64)> {
+    let mut hasher = DefaultHasher::new();
+    let mut hashed_len = 0;
+    let lengths = (0..path.len()).filter(move |&length| length == 1 || path[length] == b'/');
+
+    lengths.map(move |length| {
+        hasher.write(&path[hashed_len..length]);
+        hashed_len = length;
+        (length, hasher.finish())
+    })
 }
 
 impl PathSet {
@@ -325,13 +346,13 @@ impl Watches {
         meter.charge(UPDATE.cost(1) + SEARCH.cost(4 * path.len()));
 
         match (old_modes & mode::RECURSIVE != 0, modes & mode::RECURSIVE != 0) {
-            (false, true) => *self.recursive_counts.entry(path.len()).or_default() += 1,
+            (false, true) => *self.recursive_counts.entry(hash_of(path)).or_default() += 1,
             (true, false) => {
-                let count =
-                    self.recursive_counts.get_mut(&path.len()).expect("the watch was counted");
+                let hash = hash_of(path);
+                let count = self.recursive_counts.get_mut(&hash).expect("the watch was counted");
                 *count -= 1;
                 if *count == 0 {
-                    self.recursive_counts.remove(&path.len());
+                    self.recursive_counts.remove(&hash);
                 }
             }
             _ => {}
@@ -457,9 +478,11 @@ impl Watches {
         if paths::is_root(path) {
             return;
         }
-        for &length in self.recursive_counts.range(..path.len()).map(|(length, _)| length).rev() {
-            meter.charge_each(Rate::ITEM, 1);
-            if length != 1 && path[length] != b'/' {
+
+        meter.charge_each(SEARCH, path.len());
+        for (length, hash) in ancestor_hashes(path) {
+            meter.charge_each(Rate::ITEM, 2);
+            if !self.recursive_counts.contains_key(&hash) {
                 continue;
             }
 
@@ -571,6 +594,26 @@ mod tests {
             let conns: BTreeSet<u32> = model.keys().map(|key| key.2).collect();
             assert_eq!(watches.summary().1, conns.len());
         }
+    }
+
+    #[test]
+    fn a_change_does_not_search_for_each_of_its_ancestors() {
+        let meter = &Meter::unlimited();
+        let mut watches = Watches::default();
+        for depth in 0..1_000 {
+            let sibling = "/b".repeat(depth) + "/a";
+            watches.add(WatchKind::Data, sibling.as_bytes(), conn(1), mode::RECURSIVE, meter);
+        }
+        watches.add(WatchKind::Data, &b"/b".repeat(501), conn(2), mode::RECURSIVE, meter);
+
+        let path = b"/b".repeat(1_000);
+        let work_before = meter.work();
+        let mut recipients = Vec::new();
+        watches.fire(WatchKind::Data, &path, &mut recipients, meter);
+
+        assert_eq!(recipients, [conn(2)]);
+        assert!(meter.work() - work_before < 100 * path.len());
+        assert!(ancestor_hashes(&path).all(|(length, hash)| hash == hash_of(&path[..length])));
     }
 
     #[test]
