@@ -54,7 +54,9 @@ use quorate_api::door::{
     ClientInfo, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess,
     TlsMode, Usage, WriteHeader,
 };
+use quorate_api::{Meter, Rate};
 use quorate_base::ports::Listener;
+use quorate_base::work::TURN_BUDGET;
 use quorate_base::{ConnId, Identity, Index, Nanos, Origin};
 use quorate_observe::Audit;
 use quorate_tables::RealmId;
@@ -78,6 +80,14 @@ pub const TLS_LISTENER: Listener = Listener { door: DOOR_ID, index: 1 };
 
 /// This door's id, which must be unique among all doors.
 pub const DOOR_ID: u32 = 1;
+
+/// The work that the events of one command may cause, because all later responses wait for them.
+/// It stands for about 200 ms. Beyond it, each event closes the connections that have a persistent
+/// watch for it. One-time watches need no limit, because each fires only once.
+const DELIVERY_WORK_MAX: usize = 384 * TURN_BUDGET;
+
+/// Each byte of the changes adds this much, so that a few watchers can follow any command.
+const DELIVERY_ALLOWANCE: Rate = Rate::units(128);
 
 // ZooKeeper's protocol has no error for an oversized request, so each frame that the door accepts
 // must fit into a command.
@@ -166,6 +176,10 @@ pub struct Zk {
     event: Vec<u8>,
     /// The connections that have not received `event` yet.
     recipients: Vec<ConnId>,
+    /// The connections to close before `event` is sent. See `DELIVERY_WORK_MAX`.
+    dropped_watchers: Vec<ConnId>,
+    /// The work that earlier turns have spent on the current command's changes.
+    delivery_work: usize,
     audience: audience::Audience,
     /// Whether the delivery of `event` has begun and is not finished.
     is_notifying: bool,
@@ -209,6 +223,8 @@ impl Zk {
             zxid: 0,
             event: Vec::new(),
             recipients: Vec::new(),
+            dropped_watchers: Vec::new(),
+            delivery_work: 0,
             audience: audience::Audience::default(),
             is_notifying: false,
             long_reads: VecDeque::new(),
@@ -264,6 +280,59 @@ impl Zk {
         zxid
     }
 
+    /// Handles one command's changes. Returns false if it must continue in the next turn.
+    fn deliver_changes(
+        &mut self,
+        bytes: &[u8],
+        sessions: &mut impl SessionAccess<Session>,
+    ) -> bool {
+        let zxid = self.observe_reply(bytes);
+        let (_, mut changes) = changes::parse(bytes);
+        changes.offset = changes.offset.max(self.changes_offset);
+
+        loop {
+            self.changes_offset = changes.offset;
+            let Some(change) = changes.next() else { break };
+            if !self.is_notifying && !sessions.meter().take_step() {
+                return false;
+            }
+
+            if matches!(change, Change::DataChanged { path: config::PATH, .. }) {
+                self.poll_reconfigs(sessions, |_| true);
+            }
+
+            match change {
+                Change::SessionEnded { session } => {
+                    self.disconnect_session(session, "the session has ended", sessions)
+                }
+                Change::SessionMoved { session, origin } if origin != self.origin.0 => {
+                    self.disconnect_session(
+                        session,
+                        "the session has moved to another connection",
+                        sessions,
+                    );
+                }
+                Change::SessionMoved { .. } => {}
+                _ if self.watches.is_empty() && !self.is_notifying => {}
+                _ => {
+                    if !self.is_notifying_parent
+                        && !self.notify_watchers(sessions, zxid, &change, false)
+                    {
+                        return false;
+                    }
+                    self.is_notifying_parent = true;
+                    if !self.notify_watchers(sessions, zxid, &change, true) {
+                        return false;
+                    }
+                    self.is_notifying_parent = false;
+                }
+            }
+        }
+
+        self.changes_offset = 0;
+        true
+    }
+
     /// Sends an event to the watchers of the changed znode, or to those of its parent if
     /// `for_parent` is true. Skips watchers that may not read the watched znode. Returns false if
     /// the turn's slice ran out before all watchers were served.
@@ -290,13 +359,10 @@ impl Zk {
 
         let meter = sessions.meter();
         if !std::mem::replace(&mut self.is_notifying, true) {
-            let kind = if for_parent { WatchKind::Child } else { WatchKind::Data };
-            self.watches.fire(kind, path, &mut self.recipients, &meter);
-            if event_type == event::DELETED {
-                // A deletion fires data and child watches, but each connection gets one event.
-                self.watches.fire(WatchKind::Child, path, &mut self.recipients, &meter);
-                self.recipients.sort_unstable();
-                self.recipients.dedup();
+            fire(&mut self.watches, event_type, path, &mut self.recipients, &meter);
+            if self.is_delivery_too_long(&meter) {
+                // The one-time watches are gone now, so this finds only the persistent ones.
+                fire(&mut self.watches, event_type, path, &mut self.dropped_watchers, &meter);
             }
             if !self.recipients.is_empty() {
                 self.update_watch_stats();
@@ -304,6 +370,10 @@ impl Zk {
                 self.event.clear();
                 wire::write_event(&mut self.event, zxid as i64, event_type, path);
             }
+        }
+
+        if !self.dropped_watchers.is_empty() && !self.drop_watchers(sessions) {
+            return false;
         }
 
         while let Some(&conn) = self.recipients.last() {
@@ -319,6 +389,36 @@ impl Zk {
         }
 
         self.is_notifying = false;
+        true
+    }
+
+    fn is_delivery_too_long(&self, meter: &Meter) -> bool {
+        let work_max =
+            DELIVERY_WORK_MAX.saturating_add(DELIVERY_ALLOWANCE.cost(self.changes_offset));
+        self.delivery_work.saturating_add(meter.work()) > work_max
+    }
+
+    /// Closes the connections in `dropped_watchers`, and removes their watches, so that the next
+    /// events do not visit them. Returns false if it must continue in the next turn.
+    fn drop_watchers(&mut self, sessions: &mut impl SessionAccess<Session>) -> bool {
+        let meter = sessions.meter();
+        while let Some(&conn) = self.dropped_watchers.last() {
+            if !meter.take_step() {
+                return false;
+            }
+
+            sessions.with_session(conn, |_, cx| cx.close("a write has caused too many events"));
+            self.watches.on_closed(conn);
+            while self.watches.has_pending_cleanup() {
+                self.watches.cleanup_step(&meter);
+                if meter.should_yield() {
+                    return false;
+                }
+            }
+            self.dropped_watchers.pop();
+        }
+
+        self.update_watch_stats();
         true
     }
 
@@ -474,51 +574,9 @@ impl Door for Zk {
         bytes: &[u8],
         sessions: &mut impl SessionAccess<Session>,
     ) -> bool {
-        let zxid = self.observe_reply(bytes);
-        let (_, mut changes) = changes::parse(bytes);
-        changes.offset = changes.offset.max(self.changes_offset);
-
-        loop {
-            self.changes_offset = changes.offset;
-            let Some(change) = changes.next() else { break };
-            if !self.is_notifying && !sessions.meter().take_step() {
-                return false;
-            }
-
-            if matches!(change, Change::DataChanged { path: config::PATH, .. }) {
-                self.poll_reconfigs(sessions, |_| true);
-            }
-
-            match change {
-                Change::SessionEnded { session } => {
-                    self.disconnect_session(session, "the session has ended", sessions)
-                }
-                Change::SessionMoved { session, origin } if origin != self.origin.0 => {
-                    self.disconnect_session(
-                        session,
-                        "the session has moved to another connection",
-                        sessions,
-                    );
-                }
-                Change::SessionMoved { .. } => {}
-                _ if self.watches.is_empty() && !self.is_notifying => {}
-                _ => {
-                    if !self.is_notifying_parent
-                        && !self.notify_watchers(sessions, zxid, &change, false)
-                    {
-                        return false;
-                    }
-                    self.is_notifying_parent = true;
-                    if !self.notify_watchers(sessions, zxid, &change, true) {
-                        return false;
-                    }
-                    self.is_notifying_parent = false;
-                }
-            }
-        }
-
-        self.changes_offset = 0;
-        true
+        let is_done = self.deliver_changes(bytes, sessions);
+        self.delivery_work = if is_done { 0 } else { self.delivery_work + sessions.meter().work() };
+        is_done
     }
 
     fn announce(&mut self, cx: &mut Cx<'_>) {
@@ -580,6 +638,26 @@ impl Door for Zk {
 
     fn serves(&self, realm: RealmId) -> bool {
         realm == Tree::ID
+    }
+}
+
+/// Fires the watches for an event, and fills the empty vector `recipients` with their connections.
+fn fire(
+    watches: &mut Watches,
+    event_type: u8,
+    path: &[u8],
+    recipients: &mut Vec<ConnId>,
+    meter: &Meter,
+) {
+    let is_for_children = event_type == event::CHILDREN_CHANGED;
+    let kind = if is_for_children { WatchKind::Child } else { WatchKind::Data };
+    watches.fire(kind, path, recipients, meter);
+
+    if event_type == event::DELETED {
+        // A deletion fires data and child watches, but each connection gets one event.
+        watches.fire(WatchKind::Child, path, recipients, meter);
+        recipients.sort_unstable();
+        recipients.dedup();
     }
 }
 

@@ -59,6 +59,31 @@ fn an_event_does_not_scan_a_long_acl_for_each_watcher() {
 }
 
 #[test]
+fn a_write_with_too_many_events_closes_only_the_persistent_watchers() {
+    let (mut world, mut writer) = world_with_client();
+    let acl = encode_acl(&[("ip", "10.0.0.7")]);
+    writer.call(&mut world, op::CREATE, &create_with("/n", b"", &acl, 0));
+    writer.call(&mut world, op::EXISTS, &read_record("/last", true));
+
+    let watchers = Vec::from_iter((0..200).map(|number| {
+        let conn = world.connect_zk(format!("10.0.1.{number}:999").parse().unwrap());
+        let mut watcher = Client::handshake(&mut world, conn);
+        watcher.call(&mut world, op::ADD_WATCH, &path_and_int("/n", 0));
+        watcher
+    }));
+
+    let mut parts = vec![(op::SET_DATA, set_record("/n")); 10_000];
+    parts.push((op::CREATE, create_record("/last")));
+    let work_before = world.edge.total_work();
+    writer.send(&mut world, op::MULTI, &multi_record(&parts));
+    let frames = writer.receive_all(&mut world);
+
+    assert_eq!((frames.len(), watch_events(&frames).len()), (2, 1));
+    assert!(world.edge.total_work() - work_before < 500 << 20);
+    assert!(watchers.iter().all(|watcher| world.take_output(watcher.conn).1));
+}
+
+#[test]
 fn a_long_precheck_delays_no_write_and_keeps_its_place_among_the_events() {
     let (mut world, mut writer) = world_with_client();
     let acl = encode_acl(&[("ip", "10.0.0.7")]);
