@@ -13,7 +13,7 @@ use super::limits::count_records;
 use super::move_state::{MOVE, MoveOp};
 use super::ops::{
     self, ArchivedHistoryQuery, ArchivedOp, ArchivedQuery, ArchivedRange, ArchivedSort,
-    ArchivedStep, Query, Write, flag,
+    ArchivedStep, Query, flag,
 };
 use super::store::KEYS;
 use super::tombstones::{Tombstone, scan_range};
@@ -344,7 +344,8 @@ impl Kv {
         let payload = command.payload;
         let user = command.envelope.principal;
         match command.envelope.kind {
-            ops::WRITE => Write::open(payload)
+            ops::WRITE => self
+                .open_write(payload)
                 .into_iter()
                 .for_each(|write| prefetcher.add_write(user, &write.ops)),
             ops::PUT => prefetcher.add_written_key(user, ops::PlainPut::parse_key(payload)),

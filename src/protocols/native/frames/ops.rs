@@ -334,6 +334,25 @@ impl Write {
     }
 }
 
+/// A copy of a valid write. It spares a write that takes many turns a validation in each of them.
+pub struct ValidWrite(Box<[u8]>);
+
+impl ValidWrite {
+    pub fn new(payload: &[u8]) -> Option<ValidWrite> {
+        Write::open(payload).map(|_| ValidWrite(payload.into()))
+    }
+
+    /// Like `Write::open`, but only compares `payload` if it equals this write.
+    pub fn open<'a>(&self, payload: &'a [u8]) -> Option<&'a ArchivedWrite> {
+        if *self.0 != *payload {
+            return Write::open(payload);
+        }
+        // SAFETY: `new` has validated the same bytes. Archives need no alignment, and their
+        // pointers are relative, so their address does not matter.
+        Some(unsafe { rkyv::access_unchecked::<ArchivedWrite>(payload) })
+    }
+}
+
 impl HistoryQuery {
     pub fn encode(&self) -> Vec<u8> {
         rkyv::to_bytes::<Failure>(self).expect("an archive in memory").into_vec()

@@ -165,6 +165,16 @@ fn a_command_cannot_scan_the_same_deleted_keys_without_end() {
 }
 
 #[test]
+fn a_write_is_not_validated_in_each_of_its_turns() {
+    let ops = (0..5_000).map(|number| Op::Delete(delete(key(number)))).collect();
+    let payload = Write { ops }.encode();
+    let result = measure(&mut Kv::new(), at_level(METER_LEVEL), command(WRITE, &payload), 1);
+
+    assert_eq!(statuses(&result.effects.reply), [Status::Ok; 5_000]);
+    assert!(result.work < 5_000 * payload.len() / 4, "{}", result.work);
+}
+
+#[test]
 fn the_events_of_a_command_are_bounded() {
     let mut kv = kv_with_values(40, 500_000);
     query_history(&kv, 0);
