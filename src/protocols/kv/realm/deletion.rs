@@ -12,7 +12,7 @@ use super::limits::REPLY_BYTES_MAX;
 use super::ops::{ArchivedDelete, ArchivedOp, ArchivedStep, PREV_KV, flag, reply_flag};
 use super::scan_limit::{ReadPhase, ScanLimit};
 use super::store::{LATEST, ResumeKey};
-use super::tombstones::{TOMBSTONES_MAX, scan_range, shorten_bound};
+use super::tombstones::{KeyCount, TOMBSTONES_MAX, scan_range, shorten_bound};
 use super::version::write_deletion;
 use super::{Kv, SCAN_RECORDS_MAX, STEP_DELETIONS_MAX, WatchDetail};
 
@@ -22,6 +22,10 @@ const BYTES_PER_RECORD: u64 = 4 << 10;
 const SKIPS_PER_RECORD: u64 = 16;
 /// So does reading this many keys.
 const READS_PER_RECORD: u64 = 4;
+/// The lookups that a range deletion needs to count the keys of each fragment of its range.
+const LOOKUPS_PER_FRAGMENT: usize = 8;
+/// Skipping this many deleted keys costs as much as one lookup.
+const SKIPS_PER_LOOKUP: u64 = 4;
 
 /// What the items of a plan will cost, up to the item `next_item`.
 #[derive(Clone, Copy)]
@@ -39,18 +43,25 @@ impl Kv {
     fn deletion_cost(&self, delete: &ArchivedDelete, access: Required<'_>) -> (u64, u64) {
         let count =
             self.store.count_keys(scan_range((&delete.key, &delete.end)), access).always_ok();
-        let cost = count.live * (self.store.average_record_bytes() / BYTES_PER_RECORD).max(1)
-            + count.deleted / SKIPS_PER_RECORD;
-        (count.live, if count.live > 0 { cost } else { 0 })
+        (count.live, if count.live > 0 { self.cost_of(count) } else { 0 })
+    }
+
+    fn cost_of(&self, count: KeyCount) -> u64 {
+        count.live * (self.store.average_record_bytes() / BYTES_PER_RECORD).max(1)
+            + count.deleted / SKIPS_PER_RECORD
+    }
+
+    /// Whether a deletion is too cheap for a tombstone, whatever else its command deletes.
+    fn is_small_deletion(&self, cost: u64) -> bool {
+        cost <= self.limits.tombstone_threshold() / 100
     }
 
     /// Whether a deletion writes a tombstone. `earlier_cost` is that of the command's earlier
     /// deletions.
     fn needs_tombstone(&self, cost: u64, earlier_cost: u64, tombstone_count: usize) -> bool {
-        let threshold = self.limits.tombstone_threshold();
         self.level >= STORAGE_LEVEL
-            && earlier_cost + cost > threshold
-            && cost > threshold / 100
+            && earlier_cost + cost > self.limits.tombstone_threshold()
+            && !self.is_small_deletion(cost)
             && tombstone_count < TOMBSTONES_MAX
     }
 
@@ -108,15 +119,25 @@ impl Kv {
         if phase.is_exceeded() {
             return Err(Status::RangeTooLarge);
         }
+        if !phase.has_limit() {
+            return Ok(());
+        }
 
-        // While a tombstone is available, only small ranges are scanned.
-        phase.add(estimate.tombstone_count_max, 0);
-        if estimate.tombstone_count_max < TOMBSTONES_MAX {
-            estimate.tombstone_count_max += 1;
-        } else if phase.has_limit() {
-            let range = scan_range((&delete.key, &delete.end));
-            let count = self.store.count_keys(range, access).always_ok();
+        let range = scan_range((&delete.key, &delete.end));
+        let fragment_count = self.store.tombstones.split(range).len();
+        let new_tombstone_count = estimate.tombstone_count_max - self.store.tombstones.len();
+        phase.add(LOOKUPS_PER_FRAGMENT * fragment_count + new_tombstone_count, 0);
+
+        let count = self.store.count_keys(range, access).always_ok();
+        if estimate.tombstone_count_max >= TOMBSTONES_MAX {
             phase.add((count.live + count.deleted) as usize, 0);
+            return Ok(());
+        }
+
+        // While a tombstone is available, only small ranges can be scanned again and again.
+        estimate.tombstone_count_max += 1;
+        if count.live > 0 && self.is_small_deletion(self.cost_of(count)) {
+            phase.add((count.live + count.deleted / SKIPS_PER_LOOKUP) as usize, 0);
         }
         Ok(())
     }

@@ -14,6 +14,7 @@ mod index;
 use std::ops::{Bound, Deref};
 use std::sync::{Arc, Mutex};
 
+pub use index::KeyCount;
 use quorate_api::{Meter, Rate};
 use quorate_base::Nanos;
 use quorate_tables::access::{Access, AlwaysOk, Cursor, Required, cursor_from_fn};

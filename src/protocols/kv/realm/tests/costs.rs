@@ -165,6 +165,33 @@ fn a_command_cannot_scan_the_same_deleted_keys_without_end() {
 }
 
 #[test]
+fn small_range_deletions_count_the_deleted_keys_that_they_skip() {
+    let mut kv = kv_with_values(400, 0);
+    let limits = WorkLimits { phase_records_max: 10_000, ..WorkLimits::default() };
+    let delete_below = |number| Op::Delete(Delete { key: key(0), end: key(number), flags: 0 });
+    let ops = (1..=400).map(delete_below).collect();
+    let result = run(&mut kv, ApplyContext { limits, ..at_level(METER_LEVEL) }, ops);
+
+    let statuses = statuses(&result.effects.reply);
+    assert_eq!((statuses[200], statuses[399]), (Status::Ok, Status::RangeTooLarge));
+}
+
+#[test]
+fn range_deletions_count_the_fragments_that_they_cross() {
+    let mut kv = kv_with_values(200, 0);
+    let limits =
+        WorkLimits { tombstone_keys: 0, phase_records_max: 100_000, ..WorkLimits::default() };
+    let ctx = ApplyContext { limits, ..at_level(METER_LEVEL) };
+    let delete_range = |from, end| Op::Delete(Delete { key: key(from), end: key(end), flags: 0 });
+    run(&mut kv, ctx, (0..100).map(|number| delete_range(2 * number, 2 * number + 1)).collect());
+
+    for (end, expected) in [(1, Status::Ok), (200, Status::RangeTooLarge)] {
+        let result = run(&mut kv, ctx, vec![delete_range(0, end); 500]);
+        assert_eq!(statuses(&result.effects.reply).last(), Some(&expected));
+    }
+}
+
+#[test]
 fn a_write_is_not_validated_in_each_of_its_turns() {
     let ops = (0..5_000).map(|number| Op::Delete(delete(key(number)))).collect();
     let payload = Write { ops }.encode();
