@@ -66,9 +66,14 @@ pub struct V2 {
 
 /// Appends an error reply.
 fn write_error(out: &mut Vec<u8>, (code, cause): &OpError, index: u64) {
+    write_error_parts(out, *code, &[cause.as_slice()], index);
+}
+
+/// Like `write_error`, for a cause that consists of several parts.
+fn write_error_parts(out: &mut Vec<u8>, code: u16, cause: &[&[u8]], index: u64) {
     let start = reply::begin(out);
     out.extend_from_slice(&code.to_le_bytes());
-    out.extend_from_slice(cause);
+    cause.iter().for_each(|part| out.extend_from_slice(part));
     reply::finish(out, start, Status::Ok, reply_flag::ERROR, index);
 }
 
@@ -159,11 +164,8 @@ impl Realm for V2 {
             kind::CHANGE => match Change::decode(command.payload).filter(change::has_valid_path) {
                 None => reply::write_status(&mut effects.reply, Status::Malformed, self.index),
                 Some(change) => {
-                    let result = self.apply_change(ctx, &change, effects, meter);
-                    self.count_action(change.action, result.is_err());
-                    if let Err(error) = result {
-                        write_error(&mut effects.reply, &error, self.index);
-                    }
+                    let has_succeeded = self.apply_change(ctx, &change, effects, meter);
+                    self.count_action(change.action, !has_succeeded);
                 }
             },
             kind::EXPIRE => self.expire(ctx, command.payload, effects, meter),

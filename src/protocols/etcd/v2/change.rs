@@ -9,7 +9,10 @@ use quorate_tables::{LargeValue, StoredValue};
 
 use super::nodes::{Nodes, OpError, StoredNode, key_to_path, path_prefixes, path_to_key};
 use super::ops::{self, Action, Change, Event, Node, NodeKind, code, flag};
-use super::{EVENT_BYTES_MAX, EVENTS, EVENTS_MAX, EXPIRIES, NODES, V2, VALUES};
+use super::{
+    EVENT_BYTES_MAX, EVENTS, EVENTS_MAX, EXPIRIES, NODES, V2, VALUES, write_error,
+    write_error_parts,
+};
 
 /// TTLs are capped at this many seconds, about 34 years.
 const TTL_MAX_S: u64 = 1 << 30;
@@ -42,8 +45,6 @@ struct Mutation {
     path: Vec<u8>,
     /// The event for the history.
     event: Vec<u8>,
-    /// The event for the reply, if that differs.
-    reply_event: Option<Vec<u8>>,
     /// If this is `None`, the node and its descendants are deleted.
     write: Option<NodeWrite>,
     /// `None` if watchers are not notified, as for a TTL refresh. Otherwise, whether a directory
@@ -63,18 +64,19 @@ struct NodeWrite {
     is_new: bool,
 }
 
-/// Validates one change, and plans its effects. It changes nothing.
+/// Validates one change, plans its effects, and writes its reply. It does not change the state.
 struct Planner<'a> {
     ctx: &'a ApplyContext,
     nodes: Nodes<'a>,
     next_index: u64,
-    needs_reply: bool,
+    /// `None` once the reply is written, or if nobody needs it. Values are copied straight into it.
+    reply: Option<&'a mut Vec<u8>>,
     access: Required<'a>,
     meter: &'a Meter,
 }
 
 impl<'a> Planner<'a> {
-    fn plan(&self, change: &Change<'a>) -> Result<Mutation, OpError> {
+    fn plan(&mut self, change: &Change<'a>) -> Result<Mutation, OpError> {
         let is_in_order = change.flags & flag::IN_ORDER != 0;
         if change.path.is_empty() && !is_in_order && change.action != Action::CompareAndDelete {
             return Err((code::READ_ONLY, b"/".to_vec()));
@@ -98,7 +100,7 @@ impl<'a> Planner<'a> {
         Node { expires_at, expires_ms: self.ctx.wall_ms + ttl_s * 1000, ..node }
     }
 
-    fn create(&self, change: &Change<'a>) -> Result<Mutation, OpError> {
+    fn create(&mut self, change: &Change<'a>) -> Result<Mutation, OpError> {
         let Change { action, flags, .. } = *change;
         let mut path = change.path.to_vec();
         if flags & flag::IN_ORDER != 0 {
@@ -133,7 +135,7 @@ impl<'a> Planner<'a> {
         Ok(self.mutation(action, flags, &path, StoredNode { node, value }, old))
     }
 
-    fn update(&self, change: &Change<'a>) -> Result<Mutation, OpError> {
+    fn update(&mut self, change: &Change<'a>) -> Result<Mutation, OpError> {
         let Change { action, flags, path, .. } = *change;
         let old = self.nodes.find(path, self.meter)?;
         if old.node.is_dir() && (action == Action::CompareAndSwap || !change.value.is_empty()) {
@@ -151,7 +153,7 @@ impl<'a> Planner<'a> {
         Ok(self.mutation(action, flags, path, StoredNode { node, value }, Some(old)))
     }
 
-    fn delete(&self, change: &Change<'a>) -> Result<Mutation, OpError> {
+    fn delete(&mut self, change: &Change<'a>) -> Result<Mutation, OpError> {
         let Change { action, flags, path, .. } = *change;
         let old = self.nodes.find(path, self.meter)?;
         if old.node.is_dir()
@@ -183,28 +185,37 @@ impl<'a> Planner<'a> {
     }
 
     /// Checks the conditions `prevValue` and `prevIndex`.
-    fn check_conditions(&self, change: &Change<'_>, old: StoredNode<'a>) -> Result<(), OpError> {
-        let mut mismatches = Vec::new();
+    fn check_conditions(
+        &mut self,
+        change: &Change<'_>,
+        old: StoredNode<'a>,
+    ) -> Result<(), OpError> {
+        let mut value = change.prev_value;
         if !change.prev_value.is_empty() {
             let key = path_to_key(change.path, self.meter);
-            let value = self.nodes.load(&key, old, self.access).value;
-            if change.prev_value != value {
-                mismatches.push([b"[", change.prev_value, b" != ", value, b"]"].concat());
-            }
+            value = self.nodes.load(&key, old, self.access).value;
         }
 
         let index = old.node.modified_index;
-        if change.prev_index != 0 && change.prev_index != index {
-            mismatches.push(format!("[{} != {index}]", change.prev_index).into_bytes());
+        let is_other_value = change.prev_value != value;
+        let is_other_index = change.prev_index != 0 && change.prev_index != index;
+        if !is_other_value && !is_other_index {
+            return Ok(());
         }
-        if mismatches.is_empty() {
-            Ok(())
-        } else {
-            Err((code::TEST_FAILED, mismatches.join(&b' ')))
+
+        if let Some(out) = self.reply.take() {
+            let separator = if is_other_value { " " } else { "" };
+            let indexes = format!("{separator}[{} != {index}]", change.prev_index);
+            let cause: [&[u8]; 6] =
+                [b"[", change.prev_value, b" != ", value, b"]", indexes.as_bytes()];
+            let start = if is_other_value { 0 } else { 5 };
+            let end = if is_other_index { 6 } else { 5 };
+            write_error_parts(out, code::TEST_FAILED, &cause[start..end], self.next_index - 1);
         }
+        Err((code::TEST_FAILED, Vec::new()))
     }
 
-    fn deletion(&self, action: Action, path: &[u8], old: StoredNode<'a>) -> Mutation {
+    fn deletion(&mut self, action: Action, path: &[u8], old: StoredNode<'a>) -> Mutation {
         let kind = if old.node.is_dir() { NodeKind::Dir } else { NodeKind::Deleted };
         let node = Node { created_index: old.node.created_index, ..self.new_node(None, kind) };
         self.mutation(
@@ -217,7 +228,7 @@ impl<'a> Planner<'a> {
     }
 
     fn mutation(
-        &self,
+        &mut self,
         action: Action,
         flags: u8,
         path: &[u8],
@@ -226,18 +237,30 @@ impl<'a> Planner<'a> {
     ) -> Mutation {
         let flags = flags & flag::REFRESH;
         let key = path_to_key(path, self.meter);
-        let encode_event = |has_values: bool| {
-            let mut event = Vec::new();
-            Event::begin(&mut event, action, flags, self.ctx.ticks.0);
+        let reply_buffer = self.reply.take();
+        let encode_event = |has_values: bool, out: &mut Vec<u8>| {
+            Event::begin(out, action, flags, self.ctx.ticks.0);
             for stored in std::iter::once(new).chain(old) {
                 let load = || self.nodes.load(&key, stored, self.access);
-                Event::put_node(&mut event, path, &if has_values { load() } else { stored.node });
+                Event::put_node(out, path, &if has_values { load() } else { stored.node });
             }
-            event
         };
 
         // No watch receives a refresh, so the history does not need its values.
         let omits_values = flags != 0 && self.ctx.level >= METER_LEVEL;
+        let mut event = Vec::new();
+        encode_event(!omits_values, &mut event);
+
+        if let Some(out) = reply_buffer {
+            let start = reply::begin(out);
+            if omits_values {
+                encode_event(true, out);
+            } else {
+                out.extend_from_slice(&event);
+            }
+            reply::finish(out, start, Status::Ok, 0, self.next_index);
+        }
+
         let is_deletion =
             matches!(action, Action::Delete | Action::CompareAndDelete | Action::Expire);
         let write = (!is_deletion).then(|| NodeWrite {
@@ -253,8 +276,7 @@ impl<'a> Planner<'a> {
 
         Mutation {
             path: path.to_vec(),
-            event: encode_event(!omits_values),
-            reply_event: (omits_values && self.needs_reply).then(|| encode_event(true)),
+            event,
             write,
             notification: (flags == 0).then_some(is_deletion && new.node.is_dir()),
         }
@@ -265,24 +287,35 @@ impl V2 {
     fn planner<'a>(
         &'a mut self,
         ctx: &'a ApplyContext,
-        effects: &Effects,
+        effects: &'a mut Effects,
         meter: &'a Meter,
     ) -> Planner<'a> {
         let access = self.tables[NODES].required(meter);
-        let needs_reply = effects.needs_reply();
-        Planner { ctx, nodes: self.nodes(), next_index: self.index + 1, needs_reply, access, meter }
+        let reply = effects.needs_reply().then_some(&mut effects.reply);
+        Planner { ctx, nodes: self.nodes(), next_index: self.index + 1, reply, access, meter }
     }
 
+    /// Returns whether the change has succeeded.
     pub(super) fn apply_change(
         &mut self,
         ctx: &ApplyContext,
         change: &Change<'_>,
         effects: &mut Effects,
         meter: &Meter,
-    ) -> Result<(), OpError> {
-        let mutation = self.planner(ctx, effects, meter).plan(change)?;
-        self.commit(ctx, mutation, effects, meter);
-        Ok(())
+    ) -> bool {
+        let mut planner = self.planner(ctx, effects, meter);
+        match planner.plan(change) {
+            Ok(mutation) => {
+                self.commit(ctx, mutation, effects, meter);
+                true
+            }
+            Err(error) => {
+                if let Some(out) = planner.reply {
+                    write_error(out, &error, planner.next_index - 1);
+                }
+                false
+            }
+        }
     }
 
     /// Deletes an expired node. `expiry` is the node's key in `EXPIRIES`. Does nothing if the TTL
@@ -296,7 +329,7 @@ impl V2 {
     ) {
         let key = expiry.get(8..).unwrap_or_default();
         let is_current = self.tables[EXPIRIES].contains(expiry, meter);
-        let planner = self.planner(ctx, effects, meter);
+        let mut planner = self.planner(ctx, effects, meter);
         let Some(stored) = planner.nodes.get(key, meter).filter(|_| is_current) else {
             return reply::write_status(&mut effects.reply, Status::Ok, self.index);
         };
@@ -320,12 +353,6 @@ impl V2 {
         }
         self.add_event(&mutation.event, meter);
 
-        if effects.needs_reply() {
-            let event = mutation.reply_event.as_ref().unwrap_or(&mutation.event);
-            let start = reply::begin(&mut effects.reply);
-            effects.reply.extend_from_slice(event);
-            reply::finish(&mut effects.reply, start, Status::Ok, 0, self.index);
-        }
         if let Some(is_dir_deleted) = mutation.notification {
             effects.changes.push(u8::from(is_dir_deleted));
             effects.changes.extend_from_slice(&mutation.path);

@@ -179,6 +179,33 @@ fn a_refresh_does_not_rewrite_a_large_value() {
 }
 
 #[test]
+fn a_failed_swap_copies_the_value_only_for_its_reply() {
+    let mut realm = V2::default();
+    set(&mut realm, "/a");
+    let swap = |prev_value: &'static str, prev_index| Change {
+        prev_value: prev_value.as_bytes(),
+        prev_index,
+        ..change(Action::CompareAndSwap, 0, "/a", "w")
+    };
+
+    for (change, cause) in [
+        (swap("x", 1), "[x != v]"),
+        (swap("v", 2), "[2 != 1]"),
+        (swap("x", 2), "[x != v] [2 != 1]"),
+    ] {
+        let expected = Response::Error(code::TEST_FAILED, cause.into());
+        assert_eq!(run_change(&mut realm, &change).0, expected);
+    }
+
+    let mut payload = Vec::new();
+    swap("x", 0).encode(&mut payload);
+    let ctx = ApplyContext::default();
+    let mut effects = Effects::new(false);
+    _ = realm.apply(&ctx, &command(kind::CHANGE, &payload), &mut effects, &Meter::unlimited());
+    assert!(effects.reply.is_empty());
+}
+
+#[test]
 fn a_view_lists_the_nodes_of_its_moment() {
     let mut realm = V2::default();
     set(&mut realm, "/d/a");
