@@ -10,13 +10,15 @@
 //! `ops::WAS_LIVE`).
 //!
 //! A live watch is suspended while its client does not read. It later resumes from history, or ends
-//! if that history has been compacted.
+//! if that history has been compacted. The same happens if the edge has too many events to send
+//! (see `pacer`).
 //!
 //! Events do not visit a watch that is suspended or starts in the future. It waits in `IDLE_LAYER`.
 
 mod delivery;
 mod events;
 mod interval_tree;
+mod pacer;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,9 +27,10 @@ use std::ops::Bound;
 use delivery::{Delivery, Resync};
 pub use events::{Events, HistoryPage};
 pub use interval_tree::{Handle, IntervalTree};
+use pacer::Pacer;
 use quorate_api::door::{Consistency, Cx, SessionAccess, UNSENT_BYTES_MAX};
 use quorate_api::{Meter, Rate};
-use quorate_base::ConnId;
+use quorate_base::{ConnId, Nanos};
 use quorate_frames::reply::{Reply, Status};
 
 use crate::realm::ops::{self, Record};
@@ -42,7 +45,7 @@ const WATCH_BYTES: usize = 224;
 
 /// The maximum number of pending history reads per connection. Each can produce a response of the
 /// maximum size.
-const HISTORY_READS_MAX: u32 = 8;
+const HISTORY_READS_MAX: u16 = 8;
 
 /// Set in the token of every read that a watch issues. Pass the results of such reads to
 /// `Watches::on_read_result`.
@@ -133,13 +136,15 @@ pub struct WatchSet {
     /// The estimated memory use of these watches, in bytes.
     size_bytes: usize,
     /// The number of pending history reads.
-    pending_history_reads: u32,
+    pending_history_reads: u16,
     /// The group and the id of each suspended watch. They resume in turn, when the client has read
     /// its output, or when other history reads have completed.
     suspended: BTreeSet<(u32, u64)>,
     /// The position in `suspended` after which the next watch resumes.
     resumed_group: u32,
     resumed_id: u64,
+    /// Whether the connection is in the queue of the `Pacer`.
+    is_waiting: bool,
 }
 
 /// The parameters of a new watch.
@@ -192,6 +197,7 @@ pub struct Watches {
     /// The start revision and the handle of each live watch that waits for that revision.
     future_starts: BTreeSet<(u64, Handle)>,
     delivery: Delivery,
+    pacer: Pacer,
     /// Set while the live watches are being sent back to the history.
     resync: Option<Resync>,
     /// Watches of closed connections. They are removed gradually, because one connection may have
@@ -345,24 +351,45 @@ impl Watches {
 
     /// Queues the watches of a closed connection for removal by `run_background_work`.
     pub fn on_closed(&mut self, watch_set: &mut WatchSet) {
+        self.pacer.end_reads(watch_set.pending_history_reads);
         if !watch_set.is_empty() {
             self.closed_sets.push(std::mem::take(watch_set));
         }
     }
 
-    /// Whether the door must call `run_background_work`.
-    pub fn has_background_work(&self) -> bool {
-        !self.closed_sets.is_empty() || self.resync.is_some()
+    /// The time at which the door must call `run_background_work`.
+    pub fn deadline(&self) -> Nanos {
+        let has_work = !self.closed_sets.is_empty() || self.resync.is_some();
+        if has_work { Nanos(0) } else { self.pacer.deadline() }
     }
 
-    /// Continues `resync_all`, and removes the watches of closed connections, until the meter says
-    /// to yield. Call this method from `Door::on_deadline`.
-    pub fn run_background_work<S: Watcher>(&mut self, sessions: &mut impl SessionAccess<S>) {
+    /// Continues `resync_all`, resumes waiting connections, and removes the watches of closed ones,
+    /// until the meter says to yield. Call this method from `Door::on_deadline`.
+    pub fn run_background_work<S: Watcher>(
+        &mut self,
+        now: Nanos,
+        sessions: &mut impl SessionAccess<S>,
+    ) {
         self.continue_resync(sessions);
+        self.resume_waiting(now, sessions);
 
         let meter = sessions.meter();
         while !self.closed_sets.is_empty() && meter.take_step() {
             meter.charge_each(Rate::PARSE, self.cleanup_step());
+        }
+    }
+
+    fn resume_waiting<S: Watcher>(&mut self, now: Nanos, sessions: &mut impl SessionAccess<S>) {
+        while let Some(conn) = self.pacer.begin_turn(now) {
+            sessions.with_session(conn, |session: &mut S, cx| {
+                session.watch_set().is_waiting = false;
+                self.resume(session, cx);
+            });
+            self.pacer.end_turn();
+
+            if !sessions.meter().take_step() {
+                break;
+            }
         }
     }
 
@@ -401,7 +428,7 @@ impl Watches {
     }
 
     /// Reads the next page of a watch's history. Suspends the watch instead if the connection has
-    /// too much unsent output or too many pending reads.
+    /// too much unsent output or too many pending reads, or must wait for its turn.
     fn catch_up<S: Watcher>(
         &mut self,
         session: &mut S,
@@ -409,7 +436,13 @@ impl Watches {
         watch_id: u64,
         handle: Handle,
     ) {
-        if session.watch_set().pending_history_reads >= HISTORY_READS_MAX
+        let must_wait = !self.pacer.may_read();
+        if must_wait {
+            self.pacer.wait(cx.conn, session.watch_set());
+        }
+
+        if must_wait
+            || session.watch_set().pending_history_reads >= HISTORY_READS_MAX
             || session.is_full(cx, watch_id)
         {
             self.ranges.move_to(IDLE_LAYER, handle, cx.meter());
@@ -419,6 +452,7 @@ impl Watches {
             return session.watch_set().suspend(cx, watch.group, watch_id);
         }
         session.watch_set().pending_history_reads += 1;
+        self.pacer.begin_read(cx.now);
         let query = self.history_query(handle);
         cx.meter().charge_each(Rate::PARSE, query.len());
         cx.user = self.watch_mut(handle).user;
@@ -453,6 +487,7 @@ impl Watches {
         let mut first_full_group = None;
         while session.watch_set().pending_history_reads < HISTORY_READS_MAX
             && cx.out_len() <= UNSENT_BYTES_MAX
+            && self.pacer.may_read()
             && let Some((group, watch_id)) = session.watch_set().next_suspended()
             && first_full_group != Some(group)
         {
@@ -468,8 +503,14 @@ impl Watches {
             }
         }
 
-        if !session.watch_set().suspended.is_empty() {
+        if session.watch_set().suspended.is_empty() {
+            return;
+        }
+
+        if self.pacer.may_read() {
             cx.alarm_when_drained();
+        } else {
+            self.pacer.wait(cx.conn, session.watch_set());
         }
     }
 
@@ -503,7 +544,8 @@ impl Watches {
         let watch_id = token & (REVISION_READ_BIT - 1);
         let is_revision_read = token & REVISION_READ_BIT != 0;
         let watch_set = session.watch_set();
-        watch_set.pending_history_reads -= u32::from(!is_revision_read);
+        watch_set.pending_history_reads -= u16::from(!is_revision_read);
+        self.pacer.end_reads(u16::from(!is_revision_read));
         if let Some(handle) = watch_set.handle(watch_id) {
             // A client may reuse the id of a cancelled watch, so even a live watch gets results.
             let start_revision = self.watch_mut(handle).next_revision;

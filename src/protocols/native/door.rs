@@ -174,15 +174,11 @@ impl Door for Native {
     }
 
     fn deadline(&self) -> Nanos {
-        if self.closed_leases.is_empty() && !self.watches.has_background_work() {
-            Nanos::MAX
-        } else {
-            Nanos(0)
-        }
+        if self.closed_leases.is_empty() { self.watches.deadline() } else { Nanos(0) }
     }
 
-    fn on_deadline(&mut self, _now: Nanos, sessions: &mut impl SessionAccess<Session>) {
-        self.watches.run_background_work(sessions);
+    fn on_deadline(&mut self, now: Nanos, sessions: &mut impl SessionAccess<Session>) {
+        self.watches.run_background_work(now, sessions);
 
         while let Some((conn, leases)) = self.closed_leases.last_mut()
             && sessions.meter().take_step()

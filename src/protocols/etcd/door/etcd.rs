@@ -157,11 +157,10 @@ impl Door for Etcd {
     }
 
     fn deadline(&self) -> Nanos {
-        let has_work = self.watches.has_background_work()
-            || self.v2_waiters.has_woken()
+        let has_work = self.v2_waiters.has_woken()
             || !self.orphaned_keys.is_empty()
             || self.relays.has_messages();
-        if has_work { Nanos(0) } else { self.renewals.deadline() }
+        if has_work { Nanos(0) } else { self.renewals.deadline().min(self.watches.deadline()) }
     }
 
     fn on_deadline(&mut self, now: Nanos, sessions: &mut impl SessionAccess<Session>) {
@@ -177,7 +176,7 @@ impl Door for Etcd {
         }
 
         self.poll_v2_watches(sessions);
-        self.watches.run_background_work(sessions);
+        self.watches.run_background_work(now, sessions);
     }
 
     fn shed_caches(&mut self) {

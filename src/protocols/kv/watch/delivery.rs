@@ -5,6 +5,7 @@ use quorate_api::door::SessionAccess;
 use quorate_api::{Meter, Rate};
 
 use super::events::Hit;
+use super::pacer::Pacer;
 use super::{
     EventKinds, Events, Handle, IDLE_LAYER, IntervalTree, WATCHES_MAX, Watch, WatchState, Watcher,
     Watches,
@@ -126,6 +127,7 @@ impl Delivery {
     fn send_hits<S: Watcher>(
         &mut self,
         ranges: &mut IntervalTree<Watch>,
+        pacer: &mut Pacer,
         revision: u64,
         sessions: &mut impl SessionAccess<S>,
     ) -> bool {
@@ -138,7 +140,7 @@ impl Delivery {
             let watch = ranges.get_mut(hits[0].handle).filter(|watch| watch.accepts(revision));
             if let Some(watch) = watch {
                 let events = Events::new(hits, &self.events, watch.with_previous);
-                if !watch.deliver(revision, events, sessions) {
+                if !watch.deliver(revision, events, pacer, sessions) {
                     ranges.move_to(IDLE_LAYER, hits[0].handle, &sessions.meter());
                 }
             }
@@ -154,11 +156,19 @@ impl Watch {
         &mut self,
         revision: u64,
         events: Events<'_>,
+        pacer: &mut Pacer,
         sessions: &mut impl SessionAccess<S>,
     ) -> bool {
         let mut needs_events = false;
         sessions.with_session(self.conn, |session: &mut S, cx| {
-            if session.is_full(cx, self.watch_id) {
+            let is_full = session.is_full(cx, self.watch_id);
+            let event_bytes = events.iter().map(|(_, bytes)| bytes.len()).sum();
+            let must_wait = !is_full && !pacer.try_send(cx.now, event_bytes);
+            if must_wait {
+                pacer.wait(self.conn, session.watch_set());
+            }
+
+            if is_full || must_wait {
                 self.restart_at(revision, WatchState::Suspended, session.watch_set());
                 return session.watch_set().suspend(cx, self.group, self.watch_id);
             }
@@ -210,7 +220,8 @@ impl Watches {
                 return self.begin_resync(group.revision, sessions);
             }
 
-            if !self.delivery.send_hits(&mut self.ranges, group.revision, sessions) {
+            if !self.delivery.send_hits(&mut self.ranges, &mut self.pacer, group.revision, sessions)
+            {
                 return false;
             }
             self.delivery.begin_group(changes.len() - rest.len());

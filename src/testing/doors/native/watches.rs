@@ -83,6 +83,25 @@ fn watches_read_a_command_with_too_many_matches_from_the_history() {
 }
 
 #[test]
+fn connections_take_turns_at_reading_the_history() {
+    let mut world = World::new(RequestLimits::default());
+    let writer = world.connect_native(1);
+    world.send_frame(writer, RequestKind::Write, 1, &put());
+    world.run_until_idle();
+
+    let conns = Vec::from_iter((2..102).map(|slot| world.connect_native(slot)));
+    let watch = HistoryQuery { key: b"k".to_vec(), revision: 2, ..HistoryQuery::default() };
+    conns.iter().for_each(|conn| world.send_frame(*conn, RequestKind::Watch, 1, &watch.encode()));
+    world.turn();
+    assert!(world.edge.counters().reads_pending.read() <= 32);
+
+    world.run_until_idle();
+    for conn in conns {
+        assert_eq!(world.take_frames(conn).last().unwrap().0.kind, ResponseKind::Event as u8);
+    }
+}
+
+#[test]
 fn a_late_result_for_a_reused_id_leaves_nothing_behind() {
     let mut world = World::new(RequestLimits::default());
     let conn = open_watches(&mut world);
