@@ -10,6 +10,7 @@ use quorate_tables::access::{Access, Cursor, Fallible, Required, cursor_from_fn}
 
 use super::check_texts;
 use super::dual_index::{self, tombstone_key};
+use super::fields::FieldReader;
 use super::records::{
     AutopilotConfig, Check, Coordinate, Entry, Event, Id, Node, Query, Service, ServiceHead,
     Session, StoredEntry,
@@ -258,6 +259,15 @@ impl<'a, A: Access> Reader<'a, A> {
         self,
     ) -> Result<impl Cursor<Item = Node<'a>, Error = A::Error> + use<'a, A>, A::Error> {
         Ok(self.scan(TableId::Nodes, &[])?.filter_map_items(|(_, record)| Node::open(record)))
+    }
+
+    /// The name of a node as it was registered. This decodes no other text of its record.
+    pub fn node_name(self, name: &str) -> Option<&'a str> {
+        let record = self.state.table(TableId::Nodes).get(&key(&[name]), self.meter)?;
+        let mut fields = FieldReader(record);
+        let _create = fields.number()?;
+        let _modify = fields.number()?;
+        fields.text()
     }
 
     /// Whether a node exists. This does not decode its record, which can be large.

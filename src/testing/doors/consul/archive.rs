@@ -349,3 +349,29 @@ fn a_snapshot_of_values_that_compress_well_is_restored() {
         assert!(call(&mut target, conn, &format!("GET /v1/kv/{key}?raw"), "").1 == value)
     });
 }
+
+#[test]
+fn a_snapshot_does_not_repeat_tags_and_node_metadata_for_each_check() {
+    let (mut source, conn) = setup();
+    let text = "x".repeat(4_000);
+    let check = |id: u32| serde_json::json!({"CheckID": id.to_string(), "ServiceID": "web"});
+    let registration = serde_json::json!({
+        "Node": "Big",
+        "Address": "10.0.0.9",
+        "TaggedAddresses": {"a": text},
+        "Service": {"Service": "web", "Tags": [text]},
+        "Checks": (0..10).map(check).collect::<Vec<_>>(),
+    });
+    let response = call(&mut source, conn, "PUT /v1/catalog/register", &registration.to_string());
+    assert_eq!(response.1, "true");
+    let health = call(&mut source, conn, "GET /v1/health/service/web", "").1;
+
+    let archive = save(&mut source, conn);
+    let mut decoder = flate2::read::GzDecoder::new(&archive[..]);
+    let plain_bytes = std::io::copy(&mut decoder, &mut std::io::sink()).unwrap();
+    assert!(plain_bytes < 10 * text.len() as u64, "{plain_bytes}");
+
+    let (mut target, conn) = setup();
+    assert_eq!(restore(&mut target, conn, &archive).0, 200);
+    assert!(call(&mut target, conn, "GET /v1/health/service/web", "").1 == health);
+}

@@ -21,9 +21,9 @@ use crate::door::records::{
     parse_fields, put_check, put_node, put_query, put_service, put_session,
 };
 use crate::door::schema::parse_duration;
-use crate::realm::format_uuid;
 use crate::realm::records::{Coordinate, Entry, Grant, Node, Query, Service, Session, StoredEntry};
 use crate::realm::tables::TableId;
+use crate::realm::{SERVER_SERVICE, format_uuid};
 
 /// The records of one table.
 #[derive(Clone, Copy)]
@@ -154,6 +154,7 @@ impl ArchiveCursor {
         mut limit: StepLimit<'_>,
         out: &mut Vec<u8>,
     ) -> Result<bool, ReadError> {
+        let mut last_node = LastNode::default();
         for (table_index, &section) in TABLES.iter().enumerate().skip(self.table_index) {
             let table = match section {
                 Section::Table(table_id) => state.table(table_id).as_paged(),
@@ -172,7 +173,9 @@ impl ArchiveCursor {
 
                 let start = out.len();
                 match section {
-                    Section::Table(table_id) => put_record(out, state, table_id, &key, record)?,
+                    Section::Table(table_id) => {
+                        put_record(out, state, table_id, &key, record, &mut last_node)?
+                    }
                     Section::Keys => {
                         let entry = StoredEntry::open(record).unwrap_or_default();
                         put_key(out, &key, &state.load(&key, entry)?);
@@ -222,18 +225,41 @@ fn registration_fields(node: &Node<'_>, meter: &Meter) -> Result<Value, Exhauste
     Ok(fields)
 }
 
+/// The node of the latest service or check. Its record can be large, so it is read only once for
+/// consecutive records.
+#[derive(Default)]
+struct LastNode {
+    key: Vec<u8>,
+    name: String,
+}
+
+impl LastNode {
+    /// Returns the name of the node to which the service or check with this key belongs.
+    fn name_for(&mut self, state: Reader<'_>, key: &[u8]) -> &str {
+        let node_key = key.split(|byte| *byte == 0).next().unwrap_or_default();
+        if self.key != node_key {
+            let folded_name = std::str::from_utf8(node_key).unwrap_or_default();
+            self.name = state.node_name(folded_name).unwrap_or_default().into();
+            self.key = node_key.into();
+        }
+        &self.name
+    }
+}
+
+/// Returns the fields with which a registration refers to a node that has been restored already.
+fn node_reference(name: &str) -> Value {
+    json!({"Node": name, "SkipNodeUpdate": true})
+}
+
 fn put_record(
     out: &mut Vec<u8>,
     state: Reader<'_>,
     table: TableId,
     key: &[u8],
     record: &[u8],
+    last_node: &mut LastNode,
 ) -> Result<(), ReadError> {
     let meter = state.meter();
-    let node = || {
-        let name = key.split(|byte| *byte == 0).next().unwrap_or_default();
-        state.node(std::str::from_utf8(name).unwrap_or_default()).unwrap_or_default()
-    };
 
     let (kind, value) = match table {
         TableId::Grants => {
@@ -243,17 +269,26 @@ fn put_record(
             (REGISTRATION, registration_fields(&Node::open(record).unwrap_or_default(), meter)?)
         }
         TableId::Services => {
-            let mut fields = registration_fields(&node(), meter)?;
+            let node = last_node.name_for(state, key);
             let service = Service::open(record).unwrap_or_default();
+
+            // Our restore writes the node of a former server again, from this record.
+            let mut fields = if service.id == SERVER_SERVICE {
+                registration_fields(&state.node(node).unwrap_or_default(), meter)?
+            } else {
+                node_reference(node)
+            };
             fields["Service"] = to_json(meter, |out| put_service(out, &service))?;
             (REGISTRATION, fields)
         }
         TableId::Checks => {
-            let node = node();
-            let mut fields = registration_fields(&node, meter)?;
+            let node = last_node.name_for(state, key);
             let check = state.open_check(key, record).unwrap_or_default();
-            let service = state.service(node.name, check.service).unwrap_or_default();
-            fields["Check"] = to_json(meter, |out| put_check(out, node.name, &check, &service))?;
+
+            // Consul's restore copies the name and the tags from the check's service.
+            let service = Service::default();
+            let mut fields = node_reference(node);
+            fields["Check"] = to_json(meter, |out| put_check(out, node, &check, &service))?;
             convert_durations(&mut fields["Check"]);
             (REGISTRATION, fields)
         }
