@@ -23,6 +23,7 @@ use super::ops::{self, CONDITION_FAILED, FLAG_TXN, Op, REJECTED, RESULTS_DROPPED
 use super::permissions::Caller;
 use super::read_ops::{check_read, execute_read};
 use super::records::Id;
+use super::services::TagHashes;
 use super::state::{State, topic_key};
 use super::tables::{TableId, key};
 use super::topics::{Notification, Topic};
@@ -107,6 +108,7 @@ pub(super) struct Execution {
     usage: Usage,
     /// The nodes for which `notify_services` has queued a step.
     notified_nodes: BTreeSet<String>,
+    pub tag_hashes: TagHashes,
 }
 
 /// When the leader must propose the next `EXPIRE_KEYS` command.

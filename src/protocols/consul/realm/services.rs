@@ -1,5 +1,7 @@
 //! Operations on service instances and checks.
 
+use std::collections::BTreeMap;
+
 use quorate_api::level::LOCKS_LEVEL;
 use quorate_base::checksum::hash64;
 
@@ -10,6 +12,22 @@ use super::records::{CRITICAL, Check, Service};
 use super::state::topic_key;
 use super::tables::{TableId, is_valid_name, key};
 use super::topics::{Notification, Topic};
+
+/// Tags up to this size are hashed again for each check.
+const REHASHED_BYTES_MAX: usize = 16 << 10;
+
+/// The hashes of the long tags that the running command has needed, by the key of their service.
+#[derive(Default)]
+pub(super) struct TagHashes(BTreeMap<Vec<u8>, u64>);
+
+impl TagHashes {
+    fn get(&mut self, node: &str, service: &str, tags: &[u8]) -> u64 {
+        if tags.len() <= REHASHED_BYTES_MAX {
+            return hash64(tags);
+        }
+        *self.0.entry(key(&[node, service])).or_insert_with(|| hash64(tags))
+    }
+}
 
 impl Executor<'_> {
     pub(super) fn apply_service_op(
@@ -57,6 +75,7 @@ impl Executor<'_> {
             self.execution.create_index_for(old_service.map(|old_service| old_service.create));
         let service = Service { create, modify: self.execution.index, ..requested_service };
         self.state.put(TableId::Services, &table_key, &service.encode());
+        self.execution.tag_hashes.0.remove(&table_key);
         if let Some(old_service) =
             old_service.filter(|old_service| !old_service.name.eq_ignore_ascii_case(service.name))
         {
@@ -127,7 +146,11 @@ impl Executor<'_> {
             }
             _ => return Ok(false),
         }
-        if let Some(check) = self.state.read().check(node, requested_check.id) {
+
+        // A restore returns no results, and each of them would copy the check's service.
+        if self.execution.restored_index == 0
+            && let Some(check) = self.state.read().check(node, requested_check.id)
+        {
             let service = self.state.read().service(node, check.service).unwrap_or_default();
             OpResult::Check(node, check, service).write(&mut self.execution.results);
         }
@@ -177,8 +200,10 @@ impl Executor<'_> {
         if !requested_check.service.is_empty() && service.is_none() {
             return Err("Missing service registration".into());
         }
-        let requested_check =
-            Check { tags: service.map_or(0, |service| hash64(service.tags)), ..requested_check };
+        let tags = service.map_or(0, |service| {
+            self.execution.tag_hashes.get(node, requested_check.service, service.tags)
+        });
+        let requested_check = Check { tags, ..requested_check };
         if requested_check.status == CRITICAL {
             self.execution.push_step(Step::InvalidateSessions(key(&[
                 node,

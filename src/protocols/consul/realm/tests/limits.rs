@@ -374,3 +374,24 @@ fn long_names_of_services_make_a_node_crowded() {
     assert!(harness.footprint.records() < 100, "{:?}", harness.footprint);
     assert_eq!(harness.state().health_index(&names[99]), harness.state().index());
 }
+
+#[test]
+fn a_restore_does_not_decode_a_service_for_each_of_its_checks() {
+    let mut harness = Harness::new();
+    let tags = &"t".repeat(900_000);
+    let service = Service { id: "w", name: "w", tags, ..Service::default() };
+
+    let mut slice = Vec::new();
+    Op::Node(Verb::Set, Node { name: "n1", ..Node::default() }).write(&mut slice);
+    Op::Service(Verb::Set, "n1", service).write(&mut slice);
+    (0..100).for_each(|n| check_op(&format!("c{n}"), "w", "passing").write(&mut slice));
+
+    let mut payload = Vec::new();
+    restore::encode_stage_restore(&mut payload, 0, 0, &slice);
+    harness.command(ops::STAGE_RESTORE, &payload);
+    harness.command(ops::RESTORE, &[0; 16]);
+    assert!(harness.work < 50 * tags.len(), "{}", harness.work);
+
+    let check = harness.state().check("n1", "c99").unwrap();
+    assert_eq!(check.tags, quorate_base::checksum::hash64(tags.as_bytes()));
+}
