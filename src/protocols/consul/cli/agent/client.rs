@@ -34,6 +34,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 pub use config::AgentConfig;
+use quorate_api::door::Budget;
 use quorate_consul::door::local::Registry;
 use quorate_consul::door::secrets::SharedToken;
 use quorate_runtime as runtime;
@@ -54,6 +55,8 @@ const THREADS_MAX: usize = 4096;
 const CONNECTIONS_MAX: usize = THREADS_MAX - 256;
 /// The memory limit for the buffered requests of one port.
 const BUFFERED_BYTES_MAX: usize = 32 << 20;
+/// The memory limit for buffered HTTP responses. Further responses are streamed.
+const RESPONSE_BYTES_MAX: usize = 32 << 20;
 const REGISTRY_FILE: &str = "registrations.json";
 
 type ReloadFn = Box<dyn Fn() -> Result<AgentConfig> + Send + Sync>;
@@ -79,6 +82,7 @@ struct Agent {
     /// Held during a heartbeat, so that a heartbeat cannot re-register the node after the agent has
     /// left.
     heartbeat_lock: Mutex<()>,
+    response_budget: Budget,
     http_cache: Cache<connection::BufferedResponse>,
     dns_cache: Cache<Vec<u8>>,
 }
@@ -220,6 +224,7 @@ impl Agent {
             is_leaving: false.into(),
             is_name_taken: false.into(),
             heartbeat_lock: Mutex::default(),
+            response_budget: Budget::new(RESPONSE_BYTES_MAX),
             http_cache: Cache::default(),
             dns_cache: Cache::default(),
             config,

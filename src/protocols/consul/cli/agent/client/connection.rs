@@ -5,7 +5,6 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_codecs::chunks::{Chunk, take_chunk};
 use quorate_codecs::http1::{put_body, put_status};
 use quorate_codecs::response::{HEAD_MAX, HEADERS_MAX, take_head};
 use quorate_tls::Socket;
@@ -15,12 +14,14 @@ use rustls::ClientConfig;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a blocked read calls its `AbortCheck` to find out whether it should give up.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The body of a chunked response is buffered up to this size. The rest is streamed to the client.
-const BUFFERED_BYTES_MAX: usize = 4 << 20;
-const CHUNK_BYTES_MAX: usize = 256 << 20;
+/// A body is buffered up to this size, even if a `MemoryCheck` allows more.
+const BODY_BYTES_MAX: usize = 256 << 20;
 
 /// A callback that returns true if waiting for the server should be aborted.
 pub type AbortCheck<'a> = &'a dyn Fn() -> bool;
+
+/// A callback that returns true if a body may take this many bytes of memory.
+pub type MemoryCheck<'a> = &'a dyn Fn(usize) -> bool;
 
 #[derive(Clone)]
 pub struct BufferedResponse {
@@ -62,6 +63,10 @@ pub fn is_closed(stream: &TcpStream, expect_idle: bool) -> bool {
 pub struct Connection {
     socket: Socket,
     input: Vec<u8>,
+    /// The bytes that remain of the current chunk, or of a body with a `Content-Length`.
+    unread_bytes: usize,
+    /// Whether the header of another chunk follows those bytes.
+    has_more_chunks: bool,
 }
 
 impl Connection {
@@ -77,20 +82,21 @@ impl Connection {
         stream.set_write_timeout(Some(8 * POLL_INTERVAL))?;
         let socket =
             Socket::new(stream, tls.map_or(host, |(_, name)| name), tls.map(|(config, _)| config))?;
-        Ok(Connection { socket, input: Vec::new() })
+        Ok(Connection { socket, input: Vec::new(), unread_bytes: 0, has_more_chunks: false })
     }
 
     pub fn stream(&self) -> &TcpStream {
         self.socket.stream()
     }
 
-    /// Sends a request. Returns the response and whether its body has more chunks. If
-    /// `is_streaming` is set, no chunks are buffered.
+    /// Sends a request. Returns the response and whether `next_part` must read more of its body.
+    /// If `is_streaming` is set, no chunks are buffered.
     pub fn exchange(
         &mut self,
         request: &[u8],
         is_streaming: bool,
         should_abort: AbortCheck<'_>,
+        may_buffer: MemoryCheck<'_>,
     ) -> io::Result<(BufferedResponse, bool)> {
         // A TLS session buffers only a limited amount of data before its handshake is done. If the
         // session accepts no bytes, read from the socket to advance the handshake.
@@ -121,35 +127,64 @@ impl Connection {
             self.fill(should_abort, false)?;
         };
 
-        if let Some(length) = length {
-            while self.input.len() < length {
-                self.fill(should_abort, false)?;
-            }
-            response.body = std::mem::take(&mut self.input);
-            return Ok((response, false));
-        }
+        self.unread_bytes = length.unwrap_or(0);
+        self.has_more_chunks = length.is_none();
+        let bytes_max = if is_streaming && self.has_more_chunks { 0 } else { BODY_BYTES_MAX };
 
-        while !is_streaming && response.body.len() < BUFFERED_BYTES_MAX {
-            let Some(chunk) = self.next_chunk(should_abort)? else { return Ok((response, false)) };
-            response.body.extend(chunk);
+        while response.body.len() < bytes_max && may_buffer(response.body.len()) {
+            let Some(part) = self.next_part(should_abort)? else { return Ok((response, false)) };
+            response.body.extend(part);
         }
         Ok((response, true))
     }
 
-    /// Returns the next chunk of the body, or `None` at its end.
-    pub fn next_chunk(&mut self, should_abort: AbortCheck<'_>) -> io::Result<Option<Vec<u8>>> {
+    /// Returns the next few kilobytes of the body, or `None` at its end.
+    pub fn next_part(&mut self, should_abort: AbortCheck<'_>) -> io::Result<Option<Vec<u8>>> {
+        if self.unread_bytes == 0 && self.has_more_chunks {
+            self.begin_chunk(should_abort)?;
+        }
+        if self.unread_bytes == 0 {
+            return Ok(None);
+        }
+        if self.input.is_empty() {
+            self.fill(should_abort, false)?;
+        }
+
+        let length = self.unread_bytes.min(self.input.len());
+        self.unread_bytes -= length;
+        Ok(Some(self.input.drain(..length).collect()))
+    }
+
+    /// Reads the header of a chunk. After the last chunk, it also skips the trailers.
+    fn begin_chunk(&mut self, should_abort: AbortCheck<'_>) -> io::Result<()> {
+        let mut line = self.read_line(should_abort)?;
+        if line.is_empty() {
+            // That was the line break after the previous chunk.
+            line = self.read_line(should_abort)?;
+        }
+
+        let digits = line.split(';').next().unwrap_or_default();
+        self.unread_bytes = usize::from_str_radix(digits, 16).map_err(io::Error::other)?;
+        self.has_more_chunks = self.unread_bytes > 0;
+
+        if !self.has_more_chunks {
+            while !self.read_line(should_abort)?.is_empty() {}
+        }
+        Ok(())
+    }
+
+    /// Reads a line, and returns it without its line break.
+    fn read_line(&mut self, should_abort: AbortCheck<'_>) -> io::Result<String> {
         loop {
-            let mut rest = &self.input[..];
-            let chunk = match take_chunk(&mut rest, CHUNK_BYTES_MAX).map_err(io::Error::other)? {
-                Chunk::Incomplete(_) => {
-                    self.fill(should_abort, false)?;
-                    continue;
-                }
-                Chunk::Bytes(bytes) => Some(bytes.to_vec()),
-                Chunk::Last => None,
-            };
-            self.input.drain(..self.input.len() - rest.len());
-            return Ok(chunk);
+            if let Some(end) = self.input.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = self.input.drain(..=end).collect();
+                return Ok(String::from_utf8_lossy(line.trim_ascii_end()).into_owned());
+            }
+
+            if self.input.len() > HEAD_MAX {
+                return Err(io::Error::other("the header of a chunk is too large"));
+            }
+            self.fill(should_abort, false)?;
         }
     }
 
@@ -160,7 +195,7 @@ impl Connection {
         loop {
             match self.socket.read(&mut buffer) {
                 Ok(0) => return Err(io::Error::other("the server closed the connection")),
-                Ok(_) if self.input.len() > CHUNK_BYTES_MAX => {
+                Ok(_) if self.input.len() > BODY_BYTES_MAX => {
                     return Err(io::Error::other("the response is too large"));
                 }
                 Ok(length) => return self.input.write_all(&buffer[..length]),
@@ -178,6 +213,43 @@ impl Connection {
                 Err(_) if poll_once => return Ok(()),
                 Err(_) => {}
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use quorate_codecs::chunks::{LAST_CHUNK, put_chunk};
+
+    use super::*;
+
+    #[test]
+    fn a_body_is_streamed_if_there_is_no_memory_for_it() {
+        let body = vec![b'x'; 1 << 20];
+        let mut sized = b"HTTP/1.1 200 OK\r\n".to_vec();
+        put_body(&mut sized, &body);
+
+        let mut chunked = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n".to_vec();
+        body.chunks(400_000).for_each(|chunk| put_chunk(&mut chunked, chunk));
+        chunked.extend_from_slice(LAST_CHUNK);
+
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let mut conn = Connection::dial("127.0.0.1", port, None).unwrap();
+        let (mut server, _) = listener.accept().unwrap();
+        std::thread::spawn(move || server.write_all(&[chunked, sized].concat()));
+
+        for _ in 0..2 {
+            let (mut response, has_more) =
+                conn.exchange(b"", false, &|| false, &|bytes| bytes < 1000).unwrap();
+            assert!(has_more && response.body.len() < 64 << 10);
+
+            while let Some(part) = conn.next_part(&|| false).unwrap() {
+                response.body.extend(part);
+            }
+            assert!(response.body == body);
         }
     }
 }

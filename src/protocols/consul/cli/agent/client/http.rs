@@ -1,9 +1,11 @@
 //! The agent's HTTP port. It passes requests to a server, unless `agent_api` handles them.
 
+use std::cell::RefCell;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
+use quorate_api::door::Charge;
 use quorate_codecs::chunks::{LAST_CHUNK, put_chunk};
 use quorate_codecs::http1::{
     self, EMPTY_HEADERS, ParseResult, RequestReader, insert_close_header, percent_decode,
@@ -20,6 +22,10 @@ use super::{Agent, agent_api};
 
 /// How long a client may take to send the rest of a request, or to read a part of a response.
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
+/// A response of up to this size is always buffered, so that the agent can read a server's errors.
+const SMALL_RESPONSE_MAX: usize = 16 << 10;
+/// A response is buffered up to this size. The rest is streamed to the client.
+const BUFFERED_RESPONSE_MAX: usize = 4 << 20;
 /// Consul's exact error text, which clients recognise.
 pub const NO_SERVERS: &str = "No known Consul servers";
 /// The headers that the agent sets itself. They are not copied from the client's request.
@@ -39,6 +45,8 @@ pub struct ClientRequest<'a> {
     accepts_gzip: bool,
     upstream: Request,
     client: &'a TcpStream,
+    /// The memory of the response. It stays charged until the response has been sent.
+    charge: &'a RefCell<Charge>,
 }
 
 impl ClientRequest<'_> {
@@ -47,7 +55,14 @@ impl ClientRequest<'_> {
     }
 
     pub fn forward(&self, agent: &Agent) -> Result<Response, Failure> {
-        agent.servers.send(&self.upstream, &|| is_closed(self.client, false))
+        let should_abort = || is_closed(self.client, false);
+        agent.servers.send(&self.upstream, &should_abort, &|bytes| self.may_buffer(bytes))
+    }
+
+    /// Charges a body of this size, and the copy that `send` makes. Returns whether they fit.
+    fn may_buffer(&self, bytes: usize) -> bool {
+        bytes <= SMALL_RESPONSE_MAX
+            || bytes < BUFFERED_RESPONSE_MAX && self.charge.borrow_mut().grow_to(2 * bytes)
     }
 
     /// Returns the key for `Agent::http_cache`, or `None` if this request must not get a stale
@@ -111,7 +126,10 @@ pub fn serve(agent: &Agent, connection: &Connection) -> io::Result<()> {
                 connection.on_request();
                 let should_close = request.should_close || request.is_http10;
                 client.write_all(&out)?;
-                send(client, respond(agent, client, &request), should_close, request.is_http10)?;
+
+                let charge = RefCell::new(agent.response_budget.charge());
+                let response = respond(agent, client, &request, &charge);
+                send(client, response, should_close, request.is_http10)?;
                 agent_api::exit_if_left(agent, request.target.contains("/leave"));
                 if should_close {
                     return Ok(());
@@ -154,12 +172,17 @@ fn send(
             put_chunk(&mut out, &bytes)
         }
         client.write_all(&std::mem::take(&mut out))?;
-        chunk = conn.next_chunk(&|| is_closed(client, false))?;
+        chunk = conn.next_part(&|| is_closed(client, false))?;
     }
     client.write_all(if is_http10 { b"" } else { LAST_CHUNK })
 }
 
-fn respond(agent: &Agent, client: &TcpStream, http_request: &http1::Request<'_, '_>) -> Response {
+fn respond(
+    agent: &Agent,
+    client: &TcpStream,
+    http_request: &http1::Request<'_, '_>,
+    charge: &RefCell<Charge>,
+) -> Response {
     let target = local::origin_form(http_request.target);
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let decode = |raw: &str, plus_as_space| {
@@ -209,7 +232,7 @@ fn respond(agent: &Agent, client: &TcpStream, http_request: &http1::Request<'_, 
 
     let accepts_gzip = http1::accepts_gzip(http_request.headers);
     let request =
-        ClientRequest { method, path, query, body, token, accepts_gzip, upstream, client };
+        ClientRequest { method, path, query, body, token, accepts_gzip, upstream, client, charge };
     match agent_api::respond(agent, &request) {
         Ok(None) => forward(agent, &request),
         Ok(Some(response)) => (response, None),
@@ -244,7 +267,9 @@ fn forward(agent: &Agent, request: &ClientRequest<'_>) -> Response {
         Err(failure) => failure,
     };
 
-    let Some((mut response, age)) = request.cache_key().and_then(|key| agent.http_cache.get(&key))
+    let cached = request.cache_key().and_then(|key| agent.http_cache.get(&key));
+    let Some((mut response, age)) =
+        cached.filter(|(response, _)| request.may_buffer(response.body.len()))
     else {
         return (failure_response(&failure), None);
     };

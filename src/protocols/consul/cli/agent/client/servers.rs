@@ -9,7 +9,7 @@ use quorate_codecs::http1::{put_body, put_header};
 use quorate_consul::door::local::{AGENT_HEADER, NO_LEADER};
 use rustls::ClientConfig;
 
-use super::connection::{AbortCheck, BufferedResponse, Connection, is_closed};
+use super::connection::{AbortCheck, BufferedResponse, Connection, MemoryCheck, is_closed};
 use super::{AgentConfig, lock};
 
 /// The maximum number of idle connections to one server.
@@ -45,7 +45,7 @@ pub struct Request {
     pub is_streaming: bool,
 }
 
-/// A response, with its connection if more chunks of the body will follow.
+/// A response, with its connection if more parts of the body will follow.
 pub type Response = (BufferedResponse, Option<Connection>);
 
 pub enum Failure {
@@ -140,6 +140,7 @@ impl ServerPool {
         pool: &Mutex<Vec<Connection>>,
         request: &Request,
         should_abort: AbortCheck<'_>,
+        may_buffer: MemoryCheck<'_>,
     ) -> Result<Response, (io::Error, bool)> {
         let failure_count = server.failure_count.load(Relaxed);
         let idle_conn =
@@ -148,7 +149,7 @@ impl ServerPool {
         let mut conn = idle_conn.map_or_else(dial, Ok).map_err(|error| (error, false))?;
         let should_abort = || should_abort() || server.failure_count.load(Relaxed) != failure_count;
         let (response, has_more) = conn
-            .exchange(&request.bytes, request.is_streaming, &should_abort)
+            .exchange(&request.bytes, request.is_streaming, &should_abort, may_buffer)
             .map_err(|error| (error, true))?;
         if has_more {
             return Ok((response, Some(conn)));
@@ -168,8 +169,8 @@ impl ServerPool {
         timeout: Duration,
     ) -> io::Result<BufferedResponse> {
         let deadline = Instant::now() + timeout;
-        let result =
-            self.send_to(server, &server.control_conn, request, &|| Instant::now() > deadline);
+        let is_late = || Instant::now() > deadline;
+        let result = self.send_to(server, &server.control_conn, request, &is_late, &|_| true);
         result.map(|(response, _)| response).map_err(|(error, _)| error)
     }
 
@@ -178,6 +179,7 @@ impl ServerPool {
         &self,
         request: &Request,
         should_abort: AbortCheck<'_>,
+        may_buffer: MemoryCheck<'_>,
     ) -> Result<Response, Failure> {
         let mut attempts: Vec<(Arc<Server>, Instant)> = Vec::new();
         for _ in (0..ATTEMPTS_MAX).take_while(|_| !self.all_unreachable.load(Relaxed)) {
@@ -190,7 +192,7 @@ impl ServerPool {
             };
             let Some(server) = self.by_priority().into_iter().find(is_candidate) else { break };
             let failure_count = server.failure_count.load(Relaxed);
-            match self.send_to(&server, &server.idle_conns, request, should_abort) {
+            match self.send_to(&server, &server.idle_conns, request, should_abort, may_buffer) {
                 // This server has no leader, and the heartbeat has marked it as failed in the
                 // meantime. Try another server, which may have a leader.
                 Ok((response, _))
@@ -212,9 +214,8 @@ impl ServerPool {
     /// if no server responds.
     pub fn call(&self, request_line: &str, token: &str, body: &[u8]) -> Option<BufferedResponse> {
         let deadline = Instant::now() + Duration::from_secs(10);
-        let result = self.send(&self.build_request(request_line, &[], token, body), &|| {
-            Instant::now() > deadline
-        });
+        let request = self.build_request(request_line, &[], token, body);
+        let result = self.send(&request, &|| Instant::now() > deadline, &|_| true);
         result.ok().map(|(response, _)| response)
     }
 }
