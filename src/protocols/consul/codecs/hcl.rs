@@ -20,19 +20,50 @@ pub fn parse(
     text: &str,
     meter: &Meter,
 ) -> Result<Result<Map<String, Value>, DecodeError>, Exhausted> {
-    if text.trim_start().starts_with('{') {
+    if is_json(text) {
         let result = super::parse_json(text.as_bytes(), meter)?;
         return Ok(result.map_err(|error| DecodeError(format!("invalid JSON object: {error}"))));
     }
 
-    meter.try_charge_each(Rate::ENCODE, text.len())?;
-    let input = Scanner { text, position: 0 };
-    let mut parser = Parser { input, meter, memory_bytes: text.len(), exhaustion: None };
-    let result = match parser.parse_items(DEPTH_MAX) {
-        Ok(_) if parser.input.position < text.len() => parser.syntax_error("a name"),
-        result => result,
+    let mut parser = Parser::new(text, meter)?;
+    let result = parser.parse_items(DEPTH_MAX);
+    parser.finish(result)
+}
+
+/// Like `parse`, but passes each item of the top level to `visit`, and then drops it. Items of the
+/// same name are not merged.
+pub fn for_each_item<E: From<Exhausted>>(
+    text: &str,
+    meter: &Meter,
+    mut visit: impl FnMut(&str, &Value) -> Result<(), E>,
+) -> Result<Result<(), DecodeError>, E> {
+    if is_json(text) {
+        return match parse(text, meter)? {
+            Ok(items) => items.iter().try_for_each(|(name, value)| visit(name, value)).map(Ok),
+            Err(error) => Ok(Err(error)),
+        };
+    }
+
+    let mut parser = Parser::new(text, meter)?;
+    let result = loop {
+        match parser.parse_item(DEPTH_MAX) {
+            Ok(Some(item)) => visit(&item.name, &item.value)?,
+            result => break result.map(drop),
+        }
+        parser.memory_bytes = text.len();
     };
-    parser.exhaustion.map_or(Ok(result), Err)
+    parser.finish(result).map_err(E::from)
+}
+
+fn is_json(text: &str) -> bool {
+    text.trim_start().starts_with('{')
+}
+
+/// An assignment or a block. Each label has wrapped the value in an object.
+struct Item {
+    name: String,
+    value: Value,
+    label_count: usize,
 }
 
 struct Parser<'a> {
@@ -44,7 +75,25 @@ struct Parser<'a> {
     exhaustion: Option<Exhausted>,
 }
 
-impl Parser<'_> {
+impl<'a> Parser<'a> {
+    fn new(text: &'a str, meter: &'a Meter) -> Result<Parser<'a>, Exhausted> {
+        meter.try_charge_each(Rate::ENCODE, text.len())?;
+        let input = Scanner { text, position: 0 };
+        Ok(Parser { input, meter, memory_bytes: text.len(), exhaustion: None })
+    }
+
+    /// Returns the result for the whole text, which must have been read to its end.
+    fn finish<T>(
+        self,
+        result: Result<T, DecodeError>,
+    ) -> Result<Result<T, DecodeError>, Exhausted> {
+        let result = match result {
+            Ok(_) if !self.input.rest().is_empty() => self.syntax_error("a name"),
+            result => result,
+        };
+        self.exhaustion.map_or(Ok(result), Err)
+    }
+
     /// Charges a part of the result that takes this much memory.
     fn add_item(&mut self, bytes: usize) -> Result<(), DecodeError> {
         self.memory_bytes += bytes;
@@ -80,41 +129,47 @@ impl Parser<'_> {
     /// Parses the items of a block or of the whole file.
     fn parse_items(&mut self, remaining_depth: u32) -> Result<Map<String, Value>, DecodeError> {
         let mut items = Map::new();
-        loop {
-            self.skip_whitespace()?;
-            let Some(name) = self.parse_name()? else { return Ok(items) };
-            let mut labels = Vec::new();
-            let value = loop {
-                // Each label wraps the value in another object, so labels count towards the nesting
-                // limit.
-                let Some(remaining_depth) = remaining_depth.checked_sub(labels.len() as u32) else {
-                    return self.syntax_error("less nesting");
-                };
-                self.skip_whitespace()?;
-                if self.input.consume("=") {
-                    self.skip_whitespace()?;
-                    break self.parse_value(remaining_depth)?;
-                }
-                if self.input.rest().starts_with('{') {
-                    break self.parse_value(remaining_depth)?;
-                }
-                match self.parse_name()? {
-                    Some(label) => labels.push(label),
-                    None => return self.syntax_error("\"=\", \"{\" or a label"),
-                }
-            };
-
-            let label_count = labels.len();
-            self.add_item(ITEM_BYTES + label_count.saturating_sub(1) * OBJECT_BYTES)?;
-            let value = labels
-                .into_iter()
-                .rev()
-                .fold(value, |value, label| Map::from_iter([(label, value)]).into());
-            insert_item(&mut items, name, value, label_count);
-
-            self.skip_whitespace()?;
-            self.input.consume(",");
+        while let Some(item) = self.parse_item(remaining_depth)? {
+            insert_item(&mut items, item.name, item.value, item.label_count);
         }
+        Ok(items)
+    }
+
+    /// Returns `None` if no name follows.
+    fn parse_item(&mut self, remaining_depth: u32) -> Result<Option<Item>, DecodeError> {
+        self.skip_whitespace()?;
+        let Some(name) = self.parse_name()? else { return Ok(None) };
+        let mut labels = Vec::new();
+        let value = loop {
+            // Each label wraps the value in another object, so labels count towards the nesting
+            // limit.
+            let Some(remaining_depth) = remaining_depth.checked_sub(labels.len() as u32) else {
+                return self.syntax_error("less nesting");
+            };
+            self.skip_whitespace()?;
+            if self.input.consume("=") {
+                self.skip_whitespace()?;
+                break self.parse_value(remaining_depth)?;
+            }
+            if self.input.rest().starts_with('{') {
+                break self.parse_value(remaining_depth)?;
+            }
+            match self.parse_name()? {
+                Some(label) => labels.push(label),
+                None => return self.syntax_error("\"=\", \"{\" or a label"),
+            }
+        };
+
+        let label_count = labels.len();
+        self.add_item(ITEM_BYTES + label_count.saturating_sub(1) * OBJECT_BYTES)?;
+        let value = labels
+            .into_iter()
+            .rev()
+            .fold(value, |value, label| Map::from_iter([(label, value)]).into());
+
+        self.skip_whitespace()?;
+        self.input.consume(",");
+        Ok(Some(Item { name, value, label_count }))
     }
 
     fn parse_name(&mut self) -> Result<Option<String>, DecodeError> {

@@ -1,5 +1,7 @@
 //! Compiles policy texts into rules, and defines the built-in policies.
 
+use std::collections::BTreeMap;
+
 use quorate_base::meter::Meter;
 use serde_json::{Value, json};
 
@@ -19,35 +21,48 @@ const READ_ONLY_POLICY_ID: Id = reserved_id(2);
 
 /// Compiles a policy written in HCL or JSON. Unknown resource types are ignored, as in Consul.
 pub fn compile(text: &str, meter: &Meter) -> Result<Vec<u8>, ApiError> {
-    let items =
-        hcl::parse(text, meter)?.map_err(|error| format!("Failed to parse ACL rules: {error}"))?;
-    let mut rules = Vec::new();
-    for (name, value) in &items {
+    let mut rules = RulesByName::default();
+    hcl::for_each_item(text, meter, |name, value| rules.add(name, value, meter))?
+        .map_err(|error| format!("Failed to parse ACL rules: {error}"))?;
+    Ok(rules.groups.into_values().flatten().collect())
+}
+
+/// The encoded rules of a policy, grouped by the name of their item, such as `key_prefix`.
+#[derive(Default)]
+struct RulesByName {
+    groups: BTreeMap<String, Vec<u8>>,
+    label_bytes: usize,
+}
+
+impl RulesByName {
+    fn add(&mut self, name: &str, value: &Value, meter: &Meter) -> Result<(), ApiError> {
         let kind = name.strip_suffix("_prefix").unwrap_or(name);
         let resource = Resource::ALL.into_iter().find(|resource| resource.as_str() == kind);
-        match resource {
-            Some(resource) if resource.has_names() => {
-                let is_exact = kind == name;
-                for (name, block) in blocks(value) {
-                    // A label is repeated for each of its blocks.
-                    meter.check_memory(rules.len() + name.len())?;
-                    let level = parse_level(resource, &block["policy"])?;
-                    if !block["intentions"].is_null() {
-                        parse_level(resource, &block["intentions"])?;
-                    }
-                    Rule { resource, name: name.as_bytes(), is_exact, level }.write(&mut rules);
+        let Some(resource) = resource else { return Ok(()) };
+        let rules = self.groups.entry(name.into()).or_default();
+
+        if resource.has_names() {
+            for (label, block) in blocks(value) {
+                // A label is repeated for each of its blocks.
+                self.label_bytes += label.len();
+                meter.check_memory(2 * self.label_bytes)?;
+
+                let level = parse_level(resource, &block["policy"])?;
+                if !block["intentions"].is_null() {
+                    parse_level(resource, &block["intentions"])?;
                 }
+                Rule { resource, name: label.as_bytes(), is_exact: kind == name, level }
+                    .write(rules);
             }
-            Some(resource)
-                if kind == name && resource != Resource::Public && value.as_str() != Some("") =>
-            {
-                Rule { resource, name: b"", is_exact: false, level: parse_level(resource, value)? }
-                    .write(&mut rules);
+        } else if kind == name && resource != Resource::Public {
+            rules.clear(); // The last assignment applies.
+            if value.as_str() != Some("") {
+                let level = parse_level(resource, value)?;
+                Rule { resource, name: b"", is_exact: false, level }.write(rules);
             }
-            _ => {}
         }
+        Ok(())
     }
-    Ok(rules)
 }
 
 /// Collects the labelled blocks, such as `key "a" { ... }`, from an object or an array of objects.
@@ -123,6 +138,8 @@ fn policy_for_all_resources(level: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use quorate_base::meter::{CancelFlag, TURN_MEMORY};
+
     use super::*;
 
     fn compile_rules(text: &str) -> Result<Vec<(Resource, String, bool, AccessLevel)>, String> {
@@ -160,6 +177,16 @@ mod tests {
             assert!(message.starts_with(error), "{message}");
         }
         assert_eq!(compile_rules(&policy_for_all_resources("write")).unwrap().len(), 10);
+    }
+
+    #[test]
+    fn a_policy_with_many_rules_fits_into_the_memory_of_any_worker() {
+        let rule = |number: u32| format!("key \"{number}\" {{policy=\"read\"}}");
+        let text: String = (0..30_000).map(rule).collect();
+
+        let meter = Meter::for_job(TURN_MEMORY, CancelFlag::default());
+        let rules = compile(&text, &meter).unwrap();
+        assert_eq!(Rule::decode_all(&rules).count(), 30_000);
     }
 
     #[test]
