@@ -13,6 +13,7 @@ use quorate_codecs::http1::{put_body, put_header};
 use quorate_codecs::response::{BodyStatus, HEADERS_MAX, take_head};
 use serde_json::Value;
 
+use crate::door::error::PLAIN_TEXT;
 use crate::door::pool::{Slot, SlotPool};
 use crate::probe::{
     AddressPolicy, Endpoint, Event, Probe, ProbeProtocol, ProbeService, Step, TlsOptions,
@@ -28,6 +29,8 @@ const POLL_INTERVAL: Nanos = Nanos(2_000_000_000);
 /// The maximum number of calls that one door may run concurrently.
 const CALLS_MAX: usize = 1024;
 const RESPONSE_MAX: usize = 16 << 20;
+const TOO_LARGE_ERROR: &str = "this server has too little memory to forward the response of the \
+    remote datacenter; ask for less data, or call that datacenter directly";
 /// The bytes of memory that are charged for each byte of a request or response that is passed on
 /// unchanged.
 const RAW_MEMORY_FACTOR: usize = 2;
@@ -320,6 +323,27 @@ impl CallRunner {
         self.connect()
     }
 
+    /// Gives up a response that does not fit. If it was to be passed on unchanged, the client gets
+    /// the reason instead.
+    fn drop_large_response(&mut self, slot: &Mutex<Option<RemoteResponse>>) -> Step {
+        if self.calls.validator.is_some() || self.calls.queue.len() > 1 {
+            return self.next_call();
+        }
+
+        let mut headers = Vec::new();
+        put_header(&mut headers, "Content-Type", PLAIN_TEXT.as_bytes());
+        let response = RemoteResponse {
+            status: 500,
+            headers,
+            body: TOO_LARGE_ERROR.into(),
+            json: Value::Null,
+            _charge: Budget::default().charge(),
+        };
+
+        *slot.lock().expect("no thread panics while holding the lock") = Some(response);
+        DONE
+    }
+
     fn parse(&mut self) -> Option<RemoteResponse> {
         let mut input = &self.input[..];
         let mut response = take_head::<HEADERS_MAX>(&mut input).ok()??;
@@ -357,10 +381,9 @@ impl ProbeProtocol for CallRunner {
                 } else {
                     RAW_MEMORY_FACTOR
                 };
-                if self.input.len() > RESPONSE_MAX
-                    || !self.charge.grow_to(memory_factor * (self.input.len() + bytes.len()))
-                {
-                    return self.next_call();
+                let length = self.input.len() + bytes.len();
+                if length > RESPONSE_MAX || !self.charge.grow_to(memory_factor * length) {
+                    return self.drop_large_response(&slot);
                 }
                 self.input.extend_from_slice(bytes);
                 Step::Receive
@@ -388,5 +411,32 @@ impl ProbeProtocol for CallRunner {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn respond_at_length(mut probe: Probe) {
+        for event in [Event::Started, Event::Connected, Event::Received(&[b'x'; 10_000])] {
+            _ = probe.protocol.on_event(event);
+        }
+    }
+
+    #[test]
+    fn a_response_that_does_not_fit_is_reported_as_such() {
+        let mut datacenters = Datacenters::new(None, &["dc2=host".into()]).unwrap();
+        datacenters.probe = Some(respond_at_length);
+        datacenters.budget = Budget::new(10_000);
+
+        let call = datacenters.build_call("dc2", "GET /v1/kv/a", &[], b"").unwrap();
+        let queue = [call].into();
+        let calls = CallPlan { queue, is_read_only: true, timeout: POLL_INTERVAL, validator: None };
+        let handle = datacenters.start(calls, "", IpAddr::from([127, 0, 0, 1]), Nanos(0));
+
+        let response = handle.poll(Nanos(0)).unwrap().unwrap();
+        assert_eq!((response.status, &response.body[..]), (500, TOO_LARGE_ERROR.as_bytes()));
+        assert_eq!(datacenters.budget.used(), 0);
     }
 }
