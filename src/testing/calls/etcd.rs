@@ -10,7 +10,7 @@ use quorate_base::Rng;
 use quorate_base::meter::Meter;
 use quorate_codecs::client::{self, GrpcEvent};
 use quorate_codecs::etcd::{AuthNameRequest, AuthenticateRequest, AuthenticateResponse, rpc};
-use quorate_codecs::http2::{frame, put_frame_header, put_reset};
+use quorate_codecs::http2::{frame, put_frame_header, put_reset, put_settings, setting};
 use quorate_codecs::protobuf::{Message, put_field, put_number_always};
 use quorate_codecs::schema::{Field, HasSchema, Kind, Schema};
 use quorate_codecs::{hpack, json};
@@ -79,6 +79,10 @@ fn nested_message(
                 dict.list(rng, 2, |rng, dict| {
                     put_random(field, &mut key, depth, rng, dict, &mut out)
                 });
+                continue;
+            }
+            _ if field.name == "start_revision" && dict.watches_future => {
+                put_number_always(&mut out, field.number, dict.future_revision(rng));
                 continue;
             }
             // Nearly always send a hashed password. Otherwise the server hashes the password
@@ -164,6 +168,7 @@ pub struct EtcdClient {
     /// The most recently compressed message and its compressed form, so that a repeated message is
     /// compressed only once.
     compression_cache: Option<(Vec<u8>, Vec<u8>)>,
+    has_closed_windows: bool,
     counts: ResponseCounts,
 }
 
@@ -228,6 +233,10 @@ impl RandomClient for EtcdClient {
     }
 
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
+        if dict.closes_windows && !std::mem::replace(&mut self.has_closed_windows, true) {
+            put_settings(out, &[(setting::INITIAL_WINDOW_SIZE, 0)]);
+        }
+
         // Always draw the random number, so that a seed gives the same calls regardless of the
         // server's responses.
         if let (true, Some(stream)) = (rng.chance(0.1), self.latest_stream) {
