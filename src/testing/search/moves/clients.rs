@@ -223,8 +223,23 @@ impl Client {
             // A serializable read may be stale, but must include the client's own writes on this
             // connection.
             71..=90 => (PendingCall::Read(self.revision), range(&key, "", true)),
+            91..=98 => (PendingCall::Write(value.clone()), self.delete_and_put(&value)),
             _ => (PendingCall::Write(value.clone()), rpc::PUT.encode(&put(&key, &value, 0))),
         }
+    }
+
+    /// A transaction that may put a key that it has just deleted. etcd allows that only after a
+    /// deletion without an upper bound, so these keys follow those of all other calls.
+    fn delete_and_put(&mut self, value: &[u8]) -> Request {
+        let [first_key, key] = [(); 2].map(|()| format!("z/{}", self.rng.below(4)));
+        let deletion =
+            DeleteRangeRequest { key: first_key.into(), range_end: vec![0], prev_kv: false };
+
+        let success = vec![
+            RequestOp { delete_range: Some(deletion), ..RequestOp::default() },
+            RequestOp { put: Some(put(&key, value, 0)), ..RequestOp::default() },
+        ];
+        rpc::TXN.encode(&TxnRequest { success, ..TxnRequest::default() })
     }
 
     /// Picks a lease holder's next call. Holders with even ids replace their leases frequently, and
