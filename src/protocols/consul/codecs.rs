@@ -3,6 +3,7 @@
 
 pub mod filter;
 pub mod hcl;
+mod json_parts;
 pub mod msgpack;
 pub mod pattern;
 mod scanner;

@@ -5,8 +5,8 @@
 use quorate_base::meter::{Exhausted, Meter, Rate};
 use serde_json::{Map, Number, Value};
 
-use super::DecodeError;
 use super::scanner::Scanner;
+use super::{DecodeError, json_parts};
 
 /// The maximum nesting depth of objects and lists.
 const DEPTH_MAX: u32 = 64;
@@ -38,10 +38,7 @@ pub fn for_each_item<E: From<Exhausted>>(
     mut visit: impl FnMut(&str, &Value) -> Result<(), E>,
 ) -> Result<Result<(), DecodeError>, E> {
     if is_json(text) {
-        return match parse(text, meter)? {
-            Ok(items) => items.iter().try_for_each(|(name, value)| visit(name, value)).map(Ok),
-            Err(error) => Ok(Err(error)),
-        };
+        return for_each_json_item(text, meter, visit);
     }
 
     let mut parser = Parser::new(text, meter)?;
@@ -53,6 +50,23 @@ pub fn for_each_item<E: From<Exhausted>>(
         parser.memory_bytes = text.len();
     };
     parser.finish(result).map_err(E::from)
+}
+
+fn for_each_json_item<E: From<Exhausted>>(
+    text: &str,
+    meter: &Meter,
+    mut visit: impl FnMut(&str, &Value) -> Result<(), E>,
+) -> Result<Result<(), DecodeError>, E> {
+    // The text is scanned up to three times before its parts are parsed.
+    meter.try_charge_each(Rate::PARSE, 3 * text.len())?;
+
+    for part in json_parts::split(text) {
+        match parse(&part, meter)? {
+            Ok(items) => items.iter().try_for_each(|(name, value)| visit(name, value))?,
+            Err(error) => return Ok(Err(error)),
+        }
+    }
+    Ok(Ok(()))
 }
 
 fn is_json(text: &str) -> bool {

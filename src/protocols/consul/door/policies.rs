@@ -182,11 +182,16 @@ mod tests {
     #[test]
     fn a_policy_with_many_rules_fits_into_the_memory_of_any_worker() {
         let rule = |number: u32| format!("key \"{number}\" {{policy=\"read\"}}");
-        let text: String = (0..30_000).map(rule).collect();
+        let hcl: String = (0..30_000).map(rule).collect();
 
-        let meter = Meter::for_job(TURN_MEMORY, CancelFlag::default());
-        let rules = compile(&text, &meter).unwrap();
-        assert_eq!(Rule::decode_all(&rules).count(), 30_000);
+        let field = |number: u32| (number.to_string(), json!({"policy": "read"}));
+        let fields: serde_json::Map<String, Value> = (0..30_000).map(field).collect();
+
+        for text in [hcl, json!({"key": fields}).to_string()] {
+            let meter = Meter::for_job(TURN_MEMORY, CancelFlag::default());
+            let rules = compile(&text, &meter).unwrap();
+            assert_eq!(Rule::decode_all(&rules).count(), 30_000);
+        }
     }
 
     #[test]
