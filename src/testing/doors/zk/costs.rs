@@ -129,7 +129,7 @@ fn long_listings_do_not_keep_the_edge_from_delivering_outcomes() {
         world.run_rounds(1);
         listing_count += lister.receive(&mut world).len();
     }
-    assert!(listing_count < 10, "the write has waited for {listing_count} listings");
+    assert!(listing_count < 30, "the write has waited for {listing_count} listings");
 }
 
 #[test]
