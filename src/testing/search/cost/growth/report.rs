@@ -28,6 +28,9 @@ use super::program::{Program, Scale, Step};
 use crate::cost::finding::Finding;
 use crate::cost::recording;
 
+/// The search reports at most this many programs for each problem of a call.
+const SIMILAR_FINDINGS_MAX: usize = 3;
+
 const FILES: [(&str, &str); 5] = [
     (
         "findings",
@@ -199,9 +202,14 @@ impl Report {
         product: Option<Product>,
         lab: &mut Lab,
     ) -> Result<()> {
-        if self.known_signatures.contains(&first_signature) {
+        // Many programs lead to the same problem of a call, and each confirmation takes seconds.
+        let last_part = first_signature.rsplit(" > ").next().unwrap_or_default();
+        let similar_count = self.findings.iter().filter(|known| known.ends_with(last_part)).count();
+        if self.known_signatures.contains(&first_signature) || similar_count >= SIMILAR_FINDINGS_MAX
+        {
             return Ok(());
         }
+
         let found_s = lab.cpu_time().as_secs();
         let reproduce = |program: &Program, mode, lab: &mut Lab| {
             let outcome = lab.run(program, mode);
