@@ -75,6 +75,11 @@ impl MemoryAccount {
         categories.chain(budgets.map(|(name, bytes)| (name, bytes as u64)))
     }
 
+    /// The bytes of all categories.
+    pub(crate) fn used_bytes(&self) -> u64 {
+        self.usage_by_category().map(|(_, bytes)| bytes).sum()
+    }
+
     fn handshake_bytes(&self) -> usize {
         self.handshake_budgets.iter().map(Budget::used).sum()
     }

@@ -80,7 +80,7 @@ use reads::ReadScheduler;
 use spilling::Spilling;
 use stats::Stats;
 
-use crate::account::AbandonedReads;
+use crate::account::{AbandonedReads, MemoryAccount};
 use crate::message::{ApplyError, ApplyIn, ApplyOut, ClusterView};
 
 /// The maximum number of commands that one turn applies. Their meters may end the turn earlier.
@@ -100,6 +100,7 @@ pub struct Apply {
     eviction: Eviction,
     spilling: Spilling,
     caches: CacheShedder,
+    client_account: Option<Arc<MemoryAccount>>,
     losses: Losses,
     stats: Stats,
     /// The number of batches between two comparisons of the replicas' digests.
@@ -142,6 +143,7 @@ impl Apply {
             eviction: Eviction::default(),
             spilling: Spilling::default(),
             caches: CacheShedder::default(),
+            client_account: None,
             losses: Losses::default(),
             stats: Stats::default(),
             digest_interval,
@@ -171,6 +173,11 @@ impl Apply {
     /// Lets this stage skip the reads of closed connections. There is one entry for each edge.
     pub fn set_abandoned_reads(&mut self, abandoned_reads: Vec<Arc<AbandonedReads>>) {
         self.reads.queries_mut().set_abandoned_reads(abandoned_reads);
+    }
+
+    /// Keeps the memory of connections from making the cluster reject writes.
+    pub fn set_client_account(&mut self, account: Arc<MemoryAccount>) {
+        self.client_account = Some(account);
     }
 
     /// Sets the number of records that reads may visit per turn.
@@ -348,7 +355,8 @@ impl Apply {
         let views = self.reads.queries().issued_views();
         let transient_bytes =
             || self.checkpoints.unsaved_bytes(&self.cx) + views.retained_bytes(&self.cx.machine);
-        memory_status::update(&self.cx, self.eviction.is_exhausted(), transient_bytes);
+        let clients = self.client_account.as_deref();
+        memory_status::update(&self.cx, self.eviction.is_exhausted(), clients, transient_bytes);
     }
 
     /// Whether another turn could apply a command or serve a read without new input.

@@ -129,6 +129,11 @@ impl Edge {
         self.clients.connections.set_account(account, edge_id);
     }
 
+    /// Pass this to `Apply::set_client_account`.
+    pub fn account(&self) -> Arc<MemoryAccount> {
+        self.connections().account()
+    }
+
     /// The queues to which this edge submits its jobs. `set_account` replaces them.
     pub fn workers(&self) -> &Arc<Workers> {
         self.jobs.workers()

@@ -461,7 +461,8 @@ impl Realm for Kv {
     }
 
     fn derived_bytes(&self) -> u64 {
-        self.store.deleted_keys.unevictable_bytes()
+        // The checkpoint's index has the same keys as summaries.
+        2 * self.store.deleted_keys.unevictable_bytes()
     }
 
     fn history(&self) -> Option<&History> {

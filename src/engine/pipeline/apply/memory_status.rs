@@ -4,18 +4,31 @@
 use quorate_base::Nanos;
 
 use super::context::Context;
+use crate::account::MemoryAccount;
 
 /// While the memory is full, the stage checks this often whether other threads have freed some.
 const UPDATE_INTERVAL: Nanos = Nanos(50_000_000);
 
 /// Sets `VolumeStats::is_memory_full`. `has_evicted_all` means that eviction can free no more.
 /// `transient_bytes` estimates the memory that a checkpoint or the end of a read view will free.
-pub(super) fn update(cx: &Context, has_evicted_all: bool, transient_bytes: impl FnOnce() -> u64) {
+pub(super) fn update(
+    cx: &Context,
+    has_evicted_all: bool,
+    clients: Option<&MemoryAccount>,
+    transient_bytes: impl FnOnce() -> u64,
+) {
     let limits = &cx.config.limits;
     let is_memory_full = &cx.config.volume.is_memory_full;
+
+    // The memory of connections has a limit of its own, which only affects those connections.
+    let excess_bytes = match limits.excess_bytes() {
+        0 => 0,
+        bytes => bytes.saturating_sub(clients.map_or(0, MemoryAccount::used_bytes)),
+    };
+
     let status = Status {
         budget: limits.memory_budget,
-        excess_bytes: limits.excess_bytes(),
+        excess_bytes,
         was_full: is_memory_full.read() > 0,
         // An unfinished command holds its output, and perhaps a view of the earlier state.
         is_settled: has_evicted_all && !cx.batches.is_within_command() && !can_evict_history(cx),

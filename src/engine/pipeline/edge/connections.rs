@@ -100,6 +100,10 @@ impl Connections {
         self.memory.set_account(account, edge_index);
     }
 
+    pub fn account(&self) -> Arc<MemoryAccount> {
+        self.memory.account()
+    }
+
     pub fn abandoned_reads(&self) -> Arc<AbandonedReads> {
         self.abandoned_reads.marks()
     }

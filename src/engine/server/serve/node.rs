@@ -446,6 +446,7 @@ fn open_protocols(
 /// Shares the edges' counters with the apply stage and the protocols.
 fn connect_edges(core: &mut CoreStages, edges: &[Edge], doors: &Servers) {
     core.apply.set_abandoned_reads(edges.iter().map(Edge::abandoned_reads).collect());
+    core.apply.set_client_account(edges[0].account());
 
     let edge_counters = edges.iter().map(Edge::counters).collect();
     let metrics = metric_sources::node_metrics(&core.order, &core.peers, edge_counters);

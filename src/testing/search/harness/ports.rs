@@ -15,6 +15,9 @@ use quorate_pipeline::stage_group::Ports;
 
 use crate::heap;
 
+/// The address space that a temporary file reserves.
+const TEMP_FILE_BYTES: usize = 512 << 20;
+
 #[derive(Default)]
 pub struct MemoryPorts {
     pub now: Nanos,
@@ -133,12 +136,13 @@ impl PageReader for SharedFiles {
     }
 
     fn create_temp_file(&self) -> Option<Arc<dyn TempFile>> {
-        Some(Arc::new(UncountedFile::default()))
+        // A growing vector would be copied, which takes far longer than a write to a file.
+        let bytes = heap::exclude(|| Vec::with_capacity(TEMP_FILE_BYTES));
+        Some(Arc::new(UncountedFile(Mutex::new(bytes))))
     }
 }
 
 /// A temporary file whose contents do not count as the node's memory.
-#[derive(Default)]
 struct UncountedFile(Mutex<Vec<u8>>);
 
 impl TempFile for UncountedFile {

@@ -36,6 +36,10 @@ impl MemoryTracker {
         MemoryTracker { account, edge_index: 0, usage: Usage::default() }
     }
 
+    pub fn account(&self) -> Arc<MemoryAccount> {
+        self.account.clone()
+    }
+
     pub fn set_account(&mut self, account: Arc<MemoryAccount>, edge_index: usize) {
         self.account = account;
         self.edge_index = edge_index;
