@@ -483,7 +483,14 @@ impl Watches {
     /// Resumes suspended watches in turn, while the connection can accept output. A group that is
     /// full costs one step, however many watches it has. Call this method whenever the client may
     /// have read some output.
+    #[inline]
     pub fn resume<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>) {
+        if !session.watch_set().suspended.is_empty() {
+            self.resume_suspended(session, cx);
+        }
+    }
+
+    fn resume_suspended<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>) {
         let mut first_full_group = None;
         while session.watch_set().pending_history_reads < HISTORY_READS_MAX
             && cx.out_len() <= UNSENT_BYTES_MAX

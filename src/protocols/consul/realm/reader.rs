@@ -22,6 +22,12 @@ use super::topics::Topic;
 /// The cost of a byte of a record whose texts `fields::decode_text` checks.
 pub(super) const DECODE: Rate = Rate::units(1);
 
+/// A table key with its encoded record.
+pub type KeyedRecord<'a> = (Vec<u8>, &'a [u8]);
+
+/// The index of a deletion, whether it has deleted a whole prefix, and its key or prefix.
+pub type Deletion = (u64, bool, Vec<u8>);
+
 /// A service instance with its node.
 pub type Instance<'a> = (Node<'a>, Service<'a>);
 
@@ -111,8 +117,7 @@ impl<'a, A: Access> Reader<'a, A> {
         table_id: TableId,
         prefix: Vec<u8>,
         from: Bound<&[u8]>,
-    ) -> Result<impl Cursor<Item = (Vec<u8>, &'a [u8]), Error = A::Error> + use<'a, A>, A::Error>
-    {
+    ) -> Result<impl Cursor<Item = KeyedRecord<'a>, Error = A::Error> + use<'a, A>, A::Error> {
         let records = self.state.table(table_id).ascend(from, self.access)?;
         let records = records.take_items_while(move |(key, _)| key.starts_with(&prefix));
         Ok(records.map_items(move |(key, record)| {
@@ -126,8 +131,7 @@ impl<'a, A: Access> Reader<'a, A> {
         self,
         table_id: TableId,
         names: &[&str],
-    ) -> Result<impl Cursor<Item = (Vec<u8>, &'a [u8]), Error = A::Error> + use<'a, A>, A::Error>
-    {
+    ) -> Result<impl Cursor<Item = KeyedRecord<'a>, Error = A::Error> + use<'a, A>, A::Error> {
         let prefix = if names.is_empty() { Vec::new() } else { key(&[names, &[""]].concat()) };
         self.scan_from(table_id, prefix.clone(), Bound::Included(&prefix))
     }
@@ -183,13 +187,11 @@ impl<'a, A: Access> Reader<'a, A> {
         dual_index::max_number_of_prefixes(tombstones, &tombstone_key(prefix, true), self.access)
     }
 
-    /// The deletions after the index `since`, oldest first, as (index, whether a whole prefix was
-    /// deleted, key or prefix).
+    /// The deletions after the index `since`, oldest first.
     pub fn deletions(
         self,
         since: u64,
-    ) -> Result<impl Cursor<Item = (u64, bool, Vec<u8>), Error = A::Error> + use<'a, A>, A::Error>
-    {
+    ) -> Result<impl Cursor<Item = Deletion, Error = A::Error> + use<'a, A>, A::Error> {
         let tombstones = self.state.table(TableId::Tombstones);
         let entries = dual_index::entries_after(tombstones, since, self.access)?;
         Ok(entries.filter_map_items(|(index, table_key)| {
