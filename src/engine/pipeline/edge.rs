@@ -259,7 +259,9 @@ impl Edge {
         self.jobs.submit(&mut self.clients.connections);
         has_more_work |= self.jobs.has_work();
 
-        self.cost_reporter.log_expensive(now, &mut self.clients.connections.pending.ledger);
+        let ledger = &mut self.clients.connections.pending.ledger;
+        ledger.flush();
+        self.cost_reporter.log_expensive(now, ledger);
         let next_publish_at = self.publish_metrics(now);
         let deadline = self.deadline(now).min(next_publish_at);
         let read_deadline = self.reads.deadline();

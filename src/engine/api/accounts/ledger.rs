@@ -29,7 +29,7 @@ const EXPENSIVE_WORK: u64 = 10 * WORK_PER_MILLISECOND;
 const EXPENSIVE_REQUESTS_MAX: usize = 64;
 
 /// Of the point requests that follow another in the same call, one in this many gets a label.
-const POINT_REQUEST_WEIGHT: u32 = 16;
+const POINT_REQUEST_WEIGHT: u32 = 64;
 
 /// A suspended request ends if it is not resumed within this many periods of a `Window`.
 const SUSPENDED_PERIODS_MAX: u64 = 5;
@@ -88,6 +88,15 @@ struct Call {
     has_point_request: bool,
 }
 
+/// The latest charges to one account, which it does not include yet. Consecutive charges mostly go
+/// to the same account, so this spares them its lookup.
+#[derive(Debug, Default)]
+struct Unposted {
+    account: AccountId,
+    work: u64,
+    requests: u64,
+}
+
 /// At any time, one ticket pays for the work of the edge. A call into a door begins with the ticket
 /// of its connection or of its result, and each request that the door begins replaces the ticket.
 ///
@@ -95,7 +104,10 @@ struct Call {
 #[derive(Debug)]
 pub struct Ledger {
     pub accounts: AccountTable,
+    unposted: Unposted,
     call: Call,
+    /// The number of point requests up to the next one that gets a label.
+    requests_until_label: u64,
     requests: LabelledRequests,
     /// The requests that a door continues in a later turn, by connection and the door's token.
     suspended: BTreeMap<(ConnId, u64), (Ticket, Window)>,
@@ -111,7 +123,9 @@ impl Ledger {
         let mut rng = Rng::new(seed);
         Ledger {
             accounts: AccountTable::new(),
+            unposted: Unposted::default(),
             call: Call::default(),
+            requests_until_label: 0,
             requests: LabelledRequests::default(),
             suspended: BTreeMap::new(),
             sketch: KeySketch::new(rng.fork()),
@@ -130,6 +144,7 @@ impl Ledger {
 
     #[cold]
     fn begin_period(&mut self, window: Window) {
+        self.flush();
         self.sketch.begin_period(window.periods_since(self.accounts.window()));
         self.accounts.set_window(window);
 
@@ -157,7 +172,13 @@ impl Ledger {
     /// Charges work that was done outside a call, or on another thread.
     #[inline]
     pub fn charge(&mut self, ticket: Ticket, work: usize) {
-        self.post(ticket, Tally { work: work as u64, ..Tally::default() });
+        self.post(ticket, work as u64, 0);
+    }
+
+    /// Brings the accounts up to date. Call this method before reading their tallies.
+    pub fn flush(&mut self) {
+        let Unposted { account, work, requests } = take(&mut self.unposted);
+        self.accounts.charge(account, Tally { work, requests, ..Tally::default() });
     }
 
     /// Charges the data that a write has added and that cannot be evicted.
@@ -209,11 +230,16 @@ impl Ledger {
         call_work: usize,
     ) {
         let is_first = !replace(&mut self.call.has_point_request, true);
-        if is_first || self.rng.next_u64().is_multiple_of(POINT_REQUEST_WEIGHT.into()) {
-            let weight = if is_first { 1 } else { POINT_REQUEST_WEIGHT };
-            return self.begin_labelled(account, label(), weight, call_work);
+        if is_first {
+            return self.begin_labelled(account, label(), 1, call_work);
+        }
+        if self.requests_until_label == 0 {
+            // The gap is random, so that a client's pattern of keys cannot keep step with it.
+            self.requests_until_label = self.rng.below(2 * u64::from(POINT_REQUEST_WEIGHT) - 1);
+            return self.begin_labelled(account, label(), POINT_REQUEST_WEIGHT, call_work);
         }
 
+        self.requests_until_label -= 1;
         self.switch_to(account.into(), call_work);
         self.call.has_uncounted_request = true;
     }
@@ -283,6 +309,7 @@ impl Ledger {
 }
 
 impl Ledger {
+    #[inline(never)]
     fn begin_labelled(
         &mut self,
         account: AccountId,
@@ -296,27 +323,40 @@ impl Ledger {
     }
 
     /// Charges the work so far to the current ticket, and replaces that ticket.
-    #[inline]
+    #[inline(always)]
     fn switch_to(&mut self, next_ticket: Ticket, call_work: usize) {
         let ticket = replace(&mut self.call.ticket, next_ticket);
         let work = call_work.saturating_sub(replace(&mut self.call.settled_work, call_work));
         let requests = u64::from(take(&mut self.call.has_uncounted_request));
 
-        self.post(ticket, Tally { work: work as u64, requests, ..Tally::default() });
+        self.post(ticket, work as u64, requests);
         self.release(ticket);
     }
 
-    #[inline]
-    fn post(&mut self, ticket: Ticket, tally: Tally) {
-        self.accounts.charge(ticket.account, tally);
+    #[inline(always)]
+    fn post(&mut self, ticket: Ticket, work: u64, requests: u64) {
+        if ticket != self.unposted.account.into() || work >= EXPENSIVE_WORK {
+            self.prepare_post(ticket, work);
+        }
+
+        self.unposted.work += work;
+        self.unposted.requests += requests;
+    }
+
+    /// Turns to the ticket's account, and gives the work to its labelled request.
+    #[inline(never)]
+    fn prepare_post(&mut self, ticket: Ticket, work: u64) {
+        if ticket.account != self.unposted.account {
+            self.flush();
+            self.unposted.account = ticket.account;
+        }
 
         match ticket.request {
-            Some(id) => self.requests.get_mut(id).work += tally.work,
-            None if tally.work >= EXPENSIVE_WORK => {
+            Some(id) => self.requests.get_mut(id).work += work,
+            None => {
                 let account = self.accounts.get(ticket.account);
-                ExpensiveRequest::report(&mut self.expensive, account, None, tally.work);
+                ExpensiveRequest::report(&mut self.expensive, account, None, work);
             }
-            None => {}
         }
     }
 
@@ -349,6 +389,11 @@ mod tests {
         (ledger, connection, account)
     }
 
+    fn total(ledger: &mut Ledger, account: AccountId) -> Tally {
+        ledger.flush();
+        ledger.accounts.get(account).total()
+    }
+
     fn work_by_key(ledger: &Ledger) -> Vec<(String, u64)> {
         ledger.samples().map(|sample| (sample.label.key_text(), sample.work)).collect()
     }
@@ -370,8 +415,8 @@ mod tests {
 
         let list_work = EXPENSIVE_WORK + 1010;
         assert_eq!(work_by_key(&ledger), [("/b".into(), 1120), ("/a".into(), list_work)]);
-        let total = ledger.accounts.get(account).total();
-        assert_eq!((total.work, total.requests), (list_work + 1121, 2));
+        let tally = total(&mut ledger, account);
+        assert_eq!((tally.work, tally.requests), (list_work + 1121, 2));
 
         let [expensive] = &ledger.take_expensive()[..] else { panic!("not exactly one") };
         assert_eq!(expensive.label.as_ref().unwrap().operation(), "list");
@@ -392,11 +437,11 @@ mod tests {
         }
         ledger.end_call(160_000);
 
-        let total = ledger.accounts.get(account).total();
-        assert_eq!((total.work, total.requests), (160_000, 16_000));
-        assert!((800..1200).contains(&label_count), "{label_count}");
+        let tally = total(&mut ledger, account);
+        assert_eq!((tally.work, tally.requests), (160_000, 16_000));
+        assert!((200..300).contains(&label_count), "{label_count}");
         let estimate: u64 = ledger.samples().map(|sample| sample.work).sum();
-        assert!((120_000..200_000).contains(&estimate), "{estimate}");
+        assert!((110_000..210_000).contains(&estimate), "{estimate}");
     }
 
     #[test]
@@ -416,7 +461,7 @@ mod tests {
             ledger.charge(*ticket, work);
             ledger.release(*ticket);
         }
-        let totals = tickets.iter().map(|ticket| ledger.accounts.get(ticket.account).total());
+        let totals = tickets.iter().map(|ticket| total(&mut ledger, ticket.account));
         let totals: Vec<_> = totals.map(|total| (total.work, total.requests)).collect();
         assert_eq!(totals, [(1, 1), (20, 1), (300, 1)]);
         assert_eq!(tickets[2].account, address);
@@ -454,7 +499,7 @@ mod tests {
         assert!(ledger.requests.open_count() < 5000);
 
         ledger.charge(last_ticket, EXPENSIVE);
-        assert_eq!(ledger.accounts.get(account).total().work, EXPENSIVE_WORK);
+        assert_eq!(total(&mut ledger, account).work, EXPENSIVE_WORK);
         assert!(ledger.take_expensive()[0].label.is_none());
     }
 }
