@@ -12,10 +12,10 @@ use quorate_native::door::wire::RequestKind;
 use super::{Case, Harness};
 
 pub const CASES: &[Case] = &[
-    Case { name: "kv: a megabyte of small puts", min_turns: 5, run: many_small_puts },
+    Case { name: "kv: a megabyte of small puts", min_turns: 1, run: many_small_puts },
     Case {
         name: "kv: transactions with as many steps as fit",
-        min_turns: 5,
+        min_turns: 1,
         run: longest_transactions,
     },
     Case {

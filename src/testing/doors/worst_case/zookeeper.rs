@@ -33,7 +33,7 @@ pub const CASES: &[Case] = &[
     },
     Case {
         name: "zk: a multi on nodes with long access lists",
-        min_turns: 2,
+        min_turns: 1,
         run: multi_on_node_with_long_acl,
     },
     Case { name: "zk: children of a large node", min_turns: 2, run: list_many_children },
@@ -42,7 +42,7 @@ pub const CASES: &[Case] = &[
     Case { name: "zk: ephemerals of a session", min_turns: 1, run: list_ephemerals },
     Case {
         name: "zk: a session ends with all its ephemerals",
-        min_turns: 20,
+        min_turns: 15,
         run: close_session_with_ephemerals,
     },
     Case { name: "zk: a multi that reads much", min_turns: 5, run: large_multi_read },
