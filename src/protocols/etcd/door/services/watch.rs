@@ -317,7 +317,11 @@ impl Session {
     }
 
     fn send_deferred_response(&mut self, door: &Etcd, cx: &mut Cx<'_>, revision: u64) {
-        match self.conn().watches.deferred_responses.pop_front() {
+        let watches = &mut self.conn().watches;
+        let is_outdated = watches.outdated_response_count > 0;
+        watches.outdated_response_count -= usize::from(is_outdated);
+
+        match watches.deferred_responses.pop_front() {
             Some(DeferredResponse::Canceled { stream, id, created, reason }) => {
                 self.send_watch_response(cx, stream, revision, id, |out| {
                     put_number(out, WatchResponse::CREATED, u64::from(created));
@@ -331,7 +335,8 @@ impl Session {
                 // only if all those watches have caught up.
                 let watches = &self.conn().watches;
                 let last_number = last_number.max(watches.last_created_number);
-                if watches.can_report(stream, revision)
+                if !is_outdated
+                    && watches.can_report(stream, revision)
                     && door.watches.is_group_live(&self.watch_set, stream, last_number)
                 {
                     self.send_watch_response(cx, stream, revision, -1, |_| {});
@@ -584,8 +589,13 @@ impl Watcher for Session {
         status: Option<Status>,
         _next: u64,
     ) {
+        let watches = &mut self.conn().watches;
         let is_internal =
-            self.conn().watches.by_number.get(&watch_number).is_some_and(|watch| watch.is_internal);
+            watches.by_number.get(&watch_number).is_some_and(|watch| watch.is_internal);
+        if !is_internal {
+            watches.outdated_response_count = watches.deferred_responses.len();
+        }
+
         if status == Some(Status::Compacted) && !is_internal {
             return read_revision(cx, TOKEN_COMPACTED | watch_number);
         }

@@ -36,6 +36,9 @@ pub(crate) struct WatchTable {
     /// Responses that wait for a read of the current revision. The queue keeps them in order with
     /// each other and with events.
     pub deferred_responses: VecDeque<DeferredResponse>,
+    /// The number of those that were queued before the server last cancelled a watch. They precede
+    /// the response that tells the client, so they must report no progress.
+    pub outdated_response_count: usize,
 }
 
 #[derive(Debug)]
