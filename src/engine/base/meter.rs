@@ -43,7 +43,7 @@ pub enum Exhausted {
     Work,
     #[error("the request needs too much memory; ask for less data, or raise --memory")]
     Memory,
-    /// Nobody waits for the job any more, or the node needs the memory of its view.
+    /// The job's connection has closed, or the node needs the memory of its view.
     #[error("the server has cancelled the request; try again")]
     Cancelled,
 }

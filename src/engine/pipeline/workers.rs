@@ -298,7 +298,7 @@ impl Queue {
     }
 }
 
-/// A map whose entries take turns. A new entry waits behind all others, whatever its key.
+/// A map that serves its entries in round-robin order. A new entry goes to the end.
 struct RoundRobin<K, V> {
     entries: BTreeMap<K, V>,
     /// The keys of `entries`, in the order of their next turns.

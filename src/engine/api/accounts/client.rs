@@ -101,7 +101,7 @@ fn format_network(network: IpAddr) -> String {
     network.to_string()
 }
 
-/// Nobody can construct a name that shares its account with another, because the hash is SHA-256.
+/// The hash is SHA-256, so a client cannot choose a name that collides with that of another.
 fn fingerprint(name: &[u8]) -> [u8; 16] {
     let digest = ring::digest::digest(&ring::digest::SHA256, name);
     *digest.as_ref().first_chunk().expect("SHA-256 has 32 bytes")

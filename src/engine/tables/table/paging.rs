@@ -288,8 +288,8 @@ impl Table {
         }
     }
 
-    /// The number of pages in the read cache. Spilled leaves do not count, because nobody can
-    /// request them in advance.
+    /// The number of pages in the read cache. Spilled leaves do not count, because a reader
+    /// cannot prefetch them.
     pub fn cached_pages(&self) -> usize {
         self.pool.paging.read_cache.get().map_or(0, |read_cache| read_cache.len())
     }

@@ -23,7 +23,7 @@ const SHARED_RESPONSE_MAX: usize = 4 << 20;
 
 pub struct GroupEvaluation {
     response: LongResponse,
-    /// Whether the response ends the wait of all connections, whatever index they have seen.
+    /// Whether all waiting connections get the response, regardless of their index.
     ends_all_waits: bool,
 }
 
