@@ -103,10 +103,10 @@ fn replay(args: &Args) -> Result<usize> {
     for path in if args.recordings.is_empty() { corpus::files() } else { args.recordings.clone() } {
         let turns = corpus::read(&path)?.turns(turn_count_max, args.turn_limit());
         let longest_turn =
-            turns.iter().max_by_key(|turn| turn.cpu_time).copied().unwrap_or_default();
+            turns.iter().max_by_key(|turn| turn.loop_time()).copied().unwrap_or_default();
         let peak_bytes = turns.iter().map(|turn| turn.peak_bytes).max().unwrap_or(0);
         let total_time: Duration = turns.iter().map(|turn| turn.cpu_time).sum();
-        let has_failed = longest_turn.cpu_time > args.turn_limit() || peak_bytes > MEMORY_BYTES;
+        let has_failed = longest_turn.loop_time() > args.turn_limit() || peak_bytes > MEMORY_BYTES;
         let verdict = if has_failed { "FAIL" } else { "ok  " };
         let name = path.file_stem().unwrap_or_default().display();
         println!(

@@ -372,13 +372,15 @@ impl<'a> Execution<'a> {
                 Duration::ZERO
             };
             cost.work += turn.work;
-            cost.longest_turn = cost.longest_turn.max(time);
+            if turn.is_on_loop() {
+                cost.longest_turn = cost.longest_turn.max(time);
+                *slowest_turn = std::cmp::max_by_key(*slowest_turn, turn, |turn| turn.cpu_time);
+            }
             cost.peak_bytes = cost.peak_bytes.max(turn.peak_bytes);
-            *slowest_turn = std::cmp::max_by_key(*slowest_turn, turn, |turn| turn.cpu_time);
             *has_ended = *elapsed > time_budget(cost.peak_bytes) + grace_time
                 || turn.peak_bytes > MEMORY_BYTES
                 || meter.is_overdue(cost)
-                || !meter.is_repeatable && time > meter.turn_limit;
+                || !meter.is_repeatable && turn.loop_time() > meter.turn_limit;
             !*has_ended
         });
         cost.received_bytes += node.ports.sent_bytes - received_before;

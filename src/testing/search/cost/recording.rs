@@ -72,7 +72,7 @@ impl Recording {
         let mut fastest_turns = self.replay(count);
         for _ in 1..REPLAYS {
             let Some(last_slow_index) =
-                fastest_turns.iter().rposition(|turn| turn.cpu_time > limit)
+                fastest_turns.iter().rposition(|turn| turn.loop_time() > limit)
             else {
                 break;
             };

@@ -104,6 +104,11 @@ impl Turn {
         STAGES.iter().any(|(_, name)| *name == self.stage)
     }
 
+    /// The time for which the turn has held an event loop.
+    pub fn loop_time(&self) -> Duration {
+        if self.is_on_loop() { self.cpu_time } else { Duration::ZERO }
+    }
+
     /// Whether the node should charge a client for this turn.
     pub fn is_chargeable(&self) -> bool {
         let is_worker = !self.is_on_loop() && !HARNESS_JOBS.contains(&self.stage);
