@@ -9,7 +9,7 @@ const ENTRY_OVERHEAD: usize = 64;
 /// A cache that is bounded in bytes, and evicts the entry that was used least recently.
 ///
 /// Its owner must clear it in `Door::shed_caches`, or on `NodeEvent::ShedCaches`. A command's
-/// outcome must not depend on it, so a miss must read the tables within `Meter::local_reads`.
+/// outcome must not depend on it, so the reads after a miss must not count towards a `Phase`.
 #[derive(Debug)]
 pub struct Cache<K, V> {
     entries: BTreeMap<K, Entry<V>>,

@@ -1,6 +1,6 @@
 //! The replicated limits on the work of one command. Later commands wait for all of that work.
 
-use quorate_base::meter::{Footprint, Meter};
+use quorate_base::meter::Footprint;
 
 use crate::level::METER_LEVEL;
 
@@ -78,8 +78,8 @@ impl WorkLimits {
 /// The footprint of a part of a command that every member executes alike. It is the only measure of
 /// cost that may decide an outcome. `ApplyContext::begin_phase` creates one.
 ///
-/// A phase may span several turns. Members yield at different points, so each measured step must
-/// lie between two such points, and must not include the seek with which a scan resumes.
+/// A phase may span several turns. Members yield at different points, so each added step must lie
+/// between two such points. It must not include the seek with which a scan resumes.
 #[derive(Clone, Copy, Debug)]
 pub struct Phase {
     footprint: Footprint,
@@ -96,15 +96,6 @@ impl Phase {
             records_max: limit(limits.phase_records_max),
             bytes_max: limit(limits.phase_bytes_max),
         }
-    }
-
-    /// Runs a step, and adds what the tables count for it.
-    #[inline]
-    pub fn measure<T>(&mut self, meter: &Meter, step: impl FnOnce() -> T) -> T {
-        let before = meter.footprint();
-        let result = step();
-        self.footprint += meter.footprint() - before;
-        result
     }
 
     /// Adds records by their logical sizes, such as those that the command is about to change.
@@ -136,16 +127,14 @@ mod tests {
     }
 
     #[test]
-    fn a_phase_counts_only_its_steps_and_only_from_its_level_on() {
+    fn a_phase_has_a_limit_only_from_its_level_on() {
         let limits = WorkLimits { phase_bytes_max: 10, ..WorkLimits::default() };
-        let meter = Meter::unlimited();
         for level in [METER_LEVEL - 1, METER_LEVEL] {
             let mut phase = Phase::new(level, limits);
-            meter.count_read(100);
-            phase.measure(&meter, || meter.count_read(10));
+            phase.add(1, 10);
             assert!(!phase.is_exceeded());
 
-            phase.measure(&meter, || meter.count_change(1));
+            phase.add(1, 1);
             assert_eq!(phase.is_exceeded(), level == METER_LEVEL);
         }
     }

@@ -429,18 +429,6 @@ impl Meter {
             bytes_changed: self.bytes_changed.get(),
         }
     }
-
-    /// Runs reads that not every node performs, such as those for a reply. They count as work, but
-    /// not in the footprint.
-    #[inline]
-    pub fn local_reads<T>(&self, reads: impl FnOnce() -> T) -> T {
-        let before = self.footprint();
-        let result = reads();
-
-        self.records_read.set(before.records_read);
-        self.bytes_read.set(before.bytes_read);
-        result
-    }
 }
 
 #[cfg(test)]
@@ -507,13 +495,5 @@ mod tests {
         assert_eq!(meter.reserve(60), Err(Exhausted::Memory));
         meter.release(60);
         assert_eq!(meter.reserve(100), Ok(()));
-    }
-
-    #[test]
-    fn local_reads_are_work_without_a_footprint() {
-        let meter = Meter::unlimited();
-        meter.local_reads(|| meter.count_read(10));
-        assert_eq!(meter.footprint(), Footprint::default());
-        assert!(meter.work() >= RECORD_COST);
     }
 }
