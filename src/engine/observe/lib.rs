@@ -23,6 +23,6 @@ pub use counter::{Counter, Kind, LoopCounters, Metric};
 pub use io_pacer::{IoPacer, Task, Tasks};
 pub use latency::{Latency, SharedHistogram};
 pub use text::MetricsWriter;
-pub use throttle::Throttle;
+pub use throttle::{Throttle, source_prefix};
 pub use traces::{Step, Trace, TraceQuery, Traces};
 pub use tracker::LatencyTracker;

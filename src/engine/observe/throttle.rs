@@ -132,7 +132,7 @@ impl<K: Ord> Throttle<(K, IpAddr)> {
 
 /// Maps an IPv6 address to its /64 prefix, because one host may own all addresses in it. An IPv4
 /// address is left unchanged.
-fn source_prefix(from: IpAddr) -> IpAddr {
+pub fn source_prefix(from: IpAddr) -> IpAddr {
     match from.to_canonical() {
         IpAddr::V6(ip) => IpAddr::V6(Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64)),
         ip => ip,

@@ -8,13 +8,14 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard};
 
 use quorate_api::door::{Job, JobOutput, Lane};
 use quorate_base::ConnId;
 use quorate_base::meter::{Cost, Meter, TURN_MEMORY};
+use quorate_observe::source_prefix;
 
 /// A job counts as at least this many bytes, so the limit on bytes also bounds the number of jobs.
 const JOB_BYTES_MIN: usize = 1 << 10;
@@ -164,7 +165,7 @@ impl Workers {
         let task = Task { caller, job };
 
         let mut state = self.lock();
-        let refused = state.lanes[lane].push(client_of(address), task, self.queue_limit);
+        let refused = state.lanes[lane].push(source_prefix(address), task, self.queue_limit);
         self.publish_size(&state);
         drop(state);
 
@@ -207,14 +208,6 @@ impl Workers {
 impl fmt::Debug for Workers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Workers").finish_non_exhaustive()
-    }
-}
-
-/// One host can use all addresses of an IPv6 /64, so they count as one client.
-fn client_of(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-        address => address,
     }
 }
 

@@ -1,6 +1,8 @@
 //! Who a client is, and how operators see its name.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
+
+use quorate_observe::source_prefix;
 
 use super::label::escape;
 
@@ -86,12 +88,7 @@ impl ClientId {
 
 /// One host can use all addresses of an IPv6 /64 network, so they count as one client.
 fn network_of(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(address) if !address.is_loopback() => {
-            Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into()
-        }
-        address => address,
-    }
+    if address.is_loopback() { address } else { source_prefix(address) }
 }
 
 fn format_network(network: IpAddr) -> String {
