@@ -40,7 +40,7 @@ use crate::reject;
 /// - The other tables and the derived indexes stay in memory. A command adds to them only in
 ///   proportion to its own size, or within a replicated limit.
 /// - A command keeps no copies of an unbounded number of records. It rolls back with `Table::view`.
-/// - A reply has a bounded size. So have the changes, unless the realm has `discard_changes`.
+/// - A reply has a bounded size. So do the changes, unless the realm has `discard_changes`.
 ///
 /// # Optional parts
 ///
@@ -102,8 +102,8 @@ pub trait Realm: Any + Send {
         None
     }
 
-    /// The memory of the derived indexes, if they can take more than a few dozen bytes for each record
-    /// that stays in memory. Commands report its changes with `Meter::count_unevictable`.
+    /// The memory of the derived indexes, if they can take more than a few dozen bytes for each
+    /// record that stays in memory. Commands report its changes with `Meter::count_unevictable`.
     fn derived_bytes(&self) -> u64 {
         0
     }
@@ -167,8 +167,8 @@ pub trait Realm: Any + Send {
 
     /// Called between two turns of a command whose `Effects::changes` no longer fit into memory.
     /// The realm shortens them as far as it can, and returns true. When the command ends, the doors
-    /// then get no changes, but `Door::on_snapshot_restored`. A realm that bounds its changes itself
-    /// needs no such method.
+    /// get `Door::on_snapshot_restored` instead of its changes. A realm that bounds its changes
+    /// itself does not need this method.
     fn discard_changes(&mut self, changes: &mut Vec<u8>) -> bool {
         false
     }

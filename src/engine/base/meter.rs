@@ -13,8 +13,8 @@
 //! A read that exhausts its turn starts again on a worker thread, where only the request limit
 //! applies. A command cannot fail, so its meter has only the slice.
 //!
-//! Only the stages create meters, and only the owner of a meter can renew its turn. A test in
-//! `tests/integration/tidy.rs` keeps realms and doors from creating their own.
+//! Only the engine and the tools create meters, and only the owner of a meter can renew its turn. A
+//! test in `tests/integration/tidy.rs` keeps realms and doors from creating their own.
 
 use std::cell::Cell;
 use std::ops::{Add, AddAssign, Sub};
@@ -142,7 +142,7 @@ impl Sub for Footprint {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cost {
     pub work: usize,
-    /// The growth of the data that cannot be evicted. It is an estimate, and negative for a deletion.
+    /// The estimated growth of the data that cannot be evicted. It is negative for a deletion.
     pub unevictable_bytes: i64,
     /// The same for the results that exactly-once sessions store. They are not part of the above.
     pub result_bytes: i64,
@@ -275,7 +275,7 @@ impl Meter {
         self.charge(rate.cost(count));
     }
 
-    /// Asks whether work may begin, and charges it if so. A refusal costs only one call.
+    /// Charges `work` if it fits within the limits. Otherwise fails, and charges only `CALL_COST`.
     #[inline]
     pub fn try_charge(&self, work: usize) -> Result<(), Exhausted> {
         let total = self.work().saturating_add(work);
@@ -377,7 +377,7 @@ impl Meter {
         self.reserved_bytes.get()
     }
 
-    /// Counts a change of the data that cannot be evicted, and charges the page faults of its growth.
+    /// Counts a change of the data that cannot be evicted. Charges the page faults if it grows.
     #[inline]
     pub fn count_unevictable(&self, bytes: i64) {
         if bytes != 0 {

@@ -112,8 +112,8 @@ impl TempFile for SpillFile {
     }
 }
 
-/// The copy of spilled bytes in an unfinished checkpoint. Its slots stay in use even if that checkpoint
-/// is abandoned.
+/// The copy of spilled bytes in an unfinished checkpoint. Its slots stay in use even if that
+/// checkpoint is abandoned.
 struct PinnedCopy {
     extents: Arc<Root>,
     reader: Arc<dyn PageReader>,

@@ -50,7 +50,7 @@ pub struct Workers {
     total_work: AtomicUsize,
     /// The bytes that the jobs in one lane may own.
     queue_limit: usize,
-    /// The bytes that one job may reserve. No job begins while undelivered results exceed them.
+    /// The bytes that one job may reserve. No job begins while the undelivered results are larger.
     job_limit: usize,
 }
 

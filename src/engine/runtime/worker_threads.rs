@@ -33,7 +33,8 @@ pub fn start(
         let pause = pause.clone();
 
         threads::spawn(name, move || {
-            // On Linux, this affects only the calling thread. A failure costs only fairness.
+            // On Linux, this affects only the calling thread. After a failure, the thread keeps its
+            // priority.
             _ = rustix::process::nice(NICENESS);
             threads::stop_after::<()>(|| {
                 loop {

@@ -13,7 +13,8 @@
 //! if that history has been compacted. The same happens if the edge has too many events to send
 //! (see `pacer`).
 //!
-//! Events do not visit a watch that is suspended or starts in the future. It waits in `IDLE_LAYER`.
+//! Events do not visit a watch that is suspended or starts in the future. Such a watch waits in
+//! `IDLE_LAYER`.
 
 mod delivery;
 mod events;

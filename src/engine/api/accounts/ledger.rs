@@ -88,8 +88,8 @@ struct Call {
     has_point_request: bool,
 }
 
-/// The latest charges to one account, which it does not include yet. Consecutive charges mostly go
-/// to the same account, so this spares them its lookup.
+/// The latest charges to one account, which are not added to it yet. Consecutive charges mostly go
+/// to the same account, so this saves a lookup for each.
 #[derive(Debug, Default)]
 struct Unposted {
     account: AccountId,
@@ -195,7 +195,7 @@ impl Ledger {
         self.accounts.get(ticket.account)
     }
 
-    /// Gives up a ticket that no call needs.
+    /// Releases a ticket that no call needs.
     #[inline]
     pub fn release(&mut self, ticket: Ticket) {
         if let Some(id) = ticket.request {
@@ -221,7 +221,7 @@ impl Ledger {
     }
 
     /// A point request is cheap only if it shares its system calls with others. So the first in a
-    /// call can always afford a label, and the keys of a client with few requests are exact.
+    /// call always gets a label, and the keys of a client with few requests are exact.
     #[inline]
     pub(crate) fn begin_point_request<'a>(
         &mut self,
@@ -234,7 +234,7 @@ impl Ledger {
             return self.begin_labelled(account, label(), 1, call_work);
         }
         if self.requests_until_label == 0 {
-            // The gap is random, so that a client's pattern of keys cannot keep step with it.
+            // The gap is random, so that it cannot coincide with a pattern in a client's keys.
             self.requests_until_label = self.rng.below(2 * u64::from(POINT_REQUEST_WEIGHT) - 1);
             return self.begin_labelled(account, label(), POINT_REQUEST_WEIGHT, call_work);
         }
@@ -343,7 +343,7 @@ impl Ledger {
         self.unposted.requests += requests;
     }
 
-    /// Turns to the ticket's account, and gives the work to its labelled request.
+    /// Switches to the ticket's account, and adds the work to its labelled request.
     #[inline(never)]
     fn prepare_post(&mut self, ticket: Ticket, work: u64) {
         if ticket.account != self.unposted.account {

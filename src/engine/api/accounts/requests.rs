@@ -7,7 +7,8 @@ use super::table::AccountId;
 
 /// Further requests are charged to their clients, but have no label.
 const REQUESTS_MAX: usize = 4096;
-/// Labels are drawn at random, so without this room an edge would still allocate long after its start.
+/// Labels are drawn at random. Without these slots, an edge would still allocate long after it has
+/// started.
 const INITIAL_SLOTS: usize = 32;
 
 /// A position in `LabelledRequests`, plus one.

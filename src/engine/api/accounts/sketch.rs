@@ -67,8 +67,8 @@ impl KeySketch {
         }
     }
 
-    /// Sets the threshold to one and a half times the smallest sample, and samples the samples
-    /// again. That drops about a third of them at most.
+    /// Sets the threshold to one and a half times the smallest sample, and applies it to the
+    /// existing samples. That drops at most about a third of them.
     #[cold]
     fn raise_threshold(&mut self) {
         let KeySketch { current, threshold, rng, .. } = self;

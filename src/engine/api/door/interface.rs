@@ -64,8 +64,8 @@ pub enum ReadResult<'a> {
     Unconfirmed,
     /// The result of `Cx::submit_job`.
     Job(&'a JobOutput),
-    /// The node has given up. Any read can end so if it is too expensive, and any job if its queue
-    /// is full or it is cancelled. Respond with the protocol's error for exhausted resources.
+    /// The read was too expensive, or the job was cancelled or found its queue full. Respond with
+    /// the protocol's error for exhausted resources.
     Exhausted,
 }
 

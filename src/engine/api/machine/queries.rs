@@ -74,7 +74,7 @@ impl Machine {
         result
     }
 
-    /// Finds another answer for a query that has stopped with `error`.
+    /// Hands over a query that has stopped with `error`, or writes the realm's error reply.
     #[cold]
     fn recover(
         &self,

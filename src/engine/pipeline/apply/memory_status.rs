@@ -62,7 +62,7 @@ impl Status {
             return false;
         }
 
-        // The estimate errs on the high side, so it may excuse only a part of the excess.
+        // The estimate tends to be too high, so subtract at most an eighth of the budget.
         let lasting_bytes =
             self.excess_bytes.saturating_sub(transient_bytes().min(self.budget / 8));
 

@@ -117,7 +117,7 @@ impl OutcomeCollector {
         replace(&mut self.meter, Meter::for_command()).cost()
     }
 
-    /// Makes the unfinished command discard its changes if they endanger the node.
+    /// Makes the unfinished command discard its changes if they are large and memory is short.
     pub fn limit_changes(&mut self, cx: &mut Context) {
         let limits = &cx.config.limits;
         let bytes_max = (limits.memory_budget / 16).max(CHANGE_BYTES_MIN);

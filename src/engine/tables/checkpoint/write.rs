@@ -79,7 +79,8 @@ pub struct CheckpointWriter {
     phase: Phase,
     /// The log index of the state that this checkpoint saves.
     log_index: u64,
-    /// The tables that are rewritten in full or omitted, and whose old entries are still in the index.
+    /// The tables that are rewritten in full or omitted, and whose old entries are still in the
+    /// index.
     unsaved_tables: Vec<PartId>,
     manifest: Manifest,
     stream: Appender,

@@ -125,7 +125,7 @@ impl Paging {
         self.read_cache_bytes.fetch_add(CACHED_LEAF_BYTES_MIN.max(bytes), Ordering::Relaxed);
     }
 
-    /// Whether a command has gone on reading long after it should have paused.
+    /// Whether a command has continued to read long after it should have paused.
     #[inline]
     pub fn is_overfull(&mut self) -> bool {
         *self.held_bytes.get_mut() >= 2 * READ_CACHE_BYTES_MAX
@@ -370,8 +370,8 @@ impl Table {
         }
     }
 
-    /// Keeps the leaf of `key` from being evicted until the checkpoint of this generation is complete,
-    /// because that checkpoint moves the leaf.
+    /// Keeps the leaf of `key` from being evicted until the checkpoint of this generation is
+    /// complete, because that checkpoint moves the leaf.
     pub(crate) fn pin(&mut self, key: &[u8], generation: u32) {
         if !self.is_attached() {
             return;

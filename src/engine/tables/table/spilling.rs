@@ -18,7 +18,8 @@ use crate::spill::{Region, SpillBlocked, SpilledBytes, Spiller};
 
 /// Small leaves share a write of about this size. Its space is free once all of them are gone.
 const GROUP_BYTES: usize = 64 << 10;
-/// More than one write can add. A table that gets its spiller late has counted all earlier writes.
+/// Caps the new bytes that one check considers, because a table that gets its spiller late has
+/// counted all earlier writes. No single write adds this much.
 const NEW_BYTES_MAX: u64 = 8 << 20;
 
 /// A changed leaf in a temporary file, in its canonical form.
@@ -137,7 +138,7 @@ impl Table {
         }
     }
 
-    /// Frees a read cache that its command has let grow, and spills some leaves if memory is short.
+    /// Frees the read cache if it has grown too large, and spills some leaves if memory is short.
     /// Writes call this method themselves. Call it only to try again after a failure.
     #[cold]
     pub fn limit_memory(&mut self) {
@@ -158,7 +159,8 @@ impl Table {
         }
     }
 
-    /// Spills leaves from the hand on, until they add up to `target_bytes` or none is left.
+    /// Spills leaves, starting at `Spilling::hand`, until they add up to `target_bytes` or none is
+    /// left.
     fn spill(
         &mut self,
         spiller: &Spiller,
@@ -187,8 +189,9 @@ impl Table {
         Ok(())
     }
 
-    /// Moves the hand over the leaves of this generation until `group` is full. Skips those that a
-    /// view shares, because they would stay in memory. Returns true at the end of the table.
+    /// Adds leaves of this generation to `group` until it is full, and advances `Spilling::hand`.
+    /// Skips those that a view shares, because they would stay in memory. Returns true at the end
+    /// of the table.
     fn fill_group(&mut self, group: &mut Group) -> bool {
         let generation = self.generation();
         let can_spill = |leaf: &&ResidentLeaf| {

@@ -6,7 +6,8 @@
 use super::Table;
 use super::page::PAGE_MAX;
 
-/// This many bytes of each key are ignored. Ordinary keys are shorter, and many of them share a leaf.
+/// The estimate ignores this many bytes of each key. Ordinary keys are shorter, and many of them
+/// share a leaf.
 const SHORT_KEY_BYTES: usize = 128;
 
 /// A key of this length has a leaf of its own.
@@ -30,8 +31,8 @@ pub(super) fn leaf_key_bytes(first_key: &[u8], record_count: usize) -> u64 {
 }
 
 impl Table {
-    /// The memory that a checkpoint of all leaves would take for their long keys. It holds each in its
-    /// index, in its list of changes, and in its undo log.
+    /// The memory that a checkpoint of all leaves would take for their long keys. The checkpoint
+    /// holds each key in its index, in its list of changes, and in its undo log.
     pub fn checkpoint_key_bytes(&self) -> u64 {
         3 * self.long_key_bytes
     }

@@ -89,7 +89,7 @@ impl Slot {
     ) -> Result<&Records, ReadError> {
         let old = self.records.as_deref();
         if !old.is_some_and(|old| self.is_fresh || old.change_index == change_index) {
-            // Waste no turn on records that a worker had to build last time.
+            // If a worker had to build these records last time, go to a worker at once.
             if old.is_some_and(|old| !meter.can_afford(old.build_work)) {
                 return Err(Exhausted::Turn.into());
             }

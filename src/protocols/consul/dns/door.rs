@@ -219,7 +219,7 @@ impl Dns {
         let output = if let ReadResult::Job(output) = result { output.take() } else { None };
         let output: Option<(Answer, Slot)> = output.flatten();
 
-        // If the lookup has failed, those of the waiting queries would fail too.
+        // If the lookup has failed, the lookups of the waiting queries would fail too.
         let waiting = subject.as_ref().and_then(|subject| self.waiting_queries.remove(subject));
         let mut waiting = waiting.unwrap_or_default();
         if output.is_none() {

@@ -52,7 +52,7 @@ const ROW_BYTES: usize = 128;
 #[derive(Debug, Default)]
 pub struct TagsByService {
     tags: BTreeMap<String, BTreeSet<String>>,
-    /// The texts count with their length in JSON, because one step writes them all.
+    /// Counts each text with its length in JSON, because one step writes them all.
     size_bytes: usize,
 }
 

@@ -323,7 +323,7 @@ impl CallRunner {
         self.connect()
     }
 
-    /// Gives up a response that does not fit. If it was to be passed on unchanged, the client gets
+    /// Discards a response that does not fit. If it was to be passed on unchanged, the client gets
     /// the reason instead.
     fn drop_large_response(&mut self, slot: &Mutex<Option<RemoteResponse>>) -> Step {
         if self.calls.validator.is_some() || self.calls.queue.len() > 1 {

@@ -23,7 +23,7 @@ impl InstanceHealth {
     }
 }
 
-/// The health of the node that a `HealthReader` has visited last. A list keeps it between its turns.
+/// The health of the node that a `HealthReader` visited last. A list keeps it between its turns.
 #[derive(Debug, Default)]
 pub struct NodeHealth {
     name: String,

@@ -120,7 +120,7 @@ pub fn put_records<T>(
     Ok(())
 }
 
-/// Fails if a loop that has appended to `out` from `start` on must not go on.
+/// Charges the bytes of `out` from `start` on. Fails if the meter's work or memory is exhausted.
 pub fn check_growth(out: &[u8], start: usize, meter: &Meter) -> Result<(), Exhausted> {
     meter.charge_each(Rate::TRANSFER, out.len() - start);
     meter.check()?;

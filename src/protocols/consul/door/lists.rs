@@ -3,7 +3,7 @@
 //! clients.
 //!
 //! The session calls a handler again, with the same `Reply`, as long as the handler returns
-//! `Progress::Continue`. If the meter runs out within a record, the list takes back that record's
+//! `Progress::Continue`. If the meter runs out within a record, the list removes that record's
 //! rows, so that a worker can continue with it.
 
 use std::ops::Bound;

@@ -72,7 +72,7 @@ pub fn authorize<'a>(
     Ok(context)
 }
 
-/// Keeps a caller without any permission from the workers, unless the route needs none.
+/// Denies a worker to a caller without any permission, unless the route needs no permission.
 pub fn restrict_worker(error: ApiError, request: &Request, context: &Context<'_>) -> ApiError {
     // A prepared query may have a token of its own.
     let Permission(resource, _) = request.route.permission;

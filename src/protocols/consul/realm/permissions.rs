@@ -93,7 +93,7 @@ impl<'a> Authorizer<'a> {
         self.link_count
     }
 
-    /// The cost of sorting the rules under a prefix that `op` deletes, in bytes of a pass.
+    /// The cost of sorting the rules under a prefix that `op` deletes, in units of `RULE_BYTE`.
     pub(super) fn sort_bytes(&self, op: &Op<'_>) -> usize {
         let Op::Key(Verb::DeleteTree, prefix, _) = *op else { return 0 };
         SORTED_RULE_BYTES * self.key_rules_under(prefix).count()

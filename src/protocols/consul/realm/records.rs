@@ -177,7 +177,7 @@ record! {
     }
 }
 
-/// What a check needs of its service. Opening it takes no time for the service's long texts.
+/// What a check needs of its service. `open` does not decode the service's long texts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServiceHead<'a> {
     pub name: &'a str,

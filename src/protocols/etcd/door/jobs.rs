@@ -13,7 +13,8 @@ use crate::door::state::history_scan::HistoryPass;
 
 /// The work of one of bcrypt's rounds. A hash with cost `n` has `2^n` rounds.
 const BCRYPT_ROUND: Rate = Rate::units(100_000);
-/// Whoever sets a hashed password also chooses its cost. A higher one must not delay other logins.
+/// A client that sets a hashed password also chooses its cost. A check above this cost runs in
+/// `Lane::Read`, so that it does not delay other logins.
 const SHORT_BCRYPT_COST_MAX: u32 = 12;
 
 /// What a job returns unless it fails.

@@ -69,7 +69,8 @@ struct Planner<'a> {
     ctx: &'a ApplyContext,
     nodes: Nodes<'a>,
     next_index: u64,
-    /// `None` once the reply is written, or if nobody needs it. Values are copied straight into it.
+    /// `None` once the reply is written, or if no client waits for it. Values are copied straight
+    /// into it.
     reply: Option<&'a mut Vec<u8>>,
     access: Required<'a>,
     meter: &'a Meter,

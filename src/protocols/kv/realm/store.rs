@@ -39,7 +39,8 @@ pub(super) fn table_key(key: &[u8]) -> TableKey<'_> {
 const COUNT_CHANGES_MAX: usize = 4_096;
 /// A query also falls back to a scan if these changes take more work than this.
 const COUNT_WORK_MAX: usize = 4 * TURN_BUDGET;
-/// A command with a phase does so if all changes since the revision are larger than this.
+/// A command with a phase falls back to a scan if all changes since the revision are larger than
+/// this.
 const COUNT_BYTES_MAX: u64 = 2 << 20;
 
 /// What a phase counts for a record that a scan finds in the history. The block of such a record

@@ -10,13 +10,13 @@ use quorate_base::{ConnId, Nanos};
 
 use super::WatchSet;
 
-/// The bytes of events that may be sent without a pause. They take about 60 ms.
+/// The bytes of events that may be sent without a pause. Their work stands for about 60 ms.
 const BURST_BYTES: u64 = 128 << 20;
 
-/// The allowance grows back by one byte in this time, which makes 500 MB a second.
+/// The allowance refills by one byte in this time, which is 500 MB a second.
 const NANOS_PER_BYTE: u64 = 2;
 
-/// What a message counts besides its events.
+/// The bytes that a message takes from the allowance besides its events.
 const MESSAGE_BYTES: u64 = 256;
 
 /// The maximum number of pending history reads of all connections.
@@ -27,7 +27,7 @@ const READ_TIMEOUT: Nanos = Nanos(100_000_000);
 
 #[derive(Debug, Default)]
 pub(super) struct Pacer {
-    /// The time at which the allowance is whole again, in nanoseconds.
+    /// The time at which the allowance is full again, in nanoseconds.
     refilled_at: u64,
     pending_reads: u32,
     /// The time at which the pending reads stop counting, in nanoseconds.

@@ -334,7 +334,7 @@ impl Write {
     }
 }
 
-/// A copy of a valid write. It spares a write that takes many turns a validation in each of them.
+/// A copy of a valid write. With it, a write that takes many turns is validated only once.
 pub struct ValidWrite(Box<[u8]>);
 
 impl ValidWrite {
@@ -342,7 +342,7 @@ impl ValidWrite {
         Write::open(payload).map(|_| ValidWrite(payload.into()))
     }
 
-    /// Like `Write::open`, but only compares `payload` if it equals this write.
+    /// Like `Write::open`, but skips the validation if `payload` equals this write.
     pub fn open<'a>(&self, payload: &'a [u8]) -> Option<&'a ArchivedWrite> {
         if *self.0 != *payload {
             return Write::open(payload);

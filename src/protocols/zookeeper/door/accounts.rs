@@ -22,7 +22,7 @@ pub fn begin_request(cx: &mut Cx<'_>, opcode: i32, record: &[u8]) {
     }
 }
 
-/// A multi is known by the path of its first operation.
+/// The label of a multi has the path of its first operation.
 fn label(opcode: i32, record: &[u8]) -> Label<'_> {
     let path = match opcode {
         op::MULTI | op::MULTI_READ => MultiOps::new(record).next().and_then(|op| op.ok()?.path()),

@@ -19,7 +19,8 @@ use crate::realm::read::internal_op;
 use crate::realm::{ReadProgress, ReadView};
 
 /// Long reads run one after the other, because each response can be megabytes long. After this much
-/// work, which lists about half a million znodes, a read lets the others pass after each slice.
+/// work, which lists about half a million znodes, a read moves to the end of the queue after each
+/// slice.
 const EXCLUSIVE_WORK_MAX: usize = 8 * TURN_LIMIT;
 
 /// A large response grows in steps of this size.

@@ -90,7 +90,7 @@ pub fn with_key<R>(path: &[u8], action: impl FnOnce(&[u8]) -> R) -> R {
     action(&key)
 }
 
-/// Whether a path has a key.
+/// Whether a path can be converted to a table key.
 fn has_key(path: &[u8]) -> bool {
     path.len() <= PATH_MAX && path.first().is_none_or(|&byte| byte == b'/')
 }

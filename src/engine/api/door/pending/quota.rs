@@ -1,7 +1,8 @@
 //! Keeps a few clients from filling the memory with data that cannot be evicted.
 //!
 //! The leader rejects the writes of all clients once the memory is full. Long before that, an edge
-//! rejects those of the clients that have added most of that data. See `src/decisions/memory-quota.md`.
+//! rejects the writes of the clients that have added most of that data. See
+//! `src/decisions/memory-quota.md`.
 
 use quorate_base::Nanos;
 use quorate_observe::Throttle;

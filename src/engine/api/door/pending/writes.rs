@@ -152,7 +152,8 @@ impl PendingWrites {
 
         self.unsent_commands.truncate(start);
         self.unsent_commands.extend_from_slice(&entry);
-        // The limit on pending writes counts only their sizes, so their buffer must not be far larger.
+        // The limit on pending writes counts only their sizes, so the buffer must not be far
+        // larger.
         self.unsent_commands.shrink_to(2 * self.unsent_commands.len());
 
         self.size_bytes = self.size_bytes - write.size_bytes as usize + entry.len();

@@ -35,7 +35,7 @@ pub fn write(reports: &[CostReport], writer: &mut MetricsWriter) {
     }
 }
 
-/// Ranks by the recent work. The total work ranks the idle clients, so that their series go on.
+/// Ranks by the recent work. The total work ranks the idle clients, so that their series continue.
 fn heaviest_clients(reports: &[CostReport]) -> Vec<(&str, Client)> {
     let mut clients = BTreeMap::<&str, Client>::new();
     for costs in reports.iter().flat_map(|report| &report.clients) {

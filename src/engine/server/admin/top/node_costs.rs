@@ -97,7 +97,7 @@ impl AddAssign for Load {
     }
 }
 
-/// Never 0, so that it can divide.
+/// The result is never 0, so it is safe as a divisor.
 fn seconds(time: Nanos) -> f64 {
     time.0.max(1) as f64 / 1e9
 }

@@ -122,7 +122,8 @@ impl Session {
             restore.check_at = cx.now.plus(READ_TIMEOUT);
         }
 
-        // The alarm is ignored while a worker has the upload, and a trickle can keep it there.
+        // The session ignores the alarm while a worker has the upload. A slow client can make that
+        // happen for every alarm.
         if cx.now >= restore.check_at {
             return self.check_upload_progress(cx, restore);
         }

@@ -130,7 +130,7 @@ pub struct UserPermissions<'a> {
     pub(super) roles: &'a [Vec<u8>],
     role_ranges: &'a BTreeMap<Name, Arc<RoleRanges>>,
     lookup_count: Cell<usize>,
-    /// The ranges of all roles. They are merged once the lookups have cost as much as that does.
+    /// The ranges of all roles. They are merged once the lookups have cost as much as a merge.
     merged: OnceCell<RoleRanges>,
 }
 

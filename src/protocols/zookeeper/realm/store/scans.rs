@@ -15,7 +15,7 @@ use crate::realm::paths;
 #[derive(Clone, Copy)]
 pub struct Slice<'m> {
     pub meter: &'m Meter,
-    /// The reading of the meter at which the slice ends.
+    /// The value of `Meter::work` at which the slice ends.
     end: usize,
 }
 

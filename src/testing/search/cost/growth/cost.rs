@@ -216,8 +216,8 @@ impl Rule {
     pub const ALL: [Rule; 5] =
         [Rule::Memory, Rule::RejectedWrite, Rule::Turn, Rule::Charge, Rule::Wait];
 
-    /// Whether a violation fails the search. A write still waits behind the queued requests of other
-    /// clients, so long waits are only listed.
+    /// Whether a violation fails the search. A write still waits behind the queued requests of
+    /// other clients, so long waits are only listed.
     pub fn is_binding(self) -> bool {
         self != Rule::Wait
     }

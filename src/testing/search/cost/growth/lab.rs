@@ -27,7 +27,7 @@ pub enum Mode<'a> {
     Measure,
     /// A program of any size, whose steps the rules judge. Another client writes meanwhile.
     Judge,
-    /// The same, and writes a recording to this file. The heap is mapped in advance, as is that of a
+    /// The same, with a recording in this file. The heap is mapped in advance, like that of a
     /// server that has run for a while.
     Record(&'a File),
 }
