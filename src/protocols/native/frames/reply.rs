@@ -57,8 +57,8 @@ pub enum Status {
     #[error("a range within a transaction spans too many records; read it outside the transaction")]
     RangeTooLarge = 28,
     #[error(
-        "the cluster has no disk space or memory for more data of this client: delete some, or give \
-         the nodes more (--disk, --memory); reads and deletions still work"
+        "the cluster has no disk space or memory for more data from this client: delete data, or \
+         raise --disk or --memory; reads and deletions still work"
     )]
     DiskFull = 29,
     #[error("authentication is enabled, and the request has no user")]

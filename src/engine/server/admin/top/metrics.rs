@@ -26,11 +26,11 @@ pub fn write(reports: &[CostReport], writer: &mut MetricsWriter) {
         let seconds = work_seconds(total.work);
         writer.unprefixed(Kind::Total, "quorate_top_work_seconds_total", help, &labels, seconds);
 
-        writer.counter("top_requests", "Requests of that client.", &labels, total.requests);
-        writer.counter("top_received_bytes", "Bytes from that client.", &labels, total.bytes_in);
-        writer.counter("top_sent_bytes", "Bytes to that client.", &labels, total.bytes_out);
+        writer.counter("top_requests", "Requests of a heavy client.", &labels, total.requests);
+        writer.counter("top_received_bytes", "Bytes from a heavy client.", &labels, total.bytes_in);
+        writer.counter("top_sent_bytes", "Bytes to a heavy client.", &labels, total.bytes_out);
 
-        let help = "Memory that this node holds for the connections of that client.";
+        let help = "Memory that this node holds for the connections of a heavy client.";
         writer.gauge("top_memory_bytes", help, &labels, memory_bytes);
     }
 }
