@@ -229,6 +229,7 @@ mod tests {
                 response_tx.send((request_id, reply));
             }
         });
+
         let pipelined_requests = format!("GET /status HTTP/1.1\r\n\r\nGET /metrics {request_tail}");
         let responses = send_raw(address, &pipelined_requests);
         assert!(
@@ -239,11 +240,13 @@ mod tests {
             responses.contains("quorate_commit_index 5") && responses.contains("quorate_test 17"),
             "{responses}"
         );
+
         let rejection = send_raw(address, &format!("POST /transfer?to=3 {request_tail}"));
         assert!(
             rejection.starts_with("HTTP/1.1 409 ") && rejection.contains("not the leader"),
             "{rejection}"
         );
+
         let active_downloads = vec![downloads; download::CONCURRENT_MAX];
         let response = send_raw(address, &format!("GET /snapshot {request_tail}"));
         assert!(
@@ -251,6 +254,7 @@ mod tests {
             "{response}"
         );
         drop(active_downloads);
+
         // These members do not authenticate each other, so a request on the peer port may come from
         // any local process.
         let mut peer_request = |page: &str| {
@@ -262,8 +266,10 @@ mod tests {
         std::thread::sleep(Duration::from_millis(50)); // Wait until the cached status expires.
         assert!(peer_request("node").contains("\"commit\":5"));
         assert!(peer_request("order POST /transfer?to=3").contains("do not authenticate"));
+
         stop_requested.store(true, Ordering::Relaxed);
         node.join().unwrap();
+
         assert!(send_raw(address, "nonsense\r\n\r\n").starts_with("HTTP/1.1 400 "));
         let post_with_header = |header: &str| {
             send_raw(address, &format!("POST /snapshot HTTP/1.1\r\n{header}\r\n\r\n"))
@@ -274,6 +280,7 @@ mod tests {
             send_raw(address, &format!("{:a<8192}", "GET /healthz HTTP/1.1\r\nA: "))
                 .starts_with("HTTP/1.1 431 ")
         );
+
         let requests_with_body = format!(
             "GET /healthz HTTP/1.1\r\nContent-Length: 3\r\n\r\nabcGET /healthz {request_tail}"
         );

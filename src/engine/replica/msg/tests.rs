@@ -11,6 +11,7 @@ fn sample_messages() -> Vec<Msg> {
     builder.push(&[1; 64], 1);
     let batch = builder.seal(ClusterId(1), Epoch(2), Index(3), Chain(4), 0, 5, Nanos(6));
     let last_entry = LastEntry { epoch: Epoch(4), index: Index(9) };
+
     vec![
         Msg::PreVote { epoch: Epoch(5), last_entry },
         Msg::PreVoteResponse { epoch: Epoch(5), granted: true },
