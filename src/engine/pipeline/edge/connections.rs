@@ -157,7 +157,7 @@ impl Connections {
 
     pub fn begin_turn(&mut self, now: Nanos) {
         self.set_time(now);
-        self.work.begin_turn();
+        self.work.begin_slice();
         self.log.flush(now);
     }
 
@@ -380,7 +380,7 @@ impl EdgeAccess for Connections {
     }
 
     fn begin_slice(&mut self) {
-        self.work.begin_turn();
+        self.work.begin_slice();
     }
 
     fn add_door_work(&mut self, work: usize) {

@@ -3,11 +3,11 @@
 use quorate_base::work::{CALL_COST, TURN_BUDGET};
 use quorate_base::{ConnId, Nanos};
 
-/// The total only grows, and each turn may add `TURN_BUDGET` to it.
+/// The total only grows, and each slice may add `TURN_BUDGET` to it.
 pub struct WorkMeter {
     total: usize,
-    /// The total at which this turn must end.
-    turn_limit: usize,
+    /// The total at which this slice ends.
+    slice_limit: usize,
     /// The most expensive call into a session in this round of the event loop.
     largest_call: Call,
     /// The work that the apply stage and the workers have reported for this edge's requests.
@@ -26,7 +26,7 @@ pub struct Call {
 impl WorkMeter {
     pub fn new() -> WorkMeter {
         let no_call = Call { time: Nanos(0), conn: ConnId { slot: 0, generation: 0 }, work: 0 };
-        WorkMeter { total: 0, turn_limit: TURN_BUDGET, largest_call: no_call, settled: 0 }
+        WorkMeter { total: 0, slice_limit: TURN_BUDGET, largest_call: no_call, settled: 0 }
     }
 
     pub fn total(&self) -> usize {
@@ -37,8 +37,8 @@ impl WorkMeter {
         self.largest_call
     }
 
-    pub fn begin_turn(&mut self) {
-        self.turn_limit = self.new_limit();
+    pub fn begin_slice(&mut self) {
+        self.slice_limit = self.new_limit();
     }
 
     /// The limit for a step that has a budget of its own, so that a busy edge does not starve it.
@@ -53,13 +53,13 @@ impl WorkMeter {
 
     #[inline]
     pub fn slice_left(&self) -> usize {
-        self.turn_limit.saturating_sub(self.total)
+        self.slice_limit.saturating_sub(self.total)
     }
 
-    /// Whether this turn has done the maximum amount of work.
+    /// Whether this slice is used up.
     #[inline]
     pub fn is_budget_spent(&self) -> bool {
-        self.has_reached(self.turn_limit)
+        self.has_reached(self.slice_limit)
     }
 
     #[inline]
