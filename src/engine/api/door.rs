@@ -12,9 +12,10 @@
 //! - **Reads** are queries in the realm's own encoding. A local read uses this node's current
 //!   state, and a linearizable read first waits for a quorum check. Results arrive in order within
 //!   each consistency level, but not across levels. A local read never observes a later write from
-//!   the same edge. It waits for an earlier write only if that write is passed to `Cx::read_after`,
-//!   and its result then arrives between that write's outcome and the next. A session that must
-//!   keep FIFO order can therefore issue reads and writes as they arrive.
+//!   the same connection. It waits for an earlier write only if that write is passed to
+//!   `Cx::read_after`, and its result then arrives between that write's outcome and the
+//!   connection's next one. A session that must keep FIFO order can therefore issue reads and
+//!   writes as they arrive.
 //! - **Permissions**: before a door logs a write, it checks the client's permission with a
 //!   linearizable read. It skips this check if the connection has already shown that it may write.
 //!   See `Cx::precheck`.

@@ -82,6 +82,7 @@ use stats::Stats;
 
 use crate::account::{AbandonedReads, MemoryAccount};
 use crate::message::{ApplyError, ApplyIn, ApplyOut, ClusterView};
+use crate::read_barrier::ReadBarrier;
 
 /// The maximum number of commands that one turn applies. Their meters may end the turn earlier.
 pub const COMMANDS_PER_TURN: usize = work::TURN_BUDGET / work::COMMAND_COST;
@@ -173,6 +174,11 @@ impl Apply {
     /// Lets this stage skip the reads of closed connections. There is one entry for each edge.
     pub fn set_abandoned_reads(&mut self, abandoned_reads: Vec<Arc<AbandonedReads>>) {
         self.reads.queries_mut().set_abandoned_reads(abandoned_reads);
+    }
+
+    /// Lets commands overtake a long queue of reads. There is one entry for each edge.
+    pub fn set_read_barriers(&mut self, barriers: Vec<Arc<ReadBarrier>>) {
+        self.reads.set_barriers(barriers);
     }
 
     /// Keeps the memory of connections from making the cluster reject writes.
@@ -279,9 +285,12 @@ impl Apply {
     fn serve(&mut self) -> Nanos {
         self.reads.queries_mut().begin_turn(&mut self.cx);
 
-        // Serve local reads first. A read that was sent before a write must not see that write, and
-        // no read may see a half-applied command.
-        if self.cx.machine.is_partially_applied() {
+        // Serve local reads first. A read must not see a later write of its connection, or a
+        // half-applied command.
+        let is_for_commands = self.cx.machine.is_partially_applied()
+            || self.reads.yields_to_commands(&self.cx, &self.paging);
+        let pauses_reads = is_for_commands && !self.cx.edges.has_output_capacity();
+        if is_for_commands {
             self.apply_batches();
         } else if self.reads.serve_local(&mut self.cx, &mut self.paging) {
             self.apply_batches();
@@ -294,7 +303,7 @@ impl Apply {
             self.cx.machine.unshared_mut().on_idle();
         }
 
-        if !self.cx.machine.is_partially_applied() {
+        if !pauses_reads && !self.cx.machine.is_partially_applied() {
             self.reads.serve_linearizable(&mut self.cx, &mut self.paging);
         }
         self.stats.add_work(self.reads.queries().turn_work());

@@ -54,6 +54,7 @@ use reads::{ReadQueue, take_reads};
 
 use crate::account::{AbandonedReads, MemoryAccount};
 use crate::message::{EdgeIn, EdgeOut, Proposals, Reads};
+use crate::read_barrier::ReadBarrier;
 use crate::workers::Workers;
 
 /// The maximum number of messages from the apply stage that one turn handles, so that the sockets
@@ -75,6 +76,7 @@ pub struct Edge {
     channels: EdgeChannels,
     clients: Clients,
     reads: ReadQueue,
+    read_barrier: Arc<ReadBarrier>,
     jobs: Jobs,
     /// The current message from the apply stage, until it is fully delivered.
     delivery: Option<Delivery>,
@@ -107,6 +109,7 @@ impl Edge {
             channels,
             clients: Clients::new(doors, connections),
             reads: ReadQueue::new(realms),
+            read_barrier: Arc::default(),
             jobs: Jobs::default(),
             delivery: None,
             is_backpressured: false,
@@ -149,6 +152,11 @@ impl Edge {
     /// `Apply::set_abandoned_reads`.
     pub fn abandoned_reads(&self) -> Arc<AbandonedReads> {
         self.connections().abandoned_reads()
+    }
+
+    /// Pass this to `Apply::set_read_barriers`.
+    pub fn read_barrier(&self) -> Arc<ReadBarrier> {
+        self.read_barrier.clone()
     }
 
     /// The counters for the metrics page. Any thread may read them.
@@ -429,13 +437,14 @@ impl Edge {
     /// Sends the writes, unless they wait for earlier reads. Returns false if the channel is full.
     fn send_writes(&mut self) -> bool {
         let writes = &mut self.clients.connections.pending.writes;
-        if !writes.has_unsent() || self.reads.holds_back_writes() {
+        if !writes.has_unsent() || self.reads.holds_back_writes(writes.has_unsent_barrier()) {
             return true;
         }
         if self.channels.to_order.free_slots() == 0 {
             return false;
         }
 
+        self.read_barrier.set(writes.barrier());
         let CommandBatch { first_sequence, count, commands } = writes.take_unsent();
         let proposals = Proposals { origin: writes.origin(), first_sequence, count, commands };
         self.channels.to_order.send(EdgeIn::Proposals(proposals));

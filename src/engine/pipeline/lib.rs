@@ -34,6 +34,7 @@ pub mod message;
 pub mod node;
 pub mod order;
 pub mod peer;
+pub mod read_barrier;
 pub mod stage_group;
 pub mod stages;
 pub mod unauthenticated;

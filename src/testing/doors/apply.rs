@@ -1,5 +1,7 @@
 //! Tests the apply stage in isolation. The harness holds the other end of each channel.
 
+use std::sync::Arc;
+
 use quorate_api::{ApplyContext, Effects, Machine, Meter, Progress, core};
 use quorate_base::channel::{Rx, Tx, channel};
 use quorate_base::{BootCount, Chain, ClusterId, Epoch, Index, Nanos, NodeId, Origin};
@@ -10,6 +12,7 @@ use quorate_kv::ops::{Op, Put, WRITE, Write};
 use quorate_kv::{Kv, KvStatus};
 use quorate_pipeline::apply::{Apply, ApplyChannels, COMMANDS_PER_TURN};
 use quorate_pipeline::message::{ApplyIn, ApplyOut, EdgeOut, KeepAlives, ReadItem, Reads};
+use quorate_pipeline::read_barrier::ReadBarrier;
 use quorate_tables::{Command, Envelope, RealmId};
 use quorate_wal::message::Base;
 use quorate_wal::{BatchBuilder, flag};
@@ -277,6 +280,33 @@ fn reads_are_answered_between_the_writes_of_a_batch() {
         "read after 4: c",
     ];
     assert_eq!(harness.take_edge_messages(), expected);
+}
+
+#[test]
+fn a_write_overtakes_many_reads_unless_it_follows_one_of_its_connection() {
+    const READ_COUNT: usize = 50;
+
+    for follows_read in [false, true] {
+        let mut harness = Harness::new();
+        let barrier = Arc::new(ReadBarrier::default());
+        harness.apply.set_read_barriers(vec![barrier.clone()]);
+        harness.apply.set_read_budget(1);
+        let session = harness.open_session(seconds(1));
+        harness.apply_all();
+        harness.take_edge_messages();
+
+        harness.read(&[0; READ_COUNT]);
+        barrier.set(if follows_read { harness.next_sequence } else { 0 });
+        harness.commit(seconds(1), &[create(session, "/x", b"a")]);
+        harness.apply_all();
+        let mut messages = harness.take_edge_messages();
+        let position = messages.iter().position(|message| message == "write 2").unwrap();
+        assert_eq!(position == READ_COUNT, follows_read);
+
+        (0..READ_COUNT).for_each(|_| _ = harness.apply.turn(Nanos(0)));
+        messages.extend(harness.take_edge_messages());
+        assert_eq!(messages.len(), READ_COUNT + 1);
+    }
 }
 
 /// Checks that a member that has just started serves no reads from a partially replayed log.

@@ -357,13 +357,19 @@ impl Host {
         core.order.volume().pacer.is_disabled.store(!is_paced, Ordering::Relaxed);
 
         let real_channels = edges.split_off(swarm.edge_count.into());
+        let real_edges = self.build_real_edges(real_channels, swarm, boot);
+        let mut barriers = Vec::new();
+        barriers.resize_with(edges.len(), Arc::default);
+        barriers.extend(real_edges.iter().map(Edge::read_barrier));
+        core.apply.set_read_barriers(barriers);
+
         let in_flight =
             (0..swarm.edge_count).map(|edge_id| InFlight::new(self.id, edge_id, boot)).collect();
         self.process = Some(Process {
             core,
             in_flight,
             edges,
-            real_edges: self.build_real_edges(real_channels, swarm, boot),
+            real_edges,
             accept_count: 0,
             threads,
             admin,

@@ -85,9 +85,7 @@ impl<'a> Cx<'a> {
         token: u64,
         payload: impl FnOnce(&mut Vec<u8>),
     ) -> u64 {
-        self.link.last_write_sequence =
-            self.pending.write(self.now, header, self.conn, token, payload);
-        self.link.last_write_sequence
+        self.issue_write(self.conn, header, token, payload)
     }
 
     /// Like `write`, but the outcome goes to `Door::on_internal_outcome`, so it arrives even if the
@@ -100,9 +98,23 @@ impl<'a> Cx<'a> {
         payload: impl FnOnce(&mut Vec<u8>),
     ) -> u64 {
         let door_conn = ConnId { slot: INTERNAL_SLOT, generation: door_id };
-        self.link.last_write_sequence =
-            self.pending.write(self.now, header, door_conn, token, payload);
-        self.link.last_write_sequence
+        self.issue_write(door_conn, header, token, payload)
+    }
+
+    #[inline]
+    fn issue_write(
+        &mut self,
+        conn: ConnId,
+        header: &WriteHeader,
+        token: u64,
+        payload: impl FnOnce(&mut Vec<u8>),
+    ) -> u64 {
+        let sequence = self.pending.write(self.now, header, conn, token, payload);
+        self.link.last_write_sequence = sequence;
+        if self.link.read_window.has_local_read() {
+            self.pending.writes.set_barrier(sequence);
+        }
+        sequence
     }
 
     /// Issues a read. `query` appends the query in the realm's encoding. `token` is returned with
@@ -169,7 +181,7 @@ impl<'a> Cx<'a> {
     ) {
         let size_bytes =
             self.pending.reads.push(realm, requester, self.user, after_sequence, query);
-        self.link.read_window.on_read(size_bytes);
+        self.link.read_window.on_read(requester.consistency, size_bytes);
     }
 
     /// Requests a membership change or a leadership transfer from the leader. The result arrives as
@@ -187,7 +199,7 @@ impl<'a> Cx<'a> {
     }
 
     fn allocate_leader_request(&mut self, token: u64) -> u64 {
-        self.link.read_window.on_read(0);
+        self.link.read_window.on_read(Consistency::Linearizable, 0);
         let requester = self.requester(token, Consistency::Linearizable);
         self.pending.reads.allocate(requester)
     }
@@ -195,7 +207,7 @@ impl<'a> Cx<'a> {
     /// Gives a job to a worker thread. Its result is `ReadResult::Job`, or `ReadResult::Exhausted`
     /// if the job has not run. It counts as a pending read, but may overtake reads or follow them.
     pub fn submit_job(&mut self, token: u64, job: Job) {
-        self.link.read_window.on_read(0);
+        self.link.read_window.on_read(Consistency::Local, 0);
         let requester = self.requester(token, Consistency::Local);
         let tag = self.pending.reads.allocate(requester);
         self.pending.jobs.push((tag, job));

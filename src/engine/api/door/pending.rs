@@ -195,6 +195,22 @@ mod tests {
     }
 
     #[test]
+    fn only_a_write_behind_a_local_read_is_a_barrier() {
+        let mut pending = pending(RequestLimits::default());
+        let mut link = Link::default();
+        let conn = ConnId { slot: 3, generation: 1 };
+        let meter = crate::Meter::unlimited();
+
+        for (consistency, barrier) in [(Consistency::Linearizable, 0), (Consistency::Local, 2)] {
+            let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending, &meter);
+            cx.read(PUT.realm, consistency, 0, |_| {});
+            cx.write(&PUT, 0, |_| {});
+            assert_eq!(pending.writes.barrier(), barrier);
+            assert_eq!(pending.writes.has_unsent_barrier(), barrier > 0);
+        }
+    }
+
+    #[test]
     fn read_tag_completes_only_once() {
         let mut pending = pending(RequestLimits::default());
         let conn = ConnId { slot: 1, generation: 0 };

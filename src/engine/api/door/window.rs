@@ -4,6 +4,8 @@
 //! The expected size of a connection's pending replies is therefore limited to a fixed number of
 //! bytes. The estimate is based on the size of the connection's recent replies.
 
+use super::pending::reads::Consistency;
+
 /// The size assumed for the replies of a new connection.
 const INITIAL_REPLY_BYTES: u32 = 256 << 10;
 
@@ -15,6 +17,8 @@ const QUERY_WEIGHT: u64 = 4;
 #[derive(Debug)]
 pub struct ReadWindow {
     read_count: u32,
+    /// How many of these reads are local.
+    local_count: u32,
     query_bytes: u32,
     /// The exponential moving average of the reply size.
     average_reply_bytes: u32,
@@ -22,7 +26,12 @@ pub struct ReadWindow {
 
 impl Default for ReadWindow {
     fn default() -> ReadWindow {
-        ReadWindow { read_count: 0, query_bytes: 0, average_reply_bytes: INITIAL_REPLY_BYTES }
+        ReadWindow {
+            read_count: 0,
+            local_count: 0,
+            query_bytes: 0,
+            average_reply_bytes: INITIAL_REPLY_BYTES,
+        }
     }
 }
 
@@ -32,13 +41,25 @@ impl ReadWindow {
             + u64::from(self.query_bytes) * QUERY_WEIGHT
     }
 
-    pub(crate) fn on_read(&mut self, query_bytes: usize) {
+    #[inline]
+    pub(crate) fn has_local_read(&self) -> bool {
+        self.local_count > 0
+    }
+
+    pub(crate) fn on_read(&mut self, consistency: Consistency, query_bytes: usize) {
         self.read_count += 1;
+        self.local_count += u32::from(consistency == Consistency::Local);
         self.query_bytes += query_bytes as u32;
     }
 
-    pub fn on_response(&mut self, query_bytes: usize, reply_bytes: usize) {
+    pub fn on_response(
+        &mut self,
+        consistency: Consistency,
+        query_bytes: usize,
+        reply_bytes: usize,
+    ) {
         self.read_count -= 1;
+        self.local_count -= u32::from(consistency == Consistency::Local);
         self.query_bytes -= query_bytes as u32;
         self.average_reply_bytes =
             self.average_reply_bytes - self.average_reply_bytes / 8 + (reply_bytes / 8) as u32;

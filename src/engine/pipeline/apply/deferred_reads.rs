@@ -1,6 +1,6 @@
 //! Holds reads that wait for a write of their own session. Each read is served after that write and
-//! before the edge's next write. A session can therefore pipeline its requests, and each read still
-//! sees its earlier writes and none of its later writes.
+//! before the session's next write. A session can therefore pipeline its requests, and each read
+//! still sees its earlier writes and none of its later writes.
 
 use std::collections::BTreeMap;
 
@@ -38,6 +38,11 @@ impl DeferredReads {
     /// Records that the edge's writes up to `sequence` are applied.
     pub fn advance_to(&mut self, sequence: u64) {
         self.applied_sequence = self.applied_sequence.max(sequence);
+    }
+
+    /// Whether the edge's write with this sequence number is applied.
+    pub fn is_applied(&self, sequence: u64) -> bool {
+        sequence <= self.applied_sequence
     }
 
     /// Removes and returns the reads that wait for the oldest awaited write, if that write is

@@ -28,8 +28,10 @@ pub(super) struct QueryRunner {
     resume: Option<QueryCursor>,
     /// The part of the meter's work that `turn_work` has included.
     counted_work: usize,
-    /// The work that the reads of one turn may do, and the work that they have done.
+    /// The work that the reads of one turn may usually do.
     slice: usize,
+    /// The work that the reads of this turn may do, and the work that they have done.
+    turn_work_max: usize,
     turn_work: usize,
     responses: ReadResponses,
     /// The average size of recent responses, used to preallocate the response buffer.
@@ -61,6 +63,7 @@ impl Default for QueryRunner {
             resume: None,
             counted_work: 0,
             slice: work::TURN_BUDGET,
+            turn_work_max: work::TURN_BUDGET,
             turn_work: 0,
             responses: ReadResponses::default(),
             average_response_bytes: 0,
@@ -94,14 +97,20 @@ impl QueryRunner {
     }
 
     /// Whether that read has begun in an earlier turn.
-    fn is_within_query(&self) -> bool {
+    pub fn is_within_query(&self) -> bool {
         self.resume.is_some()
     }
 
     /// Revokes old views if necessary, and renews the budget.
     pub fn begin_turn(&mut self, cx: &mut Context) {
         self.issued_views.revoke_old(cx);
+        self.turn_work_max = self.slice;
         self.turn_work = 0;
+    }
+
+    /// Lets this turn continue the current read, but begin no other.
+    pub fn limit_turn_to_one_step(&mut self) {
+        self.turn_work_max = 1;
     }
 
     /// The work since `begin_turn`, in the unit of `quorate_base::work`.
@@ -156,7 +165,7 @@ impl QueryRunner {
             if paging.trim_read_cache(cx) {
                 self.turn_work = self.turn_work.max(self.slice);
             }
-            if self.turn_work >= self.slice {
+            if self.turn_work >= self.turn_work_max {
                 return false;
             }
 

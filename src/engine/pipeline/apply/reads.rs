@@ -1,20 +1,28 @@
-//! Decides when each read runs. A local read sees no write that was sent after it, and a
-//! linearizable read sees all batches up to its read index.
+//! Decides when each read runs. A local read sees no write that its connection has sent after it,
+//! and a linearizable read sees all batches up to its read index.
 
 use std::collections::BTreeMap;
+use std::mem::replace;
+use std::sync::Arc;
 
 use quorate_base::Index;
+use quorate_base::ports::CommandPosition;
 
 use super::context::Context;
 use super::deferred_reads::DeferredReads;
-use super::paging::Paging;
+use super::paging::{Paging, Waiter};
 use super::queries::QueryRunner;
 use crate::message::Reads;
+use crate::read_barrier::ReadBarrier;
+
+/// A command that has waited for reads for this many turns may overtake them.
+const COMMAND_DELAY_MAX: usize = 8;
 
 /// Holds each read until it may run, and holds batches back until the earlier reads have run.
 ///
 /// Reads and batches alternate in *rounds*. A round counts the messages in the channels from the
-/// edges, serves them, and then lets the batches run that were queued when it began.
+/// edges, serves them, and then lets the batches run that were queued when it began. If that
+/// takes long, commands overtake the reads, unless a `ReadBarrier` forbids it.
 pub(super) struct ReadScheduler {
     queries: QueryRunner,
     /// For each edge, the local reads that wait for an earlier write to be applied.
@@ -27,6 +35,11 @@ pub(super) struct ReadScheduler {
     /// The last batch of this round. Later batches must wait, because a client may have sent their
     /// writes after a read that has not been counted yet.
     apply_limit: Index,
+    /// Indexed by edge id. If the list is empty, no command overtakes a read.
+    barriers: Vec<Arc<ReadBarrier>>,
+    /// The next command, and the number of turns for which it has waited.
+    next_command: CommandPosition,
+    command_delay: usize,
 }
 
 impl ReadScheduler {
@@ -37,7 +50,14 @@ impl ReadScheduler {
             confirmed: BTreeMap::new(),
             remaining_messages: Vec::new(),
             apply_limit: Index(0),
+            barriers: Vec::new(),
+            next_command: CommandPosition::default(),
+            command_delay: 0,
         }
+    }
+
+    pub fn set_barriers(&mut self, barriers: Vec<Arc<ReadBarrier>>) {
+        self.barriers = barriers;
     }
 
     pub fn queries(&self) -> &QueryRunner {
@@ -62,6 +82,49 @@ impl ReadScheduler {
     /// Whether any reads must be served before the next command is applied.
     pub fn blocks_commands(&self) -> bool {
         self.queries.is_busy() || self.deferred.iter().any(DeferredReads::has_ready)
+    }
+
+    // Commands that overtake reads.
+
+    /// Counts a turn. Returns true if commands get this turn, although earlier reads may remain.
+    pub fn yields_to_commands(&mut self, cx: &Context, paging: &Paging) -> bool {
+        let position = cx.batches.position();
+        if replace(&mut self.next_command, position) != position || cx.batches.is_empty() {
+            self.command_delay = 0;
+            return false;
+        }
+
+        self.command_delay += 1;
+        self.command_delay >= COMMAND_DELAY_MAX && self.try_yield(cx, paging)
+    }
+
+    #[cold]
+    fn try_yield(&mut self, cx: &Context, paging: &Paging) -> bool {
+        let has_room = cx.edges.has_output_capacity();
+        let is_delayed_by_reads = !self.remaining_messages.is_empty() || !has_room;
+        let is_loading = paging.blocks(Waiter::Query) || paging.has_resumed_reads();
+        if !is_delayed_by_reads || is_loading || !self.has_passed_barriers() {
+            return false;
+        }
+
+        if self.queries.is_within_query() {
+            self.queries.limit_turn_to_one_step();
+            return false;
+        }
+
+        // Otherwise the reads stay paused, until the edges have taken enough of their responses.
+        if has_room {
+            self.command_delay = 0;
+        }
+        self.apply_limit = cx.batches.last_index();
+        true
+    }
+
+    /// Whether no queued command follows a pending local read of its own connection.
+    fn has_passed_barriers(&self) -> bool {
+        let mut edges = self.barriers.iter().zip(&self.deferred);
+        !self.barriers.is_empty()
+            && edges.all(|(barrier, deferred)| deferred.is_applied(barrier.sequence()))
     }
 
     // Local reads.
@@ -135,7 +198,7 @@ impl ReadScheduler {
     }
 
     /// Serves the deferred reads whose write has been applied. Returns false if some remain, in
-    /// which case no command may be applied.
+    /// which case the commands must pause.
     pub fn serve_deferred(&mut self, cx: &mut Context, paging: &mut Paging, edge_id: u8) -> bool {
         let deferred = &mut self.deferred[usize::from(edge_id)];
         while deferred.has_ready() {

@@ -114,7 +114,7 @@ impl Clients {
             ReadResult::Borrowed(reply) => reply.size_bytes(),
             _ => 0,
         };
-        self.connections.end_read(conn, tag, query_bytes, reply_bytes);
+        self.connections.end_read(requester, tag, query_bytes, reply_bytes);
         if matches!(result, ReadResult::Unconfirmed) {
             self.connections.log_timeout(conn, "no majority of the members has confirmed the read");
         }

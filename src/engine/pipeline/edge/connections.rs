@@ -22,7 +22,7 @@ use memory::{AbandonedReadMarker, LargestConnections, MemoryTracker};
 use quorate_api::accounts::{Tally, Ticket};
 use quorate_api::door::{
     Consumed, Cx, Doors, EdgeAccess, INTERNAL_SLOT, Link, PendingRequests, RequestLimits,
-    RevokedViews, SessionKey, StopReason, Usage,
+    Requester, RevokedViews, SessionKey, StopReason, Usage,
 };
 use quorate_base::meter::{Cost, Meter, Rate};
 use quorate_base::ports::{Datagrams, Listener, Net};
@@ -410,10 +410,17 @@ impl Connections {
         self.work.settled += cost.work;
     }
 
-    pub fn end_read(&mut self, conn: ConnId, tag: u64, query_bytes: usize, reply_bytes: usize) {
+    pub fn end_read(
+        &mut self,
+        requester: &Requester,
+        tag: u64,
+        query_bytes: usize,
+        reply_bytes: usize,
+    ) {
         self.abandoned_reads.on_read_ended(tag);
-        if let Some(connection) = self.table.get_mut(conn) {
-            connection.link.read_window.on_response(query_bytes, reply_bytes);
+        if let Some(connection) = self.table.get_mut(requester.conn) {
+            let window = &mut connection.link.read_window;
+            window.on_response(requester.consistency, query_bytes, reply_bytes);
         }
     }
 

@@ -46,7 +46,7 @@ pub struct ReadQueue {
     waiting: Reads,
     /// The next message to the apply stage.
     forwarded: Reads,
-    /// Whether `forwarded` has a local read, which no write may overtake.
+    /// Whether `forwarded` has a local read, which no write of its connection may overtake.
     has_unsent_local_read: bool,
     /// If set, the edge's unsent writes wait for earlier reads, but not beyond this time.
     write_deadline: Option<Nanos>,
@@ -123,9 +123,10 @@ impl ReadQueue {
         !self.forwarded.items.is_empty()
     }
 
-    /// Whether the edge's unsent writes must wait for earlier reads.
-    pub fn holds_back_writes(&self) -> bool {
-        self.has_unsent_local_read || self.write_deadline.is_some()
+    /// Whether the edge's unsent writes must wait for earlier reads. `has_barrier` means that one
+    /// of them follows a local read of its connection.
+    pub fn holds_back_writes(&self, has_barrier: bool) -> bool {
+        self.has_unsent_local_read && has_barrier || self.write_deadline.is_some()
     }
 
     /// Sends the reads that the apply stage must serve, if its channel has room.

@@ -446,6 +446,7 @@ fn open_protocols(
 /// Shares the edges' counters with the apply stage and the protocols.
 fn connect_edges(core: &mut CoreStages, edges: &[Edge], doors: &Servers) {
     core.apply.set_abandoned_reads(edges.iter().map(Edge::abandoned_reads).collect());
+    core.apply.set_read_barriers(edges.iter().map(Edge::read_barrier).collect());
     core.apply.set_client_account(edges[0].account());
 
     let edge_counters = edges.iter().map(Edge::counters).collect();

@@ -193,6 +193,7 @@ impl Node {
         };
         node.edge.workers().attach();
         node.core.apply.set_abandoned_reads(vec![node.edge.abandoned_reads()]);
+        node.core.apply.set_read_barriers(vec![node.edge.read_barrier()]);
         node.core.apply.set_client_account(node.edge.account());
         node
     }

@@ -76,6 +76,7 @@ pub struct PendingWrites {
     size_bytes: usize,
     unsent_commands: Vec<u8>,
     unsent_count: u32,
+    barrier: u64,
 }
 
 impl PendingWrites {
@@ -87,6 +88,7 @@ impl PendingWrites {
             size_bytes: 0,
             unsent_commands: Vec::new(),
             unsent_count: 0,
+            barrier: 0,
         }
     }
 
@@ -168,6 +170,23 @@ impl PendingWrites {
     #[inline]
     pub(super) fn is_unsent(&self, sequence: u64) -> bool {
         sequence + u64::from(self.unsent_count) >= self.next_sequence
+    }
+
+    /// The sequence number of the last write that was issued while a local read of its connection
+    /// was pending, or 0. Only such a write must not overtake reads.
+    #[inline]
+    pub fn barrier(&self) -> u64 {
+        self.barrier
+    }
+
+    #[inline]
+    pub(crate) fn set_barrier(&mut self, sequence: u64) {
+        self.barrier = sequence;
+    }
+
+    #[inline]
+    pub fn has_unsent_barrier(&self) -> bool {
+        self.is_unsent(self.barrier)
     }
 
     /// Takes the commands for the order stage, and preallocates as much for the next ones.
