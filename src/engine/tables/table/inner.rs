@@ -434,11 +434,21 @@ impl Inner {
             // Each child has a `Leaf`, and about as much in the arrays beside its separator.
             let child_bytes = node.children.len() * 2 * size_of::<Leaf>();
             pool.superseded_bytes += (child_bytes + node.separators.bytes.len()) as u64;
+            node.count_moved_separators(pool);
         }
 
         let inner = Arc::make_mut(node);
         inner.max_generation = pool.changes.generation;
         inner
+    }
+
+    /// A change of one separator reallocates and shifts all the others. They may take megabytes,
+    /// even if the written key is short.
+    fn count_moved_separators(&self, pool: &mut PagePool) {
+        let bytes = self.separators.bytes.len();
+        if bytes > EXACT_BYTES_MIN {
+            pool.moved_bytes += 2 * bytes as u64;
+        }
     }
 
     /// Writes a record into the leaf at `path`. If this node splits, returns the new sibling with
@@ -482,6 +492,7 @@ impl Inner {
             }
         }
 
+        inner.count_moved_separators(put.pool);
         inner.split_if_full(index)
     }
 
@@ -517,6 +528,7 @@ impl Inner {
         inner.record_count -= 1;
 
         let index = inner.find(key);
+        let separator_count = inner.separators.len();
         match &mut inner.children {
             Children::Leaves(leaves) => {
                 let slot = pool
@@ -544,6 +556,10 @@ impl Inner {
                     inner.merge_with_sibling(index, pool);
                 }
             }
+        }
+
+        if inner.separators.len() < separator_count {
+            inner.count_moved_separators(pool);
         }
     }
 

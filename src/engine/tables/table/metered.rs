@@ -128,22 +128,27 @@ impl Table {
         existed
     }
 
-    /// Runs a write, and charges its blocking calls, the pages that it copies, and the hashing of
-    /// the bytes that it frees.
+    /// Runs a write, and charges its blocking calls, the pages and separators that it copies, and
+    /// the hashing of the bytes that it frees.
     #[inline]
     fn change<T>(&mut self, meter: &Meter, write: impl FnOnce(&mut Table) -> T) -> T {
         let bytes_before = self.bytes;
         let read_work_before = self.pool.paging.blocking_work();
-        let page_bytes_before = self.pool.changes.page_bytes;
+        let copied_bytes_before = self.copied_bytes();
         let unevictable_bytes_before = self.unevictable_bytes();
         let result = write(self);
 
         meter.count_unevictable(self.unevictable_bytes() as i64 - unevictable_bytes_before as i64);
         meter.charge(self.pool.paging.blocking_work().saturating_sub(read_work_before));
-        let page_bytes = self.pool.changes.page_bytes - page_bytes_before;
+        let copied_bytes = self.copied_bytes() - copied_bytes_before;
         let freed_bytes = bytes_before.saturating_sub(self.bytes);
-        meter.charge_each(Rate::SCAN, (page_bytes + freed_bytes) as usize);
+        meter.charge_each(Rate::SCAN, (copied_bytes + freed_bytes) as usize);
         result
+    }
+
+    #[inline]
+    fn copied_bytes(&self) -> u64 {
+        self.pool.changes.page_bytes + self.pool.moved_bytes
     }
 }
 
@@ -165,6 +170,21 @@ mod tests {
         let expected =
             Footprint { records_read: 1, bytes_read: 8, records_changed: 2, bytes_changed: 16 };
         assert_eq!(meter.footprint(), expected);
+    }
+
+    #[test]
+    fn a_short_key_pays_for_the_long_separators_that_it_moves() {
+        let mut table = Table::new();
+        let mut long_key = [b'k'; 16_000];
+        for number in 0..100 {
+            long_key[15_999] = number;
+            table.put(&long_key, b"", &Meter::unlimited());
+        }
+
+        let meters = [Meter::unlimited(), Meter::unlimited()];
+        table.put(b"a", &[0; 5000], &meters[0]);
+        table.remove(b"a", &meters[1]);
+        assert!(meters.iter().all(|meter| meter.work() > Rate::SCAN.cost(90 * long_key.len())));
     }
 
     #[test]

@@ -26,6 +26,8 @@ pub(super) struct PagePool {
     free_pages: [Vec<Page>; SIZE_CLASSES],
     /// See `Table::superseded_bytes`.
     pub superseded_bytes: u64,
+    /// The bytes of long separators that writes have copied or moved.
+    pub moved_bytes: u64,
     pub changes: ChangeTracker,
     pub paging: Paging,
     pub spilling: Spilling,
