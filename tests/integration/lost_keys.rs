@@ -325,6 +325,27 @@ fn znodes_and_consul_keys_are_lost_and_dropped_like_other_keys() {
 }
 
 #[test]
+fn a_large_value_can_be_dropped_twice() {
+    let dir = temp_dir();
+    let mut server = start_server(&dir);
+    let put = |server: &Server, n: u32| {
+        let call = format!("PUT /v1/kv/{n}");
+        let body = value(n, 2 * VALUE_BYTES);
+        wait_until("a write succeeds", || call_consul(server, &call, &body).status == 200);
+    };
+    (0..3).for_each(|n| put(&server, n));
+
+    for _ in 0..2 {
+        save_state(&server);
+        restart_with_damage(&mut server, &[1]);
+        drop_lost(&server, "Consul keys");
+        wait_until("the key is gone", || call_consul(&server, "GET /v1/kv/1", b"").status == 404);
+        put(&server, 1);
+    }
+    verify_backup(&server);
+}
+
+#[test]
 fn salvage_saves_what_is_readable() {
     let dir = temp_dir();
     let mut server = start_server(&dir);

@@ -54,7 +54,8 @@ pub struct LostRange {
     pub table: PartId,
     pub keys: KeyRange,
     pub first_key: Vec<u8>,
-    /// The leaf's checksum, which identifies it on all members.
+    /// The leaf's checksum, which identifies it on all members. Outside a table, the number of
+    /// earlier drops of an identical leaf is added.
     pub checksum: u64,
     pub record_count: u64,
     /// Only `Display` uses this field, and `encode` omits it.

@@ -8,6 +8,7 @@ use quorate_tables::checkpoint::{IndexedLeaf, PartId, StateParts};
 use quorate_tables::snapshot::HISTORY_TABLE;
 
 use super::Machine;
+use crate::level::METER_LEVEL;
 use crate::loss::{KeyRange, KeyStyle, Loss, LostRange, ReadError};
 
 impl Machine {
@@ -20,8 +21,28 @@ impl Machine {
             // The leaf's range also covers the keys of small records, which are intact.
             range.keys = KeyRange::single(leaf.first_key());
         }
+        range.checksum = self.drop_id(range.checksum);
         self.specs.set_style(&mut range);
         Some(range)
+    }
+
+    /// The number under which the state will record the drop of a leaf. A large value that is
+    /// written again has the same checksum, so the number of its earlier drops is added.
+    fn drop_id(&self, checksum: u64) -> u64 {
+        let mut id = checksum;
+        while self.core().level() >= METER_LEVEL && self.core().has_dropped(id) {
+            id = id.wrapping_add(1);
+        }
+        id
+    }
+
+    /// The inverse of `drop_id`.
+    fn leaf_checksum(&self, drop_id: u64) -> u64 {
+        let mut checksum = drop_id;
+        while self.core().has_dropped(checksum.wrapping_sub(1)) {
+            checksum = checksum.wrapping_sub(1);
+        }
+        checksum
     }
 
     /// See `Paging::value_table`.
@@ -95,7 +116,8 @@ impl Machine {
 
         let mut groups = BTreeMap::<PartId, Vec<LostRange>>::new();
         for range in ranges.iter().filter(|range| !range.is_history()) {
-            groups.entry(self.record_table(range.table)).or_default().push(range.clone());
+            let range = LostRange { checksum: self.leaf_checksum(range.checksum), ..range.clone() };
+            groups.entry(self.record_table(range.table)).or_default().push(range);
         }
 
         for (&record_table, ranges) in &groups {
