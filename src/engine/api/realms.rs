@@ -28,6 +28,9 @@ pub struct RealmSpec {
     /// The number of error replies with which the leader rejects a command while the disks are
     /// full. It is 0 for a command that adds no data, and is therefore never rejected.
     pub rejection_count: fn(&Command<'_>) -> u32,
+    /// Whether all data that a command adds can be evicted. A node accepts such commands even if it
+    /// has no memory for other data. Their keys must not exceed `RealmSpec::SHORT_KEY_MAX`.
+    pub adds_only_evictable: fn(&Command<'_>) -> bool,
     /// Whether a node may drop a command of this kind when it has waited too long for a leader.
     /// Such a command could overwrite what its client has since written through another member.
     /// The commands that a node issues for its own purposes are not repeated, so they must not
@@ -47,6 +50,9 @@ pub struct RealmSpec {
 }
 
 impl RealmSpec {
+    /// Keys up to this length leave almost nothing in memory when their leaves are evicted.
+    pub const SHORT_KEY_MAX: usize = 256;
+
     /// Describes a realm whose commands all add data, and may all expire.
     pub fn new<R: Realm>(
         id: RealmId,
@@ -60,6 +66,7 @@ impl RealmSpec {
             is_exactly_once: false,
             internal_user: 0,
             rejection_count: |_| 1,
+            adds_only_evictable: |_| false,
             can_expire: |_| true,
             is_short_query: None,
             is_blocked_by: |_, _| false,

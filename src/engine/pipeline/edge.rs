@@ -312,8 +312,8 @@ impl Edge {
         let clients = &mut self.clients;
         match message {
             EdgeOut::Outcomes(message) => {
-                if let Some(bytes) = message.quota_bytes {
-                    clients.connections.pending.quota.bytes_max = bytes;
+                if let Some(allowance) = message.allowance {
+                    clients.connections.pending.quota.allowance = allowance;
                 }
                 self.on_applied(message.index);
                 self.delivery = Some(Delivery::of_outcomes(message));

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 pub use quorate_api::Member;
+use quorate_api::door::Allowance;
 pub use quorate_api::door::{ClusterView, ReadItem};
 use quorate_api::loss::{CommandPosition, DropCommand, Loss, LostRange};
 use quorate_api::{HaltError, View};
@@ -212,8 +213,8 @@ pub struct Outcomes {
     /// The sequence number of this edge's last expired command in the batch, or 0. An expired
     /// command has no item.
     pub last_expired: u64,
-    /// The new `MemoryQuota::bytes_max`, if the message has any of this edge's commands.
-    pub quota_bytes: Option<u64>,
+    /// The new `MemoryQuota::allowance`, if the message has any of this edge's commands.
+    pub allowance: Option<Allowance>,
     /// The batch's changes, shared by all edges. Each command with changes has one item (realm, end
     /// offset in `bytes`).
     pub changes: Arc<Changes>,

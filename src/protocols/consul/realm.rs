@@ -118,6 +118,7 @@ impl Catalog {
             rejection_count: |command| {
                 ops::no_space_reply_count(command.envelope.kind, command.payload)
             },
+            adds_only_evictable: paging::adds_only_evictable,
             can_expire: |kind| kind == ops::WRITE,
             is_blocked_by: paging::is_blocked_by,
             key_style: KeyStyle { noun: "Consul keys", ..KeyStyle::default() },

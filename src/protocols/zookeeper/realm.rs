@@ -160,6 +160,9 @@ impl Tree {
             rejection_count: |command| {
                 ops::adds_data(command.envelope.kind, command.payload).into()
             },
+            adds_only_evictable: |command| {
+                ops::adds_only_evictable(command.envelope.kind, command.payload)
+            },
             // The writes of a session must take effect without gaps, and the tree itself rejects
             // them once the session has moved.
             can_expire: |_| false,

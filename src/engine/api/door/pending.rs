@@ -120,7 +120,7 @@ impl PendingRequests {
         let sequence = self.writes.push(now, header, conn, token, ticket, payload);
 
         let account = self.ledger.account(ticket);
-        if self.quota.is_exceeded_by(account) {
+        if self.quota.restricts(account) {
             self.writes.replace_last(|command| self.quota.replace(now, account, command));
         }
         sequence

@@ -1,5 +1,6 @@
 //! Handles keys that are evicted or lost. All other tables of the realm stay in memory.
 
+use quorate_api::RealmSpec;
 use quorate_api::loss::{KeyRange, Loss, LostRange, REVISION_JUMP};
 use quorate_base::meter::Meter;
 
@@ -23,6 +24,15 @@ fn operations<'a>(command: &Command<'a>) -> impl Iterator<Item = Op<'a>> {
     let mut fields = FieldReader(command.payload);
     let is_write = command.envelope.kind == ops::WRITE && ops::take_header(&mut fields).is_some();
     std::iter::from_fn(move || is_write.then(|| Op::take(&mut fields))?)
+}
+
+/// Whether a command affects only short keys, and locks none of them.
+pub(super) fn adds_only_evictable(command: &Command<'_>) -> bool {
+    let is_evictable = |op: Op<'_>| match op {
+        Op::Key(verb, key, _) => verb != Verb::Lock && key.len() <= RealmSpec::SHORT_KEY_MAX,
+        _ => false,
+    };
+    command.envelope.kind == ops::WRITE && operations(command).all(is_evictable)
 }
 
 pub(super) fn is_blocked_by(command: &Command<'_>, loss: &Loss) -> bool {

@@ -1,8 +1,11 @@
 //! Operation codes and the request records that the realm executes, as clients send them.
 
-use super::acl::AuthIds;
+use quorate_api::RealmSpec;
+
+use super::acl::{AuthIds, OPEN};
 use super::jute::{DecodeError, Reader, Result, Stat};
 use super::keeper::ListRequest;
+use super::quota;
 
 macro_rules! ops {
     ($($(#[$doc:meta])* $name:ident = $code:literal $text:literal,)*) => {
@@ -157,6 +160,38 @@ pub fn adds_data(kind: u8, payload: &[u8]) -> bool {
         }),
         _ => false,
     }
+}
+
+/// Whether a client's command is sure to add nothing to the ACLs and to the indexes, which stay in
+/// memory.
+pub fn adds_only_evictable(kind: u8, payload: &[u8]) -> bool {
+    let is_evictable = |change: &Change<'_>| match change {
+        Change::Create(create) => is_evictable_znode(create),
+        Change::SetAcl(set) => set.acl == Some(OPEN),
+        _ => true,
+    };
+
+    let Some((_, record)) = AuthIds::take(payload) else { return false };
+    match opcode_of(kind) {
+        op::MULTI => MultiOps::new(record)
+            .all(|part| matches!(part, Ok(MultiOp::Change(change)) if is_evictable(&change))),
+        opcode => {
+            let change = Change::read(opcode, &mut Reader::new(record));
+            matches!(change, Ok(Some(change)) if is_evictable(&change))
+        }
+    }
+}
+
+fn is_evictable_znode(create: &Create<'_>) -> bool {
+    // The flags 0 and 2 denote a persistent znode, without and with a sequential name.
+    let is_persistent = matches!(create.op, op::CREATE | op::CREATE2 | op::CREATE_IF_NOT_EXISTS)
+        && matches!(create.flags, 0 | 2);
+    let path = create.path.unwrap_or_default();
+
+    is_persistent
+        && create.acl == Some(OPEN)
+        && path.len() <= RealmSpec::SHORT_KEY_MAX
+        && !path.starts_with(quota::ROOT)
 }
 
 /// The request record of any create operation.

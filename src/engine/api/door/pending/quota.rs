@@ -10,11 +10,42 @@ use quorate_tables::{Command, Envelope};
 use crate::accounts::{Account, ClientId};
 use crate::{Realms, reject};
 
+/// What the memory of a node still allows its clients to add.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Allowance {
+    /// How much unevictable data one client may have added.
+    client_bytes: u64,
+    /// Whether no client may add further unevictable data.
+    is_used_up: bool,
+}
+
+impl Allowance {
+    pub const UNLIMITED: Allowance = Allowance { client_bytes: u64::MAX, is_used_up: false };
+
+    /// The allowance of a node whose heap may take `budget_bytes`, and whose state has
+    /// `unevictable_bytes`.
+    ///
+    /// A single client can fill half of the budget. The quota then shrinks, so that many clients
+    /// fill three quarters. A small quota remains for sessions and locks, up to seven eighths.
+    pub fn new(budget_bytes: u64, unevictable_bytes: u64) -> Allowance {
+        // Simulations set the budget to 0 in order to evict all leaves.
+        if budget_bytes == 0 || unevictable_bytes <= budget_bytes / 2 {
+            return Allowance::UNLIMITED;
+        }
+
+        let free_bytes = (budget_bytes / 4 * 3).saturating_sub(unevictable_bytes);
+        Allowance {
+            client_bytes: (2 * free_bytes).max(budget_bytes / 4096),
+            is_used_up: unevictable_bytes > budget_bytes / 8 * 7,
+        }
+    }
+}
+
 /// Decides which writes of a client an edge rejects.
 #[derive(Debug)]
 pub struct MemoryQuota {
-    /// How much unevictable data one client may have added. The apply stage sets it.
-    pub bytes_max: u64,
+    /// The apply stage sets it.
+    pub allowance: Allowance,
     pub realms: Realms,
     throttle: Throttle<ClientId>,
 }
@@ -22,34 +53,25 @@ pub struct MemoryQuota {
 impl MemoryQuota {
     pub(super) fn new() -> MemoryQuota {
         MemoryQuota {
-            bytes_max: u64::MAX,
+            allowance: Allowance::UNLIMITED,
             realms: Realms::default(),
             throttle: Throttle::default(),
         }
     }
 
-    /// The quota of each client on a node whose heap may take `budget_bytes`, and whose state has
-    /// `unevictable_bytes`.
-    ///
-    /// A single client can fill half of the budget. The quota then shrinks, so that many clients
-    /// fill three quarters. A small quota always remains, which suffices for sessions and locks.
-    pub fn bytes_max_for(budget_bytes: u64, unevictable_bytes: u64) -> u64 {
-        // Simulations set the budget to 0 in order to evict all leaves.
-        if budget_bytes == 0 || unevictable_bytes <= budget_bytes / 2 {
-            return u64::MAX;
-        }
-
-        let free_bytes = (budget_bytes / 4 * 3).saturating_sub(unevictable_bytes);
-        (2 * free_bytes).max(budget_bytes / 4096)
+    /// Whether `replace` must examine the writes of this client.
+    #[inline]
+    pub(crate) fn restricts(&self, account: &Account) -> bool {
+        self.is_exceeded_by(account) || self.allowance.is_used_up
     }
 
     #[inline]
-    pub(crate) fn is_exceeded_by(&self, account: &Account) -> bool {
-        account.unevictable_bytes() + account.result_bytes() > self.bytes_max
+    fn is_exceeded_by(&self, account: &Account) -> bool {
+        account.unevictable_bytes() + account.result_bytes() > self.allowance.client_bytes
     }
 
-    /// For the command of a client above its quota, returns the entry that must replace it in the
-    /// log, if any.
+    /// For the command of a restricted client, returns the entry that must replace it in the log,
+    /// if any.
     #[cold]
     pub(crate) fn replace(
         &mut self,
@@ -59,10 +81,16 @@ impl MemoryQuota {
     ) -> Option<Vec<u8>> {
         let envelope = command.envelope;
         let spec = self.realms.get(envelope.realm)?;
-        let stores_result = spec.is_exactly_once && envelope.session != 0;
+        let is_heavy = self.is_exceeded_by(account);
+        let is_node = *account.client() == ClientId::Node;
+        if !is_heavy && (is_node || (spec.adds_only_evictable)(command)) {
+            return None;
+        }
 
+        let stores_result = spec.is_exactly_once && envelope.session != 0;
+        let has_many_results = is_heavy && account.result_bytes() > self.allowance.client_bytes / 2;
         let mut entry = Vec::new();
-        if stores_result && account.result_bytes() > self.bytes_max / 2 {
+        if stores_result && has_many_results {
             // Even a rejection would store a result. An entry without the session must not report a
             // failure, because another member may have executed the same request.
             reject::write_expired(envelope, &mut entry);
@@ -71,11 +99,25 @@ impl MemoryQuota {
             reject::write_no_space(Envelope { rejected_replies, ..envelope }, &mut entry);
         }
 
-        self.log(now, account);
+        if is_heavy {
+            self.log_client(now, account)
+        } else {
+            self.log_used_up(now)
+        }
         Some(entry)
     }
 
-    fn log(&mut self, now: Nanos, account: &Account) {
+    fn log_used_up(&mut self, now: Nanos) {
+        if self.throttle.record(now, "allowance", ClientId::Others).is_some() {
+            tracing::warn!(
+                "the data that cannot be evicted nearly fills the memory: all requests that add \
+                 such data are rejected; delete leases, sessions, services or long keys, or raise \
+                 --memory"
+            );
+        }
+    }
+
+    fn log_client(&mut self, now: Nanos, account: &Account) {
         if self.throttle.record(now, "quota", *account.client()).is_some() {
             tracing::warn!(
                 "client \"{}\" has added {} KiB that cannot be evicted, and memory is short: its \
@@ -90,11 +132,44 @@ impl MemoryQuota {
 
 #[cfg(test)]
 mod tests {
+    use quorate_base::{BootCount, ConnId, NodeId, Origin};
+    use quorate_tables::RealmId;
+
     use super::*;
+    use crate::door::{Cx, Link, PendingRequests, RequestLimits, WriteHeader};
+    use crate::register::Registers;
+    use crate::{Meter, RealmSpec};
 
     #[test]
     fn the_quota_shrinks_once_half_of_the_budget_is_taken() {
-        let quotas = [4096, 4100, 6000, 9000].map(|bytes| MemoryQuota::bytes_max_for(8192, bytes));
-        assert_eq!(quotas, [u64::MAX, 4088, 288, 2]);
+        let allowances = [4096, 4100, 6000, 9000].map(|bytes| Allowance::new(8192, bytes));
+        assert_eq!(allowances.map(|allowance| allowance.client_bytes), [u64::MAX, 4088, 288, 2]);
+        assert_eq!(allowances.map(|allowance| allowance.is_used_up), [false, false, false, true]);
+    }
+
+    #[test]
+    fn a_new_client_can_add_only_evictable_data_to_a_full_memory() {
+        let realm = RealmId(1);
+        let origin = Origin::new(NodeId(1), 0, BootCount(1));
+        let mut pending = PendingRequests::new(origin, RequestLimits::default());
+        pending.quota.allowance = Allowance::new(8192, 8000);
+        pending.quota.realms = Realms::new([RealmSpec {
+            adds_only_evictable: |command| command.envelope.kind == 1,
+            ..RealmSpec::new(realm, "test", Registers::default)
+        }]);
+
+        let account = pending.ledger.accounts.of_address([10, 0, 0, 1].into());
+        pending.ledger.begin_call(account.into(), 0);
+        let conn = ConnId { slot: 0, generation: 1 };
+        let mut link = Link::default();
+        let meter = Meter::unlimited();
+        let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending, &meter);
+        for kind in [1, 2] {
+            cx.write(&WriteHeader::new(realm, kind), 0, |_| {});
+        }
+
+        let commands = pending.writes.take_unsent().commands;
+        let verdicts = Command::decode_all(&commands).map(|command| reject::is_rejection(&command));
+        assert!(verdicts.eq([false, true]));
     }
 }
