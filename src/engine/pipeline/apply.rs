@@ -27,11 +27,13 @@
 //! | `paging`, `eviction` | load and evict leaves |
 //! | `read_ahead` | requests the leaves of queued commands |
 //! | `spilling` | keeps the changes of a large batch out of memory |
+//! | `allowance` | computes the memory quota of clients |
 //! | `memory_status` | decides when the node has no memory for more data |
 //! | `caches` | has caches cleared when memory is short |
 //! | `losses` | reports and drops the ranges that no member can read |
 //! | `context`, `edges`, `links` | what the parts share |
 
+mod allowance;
 mod batches;
 mod caches;
 mod checkpoints;

@@ -3,12 +3,12 @@
 use std::mem::{replace, take};
 use std::sync::Arc;
 
-use quorate_api::door::Allowance;
 use quorate_api::{ApplyContext, ApplyResult, Effects, HaltError, Machine, reject};
 use quorate_base::meter::{Cost, Meter, Rate};
 use quorate_base::{BootCount, Index, NodeId, Origin, work};
 use quorate_tables::{Command, Envelope};
 
+use super::allowance::CachedAllowance;
 use super::context::Context;
 use super::queries::MESSAGE_BYTES;
 use crate::message::{ApplyOut, Changes, EdgeOut, Outcomes};
@@ -36,6 +36,7 @@ pub(super) struct OutcomeCollector {
     /// For each edge, the last sequence number applied since the previous report to the order
     /// stage.
     applied_sequences: Vec<(u8, u64)>,
+    allowance: CachedAllowance,
     has_first_command: bool,
     /// Whether the unfinished command has lost some of its changes.
     has_lost_changes: bool,
@@ -54,6 +55,7 @@ impl OutcomeCollector {
             changes: Changes::default(),
             outcomes: (0..edge_count).map(|_| Outcomes::default()).collect(),
             applied_sequences: Vec::new(),
+            allowance: CachedAllowance::default(),
             has_first_command: false,
             has_lost_changes: false,
         }
@@ -156,6 +158,7 @@ impl OutcomeCollector {
         let Envelope { origin, sequence, realm, .. } = command.envelope;
         self.has_first_command |= is_new && sequence == 1;
         let cost = self.end_command();
+        self.allowance.on_command(cost);
 
         if !self.effects.changes.is_empty() {
             append(&mut self.changes.bytes, &mut self.effects.changes);
@@ -212,7 +215,8 @@ impl OutcomeCollector {
             let reply_bytes = outcomes.replies.len();
             let mut message = take(outcomes);
             message.index = index;
-            message.allowance = (item_count > 0 || message.last_expired > 0).then(|| allowance(cx));
+            message.allowance =
+                (item_count > 0 || message.last_expired > 0).then(|| self.allowance.get(cx));
             message.changes = changes.clone();
             cx.edges.send(edge_id, EdgeOut::Outcomes(message));
 
@@ -241,10 +245,6 @@ impl OutcomeCollector {
         let applied_sequences = take(&mut self.applied_sequences);
         cx.order.report(ApplyOut::Applied { index, applied_sequences, state_size });
     }
-}
-
-fn allowance(cx: &Context) -> Allowance {
-    Allowance::new(cx.config.limits.memory_budget, cx.machine.unevictable_bytes())
 }
 
 /// Appends a command's output to a message. Moves a large buffer instead, if possible.
