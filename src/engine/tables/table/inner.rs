@@ -9,8 +9,9 @@
 use triomphe::Arc;
 
 use super::leaf::Leaf;
-use super::page::{self, PAGE_MAX, PAGE_MERGE_THRESHOLD, PageView, Put};
+use super::page::{self, Key, PAGE_MAX, PAGE_MERGE_THRESHOLD, PageView, Put};
 use super::page_pool::PagePool;
+use super::unevictable::SHORT_KEY_BYTES;
 use super::{FIRST_GENERATION, TreePath, prefetch_line, prefetch_lines};
 use crate::access::{AlwaysOk, REQUIRED};
 
@@ -236,6 +237,17 @@ impl Separators {
             self.prefix_len = 0;
         }
         self.rebuild_sample();
+    }
+
+    /// Replaces a long separator by the first key after it, if that is shorter. Otherwise a deleted
+    /// key would keep memory that no client pays for. Returns true if it has done so.
+    fn shorten(&mut self, index: usize, first_key: Key<'_>) -> bool {
+        let is_too_long = self.get(index).len() > first_key.len().max(SHORT_KEY_BYTES);
+        if is_too_long {
+            self.remove(index);
+            self.insert(index, &first_key.to_vec());
+        }
+        is_too_long
     }
 
     fn rebuild_sample(&mut self) {
@@ -529,6 +541,7 @@ impl Inner {
 
         let index = inner.find(key);
         let separator_count = inner.separators.len();
+        let mut has_shortened = false;
         match &mut inner.children {
             Children::Leaves(leaves) => {
                 let slot = pool
@@ -540,9 +553,15 @@ impl Inner {
                 let page = pool.mark_dirty(&mut leaves[index], slot == 0);
                 page::remove(page, slot, pool);
 
-                if PageView(page).count() == 0 {
+                let page = PageView(page);
+                let has_new_first_key = slot == 0 && page.count() > 0;
+                if has_new_first_key && index > 0 {
+                    has_shortened = inner.separators.shorten(index - 1, page.key(0));
+                }
+
+                if page.count() == 0 {
                     inner.drop_child(index);
-                } else if PageView(page).live_bytes() < PAGE_MERGE_THRESHOLD {
+                } else if page.live_bytes() < PAGE_MERGE_THRESHOLD {
                     inner.merge_with_sibling(index, pool);
                 }
             }
@@ -558,7 +577,7 @@ impl Inner {
             }
         }
 
-        if inner.separators.len() < separator_count {
+        if has_shortened || inner.separators.len() < separator_count {
             inner.count_moved_separators(pool);
         }
     }

@@ -95,6 +95,23 @@ fn prefetch_finds_path_to_each_key_of_deep_table() {
 }
 
 #[test]
+fn a_deleted_key_leaves_no_long_separator_behind() {
+    let mut table = Table::new();
+    let mut model = Model::new();
+    let long_key = |last: u8| [&[b'a'; 1700][..], &[last]].concat();
+    put(&mut table, &mut model, long_key(0), vec![0; 5000]);
+    put(&mut table, &mut model, long_key(1), Vec::new());
+    put(&mut table, &mut model, b"b".to_vec(), Vec::new());
+
+    assert!(table.raw_remove(&long_key(1)));
+    model.remove(&long_key(1));
+    assert_matches_model(&table, &model);
+
+    let Node::Inner(root) = &table.root else { panic!("the table has one leaf") };
+    assert_eq!(root.upper_bound(0), Some(&b"b"[..]));
+}
+
+#[test]
 fn table_behaves_like_btreemap() {
     compare_with_btreemap(0..4);
 }

@@ -7,7 +7,7 @@ use super::Table;
 use super::page::PAGE_MAX;
 
 /// This many bytes of each key are ignored. Ordinary keys are shorter, and many of them share a leaf.
-const SHORT_KEY_BYTES: usize = 128;
+pub(super) const SHORT_KEY_BYTES: usize = 128;
 
 /// A key of this length has a leaf of its own.
 const SOLE_KEY_BYTES: usize = PAGE_MAX / 2;
