@@ -50,7 +50,7 @@ pub struct RealmSpec {
 }
 
 impl RealmSpec {
-    /// Keys up to this length leave almost nothing in memory when their leaves are evicted.
+    /// Keys up to this length leave little in memory when their leaves are evicted.
     pub const SHORT_KEY_MAX: usize = 256;
 
     /// Describes a realm whose commands all add data, and may all expire.

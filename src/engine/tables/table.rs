@@ -379,11 +379,12 @@ impl Table {
             Some((old_hash, len)) => {
                 self.digest = self.digest.wrapping_sub(old_hash);
                 self.bytes = self.bytes + value.len() as u64 - len as u64;
+                self.on_value_resized(key, len, value.len());
             }
             None => {
                 self.count += 1;
                 self.bytes += (key.len() + value.len()) as u64;
-                self.long_key_bytes += long_key_bytes(key);
+                self.long_key_bytes += long_key_bytes(key, value.len());
             }
         }
 
@@ -396,6 +397,7 @@ impl Table {
         let Some(value) = self.raw_get(key) else { return false };
         let old_hash = record_hash(hash64(key), value);
         let len = key.len() + value.len();
+        let key_share = long_key_bytes(key, value.len());
 
         match &mut self.root {
             Node::Leaf(leaf) => {
@@ -412,7 +414,7 @@ impl Table {
         self.digest = self.digest.wrapping_sub(old_hash);
         self.count -= 1;
         self.bytes -= len as u64;
-        self.long_key_bytes = self.long_key_bytes.saturating_sub(long_key_bytes(key));
+        self.long_key_bytes = self.long_key_bytes.saturating_sub(key_share);
         self.end_write();
         true
     }

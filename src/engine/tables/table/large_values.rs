@@ -153,7 +153,7 @@ impl PagedTable {
     #[inline]
     pub fn free_value(&mut self, key: &[u8], value: Option<LargeValue>, meter: &Meter) {
         if let Some(value) = value {
-            self.0.clear_large(key, value);
+            self.0.clear_large(key, value, meter);
             self.0.remove(key, meter);
         }
     }
@@ -201,7 +201,7 @@ impl Table {
         old: Option<LargeValue>,
         meter: &Meter,
     ) -> LargeValue {
-        let cleared_hash = old.map_or(0, |old| self.clear_large(key.0, old));
+        let cleared_hash = old.map_or(0, |old| self.clear_large(key.0, old, meter));
         let other_hashes = self.digest.wrapping_sub(cleared_hash);
 
         let existed = self.put(key, value, meter);
@@ -212,7 +212,7 @@ impl Table {
     }
 
     /// Makes a large value empty without reading it. Returns the hash of the empty record.
-    fn clear_large(&mut self, key: &[u8], value: LargeValue) -> u128 {
+    fn clear_large(&mut self, key: &[u8], value: LargeValue, meter: &Meter) -> u128 {
         let is_found = match self.find_leaf(key) {
             Leaf::Evicted(leaf_ref) => value.hash as u64 == { leaf_ref.location.checksum },
             Leaf::Spilled(spilled) => spilled.bytes.first_key() == key,
@@ -235,6 +235,10 @@ impl Table {
         let cleared_hash = record_hash(hash64(key), &[]);
         self.digest = self.digest.wrapping_sub(value.hash).wrapping_add(cleared_hash);
         self.bytes -= u64::from(value.len);
+
+        let key_bytes_before = self.long_key_bytes;
+        self.on_value_resized(key, value.len as usize, 0);
+        meter.count_unevictable(self.long_key_bytes as i64 - key_bytes_before as i64);
         cleared_hash
     }
 }

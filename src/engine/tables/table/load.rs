@@ -63,7 +63,7 @@ impl Builder {
 
         self.record_count += 1;
         self.total_bytes += (key.len() + value.len()) as u64;
-        self.long_key_bytes += long_key_bytes(key);
+        self.long_key_bytes += long_key_bytes(key, value.len());
         self.digest = self.digest.wrapping_add(record_hash(hash64(key), value));
         Ok(())
     }
@@ -178,7 +178,9 @@ impl InnerNodeBuilder {
         let separator = &first_key[..separator_len];
         let leaf = Leaf::Evicted(leaf_ref);
         self.leaf_count += 1;
-        self.long_key_bytes += leaf_key_bytes(first_key, leaf_ref.records as usize);
+        // The stored leaf has the common prefix of its keys only once.
+        let key_bytes = first_key.len() * leaf.record_count();
+        self.long_key_bytes += leaf_key_bytes(first_key, key_bytes.max(leaf.size_bytes()));
         self.record_count += leaf.record_count() as u64;
 
         let (_, inner) = self

@@ -9,8 +9,8 @@ use super::page::PAGE_MAX;
 /// This many bytes of each key are ignored. Ordinary keys are shorter, and many of them share a leaf.
 pub(super) const SHORT_KEY_BYTES: usize = 128;
 
-/// A key of this length has a leaf of its own.
-const SOLE_KEY_BYTES: usize = PAGE_MAX / 2;
+/// A record of this size has a leaf of its own.
+const SOLE_RECORD_BYTES: usize = PAGE_MAX / 2;
 
 /// What a realm typically derives from a record that stays in memory, such as a timer.
 const DERIVED_BYTES: u64 = 64;
@@ -18,18 +18,28 @@ const DERIVED_BYTES: u64 = 64;
 /// A key's share of what stays in an inner node or in the checkpoint's index when its leaf is
 /// evicted. Only the first key of each leaf stays.
 #[inline]
-pub(super) fn long_key_bytes(key: &[u8]) -> u64 {
-    leaf_key_bytes(key, 1)
+pub(super) fn long_key_bytes(key: &[u8], value_len: usize) -> u64 {
+    leaf_key_bytes(key, key.len() + value_len)
 }
 
-/// The sum of `long_key_bytes` for a leaf whose keys are as long as its first one.
+/// The sum of `long_key_bytes` for records of `record_bytes` in all, which share a leaf and whose
+/// keys are as long as its first one.
 #[inline]
-pub(super) fn leaf_key_bytes(first_key: &[u8], record_count: usize) -> u64 {
-    let filled_bytes = (first_key.len() * record_count).min(SOLE_KEY_BYTES);
-    (first_key.len().saturating_sub(SHORT_KEY_BYTES) * filled_bytes / SOLE_KEY_BYTES) as u64
+pub(super) fn leaf_key_bytes(first_key: &[u8], record_bytes: usize) -> u64 {
+    let filled_bytes = record_bytes.min(SOLE_RECORD_BYTES);
+    (first_key.len().saturating_sub(SHORT_KEY_BYTES) * filled_bytes / SOLE_RECORD_BYTES) as u64
 }
 
 impl Table {
+    /// Updates the estimate for a value of another length, which changes its key's share of a leaf.
+    #[inline]
+    pub(super) fn on_value_resized(&mut self, key: &[u8], old_len: usize, new_len: usize) {
+        if key.len() > SHORT_KEY_BYTES {
+            let other_bytes = self.long_key_bytes.saturating_sub(long_key_bytes(key, old_len));
+            self.long_key_bytes = other_bytes + long_key_bytes(key, new_len);
+        }
+    }
+
     /// The memory that a checkpoint of all leaves would take for their long keys. It holds each in its
     /// index, in its list of changes, and in its undo log.
     pub fn checkpoint_key_bytes(&self) -> u64 {
@@ -70,8 +80,23 @@ mod tests {
     #[test]
     fn keys_that_share_a_leaf_count_once() {
         let key = [b'k'; 300];
-        assert!(6 * long_key_bytes(&key) < 300);
-        assert_eq!(leaf_key_bytes(&key, 50), 300 - SHORT_KEY_BYTES as u64);
+        assert!(6 * long_key_bytes(&key, 0) < 300);
+        assert_eq!(leaf_key_bytes(&key, 50 * key.len()), 300 - SHORT_KEY_BYTES as u64);
+    }
+
+    #[test]
+    fn a_key_counts_in_full_while_its_value_fills_the_leaf() {
+        let meter = Meter::unlimited();
+        let mut table = Table { is_evictable: true, ..Table::new() };
+        let key = [b'k'; SHORT_KEY_BYTES + 500];
+
+        table.put(&key, b"", &meter);
+        assert!(table.unevictable_bytes() < 200);
+        table.put(&key, &[0; 1500], &meter);
+        assert_eq!(table.unevictable_bytes(), 500);
+
+        table.remove(&key, &meter);
+        assert_eq!(table.unevictable_bytes(), 0);
     }
 
     #[test]
