@@ -113,5 +113,8 @@ pub(crate) fn replace_commands(
         }
         start = end;
     }
+
+    // The leader's queue counts only the length.
+    out.shrink_to_fit();
     Some(out)
 }

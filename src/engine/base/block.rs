@@ -65,6 +65,11 @@ impl BlockMut {
         self.len == 0
     }
 
+    /// The bytes that the block has allocated.
+    pub fn capacity(&self) -> usize {
+        self.pages.capacity() * PAGE
+    }
+
     /// Appends `bytes`. This is a hot path for the log, so it zeroes only the unused tail of the
     /// new pages.
     pub fn extend(&mut self, bytes: &[u8]) {

@@ -247,6 +247,11 @@ impl BatchBuilder {
         self.count == 0
     }
 
+    /// The bytes that the batch has allocated.
+    pub fn capacity(&self) -> usize {
+        self.block.capacity()
+    }
+
     pub fn count(&self) -> u32 {
         self.count
     }

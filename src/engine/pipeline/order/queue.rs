@@ -245,12 +245,7 @@ impl ProposalQueue {
     /// Replaces the commands that add data with small rejections, so that many writers cannot delay
     /// a deletion when the log is full.
     pub fn replace_with_rejections(&mut self) {
-        for proposal in &mut self.proposals {
-            if let Some(rejections) = self.realms.reject_growing_commands(&proposal.commands) {
-                self.bytes = self.bytes + rejections.len() - proposal.commands.len();
-                proposal.commands = Arc::new(rejections);
-            }
-        }
+        self.bytes = self.reject_first(self.proposals.len());
     }
 
     /// Dequeues the body of the next batch: as many proposals as fit into `max_bytes`, but at least
@@ -271,14 +266,29 @@ impl ProposalQueue {
         let is_shared = self.proposals[0].arrived_at != self.proposals[count - 1].arrived_at;
         self.shared_batches = self.shared_batches << 1 | u32::from(is_shared);
 
+        // The log counts only the length of a batch, so its buffer must not be far larger.
+        if rejects_writes {
+            body_bytes = self.reject_first(count);
+        }
+
         let mut body = BatchBuilder::with_capacity(BATCH_HEADER_BYTES + body_bytes);
         for proposal in self.proposals.drain(..count) {
-            let rejections = rejects_writes
-                .then(|| self.realms.reject_growing_commands(&proposal.commands))
-                .flatten();
-            body.push(rejections.as_deref().unwrap_or(&proposal.commands), proposal.count);
+            body.push(&proposal.commands, proposal.count);
         }
         body
+    }
+
+    /// Replaces the commands that add data in the first `count` proposals. Returns the new size of
+    /// these proposals, and leaves `bytes` to the caller.
+    fn reject_first(&mut self, count: usize) -> usize {
+        let mut bytes = 0;
+        for proposal in self.proposals.range_mut(..count) {
+            if let Some(rejections) = self.realms.reject_growing_commands(&proposal.commands) {
+                proposal.commands = Arc::new(rejections);
+            }
+            bytes += proposal.commands.len();
+        }
+        bytes
     }
 }
 
@@ -432,6 +442,19 @@ mod tests {
             unapplied.to_vec().remove(0).commands
         });
         assert!(Arc::ptr_eq(&first, &second));
+    }
+
+    #[test]
+    fn a_batch_keeps_no_memory_for_the_writes_that_it_rejects() {
+        use quorate_api::register::{self, Registers};
+
+        let mut queue = ProposalQueue::new(&Realms::new([register::spec()]));
+        let mut commands = Vec::new();
+        let envelope =
+            Envelope { realm: Registers::ID, kind: register::WRITE, ..Envelope::default() };
+        envelope.write(&vec![0; 1 << 20], &mut commands);
+        queue.push_internal(Nanos(0), 1, commands);
+        assert_eq!(queue.take_body(BATCH_MAX, true).capacity(), quorate_base::PAGE);
     }
 
     fn drain(queue: &mut ProposalQueue) -> u32 {
