@@ -120,7 +120,7 @@ impl PendingRequests {
         let sequence = self.writes.push(now, header, conn, token, ticket, payload);
 
         let account = self.ledger.account(ticket);
-        if self.quota.is_exceeded_by(account) {
+        if self.quota.restricts(account) {
             self.writes.replace_last(|command| self.quota.replace(now, account, command));
         }
         sequence
@@ -192,6 +192,22 @@ mod tests {
         assert_eq!(pending.writes.oldest_sequence(), 2);
         assert_eq!(pending.writes.complete(2).token, 71);
         assert_eq!((pending.writes.count(), pending.size_bytes()), (0, 0));
+    }
+
+    #[test]
+    fn only_a_write_behind_a_local_read_is_a_barrier() {
+        let mut pending = pending(RequestLimits::default());
+        let mut link = Link::default();
+        let conn = ConnId { slot: 3, generation: 1 };
+        let meter = crate::Meter::unlimited();
+
+        for (consistency, barrier) in [(Consistency::Linearizable, 0), (Consistency::Local, 2)] {
+            let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending, &meter);
+            cx.read(PUT.realm, consistency, 0, |_| {});
+            cx.write(&PUT, 0, |_| {});
+            assert_eq!(pending.writes.barrier(), barrier);
+            assert_eq!(pending.writes.has_unsent_barrier(), barrier > 0);
+        }
     }
 
     #[test]

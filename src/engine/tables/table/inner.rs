@@ -9,8 +9,9 @@
 use triomphe::Arc;
 
 use super::leaf::Leaf;
-use super::page::{self, PAGE_MAX, PAGE_MERGE_THRESHOLD, PageView, Put};
+use super::page::{self, Key, PAGE_MAX, PAGE_MERGE_THRESHOLD, PageView, Put};
 use super::page_pool::PagePool;
+use super::unevictable::SHORT_KEY_BYTES;
 use super::{FIRST_GENERATION, TreePath, prefetch_line, prefetch_lines};
 use crate::access::{AlwaysOk, REQUIRED};
 
@@ -238,6 +239,17 @@ impl Separators {
         self.rebuild_sample();
     }
 
+    /// Replaces a long separator by the first key after it, if that is shorter. Otherwise a deleted
+    /// key would keep memory that no client pays for. Returns true if it has done so.
+    fn shorten(&mut self, index: usize, first_key: Key<'_>) -> bool {
+        let is_too_long = self.get(index).len() > first_key.len().max(SHORT_KEY_BYTES);
+        if is_too_long {
+            self.remove(index);
+            self.insert(index, &first_key.to_vec());
+        }
+        is_too_long
+    }
+
     fn rebuild_sample(&mut self) {
         self.sample.clear();
         self.sample.extend(self.heads.iter().step_by(HEADS_PER_LINE));
@@ -434,11 +446,21 @@ impl Inner {
             // Each child has a `Leaf`, and about as much in the arrays beside its separator.
             let child_bytes = node.children.len() * 2 * size_of::<Leaf>();
             pool.superseded_bytes += (child_bytes + node.separators.bytes.len()) as u64;
+            node.count_moved_separators(pool);
         }
 
         let inner = Arc::make_mut(node);
         inner.max_generation = pool.changes.generation;
         inner
+    }
+
+    /// A change of one separator reallocates and shifts all the others. They may take megabytes,
+    /// even if the written key is short.
+    fn count_moved_separators(&self, pool: &mut PagePool) {
+        let bytes = self.separators.bytes.len();
+        if bytes > EXACT_BYTES_MIN {
+            pool.moved_bytes += 2 * bytes as u64;
+        }
     }
 
     /// Writes a record into the leaf at `path`. If this node splits, returns the new sibling with
@@ -482,6 +504,7 @@ impl Inner {
             }
         }
 
+        inner.count_moved_separators(put.pool);
         inner.split_if_full(index)
     }
 
@@ -517,6 +540,8 @@ impl Inner {
         inner.record_count -= 1;
 
         let index = inner.find(key);
+        let separator_count = inner.separators.len();
+        let mut has_shortened = false;
         match &mut inner.children {
             Children::Leaves(leaves) => {
                 let slot = pool
@@ -528,9 +553,15 @@ impl Inner {
                 let page = pool.mark_dirty(&mut leaves[index], slot == 0);
                 page::remove(page, slot, pool);
 
-                if PageView(page).count() == 0 {
+                let page = PageView(page);
+                let has_new_first_key = slot == 0 && page.count() > 0;
+                if has_new_first_key && index > 0 {
+                    has_shortened = inner.separators.shorten(index - 1, page.key(0));
+                }
+
+                if page.count() == 0 {
                     inner.drop_child(index);
-                } else if PageView(page).live_bytes() < PAGE_MERGE_THRESHOLD {
+                } else if page.live_bytes() < PAGE_MERGE_THRESHOLD {
                     inner.merge_with_sibling(index, pool);
                 }
             }
@@ -544,6 +575,10 @@ impl Inner {
                     inner.merge_with_sibling(index, pool);
                 }
             }
+        }
+
+        if has_shortened || inner.separators.len() < separator_count {
+            inner.count_moved_separators(pool);
         }
     }
 
