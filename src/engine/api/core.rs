@@ -28,7 +28,7 @@ use quorate_base::meter::Meter;
 use quorate_base::{BootCount, Nanos, NodeId, Origin};
 use quorate_tables::access::{AlwaysOk, Cursor, Fallible, ReadError};
 use quorate_tables::{Command, Table};
-use records::{decode_u64, tag, tagged_key};
+use records::{decode_result_key, decode_u64, tag, tagged_key};
 use reply::Status;
 pub use sessions::{
     RESULT_MAX, RequestState, SESSIONS_MAX, TOTAL_RESULT_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN,
@@ -148,7 +148,7 @@ impl Core {
         result: &[u8],
         meter: &Meter,
     ) {
-        self.sessions.store_result(session, request, result, meter);
+        self.sessions.store_result(&mut self.table, self.level, session, request, result, meter);
     }
 
     pub(crate) fn end_batch(&mut self) {
@@ -243,6 +243,10 @@ impl Core {
                     let id = id.ok_or("a session's key")?;
                     self.sessions.load(id, value).ok_or("a session's record")?;
                 }
+                tag::RESULT => {
+                    let (id, slot) = decode_result_key(&key).ok_or("a result's key")?;
+                    self.sessions.load_result(id, slot, value).ok_or("a result's record")?;
+                }
                 tag::LEVEL => {
                     let level = value.first_chunk().ok_or("the feature level")?;
                     self.level = u16::from_le_bytes(*level);
@@ -325,7 +329,7 @@ impl Realm for Core {
     }
 
     fn derived_bytes(&self) -> u64 {
-        // The table gets its copy only at the next flush, which is too late for the quota.
+        // The table gets small results only at the next flush, which is too late for the quota.
         2 * self.sessions.memory_bytes() as u64
     }
 
@@ -365,5 +369,37 @@ impl LeaderTasks for Core {
 
     fn keep_alive(&mut self, id: u64, now: Nanos) -> bool {
         self.sessions.renew(id, now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::level::METER_LEVEL;
+
+    #[test]
+    fn a_small_write_does_not_rewrite_the_large_results_of_its_session() {
+        let meter = Meter::unlimited();
+        let mut core = Core::default();
+        let options = [u32::from(WINDOW_MAX), TTL_MS_MIN].map(u32::to_le_bytes);
+        core.open_session(Nanos(0), options.as_flattened(), &mut Vec::new(), &meter);
+
+        core.store_result(1, 1, &[1; 200], &meter);
+        core.raise_level(METER_LEVEL);
+        core.store_result(1, 2, &[2; RESULT_MAX], &meter);
+        core.store_result(1, 3, &[3; RESULT_MAX + 1], &meter);
+        core.flush(&meter);
+
+        let write_meter = Meter::unlimited();
+        core.store_result(1, 4, b"small", &write_meter);
+        core.flush(&write_meter);
+        assert!(write_meter.footprint().bytes_changed < 1000);
+
+        let memory_bytes = core.derived_bytes();
+        core.load(&meter).unwrap();
+        assert_eq!(core.derived_bytes(), memory_bytes);
+        assert_eq!(core.find_request(1, 1), RequestState::Cached(&[1; 200]));
+        assert_eq!(core.find_request(1, 2), RequestState::Cached(&[2; RESULT_MAX]));
+        assert_eq!(core.find_request(1, 3), RequestState::Rejected(Status::ResultLost));
     }
 }

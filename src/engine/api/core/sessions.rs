@@ -5,8 +5,9 @@ use quorate_base::meter::Meter;
 use quorate_tables::timers::ById;
 use quorate_tables::{Table, Timers};
 
-use super::records::{decode_u64, tag, tagged_key};
+use super::records::{decode_u64, result_key, tag, tagged_key};
 use super::reply::Status;
+use crate::level::METER_LEVEL;
 
 /// The maximum number of outstanding requests per session.
 pub const WINDOW_MAX: u16 = 1024;
@@ -15,6 +16,9 @@ pub const RESULT_MAX: usize = 16 * 1024;
 /// The maximum total size in bytes of the stored results of all sessions. A result that would
 /// exceed it is not stored.
 pub const TOTAL_RESULT_BYTES_MAX: usize = 64 << 20;
+/// From `METER_LEVEL` on, a larger result has a record of its own. Otherwise one small write could
+/// make the node rewrite a session's record of 16 MiB.
+const INLINE_RESULT_MAX: usize = 128;
 pub const SESSIONS_MAX: usize = 100_000;
 /// The minimum TTL of a session. A shorter TTL would let sessions expire during a leader change.
 pub const TTL_MS_MIN: u32 = 2_000;
@@ -26,7 +30,8 @@ const DIRTY_SESSIONS_MAX: usize = 256;
 const SLOT_BYTES: usize = size_of::<Slot>() + 16;
 /// The size of an encoded session without results.
 const HEADER_BYTES: usize = 16;
-/// In an encoded session, this value of a length field marks a result that was not stored.
+/// In an encoded session, this value of a length field marks a result that was not stored, or
+/// that has a record of its own.
 const LOST_RESULT_LEN: u32 = u32::MAX;
 
 /// The result of looking up a request in its session.
@@ -130,6 +135,10 @@ impl Sessions {
         self.slot_count -= session.slots.len();
         self.count_results(memory_before, meter);
 
+        for slot in session.slots.iter().filter(|slot| slot.has_record) {
+            write_result_record(table, &result_key(id, slot.index), None, meter);
+        }
+
         let key = tagged_key(tag::SESSION, id);
         let bytes_before = table.size_bytes();
         table.remove(&key, meter);
@@ -151,6 +160,20 @@ impl Sessions {
         Some(())
     }
 
+    /// Adds the record of a result to its session, which must be loaded. Returns `None` if the
+    /// session has no slot for it.
+    pub fn load_result(&mut self, id: u64, index: u16, result: &[u8]) -> Option<()> {
+        let session = self.sessions.get_mut(&id)?;
+        let position = session.position(index).ok()?;
+        let slot = session.slots.get_mut(position).filter(|slot| slot.is_lost)?;
+
+        slot.result = result.to_vec();
+        slot.is_lost = false;
+        slot.has_record = true;
+        self.result_bytes += result.len();
+        Some(())
+    }
+
     pub fn find(&self, id: u64, request: u64) -> RequestState<'_> {
         let session = self.sessions.get(&id);
         session
@@ -165,7 +188,15 @@ impl Sessions {
         session.find(request)
     }
 
-    pub fn store_result(&mut self, id: u64, request: u64, result: &[u8], meter: &Meter) {
+    pub fn store_result(
+        &mut self,
+        table: &mut Table,
+        level: u16,
+        id: u64,
+        request: u64,
+        result: &[u8],
+        meter: &Meter,
+    ) {
         let memory_before = self.memory_bytes();
         let Some(session) = self.sessions.get_mut(&id) else { return };
         session.highest_request = session.highest_request.max(request);
@@ -182,6 +213,12 @@ impl Sessions {
             self.result_bytes += result.len();
         }
         slot.result.shrink_to(2 * slot.result.len());
+
+        let needs_record = level >= METER_LEVEL && slot.result.len() > INLINE_RESULT_MAX;
+        if std::mem::replace(&mut slot.has_record, needs_record) || needs_record {
+            let record = needs_record.then_some(result);
+            write_result_record(table, &result_key(id, slot.index), record, meter);
+        }
         self.slot_count += session.slots.len() - slot_count_before;
 
         if !std::mem::replace(&mut session.is_dirty, true) {
@@ -224,6 +261,17 @@ impl Sessions {
     }
 }
 
+/// Puts or removes the record of a result. Results have a count of their own, so the table must not
+/// add them to the client's quota, too.
+fn write_result_record(table: &mut Table, key: &[u8; 11], result: Option<&[u8]>, meter: &Meter) {
+    let bytes_before = meter.cost().unevictable_bytes;
+    match result {
+        Some(result) => table.put(key, result, meter),
+        None => table.remove(key, meter),
+    };
+    meter.count_unevictable(bytes_before - meter.cost().unevictable_bytes);
+}
+
 struct Session {
     options: SessionOptions,
     /// The highest request number that the session has used.
@@ -240,6 +288,8 @@ struct Slot {
     request: u64,
     result: Vec<u8>,
     is_lost: bool,
+    /// Whether the table has the result in a record of its own.
+    has_record: bool,
 }
 
 impl Session {
@@ -302,10 +352,11 @@ impl Session {
         out.extend_from_slice(&self.highest_request.to_le_bytes());
 
         for slot in self.slots.iter().filter(|slot| slot.request > 0) {
-            let len = if slot.is_lost { LOST_RESULT_LEN } else { slot.result.len() as u32 };
+            let inline_result = (!slot.is_lost && !slot.has_record).then_some(&slot.result[..]);
+            let len = inline_result.map_or(LOST_RESULT_LEN, |result| result.len() as u32);
             out.extend_from_slice(&slot.request.to_le_bytes());
             out.extend_from_slice(&len.to_le_bytes());
-            out.extend_from_slice(&slot.result);
+            out.extend_from_slice(inline_result.unwrap_or_default());
         }
         out
     }
@@ -322,7 +373,8 @@ impl Session {
             let is_lost = len == LOST_RESULT_LEN;
             let (result, tail) = tail.split_at_checked(if is_lost { 0 } else { len as usize })?;
             let target = session.slot_mut(request);
-            *target = Slot { index: target.index, request, result: result.to_vec(), is_lost };
+            let result = result.to_vec();
+            *target = Slot { index: target.index, request, result, is_lost, has_record: false };
             rest = tail;
         }
         rest.is_empty().then_some(session)
@@ -342,22 +394,28 @@ mod tests {
 
     #[test]
     fn closing_a_session_does_not_credit_its_results() {
-        let mut table = Table::new();
-        let (mut sessions, id) = open_session(&mut table, &Meter::unlimited());
-        sessions.store_result(id, 1, &[0; RESULT_MAX], &Meter::unlimited());
-        sessions.flush(&mut table, &Meter::unlimited());
+        for level in [METER_LEVEL - 1, METER_LEVEL] {
+            let mut table = Table::new();
+            let (mut sessions, id) = open_session(&mut table, &Meter::unlimited());
+            sessions.store_result(&mut table, level, id, 1, &[0; RESULT_MAX], &Meter::unlimited());
+            sessions.flush(&mut table, &Meter::unlimited());
 
-        let meter = Meter::unlimited();
-        assert_eq!(sessions.close(&mut table, id, &meter), Status::Ok);
-        assert!((-100..0).contains(&meter.cost().unevictable_bytes));
+            let meter = Meter::unlimited();
+            assert_eq!(sessions.close(&mut table, id, &meter), Status::Ok);
+            assert!((-100..0).contains(&meter.cost().unevictable_bytes));
+            assert_eq!(table.len(), 1, "only the next id remains");
+        }
     }
 
     #[test]
     fn a_session_holds_memory_only_for_its_stored_results() {
-        let (mut sessions, id) = open_session(&mut Table::new(), &Meter::unlimited());
-        sessions.store_result(id, 1000, &[0; RESULT_MAX], &Meter::unlimited());
-        sessions.store_result(id, 2024, b"second", &Meter::unlimited());
-        sessions.store_result(id, 2000, b"first", &Meter::unlimited());
+        let meter = Meter::unlimited();
+        let mut table = Table::new();
+        let (mut sessions, id) = open_session(&mut table, &meter);
+        sessions.store_result(&mut table, METER_LEVEL, id, 1000, &[0; RESULT_MAX], &meter);
+        sessions.store_result(&mut table, METER_LEVEL, id, 2024, b"second", &meter);
+        sessions.store_result(&mut table, METER_LEVEL, id, 2000, b"first", &meter);
+        assert!(table.size_bytes() < 100);
 
         assert_eq!(sessions.find(id, 2000), RequestState::Cached(b"first"));
         assert_eq!(sessions.find(id, 2024), RequestState::Cached(b"second"));
