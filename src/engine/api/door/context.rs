@@ -90,6 +90,13 @@ impl<'a> Cx<'a> {
         self.link.last_write_sequence
     }
 
+    /// Call this after a `write` in an exactly-once session if its result may be much larger than
+    /// its command. The `MemoryQuota` learns of a result only once it is stored, so the edge must
+    /// admit fewer such writes at a time.
+    pub fn reserve_for_result(&mut self) {
+        self.pending.writes.reserve_for_result();
+    }
+
     /// Like `write`, but the outcome goes to `Door::on_internal_outcome`, so it arrives even if the
     /// connection has closed.
     pub fn write_for_door(

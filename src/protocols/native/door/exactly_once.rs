@@ -9,6 +9,7 @@ use quorate_api::door::{Cx, Outcome, SessionAccess, WriteHeader};
 use quorate_base::{ConnId, Nanos};
 use quorate_frames::OpenSession;
 use quorate_frames::reply::{Reply, Status};
+use quorate_kv::ops::{ArchivedOp, ArchivedStep, ArchivedWrite, flag};
 use quorate_tables::RealmId;
 
 use super::rejection::Rejection;
@@ -117,6 +118,28 @@ impl Native {
             sessions.with_door_context(|cx| close_session(cx, id));
         }
     }
+}
+
+/// Whether the result of a write may contain keys or values.
+pub(super) fn may_return_records(write: &ArchivedWrite) -> bool {
+    let wants_previous = |flags: u16| flags & flag::PREV_KV != 0;
+    let is_reading_step = |step: &ArchivedStep| match step {
+        ArchivedStep::Put(put) => wants_previous(put.flags.to_native()),
+        ArchivedStep::Delete(delete) => wants_previous(delete.flags.to_native()),
+        ArchivedStep::Range(_) => true,
+        ArchivedStep::Node(_) => false,
+    };
+
+    write.ops.iter().any(|op| match op {
+        ArchivedOp::Put(put) => wants_previous(put.flags.to_native()),
+        ArchivedOp::Delete(delete) => wants_previous(delete.flags.to_native()),
+        ArchivedOp::Txn(txn) => txn
+            .nodes
+            .iter()
+            .flat_map(|node| node.then.iter().chain(node.otherwise.iter()))
+            .any(is_reading_step),
+        ArchivedOp::Grant(_) | ArchivedOp::Revoke { .. } | ArchivedOp::Compact { .. } => false,
+    })
 }
 
 /// Returns the new session's id and its TTL in milliseconds, or `None` if the command failed or its

@@ -18,6 +18,7 @@ use rkyv::rancor::Failure;
 
 use crate::door::Native;
 use crate::door::accounts::{self, KEYS};
+use crate::door::exactly_once::may_return_records;
 use crate::door::rejection::{Rejection, send_error};
 use crate::door::renewals::{PENDING_RENEWALS_MAX, Renewal};
 use crate::door::wire::{
@@ -241,6 +242,10 @@ impl Session {
             cx.write(&header(ops::UPDATE), request_id, |payload| put.write(payload));
         } else {
             cx.write(&header(ops::WRITE), request_id, |payload| payload.extend_from_slice(body));
+        }
+
+        if session != 0 && may_return_records(archived_write) {
+            cx.reserve_for_result();
         }
         Ok(())
     }

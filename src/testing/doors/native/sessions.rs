@@ -1,9 +1,10 @@
-//! Tests of the per-address limit on exactly-once sessions.
+//! Tests of the limits on exactly-once sessions.
 
-use quorate_api::core::TTL_MS_MAX;
+use quorate_api::core::{RESULT_MAX, TTL_MS_MAX};
 use quorate_api::door::RequestLimits;
 use quorate_base::ConnId;
 use quorate_frames::OpenSession;
+use quorate_kv::ops::{Op, Put, flag};
 use quorate_native::door::wire;
 use quorate_native::door::wire::{RequestKind, ResponseKind};
 
@@ -51,6 +52,29 @@ fn a_new_session_evicts_the_least_recently_used_one() {
         (ResponseKind::Reply as u8, &[0, 0][..]),
         "the session still existed"
     );
+}
+
+#[test]
+fn few_writes_with_large_results_are_in_flight() {
+    for (flags, expected_count) in [(0, 10), (flag::PREV_KV, 4)] {
+        let limits = RequestLimits { write_bytes: 4 * RESULT_MAX, ..RequestLimits::default() };
+        let mut world = World::new(limits);
+        let conn = world.connect_native(1);
+        open_sessions(&mut world, conn, 1);
+        world.run_until_idle();
+        world.take_frames(conn);
+        world.logged_commands.clear();
+
+        let put = Op::Put(Put { key: b"k".to_vec(), flags, ..Put::default() }).encode();
+        let mut frames = Vec::new();
+        (2..12).for_each(|id| wire::put_frame(&mut frames, RequestKind::Write as u8, id, &put));
+        world.send_bytes(conn, &frames);
+        world.turn();
+        assert_eq!(world.logged_commands.len(), expected_count);
+
+        world.run_until_idle();
+        assert_eq!(world.take_frames(conn).len(), 10);
+    }
 }
 
 #[test]

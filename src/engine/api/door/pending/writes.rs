@@ -6,6 +6,7 @@ use quorate_base::{ConnId, Nanos, Origin};
 use quorate_tables::{Command, Envelope, RealmId};
 
 use crate::accounts::{LOGGED_BYTE_COST, Ticket};
+use crate::core::RESULT_MAX;
 use crate::reject;
 
 /// The envelope fields that a door supplies. The edge adds the origin and the sequence number.
@@ -46,6 +47,8 @@ pub struct PendingWrite {
     pub started_at: Nanos,
     pub ticket: Ticket,
     size_bytes: u32,
+    /// See `Cx::reserve_for_result`.
+    result_bytes: u16,
 }
 
 impl PendingWrite {
@@ -72,7 +75,7 @@ pub struct PendingWrites {
     origin: Origin,
     next_sequence: u64,
     queue: VecDeque<PendingWrite>,
-    /// The total size of the writes in `queue`.
+    /// The total size of the writes in `queue`, with the room for their results.
     size_bytes: usize,
     unsent_commands: Vec<u8>,
     unsent_count: u32,
@@ -134,11 +137,25 @@ impl PendingWrites {
         }
 
         let size_bytes = (self.unsent_commands.len() - start) as u32;
-        self.queue.push_back(PendingWrite { conn, token, started_at: now, ticket, size_bytes });
+        self.queue.push_back(PendingWrite {
+            conn,
+            token,
+            started_at: now,
+            ticket,
+            size_bytes,
+            result_bytes: 0,
+        });
         self.size_bytes += size_bytes as usize;
         self.next_sequence += 1;
         self.unsent_count += 1;
         sequence
+    }
+
+    /// Counts the largest stored result towards the size of the write that was just queued.
+    pub(crate) fn reserve_for_result(&mut self) {
+        let write = self.queue.back_mut().expect("a write was just queued");
+        self.size_bytes += RESULT_MAX - usize::from(write.result_bytes);
+        write.result_bytes = RESULT_MAX as u16;
     }
 
     /// Replaces the command that was just queued, if `replace` returns another entry for it.
@@ -183,7 +200,7 @@ impl PendingWrites {
     pub fn complete(&mut self, sequence: u64) -> PendingWrite {
         assert_eq!(sequence, self.oldest_sequence(), "outcomes arrive in the order of the writes");
         let write = self.queue.pop_front().expect("an outcome for a write that was never issued");
-        self.size_bytes -= write.size_bytes as usize;
+        self.size_bytes -= write.size_bytes as usize + usize::from(write.result_bytes);
         write
     }
 }
