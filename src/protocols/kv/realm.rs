@@ -462,7 +462,8 @@ impl Realm for Kv {
 
     fn derived_bytes(&self) -> u64 {
         // The checkpoint's index has the same keys as summaries.
-        2 * self.store.deleted_keys.unevictable_bytes()
+        let deleted_key_bytes = 2 * self.store.deleted_keys.unevictable_bytes();
+        deleted_key_bytes + lease::TIMER_BYTES * self.timers.len() as u64
     }
 
     fn history(&self) -> Option<&History> {

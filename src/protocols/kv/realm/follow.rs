@@ -9,7 +9,7 @@ use quorate_tables::access::AlwaysOk;
 
 use super::changes::KeyChange;
 use super::execution::Execution;
-use super::lease::{LeaseRecord, ttl_nanos};
+use super::lease::{LeaseRecord, TIMER_BYTES, ttl_nanos};
 use super::move_state::Verification;
 use super::ops::{KEY_MAX, PutRef, Record, reply_flag};
 use super::store::{KEYS, LEASE_KEYS, LEASES};
@@ -272,5 +272,6 @@ impl Kv {
             meter,
         );
         self.timers.set(lease, ttl_nanos(ttl_s), now);
+        meter.count_unevictable(TIMER_BYTES as i64);
     }
 }

@@ -17,6 +17,9 @@ use super::move_state::ForwardedRequest;
 use super::ops::{self, TTL_S_MAX, TTL_S_MIN};
 use super::store::LEASES;
 
+/// The memory of a lease's timer, beyond what the table estimates for each of its records.
+pub(super) const TIMER_BYTES: u64 = 64;
+
 pub(super) fn ttl_nanos(ttl_s: u64) -> Nanos {
     Nanos(ttl_s.saturating_mul(1_000_000_000))
 }
@@ -212,6 +215,7 @@ impl Kv {
             meter,
         );
         self.timers.set(lease, ttl_nanos(ttl_s), now);
+        meter.count_unevictable(TIMER_BYTES as i64);
         self.store.activity.on_grant(ttl_s);
         Ok((lease, ttl_s))
     }
@@ -235,7 +239,9 @@ impl Kv {
     }
 
     pub(super) fn remove_lease(&mut self, lease: u64, meter: &Meter) {
-        self.store.tables[LEASES].remove(&lease.to_be_bytes(), meter);
+        if self.store.tables[LEASES].remove(&lease.to_be_bytes(), meter) {
+            meter.count_unevictable(-(TIMER_BYTES as i64));
+        }
         self.timers.remove(lease);
         self.store.activity.leases_ended += 1;
     }

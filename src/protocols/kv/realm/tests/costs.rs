@@ -77,6 +77,18 @@ fn a_grant_skips_the_ids_that_a_client_has_taken_in_advance() {
 }
 
 #[test]
+fn a_lease_counts_towards_the_memory_quota_with_its_timer() {
+    let mut kv = Kv::new();
+    let meter = Meter::unlimited();
+    kv.grant(LEASE, 60, Nanos(0), &meter).unwrap();
+    assert!(meter.cost().unevictable_bytes > 130);
+    assert!(kv.derived_bytes() > 0);
+
+    kv.remove_lease(LEASE, &meter);
+    assert_eq!((meter.cost().unevictable_bytes, kv.derived_bytes()), (0, 0));
+}
+
+#[test]
 fn a_compare_of_large_values_yields() {
     let mut kv = kv_with_values(8, 1 << 20);
     let op = txn(vec![all_exist(vec![0], vec![0]); 128], Vec::new());
