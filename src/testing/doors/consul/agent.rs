@@ -19,6 +19,16 @@ fn get(world: &mut World, conn: ConnId, path: &str) -> (u16, Value) {
 }
 
 #[test]
+fn a_client_agent_can_list_checks_without_the_tags_of_their_services() {
+    let (mut world, conn) = setup();
+    let service = r#"{"Name":"web","Tags":["a"],"Check":{"TTL":"10s"}}"#;
+    put(&mut world, conn, "service/register", service);
+
+    let expected = serde_json::json!({"service:web": {"Status": "critical"}});
+    assert_eq!(get(&mut world, conn, "checks?status-only"), (200, expected));
+}
+
+#[test]
 fn an_unchanged_refresh_is_not_logged() {
     let (mut world, conn) = setup();
     put(&mut world, conn, "service/register", r#"{"Name":"web","Check":{"TTL":"10s"}}"#);

@@ -293,7 +293,8 @@ pub fn update(
     update_ttl_check(request, context, state, ops, status, output)
 }
 
-/// Lists the host's checks except `serfHealth`, which the servers manage.
+/// Lists the host's checks except `serfHealth`, which the servers manage. A client agent asks for
+/// `status-only`, because each full row repeats the tags of its service.
 pub fn list(
     request: &Request,
     context: &Context<'_>,
@@ -301,6 +302,7 @@ pub fn list(
     reply: &mut Reply,
 ) -> ReadResult {
     let host = context.agent_host(request, state)?;
+    let is_status_only = request.has_param("status-only");
     let source = ListSource::by_names(state, TableId::Checks, &[&host.name]);
     reply.list_enclosed(
         request,
@@ -320,9 +322,19 @@ pub fn list(
             }
 
             rows.try_add(Some(check.id), |out| {
-                put_check(out, &host.name, &Check { create: 0, modify: 0, ..check }, &service);
+                if is_status_only {
+                    put_status(out, check.status);
+                } else {
+                    put_check(out, &host.name, &Check { create: 0, modify: 0, ..check }, &service);
+                }
                 Ok(())
             })
         },
     )
+}
+
+fn put_status(out: &mut Vec<u8>, status: &str) {
+    let mut object = ObjectWriter::begin(out);
+    object.text("Status", status);
+    object.end();
 }

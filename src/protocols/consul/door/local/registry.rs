@@ -297,8 +297,8 @@ impl Registry {
     }
 
     /// Compares the registry with the servers' responses to `/v1/agent/services` and
-    /// `/v1/agent/checks`, and returns the calls that make the catalog match the registry. Consul
-    /// calls this process anti-entropy.
+    /// `/v1/agent/checks?status-only`, and returns the calls that make the catalog match the
+    /// registry. Consul calls this process anti-entropy.
     pub fn reconcile(&mut self, node: &str, services: &Value, checks: &Value) -> Vec<Call> {
         let services = index_by_id(services);
         let checks = index_by_id(checks);

@@ -16,7 +16,7 @@ use super::wire::{Response, parse_response};
 use super::{ClientConn, ProtocolClient, SharedState};
 
 const SERVICES: &str = "GET /v1/agent/services";
-const CHECKS: &str = "GET /v1/agent/checks";
+const CHECKS: &str = "GET /v1/agent/checks?status-only";
 
 #[derive(Default)]
 pub struct Agent {

@@ -103,7 +103,7 @@ pub fn reconcile(agent: &Agent, _change_lock: &MutexGuard<'_, ()>) -> Option<()>
         serde_json::from_slice::<Value>(&without_deep_values(&response.body)).ok()
     };
     let services = fetch_json("GET /v1/agent/services")?;
-    let checks = fetch_json("GET /v1/agent/checks")?;
+    let checks = fetch_json("GET /v1/agent/checks?status-only")?;
     let mut registry = lock(&agent.registry);
     let old_contents = registry.save();
     let calls = registry.reconcile(&agent.config.name, &services, &checks);
