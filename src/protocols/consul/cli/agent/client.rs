@@ -57,6 +57,8 @@ const CONNECTIONS_MAX: usize = THREADS_MAX - 256;
 const BUFFERED_BYTES_MAX: usize = 32 << 20;
 /// The memory limit for buffered HTTP responses. Further responses are streamed.
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
+/// The memory limit for the requests that wait for `Agent::change_lock`.
+const CHANGE_BYTES_MAX: usize = 32 << 20;
 const REGISTRY_FILE: &str = "registrations.json";
 
 type ReloadFn = Box<dyn Fn() -> Result<AgentConfig> + Send + Sync>;
@@ -74,6 +76,8 @@ struct Agent {
     /// Held while a registry change is written to the catalog, so that the registry and the catalog
     /// apply changes in the same order.
     change_lock: Mutex<()>,
+    /// Bounds the requests that wait for that lock. Evicting their connections does not free them.
+    change_budget: Budget,
     sync_tasks: sync::SyncTasks,
     is_leaving: AtomicBool,
     /// Whether another host has registered this node name. If so, this agent must not modify that
@@ -220,6 +224,7 @@ impl Agent {
             servers: ServerPool::new(&config),
             registry: registry.into(),
             change_lock: Mutex::default(),
+            change_budget: Budget::new(CHANGE_BYTES_MAX),
             sync_tasks: sync::SyncTasks::default(),
             is_leaving: false.into(),
             is_name_taken: false.into(),

@@ -5,6 +5,7 @@ use std::sync::MutexGuard;
 use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::Context;
+use quorate_api::door::{Budget, Charge};
 use quorate_base::meter::{CancelFlag, Meter, TURN_MEMORY};
 use quorate_consul::door::local::{ApiError, Change, NO_LEADER, parse_token_update};
 use serde_json::{Value, json};
@@ -17,6 +18,8 @@ const SCRIPTS_DISABLED_ERROR: &str = "Scripts are disabled on this agent from re
     enable, configure 'enable_script_checks' to true";
 /// The error that a server returns until the agent's heartbeat has registered the node.
 const MISSING_NODE_ERROR: &str = "Missing node registration";
+/// The connection's buffer, which may be twice as large as a body, and the request for the server.
+const BODY_COPIES: usize = 3;
 
 fn empty_ok() -> BufferedResponse {
     BufferedResponse { status: 200, headers: Vec::new(), body: Vec::new() }
@@ -43,6 +46,8 @@ pub fn respond(
         ));
     }
 
+    let _charge = charge_body(&agent.change_budget, request.body)?;
+
     // A parsed registration can be a thousand times as large as its request, so it must not wait
     // for the lock in that form.
     let is_registration = matches!(endpoint, "service/register" | "check/register");
@@ -54,6 +59,15 @@ pub fn respond(
         return register(agent, request, change, &change_lock).map(Some);
     }
     run_command(agent, request, endpoint, &meter)
+}
+
+/// Charges the copies of a body that a request holds while it waits for its turn.
+fn charge_body(budget: &Budget, body: &[u8]) -> Result<Charge, ApiError> {
+    let mut charge = budget.charge();
+    if !charge.grow_to(BODY_COPIES * body.len()) {
+        return Err(ApiError::new(429, "too many registrations are waiting; try again"));
+    }
+    Ok(charge)
 }
 
 /// Handles an endpoint below `/v1/agent/` that registers nothing. Returns `None` if a server must
@@ -187,4 +201,20 @@ fn register(
     agent.sync_tasks.schedule_reconcile();
     agent.save().map_err(|error| ApiError::new(500, format!("{error:#}")))?;
     Ok(if is_sent { response } else { empty_ok() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_waiting_registrations_leave_room_for_small_ones() {
+        let budget = Budget::new(8 << 20);
+        let large_body = vec![0; 1 << 20];
+        let results = [(); 3].map(|()| charge_body(&budget, &large_body));
+
+        let statuses = results.each_ref().map(|result| Some(result.as_ref().err()?.status));
+        assert_eq!(statuses, [None, None, Some(429)]);
+        assert!(charge_body(&budget, b"{}").is_ok());
+    }
 }
