@@ -6,6 +6,7 @@
 //! during a switch (see the module `fence`) waits until this cluster is the primary.
 
 use futures_lite::future::or;
+use quorate_api::door::{Budget, Charge};
 use quorate_base::Nanos;
 use quorate_codecs::etcd::{
     LeaseId, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, header_revision, rpc,
@@ -29,6 +30,9 @@ const WAIT_MAX: Nanos = ms(5000);
 const ROLLBACK_WAIT_MAX: Nanos = ms(1000);
 /// The retry interval for a request that etcd has rejected with a transient error.
 const RETRY_INTERVAL: Nanos = ms(10);
+/// The total size of the responses in a `ResponseBudget`, without the small ones.
+const WAITING_RESPONSES_MAX: usize = 16 << 20;
+const SMALL_RESPONSE_MAX: usize = 4 << 10;
 
 /// Batches linearizable reads into numbered rounds. One read of etcd's revision serves all client
 /// reads that arrived before the round started.
@@ -41,6 +45,25 @@ pub struct ReadBarrier {
     last_successful_round: u64,
     /// The revision that the last successful round has read.
     revision: u64,
+}
+
+/// Bounds the responses to writes that wait until the local copy has their revisions. The copy may
+/// lag for seconds, and a small write can have a large response.
+pub struct ResponseBudget(Budget);
+
+impl Default for ResponseBudget {
+    fn default() -> ResponseBudget {
+        ResponseBudget(Budget::new(WAITING_RESPONSES_MAX))
+    }
+}
+
+impl ResponseBudget {
+    /// Returns `None` if there is no room for the response.
+    fn hold(&self, response: &[u8]) -> Option<Charge> {
+        let mut charge = self.0.charge();
+        let fits = response.len() <= SMALL_RESPONSE_MAX || charge.grow_to(response.len());
+        fits.then_some(charge)
+    }
 }
 
 /// etcd's responses to a call, and the value of `MoveState::switches` when the call was sent.
@@ -148,7 +171,8 @@ impl Relay<'_> {
         let (path, request) = translate::encode_request(&op);
         let local_revision = shared.applied().revision;
         let SourceResponse { responses, switches } = self.send(path, &[&request]).await?;
-        let response = responses.concat();
+        let response = responses.into_iter().next().unwrap_or_default();
+        let _charge = shared.response_budget.hold(&response).ok_or(RelayResult::Unknown)?;
         let revision = header_revision(&response);
         if matches!(self.request.kind, ops::PUT | ops::UPDATE) && revision < local_revision {
             // etcd was restored, and the leader has not noticed that yet.
@@ -290,5 +314,22 @@ pub async fn run_read_barrier(shared: &Shared) {
             _ => shared.sleep(RETRY_INTERVAL).await,
         }
         shared.barrier.borrow_mut().last_finished_round = round;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_large_responses_compete_for_memory() {
+        let budget = ResponseBudget::default();
+        let large_response = vec![0; WAITING_RESPONSES_MAX];
+        let charge = budget.hold(&large_response).unwrap();
+        assert!(budget.hold(&large_response).is_none());
+        assert!(budget.hold(b"small").is_some());
+
+        drop(charge);
+        assert!(budget.hold(&large_response).is_some());
     }
 }

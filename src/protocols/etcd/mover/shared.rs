@@ -24,7 +24,7 @@ use crate::mover::links::Links;
 use crate::mover::mailbox::Mailbox;
 use crate::mover::monitor::Findings;
 use crate::mover::ms;
-use crate::mover::relay::ReadBarrier;
+use crate::mover::relay::{ReadBarrier, ResponseBudget};
 use crate::mover::snapshot::Spool;
 use crate::mover::source::SourceMember;
 use crate::mover::verification::Verified;
@@ -126,6 +126,7 @@ pub struct Shared {
     pub copy_lock: Lock,
     pub leader: RefCell<LeaderState>,
     pub barrier: RefCell<ReadBarrier>,
+    pub response_budget: ResponseBudget,
     pub samples: RefCell<Samples>,
     applied: RefCell<AppliedState>,
     /// The newest `MoveState` that the mover has seen, either in the applied state or in the reply
@@ -161,6 +162,7 @@ impl Shared {
             copy_lock: Lock::default(),
             leader: RefCell::default(),
             barrier: RefCell::default(),
+            response_budget: ResponseBudget::default(),
             samples: RefCell::default(),
             applied: RefCell::default(),
             move_state: RefCell::default(),
