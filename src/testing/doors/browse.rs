@@ -96,6 +96,20 @@ fn collect_rows(view: &StateView, name: &str, target: &str, field: &str) -> Vec<
 }
 
 #[test]
+fn a_page_of_long_keys_has_fewer_rows() {
+    let mut machine = new_machine();
+    for index in 0..100 {
+        let key = format!("{index:03}{}", "k".repeat(15_000)).into_bytes();
+        apply_kv(&mut machine, Op::Put(Put { key, ..Put::default() }));
+    }
+
+    let view = take_view(&protocols().browser(), &machine, "keys");
+    let page = view.render("keys", "").unwrap().unwrap();
+    assert!(page["rows"].as_array().unwrap().len() < 20);
+    assert_eq!(collect_rows(&view, "keys", "", "key").len(), 100);
+}
+
+#[test]
 fn pagination_visits_every_item_once() {
     let mut machine = new_machine();
     for index in 0..2 * ROWS_MAX + 50 {

@@ -8,6 +8,26 @@ pub const ROWS_MAX: usize = 200;
 pub const VISITS_MAX: usize = 100_000;
 /// The maximum number of bytes of a value that a page shows.
 const VALUE_MAX: usize = 64 << 10;
+/// A page is full once its names have this many bytes. They can take six times as much in JSON.
+const NAME_BYTES_MAX: usize = 256 << 10;
+
+/// Tells when a page that lists names is full.
+#[derive(Debug, Default)]
+pub struct PageSize {
+    row_count: usize,
+    name_bytes: usize,
+}
+
+impl PageSize {
+    pub fn add_row(&mut self, name: &[u8]) {
+        self.row_count += 1;
+        self.name_bytes += name.len();
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.row_count >= ROWS_MAX || self.name_bytes >= NAME_BYTES_MAX
+    }
+}
 
 /// The query parameters of a page.
 #[derive(Debug, Default, PartialEq, Eq)]

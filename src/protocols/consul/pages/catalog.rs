@@ -3,7 +3,9 @@
 
 use std::ops::Bound;
 
-use quorate_api::browse::{PageQuery, PageResult, ROWS_MAX, page_json, to_latin1, value_json};
+use quorate_api::browse::{
+    PageQuery, PageResult, PageSize, ROWS_MAX, page_json, to_latin1, value_json,
+};
 use quorate_codecs::json::from_slice;
 use quorate_tables::access::{Cursor, ReadError};
 use serde_json::{Value, json};
@@ -148,9 +150,11 @@ pub fn entries(
     let mut entries = catalog.entries(target, &start_key)?;
     let mut rows = Vec::new();
     let mut last_key = Vec::new();
-    while rows.len() < ROWS_MAX
+    let mut size = PageSize::default();
+    while !size.is_full()
         && let Some((key, entry)) = entries.try_next()?
     {
+        size.add_row(&key);
         rows.push(entry_row(&key, &entry));
         last_key = key;
         if catalog.should_pause() {

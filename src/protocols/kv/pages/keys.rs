@@ -1,6 +1,8 @@
 //! Pages for the keys of the native and etcd doors.
 
-use quorate_api::browse::{PageQuery, PageResult, ROWS_MAX, page_json, to_latin1, value_json};
+use quorate_api::browse::{
+    PageQuery, PageResult, PageSize, ROWS_MAX, page_json, to_latin1, value_json,
+};
 use quorate_api::{Meter, ReadError};
 use serde_json::{Value, json};
 
@@ -17,13 +19,15 @@ pub fn list(
 ) -> Result<Value, ReadError> {
     let start_key = if after.is_empty() { target } else { after };
     let mut rows = Vec::new();
+    let mut size = PageSize::default();
     let mut next_key = None;
 
     let resume_key = scan_prefix(keys, target, start_key, meter, |record| {
-        if rows.len() == ROWS_MAX {
+        if size.is_full() {
             next_key = Some(record.key.to_vec());
             return false;
         }
+        size.add_row(record.key);
         rows.push(record_row(record));
         true
     })?;

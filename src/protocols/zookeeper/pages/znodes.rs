@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use quorate_api::Meter;
-use quorate_api::browse::{PageQuery, PageResult, ROWS_MAX, page_json, to_latin1, value_json};
+use quorate_api::browse::{PageQuery, PageResult, PageSize, page_json, to_latin1, value_json};
 use quorate_observe::date;
 use serde_json::{Value, json};
 
@@ -40,14 +40,16 @@ pub fn children(tree: &ReadView, query: &PageQuery, meter: &Meter) -> PageResult
     }
 
     let mut rows = Vec::new();
+    let mut size = PageSize::default();
     let mut last_name = Vec::new();
     let mut has_more = false;
     tree.children(&query.target, &query.after, meter, |name, node| {
-        has_more = rows.len() == ROWS_MAX;
+        has_more = size.is_full();
         if has_more {
             return ControlFlow::Break(());
         }
 
+        size.add_row(name);
         rows.push(json!({
             "name": to_latin1(name),
             "kind": kind_name(node.kind()),
