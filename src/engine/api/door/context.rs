@@ -62,6 +62,12 @@ impl<'a> Cx<'a> {
         self.pending.can_admit()
     }
 
+    /// Whether clients had a `MemoryQuota` at this edge's latest write. No quota applies to a
+    /// door's own writes, so these should then add as little data as possible.
+    pub fn is_memory_short(&self) -> bool {
+        self.pending.quota.bytes_max != u64::MAX
+    }
+
     /// Fires `Door::on_alarm` early, as soon as the edge admits requests again.
     pub fn alarm_when_admitted(&mut self) {
         self.link.awaits_permit = true;

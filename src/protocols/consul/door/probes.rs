@@ -64,6 +64,10 @@ const PAUSE_NANOS_PER_UNIT: u64 = 4;
 /// longest names and outputs.
 const RESULTS_PER_COMMAND: usize = 100;
 
+/// The maximum length of an output while memory is short. No client's quota counts the outputs, so
+/// they must then be much smaller than the checks, which it does count.
+const SHORT_OUTPUT_MAX: usize = 64;
+
 /// A check's key in the catalog.
 type Key = Arc<[u8]>;
 
@@ -138,8 +142,9 @@ fn pause_after(work: usize) -> Nanos {
     Nanos(PAUSE_NANOS_PER_UNIT.saturating_mul(work as u64))
 }
 
-fn truncate_output(output: &str) -> &str {
-    &output[..output.floor_char_boundary(OUTPUT_MAX + 512)]
+fn truncate_output(output: &str, is_memory_short: bool) -> &str {
+    let length_max = if is_memory_short { SHORT_OUTPUT_MAX } else { OUTPUT_MAX + 512 };
+    &output[..output.floor_char_boundary(length_max)]
 }
 
 impl Maintainer {
@@ -174,9 +179,12 @@ impl Maintainer {
         if config.leave_requested.load(Ordering::Acquire) {
             return self.leave(now, config, sessions);
         }
-        let results = config.probe_results.take(RESULTS_PER_TURN);
-        let updates =
-            results.into_iter().filter_map(|result| self.on_probe_result(now, result)).collect();
+        let mut updates = Vec::new();
+        sessions.with_door_context(|cx| {
+            for result in config.probe_results.take(RESULTS_PER_TURN) {
+                updates.extend(self.on_probe_result(now, result, cx.is_memory_short()));
+            }
+        });
         self.write_results(updates, sessions);
         if self.scan.is_some() {
             sessions.with_door_context(|cx| self.continue_scan(now, config, cx.meter()));
@@ -494,6 +502,7 @@ impl Maintainer {
         &mut self,
         now: Nanos,
         result: ProbeResult,
+        is_memory_short: bool,
     ) -> Option<(Key, String, String)> {
         let key = self.trackers.get_key_value(&result.key[..])?.0.clone();
         let tracker = self
@@ -503,7 +512,9 @@ impl Maintainer {
         tracker.in_flight = None;
         tracker.next_probe_at = now.plus(tracker.rules.interval);
         self.probe_queue.insert((tracker.next_probe_at, key.clone()));
-        let (status, output) = tracker.record(now, result.status, &result.output)?;
+
+        let output = truncate_output(&result.output, is_memory_short);
+        let (status, output) = tracker.record(now, result.status, output)?;
         Some((key, status, output))
     }
 
@@ -526,9 +537,10 @@ impl Maintainer {
                 match has_time.then(|| scan.evaluate(node, id, cx.meter())) {
                     Some(Evaluation::Skipped) => {}
                     Some(Evaluation::Done(status, output)) => {
+                        let output = truncate_output(&output, cx.is_memory_short());
                         let tracker = self.trackers.get_mut(key);
                         let update =
-                            tracker.and_then(|tracker| tracker.record(now, status, &output));
+                            tracker.and_then(|tracker| tracker.record(now, status, output));
                         updates
                             .extend(update.map(|(status, output)| (key.clone(), status, output)));
                     }
@@ -564,7 +576,6 @@ impl Maintainer {
                     .into_iter()
                     .for_each(|tracker| tracker.last_command = self.submitted_writes);
                 let (node, id) = split_key(key);
-                let output = truncate_output(output);
                 ops.push(&Op::ProbeResult(
                     &self.local_name,
                     node,
@@ -572,6 +583,24 @@ impl Maintainer {
                 ));
             }
             sessions.with_door_context(|cx| write_ops(cx, TOKEN_PROBE_RESULTS, &ops.payload));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::door::records::UNREACHABLE_OUTPUT;
+
+    #[test]
+    fn outputs_are_cut_off_while_memory_is_short() {
+        let output = "x".repeat(OUTPUT_MAX);
+        assert_eq!(truncate_output(&output, false), output);
+        assert_eq!(truncate_output(&output, true).len(), SHORT_OUTPUT_MAX);
+
+        // The tracker of a host check compares these texts.
+        for output in [host::ALIVE_OUTPUT, UNREACHABLE_OUTPUT] {
+            assert_eq!(truncate_output(output, true), output);
         }
     }
 }
