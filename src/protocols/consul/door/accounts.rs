@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use quorate_api::accounts::{KeySpace, User};
+use quorate_api::accounts::{KeySpace, Label, User};
 use quorate_api::door::Cx;
 
 use crate::door::request::Request;
@@ -22,11 +22,15 @@ static OPERATIONS: LazyLock<Vec<String>> = LazyLock::new(|| {
 });
 
 pub fn begin_request(cx: &mut Cx<'_>, request: &Request) {
+    cx.begin_request(label(request));
+}
+
+pub fn label(request: &Request) -> Label<'_> {
     let operation = &OPERATIONS[request.route.index];
-    cx.begin_request(match key_space(request) {
+    match key_space(request) {
         Some(space) => space.label(operation, request.key()),
         None => KEYS.label(operation, b""),
-    });
+    }
 }
 
 /// Lists the routes whose argument may be shown. The argument of another route can be a secret,

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use quorate_api::accounts::AccountId;
 use quorate_api::door::JobGuard;
 use quorate_base::ConnId;
 use quorate_base::meter::{Meter, Rate};
@@ -38,14 +39,19 @@ pub struct BlockingQueries {
 
 struct QueryGroup {
     request: Request,
-    /// The waiting connections, each with the value of its `?index` parameter.
-    waiters: BTreeMap<ConnId, u64>,
+    waiters: BTreeMap<ConnId, Waiter>,
     notifications: Vec<Handle>,
     size_bytes: usize,
     /// The token of the job that evaluates the group, and the guard that cancels it.
     job: Option<(u64, JobGuard)>,
     /// Whether the group was woken again while that job was running.
     is_deferred: bool,
+}
+
+struct Waiter {
+    /// The value of the `?index` parameter.
+    seen_index: u64,
+    account: AccountId,
 }
 
 /// The estimated size in bytes of one entry in the maps of `BlockingQueries`, excluding its key.
@@ -67,7 +73,13 @@ fn range_key(notification: &Notification<'_>) -> Vec<u8> {
 impl BlockingQueries {
     /// Parks a connection until a change matches one of the encoded notifications. Returns the id
     /// of its group.
-    pub fn join(&mut self, request: Request, notifications: &[u8], conn: ConnId) -> u32 {
+    pub fn join(
+        &mut self,
+        request: Request,
+        notifications: &[u8],
+        conn: ConnId,
+        account: AccountId,
+    ) -> u32 {
         let group_key = request.group_key();
         let seen_index = request.index;
         let size_bytes = request.memory_bytes() + group_key.capacity() + 2 * notifications.len();
@@ -94,8 +106,15 @@ impl BlockingQueries {
                 is_deferred: false,
             }
         });
-        group.waiters.insert(conn, seen_index);
+        group.waiters.insert(conn, Waiter { seen_index, account });
         group_id
+    }
+
+    /// The request of a group, and the client that pays for evaluating it. That is one of those
+    /// that still wait.
+    pub fn payer(&self, group_id: u32) -> Option<(AccountId, &Request)> {
+        let group = self.groups.get(&group_id)?;
+        Some((group.waiters.values().next()?.account, &group.request))
     }
 
     /// The memory that a group uses, in bytes. Each waiting connection is charged the full amount,
@@ -107,7 +126,7 @@ impl BlockingQueries {
     /// Removes a connection from its group and returns its request.
     pub fn leave(&mut self, group_id: u32, conn: ConnId) -> Option<Request> {
         let group = self.groups.get_mut(&group_id)?;
-        let index = group.waiters.remove(&conn)?;
+        let index = group.waiters.remove(&conn)?.seen_index;
         let request = Request { index, ..group.request.clone() };
         if group.waiters.is_empty() {
             self.remove(group_id);
@@ -220,7 +239,7 @@ impl BlockingQueries {
             }
 
             meter.charge(Rate::ITEM.cost(group.waiters.len()) + Rate::SCAN.cost(group.size_bytes));
-            let index = group.waiters.values().min().copied().unwrap_or(0);
+            let index = group.waiters.values().map(|waiter| waiter.seen_index).min().unwrap_or(0);
             return Some((group_id, Request { index, ..group.request.clone() }));
         }
         None
@@ -254,7 +273,7 @@ impl BlockingQueries {
         let is_newer = |seen_index: u64| index.is_none_or(|index| index > seen_index);
         let released_conns = group
             .waiters
-            .extract_if(.., |_, seen_index| is_newer(*seen_index))
+            .extract_if(.., |_, waiter| is_newer(waiter.seen_index))
             .map(|(conn, _)| conn)
             .collect();
         if group.waiters.is_empty() {
@@ -275,6 +294,7 @@ pub enum SharedResult {
 mod tests {
     use std::net::IpAddr;
 
+    use quorate_api::accounts::Ledger;
     use quorate_base::Nanos;
     use quorate_codecs::http1::{self, Headers};
 
@@ -294,13 +314,35 @@ mod tests {
     }
 
     #[test]
+    fn a_client_pays_for_its_group_only_while_it_waits() {
+        let mut ledger = Ledger::new(1);
+        let mut queries = BlockingQueries::default();
+        let waiters = [1, 2].map(|number: u8| {
+            let connection = ledger.accounts.connect([10, 0, 0, number].into(), None);
+            let account = ledger.accounts.of_connection(&connection);
+            let conn = ConnId { slot: number.into(), generation: 1 };
+            (queries.join(request("/v1/kv/a?index=5"), &[], conn, account), conn, account)
+        });
+
+        for (group_id, conn, account) in waiters {
+            assert_eq!(queries.payer(group_id).map(|(payer, _)| payer), Some(account));
+            queries.leave(group_id, conn);
+        }
+    }
+
+    #[test]
     fn many_changes_that_match_many_groups_cost_their_sum() {
         let mut queries = BlockingQueries::default();
         for slot in 0..=1000 {
             let mut subscription = Vec::new();
             Notification::Tree(if slot == 0 { b"other" } else { b"" }).write(&mut subscription);
             let request = request(&format!("/v1/kv/?recurse&index=5&{slot}"));
-            queries.join(request, &subscription, ConnId { slot, generation: 1 });
+            queries.join(
+                request,
+                &subscription,
+                ConnId { slot, generation: 1 },
+                AccountId::default(),
+            );
         }
 
         let mut changes = Vec::new();
@@ -320,7 +362,8 @@ mod tests {
         Notification::Key(b"a").write(&mut encoded_change);
         let meter = Meter::unlimited();
         let mut queries = BlockingQueries::default();
-        let group = queries.join(request, &encoded_change, ConnId { slot: 1, generation: 1 });
+        let conn = ConnId { slot: 1, generation: 1 };
+        let group = queries.join(request, &encoded_change, conn, AccountId::default());
         assert!(queries.wake(&encoded_change, &meter));
         queries.on_state();
         assert!(queries.wake(&encoded_change, &meter));

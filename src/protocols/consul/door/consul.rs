@@ -14,6 +14,7 @@ use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos};
 use quorate_tables::RealmId;
 
+use crate::door::accounts;
 use crate::door::blocking_queries::SharedResult;
 use crate::door::config::Config;
 use crate::door::context::Context;
@@ -86,10 +87,14 @@ impl Consul {
     fn serve_woken_queries(&mut self, sessions: &mut impl SessionAccess<Session>) {
         let meter = sessions.meter();
         loop {
+            let is_resumed = self.shared_response.is_some();
             if !self.deliveries.is_empty() {
                 self.deliver_next(sessions);
             } else if let Some((group_id, evaluation)) = self.take_evaluation(&meter) {
-                sessions.with_door_context(|cx| self.step_group(cx, group_id, evaluation));
+                sessions.with_door_context(|cx| {
+                    self.charge_group(cx, group_id, is_resumed);
+                    self.step_group(cx, group_id, evaluation);
+                });
             } else {
                 return;
             }
@@ -131,6 +136,18 @@ impl Consul {
         Some((group_id, GroupEvaluation::new(request, state, queries.is_replaced)))
     }
 
+    /// Charges the rest of this call to a client that waits in the group. All steps of one
+    /// evaluation count as one request.
+    fn charge_group(&self, cx: &mut Cx<'_>, group_id: u32, is_resumed: bool) {
+        let payer = self.edge.blocking_queries.payer(group_id);
+        if is_resumed {
+            let account = payer.map(|(account, _)| account).unwrap_or_default();
+            cx.resume_request_for(account, group_id.into());
+        } else if let Some((account, request)) = payer {
+            cx.begin_request_for(account, accounts::label(request));
+        }
+    }
+
     /// Runs one step of the handler for a group of blocking queries. Starts the delivery once the
     /// response is ready.
     fn step_group(&mut self, cx: &mut Cx<'_>, group_id: u32, evaluation: Box<GroupEvaluation>) {
@@ -140,6 +157,10 @@ impl Consul {
     }
 
     fn on_group_step(&mut self, cx: &mut Cx<'_>, group_id: u32, step: GroupStep) {
+        if matches!(step, GroupStep::Continue(_)) {
+            cx.suspend_request(group_id.into());
+        }
+
         let queries = &mut self.edge.blocking_queries;
         match step {
             GroupStep::Wait => {}
@@ -167,7 +188,10 @@ impl Consul {
         let step = if let ReadResult::Job(output) = result { output.take() } else { None };
         let step = step.unwrap_or_else(|| GroupStep::busy(&self.edge.config));
 
-        sessions.with_door_context(|cx| self.on_group_step(cx, group_id, step));
+        sessions.with_door_context(|cx| {
+            self.charge_group(cx, group_id, true);
+            self.on_group_step(cx, group_id, step);
+        });
         self.read_state(sessions);
     }
 

@@ -44,6 +44,13 @@ impl Cx<'_> {
         self.pending.ledger.begin_request(account, label, call_work);
     }
 
+    /// Like `begin_request`, for work that the door does in its own context for the client of a
+    /// connection. `account` comes from `Cx::account`.
+    pub fn begin_request_for(&mut self, account: AccountId, label: Label<'_>) {
+        let call_work = self.call_work();
+        self.pending.ledger.begin_request(account, label, call_work);
+    }
+
     /// Charges the rest of this call to the connection's client, but to none of its requests.
     #[inline]
     pub fn end_request(&mut self) {
@@ -80,13 +87,18 @@ impl Cx<'_> {
 
     /// Continues the request that was suspended with `token` on this connection.
     pub fn resume_request(&mut self, token: u64) {
-        let account = self.account();
+        self.resume_request_for(self.account(), token);
+    }
+
+    /// Like `resume_request`. `account` pays if the edge no longer has the request.
+    pub fn resume_request_for(&mut self, account: AccountId, token: u64) {
         let call_work = self.call_work();
         self.pending.ledger.resume(self.conn, token, account, call_work);
     }
 
+    /// The account that the connection now belongs to.
     #[inline]
-    fn account(&self) -> AccountId {
+    pub fn account(&self) -> AccountId {
         self.pending.ledger.accounts.of_connection(&self.link.accounts)
     }
 

@@ -293,7 +293,8 @@ impl Session {
 
                 cx.set_alarm(deadline);
                 request.was_missing = reply.is_missing;
-                let group = edge.blocking_queries.join(*request, &notifications, cx.conn);
+                let group =
+                    edge.blocking_queries.join(*request, &notifications, cx.conn, cx.account());
                 self.pending = Pending::Blocked(group, deadline);
                 return;
             }
