@@ -630,6 +630,7 @@ impl Door for Zk {
 
     fn shed_caches(&mut self) {
         self.audience.shed_cache();
+        self.discard_watch_list();
     }
 
     fn on_expired(&mut self, _: RealmId, id: u64, sessions: &mut impl SessionAccess<Session>) {

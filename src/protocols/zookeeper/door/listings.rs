@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use quorate_api::door::{Budget, Charge};
+
 /// Each session's id with a list of znode paths.
 pub type SessionPaths = Vec<(u64, Vec<String>)>;
 
@@ -15,6 +17,16 @@ pub fn sessions_by_path(watches: SessionPaths) -> BTreeMap<String, Vec<i64>> {
         paths.into_iter().for_each(|path| sessions.entry(path).or_default().push(session as i64));
     }
     sessions
+}
+
+/// A copy of the data watches. Child watches are omitted, as in ZooKeeper.
+#[derive(Debug, Default)]
+pub struct WatchCopy {
+    pub sessions: SessionPaths,
+    /// The memory of `sessions` in `Listings::watch_budget`.
+    pub charges: Vec<Charge>,
+    /// Whether watches are missing because they did not fit into that budget.
+    pub is_incomplete: bool,
 }
 
 /// The data of the `dump` page: the sessions' expiry times and ephemeral znodes.
@@ -59,8 +71,10 @@ pub struct Listings {
     last_request: AtomicU64,
     last_dump_request: AtomicU64,
     pub dump: Slot<Dump>,
-    /// Each edge's data watches. Child watches are omitted, as in ZooKeeper.
-    pub watches: Vec<Slot<SessionPaths>>,
+    /// Each edge's watches.
+    pub watches: Vec<Slot<WatchCopy>>,
+    /// Limits all copies of watches together, including unfinished ones and those in jobs.
+    pub watch_budget: Budget,
 }
 
 impl Listings {
@@ -106,11 +120,17 @@ impl Listings {
         self.watches.iter().all(|slot| slot.is_ready(request_id))
     }
 
-    pub fn take_watches(&self) -> Option<SessionPaths> {
-        let lists: Vec<Option<SessionPaths>> = self.watches.iter().map(Slot::take).collect();
-        let mut watches: SessionPaths =
-            lists.into_iter().collect::<Option<Vec<_>>>()?.into_iter().flatten().collect();
-        watches.sort_unstable();
+    pub fn take_watches(&self) -> Option<WatchCopy> {
+        let copies: Vec<Option<WatchCopy>> = self.watches.iter().map(Slot::take).collect();
+        let mut watches = WatchCopy::default();
+        for copy in copies {
+            let copy = copy?;
+            watches.sessions.extend(copy.sessions);
+            watches.charges.extend(copy.charges);
+            watches.is_incomplete |= copy.is_incomplete;
+        }
+
+        watches.sessions.sort_unstable();
         Some(watches)
     }
 }

@@ -9,7 +9,7 @@ use quorate_base::Permission;
 use serde_json::{Map, Value, json};
 
 use super::Config;
-use super::listings::{Dump, SessionPaths, sessions_by_path};
+use super::listings::{Dump, SessionPaths, WatchCopy, sessions_by_path};
 use super::stats::{Mode, ServerStats};
 use super::words::{VERSION, monitor_values, round_mean};
 
@@ -81,6 +81,14 @@ pub fn render(name: &str, stats: &ServerStats, config: &Config, now_ms: u64) -> 
     Value::Object(body)
 }
 
+fn take_watches(stats: &ServerStats) -> Result<WatchCopy, &'static str> {
+    let watches = stats.listings.take_watches().ok_or(LISTING_TIMED_OUT)?;
+    if watches.is_incomplete {
+        return Err("the list of watches is too large; raise --memory");
+    }
+    Ok(watches)
+}
+
 fn page_body(
     command: &str,
     stats: &ServerStats,
@@ -100,12 +108,12 @@ fn page_body(
         "dirs" => json!({ "datadir_size": tree_size_bytes, "logdir_size": tree_size_bytes }),
         "dump" => dump(stats).ok_or(LISTING_TIMED_OUT)?,
         "watches" => {
-            let watches = stats.listings.take_watches().ok_or(LISTING_TIMED_OUT)?;
-            json!({ "session_id_to_watched_paths": by_session(watches) })
+            let watches = take_watches(stats)?;
+            json!({ "session_id_to_watched_paths": by_session(watches.sessions) })
         }
         "watches_by_path" => {
-            let watches = stats.listings.take_watches().ok_or(LISTING_TIMED_OUT)?;
-            json!({ "path_to_session_ids": sessions_by_path(watches) })
+            let watches = take_watches(stats)?;
+            json!({ "path_to_session_ids": sessions_by_path(watches.sessions) })
         }
         "environment" => json!({
             "zookeeper.version": VERSION,
@@ -290,9 +298,9 @@ mod tests {
         let fill_watches = |request| {
             let watches =
                 [vec![(9, vec!["/a".into()])], vec![(u64::MAX, vec!["/a".into(), "/b".into()])]];
-            for (slot, session_paths) in stats.listings.watches.iter().zip(watches) {
+            for (slot, sessions) in stats.listings.watches.iter().zip(watches) {
                 assert!(!stats.listings.are_ready(request));
-                slot.fill(request, || session_paths);
+                slot.fill(request, || WatchCopy { sessions, ..WatchCopy::default() });
             }
         };
         fill_watches(request);

@@ -5,9 +5,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use quorate_api::browse::RealmBrowser;
-use quorate_api::door::{AnyDoor, Host, ListenAddresses, NodeSettings, NodeState, Page};
+use quorate_api::door::{AnyDoor, Budget, Host, ListenAddresses, NodeSettings, NodeState, Page};
 use quorate_api::{Protocol, RealmSpec};
 use quorate_base::keys::{ConfigError, Listen, config_error};
+use quorate_base::meter::TURN_MEMORY;
 use quorate_base::{Nanos, Origin, Permission, keys};
 use quorate_observe::MetricsWriter;
 
@@ -215,7 +216,9 @@ impl Protocol for Server {
     }
 
     fn open(config: &Config, host: &Host) -> Result<Server, ConfigError> {
-        let stats = ServerStats::new(host.edge_count as u8);
+        let mut stats = ServerStats::new(host.edge_count as u8);
+        // This equals the memory of a read on a worker, which the response must fit into.
+        stats.listings.watch_budget = Budget::new(host.forward_budget.limit().max(TURN_MEMORY));
         let now_ms = host.now.as_millis();
         stats.local_sessions.seed_ids((host.random)());
         stats.started_ms.set(now_ms);

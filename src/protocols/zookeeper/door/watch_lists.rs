@@ -2,11 +2,11 @@
 //!
 //! Each edge copies its own watches, one slice per turn. A worker then sorts and formats them.
 
-use quorate_api::door::{Cx, Job, Lane, ReadResult};
+use quorate_api::door::{Charge, Cx, Job, Lane, ReadResult};
 use quorate_api::{Exhausted, Meter, Rate};
 use quorate_base::{ConnId, Nanos};
 
-use super::listings::SessionPaths;
+use super::listings::{SessionPaths, WatchCopy};
 use super::words::{self, Word};
 use super::{Session, Zk};
 
@@ -16,6 +16,8 @@ const POLL_INTERVAL: Nanos = Nanos(5_000_000);
 #[derive(Default)]
 pub struct WatchList {
     sessions: SessionPaths,
+    size_bytes: usize,
+    charge: Option<Charge>,
     /// The connection of the last entry, and its last visited path.
     last_watch: Option<(ConnId, Vec<u8>)>,
 }
@@ -42,7 +44,14 @@ impl Zk {
             return;
         }
 
-        let WatchList { mut sessions, last_watch } = std::mem::take(&mut self.watch_list);
+        // The new list replaces one that nobody has taken.
+        self.discard_watch_list();
+        let listings = &self.stats.listings;
+        let slot = &listings.watches[usize::from(self.origin.edge_id())];
+
+        let WatchList { mut sessions, mut size_bytes, charge, last_watch } =
+            std::mem::take(&mut self.watch_list);
+        let mut charge = charge.unwrap_or_else(|| listings.watch_budget.charge());
         let mut last_conn = last_watch.as_ref().map(|(conn, _)| *conn);
         let after = last_watch.as_ref().map(|(conn, path)| (*conn, &path[..]));
 
@@ -52,19 +61,33 @@ impl Zk {
                 sessions.push((self.session_of(conn), Vec::new()));
             }
             if self.watches.has_data_watch(path, conn) {
+                size_bytes += size_of::<String>() + path.len();
+                if !charge.grow_to(size_bytes) {
+                    let copy = WatchCopy { is_incomplete: true, ..WatchCopy::default() };
+                    return slot.fill(listings.last_request(), || copy);
+                }
+
                 let (_, paths) = sessions.last_mut().expect("the connection has an entry");
                 paths.push(path_text(path));
             }
 
             if meter.should_yield() {
-                self.watch_list = WatchList { sessions, last_watch: Some((conn, path.to_vec())) };
+                let last_watch = Some((conn, path.to_vec()));
+                self.watch_list =
+                    WatchList { sessions, size_bytes, charge: Some(charge), last_watch };
                 return;
             }
         }
 
-        let listings = &self.stats.listings;
-        let slot = &listings.watches[usize::from(self.origin.edge_id())];
-        slot.fill(listings.last_request(), || sessions);
+        let copy = WatchCopy { sessions, charges: vec![charge], is_incomplete: false };
+        slot.fill(listings.last_request(), || copy);
+    }
+
+    /// Frees this edge's finished list. A session that still needs it requests a new one.
+    pub(super) fn discard_watch_list(&self) {
+        if let Some(slot) = self.stats.listings.watches.get(usize::from(self.origin.edge_id())) {
+            drop(slot.take());
+        }
     }
 }
 
@@ -89,9 +112,14 @@ impl Session {
             return cx.set_alarm(cx.now.plus(POLL_INTERVAL));
         }
 
+        // The job has no input. It takes the lists when it runs, and they have their own budget.
         let stats = door.stats.clone();
         let job = Job::new(Lane::Read, 0, move |meter| -> JobResult {
-            Some(words::list_watches(word, stats.listings.take_watches()?, meter))
+            let watches = stats.listings.take_watches()?;
+            if watches.is_incomplete {
+                return Some(Err(Exhausted::Memory));
+            }
+            Some(words::list_watches(word, watches.sessions, meter))
         });
         cx.set_alarm(Nanos::MAX);
         cx.submit_job(0, job);

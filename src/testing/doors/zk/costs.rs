@@ -1,12 +1,17 @@
 //! Tests requests whose cost could grow as the product of two sizes.
 
+use std::sync::Arc;
+
+use quorate_api::door::Budget;
 use quorate_api::level::METER_LEVEL;
 use quorate_base::Nanos;
+use quorate_zookeeper::door::{Config, ServerStats};
 use quorate_zookeeper::realm::acl;
 use quorate_zookeeper::realm::ops::{code, op};
 
 use super::records::*;
 use super::requests::{Client, watch_events, world_with_client};
+use super::setup::{door, world_with_door};
 
 #[test]
 fn pipelined_creates_do_not_pay_for_the_data_of_their_parents() {
@@ -145,4 +150,21 @@ fn listing_many_watches_takes_several_turns() {
 
     let expected = format!("0x{:x}\n\t{}\n\n", watcher.session, paths.join("\n\t"));
     assert!(world.take_output(conn) == (expected.into_bytes(), true));
+}
+
+#[test]
+fn the_copies_of_the_watches_have_a_budget() {
+    let mut stats = ServerStats::new(1);
+    stats.listings.watch_budget = Budget::new(1000);
+    let stats = Arc::new(stats);
+    let config = Config { allowed_words: vec!["*".into()], ..Config::default() };
+    let mut world = world_with_door(door(config, &stats, 0), 0);
+
+    let paths = Vec::from_iter((0..100).map(|number| format!("/{number:04}")));
+    let mut watcher = Client::new(&mut world);
+    watcher.call(&mut world, op::SET_WATCHES, &set_watches_record(0, &[&[], &paths, &[]]));
+
+    let conn = world.connect_zk("10.0.0.7:999".parse().unwrap());
+    assert_eq!(world.exchange_zk(conn, b"wchc"), (vec![], true));
+    assert_eq!(stats.listings.watch_budget.used(), 0);
 }
