@@ -3,8 +3,12 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use quorate_base::meter::{Meter, Rate};
 use ring::signature::{self, UnparsedPublicKey, VerificationAlgorithm};
 use serde_json::Value;
+
+/// The work of decoding a token whose JSON consists of small values.
+const TOKEN_BYTE: Rate = Rate::units(32);
 
 /// The supported public-key algorithms, by their `alg` names.
 pub static ALGORITHMS: [(&str, &dyn VerificationAlgorithm); 9] = [
@@ -57,8 +61,11 @@ pub struct Token<'a> {
     pub signature: Vec<u8>,
 }
 
-impl Token<'_> {
-    pub fn parse(bytes: &[u8]) -> Option<Token<'_>> {
+impl<'a> Token<'a> {
+    /// Returns `None` only for a malformed token, and never because the meter is exhausted.
+    pub fn parse(bytes: &'a [u8], meter: &Meter) -> Option<Token<'a>> {
+        meter.charge_each(TOKEN_BYTE, bytes.len());
+
         let (signing_input, signature) = std::str::from_utf8(bytes).ok()?.rsplit_once('.')?;
         let (header, claims) = signing_input.split_once('.')?;
         let decode_json =

@@ -113,9 +113,10 @@ impl Verifier {
     /// Verifies a token's signature and claims. Returns the claims under the names that the auth
     /// method maps them to.
     pub fn verify(&self, token: &str, now_ms: u64, meter: &Meter) -> Result<Value, ApiError> {
+        // Each byte of the token may be a value of a claim that must be mapped.
         meter.try_charge(Rate::RECORD.cost(token.len()) + self.keys.len() * SIGNATURE_COST)?;
 
-        let token = Token::parse(token.trim().as_bytes())
+        let token = Token::parse(token.trim().as_bytes(), meter)
             .ok_or_else(|| server_error("error parsing token: it is not a JSON Web Token"))?;
         if !self.algorithms.contains(&token.algorithm)
             || !self.keys.iter().any(|key| token.is_signed_by(key))

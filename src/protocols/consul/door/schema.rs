@@ -3,7 +3,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quorate_base::meter::{Exhausted, Meter};
+use quorate_base::meter::{Exhausted, Meter, Rate};
 use quorate_base::{Nanos, parse_duration_or_zero};
 use quorate_codecs::json::count_items;
 use ring::digest::{Context, SHA256};
@@ -229,7 +229,7 @@ fn is_name(key: &str, name: &str) -> bool {
 }
 
 /// Reads one string field of an encoded object, without building the others.
-pub fn find_text(json: &[u8], name: &str) -> Option<String> {
+pub fn find_text(json: &[u8], name: &str, meter: &Meter) -> Option<String> {
     struct Finder<'a>(&'a str);
 
     impl<'de> Visitor<'de> for Finder<'_> {
@@ -251,6 +251,7 @@ pub fn find_text(json: &[u8], name: &str) -> Option<String> {
         }
     }
 
+    meter.charge_each(Rate::PARSE, json.len());
     serde_json::Deserializer::from_slice(json).deserialize_map(Finder(name)).ok()?
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use quorate_api::{Meter, Rate};
+use quorate_api::Meter;
 use quorate_base::parse_duration;
 use quorate_codecs::jwt::{Token, fixed_width_signature, public_key};
 use ring::hmac;
@@ -85,8 +85,6 @@ const DEFAULT_TTL_S: u64 = 300;
 /// The work of verifying and of creating a signature with a key pair.
 const VERIFY_COST: usize = 64 << 10;
 const SIGN_COST: usize = 16 * VERIFY_COST;
-/// The work of decoding a token whose JSON consists of small values.
-const TOKEN_BYTE: Rate = Rate::units(32);
 
 static ASYMMETRIC_METHODS: [(&str, SignatureScheme); 9] = [
     ("RS256", SignatureScheme::RSA_PKCS1_SHA256),
@@ -246,8 +244,7 @@ impl Jwt {
 
     /// Returns the claims of a token if its signature is valid and it has not expired.
     pub fn verify(&self, token: &[u8], meter: &Meter) -> Option<Claims> {
-        meter.charge_each(TOKEN_BYTE, token.len());
-        let token = Token::parse(token).filter(|token| token.algorithm == self.method)?;
+        let token = Token::parse(token, meter).filter(|token| token.algorithm == self.method)?;
         let is_valid = match &self.key {
             Key::Secret(key) => hmac::verify(key, token.signing_input, &token.signature).is_ok(),
             Key::Pair { public_key, .. } => {
@@ -262,8 +259,7 @@ impl Jwt {
 
 /// Returns the claims of a token without verifying it.
 pub fn unverified_claims(token: &[u8], meter: &Meter) -> Option<Claims> {
-    meter.charge_each(TOKEN_BYTE, token.len());
-    parse_claims(&Token::parse(token)?.claims)
+    parse_claims(&Token::parse(token, meter)?.claims)
 }
 
 fn parse_claims(claims: &Value) -> Option<Claims> {

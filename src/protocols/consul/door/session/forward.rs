@@ -22,8 +22,7 @@ pub fn destination(cx: &Cx<'_>, request: &Request, datacenters: &Datacenters) ->
     let is_registration =
         matches!(request.route.path, "/v1/catalog/register" | "/v1/catalog/deregister");
     let from_body = || {
-        cx.meter().charge_each(Rate::PARSE, request.body.len());
-        schema::find_text(&request.body, "Datacenter").filter(|name| !name.is_empty())
+        schema::find_text(&request.body, "Datacenter", cx.meter()).filter(|name| !name.is_empty())
     };
     let has_remotes = datacenters.remote_names().next().is_some();
     let datacenter = (is_registration && has_remotes)
