@@ -21,13 +21,14 @@ use super::answer::{build_response, truncated_response, with_cname_target};
 use super::question::{InvalidQuery, Question};
 use super::rate::RateLimiter;
 use super::recursors::{Destination, PendingQuery, Recursors};
-use super::remote::RemoteResolver;
+use super::remote::{RemoteResolver, convert_response};
 
 use super::accounts;
 use super::cache::{RecordCache, Slot, Subject};
 use super::lookups::{Answer, Inputs, answer};
 use super::session::{DOOR_ID, LISTENER, Session};
 use super::types::{Config, LookupResult};
+use crate::door::datacenters::RemoteResponse;
 use crate::door::ops::read_catalog;
 use crate::door::worker::reserve_result;
 use crate::realm::{QUERY_STATE, State};
@@ -196,13 +197,42 @@ impl Dns {
             reserve_result(meter, slot.new_bytes());
             answer.map(|answer| (answer, slot))
         });
-        self.job_count += 1;
-        cx.submit_job(
-            self.job_count,
-            job.holding(state).for_address(pending.query.destination.address()),
-        );
+        self.start_job(cx, pending, job.holding(state));
+    }
 
-        self.pending_bytes += input_bytes;
+    /// Returns the response to a query whose calls to other datacenters have ended, or `None` if a
+    /// worker must build it.
+    fn on_remote_response(
+        &mut self,
+        cx: &mut Cx<'_>,
+        query: Query,
+        remote: Option<RemoteResponse>,
+    ) -> Option<Vec<u8>> {
+        accounts::begin_request(cx, &query.question.lookup, &query.destination);
+        let config = self.config.clone();
+        let serial = self.serial();
+        match convert_response(&query.question, remote.as_ref(), &config, serial, cx.meter()) {
+            Err(Exhausted::Turn) => {}
+            result => return self.on_answer(cx, query, result.ok().map(Answer::Respond)),
+        }
+
+        // The remote response still counts against the budget of its call.
+        let question = query.question.clone();
+        let slot = self.cache.slot(None, cx.now);
+        let job = Job::new(Lane::Read, question.memory_bytes(), move |meter| {
+            let response = convert_response(&question, remote.as_ref(), &config, serial, meter);
+            response.ok().map(|response| (Answer::Respond(response), slot))
+        });
+        self.start_job(cx, PendingJob { query, subject: None, is_outdated: false }, job);
+        None
+    }
+
+    /// The result of `job` must be an `Option<(Answer, Slot)>`.
+    fn start_job(&mut self, cx: &mut Cx<'_>, pending: PendingJob, job: Job) {
+        self.job_count += 1;
+        cx.submit_job(self.job_count, job.for_address(pending.query.destination.address()));
+
+        self.pending_bytes += pending.query.question.memory_bytes();
         self.waiting_queries.extend(pending.subject.clone().map(|subject| (subject, Vec::new())));
         self.jobs.insert(self.job_count, pending);
     }
@@ -501,10 +531,14 @@ impl Door for Dns {
         self.serve_pending(sessions);
         self.read_state(sessions);
         while now >= self.remote.deadline()
-            && let Some((destination, response)) =
-                self.remote.pop_finished(&self.config, self.serial(), now, &sessions.meter())
+            && let Some((destination, question, remote)) =
+                self.remote.pop_finished(now, &sessions.meter())
         {
-            Dns::send(destination, &response, sessions);
+            let mut response = None;
+            sessions.with_door_context(|cx| {
+                response = self.on_remote_response(cx, Query { question, destination }, remote);
+            });
+            response.into_iter().for_each(|response| Dns::send(destination, &response, sessions));
             if sessions.meter().should_yield() {
                 break;
             }

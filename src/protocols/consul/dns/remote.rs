@@ -10,7 +10,8 @@ use super::answer::build_response;
 use super::question::Question;
 use super::recursors::Destination;
 use super::types::{Config, Host, Instance, Lookup, LookupResult};
-use crate::door::datacenters::{CallHandle, CallPlan};
+use crate::codecs::parse_json;
+use crate::door::datacenters::{CallHandle, CallPlan, RemoteResponse};
 use crate::door::error::ok_unless_exhausted;
 use crate::door::prepared::{PreparedQuery, REMOTE_EXECUTE};
 use crate::realm::Reader;
@@ -110,14 +111,12 @@ impl RemoteResolver {
         if self.pending.is_empty() { Nanos::MAX } else { self.next_poll }
     }
 
-    /// Removes a query whose calls have ended, and returns its response.
+    /// Removes a query whose calls have ended, and returns it with the remote response.
     pub fn pop_finished(
         &mut self,
-        config: &Config,
-        serial: u32,
         now: Nanos,
         meter: &Meter,
-    ) -> Option<(Destination, Vec<u8>)> {
+    ) -> Option<(Destination, Question, Option<RemoteResponse>)> {
         meter.charge_each(Rate::ITEM, self.pending.len());
         let mut earliest_poll = Nanos::MAX;
         let mut polls = self.pending.iter().map(|(handle, ..)| handle.poll(now)).enumerate();
@@ -132,11 +131,23 @@ impl RemoteResolver {
         if is_failure && matches!(question.lookup, Lookup::Remote(..)) {
             question.fail();
         }
-        meter
-            .charge_each(Rate::ENCODE, response.as_ref().map_or(0, |response| response.body.len()));
-        let json = response.map(|response| response.json).unwrap_or_default();
-        Some((destination, response_from_json(&question, &json, config, serial)))
+        Some((destination, question, response))
     }
+}
+
+/// Builds the DNS response from that of a remote datacenter.
+pub fn convert_response(
+    question: &Question,
+    remote: Option<&RemoteResponse>,
+    config: &Config,
+    serial: u32,
+    meter: &Meter,
+) -> Result<Vec<u8>, Exhausted> {
+    let body = remote.map_or(&[][..], |remote| &remote.body[..]);
+    meter.try_charge_each(Rate::ENCODE, body.len())?;
+
+    let json = parse_json::<Value>(body, meter)?.unwrap_or_default();
+    Ok(response_from_json(question, &json, config, serial))
 }
 
 fn response_from_json(question: &Question, json: &Value, config: &Config, serial: u32) -> Vec<u8> {

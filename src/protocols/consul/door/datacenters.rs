@@ -11,7 +11,6 @@ use quorate_base::Nanos;
 use quorate_base::checksum::hash64;
 use quorate_codecs::http1::{put_body, put_header};
 use quorate_codecs::response::{BodyStatus, HEADERS_MAX, take_head};
-use serde_json::Value;
 
 use crate::door::error::PLAIN_TEXT;
 use crate::door::pool::{Slot, SlotPool};
@@ -31,12 +30,8 @@ const CALLS_MAX: usize = 1024;
 const RESPONSE_MAX: usize = 16 << 20;
 const TOO_LARGE_ERROR: &str = "this server has too little memory to forward the response of the \
     remote datacenter; ask for less data, or call that datacenter directly";
-/// The bytes of memory that are charged for each byte of a request or response that is passed on
-/// unchanged.
+/// The bytes of memory that are charged for each byte of a request or response.
 const RAW_MEMORY_FACTOR: usize = 2;
-/// The bytes of memory that are charged for each byte of a response that is parsed as JSON. This is
-/// an estimate.
-const JSON_MEMORY_FACTOR: usize = 16;
 
 #[derive(Clone, Debug)]
 pub struct Datacenters {
@@ -116,9 +111,9 @@ pub struct CallPlan {
     pub is_read_only: bool,
     /// How long a server may take to respond.
     pub timeout: Nanos,
-    /// If set, the body is parsed as JSON, and the response is accepted only if this function
-    /// returns true.
-    pub validator: Option<fn(&Value) -> bool>,
+    /// If set, a response is accepted only if this function returns true for its body. It runs on
+    /// the call's thread, which has no meter, so it may only scan the body.
+    pub validator: Option<fn(&[u8]) -> bool>,
 }
 
 pub struct RemoteResponse {
@@ -126,7 +121,6 @@ pub struct RemoteResponse {
     /// The header lines, except those that describe the connection or the body's length.
     pub headers: Vec<u8>,
     pub body: Vec<u8>,
-    pub json: Value,
     _charge: Charge,
 }
 
@@ -336,7 +330,6 @@ impl CallRunner {
             status: 500,
             headers,
             body: TOO_LARGE_ERROR.into(),
-            json: Value::Null,
             _charge: Budget::default().charge(),
         };
 
@@ -351,14 +344,9 @@ impl CallRunner {
             .then_some(())?;
         let mut headers = Vec::new();
         response.headers().put_end_to_end(&mut headers, &[]);
-        let json = self
-            .calls
-            .validator
-            .and_then(|_| serde_json::from_slice(&response.body).ok())
-            .unwrap_or_default();
         let status = response.status;
         let body = response.body.into_owned();
-        Some(RemoteResponse { status, headers, body, json, _charge: self.charge.take() })
+        Some(RemoteResponse { status, headers, body, _charge: self.charge.take() })
     }
 }
 
@@ -376,13 +364,8 @@ impl ProbeProtocol for CallRunner {
                 Step::Send(self.calls.queue[0].bytes.clone())
             }
             Event::Received(bytes) => {
-                let memory_factor = if self.calls.validator.is_some() {
-                    JSON_MEMORY_FACTOR
-                } else {
-                    RAW_MEMORY_FACTOR
-                };
                 let length = self.input.len() + bytes.len();
-                if length > RESPONSE_MAX || !self.charge.grow_to(memory_factor * length) {
+                if length > RESPONSE_MAX || !self.charge.grow_to(RAW_MEMORY_FACTOR * length) {
                     return self.drop_large_response(&slot);
                 }
                 self.input.extend_from_slice(bytes);
@@ -400,7 +383,7 @@ impl ProbeProtocol for CallRunner {
                         if self
                             .calls
                             .validator
-                            .is_some_and(|validator| !validator(&response.json)) =>
+                            .is_some_and(|validator| !validator(&response.body)) =>
                     {
                         self.next_call()
                     }

@@ -4,6 +4,8 @@
 use quorate_base::Nanos;
 use quorate_base::meter::{Meter, Rate};
 use quorate_tables::access::ReadError;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use crate::door::datacenters::{CallPlan, Datacenters};
@@ -19,6 +21,17 @@ pub const NOT_FOUND: &str = "Query not found";
 /// The internal endpoint that executes a query definition sent in the request body.
 pub const REMOTE_EXECUTE: &str = "POST /v1/internal/query/execute";
 const FAILOVER_TIMEOUT: Nanos = Nanos(4_000_000_000);
+
+/// Whether the result of a query lists any instance. This allocates nothing for the instances.
+fn has_nodes(body: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct QueryResult {
+        #[serde(rename = "Nodes")]
+        nodes: Vec<IgnoredAny>,
+    }
+
+    serde_json::from_slice::<QueryResult>(body).is_ok_and(|result| !result.nodes.is_empty())
+}
 
 /// The constant JSON fields that end the response to `execute` and `explain`.
 pub const META: &str = concat!(
@@ -97,7 +110,6 @@ impl<'a> PreparedQuery<'a> {
             datacenters.build_call(datacenter, &request_line, &headers, body.as_bytes())
         });
         let queue = calls.collect();
-        let has_nodes = |response: &Value| response["Nodes"].get(0).is_some();
         Some(CallPlan {
             queue,
             is_read_only: true,
