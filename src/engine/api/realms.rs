@@ -28,6 +28,9 @@ pub struct RealmSpec {
     /// The number of error replies with which the leader rejects a command while the disks are
     /// full. It is 0 for a command that adds no data, and is therefore never rejected.
     pub rejection_count: fn(&Command<'_>) -> u32,
+    /// Whether a client above its `MemoryQuota` may send a command that adds data. Such commands
+    /// must add next to nothing that stays in memory, however often they are repeated.
+    pub is_exempt_from_quota: fn(&Command<'_>) -> bool,
     /// Whether a node may drop a command of this kind when it has waited too long for a leader.
     /// Such a command could overwrite what its client has since written through another member.
     /// The commands that a node issues for its own purposes are not repeated, so they must not
@@ -60,6 +63,7 @@ impl RealmSpec {
             is_exactly_once: false,
             internal_user: 0,
             rejection_count: |_| 1,
+            is_exempt_from_quota: |_| false,
             can_expire: |_| true,
             is_short_query: None,
             is_blocked_by: |_, _| false,

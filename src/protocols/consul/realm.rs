@@ -118,6 +118,9 @@ impl Catalog {
             rejection_count: |command| {
                 ops::no_space_reply_count(command.envelope.kind, command.payload)
             },
+            is_exempt_from_quota: |command| {
+                ops::is_exempt_from_quota(command.envelope.kind, command.payload)
+            },
             can_expire: |kind| kind == ops::WRITE,
             is_blocked_by: paging::is_blocked_by,
             key_style: KeyStyle { noun: "Consul keys", ..KeyStyle::default() },

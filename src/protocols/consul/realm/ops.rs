@@ -51,6 +51,10 @@ pub const REJECTED: u16 = 2;
 /// feature level `LIMITS_LEVEL` on, such a transaction fails instead.
 pub const RESULTS_DROPPED: u16 = 4;
 
+/// While memory is short, each check may still get an output of this size. It is small compared
+/// with the memory that the check already takes.
+pub const SHORT_OUTPUT_MAX: usize = 256;
+
 /// What an operation does with its record. `Cas` and `DeleteCas` take the expected index from the
 /// record's `modify` field. For `Cas`, 0 means that the record must not exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -306,6 +310,18 @@ impl<'a> Op<'a> {
             Op::DestroySession(_) | Op::SetIndexes(..) | Op::SetKeyTtl(..) => false,
         }
     }
+
+    /// Whether the operation adds next to nothing to the data that stays in memory.
+    fn is_exempt_from_quota(&self) -> bool {
+        match self {
+            // The key exists, and its value can be evicted.
+            Op::Key(Verb::Unlock, ..) => true,
+            // If a check's TTL expires, the sessions that depend on it end.
+            Op::CheckStatus(_, check) => check.output.len() <= SHORT_OUTPUT_MAX,
+            Op::SetKeyTtl(..) => false,
+            _ => !self.adds_data(),
+        }
+    }
 }
 
 /// Decodes the header of a `WRITE`: its flags and its caller.
@@ -329,6 +345,14 @@ pub fn no_space_reply_count(kind: u8, payload: &[u8]) -> u32 {
     let has_header = kind == WRITE && take_header(&mut fields).is_some();
     let mut ops = std::iter::from_fn(|| Op::take(&mut fields));
     u32::from(has_header && ops.any(|op| op.adds_data()))
+}
+
+/// Whether a client that has exceeded its memory quota may still send this command.
+pub fn is_exempt_from_quota(kind: u8, payload: &[u8]) -> bool {
+    let mut fields = FieldReader(payload);
+    let has_header = kind == WRITE && take_header(&mut fields).is_some();
+    let mut ops = std::iter::from_fn(|| Op::take(&mut fields));
+    has_header && ops.all(|op| op.is_exempt_from_quota())
 }
 
 fn put_entry(entry: &Entry<'_>, out: &mut Vec<u8>) {

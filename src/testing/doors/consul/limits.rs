@@ -255,3 +255,27 @@ fn parked_queries_are_charged_to_the_account() {
     }
     assert!((12..16).contains(&world.net.closed.len()), "{:?}", world.net.closed);
 }
+
+#[test]
+fn a_client_above_its_memory_quota_can_keep_and_release_its_locks() {
+    let (mut world, conn) = setup();
+    world.apply_stage.set_memory(256 << 10, || 0);
+    call(&mut world, conn, "PUT /v1/agent/check/register", r#"{"Name":"c","TTL":"10s"}"#);
+    let session = call(&mut world, conn, "PUT /v1/session/create", "").1[7..43].to_string();
+    assert_eq!(call(&mut world, conn, &format!("PUT /v1/kv/l?acquire={session}"), "").1, "true");
+
+    let service = json!({"Service": "web", "Tags": ["x".repeat(200_000)]});
+    let body = json!({"Node": "n", "Address": "10.0.0.1", "Service": service});
+    assert_eq!(call(&mut world, conn, "PUT /v1/catalog/register", &body.to_string()).0, 200);
+
+    for (request, status) in [
+        (format!("PUT /v1/kv/m?acquire={session}"), 500),
+        (format!("PUT /v1/agent/check/pass/c?note={}", "x".repeat(1000)), 500),
+        ("PUT /v1/agent/check/pass/c?note=fine".into(), 200),
+        (format!("PUT /v1/session/renew/{session}"), 200),
+        (format!("PUT /v1/kv/l?release={session}"), 200),
+    ] {
+        assert_eq!(call(&mut world, conn, &request, "").0, status, "{request:.40}");
+    }
+    assert!(!call(&mut world, conn, "GET /v1/kv/l", "").1.contains("Session"));
+}

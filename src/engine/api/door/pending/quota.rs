@@ -66,6 +66,8 @@ impl MemoryQuota {
             // Even a rejection would store a result. An entry without the session must not report a
             // failure, because another member may have executed the same request.
             reject::write_expired(envelope, &mut entry);
+        } else if (spec.is_exempt_from_quota)(command) {
+            return None;
         } else {
             let rejected_replies @ 1.. = (spec.rejection_count)(command) else { return None };
             reject::write_no_space(Envelope { rejected_replies, ..envelope }, &mut entry);
