@@ -232,6 +232,10 @@ impl Realm for Catalog {
         &mut self.state.tables
     }
 
+    fn derived_bytes(&self) -> u64 {
+        self.state.derived_bytes()
+    }
+
     fn is_optional_table(&self, table: usize) -> bool {
         table >= TableId::CheckTexts as usize
     }

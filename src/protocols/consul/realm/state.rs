@@ -8,6 +8,10 @@ use super::fields::FieldReader;
 use super::tables::{KEYS, TABLE_COUNT, TableId, VALUES, key};
 use super::topics::{TOPIC_COUNT, Topic};
 
+/// The memory that a check takes outside the tables: that of its tracker on the server that probes
+/// it, or that of its timers.
+pub(super) const CHECK_DERIVED_BYTES: u64 = 448;
+
 #[derive(Default)]
 pub struct State {
     pub(super) tables: [Table; TABLE_COUNT],
@@ -49,7 +53,13 @@ impl State {
     }
 
     fn unevictable_bytes(&self) -> i64 {
-        self.tables.iter().map(Table::unevictable_bytes).sum::<u64>() as i64
+        let table_bytes = self.tables.iter().map(Table::unevictable_bytes).sum::<u64>();
+        (table_bytes + self.derived_bytes()) as i64
+    }
+
+    /// See `Realm::derived_bytes`.
+    pub(super) fn derived_bytes(&self) -> u64 {
+        CHECK_DERIVED_BYTES * self.table(TableId::Checks).len()
     }
 
     pub fn table(&self, table_id: TableId) -> &Table {

@@ -118,18 +118,28 @@ impl<'a> Writer<'a> {
 
     /// Writes a check, except for its long texts that have not changed.
     pub fn put_check(&mut self, table_key: &[u8], check: Check<'_>) {
-        if !self.may_split {
-            return self.put(TableId::Checks, table_key, &check.encode());
+        let bytes_before = self.state.derived_bytes();
+        if self.may_split {
+            let (record, long_texts) = check_texts::split(check);
+            self.put(TableId::Checks, table_key, &record);
+            self.set_check_texts(table_key, long_texts);
+        } else {
+            self.put(TableId::Checks, table_key, &check.encode());
         }
 
-        let (record, long_texts) = check_texts::split(check);
-        self.put(TableId::Checks, table_key, &record);
-        self.set_check_texts(table_key, long_texts);
+        self.count_derived_bytes(bytes_before);
     }
 
     pub fn remove_check(&mut self, table_key: &[u8]) {
+        let bytes_before = self.state.derived_bytes();
         self.remove(TableId::Checks, table_key);
         self.set_check_texts(table_key, [None; TEXT_COUNT]);
+
+        self.count_derived_bytes(bytes_before);
+    }
+
+    fn count_derived_bytes(&self, bytes_before: u64) {
+        self.meter.count_unevictable(self.state.derived_bytes() as i64 - bytes_before as i64);
     }
 
     fn set_check_texts(&mut self, check_key: &[u8], texts: [Option<&str>; TEXT_COUNT]) {

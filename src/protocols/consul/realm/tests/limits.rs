@@ -297,6 +297,23 @@ fn a_failed_transaction_leaves_the_memory_quota_unchanged() {
 }
 
 #[test]
+fn the_tracker_of_a_check_counts_towards_the_memory_quota() {
+    let mut harness = Harness::new();
+    let check = Check { id: "c", status: "passing", ..Check::default() };
+    let set = Op::Check(Verb::Set, "n1", check);
+
+    harness.quota_bytes = 0;
+    assert_fails(&mut harness, None, &[set, key_op(Verb::Get, "missing", "")], "doesn't exist");
+    assert_eq!(harness.quota_bytes, 0);
+
+    harness.write(&[set]);
+    assert!(harness.quota_bytes > 500, "{}", harness.quota_bytes);
+
+    harness.write(&[Op::Check(Verb::Delete, "n1", check)]);
+    assert_eq!(harness.quota_bytes, 0);
+}
+
+#[test]
 fn a_restore_counts_towards_no_memory_quota() {
     let mut harness = Harness::new();
     let mut slice = Vec::new();
