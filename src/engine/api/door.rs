@@ -69,7 +69,7 @@ pub use interface::{
 pub use job::{Job, JobGuard, JobOutput, Lane};
 pub use link::Link;
 pub use pending::buffers::BufferPool;
-pub use pending::quota::MemoryQuota;
+pub use pending::quota::{MemoryQuota, MemoryUse};
 pub use pending::reads::{Consistency, QueryBatch, ReadItem, Requester};
 pub use pending::writes::{CommandBatch, PendingWrite, WriteHeader};
 pub use pending::{PendingRequests, RequestLimits};

@@ -304,8 +304,8 @@ impl Edge {
         let clients = &mut self.clients;
         match message {
             EdgeOut::Outcomes(message) => {
-                if let Some(bytes) = message.quota_bytes {
-                    clients.connections.pending.quota.bytes_max = bytes;
+                if let Some(memory_use) = message.memory_use {
+                    clients.connections.pending.quota.update(memory_use);
                 }
                 self.on_applied(message.index);
                 self.delivery = Some(Delivery::of_outcomes(message));

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 pub use quorate_api::Member;
-pub use quorate_api::door::{ClusterView, ReadItem};
+pub use quorate_api::door::{ClusterView, MemoryUse, ReadItem};
 use quorate_api::loss::{CommandPosition, DropCommand, Loss, LostRange};
 use quorate_api::{HaltError, View};
 use quorate_base::meter::Cost;
@@ -212,8 +212,8 @@ pub struct Outcomes {
     /// The sequence number of this edge's last expired command in the batch, or 0. An expired
     /// command has no item.
     pub last_expired: u64,
-    /// The new `MemoryQuota::bytes_max`, if the message has any of this edge's commands.
-    pub quota_bytes: Option<u64>,
+    /// The input of the edge's `MemoryQuota`, if the message has any of this edge's commands.
+    pub memory_use: Option<MemoryUse>,
     /// The batch's changes, shared by all edges. Each command with changes has one item (realm, end
     /// offset in `bytes`).
     pub changes: Arc<Changes>,

@@ -15,7 +15,7 @@
 //! | `limits` | the limits of a command |
 //! | `paging` | evicted and lost keys |
 //! | `key_ttl` | keys with a TTL |
-//! | `restore` | restores a Consul snapshot |
+//! | `restore`, `restored_size` | restores a Consul snapshot, and estimates its memory |
 //! | `acl` | policies, roles and tokens |
 //! | `rules`, `permissions` | ACL rules and permission checks |
 //! | `heartbeats` | heartbeat timers of checks and servers |
@@ -48,6 +48,7 @@ mod read_ops;
 mod reader;
 pub mod records;
 pub mod restore;
+mod restored_size;
 pub mod rules;
 mod services;
 mod sessions;
@@ -78,6 +79,7 @@ use quorate_tables::checkpoint::{NO_SUMMARY, SummaryFn};
 use quorate_tables::{Command, PrefetchSet, RealmId, Table, Timers};
 pub use read_ops::{check_read, execute_read};
 pub use reader::Reader;
+pub use restored_size::restored_bytes;
 
 pub use state::State;
 use tables::{KEYS, TableId, VALUES};

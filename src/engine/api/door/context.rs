@@ -12,6 +12,7 @@ use super::cluster_view::ClusterView;
 use super::job::Job;
 use super::link::Link;
 use super::pending::PendingRequests;
+use super::pending::quota::MemoryUse;
 use super::pending::reads::{Consistency, Requester};
 use super::pending::writes::WriteHeader;
 use crate::core::precheck;
@@ -69,6 +70,11 @@ impl<'a> Cx<'a> {
 
     pub fn cluster_view(&self) -> &ClusterView {
         &self.pending.cluster_view
+    }
+
+    /// The node's memory, as of the last outcome of a write that this edge has submitted.
+    pub fn memory_use(&self) -> MemoryUse {
+        self.pending.quota.memory_use
     }
 
     /// The highest applied log index that this edge knows of.

@@ -3,7 +3,7 @@
 use std::mem::{replace, take};
 use std::sync::Arc;
 
-use quorate_api::door::MemoryQuota;
+use quorate_api::door::MemoryUse;
 use quorate_api::{ApplyContext, ApplyResult, Effects, HaltError, Machine, reject};
 use quorate_base::meter::{Cost, Meter, Rate};
 use quorate_base::{BootCount, Index, NodeId, Origin, work};
@@ -212,8 +212,8 @@ impl OutcomeCollector {
             let reply_bytes = outcomes.replies.len();
             let mut message = take(outcomes);
             message.index = index;
-            message.quota_bytes =
-                (item_count > 0 || message.last_expired > 0).then(|| quota_bytes(cx));
+            message.memory_use =
+                (item_count > 0 || message.last_expired > 0).then(|| memory_use(cx));
             message.changes = changes.clone();
             cx.edges.send(edge_id, EdgeOut::Outcomes(message));
 
@@ -244,8 +244,11 @@ impl OutcomeCollector {
     }
 }
 
-fn quota_bytes(cx: &Context) -> u64 {
-    MemoryQuota::bytes_max_for(cx.config.limits.memory_budget, cx.machine.unevictable_bytes())
+fn memory_use(cx: &Context) -> MemoryUse {
+    MemoryUse {
+        budget_bytes: cx.config.limits.memory_budget,
+        unevictable_bytes: cx.machine.unevictable_bytes(),
+    }
 }
 
 /// Appends a command's output to a message. Moves a large buffer instead, if possible.

@@ -132,6 +132,34 @@ fn a_broken_archive_changes_nothing() {
     assert_eq!(call(&mut world, conn, "GET /v1/kv/a?raw", "").1, "x");
 }
 
+/// The operations of this snapshot fit into the memory, but the keys of its records do not.
+#[test]
+fn a_restore_that_would_fill_the_memory_fails_and_is_discarded() {
+    let (mut source, conn) = setup();
+    for number in 0..50 {
+        let service = serde_json::json!({"Service": format!("{number:04000}")});
+        let body = serde_json::json!({"Node": "n", "Address": "10.0.0.9", "Service": service});
+        assert_eq!(call(&mut source, conn, "PUT /v1/catalog/register", &body.to_string()).0, 200);
+    }
+    source.send_bytes(conn, b"GET /v1/snapshot HTTP/1.0\r\n\r\n");
+    source.run_until_idle();
+    let response = source.take_bytes(conn);
+    let body_start = response.windows(4).position(|part| part == b"\r\n\r\n").expect("a head") + 4;
+
+    for (budget, expected_status, service_count) in [(2 << 20, 500, 1), (8 << 20, 200, 51)] {
+        let (mut world, conn) = setup();
+        world.apply_stage.set_memory(budget, || 0);
+        send_restore_head(&mut world, conn, &response[body_start..]);
+        world.send_bytes(conn, &response[body_start..]);
+        let (status, error, _) = parse(&receive(&mut world, conn));
+        assert_eq!(status, expected_status, "{error}");
+
+        let state = world.machine().realm::<Catalog>().view(&[QUERY_STATE]);
+        assert!(state.table(TableId::RestoreStaging).is_empty());
+        assert_eq!(state.table(TableId::Services).len(), service_count);
+    }
+}
+
 /// Checks that the import skips records of the wrong type, such as a string in place of a
 /// registration, instead of panicking.
 #[test]

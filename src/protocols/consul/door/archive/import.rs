@@ -25,7 +25,7 @@ use crate::door::schema;
 use crate::door::sessions::with_session;
 use crate::realm::ops::{Op, Verb};
 use crate::realm::records::{AutopilotConfig, Entry, LOCK_INDEX_MAX};
-use crate::realm::{SERF_CHECK_ID, SERVER_SERVICE};
+use crate::realm::{SERF_CHECK_ID, SERVER_SERVICE, restored_bytes};
 
 /// The maximum size in bytes of a chunk of operations. The command that stages a chunk also holds
 /// two numbers.
@@ -52,6 +52,8 @@ pub struct Importer {
     with_sessions: bool,
     /// The highest index in the snapshot.
     pub last_index: u64,
+    /// The memory that the operations so far will take in the catalog.
+    pub restored_bytes: u64,
     /// The number of imported records of each type.
     pub imported: BTreeMap<&'static str, u64>,
     /// The number of skipped records of each type.
@@ -73,6 +75,7 @@ impl Importer {
             has_registered_servers,
             with_sessions,
             last_index: 1,
+            restored_bytes: 0,
             imported: BTreeMap::new(),
             skipped: BTreeMap::new(),
         }
@@ -159,6 +162,8 @@ impl Importer {
             payload.truncate(start);
             return false;
         }
+
+        self.restored_bytes += restored_bytes(&payload[start..]);
         if payload.len() > CHUNK_BYTES_MAX {
             let record_ops = payload.split_off(start);
             self.full_chunks.push_back(std::mem::replace(payload, record_ops));

@@ -3,6 +3,7 @@
 //! replace the catalog.
 
 use quorate_api::ReadError;
+use quorate_api::door::MemoryUse;
 use quorate_base::Nanos;
 use quorate_base::meter::Meter;
 use quorate_codecs::chunks::{Chunk, take_chunk};
@@ -24,6 +25,9 @@ const READ_CHUNK_BYTES: usize = 1 << 10;
 /// The maximum number of bytes that are taken from a body of known length at a time.
 const INPUT_BYTES_MAX: usize = 256 << 10;
 const CHUNK_MAX: usize = 4 << 20;
+
+const NO_MEMORY: &str =
+    "the snapshot does not fit into the memory beside the current data; raise --memory";
 
 /// What the HTTP headers of an upload say about its body and its connection.
 #[derive(Clone, Copy)]
@@ -49,6 +53,8 @@ pub struct Restore {
     pub is_complete: bool,
     pub id: u64,
     pub slice_count: u64,
+    /// The size of the operations that have been submitted so far.
+    staged_bytes: u64,
     /// Whether the command in flight is the final one, which replaces the catalog.
     pub is_replacing: bool,
     pub consumed_bytes: usize,
@@ -93,6 +99,7 @@ impl Restore {
             is_complete: false,
             id,
             slice_count: 0,
+            staged_bytes: 0,
             is_replacing: false,
             consumed_bytes: 0,
             received_bytes: 0,
@@ -111,9 +118,20 @@ impl Restore {
         self.request.memory_bytes() + self.reader.memory_bytes() + self.input.capacity()
     }
 
-    pub fn next_step(&mut self, rest: &mut &[u8]) -> Result<RestoreStep, ApiError> {
+    pub fn next_step(
+        &mut self,
+        rest: &mut &[u8],
+        memory_use: MemoryUse,
+    ) -> Result<RestoreStep, ApiError> {
+        // `memory_use` may be out of date until the first slice has been applied.
+        let total_bytes = self.reader.importer.restored_bytes;
+        if self.slice_count > 0 && !memory_use.has_room_for(total_bytes, self.staged_bytes) {
+            return Err(server_error(NO_MEMORY));
+        }
+
         let bytes_min = if self.is_complete { 1 } else { SLICE_BYTES };
         if let Some(ops) = self.reader.importer.take_chunk(bytes_min) {
+            self.staged_bytes += ops.len() as u64;
             return Ok(RestoreStep::Stage(ops));
         }
         if self.is_complete {

@@ -46,6 +46,7 @@ impl Session {
             }
         };
 
+        let memory_use = cx.memory_use();
         let mut submit_command = |kind, write_payload: &dyn Fn(&mut Vec<u8>)| {
             cx.write(&catalog_header(kind), 0, |out| write_payload(out));
             Some(StopReason::SessionBusy)
@@ -54,7 +55,7 @@ impl Session {
         let id = restore.id;
         let slice_index = restore.slice_count;
         let input_len = rest.len();
-        let step = restore.next_step(rest);
+        let step = restore.next_step(rest, memory_use);
         restore.consumed_bytes += input_len - rest.len();
 
         let stop = match step {

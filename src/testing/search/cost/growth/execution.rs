@@ -275,8 +275,9 @@ impl<'a> Execution<'a> {
         let mut response = Vec::new();
         let is_accepted =
             reader.read(&output, &mut response).is_ok() && reader.counts.accepted == 1;
+        let refusals = ["the cluster has no disk space", "the snapshot does not fit"];
         let is_too_large =
-            method == "PUT" && response.starts_with(b"the cluster has no disk space");
+            method == "PUT" && refusals.iter().any(|text| response.starts_with(text.as_bytes()));
         assert!(
             is_accepted || is_too_large,
             "{method} /v1/snapshot has failed: {}",
