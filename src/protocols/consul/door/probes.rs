@@ -39,7 +39,7 @@ use crate::door::ops::{
 };
 use crate::door::{host, tokens};
 use crate::probe::AddressPolicy;
-use crate::realm::ops::Op;
+use crate::realm::ops::{Op, SHORT_OUTPUT_MAX};
 use crate::realm::owners::owners;
 use crate::realm::records::{Check, Id, Node};
 use crate::realm::tables::TableId;
@@ -142,6 +142,18 @@ fn truncate_output(output: &str) -> &str {
     &output[..output.floor_char_boundary(OUTPUT_MAX + 512)]
 }
 
+/// Cuts the outputs off while memory is short. The server writes them, so they count towards no
+/// client's quota.
+fn limit_outputs(results: &mut [ProbeResult], cx: &Cx<'_>) {
+    if !cx.memory_use().is_short() {
+        return;
+    }
+
+    for ProbeResult { output, .. } in results {
+        output.truncate(output.floor_char_boundary(SHORT_OUTPUT_MAX));
+    }
+}
+
 impl Maintainer {
     /// Schedules an immediate poll of the catalog. Called when the cluster view changes.
     pub fn wake(&mut self) {
@@ -174,7 +186,10 @@ impl Maintainer {
         if config.leave_requested.load(Ordering::Acquire) {
             return self.leave(now, config, sessions);
         }
-        let results = config.probe_results.take(RESULTS_PER_TURN);
+        let mut results = config.probe_results.take(RESULTS_PER_TURN);
+        if !results.is_empty() {
+            sessions.with_door_context(|cx| limit_outputs(&mut results, cx));
+        }
         let updates =
             results.into_iter().filter_map(|result| self.on_probe_result(now, result)).collect();
         self.write_results(updates, sessions);

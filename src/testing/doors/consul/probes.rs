@@ -57,6 +57,22 @@ fn a_check_is_probed_every_interval_and_its_result_is_written() {
     assert_eq!(check_status(&mut world, conn, "c").0, "passing");
 }
 
+#[test]
+fn the_output_of_a_probe_is_cut_off_while_memory_is_short() {
+    for (budget, output_len) in [(1 << 20, 4000), (256 << 10, 256)] {
+        let (mut world, conn) = setup();
+        world.apply_stage.set_memory(budget, || 0);
+        register(&mut world, conn, r#"{"Name":"c","TCP":"10.0.0.9:1","Interval":"5s"}"#);
+        let service = serde_json::json!({"Name": "web", "Tags": ["x".repeat(140_000)]});
+        call(&mut world, conn, "PUT /v1/agent/service/register", &service.to_string());
+
+        let mut probes = wait_for_probes(&mut world, conn, 6);
+        (probes.pop().unwrap().on_done)("passing", "x".repeat(4000));
+        receive(&mut world, conn);
+        assert_eq!(check_status(&mut world, conn, "c").1.len(), output_len);
+    }
+}
+
 /// Checks that a probe's result replaces a status that a client has set, even if the server has
 /// written the same result before.
 #[test]
