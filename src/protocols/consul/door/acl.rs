@@ -102,6 +102,7 @@ pub fn belongs_to_method(
     method: &str,
     meter: &Meter,
 ) -> Result<bool, Exhausted> {
+    meter.charge_each(Rate::TRANSFER, method.len());
     Ok(grant.body.contains(&format!(r#""AuthMethod":"{method}""#))
         && parse_fields(grant.body, meter)?.get("AuthMethod").is_some_and(|value| value == method))
 }
@@ -128,20 +129,21 @@ pub fn list_grants(
 
 /// Whether a record matches the parameters `policy`, `role`, `authmethod` and `servicename`.
 fn matches_params(request: &Request, grant: &Grant<'_>, meter: &Meter) -> Result<bool, Exhausted> {
+    let param = |name| request.charged_values(name, meter).next().filter(|text| !text.is_empty());
     let has_link = |name, ids: &[u8]| {
         let is_linked = |id: Id| ids.as_chunks().0.contains(&id);
-        request.non_empty_param(name).is_none_or(|id| parse_uuid(&id).is_some_and(is_linked))
+        param(name).is_none_or(|id| parse_uuid(&id).is_some_and(is_linked))
     };
     if !has_link("policy", grant.policies) || !has_link("role", grant.roles) {
         return Ok(false);
     }
-    if let Some(method) = request.non_empty_param("authmethod")
+    if let Some(method) = param("authmethod")
         && !belongs_to_method(grant, &method, meter)?
     {
         return Ok(false);
     }
 
-    let Some(service) = request.non_empty_param("servicename") else { return Ok(true) };
+    let Some(service) = param("servicename") else { return Ok(true) };
     let fields = parse_fields(grant.body, meter)?;
     let mut identities = schema::list(&fields, "ServiceIdentities").iter();
     Ok(identities.any(|identity| identity["ServiceName"] == *service))

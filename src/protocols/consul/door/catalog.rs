@@ -31,7 +31,7 @@ pub fn matches_node_meta(
     }
 
     let body = parse_fields(node.body, meter)?;
-    Ok(request.param_values("node-meta").all(|pair| {
+    Ok(request.charged_values("node-meta", meter).all(|pair| {
         let (name, value) = pair.split_once(':').unwrap_or((&pair, ""));
         body["Meta"][name].as_str() == Some(value)
     }))
@@ -53,7 +53,7 @@ pub fn matches_tags(
     }
 
     let tags = lowercase_tags(service, meter)?;
-    let mut wanted_tags = request.param_values("tag").filter(|tag| !tag.is_empty());
+    let mut wanted_tags = request.charged_values("tag", meter).filter(|tag| !tag.is_empty());
     Ok(wanted_tags.all(|tag| tags.contains(&tag.to_ascii_lowercase())))
 }
 

@@ -110,13 +110,14 @@ pub fn nodes(
     reply: &mut Reply,
 ) -> ReadResult {
     ready!(reply.block_on_topic(request, state, Topic::Coordinates));
+    let is_selected = is_default_segment(request);
     reply.list(
         request,
         &[],
         &ListSource::by_names(state, TableId::Coordinates, &[]),
         |rows, _, record| {
             let coordinate = Coordinate::open(record).filter(|coordinate| {
-                is_default_segment(request) && context.can_read(Resource::Node, coordinate.node)
+                is_selected && context.can_read(Resource::Node, coordinate.node)
             });
             coordinate.map_or(Ok(()), |coordinate| rows.add(|out| write_json(out, &coordinate)))
         },

@@ -309,8 +309,8 @@ impl Reply {
             self.body.extend_from_slice(head);
         }
 
-        // Handlers look up the request's parameters for each record.
-        let record_cost = Rate::RECORD.cost(1) + Rate::PARSE.cost(request.query.len());
+        // Handlers look up parameters for each record. `Request::charged_values` covers the values.
+        let record_cost = Rate::RECORD.cost(1) + Rate::ITEM.cost(request.params.len());
         let limit = self.step_limit(source.state);
         let Reply { body, cursor, .. } = self;
         let is_sorted = cursor.is_sorted;

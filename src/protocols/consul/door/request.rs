@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 
 use quorate_api::door::Consistency;
+use quorate_base::meter::{Meter, Rate};
 use quorate_base::{Nanos, parse_duration_or_zero};
 use quorate_codecs::http1::{self, Headers, accepts_gzip, percent_decode};
 
@@ -15,6 +16,9 @@ use crate::realm::rules::{Access, Resource};
 /// The upper limit for the `?wait` parameter of a blocking query.
 const WAIT_MAX: Nanos = Nanos(600_000_000_000);
 const DEFAULT_WAIT: Nanos = Nanos(300_000_000_000);
+
+/// The work for each decoded byte of a parameter, whose escape can have three bytes.
+const VALUE_BYTE: Rate = Rate::units(6);
 
 /// The routes that support `?cached` in Consul.
 const CACHED_ROUTES: &[&str] =
@@ -341,6 +345,16 @@ impl Request {
             decoded_value
                 .map_or(value.into(), |bytes| String::from_utf8_lossy(&bytes).into_owned().into())
         })
+    }
+
+    /// Like `param_values`, for a handler that decodes them again for each record.
+    pub fn charged_values<'a>(
+        &'a self,
+        name: &'a str,
+        meter: &'a Meter,
+    ) -> impl Iterator<Item = Cow<'a, str>> {
+        self.param_values(name)
+            .inspect(move |value| meter.charge(Rate::ITEM.cost(2) + VALUE_BYTE.cost(value.len())))
     }
 
     /// Parses an optional numeric parameter. The error message matches Go's.

@@ -155,6 +155,21 @@ fn the_checks_of_a_node_are_not_read_again_for_each_instance() {
 }
 
 #[test]
+fn a_list_pays_for_each_record_only_for_the_parameters_that_it_decodes() {
+    let (mut world, conn) = setup();
+    register_instances(&mut world, conn, 200);
+
+    let [ignored_work, decoded_work] = ["unknown", "tag"].map(|name| {
+        let work_before = world.edge.total_work();
+        let path = format!("/v1/health/service/web?{name}={}", "a".repeat(15_000));
+        get_in_short_turns(&mut world, conn, &path);
+        world.edge.total_work() - work_before
+    });
+    assert!(ignored_work < 200 * 2 * 15_000, "{ignored_work}");
+    assert!(decoded_work > 200 * 3 * 15_000, "{decoded_work}");
+}
+
+#[test]
 fn a_check_of_a_crowded_node_ends_only_the_waits_for_its_services() {
     let (mut world, conn) = setup();
     raise_level(&mut world, METER_LEVEL);
