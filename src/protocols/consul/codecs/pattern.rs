@@ -236,9 +236,16 @@ mod tests {
 
     #[test]
     fn an_expensive_pattern_is_not_compiled_on_an_event_loop() {
-        for text in [r"(?i)[\Wa]", r"(?i)[\x{0}-\x{ffff}]", "(a{200}){200}", r"\pL{100}"] {
+        for text in [r"(?i)[\Wa]", r"(?i)[\x{0}-\x{10ffff}]", "(a{200}){200}", r"\pL{100}"] {
             let meter = Meter::for_turn(0);
             assert_eq!(compile(text, &meter).err(), Some(Exhausted::Turn), "{text}");
+        }
+    }
+
+    #[test]
+    fn folding_the_case_of_a_few_letters_is_cheap() {
+        for text in ["(?i)[äöü]", "(?i)[а-я]+"] {
+            assert!(compile(text, &Meter::for_turn(0)).unwrap().is_ok(), "{text}");
         }
     }
 

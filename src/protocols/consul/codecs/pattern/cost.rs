@@ -20,8 +20,11 @@ const WIDE_ITEM_BYTES: usize = 8 << 10;
 /// The work of merging one item of a class with one wide item.
 const MERGE_COST: usize = 4 << 10;
 
-/// The work of folding the case of a wide item, which may visit every Unicode character.
-const FOLD_COST: usize = 40 << 20;
+/// The work of folding the case of one character of a wide item.
+const FOLD_COST: usize = 40;
+
+/// The number of characters that a named or negated class may cover.
+const ALL_CHARS: usize = char::MAX as usize + 1;
 
 pub struct Estimate {
     pub work: usize,
@@ -39,6 +42,8 @@ struct Counter {
     wide_item_count: usize,
     /// The same, with all repetitions written out.
     wide_size: usize,
+    /// The number of characters that the wide items may cover.
+    wide_char_count: usize,
     /// The number of items inside brackets so far.
     class_item_count: usize,
     /// Whether the pattern sets or clears the flag `i`.
@@ -66,9 +71,11 @@ impl Counter {
         self.repeat_counts.last().copied().unwrap_or(1)
     }
 
-    fn add_item(&mut self, is_wide: bool) {
+    /// `wide_chars` is the number of characters that the item may cover, if it is wide.
+    fn add_item(&mut self, wide_chars: Option<usize>) {
         self.size = self.size.saturating_add(self.occurrences());
-        if is_wide {
+        if let Some(char_count) = wide_chars {
+            self.wide_char_count = self.wide_char_count.saturating_add(char_count);
             self.wide_item_count += 1;
             self.wide_size = self.wide_size.saturating_add(self.occurrences());
         }
@@ -99,7 +106,8 @@ impl ast::Visitor for Counter {
     type Err = PatternError;
 
     fn visit_pre(&mut self, item: &Ast) -> Result<(), PatternError> {
-        self.add_item(matches!(item, Ast::ClassUnicode(_) | Ast::ClassPerl(_)));
+        let is_class = matches!(item, Ast::ClassUnicode(_) | Ast::ClassPerl(_));
+        self.add_item(is_class.then_some(ALL_CHARS));
         match item {
             Ast::Flags(setting) => self.add_flags(&setting.flags),
             Ast::Group(group) => group.flags().map_or(Ok(()), |flags| self.add_flags(flags)),
@@ -122,18 +130,21 @@ impl ast::Visitor for Counter {
     fn visit_class_set_item_pre(&mut self, item: &ClassSetItem) -> Result<(), PatternError> {
         self.class_item_count += 1;
         self.add_item(match item {
-            ClassSetItem::Unicode(_) | ClassSetItem::Perl(_) => true,
-            ClassSetItem::Literal(literal) => !literal.c.is_ascii(),
-            ClassSetItem::Range(range) => !range.end.c.is_ascii(),
-            ClassSetItem::Ascii(class) => class.negated,
-            ClassSetItem::Bracketed(class) => class.negated,
-            ClassSetItem::Empty(_) | ClassSetItem::Union(_) => false,
+            ClassSetItem::Unicode(_) | ClassSetItem::Perl(_) => Some(ALL_CHARS),
+            ClassSetItem::Literal(literal) => (!literal.c.is_ascii()).then_some(1),
+            ClassSetItem::Range(range) => {
+                let char_count = (range.end.c as usize + 1).saturating_sub(range.start.c as usize);
+                (!range.end.c.is_ascii()).then_some(char_count)
+            }
+            ClassSetItem::Ascii(class) => class.negated.then_some(ALL_CHARS),
+            ClassSetItem::Bracketed(class) => class.negated.then_some(ALL_CHARS),
+            ClassSetItem::Empty(_) | ClassSetItem::Union(_) => None,
         });
         Ok(())
     }
 
     fn finish(self) -> Result<Estimate, PatternError> {
-        let fold_count = if self.has_case_flag { self.wide_item_count } else { 0 };
+        let fold_count = if self.has_case_flag { self.wide_char_count } else { 0 };
         let parts = [
             (self.size, ITEM_COST),
             (self.wide_size, WIDE_ITEM_COST),
