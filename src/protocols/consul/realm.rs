@@ -15,6 +15,7 @@
 //! | `limits` | the limits of a command |
 //! | `paging` | evicted and lost keys |
 //! | `key_ttl` | keys with a TTL |
+//! | `lock_delays` | the delays of the locks of ended sessions |
 //! | `restore`, `restored_size` | restores a Consul snapshot, and estimates its memory |
 //! | `acl` | policies, roles and tokens |
 //! | `rules`, `permissions` | ACL rules and permission checks |
@@ -38,6 +39,7 @@ mod heartbeats;
 mod key_ttl;
 mod keys;
 mod limits;
+mod lock_delays;
 mod nodes;
 pub mod ops;
 pub mod owners;

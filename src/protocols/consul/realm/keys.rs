@@ -78,10 +78,7 @@ impl Executor<'_> {
     }
 
     fn lock(&mut self, key: &[u8], entry: Entry<'_>, is_txn: bool) -> OpOutcome {
-        let now = self.execution.now;
-        if dual_index::get(self.state.table(TableId::LockDelays), key, self.meter)
-            .is_some_and(|deadline| deadline > now.0)
-        {
+        if self.is_lock_delayed(key) {
             if is_txn {
                 return Err(format!(
                     "failed to lock key {} due to lock delay",
@@ -228,19 +225,7 @@ impl Executor<'_> {
         }
         self.state.remove(TableId::SessionLocks, &[&id[..], key].concat());
         if lock_delay_ns > 0 {
-            let now = self.execution.now.0;
-            self.state.set_number(TableId::LockDelays, key, now.saturating_add(lock_delay_ns));
-
-            // Remove up to two expired delays whenever a delay is added, so that expired delays do
-            // not accumulate.
-            for _ in 0..2 {
-                match dual_index::first(self.state.table(TableId::LockDelays), self.meter) {
-                    Some((deadline, key)) if deadline <= now => {
-                        _ = self.state.remove_number(TableId::LockDelays, &key)
-                    }
-                    _ => break,
-                }
-            }
+            self.add_lock_delay(key, lock_delay_ns);
         }
     }
 

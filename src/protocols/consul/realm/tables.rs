@@ -41,7 +41,7 @@ pub enum TableId {
     /// A set of (session id, locked key).
     SessionLocks,
     /// The keys that cannot be locked because of a lock delay, each with the cluster time at which
-    /// its delay ends. See `dual_index`.
+    /// its delay ends. See `dual_index` and `lock_delays`.
     LockDelays,
     /// Maps a node name to its `Coordinate`.
     Coordinates,

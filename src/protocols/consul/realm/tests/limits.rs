@@ -313,6 +313,30 @@ fn the_tracker_of_a_check_counts_towards_the_memory_quota() {
     assert_eq!(harness.quota_bytes, 0);
 }
 
+/// Lets a session with a lock delay of 15 seconds lock these keys at `METER_LEVEL`, and ends it.
+fn harness_with_delays(keys: &[String]) -> Harness {
+    let mut harness = Harness::new();
+    harness.raise_level(METER_LEVEL);
+    harness.write(&[session_op(1, 0, 15 * SECOND)]);
+    for key in keys {
+        assert!(harness.write(&[lock_op(Verb::Lock, key, 1)]));
+    }
+
+    harness.write(&[Op::DestroySession([1; 16])]);
+    harness
+}
+
+#[test]
+fn the_lock_delay_of_a_long_key_is_small() {
+    let keys = ["a", "b"].map(|suffix| "k".repeat(10_000) + suffix);
+    let mut harness = harness_with_delays(&keys[..1]);
+    assert!(harness.state().table(TableId::LockDelays).size_bytes() < 1000);
+
+    harness.write(&[session_op(2, 0, 0)]);
+    assert!(!harness.write(&[lock_op(Verb::Lock, &keys[0], 2)]));
+    assert!(harness.write(&[lock_op(Verb::Lock, &keys[1], 2)]));
+}
+
 #[test]
 fn a_restore_counts_towards_no_memory_quota() {
     let mut harness = Harness::new();
