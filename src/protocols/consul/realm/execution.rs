@@ -60,7 +60,7 @@ pub(super) enum Step {
     /// Queues a `Replay` for each slice of operations that `STAGE_RESTORE` commands have stored in
     /// this table.
     ReplayStaged(Box<Table>),
-    /// Deletes expired keys.
+    /// Deletes expired keys and lock delays.
     ExpireKeys,
     /// Wakes the blocking queries on each service of a node.
     NotifyServices(ServiceWalk),
@@ -114,7 +114,7 @@ pub(super) struct Execution {
 /// When the leader must propose the next `EXPIRE_KEYS` command.
 #[derive(Default)]
 pub(super) struct KeyExpiry {
-    /// The earliest expiry of any key.
+    /// The earliest expiry of any key, or of a lock delay if there are many.
     pub earliest: Option<Nanos>,
     /// Whether this leader has proposed the command, and it has not been applied yet.
     pub is_proposed: bool,
@@ -586,7 +586,7 @@ impl Executor<'_> {
             }
             Step::Replay { ops, offset } => self.replay(ops, offset)?,
             Step::ReplayStaged(staging_table) => self.schedule_staged_slice(staging_table)?,
-            Step::ExpireKeys => self.expire_next_key()?,
+            Step::ExpireKeys => self.expire_next_key().or_else(|| self.sweep_next_delay())?,
             Step::DeleteQueries(session) => self.delete_query(&self.first_session_query(session)?),
             Step::NotifyServices(walk) => self.notify_next_service(walk)?,
         }

@@ -28,6 +28,9 @@ impl Executor<'_> {
     pub(super) fn update_key_expiry(&mut self) {
         let expiries = self.state.table(TableId::KeyTtls);
         let first = (!expiries.is_empty()).then(|| dual_index::first(expiries, self.meter));
-        self.key_expiry.earliest = first.flatten().map(|(expires_at, _)| Nanos(expires_at));
+        let first_expiry = first.flatten().map(|(expires_at, _)| expires_at);
+
+        let deadlines = first_expiry.into_iter().chain(self.next_delay_sweep());
+        self.key_expiry.earliest = deadlines.min().map(Nanos);
     }
 }

@@ -14,6 +14,9 @@ use super::tables::TableId;
 /// one. The end of a session cannot be refused, so it must not multiply the memory of its locks.
 const KEY_BYTES_MAX: usize = 64;
 
+/// From `METER_LEVEL` on, `EXPIRE_KEYS` is also proposed for the delays, once they have this size.
+const SWEPT_BYTES_MIN: u64 = 64 << 10;
+
 impl Executor<'_> {
     pub(super) fn is_lock_delayed(&self, key: &[u8]) -> bool {
         let now = self.execution.now;
@@ -39,6 +42,20 @@ impl Executor<'_> {
                 break;
             }
         }
+    }
+
+    /// When the leader must remove expired delays. No further session may end for a long time.
+    pub(super) fn next_delay_sweep(&self) -> Option<u64> {
+        let delays = self.state.table(TableId::LockDelays);
+        if self.execution.level < METER_LEVEL || delays.size_bytes() < SWEPT_BYTES_MIN {
+            return None;
+        }
+        dual_index::first(delays, self.meter).map(|(deadline, _)| deadline)
+    }
+
+    /// Removes the next expired delay for `EXPIRE_KEYS`. Returns `None` if there is none.
+    pub(super) fn sweep_next_delay(&mut self) -> Option<()> {
+        if self.execution.level < METER_LEVEL { None } else { self.remove_expired_delay() }
     }
 
     /// Returns `None` if no delay has expired.

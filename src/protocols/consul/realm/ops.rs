@@ -36,7 +36,8 @@ pub const ABORT_RESTORE: u64 = u64::MAX;
 /// Replaces the catalog with the result of the operations that `STAGE_RESTORE` has stored. Payload:
 /// the restore's id and the snapshot's highest index.
 pub const RESTORE: u8 = 13;
-/// Deletes the keys whose TTL has expired. Only the leader proposes this command.
+/// Deletes the keys whose TTL has expired, and expired lock delays. Only the leader proposes this
+/// command.
 pub const EXPIRE_KEYS: u8 = 14;
 /// Reports a missed heartbeat. Only the leader proposes this command. See the module `heartbeats`.
 pub const HEARTBEAT_MISSED: u8 = 8;
