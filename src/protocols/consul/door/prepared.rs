@@ -43,9 +43,9 @@ impl<'a> PreparedQuery<'a> {
                 "prepared query templates can only be resolved up by name, not by ID",
             ));
         }
-        let Some((id, record)) = by_id.or_else(|| state.query_by_name(name)) else {
-            return Ok(None);
-        };
+
+        let found = if by_id.is_some() { by_id } else { state.query_by_name(name)? };
+        let Some((id, record)) = found else { return Ok(None) };
         let mut body = parse_fields(record.body, state.meter())?;
         if record.is_template == 1 {
             render_template(&mut body, record.name, name, state.meter())?;

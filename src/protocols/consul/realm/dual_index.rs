@@ -84,20 +84,30 @@ pub fn max_number_of_prefixes<A: Access>(
     key: &[u8],
     access: A,
 ) -> Result<u64, A::Error> {
-    let target = forward_key(key);
-    let mut prefix_len = 1;
     let mut max = 0;
+    visit_prefixes(table, &forward_key(key), access, |value| max = max.max(decode_number(value)))?;
+    Ok(max)
+}
+
+/// Calls `visit` with the value of each record whose key is a prefix of `target`, shortest first.
+pub fn visit_prefixes<'t, A: Access>(
+    table: &'t Table,
+    target: &[u8],
+    access: A,
+    mut visit: impl FnMut(&'t [u8]),
+) -> Result<(), A::Error> {
+    let mut prefix_len = 1;
     // Each lookup skips the prefixes that the table cannot contain.
     while let Some(prefix) = target.get(..prefix_len)
         && let Some((found_key, value)) = table.as_paged().first_from(prefix, access)?
         && found_key.starts_with(prefix)
     {
-        let shared_len = found_key.to_vec().iter().zip(&target).take_while(|(a, b)| a == b).count();
+        let shared_len = found_key.to_vec().iter().zip(target).take_while(|(a, b)| a == b).count();
         access.charge(Rate::PARSE.cost(shared_len))?;
         if shared_len == found_key.len() {
-            max = max.max(decode_number(value));
+            visit(value);
         }
         prefix_len = shared_len + 1;
     }
-    Ok(max)
+    Ok(())
 }

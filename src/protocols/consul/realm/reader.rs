@@ -9,7 +9,7 @@ use quorate_base::meter::{Meter, Rate};
 use quorate_tables::access::{Access, Cursor, Fallible, Required, cursor_from_fn};
 
 use super::check_texts;
-use super::dual_index::{self, tombstone_key};
+use super::dual_index::{self, tombstone_key, visit_prefixes};
 use super::fields::FieldReader;
 use super::records::{
     AutopilotConfig, Check, Coordinate, Entry, Event, Id, Node, Query, Service, ServiceHead,
@@ -413,13 +413,15 @@ impl<'a, A: Access> Reader<'a, A> {
 
     /// Finds the prepared query with this name. If there is none, finds the template whose name is
     /// the longest prefix of `name`.
-    pub fn query_by_name(self, name: &str) -> Option<(Id, Query<'a>)> {
-        let find = |table_key: &[u8]| self.get(TableId::QueryIndex, table_key);
-        let template_key = topic_key(b't', name);
-        let mut prefixes = (1..=template_key.len()).rev().map(|end| &template_key[..end]);
-        let id = find(&topic_key(b'n', name)).or_else(|| prefixes.find_map(find))?;
-        let id = id.try_into().ok()?;
-        Some((id, self.query(&id)?))
+    pub fn query_by_name(self, name: &str) -> Result<Option<(Id, Query<'a>)>, A::Error> {
+        let mut id = self.get(TableId::QueryIndex, &topic_key(b'n', name));
+        if id.is_none() {
+            let index = self.state.table(TableId::QueryIndex);
+            visit_prefixes(index, &topic_key(b't', name), self.access, |value| id = Some(value))?;
+        }
+
+        let id = id.and_then(|id| Id::try_from(id).ok());
+        Ok(id.and_then(|id| Some((id, self.query(&id)?))))
     }
 
     pub fn autopilot_config(self) -> Option<AutopilotConfig<'a>> {

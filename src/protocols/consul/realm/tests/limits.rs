@@ -351,6 +351,22 @@ fn the_leader_removes_many_expired_lock_delays() {
 }
 
 #[test]
+fn the_template_for_a_long_name_is_found_with_few_lookups() {
+    let mut harness = Harness::new();
+    let long_name = "a".repeat(10_000);
+    for (id, name) in [(1, ""), (2, "a"), (3, &long_name[..5000]), (4, "ab")] {
+        let query = Query { name, is_template: 1, ..Query::default() };
+        harness.write(&[Op::Query(Verb::Set, [id; 16], query)]);
+    }
+
+    let state = harness.state();
+    for (name, expected_id) in [("b", 1), ("aab", 2), (&long_name[..], 3), ("Abc", 4)] {
+        assert_eq!(state.query_by_name(name).unwrap().unwrap().0, [expected_id; 16]);
+    }
+    assert!(state.meter().work() < 200_000, "{}", state.meter().work());
+}
+
+#[test]
 fn a_restore_counts_towards_no_memory_quota() {
     let mut harness = Harness::new();
     let mut slice = Vec::new();
