@@ -39,6 +39,10 @@ pub struct ListCursor {
     pub ops: Vec<u8>,
     /// The offset in `ops` of the next operation to run.
     pub op_offset: usize,
+    /// The encoded results of a transaction that writes, until the body has them all.
+    pub results: Vec<u8>,
+    /// The offset in `results` of the next one to write.
+    pub result_offset: usize,
     /// Whether the transaction has skipped a record that the caller may not read.
     pub has_filtered: bool,
     /// The size of `sorted_rows`.
@@ -84,6 +88,7 @@ impl ListCursor {
     pub fn memory_bytes(&self) -> usize {
         self.next_key.len()
             + self.ops.capacity()
+            + self.results.capacity()
             + self.sorted_bytes
             + self.tags.size_bytes
             + self.filter.as_ref().map_or(0, Filter::memory_bytes)

@@ -264,6 +264,9 @@ impl Reply {
     /// Whether `write` can indent, compress and copy the body within this turn.
     #[inline]
     pub fn can_write_at_once(&self, request: &Request, meter: &Meter) -> bool {
+        if self.has_pending_results() {
+            return false;
+        }
         if self.body.len() <= PART_BYTES {
             return true;
         }
@@ -277,6 +280,11 @@ impl Reply {
             (false, false) => Rate::TRANSFER,
         };
         meter.can_afford(rate.cost(size_bytes))
+    }
+
+    /// Whether `txn::put_pending_results` must complete the body.
+    pub fn has_pending_results(&self) -> bool {
+        !self.cursor.results.is_empty()
     }
 
     /// Whether `write_part` has left a part of the body for its next call.

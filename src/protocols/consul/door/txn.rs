@@ -20,6 +20,10 @@ use crate::realm::{check_read, execute_read};
 
 const OPS_MAX: usize = 128;
 
+/// Larger results of a transaction that writes are converted to JSON in parts of this size, because
+/// escapes can make them six times as large.
+const RESULT_PART_BYTES: usize = 256 << 10;
+
 fn parse_verb(name: &str) -> Option<Verb> {
     Some(match name {
         "get" => Verb::Get,
@@ -223,14 +227,39 @@ fn put_result(out: &mut Vec<u8>, result: OpResult<'_>) {
 fn respond(_: &Request, result: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
     if result.is_rejected {
         put_failures(reply, result.failures());
-    } else {
-        let mut fields = FieldReader(result.body);
-        reply.body.extend_from_slice(b"{\"Results\":");
-        put_list(&mut reply.body, std::iter::from_fn(|| OpResult::take(&mut fields)), put_result);
-        reply.body.extend_from_slice(b",\"Errors\":null");
+        reply.body.push(b'}');
+        return Ok(());
     }
-    reply.body.push(b'}');
+
+    reply.body.extend_from_slice(b"{\"Results\":[");
+    reply.cursor.results = result.body.to_vec();
+    if result.body.len() <= RESULT_PART_BYTES {
+        put_results_up_to(reply, usize::MAX);
+    }
     Ok(())
+}
+
+/// Writes the next part of a response whose results `respond` has left in the cursor.
+pub fn put_pending_results(reply: &mut Reply, meter: &Meter) {
+    let start = reply.body.len();
+    put_results_up_to(reply, start + RESULT_PART_BYTES);
+    meter.charge_each(BODY_BYTE, reply.body.len() - start);
+}
+
+/// Converts results until the body has the length `end_len`. Ends the body after the last one.
+fn put_results_up_to(reply: &mut Reply, end_len: usize) {
+    let Reply { cursor: ListCursor { results, result_offset, .. }, body, .. } = reply;
+    while body.len() < end_len {
+        let mut fields = FieldReader(&results[*result_offset..]);
+        let Some(result) = OpResult::take(&mut fields) else {
+            *results = Vec::new();
+            return body.extend_from_slice(b"],\"Errors\":null}");
+        };
+
+        body.extend((*result_offset > 0).then_some(b','));
+        put_result(body, result);
+        *result_offset = results.len() - fields.0.len();
+    }
 }
 
 /// Runs a read-only transaction. Its response is written over several turns, as fast as the client

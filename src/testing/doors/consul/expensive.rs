@@ -170,6 +170,22 @@ fn a_list_pays_for_each_record_only_for_the_parameters_that_it_decodes() {
 }
 
 #[test]
+fn the_results_of_a_transaction_that_writes_are_escaped_in_short_turns() {
+    let (mut world, conn) = setup();
+    let output = "<".repeat(100_000);
+    register(&mut world, conn, "Check", json!({"CheckID": "c", "Output": output}));
+    let mut ops =
+        vec![json!({"Check": {"Verb": "get", "Check": {"Node": "n", "CheckID": "c"}}}); 20];
+    ops.push(json!({"KV": {"Verb": "set", "Key": "a"}}));
+
+    send(&mut world, conn, "PUT /v1/txn", &json!(ops).to_string());
+    run_in_short_turns(&mut world);
+    let body: Value = serde_json::from_slice(&split_response(&world.take_bytes(conn)).1).unwrap();
+    assert!(body["Results"][19]["Check"]["Output"] == output);
+    assert_eq!(body["Results"][20]["KV"]["Key"], "a");
+}
+
+#[test]
 fn a_check_of_a_crowded_node_ends_only_the_waits_for_its_services() {
     let (mut world, conn) = setup();
     raise_level(&mut world, METER_LEVEL);

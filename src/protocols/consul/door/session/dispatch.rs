@@ -21,7 +21,7 @@ use crate::door::progress::{Progress, ReadResult};
 use crate::door::reply::{NodeStatus, Reply};
 use crate::door::request::{Permission, Request};
 use crate::door::routes::{self, Action};
-use crate::door::{accounts, log_tail, permissions};
+use crate::door::{accounts, log_tail, permissions, txn};
 use crate::realm::rules::Resource;
 use crate::realm::{ACL_NOT_FOUND, QUERY_AND_WATCH, QUERY_STATE, State};
 
@@ -409,10 +409,15 @@ impl Session {
         let (out, cluster_view) = cx.out_and_cluster_view();
         let status = NodeStatus { cluster_view, now, acl_mode: edge.config.acl_mode, meter };
 
+        if reply.has_pending_results() && reply.body.is_empty() {
+            txn::put_pending_results(reply, meter);
+        }
+
         let start = out.len();
         let is_first = encoding.is_none();
+        let is_complete = state.is_none() && !reply.has_pending_results();
         let is_last =
-            reply.write_part(request, status, encoding, state.is_none(), &mut edge.compressor, out);
+            reply.write_part(request, status, encoding, is_complete, &mut edge.compressor, out);
         if is_first {
             // HTTP/1.0 has no chunks: closing the connection ends the body.
             self.should_close |= request.is_http10;
