@@ -35,7 +35,7 @@ use crate::door::definitions::OUTPUT_MAX;
 use crate::door::inbox::ProbeResult;
 use crate::door::ops::{
     Ops, TOKEN_DUE_PROBES, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REGISTRATION,
-    read_catalog, write_ops,
+    abort_restore, read_catalog, write_ops,
 };
 use crate::door::{host, tokens};
 use crate::probe::AddressPolicy;
@@ -54,6 +54,8 @@ const POLL_INTERVAL: Nanos = Nanos(200_000_000);
 const FULL_SCAN_INTERVAL: Nanos = Nanos(60_000_000_000);
 /// How long a server that was asked to leave waits for the record of its departure to be committed.
 const LEAVE_TIMEOUT: Nanos = Nanos(2_000_000_000);
+/// The records of a restore are discarded if no slice has arrived for this long.
+const RESTORE_TIMEOUT: Nanos = Nanos(600_000_000_000);
 /// The maximum number of probe results handled in one turn.
 const RESULTS_PER_TURN: usize = 500;
 
@@ -104,6 +106,8 @@ pub struct Maintainer {
     /// The time at which the server stops even if its departure has not been committed. It is
     /// `None` until the server is asked to leave.
     stop_deadline: Option<Nanos>,
+    /// The last result of `Reader::staged_restore`, and the time since which it has not changed.
+    staged_restore: (Option<(u64, u64)>, Nanos),
 }
 
 /// The alias checks that are assigned to this server.
@@ -252,6 +256,7 @@ impl Maintainer {
         sessions.with_door_context(|cx| {
             now = cx.now;
             self.send_heartbeat(cx, new_id, config, state);
+            self.discard_abandoned_restore(cx, state);
         });
         let (scanned_index, scanned_at) = self.last_scan;
         if self.scan.is_none()
@@ -299,6 +304,21 @@ impl Maintainer {
         tokens::register_builtins(config, state, &mut ops);
         if ops.iter().next().is_some() && !std::mem::replace(&mut self.is_registering, true) {
             write_ops(cx, TOKEN_REGISTRATION, &ops.payload);
+        }
+    }
+
+    /// Frees the records of an upload whose server has stopped, and so could not abort it.
+    fn discard_abandoned_restore(&mut self, cx: &mut Cx<'_>, state: &State) {
+        let progress = state.read(cx.meter()).staged_restore();
+        let (last_progress, since) = self.staged_restore;
+
+        if progress != last_progress {
+            self.staged_restore = (progress, cx.now);
+        } else if let Some((id, _)) = progress
+            && since.plus(RESTORE_TIMEOUT) <= cx.now
+        {
+            self.staged_restore = (progress, cx.now);
+            abort_restore(cx, id);
         }
     }
 

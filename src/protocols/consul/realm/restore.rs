@@ -56,6 +56,14 @@ fn builtin_acl_ops(state: Reader<'_, Required<'_>>, index: u64) -> Vec<u8> {
     ops
 }
 
+impl Reader<'_> {
+    /// The id of the restore whose operations are staged, and a number that grows with each slice.
+    pub fn staged_restore(self) -> Option<(u64, u64)> {
+        let id = FieldReader(self.get(TableId::RestoreStaging, RESTORE_ID_KEY)?).number()?;
+        Some((id, self.table(TableId::RestoreStaging).len()))
+    }
+}
+
 impl Executor<'_> {
     /// Applies `ops::STAGE_RESTORE`.
     pub(super) fn stage_restore(&mut self, payload: &[u8], effects: &mut Effects) {

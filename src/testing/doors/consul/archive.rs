@@ -6,8 +6,11 @@ use quorate_base::meter::{Meter, Rate};
 use quorate_base::tar;
 use quorate_consul::codecs::msgpack::Value;
 use quorate_consul::door::archive::{ArchiveReader, Importer};
+use quorate_consul::realm::ops::STAGE_RESTORE;
+use quorate_consul::realm::restore::encode_stage_restore;
 use quorate_consul::realm::tables::TableId;
 use quorate_consul::realm::{Catalog, QUERY_STATE};
+use quorate_tables::Envelope;
 
 use super::*;
 
@@ -243,6 +246,22 @@ fn a_stalled_snapshot_upload_is_aborted_and_discarded() {
     world.disconnect(conn);
     run_rounds(&mut world);
     assert_eq!(count_staged_records(&world), 0, "a disconnect discards the staged records");
+}
+
+#[test]
+fn the_upload_of_a_server_that_has_stopped_is_discarded() {
+    let mut world = world();
+    let mut payload = Vec::new();
+    encode_stage_restore(&mut payload, 7, 0, &[]);
+    let envelope = Envelope { realm: Catalog::ID, kind: STAGE_RESTORE, ..Envelope::default() };
+    world.apply_command(envelope, &payload);
+
+    for (seconds, is_discarded) in [(1, false), (590, false), (20, true)] {
+        world.now.0 += seconds * SECOND;
+        world.run_until_idle();
+        let state = world.machine().realm::<Catalog>().view(&[QUERY_STATE]);
+        assert_eq!(state.table(TableId::RestoreStaging).is_empty(), is_discarded, "{seconds}");
+    }
 }
 
 #[test]
