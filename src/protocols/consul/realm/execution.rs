@@ -109,6 +109,8 @@ pub(super) struct Execution {
     /// The nodes for which `notify_services` has queued a step.
     notified_nodes: BTreeSet<String>,
     pub tag_hashes: TagHashes,
+    /// The number of lock delays that this `EXPIRE_KEYS` has removed.
+    pub swept_count: usize,
 }
 
 /// When the leader must propose the next `EXPIRE_KEYS` command.

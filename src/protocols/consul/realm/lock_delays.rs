@@ -17,6 +17,9 @@ const KEY_BYTES_MAX: usize = 64;
 /// From `METER_LEVEL` on, `EXPIRE_KEYS` is also proposed for the delays, once they have this size.
 const SWEPT_BYTES_MIN: u64 = 64 << 10;
 
+/// The number of delays that one `EXPIRE_KEYS` removes. Other writes run before the next one.
+const SWEPT_DELAYS_MAX: usize = 1024;
+
 impl Executor<'_> {
     pub(super) fn is_lock_delayed(&self, key: &[u8]) -> bool {
         let now = self.execution.now;
@@ -53,9 +56,14 @@ impl Executor<'_> {
         dual_index::first(delays, self.meter).map(|(deadline, _)| deadline)
     }
 
-    /// Removes the next expired delay for `EXPIRE_KEYS`. Returns `None` if there is none.
+    /// Removes the next expired delay for `EXPIRE_KEYS`. Returns `None` if the command must end.
     pub(super) fn sweep_next_delay(&mut self) -> Option<()> {
-        if self.execution.level < METER_LEVEL { None } else { self.remove_expired_delay() }
+        if self.execution.level < METER_LEVEL || self.execution.swept_count == SWEPT_DELAYS_MAX {
+            return None;
+        }
+
+        self.execution.swept_count += 1;
+        self.remove_expired_delay()
     }
 
     /// Returns `None` if no delay has expired.

@@ -339,13 +339,15 @@ fn the_lock_delay_of_a_long_key_is_small() {
 
 #[test]
 fn the_leader_removes_many_expired_lock_delays() {
-    let keys: Vec<String> = (0..1000).map(|number| format!("{number:060}")).collect();
+    let keys: Vec<String> = (0..2000).map(|number| format!("{number:060}")).collect();
     let mut harness = harness_with_delays(&keys);
     assert!(harness.due_commands().is_empty());
 
     harness.now += 15 * SECOND;
-    assert_eq!(harness.due_commands().len(), 1);
-    harness.command(ops::EXPIRE_KEYS, &[]);
+    for _ in 0..2 {
+        assert_eq!(harness.due_commands().len(), 1);
+        harness.command(ops::EXPIRE_KEYS, &[]);
+    }
     assert!(harness.state().table(TableId::LockDelays).is_empty());
     assert!(harness.due_commands().is_empty());
 }
