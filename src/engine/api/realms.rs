@@ -31,6 +31,9 @@ pub struct RealmSpec {
     /// Whether all data that a command adds can be evicted. A node accepts such commands even if it
     /// has no memory for other data. Their keys must not exceed `RealmSpec::SHORT_KEY_MAX`.
     pub adds_only_evictable: fn(&Command<'_>) -> bool,
+    /// Whether a client above its `MemoryQuota` may send a command that adds data. Such commands
+    /// must add next to nothing that stays in memory, however often they are repeated.
+    pub is_exempt_from_quota: fn(&Command<'_>) -> bool,
     /// Whether a node may drop a command of this kind when it has waited too long for a leader.
     /// Such a command could overwrite what its client has since written through another member.
     /// The commands that a node issues for its own purposes are not repeated, so they must not
@@ -67,6 +70,7 @@ impl RealmSpec {
             internal_user: 0,
             rejection_count: |_| 1,
             adds_only_evictable: |_| false,
+            is_exempt_from_quota: |_| false,
             can_expire: |_| true,
             is_short_query: None,
             is_blocked_by: |_, _| false,

@@ -27,13 +27,12 @@
 //! | `paging`, `eviction` | load and evict leaves |
 //! | `read_ahead` | requests the leaves of queued commands |
 //! | `spilling` | keeps the changes of a large batch out of memory |
-//! | `allowance` | computes the memory quota of clients |
+//! | `memory_use` | measures the input of the memory quota |
 //! | `memory_status` | decides when the node has no memory for more data |
 //! | `caches` | has caches cleared when memory is short |
 //! | `losses` | reports and drops the ranges that no member can read |
 //! | `context`, `edges`, `links` | what the parts share |
 
-mod allowance;
 mod batches;
 mod caches;
 mod checkpoints;
@@ -47,6 +46,7 @@ mod lease_requests;
 mod links;
 mod losses;
 mod memory_status;
+mod memory_use;
 mod outcomes;
 mod paging;
 mod queries;

@@ -312,8 +312,8 @@ impl Edge {
         let clients = &mut self.clients;
         match message {
             EdgeOut::Outcomes(message) => {
-                if let Some(allowance) = message.allowance {
-                    clients.connections.pending.quota.allowance = allowance;
+                if let Some(memory_use) = message.memory_use {
+                    clients.connections.pending.quota.update(memory_use);
                 }
                 self.on_applied(message.index);
                 self.delivery = Some(Delivery::of_outcomes(message));

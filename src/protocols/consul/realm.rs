@@ -15,7 +15,8 @@
 //! | `limits` | the limits of a command |
 //! | `paging` | evicted and lost keys |
 //! | `key_ttl` | keys with a TTL |
-//! | `restore` | restores a Consul snapshot |
+//! | `lock_delays` | the delays of the locks of ended sessions |
+//! | `restore`, `restored_size` | restores a Consul snapshot, and estimates its memory |
 //! | `acl` | policies, roles and tokens |
 //! | `rules`, `permissions` | ACL rules and permission checks |
 //! | `heartbeats` | heartbeat timers of checks and servers |
@@ -38,6 +39,7 @@ mod heartbeats;
 mod key_ttl;
 mod keys;
 mod limits;
+mod lock_delays;
 mod nodes;
 pub mod ops;
 pub mod owners;
@@ -48,6 +50,7 @@ mod read_ops;
 mod reader;
 pub mod records;
 pub mod restore;
+mod restored_size;
 pub mod rules;
 mod services;
 mod sessions;
@@ -78,6 +81,7 @@ use quorate_tables::checkpoint::{NO_SUMMARY, SummaryFn};
 use quorate_tables::{Command, PrefetchSet, RealmId, Table, Timers};
 pub use read_ops::{check_read, execute_read};
 pub use reader::Reader;
+pub use restored_size::restored_bytes;
 
 pub use state::State;
 use tables::{KEYS, TableId, VALUES};
@@ -119,6 +123,9 @@ impl Catalog {
                 ops::no_space_reply_count(command.envelope.kind, command.payload)
             },
             adds_only_evictable: paging::adds_only_evictable,
+            is_exempt_from_quota: |command| {
+                ops::is_exempt_from_quota(command.envelope.kind, command.payload)
+            },
             can_expire: |kind| kind == ops::WRITE,
             is_blocked_by: paging::is_blocked_by,
             key_style: KeyStyle { noun: "Consul keys", ..KeyStyle::default() },
@@ -228,6 +235,10 @@ impl Realm for Catalog {
     fn tables_mut(&mut self) -> &mut [Table] {
         self.view.take(); // It would keep evicted leaves and an old checkpoint alive.
         &mut self.state.tables
+    }
+
+    fn derived_bytes(&self) -> u64 {
+        self.state.derived_bytes()
     }
 
     fn is_optional_table(&self, table: usize) -> bool {

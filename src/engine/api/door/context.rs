@@ -12,6 +12,7 @@ use super::cluster_view::ClusterView;
 use super::job::Job;
 use super::link::Link;
 use super::pending::PendingRequests;
+use super::pending::quota::MemoryUse;
 use super::pending::reads::{Consistency, Requester};
 use super::pending::writes::WriteHeader;
 use crate::core::precheck;
@@ -62,12 +63,6 @@ impl<'a> Cx<'a> {
         self.pending.can_admit()
     }
 
-    /// Whether clients had a `MemoryQuota` at this edge's latest write. No quota applies to a
-    /// door's own writes, so these should then add as little data as possible.
-    pub fn is_memory_short(&self) -> bool {
-        self.pending.quota.bytes_max != u64::MAX
-    }
-
     /// Fires `Door::on_alarm` early, as soon as the edge admits requests again.
     pub fn alarm_when_admitted(&mut self) {
         self.link.awaits_permit = true;
@@ -75,6 +70,11 @@ impl<'a> Cx<'a> {
 
     pub fn cluster_view(&self) -> &ClusterView {
         &self.pending.cluster_view
+    }
+
+    /// The node's memory, as of the last outcome of a write that this edge has submitted.
+    pub fn memory_use(&self) -> MemoryUse {
+        self.pending.quota.memory_use()
     }
 
     /// The highest applied log index that this edge knows of.

@@ -8,7 +8,7 @@ use quorate_base::meter::{Cost, Meter, Rate};
 use quorate_base::{BootCount, Index, NodeId, Origin, work};
 use quorate_tables::{Command, Envelope};
 
-use super::allowance::CachedAllowance;
+use super::memory_use::CachedMemoryUse;
 use super::context::Context;
 use super::queries::MESSAGE_BYTES;
 use crate::message::{ApplyOut, Changes, EdgeOut, Outcomes};
@@ -36,7 +36,7 @@ pub(super) struct OutcomeCollector {
     /// For each edge, the last sequence number applied since the previous report to the order
     /// stage.
     applied_sequences: Vec<(u8, u64)>,
-    allowance: CachedAllowance,
+    memory_use: CachedMemoryUse,
     has_first_command: bool,
     /// Whether the unfinished command has lost some of its changes.
     has_lost_changes: bool,
@@ -55,7 +55,7 @@ impl OutcomeCollector {
             changes: Changes::default(),
             outcomes: (0..edge_count).map(|_| Outcomes::default()).collect(),
             applied_sequences: Vec::new(),
-            allowance: CachedAllowance::default(),
+            memory_use: CachedMemoryUse::default(),
             has_first_command: false,
             has_lost_changes: false,
         }
@@ -158,7 +158,7 @@ impl OutcomeCollector {
         let Envelope { origin, sequence, realm, .. } = command.envelope;
         self.has_first_command |= is_new && sequence == 1;
         let cost = self.end_command();
-        self.allowance.on_command(cost);
+        self.memory_use.on_command(cost);
 
         if !self.effects.changes.is_empty() {
             append(&mut self.changes.bytes, &mut self.effects.changes);
@@ -215,8 +215,8 @@ impl OutcomeCollector {
             let reply_bytes = outcomes.replies.len();
             let mut message = take(outcomes);
             message.index = index;
-            message.allowance =
-                (item_count > 0 || message.last_expired > 0).then(|| self.allowance.get(cx));
+            message.memory_use =
+                (item_count > 0 || message.last_expired > 0).then(|| self.memory_use.get(cx));
             message.changes = changes.clone();
             cx.edges.send(edge_id, EdgeOut::Outcomes(message));
 

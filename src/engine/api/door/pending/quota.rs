@@ -11,42 +11,58 @@ use quorate_tables::{Command, Envelope};
 use crate::accounts::{Account, ClientId};
 use crate::{Realms, reject};
 
-/// What the memory of a node still allows its clients to add.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Allowance {
-    /// How much unevictable data one client may have added.
-    client_bytes: u64,
-    /// Whether no client may add further unevictable data.
-    is_used_up: bool,
+/// How much of a node's heap is taken by data that cannot be evicted.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MemoryUse {
+    /// The size that the heap may reach, or 0 for no limit.
+    pub budget_bytes: u64,
+    pub unevictable_bytes: u64,
 }
 
-impl Allowance {
-    pub const UNLIMITED: Allowance = Allowance { client_bytes: u64::MAX, is_used_up: false };
+impl MemoryUse {
+    /// Whether clients have a quota.
+    pub fn is_short(self) -> bool {
+        // Simulations set the budget to 0 in order to evict all leaves.
+        self.budget_bytes > 0 && self.unevictable_bytes > self.budget_bytes / 2
+    }
 
-    /// The allowance of a node whose heap may take `budget_bytes`, and whose state has
-    /// `unevictable_bytes`.
+    /// How much unevictable data one client may have added.
     ///
     /// A single client can fill half of the budget. The quota then shrinks, so that many clients
-    /// fill three quarters. A small quota remains for sessions and locks, up to seven eighths.
-    pub fn new(budget_bytes: u64, unevictable_bytes: u64) -> Allowance {
-        // Simulations set the budget to 0 in order to evict all leaves.
-        if budget_bytes == 0 || unevictable_bytes <= budget_bytes / 2 {
-            return Allowance::UNLIMITED;
+    /// fill three quarters. A small quota remains for sessions and locks.
+    fn client_bytes_max(self) -> u64 {
+        if !self.is_short() {
+            return u64::MAX;
         }
 
-        let free_bytes = (budget_bytes / 4 * 3).saturating_sub(unevictable_bytes);
-        Allowance {
-            client_bytes: (2 * free_bytes).max(budget_bytes / 4096),
-            is_used_up: unevictable_bytes > budget_bytes / 8 * 7,
-        }
+        let free_bytes = (self.budget_bytes / 4 * 3).saturating_sub(self.unevictable_bytes);
+        (2 * free_bytes).max(self.budget_bytes / 4096)
+    }
+
+    /// Whether no client may add further unevictable data.
+    fn is_used_up(self) -> bool {
+        self.is_short() && self.unevictable_bytes > self.budget_bytes / 8 * 7
+    }
+
+    /// Whether an operator's task, which has no quota, may add `total_bytes`. The state already has
+    /// `stored_bytes` of them.
+    ///
+    /// The task must leave each client a quota of an eighth of the budget. A small task is always
+    /// allowed, because it may be the way to free the memory.
+    pub fn has_room_for(self, total_bytes: u64, stored_bytes: u64) -> bool {
+        let other_bytes = self.unevictable_bytes.saturating_sub(stored_bytes);
+        let free_bytes = (self.budget_bytes / 16 * 11).saturating_sub(other_bytes);
+        self.budget_bytes == 0 || total_bytes <= free_bytes.max(self.budget_bytes / 16)
     }
 }
 
 /// Decides which writes of a client an edge rejects.
 #[derive(Debug)]
 pub struct MemoryQuota {
-    /// The apply stage sets it.
-    pub allowance: Allowance,
+    /// The last report of the apply stage. The next two fields are derived from it.
+    memory_use: MemoryUse,
+    client_bytes_max: u64,
+    is_used_up: bool,
     pub realms: Realms,
     throttle: Throttle<ClientId>,
 }
@@ -54,21 +70,33 @@ pub struct MemoryQuota {
 impl MemoryQuota {
     pub(super) fn new() -> MemoryQuota {
         MemoryQuota {
-            allowance: Allowance::UNLIMITED,
+            memory_use: MemoryUse::default(),
+            client_bytes_max: u64::MAX,
+            is_used_up: false,
             realms: Realms::default(),
             throttle: Throttle::default(),
         }
     }
 
+    pub fn update(&mut self, memory_use: MemoryUse) {
+        self.memory_use = memory_use;
+        self.client_bytes_max = memory_use.client_bytes_max();
+        self.is_used_up = memory_use.is_used_up();
+    }
+
+    pub(crate) fn memory_use(&self) -> MemoryUse {
+        self.memory_use
+    }
+
     /// Whether `replace` must examine the writes of this client.
     #[inline]
     pub(crate) fn restricts(&self, account: &Account) -> bool {
-        self.is_exceeded_by(account) || self.allowance.is_used_up
+        self.is_exceeded_by(account) || self.is_used_up
     }
 
     #[inline]
     fn is_exceeded_by(&self, account: &Account) -> bool {
-        account.unevictable_bytes() + account.result_bytes() > self.allowance.client_bytes
+        account.unevictable_bytes() + account.result_bytes() > self.client_bytes_max
     }
 
     /// For the command of a restricted client, returns the entry that must replace it in the log,
@@ -89,12 +117,14 @@ impl MemoryQuota {
         }
 
         let stores_result = spec.is_exactly_once && envelope.session != 0;
-        let has_many_results = is_heavy && account.result_bytes() > self.allowance.client_bytes / 2;
+        let has_many_results = is_heavy && account.result_bytes() > self.client_bytes_max / 2;
         let mut entry = Vec::new();
         if stores_result && has_many_results {
             // Even a rejection would store a result. An entry without the session must not report a
             // failure, because another member may have executed the same request.
             reject::write_expired(envelope, &mut entry);
+        } else if (spec.is_exempt_from_quota)(command) {
+            return None;
         } else {
             let rejected_replies @ 1.. = (spec.rejection_count)(command) else { return None };
             reject::write_no_space(Envelope { rejected_replies, ..envelope }, &mut entry);
@@ -109,7 +139,7 @@ impl MemoryQuota {
     }
 
     fn log_used_up(&mut self, now: Nanos) {
-        if self.throttle.record(now, "allowance", ClientId::Others).is_some() {
+        if self.throttle.record(now, "used up", ClientId::Others).is_some() {
             tracing::warn!(
                 "the data that cannot be evicted nearly fills the memory: all requests that add \
                  such data are rejected; delete leases, sessions, services or long keys, or raise \
@@ -143,9 +173,10 @@ mod tests {
 
     #[test]
     fn the_quota_shrinks_once_half_of_the_budget_is_taken() {
-        let allowances = [4096, 4100, 6000, 9000].map(|bytes| Allowance::new(8192, bytes));
-        assert_eq!(allowances.map(|allowance| allowance.client_bytes), [u64::MAX, 4088, 288, 2]);
-        assert_eq!(allowances.map(|allowance| allowance.is_used_up), [false, false, false, true]);
+        let uses = [4096, 4100, 6000, 9000]
+            .map(|unevictable_bytes| MemoryUse { budget_bytes: 8192, unevictable_bytes });
+        assert_eq!(uses.map(MemoryUse::client_bytes_max), [u64::MAX, 4088, 288, 2]);
+        assert_eq!(uses.map(MemoryUse::is_used_up), [false, false, false, true]);
     }
 
     #[test]
@@ -153,7 +184,7 @@ mod tests {
         let realm = RealmId(1);
         let origin = Origin::new(NodeId(1), 0, BootCount(1));
         let mut pending = PendingRequests::new(origin, RequestLimits::default());
-        pending.quota.allowance = Allowance::new(8192, 8000);
+        pending.quota.update(MemoryUse { budget_bytes: 8192, unevictable_bytes: 8000 });
         pending.quota.realms = Realms::new([RealmSpec {
             adds_only_evictable: |command| command.envelope.kind == 1,
             ..RealmSpec::new(realm, "test", Registers::default)
@@ -172,5 +203,16 @@ mod tests {
         let commands = pending.writes.take_unsent().commands;
         let verdicts = Command::decode_all(&commands).map(|command| reject::is_rejection(&command));
         assert!(verdicts.eq([false, true]));
+    }
+
+    #[test]
+    fn a_task_without_a_quota_leaves_room_for_the_clients() {
+        let memory_use = MemoryUse { budget_bytes: 1600, unevictable_bytes: 500 };
+        assert!(memory_use.has_room_for(800, 200));
+        assert!(!memory_use.has_room_for(801, 200));
+
+        let memory_use = MemoryUse { unevictable_bytes: 1500, ..memory_use };
+        assert!(memory_use.has_room_for(100, 50));
+        assert!(!memory_use.has_room_for(101, 50));
     }
 }

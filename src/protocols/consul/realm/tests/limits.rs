@@ -297,6 +297,78 @@ fn a_failed_transaction_leaves_the_memory_quota_unchanged() {
 }
 
 #[test]
+fn the_tracker_of_a_check_counts_towards_the_memory_quota() {
+    let mut harness = Harness::new();
+    let check = Check { id: "c", status: "passing", ..Check::default() };
+    let set = Op::Check(Verb::Set, "n1", check);
+
+    harness.quota_bytes = 0;
+    assert_fails(&mut harness, None, &[set, key_op(Verb::Get, "missing", "")], "doesn't exist");
+    assert_eq!(harness.quota_bytes, 0);
+
+    harness.write(&[set]);
+    assert!(harness.quota_bytes > 500, "{}", harness.quota_bytes);
+
+    harness.write(&[Op::Check(Verb::Delete, "n1", check)]);
+    assert_eq!(harness.quota_bytes, 0);
+}
+
+/// Lets a session with a lock delay of 15 seconds lock these keys at `METER_LEVEL`, and ends it.
+fn harness_with_delays(keys: &[String]) -> Harness {
+    let mut harness = Harness::new();
+    harness.raise_level(METER_LEVEL);
+    harness.write(&[session_op(1, 0, 15 * SECOND)]);
+    for key in keys {
+        assert!(harness.write(&[lock_op(Verb::Lock, key, 1)]));
+    }
+
+    harness.write(&[Op::DestroySession([1; 16])]);
+    harness
+}
+
+#[test]
+fn the_lock_delay_of_a_long_key_is_small() {
+    let keys = ["a", "b"].map(|suffix| "k".repeat(10_000) + suffix);
+    let mut harness = harness_with_delays(&keys[..1]);
+    assert!(harness.state().table(TableId::LockDelays).size_bytes() < 1000);
+
+    harness.write(&[session_op(2, 0, 0)]);
+    assert!(!harness.write(&[lock_op(Verb::Lock, &keys[0], 2)]));
+    assert!(harness.write(&[lock_op(Verb::Lock, &keys[1], 2)]));
+}
+
+#[test]
+fn the_leader_removes_many_expired_lock_delays() {
+    let keys: Vec<String> = (0..2000).map(|number| format!("{number:060}")).collect();
+    let mut harness = harness_with_delays(&keys);
+    assert!(harness.due_commands().is_empty());
+
+    harness.now += 15 * SECOND;
+    for _ in 0..2 {
+        assert_eq!(harness.due_commands().len(), 1);
+        harness.command(ops::EXPIRE_KEYS, &[]);
+    }
+    assert!(harness.state().table(TableId::LockDelays).is_empty());
+    assert!(harness.due_commands().is_empty());
+}
+
+#[test]
+fn the_template_for_a_long_name_is_found_with_few_lookups() {
+    let mut harness = Harness::new();
+    let long_name = "a".repeat(10_000);
+    for (id, name) in [(1, ""), (2, "a"), (3, &long_name[..5000]), (4, "ab")] {
+        let query = Query { name, is_template: 1, ..Query::default() };
+        harness.write(&[Op::Query(Verb::Set, [id; 16], query)]);
+    }
+
+    let state = harness.state();
+    for (name, expected_id) in [("b", 1), ("aab", 2), (&long_name[..], 3), ("Abc", 4)] {
+        assert_eq!(state.query_by_name(name).unwrap().unwrap().0, [expected_id; 16]);
+    }
+    assert!(state.meter().work() < 200_000, "{}", state.meter().work());
+}
+
+#[test]
 fn a_restore_counts_towards_no_memory_quota() {
     let mut harness = Harness::new();
     let mut slice = Vec::new();

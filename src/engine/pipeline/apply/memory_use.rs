@@ -1,6 +1,6 @@
-//! Computes what the clients may still add to the data that cannot be evicted.
+//! Measures the data that cannot be evicted, for the memory quota of the edges.
 
-use quorate_api::door::Allowance;
+use quorate_api::door::MemoryUse;
 use quorate_base::Nanos;
 use quorate_base::meter::Cost;
 
@@ -11,27 +11,27 @@ const UPDATE_INTERVAL: Nanos = Nanos(10_000_000);
 
 /// The computation visits all tables, and most writes do not change its result.
 #[derive(Default)]
-pub(super) struct CachedAllowance {
-    allowance: Option<Allowance>,
+pub(super) struct CachedMemoryUse {
+    memory_use: Option<MemoryUse>,
     expires_at: Nanos,
 }
 
-impl CachedAllowance {
+impl CachedMemoryUse {
     #[inline]
     pub fn on_command(&mut self, cost: Cost) {
         if cost.unevictable_bytes != 0 || cost.result_bytes != 0 {
-            self.allowance = None;
+            self.memory_use = None;
         }
     }
 
-    pub fn get(&mut self, cx: &Context) -> Allowance {
+    pub fn get(&mut self, cx: &Context) -> MemoryUse {
         if cx.now >= self.expires_at {
-            self.allowance = None;
+            self.memory_use = None;
             self.expires_at = cx.now.plus(UPDATE_INTERVAL);
         }
 
         let budget_bytes = cx.config.limits.memory_budget;
-        let compute = || Allowance::new(budget_bytes, cx.machine.unevictable_bytes());
-        *self.allowance.get_or_insert_with(compute)
+        let compute = || MemoryUse { budget_bytes, unevictable_bytes: cx.machine.unevictable_bytes() };
+        *self.memory_use.get_or_insert_with(compute)
     }
 }
