@@ -95,6 +95,7 @@ impl Session {
             unchecked_renewals: Default::default(),
             hash_restarts: 0,
             next_watch_id: 0,
+            ended_watch_count: 0,
             message: Vec::new(),
             phase: Phase::Receiving,
             job: None,

@@ -1,6 +1,7 @@
 //! Tests of requests whose cost could grow with the product of two sizes.
 
 use quorate_base::work::TURN_BUDGET;
+use quorate_codecs::etcd::WatchResponse;
 use quorate_codecs::http2::{put_settings, setting};
 use quorate_codecs::protobuf::{bytes_field, number_in, put_field, repeated_field};
 use quorate_etcd::bolt::Database;
@@ -245,6 +246,33 @@ fn a_watch_in_the_future_holds_back_only_the_progress_of_its_own_stream() {
     assert_eq!(count_responses(&mut world, &mut client, current_stream), 1);
     client.call(&mut world, PUT, &pair(b"other", b""));
     assert_eq!(count_responses(&mut world, &mut client, future_stream), 1);
+}
+
+#[test]
+fn a_cancelled_watch_holds_back_only_the_progress_of_its_own_stream() {
+    let (mut world, mut client) = setup();
+    (0..3).for_each(|_| _ = client.call(&mut world, PUT, &pair(b"k", b"")));
+    assert_eq!(client.call(&mut world, "/etcdserverpb.KV/Compact", &number(1, 3)).1, 0);
+    let streams = [(); 2].map(|()| open_watches(&mut world, &mut client, 1, 0));
+
+    // The progress requests arrive while a new watch reads the compacted history.
+    let create = bytes(1, &[bytes(1, b"k"), number(3, 1)].concat());
+    let mut out = Vec::new();
+    client.grpc.write_message(&mut out, streams[0], &create, false);
+    world.send_bytes(client.conn, &out);
+    world.run_rounds(1);
+    world.turn();
+    let requests = streams.map(|stream| progress_requests(&mut client, stream, 1)).concat();
+    let events = client.exchange(&mut world, &requests);
+
+    let streams_with = |field, value| {
+        Vec::from_iter(events.iter().filter_map(|event| match event {
+            GrpcEvent::Message(stream, body) if number_in(body, field) == value => Some(*stream),
+            _ => None,
+        }))
+    };
+    assert_eq!(streams_with(WatchResponse::CANCELED, 1), [streams[0]]);
+    assert_eq!(streams_with(WatchResponse::WATCH_ID, u64::MAX), [streams[1]]);
 }
 
 #[test]

@@ -108,10 +108,16 @@ impl Session {
             }
             Some(_) if self.conn().watches.any_watch(stream).is_some() => {
                 let last_number = self.conn().watches.last_number;
-                self.defer_response(cx, DeferredResponse::Progress { stream, last_number });
+                let ended_count = self.ended_watch_count(stream);
+                let response = DeferredResponse::Progress { stream, last_number, ended_count };
+                self.defer_response(cx, response);
             }
             _ => {}
         }
+    }
+
+    fn ended_watch_count(&mut self, stream: u32) -> u32 {
+        self.call(stream).map_or(0, |call| call.ended_watch_count)
     }
 
     fn create_watch(
@@ -317,11 +323,7 @@ impl Session {
     }
 
     fn send_deferred_response(&mut self, door: &Etcd, cx: &mut Cx<'_>, revision: u64) {
-        let watches = &mut self.conn().watches;
-        let is_outdated = watches.outdated_response_count > 0;
-        watches.outdated_response_count -= usize::from(is_outdated);
-
-        match watches.deferred_responses.pop_front() {
+        match self.conn().watches.deferred_responses.pop_front() {
             Some(DeferredResponse::Canceled { stream, id, created, reason }) => {
                 self.send_watch_response(cx, stream, revision, id, |out| {
                     put_number(out, WatchResponse::CREATED, u64::from(created));
@@ -329,7 +331,10 @@ impl Session {
                     put_bytes(out, WatchResponse::CANCEL_REASON, reason.as_bytes());
                 });
             }
-            Some(DeferredResponse::Progress { stream, last_number }) => {
+            Some(DeferredResponse::Progress { stream, last_number, ended_count }) => {
+                // The client learns only after this response that a watch has ended meanwhile.
+                let is_outdated = self.ended_watch_count(stream) != ended_count;
+
                 // The client takes the revision as the progress of every watch whose creation
                 // has been confirmed, even after its progress request. So send the response
                 // only if all those watches have caught up.
@@ -589,21 +594,17 @@ impl Watcher for Session {
         status: Option<Status>,
         _next: u64,
     ) {
-        let watches = &mut self.conn().watches;
-        let is_internal =
-            watches.by_number.get(&watch_number).is_some_and(|watch| watch.is_internal);
-        if !is_internal {
-            watches.outdated_response_count = watches.deferred_responses.len();
+        let Some(watch) = self.conn().watches.by_number.get(&watch_number) else { return };
+        let WatchState { stream, id, is_created, is_internal, .. } = *watch;
+        if let Some(call) = self.call(stream) {
+            call.ended_watch_count = call.ended_watch_count.wrapping_add(1);
         }
 
         if status == Some(Status::Compacted) && !is_internal {
             return read_revision(cx, TOKEN_COMPACTED | watch_number);
         }
-        let Some(WatchState { stream, id, is_created, .. }) =
-            self.conn().watches.remove(watch_number)
-        else {
-            return;
-        };
+
+        self.conn().watches.remove(watch_number);
         if is_internal {
             return self.on_internal_watch_ended(cx, stream);
         }

@@ -47,6 +47,8 @@ pub(crate) struct Call {
     pub hash_restarts: u8,
     /// The next watch id to assign on a watch stream.
     pub next_watch_id: i64,
+    /// The number of the stream's watches that the server has cancelled. It wraps around.
+    pub ended_watch_count: u32,
     /// The part of a request message that has arrived so far. While the call runs, this field holds
     /// the complete request if it is needed for the response.
     pub message: Vec<u8>,

@@ -36,9 +36,6 @@ pub(crate) struct WatchTable {
     /// Responses that wait for a read of the current revision. The queue keeps them in order with
     /// each other and with events.
     pub deferred_responses: VecDeque<DeferredResponse>,
-    /// The number of those that were queued before the server last cancelled a watch. They precede
-    /// the response that tells the client, so they must report no progress.
-    pub outdated_response_count: usize,
 }
 
 #[derive(Debug)]
@@ -47,8 +44,9 @@ pub enum DeferredResponse {
     Canceled { stream: u32, id: i64, created: bool, reason: Cow<'static, str> },
     /// The response to a progress request. `last_number` is the number of the newest watch at the
     /// time of the request. The response is sent only if the stream's watches have caught up. A
-    /// newer watch counts only once its creation has been confirmed.
-    Progress { stream: u32, last_number: u64 },
+    /// newer watch counts only once its creation has been confirmed. `ended_count` is the
+    /// stream's `Call::ended_watch_count` at the time of the request.
+    Progress { stream: u32, last_number: u64, ended_count: u32 },
 }
 
 #[derive(Debug, Default)]
