@@ -2,7 +2,7 @@
 
 use super::WatchDetail;
 use super::deletion::Estimate;
-use super::ops::{ArchivedDelete, ArchivedOp, ArchivedStep, ValidWrite};
+use super::ops::{ArchivedDelete, ArchivedOp, ArchivedStep};
 use super::permissions::LeaseChecks;
 use super::read::RangeBuilder;
 use super::scan_limit::ReadPhase;
@@ -32,8 +32,6 @@ pub(super) struct Execution {
     /// first key.
     pub watch_detail: Option<WatchDetail>,
     pub totals: Totals,
-    /// The payload of a `WRITE` that has yielded.
-    pub valid_write: Option<ValidWrite>,
 }
 
 /// How far an operation has progressed.

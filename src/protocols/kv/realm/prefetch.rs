@@ -13,7 +13,7 @@ use super::limits::count_records;
 use super::move_state::{MOVE, MoveOp};
 use super::ops::{
     self, ArchivedHistoryQuery, ArchivedOp, ArchivedQuery, ArchivedRange, ArchivedSort,
-    ArchivedStep, Query, flag,
+    ArchivedStep, Query, WriteOps, flag,
 };
 use super::store::KEYS;
 use super::tombstones::{Tombstone, scan_range};
@@ -280,7 +280,7 @@ impl<'a> Prefetcher<'a> {
     /// Requests the leaves for the next turn of a write. While an earlier write is unfinished, this
     /// may request too few leaves for a later write. That is harmless, because the leaves of each
     /// write are requested again just before it runs.
-    fn add_write(&mut self, user: u32, ops: &[ArchivedOp]) {
+    fn add_write(&mut self, user: u32, ops: WriteOps<'_>) {
         let kv = self.kv;
         if let Some(compare) = &kv.plan_state.paused_compare {
             self.add_range(
@@ -291,7 +291,8 @@ impl<'a> Prefetcher<'a> {
         }
 
         let execution = self.kv.execution.as_ref();
-        let mut rest = ops.iter().skip(execution.map_or(0, |execution| execution.op_index));
+        let first_index = execution.map_or(0, |execution| execution.op_index);
+        let mut rest = (first_index..ops.count()).map_while(|index| ops.get(index));
         let (items, mut next_key) =
             execution.map_or((&[][..], None), |execution| execution.remaining());
         match rest.next() {
@@ -305,6 +306,7 @@ impl<'a> Prefetcher<'a> {
         }
 
         while let Some(op) = rest.next().filter(|_| !self.is_full()) {
+            self.meter.charge_each(Rate::ITEM, 1);
             self.add_op(user, op, None);
         }
     }
@@ -347,7 +349,7 @@ impl Kv {
             ops::WRITE => self
                 .open_write(payload)
                 .into_iter()
-                .for_each(|write| prefetcher.add_write(user, &write.ops)),
+                .for_each(|write| prefetcher.add_write(user, write)),
             ops::PUT => prefetcher.add_written_key(user, ops::PlainPut::parse_key(payload)),
             ops::UPDATE => prefetcher
                 .add_written_key(user, GuardedPut::parse(payload).map(|update| update.put.key)),

@@ -14,8 +14,8 @@ use quorate_tables::access::{Access, AlwaysOk, Fallible, ReadError, Required};
 use super::execution::{Execution, PlanItem, ScanState, Stage, Totals};
 use super::limits::{REPLY_BYTES_MAX, SCANNED_RECORDS_MAX};
 use super::ops::{
-    ArchivedOp, ArchivedRange, ArchivedStep, ArchivedWrite, EVENTS_OMITTED, PREV_KV, PutRef,
-    ValidWrite, Write, flag, reply_flag,
+    ArchivedOp, ArchivedRange, ArchivedStep, EVENTS_OMITTED, PREV_KV, PutRef, Write, WriteOps,
+    flag, reply_flag,
 };
 use super::read::{RangeBuilder, initial_key};
 use super::scan_limit::{ReadPhase, ScanLimit};
@@ -37,7 +37,7 @@ impl Kv {
         effects: &mut Effects,
         meter: &Meter,
     ) -> Progress {
-        let Some(write) = self.open_write(command.payload) else {
+        let Some(ops) = self.open_write(command.payload) else {
             reply::write_status(&mut effects.reply, Status::Malformed, self.store.revision);
             return Progress::Done;
         };
@@ -49,13 +49,13 @@ impl Kv {
         });
 
         let user = command.envelope.principal;
-        while let Some(op) = write.ops.get(execution.op_index) {
+        let op_count = ops.count();
+        while execution.op_index < op_count {
+            let op = ops.get(execution.op_index).expect("the first turn has validated the write");
             match self.run_op(user, op, &mut execution, effects, meter) {
                 Ok(Progress::Pending) => break,
                 Ok(Progress::Done) => self.commit(&mut execution, effects),
-                Err(status) if write.ops.len() == 1 => {
-                    self.reject_command(command, status, effects)
-                }
+                Err(status) if op_count == 1 => self.reject_command(command, status, effects),
                 Err(status) => reply::write_status(&mut effects.reply, status, self.store.revision),
             }
 
@@ -66,32 +66,24 @@ impl Kv {
             }
         }
 
-        if execution.op_index < write.ops.len() {
-            if execution.valid_write.is_none() {
-                meter.charge_each(Rate::STORE, command.payload.len());
-                execution.valid_write = ValidWrite::new(command.payload);
-            }
-
-            // The next turn compares the payload with that copy.
-            meter.charge_each(Rate::SCAN, command.payload.len());
+        if execution.op_index < op_count {
             self.execution = Some(execution);
             return Progress::Pending;
         }
 
-        execution.valid_write = None;
         self.spare_execution = Some(execution);
         // Each write also frees some compacted history.
-        self.free_history(2 * write.ops.len(), 1, meter);
+        self.free_history(2 * op_count, 1, meter);
         Progress::Done
     }
 
-    /// Like `Write::open`, but does not validate the unfinished write again.
+    /// Validates a whole write, unless a command is unfinished and has thus passed that check.
     #[inline]
-    pub(super) fn open_write<'a>(&self, payload: &'a [u8]) -> Option<&'a ArchivedWrite> {
-        match self.execution.as_ref().and_then(|execution| execution.valid_write.as_ref()) {
-            Some(valid_write) => valid_write.open(payload),
-            None => Write::open(payload),
+    pub(super) fn open_write<'a>(&self, payload: &'a [u8]) -> Option<WriteOps<'a>> {
+        if self.execution.is_some() {
+            return Some(WriteOps::Lazy(payload));
         }
+        Write::open(payload).map(|write| WriteOps::Validated(write.ops.as_slice()))
     }
 
     /// Advances an operation through its stages. It can fail only before its first change.

@@ -20,10 +20,16 @@ const VEC_HEADER_BYTES: usize = 8;
 /// The size of the discriminant that precedes an archived enum's fields.
 const TAG_BYTES: usize = 1;
 
+/// Returns the offset and the number of a write's operations, as its root claims them.
+#[inline]
+pub(crate) fn locate_ops(write: &[u8]) -> Option<(usize, usize)> {
+    read_vec_header(write, write.len().checked_sub(VEC_HEADER_BYTES)?)
+}
+
 /// Returns the key of a write's first operation, if that operation is a put.
 #[inline]
 pub fn put_key(write: &[u8]) -> Option<&[u8]> {
-    let (op_offset, _) = read_vec_header(write, write.len().checked_sub(VEC_HEADER_BYTES)?)?;
+    let (op_offset, _) = locate_ops(write)?;
     let is_put = write.get(op_offset..op_offset + size_of::<ArchivedOp>())?[0] == 0;
     read_bytes(write, op_offset + TAG_BYTES + offset_of!(ArchivedPut, key)).filter(|_| is_put)
 }

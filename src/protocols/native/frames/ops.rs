@@ -334,22 +334,38 @@ impl Write {
     }
 }
 
-/// A copy of a valid write. It spares a write that takes many turns a validation in each of them.
-pub struct ValidWrite(Box<[u8]>);
+/// The operations of a write.
+#[derive(Clone, Copy)]
+pub enum WriteOps<'a> {
+    Validated(&'a [ArchivedOp]),
+    /// A payload whose operations are validated one by one, as they are needed. This spares a write
+    /// that takes many turns a full validation in each of them.
+    Lazy(&'a [u8]),
+}
 
-impl ValidWrite {
-    pub fn new(payload: &[u8]) -> Option<ValidWrite> {
-        Write::open(payload).map(|_| ValidWrite(payload.into()))
+impl<'a> WriteOps<'a> {
+    /// Returns `None` beyond the last operation, and for an invalid one. All operations of a write
+    /// that `Write::open` accepts are valid.
+    #[inline]
+    pub fn get(self, index: usize) -> Option<&'a ArchivedOp> {
+        match self {
+            WriteOps::Validated(ops) => ops.get(index),
+            WriteOps::Lazy(payload) => {
+                let (first_offset, _) =
+                    fast_path::locate_ops(payload).filter(|&(_, count)| index < count)?;
+                let offset =
+                    first_offset.checked_add(index.checked_mul(size_of::<ArchivedOp>())?)?;
+                rkyv::api::high::access_pos::<ArchivedOp, Failure>(payload, offset).ok()
+            }
+        }
     }
 
-    /// Like `Write::open`, but only compares `payload` if it equals this write.
-    pub fn open<'a>(&self, payload: &'a [u8]) -> Option<&'a ArchivedWrite> {
-        if *self.0 != *payload {
-            return Write::open(payload);
+    #[inline]
+    pub fn count(self) -> usize {
+        match self {
+            WriteOps::Validated(ops) => ops.len(),
+            WriteOps::Lazy(payload) => fast_path::locate_ops(payload).map_or(0, |(_, count)| count),
         }
-        // SAFETY: `new` has validated the same bytes. Archives need no alignment, and their
-        // pointers are relative, so their address does not matter.
-        Some(unsafe { rkyv::access_unchecked::<ArchivedWrite>(payload) })
     }
 }
 
@@ -525,5 +541,24 @@ mod tests {
         };
         assert_eq!(check(txn_with_puts(1_980)), Ok(()));
         assert_eq!(check(txn_with_puts(2_040)), Err(Status::TooManyOps));
+    }
+
+    #[test]
+    fn the_operations_of_a_write_can_be_validated_one_by_one() {
+        let node = Node { then: vec![put("a"), delete("b", "c")], ..Node::default() };
+        let ops = vec![Op::Put(Put::default()), Op::Txn(Txn { nodes: vec![node] })];
+        let mut payload = Write { ops: ops.clone() }.encode();
+        let decode = |payload: &[u8], index| {
+            let op = WriteOps::Lazy(payload).get(index)?;
+            rkyv::deserialize::<Op, Failure>(op).ok()
+        };
+
+        assert_eq!(WriteOps::Lazy(&payload).count(), 2);
+        (0..3).for_each(|index| assert_eq!(decode(&payload, index).as_ref(), ops.get(index)));
+
+        let (tag_offset, _) = fast_path::locate_ops(&payload).unwrap();
+        payload[tag_offset] = u8::MAX;
+        assert_eq!(decode(&payload, 0), None);
+        assert_eq!(decode(&payload, 1).as_ref(), ops.get(1));
     }
 }

@@ -192,13 +192,13 @@ fn range_deletions_count_the_fragments_that_they_cross() {
 }
 
 #[test]
-fn a_write_is_not_validated_in_each_of_its_turns() {
+fn a_write_does_not_pay_for_its_payload_in_each_of_its_turns() {
     let ops = (0..5_000).map(|number| Op::Delete(delete(key(number)))).collect();
     let payload = Write { ops }.encode();
     let result = measure(&mut Kv::new(), at_level(METER_LEVEL), command(WRITE, &payload), 1);
 
     assert_eq!(statuses(&result.effects.reply), [Status::Ok; 5_000]);
-    assert!(result.work < 5_000 * payload.len() / 4, "{}", result.work);
+    assert!(result.work < 5_000 * payload.len() / 16, "{}", result.work);
 }
 
 #[test]
