@@ -504,7 +504,18 @@ impl Door for Zk {
         sessions: &mut impl SessionAccess<Session>,
     ) {
         if token == scans::SCAN_TOKEN {
-            self.end_scan(outcome, sessions);
+            self.on_scan_outcome(outcome, sessions);
+        }
+    }
+
+    fn on_internal_read(
+        &mut self,
+        token: u64,
+        _: ReadResult<'_>,
+        _: &mut impl SessionAccess<Session>,
+    ) {
+        if token == scans::SCAN_TOKEN {
+            self.end_scan();
         }
     }
 
@@ -600,7 +611,7 @@ impl Door for Zk {
     }
 
     fn deadline(&self) -> Nanos {
-        let can_scan = self.scans.next_ready(&self.stats.scan_lock).is_some();
+        let can_scan = self.scans.has_work(&self.stats.scan_lock);
         let has_work = self.watches.has_pending_cleanup()
             || !self.long_reads.is_empty()
             || self.must_list_watches();

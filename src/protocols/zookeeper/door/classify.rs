@@ -41,7 +41,7 @@ pub fn watched_path(record: &[u8]) -> Option<Box<[u8]>> {
 pub enum RequestKind {
     /// A write or read of the realm.
     Realm,
-    /// A write that scans a subtree.
+    /// A request that must wait for its turn; see `scans`.
     Scan,
     /// An operation on the watch tables. It runs after all earlier requests and before all later
     /// requests.
@@ -150,8 +150,10 @@ pub fn classify(opcode: i32, record: &[u8], ids: AuthIds<'_>) -> Result<RequestK
         op::EXISTS | op::GET_DATA | op::GET_CHILDREN | op::GET_CHILDREN2 => {
             _ = WatchedPath::read(&mut reader)?
         }
-        op::GET_ACL | op::SYNC | op::GET_EPHEMERALS | op::GET_ALL_CHILDREN_NUMBER => {
-            _ = reader.bytes()?
+        op::GET_ACL | op::SYNC | op::GET_ALL_CHILDREN_NUMBER => _ = reader.bytes()?,
+        op::GET_EPHEMERALS => {
+            reader.bytes()?;
+            return Ok(RequestKind::Scan);
         }
         op::SET_WATCHES | op::SET_WATCHES2 => {
             reader.i64()?;

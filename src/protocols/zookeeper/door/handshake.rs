@@ -42,8 +42,10 @@ impl Session {
             door.request_watch_lists(cx.meter());
             return self.poll_watch_lists(door, cx, word);
         }
-        let opcode = if word == words::Word::Dump { internal_op::DUMP } else { internal_op::STATS };
-        self.read_internal(cx, Consistency::Local, opcode);
+        if word == words::Word::Dump {
+            return self.try_dump(door, cx);
+        }
+        self.read_internal(cx, Consistency::Local, internal_op::STATS);
     }
 
     pub(super) fn on_connect(&mut self, door: &mut Zk, cx: &mut Cx<'_>, body: &[u8]) {

@@ -17,8 +17,14 @@ pub(super) struct QueuedRequest {
     /// An upper bound on the memory that `state` uses.
     pub memory_bytes: usize,
     pub state: RequestState,
-    /// Whether the request is a write that scans a subtree.
+    /// Whether the request must wait for its turn; see `scans`.
     pub is_scan: bool,
+}
+
+impl QueuedRequest {
+    pub fn is_deferred_read_scan(&self) -> bool {
+        self.opcode == op::GET_EPHEMERALS && matches!(self.state, RequestState::Deferred(_))
+    }
 }
 
 #[derive(Debug)]

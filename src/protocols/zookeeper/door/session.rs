@@ -24,6 +24,7 @@ use super::long_reads::LongReads;
 use super::precheck::PrecheckState;
 use super::queue::{QueuedRequest, RequestState, awaits_only_writes_and_close};
 use super::reconfig::Reconfig;
+use super::scans::ScanKind;
 use super::watch_ops::CHUNKS_IN_FLIGHT_MAX;
 use super::{DOOR_ID, Zk, accounts, keeper, scans, watch_ops, wire, words, write_header};
 use crate::realm::acl::{AuthIdSet, AuthIds, Scheme};
@@ -225,6 +226,7 @@ impl Session {
         self.queue.len() >= QUEUED_REQUESTS_MAX
             || self.request_bytes >= QUEUED_BYTES_MAX
             || self.in_flight_list_count as usize >= PENDING_LISTS_MAX
+            || self.queue.back().is_some_and(QueuedRequest::is_deferred_read_scan)
             || self.precheck.blocks_input()
             || self.is_at_long_read_limit()
     }
@@ -385,12 +387,13 @@ impl Session {
         cx.out().extend_from_slice(&reply);
     }
 
-    /// Whether a request with this opcode can be issued along with the pending requests.
+    /// Whether a request with this opcode can be issued along with the pending requests. A
+    /// `getEphemerals` waits for them, because it would hold the lock for scans meanwhile.
     fn can_issue(&self, opcode: i32) -> bool {
         self.in_flight_count == 0
             || self.in_flight_class.can_overlap(self.class_of(opcode))
                 && self.unissued_chunk_count == 0
-                && !matches!(opcode, op::SET_WATCHES | op::SET_WATCHES2)
+                && !matches!(opcode, op::SET_WATCHES | op::SET_WATCHES2 | op::GET_EPHEMERALS)
     }
 
     /// Returns the class of a request. While membership changes are disabled, a `reconfig` counts
@@ -665,6 +668,7 @@ impl Session {
             return false;
         }
 
+        let scan_kind = if is_list(opcode) { ScanKind::Read } else { ScanKind::Write };
         let next_request = &mut self.queue[self.issued_count];
         match &mut next_request.state {
             RequestState::Issued(_) | RequestState::SetWatches(_) | RequestState::Reconfig(_) => {
@@ -683,7 +687,7 @@ impl Session {
             }
             RequestState::Deferred(_)
                 if next_request.is_scan
-                    && !door.scans.try_begin(cx.conn, &door.stats.scan_lock) =>
+                    && !door.scans.try_begin(cx.conn, scan_kind, &door.stats.scan_lock) =>
             {
                 false
             }

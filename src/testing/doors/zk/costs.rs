@@ -133,6 +133,28 @@ fn long_listings_do_not_keep_the_edge_from_delivering_outcomes() {
 }
 
 #[test]
+fn a_write_waits_for_only_one_list_of_ephemeral_znodes() {
+    let (mut world, mut writer) = world_with_client();
+    let mut listers = Vec::from_iter((0..5).map(|_| Client::new(&mut world)));
+    for lister in &mut listers {
+        (0..4).for_each(|_| _ = lister.send(&mut world, op::GET_EPHEMERALS, &buffer("/")));
+    }
+    let dumpers = [(); 5].map(|()| world.connect_zk("10.0.0.8:999".parse().unwrap()));
+    dumpers.iter().for_each(|&conn| world.send_bytes(conn, b"dump"));
+    writer.send(&mut world, op::SET_DATA, &set_record("/"));
+
+    world.turn();
+    let read_count: usize = world.local_reads.iter().map(|reads| reads.items.len()).sum();
+    assert!(read_count <= 2, "the write waits for {read_count} reads");
+
+    // The scan of a closed connection must end, too.
+    world.disconnect(listers.remove(0).conn);
+    assert_eq!(writer.receive_all(&mut world).len(), 1);
+    assert!(listers.iter().all(|lister| lister.receive(&mut world).len() == 4));
+    assert!(dumpers.iter().all(|&conn| !world.take_output(conn).0.is_empty()));
+}
+
+#[test]
 fn listing_many_watches_takes_several_turns() {
     let (mut world, mut watcher) = world_with_client();
     let paths = Vec::from_iter((0..6000).map(|number| format!("/{number:04}")));
