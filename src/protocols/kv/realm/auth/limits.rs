@@ -14,6 +14,8 @@ const RECORD_BYTES_MAX: usize = 1 << 20;
 /// The maximum number of bytes that the encoding adds to each entry of a role list or permission
 /// list.
 const ITEM_OVERHEAD_BYTES: usize = 20;
+/// A password hash up to this size adds no data, so a full cluster can still change passwords.
+const ORDINARY_HASH_BYTES_MAX: usize = 64;
 
 fn check_name(name: &[u8]) -> Result<(), Status> {
     TableKey::new(&record_key(tag::USER, name)).map(drop).map_err(|_| Status::TooLarge)
@@ -30,15 +32,16 @@ impl AuthSnapshot {
 impl AuthOp {
     /// Whether the command with this payload can make the state larger.
     pub fn adds_data(payload: &[u8]) -> bool {
-        matches!(
-            AuthOp::decode(payload),
+        match AuthOp::decode(payload) {
+            Some(AuthOp::UserChangePassword { hash, .. }) => hash.len() > ORDINARY_HASH_BYTES_MAX,
             Some(
                 AuthOp::UserAdd { .. }
-                    | AuthOp::UserGrant { .. }
-                    | AuthOp::RoleAdd { .. }
-                    | AuthOp::RoleGrant { .. }
-            )
-        )
+                | AuthOp::UserGrant { .. }
+                | AuthOp::RoleAdd { .. }
+                | AuthOp::RoleGrant { .. },
+            ) => true,
+            _ => false,
+        }
     }
 
     pub(super) fn check_size(&self, auth: &Auth, level: u16, meter: &Meter) -> Result<(), Status> {
@@ -91,6 +94,15 @@ mod tests {
             run(AuthOp::RoleGrant { name: b"r".into(), permission })
         };
         assert_eq!([1, 2, 3].map(grant), [Status::Ok, Status::Ok, Status::TooLarge]);
+    }
+
+    #[test]
+    fn a_long_password_hash_adds_data() {
+        let adds_data = |length| {
+            let op = AuthOp::UserChangePassword { name: b"u".into(), hash: vec![b'h'; length] };
+            AuthOp::adds_data(&op.encode())
+        };
+        assert_eq!([60, 1_000].map(adds_data), [false, true]);
     }
 
     #[test]
