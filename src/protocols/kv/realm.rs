@@ -462,7 +462,7 @@ impl Realm for Kv {
 
     fn derived_bytes(&self) -> u64 {
         // The checkpoint's index has the same keys as summaries.
-        2 * self.store.deleted_keys.unevictable_bytes()
+        2 * self.store.deleted_keys.unevictable_bytes() + self.auth.size_bytes()
     }
 
     fn history(&self) -> Option<&History> {

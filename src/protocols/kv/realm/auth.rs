@@ -143,6 +143,21 @@ pub struct Auth {
     users_by_id: BTreeMap<u32, (Name, Arc<User>)>,
     /// Derived from `roles`.
     role_ranges: BTreeMap<Name, Arc<RoleRanges>>,
+    /// The estimated memory of these maps.
+    size_bytes: usize,
+}
+
+/// The estimated memory of a user or a role without its strings, and that of a string in a list.
+const ENTRY_BYTES: usize = 256;
+const STRING_BYTES: usize = 48;
+
+fn user_bytes(name: &[u8], user: &User) -> usize {
+    let list_bytes: usize = user.roles.iter().map(|role| STRING_BYTES + role.len()).sum();
+    ENTRY_BYTES + name.len() + user.hash.len() + list_bytes
+}
+
+fn role_bytes(name: &[u8], ranges: &RoleRanges) -> usize {
+    ENTRY_BYTES + name.len() + ranges.size_bytes
 }
 
 /// The user id of a door's internal requests, which bypass permission checks. A client cannot claim
@@ -249,6 +264,11 @@ impl Auth {
         self.settings.revision
     }
 
+    /// See `Realm::derived_bytes`.
+    pub(super) fn size_bytes(&self) -> u64 {
+        self.size_bytes as u64
+    }
+
     pub fn users(&self) -> impl Iterator<Item = UserRef<'_>> {
         self.users.iter().map(|(name, user)| (&name[..], &user.hash[..], &user.roles[..]))
     }
@@ -321,22 +341,28 @@ impl Auth {
         Some(auth)
     }
 
-    /// Recomputes `users_by_id` and `role_ranges`.
+    /// Recomputes `users_by_id`, `role_ranges` and `size_bytes`.
     fn rebuild_permissions(&mut self) {
+        self.size_bytes = 0;
         self.users_by_id.clear();
         for (name, user) in &self.users {
+            self.size_bytes += user_bytes(name, user);
             self.users_by_id.insert(user.id, (name.clone(), user.clone()));
         }
 
         self.role_ranges.clear();
         for (name, role) in &self.roles {
-            self.role_ranges.insert(name.clone(), Arc::new(RoleRanges::new(&role.permissions)));
+            let ranges = RoleRanges::new(&role.permissions);
+            self.size_bytes += role_bytes(name, &ranges);
+            self.role_ranges.insert(name.clone(), Arc::new(ranges));
         }
     }
 
     /// Updates the table and the derived data after a change of this user.
     fn store_user(&mut self, name: &[u8], old_id: u32, table: &mut Table, meter: &Meter) {
-        self.users_by_id.remove(&old_id);
+        if let Some((_, old_user)) = self.users_by_id.remove(&old_id) {
+            self.size_bytes -= user_bytes(name, &old_user);
+        }
 
         let key = record_key(tag::USER, name);
         let Some((name, user)) = self.users.get_key_value(name) else {
@@ -345,20 +371,27 @@ impl Auth {
         };
         table.put(table_key(&key), &archive!(&**user), meter);
         meter.charge_each(Rate::RECORD, user.roles.len());
+        self.size_bytes += user_bytes(name, user);
         self.users_by_id.insert(user.id, (name.clone(), user.clone()));
     }
 
     /// Like `store_user`, for a role.
     fn store_role(&mut self, name: &[u8], table: &mut Table, meter: &Meter) {
+        if let Some(old_ranges) = self.role_ranges.remove(name) {
+            self.size_bytes -= role_bytes(name, &old_ranges);
+        }
+
         let key = record_key(tag::ROLE, name);
         let Some((name, role)) = self.roles.get_key_value(name) else {
             table.remove(&key, meter);
-            self.role_ranges.remove(name);
             return;
         };
         table.put(table_key(&key), &archive!(&**role), meter);
         meter.charge_each(Rate::RECORD, 4 * role.permissions.len());
-        self.role_ranges.insert(name.clone(), Arc::new(RoleRanges::new(&role.permissions)));
+
+        let ranges = RoleRanges::new(&role.permissions);
+        self.size_bytes += role_bytes(name, &ranges);
+        self.role_ranges.insert(name.clone(), Arc::new(ranges));
     }
 
     pub(super) fn permissions(&self, user: u32) -> Result<UserPermissions<'_>, Status> {
@@ -496,12 +529,14 @@ impl Kv {
 
         let auth = Arc::make_mut(&mut self.auth);
         let table = &mut self.store.tables[META];
+        let bytes_before = auth.size_bytes;
         for (name, old_id) in &scope.users {
             auth.store_user(name, *old_id, table, meter);
         }
         if let Some(name) = &scope.role {
             auth.store_role(name, table, meter);
         }
+        meter.count_unevictable(auth.size_bytes as i64 - bytes_before as i64);
 
         auth.settings.revision += u64::from(raises_revision);
         table.put(&[tag::SETTINGS], &archive!(&auth.settings), meter);

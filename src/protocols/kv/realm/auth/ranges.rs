@@ -17,6 +17,10 @@ use crate::realm::ops::ArchivedRange;
 const LOOKUPS_PER_RANGE: usize = 4;
 /// Copying this many bytes costs as much as one lookup.
 const BYTES_PER_LOOKUP: usize = 256;
+/// The estimated memory of a permission and of its two ranges, without their keys.
+const PERMISSION_BYTES: usize = 256;
+/// A single key is in its permission, and is both bounds of both ranges.
+const KEY_COPIES: usize = 5;
 
 /// A half-open range of keys. An end of `None` means no upper bound.
 type KeyRange = (Vec<u8>, Option<Vec<u8>>);
@@ -42,6 +46,8 @@ pub struct RoleRanges {
     merge_cost: usize,
     /// Whether a permission ends before its start. Only an import can contain one.
     has_inverted_range: bool,
+    /// The estimated memory of the role's permissions and of these ranges.
+    pub(super) size_bytes: usize,
 }
 
 impl RoleRanges {
@@ -49,8 +55,13 @@ impl RoleRanges {
         let ranges_except = |kind: u8| {
             merge(permissions.iter().filter(|permission| permission.kind != kind).map(to_range))
         };
+        let size_of_permission = |Permission { key, end, .. }: &Permission| {
+            PERMISSION_BYTES + KEY_COPIES * (key.len() + end.len())
+        };
+
         RoleRanges {
             has_inverted_range: permissions.iter().any(is_inverted),
+            size_bytes: permissions.iter().map(size_of_permission).sum(),
             ..RoleRanges::from_merged(ranges_except(1), ranges_except(0))
         }
     }
@@ -60,7 +71,7 @@ impl RoleRanges {
             LOOKUPS_PER_RANGE + (start.len() + end.as_ref().map_or(0, Vec::len)) / BYTES_PER_LOOKUP
         };
         let merge_cost = read.iter().chain(&write).map(cost_of).sum();
-        RoleRanges { read, write, merge_cost, has_inverted_range: false }
+        RoleRanges { read, write, merge_cost, has_inverted_range: false, size_bytes: 0 }
     }
 
     /// The end of the last range that starts at or before `key`.

@@ -215,6 +215,32 @@ fn the_events_of_a_command_are_bounded() {
 }
 
 #[test]
+fn the_copies_of_users_and_roles_count_as_unevictable() {
+    const BYTES: usize = 100_000;
+    let run_auth = |kv: &mut Kv, op: ops::AuthOp| {
+        let meter = Meter::unlimited();
+        let mut effects = Effects::new(true);
+        kv.apply_auth(0, &op.encode(), &mut effects, &meter);
+        meter.cost().unevictable_bytes as usize
+    };
+
+    let mut kv = Kv::new();
+    let user = ops::AuthOp::UserAdd { name: b"u".into(), hash: vec![1; BYTES] };
+    assert!(run_auth(&mut kv, user) > 2 * BYTES);
+
+    let permission = Some(ops::Permission { key: vec![1; BYTES], end: Vec::new(), kind: 2 });
+    run_auth(&mut kv, ops::AuthOp::RoleAdd { name: b"r".into() });
+    assert!(
+        run_auth(&mut kv, ops::AuthOp::RoleGrant { name: b"r".into(), permission }) > 6 * BYTES
+    );
+    assert_eq!(reload(&mut kv).auth.size_bytes(), kv.auth.size_bytes());
+
+    run_auth(&mut kv, ops::AuthOp::UserDelete { name: b"u".into() });
+    run_auth(&mut kv, ops::AuthOp::RoleDelete { name: b"r".into() });
+    assert_eq!(kv.auth.size_bytes(), 0);
+}
+
+#[test]
 fn many_renewals_yield() {
     let mut kv = Kv::new();
     apply(&mut kv, &Op::Grant(Grant { lease: LEASE, ttl_s: 60 }));
