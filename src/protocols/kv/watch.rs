@@ -83,6 +83,11 @@ pub trait Watcher: Sized {
         EventKinds::All
     }
 
+    /// Whether the session may respond to an event of a new watch by reading a range.
+    fn causes_reads(&mut self, _watch_id: u64) -> bool {
+        false
+    }
+
     /// Whether the client has so much unread output that this watch must be suspended. The answer
     /// must be the same for all watches of a group.
     fn is_full(&mut self, cx: &mut Cx<'_>, watch_id: u64) -> bool;
@@ -169,6 +174,7 @@ struct Watch {
     watch_id: u64,
     group: u32,
     kinds: EventKinds,
+    causes_reads: bool,
     /// Events below this revision have been sent, or are not wanted.
     next_revision: u64,
     /// The number of events of `next_revision` that have been sent.
@@ -261,6 +267,7 @@ impl Watches {
     ) -> bool {
         let group = session.group_of(watch_id);
         let kinds = session.kinds_of(watch_id);
+        let causes_reads = session.causes_reads(watch_id);
         let layer = kinds as u8;
         let watch_set = session.watch_set();
         let Entry::Vacant(entry) = watch_set.entries.entry(watch_id) else { return false };
@@ -273,6 +280,7 @@ impl Watches {
             watch_id,
             group,
             kinds,
+            causes_reads,
             next_revision: request.revision,
             sub_revision: request.sub_revision,
             with_previous: request.with_previous,

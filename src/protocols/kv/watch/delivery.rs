@@ -163,7 +163,9 @@ impl Watch {
         sessions.with_session(self.conn, |session: &mut S, cx| {
             let is_full = session.is_full(cx, self.watch_id);
             let event_bytes = events.iter().map(|(_, bytes)| bytes.len()).sum();
-            let must_wait = !is_full && !pacer.try_send(cx.now, event_bytes);
+            let must_wait = !is_full
+                && (self.causes_reads && !pacer.try_cause_read(cx.now)
+                    || !pacer.try_send(cx.now, event_bytes));
             if must_wait {
                 pacer.wait(self.conn, session.watch_set());
             }

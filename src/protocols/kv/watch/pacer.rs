@@ -2,7 +2,8 @@
 //!
 //! Responses wait for the events before them, and commands wait for the reads of the history. So
 //! the live watches share an allowance, and a watch that finds it used up reads the history later.
-//! Only a few such reads are pending at once, and the connections take turns.
+//! Only a few such reads are pending at once, and the connections take turns. Events that make
+//! their sessions read a range have a second allowance.
 
 use std::collections::VecDeque;
 
@@ -19,6 +20,10 @@ const NANOS_PER_BYTE: u64 = 2;
 /// What a message counts besides its events.
 const MESSAGE_BYTES: u64 = 256;
 
+/// How many events may cause a read without a pause, and the time in which one grows back.
+const BURST_READS: u64 = 128;
+const NANOS_PER_READ: u64 = 20_000;
+
 /// The maximum number of pending history reads of all connections.
 const READS_MAX: u32 = 32;
 
@@ -29,6 +34,8 @@ const READ_TIMEOUT: Nanos = Nanos(100_000_000);
 pub(super) struct Pacer {
     /// The time at which the allowance is whole again, in nanoseconds.
     refilled_at: u64,
+    /// The same for the events that cause a read.
+    reads_refilled_at: u64,
     pending_reads: u32,
     /// The time at which the pending reads stop counting, in nanoseconds.
     reads_expire_at: u64,
@@ -38,17 +45,28 @@ pub(super) struct Pacer {
     is_in_turn: bool,
 }
 
+/// Takes `duration` from an allowance that holds `burst`. Returns false if too little is left.
+#[inline]
+fn try_take(refilled_at: &mut u64, now: Nanos, duration: u64, burst: u64) -> bool {
+    let later = (*refilled_at).max(now.0).saturating_add(duration);
+    if later - now.0 > burst {
+        return false;
+    }
+
+    *refilled_at = later;
+    true
+}
+
 impl Pacer {
     /// Takes a message from the allowance. Returns false if too little is left.
     pub fn try_send(&mut self, now: Nanos, event_bytes: usize) -> bool {
         let duration = (MESSAGE_BYTES + event_bytes as u64) * NANOS_PER_BYTE;
-        let refilled_at = self.refilled_at.max(now.0).saturating_add(duration);
-        if refilled_at - now.0 > BURST_BYTES * NANOS_PER_BYTE {
-            return false;
-        }
+        try_take(&mut self.refilled_at, now, duration, BURST_BYTES * NANOS_PER_BYTE)
+    }
 
-        self.refilled_at = refilled_at;
-        true
+    /// Like `try_send`, for the read that an event causes.
+    pub fn try_cause_read(&mut self, now: Nanos) -> bool {
+        try_take(&mut self.reads_refilled_at, now, NANOS_PER_READ, BURST_READS * NANOS_PER_READ)
     }
 
     /// Whether the current connection may read the history. If not, it must call `wait`.

@@ -174,6 +174,25 @@ fn a_candidate_that_does_not_lead_visits_no_observer() {
 }
 
 #[test]
+fn the_observers_of_an_election_do_not_search_all_at_once() {
+    const COUNT: usize = 500;
+    let (mut world, mut client) = setup();
+    let mut writer = Client::new(&mut world, 1);
+    put_work(&mut world, &mut writer, b"e/1");
+    put_work(&mut world, &mut writer, b"e/2");
+    start_calls(&mut world, &mut client, "/v3electionpb.Election/Observe", &bytes(1, b"e"), COUNT);
+
+    let deletion = writer.encode_calls("/etcdserverpb.KV/DeleteRange", &bytes(1, b"e/1"), 1);
+    world.send_bytes(writer.conn, &deletion);
+    world.run_rounds(1);
+    (0..20).for_each(|_| _ = world.turn());
+
+    let read_count: usize = world.local_reads.iter().map(|reads| reads.items.len()).sum();
+    assert!((1..COUNT / 2).contains(&read_count), "a write waits for {read_count} reads");
+    assert_eq!(messages(exchange_with_window(&mut world, &mut client, &[])).len(), COUNT);
+}
+
+#[test]
 fn an_event_is_charged_although_its_streams_have_no_window() {
     let (mut world, mut client) = setup();
     let mut out = Vec::new();

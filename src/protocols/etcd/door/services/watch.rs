@@ -492,6 +492,10 @@ impl Watcher for Session {
         self.conn().watches.by_number.get(&watch_number).map_or(EventKinds::All, WatchState::kinds)
     }
 
+    fn causes_reads(&mut self, watch_number: u64) -> bool {
+        self.conn().watches.by_number.get(&watch_number).is_some_and(|watch| watch.is_internal)
+    }
+
     /// Whether the connection, or the stream of the given watch, has too much unsent output. A
     /// client that reads one stream slowly blocks only that stream.
     fn is_full(&mut self, cx: &mut Cx<'_>, watch_number: u64) -> bool {
