@@ -204,13 +204,13 @@ fn range_deletions_count_the_fragments_that_they_cross() {
 }
 
 #[test]
-fn a_write_is_not_validated_in_each_of_its_turns() {
+fn a_write_does_not_pay_for_its_payload_in_each_of_its_turns() {
     let ops = (0..5_000).map(|number| Op::Delete(delete(key(number)))).collect();
     let payload = Write { ops }.encode();
     let result = measure(&mut Kv::new(), at_level(METER_LEVEL), command(WRITE, &payload), 1);
 
     assert_eq!(statuses(&result.effects.reply), [Status::Ok; 5_000]);
-    assert!(result.work < 5_000 * payload.len() / 4, "{}", result.work);
+    assert!(result.work < 5_000 * payload.len() / 16, "{}", result.work);
 }
 
 #[test]
@@ -224,6 +224,32 @@ fn the_events_of_a_command_are_bounded() {
     assert!(changes.len() < 6 * GROUP_BYTES, "{}", changes.len());
     assert_eq!(event_groups(changes).last(), Some(&(kv.revision(), EVENTS_OMITTED)));
     assert!(result.largest_turn < 2 * TURN_BUDGET, "{}", result.largest_turn);
+}
+
+#[test]
+fn the_copies_of_users_and_roles_count_as_unevictable() {
+    const BYTES: usize = 100_000;
+    let run_auth = |kv: &mut Kv, op: ops::AuthOp| {
+        let meter = Meter::unlimited();
+        let mut effects = Effects::new(true);
+        kv.apply_auth(0, &op.encode(), &mut effects, &meter);
+        meter.cost().unevictable_bytes as usize
+    };
+
+    let mut kv = Kv::new();
+    let user = ops::AuthOp::UserAdd { name: b"u".into(), hash: vec![1; BYTES] };
+    assert!(run_auth(&mut kv, user) > 2 * BYTES);
+
+    let permission = Some(ops::Permission { key: vec![1; BYTES], end: Vec::new(), kind: 2 });
+    run_auth(&mut kv, ops::AuthOp::RoleAdd { name: b"r".into() });
+    assert!(
+        run_auth(&mut kv, ops::AuthOp::RoleGrant { name: b"r".into(), permission }) > 6 * BYTES
+    );
+    assert_eq!(reload(&mut kv).auth.size_bytes(), kv.auth.size_bytes());
+
+    run_auth(&mut kv, ops::AuthOp::UserDelete { name: b"u".into() });
+    run_auth(&mut kv, ops::AuthOp::RoleDelete { name: b"r".into() });
+    assert_eq!(kv.auth.size_bytes(), 0);
 }
 
 #[test]
