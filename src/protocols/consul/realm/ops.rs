@@ -9,6 +9,8 @@
 //! A command identifies its caller by the token's id. Only the command that creates a token
 //! contains the token's secret.
 
+use quorate_api::RealmSpec;
+
 use super::acl::AclKind;
 use super::fields::{FieldReader, FieldWriter};
 use super::permissions::Caller;
@@ -317,6 +319,11 @@ impl<'a> Op<'a> {
         match self {
             // The key exists, and its value can be evicted.
             Op::Key(Verb::Unlock, ..) => true,
+            // The same holds here, because only the index 0 creates a key. This is how a client
+            // releases a semaphore.
+            Op::Key(Verb::Cas, key, entry) => {
+                entry.modify != 0 && key.len() <= RealmSpec::SHORT_KEY_MAX
+            }
             // If a check's TTL expires, the sessions that depend on it end.
             Op::CheckStatus(_, check) => check.output.len() <= SHORT_OUTPUT_MAX,
             Op::SetKeyTtl(..) => false,

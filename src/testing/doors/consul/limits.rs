@@ -264,6 +264,11 @@ fn a_client_above_its_memory_quota_can_keep_and_release_its_locks() {
     let session = call(&mut world, conn, "PUT /v1/session/create", "").1[7..43].to_string();
     assert_eq!(call(&mut world, conn, &format!("PUT /v1/kv/l?acquire={session}"), "").1, "true");
 
+    call(&mut world, conn, "PUT /v1/kv/semaphore", "held");
+    let entries = call(&mut world, conn, "GET /v1/kv/semaphore", "").1;
+    let entries: serde_json::Value = serde_json::from_str(&entries).unwrap();
+    let index = &entries[0]["ModifyIndex"];
+
     let service = json!({"Service": "web", "Tags": ["x".repeat(200_000)]});
     let body = json!({"Node": "n", "Address": "10.0.0.1", "Service": service});
     assert_eq!(call(&mut world, conn, "PUT /v1/catalog/register", &body.to_string()).0, 200);
@@ -274,8 +279,11 @@ fn a_client_above_its_memory_quota_can_keep_and_release_its_locks() {
         ("PUT /v1/agent/check/pass/c?note=fine".into(), 200),
         (format!("PUT /v1/session/renew/{session}"), 200),
         (format!("PUT /v1/kv/l?release={session}"), 200),
+        ("PUT /v1/kv/new?cas=0".into(), 500),
+        (format!("PUT /v1/kv/semaphore?cas={index}"), 200),
     ] {
         assert_eq!(call(&mut world, conn, &request, "").0, status, "{request:.40}");
     }
     assert!(!call(&mut world, conn, "GET /v1/kv/l", "").1.contains("Session"));
+    assert_eq!(call(&mut world, conn, "GET /v1/kv/semaphore?raw", "").1, "");
 }
