@@ -16,6 +16,12 @@ const BLOCK_COST: usize = 8 << 10;
 /// The most bytes that `decompress` produces between two checks of its meter.
 const STEP_BYTES: usize = 32 << 10;
 
+/// The longest distance that deflate can refer back.
+const WINDOW_BYTES: usize = 32 << 10;
+
+/// The longest header that a `Decompressor` accepts. A header may have a file name and a comment.
+const HEADER_MAX: usize = 4 << 10;
+
 /// The gzip header: deflate, no file name, no timestamp, unknown operating system.
 const HEADER: &[u8] = &[0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
 
@@ -118,7 +124,149 @@ pub fn decompress(
 fn starts_with_trailer(input: &[u8], text: &[u8]) -> bool {
     let mut crc = Crc::new();
     crc.update(text);
-    input.starts_with([crc.sum(), crc.amount()].map(u32::to_le_bytes).as_flattened())
+    input.starts_with(trailer(&crc).as_flattened())
+}
+
+fn trailer(crc: &Crc) -> [[u8; 4]; 2] {
+    [crc.sum(), crc.amount()].map(u32::to_le_bytes)
+}
+
+/// Why a `Decompressor` has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StreamError {
+    #[error("invalid gzip header")]
+    Header,
+    #[error("corrupt deflate stream")]
+    Data,
+    #[error("the gzip stream does not end with a matching checksum")]
+    Trailer,
+    #[error(transparent)]
+    Exhausted(#[from] Exhausted),
+}
+
+/// The part of a stream that a `Decompressor` expects next.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Header,
+    Blocks,
+    Trailer,
+}
+
+/// Decompresses a stream that arrives in parts.
+pub struct Decompressor {
+    stage: Stage,
+    /// What has arrived of the header or of the trailer.
+    pending: Vec<u8>,
+    state: Box<DecompressorOxide>,
+    /// A ring with the latest output, which continues at `position`.
+    window: Vec<u8>,
+    position: usize,
+    crc: Crc,
+}
+
+impl Default for Decompressor {
+    fn default() -> Decompressor {
+        Decompressor {
+            stage: Stage::Header,
+            pending: Vec::new(),
+            state: Box::default(),
+            window: vec![0; WINDOW_BYTES],
+            position: 0,
+            crc: Crc::new(),
+        }
+    }
+}
+
+impl Decompressor {
+    pub fn memory_bytes(&self) -> usize {
+        size_of::<DecompressorOxide>() + self.window.capacity() + self.pending.capacity()
+    }
+
+    /// Decompresses the next part, and appends the result to `out`. The part should be small,
+    /// because it can expand a thousandfold.
+    pub fn feed(
+        &mut self,
+        part: &[u8],
+        out: &mut Vec<u8>,
+        meter: &Meter,
+    ) -> Result<(), StreamError> {
+        meter.try_charge_each(Rate::PARSE, part.len())?;
+        match self.stage {
+            Stage::Header => self.read_header(part, out, meter),
+            Stage::Blocks => self.read_blocks(part, out, meter),
+            Stage::Trailer => self.read_trailer(part),
+        }
+    }
+
+    /// Fails unless the stream is complete and intact.
+    pub fn finish(&self) -> Result<(), StreamError> {
+        match self.stage {
+            Stage::Header => Err(StreamError::Header),
+            Stage::Trailer if self.pending == trailer(&self.crc).concat() => Ok(()),
+            Stage::Blocks | Stage::Trailer => Err(StreamError::Trailer),
+        }
+    }
+
+    fn read_header(
+        &mut self,
+        part: &[u8],
+        out: &mut Vec<u8>,
+        meter: &Meter,
+    ) -> Result<(), StreamError> {
+        meter.try_charge(SETUP_COST + Rate::PARSE.cost(self.pending.len()))?;
+        let mut bytes = std::mem::take(&mut self.pending);
+        bytes.extend_from_slice(part);
+
+        let mut input = &bytes[..];
+        if GzDecoder::new(&mut input).header().is_some() {
+            self.stage = Stage::Blocks;
+            return self.read_blocks(input, out, meter);
+        }
+
+        self.pending = bytes;
+        if self.pending.len() > HEADER_MAX { Err(StreamError::Header) } else { Ok(()) }
+    }
+
+    fn read_blocks(
+        &mut self,
+        mut input: &[u8],
+        out: &mut Vec<u8>,
+        meter: &Meter,
+    ) -> Result<(), StreamError> {
+        let flags = inflate_flags::TINFL_FLAG_HAS_MORE_INPUT
+            | inflate_flags::TINFL_FLAG_STOP_ON_BLOCK_BOUNDARY;
+
+        loop {
+            let (status, read, written) =
+                inflate::decompress(&mut self.state, input, &mut self.window, self.position, flags);
+            input = &input[read..];
+
+            let text = &self.window[self.position..self.position + written];
+            self.crc.update(text);
+            out.extend_from_slice(text);
+            self.position = (self.position + written) % WINDOW_BYTES;
+            meter.try_charge(BLOCK_COST + Rate::DECOMPRESS.cost(written))?;
+
+            match status {
+                TINFLStatus::BlockBoundary | TINFLStatus::HasMoreOutput => {}
+                TINFLStatus::NeedsMoreInput => return Ok(()),
+                TINFLStatus::Done => break,
+                _ => return Err(StreamError::Data),
+            }
+        }
+
+        self.stage = Stage::Trailer;
+        self.read_trailer(input)
+    }
+
+    fn read_trailer(&mut self, part: &[u8]) -> Result<(), StreamError> {
+        if self.pending.len() + part.len() > 2 * size_of::<u32>() {
+            return Err(StreamError::Trailer);
+        }
+
+        self.pending.extend_from_slice(part);
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -172,6 +320,46 @@ mod tests {
 
         assert_eq!(decompress(&stream(1), 100, &Meter::for_turn(0)), Ok(Some(Vec::new())));
         assert_eq!(decompress(&stream(1000), 100, &Meter::for_turn(0)), Err(Exhausted::Turn));
+
+        let result = decompress_in_parts(&stream(1000), 1000, &Meter::for_turn(0));
+        assert_eq!(result, Err(StreamError::Exhausted(Exhausted::Turn)));
+    }
+
+    fn decompress_in_parts(
+        bytes: &[u8],
+        part_len: usize,
+        meter: &Meter,
+    ) -> Result<Vec<u8>, StreamError> {
+        let mut decompressor = Decompressor::default();
+        let mut text = Vec::new();
+        for part in bytes.chunks(part_len) {
+            decompressor.feed(part, &mut text, meter)?;
+        }
+        decompressor.finish().map(|()| text)
+    }
+
+    #[test]
+    fn a_stream_may_arrive_in_parts_of_any_size() {
+        let text: Vec<u8> =
+            (0..50_000u64).flat_map(|n| format!("{} ", n * n % 1009).into_bytes()).collect();
+        let mut bytes = Vec::new();
+        let meter = Meter::unlimited();
+        let mut compressor = Compressor::default();
+        let mut gzip = GzipStream::default();
+        gzip.put(&mut compressor, &text[..70_000], false, &mut bytes, &meter);
+        gzip.put(&mut compressor, &text[70_000..], true, &mut bytes, &meter);
+
+        for part_len in [1, 7, 1000, bytes.len()] {
+            let result = decompress_in_parts(&bytes, part_len, &meter);
+            assert!(result.as_ref() == Ok(&text), "in parts of {part_len}");
+        }
+        for len in [0, 5, 20, bytes.len() - 1] {
+            assert!(decompress_in_parts(&bytes[..len], 1000, &meter).is_err(), "{len} bytes");
+        }
+
+        let checksum_offset = bytes.len() - 8;
+        bytes[checksum_offset] ^= 1;
+        assert_eq!(decompress_in_parts(&bytes, 1000, &meter), Err(StreamError::Trailer));
     }
 
     #[test]

@@ -1,12 +1,10 @@
 //! Parses an archive incrementally. Records are converted at once, but the checksums can be
 //! verified only at the end.
 
-use std::io::Write;
-
-use flate2::write::GzDecoder;
 use quorate_base::meter::{Exhausted, Meter, Rate};
 use quorate_base::tar::{self, BLOCK_BYTES};
 use quorate_codecs::DecodeError;
+use quorate_codecs::gzip::{Decompressor, StreamError};
 use ring::digest::{Context, SHA256};
 
 use super::import::Importer;
@@ -24,7 +22,7 @@ const FILE_MAX: u64 = 1 << 20;
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
     #[error("failed to decompress snapshot: {0}")]
-    Gzip(std::io::Error),
+    Gzip(StreamError),
     #[error("failed reading snapshot: {0}")]
     Tar(tar::InvalidHeader),
     #[error("failed to decode a record: {0}")]
@@ -45,8 +43,17 @@ pub enum ArchiveError {
     Exhausted(#[from] Exhausted),
 }
 
+impl From<StreamError> for ArchiveError {
+    fn from(error: StreamError) -> ArchiveError {
+        match error {
+            StreamError::Exhausted(error) => ArchiveError::Exhausted(error),
+            error => ArchiveError::Gzip(error),
+        }
+    }
+}
+
 pub struct ArchiveReader {
-    decoder: GzDecoder<Vec<u8>>,
+    decompressor: Decompressor,
     /// Decompressed bytes that have not been parsed yet.
     buffer: Vec<u8>,
     /// The file that is being read: its name, the number of its unread bytes, and the length of the
@@ -69,16 +76,17 @@ pub struct ArchiveReader {
 impl ArchiveReader {
     /// The memory used by data that has been decompressed but not yet staged.
     pub fn memory_bytes(&self) -> usize {
-        [self.decoder.get_ref(), &self.buffer, &self.expected_checksums, &self.record]
+        [&self.buffer, &self.expected_checksums, &self.record]
             .map(Vec::capacity)
             .iter()
             .sum::<usize>()
+            + self.decompressor.memory_bytes()
             + self.importer.buffered_bytes()
     }
 
     pub fn new(importer: Importer) -> ArchiveReader {
         ArchiveReader {
-            decoder: GzDecoder::new(Vec::new()),
+            decompressor: Decompressor::default(),
             buffer: Vec::new(),
             file: None,
             has_ended: false,
@@ -94,16 +102,15 @@ impl ArchiveReader {
 
     pub fn feed(&mut self, compressed_bytes: &[u8], meter: &Meter) -> Result<(), ArchiveError> {
         for part in compressed_bytes.chunks(DECOMPRESS_CHUNK_BYTES) {
-            self.decoder.write_all(part).map_err(ArchiveError::Gzip)?;
-            self.buffer.append(self.decoder.get_mut());
+            self.decompressor.feed(part, &mut self.buffer, meter)?;
             self.parse_buffer(meter)?;
         }
         Ok(())
     }
 
     fn parse_buffer(&mut self, meter: &Meter) -> Result<(), ArchiveError> {
-        // The bytes are decompressed, hashed and copied.
-        meter.try_charge_each(Rate::DECOMPRESS, 2 * self.buffer.len())?;
+        // The bytes are hashed and copied.
+        meter.try_charge_each(Rate::ENCODE, self.buffer.len())?;
 
         let buffer = std::mem::take(&mut self.buffer);
         let mut rest = &buffer[..];
@@ -209,9 +216,9 @@ impl ArchiveReader {
 
     /// Verifies the checksums after the last byte has arrived.
     pub fn verify(&mut self, meter: &Meter) -> Result<(), ArchiveError> {
-        self.decoder.try_finish().map_err(ArchiveError::Gzip)?;
-        self.buffer.append(self.decoder.get_mut());
-        self.parse_buffer(meter)?;
+        self.decompressor.finish()?;
+        meter.try_charge_each(Rate::PARSE, self.expected_checksums.len())?;
+
         let expected_checksums = String::from_utf8_lossy(&self.expected_checksums);
         for name in ["meta.json", "state.bin"] {
             let entry = self.checksums.iter().find(|(file_name, _)| file_name == name);
@@ -228,6 +235,8 @@ impl ArchiveReader {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write;
+
     use flate2::write::GzEncoder;
 
     use super::*;
