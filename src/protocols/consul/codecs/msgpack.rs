@@ -160,6 +160,18 @@ impl<'a> Value<'a> {
         }
     }
 
+    /// The most bytes that the names and texts take in JSON.
+    pub fn json_text_bytes(&self) -> usize {
+        match self {
+            Value::Raw(bytes) => escaped_len(bytes),
+            Value::List(items) => items.iter().map(Value::json_text_bytes).sum(),
+            Value::Map(items) => {
+                items.iter().map(|(name, value)| escaped_len(name) + value.json_text_bytes()).sum()
+            }
+            _ => 0,
+        }
+    }
+
     pub fn to_json(&self) -> Json {
         match self {
             Value::Nil => Json::Null,
@@ -175,6 +187,20 @@ impl<'a> Value<'a> {
                 .collect(),
         }
     }
+}
+
+/// The length of a text in JSON, where a replacement character stands for each invalid sequence.
+fn escaped_len(bytes: &[u8]) -> usize {
+    let byte_len = |byte: u8| match byte {
+        b'"' | b'\\' | b'\n' | b'\r' | b'\t' => 2,
+        0..0x20 => 6,
+        _ => 1,
+    };
+
+    let chunks = bytes.utf8_chunks();
+    chunks
+        .map(|chunk| chunk.valid().bytes().map(byte_len).sum::<usize>() + 3 * chunk.invalid().len())
+        .sum()
 }
 
 pub fn put_raw(out: &mut Vec<u8>, bytes: &[u8]) {

@@ -37,6 +37,9 @@ const JSON_DEPTH_MAX: usize = 127;
 /// The work of converting a record, besides parsing and writing its bytes.
 const RECORD_IMPORT_COST: usize = 4 << 10;
 
+/// The copies of a record's JSON that exist at once while it is converted.
+const JSON_COPIES: usize = 4;
+
 pub struct Importer {
     /// The chunks that precede `ops`. A small part of an archive can expand to several of them.
     full_chunks: VecDeque<Vec<u8>>,
@@ -131,6 +134,12 @@ impl Importer {
             35..=40 => "peers",
             _ => "others",
         };
+
+        if kind != KEY {
+            let json_bytes = value.json_text_bytes();
+            meter.check_memory(JSON_COPIES * json_bytes)?;
+            meter.try_charge_each(Rate::ENCODE, json_bytes)?;
+        }
 
         let record_start = self.ops.payload.len();
         // The catalog stores the service or check of a registration without the object that

@@ -210,7 +210,7 @@ impl ArchiveReader {
         // An incomplete record is parsed again only when its size has doubled. This keeps the total
         // cost linear.
         self.record = rest.to_vec();
-        self.retry_len = 2 * rest.len();
+        self.retry_len = (2 * rest.len()).min(RECORD_MAX + 1);
         Ok(())
     }
 
@@ -240,6 +240,7 @@ mod tests {
     use flate2::write::GzEncoder;
 
     use super::*;
+    use crate::door::archive::format::REGISTRATION;
 
     #[test]
     fn a_repeated_file_is_rejected() {
@@ -252,5 +253,15 @@ mod tests {
         let result =
             reader.feed(&encoder.finish().unwrap(), &meter).and_then(|()| reader.verify(&meter));
         assert!(matches!(result, Err(ArchiveError::UnexpectedFile(_))), "{result:?}");
+    }
+
+    #[test]
+    fn a_record_whose_json_exceeds_the_memory_is_not_converted() {
+        let address = vec![1; 1 << 20];
+        let record = Value::Map(vec![(&b"Address"[..], Value::Raw(&address))]);
+        let mut importer = Importer::new("dc1", Vec::new(), false, false);
+        let meter = Meter::for_job(16 << 20, Default::default());
+
+        assert_eq!(importer.import_record(REGISTRATION, &record, &meter), Err(Exhausted::Memory));
     }
 }
