@@ -25,6 +25,16 @@ pub fn build_response(
     config: &Config,
     serial: u32,
 ) -> Vec<u8> {
+    build_counted_response(question, result, config, serial).0
+}
+
+/// Like `build_response`, but also returns the size of the records that were encoded in vain.
+pub(super) fn build_counted_response(
+    question: &Question,
+    result: &LookupResult<'_>,
+    config: &Config,
+    serial: u32,
+) -> (Vec<u8>, usize) {
     let mut response = ResponseBuilder::new(question);
     let (code, is_authoritative) = match (&question.lookup, result) {
         (Lookup::Rejected(code), _) => (*code, false),
@@ -32,7 +42,9 @@ pub fn build_response(
         (Lookup::Reverse(_), LookupResult::NotFound) => (Rcode::SERVFAIL, false),
         _ => (put_records(&mut response, question, result, config, serial), true),
     };
-    response.finish(code, is_authoritative, config)
+
+    let discarded_bytes = response.discarded_bytes();
+    (response.finish(code, is_authoritative, config), discarded_bytes)
 }
 
 /// Builds an empty response with the truncation flag, which makes the client retry over TCP. It is
@@ -336,4 +348,37 @@ fn is_included(address: IpAddr, rtype: Rtype) -> bool {
 
 fn matches_family(address: IpAddr, rtype: Rtype) -> bool {
     rtype == if address.is_ipv4() { Rtype::A } else { Rtype::AAAA }
+}
+
+#[cfg(test)]
+mod tests {
+    use domain::base::MessageBuilder;
+
+    use super::*;
+
+    /// The bytes that are encoded in vain for an SRV query over UDP that finds this instance.
+    fn discarded_bytes(instance: &Instance) -> usize {
+        let name: Name<Vec<u8>> = "web.service.consul".parse().unwrap();
+        let mut builder = MessageBuilder::new_vec().question();
+        builder.push((name, Rtype::SRV)).unwrap();
+
+        let config = Config::default();
+        let question = Question::parse(&builder.finish(), true, &config).unwrap();
+        let result = LookupResult::Instances { instances: vec![instance], ttl: 0 };
+        build_counted_response(&question, &result, &config, 0).1
+    }
+
+    #[test]
+    fn a_host_name_that_is_too_long_is_not_encoded() {
+        let instance = Instance { address: "a.".repeat(30_000), ..Instance::default() };
+        assert!(discarded_bytes(&instance) < 100);
+    }
+
+    #[test]
+    fn metadata_is_encoded_only_until_the_response_is_full() {
+        let meta = (0..10_000).map(|number| (format!("k{number}"), String::new())).collect();
+        let host = Host { node: "n".into(), address: "10.0.0.1".into(), meta };
+        let instance = Instance { host, ip: Some([10, 0, 0, 1].into()), ..Instance::default() };
+        assert!((400..600).contains(&discarded_bytes(&instance)));
+    }
 }

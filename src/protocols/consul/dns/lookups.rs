@@ -6,10 +6,10 @@ use quorate_base::Rng;
 use quorate_base::meter::{Meter, Rate};
 use quorate_tables::access::ReadError;
 
-use super::answer::{Alias, build_response, cname_target, wants_addresses};
+use super::answer::{Alias, build_counted_response, cname_target, wants_addresses};
 use super::cache::Slot;
 use super::question::Question;
-use super::types::{Config, Lookup, LookupResult};
+use super::types::{Config, Instance, Lookup, LookupResult};
 use super::{names, remote, resolver};
 use crate::door::datacenters::CallPlan;
 use crate::realm::State;
@@ -66,12 +66,24 @@ pub fn answer(
 
     if let LookupResult::Instances { instances, .. } = &result {
         // An instance that repeats another, or has an invalid name, does not fill the response.
-        let rate = if question.rtype == Rtype::SRV { Rate::RECORD } else { Rate::ITEM };
-        meter.try_charge_each(rate, instances.len())?;
+        meter.try_charge(instances_cost(question.rtype, instances))?;
     }
-    let response = build_response(question, &result, config, serial);
-    meter.charge_each(Rate::ENCODE, response.len());
+
+    let (response, discarded_bytes) = build_counted_response(question, &result, config, serial);
+    meter.charge_each(Rate::ENCODE, response.len() + discarded_bytes);
     Ok(Answer::Respond(response))
+}
+
+/// The work of visiting the instances. SRV records need comparisons and copies of their names.
+fn instances_cost(rtype: Rtype, instances: &[&Instance]) -> usize {
+    if rtype != Rtype::SRV {
+        return Rate::ITEM.cost(instances.len());
+    }
+
+    let name_lens = instances
+        .iter()
+        .map(|instance| instance.host.node.len() + instance.effective_address().len());
+    Rate::RECORD.cost(instances.len()) + Rate::TRANSFER.cost(name_lens.sum())
 }
 
 fn recursion(question: &Question, result: &LookupResult<'_>, config: &Config) -> Option<Answer> {

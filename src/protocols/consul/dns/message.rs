@@ -10,6 +10,8 @@ use super::types::Config;
 
 /// The maximum number of answer records in a UDP response to a client that accepts only 512 bytes.
 const NON_EDNS_ANSWERS_MAX: usize = 3;
+/// The maximum length of a name in wire format.
+const NAME_MAX: usize = 255;
 /// The bits that mark a compression pointer.
 const POINTER: u16 = 0xc000;
 
@@ -41,17 +43,23 @@ pub struct ResponseBuilder<'a> {
     bytes_max: usize,
     answers_max: usize,
     is_truncated: bool,
+    /// The size of the records that were encoded, but then left out.
+    discarded_bytes: usize,
 }
 
 /// Appends a name in wire format. Returns `None` if the name is invalid.
 pub fn put_name(out: &mut Vec<u8>, name: &str) -> Option<()> {
+    if name.len() > NAME_MAX {
+        return None;
+    }
+
     let start = out.len();
     for label in name.strip_suffix('.').unwrap_or(name).split('.') {
         out.push(u8::try_from(label.len()).ok().filter(|length| (1..=63).contains(length))?);
         out.extend_from_slice(label.as_bytes());
     }
     out.push(0);
-    (out.len() - start <= 255).then_some(())
+    (out.len() - start <= NAME_MAX).then_some(())
 }
 
 fn put_u16(out: &mut Vec<u8>, number: u16) {
@@ -80,7 +88,16 @@ impl<'a> ResponseBuilder<'a> {
             bytes_max,
             answers_max,
             is_truncated: false,
+            discarded_bytes: 0,
         }
+    }
+
+    fn size_bytes(&self) -> usize {
+        self.out.len() + self.later_sections.iter().map(Vec::len).sum::<usize>()
+    }
+
+    pub fn discarded_bytes(&self) -> usize {
+        self.discarded_bytes
     }
 
     /// Runs `write`, and keeps the records that it adds only if all of them fit and have valid
@@ -89,7 +106,7 @@ impl<'a> ResponseBuilder<'a> {
         let lengths = [self.out.len(), self.later_sections[0].len(), self.later_sections[1].len()];
         let record_counts = self.record_counts;
         let is_written = write(self).is_some();
-        let length = self.out.len() + self.later_sections.iter().map(Vec::len).sum::<usize>();
+        let length = self.size_bytes();
         let fits =
             length <= self.bytes_max && usize::from(self.record_counts[0]) <= self.answers_max;
         if !fits || !is_written {
@@ -99,6 +116,7 @@ impl<'a> ResponseBuilder<'a> {
                 .zip(&lengths[1..])
                 .for_each(|(records, length)| records.truncate(*length));
             self.record_counts = record_counts;
+            self.discarded_bytes += length - self.size_bytes();
         }
         self.is_truncated |= !fits;
         fits
@@ -114,6 +132,10 @@ impl<'a> ResponseBuilder<'a> {
         ttl: u32,
         write_data: impl FnOnce(&mut Vec<u8>) -> Option<()>,
     ) -> Option<usize> {
+        if self.size_bytes() > self.bytes_max {
+            return None;
+        }
+
         let out = match section {
             Section::Answer => &mut self.out,
             Section::Authority => &mut self.later_sections[0],

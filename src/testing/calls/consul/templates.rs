@@ -113,7 +113,7 @@ pub const BODIES: &str = concat!(
     "node": {"Node": "<word>", "Address": "127.0.0.2", "Meta?": "@meta",
         "TaggedAddresses?": "@meta"},
     "service": {"Service": "<word>", "ID?": "<word>", "Tags?": ["<word>"], "Meta?": "@meta",
-        "Port": 80, "Address?": "<word>", "Proxy?": {"Config": "%"}},
+        "Port": 80, "Address?": "<word>|<host>", "Proxy?": {"Config": "%"}},
     "check": {"Node?": "<word>", "CheckID": "<word>", "Name": "<word>", "Status": "<status>",
         "Output?": "<payload>", "ServiceID?": "<word>"},
     "registration": {"Node": "<word>", "Address": "127.0.0.2", "NodeMeta?": "@meta",

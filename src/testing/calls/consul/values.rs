@@ -118,6 +118,7 @@ fn fill_placeholder(kind: &str, rng: &mut Rng, dict: &Dictionary) -> String {
                 rng,
             );
         }
+        "host" => return join_random_parts("a|<name>", ".", rng),
         "span" => "10s|30s|1h",
         "status" => "passing|passing|warning|critical",
         "verb" => "get|set|set|cas|delete|delete-cas",
