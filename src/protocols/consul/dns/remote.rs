@@ -163,7 +163,8 @@ fn response_from_json(question: &Question, json: &Value, config: &Config, serial
             .into_iter()
             .flatten()
             .any(|check| check["Status"] == "warning");
-        Instance::new(parse_host(&row["Node"]), &service, &row["Service"], has_warning)
+        // A response does not contain the service's name, so the instances need no copy of it.
+        Instance::new(parse_host(&row["Node"]), "", &row["Service"], has_warning)
     };
 
     let instances: Vec<Instance> =
