@@ -1,8 +1,8 @@
 //! Uses the HTTP API of other datacenters to resolve names in them, and to fail over prepared
 //! queries to them.
 
+use quorate_base::Nanos;
 use quorate_base::meter::{Exhausted, Meter, Rate};
-use quorate_base::{Nanos, parse_duration_or_zero};
 use quorate_codecs::http1::percent_encode;
 use serde_json::{Value, json};
 
@@ -14,6 +14,7 @@ use crate::codecs::parse_json;
 use crate::door::datacenters::{CallHandle, CallPlan, RemoteResponse};
 use crate::door::error::ok_unless_exhausted;
 use crate::door::prepared::{PreparedQuery, REMOTE_EXECUTE};
+use crate::door::schema::parse_duration_text;
 use crate::realm::Reader;
 
 /// The query parameters of a remote lookup. They limit the number of instances and let any server
@@ -169,8 +170,8 @@ fn response_from_json(question: &Question, json: &Value, config: &Config, serial
 
     let instances: Vec<Instance> =
         json["Nodes"].as_array().into_iter().flatten().map(parse_instance).collect();
-    let ttl = parse_duration_or_zero(&to_text(&json["DNS"]["TTL"]))
-        .map_or_else(|_| config.service_ttl(&service), |ttl| (ttl.0 / 1_000_000_000) as u32);
+    let ttl = parse_duration_text(&to_text(&json["DNS"]["TTL"]))
+        .map_or_else(|| config.service_ttl(&service), |ttl| (ttl.0 / 1_000_000_000) as u32);
 
     let result = if json["Node"].is_object() {
         LookupResult::Node(parse_host(&json["Node"]))

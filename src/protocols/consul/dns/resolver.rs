@@ -1,7 +1,7 @@
 //! Looks up DNS names in the catalog.
 
+use quorate_base::Rng;
 use quorate_base::meter::{Exhausted, Meter, Rate};
-use quorate_base::{Rng, parse_duration_or_zero};
 use quorate_tables::access::{Cursor, ReadError};
 use serde_json::Value;
 
@@ -12,6 +12,7 @@ use crate::door::error::ok_unless_exhausted;
 use crate::door::instance_health::{HealthReader, InstanceHealth};
 use crate::door::prepared::PreparedQuery;
 use crate::door::records::{parse_fields, parse_tags};
+use crate::door::schema::parse_duration_text;
 use crate::realm::acl::AclKind;
 use crate::realm::permissions::Authorizer;
 use crate::realm::records::{Node, Service};
@@ -164,8 +165,8 @@ impl Resolver<'_> {
 
         let instances = self.select(&records.instances, None)?;
         let instances = if near.is_some() { instances } else { shuffled(instances, rng) };
-        let ttl = parse_duration_or_zero(query.ttl()).map(|ttl| (ttl.0 / 1_000_000_000) as u32);
-        let ttl = ttl.unwrap_or_else(|_| self.config.service_ttl(query.service()));
+        let ttl = parse_duration_text(query.ttl()).map(|ttl| (ttl.0 / 1_000_000_000) as u32);
+        let ttl = ttl.unwrap_or_else(|| self.config.service_ttl(query.service()));
         Ok(LookupResult::Instances { instances, ttl })
     }
 }

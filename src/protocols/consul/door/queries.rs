@@ -1,6 +1,5 @@
 //! `/v1/query`: creates, reads, updates and deletes prepared queries.
 
-use quorate_base::parse_duration_or_zero;
 use serde_json::Map;
 
 use crate::door::execute::execute;
@@ -202,7 +201,7 @@ fn validate(fields: &JsonObject, is_unbound: bool) -> Result<(), String> {
         () if is_non_empty("Targets") && (nearest_count != 0 || is_non_empty("Datacenters")) => {
             Err("Targets cannot be populated with NearestN or Datacenters".into())
         }
-        () if !ttl.is_empty() && parse_duration_or_zero(ttl).is_err() => {
+        () if !ttl.is_empty() && schema::parse_duration_text(ttl).is_none() => {
             Err(format!("Bad DNS TTL '{ttl}': time: invalid duration {ttl:?}"))
         }
         () => Ok(()),

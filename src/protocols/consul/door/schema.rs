@@ -426,10 +426,17 @@ pub fn parse_duration(value: &Value) -> Option<Nanos> {
     match value {
         Value::Null => Some(Nanos(0)),
         Value::String(text) if text.is_empty() => Some(Nanos(0)),
-        Value::String(text) => parse_duration_or_zero(text).ok(),
+        Value::String(text) => parse_duration_text(text),
         Value::Number(number) => number.as_u64().map(Nanos),
         _ => None,
     }
+}
+
+/// Parses a duration such as `1m30s`. A long text is invalid, because its terms are slow to parse.
+pub fn parse_duration_text(text: &str) -> Option<Nanos> {
+    const TEXT_MAX: usize = 256;
+
+    if text.len() > TEXT_MAX { None } else { parse_duration_or_zero(text).ok() }
 }
 
 /// Formats a duration as Go does.
@@ -530,5 +537,11 @@ mod tests {
             check.ends_with(r#""Definition":{"Interval":"1m30s","Timeout":"1.5s"}"#),
             "{check}"
         );
+    }
+
+    #[test]
+    fn a_duration_of_very_many_terms_is_invalid() {
+        assert_eq!(parse_duration_text(&"1ns".repeat(10)), Some(Nanos(10)));
+        assert_eq!(parse_duration_text(&"1ns".repeat(1000)), None);
     }
 }

@@ -1,6 +1,6 @@
 //! `/v1/session/`: Consul sessions, which hold locks on keys.
 
-use quorate_base::{Nanos, parse_duration_or_zero};
+use quorate_base::Nanos;
 use serde_json::{Map, Value, json};
 
 use crate::door::prelude::*;
@@ -101,7 +101,8 @@ fn parse_lock_delay(value: &Value) -> Result<u64, String> {
     let nanos = match value {
         Value::Null => return Ok(15 * SECOND),
         Value::String(text) => {
-            parse_duration_or_zero(text).map_err(|_| format!("time: invalid duration {text:?}"))?.0
+            let duration = schema::parse_duration_text(text);
+            duration.ok_or_else(|| format!("time: invalid duration {text:?}"))?.0
         }
         Value::Number(number) => number.as_f64().unwrap_or(0.0) as u64,
         other => {
@@ -117,8 +118,8 @@ fn parse_ttl(ttl: &str) -> Result<Nanos, ApiError> {
         return Ok(Nanos(0));
     }
     let invalid_ttl =
-        |_| server_error(format!("Session TTL '{ttl}' invalid: time: invalid duration {ttl:?}"));
-    let duration = parse_duration_or_zero(ttl).map_err(invalid_ttl)?;
+        || server_error(format!("Session TTL '{ttl}' invalid: time: invalid duration {ttl:?}"));
+    let duration = schema::parse_duration_text(ttl).ok_or_else(invalid_ttl)?;
     if duration.0 > 0 && !(10 * SECOND..=86_400 * SECOND).contains(&duration.0) {
         return Err(server_error(format!(
             "Invalid Session TTL '{}', must be between [10s=24h0m0s]",

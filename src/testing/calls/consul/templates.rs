@@ -131,7 +131,7 @@ pub const BODIES: &str = concat!(
         "Proxy?": {"Config": "%"}, "Checks?": ["@ttl|@ttl|@probe|@alias"]},
     "secret": {"Token": "<id>"},
     "query": {"Name": "<word>|<word>|", "Session?": "|<id>", "Token?": "<id>",
-        "DNS?": {"TTL": "<span>"},
+        "DNS?": {"TTL": "<span>|<spans>"},
         "Template?": {"Type": "name_prefix_match", "Regexp": "<pattern>", "RemoveEmptyTags?": true},
         "Service": {"Service": "<word>|<word>|<template>", "Tags?": ["<word>|!<word>|<template>"],
             "Near?": "_agent|<word>",

@@ -119,6 +119,7 @@ fn fill_placeholder(kind: &str, rng: &mut Rng, dict: &Dictionary) -> String {
             );
         }
         "host" => return join_random_parts("a|<name>", ".", rng),
+        "spans" => return join_random_parts("<span>", "", rng),
         "span" => "10s|30s|1h",
         "status" => "passing|passing|warning|critical",
         "verb" => "get|set|set|cas|delete|delete-cas",
