@@ -63,6 +63,7 @@ impl<'a> TemplateScope<'a> {
         let mut out = String::new();
         let mut rest = text;
         while let Some((before, after)) = rest.split_once("${") {
+            self.meter.try_charge_each(Rate::ITEM, 2)?;
             if let Some(before) = before.strip_suffix('$') {
                 out.push_str(before);
                 out.push_str("${"); // `$${` is the escape for `${`.
@@ -81,7 +82,7 @@ impl<'a> TemplateScope<'a> {
             let value = self.value(expression.trim()).ok_or_else(format_error)?;
             self.expanded_bytes.set(self.expanded_bytes.get() + value.len());
             self.meter.check_memory(self.expanded_bytes.get() * EXPANDED_BYTE_MEMORY)?;
-            self.meter.try_charge(Rate::ITEM.cost(1) + Rate::PARSE.cost(value.len()))?;
+            self.meter.try_charge_each(Rate::PARSE, value.len())?;
             out.push_str(value);
             rest = after;
         }
@@ -138,5 +139,13 @@ mod tests {
                 .starts_with("Bad format '${nix}'")
         );
         assert!(TemplateScope::new(&json!({"Regexp": "("}), "", "", &meter).is_err());
+    }
+
+    #[test]
+    fn escapes_are_charged() {
+        let meter = Meter::unlimited();
+        let scope = TemplateScope::new(&json!({}), "", "", &meter).unwrap();
+        scope.render_all(&mut json!("$${".repeat(1000))).unwrap();
+        assert!(meter.work() >= Rate::ITEM.cost(1000));
     }
 }
