@@ -125,7 +125,7 @@ impl Verifier {
         }
         self.validate(&token.claims, now_ms as f64 / 1000.0)
             .map_err(|error| format!("error validating claims: {error}"))?;
-        Ok(self.map_claims(&token.claims)?)
+        self.map_claims(&token.claims, meter)
     }
 
     fn validate(&self, claims: &Value, now_s: f64) -> Result<(), &'static str> {
@@ -158,23 +158,34 @@ impl Verifier {
 
     /// Applies the claim mappings. A mapping selects a claim by key or by JSON pointer. A missing
     /// claim maps to an empty value.
-    fn map_claims(&self, claims: &Value) -> Result<Value, String> {
+    fn map_claims(&self, claims: &Value, meter: &Meter) -> Result<Value, ApiError> {
         let find_claim = |name: &str| {
             if name.starts_with('/') { claims.pointer(name) } else { claims.get(name) }
                 .filter(|claim| !claim.is_null())
         };
         let conversion_error = |name: &str| format!("error converting claim '{name}' to string");
+
+        // Many mappings can copy the same claim, because a pointer has several spellings.
+        let mut memory_bytes = 0;
+        let mut charge_copy = |text: &str| {
+            memory_bytes += 2 * size_of::<Value>() + text.len();
+            meter.check_memory(memory_bytes)?;
+            meter.try_charge(Rate::RECORD.cost(1) + Rate::SCAN.cost(text.len()))
+        };
+
         let mut mapped_claims = json!({"value": {}, "list": {}});
         for (name, target) in &self.claim_mappings {
             let value = find_claim(name)
                 .map_or(Some(String::new()), format_scalar)
                 .ok_or_else(|| conversion_error(name))?;
+            charge_copy(&value)?;
             mapped_claims["value"][target.as_str().unwrap_or_default()] = value.into();
         }
         for (name, target) in &self.list_claim_mappings {
             let items: Option<Vec<String>> =
                 find_claim(name).into_iter().flat_map(as_list).map(format_scalar).collect();
             let items = items.ok_or_else(|| conversion_error(name))?;
+            items.iter().map(String::as_str).try_for_each(&mut charge_copy)?;
             mapped_claims["list"][target.as_str().unwrap_or_default()] = items.into();
         }
         Ok(mapped_claims)
@@ -252,5 +263,30 @@ impl<'a> BindingRule<'a> {
             ));
         }
         Ok(name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_mappings_of_one_claim_exhaust_the_meter() {
+        let spelling = |number: u32| format!("/{number:08b}").replace('0', "~").replace('1', "~0");
+        let mappings = (0..256).map(|number| (spelling(number), Value::from(number.to_string())));
+        let verifier = Verifier {
+            keys: Vec::new(),
+            algorithms: Vec::new(),
+            issuer: String::new(),
+            audiences: Vec::new(),
+            claim_mappings: JsonObject::new(),
+            list_claim_mappings: mappings.collect(),
+            leeways_s: [0.0; 3],
+        };
+
+        let items = vec![0; 2000];
+        let claims = json!({"~~~~~~~~": items});
+        let error = verifier.map_claims(&claims, &Meter::for_turn(0)).unwrap_err();
+        assert!(error.exhaustion().is_some());
     }
 }
