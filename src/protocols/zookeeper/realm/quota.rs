@@ -84,13 +84,15 @@ pub fn node_path(path: &[u8], name: &[u8]) -> Vec<u8> {
 /// Parses the data of a limits or stats znode, if that znode exists.
 fn read_stats(store: &mut Store, path: &[u8], meter: &Meter) -> Option<QuotaStats> {
     let access = store.required(meter);
+    if store.meta(path, access).always_ok()?.data_len > store.work.quota_bytes_max {
+        return Some(QuotaStats::parse(b""));
+    }
+
     let text = store.data(path, access).always_ok()?;
     meter.charge_each(TEXT, text.len());
     let stats = QuotaStats::parse(text);
 
-    let cost = work::parse_cost(text);
-    store.work.copies += cost;
-    store.work.phase.add(0, cost);
+    store.work.copies += work::parse_cost(text);
     Some(stats)
 }
 

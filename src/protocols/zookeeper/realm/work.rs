@@ -5,7 +5,7 @@
 //! into turns. Changing them requires a new feature level.
 //!
 //! From `METER_LEVEL` on, a `Phase` counts what the size of the request does not bound: scans of
-//! subtrees, and long quotas. Below that level, a multi also pays for the data that it copies.
+//! subtrees. Below that level, a multi also pays for the data that it copies.
 
 use quorate_api::level::{LIMITS_LEVEL, METER_LEVEL};
 use quorate_api::{ApplyContext, Phase};
@@ -27,6 +27,10 @@ pub const SCAN_COST: u64 = 1 << 10;
 /// A byte that a command keeps in memory until its end counts as this many bytes of its phase.
 pub const RETAINED_BYTE_COST: u64 = 4;
 
+/// From `METER_LEVEL` on, longer data of a quota znode sets no field. The end of a session updates
+/// any number of quotas, and cannot fail. All four fields together take less than 128 bytes.
+const QUOTA_BYTES_MAX: u32 = 512;
+
 /// The work of parsing an ACL or the data of a quota znode. The first 512 bytes are not counted.
 pub fn parse_cost(text: &[u8]) -> u64 {
     16 * text.len().saturating_sub(512) as u64
@@ -42,12 +46,15 @@ pub struct CommandWork {
     /// The work for `MULTI_MAX`, without the checks of ACLs.
     pub copies: u64,
     pub phase: Phase,
+    /// The longest data of a quota znode that the command parses.
+    pub quota_bytes_max: u32,
 }
 
 impl CommandWork {
     #[inline]
     pub fn new(ctx: &ApplyContext) -> CommandWork {
-        CommandWork { copies: 0, phase: ctx.begin_phase() }
+        let quota_bytes_max = if ctx.level >= METER_LEVEL { QUOTA_BYTES_MAX } else { u32::MAX };
+        CommandWork { copies: 0, phase: ctx.begin_phase(), quota_bytes_max }
     }
 }
 

@@ -153,6 +153,28 @@ fn a_multi_does_not_count_the_usage_of_a_quota_without_limit() {
     assert_eq!(first_error(&mut world, &parts), code::BAD_ARGUMENTS);
 }
 
+#[test]
+fn the_end_of_a_session_parses_long_quotas_only_below_the_meter_level() {
+    const STATS: &str = "/zookeeper/quota/t/zookeeper_stats";
+    let text = [&b"count=7,bytes=9"[..], &vec![b','; 500_000]].concat();
+
+    for (level, expected) in [(LIMITS_LEVEL, "count=6,bytes=9"), (METER_LEVEL, "count=-2,bytes=-1")]
+    {
+        let mut world = World::new();
+        world.ctx.level = level;
+        world.create_all(&["/t", "/zookeeper/quota/t", "/zookeeper/quota/t/zookeeper_limits"], 0);
+        world.create(STATS, 0).unwrap();
+        world.apply_request(op::CREATE, &create_record("/t/e", b"", acl::OPEN, 1));
+        world.set(STATS, &text, -1).unwrap();
+
+        world.apply_command(kind::CLOSE_SESSION, &[]);
+        assert_eq!(world.work < text.len(), level == METER_LEVEL, "{}", world.work);
+
+        world.session = world.open_session();
+        assert_eq!(world.data(STATS), expected);
+    }
+}
+
 /// A `multiRead` that lists the children of `/t` `times` times. `filter` is 1 for persistent and 2
 /// for ephemeral children.
 fn repeated_listing(filter: u8, times: usize) -> Vec<u8> {
