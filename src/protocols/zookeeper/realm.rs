@@ -112,6 +112,13 @@ pub const REAP_INTERVAL_DEFAULT: Nanos = Nanos(60_000_000_000);
 /// The index of the gauge that is 1 if `Tree::has_acls` is true, and 0 otherwise.
 pub(crate) const HAS_ACLS_GAUGE: usize = 0;
 
+/// The index of the gauge that holds the number of sessions.
+pub(crate) const SESSIONS_GAUGE: usize = 1;
+
+/// The principal of a command that adds a session and may be rejected for lack of space. No other
+/// command of this realm has a principal.
+pub(crate) const REJECTABLE_SESSION: u32 = 1;
+
 /// The kinds of commands that the server generates itself. All other kinds carry a client's
 /// request.
 const INTERNAL_KINDS: std::ops::RangeInclusive<u8> = kind::OPEN_SESSION..=kind::SECRET;
@@ -158,7 +165,8 @@ impl Tree {
     pub fn spec(reap_interval: Nanos) -> RealmSpec {
         RealmSpec {
             rejection_count: |command| {
-                ops::adds_data(command.envelope.kind, command.payload).into()
+                let is_rejectable = command.envelope.principal == REJECTABLE_SESSION;
+                (is_rejectable || ops::adds_data(command.envelope.kind, command.payload)).into()
             },
             adds_only_evictable: |command| {
                 ops::adds_only_evictable(command.envelope.kind, command.payload)
@@ -415,7 +423,7 @@ impl Realm for Tree {
     }
 
     fn derived_bytes(&self) -> u64 {
-        self.store.derived_bytes()
+        self.store.derived_bytes() + self.sessions.derived_bytes()
     }
 
     fn flush(&mut self, meter: &Meter) {
@@ -456,6 +464,7 @@ impl Realm for Tree {
     fn publish(&self, gauges: &Gauges, is_recovered: bool) {
         if is_recovered {
             gauges.set(HAS_ACLS_GAUGE, self.has_acls().into());
+            gauges.set(SESSIONS_GAUGE, self.sessions.len() as u64);
         }
     }
 

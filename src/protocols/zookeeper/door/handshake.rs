@@ -2,16 +2,32 @@
 //! session.
 
 use quorate_api::Rate;
-use quorate_api::door::{Consistency, Cx};
+use quorate_api::door::{Consistency, Cx, WriteHeader};
 
 use super::local_sessions::{LocalSessionMode, Scope};
 use super::passwords::Password;
 use super::session::{Phase, Session};
 use super::{Zk, idle_timeout, wire, words, write_header};
-use crate::realm::Tree;
 use crate::realm::jute::Reader;
 use crate::realm::ops::{code, kind};
 use crate::realm::read::{Query, internal_op};
+use crate::realm::{REJECTABLE_SESSION, SESSIONS_GAUGE, Tree};
+
+/// The approximate memory of a replicated session.
+const SESSION_BYTES: u64 = 160;
+
+/// The header of a command that adds a replicated session.
+///
+/// The memory quota applies only once sessions take a 32nd of the budget. If other data has filled
+/// the memory or the disk, a client needs a session in order to delete that data.
+pub(super) fn new_session_header(cx: &Cx<'_>, kind: u8, session: u64) -> WriteHeader {
+    let memory_use = cx.memory_use();
+    let session_count = cx.cluster_view().live.gauges(Tree::ID).get(SESSIONS_GAUGE);
+    let has_many_sessions = session_count * SESSION_BYTES > memory_use.budget_bytes / 32;
+
+    let principal = if memory_use.is_short() && has_many_sessions { REJECTABLE_SESSION } else { 0 };
+    WriteHeader { principal, ..write_header(kind, session) }
+}
 
 impl Session {
     pub(super) fn on_word(&mut self, door: &mut Zk, cx: &mut Cx<'_>, word: words::Word) {
@@ -106,9 +122,8 @@ impl Session {
             if has_local_sessions {
                 self.open_local(door, cx, 0);
             } else {
-                cx.write(&write_header(kind::OPEN_SESSION, 0), 0, |out| {
-                    self.write_session_params(out)
-                });
+                let header = new_session_header(cx, kind::OPEN_SESSION, 0);
+                cx.write(&header, 0, |out| self.write_session_params(out));
             }
             return;
         }
@@ -165,6 +180,8 @@ impl Session {
             (Ok(code::OK), _) if self.scope == Scope::Local => self.id,
             (Ok(code::OK), Ok(id)) => id as u64,
             (Ok(code::AUTH_FAILED), _) => return self.reject_password(door, cx),
+            // Without a response, the client tries again, or tries another server.
+            (Ok(code::SYSTEM_ERROR), _) => return cx.close("no memory for a new session"),
             _ => return self.reject_session(cx, "the session is unknown"),
         };
 

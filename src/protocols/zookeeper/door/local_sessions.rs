@@ -10,8 +10,9 @@ use std::sync::{Arc, Mutex, Weak};
 use quorate_api::door::{Consistency, Cx};
 use quorate_base::{Nanos, NodeId};
 
+use super::Zk;
+use super::handshake::new_session_header;
 use super::session::{Phase, Session};
-use super::{Zk, write_header};
 use crate::realm::jute::Reader;
 use crate::realm::ops::{Change, MultiOp, MultiOps, kind, op};
 use crate::realm::read::internal_op;
@@ -243,9 +244,9 @@ impl Session {
         }
         self.scope = Scope::Upgrading;
         door.stats.local_sessions.close(self.id);
-        cx.write(&write_header(kind::UPGRADE_SESSION, self.id), UPGRADE_TOKEN, |out| {
-            self.write_session_params(out)
-        });
+
+        let header = new_session_header(cx, kind::UPGRADE_SESSION, self.id);
+        cx.write(&header, UPGRADE_TOKEN, |out| self.write_session_params(out));
     }
 
     /// The session id for command envelopes. It is 0 for a local session, which the realm does not

@@ -507,7 +507,7 @@ impl Session {
         if token == UPGRADE_TOKEN {
             self.scope = Scope::Global;
             if reply.get(8..12) != Some(&[0; 4]) {
-                cx.close("the session id is already in use");
+                cx.close("the session id is in use, or there is no memory for the session");
             }
             return;
         }

@@ -28,6 +28,9 @@ pub struct Session {
 /// The size of an encoded `Session`, without the `has_secret` byte.
 const RECORD_BYTES: usize = 20;
 
+/// The memory of a session's copy and its timer, beyond what the table estimates for its record.
+const INDEX_BYTES: u64 = 80;
+
 /// An in-memory copy of the session table, for fast lookups.
 #[derive(Default)]
 pub struct Sessions {
@@ -61,6 +64,11 @@ impl Sessions {
 
     pub fn is_empty(&self) -> bool {
         self.by_id.is_empty()
+    }
+
+    /// See `Realm::derived_bytes`.
+    pub fn derived_bytes(&self) -> u64 {
+        INDEX_BYTES * self.len() as u64
     }
 
     pub fn get(&self, id: u64) -> Option<Session> {
@@ -98,6 +106,9 @@ impl Sessions {
         let record_len = RECORD_BYTES + usize::from(session.has_secret);
         table.put(&id.to_be_bytes(), &record[..record_len], meter);
 
+        if self.get(id).is_none() {
+            meter.count_unevictable(INDEX_BYTES as i64);
+        }
         self.by_id.insert(id, session);
         self.timers.set(id, session.timeout(), session.handshake_at);
     }
@@ -106,7 +117,12 @@ impl Sessions {
     pub fn close(&mut self, table: &mut Table, id: u64, meter: &Meter) -> bool {
         self.timers.remove(id);
         table.remove(&id.to_be_bytes(), meter);
-        self.by_id.remove(&id).is_some()
+
+        let has_existed = self.by_id.remove(&id).is_some();
+        if has_existed {
+            meter.count_unevictable(-(INDEX_BYTES as i64));
+        }
+        has_existed
     }
 }
 

@@ -12,6 +12,7 @@ use quorate_zookeeper::realm::ops::{code, op};
 use super::records::*;
 use super::requests::{Client, watch_events, world_with_client};
 use super::setup::{door, world_with_door};
+use crate::world::World;
 
 #[test]
 fn pipelined_creates_do_not_pay_for_the_data_of_their_parents() {
@@ -189,4 +190,43 @@ fn the_copies_of_the_watches_have_a_budget() {
     let conn = world.connect_zk("10.0.0.7:999".parse().unwrap());
     assert_eq!(world.exchange_zk(conn, b"wchc"), (vec![], true));
     assert_eq!(stats.listings.watch_budget.used(), 0);
+}
+
+/// Opens a session, and leaves it without a connection. Returns false if it is refused.
+fn leave_session(world: &mut World, address: &str) -> bool {
+    let conn = world.connect_zk(address.parse().unwrap());
+    let (out, is_closed) = world.exchange_zk(conn, &connect_frame(0, 10_000, 0, &[0; 16]));
+    assert_eq!(out.is_empty(), is_closed);
+
+    if !is_closed {
+        world.disconnect(conn);
+    }
+    !is_closed
+}
+
+#[test]
+fn a_client_that_fills_the_memory_with_sessions_gets_no_more() {
+    let (mut world, client) = world_with_client();
+    world.apply_stage.set_memory(64 << 10, || 0);
+
+    assert!((0..400).any(|_| !leave_session(&mut world, "10.0.0.7:999")));
+    assert!(leave_session(&mut world, "10.0.0.8:999"));
+
+    let conn = world.connect_zk("10.0.0.7:999".parse().unwrap());
+    let reconnect = connect_frame(0, 10_000, client.session, &client.password);
+    let (out, is_closed) = world.exchange_zk(conn, &reconnect);
+    assert!(!is_closed && out[12..20] == client.session.to_be_bytes());
+}
+
+#[test]
+fn a_client_that_fills_the_memory_with_znodes_gets_a_session_to_delete_them() {
+    let (mut world, mut client) = world_with_client();
+    world.apply_stage.set_memory(256 << 10, || 0);
+
+    let name = "n".repeat(2000);
+    assert!((0..100).any(|number| {
+        let record = ephemeral_record(&format!("/{name}{number}"));
+        client.call(&mut world, op::CREATE, &record).err == code::SYSTEM_ERROR
+    }));
+    assert!(leave_session(&mut world, "10.0.0.7:999"));
 }

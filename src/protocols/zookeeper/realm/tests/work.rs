@@ -217,7 +217,7 @@ fn indexed_paths_and_acls_count_as_unevictable() {
     let mut world = World::new();
     let name = "n".repeat(1000);
     world.create(&format!("/{name}"), 0).unwrap();
-    assert_eq!(world.tree.derived_bytes(), 0);
+    assert_eq!(world.tree.derived_bytes(), world.tree.sessions.derived_bytes());
 
     let long_acl = encode_acl(acl::perm::READ, "digest", &format!("{name}:hash"));
     let record = create_record(&format!("/{name}/e"), b"", &long_acl, 1);
