@@ -186,6 +186,16 @@ fn a_very_deep_path_is_rejected() {
 }
 
 #[test]
+fn a_write_cannot_store_a_long_name_in_many_ancestors() {
+    let (mut world, conn) = setup();
+    let name = "n".repeat(15_000);
+    for (levels, status) in [(4, 201), (5, 400)] {
+        let line = format!("PUT /v2/keys/{levels}{name}{}", "/a".repeat(levels));
+        assert_eq!(send_request(&mut world, conn, &line, "value=1").0, status);
+    }
+}
+
+#[test]
 fn a_listing_above_the_memory_of_a_turn_is_built_by_a_worker() {
     let (mut world, conn) = setup();
     world.edge.set_account(MemoryAccount::new(512 << 20, 1).into(), 0);

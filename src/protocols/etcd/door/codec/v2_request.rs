@@ -9,12 +9,18 @@ use crate::v2::ops::{Action, Change, PATH_MAX, Query, QueryKind, flag};
 /// creates all missing ancestors of the key and stores each with its full path.
 const DEPTH_MAX: usize = 64;
 
+/// The maximum of `ancestor_bytes` for a write that may create a node. The memory quota learns of
+/// the ancestors only after they are stored, so those of all writes in flight must fit in memory.
+const ANCESTOR_BYTES_MAX: usize = 64 << 10;
+
 /// A parsed key request.
 pub enum KeyRequest {
     /// A write. `omits_node` is true if the client has asked for a response without the node.
     Write {
         payload: Vec<u8>,
         omits_node: bool,
+        /// The total length of the paths of the directories that the write may create.
+        ancestor_bytes: usize,
     },
     Get {
         path: Vec<u8>,
@@ -96,6 +102,21 @@ fn normalize_path(path: &str) -> Result<Vec<u8>, V2Error> {
         return Err(V2Error::new(code::INVALID_FORM, cause));
     }
     Ok(path)
+}
+
+/// The total length of the paths of the ancestors that `action` may create.
+fn ancestor_bytes(action: Action, path: &[u8]) -> Result<usize, V2Error> {
+    if !matches!(action, Action::Create | Action::Set) {
+        return Ok(0);
+    }
+
+    let total_bytes: usize = (0..path.len()).filter(|index| path[*index] == b'/').sum();
+    if total_bytes > ANCESTOR_BYTES_MAX {
+        let cause =
+            format!("the paths of a key's directories must not exceed {ANCESTOR_BYTES_MAX} bytes");
+        return Err(V2Error::new(code::INVALID_FORM, cause));
+    }
+    Ok(total_bytes)
 }
 
 /// The names and values of a request's parameters. Those of the body come before those of the URL,
@@ -204,12 +225,14 @@ pub fn parse(
     let has_condition = prev_index > 0 || prev_value.is_some();
     let refresh_flag = flag_if(is_refresh, flag::REFRESH);
     let (action, action_flags) = choose_action(verb, prev_exist, has_condition, refresh_flag);
+    let ancestor_bytes = ancestor_bytes(action, &path)?;
+
     let flags = flags | action_flags;
     let prev_value = prev_value.unwrap_or_default();
     let mut payload = Vec::new();
     Change { action, flags, ttl_s, path: &path, value, prev_index, prev_value }
         .encode(&mut payload);
-    Ok(KeyRequest::Write { payload, omits_node })
+    Ok(KeyRequest::Write { payload, omits_node, ancestor_bytes })
 }
 
 fn check_refresh(is_refresh: bool, value: &[u8], ttl_s: Option<u64>) -> Result<(), V2Error> {

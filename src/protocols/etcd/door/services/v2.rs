@@ -26,6 +26,10 @@ use crate::door::state::session::Session;
 use crate::v2::ops::{Query, QueryKind, flag, kind};
 use crate::v2::{ActionCounts, NodesView, V2};
 
+/// A write whose ancestors have longer paths in all may store much more than its command. The edge
+/// admits fewer such writes at a time, as it does for those with large results.
+const SHORT_ANCESTORS_MAX: usize = 1 << 10;
+
 fn v2_write(kind: u8) -> WriteHeader {
     WriteHeader { realm: V2::ID, ..kv_command(kind) }
 }
@@ -73,8 +77,11 @@ impl Session {
         };
 
         match (&request, request.query(0)) {
-            (KeyRequest::Write { payload, .. }, _) => {
+            (KeyRequest::Write { payload, ancestor_bytes, .. }, _) => {
                 cx.write(&v2_write(kind::CHANGE), token, |out| out.extend_from_slice(payload));
+                if *ancestor_bytes > SHORT_ANCESTORS_MAX {
+                    cx.reserve_for_result();
+                }
             }
             (KeyRequest::Get { is_quorum_read: true, .. }, Some(query)) => {
                 cx.read(V2::ID, Consistency::Linearizable, token, |out| query.encode(out));
