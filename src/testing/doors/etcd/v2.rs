@@ -216,3 +216,18 @@ fn a_form_with_very_many_parameters_is_rejected() {
     let (status, _, text) = send_request(&mut world, conn, "PUT /v2/keys/a", &"a&".repeat(200_000));
     assert!(status == 500 && text.contains("too expensive"), "{status} {text}");
 }
+
+#[test]
+fn a_worker_escapes_a_long_run_of_control_characters() {
+    let (mut world, conn) = setup();
+    let body = format!("value={}", "\u{1}".repeat(600_000));
+    assert_eq!(
+        send_request(&mut world, conn, "PUT /v2/keys/a?noValueOnSuccess=true", &body).0,
+        201
+    );
+
+    let workers = world.edge.workers().clone();
+    workers.attach();
+    assert_eq!(send_request(&mut world, conn, "GET /v2/keys/a", "").0, 0);
+    assert!(workers.has_jobs());
+}

@@ -125,6 +125,7 @@ impl KeyReply {
             let (code, cause) = reply.body.split_first_chunk().unwrap_or((&[0, 0], &[]));
             let cause = String::from_utf8_lossy(cause).into_owned();
             meter.charge_each(Rate::ENCODE, cause.len());
+            charge_escapes(cause.as_bytes(), meter)?;
             return Ok(KeyReply::Error(V2Error { code: u16::from_le_bytes(*code), cause, index }));
         }
         if reply.flags & reply_flag::NEEDS_CLOCK != 0 {
@@ -196,11 +197,18 @@ fn write_node(
     now: u64,
     meter: &Meter,
 ) -> Result<(), Exhausted> {
+    charge_escapes(node.value, meter)?;
     let start = out.len();
     write_fields(out, path, node, now);
 
     meter.reserve(out.len() - start)?;
     meter.try_charge(Rate::RECORD.cost(2) + Rate::TRANSFER.cost(out.len() - start))
+}
+
+/// Charges the five bytes that JSON adds to each control character.
+fn charge_escapes(text: &[u8], meter: &Meter) -> Result<(), Exhausted> {
+    let control_count = text.iter().filter(|byte| **byte < b' ').count();
+    meter.try_charge_each(Rate::ENCODE, 5 * control_count)
 }
 
 fn write_fields(out: &mut String, path: &[u8], node: &Node<'_>, now: u64) {
