@@ -186,6 +186,16 @@ fn a_very_deep_path_is_rejected() {
 }
 
 #[test]
+fn a_write_cannot_store_a_long_name_in_many_ancestors() {
+    let (mut world, conn) = setup();
+    let name = "n".repeat(15_000);
+    for (levels, status) in [(4, 201), (5, 400)] {
+        let line = format!("PUT /v2/keys/{levels}{name}{}", "/a".repeat(levels));
+        assert_eq!(send_request(&mut world, conn, &line, "value=1").0, status);
+    }
+}
+
+#[test]
 fn a_listing_above_the_memory_of_a_turn_is_built_by_a_worker() {
     let (mut world, conn) = setup();
     world.edge.set_account(MemoryAccount::new(512 << 20, 1).into(), 0);
@@ -205,4 +215,19 @@ fn a_form_with_very_many_parameters_is_rejected() {
     let (mut world, conn) = setup();
     let (status, _, text) = send_request(&mut world, conn, "PUT /v2/keys/a", &"a&".repeat(200_000));
     assert!(status == 500 && text.contains("too expensive"), "{status} {text}");
+}
+
+#[test]
+fn a_worker_escapes_a_long_run_of_control_characters() {
+    let (mut world, conn) = setup();
+    let body = format!("value={}", "\u{1}".repeat(600_000));
+    assert_eq!(
+        send_request(&mut world, conn, "PUT /v2/keys/a?noValueOnSuccess=true", &body).0,
+        201
+    );
+
+    let workers = world.edge.workers().clone();
+    workers.attach();
+    assert_eq!(send_request(&mut world, conn, "GET /v2/keys/a", "").0, 0);
+    assert!(workers.has_jobs());
 }
