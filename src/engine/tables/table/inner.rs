@@ -459,7 +459,7 @@ impl Inner {
     fn count_moved_separators(&self, pool: &mut PagePool) {
         let bytes = self.separators.bytes.len();
         if bytes > EXACT_BYTES_MIN {
-            pool.moved_bytes += 2 * bytes as u64;
+            pool.moved_bytes += bytes as u64;
         }
     }
 

@@ -134,21 +134,19 @@ impl Table {
     fn change<T>(&mut self, meter: &Meter, write: impl FnOnce(&mut Table) -> T) -> T {
         let bytes_before = self.bytes;
         let read_work_before = self.pool.paging.blocking_work();
-        let copied_bytes_before = self.copied_bytes();
+        let page_bytes_before = self.pool.changes.page_bytes;
+        let moved_bytes_before = self.pool.moved_bytes;
         let unevictable_bytes_before = self.unevictable_bytes();
         let result = write(self);
 
         meter.count_unevictable(self.unevictable_bytes() as i64 - unevictable_bytes_before as i64);
         meter.charge(self.pool.paging.blocking_work().saturating_sub(read_work_before));
-        let copied_bytes = self.copied_bytes() - copied_bytes_before;
-        let freed_bytes = bytes_before.saturating_sub(self.bytes);
-        meter.charge_each(Rate::SCAN, (copied_bytes + freed_bytes) as usize);
-        result
-    }
 
-    #[inline]
-    fn copied_bytes(&self) -> u64 {
-        self.pool.changes.page_bytes + self.pool.moved_bytes
+        let page_bytes = self.pool.changes.page_bytes - page_bytes_before;
+        let freed_bytes = bytes_before.saturating_sub(self.bytes);
+        meter.charge_each(Rate::SCAN, (page_bytes + freed_bytes) as usize);
+        meter.charge_each(Rate::STORE, (self.pool.moved_bytes - moved_bytes_before) as usize);
+        result
     }
 }
 
