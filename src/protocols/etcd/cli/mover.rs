@@ -36,7 +36,9 @@ const UNSENT_BYTES_MAX: usize = 32 << 20;
 /// Returns the mailbox for the operator's commands.
 pub fn set_up(node: &mut NodeSetup<'_>) -> Result<Option<Arc<Mailbox>>, StartError> {
     let door_config = node.configs.get_mut::<Etcd>();
-    let Some(config) = door_config.move_config.clone() else { return Ok(None) };
+    let Some(mut config) = door_config.move_config.clone() else { return Ok(None) };
+    config.source.forward_budget = node.host.forward_budget.clone();
+
     let waker = LoopWaker::new().map_err(StartError::Thread)?;
     tls_config(&config, true).map_err(|error| config_error("move-tls-ca", error.to_string()))?;
     let user = config.user_file.as_deref().map(read_user).transpose()?;

@@ -15,27 +15,31 @@ use serde_json::{Value, json};
 use crate::mover::ms;
 use crate::mover::shared::Shared;
 
-/// The maximum number and total size of the queued samples. The queue can fill up because the mover
-/// repeats only one read at a time on etcd. Further samples are then skipped.
+/// The maximum number of queued samples. The queue can fill up because the mover repeats only one
+/// read at a time on etcd. Further samples are then skipped.
 const SAMPLES_MAX: usize = 256;
-const SAMPLE_BYTES_MAX: usize = 16 << 20;
 /// How long a sample waits for etcd to reach its revision.
 const WAIT_MAX: Nanos = ms(5000);
 /// The maximum number of bytes of a key or value in a mismatch report.
 const PREVIEW_BYTES_MAX: usize = 256;
 
-#[derive(Default)]
 pub struct Samples {
     /// The enqueue time, the request and the local response of each sample.
     queue: VecDeque<(Nanos, Vec<u8>, Vec<u8>)>,
     queued_bytes: usize,
+    bytes_max: usize,
     /// The results that are not in the log yet.
     results: Comparison,
 }
 
 impl Samples {
+    pub fn new(bytes_max: usize) -> Samples {
+        let results = Comparison::default();
+        Samples { queue: VecDeque::new(), queued_bytes: 0, bytes_max, results }
+    }
+
     pub fn add(&mut self, now: Nanos, request: Vec<u8>, response: Vec<u8>) {
-        if self.queue.len() >= SAMPLES_MAX || self.queued_bytes >= SAMPLE_BYTES_MAX {
+        if self.queue.len() >= SAMPLES_MAX || self.queued_bytes >= self.bytes_max {
             self.results.skipped += 1;
             return;
         }

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use quorate_api::door::Budget;
 use quorate_base::Member;
 use quorate_base::keys::{ConfigError, config_error};
 
@@ -18,6 +19,8 @@ pub struct Config {
     /// Whether the mover presents a certificate. If so, etcd probably authenticates its clients by
     /// theirs.
     pub has_client_cert: bool,
+    /// The node's memory for forwarded requests. The large responses to them count against it too.
+    pub forward_budget: Budget,
 }
 
 /// The validated configuration of a move: the source cluster, and the files with the credentials.
@@ -92,6 +95,11 @@ impl Config {
                 "name the CA of etcd's certificates, because a URL uses https",
             ));
         }
-        Ok(Some(Config { servers, has_client_cert }))
+        Ok(Some(Config { servers, has_client_cert, forward_budget: Budget::default() }))
+    }
+
+    /// The size that each of the mover's queues may reach.
+    pub(super) fn queue_bytes_max(&self) -> usize {
+        self.forward_budget.limit().clamp(4 << 20, 16 << 20)
     }
 }

@@ -6,6 +6,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
+use quorate_api::door::{Budget, Charge};
 use quorate_base::Nanos;
 use quorate_codecs::client::{GrpcClient, GrpcEvent};
 
@@ -15,14 +16,10 @@ use crate::mover::ms;
 
 pub type LinkId = u64;
 
-/// The driver stops reading from the connection of a stream or HTTP request while it has this many
-/// bytes of unprocessed input.
-const UNREAD_BYTES_MAX: usize = 8 << 20;
-/// The maximum total size of the partly received responses to writes on one connection. Beyond this
-/// size, the call with the largest response fails.
-const WRITE_RESPONSES_MAX: usize = 16 << 20;
-/// The same limit for the unprocessed input of all calls on one connection.
-const INPUT_MAX: usize = 64 << 20;
+/// A response up to this size needs no room in the budget for forwarded requests.
+pub const SMALL_RESPONSE_MAX: usize = 4 << 10;
+/// The calls whose responses a client can make very large. The mover's own get small responses.
+const RELAYED_CALLS: [&str; 4] = ["/Put", "/Txn", "/DeleteRange", "/LeaseTimeToLive"];
 /// A connection that has been silent for this long is closed when a call on it times out.
 const IDLE_TIMEOUT: Nanos = ms(2500);
 
@@ -48,9 +45,8 @@ pub enum IoRequest {
 
 #[derive(Default)]
 struct CallInput {
-    /// Whether the call is a write. A client can make the response to a write very large, so that
-    /// response counts against `WRITE_RESPONSES_MAX`.
-    is_write: bool,
+    /// Whether the call is one of `RELAYED_CALLS`.
+    is_relayed: bool,
     messages: VecDeque<Vec<u8>>,
     unread_bytes: usize,
     is_paused: bool,
@@ -66,6 +62,8 @@ struct Link {
     last_received_at: Nanos,
     out: Vec<u8>,
     calls: BTreeMap<u32, Rc<RefCell<CallInput>>>,
+    /// The memory of the partly received responses to `RELAYED_CALLS`.
+    response_charge: Charge,
 }
 
 struct Server {
@@ -80,6 +78,9 @@ pub struct Links {
     by_id: BTreeMap<LinkId, Link>,
     last_id: LinkId,
     requests: Vec<IoRequest>,
+    forward_budget: Budget,
+    /// See `Config::queue_bytes_max`.
+    queue_bytes_max: usize,
 }
 
 /// The parts of a gRPC request.
@@ -100,39 +101,54 @@ pub struct Call {
     input: Rc<RefCell<CallInput>>,
 }
 
+impl CallInput {
+    /// The part of a call's `partial_bytes` that counts against the budget for forwarded requests.
+    fn relayed_bytes(&self, partial_bytes: usize) -> usize {
+        if self.is_relayed && partial_bytes > SMALL_RESPONSE_MAX { partial_bytes } else { 0 }
+    }
+
+    fn total_bytes(&self, partial_bytes: usize) -> usize {
+        partial_bytes + self.unread_bytes + self.messages.len() * size_of::<Vec<u8>>()
+    }
+}
+
 impl Link {
-    /// Cancels the call with the most input if all calls together exceed `INPUT_MAX`, or the
-    /// largest write if the writes exceed `WRITE_RESPONSES_MAX`. Returns the event that fails that
-    /// call.
-    fn cancel_largest_call(&mut self) -> Option<GrpcEvent> {
-        const RESOURCE_EXHAUSTED: u8 = 8;
-        let grpc = self.grpc.as_mut()?;
-        let find_largest = |limit: usize, size: &dyn Fn(usize, &CallInput) -> usize| {
-            let sizes = self.calls.iter().map(|(stream, input)| {
-                (size(grpc.buffered_bytes(*stream), &input.borrow()), *stream)
-            });
-            if sizes.clone().map(|(bytes, _)| bytes).sum::<usize>() > limit {
-                sizes.max()
-            } else {
-                None
+    /// Cancels calls until their input fits into memory. Returns the events that fail them.
+    fn limit_input(&mut self, budget: &Budget, queue_bytes_max: usize) -> Vec<GrpcEvent> {
+        let mut events = Vec::new();
+        loop {
+            self.response_charge = budget.charge();
+            let bytes = self.sizes(CallInput::relayed_bytes).map(|(bytes, _)| bytes).sum::<usize>();
+            if bytes <= queue_bytes_max && self.response_charge.grow_to(bytes) {
+                break;
             }
-        };
 
-        let (_, stream) = find_largest(WRITE_RESPONSES_MAX, &|partial, input| {
-            if input.is_write { partial } else { 0 }
+            let Some(event) = self.cancel_largest_call(CallInput::relayed_bytes) else { break };
+            events.push(event);
+        }
+
+        let bytes = self.sizes(CallInput::total_bytes).map(|(bytes, _)| bytes).sum::<usize>();
+        if bytes > 4 * queue_bytes_max {
+            events.extend(self.cancel_largest_call(CallInput::total_bytes));
+        }
+        events
+    }
+
+    /// The size and the stream of each gRPC call. `size` gets the bytes of an incomplete message.
+    fn sizes(&self, size: fn(&CallInput, usize) -> usize) -> impl Iterator<Item = (usize, u32)> {
+        self.calls.iter().filter_map(move |(&stream, input)| {
+            let partial_bytes = self.grpc.as_ref()?.buffered_bytes(stream);
+            Some((size(&input.borrow(), partial_bytes), stream))
         })
-        .or_else(|| {
-            find_largest(INPUT_MAX, &|partial, input| {
-                partial + input.unread_bytes + input.messages.len() * size_of::<Vec<u8>>()
-            })
-        })?;
+    }
 
-        grpc.cancel(&mut self.out, stream);
-        Some(GrpcEvent::Ended(
-            stream,
-            RESOURCE_EXHAUSTED,
-            "the response exceeds the memory for a move".into(),
-        ))
+    fn cancel_largest_call(&mut self, size: fn(&CallInput, usize) -> usize) -> Option<GrpcEvent> {
+        const RESOURCE_EXHAUSTED: u8 = 8;
+
+        let (_, stream) = self.sizes(size).max()?;
+        self.grpc.as_mut()?.cancel(&mut self.out, stream);
+        let text = "the response exceeds the memory for a move".into();
+        Some(GrpcEvent::Ended(stream, RESOURCE_EXHAUSTED, text))
     }
 }
 
@@ -148,6 +164,8 @@ impl Links {
             by_id: BTreeMap::new(),
             last_id: 0,
             requests: Vec::new(),
+            forward_budget: config.forward_budget.clone(),
+            queue_bytes_max: config.queue_bytes_max(),
         }
     }
 
@@ -163,6 +181,7 @@ impl Links {
             last_received_at: now,
             out,
             calls: BTreeMap::new(),
+            response_charge: self.forward_budget.charge(),
         };
         self.by_id.insert(self.last_id, link);
         self.requests.push(IoRequest::Dial { link: self.last_id, server, is_grpc });
@@ -218,8 +237,8 @@ impl Links {
         // Do not half-close a watch, because that would end the watch.
         grpc.send(out, stream, spec.messages, !spec.path.ends_with("/Watch"));
         let call = all_links.register_call(links, id, stream);
-        call.input.borrow_mut().is_write =
-            ["/Put", "/Txn", "/DeleteRange"].iter().any(|name| spec.path.ends_with(name));
+        call.input.borrow_mut().is_relayed =
+            RELAYED_CALLS.iter().any(|name| spec.path.ends_with(name));
         call
     }
 
@@ -262,7 +281,7 @@ impl Links {
             Err(error) => return self.close(id, &error.to_string()),
         };
 
-        events.extend(link.cancel_largest_call());
+        events.extend(link.limit_input(&self.forward_budget, self.queue_bytes_max));
         for event in events {
             match event {
                 GrpcEvent::Ready => link.is_ready = true,
@@ -308,10 +327,12 @@ impl Links {
         }
     }
 
+    /// Returns false while a stream or an HTTP request has too much unprocessed input.
     pub fn wants_input(&self, id: LinkId) -> bool {
+        let unread_bytes_max = self.queue_bytes_max / 2;
         let has_capacity = |link: &Link| {
             link.calls.values().all(|input| {
-                input.borrow().unread_bytes < UNREAD_BYTES_MAX && !input.borrow().is_paused
+                input.borrow().unread_bytes < unread_bytes_max && !input.borrow().is_paused
             })
         };
         self.by_id.get(&id).is_some_and(|link| link.is_shared || has_capacity(link))
@@ -384,22 +405,25 @@ mod tests {
     use quorate_codecs::http2::{frame, put_frame_header};
 
     use super::*;
+    use crate::mover::config::Endpoint;
 
     #[test]
     fn a_huge_response_fails_only_its_own_call() {
-        check_limit("/etcdserverpb.KV/Txn", WRITE_RESPONSES_MAX);
-        check_limit("/etcdserverpb.Maintenance/Status", INPUT_MAX);
+        check_limit("/etcdserverpb.KV/Txn", Budget::default(), 16 << 20);
+        check_limit("/etcdserverpb.Maintenance/Status", Budget::default(), 64 << 20);
     }
 
-    fn check_limit(path: &str, limit: usize) {
-        let servers =
-            vec![Server { url: "etcd".into(), address: "etcd".into(), shared_link: None }];
-        let links = Rc::new(RefCell::new(Links {
-            servers,
-            by_id: BTreeMap::new(),
-            last_id: 0,
-            requests: Vec::new(),
-        }));
+    #[test]
+    fn a_node_with_little_memory_accepts_only_smaller_responses() {
+        check_limit("/etcdserverpb.KV/Txn", Budget::new(1 << 20), 1 << 20);
+        check_limit("/etcdserverpb.Lease/LeaseTimeToLive", Budget::new(1 << 20), 1 << 20);
+        check_limit("/etcdserverpb.Maintenance/Status", Budget::new(1 << 20), 16 << 20);
+    }
+
+    fn check_limit(path: &str, forward_budget: Budget, limit: usize) {
+        let servers = vec![Endpoint { address: "etcd".into(), is_tls: false }];
+        let config = Config { servers, has_client_cert: false, forward_budget };
+        let links = Rc::new(RefCell::new(Links::new(&config)));
         let request = CallSpec { path, messages: &[b""], token: b"", timeout: Some(ms(1)) };
         let [huge_call, other_call] =
             [(); 2].map(|()| Links::start_call(&links, Nanos(0), 0, &request));
@@ -413,5 +437,6 @@ mod tests {
             (huge_call.take_result(), other_call.take_result()),
             (Some(Err(_)), None)
         ));
+        assert_eq!(config.forward_budget.used(), 0);
     }
 }

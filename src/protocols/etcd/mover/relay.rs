@@ -18,6 +18,7 @@ use quorate_kv::ops::{self, ArchivedQuery, GuardedPut, Op, PlainPut, Query, Writ
 
 use crate::exchange::RelayResult;
 use crate::mover::error::CallError;
+use crate::mover::links::SMALL_RESPONSE_MAX;
 use crate::mover::ms;
 use crate::mover::shared::Shared;
 use crate::mover::translate::{self, build_reply, put_u64s};
@@ -30,9 +31,6 @@ const WAIT_MAX: Nanos = ms(5000);
 const ROLLBACK_WAIT_MAX: Nanos = ms(1000);
 /// The retry interval for a request that etcd has rejected with a transient error.
 const RETRY_INTERVAL: Nanos = ms(10);
-/// The total size of the responses in a `ResponseBudget`, without the small ones.
-const WAITING_RESPONSES_MAX: usize = 16 << 20;
-const SMALL_RESPONSE_MAX: usize = 4 << 10;
 
 /// Batches linearizable reads into numbered rounds. One read of etcd's revision serves all client
 /// reads that arrived before the round started.
@@ -49,13 +47,7 @@ pub struct ReadBarrier {
 
 /// Bounds the responses to writes that wait until the local copy has their revisions. The copy may
 /// lag for seconds, and a small write can have a large response.
-pub struct ResponseBudget(Budget);
-
-impl Default for ResponseBudget {
-    fn default() -> ResponseBudget {
-        ResponseBudget(Budget::new(WAITING_RESPONSES_MAX))
-    }
-}
+pub struct ResponseBudget(pub Budget);
 
 impl ResponseBudget {
     /// Returns `None` if there is no room for the response.
@@ -323,8 +315,8 @@ mod tests {
 
     #[test]
     fn only_large_responses_compete_for_memory() {
-        let budget = ResponseBudget::default();
-        let large_response = vec![0; WAITING_RESPONSES_MAX];
+        let budget = ResponseBudget(Budget::new(1 << 20));
+        let large_response = vec![0; 1 << 20];
         let charge = budget.hold(&large_response).unwrap();
         assert!(budget.hold(&large_response).is_none());
         assert!(budget.hold(b"small").is_some());

@@ -16,9 +16,8 @@ use crate::mover::send::{QueuedRequest, Sender};
 use crate::mover::shared::{LeaseSync, Shared};
 use crate::mover::{fence, follow, history, leases, monitor, ms, verification};
 
-/// The maximum number and total size of the queued requests that etcd has not confirmed yet.
+/// The maximum number of queued requests that etcd has not confirmed yet.
 const QUEUE_MAX: usize = 128;
-const QUEUE_BYTES_MAX: usize = 16 << 20;
 /// The minimum interval between two read views. Views are costly, because later writes must copy
 /// each page that they change.
 const VIEW_INTERVAL_MIN: Nanos = ms(2);
@@ -178,8 +177,9 @@ impl ReverseReplicator<'_> {
         // The newest request. It is not queued yet, because later revisions may still be joined to
         // it.
         let mut open_request = None::<ReplayRequest>;
+        let bytes_max = shared.config.queue_bytes_max();
         let has_capacity =
-            || self.queue.borrow().len() < QUEUE_MAX && self.queued_bytes.get() < QUEUE_BYTES_MAX;
+            || self.queue.borrow().len() < QUEUE_MAX && self.queued_bytes.get() < bytes_max;
 
         while !is_done {
             let meter = shared.new_meter();

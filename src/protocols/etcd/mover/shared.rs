@@ -153,6 +153,8 @@ impl Shared {
         Shared {
             links: Rc::new(RefCell::new(Links::new(&config))),
             members: RefCell::new(config.servers.iter().map(|_| SourceMember::default()).collect()),
+            response_budget: ResponseBudget(config.forward_budget.clone()),
+            samples: RefCell::new(Samples::new(config.queue_bytes_max())),
             config,
             services,
             channels,
@@ -162,8 +164,6 @@ impl Shared {
             copy_lock: Lock::default(),
             leader: RefCell::default(),
             barrier: RefCell::default(),
-            response_budget: ResponseBudget::default(),
-            samples: RefCell::default(),
             applied: RefCell::default(),
             move_state: RefCell::default(),
             reply_slots: RefCell::default(),

@@ -181,7 +181,7 @@ impl Node {
         };
         let mailbox = Arc::new(Mailbox::new(|| {}));
         let mover = Mover::new(
-            Config { servers, has_client_cert: false },
+            Config { servers, ..Config::default() },
             services,
             cluster.mover_channels(id)?,
             mailbox.clone(),
