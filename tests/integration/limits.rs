@@ -205,6 +205,28 @@ fn a_client_that_fills_the_memory_is_rejected_before_the_others() {
 }
 
 #[test]
+#[ignore = "slow: fills the memory"]
+fn long_keys_with_their_own_leaves_reach_the_quota_before_the_memory_is_full() {
+    let dir = temp_dir();
+    let mut server = consul_server(&dir);
+    server.set("memory", "128M").start();
+    let mut client = server.client();
+
+    let put = |number: u32| {
+        let key = format!("{number:k>600}").into_bytes();
+        Op::Put(Put { key, value: vec![1; 1500], ..Put::default() })
+    };
+    let error = (0..1000).find_map(|round| {
+        _ = client.batch(&Vec::from_iter((100 * round..100 * (round + 1)).map(put)));
+        client.put(b"small", b"").err()
+    });
+    assert_eq!(error, Some(Error::Rejected(Status::DiskFull)));
+
+    server.await_log("client \"127.0.0.1\" has added");
+    assert_eq!(call(&server, SECRET, "PUT /v1/kv/a", &json!(1)).status, 200);
+}
+
+#[test]
 fn stored_results_count_towards_the_quota() {
     let dir = temp_dir();
     let mut server = consul_server(&dir);

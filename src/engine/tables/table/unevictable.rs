@@ -13,6 +13,10 @@ pub(super) const SHORT_KEY_BYTES: usize = 128;
 /// A record of this size has a leaf of its own.
 const SOLE_RECORD_BYTES: usize = PAGE_MAX / 2;
 
+/// What a long key costs beyond its counted bytes: the ignored ones, the entries of its leaf, and
+/// the unused space in pages and allocations.
+const KEY_OVERHEAD_MAX: usize = 512;
+
 /// What a realm typically derives from a record that stays in memory, such as a timer.
 const DERIVED_BYTES: u64 = 64;
 
@@ -27,8 +31,10 @@ pub(super) fn long_key_bytes(key: &[u8], value_len: usize) -> u64 {
 /// keys are as long as its first one.
 #[inline]
 pub(super) fn leaf_key_bytes(first_key: &[u8], record_bytes: usize) -> u64 {
+    let counted_bytes = first_key.len().saturating_sub(SHORT_KEY_BYTES);
+    let key_bytes = counted_bytes + (2 * counted_bytes).min(KEY_OVERHEAD_MAX);
     let filled_bytes = record_bytes.min(SOLE_RECORD_BYTES);
-    (first_key.len().saturating_sub(SHORT_KEY_BYTES) * filled_bytes / SOLE_RECORD_BYTES) as u64
+    (key_bytes * filled_bytes / SOLE_RECORD_BYTES) as u64
 }
 
 impl Table {
@@ -72,7 +78,7 @@ mod tests {
 
         table.put(b"short", &[0; 10_000], &meter);
         table.put(&long_key, &[0; 10_000], &meter);
-        assert_eq!((table.unevictable_bytes(), meter.cost().unevictable_bytes), (5000, 5000));
+        assert_eq!((table.unevictable_bytes(), meter.cost().unevictable_bytes), (5512, 5512));
 
         table.remove(&long_key, &meter);
         assert_eq!((table.unevictable_bytes(), meter.cost().unevictable_bytes), (0, 0));
@@ -81,8 +87,16 @@ mod tests {
     #[test]
     fn keys_that_share_a_leaf_count_once() {
         let key = [b'k'; 300];
-        assert!(6 * long_key_bytes(&key, 0) < 300);
-        assert_eq!(leaf_key_bytes(&key, 50 * key.len()), 300 - SHORT_KEY_BYTES as u64);
+        let sole_key_bytes = long_key_bytes(&key, SOLE_RECORD_BYTES);
+        assert!(6 * long_key_bytes(&key, 0) < sole_key_bytes);
+        assert_eq!(leaf_key_bytes(&key, 50 * key.len()), sole_key_bytes);
+    }
+
+    #[test]
+    fn a_long_key_with_its_own_leaf_costs_more_than_its_length() {
+        for len in [256, 600, 16_000] {
+            assert!(long_key_bytes(&vec![b'k'; len], SOLE_RECORD_BYTES) > len as u64 + 100);
+        }
     }
 
     #[test]
@@ -92,9 +106,9 @@ mod tests {
         let key = [b'k'; SHORT_KEY_BYTES + 500];
 
         table.put(&key, b"", &meter);
-        assert!(table.unevictable_bytes() < 200);
+        assert!(table.unevictable_bytes() < 400);
         table.put(&key, &[0; 1500], &meter);
-        assert_eq!(table.unevictable_bytes(), 500);
+        assert_eq!(table.unevictable_bytes(), 1012);
 
         table.remove(&key, &meter);
         assert_eq!(table.unevictable_bytes(), 0);
