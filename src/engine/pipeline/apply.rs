@@ -291,12 +291,15 @@ impl Apply {
         // half-applied command.
         let is_for_commands = self.cx.machine.is_partially_applied()
             || self.reads.yields_to_commands(&self.cx, &self.paging);
-        let pauses_reads = is_for_commands && !self.cx.edges.has_output_capacity();
+        let mut pauses_reads = is_for_commands && !self.cx.edges.has_output_capacity();
         if is_for_commands {
             self.apply_batches();
         } else if self.reads.serve_local(&mut self.cx, &mut self.paging) {
-            self.apply_batches();
-            self.reads.end_round();
+            pauses_reads = self.reads.batches_await_room(&self.cx);
+            if !pauses_reads {
+                self.apply_batches();
+                self.reads.end_round();
+            }
         }
 
         self.leader.report_expired(&mut self.cx);

@@ -309,6 +309,27 @@ fn a_write_overtakes_many_reads_unless_it_follows_one_of_its_connection() {
     }
 }
 
+#[test]
+fn steady_reads_leave_room_in_the_edge_channel_for_a_write() {
+    let mut harness = Harness::new();
+    let session = harness.open_session(seconds(1));
+    harness.apply_all();
+    harness.take_edge_messages();
+
+    for _ in 0..63 {
+        harness.read(&[0]);
+        harness.apply.turn(Nanos(0));
+    }
+
+    harness.commit(seconds(1), &[create(session, "/x", b"a")]);
+    for _ in 0..10 {
+        assert!(harness.edge.1.try_recv().is_some());
+        harness.read(&[0]);
+        harness.apply.turn(Nanos(0));
+    }
+    assert_eq!(harness.apply.applied(), harness.last_index);
+}
+
 /// Checks that a member that has just started serves no reads from a partially replayed log.
 #[test]
 fn local_reads_wait_for_the_known_commit_index() {

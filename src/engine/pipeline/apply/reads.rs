@@ -149,6 +149,13 @@ impl ReadScheduler {
             && cx.edges.ids().all(|edge_id| self.serve_edge(cx, paging, edge_id))
     }
 
+    /// Whether the batches of this round wait for room in the channels to the edges. Reads need
+    /// less room than commands, so a new round would take it again, and no batch would ever run.
+    pub fn batches_await_room(&self, cx: &Context) -> bool {
+        cx.batches.front().is_some_and(|batch| batch.index() <= self.apply_limit)
+            && !cx.edges.has_output_capacity()
+    }
+
     /// Lets `serve_local` count again, and include the reads that arrived while batches were
     /// applied.
     pub fn end_round(&mut self) {
