@@ -9,6 +9,7 @@
 //! ```
 //!
 //! The records of a lease are in the order of their keys, except among keys that share this prefix.
+//! A live move needs the exact order, so no record is split while one is in progress.
 
 use quorate_api::{Meter, Rate};
 use ring::digest;

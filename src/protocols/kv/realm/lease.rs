@@ -13,7 +13,7 @@ use quorate_tables::Table;
 
 use super::Kv;
 use super::maintenance::alarm;
-use super::move_state::ForwardedRequest;
+use super::move_state::{ForwardedRequest, Phase};
 use super::ops::{self, TTL_S_MAX, TTL_S_MIN};
 use super::store::LEASES;
 
@@ -255,7 +255,9 @@ impl Kv {
 
         self.store.detach(key, old_lease, meter);
         if lease != 0 {
-            self.store.attach(key, lease, self.level >= METER_LEVEL, meter);
+            // During a move, the end of a lease must delete its keys in the same order as etcd.
+            let may_split = self.level >= METER_LEVEL && self.move_state.phase == Phase::None;
+            self.store.attach(key, lease, may_split, meter);
         }
     }
 }

@@ -296,6 +296,22 @@ fn list_lease_keys(kv: &Kv) -> Vec<Vec<u8>> {
 
 /// Half of the keys are attached before the upgrade, and keep their old layout.
 #[test]
+fn long_leased_keys_keep_their_order_during_a_move() {
+    let mut kv = Kv::new();
+    apply(&mut kv, &Op::Grant(Grant { lease: LEASE, ttl_s: 60 }));
+    kv.move_state.phase = crate::realm::move_state::Phase::Leading;
+
+    let long_key = |last: u8| [vec![b'x'; 600], vec![last]].concat();
+    for last in 0..20 {
+        let put = Put { key: long_key(last), lease: LEASE, ..Put::default() };
+        run(&mut kv, at_level(METER_LEVEL), vec![Op::Put(put)]);
+    }
+
+    let meter = Meter::unlimited();
+    assert!(kv.store.lease_keys(LEASE, b"", &meter).eq((0..20).map(long_key)));
+}
+
+#[test]
 fn a_long_leased_key_gets_a_short_table_key() {
     let mut kv = Kv::new();
     apply(&mut kv, &Op::Grant(Grant { lease: LEASE, ttl_s: 60 }));
