@@ -31,7 +31,8 @@ impl CachedMemoryUse {
         }
 
         let budget_bytes = cx.config.limits.memory_budget;
-        let compute = || MemoryUse { budget_bytes, unevictable_bytes: cx.machine.unevictable_bytes() };
+        let compute =
+            || MemoryUse { budget_bytes, unevictable_bytes: cx.machine.unevictable_bytes() };
         *self.memory_use.get_or_insert_with(compute)
     }
 }

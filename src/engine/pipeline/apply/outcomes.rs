@@ -8,8 +8,8 @@ use quorate_base::meter::{Cost, Meter, Rate};
 use quorate_base::{BootCount, Index, NodeId, Origin, work};
 use quorate_tables::{Command, Envelope};
 
-use super::memory_use::CachedMemoryUse;
 use super::context::Context;
+use super::memory_use::CachedMemoryUse;
 use super::queries::MESSAGE_BYTES;
 use crate::message::{ApplyOut, Changes, EdgeOut, Outcomes};
 
