@@ -461,10 +461,8 @@ impl Realm for Kv {
     }
 
     fn derived_bytes(&self) -> u64 {
-        // The checkpoint's index has the same keys as summaries.
-        let deleted_key_bytes = 2 * self.store.deleted_keys.unevictable_bytes();
         let timer_bytes = lease::TIMER_BYTES * self.timers.len() as u64;
-        deleted_key_bytes + timer_bytes + self.auth.size_bytes()
+        self.deleted_key_bytes() + timer_bytes + self.auth.size_bytes()
     }
 
     fn history(&self) -> Option<&History> {

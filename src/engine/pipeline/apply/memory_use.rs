@@ -12,7 +12,7 @@ const UPDATE_INTERVAL: Nanos = Nanos(10_000_000);
 /// The computation visits all tables, and most writes do not change its result.
 #[derive(Default)]
 pub(super) struct CachedMemoryUse {
-    memory_use: Option<MemoryUse>,
+    unevictable_bytes: Option<u64>,
     expires_at: Nanos,
 }
 
@@ -20,19 +20,20 @@ impl CachedMemoryUse {
     #[inline]
     pub fn on_command(&mut self, cost: Cost) {
         if cost.unevictable_bytes != 0 || cost.result_bytes != 0 {
-            self.memory_use = None;
+            self.unevictable_bytes = None;
         }
     }
 
     pub fn get(&mut self, cx: &Context) -> MemoryUse {
         if cx.now >= self.expires_at {
-            self.memory_use = None;
+            self.unevictable_bytes = None;
             self.expires_at = cx.now.plus(UPDATE_INTERVAL);
         }
 
-        let budget_bytes = cx.config.limits.memory_budget;
-        let compute =
-            || MemoryUse { budget_bytes, unevictable_bytes: cx.machine.unevictable_bytes() };
-        *self.memory_use.get_or_insert_with(compute)
+        let compute = || cx.machine.unevictable_bytes();
+        MemoryUse {
+            budget_bytes: cx.config.limits.memory_budget,
+            unevictable_bytes: *self.unevictable_bytes.get_or_insert_with(compute),
+        }
     }
 }

@@ -177,7 +177,7 @@ impl Kv {
         let is_large = self.freeable_bytes() >= allowed_bytes / 4 * 3;
         let is_urgent = self.store.history_bytes() >= allowed_bytes / 4 * 3
             || self.freeable_bytes() > self.leader.history_space_bytes / 2;
-        if !(is_large && is_urgent) {
+        if !(is_large && is_urgent || self.has_large_deleted_keys()) {
             let tombstone = self
                 .store
                 .tombstones
@@ -211,6 +211,19 @@ impl Kv {
             + if is_unknown { self.store.live_bytes } else { self.store.covered_bytes() }
     }
 
+    /// The memory that deleted keys take until their compaction. The checkpoint's index has the same
+    /// keys as summaries.
+    pub(super) fn deleted_key_bytes(&self) -> u64 {
+        2 * self.store.deleted_keys.unevictable_bytes()
+    }
+
+    /// Long deleted keys take several times more memory than history, and count towards the memory
+    /// quota of the client that has deleted them.
+    fn has_large_deleted_keys(&self) -> bool {
+        let limit = self.leader.auto_compact_limit.unwrap_or(u64::MAX);
+        self.deleted_key_bytes() > limit.saturating_mul(2)
+    }
+
     /// Whether the history holds only the changes of the current revision. No compaction can free
     /// them.
     fn is_fully_compacted(&self) -> bool {
@@ -224,11 +237,12 @@ impl Kv {
         let quota =
             Some(self.maintenance.policy.quota).filter(|bytes| *bytes > 0).unwrap_or(u64::MAX);
         let bytes_max = (self.leader.history_space_bytes.min(quota) / 4).min(LARGE_REVISION_BYTES);
+        let is_large = self.freeable_bytes() > bytes_max || self.has_large_deleted_keys();
         let may_fill_a_lease =
             self.limits.atomic_records_max > 0 && !self.store.tombstones.is_empty();
         match self.leader.large_revision {
             _ if !self.is_fully_compacted() || self.is_freeing_history => Nanos::MAX,
-            _ if self.freeable_bytes() <= bytes_max && !may_fill_a_lease => Nanos::MAX,
+            _ if !is_large && !may_fill_a_lease => Nanos::MAX,
             Some((revision, deadline)) if revision == self.store.revision => deadline,
             _ => Nanos(0),
         }
