@@ -22,22 +22,29 @@ const PREFETCH_MIN_BYTES: u64 = 256 << 10;
 /// writes need not invalidate the cache.
 #[derive(Default)]
 pub(super) struct PathCache {
-    paths: [CachedPath; PREFETCH_KEYS_MAX],
+    /// See `key_tag`.
+    tags: [u32; PREFETCH_KEYS_MAX],
+    paths: [TreePath; PREFETCH_KEYS_MAX],
     next_position: usize,
-    path_count: usize,
 }
 
-#[derive(Clone, Copy, Default)]
-struct CachedPath {
-    /// See `key_tag`.
-    tag: u64,
-    path: TreePath,
+impl PathCache {
+    /// The first position from `next_position` on that has the tag of `key`. The search compares
+    /// all tags at once, because a loop would mispredict its end.
+    #[inline]
+    fn find(&self, key: &[u8]) -> Option<usize> {
+        let tag = key_tag(key);
+        let bits = self.tags.iter().enumerate().map(|(index, own)| u32::from(*own == tag) << index);
+        let matches = bits.fold(0, |all, bit| all | bit) >> self.next_position;
+        (matches != 0).then(|| self.next_position + matches.trailing_zeros() as usize)
+    }
 }
 
 /// A cheap hash of the key, made of its length and its last eight bytes.
 #[inline]
-fn key_tag(key: &[u8]) -> u64 {
-    key.last_chunk::<8>().map_or(0, |tail| u64::from_le_bytes(*tail)) ^ key.len() as u64
+fn key_tag(key: &[u8]) -> u32 {
+    let tail = key.last_chunk::<8>().map_or(0, |tail| u64::from_le_bytes(*tail));
+    ((tail ^ key.len() as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as u32
 }
 
 impl Table {
@@ -46,10 +53,9 @@ impl Table {
     #[inline]
     pub(super) fn cached_path(&self, key: &[u8]) -> Option<(usize, &Leaf)> {
         let cache = self.path_cache.as_ref()?;
-        let index = (cache.next_position..cache.path_count)
-            .find(|index| cache.paths[*index].tag == key_tag(key))?;
+        let index = cache.find(key)?;
 
-        let path = cache.paths[index].path;
+        let path = cache.paths[index];
         let slot = path.slot.ok()?;
         let leaf = self.leaf(path)?;
         let page = PageView(leaf.resident_page()?);
@@ -61,7 +67,7 @@ impl Table {
     pub(super) fn cached_value(&self, key: &[u8]) -> Option<&[u8]> {
         let (index, leaf) = self.cached_path(key)?;
         let page = PageView(leaf.resident_page()?);
-        let slot = self.path_cache.as_ref()?.paths[index].path.slot.ok()?;
+        let slot = self.path_cache.as_ref()?.paths[index].slot.ok()?;
         Some(page.value(slot))
     }
 
@@ -70,9 +76,7 @@ impl Table {
     #[inline]
     pub fn get_resident(&self, key: &[u8], meter: &Meter) -> Option<(Option<&[u8]>, &Page)> {
         let (slot, leaf) = match (self.cached_path(key), &self.path_cache) {
-            (Some((index, leaf)), Some(cache)) => {
-                (cache.paths[index].path.slot.ok(), leaf.resident()?)
-            }
+            (Some((index, leaf)), Some(cache)) => (cache.paths[index].slot.ok(), leaf.resident()?),
             _ => (None, self.find_leaf(key).resident()?),
         };
 
@@ -94,7 +98,7 @@ impl Table {
         match (self.cached_path(key).map(|(index, _)| index), &mut self.path_cache) {
             (Some(index), Some(cache)) => {
                 cache.next_position = index + 1;
-                cache.paths[index].path
+                cache.paths[index]
             }
             _ => self.locate(key),
         }
@@ -109,9 +113,8 @@ impl Table {
     pub fn prefetch_paths(&mut self, keys: &[impl AsRef<[u8]>]) {
         let Node::Inner(root) = &self.root else { return };
         let cache = self.path_cache.get_or_insert_default();
-        **cache =
-            PathCache { path_count: keys.len().min(PREFETCH_KEYS_MAX), ..PathCache::default() };
-        let keys = &keys[..cache.path_count];
+        **cache = PathCache::default();
+        let keys = &keys[..keys.len().min(PREFETCH_KEYS_MAX)];
 
         let mut nodes: [&Inner; PREFETCH_KEYS_MAX] = [root; PREFETCH_KEYS_MAX];
         let nodes = &mut nodes[..keys.len()];
@@ -121,10 +124,9 @@ impl Table {
         // whether this level is the lowest.
         while let Some(first) = nodes.first() {
             let is_lowest_level = matches!(first.children, Children::Leaves(_));
-            let paths = cache.paths.iter_mut().map(|cached| &mut cached.path);
             let children = find_children(nodes, keys);
             for (((node, position), leaf), path) in
-                nodes.iter_mut().zip(children).zip(&mut leaves).zip(paths)
+                nodes.iter_mut().zip(children).zip(&mut leaves).zip(&mut cache.paths)
             {
                 path.push(position);
                 enter_child(node, position, leaf);
@@ -136,8 +138,8 @@ impl Table {
             nodes.iter().for_each(|node| node.prefetch_sample());
         }
 
-        for ((leaf, CachedPath { tag, path }), key) in leaves.iter().zip(&mut cache.paths).zip(keys)
-        {
+        let entries = cache.tags.iter_mut().zip(&mut cache.paths);
+        for ((leaf, (tag, path)), key) in leaves.iter().zip(entries).zip(keys) {
             let Some(page) = leaf else { continue };
             if let Some((slot, position)) = PageView(page).candidate_slot(key.as_ref()) {
                 prefetch_lines(page[..].as_ptr().wrapping_add(position), 3);
