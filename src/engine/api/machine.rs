@@ -133,6 +133,7 @@ impl Machine {
     /// Applies one command of the log, unless its origin's sequence number or its session's request
     /// number shows a duplicate. `has_waiter` means that a client of this node needs the reply. The
     /// flag never affects replicated state.
+    #[inline]
     pub fn apply(
         &mut self,
         ctx: &ApplyContext,

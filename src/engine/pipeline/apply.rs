@@ -563,6 +563,7 @@ impl Apply {
     }
 
     /// Runs one turn of a command. Once it is done, serves the reads that have waited for it.
+    #[inline(always)]
     fn apply_command(
         &mut self,
         ctx: &ApplyContext,

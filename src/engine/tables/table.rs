@@ -105,6 +105,7 @@ pub struct Table {
 }
 
 /// A record's contribution to the digest.
+#[inline]
 fn record_hash(key_hash: u64, value: &[u8]) -> u128 {
     hash128_seeded(value, key_hash)
 }

@@ -243,6 +243,7 @@ impl<'a> Cx<'a> {
     }
 
     /// Like `out`, for a response that may refer to a page.
+    #[inline]
     pub fn send_buffer(&mut self) -> &mut SendBuffer {
         self.link.out(|| self.pending.buffers.take())
     }

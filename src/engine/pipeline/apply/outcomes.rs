@@ -70,7 +70,7 @@ impl OutcomeCollector {
     }
 
     /// Runs one turn of a command. After its last turn, call `collect`.
-    #[inline]
+    #[inline(always)]
     pub fn run(
         &mut self,
         machine: &mut Machine,
@@ -153,7 +153,7 @@ impl OutcomeCollector {
 
     /// Keeps the output of the command that has just ended. Returns the id of the edge that waits
     /// for its outcome, if there is one.
-    #[inline]
+    #[inline(always)]
     pub fn collect(&mut self, command: &Command<'_>, is_new: bool) -> Option<u8> {
         let Envelope { origin, sequence, realm, .. } = command.envelope;
         self.has_first_command |= is_new && sequence == 1;

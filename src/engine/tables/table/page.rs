@@ -271,13 +271,13 @@ impl<'a> PageView<'a> {
         RecordHead { start, tail: &self.0[start + LEN_BYTES..start + LEN_BYTES + len] }
     }
 
-    #[inline]
+    #[inline(always)]
     pub fn key(&self, index: usize) -> Key<'a> {
         Key { prefix: self.prefix(), tail: self.record(&self.slots()[index]).tail }
     }
 
     /// The start and end of the value in the page.
-    #[inline]
+    #[inline(always)]
     pub fn value_range(&self, index: usize) -> (usize, usize) {
         let RecordHead { start, tail } = self.record(&self.slots()[index]);
         let from = start + LEN_BYTES + tail.len();

@@ -29,11 +29,16 @@ pub(super) struct PathCache {
 }
 
 impl PathCache {
-    /// The first position from `next_position` on that has the tag of `key`. The search compares
-    /// all tags at once, because a loop would mispredict its end.
+    /// The first position from `next_position` on that has the tag of `key`. Writes find it at once.
+    /// Reads do not advance the position, and compare all tags together, because a loop would
+    /// mispredict its end.
     #[inline]
     fn find(&self, key: &[u8]) -> Option<usize> {
         let tag = key_tag(key);
+        if self.next_position > 0 && self.tags.get(self.next_position) == Some(&tag) {
+            return Some(self.next_position);
+        }
+
         let bits = self.tags.iter().enumerate().map(|(index, own)| u32::from(*own == tag) << index);
         let matches = bits.fold(0, |all, bit| all | bit) >> self.next_position;
         (matches != 0).then(|| self.next_position + matches.trailing_zeros() as usize)
@@ -50,7 +55,7 @@ fn key_tag(key: &[u8]) -> u32 {
 impl Table {
     /// If `path_cache` holds a path that still leads to `key`, returns the position of that path in
     /// the cache and the key's leaf.
-    #[inline]
+    #[inline(always)]
     pub(super) fn cached_path(&self, key: &[u8]) -> Option<(usize, &Leaf)> {
         let cache = self.path_cache.as_ref()?;
         let index = cache.find(key)?;

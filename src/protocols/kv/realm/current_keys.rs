@@ -41,6 +41,7 @@ impl CurrentKeys {
     }
 
     /// Returns `None` for a denied query, so that the apply stage reports the error.
+    #[inline]
     fn permitted_range<'a>(&self, query: &quorate_api::Query<'a>) -> Option<&'a ArchivedRange> {
         let can_read = |range| {
             let permissions = self.auth.permissions(query.user);

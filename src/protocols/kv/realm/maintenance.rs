@@ -261,6 +261,7 @@ impl Kv {
     }
 
     /// Like `admit`, for a single put.
+    #[inline]
     pub(super) fn admit_put(&mut self, put: &PutRef<'_>, meter: &Meter) -> Result<(), Status> {
         let access = self.store.required(meter);
         let added_bytes = self.put_size_bytes(put, access);
@@ -297,6 +298,7 @@ impl Kv {
         Ok(())
     }
 
+    #[inline(always)]
     fn check_quota(&mut self, added_bytes: u64, meter: &Meter) -> Result<(), Status> {
         if added_bytes == 0 {
             return Ok(());

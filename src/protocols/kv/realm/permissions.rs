@@ -224,7 +224,7 @@ impl Kv {
         self.checker_at(self.level, user, meter)
     }
 
-    #[inline]
+    #[inline(always)]
     fn checker_at<'a>(
         &'a self,
         level: u16,
@@ -234,6 +234,15 @@ impl Kv {
         if !self.auth.is_enabled() || user == INTERNAL_USER {
             return Ok(None);
         }
+        self.checker_with_auth(level, user, meter)
+    }
+
+    fn checker_with_auth<'a>(
+        &'a self,
+        level: u16,
+        user: u32,
+        meter: &'a Meter,
+    ) -> Result<Option<Checker<'a>>, Status> {
         let permissions = self.auth.permissions_at(level, user, meter)?;
         Ok((!permissions.is_root()).then_some(Checker { kv: self, permissions, meter }))
     }

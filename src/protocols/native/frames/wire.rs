@@ -314,6 +314,7 @@ impl Header {
 
 /// Parses the first frame of `input`, and advances `input` past it if it is complete. `max` limits
 /// the length of the body. After an error, the caller must close the connection.
+#[inline]
 pub fn take_frame<'a>(input: &mut &'a [u8], max: u32) -> Result<ParseResult<'a>, FrameError> {
     let Some((header, rest)) = input.split_first_chunk::<HEADER_BYTES>() else {
         return Ok(ParseResult::Incomplete(HEADER_BYTES));
@@ -327,6 +328,7 @@ pub fn take_frame<'a>(input: &mut &'a [u8], max: u32) -> Result<ParseResult<'a>,
 }
 
 /// Appends a frame.
+#[inline]
 pub fn put_frame(out: &mut Vec<u8>, kind: u8, request_id: u64, body: &[u8]) {
     put_flagged_frame(out, kind, 0, request_id, body);
 }
