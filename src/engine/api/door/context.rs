@@ -54,6 +54,7 @@ impl<'a> Cx<'a> {
 
     /// Whether the edge can accept another write or read from this connection. Call this method
     /// before each frame that issues a request.
+    #[inline]
     pub fn can_admit(&self) -> bool {
         self.pending.can_admit_from(self.link)
     }

@@ -126,6 +126,7 @@ impl Clients {
 
     /// Records the latency of a client's request. Requests that a door issues itself are not
     /// recorded.
+    #[inline(always)]
     fn record_latency(&mut self, conn: ConnId, op: OpKind, started_at: Nanos) {
         if conn.slot != INTERNAL_SLOT {
             let door_index = self.connections.table().get(conn).map(Connection::door_index);

@@ -157,6 +157,7 @@ pub fn common_prefix_len(left: &[u8], right: &[u8]) -> usize {
 }
 
 impl PartialEq<[u8]> for Key<'_> {
+    #[inline(always)]
     fn eq(&self, other: &[u8]) -> bool {
         self.len() == other.len() && self.compare(other) == Ordering::Equal
     }
@@ -287,7 +288,7 @@ impl<'a> PageView<'a> {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     pub fn value(&self, index: usize) -> &'a [u8] {
         let (from, to) = self.value_range(index);
         &self.0[from..to]

@@ -32,7 +32,7 @@ impl PathCache {
     /// The first position from `next_position` on that has the tag of `key`. Writes find it at once.
     /// Reads do not advance the position, and compare all tags together, because a loop would
     /// mispredict its end.
-    #[inline]
+    #[inline(always)]
     fn find(&self, key: &[u8]) -> Option<usize> {
         let tag = key_tag(key);
         if self.next_position > 0 && self.tags.get(self.next_position) == Some(&tag) {

@@ -43,11 +43,14 @@ impl CurrentKeys {
     /// Returns `None` for a denied query, so that the apply stage reports the error.
     #[inline]
     fn permitted_range<'a>(&self, query: &quorate_api::Query<'a>) -> Option<&'a ArchivedRange> {
-        let can_read = |range| {
-            let permissions = self.auth.permissions(query.user);
-            permissions.is_ok_and(|permissions| permissions.can_read(range, query.meter))
-        };
-        current_range(query.bytes).filter(|range| !self.auth.is_enabled() || can_read(range))
+        let range = current_range(query.bytes)?;
+        (!self.auth.is_enabled() || self.can_read(range, query)).then_some(range)
+    }
+
+    #[inline(never)]
+    fn can_read(&self, range: &ArchivedRange, query: &quorate_api::Query<'_>) -> bool {
+        let permissions = self.auth.permissions(query.user);
+        permissions.is_ok_and(|permissions| permissions.can_read(range, query.meter))
     }
 
     /// Finds the key of a plain read. Returns `None` for all other queries.
@@ -59,7 +62,7 @@ impl CurrentKeys {
 
         let found =
             FoundRef::single(self.store.revision, version.map(|version| version.record(key)));
-        Some(FoundReply { found, page: Some(page) })
+        Some(FoundReply::new(found, Some(page)))
     }
 }
 
@@ -95,20 +98,26 @@ impl CurrentView for CurrentKeys {
 /// The result of a range read, which is sent as the archive of a `Found`.
 pub struct FoundReply<'a> {
     found: FoundRef<'a>,
+    size_bytes: usize,
     /// The page that holds the value, if it was not copied.
     page: Option<&'a SharedBytes>,
 }
 
 impl<'a> FoundReply<'a> {
+    #[inline(always)]
+    fn new(found: FoundRef<'a>, page: Option<&'a SharedBytes>) -> FoundReply<'a> {
+        FoundReply { size_bytes: found.archive_len(), found, page }
+    }
+
     /// Parses the realm's usual reply to a range read. Returns `None` if the read has failed.
     pub fn from_reply(reply: &'a [u8]) -> Option<FoundReply<'a>> {
-        Some(FoundReply { found: FoundRef::from_reply(reply)?, page: None })
+        Some(FoundReply::new(FoundRef::from_reply(reply)?, None))
     }
 }
 
 impl BorrowedReply for FoundReply<'_> {
     fn size_bytes(&self) -> usize {
-        self.found.archive_len()
+        self.size_bytes
     }
 
     fn revision(&self) -> u64 {

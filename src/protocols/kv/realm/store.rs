@@ -328,7 +328,7 @@ impl Store {
     }
 
     /// The version in a record of `KEYS`, unless the key is deleted.
-    #[inline]
+    #[inline(always)]
     pub fn current_version<'a>(&self, key: &[u8], record: &'a [u8]) -> Option<Version<'a>> {
         let (change, version) = split_record(record);
         (version.is_live() && self.tombstones.covering(key, change).is_none()).then_some(version)

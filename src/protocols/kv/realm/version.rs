@@ -123,6 +123,7 @@ impl<'a> Version<'a> {
         self.version() != 0
     }
 
+    #[inline(always)]
     pub fn record(&self, key: &'a [u8]) -> Record<'a> {
         let mod_revision = self.mod_revision();
         let create_revision = self.create_revision();

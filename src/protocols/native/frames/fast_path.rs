@@ -73,6 +73,7 @@ pub fn access_plain_puts(write: &[u8]) -> Option<&ArchivedWrite> {
 
 /// Returns the archived query, without running rkyv's validator, if it is a range in exactly the
 /// layout that our encoder produces. Returns `None` otherwise.
+#[inline]
 pub fn access_plain_range(query: &[u8]) -> Option<&ArchivedQuery> {
     let root = query.len().checked_sub(size_of::<ArchivedQuery>())?;
     let [key_offset, end_offset] = [offset_of!(ArchivedRange, key), offset_of!(ArchivedRange, end)];
@@ -89,6 +90,7 @@ pub fn access_plain_range(query: &[u8]) -> Option<&ArchivedQuery> {
 
 /// Reads the header of a byte vector at `offset`, and returns the offset at which its data ends.
 /// Returns `None` unless the data begins exactly at `start`.
+#[inline]
 fn adjacent_vec_end(archive: &[u8], offset: usize, start: usize) -> Option<usize> {
     read_vec_header(archive, offset)
         .filter(|(data_start, _)| *data_start == start)

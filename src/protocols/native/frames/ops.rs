@@ -207,6 +207,7 @@ pub struct Range {
 
 impl ArchivedRange {
     /// Whether this reads the current version of a single key, without options.
+    #[inline(always)]
     pub fn is_get(&self) -> bool {
         let has_no_options = self.revision == 0 && self.limit == 0 && self.flags == 0;
         self.end.is_empty()
@@ -389,9 +390,14 @@ impl Query {
 
     /// Validates `query` and returns it as an archived query, without copying. Returns `None` if it
     /// is invalid.
+    #[inline]
     pub fn open(query: &[u8]) -> Option<&ArchivedQuery> {
-        fast_path::access_plain_range(query)
-            .or_else(|| rkyv::access::<ArchivedQuery, Failure>(query).ok())
+        fast_path::access_plain_range(query).or_else(|| Query::validate(query))
+    }
+
+    #[inline(never)]
+    fn validate(query: &[u8]) -> Option<&ArchivedQuery> {
+        rkyv::access::<ArchivedQuery, Failure>(query).ok()
     }
 }
 

@@ -219,6 +219,7 @@ impl PendingReads {
 
     /// Completes the read with this tag and returns its requester. Returns `None` if the read has
     /// already completed.
+    #[inline(always)]
     pub fn complete(&mut self, tag: u64) -> Option<Requester> {
         let index = tag as u32;
         let generation = (tag >> 32) as u32;
