@@ -261,7 +261,6 @@ impl Hello {
 
     /// Returns `None` if the body is not a `Hello`. Ignores extra bytes, which a newer client may
     /// send.
-    #[inline]
     pub fn decode(body: &[u8]) -> Option<Hello> {
         let body = body.first_chunk::<32>().filter(|body| body[..8] == MAGIC)?;
         let session = u64::from_le_bytes(body[8..16].try_into().ok()?);
