@@ -133,7 +133,7 @@ impl Machine {
     /// Applies one command of the log, unless its origin's sequence number or its session's request
     /// number shows a duplicate. `has_waiter` means that a client of this node needs the reply. The
     /// flag never affects replicated state.
-    #[inline]
+    #[inline(always)]
     pub fn apply(
         &mut self,
         ctx: &ApplyContext,
@@ -266,7 +266,7 @@ impl Machine {
     #[inline]
     pub fn may_take_long(&self, command: &Command<'_>, meter: &Meter) -> bool {
         self.realms
-            .get(command.envelope.realm)
+            .with_long_commands(command.envelope.realm)
             .is_some_and(|realm| realm.may_take_long(command, meter))
     }
 

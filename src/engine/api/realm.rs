@@ -159,6 +159,12 @@ pub trait Realm: Any + Send {
         false
     }
 
+    /// Whether `may_take_long` can return true. The engine asks once, and otherwise saves that call
+    /// for each command.
+    fn has_long_commands(&self) -> bool {
+        false
+    }
+
     /// Whether this command is about to block queries for many turns. The edges then get current
     /// views first, so that they can serve reads meanwhile.
     fn may_take_long(&self, command: &Command<'_>, meter: &Meter) -> bool {

@@ -600,7 +600,7 @@ impl Apply {
 
     /// Closes the views of the edges before a command begins. But a long command blocks the reads
     /// of this stage, so all edges get views from which to serve local reads meanwhile.
-    #[inline]
+    #[inline(always)]
     fn prepare_views(&mut self, index: Index, command: &Command<'_>) {
         if self.cx.machine.may_take_long(command, self.outcomes.meter())
             && self.cx.has_output_capacity()

@@ -396,6 +396,10 @@ impl Realm for Tree {
         Ok(QueryStep::View(View::new(Arc::new(view))))
     }
 
+    fn has_long_commands(&self) -> bool {
+        true
+    }
+
     fn may_take_long(&self, command: &Command<'_>, _: &Meter) -> bool {
         self.may_delete_many(command)
     }

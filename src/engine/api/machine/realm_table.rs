@@ -30,6 +30,7 @@ struct Entry {
     /// The results of `Realm::supports`, indexed by kind. They save an indirect call for each
     /// command.
     supported_kinds: Box<[bool; 1 << u8::BITS]>,
+    has_long_commands: bool,
 }
 
 impl RealmTable {
@@ -60,8 +61,9 @@ impl RealmTable {
         }
 
         let supported_kinds = Box::new(std::array::from_fn(|kind| realm.supports(kind as u8)));
+        let has_long_commands = realm.has_long_commands();
         self.entries.resize_with(id.index(), || None);
-        self.entries.push(Some(Entry { realm, supported_kinds }));
+        self.entries.push(Some(Entry { realm, supported_kinds, has_long_commands }));
     }
 
     #[inline]
@@ -90,6 +92,13 @@ impl RealmTable {
         }
         let entry = self.entries.get_mut(id.index())?.as_mut()?;
         Some(&mut *entry.realm)
+    }
+
+    /// Returns the realm if `Realm::has_long_commands` is true.
+    #[inline]
+    pub fn with_long_commands(&self, id: RealmId) -> Option<&dyn Realm> {
+        let entry = self.entries.get(id.index())?.as_ref()?;
+        entry.has_long_commands.then_some(&*entry.realm)
     }
 
     #[inline]
