@@ -5,12 +5,18 @@ mod values;
 
 use quorate_base::Rng;
 use quorate_consul::door::routes::{ROUTES, Route};
-use serde_json::Value;
+use serde_json::{Value, json};
 use templates::{COMMON_PARAMS, RouteTemplate, TEMPLATES};
 
 use crate::edits::Language;
 use crate::responses::{ResponseReader, format_request, percent_encode_except};
 use crate::{Account, Dictionary, RandomClient, ReceiveError, ResponseCounts};
+
+/// The name of the call that `Dictionary::fails_at_end` affects.
+pub const TXN_CALL: &str = "PUT /v1/txn";
+const CREATE_TOKEN_CALL: &str = "PUT /v1/acl/token";
+/// See `Dictionary::uses_own_token`.
+const OWN_SECRET: &str = "5ec2e700-0000-4000-8000-000000000000";
 
 /// A client of Consul's HTTP API. It sends its account's secret as the ACL token.
 pub struct ConsulClient {
@@ -57,24 +63,30 @@ impl RandomClient for ConsulClient {
             target.extend([if index == 0 { "?" } else { "&" }, parameter]);
         }
 
+        let call = format!("{method} {path}");
         let has_body = matches!(method, "PUT" | "POST");
         let body = match has_body.then(|| values::random_value(route_template.body, rng, dict)) {
             None => String::new(),
             Some(Value::String(text)) => text,
-            Some(json) => dict.edits.apply(Language::Json, json.to_string()),
+            Some(mut json) => {
+                extend_body(&call, dict, &mut json);
+                dict.edits.apply(Language::Json, json.to_string())
+            }
         };
 
         let mut headers = String::new();
         if !self.account.secret.is_empty() {
             let header = rng.pick(&["X-Consul-Token:", "Authorization: Bearer"]);
-            headers = format!("{header} {}\r\n", self.account.secret);
+            let has_own_token = dict.uses_own_token && call != CREATE_TOKEN_CALL;
+            let secret = if has_own_token { OWN_SECRET } else { self.account.secret.as_str() };
+            headers = format!("{header} {secret}\r\n");
         }
         if dict.is_compressed {
             headers += "Accept-Encoding: gzip\r\n";
         }
 
         out.extend_from_slice(format_request(method, &target, &headers, &body).as_bytes());
-        format!("{method} {path}")
+        call
     }
 
     fn receive(
@@ -92,6 +104,24 @@ impl RandomClient for ConsulClient {
 
     fn call_names(&self) -> Vec<String> {
         ROUTES.iter().map(|Route { method, path, .. }| format!("{method} {path}")).collect()
+    }
+}
+
+/// Adds what the dictionary's options ask for to the body of a call.
+fn extend_body(call: &str, dict: &Dictionary, body: &mut Value) {
+    match body {
+        Value::Array(ops) if call == TXN_CALL && dict.fails_at_end => {
+            ops.push(json!({"KV": {"Verb": "get", "Key": "missing"}}));
+        }
+        Value::Object(token) if call == CREATE_TOKEN_CALL && dict.uses_own_token => {
+            token.insert("SecretID".into(), OWN_SECRET.into());
+
+            // This policy lets the token make any call that its other rules do not deny.
+            if let Value::Array(links) = token.entry("Policies").or_insert_with(|| json!([])) {
+                links.push(json!({"Name": "global-management"}));
+            }
+        }
+        _ => {}
     }
 }
 
@@ -130,6 +160,26 @@ fn escape(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn request(call: &str, dict: &Dictionary) -> String {
+        let account = Account { secret: "root".into(), ..Account::default() };
+        let mut client = ConsulClient::new(account);
+        let call_index = client.call_names().iter().position(|name| name == call);
+
+        let mut out = Vec::new();
+        client.write_call(&mut Rng::new(1), &Dictionary { call_index, ..dict.clone() }, &mut out);
+        String::from_utf8(out).unwrap()
+    }
+
+    #[test]
+    fn a_failing_transaction_uses_the_created_token() {
+        let dict = Dictionary { fails_at_end: true, uses_own_token: true, ..Dictionary::default() };
+        let creation = request(CREATE_TOKEN_CALL, &dict);
+        assert!(creation.contains(" root\r\n") && creation.contains(OWN_SECRET), "{creation}");
+
+        let txn = request(TXN_CALL, &dict);
+        assert!(txn.contains(OWN_SECRET) && txn.contains("missing"), "{txn}");
+    }
 
     #[test]
     fn every_route_is_generated_and_every_placeholder_is_known() {

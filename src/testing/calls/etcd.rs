@@ -9,7 +9,7 @@ use flate2::bufread::GzEncoder;
 use quorate_base::Rng;
 use quorate_codecs::client::{self, GrpcEvent};
 use quorate_codecs::etcd::{AuthNameRequest, AuthenticateRequest, AuthenticateResponse, rpc};
-use quorate_codecs::http2::{frame, put_frame_header, put_reset};
+use quorate_codecs::http2::{frame, put_frame_header, put_reset, put_settings, setting};
 use quorate_codecs::protobuf::{Message, put_field, put_number_always};
 use quorate_codecs::schema::{Field, HasSchema, Kind, Schema};
 use quorate_codecs::{hpack, json};
@@ -78,6 +78,10 @@ fn nested_message(
                 dict.list(rng, 2, |rng, dict| {
                     put_random(field, &mut key, depth, rng, dict, &mut out)
                 });
+                continue;
+            }
+            _ if field.name == "start_revision" && dict.watches_future => {
+                put_number_always(&mut out, field.number, dict.future_revision(rng));
                 continue;
             }
             // Nearly always send a hashed password. Otherwise the server hashes the password
@@ -163,6 +167,7 @@ pub struct EtcdClient {
     /// The most recently compressed message and its compressed form, so that a repeated message is
     /// compressed only once.
     compression_cache: Option<(Vec<u8>, Vec<u8>)>,
+    has_closed_windows: bool,
     counts: ResponseCounts,
 }
 
@@ -227,6 +232,10 @@ impl RandomClient for EtcdClient {
     }
 
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
+        if dict.closes_windows && !std::mem::replace(&mut self.has_closed_windows, true) {
+            put_settings(out, &[(setting::INITIAL_WINDOW_SIZE, 0)]);
+        }
+
         // Always draw the random number, so that a seed gives the same calls regardless of the
         // server's responses.
         if let (true, Some(stream)) = (rng.chance(0.1), self.latest_stream) {
@@ -347,7 +356,8 @@ impl RandomClient for GatewayClient {
         }
         let path = format!("/v3/{}", dict.pick_call(rng, schema::PATHS));
         let layout = schema::call(&path).expect("the path is from the gateway's table").request;
-        let body = json::from_protobuf(layout, &random_message(layout, rng, dict));
+        let message = random_message(layout, rng, dict);
+        let body = json::from_protobuf(layout, &message);
         let body = dict.edits.apply(Language::Json, body);
         out.extend_from_slice(format_request("POST", &path, &self.authorization, &body).as_bytes());
         format!("POST {path}")

@@ -19,6 +19,7 @@ use quorate_base::Rng;
 /// ends with such a number.
 pub const COUNTER_BASE: u64 = 1_000_000;
 const COUNTER_DIGITS: usize = 7;
+const FUTURE_REVISION_MIN: u64 = 20;
 /// Each list in a request is randomly assigned to one of this many groups. `Dictionary::list_group`
 /// can then make only the lists of one group long.
 pub const LIST_GROUPS: u64 = 6;
@@ -57,6 +58,16 @@ pub struct Dictionary {
     /// Whether a streaming gRPC call sends its messages on the method's latest stream, instead of
     /// opening a new one.
     pub continues_stream: bool,
+    /// Whether a gRPC client shrinks the windows of its streams to zero, and never opens them.
+    pub closes_windows: bool,
+    /// Whether watches start at a revision that a new cluster has not reached.
+    pub watches_future: bool,
+    /// Whether a native client writes in an exactly-once session, and asks for previous values.
+    pub stores_results: bool,
+    /// Whether a Consul transaction ends with an operation that fails.
+    pub fails_at_end: bool,
+    /// Whether a new Consul token gets a fixed secret, which all other requests then send.
+    pub uses_own_token: bool,
     /// The changes to the request's patterns, filters, rules and JSON.
     pub edits: edits::Edits,
 }
@@ -74,6 +85,11 @@ impl Dictionary {
 
     pub fn number(&self, rng: &mut Rng) -> u64 {
         if self.numbers.is_empty() { 0 } else { *rng.pick(&self.numbers) }
+    }
+
+    /// A revision that later writes reach, or a distant one, depending on the numbers.
+    fn future_revision(&self, rng: &mut Rng) -> u64 {
+        self.number(rng).saturating_add(FUTURE_REVISION_MIN)
     }
 
     /// Generates a list with `generate`. A short list has up to `max_len` random elements. A long

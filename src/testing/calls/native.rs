@@ -8,7 +8,7 @@ use quorate_base::Rng;
 use quorate_frames::OpenSession;
 use quorate_frames::ops::{
     Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Sort, Step,
-    Target, Txn, Write,
+    Target, Txn, Write, flag,
 };
 use quorate_frames::reply::{Reply, Status};
 use quorate_frames::wire::{self, Hello, ParseResult, RequestKind, ResponseKind};
@@ -53,6 +53,15 @@ impl NativeClient {
         self.other_request_count += 1;
         wire::REQUEST_MAX - self.other_request_count
     }
+
+    /// Opens a session with the largest window. It covers the writes that follow the reply.
+    fn open_session(&mut self, out: &mut Vec<u8>) {
+        let request_id = self.next_request_id(RequestKind::OpenSession);
+        self.open_request_id = Some(request_id);
+
+        let body = OpenSession { window: u16::MAX, ttl_ms: 60_000 }.encode();
+        wire::put_frame(out, RequestKind::OpenSession as u8, request_id, &body);
+    }
 }
 
 impl RandomClient for NativeClient {
@@ -77,6 +86,9 @@ impl RandomClient for NativeClient {
             .call_index
             .and_then(|index| request_kinds().nth(index))
             .unwrap_or_else(|| *rng.pick(&weighted_kinds));
+        if dict.stores_results && kind == RequestKind::Write && self.open_request_id.is_none() {
+            self.open_session(out);
+        }
         let request_id = self.next_request_id(kind);
 
         let body = match kind {
@@ -226,7 +238,9 @@ fn random_op(rng: &mut Rng, dict: &Dictionary) -> Op {
 fn random_put(rng: &mut Rng, dict: &Dictionary) -> Put {
     let value = if rng.chance(0.2) { Vec::new() } else { dict.text(rng).to_vec() };
     let lease = if rng.chance(0.3) { dict.number(rng) } else { 0 };
-    Put { key: dict.text(rng).to_vec(), value, lease, flags: random_flags(rng) }
+    let key = dict.text(rng).to_vec();
+    let flags = if dict.stores_results { flag::PREV_KV } else { random_flags(rng) };
+    Put { key, value, lease, flags }
 }
 
 fn random_delete(rng: &mut Rng, dict: &Dictionary) -> Delete {
@@ -292,7 +306,13 @@ fn random_compare(rng: &mut Rng, dict: &Dictionary) -> Compare {
 
 fn random_history(rng: &mut Rng, dict: &Dictionary) -> HistoryQuery {
     let (key, end) = random_bounds(rng, dict);
-    let revision = if rng.chance(0.5) { rng.below(3) } else { random_number(rng, dict) };
+    let revision = if dict.watches_future {
+        dict.future_revision(rng)
+    } else if rng.chance(0.5) {
+        rng.below(3)
+    } else {
+        random_number(rng, dict)
+    };
     HistoryQuery {
         key,
         end,

@@ -78,7 +78,7 @@ pub fn run(args: &Args) -> Result<()> {
         if args.protocol.is_empty() { replay(args, limits)? } else { search(args, limits)? };
     ensure!(
         finding_count == 0,
-        "the {finding_count} findings above break a rule of src/testing/search/README.md"
+        "{finding_count} of the findings above break a rule of src/testing/search/README.md"
     );
     Ok(())
 }
@@ -115,6 +115,8 @@ fn search(args: &Args, limits: Limits) -> Result<usize> {
 /// Prints the cost of each step of each recording. Returns the number of recordings that break a
 /// rule.
 fn replay(args: &Args, limits: Limits) -> Result<usize> {
+    lab::map_heap();
+
     let mut finding_count = 0;
     for path in &args.recordings {
         let file =
@@ -127,7 +129,7 @@ fn replay(args: &Args, limits: Limits) -> Result<usize> {
         let verdict = if rules.is_empty() { "ok  " } else { "FAIL" };
         println!("{verdict} {} {rules:?}", path.display());
         costs.iter().for_each(|cost| println!("  {}: {cost}", cost.name));
-        finding_count += usize::from(!rules.is_empty());
+        finding_count += usize::from(rules.iter().any(|rule| rule.is_binding()));
     }
     Ok(finding_count)
 }

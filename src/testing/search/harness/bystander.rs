@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use quorate_base::Nanos;
+use quorate_calls::responses::format_request;
 
 use crate::fixture::consul_put;
 use crate::{Event, Node, Protocol};
 
 /// The slot of this client's connection. No other client may use it.
 const SLOT: u32 = 0;
+const TOKEN: &str = "b75a4de2-0000-4000-8000-000000000001";
 /// The number of rounds between a response and the next write. Counting rounds instead of CPU time
 /// keeps replays deterministic.
 const PAUSE_ROUNDS: u32 = 8;
@@ -66,16 +68,22 @@ impl Bystander {
     }
 
     /// Sends a write ahead of the other clients' queued input, as a separate socket would. It uses
-    /// Consul, because no request of another client can take the permissions of the management
-    /// token.
+    /// Consul, because no request of another client can take the permissions of a management token.
+    /// The first write creates that token, so that this client has an account of its own.
     fn write(&mut self, node: &mut Node) {
         self.write_count += 1;
-        let bytes = consul_put(&format!("kv/~{}", self.write_count), "");
+        let bytes = if self.write_count == 1 && node.has_auth {
+            let policies = r#""Policies":[{"Name":"global-management"}]"#;
+            consul_put("acl/token", &format!(r#"{{"SecretID":"{TOKEN}",{policies}}}"#))
+        } else {
+            let path = format!("/v1/kv/~{}", self.write_count);
+            format_request("PUT", &path, &format!("X-Consul-Token: {TOKEN}\r\n"), "").into()
+        };
         node.input.push_front((Event::Bytes { slot: SLOT, bytes }, 0));
 
         if !node.is_open(SLOT) {
             let connect =
-                Event::Connect { slot: SLOT, protocol: Protocol::Consul, is_anonymous: false };
+                Event::Connect { slot: SLOT, protocol: Protocol::Consul, is_anonymous: true };
             node.input.push_front((connect, 0));
         }
     }

@@ -57,6 +57,8 @@ pub struct Totals {
     pub changed_bytes: usize,
     /// The number of the other client's writes that have failed.
     pub rejected_writes: usize,
+    /// See `Node::completed_operations`.
+    pub operations: usize,
 }
 
 pub struct Host {
@@ -123,6 +125,7 @@ impl Host {
             output_bytes: self.node.ports.sent_bytes,
             changed_bytes: self.changed_bytes,
             rejected_writes: self.bystander.rejected_writes,
+            operations: self.node.completed_operations(),
         }
     }
 

@@ -68,6 +68,12 @@ pub enum Event {
     Run { millis: u32 },
 }
 
+/// Anonymous clients share 255 addresses. Only slot 0 has one of its own.
+fn remote_address(slot: u32) -> SocketAddr {
+    let host = slot.checked_sub(1).map_or(0, |number| 1 + number % 255);
+    SocketAddr::from(([192, 0, 2, host as u8], 9))
+}
+
 /// Reads one of the kernel's CPU clocks.
 pub fn cpu_time(clock: libc::clockid_t) -> Duration {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
@@ -217,6 +223,12 @@ impl Node {
         self.edge.total_work() + self.core.apply.total_work()
     }
 
+    /// The number of reads and writes that the edge has completed.
+    pub fn completed_operations(&self) -> usize {
+        let counters = self.edge.counters();
+        (counters.reads.read() + counters.writes.read()) as usize
+    }
+
     /// The size of the state, in records and in bytes.
     pub fn state_size(&self) -> (u64, u64) {
         let size = self.core.apply.machine().size();
@@ -317,6 +329,7 @@ impl Node {
     fn round(&mut self, should_continue: &mut dyn FnMut(Turn) -> bool) -> Option<Nanos> {
         let now = self.ports.now;
         let events = self.next_events();
+        let stalled_count = self.hold_stalled_sends();
         let mut merged_turn = ports::Turn::IDLE;
         self.cpu_time_since_last_call();
         if self.job_ends_at.take_if(|end| *end <= now).is_some() && self.passwords.has_tasks() {
@@ -325,8 +338,9 @@ impl Node {
             self.core.last_turns = LastTurns::default();
         }
         for (stage, name) in STAGES {
-            let turn = self
-                .measure(name, |node| merged_turn = merged_turn.merge(node.turn(stage, &events)));
+            let turn = self.measure(name, |node| {
+                merged_turn = merged_turn.merge(node.turn(stage, &events, stalled_count))
+            });
             should_continue(turn).then_some(())?;
         }
         if let Some(error) = self.core.order.halt_reason() {
@@ -376,11 +390,11 @@ impl Node {
         }
     }
 
-    fn turn(&mut self, stage: Stage, events: &[Event]) -> ports::Turn {
+    fn turn(&mut self, stage: Stage, events: &[Event], stalled_count: usize) -> ports::Turn {
         let now = self.ports.now;
         match stage {
             Stage::Edge => {
-                self.complete_sends();
+                self.complete_sends(stalled_count);
                 events.iter().for_each(|event| self.deliver(event));
                 while let Some(message) = self
                     .channels
@@ -449,7 +463,7 @@ impl Node {
                 let identity =
                     Identity { subject: format!("CN={}", fixture::USER), ..Identity::default() };
                 let (from, identity) = match is_anonymous {
-                    true => (SocketAddr::from(([192, 0, 2, slot as u8], 9)), None),
+                    true => (remote_address(slot), None),
                     false => (local_address, Some(identity.into())),
                 };
                 NetEvent::Accepted {
@@ -480,19 +494,28 @@ impl Node {
         self.core.stages(Some(&mut self.edge)).on_net(self.ports.now, event, &mut self.ports);
     }
 
-    fn complete_sends(&mut self) {
-        for (conn, mut buffer) in std::mem::take(&mut self.ports.sends) {
-            if self.stalled_conns.contains(&conn) && self.edge.has_connection(conn) {
-                self.ports.sends.push((conn, buffer));
-                continue;
+    /// Moves the sends to stalled clients to the front of the list, and returns their number. This
+    /// is no work of the node, so it happens outside the measured turns.
+    fn hold_stalled_sends(&mut self) -> usize {
+        let Node { ports, stalled_conns, edge, .. } = self;
+        let is_stalled = |conn: &ConnId| stalled_conns.contains(conn) && edge.has_connection(*conn);
+        ports.sends.sort_by_key(|(conn, _)| !is_stalled(conn));
+        ports.sends.partition_point(|(conn, _)| is_stalled(conn))
+    }
+
+    fn complete_sends(&mut self, stalled_count: usize) {
+        for (conn, mut buffer) in self.ports.sends.split_off(stalled_count) {
+            if conn.generation != OUTBOUND_GENERATION {
+                heap::exclude(|| self.keep_output(conn.slot, &buffer));
             }
-            heap::exclude(|| {
-                let output = self.output.entry(conn.slot).or_default();
-                let free_bytes = self.output_bytes_max.saturating_sub(output.len());
-                output.extend_from_slice(&buffer[..buffer.len().min(free_bytes)]);
-            });
             buffer.clear();
             self.on_net(NetEvent::Sent { conn, buffer });
         }
+    }
+
+    fn keep_output(&mut self, slot: u32, bytes: &[u8]) {
+        let output = self.output.entry(slot).or_default();
+        let free_bytes = self.output_bytes_max.saturating_sub(output.len());
+        output.extend_from_slice(&bytes[..bytes.len().min(free_bytes)]);
     }
 }

@@ -83,8 +83,9 @@ pub struct Archive {
     builders: [Pool; 2],
     accepted_steps: [Pool; 2],
     elites: Vec<Elite>,
-    /// The index of each elite, by its call, scale and metric, and by whether the call is repeated.
-    cells: BTreeMap<(String, Scale, Metric, bool), usize>,
+    /// The index of each elite, by its call, scale and metric, by whether the call is repeated, and
+    /// by the number of earlier steps.
+    cells: BTreeMap<(String, Scale, Metric, bool, usize), usize>,
     /// The programs that have crashed the node or broken a rule at a small size, by their last call
     /// and that problem. An entry becomes `None` when it is examined.
     suspects: BTreeMap<String, Option<Candidate>>,
@@ -136,7 +137,8 @@ impl Archive {
                 continue;
             }
 
-            let cell = (cost.name.clone(), scale, metric, trial.step.is_repeated());
+            let cell =
+                (cost.name.clone(), scale, metric, trial.step.is_repeated(), prefix.steps.len());
             let index = *self.cells.entry(cell).or_insert(self.elites.len());
             match self.elites.get_mut(index) {
                 None => self.elites.push(Elite {

@@ -13,9 +13,15 @@ const HEAP_BYTES_MAX: usize = MEMORY_BYTES / 4 * 5 - FIXED_OVERHEAD as usize;
 pub const CHARGE_FACTOR: u32 = 4;
 /// A shorter request need not be charged accurately.
 const CHARGED_TIME_MIN: Duration = Duration::from_millis(1);
+/// The time that no request of a step has caused: idle turns, and the page faults of a new process.
+const UNCHARGED_TIME_MAX: Duration = Duration::from_millis(5);
+/// The time of a small read or write that has a round of turns to itself.
+const OPERATION_TIME: Duration = Duration::from_micros(50);
 /// The time of the turns that a step takes even if its requests do nothing.
-const STEP_OVERHEAD: Duration = Duration::from_micros(300);
-const REQUEST_OVERHEAD: Duration = Duration::from_micros(10);
+const STEP_OVERHEAD: Duration = Duration::from_millis(2);
+/// The log's cache and other buffers retain up to this much for each operation, and in all.
+const BUFFER_BYTES_PER_OPERATION: usize = 8 << 10;
+const BUFFER_BYTES_MAX: usize = 3 << 20;
 /// A score adds this to the bytes sent, so that a tiny step cannot score through its fixed costs.
 const SENT_BYTES_MIN: usize = 4096;
 
@@ -26,6 +32,8 @@ pub struct Cost {
     /// The first request, with its long texts shortened.
     pub sample: String,
     pub requests: usize,
+    /// The reads and writes that have ended in the step, also those of other steps and clients.
+    pub operations: usize,
     /// Whether the first request has received an error.
     pub is_rejected: bool,
     /// Whether the execution has stopped within the step, because it exceeded its time or memory.
@@ -76,7 +84,8 @@ pub struct Bytes {
     pub final_heap: usize,
     /// See `Totals::changed_bytes`.
     pub changed: usize,
-    /// The size of the state after the step.
+    /// The size of the state before and after the step.
+    pub initial_state: usize,
     pub state: usize,
 }
 
@@ -140,30 +149,42 @@ impl Metric {
         matches!(self, Metric::PeakBytes | Metric::RetainedBytes | Metric::ChangedBytes)
     }
 
-    /// The step's cost, in nanoseconds or bytes.
+    /// The step's cost beyond that of any step with as many operations, in nanoseconds or bytes.
     pub fn amount(self, cost: &Cost) -> f64 {
         let Cost { times, bytes, .. } = cost;
-        let uncharged_time = || {
-            let overhead = STEP_OVERHEAD + REQUEST_OVERHEAD * cost.requests as u32;
-            times.chargeable.saturating_sub(overhead + times.charged * CHARGE_FACTOR)
-        };
+        let operations = cost.operations.max(cost.requests);
+        let overhead = STEP_OVERHEAD + OPERATION_TIME * operations as u32;
+        let buffer_bytes = (BUFFER_BYTES_PER_OPERATION * operations).min(BUFFER_BYTES_MAX);
+
+        let beyond = |time: Duration, usual| time.saturating_sub(usual).as_nanos() as usize;
+        let growth = |heap: usize| heap.saturating_sub(bytes.initial_heap + buffer_bytes);
         let amount = match self {
-            Metric::Time => times.total.as_nanos() as usize,
-            Metric::UnchargedTime => uncharged_time().as_nanos() as usize,
-            Metric::AllocatedBytes => bytes.allocated,
-            Metric::PeakBytes => bytes.peak_heap.saturating_sub(bytes.initial_heap),
-            Metric::RetainedBytes => bytes.final_heap.saturating_sub(bytes.initial_heap),
-            Metric::ChangedBytes => bytes.changed,
+            Metric::Time => beyond(times.total, 2 * overhead),
+            Metric::UnchargedTime => {
+                beyond(times.chargeable, overhead + times.charged * CHARGE_FACTOR)
+            }
+            Metric::AllocatedBytes => {
+                bytes.allocated.saturating_sub(2 * BUFFER_BYTES_PER_OPERATION * operations)
+            }
+            Metric::PeakBytes => growth(bytes.peak_heap),
+            Metric::RetainedBytes => growth(bytes.final_heap),
+            // The leaves of deleted records are changed too, but they take no memory.
+            Metric::ChangedBytes => {
+                bytes.changed.saturating_sub(bytes.initial_state.saturating_sub(bytes.state))
+            }
         };
         amount as f64
     }
 
     /// The step's cost for each byte sent. Retained memory may be data of earlier steps that has
-    /// only moved, so their bytes count too.
+    /// only moved, so their bytes count too. A long response explains time and allocations.
     pub fn per_byte(self, cost: &Cost) -> f64 {
-        let earlier_bytes =
-            if self == Metric::RetainedBytes { cost.bytes.sent_by_earlier_steps } else { 0 };
-        self.amount(cost) / (SENT_BYTES_MIN + cost.bytes.sent + earlier_bytes) as f64
+        let other_bytes = match self {
+            Metric::RetainedBytes => cost.bytes.sent_by_earlier_steps,
+            Metric::Time | Metric::AllocatedBytes => cost.bytes.received / 8,
+            _ => 0,
+        };
+        self.amount(cost) / (SENT_BYTES_MIN + cost.bytes.sent + other_bytes) as f64
     }
 
     /// `per_byte` as a multiple of the value that ordinary requests reach. The search pursues
@@ -193,7 +214,13 @@ pub enum Rule {
 
 impl Rule {
     pub const ALL: [Rule; 5] =
-        [Rule::Memory, Rule::RejectedWrite, Rule::Turn, Rule::Wait, Rule::Charge];
+        [Rule::Memory, Rule::RejectedWrite, Rule::Turn, Rule::Charge, Rule::Wait];
+
+    /// Whether a violation fails the search. A write still waits behind the queued requests of other
+    /// clients, so long waits are only listed.
+    pub fn is_binding(self) -> bool {
+        self != Rule::Wait
+    }
 
     /// The metric that predicts a violation.
     pub fn metric(self) -> Metric {
@@ -235,7 +262,9 @@ impl Limits {
             Rule::Charge => {
                 let allowed_time =
                     (CHARGED_TIME_MIN * cost.requests as u32).max(times.charged * CHARGE_FACTOR);
-                times.chargeable.div_duration_f64(allowed_time + CHARGED_TIME_MIN)
+                let other_operations = cost.operations.saturating_sub(cost.requests);
+                let other_time = UNCHARGED_TIME_MAX + OPERATION_TIME * other_operations as u32;
+                times.chargeable.div_duration_f64(allowed_time + other_time)
             }
         }
     }

@@ -295,7 +295,7 @@ impl Enlargement<'_> {
             utilization <= 1.0 && gain >= GAIN_MIN && utilization * gain.powf(stages_left) > 1.0
         };
         if !self.metric.is_memory() {
-            return [Rule::Turn, Rule::Wait, Rule::Charge].into_iter().any(will_break);
+            return [Rule::Turn, Rule::Charge].into_iter().any(will_break);
         }
 
         // Eviction keeps the heap level for a while, so only a state above the budget can show how

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quorate_base::Rng;
 use quorate_calls::RandomClient;
+use quorate_calls::consul::TXN_CALL;
 use quorate_calls::responses::ResponseReader;
 use quorate_harness::fixture::TOKEN;
 use quorate_harness::{Action, Event, Protocol};
@@ -137,7 +138,8 @@ impl<'a> Execution<'a> {
 
         // An HTTP/1.1 request that waits would block the later ones.
         let may_be_blocked = matches!(call.protocol, Protocol::Consul | Protocol::Gateway)
-            || call.has(Flag::Stalled);
+            || call.has(Flag::Stalled)
+            || call.has(Flag::ClosedWindows);
         if !may_be_blocked {
             self.connections.insert(key, connection);
         }
@@ -162,6 +164,7 @@ impl<'a> Execution<'a> {
             }
 
             let name = connection.client.write_call(&mut Rng::new(call.seed), &dict, &mut queue);
+            let is_meant_to_fail = dict.fails_at_end && name == TXN_CALL;
             dict.advance(dict.width.max(1));
             self.gauge.cost.requests += 1;
             if index == 0 {
@@ -175,7 +178,7 @@ impl<'a> Execution<'a> {
                 let rejected_count = connection.client.response_counts().rejected;
                 self.exchange(connection, std::mem::take(&mut queue));
                 let is_rejected = connection.client.response_counts().rejected > rejected_count;
-                self.gauge.cost.is_rejected |= index == 0 && is_rejected;
+                self.gauge.cost.is_rejected |= index == 0 && is_rejected && !is_meant_to_fail;
 
                 let is_closed = !reconnects && !self.gauge.host.node.is_open(connection.slot);
                 if self.gauge.cost.is_rejected || is_closed || self.has_ended() {
@@ -272,7 +275,13 @@ impl<'a> Execution<'a> {
         let mut response = Vec::new();
         let is_accepted =
             reader.read(&output, &mut response).is_ok() && reader.counts.accepted == 1;
-        assert!(is_accepted, "{method} /v1/snapshot has failed: {}", sample(&response));
+        let is_too_large =
+            method == "PUT" && response.starts_with(b"the cluster has no disk space");
+        assert!(
+            is_accepted || is_too_large,
+            "{method} /v1/snapshot has failed: {}",
+            sample(&response)
+        );
         Some(response)
     }
 }

@@ -71,7 +71,9 @@ impl Explorer {
 
         for (index, trial) in outcome.trials.iter().enumerate() {
             archive.offer(scale, &prefix.prefix(index.min(prefix.steps.len())), trial, lab.limits);
-            report.count_charge(scale, &trial.cost);
+            if matches!(&trial.step, Step::Call(call) if call.is_typical()) {
+                report.count_charge(scale, &trial.cost);
+            }
         }
         if let Some(elite) = elite {
             archive.charge_exploration(&elite.name, outcome.cpu_time);

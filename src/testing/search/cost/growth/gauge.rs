@@ -80,6 +80,7 @@ impl<'a> Gauge<'a> {
         self.cost = Cost { is_cut: self.cost.is_cut, ..Cost::default() };
 
         self.cost.bytes.initial_heap = self.host.node.allocated();
+        self.cost.bytes.initial_state = self.host.node.state_size().1 as usize;
 
         self.charged_work = 0;
         self.longest_turn = Turn::default();
@@ -133,6 +134,8 @@ impl<'a> Gauge<'a> {
         let totals = self.host.totals();
         let cost = &mut self.cost;
         cost.rejected_writes = totals.rejected_writes - self.initial_totals.rejected_writes;
+        // A restart resets this count.
+        cost.operations = totals.operations.saturating_sub(self.initial_totals.operations);
 
         cost.times.charged = nominal_time(self.charged_work);
         cost.times.longest_turn = (self.longest_turn.cpu_time, self.longest_turn.stage.into());
@@ -176,7 +179,7 @@ fn classify(cost: &Cost, before: &[(u64, u64)], after: &[(u64, u64)]) -> Effect 
     // Buffers for responses are retained too, but they are no objects.
     let buffer_bytes = 2 * cost.bytes.received;
     let object_bytes = OBJECT_BYTES_MIN * cost.requests.max(100);
-    let retains = Metric::RetainedBytes.amount(cost) > (buffer_bytes + object_bytes) as f64;
+    let retains = cost.bytes.final_heap > cost.bytes.initial_heap + buffer_bytes + object_bytes;
     let has_many_requests = cost.requests > 1 || cost.bytes.sent > 1000;
     let has_objects = retains && has_many_requests && !cost.is_rejected;
     let changes_much = Metric::ChangedBytes.score(cost) > 1.0;

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::time::Duration;
 
+use quorate_harness::fixture::MEMORY_BYTES;
 use quorate_harness::{Host, cpu_time};
 
 use super::cost::{Cost, Limits};
@@ -26,7 +27,8 @@ pub enum Mode<'a> {
     Measure,
     /// A program of any size, whose steps the rules judge. Another client writes meanwhile.
     Judge,
-    /// The same, and writes a recording to this file.
+    /// The same, and writes a recording to this file. The heap is mapped in advance, as is that of a
+    /// server that has run for a while.
     Record(&'a File),
 }
 
@@ -122,6 +124,10 @@ impl Lab {
             }
 
             let recording = if let Mode::Record(file) = mode { Some(file) } else { None };
+            if recording.is_some() {
+                map_heap();
+            }
+
             let gauge = Gauge::new(host, recording, mode.step_time_max());
             let kill_after = mode.step_time_max() * KILL_FACTOR;
             let mut execution =
@@ -151,6 +157,14 @@ impl Lab {
 fn set_huge_pages(is_enabled: bool) {
     // Without this setting, the search is only slower.
     let _ = rustix::thread::disable_transparent_huge_pages(!is_enabled);
+}
+
+/// Touches as much memory as the node may use, and frees it. On a virtual machine, the first access
+/// to a page can take far longer than the request that causes it.
+pub fn map_heap() {
+    const BLOCK_BYTES: usize = 64 << 10;
+    let blocks = (0..MEMORY_BYTES / 8 * 7 / BLOCK_BYTES).map(|_| vec![1u8; BLOCK_BYTES]);
+    std::hint::black_box(Vec::from_iter(blocks));
 }
 
 fn trials_of(reports: Vec<Report<Step, Cost>>) -> Vec<Trial> {

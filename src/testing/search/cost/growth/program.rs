@@ -165,15 +165,44 @@ pub enum Flag {
     Compressed,
     /// The client stops reading.
     Stalled,
+    /// See `Dictionary::closes_windows`.
+    ClosedWindows,
+    /// See `Dictionary::watches_future`.
+    FutureWatches,
+    /// See `Dictionary::stores_results`.
+    StoredResults,
+    /// See `Dictionary::fails_at_end`.
+    FailingTxn,
+    /// See `Dictionary::uses_own_token`.
+    OwnToken,
+}
+
+impl Flag {
+    fn applies_to(self, protocol: Protocol) -> bool {
+        match self {
+            Flag::SameStream | Flag::ClosedWindows => protocol == Protocol::Etcd,
+            Flag::FutureWatches => {
+                matches!(protocol, Protocol::Etcd | Protocol::Gateway | Protocol::Native)
+            }
+            Flag::StoredResults => protocol == Protocol::Native,
+            Flag::FailingTxn | Flag::OwnToken => protocol == Protocol::Consul,
+            Flag::NewConnections | Flag::Anonymous | Flag::Compressed | Flag::Stalled => true,
+        }
+    }
 }
 
 /// Each flag with its probability in a random call.
-const FLAGS: [(Flag, f64); 5] = [
+const FLAGS: [(Flag, f64); 10] = [
     (Flag::NewConnections, 0.06),
     (Flag::SameStream, 0.6),
     (Flag::Anonymous, 0.05),
     (Flag::Compressed, 0.05),
     (Flag::Stalled, 0.04),
+    (Flag::ClosedWindows, 0.1),
+    (Flag::FutureWatches, 0.15),
+    (Flag::StoredResults, 0.2),
+    (Flag::FailingTxn, 0.15),
+    (Flag::OwnToken, 0.1),
 ];
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -196,8 +225,15 @@ pub struct Call {
 }
 
 impl Call {
+    /// Whether the call's patterns, filters and JSON are as the generator wrote them.
+    pub fn is_typical(&self) -> bool {
+        self.edit_seeds.is_empty()
+    }
+
     pub fn random(protocol: Protocol, index: usize, scale: Scale, rng: &mut Rng) -> Call {
-        let flags = FLAGS.iter().filter(|(_, probability)| rng.chance(*probability));
+        let flags = FLAGS
+            .iter()
+            .filter(|(flag, probability)| flag.applies_to(protocol) && rng.chance(*probability));
         let mut call = Call {
             protocol,
             index,
@@ -242,6 +278,11 @@ impl Call {
             depth: self.depth,
             is_compressed: self.has(Flag::Compressed),
             continues_stream: self.has(Flag::SameStream),
+            closes_windows: self.has(Flag::ClosedWindows),
+            watches_future: self.has(Flag::FutureWatches),
+            stores_results: self.has(Flag::StoredResults),
+            fails_at_end: self.has(Flag::FailingTxn),
+            uses_own_token: self.has(Flag::OwnToken),
             edits: Edits { seeds: self.edit_seeds.clone(), copies: self.copies },
             ..Dictionary::default()
         }
@@ -267,7 +308,9 @@ impl Call {
             0..4 => self.seed = rng.next_u64(),
             4..6 => self.choose_counts(scale, rng),
             6 => {
-                let (flag, _) = *rng.pick(&FLAGS);
+                let flags = FLAGS.iter().map(|(flag, _)| *flag);
+                let flags: Vec<_> = flags.filter(|flag| flag.applies_to(self.protocol)).collect();
+                let flag = *rng.pick(&flags);
                 match self.flags.iter().position(|other| *other == flag) {
                     Some(position) => drop(self.flags.remove(position)),
                     None => self.flags.push(flag),
@@ -336,9 +379,6 @@ impl Call {
         let is_equivalent = |call: &Call| call.sample() == sample;
         while let Some(call) = self.simplifications().into_iter().find(is_equivalent) {
             *self = call;
-        }
-        if self.protocol != Protocol::Etcd {
-            self.flags.retain(|flag| *flag != Flag::SameStream);
         }
     }
 }

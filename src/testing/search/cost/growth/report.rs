@@ -28,6 +28,9 @@ use super::program::{Program, Scale, Step};
 use crate::cost::finding::Finding;
 use crate::cost::recording;
 
+/// The search reports at most this many programs for each problem of a call.
+const SIMILAR_FINDINGS_MAX: usize = 3;
+
 const FILES: [(&str, &str); 5] = [
     (
         "findings",
@@ -52,6 +55,10 @@ enum Problem<'a> {
 }
 
 impl Problem<'_> {
+    fn is_binding(self) -> bool {
+        !matches!(self, Problem::Broken(rule) if !rule.is_binding())
+    }
+
     fn name(self) -> String {
         match self {
             Problem::Crash(finding) => finding.to_string(),
@@ -84,6 +91,8 @@ pub struct Report {
     /// simplification.
     known_signatures: BTreeSet<String>,
     findings: BTreeSet<String>,
+    /// The number of findings that fail the search.
+    binding_count: usize,
     charges: BTreeMap<(String, Scale), Charge>,
 }
 
@@ -108,6 +117,7 @@ impl Report {
             directory: args.keep.clone(),
             known_signatures: BTreeSet::new(),
             findings: BTreeSet::new(),
+            binding_count: 0,
             charges: BTreeMap::new(),
         })
     }
@@ -192,9 +202,14 @@ impl Report {
         product: Option<Product>,
         lab: &mut Lab,
     ) -> Result<()> {
-        if self.known_signatures.contains(&first_signature) {
+        // Many programs lead to the same problem of a call, and each confirmation takes seconds.
+        let last_part = first_signature.rsplit(" > ").next().unwrap_or_default();
+        let similar_count = self.findings.iter().filter(|known| known.ends_with(last_part)).count();
+        if self.known_signatures.contains(&first_signature) || similar_count >= SIMILAR_FINDINGS_MAX
+        {
             return Ok(());
         }
+
         let found_s = lab.cpu_time().as_secs();
         let reproduce = |program: &Program, mode, lab: &mut Lab| {
             let outcome = lab.run(program, mode);
@@ -210,14 +225,16 @@ impl Report {
         }
 
         let raw_file = tempfile::tempfile().context("cannot create a temporary file")?;
-        let mode = if self.directory.is_some() { Mode::Record(&raw_file) } else { Mode::Judge };
-        let Some(outcome) = reproduce(&program, mode, lab) else { return Ok(()) };
+        let Some(outcome) = reproduce(&program, Mode::Record(&raw_file), lab) else {
+            return Ok(());
+        };
         let signature = signature(&outcome.trials, problem);
         self.known_signatures.extend([first_signature, signature.clone()]);
         if !self.findings.insert(signature.clone()) {
             return Ok(());
         }
 
+        self.binding_count += usize::from(problem.is_binding());
         println!("finding after {found_s} s of CPU time: {signature}");
         print_finding(&program, &outcome, product);
         let file_name = recording::file_name(self.protocols[0], &signature);
@@ -253,7 +270,7 @@ impl Report {
         out.try_finish()
     }
 
-    /// Prints the summary. Returns the number of findings.
+    /// Prints the summary. Returns the number of findings that fail the search.
     pub fn finish(&self, lab: &Lab, archive: &Archive) -> Result<usize> {
         for ((name, scale), Charge { requests, cpu_time, charged_time }) in &self.charges {
             let scale = format!("{scale:?}");
@@ -291,7 +308,7 @@ impl Report {
 
         println!("{cpu_s} s of CPU time, {} executions, {finding_count} findings", lab.executions);
         self.findings.iter().for_each(|signature| println!("  {signature}"));
-        Ok(finding_count)
+        Ok(self.binding_count)
     }
 }
 
