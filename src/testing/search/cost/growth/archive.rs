@@ -72,7 +72,10 @@ impl Pool {
     }
 
     fn random_position(&self, rng: &mut Rng) -> Option<(usize, usize)> {
-        let index = rng.below(self.by_name.len().max(1) as u64) as usize;
+        // A call with many effects deserves more attention, so it wins a draw between two.
+        let indexes = [(); 2].map(|()| rng.below(self.by_name.len().max(1) as u64) as usize);
+        let index =
+            indexes.into_iter().max_by_key(|index| self.by_name.get(*index).map(Vec::len))?;
         Some((index, rng.below(self.by_name.get(index)?.len() as u64) as usize))
     }
 }

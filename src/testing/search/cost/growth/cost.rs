@@ -196,7 +196,7 @@ impl Metric {
             Metric::AllocatedBytes => (32.0, 3e5),
             Metric::PeakBytes => (4.0, 3e5),
             Metric::RetainedBytes => (1.5, 5e4),
-            Metric::ChangedBytes => (2.0, 3e4),
+            Metric::ChangedBytes => (1.5, 8e3),
         };
         let variable_share = (1.0 - fixed_amount / self.amount(cost)).max(0.0);
         self.per_byte(cost) * variable_share / usual_per_byte

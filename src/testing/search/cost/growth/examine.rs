@@ -1,8 +1,9 @@
-//! Examines an expensive program in three steps. The first two use small sizes, and are cheap.
+//! Examines an expensive program in four steps. The first three use small sizes, and are cheap.
 //!
 //! 1. Remove what the cost does not depend on.
-//! 2. Shrink two sizes separately and together, to see whether the cost is their product.
-//! 3. Enlarge the sizes while the cost is on course to break a rule.
+//! 2. Repeat single calls for new names, if that multiplies the cost.
+//! 3. Shrink two sizes separately and together, to see whether the cost is their product.
+//! 4. Enlarge the sizes while the cost is on course to break a rule.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,6 +20,10 @@ use crate::cost::finding::Finding;
 
 /// A simpler program must keep this share of the score.
 const KEPT_SCORE_MIN: f64 = 0.7;
+/// A program with more repetitions must have this many times the score.
+const MULTIPLIED_SCORE_MIN: f64 = 3.0;
+/// No further run begins once the enlargement of a program has taken this long.
+const ENLARGEMENT_TIME_MAX: Duration = Duration::from_secs(12);
 /// The test for a product divides sizes by this factor, and the search for limits multiplies by it.
 const SIZE_FACTOR: f64 = 4.0;
 /// While lengths grow, calls are repeated at most this many times.
@@ -67,6 +72,7 @@ impl Examiner {
         }
 
         sample.simplify(metric, lab);
+        sample.multiply(candidate, lab);
         let dimensions = sample.program.dimensions();
         let proxy = if metric.is_memory() { Metric::PeakBytes } else { Metric::AllocatedBytes };
         let magnitude = proxy.per_byte(&sample.cost).max(1.0).log(4.0) as u32;
@@ -77,7 +83,10 @@ impl Examiner {
 
         let product = sample.find_product(metric, lab);
         report.add_growth(&sample.names, &sample.program, &sample.cost, metric, product, lab)?;
-        let mut enlargement = Enlargement { lab, report, metric, product, has_finding: false };
+
+        let deadline = lab.cpu_time() + ENLARGEMENT_TIME_MAX;
+        let mut enlargement =
+            Enlargement { lab, report, metric, product, deadline, has_finding: false };
         let program = enlargement.grow_lengths(&sample.program)?;
         let needs_phases = || self.followed_by_phases.insert(sample.names.clone());
         enlargement.grow_repetitions(program, needs_phases)
@@ -136,6 +145,20 @@ impl Sample {
         }
     }
 
+    fn multiply(&mut self, Candidate { metric, scale, .. }: &Candidate, lab: &mut Lab) {
+        loop {
+            let programs = self.program.multiplications(*scale);
+            let samples = programs.iter().filter_map(|program| Sample::of(program, lab));
+            let score = |sample: &Sample| metric.score(&sample.cost);
+            let best = samples.max_by(|a, b| score(a).total_cmp(&score(b)));
+
+            match best.filter(|best| score(best) >= score(self) * MULTIPLIED_SCORE_MIN) {
+                Some(best) => *self = best,
+                None => return,
+            }
+        }
+    }
+
     /// Looks for two sizes of which the cost is the product, whereas the bytes of the last step are
     /// not.
     fn find_product(&self, metric: Metric, lab: &mut Lab) -> Option<Product> {
@@ -185,6 +208,8 @@ struct Enlargement<'a> {
     report: &'a mut Report,
     metric: Metric,
     product: Option<Product>,
+    /// In the CPU time of the lab.
+    deadline: Duration,
     /// Whether a step has broken a rule that the metric predicts, so that nothing needs to grow.
     has_finding: bool,
 }
@@ -199,7 +224,7 @@ impl Enlargement<'_> {
     }
 
     fn should_stop(&self) -> bool {
-        self.has_finding || self.lab.is_out_of_time()
+        self.has_finding || self.lab.is_out_of_time() || self.lab.cpu_time() > self.deadline
     }
 
     /// Enlarges each size within the requests, while the node accepts them and the cost grows.

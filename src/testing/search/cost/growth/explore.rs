@@ -22,7 +22,9 @@ const BATCH_PROBES_MAX: usize = 40;
 /// The probes of an execution take this long, plus twice the time of its prefix.
 const PROBE_TIME_MIN: Duration = Duration::from_millis(15);
 /// The share of the executions with a prefix that also run the phases.
-const PHASE_PROBABILITY: f64 = 0.04;
+const PHASE_PROBABILITY: f64 = 0.06;
+/// The share of the random probes that use the same call as an earlier step, with other arguments.
+const SIBLING_PROBABILITY: f64 = 0.15;
 
 pub struct Explorer {
     /// The protocol and the index of each call.
@@ -62,7 +64,8 @@ impl Explorer {
             None => random_prefix(scale, archive, rng),
         };
 
-        let prober = Prober { explorer: self, archive, scale, elite: elite.as_ref() };
+        let prober =
+            Prober { explorer: self, archive, scale, prefix: &prefix, elite: elite.as_ref() };
         let mut probe_rng = rng.fork();
         let has_phases = !prefix.steps.is_empty() && rng.chance(PHASE_PROBABILITY);
         let outcome = lab.run_then(&prefix, Mode::Explore, |execution| {
@@ -117,6 +120,7 @@ struct Prober<'a> {
     explorer: &'a Explorer,
     archive: &'a Archive,
     scale: Scale,
+    prefix: &'a Program,
     elite: Option<&'a Candidate>,
 }
 
@@ -167,6 +171,13 @@ impl Prober<'_> {
     }
 
     fn random_probe(&self, rng: &mut Rng) -> Step {
+        if !self.prefix.steps.is_empty()
+            && rng.chance(SIBLING_PROBABILITY)
+            && let Step::Call(call) = rng.pick(&self.prefix.steps)
+        {
+            return Step::Call(call.sibling(self.scale, rng));
+        }
+
         match rng.chance(0.6).then(|| self.archive.accepted_step(self.scale, rng)).flatten() {
             Some(step) if rng.chance(0.4) => step,
             Some(step) => self.mutated(step, rng),

@@ -18,6 +18,7 @@ pub const FIRST_SLOT: u32 = 2;
 /// A step that adds or removes this many records in a table has changed many of them.
 const MANY_RECORDS: u64 = 12;
 const LONG_RECORD_BYTES: u64 = 1000;
+const LARGE_CHANGE_SCORE: f64 = 1.5;
 /// A request has left an object in memory if it retains this many bytes.
 const OBJECT_BYTES_MIN: usize = 64;
 
@@ -182,7 +183,7 @@ fn classify(cost: &Cost, before: &[(u64, u64)], after: &[(u64, u64)]) -> Effect 
     let retains = cost.bytes.final_heap > cost.bytes.initial_heap + buffer_bytes + object_bytes;
     let has_many_requests = cost.requests > 1 || cost.bytes.sent > 1000;
     let has_objects = retains && has_many_requests && !cost.is_rejected;
-    let changes_much = Metric::ChangedBytes.score(cost) > 1.0;
+    let changes_much = Metric::ChangedBytes.score(cost) > LARGE_CHANGE_SCORE;
     if !effect.has_built {
         let allocated_bytes = cost.bytes.allocated / cost.requests.max(1);
         (has_objects, (allocated_bytes / 4096 + 1).ilog(4)).hash(&mut hasher);

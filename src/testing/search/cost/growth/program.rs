@@ -100,6 +100,14 @@ impl Text {
         }
     }
 
+    fn counted(self) -> Text {
+        match self {
+            Text::Same => Text::Counter,
+            Text::LongName => Text::LongCounter,
+            _ => self,
+        }
+    }
+
     /// The dimension that determines the length of a long text.
     fn length(self) -> Option<Dimension> {
         match self {
@@ -251,6 +259,11 @@ impl Call {
         call
     }
 
+    /// Another random request of the same call.
+    pub fn sibling(&self, scale: Scale, rng: &mut Rng) -> Call {
+        Call::random(self.protocol, self.index, scale, rng)
+    }
+
     fn choose_counts(&mut self, scale: Scale, rng: &mut Rng) {
         self.repetitions = 1;
         self.width = 0;
@@ -373,6 +386,22 @@ impl Call {
         calls
     }
 
+    /// The repeated versions of this call. In each, one or all constant names have a counter.
+    fn multiplications(&self, repetitions: usize) -> Vec<Call> {
+        let with_counters = |is_selected: &dyn Fn(usize) -> bool| {
+            let mut call = Call { repetitions, ..self.clone() };
+            for (index, text) in call.texts.iter_mut().enumerate() {
+                *text = if is_selected(index) { text.counted() } else { *text };
+            }
+            call
+        };
+
+        let sample = self.sample();
+        let singles = (0..TEXT_COUNT).map(|selected| with_counters(&|index| index == selected));
+        let singles = singles.filter(|call| call.sample() != sample);
+        std::iter::once(with_counters(&|_| true)).chain(singles).collect()
+    }
+
     /// Removes the sizes and edits that do not change the request.
     fn remove_unused(&mut self) {
         let sample = self.sample();
@@ -477,6 +506,25 @@ impl Program {
                 simpler_call.flags.remove(position);
                 calls.push(simpler_call);
             }
+
+            programs.extend(calls.into_iter().map(|call| {
+                let mut program = self.clone();
+                program.steps[index] = Step::Call(call);
+                program
+            }));
+        }
+        programs
+    }
+
+    /// The programs that repeat calls which this one sends only once, for new names. They turn a
+    /// relation between two objects into many such relations.
+    pub fn multiplications(&self, scale: Scale) -> Vec<Program> {
+        let mut all_calls = self.clone();
+        let mut programs = Vec::new();
+        for (index, call) in self.calls().filter(|(_, call)| call.repetitions == 1) {
+            let calls = call.multiplications(scale.repetitions());
+            all_calls.steps[index] = Step::Call(calls[0].clone());
+            programs.push(all_calls.clone());
 
             programs.extend(calls.into_iter().map(|call| {
                 let mut program = self.clone();

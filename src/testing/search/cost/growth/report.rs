@@ -218,7 +218,8 @@ impl Report {
         };
 
         // The steps before a product are known to be necessary.
-        for index in (0..program.steps.len() - 1).rev().filter(|_| product.is_none()) {
+        let needs_reduction = product.is_none() && problem.is_binding();
+        for index in (0..program.steps.len() - 1).rev().filter(|_| needs_reduction) {
             if reproduce(&program.without_step(index), Mode::Judge, lab).is_some() {
                 program = program.without_step(index);
             }
