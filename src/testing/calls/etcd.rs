@@ -122,6 +122,9 @@ fn put_random(
             *key = random_text(rng, dict);
             put_field(out, tag, key);
         }
+        Kind::Bytes if field.name == "value" && dict.payload.is_some() => {
+            put_field(out, tag, dict.payload(rng))
+        }
         Kind::Bytes | Kind::Text => put_field(out, tag, &random_text(rng, dict)),
     }
 }
@@ -322,7 +325,7 @@ impl GatewayClient {
     fn http_request(&self, endpoint: &str, rng: &mut Rng, dict: &Dictionary) -> String {
         let (method, path) = endpoint.split_once(' ').expect("a page has a method and a path");
         let key = if path.ends_with('/') { percent_encode(dict.text(rng)) } else { String::new() };
-        let mut target = format!("{path}{key}?value={}", percent_encode(dict.text(rng)));
+        let mut target = format!("{path}{key}?value={}", percent_encode(dict.payload(rng)));
         for _ in 0..rng.below(3) {
             target += &format!("&{}=1", rng.pick(QUERY_FLAGS));
         }

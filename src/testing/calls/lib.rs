@@ -30,6 +30,9 @@ pub const LIST_GROUPS: u64 = 6;
 pub struct Dictionary {
     /// The values for text arguments, such as keys, paths, names and ids.
     pub texts: Vec<Vec<u8>>,
+    /// If set, the value of every payload, such as the data of a key or the output of a check.
+    /// Otherwise payloads come from `texts`.
+    pub payload: Option<Vec<u8>>,
     /// The values for numeric arguments, such as lease ids, session ids, member ids and revisions.
     pub numbers: Vec<u64>,
     /// The call to generate, as an index into `RandomClient::call_names`. `None` selects a random
@@ -81,6 +84,11 @@ impl Dictionary {
 
     pub fn text(&self, rng: &mut Rng) -> &[u8] {
         if self.texts.is_empty() { b"" } else { rng.pick::<Vec<u8>>(&self.texts) }
+    }
+
+    pub fn payload(&self, rng: &mut Rng) -> &[u8] {
+        let text = self.text(rng);
+        self.payload.as_deref().unwrap_or(text)
     }
 
     pub fn number(&self, rng: &mut Rng) -> u64 {

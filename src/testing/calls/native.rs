@@ -236,7 +236,7 @@ fn random_op(rng: &mut Rng, dict: &Dictionary) -> Op {
 }
 
 fn random_put(rng: &mut Rng, dict: &Dictionary) -> Put {
-    let value = if rng.chance(0.2) { Vec::new() } else { dict.text(rng).to_vec() };
+    let value = if rng.chance(0.2) { Vec::new() } else { dict.payload(rng).to_vec() };
     let lease = if rng.chance(0.3) { dict.number(rng) } else { 0 };
     let key = dict.text(rng).to_vec();
     let flags = if dict.stores_results { flag::PREV_KV } else { random_flags(rng) };

@@ -163,7 +163,7 @@ fn put_after_path(code: i32, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>
         | op::CREATE_CONTAINER
         | op::CREATE_TTL
         | op::CREATE_IF_NOT_EXISTS => {
-            out.put_bytes(dict.text(rng));
+            out.put_bytes(dict.payload(rng));
             put_acl(rng, dict, out);
             out.put_i32(match code {
                 op::CREATE_CONTAINER => 4,
@@ -189,7 +189,7 @@ fn put_after_path(code: i32, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>
         op::FILTERED_LIST => out.extend([2, 3].map(|end| rng.below(end) as u8)),
         op::LIST_WITH_DATA => out.extend([2, 3, 2, 2].map(|end| rng.below(end) as u8)),
         op::SET_DATA => {
-            out.put_bytes(dict.text(rng));
+            out.put_bytes(dict.payload(rng));
             out.put_i32(version);
         }
         op::SET_ACL => {

@@ -66,7 +66,7 @@ const ACL_PARAMS: Parameters = &[("expanded", "true"), ("policy", "<id>"), ("rol
 
 /// The templates of all routes. The first template with a matching prefix applies.
 pub const TEMPLATES: &[RouteTemplate] = &[
-    template("kv/", "<word>", KV_PARAMS, "<word>"),
+    template("kv/", "<word>", KV_PARAMS, "<payload>"),
     template("txn", "", &[], "@txn"),
     template("health/state/", "any|<status>", LIST_PARAMS, ""),
     template("health/", "<word>", LIST_PARAMS, ""),
@@ -115,15 +115,15 @@ pub const BODIES: &str = concat!(
     "service": {"Service": "<word>", "ID?": "<word>", "Tags?": ["<word>"], "Meta?": "@meta",
         "Port": 80, "Address?": "<word>", "Proxy?": {"Config": "%"}},
     "check": {"Node?": "<word>", "CheckID": "<word>", "Name": "<word>", "Status": "<status>",
-        "Output?": "<word>", "ServiceID?": "<word>"},
+        "Output?": "<payload>", "ServiceID?": "<word>"},
     "registration": {"Node": "<word>", "Address": "127.0.0.2", "NodeMeta?": "@meta",
         "Service": "@service", "Checks?": ["@check"], "SkipNodeUpdate?": true},
     "deregistration": {"Node": "<word>", "ServiceID?": "<word>", "CheckID?": "<word>"},
     "session": {"Name?": "<word>", "Node?": "<word>", "TTL?": "<span>",
         "Behavior?": "release|delete", "LockDelay?": "0s|1s", "NodeChecks?": ["serfHealth|<word>"]},
-    "update": {"Status": "<status>", "Output": "<word>"},
+    "update": {"Status": "<status>", "Output": "<payload>"},
     "ttl": {"Name": "<word>", "ServiceID?": "<word>", "TTL": "<span>", "Status?": "<status>",
-        "Notes?": "<word>", "DeregisterCriticalServiceAfter?": "1m"},
+        "Notes?": "<payload>", "DeregisterCriticalServiceAfter?": "1m"},
     "probe": {"Name": "<word>", "ServiceID?": "<word>", "HTTP": "http://127.0.0.1:1/",
         "Interval": "<span>", "Header?": {"*": ["<word>"]}},
     "alias": {"Name": "<word>", "AliasService": "<word>", "AliasNode?": "<word>"},

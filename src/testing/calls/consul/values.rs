@@ -88,13 +88,17 @@ fn fill_placeholder(kind: &str, rng: &mut Rng, dict: &Dictionary) -> String {
 
     let template = match kind {
         "word" => return pick_word(false, rng, dict).unwrap_or_default(),
+        "payload" => match &dict.payload {
+            Some(payload) => return String::from_utf8_lossy(payload).into_owned(),
+            None => return pick_word(false, rng, dict).unwrap_or_default(),
+        },
         "id" => return pick_word(true, rng, dict).unwrap_or(BUILT_IN_ID.into()),
         "name" => {
             return random_text("<word>", rng, dict)
                 .replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-");
         }
         "number" => return dict.number(rng).to_string(),
-        "base64" => return BASE64_STANDARD.encode(dict.text(rng)),
+        "base64" => return BASE64_STANDARD.encode(dict.payload(rng)),
         "filter" => {
             let filter = join_random_parts("<test>", pick_alternative(" or | and ", rng), rng);
             return dict.edits.apply(Language::Filter, filter);

@@ -7,15 +7,18 @@
 //! | `cost` | what a step costs, the metrics that guide the search, and the rules |
 //! | `execution`, `gauge` | send the requests of a step, and measure and record it |
 //! | `lab` | runs programs in child processes |
-//! | `explore`, `archive` | look for expensive programs at small sizes |
-//! | `examine` | simplifies such a program, finds the sizes that multiply, and enlarges them |
+//! | `explore`, `forms`, `archive` | look for expensive programs at small sizes |
+//! | `examine` | simplifies such a program, and finds the sizes that multiply |
+//! | `enlarge` | enlarges those sizes until a rule is broken |
 //! | `report` | confirms and prints findings, and writes the raw results |
 
 mod archive;
 mod cost;
+mod enlarge;
 mod examine;
 mod execution;
 mod explore;
+mod forms;
 mod gauge;
 mod lab;
 mod program;
@@ -30,6 +33,7 @@ use quorate_harness::Protocol;
 
 use self::archive::Archive;
 use self::cost::Limits;
+use self::enlarge::Enlarger;
 use self::examine::Examiner;
 use self::explore::Explorer;
 use self::lab::Lab;
@@ -37,9 +41,9 @@ use self::report::Report;
 use super::recording;
 use crate::planted;
 
-/// The search only explores for this long, or for a quarter of its time, before it examines the
-/// first program.
-const WARM_UP_MAX: Duration = Duration::from_secs(20);
+/// The search only explores for this long, or for a sixth of its time, before it examines the first
+/// program.
+const WARM_UP_MAX: Duration = Duration::from_secs(30);
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -83,30 +87,50 @@ pub fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Shares the time equally between exploring and examining. Returns the number of findings.
+#[derive(Clone, Copy)]
+enum Stage {
+    Explore,
+    Examine,
+    Enlarge,
+}
+
+/// Shares the time equally among the stages. Returns the number of findings.
 fn search(args: &Args, limits: Limits) -> Result<usize> {
     let duration = Duration::from_secs(args.secs);
     let mut rng = Rng::new(args.seed);
     let mut lab = Lab::new(limits, duration);
     let mut report = Report::new(args)?;
     let mut archive = Archive::default();
-    let explorer = Explorer::new(&args.protocol);
+    let mut explorer = Explorer::new(&args.protocol);
     let mut examiner = Examiner::default();
-
+    let mut enlarger = Enlarger::default();
     explorer.measure_baselines(&mut lab, &mut archive);
-    let mut examining_time = WARM_UP_MAX.min(duration / 4);
-    let mut exploring_time = Duration::ZERO;
+
+    let warm_up = WARM_UP_MAX.min(duration / 6);
+    let mut stages = [
+        (Stage::Explore, Duration::ZERO),
+        (Stage::Examine, warm_up),
+        (Stage::Enlarge, 2 * warm_up),
+    ];
     while !lab.is_out_of_time() {
-        let start_time = lab.cpu_time();
-        if examining_time < exploring_time
-            && let Some(candidate) = archive.next_candidate()
-        {
-            examiner.examine(&candidate, &mut lab, &mut report)?;
-            archive.charge_examination(&candidate, lab.cpu_time() - start_time);
-            examining_time += lab.cpu_time() - start_time;
-        } else {
-            explorer.explore(&mut lab, &mut archive, &mut report, &mut rng);
-            exploring_time += lab.cpu_time() - start_time;
+        stages.sort_by_key(|(_, time)| *time);
+        for (stage, time) in &mut stages {
+            let start_time = lab.cpu_time();
+            let has_worked = match stage {
+                Stage::Explore => {
+                    explorer.explore(&mut lab, &mut archive, &mut report, &mut rng);
+                    true
+                }
+                Stage::Examine => {
+                    examiner.examine_next(&mut archive, &mut enlarger, &mut lab, &mut report)?
+                }
+                Stage::Enlarge => enlarger.enlarge_next(&mut lab, &mut report)?,
+            };
+
+            *time += lab.cpu_time() - start_time;
+            if has_worked {
+                break;
+            }
         }
     }
     report.finish(&lab, &archive)

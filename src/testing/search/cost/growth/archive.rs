@@ -18,6 +18,8 @@ const PHASE_FACTOR_MIN: f64 = 2.5;
 /// The elite of a cell is examined again once its score has risen by this factor.
 const REEXAMINE_FACTOR: f64 = 2.0;
 const BUILDER_STEPS_MAX: usize = 2;
+/// Programs with at least this many earlier steps compete for the same cell.
+const CELL_STEPS_MAX: usize = 3;
 const TOURNAMENT_SIZE: usize = 4;
 
 /// A program whose last step is expensive by `metric`.
@@ -27,6 +29,8 @@ pub struct Candidate {
     pub scale: Scale,
     pub metric: Metric,
     pub program: Program,
+    /// The index of the elite that this program is.
+    elite_index: Option<usize>,
 }
 
 struct Elite {
@@ -109,11 +113,12 @@ impl Archive {
     /// Learns from a step that has run after `prefix`.
     pub fn offer(&mut self, scale: Scale, prefix: &Program, trial: &Trial, limits: Limits) {
         let cost = &trial.cost;
-        let candidate = |metric| Candidate {
+        let candidate = |metric, elite_index| Candidate {
             name: cost.name.clone(),
             scale,
             metric,
             program: prefix.clone().followed_by(std::slice::from_ref(&trial.step)),
+            elite_index,
         };
 
         // Many requests are undercharged a little. Their metrics decide which ones come first.
@@ -122,7 +127,7 @@ impl Archive {
         if let Some(problem) = crash.or(rule.map(|rule| rule.to_string())) {
             let metric = rule.map_or(Metric::Time, Rule::metric);
             let entry = self.suspects.entry(format!("{}: {problem}", cost.name));
-            entry.or_insert_with(|| Some(candidate(metric)));
+            entry.or_insert_with(|| Some(candidate(metric, None)));
             return;
         }
 
@@ -140,17 +145,17 @@ impl Archive {
                 continue;
             }
 
-            let cell =
-                (cost.name.clone(), scale, metric, trial.step.is_repeated(), prefix.steps.len());
+            let step_count = prefix.steps.len().min(CELL_STEPS_MAX);
+            let cell = (cost.name.clone(), scale, metric, trial.step.is_repeated(), step_count);
             let index = *self.cells.entry(cell).or_insert(self.elites.len());
             match self.elites.get_mut(index) {
                 None => self.elites.push(Elite {
-                    candidate: candidate(metric),
+                    candidate: candidate(metric, Some(index)),
                     score,
                     examined_score: 0.0,
                 }),
                 Some(elite) if score > elite.score * IMPROVEMENT_MIN => {
-                    elite.candidate = candidate(metric);
+                    elite.candidate = candidate(metric, Some(index));
                     elite.score = score;
                 }
                 Some(_) => {}
@@ -218,6 +223,23 @@ impl Archive {
 
         elite.examined_score = elite.score;
         Some(elite.candidate.clone())
+    }
+
+    /// Replaces an elite by its examined form, or frees its cell if it has turned out to be cheap.
+    /// The cell of a long program is freed in any case, so that one defect does not hide others.
+    pub fn correct(&mut self, candidate: &Candidate, examined: Option<(Program, f64)>) {
+        let Some(elite) = candidate.elite_index.map(|index| &mut self.elites[index]) else {
+            return;
+        };
+
+        elite.score = 1.0;
+        if let Some((program, score)) = examined {
+            elite.candidate.program = program;
+            if candidate.program.steps.len() <= CELL_STEPS_MAX {
+                elite.score = score;
+            }
+        }
+        elite.examined_score = elite.score;
     }
 
     pub fn charge_examination(&mut self, candidate: &Candidate, time: Duration) {

@@ -17,6 +17,9 @@ const CHARGED_TIME_MIN: Duration = Duration::from_millis(1);
 const UNCHARGED_TIME_MAX: Duration = Duration::from_millis(5);
 /// The time of a small read or write that has a round of turns to itself.
 const OPERATION_TIME: Duration = Duration::from_micros(50);
+/// The time of such an operation in a pipeline, and of a turn without work.
+const PIPELINED_OPERATION_TIME: Duration = Duration::from_micros(6);
+const EMPTY_TURN_TIME: Duration = Duration::from_micros(8);
 /// The time of the turns that a step takes even if its requests do nothing.
 const STEP_OVERHEAD: Duration = Duration::from_millis(2);
 /// The log's cache and other buffers retain up to this much for each operation, and in all.
@@ -34,6 +37,7 @@ pub struct Cost {
     pub requests: usize,
     /// The reads and writes that have ended in the step, also those of other steps and clients.
     pub operations: usize,
+    pub turns: usize,
     /// Whether the first request has received an error.
     pub is_rejected: bool,
     /// Whether the execution has stopped within the step, because it exceeded its time or memory.
@@ -153,7 +157,9 @@ impl Metric {
     pub fn amount(self, cost: &Cost) -> f64 {
         let Cost { times, bytes, .. } = cost;
         let operations = cost.operations.max(cost.requests);
-        let overhead = STEP_OVERHEAD + OPERATION_TIME * operations as u32;
+        let pipelined_time =
+            PIPELINED_OPERATION_TIME * operations as u32 + EMPTY_TURN_TIME * cost.turns as u32;
+        let overhead = STEP_OVERHEAD + pipelined_time.min(OPERATION_TIME * operations as u32);
         let buffer_bytes = (BUFFER_BYTES_PER_OPERATION * operations).min(BUFFER_BYTES_MAX);
 
         let beyond = |time: Duration, usual| time.saturating_sub(usual).as_nanos() as usize;

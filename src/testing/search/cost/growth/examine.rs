@@ -1,43 +1,31 @@
-//! Examines an expensive program in four steps. The first three use small sizes, and are cheap.
+//! Examines an expensive program at small sizes, which is cheap.
 //!
 //! 1. Remove what the cost does not depend on.
 //! 2. Repeat single calls for new names, if that multiplies the cost.
 //! 3. Shrink two sizes separately and together, to see whether the cost is their product.
-//! 4. Enlarge the sizes while the cost is on course to break a rule.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use anyhow::Result;
-use quorate_harness::fixture::MEMORY_BYTES;
 
-use super::archive::Candidate;
-use super::cost::{Cost, Metric, Rule};
+use super::archive::{Archive, Candidate};
+use super::cost::{Cost, Metric};
+use super::enlarge::{Enlarger, Lead};
 use super::lab::{Lab, Mode, Outcome};
-use super::program::{Dimension, Program, Step};
+use super::program::{Dimension, Program};
 use super::report::Report;
 use crate::cost::finding::Finding;
 
 /// A simpler program must keep this share of the score.
 const KEPT_SCORE_MIN: f64 = 0.7;
+/// A cost that needs more steps is a sum of many small parts, or noise.
+const STEPS_MAX: usize = 4;
 /// A program with more repetitions must have this many times the score.
 const MULTIPLIED_SCORE_MIN: f64 = 3.0;
-/// No further run begins once the enlargement of a program has taken this long.
-const ENLARGEMENT_TIME_MAX: Duration = Duration::from_secs(12);
-/// The test for a product divides sizes by this factor, and the search for limits multiplies by it.
-const SIZE_FACTOR: f64 = 4.0;
-/// While lengths grow, calls are repeated at most this many times.
-const FEW_REPETITIONS: usize = 16;
-const REPETITION_FACTOR: f64 = 3.0;
+/// The test for a product divides sizes by this factor, and the enlargement multiplies by it.
+pub const SIZE_FACTOR: f64 = 4.0;
 /// A cost counts as growing if a larger size multiplies it by this factor.
-const GAIN_MIN: f64 = 1.5;
-/// No protocol accepts a longer text or list.
-const SIZE_MAX: usize = 4 << 20;
-/// A program may send three times the node's memory budget, and take about this long.
-const SENT_BYTES_MAX: usize = 3 * MEMORY_BYTES;
-const PROGRAM_TIME_MAX: Duration = Duration::from_secs(5);
-/// Lengths stop growing at this time, which leaves room for more repetitions.
-const LENGTHS_TIME_MAX: Duration = Duration::from_millis(200);
+pub const GAIN_MIN: f64 = 1.5;
 
 /// Two sizes that multiply a cost. They may be the same size.
 #[derive(Clone, Copy)]
@@ -45,51 +33,70 @@ pub struct Product(pub Dimension, pub Dimension);
 
 #[derive(Default)]
 pub struct Examiner {
-    /// The simplified programs that have been enlarged, by their calls and dimensions, and by the
+    /// The simplified programs that have become leads, by their calls and dimensions, and by the
     /// magnitude of their cost.
-    enlarged: BTreeSet<String>,
-    /// The calls of the large programs that the phases have followed.
-    followed_by_phases: BTreeSet<String>,
+    known_leads: BTreeSet<String>,
 }
 
 impl Examiner {
-    pub fn examine(
+    /// Returns false if the archive has no program to examine.
+    pub fn examine_next(
         &mut self,
-        candidate: &Candidate,
+        archive: &mut Archive,
+        enlarger: &mut Enlarger,
         lab: &mut Lab,
         report: &mut Report,
-    ) -> Result<()> {
+    ) -> Result<bool> {
+        let Some(candidate) = archive.next_candidate() else { return Ok(false) };
+        let start_time = lab.cpu_time();
+        let examined = self.examine(&candidate, enlarger, lab, report)?;
+
+        archive.correct(&candidate, examined);
+        archive.charge_examination(&candidate, lab.cpu_time() - start_time);
+        Ok(true)
+    }
+
+    /// Passes a new lead to `enlarger`. Returns the simplified program with its score, unless the
+    /// program turns out to be cheap.
+    fn examine(
+        &mut self,
+        candidate: &Candidate,
+        enlarger: &mut Enlarger,
+        lab: &mut Lab,
+        report: &mut Report,
+    ) -> Result<Option<(Program, f64)>> {
         let metric = candidate.metric;
         let mut program = candidate.program.clone();
         program.remove_unused();
 
         let Some(mut sample) = Sample::of_measurable(&program, lab) else {
             let outcome = lab.run(&program, Mode::Judge);
-            return report.judge(&program, &outcome, None, lab).map(drop);
+            report.judge(&program, &outcome, None, lab)?;
+            return Ok(None);
         };
         if metric.score(&sample.cost) <= 1.0 {
-            return Ok(());
+            return Ok(None);
         }
 
-        sample.simplify(metric, lab);
+        if !sample.simplify(metric, lab) {
+            return Ok(None);
+        }
+
         sample.multiply(candidate, lab);
-        let dimensions = sample.program.dimensions();
-        let proxy = if metric.is_memory() { Metric::PeakBytes } else { Metric::AllocatedBytes };
-        let magnitude = proxy.per_byte(&sample.cost).max(1.0).log(4.0) as u32;
-        let key = format!("{} {dimensions:?} {proxy:?} {magnitude}", sample.names);
-        if !self.enlarged.insert(key) {
-            return Ok(());
+        let score = metric.score(&sample.cost);
+        if self.known_leads.insert(sample.key(metric)) {
+            let product = sample.find_product(metric, lab);
+            let Sample { program, names, cost } = &sample;
+            report.add_growth(names, program, cost, metric, product, lab)?;
+            enlarger.add(Lead {
+                program: program.clone(),
+                names: names.clone(),
+                metric,
+                score,
+                product,
+            });
         }
-
-        let product = sample.find_product(metric, lab);
-        report.add_growth(&sample.names, &sample.program, &sample.cost, metric, product, lab)?;
-
-        let deadline = lab.cpu_time() + ENLARGEMENT_TIME_MAX;
-        let mut enlargement =
-            Enlargement { lab, report, metric, product, deadline, has_finding: false };
-        let program = enlargement.grow_lengths(&sample.program)?;
-        let needs_phases = || self.followed_by_phases.insert(sample.names.clone());
-        enlargement.grow_repetitions(program, needs_phases)
+        Ok(Some((sample.program, score)))
     }
 }
 
@@ -111,6 +118,12 @@ impl Sample {
         Some(Sample { program: program.clone(), names: outcome.names(), cost })
     }
 
+    fn key(&self, metric: Metric) -> String {
+        let proxy = if metric.is_memory() { Metric::PeakBytes } else { Metric::AllocatedBytes };
+        let magnitude = proxy.per_byte(&self.cost).max(1.0).log(4.0) as u32;
+        format!("{} {:?} {proxy:?} {magnitude}", self.names, self.program.dimensions())
+    }
+
     /// Shrinks a program that takes too long. Returns `None` if that does not help, or if the node
     /// panics.
     fn of_measurable(program: &Program, lab: &mut Lab) -> Option<Sample> {
@@ -122,12 +135,16 @@ impl Sample {
         Sample::from_outcome(program, &outcome).or_else(shrink)
     }
 
-    fn simplify(&mut self, metric: Metric, lab: &mut Lab) {
+    /// Returns false if the cost is doubtful, or has no clear cause.
+    fn simplify(&mut self, metric: Metric, lab: &mut Lab) -> bool {
         // Noise only adds time, so a second measurement may be more accurate.
         let second_score = Sample::of(&self.program, lab).map(|other| metric.score(&other.cost));
         let mut score = metric.score(&self.cost).min(second_score.unwrap_or(f64::MAX));
+        if score <= 1.0 {
+            return false;
+        }
 
-        // A simplification that has failed once is not tried again.
+        // A simplification that has failed once is not tried again. The first ones remove a step.
         let mut failure_count = 0;
         while let Some(program) = self.program.simplifications().get(failure_count) {
             let is_as_expensive =
@@ -142,7 +159,12 @@ impl Sample {
                 }
                 None => failure_count += 1,
             }
+
+            if failure_count >= STEPS_MAX && self.program.steps.len() > STEPS_MAX {
+                return false;
+            }
         }
+        true
     }
 
     fn multiply(&mut self, Candidate { metric, scale, .. }: &Candidate, lab: &mut Lab) {
@@ -201,164 +223,6 @@ fn is_product([large, small_a, small_b, both]: [f64; 4], is_same_size: bool) -> 
     let linear_ratio = if is_same_size { SIZE_FACTOR } else { 1.0 };
     let ratio = (large - small_a) / (small_b - both) / linear_ratio;
     (SIZE_FACTOR * 0.55..SIZE_FACTOR * 3.0).contains(&ratio)
-}
-
-struct Enlargement<'a> {
-    lab: &'a mut Lab,
-    report: &'a mut Report,
-    metric: Metric,
-    product: Option<Product>,
-    /// In the CPU time of the lab.
-    deadline: Duration,
-    /// Whether a step has broken a rule that the metric predicts, so that nothing needs to grow.
-    has_finding: bool,
-}
-
-impl Enlargement<'_> {
-    fn run(&mut self, program: &Program) -> Result<Outcome> {
-        let outcome = self.lab.run(program, Mode::Judge);
-        let rules = self.report.judge(program, &outcome, self.product, self.lab)?;
-        let final_rule = if self.metric.is_memory() { Rule::Memory } else { Rule::Turn };
-        self.has_finding |= rules.contains(&final_rule);
-        Ok(outcome)
-    }
-
-    fn should_stop(&self) -> bool {
-        self.has_finding || self.lab.is_out_of_time() || self.lab.cpu_time() > self.deadline
-    }
-
-    /// Enlarges each size within the requests, while the node accepts them and the cost grows.
-    fn grow_lengths(&mut self, program: &Program) -> Result<Program> {
-        let (repetitions, lengths): (Vec<_>, Vec<_>) =
-            program.dimensions().into_iter().partition(is_repetitions);
-        if lengths.is_empty() {
-            return Ok(program.clone());
-        }
-
-        let most = repetitions.iter().map(|dimension| program.size(*dimension)).max().unwrap_or(1);
-        let mut program =
-            program.scaled(&repetitions, (FEW_REPETITIONS as f64 / most as f64).min(1.0));
-        let mut outcome = self.run(&program)?;
-
-        // The sizes grow in turn, so that none of them uses up the limit of a request.
-        let mut queue: Vec<_> = lengths.into_iter().map(|length| (length, SIZE_FACTOR)).collect();
-        while let Some((dimension, factor)) = queue.pop() {
-            let larger_program = program.scaled(&[dimension], factor);
-            let is_too_large =
-                larger_program.size(dimension) > SIZE_MAX || outcome.cpu_time > LENGTHS_TIME_MAX;
-            if is_too_large || self.should_stop() {
-                continue;
-            }
-
-            let larger_outcome = self.run(&larger_program)?;
-            let gain = self.amount(&program, &larger_outcome) / self.amount(&program, &outcome);
-            if is_accepted_alike(&outcome, &larger_outcome) && gain >= factor.powf(0.3) {
-                program = larger_program;
-                outcome = larger_outcome;
-                queue.splice(..0, (factor == SIZE_FACTOR).then_some((dimension, factor)));
-            } else if factor == SIZE_FACTOR {
-                queue.insert(0, (dimension, 2.0));
-            }
-        }
-        Ok(program)
-    }
-
-    fn amount(&self, program: &Program, outcome: &Outcome) -> f64 {
-        outcome.cost(program.steps.len() - 1).map_or(0.0, |cost| self.metric.amount(cost))
-    }
-
-    /// Repeats all calls more often. The phases follow the first large program, if `needs_phases`
-    /// agrees.
-    fn grow_repetitions(
-        &mut self,
-        mut program: Program,
-        mut needs_phases: impl FnMut() -> bool,
-    ) -> Result<()> {
-        let dimensions = repeatable_steps(&program);
-        let last_index = program.steps.len() - 1;
-        let mut phases: &[Step] = &[];
-        let mut earlier: Option<(Cost, Duration)> = None;
-
-        while !self.should_stop() {
-            let outcome = self.run(&program.clone().followed_by(phases))?;
-            let Some(cost) = outcome.cost(last_index).filter(|_| !dimensions.is_empty()) else {
-                break;
-            };
-            let trials = &outcome.trials[..=last_index];
-            let time: Duration = trials.iter().map(|trial| trial.cost.times.total).sum();
-
-            let time_gain = earlier.as_ref().map_or(REPETITION_FACTOR, |(_, earlier_time)| {
-                time.div_duration_f64(*earlier_time).max(REPETITION_FACTOR)
-            });
-            let sent_bytes = cost.bytes.sent + cost.bytes.sent_by_earlier_steps;
-            let stages_left = (PROGRAM_TIME_MAX.div_duration_f64(time).log(time_gain))
-                .min((SENT_BYTES_MAX as f64 / sent_bytes as f64).log(REPETITION_FACTOR));
-            let is_promising = |(earlier_cost, _): &(Cost, Duration)| {
-                self.is_promising(earlier_cost, cost, stages_left)
-            };
-            if stages_left < 0.4 || !earlier.as_ref().is_none_or(is_promising) {
-                break;
-            }
-
-            let factor = REPETITION_FACTOR.powf(stages_left.min(1.0));
-            let is_large =
-                stages_left < 1.4 || cost.bytes.state as f64 * factor > MEMORY_BYTES as f64;
-            let ends_with_call = matches!(program.steps[last_index], Step::Call(_));
-            phases = if is_large && ends_with_call && needs_phases() { Step::PHASES } else { &[] };
-            program = program.scaled(&dimensions, factor);
-            earlier = Some((cost.clone(), time));
-        }
-        Ok(())
-    }
-
-    /// Whether the last step would break a rule within `stages_left` enlargements, if it went on
-    /// growing as it did from `earlier` to `cost`.
-    fn is_promising(&self, earlier: &Cost, cost: &Cost, stages_left: f64) -> bool {
-        let will_break = |rule| {
-            let utilization = self.lab.limits.utilization(rule, cost);
-            let gain = utilization / self.lab.limits.utilization(rule, earlier);
-            utilization <= 1.0 && gain >= GAIN_MIN && utilization * gain.powf(stages_left) > 1.0
-        };
-        if !self.metric.is_memory() {
-            return [Rule::Turn, Rule::Charge].into_iter().any(will_break);
-        }
-
-        // Eviction keeps the heap level for a while, so only a state above the budget can show how
-        // much memory it cannot free.
-        let grows = self.metric.amount(cost) >= self.metric.amount(earlier) * GAIN_MIN;
-        let state_grows = cost.bytes.state as f64 >= earlier.bytes.state as f64 * GAIN_MIN;
-        grows || state_grows && cost.bytes.state < 2 * MEMORY_BYTES
-    }
-}
-
-fn is_repetitions(dimension: &Dimension) -> bool {
-    matches!(dimension, Dimension::Repetitions(_))
-}
-
-/// The calls that are repeated, and the earlier calls with long lists. If there are none, the last
-/// call.
-fn repeatable_steps(program: &Program) -> Vec<Dimension> {
-    let last_index = program.steps.len() - 1;
-    let mut steps: Vec<usize> = program
-        .calls()
-        .filter(|(index, call)| call.repetitions > 1 || call.width > 0 && *index < last_index)
-        .map(|(index, _)| index)
-        .collect();
-    if steps.is_empty() {
-        steps.extend(program.calls().last().map(|(index, _)| index));
-    }
-    steps.into_iter().map(Dimension::Repetitions).collect()
-}
-
-/// Whether the node has treated each step of a larger program as it did in the smaller one.
-fn is_accepted_alike(smaller: &Outcome, larger: &Outcome) -> bool {
-    (0..smaller.trials.len()).all(|index| {
-        let (Some(small), Some(large)) = (smaller.cost(index), larger.cost(index)) else {
-            return false;
-        };
-        let has_stopped_building = small.effect.has_built && !large.effect.has_built;
-        small.is_rejected == large.is_rejected && !has_stopped_building
-    })
 }
 
 #[cfg(test)]

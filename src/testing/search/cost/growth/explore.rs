@@ -1,8 +1,8 @@
 //! Looks for expensive programs at small, fixed sizes. A step can then raise its cost for each byte
 //! only if that cost depends on more sizes at once.
 //!
-//! An execution builds a state with a few steps, and sends probes to copies of that state. A probe
-//! that builds something new becomes a step of later executions.
+//! An execution builds a state with a few steps, and sends probes to copies of that state. Its
+//! `Strategy` chooses both.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,23 +12,46 @@ use quorate_harness::{Protocol, cpu_time};
 
 use super::archive::{Archive, Candidate};
 use super::execution::Execution;
+use super::forms::Forms;
 use super::lab::{Lab, Mode};
 use super::program::{Call, Program, Scale, Step};
 use super::report::Report;
 
 const PREFIX_STEPS_MAX: usize = 3;
+const SURVEY_BUILDERS_MAX: u64 = 10;
 /// A copy of the state receives at most this many probes.
 const BATCH_PROBES_MAX: usize = 40;
-/// The probes of an execution take this long, plus twice the time of its prefix.
+/// The probes of an execution take this long, plus three times the time of its prefix.
 const PROBE_TIME_MIN: Duration = Duration::from_millis(15);
 /// The share of the executions with a prefix that also run the phases.
 const PHASE_PROBABILITY: f64 = 0.06;
 /// The share of the random probes that use the same call as an earlier step, with other arguments.
 const SIBLING_PROBABILITY: f64 = 0.15;
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Strategy {
+    /// Sends plain calls, alone or after one other, to find their forms.
+    Discover,
+    /// Builds a rich state from large versions of many forms, and probes it with other forms. One
+    /// execution thus tries many combinations, and the examination removes the needless steps.
+    Survey,
+    /// Varies the most expensive program of a call.
+    Mutate,
+    /// Chooses all texts at random. A probe that builds something new becomes a step of later
+    /// executions.
+    Random,
+}
+
+/// Each strategy with its share of the time.
+const STRATEGIES: [(Strategy, u32); 4] =
+    [(Strategy::Discover, 2), (Strategy::Survey, 4), (Strategy::Mutate, 2), (Strategy::Random, 1)];
+
 pub struct Explorer {
     /// The protocol and the index of each call.
     calls: Vec<(Protocol, usize)>,
+    forms: Forms,
+    /// The time that each of `STRATEGIES` has had.
+    times: [Duration; STRATEGIES.len()],
 }
 
 impl Explorer {
@@ -38,7 +61,11 @@ impl Explorer {
         let calls_of = |protocol: Protocol| {
             (0..protocol.client(true).call_names().len()).map(move |index| (protocol, index))
         };
-        Explorer { calls: protocols.into_iter().flat_map(calls_of).collect() }
+        Explorer {
+            calls: protocols.into_iter().flat_map(calls_of).collect(),
+            forms: Forms::default(),
+            times: Default::default(),
+        }
     }
 
     pub fn measure_baselines(&self, lab: &mut Lab, archive: &mut Archive) {
@@ -49,39 +76,82 @@ impl Explorer {
         }
     }
 
-    /// Runs one execution.
+    /// Runs one execution with the strategy that is furthest behind its share.
     pub fn explore(
-        &self,
+        &mut self,
         lab: &mut Lab,
         archive: &mut Archive,
         report: &mut Report,
         rng: &mut Rng,
     ) {
-        let elite = rng.chance(0.45).then(|| archive.select_elite(rng)).flatten();
-        let scale = elite.as_ref().map_or(*rng.pick(&Scale::ALL), |elite| elite.scale);
-        let prefix = match &elite {
-            Some(elite) => mutate_prefix(elite, archive, rng),
-            None => random_prefix(scale, archive, rng),
-        };
+        let weighted_time = |index: &usize| self.times[*index] / STRATEGIES[*index].1;
+        let strategy_index = (0..STRATEGIES.len()).min_by_key(weighted_time).unwrap_or(0);
+        let plan = self.plan(STRATEGIES[strategy_index].0, archive, rng);
+        let Plan { strategy, scale, prefix, elite } = &plan;
 
-        let prober =
-            Prober { explorer: self, archive, scale, prefix: &prefix, elite: elite.as_ref() };
+        let prober = Prober { explorer: self, archive, plan: &plan };
         let mut probe_rng = rng.fork();
-        let has_phases = !prefix.steps.is_empty() && rng.chance(PHASE_PROBABILITY);
-        let outcome = lab.run_then(&prefix, Mode::Explore, |execution| {
+        let is_large = *strategy != Strategy::Discover && !prefix.steps.is_empty();
+        let has_phases = is_large && rng.chance(PHASE_PROBABILITY);
+        let outcome = lab.run_then(prefix, Mode::Explore, |execution| {
             prober.send_batches(execution, has_phases, &mut probe_rng)
         });
 
         for (index, trial) in outcome.trials.iter().enumerate() {
-            archive.offer(scale, &prefix.prefix(index.min(prefix.steps.len())), trial, lab.limits);
+            archive.offer(*scale, &prefix.prefix(index.min(prefix.steps.len())), trial, lab.limits);
+            if *strategy == Strategy::Discover && index >= prefix.steps.len() {
+                self.forms.offer(prefix, trial);
+            }
             if matches!(&trial.step, Step::Call(call) if call.is_typical()) {
-                report.count_charge(scale, &trial.cost);
+                report.count_charge(*scale, &trial.cost);
             }
         }
+
+        self.times[strategy_index] += outcome.cpu_time;
         if let Some(elite) = elite {
             archive.charge_exploration(&elite.name, outcome.cpu_time);
         }
     }
+
+    fn plan(&self, strategy: Strategy, archive: &mut Archive, rng: &mut Rng) -> Plan {
+        let elite = (strategy == Strategy::Mutate).then(|| archive.select_elite(rng)).flatten();
+        let scale = match &elite {
+            Some(elite) => elite.scale,
+            None if strategy == Strategy::Discover => Scale::Lengths,
+            None => *rng.pick(&Scale::ALL),
+        };
+
+        let prefix = match (strategy, &elite) {
+            (_, Some(elite)) => mutate_prefix(elite, archive, rng),
+            (Strategy::Discover, _) => self.plain_prefix(rng),
+            (Strategy::Survey, _) => self.rich_prefix(scale, rng),
+            _ => random_prefix(scale, archive, rng),
+        };
+        Plan { strategy, scale, prefix, elite }
+    }
+
+    fn plain_prefix(&self, rng: &mut Rng) -> Program {
+        let form = rng.chance(0.6).then(|| self.forms.first_builders.pick(rng)).flatten();
+        form.cloned().unwrap_or(Program { has_auth: rng.chance(0.15), ..Program::default() })
+    }
+
+    fn rich_prefix(&self, scale: Scale, rng: &mut Rng) -> Program {
+        let mut prefix = Program::default();
+        for _ in 0..rng.between(2, SURVEY_BUILDERS_MAX) {
+            let Some(form) = self.forms.builders.pick(rng) else { break };
+            prefix.has_auth |= form.has_auth;
+            prefix.steps.extend(form.clone().varied(scale, rng).steps);
+        }
+        prefix
+    }
+}
+
+/// What an execution does.
+struct Plan {
+    strategy: Strategy,
+    scale: Scale,
+    prefix: Program,
+    elite: Option<Candidate>,
 }
 
 fn random_prefix(scale: Scale, archive: &mut Archive, rng: &mut Rng) -> Program {
@@ -106,7 +176,8 @@ fn mutate_prefix(elite: &Candidate, archive: &mut Archive, rng: &mut Rng) -> Pro
 
 fn add_builder(prefix: &mut Program, scale: Scale, archive: &mut Archive, rng: &mut Rng) {
     let builder = archive.select_builder(scale, rng);
-    while prefix.steps.len() + builder.steps.len() > PREFIX_STEPS_MAX {
+    let steps_max = PREFIX_STEPS_MAX.max(prefix.steps.len());
+    while prefix.steps.len() + builder.steps.len() > steps_max {
         prefix.steps.remove(rng.below(prefix.steps.len() as u64) as usize);
     }
 
@@ -119,18 +190,16 @@ fn add_builder(prefix: &mut Program, scale: Scale, archive: &mut Archive, rng: &
 struct Prober<'a> {
     explorer: &'a Explorer,
     archive: &'a Archive,
-    scale: Scale,
-    prefix: &'a Program,
-    elite: Option<&'a Candidate>,
+    plan: &'a Plan,
 }
 
 impl Prober<'_> {
     fn send_batches(&self, execution: &mut Execution<'_>, has_phases: bool, rng: &mut Rng) {
         let reporter = execution.reporter;
-        let time_max = PROBE_TIME_MIN + 2 * cpu_time(libc::CLOCK_PROCESS_CPUTIME_ID);
+        let time_max = PROBE_TIME_MIN + 3 * cpu_time(libc::CLOCK_PROCESS_CPUTIME_ID);
         let mut time = Duration::ZERO;
 
-        if let Some(step) = self.elite.and_then(|elite| elite.program.steps.last()) {
+        if let Some(step) = self.plan.elite.as_ref().and_then(|elite| elite.program.steps.last()) {
             time += reporter.run_in_copy(|| drop(execution.probe(step)));
         }
         for phase in Step::PHASES.iter().filter(|_| has_phases) {
@@ -146,18 +215,21 @@ impl Prober<'_> {
     /// Sends probes until one of them changes the state much. If there is an elite, most batches
     /// mutate its last call, and continue from each mutation that has raised the score.
     fn send_batch(&self, execution: &mut Execution<'_>, time_max: Duration, rng: &mut Rng) {
-        let elite = self.elite.filter(|_| rng.chance(0.7));
+        let elite = self.plan.elite.as_ref().filter(|_| rng.chance(0.7));
         let mut best_step = elite.and_then(|elite| elite.program.steps.last().cloned());
         let mut best_score = None;
 
         for _ in 0..BATCH_PROBES_MAX {
             let step = match &best_step {
                 Some(step @ Step::Call(_)) => self.mutated(step.clone(), rng),
-                _ => self.random_probe(rng),
+                _ => self.new_probe(rng),
             };
             let cost = execution.probe(&step);
             let is_late = cpu_time(libc::CLOCK_PROCESS_CPUTIME_ID) > time_max;
-            if cost.effect.is_large || execution.has_ended() || is_late {
+            // A form must not depend on an earlier probe.
+            let is_discovering = self.plan.strategy == Strategy::Discover;
+            let has_changed = cost.effect.is_large || is_discovering && cost.effect.has_built;
+            if has_changed || execution.has_ended() || is_late {
                 return;
             }
 
@@ -170,27 +242,68 @@ impl Prober<'_> {
         }
     }
 
-    fn random_probe(&self, rng: &mut Rng) -> Step {
-        if !self.prefix.steps.is_empty()
-            && rng.chance(SIBLING_PROBABILITY)
-            && let Step::Call(call) = rng.pick(&self.prefix.steps)
+    fn new_probe(&self, rng: &mut Rng) -> Step {
+        match self.plan.strategy {
+            Strategy::Discover => Step::Call(self.discovery_call(rng).into_plain(rng)),
+            Strategy::Survey => self.survey_probe(rng).unwrap_or_else(|| self.random_probe(rng)),
+            Strategy::Mutate | Strategy::Random => self.random_probe(rng),
+        }
+    }
+
+    /// Prefers the call of the earlier step, and the calls that have many forms.
+    fn discovery_call(&self, rng: &mut Rng) -> Call {
+        let model = match rng.below(8) {
+            0 => Some(&self.plan.prefix),
+            1..4 => self.explorer.forms.all.pick(rng),
+            _ => None,
+        };
+        match model.and_then(|program| program.calls().last()) {
+            Some((_, call)) => call.sibling(self.plan.scale, rng),
+            None => self.random_call(rng),
+        }
+    }
+
+    fn survey_probe(&self, rng: &mut Rng) -> Option<Step> {
+        let Plan { scale, prefix, .. } = self.plan;
+        let mut form = self.explorer.forms.all.pick(rng)?.clone();
+        if rng.chance(SIBLING_PROBABILITY)
+            && let Step::Call(call) =
+                prefix.steps.get(rng.below(prefix.steps.len().max(1) as u64) as usize)?
         {
-            return Step::Call(call.sibling(self.scale, rng));
+            form.steps = vec![Step::Call(call.sibling(*scale, rng).into_plain(rng))];
         }
 
-        match rng.chance(0.6).then(|| self.archive.accepted_step(self.scale, rng)).flatten() {
+        match rng.below(4) {
+            0 | 1 => {}
+            2 => form.widen(*scale),
+            _ => form = form.varied(*scale, rng),
+        }
+        form.steps.pop()
+    }
+
+    fn random_call(&self, rng: &mut Rng) -> Call {
+        let (protocol, index) = *rng.pick(&self.explorer.calls);
+        Call::random(protocol, index, self.plan.scale, rng)
+    }
+
+    fn random_probe(&self, rng: &mut Rng) -> Step {
+        if !self.plan.prefix.steps.is_empty()
+            && rng.chance(SIBLING_PROBABILITY)
+            && let Step::Call(call) = rng.pick(&self.plan.prefix.steps)
+        {
+            return Step::Call(call.sibling(self.plan.scale, rng));
+        }
+
+        match rng.chance(0.6).then(|| self.archive.accepted_step(self.plan.scale, rng)).flatten() {
             Some(step) if rng.chance(0.4) => step,
             Some(step) => self.mutated(step, rng),
-            None => {
-                let (protocol, index) = *rng.pick(&self.explorer.calls);
-                Step::Call(Call::random(protocol, index, self.scale, rng))
-            }
+            None => Step::Call(self.random_call(rng)),
         }
     }
 
     fn mutated(&self, mut step: Step, rng: &mut Rng) -> Step {
         if let Step::Call(call) = &mut step {
-            (0..rng.between(1, 2)).for_each(|_| call.mutate(self.scale, rng));
+            (0..rng.between(1, 2)).for_each(|_| call.mutate(self.plan.scale, rng));
         }
         step
     }

@@ -115,6 +115,7 @@ impl<'a> Gauge<'a> {
         let Gauge { host, cost, charged_work, longest_turn, step_time_max, .. } = self;
         host.play(action, &mut |turn| {
             *charged_work += turn.work;
+            cost.turns += 1;
             cost.times.total += turn.cpu_time;
             if turn.is_chargeable() {
                 cost.times.chargeable += turn.cpu_time;

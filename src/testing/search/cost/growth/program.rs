@@ -3,6 +3,9 @@
 //! A program has no scripted relations between objects. They follow from the kinds of its texts: if
 //! one field has a counter and another has none, the repetitions of a call attach many objects to
 //! one. If two steps use the same counter, the second step refers to each object of the first.
+//!
+//! A *plain* call is a single request with short, constant names. Such requests are often accepted,
+//! because they refer to the same few objects. `Program::varied` derives large programs from them.
 
 use std::fmt;
 
@@ -52,7 +55,7 @@ pub struct Lengths {
 
 impl Default for Lengths {
     fn default() -> Lengths {
-        Lengths { name_bytes: 4000, value_bytes: 16_000 }
+        Lengths { name_bytes: 4000, value_bytes: 32_000 }
     }
 }
 
@@ -87,6 +90,16 @@ impl Text {
             79..80 => Text::DeepPath,
             80..96 => Text::LongValue,
             96..98 => Text::Noise,
+            _ => Text::Escapes,
+        };
+        if scale == Scale::Counts { text.shortened() } else { text }
+    }
+
+    fn random_payload(scale: Scale, rng: &mut Rng) -> Text {
+        let text = match rng.below(20) {
+            0..8 => Text::Same,
+            8..15 => Text::LongValue,
+            15..19 => Text::Noise,
             _ => Text::Escapes,
         };
         if scale == Scale::Counts { text.shortened() } else { text }
@@ -221,6 +234,7 @@ pub struct Call {
     /// Determines the structure of the request, and which text or number goes into which field.
     pub seed: u64,
     texts: [Text; TEXT_COUNT],
+    payload: Text,
     numbers: [u64; NUMBER_COUNT],
     /// See `Edits`.
     edit_seeds: Vec<u64>,
@@ -248,6 +262,7 @@ impl Call {
             flags: flags.map(|(flag, _)| *flag).collect(),
             seed: rng.next_u64(),
             texts: std::array::from_fn(|_| Text::random(scale, rng)),
+            payload: Text::random_payload(scale, rng),
             numbers: std::array::from_fn(|_| *rng.pick(&NUMBERS)),
             edit_seeds: Vec::new(),
             copies: 0,
@@ -262,6 +277,20 @@ impl Call {
     /// Another random request of the same call.
     pub fn sibling(&self, scale: Scale, rng: &mut Rng) -> Call {
         Call::random(self.protocol, self.index, scale, rng)
+    }
+
+    pub fn into_plain(self, rng: &mut Rng) -> Call {
+        let texts = std::array::from_fn(|_| if rng.chance(0.9) { Text::Same } else { Text::Other });
+        Call { texts, width: 0, depth: 0, repetitions: 1, ..self }
+    }
+
+    /// Gives each name a counter with this probability.
+    fn add_counters(&mut self, probability: f64, counter: Text, rng: &mut Rng) {
+        for text in &mut self.texts {
+            if *text == Text::Same && rng.chance(probability) {
+                *text = counter;
+            }
+        }
     }
 
     fn choose_counts(&mut self, scale: Scale, rng: &mut Rng) {
@@ -284,6 +313,7 @@ impl Call {
         let texts = self.texts.iter().map(|text| text.expand(lengths));
         Dictionary {
             texts: texts.chain(ids.iter().cloned()).collect(),
+            payload: Some(self.payload.expand(lengths)),
             numbers: self.numbers.into(),
             call_index: Some(self.index),
             is_hashing_fast: true,
@@ -302,7 +332,7 @@ impl Call {
     }
 
     /// A small version of the request. It shows whether a change of the call has any effect.
-    fn sample(&self) -> Vec<u8> {
+    pub fn sample(&self) -> Vec<u8> {
         let id_count = if self.protocol == Protocol::Consul { 2 } else { 0 };
         let ids = vec![b"00000000-0000-0000-0000-000000000000".to_vec(); id_count];
         let mut dict = self.dictionary(Lengths { name_bytes: 10, value_bytes: 12 }, &ids);
@@ -342,6 +372,8 @@ impl Call {
             let mut call = self.clone();
             if changes_edits {
                 call.mutate_edits(scale, rng);
+            } else if rng.chance(0.03) {
+                call.payload = Text::random_payload(scale, rng);
             } else if rng.chance(0.8) {
                 call.texts[rng.below(TEXT_COUNT as u64) as usize] = Text::random(scale, rng);
             } else {
@@ -377,6 +409,7 @@ impl Call {
         add(&|call| call.width = 0);
         add(&|call| call.depth = 0);
         add(&|call| call.copies = 0);
+        add(&|call| call.payload = call.payload.shortened());
         for index in 0..TEXT_COUNT {
             add(&|call| call.texts[index] = call.texts[index].shortened());
         }
@@ -535,12 +568,50 @@ impl Program {
         programs
     }
 
+    /// Gives the last call long lists.
+    pub fn widen(&mut self, scale: Scale) {
+        if let Some(Step::Call(call)) = self.steps.last_mut() {
+            call.width = scale.width();
+        }
+    }
+
+    /// A random large version of a program of plain calls. Its last call is repeated or has long
+    /// lists. Either all names get a counter, which multiplies the whole program, or only some do,
+    /// which attaches many objects to one.
+    pub fn varied(mut self, scale: Scale, rng: &mut Rng) -> Program {
+        let counts_all = rng.chance(0.35);
+        let has_long_names = scale == Scale::Lengths && rng.chance(0.2);
+        let counter = if has_long_names { Text::LongCounter } else { Text::Counter };
+
+        let last_index = self.steps.len() - 1;
+        for (index, step) in self.steps.iter_mut().enumerate() {
+            let Step::Call(call) = step else { continue };
+            if scale == Scale::Counts {
+                call.payload = call.payload.shortened();
+            }
+
+            if counts_all {
+                call.add_counters(1.0, counter, rng);
+                call.repetitions = scale.repetitions();
+            } else if index == last_index || rng.chance(0.3) {
+                call.add_counters(0.35, counter, rng);
+                if rng.chance(0.25) {
+                    call.width = scale.width();
+                } else {
+                    call.repetitions = scale.repetitions();
+                }
+            }
+        }
+        self
+    }
+
     /// The sizes that are larger than 1. Call `remove_unused` first.
     pub fn dimensions(&self) -> Vec<Dimension> {
         use Dimension::*;
         let is_used = |length: &Dimension| {
-            self.calls()
-                .any(|(_, call)| call.texts.iter().any(|text| text.length() == Some(*length)))
+            let mut texts =
+                self.calls().flat_map(|(_, call)| call.texts.into_iter().chain([call.payload]));
+            texts.any(|text| text.length() == Some(*length))
         };
         let counts = self
             .calls()
