@@ -128,10 +128,11 @@ fn fill_placeholder(kind: &str, rng: &mut Rng, dict: &Dictionary) -> String {
         ),
         "access" => "read|write|deny",
         "test" => {
-            "<field> == `<word>`|<field> != `<word>`|<field> matches `<pattern>`|`<word>` in \
-             <collection>"
+            "<field> == `<word>`|<field> != `<word>`|<field> matches `<pattern>`|<long_field> \
+             matches `<pattern>`|`<word>` in <collection>"
         }
         "field" => "Node|Node|ID|Name|Output|Service|ServiceName|Service.ID|Checks.Name",
+        "long_field" => "Output|Output|Notes|Checks.Output",
         "collection" => "Tags|Meta|ServiceTags|Service.Tags",
         "atom" => {
             r"<name>|.|\w|\d|\S|\pL|[a-z]|[^b]|\b|(?i)a|(<atom><repeat>)|(<atom><repeat><atom>)"

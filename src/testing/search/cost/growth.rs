@@ -47,7 +47,7 @@ const WARM_UP_MAX: Duration = Duration::from_secs(30);
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// The protocols whose calls a program may combine, such as consul,dns
+    /// The protocols whose calls a program may combine, such as etcd,native
     #[arg(long, value_delimiter = ',', required_unless_present = "recordings")]
     protocol: Vec<Protocol>,
     /// How long to search, in seconds of CPU time
@@ -94,7 +94,8 @@ enum Stage {
     Enlarge,
 }
 
-/// Shares the time equally among the stages. Returns the number of findings.
+/// Gives half of the time to the exploration, and a quarter to each other stage.
+/// Returns the number of findings.
 fn search(args: &Args, limits: Limits) -> Result<usize> {
     let duration = Duration::from_secs(args.secs);
     let mut rng = Rng::new(args.seed);
@@ -127,7 +128,8 @@ fn search(args: &Args, limits: Limits) -> Result<usize> {
                 Stage::Enlarge => enlarger.enlarge_next(&mut lab, &mut report)?,
             };
 
-            *time += lab.cpu_time() - start_time;
+            let weight = if matches!(stage, Stage::Explore) { 1 } else { 2 };
+            *time += (lab.cpu_time() - start_time) * weight;
             if has_worked {
                 break;
             }

@@ -33,6 +33,15 @@ pub struct Candidate {
     elite_index: Option<usize>,
 }
 
+impl Candidate {
+    fn group(&self) -> Group {
+        (self.scale, self.metric, self.program.steps.last().is_some_and(Step::is_repeated))
+    }
+}
+
+/// The elites whose scores are comparable: by scale, metric, and whether the last call is repeated.
+type Group = (Scale, Metric, bool);
+
 struct Elite {
     candidate: Candidate,
     score: f64,
@@ -87,8 +96,8 @@ impl Pool {
 #[derive(Default)]
 pub struct Archive {
     /// For each scale, the steps that build a state, and all steps that the node accepts.
-    builders: [Pool; 2],
-    accepted_steps: [Pool; 2],
+    builders: [Pool; Scale::ALL.len()],
+    accepted_steps: [Pool; Scale::ALL.len()],
     elites: Vec<Elite>,
     /// The index of each elite, by its call, scale and metric, by whether the call is repeated, and
     /// by the number of earlier steps.
@@ -101,8 +110,8 @@ pub struct Archive {
     /// The time spent on mutating the elites of each call, and on examining them.
     exploring_times: BTreeMap<String, Duration>,
     examining_times: BTreeMap<(String, bool), Duration>,
-    /// The time spent on examining each group of elites whose scores are comparable.
-    group_times: BTreeMap<(Scale, Metric), Duration>,
+    /// The time spent on examining each group.
+    group_times: BTreeMap<Group, Duration>,
 }
 
 impl Archive {
@@ -110,8 +119,21 @@ impl Archive {
         self.baselines.insert(cost.name.clone(), cost.clone());
     }
 
-    /// Learns from a step that has run after `prefix`.
-    pub fn offer(&mut self, scale: Scale, prefix: &Program, trial: &Trial, limits: Limits) {
+    /// Learns the effect of a step that has run after `prefix`.
+    pub fn offer_builder(&mut self, scale: Scale, prefix: &Program, trial: &Trial) {
+        let Trial { step, cost, crash } = trial;
+        if !matches!(step, Step::Call(_)) || crash.is_some() || cost.is_rejected || cost.is_cut {
+            return;
+        }
+
+        self.accepted_steps[scale as usize].offer(prefix, trial);
+        if cost.effect.has_built && prefix.steps.len() < BUILDER_STEPS_MAX {
+            self.builders[scale as usize].offer(prefix, trial);
+        }
+    }
+
+    /// Learns the cost of such a step.
+    pub fn offer_elite(&mut self, scale: Scale, prefix: &Program, trial: &Trial, limits: Limits) {
         let cost = &trial.cost;
         let candidate = |metric, elite_index| Candidate {
             name: cost.name.clone(),
@@ -131,17 +153,16 @@ impl Archive {
             return;
         }
 
-        if matches!(trial.step, Step::Call(_)) && !cost.is_rejected && !cost.is_cut {
-            self.accepted_steps[scale as usize].offer(prefix, trial);
-            if cost.effect.has_built && prefix.steps.len() < BUILDER_STEPS_MAX {
-                self.builders[scale as usize].offer(prefix, trial);
-            }
-        }
-
         for metric in Metric::ALL {
             let score = metric.score(cost);
             let baseline = self.baselines.get(&cost.name).map_or(0.0, |cost| metric.amount(cost));
             if score <= 1.0 || metric.amount(cost) < baseline * PHASE_FACTOR_MIN {
+                continue;
+            }
+
+            // What a single request retains is mostly a buffer, which the next request reuses.
+            let is_single = matches!(&trial.step, Step::Call(call) if call.repetitions == 1);
+            if metric == Metric::RetainedBytes && is_single {
                 continue;
             }
 
@@ -206,7 +227,7 @@ impl Archive {
         }
 
         let group_time = |elite: &Elite| {
-            let group = (elite.candidate.scale, elite.candidate.metric);
+            let group = elite.candidate.group();
             (self.group_times.get(&group).copied().unwrap_or_default(), group)
         };
         let priority = |elite: &Elite| {
@@ -245,7 +266,7 @@ impl Archive {
     pub fn charge_examination(&mut self, candidate: &Candidate, time: Duration) {
         let key = (candidate.name.clone(), candidate.metric.is_memory());
         *self.examining_times.entry(key).or_default() += time;
-        *self.group_times.entry((candidate.scale, candidate.metric)).or_default() += time;
+        *self.group_times.entry(candidate.group()).or_default() += time;
     }
 
     pub fn builder_count(&self) -> usize {

@@ -12,7 +12,7 @@ use quorate_harness::{Protocol, cpu_time};
 
 use super::archive::{Archive, Candidate};
 use super::execution::Execution;
-use super::forms::Forms;
+use super::forms::{Form, Forms};
 use super::lab::{Lab, Mode};
 use super::program::{Call, Program, Scale, Step};
 use super::report::Report;
@@ -21,12 +21,15 @@ const PREFIX_STEPS_MAX: usize = 3;
 const SURVEY_BUILDERS_MAX: u64 = 10;
 /// A copy of the state receives at most this many probes.
 const BATCH_PROBES_MAX: usize = 40;
+const BATCH_READS_MAX: usize = 10;
 /// The probes of an execution take this long, plus three times the time of its prefix.
 const PROBE_TIME_MIN: Duration = Duration::from_millis(15);
 /// The share of the executions with a prefix that also run the phases.
 const PHASE_PROBABILITY: f64 = 0.06;
 /// The share of the random probes that use the same call as an earlier step, with other arguments.
 const SIBLING_PROBABILITY: f64 = 0.15;
+/// The share of the plain probes that are repeated.
+const BURST_PROBABILITY: f64 = 0.1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Strategy {
@@ -44,25 +47,28 @@ enum Strategy {
 
 /// Each strategy with its share of the time.
 const STRATEGIES: [(Strategy, u32); 4] =
-    [(Strategy::Discover, 2), (Strategy::Survey, 4), (Strategy::Mutate, 2), (Strategy::Random, 1)];
+    [(Strategy::Discover, 3), (Strategy::Survey, 5), (Strategy::Mutate, 2), (Strategy::Random, 1)];
 
 pub struct Explorer {
     /// The protocol and the index of each call.
     calls: Vec<(Protocol, usize)>,
+    /// The protocols whose costs the search judges. The others only build states.
+    targets: Vec<Protocol>,
     forms: Forms,
     /// The time that each of `STRATEGIES` has had.
     times: [Duration; STRATEGIES.len()],
 }
 
 impl Explorer {
-    pub fn new(protocols: &[Protocol]) -> Explorer {
+    pub fn new(targets: &[Protocol]) -> Explorer {
         let protocols: BTreeSet<Protocol> =
-            protocols.iter().flat_map(|protocol| [*protocol, protocol.write_protocol()]).collect();
+            targets.iter().flat_map(|protocol| [*protocol, protocol.write_protocol()]).collect();
         let calls_of = |protocol: Protocol| {
             (0..protocol.client(true).call_names().len()).map(move |index| (protocol, index))
         };
         Explorer {
             calls: protocols.into_iter().flat_map(calls_of).collect(),
+            targets: targets.into(),
             forms: Forms::default(),
             times: Default::default(),
         }
@@ -91,14 +97,21 @@ impl Explorer {
 
         let prober = Prober { explorer: self, archive, plan: &plan };
         let mut probe_rng = rng.fork();
-        let is_large = *strategy != Strategy::Discover && !prefix.steps.is_empty();
-        let has_phases = is_large && rng.chance(PHASE_PROBABILITY);
+        let has_phases = match strategy {
+            Strategy::Discover => false,
+            Strategy::Survey => rng.chance(3.0 * PHASE_PROBABILITY),
+            _ => !prefix.steps.is_empty() && rng.chance(PHASE_PROBABILITY),
+        };
         let outcome = lab.run_then(prefix, Mode::Explore, |execution| {
             prober.send_batches(execution, has_phases, &mut probe_rng)
         });
 
         for (index, trial) in outcome.trials.iter().enumerate() {
-            archive.offer(*scale, &prefix.prefix(index.min(prefix.steps.len())), trial, lab.limits);
+            let earlier_steps = prefix.prefix(index.min(prefix.steps.len()));
+            archive.offer_builder(*scale, &earlier_steps, trial);
+            if self.is_target(&trial.step) {
+                archive.offer_elite(*scale, &earlier_steps, trial, lab.limits);
+            }
             if *strategy == Strategy::Discover && index >= prefix.steps.len() {
                 self.forms.offer(prefix, trial);
             }
@@ -113,11 +126,18 @@ impl Explorer {
         }
     }
 
+    fn is_target(&self, step: &Step) -> bool {
+        match step {
+            Step::Call(call) => self.targets.contains(&call.protocol),
+            _ => self.targets.iter().any(|protocol| *protocol == protocol.write_protocol()),
+        }
+    }
+
     fn plan(&self, strategy: Strategy, archive: &mut Archive, rng: &mut Rng) -> Plan {
         let elite = (strategy == Strategy::Mutate).then(|| archive.select_elite(rng)).flatten();
         let scale = match &elite {
             Some(elite) => elite.scale,
-            None if strategy == Strategy::Discover => Scale::Lengths,
+            None if strategy == Strategy::Discover => Scale::Payloads,
             None => *rng.pick(&Scale::ALL),
         };
 
@@ -138,7 +158,10 @@ impl Explorer {
     fn rich_prefix(&self, scale: Scale, rng: &mut Rng) -> Program {
         let mut prefix = Program::default();
         for _ in 0..rng.between(2, SURVEY_BUILDERS_MAX) {
-            let Some(form) = self.forms.builders.pick(rng) else { break };
+            let needs_payload = scale == Scale::Payloads && rng.chance(0.6);
+            let builders =
+                if needs_payload { &self.forms.long_builders } else { &self.forms.builders };
+            let Some(form) = builders.pick(rng) else { continue };
             prefix.has_auth |= form.has_auth;
             prefix.steps.extend(form.clone().varied(scale, rng).steps);
         }
@@ -202,14 +225,56 @@ impl Prober<'_> {
         if let Some(step) = self.plan.elite.as_ref().and_then(|elite| elite.program.steps.last()) {
             time += reporter.run_in_copy(|| drop(execution.probe(step)));
         }
-        for phase in Step::PHASES.iter().filter(|_| has_phases) {
+        for phase in
+            Step::PHASES.iter().filter(|phase| has_phases && self.explorer.is_target(phase))
+        {
             reporter.run_in_copy(|| drop(execution.probe(phase)));
+        }
+        if self.plan.strategy == Strategy::Survey {
+            return self.send_round(execution, rng);
         }
         while time < time_max {
             let mut batch_rng = rng.fork();
             let batch_time = time_max - time;
             time += reporter.run_in_copy(|| self.send_batch(execution, batch_time, &mut batch_rng));
         }
+    }
+
+    /// Sends each call at least once, and other requests of the calls in the prefix.
+    fn send_round(&self, execution: &mut Execution<'_>, rng: &mut Rng) {
+        let Plan { scale, prefix, .. } = self.plan;
+        let mut forms = self.explorer.forms.by_call.round(rng);
+        for (_, call) in prefix.calls().chain(prefix.calls()) {
+            let step = Step::Call(call.sibling(*scale, rng).into_plain(rng));
+            forms.push(Form { program: Program::default().followed_by(&[step]), is_read: false });
+        }
+
+        forms.retain(|form| {
+            form.program.steps.last().is_some_and(|step| self.explorer.is_target(step))
+        });
+        let (reads, writes): (Vec<_>, Vec<_>) = forms.into_iter().partition(|form| form.is_read);
+        let reporter = execution.reporter;
+        for batch in reads.chunks(BATCH_READS_MAX).chain(writes.chunks(1)) {
+            let steps = Vec::from_iter(batch.iter().filter_map(|form| self.form_probe(form, rng)));
+            reporter.run_in_copy(|| {
+                for step in &steps {
+                    if execution.probe(step).effect.is_large || execution.has_ended() {
+                        return;
+                    }
+                }
+            });
+        }
+    }
+
+    /// The last step of a form, as it is or in a large version.
+    fn form_probe(&self, form: &Form, rng: &mut Rng) -> Option<Step> {
+        let mut program = form.program.clone();
+        match (form.is_read, rng.below(8)) {
+            (_, 0..4) => {}
+            (true, 4..7) => program.widen(self.plan.scale),
+            _ => program = program.varied(self.plan.scale, rng),
+        }
+        program.steps.pop()
     }
 
     /// Sends probes until one of them changes the state much. If there is an elite, most batches
@@ -244,9 +309,11 @@ impl Prober<'_> {
 
     fn new_probe(&self, rng: &mut Rng) -> Step {
         match self.plan.strategy {
+            Strategy::Discover if rng.chance(BURST_PROBABILITY) => {
+                Step::Call(self.discovery_call(rng).into_plain(rng).into_burst())
+            }
             Strategy::Discover => Step::Call(self.discovery_call(rng).into_plain(rng)),
-            Strategy::Survey => self.survey_probe(rng).unwrap_or_else(|| self.random_probe(rng)),
-            Strategy::Mutate | Strategy::Random => self.random_probe(rng),
+            _ => self.random_probe(rng),
         }
     }
 
@@ -254,31 +321,13 @@ impl Prober<'_> {
     fn discovery_call(&self, rng: &mut Rng) -> Call {
         let model = match rng.below(8) {
             0 => Some(&self.plan.prefix),
-            1..4 => self.explorer.forms.all.pick(rng),
+            1..4 => self.explorer.forms.by_call.pick_weighted(rng),
             _ => None,
         };
         match model.and_then(|program| program.calls().last()) {
             Some((_, call)) => call.sibling(self.plan.scale, rng),
             None => self.random_call(rng),
         }
-    }
-
-    fn survey_probe(&self, rng: &mut Rng) -> Option<Step> {
-        let Plan { scale, prefix, .. } = self.plan;
-        let mut form = self.explorer.forms.all.pick(rng)?.clone();
-        if rng.chance(SIBLING_PROBABILITY)
-            && let Step::Call(call) =
-                prefix.steps.get(rng.below(prefix.steps.len().max(1) as u64) as usize)?
-        {
-            form.steps = vec![Step::Call(call.sibling(*scale, rng).into_plain(rng))];
-        }
-
-        match rng.below(4) {
-            0 | 1 => {}
-            2 => form.widen(*scale),
-            _ => form = form.varied(*scale, rng),
-        }
-        form.steps.pop()
     }
 
     fn random_call(&self, rng: &mut Rng) -> Call {

@@ -12,30 +12,60 @@ use super::program::{Program, Step};
 /// The effect of a request does not show all its options, so several forms may share one.
 const FORMS_PER_EFFECT: u32 = 4;
 
-/// Programs by the name of their last call, so that a call with many forms does not displace the
-/// others.
-#[derive(Default)]
-pub struct FormsByCall(BTreeMap<String, Vec<Program>>);
+/// A request that sends this many bytes has a long payload.
+const LONG_REQUEST_BYTES: usize = 10_000;
+/// A round has one form of each call, and one more for each of this many forms.
+const FORMS_PER_PROBE: usize = 8;
+const PROBES_PER_CALL_MAX: usize = 5;
 
-impl FormsByCall {
-    /// A call with many forms deserves more attention, so it wins a draw between two.
+/// A program of one or two plain calls.
+#[derive(Clone)]
+pub struct Form {
+    pub program: Program,
+    /// Whether the last call has changed no record.
+    pub is_read: bool,
+}
+
+/// Forms in groups, so that a large group does not displace the others.
+#[derive(Default)]
+pub struct Groups(BTreeMap<u64, Vec<Form>>);
+
+impl Groups {
     pub fn pick(&self, rng: &mut Rng) -> Option<&Program> {
-        let mut draw = || self.0.values().nth(rng.below(self.0.len().max(1) as u64) as usize);
-        let programs = [draw()?, draw()?].into_iter().max_by_key(|programs| programs.len())?;
-        Some(rng.pick(programs))
+        let forms = self.0.values().nth(rng.below(self.0.len().max(1) as u64) as usize)?;
+        Some(&rng.pick(forms).program)
     }
 
-    fn add(&mut self, name: &str, program: Program) {
-        self.0.entry(name.into()).or_default().push(program);
+    /// Prefers large groups.
+    pub fn pick_weighted(&self, rng: &mut Rng) -> Option<&Program> {
+        let count: usize = self.0.values().map(Vec::len).sum();
+        let form = self.0.values().flatten().nth(rng.below(count.max(1) as u64) as usize)?;
+        Some(&form.program)
+    }
+
+    /// Picks at least one form of each group.
+    pub fn round(&self, rng: &mut Rng) -> Vec<Form> {
+        let mut round = Vec::new();
+        for forms in self.0.values() {
+            let count = (1 + forms.len() / FORMS_PER_PROBE).min(PROBES_PER_CALL_MAX);
+            round.extend((0..count).map(|_| rng.pick(forms).clone()));
+        }
+        round
+    }
+
+    fn add(&mut self, key: impl Hash, form: &Form) {
+        self.0.entry(hash(key)).or_default().push(form.clone());
     }
 }
 
 #[derive(Default)]
 pub struct Forms {
-    pub all: FormsByCall,
-    /// The forms that add to the state, and those of them that need no earlier step.
-    pub builders: FormsByCall,
-    pub first_builders: FormsByCall,
+    pub by_call: Groups,
+    /// The forms that add to the state, by their effect.
+    pub builders: Groups,
+    /// The builders that need no earlier step, and those that store a long payload.
+    pub first_builders: Groups,
+    pub long_builders: Groups,
     /// How often a form has had each feature, without and with an earlier step.
     feature_counts: BTreeMap<u64, [u32; 2]>,
 }
@@ -58,14 +88,23 @@ impl Forms {
             return;
         }
 
-        let program = prefix.clone().followed_by(std::slice::from_ref(step));
-        if cost.effect.has_built {
-            self.builders.add(&cost.name, program.clone());
+        let mut single_call = call.clone();
+        single_call.repetitions = 1;
+        let program = prefix.clone().followed_by(&[Step::Call(single_call)]);
+        let form = Form { program, is_read: cost.bytes.changed == 0 && !cost.effect.has_built };
+        self.by_call.add(&cost.name, &form);
+        if !cost.effect.has_built {
+            return;
         }
-        if cost.effect.has_built && depth == 0 {
-            self.first_builders.add(&cost.name, program.clone());
+
+        let effect = (&cost.name, cost.effect.signature);
+        self.builders.add(effect, &form);
+        if depth == 0 {
+            self.first_builders.add(effect, &form);
         }
-        self.all.add(&cost.name, program);
+        if cost.bytes.sent / cost.requests >= LONG_REQUEST_BYTES {
+            self.long_builders.add(effect, &form);
+        }
     }
 
     /// Counts a feature. Returns how often it has occurred with at most `depth` earlier steps.

@@ -159,11 +159,11 @@ fn set_huge_pages(is_enabled: bool) {
     let _ = rustix::thread::disable_transparent_huge_pages(!is_enabled);
 }
 
-/// Touches as much memory as the node may use, and frees it. On a virtual machine, the first access
-/// to a page can take far longer than the request that causes it.
+/// Touches as much memory as a fragmented heap may span, and frees it. On a virtual machine, the
+/// first access to a page can take far longer than the request that causes it.
 pub fn map_heap() {
     const BLOCK_BYTES: usize = 64 << 10;
-    let blocks = (0..MEMORY_BYTES / 8 * 7 / BLOCK_BYTES).map(|_| vec![1u8; BLOCK_BYTES]);
+    let blocks = (0..MEMORY_BYTES / 2 * 3 / BLOCK_BYTES).map(|_| vec![1u8; BLOCK_BYTES]);
     std::hint::black_box(Vec::from_iter(blocks));
 }
 

@@ -25,24 +25,33 @@ const EDITS_MAX: usize = 6;
 /// Most mutations hit a value that the request does not use, so they are tried this many times.
 const MUTATION_ATTEMPTS: usize = 24;
 
-/// The sizes at which the search explores. A product of a count and a length shows at the first
-/// scale, and a product of two counts at the second.
+/// The sizes at which the search explores. A product of a count and a length shows at the first two
+/// scales, and a product of two counts at the third.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scale {
-    Lengths,
+    Payloads,
+    Names,
     Counts,
 }
 
 impl Scale {
-    pub const ALL: [Scale; 2] = [Scale::Lengths, Scale::Counts];
+    pub const ALL: [Scale; 3] = [Scale::Payloads, Scale::Names, Scale::Counts];
 
     fn repetitions(self) -> usize {
-        if self == Scale::Lengths { 32 } else { 256 }
+        if self == Scale::Counts { 256 } else { 32 }
     }
 
     /// The length of a list. It is below the protocols' limits for a transaction.
     fn width(self) -> usize {
-        if self == Scale::Lengths { 14 } else { 100 }
+        if self == Scale::Counts { 100 } else { 14 }
+    }
+
+    fn name(self, text: Text) -> Text {
+        if self == Scale::Names { text } else { text.shortened() }
+    }
+
+    fn payload(self, text: Text) -> Text {
+        if self == Scale::Payloads { text } else { text.shortened() }
     }
 }
 
@@ -92,7 +101,7 @@ impl Text {
             96..98 => Text::Noise,
             _ => Text::Escapes,
         };
-        if scale == Scale::Counts { text.shortened() } else { text }
+        scale.name(text)
     }
 
     fn random_payload(scale: Scale, rng: &mut Rng) -> Text {
@@ -102,7 +111,7 @@ impl Text {
             15..19 => Text::Noise,
             _ => Text::Escapes,
         };
-        if scale == Scale::Counts { text.shortened() } else { text }
+        scale.payload(text)
     }
 
     fn shortened(self) -> Text {
@@ -282,6 +291,11 @@ impl Call {
     pub fn into_plain(self, rng: &mut Rng) -> Call {
         let texts = std::array::from_fn(|_| if rng.chance(0.9) { Text::Same } else { Text::Other });
         Call { texts, width: 0, depth: 0, repetitions: 1, ..self }
+    }
+
+    /// Repeats a plain call. Only that shows whether it leaves a small object, such as a watch.
+    pub fn into_burst(self) -> Call {
+        Call { payload: Text::Same, repetitions: Scale::Counts.width(), ..self }
     }
 
     /// Gives each name a counter with this probability.
@@ -580,15 +594,12 @@ impl Program {
     /// which attaches many objects to one.
     pub fn varied(mut self, scale: Scale, rng: &mut Rng) -> Program {
         let counts_all = rng.chance(0.35);
-        let has_long_names = scale == Scale::Lengths && rng.chance(0.2);
-        let counter = if has_long_names { Text::LongCounter } else { Text::Counter };
+        let counter = scale.name(if rng.chance(0.8) { Text::LongCounter } else { Text::Counter });
 
         let last_index = self.steps.len() - 1;
         for (index, step) in self.steps.iter_mut().enumerate() {
             let Step::Call(call) = step else { continue };
-            if scale == Scale::Counts {
-                call.payload = call.payload.shortened();
-            }
+            call.payload = scale.payload(call.payload);
 
             if counts_all {
                 call.add_counters(1.0, counter, rng);
