@@ -169,7 +169,9 @@ impl Sample {
 
     fn multiply(&mut self, Candidate { metric, scale, .. }: &Candidate, lab: &mut Lab) {
         loop {
-            let programs = self.program.multiplications(*scale);
+            // Repeating a read only adds up its costs.
+            let step_count = self.program.steps.len() - usize::from(self.cost.bytes.changed == 0);
+            let programs = self.program.multiplications(*scale, step_count);
             let samples = programs.iter().filter_map(|program| Sample::of(program, lab));
             let score = |sample: &Sample| metric.score(&sample.cost);
             let best = samples.max_by(|a, b| score(a).total_cmp(&score(b)));

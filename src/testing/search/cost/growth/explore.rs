@@ -142,9 +142,13 @@ impl Explorer {
         };
 
         let prefix = match (strategy, &elite) {
+            (_, Some(elite)) if rng.chance(0.4) => {
+                let prefix = elite.program.prefix(elite.program.steps.len() - 1);
+                self.enriched(prefix, scale, rng)
+            }
             (_, Some(elite)) => mutate_prefix(elite, archive, rng),
             (Strategy::Discover, _) => self.plain_prefix(rng),
-            (Strategy::Survey, _) => self.rich_prefix(scale, rng),
+            (Strategy::Survey, _) => self.enriched(Program::default(), scale, rng),
             _ => random_prefix(scale, archive, rng),
         };
         Plan { strategy, scale, prefix, elite }
@@ -155,9 +159,9 @@ impl Explorer {
         form.cloned().unwrap_or(Program { has_auth: rng.chance(0.15), ..Program::default() })
     }
 
-    fn rich_prefix(&self, scale: Scale, rng: &mut Rng) -> Program {
-        let mut prefix = Program::default();
-        for _ in 0..rng.between(2, SURVEY_BUILDERS_MAX) {
+    /// Appends large versions of random builders.
+    fn enriched(&self, mut prefix: Program, scale: Scale, rng: &mut Rng) -> Program {
+        for _ in prefix.steps.len() as u64..rng.between(2, SURVEY_BUILDERS_MAX) {
             let needs_payload = scale == Scale::Payloads && rng.chance(0.6);
             let builders =
                 if needs_payload { &self.forms.long_builders } else { &self.forms.builders };

@@ -564,11 +564,14 @@ impl Program {
     }
 
     /// The programs that repeat calls which this one sends only once, for new names. They turn a
-    /// relation between two objects into many such relations.
-    pub fn multiplications(&self, scale: Scale) -> Vec<Program> {
+    /// relation between two objects into many such relations. Only the first `step_count` steps
+    /// change.
+    pub fn multiplications(&self, scale: Scale, step_count: usize) -> Vec<Program> {
         let mut all_calls = self.clone();
         let mut programs = Vec::new();
-        for (index, call) in self.calls().filter(|(_, call)| call.repetitions == 1) {
+        let is_single =
+            |(index, call): &(usize, &Call)| *index < step_count && call.repetitions == 1;
+        for (index, call) in self.calls().filter(is_single) {
             let calls = call.multiplications(scale.repetitions());
             all_calls.steps[index] = Step::Call(calls[0].clone());
             programs.push(all_calls.clone());
