@@ -156,7 +156,8 @@ impl Explorer {
 
     fn plain_prefix(&self, rng: &mut Rng) -> Program {
         let form = rng.chance(0.6).then(|| self.forms.first_builders.pick(rng)).flatten();
-        form.cloned().unwrap_or(Program { has_auth: rng.chance(0.15), ..Program::default() })
+        let has_auth = rng.chance(0.15);
+        form.map_or(Program { has_auth, ..Program::default() }, |form| form.program.clone())
     }
 
     /// Appends large versions of random builders.
@@ -166,8 +167,8 @@ impl Explorer {
             let builders =
                 if needs_payload { &self.forms.long_builders } else { &self.forms.builders };
             let Some(form) = builders.pick(rng) else { continue };
-            prefix.has_auth |= form.has_auth;
-            prefix.steps.extend(form.clone().varied(scale, rng).steps);
+            prefix.has_auth |= form.program.has_auth;
+            prefix.steps.extend(form.large_builder(scale, rng).steps);
         }
         prefix
     }
@@ -275,7 +276,7 @@ impl Prober<'_> {
         let mut program = form.program.clone();
         match (form.is_read, rng.below(8)) {
             (_, 0..4) => {}
-            (true, 4..7) => program.widen(self.plan.scale),
+            (true, 4..6) => program.widen(self.plan.scale),
             _ => program = program.varied(self.plan.scale, rng),
         }
         program.steps.pop()

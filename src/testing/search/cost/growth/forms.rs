@@ -7,7 +7,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use quorate_base::Rng;
 
 use super::lab::Trial;
-use super::program::{Program, Step};
+use super::program::{Dimension, Program, Scale, Step};
 
 /// The effect of a request does not show all its options, so several forms may share one.
 const FORMS_PER_EFFECT: u32 = 4;
@@ -17,6 +17,7 @@ const LONG_REQUEST_BYTES: usize = 10_000;
 /// A round has one form of each call, and one more for each of this many forms.
 const FORMS_PER_PROBE: usize = 8;
 const PROBES_PER_CALL_MAX: usize = 5;
+const CHEAP_REPETITION_FACTOR: f64 = 8.0;
 
 /// A program of one or two plain calls.
 #[derive(Clone)]
@@ -26,14 +27,25 @@ pub struct Form {
     pub is_read: bool,
 }
 
+impl Form {
+    /// A large version of a form that builds a state. Objects without a record, such as watches,
+    /// are cheap to create and to visit, so a cost shows only with more of them.
+    pub fn large_builder(&self, scale: Scale, rng: &mut Rng) -> Program {
+        let program = self.program.clone().varied(scale, rng);
+        let repetitions = Dimension::Repetitions(program.steps.len() - 1);
+        let is_cheap = self.is_read && scale == Scale::Counts;
+        program.scaled(&[repetitions], if is_cheap { CHEAP_REPETITION_FACTOR } else { 1.0 })
+    }
+}
+
 /// Forms in groups, so that a large group does not displace the others.
 #[derive(Default)]
 pub struct Groups(BTreeMap<u64, Vec<Form>>);
 
 impl Groups {
-    pub fn pick(&self, rng: &mut Rng) -> Option<&Program> {
+    pub fn pick(&self, rng: &mut Rng) -> Option<&Form> {
         let forms = self.0.values().nth(rng.below(self.0.len().max(1) as u64) as usize)?;
-        Some(&rng.pick(forms).program)
+        Some(rng.pick(forms))
     }
 
     /// Prefers large groups.
@@ -91,7 +103,7 @@ impl Forms {
         let mut single_call = call.clone();
         single_call.repetitions = 1;
         let program = prefix.clone().followed_by(&[Step::Call(single_call)]);
-        let form = Form { program, is_read: cost.bytes.changed == 0 && !cost.effect.has_built };
+        let form = Form { program, is_read: cost.bytes.changed == 0 };
         self.by_call.add(&cost.name, &form);
         if !cost.effect.has_built {
             return;
