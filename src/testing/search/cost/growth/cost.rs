@@ -105,6 +105,12 @@ impl Cost {
         }
     }
 
+    /// The nanoseconds for each byte of the requests and responses, including all fixed costs.
+    pub fn time_per_byte(&self) -> f64 {
+        let bytes = SENT_BYTES_MIN + self.bytes.sent + self.bytes.received / 8;
+        self.times.chargeable.as_nanos() as f64 / bytes as f64
+    }
+
     pub fn exceeds_memory(&self) -> bool {
         self.bytes.peak_heap > HEAP_BYTES_MAX
     }

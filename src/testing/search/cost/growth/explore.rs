@@ -22,6 +22,8 @@ const SURVEY_BUILDERS_MAX: u64 = 10;
 /// A copy of the state receives at most this many probes.
 const BATCH_PROBES_MAX: usize = 40;
 const BATCH_READS_MAX: usize = 10;
+/// The number of reads from which a survey selects one to edit, and the number of edits.
+const FUZZ_PROBES: usize = 40;
 /// The probes of an execution take this long, plus three times the time of its prefix.
 const PROBE_TIME_MIN: Duration = Duration::from_millis(15);
 /// The share of the executions with a prefix that also run the phases.
@@ -236,6 +238,8 @@ impl Prober<'_> {
             reporter.run_in_copy(|| drop(execution.probe(phase)));
         }
         if self.plan.strategy == Strategy::Survey {
+            let mut fuzz_rng = rng.fork();
+            reporter.run_in_copy(|| self.fuzz_texts(execution, &mut fuzz_rng));
             return self.send_round(execution, rng);
         }
         while time < time_max {
@@ -268,6 +272,39 @@ impl Prober<'_> {
                     }
                 }
             });
+        }
+    }
+
+    /// Finds the slowest of some reads with a pattern, a filter or JSON. Then edits these texts, and
+    /// keeps each edit that makes the read slower.
+    fn fuzz_texts(&self, execution: &mut Execution<'_>, rng: &mut Rng) {
+        let forms = &self.explorer.forms.editable_reads;
+        let mut slowest: Option<(Call, f64)> = None;
+
+        for index in 0..2 * FUZZ_PROBES {
+            let call = match &slowest {
+                Some((call, _)) if index >= FUZZ_PROBES => {
+                    call.clone().edited(self.plan.scale, rng)
+                }
+                _ => match forms.pick_weighted(rng).and_then(|form| form.calls().last()) {
+                    Some((_, call)) if self.explorer.targets.contains(&call.protocol) => {
+                        call.clone()
+                    }
+                    _ => return,
+                },
+            };
+
+            let cost = execution.probe(&Step::Call(call.clone()));
+            if cost.effect.is_large || execution.has_ended() {
+                return;
+            }
+
+            // The first probe pays for the page faults of a new process.
+            let time = cost.time_per_byte();
+            if index > 0 && !cost.is_rejected && slowest.as_ref().is_none_or(|(_, max)| time > *max)
+            {
+                slowest = Some((call, time));
+            }
         }
     }
 

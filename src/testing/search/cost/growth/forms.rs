@@ -73,6 +73,8 @@ impl Groups {
 #[derive(Default)]
 pub struct Forms {
     pub by_call: Groups,
+    /// The reads whose patterns, filters or JSON an edit can change.
+    pub editable_reads: Groups,
     /// The forms that add to the state, by their effect.
     pub builders: Groups,
     /// The builders that need no earlier step, and those that store a long payload.
@@ -105,6 +107,9 @@ impl Forms {
         let program = prefix.clone().followed_by(&[Step::Call(single_call)]);
         let form = Form { program, is_read: cost.bytes.changed == 0 };
         self.by_call.add(&cost.name, &form);
+        if form.is_read && call.is_editable() {
+            self.editable_reads.add(&cost.name, &form);
+        }
         if !cost.effect.has_built {
             return;
         }

@@ -373,15 +373,26 @@ impl Call {
                     None => self.flags.push(flag),
                 }
             }
-            _ => self.mutate_arguments(scale, rng),
+            _ => {
+                let is_http = matches!(self.protocol, Protocol::Consul | Protocol::Gateway);
+                self.mutate_arguments(is_http && rng.chance(0.4), scale, rng);
+            }
         }
     }
 
-    fn mutate_arguments(&mut self, scale: Scale, rng: &mut Rng) {
-        let sample = self.sample();
-        let is_http = matches!(self.protocol, Protocol::Consul | Protocol::Gateway);
-        let changes_edits = is_http && rng.chance(0.4);
+    /// Whether the request has a pattern, a filter, rules or JSON.
+    pub fn is_editable(&self) -> bool {
+        let edit_seeds = Vec::from_iter(0..4 * EDITS_MAX as u64);
+        Call { edit_seeds, ..self.clone() }.sample() != self.sample()
+    }
 
+    pub fn edited(mut self, scale: Scale, rng: &mut Rng) -> Call {
+        self.mutate_arguments(true, scale, rng);
+        self
+    }
+
+    fn mutate_arguments(&mut self, changes_edits: bool, scale: Scale, rng: &mut Rng) {
+        let sample = self.sample();
         for _ in 0..MUTATION_ATTEMPTS {
             let mut call = self.clone();
             if changes_edits {
