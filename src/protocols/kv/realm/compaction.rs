@@ -46,6 +46,7 @@ impl Store {
         let mut is_done = false;
         let is_paged = self.is_paged();
         let first_number = self.first_unfreed_change;
+
         while *remaining > 0 && !is_done {
             let number = self.first_unfreed_change;
             if let Some((count, bytes)) = self
@@ -57,12 +58,14 @@ impl Store {
                 self.change_bytes -= bytes;
                 continue;
             }
+
             let must_yield = number > first_number && meter.should_yield();
             if must_yield
                 || is_paged && (self.should_pause() || !self.history.cache_entry(number, meter))
             {
                 return None;
             }
+
             let Some(entry) = self.history.entry(number, access).always_ok() else { break };
             let change = Change::parse(entry);
             is_done = change.revision >= *below_revision;
@@ -81,11 +84,13 @@ impl Store {
                     self.tables[KEYS].remove(change.key, meter);
                     self.deleted_keys.remove(change.key, meter);
                 }
+
                 *remaining = remaining.saturating_sub(if change.is_deletion { *weight } else { 1 });
                 self.first_unfreed_change += 1;
                 self.change_bytes -= entry.bytes as u64;
             }
         }
+
         self.history.truncate_front(self.first_unfreed_change);
         Some(is_done || self.first_unfreed_change == self.history.end())
     }

@@ -251,6 +251,7 @@ impl Store {
         let mut old_size_bytes = 0;
         let mut entry_bytes = 0;
         let mut was_deleted = false;
+
         self.tables[KEYS].put_with(table_key(key), &mut self.record_buf, meter, |old, record| {
             let stored = old.map(split_record).filter(|(_, version)| version.is_live());
             let tombstone = stored.and_then(|(change, _)| tombstones.covering(key, change));
@@ -265,6 +266,7 @@ impl Store {
                 old_version.map(|old_version| PreviousRef { lease: old_version.lease(), change });
             old_size_bytes =
                 stored.map_or(0, |(_, version)| key.len() + CHANGE_NUMBER_BYTES + version.0.len());
+
             record.clear();
             record.extend_from_slice(&change.to_le_bytes());
             record.extend_from_slice(&version_header(
@@ -277,6 +279,7 @@ impl Store {
                 record.extend_from_slice(&sub_revision.to_le_bytes());
             }
             record.extend_from_slice(value);
+
             // Write the history entry after the record. The record is read again soon, and its
             // stores would otherwise queue behind the cache misses of the history.
             entry_bytes = match tombstone.zip(old) {
@@ -287,6 +290,7 @@ impl Store {
                 None => append_change(history, revision, key, false, old, meter),
             };
         });
+
         if previous.is_none() && !self.tombstones.is_empty() {
             self.detach(key, covered_lease, meter);
             self.index_key(key, true, meter);

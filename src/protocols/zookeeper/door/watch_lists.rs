@@ -44,7 +44,7 @@ impl Zk {
             return;
         }
 
-        // The new list replaces one that nobody has taken.
+        // Free the previous list if no job has fetched it.
         self.discard_watch_list();
         let listings = &self.stats.listings;
         let slot = &listings.watches[usize::from(self.origin.edge_id())];
