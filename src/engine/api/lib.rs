@@ -59,6 +59,6 @@ pub use realm::gauges::{Gauges, LiveStatus};
 pub use realm::leader::LeaderTasks;
 pub use realm::paging::Paging;
 pub use realm::query::{Query, QueryCursor, QueryStep, View, WeakView};
-pub use realm::{InconsistentState, NodeEvent, Realm};
-pub use realms::{RealmSpec, Realms};
+pub use realm::{InconsistentState, LongCommands, NodeEvent, Realm};
+pub use realms::{AddedData, RealmSpec, Realms};
 pub use work_limits::{Phase, WorkLimits};

@@ -262,11 +262,11 @@ impl Machine {
         body.len() - rest.len()
     }
 
-    /// See `Realm::may_take_long`.
+    /// See `LongCommands::may_take_long`.
     #[inline]
     pub fn may_take_long(&self, command: &Command<'_>, meter: &Meter) -> bool {
         self.realms
-            .with_long_commands(command.envelope.realm)
+            .long_commands(command.envelope.realm)
             .is_some_and(|realm| realm.may_take_long(command, meter))
     }
 

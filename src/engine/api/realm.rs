@@ -159,16 +159,10 @@ pub trait Realm: Any + Send {
         false
     }
 
-    /// Whether `may_take_long` can return true. The engine asks once, and otherwise saves that call
-    /// for each command.
-    fn has_long_commands(&self) -> bool {
-        false
-    }
-
-    /// Whether this command is about to block queries for many turns. The edges then get current
-    /// views first, so that they can serve reads meanwhile.
-    fn may_take_long(&self, command: &Command<'_>, meter: &Meter) -> bool {
-        false
+    /// Returns the realm itself if some of its commands block queries for many turns. The result
+    /// must always be the same.
+    fn long_commands(&self) -> Option<&dyn LongCommands> {
+        None
     }
 
     /// Called between two turns of a command whose `Effects::changes` no longer fit into memory.
@@ -218,6 +212,13 @@ pub trait Realm: Any + Send {
     fn paging_mut(&mut self) -> Option<&mut dyn Paging> {
         None
     }
+}
+
+/// A realm whose commands can block queries for many turns.
+pub trait LongCommands {
+    /// Whether this command is about to do so. The edges then get current views first, so that they
+    /// can serve reads meanwhile.
+    fn may_take_long(&self, command: &Command<'_>, meter: &Meter) -> bool;
 }
 
 /// Something that has happened on this node, outside the log.

@@ -28,12 +28,8 @@ pub struct RealmSpec {
     /// The number of error replies with which the leader rejects a command while the disks are
     /// full. It is 0 for a command that adds no data, and is therefore never rejected.
     pub rejection_count: fn(&Command<'_>) -> u32,
-    /// Whether all data that a command adds can be evicted. A node accepts such commands even if it
-    /// has no memory for other data. Their keys must not exceed `RealmSpec::SHORT_KEY_MAX`.
-    pub adds_only_evictable: fn(&Command<'_>) -> bool,
-    /// Whether a client above its `MemoryQuota` may send a command that adds data. Such commands
-    /// must add next to nothing that stays in memory, however often they are repeated.
-    pub is_exempt_from_quota: fn(&Command<'_>) -> bool,
+    /// What a command adds to the memory. `MemoryQuota` rejects commands by this class.
+    pub added_data: fn(&Command<'_>) -> AddedData,
     /// Whether a node may drop a command of this kind when it has waited too long for a leader.
     /// Such a command could overwrite what its client has since written through another member.
     /// The commands that a node issues for its own purposes are not repeated, so they must not
@@ -50,6 +46,24 @@ pub struct RealmSpec {
     pub reply_count: fn(&Command<'_>) -> u32,
     /// How messages show the keys of a lost range.
     pub key_style: KeyStyle,
+}
+
+/// The data that a command can add to the memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AddedData {
+    /// Next to nothing stays in memory, however often the command is repeated. Even a client above
+    /// its quota may send it.
+    Negligible,
+    /// All of it can be evicted, and no key exceeds `RealmSpec::SHORT_KEY_MAX`. A client within its
+    /// quota may send the command even if the node has no memory for other data.
+    Evictable,
+    Unevictable,
+}
+
+impl AddedData {
+    pub fn evictable_if(is_evictable: bool) -> AddedData {
+        if is_evictable { AddedData::Evictable } else { AddedData::Unevictable }
+    }
 }
 
 impl RealmSpec {
@@ -69,8 +83,7 @@ impl RealmSpec {
             is_exactly_once: false,
             internal_user: 0,
             rejection_count: |_| 1,
-            adds_only_evictable: |_| false,
-            is_exempt_from_quota: |_| false,
+            added_data: |_| AddedData::Unevictable,
             can_expire: |_| true,
             is_short_query: None,
             is_blocked_by: |_, _| false,

@@ -122,10 +122,7 @@ impl Catalog {
             rejection_count: |command| {
                 ops::no_space_reply_count(command.envelope.kind, command.payload)
             },
-            adds_only_evictable: paging::adds_only_evictable,
-            is_exempt_from_quota: |command| {
-                ops::is_exempt_from_quota(command.envelope.kind, command.payload)
-            },
+            added_data: paging::added_data,
             can_expire: |kind| kind == ops::WRITE,
             is_blocked_by: paging::is_blocked_by,
             key_style: KeyStyle { noun: "Consul keys", ..KeyStyle::default() },

@@ -50,9 +50,9 @@ pub use node::{Node, NodeKind};
 use ops::{code, kind};
 use quorate_api::loss::{KeyStyle, Loss, LostRange, ReadError};
 use quorate_api::{
-    ApplyContext, CurrentView, Effects, Exhausted, Gauges, InconsistentState, LeaderTasks, Member,
-    Meter, NodeEvent, Paging, Progress, Query, QueryCursor, QueryStep, Rate, Realm, RealmSpec,
-    View,
+    AddedData, ApplyContext, CurrentView, Effects, Exhausted, Gauges, InconsistentState,
+    LeaderTasks, LongCommands, Member, Meter, NodeEvent, Paging, Progress, Query, QueryCursor,
+    QueryStep, Rate, Realm, RealmSpec, View,
 };
 use quorate_base::Nanos;
 use quorate_tables::access::Fallible;
@@ -168,8 +168,9 @@ impl Tree {
                 let is_rejectable = command.envelope.principal == REJECTABLE_SESSION;
                 (is_rejectable || ops::adds_data(command.envelope.kind, command.payload)).into()
             },
-            adds_only_evictable: |command| {
-                ops::adds_only_evictable(command.envelope.kind, command.payload)
+            added_data: |command| {
+                let Command { envelope, payload } = command;
+                AddedData::evictable_if(ops::adds_only_evictable(envelope.kind, payload))
             },
             // The writes of a session must take effect without gaps, and the tree itself rejects
             // them once the session has moved.
@@ -396,12 +397,8 @@ impl Realm for Tree {
         Ok(QueryStep::View(View::new(Arc::new(view))))
     }
 
-    fn has_long_commands(&self) -> bool {
-        true
-    }
-
-    fn may_take_long(&self, command: &Command<'_>, _: &Meter) -> bool {
-        self.may_delete_many(command)
+    fn long_commands(&self) -> Option<&dyn LongCommands> {
+        Some(self)
     }
 
     fn is_partially_applied(&self) -> bool {

@@ -7,7 +7,7 @@ use quorate_tables::{History, RealmId, Table};
 
 use crate::core::Core;
 use crate::realm::paging::Paging;
-use crate::realm::{NodeEvent, Realm};
+use crate::realm::{LongCommands, NodeEvent, Realm};
 use crate::realms::Realms;
 
 /// Finds a realm by its id in constant time. Iterators yield the realms in the order of their ids,
@@ -30,6 +30,7 @@ struct Entry {
     /// The results of `Realm::supports`, indexed by kind. They save an indirect call for each
     /// command.
     supported_kinds: Box<[bool; 1 << u8::BITS]>,
+    /// Saves the indirect call of `Realm::long_commands` for most realms.
     has_long_commands: bool,
 }
 
@@ -61,7 +62,7 @@ impl RealmTable {
         }
 
         let supported_kinds = Box::new(std::array::from_fn(|kind| realm.supports(kind as u8)));
-        let has_long_commands = realm.has_long_commands();
+        let has_long_commands = realm.long_commands().is_some();
         self.entries.resize_with(id.index(), || None);
         self.entries.push(Some(Entry { realm, supported_kinds, has_long_commands }));
     }
@@ -94,11 +95,10 @@ impl RealmTable {
         Some(&mut *entry.realm)
     }
 
-    /// Returns the realm if `Realm::has_long_commands` is true.
     #[inline]
-    pub fn with_long_commands(&self, id: RealmId) -> Option<&dyn Realm> {
+    pub fn long_commands(&self, id: RealmId) -> Option<&dyn LongCommands> {
         let entry = self.entries.get(id.index())?.as_ref()?;
-        entry.has_long_commands.then_some(&*entry.realm)
+        if entry.has_long_commands { entry.realm.long_commands() } else { None }
     }
 
     #[inline]

@@ -18,7 +18,7 @@ const SOLE_RECORD_BYTES: usize = PAGE_MAX / 2;
 const KEY_OVERHEAD_MAX: usize = 512;
 
 /// What a realm typically derives from a record that stays in memory, such as a timer.
-const DERIVED_BYTES: u64 = 64;
+const DERIVED_BYTES: usize = 64;
 
 /// A key's share of what stays in an inner node or in the checkpoint's index when its leaf is
 /// evicted. Only the first key of each leaf stays.
@@ -31,13 +31,23 @@ pub(super) fn long_key_bytes(key: &[u8], value_len: usize) -> u64 {
 /// keys are as long as its first one.
 #[inline]
 pub(super) fn leaf_key_bytes(first_key: &[u8], record_bytes: usize) -> u64 {
-    let counted_bytes = first_key.len().saturating_sub(SHORT_KEY_BYTES);
-    let key_bytes = counted_bytes + (2 * counted_bytes).min(KEY_OVERHEAD_MAX);
     let filled_bytes = record_bytes.min(SOLE_RECORD_BYTES);
-    (key_bytes * filled_bytes / SOLE_RECORD_BYTES) as u64
+    (Table::unevictable_key_bytes_max(first_key.len()) * filled_bytes / SOLE_RECORD_BYTES) as u64
 }
 
 impl Table {
+    /// The most that a key adds to `unevictable_bytes` in an evictable table.
+    #[inline]
+    pub fn unevictable_key_bytes_max(key_len: usize) -> usize {
+        let counted_bytes = key_len.saturating_sub(SHORT_KEY_BYTES);
+        counted_bytes + (2 * counted_bytes).min(KEY_OVERHEAD_MAX)
+    }
+
+    /// The most that a record adds to `unevictable_bytes` in another table, besides its value.
+    pub fn unevictable_record_bytes_max(key_len: usize) -> usize {
+        key_len + 2 * Table::unevictable_key_bytes_max(key_len) + DERIVED_BYTES
+    }
+
     /// Updates the estimate for a value of another length, which changes its key's share of a leaf.
     #[inline]
     pub(super) fn on_value_resized(&mut self, key: &[u8], old_len: usize, new_len: usize) {
@@ -59,7 +69,7 @@ impl Table {
         if self.is_evictable {
             self.long_key_bytes
         } else {
-            self.bytes + 2 * self.long_key_bytes + DERIVED_BYTES * self.count
+            self.bytes + 2 * self.long_key_bytes + DERIVED_BYTES as u64 * self.count
         }
     }
 }
@@ -112,6 +122,22 @@ mod tests {
 
         table.remove(&key, &meter);
         assert_eq!(table.unevictable_bytes(), 0);
+    }
+
+    #[test]
+    fn the_bounds_hold_for_a_record_with_its_own_leaf() {
+        for key_len in [10, 200, 5000] {
+            let [mut table, mut evictable_table] =
+                [false, true].map(|is_evictable| Table { is_evictable, ..Table::new() });
+            for table in [&mut table, &mut evictable_table] {
+                table.put(&vec![b'k'; key_len], &[0; SOLE_RECORD_BYTES], &Meter::unlimited());
+            }
+
+            let record_bytes = Table::unevictable_record_bytes_max(key_len) + SOLE_RECORD_BYTES;
+            assert_eq!(table.unevictable_bytes(), record_bytes as u64);
+            let key_bytes = Table::unevictable_key_bytes_max(key_len);
+            assert_eq!(evictable_table.unevictable_bytes(), key_bytes as u64);
+        }
     }
 
     #[test]

@@ -315,7 +315,7 @@ impl<'a> Op<'a> {
     }
 
     /// Whether the operation adds next to nothing to the data that stays in memory.
-    fn is_exempt_from_quota(&self) -> bool {
+    pub(super) fn adds_negligible_data(&self) -> bool {
         match self {
             // The key exists, and its value can be evicted.
             Op::Key(Verb::Unlock, ..) => true,
@@ -353,14 +353,6 @@ pub fn no_space_reply_count(kind: u8, payload: &[u8]) -> u32 {
     let has_header = kind == WRITE && take_header(&mut fields).is_some();
     let mut ops = std::iter::from_fn(|| Op::take(&mut fields));
     u32::from(has_header && ops.any(|op| op.adds_data()))
-}
-
-/// Whether a client that has exceeded its memory quota may still send this command.
-pub fn is_exempt_from_quota(kind: u8, payload: &[u8]) -> bool {
-    let mut fields = FieldReader(payload);
-    let has_header = kind == WRITE && take_header(&mut fields).is_some();
-    let mut ops = std::iter::from_fn(|| Op::take(&mut fields));
-    has_header && ops.all(|op| op.is_exempt_from_quota())
 }
 
 fn put_entry(entry: &Entry<'_>, out: &mut Vec<u8>) {

@@ -1,7 +1,7 @@
 //! Handles keys that are evicted or lost. All other tables of the realm stay in memory.
 
-use quorate_api::RealmSpec;
 use quorate_api::loss::{KeyRange, Loss, LostRange, REVISION_JUMP};
+use quorate_api::{AddedData, RealmSpec};
 use quorate_base::meter::Meter;
 
 use quorate_tables::access::{Access, AlwaysOk, Cursor, Fallible, ReadError};
@@ -26,13 +26,19 @@ fn operations<'a>(command: &Command<'a>) -> impl Iterator<Item = Op<'a>> {
     std::iter::from_fn(move || is_write.then(|| Op::take(&mut fields))?)
 }
 
-/// Whether a command affects only short keys, and locks none of them.
-pub(super) fn adds_only_evictable(command: &Command<'_>) -> bool {
-    let is_evictable = |op: Op<'_>| match op {
+pub(super) fn added_data(command: &Command<'_>) -> AddedData {
+    let is_short_unlocked_key = |op: Op<'_>| match op {
         Op::Key(verb, key, _) => verb != Verb::Lock && key.len() <= RealmSpec::SHORT_KEY_MAX,
         _ => false,
     };
-    command.envelope.kind == ops::WRITE && operations(command).all(is_evictable)
+
+    if command.envelope.kind != ops::WRITE {
+        AddedData::Unevictable
+    } else if operations(command).all(|op| op.adds_negligible_data()) {
+        AddedData::Negligible
+    } else {
+        AddedData::evictable_if(operations(command).all(is_short_unlocked_key))
+    }
 }
 
 pub(super) fn is_blocked_by(command: &Command<'_>, loss: &Loss) -> bool {

@@ -1,18 +1,13 @@
 //! Estimates the memory that the operations of a restore need. A name occurs in the keys of several
 //! tables, so the records can be many times as large as the operations.
 
+use quorate_tables::Table;
 use quorate_tables::large_values::INLINE_VALUE_MAX;
 
 use super::fields::FieldReader;
 use super::ops::Op;
 use super::records::{Check, Id, Session};
 use super::state::CHECK_DERIVED_BYTES;
-
-/// The memory of a record besides its key and its value, as in `Table::unevictable_bytes`.
-const RECORD_BYTES: usize = 64;
-
-/// The rest of a longer key is also stored in an inner node and in the checkpoint's index.
-const SHORT_KEY_BYTES: usize = 128;
 
 /// The memory that these encoded operations take, first while they are staged and then as records.
 pub fn restored_bytes(ops: &[u8]) -> u64 {
@@ -27,7 +22,7 @@ fn key_bytes_of(op: &Op<'_>) -> usize {
     match *op {
         Op::Key(_, key, entry) => {
             let lock_bytes = entry.session.map_or(0, |id| record_bytes(id.len() + key.len()));
-            lock_bytes + long_key_bytes(key.len())
+            lock_bytes + Table::unevictable_key_bytes_max(key.len())
         }
         Op::Node(_, node) => {
             let index_bytes = record_bytes(node.address.len()) + record_bytes(node.id.len());
@@ -41,8 +36,10 @@ fn key_bytes_of(op: &Op<'_>) -> usize {
         Op::Check(_, node, check) => check_bytes(node, &check),
         Op::CreateSession(_, session) => session_bytes(&session),
         Op::SetCoordinate(coordinate) => record_bytes(coordinate.node.len()),
-        Op::Query(_, _, query) => 2 * (RECORD_BYTES + record_bytes(query.name.len())),
-        Op::Grant(.., grant) => RECORD_BYTES + record_bytes(grant.name.len()),
+        Op::Query(_, _, query) => {
+            2 * (record_bytes(size_of::<Id>()) + record_bytes(query.name.len()))
+        }
+        Op::Grant(.., grant) => record_bytes(size_of::<Id>()) + record_bytes(grant.name.len()),
         _ => 0,
     }
 }
@@ -61,13 +58,10 @@ fn check_bytes(node: &str, check: &Check<'_>) -> usize {
 fn session_bytes(session: &Session<'_>) -> usize {
     let binding_bytes =
         |check: &str| record_bytes(session.node.len() + check.len() + size_of::<Id>());
-    RECORD_BYTES + binding_bytes("") + session.check_ids().map(binding_bytes).sum::<usize>()
+    let check_bytes: usize = session.check_ids().map(binding_bytes).sum();
+    record_bytes(size_of::<Id>()) + binding_bytes("") + check_bytes
 }
 
 fn record_bytes(key_len: usize) -> usize {
-    RECORD_BYTES + key_len + 2 * long_key_bytes(key_len)
-}
-
-fn long_key_bytes(key_len: usize) -> usize {
-    key_len.saturating_sub(SHORT_KEY_BYTES)
+    Table::unevictable_record_bytes_max(key_len)
 }

@@ -1,6 +1,6 @@
 //! Describes the realm to the engine.
 
-use quorate_api::RealmSpec;
+use quorate_api::{AddedData, RealmSpec};
 use quorate_tables::{Command, RealmId};
 
 use super::current_keys::CurrentKeys;
@@ -38,7 +38,7 @@ impl Kv {
             is_exactly_once: true,
             internal_user: ops::INTERNAL_USER,
             rejection_count,
-            adds_only_evictable,
+            added_data: |command| AddedData::evictable_if(adds_only_evictable(command)),
             can_expire: |kind| matches!(kind, ops::WRITE | ops::PUT | ops::UPDATE | ops::AUTH),
             is_short_query: Some(CurrentKeys::supports),
             is_blocked_by: loss::is_blocked_by,

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_api::{ApplyContext, Effects, Meter, Rate};
+use quorate_api::{ApplyContext, Effects, LongCommands, Meter, Rate};
 use quorate_tables::Command;
 use quorate_tables::access::{Access, Required};
 
@@ -55,14 +55,16 @@ pub(super) fn ended_session(command: &Command<'_>) -> Option<u64> {
     }
 }
 
-impl Tree {
+impl LongCommands for Tree {
     /// Whether a command may delete far more znodes than it names.
-    pub(super) fn may_delete_many(&self, command: &Command<'_>) -> bool {
+    fn may_take_long(&self, command: &Command<'_>, _: &Meter) -> bool {
         super::ops::opcode_of(command.envelope.kind) == op::REMOVE_RECURSIVE
             || ended_session(command)
                 .is_some_and(|session| self.store.ephemeral_count_of(session) >= MANY_EPHEMERALS)
     }
+}
 
+impl Tree {
     /// Works on the task for one turn. Returns true when it has finished.
     pub(super) fn run_task(
         &mut self,

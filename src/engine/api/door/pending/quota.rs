@@ -9,7 +9,7 @@ use quorate_observe::Throttle;
 use quorate_tables::{Command, Envelope};
 
 use crate::accounts::{Account, ClientId};
-use crate::{Realms, reject};
+use crate::{AddedData, Realms, reject};
 
 /// How much of a node's heap is taken by data that cannot be evicted.
 #[derive(Clone, Copy, Debug, Default)]
@@ -112,7 +112,8 @@ impl MemoryQuota {
         let spec = self.realms.get(envelope.realm)?;
         let is_heavy = self.is_exceeded_by(account);
         let is_node = *account.client() == ClientId::Node;
-        if !is_heavy && (is_node || (spec.adds_only_evictable)(command)) {
+        let added_data = (spec.added_data)(command);
+        if !is_heavy && (is_node || added_data != AddedData::Unevictable) {
             return None;
         }
 
@@ -123,7 +124,7 @@ impl MemoryQuota {
             // Even a rejection would store a result. An entry without the session must not report a
             // failure, because another member may have executed the same request.
             reject::write_expired(envelope, &mut entry);
-        } else if (spec.is_exempt_from_quota)(command) {
+        } else if added_data == AddedData::Negligible {
             return None;
         } else {
             let rejected_replies @ 1.. = (spec.rejection_count)(command) else { return None };
@@ -186,7 +187,7 @@ mod tests {
         let mut pending = PendingRequests::new(origin, RequestLimits::default());
         pending.quota.update(MemoryUse { budget_bytes: 8192, unevictable_bytes: 8000 });
         pending.quota.realms = Realms::new([RealmSpec {
-            adds_only_evictable: |command| command.envelope.kind == 1,
+            added_data: |command| AddedData::evictable_if(command.envelope.kind == 1),
             ..RealmSpec::new(realm, "test", Registers::default)
         }]);
 
