@@ -27,7 +27,7 @@ mod report;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail};
 use quorate_base::Rng;
 use quorate_harness::Protocol;
 
@@ -61,6 +61,10 @@ pub struct Args {
     /// How long another client's write may wait
     #[arg(long, default_value_t = 250)]
     wait_ms: u64,
+    /// Report only the findings whose steps and rule match this pattern, and stop at the first. It
+    /// does not guide the search
+    #[arg(long)]
+    only: Option<regex::Regex>,
     /// Write the raw results, and a recording of each finding, into this directory
     #[arg(long)]
     keep: Option<PathBuf>,
@@ -80,11 +84,13 @@ pub fn run(args: &Args) -> Result<()> {
     };
     let finding_count =
         if args.protocol.is_empty() { replay(args, limits)? } else { search(args, limits)? };
-    ensure!(
-        finding_count == 0,
-        "{finding_count} of the findings above break a rule of src/testing/search/README.md"
-    );
-    Ok(())
+    match (finding_count, planted::is_selected()) {
+        (0, false) | (1.., true) => Ok(()),
+        (0, true) => bail!("the planted bug was not found; try more --secs"),
+        (_, false) => bail!(
+            "{finding_count} of the findings above break a rule of src/testing/search/README.md"
+        ),
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -113,7 +119,7 @@ fn search(args: &Args, limits: Limits) -> Result<usize> {
         (Stage::Examine, warm_up),
         (Stage::Enlarge, 2 * warm_up),
     ];
-    while !lab.is_out_of_time() {
+    while !lab.is_out_of_time() && !report.is_complete() {
         stages.sort_by_key(|(_, time)| *time);
         for (stage, time) in &mut stages {
             let start_time = lab.cpu_time();

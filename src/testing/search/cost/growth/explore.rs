@@ -22,6 +22,8 @@ const SURVEY_BUILDERS_MAX: u64 = 10;
 /// A copy of the state receives at most this many probes.
 const BATCH_PROBES_MAX: usize = 40;
 const BATCH_READS_MAX: usize = 10;
+/// A survey sends this many other requests of each call that has built its state.
+const SIBLINGS_PER_CALL: usize = 3;
 /// The number of reads from which a survey selects one to edit, and the number of edits.
 const FUZZ_PROBES: usize = 40;
 /// The probes of an execution take this long, plus three times the time of its prefix.
@@ -253,8 +255,8 @@ impl Prober<'_> {
     fn send_round(&self, execution: &mut Execution<'_>, rng: &mut Rng) {
         let Plan { scale, prefix, .. } = self.plan;
         let mut forms = self.explorer.forms.by_call.round(rng);
-        for (_, call) in prefix.calls().chain(prefix.calls()) {
-            let step = Step::Call(call.sibling(*scale, rng).into_plain(rng));
+        for (_, call) in prefix.calls().flat_map(|call| [call; SIBLINGS_PER_CALL]) {
+            let step = Step::Call(call.plain_sibling(*scale, rng));
             forms.push(Form { program: Program::default().followed_by(&[step]), is_read: false });
         }
 

@@ -27,6 +27,8 @@ pub enum Mode<'a> {
     Measure,
     /// A program of any size, whose steps the rules judge. Another client writes meanwhile.
     Judge,
+    /// The same, with the planted bug disabled.
+    WithoutBug,
     /// The same, with a recording in this file. The heap is mapped in advance, like that of a
     /// server that has run for a while.
     Record(&'a File),
@@ -37,7 +39,7 @@ impl Mode<'_> {
         Duration::from_millis(match self {
             Mode::Explore => 60,
             Mode::Measure => 200,
-            Mode::Judge | Mode::Record(_) => 4000,
+            Mode::Judge | Mode::WithoutBug | Mode::Record(_) => 4000,
         })
     }
 }
@@ -116,8 +118,8 @@ impl Lab {
     ) -> Outcome {
         let (host, session_id) = &mut self.hosts[usize::from(prefix.has_auth)];
         let run_in_child = |reporter: &child::Reporter| {
-            planted::set_enabled(true);
-            let is_judged = matches!(mode, Mode::Judge | Mode::Record(_));
+            planted::set_enabled(!matches!(mode, Mode::WithoutBug));
+            let is_judged = !matches!(mode, Mode::Explore | Mode::Measure);
             if is_judged {
                 set_huge_pages(true);
                 host.start_bystander();

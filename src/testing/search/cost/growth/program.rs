@@ -288,6 +288,13 @@ impl Call {
         Call::random(self.protocol, self.index, scale, rng)
     }
 
+    /// Another plain request of the same call, which the client sends in the same way, such as on
+    /// the same stream. Half of them are repeated, so that even a small cost for each shows.
+    pub fn plain_sibling(&self, scale: Scale, rng: &mut Rng) -> Call {
+        let call = Call { flags: self.flags.clone(), ..self.sibling(scale, rng).into_plain(rng) };
+        if rng.chance(0.5) { call.into_burst() } else { call }
+    }
+
     pub fn into_plain(self, rng: &mut Rng) -> Call {
         let texts = std::array::from_fn(|_| if rng.chance(0.9) { Text::Same } else { Text::Other });
         Call { texts, width: 0, depth: 0, repetitions: 1, ..self }

@@ -18,6 +18,7 @@ use anyhow::{Context, Result};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use quorate_harness::Protocol;
+use regex::Regex;
 
 use super::Args;
 use super::archive::Archive;
@@ -27,6 +28,7 @@ use super::lab::{Lab, Mode, Outcome, Trial};
 use super::program::{Program, Scale, Step};
 use crate::cost::finding::Finding;
 use crate::cost::recording;
+use crate::planted;
 
 /// The search reports at most this many programs for each problem of a call.
 const SIMILAR_FINDINGS_MAX: usize = 3;
@@ -87,6 +89,7 @@ pub struct Report {
     protocols: Vec<Protocol>,
     seed: u64,
     directory: Option<PathBuf>,
+    only: Option<Regex>,
     /// The steps and the problem of each finding that has been confirmed, before and after its
     /// simplification.
     known_signatures: BTreeSet<String>,
@@ -115,11 +118,21 @@ impl Report {
             protocols: args.protocol.clone(),
             seed: args.seed,
             directory: args.keep.clone(),
+            only: args.only.clone(),
             known_signatures: BTreeSet::new(),
             findings: BTreeSet::new(),
             binding_count: 0,
             charges: BTreeMap::new(),
         })
+    }
+
+    /// Whether the search has the finding that `--only` asks for.
+    pub fn is_complete(&self) -> bool {
+        self.only.is_some() && !self.findings.is_empty()
+    }
+
+    fn is_wanted(&self, signature: &str) -> bool {
+        self.only.as_ref().is_none_or(|pattern| pattern.is_match(signature))
     }
 
     fn write_row(&self, name: &str, fields: &[&dyn ToString]) -> Result<()> {
@@ -205,8 +218,8 @@ impl Report {
         // Many programs lead to the same problem of a call, and each confirmation takes seconds.
         let last_part = first_signature.rsplit(" > ").next().unwrap_or_default();
         let similar_count = self.findings.iter().filter(|known| known.ends_with(last_part)).count();
-        if self.known_signatures.contains(&first_signature) || similar_count >= SIMILAR_FINDINGS_MAX
-        {
+        let is_known = self.known_signatures.contains(&first_signature);
+        if is_known || similar_count >= SIMILAR_FINDINGS_MAX || !self.is_wanted(&first_signature) {
             return Ok(());
         }
 
@@ -229,9 +242,14 @@ impl Report {
         let Some(outcome) = reproduce(&program, Mode::Record(&raw_file), lab) else {
             return Ok(());
         };
+        if planted::is_selected() && reproduce(&program, Mode::WithoutBug, lab).is_some() {
+            println!("also without the planted bug: {first_signature}");
+            return Ok(());
+        }
+
         let signature = signature(&outcome.trials, problem);
         self.known_signatures.extend([first_signature, signature.clone()]);
-        if !self.findings.insert(signature.clone()) {
+        if !self.is_wanted(&signature) || !self.findings.insert(signature.clone()) {
             return Ok(());
         }
 
