@@ -63,10 +63,11 @@ use prefetch::PathCache;
 pub(crate) use prefetch::prefetch_line;
 pub use prefetch::prefetch_lines;
 use quorate_base::checksum::{hash64, hash128_seeded};
+use quorate_base::meter::Rate;
 use quorate_base::work::RECORD_COST;
 pub(crate) use spilling::ChangedLeaf;
 use triomphe::Arc;
-use unevictable::long_key_bytes;
+use unevictable::{SHORT_KEY_BYTES, long_key_bytes};
 pub use unordered::UnorderedScan;
 
 use crate::access::{AlwaysOk, Cursor, PageAccess, REQUIRED, Unmetered};
@@ -143,14 +144,20 @@ impl TreePath {
     }
 }
 
+/// The work of comparing a key with a dozen others that share most of its bytes.
+#[inline]
+pub fn search_cost(key: &[u8]) -> usize {
+    Rate::SCAN.cost(12 * key.len().saturating_sub(SHORT_KEY_BYTES))
+}
+
 impl Table {
     pub fn new() -> Table {
         Table::default()
     }
 
-    /// Creates a table for the checkpoint index. Its leaves are never stored, so keys with a long
-    /// common prefix may share a page that exceeds `PAGE_MAX`.
-    pub(crate) fn for_index() -> Table {
+    /// Creates a table for the checkpoint index, or for an index that a realm derives. Its leaves
+    /// are never stored, so keys with a long common prefix may share a page that exceeds `PAGE_MAX`.
+    pub fn for_index() -> Table {
         Table { pool: PagePool::for_index(), ..Table::default() }
     }
 
@@ -213,6 +220,10 @@ impl Table {
 
     #[inline]
     fn try_get<A: PageAccess>(&self, key: &[u8], access: A) -> Result<Option<&[u8]>, A::Error> {
+        if key.len() > SHORT_KEY_BYTES {
+            access.on_work(search_cost(key))?;
+        }
+
         let value = match self.cached_value(key) {
             Some(value) => Some(value),
             None => {
@@ -231,7 +242,7 @@ impl Table {
         key: &[u8],
         access: A,
     ) -> Result<Option<KeyValue<'_>>, A::Error> {
-        access.on_work(RECORD_COST)?;
+        access.on_work(RECORD_COST + search_cost(key))?;
 
         let page = self.find_page(key, access)?;
         let (Ok(index) | Err(index)) = page.find(key);
@@ -249,7 +260,7 @@ impl Table {
     }
 
     fn try_rank<A: PageAccess>(&self, key: &[u8], access: A) -> Result<u64, A::Error> {
-        access.on_work(RECORD_COST)?;
+        access.on_work(RECORD_COST + search_cost(key))?;
 
         let rank_in_leaf = |leaf: &Leaf| {
             let (Ok(index) | Err(index)) = self.page(leaf, access)?.find(key);

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::index::decode_record;
+use super::index::shorten_summaries;
 use super::manifest::Manifest;
 use super::repair::DamageSearch;
 use super::runs::{MergeStep, RunMerger};
@@ -55,7 +56,7 @@ impl PendingLoad {
         let MergeStep::Entry = step else { return false };
 
         let (key, value) = self.runs.entry();
-        self.builder.push(key, value).is_ok()
+        self.builder.push(key, &shorten_summaries(key, value)).is_ok()
     }
 }
 

@@ -380,7 +380,7 @@ impl TableBuilders {
 impl PartBuilder {
     fn new(part: Part) -> PartBuilder {
         let inner_nodes = InnerNodeBuilder::default();
-        PartBuilder { part, inner_nodes, summaries: Builder::new(), checksum_total: 0 }
+        PartBuilder { part, inner_nodes, summaries: Builder::for_index(), checksum_total: 0 }
     }
 
     /// Returns the table, after comparing its leaves with the manifest.

@@ -32,7 +32,7 @@ pub(super) struct PagePool {
     pub paging: Paging,
     pub spilling: Spilling,
     /// See `Table::for_index`.
-    shares_long_prefixes: bool,
+    pub shares_long_prefixes: bool,
 }
 
 impl PagePool {

@@ -68,6 +68,9 @@ impl Table {
     pub fn unevictable_bytes(&self) -> u64 {
         if self.is_evictable {
             self.long_key_bytes
+        } else if self.pool.shares_long_prefixes {
+            // A long separator implies a long common prefix, which the leaves store only once.
+            self.bytes + DERIVED_BYTES as u64 * self.count
         } else {
             self.bytes + 2 * self.long_key_bytes + DERIVED_BYTES as u64 * self.count
         }

@@ -110,7 +110,7 @@ impl Kv {
 
         store.live_keys = 0;
         store.live_bytes = 0;
-        store.deleted_keys = Table::new();
+        store.deleted_keys = Table::for_index();
 
         store.tables[KEYS]
             .for_each_record(access, |key, record| match split_record(record) {
@@ -142,10 +142,10 @@ impl Kv {
 
         let access = self.store.required(meter);
         let keys = &mut self.store.tables[KEYS];
-        let Ok(()) =
-            std::mem::take(&mut self.store.deleted_keys).for_each_record(access, |key, _| {
-                keys.remove(key, meter);
-                keys.trim_read_cache();
-            });
+        let deleted_keys = std::mem::replace(&mut self.store.deleted_keys, Table::for_index());
+        let Ok(()) = deleted_keys.for_each_record(access, |key, _| {
+            keys.remove(key, meter);
+            keys.trim_read_cache();
+        });
     }
 }

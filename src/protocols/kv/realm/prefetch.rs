@@ -4,7 +4,7 @@
 use quorate_api::{Meter, Rate};
 use quorate_base::work::{RECORDS_PER_TURN, TURN_BUDGET};
 use quorate_tables::access::{Cursor, Fallible, ReadError};
-use quorate_tables::table::{LeafPrefetcher, ScanRange};
+use quorate_tables::table::{LeafPrefetcher, ScanRange, search_cost};
 use quorate_tables::{Command, PrefetchSet};
 
 use super::guarded_put::GuardedPut;
@@ -53,7 +53,7 @@ impl<'a> Prefetcher<'a> {
     }
 
     fn add_key(&mut self, key: &[u8]) {
-        self.meter.charge_each(Rate::ITEM, 1);
+        self.meter.charge(Rate::ITEM.cost(1) + search_cost(key));
         self.leaves.add_key(key);
     }
 

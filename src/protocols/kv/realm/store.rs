@@ -135,7 +135,7 @@ impl ReadPoint {
 
 impl Store {
     pub fn new() -> Store {
-        Store { revision: 1, ..Store::default() }
+        Store { revision: 1, deleted_keys: Table::for_index(), ..Store::default() }
     }
 
     /// The access with which a command reads the keys and the history.
@@ -650,7 +650,7 @@ impl Store {
 
         let access = self.required(meter);
         let expected_count = self.tables[KEYS].len() - self.live_keys;
-        let mut deleted_keys = Table::new();
+        let mut deleted_keys = Table::for_index();
         for (number, change) in self.changes(self.first_unfreed_change, access).into_items() {
             if deleted_keys.len() == expected_count {
                 break;

@@ -147,8 +147,6 @@ fn search(args: &Args, limits: Limits) -> Result<usize> {
 /// Prints the cost of each step of each recording. Returns the number of recordings that break a
 /// rule.
 fn replay(args: &Args, limits: Limits) -> Result<usize> {
-    lab::map_heap();
-
     let mut finding_count = 0;
     for path in &args.recordings {
         let file =

@@ -1,8 +1,11 @@
 //! Updates the index during a checkpoint, and writes its new run.
 
+use std::borrow::Cow;
 use std::ops::Bound;
 
-use crate::checkpoint::index::{CHUNK_BYTES, Entry, RecordEncoder};
+use crate::checkpoint::index::{
+    CHUNK_BYTES, Entry, RecordEncoder, expand_summaries, shorten_summaries,
+};
 use crate::checkpoint::manifest::Manifest;
 use crate::checkpoint::runs::{RunWriter, distinct_runs};
 use crate::checkpoint::stream::Appender;
@@ -50,6 +53,10 @@ impl IndexWriter {
         key: &[u8],
         value: &mut Vec<u8>,
     ) {
+        if let Cow::Owned(short_value) = shorten_summaries(key, value) {
+            *value = short_value;
+        }
+
         let mut record_undo = |old: Option<&[u8]>| {
             self.step_undo.push(key, old.unwrap_or_default());
             if let Some(old) = old {
@@ -149,7 +156,7 @@ impl IndexWriter {
         self.chunk.clear();
         for (key, value) in entries.raw_ascend(Bound::Excluded(&self.last_key)) {
             key.copy_to(&mut self.key);
-            self.chunk.push(&self.key, value);
+            self.chunk.push(&self.key, &expand_summaries(&self.key, value));
             if self.chunk.bytes.len() >= CHUNK_BYTES {
                 break;
             }

@@ -9,6 +9,7 @@ use quorate_harness::fixture::{CATALOG_REQUESTS, consul_put};
 use quorate_harness::{Action, Event, Host, Protocol, Totals, Turn};
 
 use super::cost::{Cost, Effect, Metric};
+use super::lab::map_heap;
 use crate::cost::execution::{created_id, nominal_time};
 use crate::cost::recording::{self, Entry};
 use crate::planted;
@@ -198,6 +199,7 @@ fn classify(cost: &Cost, before: &[(u64, u64)], after: &[(u64, u64)]) -> Effect 
 
 /// Replays a recording, and returns the cost of each step. Returns `None` if it is malformed.
 pub fn replay(entries: Vec<Entry>) -> Option<Vec<Cost>> {
+    map_heap(entries.iter().map(|entry| entry.bytes.len()).sum());
     let mut entries = entries.into_iter();
     let has_auth = entries.next().filter(|entry| entry.tag == "guarded")?.number == 1;
     planted::set_enabled(false);

@@ -18,6 +18,8 @@ use crate::planted;
 const CPU_SECONDS_MAX: u64 = 60;
 /// A step is killed after this many times its time limit, because one of its turns does not end.
 const KILL_FACTOR: u32 = 4;
+/// The log, the checkpoints and a backup each hold what a client has sent.
+const DISK_BYTES_PER_BYTE: usize = 3;
 
 #[derive(Clone, Copy)]
 pub enum Mode<'a> {
@@ -29,9 +31,9 @@ pub enum Mode<'a> {
     Judge,
     /// The same, with the planted bug disabled.
     WithoutBug,
-    /// The same, with a recording in this file. The heap is mapped in advance, like that of a
-    /// server that has run for a while.
-    Record(&'a File),
+    /// The same, with a recording in `file`. The heap is mapped in advance, like that of a server
+    /// that has run for a while. The program sends about `sent_bytes`.
+    Record { file: &'a File, sent_bytes: usize },
 }
 
 impl Mode<'_> {
@@ -39,7 +41,7 @@ impl Mode<'_> {
         Duration::from_millis(match self {
             Mode::Explore => 60,
             Mode::Measure => 200,
-            Mode::Judge | Mode::WithoutBug | Mode::Record(_) => 4000,
+            Mode::Judge | Mode::WithoutBug | Mode::Record { .. } => 4000,
         })
     }
 }
@@ -62,6 +64,10 @@ impl Outcome {
     /// The names of the steps that have run.
     pub fn names(&self) -> String {
         Vec::from_iter(self.trials.iter().map(|trial| &trial.cost.name[..])).join(" > ")
+    }
+
+    pub fn sent_bytes(&self) -> usize {
+        self.trials.iter().map(|trial| trial.cost.bytes.sent).sum()
     }
 
     /// The cost of a step, if it has run to its end.
@@ -125,9 +131,10 @@ impl Lab {
                 host.start_bystander();
             }
 
-            let recording = if let Mode::Record(file) = mode { Some(file) } else { None };
-            if recording.is_some() {
-                map_heap();
+            let mut recording = None;
+            if let Mode::Record { file, sent_bytes } = mode {
+                recording = Some(file);
+                map_heap(sent_bytes);
             }
 
             let gauge = Gauge::new(host, recording, mode.step_time_max());
@@ -161,12 +168,19 @@ fn set_huge_pages(is_enabled: bool) {
     let _ = rustix::thread::disable_transparent_huge_pages(!is_enabled);
 }
 
-/// Touches as much memory as a fragmented heap may span, and frees it. On a virtual machine, the
-/// first access to a page can take far longer than the request that causes it.
-pub fn map_heap() {
+/// Touches as much memory as a fragmented heap and the harness's disk may span, and frees it. On a
+/// virtual machine, the first access to a page can take far longer than the request that causes it.
+pub fn map_heap(sent_bytes: usize) {
     const BLOCK_BYTES: usize = 64 << 10;
-    let blocks = (0..MEMORY_BYTES / 2 * 3 / BLOCK_BYTES).map(|_| vec![1u8; BLOCK_BYTES]);
-    std::hint::black_box(Vec::from_iter(blocks));
+    let bytes = MEMORY_BYTES / 2 * 3 + DISK_BYTES_PER_BYTE * sent_bytes;
+    let mut blocks = Vec::from_iter((0..bytes / BLOCK_BYTES).map(|_| vec![1u8; BLOCK_BYTES]));
+
+    // Malloc returns only the top of its heap to the kernel.
+    let top_block = blocks.iter().enumerate().max_by_key(|(_, block)| block.as_ptr());
+    if let Some((index, _)) = top_block {
+        blocks.swap_remove(index).leak();
+    }
+    std::hint::black_box(blocks);
 }
 
 fn trials_of(reports: Vec<Report<Step, Cost>>) -> Vec<Trial> {

@@ -32,6 +32,8 @@ use crate::planted;
 
 /// The search reports at most this many programs for each problem of a call.
 const SIMILAR_FINDINGS_MAX: usize = 3;
+/// A problem must occur again this many times, because the machine adds noise to CPU times.
+const CONFIRMATIONS: usize = 2;
 
 const FILES: [(&str, &str); 5] = [
     (
@@ -44,7 +46,7 @@ const FILES: [(&str, &str); 5] = [
         "found_s metric steps product sizes sent_bytes ns_per_byte uncharged_ns_per_byte \
          allocated_per_byte peak_per_byte retained_per_byte changed_per_byte",
     ),
-    ("charges", "call scale requests cpu_us charged_us"),
+    ("charges", "call scale requests cpu_us charged_us median_factor"),
     ("elites", "call scale metric score examined"),
     ("run", "protocols seed debug_assertions cpu_s executions steps builders findings"),
 ];
@@ -83,6 +85,17 @@ struct Charge {
     requests: usize,
     cpu_time: Duration,
     charged_time: Duration,
+    /// The charge of each step, as a multiple of its CPU time.
+    factors: Vec<f64>,
+}
+
+impl Charge {
+    /// The factor of a typical request. A few absurd patterns can dominate the sums.
+    fn median_factor(&self) -> f64 {
+        let mut factors = self.factors.clone();
+        factors.sort_by(f64::total_cmp);
+        factors[factors.len() / 2]
+    }
 }
 
 pub struct Report {
@@ -151,6 +164,7 @@ impl Report {
             charge.requests += cost.requests;
             charge.cpu_time += cost.times.chargeable;
             charge.charged_time += cost.times.charged;
+            charge.factors.push(cost.times.charged.div_duration_f64(cost.times.chargeable));
         }
     }
 
@@ -197,8 +211,7 @@ impl Report {
 
             let product = product.filter(|_| index == target_index);
             if let Some(problem) = problem {
-                let signature = signature(&outcome.trials[..=index], problem);
-                self.confirm(program.prefix(index + 1), signature, problem, product, lab)?;
+                self.confirm(program.prefix(index + 1), outcome, problem, product, lab)?;
             }
             if index == target_index {
                 target_rules = rules;
@@ -210,11 +223,13 @@ impl Report {
     fn confirm(
         &mut self,
         mut program: Program,
-        first_signature: String,
+        first_outcome: &Outcome,
         problem: Problem<'_>,
         product: Option<Product>,
         lab: &mut Lab,
     ) -> Result<()> {
+        let first_signature = signature(&first_outcome.trials[..program.steps.len()], problem);
+
         // Many programs lead to the same problem of a call, and each confirmation takes seconds.
         let last_part = first_signature.rsplit(" > ").next().unwrap_or_default();
         let similar_count = self.findings.iter().filter(|known| known.ends_with(last_part)).count();
@@ -238,10 +253,17 @@ impl Report {
             }
         }
 
-        let raw_file = tempfile::tempfile().context("cannot create a temporary file")?;
-        let Some(outcome) = reproduce(&program, Mode::Record(&raw_file), lab) else {
-            return Ok(());
-        };
+        let sent_bytes = first_outcome.sent_bytes();
+        let mut confirmation = None;
+        for _ in 0..CONFIRMATIONS {
+            let file = tempfile::tempfile().context("cannot create a temporary file")?;
+            match reproduce(&program, Mode::Record { file: &file, sent_bytes }, lab) {
+                Some(outcome) => confirmation = Some((outcome, file)),
+                None => return Ok(()),
+            }
+        }
+
+        let (outcome, raw_file) = confirmation.expect("a finding needs a confirmation");
         if planted::is_selected() && reproduce(&program, Mode::WithoutBug, lab).is_some() {
             println!("also without the planted bug: {first_signature}");
             return Ok(());
@@ -291,15 +313,18 @@ impl Report {
 
     /// Prints the summary. Returns the number of findings that fail the search.
     pub fn finish(&self, lab: &Lab, archive: &Archive) -> Result<usize> {
-        for ((name, scale), Charge { requests, cpu_time, charged_time }) in &self.charges {
+        for ((name, scale), charge) in &self.charges {
             let scale = format!("{scale:?}");
-            let cpu_us = cpu_time.as_micros();
+            let [cpu_us, charged_us] =
+                [charge.cpu_time, charge.charged_time].map(|t| t.as_micros());
+            let factor = format!("{:.2}", charge.median_factor());
             self.write_row(
                 "charges",
-                &[name, &scale, requests, &cpu_us, &charged_time.as_micros()],
+                &[name, &scale, &charge.requests, &cpu_us, &charged_us, &factor],
             )?;
-            if *charged_time > *cpu_time * CHARGE_FACTOR {
-                println!("overcharged: {name} ({scale}): {charged_time:.1?} for {cpu_time:.1?}");
+
+            if charge.median_factor() > CHARGE_FACTOR.into() {
+                println!("overcharged: {name} ({scale}): {factor} times");
             }
         }
         for (elite, score, is_examined) in archive.elites() {
