@@ -81,6 +81,7 @@ pub fn run(args: &Args) -> Result<()> {
     let limits = Limits {
         turn: Duration::from_millis(args.limit_ms),
         wait: Duration::from_millis(args.wait_ms),
+        judges_time: !cfg!(debug_assertions),
     };
     let finding_count =
         if args.protocol.is_empty() { replay(args, limits)? } else { search(args, limits)? };

@@ -259,6 +259,8 @@ impl fmt::Display for Rule {
 pub struct Limits {
     pub turn: Duration,
     pub wait: Duration,
+    /// Whether the rules about time apply. They need an optimised build.
+    pub judges_time: bool,
 }
 
 impl Limits {
@@ -281,8 +283,13 @@ impl Limits {
         }
     }
 
+    fn applies(self, rule: Rule) -> bool {
+        self.judges_time || rule.metric().is_memory()
+    }
+
     pub fn broken_rules(self, cost: &Cost) -> impl Iterator<Item = Rule> {
-        Rule::ALL.into_iter().filter(move |rule| self.utilization(*rule, cost) > 1.0)
+        let rules = Rule::ALL.into_iter().filter(move |rule| self.applies(*rule));
+        rules.filter(move |rule| self.utilization(*rule, cost) > 1.0)
     }
 }
 
@@ -292,7 +299,7 @@ mod tests {
 
     #[test]
     fn only_a_long_request_must_be_charged() {
-        let limits = Limits { turn: Duration::MAX, wait: Duration::MAX };
+        let limits = Limits { turn: Duration::MAX, wait: Duration::MAX, judges_time: true };
         let is_undercharged = |requests, time_ms, charged_ms| {
             let mut cost = Cost { requests, ..Cost::default() };
             cost.times.chargeable = Duration::from_millis(time_ms);

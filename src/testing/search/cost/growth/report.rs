@@ -239,7 +239,7 @@ impl Report {
         }
 
         let found_s = lab.cpu_time().as_secs();
-        let reproduce = |program: &Program, mode, lab: &mut Lab| {
+        let reproduce = |program: &Program, mode: Mode<'_>, lab: &mut Lab| {
             let outcome = lab.run(program, mode);
             let trial = outcome.trials.get(program.steps.len() - 1)?;
             problem.occurs_in(trial, lab).then_some(outcome)
