@@ -157,10 +157,11 @@ fn replay(args: &Args, limits: Limits) -> Result<usize> {
         })?;
 
         let rules: Vec<_> = costs.iter().flat_map(|cost| limits.broken_rules(cost)).collect();
-        let verdict = if rules.is_empty() { "ok  " } else { "FAIL" };
+        let has_failed = rules.iter().any(|rule| rule.is_binding());
+        let verdict = if has_failed { "FAIL" } else { "ok  " };
         println!("{verdict} {} {rules:?}", path.display());
         costs.iter().for_each(|cost| println!("  {}: {cost}", cost.name));
-        finding_count += usize::from(rules.iter().any(|rule| rule.is_binding()));
+        finding_count += usize::from(has_failed);
     }
     Ok(finding_count)
 }
