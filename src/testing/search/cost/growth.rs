@@ -41,8 +41,8 @@ use self::report::Report;
 use super::recording;
 use crate::planted;
 
-/// The search only explores for this long, or for a sixth of its time, before it examines the first
-/// program.
+/// The search first looks for forms for this long, or for a sixth of its time. It then explores as
+/// long again before it examines the first program.
 const WARM_UP_MAX: Duration = Duration::from_secs(30);
 
 #[derive(clap::Args)]
@@ -115,6 +115,10 @@ fn search(args: &Args, limits: Limits) -> Result<usize> {
     explorer.measure_baselines(&mut lab, &mut archive);
 
     let warm_up = WARM_UP_MAX.min(duration / 6);
+    while lab.cpu_time() < warm_up {
+        explorer.discover(&mut lab, &mut archive, &mut report, &mut rng);
+    }
+
     let mut stages = [
         (Stage::Explore, Duration::ZERO),
         (Stage::Examine, warm_up),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_all_protocols::realms;
 use quorate_api::{Machine, Realm};
 use quorate_base::ports::File;
-use quorate_base::{Block, BootCount, Nanos};
+use quorate_base::{Block, BootCount, Index, Nanos};
 use quorate_checkpoint::Conversion;
 use quorate_pipeline::message::{AdminRequest, FrozenState, ResultSlot};
 use quorate_pipeline::node::{AdminChannels, Tuning};
@@ -59,6 +59,8 @@ pub struct Totals {
     pub rejected_writes: usize,
     /// See `Node::completed_operations`.
     pub operations: usize,
+    /// The last index of the log that the node has applied.
+    pub applied: Index,
 }
 
 pub struct Host {
@@ -126,6 +128,7 @@ impl Host {
             changed_bytes: self.changed_bytes,
             rejected_writes: self.bystander.rejected_writes,
             operations: self.node.completed_operations(),
+            applied: self.node.core.apply.applied(),
         }
     }
 

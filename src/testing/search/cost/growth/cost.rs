@@ -22,9 +22,15 @@ const PIPELINED_OPERATION_TIME: Duration = Duration::from_micros(6);
 const EMPTY_TURN_TIME: Duration = Duration::from_micros(8);
 /// The time of the turns that a step takes even if its requests do nothing.
 const STEP_OVERHEAD: Duration = Duration::from_millis(2);
+/// The time of a turn that uses its whole budget.
+const USUAL_TURN_TIME: Duration = Duration::from_millis(2);
 /// The log's cache and other buffers retain up to this much for each operation, and in all.
 const BUFFER_BYTES_PER_OPERATION: usize = 8 << 10;
 const BUFFER_BYTES_MAX: usize = 3 << 20;
+/// The records and indexes of an ordinary write take up to this much for each byte sent, and for
+/// each operation.
+const STORED_BYTES_PER_BYTE: usize = 4;
+const STORED_BYTES_PER_OPERATION: usize = 600;
 /// A score adds this to the bytes sent, so that a tiny step cannot score through its fixed costs.
 const SENT_BYTES_MIN: usize = 4096;
 
@@ -38,6 +44,8 @@ pub struct Cost {
     /// The reads and writes that have ended in the step, also those of other steps and clients.
     pub operations: usize,
     pub turns: usize,
+    /// Whether the node has applied an entry of its log.
+    pub has_applied: bool,
     /// Whether the first request has received an error.
     pub is_rejected: bool,
     /// Whether the execution has stopped within the step, because it exceeded its time or memory.
@@ -54,8 +62,10 @@ pub struct Cost {
 pub struct Effect {
     /// A hash of the classes. The search keeps one step for each.
     pub signature: u64,
-    /// Whether the step has added records, or has left objects in memory, such as watches.
+    /// Whether the step has added records or objects.
     pub has_built: bool,
+    /// Whether the step has left objects without a record in memory, such as watches.
+    pub has_objects: bool,
     /// Whether the step has changed so much that later steps have other costs.
     pub is_large: bool,
 }
@@ -105,12 +115,6 @@ impl Cost {
         }
     }
 
-    /// The nanoseconds for each byte of the requests and responses, including all fixed costs.
-    pub fn time_per_byte(&self) -> f64 {
-        let bytes = SENT_BYTES_MIN + self.bytes.sent + self.bytes.received / 8;
-        self.times.chargeable.as_nanos() as f64 / bytes as f64
-    }
-
     pub fn exceeds_memory(&self) -> bool {
         self.bytes.peak_heap > HEAP_BYTES_MAX
     }
@@ -142,21 +146,32 @@ impl fmt::Display for Cost {
 pub enum Metric {
     Time,
     UnchargedTime,
+    /// The longest turn. Work that yields does not raise it.
+    TurnTime,
     AllocatedBytes,
     PeakBytes,
     RetainedBytes,
     ChangedBytes,
+    /// The growth of the state. Buffers do not hide it, so a single request shows a small copy.
+    StoredBytes,
 }
 
 impl Metric {
-    pub const ALL: [Metric; 6] = {
-        use Metric::*;
-        [Time, UnchargedTime, AllocatedBytes, PeakBytes, RetainedBytes, ChangedBytes]
-    };
+    pub const ALL: [Metric; 8] = [
+        Metric::Time,
+        Metric::UnchargedTime,
+        Metric::TurnTime,
+        Metric::AllocatedBytes,
+        Metric::PeakBytes,
+        Metric::RetainedBytes,
+        Metric::ChangedBytes,
+        Metric::StoredBytes,
+    ];
 
     /// Whether the metric predicts the use of memory, rather than of time.
     pub fn is_memory(self) -> bool {
-        matches!(self, Metric::PeakBytes | Metric::RetainedBytes | Metric::ChangedBytes)
+        use Metric::*;
+        matches!(self, PeakBytes | RetainedBytes | ChangedBytes | StoredBytes)
     }
 
     /// The step's cost beyond that of any step with as many operations, in nanoseconds or bytes.
@@ -175,6 +190,7 @@ impl Metric {
             Metric::UnchargedTime => {
                 beyond(times.chargeable, overhead + times.charged * CHARGE_FACTOR)
             }
+            Metric::TurnTime => beyond(times.longest_turn.0, USUAL_TURN_TIME),
             Metric::AllocatedBytes => {
                 bytes.allocated.saturating_sub(2 * BUFFER_BYTES_PER_OPERATION * operations)
             }
@@ -183,6 +199,11 @@ impl Metric {
             // The leaves of deleted records are changed too, but they take no memory.
             Metric::ChangedBytes => {
                 bytes.changed.saturating_sub(bytes.initial_state.saturating_sub(bytes.state))
+            }
+            Metric::StoredBytes => {
+                let usual_bytes =
+                    STORED_BYTES_PER_BYTE * bytes.sent + STORED_BYTES_PER_OPERATION * operations;
+                bytes.state.saturating_sub(bytes.initial_state + usual_bytes)
             }
         };
         amount as f64
@@ -205,10 +226,12 @@ impl Metric {
         let (usual_per_byte, fixed_amount) = match self {
             Metric::Time => (200.0, 1e6),
             Metric::UnchargedTime => (50.0, 3e5),
+            Metric::TurnTime => (100.0, 5e5),
             Metric::AllocatedBytes => (32.0, 3e5),
             Metric::PeakBytes => (4.0, 3e5),
             Metric::RetainedBytes => (1.5, 5e4),
             Metric::ChangedBytes => (1.5, 8e3),
+            Metric::StoredBytes => (0.25, 500.0),
         };
         let variable_share = (1.0 - fixed_amount / self.amount(cost)).max(0.0);
         self.per_byte(cost) * variable_share / usual_per_byte

@@ -22,8 +22,8 @@ const SURVEY_BUILDERS_MAX: u64 = 10;
 /// A copy of the state receives at most this many probes.
 const BATCH_PROBES_MAX: usize = 40;
 const BATCH_READS_MAX: usize = 10;
-/// A survey sends this many other requests of each call that has built its state.
-const SIBLINGS_PER_CALL: usize = 3;
+/// The number of probes of `Strategy::Siblings`.
+const SIBLING_PROBES: usize = 20;
 /// The number of reads from which a survey selects one to edit, and the number of edits.
 const FUZZ_PROBES: usize = 40;
 /// The probes of an execution take this long, plus three times the time of its prefix.
@@ -32,8 +32,11 @@ const PROBE_TIME_MIN: Duration = Duration::from_millis(15);
 const PHASE_PROBABILITY: f64 = 0.06;
 /// The share of the random probes that use the same call as an earlier step, with other arguments.
 const SIBLING_PROBABILITY: f64 = 0.15;
+/// The share of the programs whose node has access control.
+const AUTH_PROBABILITY: f64 = 0.15;
 /// The share of the plain probes that are repeated.
-const BURST_PROBABILITY: f64 = 0.1;
+const BURST_PROBABILITY: f64 = 0.15;
+const OBJECT_CONFIRMATIONS: usize = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Strategy {
@@ -42,6 +45,9 @@ enum Strategy {
     /// Builds a rich state from large versions of many forms, and probes it with other forms. One
     /// execution thus tries many combinations, and the examination removes the needless steps.
     Survey,
+    /// Builds many objects without a record, such as watches. Then sends other requests of the same
+    /// call in the same way, such as on the same stream.
+    Siblings,
     /// Varies the most expensive program of a call.
     Mutate,
     /// Chooses all texts at random. A probe that builds something new becomes a step of later
@@ -50,8 +56,13 @@ enum Strategy {
 }
 
 /// Each strategy with its share of the time.
-const STRATEGIES: [(Strategy, u32); 4] =
-    [(Strategy::Discover, 3), (Strategy::Survey, 5), (Strategy::Mutate, 2), (Strategy::Random, 1)];
+const STRATEGIES: [(Strategy, u32); 5] = [
+    (Strategy::Discover, 2),
+    (Strategy::Survey, 5),
+    (Strategy::Siblings, 1),
+    (Strategy::Mutate, 2),
+    (Strategy::Random, 1),
+];
 
 pub struct Explorer {
     /// The protocol and the index of each call.
@@ -86,6 +97,17 @@ impl Explorer {
         }
     }
 
+    /// Only looks for forms, which most other strategies need.
+    pub fn discover(
+        &mut self,
+        lab: &mut Lab,
+        archive: &mut Archive,
+        report: &mut Report,
+        rng: &mut Rng,
+    ) {
+        self.execute(Strategy::Discover, lab, archive, report, rng);
+    }
+
     /// Runs one execution with the strategy that is furthest behind its share.
     pub fn explore(
         &mut self,
@@ -95,14 +117,28 @@ impl Explorer {
         rng: &mut Rng,
     ) {
         let weighted_time = |index: &usize| self.times[*index] / STRATEGIES[*index].1;
-        let strategy_index = (0..STRATEGIES.len()).min_by_key(weighted_time).unwrap_or(0);
-        let plan = self.plan(STRATEGIES[strategy_index].0, archive, rng);
+        let index = (0..STRATEGIES.len()).min_by_key(weighted_time).unwrap_or(0);
+
+        let start_time = lab.cpu_time();
+        self.execute(STRATEGIES[index].0, lab, archive, report, rng);
+        self.times[index] += lab.cpu_time() - start_time;
+    }
+
+    fn execute(
+        &mut self,
+        strategy: Strategy,
+        lab: &mut Lab,
+        archive: &mut Archive,
+        report: &mut Report,
+        rng: &mut Rng,
+    ) {
+        let plan = self.plan(strategy, archive, rng);
         let Plan { strategy, scale, prefix, elite } = &plan;
 
         let prober = Prober { explorer: self, archive, plan: &plan };
         let mut probe_rng = rng.fork();
         let has_phases = match strategy {
-            Strategy::Discover => false,
+            Strategy::Discover | Strategy::Siblings => false,
             Strategy::Survey => rng.chance(3.0 * PHASE_PROBABILITY),
             _ => !prefix.steps.is_empty() && rng.chance(PHASE_PROBABILITY),
         };
@@ -116,15 +152,19 @@ impl Explorer {
             if self.is_target(&trial.step) {
                 archive.offer_elite(*scale, &earlier_steps, trial, lab.limits);
             }
-            if *strategy == Strategy::Discover && index >= prefix.steps.len() {
+            let is_warm_up =
+                outcome.trials.get(index + 1).is_some_and(|next| next.step == trial.step);
+            if *strategy == Strategy::Discover && index >= prefix.steps.len() && !is_warm_up {
                 self.forms.offer(prefix, trial);
+                if !prefix.steps.is_empty() {
+                    self.forms.offer_pair(prefix, &outcome.trials[0], trial, lab);
+                }
             }
             if matches!(&trial.step, Step::Call(call) if call.is_typical()) {
                 report.count_charge(*scale, &trial.cost);
             }
         }
 
-        self.times[strategy_index] += outcome.cpu_time;
         if let Some(elite) = elite {
             archive.charge_exploration(&elite.name, outcome.cpu_time);
         }
@@ -142,6 +182,7 @@ impl Explorer {
         let scale = match &elite {
             Some(elite) => elite.scale,
             None if strategy == Strategy::Discover => Scale::Payloads,
+            None if strategy == Strategy::Siblings => Scale::Counts,
             None => *rng.pick(&Scale::ALL),
         };
 
@@ -152,7 +193,16 @@ impl Explorer {
             }
             (_, Some(elite)) => mutate_prefix(elite, archive, rng),
             (Strategy::Discover, _) => self.plain_prefix(rng),
-            (Strategy::Survey, _) => self.enriched(Program::default(), scale, rng),
+            (Strategy::Survey, _) => {
+                let has_auth = rng.chance(2.0 * AUTH_PROBABILITY);
+                self.enriched(Program { has_auth, ..Program::default() }, scale, rng)
+            }
+            (Strategy::Siblings, _) => {
+                let form = self.forms.object_builders.pick(rng);
+                form.map_or_else(Program::default, |form| {
+                    form.large_builder(scale, rng).on_one_stream()
+                })
+            }
             _ => random_prefix(scale, archive, rng),
         };
         Plan { strategy, scale, prefix, elite }
@@ -160,19 +210,23 @@ impl Explorer {
 
     fn plain_prefix(&self, rng: &mut Rng) -> Program {
         let form = rng.chance(0.6).then(|| self.forms.first_builders.pick(rng)).flatten();
-        let has_auth = rng.chance(0.15);
+        let has_auth = rng.chance(AUTH_PROBABILITY);
         form.map_or(Program { has_auth, ..Program::default() }, |form| form.program.clone())
     }
 
     /// Appends large versions of random builders.
     fn enriched(&self, mut prefix: Program, scale: Scale, rng: &mut Rng) -> Program {
         for _ in prefix.steps.len() as u64..rng.between(2, SURVEY_BUILDERS_MAX) {
-            let needs_payload = scale == Scale::Payloads && rng.chance(0.6);
-            let builders =
-                if needs_payload { &self.forms.long_builders } else { &self.forms.builders };
+            let builders = match rng.below(6) {
+                0..2 if scale == Scale::Payloads => &self.forms.long_builders,
+                0..2 => &self.forms.builders_by_call,
+                2..4 => &self.forms.pairs,
+                _ => &self.forms.builders,
+            };
             let Some(form) = builders.pick(rng) else { continue };
-            prefix.has_auth |= form.program.has_auth;
-            prefix.steps.extend(form.large_builder(scale, rng).steps);
+            if prefix.has_auth || !form.program.has_auth {
+                prefix.steps.extend(form.large_builder(scale, rng).steps);
+            }
         }
         prefix
     }
@@ -187,7 +241,7 @@ struct Plan {
 }
 
 fn random_prefix(scale: Scale, archive: &mut Archive, rng: &mut Rng) -> Program {
-    let mut prefix = Program { has_auth: rng.chance(0.15), ..Program::default() };
+    let mut prefix = Program { has_auth: rng.chance(AUTH_PROBABILITY), ..Program::default() };
     for _ in 0..*rng.pick(&[0, 1, 1, 1, 2, 2]) {
         add_builder(&mut prefix, scale, archive, rng);
     }
@@ -218,6 +272,15 @@ fn add_builder(prefix: &mut Program, scale: Scale, archive: &mut Archive, rng: &
     prefix.steps.splice(position..position, builder.steps);
 }
 
+/// Repeats a step that has retained memory. Buffers soon stop growing, but objects add up.
+fn confirm_objects(execution: &mut Execution<'_>, step: &Step) {
+    for _ in 0..OBJECT_CONFIRMATIONS {
+        if execution.has_ended() || !execution.probe(step).effect.has_objects {
+            return;
+        }
+    }
+}
+
 /// Chooses and sends probes in the child process.
 struct Prober<'a> {
     explorer: &'a Explorer,
@@ -244,6 +307,9 @@ impl Prober<'_> {
             reporter.run_in_copy(|| self.fuzz_texts(execution, &mut fuzz_rng));
             return self.send_round(execution, rng);
         }
+        if self.plan.strategy == Strategy::Siblings {
+            return self.send_siblings(execution, rng);
+        }
         while time < time_max {
             let mut batch_rng = rng.fork();
             let batch_time = time_max - time;
@@ -251,15 +317,21 @@ impl Prober<'_> {
         }
     }
 
-    /// Sends each call at least once, and other requests of the calls in the prefix.
-    fn send_round(&self, execution: &mut Execution<'_>, rng: &mut Rng) {
-        let Plan { scale, prefix, .. } = self.plan;
-        let mut forms = self.explorer.forms.by_call.round(rng);
-        for (_, call) in prefix.calls().flat_map(|call| [call; SIBLINGS_PER_CALL]) {
-            let step = Step::Call(call.plain_sibling(*scale, rng));
-            forms.push(Form { program: Program::default().followed_by(&[step]), is_read: false });
-        }
+    /// Sends plain requests of the last call in the prefix, each to its own copy of the state.
+    fn send_siblings(&self, execution: &mut Execution<'_>, rng: &mut Rng) {
+        let Some((_, call)) = self.plan.prefix.calls().last() else { return };
+        let steps =
+            (0..SIBLING_PROBES).map(|_| Step::Call(call.plain_sibling(self.plan.scale, rng)));
 
+        let reporter = execution.reporter;
+        for step in steps.filter(|step| self.explorer.is_target(step)) {
+            reporter.run_in_copy(|| drop(execution.probe(&step)));
+        }
+    }
+
+    /// Sends each call at least once.
+    fn send_round(&self, execution: &mut Execution<'_>, rng: &mut Rng) {
+        let mut forms = self.explorer.forms.by_call.round(rng);
         forms.retain(|form| {
             form.program.steps.last().is_some_and(|step| self.explorer.is_target(step))
         });
@@ -278,10 +350,11 @@ impl Prober<'_> {
     }
 
     /// Finds the slowest of some reads with a pattern, a filter or JSON. Then edits these texts, and
-    /// keeps each edit that makes the read slower.
+    /// keeps each edit that makes the read slower. Only the longest turn counts, because a read that
+    /// yields may take long.
     fn fuzz_texts(&self, execution: &mut Execution<'_>, rng: &mut Rng) {
         let forms = &self.explorer.forms.editable_reads;
-        let mut slowest: Option<(Call, f64)> = None;
+        let mut slowest: Option<(Call, Duration)> = None;
 
         for index in 0..2 * FUZZ_PROBES {
             let call = match &slowest {
@@ -290,7 +363,7 @@ impl Prober<'_> {
                 }
                 _ => match forms.pick_weighted(rng).and_then(|form| form.calls().last()) {
                     Some((_, call)) if self.explorer.targets.contains(&call.protocol) => {
-                        call.clone()
+                        if rng.chance(0.7) { call.widened(self.plan.scale) } else { call.clone() }
                     }
                     _ => return,
                 },
@@ -302,7 +375,7 @@ impl Prober<'_> {
             }
 
             // The first probe pays for the page faults of a new process.
-            let time = cost.time_per_byte();
+            let (time, _) = cost.times.longest_turn;
             if index > 0 && !cost.is_rejected && slowest.as_ref().is_none_or(|(_, max)| time > *max)
             {
                 slowest = Some((call, time));
@@ -337,6 +410,9 @@ impl Prober<'_> {
             let is_late = cpu_time(libc::CLOCK_PROCESS_CPUTIME_ID) > time_max;
             // A form must not depend on an earlier probe.
             let is_discovering = self.plan.strategy == Strategy::Discover;
+            if is_discovering && cost.effect.has_objects {
+                confirm_objects(execution, &step);
+            }
             let has_changed = cost.effect.is_large || is_discovering && cost.effect.has_built;
             if has_changed || execution.has_ended() || is_late {
                 return;

@@ -6,11 +6,15 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use quorate_base::Rng;
 
-use super::lab::Trial;
+use super::cost::Effect;
+use super::lab::{Lab, Mode, Trial};
 use super::program::{Dimension, Program, Scale, Step};
 
 /// The effect of a request does not show all its options, so several forms may share one.
 const FORMS_PER_EFFECT: u32 = 4;
+
+/// The search tests at most this many pairs of builders with the same two effects.
+const TESTS_PER_PAIR_MAX: u32 = 8;
 
 /// A request that sends this many bytes has a long payload.
 const LONG_REQUEST_BYTES: usize = 10_000;
@@ -75,11 +79,19 @@ pub struct Forms {
     pub by_call: Groups,
     /// The reads whose patterns, filters or JSON an edit can change.
     pub editable_reads: Groups,
-    /// The forms that add to the state, by their effect.
+    /// The forms that add to the state, by their effect and by their call.
     pub builders: Groups,
+    pub builders_by_call: Groups,
     /// The builders that need no earlier step, and those that store a long payload.
     pub first_builders: Groups,
     pub long_builders: Groups,
+    /// The builders of objects without a record, by their call.
+    pub object_builders: Groups,
+    /// The builders whose effect depends on an earlier one, such as a child and its parent. They
+    /// are grouped by both effects.
+    pub pairs: Groups,
+    /// How often the search has tested a pair with two effects.
+    pair_tests: BTreeMap<u64, u32>,
     /// How often a form has had each feature, without and with an earlier step.
     feature_counts: BTreeMap<u64, [u32; 2]>,
 }
@@ -114,13 +126,43 @@ impl Forms {
             return;
         }
 
-        let effect = (&cost.name, cost.effect.signature);
+        // Any call can leave connections or unread responses. These would displace the others.
+        let name =
+            if cost.effect.has_objects && call.fills_connections() { "" } else { &cost.name };
+        let effect = (name, cost.effect.signature);
         self.builders.add(effect, &form);
+        self.builders_by_call.add(name, &form);
+        if cost.effect.has_objects {
+            self.object_builders.add(name, &form);
+        }
         if depth == 0 {
             self.first_builders.add(effect, &form);
         }
         if cost.bytes.sent / cost.requests >= LONG_REQUEST_BYTES {
             self.long_builders.add(effect, &form);
+        }
+    }
+
+    /// Learns from a plain call that has run after the plain call `first`. It also runs the second
+    /// call alone, to see whether its effect depends on the first.
+    pub fn offer_pair(&mut self, prefix: &Program, first: &Trial, second: &Trial, lab: &mut Lab) {
+        let Effect { signature, has_built, has_objects, .. } = second.cost.effect;
+        let effects = (first.cost.effect.signature, signature);
+        let Step::Call(call) = &second.step else { return };
+        if !has_built || has_objects || call.repetitions > 1 {
+            return;
+        }
+
+        let tests = self.pair_tests.entry(hash(effects)).or_default();
+        if *tests == TESTS_PER_PAIR_MAX {
+            return;
+        }
+        *tests += 1;
+
+        let program = prefix.clone().followed_by(std::slice::from_ref(&second.step));
+        let outcome = lab.run(&program.without_step(0), Mode::Explore);
+        if outcome.cost(0).is_some_and(|cost| cost.effect.signature != signature) {
+            self.pairs.add(effects, &Form { program, is_read: false });
         }
     }
 

@@ -139,6 +139,7 @@ impl<'a> Gauge<'a> {
         cost.rejected_writes = totals.rejected_writes - self.initial_totals.rejected_writes;
         // A restart resets this count.
         cost.operations = totals.operations.saturating_sub(self.initial_totals.operations);
+        cost.has_applied = totals.applied != self.initial_totals.applied;
 
         cost.times.charged = nominal_time(self.charged_work);
         cost.times.longest_turn = (self.longest_turn.cpu_time, self.longest_turn.stage.into());
@@ -179,12 +180,12 @@ fn classify(cost: &Cost, before: &[(u64, u64)], after: &[(u64, u64)]) -> Effect 
         effect.is_large |= has_many || is_long || records < old_records;
     }
 
-    // Buffers for responses are retained too, but they are no objects.
+    // Responses and log entries are retained too, but they are no objects.
     let buffer_bytes = 2 * cost.bytes.received;
     let object_bytes = OBJECT_BYTES_MIN * cost.requests.max(100);
     let retains = cost.bytes.final_heap > cost.bytes.initial_heap + buffer_bytes + object_bytes;
     let has_many_requests = cost.requests > 1 || cost.bytes.sent > 1000;
-    let has_objects = retains && has_many_requests && !cost.is_rejected;
+    let has_objects = retains && has_many_requests && !cost.is_rejected && !cost.has_applied;
     let changes_much = Metric::ChangedBytes.score(cost) > LARGE_CHANGE_SCORE;
     if !effect.has_built {
         let allocated_bytes = cost.bytes.allocated / cost.requests.max(1);
@@ -194,7 +195,7 @@ fn classify(cost: &Cost, before: &[(u64, u64)], after: &[(u64, u64)]) -> Effect 
 
     effect.has_built |= has_objects;
     effect.is_large |= has_objects || changes_much;
-    Effect { signature: hasher.finish(), ..effect }
+    Effect { signature: hasher.finish(), has_objects, ..effect }
 }
 
 /// Replays a recording, and returns the cost of each step. Returns `None` if it is malformed.

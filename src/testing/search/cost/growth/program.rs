@@ -305,6 +305,11 @@ impl Call {
         Call { payload: Text::Same, repetitions: Scale::Counts.width(), ..self }
     }
 
+    /// The same call with long lists.
+    pub fn widened(&self, scale: Scale) -> Call {
+        Call { width: scale.width(), ..self.clone() }
+    }
+
     /// Gives each name a counter with this probability.
     fn add_counters(&mut self, probability: f64, counter: Text, rng: &mut Rng) {
         for text in &mut self.texts {
@@ -327,6 +332,13 @@ impl Call {
 
     pub fn has(&self, flag: Flag) -> bool {
         self.flags.contains(&flag)
+    }
+
+    /// Whether the client opens many connections, or leaves responses unread.
+    pub fn fills_connections(&self) -> bool {
+        [Flag::NewConnections, Flag::Stalled, Flag::ClosedWindows]
+            .iter()
+            .any(|flag| self.has(*flag))
     }
 
     /// The dictionary of the first repetition. `ids` are the ids of existing objects.
@@ -603,10 +615,21 @@ impl Program {
         programs
     }
 
+    /// Makes all requests of the last call share a stream, if its protocol has streams.
+    pub fn on_one_stream(mut self) -> Program {
+        if let Some(Step::Call(call)) = self.steps.last_mut()
+            && Flag::SameStream.applies_to(call.protocol)
+            && !call.has(Flag::SameStream)
+        {
+            call.flags.push(Flag::SameStream);
+        }
+        self
+    }
+
     /// Gives the last call long lists.
     pub fn widen(&mut self, scale: Scale) {
         if let Some(Step::Call(call)) = self.steps.last_mut() {
-            call.width = scale.width();
+            *call = call.widened(scale);
         }
     }
 
