@@ -81,6 +81,8 @@ pub struct Times {
     pub charged: Duration,
     /// The longest turn of an event loop, and its stage.
     pub longest_turn: (Duration, String),
+    /// The most time by which one turn has exceeded its charge.
+    pub uncharged_turn: Duration,
     /// The longest wait of the other client's writes.
     pub longest_wait: Duration,
 }
@@ -122,7 +124,7 @@ impl Cost {
 
 impl fmt::Display for Cost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Times { total, chargeable, charged, longest_turn: (turn, stage), longest_wait } =
+        let Times { total, chargeable, charged, longest_turn: (turn, stage), longest_wait, .. } =
             &self.times;
         let Bytes { sent, received, changed, peak_heap, initial_heap, final_heap, .. } = self.bytes;
         let retained = final_heap.saturating_sub(initial_heap);
@@ -148,6 +150,8 @@ pub enum Metric {
     UnchargedTime,
     /// The longest turn. Work that yields does not raise it.
     TurnTime,
+    /// See `Times::uncharged_turn`. Charged work in other turns does not hide it.
+    UnchargedTurnTime,
     AllocatedBytes,
     PeakBytes,
     RetainedBytes,
@@ -157,10 +161,11 @@ pub enum Metric {
 }
 
 impl Metric {
-    pub const ALL: [Metric; 8] = [
+    pub const ALL: [Metric; 9] = [
         Metric::Time,
         Metric::UnchargedTime,
         Metric::TurnTime,
+        Metric::UnchargedTurnTime,
         Metric::AllocatedBytes,
         Metric::PeakBytes,
         Metric::RetainedBytes,
@@ -191,6 +196,7 @@ impl Metric {
                 beyond(times.chargeable, overhead + times.charged * CHARGE_FACTOR)
             }
             Metric::TurnTime => beyond(times.longest_turn.0, USUAL_TURN_TIME),
+            Metric::UnchargedTurnTime => beyond(times.uncharged_turn, USUAL_TURN_TIME / 2),
             Metric::AllocatedBytes => {
                 bytes.allocated.saturating_sub(2 * BUFFER_BYTES_PER_OPERATION * operations)
             }
@@ -226,7 +232,7 @@ impl Metric {
         let (usual_per_byte, fixed_amount) = match self {
             Metric::Time => (200.0, 1e6),
             Metric::UnchargedTime => (50.0, 3e5),
-            Metric::TurnTime => (100.0, 5e5),
+            Metric::TurnTime | Metric::UnchargedTurnTime => (100.0, 5e5),
             Metric::AllocatedBytes => (32.0, 3e5),
             Metric::PeakBytes => (4.0, 3e5),
             Metric::RetainedBytes => (1.5, 5e4),

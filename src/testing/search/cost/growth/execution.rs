@@ -99,21 +99,24 @@ impl<'a> Execution<'a> {
 
     fn run(&mut self, step: &Step) -> Cost {
         set_cpu_alarm(self.kill_after);
-        self.gauge.begin_step();
-        self.gauge.cost.bytes.sent_by_earlier_steps = self.prefix_bytes;
-        if !matches!(step, Step::Call(_)) {
-            self.announce(step, format!("{step:?}").to_lowercase(), &[]);
-        }
-
         match step {
             Step::Call(call) => self.call(step, call),
-            Step::Disconnect => self.disconnect(),
-            Step::Idle => self.gauge.play_event(Event::Run { millis: IDLE_MILLIS }),
-            Step::Reimport => self.reimport(),
-            Step::Restart => self.gauge.play(Action::Restart),
-            Step::Restore => self.gauge.play(Action::Restore),
+            Step::Disconnect => self.begin_phase(step).disconnect(),
+            Step::Idle => {
+                self.begin_phase(step).gauge.play_event(Event::Run { millis: IDLE_MILLIS })
+            }
+            Step::Reimport => self.begin_phase(step).reimport(),
+            Step::Restart => self.begin_phase(step).gauge.play(Action::Restart),
+            Step::Restore => self.begin_phase(step).gauge.play(Action::Restore),
         }
+        self.gauge.cost.bytes.sent_by_earlier_steps = self.prefix_bytes;
         self.gauge.end_step()
+    }
+
+    fn begin_phase(&mut self, step: &Step) -> &mut Self {
+        self.gauge.begin_step();
+        self.announce(step, format!("{step:?}").to_lowercase(), &[]);
+        self
     }
 
     /// Tells the parent which step runs, in case the node crashes in it.
@@ -126,9 +129,16 @@ impl<'a> Execution<'a> {
     fn call(&mut self, step: &Step, call: &Call) {
         let key = (call.protocol, call.has(Flag::Anonymous));
         let is_reusable = |connection: &Connection| self.gauge.host.node.is_open(connection.slot);
-        let open_connection = self.connections.remove(&key).filter(is_reusable);
-        let mut connection = open_connection.unwrap_or_else(|| self.connect(call));
+        let is_shared = !call.has(Flag::NewConnections);
+        let open_connection =
+            is_shared.then(|| self.connections.remove(&key)).flatten().filter(is_reusable);
+        let mut connection = open_connection.unwrap_or_else(|| {
+            self.gauge.begin_step();
+            self.connect(call)
+        });
 
+        // The step begins after the handshake, because a new session is no effect of the call.
+        self.gauge.begin_step();
         let changed_bytes = self.gauge.host.totals().changed_bytes;
         self.send_requests(step, call, &mut connection);
         if self.gauge.host.totals().changed_bytes > changed_bytes {
@@ -140,7 +150,7 @@ impl<'a> Execution<'a> {
         let may_be_blocked = matches!(call.protocol, Protocol::Consul | Protocol::Gateway)
             || call.has(Flag::Stalled)
             || call.has(Flag::ClosedWindows);
-        if !may_be_blocked {
+        if is_shared && !may_be_blocked {
             self.connections.insert(key, connection);
         }
     }

@@ -4,7 +4,7 @@
 //! An execution builds a state with a few steps, and sends probes to copies of that state. Its
 //! `Strategy` chooses both.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_base::Rng;
@@ -14,7 +14,7 @@ use super::archive::{Archive, Candidate};
 use super::execution::Execution;
 use super::forms::{Form, Forms};
 use super::lab::{Lab, Mode};
-use super::program::{Call, Program, Scale, Step};
+use super::program::{COUNTS_ALL_PROBABILITY, Call, Program, Scale, Step};
 use super::report::Report;
 
 const PREFIX_STEPS_MAX: usize = 3;
@@ -24,8 +24,10 @@ const BATCH_PROBES_MAX: usize = 40;
 const BATCH_READS_MAX: usize = 10;
 /// The number of probes of `Strategy::Siblings`.
 const SIBLING_PROBES: usize = 20;
-/// The number of reads from which a survey selects one to edit, and the number of edits.
-const FUZZ_PROBES: usize = 40;
+/// The number of reads from which `Strategy::Fuzz` selects one to edit, and the number of edits.
+const FUZZ_READS: usize = 100;
+const FUZZ_EDITS: usize = 30;
+const LARGE_RESPONSE_BYTES: usize = 100_000;
 /// The probes of an execution take this long, plus three times the time of its prefix.
 const PROBE_TIME_MIN: Duration = Duration::from_millis(15);
 /// The share of the executions with a prefix that also run the phases.
@@ -45,6 +47,11 @@ enum Strategy {
     /// Builds a rich state from large versions of many forms, and probes it with other forms. One
     /// execution thus tries many combinations, and the examination removes the needless steps.
     Survey,
+    /// Repeats two forms of which the second depends on the first, and probes that state in the same
+    /// way. Other builders would often take their names.
+    Pair,
+    /// Stores long texts, and sends many patterns, filters or JSON to the calls that return them.
+    Fuzz,
     /// Builds many objects without a record, such as watches. Then sends other requests of the same
     /// call in the same way, such as on the same stream.
     Siblings,
@@ -56,9 +63,11 @@ enum Strategy {
 }
 
 /// Each strategy with its share of the time.
-const STRATEGIES: [(Strategy, u32); 5] = [
+const STRATEGIES: [(Strategy, u32); 7] = [
     (Strategy::Discover, 2),
-    (Strategy::Survey, 5),
+    (Strategy::Survey, 4),
+    (Strategy::Pair, 2),
+    (Strategy::Fuzz, 2),
     (Strategy::Siblings, 1),
     (Strategy::Mutate, 2),
     (Strategy::Random, 1),
@@ -117,11 +126,22 @@ impl Explorer {
         rng: &mut Rng,
     ) {
         let weighted_time = |index: &usize| self.times[*index] / STRATEGIES[*index].1;
-        let index = (0..STRATEGIES.len()).min_by_key(weighted_time).unwrap_or(0);
+        let indexes = (0..STRATEGIES.len()).filter(|index| self.can_use(STRATEGIES[*index].0));
+        let index = indexes.min_by_key(weighted_time).unwrap_or(0);
 
         let start_time = lab.cpu_time();
         self.execute(STRATEGIES[index].0, lab, archive, report, rng);
         self.times[index] += lab.cpu_time() - start_time;
+    }
+
+    /// Whether there are forms for this strategy.
+    fn can_use(&self, strategy: Strategy) -> bool {
+        match strategy {
+            Strategy::Pair => !self.forms.pairs.is_empty(),
+            Strategy::Fuzz => !self.forms.editable_reads.is_empty(),
+            Strategy::Siblings => !self.forms.object_builders.is_empty(),
+            Strategy::Discover | Strategy::Survey | Strategy::Mutate | Strategy::Random => true,
+        }
     }
 
     fn execute(
@@ -138,8 +158,8 @@ impl Explorer {
         let prober = Prober { explorer: self, archive, plan: &plan };
         let mut probe_rng = rng.fork();
         let has_phases = match strategy {
-            Strategy::Discover | Strategy::Siblings => false,
-            Strategy::Survey => rng.chance(3.0 * PHASE_PROBABILITY),
+            Strategy::Discover | Strategy::Fuzz | Strategy::Siblings => false,
+            Strategy::Survey | Strategy::Pair => rng.chance(3.0 * PHASE_PROBABILITY),
             _ => !prefix.steps.is_empty() && rng.chance(PHASE_PROBABILITY),
         };
         let outcome = lab.run_then(prefix, Mode::Explore, |execution| {
@@ -181,7 +201,7 @@ impl Explorer {
         let elite = (strategy == Strategy::Mutate).then(|| archive.select_elite(rng)).flatten();
         let scale = match &elite {
             Some(elite) => elite.scale,
-            None if strategy == Strategy::Discover => Scale::Payloads,
+            None if matches!(strategy, Strategy::Discover | Strategy::Fuzz) => Scale::Payloads,
             None if strategy == Strategy::Siblings => Scale::Counts,
             None => *rng.pick(&Scale::ALL),
         };
@@ -196,6 +216,16 @@ impl Explorer {
             (Strategy::Survey, _) => {
                 let has_auth = rng.chance(2.0 * AUTH_PROBABILITY);
                 self.enriched(Program { has_auth, ..Program::default() }, scale, rng)
+            }
+            (Strategy::Pair, _) => {
+                let pair = self.forms.pairs.pick(rng).map(|form| form.program.clone());
+                pair.map_or_else(Program::default, |pair| {
+                    pair.varied(scale, 2.0 * COUNTS_ALL_PROBABILITY, rng)
+                })
+            }
+            (Strategy::Fuzz, _) => {
+                let program = self.forms.long_builders.pick(rng).map(|form| form.program.clone());
+                program.map_or_else(Program::default, |program| program.varied(scale, 1.0, rng))
             }
             (Strategy::Siblings, _) => {
                 let form = self.forms.object_builders.pick(rng);
@@ -302,14 +332,13 @@ impl Prober<'_> {
         {
             reporter.run_in_copy(|| drop(execution.probe(phase)));
         }
-        if self.plan.strategy == Strategy::Survey {
-            let mut fuzz_rng = rng.fork();
-            reporter.run_in_copy(|| self.fuzz_texts(execution, &mut fuzz_rng));
-            return self.send_round(execution, rng);
+        match self.plan.strategy {
+            Strategy::Survey | Strategy::Pair => return self.send_round(execution, rng),
+            Strategy::Fuzz => return self.fuzz_texts(execution, rng),
+            Strategy::Siblings => return self.send_siblings(execution, rng),
+            Strategy::Discover | Strategy::Mutate | Strategy::Random => {}
         }
-        if self.plan.strategy == Strategy::Siblings {
-            return self.send_siblings(execution, rng);
-        }
+
         while time < time_max {
             let mut batch_rng = rng.fork();
             let batch_time = time_max - time;
@@ -349,38 +378,54 @@ impl Prober<'_> {
         }
     }
 
-    /// Finds the slowest of some reads with a pattern, a filter or JSON. Then edits these texts, and
-    /// keeps each edit that makes the read slower. Only the longest turn counts, because a read that
-    /// yields may take long.
+    /// Sends reads with random patterns, filters or JSON. Then edits these texts in the slowest
+    /// read, and keeps each edit that makes it slower. Only the uncharged time of a turn counts.
     fn fuzz_texts(&self, execution: &mut Execution<'_>, rng: &mut Rng) {
-        let forms = &self.explorer.forms.editable_reads;
+        let models = self.large_editable_reads(execution, rng);
+        if models.is_empty() {
+            return;
+        }
+
+        let scale = self.plan.scale;
         let mut slowest: Option<(Call, Duration)> = None;
 
-        for index in 0..2 * FUZZ_PROBES {
+        for index in 0..FUZZ_READS + FUZZ_EDITS {
             let call = match &slowest {
-                Some((call, _)) if index >= FUZZ_PROBES => {
-                    call.clone().edited(self.plan.scale, rng)
-                }
-                _ => match forms.pick_weighted(rng).and_then(|form| form.calls().last()) {
-                    Some((_, call)) if self.explorer.targets.contains(&call.protocol) => {
-                        if rng.chance(0.7) { call.widened(self.plan.scale) } else { call.clone() }
-                    }
-                    _ => return,
-                },
+                Some((call, _)) if index >= FUZZ_READS => call.clone().edited(scale, rng),
+                _ => rng.pick(&models).editable_sibling(scale, rng).widened(scale),
             };
-
             let cost = execution.probe(&Step::Call(call.clone()));
             if cost.effect.is_large || execution.has_ended() {
                 return;
             }
 
-            // The first probe pays for the page faults of a new process.
-            let (time, _) = cost.times.longest_turn;
-            if index > 0 && !cost.is_rejected && slowest.as_ref().is_none_or(|(_, max)| time > *max)
-            {
+            let time = cost.times.uncharged_turn;
+            if !cost.is_rejected && slowest.as_ref().is_none_or(|(_, max)| time > *max) {
                 slowest = Some((call, time));
             }
         }
+    }
+
+    /// Sends forms of the calls that can have an editable text. Returns those with a large response.
+    fn large_editable_reads(&self, execution: &mut Execution<'_>, rng: &mut Rng) -> Vec<Call> {
+        let Forms { by_call, editable_reads, .. } = &self.explorer.forms;
+        let mut calls = BTreeMap::new();
+
+        for form in by_call.round_among(editable_reads, rng).iter().filter(|form| form.is_read) {
+            let Some(step @ Step::Call(call)) = form.program.steps.last() else { continue };
+            if !self.explorer.is_target(step) {
+                continue;
+            }
+
+            let cost = execution.probe(step);
+            if execution.has_ended() {
+                return Vec::new();
+            }
+            if cost.bytes.received >= LARGE_RESPONSE_BYTES {
+                calls.insert(cost.name, call.clone());
+            }
+        }
+        calls.into_values().collect()
     }
 
     /// The last step of a form, as it is or in a large version.
@@ -389,7 +434,7 @@ impl Prober<'_> {
         match (form.is_read, rng.below(8)) {
             (_, 0..4) => {}
             (true, 4..6) => program.widen(self.plan.scale),
-            _ => program = program.varied(self.plan.scale, rng),
+            _ => program = program.varied(self.plan.scale, COUNTS_ALL_PROBABILITY, rng),
         }
         program.steps.pop()
     }

@@ -8,7 +8,7 @@ use quorate_base::Rng;
 
 use super::cost::Effect;
 use super::lab::{Lab, Mode, Trial};
-use super::program::{Dimension, Program, Scale, Step};
+use super::program::{COUNTS_ALL_PROBABILITY, Dimension, Program, Scale, Step};
 
 /// The effect of a request does not show all its options, so several forms may share one.
 const FORMS_PER_EFFECT: u32 = 4;
@@ -35,7 +35,7 @@ impl Form {
     /// A large version of a form that builds a state. Objects without a record, such as watches,
     /// are cheap to create and to visit, so a cost shows only with more of them.
     pub fn large_builder(&self, scale: Scale, rng: &mut Rng) -> Program {
-        let program = self.program.clone().varied(scale, rng);
+        let program = self.program.clone().varied(scale, COUNTS_ALL_PROBABILITY, rng);
         let repetitions = Dimension::Repetitions(program.steps.len() - 1);
         let is_cheap = self.is_read && scale == Scale::Counts;
         program.scaled(&[repetitions], if is_cheap { CHEAP_REPETITION_FACTOR } else { 1.0 })
@@ -59,10 +59,19 @@ impl Groups {
         Some(&form.program)
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Picks at least one form of each group.
     pub fn round(&self, rng: &mut Rng) -> Vec<Form> {
+        self.round_among(self, rng)
+    }
+
+    /// The same for the groups that `other` has too.
+    pub fn round_among(&self, other: &Groups, rng: &mut Rng) -> Vec<Form> {
         let mut round = Vec::new();
-        for forms in self.0.values() {
+        for forms in other.0.keys().filter_map(|key| self.0.get(key)) {
             let count = (1 + forms.len() / FORMS_PER_PROBE).min(PROBES_PER_CALL_MAX);
             round.extend((0..count).map(|_| rng.pick(forms).clone()));
         }
@@ -82,7 +91,7 @@ pub struct Forms {
     /// The forms that add to the state, by their effect and by their call.
     pub builders: Groups,
     pub builders_by_call: Groups,
-    /// The builders that need no earlier step, and those that store a long payload.
+    /// The builders that need no earlier step, and by their call those that store a long payload.
     pub first_builders: Groups,
     pub long_builders: Groups,
     /// The builders of objects without a record, by their call.
@@ -139,7 +148,7 @@ impl Forms {
             self.first_builders.add(effect, &form);
         }
         if cost.bytes.sent / cost.requests >= LONG_REQUEST_BYTES {
-            self.long_builders.add(effect, &form);
+            self.long_builders.add(name, &form);
         }
     }
 

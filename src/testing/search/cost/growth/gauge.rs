@@ -121,6 +121,10 @@ impl<'a> Gauge<'a> {
             if turn.is_chargeable() {
                 cost.times.chargeable += turn.cpu_time;
             }
+            if turn.is_chargeable() && turn.is_on_loop() {
+                let uncharged_time = turn.cpu_time.saturating_sub(nominal_time(turn.work));
+                cost.times.uncharged_turn = cost.times.uncharged_turn.max(uncharged_time);
+            }
             if turn.cpu_time > longest_turn.cpu_time && turn.is_on_loop() {
                 *longest_turn = turn;
             }

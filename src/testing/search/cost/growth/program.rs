@@ -24,6 +24,8 @@ const NUMBERS: [u64; 9] = [0, 1, LEASE, LEASE, LEASE, COUNTER_BASE, COUNTER_BASE
 const EDITS_MAX: usize = 6;
 /// Most mutations hit a value that the request does not use, so they are tried this many times.
 const MUTATION_ATTEMPTS: usize = 24;
+/// See `Program::varied`.
+pub const COUNTS_ALL_PROBABILITY: f64 = 0.35;
 
 /// The sizes at which the search explores. A product of a count and a length shows at the first two
 /// scales, and a product of two counts at the third.
@@ -124,7 +126,7 @@ impl Text {
 
     fn counted(self) -> Text {
         match self {
-            Text::Same => Text::Counter,
+            Text::Same | Text::Other => Text::Counter,
             Text::LongName => Text::LongCounter,
             _ => self,
         }
@@ -295,8 +297,20 @@ impl Call {
         if rng.chance(0.5) { call.into_burst() } else { call }
     }
 
+    /// Another plain request of the same call, with a pattern, a filter or JSON if possible.
+    pub fn editable_sibling(&self, scale: Scale, rng: &mut Rng) -> Call {
+        let mut siblings = (0..MUTATION_ATTEMPTS).map(|_| self.sibling(scale, rng).into_plain(rng));
+        let call = siblings.find(Call::is_editable).unwrap_or_else(|| self.clone());
+        Call { flags: Vec::new(), ..call }
+    }
+
+    /// The initial state has objects with the name `Same`, and none with the name `Other`. A call
+    /// prefers one of these names.
     pub fn into_plain(self, rng: &mut Rng) -> Call {
-        let texts = std::array::from_fn(|_| if rng.chance(0.9) { Text::Same } else { Text::Other });
+        let same_probability = if rng.chance(0.65) { 0.9 } else { 0.1 };
+        let texts = std::array::from_fn(|_| {
+            if rng.chance(same_probability) { Text::Same } else { Text::Other }
+        });
         Call { texts, width: 0, depth: 0, repetitions: 1, ..self }
     }
 
@@ -313,7 +327,7 @@ impl Call {
     /// Gives each name a counter with this probability.
     fn add_counters(&mut self, probability: f64, counter: Text, rng: &mut Rng) {
         for text in &mut self.texts {
-            if *text == Text::Same && rng.chance(probability) {
+            if matches!(text, Text::Same | Text::Other) && rng.chance(probability) {
                 *text = counter;
             }
         }
@@ -636,8 +650,8 @@ impl Program {
     /// A random large version of a program of plain calls. Its last call is repeated or has long
     /// lists. Either all names get a counter, which multiplies the whole program, or only some do,
     /// which attaches many objects to one.
-    pub fn varied(mut self, scale: Scale, rng: &mut Rng) -> Program {
-        let counts_all = rng.chance(0.35);
+    pub fn varied(mut self, scale: Scale, counts_all_probability: f64, rng: &mut Rng) -> Program {
+        let counts_all = rng.chance(counts_all_probability);
         let counter = scale.name(if rng.chance(0.8) { Text::LongCounter } else { Text::Counter });
 
         let last_index = self.steps.len() - 1;

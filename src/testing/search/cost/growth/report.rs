@@ -44,8 +44,8 @@ const FILES: [(&str, &str); 5] = [
     (
         "growth",
         "found_s metric steps product sizes sent_bytes ns_per_byte uncharged_ns_per_byte \
-         turn_ns_per_byte allocated_per_byte peak_per_byte retained_per_byte \
-         changed_per_byte extra_stored_per_byte",
+         turn_ns_per_byte uncharged_turn_ns_per_byte allocated_per_byte peak_per_byte \
+         retained_per_byte changed_per_byte extra_stored_per_byte",
     ),
     ("charges", "call scale requests cpu_us charged_us median_factor"),
     ("elites", "call scale metric score examined"),
