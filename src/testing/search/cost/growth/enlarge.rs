@@ -60,6 +60,8 @@ pub struct Enlarger {
     group_times: BTreeMap<Group, Duration>,
     /// The time spent on each last call, for rules about time and about memory.
     call_times: BTreeMap<(String, bool), Duration>,
+    /// The same for each product, which many similar calls can share.
+    product_times: BTreeMap<(String, bool), Duration>,
     /// The calls of the large programs that the phases have followed.
     followed_by_phases: BTreeSet<String>,
 }
@@ -90,6 +92,9 @@ impl Enlarger {
         let time = lab.cpu_time() - start_time;
         *self.group_times.entry(lead.group()).or_default() += lead.weighted(time);
         *self.call_times.entry(call_key(&lead)).or_default() += time;
+        if let Some(key) = product_key(&lead) {
+            *self.product_times.entry(key).or_default() += time;
+        }
         Ok(true)
     }
 
@@ -98,7 +103,9 @@ impl Enlarger {
             (self.group_times.get(&lead.group()).copied().unwrap_or_default(), lead.group())
         };
         let priority = |lead: &Lead| {
-            let time = self.call_times.get(&call_key(lead)).copied().unwrap_or_default();
+            let call_time = self.call_times.get(&call_key(lead));
+            let product_time = product_key(lead).and_then(|key| self.product_times.get(&key));
+            let time: Duration = call_time.into_iter().chain(product_time).sum();
             lead.score / (2.0 + time.as_secs_f64())
         };
         let (index, _) = self.leads.iter().enumerate().min_by(|(_, a), (_, b)| {
@@ -110,6 +117,12 @@ impl Enlarger {
 
 fn call_key(lead: &Lead) -> (String, bool) {
     (lead.last_name().into(), lead.metric.is_memory())
+}
+
+fn product_key(lead: &Lead) -> Option<(String, bool)> {
+    let Product(first, second) = lead.product?;
+    let sizes = BTreeSet::from([first, second].map(|size| size.to_string()));
+    Some((format!("{sizes:?} of {}", lead.program.steps.len()), lead.metric.is_memory()))
 }
 
 struct Enlargement<'a> {
