@@ -17,6 +17,8 @@ const IMPROVEMENT_MIN: f64 = 1.25;
 const PHASE_FACTOR_MIN: f64 = 2.5;
 /// The elite of a cell is examined again once its score has risen by this factor.
 const REEXAMINE_FACTOR: f64 = 2.0;
+/// A step becomes a suspect if it exceeds the time that its charge allows by this factor.
+const CLEAR_UNDERCHARGE: f64 = 1.5;
 const BUILDER_STEPS_MAX: usize = 2;
 /// Programs with at least this many earlier steps compete for the same cell.
 const CELL_STEPS_MAX: usize = 3;
@@ -104,7 +106,7 @@ pub struct Archive {
     cells: BTreeMap<(String, Scale, Metric, bool, usize), usize>,
     /// The programs that have crashed the node or broken a rule at a small size, by their last call
     /// and that problem. An entry becomes `None` when it is examined.
-    suspects: BTreeMap<String, Option<Candidate>>,
+    suspects: BTreeMap<(String, String), Option<Candidate>>,
     /// The cost of each phase in the initial state.
     baselines: BTreeMap<String, Cost>,
     /// The time spent on mutating the elites of each call, and on examining them.
@@ -143,12 +145,15 @@ impl Archive {
             elite_index,
         };
 
-        // Many requests are undercharged a little. Their metrics decide which ones come first.
-        let rule = limits.broken_rules(cost).find(|rule| *rule != Rule::Charge);
+        // Noise makes many requests seem undercharged a little.
+        let is_clear = |rule: &Rule| {
+            *rule != Rule::Charge || limits.utilization(*rule, cost) > CLEAR_UNDERCHARGE
+        };
+        let rule = limits.broken_rules(cost).find(is_clear);
         let crash = trial.crash.as_ref().map(ToString::to_string);
         if let Some(problem) = crash.or(rule.map(|rule| rule.to_string())) {
             let metric = rule.map_or(Metric::Time, Rule::metric);
-            let entry = self.suspects.entry(format!("{}: {problem}", cost.name));
+            let entry = self.suspects.entry((cost.name.clone(), problem));
             entry.or_insert_with(|| Some(candidate(metric, None)));
             return;
         }
@@ -250,6 +255,10 @@ impl Archive {
     /// The cell of a long program is freed in any case, so that one defect does not hide others.
     pub fn correct(&mut self, candidate: &Candidate, examined: Option<(Program, f64)>) {
         let Some(elite) = candidate.elite_index.map(|index| &mut self.elites[index]) else {
+            // Noise must not hide a later suspect of the same call.
+            if examined.is_none() && candidate.metric == Rule::Charge.metric() {
+                self.suspects.remove(&(candidate.name.clone(), Rule::Charge.to_string()));
+            }
             return;
         };
 

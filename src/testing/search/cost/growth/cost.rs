@@ -267,7 +267,8 @@ impl Rule {
     pub fn metric(self) -> Metric {
         match self {
             Rule::Memory | Rule::RejectedWrite => Metric::PeakBytes,
-            Rule::Turn | Rule::Wait | Rule::Charge => Metric::Time,
+            Rule::Turn | Rule::Wait => Metric::Time,
+            Rule::Charge => Metric::UnchargedTime,
         }
     }
 }
