@@ -1,7 +1,7 @@
 //! Examines an expensive program at small sizes, which is cheap.
 //!
 //! 1. Remove what the cost does not depend on.
-//! 2. Repeat single calls for new names, if that multiplies the cost.
+//! 2. Repeat single calls for new names, or lengthen their lists, if that multiplies the cost.
 //! 3. Shrink two sizes separately and together, to see whether the cost is their product.
 
 use std::collections::BTreeSet;
@@ -171,7 +171,9 @@ impl Sample {
         loop {
             // Repeating a read only adds up its costs.
             let step_count = self.program.steps.len() - usize::from(self.cost.bytes.changed == 0);
-            let programs = self.program.multiplications(*scale, step_count);
+            let mut programs = self.program.multiplications(*scale, step_count);
+            programs.extend(self.program.widenings(*scale, step_count));
+
             let samples = programs.iter().filter_map(|program| Sample::of(program, lab));
             let score = |sample: &Sample| metric.score(&sample.cost);
             let best = samples.max_by(|a, b| score(a).total_cmp(&score(b)));

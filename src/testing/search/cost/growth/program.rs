@@ -629,6 +629,21 @@ impl Program {
         programs
     }
 
+    /// The programs in which one of the first `step_count` calls has long lists instead of short
+    /// ones.
+    pub fn widenings(&self, scale: Scale, step_count: usize) -> Vec<Program> {
+        let mut programs = Vec::new();
+        for (index, call) in self.calls().filter(|(index, _)| *index < step_count) {
+            let wide_call = call.widened(scale);
+            if call.width == 0 && wide_call.sample() != call.sample() {
+                let mut program = self.clone();
+                program.steps[index] = Step::Call(wide_call);
+                programs.push(program);
+            }
+        }
+        programs
+    }
+
     /// Makes all requests of the last call share a stream, if its protocol has streams.
     pub fn on_one_stream(mut self) -> Program {
         if let Some(Step::Call(call)) = self.steps.last_mut()
