@@ -82,6 +82,7 @@ mod tests {
     use quorate_base::meter::Meter;
 
     use super::*;
+    use crate::TableKey;
 
     #[test]
     fn only_the_long_keys_of_an_evictable_table_count() {
@@ -133,7 +134,12 @@ mod tests {
             let [mut table, mut evictable_table] =
                 [false, true].map(|is_evictable| Table { is_evictable, ..Table::new() });
             for table in [&mut table, &mut evictable_table] {
-                table.put(&vec![b'k'; key_len], &[0; SOLE_RECORD_BYTES], &Meter::unlimited());
+                let key = vec![b'k'; key_len];
+                table.put(
+                    TableKey::new(&key).unwrap(),
+                    &[0; SOLE_RECORD_BYTES],
+                    &Meter::unlimited(),
+                );
             }
 
             let record_bytes = Table::unevictable_record_bytes_max(key_len) + SOLE_RECORD_BYTES;
