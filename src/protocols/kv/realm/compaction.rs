@@ -223,10 +223,11 @@ impl Kv {
     }
 
     /// Long deleted keys take several times more memory than history, and count towards the memory
-    /// quota of the client that has deleted them.
+    /// quota of the client that has deleted them. Their records also keep a leaf each.
     fn has_large_deleted_keys(&self) -> bool {
         let limit = self.leader.auto_compact_limit.unwrap_or(u64::MAX);
-        self.deleted_key_bytes() > limit.saturating_mul(2)
+        let leaf_key_bytes = self.store.deleted_keys.checkpoint_key_bytes();
+        self.deleted_key_bytes() + leaf_key_bytes > limit.saturating_mul(2)
     }
 
     /// Whether the history holds only the changes of the current revision. No compaction can free
