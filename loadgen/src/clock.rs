@@ -1,5 +1,7 @@
 //! A clock that all threads share. It counts nanoseconds since the start of the run.
 
+pub mod periods;
+
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 // loadgen represents all times and durations in nanoseconds, unless a name states another unit.

@@ -9,6 +9,7 @@ mod kubernetes;
 mod ladder;
 mod measure;
 mod outcome;
+mod repeat;
 mod start;
 mod suite;
 
@@ -75,6 +76,9 @@ pub enum Command {
     /// Start and watch servers for a loadgen on another host
     #[command(hide = true)]
     Agent,
+    /// Record the pauses of this machine, for a run with --repeatable
+    #[command(hide = true)]
+    PauseProbe,
 }
 
 pub fn main(command: Command) -> Result<Exit, Failure> {
@@ -97,6 +101,7 @@ pub fn main(command: Command) -> Result<Exit, Failure> {
             child::serve(link, &Default::default()).or_exit(Exit::Usage)?;
         }
         Command::Agent => crate::hosts::agent::serve(),
+        Command::PauseProbe => crate::hosts::pause_probe::serve(),
     }
     Ok(Exit::Success)
 }

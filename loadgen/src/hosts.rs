@@ -9,10 +9,12 @@ pub mod env;
 mod host;
 pub mod inventory;
 pub mod link;
+pub mod pause_probe;
 mod process;
 pub mod procfs;
 mod shell;
+pub mod storage;
 
 pub use host::{Host, SshArgs};
 pub use process::{Process, Sample, Script, UsageChange};
-pub use shell::{in_parallel, quote};
+pub use shell::{in_parallel, quote, raise_priority};

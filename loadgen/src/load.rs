@@ -3,6 +3,8 @@
 
 pub mod aggregator;
 pub mod ceiling;
+pub mod conditions;
+pub mod delays;
 pub mod engine;
 pub mod error;
 pub mod fault;

@@ -59,6 +59,7 @@ pub struct Plan {
     #[serde(flatten)]
     faults: Faults,
     explain: bool,
+    repeatable: bool,
     seed: u64,
 }
 
@@ -144,6 +145,7 @@ impl Plan {
             ops,
             faults: Faults::with_default(default_fault),
             explain: args.explain,
+            repeatable: args.repeatable,
             seed: args.seed,
         };
 
@@ -254,6 +256,11 @@ impl Plan {
         self.explain
     }
 
+    /// Whether the run records the pauses of its machines.
+    pub fn is_repeatable(&self) -> bool {
+        self.repeatable
+    }
+
     pub fn seed(&self) -> u64 {
         self.seed
     }
@@ -339,11 +346,23 @@ impl Plan {
             schedule: Schedule::closed_loop(secs),
             faults: Faults::default(),
             explain: false,
+            repeatable: false,
             ..self.without_preload()
         };
         plan.servers.replace(address, process);
         plan.clients.remove_watchers();
         plan
+    }
+
+    /// The same load for `secs` seconds, without a fault.
+    pub fn for_warmup(&self, secs: u64) -> Plan {
+        Plan {
+            schedule: self.schedule.for_warmup(secs),
+            faults: Faults::default(),
+            explain: false,
+            repeatable: false,
+            ..self.clone()
+        }
     }
 
     /// Plain writes in a closed loop, with which a job fills the servers' logs.
@@ -395,8 +414,8 @@ pub mod tests {
     fn a_serialized_plan_keeps_the_fields_of_the_result_files() {
         let fields = "authenticated batch busy_poll_us conns default_fault depth dist explain \
             fault job key_size keys phases poisson prefix preload procs rate read_mode reads \
-            realtime record scale secs seed servers spread target threads tick_us timeout_ms tls \
-            value_size warmup watchers workload writes";
+            realtime record repeatable scale secs seed servers spread target threads tick_us \
+            timeout_ms tls value_size warmup watchers workload writes";
         let plan = plan("--phases 2@5,3@7.5 --fault-at 1 --fault-cmd true").expect("valid");
         let json = serde_json::json!(plan);
         let names = json.as_object().expect("an object").keys();

@@ -15,8 +15,10 @@ use tempfile::TempDir;
 use super::leader::Node;
 use super::system::{PORTS_PER_NODE, System};
 use crate::drivers::security::Credentials;
+use crate::hosts::agent::Request;
 use crate::hosts::inventory::Inventory;
 use crate::hosts::link::last_lines;
+use crate::hosts::storage::Storage;
 use crate::hosts::{Host, Process, Script, in_parallel, quote};
 use crate::types::Protocol;
 
@@ -58,6 +60,7 @@ struct Layout<'a> {
     system: &'a System,
     places: Vec<Place<'a>>,
     certificates: Option<TempDir>,
+    storage: Storage,
     cluster_id: String,
     secret: String,
 }
@@ -76,6 +79,7 @@ impl<'a> Layout<'a> {
             system,
             places,
             certificates,
+            storage: inventory.storage,
             cluster_id: random_hex()?,
             secret: random_hex()?,
         })
@@ -84,18 +88,30 @@ impl<'a> Layout<'a> {
     /// Copies the program and the certificates to a node's host, and returns the node's script.
     fn prepare(&self, place: &Place<'_>) -> Result<Script> {
         let System { env, functions, start, is_leader, .. } = self.system;
-        let mut variables = self.variables(place)?;
+        let data_root: String = match self.storage {
+            Storage::Memory => place.host.call(Request::MemoryDir)?,
+            Storage::Disk | Storage::Limited(_) => place.host.facts.dir.clone(),
+        };
+
+        let mut variables = self.variables(place, &data_root)?;
         variables.extend(env.iter().map(|(name, value)| (name.as_str(), value.clone())));
 
         let export = |(name, value): (&str, String)| format!("export {name}={}\n", quote(&value));
         let exports = String::from_iter(variables.into_iter().map(export));
         let prelude = format!("{exports}{PRELUDE}\n{functions}");
-        Ok(Script { prelude, start: start.clone(), is_leader: is_leader.clone() })
+        Ok(Script {
+            prelude,
+            start: start.clone(),
+            is_leader: is_leader.clone(),
+            data_root: data_root.into(),
+            disk_limits: self.storage.limits(),
+        })
     }
 
     fn variables(
         &self,
         &Place { id, host, address }: &Place<'_>,
+        data_root: &str,
     ) -> Result<BTreeMap<&str, String>> {
         let program = host.upload(&self.system.program)?;
         let tls_dir = self.certificates.as_ref().map(|dir| host.upload(dir.path())).transpose()?;
@@ -106,7 +122,7 @@ impl<'a> Layout<'a> {
         Ok(BTreeMap::from([
             ("PROGRAM", program),
             ("TLS", tls_dir.unwrap_or_default()),
-            ("DATA", format!("{}/{}-{id}", host.facts.dir, &self.cluster_id[..8])),
+            ("DATA", format!("{data_root}/{}-{id}", &self.cluster_id[..8])),
             ("NODE", id.to_string()),
             ("NODES", self.system.nodes.to_string()),
             ("ADDRESS", address.ip().to_string()),

@@ -9,8 +9,9 @@ use clap::{Args, Parser};
 use crate::commands::ladder::Objective;
 use crate::drivers::security::Credentials;
 use crate::hosts::inventory::HostArgs;
+use crate::plan::Plan;
 use crate::plan::args::{FaultArgs, LoadArgs, TargetArgs};
-use crate::types::Protocol;
+use crate::types::{Exit, Failure, OrExit, Protocol};
 
 #[derive(Args, Clone, Debug)]
 pub struct RunArgs {
@@ -100,11 +101,23 @@ pub struct MeasureArgs {
     #[arg(long, value_name = "OBJECTIVE")]
     #[arg(conflicts_with_all = ["rate", "phases", "check", "fault", "fault_cmd", "ceiling"])]
     pub ladder: Option<Objective>,
+
+    /// With --repeatable: repeat a disturbed window at most this many times
+    #[arg(long, value_name = "N", default_value_t = 4, requires = "repeatable")]
+    pub max_repeats: usize,
+    /// With --repeatable: wait at most this long for quiet machines before each window
+    #[arg(long, value_name = "S", default_value_t = 60, requires = "repeatable")]
+    pub max_wait_secs: u64,
 }
 
 impl MeasureArgs {
     pub fn load_args(&self) -> LoadArgs {
         LoadArgs { is_ladder: self.ladder.is_some(), ..self.load.clone() }
+    }
+
+    pub fn plan(&self, target: &TargetArgs) -> Result<Plan, Failure> {
+        let plan = Plan::from_run_args(target, &self.load_args(), &self.fault, self.check);
+        plan.and_then(Plan::choose_servers).or_exit(Exit::Usage)
     }
 }
 

@@ -16,7 +16,7 @@ use verdict::{Ratio, Verdict};
 use super::args::MeasureArgs;
 use super::cluster;
 use super::folder::{ResultsDir, write_text};
-use super::measure::{measure, measure_with};
+use super::measure::{measure, measure_window};
 use super::outcome::{Outcome, print_result};
 use crate::cluster::deployment::Deployment;
 use crate::cluster::system::{NODES_MAX, PORTS_PER_NODE, System};
@@ -68,7 +68,7 @@ pub struct CompareArgs {
     pairs: u16,
     /// Run A and B at the same time, so that a noisy machine disturbs both alike. This suits two
     /// builds of one system
-    #[arg(long, conflicts_with_all = ["ladder", "history", "fault", "fault_at"])]
+    #[arg(long, conflicts_with_all = ["ladder", "history", "fault", "fault_at", "repeatable"])]
     together: bool,
     /// Exit with status 6 if A is worse than B by more than this, and with 7 if the noise is too
     /// large to tell
@@ -311,7 +311,7 @@ impl Comparison<'_> {
 
         let args = &self.args.measure;
         let measure = |run: &PreparedRun, mut gate: StartGate| {
-            measure_with(&run.target, args, run.dir.as_deref(), &mut gate)
+            measure_window(&run.target, args, run.dir.as_deref(), &mut gate)
         };
         let [first_gate, second_gate] = StartGate::pair();
         std::thread::scope(|scope| {

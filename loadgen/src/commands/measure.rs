@@ -8,8 +8,8 @@ use anyhow::{Context, Result, anyhow, bail};
 use serde_json::json;
 
 use super::args::MeasureArgs;
-use super::ladder;
 use super::outcome::save_results;
+use super::{ladder, repeat};
 use crate::check::verify;
 use crate::commands::outcome::Outcome;
 use crate::jobs;
@@ -30,18 +30,19 @@ pub fn measure(
     args: &MeasureArgs,
     dir: Option<&Path>,
 ) -> Result<Outcome, Failure> {
-    measure_with(target, args, dir, &mut Progress::new())
+    repeat::measure(target, args, dir, |args| {
+        measure_window(target, args, dir, &mut Progress::new())
+    })
 }
 
-/// Like `measure`, with another observer for a plain load.
-pub fn measure_with(
+/// Measures once, even with `--repeatable`. The observer follows a plain load.
+pub fn measure_window(
     target: &TargetArgs,
     args: &MeasureArgs,
     dir: Option<&Path>,
     observer: &mut dyn RunObserver,
 ) -> Result<Outcome, Failure> {
-    let plan = Plan::from_run_args(target, &args.load_args(), &args.fault, args.check);
-    let plan = plan.and_then(Plan::choose_servers).or_exit(Exit::Usage)?;
+    let plan = args.plan(target)?;
     if let Some(dir) = dir {
         results::prepare_dir(dir).or_exit(Exit::Usage)?;
     }

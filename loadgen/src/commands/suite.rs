@@ -14,17 +14,20 @@ use file::{Suite, Variant, Workload};
 use programs::Programs;
 use serde_json::{Value, json};
 
-use super::abuse;
-use super::args::parse_flags;
+use super::args::{MeasureArgs, parse_flags};
 use super::cluster::{self, check_interrupt};
 use super::folder::{ResultsDir, run_dir, write_text};
-use super::measure::measure;
+use super::measure::measure_window;
 use super::outcome::Outcome;
+use super::{abuse, repeat};
 use crate::cluster::deployment::Deployment;
 use crate::cluster::system::System;
 use crate::hosts::inventory::{HostArgs, Inventory};
+use crate::hosts::storage::Storage;
 use crate::hosts::{in_parallel, quote};
 use crate::load::fault::{run_on_servers, run_shell};
+use crate::load::progress::Progress;
+use crate::plan::args::TargetArgs;
 use crate::results::redact::PathRedactor;
 use crate::results::text::format_cells;
 use crate::results::{self, report};
@@ -65,6 +68,8 @@ impl SuiteArgs {
 
     /// Returns the suite, and the text that identifies its measurements.
     fn read_suite(&self) -> Result<(Suite, String)> {
+        ensure!(self.hosts.storage == Storage::Disk, "set `storage` in the suite, not --storage");
+
         let flags = Vec::from_iter(self.flags.iter().map(|flag| quote(flag))).join(" ");
         let suite = Suite::read(&self.file, flags.clone())?;
         self.check_selection(&suite)?;
@@ -144,7 +149,7 @@ pub fn run_command(args: &SuiteArgs) -> Result<Exit, Failure> {
     let programs = Programs::read(&suite.systems).or_exit(Exit::Usage)?;
     let reused_runs = args.find_reusable_runs(&suite, &programs).or_exit(Exit::Usage)?;
 
-    let inventory = Inventory::connect(&args.hosts, true)?;
+    let inventory = Inventory { storage: suite.storage, ..Inventory::connect(&args.hosts, true)? };
     if inventory.network_command.is_none() && suite.variants.iter().any(Variant::sets_network) {
         let reason =
             "the suite sets the network, so it needs an --inventory with a `network` command";
@@ -272,7 +277,9 @@ impl Runner<'_> {
 
         let nodes = variant.nodes.unwrap_or(system.nodes);
         let warmup_secs = if workload.new_cluster { 0 } else { system.warmup_secs };
-        cluster::start(&System { nodes, warmup_secs, ..system.clone() }, &self.inventory)
+        let inventory =
+            Inventory { storage: self.suite.storage_of(variant), ..self.inventory.clone() };
+        cluster::start(&System { nodes, warmup_secs, ..system.clone() }, &inventory)
     }
 
     fn run_workload(&self, run: &Run<'_>, is_new_cluster: bool) -> Result<Outcome> {
@@ -284,11 +291,16 @@ impl Runner<'_> {
                 Some(script) => {
                     _ = run_on_servers("a preparing script", script, &cluster.processes())?
                 }
-                None => _ = self.run_load(run, step, None)?,
+                None => _ = self.run_other_load(run, step)?,
             }
         }
 
-        let mut outcome = self.run_loads(run, &flags)?;
+        let (target, args) = self.parse_load(run, &flags)?;
+        let measure_window = |args: &MeasureArgs| self.run_loads(run, &target, args);
+        let outcome = repeat::measure(&target, &args, Some(run.dir), measure_window);
+
+        let mut outcome = outcome.map_err(|failure| failure.error)?;
+        outcome.json["storage"] = json!(self.suite.storage_of(run.variant).to_string());
         outcome.json["startup_ms"] = json!(cluster.startup_time.as_millis() as u64);
         for (name, script) in &workload.figures {
             outcome.json[name] = json!(read_figure(name, script, cluster)?);
@@ -311,33 +323,41 @@ impl Runner<'_> {
     }
 
     /// Runs the main load and those of `beside` at the same time, and merges their outcomes.
-    fn run_loads(&self, run: &Run<'_>, main_flags: &str) -> Result<Outcome> {
-        let mut loads = vec![(main_flags, Some(run.dir))];
-        loads.extend(run.workload.beside.iter().map(|flags| (flags.as_str(), None)));
-        let mut outcomes =
-            in_parallel(&loads, |(flags, results)| self.run_load(run, flags, *results)).into_iter();
+    fn run_loads(
+        &self,
+        run: &Run<'_>,
+        target: &TargetArgs,
+        args: &MeasureArgs,
+    ) -> Result<Outcome, Failure> {
+        let (outcome, others) = std::thread::scope(|scope| {
+            let beside = &run.workload.beside;
+            let others =
+                scope.spawn(|| in_parallel(beside, |flags| self.run_other_load(run, flags)));
+            (run_main_load(run, target, args), others.join().expect("a load does not panic"))
+        });
 
-        let mut outcome = outcomes.next().expect("there is a main load")?;
-        for (number, other) in (1..).zip(outcomes) {
-            let other = other.with_context(|| format!("load {number} of `beside`"))?;
+        let mut outcome = outcome?;
+        for (number, other) in (1..).zip(others) {
+            let other = other.with_context(|| format!("load {number} of `beside`"));
+            let other = other.or_exit(Exit::Partial)?;
             outcome.json[format!("beside-{number}")] = other.json;
             outcome.exit = outcome.exit.or_worse(other.exit);
         }
         Ok(outcome)
     }
 
-    /// Only the main load has a `results` folder, and only it is attacked.
-    fn run_load(&self, run: &Run<'_>, flags: &str, results: Option<&Path>) -> Result<Outcome> {
+    /// Runs a load that prepares or accompanies the main one. It has no folder and no probe.
+    fn run_other_load(&self, run: &Run<'_>, flags: &str) -> Result<Outcome> {
+        let (target, mut args) = self.parse_load(run, flags)?;
+        args.load.repeatable = false;
+        measure_window(&target, &args, None, &mut Progress::new()).map_err(|failure| failure.error)
+    }
+
+    fn parse_load(&self, run: &Run<'_>, flags: &str) -> Result<(TargetArgs, MeasureArgs)> {
         let flags = flags.replace("{run}", &quote(&run.dir.to_string_lossy()));
         let flags = format!("{} {flags}", run.variant.flags);
         let (target, args) = self.suite.load(&run.cluster.system, &flags)?;
-        let target = cluster::attach(&target, &self.inventory, Some(run.cluster))?;
-
-        let outcome = match run.workload.abuse.as_ref().filter(|_| results.is_some()) {
-            Some(attack) => abuse::measure(&parse_flags(attack)?, &target, &args.load, results),
-            None => measure(&target, &args, results),
-        };
-        outcome.map_err(|failure| failure.error)
+        Ok((cluster::attach(&target, &self.inventory, Some(run.cluster))?, args))
     }
 
     /// Stores the result or the failure of a run. Returns whether the cluster is fit for another
@@ -376,6 +396,17 @@ impl Runner<'_> {
         }
         Ok(false)
     }
+}
+
+fn run_main_load(
+    run: &Run<'_>,
+    target: &TargetArgs,
+    args: &MeasureArgs,
+) -> Result<Outcome, Failure> {
+    let Some(attack) = &run.workload.abuse else {
+        return measure_window(target, args, Some(run.dir), &mut Progress::new());
+    };
+    abuse::measure(&parse_flags(attack).or_exit(Exit::Usage)?, target, &args.load, Some(run.dir))
 }
 
 fn print_summary(label: &str, result: &Value, exit: Exit) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
@@ -13,9 +13,12 @@ use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use tempfile::TempDir;
 
 use super::link::{Link, last_lines};
 use super::procfs::{self, MachineStats};
+use super::shell::quote;
+use super::storage::{DiskLimits, IoCgroup};
 
 /// Kills the script's process group when the agent's end of the pipe closes, even if the agent was
 /// killed.
@@ -36,8 +39,10 @@ pub enum Request {
     Signal(u32, i32),
     /// Runs a script, and returns its output.
     Run(String),
-    /// Starts a script, and returns its pid.
-    Spawn(String),
+    /// Starts a script, and returns its pid. The limits apply to the disk of the agent's directory.
+    Spawn(String, Option<DiskLimits>),
+    /// Returns the path of a directory in memory, which lasts as long as the agent.
+    MemoryDir,
     /// Kills a started script with all its children.
     Stop(u32),
 }
@@ -55,6 +60,9 @@ pub struct Facts {
 #[derive(Default)]
 pub struct Agent {
     children: BTreeMap<u32, Child>,
+    /// The cgroup of each child whose disk has limits.
+    cgroups: BTreeMap<u32, IoCgroup>,
+    memory_dir: Option<TempDir>,
 }
 
 impl Agent {
@@ -82,17 +90,39 @@ impl Agent {
                 Value::Null
             }
             Request::Run(script) => json!(run(&script, is_abandoned)?),
-            Request::Spawn(script) => {
-                let child = spawn(&script)?;
-                let pid = child.id();
-                self.children.insert(pid, child);
-                json!(pid)
-            }
+            Request::Spawn(script, limits) => json!(self.spawn(script, limits)?),
+            Request::MemoryDir => json!(self.memory_dir()?),
             Request::Stop(pid) => {
                 self.children.remove(&pid).into_iter().for_each(stop);
+                self.cgroups.remove(&pid);
                 Value::Null
             }
         })
+    }
+
+    fn spawn(&mut self, mut script: String, limits: Option<DiskLimits>) -> Result<u32> {
+        let cgroup = limits.map(|limits| IoCgroup::create(".".as_ref(), limits)).transpose();
+        let cgroup = cgroup.context("cannot limit the disk")?;
+        if let Some(cgroup) = &cgroup {
+            let file = quote(&cgroup.members_file().to_string_lossy());
+            script = format!("echo $$ >{file} || exit\n{script}");
+        }
+
+        let child = spawn(&script)?;
+        let pid = child.id();
+        self.children.insert(pid, child);
+        self.cgroups.extend(cgroup.map(|cgroup| (pid, cgroup)));
+        Ok(pid)
+    }
+
+    fn memory_dir(&mut self) -> Result<&Path> {
+        let dir = match self.memory_dir.take() {
+            Some(dir) => dir,
+            None => {
+                TempDir::with_prefix_in("loadgen.", "/dev/shm").context("cannot use /dev/shm")?
+            }
+        };
+        Ok(self.memory_dir.insert(dir).path())
     }
 }
 

@@ -53,6 +53,7 @@ pub fn describe(data_dir: &Path) -> Value {
             "cpu": read("/sys/fs/cgroup/cpu.max"),
             "memory": read("/sys/fs/cgroup/memory.max"),
         },
+        "free_page_reporting": procfs::free_page_reports().is_some(),
         "cpu_time_stolen_percent": steal_percent(&read("/proc/stat")),
     })
 }

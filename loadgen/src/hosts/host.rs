@@ -138,11 +138,12 @@ impl Host {
         Ok(serde_json::from_value(response.with_context(|| format!("on {}", self.name))?)?)
     }
 
-    pub fn start_worker(&self) -> Result<Link> {
-        let script =
-            format!("cd {} && exec {} worker", quote(&self.facts.dir), quote(&self.facts.program));
+    /// Starts another loadgen process on the host, such as a `worker`.
+    pub fn start_subcommand(&self, name: &str) -> Result<Link> {
+        let Facts { dir, program, .. } = &self.facts;
+        let script = format!("cd {} && exec {} {name}", quote(dir), quote(program));
         Link::spawn(self.command(&script), io::empty())
-            .with_context(|| format!("cannot start a worker on {}", self.name))
+            .with_context(|| format!("cannot start a {name} on {}", self.name))
     }
 
     /// Makes a local file or directory available on the host, and returns its path there.

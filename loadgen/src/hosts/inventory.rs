@@ -5,12 +5,13 @@ use std::net::{IpAddr, Ipv4Addr, TcpListener, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::host::{Host, SshArgs};
 use super::shell::in_parallel;
+use super::storage::Storage;
 use crate::types::{Exit, Failure, OrExit};
 
 #[derive(clap::Args, Clone, Debug, Default)]
@@ -26,6 +27,10 @@ pub struct HostArgs {
     #[arg(long, value_name = "PORT", default_value_t = 25600)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..64500))]
     pub first_port: u16,
+    /// Where those servers keep their data: disk, memory, or the disk with limits for each node,
+    /// such as 3000iops,125MB/s. Limits need root
+    #[arg(long, value_name = "STORAGE", default_value_t)]
+    pub storage: Storage,
     #[command(flatten)]
     pub ssh: SshArgs,
 }
@@ -78,6 +83,7 @@ pub struct Inventory {
     /// A local command that sets the network between the servers to `$RTT_MS` and `$LOSS_PERCENT`.
     pub network_command: Option<String>,
     pub first_port: u16,
+    pub storage: Storage,
     pub ssh: SshArgs,
 }
 
@@ -89,6 +95,11 @@ pub fn read_toml<T: DeserializeOwned>(path: &Path) -> Result<T> {
 
 impl Inventory {
     pub fn connect(args: &HostArgs, starts_servers: bool) -> Result<Inventory, Failure> {
+        if args.storage != Storage::Disk && !starts_servers {
+            let reason = "--storage applies only to servers that loadgen starts; pass --system";
+            return Err(anyhow!(reason)).or_exit(Exit::Usage);
+        }
+
         let file = args.inventory.as_deref().map(read_toml).transpose().or_exit(Exit::Usage)?;
         let InventoryFile { ssh, data, mut servers, load, network } = file.unwrap_or_default();
         let flags = args.ssh.clone();
@@ -110,7 +121,8 @@ impl Inventory {
             servers.push((local_host, Ipv4Addr::LOCALHOST.into()));
         }
         let load = if hosts.is_empty() { LoadHosts::Local } else { LoadHosts::Listed(hosts) };
-        Ok(Inventory { servers, load, network_command: network, first_port: args.first_port, ssh })
+        let HostArgs { first_port, storage, .. } = *args;
+        Ok(Inventory { servers, load, network_command: network, first_port, storage, ssh })
     }
 
     /// The contents of `env.json`: the first server's machine, and how many machines take part.
@@ -123,6 +135,7 @@ impl Inventory {
 
         let mut env: serde_json::Value = hosts[0].call(super::agent::Request::Describe)?;
         env["machines"] = machines.len().into();
+        env["storage"] = self.storage.to_string().into();
         Ok(env)
     }
 }

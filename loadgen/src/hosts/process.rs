@@ -12,6 +12,7 @@ use super::agent::Request;
 use super::host::Host;
 use super::procfs::{MachineStats, Usage};
 use super::shell::in_parallel;
+use super::storage::DiskLimits;
 
 /// The shell code for a server that loadgen has started.
 #[derive(Debug)]
@@ -21,6 +22,9 @@ pub struct Script {
     pub start: String,
     /// Succeeds only on the leader.
     pub is_leader: Option<String>,
+    /// A directory on the file system that holds the server's data.
+    pub data_root: PathBuf,
+    pub disk_limits: Option<DiskLimits>,
 }
 
 #[derive(Clone, Debug)]
@@ -38,8 +42,9 @@ impl Process {
     }
 
     pub fn start(host: Arc<Host>, script: Script) -> Result<Process> {
+        let data_dir = Some(script.data_root.clone());
         let process =
-            Process { script: Some(script.into()), ..Process::existing(host, 0, Some(".".into())) };
+            Process { script: Some(script.into()), ..Process::existing(host, 0, data_dir) };
         process.restart().map(|()| process)
     }
 
@@ -48,9 +53,12 @@ impl Process {
     }
 
     pub fn restart(&self) -> Result<()> {
-        let Script { prelude, start, .. } = self.script.as_deref().context("pass --restart-cmd")?;
+        let Script { prelude, start, disk_limits, .. } =
+            self.script.as_deref().context("pass --restart-cmd")?;
         self.stop();
-        let pid = self.host.call(Request::Spawn(format!("{prelude}\nexec >>log 2>&1\n{start}")))?;
+
+        let script = format!("{prelude}\nexec >>log 2>&1\n{start}");
+        let pid = self.host.call(Request::Spawn(script, *disk_limits))?;
         self.pid.store(pid, Ordering::Relaxed);
         Ok(())
     }

@@ -104,6 +104,9 @@ pub struct MachineStats {
     pub loopback_bytes: u64,
     /// CPU time that the hypervisor gave to other guests, summed over all cores.
     pub stolen_us: u64,
+    /// The CPU time of all processes, summed over all cores.
+    pub busy_us: u64,
+    pub free_page_reports: u64,
     pub cores: usize,
     /// Whether the disk's counters are known.
     pub has_disk: bool,
@@ -125,6 +128,8 @@ impl MachineStats {
             disk_flushes: field(15),
             loopback_bytes: parse_field(&read("/proc/net/dev").replace("lo:", "\nlo: "), "lo:"),
             stolen_us: stolen_us(&stat),
+            busy_us: busy_us(&stat),
+            free_page_reports: free_page_reports().unwrap_or(0),
             cores: stat.matches("\ncpu").count(),
             has_disk: disk.is_some(),
         }
@@ -148,6 +153,8 @@ impl MachineStats {
             disk_flushes: operation(self.disk_flushes, other.disk_flushes),
             loopback_bytes: operation(self.loopback_bytes, other.loopback_bytes),
             stolen_us: operation(self.stolen_us, other.stolen_us),
+            busy_us: operation(self.busy_us, other.busy_us),
+            free_page_reports: operation(self.free_page_reports, other.free_page_reports),
             ..*self
         }
     }
@@ -158,6 +165,24 @@ pub fn stolen_us(stat: &str) -> u64 {
     let ticks =
         stat.lines().next().and_then(|line| line.split_whitespace().nth(8)?.parse::<u64>().ok());
     ticks.unwrap_or(0) * 1_000_000 / TICKS_PER_SECOND
+}
+
+/// Adds the first three numbers of `/proc/stat`: the user, nice and system time.
+fn busy_us(stat: &str) -> u64 {
+    let fields = stat.split_whitespace().skip(1).take(3);
+    let ticks: u64 = fields.filter_map(|field| field.parse::<u64>().ok()).sum();
+    ticks * 1_000_000 / TICKS_PER_SECOND
+}
+
+/// Returns how often the kernel has returned free memory to its hypervisor, or `None` if it never
+/// does. The balloon driver receives an interrupt for each report.
+pub fn free_page_reports() -> Option<u64> {
+    parse_free_page_reports(&read("/proc/interrupts"))
+}
+
+fn parse_free_page_reports(interrupts: &str) -> Option<u64> {
+    let line = interrupts.lines().find(|line| line.ends_with("-reporting_vq"))?;
+    Some(line.split_whitespace().skip(1).map_while(|word| word.parse::<u64>().ok()).sum())
 }
 
 /// Returns the `major:minor` number of the disk that holds `path`, or `None` if the file system is
@@ -188,6 +213,14 @@ mod tests {
     fn steal_time_is_the_eighth_field() {
         assert_eq!(stolen_us("cpu  9 8 7 6 5 4 3 2 1 0\ncpu0 1 1 1 1 1 1 1 1 1 1\n"), 20_000);
         assert_eq!(stolen_us(""), 0);
+    }
+
+    #[test]
+    fn free_page_reports_are_summed_over_the_cpus() {
+        let stats = " 31:  0  593  PCI-MSIX-0000:00:01.0  3-edge  virtio0-stats\n";
+        let reports = " 32:  530  2  PCI-MSIX-0000:00:01.0  4-edge  virtio0-reporting_vq\n";
+        assert_eq!(parse_free_page_reports(&[stats, reports].concat()), Some(532));
+        assert_eq!(parse_free_page_reports(stats), None);
     }
 
     #[test]

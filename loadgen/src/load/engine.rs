@@ -32,9 +32,6 @@ use crate::load::source::{NextOp, Source};
 /// The minimum number of slots per connection, so that even a single client can pipeline the
 /// creation of its keys.
 const SLOTS_MIN: usize = 64;
-/// A send counts as late if loadgen delays it by more than this time. Late sends mean that the
-/// client is too slow.
-const LATE_THRESHOLD: u64 = MILLI;
 /// How long an interrupted run waits for outstanding operations.
 const STOP_TIMEOUT: u64 = SECOND;
 
@@ -281,8 +278,8 @@ impl<D: Driver> Engine<D> {
         // Otherwise it is loadgen's.
         let unblocked_at = self.idle_links.unblocked_at();
         let was_queued = due_at.is_some_and(|due_at| unblocked_at > due_at);
-        let own_delay = due_at.map_or(0, |due_at| now.saturating_sub(due_at.max(unblocked_at)));
-        self.recorder.on_send(intended_at, was_queued, own_delay > LATE_THRESHOLD);
+        let sendable_at = due_at.map_or(now, |due_at| due_at.max(unblocked_at));
+        self.recorder.on_send(intended_at, was_queued, sendable_at..now);
     }
 
     fn flush(&mut self, index: usize, now: u64) {

@@ -206,7 +206,7 @@ fn partition(node: &Node, nodes: &[Node], duration: Duration) -> Result<()> {
 
     let host = &node.process()?.host;
     let pid =
-        host.call(Request::Spawn(format!("{{ echo '{rules}'; sleep infinity; }} | nft -i")))?;
+        host.call(Request::Spawn(format!("{{ echo '{rules}'; sleep infinity; }} | nft -i"), None))?;
     thread::sleep(duration);
 
     let result = host.call::<String>(Request::Run("nft list table ip loadgen".into()));

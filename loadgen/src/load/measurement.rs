@@ -6,6 +6,7 @@ use anyhow::Result;
 use serde::Serialize;
 
 use crate::load::aggregator::OpSummary;
+use crate::load::conditions::Conditions;
 use crate::load::fault::FaultReport;
 use crate::load::gaps::WriteGaps;
 use crate::load::incidents::Incidents;
@@ -30,6 +31,8 @@ pub struct Measurement {
     pub watcher_stats: Option<WatcherStats>,
     /// The causes of the writes above the p99, the most frequent first.
     pub tail: Vec<Cause>,
+    /// Only with `--repeatable`.
+    pub conditions: Option<Conditions>,
     pub ceiling: Option<Ceiling>,
     /// The files in which the operations were recorded for `loadgen verify`, one per thread or
     /// worker.
@@ -40,6 +43,17 @@ pub struct Measurement {
 impl Measurement {
     pub fn injected_fault(&self) -> Option<&FaultReport> {
         self.fault.as_ref()?.as_ref().ok()
+    }
+
+    /// The number of sends that were late because the client's machine stood still.
+    pub fn excused_late_sends(&self) -> u64 {
+        self.conditions.as_ref().map_or(0, |conditions| conditions.late_sends)
+    }
+
+    /// The fraction of the sends that were late for any other reason.
+    pub fn late_fraction(&self) -> f64 {
+        let total = self.ops.total();
+        (total.late_sends - self.excused_late_sends()) as f64 / total.sends.max(1) as f64
     }
 
     /// The number of cores that the clients have kept busy.

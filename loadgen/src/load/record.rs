@@ -8,6 +8,7 @@ use hdrhistogram::serialization::{Deserializer, Serializer, V2Serializer};
 use serde::{Deserialize, Serialize};
 
 use crate::drivers::codes;
+use crate::load::delays::Delays;
 use crate::load::slowest::SlowWrite;
 use crate::types::Protocol;
 
@@ -110,6 +111,9 @@ pub struct Stats {
     /// The number of errors per code. A code is either a protocol error code or one of the `CODE_*`
     /// constants below.
     pub error_codes: BTreeMap<i32, u64>,
+    /// When sends were late, and when operations were very slow.
+    pub send_delays: Delays,
+    pub op_delays: Delays,
     /// Only with `--explain`.
     pub slow_writes: Vec<SlowWrite>,
 }
@@ -137,6 +141,8 @@ pub fn code_name(protocol: Protocol, code: i32) -> String {
 impl Stats {
     pub fn merge(&mut self, other: &Stats) {
         self.slow_writes.extend(&other.slow_writes);
+        self.send_delays.extend(&other.send_delays);
+        self.op_delays.extend(&other.op_delays);
         self.read.merge(&other.read);
         self.write.merge(&other.write);
 
@@ -157,11 +163,6 @@ impl Stats {
 
     pub fn combined(&self) -> OpStats {
         OpStats::sum([&self.read, &self.write])
-    }
-
-    /// The fraction of the sends that were late.
-    pub fn late_fraction(&self) -> f64 {
-        self.late_sends as f64 / self.sends.max(1) as f64
     }
 
     pub fn successes(&self) -> u64 {

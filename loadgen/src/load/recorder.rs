@@ -11,11 +11,18 @@ use std::sync::mpsc::Sender;
 use serde::{Deserialize, Serialize};
 
 use crate::check::history::HistoryWriter;
-use crate::clock::SECOND;
+use crate::clock::periods::length;
+use crate::clock::{MILLI, SECOND};
 use crate::drivers::{FinishedOp, Op, OpKind, Verdict};
 use crate::load::gaps::GapTracker;
 use crate::load::record::{CODE_UNSENT, OpStats, Stats, record};
 use crate::load::slowest::SlowestWrites;
+
+/// A send counts as late if loadgen delays it by more than this time. Late sends mean that the
+/// client is too slow.
+const LATE_THRESHOLD: u64 = MILLI;
+/// A shorter operation is never part of a stall.
+const STALL_THRESHOLD: u64 = 20 * MILLI;
 
 /// One thread's measurements for one second.
 #[derive(Serialize, Deserialize)]
@@ -113,11 +120,17 @@ impl Recorder {
         self.window.contains(&time)
     }
 
-    pub fn on_send(&mut self, intended_at: u64, was_queued: bool, is_late: bool) {
-        if self.in_window(intended_at) {
-            self.stats.sends += 1;
-            self.stats.queued_sends += u64::from(was_queued);
-            self.stats.late_sends += u64::from(is_late);
+    /// `own_wait` is the time for which the operation was due and a request slot was free.
+    pub fn on_send(&mut self, intended_at: u64, was_queued: bool, own_wait: Range<u64>) {
+        if !self.in_window(intended_at) {
+            return;
+        }
+
+        self.stats.sends += 1;
+        self.stats.queued_sends += u64::from(was_queued);
+        if length(&own_wait) > LATE_THRESHOLD {
+            self.stats.late_sends += 1;
+            self.stats.send_delays.add(own_wait);
         }
     }
 
@@ -154,8 +167,13 @@ impl Recorder {
             slowest_writes.add(finished_op);
         }
 
+        let latency = finished_at.saturating_sub(intended_at);
+        if latency > STALL_THRESHOLD {
+            self.stats.op_delays.add(intended_at..finished_at);
+        }
+
         let op_stats = stats_for(&mut self.stats, op.kind);
-        record(&mut op_stats.latency, finished_at.saturating_sub(intended_at));
+        record(&mut op_stats.latency, latency);
         if self.is_open_loop {
             record(&mut op_stats.service_time, finished_at - sent_at);
         }

@@ -11,6 +11,7 @@ use anyhow::{Result, anyhow, ensure};
 use crate::clock::{Clock, MILLI, SECOND};
 use crate::hosts::procfs;
 use crate::load::aggregator::Aggregator;
+use crate::load::conditions::Probes;
 use crate::load::error::RunError;
 use crate::load::fault::{self, FaultReport};
 use crate::load::gaps::{GapTracker, WriteGaps};
@@ -49,6 +50,8 @@ pub fn run(
     let clock = Clock::start();
     let processes =
         ProcessPool::spawn(plan, clock).map_err(|error| RunError::Connect(format!("{error:#}")))?;
+    let probes = plan.is_repeatable().then(|| Probes::start(plan, clock)).transpose();
+    let probes = probes.map_err(|error| RunError::Connect(format!("{error:#}")))?;
     let thread_count =
         if processes.is_some() { plan.clients().procs() } else { plan.clients().threads() };
 
@@ -66,7 +69,7 @@ pub fn run(
             None => spawn_workers(scope, context, 0..plan.clients().threads(), &report_sender),
         }
         drop(report_sender);
-        coordinate(context, &reports, processes.as_ref(), observer)
+        coordinate(context, &reports, processes.as_ref(), probes, observer)
     });
     measurement.ok_or_else(|| {
         shared.take_error().unwrap_or_else(|| RunError::Local("a load thread ended early".into()))
@@ -79,6 +82,7 @@ fn coordinate(
     run: RunContext<'_>,
     reports: &Receiver<SecondReport>,
     processes: Option<&ProcessPool>,
+    probes: Option<Probes>,
     observer: &mut dyn RunObserver,
 ) -> Option<Measurement> {
     let RunContext { plan, clock, gap_tracker, shared, .. } = run;
@@ -106,7 +110,7 @@ fn coordinate(
 
     let aggregator = Aggregator::new(plan, warmup_start);
     let mut coordinator =
-        Coordinator { run, reports, processes, observer, watchers, aggregator, window };
+        Coordinator { run, reports, processes, probes, observer, watchers, aggregator, window };
     coordinator.follow_warmup(warmup_start);
     coordinator.measure()
 }
@@ -116,6 +120,7 @@ struct Coordinator<'a> {
     run: RunContext<'a>,
     reports: &'a Receiver<SecondReport>,
     processes: Option<&'a ProcessPool>,
+    probes: Option<Probes>,
     observer: &'a mut dyn RunObserver,
     watchers: Option<WatcherPool>,
     aggregator: Aggregator<'a>,
@@ -148,6 +153,7 @@ impl Coordinator<'_> {
 
         let Coordinator { reports, processes, observer, watchers, aggregator, window, .. } = self;
         let ops = aggregator.finish(reports, observer);
+        let conditions = self.probes.map(|probes| probes.stop().judge(plan, &window, &ops));
         let watcher_stats = watchers.map(WatcherPool::stop);
         note_failures(shared, watcher_stats.as_ref());
 
@@ -177,6 +183,7 @@ impl Coordinator<'_> {
             fault: fault_thread.map(join_fault_injector),
             watcher_stats,
             tail: tail.unwrap_or_default(),
+            conditions,
             ceiling: None,
             history_files: (0..part_count).filter_map(part_path).collect(),
             incidents,
@@ -295,7 +302,7 @@ mod tests {
                 gap_tracker: &Arc::default(),
                 shared,
             };
-            coordinate(context, &reports, None, &mut NoopObserver)
+            coordinate(context, &reports, None, None, &mut NoopObserver)
         });
         let problems = find_problems(&plan, &measurement.unwrap());
         assert!(

@@ -102,7 +102,7 @@ fn start_worker(plan: &Plan, host: &Host) -> Result<Connection> {
     credentials.user = security.user.as_ref().map(|(name, password)| format!("{name}:{password}"));
     credentials.token = security.token.clone();
 
-    let link = host.start_worker()?;
+    let link = host.start_subcommand("worker")?;
     Ok(Connection { host: host.name.clone(), link, credentials: Some(credentials) })
 }
 

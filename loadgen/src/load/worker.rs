@@ -15,6 +15,7 @@ use crate::cluster::detect;
 use crate::drivers::{
     Driver, Op, OpKind, RequestSpec, Verdict, consul, dns, etcd, native, rivals, zk,
 };
+use crate::hosts::raise_priority;
 use crate::load::engine::{Engine, EngineSettings};
 use crate::load::error::RunError;
 use crate::load::gaps::GapTracker;
@@ -97,20 +98,6 @@ fn run_worker<D: Driver>(run: RunContext<'_>, thread: usize, reports: Sender<Sec
         && let Err(error) = worker.measure(shared)
     {
         shared.set_error(error);
-    }
-}
-
-/// Gives this thread real-time priority.
-fn raise_priority() -> Result<(), String> {
-    let thread_id = rustix::thread::gettid().as_raw_nonzero().to_string();
-    let output =
-        std::process::Command::new("chrt").args(["--fifo", "--pid", "1", &thread_id]).output();
-    let output = output.map_err(|error| format!("cannot run chrt: {error}"))?;
-
-    if output.status.success() {
-        Ok(())
-    } else {
-        Err(String::from_utf8_lossy(&output.stderr).trim().into())
     }
 }
 
@@ -273,7 +260,7 @@ impl<'a, D: Driver> Worker<'a, D> {
         self.engine.recorder().begin(warmup_start, window.clone());
         if clients.wants_realtime()
             && plan.schedule().is_open_loop()
-            && let Err(error) = raise_priority()
+            && let Err(error) = raise_priority(1)
         {
             shared.incidents().on_realtime_error(error);
         }

@@ -169,6 +169,10 @@ pub struct LoadArgs {
     /// host (see docs/tuning.md)
     #[arg(long)]
     pub explain: bool,
+    /// Warm up, wait until the machines are quiet, record their pauses, and repeat a window that
+    /// they have disturbed. Recording pauses needs root or `ulimit -r 2`
+    #[arg(long)]
+    pub repeatable: bool,
 
     /// Number of keys
     #[arg(long, default_value_t = 10_000)]

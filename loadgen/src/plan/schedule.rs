@@ -54,6 +54,12 @@ impl Schedule {
         Schedule { rate: 0.0, phases: Vec::new(), poisson: false, tick_us: 0, secs, warmup_secs: 0 }
     }
 
+    /// A window of `secs` seconds at the first rate.
+    pub(super) fn for_warmup(&self, secs: u64) -> Schedule {
+        let rate = self.phases.first().map_or(self.rate, |phase| phase.rate);
+        Schedule { rate, phases: Vec::new(), secs, warmup_secs: 0, ..*self }
+    }
+
     pub(super) fn set_rate(&mut self, rate: f64) {
         assert!(rate > 0.0 && self.phases.is_empty());
         self.rate = rate;

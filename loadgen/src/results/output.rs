@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use crate::check::verify::Report;
 use crate::load::aggregator::SecondStats;
+use crate::load::conditions::Conditions;
 use crate::load::measurement::Measurement;
 use crate::load::record::{OpStats, Stats, code_name};
 use crate::plan::Plan;
@@ -21,6 +22,9 @@ pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>)
 
     if !plan.schedule().phases().is_empty() {
         metrics.set("phases", result.phases());
+    }
+    if let Some(conditions) = &measurement.conditions {
+        metrics.set("machine", conditions_json(conditions));
     }
     if plan.explains_tail() {
         metrics.set("tail", json!(measurement.tail));
@@ -96,7 +100,7 @@ impl RunResult<'_> {
         metrics.set("sends", total.sends);
         metrics.set("late_sends", total.late_sends);
         if plan.schedule().is_open_loop() {
-            metrics.set("late_percent", round(total.late_fraction() * 100.0));
+            metrics.set("late_percent", round(measurement.late_fraction() * 100.0));
         }
         metrics.set("queued", total.queued_sends);
         metrics.set("unsent", total.unsent_ops);
@@ -193,6 +197,19 @@ impl RunResult<'_> {
             .map(to_metrics)
             .collect()
     }
+}
+
+fn conditions_json(conditions: &Conditions) -> Value {
+    let knows_pauses = conditions.probe_error.is_none();
+    json!({
+        "paused_ms": knows_pauses.then(|| millis(conditions.paused_time)),
+        "longest_pause_ms": knows_pauses.then(|| millis(conditions.longest_pause)),
+        "free_page_reports": conditions.free_page_reports,
+        "late_sends": conditions.late_sends,
+        "server_stall_ms": conditions.server_stall.map(millis),
+        "disturbed": conditions.disturbance,
+        "probe_error": conditions.probe_error,
+    })
 }
 
 fn second_json(second: &SecondStats) -> Value {

@@ -45,7 +45,7 @@ pub fn find_problems(plan: &Plan, measurement: &Measurement) -> Problems {
     let mut invalid_reasons = Vec::from_iter(late_sends(plan, measurement));
     invalid_reasons.extend(client_bottleneck(plan, measurement));
     for worker in &measurement.workers {
-        invalid_reasons.extend(worker_problem(plan, worker, measurement.secs));
+        invalid_reasons.extend(worker_problem(plan, worker, measurement));
     }
 
     Problems {
@@ -56,7 +56,7 @@ pub fn find_problems(plan: &Plan, measurement: &Measurement) -> Problems {
 }
 
 fn late_sends(plan: &Plan, measurement: &Measurement) -> Option<String> {
-    let late_fraction = measurement.ops.total().late_fraction();
+    let late_fraction = measurement.late_fraction();
     if late_fraction <= LATE_FRACTION_MAX {
         return None;
     }
@@ -85,9 +85,11 @@ fn client_bottleneck(plan: &Plan, measurement: &Measurement) -> Option<String> {
     Some(format!("the client was the bottleneck: it used {percent:.0} % of {cores}; add --threads"))
 }
 
-fn worker_problem(plan: &Plan, worker: &WorkerReport, secs: f64) -> Option<String> {
-    let late_fraction = worker.late_sends as f64 / worker.sends.max(1) as f64;
-    let utilization = worker.cpu_us as f64 / (secs * 1e6 * plan.clients().threads() as f64);
+fn worker_problem(plan: &Plan, worker: &WorkerReport, measurement: &Measurement) -> Option<String> {
+    let late_sends = worker.late_sends.saturating_sub(measurement.excused_late_sends());
+    let late_fraction = late_sends as f64 / worker.sends.max(1) as f64;
+    let utilization =
+        worker.cpu_us as f64 / (measurement.secs * 1e6 * plan.clients().threads() as f64);
 
     let problem = match &worker.failure {
         Some(reason) => format!("failed: {reason}"),

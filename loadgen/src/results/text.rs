@@ -5,6 +5,8 @@ use std::fmt::Write;
 use serde_json::Value;
 
 use crate::check::verify::Report;
+use crate::clock::MILLI;
+use crate::load::conditions::Conditions;
 use crate::load::fault::FaultReport;
 use crate::load::measurement::{Ceiling, Measurement};
 use crate::load::subprocess::WorkerReport;
@@ -20,6 +22,9 @@ pub fn format_table(plan: &Plan, measurement: &Measurement, report: Option<&Repo
     write_phases(&json, &mut text);
     write_costs_and_errors(&json, &mut text);
     write_client_notes(plan, measurement, &mut text);
+    if let Some(conditions) = &measurement.conditions {
+        write_conditions(conditions, &mut text);
+    }
     if let Some(fault) = measurement.injected_fault() {
         write_fault(fault, &json, &mut text);
     }
@@ -139,6 +144,28 @@ fn write_client_notes(plan: &Plan, measurement: &Measurement, text: &mut String)
         };
         let _ = writeln!(text, "this client against a null server: {ops_per_s:.0} ops/s{warning}");
     }
+}
+
+fn write_conditions(conditions: &Conditions, text: &mut String) {
+    let Conditions { paused_time, longest_pause, late_sends, .. } = conditions;
+    let _ = match &conditions.probe_error {
+        Some(error) => writeln!(
+            text,
+            "the machine's pauses are unknown ({error}); run as root, or with `ulimit -r 2`"
+        ),
+        None => writeln!(
+            text,
+            "the machine stood still for {} ms, at most {} ms at once, and delayed {late_sends} \
+             sends",
+            paused_time / MILLI,
+            longest_pause / MILLI
+        ),
+    };
+
+    if let Some(stall) = conditions.server_stall {
+        let _ = writeln!(text, "the machine does not explain a stall of {} ms", stall / MILLI);
+    }
+    *text += &format_reasons("DISTURBED", conditions.disturbance.as_slice());
 }
 
 fn write_fault(fault: &FaultReport, json: &Value, text: &mut String) {

@@ -6,6 +6,7 @@ mod coordinated_omission;
 mod errors;
 mod hosts;
 mod published;
+mod repeats;
 mod run_modes;
 mod site;
 mod suites;

@@ -12,6 +12,7 @@ use crate::cluster::system::{Catalogue, NODES_MAX, System};
 use crate::commands::abuse::args::AttackArgs;
 use crate::commands::args::{LoadLine, MeasureArgs, parse_flags};
 use crate::hosts::inventory::read_toml;
+use crate::hosts::storage::Storage;
 use crate::plan::args::TargetArgs;
 use crate::plan::{Plan, catalogue};
 use crate::results::report::Claim;
@@ -25,6 +26,8 @@ pub struct Suite {
     pub rounds: usize,
     #[serde(default)]
     pub flags: String,
+    #[serde(default)]
+    pub storage: Storage,
     #[serde(default)]
     pub prepare: Vec<String>,
     #[serde(rename = "systems")]
@@ -71,12 +74,13 @@ pub struct RelativeRate {
     pub system: Option<String>,
 }
 
-/// A size of the cluster and a network. All workloads run in each variant.
+/// A size of the cluster, a storage and a network. All workloads run in each variant.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Variant {
     pub name: String,
     pub nodes: Option<u16>,
+    storage: Option<Storage>,
     pub rtt_ms: f64,
     pub loss_percent: f64,
     pub flags: String,
@@ -161,6 +165,10 @@ impl Suite {
             system.protocol,
             &[&self.flags, flags, &system.flags, &self.overrides].join(" "),
         )
+    }
+
+    pub fn storage_of(&self, variant: &Variant) -> Storage {
+        variant.storage.unwrap_or(self.storage)
     }
 
     pub fn rows(&self) -> impl Iterator<Item = (String, &Workload)> {

@@ -13,7 +13,7 @@ use crate::results::report::folder::Run;
 
 /// The table columns, as (field in `result.json`, heading, divisor that converts the value to the
 /// heading's unit). A column is shown only if some run has that field.
-const COLUMNS: [(&str, &str, f64); 36] = [
+const COLUMNS: [(&str, &str, f64); 40] = [
     ("closed_ops_per_s", "highest ops/s", 1.0),
     ("within_per_s", "ops/s within the objective", 1.0),
     ("ops_per_s", "ops/s", 1.0),
@@ -48,6 +48,10 @@ const COLUMNS: [(&str, &str, f64); 36] = [
     ("disk_write_bytes_per_s", "disk MB/s", 1e6),
     ("loopback_bytes_per_s", "loopback MB/s", 1e6),
     ("stolen_percent", "CPU stolen %", 1.0),
+    ("machine/paused_ms", "machine paused ms", 1.0),
+    ("machine/server_stall_ms", "server stall ms", 1.0),
+    ("repeats", "windows repeated", 1.0),
+    ("discarded_max_us", "slowest in those ms", 1e3),
     ("errors", "errors", 1.0),
     ("ceiling/ops_per_s", "client's ceiling ops/s", 1.0),
 ];
@@ -111,9 +115,11 @@ fn write_legend(folder: &ResultsFolder, text: &mut String) {
     if folder.cells.iter().any(|cell| cell_flags(cell).contains(FLAG_RATE_SHORTFALL)) {
         text.push_str(SHORTFALL_NOTE);
     }
-    let mut runs = folder.cells.iter().flat_map(Cell::rounds);
-    if runs.any(|run| run.result["stolen_percent"].is_number()) {
-        text.push_str(STEAL_NOTE);
+    for (field, note) in [("stolen_percent", STEAL_NOTE), ("repeats", REPEAT_NOTE)] {
+        let mut runs = folder.cells.iter().flat_map(Cell::rounds);
+        if runs.any(|run| run.result[field].is_number()) {
+            text.push_str(note);
+        }
     }
 }
 
@@ -159,7 +165,12 @@ const STEAL_NOTE: &str = "CPU stolen: the share of this machine's CPU time that 
     while programs had work to do. Nothing runs in such a moment, neither servers nor client, so \
     in a row with more than a few percent the tails are the host's.\n";
 
+const REPEAT_NOTE: &str = "A window was repeated if the machine had disturbed it and no server had \
+    stalled; the folders `discarded-N` have the earlier ones. Mark `d`: a disturbed window counts, \
+    because a server stalled in it or no repeat was left.\n";
+
 const FLAG_RATE_SHORTFALL: char = 'b';
+const FLAG_DISTURBED: char = 'd';
 
 /// Returns the one-character warning flags that apply to any round of a cell.
 pub fn cell_flags(cell: &Cell) -> String {
@@ -181,6 +192,7 @@ pub fn cell_flags(cell: &Cell) -> String {
         ('!', any_round(&has_entries("invalid"))),
         ('p', any_round(&has_entries("partial"))),
         (FLAG_RATE_SHORTFALL, any_round(&has_entries("behind"))),
+        (FLAG_DISTURBED, any_round(&|result| result["machine"]["disturbed"].is_string())),
         ('x', any_round(&|result| result["check"]["passed"] == false)),
     ];
     conditions.into_iter().filter_map(|(flag, is_set)| is_set.then_some(flag)).collect()
@@ -404,7 +416,10 @@ fn format_with_separators(value: f64) -> String {
 }
 
 fn describe_machine(env: &Value) -> String {
-    let hardware = describe_hardware(env);
+    let mut hardware = describe_hardware(env);
+    if let Some(storage) = env["storage"].as_str().filter(|storage| *storage != "disk") {
+        hardware += &format!("; the servers' storage is `{storage}`");
+    }
     if let Some(count @ 2..) = env["machines"].as_u64() {
         return format!("{count} machines. The first server has {hardware}.");
     }

@@ -20,6 +20,8 @@ struct Host<'a> {
     config: &'a Config,
     /// The node's directory in `/proc`, or else that of this process.
     process: String,
+    /// The major and minor number of the data directory's file system.
+    device: String,
     /// The directory of the disk in `/sys`.
     disk: String,
 }
@@ -30,7 +32,7 @@ type Finding = Option<(String, bool)>;
 /// The topic, the check and the remedy.
 type Item = (&'static str, fn(&Host<'_>) -> Finding, &'static str);
 
-const ITEMS: [Item; 11] = [
+const ITEMS: [Item; 13] = [
     (
         "write cache",
         write_cache,
@@ -38,6 +40,12 @@ const ITEMS: [Item; 11] = [
          FUA.",
     ),
     ("shared disk", shared_disk, "Give the data directory a disk of its own."),
+    ("discard", discard, "Mount the file system without `discard`, and run fstrim at quiet times."),
+    (
+        "freed memory",
+        freed_memory,
+        "The disk can stall whenever a process frees memory. Turn off free page reporting in the hypervisor.",
+    ),
     (
         "CPU mask",
         cpu_mask,
@@ -72,7 +80,8 @@ const ITEMS: [Item; 11] = [
 
 pub fn check(config: &Config, node_pid: Option<u32>, report: &mut Report) {
     let device = super::disk::existing_dir(config).metadata().map_or(0, |metadata| metadata.dev());
-    let mut disk = format!("sys/dev/block/{}:{}", libc::major(device), libc::minor(device));
+    let device = format!("{}:{}", libc::major(device), libc::minor(device));
+    let mut disk = format!("sys/dev/block/{device}");
     if std::fs::exists(format!("/{disk}/partition")).unwrap_or(false) {
         disk += "/..";
     }
@@ -80,6 +89,7 @@ pub fn check(config: &Config, node_pid: Option<u32>, report: &mut Report) {
         root: "/".into(),
         config,
         process: node_pid.map_or("proc/self".into(), |pid| format!("proc/{pid}")),
+        device,
         disk,
     };
 
@@ -159,6 +169,22 @@ fn shared_disk(host: &Host<'_>) -> Finding {
         format!("other programs write {other_rate:.1} MB/s to this disk"),
         other_rate > 1.0 + node_rate / 4.0,
     ))
+}
+
+fn discard(host: &Host<'_>) -> Finding {
+    let mounts = host.read(&format!("{}/mountinfo", host.process))?;
+    let mount = mounts.lines().find(|line| line.split(' ').nth(2) == Some(&host.device))?;
+    let is_enabled = mount.rsplit(' ').next()?.split(',').any(|option| option == "discard");
+
+    let verb = if is_enabled { "discards" } else { "does not discard" };
+    Some((format!("the file system {verb} the blocks of deleted files at once"), is_enabled))
+}
+
+fn freed_memory(host: &Host<'_>) -> Finding {
+    // The balloon driver has this queue only with free page reporting.
+    let is_enabled = host.read("proc/interrupts")?.contains("-reporting_vq");
+    let verb = if is_enabled { "reports" } else { "does not report" };
+    Some((format!("the kernel {verb} free pages to a hypervisor"), is_enabled))
 }
 
 fn cpu_mask(host: &Host<'_>) -> Finding {
@@ -296,6 +322,7 @@ mod tests {
             root: dir.path().into(),
             config: &config,
             process: "proc/7".into(),
+            device: "8:1".into(),
             disk: "disk".into(),
         };
         let write = |path: &str, text| {
@@ -307,6 +334,18 @@ mod tests {
         write("sys/class/net/eth0/device/msi_irqs/40", "");
         for (topic, path, good, bad) in [
             ("write cache", "disk/queue/fua", "1", "0"),
+            (
+                "discard",
+                "proc/7/mountinfo",
+                "1 0 8:2 / / rw - ext4 a rw,discard\n2 1 8:1 / /d rw - ext4 b rw,nodiscard",
+                "2 1 8:1 / /d rw - ext4 b rw,discard",
+            ),
+            (
+                "freed memory",
+                "proc/interrupts",
+                "31: 5 virtio0-stats",
+                "32: 0 virtio0-reporting_vq",
+            ),
             (
                 "CPU quota",
                 "sys/fs/cgroup/a/cpu.stat",

@@ -33,11 +33,12 @@ const PEER_COLOURS: [(&str, &str); 3] =
 const OTHER_COLOURS: [&str; 5] = ["#7d8590", "#b08800", "#17a2b8", "#c4704f", "#6a9f1f"];
 
 /// The one-letter warning flags and their meanings. They come from `tables::cell_flags`.
-const FLAGS: [(char, &str); 5] = [
+const FLAGS: [(char, &str); 6] = [
     ('c', "the client was the bottleneck"),
     ('!', "the client was late or had no CPU to spare"),
     ('p', "a run is incomplete"),
     ('b', "the system fell behind the requested rate"),
+    ('d', "the machine disturbed a window"),
     ('x', "a history failed its check"),
 ];
 
