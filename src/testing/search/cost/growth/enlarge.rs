@@ -25,6 +25,8 @@ const SENT_BYTES_MAX: usize = 3 * MEMORY_BYTES;
 const PROGRAM_TIME_MAX: Duration = Duration::from_secs(5);
 /// Lengths stop growing at this time, which leaves room for more repetitions.
 const LENGTHS_TIME_MAX: Duration = Duration::from_millis(300);
+/// A lead need not wait for the turn of its group if it exceeds the earlier ones by this factor.
+const OUTLIER_FACTOR: f64 = 2.5;
 
 /// A simplified program whose last step is expensive by `metric`.
 pub struct Lead {
@@ -58,6 +60,8 @@ type Group = (bool, Metric);
 pub struct Enlarger {
     leads: Vec<Lead>,
     group_times: BTreeMap<Group, Duration>,
+    /// The highest score among the enlarged leads of each group.
+    group_scores: BTreeMap<Group, f64>,
     /// The time spent on each last call, for rules about time and about memory.
     call_times: BTreeMap<(String, bool), Duration>,
     /// The same for each product, which many similar calls can share.
@@ -100,7 +104,10 @@ impl Enlarger {
 
     fn take_lead(&mut self) -> Option<Lead> {
         let group_time = |lead: &Lead| {
-            (self.group_times.get(&lead.group()).copied().unwrap_or_default(), lead.group())
+            let usual_score = self.group_scores.get(&lead.group()).copied().unwrap_or_default();
+            let time = self.group_times.get(&lead.group()).copied().unwrap_or_default();
+            let is_outlier = lead.score > usual_score * OUTLIER_FACTOR;
+            (if is_outlier { Duration::ZERO } else { time }, lead.group())
         };
         let priority = |lead: &Lead| {
             let call_time = self.call_times.get(&call_key(lead));
@@ -111,7 +118,11 @@ impl Enlarger {
         let (index, _) = self.leads.iter().enumerate().min_by(|(_, a), (_, b)| {
             group_time(a).cmp(&group_time(b)).then_with(|| priority(b).total_cmp(&priority(a)))
         })?;
-        Some(self.leads.swap_remove(index))
+
+        let lead = self.leads.swap_remove(index);
+        let group_score = self.group_scores.entry(lead.group()).or_default();
+        *group_score = group_score.max(lead.score);
+        Some(lead)
     }
 }
 

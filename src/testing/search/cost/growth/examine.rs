@@ -12,7 +12,7 @@ use super::archive::{Archive, Candidate};
 use super::cost::{Cost, Metric};
 use super::enlarge::{Enlarger, Lead};
 use super::lab::{Lab, Mode, Outcome};
-use super::program::{Dimension, Program};
+use super::program::{Dimension, Program, Step};
 use super::report::Report;
 use crate::cost::finding::Finding;
 
@@ -82,6 +82,9 @@ impl Examiner {
             return Ok(None);
         }
 
+        if metric == Metric::StoredBytes {
+            sample.share_earlier_objects(lab);
+        }
         sample.multiply(candidate, lab);
         let score = metric.score(&sample.cost);
         if self.known_leads.insert(sample.key(metric)) {
@@ -165,6 +168,23 @@ impl Sample {
             }
         }
         true
+    }
+
+    /// If the last step copies earlier objects, one of them may serve all its repetitions. A client
+    /// then needs far fewer bytes to fill the memory.
+    fn share_earlier_objects(&mut self, lab: &mut Lab) {
+        if !self.program.steps.iter().rev().skip(1).any(Step::is_repeated) {
+            return;
+        }
+
+        let score_min = Metric::StoredBytes.score(&self.cost) * KEPT_SCORE_MIN;
+        let programs = self.program.attachments();
+        let mut samples = programs.iter().filter_map(|program| Sample::of(program, lab));
+        if let Some(sample) =
+            samples.find(|sample| Metric::StoredBytes.score(&sample.cost) >= score_min)
+        {
+            *self = sample;
+        }
     }
 
     fn multiply(&mut self, Candidate { metric, scale, .. }: &Candidate, lab: &mut Lab) {

@@ -29,11 +29,11 @@ pub enum Mode<'a> {
     Measure,
     /// A program of any size, whose steps the rules judge. Another client writes meanwhile.
     Judge,
-    /// The same, with the planted bug disabled.
-    WithoutBug,
     /// The same, with a recording in `file`. The heap is mapped in advance, like that of a server
     /// that has run for a while. The program sends about `sent_bytes`.
     Record { file: &'a File, sent_bytes: usize },
+    /// The same, without a recording and with the planted bug disabled.
+    WithoutBug { sent_bytes: usize },
 }
 
 impl Mode<'_> {
@@ -41,7 +41,7 @@ impl Mode<'_> {
         Duration::from_millis(match self {
             Mode::Explore => 60,
             Mode::Measure => 200,
-            Mode::Judge | Mode::WithoutBug | Mode::Record { .. } => 4000,
+            Mode::Judge | Mode::WithoutBug { .. } | Mode::Record { .. } => 4000,
         })
     }
 }
@@ -124,19 +124,18 @@ impl Lab {
     ) -> Outcome {
         let (host, session_id) = &mut self.hosts[usize::from(prefix.has_auth)];
         let run_in_child = |reporter: &child::Reporter| {
-            planted::set_enabled(!matches!(mode, Mode::WithoutBug));
+            planted::set_enabled(!matches!(mode, Mode::WithoutBug { .. }));
             let is_judged = !matches!(mode, Mode::Explore | Mode::Measure);
             if is_judged {
                 set_huge_pages(true);
                 host.start_bystander();
             }
 
-            let mut recording = None;
-            if let Mode::Record { file, sent_bytes } = mode {
-                recording = Some(file);
+            if let Mode::Record { sent_bytes, .. } | Mode::WithoutBug { sent_bytes } = mode {
                 map_heap(sent_bytes);
             }
 
+            let recording = if let Mode::Record { file, .. } = mode { Some(file) } else { None };
             let gauge = Gauge::new(host, recording, mode.step_time_max());
             let kill_after = mode.step_time_max() * KILL_FACTOR;
             let mut execution =

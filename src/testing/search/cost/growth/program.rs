@@ -132,6 +132,14 @@ impl Text {
         }
     }
 
+    fn uncounted(self) -> Text {
+        match self {
+            Text::Counter => Text::Same,
+            Text::LongCounter => Text::LongName,
+            _ => self,
+        }
+    }
+
     /// The dimension that determines the length of a long text.
     fn length(self) -> Option<Dimension> {
         match self {
@@ -627,6 +635,23 @@ impl Program {
             }));
         }
         programs
+    }
+
+    /// The programs in which only the last call is repeated, and only one of its names has a
+    /// counter. All its objects then refer to the same earlier ones.
+    pub fn attachments(&self) -> Vec<Program> {
+        let mut program = self.clone();
+        let Some(Step::Call(last_call)) = self.steps.last() else { return Vec::new() };
+        for step in &mut program.steps {
+            if let Step::Call(call) = step {
+                call.texts = call.texts.map(Text::uncounted);
+                call.repetitions = 1;
+            }
+        }
+
+        let Some(Step::Call(call)) = program.steps.pop() else { return Vec::new() };
+        let calls = call.multiplications(last_call.repetitions).into_iter();
+        calls.map(|call| program.clone().followed_by(&[Step::Call(call)])).collect()
     }
 
     /// The programs in which one of the first `step_count` calls has long lists instead of short

@@ -265,7 +265,9 @@ impl Report {
         }
 
         let (outcome, raw_file) = confirmation.expect("a finding needs a confirmation");
-        if planted::is_selected() && reproduce(&program, Mode::WithoutBug, lab).is_some() {
+        if planted::is_selected()
+            && reproduce(&program, Mode::WithoutBug { sent_bytes }, lab).is_some()
+        {
             println!("also without the planted bug: {first_signature}");
             return Ok(());
         }
