@@ -17,12 +17,14 @@ use super::host::Host;
 use super::link::Link;
 use super::procfs;
 use super::shell::raise_priority;
-use crate::clock::periods::Periods;
+use crate::clock::periods::{Periods, length};
 use crate::clock::{Clock, MILLI, monotonic_now};
 
 const WAKE_INTERVAL: u64 = 2 * MILLI;
 /// A shorter delay is the usual time that an idle CPU needs to wake up.
 const DELAY_MIN: u64 = MILLI / 2;
+/// Busy CPUs are often late together by less than this.
+const PAUSE_MIN: u64 = 3 * MILLI;
 /// This is above the priority of `--realtime`.
 const PRIORITY: u8 = 2;
 const CPUS_MAX: usize = 16;
@@ -115,8 +117,9 @@ pub fn serve() {
 
 fn combine(pauses_by_cpu: &[Periods]) -> MachineEvents {
     let pauses = pauses_by_cpu.iter().cloned().reduce(|all, other| all.intersection(&other));
+    let pauses = pauses.unwrap_or_default();
     MachineEvents {
-        pauses: pauses.unwrap_or_default(),
+        pauses: pauses.iter().filter(|pause| length(pause) >= PAUSE_MIN).collect(),
         cpu_pauses: pauses_by_cpu.iter().flat_map(Periods::iter).collect(),
         ..MachineEvents::default()
     }
@@ -176,9 +179,10 @@ mod tests {
 
     #[test]
     fn the_machine_pauses_only_if_all_its_cpus_do() {
-        let pauses = [[0..10, 50..60], [2..12, 70..80]].map(Periods::from_iter);
-        let events = combine(&pauses);
-        assert_eq!(events.pauses.time_within(0..100), 8);
-        assert_eq!(events.cpu_pauses.time_within(0..100), 32);
+        let in_millis = |pause: Range<u64>| pause.start * MILLI..pause.end * MILLI;
+        let pauses = [[0..10, 50..60], [2..12, 58..70]];
+        let events = combine(&pauses.map(|pauses| Periods::from_iter(pauses.map(in_millis))));
+        assert_eq!(events.pauses.time_within(0..u64::MAX), 8 * MILLI);
+        assert_eq!(events.cpu_pauses.time_within(0..u64::MAX), 32 * MILLI);
     }
 }
