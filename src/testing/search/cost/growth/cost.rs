@@ -64,6 +64,7 @@ pub struct Effect {
     pub signature: u64,
     /// Whether the step has added records or objects.
     pub has_built: bool,
+    pub has_new_records: bool,
     /// Whether the step has left objects without a record in memory, such as watches.
     pub has_objects: bool,
     /// Whether the step has changed so much that later steps have other costs.
@@ -206,6 +207,8 @@ impl Metric {
             Metric::ChangedBytes => {
                 bytes.changed.saturating_sub(bytes.initial_state.saturating_sub(bytes.state))
             }
+            // The results of earlier health checks enlarge their records in any step.
+            Metric::StoredBytes if !cost.effect.has_new_records => 0,
             Metric::StoredBytes => {
                 let usual_bytes =
                     STORED_BYTES_PER_BYTE * bytes.sent + STORED_BYTES_PER_OPERATION * operations;

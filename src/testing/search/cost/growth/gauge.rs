@@ -180,6 +180,7 @@ fn classify(cost: &Cost, before: &[(u64, u64)], after: &[(u64, u64)]) -> Effect 
         let is_long = bytes.abs_diff(old_bytes) > count.max(1) * LONG_RECORD_BYTES;
         (records.cmp(&old_records), has_many, is_long).hash(&mut hasher);
 
+        effect.has_new_records |= records > old_records;
         effect.has_built |= records > old_records || is_long && bytes > old_bytes;
         effect.is_large |= has_many || is_long || records < old_records;
     }
