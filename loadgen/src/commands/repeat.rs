@@ -1,6 +1,6 @@
 //! `--repeatable`: warms the servers up, waits until their machines are quiet, and repeats a window
-//! that a machine has disturbed. The rule is the same for all systems. It never discards a window
-//! in which a server has stalled.
+//! that a machine has disturbed. The rule is the same for all systems. It keeps a window with a stall
+//! that the machine does not explain.
 
 use std::path::Path;
 use std::time::{Duration, Instant};

@@ -325,6 +325,7 @@ mod tests {
             device: "8:1".into(),
             disk: "disk".into(),
         };
+
         let write = |path: &str, text| {
             std::fs::create_dir_all(dir.path().join(path).parent().unwrap()).unwrap();
             std::fs::write(dir.path().join(path), text).unwrap();
@@ -332,6 +333,7 @@ mod tests {
         write("disk/queue/write_cache", "write back\n");
         write("proc/7/cgroup", "0::/a/b\n");
         write("sys/class/net/eth0/device/msi_irqs/40", "");
+
         for (topic, path, good, bad) in [
             ("write cache", "disk/queue/fua", "1", "0"),
             (
