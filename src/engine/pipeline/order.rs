@@ -120,6 +120,7 @@ impl Order {
     ) -> Order {
         let log = replica.log();
         let base = log.base();
+        let log_bytes = log.bytes_above(base.index);
         let mut order = Order {
             effects: Vec::new(),
             limits,
@@ -128,7 +129,7 @@ impl Order {
             reads: LinearizableReads::new(realms, replica.boot(), limits.read_timeout),
             member_changes: MemberChanges::new(limits.read_timeout),
             apply_feed: ApplyFeed::new(base.index),
-            snapshots: SnapshotTracker::new(&checkpoints, log.bytes_above(base.index)),
+            snapshots: SnapshotTracker::new(&checkpoints, log.last_index(), log_bytes),
             loader: StateLoader::new(&checkpoints),
             disk_space: SpaceMonitor::new(),
             announcer: Announcer::new(replica.commit()),
@@ -487,7 +488,7 @@ impl Order {
     /// This node's disk has all batches up to `up_to`. A follower's replica now acknowledges them.
     /// The leader's replica commits them if that completes a majority.
     fn on_durable(&mut self, now: Nanos, up_to: Index, log_bytes: u64) {
-        self.snapshots.on_log_growth(log_bytes);
+        self.snapshots.on_log_growth(up_to, log_bytes);
         self.disk_space.io_pacer().on_log_write(now, self.timings.disk_lag(now), log_bytes);
         self.timings.on_durable(now, up_to);
 

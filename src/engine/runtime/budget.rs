@@ -81,6 +81,7 @@ pub fn apply(budget_bytes: u64, tuning: &mut Tuning) {
     limits.memory_used = heap::allocated;
     limits.dirty_bytes_max = heap_bytes / 24;
 
+    tuning.order.limit_log_memory(heap_bytes / 4);
     tuning.client_bytes = usize::try_from(budget_bytes / 4).unwrap_or(usize::MAX);
 
     let buffer_bytes = usize::try_from(budget_bytes / 64).unwrap_or(usize::MAX);

@@ -1,7 +1,10 @@
 //! Scans the header zones on disk and collects the contents of all frames. `classify` interprets
 //! the result.
+//!
+//! Each batch header has a copy in up to `HEADERS_MAX` frames. The scan keeps only one, and none for
+//! recycled batches, so its memory is proportional to the length of the log.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{BlockMut, Chain, Index, PAGE};
@@ -150,29 +153,24 @@ impl LogScan {
         self.eras.range(era + 1..).map(|(_, &era_start)| era_start).min().unwrap_or(Index(u64::MAX))
     }
 
-    /// Adds what a frame proves. All eras must be known by now.
-    fn record_frame(&mut self, params: &Params, frame: &Frame, headers: &Headers) {
-        let era_end = self.era_end(frame.era);
-        self.watermark = self.watermark.max(frame.watermark.min(era_end));
-        self.commit = self.commit.max(frame.commit.min(era_end));
+    /// Adds what the frames of one era prove. All eras must be known by now.
+    fn record_era(&mut self, era: u64, frames: EraFrames) {
+        let era_end = self.era_end(era);
+        self.watermark = self.watermark.max(frames.watermark.min(era_end));
+        self.commit = self.commit.max(frames.commit.min(era_end));
 
-        if frame.kind == Kind::Batch && frame.index <= era_end {
-            self.last_index = self.last_index.max(frame.index);
-            if let Some((header, _)) = headers.first() {
-                self.record_own_frame(
-                    frame.index,
-                    OwnFrame { era: frame.era, chain: header.chain },
-                );
+        for (index, chain) in frames.batches.into_iter().filter(|(index, _)| *index <= era_end) {
+            self.last_index = self.last_index.max(index);
+            if let Some(chain) = chain {
+                self.record_own_frame(index, OwnFrame { era, chain });
             }
         }
 
-        let rank = (frame.era, frame.index);
-        for &(header, location) in headers.iter().filter(|(_, location)| location.is_within(params))
-        {
-            if header.index > era_end {
-                self.truncated_chains.insert(header.chain);
+        for record in frames.records.into_values() {
+            if record.header.index > era_end {
+                self.truncated_chains.insert(record.header.chain);
             } else {
-                self.record_batch(BatchRecord { header, location, rank });
+                self.record_batch(record);
             }
         }
     }
@@ -188,11 +186,15 @@ impl LogScan {
         if record.location.file as usize >= self.files.len() {
             return; // The batch was recycled, and its file was removed.
         }
+        keep_latest(&mut self.records, record);
+    }
+}
 
-        let known_record = self.records.entry(record.header.index).or_insert(record);
-        if record.rank > known_record.rank {
-            *known_record = record;
-        }
+/// Inserts `record`, unless a frame of at least its rank has described the same index.
+fn keep_latest(records: &mut BTreeMap<Index, BatchRecord>, record: BatchRecord) {
+    let known_record = records.entry(record.header.index).or_insert(record);
+    if record.rank > known_record.rank {
+        *known_record = record;
     }
 }
 
@@ -222,11 +224,11 @@ pub(crate) fn scan_log(
         log_scan.bad_frames += u64::from(zone.scan.bad_frames);
         log_scan.max_sequence = log_scan.max_sequence.max(zone.scan.sequence);
         log_scan.files.push(zone.scan);
-        log_scan.eras.extend(zone.frames.iter().map(|(frame, _)| (frame.era, frame.era_start)));
+        log_scan.eras.extend(zone.eras.iter().map(|(era, frames)| (*era, frames.start)));
     }
 
-    for (frame, headers) in zones.iter().flat_map(|zone| &zone.frames) {
-        log_scan.record_frame(params, frame, headers);
+    for (era, frames) in zones.into_iter().flat_map(|zone| zone.eras) {
+        log_scan.record_era(era, frames);
     }
     log_scan.last_index = log_scan.last_index.max(log_scan.watermark);
     Ok(log_scan)
@@ -264,12 +266,60 @@ fn read_zones<M: BlockingDisk>(
     Ok(zones)
 }
 
-type Headers = Vec<(BatchHeader, BatchLocation)>;
+/// What the frames of one era in one segment say. Within an era the log only grows, so an index
+/// identifies a batch.
+#[derive(Default)]
+struct EraFrames {
+    /// See `Frame::era_start`.
+    start: Index,
+    /// The highest `Frame::watermark` and `Frame::commit`.
+    watermark: Index,
+    commit: Index,
+    /// The index of each batch that has a frame of its own, and its chain hash if that is readable.
+    batches: Vec<(Index, Option<Chain>)>,
+    records: BTreeMap<Index, BatchRecord>,
+}
+
+impl EraFrames {
+    /// Adds `frame`, which `page` holds. Leaves out the batches below `recycled_index`.
+    fn add(&mut self, frame: &Frame, page: &[u8], params: &Params, recycled_index: Index) {
+        self.start = frame.era_start;
+        self.watermark = self.watermark.max(frame.watermark);
+        self.commit = self.commit.max(frame.commit);
+        if frame.index < recycled_index {
+            return;
+        }
+
+        let mut headers = frame.headers(page).peekable();
+        if frame.kind == Kind::Batch {
+            self.batches.push((frame.index, headers.peek().map(|(header, _)| header.chain)));
+        }
+
+        let rank = (frame.era, frame.index);
+        for (header, location) in headers.filter(|(_, location)| location.is_within(params)) {
+            keep_latest(&mut self.records, BatchRecord { header, location, rank });
+        }
+    }
+}
+
+/// A slot in which a frame locates a batch.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct SlotReference {
+    index: Index,
+    file: u32,
+    slot: u32,
+}
 
 /// The *current* frames of a segment file, which are those with the file's highest sequence number.
+#[derive(Default)]
 struct HeaderZone {
     scan: FileScan,
-    frames: Vec<(Frame, Headers)>,
+    eras: BTreeMap<u64, EraFrames>,
+    /// The era and the index of the newest state frame.
+    newest_state_rank: (u64, Index),
+    /// The slots that the first `HEADERS_MAX` frames refer to. Only these frames describe batches
+    /// of other segments.
+    first_references: BTreeSet<SlotReference>,
     /// The first slot that was not read.
     end_slot: u32,
 }
@@ -277,12 +327,12 @@ struct HeaderZone {
 impl HeaderZone {
     fn new(file: u32) -> HeaderZone {
         let scan = FileScan { file, newest_state_slot: 1, ..FileScan::default() };
-        HeaderZone { scan, frames: Vec::new(), end_slot: 0 }
+        HeaderZone { scan, ..HeaderZone::default() }
     }
 
-    /// Adds the intact frame from the slot `slot`, which `page` holds. Returns whether the frame is
-    /// current.
-    fn add_frame(&mut self, slot: u32, frame: Frame, page: &[u8]) -> bool {
+    /// Counts the intact frame from the slot `slot`, which `page` holds. Returns whether the frame
+    /// is current.
+    fn accept_frame(&mut self, slot: u32, frame: &Frame, page: &[u8]) -> bool {
         if frame.file != self.scan.file || frame.slot != slot {
             // The write was misdirected, or a part of the file was copied.
             self.scan.bad_frames += 1;
@@ -294,35 +344,37 @@ impl HeaderZone {
 
         if frame.sequence > self.scan.sequence {
             // The file was reused, so the frames collected so far are stale.
-            self.frames.clear();
-            let Frame { sequence, first_index, .. } = frame;
-            self.scan =
+            let Frame { sequence, first_index, .. } = *frame;
+            let scan =
                 FileScan { sequence, first_index, frames: 0, newest_state_slot: 1, ..self.scan };
+            *self = HeaderZone { scan, end_slot: self.end_slot, ..HeaderZone::default() };
         }
 
-        if slot < STATE_SLOTS && (frame.era, frame.index) >= self.newest_state_rank() {
+        let rank = (frame.era, frame.index);
+        if slot < STATE_SLOTS && rank >= self.newest_state_rank {
             self.scan.newest_state_slot = slot;
         }
-        self.scan.frames += 1;
-        self.frames.push((frame, frame.headers(page).collect()));
-        true
-    }
+        if frame.kind == Kind::State {
+            self.newest_state_rank = self.newest_state_rank.max(rank);
+        }
 
-    fn newest_state_rank(&self) -> (u64, Index) {
-        let state_frames = self.frames.iter().filter(|(frame, _)| frame.kind == Kind::State);
-        state_frames.map(|(frame, _)| (frame.era, frame.index)).max().unwrap_or_default()
+        if (self.scan.frames as usize) < HEADERS_MAX {
+            self.first_references.extend(frame.headers(page).map(|(header, location)| {
+                SlotReference { index: header.index, file: location.file, slot: location.slot }
+            }));
+        }
+        self.scan.frames += 1;
+        true
     }
 
     /// Whether the first frames of this segment locate a batch in `other`, in a slot that the scan
     /// of `other` has not read.
     fn references_unread_slot_of(&self, other: &HeaderZone) -> bool {
-        let mut headers = self.frames.iter().take(HEADERS_MAX).flat_map(|(_, headers)| headers);
-        let file = other.scan.file;
         let first_index = other.scan.first_index.0;
-        headers.any(|(header, location)| {
-            location.file == file
-                && location.slot >= other.end_slot
-                && header.index.0 + u64::from(STATE_SLOTS) == first_index + u64::from(location.slot)
+        self.first_references.iter().any(|&SlotReference { index, file, slot }| {
+            file == other.scan.file
+                && slot >= other.end_slot
+                && index.0 + u64::from(STATE_SLOTS) == first_index + u64::from(slot)
         })
     }
 }
@@ -355,7 +407,9 @@ fn read_frames<M: BlockingDisk>(
         match Frame::decode(page) {
             Ok(frame) => {
                 check_origin(superblock, &frame, segment, offset)?;
-                if zone.add_frame(slot, frame, page) {
+                if zone.accept_frame(slot, &frame, page) {
+                    let era_frames = zone.eras.entry(frame.era).or_default();
+                    era_frames.add(&frame, page, params, superblock.recycled_index);
                     gap_start = slot + 1;
                 }
             }

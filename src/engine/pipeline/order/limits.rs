@@ -3,6 +3,10 @@
 use quorate_base::Nanos;
 use quorate_wal::Params;
 
+/// The memory that the replica and the WAL stage need for each batch of the log, even if the batch
+/// is not cached.
+const LOG_ENTRY_BYTES: u64 = 512;
+
 /// Limits of the order stage. Some limits depend on the size of the log.
 #[derive(Clone, Copy, Debug)]
 pub struct OrderLimits {
@@ -31,6 +35,10 @@ pub struct OrderLimits {
     /// Like `retained_bytes`, for a member that is fetching a snapshot. Both that snapshot and the
     /// log after it are retained.
     pub transfer_retained_bytes: u64,
+    /// The number of batches whose entries in the log's indexes fit into their share of the memory.
+    /// A checkpoint is due after an eighth of it. The log keeps half of it for a lagging member, and
+    /// all of it for a member that is fetching a snapshot.
+    pub log_batches_max: u64,
     /// The maximum number of batches in one message to the apply stage.
     pub apply_batches_max: usize,
     /// The maximum bytes of log that are read ahead of the apply stage.
@@ -76,6 +84,7 @@ impl OrderLimits {
             retained_batches: 1024,
             retained_bytes: capacity / 4,
             transfer_retained_bytes: capacity / 2,
+            log_batches_max: u64::MAX,
             apply_batches_max: 64,
             read_ahead_bytes: 16 << 20,
             shutdown_checkpoint_bytes: 64 << 20,
@@ -86,6 +95,11 @@ impl OrderLimits {
             read_timeout: Nanos::from_millis(5_000),
             proposal_timeout: Nanos::from_millis(3_000),
         }
+    }
+
+    /// Limits the length of the log, so that its indexes take about `bytes` of memory at most.
+    pub fn limit_log_memory(&mut self, bytes: u64) {
+        self.log_batches_max = bytes / LOG_ENTRY_BYTES;
     }
 
     /// Adapts the limits that depend on the size of the log.

@@ -25,8 +25,8 @@ const EARLY_CHECKPOINT_BYTES: u64 = 48 << 20;
 pub struct SnapshotTracker {
     /// The roots of the sealed checkpoints, by index.
     roots: BTreeMap<Index, Arc<Root>>,
-    /// The cumulative bytes of log, as counted by the WAL stage.
-    log_bytes: u64,
+    /// The end of the durable log.
+    log_end: LogPosition,
     /// Where the recent snapshots began, oldest first.
     log_positions: VecDeque<LogPosition>,
     /// Whether a checkpoint was requested from the checkpoint stage and has not started yet.
@@ -44,8 +44,21 @@ pub struct SnapshotTracker {
 #[derive(Clone, Copy, Debug, Default)]
 struct LogPosition {
     index: Index,
-    /// The value of `SnapshotTracker::log_bytes` at `index`.
+    /// The cumulative bytes of log up to `index`, as counted by the WAL stage.
     log_bytes: u64,
+}
+
+/// The size of a part of the log. Its bytes take disk space, and its batches take memory.
+#[derive(Clone, Copy, Debug)]
+struct LogSize {
+    bytes: u64,
+    batches: u64,
+}
+
+impl LogSize {
+    fn exceeds(self, limit: LogSize) -> bool {
+        self.bytes > limit.bytes || self.batches > limit.batches
+    }
 }
 
 #[derive(Debug)]
@@ -64,10 +77,15 @@ pub struct CompactionFloors {
 }
 
 impl SnapshotTracker {
-    /// Creates a tracker. `log_bytes` is the size of the log above its base.
-    pub fn new(checkpoints: &[(Base, Arc<Root>)], log_bytes: u64) -> SnapshotTracker {
+    /// Creates a tracker for a log that ends at `last_index`, and has `log_bytes` above its base.
+    pub fn new(
+        checkpoints: &[(Base, Arc<Root>)],
+        last_index: Index,
+        log_bytes: u64,
+    ) -> SnapshotTracker {
         let roots = checkpoints.iter().map(|(base, root)| (base.index, root.clone())).collect();
-        SnapshotTracker { roots, log_bytes, ..SnapshotTracker::default() }
+        let log_end = LogPosition { index: last_index, log_bytes };
+        SnapshotTracker { roots, log_end, ..SnapshotTracker::default() }
     }
 
     pub fn add(&mut self, root: Arc<Root>) {
@@ -90,8 +108,8 @@ impl SnapshotTracker {
     // This node's checkpoints.
 
     /// Updates the cumulative size of the log. A decrease after a truncation is ignored.
-    pub fn on_log_growth(&mut self, log_bytes: u64) {
-        self.log_bytes = self.log_bytes.max(log_bytes);
+    pub fn on_log_growth(&mut self, index: Index, log_bytes: u64) {
+        self.log_end = LogPosition { index, log_bytes: self.log_end.log_bytes.max(log_bytes) };
     }
 
     pub fn request_checkpoint_if_due(
@@ -105,12 +123,13 @@ impl SnapshotTracker {
         }
 
         self.is_checkpoint_requested = true;
-        let newer_than = self.last_start().index.max(self.newest());
+        let newer_than = self.last_index();
         channels.send_to_checkpoint(CheckpointIn::Checkpoint { newer_than });
     }
 
     /// Whether the log has grown enough since the last snapshot, so that another snapshot adds at
-    /// most a third to the disk writes.
+    /// most a third to the disk writes. A long log of small batches needs one earlier, to free
+    /// memory.
     fn is_due(&self, limits: &OrderLimits, unsaved_bytes: u64) -> bool {
         let last_size = self.roots.last_key_value().map_or(0, |(_, root)| root.total_bytes());
 
@@ -128,15 +147,25 @@ impl SnapshotTracker {
             threshold = threshold.min(EARLY_CHECKPOINT_BYTES.max(last_size / 4));
         }
 
-        self.growth_since(self.last_start()) > threshold
+        let interval = LogSize { bytes: threshold, batches: limits.log_batches_max / 8 };
+        let last = LogPosition { index: self.last_index(), ..self.last_start() };
+        self.growth_since(last).exceeds(interval)
+    }
+
+    /// The index of the newest snapshot that exists or has begun.
+    fn last_index(&self) -> Index {
+        self.last_start().index.max(self.newest())
     }
 
     fn last_start(&self) -> LogPosition {
         self.log_positions.back().copied().unwrap_or_default()
     }
 
-    fn growth_since(&self, position: LogPosition) -> u64 {
-        self.log_bytes - position.log_bytes
+    fn growth_since(&self, position: LogPosition) -> LogSize {
+        LogSize {
+            bytes: self.log_end.log_bytes - position.log_bytes,
+            batches: self.log_end.index.0.saturating_sub(position.index.0),
+        }
     }
 
     /// Records the start of a checkpoint at `index`. During replay, `bytes_above` bytes of log may
@@ -144,7 +173,7 @@ impl SnapshotTracker {
     pub fn on_started(&mut self, index: Index, bytes_above: u64) {
         self.is_checkpoint_requested = false;
         if self.log_positions.back().is_none_or(|last| last.index < index) {
-            let log_bytes = self.log_bytes.saturating_sub(bytes_above);
+            let log_bytes = self.log_end.log_bytes.saturating_sub(bytes_above);
             self.log_positions.push_back(LogPosition { index, log_bytes });
         }
     }
@@ -204,22 +233,26 @@ impl SnapshotTracker {
     // Compaction of the log.
 
     pub fn compaction_floors(&mut self, limits: &OrderLimits) -> CompactionFloors {
+        let batches = limits.log_batches_max;
+        let for_lagging = LogSize { bytes: limits.retained_bytes, batches: batches / 2 };
+        let for_transfer = LogSize { bytes: limits.transfer_retained_bytes, batches };
+
         while self.log_positions.len() > 1
-            && self.growth_since(self.log_positions[0]) > limits.transfer_retained_bytes
+            && self.growth_since(self.log_positions[0]).exceeds(for_transfer)
         {
             self.log_positions.pop_front();
         }
 
         CompactionFloors {
-            lagging: self.oldest_within(limits.retained_bytes),
-            transfer: self.oldest_within(limits.transfer_retained_bytes),
+            lagging: self.oldest_within(for_lagging),
+            transfer: self.oldest_within(for_transfer),
         }
     }
 
-    /// The oldest snapshot that at most `bytes` of log follow, or else the newest one.
-    fn oldest_within(&self, bytes: u64) -> Index {
+    /// The oldest snapshot that at most `limit` of log follows, or else the newest one.
+    fn oldest_within(&self, limit: LogSize) -> Index {
         let mut positions = self.log_positions.iter().copied();
-        let oldest = positions.find(|position| self.growth_since(*position) <= bytes);
+        let oldest = positions.find(|position| !self.growth_since(*position).exceeds(limit));
         oldest.unwrap_or(self.last_start()).index
     }
 
@@ -260,9 +293,25 @@ mod tests {
 
     #[test]
     fn only_a_cheap_checkpoint_comes_early() {
-        let tracker = SnapshotTracker::new(&[], 64 << 20);
+        let tracker = SnapshotTracker::new(&[], Index(100), 64 << 20);
         let limits = OrderLimits::from_params(&Default::default());
         assert!(tracker.is_due(&limits, 2 << 20) && !tracker.is_due(&limits, 30 << 20));
+    }
+
+    #[test]
+    fn the_memory_limits_the_number_of_batches_in_the_log() {
+        let limits = OrderLimits { log_batches_max: 800, ..OrderLimits::default() };
+        let mut tracker = SnapshotTracker::new(&[], Index(0), 0);
+        for index in (1..=2000).map(Index) {
+            tracker.on_log_growth(index, index.0 << 13);
+            if tracker.is_due(&limits, 30 << 20) {
+                tracker.on_started(index, 0);
+            }
+        }
+
+        assert_eq!(tracker.last_start().index, Index(19 * 101));
+        let floors = tracker.compaction_floors(&limits);
+        assert_eq!((floors.lagging, floors.transfer), (Index(16 * 101), Index(12 * 101)));
     }
 
     /// Checks that a small log is still half free when a snapshot becomes due. With less free

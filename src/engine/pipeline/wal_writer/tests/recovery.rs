@@ -79,6 +79,21 @@ fn a_log_is_read_once_forwards_or_backwards() {
     );
 }
 
+/// Each frame repeats the headers of many batches. Checks that recovery keeps only one copy.
+#[test]
+fn recovery_needs_less_than_a_kilobyte_of_memory_for_each_batch() {
+    let params = Params { segment_bytes: 4096 * PAGE as u64, header_slots: 2000, ..Params::tiny() };
+    let peak_bytes = |batch_count| {
+        let mut harness = Harness::format(params);
+        harness.append_durably(batch_count, 100);
+        let recover = || _ = examine(&mut harness.disk, &params, ExpectedOwner::default()).unwrap();
+        allocation_counter::measure(recover).bytes_max
+    };
+
+    let bytes_per_batch = (peak_bytes(1100) - peak_bytes(100)) / 1000;
+    assert!(bytes_per_batch < 1000, "{bytes_per_batch} bytes");
+}
+
 /// A segment with large batches uses few of its frame slots. Checks that startup does not read all
 /// the unused slots.
 #[test]
