@@ -201,7 +201,7 @@ impl Checkpointer {
     }
 
     /// Does a bounded amount of work, and returns the time of the next poll. `needs_index` means
-    /// that eviction or a repair waits for the index, which is built lazily after a load.
+    /// that eviction, a repair or the replay waits for the index, which is built lazily after a load.
     pub fn poll(
         &mut self,
         cx: &mut Context,

@@ -18,13 +18,15 @@ pub struct CheckpointLimits {
     /// little.
     pub large_state_bytes: u64,
     /// A checkpoint is due once this many leaves have changed, because each changed leaf costs a
-    /// random read during crash recovery.
+    /// random read during crash recovery, if the state does not fit into memory.
     pub dirty_leaves_max: u64,
     /// A checkpoint is also due after this many bytes of log.
     pub log_bytes: u64,
     /// The bytes of log that may be appended while a checkpoint that one of these thresholds has
     /// triggered is being written.
     pub log_allowance_bytes: u64,
+    /// A random read of a leaf takes as long as a sequential read of this many bytes.
+    pub random_read_bytes: u64,
     /// For this long after startup, the node reads leaves only on demand. Without the delay, the
     /// simulator's small states would be fully loaded before most commands arrive.
     pub preload_delay: Nanos,
@@ -93,6 +95,7 @@ impl Default for CheckpointLimits {
             dirty_leaves_max: 50_000,
             log_bytes: 256 << 20,
             log_allowance_bytes: 64 << 20,
+            random_read_bytes: 64 << 10,
             preload_delay: Nanos(0),
             memory_budget: u64::MAX,
             memory_used: || 0,

@@ -251,6 +251,8 @@ pub enum StateEvent {
         leaves: PrefetchSet,
         urgent: PrefetchSet,
     },
+    /// The replay needs so many leaves that reading all of them is faster, if they fit into memory.
+    WantAll,
     /// Memory is low, and these leaves were not used recently.
     Cold(ColdLeaves),
     /// The offsets of the leaves that need no further repair.

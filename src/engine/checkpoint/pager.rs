@@ -17,6 +17,8 @@ use crate::stage::Context;
 const LEAF_READS_MAX: usize = 64;
 /// The maximum number of background reads of whole extents in flight.
 const EXTENT_READS_MAX: usize = 2;
+/// The same while the replay waits for them.
+const URGENT_EXTENT_READS_MAX: usize = 8;
 /// No on-demand read of leaves begins while at least this many bytes are in flight.
 const READ_BYTES_MAX: usize = 8 << 20;
 /// Adjacent leaves share a read of up to this many bytes.
@@ -57,6 +59,8 @@ pub struct Pager {
     /// The start time and the progress of the preloader. It reads the remaining leaves in the
     /// background while memory allows.
     preloader: Option<(Nanos, Preloader)>,
+    /// Whether the requested leaves wait for the preloader, instead of getting reads of their own.
+    has_preload_priority: bool,
     extent_reads_in_flight: usize,
     bytes_in_flight: usize,
 }
@@ -64,6 +68,21 @@ pub struct Pager {
 impl Pager {
     pub fn preload_at(&mut self, start_time: Nanos) {
         self.preloader = Some((start_time, Preloader::new()));
+    }
+
+    /// Reads all extents now, and single leaves only after that. Does nothing if the preloader has
+    /// ended, because it is done or memory is low.
+    pub fn preload_first(&mut self) {
+        if let Some((start_time, _)) = &mut self.preloader {
+            *start_time = Nanos(0);
+            self.has_preload_priority = true;
+        }
+    }
+
+    pub fn is_preloading_first(&self) -> bool {
+        let has_extents =
+            self.preloader.as_ref().is_some_and(|(_, preloader)| !preloader.is_done());
+        self.has_preload_priority && (has_extents || self.extent_reads_in_flight > 0)
     }
 
     pub fn is_urgent(&self, offset: u64) -> bool {
@@ -104,8 +123,10 @@ impl Pager {
     /// next poll.
     pub fn poll(&mut self, cx: &mut Context, checkpointer: &Checkpointer) -> Nanos {
         let Some(root) = &checkpointer.root else { return Nanos::MAX };
-        self.read_requested(root, &mut cx.reads);
         let deadline = self.preload(cx, root, checkpointer);
+        if !self.is_preloading_first() {
+            self.read_requested(root, &mut cx.reads);
+        }
         if self.completed_offsets.is_empty() { deadline } else { cx.now }
     }
 
@@ -177,7 +198,8 @@ impl Pager {
         self.preloader.take_if(|(_, preloader)| progress.is_memory_low || preloader.is_done());
 
         // The replay gets all disk bandwidth, because clients are waiting for it.
-        let may_preload = progress.has_replayed && checkpointer.index.has_index();
+        let may_preload =
+            (progress.has_replayed || self.has_preload_priority) && checkpointer.index.has_index();
         let Some((start_time, preloader)) = self.preloader.as_mut().filter(|_| may_preload) else {
             return Nanos::MAX;
         };
@@ -189,7 +211,9 @@ impl Pager {
             leaves.retain(|leaf| is_in_checkpoint(root, leaf));
             (!leaves.is_empty()).then_some(leaves)
         });
-        for leaves in Vec::from_iter(groups.take(EXTENT_READS_MAX - self.extent_reads_in_flight)) {
+        let reads_max =
+            if self.has_preload_priority { URGENT_EXTENT_READS_MAX } else { EXTENT_READS_MAX };
+        for leaves in Vec::from_iter(groups.take(reads_max - self.extent_reads_in_flight)) {
             self.extent_reads_in_flight += 1;
             self.start_read(ReadKind::Background, leaves, root, &mut cx.reads);
         }

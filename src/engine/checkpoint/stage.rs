@@ -272,6 +272,7 @@ impl CheckpointStage {
             StateEvent::Pinned(found) => self.pager.request(&checkpointer.on_pinned(found), &[]),
 
             StateEvent::Want { leaves, urgent } => self.pager.request(&leaves, &urgent),
+            StateEvent::WantAll => self.pager.preload_first(),
             StateEvent::SpillBlocked => {
                 cx.pages.volume.lacks_page_space.set(1);
                 cx.pages.reclaim(0);
@@ -428,7 +429,9 @@ impl CheckpointStage {
     fn poll_checkpoint(&mut self) -> Nanos {
         let can_begin = self.can_checkpoint();
         let checkpointer = &mut self.checkpointer;
-        let needs_index = self.cold_leaves.is_some() || checkpointer.index.is_searching();
+        let needs_index = self.cold_leaves.is_some()
+            || checkpointer.index.is_searching()
+            || self.pager.is_preloading_first();
         let deadline = checkpointer.poll(&mut self.cx, &mut self.scrubber, can_begin, needs_index);
 
         if std::mem::take(&mut self.owes_continue) {

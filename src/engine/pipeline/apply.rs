@@ -26,6 +26,7 @@
 //! | `checkpoints` | measures the state, and hands its changed leaves over |
 //! | `paging`, `eviction` | load and evict leaves |
 //! | `read_ahead` | requests the leaves of queued commands |
+//! | `replay_forecast` | has the whole checkpoint read if the replay needs many leaves |
 //! | `spilling` | keeps the changes of a large batch out of memory |
 //! | `memory_use` | measures the input of the memory quota |
 //! | `memory_status` | decides when the node has no memory for more data |
@@ -53,6 +54,7 @@ mod queries;
 mod read_ahead;
 mod read_views;
 mod reads;
+mod replay_forecast;
 mod spilling;
 mod stats;
 #[cfg(any(test, feature = "testing"))]
@@ -356,6 +358,9 @@ impl Apply {
             | spilling.poll(cx, threshold_bytes)
             | eviction.find_leaves(cx, threshold_bytes, views, checkpoints.saved_tables());
 
+        if let Some(replay_end) = checkpoints.replay_end() {
+            paging.preload_if_faster(cx, replay_end);
+        }
         paging.send_requests(cx);
         self.stats.add_work(meter.work());
         self.update_paging_status();

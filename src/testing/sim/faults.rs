@@ -291,6 +291,8 @@ impl SwarmConfig {
                 dirty_leaves_max,
                 log_bytes: self.snapshot_bytes.max(32 << 10) / 2,
                 log_allowance_bytes: allowance_bytes,
+                // In half of these worlds, a replay soon reads the whole checkpoint.
+                random_read_bytes: if dirty_leaves_max.is_multiple_of(2) { 64 << 10 } else { 1 },
                 preload_delay: Nanos::from_millis(if rng.chance(0.5) {
                     rng.below(1000)
                 } else {

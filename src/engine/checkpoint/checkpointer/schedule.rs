@@ -61,7 +61,14 @@ impl Schedule {
 
     pub fn on_progress(&mut self, now: Nanos, progress: StateProgress) {
         self.progress = progress;
-        self.is_frequent = self.is_worthwhile(now) || self.has_memory_pressure();
+        self.is_frequent =
+            self.is_worthwhile(now) || self.has_memory_pressure() || self.has_too_many_leaves();
+    }
+
+    /// Whether a start would need too many random reads. A state that fits into memory does not
+    /// need them, because its replay can read the whole checkpoint.
+    fn has_too_many_leaves(&self) -> bool {
+        self.progress.is_memory_low && self.progress.dirty.leaves >= self.limits.dirty_leaves_max
     }
 
     /// Ends the delay after a failed checkpoint, because the next attempt has more space.
@@ -138,6 +145,23 @@ mod tests {
     use quorate_tables::table::DirtyStats;
 
     use super::*;
+
+    #[test]
+    fn a_state_above_the_memory_keeps_the_limit_on_changed_leaves() {
+        let is_due = |is_memory_low| {
+            let mut schedule = Schedule::new(CheckpointLimits::default());
+            let progress = StateProgress {
+                log_bytes: 10 << 20,
+                dirty: DirtyStats { leaves: 50_000, bytes: 200 << 20 },
+                table_size: (100 << 20, 10 << 30),
+                is_memory_low,
+                ..StateProgress::default()
+            };
+            schedule.on_progress(Nanos::from_millis(1000), progress);
+            schedule.due_at() < Nanos::MAX
+        };
+        assert!(is_due(true) && !is_due(false));
+    }
 
     #[test]
     fn small_tables_get_fewer_checkpoints_under_heavy_load() {

@@ -87,6 +87,11 @@ impl Checkpoints {
         self.replay = Replay { last_index, replayed_bytes: 0, threshold_bytes };
     }
 
+    /// The last batch of the replay at startup, while that is in progress.
+    pub fn replay_end(&self) -> Option<Index> {
+        (!self.progress.has_replayed).then_some(self.replay.last_index)
+    }
+
     /// What the newest checkpoint holds of the tables.
     pub fn saved_tables(&mut self) -> &mut SavedTables {
         &mut self.saved_tables

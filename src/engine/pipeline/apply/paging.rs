@@ -12,6 +12,7 @@ use quorate_tables::{Command, PrefetchSet};
 
 use super::context::Context;
 use super::read_ahead::ReadAhead;
+use super::replay_forecast::ReplayForecast;
 use crate::message::{ReadItem, Reads};
 
 /// The stage stops prefetching leaves for queued batches after this many batches in a row have
@@ -59,6 +60,7 @@ pub(super) struct Paging {
     /// The leaves of the operation that is being prepared. The buffer is reused.
     leaves: PrefetchSet,
     read_ahead: ReadAhead,
+    forecast: ReplayForecast,
     /// The log index at which a command last needed an evicted leaf, either when it was applied or
     /// when its leaves were prefetched.
     last_miss_index: Index,
@@ -127,6 +129,7 @@ impl Paging {
         }
 
         self.last_miss_index = self.last_miss_index.max(cx.batches.applied());
+        self.prefetch_for_batch(cx.batches.position().index);
         self.requests.request_urgent(Some(Waiter::Command), &self.leaves);
         None
     }
@@ -151,10 +154,26 @@ impl Paging {
             cx.machine.request_leaves(&command, &mut self.leaves, meter);
             if !self.leaves.is_empty() {
                 self.last_miss_index = position.index;
-                self.read_ahead.add_load(position, self.requests.prefetch(&self.leaves));
+                let bytes = self.prefetch_for_batch(position.index);
+                self.read_ahead.add_load(position, bytes);
             }
         }
         has_advanced
+    }
+
+    /// Requests `leaves` for the batch at `index`. Returns the size of those that are new.
+    fn prefetch_for_batch(&mut self, index: Index) -> u64 {
+        let new_leaves = self.requests.prefetch(&self.leaves);
+        self.forecast.on_requested(index, new_leaves.len());
+        new_leaves.iter().map(|leaf| u64::from(leaf.leaf_ref.location.len)).sum()
+    }
+
+    /// Has the whole checkpoint read if the replay's random reads would take longer.
+    pub fn preload_if_faster(&mut self, cx: &mut Context, replay_end: Index) {
+        let reads_max = || cx.machine.table_size().bytes / cx.config.limits.random_read_bytes;
+        if self.forecast.take_excess(replay_end, reads_max) {
+            cx.checkpoint.send(StateEvent::WantAll);
+        }
     }
 
     // Queries.
@@ -325,11 +344,11 @@ impl LeafRequests {
         self.offsets.len() >= REQUESTED_LEAVES_MAX
     }
 
-    /// Requests leaves that will be needed soon. Returns the size of those that are new.
-    fn prefetch(&mut self, leaves: &[LeafRequest]) -> u64 {
+    /// Requests leaves that will be needed soon. Returns those that are new.
+    fn prefetch(&mut self, leaves: &[LeafRequest]) -> &[LeafRequest] {
         let start = self.unsent.len();
         self.unsent.extend(leaves.iter().filter(|leaf| self.offsets.insert(leaf.offset())));
-        self.unsent[start..].iter().map(|leaf| u64::from(leaf.leaf_ref.location.len)).sum()
+        &self.unsent[start..]
     }
 
     /// Requests these leaves ahead of all others. `waiter`, if given, is blocked until they are
