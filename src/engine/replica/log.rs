@@ -9,6 +9,9 @@ use quorate_wal::{Batch, BatchHeader, SlotState, flag};
 use crate::member::decode_config;
 use crate::report::{LastEntry, SlotReport};
 
+/// `Log::free_batches` frees at most this many batches. Thousands at once would take milliseconds.
+const FREES_PER_STEP: usize = 64;
+
 /// The log's entry for one index above the base.
 #[derive(Clone, Debug)]
 struct Slot {
@@ -49,6 +52,8 @@ pub struct Log {
     cached_bytes: usize,
     /// No batch up to this index is cached.
     evicted_index: Index,
+    /// Batches below the base that wait to be freed.
+    obsolete_batches: Vec<Batch>,
 }
 
 /// The memory size of a batch in bytes, rounded up to whole pages. If only the used bytes counted,
@@ -71,6 +76,7 @@ impl Log {
             start_offset: 0,
             cached_bytes: 0,
             evicted_index: base.index,
+            obsolete_batches: Vec::new(),
         }
     }
 
@@ -290,6 +296,7 @@ impl Log {
             self.base.index = self.base.index.next();
             self.start_offset = slot.end_offset;
             self.cached_bytes -= slot.batch.as_ref().map_or(0, memory_size);
+            self.obsolete_batches.extend(slot.batch);
         }
         self.base = base;
         self.evicted_index = self.evicted_index.max(base.index);
@@ -561,6 +568,16 @@ impl Log {
         }
     }
 
+    /// Frees some of the batches that no member needs: those below the base, and those up to
+    /// `up_to`.
+    pub fn free_batches(&mut self, up_to: Index) {
+        let obsolete_count = self.obsolete_batches.len().min(FREES_PER_STEP);
+        self.obsolete_batches.truncate(self.obsolete_batches.len() - obsolete_count);
+
+        let step_end = Index(self.evicted_index.0 + (FREES_PER_STEP - obsolete_count) as u64);
+        self.evict(up_to.min(step_end), 0);
+    }
+
     pub fn evict_batch(&mut self, index: Index) {
         if let Some(batch) = self.slot_mut(index).and_then(|slot| slot.batch.take()) {
             self.cached_bytes -= memory_size(&batch);
@@ -580,6 +597,19 @@ mod tests {
         log.adopt_config(Index(7), Membership::with_voters(4));
         log.truncate(Index(5));
         assert_eq!(log.configs(), [(Index(7), Membership::with_voters(4))]);
+    }
+
+    #[test]
+    fn batches_are_freed_in_steps() {
+        let mut log = Log::new(Base::default(), Index(0), Membership::with_voters(3));
+        batch_chain(300).into_iter().for_each(|batch| log.push(batch));
+        log.rebase(Base::from_header(log.header(Index(100)).unwrap()));
+
+        let held_counts = [(); 5].map(|()| {
+            log.free_batches(Index(250));
+            log.obsolete_batches.len() + log.cached_bytes / PAGE
+        });
+        assert_eq!(held_counts, [236, 172, 108, 50, 50]);
     }
 
     /// Checks that `tail_len_within` limits bytes as well as the count. Without that, the thousand

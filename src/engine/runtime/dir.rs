@@ -41,10 +41,10 @@ const SPARE_FILE: &str = "spare";
 const SPARE_PAGES_FILE: &str = "spare-pages";
 
 /// A removed file is truncated in steps of this size, with a pause after each. On a file system
-/// that trims freed blocks (ext4 with `discard`), freeing a gigabyte at once delays every log write
-/// on the disk by 20 to 60 ms.
-const SHRINK_STEP_BYTES: u64 = 16 << 20;
-const SHRINK_PAUSE: Duration = Duration::from_millis(50);
+/// that trims freed blocks (ext4 with `discard`), each MiB can stall the disk for a millisecond.
+const SHRINK_STEP_BYTES: u64 = 1 << 20;
+/// Beside page files, `SPARE_FILE` has at most this size.
+const SPARE_BYTES_MAX: u64 = 16 << 20;
 
 /// An error in opening a data directory.
 #[derive(Debug, thiserror::Error)]
@@ -310,7 +310,7 @@ impl DataDir {
     /// Deletes `SPARE_FILE` if it is large. Once page files exist, most snapshot files are small
     /// checkpoint roots, and the page files need the space.
     fn remove_large_spare(&self) -> io::Result<()> {
-        if self.spare_path().metadata().is_ok_and(|spare| spare.len() > SHRINK_STEP_BYTES) {
+        if self.spare_path().metadata().is_ok_and(|spare| spare.len() > SPARE_BYTES_MAX) {
             fs::remove_file(self.spare_path())?;
         }
         Ok(())
@@ -348,7 +348,7 @@ impl DataDir {
             let path = self.path.join(format!("{file}.left{TEMP_SUFFIX}"));
             fs::rename(self.path_of(file), &path)?;
             self.sync()?;
-            ShrinkingFile::open(file, path, None).map(Some)
+            ShrinkingFile::open(file, path, None, self.pacer()).map(Some)
         };
         attempt().map_err(|e| disk_fault("removal", file, 0, e))
     }
@@ -359,7 +359,7 @@ impl DataDir {
         }
 
         let has_page_files = self.path_of(ports::File::Pages(0)).try_exists()?;
-        Ok(!has_page_files || self.path_of(file).metadata()?.len() <= SHRINK_STEP_BYTES)
+        Ok(!has_page_files || self.path_of(file).metadata()?.len() <= SPARE_BYTES_MAX)
     }
 
     /// Begins to truncate a file to `len`. Each `shrink_step` on the result frees part of the
@@ -369,7 +369,7 @@ impl DataDir {
         file: ports::File,
         len: u64,
     ) -> Result<Option<ShrinkingFile>, DiskFault> {
-        let shrinking_file = ShrinkingFile::open(file, self.path_of(file), Some(len))
+        let shrinking_file = ShrinkingFile::open(file, self.path_of(file), Some(len), self.pacer())
             .map_err(|e| disk_fault("truncation", file, len, e))?;
 
         if shrinking_file.current_len <= len {
@@ -517,6 +517,7 @@ pub struct ShrinkingFile {
     current_len: u64,
     /// The final length of a truncated file, or `None` if the file is being removed.
     target_len: Option<u64>,
+    pacer: Arc<IoPacer>,
 }
 
 impl ShrinkingFile {
@@ -524,10 +525,11 @@ impl ShrinkingFile {
         file: ports::File,
         path: PathBuf,
         target_len: Option<u64>,
+        pacer: Arc<IoPacer>,
     ) -> io::Result<ShrinkingFile> {
         let handle = open_with_retry(OpenOptions::new().write(true), &path)?;
         let current_len = handle.metadata()?.len();
-        Ok(ShrinkingFile { file, path, handle, current_len, target_len })
+        Ok(ShrinkingFile { file, path, handle, current_len, target_len, pacer })
     }
 
     /// Whether the file is truncated rather than removed.
@@ -553,11 +555,9 @@ impl ShrinkingFile {
     fn cut_and_pause(&mut self) -> io::Result<()> {
         let min_len = self.target_len.unwrap_or(0);
         self.current_len = self.current_len.saturating_sub(SHRINK_STEP_BYTES).max(min_len);
-        self.handle.set_len(self.current_len)?;
-        self.handle.sync_all()?;
 
-        std::thread::sleep(SHRINK_PAUSE);
-        Ok(())
+        let cut = || self.handle.set_len(self.current_len).and_then(|()| self.handle.sync_all());
+        paced(&self.pacer, Task::Reclaim, cut).map(drop)
     }
 }
 

@@ -45,10 +45,13 @@ impl Replica {
         self.finish_step(now);
     }
 
-    /// Trims the batch cache to its size limit. Only durable batches up to the index `up_to` can be
-    /// evicted. The caller must already have passed them to the apply stage.
+    /// Frees the batches that all members have, and trims the batch cache to its size limit. Only
+    /// durable batches up to the index `up_to` can be evicted. The caller must already have passed
+    /// them to the apply stage.
     pub fn evict(&mut self, up_to: Index) {
-        self.log.evict(up_to.min(self.durable()), self.options.cache_bytes);
+        let up_to = up_to.min(self.durable());
+        self.log.free_batches(up_to.min(self.min_match()));
+        self.log.evict(up_to, self.options.cache_bytes);
     }
 
     /// Evicts one durable batch, regardless of its age. The batch is read back from disk when it is
