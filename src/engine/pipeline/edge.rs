@@ -262,6 +262,7 @@ impl Edge {
         let has_served = self.reads.serve(&mut self.clients);
         has_more_work |= has_served && self.connections().has_blocked_input();
 
+        self.publish_has_clients();
         self.send_messages();
         self.clients.connections.flush(&mut self.clients.doors, net);
         self.jobs.submit(&mut self.clients.connections);
@@ -277,6 +278,11 @@ impl Edge {
             has_more_work: has_more_work || read_deadline <= now,
             deadline: deadline.min(read_deadline.max(now)),
         }
+    }
+
+    fn publish_has_clients(&self) {
+        let has_clients = self.connections().table().open_count() > 0;
+        self.connections().pending.cluster_view.live.set_has_clients(self.edge_id, has_clients);
     }
 
     /// When the connections, the doors or the channels need the next turn.

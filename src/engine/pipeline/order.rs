@@ -1,8 +1,8 @@
 //! The order stage groups commands into batches, runs consensus, and passes committed batches to
 //! the apply stage.
 //!
-//! A batch holds the commands that arrived while earlier batches were in flight. A small batch may
-//! wait briefly for more commands; see `Order::is_batch_due`. Commands from local edges are kept
+//! A batch holds the commands that have arrived since the previous one. Under a high load, it waits
+//! briefly for more commands; see the module `batch_budget`. Commands from local edges are kept
 //! until they are applied locally, and are resent to every new leader until they expire. The apply
 //! stage drops duplicates by origin and sequence.
 //!
@@ -23,6 +23,7 @@
 
 mod announcer;
 mod apply_feed;
+mod batch_budget;
 mod channels;
 mod digests;
 mod disk_space;
@@ -175,6 +176,7 @@ impl Order {
             self.replica.on_tick(now);
         }
         self.execute_effects(now);
+        self.timings.on_committed(now, self.replica.commit());
 
         self.replica.advance_plan(now, wall_ms);
         self.propose_batches(now, wall_ms);
@@ -187,7 +189,6 @@ impl Order {
         self.send_committed_batches(now);
         self.maintain(now);
         self.announce_members(now); // The peer stage needs new keys before the next peer connects.
-        self.timings.on_committed(now, self.replica.commit());
         let next_publish_at = self.timings.publish(now);
 
         self.channels.send_outbox(&self.replica);
@@ -202,9 +203,10 @@ impl Order {
         // These requests have no timers. They are examined as often as the disk space.
         let has_waiters = self.reads.has_unsent() || self.member_changes.has_requests();
         let check_at = if has_waiters { self.disk_space.next_check_at() } else { Nanos::MAX };
-        let linger_deadline = self.linger_deadline(now).unwrap_or(Nanos::MAX);
 
-        self.replica.deadline().min(check_at).min(linger_deadline).min(self.reads.lease_deadline())
+        // A batch that is overdue waits for something else than time.
+        let batch_at = Some(self.batch_due_at()).filter(|time| *time > now).unwrap_or(Nanos::MAX);
+        self.replica.deadline().min(check_at).min(batch_at).min(self.reads.lease_deadline())
     }
 
     /// Whether there is anything to do in the next turn.
@@ -236,9 +238,11 @@ impl Order {
         let Order { replica, channels, proposer, reads, member_changes, disk_space, .. } = self;
         let mut new_reads = Vec::new();
         let mut new_keep_alives = Vec::new();
+        let mut has_requests = false;
 
         for edge_id in channels.edge_ids() {
             while let Some(message) = channels.recv_from_edge(edge_id) {
+                has_requests = true;
                 match message {
                     EdgeIn::Proposals(proposals) => {
                         proposer.on_proposals(now, proposals, replica, channels);
@@ -261,13 +265,15 @@ impl Order {
         }
 
         reads.submit(now, new_reads, new_keep_alives, replica, channels);
+        self.announcer.announce_clients(now, has_requests, replica, channels);
     }
 
     /// Leader only: turns the queued commands into batches, and appends these to the log.
     fn propose_batches(&mut self, now: Nanos, wall_ms: u64) {
         while self.is_batch_due(now) {
             let queue_time = self.proposer.oldest_wait(now);
-            let body = self.proposer.take_batch(self.disk_space.rejects_writes());
+            let rejects_writes = self.disk_space.rejects_writes();
+            let body = self.proposer.take_batch(now, self.batch_interval(), rejects_writes);
 
             let index =
                 self.replica.propose(now, wall_ms, body, 0).expect("`can_propose` was checked");
@@ -279,13 +285,12 @@ impl Order {
     fn is_batch_due(&self, now: Nanos) -> bool {
         // Propose no ordinary batches while the log is nearly full. The log then accepts only a
         // batch that requests a snapshot, because a snapshot lets it free space.
-        self.proposer.has_queued()
+        self.batch_due_at() <= now
             && !self.disk_space.is_log_full()
             && !self.is_writing_final_checkpoint()
             && self.replica.can_propose()
             && self.has_room_in_window()
             && !self.replica.is_disk_backlogged()
-            && self.linger_deadline(now).is_none()
     }
 
     fn has_room_in_window(&self) -> bool {
@@ -293,11 +298,14 @@ impl Order {
         self.timings.window().has_room(&self.limits, count, || self.replica.uncommitted_bytes())
     }
 
-    /// The time until which the queued commands wait to fill a batch, or `None` if they do not
-    /// wait.
-    fn linger_deadline(&self, now: Nanos) -> Option<Nanos> {
-        let linger = self.timings.window().linger(&self.limits);
-        self.proposer.linger_deadline(now, linger, &self.replica)
+    fn batch_interval(&self) -> Nanos {
+        self.timings.window().batch_interval(&self.limits)
+    }
+
+    fn batch_due_at(&self) -> Nanos {
+        let is_idle = self.replica.uncommitted_count() == 0;
+        let idle_since = is_idle.then(|| self.timings.window().committed_at());
+        self.proposer.batch_due_at(self.batch_interval(), idle_since)
     }
 
     /// Leader only: proposes a batch that asks all members for a snapshot, if one is needed.

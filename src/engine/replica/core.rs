@@ -195,10 +195,11 @@ impl Replica {
                 snapshot,
                 lease_ms,
                 capacity,
+                has_clients,
             } => {
                 self.set_peer_lease(from, epoch, lease_ms);
                 self.set_peer_capacity(from, epoch, capacity);
-                let ack = Ack { read_round, received, durable, snapshot };
+                let ack = Ack { read_round, received, durable, snapshot, has_clients };
                 self.on_append_response(now, sender, epoch, ack);
             }
             Msg::AppendRejected { epoch, read_round, hint, hint_epoch } => {
@@ -264,7 +265,9 @@ impl Replica {
     pub fn deadline(&self) -> Nanos {
         match self.election.as_leader() {
             Some(leader) => {
-                leader.tick_at().min(self.lease_deadline(leader)).min(self.reads_deadline(leader))
+                let request_deadline =
+                    self.reads_deadline(leader).min(self.commit_notice_deadline());
+                leader.tick_at().min(self.lease_deadline(leader)).min(request_deadline)
             }
             None => self.election.deadline().min(self.lease_contact_deadline()),
         }

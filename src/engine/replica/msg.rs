@@ -110,6 +110,9 @@ pub enum Msg {
         snapshot: Index,
         lease_ms: u32,
         capacity: u64,
+        /// Whether clients of the sender may be waiting for a commit. Releases up to 0.4 omit it,
+        /// which means true.
+        has_clients: bool,
     },
     /// The sender's log does not contain `Append::prev`. The leader should try again at or below
     /// the index `hint`, whose epoch in the sender's log is `hint_epoch`.
@@ -395,9 +398,10 @@ impl Msg {
                 snapshot,
                 lease_ms,
                 capacity,
+                has_clients,
             } => {
                 writer.u8(6).u64(epoch.0).u64(*read_round).u64(received.0).u64(durable.0);
-                writer.u64(snapshot.0).u32(*lease_ms).u64(*capacity)
+                writer.u64(snapshot.0).u32(*lease_ms).u64(*capacity).u8(*has_clients as u8)
             }
             Msg::AppendRejected { epoch, read_round, hint, hint_epoch } => {
                 writer.u8(7).u64(epoch.0).u64(*read_round).u64(hint.0).u64(hint_epoch.0)
@@ -512,6 +516,7 @@ impl Msg {
                 snapshot: reader.index()?,
                 lease_ms: reader.u32()?,
                 capacity: reader.u64()?,
+                has_clients: reader.bool().unwrap_or(true),
             },
             7 => Msg::AppendRejected {
                 epoch: reader.epoch()?,

@@ -237,6 +237,7 @@ fn random_message(rng: &mut Rng, sender: MemberId, promised: Epoch, last_index: 
                 snapshot,
                 lease_ms: 900,
                 capacity: 0,
+                has_clients: granted,
             }
         }
         8 => Msg::AppendRejected { epoch, read_round, hint: index, hint_epoch: promised },

@@ -1,5 +1,7 @@
 //! Values that change too often to be sent to the edges. The edges read them from shared memory.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use quorate_observe::Counter;
 use quorate_tables::RealmId;
 
@@ -31,6 +33,8 @@ pub struct LiveStatus {
     /// On the leader, the number of members that are in contact with it.
     pub followers: Counter,
     realms: [Gauges; 1 << u8::BITS],
+    /// Whether each edge has a client's connection.
+    edges_with_clients: [AtomicBool; 1 << u8::BITS],
 }
 
 impl Default for LiveStatus {
@@ -39,6 +43,7 @@ impl Default for LiveStatus {
             leader_contact_at: Counter::default(),
             followers: Counter::default(),
             realms: std::array::from_fn(|_| Gauges::default()),
+            edges_with_clients: std::array::from_fn(|_| false.into()),
         }
     }
 }
@@ -48,5 +53,16 @@ impl LiveStatus {
     #[inline]
     pub fn gauges(&self, realm: RealmId) -> &Gauges {
         &self.realms[realm.index()]
+    }
+
+    pub fn has_clients(&self, edge_id: u8) -> bool {
+        self.edges_with_clients[usize::from(edge_id)].load(Ordering::Relaxed)
+    }
+
+    /// Does not write an unchanged value, because all edges share a cache line.
+    pub fn set_has_clients(&self, edge_id: u8, has_clients: bool) {
+        if self.has_clients(edge_id) != has_clients {
+            self.edges_with_clients[usize::from(edge_id)].store(has_clients, Ordering::Relaxed);
+        }
     }
 }

@@ -14,6 +14,8 @@ use crate::peer::{MemberList, PeerIn};
 
 /// The minimum interval between commit index updates to the WAL stage.
 const COMMIT_PERSIST_INTERVAL: Nanos = Nanos(100_000_000);
+/// A node still counts as having clients for this long after its last request or connection.
+const CLIENT_TIMEOUT: Nanos = Nanos(1_000_000_000);
 
 /// Remembers the values that it has last sent, so that each change is announced once.
 #[derive(Debug, Default)]
@@ -30,6 +32,7 @@ pub struct Announcer {
     commit_sent_at: Nanos,
     /// Whether the apply stage knows the minimum index for local reads.
     are_local_reads_enabled: bool,
+    has_clients_until: Nanos,
 }
 
 /// The values that a cluster view was built from.
@@ -75,6 +78,22 @@ impl Announcer {
         self.commit = commit;
         self.commit_sent_at = now;
         channels.send_to_wal(WalIn::Committed(commit));
+    }
+
+    /// Tells the replica whether this node has clients. Any connection may have a watch.
+    /// `has_requests` covers the requests without a connection, such as DNS queries.
+    pub fn announce_clients(
+        &mut self,
+        now: Nanos,
+        has_requests: bool,
+        replica: &mut Replica,
+        channels: &Channels,
+    ) {
+        let live_status = &self.cluster_view.live;
+        if has_requests || channels.edge_ids().any(|edge_id| live_status.has_clients(edge_id)) {
+            self.has_clients_until = now.plus(CLIENT_TIMEOUT);
+        }
+        replica.set_has_clients(now < self.has_clients_until);
     }
 
     pub fn announce_serving(&mut self, now: Nanos, replica: &Replica, channels: &mut Channels) {

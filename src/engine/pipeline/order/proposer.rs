@@ -5,6 +5,7 @@ use quorate_base::{Epoch, Nanos};
 use quorate_replica::{Msg, Replica};
 use quorate_wal::BatchBuilder;
 
+use super::batch_budget::BatchBudget;
 use super::channels::Channels;
 use super::level::FeatureLevel;
 use super::limits::OrderLimits;
@@ -24,6 +25,7 @@ const FULL_LOG_BATCH_BYTES: usize = 32 << 10;
 pub struct Proposer {
     /// Leader only: the commands for the next batches.
     queue: ProposalQueue,
+    budget: BatchBudget,
     unapplied: UnappliedProposals,
     losses: Losses,
     level: FeatureLevel,
@@ -37,6 +39,7 @@ impl Proposer {
     pub fn new(realms: &Realms, limits: &OrderLimits) -> Proposer {
         Proposer {
             queue: ProposalQueue::new(realms),
+            budget: BatchBudget::default(),
             unapplied: UnappliedProposals::default(),
             losses: Losses::default(),
             level: FeatureLevel::INITIAL,
@@ -151,14 +154,24 @@ impl Proposer {
         self.queue.oldest_wait(now)
     }
 
-    /// See `ProposalQueue::linger_deadline`.
-    pub fn linger_deadline(&self, now: Nanos, linger: Nanos, replica: &Replica) -> Option<Nanos> {
-        self.queue.linger_deadline(now, linger, || replica.uncommitted_bytes())
+    /// When the queued commands may become a batch. See `BatchBudget::due_at`.
+    pub fn batch_due_at(&self, interval: Nanos, idle_since: Option<Nanos>) -> Nanos {
+        if self.queue.is_empty() {
+            return Nanos::MAX;
+        }
+        self.budget.due_at(interval, self.queue.size_bytes(), idle_since)
     }
 
     /// Dequeues the body of the next batch. If `rejects_writes` is true, commands that add data are
     /// replaced with rejections.
-    pub fn take_batch(&mut self, rejects_writes: bool) -> BatchBuilder {
+    pub fn take_batch(
+        &mut self,
+        now: Nanos,
+        interval: Nanos,
+        rejects_writes: bool,
+    ) -> BatchBuilder {
+        let is_shared = self.queue.has_several_arrivals();
+        self.budget.on_sealed(now, interval, self.queue.size_bytes(), is_shared);
         self.queue.take_body(self.batch_bytes, rejects_writes)
     }
 

@@ -15,19 +15,6 @@ use crate::message::Proposals;
 const BODY_MAX: usize = BATCH_MAX - BATCH_HEADER_BYTES;
 const _: () = assert!(ENVELOPE_BYTES + PAYLOAD_MAX == BODY_MAX);
 
-/// The maximum time that a batch waits for the rest of a burst of proposals.
-const BURST_LINGER: Nanos = Nanos(400_000);
-/// A burst has ended if no proposal arrives for this long.
-const BURST_GAP: Nanos = Nanos(200_000);
-/// The leader expects bursts if this many of its last 32 batches combined proposals that arrived at
-/// different times.
-const BURST_BATCHES_MIN: u32 = 3;
-/// A batch of this size does not wait for the rest of a burst. Under full load, that would leave
-/// the disks idle.
-const BURST_BYTES_MAX: usize = 12 << 10;
-/// A batch of this size never waits.
-const LINGER_BYTES_MAX: usize = 128 << 10;
-
 /// Consecutive commands of one origin, which enter the log together.
 #[derive(Clone, Debug)]
 pub struct Proposal {
@@ -124,8 +111,6 @@ pub struct ProposalQueue {
     proposals: VecDeque<Proposal>,
     /// The size of the commands in `proposals`.
     bytes: usize,
-    /// One bit for each recent batch, set if its proposals arrived at different times.
-    shared_batches: u32,
     /// The next sequence number expected from each origin in this epoch.
     next_sequence: BTreeMap<Origin, u64>,
 }
@@ -221,25 +206,15 @@ impl ProposalQueue {
         self.proposals.front().map_or(Nanos(0), |proposal| now.since(proposal.arrived_at))
     }
 
-    /// The time until which the queued commands wait to fill a batch, or `None` if they do not
-    /// wait. `in_flight_bytes` returns the size of the uncommitted batches.
-    pub fn linger_deadline(
-        &self,
-        now: Nanos,
-        linger: Nanos,
-        in_flight_bytes: impl Fn() -> usize,
-    ) -> Option<Nanos> {
-        let oldest_arrival = self.proposals.front()?.arrived_at;
-        let bytes = BATCH_HEADER_BYTES + self.bytes;
+    /// The size of the queued commands.
+    pub fn size_bytes(&self) -> usize {
+        self.bytes
+    }
 
-        let deadline = if should_linger(bytes, in_flight_bytes()) {
-            oldest_arrival.plus(linger)
-        } else if bytes < BURST_BYTES_MAX && self.shared_batches.count_ones() >= BURST_BATCHES_MIN {
-            oldest_arrival.plus(BURST_LINGER).min(self.proposals.back()?.arrived_at.plus(BURST_GAP))
-        } else {
-            return None;
-        };
-        (bytes < LINGER_BYTES_MAX && now < deadline).then_some(deadline)
+    /// Whether the queued proposals have arrived at different times.
+    pub fn has_several_arrivals(&self) -> bool {
+        let arrival = |proposal: &Proposal| proposal.arrived_at;
+        self.proposals.front().map(arrival) != self.proposals.back().map(arrival)
     }
 
     /// Replaces the commands that add data with small rejections, so that many writers cannot delay
@@ -262,9 +237,6 @@ impl ProposalQueue {
             body_bytes += proposal.commands.len();
         }
         self.bytes -= body_bytes;
-
-        let is_shared = self.proposals[0].arrived_at != self.proposals[count - 1].arrived_at;
-        self.shared_batches = self.shared_batches << 1 | u32::from(is_shared);
 
         // The log counts only the length of a batch, so its buffer must not be far larger.
         if rejects_writes {
@@ -290,14 +262,6 @@ impl ProposalQueue {
         }
         bytes
     }
-}
-
-/// Whether a batch should wait for more commands. A small batch costs every node as many synced
-/// writes, messages and wakeups as a large one. It is therefore sent immediately only if its size,
-/// `bytes`, is at least three quarters of the size of all batches in flight. Two sequential writers
-/// then never wait for each other, while many writers share batches.
-fn should_linger(bytes: usize, in_flight_bytes: usize) -> bool {
-    in_flight_bytes / 4 * 3 > bytes
 }
 
 /// Splits one turn's commands into proposals that each fit in a batch. A proposal never spans
@@ -350,52 +314,6 @@ mod tests {
     use quorate_tables::Envelope;
 
     use super::*;
-
-    const BATCH_LINGER: Nanos = Nanos(4_000_000);
-
-    /// With one outstanding write per client, two clients never wait for each other, but a third
-    /// client waits.
-    #[test]
-    fn many_small_writes_share_batches() {
-        let batch = |writes: usize| BATCH_HEADER_BYTES + writes * 200;
-        assert!(!should_linger(batch(1), 0));
-        assert!(!should_linger(batch(1), batch(1)));
-        assert!(should_linger(batch(1), 2 * batch(1)));
-        assert!(!should_linger(batch(3), 2 * batch(1)));
-    }
-
-    #[test]
-    fn the_size_of_a_batch_limits_its_wait() {
-        let mut queue = ProposalQueue::new(&Realms::new([quorate_api::register::spec()]));
-        for (bytes, deadline) in [(LINGER_BYTES_MAX, None), (100, Some(BATCH_LINGER))] {
-            let mut commands = Vec::new();
-            Envelope::default().write(&vec![0; bytes], &mut commands);
-            queue.push_internal(Nanos(0), 1, commands);
-            assert_eq!(queue.linger_deadline(Nanos(0), BATCH_LINGER, || 1 << 20), deadline);
-            assert_eq!(queue.linger_deadline(Nanos(0), BATCH_LINGER, || 0), None);
-            drain(&mut queue);
-        }
-    }
-
-    #[test]
-    fn a_batch_waits_for_the_end_of_a_burst_only_while_there_are_many_writers() {
-        let mut queue = ProposalQueue::new(&Realms::new([quorate_api::register::spec()]));
-        let mut deadline_after = |arrivals: &[u64]| {
-            for arrival in arrivals {
-                let mut commands = Vec::new();
-                Envelope::default().write(&[0], &mut commands);
-                queue.push_internal(Nanos(*arrival), 1, commands);
-            }
-            let deadline = queue.linger_deadline(Nanos(0), BATCH_LINGER, || 0);
-            drain(&mut queue);
-            deadline
-        };
-        (0..BURST_BATCHES_MIN).for_each(|_| assert_eq!(deadline_after(&[0, 1]), None));
-        assert_eq!(deadline_after(&[0]), Some(BURST_GAP));
-        assert_eq!(deadline_after(&[0, BURST_LINGER.0 - 1]), Some(BURST_LINGER));
-        (0..32).for_each(|_| _ = deadline_after(&[0]));
-        assert_eq!(deadline_after(&[0]), None);
-    }
 
     #[test]
     fn a_turn_too_large_for_one_batch_is_split() {

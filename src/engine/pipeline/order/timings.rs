@@ -46,6 +46,7 @@ impl BatchTimings {
     pub fn on_proposed(&mut self, now: Nanos, index: Index, queue_time: Nanos) {
         self.commit.begin(index.0, now);
         self.traces.set_queue_time(index, queue_time);
+        self.window.on_proposed(now, index);
     }
 
     pub fn on_durable(&mut self, now: Nanos, up_to: Index) {

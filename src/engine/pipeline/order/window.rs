@@ -1,43 +1,77 @@
-//! Adapts the number of batches in flight to the distance of the followers.
+//! Adapts the rate of batches and the number in flight to the disks and to the distance of the
+//! followers.
+
+use std::collections::VecDeque;
 
 use quorate_base::{Index, Nanos};
 
 use super::limits::OrderLimits;
 
-/// The maximum time that a batch waits for more commands while larger batches are in flight.
-const BATCH_LINGER: Nanos = Nanos(4_000_000);
+/// Even with the fastest disks, a batch costs three nodes about this much CPU time.
+const INTERVAL_MIN: Nanos = Nanos(400_000);
+/// The network adds at most this much to the interval between batches.
+const NETWORK_INTERVAL_MAX: Nanos = Nanos(4_000_000);
 /// On a long link, small batches are at least this far apart.
-const BATCH_INTERVAL_MIN: Nanos = Nanos(1_000_000);
+const LONG_LINK_INTERVAL_MIN: Nanos = Nanos(1_000_000);
 /// The window has `OrderLimits::in_flight_max` batches for each this much of the round trip.
 const ROUND_TRIP_STEP: Nanos = Nanos(5_000_000);
 /// A wider window would exceed that of the replication to each follower.
 const SCALE_MAX: u64 = 8;
 
-/// Estimates the round trip to a majority as the time from the leader's own write until the commit.
-/// It uses the lowest of the last samples, so that neither a slow disk nor a short stall widens the
-/// window.
+/// Times the leader's batches, and divides the time until a commit in two.
+///
+/// - The *disk latency* ends when the leader's disk has the batch, or at the commit if that comes
+///   first. Only the last sample counts, because the queue of a disk at its limit grows quickly.
+/// - The rest is the *round trip* to a majority. The estimate is the lowest of the last samples, so
+///   neither a slow disk nor a short stall widens the window.
 #[derive(Debug, Default)]
 pub struct Window {
-    samples: [Nanos; 8],
-    /// The batch that is being timed, and when the leader's disk had it.
+    /// The batches that are neither durable here nor committed, and when they were proposed.
+    unwritten: VecDeque<(Index, Nanos)>,
+    disk_latency: Nanos,
+    /// The batch whose round trip is being timed, and when the leader's disk had it.
     probe: Option<(Index, Nanos)>,
-    committed: Index,
+    samples: [Nanos; 8],
     round_trip: Nanos,
+    committed: Index,
+    committed_at: Nanos,
 }
 
 impl Window {
+    pub fn on_proposed(&mut self, now: Nanos, index: Index) {
+        self.unwritten.push_back((index, now));
+    }
+
     pub fn on_durable(&mut self, now: Nanos, up_to: Index) {
+        self.time_disk(now, up_to);
         self.probe.get_or_insert((up_to, now));
         self.on_committed(now, self.committed);
     }
 
     pub fn on_committed(&mut self, now: Nanos, up_to: Index) {
-        self.committed = up_to;
+        if up_to > self.committed {
+            self.committed = up_to;
+            self.committed_at = now;
+            self.time_disk(now, up_to);
+        }
+
         if let Some((_, durable_at)) = self.probe.take_if(|(index, _)| *index <= up_to) {
             self.samples.rotate_right(1);
             self.samples[0] = now.since(durable_at);
             self.round_trip = self.samples.into_iter().fold(Nanos::MAX, Nanos::min);
         }
+    }
+
+    fn time_disk(&mut self, now: Nanos, up_to: Index) {
+        let count = self.unwritten.partition_point(|(index, _)| *index <= up_to);
+        if let Some((_, proposed_at)) = self.unwritten.drain(..count).next_back() {
+            self.disk_latency = now.since(proposed_at);
+        }
+    }
+
+    /// When the commit index has last advanced.
+    pub fn committed_at(&self) -> Nanos {
+        self.committed_at
     }
 
     fn scale(&self) -> u64 {
@@ -52,17 +86,19 @@ impl Window {
             || count < limits.in_flight_max * self.scale() && bytes() < bytes_max
     }
 
-    /// How long a small batch may wait for more commands. On a long link, this spreads most of the
-    /// window over the round trip.
-    pub fn linger(&self, limits: &OrderLimits) -> Nanos {
-        let scale = self.scale();
-        if scale == 1 {
-            return BATCH_LINGER;
-        }
-
-        let window_size = limits.in_flight_max * scale;
-        let interval = Nanos(self.round_trip.0 / 4 * 5 / window_size);
-        interval.clamp(BATCH_INTERVAL_MIN, BATCH_LINGER)
+    /// The average time between two small batches under a high load. It exceeds the disk's latency,
+    /// so a disk that has reached its limit gets fewer requests. On a long link, it spreads most of
+    /// the window over the round trip.
+    pub fn batch_interval(&self, limits: &OrderLimits) -> Nanos {
+        let disk_interval = Nanos(self.disk_latency.0 / 2 * 3);
+        let interval = match self.scale() {
+            1 => disk_interval.plus(self.round_trip.min(NETWORK_INTERVAL_MAX)),
+            scale => {
+                let spread = Nanos(self.round_trip.0 / 4 * 5 / (limits.in_flight_max * scale));
+                disk_interval.max(spread.clamp(LONG_LINK_INTERVAL_MIN, NETWORK_INTERVAL_MAX))
+            }
+        };
+        interval.max(INTERVAL_MIN)
     }
 }
 
@@ -70,22 +106,42 @@ impl Window {
 mod tests {
     use super::*;
 
+    /// Times `count` batches. The leader's disk takes `disk_us`, and the commit `commit_us`.
+    fn add_batches(window: &mut Window, count: usize, disk_us: u64, commit_us: u64) {
+        for _ in 0..count {
+            let index = window.committed.next();
+            window.on_proposed(Nanos(0), index);
+            if disk_us <= commit_us {
+                window.on_durable(Nanos(disk_us * 1000), index);
+            }
+            window.on_committed(Nanos(commit_us * 1000), index);
+        }
+    }
+
     #[test]
     fn only_a_lasting_delay_widens_the_window() {
         let mut window = Window::default();
         let limits = OrderLimits::default();
-        let mut index = Index(0);
-        for (delay_ms, sample_count, size, linger_ms) in
-            [(30, 7, 8, 4), (30, 1, 48, 1), (2, 1, 8, 4), (900, 8, 64, 4)]
+        for (delay_ms, sample_count, size, interval_us) in
+            [(30, 7, 8, 400), (30, 1, 48, 1000), (2, 1, 8, 2000), (900, 8, 64, 4000)]
         {
-            for _ in 0..sample_count {
-                index = index.next();
-                window.on_durable(Nanos(0), index);
-                window.on_committed(Nanos::from_millis(delay_ms), index);
-            }
+            add_batches(&mut window, sample_count, 0, delay_ms * 1000);
             assert_eq!((0..).find(|count| !window.has_room(&limits, *count, || 0)), Some(size));
-            assert_eq!(window.linger(&limits), Nanos::from_millis(linger_ms));
+            assert_eq!(window.batch_interval(&limits), Nanos(interval_us * 1000));
             assert!(!window.has_room(&limits, 8, || 8 << 20));
         }
+    }
+
+    #[test]
+    fn the_interval_follows_the_disks_of_a_majority() {
+        let mut window = Window::default();
+        let mut interval_us_after = |count, disk_us, commit_us| {
+            add_batches(&mut window, count, disk_us, commit_us);
+            window.batch_interval(&OrderLimits::default()).0 / 1000
+        };
+
+        assert_eq!(interval_us_after(8, 600, 700), 1000);
+        assert_eq!(interval_us_after(1, 4000, 4100), 6100, "slow disks");
+        assert_eq!(interval_us_after(1, 200_000, 800), 1300, "only the leader's disk is slow");
     }
 }

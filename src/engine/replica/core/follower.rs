@@ -255,8 +255,19 @@ impl Replica {
             snapshot: self.snapshot_index(),
             lease_ms: self.lease_ms(),
             capacity: self.disk.capacity(),
+            has_clients: self.follower.has_clients,
         };
         self.send(leader, response);
+    }
+
+    /// Sets whether clients of this node may be waiting for a commit, as writers, readers or
+    /// watchers. The leader then reports each commit at once. It learns of the first client at once,
+    /// too.
+    pub fn set_has_clients(&mut self, has_clients: bool) {
+        let had_clients = std::mem::replace(&mut self.follower.has_clients, has_clients);
+        if has_clients && !had_clients && !self.disk.is_truncating() && self.install.is_none() {
+            self.acknowledge_durable();
+        }
     }
 
     /// On a follower, acknowledges an advance of the durable index.

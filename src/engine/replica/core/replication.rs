@@ -12,6 +12,8 @@ use crate::parts::{Progress, ReplicationMode};
 
 /// The maximum total size of the batches in one message. A larger batch is sent alone.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
+/// How long the commit index for a follower without clients waits for the next batch.
+const COMMIT_NOTICE_DELAY: Nanos = Nanos(1_000_000);
 
 /// The positions that a follower reports in a `Msg::AppendResponse`.
 pub(super) struct Ack {
@@ -19,6 +21,7 @@ pub(super) struct Ack {
     pub received: Index,
     pub durable: Index,
     pub snapshot: Index,
+    pub has_clients: bool,
 }
 
 impl Replica {
@@ -63,13 +66,36 @@ impl Replica {
         while self.send_batches(now, peer_index, needs_response) {}
 
         // Send an empty append if the follower lacks a heartbeat, a read round or the commit index.
+        let lacks_commit = self.is_commit_notice_due(now, peer_index);
         let peer = &self.peers[peer_index];
         let lacks_heartbeat = is_heartbeat_due && peer.progress().sent_at() != now;
         let lacks_read_round = needs_read_ack && peer.read_round_sent() < needed_round;
-        let lacks_commit = peer.progress().commit_sent() < self.commit();
         if lacks_heartbeat || lacks_read_round || lacks_commit {
             self.send_append(now, peer_index, Vec::new(), needs_response);
         }
+    }
+
+    /// Whether a follower needs a message only for the commit index. Without clients it can wait
+    /// briefly for the next batch, which carries that index too. The commit of a membership change
+    /// does not wait, because it may end this leadership.
+    fn is_commit_notice_due(&mut self, now: Nanos, peer_index: usize) -> bool {
+        let commit = self.commit();
+        let config_index = self.log.config_index();
+        let progress = self.peers[peer_index].progress_mut();
+        if progress.commit_sent() >= commit {
+            return false;
+        }
+
+        progress.has_clients()
+            || progress.commit_sent() < config_index
+            || progress.defer_commit_notice(now.plus(COMMIT_NOTICE_DELAY)) <= now
+    }
+
+    /// When the first deferred message with the commit index is due.
+    pub(super) fn commit_notice_deadline(&self) -> Nanos {
+        let deadlines =
+            self.peers.connected().filter_map(|peer| peer.progress().commit_notice_at());
+        deadlines.min().unwrap_or(Nanos::MAX)
     }
 
     /// Sends one message with batches. Returns false if nothing more can be sent now.
@@ -214,7 +240,7 @@ impl Replica {
             return; // Ignore responses from earlier epochs.
         }
 
-        let Ack { read_round, received, durable, snapshot } = ack;
+        let Ack { read_round, received, durable, snapshot, has_clients } = ack;
         self.record_ack(from, durable);
         let Some(peer) = self.peers.find_mut(from.id) else { return };
         peer.on_response(now, read_round);
@@ -227,6 +253,7 @@ impl Replica {
         );
         let progress = peer.progress_mut();
         progress.on_ack(now, received, durable);
+        progress.set_has_clients(has_clients);
         if progress.update_mode(now, received, last_index, self.options.timing.election_timeout) {
             self.stats.resends += 1;
         }

@@ -437,6 +437,7 @@ fn append_response(epoch: Epoch, read_round: u64, index: Index) -> Msg {
         snapshot,
         lease_ms: 0,
         capacity: 0,
+        has_clients: true,
     }
 }
 

@@ -51,6 +51,7 @@ fn sample_messages() -> Vec<Msg> {
             snapshot: Index(3),
             lease_ms: 900,
             capacity: 1 << 40,
+            has_clients: false,
         },
         Msg::AppendRejected {
             epoch: Epoch(5),
@@ -134,6 +135,16 @@ fn a_lease_reply_may_lack_its_work() {
 
     let old_msg = Msg::decode_fields(&bytes[HEADER_BYTES..bytes.len() - 8], Vec::new());
     assert!(matches!(old_msg, Some(Msg::LeaseReply { id: 9, work: 0, .. })));
+}
+
+#[test]
+fn a_follower_of_an_earlier_release_may_have_clients() {
+    let is_response = |msg: &Msg| matches!(msg, Msg::AppendResponse { has_clients: false, .. });
+    let mut bytes = Vec::new();
+    sample_messages().into_iter().find(is_response).unwrap().encode(&mut bytes);
+
+    let old_msg = Msg::decode_fields(&bytes[HEADER_BYTES..bytes.len() - 1], Vec::new());
+    assert!(matches!(old_msg, Some(Msg::AppendResponse { has_clients: true, .. })));
 }
 
 #[test]

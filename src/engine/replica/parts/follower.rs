@@ -19,6 +19,8 @@ pub struct FollowerState {
     recyclable: Index,
     min_match: Index,
     forwarded_reads: ForwardedReads,
+    /// See `Replica::set_has_clients`.
+    pub has_clients: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -40,6 +42,7 @@ impl FollowerState {
             recyclable: Index(0),
             min_match: Index(0),
             forwarded_reads: ForwardedReads::default(),
+            has_clients: true,
         }
     }
 

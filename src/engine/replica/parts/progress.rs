@@ -29,6 +29,10 @@ pub struct Progress {
     received: Index,
     next_index: Index,
     commit_sent: Index,
+    /// When a newer commit index is due, unless a batch carries it first.
+    commit_notice_at: Option<Nanos>,
+    /// See `Msg::AppendResponse`.
+    has_clients: bool,
     sent_at: Nanos,
     /// When the follower last made progress, or last had nothing to acknowledge.
     progress_at: Nanos,
@@ -48,6 +52,8 @@ impl Progress {
             received: next_index.prev(),
             next_index,
             commit_sent: Index(0),
+            commit_notice_at: None,
+            has_clients: true,
             sent_at: Nanos(0),
             progress_at: now,
             is_prefetching: false,
@@ -86,6 +92,25 @@ impl Progress {
         self.commit_sent
     }
 
+    pub fn has_clients(&self) -> bool {
+        self.has_clients
+    }
+
+    pub fn set_has_clients(&mut self, has_clients: bool) {
+        self.has_clients = has_clients;
+    }
+
+    /// Lets a newer commit index wait until `deadline`, unless it has an earlier deadline. Returns
+    /// the deadline that applies.
+    pub fn defer_commit_notice(&mut self, deadline: Nanos) -> Nanos {
+        *self.commit_notice_at.get_or_insert(deadline)
+    }
+
+    /// The deadline of a deferred commit index. It applies only while batches are streaming.
+    pub fn commit_notice_at(&self) -> Option<Nanos> {
+        self.commit_notice_at.filter(|_| self.mode == ReplicationMode::Streaming)
+    }
+
     /// When the last append or heartbeat was sent.
     pub fn sent_at(&self) -> Nanos {
         self.sent_at
@@ -98,6 +123,7 @@ impl Progress {
     pub fn on_append_sent(&mut self, now: Nanos, commit: Index) {
         self.sent_at = now;
         self.commit_sent = commit;
+        self.commit_notice_at = None;
     }
 
     /// Records that the batches before `next_index` have been sent.
