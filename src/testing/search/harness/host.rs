@@ -79,9 +79,7 @@ pub struct Host {
 
 impl Host {
     pub fn new(has_auth: bool, apply_budget: ApplyBudget) -> Host {
-        let mut ports = MemoryPorts::default();
-        ports.now = Nanos::from_millis(1000);
-        ports.has_page_reader = true;
+        let mut ports = MemoryPorts::with_page_reader(Nanos::from_millis(1000));
         let builder = node_builder(apply_budget);
         builder.format(&mut ports, CLUSTER, &fixture::members(), NODE, BootCount(0));
 

@@ -19,3 +19,4 @@ mod probes;
 pub use fixture::{Protocol, Setup};
 pub use host::{Action, ApplyBudget, Host, Totals};
 pub use node::{Event, Node, ROUND_BYTES, Turn, cpu_time};
+pub use ports::MemoryPorts;

@@ -35,11 +35,16 @@ pub struct MemoryPorts {
     pub logged_bytes: usize,
     pub completions: Vec<DiskEvent>,
     /// Whether the node may evict leaves and spill data, for which it needs a `PageReader`.
-    pub(crate) has_page_reader: bool,
+    has_page_reader: bool,
     files: SharedFiles,
 }
 
 impl MemoryPorts {
+    /// The ports of a node that may keep a part of its state on the disk only.
+    pub fn with_page_reader(now: Nanos) -> MemoryPorts {
+        MemoryPorts { now, has_page_reader: true, ..MemoryPorts::default() }
+    }
+
     /// The ports of a new process at the same time, with an empty disk.
     pub(crate) fn with_empty_disk(&self) -> MemoryPorts {
         MemoryPorts {
@@ -52,7 +57,7 @@ impl MemoryPorts {
     }
 
     /// The ports of a new process with the same disk.
-    pub(crate) fn with_same_disk(&self) -> MemoryPorts {
+    pub fn with_same_disk(&self) -> MemoryPorts {
         MemoryPorts { files: self.files.clone(), ..self.with_empty_disk() }
     }
 }
