@@ -48,7 +48,11 @@ pub struct CheckpointLimits {
     pub repair_timeout: Nanos,
     /// The function that puts a thread to sleep while it waits for the repair of a leaf.
     pub sleep: fn(Nanos),
+    /// The function that runs a long task on another thread. The default runs it at once.
+    pub spawn: fn(BackgroundTask),
 }
+
+pub type BackgroundTask = Box<dyn FnOnce() + Send>;
 
 impl CheckpointLimits {
     /// Whether the changed leaves will soon make batches wait for the checkpoint in progress.
@@ -104,6 +108,7 @@ impl Default for CheckpointLimits {
             scrub_period: Nanos::from_millis(600_000),
             repair_timeout: Nanos::from_millis(5_000),
             sleep: |_| {},
+            spawn: |task| task(),
         }
     }
 }

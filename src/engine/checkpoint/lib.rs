@@ -37,7 +37,7 @@ mod transfers;
 pub mod volume;
 
 pub use blocking_reads::read_blocking;
-pub use config::{CheckpointConfig, CheckpointLimits};
+pub use config::{BackgroundTask, CheckpointConfig, CheckpointLimits};
 pub use convert::{Conversion, ConvertError};
 pub use loader::{LoadError, load};
 pub use spill::DiskReservation;

@@ -1,8 +1,10 @@
 //! Opens a checkpoint from the page files, at startup or after receiving a peer's delta.
 
 use std::sync::Arc;
+use std::sync::mpsc::{self, TryRecvError};
 
 use quorate_api::{InconsistentState, Machine, Realms};
+use quorate_base::Nanos;
 use quorate_base::ports::{DiskFault, File};
 use quorate_tables::checkpoint::{
     CheckpointIndex, CheckpointOpener, CorruptionError, LeafMode, LeafReader, OpenedCheckpoint,
@@ -17,6 +19,11 @@ use crate::blocking_reads::read_blocking;
 use crate::message::{LoadKind, LoadedState};
 use crate::reads::ReadScheduler;
 use crate::stage::Context;
+
+/// How often the stage looks whether the realms have rebuilt their indexes.
+const BUILD_POLL_INTERVAL: Nanos = Nanos(1_000_000);
+
+type BuildResult = Result<(LoadedState, CheckpointIndex), LoadError>;
 
 pub struct LoadedCheckpoint {
     pub state: LoadedState,
@@ -34,6 +41,8 @@ pub struct Load {
     reads: ReadScheduler,
     opener: Option<Box<CheckpointOpener>>,
     read_error: Option<CorruptionError>,
+    /// Receives the state from the thread that builds it, after the opener has finished.
+    build: Option<mpsc::Receiver<BuildResult>>,
 }
 
 /// Why a checkpoint cannot be loaded.
@@ -56,6 +65,7 @@ impl Load {
             reads,
             opener: None,
             read_error: None,
+            build: None,
         }
     }
 
@@ -68,12 +78,34 @@ impl Load {
         }
     }
 
-    pub fn has_work(&self) -> bool {
-        self.opener.as_ref().is_some_and(|opener| opener.has_work())
+    /// The time of the next step, unless a read completes earlier.
+    pub fn deadline(&self, now: Nanos) -> Nanos {
+        match &self.opener {
+            Some(opener) if opener.has_work() => now,
+            Some(_) => Nanos::MAX,
+            None => now.plus(BUILD_POLL_INTERVAL),
+        }
     }
 
-    /// Runs one step of building the tables. Returns the checkpoint once it is complete.
+    /// Runs one step of the load. Returns the checkpoint once it is complete.
     pub fn step(&mut self, cx: &mut Context) -> Result<Option<LoadedCheckpoint>, LoadError> {
+        if self.build.is_none() {
+            self.step_opener(cx)?;
+        }
+
+        let Some(build) = &self.build else { return Ok(None) };
+        let (state, index) = match build.try_recv() {
+            Ok(result) => result?,
+            Err(TryRecvError::Empty) => return Ok(None),
+            Err(TryRecvError::Disconnected) => {
+                panic!("the thread that builds the state has failed")
+            }
+        };
+        Ok(Some(LoadedCheckpoint { state, index, root: self.reads.root.clone() }))
+    }
+
+    /// Runs one step of building the tables.
+    fn step_opener(&mut self, cx: &mut Context) -> Result<(), LoadError> {
         if let Some(error) = self.read_error.take() {
             return Err(error.into());
         }
@@ -87,15 +119,27 @@ impl Load {
         }
 
         self.reads.start_reads(&mut *opener, &mut cx.reads);
-        if !opener.is_ready() {
+        if opener.is_ready() {
+            self.start_build(&cx.config, opener);
+        } else {
             self.opener = Some(opener);
-            return Ok(None);
         }
+        Ok(())
+    }
 
-        let root = self.reads.root.clone();
-        let (state, index) =
-            build_state(&cx.config.realms, self.base, *opener, cx.config.leaf_reader(&root))?;
-        Ok(Some(LoadedCheckpoint { state, index, root }))
+    /// The realms rebuild their indexes in one call, which can take seconds. It runs on another
+    /// thread, so that the stages of this event loop keep replicating the log.
+    fn start_build(&mut self, config: &CheckpointConfig, opener: Box<CheckpointOpener>) {
+        let (sender, receiver) = mpsc::channel();
+        self.build = Some(receiver);
+
+        let realms = config.realms.clone();
+        let base = self.base;
+        let leaf_reader = config.leaf_reader(&self.reads.root);
+        (config.limits.spawn)(Box::new(move || {
+            // The node may have stopped in the meantime.
+            let _ = sender.send(build_state(&realms, base, *opener, leaf_reader));
+        }));
     }
 
     fn begin(&mut self, config: &CheckpointConfig) -> Result<Box<CheckpointOpener>, LoadError> {
@@ -136,7 +180,7 @@ pub(crate) fn build_state(
     base: Base,
     opener: CheckpointOpener,
     leaf_reader: Option<Arc<dyn LeafReader>>,
-) -> Result<(LoadedState, CheckpointIndex), LoadError> {
+) -> BuildResult {
     let OpenedCheckpoint { mut parts, checkpoint, saved_tables } = opener.finish()?;
 
     // Attach the leaf reader before `install`, because a realm may read records while it rebuilds

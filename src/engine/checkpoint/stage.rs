@@ -454,7 +454,7 @@ impl CheckpointStage {
         let has_dropped_state = load.has_dropped_state;
 
         match load.step(&mut self.cx) {
-            Ok(None) => return if load.has_work() { self.cx.now } else { Nanos::MAX },
+            Ok(None) => return load.deadline(self.cx.now),
             Ok(Some(loaded)) => {
                 tracing::info!(index = %base.index, "the state is loaded from its checkpoint");
                 self.receiver.needs_full_state = false;

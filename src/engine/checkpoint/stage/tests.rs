@@ -1,4 +1,4 @@
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use quorate_api::Machine;
 use quorate_base::Index;
@@ -9,6 +9,7 @@ use quorate_wal::pages::Root;
 use quorate_wal::test_disk::TestDisk;
 
 use super::*;
+use crate::BackgroundTask;
 use crate::message::StateProgress;
 
 /// A checkpoint stage whose neighbours are played by the test.
@@ -134,6 +135,21 @@ fn a_failed_load_resumes_the_old_state() {
     let (outputs, requests) = Harness::new().load(Arc::new(root));
     assert!(matches!(outputs[..], [CheckpointOut::LoadFailed { has_dropped_state: false, .. }]));
     assert!(matches!(requests[..], [StateRequest::Resume]));
+}
+
+#[test]
+fn the_stage_does_not_wait_while_the_realms_rebuild_their_indexes() {
+    static TASK: Mutex<Option<BackgroundTask>> = Mutex::new(None);
+
+    let mut harness = Harness::new();
+    harness.stage.cx.config.limits.spawn = |task| *TASK.lock().unwrap() = Some(task);
+    harness.begin_checkpoint(7);
+    let root = harness.confirm_checkpoint();
+    assert!(harness.load(root).1.is_empty());
+    assert!(harness.stage.turn(Nanos(1), &mut harness.disk).deadline < Nanos::from_millis(2));
+
+    TASK.lock().unwrap().take().unwrap()();
+    assert!(matches!(harness.settle().1[..], [StateRequest::Replace(Some(_))]));
 }
 
 #[test]

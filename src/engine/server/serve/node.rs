@@ -1,14 +1,15 @@
 //! Builds the stages of a node, and starts the threads that run them.
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, mpsc};
 
 use quorate_api::door::Host;
 use quorate_api::{Realms, Servers, WorkLimits};
 use quorate_base::channel::{ChannelWaker, noop_waker};
 use quorate_base::ports::Listener;
 use quorate_base::{Nanos, Origin};
+use quorate_checkpoint::BackgroundTask;
 use quorate_observe::{LoopCounters, Task};
 use quorate_pipeline::account::MemoryAccount;
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
@@ -292,6 +293,15 @@ fn sleep(time: Nanos) {
     std::thread::sleep(std::time::Duration::from_nanos(time.0));
 }
 
+/// Runs `task` on a new thread, or on this one if the system has no thread to spare.
+fn spawn(task: BackgroundTask) {
+    let (sender, receiver) = mpsc::channel::<BackgroundTask>();
+    let _ = threads::spawn("load", move || receiver.into_iter().for_each(|task| task()));
+    if let Err(mpsc::SendError(task)) = sender.send(task) {
+        task();
+    }
+}
+
 fn new_waker() -> Result<Arc<LoopWaker>, StartError> {
     LoopWaker::new().map_err(StartError::Thread)
 }
@@ -328,6 +338,7 @@ fn tuning(config: &Config, params: &Params, memory_budget: u64) -> Tuning {
 
     budget::apply(memory_budget, &mut tuning);
     tuning.checkpoints.sleep = sleep;
+    tuning.checkpoints.spawn = spawn;
     tuning.order.replay_bytes = config.replay_bytes.unwrap_or(tuning.order.replay_bytes);
     tuning.order.work_limits = config
         .atomic_records_max

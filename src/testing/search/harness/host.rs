@@ -1,13 +1,14 @@
 //! A node with what surrounds it on a real machine: a memory budget, restarts, backups, the targets
 //! of health checks, and another client.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use quorate_all_protocols::realms;
 use quorate_api::{Machine, Realm};
 use quorate_base::ports::File;
 use quorate_base::{Block, BootCount, Index, Nanos};
-use quorate_checkpoint::Conversion;
+use quorate_checkpoint::{BackgroundTask, Conversion};
 use quorate_pipeline::message::{AdminRequest, FrozenState, ResultSlot};
 use quorate_pipeline::node::{AdminChannels, Tuning};
 use quorate_pipeline::stages::LastTurns;
@@ -28,6 +29,11 @@ const POLL_INTERVAL: Nanos = Nanos(5_000_000);
 const TIMEOUT: Nanos = Nanos(60_000_000_000);
 /// The response of each health check's target. It is as long as the output that a check keeps.
 const PROBE_RESPONSE: [u8; 4096] = [b'a'; 4096];
+
+thread_local! {
+    /// The task that a server would run on another thread. The host runs it between two rounds.
+    static BACKGROUND_TASK: Cell<Option<BackgroundTask>> = const { Cell::new(None) };
+}
 /// The number of records that a backup encodes at once.
 const BACKUP_RECORDS: usize = 4096;
 
@@ -167,6 +173,9 @@ impl Host {
                 self.has_ended = !should_continue(self.respond_to_probes());
                 is_busy = true;
             }
+            if let Some(task) = BACKGROUND_TASK.take().filter(|_| !self.has_ended) {
+                self.has_ended = !should_continue(self.node.measure_job(STARTUP_JOB, |_| task()));
+            }
         }
     }
 
@@ -269,6 +278,7 @@ fn node_builder(apply_budget: ApplyBudget) -> NodeBuilder {
     let mut builder = NodeBuilder::new(Params::default());
     apply_budget(MEMORY_BYTES as u64, &mut builder.tuning);
     builder.tuning.checkpoints.memory_used = heap::in_use;
+    builder.tuning.checkpoints.spawn = |task| BACKGROUND_TASK.set(Some(task));
     builder
 }
 
