@@ -354,15 +354,23 @@ impl Apply {
         let views = reads.queries().issued_views();
         let meter = Meter::unlimited();
         let threshold_bytes = eviction::threshold_bytes(cx, paging, views);
+        // Otherwise each sweep would find the leaves that a waiting command has loaded, in vain.
+        if paging.blocks(Waiter::Command) && eviction.is_sweeping(cx, threshold_bytes) {
+            paging.touch_awaited_leaves(cx, None);
+        }
         let has_more_work = paging.read_ahead(cx, &meter)
-            | spilling.poll(cx, threshold_bytes)
-            | eviction.find_leaves(cx, threshold_bytes, views, checkpoints.saved_tables());
+            | spilling.poll(cx, threshold_bytes, &meter)
+            | eviction.find_leaves(cx, threshold_bytes, views, checkpoints.saved_tables(), &meter);
 
         if let Some(replay_end) = checkpoints.replay_end() {
             paging.preload_if_faster(cx, replay_end);
         }
         paging.send_requests(cx);
-        self.stats.add_work(meter.work());
+        if cx.batches.is_within_command() {
+            self.outcomes.charge_paging(meter.work());
+        } else {
+            self.stats.add_work(meter.work());
+        }
         self.update_paging_status();
         has_more_work
     }

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use quorate_api::Machine;
+use quorate_base::meter::Meter;
 use quorate_checkpoint::message::StateEvent;
 use quorate_checkpoint::{CheckpointConfig, CheckpointLimits};
 use quorate_tables::checkpoint::{ColdLeaves, SavedTables};
@@ -67,6 +68,13 @@ impl Eviction {
         self.remaining_sweeps == 0
     }
 
+    /// Whether `find_leaves` will continue a sweep.
+    pub fn is_sweeping(&self, cx: &Context, threshold_bytes: u64) -> bool {
+        !self.awaits_locations
+            && !self.is_exhausted()
+            && (cx.config.limits.memory_used)() > threshold_bytes
+    }
+
     /// Sends candidates for eviction to the checkpoint stage, which knows their places on disk.
     /// Returns true if the search should continue in the next turn.
     pub fn find_leaves(
@@ -75,6 +83,7 @@ impl Eviction {
         threshold_bytes: u64,
         views: &IssuedViews,
         saved_tables: &mut SavedTables,
+        meter: &Meter,
     ) -> bool {
         if self.awaits_locations {
             return false;
@@ -86,6 +95,7 @@ impl Eviction {
         if self.has_saved_spills {
             self.add_saved_spills(cx.machine.unshared_mut(), saved_tables, &mut cold);
         }
+        meter.charge(cold.work);
         if cold.count() == 0 {
             return is_sweeping || self.has_saved_spills;
         }

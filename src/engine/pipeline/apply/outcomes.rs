@@ -100,6 +100,12 @@ impl OutcomeCollector {
         &self.meter
     }
 
+    /// Makes the unfinished command pay for the eviction between two of its turns.
+    pub fn charge_paging(&mut self, work: usize) {
+        self.meter.charge(work);
+        self.meter.begin_turn(work::TURN_BUDGET);
+    }
+
     /// Whether the commands since the last call of `take_work` have used up the stage's slice.
     #[inline]
     pub fn should_yield(&self) -> bool {

@@ -5,7 +5,8 @@
 
 use std::sync::Arc;
 
-use quorate_base::Nanos;
+use quorate_base::meter::Meter;
+use quorate_base::{Nanos, work};
 use quorate_checkpoint::message::StateEvent;
 use quorate_tables::spill::Spiller;
 
@@ -58,12 +59,12 @@ impl Spilling {
 
     /// Evicts history while memory use exceeds `threshold_bytes`, and decides whether the batch
     /// must wait. Returns true if more work is ready.
-    pub fn poll(&mut self, cx: &mut Context, threshold_bytes: u64) -> bool {
+    pub fn poll(&mut self, cx: &mut Context, threshold_bytes: u64, meter: &Meter) -> bool {
         if self.wait.is_some_and(|wait| cx.now < wait.retry_at) {
             return false;
         }
 
-        let history_step = evict_history(cx, threshold_bytes);
+        let history_step = evict_history(cx, threshold_bytes, meter);
         let is_blocked = self.are_leaves_blocked(cx) || history_step == HistoryStep::Blocked;
 
         // Simulations set the budget to 0 in order to evict all leaves. That must stop no batch.
@@ -103,7 +104,7 @@ impl Spilling {
 }
 
 /// Evicts or spills the oldest blocks of the history, if necessary.
-fn evict_history(cx: &mut Context, threshold_bytes: u64) -> HistoryStep {
+fn evict_history(cx: &mut Context, threshold_bytes: u64, meter: &Meter) -> HistoryStep {
     let is_within_batch = !cx.batches.is_between_batches();
     let limits = &cx.config.limits;
     let history = cx.machine.unshared_mut().history_mut();
@@ -114,10 +115,15 @@ fn evict_history(cx: &mut Context, threshold_bytes: u64) -> HistoryStep {
             _ if limits.excess_history_bytes(history.resident_bytes()) == 0 => false,
             // A batch cannot wait for a checkpoint.
             bytes if is_within_batch && bytes > limits.memory_budget / 16 => {
-                match history.spill(|| cx.config.create_spill_file()) {
-                    Ok(has_spilled) => has_spilled,
-                    Err(_) => return HistoryStep::Blocked,
+                let resident_bytes = history.resident_bytes();
+                let Ok(has_spilled) = history.spill(|| cx.config.create_spill_file()) else {
+                    return HistoryStep::Blocked;
+                };
+                if has_spilled {
+                    let spilled_bytes = resident_bytes - history.resident_bytes();
+                    meter.charge(work::BLOCKING_READ_COST + spilled_bytes as usize);
                 }
+                has_spilled
             }
             _ => history.evict(),
         };

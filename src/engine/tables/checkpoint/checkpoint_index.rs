@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::index::decode_record;
-use super::index::shorten_summaries;
+use super::index::{decode_record, entry_weight, shorten_summaries};
 use super::manifest::Manifest;
 use super::repair::DamageSearch;
 use super::runs::{MergeStep, RunMerger};
@@ -50,13 +49,20 @@ impl PendingLoad {
         PendingLoad { runs, builder: Builder::for_index() }
     }
 
-    /// Loads the next entry. Returns false if none is left.
-    fn load_entry(&mut self) -> bool {
-        let step = self.runs.advance().expect("the opener has verified the runs");
-        let MergeStep::Entry = step else { return false };
+    /// Loads the entries of one step. Returns false if none is left.
+    fn load_entries(&mut self) -> bool {
+        let mut weight = 0;
+        while weight < MERGES_PER_STEP {
+            let step = self.runs.advance().expect("the opener has verified the runs");
+            let MergeStep::Entry = step else { return false };
 
-        let (key, value) = self.runs.entry();
-        self.builder.push(key, &shorten_summaries(key, value)).is_ok()
+            let (key, value) = self.runs.entry();
+            weight += entry_weight(key.len(), value.len());
+            if self.builder.push(key, &shorten_summaries(key, value)).is_err() {
+                return false;
+            }
+        }
+        true
     }
 }
 
@@ -167,8 +173,7 @@ impl CheckpointIndex {
     fn load_entries(&mut self) {
         let Some(mut load) = self.pending_load.take() else { return };
 
-        let has_more = (0..MERGES_PER_STEP).all(|_| load.load_entry());
-        if has_more {
+        if load.load_entries() {
             self.pending_load = Some(load);
         } else {
             self.index = load.builder.finish();

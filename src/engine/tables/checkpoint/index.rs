@@ -29,6 +29,12 @@ pub const CHUNK_BYTES: usize = 64 << 10;
 /// In memory, a summary shares a prefix of at least this length with its leaf's first key.
 const SHARED_BYTES_MIN: usize = 128;
 
+/// The number of entries that an entry counts as, in a step that handles a fixed number of them.
+#[inline]
+pub fn entry_weight(key_len: usize, value_len: usize) -> usize {
+    1 + (key_len + value_len) / 256
+}
+
 /// The index entry of one leaf.
 pub struct Entry<'a> {
     pub leaf_ref: LeafRef,

@@ -4,11 +4,14 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use super::index::Entry;
+use quorate_base::work::RECORD_COST;
+
+use super::index::{Entry, entry_weight};
 use super::{CheckpointIndex, CorruptionError, PartId, StateParts, table_of};
 use crate::history::SavedBlocks;
 use crate::table::{
     Key, KeyList, LeafDecoder, LeafImage, LeafReader, LeafRef, LeafRequest, PrefetchSet,
+    search_cost,
 };
 
 /// The number of index entries that one call of `Preloader::scan_index` visits.
@@ -82,6 +85,8 @@ pub struct ColdLeaves {
     pub bytes: u64,
     /// Whether to leave out the leaves that a view shares.
     pub skips_shared: bool,
+    /// The work of the search for the leaves, and of their eviction.
+    pub work: usize,
 }
 
 impl ColdLeaves {
@@ -92,6 +97,15 @@ impl ColdLeaves {
     pub(super) fn push(&mut self, id: PartId, first_key: Key<'_>, bytes: usize) {
         self.keys.push(&id, first_key);
         self.bytes += bytes as u64;
+
+        // The key is copied, and looked up in the index and in its table.
+        let key = self.keys.get(self.count() - 1).expect("the key was just added");
+        self.work += 3 * (RECORD_COST + search_cost(key));
+    }
+
+    /// Counts the visit of the inner node for `key`, and of its leaves.
+    pub(super) fn on_node(&mut self, key: &[u8]) {
+        self.work += 16 * RECORD_COST + 2 * search_cost(key);
     }
 }
 
@@ -142,7 +156,8 @@ impl Preloader {
         let paged_tables: Vec<PartId> = checkpoint.paged_tables().collect();
         let entries = checkpoint.index.raw_ascend(Bound::Excluded(&last_key));
 
-        for (index, (key, value)) in entries.enumerate() {
+        let mut weight = 0;
+        for (key, value) in entries {
             let id = table_of(&key.to_vec());
             if paged_tables.contains(&id) {
                 let leaf = LeafRequest { id, leaf_ref: Entry::decode_trusted(value).leaf_ref };
@@ -150,7 +165,8 @@ impl Preloader {
                 self.leaves_by_extent.entry(extent).or_default().push(leaf);
             }
 
-            if index == ENTRIES_PER_STEP {
+            weight += entry_weight(key.len(), 0);
+            if weight >= ENTRIES_PER_STEP {
                 self.last_key = Some(key.to_vec());
                 break;
             }

@@ -233,10 +233,12 @@ impl CheckpointOpener {
     /// Builds the inner nodes for up to `MERGES_PER_STEP` index entries.
     pub fn step(&mut self) -> Result<(), CorruptionError> {
         let runs = self.merge_cursor.get_or_insert_with(|| self.runs.clone());
-        for _ in 0..MERGES_PER_STEP {
+        let mut weight = 0;
+        while weight < MERGES_PER_STEP {
             let MergeStep::Entry = runs.advance()? else { return self.finish_tables() };
             let (key, value) = runs.entry();
             self.builders.push(key, value)?;
+            weight += index::entry_weight(key.len(), value.len());
         }
         Ok(())
     }

@@ -228,6 +228,7 @@ impl SavedTables {
     pub fn find_cold(&mut self, parts: &mut impl StateParts, cold: &mut ColdLeaves) -> bool {
         let skips_shared = cold.skips_shared;
         let hand = std::mem::take(&mut self.clock_hand);
+        cold.on_node(&hand.key);
         let next_hand = self.advance(hand, parts, |id, table, key, saved_generation| {
             table.find_cold(key, saved_generation, skips_shared, |key, len| cold.push(id, key, len))
         });
@@ -244,6 +245,7 @@ impl SavedTables {
         cold: &mut ColdLeaves,
     ) -> bool {
         let hand = std::mem::take(&mut self.spill_hand);
+        cold.on_node(&hand.key);
         let next_hand = self.advance(hand, parts, |id, table, key, saved_generation| {
             table.find_saved_spills(key, saved_generation, |key, len| cold.push(id, key, len))
         });

@@ -434,6 +434,11 @@ impl Inner {
         Node::Inner(Arc::new(self))
     }
 
+    /// The total size of the separators.
+    pub fn separator_bytes(&self) -> usize {
+        self.separators.bytes.len()
+    }
+
     /// The separator after a child, or `None` for the last child.
     pub fn upper_bound(&self, child: usize) -> Option<&[u8]> {
         (child < self.separators.len()).then(|| self.separators.get(child))

@@ -78,7 +78,8 @@ impl Builder {
         let count = self.ends.len() + 1;
 
         let bytes = self.bytes.len() + key.len() + value.len() + RECORD_OVERHEAD * (count + 1);
-        page::fits(bytes - count * self.pool.free_prefix_bytes(prefix_len), count)
+        let free_bytes = self.pool.free_prefix_bytes(prefix_len);
+        page::fits_after_prefix(bytes - count * free_bytes, count, free_bytes)
     }
 
     fn last_key(&self) -> &[u8] {

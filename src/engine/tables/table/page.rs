@@ -13,7 +13,7 @@
 //! Offsets count from the end of the page, so a page can grow by copying two ranges. A page with
 //! a single record may exceed `PAGE_MAX` bytes. That record has offset 0 and starts right after its
 //! slot. A value length of 65535 means that the value extends to the end of the page. A page of the
-//! checkpoint index may also exceed `PAGE_MAX` by a long prefix.
+//! checkpoint index may also exceed `PAGE_MAX` if its keys have a long prefix in common.
 
 use std::cmp::Ordering;
 
@@ -39,6 +39,10 @@ pub(super) const PAGE_MERGE_THRESHOLD: usize = PAGE_MAX / 4;
 pub(super) const ALLOC_OVERHEAD: usize = 32;
 /// The size of a page, including its overhead, is a multiple of this step.
 pub(super) const SIZE_STEP: usize = 512;
+/// In an index, this many records may share a long prefix even if their tails exceed `PAGE_MAX`.
+const LONG_TAILS_MAX: usize = 8;
+/// Offsets in a page have 16 bits.
+const LONG_TAIL_BYTES_MAX: usize = 48 << 10;
 const HEADER_BYTES: usize = 16;
 const SLOT_BYTES: usize = 8;
 /// The size of the value length field, which precedes the key's tail.
@@ -517,6 +521,14 @@ pub(super) fn fits(bytes: usize, count: usize) -> bool {
     count == 1 || bytes <= PAGE_MAX.min((count * LARGE_RECORD_BYTES).max(PAGE_MAX / 2))
 }
 
+/// Like `fits`, where `bytes` omit a prefix of `free_bytes` (see `PagePool::free_prefix_bytes`).
+/// Each page stores that prefix twice, with its separator. So a few long tails share a page, too.
+#[inline]
+pub(super) fn fits_after_prefix(bytes: usize, count: usize, free_bytes: usize) -> bool {
+    let tail_bytes_max = (LONG_TAILS_MAX * free_bytes).min(LONG_TAIL_BYTES_MAX);
+    fits(bytes, count) || count <= LONG_TAILS_MAX && bytes <= tail_bytes_max
+}
+
 /// The size to allocate for `needed_bytes` bytes, rounded up to the allocator's next size class.
 #[inline]
 fn size_class(needed_bytes: usize) -> usize {
@@ -601,7 +613,8 @@ fn replace(page: &mut Page, new_page: Page, pool: &mut PagePool) {
 /// Whether these records may share one page. `entries` must not be empty.
 fn can_share_page(entries: &[(Key<'_>, &[u8])], pool: &PagePool) -> bool {
     let prefix_len = || entries[0].0.common_prefix_len(&entries[entries.len() - 1].0);
-    fits(packed_size(entries) - pool.free_prefix_bytes(prefix_len), entries.len())
+    let free_bytes = pool.free_prefix_bytes(prefix_len);
+    fits_after_prefix(packed_size(entries) - free_bytes, entries.len(), free_bytes)
 }
 
 /// The shortest separator between the record at `index` and the record before it.

@@ -26,6 +26,8 @@ const READ_CACHE_BYTES_MAX: usize = 4 << 20;
 const CACHED_LEAF_BYTES_MIN: usize = 64 << 10;
 /// The bytes that one call of `find_saved_spills` reports. Freeing their space takes time.
 const SAVED_SPILL_BYTES_MAX: usize = 2 << 20;
+/// See `Table::is_path_large`.
+const COPIED_SEPARATOR_BYTES_MAX: usize = 128 << 10;
 
 #[derive(Default)]
 pub(super) struct Paging {
@@ -405,7 +407,8 @@ impl Table {
         mut visit: impl FnMut(Key<'_>, usize),
     ) -> Option<Vec<u8>> {
         let (leaves, next_key) = self.leaves_from(key);
-        let leaves = if skips_shared && self.is_path_shared(key) { &[] } else { leaves };
+        let is_skipped = self.is_path_shared(key) && (skips_shared || self.is_path_large(key));
+        let leaves = if is_skipped { &[] } else { leaves };
 
         let mut pages = Vec::new();
         for leaf in leaves.iter().filter_map(Leaf::resident) {
@@ -454,14 +457,24 @@ impl Table {
         next_key.map(<[u8]>::to_vec)
     }
 
-    /// Whether a view shares an inner node on the path to `key`, and thus all leaves below it.
-    pub(super) fn is_path_shared(&self, key: &[u8]) -> bool {
-        let Node::Inner(root) = &self.root else { return false };
-        let mut path = std::iter::successors(Some(root), |node| match &node.children {
+    /// The inner nodes on the path to `key`.
+    fn inner_path<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = &'a triomphe::Arc<Inner>> {
+        let root = if let Node::Inner(root) = &self.root { Some(root) } else { None };
+        std::iter::successors(root, move |node| match &node.children {
             Children::Leaves(_) => None,
             Children::Inners(inners) => Some(&inners[node.find(key)]),
-        });
-        path.any(|node| !node.is_unique())
+        })
+    }
+
+    /// Whether a view shares an inner node on the path to `key`, and thus all leaves below it.
+    pub(super) fn is_path_shared(&self, key: &[u8]) -> bool {
+        self.inner_path(key).any(|node| !node.is_unique())
+    }
+
+    /// Whether a copy of the path to `key` would take much memory. The eviction of a leaf that a
+    /// view shares makes such a copy, and frees nothing until the view ends.
+    fn is_path_large(&self, key: &[u8]) -> bool {
+        self.inner_path(key).any(|node| node.separator_bytes() > COPIED_SEPARATOR_BYTES_MAX)
     }
 
     /// Replaces the leaf that begins with `key` by `leaf_ref`, its place on disk. Keeps a leaf that

@@ -150,6 +150,22 @@ mod tests {
     }
 
     #[test]
+    fn an_index_shares_a_long_prefix_even_if_long_tails_follow() {
+        let key = |number: usize| format!("{number:4000}{number:4000}").into_bytes();
+        let mut table = Table::for_index();
+        let mut builder = crate::table::Builder::for_index();
+        for number in 0..100 {
+            table.put(TableKey::new(&key(number * 37 % 100)).unwrap(), b"", &Meter::unlimited());
+            builder.push(&key(number), b"").unwrap();
+        }
+
+        for table in [table, builder.finish()] {
+            assert!(table.resident_bytes() < 100 * 5500, "{} bytes", table.resident_bytes());
+            assert!((0..100).all(|number| table.raw_get(&key(number)).is_some()));
+        }
+    }
+
+    #[test]
     fn the_values_of_other_tables_count() {
         let meter = Meter::unlimited();
         let mut table = Table::new();
