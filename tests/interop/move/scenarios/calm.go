@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -172,6 +173,41 @@ func (t *trip) deleteLarge(client *clientv3.Client, prefix string, lease clientv
 	}
 	t.say("deleted the range and revoked the lease under %s", prefix)
 	check(t.load.AwaitWrites(recovery))
+}
+
+// longKeys revokes a lease whose keys take 10 MB, before and after the switch. Other clients must keep writing.
+func longKeys(t *trip) {
+	t.startBoth()
+	client := t.connect(t.quorate.Access)
+	t.follow(lightLoad())
+	t.revokeLongKeys(client)
+
+	t.hand(forth)
+	t.revokeLongKeys(client)
+
+	t.hand(back)
+	t.end()
+}
+
+func (t *trip) revokeLongKeys(client *clientv3.Client) {
+	const keys, prefixBytes = 640, 15_000
+	lease := must(client.Grant(soon(), 600)).ID
+	prefix := "/long/" + strings.Repeat("k", prefixBytes)
+	for number := range keys {
+		must(client.Put(soon(), fmt.Sprint(prefix, number), "", clientv3.WithLease(lease)))
+	}
+	check(t.load.AwaitWrites(recovery))
+
+	began := time.Now()
+	must(client.Revoke(rig.Within(recovery), lease))
+	check(t.load.AwaitWrites(recovery))
+
+	pause := t.load.LongestPause(began)
+	t.note("revocation_pauses_ms", milliseconds(pause))
+	t.say("the revocation stopped other writes for %v", pause.Round(time.Millisecond))
+	if pause > *maxPause {
+		t.object("the pause exceeds %v", *maxPause)
+	}
 }
 
 // compare has quorate send a sample of its clients' reads to etcd as well.

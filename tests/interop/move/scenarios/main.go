@@ -19,7 +19,7 @@ var (
 	rate       = flag.Int("rate", 2000, "writes per second")
 	roundCount = flag.Int("rounds", 10, "rounds: how often to switch and go back")
 	dwell      = flag.Duration("dwell", 4*time.Second, "rounds: the time in each phase")
-	maxPause   = flag.Duration("max-pause", time.Second, "rounds: the longest time without writes that passes")
+	maxPause   = flag.Duration("max-pause", time.Second, "rounds, long-keys: the longest time without writes that passes")
 	faultNames = flag.String("faults", "", "kills: only these faults, separated by commas: "+strings.Join(namesOfFaults(), ", "))
 	keyCount   = flag.Int("keys", 1_000_000, "figures-loading: the number of keys of 1 KB")
 	stateMB    = flag.Int("state-mb", 2000, "busy: the size of the state")
@@ -55,6 +55,7 @@ func scenarios() []scenario {
 		{name: "users", limit: usual, run: users},
 		{name: "tls", limit: usual, run: withTLS},
 		{name: "large", limit: usual, run: large},
+		{name: "long-keys", limit: usual, run: longKeys},
 		{name: "compare", limit: usual, run: compare},
 		{name: "detach", limit: usual, run: detach},
 		{name: "import", limit: usual, run: importRunning},
