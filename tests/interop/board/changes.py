@@ -5,7 +5,6 @@ import base64
 import http.client
 import json
 import threading
-import urllib.parse
 
 from kazoo.client import KazooClient, KazooState
 from selenium.webdriver.common.by import By
@@ -70,12 +69,22 @@ def top(browser, home, nodes):
 
     def write():
         connection = http.client.HTTPConnection(nodes[1]["consul"], source_address=(address, 0))
+
+        def put(path, body):
+            connection.request("PUT", path, body)
+            response = connection.getresponse()
+            answer = response.read()
+            assert response.status == 200, answer
+
         number = 0
         while not stop.wait(0.02):
             number += 1
-            for key in (urllib.parse.quote(hot_key), f"queue/jobs/{number % 20}"):
-                connection.request("PUT", f"/v1/kv/{key}", f"{number:0100000}")
-                connection.getresponse().read()
+            value = f"{number:0100000}"
+            put(f"/v1/kv/queue/jobs/{number % 20}", value)
+
+            # Consul rejects a control character in a path, but not in a transaction.
+            operation = {"Verb": "set", "Key": hot_key, "Value": base64.b64encode(value.encode()).decode()}
+            put("/v1/txn", json.dumps([{"KV": operation}]))
 
     writer = threading.Thread(target=write, daemon=True)
     writer.start()
