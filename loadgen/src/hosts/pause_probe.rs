@@ -9,16 +9,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use serde::{Deserialize, Serialize};
 
 use super::host::Host;
 use super::link::Link;
-use super::procfs;
+use super::procfs::{self, DiskRequests};
 use super::shell::raise_priority;
 use crate::clock::periods::{Periods, length};
-use crate::clock::{Clock, MILLI, monotonic_now};
+use crate::clock::{Clock, MILLI, Reading, monotonic_now};
 
 const WAKE_INTERVAL: u64 = 2 * MILLI;
 /// A shorter delay is the usual time that an idle CPU needs to wake up.
@@ -32,8 +32,7 @@ const CPUS_MAX: usize = 16;
 const REPORT_POLL_INTERVAL: u64 = 20 * MILLI;
 /// The kernel counts a free page report when it ends. It may have stalled the disk for this long.
 const REPORT_TIME: u64 = 100 * MILLI;
-/// The clocks are compared in this many round trips, and the shortest one counts.
-const ROUND_TRIPS: usize = 5;
+const DISK_POLL_INTERVAL: u64 = 5 * MILLI;
 
 /// What has happened to a machine.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -44,6 +43,8 @@ pub struct MachineEvents {
     pub cpu_pauses: Periods,
     /// The kernel returned free memory to the hypervisor.
     pub free_page_reports: Periods,
+    /// Some disk had requests, and completed none of them.
+    pub disk_stalls: Periods,
     /// Why the pauses are unknown.
     pub error: Option<String>,
 }
@@ -64,18 +65,11 @@ pub struct PauseProbe {
 impl PauseProbe {
     pub fn start(host: &Host, clock: Clock) -> Result<PauseProbe> {
         let mut link = host.start_subcommand("pause-probe")?;
-
-        let mut estimates = Vec::new();
-        for _ in 0..ROUND_TRIPS {
-            let sent_at = clock.now();
+        let remote = clock.compare(|| {
             link.send(&Request::ReadClock);
-            let time: i64 = link.receive()?;
-            let delay = (clock.now() - sent_at) / 2;
-            estimates.push((delay, time - (sent_at + delay) as i64));
-        }
-
-        let (_, epoch) = estimates.into_iter().min().context("there was no round trip")?;
-        Ok(PauseProbe { link, epoch })
+            link.receive()
+        })?;
+        Ok(PauseProbe { link, epoch: remote.epoch })
     }
 
     /// Returns the events, in the time of the run.
@@ -86,6 +80,7 @@ impl PauseProbe {
             pauses: events.pauses.since(self.epoch),
             cpu_pauses: events.cpu_pauses.since(self.epoch),
             free_page_reports: events.free_page_reports.since(self.epoch),
+            disk_stalls: events.disk_stalls.since(self.epoch),
             error: events.error,
         })
     }
@@ -97,11 +92,12 @@ pub fn serve() {
 
     thread::scope(|scope| {
         let reports = scope.spawn(|| watch_reports(is_stopped));
+        let disk_stalls = scope.spawn(|| watch_disks(is_stopped));
         let spawn_watcher = |cpu| scope.spawn(move || watch_cpu(cpu, is_stopped));
         let watchers = Vec::from_iter(probed_cpus().into_iter().map(spawn_watcher));
 
         while let Ok(Request::ReadClock) = link.receive() {
-            link.send(&monotonic_now());
+            link.send(&Reading::now());
         }
         is_stopped.store(true, Ordering::Relaxed);
 
@@ -111,6 +107,7 @@ pub fn serve() {
             Err(error) => MachineEvents { error: Some(error), ..MachineEvents::default() },
         };
         events.free_page_reports = reports.join().expect("no panic");
+        events.disk_stalls = disk_stalls.join().expect("no panic");
         link.send(&events);
     });
 }
@@ -171,6 +168,27 @@ fn watch_reports(is_stopped: &AtomicBool) -> Periods {
         (count, counted_at) = (new_count, now);
     }
     Periods::from_iter(reports)
+}
+
+fn watch_disks(is_stopped: &AtomicBool) -> Periods {
+    let mut disks = procfs::disk_requests();
+    let mut read_at = monotonic_now();
+    let mut stalls = Vec::new();
+
+    while !is_stopped.load(Ordering::Relaxed) {
+        thread::sleep(Duration::from_nanos(DISK_POLL_INTERVAL));
+        let new_disks = procfs::disk_requests();
+        let now = monotonic_now();
+        if disks.iter().zip(&new_disks).any(|(before, after)| has_stalled(before, after)) {
+            stalls.push(read_at..now);
+        }
+        (disks, read_at) = (new_disks, now);
+    }
+    Periods::from_iter(stalls)
+}
+
+fn has_stalled(before: &DiskRequests, after: &DiskRequests) -> bool {
+    before.in_flight > 0 && after.in_flight > 0 && before.completed == after.completed
 }
 
 #[cfg(test)]

@@ -185,6 +185,24 @@ fn parse_free_page_reports(interrupts: &str) -> Option<u64> {
     Some(line.split_whitespace().skip(1).map_while(|word| word.parse::<u64>().ok()).sum())
 }
 
+/// The requests of one block device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskRequests {
+    /// Reads and writes since the boot. The kernel counts a flush as a write.
+    pub completed: u64,
+    pub in_flight: u64,
+}
+
+/// Returns the requests of each block device.
+pub fn disk_requests() -> Vec<DiskRequests> {
+    read("/proc/diskstats").lines().filter_map(parse_disk_requests).collect()
+}
+
+fn parse_disk_requests(line: &str) -> Option<DiskRequests> {
+    let field = |index| line.split_whitespace().nth(index)?.parse::<u64>().ok();
+    Some(DiskRequests { completed: field(3)? + field(7)?, in_flight: field(11)? })
+}
+
 /// Returns the `major:minor` number of the disk that holds `path`, or `None` if the file system is
 /// in memory or spans several disks.
 pub fn device_id(path: &Path) -> Option<String> {
@@ -221,6 +239,12 @@ mod tests {
         let reports = " 32:  530  2  PCI-MSIX-0000:00:01.0  4-edge  virtio0-reporting_vq\n";
         assert_eq!(parse_free_page_reports(&[stats, reports].concat()), Some(532));
         assert_eq!(parse_free_page_reports(stats), None);
+    }
+
+    #[test]
+    fn a_disk_has_completed_its_reads_and_writes() {
+        let line = " 254  0 vda 500 93 4008 89 1100 576 9124 867 2 166 1035 69 74 2447 22 338 56";
+        assert_eq!(parse_disk_requests(line), Some(DiskRequests { completed: 1600, in_flight: 2 }));
     }
 
     #[test]

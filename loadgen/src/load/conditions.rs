@@ -13,6 +13,7 @@ use crate::hosts::inventory::LoadHosts;
 use crate::hosts::pause_probe::{MachineEvents, PauseProbe};
 use crate::load::aggregator::OpSummary;
 use crate::load::delays::{Delay, Delays};
+use crate::load::recorder::STALL_THRESHOLD;
 use crate::plan::Plan;
 
 /// Pauses disturb an open loop if they fill more than this share of it, and can thus set its p99.9.
@@ -29,7 +30,7 @@ pub struct Conditions {
     pub free_page_reports: usize,
     /// The sends that were late because a CPU of a load host stood still.
     pub late_sends: u64,
-    /// The longest stall that the machines do not explain.
+    /// The longest time for which an operation stalled while the machines worked.
     pub server_stall: Option<u64>,
     /// Why the window does not represent an undisturbed machine.
     pub disturbance: Option<String>,
@@ -87,6 +88,9 @@ pub struct Evidence {
     pauses: Periods,
     client_pauses: Periods,
     free_page_reports: Periods,
+    /// The stalls of a disk that coincide with a free page report of its machine. A server may
+    /// have caused any other stall of a disk.
+    report_stalls: Periods,
     error: Option<String>,
 }
 
@@ -94,6 +98,11 @@ impl Evidence {
     fn add(&mut self, events: MachineEvents, generates_load: bool) {
         self.pauses = self.pauses.union(&events.pauses);
         self.free_page_reports = self.free_page_reports.union(&events.free_page_reports);
+        let meets_report =
+            |stall: &Range<u64>| events.free_page_reports.time_within(stall.clone()) > 0;
+        let report_stalls = events.disk_stalls.iter().filter(meets_report).collect();
+        self.report_stalls = self.report_stalls.union(&report_stalls);
+
         if generates_load {
             self.client_pauses = self.client_pauses.union(&events.cpu_pauses);
         }
@@ -132,10 +141,12 @@ impl Evidence {
     }
 
     fn longest_server_stall(&self, delays: &Delays, usual_max_latency: u64) -> Option<u64> {
-        let disturbances = self.pauses.union(&self.free_page_reports);
-        let unexplained = delays.iter().filter(|delay| !explains(&disturbances, delay));
-        let longest = unexplained.map(|delay| length(&delay.longest_wait)).max();
-        longest.filter(|time| *time > STALL_FACTOR * usual_max_latency)
+        let disturbances = self.pauses.union(&self.report_stalls);
+        let unexplained_time = |Delay { longest_wait, .. }: &Delay| {
+            length(longest_wait) - disturbances.time_within(longest_wait.clone())
+        };
+        let longest = delays.iter().map(unexplained_time).max();
+        longest.filter(|time| *time > STALL_THRESHOLD.max(STALL_FACTOR * usual_max_latency))
     }
 }
 
@@ -161,19 +172,39 @@ mod tests {
         delays
     }
 
-    #[test]
-    fn a_stall_is_the_servers_unless_the_machine_was_disturbed_at_that_time() {
-        let evidence = Evidence {
-            pauses: Periods::from_iter([100..140, 1000..1005]),
-            free_page_reports: Periods::from_iter([500..600, 3000..3100]),
-            ..Evidence::default()
-        };
-        let stall = |waits, usual| evidence.longest_server_stall(&delays(waits), usual);
+    fn in_millis(periods: &[(u64, u64)]) -> impl Iterator<Item = Range<u64>> {
+        periods.iter().map(|(start, end)| start * MILLI..end * MILLI)
+    }
 
-        assert_eq!(stall(vec![100..150, 140..170, 480..700], 5), None);
-        assert_eq!(stall(vec![100..150, 300..350], 5), Some(50));
-        assert_eq!(stall(vec![100..150, 1000..1050], 5), Some(50), "the pause is too short");
-        assert_eq!(stall(vec![100..150, 300..350], 20), None, "this server is always slow");
+    /// The server's stall in ms, if a typical second has no operation above `usual_ms`.
+    fn stall_ms(waits: &[(u64, u64)], usual_ms: u64) -> Option<u64> {
+        let events = MachineEvents {
+            pauses: in_millis(&[(100, 200)]).collect(),
+            free_page_reports: in_millis(&[(1100, 1220), (2000, 2120)]).collect(),
+            disk_stalls: in_millis(&[(900, 1200), (3000, 3100)]).collect(),
+            ..MachineEvents::default()
+        };
+        let mut evidence = Evidence::default();
+        evidence.add(events, true);
+
+        let stall = evidence.longest_server_stall(&delays(in_millis(waits)), usual_ms * MILLI);
+        stall.map(|time| time / MILLI)
+    }
+
+    #[test]
+    fn the_machine_explains_its_own_stalls_and_their_backlog() {
+        assert_eq!(stall_ms(&[(98, 205), (150, 213), (190, 221), (200, 229)], 5), None);
+        assert_eq!(stall_ms(&[(899, 1203)], 5), None, "a report has stalled the disk");
+        assert_eq!(stall_ms(&[(300, 350)], 20), None, "this server is always slow");
+    }
+
+    #[test]
+    fn a_disturbance_does_not_hide_a_stall_of_the_server() {
+        assert_eq!(stall_ms(&[(300, 350)], 5), Some(50));
+        assert_eq!(stall_ms(&[(100, 250)], 5), Some(50), "it prolongs a pause");
+        assert_eq!(stall_ms(&[(100, 201), (190, 250)], 5), Some(50), "it follows a pause");
+        assert_eq!(stall_ms(&[(2010, 2060)], 5), Some(50), "the report has stalled no disk");
+        assert_eq!(stall_ms(&[(3000, 3100)], 5), Some(100), "the disk stalls without a report");
     }
 
     #[test]

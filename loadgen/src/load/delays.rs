@@ -5,9 +5,13 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
+use crate::clock::MILLI;
 use crate::clock::periods::length;
 
-/// Waits that overlap in time, and thus probably have the same cause.
+/// While a backlog drains, its waits end at most this far apart. A longer gap is a new delay.
+const GAP_MAX: u64 = 10 * MILLI;
+
+/// Waits that overlap in time and end in quick succession, and thus probably have the same cause.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Delay {
     pub longest_wait: Range<u64>,
@@ -21,7 +25,8 @@ pub struct Delays(Vec<Delay>);
 impl Delays {
     /// Adds a wait when it has ended.
     pub fn add(&mut self, wait: Range<u64>) {
-        let Some(last) = self.0.last_mut().filter(|last| wait.start <= last.end) else {
+        let is_part = |delay: &Delay| wait.start <= delay.end && wait.end <= delay.end + GAP_MAX;
+        let Some(last) = self.0.last_mut().filter(|last| is_part(last)) else {
             return self.0.push(Delay { end: wait.end, longest_wait: wait, count: 1 });
         };
 

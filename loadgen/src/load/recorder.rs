@@ -22,7 +22,7 @@ use crate::load::slowest::SlowestWrites;
 /// client is too slow.
 const LATE_THRESHOLD: u64 = MILLI;
 /// A shorter operation is never part of a stall.
-const STALL_THRESHOLD: u64 = 20 * MILLI;
+pub const STALL_THRESHOLD: u64 = 20 * MILLI;
 
 /// One thread's measurements for one second.
 #[derive(Serialize, Deserialize)]

@@ -16,7 +16,7 @@ use messages::{ChildConfig, ChildMessage, POD_TIMEOUT, ParentMessage};
 use serde::Serialize;
 
 use crate::check::history::{HistoryEntry, HistoryWriter};
-use crate::clock::{Clock, MILLI, wall_time};
+use crate::clock::{Clock, MILLI};
 use crate::drivers::security::Credentials;
 use crate::hosts::inventory::LoadHosts;
 use crate::hosts::link::Link;
@@ -27,9 +27,6 @@ use crate::load::recorder::SecondReport;
 use crate::load::shared::{SharedState, is_interrupted};
 use crate::load::worker::{RunContext, SETUP_STEPS, history_part_path};
 use crate::plan::Plan;
-
-/// The clocks are compared in this many round trips, and the shortest one counts.
-const CLOCK_PROBES: usize = 10;
 
 /// One worker's part in a run.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -71,15 +68,6 @@ struct Connection {
     host: String,
     link: Link,
     credentials: Option<Credentials>,
-}
-
-/// One comparison of a worker's clocks with the coordinator's.
-struct ClockProbe {
-    /// Half of the round trip.
-    delay: u64,
-    /// See `ChildConfig::epoch`.
-    epoch: u64,
-    wall_offset: i64,
 }
 
 fn start_workers(plan: &Plan, hosts: &[Arc<Host>]) -> Result<Vec<Connection>> {
@@ -202,29 +190,17 @@ impl ProcessPool {
 impl Proxy {
     /// Returns an estimate of `ChildConfig::epoch`.
     fn compare_clocks(&mut self, clock: Clock) -> Result<u64> {
-        let probes: Vec<_> =
-            (0..CLOCK_PROBES).map(|_| self.probe_clocks(clock)).collect::<Result<_>>()?;
-        let best = probes.iter().min_by_key(|probe| probe.delay).expect("there are probes");
+        let remote = clock.compare(|| {
+            self.link.send(&ParentMessage::ReadClock);
+            match self.link.receive()? {
+                ChildMessage::Clock(reading) => Ok(reading),
+                _ => bail!("it did not send its time"),
+            }
+        })?;
 
-        self.report.clock_offset_us = best.wall_offset / 1_000;
-        self.report.clock_error_us = self.report.clock_error_us.max(best.delay.div_ceil(1_000));
-        Ok(best.epoch)
-    }
-
-    fn probe_clocks(&mut self, clock: Clock) -> Result<ClockProbe> {
-        let sent_at = clock.now();
-        let own_wall = wall_time();
-        self.link.send(&ParentMessage::ReadClock);
-        let ChildMessage::Clock { monotonic, wall } = self.link.receive()? else {
-            bail!("it did not send its time")
-        };
-
-        let delay = (clock.now() - sent_at) / 2;
-        Ok(ClockProbe {
-            delay,
-            epoch: monotonic.saturating_sub(sent_at + delay),
-            wall_offset: wall.wrapping_sub(own_wall + delay) as i64,
-        })
+        self.report.clock_offset_us = remote.wall_offset / 1_000;
+        self.report.clock_error_us = self.report.clock_error_us.max(remote.error.div_ceil(1_000));
+        Ok(remote.epoch.max(0) as u64)
     }
 
     /// Returns false if this or another worker has failed.

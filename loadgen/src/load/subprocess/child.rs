@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use super::messages::{ChildConfig, ChildMessage, POD_TIMEOUT, ParentMessage};
 use crate::check::verify;
-use crate::clock::{Clock, MILLI, monotonic_now, wall_time};
+use crate::clock::{Clock, MILLI, Reading};
 use crate::drivers::security::Credentials;
 use crate::hosts::link::Link;
 use crate::hosts::procfs::process_cpu_us;
@@ -51,9 +51,7 @@ pub fn serve(link: Link, own_credentials: &Credentials) -> Result<()> {
     let mut history = None;
     while let Ok(message) = link.receive() {
         match message {
-            ParentMessage::ReadClock => {
-                link.send(&ChildMessage::Clock { monotonic: monotonic_now(), wall: wall_time() })
-            }
+            ParentMessage::ReadClock => link.send(&ChildMessage::Clock(Reading::now())),
             ParentMessage::Configure(mut config) => {
                 let credentials = config.credentials.as_ref().unwrap_or(own_credentials);
                 config.plan.reload_security(credentials, &config.server_names)?;

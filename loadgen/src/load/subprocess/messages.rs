@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::check::history::HistoryEntry;
+use crate::clock::Reading;
 use crate::drivers::security::Credentials;
 use crate::load::error::RunError;
 use crate::load::incidents::Incidents;
@@ -49,10 +50,7 @@ pub enum ParentMessage {
 
 #[derive(Serialize, Deserialize)]
 pub enum ChildMessage {
-    Clock {
-        monotonic: u64,
-        wall: u64,
-    },
+    Clock(Reading),
     StepDone,
     Failed(RunError),
     SecondReport(SecondReport),
