@@ -9,6 +9,14 @@ mod loss;
 mod parts;
 mod queries;
 mod realm_table;
+
+/// If this were inlined, each command would load both bytes at once, and stall on their stores.
+#[cold]
+#[inline(never)]
+fn unknown_command(envelope: &Envelope) -> HaltError {
+    HaltError::UnknownCommand { realm: envelope.realm, kind: envelope.kind }
+}
+
 #[cfg(test)]
 mod tests;
 
@@ -175,14 +183,13 @@ impl Machine {
 
     #[inline]
     fn check_support(&self, envelope: &Envelope) -> Result<(), HaltError> {
-        let Envelope { realm, kind, feature, .. } = *envelope;
-        self.check_level(feature)?;
+        self.check_level(envelope.feature)?;
         let level = self.core().level();
-        if level < self.min_level && realm != RealmId::CORE {
+        if level < self.min_level && envelope.realm != RealmId::CORE {
             return Err(HaltError::ObsoleteLevel { level });
         }
-        if !self.realms.supports(realm, kind) {
-            return Err(HaltError::UnknownCommand { realm, kind });
+        if !self.realms.supports(envelope.realm, envelope.kind) {
+            return Err(unknown_command(envelope));
         }
         Ok(())
     }

@@ -122,7 +122,10 @@ impl OutcomeCollector {
         self.counted_work = 0;
         self.counted_bytes = 0;
         self.has_lost_changes = false;
-        replace(&mut self.meter, Meter::for_command()).cost()
+
+        let cost = self.meter.cost();
+        self.meter = Meter::for_command();
+        cost
     }
 
     /// Makes the unfinished command discard its changes if they are large and memory is short.
@@ -143,10 +146,13 @@ impl OutcomeCollector {
     /// checked for free slots. So the notice can go out at once, ahead of the command's outcome.
     #[inline]
     pub fn report_lost_changes(&mut self, cx: &mut Context) {
-        if !self.has_lost_changes {
-            return;
+        if self.has_lost_changes {
+            self.send_loss_notice(cx);
         }
+    }
 
+    #[cold]
+    fn send_loss_notice(&mut self, cx: &mut Context) {
         tracing::warn!(
             "the events of a command do not fit into memory, so the clients that watch must \
              read the state again; divide large deletions, or raise --memory"

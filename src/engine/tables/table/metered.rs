@@ -110,7 +110,10 @@ impl Table {
         meter: &Meter,
         build: impl FnOnce(Option<&[u8]>, &mut Vec<u8>),
     ) {
-        self.change(meter, |table| table.raw_put_with(key, value, build));
+        // `change` would copy everything that `build` has captured.
+        let before = self.write_counters();
+        self.raw_put_with(key, value, build);
+        self.charge_write(before, meter);
         meter.count_change(key.0.len() + value.len());
     }
 
@@ -128,26 +131,49 @@ impl Table {
         existed
     }
 
-    /// Runs a write, and charges its blocking calls, the pages and separators that it copies, and
-    /// the hashing of the bytes that it frees.
+    /// Runs a write, and charges it.
     #[inline]
     fn change<T>(&mut self, meter: &Meter, write: impl FnOnce(&mut Table) -> T) -> T {
-        let bytes_before = self.bytes;
-        let read_work_before = self.pool.paging.blocking_work();
-        let page_bytes_before = self.pool.changes.page_bytes;
-        let moved_bytes_before = self.pool.moved_bytes;
-        let unevictable_bytes_before = self.unevictable_bytes();
+        let before = self.write_counters();
         let result = write(self);
-
-        meter.count_unevictable(self.unevictable_bytes() as i64 - unevictable_bytes_before as i64);
-        meter.charge(self.pool.paging.blocking_work().saturating_sub(read_work_before));
-
-        let page_bytes = self.pool.changes.page_bytes - page_bytes_before;
-        let freed_bytes = bytes_before.saturating_sub(self.bytes);
-        meter.charge_each(Rate::SCAN, (page_bytes + freed_bytes) as usize);
-        meter.charge_each(Rate::STORE, (self.pool.moved_bytes - moved_bytes_before) as usize);
+        self.charge_write(before, meter);
         result
     }
+
+    #[inline(always)]
+    fn write_counters(&self) -> WriteCounters {
+        WriteCounters {
+            bytes: self.bytes,
+            blocking_work: self.pool.paging.blocking_work(),
+            page_bytes: self.pool.changes.page_bytes,
+            moved_bytes: self.pool.moved_bytes,
+            unevictable_bytes: self.unevictable_bytes(),
+        }
+    }
+
+    /// Charges a write's blocking calls, the pages and separators that it has copied, and the
+    /// hashing of the bytes that it has freed.
+    #[inline(always)]
+    fn charge_write(&self, before: WriteCounters, meter: &Meter) {
+        let after = self.write_counters();
+        meter.count_unevictable(after.unevictable_bytes as i64 - before.unevictable_bytes as i64);
+        meter.charge(after.blocking_work.saturating_sub(before.blocking_work));
+
+        let page_bytes = after.page_bytes - before.page_bytes;
+        let freed_bytes = before.bytes.saturating_sub(after.bytes);
+        meter.charge_each(Rate::SCAN, (page_bytes + freed_bytes) as usize);
+        meter.charge_each(Rate::STORE, (after.moved_bytes - before.moved_bytes) as usize);
+    }
+}
+
+/// The counters of a table from which the cost of a write follows.
+#[derive(Clone, Copy)]
+struct WriteCounters {
+    bytes: u64,
+    blocking_work: usize,
+    page_bytes: u64,
+    moved_bytes: u64,
+    unevictable_bytes: u64,
 }
 
 #[cfg(test)]

@@ -297,6 +297,7 @@ impl Header {
         header
     }
 
+    #[inline]
     fn decode(header: &[u8; HEADER_BYTES], max: u32) -> Result<Header, FrameError> {
         let length = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
         if header[4] != VERSION {
