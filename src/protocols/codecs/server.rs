@@ -599,6 +599,28 @@ impl<C> Server<C> {
         self.flush_stream(index, capacity, out);
     }
 
+    /// Like `send`, but keeps `data` as the stream's buffer instead of copying it.
+    pub fn send_buffer(
+        &mut self,
+        stream: u32,
+        capacity: usize,
+        out: &mut Vec<u8>,
+        mut data: Vec<u8>,
+    ) {
+        let Some(index) = self.stream_index(stream).filter(|_| !data.is_empty()) else { return };
+        let state = &mut self.streams[index];
+        self.memory.invalidate(state);
+        self.unsent_bytes += data.len();
+
+        let is_blocked = state.unsent_bytes() > 0;
+        prepend(&mut data, &state.output[std::mem::take(&mut state.sent_bytes)..]);
+        state.output = data;
+        if !is_blocked {
+            self.blocked.add(stream);
+            self.flush_stream(index, capacity, out);
+        }
+    }
+
     /// Ends a stream after its buffered output has been sent. Also sends `trailers`, unless they
     /// are empty.
     pub fn finish(&mut self, stream: u32, trailers: &[u8], out: &mut Vec<u8>) {
@@ -688,6 +710,12 @@ impl<C> Server<C> {
     pub fn send_goaway(&self, error: &ConnectionError, out: &mut Vec<u8>) {
         put_goaway(out, self.last_stream_id, error.code, error.reason.as_bytes());
     }
+}
+
+/// Inserts `head` at the start of `buffer`, without doubling its capacity.
+pub fn prepend(buffer: &mut Vec<u8>, head: &[u8]) {
+    buffer.reserve_exact(head.len());
+    buffer.splice(..0, head.iter().copied());
 }
 
 #[cfg(test)]

@@ -152,6 +152,21 @@ fn a_call_is_received_and_answered_however_it_is_split() {
 }
 
 #[test]
+fn a_buffer_follows_earlier_output_whether_that_is_blocked_or_not() {
+    for first_capacity in [usize::MAX, 2] {
+        let (mut server, mut out) = connected_server();
+        receive(&mut server, &headers_frame(1, "/a", END_FLAGS), &mut out).unwrap();
+        server.send(1, first_capacity, &mut out, |out| out.extend_from_slice(b"first"));
+        server.send_buffer(1, 3, &mut out, b"second".to_vec());
+        assert!(server.unsent_bytes() > 0);
+        server.flush(usize::MAX, &mut out, &Meter::unlimited());
+
+        let data = Vec::from_iter(out.iter().copied().filter(u8::is_ascii_lowercase));
+        assert_eq!((&data[..], server.unsent_bytes()), (&b"firstsecond"[..], 0));
+    }
+}
+
+#[test]
 fn output_respects_send_windows_and_buffer_capacity() {
     let (mut server, mut out) = connected_server();
     let requests = [headers_frame(1, "/a", END_FLAGS), headers_frame(3, "/b", END_FLAGS)].concat();

@@ -4,6 +4,7 @@ use quorate_api::Rate;
 use quorate_api::door::{Cx, Lane, UNSENT_BYTES_MAX};
 use quorate_base::Nanos;
 use quorate_codecs::protobuf::{Message, put_fields};
+use quorate_codecs::server::prepend;
 use quorate_codecs::{hpack, json};
 use serde_json::json;
 
@@ -34,17 +35,20 @@ impl Session {
         stream: u32,
         write: impl FnOnce(&mut Vec<u8>),
     ) {
-        let conn = self.conn();
-        conn.server
-            .call_mut(stream)
-            .into_iter()
-            .for_each(|call| conn.metrics.on_response(call.method));
+        self.count_response(stream);
         if self.is_http(stream) {
             let mut message = Vec::new();
             write(&mut message);
             return self.send_json(cx, stream, message);
         }
         self.send_data(cx, stream, |out| grpc::put_frame(out, write));
+    }
+
+    fn count_response(&mut self, stream: u32) {
+        let conn = self.conn();
+        if let Some(call) = conn.server.call_mut(stream) {
+            conn.metrics.on_response(call.method);
+        }
     }
 
     /// Sends framed gRPC messages, or a part of one. Sends the response headers first, unless they
@@ -95,6 +99,42 @@ impl Session {
     ) {
         self.send_message(cx, stream, write);
         self.finish_call(cx, stream);
+    }
+
+    /// Like `respond`, for a message that ends with the encoded fields in `list`. A list can take
+    /// all the memory for clients, so this function makes no copy of it.
+    pub(crate) fn respond_with_list(
+        &mut self,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        mut list: Vec<u8>,
+        write_head: impl FnOnce(&mut Vec<u8>),
+    ) {
+        let mut head = Vec::new();
+        write_head(&mut head);
+        self.count_response(stream);
+
+        if self.is_http(stream) {
+            prepend(&mut list, &head);
+            self.send_json(cx, stream, list);
+        } else {
+            self.send_data(cx, stream, |out| {
+                grpc::put_prefix(out, head.len() + list.len());
+                out.extend_from_slice(&head);
+            });
+            self.send_buffer(cx, stream, list);
+        }
+        self.finish_call(cx, stream);
+    }
+
+    fn send_buffer(&mut self, cx: &mut Cx<'_>, stream: u32, data: Vec<u8>) {
+        let capacity = output_capacity(cx);
+        let conn = self.conn();
+        conn.metrics.sent_bytes.add(data.len() as u64);
+        conn.server.send_buffer(stream, capacity, cx.out(), data);
+        if conn.server.unsent_bytes() > 0 {
+            cx.alarm_when_drained();
+        }
     }
 
     /// Sends a prost message as the response of a unary call, and ends the call.

@@ -241,6 +241,12 @@ pub fn put_frame(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     out[start + 1..start + PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
 }
 
+/// Appends the prefix of a message of `length` bytes, which the caller sends in parts.
+pub fn put_prefix(out: &mut Vec<u8>, length: usize) {
+    out.push(0);
+    out.extend_from_slice(&(length as u32).to_be_bytes());
+}
+
 /// The result of reading one message from a stream.
 pub enum ParseResult<'a> {
     /// The message is incomplete and needs at least this many bytes in total.

@@ -444,6 +444,7 @@ impl Session {
         // hold the length of that key.
         let next_key = &rest[rest.len().saturating_sub((packed_counts >> 32) as usize)..];
         let records = &rest[..rest.len() - next_key.len()];
+        reserve_page(&mut listing.keys, records.len());
         for record in Record::decode_all(records) {
             put_field(&mut listing.keys, LeaseTimeToLiveResponse::KEYS, record.key);
         }
@@ -455,13 +456,12 @@ impl Session {
             return Ok(());
         }
 
-        self.respond(cx, stream, |out| {
+        let remaining_ms = listing.remaining_ms.unwrap_or(remaining_ms);
+        self.respond_with_list(cx, stream, listing.keys, |out| {
             header.put(out, reply.revision);
             put_number(out, LeaseTimeToLiveResponse::ID, lease);
-            let remaining_ms = listing.remaining_ms.unwrap_or(remaining_ms);
             put_number(out, LeaseTimeToLiveResponse::TTL, remaining_ms / 1000);
             put_number(out, LeaseTimeToLiveResponse::GRANTED_TTL, granted_s);
-            out.extend_from_slice(&listing.keys);
         });
         Ok(())
     }
@@ -472,6 +472,7 @@ impl Session {
 
         let (words, _) = reply.body.as_chunks::<8>();
         let leases = words.get(1..).unwrap_or_default();
+        reserve_page(&mut call.message, 2 * reply.body.len());
         for lease in leases {
             put_message(&mut call.message, LeaseLeasesResponse::LEASES, |out| {
                 put_number(out, LeaseId::ID, u64::from_le_bytes(*lease))
@@ -492,11 +493,16 @@ impl Session {
 
         let header = Header::new(cx.cluster_view());
         let leases_bytes = std::mem::take(&mut call.message);
-        self.respond(cx, stream, |out| {
-            header.put(out, reply.revision);
-            out.extend_from_slice(&leases_bytes);
-        });
+        self.respond_with_list(cx, stream, leases_bytes, |out| header.put(out, reply.revision));
         Ok(())
+    }
+}
+
+/// Makes room for the next page of a list. The list grows by a quarter, because the edge checks its
+/// memory only afterwards, and a doubled list could take twice the memory for clients.
+fn reserve_page(list: &mut Vec<u8>, page_bytes: usize) {
+    if list.capacity() - list.len() < page_bytes {
+        list.reserve_exact(page_bytes.max(list.len() / 4));
     }
 }
 

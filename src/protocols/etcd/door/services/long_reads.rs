@@ -16,7 +16,7 @@ use quorate_codecs::protobuf::put_message;
 use quorate_codecs::schema::HasSchema;
 use quorate_kv::KvStatus;
 
-use crate::door::codec::grpc::{TIMED_OUT, code, rpc_error};
+use crate::door::codec::grpc::{self, TIMED_OUT, code, rpc_error};
 use crate::door::codec::methods::Method;
 use crate::door::codec::records::Header;
 use crate::door::respond::STREAMED_JSON;
@@ -143,8 +143,7 @@ impl Session {
 
         self.conn().metrics.on_response(Method::Range);
         self.send_data(cx, stream, |out| {
-            out.push(0);
-            out.extend_from_slice(&(length as u32).to_be_bytes());
+            grpc::put_prefix(out, length as usize);
             out.extend_from_slice(&head);
         });
 
