@@ -60,6 +60,7 @@ use quorate_wal::{Batch, BatchBuilder, flag};
 
 use self::announcer::Announcer;
 use self::apply_feed::{APPLY_REQUEST_ID, ApplyFeed};
+use self::batch_budget::Pacing;
 use self::channels::Channels;
 pub use self::channels::{ChannelPair, OrderChannels};
 use self::disk_space::SpaceMonitor;
@@ -273,7 +274,7 @@ impl Order {
         while self.is_batch_due(now) {
             let queue_time = self.proposer.oldest_wait(now);
             let rejects_writes = self.disk_space.rejects_writes();
-            let body = self.proposer.take_batch(now, self.batch_interval(), rejects_writes);
+            let body = self.proposer.take_batch(now, self.pacing(), rejects_writes);
 
             let index =
                 self.replica.propose(now, wall_ms, body, 0).expect("`can_propose` was checked");
@@ -298,14 +299,17 @@ impl Order {
         self.timings.window().has_room(&self.limits, count, || self.replica.uncommitted_bytes())
     }
 
-    fn batch_interval(&self) -> Nanos {
-        self.timings.window().batch_interval(&self.limits)
+    fn pacing(&self) -> Pacing {
+        let window = self.timings.window();
+        let is_idle = self.replica.uncommitted_count() == 0;
+        Pacing {
+            interval: window.batch_interval(&self.limits),
+            idle_since: is_idle.then(|| window.committed_at()),
+        }
     }
 
     fn batch_due_at(&self) -> Nanos {
-        let is_idle = self.replica.uncommitted_count() == 0;
-        let idle_since = is_idle.then(|| self.timings.window().committed_at());
-        self.proposer.batch_due_at(self.batch_interval(), idle_since)
+        self.proposer.batch_due_at(self.pacing())
     }
 
     /// Leader only: proposes a batch that asks all members for a snapshot, if one is needed.

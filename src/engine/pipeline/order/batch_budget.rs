@@ -6,85 +6,122 @@
 
 use quorate_base::Nanos;
 
-/// The number of tokens that the bucket holds.
-const BURST_BATCHES: u64 = 4;
+/// The number of tokens that the bucket holds. Random arrivals at nine tenths of the rate rarely
+/// empty such a bucket.
+const BURST_BATCHES: u64 = 16;
 /// A batch of this size costs half a token, and a larger one less. Such batches must not wait
 /// long, because the nodes would be idle meanwhile.
-const HALF_TOKEN_BYTES: u64 = 16 << 10;
-/// After the last commit, a batch waits at most this long for a token. That is enough for the
-/// clients of that commit to send their next writes.
+const HALF_TOKEN_BYTES: u64 = 64 << 10;
+/// With no batch in flight, a batch waits at most this long for a token. That is enough for the
+/// clients of the last commit to send their next writes, and for the rest of a burst to arrive.
 const IDLE_WAIT_MAX: Nanos = Nanos(250_000);
+/// After this many batches without concurrent writes, the budget assumes a single writer.
+const SEQUENTIAL_BATCHES: u8 = 8;
+
+/// The commands that wait for a batch.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Backlog {
+    pub bytes: usize,
+    pub first_arrival: Nanos,
+    pub last_arrival: Nanos,
+}
+
+/// The state of the leader's earlier batches.
+#[derive(Clone, Copy, Debug)]
+pub struct Pacing {
+    /// The time in which the bucket gains one token.
+    pub interval: Nanos,
+    /// The time of the last commit, if no batch is in flight.
+    pub idle_since: Option<Nanos>,
+}
 
 /// The bucket counts its tokens as time: it gains one token in each interval.
 #[derive(Debug, Default)]
 pub struct BatchBudget {
     /// The tokens stand for the time since this instant, up to the bucket's capacity.
     empty_at: Nanos,
-    /// Whether the last batch has combined proposals that arrived at different times.
-    was_shared: bool,
+    /// The number of further sequential writes after which the budget assumes a single writer.
+    batches_until_sequential: u8,
 }
 
 impl BatchBudget {
-    /// When the leader may seal a batch of `bytes`. `idle_since` is the time of the last commit, if
-    /// no batch is in flight.
-    pub fn due_at(&self, interval: Nanos, bytes: usize, idle_since: Option<Nanos>) -> Nanos {
-        let token_at = self.empty_at.plus(cost(interval, bytes));
-        match idle_since {
+    /// When the leader may seal the next batch.
+    pub fn due_at(&self, backlog: Backlog, pacing: Pacing) -> Nanos {
+        let token_at = self.empty_at.plus(cost(backlog, pacing));
+        match pacing.idle_since {
             None => token_at,
-            Some(time) if self.was_shared => token_at.min(time.plus(IDLE_WAIT_MAX)),
             // A single sequential writer would wait in vain for other writes.
-            Some(_) => Nanos(0),
+            Some(_) if self.batches_until_sequential == 0 => Nanos(0),
+            Some(time) => token_at.min(time.max(backlog.first_arrival).plus(IDLE_WAIT_MAX)),
         }
     }
 
-    /// Takes the tokens for a batch of `bytes`, or all that are left.
-    pub fn on_sealed(&mut self, now: Nanos, interval: Nanos, bytes: usize, is_shared: bool) {
-        let capacity = Nanos(BURST_BATCHES * interval.0);
-        self.empty_at = self.empty_at.max(now.since(capacity)).plus(cost(interval, bytes)).min(now);
-        self.was_shared = is_shared;
+    /// Takes the tokens for a batch. The bucket owes at most one token afterwards.
+    pub fn on_sealed(&mut self, now: Nanos, backlog: Backlog, pacing: Pacing) {
+        let capacity = Nanos(BURST_BATCHES * pacing.interval.0);
+        let empty_at = self.empty_at.max(now.since(capacity)).plus(cost(backlog, pacing));
+        self.empty_at = empty_at.min(now.plus(pacing.interval));
+
+        let is_sequential = backlog.first_arrival == backlog.last_arrival
+            && pacing.idle_since.is_some_and(|time| time <= backlog.first_arrival);
+        self.batches_until_sequential = if is_sequential {
+            self.batches_until_sequential.saturating_sub(1)
+        } else {
+            SEQUENTIAL_BATCHES
+        };
     }
 }
 
-fn cost(interval: Nanos, bytes: usize) -> Nanos {
-    Nanos(interval.0 * HALF_TOKEN_BYTES / (HALF_TOKEN_BYTES + bytes as u64))
+fn cost(backlog: Backlog, pacing: Pacing) -> Nanos {
+    Nanos(pacing.interval.0 * HALF_TOKEN_BYTES / (HALF_TOKEN_BYTES + backlog.bytes as u64))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const INTERVAL: Nanos = Nanos(1000);
-    const NOW: Nanos = Nanos(1_000_000);
+    const NOW: Nanos = Nanos(100_000_000);
+    const ONE_WRITE: Backlog = Backlog { bytes: 0, first_arrival: NOW, last_arrival: NOW };
+    const BUSY: Pacing = Pacing { interval: Nanos(1_000_000), idle_since: None };
+    const IDLE: Pacing = Pacing { idle_since: Some(Nanos(0)), ..BUSY };
 
-    fn exhausted_budget(is_shared: bool) -> BatchBudget {
+    fn exhausted_budget() -> BatchBudget {
         let mut budget = BatchBudget::default();
         for _ in 0..BURST_BATCHES {
-            assert!(budget.due_at(INTERVAL, 0, None) <= NOW);
-            budget.on_sealed(NOW, INTERVAL, 0, is_shared);
+            assert!(budget.due_at(ONE_WRITE, BUSY) <= NOW);
+            budget.on_sealed(NOW, ONE_WRITE, BUSY);
         }
         budget
     }
 
     #[test]
     fn after_a_burst_a_batch_waits_for_its_share_of_a_token() {
-        let budget = exhausted_budget(true);
-        let wait = |bytes| budget.due_at(INTERVAL, bytes, None).since(NOW).0;
-        assert_eq!([0, 16 << 10, 144 << 10].map(wait), [1000, 500, 100]);
+        let budget = exhausted_budget();
+        let wait = |bytes| budget.due_at(Backlog { bytes, ..ONE_WRITE }, BUSY).since(NOW).0 / 1000;
+        assert_eq!([0, 64 << 10, 576 << 10].map(wait), [1000, 500, 100]);
     }
 
     #[test]
     fn an_idle_pipeline_waits_only_briefly_after_a_stall() {
-        let due_at = exhausted_budget(true).due_at(Nanos::from_millis(300), 0, Some(NOW));
-        assert_eq!(due_at, NOW.plus(IDLE_WAIT_MAX));
+        let after_stall = Pacing { interval: Nanos::from_millis(300), ..IDLE };
+        assert_eq!(exhausted_budget().due_at(ONE_WRITE, after_stall), NOW.plus(IDLE_WAIT_MAX));
     }
 
     #[test]
-    fn a_lone_writer_neither_waits_nor_runs_into_debt() {
-        let mut budget = exhausted_budget(false);
-        for _ in 0..100 {
-            assert!(budget.due_at(INTERVAL, 0, Some(NOW)) <= NOW);
-            budget.on_sealed(NOW, INTERVAL, 0, false);
+    fn a_lone_writer_does_not_wait_and_owes_at_most_one_token() {
+        let mut budget = exhausted_budget();
+        for count in 0..100 {
+            assert_eq!(budget.due_at(ONE_WRITE, IDLE) <= NOW, count >= SEQUENTIAL_BATCHES);
+            budget.on_sealed(NOW, ONE_WRITE, IDLE);
         }
-        assert_eq!(budget.due_at(INTERVAL, 0, None), NOW.plus(INTERVAL));
+        assert_eq!(budget.due_at(ONE_WRITE, BUSY), NOW.plus(Nanos::from_millis(2)));
+    }
+
+    #[test]
+    fn two_alternating_writers_are_not_taken_for_one() {
+        let mut budget = exhausted_budget();
+        let after_commit = Pacing { idle_since: Some(NOW.plus(Nanos(1))), ..BUSY };
+        (0..100).for_each(|_| budget.on_sealed(NOW, ONE_WRITE, after_commit));
+        assert!(budget.due_at(ONE_WRITE, after_commit) > NOW.plus(IDLE_WAIT_MAX));
     }
 }

@@ -5,7 +5,7 @@ use quorate_base::{Epoch, Nanos};
 use quorate_replica::{Msg, Replica};
 use quorate_wal::BatchBuilder;
 
-use super::batch_budget::BatchBudget;
+use super::batch_budget::{BatchBudget, Pacing};
 use super::channels::Channels;
 use super::level::FeatureLevel;
 use super::limits::OrderLimits;
@@ -155,23 +155,14 @@ impl Proposer {
     }
 
     /// When the queued commands may become a batch. See `BatchBudget::due_at`.
-    pub fn batch_due_at(&self, interval: Nanos, idle_since: Option<Nanos>) -> Nanos {
-        if self.queue.is_empty() {
-            return Nanos::MAX;
-        }
-        self.budget.due_at(interval, self.queue.size_bytes(), idle_since)
+    pub fn batch_due_at(&self, pacing: Pacing) -> Nanos {
+        self.queue.backlog().map_or(Nanos::MAX, |backlog| self.budget.due_at(backlog, pacing))
     }
 
     /// Dequeues the body of the next batch. If `rejects_writes` is true, commands that add data are
     /// replaced with rejections.
-    pub fn take_batch(
-        &mut self,
-        now: Nanos,
-        interval: Nanos,
-        rejects_writes: bool,
-    ) -> BatchBuilder {
-        let is_shared = self.queue.has_several_arrivals();
-        self.budget.on_sealed(now, interval, self.queue.size_bytes(), is_shared);
+    pub fn take_batch(&mut self, now: Nanos, pacing: Pacing, rejects_writes: bool) -> BatchBuilder {
+        self.budget.on_sealed(now, self.queue.backlog().unwrap_or_default(), pacing);
         self.queue.take_body(self.batch_bytes, rejects_writes)
     }
 

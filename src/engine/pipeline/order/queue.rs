@@ -9,6 +9,7 @@ use quorate_base::{Nanos, Origin};
 use quorate_tables::{Command, ENVELOPE_BYTES, PAYLOAD_MAX};
 use quorate_wal::{BATCH_HEADER_BYTES, BATCH_MAX, BatchBuilder};
 
+use super::batch_budget::Backlog;
 use crate::message::Proposals;
 
 /// The maximum bytes of commands in one batch.
@@ -206,15 +207,13 @@ impl ProposalQueue {
         self.proposals.front().map_or(Nanos(0), |proposal| now.since(proposal.arrived_at))
     }
 
-    /// The size of the queued commands.
-    pub fn size_bytes(&self) -> usize {
-        self.bytes
-    }
-
-    /// Whether the queued proposals have arrived at different times.
-    pub fn has_several_arrivals(&self) -> bool {
-        let arrival = |proposal: &Proposal| proposal.arrived_at;
-        self.proposals.front().map(arrival) != self.proposals.back().map(arrival)
+    /// Returns `None` if the queue is empty.
+    pub fn backlog(&self) -> Option<Backlog> {
+        Some(Backlog {
+            bytes: self.bytes,
+            first_arrival: self.proposals.front()?.arrived_at,
+            last_arrival: self.proposals.back()?.arrived_at,
+        })
     }
 
     /// Replaces the commands that add data with small rejections, so that many writers cannot delay

@@ -7,8 +7,9 @@ use quorate_base::{Index, Nanos};
 
 use super::limits::OrderLimits;
 
-/// Even with the fastest disks, a batch costs three nodes about this much CPU time.
-const INTERVAL_MIN: Nanos = Nanos(400_000);
+/// Even with the fastest disks, a batch costs three nodes about 350 us of CPU time. With this
+/// interval, small batches take at most 0.4 cores, and 1,000 writes/s stay within the budget.
+const INTERVAL_MIN: Nanos = Nanos(900_000);
 /// The network adds at most this much to the interval between batches.
 const NETWORK_INTERVAL_MAX: Nanos = Nanos(4_000_000);
 /// On a long link, small batches are at least this far apart.
@@ -123,7 +124,7 @@ mod tests {
         let mut window = Window::default();
         let limits = OrderLimits::default();
         for (delay_ms, sample_count, size, interval_us) in
-            [(30, 7, 8, 400), (30, 1, 48, 1000), (2, 1, 8, 2000), (900, 8, 64, 4000)]
+            [(30, 7, 8, 900), (30, 1, 48, 1000), (2, 1, 8, 2000), (900, 8, 64, 4000)]
         {
             add_batches(&mut window, sample_count, 0, delay_ms * 1000);
             assert_eq!((0..).find(|count| !window.has_room(&limits, *count, || 0)), Some(size));
