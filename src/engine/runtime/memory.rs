@@ -9,13 +9,20 @@
 //! A huge page is zeroed on first access. That takes 0.1 ms on bare metal, and 1 ms or more if a
 //! hypervisor must allocate the memory first. The heap therefore grows by several pages at a time,
 //! and a background thread prefaults them before the event loops need them.
+//!
+//! The allocation that grows the heap touches the first new page before that thread can. So the
+//! process takes new huge pages only from the moment when the heap has grown until shortly after
+//! the prefaulting, and this first page is a small one.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{LazyLock, OnceLock};
 use std::thread::Thread;
+use std::time::{Duration, Instant};
+
+use rustix::thread::{disable_transparent_huge_pages, transparent_huge_pages_are_disabled};
 
 const TUNABLES_ENV: &str = "GLIBC_TUNABLES";
 
@@ -39,6 +46,9 @@ const PAGE: usize = 4096;
 /// The number of bytes prefaulted per system call. An event loop that maps memory during the call
 /// blocks until the call returns.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
+/// Huge pages stay enabled for this long after the heap has grown. A heap that grows more often
+/// belongs to a full load or to a start, where throughput matters more than the length of a round.
+const FAST_GROWTH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The address at which the heap ended when an event loop last checked.
 static HEAP_END: AtomicUsize = AtomicUsize::new(0);
@@ -74,6 +84,9 @@ pub fn use_huge_pages() {
 
 /// Returns a command that runs this binary again with the same arguments.
 pub fn reexec_command() -> Command {
+    // The new program inherits this setting.
+    set_huge_pages(true);
+
     let mut args = std::env::args_os();
     let mut command = Command::new("/proc/self/exe");
     if let Some(program) = args.next() {
@@ -104,18 +117,37 @@ pub fn check_heap_growth() {
 
 fn prefault_loop() {
     let mut prefaulted_end = HEAP_END.load(Ordering::Acquire);
+    let mut grown_at = Instant::now();
+
     loop {
         let end = HEAP_END.load(Ordering::Acquire);
         if end > prefaulted_end {
-            let start =
-                prefaulted_end.max(end - end.min(PREFAULT_BYTES_MAX)).next_multiple_of(PAGE);
-            prefault(start, end);
+            let start = prefaulted_end.max(end - end.min(PREFAULT_BYTES_MAX));
+            set_huge_pages(true);
+            prefault(start.next_multiple_of(PAGE), end);
+            grown_at = Instant::now();
         }
         prefaulted_end = end;
 
-        if HEAP_END.load(Ordering::Acquire) == end {
-            std::thread::park();
+        // If the heap has grown meanwhile, these calls return at once.
+        match FAST_GROWTH_INTERVAL.checked_sub(grown_at.elapsed()) {
+            Some(time) => std::thread::park_timeout(time),
+            None => {
+                set_huge_pages(false);
+                std::thread::park();
+            }
         }
+    }
+}
+
+/// Decides whether this process's page faults may allocate huge pages. Existing ones remain. Does
+/// nothing if the process was started with huge pages disabled.
+fn set_huge_pages(is_enabled: bool) {
+    static WAS_ENABLED: LazyLock<bool> =
+        LazyLock::new(|| transparent_huge_pages_are_disabled() == Ok(false));
+
+    if *WAS_ENABLED {
+        let _ = disable_transparent_huge_pages(!is_enabled);
     }
 }
 
@@ -139,6 +171,30 @@ fn heap_end() -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn huge_pages_are_enabled_only_after_the_heap_has_grown() {
+        let is_disabled = || transparent_huge_pages_are_disabled() == Ok(true);
+        let wait_for = |wanted: bool| {
+            let deadline = Instant::now() + Duration::from_secs(20);
+            while is_disabled() != wanted {
+                assert!(Instant::now() < deadline, "disabled: {}", is_disabled());
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        };
+        if is_disabled() {
+            return println!("skipped: this process may not use huge pages");
+        }
+
+        start_prefault_thread().unwrap();
+        wait_for(true);
+
+        // This thread's arena does not move the program break, so the test only reports a growth.
+        HEAP_END.fetch_add(PAGE, Ordering::Release);
+        PREFAULT_THREAD.get().unwrap().unpark();
+        wait_for(false);
+        wait_for(true);
+    }
 
     #[test]
     fn prefaulted_pages_are_resident_and_unmapped_pages_are_harmless() {
