@@ -211,7 +211,7 @@ impl Machine {
     }
 
     /// Runs one turn of an admitted command.
-    #[inline]
+    #[inline(always)]
     fn execute(
         &mut self,
         ctx: &ApplyContext,

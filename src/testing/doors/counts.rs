@@ -91,16 +91,16 @@ fn a_high_rate_leaves_a_tenth_of_the_disk_requests_unused() {
     println!("10,000/s: {report}");
 
     assert!(report.counts.disk_writes <= 3 * 2700, "{report}");
-    assert!(report.percentile_us(50) <= 1300, "{report}");
+    assert!(report.percentile_us(50) <= 1400, "{report}");
 }
 
 #[test]
 fn sequential_writers_share_their_batches() {
-    for writers in [8, 64] {
+    for writers in [2, 8, 64] {
         let mut cluster = three_nodes(DiskModel::CLOUD);
         let report = cluster.run_closed_loop(writers, 100 * writers);
         println!("{writers} writers: {report}");
-        assert!(report.percentile_us(50) <= 1350, "{report}");
+        assert!(report.percentile_us(50) <= 1500, "{report}");
     }
 }
 

@@ -9,9 +9,9 @@ use quorate_base::Nanos;
 /// The number of tokens that the bucket holds. Random arrivals at nine tenths of the rate rarely
 /// empty such a bucket.
 const BURST_BATCHES: u64 = 16;
-/// A batch of this size costs half a token, and a larger one less. Such batches must not wait
-/// long, because the nodes would be idle meanwhile.
-const HALF_TOKEN_BYTES: u64 = 64 << 10;
+/// A batch up to this size costs one token, and a larger one less in proportion. Such batches must
+/// not wait long, because the nodes would be idle meanwhile.
+const FULL_TOKEN_BYTES: u64 = 64 << 10;
 /// With no batch in flight, a batch waits at most this long for a token. That is enough for the
 /// clients of the last commit to send their next writes, and for the rest of a burst to arrive.
 const IDLE_WAIT_MAX: Nanos = Nanos(250_000);
@@ -73,7 +73,7 @@ impl BatchBudget {
 }
 
 fn cost(backlog: Backlog, pacing: Pacing) -> Nanos {
-    Nanos(pacing.interval.0 * HALF_TOKEN_BYTES / (HALF_TOKEN_BYTES + backlog.bytes as u64))
+    Nanos(pacing.interval.0 * FULL_TOKEN_BYTES / FULL_TOKEN_BYTES.max(backlog.bytes as u64))
 }
 
 #[cfg(test)]
@@ -98,7 +98,7 @@ mod tests {
     fn after_a_burst_a_batch_waits_for_its_share_of_a_token() {
         let budget = exhausted_budget();
         let wait = |bytes| budget.due_at(Backlog { bytes, ..ONE_WRITE }, BUSY).since(NOW).0 / 1000;
-        assert_eq!([0, 64 << 10, 576 << 10].map(wait), [1000, 500, 100]);
+        assert_eq!([0, 64 << 10, 640 << 10].map(wait), [1000, 1000, 100]);
     }
 
     #[test]
