@@ -342,6 +342,14 @@ impl World {
         true
     }
 
+    /// Like `apply`, but keeps holding the reads. Returns false if there was no write.
+    pub fn apply_writes(&mut self) -> bool {
+        let Some(proposals) = self.log.pop_front() else { return false };
+        self.commit(&proposals.commands, proposals.count);
+        self.run_apply_stage();
+        true
+    }
+
     /// Applies a command of the leader or of another node, ahead of the edge's held writes and
     /// reads.
     pub fn apply_command(&mut self, envelope: Envelope, payload: &[u8]) {

@@ -505,6 +505,7 @@ impl Session {
         let Some(call) = conn.server.call_mut(stream) else { return };
         let is_compressed = match call.phase {
             Phase::RangeScan(_) | Phase::HistoryScan(_) => return self.resume_scan(cx, stream),
+            Phase::Contending(_) => return self.resume_contender(door, cx, stream),
             Phase::Parked { .. } => false,
             Phase::Compressed => true,
             _ => return,

@@ -1,5 +1,6 @@
 //! Tests of locks and elections, mostly with clients that disconnect or lack permissions.
 
+use quorate_api::door::RequestLimits;
 use quorate_codecs::protobuf::{bytes_field, number_in};
 use quorate_kv::Kv;
 use quorate_kv::ops::{Op, Put, WRITE};
@@ -188,4 +189,39 @@ fn unlock_needs_no_permission_to_read() {
     let mut ann = Client::with_subject(&mut world, 2, Some("CN=ann"));
     assert_eq!(ann.call(&mut world, "/v3lockpb.Lock/Unlock", &bytes(1, b"x/beef")).1, 0);
     assert_eq!(count_keys(&mut world, &mut root, "x"), 0);
+}
+
+/// The write of a campaign's value can follow a small request: a lease grant, or a read of the queue.
+#[test]
+fn the_later_writes_of_campaigns_wait_for_permits() {
+    const VALUE: [u8; 3000] = [7; 3000];
+    let limits = RequestLimits { write_bytes: 2000, ..RequestLimits::default() };
+    let mut world = World::with_configs(limits, Default::default(), Default::default());
+    world.send_to_edge(EdgeOut::Serving(true));
+    let mut clients = Vec::from_iter((0..8).map(|slot| Client::new(&mut world, slot)));
+    clients[0].grant_lease(&mut world, LEASE);
+
+    // In the third round, the keys exist, so each call must claim its key.
+    for (prefix, lease) in [(b'a', 0), (b'b', LEASE), (b'b', LEASE)] {
+        for (number, client) in (0..).zip(&mut clients) {
+            let request = [lock_request(lease, &[prefix, number]), bytes(3, &VALUE)].concat();
+            let call = client.encode_calls("/v3electionpb.Election/Campaign", &request, 1);
+            world.send_bytes(client.conn, &call);
+        }
+
+        for _ in 0..100 {
+            while world.turn() {}
+            let unapplied_bytes: usize = world.log.iter().map(|write| write.commands.len()).sum();
+            assert!(unapplied_bytes < 2 * VALUE.len(), "{unapplied_bytes} bytes are in flight");
+
+            // The reads of all calls return together.
+            if !world.apply_writes() {
+                world.apply();
+            }
+            world.now.0 += 1000;
+        }
+        for client in &mut clients {
+            assert_eq!(status_codes(&client.exchange(&mut world, &[])), [0]);
+        }
+    }
 }

@@ -196,7 +196,7 @@ impl Session {
         }
         if let Phase::Contending(contender) = phase {
             cx.user = call.user;
-            return self.on_lease_granted(door, cx, stream, *contender, &reply);
+            return self.on_lease_granted(door, cx, stream, contender, &reply);
         }
 
         check_write_result(method, &request, &reply)?;

@@ -37,7 +37,7 @@ use crate::door::config::DOOR_ID;
 use crate::door::realm::{
     TOKEN_RECIPE_KEY, kv_write, malformed_reply, ok_reply, propose, reply_of,
 };
-use crate::door::state::call::{Phase, Request};
+use crate::door::state::call::{Call, Phase, Request};
 use crate::door::state::edge::Etcd;
 use crate::door::state::recipe::{
     Contender, ContenderStep, KeyWrite, OrphanedKey, Predecessor, PrefixScan, QueuePosition,
@@ -141,6 +141,10 @@ impl Contender {
 
     fn is_writing(&self) -> bool {
         matches!(self.step, ContenderStep::CreatingKey | ContenderStep::ClaimingKey)
+    }
+
+    fn is_parked(&self) -> bool {
+        matches!(self.step, ContenderStep::ParkedWithLease | ContenderStep::ParkedInQueue)
     }
 
     /// Starts to read the keys that are no newer than the caller's.
@@ -281,17 +285,60 @@ impl Session {
         door: &mut Etcd,
         cx: &mut Cx<'_>,
         stream: u32,
-        contender: Contender,
+        mut contender: Box<Contender>,
         reply: &Reply<'_>,
     ) -> RpcResult {
+        contender.lease = u64::from_le_bytes(*reply.body.first_chunk().ok_or(malformed_reply())?);
+        if cx.can_admit_write() {
+            return self.restart_with_lease(door, cx, stream, *contender);
+        }
+
+        contender.step = ContenderStep::ParkedWithLease;
+        self.set_phase(stream, Phase::Contending(contender));
+        self.park_contender(cx, stream);
+        Ok(())
+    }
+
+    /// Makes a call wait for a permit. Its last request was small, so without this wait, many calls
+    /// could write their values at once.
+    fn park_contender(&mut self, cx: &mut Cx<'_>, stream: u32) {
+        self.conn().parked_streams.push_back(stream);
+        cx.suspend_request(stream.into());
+        cx.alarm_when_admitted();
+    }
+
+    /// Continues a call if `park_contender` has stopped it.
+    pub(crate) fn resume_contender(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32) {
+        let Some(call) = self.call(stream) else { return };
+        cx.user = call.user;
+        let Some(mut contender) = take_contender(call, Contender::is_parked) else { return };
+        cx.resume_request(stream.into());
+
+        let result = if contender.step == ContenderStep::ParkedWithLease {
+            self.restart_with_lease(door, cx, stream, *contender)
+        } else {
+            let result = self.on_queue_read(door, cx, stream, &mut contender);
+            self.finish_step(cx, stream, contender, result)
+        };
+        if let Err(rejection) = result {
+            self.fail(door, cx, stream, &rejection);
+        }
+    }
+
+    fn restart_with_lease(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        contender: Contender,
+    ) -> RpcResult {
         let Some(method) = self.method(stream) else { return Ok(()) };
-        let lease = u64::from_le_bytes(*reply.body.first_chunk().ok_or(malformed_reply())?);
 
         // This message also serves a `Lock` call: with an empty value, a `CampaignRequest` is
         // encoded like a `LockRequest`.
         let request = CampaignRequest {
             name: contender.name,
-            lease,
+            lease: contender.lease,
             value: contender.value.unwrap_or_default(),
         };
         self.check_and_execute(
@@ -312,13 +359,7 @@ impl Session {
     ) -> bool {
         let Some(call) = self.call(stream) else { return false };
         cx.user = call.user;
-        let mut contender = match std::mem::replace(&mut call.phase, Phase::Pending) {
-            Phase::Contending(contender) if contender.is_writing() => contender,
-            phase => {
-                call.phase = phase;
-                return false;
-            }
-        };
+        let Some(mut contender) = take_contender(call, Contender::is_writing) else { return false };
 
         let result =
             reply.ok_or(TIMED_OUT).and_then(ok_reply).and_then(|reply| match contender.step {
@@ -382,23 +423,30 @@ impl Session {
     ) -> RpcResult<Progress> {
         self.cancel_watches(door, cx, stream);
         let has_written = contender.written_revision != 0;
-        let Some(mod_revision) = contender.queue.mod_revision else {
-            if has_written {
+        let has_predecessor = contender.queue.predecessor.is_some();
+        let needs_write = match contender.queue.mod_revision {
+            None if has_written => {
                 return Err(rpc_error(code::UNKNOWN, "mutex: session is expired"));
             }
             // The deletion for an earlier call was faster than this call's claim.
-            return door.create_key(cx, stream, contender).map(|()| Progress::Pending);
+            None => true,
+            Some(_) if has_predecessor => !has_written,
+            Some(mod_revision) => mod_revision != contender.written_revision,
         };
-
-        let has_predecessor = contender.queue.predecessor.is_some();
-        let needs_claim =
-            if has_predecessor { !has_written } else { mod_revision != contender.written_revision };
-        if needs_claim {
-            return door.claim_key(cx, stream, contender).map(|()| Progress::Pending);
+        if !needs_write {
+            let revision = contender.scan.revision();
+            return self.wait_for_predecessor(door, cx, stream, contender, revision);
         }
 
-        let revision = contender.scan.revision();
-        self.wait_for_predecessor(door, cx, stream, contender, revision)
+        if !cx.can_admit_write() {
+            contender.step = ContenderStep::ParkedInQueue;
+            self.park_contender(cx, stream);
+        } else if contender.queue.mod_revision.is_some() {
+            door.claim_key(cx, stream, contender)?;
+        } else {
+            door.create_key(cx, stream, contender)?;
+        }
+        Ok(Progress::Pending)
     }
 
     /// Watches the key that was just ahead of the caller's at `revision`. If there was none, the
@@ -495,6 +543,17 @@ impl Session {
             compare(&key, CompareOp::Less, Target::Mod(ok_reply(bytes)?.revision + 1));
         call.phase = Phase::Unlocking;
         propose(cx, u64::from(stream), txn_if(vec![is_unchanged], delete_step(&key)))
+    }
+}
+
+/// Takes the contender out of its call if it is at the expected step.
+fn take_contender(call: &mut Call, is_expected: fn(&Contender) -> bool) -> Option<Box<Contender>> {
+    match std::mem::replace(&mut call.phase, Phase::Pending) {
+        Phase::Contending(contender) if is_expected(&contender) => Some(contender),
+        phase => {
+            call.phase = phase;
+            None
+        }
     }
 }
 

@@ -42,6 +42,10 @@ pub enum ContenderStep {
     Reading,
     /// The call watches its predecessor.
     Waiting,
+    /// The call has been granted a lease, and waits until the edge admits its next write.
+    ParkedWithLease,
+    /// The call has read the queue, and waits until the edge admits its next write.
+    ParkedInQueue,
 }
 
 /// What a contender has found in the pages that it has read so far.
