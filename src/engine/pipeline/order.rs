@@ -305,6 +305,7 @@ impl Order {
         Pacing {
             interval: window.batch_interval(&self.limits),
             idle_since: is_idle.then(|| window.committed_at()),
+            in_flight_bytes: self.replica.uncommitted_bytes(),
         }
     }
 

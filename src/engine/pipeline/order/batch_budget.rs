@@ -3,15 +3,18 @@
 //! A small batch costs every node as many synced writes, messages and wake-ups as a large one. A
 //! light load stays within the budget, so each write gets its batch at once. Under a higher load,
 //! writes wait for the next token and share a batch. `Window::batch_interval` sets the rate.
+//!
+//! A large batch needs no token. Under a full load, the nodes would be idle while it waited.
 
 use quorate_base::Nanos;
 
 /// The number of tokens that the bucket holds. Random arrivals at nine tenths of the rate rarely
 /// empty such a bucket.
 const BURST_BATCHES: u64 = 16;
-/// A batch up to this size costs one token, and a larger one less in proportion. Such batches must
-/// not wait long, because the nodes would be idle meanwhile.
-const FULL_TOKEN_BYTES: u64 = 64 << 10;
+/// A smaller batch always needs a token.
+const LARGE_BYTES_MIN: usize = 24 << 10;
+/// A batch of this size never needs a token.
+const LARGE_BYTES_MAX: usize = 128 << 10;
 /// With no batch in flight, a batch waits at most this long for a token. That is enough for the
 /// clients of the last commit to send their next writes, and for the rest of a burst to arrive.
 const IDLE_WAIT_MAX: Nanos = Nanos(250_000);
@@ -33,6 +36,15 @@ pub struct Pacing {
     pub interval: Nanos,
     /// The time of the last commit, if no batch is in flight.
     pub idle_since: Option<Nanos>,
+    pub in_flight_bytes: usize,
+}
+
+impl Pacing {
+    /// A large batch has three quarters of the size of those in flight. A closed loop then has two
+    /// or three batches, whatever the number of its clients.
+    fn large_batch_bytes(&self) -> usize {
+        (self.in_flight_bytes / 4 * 3).clamp(LARGE_BYTES_MIN, LARGE_BYTES_MAX)
+    }
 }
 
 /// The bucket counts its tokens as time: it gains one token in each interval.
@@ -47,7 +59,11 @@ pub struct BatchBudget {
 impl BatchBudget {
     /// When the leader may seal the next batch.
     pub fn due_at(&self, backlog: Backlog, pacing: Pacing) -> Nanos {
-        let token_at = self.empty_at.plus(cost(backlog, pacing));
+        if backlog.bytes >= pacing.large_batch_bytes() {
+            return Nanos(0);
+        }
+
+        let token_at = self.empty_at.plus(pacing.interval);
         match pacing.idle_since {
             None => token_at,
             // A single sequential writer would wait in vain for other writes.
@@ -56,10 +72,10 @@ impl BatchBudget {
         }
     }
 
-    /// Takes the tokens for a batch. The bucket owes at most one token afterwards.
+    /// Takes a token for a batch. The bucket owes at most one token afterwards.
     pub fn on_sealed(&mut self, now: Nanos, backlog: Backlog, pacing: Pacing) {
         let capacity = Nanos(BURST_BATCHES * pacing.interval.0);
-        let empty_at = self.empty_at.max(now.since(capacity)).plus(cost(backlog, pacing));
+        let empty_at = self.empty_at.max(now.since(capacity)).plus(pacing.interval);
         self.empty_at = empty_at.min(now.plus(pacing.interval));
 
         let is_sequential = backlog.first_arrival == backlog.last_arrival
@@ -72,17 +88,14 @@ impl BatchBudget {
     }
 }
 
-fn cost(backlog: Backlog, pacing: Pacing) -> Nanos {
-    Nanos(pacing.interval.0 * FULL_TOKEN_BYTES / FULL_TOKEN_BYTES.max(backlog.bytes as u64))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     const NOW: Nanos = Nanos(100_000_000);
     const ONE_WRITE: Backlog = Backlog { bytes: 0, first_arrival: NOW, last_arrival: NOW };
-    const BUSY: Pacing = Pacing { interval: Nanos(1_000_000), idle_since: None };
+    const BUSY: Pacing =
+        Pacing { interval: Nanos(1_000_000), idle_since: None, in_flight_bytes: 0 };
     const IDLE: Pacing = Pacing { idle_since: Some(Nanos(0)), ..BUSY };
 
     fn exhausted_budget() -> BatchBudget {
@@ -95,10 +108,14 @@ mod tests {
     }
 
     #[test]
-    fn after_a_burst_a_batch_waits_for_its_share_of_a_token() {
-        let budget = exhausted_budget();
-        let wait = |bytes| budget.due_at(Backlog { bytes, ..ONE_WRITE }, BUSY).since(NOW).0 / 1000;
-        assert_eq!([0, 64 << 10, 640 << 10].map(wait), [1000, 1000, 100]);
+    fn after_a_burst_only_a_large_batch_goes_without_a_token() {
+        let wait_us = |kib: usize, in_flight_kib: usize| {
+            let backlog = Backlog { bytes: kib << 10, ..ONE_WRITE };
+            let pacing = Pacing { in_flight_bytes: in_flight_kib << 10, ..BUSY };
+            exhausted_budget().due_at(backlog, pacing).since(NOW).0 / 1000
+        };
+        assert_eq!([wait_us(4, 4), wait_us(59, 80), wait_us(127, 4000)], [1000; 3]);
+        assert_eq!([wait_us(24, 4), wait_us(60, 80), wait_us(128, 4000)], [0; 3]);
     }
 
     #[test]
