@@ -50,13 +50,17 @@ impl DropCommand {
     }
 
     /// Returns `None` for any other command.
-    #[inline]
+    #[inline(always)]
     pub fn decode(command: &Command<'_>) -> Option<DropCommand> {
         if command.envelope.realm != RealmId::CORE || command.envelope.kind != core::DROP {
             return None;
         }
+        DropCommand::decode_payload(command.payload)
+    }
 
-        let (index, rest) = command.payload.split_first_chunk()?;
+    #[cold]
+    fn decode_payload(payload: &[u8]) -> Option<DropCommand> {
+        let (index, rest) = payload.split_first_chunk()?;
         let (offset, mut rest) = rest.split_first_chunk()?;
         let position = CommandPosition {
             index: Index(u64::from_le_bytes(*index)),

@@ -48,7 +48,7 @@ const PAGE: usize = 4096;
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 /// Huge pages stay enabled for this long after the heap has grown. A heap that grows more often
 /// belongs to a full load or to a start, where throughput matters more than the length of a round.
-const FAST_GROWTH_INTERVAL: Duration = Duration::from_millis(250);
+const FAST_GROWTH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The address at which the heap ended when an event loop last checked.
 static HEAP_END: AtomicUsize = AtomicUsize::new(0);

@@ -261,7 +261,7 @@ impl Kv {
     }
 
     /// Like `admit`, for a single put.
-    #[inline]
+    #[inline(always)]
     pub(super) fn admit_put(&mut self, put: &PutRef<'_>, meter: &Meter) -> Result<(), Status> {
         let access = self.store.required(meter);
         let added_bytes = self.put_size_bytes(put, access);
