@@ -561,7 +561,7 @@ impl History {
 
     /// Follows the predecessors of entry `number`, and returns the lowest entry number reached that
     /// is not less than `limit`. Charges each link that it follows. Passing n
-    /// predecessors takes about 2 log2 n steps, plus up to `links::UNLINKED_MAX` steps for the
+    /// predecessors takes about 3 log2 n steps, plus up to `links::UNLINKED_MAX` steps for the
     /// newest entries, which have no skip pointers yet.
     pub fn walk_back(&self, number: u64, limit: u64, meter: &Meter) -> u64 {
         let mut steps = 0;

@@ -1,10 +1,12 @@
 //! The links and skip pointers that chain the entries of a history.
 //!
 //! Each entry stores the distances to its predecessor, its successor, and an earlier jump target in
-//! the same chain. The jumps form a skew-binary list with lengths 1, 1, 3, 1, 1, 3, 7, and so on.
-//! Any entry of a chain of length n is therefore reached in about 2 log2 n steps, and a new jump is
-//! computed from two earlier jumps. Linking touches entries scattered across memory, so it is
-//! deferred and done in batches whose cache misses overlap.
+//! the same chain. Every seventh entry of a chain is an *anchor*, and the others jump to the last
+//! anchor. The jumps of the anchors form a skew-binary list with lengths 1, 1, 3, 1, 1, 3, 7, and so
+//! on. Any entry of a chain of length n is therefore reached in about 3 log2 n steps.
+//!
+//! A new anchor's jump is computed from two earlier anchors, which are rarely in the CPU cache.
+//! Linking is therefore deferred, and done in batches whose cache misses overlap.
 
 use crate::table::prefetch_line;
 
@@ -15,6 +17,10 @@ pub(super) const UNLINKED_MAX: u64 = 256;
 /// The number of bits that hold a jump's distance, which is enough for 134 million entries. Longer
 /// jumps are not stored.
 const DISTANCE_BITS: u32 = 27;
+/// The number of entries between two anchors.
+const GAP_LEN: u32 = 6;
+/// The tag of an anchor that jumps to the previous anchor.
+const ANCHOR_TAG: u32 = GAP_LEN + 1;
 
 #[derive(Default)]
 pub(super) struct Links {
@@ -36,13 +42,14 @@ struct Link {
     /// back has certainly been dropped.
     prev: u32,
     next: u32,
-    /// The upper bits hold the jump's rank, and the lower bits hold its distance. A jump of rank r
-    /// skips 2^r - 1 entries of the chain.
+    /// The upper bits hold a tag, and the lower bits hold the jump's distance. A tag up to `GAP_LEN`
+    /// counts the entries since the last anchor. An anchor with the tag `GAP_LEN` + r skips 2^r - 1
+    /// anchors. An entry without a jump counts as an anchor.
     jump: u32,
 }
 
 impl Link {
-    fn rank(self) -> u32 {
+    fn tag(self) -> u32 {
         self.jump >> DISTANCE_BITS
     }
 
@@ -60,9 +67,9 @@ impl Link {
 }
 
 /// Returns a value for `Link::jump`, which is 0 if the jump is too long.
-fn encode_jump(rank: u32, distance: u64) -> u32 {
-    let fits = distance < 1 << DISTANCE_BITS && rank < 1 << (u32::BITS - DISTANCE_BITS);
-    if fits { rank << DISTANCE_BITS | distance as u32 } else { 0 }
+fn encode_jump(tag: u32, distance: u64) -> u32 {
+    let fits = distance < 1 << DISTANCE_BITS && tag < 1 << (u32::BITS - DISTANCE_BITS);
+    if fits { tag << DISTANCE_BITS | distance as u32 } else { 0 }
 }
 
 impl Links {
@@ -105,39 +112,61 @@ impl Links {
     }
 
     fn link_pending(&mut self) {
-        let unlinked_numbers = self.linked_end.max(self.first)..self.end;
-        for number in unlinked_numbers.clone() {
-            let prev = number.saturating_sub(self.get(number).prev.into()).max(self.first);
-            self.prefetch(prev - self.get(prev).jump_distance());
+        let mut anchors = [0; UNLINKED_MAX as usize];
+        let mut anchor_count = 0;
+        for number in self.linked_end.max(self.first)..self.end {
+            // A branch would be mispredicted.
+            anchors[anchor_count] = number;
+            anchor_count += usize::from(self.link_to_last_anchor(number) == ANCHOR_TAG);
         }
+        let anchors = &anchors[..anchor_count];
 
-        for number in unlinked_numbers {
-            let Some(prev) =
-                self.get(number).prev_number(number).filter(|prev| *prev >= self.first)
-            else {
-                continue;
-            };
-
-            let prev_link = self.get_mut(prev);
-            // The distance fits, because both entries are in memory and 2^32 entries would take a
-            // hundred gigabytes.
-            prev_link.next = (number - prev) as u32;
-            let rank = prev_link.rank();
-            let middle = prev - prev_link.jump_distance();
-            let middle_link = self.get(middle.max(self.first));
-
-            // If the predecessor's jump and the jump after it have equal rank, combine them into
-            // one jump of the next rank.
-            let long_jump = encode_jump(rank + 1, number - middle + middle_link.jump_distance());
-            let combines = (rank > 0)
-                & (middle >= self.first)
-                & (middle_link.rank() == rank)
-                & (long_jump > 0);
-            self.get_mut(number).jump =
-                std::hint::select_unpredictable(combines, long_jump, encode_jump(1, number - prev));
-        }
-
+        anchors.iter().for_each(|anchor| self.prefetch(self.follow(*anchor)));
+        anchors.iter().for_each(|anchor| self.prefetch(self.follow(self.follow(*anchor))));
+        anchors.iter().for_each(|anchor| self.lengthen_jump(*anchor));
         self.linked_end = self.end;
+    }
+
+    /// Links an entry with its predecessor and with the last anchor. Returns the entry's tag.
+    #[inline]
+    fn link_to_last_anchor(&mut self, number: u64) -> u32 {
+        let prev = self.get(number).prev_number(number);
+        let Some(prev) = prev.filter(|prev| *prev >= self.first) else { return 0 };
+
+        let prev_link = self.get_mut(prev);
+        // The distance fits, because both entries are in memory and 2^32 entries would take a
+        // hundred gigabytes.
+        prev_link.next = (number - prev) as u32;
+        let (tag, distance) = std::hint::select_unpredictable(
+            prev_link.tag() >= ANCHOR_TAG,
+            (0, 0),
+            (prev_link.tag(), prev_link.jump_distance()),
+        );
+
+        let link = self.get_mut(number);
+        link.jump = encode_jump(tag + 1, number - prev + distance);
+        link.tag()
+    }
+
+    /// The target of an entry's jump, or the oldest retained entry if that comes later.
+    fn follow(&self, number: u64) -> u64 {
+        (number - self.get(number).jump_distance()).max(self.first)
+    }
+
+    /// If the jumps of the two anchors before a new one have equal tags, combines all three.
+    fn lengthen_jump(&mut self, anchor: u64) {
+        let target_of = |number| {
+            let target =
+                self.get(number).jump_target(number).filter(|target| *target >= self.first)?;
+            Some((target, self.get(target)))
+        };
+        let Some((last, last_link)) = target_of(anchor) else { return };
+        let Some((middle, middle_link)) = target_of(last) else { return };
+
+        let jump = encode_jump(last_link.tag() + 1, anchor - middle + middle_link.jump_distance());
+        if middle_link.tag() == last_link.tag() && jump > 0 {
+            self.get_mut(anchor).jump = jump;
+        }
     }
 
     fn prefetch(&self, number: u64) {
