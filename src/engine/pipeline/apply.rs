@@ -354,7 +354,7 @@ impl Apply {
         let views = reads.queries().issued_views();
         let meter = Meter::unlimited();
         let threshold_bytes = eviction::threshold_bytes(cx, paging, views);
-        // Otherwise each sweep would find the leaves that a waiting command has loaded, in vain.
+        // Mark the leaves of a waiting command as used, so that the sweep does not select them.
         if paging.blocks(Waiter::Command) && eviction.is_sweeping(cx, threshold_bytes) {
             paging.touch_awaited_leaves(cx, None);
         }

@@ -190,8 +190,12 @@ mod tests {
         wait_for(true);
 
         // This thread's arena does not move the program break, so the test only reports a growth.
-        HEAP_END.fetch_add(PAGE, Ordering::Release);
-        PREFAULT_THREAD.get().unwrap().unpark();
+        // It repeats the report, because the event loop of another test may reset `HEAP_END`.
+        for _ in (0..2000).take_while(|_| is_disabled()) {
+            HEAP_END.fetch_add(PAGE, Ordering::Release);
+            PREFAULT_THREAD.get().unwrap().unpark();
+            std::thread::sleep(Duration::from_millis(10));
+        }
         wait_for(false);
         wait_for(true);
     }

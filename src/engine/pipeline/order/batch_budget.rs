@@ -40,8 +40,8 @@ pub struct Pacing {
 }
 
 impl Pacing {
-    /// A large batch has three quarters of the size of those in flight. A closed loop then has two
-    /// or three batches, whatever the number of its clients.
+    /// A large batch has three quarters of the size of those in flight. A closed loop then keeps two
+    /// or three batches in flight, for any number of clients.
     fn large_batch_bytes(&self) -> usize {
         (self.in_flight_bytes / 4 * 3).clamp(LARGE_BYTES_MIN, LARGE_BYTES_MAX)
     }
