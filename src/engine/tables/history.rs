@@ -313,6 +313,7 @@ impl History {
         // Prefetch the memory that later entries will be written to. A new block is not in the CPU
         // cache.
         prefetch_lines(block.bytes.as_ptr().wrapping_add(old_len + 1024), 3);
+        prefetch_lines(block.ends.as_ptr().wrapping_add(block.ends.len() + 32).cast(), 1);
         varint::encode(distance, &mut block.bytes);
         block.reserve(parts.iter().map(|part| part.len()).sum());
         parts.iter().for_each(|part| block.bytes.extend_from_slice(part));

@@ -319,19 +319,19 @@ impl Table {
 
     /// The leaf that `path` leads to. A stale path may yield a different leaf or `None`.
     #[inline]
-    fn leaf(&self, mut path: TreePath) -> Option<&Leaf> {
+    fn leaf(&self, path: &TreePath) -> Option<&Leaf> {
         let mut node = match &self.root {
             Node::Leaf(page) => return Some(page),
             Node::Inner(inner) => inner,
         };
 
-        loop {
-            let index = path.next_child();
+        for index in path.children.iter().map(|index| usize::from(*index)) {
             match &node.children {
                 Children::Leaves(leaves) => return leaves.get(index),
                 Children::Inners(inners) => node = inners.get(index)?,
             }
         }
+        None
     }
 
     /// Writes a record. Returns true if the key already existed.

@@ -105,16 +105,20 @@ impl Links {
             Link { prev: u32::try_from(distance).unwrap_or(u32::MAX), ..Link::default() };
         self.end = number + 1;
 
-        self.prefetch(number - distance);
         if self.end - self.linked_end >= UNLINKED_MAX {
             self.link_pending();
         }
     }
 
     fn link_pending(&mut self) {
+        let pending = self.linked_end.max(self.first)..self.end;
+        for number in pending.clone() {
+            self.prefetch(number.saturating_sub(self.get(number).prev.into()));
+        }
+
         let mut anchors = [0; UNLINKED_MAX as usize];
         let mut anchor_count = 0;
-        for number in self.linked_end.max(self.first)..self.end {
+        for number in pending {
             // A branch would be mispredicted.
             anchors[anchor_count] = number;
             anchor_count += usize::from(self.link_to_last_anchor(number) == ANCHOR_TAG);
@@ -169,9 +173,12 @@ impl Links {
         }
     }
 
+    /// Prefetches the fields that linking uses. They may lie in two cache lines.
     fn prefetch(&self, number: u64) {
         let (chunk, index) = self.position(number.max(self.first));
-        prefetch_line((&raw const self.chunks[chunk][index]).cast());
+        let link = &self.chunks[chunk][index];
+        prefetch_line((&raw const link.next).cast());
+        prefetch_line((&raw const link.jump).cast());
     }
 
     pub fn truncate_front(&mut self, below: u64) {

@@ -55,6 +55,26 @@ impl Node {
         }
     }
 
+    /// The leaf that covers `key`, for a change that does not alter its records. The caller may
+    /// raise the leaf's generation up to `generation`.
+    pub fn leaf_mut(&mut self, key: &[u8], generation: u32, pool: &mut PagePool) -> &mut Leaf {
+        let mut node = match self {
+            Node::Leaf(leaf) => return leaf,
+            Node::Inner(inner) => inner,
+        };
+
+        loop {
+            let inner = Inner::unshare(node, pool);
+            inner.max_generation = inner.max_generation.max(generation);
+
+            let index = inner.find(key);
+            match &mut inner.children {
+                Children::Leaves(leaves) => return &mut leaves[index],
+                Children::Inners(inners) => node = &mut inners[index],
+            }
+        }
+    }
+
     /// Writes a record below this root. If the root splits, returns its new siblings, each with
     /// its separator.
     #[inline(always)]
@@ -183,8 +203,14 @@ impl Separators {
             PartialSearch::Line { head, start } => (head, start),
         };
 
-        let rest = &self.heads[start..self.heads.len().min(start + HEADS_PER_LINE)];
-        let mut index = start + rest.iter().map(|&other| usize::from(other < head)).sum::<usize>();
+        let rest = &self.heads[start..];
+        let count_lower = |heads: &[u64]| heads.iter().filter(|other| **other < head).count();
+        // The compiler unrolls the loop over a full line.
+        let mut index = start
+            + match rest.first_chunk::<HEADS_PER_LINE>() {
+                Some(line) => count_lower(line),
+                None => count_lower(rest),
+            };
         if self.heads.get(index) != Some(&head) {
             return index;
         }
@@ -444,19 +470,28 @@ impl Inner {
         (child < self.separators.len()).then(|| self.separators.get(child))
     }
 
-    /// Returns the node for writing, copying it first if a view shares it. Copying touches the
-    /// reference count of every child, each in a different cache line.
+    /// Returns the node for a write of a record below it.
+    #[inline]
     fn make_mut<'a>(node: &'a mut Arc<Inner>, pool: &mut PagePool) -> &'a mut Inner {
-        if Arc::strong_count(node) > 1 {
-            // Each child has a `Leaf`, and about as much in the arrays beside its separator.
-            let child_bytes = node.children.len() * 2 * size_of::<Leaf>();
-            pool.superseded_bytes += (child_bytes + node.separators.bytes.len()) as u64;
+        if !node.is_unique() {
             node.count_moved_separators(pool);
         }
 
-        let inner = Arc::make_mut(node);
+        let inner = Inner::unshare(node, pool);
         inner.max_generation = pool.changes.generation;
         inner
+    }
+
+    /// Copies the node if a view shares it. Copying touches the reference count of every child,
+    /// each in a different cache line.
+    #[inline]
+    fn unshare<'a>(node: &'a mut Arc<Inner>, pool: &mut PagePool) -> &'a mut Inner {
+        if !node.is_unique() {
+            // Each child has a `Leaf`, and about as much in the arrays beside its separator.
+            let child_bytes = node.children.len() * 2 * size_of::<Leaf>();
+            pool.superseded_bytes += (child_bytes + node.separators.bytes.len()) as u64;
+        }
+        Arc::make_mut(node)
     }
 
     /// A change of one separator reallocates and shifts all the others. They may take megabytes,

@@ -220,9 +220,9 @@ impl Table {
         };
         assert!(is_found, "a record and its value table disagree");
 
-        let mut pool = std::mem::take(&mut self.pool);
-        let page = page::pack(&[(Key::from_slice(key), &[])], &mut pool);
-        let leaf = &mut self.leaves_from_mut(key, pool.changes.generation)[0];
+        let pool = &mut self.pool;
+        let page = page::pack(&[(Key::from_slice(key), &[])], pool);
+        let leaf = self.root.leaf_mut(key, pool.changes.generation, pool);
         if let Leaf::Spilled(spilled) = leaf {
             pool.changes.mark_spilled_dirty(spilled);
         }
@@ -230,7 +230,6 @@ impl Table {
             *leaf = pool.paging.with_page(leaf, page.clone());
         }
         *pool.mark_dirty(leaf, false) = page;
-        self.pool = pool;
 
         let cleared_hash = record_hash(hash64(key), &[]);
         self.digest = self.digest.wrapping_sub(value.hash).wrapping_add(cleared_hash);

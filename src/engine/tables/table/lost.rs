@@ -129,7 +129,8 @@ impl Table {
     fn remove_lost_leaf(&mut self, LostRange { first_key, checksum, .. }: &LostRange) {
         let Some(record_count) = self.evicted_record_count(first_key, *checksum) else { return };
         let page = page::pack(&[(Key::from_slice(first_key), &[])], &mut self.pool);
-        self.leaves_from_mut(first_key, FIRST_GENERATION)[0] = Leaf::new(page, FIRST_GENERATION);
+        *self.root.leaf_mut(first_key, FIRST_GENERATION, &mut self.pool) =
+            Leaf::new(page, FIRST_GENERATION);
 
         let mut next_node =
             if let Node::Inner(inner) = &mut self.root { Some(inner) } else { None };

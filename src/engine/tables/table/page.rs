@@ -230,7 +230,7 @@ impl<'a> PageView<'a> {
         usize::from(u16_at(self.0, 0))
     }
 
-    #[inline]
+    #[inline(always)]
     fn prefix(&self) -> &'a [u8] {
         &self.0[HEADER_BYTES..HEADER_BYTES + usize::from(u16_at(self.0, 2))]
     }
@@ -250,7 +250,7 @@ impl<'a> PageView<'a> {
         HEADER_BYTES + usize::from(u16_at(self.0, 2))
     }
 
-    #[inline]
+    #[inline(always)]
     fn slots(&self) -> &'a [[u8; SLOT_BYTES]] {
         let start = self.slots_offset();
         self.0[start..start + SLOT_BYTES * self.count()].as_chunks::<SLOT_BYTES>().0
@@ -267,7 +267,7 @@ impl<'a> PageView<'a> {
         self.0.len() - self.slots_offset() - SLOT_BYTES * self.count() - self.heap_bytes()
     }
 
-    #[inline]
+    #[inline(always)]
     fn record(&self, slot: &[u8; SLOT_BYTES]) -> RecordHead<'a> {
         let offset = usize::from(u16::from_le_bytes([slot[4], slot[5]]));
         let len = usize::from(u16::from_le_bytes([slot[6], slot[7]]));
@@ -311,7 +311,8 @@ impl<'a> PageView<'a> {
     pub fn candidate_slot(&self, key: &[u8]) -> Option<(usize, usize)> {
         let hint = key_hint(key.strip_prefix(self.prefix())?);
         let slots = self.slots();
-        let low = slots.iter().map(|slot| usize::from(slot_hint(slot) < hint)).sum::<usize>();
+        // The slots were prefetched, so a binary search is faster than the scan in `find`.
+        let low = slots.partition_point(|slot| slot_hint(slot) < hint);
         slots.get(low).map(|slot| (low, self.record(slot).start))
     }
 

@@ -340,7 +340,7 @@ impl Table {
         key: &mut Vec<u8>,
     ) -> bool {
         image.first_key().copy_to(key);
-        let leaf = &mut self.leaves_from_mut(key, FIRST_GENERATION)[0];
+        let leaf = self.root.leaf_mut(key, FIRST_GENERATION, &mut self.pool);
         let is_evicted = matches!(leaf, Leaf::Evicted(current) if *current == leaf_ref);
 
         if is_evicted {
@@ -379,7 +379,7 @@ impl Table {
             return;
         }
 
-        let leaf_generation = match &mut self.leaves_from_mut(key, generation)[0] {
+        let leaf_generation = match self.root.leaf_mut(key, generation, &mut self.pool) {
             Leaf::Resident(resident) => &mut resident.generation,
             Leaf::Spilled(spilled) => &mut spilled.generation,
             Leaf::Evicted(_) => return,
@@ -389,10 +389,8 @@ impl Table {
 
     /// Makes the next checkpoint write the leaf of `key` again.
     pub(crate) fn mark_for_rewrite(&mut self, key: &[u8]) {
-        let mut pool = std::mem::take(&mut self.pool);
-        let generation = pool.changes.generation;
-        pool.mark_dirty(&mut self.leaves_from_mut(key, generation)[0], false);
-        self.pool = pool;
+        let leaf = self.root.leaf_mut(key, self.pool.changes.generation, &mut self.pool);
+        self.pool.mark_dirty(leaf, false);
     }
 
     /// Moves the CLOCK hand over the leaves of one inner node, from `key` on. Calls `visit` with
@@ -480,7 +478,7 @@ impl Table {
     /// Replaces the leaf that begins with `key` by `leaf_ref`, its place on disk. Keeps a leaf that
     /// is changed or in use.
     pub(crate) fn evict(&mut self, key: &[u8], leaf_ref: LeafRef, saved_generation: u32) {
-        let leaf = &mut self.leaves_from_mut(key, FIRST_GENERATION)[0];
+        let leaf = self.root.leaf_mut(key, FIRST_GENERATION, &mut self.pool);
         if matches!(leaf, Leaf::Spilled(spilled) if spilled.is_saved(key, saved_generation)) {
             *leaf = Leaf::Evicted(leaf_ref);
             self.pool.paging.evicted_count += 1;
@@ -496,24 +494,6 @@ impl Table {
             *leaf = Leaf::Evicted(leaf_ref);
             self.pool.paging.evicted_count += 1;
             self.pool.superseded_bytes += shared_bytes as u64;
-        }
-    }
-
-    /// A mutable `leaves_from`, for changes that do not alter the records. The caller may raise a
-    /// leaf's generation up to `generation`.
-    pub(super) fn leaves_from_mut(&mut self, key: &[u8], generation: u32) -> &mut [Leaf] {
-        let mut node = match &mut self.root {
-            Node::Leaf(leaf) => return std::slice::from_mut(leaf),
-            Node::Inner(inner) => triomphe::Arc::make_mut(inner),
-        };
-
-        loop {
-            let index = node.find(key);
-            node.max_generation = node.max_generation.max(generation);
-            match &mut node.children {
-                Children::Leaves(leaves) => return &mut leaves[index..],
-                Children::Inners(inners) => node = triomphe::Arc::make_mut(&mut inners[index]),
-            }
         }
     }
 }

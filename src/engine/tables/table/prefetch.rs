@@ -60,7 +60,7 @@ impl Table {
         let cache = self.path_cache.as_ref()?;
         let index = cache.find(key)?;
 
-        let path = cache.paths[index];
+        let path = &cache.paths[index];
         let slot = path.slot.ok()?;
         let leaf = self.leaf(path)?;
         let page = PageView(leaf.resident_page()?);
@@ -147,7 +147,8 @@ impl Table {
         for ((leaf, (tag, path)), key) in leaves.iter().zip(entries).zip(keys) {
             let Some(page) = leaf else { continue };
             if let Some((slot, position)) = PageView(page).candidate_slot(key.as_ref()) {
-                prefetch_lines(page[..].as_ptr().wrapping_add(position), 3);
+                // A record with a value of 100 bytes spans up to four lines.
+                prefetch_lines(page[..].as_ptr().wrapping_add(position), 4);
                 *tag = key_tag(key.as_ref());
                 path.level = 0;
                 path.slot = Ok(slot);

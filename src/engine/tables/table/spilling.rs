@@ -224,7 +224,7 @@ impl Table {
         self.pool.paging.spilled_count += group.leaves.len() as u64;
 
         for (first_key, range) in group.leaves {
-            let leaf = &mut self.leaves_from_mut(&first_key, FIRST_GENERATION)[0];
+            let leaf = self.root.leaf_mut(&first_key, FIRST_GENERATION, &mut self.pool);
             let &ResidentLeaf { generation, first_key_generation, .. } =
                 leaf.resident().expect("the leaf was found in memory");
             let records = leaf.record_count() as u32;

@@ -349,3 +349,17 @@ fn keys_compare_like_bytes() {
         );
     }
 }
+
+#[test]
+fn a_change_of_a_leafs_state_counts_the_inner_nodes_that_a_view_keeps() {
+    let mut table = Table::new();
+    (0..10_000u32).for_each(|key| _ = table.raw_put(&key.to_be_bytes(), &[0; 100]));
+    let _view = table.view();
+
+    table.root.leaf_mut(b"", FIRST_GENERATION, &mut table.pool);
+    let copied_bytes = table.superseded_bytes();
+    assert!(copied_bytes > 0);
+
+    table.root.leaf_mut(b"", FIRST_GENERATION, &mut table.pool);
+    assert_eq!(table.superseded_bytes(), copied_bytes, "the nodes are copied only once");
+}

@@ -273,11 +273,17 @@ impl Kv {
         self.admit_copies(self.copied_bytes(put, access), meter)
     }
 
-    #[inline]
+    #[inline(always)]
     fn admit_copies(&mut self, bytes: u64, meter: &Meter) -> Result<(), Status> {
         if bytes == 0 || self.level < STORAGE_LEVEL {
             return Ok(());
         }
+        self.take_copy_time(bytes, meter)
+    }
+
+    /// Takes the time for copying `bytes` from the budget of all clients.
+    #[cold]
+    fn take_copy_time(&mut self, bytes: u64, meter: &Meter) -> Result<(), Status> {
         let table = &mut self.store.tables[META];
         let now = self.applied_at;
         let stored_time = table
@@ -337,15 +343,18 @@ impl Kv {
 
     /// Estimates the bytes that a put adds. With `KEEP_VALUE` the existing value counts, because it
     /// is written again.
+    #[inline(always)]
     fn put_size_bytes(&self, put: &PutRef<'_>, access: Required<'_>) -> u64 {
         PUT_OVERHEAD_BYTES
             + (put.key.len() + self.kept_value_len(put, access).unwrap_or(put.value.len())) as u64
     }
 
+    #[inline(always)]
     fn copied_bytes(&self, put: &PutRef<'_>, access: Required<'_>) -> u64 {
         self.kept_value_len(put, access).filter(|len| *len > SMALL_COPY_BYTES).unwrap_or(0) as u64
     }
 
+    #[inline(always)]
     fn kept_value_len(&self, put: &PutRef<'_>, access: Required<'_>) -> Option<usize> {
         let keeps_value =
             put.flags & super::ops::flag::KEEP_VALUE != 0 && self.level >= LIMITS_LEVEL;
