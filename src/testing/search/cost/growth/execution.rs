@@ -38,7 +38,7 @@ pub struct Execution<'a> {
     gauge: Gauge<'a>,
     pub reporter: &'a Reporter,
     lengths: Lengths,
-    /// The process is killed if a step takes longer than this.
+    /// The process is killed if a phase, or the work for one `send`, takes longer than this.
     kill_after: Duration,
     /// Whether the reports include the first request of each step.
     pub has_samples: bool,
@@ -227,6 +227,9 @@ impl<'a> Execution<'a> {
     }
 
     fn send(&mut self, slot: u32, bytes: Vec<u8>) {
+        // The client's own time must not add up. It may need 15 ms to compress one request.
+        set_cpu_alarm(self.kill_after);
+
         if !bytes.is_empty() {
             self.gauge.play_event(Event::Bytes { slot, bytes });
         }
