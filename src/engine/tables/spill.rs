@@ -131,7 +131,17 @@ pub(crate) struct SpilledBytes {
     len: usize,
     checksum: u64,
     /// The first key of a leaf. It is empty for a history block.
-    first_key: Box<[u8]>,
+    first_key: FirstKey,
+}
+
+/// Where a spilled leaf has its first key.
+pub(crate) enum FirstKey {
+    InMemory(Box<[u8]>),
+    /// The key is only in the leaf's first `head_len` bytes, which have this checksum.
+    InFile {
+        head_len: usize,
+        checksum: u64,
+    },
 }
 
 #[derive(Clone)]
@@ -143,7 +153,7 @@ struct Place {
 
 impl SpilledBytes {
     /// Describes `bytes`, which are at `start` within `region`.
-    pub fn new(region: Arc<Region>, start: usize, bytes: &[u8], first_key: Box<[u8]>) -> Self {
+    pub fn new(region: Arc<Region>, start: usize, bytes: &[u8], first_key: FirstKey) -> Self {
         let place = Mutex::new(Place { region, start });
         SpilledBytes { place, len: bytes.len(), checksum: hash64(bytes), first_key }
     }
@@ -152,16 +162,21 @@ impl SpilledBytes {
         self.len
     }
 
-    pub fn first_key(&self) -> &[u8] {
+    pub fn first_key(&self) -> &FirstKey {
         &self.first_key
     }
 
     /// Reads the bytes with a blocking call. No peer has them in this form, so damage stops the
     /// node.
     pub fn read(&self) -> Vec<u8> {
+        self.read_head(self.len, self.checksum)
+    }
+
+    /// Like `read`, for the first `len` bytes.
+    pub fn read_head(&self, len: usize, checksum: u64) -> Vec<u8> {
         let Place { region, start } = lock(&self.place).clone();
-        let bytes = region.file.read(region.offset + start as u64, self.len);
-        bytes.filter(|bytes| hash64(bytes) == self.checksum).expect(
+        let bytes = region.file.read(region.offset + start as u64, len);
+        bytes.filter(|bytes| hash64(bytes) == checksum).expect(
             "a temporary file is damaged; check the disk, and start the node again \
             to replay its log",
         )

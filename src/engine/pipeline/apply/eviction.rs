@@ -20,6 +20,9 @@ const EVICTION_NODES_MAX: u64 = 512;
 /// A turn stops evicting after this many leaves. Evicting them takes about a third of a
 /// millisecond.
 const EVICTIONS_PER_TURN: usize = 1024;
+/// It also stops after this many bytes of keys. A list of leaves with long keys is nearly as large
+/// as the memory that their eviction frees.
+const KEY_BYTES_PER_TURN: usize = 2 << 20;
 /// Eviction pauses after this many sweeps over all leaves have evicted nothing, because only dirty
 /// leaves can then remain. The first sweep may be partial, and the second clears every
 /// recently-used mark.
@@ -171,7 +174,10 @@ impl Eviction {
             // Stop at the end of a sweep, so that one call never visits a leaf twice.
             let is_sweep_done = saved_tables.find_cold(machine, &mut cold);
             self.remaining_sweeps -= u8::from(is_sweep_done);
-            if is_sweep_done || cold.bytes >= excess_bytes || cold.count() >= EVICTIONS_PER_TURN {
+
+            let is_full =
+                cold.count() >= EVICTIONS_PER_TURN || cold.key_bytes() >= KEY_BYTES_PER_TURN;
+            if is_sweep_done || is_full || cold.bytes >= excess_bytes {
                 break;
             }
         }

@@ -94,6 +94,11 @@ impl ColdLeaves {
         self.keys.len()
     }
 
+    /// The memory that the leaves' keys take in this list.
+    pub fn key_bytes(&self) -> usize {
+        self.keys.size_bytes()
+    }
+
     pub(super) fn push(&mut self, id: PartId, first_key: Key<'_>, bytes: usize) {
         self.keys.push(&id, first_key);
         self.bytes += bytes as u64;

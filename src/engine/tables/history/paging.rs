@@ -19,7 +19,7 @@ use quorate_base::ports::TempFile;
 use super::{Block, History};
 use crate::access::{Fallible, PageAccess, ReadError};
 use crate::location::CorruptionError;
-use crate::spill::{Region, SpillBlocked, SpilledBytes};
+use crate::spill::{FirstKey, Region, SpillBlocked, SpilledBytes};
 use crate::table::{LeafReader, LeafRequest};
 
 /// Readers pause once the cached blocks have this size.
@@ -267,7 +267,7 @@ impl History {
         let bytes = &self.blocks[position].bytes;
         // `attach` drops all blocks at once, and closing the file is faster than freeing each.
         let region = Region::append(&file, bytes, false)?;
-        let spilled = SpilledBytes::new(region, 0, bytes, Box::default());
+        let spilled = SpilledBytes::new(region, 0, bytes, FirstKey::InMemory(Box::default()));
 
         self.evict_oldest();
         Block::summary_mut(&mut self.blocks[position]).spilled = Some(Arc::new(spilled));

@@ -72,6 +72,10 @@ impl KeyList {
         self.ends.len()
     }
 
+    pub fn size_bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
     pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
         (0..).map_while(|index| self.get(index))
     }
@@ -179,28 +183,30 @@ impl ChangeTracker {
     /// Whether the checkpoint in progress has yet to collect this leaf.
     fn is_uncollected(&self, leaf: &ResidentLeaf) -> bool {
         let page = PageView(&leaf.page);
-        self.collector.is_some()
-            && page.count() > 0
-            && self.awaits_collection(leaf.generation, page.key(0))
+        self.next_key_for(leaf.generation)
+            .is_some_and(|next_key| page.count() > 0 && page.key(0).compare(next_key).is_ge())
     }
 
     fn is_spill_uncollected(&self, leaf: &SpilledLeaf) -> bool {
-        self.awaits_collection(leaf.generation, Key::from_slice(leaf.bytes.first_key()))
+        self.next_key_for(leaf.generation).is_some_and(|next_key| *leaf.first_key() >= *next_key)
     }
 
-    fn awaits_collection(&self, generation: u32, first_key: Key<'_>) -> bool {
-        let Some(Collector { saved_generation, next_key }) = &self.collector else { return false };
+    /// Returns `Collector::next_key` if the checkpoint in progress needs this generation's leaves.
+    fn next_key_for(&self, generation: u32) -> Option<&[u8]> {
+        let Collector { saved_generation, next_key } = self.collector.as_ref()?;
         let is_newer = generation == self.generation;
-        generation > *saved_generation && !is_newer && first_key.compare(next_key).is_ge()
+        (generation > *saved_generation && !is_newer).then_some(next_key)
     }
 
-    /// Returns the leaf if the checkpoint in progress has yet to collect it.
-    fn clone_if_uncollected(&self, leaf: &Leaf) -> Option<ChangedLeaf> {
+    /// Returns the leaf if the checkpoint in progress has yet to collect it. If `is_after_next_key`,
+    /// the first key of a spilled leaf need not be read.
+    fn clone_if_uncollected(&self, leaf: &Leaf, is_after_next_key: bool) -> Option<ChangedLeaf> {
+        self.next_key_for(leaf.generation())?;
         match leaf {
             Leaf::Resident(resident) if self.is_uncollected(resident) => {
                 Some(ChangedLeaf::Resident(LeafImage(resident.page.clone())))
             }
-            Leaf::Spilled(spilled) if self.is_spill_uncollected(spilled) => {
+            Leaf::Spilled(spilled) if is_after_next_key || self.is_spill_uncollected(spilled) => {
                 Some(ChangedLeaf::Spilled(spilled.clone()))
             }
             _ => None,
@@ -265,12 +271,17 @@ impl Table {
         let (leaves, upper_bound) =
             self.dirty_leaves_from(&collector.next_key, collector.saved_generation);
 
-        let dirty_leaves =
-            || leaves.iter().filter(|leaf| leaf.generation() > collector.saved_generation);
-        dirty_leaves()
+        leaves
+            .iter()
+            .filter(|leaf| leaf.generation() > collector.saved_generation)
             .filter_map(Leaf::resident_page)
             .for_each(|page| prefetch_line(page[..].as_ptr()));
-        dirty_leaves().filter_map(|leaf| changes.clone_if_uncollected(leaf)).for_each(&mut visit);
+
+        // The first leaf covers `next_key`, so all others begin after it.
+        (0..)
+            .zip(leaves)
+            .filter_map(|(position, leaf)| changes.clone_if_uncollected(leaf, position > 0))
+            .for_each(&mut visit);
 
         let collector = upper_bound.map(|next_key| Collector {
             saved_generation: collector.saved_generation,

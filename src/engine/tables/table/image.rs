@@ -78,6 +78,21 @@ impl LeafImage {
     }
 }
 
+/// The most bytes that precede the end of the first key in the canonical form, besides that key.
+pub(super) const HEAD_OVERHEAD_BYTES: usize = 16;
+
+/// Parses the first key from the beginning of a leaf's canonical form.
+pub(super) fn parse_first_key(mut head: &[u8]) -> Option<Key<'_>> {
+    let input = &mut head;
+    let _count = varint::decode(input)?;
+    let prefix_len = varint::decode(input)?;
+    let prefix = varint::take_bytes(input, prefix_len)?;
+
+    let tail_len = varint::decode(input)?;
+    let _value_len = varint::decode(input)?;
+    Some(Key::new(prefix, varint::take_bytes(input, tail_len)?))
+}
+
 type Records<'a> = Vec<(Key<'a>, &'a [u8])>;
 
 /// Decodes leaves from their canonical form, reusing its buffers.

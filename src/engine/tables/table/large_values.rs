@@ -215,7 +215,7 @@ impl Table {
     fn clear_large(&mut self, key: &[u8], value: LargeValue, meter: &Meter) -> u128 {
         let is_found = match self.find_leaf(key) {
             Leaf::Evicted(leaf_ref) => value.hash as u64 == { leaf_ref.location.checksum },
-            Leaf::Spilled(spilled) => spilled.bytes.first_key() == key,
+            Leaf::Spilled(spilled) => spilled.first_key() == key,
             Leaf::Resident(leaf) => PageView(&leaf.page).find(key).is_ok(),
         };
         assert!(is_found, "a record and its value table disagree");

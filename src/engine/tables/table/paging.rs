@@ -446,11 +446,11 @@ impl Table {
                 continue;
             }
             if bytes >= SAVED_SPILL_BYTES_MAX {
-                return Some(spilled.bytes.first_key().to_vec());
+                return Some(spilled.first_key().into_owned());
             }
 
             bytes += leaf.size_bytes();
-            visit(Key::from_slice(spilled.bytes.first_key()), leaf.size_bytes());
+            visit(Key::from_slice(&spilled.first_key()), leaf.size_bytes());
         }
         next_key.map(<[u8]>::to_vec)
     }

@@ -5,22 +5,27 @@
 //! generations, and the next checkpoint copies it from the file. It then becomes an ordinary
 //! evicted leaf.
 
+use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
 
+use quorate_base::checksum::hash64;
 use quorate_base::ports::TempFile;
 
-use super::image::{LeafDecoder, LeafImage};
+use super::image::{HEAD_OVERHEAD_BYTES, LeafDecoder, LeafImage, parse_first_key};
 use super::leaf::{Leaf, ResidentLeaf};
 use super::page::{PAGE_MAX, PageView};
 use super::{FIRST_GENERATION, Table};
-use crate::spill::{Region, SpillBlocked, SpilledBytes, Spiller};
+use crate::spill::{FirstKey, Region, SpillBlocked, SpilledBytes, Spiller};
 
 /// Small leaves share a write of about this size. Its space is free once all of them are gone.
 const GROUP_BYTES: usize = 64 << 10;
 /// Caps the new bytes that one check considers, because a table that gets its spiller late has
 /// counted all earlier writes. No single write adds this much.
 const NEW_BYTES_MAX: u64 = 8 << 20;
+/// A longer first key leaves memory with its leaf. An inner node or the checkpoint's index already
+/// has a copy of it, and the memory quota allows for only one.
+const KEPT_KEY_BYTES_MAX: usize = 256;
 
 /// A changed leaf in a temporary file, in its canonical form.
 #[derive(Clone)]
@@ -41,9 +46,20 @@ impl SpilledLeaf {
         image.expect("this process has encoded the leaf")
     }
 
+    /// Reads a long key with a blocking call.
+    pub(super) fn first_key(&self) -> Cow<'_, [u8]> {
+        match *self.bytes.first_key() {
+            FirstKey::InMemory(ref key) => Cow::Borrowed(key),
+            FirstKey::InFile { head_len, checksum } => {
+                let head = self.bytes.read_head(head_len, checksum);
+                parse_first_key(&head).expect("this process has encoded the leaf").to_vec().into()
+            }
+        }
+    }
+
     /// See `ResidentLeaf::is_saved`.
     pub(super) fn is_saved(&self, first_key: &[u8], saved_generation: u32) -> bool {
-        self.generation <= saved_generation && self.bytes.first_key() == first_key
+        self.generation <= saved_generation && self.first_key() == first_key
     }
 }
 
@@ -126,6 +142,22 @@ impl Table {
     /// The number of leaves that are in a temporary file.
     pub fn spilled_count(&self) -> u64 {
         self.pool.paging.spilled_count
+    }
+
+    /// The memory that the first keys of the spilled leaves take.
+    #[cfg(test)]
+    pub(crate) fn spilled_key_bytes(&self) -> usize {
+        let first_nodes = Some(self.leaves_from(b""));
+        let nodes = std::iter::successors(first_nodes, |(_, key)| Some(self.leaves_from((*key)?)));
+
+        let key_bytes = |leaf: &Leaf| match leaf {
+            Leaf::Spilled(spilled) => match spilled.bytes.first_key() {
+                FirstKey::InMemory(key) => key.len(),
+                FirstKey::InFile { .. } => 0,
+            },
+            _ => 0,
+        };
+        nodes.flat_map(|(leaves, _)| leaves).map(key_bytes).sum()
     }
 
     /// Ends a write. No reference into the table exists now, so pages can leave memory.
@@ -230,9 +262,20 @@ impl Table {
             let records = leaf.record_count() as u32;
 
             let start = range.start;
-            let bytes = SpilledBytes::new(region.clone(), start, &group.bytes[range], first_key);
-            let bytes = Arc::new(bytes);
+            let encoded = &group.bytes[range];
+            let first_key = place_first_key(first_key, encoded);
+            let bytes = Arc::new(SpilledBytes::new(region.clone(), start, encoded, first_key));
             *leaf = Leaf::Spilled(SpilledLeaf { bytes, records, generation, first_key_generation });
         }
     }
+}
+
+/// Decides whether the first key of the `encoded` leaf stays in memory.
+fn place_first_key(key: Box<[u8]>, encoded: &[u8]) -> FirstKey {
+    if key.len() <= KEPT_KEY_BYTES_MAX {
+        return FirstKey::InMemory(key);
+    }
+
+    let head_len = encoded.len().min(key.len() + HEAD_OVERHEAD_BYTES);
+    FirstKey::InFile { head_len, checksum: hash64(&encoded[..head_len]) }
 }

@@ -62,6 +62,29 @@ fn a_checkpoint_takes_spilled_leaves_and_frees_their_file() {
 }
 
 #[test]
+fn a_spilled_leaf_keeps_no_long_key_in_memory() {
+    let long_key = |n: u64| [vec![b'k'; 100 * n as usize % 3000], key(n), vec![0; 300]].concat();
+    let mut node = spilling_node(1, 10);
+    (0..600).for_each(|n| node.put(0, long_key(n), vec![1; n as usize % 3 * 1000]));
+    assert!(node.state.tables[0].spilled_count() > 200);
+    assert!(node.state.tables[0].spilled_key_bytes() < 256);
+
+    // Writes and the checkpoint must agree on the leaves that are not collected yet.
+    let model = node.models[0].clone();
+    let mut numbers = (0..600).map(|n| n * 7 % 600);
+    assert!(node.save_with(|node| {
+        numbers.by_ref().take(50).for_each(|n| node.put(0, long_key(n), vec![2; 500]));
+        true
+    }));
+    assert_eq!(records(&node.saved_state().tables[0]), model);
+
+    node.save();
+    node.evict(1);
+    assert_eq!(node.state.tables[0].spilled_count(), 0);
+    assert_eq!(records(&node.state.tables[0]), node.models[0]);
+}
+
+#[test]
 fn a_checkpoint_frees_the_file_while_it_is_written() {
     let mut node = spilling_node(200, 10_000);
     touch_all(&mut node, 200);
