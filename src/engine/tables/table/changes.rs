@@ -31,12 +31,13 @@ pub(super) struct ChangeTracker {
     savepoint: Savepoint,
 }
 
-/// The lengths that a table's lists had when a view was taken. `Table::roll_back` truncates the
-/// lists to these lengths.
+/// The lengths of a table's lists, and its `DirtyStats`, when a view was taken. `Table::roll_back`
+/// restores them.
 #[derive(Clone, Copy, Default)]
 struct Savepoint {
     stale_keys: usize,
     preserved_pages: usize,
+    dirty_stats: DirtyStats,
 }
 
 /// The number and total size of dirty leaves.
@@ -111,6 +112,7 @@ impl ChangeTracker {
         let savepoint = Savepoint {
             stale_keys: self.stale_keys.len(),
             preserved_pages: self.preserved_pages.len(),
+            dirty_stats: self.dirty_stats,
         };
         ChangeTracker { savepoint, ..ChangeTracker::default() }
     }
@@ -172,12 +174,13 @@ impl ChangeTracker {
 
     fn count_dirty(&mut self, bytes: usize) {
         self.dirty_stats.leaves += 1;
-        self.count_growth(bytes);
+        self.dirty_stats.bytes += bytes as u64;
     }
 
-    /// Records that a changed leaf has grown.
-    pub fn count_growth(&mut self, bytes: usize) {
-        self.dirty_stats.bytes += bytes as u64;
+    /// Records that the page of a changed leaf has another size.
+    pub fn count_resize(&mut self, old_bytes: usize, new_bytes: usize) {
+        let other_bytes = self.dirty_stats.bytes.saturating_sub(old_bytes as u64);
+        self.dirty_stats.bytes = other_bytes + new_bytes as u64;
     }
 
     /// Whether the checkpoint in progress has yet to collect this leaf.
@@ -241,6 +244,7 @@ impl Table {
         let savepoint = view.pool.changes.savepoint;
         self.pool.changes.stale_keys.truncate(savepoint.stale_keys);
         self.pool.changes.preserved_pages.truncate(savepoint.preserved_pages);
+        self.pool.changes.dirty_stats = savepoint.dirty_stats;
     }
 
     /// Whether a checkpoint has listed this table. Later checkpoints then list it too.

@@ -554,7 +554,7 @@ fn grow(page: &mut Page, needed_bytes: usize, pool: &mut PagePool) {
     bytes[..front_len].copy_from_slice(&page[..front_len]);
     bytes[to..].copy_from_slice(&page[from..]);
 
-    pool.recycle(std::mem::replace(page, larger_page));
+    replace(page, larger_page, pool);
 }
 
 /// Repacks a page that is less than half full.
@@ -562,7 +562,7 @@ fn trim(page: &mut Page, pool: &mut PagePool) {
     let view = PageView(page);
     if page.len() > 512 && view.live_bytes() < page.len() / 2 {
         let new_page = pack(&entries(view).collect::<Vec<_>>(), pool);
-        pool.recycle(std::mem::replace(page, new_page));
+        replace(page, new_page, pool);
     }
 }
 
@@ -605,9 +605,7 @@ fn rebuild(page: &mut Page, index: usize, is_replace: bool, put: &mut Put<'_>) -
 
 /// Replaces the page of a changed leaf.
 fn replace(page: &mut Page, new_page: Page, pool: &mut PagePool) {
-    if new_page.len() > PAGE_MAX {
-        pool.changes.count_growth(new_page.len().saturating_sub(page.len()));
-    }
+    pool.changes.count_resize(page.len(), new_page.len());
     pool.recycle(std::mem::replace(page, new_page));
 }
 

@@ -133,6 +133,23 @@ fn a_value_that_grows_counts_as_changed_bytes() {
 }
 
 #[test]
+fn the_changed_bytes_follow_the_pages_in_any_order_of_inserts() {
+    for step in [1, 7919] {
+        let mut node = filled_node(1, 10);
+        (0..20_000).for_each(|n| node.put(0, key(n * step % 20_000), vec![1; 40]));
+
+        let table = &mut node.state.tables[0];
+        let stats = table.dirty_stats();
+        assert_eq!(stats.bytes, table.resident_bytes() as u64, "step {step}");
+
+        let view = table.view();
+        (0..10_000).for_each(|n| _ = table.raw_remove(&key(n)));
+        table.roll_back(&view);
+        assert_eq!(table.dirty_stats(), stats);
+    }
+}
+
+#[test]
 fn long_keys_with_a_common_prefix_share_the_pages_of_the_index() {
     let mut node = Node::new(1);
     for n in 0..300 {
