@@ -33,7 +33,8 @@ pub(super) struct Checkpoints {
     log_bytes: u64,
     /// The end of the history at that time.
     history_end: u64,
-    /// The evictable leaves of the checkpoints that have begun since the last one was committed.
+    /// The evictable leaves and history blocks of the checkpoints that have begun since the last one
+    /// was committed.
     uncommitted_bytes: u64,
     /// The last measurement of the state.
     progress: StateProgress,
@@ -134,7 +135,7 @@ impl Checkpoints {
         self.progress.is_memory_low
     }
 
-    /// An estimate of the changed leaves that eviction can free after the next checkpoint.
+    /// An estimate of the changes that eviction can free after the next checkpoint.
     pub fn unsaved_bytes(&self, cx: &Context) -> u64 {
         self.uncommitted_bytes + cx.machine.evictable_dirty_bytes()
     }
@@ -232,7 +233,12 @@ impl Checkpoints {
         }
 
         cx.machine.flush();
-        self.uncommitted_bytes = self.unsaved_bytes(cx);
+
+        // The checkpoint keeps its blocks of the history in memory, even if a command spills them.
+        let history = cx.machine.history();
+        let block_bytes = history.bytes_from(self.history_end).min(history.resident_bytes());
+        self.uncommitted_bytes = self.unsaved_bytes(cx) + block_bytes;
+
         let start = self.saved_tables.begin_checkpoint(&mut *cx.machine);
         cx.checkpoint.send(StateEvent::CheckpointBegun(cx.batches.last_applied(), Box::new(start)));
 
