@@ -238,6 +238,11 @@ impl History {
         self.bytes
     }
 
+    /// The memory that a view takes for its list of blocks.
+    pub fn view_bytes(&self) -> usize {
+        self.blocks.len() * size_of::<Arc<Block>>()
+    }
+
     /// The total size in bytes of entry `number` and all later entries.
     pub fn bytes_from(&self, number: u64) -> u64 {
         let block_bytes = |block: &Arc<Block>| {

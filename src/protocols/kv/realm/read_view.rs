@@ -43,6 +43,11 @@ impl Kv {
 
 /// Settings and revisions.
 impl ReadView {
+    /// The memory of the view itself, without the pages that it keeps alive.
+    pub fn memory_bytes(&self) -> usize {
+        size_of::<ReadView>() + self.store.history.view_bytes()
+    }
+
     pub fn revision(&self) -> u64 {
         self.store.revision
     }

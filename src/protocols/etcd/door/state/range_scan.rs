@@ -70,9 +70,10 @@ pub enum Pass {
 }
 
 impl RangeScan {
-    /// The memory that the scan uses, in bytes, excluding its read view.
+    /// The memory that the scan uses, in bytes, without the pages that its read view keeps alive.
     pub fn memory_bytes(&self) -> usize {
         size_of::<RangeScan>()
+            + self.view.as_deref().map_or(0, ReadView::memory_bytes)
             + self.key.len()
             + self.end.len()
             + self.sorted_records.memory_bytes()
