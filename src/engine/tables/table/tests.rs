@@ -128,6 +128,7 @@ fn compare_with_btreemap(seeds: std::ops::Range<u64>) {
         let mut table = Table::new();
         let mut model = Model::new();
         let key_space = *rng.pick(&[40, 400, 20_000]);
+
         for round in 0..8 {
             // Rounds with mostly writes alternate with rounds with mostly removals, so that pages
             // split and merge.
@@ -149,13 +150,16 @@ fn compare_with_btreemap(seeds: std::ops::Range<u64>) {
                 }
             }
             assert_matches_model(&table, &model);
+
             for _ in 0..200 {
                 let key = random_key(&mut rng, key_space);
                 table.prefetch_paths(&[key.clone(), Vec::new(), vec![0xff; 300]]);
                 assert_eq!(table.raw_get(&key), model.get(&key).map(Vec::as_slice));
+
                 let expected_rank =
                     model.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(&key[..]))).count();
                 assert_eq!(table.rank(&key, &Meter::unlimited()), expected_rank as u64);
+
                 let first = table.first_from(&key, &Meter::unlimited()).map(to_owned);
                 assert_eq!(
                     first,
@@ -164,6 +168,7 @@ fn compare_with_btreemap(seeds: std::ops::Range<u64>) {
                         .next()
                         .map(|(key, value)| (key.clone(), value.clone()))
                 );
+
                 for bound in [Bound::Included(key.as_slice()), Bound::Excluded(key.as_slice())] {
                     let expected = model
                         .range::<[u8], _>((bound, Bound::Unbounded))
@@ -186,6 +191,7 @@ fn compare_with_btreemap(seeds: std::ops::Range<u64>) {
                 }
             }
         }
+
         for key in model.keys() {
             assert!(table.raw_remove(key));
         }
