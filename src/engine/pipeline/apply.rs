@@ -110,8 +110,8 @@ pub struct Apply {
     stats: Stats,
     /// The number of batches between two comparisons of the replicas' digests.
     digest_interval: u64,
-    /// Whether outcomes were just sent in the middle of a batch. If so, the edge channels must be
-    /// checked for free slots again.
+    /// Whether outcomes or reads were just handled in the middle of a batch. If so, the edge
+    /// channels must be checked for free slots again.
     has_sent_early: bool,
 }
 
@@ -201,6 +201,11 @@ impl Apply {
 
     pub fn cluster_view(&self) -> &ClusterView {
         &self.cx.cluster_view
+    }
+
+    /// The time of the last turn.
+    pub fn last_turn_at(&self) -> Nanos {
+        self.cx.now
     }
 
     pub fn applied(&self) -> Index {
@@ -604,8 +609,8 @@ impl Apply {
         };
 
         if self.reads.on_write_applied(edge_id, command.envelope.sequence) {
-            self.outcomes.send(&mut self.cx, ctx.index);
-            self.reads.serve_deferred(&mut self.cx, &mut self.paging, edge_id);
+            let Apply { cx, reads, paging, outcomes, .. } = self;
+            reads.serve_after_write(cx, paging, outcomes, edge_id, ctx.index);
             self.has_sent_early = true;
         }
         Ok(CommandStep::Done)

@@ -198,8 +198,8 @@ pub enum EdgeOut {
     },
 }
 
-/// The results of one batch for one edge. The edge delivers the changes to watchers before it
-/// delivers the outcomes to clients.
+/// The results of one batch for one edge. In each `Section`, the edge delivers the changes to
+/// watchers before it delivers the outcomes to clients.
 #[derive(Clone, Debug, Default)]
 pub struct Outcomes {
     pub index: Index,
@@ -217,6 +217,30 @@ pub struct Outcomes {
     /// The batch's changes, shared by all edges. Each command with changes has one item (realm, end
     /// offset in `bytes`).
     pub changes: Arc<Changes>,
+    /// The responses to the reads that ran between the commands, and their places in the order.
+    pub responses: ReadResponses,
+    pub sections: Vec<Section>,
+}
+
+/// A part of `Outcomes`: changes, then outcomes, then responses. Each field counts the items up to
+/// the end of this part.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Section {
+    pub changes: usize,
+    pub outcomes: usize,
+    pub responses: usize,
+}
+
+impl Outcomes {
+    /// The section at `position`. The one after `sections` has the rest of the message.
+    pub fn section(&self, position: usize) -> Option<Section> {
+        let rest = Section {
+            changes: self.changes.items.len(),
+            outcomes: self.items.len(),
+            responses: self.responses.items.len(),
+        };
+        self.sections.get(position).copied().or((position == self.sections.len()).then_some(rest))
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -257,6 +281,16 @@ impl ReadResponses {
         self.finish(tag);
     }
 
+    /// Moves all responses of `other` to the end of this list. `other` keeps its buffers.
+    pub fn append(&mut self, other: &mut ReadResponses) {
+        let (count, offset) = (self.items.len(), self.bytes.len() as u32);
+        self.items.extend(other.items.drain(..).map(|(tag, end)| (tag, offset + end)));
+        self.views.extend(other.views.drain(..).map(|(position, view)| (count + position, view)));
+        self.exhausted.extend(other.exhausted.drain(..).map(|position| count + position));
+        self.bytes.append(&mut other.bytes);
+        self.costs.append(&mut other.costs);
+    }
+
     #[inline]
     pub fn is_exhausted(&self, position: usize) -> bool {
         self.exhausted.binary_search(&position).is_ok()
@@ -276,7 +310,8 @@ impl EdgeOut {
     pub fn heap_bytes(&self) -> usize {
         match self {
             EdgeOut::Outcomes(outcomes) => {
-                outcomes.replies.capacity() + outcomes.changes.bytes.capacity()
+                let response_bytes = outcomes.responses.bytes.capacity();
+                outcomes.replies.capacity() + outcomes.changes.bytes.capacity() + response_bytes
             }
             EdgeOut::ReadResponses(responses) => responses.bytes.capacity(),
             _ => 0,

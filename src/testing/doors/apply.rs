@@ -11,7 +11,9 @@ use quorate_kv as kv;
 use quorate_kv::ops::{Op, Put, WRITE, Write};
 use quorate_kv::{Kv, KvStatus};
 use quorate_pipeline::apply::{Apply, ApplyChannels, COMMANDS_PER_TURN};
-use quorate_pipeline::message::{ApplyIn, ApplyOut, EdgeOut, KeepAlives, ReadItem, Reads};
+use quorate_pipeline::message::{
+    ApplyIn, ApplyOut, EdgeOut, KeepAlives, Outcomes, ReadItem, ReadResponses, Reads, Section,
+};
 use quorate_pipeline::read_barrier::ReadBarrier;
 use quorate_tables::{Command, Envelope, RealmId};
 use quorate_wal::message::Base;
@@ -200,26 +202,37 @@ impl Harness {
         let mut messages = Vec::new();
         while let Some(message) = self.edge.1.try_recv() {
             match message {
-                EdgeOut::Outcomes(outcomes) => {
-                    messages.extend(
-                        outcomes.items.iter().map(|(sequence, _)| format!("write {sequence}")),
-                    );
-                }
-                EdgeOut::ReadResponses(responses) => {
-                    let mut start = 0;
-                    for &(after, end) in &responses.items {
-                        let response = &responses.bytes[start..end as usize];
-                        start = end as usize;
-                        let data =
-                            response.get(16..17).map_or("nothing".into(), String::from_utf8_lossy);
-                        messages.push(format!("read after {after}: {data}"));
-                    }
-                }
+                EdgeOut::Outcomes(outcomes) => messages.extend(describe_outcomes(&outcomes)),
+                EdgeOut::ReadResponses(responses) => messages.extend(describe_reads(&responses)),
                 other => panic!("{other:?}"),
             }
         }
         messages
     }
+}
+
+fn describe_outcomes(message: &Outcomes) -> Vec<String> {
+    let reads = describe_reads(&message.responses);
+    let mut lines = Vec::new();
+    let mut start = Section::default();
+
+    for end in (0..).map_while(|position| message.section(position)) {
+        let writes = &message.items[start.outcomes..end.outcomes];
+        lines.extend(writes.iter().map(|(sequence, _)| format!("write {sequence}")));
+        lines.extend_from_slice(&reads[start.responses..end.responses]);
+        start = end;
+    }
+    lines
+}
+
+fn describe_reads(responses: &ReadResponses) -> Vec<String> {
+    let mut start = 0;
+    let describe = |&(after, end): &(u64, u32)| {
+        let response = &responses.bytes[std::mem::replace(&mut start, end as usize)..end as usize];
+        let data = response.get(16..17).map_or("nothing".into(), String::from_utf8_lossy);
+        format!("read after {after}: {data}")
+    };
+    responses.items.iter().map(describe).collect()
 }
 
 fn tree_read() -> ReadItem {
@@ -352,24 +365,45 @@ fn local_reads_wait_for_the_known_commit_index() {
     );
 }
 
+/// Commits a batch that creates /x with `data`, and then 100 other znodes. A read of /x follows each
+/// write. Returns the messages that the edge must get.
+fn pipeline_reads_and_writes(harness: &mut Harness, data: &[u8]) -> Vec<String> {
+    let session = harness.open_session(seconds(1));
+    harness.apply_all();
+    harness.take_edge_messages();
+
+    let mut commands = vec![create(session, "/x", data)];
+    commands.extend((0..100).map(|number| create(session, &format!("/{number}"), b"")));
+    harness.commit(seconds(1), &commands);
+    harness.read(&Vec::from_iter(2..=102));
+    (2..=102).flat_map(|n| [format!("write {n}"), format!("read after {n}: a")]).collect()
+}
+
+#[test]
+fn the_reads_within_a_batch_share_one_message_with_its_outcomes() {
+    let mut harness = Harness::new();
+    let expected = pipeline_reads_and_writes(&mut harness, b"a");
+    harness.apply.turn(Nanos(0));
+
+    assert_eq!(harness.edge.1.len(), 1);
+    assert_eq!(harness.take_edge_messages(), expected);
+}
+
 #[test]
 fn batch_pauses_when_the_edge_channel_is_full() {
     let mut harness = Harness::new();
-    let session = harness.open_session(seconds(1));
-    let mut commands = vec![create(session, "/x", b"a")];
-    commands.extend((0..100).map(|_| set(session, b"b")));
-    harness.commit(seconds(1), &commands);
-    let awaited_sequences: Vec<u64> = (2..=102).collect();
-    harness.read(&awaited_sequences);
-    let mut messages = Vec::new();
-    for turn in 0..10 {
+    let expected = pipeline_reads_and_writes(&mut harness, &[b'a'; 140_000]);
+    for _ in 0..200 {
         let deadline = harness.apply.turn(Nanos(0)).deadline;
-        assert!(turn > 0 || deadline < Nanos::from_millis(1), "the stage must poll a full channel");
+        assert!(deadline < Nanos::from_millis(1), "the stage must poll a full channel");
+    }
+
+    let mut messages = Vec::new();
+    for _ in 0..200 {
         messages.extend(harness.take_edge_messages());
+        harness.apply.turn(Nanos(0));
     }
     assert_eq!(harness.apply.turn(Nanos(0)).deadline, Nanos::MAX);
-    let mut expected = vec!["write 1".to_owned(), "write 2".into(), "read after 2: a".into()];
-    expected.extend((3..=102).flat_map(|n| [format!("write {n}"), format!("read after {n}: b")]));
     assert_eq!(messages, expected);
 }
 

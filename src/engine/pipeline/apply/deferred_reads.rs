@@ -6,6 +6,11 @@ use std::collections::BTreeMap;
 
 use crate::message::Reads;
 
+/// The number of buffers that are kept for reuse.
+const SPARE_COUNT_MAX: usize = 128;
+/// Such a buffer keeps at most this many bytes for its items, and as many for its queries.
+const SPARE_BYTES_MAX: usize = 1 << 10;
+
 /// The deferred reads of one edge.
 #[derive(Debug, Default)]
 pub struct DeferredReads {
@@ -13,6 +18,7 @@ pub struct DeferredReads {
     reads_by_awaited_write: BTreeMap<u64, Reads>,
     /// The sequence number of the edge's last applied write.
     applied_sequence: u64,
+    spare_buffers: Vec<Reads>,
 }
 
 impl DeferredReads {
@@ -28,7 +34,10 @@ impl DeferredReads {
         for (index, item) in reads.items.iter().enumerate() {
             let group = match item.after_sequence {
                 sequence if sequence <= applied_sequence => &mut ready,
-                sequence => self.reads_by_awaited_write.entry(sequence).or_insert_with(empty_reads),
+                sequence => self
+                    .reads_by_awaited_write
+                    .entry(sequence)
+                    .or_insert_with(|| self.spare_buffers.pop().unwrap_or_else(empty_reads)),
             };
             group.push(*item, reads.query(index));
         }
@@ -50,6 +59,14 @@ impl DeferredReads {
     pub fn take_ready(&mut self) -> Option<Reads> {
         let first = self.reads_by_awaited_write.first_entry()?;
         (*first.key() <= self.applied_sequence).then(|| first.remove())
+    }
+
+    /// Keeps the buffer of served reads for later ones.
+    pub fn recycle(&mut self, mut reads: Reads) {
+        if self.spare_buffers.len() < SPARE_COUNT_MAX {
+            reads.clear(SPARE_BYTES_MAX);
+            self.spare_buffers.push(reads);
+        }
     }
 
     pub fn has_ready(&self) -> bool {

@@ -11,7 +11,7 @@ use quorate_tables::{Command, Envelope};
 use super::context::Context;
 use super::memory_use::CachedMemoryUse;
 use super::queries::MESSAGE_BYTES;
-use crate::message::{ApplyOut, Changes, EdgeOut, Outcomes};
+use crate::message::{ApplyOut, Changes, EdgeOut, Outcomes, ReadResponses, Section};
 
 /// Changes up to this size are never discarded.
 const CHANGE_BYTES_MIN: u64 = 1 << 20;
@@ -197,6 +197,25 @@ impl OutcomeCollector {
         Some(edge_id)
     }
 
+    /// Moves `responses` into the message to an edge, behind the outcome that `collect` has just
+    /// kept. Returns false if they need a message of their own.
+    pub fn try_add_responses(&mut self, edge_id: u8, responses: &mut ReadResponses) -> bool {
+        let message = &mut self.outcomes[usize::from(edge_id)];
+        let is_too_large = message.responses.bytes.len() + responses.bytes.len() > MESSAGE_BYTES;
+        // The edge reports expired commands last, but these reads must follow them.
+        if is_too_large || message.last_expired > 0 {
+            return false;
+        }
+
+        message.responses.append(responses);
+        message.sections.push(Section {
+            changes: self.changes.items.len(),
+            outcomes: message.items.len(),
+            responses: message.responses.items.len(),
+        });
+        true
+    }
+
     /// The size of the last command's output.
     #[inline]
     pub fn last_command_bytes(&self) -> usize {
@@ -223,20 +242,12 @@ impl OutcomeCollector {
                 continue;
             }
 
-            let item_count = outcomes.items.len();
-            let reply_bytes = outcomes.replies.len();
-            let mut message = take(outcomes);
+            let has_commands = !outcomes.items.is_empty() || outcomes.last_expired > 0;
+            let mut message = replace(outcomes, preallocate_like(outcomes));
             message.index = index;
-            message.memory_use =
-                (item_count > 0 || message.last_expired > 0).then(|| self.memory_use.get(cx));
+            message.memory_use = has_commands.then(|| self.memory_use.get(cx));
             message.changes = changes.clone();
             cx.edges.send(edge_id, EdgeOut::Outcomes(message));
-
-            // Preallocate the buffers, because the next message is likely to be about as large as
-            // this one.
-            outcomes.items.reserve(item_count);
-            outcomes.costs.reserve(item_count);
-            outcomes.replies.reserve(reply_bytes.min(MESSAGE_BYTES));
         }
     }
 
@@ -257,6 +268,20 @@ impl OutcomeCollector {
         let applied_sequences = take(&mut self.applied_sequences);
         cx.order.report(ApplyOut::Applied { index, applied_sequences, state_size });
     }
+}
+
+/// Creates an empty message. It is likely to become about as large as the `last` one.
+fn preallocate_like(last: &Outcomes) -> Outcomes {
+    let mut next = Outcomes::default();
+    next.items.reserve(last.items.len());
+    next.costs.reserve(last.items.len());
+    next.replies.reserve(last.replies.len().min(MESSAGE_BYTES));
+
+    next.sections.reserve(last.sections.len());
+    next.responses.items.reserve(last.responses.items.len());
+    next.responses.costs.reserve(last.responses.items.len());
+    next.responses.bytes.reserve(last.responses.bytes.len());
+    next
 }
 
 /// Appends a command's output to a message. Moves a large buffer instead, if possible.

@@ -138,6 +138,25 @@ impl QueryRunner {
         self.resume(cx, paging)
     }
 
+    /// Starts serving `reads`, but sends nothing. If all of them run at once and `take_responses`
+    /// accepts the result, returns their buffer. Otherwise `resume` continues with them.
+    pub fn try_serve(
+        &mut self,
+        cx: &mut Context,
+        paging: &mut Paging,
+        reads: Reads,
+        take_responses: impl FnOnce(&mut ReadResponses) -> bool,
+    ) -> Option<Reads> {
+        assert!(!self.is_busy(), "reads would be served out of order");
+        let mut message = Message { reads, next: 0 };
+        if self.run(cx, paging, &mut message) && take_responses(&mut self.responses) {
+            return Some(message.reads);
+        }
+
+        self.message = Some(message);
+        None
+    }
+
     /// Continues serving the current message. Returns true once all its reads are served.
     pub fn resume(&mut self, cx: &mut Context, paging: &mut Paging) -> bool {
         let has_room = |message: &mut Message| cx.edges.has_room(message.reads.edge_id);
@@ -146,7 +165,11 @@ impl QueryRunner {
         let read_count = (message.reads.items.len() - message.next).min(READ_RECORDS_PER_TURN);
         self.responses.bytes.reserve((self.average_response_bytes * read_count).min(MESSAGE_BYTES));
         self.responses.costs.reserve(read_count);
-        let is_done = self.run(cx, paging, &mut message);
+        let mut is_done = self.run(cx, paging, &mut message);
+        while !is_done && self.is_full() && cx.edges.has_room(message.reads.edge_id) {
+            self.send_responses(cx, message.reads.edge_id);
+            is_done = self.run(cx, paging, &mut message);
+        }
 
         if !self.is_within_query() {
             let average_bytes = self.responses.bytes.len() / self.responses.items.len().max(1);
@@ -159,13 +182,18 @@ impl QueryRunner {
         is_done
     }
 
+    /// Whether the responses must be sent before the next read begins.
+    fn is_full(&self) -> bool {
+        self.responses.bytes.len() >= MESSAGE_BYTES && !self.is_within_query()
+    }
+
     /// Executes reads until one of them must wait. Returns true if none is left.
     fn run(&mut self, cx: &mut Context, paging: &mut Paging, message: &mut Message) -> bool {
         while let Some((item, query)) = message.peek() {
             if paging.trim_read_cache(cx) {
                 self.turn_work = self.turn_work.max(self.slice);
             }
-            if self.turn_work >= self.turn_work_max {
+            if self.turn_work >= self.turn_work_max || self.is_full() {
                 return false;
             }
 
@@ -219,7 +247,7 @@ impl QueryRunner {
         self.counted_work = 0;
     }
 
-    /// Makes room for the response to the next read, and fetches the records that it needs.
+    /// Fetches the records that the next read needs.
     #[inline]
     fn prepare(&mut self, cx: &mut Context, paging: &mut Paging, message: &Message) -> Readiness {
         if self.is_within_query() {
@@ -227,13 +255,6 @@ impl QueryRunner {
         }
 
         let Message { reads, next } = message;
-        if self.responses.bytes.len() >= MESSAGE_BYTES {
-            if !cx.edges.has_room(reads.edge_id) {
-                return Readiness::Blocked;
-            }
-            self.send_responses(cx, reads.edge_id);
-        }
-
         if next.is_multiple_of(PREFETCH_KEYS_MAX) {
             let machine = cx.machine.unshared_mut();
             reads.prefetch_group(*next, |realm, queries| machine.prefetch_reads(realm, queries));

@@ -10,6 +10,7 @@ use quorate_base::ports::CommandPosition;
 
 use super::context::Context;
 use super::deferred_reads::DeferredReads;
+use super::outcomes::OutcomeCollector;
 use super::paging::{Paging, Waiter};
 use super::queries::QueryRunner;
 use crate::message::Reads;
@@ -204,9 +205,39 @@ impl ReadScheduler {
         deferred.has_ready()
     }
 
-    /// Serves the deferred reads whose write has been applied. Returns false if some remain, in
-    /// which case the commands must pause.
-    pub fn serve_deferred(&mut self, cx: &mut Context, paging: &mut Paging, edge_id: u8) -> bool {
+    /// Serves the reads that have waited for the last command. Their responses join the message
+    /// with its outcome if possible, so that a batch needs only one message. If `blocks_commands`
+    /// is true afterwards, the commands must pause.
+    pub fn serve_after_write(
+        &mut self,
+        cx: &mut Context,
+        paging: &mut Paging,
+        outcomes: &mut OutcomeCollector,
+        edge_id: u8,
+        index: Index,
+    ) {
+        // This command has overtaken a queue of reads, so its reads join that queue.
+        if self.queries.is_busy() {
+            return outcomes.send(cx, index);
+        }
+
+        let deferred = &mut self.deferred[usize::from(edge_id)];
+        while let Some(reads) = deferred.take_ready() {
+            let add = |responses: &mut _| outcomes.try_add_responses(edge_id, responses);
+            let Some(buffer) = self.queries.try_serve(cx, paging, reads, add) else { break };
+            deferred.recycle(buffer);
+        }
+
+        if self.queries.is_busy() {
+            outcomes.send(cx, index);
+            if self.queries.resume(cx, paging) {
+                self.serve_deferred(cx, paging, edge_id);
+            }
+        }
+    }
+
+    /// Serves the deferred reads whose write has been applied. Returns false if some remain.
+    fn serve_deferred(&mut self, cx: &mut Context, paging: &mut Paging, edge_id: u8) -> bool {
         let deferred = &mut self.deferred[usize::from(edge_id)];
         while deferred.has_ready() {
             if self.queries.is_busy() || !cx.edges.has_room(edge_id) {

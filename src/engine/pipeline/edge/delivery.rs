@@ -3,18 +3,18 @@
 use quorate_api::door::{Outcome, ReadResult};
 
 use super::clients::Clients;
-use crate::message::{Outcomes, ReadResponses};
+use crate::message::{Outcomes, ReadResponses, Section};
 
 /// A message, and how much of it is delivered. One change may affect thousands of sessions, so
 /// delivery can span several turns.
 pub enum Delivery {
-    Outcomes { message: Outcomes, next_change: usize, next_item: usize },
+    Outcomes { message: Outcomes, next_section: usize, delivered: Section },
     Responses { message: ReadResponses, next_item: usize },
 }
 
 impl Delivery {
     pub fn of_outcomes(message: Outcomes) -> Delivery {
-        Delivery::Outcomes { message, next_change: 0, next_item: 0 }
+        Delivery::Outcomes { message, next_section: 0, delivered: Section::default() }
     }
 
     pub fn of_responses(message: ReadResponses) -> Delivery {
@@ -24,20 +24,43 @@ impl Delivery {
     /// Delivers as much as this turn's work limit allows. Returns true once all is delivered.
     pub fn advance(&mut self, clients: &mut Clients) -> bool {
         match self {
-            Delivery::Outcomes { message, next_change, next_item } => {
-                deliver_changes(clients, message, next_change)
-                    && deliver_outcomes(clients, message, next_item)
+            Delivery::Outcomes { message, next_section, delivered } => {
+                while let Some(end) = message.section(*next_section) {
+                    if !deliver_section(clients, message, delivered, end) {
+                        return false;
+                    }
+                    *next_section += 1;
+                }
+
+                clients.fail_writes_below(message.last_expired + 1);
+                true
             }
             Delivery::Responses { message, next_item } => {
-                deliver_responses(clients, message, next_item)
+                deliver_responses(clients, message, next_item, message.items.len())
             }
         }
     }
 }
 
-fn deliver_changes(clients: &mut Clients, outcomes: &Outcomes, index: &mut usize) -> bool {
+fn deliver_section(
+    clients: &mut Clients,
+    message: &Outcomes,
+    delivered: &mut Section,
+    end: Section,
+) -> bool {
+    deliver_changes(clients, message, &mut delivered.changes, end.changes)
+        && deliver_outcomes(clients, message, &mut delivered.outcomes, end.outcomes)
+        && deliver_responses(clients, &message.responses, &mut delivered.responses, end.responses)
+}
+
+fn deliver_changes(
+    clients: &mut Clients,
+    outcomes: &Outcomes,
+    index: &mut usize,
+    count: usize,
+) -> bool {
     let Clients { doors, connections, .. } = clients;
-    let items = &outcomes.changes.items;
+    let items = &outcomes.changes.items[..count];
     while let Some(&(realm, end)) = items.get(*index) {
         if connections.work.is_budget_spent() {
             return false;
@@ -52,8 +75,13 @@ fn deliver_changes(clients: &mut Clients, outcomes: &Outcomes, index: &mut usize
     true
 }
 
-fn deliver_outcomes(clients: &mut Clients, outcomes: &Outcomes, index: &mut usize) -> bool {
-    while let Some(&(sequence, end)) = outcomes.items.get(*index) {
+fn deliver_outcomes(
+    clients: &mut Clients,
+    outcomes: &Outcomes,
+    index: &mut usize,
+    count: usize,
+) -> bool {
+    while let Some(&(sequence, end)) = outcomes.items[..count].get(*index) {
         if clients.connections.work.is_budget_spent() {
             return false;
         }
@@ -70,13 +98,16 @@ fn deliver_outcomes(clients: &mut Clients, outcomes: &Outcomes, index: &mut usiz
         clients.fail_writes_below(sequence);
         clients.complete_write(sequence, Outcome::Done { index: outcomes.index, reply }, cost);
     }
-
-    clients.fail_writes_below(outcomes.last_expired + 1);
     true
 }
 
-fn deliver_responses(clients: &mut Clients, responses: &ReadResponses, index: &mut usize) -> bool {
-    while let Some(&(tag, end)) = responses.items.get(*index) {
+fn deliver_responses(
+    clients: &mut Clients,
+    responses: &ReadResponses,
+    index: &mut usize,
+    count: usize,
+) -> bool {
+    while let Some(&(tag, end)) = responses.items[..count].get(*index) {
         if clients.connections.work.is_budget_spent() {
             return false;
         }
