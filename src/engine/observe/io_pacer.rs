@@ -72,10 +72,15 @@ impl IoPacer {
         self.log_bytes.set(log_bytes);
     }
 
+    /// Whether background work should yield to the log at this time.
+    pub fn is_log_active(&self, now: Nanos) -> bool {
+        now.0 < self.busy_until.read() && !self.is_disabled.load(Ordering::Relaxed)
+    }
+
     /// How long to pause after `work`. The pause equals the work while the log has its usual
     /// latency, and is 0 while the log is idle.
     pub fn pause_after(&self, now: Nanos, work: Nanos) -> Nanos {
-        if now.0 >= self.busy_until.read() || self.is_disabled.load(Ordering::Relaxed) {
+        if !self.is_log_active(now) {
             return Nanos(0);
         }
 

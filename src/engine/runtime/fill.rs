@@ -20,6 +20,11 @@ const FAST_FILL_CHUNK_BYTES: usize = 4 << 20;
 /// A segment is filled only if the log has used the previous one for this many times the duration
 /// of those writes.
 const INTERVAL_TO_FILL_RATIO: u32 = 16;
+/// Beside an active log, a fill writes one chunk in this time, which is 64 MB/s. A disk with a quota
+/// shows no higher latency until the quota is used up, and then it stops the log too.
+const CHUNK_INTERVAL: Nanos = Nanos(4_000_000);
+/// A fill exceeds that rate unless it is this many times as fast as the log.
+const LEAD_FACTOR: u64 = 3;
 /// The log may be waiting for the same thread to create a segment.
 const PAUSE_MAX: Nanos = Nanos(50_000_000);
 
@@ -59,11 +64,12 @@ impl Fill {
     pub fn apply(self, file: &File, len: u64, pacer: &IoPacer) -> io::Result<Duration> {
         let chunk_bytes = if self == Fill::Fast { FAST_FILL_CHUNK_BYTES } else { FILL_CHUNK_BYTES };
         let zeros = BlockMut::zeroed(chunk_bytes.min(len as usize)).freeze();
-        let log_bytes_max = pacer.log_bytes.read() + len / 2;
+        let log_bytes_before = pacer.log_bytes.read();
 
         let mut write_time = Duration::ZERO;
         for offset in (0..len).step_by(chunk_bytes) {
-            let is_urgent = self == Fill::Allocate || pacer.log_bytes.read() > log_bytes_max;
+            let log_growth = pacer.log_bytes.read().saturating_sub(log_bytes_before);
+            let is_urgent = self == Fill::Allocate || log_growth > len / 2;
             if is_urgent && try_allocate(file, offset, len - offset)? {
                 // Extrapolate from the part that has been written.
                 return Ok(write_time.mul_f64(len as f64 / offset.max(1) as f64));
@@ -72,8 +78,15 @@ impl Fill {
             let chunk = &zeros.padded()[..chunk_bytes.min((len - offset) as usize)];
             if is_urgent || self == Fill::Fast {
                 file.write_all_at(chunk, offset)?;
-            } else {
-                write_time += paced(pacer, Task::Fill, || file.write_all_at(chunk, offset))?;
+                continue;
+            }
+
+            let next_chunk_at = clock::now().plus(CHUNK_INTERVAL);
+            write_time += paced(pacer, Task::Fill, || file.write_all_at(chunk, offset))?;
+
+            let now = clock::now();
+            if pacer.is_log_active(now) && offset >= LEAD_FACTOR * log_growth {
+                std::thread::sleep(Duration::from_nanos(next_chunk_at.since(now).0));
             }
         }
         Ok(write_time)
@@ -115,6 +128,17 @@ impl SegmentFiller {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_fill_leaves_bandwidth_for_an_active_log() {
+        let pacer = IoPacer::default();
+        pacer.on_log_write(clock::now().plus(Nanos::from_millis(600_000)), Nanos(1), 0);
+        let file = rustix::fs::memfd_create("fill", rustix::fs::MemfdFlags::empty()).unwrap();
+
+        let started_at = Instant::now();
+        Fill::Throttled.apply(&File::from(file), 8 << 20, &pacer).unwrap();
+        assert!(started_at.elapsed() > Duration::from_millis(120), "more than 70 MB/s");
+    }
 
     #[test]
     fn only_a_slowly_growing_log_gets_zeros() {
