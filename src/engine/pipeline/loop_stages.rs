@@ -20,6 +20,8 @@ use crate::wal_writer::WalWriter;
 
 /// How long a loop that is stopping waits for work in progress.
 const STOP_TIMEOUT: Nanos = Nanos(1_000_000_000);
+/// While the apply stage is idle, the protocols see the node's state at most this often.
+const PUBLISH_INTERVAL: Nanos = Nanos(20_000_000);
 
 /// The stages that run in one event loop. They reach the stages of other loops through channels,
 /// which wake the receiving loop.
@@ -35,6 +37,7 @@ pub struct LoopStages {
     /// Set only in the apply stage's loop, which publishes the state and the cluster view to the
     /// doors.
     doors: Option<Arc<Servers>>,
+    published_at: Nanos,
     /// The deadline of a shutdown in progress.
     stop_deadline: Option<Nanos>,
     is_done: bool,
@@ -103,6 +106,19 @@ impl LoopStages {
         Turn { has_more_work: !self.is_done, ..turn }
     }
 
+    /// Shows the state to the protocols after a turn of the apply stage. Other rounds change only
+    /// a few gauges, so most of them skip this.
+    fn publish_state(&mut self, now: Nanos) {
+        let (Some(doors), Some(apply)) = (&self.doors, &self.apply) else { return };
+        if apply.last_turn_at() < now && now.since(self.published_at) < PUBLISH_INTERVAL {
+            return;
+        }
+
+        self.published_at = now;
+        let (cluster_view, machine) = (apply.cluster_view(), apply.machine());
+        doors.observe(&NodeState { now, cluster_view, machine });
+    }
+
     fn progress(&self) -> Progress {
         let replica = self.order.as_ref().map(Order::replica);
         Progress {
@@ -145,13 +161,7 @@ impl StageGroup for LoopStages {
         }
         let turn = self.stages().run_round(now, ports);
 
-        if let (Some(doors), Some(apply)) = (&self.doors, &self.apply) {
-            doors.observe(&NodeState {
-                now,
-                cluster_view: apply.cluster_view(),
-                machine: apply.machine(),
-            });
-        }
+        self.publish_state(now);
         if let Some(reason) = self.halt_reason() {
             tracing::error!("stopping: {reason}");
             self.is_done = true;

@@ -6,7 +6,7 @@ mod disk;
 
 use cluster::{Cluster, HOP_TIME};
 use disk::DiskModel;
-use quorate_base::PAGE;
+use quorate_base::{Nanos, PAGE};
 
 fn three_nodes(disk: DiskModel) -> Cluster {
     let mut cluster = Cluster::new(3, disk);
@@ -82,6 +82,24 @@ fn a_light_load_does_not_wait_for_batches() {
     println!("1,000/s: {report}");
 
     assert!(report.percentile_us(50) <= lone_us + lone_us / 20, "{report}");
+}
+
+#[test]
+fn at_a_low_rate_most_commits_travel_with_the_next_batch() {
+    let report = three_nodes(DiskModel::CLOUD).run_open_loop(200, 400);
+    println!("200/s: {report}");
+
+    assert!(report.per_batch(report.counts.messages) < 4.8, "{report}");
+}
+
+/// A disk may be fast until it reaches its quota.
+#[test]
+fn a_high_rate_stays_within_the_quota_of_a_fast_disk() {
+    let disk = DiskModel { latency: Nanos(200_000), iops: 100_000, ..DiskModel::CLOUD };
+    let report = three_nodes(disk).run_open_loop(10_000, 10_000);
+    println!("10,000/s on a fast disk: {report}");
+
+    assert!(report.counts.disk_writes <= 3 * 2700, "{report}");
 }
 
 #[test]

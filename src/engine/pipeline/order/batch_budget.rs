@@ -15,9 +15,14 @@ const BURST_BATCHES: u64 = 16;
 const LARGE_BYTES_MIN: usize = 24 << 10;
 /// A batch of this size never needs a token.
 const LARGE_BYTES_MAX: usize = 128 << 10;
-/// With no batch in flight, a batch waits at most this long for a token. That is enough for the
-/// clients of the last commit to send their next writes, and for the rest of a burst to arrive.
-const IDLE_WAIT_MAX: Nanos = Nanos(250_000);
+/// With no batch in flight, a batch waits this long for a token. That is enough for the clients of
+/// the last commit to send their next writes, and for the rest of a burst to arrive.
+const IDLE_WAIT: Nanos = Nanos(250_000);
+/// It waits longer while writes arrive with less than this gap. Otherwise a steady load on a fast
+/// disk would ignore the budget.
+const ARRIVAL_GAP: Nanos = Nanos(150_000);
+/// The limit of that wait. After a stall of the disk, the next token may be far away.
+const IDLE_WAIT_MAX: Nanos = Nanos(1_000_000);
 /// After this many batches without concurrent writes, the budget assumes a single writer.
 const SEQUENTIAL_BATCHES: u8 = 8;
 
@@ -68,7 +73,11 @@ impl BatchBudget {
             None => token_at,
             // A single sequential writer would wait in vain for other writes.
             Some(_) if self.batches_until_sequential == 0 => Nanos(0),
-            Some(time) => token_at.min(time.max(backlog.first_arrival).plus(IDLE_WAIT_MAX)),
+            Some(time) => {
+                let start = time.max(backlog.first_arrival);
+                let gap_end = backlog.last_arrival.plus(ARRIVAL_GAP);
+                token_at.min(gap_end.clamp(start.plus(IDLE_WAIT), start.plus(IDLE_WAIT_MAX)))
+            }
         }
     }
 
@@ -121,7 +130,10 @@ mod tests {
     #[test]
     fn an_idle_pipeline_waits_only_briefly_after_a_stall() {
         let after_stall = Pacing { interval: Nanos::from_millis(300), ..IDLE };
-        assert_eq!(exhausted_budget().due_at(ONE_WRITE, after_stall), NOW.plus(IDLE_WAIT_MAX));
+        assert_eq!(exhausted_budget().due_at(ONE_WRITE, after_stall), NOW.plus(IDLE_WAIT));
+
+        let steady_load = Backlog { last_arrival: NOW.plus(IDLE_WAIT_MAX), ..ONE_WRITE };
+        assert_eq!(exhausted_budget().due_at(steady_load, after_stall), NOW.plus(IDLE_WAIT_MAX));
     }
 
     #[test]
@@ -139,6 +151,6 @@ mod tests {
         let mut budget = exhausted_budget();
         let after_commit = Pacing { idle_since: Some(NOW.plus(Nanos(1))), ..BUSY };
         (0..100).for_each(|_| budget.on_sealed(NOW, ONE_WRITE, after_commit));
-        assert!(budget.due_at(ONE_WRITE, after_commit) > NOW.plus(IDLE_WAIT_MAX));
+        assert!(budget.due_at(ONE_WRITE, after_commit) > NOW.plus(IDLE_WAIT));
     }
 }

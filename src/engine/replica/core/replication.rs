@@ -13,7 +13,7 @@ use crate::parts::{Progress, ReplicationMode};
 /// The maximum total size of the batches in one message. A larger batch is sent alone.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// How long the commit index for a follower without clients waits for the next batch.
-const COMMIT_NOTICE_DELAY: Nanos = Nanos(1_000_000);
+const COMMIT_NOTICE_DELAY: Nanos = Nanos(10_000_000);
 
 /// The positions that a follower reports in a `Msg::AppendResponse`.
 pub(super) struct Ack {
