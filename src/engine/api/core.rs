@@ -31,8 +31,8 @@ use quorate_tables::{Command, Table};
 use records::{decode_result_key, decode_u64, tag, tagged_key};
 use reply::Status;
 pub use sessions::{
-    RESULT_MAX, RequestState, SESSIONS_MAX, TOTAL_RESULT_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN,
-    WINDOW_MAX,
+    RESULT_MAX, RequestState, SESSION_BYTES, SESSIONS_MAX, TOTAL_RESULT_BYTES_MAX, TTL_MS_MAX,
+    TTL_MS_MIN, WINDOW_MAX,
 };
 use sessions::{SessionOptions, Sessions};
 
@@ -330,7 +330,7 @@ impl Realm for Core {
 
     fn derived_bytes(&self) -> u64 {
         // The table gets small results only at the next flush, which is too late for the quota.
-        2 * self.sessions.memory_bytes() as u64
+        (2 * self.sessions.memory_bytes() + self.sessions.count() * SESSION_BYTES) as u64
     }
 
     fn flush(&mut self, meter: &Meter) {

@@ -20,6 +20,8 @@ pub const TOTAL_RESULT_BYTES_MAX: usize = 64 << 20;
 /// make the node rewrite a session's record of 16 MiB.
 const INLINE_RESULT_MAX: usize = 128;
 pub const SESSIONS_MAX: usize = 100_000;
+/// The memory of a session without results, with its timer and the door's record of it.
+pub const SESSION_BYTES: usize = 360;
 /// The minimum TTL of a session. A shorter TTL would let sessions expire during a leader change.
 pub const TTL_MS_MIN: u32 = 2_000;
 pub const TTL_MS_MAX: u32 = 24 * 3_600_000;
@@ -90,6 +92,10 @@ pub struct Sessions {
 impl Sessions {
     pub fn contains(&self, id: u64) -> bool {
         self.sessions.contains_key(&id)
+    }
+
+    pub fn count(&self) -> usize {
+        self.sessions.len()
     }
 
     /// The memory of the stored results. The table has a second copy of them.

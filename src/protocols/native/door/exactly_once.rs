@@ -51,7 +51,10 @@ impl Session {
         body: &[u8],
     ) -> Result<(), Rejection> {
         OpenSession::decode(body).ok_or(ErrorCode::Malformed)?;
-        match door.sessions.reserve(self.remote_ip, door.sessions_max, cx.now) {
+
+        let pending_count = door.pending_opens.len();
+        let limit = door.sessions.current_limit(door.sessions_max, cx.memory_use(), pending_count);
+        match door.sessions.reserve(self.remote_ip, limit, cx.now) {
             Reservation::Granted => {}
             Reservation::Evict(idle_session) => close_session(cx, idle_session),
             Reservation::LimitReached => return Err(Status::TooManySessions.into()),

@@ -9,11 +9,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard};
 
+use quorate_api::core::SESSION_BYTES;
+use quorate_api::door::MemoryUse;
 use quorate_base::Nanos;
 
 /// The maximum number of expired sessions that one `reserve` call removes. It is greater than 1, so
 /// that the registry can shrink.
 const EXPIRIES_PER_OPEN: usize = 4;
+/// The limit of an address while memory is short. A client may need a session to delete data.
+const LOW_MEMORY_SESSIONS_MAX: u32 = 64;
 
 /// Tracks the sessions of each address. Shared by all edges of a node.
 #[derive(Debug, Default)]
@@ -59,6 +63,26 @@ pub enum Reservation {
 impl SessionRegistry {
     fn lock(&self) -> MutexGuard<'_, RegistryState> {
         self.0.lock().expect("the lock is not poisoned")
+    }
+
+    /// The number of sessions that an address may have now. It is less than the `configured` limit
+    /// if memory is short, and this node's sessions take a 32nd of it. The engine's quota cannot
+    /// reject a session. `pending_count` sessions are being opened, and count as well.
+    pub fn current_limit(
+        &self,
+        configured: u32,
+        mut memory: MemoryUse,
+        pending_count: usize,
+    ) -> u32 {
+        memory.unevictable_bytes += (pending_count * SESSION_BYTES) as u64;
+        let session_bytes = ((self.lock().sessions.len() + pending_count) * SESSION_BYTES) as u64;
+
+        let is_restricted = memory.is_short() && session_bytes > memory.budget_bytes / 32;
+        match configured {
+            _ if !is_restricted => configured,
+            0 => LOW_MEMORY_SESSIONS_MAX,
+            _ => configured.min(LOW_MEMORY_SESSIONS_MAX),
+        }
     }
 
     /// Reserves a session for an address, which may have at most `max` sessions. If `max` is 0,
@@ -204,6 +228,19 @@ mod tests {
         );
         sessions.cancel_reservation(ip(1));
         assert_eq!(sessions.reserve(ip(1), 3, Nanos(8)), Reservation::Granted);
+    }
+
+    #[test]
+    fn many_sessions_lower_the_limit_while_memory_is_short() {
+        let ample = MemoryUse { budget_bytes: 1 << 20, unevictable_bytes: 0 };
+        let short = MemoryUse { unevictable_bytes: 600 << 10, ..ample };
+        let sessions = SessionRegistry::default();
+        assert_eq!(sessions.current_limit(1000, short, 0), 1000);
+        assert_eq!(sessions.current_limit(1000, ample, 2000), 64, "a pipeline of requests");
+
+        (0..100).for_each(|id| sessions.on_opened(ip(1), id, TTL, Nanos(0)));
+        assert_eq!(sessions.current_limit(1000, ample, 0), 1000);
+        assert_eq!([0, 10, 1000].map(|max| sessions.current_limit(max, short, 0)), [64, 10, 64]);
     }
 
     #[test]
