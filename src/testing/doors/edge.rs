@@ -430,6 +430,21 @@ fn largest_connection_is_closed_when_memory_is_low() {
 }
 
 #[test]
+fn a_cancelled_send_counts_as_client_memory_until_the_next_turn() {
+    let (mut harness, account) = low_memory_harness(1);
+    let used_bytes = || account.usage_by_category().map(|(_, bytes)| bytes).sum::<u64>();
+    harness.connect_client(0);
+    send_read_responses(&mut harness, 0, 1, 13_000);
+
+    harness.turn();
+    assert_eq!(harness.net.closed, [conn(0)]);
+    assert!(used_bytes() >= 13_000, "the network layer still holds the buffer");
+
+    harness.turn();
+    assert_eq!(used_bytes(), 0);
+}
+
+#[test]
 fn many_small_connections_of_one_address_do_not_displace_another_client() {
     let (mut harness, _) = low_memory_harness(1);
     let from = ([10, 0, 0, 1], 9).into();

@@ -163,7 +163,7 @@ impl Connections {
 
     /// Publishes the gauges and the memory of this edge. `reply_bytes` is the size of the replies
     /// that wait in its channel.
-    pub fn publish(&self, reply_bytes: usize) {
+    pub fn publish(&mut self, reply_bytes: usize) {
         let Connections { counters, pending, .. } = self;
         counters.connections.set(self.table.open_count() as u64);
         counters.unsent_bytes.set(self.sends.unsent_bytes() as u64);
@@ -776,7 +776,7 @@ impl Connections {
         end_session(doors, conn, &mut connection, &mut self.pending);
 
         if connection.send.is_in_flight() {
-            self.sends.finish(&mut connection.send);
+            self.memory.on_send_cancelled(self.sends.finish(&mut connection.send));
         }
         self.sends.on_discarded(connection.link.unsent_bytes());
         self.pending.buffers.recycle(connection.link.discard_output());

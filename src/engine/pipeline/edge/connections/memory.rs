@@ -28,12 +28,22 @@ pub struct MemoryTracker {
     edge_index: usize,
     /// The sum of `Connection::usage` over all connections.
     usage: Usage,
+    /// The memory of the sends that were in flight when their connections closed. The network layer
+    /// frees it only after this turn, and the apply stage must not mistake it for data.
+    cancelled_bytes: usize,
+    /// Whether the published usage includes such sends, so that the next turn must correct it.
+    has_published_cancelled: bool,
 }
 
 impl MemoryTracker {
     pub fn new() -> MemoryTracker {
-        let account = Arc::new(MemoryAccount::new(DEFAULT_LIMIT, 1));
-        MemoryTracker { account, edge_index: 0, usage: Usage::default() }
+        MemoryTracker {
+            account: Arc::new(MemoryAccount::new(DEFAULT_LIMIT, 1)),
+            edge_index: 0,
+            usage: Usage::default(),
+            cancelled_bytes: 0,
+            has_published_cancelled: false,
+        }
     }
 
     pub fn account(&self) -> Arc<MemoryAccount> {
@@ -59,6 +69,11 @@ impl MemoryTracker {
         self.usage.responses -= bytes;
     }
 
+    /// Keeps the memory of a closed connection's send in the account until the next turn.
+    pub fn on_send_cancelled(&mut self, bytes: usize) {
+        self.cancelled_bytes += bytes;
+    }
+
     pub fn exceeds_share(&self) -> bool {
         self.used_bytes() > self.account.guaranteed_bytes(self.edge_index)
     }
@@ -70,11 +85,16 @@ impl MemoryTracker {
     }
 
     /// Publishes this edge's usage, with the bytes on their way to and from the other stages.
-    pub fn publish(&self, submitted_bytes: usize, reply_bytes: usize) {
-        self.account.publish(self.edge_index, self.usage, submitted_bytes, reply_bytes);
+    pub fn publish(&mut self, submitted_bytes: usize, reply_bytes: usize) {
+        let cancelled = Usage { responses: take(&mut self.cancelled_bytes), ..Usage::default() };
+        self.has_published_cancelled = cancelled.responses > 0;
+        self.account.publish(self.edge_index, self.usage + cancelled, submitted_bytes, reply_bytes);
     }
 
     pub fn deadline(&self, now: Nanos) -> Nanos {
+        if self.has_published_cancelled {
+            return now;
+        }
         if self.exceeds_share() { now.plus(RECHECK_INTERVAL) } else { Nanos::MAX }
     }
 }
