@@ -30,6 +30,8 @@ pub(super) struct ReadScheduler {
     deferred: Vec<DeferredReads>,
     /// Linearizable reads that wait for their read index to be applied, keyed by that index.
     confirmed: BTreeMap<Index, Vec<Reads>>,
+    /// Whether such reads were ready, but the channel to their edge was full.
+    has_lacked_room: bool,
     /// For each edge, the number of messages that this round has yet to serve. The list is empty
     /// between rounds.
     remaining_messages: Vec<usize>,
@@ -49,6 +51,7 @@ impl ReadScheduler {
             queries: QueryRunner::default(),
             deferred: (0..edge_count).map(|_| DeferredReads::default()).collect(),
             confirmed: BTreeMap::new(),
+            has_lacked_room: false,
             remaining_messages: Vec::new(),
             apply_limit: Index(0),
             barriers: Vec::new(),
@@ -148,6 +151,7 @@ impl ReadScheduler {
         self.queries.resume(cx, paging)
             && self.serve_resumed(cx, paging)
             && cx.edges.ids().all(|edge_id| self.serve_edge(cx, paging, edge_id))
+            && self.retry_linearizable(cx, paging)
     }
 
     /// Whether the batches of this round wait for room in the channels to the edges. Reads need
@@ -271,6 +275,15 @@ impl ReadScheduler {
         }
     }
 
+    /// Linearizable reads run after the commands of a turn. If each command fills the channel with
+    /// its outcome, they must run before the next one instead. Returns false if some remain.
+    fn retry_linearizable(&mut self, cx: &mut Context, paging: &mut Paging) -> bool {
+        if replace(&mut self.has_lacked_room, false) {
+            self.serve_linearizable(cx, paging);
+        }
+        !self.queries.is_busy()
+    }
+
     /// Serves the linearizable reads whose read index has been applied.
     pub fn serve_linearizable(&mut self, cx: &mut Context, paging: &mut Paging) {
         while !self.queries.is_busy()
@@ -282,6 +295,7 @@ impl ReadScheduler {
                 continue;
             };
             if !cx.edges.has_room(next.edge_id) {
+                self.has_lacked_room = true;
                 return;
             }
 
