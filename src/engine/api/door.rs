@@ -25,6 +25,9 @@
 //!   `StopReason::NoPermits`. When permits are free again, the edge offers the waiting frames,
 //!   oldest connection first. A request that a session has already admitted and queued needs no
 //!   second check.
+//! - **Fair shares**: before a write, a door also asks `Cx::admit_write`. If that returns false,
+//!   `on_bytes` leaves the frame unread and returns `StopReason::SessionBusy`. The edge offers the
+//!   frame again when it is the connection's turn.
 //! - **Work**: each call has a meter, `Cx::meter` or `SessionAccess::meter`. The edge charges the
 //!   bytes that a session receives and writes. Between two requests, a session that finds
 //!   `Meter::should_yield` true treats that like a false result of `Cx::can_admit`. Work that
@@ -37,6 +40,7 @@
 
 mod adapter;
 mod addresses;
+mod admission;
 mod budget;
 mod cluster_view;
 mod context;
@@ -55,6 +59,7 @@ mod window;
 
 pub use adapter::{AnyDoor, EdgeAccess, SessionKey};
 pub use addresses::ConnectionCounts;
+pub use admission::{Admission, NodeAdmission, Share, WriteCost};
 pub use budget::{Budget, Charge};
 pub use cluster_view::ClusterView;
 pub use context::{Cx, INTERNAL_SLOT};

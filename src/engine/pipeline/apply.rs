@@ -635,6 +635,7 @@ impl Apply {
         let cx = &mut self.cx;
         cx.batches.finish();
         cx.machine.end_batch();
+        cx.cluster_view.live.log_time.set(batch.header().ticks.0);
         cx.order.announce_level(cx.machine.core().level());
 
         if batch.has_flag(flag::EPOCH_START) {

@@ -41,7 +41,8 @@ pub use limits::ConnectionLimits;
 use listing::Listing;
 use quorate_api::Realms;
 use quorate_api::door::{
-    CommandBatch, Consistency, DoorGauges, Doors, EdgeAccess, QueryBatch, ReadResult, RequestLimits,
+    Admission, CommandBatch, Consistency, DoorGauges, Doors, EdgeAccess, NodeAdmission, QueryBatch,
+    ReadResult, RequestLimits,
 };
 use quorate_base::channel::{self, Rx, Tx};
 use quorate_base::meter::{Cost, REQUEST_LIMIT};
@@ -130,6 +131,12 @@ impl Edge {
     pub fn set_account(&mut self, account: Arc<MemoryAccount>, edge_id: usize) {
         self.jobs = Jobs::new(account.workers.clone(), edge_id);
         self.clients.connections.set_account(account, edge_id);
+    }
+
+    /// Makes this edge admit writes in fair order, together with the other edges of `node`. Call
+    /// this method before the first turn.
+    pub fn set_admission(&mut self, node: Arc<NodeAdmission>, edge_index: usize) {
+        self.clients.connections.pending.admission = Some(Admission::new(node, edge_index));
     }
 
     /// Pass this to `Apply::set_client_account`.
@@ -261,6 +268,9 @@ impl Edge {
         // A result may unblock the input of its connection.
         let has_served = self.reads.serve(&mut self.clients);
         has_more_work |= has_served && self.connections().has_blocked_input();
+
+        // This step comes after all calls into sessions, because each of them may add a waiter.
+        has_more_work |= self.serve_delayed_writes(net);
 
         self.publish_has_clients();
         self.send_messages();
@@ -427,6 +437,23 @@ impl Edge {
         connections.fire_timers(doors);
         connections.retry_input(doors, net);
         connections.admit_parked(doors, net)
+    }
+
+    /// Lets delayed connections write. Returns true if more can proceed in the next turn.
+    fn serve_delayed_writes(&mut self, net: &mut impl Net) -> bool {
+        let Clients { doors, connections, .. } = &mut self.clients;
+        if connections.pending.admission.is_none() {
+            return false;
+        }
+
+        let issued_before = connections.pending.reads.count();
+        let has_more = connections.notify_delayed(doors) | connections.grant_writes(doors, net);
+        // The local reads behind a granted write must reach the queue before the write leaves.
+        if connections.pending.reads.count() > issued_before {
+            self.reads.serve(&mut self.clients);
+            return true;
+        }
+        has_more
     }
 
     /// Sends this turn's requests to the apply and order stages. Local reads go first, so that the

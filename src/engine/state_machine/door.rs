@@ -52,6 +52,10 @@ impl RequestDoor {
         if !cx.can_admit() {
             return Err(StopReason::NoPermits);
         }
+        let is_command = matches!(Kind::from_code(header.code), Some(Kind::Command));
+        if is_command && !cx.admit_write(body.len()) {
+            return Err(StopReason::SessionBusy);
+        }
 
         self.submit(cx, header, body);
         Ok(frame_len)

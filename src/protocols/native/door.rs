@@ -150,6 +150,10 @@ impl Door for Native {
         session.on_alarm(self, cx);
     }
 
+    fn on_delayed(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
+        session.on_delayed(cx);
+    }
+
     fn memory_usage(&self, session: &mut Session, _conn: ConnId) -> Usage {
         // Each lease has an entry in both `session.leases` and `lease_holders`.
         let lease_bytes = session.leases.len() * 3 * size_of::<(u64, ConnId)>();

@@ -533,6 +533,14 @@ impl Door for Zk {
         session.on_alarm(self, cx);
     }
 
+    fn on_admitted(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
+        session.process_queue(self, cx);
+    }
+
+    fn on_delayed(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
+        session.on_delayed(cx);
+    }
+
     fn on_serving_changed(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
         session.awaits_leader(self, cx);
     }

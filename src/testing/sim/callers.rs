@@ -22,6 +22,7 @@ use consul::ConsulClient;
 use consul::host::ServiceHost;
 pub use consul::oracle::{CatalogOracle, HOST_PORT};
 use consul::watcher::Watcher;
+pub use consul::wire::encode_request as encode_consul_request;
 use etcd::EtcdClient;
 use etcd::contender::Contender;
 use etcd::observer::Observer;

@@ -1,7 +1,11 @@
 //! Simulates hosts with several cores (`--cores`). `layout` assigns a node's stages to threads.
 //! A thread becomes runnable when it is woken or its deadline passes. Runnable threads run in
-//! random order and with random delays, as on a busy kernel.
+//! random order and with random delays, as on a busy kernel. The module `timed` schedules them by their
+//! work instead.
 
+pub mod timed;
+
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -32,6 +36,9 @@ pub struct SimThreads {
     /// The number of edges that the world simulates. The edges with higher ids run the production
     /// code.
     virtual_edge_count: usize,
+    /// In timed worlds, the number of accepted clients, and the thread of each connection.
+    accept_count: usize,
+    thread_by_slot: BTreeMap<u32, usize>,
 }
 
 struct SimThread {
@@ -42,6 +49,9 @@ struct SimThread {
     deadline: Nanos,
     /// If set, the thread ignores wake-ups until `deadline`.
     is_delayed: bool,
+    /// In timed worlds, the end of the thread's last round, and the events for its next one.
+    busy_until: Nanos,
+    inbox: timed::Inbox,
 }
 
 /// A waker that only sets a flag. The single-threaded simulator polls the flag instead of sleeping.
@@ -87,9 +97,16 @@ impl SimThreads {
                     waker: Arc::new(FlagWaker(AtomicBool::new(true))),
                     deadline: Nanos::MAX,
                     is_delayed: false,
+                    busy_until: Nanos(0),
+                    inbox: timed::Inbox::default(),
                 }
             });
-        SimThreads { threads: threads.collect(), virtual_edge_count }
+        SimThreads {
+            threads: threads.collect(),
+            virtual_edge_count,
+            accept_count: 0,
+            thread_by_slot: BTreeMap::new(),
+        }
     }
 
     pub fn real_edge_count(&self) -> usize {

@@ -9,17 +9,20 @@ use crate::callers::{Callers, CatalogOracle};
 use crate::environment::Environment;
 use crate::faults::SwarmConfig;
 use crate::net::OwnedNetEvent;
+use crate::overload::Load;
 use crate::sessions::SessionClients;
 use crate::state_machine::StateMachineClients;
 
 /// Each method does nothing for a group of clients that the world lacks. `first_seconds` exists
-/// only beside `callers`, and `state_machine` only in their place.
+/// only beside `callers`, and `state_machine` and `load` only in their place.
 #[derive(Default)]
 pub struct DoorClients {
     sessions: Option<Box<SessionClients>>,
     callers: Option<Box<Callers>>,
     first_seconds: Option<Box<FirstSeconds>>,
     state_machine: Option<Box<StateMachineClients>>,
+    /// A script controls these clients.
+    pub load: Option<Load>,
 }
 
 impl DoorClients {
@@ -45,6 +48,11 @@ impl DoorClients {
         self.state_machine = Some(Box::new(StateMachineClients::start(env, rng)));
     }
 
+    pub fn add_load(&mut self, env: &mut Environment) {
+        env.swarm.has_door_clients = true;
+        self.load = Some(Load::default());
+    }
+
     // The clients' own events.
 
     pub fn step_session_client(&mut self, env: &mut Environment, index: usize) {
@@ -59,6 +67,9 @@ impl DoorClients {
         }
         if let Some(clients) = &mut self.state_machine {
             clients.step(env, client_id);
+        }
+        if let Some(load) = &mut self.load {
+            load.step(env, client_id);
         }
     }
 
@@ -88,6 +99,9 @@ impl DoorClients {
     ) {
         if let Some(clients) = &mut self.state_machine {
             return clients.on_event(env, client_id, event);
+        }
+        if let Some(load) = &mut self.load {
+            return load.on_event(env, client_id, event);
         }
 
         let Some(callers) = &mut self.callers else { return };

@@ -43,6 +43,8 @@ pub struct Environment {
     /// The generator for faults and their timing.
     pub fault_rng: Rng,
     pub stats: Stats,
+    /// How long the current event keeps its node busy. Its I/O begins that much later.
+    pub io_delay: Nanos,
     trace_check: Option<TraceCheck>,
     failure: Option<String>,
 }
@@ -71,6 +73,7 @@ impl Environment {
             oracles: Oracles::default(),
             fault_rng,
             stats: Stats::default(),
+            io_delay: Nanos(0),
             trace_check: None,
             failure: None,
         }
@@ -133,15 +136,16 @@ impl Environment {
 
     /// Schedules the disk and network operations that the nodes have started.
     pub fn schedule_io(&mut self) {
+        let delay = std::mem::take(&mut self.io_delay);
         for host in self.cluster.iter_mut() {
             for (due_at, op_id) in host.disk.take_started_ops() {
                 let event = Event::Disk { node: host.id, boot: host.boot, op_id };
-                self.timeline.schedule_at(due_at, event);
+                self.timeline.schedule_at(due_at.plus(delay), event);
             }
         }
 
         for (due_at, task) in std::mem::take(&mut self.net.outbox) {
-            self.timeline.schedule_at(due_at, Event::Net(task));
+            self.timeline.schedule_at(due_at.plus(delay), Event::Net(task));
         }
     }
 

@@ -210,6 +210,8 @@ pub struct SwarmConfig {
     pub has_large_requests: bool,
     pub work_limits: Option<quorate_api::WorkLimits>,
     pub has_consul_clients: bool,
+    /// Whether the nodes serve Consul's API even without the usual Consul clients.
+    pub has_consul_door: bool,
     /// Whether ZooKeeper and Consul clients contend for locks.
     pub has_lock_recipes: bool,
     /// Whether the nodes serve Consul's DNS interface.
@@ -218,11 +220,18 @@ pub struct SwarmConfig {
     pub has_state_machine: bool,
     /// Cores per machine. With three or more, a node has several threads.
     pub cores: usize,
+    /// Whether work takes virtual time. The nodes then have their production settings.
+    pub is_timed: bool,
+    /// Whether the edges admit writes in fair order. The server does not do so yet.
+    pub has_admission: bool,
 }
 
 /// The seeds that always set the state's memory budget to zero. Other seeds do so about half of the
 /// time.
 pub const NO_MEMORY_SEEDS: std::ops::Range<u64> = 60_000_000..70_000_000;
+
+/// The seeds whose edges admit writes in fair order, in all kinds of worlds.
+pub const ADMISSION_SEEDS: std::ops::Range<u64> = 70_000_000..80_000_000;
 
 /// Draws page sizes at which a state of a few dozen keys needs several pages.
 pub fn small_pages(rng: &mut Rng) -> PageSizes {
@@ -387,6 +396,9 @@ impl SwarmConfig {
             has_large_requests: true,
             work_limits: None,
             cores: 1,
+            is_timed: false,
+            has_admission: false,
+            has_consul_door: false,
             enabled_faults,
         }
     }
@@ -436,6 +448,7 @@ fn random_net_options(rng: &mut Rng) -> NetOptions {
         loss_chance: net_fault_chance(0.01),
         reset_chance: net_fault_chance(0.002),
         bit_flip_chance: net_fault_chance(0.000_5),
+        bytes_per_us: None,
         delay_min_us: rng.between(5, 300),
         delay_mean_us: rng.between(10, 2_000),
     }

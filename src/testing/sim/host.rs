@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use credentials::FakeAdmin;
-use quorate_api::door::{AnyDoor, Doors, RequestLimits};
+use quorate_api::door::{AnyDoor, Doors, NodeAdmission, RequestLimits};
 use quorate_api::register::{self, Registers};
 use quorate_base::channel::noop_waker;
-use quorate_base::ports::{Datagrams, Disk, File, Listener, Net, NetEvent, Turn};
+use quorate_base::ports::{Datagrams, Disk, File, Listener, Net, NetEvent};
 use quorate_base::{
     Block, BootCount, ChangeOutcome, ClusterId, ConnId, Incarnation, Index, MemberId, Nanos,
     NodeId, Origin, Rng,
@@ -42,6 +42,7 @@ use scheduler::Scheduler;
 
 use crate::clients::{InFlight, Request};
 use crate::cores::SimThreads;
+use crate::cores::timed::TimedTurn;
 use crate::disk::VirtualDisk;
 use crate::faults::SwarmConfig;
 use crate::net::{
@@ -122,6 +123,8 @@ pub struct Process {
     accept_count: usize,
     /// The simulated threads that run the stages, or `None` if the host has only one core.
     threads: Option<SimThreads>,
+    /// A copy of `SwarmConfig::is_timed`. A timed process always has `threads`.
+    is_timed: bool,
     pub admin: AdminChannels,
     /// Receives forwarded admin commands, if `SwarmConfig::has_outsiders` is set.
     pub fake_admin: Option<FakeAdmin>,
@@ -214,6 +217,12 @@ impl Ports for VirtualPorts<'_> {
 /// The size limits and timeouts of a node in this world.
 pub fn tuning(swarm: &SwarmConfig, seed: u64) -> Tuning {
     let mut tuning = Tuning { seed, checkpoints: swarm.checkpoints, ..Tuning::default() };
+    if swarm.is_timed {
+        // The log is short, so that the virtual disks need little memory.
+        let order = OrderLimits { retained_batches: 16, ..OrderLimits::from_params(&swarm.params) };
+        return Tuning { order, ..tuning };
+    }
+
     tuning.timing.heartbeat = Nanos::from_millis(swarm.heartbeat_ms);
     tuning.timing.election_timeout = Nanos::from_millis(swarm.election_timeout_ms);
     tuning.timing.lease = swarm.uses_lease;
@@ -256,6 +265,8 @@ pub fn realms(swarm: &SwarmConfig) -> quorate_api::Realms {
     kv.page_sizes = swarm.page_sizes;
     if swarm.has_zk_clients {
         kv.auto_compact_limit = Some(32 << 10);
+    } else if swarm.is_timed {
+        kv.auto_compact_limit = Some(16 << 20);
     }
     configs.get_mut::<quorate_zookeeper::ZooKeeper>().reap_interval = Nanos::from_millis(300);
     configs.realms()
@@ -332,8 +343,8 @@ impl Host {
         let tuning = Tuning { max_level: self.max_level, ..tuning(swarm, seed) };
 
         let has_doors = swarm.has_door_clients || swarm.datacenter.is_some();
-        let threads =
-            (swarm.cores > 1).then(|| SimThreads::new(swarm.cores, usize::from(swarm.edge_count)));
+        let threads = (swarm.cores > 1 || swarm.is_timed)
+            .then(|| SimThreads::new(swarm.cores, usize::from(swarm.edge_count)));
         let real_edge_count =
             threads.as_ref().map_or(usize::from(has_doors), SimThreads::real_edge_count);
         let channel_count = usize::from(swarm.edge_count) + real_edge_count;
@@ -372,6 +383,7 @@ impl Host {
             real_edges,
             accept_count: 0,
             threads,
+            is_timed: swarm.is_timed,
             admin,
             fake_admin,
             is_serving: false,
@@ -415,12 +427,15 @@ impl Host {
     ) -> Vec<Edge> {
         let channel_count = usize::from(swarm.edge_count) + channels.len();
         let zk_stats = Arc::new(ServerStats::new(channel_count as u8));
-        (swarm.edge_count..)
-            .zip(channels)
-            .map(|(id, channels)| {
-                build_edge(Origin::new(self.id, id, boot), channels, swarm, zk_stats.clone())
-            })
-            .collect()
+        let admission = swarm.has_admission.then(|| Arc::new(NodeAdmission::new(channels.len())));
+
+        let build = |(index, channels)| {
+            let origin = Origin::new(self.id, swarm.edge_count + index as u8, boot);
+            let mut edge = build_edge(origin, channels, swarm, zk_stats.clone());
+            admission.iter().for_each(|node| edge.set_admission(node.clone(), index));
+            edge
+        };
+        channels.into_iter().enumerate().map(build).collect()
     }
 }
 
@@ -430,6 +445,10 @@ impl Process {
     }
 
     pub fn on_event<P: Ports>(&mut self, now: Nanos, io_event: IoEvent, ports: &mut P) {
+        if let Some(threads) = self.threads.as_mut().filter(|_| self.is_timed) {
+            return threads.enqueue(io_event);
+        }
+
         match io_event {
             IoEvent::Disk(event) => {
                 self.wake(&[if quorate_checkpoint::CheckpointStage::owns(&event) {
@@ -473,11 +492,16 @@ impl Process {
             .for_each(|threads| stages.iter().for_each(|stage| threads.wake(*stage)));
     }
 
-    pub fn turn<P: Ports>(&mut self, now: Nanos, ports: &mut P, rng: &mut Rng) -> Turn {
-        match &mut self.threads {
-            Some(threads) => threads.turn(&mut self.core, &mut self.real_edges, now, ports, rng),
-            None => self.core.stages(self.real_edges.first_mut()).run_round(now, ports),
-        }
+    pub fn turn(&mut self, now: Nanos, ports: &mut VirtualPorts<'_>, rng: &mut Rng) -> TimedTurn {
+        let Process { core, real_edges, .. } = self;
+        let turn = match &mut self.threads {
+            Some(threads) if self.is_timed => {
+                return threads.timed_turn(core, real_edges, now, ports);
+            }
+            Some(threads) => threads.turn(core, real_edges, now, ports, rng),
+            None => core.stages(real_edges.first_mut()).run_round(now, ports),
+        };
+        TimedTurn { turn, duration: Nanos(0) }
     }
 
     /// Sends a client's request on the channel of a virtual edge. Returns false, without any
@@ -593,7 +617,8 @@ fn build_edge(
         datacenters: outcalls::datacenters(swarm),
         ..consul::Config::default()
     };
-    let consul = (swarm.has_consul_clients || swarm.has_lock_recipes).then(|| {
+    let has_consul = swarm.has_consul_door || swarm.has_consul_clients || swarm.has_lock_recipes;
+    let consul = has_consul.then(|| {
         consul::Consul::new(origin.edge_id() - swarm.edge_count, Arc::new(consul_config()))
     });
     let consul_dns =

@@ -48,6 +48,7 @@ mod model_checker;
 pub mod net;
 mod oracles;
 mod outsiders;
+mod overload;
 mod phases;
 pub mod playground;
 mod probes;

@@ -37,6 +37,8 @@ pub struct NetOptions {
     pub reset_chance: f64,
     /// The probability of a bit flip that TCP's checksum does not detect.
     pub bit_flip_chance: f64,
+    /// The rate of each connection in each direction, or `None` if bytes take no time.
+    pub bytes_per_us: Option<u64>,
 }
 
 impl Default for NetOptions {
@@ -47,6 +49,7 @@ impl Default for NetOptions {
             loss_chance: 0.0,
             reset_chance: 0.0,
             bit_flip_chance: 0.0,
+            bytes_per_us: None,
         }
     }
 }
@@ -173,6 +176,8 @@ pub struct VirtualNet {
     /// The time of the latest disturbance on any machine.
     pub disturbed_at: Nanos,
     pub now: Nanos,
+    /// The number of sends of all machines, and their bytes.
+    sent: (usize, usize),
     pub outbox: Vec<(Nanos, NetTask)>,
 }
 
@@ -603,6 +608,18 @@ pub struct NodeNet<'a> {
     node: NodeId,
 }
 
+impl NodeNet<'_> {
+    pub fn is_paused(&self, conn: ConnId) -> bool {
+        let end = self.net.ends_by_conn.get(&(self.node, conn));
+        end.is_some_and(|(pair_id, side)| self.net.connections[pair_id][*side].is_paused)
+    }
+
+    /// The number of sends of all machines so far, and their bytes.
+    pub fn sent(&self) -> (usize, usize) {
+        self.net.sent
+    }
+}
+
 impl Net for NodeNet<'_> {
     fn send(&mut self, conn: ConnId, buffer: Vec<u8>) {
         let Some(&(pair_id, side)) = self.net.ends_by_conn.get(&(self.node, conn)) else { return };
@@ -611,6 +628,11 @@ impl Net for NodeNet<'_> {
         let is_reset = self.net.rng.chance(self.net.options.reset_chance);
         let stall =
             if is_lost { Nanos::from_millis(self.net.rng.between(200, 1000)) } else { Nanos(0) };
+
+        let rate = self.net.options.bytes_per_us;
+        let transfer_time = Nanos(rate.map_or(0, |rate| 1000 * buffer.len() as u64 / rate));
+        self.net.sent.0 += 1;
+        self.net.sent.1 += buffer.len();
 
         let now = self.net.now;
         let ends = self
@@ -633,7 +655,7 @@ impl Net for NodeNet<'_> {
             return; // The event that ends the connection is already scheduled.
         }
         let earliest_arrival = remote_end.inbound.back().map_or(now, |(due_at, _)| *due_at);
-        let due_at = earliest_arrival.max(now.plus(delay).plus(stall));
+        let due_at = earliest_arrival.max(now.plus(delay).plus(stall)).plus(transfer_time);
         let queued_bytes: usize = remote_end.inbound.iter().map(|(_, bytes)| bytes.len()).sum();
         remote_end.inbound.push_back((due_at, bytes));
 

@@ -2,7 +2,7 @@
 
 use crate::scenario::Scenario;
 use crate::stats::Stats;
-use crate::{final_checks, setup, storage};
+use crate::{final_checks, overload, setup, storage};
 
 #[derive(Clone, Debug)]
 pub struct RunResult {
@@ -23,14 +23,19 @@ pub fn run(scenario: Scenario, seed: u64, prints_trace: bool) -> RunResult {
         println!("{:#?}", world.env.swarm);
     }
 
-    if matches!(scenario, Scenario::Storage | Scenario::LongCommands) {
-        storage::run_script(&mut world);
+    let mut figures = None;
+    match scenario {
+        Scenario::Storage | Scenario::LongCommands => storage::run_script(&mut world),
+        Scenario::Overload | Scenario::OverloadFifo => {
+            figures = Some(overload::run_script(&mut world))
+        }
+        _ => {}
     }
     world.run();
 
     let mut env = world.env;
     final_checks::collect_stats(&mut env, &world.door_clients);
-    let summary = format!(
+    let totals = format!(
         "{} voters, {} operations acknowledged, {} faults, {} crashes in {:.1} s",
         env.swarm.voter_count,
         env.clients.acked_count,
@@ -38,6 +43,7 @@ pub fn run(scenario: Scenario, seed: u64, prints_trace: bool) -> RunResult {
         env.stats.crashes,
         env.now().0 as f64 / 1e9
     );
+    let summary = figures.unwrap_or(totals);
     let failure = env.failure().map(str::to_owned);
     RunResult { hash: env.timeline.hash(), failure, stats: env.stats, summary }
 }

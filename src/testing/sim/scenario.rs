@@ -40,4 +40,8 @@ pub enum Scenario {
     FirstSeconds,
     /// Adds a user's state machine, and clients of its door.
     StateMachine,
+    /// Measures light clients beside heavy ones, on nodes whose work takes time.
+    Overload,
+    /// Like `Overload`, but the edges admit writes in the order of their arrival.
+    OverloadFifo,
 }

@@ -14,7 +14,7 @@ use crate::net::NetOptions;
 use crate::scenario::Scenario;
 use crate::sessions::SessionClients;
 use crate::world::World;
-use crate::{outsiders, storage};
+use crate::{outsiders, overload, storage};
 
 /// A mean time between faults that no world reaches.
 const NO_FAULTS_US: u64 = 1 << 45;
@@ -37,6 +37,8 @@ pub fn new_world(scenario: Scenario, seed: u64) -> World {
         Scenario::Outsiders => with_outsiders(seed),
         Scenario::FirstSeconds => first_seconds(seed),
         Scenario::StateMachine => state_machine(seed),
+        Scenario::Overload => overload::new_world(seed, true),
+        Scenario::OverloadFifo => overload::new_world(seed, false),
     }
 }
 
@@ -290,7 +292,7 @@ fn elections(seed: u64) -> World {
 }
 
 /// Removes all faults. Clients can then rely on prompt responses.
-fn make_calm(swarm: &mut SwarmConfig) {
+pub fn make_calm(swarm: &mut SwarmConfig) {
     swarm.is_calm = true;
     swarm.fault_phase_max = Nanos::from_millis(2_500);
     swarm.fault_interval_us = NO_FAULTS_US;

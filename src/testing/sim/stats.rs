@@ -28,6 +28,10 @@ stats! {
     keeper_replies,
     agent_repairs,
     forwarded_writes,
+    /// This counter and the next two are the experiments of `overload` that have passed.
+    heavy_neighbours,
+    shared_nodes,
+    surges,
     /// This counter and the next two are for etcd's Lock and Election services.
     locks_granted,
     lock_timeouts,
@@ -242,6 +246,11 @@ impl Stats {
                 ("member changes", self.member_changes),
                 ("snapshot installs", self.installs),
             ],
+            Scenario::Overload | Scenario::OverloadFifo => vec![
+                ("heavy neighbours that light clients did not notice", self.heavy_neighbours),
+                ("nodes that two heavy clients shared equally", self.shared_nodes),
+                ("surges without a loss of throughput", self.surges),
+            ],
             Scenario::Keeper => vec![("successful requests of Keeper", self.keeper_replies)],
             Scenario::Datacenters => vec![
                 ("repairs of the catalog by agents", self.agent_repairs),
@@ -353,6 +362,7 @@ impl fmt::Display for Stats {
         let scenario = match (self.session_replies, self.native_replies) {
             _ if self.leaderless_native_reads > 0 => Scenario::FirstSeconds,
             _ if self.state_machine_commands > 0 => Scenario::StateMachine,
+            _ if self.heavy_neighbours > 0 => Scenario::Overload,
             _ if self.damage_rounds > 0 => Scenario::Storage,
             _ if self.keeper_replies > 0 => Scenario::Keeper,
             _ if self.leaders_observed > 0 => Scenario::Elections,

@@ -280,16 +280,7 @@ impl Script<'_> {
     }
 
     fn wait(&mut self, goal: &str, condition: impl Fn(&World) -> bool) -> Result<()> {
-        self.world.env.log(|| format!("waiting until {goal}"));
-        let deadline = self.world.env.now().plus(STEP_TIMEOUT);
-        while !condition(self.world) {
-            ensure!(
-                self.world.step() && self.world.env.now() < deadline,
-                "{goal}: timed out; {}",
-                self.world.busy_reason()
-            );
-        }
-        Ok(())
+        self.world.run_until(goal, STEP_TIMEOUT, condition)
     }
 
     fn sleep(&mut self, millis: u64) -> Result<()> {

@@ -3,6 +3,7 @@
 use quorate_base::{Nanos, NodeId};
 use quorate_replica::Replica;
 
+use crate::cores::timed::TimedTurn;
 use crate::data_loss;
 use crate::environment::Environment;
 use crate::phases::Phase;
@@ -32,7 +33,7 @@ pub fn run(env: &mut Environment, node: NodeId) -> Option<TurnResult> {
     let local_now = host.clock.local(now);
     let (process, mut ports) = host.process_with_ports(now, &mut env.net)?;
     let sends_before = process.send_count();
-    let turn = process.turn(local_now, &mut ports, env.timeline.rng());
+    let TimedTurn { turn, duration } = process.turn(local_now, &mut ports, env.timeline.rng());
     let has_sent_bytes = process.send_count() > sends_before;
 
     let level = process.core.order.level();
@@ -40,6 +41,7 @@ pub fn run(env: &mut Environment, node: NodeId) -> Option<TurnResult> {
     env.timeline.mix(replica.commit().0 << 32 ^ replica.last_index().0 << 8 ^ u64::from(node.0));
     env.timeline.log_state(node, || describe(replica));
     env.cluster.on_feature_level(level);
+    env.io_delay = duration;
 
     let host = &mut env.cluster[node];
     host.scheduler.count_turn(turn.has_more_work || turn.deadline <= local_now);

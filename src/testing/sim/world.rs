@@ -6,6 +6,7 @@
 //! again within a time limit. In the converging phase, the clients stop, and all members must reach
 //! the same state.
 
+use anyhow::{Result, ensure};
 use quorate_base::{Nanos, NodeId, Rng};
 
 use crate::datacenters::{GATEWAY, Gateway};
@@ -13,7 +14,7 @@ use crate::door_clients::DoorClients;
 use crate::environment::Environment;
 use crate::epilogue::Epilogue;
 use crate::event::Event;
-use crate::faults::{NO_MEMORY_SEEDS, SwarmConfig};
+use crate::faults::{ADMISSION_SEEDS, NO_MEMORY_SEEDS, SwarmConfig};
 use crate::host::IoEvent;
 use crate::inject::{self, FaultInjector, membership, traps};
 use crate::net::{NetTask, OwnedNetEvent, as_caller, as_outsider, as_session_client, caller_id};
@@ -49,6 +50,7 @@ impl World {
         if NO_MEMORY_SEEDS.contains(&seed) {
             swarm.zero_memory_budget();
         }
+        swarm.has_admission |= ADMISSION_SEEDS.contains(&seed);
         let mut env = Environment::new(seed, swarm, rng);
 
         env.bootstrap();
@@ -91,6 +93,25 @@ impl World {
 
         self.env.timeline.skip_to(time);
         self.env.net.now = self.env.now();
+    }
+
+    /// Handles events until `condition` holds. `goal` describes it in the trace and in the error.
+    pub fn run_until(
+        &mut self,
+        goal: &str,
+        timeout: Nanos,
+        condition: impl Fn(&World) -> bool,
+    ) -> Result<()> {
+        self.env.log(|| format!("waiting until {goal}"));
+        let deadline = self.env.now().plus(timeout);
+        while !condition(self) {
+            ensure!(
+                self.step() && self.env.now() < deadline,
+                "{goal}: timed out; {}",
+                self.busy_reason()
+            );
+        }
+        Ok(())
     }
 
     /// Handles the next event. Returns false when the run has ended.

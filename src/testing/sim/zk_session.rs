@@ -152,6 +152,10 @@ impl<R> Session<R> {
         let Some((body, size)) = next_frame else { return Ok(None) };
         let body = body.to_vec();
         self.inbox.drain(..size);
+        if self.is_unrequested_pong(&body) {
+            return self.next_frame(now, is_alive);
+        }
+
         let reader = Reader::new(&body);
         let frame = if self.is_open {
             self.on_frame(reader)
@@ -159,6 +163,13 @@ impl<R> Session<R> {
             self.on_handshake(now, reader, is_alive)
         };
         frame.map(Some)
+    }
+
+    /// A server that delays a session's writes responds to pings that it has not read yet.
+    fn is_unrequested_pong(&self, body: &[u8]) -> bool {
+        self.is_open
+            && body.starts_with(&xid::PING.to_be_bytes())
+            && self.pending.front().is_none_or(|(expected_xid, _)| *expected_xid != xid::PING)
     }
 
     /// Invariant 22: a server resumes a live session under its own id.

@@ -103,6 +103,8 @@ pub(super) trait ErasedDoor: Send {
     fn on_outcome(&mut self, slot: u32, cx: &mut Cx<'_>, token: u64, outcome: Outcome<'_>);
     fn on_read_result(&mut self, slot: u32, cx: &mut Cx<'_>, token: u64, result: ReadResult<'_>);
     fn on_alarm(&mut self, slot: u32, cx: &mut Cx<'_>);
+    fn on_admitted(&mut self, slot: u32, cx: &mut Cx<'_>);
+    fn on_delayed(&mut self, slot: u32, cx: &mut Cx<'_>);
     fn on_serving_changed(&mut self, slot: u32, cx: &mut Cx<'_>);
     fn memory_usage(&mut self, slot: u32, conn: ConnId) -> Usage;
     fn holds_revoked_view(&mut self, slot: u32, revoked: &RevokedViews) -> bool;
@@ -230,6 +232,14 @@ impl<D: Door> ErasedDoor for Adapter<D> {
 
     fn on_alarm(&mut self, slot: u32, cx: &mut Cx<'_>) {
         self.door.on_alarm(self.sessions.get_mut(slot), cx);
+    }
+
+    fn on_admitted(&mut self, slot: u32, cx: &mut Cx<'_>) {
+        self.door.on_admitted(self.sessions.get_mut(slot), cx);
+    }
+
+    fn on_delayed(&mut self, slot: u32, cx: &mut Cx<'_>) {
+        self.door.on_delayed(self.sessions.get_mut(slot), cx);
     }
 
     fn on_serving_changed(&mut self, slot: u32, cx: &mut Cx<'_>) {

@@ -114,6 +114,14 @@ impl Doors {
         self.door_of(key).on_alarm(key.slot, cx);
     }
 
+    pub fn on_admitted(&mut self, key: SessionKey, cx: &mut Cx<'_>) {
+        self.door_of(key).on_admitted(key.slot, cx);
+    }
+
+    pub fn on_delayed(&mut self, key: SessionKey, cx: &mut Cx<'_>) {
+        self.door_of(key).on_delayed(key.slot, cx);
+    }
+
     pub fn on_serving_changed(&mut self, key: SessionKey, cx: &mut Cx<'_>) {
         self.door_of(key).on_serving_changed(key.slot, cx);
     }

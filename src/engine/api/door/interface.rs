@@ -232,6 +232,14 @@ pub trait Door: Send + 'static {
     /// Called at the time set by `Cx::set_alarm`.
     fn on_alarm(&mut self, session: &mut Self::Session, cx: &mut Cx<'_>) {}
 
+    /// Called when a delayed connection may write; see `Cx::admit_write`. The edge then offers its
+    /// unread input again, so only a session that queues its writes needs this method.
+    fn on_admitted(&mut self, session: &mut Self::Session, cx: &mut Cx<'_>) {}
+
+    /// Called about ten times a second while the connection is delayed, unless the node is stalled.
+    /// The client's heartbeats may wait behind its writes, so the session must renew for it.
+    fn on_delayed(&mut self, session: &mut Self::Session, cx: &mut Cx<'_>) {}
+
     /// Called when this node gains or loses contact with a leader that has a quorum. The calls for
     /// all sessions are spread over several turns, but `Cx::is_serving` changes at once. A session
     /// must therefore check `Cx::is_serving` before it responds to a heartbeat.

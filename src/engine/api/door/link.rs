@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 
 use quorate_base::{Nanos, SendBuffer};
 
+use super::admission::Share;
 use super::window::ReadWindow;
 use crate::accounts::ConnectionAccounts;
 
@@ -32,6 +33,8 @@ pub struct Link {
     pub is_authenticated: bool,
     pub read_window: ReadWindow,
     pub accounts: ConnectionAccounts,
+    /// Set from the connection's first write on, if the edge has an `Admission`.
+    pub share: Option<Box<Share>>,
     /// The sequence number of the connection's last write, or 0.
     pub(crate) last_write_sequence: u64,
 }
@@ -55,12 +58,19 @@ impl Default for Link {
             is_authenticated: false,
             read_window: ReadWindow::default(),
             accounts: ConnectionAccounts::default(),
+            share: None,
             last_write_sequence: 0,
         }
     }
 }
 
 impl Link {
+    /// See `Cx::is_delayed`.
+    #[inline]
+    pub fn is_delayed(&self) -> bool {
+        self.share.as_ref().is_some_and(|share| share.is_waiting())
+    }
+
     /// The number of output bytes that are still buffered.
     #[inline]
     pub fn unsent_bytes(&self) -> usize {

@@ -17,6 +17,7 @@ use quota::MemoryQuota;
 use reads::PendingReads;
 use writes::{PendingWrites, WriteHeader};
 
+use super::admission::Admission;
 use super::cluster_view::ClusterView;
 use super::job::Job;
 use super::link::Link;
@@ -83,6 +84,8 @@ pub struct PendingRequests {
     pub jobs: Vec<(u64, Job)>,
     pub ledger: Ledger,
     pub quota: MemoryQuota,
+    /// Without it, the edge admits writes in the order of their arrival.
+    pub admission: Option<Admission>,
     pub cluster_view: Arc<ClusterView>,
     /// The highest applied log index that this edge knows of.
     pub applied: Index,
@@ -101,6 +104,7 @@ impl PendingRequests {
             jobs: Vec::new(),
             ledger: Ledger::new(origin.edge_id().into()),
             quota: MemoryQuota::new(),
+            admission: None,
             cluster_view: Arc::default(),
             applied: Index::default(),
         }

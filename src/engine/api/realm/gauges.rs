@@ -32,6 +32,8 @@ pub struct LiveStatus {
     pub leader_contact_at: Counter,
     /// On the leader, the number of members that are in contact with it.
     pub followers: Counter,
+    /// The cluster time of the last batch that this node has applied, in nanoseconds.
+    pub log_time: Counter,
     realms: [Gauges; 1 << u8::BITS],
     /// Whether each edge has a client's connection.
     edges_with_clients: [AtomicBool; 1 << u8::BITS],
@@ -42,6 +44,7 @@ impl Default for LiveStatus {
         LiveStatus {
             leader_contact_at: Counter::default(),
             followers: Counter::default(),
+            log_time: Counter::default(),
             realms: std::array::from_fn(|_| Gauges::default()),
             edges_with_clients: std::array::from_fn(|_| false.into()),
         }

@@ -48,6 +48,7 @@ impl Clients {
         self.connections.pending.ledger.charge(ticket, write.log_work());
         self.connections.pending.ledger.charge_data(ticket, cost);
         self.connections.settle(ticket, cost);
+        self.connections.settle_write(&write, outcome.reply().map(|_| cost.work));
         self.record_latency(conn, OpKind::Write, started_at);
 
         let Clients { doors, connections, .. } = self;

@@ -4,6 +4,7 @@
 //! schedules its output, and schedules a retry of its buffered input. Idle connections own no
 //! buffers.
 
+mod grants;
 mod input;
 mod log;
 mod memory;
@@ -16,6 +17,7 @@ use std::mem::take;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use grants::DelayNotices;
 use input::{Backlog, InputBlock, needed_frame_len};
 use log::ClientLog;
 use memory::{AbandonedReadMarker, LargestConnections, MemoryTracker};
@@ -56,6 +58,7 @@ pub struct Connections {
     sends: Sends,
     memory: MemoryTracker,
     abandoned_reads: AbandonedReadMarker,
+    delay_notices: DelayNotices,
     /// The views whose readers the next flush disconnects.
     revoked_views: Option<Arc<RevokedViews>>,
     log: ClientLog,
@@ -89,6 +92,7 @@ impl Connections {
             sends: Sends::new(limits.stall_timeout),
             memory: MemoryTracker::new(),
             abandoned_reads: AbandonedReadMarker::new(request_limits.reads),
+            delay_notices: DelayNotices::default(),
             revoked_views: None,
             log: ClientLog::default(),
             is_serving: false,
@@ -136,7 +140,8 @@ impl Connections {
     }
 
     pub fn deadline(&self) -> Nanos {
-        self.schedule.deadline().min(self.sends.deadline()).min(self.memory.deadline(self.now))
+        let deadline = self.schedule.deadline().min(self.sends.deadline());
+        deadline.min(self.memory.deadline(self.now)).min(self.admission_deadline())
     }
 
     /// Describes the client that caused the most work in this round.
@@ -273,6 +278,9 @@ impl Connections {
         let output_bytes = connection.link.unsent_bytes() - unsent_before;
         let work = Rate::TRANSFER.cost(output_bytes) + meter.work();
         connection.count_requests(self.pending.issued_count() - issued_before);
+        if let Some(share) = &mut connection.link.share {
+            share.end_call(work);
+        }
         self.sends.on_output(output_bytes);
         self.work.add_call(Call { time: self.now, conn, work });
         self.pending.ledger.end_call(work_before + CALL_COST + work);
@@ -449,7 +457,8 @@ impl Connections {
             self.process_input(doors, conn, bytes, net);
         } else {
             connection.input.append(bytes, &mut self.pending.buffers);
-            set_paused(conn, connection, true, net);
+            let is_paused = !grants::reads_ahead(connection, &self.memory);
+            set_paused(conn, connection, is_paused, net);
         }
 
         // Check memory now, because a lot of input can arrive between two turns, and parsing can
@@ -568,6 +577,9 @@ impl Connections {
                 self.counters.throttled.add(1);
                 self.schedule.park(conn);
                 set_paused(conn, connection, true, net);
+            }
+            InputBlock::Session if grants::reads_ahead(connection, &self.memory) => {
+                set_paused(conn, connection, false, net)
             }
             // The session is waiting for a commit during a handshake. The client usually waits too,
             // so pause the connection only if more input arrives.
@@ -796,6 +808,9 @@ fn end_session(
     pending: &mut PendingRequests,
 ) {
     connection.input.discard(&mut pending.buffers);
+    if let (Some(admission), Some(share)) = (&mut pending.admission, &mut connection.link.share) {
+        admission.on_closed(conn, share);
+    }
     if let Some(session) = connection.take_session() {
         doors.close(session, conn);
     }

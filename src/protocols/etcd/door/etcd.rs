@@ -115,6 +115,10 @@ impl Door for Etcd {
         session.on_alarm(self, cx);
     }
 
+    fn on_admitted(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
+        session.on_admitted(self, cx);
+    }
+
     fn on_serving_changed(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
         session.on_serving_changed(cx);
     }

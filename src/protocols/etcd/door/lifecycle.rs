@@ -343,6 +343,10 @@ impl Session {
             return;
         }
 
+        if method.waits_for_share() && !cx.admit_write(message.len()) {
+            return self.delay_message(stream, message);
+        }
+
         let conn = self.conn();
         conn.needs_permit |= method.is_bidi_stream() && !is_admitted;
         conn.metrics.on_request(method, message.len());
@@ -359,12 +363,42 @@ impl Session {
     }
 
     pub(crate) fn park_message(&mut self, stream: u32, message: &[u8], phase: Phase) {
+        if self.hold_message(stream, message, phase) {
+            self.conn().parked_streams.push_back(stream);
+        }
+    }
+
+    /// Keeps a write until `on_admitted`. The other calls of the connection go on.
+    fn delay_message(&mut self, stream: u32, message: &[u8]) {
+        if self.hold_message(stream, message, Phase::Parked { is_list: false }) {
+            self.conn().delayed_streams.push_back(stream);
+        }
+    }
+
+    /// Returns false if the call has ended.
+    fn hold_message(&mut self, stream: u32, message: &[u8], phase: Phase) -> bool {
         let conn = self.conn();
-        let Some(call) = conn.server.call_mut(stream) else { return };
+        let Some(call) = conn.server.call_mut(stream) else { return false };
         call.message = message.to_vec();
         call.phase = phase;
         conn.server.withhold_credit(message.len());
-        conn.parked_streams.push_back(stream);
+        true
+    }
+
+    /// Resumes the delayed writes, oldest first, while it is the connection's turn.
+    pub(crate) fn on_admitted(&mut self, door: &mut Etcd, cx: &mut Cx<'_>) {
+        for _ in 0..self.conn().delayed_streams.len() {
+            let conn = self.conn();
+            let Some(&stream) = conn.delayed_streams.front() else { return };
+            let call = conn.server.call_mut(stream);
+            if call.is_some_and(|call| !cx.admit_write(call.message.len())) {
+                return;
+            }
+
+            cx.meter().charge_each(Rate::ITEM, 1);
+            conn.delayed_streams.pop_front();
+            self.resume_call(door, cx, stream);
+        }
     }
 
     /// Cleans up after the client has cancelled a call.

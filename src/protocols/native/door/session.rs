@@ -115,6 +115,7 @@ impl Session {
                 Ok(ParseResult::Frame(header, body)) => {
                     if self.is_backpressured(cx)
                         || self.has_received_hello && self.awaits_precheck(cx, &header)
+                        || header.kind == RequestKind::Write as u8 && !cx.admit_write(body.len())
                     {
                         break StopReason::SessionBusy;
                     }
@@ -428,6 +429,12 @@ impl Session {
     fn send_progress(&self, door: &Native, cx: &mut Cx<'_>, request_id: u64, reply: &[u8]) {
         let flags = if door.watches.are_all_live(&self.watch_set) { wire::PROGRESS } else { 0 };
         wire::put_flagged_frame(cx.out(), ResponseKind::Reply as u8, flags, request_id, reply);
+    }
+
+    /// Renews the leases that the client has renewed on this connection before.
+    pub(super) fn on_delayed(&self, cx: &mut Cx<'_>) {
+        cx.meter().charge_each(Rate::ITEM, self.leases.len());
+        self.leases.iter().for_each(|lease| cx.keep_alive(Kv::ID, *lease));
     }
 
     pub(super) fn on_alarm(&mut self, door: &mut Native, cx: &mut Cx<'_>) {

@@ -204,6 +204,9 @@ impl Session {
             if !cx.can_admit() {
                 break StopReason::NoPermits;
             }
+            if cx.is_delayed() || self.is_new_session(body) && !cx.admit_write(size) {
+                break StopReason::SessionBusy;
+            }
 
             consumed_bytes += size;
             self.stats.packets_received.add(1);
@@ -220,6 +223,30 @@ impl Session {
             }
         }
         Consumed { bytes: consumed_bytes, stop: stop_reason }
+    }
+
+    /// Whether a frame is a handshake that opens a session, instead of resuming one.
+    #[inline]
+    fn is_new_session(&self, body: &[u8]) -> bool {
+        self.phase == Phase::AwaitingHandshake
+            && wire::ConnectRequest::read(body).is_ok_and(|request| request.session == 0)
+    }
+
+    /// Keeps the session alive while its requests wait, because its pings wait behind them. Clients
+    /// accept the response to a ping at any time.
+    pub fn on_delayed(&mut self, cx: &mut Cx<'_>) {
+        if self.phase != Phase::Open || !cx.is_serving {
+            return;
+        }
+
+        self.last_received_at = cx.now;
+        if self.scope == Scope::Global {
+            cx.keep_alive(Tree::ID, self.id);
+        }
+        if cx.out_len() == 0 {
+            let zxid = self.last_reply_zxid as i64;
+            wire::write_response(cx.out(), wire::xid::PING, zxid, code::OK, &[]);
+        }
     }
 
     fn is_queue_full(&self) -> bool {
@@ -347,7 +374,10 @@ impl Session {
             self.upgrade_if_needed(door, cx, request.opcode, record);
         }
         let is_held = self.hold_for_precheck(door, cx, request.opcode) || request.is_scan;
-        self.issued_count == self.queue.len() && self.can_issue(request.opcode) && !is_held
+        self.issued_count == self.queue.len()
+            && self.can_issue(request.opcode)
+            && !is_held
+            && is_admitted(cx, request.opcode, record)
     }
 
     fn push(&mut self, request: QueuedRequest) {
@@ -685,6 +715,7 @@ impl Session {
             {
                 false
             }
+            RequestState::Deferred(record) if !is_admitted(cx, opcode, record) => false,
             RequestState::Deferred(_)
                 if next_request.is_scan
                     && !door.scans.try_begin(cx.conn, scan_kind, &door.stats.scan_lock) =>
@@ -752,4 +783,12 @@ impl Session {
             latency_us,
         });
     }
+}
+
+/// Whether it is the connection's turn for this request. Reads and the end of a session never wait.
+#[inline]
+fn is_admitted(cx: &mut Cx<'_>, opcode: i32, record: &[u8]) -> bool {
+    class_of(opcode) != RequestClass::Write
+        || opcode == op::CLOSE_SESSION
+        || cx.admit_write(record.len())
 }

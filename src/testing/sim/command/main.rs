@@ -75,6 +75,12 @@ pub struct Args {
     /// Run worlds with a user's state machine and its door.
     #[arg(long, group = "scenario")]
     pub state_machine: bool,
+    /// Run worlds that check the latencies of light clients beside heavy ones.
+    #[arg(long, group = "scenario")]
+    pub overload: bool,
+    /// Like --overload, without fair admission.
+    #[arg(long, group = "scenario")]
+    pub overload_fifo: bool,
     /// Print every event; needs --seed.
     #[arg(long, requires = "seed")]
     pub trace: bool,
@@ -137,6 +143,8 @@ impl Args {
             (self.outsiders, Scenario::Outsiders),
             (self.first_seconds, Scenario::FirstSeconds),
             (self.state_machine, Scenario::StateMachine),
+            (self.overload, Scenario::Overload),
+            (self.overload_fifo, Scenario::OverloadFifo),
         ];
         flags
             .into_iter()
@@ -213,6 +221,8 @@ fn report_failure(scenario: Scenario, seed: u64, result: &Result<RunResult>) -> 
             Scenario::Outsiders => " --outsiders",
             Scenario::FirstSeconds => " --first-seconds",
             Scenario::StateMachine => " --state-machine",
+            Scenario::Overload => " --overload",
+            Scenario::OverloadFifo => " --overload-fifo",
         };
         println!("seed {seed} failed: {failure}\n  quorate-sim{flag} --seed {seed} --trace");
     }

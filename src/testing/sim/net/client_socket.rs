@@ -39,6 +39,11 @@ impl ClientSocket {
         ClientSocket { machine, ..ClientSocket::default() }
     }
 
+    /// A socket that shares its machine with others. Its dial tokens follow `last_token`.
+    pub fn with_tokens(machine: NodeId, last_token: u64) -> ClientSocket {
+        ClientSocket { dial_count: last_token, ..ClientSocket::new(machine) }
+    }
+
     pub fn dial(&mut self, net: &mut VirtualNet, node: NodeId) {
         self.dial_count += 1;
         self.dialled_at = net.now;

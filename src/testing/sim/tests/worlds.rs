@@ -155,3 +155,14 @@ fn an_interrupted_start_removes_no_segment() {
 fn a_voter_that_repairs_its_own_removal_does_not_campaign() {
     assert_eq!(run(Scenario::Consensus, 72_078_306, false).failure, None);
 }
+
+#[test]
+fn heavy_neighbour() {
+    check(Scenario::Overload, 24..=24);
+}
+
+#[test]
+fn heavy_neighbour_without_fair_admission() {
+    let failure = run(Scenario::OverloadFifo, 7, false).failure.unwrap_or_default();
+    assert!(failure.starts_with("53: "), "{failure}");
+}

@@ -55,6 +55,10 @@ impl Input {
         self.block
     }
 
+    pub fn len(&self) -> usize {
+        self.bytes.len()
+    }
+
     pub fn capacity(&self) -> usize {
         self.bytes.capacity()
     }

@@ -74,6 +74,11 @@ impl MemoryTracker {
         self.cancelled_bytes += bytes;
     }
 
+    /// Whether the connections use less than a quarter of their guaranteed share.
+    pub fn is_plentiful(&self) -> bool {
+        self.used_bytes() < self.account.guaranteed_bytes(self.edge_index) / 4
+    }
+
     pub fn exceeds_share(&self) -> bool {
         self.used_bytes() > self.account.guaranteed_bytes(self.edge_index)
     }

@@ -29,6 +29,19 @@ const SNAPSHOT_UPLOAD_PREFIX: &[u8] = b"PUT /v1/snapshot";
 pub const CROSS_SITE_ERROR: &str = "requests from web pages of other hosts are rejected; enable \
     ACLs (--consul-acl) and send a token";
 
+/// Whether the request at the start of `input` must wait for its turn. Renewals do not.
+fn may_write(input: &[u8]) -> bool {
+    const EXEMPT_PREFIXES: [&[u8]; 6] = [
+        b"GET ",
+        b"PUT /v1/session/renew/",
+        b"PUT /v1/agent/check/pass/",
+        b"PUT /v1/agent/check/warn/",
+        b"PUT /v1/agent/check/fail/",
+        b"PUT /v1/agent/check/update/",
+    ];
+    !input.is_empty() && !EXEMPT_PREFIXES.iter().any(|prefix| input.starts_with(prefix))
+}
+
 impl Session {
     pub(crate) fn on_bytes(
         &mut self,
@@ -48,6 +61,9 @@ impl Session {
             }
             if !cx.can_admit() {
                 break StopReason::NoPermits;
+            }
+            if may_write(rest) && !cx.admit_write(rest.len().min(BODY_MAX)) {
+                break StopReason::SessionBusy;
             }
 
             let mut headers = EMPTY_HEADERS;

@@ -83,6 +83,13 @@ impl Method {
             || matches!(self, Method::Lock | Method::Campaign | Method::Hash | Method::HashKv)
     }
 
+    /// Whether the method is a write that needs `Cx::admit_write`. The writes that free a lock, a
+    /// lease or space do not, and neither do those of operators.
+    pub fn waits_for_share(self) -> bool {
+        use Method::{Campaign, DeleteRange, Grant, Lock, Proclaim, Put, Txn};
+        matches!(self, Put | Txn | DeleteRange | Grant | Lock | Campaign | Proclaim)
+    }
+
     /// Whether the method is allowed without authentication.
     pub fn is_public(self) -> bool {
         matches!(self, Method::Authenticate | Method::AuthStatus)

@@ -46,6 +46,8 @@ pub(crate) struct Connection {
     /// The streams whose calls wait until the edge admits more requests, or until the client has
     /// read its pending output.
     pub parked_streams: VecDeque<u32>,
+    /// The writes that wait for the connection's turn. The list may name calls that have ended.
+    pub delayed_streams: VecDeque<u32>,
     /// The stream whose request a worker decompresses. A connection has only one, because the
     /// result can be a thousand times as large as the request.
     pub decompressing_stream: Option<u32>,
@@ -151,6 +153,7 @@ impl Connection {
             verified_writers: Vec::new(),
             server: Server::default(),
             parked_streams: VecDeque::new(),
+            delayed_streams: VecDeque::new(),
             decompressing_stream: None,
             backlog: Backlog::default(),
             watches: WatchTable::default(),

@@ -35,7 +35,8 @@ impl Session {
 
     pub fn usage(&mut self) -> Usage {
         let Some(conn) = self.conn.as_deref_mut() else { return Usage::default() };
-        let Connection { server, http_streams, http1, watches, parked_streams, backlog, .. } = conn;
+        let listed_streams = conn.parked_streams.capacity() + conn.delayed_streams.capacity();
+        let Connection { server, http_streams, http1, watches, backlog, .. } = conn;
         let call_usage = server.memory_usage(|stream, call| {
             let memory = call_memory(call);
             MemoryUsage {
@@ -47,7 +48,7 @@ impl Session {
             requests: call_usage.input
                 + http1.as_ref().map_or(0, Http1::memory_bytes)
                 + backlog.memory_bytes()
-                + parked_streams.capacity() * size_of::<u32>(),
+                + listed_streams * size_of::<u32>(),
             responses: call_usage.output
                 + watches.buffered_bytes
                 + watches.deferred_responses.capacity() * size_of::<DeferredResponse>(),

@@ -1,0 +1,403 @@
+//! Worlds that check latencies beside heavy clients (`--overload`). Work takes virtual time in them
+//! (see `cores::timed`), connections have a limited rate, and the nodes have their production
+//! settings. There are no faults.
+//!
+//! Light clients of all doors send requests on a fixed schedule. A script first measures them
+//! alone, and then runs one of three experiments beside them.
+
+mod client;
+mod load;
+mod neighbour;
+mod wire;
+
+use std::ops::Range;
+
+use anyhow::{Result, bail, ensure};
+use client::{Client, ClientConfig, Pace};
+pub use load::Load;
+use neighbour::{KEY_COUNT, Kind, Neighbour};
+use quorate_api::level::FEATURE_LEVEL;
+use quorate_base::{Epoch, Nanos, NodeId, Rng};
+use quorate_checkpoint::CheckpointLimits;
+use quorate_wal::Params;
+use wire::{Door, LIGHT_KEY, Request, TTL};
+
+use crate::cores::timed::work_time;
+use crate::disk::DiskOptions;
+use crate::faults::SwarmConfig;
+use crate::net::NetOptions;
+use crate::phases::Phase;
+use crate::setup::make_calm;
+use crate::world::World;
+
+/// The interval between the requests of a light client.
+const LIGHT_INTERVAL: Nanos = Nanos(5_000_000);
+/// How long the light clients are measured alone.
+const QUIET_TIME: Nanos = Nanos(300_000_000);
+/// How long the nodes may take to adapt to a heavy client.
+const ADAPTATION_TIME: Nanos = Nanos(500_000_000);
+/// How long a heavy client is measured. With `ADAPTATION_TIME`, it outlasts sessions and leases.
+const MEASURED_TIME: Nanos = Nanos(800_000_000);
+/// The wait that invariant 53 allows besides two commands.
+const WAIT_MAX: Nanos = Nanos(15_000_000);
+
+/// A surge offers this multiple of the capacity for `SURGE_TIME`. Its requests time out after
+/// `SURGE_TIMEOUT`, and the cluster has `RECOVERY_TIME` afterwards.
+const SURGE_FACTOR: u64 = 10;
+const SURGE_TIME: Nanos = Nanos(3_000_000_000);
+const SURGE_TIMEOUT: Nanos = Nanos(1_500_000_000);
+const RECOVERY_TIME: Nanos = Nanos(2_000_000_000);
+
+/// The time limit for each step of the script.
+const STEP_TIMEOUT: Nanos = Nanos(20_000_000_000);
+
+pub fn new_world(seed: u64, has_admission: bool) -> World {
+    let mut rng = Rng::new(seed ^ 0x10ad << 32);
+    let mut swarm = SwarmConfig::random(&mut rng);
+    make_calm(&mut swarm);
+
+    let swarm = SwarmConfig {
+        is_timed: true,
+        has_admission,
+        // Only the links between members limit the bytes that the virtual disks must store.
+        voter_count: 3,
+        cores: *rng.pick(&[1, 1, 2, 4, 8]),
+        params: Params {
+            segment_bytes: 8 << 20,
+            header_slots: 514,
+            segments_max: 64,
+            ..Params::default()
+        },
+        disk_options: DiskOptions {
+            latency_min_us: *rng.pick(&[100, 300, 1_000]),
+            ..DiskOptions::default()
+        },
+        net_options: NetOptions { bytes_per_us: Some(125), ..NetOptions::default() },
+        checkpoints: CheckpointLimits::default(),
+        page_sizes: Default::default(),
+        client_count: Some(1),
+        ops_min: 5,
+        edge_count: 1,
+        wipeable_node: None,
+        restores_old_disk: false,
+        loses_all_copies: false,
+        has_signing_keys: false,
+        has_consul_door: true,
+        ..swarm
+    };
+
+    let mut world = World::new(seed, swarm, rng);
+    world.door_clients.add_load(&mut world.env);
+    world
+}
+
+/// Runs the script in place of the fault phase. Returns the figures of its experiment.
+pub fn run_script(world: &mut World) -> String {
+    world.env.enter_phase(Phase::Script);
+
+    let rng = world.env.fault_rng.fork();
+    let nodes = world.env.swarm.founders().collect();
+    let mut script = Script {
+        world,
+        rng,
+        nodes,
+        light_clients: 0..0,
+        quiet_latency: Nanos(0),
+        figures: String::new(),
+    };
+    let result = script.run();
+
+    script.world.env.fail_on_error(result);
+    script.world.env.enter_phase(Phase::Healing);
+    script.figures
+}
+
+struct Script<'a> {
+    world: &'a mut World,
+    rng: Rng,
+    nodes: Vec<NodeId>,
+    /// The indexes of the light clients.
+    light_clients: Range<usize>,
+    /// Their longest latency without heavy clients.
+    quiet_latency: Nanos,
+    figures: String,
+}
+
+/// The experiments.
+impl Script<'_> {
+    fn run(&mut self) -> Result<()> {
+        self.wait("the feature level is raised", |world| {
+            let mut processes = world.env.cluster.processes().peekable();
+            processes.peek().is_some()
+                && processes.all(|(_, process)| process.core.order.level() == FEATURE_LEVEL)
+        })?;
+        let first_epoch = self.highest_epoch();
+
+        match self.world.env.seed % 10 {
+            0 => self.check_surge()?,
+            1 | 2 => self.check_shares()?,
+            number => self.check_neighbour(Kind::ALL[number as usize - 3])?,
+        }
+
+        // An expiry shows only in the response to the next renewal.
+        self.stop_clients()?;
+        self.sleep(Nanos(TTL.0 / 2))?;
+        ensure!(self.highest_epoch() == first_epoch, "55: overload has caused an election");
+        Ok(())
+    }
+
+    /// Invariant 53: a heavy client delays a light one by at most two commands and `WAIT_MAX`.
+    fn check_neighbour(&mut self, kind: Kind) -> Result<()> {
+        let neighbour = Neighbour::random(kind, &mut self.rng, &self.nodes);
+        self.prepare(&neighbour)?;
+        let heavy = self.connect(neighbour.config.clone())?;
+
+        self.set_pace(heavy, neighbour.pace);
+        self.sleep(ADAPTATION_TIME)?;
+        let period = self.sleep(MEASURED_TIME)?;
+
+        let command_time = self.longest_command_time();
+        let latency_max = self.quiet_latency.plus(Nanos(2 * command_time.0)).plus(WAIT_MAX);
+        self.sleep(latency_max)?;
+        let latency = self.light_latency(&period)?;
+
+        let completed_count = self.client(heavy).completed_in(&period);
+        let figures = format!(
+            "beside {completed_count} requests of {kind:?} at {:?}, a light request takes {}; it \
+             takes {} alone, and the longest command takes {}",
+            neighbour.config.door,
+            millis(latency),
+            millis(self.quiet_latency),
+            millis(command_time)
+        );
+        self.report(&figures);
+        ensure!(latency <= latency_max, "53: {figures}");
+        ensure!(completed_count > 0, "54: the heavy client starves");
+        if let Some(error) = &self.client(heavy).first_error {
+            bail!("54: a request of the heavy client fails: {error}");
+        }
+        self.world.env.stats.heavy_neighbours += 1;
+        Ok(())
+    }
+
+    /// Invariant 54: two heavy clients of one node get equal work, with 1 and with 100 connections.
+    fn check_shares(&mut self) -> Result<()> {
+        let kind = *self.rng.pick(&[Kind::Scans, Kind::Transactions]);
+        let mut neighbour = Neighbour::random(kind, &mut self.rng, &self.nodes);
+        neighbour.config.nodes.truncate(1);
+        // A connection of Consul has one request at a time, and cannot use half of a node.
+        if neighbour.config.door == Door::Consul {
+            neighbour.config.door = Door::Etcd;
+        }
+        if kind == Kind::Transactions {
+            neighbour.config.requests = vec![Request::Update(0..128)];
+        }
+        self.prepare(&neighbour)?;
+
+        let narrow = ClientConfig { connection_count: 1, ..neighbour.config.clone() };
+        let wide = ClientConfig { connection_count: 100, machine: 2, ..neighbour.config };
+        let clients = [self.connect(narrow)?, self.connect(wide)?];
+        self.set_pace(clients[0], Pace::Closed { depth: 100 });
+        self.set_pace(clients[1], Pace::Closed { depth: 4 });
+
+        self.sleep(ADAPTATION_TIME)?;
+        let period = self.sleep(MEASURED_TIME)?;
+        let [narrow, wide] = clients.map(|index| self.client(index).completed_in(&period));
+
+        let figures = format!("1 connection completes {narrow} {kind:?}, and 100 complete {wide}");
+        self.report(&figures);
+        ensure!(5 * narrow.abs_diff(wide) < narrow.max(wide), "54: {figures}");
+        self.world.env.stats.shared_nodes += 1;
+        Ok(())
+    }
+
+    /// Invariant 56: the cluster keeps its throughput beyond its capacity, and recovers afterwards.
+    fn check_surge(&mut self) -> Result<()> {
+        let mut neighbour = Neighbour::random(Kind::Scans, &mut self.rng, &self.nodes);
+        neighbour.config.connection_count = 60;
+        self.prepare(&neighbour)?;
+        let heavy = self.connect(neighbour.config)?;
+
+        self.set_pace(heavy, Pace::Closed { depth: 1 });
+        self.sleep(ADAPTATION_TIME)?;
+        let period = self.sleep(MEASURED_TIME)?;
+        let capacity = self.client(heavy).completed_in(&period).max(1) as u64;
+
+        let interval = Nanos(MEASURED_TIME.0 / capacity / SURGE_FACTOR);
+        self.set_pace(heavy, Pace::Open { interval, timeout: SURGE_TIMEOUT });
+        self.sleep(SURGE_TIME.since(MEASURED_TIME))?;
+        let period = self.sleep(MEASURED_TIME)?;
+        let completed_count = self.client(heavy).completed_in(&period) as u64;
+
+        let figures =
+            format!("a surge completes {completed_count} of {capacity} possible requests");
+        self.report(&figures);
+        ensure!(10 * completed_count >= 9 * capacity, "56: {figures}");
+
+        self.set_pace(heavy, Pace::Idle);
+        self.sleep(RECOVERY_TIME)?;
+        let period = self.sleep(QUIET_TIME)?;
+        let latency = self.light_latency(&period)?;
+        ensure!(
+            latency.0 < 2 * self.quiet_latency.0,
+            "56: after a surge, a light request takes {} instead of {}",
+            millis(latency),
+            millis(self.quiet_latency)
+        );
+        self.world.env.stats.surges += 1;
+        Ok(())
+    }
+}
+
+/// The steps that the experiments share.
+impl Script<'_> {
+    /// Writes the keys, starts the light clients, and measures them alone.
+    fn prepare(&mut self, neighbour: &Neighbour) -> Result<()> {
+        self.world.env.log(|| format!("{neighbour:?}"));
+        for door in Door::ALL {
+            self.send_once(door, 1, vec![Request::Prepare])?;
+        }
+
+        let door = neighbour.config.door;
+        if neighbour.kind.needs_numbered_keys() {
+            // Short transactions keep the longest command short.
+            let groups =
+                (0..KEY_COUNT).step_by(125).map(|first| Request::Create(first..first + 125));
+            self.send_once(door, 1, groups.collect())?;
+        }
+        if neighbour.kind == Kind::Watchers {
+            let watch_count = *self.rng.pick(&[10, 100, 1_000]);
+            self.send_once(door, 100, vec![Request::Watch(watch_count)])?;
+        }
+
+        self.start_light_clients(door)?;
+        let period = self.sleep(QUIET_TIME)?;
+        self.quiet_latency = self.light_latency(&period)?;
+        Ok(())
+    }
+
+    /// Sends the requests on each of `connection_count` connections, which then stay open.
+    fn send_once(
+        &mut self,
+        door: Door,
+        connection_count: usize,
+        requests: Vec<Request>,
+    ) -> Result<()> {
+        let nodes = self.nodes.clone();
+        let config = ClientConfig { door, machine: 3, nodes, connection_count, requests };
+        let index = self.connect(config)?;
+
+        self.set_pace(index, Pace::Once);
+        self.await_settled(index)?;
+        if let Some(error) = &self.client(index).first_error {
+            bail!("a request of the script fails at {door:?}: {error}");
+        }
+        Ok(())
+    }
+
+    /// Starts a client of each door, and another one at the address of the heavy client.
+    fn start_light_clients(&mut self, heavy_door: Door) -> Result<()> {
+        let first_index = self.load().clients.len();
+        let machines = Door::ALL.map(|door| (door, 1)).into_iter().chain([(heavy_door, 0)]);
+
+        for (door, machine) in machines {
+            let put = Request::Put { key: LIGHT_KEY, value_bytes: 64 };
+            let requests = vec![put, Request::Get { key: LIGHT_KEY }];
+            let nodes = self.nodes.clone();
+            // A connection of Consul serves one request at a time.
+            let connection_count = nodes.len() * if door == Door::Consul { 4 } else { 1 };
+
+            let index =
+                self.connect(ClientConfig { door, machine, nodes, connection_count, requests })?;
+            self.set_pace(index, Pace::Open { interval: LIGHT_INTERVAL, timeout: Nanos::MAX });
+        }
+
+        self.light_clients = first_index..self.load().clients.len();
+        Ok(())
+    }
+
+    fn stop_clients(&mut self) -> Result<()> {
+        let indexes = 0..self.load().clients.len();
+        indexes.clone().for_each(|index| self.set_pace(index, Pace::Idle));
+        indexes.into_iter().try_for_each(|index| self.await_settled(index))
+    }
+
+    /// The longest latency of the light requests that were planned within `period`.
+    fn light_latency(&mut self, period: &Range<Nanos>) -> Result<Nanos> {
+        let now = self.world.env.now();
+        let mut longest = Nanos(0);
+        for index in self.light_clients.clone() {
+            let client = self.client(index);
+            if let Some(error) = &client.first_error {
+                bail!("53: a light request fails at {:?}: {error}", client.config.door);
+            }
+
+            let latency = client.longest_latency(now, period);
+            let door = client.config.door;
+            self.world.env.log(|| format!("client {index} of {door:?} waits {}", millis(latency)));
+            longest = longest.max(latency);
+        }
+        Ok(longest)
+    }
+
+    /// Adds the result of the experiment to the trace and to the run's summary.
+    fn report(&mut self, figures: &str) {
+        self.world.env.log(|| figures.into());
+        self.figures = figures.into();
+    }
+
+    fn longest_command_time(&self) -> Nanos {
+        let processes = self.world.env.cluster.processes();
+        let work = processes.map(|(_, process)| process.core.apply.longest_command_work()).max();
+        work_time(work.unwrap_or(0))
+    }
+
+    fn highest_epoch(&self) -> Option<Epoch> {
+        self.world.env.cluster.replicas().map(|replica| replica.promised()).max()
+    }
+}
+
+/// Access to the clients and to the clock.
+impl Script<'_> {
+    fn load(&mut self) -> &mut Load {
+        self.world.door_clients.load.as_mut().expect("the world has a load")
+    }
+
+    fn client(&mut self, index: usize) -> &mut Client {
+        &mut self.load().clients[index]
+    }
+
+    /// Adds a client, and waits until its connections are ready. Returns its index.
+    fn connect(&mut self, config: ClientConfig) -> Result<usize> {
+        let World { env, door_clients, .. } = &mut *self.world;
+        let index = door_clients.load.as_mut().expect("the world has a load").add(env, config);
+        self.await_settled(index)?;
+        Ok(index)
+    }
+
+    fn set_pace(&mut self, index: usize, pace: Pace) {
+        let now = self.world.env.now();
+        self.client(index).set_pace(now, pace);
+    }
+
+    fn await_settled(&mut self, index: usize) -> Result<()> {
+        self.wait(&format!("client {index} has its responses"), |world| {
+            world.door_clients.load.iter().all(|load| load.clients[index].is_settled())
+        })
+    }
+
+    /// Returns the period that has passed.
+    fn sleep(&mut self, duration: Nanos) -> Result<Range<Nanos>> {
+        let period = self.world.env.now()..self.world.env.now().plus(duration);
+        self.wait("the pause ends", |world| world.env.now() >= period.end)?;
+        Ok(period)
+    }
+
+    fn wait(&mut self, goal: &str, condition: impl Fn(&World) -> bool) -> Result<()> {
+        self.world.run_until(goal, STEP_TIMEOUT, condition)
+    }
+}
+
+fn millis(time: Nanos) -> String {
+    format!("{:.1} ms", time.0 as f64 / 1e6)
+}
