@@ -194,9 +194,12 @@ impl Table {
     pub fn record_limit(&self, range: ScanRange<'_>, max_records: usize) -> Option<usize> {
         let mut bytes = 0;
         let mut count = 0;
+        let mut is_first = true;
         if self.evicted_count() > 0 {
             self.for_each_leaf(range, max_records, |leaf| {
-                count += if bytes < COLD_BYTES_MAX { leaf.record_count() } else { 0 };
+                // The scan may start after all records of the first leaf.
+                let is_counted = !std::mem::take(&mut is_first) && bytes < COLD_BYTES_MAX;
+                count += if is_counted { leaf.record_count() } else { 0 };
                 bytes += leaf.size_bytes();
             });
         }
