@@ -5,9 +5,9 @@
 //! number. The waiting connections are served by weighted fair queueing: clients get equal work,
 //! and the connections of a client divide its share.
 //!
-//! A door asks `Cx::admit_write` before each write. While nobody waits and the window has room, the
-//! answer takes a few comparisons. Otherwise the connection joins the edge's queue. The edge later
-//! gives it a *grant*, which lets it write for the duration of a few calls.
+//! A door asks `Cx::admit_write` before each write. The edge admits a small write at once if its
+//! node has no waiting connection and the window has room. Otherwise the connection joins the
+//! edge's queue. The edge later gives it a *grant*, which lets it write during a few calls.
 
 mod node;
 mod share;
