@@ -210,8 +210,6 @@ pub struct SwarmConfig {
     pub has_large_requests: bool,
     pub work_limits: Option<quorate_api::WorkLimits>,
     pub has_consul_clients: bool,
-    /// Whether the nodes serve Consul's API even without the usual Consul clients.
-    pub has_consul_door: bool,
     /// Whether ZooKeeper and Consul clients contend for locks.
     pub has_lock_recipes: bool,
     /// Whether the nodes serve Consul's DNS interface.
@@ -398,7 +396,6 @@ impl SwarmConfig {
             cores: 1,
             is_timed: false,
             has_admission: false,
-            has_consul_door: false,
             enabled_faults,
         }
     }

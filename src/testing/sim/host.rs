@@ -617,7 +617,7 @@ fn build_edge(
         datacenters: outcalls::datacenters(swarm),
         ..consul::Config::default()
     };
-    let has_consul = swarm.has_consul_door || swarm.has_consul_clients || swarm.has_lock_recipes;
+    let has_consul = swarm.is_timed || swarm.has_consul_clients || swarm.has_lock_recipes;
     let consul = has_consul.then(|| {
         consul::Consul::new(origin.edge_id() - swarm.edge_count, Arc::new(consul_config()))
     });

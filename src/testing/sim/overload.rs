@@ -82,7 +82,6 @@ pub fn new_world(seed: u64, has_admission: bool) -> World {
         restores_old_disk: false,
         loses_all_copies: false,
         has_signing_keys: false,
-        has_consul_door: true,
         ..swarm
     };
 
