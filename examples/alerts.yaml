@@ -105,6 +105,14 @@ groups:
           summary: "{{ $labels.instance }} is near its connection limit"
           runbook: docs/alarms.md#quorateconnectionsnearlyfull
 
+      - alert: QuorateClientThrottled
+        expr: rate(quorate_top_wait_seconds_total[1m]) > 0.9 or rate(quorate_top_rejected_requests_total[1m]) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.client }} waits for its share of {{ $labels.instance }}"
+          runbook: docs/alarms.md#quorateclientthrottled
+
       - alert: QuorateCertificateExpiring
         expr: quorate_certificate_expiry_seconds - time() < 14 * 86400
         labels: { severity: warning }

@@ -5,6 +5,7 @@ mod diagnostics;
 mod guide;
 mod heavy_clients;
 mod live_move;
+mod weights;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;

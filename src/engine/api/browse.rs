@@ -16,7 +16,9 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 pub use locks::{LOCKS_PAGE, LockList, LockQueues, queue_json};
-pub use page::{PageQuery, PageSize, ROWS_MAX, VISITS_MAX, page_json, to_latin1, value_json};
+pub use page::{
+    PageQuery, PageSize, ROWS_MAX, VISITS_MAX, page_json, percent_decode, to_latin1, value_json,
+};
 use quorate_base::meter::{CancelFlag, Meter, TURN_MEMORY};
 use quorate_base::work::TURN_BUDGET;
 use quorate_tables::RealmId;

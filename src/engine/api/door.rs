@@ -59,7 +59,10 @@ mod window;
 
 pub use adapter::{AnyDoor, EdgeAccess, SessionKey};
 pub use addresses::ConnectionCounts;
-pub use admission::{Admission, NodeAdmission, Share, WriteCost};
+pub use admission::{
+    Admission, CONTENTION_TIME, Choice, Conditions, ContentionDetector, DELAY_MAX, NodeAdmission,
+    Resource, Weight, Weights, WriteCost,
+};
 pub use budget::{Budget, Charge};
 pub use cluster_view::ClusterView;
 pub use context::{Cx, INTERNAL_SLOT};

@@ -16,7 +16,7 @@ use crate::config_file::{self, ConfigArgs, ConfigFormat};
 use crate::plugin::{CommandKind, Commands, HelperProgram, Plugin};
 use crate::{
     dev, doctor, error, format, inspect, lost, manual, member, serve, snapshot, state_machine,
-    status, top, trace, transfer,
+    status, top, trace, transfer, weight,
 };
 
 #[derive(Subcommand)]
@@ -35,6 +35,8 @@ enum Command {
     /// Show the cluster's status, latency, heaviest clients and hottest keys live. Switches to
     /// another member if its node fails.
     Top(top::Args),
+    /// Show or change the shares that clients get of a busy node.
+    Weight(weight::Args),
     /// Check that this host can run a node, and suggest remedies. The exit status is the same as
     /// for `status`.
     Doctor(Box<doctor::Args>),
@@ -266,6 +268,7 @@ impl App {
             Command::Top(args) => top::run(args),
             Command::Member(args) => member::run(&args),
             Command::Transfer(args) => transfer::run(&args),
+            Command::Weight(args) => weight::run(&args),
             Command::Snapshot(action) => snapshot::run(registry, action),
             Command::Log(Log::Inspect(args)) => inspect::run(&realms(), &args),
             Command::Completions(args) => args.run(self.command()),

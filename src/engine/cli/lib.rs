@@ -33,6 +33,7 @@ mod table;
 mod top;
 mod trace;
 mod transfer;
+mod weight;
 
 pub use app::App;
 pub use plugin::{CommandKind, Commands, HelperProgram, Plugin};

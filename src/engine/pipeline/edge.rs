@@ -133,10 +133,15 @@ impl Edge {
         self.clients.connections.set_account(account, edge_id);
     }
 
-    /// Makes this edge admit writes in fair order, together with the other edges of `node`. Call
+    /// Makes this edge share its limits and its fair order with the other edges of `node`. Call
     /// this method before the first turn.
     pub fn set_admission(&mut self, node: Arc<NodeAdmission>, edge_index: usize) {
-        self.clients.connections.pending.admission = Some(Admission::new(node, edge_index));
+        self.clients.connections.pending.admission = Admission::new(node, edge_index);
+    }
+
+    /// The state that this edge's admission shares with other edges and with the admin port.
+    pub fn admission(&self) -> Arc<NodeAdmission> {
+        self.connections().pending.admission.node().clone()
     }
 
     /// Pass this to `Apply::set_client_account`.
@@ -270,7 +275,7 @@ impl Edge {
         has_more_work |= has_served && self.connections().has_blocked_input();
 
         // This step comes after all calls into sessions, because each of them may add a waiter.
-        has_more_work |= self.serve_delayed_writes(net);
+        has_more_work |= self.serve_delayed(net);
 
         self.publish_has_clients();
         self.send_messages();
@@ -439,15 +444,13 @@ impl Edge {
         connections.admit_parked(doors, net)
     }
 
-    /// Lets delayed connections write. Returns true if more can proceed in the next turn.
-    fn serve_delayed_writes(&mut self, net: &mut impl Net) -> bool {
+    /// Gives delayed connections their turns. Returns true if more can proceed in the next turn.
+    fn serve_delayed(&mut self, net: &mut impl Net) -> bool {
         let Clients { doors, connections, .. } = &mut self.clients;
-        if connections.pending.admission.is_none() {
-            return false;
-        }
+        connections.update_conditions();
 
         let issued_before = connections.pending.reads.count();
-        let has_more = connections.notify_delayed(doors) | connections.grant_writes(doors, net);
+        let has_more = connections.notify_delayed(doors, net) | connections.give_grants(doors, net);
         // The local reads behind a granted write must reach the queue before the write leaves.
         if connections.pending.reads.count() > issued_before {
             self.reads.serve(&mut self.clients);

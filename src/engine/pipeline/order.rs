@@ -593,6 +593,7 @@ impl Order {
                 reads::accept_keep_alives(now, from, ids, replica, channels);
             }
             Msg::KeepAlives { .. } => {}
+            Msg::Contention => self.announcer.on_peer_contention(now),
             Msg::Expired { ids } => channels.notify_edges(|| EdgeOut::Expired(ids.clone())),
             Msg::LeaseRequest { epoch, id, request } => {
                 lease_requests::accept(now, from, epoch, id, request, replica, channels);
@@ -862,6 +863,7 @@ impl Order {
         let Order { replica, channels, announcer, disk_space, .. } = self;
         announcer.announce_commit(now, replica, channels);
         announcer.announce_serving(now, replica, channels);
+        announcer.announce_contention(replica, channels);
         announcer.announce_cluster_view(self.proposer.level(), replica, channels);
 
         replica.set_capacity(disk_space.capacity());

@@ -246,6 +246,7 @@ impl Replica {
             | Msg::LeafResponse { .. }
             | Msg::LeaseRequest { .. }
             | Msg::LeaseReply { .. }
+            | Msg::Contention
             | Msg::FetchDelta { .. }
             | Msg::FetchSnapshot { .. } => unreachable!("`on_message` returns it to the caller"),
         }

@@ -257,11 +257,13 @@ pub enum Msg {
         /// What the request has cost the leader. Releases up to 0.4 omit it.
         work: u64,
     },
+    /// The sender has clients that long queues would delay. Releases up to 0.4 skip this message.
+    Contention,
 }
 
 /// The highest message kind that this build knows. Kinds are numbered from 1, in the order in which
 /// they were added.
-const KIND_MAX: u8 = 31;
+const KIND_MAX: u8 = 32;
 
 /// The size of the four `u32` fields at the start of a frame.
 const HEADER_BYTES: usize = 16;
@@ -288,6 +290,7 @@ impl Msg {
                 | Msg::LeafRequest { .. }
                 | Msg::LeafResponse { .. }
                 | Msg::LeaseReply { .. }
+                | Msg::Contention
         )
     }
 
@@ -355,6 +358,7 @@ impl Msg {
             | Msg::MemberChange { .. }
             | Msg::MemberChangeResult { .. }
             | Msg::MembershipRequest
+            | Msg::Contention
             | Msg::ShuttingDown => None,
         }
     }
@@ -452,6 +456,7 @@ impl Msg {
                 writer.u8(30).u64(epoch.0).u64(*id).bytes(request)
             }
             Msg::LeaseReply { id, reply, work } => writer.u8(31).u64(*id).bytes(reply).u64(*work),
+            Msg::Contention => writer.u8(32),
         };
     }
 
@@ -596,6 +601,7 @@ impl Msg {
                 id: reader.u64()?,
                 request: reader.bytes()?,
             },
+            32 => Msg::Contention,
             31 => Msg::LeaseReply {
                 id: reader.u64()?,
                 reply: reader.bytes()?,

@@ -33,6 +33,7 @@ pub mod token;
 mod top;
 mod traces;
 mod transport;
+mod weights;
 
 use std::io;
 use std::net::TcpListener;
@@ -178,6 +179,7 @@ mod tests {
         );
         let trackers = LatencyTrackers::default();
         let backend = Backend {
+            admission: quorate_api::door::NodeAdmission::new(1).into(),
             access: Access::new(&config, token, false),
             tls: None,
             cluster: Cluster { node: node_client, peers: PeerClient::default() },

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 pub use certificates::{ClientAuth, HostTls};
 use clap::Args as _;
 pub use permissions::SharedPermissions;
-use quorate_api::door::{NodeSettings, TlsMode};
+use quorate_api::door::{NodeSettings, TlsMode, Weights};
 use quorate_api::level::BASE_LEVEL;
 use quorate_api::{ProtocolArgs, ProtocolConfigs, Protocols};
 use quorate_base::keys;
@@ -126,6 +126,10 @@ keys! {
         /// Maximum client connections of the node [default: as many as the open file limit allows,
         /// up to 50000]
         pub max_connections: usize,
+        /// A client's share of a busy node, relative to other clients, from 0.01 to 100. CLIENT is
+        /// a name as `quorate top` shows it. Repeat the flag for more clients [default: 1 for all]
+        #[arg(value_name = "CLIENT=WEIGHT")]
+        pub client_weights: Vec<String>,
         /// Milliseconds between a leader's heartbeats [default: 100]
         pub heartbeat_ms: u64,
         /// Milliseconds that a follower waits for a heartbeat before it starts an election
@@ -203,6 +207,7 @@ pub struct Config {
     /// The maximum number of client connections. If `None`, the number is derived from the open
     /// file limit.
     pub connections_max: Option<usize>,
+    pub weights: Weights,
     pub heartbeat: Nanos,
     pub election_timeout: Nanos,
     pub lease_reads: bool,
@@ -369,6 +374,7 @@ impl RawConfig {
             topology,
             runtime: args.runtime,
             connections_max: args.max_connections,
+            weights: args.weights()?,
             heartbeat,
             election_timeout,
             lease_reads: args.lease_reads.unwrap_or(false),
@@ -582,6 +588,21 @@ impl Args {
             return Err(config_error("max-replay", reason));
         }
         Ok(())
+    }
+
+    fn weights(&self) -> Result<Weights, ConfigError> {
+        let invalid = |reason: String| config_error("client-weights", reason);
+        let mut weights = Weights::default();
+        for entry in self.client_weights.iter().flatten() {
+            // The subject of a certificate contains `=` too.
+            let (client, weight) = entry.rsplit_once('=').ok_or_else(|| {
+                invalid(format!("{entry:?} is not CLIENT=WEIGHT, such as \"etcd user batch=0.2\""))
+            })?;
+
+            let weight = weight.trim().parse().map_err(invalid)?;
+            weights.set(client.trim(), weight).map_err(|error| invalid(error.to_string()))?;
+        }
+        Ok(weights)
     }
 
     fn log_level(&self) -> Result<tracing::Level, ConfigError> {

@@ -36,8 +36,14 @@ impl RequestDoor {
         RequestDoor { realm }
     }
 
-    /// Handles the request at the start of `bytes`. Returns its size, or why it must wait.
-    fn take_request(&self, cx: &mut Cx<'_>, bytes: &[u8]) -> Result<usize, StopReason> {
+    /// Handles the request at `offset` in the input. Returns its size, or why it must wait.
+    fn take_request(
+        &self,
+        cx: &mut Cx<'_>,
+        input: &[u8],
+        offset: usize,
+    ) -> Result<usize, StopReason> {
+        let bytes = &input[offset..];
         let header = bytes.first_chunk().ok_or(StopReason::NeedBytes(HEADER_BYTES))?;
         let header = Header::decode(header);
         if header.body_len > REQUEST_MAX {
@@ -52,23 +58,32 @@ impl RequestDoor {
         if !cx.can_admit() {
             return Err(StopReason::NoPermits);
         }
-        let is_command = matches!(Kind::from_code(header.code), Some(Kind::Command));
-        if is_command && !cx.admit_write(body.len()) {
+
+        // Queries are opaque, so each of them may be a scan.
+        let kind = Kind::from_code(header.code);
+        let is_admitted = match kind {
+            Some(Kind::Command) => cx.admit_write(body.len()),
+            Some(Kind::Query | Kind::LocalQuery) => cx.admit_scan(),
+            None => true,
+        };
+
+        if is_admitted {
+            self.submit(cx, kind, header.id, body);
+        } else if cx.is_overdue(offset) {
+            cx.count_rejection();
+            refuse(cx, header.id, Status::Overloaded);
+        } else {
             return Err(StopReason::SessionBusy);
         }
-
-        self.submit(cx, header, body);
         Ok(frame_len)
     }
 
-    fn submit(&self, cx: &mut Cx<'_>, header: Header, body: &[u8]) {
-        let id = header.id;
+    fn submit(&self, cx: &mut Cx<'_>, kind: Option<Kind>, id: u64, body: &[u8]) {
         let copy_body = |out: &mut Vec<u8>| out.extend_from_slice(body);
+        let operation = if kind == Some(Kind::Command) { "command" } else { "query" };
+        cx.begin_request(REQUESTS.label(operation, b""));
 
-        let is_command = matches!(Kind::from_code(header.code), Some(Kind::Command));
-        cx.begin_request(REQUESTS.label(if is_command { "command" } else { "query" }, b""));
-
-        match Kind::from_code(header.code) {
+        match kind {
             None => refuse(cx, id, Status::UnknownKind),
             // Once a command is submitted, its client can only wait. A refusal lets the client try
             // another server.
@@ -103,7 +118,7 @@ impl Door for RequestDoor {
     fn on_bytes(&mut self, _: &mut (), cx: &mut Cx<'_>, bytes: &[u8]) -> Consumed {
         let mut offset = 0;
         loop {
-            match self.take_request(cx, &bytes[offset..]) {
+            match self.take_request(cx, bytes, offset) {
                 Ok(frame_len) => offset += frame_len,
                 Err(stop) => return Consumed { bytes: offset, stop },
             }

@@ -56,6 +56,8 @@ pub enum Status {
     TooExpensive = 6,
     /// The command was executed, but its reply exceeds `REPLY_MAX` and is discarded.
     ReplyTooLarge = 7,
+    /// Not executed: the client has used up its share of a busy server for a second.
+    Overloaded = 8,
 }
 
 impl Status {
@@ -69,6 +71,7 @@ impl Status {
             Status::OutcomeUnknown,
             Status::TooExpensive,
             Status::ReplyTooLarge,
+            Status::Overloaded,
         ];
         all.into_iter().find(|status| *status as u8 == code)
     }

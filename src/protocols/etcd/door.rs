@@ -26,6 +26,7 @@
 //! `on_write_reply`, which sends the response.
 
 mod accounts;
+mod admission;
 mod codec;
 mod config;
 mod etcd;

@@ -31,6 +31,7 @@ pub use interval_tree::{Handle, IntervalTree};
 use pacer::Pacer;
 use quorate_api::door::{Consistency, Cx, SessionAccess, UNSENT_BYTES_MAX};
 use quorate_api::{Meter, Rate};
+use quorate_base::work::TURN_BUDGET;
 use quorate_base::{ConnId, Nanos};
 use quorate_frames::reply::{Reply, Status};
 
@@ -47,6 +48,10 @@ const WATCH_BYTES: usize = 224;
 /// The maximum number of pending history reads per connection. Each can produce a response of the
 /// maximum size.
 const HISTORY_READS_MAX: u16 = 8;
+
+/// The least work that the admission assumes for a history read. Their sizes vary widely, so only a
+/// few dozen may be pending on a contended node.
+const HISTORY_READ_WORK: usize = TURN_BUDGET / 16;
 
 /// Set in the token of every read that a watch issues. Pass the results of such reads to
 /// `Watches::on_read_result`.
@@ -149,8 +154,6 @@ pub struct WatchSet {
     /// The position in `suspended` after which the next watch resumes.
     resumed_group: u32,
     resumed_id: u64,
-    /// Whether the connection is in the queue of the `Pacer`.
-    is_waiting: bool,
 }
 
 /// The parameters of a new watch.
@@ -360,7 +363,6 @@ impl Watches {
 
     /// Queues the watches of a closed connection for removal by `run_background_work`.
     pub fn on_closed(&mut self, watch_set: &mut WatchSet) {
-        self.pacer.end_reads(watch_set.pending_history_reads);
         if !watch_set.is_empty() {
             self.closed_sets.push(std::mem::take(watch_set));
         }
@@ -369,36 +371,17 @@ impl Watches {
     /// The time at which the door must call `run_background_work`.
     pub fn deadline(&self) -> Nanos {
         let has_work = !self.closed_sets.is_empty() || self.resync.is_some();
-        if has_work { Nanos(0) } else { self.pacer.deadline() }
+        if has_work { Nanos(0) } else { Nanos::MAX }
     }
 
-    /// Continues `resync_all`, resumes waiting connections, and removes the watches of closed ones,
-    /// until the meter says to yield. Call this method from `Door::on_deadline`.
-    pub fn run_background_work<S: Watcher>(
-        &mut self,
-        now: Nanos,
-        sessions: &mut impl SessionAccess<S>,
-    ) {
+    /// Continues `resync_all`, and removes the watches of closed connections, until the meter says
+    /// to yield. Call this method from `Door::on_deadline`.
+    pub fn run_background_work<S: Watcher>(&mut self, sessions: &mut impl SessionAccess<S>) {
         self.continue_resync(sessions);
-        self.resume_waiting(now, sessions);
 
         let meter = sessions.meter();
         while !self.closed_sets.is_empty() && meter.take_step() {
             meter.charge_each(Rate::PARSE, self.cleanup_step());
-        }
-    }
-
-    fn resume_waiting<S: Watcher>(&mut self, now: Nanos, sessions: &mut impl SessionAccess<S>) {
-        while let Some(conn) = self.pacer.begin_turn(now) {
-            sessions.with_session(conn, |session: &mut S, cx| {
-                session.watch_set().is_waiting = false;
-                self.resume(session, cx);
-            });
-            self.pacer.end_turn();
-
-            if !sessions.meter().take_step() {
-                break;
-            }
         }
     }
 
@@ -445,14 +428,9 @@ impl Watches {
         watch_id: u64,
         handle: Handle,
     ) {
-        let must_wait = !self.pacer.may_read();
-        if must_wait {
-            self.pacer.wait(cx.conn, session.watch_set());
-        }
-
-        if must_wait
-            || session.watch_set().pending_history_reads >= HISTORY_READS_MAX
+        if session.watch_set().pending_history_reads >= HISTORY_READS_MAX
             || session.is_full(cx, watch_id)
+            || !cx.admit_scan_of(HISTORY_READ_WORK)
         {
             self.ranges.move_to(IDLE_LAYER, handle, cx.meter());
 
@@ -461,7 +439,6 @@ impl Watches {
             return session.watch_set().suspend(cx, watch.group, watch_id);
         }
         session.watch_set().pending_history_reads += 1;
-        self.pacer.begin_read(cx.now);
         let query = self.history_query(handle);
         cx.meter().charge_each(Rate::PARSE, query.len());
         cx.user = self.watch_mut(handle).user;
@@ -491,7 +468,7 @@ impl Watches {
 
     /// Resumes suspended watches in turn, while the connection can accept output. A group that is
     /// full costs one step, however many watches it has. Call this method whenever the client may
-    /// have read some output.
+    /// have read some output, and from `Door::on_admitted`.
     #[inline]
     pub fn resume<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>) {
         if !session.watch_set().suspended.is_empty() {
@@ -503,30 +480,26 @@ impl Watches {
         let mut first_full_group = None;
         while session.watch_set().pending_history_reads < HISTORY_READS_MAX
             && cx.out_len() <= UNSENT_BYTES_MAX
-            && self.pacer.may_read()
             && let Some((group, watch_id)) = session.watch_set().next_suspended()
             && first_full_group != Some(group)
         {
             cx.meter().charge_each(Rate::RECORD, 1);
-            session.watch_set().resumed_group = group;
 
             if session.is_full(cx, watch_id) {
+                session.watch_set().resumed_group = group;
                 session.watch_set().resumed_id = u64::MAX;
                 first_full_group = first_full_group.or(Some(group));
-            } else {
+            } else if cx.admit_scan_of(HISTORY_READ_WORK) {
+                session.watch_set().resumed_group = group;
                 session.watch_set().resumed_id = watch_id;
                 self.resume_watch(session, cx, group, watch_id);
+            } else {
+                return;
             }
         }
 
-        if session.watch_set().suspended.is_empty() {
-            return;
-        }
-
-        if self.pacer.may_read() {
+        if !session.watch_set().suspended.is_empty() {
             cx.alarm_when_drained();
-        } else {
-            self.pacer.wait(cx.conn, session.watch_set());
         }
     }
 
@@ -561,7 +534,6 @@ impl Watches {
         let is_revision_read = token & REVISION_READ_BIT != 0;
         let watch_set = session.watch_set();
         watch_set.pending_history_reads -= u16::from(!is_revision_read);
-        self.pacer.end_reads(u16::from(!is_revision_read));
         if let Some(handle) = watch_set.handle(watch_id) {
             // A client may reuse the id of a cancelled watch, so even a live watch gets results.
             let start_revision = self.watch_mut(handle).next_revision;

@@ -150,6 +150,10 @@ impl Door for Native {
         session.on_alarm(self, cx);
     }
 
+    fn on_admitted(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
+        self.watches.resume(session, cx);
+    }
+
     fn on_delayed(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
         session.on_delayed(cx);
     }
@@ -181,8 +185,8 @@ impl Door for Native {
         if self.closed_leases.is_empty() { self.watches.deadline() } else { Nanos(0) }
     }
 
-    fn on_deadline(&mut self, now: Nanos, sessions: &mut impl SessionAccess<Session>) {
-        self.watches.run_background_work(now, sessions);
+    fn on_deadline(&mut self, _: Nanos, sessions: &mut impl SessionAccess<Session>) {
+        self.watches.run_background_work(sessions);
 
         while let Some((conn, leases)) = self.closed_leases.last_mut()
             && sessions.meter().take_step()

@@ -44,7 +44,7 @@ mod watches;
 pub mod wire;
 mod words;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -118,6 +118,8 @@ pub struct Config {
     /// Whether to tell ClickHouse that this server supports the additional operations of ClickHouse
     /// Keeper.
     pub keeper: bool,
+    /// Whether a request fails with `THROTTLED_OP` once it has waited too long for its turn.
+    pub throttled_ops: bool,
     pub local_sessions: LocalSessionMode,
     /// The key-value pairs that the four-letter word `conf` prints, in order.
     pub conf_entries: Vec<(String, String)>,
@@ -143,6 +145,7 @@ impl Default for Config {
             required_schemes: Vec::new(),
             reconfig: false,
             keeper: true,
+            throttled_ops: false,
             local_sessions: LocalSessionMode::Off,
             conf_entries: Vec::new(),
             advertised_address: None,
@@ -183,8 +186,6 @@ pub struct Zk {
     audience: audience::Audience,
     /// Whether the delivery of `event` has begun and is not finished.
     is_notifying: bool,
-    /// The connection of each read that takes several turns. See `Zk::step_long_reads`.
-    long_reads: VecDeque<ConnId>,
     scans: scans::ScanScheduler,
     /// Connections that wait for `/zookeeper/config` to show a membership change, with their
     /// deadlines.
@@ -227,7 +228,6 @@ impl Zk {
             delivery_work: 0,
             audience: audience::Audience::default(),
             is_notifying: false,
-            long_reads: VecDeque::new(),
             scans: scans::ScanScheduler::default(),
             pending_reconfigs: Vec::new(),
             changes_offset: 0,
@@ -534,11 +534,12 @@ impl Door for Zk {
     }
 
     fn on_admitted(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
+        session.continue_long_reads(self, cx);
         session.process_queue(self, cx);
     }
 
     fn on_delayed(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
-        session.on_delayed(cx);
+        session.on_delayed(self, cx);
     }
 
     fn on_serving_changed(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
@@ -620,9 +621,7 @@ impl Door for Zk {
 
     fn deadline(&self) -> Nanos {
         let can_scan = self.scans.has_work(&self.stats.scan_lock);
-        let has_work = self.watches.has_pending_cleanup()
-            || !self.long_reads.is_empty()
-            || self.must_list_watches();
+        let has_work = self.watches.has_pending_cleanup() || self.must_list_watches();
         match has_work || can_scan {
             true => Nanos(0),
             false => self
@@ -644,7 +643,6 @@ impl Door for Zk {
 
         self.poll_reconfigs(sessions, |deadline| deadline <= now);
         self.begin_next_scan(sessions);
-        self.step_long_reads(sessions);
     }
 
     fn shed_caches(&mut self) {

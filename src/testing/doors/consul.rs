@@ -15,6 +15,7 @@ use serde_json::Value;
 
 use crate::world::World;
 
+mod admission;
 mod agent;
 mod archive;
 mod blocking;

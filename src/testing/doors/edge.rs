@@ -269,7 +269,7 @@ fn full_channel_applies_backpressure() {
     let mut harness = Harness::with_clients(1);
     for n in 0..4 {
         harness.send_put(0, n, b"x");
-        assert!(harness.turn().deadline > Nanos::from_millis(1_000));
+        assert!(harness.turn().deadline > Nanos::from_millis(50));
     }
     harness.send_put(0, 4, b"y");
     assert!(harness.turn().deadline < Nanos::from_millis(1), "the edge retries soon");
@@ -329,7 +329,7 @@ fn idle_connections_own_no_buffers() {
         size_of::<quorate_consul::dns::Session>(),
     ];
     let size = Edge::CONNECTION_BYTES + session_sizes.into_iter().max().unwrap();
-    assert!(size <= 496, "a connection takes {size} bytes");
+    assert!(size <= 512, "a connection takes {size} bytes");
 }
 
 /// Listing and disconnecting must work with more connections than one turn can scan.

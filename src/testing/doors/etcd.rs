@@ -1,5 +1,6 @@
 //! Tests of the etcd door with a real edge stage and real realms, but without a log.
 
+mod admission;
 mod concurrent_calls;
 mod expensive;
 mod http;

@@ -5,6 +5,7 @@
 
 #![cfg(test)]
 
+mod admission;
 mod apply;
 mod browse;
 mod client;

@@ -1,5 +1,6 @@
 //! Byte-level tests of the ZooKeeper door with the real edge and apply stages.
 
+mod admission;
 mod costs;
 mod golden;
 mod keeper;

@@ -220,16 +220,11 @@ pub struct SwarmConfig {
     pub cores: usize,
     /// Whether work takes virtual time. The nodes then have their production settings.
     pub is_timed: bool,
-    /// Whether the edges admit writes in fair order. The server does not do so yet.
-    pub has_admission: bool,
 }
 
 /// The seeds that always set the state's memory budget to zero. Other seeds do so about half of the
 /// time.
 pub const NO_MEMORY_SEEDS: std::ops::Range<u64> = 60_000_000..70_000_000;
-
-/// The seeds whose edges admit writes in fair order, in all kinds of worlds.
-pub const ADMISSION_SEEDS: std::ops::Range<u64> = 70_000_000..80_000_000;
 
 /// Draws page sizes at which a state of a few dozen keys needs several pages.
 pub fn small_pages(rng: &mut Rng) -> PageSizes {
@@ -395,7 +390,6 @@ impl SwarmConfig {
             work_limits: None,
             cores: 1,
             is_timed: false,
-            has_admission: false,
             enabled_faults,
         }
     }

@@ -427,12 +427,12 @@ impl Host {
     ) -> Vec<Edge> {
         let channel_count = usize::from(swarm.edge_count) + channels.len();
         let zk_stats = Arc::new(ServerStats::new(channel_count as u8));
-        let admission = swarm.has_admission.then(|| Arc::new(NodeAdmission::new(channels.len())));
+        let admission = Arc::new(NodeAdmission::new(channels.len()));
 
         let build = |(index, channels)| {
             let origin = Origin::new(self.id, swarm.edge_count + index as u8, boot);
             let mut edge = build_edge(origin, channels, swarm, zk_stats.clone());
-            admission.iter().for_each(|node| edge.set_admission(node.clone(), index));
+            edge.set_admission(admission.clone(), index);
             edge
         };
         channels.into_iter().enumerate().map(build).collect()

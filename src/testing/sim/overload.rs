@@ -16,16 +16,20 @@ use anyhow::{Result, bail, ensure};
 use client::{Client, ClientConfig, Pace};
 pub use load::Load;
 use neighbour::{KEY_COUNT, Kind, Neighbour};
+use quorate_api::Meter;
 use quorate_api::level::FEATURE_LEVEL;
 use quorate_base::{Epoch, Nanos, NodeId, Rng};
 use quorate_checkpoint::CheckpointLimits;
+use quorate_frames::reply::Reply;
+use quorate_kv::Kv;
+use quorate_kv::ops::{self, Query, RangeResult};
 use quorate_wal::Params;
-use wire::{Door, LIGHT_KEY, Request, TTL};
+use wire::{Door, HEAVY_KEY, LIGHT_KEY, Request, TTL};
 
 use crate::cores::timed::work_time;
 use crate::disk::DiskOptions;
 use crate::faults::SwarmConfig;
-use crate::net::NetOptions;
+use crate::net::{NetOptions, address};
 use crate::phases::Phase;
 use crate::setup::make_calm;
 use crate::world::World;
@@ -38,6 +42,9 @@ const QUIET_TIME: Nanos = Nanos(300_000_000);
 const ADAPTATION_TIME: Nanos = Nanos(500_000_000);
 /// How long a heavy client is measured. With `ADAPTATION_TIME`, it outlasts sessions and leases.
 const MEASURED_TIME: Nanos = Nanos(800_000_000);
+/// How long two clients with slow requests are measured. The requests of 100 connections complete in
+/// bursts, so this time must cover many of these.
+const SHARING_TIME: Nanos = Nanos(5_000_000_000);
 /// The wait that invariant 53 allows besides two commands.
 const WAIT_MAX: Nanos = Nanos(15_000_000);
 
@@ -51,14 +58,13 @@ const RECOVERY_TIME: Nanos = Nanos(2_000_000_000);
 /// The time limit for each step of the script.
 const STEP_TIMEOUT: Nanos = Nanos(20_000_000_000);
 
-pub fn new_world(seed: u64, has_admission: bool) -> World {
+pub fn new_world(seed: u64) -> World {
     let mut rng = Rng::new(seed ^ 0x10ad << 32);
     let mut swarm = SwarmConfig::random(&mut rng);
     make_calm(&mut swarm);
 
     let swarm = SwarmConfig {
         is_timed: true,
-        has_admission,
         // Only the links between members limit the bytes that the virtual disks must store.
         voter_count: 3,
         cores: *rng.pick(&[1, 1, 2, 4, 8]),
@@ -149,13 +155,14 @@ impl Script<'_> {
     fn check_neighbour(&mut self, kind: Kind) -> Result<()> {
         let neighbour = Neighbour::random(kind, &mut self.rng, &self.nodes);
         self.prepare(&neighbour)?;
+        let lone_latency = self.lone_latency(&neighbour)?;
         let heavy = self.connect(neighbour.config.clone())?;
 
         self.set_pace(heavy, neighbour.pace);
         self.sleep(ADAPTATION_TIME)?;
         let period = self.sleep(MEASURED_TIME)?;
 
-        let command_time = self.longest_command_time();
+        let command_time = self.longest_command_time().max(lone_latency);
         let latency_max = self.quiet_latency.plus(Nanos(2 * command_time.0)).plus(WAIT_MAX);
         self.sleep(latency_max)?;
         let latency = self.light_latency(&period)?;
@@ -179,7 +186,8 @@ impl Script<'_> {
         Ok(())
     }
 
-    /// Invariant 54: two heavy clients of one node get equal work, with 1 and with 100 connections.
+    /// Invariant 54: two heavy clients of one node get work by their weights, with 1 and with 100
+    /// connections.
     fn check_shares(&mut self) -> Result<()> {
         let kind = *self.rng.pick(&[Kind::Scans, Kind::Transactions]);
         let mut neighbour = Neighbour::random(kind, &mut self.rng, &self.nodes);
@@ -195,16 +203,22 @@ impl Script<'_> {
 
         let narrow = ClientConfig { connection_count: 1, ..neighbour.config.clone() };
         let wide = ClientConfig { connection_count: 100, machine: 2, ..neighbour.config };
+        let weight = *self.rng.pick(&[1, 1, 3]);
+        self.set_weight(&wide, weight);
+
         let clients = [self.connect(narrow)?, self.connect(wide)?];
         self.set_pace(clients[0], Pace::Closed { depth: 100 });
         self.set_pace(clients[1], Pace::Closed { depth: 4 });
 
         self.sleep(ADAPTATION_TIME)?;
-        let period = self.sleep(MEASURED_TIME)?;
+        let period = self.sleep(if kind == Kind::Scans { SHARING_TIME } else { MEASURED_TIME })?;
         let [narrow, wide] = clients.map(|index| self.client(index).completed_in(&period));
 
-        let figures = format!("1 connection completes {narrow} {kind:?}, and 100 complete {wide}");
+        let figures = format!(
+            "1 connection completes {narrow} {kind:?}, and 100 of weight {weight} complete {wide}"
+        );
         self.report(&figures);
+        let narrow = weight * narrow;
         ensure!(5 * narrow.abs_diff(wide) < narrow.max(wide), "54: {figures}");
         self.world.env.stats.shared_nodes += 1;
         Ok(())
@@ -243,7 +257,35 @@ impl Script<'_> {
             millis(latency),
             millis(self.quiet_latency)
         );
+        self.check_rejections(heavy)?;
         self.world.env.stats.surges += 1;
+        Ok(())
+    }
+
+    /// Invariant 55: a rejected request has no effect. Each request of the client writes its key.
+    fn check_rejections(&mut self, index: usize) -> Result<()> {
+        let possible_count = self.client(index).unrejected_count();
+        let query =
+            Query::Range(ops::Range { key: HEAVY_KEY.into(), ..Default::default() }).encode();
+
+        for (_, process) in self.world.env.cluster.processes() {
+            let mut reply = Vec::new();
+            process.core.apply.machine().realm::<Kv>().read(
+                &query,
+                &mut reply,
+                &Meter::unlimited(),
+            )?;
+            let result = Reply::parse(&reply).and_then(|reply| RangeResult::parse(reply.body));
+            let record = result.and_then(|result| result.first()).expect("the key exists");
+
+            // `Request::Prepare` has written the key once through each door of the realm.
+            let applied_count = record.version - 2;
+            ensure!(
+                applied_count <= possible_count,
+                "55: {applied_count} writes have taken effect, but only {possible_count} were not \
+                 rejected"
+            );
+        }
         Ok(())
     }
 }
@@ -275,6 +317,22 @@ impl Script<'_> {
         Ok(())
     }
 
+    /// The latency of a single command of the neighbour, if its bytes or its events take longer than
+    /// applying it. It is 0 for the other kinds.
+    fn lone_latency(&mut self, neighbour: &Neighbour) -> Result<Nanos> {
+        if !matches!(neighbour.kind, Kind::LargeValues | Kind::Watchers) {
+            return Ok(Nanos(0));
+        }
+
+        let index =
+            self.connect(ClientConfig { connection_count: 1, ..neighbour.config.clone() })?;
+        self.set_pace(index, Pace::Once);
+        self.await_settled(index)?;
+
+        let now = self.world.env.now();
+        Ok(self.client(index).longest_latency(now, &(Nanos(0)..now)))
+    }
+
     /// Sends the requests on each of `connection_count` connections, which then stay open.
     fn send_once(
         &mut self,
@@ -299,12 +357,18 @@ impl Script<'_> {
         let first_index = self.load().clients.len();
         let machines = Door::ALL.map(|door| (door, 1)).into_iter().chain([(heavy_door, 0)]);
 
+        // The heavy client's node may have to learn of them from another node.
+        let mut nodes = self.nodes.clone();
+        if self.rng.chance(0.3) {
+            nodes = vec![*self.rng.pick(&nodes)];
+        }
+
         for (door, machine) in machines {
             let put = Request::Put { key: LIGHT_KEY, value_bytes: 64 };
             let requests = vec![put, Request::Get { key: LIGHT_KEY }];
-            let nodes = self.nodes.clone();
+            let nodes = nodes.clone();
             // A connection of Consul serves one request at a time.
-            let connection_count = nodes.len() * if door == Door::Consul { 4 } else { 1 };
+            let connection_count = if door == Door::Consul { 12 } else { 3 };
 
             let index =
                 self.connect(ClientConfig { door, machine, nodes, connection_count, requests })?;
@@ -372,6 +436,16 @@ impl Script<'_> {
         let index = door_clients.load.as_mut().expect("the world has a load").add(env, config);
         self.await_settled(index)?;
         Ok(index)
+    }
+
+    fn set_weight(&mut self, client: &ClientConfig, weight: usize) {
+        let name = address(client.address()).ip().to_string();
+        let weight = weight.to_string().parse().expect("the weight is in range");
+
+        for (_, process) in self.world.env.cluster.processes() {
+            let result = process.real_edges[0].admission().set_weight(&name, weight);
+            result.expect("there is room for one weight");
+        }
     }
 
     fn set_pace(&mut self, index: usize, pace: Pace) {

@@ -26,9 +26,7 @@ pub fn run(scenario: Scenario, seed: u64, prints_trace: bool) -> RunResult {
     let mut figures = None;
     match scenario {
         Scenario::Storage | Scenario::LongCommands => storage::run_script(&mut world),
-        Scenario::Overload | Scenario::OverloadFifo => {
-            figures = Some(overload::run_script(&mut world))
-        }
+        Scenario::Overload => figures = Some(overload::run_script(&mut world)),
         _ => {}
     }
     world.run();

@@ -42,6 +42,4 @@ pub enum Scenario {
     StateMachine,
     /// Measures light clients beside heavy ones, on nodes whose work takes time.
     Overload,
-    /// Like `Overload`, but the edges admit writes in the order of their arrival.
-    OverloadFifo,
 }

@@ -37,8 +37,7 @@ pub fn new_world(scenario: Scenario, seed: u64) -> World {
         Scenario::Outsiders => with_outsiders(seed),
         Scenario::FirstSeconds => first_seconds(seed),
         Scenario::StateMachine => state_machine(seed),
-        Scenario::Overload => overload::new_world(seed, true),
-        Scenario::OverloadFifo => overload::new_world(seed, false),
+        Scenario::Overload => overload::new_world(seed),
     }
 }
 

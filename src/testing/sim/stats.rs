@@ -246,7 +246,7 @@ impl Stats {
                 ("member changes", self.member_changes),
                 ("snapshot installs", self.installs),
             ],
-            Scenario::Overload | Scenario::OverloadFifo => vec![
+            Scenario::Overload => vec![
                 ("heavy neighbours that light clients did not notice", self.heavy_neighbours),
                 ("nodes that two heavy clients shared equally", self.shared_nodes),
                 ("surges without a loss of throughput", self.surges),

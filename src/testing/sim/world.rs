@@ -14,7 +14,7 @@ use crate::door_clients::DoorClients;
 use crate::environment::Environment;
 use crate::epilogue::Epilogue;
 use crate::event::Event;
-use crate::faults::{ADMISSION_SEEDS, NO_MEMORY_SEEDS, SwarmConfig};
+use crate::faults::{NO_MEMORY_SEEDS, SwarmConfig};
 use crate::host::IoEvent;
 use crate::inject::{self, FaultInjector, membership, traps};
 use crate::net::{NetTask, OwnedNetEvent, as_caller, as_outsider, as_session_client, caller_id};
@@ -50,7 +50,6 @@ impl World {
         if NO_MEMORY_SEEDS.contains(&seed) {
             swarm.zero_memory_budget();
         }
-        swarm.has_admission |= ADMISSION_SEEDS.contains(&seed);
         let mut env = Environment::new(seed, swarm, rng);
 
         env.bootstrap();

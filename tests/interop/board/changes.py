@@ -108,8 +108,18 @@ def top(browser, home, nodes):
     browser.sees("Its operations", "PUT /v1/kv/", shown_key, "Its prefixes", "queue/jobs/")
     assert "/orders" not in browser.text(), "that key belongs to another client"
     browser.look("busy-top-client")
+
+    # With many connections, the client needs more than its share.
+    writers = [writer] + [threading.Thread(target=write, daemon=True) for _ in range(12)]
+    for thread in writers[1:]:
+        thread.start()
+    driver.get(home + "#/top")
+    waiting_client = "//table[@aria-label='Waiting for their share']/tbody/tr[1]/th/a"
+    within(20, "the writer waits", lambda: driver.find_element(By.XPATH, waiting_client).text == address)
+
     stop.set()
-    writer.join()
+    for thread in writers:
+        thread.join()
 
 
 def clients(browser, home, nodes):

@@ -45,6 +45,8 @@ tests:
       - { series: 'quorate_repaired_batches_total{job="well",instance="damaged"}', values: '0x60 1x60' }
       - { series: 'quorate_move_alarm{job="well",instance="damaged"}', values: '0x60 1x60' }
       - { series: 'quorate_checkpoint_lost_ranges{job="well",instance="damaged"}', values: '0x60 1x60' }
+      - { series: 'quorate_top_wait_seconds_total{job="well",instance="a",client="light"}', values: '0+1x120' }
+      - { series: 'quorate_top_wait_seconds_total{job="well",instance="a",client="batch"}', values: '0+150x120' }
       - { series: 'quorate_loop_connections{job="well",instance="crowded",loop="core"}', values: '950x120' }
       - { series: 'quorate_loop_connections_max{job="well",instance="crowded",loop="core"}', values: '1000x120' }
       - { series: 'quorate_certificate_expiry_seconds{job="well",instance="late",kind="certificate",file="b.pem"}', values: '88200x120' }
@@ -149,3 +151,10 @@ tests:
             exp_annotations:
               summary: "b.pem of late expires in 1d 0h 0m 0s"
               runbook: docs/alarms.md#quoratecertificateexpiring
+      - eval_time: 30m
+        alertname: QuorateClientThrottled
+        exp_alerts:
+          - exp_labels: { job: well, instance: a, client: batch, severity: warning }
+            exp_annotations:
+              summary: "batch waits for its share of a"
+              runbook: docs/alarms.md#quorateclientthrottled

@@ -16,6 +16,10 @@ pub struct Tally {
     pub requests: u64,
     pub bytes_in: u64,
     pub bytes_out: u64,
+    /// The time that its connections have waited for their turn, in nanoseconds.
+    pub wait_ns: u64,
+    /// The number of requests that were rejected because they had waited too long.
+    pub rejections: u64,
 }
 
 impl AddAssign for Tally {
@@ -25,6 +29,8 @@ impl AddAssign for Tally {
         self.requests += other.requests;
         self.bytes_in += other.bytes_in;
         self.bytes_out += other.bytes_out;
+        self.wait_ns = self.wait_ns.wrapping_add(other.wait_ns);
+        self.rejections += other.rejections;
     }
 }
 
@@ -37,6 +43,8 @@ impl Sub for Tally {
             requests: self.requests - other.requests,
             bytes_in: self.bytes_in - other.bytes_in,
             bytes_out: self.bytes_out - other.bytes_out,
+            wait_ns: self.wait_ns.wrapping_sub(other.wait_ns),
+            rejections: self.rejections - other.rejections,
         }
     }
 }

@@ -54,7 +54,7 @@ impl PageQuery {
     }
 }
 
-fn percent_decode(text: &str) -> Option<Vec<u8>> {
+pub fn percent_decode(text: &str) -> Option<Vec<u8>> {
     let mut parts = text.as_bytes().split(|byte| *byte == b'%');
     let mut bytes = parts.next()?.to_vec();
     for part in parts {

@@ -1,72 +1,167 @@
-//! Fair admission of writes. See `src/decisions/fair-admission.md`.
+//! Fair admission of writes and scans. See `src/decisions/fair-admission.md`.
 //!
-//! A write cannot be overtaken once it has a sequence number. So a node admits only as much work as
-//! keeps the later queues short (`window`), and the other writes wait at their edge, without a
-//! number. The waiting connections are served by weighted fair queueing: clients get equal work,
+//! A request cannot be overtaken once it has left its edge. So a node admits only as much work as
+//! keeps the later queues short (`node`), and the other requests wait at their edge. The waiting
+//! connections are served by weighted fair queueing (`order`): clients get work by their weights,
 //! and the connections of a client divide its share.
 //!
-//! A door asks `Cx::admit_write` before each write. The edge admits a small write at once if its
-//! node has no waiting connection and the window has room. Otherwise the connection joins the
-//! edge's queue. The edge later gives it a *grant*, which lets it write during a few calls.
+//! A *scan* is a read that may visit many records, or a step of a read that takes several turns.
+//! Writes and scans have separate limits and orders, so stalled writes do not block reads.
+//!
+//! A door asks before each write and scan, with the methods in `context::admission`. The edge
+//! admits the request at once if the node has room and nobody waits. Otherwise the connection joins
+//! a queue. The edge later gives it a *grant*, which lasts for a few calls into its session.
+//!
+//! The limits are wide while one client is alone, and narrow while the cluster is *contended*
+//! (`contention`).
 
+mod arrivals;
+mod contention;
+mod estimate;
 mod node;
+mod order;
 mod share;
 #[cfg(test)]
 mod tests;
+mod weights;
 mod window;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+pub use contention::{Activity, CONTENTION_TIME, ContentionDetector};
 pub use node::NodeAdmission;
-use node::{EdgeReport, Load};
+use node::{Completions, EdgeReport, FirstWaiter, Load};
+use order::VirtualTime;
 use quorate_base::work::TURN_BUDGET;
 use quorate_base::{ConnId, Nanos};
 pub use share::Share;
 use share::{Grant, Position};
+pub use weights::{Weight, Weights};
 
-use crate::accounts::ClientId;
+use crate::accounts::{AccountTable, ClientId, ConnectionAccounts};
+
+/// A door rejects a request that has waited this long for its turn, if its protocol allows that.
+pub const DELAY_MAX: Nanos = Nanos(1_000_000_000);
 
 /// The work of one turn, which takes about half a millisecond.
 const TURN: u64 = TURN_BUDGET as u64;
 
-/// A grant for small writes covers this much work, so that a pipeline is not scheduled write by
-/// write.
+/// A request with less work is *small*.
+const LARGE_WORK: u64 = TURN / 4;
+
+/// A grant for small requests covers this much work, so that a pipeline is not scheduled request by
+/// request.
 const GRANT_WORK: u64 = TURN / 8;
 
 /// How often an edge checks for room that other edges have freed, while connections wait.
 const POLL_INTERVAL: Nanos = Nanos(100_000);
 
-/// Small and large writes have separate queues, so that a small write need not wait until a large
-/// one fits into the window.
+/// While the cluster is contended, an edge spaces its large scans. It may save up this much time.
+const SCAN_BURST: Nanos = Nanos(10_000_000);
+
+/// The intervals for each turn of work in a read and in a step.
+const READ_INTERVAL: Nanos = Nanos(900_000);
+const STEP_INTERVAL: Nanos = Nanos(600_000);
+
+/// The interval for each byte of a step's output. The kernel takes longer to send a large response
+/// than the steps take to encode it.
+const OUTPUT_BYTE_INTERVAL: Nanos = Nanos(4);
+
+/// If no scan has completed for this long, the pending ones wait for something else than the CPU.
+/// They then stop counting.
+const SCAN_STALL_TIME: Nanos = Nanos(100_000_000);
+
+/// The writes or the scans of an edge have stalled if none completes for this long.
+const COMPLETION_GAP_MAX: Nanos = Nanos(500_000_000);
+
+/// What a connection can wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Size {
-    Small,
-    Large,
+pub enum Resource {
+    Writes,
+    Scans,
 }
 
-impl Size {
-    const ALL: [Size; 2] = [Size::Small, Size::Large];
+/// Each class has a queue, so that a request need not wait behind one that does not fit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Class {
+    SmallWrite,
+    LargeWrite,
+    Scan,
+    /// The first step of a scan of which an edge runs only one at a time.
+    ExclusiveScan,
+}
+
+impl Class {
+    const ALL: [Class; 4] =
+        [Class::SmallWrite, Class::LargeWrite, Class::Scan, Class::ExclusiveScan];
 
     #[inline]
-    fn of(work: u64) -> Size {
-        if work < TURN / 4 { Size::Small } else { Size::Large }
+    fn of_write(work: u64) -> Class {
+        if work < LARGE_WORK { Class::SmallWrite } else { Class::LargeWrite }
+    }
+
+    #[inline]
+    fn resource(self) -> Resource {
+        match self {
+            Class::SmallWrite | Class::LargeWrite => Resource::Writes,
+            Class::Scan | Class::ExclusiveScan => Resource::Scans,
+        }
     }
 }
 
-/// A connection whose next write waits.
-#[derive(Clone, Copy, Debug)]
-struct Waiter {
-    client: ClientId,
-    /// The estimated work of that write.
-    work: u64,
-}
-
-/// What the admission has assumed for a pending write.
+/// What the admission assumes for a request.
 #[derive(Clone, Copy, Debug)]
 struct Estimate {
     work: u32,
+    /// The size of a write's request, or 0 for a scan.
     size_bytes: u32,
+}
+
+impl Estimate {
+    #[inline]
+    fn work(self) -> u64 {
+        self.work.into()
+    }
+}
+
+/// A connection whose next request waits.
+#[derive(Clone, Copy, Debug)]
+struct Waiter {
+    client: ClientId,
+    estimate: Estimate,
+    since: Nanos,
+    /// Whether its last grant has left this request over.
+    is_backlogged: bool,
+}
+
+/// The time in which the requests for a resource have been completing without a stall.
+#[derive(Clone, Copy, Debug, Default)]
+struct Progress {
+    first_completion_at: Nanos,
+    last_completion_at: Nanos,
+}
+
+impl Progress {
+    fn has_stalled(self, now: Nanos) -> bool {
+        now.since(self.last_completion_at) > COMPLETION_GAP_MAX
+    }
+
+    fn on_completion(&mut self, now: Nanos) {
+        if self.has_stalled(now) {
+            self.first_completion_at = now;
+        }
+        self.last_completion_at = now;
+    }
+}
+
+/// The connection that asks for admission.
+pub(super) struct Applicant<'a> {
+    pub now: Nanos,
+    pub conn: ConnId,
+    pub share: &'a mut Share,
+    pub accounts: &'a AccountTable,
+    pub connection_accounts: &'a ConnectionAccounts,
 }
 
 /// What a write has really taken, apart from the work of its edge.
@@ -76,183 +171,428 @@ pub struct WriteCost {
     pub work: usize,
 }
 
+/// What the edge knows about its cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Conditions {
+    /// Without a leader, all writes are admitted. The doors then decide how long they wait.
+    pub has_leader: bool,
+    pub is_contended: bool,
+}
+
 /// One edge's part of the admission.
 #[derive(Debug)]
 pub struct Admission {
     node: Arc<NodeAdmission>,
     edge_index: usize,
-    /// The estimated work of each pending write, oldest first, and their sum.
-    estimates: VecDeque<Estimate>,
+    conditions: Conditions,
+    /// The waiting connections of each `Class`, by the virtual time at which their request ends.
+    queues: [BTreeMap<(VirtualTime, ConnId), Waiter>; 4],
+    /// For each `Resource`, the work that may be admitted without a grant.
+    free_work: [u64; 2],
+    progress: [Progress; 2],
     load: Load,
-    completed_count: u64,
-    /// The work of the small writes that may be admitted without a grant.
-    free_work: u64,
-    /// The waiting connections for each `Size`, by the virtual time at which their write finishes.
-    queues: [BTreeMap<(u64, ConnId), Waiter>; 2],
-    /// The shortest latency of the writes that have completed since the last report to the node.
-    shortest_latency: Option<Nanos>,
+    /// What has completed since the last report to the node.
+    completions: Completions,
     /// Whether the node's view of this edge is out of date.
     has_changed: bool,
+
+    /// The estimate for each pending write, oldest first.
+    pending_writes: VecDeque<Estimate>,
+    completed_write_count: u64,
+    /// The end of the pause after a large write, as of the last report.
+    large_writes_resume_at: Nanos,
+
+    /// The connection whose exclusive scan is running.
+    exclusive_scanner: Option<ConnId>,
+    scans_resume_at: Nanos,
+    /// When a scan has last completed, or begun while none was pending.
+    scan_progress_at: Nanos,
 }
 
-/// Methods for `Cx`.
+/// Methods for `Cx`, which documents them.
 impl Admission {
-    /// Whether a connection may issue a write of `request_bytes` now. If not, it joins the queue.
     #[inline]
-    pub(super) fn admit(
-        &mut self,
-        conn: ConnId,
-        share: &mut Share,
-        request_bytes: usize,
-        client: impl FnOnce() -> ClientId,
-    ) -> bool {
-        if share.position.is_some() {
+    pub(super) fn admit_write(&mut self, applicant: Applicant<'_>, size_bytes: usize) -> bool {
+        let share = &mut *applicant.share;
+        if share.is_waiting_for(Resource::Writes) {
             return false;
         }
 
-        let work = share.estimate(request_bytes, self.completed_count);
-        let size = Size::of(work);
-        let is_admitted = match share.grant {
-            Some(grant) if grant.size == size && grant.free_work > 0 => true,
-            _ => size == Size::Small && work <= self.free_work,
-        };
+        let estimate = share.writes.estimate(size_bytes, self.completed_write_count);
+        let class = Class::of_write(estimate.work());
+        let has_grant = share.grant.is_some_and(|grant| grant.class == class && grant.has_room());
 
-        if is_admitted {
-            share.admitted_bytes = Some(request_bytes);
-        } else {
-            self.enqueue(conn, share, Waiter { client: client(), work });
+        if has_grant || estimate.work() <= self.free_work[Resource::Writes as usize] {
+            share.admitted_write = Some(estimate);
+            return true;
         }
-        is_admitted
+        self.enqueue(applicant, class, estimate);
+        false
     }
 
-    #[cold]
-    fn enqueue(&mut self, conn: ConnId, share: &mut Share, waiter: Waiter) {
-        let mut node = self.node.lock();
-        let waiter_count = node.add_waiter(waiter.client);
-
-        // Only a connection that has been waiting all along may lag behind the virtual time.
-        if share.grant.take().is_none() {
-            share.virtual_time = share.virtual_time.max(node.virtual_time());
-        }
-
-        let size = Size::of(waiter.work);
-        let finish_time = share.virtual_time + waiter.work * waiter_count;
-        share.position = Some(Position { size, finish_time });
-        self.queues[size as usize].insert((finish_time, conn), waiter);
-
-        self.free_work = 0;
-        self.has_changed = true;
-    }
-
-    /// Counts a write that has got its sequence number, whether or not its door has asked.
     #[inline]
-    pub(super) fn on_write(&mut self, share: &mut Share, kind: u8, command_bytes: usize) {
-        let size_bytes = share.admitted_bytes.take().unwrap_or(command_bytes);
-        let work = share.estimate(size_bytes, self.completed_count);
-        self.estimates.push_back(Estimate { work: work as u32, size_bytes: size_bytes as u32 });
-        let number = self.completed_count + self.estimates.len() as u64;
-        share.on_write(number, kind, size_bytes, work);
+    pub(super) fn admit_scan(&mut self, applicant: Applicant<'_>, work_min: usize) -> bool {
+        let share = &mut *applicant.share;
+        let estimate = share.scans.estimate_read(work_min);
+        let has_grant = share.grant_for(Resource::Scans).is_some_and(|grant| grant.has_room());
+        let is_free = !share.is_waiting_for(Resource::Scans)
+            && estimate.work() <= self.free_work[Resource::Scans as usize];
 
-        self.load.add(work);
-        self.free_work = self.free_work.saturating_sub(work);
+        if has_grant || is_free {
+            share.admitted_scan = Some(estimate);
+            return true;
+        }
+        self.enqueue(applicant, Class::Scan, estimate);
+        false
+    }
+
+    pub(super) fn admit_step(&mut self, applicant: Applicant<'_>, is_exclusive: bool) -> bool {
+        let class = self.step_class(applicant.conn, is_exclusive);
+        let share = &mut *applicant.share;
+        let covers = |grant: &&mut Grant| class == Class::Scan || grant.class == class;
+        let grant = share.grant_for(Resource::Scans).filter(covers);
+        if !grant.is_some_and(|grant| std::mem::take(&mut grant.may_step)) {
+            self.request_step(applicant, is_exclusive);
+            return false;
+        }
+
+        let estimate = share.scans.estimate_step();
+        share.running_step = Some(estimate);
+        share.charge(Resource::Scans, estimate.work.into());
+        if is_exclusive {
+            self.exclusive_scanner = Some(applicant.conn);
+        }
+        true
+    }
+
+    pub(super) fn request_step(&mut self, applicant: Applicant<'_>, is_exclusive: bool) {
+        let class = self.step_class(applicant.conn, is_exclusive);
+        let estimate = applicant.share.scans.estimate_step();
+        self.enqueue(applicant, class, estimate);
+    }
+
+    fn step_class(&self, conn: ConnId, is_exclusive: bool) -> Class {
+        let is_first = is_exclusive && self.exclusive_scanner != Some(conn);
+        if is_first { Class::ExclusiveScan } else { Class::Scan }
+    }
+
+    pub(super) fn end_exclusive_scan(&mut self, conn: ConnId) {
+        self.exclusive_scanner.take_if(|scanner| *scanner == conn);
+    }
+
+    /// Does nothing if the connection already waits for this resource.
+    #[cold]
+    fn enqueue(&mut self, applicant: Applicant<'_>, class: Class, estimate: Estimate) {
+        let Applicant { now, conn, share, accounts, connection_accounts } = applicant;
+        let resource = class.resource();
+        if share.is_waiting_for(resource) {
+            return;
+        }
+
+        let account = accounts.get(accounts.of_connection(connection_accounts));
+        let mut node = self.node.lock();
+        let factor = node.add_waiter(resource, account);
+        share.begin_wait(resource, node.virtual_time(resource), factor);
+        drop(node);
+
+        let is_backlogged = share.grant_for(resource).is_some();
+        let waiter = Waiter { client: *account.client(), estimate, since: now, is_backlogged };
+        self.insert(conn, share, class, waiter);
+        self.free_work[resource as usize] = 0;
+    }
+
+    /// Counts a write that has got its sequence number, whether or not its door has asked. Returns
+    /// its estimated work.
+    #[inline]
+    pub(super) fn on_write(&mut self, share: &mut Share, kind: u8, command_bytes: usize) -> u32 {
+        let estimate = match share.admitted_write.take() {
+            Some(estimate) => estimate,
+            None => share.writes.estimate(command_bytes, self.completed_write_count),
+        };
+        self.pending_writes.push_back(estimate);
+        let number = self.completed_write_count + self.pending_writes.len() as u64;
+        share.writes.on_write(number, kind, estimate.size_bytes);
+
+        self.load.add_write(estimate.work());
+        self.on_issued(share, Resource::Writes, estimate.work());
+        estimate.work
+    }
+
+    /// Counts a read if its door has asked for a scan. Returns its estimated work, or else 0.
+    #[inline]
+    pub(super) fn on_read(&mut self, now: Nanos, share: &mut Share) -> u32 {
+        let Some(estimate) = share.admitted_scan.take() else { return 0 };
+        if self.load.scan_work == 0 {
+            self.scan_progress_at = now;
+        }
+
+        self.load.scan_work += estimate.work();
+        self.on_issued(share, Resource::Scans, estimate.work());
+        estimate.work
+    }
+
+    #[inline]
+    fn on_issued(&mut self, share: &mut Share, resource: Resource, work: u64) {
+        share.on_issued(resource, work);
+        let free_work = &mut self.free_work[resource as usize];
+        *free_work = free_work.saturating_sub(work);
         self.has_changed = true;
     }
 }
 
-/// Methods for the edge.
+/// Methods with which the edge reports costs. A `share` is `None` if its connection has closed.
+impl Admission {
+    /// Ends the oldest pending write. `cost` is `None` if its outcome is unknown.
+    #[inline]
+    pub fn on_write_completed(
+        &mut self,
+        conn: ConnId,
+        share: Option<&mut Share>,
+        cost: Option<WriteCost>,
+    ) {
+        let estimate = self.pending_writes.pop_front().expect("each pending write has one");
+        self.load.remove_write(estimate.work());
+        self.completed_write_count += 1;
+        self.has_changed = true;
+
+        let Some(cost) = cost else { return };
+        self.completions.add_write(cost);
+        let Some(share) = share else { return };
+
+        let work = share.writes.settle(estimate.size_bytes, cost.work);
+        share.charge(Resource::Writes, work.cast_signed() - i64::from(estimate.work));
+        if share.position(Resource::Writes).is_some_and(|place| place.class == Class::LargeWrite) {
+            self.estimate_again(conn, share);
+        }
+    }
+
+    /// A waiting write may have looked large only because its connection's costs were unknown.
+    #[cold]
+    fn estimate_again(&mut self, conn: ConnId, share: &mut Share) {
+        let waiter = self.remove(conn, share, Resource::Writes).expect("the connection waits");
+        let size_bytes = waiter.estimate.size_bytes as usize;
+        let estimate = share.writes.estimate(size_bytes, self.completed_write_count);
+        self.insert(conn, share, Class::of_write(estimate.work()), Waiter { estimate, ..waiter });
+    }
+
+    /// Ends a read for which `on_read` has returned `estimated_work`.
+    pub fn on_scan_completed(
+        &mut self,
+        now: Nanos,
+        share: Option<&mut Share>,
+        estimated_work: u32,
+        work: usize,
+    ) {
+        self.load.scan_work = self.load.scan_work.saturating_sub(estimated_work.into());
+        self.scan_progress_at = now;
+        self.add_scan_work(now, work as u64, Nanos(work as u64 * READ_INTERVAL.0 / TURN));
+
+        if let Some(share) = share {
+            share.scans.settle_read(work);
+            share.charge(Resource::Scans, work as i64 - i64::from(estimated_work));
+        }
+    }
+
+    /// Learns from the work of a call into a session.
+    #[inline]
+    pub fn end_call(&mut self, now: Nanos, share: &mut Share, work: usize, output_bytes: usize) {
+        share.admitted_write = None;
+        share.admitted_scan = None;
+        share.writes.end_call(work);
+
+        if let Some(estimate) = share.running_step.take() {
+            share.scans.settle_step(work);
+            share.charge(Resource::Scans, work as i64 - i64::from(estimate.work));
+
+            let work_interval = work as u64 * STEP_INTERVAL.0 / TURN;
+            let interval = Nanos(work_interval + output_bytes as u64 * OUTPUT_BYTE_INTERVAL.0);
+            self.add_scan_work(now, work as u64, interval);
+        }
+    }
+
+    fn add_scan_work(&mut self, now: Nanos, work: u64, interval: Nanos) {
+        self.has_changed = true;
+        self.progress[Resource::Scans as usize].on_completion(now);
+        self.completions.has_large_scan |= work >= LARGE_WORK;
+
+        if self.conditions.is_contended && work >= GRANT_WORK {
+            let start = self.scans_resume_at.max(now.since(SCAN_BURST));
+            self.scans_resume_at = start.plus(interval);
+        }
+    }
+}
+
+/// Methods with which the edge serves the queues.
 impl Admission {
     pub fn new(node: Arc<NodeAdmission>, edge_index: usize) -> Admission {
         Admission {
             node,
             edge_index,
-            estimates: VecDeque::new(),
-            load: Load::default(),
-            completed_count: 0,
-            free_work: 0,
+            conditions: Conditions::default(),
             queues: Default::default(),
-            shortest_latency: None,
+            free_work: [u64::MAX; 2],
+            progress: Default::default(),
+            load: Load::default(),
+            completions: Completions::default(),
             has_changed: true,
+            pending_writes: VecDeque::new(),
+            completed_write_count: 0,
+            large_writes_resume_at: Nanos(0),
+            exclusive_scanner: None,
+            scans_resume_at: Nanos(0),
+            scan_progress_at: Nanos(0),
         }
     }
 
-    /// Ends the oldest pending write. `cost` is `None` if its outcome is unknown, and `share` if
-    /// its connection has closed.
-    #[inline]
-    pub fn on_completed(&mut self, cost: Option<WriteCost>, share: Option<&mut Share>) {
-        let estimate = self.estimates.pop_front().expect("each pending write has an estimate");
-        self.load.remove(estimate.work.into());
-        self.completed_count += 1;
-        self.has_changed = true;
+    pub fn node(&self) -> &Arc<NodeAdmission> {
+        &self.node
+    }
 
-        let Some(WriteCost { latency, work }) = cost else { return };
-        self.shortest_latency = Some(self.shortest_latency.map_or(latency, |min| min.min(latency)));
-        if let Some(share) = share {
-            share.settle(estimate.size_bytes, work);
-        }
+    #[inline]
+    pub fn is_contended(&self) -> bool {
+        self.conditions.is_contended
+    }
+
+    pub fn set_conditions(&mut self, conditions: Conditions) {
+        self.has_changed |= std::mem::replace(&mut self.conditions, conditions) != conditions;
     }
 
     /// Removes a connection that has closed.
     pub fn on_closed(&mut self, conn: ConnId, share: &mut Share) {
-        let Some(Position { size, finish_time }) = share.position.take() else { return };
-        let waiter = self.queues[size as usize].remove(&(finish_time, conn));
-        self.node.lock().remove_waiter(waiter.expect("the position is valid").client);
-        self.has_changed = true;
+        self.end_exclusive_scan(conn);
+        for resource in [Resource::Writes, Resource::Scans] {
+            if let Some(waiter) = self.remove(conn, share, resource) {
+                self.node.lock().remove_waiter(resource, waiter.client);
+            }
+        }
     }
 
-    pub fn has_waiters(&self) -> bool {
-        self.queues.iter().any(|queue| !queue.is_empty())
+    /// See `Cx::delay_since`.
+    pub fn delay_since(&self, now: Nanos, resource: Resource, start: Nanos) -> Nanos {
+        let progress = self.progress[resource as usize];
+        if progress.has_stalled(now) {
+            Nanos(0)
+        } else {
+            now.since(start.max(progress.first_completion_at))
+        }
     }
 
-    pub fn waiters(&self) -> impl Iterator<Item = ConnId> {
-        self.queues.iter().flat_map(|queue| queue.keys().map(|(_, conn)| *conn))
+    pub fn waiter_count(&self) -> usize {
+        self.queues.iter().map(BTreeMap::len).sum()
     }
 
-    /// Reports this edge's state to the node, and returns the connection that may write next.
-    /// Without a leader, all may: the doors then decide how long a write waits.
-    ///
+    /// The connections that wait because the node is busy. If writes have stalled, those that wait
+    /// to write are left out, because another member may serve them better.
+    pub fn delayed_connections(&self, now: Nanos) -> impl Iterator<Item = ConnId> {
+        let is_stalled = self.node.lock().is_stalled(now);
+        let is_included = move |class: &Class| !is_stalled || class.resource() == Resource::Scans;
+        let classes = Class::ALL.into_iter().filter(is_included);
+        classes.flat_map(|class| self.queues[class as usize].keys().map(|(_, conn)| *conn))
+    }
+
+    /// Reports this edge's state to the node, and chooses the connection that gets the next grant.
     /// `log_time` is the cluster time of the last applied batch.
-    pub fn next(&mut self, now: Nanos, log_time: Nanos, has_leader: bool) -> Option<ConnId> {
-        if !std::mem::take(&mut self.has_changed) && !self.has_waiters() {
+    pub fn next(&mut self, now: Nanos, log_time: Nanos) -> Option<Choice> {
+        if !std::mem::take(&mut self.has_changed) && self.waiter_count() == 0 {
             return None;
         }
+        if now.since(self.scan_progress_at) >= SCAN_STALL_TIME {
+            self.load.scan_work = 0;
+        }
+        if self.completions.has_write() {
+            self.progress[Resource::Writes as usize].on_completion(now);
+        }
 
-        let first = |size: Size| self.queues[size as usize].first_key_value();
-        let report = EdgeReport {
-            load: self.load,
-            first_waiters: Size::ALL
-                .map(|size| first(size).map(|(key, waiter)| (key.0, waiter.work))),
-        };
+        let first_waiters = Class::ALL.map(|class| self.first_waiter(class));
+        let Conditions { has_leader, is_contended } = self.conditions;
+        let are_scans_paused = is_contended && now < self.scans_resume_at;
 
         let mut node = self.node.lock();
-        node.update(now, log_time, self.edge_index, report, self.shortest_latency.take());
-        self.free_work = if has_leader { node.free_work() } else { u64::MAX };
+        node.set_contended(is_contended);
+        node.set_report(self.edge_index, EdgeReport { load: self.load, first_waiters });
+        node.on_completions(now, log_time, std::mem::take(&mut self.completions));
 
-        let may_write = |size: &Size| !has_leader || node.may_write(self.edge_index, *size);
-        let candidates = Size::ALL.into_iter().filter(may_write).filter_map(first);
-        candidates.map(|(key, _)| *key).min().map(|(_, conn)| conn)
+        self.large_writes_resume_at = node.large_writes_resume_at();
+        self.free_work = node.free_work();
+        if !has_leader {
+            self.free_work[Resource::Writes as usize] = u64::MAX;
+        }
+        if are_scans_paused {
+            self.free_work[Resource::Scans as usize] = 0;
+        }
+
+        let mut may_go = |class: Class, waiter: FirstWaiter| match class.resource() {
+            Resource::Scans if are_scans_paused => false,
+            Resource::Writes if !has_leader => true,
+            _ => node.may_go(now, class, waiter),
+        };
+        let mut first_of = |classes: [Class; 2]| {
+            let waiters = classes.map(|class| Some((class, first_waiters[class as usize]?)));
+            let ready_waiters = waiters.into_iter().flatten().filter(|(a, b)| may_go(*a, *b));
+            ready_waiters.min_by_key(|(_, waiter)| waiter.finish_time)
+        };
+
+        let (class, waiter) = first_of([Class::SmallWrite, Class::LargeWrite])
+            .or_else(|| first_of([Class::Scan, Class::ExclusiveScan]))?;
+        Some(Choice { conn: waiter.conn, class })
     }
 
-    /// Lets the connection that `next` has returned write, until `end_grant`.
-    pub fn begin_grant(&mut self, conn: ConnId, share: &mut Share) {
-        let Position { size, finish_time } = share.position.take().expect("the connection waits");
-        let waiter = self.queues[size as usize].remove(&(finish_time, conn));
-        let Waiter { client, work } = waiter.expect("the position is valid");
-
-        let waiter_count = self.node.lock().on_grant(client, share.virtual_time, work);
-        let free_work = if size == Size::Small { GRANT_WORK } else { 1 };
-        share.grant = Some(Grant { size, free_work, waiter_count });
-        self.has_changed = true;
+    fn first_waiter(&self, class: Class) -> Option<FirstWaiter> {
+        if class == Class::ExclusiveScan && self.exclusive_scanner.is_some() {
+            return None;
+        }
+        let (&(finish_time, conn), waiter) = self.queues[class as usize].first_key_value()?;
+        let Waiter { estimate, is_backlogged, .. } = *waiter;
+        Some(FirstWaiter { conn, finish_time, work: estimate.work(), is_backlogged })
     }
 
-    /// Whether writes are completing on this node. If so, a waiting client loses nothing by
-    /// staying here.
-    pub fn is_making_progress(&self, now: Nanos) -> bool {
-        self.node.lock().is_making_progress(now)
+    /// Admits the requests of the chosen connection, until `Share::end_grant`. Returns how long it
+    /// has waited.
+    pub fn begin_grant(&mut self, now: Nanos, choice: Choice, share: &mut Share) -> Nanos {
+        let Choice { conn, class } = choice;
+        let resource = class.resource();
+        let waiter = self.remove(conn, share, resource).expect("the connection waits");
+
+        let start_time = share.virtual_time(resource);
+        let work = waiter.estimate.work();
+        self.node.lock().on_grant(resource, waiter.client, start_time, work);
+
+        let free_work = if class == Class::LargeWrite { 1 } else { GRANT_WORK };
+        share.grant = Some(Grant { class, free_work, may_step: true });
+        now.since(waiter.since)
     }
 
     /// When to call `next` again, even if nothing happens on this edge.
     pub fn deadline(&self, now: Nanos) -> Nanos {
-        let depends_on_others = self.has_waiters() && self.node.edge_count() > 1;
-        if depends_on_others { now.plus(POLL_INTERVAL) } else { Nanos::MAX }
+        if self.waiter_count() == 0 {
+            return Nanos::MAX;
+        }
+        if self.node.edge_count() > 1 {
+            return now.plus(POLL_INTERVAL);
+        }
+
+        let scan_stall_at = self.scan_progress_at.plus(SCAN_STALL_TIME);
+        let times = [self.large_writes_resume_at, self.scans_resume_at, scan_stall_at];
+        times.into_iter().filter(|time| *time > now).min().unwrap_or(Nanos::MAX)
     }
+
+    fn insert(&mut self, conn: ConnId, share: &mut Share, class: Class, waiter: Waiter) {
+        let finish_time = share.finish_time(class.resource(), waiter.estimate.work());
+        share.set_position(Position { class, finish_time });
+        self.queues[class as usize].insert((finish_time, conn), waiter);
+        self.has_changed = true;
+    }
+
+    fn remove(&mut self, conn: ConnId, share: &mut Share, resource: Resource) -> Option<Waiter> {
+        let Position { class, finish_time } = share.take_position(resource)?;
+        self.has_changed = true;
+        self.queues[class as usize].remove(&(finish_time, conn))
+    }
+}
+
+/// The result of `Admission::next`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Choice {
+    pub conn: ConnId,
+    class: Class,
 }

@@ -1,12 +1,13 @@
 //! The interface between a session and its edge.
 
 mod accounts;
+mod admission;
 
 use quorate_base::meter::{Meter, Rate};
 use quorate_base::ports::{Datagrams, Endpoints, Listener};
 use quorate_base::work::CALL_COST;
 use quorate_base::{ConnId, Index, MemberChange, Nanos, SendBuffer};
-use quorate_tables::{Command, ENVELOPE_BYTES, RealmId};
+use quorate_tables::{Command, RealmId};
 
 use super::cluster_view::ClusterView;
 use super::job::Job;
@@ -62,28 +63,6 @@ impl<'a> Cx<'a> {
     /// Like `can_admit`, but ignores how many reads of this connection are pending.
     pub fn can_admit_write(&self) -> bool {
         self.pending.can_admit()
-    }
-
-    /// Whether it is this connection's turn to issue a write whose request has about
-    /// `request_bytes`. If not, the connection is *delayed* until `Door::on_admitted`.
-    ///
-    /// A door need not ask for renewals, or for the writes that end a session or a lease.
-    #[inline]
-    pub fn admit_write(&mut self, request_bytes: usize) -> bool {
-        let PendingRequests { admission: Some(admission), ledger, .. } = self.pending else {
-            return true;
-        };
-
-        let Link { share, accounts, .. } = self.link;
-        let client = || *ledger.accounts.get(ledger.accounts.of_connection(accounts)).client();
-        let size_bytes = ENVELOPE_BYTES + request_bytes;
-        admission.admit(self.conn, share.get_or_insert_default(), size_bytes, client)
-    }
-
-    /// Whether `admit_write` has returned false, and the connection still waits for its turn.
-    #[inline]
-    pub fn is_delayed(&self) -> bool {
-        self.link.is_delayed()
     }
 
     /// Fires `Door::on_alarm` early, as soon as the edge admits requests again.
@@ -147,10 +126,10 @@ impl<'a> Cx<'a> {
     ) -> u64 {
         let bytes_before = self.pending.writes.size_bytes();
         let sequence = self.pending.write(self.now, header, conn, token, payload);
-        if let Some(admission) = &mut self.pending.admission {
-            let size_bytes = self.pending.writes.size_bytes() - bytes_before;
-            admission.on_write(self.link.share.get_or_insert_default(), header.kind, size_bytes);
-        }
+        let size_bytes = self.pending.writes.size_bytes() - bytes_before;
+        let share = self.link.share.get_or_insert_default();
+        let work = self.pending.admission.on_write(share, header.kind, size_bytes);
+        self.link.activity.set_last_request(work);
 
         self.link.last_write_sequence = sequence;
         if self.link.read_window.has_local_read() {
@@ -217,10 +196,15 @@ impl<'a> Cx<'a> {
     fn issue_read(
         &mut self,
         realm: RealmId,
-        requester: Requester,
+        mut requester: Requester,
         after_sequence: u64,
         query: impl FnOnce(&mut Vec<u8>),
     ) {
+        if let Some(share) = &mut self.link.share {
+            requester.scan_work = self.pending.admission.on_read(self.now, share);
+        }
+        self.link.activity.set_last_request(requester.scan_work);
+
         let size_bytes =
             self.pending.reads.push(realm, requester, self.user, after_sequence, query);
         self.link.read_window.on_read(requester.consistency, size_bytes);

@@ -214,7 +214,7 @@ impl Doors {
     pub fn on_turn(&mut self, now: Nanos, edge: &mut dyn EdgeAccess) {
         for door in &mut self.doors {
             door.adapter.on_turn(now, edge);
-            // A door's long reads must starve neither the next door nor the delivery of results.
+            // A door's background work must starve neither the next door nor the delivery of results.
             edge.begin_slice();
         }
     }

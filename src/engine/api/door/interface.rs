@@ -232,12 +232,13 @@ pub trait Door: Send + 'static {
     /// Called at the time set by `Cx::set_alarm`.
     fn on_alarm(&mut self, session: &mut Self::Session, cx: &mut Cx<'_>) {}
 
-    /// Called when a delayed connection may write; see `Cx::admit_write`. The edge then offers its
-    /// unread input again, so only a session that queues its writes needs this method.
+    /// Called when it is a delayed connection's turn; see `Cx::admit_write`. The edge then offers
+    /// its unread input again, so only a session that queues requests or steps needs this method.
     fn on_admitted(&mut self, session: &mut Self::Session, cx: &mut Cx<'_>) {}
 
     /// Called about ten times a second while the connection is delayed, unless the node is stalled.
-    /// The client's heartbeats may wait behind its writes, so the session must renew for it.
+    /// The client's heartbeats may wait behind its writes, so the session must renew for it. It
+    /// should also reject the requests that it has queued for `DELAY_MAX`.
     fn on_delayed(&mut self, session: &mut Self::Session, cx: &mut Cx<'_>) {}
 
     /// Called when this node gains or loses contact with a leader that has a quorum. The calls for

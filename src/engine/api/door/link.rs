@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use quorate_base::{Nanos, SendBuffer};
 
-use super::admission::Share;
+use super::admission::{Activity, Share};
 use super::window::ReadWindow;
 use crate::accounts::ConnectionAccounts;
 
@@ -33,8 +33,9 @@ pub struct Link {
     pub is_authenticated: bool,
     pub read_window: ReadWindow,
     pub accounts: ConnectionAccounts,
-    /// Set from the connection's first write on, if the edge has an `Admission`.
+    /// Set from the connection's first write or scan on.
     pub share: Option<Box<Share>>,
+    pub activity: Activity,
     /// The sequence number of the connection's last write, or 0.
     pub(crate) last_write_sequence: u64,
 }
@@ -59,13 +60,14 @@ impl Default for Link {
             read_window: ReadWindow::default(),
             accounts: ConnectionAccounts::default(),
             share: None,
+            activity: Activity::default(),
             last_write_sequence: 0,
         }
     }
 }
 
 impl Link {
-    /// See `Cx::is_delayed`.
+    /// Whether the connection waits for its turn to write or to scan.
     #[inline]
     pub fn is_delayed(&self) -> bool {
         self.share.as_ref().is_some_and(|share| share.is_waiting())

@@ -17,7 +17,7 @@ use quota::MemoryQuota;
 use reads::PendingReads;
 use writes::{PendingWrites, WriteHeader};
 
-use super::admission::Admission;
+use super::admission::{Admission, NodeAdmission};
 use super::cluster_view::ClusterView;
 use super::job::Job;
 use super::link::Link;
@@ -84,8 +84,9 @@ pub struct PendingRequests {
     pub jobs: Vec<(u64, Job)>,
     pub ledger: Ledger,
     pub quota: MemoryQuota,
-    /// Without it, the edge admits writes in the order of their arrival.
-    pub admission: Option<Admission>,
+    pub admission: Admission,
+    /// The number of requests that were rejected because they had waited too long.
+    pub rejection_count: u64,
     pub cluster_view: Arc<ClusterView>,
     /// The highest applied log index that this edge knows of.
     pub applied: Index,
@@ -104,7 +105,8 @@ impl PendingRequests {
             jobs: Vec::new(),
             ledger: Ledger::new(origin.edge_id().into()),
             quota: MemoryQuota::new(),
-            admission: None,
+            admission: Admission::new(NodeAdmission::new(1).into(), 0),
+            rejection_count: 0,
             cluster_view: Arc::default(),
             applied: Index::default(),
         }

@@ -34,6 +34,10 @@ pub struct LiveStatus {
     pub followers: Counter,
     /// The cluster time of the last batch that this node has applied, in nanoseconds.
     pub log_time: Counter,
+    /// When an edge of this node has last found contention, and when another member has last
+    /// reported it. Each is 0 if that has never happened.
+    pub contention_at: Counter,
+    pub peer_contention_at: Counter,
     realms: [Gauges; 1 << u8::BITS],
     /// Whether each edge has a client's connection.
     edges_with_clients: [AtomicBool; 1 << u8::BITS],
@@ -45,6 +49,8 @@ impl Default for LiveStatus {
             leader_contact_at: Counter::default(),
             followers: Counter::default(),
             log_time: Counter::default(),
+            contention_at: Counter::default(),
+            peer_contention_at: Counter::default(),
             realms: std::array::from_fn(|_| Gauges::default()),
             edges_with_clients: std::array::from_fn(|_| false.into()),
         }

@@ -30,6 +30,8 @@ pub enum ClientError {
     /// The query needs more work or memory than the server allows, or the server is too busy.
     #[error("the server has given up on the query; ask for less data, or try again later")]
     TooExpensive,
+    #[error("the server is overloaded, and has not executed the request; send fewer requests")]
+    Overloaded,
     /// The command or the query has more than `REQUEST_MAX` bytes.
     #[error("the request was not executed, because it has more than {REQUEST_MAX} bytes")]
     TooLarge,
@@ -140,6 +142,7 @@ impl Client {
             Ok((Status::DiskFull, _)) => Err(ClientError::DiskFull),
             Ok((Status::TooLarge, _)) => Err(ClientError::TooLarge),
             Ok((Status::TooExpensive, _)) => Err(ClientError::TooExpensive),
+            Ok((Status::Overloaded, _)) => Err(ClientError::Overloaded),
             Ok((Status::ReplyTooLarge, _)) => Err(ClientError::ReplyTooLarge),
             Ok((Status::NoQuorum, _)) => Err(self.on_unavailable("it has no quorum")),
             Ok((Status::UnknownKind, _)) => {

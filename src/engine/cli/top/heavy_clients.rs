@@ -66,10 +66,12 @@ pub fn render(ranking: &Value, rows_max: usize) -> String {
     let key_headers = |name| [name, "protocol", ">work ms/s", "mostly by", ">share"];
     let client_headers =
         ["client", ">work ms/s", ">req/s", ">in/s", ">out/s", ">memory", ">conns", "mostly"];
+    let waiting_headers = ["waiting client", ">connections", ">rejected/s"];
     let expensive_headers = ["expensive request", ">work ms", ">s ago", "client", "key"];
 
     let parts = [
         table("clients", &client_headers, client_row),
+        table("waiting", &waiting_headers, waiting_row),
         table("keys", &key_headers("hottest key"), key_row),
         table("prefixes", &key_headers("hottest prefix"), key_row),
         table("expensive", &expensive_headers, expensive_row),
@@ -89,6 +91,14 @@ fn client_row(client: &Value) -> Vec<String> {
         bytes("memory"),
         format_rate(number(&client["connections"])),
         main_activity(client),
+    ]
+}
+
+fn waiting_row(client: &Value) -> Vec<String> {
+    vec![
+        name(&client["client"]),
+        format!("{:.1}", number(&client["waiting"])),
+        format_rate(number(&client["rejections"])),
     ]
 }
 

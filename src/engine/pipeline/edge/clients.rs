@@ -80,7 +80,7 @@ impl Clients {
         self.connections.settle(requester.ticket, cost);
         self.account_for_read(tag, &requester, query_bytes, result);
 
-        let Requester { conn, token, is_in_place, ticket, .. } = requester;
+        let Requester { conn, token, is_in_place, scan_work, ticket, .. } = requester;
         let result = match result {
             ReadResult::Reply(reply) if is_in_place => ReadResult::Copied(reply),
             result => result,
@@ -91,9 +91,15 @@ impl Clients {
             connections.pending.ledger.release(ticket);
             return doors.on_internal_read(conn.generation, token, result, connections);
         }
+
+        let work_before = connections.work.total();
         connections.with_ticket(conn, ticket, |session, cx| {
             doors.on_read_result(session, cx, token, result)
         });
+        if scan_work > 0 {
+            let call_work = connections.work.total() - work_before;
+            connections.settle_scan(conn, scan_work, cost.work, call_work);
+        }
     }
 
     /// Updates the connection's limits and the metrics for a read that has ended.

@@ -23,8 +23,8 @@ use log::ClientLog;
 use memory::{AbandonedReadMarker, LargestConnections, MemoryTracker};
 use quorate_api::accounts::{Tally, Ticket};
 use quorate_api::door::{
-    Consumed, Cx, Doors, EdgeAccess, INTERNAL_SLOT, Link, PendingRequests, RequestLimits,
-    Requester, RevokedViews, SessionKey, StopReason, Usage,
+    Consumed, ContentionDetector, Cx, Doors, EdgeAccess, INTERNAL_SLOT, Link, PendingRequests,
+    RequestLimits, Requester, RevokedViews, SessionKey, StopReason, Usage,
 };
 use quorate_base::meter::{Cost, Meter, Rate};
 use quorate_base::ports::{Datagrams, Listener, Net};
@@ -59,6 +59,7 @@ pub struct Connections {
     memory: MemoryTracker,
     abandoned_reads: AbandonedReadMarker,
     delay_notices: DelayNotices,
+    contention: ContentionDetector,
     /// The views whose readers the next flush disconnects.
     revoked_views: Option<Arc<RevokedViews>>,
     log: ClientLog,
@@ -93,6 +94,7 @@ impl Connections {
             memory: MemoryTracker::new(),
             abandoned_reads: AbandonedReadMarker::new(request_limits.reads),
             delay_notices: DelayNotices::default(),
+            contention: ContentionDetector::default(),
             revoked_views: None,
             log: ClientLog::default(),
             is_serving: false,
@@ -173,6 +175,8 @@ impl Connections {
         counters.connections.set(self.table.open_count() as u64);
         counters.unsent_bytes.set(self.sends.unsent_bytes() as u64);
         counters.throttled_connections.set(self.schedule.parked().len() as u64);
+        counters.delayed_connections.set(pending.admission.waiter_count() as u64);
+        counters.requests_rejected.set(pending.rejection_count);
         counters.writes_pending.set(pending.writes.count() as u64);
         counters.write_bytes_pending.set(pending.writes.size_bytes() as u64);
         counters.reads_pending.set(pending.reads.count() as u64);
@@ -277,10 +281,18 @@ impl Connections {
 
         let output_bytes = connection.link.unsent_bytes() - unsent_before;
         let work = Rate::TRANSFER.cost(output_bytes) + meter.work();
-        connection.count_requests(self.pending.issued_count() - issued_before);
-        if let Some(share) = &mut connection.link.share {
-            share.end_call(work);
+        let request_count = self.pending.issued_count() - issued_before;
+        connection.count_requests(request_count);
+
+        let Link { share, activity, .. } = &mut connection.link;
+        if let Some(share) = share {
+            self.pending.admission.end_call(self.now, share, work, output_bytes);
         }
+        if request_count > 0 {
+            self.contention.on_request(self.now, conn, activity);
+        }
+        self.contention.add_work(activity, work);
+
         self.sends.on_output(output_bytes);
         self.work.add_call(Call { time: self.now, conn, work });
         self.pending.ledger.end_call(work_before + CALL_COST + work);
@@ -452,6 +464,9 @@ impl Connections {
 
         let cost = Tally { bytes_in: bytes.len() as u64, ..Tally::default() };
         self.pending.ledger.accounts.charge_connection(&connection.link.accounts, cost);
+        if let Some(share) = &mut connection.link.share {
+            share.arrivals.add(bytes.len());
+        }
 
         if connection.input.block() == InputBlock::Unblocked {
             self.process_input(doors, conn, bytes, net);
@@ -808,8 +823,8 @@ fn end_session(
     pending: &mut PendingRequests,
 ) {
     connection.input.discard(&mut pending.buffers);
-    if let (Some(admission), Some(share)) = (&mut pending.admission, &mut connection.link.share) {
-        admission.on_closed(conn, share);
+    if let Some(share) = &mut connection.link.share {
+        pending.admission.on_closed(conn, share);
     }
     if let Some(session) = connection.take_session() {
         doors.close(session, conn);

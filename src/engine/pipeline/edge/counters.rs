@@ -22,6 +22,10 @@ counters!(
         leader_losses: Total,
         /// Times that a connection had to wait because too many requests were in progress.
         throttled: Total,
+        /// The time that connections have waited for their fair share, in microseconds.
+        admission_wait_us: Total,
+        /// Requests rejected because they had waited too long for their fair share.
+        requests_rejected: Total,
         /// Writes that were applied.
         writes: Total,
         /// Writes whose outcome this node cannot know.
@@ -48,6 +52,8 @@ counters!(
         connections_max: Gauge,
         /// Connections that are waiting because too many requests are in progress.
         throttled_connections: Gauge,
+        /// Connections that are waiting for their fair share.
+        delayed_connections: Gauge,
         /// Bytes of output that clients have not read.
         unsent_bytes: Gauge,
         /// Writes in progress.

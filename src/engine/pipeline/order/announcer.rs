@@ -4,8 +4,9 @@ use std::mem::replace;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use quorate_api::door::CONTENTION_TIME;
 use quorate_base::{Epoch, Index, Membership, Nanos, NodeId, Role, Step};
-use quorate_replica::{ConfigVersion, Replica};
+use quorate_replica::{ConfigVersion, Msg, Replica};
 use quorate_wal::message::WalIn;
 
 use super::channels::Channels;
@@ -33,6 +34,8 @@ pub struct Announcer {
     /// Whether the apply stage knows the minimum index for local reads.
     are_local_reads_enabled: bool,
     has_clients_until: Nanos,
+    /// The earliest contention of which the other members need to hear again.
+    unannounced_contention_at: Nanos,
 }
 
 /// The values that a cluster view was built from.
@@ -94,6 +97,20 @@ impl Announcer {
             self.has_clients_until = now.plus(CLIENT_TIMEOUT);
         }
         replica.set_has_clients(now < self.has_clients_until);
+    }
+
+    /// Tells the other members that an edge has found contention, often enough that they stay
+    /// contended while it lasts.
+    pub fn announce_contention(&mut self, replica: &Replica, channels: &mut Channels) {
+        let contention_at = Nanos(self.cluster_view.live.contention_at.read());
+        if contention_at > self.unannounced_contention_at {
+            self.unannounced_contention_at = contention_at.plus(Nanos(CONTENTION_TIME.0 / 2));
+            channels.broadcast(replica, &Msg::Contention);
+        }
+    }
+
+    pub fn on_peer_contention(&self, now: Nanos) {
+        self.cluster_view.live.peer_contention_at.set(now.0);
     }
 
     pub fn announce_serving(&mut self, now: Nanos, replica: &Replica, channels: &mut Channels) {

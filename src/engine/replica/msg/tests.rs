@@ -80,6 +80,7 @@ fn sample_messages() -> Vec<Msg> {
         Msg::Digest { index: Index(5), digest: 1 << 100 },
         Msg::HeartbeatResponse { epoch: Epoch(3), read_round: 4, lease_ms: 900 },
         Msg::ShuttingDown,
+        Msg::Contention,
         Msg::MembershipRequest,
         Msg::FetchDelta { epoch: Epoch(5), index: Index(9), since: Index(3), offset: 7 },
         Msg::LeafRequest { id: 8, request: vec![1, 2] },

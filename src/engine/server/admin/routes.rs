@@ -10,6 +10,7 @@ use crate::admin::extensions::{Action, Endpoint, Extensions};
 use crate::admin::http::{BadRequest, Reply, Request};
 use crate::admin::terminate::ConnectionId;
 use crate::admin::top::{Detail, Measure};
+use crate::admin::weights::WeightChange;
 use crate::admin::{connections, dashboard, members};
 
 /// A parsed admin request.
@@ -42,6 +43,9 @@ pub enum Route {
     Disconnect(ConnectionId),
     /// The heaviest clients of the cluster by the given measure, with or without their keys.
     Top(Detail, Measure),
+    /// The weights of clients on all members.
+    Weights,
+    SetWeight(WeightChange),
     /// Ends a session or a lease.
     CloseSession(SessionRef),
     /// The key ranges of which no member has an intact copy.
@@ -111,6 +115,12 @@ const ENDPOINTS: &[(Endpoint, Parse)] = &[
     }),
     endpoint("GET /top", Some(Permission::View), |call| top(call, Detail::Clients)),
     endpoint("GET /top/keys", Some(Permission::ReadAll), |call| top(call, Detail::Keys)),
+    endpoint("GET /weights", Some(Permission::View), |_| Ok(Route::Weights)),
+    endpoint("POST /weights", Some(Permission::Operate), |Call { query, .. }| {
+        let change =
+            WeightChange::parse(query_param(query, "client"), query_param(query, "weight"));
+        change.map(Route::SetWeight)
+    }),
     endpoint("DELETE /connection/ID", Some(Permission::Operate), |Call { id, .. }| {
         Ok(Route::Disconnect(ConnectionId::parse(id)?))
     }),
@@ -359,6 +369,13 @@ mod tests {
             ("GET /top", "Top(Clients, Work)"),
             ("GET /top/keys?by=memory", "Top(Keys, Memory)"),
             ("GET /top?by=age", "400"),
+            ("GET /weights", "Weights"),
+            (
+                "POST /weights?client=zk%20user%20ann&weight=0.5",
+                "SetWeight(WeightChange { client: \"zk user ann\", weight: Weight(0.5) })",
+            ),
+            ("POST /weights?client=10.0.0.7&weight=NaN", "400"),
+            ("POST /weights?weight=2", "400"),
             ("DELETE /lease/x", "400"),
             (
                 "DELETE /connection/2-0-5-7",

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::Realms;
+use quorate_api::door::NodeAdmission;
 use quorate_base::{Nanos, Permission};
 use quorate_observe::{AuditEvent, MetricsWriter, recent_log};
 use quorate_pipeline::peer::AdminQuery;
@@ -31,7 +32,7 @@ use super::response_cache::ResponseCache;
 use super::routes::{self, Route, RouteMatch};
 use super::status::{readyz, status_json};
 use super::top::{Detail, Top};
-use super::{dashboard, gauges, json, lost, terminate, traces};
+use super::{dashboard, gauges, json, lost, terminate, traces, weights};
 
 /// The lifetime of the cached cluster status, which limits how often dashboards query all members.
 const CLUSTER_CACHE_TTL: Nanos = Nanos(900_000_000);
@@ -46,6 +47,7 @@ pub struct Backend {
     pub reporter: Reporter,
     pub pages: Pages,
     pub edges: Edges,
+    pub admission: Arc<NodeAdmission>,
     pub downloads: Downloads,
     /// The realms, which know how to show their keys.
     pub realms: Realms,
@@ -134,6 +136,7 @@ impl Server {
             }
             ["top", "clients"] => Ok(self.top.peer_page(cluster, edges, Detail::Clients).await?),
             ["top", "keys"] => Ok(self.top.peer_page(cluster, edges, Detail::Keys).await?),
+            [weights::PEER_PAGE] => Ok(weights::of_node(&self.backend.admission)),
             ["order", method, target] => {
                 let response = self.execute_forwarded(method, target).await;
                 log_forwarded_command(query, &format!("{method} {target}"), &response);
@@ -164,6 +167,7 @@ impl Server {
             Route::Command(command) => Ok(cluster.run_forwarded_command(command).await),
             Route::Disconnect(id) => terminate::disconnect(cluster, edges, id, "").await,
             Route::DropLost(id) => lost::drop_ranges(cluster, realms, &id).await,
+            Route::SetWeight(change) => change.apply(&self.backend.admission),
             Route::Plugin(Action::OnLeader(run)) => Ok(run()),
             _ => Err(Reply::error(400, "this request cannot be forwarded")),
         }
@@ -249,6 +253,10 @@ impl Server {
             Route::Connections(key) => Reply::json(200, edges.connections(cluster, key).await?),
             Route::Top(detail, measure) => {
                 Reply::json(200, self.top.ranking(cluster, edges, detail, measure).await?)
+            }
+            Route::Weights => weights::of_cluster(cluster, &self.backend.admission).await?,
+            Route::SetWeight(change) => {
+                change.apply_everywhere(cluster, &self.backend.admission, request_line).await?
             }
             Route::Disconnect(id) => {
                 terminate::disconnect(cluster, edges, id, request_line).await?

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 
-use quorate_api::door::Host;
+use quorate_api::door::{Host, NodeAdmission};
 use quorate_api::{Realms, Servers, WorkLimits};
 use quorate_base::channel::{ChannelWaker, noop_waker};
 use quorate_base::ports::Listener;
@@ -96,7 +96,8 @@ impl<'a> Node<'a> {
 
         let balancers = Balancer::for_edges(edge_wakers, start::clients_max(config));
         let replica = core.order.replica();
-        let edges = build_edges(edge_channels, &balancers, replica, &doors, &realms, &account);
+        let mut edges = build_edges(edge_channels, &balancers, replica, &doors, &realms, &account);
+        share_admission(&mut edges, config);
         connect_edges(&mut core, &edges, &doors);
 
         let node = Node {
@@ -157,6 +158,7 @@ impl<'a> Node<'a> {
             reporter,
             pages: admin::Pages::new(self.doors.clone(), self.wakers.clone()),
             edges: admin::Edges::new(edge_handles, self.wakers.clone()),
+            admission: self.edges[0].admission(),
             downloads: admin::Downloads::default(),
             realms: self.config.registry.protocols.realms(),
             metrics_sources: self.metrics_sources(channel_metrics, runtime),
@@ -452,6 +454,13 @@ fn open_protocols(
     let listeners: Vec<_> = config.listen.iter().copied().chain(unix_listeners).collect();
     let doors = Servers::open(&configs, &listeners, &host)?;
     Ok(OpenedProtocols { doors, extensions, helper_threads })
+}
+
+fn share_admission(edges: &mut [Edge], config: &Config) {
+    let admission = Arc::new(NodeAdmission::new(edges.len()).with_weights(config.weights.clone()));
+    for (index, edge) in edges.iter_mut().enumerate() {
+        edge.set_admission(admission.clone(), index);
+    }
 }
 
 /// Shares the edges' counters with the apply stage and the protocols.

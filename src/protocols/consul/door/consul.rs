@@ -110,9 +110,8 @@ impl Consul {
             return;
         };
         if let Some(conn) = recipients.pop() {
-            sessions.with_session(conn, |session, cx| {
-                session.on_group_result(&mut self.edge, cx, *group_id, result)
-            });
+            sessions
+                .with_session(conn, |session, cx| session.on_group_result(cx, *group_id, result));
         }
 
         if recipients.is_empty() {
@@ -194,20 +193,6 @@ impl Consul {
         });
         self.read_state(sessions);
     }
-
-    /// Continues the responses that take several turns, until the work budget of this turn runs
-    /// out.
-    fn continue_long_responses(&mut self, sessions: &mut impl SessionAccess<Session>) {
-        for _ in 0..self.edge.long_responses.len() {
-            let Some(conn) = self.edge.long_responses.pop_front() else { return };
-            sessions.with_session(conn, |session, cx| {
-                session.continue_long_response(&mut self.edge, cx)
-            });
-            if sessions.meter().should_yield() {
-                return;
-            }
-        }
-    }
 }
 
 impl Door for Consul {
@@ -278,6 +263,14 @@ impl Door for Consul {
 
     fn on_alarm(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
         session.on_alarm(&mut self.edge, cx);
+    }
+
+    fn on_admitted(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
+        session.on_admitted(&mut self.edge, cx);
+    }
+
+    fn on_delayed(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
+        session.reject_if_overdue(cx);
     }
 
     fn on_serving_changed(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
@@ -407,11 +400,7 @@ impl Door for Consul {
     fn deadline(&self) -> Nanos {
         let is_delivering = self.state.is_some() || !self.deliveries.is_empty();
         let must_read = !self.is_reading && self.edge.blocking_queries.has_woken();
-        if is_delivering
-            || must_read
-            || !self.edge.long_responses.is_empty()
-            || !self.aborted_uploads.is_empty()
-        {
+        if is_delivering || must_read || !self.aborted_uploads.is_empty() {
             return Nanos(0);
         }
         let maintainer = self
@@ -437,7 +426,6 @@ impl Door for Consul {
         for id in self.aborted_uploads.drain(..) {
             sessions.with_door_context(|cx| abort_restore(cx, id));
         }
-        self.continue_long_responses(sessions);
         if let Some(maintainer) = &mut self.maintainer
             && maintainer.deadline(&self.edge.config) <= now
         {

@@ -1,9 +1,8 @@
 //! The state that the sessions of one edge share.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
-use quorate_base::{ConnId, Rng};
+use quorate_base::Rng;
 use quorate_codecs::gzip::Compressor;
 use ring::hmac;
 
@@ -19,9 +18,6 @@ pub struct EdgeState {
     pub blocking_queries: BlockingQueries,
     pub renewals: RenewalBatcher,
     pub refreshes: RefreshBatcher,
-    /// The connections whose responses take several turns to write. They are served in round-robin
-    /// order.
-    pub long_responses: VecDeque<ConnId>,
     pub compressor: Compressor,
 }
 
@@ -34,7 +30,6 @@ impl EdgeState {
             blocking_queries: BlockingQueries::default(),
             renewals: RenewalBatcher::default(),
             refreshes: RefreshBatcher::default(),
-            long_responses: VecDeque::new(),
             compressor: Compressor::default(),
         }
     }

@@ -1,5 +1,6 @@
 //! The state of one connection, and the writing of its responses.
 
+mod admission;
 mod dispatch;
 mod forward;
 mod input;
@@ -64,6 +65,8 @@ enum Pending {
     Idle,
     /// Waiting for a leader.
     Leader(Box<Request>),
+    /// Waiting for the connection's fair share.
+    Delayed(Box<admission::Delayed>),
     /// Waiting for a read of the catalog, or for the outcome of a membership change.
     State(Box<Request>),
     /// Waiting for a write to be applied.
@@ -131,6 +134,7 @@ impl Session {
             | Pending::Renewal(request)
             | Pending::Refresh(request)
             | Pending::Repeat(request) => (request.memory_bytes(), 0),
+            Pending::Delayed(delayed) => (delayed.memory_bytes(), 0),
             Pending::LongResponse(long_response) => {
                 (long_response.request.memory_bytes(), long_response.reply.memory_bytes())
             }
@@ -154,8 +158,13 @@ impl Session {
     }
 
     pub(crate) fn holds_revoked_view(&self, revoked: &RevokedViews) -> bool {
-        let Pending::LongResponse(response) = &self.pending else { return false };
-        response.state.as_ref().is_some_and(|state| revoked.contains(state))
+        match &self.pending {
+            Pending::LongResponse(response) => {
+                response.state.as_ref().is_some_and(|state| revoked.contains(state))
+            }
+            Pending::Delayed(delayed) => delayed.holds_revoked_view(revoked),
+            _ => false,
+        }
     }
 
     fn respond(

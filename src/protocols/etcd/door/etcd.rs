@@ -119,6 +119,10 @@ impl Door for Etcd {
         session.on_admitted(self, cx);
     }
 
+    fn on_delayed(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
+        session.reject_overdue_calls(self, cx);
+    }
+
     fn on_serving_changed(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
         session.on_serving_changed(cx);
     }
@@ -180,7 +184,7 @@ impl Door for Etcd {
         }
 
         self.poll_v2_watches(sessions);
-        self.watches.run_background_work(now, sessions);
+        self.watches.run_background_work(sessions);
     }
 
     fn shed_caches(&mut self) {

@@ -122,7 +122,7 @@ impl Session {
 
     /// Sends buffered output as far as flow control allows, then resumes the calls and watches that
     /// were waiting for buffer space.
-    fn flush(&mut self, door: &mut Etcd, cx: &mut Cx<'_>) {
+    pub(crate) fn flush(&mut self, door: &mut Etcd, cx: &mut Cx<'_>) {
         let capacity = output_capacity(cx);
         let meter = cx.meter();
         if self.conn().server.flush(capacity, cx.out(), meter) {
@@ -305,10 +305,8 @@ impl Session {
         }
         self.on_progress_tick(door, cx);
         self.cancel_abandoned_watches(door, cx);
-        // Resume the parked calls first, because a range scan may use up the turn.
         self.resume_backlog(door, cx);
         self.unpark(door, cx);
-        self.step_next_scan(cx);
         self.flush(door, cx);
         self.set_alarm(cx);
     }

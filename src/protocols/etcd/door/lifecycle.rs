@@ -1,6 +1,6 @@
 //! The lifecycle of a gRPC call: headers, authentication, messages, backpressure and cancellation.
 
-use quorate_api::door::{Consistency, Cx, Lane};
+use quorate_api::door::{Consistency, Cx, Lane, Resource};
 use quorate_api::{Meter, Rate};
 use quorate_base::Nanos;
 use quorate_base::work::COMMAND_COST;
@@ -344,7 +344,10 @@ impl Session {
         }
 
         if method.waits_for_share() && !cx.admit_write(message.len()) {
-            return self.delay_message(stream, message);
+            return self.delay_message(cx, stream, message, Resource::Writes);
+        }
+        if (is_list() || method == Method::RangeStream) && !cx.admit_scan() {
+            return self.delay_message(cx, stream, message, Resource::Scans);
         }
 
         let conn = self.conn();
@@ -368,37 +371,14 @@ impl Session {
         }
     }
 
-    /// Keeps a write until `on_admitted`. The other calls of the connection go on.
-    fn delay_message(&mut self, stream: u32, message: &[u8]) {
-        if self.hold_message(stream, message, Phase::Parked { is_list: false }) {
-            self.conn().delayed_streams.push_back(stream);
-        }
-    }
-
     /// Returns false if the call has ended.
-    fn hold_message(&mut self, stream: u32, message: &[u8], phase: Phase) -> bool {
+    pub(crate) fn hold_message(&mut self, stream: u32, message: &[u8], phase: Phase) -> bool {
         let conn = self.conn();
         let Some(call) = conn.server.call_mut(stream) else { return false };
         call.message = message.to_vec();
         call.phase = phase;
         conn.server.withhold_credit(message.len());
         true
-    }
-
-    /// Resumes the delayed writes, oldest first, while it is the connection's turn.
-    pub(crate) fn on_admitted(&mut self, door: &mut Etcd, cx: &mut Cx<'_>) {
-        for _ in 0..self.conn().delayed_streams.len() {
-            let conn = self.conn();
-            let Some(&stream) = conn.delayed_streams.front() else { return };
-            let call = conn.server.call_mut(stream);
-            if call.is_some_and(|call| !cx.admit_write(call.message.len())) {
-                return;
-            }
-
-            cx.meter().charge_each(Rate::ITEM, 1);
-            conn.delayed_streams.pop_front();
-            self.resume_call(door, cx, stream);
-        }
     }
 
     /// Cleans up after the client has cancelled a call.
@@ -534,7 +514,7 @@ impl Session {
         }
     }
 
-    fn resume_call(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32) {
+    pub(crate) fn resume_call(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32) {
         let conn = self.conn();
         let Some(call) = conn.server.call_mut(stream) else { return };
         let is_compressed = match call.phase {
@@ -549,11 +529,14 @@ impl Session {
         let message = std::mem::take(&mut call.message);
         call.phase = Phase::Pending;
         conn.server.release_credit(message.len(), cx.out());
+        if self.v2_request(stream).is_some() {
+            return self.execute_v2(door, cx, stream, &message);
+        }
         if !is_compressed {
             return self.on_message(door, cx, stream, method, &message);
         }
 
-        conn.decompressing_stream = Some(stream);
+        self.conn().decompressing_stream = Some(stream);
         let job = new_job(Lane::Read, message.len(), move |meter| {
             grpc::decompress(&message, MESSAGE_MAX, meter).map(JobResult::Message)
         });
@@ -570,7 +553,7 @@ impl Session {
             cx.user = call.user;
             return request_view(cx, Consistency::Local, u64::from(stream), key, end);
         }
-        conn.ready_scans.push_back(stream);
+        conn.queue_scan(cx, stream);
     }
 }
 

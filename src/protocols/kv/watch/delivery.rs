@@ -165,9 +165,9 @@ impl Watch {
             let event_bytes = events.iter().map(|(_, bytes)| bytes.len()).sum();
             let must_wait = !is_full
                 && (self.causes_reads && !pacer.try_cause_read(cx.now)
-                    || !pacer.try_send(cx.now, event_bytes));
+                    || !pacer.try_send(cx.now, event_bytes, cx.is_contended()));
             if must_wait {
-                pacer.wait(self.conn, session.watch_set());
+                cx.request_step();
             }
 
             if is_full || must_wait {
@@ -210,6 +210,7 @@ impl Watches {
         let meter = sessions.meter();
         let mut rest = &changes[self.delivery.group_offset..];
         while let Some(group) = EventGroup::decode(&mut rest) {
+            self.pacer.set_revision(group.revision);
             if !self.start_watches(group.revision, &meter)
                 || !self.delivery.find_hits::<S>(&self.ranges, &group, &meter)
             {

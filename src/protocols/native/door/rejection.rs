@@ -12,6 +12,8 @@ use crate::door::wire::{self, ErrorCode, ResponseKind};
 pub(super) enum Rejection {
     Door(ErrorCode),
     Realm(Status),
+    /// It is not the connection's turn. The frame stays in the input until it is overdue.
+    Delayed,
 }
 
 impl From<ErrorCode> for Rejection {
@@ -30,6 +32,10 @@ pub(super) fn send_error(cx: &mut Cx<'_>, request_id: u64, rejection: &Rejection
     let (code, text): (u16, &dyn Display) = match rejection {
         Rejection::Door(error) => (*error as u16, error),
         Rejection::Realm(status) => (*status as u16, status),
+        Rejection::Delayed => {
+            cx.count_rejection();
+            (ErrorCode::Overloaded as u16, &ErrorCode::Overloaded)
+        }
     };
     wire::put_frame_with(cx.out(), ResponseKind::Error as u8, request_id, |out| {
         out.extend_from_slice(&code.to_le_bytes());

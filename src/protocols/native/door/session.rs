@@ -81,6 +81,8 @@ pub(super) struct Confirmations {
     pub renewals: Vec<Renewal>,
     /// The request id of the pending read that has asked for `wire::PROGRESS`.
     progress_request_id: Option<u64>,
+    /// The lease at which `Session::on_delayed` continues.
+    next_delayed_lease: u64,
 }
 
 impl Session {
@@ -115,18 +117,26 @@ impl Session {
                 Ok(ParseResult::Frame(header, body)) => {
                     if self.is_backpressured(cx)
                         || self.has_received_hello && self.awaits_precheck(cx, &header)
-                        || header.kind == RequestKind::Write as u8 && !cx.admit_write(body.len())
                     {
                         break StopReason::SessionBusy;
                     }
 
+                    let offset = bytes.len() - rest.len();
+                    let result = match self.precheck {
+                        PrecheckState::Responded => Ok(()),
+                        _ => self.on_frame(door, cx, &header, body),
+                    };
+                    match result {
+                        Ok(()) => {}
+                        Err(Rejection::Delayed) if !self.may_reject(cx, offset) => {
+                            break StopReason::SessionBusy;
+                        }
+                        Err(rejection) => send_error(cx, header.request_id, &rejection),
+                    }
+
                     rest = after_frame;
                     cx.meter().charge_each(Rate::ITEM, 1);
-                    if std::mem::take(&mut self.precheck) != PrecheckState::Responded
-                        && let Err(rejection) = self.on_frame(door, cx, &header, body)
-                    {
-                        send_error(cx, header.request_id, &rejection);
-                    }
+                    self.precheck = PrecheckState::None;
                 }
                 Err(error) => {
                     wire::put_frame_with(cx.out(), ResponseKind::Error as u8, 0, |out| {
@@ -141,6 +151,12 @@ impl Session {
             }
         };
         Consumed { bytes: bytes.len() - rest.len(), stop }
+    }
+
+    /// Whether to reject the delayed request at `offset` in the input. In a resumed session, a write
+    /// may be a retry that has taken effect already.
+    fn may_reject(&self, cx: &Cx<'_>, offset: usize) -> bool {
+        cx.is_overdue(offset) && !self.is_resumed
     }
 
     /// Whether to stop reading requests, because the client has too much unread output or too many
@@ -174,6 +190,11 @@ impl Session {
         if request_id >= REQUEST_MAX {
             return Err(ErrorCode::BadRequestId.into());
         }
+        let is_write = matches!(kind, RequestKind::Write | RequestKind::OpenSession);
+        if is_write && !cx.admit_write(body.len()) {
+            return Err(Rejection::Delayed);
+        }
+
         match kind {
             RequestKind::Hello => self.on_hello(door, cx, request_id, body),
             RequestKind::Write => self.on_write(cx, request_id, body),
@@ -259,14 +280,19 @@ impl Session {
         body: &[u8],
     ) -> Result<(), Rejection> {
         let query = ops::Query::open(body).ok_or(ErrorCode::Malformed)?;
-        accounts::begin_read(cx, query);
         let wants_progress =
             flags & wire::PROGRESS != 0 && matches!(query, ops::ArchivedQuery::Totals);
+        let is_list = !matches!(query, ops::ArchivedQuery::Range(range) if range.end.is_empty());
+        if is_list && !wants_progress && !cx.admit_scan() {
+            return Err(Rejection::Delayed);
+        }
+
+        accounts::begin_read(cx, query);
         if wants_progress
             && self.confirmations.get_or_insert_default().progress_request_id.is_none()
         {
             self.confirmations.get_or_insert_default().progress_request_id = Some(request_id);
-        } else if !matches!(query, ops::ArchivedQuery::Range(range) if range.end.is_empty()) {
+        } else if is_list {
             self.pending_list_ids.push(request_id);
         }
         let needs_revision_check = consistency == Consistency::Local && self.min_revision > 0;
@@ -431,10 +457,22 @@ impl Session {
         wire::put_flagged_frame(cx.out(), ResponseKind::Reply as u8, flags, request_id, reply);
     }
 
-    /// Renews the leases that the client has renewed on this connection before.
-    pub(super) fn on_delayed(&self, cx: &mut Cx<'_>) {
-        cx.meter().charge_each(Rate::ITEM, self.leases.len());
-        self.leases.iter().for_each(|lease| cx.keep_alive(Kv::ID, *lease));
+    /// Renews the leases that the client has renewed on this connection before. If it has very
+    /// many, they take turns.
+    pub(super) fn on_delayed(&mut self, cx: &mut Cx<'_>) {
+        if self.leases.is_empty() {
+            return;
+        }
+
+        let next_lease = &mut self.confirmations.get_or_insert_default().next_delayed_lease;
+        for &lease in self.leases.range(std::mem::take(next_lease)..) {
+            if cx.meter().should_yield() {
+                *next_lease = lease;
+                return;
+            }
+            cx.meter().charge_each(Rate::ITEM, 1);
+            cx.keep_alive(Kv::ID, lease);
+        }
     }
 
     pub(super) fn on_alarm(&mut self, door: &mut Native, cx: &mut Cx<'_>) {

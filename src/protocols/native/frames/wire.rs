@@ -142,6 +142,8 @@ pub enum ErrorCode {
          --native-max-conns-per-address of the server"
     )]
     TooManyConnections = ERROR_CODE_BASE + 9,
+    #[error("the server is overloaded, and the request had no effect; send fewer requests")]
+    Overloaded = ERROR_CODE_BASE + 10,
 }
 
 /// A frame header.
@@ -233,7 +235,7 @@ impl ResponseKind {
 impl ErrorCode {
     pub fn from_code(code: u16) -> Option<ErrorCode> {
         use ErrorCode::*;
-        const ALL: [ErrorCode; 10] = [
+        const ALL: [ErrorCode; 11] = [
             Malformed,
             UnknownKind,
             UnknownOutcome,
@@ -244,6 +246,7 @@ impl ErrorCode {
             NoSession,
             ServerBehind,
             TooManyConnections,
+            Overloaded,
         ];
         ALL.get(usize::from(code.checked_sub(ERROR_CODE_BASE)?)).copied()
     }
@@ -398,7 +401,7 @@ mod tests {
         assert_eq!(response_kinds, [64, 65, 66, 67, 68, 69, 70, 71]);
         let error_code_count =
             (0..2000).filter(|c| ErrorCode::from_code(*c).is_some_and(|f| f as u16 == *c)).count();
-        assert_eq!(error_code_count, 10);
+        assert_eq!(error_code_count, 11);
     }
 
     #[test]

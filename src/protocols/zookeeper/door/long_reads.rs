@@ -7,8 +7,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use quorate_api::door::{Cx, PENDING_LISTS_MAX, RevokedViews, SessionAccess};
+use quorate_api::door::{Cx, PENDING_LISTS_MAX, RevokedViews};
 use quorate_api::{Progress, Rate};
+use quorate_base::Nanos;
 use quorate_base::meter::TURN_LIMIT;
 
 use super::precheck::PrecheckState;
@@ -34,6 +35,7 @@ pub(super) type LongReads = Option<Box<VecDeque<LongRead>>>;
 #[derive(Debug)]
 pub(super) struct LongRead {
     xid: i32,
+    started_at: Nanos,
     /// `internal_op::PRECHECK` for the precheck of a write, which stays in the queue meanwhile.
     opcode: i32,
     view: Arc<ReadView>,
@@ -44,21 +46,6 @@ pub(super) struct LongRead {
     queued_output: Vec<u8>,
     /// If set, the connection is closed for this reason after `queued_output` is sent.
     close_reason: Option<&'static str>,
-}
-
-impl Zk {
-    /// Works on the first long read of this edge for one slice.
-    pub(super) fn step_long_reads(&mut self, sessions: &mut impl SessionAccess<Session>) {
-        let Some(conn) = self.long_reads.pop_front() else { return };
-        let mut work = None;
-        sessions.with_session(conn, |session, cx| work = session.step_long_read(self, cx));
-
-        match work {
-            Some(work) if work < EXCLUSIVE_WORK_MAX => self.long_reads.push_front(conn),
-            Some(_) => self.long_reads.push_back(conn),
-            None => {}
-        }
-    }
 }
 
 impl Session {
@@ -137,6 +124,7 @@ impl Session {
 
         self.long_reads.get_or_insert_default().push_back(LongRead {
             xid,
+            started_at: cx.now,
             opcode,
             view: view.clone(),
             query: query.to_vec(),
@@ -145,7 +133,7 @@ impl Session {
             queued_output: Vec::new(),
             close_reason: None,
         });
-        door.long_reads.push_back(cx.conn);
+        cx.request_exclusive_step();
         cx.suspend_request(xid as u64);
     }
 
@@ -159,6 +147,25 @@ impl Session {
             door.set_read_watches(cx, opcode, &target, None);
         }
         (xid, opcode)
+    }
+
+    /// When the oldest long read has begun.
+    pub(super) fn long_read_started_at(&self) -> Option<Nanos> {
+        self.long_reads().next().map(|read| read.started_at)
+    }
+
+    /// Works on the oldest long read for one slice, if it is the connection's turn.
+    pub(super) fn continue_long_reads(&mut self, door: &mut Zk, cx: &mut Cx<'_>) {
+        if self.long_reads.is_none() || !cx.admit_exclusive_step() {
+            return;
+        }
+
+        if self.step_long_read(door, cx).is_none_or(|work| work >= EXCLUSIVE_WORK_MAX) {
+            cx.end_exclusive_scan();
+        }
+        if self.long_reads.is_some() {
+            cx.request_exclusive_step();
+        }
     }
 
     /// Works on the oldest long read for one slice. Returns its work so far if it is unfinished.

@@ -52,6 +52,10 @@ keys! {
         /// Offer ClickHouse the additional operations of ClickHouse Keeper [default: yes]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub zk_keeper: bool,
+        /// Fail a ZooKeeper request with THROTTLEDOP after it has waited a second for its client's
+        /// share. Curator does not retry this error, and old clients do not know it [default: no]
+        #[arg(num_args = 0..=1, default_missing_value = "true")]
+        pub zk_throttled_ops: bool,
         /// Keep ZooKeeper sessions on their server instead of in the log. A local session cannot
         /// move to another server or create ephemeral znodes. With `upgrade`, it is replicated when
         /// it creates its first one (ZooKeeper's `localSessionsEnabled` and
@@ -126,6 +130,7 @@ impl Args {
             required_schemes,
             reconfig: self.zk_reconfig.unwrap_or(false),
             keeper: self.zk_keeper.unwrap_or(defaults.keeper),
+            throttled_ops: self.zk_throttled_ops.unwrap_or(defaults.throttled_ops),
             local_sessions: self.zk_local_sessions.unwrap_or_default(),
             conf_entries: self.conf_entries(timeout_ms, per_address_max, address, node),
             advertised_address: address.map(|address| address.to_string()),

@@ -11,7 +11,8 @@ use std::sync::{Arc, Weak};
 
 use quorate_api::Rate;
 use quorate_api::door::{
-    Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason, UNSENT_BYTES_MAX,
+    Consistency, Consumed, Cx, DELAY_MAX, Outcome, PENDING_LISTS_MAX, ReadResult, Resource,
+    StopReason, UNSENT_BYTES_MAX,
 };
 use quorate_base::Nanos;
 
@@ -204,7 +205,10 @@ impl Session {
             if !cx.can_admit() {
                 break StopReason::NoPermits;
             }
-            if cx.is_delayed() || self.is_new_session(body) && !cx.admit_write(size) {
+            let is_overdue = door.config.throttled_ops && cx.is_overdue(consumed_bytes);
+            if cx.is_write_delayed() && !(is_overdue && self.phase == Phase::Open)
+                || self.is_new_session(body) && !cx.admit_write(size)
+            {
                 break StopReason::SessionBusy;
             }
 
@@ -212,7 +216,8 @@ impl Session {
             self.stats.packets_received.add(1);
             match self.phase {
                 Phase::AwaitingHandshake => self.on_connect(door, cx, body),
-                _ => self.on_request(door, cx, body),
+                _ if is_overdue => self.on_request(door, cx, body, cx.now.since(DELAY_MAX)),
+                _ => self.on_request(door, cx, body, cx.now),
             }
         };
 
@@ -234,7 +239,7 @@ impl Session {
 
     /// Keeps the session alive while its requests wait, because its pings wait behind them. Clients
     /// accept the response to a ping at any time.
-    pub fn on_delayed(&mut self, cx: &mut Cx<'_>) {
+    pub fn on_delayed(&mut self, door: &mut Zk, cx: &mut Cx<'_>) {
         if self.phase != Phase::Open || !cx.is_serving {
             return;
         }
@@ -243,8 +248,17 @@ impl Session {
         if self.scope == Scope::Global {
             cx.keep_alive(Tree::ID, self.id);
         }
-        if cx.out_len() == 0 {
-            let zxid = self.last_reply_zxid as i64;
+        if door.config.throttled_ops {
+            self.process_queue(door, cx);
+        }
+
+        let first_request_at = || self.queue.front().map(|request| request.received_at);
+        let silent_since = self.long_read_started_at().or_else(first_request_at).unwrap_or(cx.now);
+        if cx.out_len() == 0
+            && cx.now.since(silent_since) >= Nanos::from_millis(self.timeout_ms as u64 / 6)
+        {
+            // The events behind a long read may be older than the last response.
+            let zxid = if self.long_reads.is_some() { -1 } else { self.last_reply_zxid as i64 };
             wire::write_response(cx.out(), wire::xid::PING, zxid, code::OK, &[]);
         }
     }
@@ -258,7 +272,7 @@ impl Session {
             || self.is_at_long_read_limit()
     }
 
-    fn on_request(&mut self, door: &mut Zk, cx: &mut Cx<'_>, body: &[u8]) {
+    fn on_request(&mut self, door: &mut Zk, cx: &mut Cx<'_>, body: &[u8], received_at: Nanos) {
         door.edge_stats().packets_received.add(1);
         let Ok((header, record)) = wire::RequestHeader::split(body) else {
             return cx.close("the request header is incomplete");
@@ -278,7 +292,7 @@ impl Session {
         let request = QueuedRequest {
             xid: header.xid,
             opcode: header.opcode,
-            received_at: cx.now,
+            received_at,
             memory_bytes: record.len(),
             state: RequestState::Disconnect,
             is_scan: false,
@@ -715,7 +729,17 @@ impl Session {
             {
                 false
             }
-            RequestState::Deferred(record) if !is_admitted(cx, opcode, record) => false,
+            RequestState::Deferred(record) if !is_admitted(cx, opcode, record) => {
+                let resource = if is_list(opcode) { Resource::Scans } else { Resource::Writes };
+                let is_overdue = cx.delay_since(resource, next_request.received_at) >= DELAY_MAX;
+                let is_rejected = is_overdue && door.config.throttled_ops;
+                if is_rejected {
+                    cx.count_rejection();
+                    let (err, body) = (code::THROTTLED_OP, Vec::new());
+                    next_request.state = RequestState::Ready { err, body, close_after: false };
+                }
+                is_rejected
+            }
             RequestState::Deferred(_)
                 if next_request.is_scan
                     && !door.scans.try_begin(cx.conn, scan_kind, &door.stats.scan_lock) =>
@@ -785,10 +809,12 @@ impl Session {
     }
 }
 
-/// Whether it is the connection's turn for this request. Reads and the end of a session never wait.
+/// Whether it is the connection's turn for this request. Reads of a single znode and the end of a
+/// session never wait.
 #[inline]
 fn is_admitted(cx: &mut Cx<'_>, opcode: i32, record: &[u8]) -> bool {
-    class_of(opcode) != RequestClass::Write
-        || opcode == op::CLOSE_SESSION
-        || cx.admit_write(record.len())
+    match class_of(opcode) {
+        RequestClass::Write => opcode == op::CLOSE_SESSION || cx.admit_write(record.len()),
+        _ => !is_list(opcode) || cx.admit_scan(),
+    }
 }

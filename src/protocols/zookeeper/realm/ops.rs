@@ -142,6 +142,7 @@ pub mod code {
     pub const RECONFIG_DISABLED: i32 = -123;
     pub const AUTH_REQUIRED: i32 = -124;
     pub const QUOTA_EXCEEDED: i32 = -125;
+    pub const THROTTLED_OP: i32 = -127;
 }
 
 /// Whether a client's command can grow the tree, because it is or contains a create, `setData` or

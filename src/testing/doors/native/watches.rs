@@ -85,9 +85,9 @@ fn watches_read_a_command_with_too_many_matches_from_the_history() {
 #[test]
 fn connections_take_turns_at_reading_the_history() {
     let mut world = World::new(RequestLimits::default());
-    let writer = world.connect_native(1);
+    let writer = world.connect_native(world.unused_slot());
     world.send_frame(writer, RequestKind::Write, 1, &put());
-    world.run_until_idle();
+    world.add_light_client();
 
     let conns = Vec::from_iter((2..102).map(|slot| world.connect_native(slot)));
     let watch = HistoryQuery { key: b"k".to_vec(), revision: 2, ..HistoryQuery::default() };

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use quorate_all_protocols::realms;
+use quorate_api::Realms;
 use quorate_api::door::{Doors, RequestLimits};
 use quorate_base::channel::{Rx, Tx, channel};
 use quorate_base::ports::BlockingDisk;
@@ -25,6 +26,7 @@ pub(crate) const PASSWORD_COST: u32 = 4;
 /// Formats and opens the disk of a node that has the realms of all protocols.
 pub struct NodeBuilder {
     pub tuning: Tuning,
+    pub realms: Realms,
     /// The random number that the recovery of the log needs.
     pub wal_seed: u64,
     params: Params,
@@ -33,7 +35,7 @@ pub struct NodeBuilder {
 impl NodeBuilder {
     pub fn new(params: Params) -> NodeBuilder {
         let tuning = Tuning { order: OrderLimits::from_params(&params), ..Tuning::default() };
-        NodeBuilder { tuning, wal_seed: 0, params }
+        NodeBuilder { tuning, realms: realms(), wal_seed: 0, params }
     }
 
     /// Formats an empty disk for `node`, which must be one of `members`.
@@ -58,7 +60,7 @@ impl NodeBuilder {
     ) -> Result<(CoreStages, [EdgeChannels; EDGES], AdminChannels), OpenError> {
         let wal = quorate_wal::open(disk, &self.params, ExpectedOwner::default(), self.wal_seed)?;
         let (core, mut edges, admin) =
-            CoreStages::new(now, wal, disk, &self.tuning, &realms(), EDGES)?;
+            CoreStages::new(now, wal, disk, &self.tuning, &self.realms, EDGES)?;
         Ok((core, std::array::from_fn(|_| edges.remove(0)), admin))
     }
 }

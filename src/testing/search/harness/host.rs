@@ -277,6 +277,12 @@ fn unsaved_sizes(machine: &Machine) -> [u64; 2] {
 fn node_builder(apply_budget: ApplyBudget) -> NodeBuilder {
     let mut builder = NodeBuilder::new(Params::default());
     apply_budget(MEMORY_BYTES as u64, &mut builder.tuning);
+
+    // Compact the history as early as a server with this budget does.
+    let mut configs = quorate_all_protocols::protocols().default_configs();
+    let kv = &mut configs.get_mut::<quorate_native::Native>().kv;
+    kv.auto_compact_limit = Some(MEMORY_BYTES as u64 / 8);
+    builder.realms = configs.realms();
     builder.tuning.checkpoints.memory_used = heap::in_use;
     builder.tuning.checkpoints.spawn = |task| BACKGROUND_TASK.set(Some(task));
     builder

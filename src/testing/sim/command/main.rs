@@ -78,9 +78,6 @@ pub struct Args {
     /// Run worlds that check the latencies of light clients beside heavy ones.
     #[arg(long, group = "scenario")]
     pub overload: bool,
-    /// Like --overload, without fair admission.
-    #[arg(long, group = "scenario")]
-    pub overload_fifo: bool,
     /// Print every event; needs --seed.
     #[arg(long, requires = "seed")]
     pub trace: bool,
@@ -144,7 +141,6 @@ impl Args {
             (self.first_seconds, Scenario::FirstSeconds),
             (self.state_machine, Scenario::StateMachine),
             (self.overload, Scenario::Overload),
-            (self.overload_fifo, Scenario::OverloadFifo),
         ];
         flags
             .into_iter()
@@ -222,7 +218,6 @@ fn report_failure(scenario: Scenario, seed: u64, result: &Result<RunResult>) -> 
             Scenario::FirstSeconds => " --first-seconds",
             Scenario::StateMachine => " --state-machine",
             Scenario::Overload => " --overload",
-            Scenario::OverloadFifo => " --overload-fifo",
         };
         println!("seed {seed} failed: {failure}\n  quorate-sim{flag} --seed {seed} --trace");
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use anyhow::{Result, bail, ensure};
+use quorate_api::door::DELAY_MAX;
 use quorate_base::{Nanos, NodeId};
 
 use super::wire::{Door, Request, Response, TTL, Wire};
@@ -84,7 +85,9 @@ pub struct Client {
     next_lease: u64,
     /// The times at which each successful request was planned and completed.
     completions: Vec<Range<Nanos>>,
-    /// The first error that a request has got.
+    /// The number of requests that the servers have rejected as an overload.
+    rejection_count: u64,
+    /// The first error that a request has got, apart from rejections after `DELAY_MAX`.
     pub first_error: Option<String>,
 }
 
@@ -111,6 +114,7 @@ impl Client {
             next_connection: 0,
             next_lease: first_token + 1,
             completions: Vec::new(),
+            rejection_count: 0,
             first_error: None,
             config,
         }
@@ -129,6 +133,12 @@ impl Client {
                 && connection.pending.is_empty()
                 && connection.sent_count >= planned_count
         })
+    }
+
+    /// The number of requests that may have taken effect.
+    pub fn unrejected_count(&self) -> u64 {
+        let sent_count: usize = self.connections.iter().map(|conn| conn.sent_count).sum();
+        sent_count as u64 - self.rejection_count
     }
 
     /// The number of requests that have succeeded within `period`.
@@ -187,7 +197,9 @@ impl Client {
     }
 
     fn on_failed(&mut self, now: Nanos, attempt: Attempt, error: String) {
-        self.first_error.get_or_insert(error);
+        if !is_rejection(&error) || now.since(attempt.sent_at) < DELAY_MAX {
+            self.first_error.get_or_insert(error);
+        }
         if matches!(self.pace, Pace::Open { .. }) && !attempt.is_retry {
             self.send_on_next_connection(Attempt { sent_at: now, is_retry: true, ..attempt });
         }
@@ -274,6 +286,7 @@ impl Client {
                 self.completions.extend(attempt.map(|attempt| attempt.planned_at..now));
             }
             Response::Failed(id, error) => {
+                self.rejection_count += u64::from(is_rejection(&error));
                 if let Some(attempt) = connection.pending.remove(&id) {
                     self.on_failed(now, attempt, error);
                 }
@@ -299,6 +312,12 @@ impl Connection {
         }
         Ok(())
     }
+}
+
+/// Whether the text of an error reports an overload.
+fn is_rejection(error: &str) -> bool {
+    let texts = ["overloaded", "too many requests", "status 429", "status 503"];
+    texts.iter().any(|text| error.contains(text))
 }
 
 /// The dial tokens of one connection differ only in this many bits.

@@ -162,7 +162,6 @@ fn heavy_neighbour() {
 }
 
 #[test]
-fn heavy_neighbour_without_fair_admission() {
-    let failure = run(Scenario::OverloadFifo, 7, false).failure.unwrap_or_default();
-    assert!(failure.starts_with("53: "), "{failure}");
+fn neighbour_with_long_lists() {
+    check(Scenario::Overload, 15..=15);
 }

@@ -1,75 +1,107 @@
-//! The state that the edges of a node share: the window, and the order among their queues.
-
-use std::collections::BTreeMap;
+//! The state that the edges of a node share: the limits on pending work, and the fair order.
 
 use std::sync::{Mutex, MutexGuard};
 
-use quorate_base::Nanos;
+use quorate_base::{ConnId, Nanos};
 
-use super::window::Window;
-use super::{Size, TURN};
-use crate::accounts::ClientId;
+use super::order::{FairOrder, VirtualTime};
+use super::weights::{TooManyWeights, Weight, Weights};
+use super::window::{LIMIT_MIN, Latencies, Window};
+use super::{Class, LARGE_WORK, Resource, TURN, WriteCost};
+use crate::accounts::{Account, ClientId};
 
-/// A write may go ahead of another queue's first write if it finishes at most this much later in
+/// A request may go ahead of another queue's first one if it ends at most this much later in
 /// virtual time. A strict order would make the edges wait for each other after each grant.
-const ORDER_TOLERANCE: u64 = 2 * TURN;
+const ORDER_TOLERANCE: f64 = 2.0 * TURN as f64;
 
-/// This many large writes may be pending even if they exceed the window. One is replicated while
-/// the other is applied.
-const LARGE_WRITES_MIN: u32 = 2;
+/// The pending work for each `Resource` while a client is alone. It stands for 64 and 8 ms.
+const LONE_LIMITS: [u64; 2] = [128 * TURN, 16 * TURN];
+
+/// The work of the pending scans while the cluster is contended.
+const SCAN_LIMIT: u64 = 2 * TURN;
 
 /// A node that has completed no write for this long is stalled rather than busy.
 const STALL_TIME: Nanos = Nanos(1_000_000_000);
 
-/// The estimated work of pending writes.
+/// The longest pause after a large write. A write that took longer has met a stall.
+const PAUSE_MAX: Nanos = Nanos(200_000_000);
+
+/// Two clients count as concurrent if their requests are at most this far apart.
+const CONCURRENCY_TIME: Nanos = Nanos(500_000_000);
+
+/// The estimated work of pending requests.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Load {
     small_work: u64,
     large_work: u64,
-    large_count: u32,
+    pub scan_work: u64,
 }
 
 impl Load {
     #[inline]
-    pub fn add(&mut self, work: u64) {
-        match Size::of(work) {
-            Size::Small => self.small_work += work,
-            Size::Large => {
-                self.large_work += work;
-                self.large_count += 1;
-            }
-        }
+    fn write_work(&mut self, work: u64) -> &mut u64 {
+        if work < LARGE_WORK { &mut self.small_work } else { &mut self.large_work }
     }
 
     #[inline]
-    pub fn remove(&mut self, work: u64) {
-        match Size::of(work) {
-            Size::Small => self.small_work -= work,
-            Size::Large => {
-                self.large_work -= work;
-                self.large_count -= 1;
-            }
-        }
+    pub fn add_write(&mut self, work: u64) {
+        *self.write_work(work) += work;
+    }
+
+    #[inline]
+    pub fn remove_write(&mut self, work: u64) {
+        *self.write_work(work) -= work;
     }
 
     fn plus(self, other: Load) -> Load {
         Load {
             small_work: self.small_work + other.small_work,
             large_work: self.large_work + other.large_work,
-            large_count: self.large_count + other.large_count,
+            scan_work: self.scan_work + other.scan_work,
         }
     }
+}
+
+/// The requests that have completed on an edge between two of its reports.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Completions {
+    latencies: Latencies,
+    /// The longest latency of a large write.
+    large_latency: Nanos,
+    pub has_large_scan: bool,
+}
+
+impl Completions {
+    pub fn has_write(&self) -> bool {
+        !self.latencies.is_empty()
+    }
+
+    #[inline]
+    pub fn add_write(&mut self, WriteCost { latency, work }: WriteCost) {
+        self.latencies.add(Latencies::of(latency));
+        if work as u64 >= LARGE_WORK {
+            self.large_latency = self.large_latency.max(latency);
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FirstWaiter {
+    pub conn: ConnId,
+    pub finish_time: VirtualTime,
+    pub work: u64,
+    pub is_backlogged: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct EdgeReport {
     pub load: Load,
-    /// For each `Size`, the finish time and the work of the first waiting write.
-    pub first_waiters: [Option<(u64, u64)>; 2],
+    /// The first waiter of each `Class`.
+    pub first_waiters: [Option<FirstWaiter>; 4],
 }
 
-/// An edge takes the lock once in a turn in which its writes have changed, and a few times for each
-/// grant.
+/// An edge takes the lock once in a turn in which its writes or scans have changed, and a few times
+/// for each grant.
 #[derive(Debug)]
 pub struct NodeAdmission {
     edge_count: usize,
@@ -80,6 +112,21 @@ impl NodeAdmission {
     pub fn new(edge_count: usize) -> NodeAdmission {
         let state = State { edges: vec![EdgeReport::default(); edge_count], ..State::default() };
         NodeAdmission { edge_count, state: Mutex::new(state) }
+    }
+
+    #[must_use]
+    pub fn with_weights(self, weights: Weights) -> NodeAdmission {
+        self.lock().weights = weights;
+        self
+    }
+
+    pub fn weights(&self) -> Weights {
+        self.lock().weights.clone()
+    }
+
+    /// The new weight applies from the client's next wait on.
+    pub fn set_weight(&self, client_name: &str, weight: Weight) -> Result<(), TooManyWeights> {
+        self.lock().weights.set(client_name, weight)
     }
 
     pub(super) fn edge_count(&self) -> usize {
@@ -93,107 +140,161 @@ impl NodeAdmission {
 
 #[derive(Debug, Default)]
 pub(super) struct State {
-    window: Window,
     edges: Vec<EdgeReport>,
-    /// The number of waiting connections of each client that has any.
-    waiter_counts: BTreeMap<ClientId, u64>,
-    /// The work that a client has got which has been waiting all along.
-    virtual_time: u64,
-    last_completion_at: Nanos,
+    /// The order for each `Resource`.
+    orders: [FairOrder; 2],
+    weights: Weights,
+
+    is_contended: bool,
+    window: Window,
+    large_writes_resume_at: Nanos,
+    last_write_at: Nanos,
+
+    /// When the node last had enough work to delay others.
+    busy_at: Nanos,
+    /// The client of a recent request, and when an edge has reported it.
+    last_client: Option<(ClientId, Nanos)>,
 }
 
+/// The order.
 impl State {
-    pub fn virtual_time(&self) -> u64 {
-        self.virtual_time
+    pub fn virtual_time(&self, resource: Resource) -> VirtualTime {
+        self.orders[resource as usize].virtual_time()
     }
 
-    /// Returns the number of the client's waiting connections, including the new one.
-    pub fn add_waiter(&mut self, client: ClientId) -> u64 {
-        let count = self.waiter_counts.entry(client).or_default();
-        *count += 1;
-        *count
+    /// Returns the waiter's factor.
+    pub fn add_waiter(&mut self, resource: Resource, account: &Account) -> f32 {
+        self.orders[resource as usize].add(*account.client(), self.weights.get(account.name()))
     }
 
-    /// Returns the number of the client's waiting connections, including the removed one.
-    pub fn remove_waiter(&mut self, client: ClientId) -> u64 {
-        let count = self.waiter_counts.remove(&client).expect("the client has a waiter");
-        if count > 1 {
-            self.waiter_counts.insert(client, count - 1);
-        }
-        count
+    pub fn remove_waiter(&mut self, resource: Resource, client: ClientId) {
+        self.orders[resource as usize].remove(client);
     }
 
-    /// Removes a waiter whose write begins at `start_time`, and advances the virtual time. Returns
-    /// the result of `remove_waiter`.
-    pub fn on_grant(&mut self, client: ClientId, start_time: u64, work: u64) -> u64 {
-        let client_count = self.waiter_counts.len() as u64;
-        let advanced_time = self.virtual_time + work / client_count;
-
-        // The estimate must not overtake the writes that wait, or new writes would wait behind all
-        // of them.
-        let earliest_finish_time = self.earliest_finish_time().unwrap_or(u64::MAX);
-        let time = advanced_time.max(start_time).min(earliest_finish_time);
-        self.virtual_time = self.virtual_time.max(time);
-
-        self.remove_waiter(client)
-    }
-
-    pub fn update(
+    /// Removes a waiter whose request begins at `start_time`.
+    pub fn on_grant(
         &mut self,
-        now: Nanos,
-        log_time: Nanos,
-        edge_index: usize,
-        report: EdgeReport,
-        shortest_latency: Option<Nanos>,
+        resource: Resource,
+        client: ClientId,
+        start_time: VirtualTime,
+        work: u64,
     ) {
+        let limit = self.earliest_finish_time(resource);
+        self.orders[resource as usize].advance(start_time, work, limit);
+        self.remove_waiter(resource, client);
+    }
+
+    fn earliest_finish_time(&self, resource: Resource) -> VirtualTime {
+        let waiters = self.edges.iter().flat_map(|edge| Class::ALL.iter().zip(edge.first_waiters));
+        let waiters = waiters.filter(|(class, _)| class.resource() == resource);
+        let times = waiters.filter_map(|(_, waiter)| Some(waiter?.finish_time));
+        times.min().unwrap_or(VirtualTime::MAX)
+    }
+}
+
+/// The limits.
+impl State {
+    pub fn set_contended(&mut self, is_contended: bool) {
+        if is_contended && !self.is_contended {
+            self.window.restart();
+        }
+        self.is_contended = is_contended;
+    }
+
+    pub fn set_report(&mut self, edge_index: usize, report: EdgeReport) {
         self.edges[edge_index] = report;
-        if let Some(latency) = shortest_latency {
-            self.last_completion_at = now;
-            self.window.on_latency(now, log_time, latency);
-        }
     }
 
-    /// The work of the small writes that an edge may admit without grants.
-    pub fn free_work(&self) -> u64 {
-        match self.waiter_counts.is_empty() {
-            true => self.window.limit().saturating_sub(self.load().small_work),
+    pub fn on_completions(&mut self, now: Nanos, log_time: Nanos, completions: Completions) {
+        let Completions { latencies, large_latency, has_large_scan } = completions;
+        let load = self.load();
+        if has_large_scan || load.small_work + load.large_work > LIMIT_MIN / 2 {
+            self.busy_at = now;
+        }
+
+        if latencies.is_empty() {
+            return;
+        }
+        self.last_write_at = now;
+        if !self.is_contended {
+            return self.window.on_lone_latencies(latencies);
+        }
+        self.window.on_latencies(now, log_time, latencies);
+
+        // Each member may have a write pending that exceeds its window. The pause keeps these
+        // writes from forming a queue.
+        let excess = large_latency.since(self.window.target_latency());
+        let pause = Nanos(2 * excess.0).min(PAUSE_MAX);
+        self.large_writes_resume_at = self.large_writes_resume_at.max(now.plus(pause));
+    }
+
+    pub fn large_writes_resume_at(&self) -> Nanos {
+        self.large_writes_resume_at
+    }
+
+    /// For each `Resource`, the work that an edge may admit without grants.
+    pub fn free_work(&self) -> [u64; 2] {
+        let Load { small_work, large_work, scan_work } = self.load();
+        let free_work = |resource: Resource, work| match self.orders[resource as usize].is_empty() {
+            true => self.limit(resource).saturating_sub(work),
             false => 0,
-        }
+        };
+        [
+            free_work(Resource::Writes, small_work + large_work),
+            free_work(Resource::Scans, scan_work),
+        ]
     }
 
-    /// Whether the first waiting write of this size on this edge may be issued now.
-    pub fn may_write(&mut self, edge_index: usize, size: Size) -> bool {
-        let Some((finish_time, work)) = self.edges[edge_index].first_waiters[size as usize] else {
-            return false;
-        };
+    /// Whether the first waiter of an edge's queue may get a grant now.
+    pub fn may_go(&mut self, now: Nanos, class: Class, waiter: FirstWaiter) -> bool {
+        let Load { small_work, large_work, scan_work } = self.load();
+        let resource = class.resource();
+        let limit = self.limit(resource);
 
-        let Load { small_work, large_work, large_count } = self.load();
-        let limit = self.window.limit();
-        let fits = match size {
-            Size::Small => small_work < limit,
-            Size::Large => {
-                large_count < LARGE_WRITES_MIN || small_work + large_work + work <= limit
-            }
+        // Large writes take no room from small ones. Pipelines leave room for single writes.
+        let fits = match class {
+            Class::SmallWrite if waiter.is_backlogged => small_work < limit,
+            Class::SmallWrite => small_work < limit + limit / 2,
+            Class::LargeWrite => small_work + large_work + waiter.work <= limit,
+            Class::Scan | Class::ExclusiveScan => scan_work < limit,
         };
-        if !fits {
+        if !fits && resource == Resource::Writes {
             self.window.on_full();
         }
 
-        fits && self
-            .earliest_finish_time()
-            .is_some_and(|time| finish_time <= time + ORDER_TOLERANCE)
+        let is_only_large_write =
+            class == Class::LargeWrite && large_work == 0 && now >= self.large_writes_resume_at;
+        (fits || is_only_large_write)
+            && waiter.finish_time <= self.earliest_finish_time(resource).plus(ORDER_TOLERANCE)
     }
 
-    pub fn is_making_progress(&self, now: Nanos) -> bool {
-        now.since(self.last_completion_at) < STALL_TIME
+    fn limit(&self, resource: Resource) -> u64 {
+        match resource {
+            _ if !self.is_contended => LONE_LIMITS[resource as usize],
+            Resource::Writes => self.window.limit(),
+            Resource::Scans => SCAN_LIMIT,
+        }
     }
 
     fn load(&self) -> Load {
         self.edges.iter().map(|edge| edge.load).fold(Load::default(), Load::plus)
     }
 
-    fn earliest_finish_time(&self) -> Option<u64> {
-        let waiters = self.edges.iter().flat_map(|edge| edge.first_waiters).flatten();
-        waiters.map(|(finish_time, _)| finish_time).min()
+    pub fn is_stalled(&self, now: Nanos) -> bool {
+        now.since(self.last_write_at) >= STALL_TIME
+    }
+}
+
+/// What the `ContentionDetector` needs to know about the whole node.
+impl State {
+    pub fn was_busy_since(&self, time: Nanos) -> bool {
+        self.busy_at > time
+    }
+
+    /// Records a client that has sent a request. Returns whether another one has just done so.
+    pub fn is_second_client(&mut self, now: Nanos, client: &ClientId) -> bool {
+        let last_client = self.last_client.replace((*client, now));
+        last_client
+            .is_some_and(|(last, time)| last != *client && now.since(time) < CONCURRENCY_TIME)
     }
 }

@@ -1,118 +1,302 @@
-//! Tests of the order of grants and of the window. The simulator's worlds `--overload` test the
-//! admission together with the doors.
+//! Tests of the order of grants, of the window and of the detection of contention. The simulator's
+//! worlds `--overload` test the admission together with the doors.
 
 use std::net::IpAddr;
 
-use super::window::{LIMIT_MIN, Window};
+use super::arrivals::Arrivals;
+use super::window::{LIMIT_MIN, Latencies, Window};
 use super::*;
+use crate::accounts::Ledger;
 
 const WRITE_BYTES: usize = 100;
 const LATENCY: Nanos = Nanos(1_000_000);
+const CONTENDED: Conditions = Conditions { has_leader: true, is_contended: true };
 
-struct Writer {
-    conn: ConnId,
-    client: ClientId,
-    /// The real work of each of its writes.
-    work: usize,
-    share: Share,
+fn conn(slot: usize) -> ConnId {
+    ConnId { slot: slot as u32, generation: 0 }
 }
 
-/// An edge whose connections always have another write.
+fn address(host: u8) -> IpAddr {
+    IpAddr::from([10, 0, 0, host])
+}
+
+struct Connection {
+    accounts: ConnectionAccounts,
+    /// The real work of each of its requests.
+    work: usize,
+    share: Share,
+    completed_work: usize,
+}
+
+/// An edge whose connections always have another request.
 struct BusyEdge {
+    now: Nanos,
     admission: Admission,
-    writers: Vec<Writer>,
-    /// The writer of each pending write.
+    ledger: Ledger,
+    connections: Vec<Connection>,
+    /// The connection of each pending write.
     pending: VecDeque<usize>,
-    /// The completed work of each writer.
-    totals: Vec<usize>,
 }
 
 impl BusyEdge {
-    /// Each writer is given by the last byte of its address, and the work of its writes.
-    fn new(writers: impl IntoIterator<Item = (u8, usize)>) -> BusyEdge {
-        let new_writer = |(slot, (host, work))| Writer {
-            conn: ConnId { slot, generation: 0 },
-            client: ClientId::Address(IpAddr::from([10, 0, 0, host])),
+    /// Each connection is given by the last byte of its address, and the work of its requests.
+    fn new(connections: impl IntoIterator<Item = (u8, usize)>) -> BusyEdge {
+        let mut ledger = Ledger::new(0);
+        let connect = |(host, work)| Connection {
+            accounts: ledger.accounts.connect(address(host), None),
             work,
             share: Share::default(),
+            completed_work: 0,
         };
-        let writers = Vec::from_iter((0..).zip(writers).map(new_writer));
+        let connections = connections.into_iter().map(connect).collect();
 
-        let admission = Admission::new(Arc::new(NodeAdmission::new(1)), 0);
-        BusyEdge { admission, totals: vec![0; writers.len()], writers, pending: VecDeque::new() }
+        let mut admission = Admission::new(Arc::new(NodeAdmission::new(1)), 0);
+        admission.set_conditions(CONTENDED);
+        admission.next(Nanos(0), Nanos(0));
+        BusyEdge { now: Nanos(0), admission, ledger, connections, pending: VecDeque::new() }
+    }
+
+    fn ask<R>(&mut self, index: usize, ask: impl FnOnce(&mut Admission, Applicant<'_>) -> R) -> R {
+        let Connection { accounts, share, .. } = &mut self.connections[index];
+        let applicant = Applicant {
+            now: self.now,
+            conn: conn(index),
+            share,
+            accounts: &self.ledger.accounts,
+            connection_accounts: accounts,
+        };
+        ask(&mut self.admission, applicant)
+    }
+
+    /// Gives the next grant, and calls `use_grant` during it. Returns the index of its connection.
+    fn grant(&mut self, use_grant: impl FnOnce(&mut BusyEdge, usize)) -> Option<usize> {
+        let choice = self.admission.next(self.now, Nanos(0))?;
+        let index = choice.conn.slot as usize;
+
+        self.admission.begin_grant(self.now, choice, &mut self.connections[index].share);
+        use_grant(self, index);
+        self.connections[index].share.end_grant();
+        Some(index)
     }
 
     fn write_while_admitted(&mut self, index: usize) {
-        let Writer { conn, client, share, .. } = &mut self.writers[index];
-        while self.admission.admit(*conn, share, WRITE_BYTES, || *client) {
-            self.admission.on_write(share, 1, WRITE_BYTES);
+        while self.ask(index, |admission, applicant| admission.admit_write(applicant, WRITE_BYTES))
+        {
+            self.admission.on_write(&mut self.connections[index].share, 1, WRITE_BYTES);
             self.pending.push_back(index);
         }
     }
 
     fn fill_window(&mut self) {
-        (0..self.writers.len()).for_each(|index| self.write_while_admitted(index));
-
-        while let Some(conn) = self.admission.next(Nanos(0), Nanos(0), true) {
-            let index = conn.slot as usize;
-            self.admission.begin_grant(conn, &mut self.writers[index].share);
-            self.write_while_admitted(index);
-            self.writers[index].share.end_grant();
-        }
+        (0..self.connections.len()).for_each(|index| self.write_while_admitted(index));
+        while self.grant(BusyEdge::write_while_admitted).is_some() {}
     }
 
-    fn complete_all(&mut self) {
+    fn complete_writes(&mut self, latency: Nanos) {
         while let Some(index) = self.pending.pop_front() {
-            let Writer { share, work, .. } = &mut self.writers[index];
-            let cost = WriteCost { latency: LATENCY, work: *work };
-            self.admission.on_completed(Some(cost), Some(share));
-            self.totals[index] += *work;
+            let Connection { share, work, completed_work, .. } = &mut self.connections[index];
+            let cost = WriteCost { latency, work: *work };
+            self.admission.on_write_completed(conn(index), Some(share), Some(cost));
+            *completed_work += *work;
         }
     }
 
-    /// Returns the share of all work that the first writer has got.
-    fn first_share_after(mut self, round_count: usize) -> f64 {
-        for _ in 0..round_count {
-            self.fill_window();
-            self.complete_all();
+    /// Takes a step if it is admitted, and asks for the next one.
+    fn step(&mut self, index: usize, is_exclusive: bool) {
+        while self.ask(index, |admission, applicant| admission.admit_step(applicant, is_exclusive))
+        {
+            let Connection { share, work, completed_work, .. } = &mut self.connections[index];
+            self.admission.end_call(self.now, share, *work, *work / 10);
+            *completed_work += *work;
         }
-        self.totals[0] as f64 / self.totals.iter().sum::<usize>() as f64
+    }
+
+    /// The first connection's part of all completed work.
+    fn first_share(&self) -> f64 {
+        let total: usize = self.connections.iter().map(|conn| conn.completed_work).sum();
+        self.connections[0].completed_work as f64 / total as f64
+    }
+
+    fn first_share_of_writes(mut self) -> f64 {
+        for _ in 0..1000 {
+            self.fill_window();
+            self.complete_writes(LATENCY);
+        }
+        self.first_share()
     }
 }
 
 #[test]
 fn many_connections_get_one_share() {
     let edge = BusyEdge::new([(1, 20_000)].into_iter().chain([(2, 20_000); 50]));
-    assert!((0.45..0.55).contains(&edge.first_share_after(200)));
+    assert!((0.45..0.55).contains(&edge.first_share_of_writes()));
 }
 
 #[test]
 fn clients_share_work_and_not_requests() {
     let edge = BusyEdge::new([(1, 20_000), (2, 3_000_000)]);
-    assert!((0.45..0.55).contains(&edge.first_share_after(200)));
+    assert!((0.45..0.55).contains(&edge.first_share_of_writes()));
+}
+
+#[test]
+fn clients_get_work_by_their_weights() {
+    let edge = BusyEdge::new([(1, 20_000), (2, 20_000)]);
+    edge.admission.node().set_weight("10.0.0.2", "0.25".parse().unwrap()).unwrap();
+    assert!((0.75..0.85).contains(&edge.first_share_of_writes()));
 }
 
 #[test]
 fn a_pipeline_waits_until_its_first_write_has_shown_its_cost() {
     let mut edge = BusyEdge::new([(1, 2_000)]);
     edge.fill_window();
-    assert_eq!(edge.pending.len(), 3);
+    assert_eq!(edge.pending.len(), 2);
 
-    edge.complete_all();
+    edge.complete_writes(LATENCY);
     edge.fill_window();
-    assert!(edge.pending.len() > 1_000);
+    assert!(edge.pending.len() > 500);
+}
+
+#[test]
+fn a_lone_client_gets_a_wide_window() {
+    let mut edge = BusyEdge::new([(1, 2_000)]);
+    edge.fill_window();
+    edge.complete_writes(LATENCY);
+
+    edge.admission.set_conditions(Conditions { is_contended: false, ..CONTENDED });
+    edge.fill_window();
+    assert!(edge.pending.len() > 50_000);
+}
+
+#[test]
+fn a_pause_follows_a_slow_large_write() {
+    let mut edge = BusyEdge::new([(1, 30_000_000)]);
+    for latency in [LATENCY, Nanos::from_millis(13)] {
+        edge.fill_window();
+        edge.complete_writes(latency);
+    }
+
+    edge.fill_window();
+    assert_eq!(edge.pending.len(), 0);
+
+    edge.now = edge.admission.deadline(edge.now);
+    edge.fill_window();
+    assert_eq!((edge.now, edge.pending.len()), (Nanos::from_millis(20), 1));
+}
+
+#[test]
+fn a_stall_does_not_count_as_a_delay() {
+    let mut edge = BusyEdge::new([(1, 20_000)]);
+    let mut delay_at = |millis| {
+        edge.now = Nanos::from_millis(millis);
+        edge.complete_writes(LATENCY);
+        edge.fill_window();
+        edge.admission.delay_since(edge.now, Resource::Writes, Nanos(0)).as_millis()
+    };
+    assert_eq!([0, 400, 800, 2000, 2100].map(&mut delay_at), [0, 400, 800, 0, 100]);
 }
 
 #[test]
 fn a_closed_connection_leaves_the_queue() {
     let mut edge = BusyEdge::new([(1, 2_000)]);
     edge.fill_window();
-    let Writer { conn, share, .. } = &mut edge.writers[0];
-    edge.admission.on_closed(*conn, share);
+    edge.admission.on_closed(conn(0), &mut edge.connections[0].share);
 
-    edge.complete_all();
-    assert_eq!(edge.admission.next(Nanos(0), Nanos(0), true), None);
-    assert_eq!(edge.admission.free_work, LIMIT_MIN);
+    edge.complete_writes(LATENCY);
+    assert_eq!(edge.admission.next(Nanos(0), Nanos(0)), None);
+    assert_eq!(edge.admission.free_work[Resource::Writes as usize], LIMIT_MIN);
+}
+
+#[test]
+fn clients_share_the_steps_of_scans_and_leave_time_for_others() {
+    let mut edge = BusyEdge::new([(1, 300_000)].into_iter().chain([(2, 1_000_000); 20]));
+    (0..edge.connections.len()).for_each(|index| edge.step(index, false));
+
+    while edge.now < Nanos::from_millis(1000) {
+        if edge.grant(|edge, index| edge.step(index, false)).is_none() {
+            edge.now = edge.admission.deadline(edge.now);
+        }
+    }
+
+    assert!((0.45..0.55).contains(&edge.first_share()));
+    let turn_count = edge.connections[0].completed_work as u64 * 2 / TURN;
+    assert!((900..1100).contains(&turn_count), "{turn_count}");
+}
+
+#[test]
+fn an_exclusive_scan_blocks_only_other_exclusive_scans() {
+    let mut edge = BusyEdge::new([1, 2, 3].map(|host| (host, TURN_BUDGET)));
+    edge.admission.set_conditions(Conditions { is_contended: false, ..CONTENDED });
+    let step = |edge: &mut BusyEdge, index| edge.step(index, index < 2);
+    (0..3).for_each(|index| step(&mut edge, index));
+
+    let grants = Vec::from_iter((0..20).filter_map(|_| edge.grant(step)));
+    assert!(grants.contains(&0) && !grants.contains(&1) && grants.contains(&2), "{grants:?}");
+
+    edge.admission.on_closed(conn(0), &mut edge.connections[0].share);
+    assert!((0..20).any(|_| edge.grant(step) == Some(1)));
+}
+
+#[test]
+fn scans_that_never_complete_do_not_block_others() {
+    let mut edge = BusyEdge::new([(1, 0)]);
+    let read = |edge: &mut BusyEdge, index| {
+        while edge.ask(index, |admission, applicant| admission.admit_scan(applicant, 0)) {
+            edge.admission.on_read(edge.now, &mut edge.connections[index].share);
+        }
+    };
+    read(&mut edge, 0);
+    assert_eq!(edge.grant(read), None);
+
+    edge.now = edge.admission.deadline(edge.now);
+    assert_eq!((edge.now, edge.grant(read)), (SCAN_STALL_TIME, Some(0)));
+}
+
+#[test]
+fn input_is_overdue_once_it_has_waited_for_a_second() {
+    let mut arrivals = Arrivals::default();
+    let mut check = |tick: u64| {
+        arrivals.add(10);
+        arrivals.check(Nanos::from_millis(100 * tick), 10 * (tick as usize + 1))
+    };
+
+    let overdue_bytes = Vec::from_iter((0..13).map(&mut check));
+    assert_eq!(overdue_bytes[9..], [0, 10, 20, 30]);
+}
+
+/// Lets each connection send a small request with the given address and work in each interval.
+/// Returns whether the last interval shows contention.
+fn is_contended(connections: &[(u8, usize)], is_busy: bool) -> bool {
+    let mut edge = BusyEdge::new([(1, 20_000)]);
+    let mut detector = ContentionDetector::default();
+    let new_state = |&(host, _): &(u8, _)| (ClientId::Address(address(host)), Activity::default());
+    let mut states = Vec::from_iter(connections.iter().map(new_state));
+
+    let mut result = false;
+    for _ in 0..3 {
+        for (index, (_, activity)) in states.iter_mut().enumerate() {
+            activity.set_last_request(1000);
+            detector.on_request(edge.now, conn(index), activity);
+            detector.add_work(activity, connections[index].1);
+        }
+
+        edge.now = detector.deadline();
+        if is_busy {
+            edge.complete_writes(LATENCY);
+            edge.fill_window();
+        }
+        let describe = |conn: ConnId| states.get(conn.slot as usize).map(|(a, b)| (a, b));
+        result = detector.end_interval(edge.now, edge.admission.node(), describe);
+    }
+    result
+}
+
+#[test]
+fn only_a_lone_heavy_client_causes_no_contention() {
+    assert!(!is_contended(&[(1, 900_000), (1, 1_000_000)], true));
+
+    assert!(is_contended(&[(1, 900_000), (2, 1_000_000)], true), "a second client");
+    assert!(is_contended(&[(1, 90_000), (1, 1_000_000)], true), "a light connection");
+    assert!(is_contended(&[(1, 90_000)], false), "a light node");
 }
 
 /// Keeps a window full for the given seconds, on a cluster that does two turns of work in a
@@ -125,7 +309,7 @@ fn saturate(window: &mut Window, seconds: std::ops::Range<u64>, base_ms: u64) ->
         let now = Nanos::from_millis(millis);
 
         window.on_full();
-        window.on_latency(now, now, Nanos::from_millis(latency_ms));
+        window.on_latencies(now, now, Latencies::of(Nanos::from_millis(latency_ms)));
         result = (latency_ms, window_ms as f64 / latency_ms as f64);
     }
     result
@@ -143,5 +327,5 @@ fn the_window_adapts_to_a_longer_round_trip() {
     saturate(&mut window, 0..5, 1);
 
     let (latency_ms, utilisation) = saturate(&mut window, 5..35, 50);
-    assert!(latency_ms <= 60 && utilisation > 0.75, "{latency_ms} ms, {utilisation}");
+    assert!(latency_ms <= 75 && utilisation > 0.75, "{latency_ms} ms, {utilisation}");
 }

@@ -58,6 +58,8 @@ pub struct Requester {
     pub is_forwarded: bool,
     /// Whether the read comes from `Cx::read_in_place`.
     pub is_in_place: bool,
+    /// The estimated work if the read was admitted as a scan, or else 0.
+    pub scan_work: u32,
     pub ticket: Ticket,
 }
 
@@ -76,6 +78,7 @@ impl Requester {
             consistency,
             is_forwarded: false,
             is_in_place: false,
+            scan_work: 0,
             ticket,
         }
     }

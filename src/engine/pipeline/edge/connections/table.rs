@@ -82,10 +82,11 @@ impl Connection {
         self.link.unsent_bytes() + self.send.bytes()
     }
 
-    /// Whether output, input or a close is waiting for the send in flight.
+    /// Whether output, input, the session or a close is waiting for the send in flight.
     pub fn waits_for_send(&self) -> bool {
         let is_waiting = self.link.unsent_bytes() > 0
             || self.is_closing()
+            || self.link.awaits_drain
             || self.input.block() == InputBlock::Output;
         self.send.is_in_flight() && is_waiting
     }

@@ -31,7 +31,7 @@ const section = (title, columns, rows) => (rows?.length ? [el("h2", {}, title), 
 const WORK = ["work ms/s", (one) => millis(one.work), "number"];
 
 function allClients(ranking, by) {
-  const { clients, keys, prefixes, expensive } = ranking;
+  const { clients, waiting, keys, prefixes, expensive } = ranking;
   const mostlyBy = [
     ["mostly by", (one) => clientLink(one.client, by), "gap long"],
     ["its share", (one) => percent(one.client_work, one.work), "number"],
@@ -40,6 +40,7 @@ function allClients(ranking, by) {
     el("p", { class: "sorts" }, "Most ", MEASURES.map((name) =>
       el("a", { href: `#/top?by=${name}`, "aria-current": name === by ? "true" : null }, name))),
     section("Heaviest clients", clientColumns(ranking, by), clients) ?? el("p", { class: "quiet" }, "No client is active."),
+    section("Waiting for their share", waitingColumns(by), waiting),
     section("Hottest keys", [...keyColumns("key"), ...mostlyBy], keys),
     section("Hottest prefixes", [...keyColumns("prefix"), ...mostlyBy], prefixes),
     expensiveRequests(expensive, by),
@@ -55,6 +56,7 @@ function oneClient(ranking, by, name) {
     client
       ? table("Client", clientColumns(ranking, by), [client])
       : el("p", { class: "quiet" }, "This client is not among the heaviest now."),
+    section("Waiting for its share", waitingColumns(by), ranking.waiting.filter((one) => one.client === name)),
     section("Its operations", operationColumns, client?.operations),
     section("Its keys", keyColumns("key"), client?.keys),
     section("Its prefixes", keyColumns("prefix"), client?.prefixes),
@@ -73,6 +75,12 @@ const clientColumns = ({ total }, by) => [
   ["memory", (one) => bytes(one.memory), "number"],
   ["connections", (one) => number(one.connections), "number"],
   ["nodes", (one) => one.nodes.join(", "), "number"],
+];
+
+const waitingColumns = (by) => [
+  ["client", (one) => clientLink(one.client, by)],
+  ["waiting connections", (one) => one.waiting.toFixed(1), "number"],
+  ["rejected/s", (one) => rate(one.rejections), "number"],
 ];
 
 const keyColumns = (title) => [[title, (one) => code(one.key)], ["protocol", (one) => `${protocolName(one)} ${one.kind}`], WORK];

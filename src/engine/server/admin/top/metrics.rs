@@ -30,6 +30,14 @@ pub fn write(reports: &[CostReport], writer: &mut MetricsWriter) {
         writer.counter("top_received_bytes", "Bytes from a heavy client.", &labels, total.bytes_in);
         writer.counter("top_sent_bytes", "Bytes to a heavy client.", &labels, total.bytes_out);
 
+        let help = "Time that the connections of a heavy client have waited for their fair share.";
+        let seconds = total.wait_ns as f64 / 1e9;
+        writer.unprefixed(Kind::Total, "quorate_top_wait_seconds_total", help, &labels, seconds);
+
+        let help =
+            "Requests of a heavy client that were rejected because they had waited too long.";
+        writer.counter("top_rejected_requests", help, &labels, total.rejections);
+
         let help = "Memory that this node holds for the connections of a heavy client.";
         writer.gauge("top_memory_bytes", help, &labels, memory_bytes);
     }

@@ -70,6 +70,10 @@ pub struct Load {
     pub bytes_out: f64,
     pub memory: u64,
     pub connections: u64,
+    /// The average number of connections that wait for their fair share.
+    pub waiting: f64,
+    /// The requests per second that are rejected because they have waited too long.
+    pub rejections: f64,
 }
 
 impl Load {
@@ -82,6 +86,8 @@ impl Load {
             bytes_out: rate(client.recent.bytes_out),
             memory: client.memory_bytes,
             connections: client.connection_count.into(),
+            waiting: rate(client.recent.wait_ns) / 1e9,
+            rejections: rate(client.recent.rejections),
         }
     }
 }
@@ -94,6 +100,8 @@ impl AddAssign for Load {
         self.bytes_out += other.bytes_out;
         self.memory += other.memory;
         self.connections += other.connections;
+        self.waiting += other.waiting;
+        self.rejections += other.rejections;
     }
 }
 
@@ -205,18 +213,20 @@ fn active_clients(reports: &[CostReport]) -> Loads<'_> {
     loads
 }
 
-/// Selects the clients that are among the heaviest by any measure.
+/// Selects the clients that are among the heaviest by any measure, and those that wait most.
 fn heaviest_clients(loads: Loads<'_>) -> Vec<ClientLoad> {
     let mut candidates = Vec::from_iter(loads);
     let mut heaviest = Loads::new();
-    for (_, measure) in Measure::ALL {
+    let mut select = |score: &dyn Fn(&Load) -> f64| {
         if candidates.len() > CLIENTS_MAX {
             candidates.select_nth_unstable_by(CLIENTS_MAX, |(_, a), (_, b)| {
-                measure.of(b).total_cmp(&measure.of(a))
+                score(b).total_cmp(&score(a))
             });
         }
         heaviest.extend(candidates.iter().take(CLIENTS_MAX).copied());
-    }
+    };
+    Measure::ALL.iter().for_each(|(_, measure)| select(&|load| measure.of(load)));
+    select(&|load| load.waiting);
 
     let to_row = |((client, kind), load): ((&str, &str), Load)| ClientLoad {
         client: client.into(),

@@ -13,6 +13,8 @@ use super::node_costs::{
 const ROWS_MAX: usize = 50;
 /// The maximum number of keys, of prefixes and of operations for one client.
 const CLIENT_ROWS_MAX: usize = 5;
+/// A client counts as waiting if it has this many waiting connections on average.
+const WAITING_MIN: f64 = 0.1;
 
 #[derive(Serialize)]
 pub struct Ranking<'a> {
@@ -20,6 +22,7 @@ pub struct Ranking<'a> {
     unreachable: &'a [u8],
     total: Load,
     clients: Vec<ClientRow<'a>>,
+    waiting: Vec<WaitingRow<'a>>,
     #[serde(flatten)]
     hot_keys: Option<HotKeys<'a>>,
     expensive: Vec<&'a Expensive>,
@@ -41,6 +44,13 @@ struct ClientRow<'a> {
     operations: Vec<OperationRow<'a>>,
     #[serde(flatten)]
     hot_keys: Option<HotKeys<'a>>,
+}
+
+#[derive(Serialize)]
+struct WaitingRow<'a> {
+    client: &'a str,
+    waiting: f64,
+    rejections: f64,
 }
 
 #[derive(Serialize)]
@@ -81,6 +91,7 @@ impl<'a> Ranking<'a> {
             unreachable: unreachable_ids,
             total,
             clients,
+            waiting: waiting_clients(nodes),
             hot_keys: hot_keys(&samples, ROWS_MAX),
             expensive: largest(expensive, ROWS_MAX, |request| -request.age),
         }
@@ -99,6 +110,17 @@ fn merge_clients(nodes: &[NodeCosts]) -> impl Iterator<Item = ClientRow<'_>> {
         }
     }
     rows.into_values()
+}
+
+fn waiting_clients(nodes: &[NodeCosts]) -> Vec<WaitingRow<'_>> {
+    let to_row = |ClientRow { client, load, .. }| WaitingRow {
+        client,
+        waiting: load.waiting,
+        rejections: load.rejections,
+    };
+    let rows = merge_clients(nodes).map(to_row);
+    let rows = rows.filter(|row| row.waiting >= WAITING_MIN || row.rejections > 0.0);
+    largest(rows, ROWS_MAX, |row| row.waiting)
 }
 
 fn heaviest_operations<'a>(samples: &[&'a Sample]) -> Vec<OperationRow<'a>> {

@@ -7,6 +7,7 @@ use quorate_api::door::{Consistency, Cx, UNSENT_BYTES_MAX};
 use quorate_base::Nanos;
 use quorate_codecs::chunks::put_chunk;
 
+use super::admission::{NextStep, admit_write};
 use super::jobs::Call;
 use super::{Forwarded, Pending, Session};
 use crate::door::archive::restore::Restore;
@@ -16,7 +17,7 @@ use crate::door::edge::EdgeState;
 use crate::door::error::{ApiError, NO_LEADER, bad_request, server_error};
 use crate::door::evaluation::{RenewalCheck, Verdict, Write, evaluate};
 use crate::door::long_response::{LongResponse, SLOW_READER_TIMEOUT};
-use crate::door::ops::{ApplyResult, WritePlan, read_catalog, write_ops};
+use crate::door::ops::{ApplyResult, WritePlan, read_catalog};
 use crate::door::progress::{Progress, ReadResult};
 use crate::door::reply::{NodeStatus, Reply};
 use crate::door::request::{Permission, Request};
@@ -61,6 +62,7 @@ impl Session {
         let Permission(resource, _) = request.route.permission;
         let is_public = resource == Resource::Public && matches!(action, Action::Local(_));
         match action {
+            Action::Read(_) if !cx.admit_scan() => self.delay(cx, request, NextStep::Read),
             Action::Read(_) => self.read_state(cx, request, consistency),
             Action::Restore if request.has_param("stale") => {
                 self.reject(cx, &server_error("stale not allowed for restore"));
@@ -140,9 +142,7 @@ impl Session {
                     return self.finish(edge, cx, request, reply, result);
                 }
 
-                accounts::set_written_key(cx, &request, &ops.payload);
-                write_ops(cx, 0, &ops.payload);
-                self.pending = Pending::Outcome(request, respond);
+                self.write_or_delay(cx, request, ops.payload, respond);
             }
             Ok(WritePlan::ResetTimer(timer)) => {
                 edge.refreshes.push(cx.now, cx.conn, timer, &ops.payload);
@@ -169,12 +169,16 @@ impl Session {
         request: Box<Request>,
         state: Option<Arc<State>>,
     ) {
+        self.identify(&edge.config, cx, &request, state.as_deref());
+        if !admit_write(cx, &request) {
+            return self.delay(cx, request, NextStep::RunHandler(state));
+        }
+
         // Generating an id costs an HMAC, so skip it for the most frequent requests, which need no
         // id.
         let needs_id = request.route.path != "/v1/kv/"
             && !matches!(routes::action(&request), Action::Read(_) | Action::Renew);
         let new_id = if needs_id { edge.generate_id() } else { [0; 16] };
-        self.identify(&edge.config, cx, &request, state.as_deref());
 
         let node = Context::new(&edge.config, cx.cluster_view(), cx.meter());
         let verdict = evaluate(&request, node, state.as_deref(), new_id);
@@ -206,7 +210,7 @@ impl Session {
             }
             Ok(Verdict::Read(reply, Ok(Progress::Continue))) => {
                 let response = LongResponse::new(request, state, reply, cx.now);
-                self.queue_long_response(edge, cx, response.into());
+                self.queue_long_response(cx, response.into());
             }
             Ok(Verdict::Read(reply, result)) => self.finish(edge, cx, request, reply, result),
             Ok(Verdict::Write(write)) => {
@@ -303,7 +307,7 @@ impl Session {
             return self.respond(cx, &request, &reply, &mut edge.compressor);
         }
         let response = LongResponse::new(request, None, reply, cx.now);
-        self.queue_long_response(edge, cx, response.into());
+        self.queue_long_response(cx, response.into());
     }
 
     /// Sends a part of an endless response. The request is authorized and run again after
@@ -325,26 +329,21 @@ impl Session {
         cx.set_alarm(cx.now.plus(interval));
     }
 
-    /// Queues a response that takes several turns. The door calls `continue_long_response` whenever
-    /// a turn has time left.
-    pub(super) fn queue_long_response(
-        &mut self,
-        edge: &mut EdgeState,
-        cx: &mut Cx<'_>,
-        long_response: Box<LongResponse>,
-    ) {
+    /// Queues a response that takes several turns. It continues whenever it is the connection's
+    /// turn.
+    pub(super) fn queue_long_response(&mut self, cx: &mut Cx<'_>, response: Box<LongResponse>) {
         cx.suspend_request(0);
-        self.pending = Pending::LongResponse(long_response);
-        edge.long_responses.push_back(cx.conn);
+        cx.request_step();
+        self.pending = Pending::LongResponse(response);
     }
 
     /// Writes the next part of a long response.
-    pub(crate) fn continue_long_response(&mut self, edge: &mut EdgeState, cx: &mut Cx<'_>) {
-        let mut long_response = match std::mem::take(&mut self.pending) {
-            Pending::LongResponse(long_response) => long_response,
-            other => return self.pending = other,
-        };
-
+    pub(super) fn continue_long_response(
+        &mut self,
+        edge: &mut EdgeState,
+        cx: &mut Cx<'_>,
+        mut long_response: Box<LongResponse>,
+    ) {
         if cx.out_len() > UNSENT_BYTES_MAX {
             let deadline = long_response.started_at.plus(SLOW_READER_TIMEOUT);
             if cx.now >= deadline {
@@ -380,7 +379,7 @@ impl Session {
     ) {
         match result {
             Ok(Progress::Continue) if long_response.reply.has_started() => {}
-            Ok(Progress::Continue) => return self.queue_long_response(edge, cx, long_response),
+            Ok(Progress::Continue) => return self.queue_long_response(cx, long_response),
             _ if long_response.encoding.is_none() => {
                 let LongResponse { request, reply, .. } = *long_response;
                 self.finish(edge, cx, request, reply, result);
@@ -428,6 +427,6 @@ impl Session {
         if is_last {
             return self.finish_request(cx);
         }
-        self.queue_long_response(edge, cx, long_response);
+        self.queue_long_response(cx, long_response);
     }
 }

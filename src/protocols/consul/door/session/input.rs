@@ -29,19 +29,6 @@ const SNAPSHOT_UPLOAD_PREFIX: &[u8] = b"PUT /v1/snapshot";
 pub const CROSS_SITE_ERROR: &str = "requests from web pages of other hosts are rejected; enable \
     ACLs (--consul-acl) and send a token";
 
-/// Whether the request at the start of `input` must wait for its turn. Renewals do not.
-fn may_write(input: &[u8]) -> bool {
-    const EXEMPT_PREFIXES: [&[u8]; 6] = [
-        b"GET ",
-        b"PUT /v1/session/renew/",
-        b"PUT /v1/agent/check/pass/",
-        b"PUT /v1/agent/check/warn/",
-        b"PUT /v1/agent/check/fail/",
-        b"PUT /v1/agent/check/update/",
-    ];
-    !input.is_empty() && !EXEMPT_PREFIXES.iter().any(|prefix| input.starts_with(prefix))
-}
-
 impl Session {
     pub(crate) fn on_bytes(
         &mut self,
@@ -61,9 +48,6 @@ impl Session {
             }
             if !cx.can_admit() {
                 break StopReason::NoPermits;
-            }
-            if may_write(rest) && !cx.admit_write(rest.len().min(BODY_MAX)) {
-                break StopReason::SessionBusy;
             }
 
             let mut headers = EMPTY_HEADERS;
@@ -177,13 +161,7 @@ impl Session {
 
     /// Delivers the result that a group of identical blocking queries shares, if this connection's
     /// query is still in that group.
-    pub(crate) fn on_group_result(
-        &mut self,
-        edge: &mut EdgeState,
-        cx: &mut Cx<'_>,
-        group: u32,
-        result: &SharedResult,
-    ) {
+    pub(crate) fn on_group_result(&mut self, cx: &mut Cx<'_>, group: u32, result: &SharedResult) {
         if self.group() != Some(group) {
             return;
         }
@@ -192,7 +170,6 @@ impl Session {
             SharedResult::Response(response) => self.send_shared(cx, response.clone(), 0),
             SharedResult::State(request, state) => {
                 self.queue_long_response(
-                    edge,
                     cx,
                     LongResponse::new(
                         request.clone(),
@@ -240,9 +217,7 @@ impl Session {
             }
             Pending::SharedResponse(response, offset) => self.send_shared(cx, response, offset),
             Pending::Forwarded(forwarded) => self.await_forwarded(edge, cx, forwarded),
-            Pending::LongResponse(long_response) => {
-                self.queue_long_response(edge, cx, long_response)
-            }
+            Pending::LongResponse(long_response) => self.queue_long_response(cx, long_response),
             Pending::Idle if self.request_started_at > Nanos(0) => {
                 let deadline = self.request_started_at.plus(READ_TIMEOUT);
                 if cx.now < deadline {

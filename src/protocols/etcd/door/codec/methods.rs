@@ -83,11 +83,12 @@ impl Method {
             || matches!(self, Method::Lock | Method::Campaign | Method::Hash | Method::HashKv)
     }
 
-    /// Whether the method is a write that needs `Cx::admit_write`. The writes that free a lock, a
-    /// lease or space do not, and neither do those of operators.
+    /// Whether the method is a write that needs `Cx::admit_write`. Renewals do not, and neither do
+    /// the methods with which an operator repairs a cluster.
     pub fn waits_for_share(self) -> bool {
-        use Method::{Campaign, DeleteRange, Grant, Lock, Proclaim, Put, Txn};
-        matches!(self, Put | Txn | DeleteRange | Grant | Lock | Campaign | Proclaim)
+        use Method::*;
+        matches!(self, Put | Txn | DeleteRange | Compact | Grant | Revoke | Authenticate)
+            || matches!(self, Lock | Unlock | Campaign | Proclaim | Resign)
     }
 
     /// Whether the method is allowed without authentication.

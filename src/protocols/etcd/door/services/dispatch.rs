@@ -353,8 +353,7 @@ impl Session {
         let Some(call) = self.call(stream) else { return Ok(()) };
         if let Phase::RangeScan(scan) = &mut call.phase {
             scan.resume(view)?;
-            self.conn().ready_scans.push_back(stream);
-            self.set_alarm(cx);
+            self.conn().queue_scan(cx, stream);
             return Ok(());
         }
 
@@ -389,8 +388,7 @@ impl Session {
         };
 
         cx.suspend_request(stream.into());
-        self.schedule_scan(stream, scan_phase);
-        self.set_alarm(cx);
+        self.schedule_scan(cx, stream, scan_phase);
         Ok(())
     }
 

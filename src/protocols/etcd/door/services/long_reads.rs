@@ -9,7 +9,6 @@
 use quorate_api::door::Cx;
 use quorate_api::loss::ReadError;
 use quorate_base::Nanos;
-use quorate_base::meter::TURN_LIMIT;
 use quorate_codecs::etcd::{RangeResponse, RangeStreamResponse};
 use quorate_codecs::json;
 use quorate_codecs::protobuf::put_message;
@@ -31,17 +30,17 @@ const MESSAGE_SIZE_MAX: u64 = u32::MAX as u64;
 
 impl Session {
     /// Stores a range or history scan in its call, and queues the scan's next step.
-    pub(crate) fn schedule_scan(&mut self, stream: u32, scan_phase: Phase) {
+    pub(crate) fn schedule_scan(&mut self, cx: &mut Cx<'_>, stream: u32, scan_phase: Phase) {
         if let Some(call) = self.call(stream) {
             call.phase = scan_phase;
-            self.conn().ready_scans.push_back(stream);
+            self.conn().queue_scan(cx, stream);
         }
     }
 
-    /// Runs one step of the next ready scan. The scans of a connection are scheduled round-robin.
+    /// Runs one step of the next ready scan. The scans of a connection are scheduled round-robin. A
+    /// step cannot be repeated, so call this method with a fresh meter.
     pub(crate) fn step_next_scan(&mut self, cx: &mut Cx<'_>) {
-        // A step cannot be repeated, so it must not begin on a meter that is nearly exhausted.
-        if !cx.meter().can_afford(TURN_LIMIT / 2) {
+        if self.conn().ready_scans.is_empty() || !cx.admit_step() {
             return;
         }
 
@@ -52,6 +51,9 @@ impl Session {
         let phase = self.call(stream).map(|call| &call.phase);
         if matches!(phase, Some(Phase::RangeScan(_) | Phase::HistoryScan(_))) {
             cx.suspend_request(stream.into());
+        }
+        if !self.conn().ready_scans.is_empty() {
+            cx.request_step();
         }
     }
 
@@ -95,7 +97,7 @@ impl Session {
             return self.reject_unreadable(cx, stream, error);
         }
         if !is_finished {
-            self.schedule_scan(stream, Phase::RangeScan(scan));
+            self.schedule_scan(cx, stream, Phase::RangeScan(scan));
         }
     }
 

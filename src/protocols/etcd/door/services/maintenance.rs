@@ -109,8 +109,7 @@ impl Session {
         scan.memory_bytes = pass.memory_bytes();
         scan.pass = pass;
 
-        self.conn().ready_scans.push_back(stream);
-        self.set_alarm(cx);
+        self.conn().queue_scan(cx, stream);
     }
 
     fn send_hash(

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_api::door::{
-    ClusterView, Consistency, Cx, Lane, ReadResult, UNSENT_BYTES_MAX, WriteHeader,
+    ClusterView, Consistency, Cx, Lane, ReadResult, Resource, UNSENT_BYTES_MAX, WriteHeader,
 };
 use quorate_api::{Exhausted, Rate, ReadError, core};
 use quorate_base::{ConnId, NodeId};
@@ -48,6 +48,14 @@ impl Session {
         body: &[u8],
     ) {
         let Some(V2Request { method, target, .. }) = self.v2_request(stream) else { return };
+        let is_read = matches!(&method[..], "GET" | "HEAD");
+        if is_read && !cx.admit_scan() {
+            return self.delay_message(cx, stream, body, Resource::Scans);
+        }
+        if !is_read && !cx.admit_write(body.len()) {
+            return self.delay_message(cx, stream, body, Resource::Writes);
+        }
+
         let method = std::mem::take(method);
         let target = std::mem::take(target);
         let (path, query) = target.split_once('?').unwrap_or((&target, ""));

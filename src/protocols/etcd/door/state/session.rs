@@ -10,6 +10,7 @@ use quorate_base::{Identity, Nanos};
 use quorate_codecs::server::Server;
 use quorate_kv::watch::WatchSet;
 
+use crate::door::admission::DelayedCalls;
 use crate::door::codec::http1::Http1;
 use crate::door::codec::methods::Method;
 use crate::door::config::{CLIENT_LISTENER, CLIENT_PLAIN_LISTENER};
@@ -46,8 +47,7 @@ pub(crate) struct Connection {
     /// The streams whose calls wait until the edge admits more requests, or until the client has
     /// read its pending output.
     pub parked_streams: VecDeque<u32>,
-    /// The writes that wait for the connection's turn. The list may name calls that have ended.
-    pub delayed_streams: VecDeque<u32>,
+    pub delayed_calls: DelayedCalls,
     /// The stream whose request a worker decompresses. A connection has only one, because the
     /// result can be a thousand times as large as the request.
     pub decompressing_stream: Option<u32>,
@@ -103,13 +103,7 @@ impl Session {
 
     pub(crate) fn set_alarm(&mut self, cx: &mut Cx<'_>) {
         let conn = self.conn();
-        // A ready scan continues in the next turn instead of this one, so that other connections
-        // are served in between.
-        cx.set_alarm(if conn.ready_scans.is_empty() {
-            conn.next_timeout.min(conn.watches.deadline())
-        } else {
-            cx.now
-        });
+        cx.set_alarm(conn.next_timeout.min(conn.watches.deadline()));
     }
 
     /// Stores a copy of the request in its call, for a later step of the call that needs it.
@@ -153,7 +147,7 @@ impl Connection {
             verified_writers: Vec::new(),
             server: Server::default(),
             parked_streams: VecDeque::new(),
-            delayed_streams: VecDeque::new(),
+            delayed_calls: DelayedCalls::default(),
             decompressing_stream: None,
             backlog: Backlog::default(),
             watches: WatchTable::default(),
@@ -191,6 +185,12 @@ impl Connection {
     /// Whether the connection has too much unread output to start another call.
     pub fn is_congested(&self, cx: &Cx<'_>) -> bool {
         self.server.unsent_bytes() + cx.out_len() > 4 * UNSENT_BYTES_MAX
+    }
+
+    /// Lets a scan take its next step when it is the connection's turn.
+    pub fn queue_scan(&mut self, cx: &mut Cx<'_>, stream: u32) {
+        self.ready_scans.push_back(stream);
+        cx.request_step();
     }
 
     /// Whether another list must wait. Each range scan pins a read view.

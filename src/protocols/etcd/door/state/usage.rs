@@ -35,7 +35,9 @@ impl Session {
 
     pub fn usage(&mut self) -> Usage {
         let Some(conn) = self.conn.as_deref_mut() else { return Usage::default() };
-        let listed_streams = conn.parked_streams.capacity() + conn.delayed_streams.capacity();
+        // A delayed call takes as much memory as four stream ids.
+        let delayed_count: usize = conn.delayed_calls.iter().map(|queue| queue.capacity()).sum();
+        let listed_streams = conn.parked_streams.capacity() + 4 * delayed_count;
         let Connection { server, http_streams, http1, watches, backlog, .. } = conn;
         let call_usage = server.memory_usage(|stream, call| {
             let memory = call_memory(call);
