@@ -203,6 +203,17 @@ pub enum Job {
     /// Measures the time and memory that it takes to register many services.
     BulkRegistration,
     ServiceDiscovery,
+    /// Light clients write beside a heavy one.
+    NeighbourLists,
+    NeighbourTxns,
+    NeighbourFlood,
+    NeighbourWatchers,
+    NeighbourReconnects,
+    /// Two heavy clients share a server, with one connection and with many.
+    SharedLists,
+    SharedTxns,
+    /// Clients with timeouts and retries send five times what the servers can do.
+    Surge,
 }
 
 impl Job {
@@ -224,6 +235,9 @@ impl Job {
             Job::Catalog | Job::CatalogWithChecks | Job::BulkRegistration => 0,
             Job::CheckRenewal | Job::ConsulFailover | Job::CheckFailure | Job::Deregistration => 0,
             Job::ServiceDiscovery => 128,
+            Job::NeighbourLists | Job::SharedLists => 256,
+            Job::NeighbourTxns | Job::SharedTxns | Job::Surge => 32,
+            Job::NeighbourFlood | Job::NeighbourWatchers | Job::NeighbourReconnects => 100,
         }
     }
 
@@ -271,6 +285,15 @@ impl Job {
             _ if matches!(self, Job::KubeEvents | Job::KubeLists) || self.needs_etcd_leases() => (
                 target == Protocol::Etcd,
                 "this workload uses requests that only etcd has: --target etcd",
+            ),
+            Job::NeighbourWatchers => (
+                matches!(target, Protocol::Etcd | Protocol::Native),
+                "this workload needs many watches of one key on a connection: --target etcd or \
+                 native",
+            ),
+            Job::SharedTxns | Job::SharedLists | Job::Surge => (
+                target != Protocol::Consul,
+                "this workload needs several requests at once on a connection, unlike Consul",
             ),
             Job::Catalog
             | Job::CatalogWithChecks

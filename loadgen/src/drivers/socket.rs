@@ -2,7 +2,7 @@
 //! grown to their working size.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::os::fd::OwnedFd;
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
@@ -82,7 +82,21 @@ impl BufferedSocket {
         tls: Option<&TlsConfig>,
         capacity: usize,
     ) -> io::Result<BufferedSocket> {
+        BufferedSocket::connect_from(None, address, tls, capacity)
+    }
+
+    /// Like `connect`, with this local address unless it is `None`.
+    pub fn connect_from(
+        source: Option<IpAddr>,
+        address: SocketAddr,
+        tls: Option<&TlsConfig>,
+        capacity: usize,
+    ) -> io::Result<BufferedSocket> {
         let fd = open_socket(address, SocketType::STREAM)?;
+        if let Some(source) = source {
+            rustix::net::bind(&fd, &SocketAddr::new(source, 0))?;
+        }
+
         let mut socket = match rustix::net::connect(&fd, &address) {
             Ok(()) | Err(rustix::io::Errno::INPROGRESS) => {
                 BufferedSocket::new(fd.into(), capacity)?

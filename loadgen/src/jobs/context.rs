@@ -1,5 +1,6 @@
 //! `JobContext`: a client pool with helpers for the steps that jobs have in common.
 
+use std::net::SocketAddr;
 use std::ops::Range;
 
 use hdrhistogram::Histogram;
@@ -84,8 +85,17 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
     /// Connects `count` more clients, spread evenly over the servers. Returns their indexes.
     pub fn connect_clients(&mut self, count: usize) -> Result<Range<usize>, RunError> {
         let servers = self.plan.servers();
-        let indexes = (0..count).map(|index| self.pool.add(servers.address_for(index)));
-        let first_client = indexes.min().unwrap_or(0);
+        self.connect_to((0..count).map(|index| servers.address_for(index)))
+    }
+
+    /// Connects one more client to each of `servers`. Returns their indexes.
+    pub fn connect_to(
+        &mut self,
+        servers: impl Iterator<Item = SocketAddr>,
+    ) -> Result<Range<usize>, RunError> {
+        let indexes = Vec::from_iter(servers.map(|server| self.pool.add(server)));
+        let first_client = indexes.first().copied().unwrap_or(0);
+        let count = indexes.len();
 
         let mut remaining_handshakes = count;
         let deadline = self.clock.now() + CONNECT_TIMEOUT;

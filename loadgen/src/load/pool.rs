@@ -10,7 +10,7 @@ pub mod zk;
 
 use std::collections::VecDeque;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use protocol::NO_TAG;
 pub use protocol::{
@@ -58,6 +58,8 @@ pub struct ClientEvent {
 
 pub struct ClientPool<T> {
     pub clock: Clock,
+    /// The local address of new connections, unless the kernel chooses it.
+    pub source: Option<IpAddr>,
     poll: Poll,
     settings: ClientSettings,
     clients: Vec<Client<T>>,
@@ -73,6 +75,7 @@ impl<T: ClientProtocol> ClientPool<T> {
     pub fn new(clock: Clock, settings: ClientSettings) -> io::Result<ClientPool<T>> {
         Ok(ClientPool {
             clock,
+            source: None,
             poll: Poll::open()?,
             settings,
             clients: Vec::new(),
@@ -145,9 +148,21 @@ impl<T: ClientProtocol> ClientPool<T> {
 
     /// Sends a request, or drops it if the client is not connected.
     pub fn send(&mut self, index: usize, request: Request<'_>, tag: u32) {
+        self.send_repeated(index, request, tag..=tag);
+    }
+
+    /// Sends a request once with each tag, in one system call.
+    pub fn send_repeated(
+        &mut self,
+        index: usize,
+        request: Request<'_>,
+        tags: impl IntoIterator<Item = u32>,
+    ) {
         let client = &mut self.clients[index];
         if let (Some(socket), State::Ready) = (&mut client.socket, client.state) {
-            client.protocol.encode(request, tag, &mut socket.out);
+            for tag in tags {
+                client.protocol.encode(request, tag, &mut socket.out);
+            }
             self.flush(index);
         }
     }
@@ -179,7 +194,8 @@ impl<T: ClientProtocol> ClientPool<T> {
             let client = &mut self.clients[index];
 
             let tls = self.settings.security.tls.as_ref();
-            let result = BufferedSocket::connect(client.server, tls, BUFFER_BYTES);
+            let result =
+                BufferedSocket::connect_from(self.source, client.server, tls, BUFFER_BYTES);
             self.handshake_count += 1;
             client.state = State::Connecting;
 

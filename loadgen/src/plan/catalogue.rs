@@ -388,6 +388,30 @@ const WORKLOADS: &[Workload] = &[
         "--clients sessions or leases over all servers, a follower is killed (--cluster): \
              the time until 99 % have reconnected",
     ),
+    job("neighbour-lists", SOURCE_QUORATE, Job::NeighbourLists, 30).description(
+        "two light clients send 200 writes/s each, alone and beside --clients connections that \
+             list 10,000 keys",
+    ),
+    job("neighbour-txns", SOURCE_QUORATE, Job::NeighbourTxns, 30).description(
+        "the same beside the largest transactions: 10,000 writes for ZooKeeper, 128 for etcd \
+             and the native protocol, and 64 for Consul",
+    ),
+    job("neighbour-flood", SOURCE_QUORATE, Job::NeighbourFlood, 30)
+        .description("the same beside 512 pending small writes on each connection"),
+    job("neighbour-watchers", SOURCE_QUORATE, Job::NeighbourWatchers, 100).description(
+        "the same beside writes to a key that each connection watches 1,000 times (etcd, native)",
+    ),
+    job("neighbour-reconnects", SOURCE_QUORATE, Job::NeighbourReconnects, 300)
+        .description("the same beside connections that write once, close, and connect again"),
+    job("shared-lists", SOURCE_QUORATE, Job::SharedLists, 100).description(
+        "two clients of one server send lists, with one connection and with --clients (not Consul)",
+    ),
+    job("shared-txns", SOURCE_QUORATE, Job::SharedTxns, 100)
+        .description("the same with transactions"),
+    job("surge", SOURCE_QUORATE, Job::Surge, 30).description(
+        "five times as many expensive transactions as the servers can do, with a timeout of 2 s \
+             and one retry; each connection has a session or lease of 4 s (not Consul)",
+    ),
     read_write("failover-kill", SOURCE_QUORATE, FAILOVER_LOAD)
         .description("nine writers; with --fault kill --fault-at S the leader is killed")
         .published("ZooKeeper elects in under 200 ms (its paper of 2010)"),

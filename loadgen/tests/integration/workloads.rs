@@ -72,6 +72,7 @@ const fn fault_case(
     Case { name, target, flags, in_flight: 2000.0, conditions, injects_fault: true }
 }
 
+const HAS_NEIGHBOUR: Condition = Within("lone_ops_per_s", 1.0, f64::INFINITY);
 const ALL_READS: Condition = Shares(&[("read", 100.0), ("write", 0.0)]);
 const ALL_WRITES: Condition = Shares(&[("read", 0.0), ("write", 100.0)]);
 const HALF_READS: Condition = Shares(&[("read", 50.0), ("write", 50.0)]);
@@ -240,6 +241,15 @@ const CASES: &[Case] = &[
         32.0,
         &[Within("samples", 1.0, 1.0), Within("objects", 1e3, 1e3)],
     ),
+    // These loads would disturb the other cases, so they run alone.
+    fault_case("neighbour-lists", Etcd, "--clients 3", &[HAS_SAMPLES, HAS_NEIGHBOUR]),
+    fault_case("neighbour-txns", Zk, "--clients 1", &[HAS_SAMPLES]),
+    fault_case("neighbour-flood", Native, "--clients 1", &[HAS_SAMPLES, HAS_NEIGHBOUR]),
+    fault_case("neighbour-watchers", Etcd, "--clients 2", &[HAS_SAMPLES, HAS_NEIGHBOUR]),
+    fault_case("neighbour-reconnects", Zk, "--clients 3", &[HAS_SAMPLES, HAS_NEIGHBOUR]),
+    fault_case("shared-lists", Native, "--clients 3", &[Within("lesser_over_greater", 0.01, 1.0)]),
+    fault_case("shared-txns", Etcd, "--clients 3", &[Within("lesser_over_greater", 0.01, 1.0)]),
+    fault_case("surge", Etcd, "--clients 3", &[HAS_SAMPLES, Within("sessions_lost", 0.0, 0.0)]),
     // In `lock-chain`, a handover causes requests from the next contender only. In `lock-herd`, all
     // contenders send requests.
     case(

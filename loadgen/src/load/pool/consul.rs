@@ -203,6 +203,7 @@ impl ConsulClient {
             // This client does not support these requests. The validation of the plan rejects jobs
             // that need them.
             Request::CompareAndSwap { .. }
+            | Request::CheckAllAndPut { .. }
             | Request::Count(_)
             | Request::CloseSession
             | Request::Etcd(_) => return None,

@@ -156,6 +156,11 @@ impl ClientProtocol for EtcdClient {
                 let message = messages::compare_and_swap(key, is_put.then_some(value), revision);
                 (HeaderField::Txn, ResponseKind::CompareAndSwap, message)
             }
+            Request::CheckAllAndPut { prefix, key } => (
+                HeaderField::Txn,
+                ResponseKind::Plain,
+                messages::check_all_and_put(prefix, key, value),
+            ),
             Request::Etcd(request) => return self.encode_etcd_request(request, tag, out),
             // This client does not support these requests. The validation of the plan rejects jobs
             // that need them.

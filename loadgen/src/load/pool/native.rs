@@ -100,6 +100,15 @@ impl ClientProtocol for NativeClient {
                 (read_kind(is_stale), Query::Range(range).encode())
             }
             Request::Multi(ops) => (Kind::Write, self.encode_multi(ops)),
+            Request::CheckAllAndPut { prefix, key } => {
+                let std::ops::Range { start, end } = prefix_range(prefix);
+                let target = Target::Version(0);
+                let compare = Compare { key: start, end, op: CompareOp::Greater, target };
+                (
+                    Kind::Write,
+                    encode_txn(vec![compare], vec![Step::Put(self.put(key, 0))], Vec::new()),
+                )
+            }
             Request::CompareAndSwap { key, revision, is_put } => {
                 self.cas_tags.push(tag);
                 (Kind::Write, self.encode_cas(key, revision, is_put))

@@ -56,6 +56,12 @@ pub enum Request<'a> {
         revision: u64,
         is_put: bool,
     },
+    /// Compares all keys that begin with `prefix/`, and then puts `key`. Only etcd and the native
+    /// protocol support this request.
+    CheckAllAndPut {
+        prefix: &'a str,
+        key: &'a str,
+    },
     /// Counts the children of the given znode. Only ZooKeeper supports this request.
     Count(&'a str),
     /// Requests that only etcd has.

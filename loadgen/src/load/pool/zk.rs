@@ -57,7 +57,10 @@ impl ClientProtocol for ZkClient {
             Request::Multi(_) => MULTI,
             // This client does not support these requests. The validation of the plan rejects jobs
             // that need them.
-            Request::CompareAndSwap { .. } | Request::Consul(_) | Request::Etcd(_) => return,
+            Request::CompareAndSwap { .. }
+            | Request::CheckAllAndPut { .. }
+            | Request::Consul(_)
+            | Request::Etcd(_) => return,
             Request::Count(_) | Request::WatchOnce(_) => EXISTS,
             Request::CloseSession => CLOSE,
         };

@@ -107,6 +107,22 @@ pub fn compare_and_swap(key: &str, value: Option<&[u8]>, revision: u64) -> Vec<u
     message(|out| txn::encode_cas(out, key.as_bytes(), expected, &on_success, &on_failure))
 }
 
+/// A transaction that puts the key if all keys below `prefix` have a version above 0.
+pub fn check_all_and_put(prefix: &str, key: &str, value: &[u8]) -> Vec<u8> {
+    let keys = prefix_range(prefix);
+    let compare = message(|out| {
+        put_number(out, etcd::Compare::RESULT, etcd::CompareResult::Greater as u64);
+        put_field(out, etcd::Compare::KEY, &keys.start);
+        put_number_always(out, etcd::Compare::VERSION, 0);
+        put_field(out, etcd::Compare::RANGE_END, &keys.end);
+    });
+
+    message(|out| {
+        put_field(out, TxnRequest::COMPARE, &compare);
+        put_field(out, TxnRequest::SUCCESS, &put_op(key, value, 0));
+    })
+}
+
 pub fn watch_key(key: &str) -> Vec<u8> {
     let request = message(|out| put_field(out, WatchCreateRequest::KEY, key.as_bytes()));
     message(|out| put_field(out, WatchRequest::CREATE, &request))

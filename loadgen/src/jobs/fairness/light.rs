@@ -1,0 +1,97 @@
+//! Two clients that send few writes on a fixed schedule. One shares its address with the heavy
+//! client.
+
+use std::collections::BTreeSet;
+
+use super::heavy::Dataset;
+use super::{OTHER_ADDRESS, RAMP_TIME};
+use crate::clock::SECOND;
+use crate::hosts::raise_priority;
+use crate::jobs::context::{JobContext, SESSION_MS};
+use crate::load::error::RunError;
+use crate::load::pool::{ClientEvent, ClientProtocol, Event, Request};
+use crate::load::record::OpStats;
+
+/// The interval between two writes. Each client sends 200 a second.
+const INTERVAL: u64 = SECOND / 400;
+
+#[derive(Default)]
+pub struct LightStats {
+    /// The client at the address of the heavy one, and the client at another address.
+    pub own: OpStats,
+    pub other: OpStats,
+}
+
+impl LightStats {
+    pub fn combined(&self) -> OpStats {
+        OpStats::sum([&self.own, &self.other])
+    }
+}
+
+/// Each client has a connection to each server.
+pub struct LightClients<'a, T> {
+    ctx: JobContext<'a, T>,
+    key: &'a str,
+    server_count: usize,
+}
+
+impl<'a, T: ClientProtocol> LightClients<'a, T> {
+    pub fn connect(dataset: &'a Dataset<'_>) -> Result<LightClients<'a, T>, RunError> {
+        let mut ctx = JobContext::new(dataset.plan, SESSION_MS)?;
+        let server_count = dataset.plan.servers().addresses().len();
+        for source in [None, Some(OTHER_ADDRESS)] {
+            ctx.pool.source = source;
+            ctx.connect_clients(server_count)?;
+        }
+        Ok(LightClients { ctx, key: &dataset.light_key, server_count })
+    }
+
+    /// Measures the writes that are due in the `duration` after `RAMP_TIME`. A write without a
+    /// response counts as an error. This method needs a thread of its own, whose priority it may raise.
+    pub fn run(&mut self, duration: u64) -> Result<LightStats, RunError> {
+        if self.ctx.plan.clients().wants_realtime() {
+            raise_priority(1).map_err(|error| RunError::Prepare(format!("--realtime: {error}")))?;
+        }
+
+        let start = self.ctx.clock.now();
+        let due_time = |number: u32| start + u64::from(number) * INTERVAL;
+        let count = ((RAMP_TIME + duration) / INTERVAL) as u32;
+        let deadline = due_time(count) + self.ctx.plan.clients().timeout_ns();
+
+        let mut stats = LightStats::default();
+        let mut record = |number: u32, time: u64, has_succeeded| {
+            let client = if number.is_multiple_of(2) { &mut stats.own } else { &mut stats.other };
+            if due_time(number) >= start + RAMP_TIME {
+                client.add(time - due_time(number), has_succeeded);
+            }
+        };
+
+        let mut pending = BTreeSet::new();
+        let mut next_number = 0;
+        while (next_number < count || !pending.is_empty()) && self.ctx.clock.now() < deadline {
+            while next_number < count && due_time(next_number) <= self.ctx.clock.now() {
+                self.send(next_number);
+                pending.insert(next_number);
+                next_number += 1;
+            }
+
+            let wake_at = if next_number < count { due_time(next_number) } else { deadline };
+            for ClientEvent { event, time, .. } in self.ctx.poll(wake_at)? {
+                if let Event::Done { tag, code, .. } = event
+                    && pending.remove(&tag)
+                {
+                    record(tag, time, code == 0);
+                }
+            }
+        }
+
+        pending.into_iter().for_each(|number| record(number, deadline, false));
+        Ok(stats)
+    }
+
+    fn send(&mut self, number: u32) {
+        let client = number as usize % 2;
+        let server = number as usize / 2 % self.server_count;
+        self.ctx.pool.send(client * self.server_count + server, Request::Put(self.key), number);
+    }
+}
