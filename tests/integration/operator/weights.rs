@@ -15,6 +15,7 @@ fn a_weight_changes_on_all_members_that_respond() {
     assert!(weight(&["certificate CN=a&b,O=c", "0.5"]).status.success());
     assert_eq!(rows(), ["certificate CN=a&b,O=c 0.5 0.5 0.5"]);
     assert_contains(&weight(&["10.0.0.7", "0"]).stderr, &["from 0.01 to 100"]);
+    assert_contains(&weight(&[&"a".repeat(5000), "2"]).stderr, &["at most 256 bytes"]);
 
     // The command needs no leader.
     cluster.kill(&[2, 3]);

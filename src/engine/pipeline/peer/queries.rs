@@ -26,7 +26,7 @@ pub const MEMBERS_QUERY: &[u8] = b"quorate:who";
 const PAGE_QUERY: &[u8] = b"quorate:say";
 /// The maximum length of an admin page's name. A forwarded admin command is sent as a page name,
 /// and may contain a host name.
-const PAGE_NAME_MAX: usize = 512;
+const PAGE_NAME_MAX: usize = 1024;
 /// Precedes the nonce in a challenge.
 pub const CHALLENGE_PREFIX: &[u8] = b"quorate?";
 

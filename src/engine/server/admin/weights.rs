@@ -14,6 +14,9 @@ use super::peer_client::PEER_TIMEOUT;
 /// The page on which a member reports its weights to another.
 pub const PEER_PAGE: &str = "weights";
 
+/// A change must fit into a query to another member. `/top` shortens longer names.
+const NAME_BYTES_MAX: usize = 256;
+
 #[derive(Debug)]
 pub struct WeightChange {
     client: String,
@@ -24,6 +27,10 @@ impl WeightChange {
     pub fn parse(client: Option<&str>, weight: Option<&str>) -> Result<WeightChange, BadRequest> {
         let client = client.and_then(percent_decode).and_then(|name| String::from_utf8(name).ok());
         let client = client.filter(|name| !name.is_empty());
+        if client.as_ref().is_some_and(|name| name.len() > NAME_BYTES_MAX) {
+            return Err(BadRequest(format!("client: at most {NAME_BYTES_MAX} bytes, as in /top")));
+        }
+
         Ok(WeightChange {
             client: client.ok_or("client: a name as in /top, with percent-encoding")?,
             weight: weight.unwrap_or_default().parse().map_err(BadRequest)?,
