@@ -31,7 +31,6 @@ pub use interval_tree::{Handle, IntervalTree};
 use pacer::Pacer;
 use quorate_api::door::{Consistency, Cx, SessionAccess, UNSENT_BYTES_MAX};
 use quorate_api::{Meter, Rate};
-use quorate_base::work::TURN_BUDGET;
 use quorate_base::{ConnId, Nanos};
 use quorate_frames::reply::{Reply, Status};
 
@@ -48,10 +47,6 @@ const WATCH_BYTES: usize = 224;
 /// The maximum number of pending history reads per connection. Each can produce a response of the
 /// maximum size.
 const HISTORY_READS_MAX: u16 = 8;
-
-/// The least work that the admission assumes for a history read. Their sizes vary widely, so only a
-/// few dozen may be pending on a contended node.
-const HISTORY_READ_WORK: usize = TURN_BUDGET / 16;
 
 /// Set in the token of every read that a watch issues. Pass the results of such reads to
 /// `Watches::on_read_result`.
@@ -430,7 +425,7 @@ impl Watches {
     ) {
         if session.watch_set().pending_history_reads >= HISTORY_READS_MAX
             || session.is_full(cx, watch_id)
-            || !cx.admit_scan_of(HISTORY_READ_WORK)
+            || !cx.admit_history_read()
         {
             self.ranges.move_to(IDLE_LAYER, handle, cx.meter());
 
@@ -489,7 +484,7 @@ impl Watches {
                 session.watch_set().resumed_group = group;
                 session.watch_set().resumed_id = u64::MAX;
                 first_full_group = first_full_group.or(Some(group));
-            } else if cx.admit_scan_of(HISTORY_READ_WORK) {
+            } else if cx.admit_history_read() {
                 session.watch_set().resumed_group = group;
                 session.watch_set().resumed_id = watch_id;
                 self.resume_watch(session, cx, group, watch_id);

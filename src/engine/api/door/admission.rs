@@ -54,6 +54,10 @@ const LARGE_WORK: u64 = TURN / 4;
 /// request.
 const GRANT_WORK: u64 = TURN / 8;
 
+/// The least work assumed for a read of a watch's history. The sizes of these reads vary widely, so
+/// only a few dozen may be pending on a contended node.
+const HISTORY_READ_WORK: u64 = TURN / 16;
+
 /// How often an edge checks for room that other edges have freed, while connections wait.
 const POLL_INTERVAL: Nanos = Nanos(100_000);
 
@@ -80,6 +84,14 @@ const COMPLETION_GAP_MAX: Nanos = Nanos(500_000_000);
 pub enum Resource {
     Writes,
     Scans,
+}
+
+/// A grant has work for each purpose, so that the requests and the watches of a connection cannot
+/// starve each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Request,
+    WatchHistory,
 }
 
 /// Each class has a queue, so that a request need not wait behind one that does not fit.
@@ -220,7 +232,9 @@ impl Admission {
 
         let estimate = share.writes.estimate(size_bytes, self.completed_write_count);
         let class = Class::of_write(estimate.work());
-        let has_grant = share.grant.is_some_and(|grant| grant.class == class && grant.has_room());
+        let has_grant = share
+            .grant
+            .is_some_and(|grant| grant.class == class && grant.has_room(Purpose::Request));
 
         if has_grant || estimate.work() <= self.free_work[Resource::Writes as usize] {
             share.admitted_write = Some(estimate);
@@ -231,15 +245,17 @@ impl Admission {
     }
 
     #[inline]
-    pub(super) fn admit_scan(&mut self, applicant: Applicant<'_>, work_min: usize) -> bool {
+    pub(super) fn admit_scan(&mut self, applicant: Applicant<'_>, purpose: Purpose) -> bool {
         let share = &mut *applicant.share;
+        let work_min = if purpose == Purpose::WatchHistory { HISTORY_READ_WORK } else { 1 };
         let estimate = share.scans.estimate_read(work_min);
-        let has_grant = share.grant_for(Resource::Scans).is_some_and(|grant| grant.has_room());
+        let has_grant =
+            share.grant_for(Resource::Scans).is_some_and(|grant| grant.has_room(purpose));
         let is_free = !share.is_waiting_for(Resource::Scans)
             && estimate.work() <= self.free_work[Resource::Scans as usize];
 
         if has_grant || is_free {
-            share.admitted_scan = Some(estimate);
+            share.admitted_scan = Some((estimate, purpose));
             return true;
         }
         self.enqueue(applicant, Class::Scan, estimate);
@@ -314,26 +330,26 @@ impl Admission {
         share.writes.on_write(number, kind, estimate.size_bytes);
 
         self.load.add_write(estimate.work());
-        self.on_issued(share, Resource::Writes, estimate.work());
+        self.on_issued(share, Resource::Writes, Purpose::Request, estimate.work());
         estimate.work
     }
 
     /// Counts a read if its door has asked for a scan. Returns its estimated work, or else 0.
     #[inline]
     pub(super) fn on_read(&mut self, now: Nanos, share: &mut Share) -> u32 {
-        let Some(estimate) = share.admitted_scan.take() else { return 0 };
+        let Some((estimate, purpose)) = share.admitted_scan.take() else { return 0 };
         if self.load.scan_work == 0 {
             self.scan_progress_at = now;
         }
 
         self.load.scan_work += estimate.work();
-        self.on_issued(share, Resource::Scans, estimate.work());
+        self.on_issued(share, Resource::Scans, purpose, estimate.work());
         estimate.work
     }
 
     #[inline]
-    fn on_issued(&mut self, share: &mut Share, resource: Resource, work: u64) {
-        share.on_issued(resource, work);
+    fn on_issued(&mut self, share: &mut Share, resource: Resource, purpose: Purpose, work: u64) {
+        share.on_issued(resource, purpose, work);
         let free_work = &mut self.free_work[resource as usize];
         *free_work = free_work.saturating_sub(work);
         self.has_changed = true;
@@ -558,7 +574,7 @@ impl Admission {
         self.node.lock().on_grant(resource, waiter.client, start_time, work);
 
         let free_work = if class == Class::LargeWrite { 1 } else { GRANT_WORK };
-        share.grant = Some(Grant { class, free_work, may_step: true });
+        share.grant = Some(Grant { class, free_work: [free_work; 2], may_step: true });
         now.since(waiter.since)
     }
 

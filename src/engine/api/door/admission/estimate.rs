@@ -88,8 +88,8 @@ impl Default for ScanEstimator {
 
 impl ScanEstimator {
     #[inline]
-    pub fn estimate_read(&self, work_min: usize) -> Estimate {
-        let work = (self.average_read_work as u32).max(work_min as u32).max(1);
+    pub fn estimate_read(&self, work_min: u64) -> Estimate {
+        let work = (self.average_read_work as u32).max(work_min as u32);
         Estimate { work, size_bytes: 0 }
     }
 

@@ -23,8 +23,10 @@ const SCAN_LIMIT: u64 = 2 * TURN;
 /// A node that has completed no write for this long is stalled rather than busy.
 const STALL_TIME: Nanos = Nanos(1_000_000_000);
 
-/// The longest pause after a large write. A write that took longer has met a stall.
+/// The longest pause after a large write, and after each turn of its work. A write that took longer
+/// has met a stall or a slow disk.
 const PAUSE_MAX: Nanos = Nanos(200_000_000);
+const PAUSE_PER_TURN_MAX: Nanos = Nanos(16_000_000);
 
 /// Two clients count as concurrent if their requests are at most this far apart.
 const CONCURRENCY_TIME: Nanos = Nanos(500_000_000);
@@ -66,8 +68,9 @@ impl Load {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Completions {
     latencies: Latencies,
-    /// The longest latency of a large write.
+    /// The longest latency and the most work of a large write.
     large_latency: Nanos,
+    large_work: u64,
     pub has_large_scan: bool,
 }
 
@@ -81,6 +84,7 @@ impl Completions {
         self.latencies.add(Latencies::of(latency));
         if work as u64 >= LARGE_WORK {
             self.large_latency = self.large_latency.max(latency);
+            self.large_work = self.large_work.max(work as u64);
         }
     }
 }
@@ -206,7 +210,7 @@ impl State {
     }
 
     pub fn on_completions(&mut self, now: Nanos, log_time: Nanos, completions: Completions) {
-        let Completions { latencies, large_latency, has_large_scan } = completions;
+        let Completions { latencies, large_latency, large_work, has_large_scan } = completions;
         let load = self.load();
         if has_large_scan || load.small_work + load.large_work > LIMIT_MIN / 2 {
             self.busy_at = now;
@@ -224,7 +228,9 @@ impl State {
         // Each member may have a write pending that exceeds its window. The pause keeps these
         // writes from forming a queue.
         let excess = large_latency.since(self.window.target_latency());
-        let pause = Nanos(2 * excess.0).min(PAUSE_MAX);
+        let pause_max =
+            Nanos(large_work.saturating_mul(PAUSE_PER_TURN_MAX.0) / TURN).min(PAUSE_MAX);
+        let pause = Nanos(2 * excess.0).min(pause_max);
         self.large_writes_resume_at = self.large_writes_resume_at.max(now.plus(pause));
     }
 

@@ -3,7 +3,7 @@
 use super::arrivals::Arrivals;
 use super::estimate::{ScanEstimator, WriteEstimator};
 use super::order::VirtualTime;
-use super::{Class, Estimate, Resource, TURN};
+use super::{Class, Estimate, Purpose, Resource, TURN};
 
 /// A connection that has waited before may lag this far behind the virtual time of each `Resource`.
 /// It thus keeps its share although it leaves the queue between two requests, or while its client
@@ -20,7 +20,7 @@ pub struct Share {
     /// The requests that this call has admitted, until they are issued. A door may encode a write
     /// into a command of another size.
     pub(super) admitted_write: Option<Estimate>,
-    pub(super) admitted_scan: Option<Estimate>,
+    pub(super) admitted_scan: Option<(Estimate, Purpose)>,
     /// Set if this call runs a step of a scan.
     pub(super) running_step: Option<Estimate>,
     pub arrivals: Arrivals,
@@ -45,15 +45,16 @@ pub(super) struct Position {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Grant {
     pub class: Class,
-    pub free_work: u64,
+    /// The work left for each `Purpose`.
+    pub free_work: [u64; 2],
     /// A grant for scans also covers one step.
     pub may_step: bool,
 }
 
 impl Grant {
     #[inline]
-    pub fn has_room(self) -> bool {
-        self.free_work > 0
+    pub fn has_room(self, purpose: Purpose) -> bool {
+        self.free_work[purpose as usize] > 0
     }
 }
 
@@ -118,9 +119,10 @@ impl Share {
     }
 
     #[inline]
-    pub(super) fn on_issued(&mut self, resource: Resource, work: u64) {
+    pub(super) fn on_issued(&mut self, resource: Resource, purpose: Purpose, work: u64) {
         if let Some(grant) = self.grant_for(resource) {
-            grant.free_work = grant.free_work.saturating_sub(work);
+            let free_work = &mut grant.free_work[purpose as usize];
+            *free_work = free_work.saturating_sub(work);
         } else if !self.is_waiting_for(resource) {
             self.flows[resource as usize].factor = 0.0;
         }

@@ -184,6 +184,18 @@ fn a_pause_follows_a_slow_large_write() {
 }
 
 #[test]
+fn the_work_of_a_large_write_limits_its_pause() {
+    let mut edge = BusyEdge::new([(1, 2 * TURN_BUDGET)]);
+    for latency in [LATENCY, Nanos::from_millis(300)] {
+        edge.fill_window();
+        edge.complete_writes(latency);
+    }
+
+    edge.fill_window();
+    assert_eq!(edge.admission.deadline(edge.now), Nanos::from_millis(32));
+}
+
+#[test]
 fn a_stall_does_not_count_as_a_delay() {
     let mut edge = BusyEdge::new([(1, 20_000)]);
     let mut delay_at = |millis| {
@@ -240,7 +252,9 @@ fn an_exclusive_scan_blocks_only_other_exclusive_scans() {
 fn scans_that_never_complete_do_not_block_others() {
     let mut edge = BusyEdge::new([(1, 0)]);
     let read = |edge: &mut BusyEdge, index| {
-        while edge.ask(index, |admission, applicant| admission.admit_scan(applicant, 0)) {
+        while edge
+            .ask(index, |admission, applicant| admission.admit_scan(applicant, Purpose::Request))
+        {
             edge.admission.on_read(edge.now, &mut edge.connections[index].share);
         }
     };

@@ -8,7 +8,7 @@ use quorate_tables::ENVELOPE_BYTES;
 
 use super::Cx;
 use crate::accounts::Tally;
-use crate::door::admission::{Admission, Applicant, Resource};
+use crate::door::admission::{Admission, Applicant, Purpose, Resource};
 
 impl Cx<'_> {
     /// Whether the connection may issue a write whose request has about `request_bytes`. A door
@@ -23,14 +23,15 @@ impl Cx<'_> {
     /// to the next read of this call.
     #[inline]
     pub fn admit_scan(&mut self) -> bool {
-        self.admit_scan_of(0)
+        let (admission, applicant) = self.applicant();
+        admission.admit_scan(applicant, Purpose::Request)
     }
 
-    /// Like `admit_scan`, for a read that may cost `work` even if the earlier ones were cheap.
+    /// Like `admit_scan`, for a read with which a watch catches up.
     #[inline]
-    pub fn admit_scan_of(&mut self, work: usize) -> bool {
+    pub fn admit_history_read(&mut self) -> bool {
         let (admission, applicant) = self.applicant();
-        admission.admit_scan(applicant, work)
+        admission.admit_scan(applicant, Purpose::WatchHistory)
     }
 
     /// Whether the session may work on a long read for one slice. This method returns true only in
