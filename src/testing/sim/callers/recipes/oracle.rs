@@ -71,13 +71,12 @@ impl Claim {
                 first.is_none_or(|path| path.starts_with(prefix.as_bytes()))
             }
             Claim::Key { session } => {
+                // The state belongs to a member, whose disk may be damaged.
                 let meter = Meter::unlimited();
-                let owner = catalog
-                    .read_waiting(&meter)
-                    .entry(LOCK_KEY.as_bytes())
-                    .expect("the state is readable")
-                    .and_then(|entry| entry.session);
-                owner.is_none_or(|id| format_uuid(&id) == *session)
+                catalog.read(&meter).entry(LOCK_KEY.as_bytes()).is_ok_and(|entry| {
+                    let owner = entry.and_then(|entry| entry.session);
+                    owner.is_none_or(|id| format_uuid(&id) == *session)
+                })
             }
         }
     }
