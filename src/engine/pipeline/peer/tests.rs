@@ -390,7 +390,7 @@ fn admin_responses_are_relayed_to_other_nodes() {
         (to, decode_response(&sent), node.net.sent.len()),
         (conn(1), Ok(Some(&b"all well"[..])), 0)
     );
-    node.connect(2, &[&query[..11], &[b'x'; 600]].concat());
+    node.connect(2, &[&query[..11], &[b'x'; 2000]].concat());
     assert_eq!(node.net.closed, [conn(2)]);
     // Even while the secret is optional, a page query needs a proof. Otherwise any client could
     // send admin commands.
