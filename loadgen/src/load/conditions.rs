@@ -18,6 +18,9 @@ use crate::plan::Plan;
 
 /// Pauses disturb an open loop if they fill more than this share of it, and can thus set its p99.9.
 const PAUSED_SHARE_MAX: f64 = 0.001;
+/// A free page report is harmless unless it stops a disk or a CPU for this long.
+const REPORT_STALL_MIN: u64 = 3 * MILLI;
+
 /// A stall is this many times as long as the slowest operation of a typical second.
 const STALL_FACTOR: u64 = 3;
 
@@ -91,6 +94,8 @@ pub struct Evidence {
     /// The stalls of a disk that coincide with a free page report of its machine. A server may
     /// have caused any other stall of a disk.
     report_stalls: Periods,
+    /// The pauses of single CPUs that coincide with a free page report of their machine.
+    report_pauses: Periods,
     error: Option<String>,
 }
 
@@ -102,6 +107,8 @@ impl Evidence {
             |stall: &Range<u64>| events.free_page_reports.time_within(stall.clone()) > 0;
         let report_stalls = events.disk_stalls.iter().filter(meets_report).collect();
         self.report_stalls = self.report_stalls.union(&report_stalls);
+        let report_pauses = events.cpu_pauses.iter().filter(meets_report).collect();
+        self.report_pauses = self.report_pauses.union(&report_pauses);
 
         if generates_load {
             self.client_pauses = self.client_pauses.union(&events.cpu_pauses);
@@ -117,9 +124,13 @@ impl Evidence {
         // A closed loop keeps the CPUs busy, so a host with a CPU quota always pauses it.
         let is_paused = plan.schedule().is_open_loop()
             && paused_time as f64 > PAUSED_SHARE_MAX * length(window) as f64;
-        let disturbance = match free_page_reports {
-            1.. => Some("the kernel returned free memory to the hypervisor".into()),
-            0 => {
+        let disturbance = match self.longest_report_stall(window) {
+            Some(time) => Some(format!(
+                "a disk or a CPU stood still for {} ms while the kernel returned free memory to \
+                 the hypervisor",
+                time / MILLI
+            )),
+            None => {
                 is_paused.then(|| format!("the machine stood still for {} ms", paused_time / MILLI))
             }
         };
@@ -133,6 +144,12 @@ impl Evidence {
             disturbance,
             probe_error: self.error,
         }
+    }
+
+    fn longest_report_stall(&self, window: &Range<u64>) -> Option<u64> {
+        let stalls = self.report_stalls.union(&self.report_pauses);
+        let longest = stalls.within(window.clone()).map(|stall| length(&stall)).max();
+        longest.filter(|time| *time >= REPORT_STALL_MIN)
     }
 
     fn explained_late_sends(&self, delays: &Delays) -> u64 {
@@ -205,6 +222,27 @@ mod tests {
         assert_eq!(stall_ms(&[(100, 201), (190, 250)], 5), Some(50), "it follows a pause");
         assert_eq!(stall_ms(&[(2010, 2060)], 5), Some(50), "the report has stalled no disk");
         assert_eq!(stall_ms(&[(3000, 3100)], 5), Some(100), "the disk stalls without a report");
+    }
+
+    #[test]
+    fn a_report_disturbs_a_window_only_if_it_stops_a_disk_or_a_cpu() {
+        let stall_ms = |disk_stalls: &[(u64, u64)], cpu_pauses: &[(u64, u64)]| {
+            let events = MachineEvents {
+                free_page_reports: in_millis(&[(100, 220), (2000, 2120)]).collect(),
+                disk_stalls: in_millis(disk_stalls).collect(),
+                cpu_pauses: in_millis(cpu_pauses).collect(),
+                ..MachineEvents::default()
+            };
+            let mut evidence = Evidence::default();
+            evidence.add(events, false);
+            evidence.longest_report_stall(&(0..1000 * MILLI)).map(|time| time / MILLI)
+        };
+
+        assert_eq!(stall_ms(&[(50, 200)], &[]), Some(150));
+        assert_eq!(stall_ms(&[], &[(200, 204)]), Some(4));
+        assert_eq!(stall_ms(&[], &[(200, 201)]), None, "a short delay is usual");
+        assert_eq!(stall_ms(&[(500, 600)], &[(700, 800)]), None, "there is no report then");
+        assert_eq!(stall_ms(&[(2000, 2100)], &[]), None, "the window has ended");
     }
 
     #[test]
