@@ -12,17 +12,27 @@ import packages
 from harness import Product
 from world import http, until
 
+HEADERS = {"Authorization": "Bearer secret"}
+CONTEXT = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+CONTEXT.check_hostname, CONTEXT.verify_mode = False, ssl.CERT_NONE
 
-def start(world):
-    server = (
-        packages.conda("kubernetes-1.34", "kubernetes-server=1.34", "kubernetes-client=1.34")
-        / "kube-apiserver"
-    )
+
+def program(name):
+    programs = packages.conda("kubernetes-1.34", "kubernetes-server=1.34", "kubernetes-client=1.34")
+    return programs / name
+
+
+def version():
+    return subprocess.check_output([program("kube-apiserver"), "--version"], text=True).split()[-1]
+
+
+def start_apiserver(world):
+    """Returns the URL of the server, and a function that sends a request to it."""
     port, key = world.port(), world.directory / "accounts.key"
     subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, capture_output=True)
     world.spawn(
         "apiserver",
-        server,
+        program("kube-apiserver"),
         "--etcd-servers=" + ",".join(f"http://{address}" for address in world.addresses("etcd")),
         "--bind-address=127.0.0.1",
         f"--secure-port={port}",
@@ -35,17 +45,20 @@ def start(world):
         f"--service-account-signing-key-file={key}",
         f"--token-auth-file={world.file('tokens', 'secret,admin,1,system:masters')}",
     )
-    base, headers = f"https://127.0.0.1:{port}", {"Authorization": "Bearer secret"}
-    maps = "/api/v1/namespaces/default/configmaps"
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    base = f"https://127.0.0.1:{port}"
 
     def api(path, body=None):
-        return http(base + path, body, headers=headers, context=context, timeout=70)
+        return http(base + path, body, headers=HEADERS, context=CONTEXT, timeout=70)
 
     until(lambda: api("/readyz") and api("/api/v1/namespaces/default"))
+    return base, api
+
+
+def start(world):
+    base, api = start_apiserver(world)
+    maps = "/api/v1/namespaces/default/configmaps"
     stream = urllib.request.urlopen(
-        urllib.request.Request(f"{base}{maps}?watch=1", headers=headers), context=context
+        urllib.request.Request(f"{base}{maps}?watch=1", headers=HEADERS), context=CONTEXT
     )
     events = []
     watcher = threading.Thread(
@@ -87,5 +100,4 @@ def start(world):
         }
 
     loads_at_start = cache_loads()
-    version = subprocess.check_output([server, "--version"], text=True).split()[-1]
-    return Product(version, {"create": (create, 0.02)}, found, notes=notes)
+    return Product(version(), {"create": (create, 0.02)}, found, notes=notes)
