@@ -156,7 +156,7 @@ impl<'a> Checker<'a> {
 
     fn lead(&self) -> Result<(), Rule> {
         let voters = self.log.voters();
-        self.require(Rule::Role, self.is_intact_candidate() && voters[self.id] != 0)?;
+        self.require(Rule::Role, self.is_intact_candidate())?;
 
         let own_vote = Promise { epoch: self.epoch, vote: Some(self.me) };
         self.require(Rule::SaveFirst, self.node.saved == own_vote)?;

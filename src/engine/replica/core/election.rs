@@ -27,7 +27,7 @@ impl Replica {
     }
 
     /// Whether this node has its complete log and the state at the log's base.
-    fn can_lead(&self) -> bool {
+    pub(super) fn can_lead(&self) -> bool {
         self.log.first_unknown().is_none() && !self.is_stateless()
     }
 
@@ -70,7 +70,7 @@ impl Replica {
         self.become_follower(now, None);
         self.request_lost_data();
         self.election.become_pre_candidate(self.member_id());
-        if self.config().majority() == 1 {
+        if self.config().is_sole_voter(self.member_id()) {
             self.campaign(now, false);
         } else {
             self.request_votes();

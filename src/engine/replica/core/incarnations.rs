@@ -6,7 +6,7 @@
 //! incarnation. Second, a node grants no vote unless a configuration in its own log contains its
 //! incarnation. `admission` decides which messages are accepted at all.
 
-use quorate_base::{BootCount, Fingerprint, Incarnation, Index, Member, MemberId, NodeId};
+use quorate_base::{BootCount, Fingerprint, Incarnation, Index, Member, MemberId, NodeId, Role};
 
 use super::Replica;
 use crate::hello::PeerState;
@@ -127,9 +127,18 @@ impl Replica {
         self.is_active_member(self.member_id())
     }
 
-    /// Whether this incarnation may campaign: it is a voter in the newest configuration, and does
-    /// not lead already.
+    /// Whether this incarnation may campaign: it is a voter in the newest configuration or its
+    /// removal is pending, and it does not lead already.
     pub(super) fn can_campaign(&self) -> bool {
-        self.config().is_voter(self.member_id()) && !self.is_leader()
+        // A voter that has logged its removal rejects candidates with shorter logs. It may
+        // therefore be the only node that can win (Raft thesis, section 4.2.2).
+        let is_needed = self.is_removal_pending() && self.can_lead();
+        (self.config().is_voter(self.member_id()) || is_needed) && !self.is_leader()
+    }
+
+    /// Whether this node was a voter before the newest configuration, and does not know that this
+    /// configuration is committed.
+    fn is_removal_pending(&self) -> bool {
+        self.previous_role(self.member_id()) == Some(Role::Voter) && !self.admission.is_removed()
     }
 }

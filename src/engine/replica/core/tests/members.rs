@@ -323,8 +323,7 @@ fn a_member_learns_of_its_removal() {
     }
 }
 
-/// Such a node does not campaign, so no rejected vote request tells it of the commit. A restart has
-/// the same effect.
+/// The leader sends no more batches to such a node. A restart has the same effect.
 #[test]
 fn a_member_that_has_logged_its_removal_learns_of_the_commit() {
     let (mut cluster, leader) = Cluster::with_leader(3);
@@ -339,6 +338,61 @@ fn a_member_that_has_logged_its_removal_learns_of_the_commit() {
     cluster.isolated_nodes.clear();
     cluster.run(5_000);
     assert!(cluster.node(removed_node).is_removed());
+}
+
+/// Only the leader, which has logged its removal, and a node without a state have logs that are
+/// long enough to win (simulator seed 72009558).
+#[test]
+fn a_voter_that_has_logged_its_removal_leads_if_no_other_can() {
+    let (mut cluster, leader) = Cluster::with_leader(4);
+    let followers: Vec<NodeId> = other_nodes(4, leader).collect();
+    cluster.isolated_nodes = followers[1..].to_vec();
+    cluster.propose(leader);
+    cluster.run_until_idle();
+
+    cluster.isolated_nodes = followers.clone();
+    cluster.begin_plan(leader, &[Step::Remove { id: leader }]).unwrap();
+    let (stateless_node, now) = cluster.node_and_time(followers[0]);
+    stateless_node.on_state_dropped(now);
+    cluster.run(3_000);
+
+    cluster.isolated_nodes.clear();
+    cluster.run(20_000);
+    assert!(cluster.node(leader).is_removed());
+    assert_ne!(cluster.leader(), leader);
+}
+
+/// Interrupts the removal of each voter, after each subset of the followers has logged it. With two
+/// voters, the follower needs the vote of the removed leader, whose log is longer.
+#[test]
+fn every_interrupted_removal_ends_with_a_leader() {
+    for count in 2..=4 {
+        for removed_node in (1..=count).map(NodeId) {
+            for subset in 0..1 << (count - 1) {
+                interrupt_removal(count, removed_node, subset);
+            }
+        }
+    }
+}
+
+/// The bits of `subset` select the followers that do not get the removal.
+fn interrupt_removal(count: u8, removed_node: NodeId, subset: u32) {
+    let (mut cluster, leader) = Cluster::with_leader(count);
+    let followers = other_nodes(count, leader).enumerate();
+    cluster.isolated_nodes =
+        followers.filter(|(bit, _)| subset >> bit & 1 == 1).map(|(_, id)| id).collect();
+    cluster.begin_plan(leader, &[Step::Remove { id: removed_node }]).unwrap();
+    cluster.run_until_idle();
+
+    cluster.isolated_nodes = (1..=count).map(NodeId).collect();
+    cluster.run(3_000);
+    cluster.isolated_nodes.clear();
+    cluster.run(10_000);
+
+    let leader = cluster.leader();
+    let index = cluster.propose(leader);
+    cluster.run(300);
+    assert!(cluster.node(leader).commit() >= index, "{count} voters, {removed_node}, {subset:b}");
 }
 
 #[test]
