@@ -211,6 +211,19 @@ fn a_check_finds_a_stale_chart_of_the_readme() {
 }
 
 #[test]
+fn a_chart_names_storage_that_is_not_the_disk() {
+    let project = project();
+    let dir = project.path();
+    let mut memory_env = env();
+    memory_env["storage"] = json!("memory");
+    write(&dir.join("results/2-new/env.json"), memory_env);
+
+    assert!(report(dir, &["--claims", "results"]).status.success());
+    let chart = fs::read_to_string(dir.join("results/failover.svg")).expect("made");
+    assert!(chart.contains("`memory`"), "{chart}");
+}
+
+#[test]
 fn usage_errors_are_explained() {
     let project = project();
     assert_output(&report(project.path(), &["--site", "results"]), 2, &["name another folder"]);

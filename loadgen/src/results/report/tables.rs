@@ -416,10 +416,7 @@ fn format_with_separators(value: f64) -> String {
 }
 
 fn describe_machine(env: &Value) -> String {
-    let mut hardware = describe_hardware(env);
-    if let Some(storage) = env["storage"].as_str().filter(|storage| *storage != "disk") {
-        hardware += &format!("; the servers' storage is `{storage}`");
-    }
+    let hardware = describe_hardware(env);
     if let Some(count @ 2..) = env["machines"].as_u64() {
         return format!("{count} machines. The first server has {hardware}.");
     }
@@ -429,7 +426,12 @@ fn describe_machine(env: &Value) -> String {
     )
 }
 
-/// Summarizes the hardware and the kernel that the contents of an `env.json` describe.
+/// The servers' storage according to an `env.json`, unless it is the plain disk.
+pub fn special_storage(env: &Value) -> Option<&str> {
+    env["storage"].as_str().filter(|storage| *storage != "disk")
+}
+
+/// Summarizes the hardware, the kernel and the storage that the contents of an `env.json` describe.
 pub fn describe_hardware(env: &Value) -> String {
     let field = |pointer: &str| match env.pointer(pointer) {
         Some(Value::String(field)) => field.clone(),
@@ -441,10 +443,12 @@ pub fn describe_hardware(env: &Value) -> String {
     // generations.
     let mhz = field("/cpu/mhz").parse::<f64>();
     let frequency = mhz.map_or(String::new(), |mhz| format!(" at {:.2} GHz", mhz / 1000.0));
+    let storage = special_storage(env)
+        .map_or(String::new(), |storage| format!("; the servers' storage is `{storage}`"));
 
     format!(
         "{} cores of {}{frequency}{}, {memory_gib:.0} GiB, Linux {}, {} on a disk with a {} \
-         cache{}",
+         cache{}{storage}",
         field("/cpu/online"),
         field("/cpu/model"),
         if env["cpu"]["virtual"] == true { " (virtual)" } else { "" },

@@ -228,11 +228,12 @@ impl ChartBuilder<'_> {
         );
         let suffix = if op_name == "job" { String::new() } else { format!(" of {op_name}s") };
         let ticks = plot::percentile_ticks();
+        let is_on_disk = tables::special_storage(&self.folder.env).is_none();
 
         Some(Figure {
             topic: Topic::Latency,
             title: format!("Latency{suffix}: {}", row.workload.name),
-            is_representative: row.is_open_loop() && op_name == "write",
+            is_representative: row.is_open_loop() && op_name == "write" && is_on_disk,
             drawing: figure::draw_curves("percentile", ticks, ("ms", Scale::Log), data.lines)?,
             notes: self.notes(description, &data.flags),
             columns: vec!["system", "p50, ms", "p99", "p99.9"],
