@@ -15,9 +15,6 @@ use quorate_pipeline::stage_group::Ports;
 
 use crate::heap;
 
-/// The address space that a temporary file reserves.
-const TEMP_FILE_BYTES: usize = 512 << 20;
-
 #[derive(Default)]
 pub struct MemoryPorts {
     pub now: Nanos,
@@ -141,32 +138,44 @@ impl PageReader for SharedFiles {
     }
 
     fn create_temp_file(&self) -> Option<Arc<dyn TempFile>> {
-        // A growing vector would be copied, which takes far longer than a write to a file.
-        let bytes = heap::exclude(|| Vec::with_capacity(TEMP_FILE_BYTES));
-        Some(Arc::new(UncountedFile(Mutex::new(bytes))))
+        Some(Arc::new(UncountedFile::default()))
     }
 }
 
 /// A temporary file whose contents do not count as the node's memory.
-struct UncountedFile(Mutex<Vec<u8>>);
+///
+/// Each write has an allocation of its own, which reuses mapped pages of the heap. One large buffer
+/// would get new pages, and on a virtual machine their faults can take 50 ms in one turn.
+#[derive(Default)]
+struct UncountedFile {
+    /// The bytes of each write, by their offset.
+    writes: Mutex<BTreeMap<u64, Vec<u8>>>,
+}
 
 impl TempFile for UncountedFile {
     fn append(&self, bytes: &[u8]) -> Option<u64> {
-        heap::exclude(|| self.0.append(bytes))
+        let mut writes = self.writes.lock().ok()?;
+        let offset = writes.last_key_value().map_or(0, |(start, last)| start + last.len() as u64);
+        heap::exclude(|| writes.insert(offset, bytes.to_vec()));
+        Some(offset)
     }
 
     fn read(&self, offset: u64, len: usize) -> Option<Vec<u8>> {
-        self.0.read(offset, len)
+        let writes = self.writes.lock().ok()?;
+        let (start, bytes) = writes.range(..=offset).next_back()?;
+        Some(bytes.get((offset - start) as usize..)?.get(..len)?.to_vec())
     }
 
     fn discard(&self, offset: u64, len: usize) -> bool {
-        self.0.discard(offset, len)
+        let Ok(mut writes) = self.writes.lock() else { return false };
+        writes.range_mut(offset..offset + len as u64).for_each(|(_, bytes)| bytes.fill(0));
+        true
     }
 }
 
 impl Drop for UncountedFile {
     fn drop(&mut self) {
-        heap::exclude(|| drop(std::mem::take(&mut self.0)));
+        heap::exclude(|| drop(std::mem::take(&mut self.writes)));
     }
 }
 
