@@ -66,8 +66,11 @@ impl SessionRegistry {
     }
 
     /// The number of sessions that an address may have now. It is less than the `configured` limit
-    /// if memory is short, and this node's sessions take a 32nd of it. The engine's quota cannot
-    /// reject a session. `pending_count` sessions are being opened, and count as well.
+    /// if memory is short, and this node's sessions take a 32nd of it. If memory is also nearly
+    /// full, it is 0, and an address can only replace its idle sessions.
+    ///
+    /// The engine's quota cannot reject a session. `pending_count` sessions are being opened, and
+    /// count as well. A `configured` limit of 0 means that there is none.
     pub fn current_limit(
         &self,
         configured: u32,
@@ -77,17 +80,19 @@ impl SessionRegistry {
         memory.unevictable_bytes += (pending_count * SESSION_BYTES) as u64;
         let session_bytes = ((self.lock().sessions.len() + pending_count) * SESSION_BYTES) as u64;
 
-        let is_restricted = memory.is_short() && session_bytes > memory.budget_bytes / 32;
-        match configured {
-            _ if !is_restricted => configured,
-            0 => LOW_MEMORY_SESSIONS_MAX,
-            _ => configured.min(LOW_MEMORY_SESSIONS_MAX),
+        let configured = if configured == 0 { u32::MAX } else { configured };
+        if !memory.is_short() || session_bytes <= memory.budget_bytes / 32 {
+            configured
+        } else if memory.is_used_up() {
+            0
+        } else {
+            configured.min(LOW_MEMORY_SESSIONS_MAX)
         }
     }
 
-    /// Reserves a session for an address, which may have at most `max` sessions. If `max` is 0,
-    /// there is no limit. Unless the result is `Reservation::LimitReached`, the caller must later
-    /// call `on_opened` or `cancel_reservation`.
+    /// Reserves a session for an address, which may have at most `max` sessions. Unless the result
+    /// is `Reservation::LimitReached`, the caller must later call `on_opened` or
+    /// `cancel_reservation`.
     pub fn reserve(&self, owner_ip: IpAddr, max: u32, now: Nanos) -> Reservation {
         let mut state = self.lock();
         for _ in 0..EXPIRIES_PER_OPEN {
@@ -98,10 +103,11 @@ impl SessionRegistry {
             state.by_expiry.remove(&(expires_at, id));
             state.remove(id);
         }
-        let address = state.addresses.entry(owner_ip.to_canonical()).or_default();
+
+        let address = state.addresses.get(&owner_ip.to_canonical());
         let mut reservation = Reservation::Granted;
-        if max > 0 && address.count >= max {
-            let Some(&(_, id)) = address.idle_sessions.first() else {
+        if address.map_or(0, |address| address.count) >= max {
+            let Some(&(_, id)) = address.and_then(|address| address.idle_sessions.first()) else {
                 return Reservation::LimitReached;
             };
             state.remove(id);
@@ -237,10 +243,33 @@ mod tests {
         let sessions = SessionRegistry::default();
         assert_eq!(sessions.current_limit(1000, short, 0), 1000);
         assert_eq!(sessions.current_limit(1000, ample, 2000), 64, "a pipeline of requests");
+        assert_eq!(sessions.current_limit(0, ample, 0), u32::MAX);
 
         (0..100).for_each(|id| sessions.on_opened(ip(1), id, TTL, Nanos(0)));
         assert_eq!(sessions.current_limit(1000, ample, 0), 1000);
         assert_eq!([0, 10, 1000].map(|max| sessions.current_limit(max, short, 0)), [64, 10, 64]);
+    }
+
+    #[test]
+    fn many_addresses_cannot_fill_the_memory() {
+        let budget_bytes = 8 << 20;
+        let mut memory = MemoryUse { budget_bytes, unevictable_bytes: budget_bytes / 4 * 3 };
+        let sessions = SessionRegistry::default();
+        let mut open = |id: u32| {
+            let owner_ip = IpAddr::from(id.to_be_bytes());
+            let limit = sessions.current_limit(1000, memory, 0);
+            let reservation = sessions.reserve(owner_ip, limit, Nanos(0));
+            if reservation == Reservation::Granted {
+                sessions.on_opened(owner_ip, id.into(), TTL, Nanos(0));
+                memory.unevictable_bytes += SESSION_BYTES as u64;
+            }
+            reservation
+        };
+
+        let granted_count = (1..10_000).filter(|id| open(*id) == Reservation::Granted).count();
+        assert_eq!(open(1), Reservation::Evict(1), "an address can replace its idle session");
+        assert!(memory.unevictable_bytes < budget_bytes / 10 * 9);
+        assert_eq!(sessions.lock().addresses.len(), granted_count);
     }
 
     #[test]
@@ -249,7 +278,7 @@ mod tests {
         for id in 0..1_000 {
             let owner_ip = ip(id as u8);
             let now = Nanos(id);
-            assert_eq!(sessions.reserve(owner_ip, 0, now), Reservation::Granted);
+            assert_eq!(sessions.reserve(owner_ip, u32::MAX, now), Reservation::Granted);
             sessions.on_opened(owner_ip, id, TTL, now);
             match id % 3 {
                 0 => sessions.on_closed(id),

@@ -40,7 +40,7 @@ impl MemoryUse {
     }
 
     /// Whether no client may add further unevictable data.
-    fn is_used_up(self) -> bool {
+    pub fn is_used_up(self) -> bool {
         self.is_short() && self.unevictable_bytes > self.budget_bytes / 8 * 7
     }
 
