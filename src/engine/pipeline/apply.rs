@@ -68,6 +68,7 @@ use eviction::Eviction;
 use leader::Leader;
 pub use links::ApplyChannels;
 use losses::Losses;
+use memory_status::TransientMemory;
 use outcomes::OutcomeCollector;
 use paging::{Paging, Waiter};
 pub use queries::READ_RECORDS_PER_TURN;
@@ -385,10 +386,13 @@ impl Apply {
         self.eviction.publish_metrics(&self.cx);
 
         let views = self.reads.queries().issued_views();
-        let transient_bytes =
-            || self.checkpoints.unsaved_bytes(&self.cx) + views.retained_bytes(&self.cx.machine);
+        let transient = || TransientMemory {
+            page_bytes: self.checkpoints.unsaved_bytes(&self.cx)
+                + views.retained_bytes(&self.cx.machine),
+            deleted_key_bytes: self.checkpoints.deleted_key_bytes(&self.cx),
+        };
         let clients = self.client_account.as_deref();
-        memory_status::update(&self.cx, self.eviction.is_exhausted(), clients, transient_bytes);
+        memory_status::update(&self.cx, self.eviction.is_exhausted(), clients, transient);
     }
 
     /// Whether another turn could apply a command or serve a read without new input.

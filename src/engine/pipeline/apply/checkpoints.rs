@@ -36,6 +36,10 @@ pub(super) struct Checkpoints {
     /// The evictable leaves and history blocks of the checkpoints that have begun since the last one
     /// was committed.
     uncommitted_bytes: u64,
+    /// `Machine::checkpoint_key_bytes` at the beginning of the committed checkpoint, and of the
+    /// newest one.
+    committed_key_bytes: u64,
+    begun_key_bytes: u64,
     /// The last measurement of the state.
     progress: StateProgress,
     is_progress_unsent: bool,
@@ -126,6 +130,8 @@ impl Checkpoints {
         self.begin_after = None;
         self.awaits_continue = false;
         self.uncommitted_bytes = 0;
+        self.begun_key_bytes = cx.machine.checkpoint_key_bytes();
+        self.committed_key_bytes = self.begun_key_bytes;
         self.restart_measurement(cx);
     }
 
@@ -138,6 +144,12 @@ impl Checkpoints {
     /// An estimate of the changes that eviction can free after the next checkpoint.
     pub fn unsaved_bytes(&self, cx: &Context) -> u64 {
         self.uncommitted_bytes + cx.machine.evictable_dirty_bytes()
+    }
+
+    /// The memory that deleted long keys take until the next checkpoint is committed.
+    pub fn deleted_key_bytes(&self, cx: &Context) -> u64 {
+        let indexed_bytes = self.committed_key_bytes.max(self.begun_key_bytes);
+        indexed_bytes.saturating_sub(cx.machine.checkpoint_key_bytes())
     }
 
     pub fn has_unsent_progress(&self) -> bool {
@@ -238,6 +250,7 @@ impl Checkpoints {
         let history = cx.machine.history();
         let block_bytes = history.bytes_from(self.history_end).min(history.resident_bytes());
         self.uncommitted_bytes = self.unsaved_bytes(cx) + block_bytes;
+        self.begun_key_bytes = cx.machine.checkpoint_key_bytes();
 
         let start = self.saved_tables.begin_checkpoint(&mut *cx.machine);
         cx.checkpoint.send(StateEvent::CheckpointBegun(cx.batches.last_applied(), Box::new(start)));
@@ -250,6 +263,7 @@ impl Checkpoints {
     pub fn commit(&mut self, cx: &mut Context, reader: Option<Arc<dyn LeafReader>>) {
         self.saved_tables.commit(&mut *cx.machine, reader);
         self.uncommitted_bytes = 0;
+        self.committed_key_bytes = self.begun_key_bytes;
     }
 
     /// Sends the newest measurement and the next changed leaves to the checkpoint stage. Returns
