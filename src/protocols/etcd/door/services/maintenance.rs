@@ -17,7 +17,8 @@ use crate::door::realm::request_full_view;
 use crate::door::state::call::Phase;
 use crate::door::state::edge::Etcd;
 use crate::door::state::history_scan::{
-    HASH_POLL_INTERVAL, HashPermit, HistoryPass, HistoryScan, SnapshotExport, compact_revision,
+    HASH_POLL_INTERVAL, HashPermit, HistoryPass, HistoryScan, OUTPUT_BYTES_MAX, SnapshotExport,
+    compact_revision,
 };
 use crate::door::state::session::Session;
 
@@ -28,6 +29,8 @@ const HASH_RESTART_DELAY: Nanos = Nanos(500_000_000);
 /// its own.
 const CHUNK_SIZE: usize = 32 << 10;
 const CHECKSUM_SIZE: usize = 32;
+/// One step sends at most this much. Only a large record, such as a role, leaves more output.
+const STEP_BYTES_MAX: usize = 4 * OUTPUT_BYTES_MAX;
 
 impl Session {
     /// Sends the output of a scan's last step, and starts the next step.
@@ -54,7 +57,7 @@ impl Session {
         }
 
         if let HistoryPass::Write(export, writer) = &mut scan.pass {
-            let ready_len = writer.output().len() / CHUNK_SIZE * CHUNK_SIZE;
+            let ready_len = writer.output().len().min(STEP_BYTES_MAX) / CHUNK_SIZE * CHUNK_SIZE;
             self.send_chunks(cx, stream, export, writer.output().drain(..ready_len).as_slice());
         }
 

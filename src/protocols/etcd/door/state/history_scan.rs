@@ -1,6 +1,7 @@
 //! The state of a `Hash`, `HashKV` or `Snapshot` call in progress. `services::maintenance` advances
 //! it.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -25,7 +26,7 @@ const SLICE_RECORDS: usize = 250;
 /// How often a queued hash checks whether it can start.
 pub const HASH_POLL_INTERVAL: Nanos = Nanos(20_000_000);
 /// A job of a snapshot ends when it has this much output.
-const OUTPUT_BYTES_MAX: usize = 512 << 10;
+pub const OUTPUT_BYTES_MAX: usize = 512 << 10;
 /// The work of writing one byte of a snapshot, and of adding it to the SHA-256.
 const FILE_BYTE: Rate = Rate::PARSE;
 
@@ -163,7 +164,6 @@ impl HistoryPass {
                 export.copy_users_and_leases(view, meter)?;
                 let mut planner = Box::<LayoutPlanner>::default();
                 plan_buckets(&mut planner, &export.leading_buckets);
-                planner.begin_bucket(records::KEY);
                 HistoryPass::Plan(export, planner)
             }
             HistoryPass::Plan(mut export, mut planner) => {
@@ -184,18 +184,24 @@ impl HistoryPass {
     }
 }
 
+/// The name and the records of a bucket.
+type Bucket = (&'static str, Vec<Pair>);
+
 /// The state of a snapshot that is being sent, including the bbolt buckets that come before and
 /// after its keys and leases.
 pub struct SnapshotExport {
     cursor: HistoryCursor,
-    leading_buckets: Vec<(&'static str, Vec<Pair>)>,
+    /// The buckets that have not begun, up to that of the keys. The history supplies its records.
+    leading_buckets: VecDeque<Bucket>,
+    /// The unwritten records of the leading bucket that has begun last.
+    leading_pairs: std::vec::IntoIter<Pair>,
     /// The id and the TTL of each lease.
     leases: Vec<(u64, u64)>,
     /// The memory of the users, the roles and the leases.
     copied_bytes: usize,
     /// The number of leases that have been written, or `None` until all keys have been written.
     written_leases: Option<usize>,
-    trailing_buckets: Vec<(&'static str, Vec<Pair>)>,
+    trailing_buckets: Vec<Bucket>,
     /// The number of bytes of the file that are still to be sent. `HistoryPass::Plan` computes it.
     pub remaining_bytes: u64,
     pub storage_version: String,
@@ -280,14 +286,14 @@ fn write_slice(
     })
 }
 
-fn write_buckets(writer: &mut Writer, buckets: &[(&'static str, Vec<Pair>)]) {
+fn write_buckets(writer: &mut Writer, buckets: &[Bucket]) {
     for (name, pairs) in buckets {
         writer.begin_bucket(name);
         pairs.iter().for_each(|(key, value)| writer.put(key, value));
     }
 }
 
-fn plan_buckets(plan: &mut LayoutPlanner, buckets: &[(&'static str, Vec<Pair>)]) {
+fn plan_buckets<'a>(plan: &mut LayoutPlanner, buckets: impl IntoIterator<Item = &'a Bucket>) {
     for (name, pairs) in buckets {
         plan.begin_bucket(name);
         pairs.iter().for_each(|(key, value)| plan.put(key, value.len()));
@@ -321,7 +327,9 @@ impl SnapshotExport {
 
         SnapshotExport {
             cursor: HistoryCursor::default(),
-            leading_buckets: vec![(records::CLUSTER, versions.encode())],
+            leading_buckets: [(records::CLUSTER, versions.encode()), (records::KEY, Vec::new())]
+                .into(),
+            leading_pairs: Default::default(),
             leases: Vec::new(),
             copied_bytes: 0,
             written_leases: None,
@@ -355,12 +363,12 @@ impl SnapshotExport {
                 .to_entry()
         });
 
-        let mut buckets = vec![
+        let mut buckets = VecDeque::from([
             (records::ALARM, Vec::new()),
             (records::AUTH, settings.encode()),
             (records::AUTH_ROLES, roles.map(reserve).collect::<Result<_, _>>()?),
             (records::AUTH_USERS, users.map(reserve).collect::<Result<_, _>>()?),
-        ];
+        ]);
         buckets.append(&mut self.leading_buckets);
         self.leading_buckets = buckets;
         self.leases = view.leases(meter)?;
@@ -368,7 +376,7 @@ impl SnapshotExport {
         Ok(())
     }
 
-    /// Completes the layout after the keys, and writes the file up to them.
+    /// Completes the layout after the keys.
     fn begin_writing(&mut self, mut planner: LayoutPlanner, meter: &Meter) -> Writer {
         meter.charge_each(Rate::RECORD, self.leases.len());
         planner.begin_bucket(records::LEASE);
@@ -380,20 +388,40 @@ impl SnapshotExport {
         let layout = planner.finish();
         self.remaining_bytes = layout.length();
         self.cursor.rewind();
-
-        let mut writer = Writer::new(layout);
-        write_buckets(&mut writer, &std::mem::take(&mut self.leading_buckets));
-        writer.begin_bucket(records::KEY);
-        writer
+        Writer::new(layout)
     }
 
-    /// Writes the next slice of the keys or the leases. Returns true at the end of the file.
+    /// Writes the next slice of the users, the roles and the other records before the keys. Long
+    /// names take several times their size in the file. Returns true after the last record.
+    fn write_leading_slice(&mut self, writer: &mut Writer) -> bool {
+        for _ in 0..SLICE_RECORDS {
+            if let Some((key, value)) = self.leading_pairs.next() {
+                writer.put(&key, &value);
+            } else if let Some((name, pairs)) = self.leading_buckets.pop_front() {
+                writer.begin_bucket(name);
+                self.leading_pairs = pairs.into_iter();
+            } else {
+                return true;
+            }
+
+            if writer.output().len() >= OUTPUT_BYTES_MAX {
+                break;
+            }
+        }
+        false
+    }
+
+    /// Writes the next slice of the file. Returns true at its end.
     fn write_next(
         &mut self,
         view: &ReadView,
         writer: &mut Writer,
         meter: &Meter,
     ) -> Result<bool, ReadError> {
+        if !self.write_leading_slice(writer) {
+            return Ok(false);
+        }
+
         let Some(written_count) = &mut self.written_leases else {
             if write_slice(view, &mut self.cursor, writer, meter)? {
                 writer.begin_bucket(records::LEASE);
