@@ -315,12 +315,50 @@ fn integral_float(value: &Value) -> Option<i64> {
 }
 
 /// Converts a protobuf message to the text of a JSON object, with its fields in the order of the
-/// schema.
+/// schema. The text can be many times longer than the message. Unless the message is small, the
+/// caller must therefore reserve `object_len_max` first.
 pub fn from_protobuf(schema: &Schema, message: &[u8], meter: &Meter) -> String {
-    let mut out = String::new();
+    let mut out = String::with_capacity(object_len_max(schema, message));
     write_object(schema, message, &mut out);
     meter.charge(Rate::PARSE.cost(message.len()) + Rate::ENCODE.cost(out.len()));
     out
+}
+
+/// A close upper bound for the length of the text that `from_protobuf` returns.
+pub fn object_len_max(schema: &Schema, message: &[u8]) -> usize {
+    let field_len_max = |(number, value)| {
+        let field = schema.fields.iter().find(|field| field.number == number)?;
+        Some(r#","":[]"#.len() + field.name.len() + value_len_max(field.kind, value))
+    };
+    "{}".len() + fields(message).filter_map(field_len_max).sum::<usize>()
+}
+
+fn value_len_max(kind: Kind, value: protobuf::Value<'_>) -> usize {
+    let escaped_len_max = |byte: &u8| match byte {
+        ..b' ' => r"\u0000".len(),
+        b'"' | b'\\' => 2,
+        0x80.. => char::REPLACEMENT_CHARACTER.len_utf8(),
+        _ => 1,
+    };
+
+    // A negative number has as many characters as its unsigned form has digits, or one more.
+    let number_len_max = |number: u64| r#","-0""#.len() + number.max(1).ilog10() as usize;
+    let item_len_max = |number: u64| match kind {
+        Kind::Enum(names) if number < names.len() as u64 => names[number as usize].len() + 3,
+        _ => number_len_max(number),
+    };
+
+    match (kind, value) {
+        (Kind::Message(schema), _) => object_len_max(schema(), value.bytes()),
+        (Kind::Text, _) => 2 + value.bytes().iter().map(escaped_len_max).sum::<usize>(),
+        (Kind::Bytes, _) => 2 + value.bytes().len().div_ceil(3) * 4,
+        (Kind::Bool, _) => "false".len(),
+        (_, protobuf::Value::Bytes(mut packed)) => {
+            let numbers = std::iter::from_fn(|| take_varint(&mut packed));
+            item_len_max(0) + numbers.map(item_len_max).sum::<usize>()
+        }
+        _ => item_len_max(value.number()),
+    }
 }
 
 /// Appends `bytes` as a quoted base64 string. Encodes through a small buffer, which avoids
@@ -408,11 +446,13 @@ mod tests {
         let convert = |schema, value: &Value| {
             let mut message = Vec::new();
             to_protobuf(schema, value, &mut message, &Meter::unlimited()).unwrap();
-            from_protobuf(schema, &message, &Meter::unlimited())
+            let text = from_protobuf(schema, &message, &Meter::unlimited());
+            assert!((text.len()..2 * text.len()).contains(&object_len_max(schema, &message)));
+            text
         };
         let response = json!({
             "header": { "cluster_id": "18446744073709551615", "revision": "-5" },
-            "cancel_reason": "a \"word\"",
+            "cancel_reason": "a \"word\"".to_owned() + &"\u{1}".repeat(50),
             "events": [{ "type": "DELETE", "kv": { "key": "AP8=" } }, {}],
         });
         let request = json!({ "filters": ["NODELETE"] });

@@ -243,10 +243,9 @@ impl Session {
         let job = new_job(Lane::Read, std::mem::take(&mut output.queued_bytes), move |meter| {
             let mut texts = Vec::new();
             for message in messages {
-                meter.check_memory(message.len())?;
-                let text = json::from_protobuf(schema, &message, meter);
-                meter.reserve(text.len())?;
-                texts.push(text);
+                meter.charge_each(Rate::SCAN, message.len());
+                meter.reserve(json::object_len_max(schema, &message))?;
+                texts.push(json::from_protobuf(schema, &message, meter));
             }
             Ok(JobResult::Json(texts))
         });

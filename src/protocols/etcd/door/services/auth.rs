@@ -3,13 +3,12 @@
 use quorate_api::Meter;
 use quorate_api::door::Cx;
 use quorate_codecs::etcd::{
-    self, AuthNameRequest, AuthRoleGetResponse, AuthRoleGrantPermissionRequest,
-    AuthRoleListResponse, AuthRoleRequest, AuthRoleRevokePermissionRequest, AuthStatusResponse,
-    AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserGrantRoleRequest,
-    AuthUserListResponse, AuthUserRevokeRoleRequest, AuthenticateRequest, AuthenticateResponse,
-    PermissionType,
+    self, AuthNameRequest, AuthRoleGetResponse, AuthRoleGrantPermissionRequest, AuthRoleRequest,
+    AuthRoleRevokePermissionRequest, AuthStatusResponse, AuthUserAddRequest,
+    AuthUserChangePasswordRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
+    AuthenticateRequest, AuthenticateResponse, PermissionType,
 };
-use quorate_codecs::protobuf::put_fields;
+use quorate_codecs::protobuf::{put_field, put_fields};
 use quorate_frames::reply::{Reply, Status};
 use quorate_kv::ops::{AuthOp, Permission};
 
@@ -268,17 +267,22 @@ fn to_text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
+/// Appends the names of an `AuthUserListResponse` or an `AuthRoleListResponse`. They can take
+/// megabytes, so this function makes no further copy of them.
+fn put_names(out: &mut Vec<u8>, mut body: &[u8]) {
+    const NAMES_FIELD: u64 = 2;
+
+    out.reserve(body.len());
+    while let Some(name) = take_string(&mut body) {
+        put_field(out, NAMES_FIELD, String::from_utf8_lossy(name).as_bytes());
+    }
+}
+
 /// Appends the response fields that follow the header.
 pub fn put_reply(out: &mut Vec<u8>, method: Method, mut body: &[u8]) {
     let header = None;
-    let mut take_names =
-        || Vec::from_iter(std::iter::from_fn(|| take_string(&mut body).map(to_text)));
-
     match method {
-        Method::UserList => put_fields(out, &AuthUserListResponse { header, users: take_names() }),
-        Method::UserGet | Method::RoleList => {
-            put_fields(out, &AuthRoleListResponse { header, roles: take_names() })
-        }
+        Method::UserList | Method::UserGet | Method::RoleList => put_names(out, body),
         Method::RoleGet => {
             let permissions = std::iter::from_fn(|| {
                 let perm_type = (*body.split_off_first()?).into();

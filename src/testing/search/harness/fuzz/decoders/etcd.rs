@@ -102,6 +102,7 @@ pub fn check_json(argument: u8, text: &[u8]) -> bool {
         };
         assert_eq!(schema.validate(&message, &Meter::unlimited()), Ok(()));
         let json_text = json::from_protobuf(schema, &message, &Meter::unlimited());
+        assert!(json_text.len() <= json::object_len_max(schema, &message));
         let mut reencoded_message = Vec::new();
         json::to_protobuf(
             schema,
