@@ -80,6 +80,8 @@ enum Text {
     Child,
     LongName,
     LongCounter,
+    /// A long counter that JSON and URLs must escape.
+    EscapedCounter,
     DeepPath,
     LongValue,
     /// A long value without repetitions.
@@ -97,7 +99,8 @@ impl Text {
             39..63 => Text::Counter,
             63..68 => Text::Child,
             68..71 => Text::LongName,
-            71..79 => Text::LongCounter,
+            71..77 => Text::LongCounter,
+            77..79 => Text::EscapedCounter,
             79..80 => Text::DeepPath,
             80..96 => Text::LongValue,
             96..98 => Text::Noise,
@@ -118,7 +121,7 @@ impl Text {
 
     fn shortened(self) -> Text {
         match self {
-            Text::LongCounter => Text::Counter,
+            Text::LongCounter | Text::EscapedCounter => Text::Counter,
             _ if self.length().is_some() => Text::Same,
             _ => self,
         }
@@ -135,7 +138,7 @@ impl Text {
     fn uncounted(self) -> Text {
         match self {
             Text::Counter => Text::Same,
-            Text::LongCounter => Text::LongName,
+            Text::LongCounter | Text::EscapedCounter => Text::LongName,
             _ => self,
         }
     }
@@ -144,13 +147,18 @@ impl Text {
     fn length(self) -> Option<Dimension> {
         match self {
             Text::Same | Text::Other | Text::Empty | Text::Counter | Text::Child => None,
-            Text::LongName | Text::LongCounter | Text::DeepPath => Some(Dimension::NameBytes),
+            Text::LongName | Text::LongCounter | Text::EscapedCounter | Text::DeepPath => {
+                Some(Dimension::NameBytes)
+            }
             Text::LongValue | Text::Noise | Text::Escapes => Some(Dimension::ValueBytes),
         }
     }
 
     fn expand(self, Lengths { name_bytes, value_bytes }: Lengths) -> Vec<u8> {
         let with_counter = |prefix: &str| format!("{prefix}{COUNTER_BASE}").into_bytes();
+        let with_long_counter =
+            |letter: &str| with_counter(&letter.repeat(name_bytes.saturating_sub(7).max(2)));
+
         match self {
             Text::Same => b"a".into(),
             Text::Other => b"b".into(),
@@ -158,7 +166,8 @@ impl Text {
             Text::Counter => with_counter("a"),
             Text::Child => with_counter("a/"),
             Text::LongName => vec![b'a'; name_bytes],
-            Text::LongCounter => with_counter(&"a".repeat(name_bytes.saturating_sub(7).max(2))),
+            Text::LongCounter => with_long_counter("a"),
+            Text::EscapedCounter => with_long_counter("\u{1}"),
             Text::DeepPath => b"a/".repeat(name_bytes / 2),
             Text::LongValue => vec![b'a'; value_bytes],
             Text::Noise => {
@@ -692,7 +701,11 @@ impl Program {
     /// which attaches many objects to one.
     pub fn varied(mut self, scale: Scale, counts_all_probability: f64, rng: &mut Rng) -> Program {
         let counts_all = rng.chance(counts_all_probability);
-        let counter = scale.name(if rng.chance(0.8) { Text::LongCounter } else { Text::Counter });
+        let counter = scale.name(match rng.below(5) {
+            0 => Text::Counter,
+            1 => Text::EscapedCounter,
+            _ => Text::LongCounter,
+        });
 
         let last_index = self.steps.len() - 1;
         for (index, step) in self.steps.iter_mut().enumerate() {
