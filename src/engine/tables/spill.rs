@@ -125,12 +125,12 @@ impl Drop for Region {
     }
 }
 
-/// A spilled leaf or history block. Its table or history and all their views share this value.
+/// A spilled leaf, history block or chunk of stale keys. Its table or history and all their views share this value.
 pub(crate) struct SpilledBytes {
     place: Mutex<Place>,
     len: usize,
     checksum: u64,
-    /// The first key of a leaf. It is empty for a history block.
+    /// The first key of a leaf. It is empty for other bytes.
     first_key: FirstKey,
 }
 

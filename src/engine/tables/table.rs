@@ -34,6 +34,7 @@ mod paged;
 mod paging;
 mod prefetch;
 mod spilling;
+mod stale_keys;
 #[cfg(test)]
 mod tests;
 mod unevictable;
@@ -66,8 +67,10 @@ use quorate_base::checksum::{hash64, hash128_seeded};
 use quorate_base::meter::Rate;
 use quorate_base::work::RECORD_COST;
 pub(crate) use spilling::ChangedLeaf;
+pub(crate) use stale_keys::StaleChunk;
 use triomphe::Arc;
-use unevictable::{SHORT_KEY_BYTES, long_key_bytes};
+pub(crate) use unevictable::SHORT_KEY_BYTES;
+use unevictable::long_key_bytes;
 pub use unordered::UnorderedScan;
 
 use crate::access::{AlwaysOk, Cursor, PageAccess, REQUIRED, Unmetered};

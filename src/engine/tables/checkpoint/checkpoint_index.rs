@@ -8,7 +8,7 @@ use super::repair::DamageSearch;
 use super::runs::{MergeStep, RunMerger};
 use super::usage::ExtentUsage;
 use super::{Location, PartId, split_key, table_of};
-use crate::table::{Builder, KeyList, LeafRef, LeafRequest};
+use crate::table::{Builder, LeafRef, LeafRequest, StaleChunk};
 use crate::{Table, TableKey};
 
 /// The maximum number of entries that one call of `merge` loads into the in-memory index.
@@ -30,7 +30,7 @@ pub struct CheckpointIndex {
     pub(super) usage: ExtentUsage,
     /// For each table, the keys that used to be the first key of a leaf. The index entries under
     /// these keys may be stale. The keys are kept until a checkpoint succeeds.
-    pub(super) stale_keys: Vec<(PartId, KeyList)>,
+    pub(super) stale_keys: Vec<(PartId, StaleChunk)>,
     pub(super) cleaner_pass: Option<CleanerPass>,
     /// Extents that are unreadable or corrupt.
     pub(super) damaged_extents: BTreeSet<u64>,

@@ -12,7 +12,7 @@ use super::{
     COPIED_TABLE_BYTES_MAX, ColdLeaves, IndexedLeaf, LeafReader, PartId, StateParts, SummaryFn,
     WHOLE_RECORD, split_key,
 };
-use crate::table::{ChangedLeaf, FIRST_GENERATION, KeyList, SavedLeaf};
+use crate::table::{ChangedLeaf, FIRST_GENERATION, SavedLeaf, StaleChunk};
 use crate::{Table, history};
 
 /// The number of inner nodes that one call of `collect` visits. That takes about a quarter of a
@@ -52,7 +52,7 @@ pub struct CheckpointStart {
     /// The tables that must be written in full.
     pub(super) unsaved_tables: Vec<PartId>,
     pub(super) parts: Vec<Part>,
-    pub(super) stale_keys: Vec<(PartId, KeyList)>,
+    pub(super) stale_keys: Vec<(PartId, StaleChunk)>,
     pub(super) blocks: Vec<(PartId, triomphe::Arc<history::Block>)>,
 }
 
@@ -120,7 +120,7 @@ impl SavedTables {
 
             let table = parts.table(id);
             let stale_keys = table.begin_generation(self.generation + 1, Some(saved_generation));
-            start.stale_keys.push((id, stale_keys));
+            start.stale_keys.extend(stale_keys.into_chunks().map(|chunk| (id, chunk)));
 
             let has_summaries = summary_fn.is_some();
             let count = table.len();

@@ -56,10 +56,10 @@ pub enum WriteStep {
 enum Phase {
     /// Waiting for the changed leaves.
     Collect,
-    /// Removing stale index entries. The next key is at `position` in the key list number `list` of
+    /// Removing stale index entries. The next key is at `position` in the chunk number `chunk` of
     /// `CheckpointIndex::stale_keys`.
     Retire {
-        list: usize,
+        chunk: usize,
         position: usize,
     },
     /// Removing the index entries of tables that are rewritten in full.
@@ -133,7 +133,7 @@ impl CheckpointWriter {
             self.leaves.push_changed(id, leaf, self.log_index);
         }
         if changed.is_last {
-            self.phase = Phase::Retire { list: 0, position: 0 };
+            self.phase = Phase::Retire { chunk: 0, position: 0 };
         }
     }
 
@@ -165,7 +165,7 @@ impl CheckpointWriter {
         if !self.stream.has_full_extent() {
             match self.phase {
                 Phase::Collect | Phase::Pin => {}
-                Phase::Retire { list, position } => self.retire_stale(list, position, checkpoint),
+                Phase::Retire { chunk, position } => self.retire_stale(chunk, position, checkpoint),
                 Phase::Replace => return self.retire_replaced(checkpoint),
                 Phase::Leaves if !self.leaves.is_empty() => {
                     let CheckpointWriter { leaves, stream, index, copied_spills, .. } = self;
@@ -189,30 +189,32 @@ impl CheckpointWriter {
     /// Removes the index entries of up to `RETIRES_PER_STEP` keys that no longer begin a leaf.
     fn retire_stale(
         &mut self,
-        mut list: usize,
+        mut chunk: usize,
         mut position: usize,
         checkpoint: &mut CheckpointIndex,
     ) {
         let usage = &mut self.stream.usage;
         let mut index_key = Vec::new();
-        for _ in 0..RETIRES_PER_STEP {
-            let Some((id, keys)) = checkpoint.stale_keys.get(list) else { break };
-            let Some(key) = keys.get(position) else {
-                list += 1;
-                position = 0;
-                continue;
-            };
+        let mut remaining_count = RETIRES_PER_STEP;
+        while remaining_count > 0
+            && let Some((id, stale_chunk)) = checkpoint.stale_keys.get(chunk)
+        {
+            let keys = stale_chunk.read();
+            let end = keys.len().min(position + remaining_count);
+            for key in (position..end).filter_map(|position| keys.get(position)) {
+                index_key.clear();
+                index_key.extend(id.iter().chain(key));
+                self.index.extend_previous_range(&mut checkpoint.index, usage, &index_key);
+                self.index.remove_entry(&mut checkpoint.index, usage, &index_key);
+            }
 
-            index_key.clear();
-            index_key.extend(id.iter().chain(key));
-            self.index.extend_previous_range(&mut checkpoint.index, usage, &index_key);
-            self.index.remove_entry(&mut checkpoint.index, usage, &index_key);
-            position += 1;
+            remaining_count -= end - position;
+            (chunk, position) = if end < keys.len() { (chunk, end) } else { (chunk + 1, 0) };
         }
         self.index.end_step();
 
-        let has_more = list < checkpoint.stale_keys.len();
-        self.phase = if has_more { Phase::Retire { list, position } } else { Phase::Replace };
+        let has_more = chunk < checkpoint.stale_keys.len();
+        self.phase = if has_more { Phase::Retire { chunk, position } } else { Phase::Replace };
     }
 
     /// Removes up to `RETIRES_PER_STEP` index entries of the next table that is rewritten in full.
@@ -243,6 +245,8 @@ impl CheckpointWriter {
             checkpoint.is_damaged(location) || self.cleaner.should_move(location, extent_bytes)
         };
         let history_bytes = self.history.plan(&mut self.manifest.blocks, usage, must_move);
+
+        self.index.limit_changes(&checkpoint.index, self.leaves.long_key_bytes());
         let index_bytes = self.index.plan(checkpoint, &mut self.manifest, usage, self.leaves.len());
 
         self.phase = Phase::Leaves;

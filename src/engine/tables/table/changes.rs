@@ -10,6 +10,7 @@ use super::inner::{Children, Node};
 use super::leaf::{Leaf, ResidentLeaf};
 use super::page::{Key, Page, PageView};
 use super::spilling::{ChangedLeaf, SpilledLeaf};
+use super::stale_keys::StaleKeys;
 use super::{Table, prefetch_line};
 
 /// The generation of a new table, and of leaves that were loaded.
@@ -17,9 +18,7 @@ pub(crate) const FIRST_GENERATION: u32 = 1;
 
 pub(super) struct ChangeTracker {
     pub generation: u32,
-    /// Keys that were the first key of a leaf when this generation began, but no longer are. The
-    /// checkpoint's index must drop their entries.
-    stale_keys: KeyList,
+    pub stale_keys: StaleKeys,
     /// The estimated number and size of the leaves that have changed in this generation.
     dirty_stats: DirtyStats,
     /// The size of the pages that writes have changed, loaded or created in this generation.
@@ -56,10 +55,10 @@ struct Collector {
 }
 
 /// A list of keys, packed into one buffer.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct KeyList {
-    bytes: Vec<u8>,
-    ends: Vec<usize>,
+    pub(super) bytes: Vec<u8>,
+    pub(super) ends: Vec<usize>,
 }
 
 impl KeyList {
@@ -87,7 +86,7 @@ impl KeyList {
         self.ends.push(self.bytes.len());
     }
 
-    fn truncate(&mut self, count: usize) {
+    pub(super) fn truncate(&mut self, count: usize) {
         self.ends.truncate(count);
         self.bytes.truncate(self.ends.last().copied().unwrap_or(0));
     }
@@ -97,7 +96,7 @@ impl Default for ChangeTracker {
     fn default() -> ChangeTracker {
         ChangeTracker {
             generation: FIRST_GENERATION,
-            stale_keys: KeyList::default(),
+            stale_keys: StaleKeys::default(),
             dirty_stats: DirtyStats::default(),
             page_bytes: 0,
             collector: None,
@@ -161,7 +160,7 @@ impl ChangeTracker {
     #[cold]
     fn retire_first_key(&mut self, leaf: &mut ResidentLeaf) {
         if PageView(&leaf.page).count() > 0 {
-            self.stale_keys.push(&[], PageView(&leaf.page).key(0));
+            self.stale_keys.push(PageView(&leaf.page).key(0));
         }
         leaf.first_key_generation = self.generation;
     }
@@ -259,7 +258,11 @@ impl Table {
     /// Begins generation `next`, and returns the `ChangeTracker::stale_keys` of the previous
     /// generation. If `saved_generation` is given, also begins to collect the leaves that have
     /// changed after that generation.
-    pub(crate) fn begin_generation(&mut self, next: u32, saved_generation: Option<u32>) -> KeyList {
+    pub(crate) fn begin_generation(
+        &mut self,
+        next: u32,
+        saved_generation: Option<u32>,
+    ) -> StaleKeys {
         let collector = saved_generation
             .map(|saved_generation| Collector { saved_generation, next_key: Vec::new() });
         let tracker = ChangeTracker { generation: next, collector, ..ChangeTracker::default() };

@@ -69,6 +69,19 @@ pub(crate) enum ChangedLeaf {
     Spilled(SpilledLeaf),
 }
 
+impl ChangedLeaf {
+    /// The approximate length of the first key. Reads nothing from the file.
+    pub fn first_key_len(&self) -> usize {
+        match self {
+            ChangedLeaf::Resident(image) => image.first_key().len(),
+            ChangedLeaf::Spilled(leaf) => match leaf.bytes.first_key() {
+                FirstKey::InMemory(key) => key.len(),
+                FirstKey::InFile { head_len, .. } => *head_len,
+            },
+        }
+    }
+}
+
 pub(super) struct Spilling {
     spiller: Option<Arc<Spiller>>,
     /// A write checks the memory once `ChangeTracker::page_bytes` has grown by this much.
@@ -191,14 +204,21 @@ impl Table {
         }
     }
 
-    /// Spills leaves, starting at `Spilling::hand`, until they add up to `target_bytes` or none is
-    /// left.
+    /// Spills stale keys, and then leaves from `Spilling::hand` on, until they add up to
+    /// `target_bytes` or none is left.
     fn spill(
         &mut self,
         spiller: &Spiller,
         file: &Arc<dyn TempFile>,
         mut target_bytes: u64,
     ) -> Result<(), SpillBlocked> {
+        while target_bytes > 0
+            && let Some(bytes) = self.pool.changes.stale_keys.spill_chunk(file)?
+        {
+            self.pool.paging.count_blocking_call(bytes);
+            target_bytes = target_bytes.saturating_sub(bytes as u64);
+        }
+
         // The first sweep may be partial.
         let mut remaining_sweeps = 2;
         while target_bytes > 0 && remaining_sweeps > 0 {

@@ -8,7 +8,11 @@ use super::page::PAGE_MAX;
 
 /// The estimate ignores this many bytes of each key. Ordinary keys are shorter, and many of them
 /// share a leaf.
-pub(super) const SHORT_KEY_BYTES: usize = 128;
+pub(crate) const SHORT_KEY_BYTES: usize = 128;
+
+/// The bytes of a key beyond this length count twice. One command that cannot be rejected may delete
+/// or rewrite all such keys, and its checkpoint and its realm then hold further copies.
+const VERY_LONG_KEY_BYTES: usize = 512;
 
 /// A record of this size has a leaf of its own.
 const SOLE_RECORD_BYTES: usize = PAGE_MAX / 2;
@@ -40,7 +44,8 @@ impl Table {
     #[inline]
     pub fn unevictable_key_bytes_max(key_len: usize) -> usize {
         let counted_bytes = key_len.saturating_sub(SHORT_KEY_BYTES);
-        counted_bytes + (2 * counted_bytes).min(KEY_OVERHEAD_MAX)
+        let overhead_bytes = (2 * counted_bytes).min(KEY_OVERHEAD_MAX);
+        counted_bytes + overhead_bytes + key_len.saturating_sub(VERY_LONG_KEY_BYTES)
     }
 
     /// The most that a record adds to `unevictable_bytes` in another table, besides its value.
@@ -92,7 +97,7 @@ mod tests {
 
         table.put(b"short", &[0; 10_000], &meter);
         table.put(&long_key, &[0; 10_000], &meter);
-        assert_eq!((table.unevictable_bytes(), meter.cost().unevictable_bytes), (5512, 5512));
+        assert_eq!((table.unevictable_bytes(), meter.cost().unevictable_bytes), (10_128, 10_128));
 
         table.remove(&long_key, &meter);
         assert_eq!((table.unevictable_bytes(), meter.cost().unevictable_bytes), (0, 0));
@@ -122,7 +127,7 @@ mod tests {
         table.put(&key, b"", &meter);
         assert!(table.unevictable_bytes() < 400);
         table.put(&key, &[0; 1500], &meter);
-        assert_eq!(table.unevictable_bytes(), 1012);
+        assert_eq!(table.unevictable_bytes(), 1128);
 
         table.remove(&key, &meter);
         assert_eq!(table.unevictable_bytes(), 0);

@@ -17,6 +17,8 @@ use crate::{Table, TableKey};
 const RUNS_MAX: usize = 64;
 /// An estimate of the size of an entry in a run.
 const ENTRY_BYTES: u64 = 48;
+/// See `IndexWriter::limit_changes`. Tests have small tables.
+const CHANGED_BYTES_MIN: u64 = if cfg!(test) { 4 << 10 } else { 1 << 20 };
 
 /// Makes all of a checkpoint's changes to the in-memory index. Each change is in the undo log and
 /// in the new run, and releases the place of the leaf that it replaces.
@@ -78,9 +80,20 @@ impl IndexWriter {
         }
     }
 
-    /// Removes `key` from the index, if present.
+    /// Removes `key` from the index, if present. Call this only before `plan`.
     pub fn remove_entry(&mut self, index: &mut Table, usage: &mut ExtentUsage, key: &[u8]) {
         self.set_entry(index, usage, key, &mut Vec::new());
+        self.limit_changes(index, 0);
+    }
+
+    /// Switches to a full run if `changes` would grow beyond an eighth of the index, with
+    /// `added_bytes` more. The undo log has the same keys, and the memory quota allows for no third
+    /// copy. Call this only before `plan`.
+    pub fn limit_changes(&mut self, index: &Table, added_bytes: u64) {
+        if self.changes.size_bytes() + added_bytes > CHANGED_BYTES_MIN.max(index.size_bytes() / 8) {
+            self.is_full_run = true;
+            self.changes = Table::for_index();
+        }
     }
 
     /// Marks the entry before `key` as modified. The entry of `key` is about to be removed, which
@@ -137,7 +150,7 @@ impl IndexWriter {
         // Even a short run keeps an extent in use, so it counts as at least one extent.
         let later_runs = run_sizes.iter().skip(1).chain([&new_run_bytes]);
         let later_bytes: u64 = later_runs.map(|bytes| usage.extent_bytes().max(*bytes)).sum();
-        self.is_full_run = later_bytes > first_run_bytes / 4
+        self.is_full_run |= later_bytes > first_run_bytes / 4
             || run_sizes.len() >= RUNS_MAX
             || manifest.index_chunks().any(|chunk| checkpoint.is_damaged(chunk));
 

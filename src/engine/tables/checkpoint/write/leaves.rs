@@ -8,7 +8,7 @@ use crate::checkpoint::index::{Entry, RecordEncoder};
 use crate::checkpoint::stream::Appender;
 use crate::checkpoint::{PartId, SummaryFn, summary_fn_of};
 use crate::spill::CopiedSpills;
-use crate::table::{ChangedLeaf, LeafImage, LeafRef, PREFETCH_KEYS_MAX};
+use crate::table::{ChangedLeaf, LeafImage, LeafRef, PREFETCH_KEYS_MAX, SHORT_KEY_BYTES};
 
 /// A step ends once it has written this many leaves, or `BYTES_PER_STEP` bytes.
 const LEAVES_PER_STEP: usize = 96;
@@ -23,6 +23,7 @@ pub struct LeafWriter {
     changed_bytes: usize,
     /// The part of `changed_bytes` that is in a temporary file.
     spilled_bytes: usize,
+    long_key_bytes: usize,
     summaries: RecordEncoder,
     scratch: Vec<u8>,
 }
@@ -56,7 +57,13 @@ impl LeafWriter {
         self.changed_bytes - self.spilled_bytes
     }
 
+    /// The bytes of the changed leaves' first keys, beyond the length of an ordinary key.
+    pub fn long_key_bytes(&self) -> u64 {
+        self.long_key_bytes as u64
+    }
+
     pub fn push_changed(&mut self, id: PartId, source: ChangedLeaf, log_index: u64) {
+        self.long_key_bytes += source.first_key_len().saturating_sub(SHORT_KEY_BYTES);
         match &source {
             ChangedLeaf::Resident(image) => self.changed_bytes += image.size(),
             ChangedLeaf::Spilled(leaf) => {
