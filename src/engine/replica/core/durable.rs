@@ -84,11 +84,12 @@ impl Replica {
         self.election.on_hard_state_saved(hard_state);
         self.superblock.end_write(hard_state);
 
-        if self.disk.on_base_saved(hard_state.base.index) {
-            self.update_durable();
-        }
+        // The deferred messages go first, so that a new acknowledgement does not overtake them.
         if self.election.promise().is_durable() {
             self.on_promise_saved(now);
+        }
+        if self.disk.on_base_saved(hard_state.base.index) {
+            self.update_durable();
         }
 
         self.finish_step(now);
