@@ -71,20 +71,6 @@ impl CheckpointLimits {
         (self.memory_used)().saturating_sub(self.memory_budget)
     }
 
-    /// Whether a batch must keep its changes out of memory. Eviction and the waits between batches
-    /// begin at a smaller excess, so an ordinary load never gets here.
-    pub fn is_memory_short(&self) -> bool {
-        self.excess_bytes() > self.memory_budget / 8
-    }
-
-    /// How many of the history's `resident_bytes` should leave memory. Reading evicted history is
-    /// slow, so it may take half of the budget, unless the eviction of leaves fails to keep the
-    /// budget.
-    pub fn excess_history_bytes(&self, resident_bytes: u64) -> u64 {
-        let divisor = if self.excess_bytes() > self.memory_budget / 32 { 16 } else { 2 };
-        resident_bytes.saturating_sub(self.memory_budget / divisor)
-    }
-
     /// Whether tables and histories with a total size of `bytes` fit into `memory_budget`, allowing
     /// an extra quarter for inner nodes and the checkpoint index.
     pub fn fits_in_memory(&self, bytes: u64) -> bool {

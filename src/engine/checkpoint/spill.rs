@@ -74,11 +74,33 @@ impl CheckpointConfig {
     pub fn new_spiller(&self) -> Arc<Spiller> {
         Arc::new(Spiller::new(Box::new(self.clone()), self.limits.dirty_bytes_max))
     }
+
+    /// Like `CheckpointLimits::excess_bytes`, with the memory that the next checkpoint will add
+    /// before it frees any.
+    pub fn expected_excess_bytes(&self) -> u64 {
+        let expected_bytes = (self.limits.memory_used)() + self.volume.unindexed_key_bytes.read();
+        expected_bytes.saturating_sub(self.limits.memory_budget)
+    }
+
+    /// Whether a batch must keep its changes out of memory. Eviction and the waits between batches
+    /// begin at a smaller excess, so an ordinary load never gets here.
+    pub fn is_memory_short(&self) -> bool {
+        self.expected_excess_bytes() > self.limits.memory_budget / 8
+    }
+
+    /// How many of the history's `resident_bytes` should leave memory. Reading evicted history is
+    /// slow, so it may take half of the budget, unless the eviction of leaves fails to keep the
+    /// budget.
+    pub fn excess_history_bytes(&self, resident_bytes: u64) -> u64 {
+        let divisor =
+            if self.expected_excess_bytes() > self.limits.memory_budget / 32 { 16 } else { 2 };
+        resident_bytes.saturating_sub(self.limits.memory_budget / divisor)
+    }
 }
 
 impl SpillHost for CheckpointConfig {
     fn is_memory_short(&self) -> bool {
-        self.limits.is_memory_short()
+        CheckpointConfig::is_memory_short(self)
     }
 
     fn create_file(&self) -> Option<Arc<dyn TempFile>> {

@@ -111,6 +111,8 @@ pub struct VolumeStats {
     pub is_out_of_memory: Counter,
     /// 1 while the node exceeds its memory budget although it has evicted all that it can.
     pub is_memory_full: Counter,
+    /// An estimate of the long keys that the next checkpoint will add to its index in memory.
+    pub unindexed_key_bytes: Counter,
     pub checkpoints: CheckpointCounters,
     pub pacer: Arc<IoPacer>,
     pub checkpoint_times: Arc<Buckets>,

@@ -357,6 +357,8 @@ impl Apply {
             cx.machine.unshared_mut().clear_read_cache();
         }
 
+        checkpoints.count_unindexed_keys(cx);
+
         let views = reads.queries().issued_views();
         let meter = Meter::unlimited();
         let threshold_bytes = eviction::threshold_bytes(cx, paging, views);

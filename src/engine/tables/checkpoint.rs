@@ -25,6 +25,7 @@ mod scan;
 mod stream;
 #[cfg(test)]
 mod tests;
+mod undo;
 mod usage;
 mod write;
 

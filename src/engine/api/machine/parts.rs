@@ -155,6 +155,11 @@ impl Machine {
         self.realms.iter().map(|(_, realm)| realm_bytes(realm)).sum()
     }
 
+    /// See `Table::long_key_bytes`.
+    pub fn long_key_bytes(&self) -> u64 {
+        self.all_tables().map(Table::long_key_bytes).sum()
+    }
+
     /// See `Table::checkpoint_key_bytes`.
     pub fn checkpoint_key_bytes(&self) -> u64 {
         self.all_tables().map(Table::checkpoint_key_bytes).sum()

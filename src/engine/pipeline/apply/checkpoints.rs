@@ -36,7 +36,7 @@ pub(super) struct Checkpoints {
     /// The evictable leaves and history blocks of the checkpoints that have begun since the last one
     /// was committed.
     uncommitted_bytes: u64,
-    /// `Machine::checkpoint_key_bytes` at the beginning of the committed checkpoint, and of the
+    /// `Machine::long_key_bytes` at the beginning of the committed checkpoint, and of the
     /// newest one.
     committed_key_bytes: u64,
     begun_key_bytes: u64,
@@ -130,7 +130,7 @@ impl Checkpoints {
         self.begin_after = None;
         self.awaits_continue = false;
         self.uncommitted_bytes = 0;
-        self.begun_key_bytes = cx.machine.checkpoint_key_bytes();
+        self.begun_key_bytes = cx.machine.long_key_bytes();
         self.committed_key_bytes = self.begun_key_bytes;
         self.restart_measurement(cx);
     }
@@ -149,7 +149,19 @@ impl Checkpoints {
     /// The memory that deleted long keys take until the next checkpoint is committed.
     pub fn deleted_key_bytes(&self, cx: &Context) -> u64 {
         let indexed_bytes = self.committed_key_bytes.max(self.begun_key_bytes);
-        indexed_bytes.saturating_sub(cx.machine.checkpoint_key_bytes())
+        indexed_bytes.saturating_sub(cx.machine.long_key_bytes())
+    }
+
+    /// Updates `VolumeStats::unindexed_key_bytes`. That visits all tables, and matters only if the
+    /// memory may become short.
+    pub fn count_unindexed_keys(&self, cx: &Context) {
+        let limits = &cx.config.limits;
+        let new_key_bytes = if (limits.memory_used)() > limits.memory_budget / 2 {
+            cx.machine.long_key_bytes().saturating_sub(self.begun_key_bytes)
+        } else {
+            0
+        };
+        cx.config.volume.unindexed_key_bytes.set(new_key_bytes);
     }
 
     pub fn has_unsent_progress(&self) -> bool {
@@ -177,7 +189,7 @@ impl Checkpoints {
         dirty.bytes += if history.has_spilled() {
             new_history_bytes
         } else {
-            limits.excess_history_bytes(history.resident_bytes()).min(new_history_bytes)
+            cx.config.excess_history_bytes(history.resident_bytes()).min(new_history_bytes)
         };
 
         let StateSize { records, bytes } = cx.machine.table_size();
@@ -250,7 +262,7 @@ impl Checkpoints {
         let history = cx.machine.history();
         let block_bytes = history.bytes_from(self.history_end).min(history.resident_bytes());
         self.uncommitted_bytes = self.unsaved_bytes(cx) + block_bytes;
-        self.begun_key_bytes = cx.machine.checkpoint_key_bytes();
+        self.begun_key_bytes = cx.machine.long_key_bytes();
 
         let start = self.saved_tables.begin_checkpoint(&mut *cx.machine);
         cx.checkpoint.send(StateEvent::CheckpointBegun(cx.batches.last_applied(), Box::new(start)));

@@ -236,5 +236,5 @@ pub(super) fn threshold_bytes(cx: &Context, paging: &Paging, views: &IssuedViews
     let budget = cx.config.limits.memory_budget;
     let keeps_headroom = paging.is_active() && views.is_empty() && cx.machine.evicted_count() > 0;
     let headroom = if keeps_headroom { (budget / 8).min(HEADROOM_BYTES_MAX) } else { 0 };
-    budget - headroom
+    (budget - headroom).saturating_sub(cx.config.volume.unindexed_key_bytes.read())
 }

@@ -14,7 +14,7 @@ const UPDATE_INTERVAL: Nanos = Nanos(50_000_000);
 pub(super) struct TransientMemory {
     /// Changed pages, and the old pages that read views keep.
     pub page_bytes: u64,
-    /// The copies of deleted keys in the checkpoint's index, its list of changes and its undo log.
+    /// The deleted keys in the checkpoint's index or its undo log.
     pub deleted_key_bytes: u64,
 }
 
@@ -46,7 +46,7 @@ pub(super) fn update(
 
 /// Whether some of the history will leave memory, at the latest after the next checkpoint.
 fn can_evict_history(cx: &Context) -> bool {
-    cx.config.limits.excess_history_bytes(cx.machine.history().resident_bytes()) > 0
+    cx.config.excess_history_bytes(cx.machine.history().resident_bytes()) > 0
 }
 
 pub(super) fn next_update_at(cx: &Context) -> Nanos {

@@ -133,7 +133,7 @@ impl OutcomeCollector {
         let limits = &cx.config.limits;
         let bytes_max = (limits.memory_budget / 16).max(CHANGE_BYTES_MIN);
         let is_too_large = self.effects.changes.len() as u64 > bytes_max
-            && (self.has_lost_changes || limits.is_memory_short());
+            && (self.has_lost_changes || cx.config.is_memory_short());
 
         if is_too_large && cx.machine.unshared_mut().discard_changes(&mut self.effects) {
             self.effects.changes.shrink_to_fit();

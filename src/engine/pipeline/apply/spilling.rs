@@ -110,9 +110,9 @@ fn evict_history(cx: &mut Context, threshold_bytes: u64, meter: &Meter) -> Histo
     let history = cx.machine.unshared_mut().history_mut();
 
     for _ in 0..HISTORY_BLOCKS_PER_TURN {
-        let has_evicted = match limits.excess_bytes() {
+        let has_evicted = match cx.config.expected_excess_bytes() {
             0 if (limits.memory_used)() <= threshold_bytes => false,
-            _ if limits.excess_history_bytes(history.resident_bytes()) == 0 => false,
+            _ if cx.config.excess_history_bytes(history.resident_bytes()) == 0 => false,
             // A batch cannot wait for a checkpoint.
             bytes if is_within_batch && bytes > limits.memory_budget / 16 => {
                 let resident_bytes = history.resident_bytes();

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use super::index::{decode_record, entry_weight, shorten_summaries};
+use super::index::{entry_weight, shorten_summaries};
 use super::manifest::Manifest;
 use super::repair::DamageSearch;
 use super::runs::{MergeStep, RunMerger};
+use super::undo::UndoLog;
 use super::usage::ExtentUsage;
 use super::{Location, PartId, split_key, table_of};
+use crate::Table;
 use crate::table::{Builder, LeafRef, LeafRequest, StaleChunk};
-use crate::{Table, TableKey};
 
 /// The maximum number of entries that one call of `merge` loads into the in-memory index.
 const MERGES_PER_STEP: usize = 2048;
@@ -24,9 +25,8 @@ pub struct CheckpointIndex {
     pub(super) index: Table,
     /// Set from startup until `index` is complete. The node serves clients meanwhile.
     pub(super) pending_load: Option<Box<PendingLoad>>,
-    /// The undo log of an abandoned checkpoint, as encoded chunks of former `index` entries. Chunks
-    /// are applied last to first.
-    pub(super) undo: Vec<Vec<u8>>,
+    /// The undo log of an abandoned checkpoint.
+    pub(super) undo: UndoLog,
     pub(super) usage: ExtentUsage,
     /// For each table, the keys that used to be the first key of a leaf. The index entries under
     /// these keys may be stale. The keys are kept until a checkpoint succeeds.
@@ -167,7 +167,7 @@ impl CheckpointIndex {
     /// checkpoint.
     pub fn merge(&mut self) {
         self.load_entries();
-        self.undo_chunk();
+        self.undo.undo_chunk(&mut self.index);
     }
 
     fn load_entries(&mut self) {
@@ -177,20 +177,6 @@ impl CheckpointIndex {
             self.pending_load = Some(load);
         } else {
             self.index = load.builder.finish();
-        }
-    }
-
-    fn undo_chunk(&mut self) {
-        let Some(chunk) = self.undo.pop() else { return };
-
-        let mut key = Vec::new();
-        let mut rest = &chunk[..];
-        while let Some(value) = decode_record(&mut rest, &mut key) {
-            if value.is_empty() {
-                self.index.raw_remove(&key);
-            } else {
-                self.index.raw_put(TableKey::for_index(&key), value);
-            }
         }
     }
 

@@ -7,7 +7,7 @@ use quorate_base::meter::Meter;
 use super::image::LeafImage;
 use super::inner::{Children, Inner, Node};
 use super::leaf::{Leaf, LeafRequest, PrefetchSet};
-use super::{PAGE_MAX, SavedLeaf, Table};
+use super::{PAGE_MAX, PagedTable, SavedLeaf, Table};
 
 /// The maximum number of records that a scan visits per step if each record may cost a blocking
 /// read.
@@ -54,6 +54,13 @@ impl LeafPrefetcher<'_> {
     /// Returns the number of records in those leaves, not counting the first leaf.
     pub fn add_range(&mut self, range: ScanRange<'_>, max_records: usize) -> usize {
         self.table.for_each_scanned_leaf(range, max_records, |leaf| self.request_leaf(leaf))
+    }
+
+    /// A prefetcher that adds the leaves of another table to the same set. Its leaves do not count
+    /// for this one, so use it only for about as many.
+    pub fn for_table<'b>(&'b mut self, table: &'b PagedTable) -> LeafPrefetcher<'b> {
+        let requested_bytes = self.requested_bytes;
+        LeafPrefetcher { table: &table.0, requests: self.requests, requested_bytes }
     }
 
     /// Whether the prefetcher has reached `PREFETCH_BYTES_MAX` and ignores further leaves.

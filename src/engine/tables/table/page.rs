@@ -130,7 +130,7 @@ impl<'a> Key<'a> {
         }
     }
 
-    pub(super) fn common_prefix_len(&self, other: &Key<'_>) -> usize {
+    pub(crate) fn common_prefix_len(&self, other: &Key<'_>) -> usize {
         let mut len = 0;
         loop {
             let equal_len = common_prefix_len(self.part_from(len), other.part_from(len));

@@ -11,7 +11,7 @@ use super::page::PAGE_MAX;
 pub(crate) const SHORT_KEY_BYTES: usize = 128;
 
 /// The bytes of a key beyond this length count twice. One command that cannot be rejected may delete
-/// or rewrite all such keys, and its checkpoint and its realm then hold further copies.
+/// all such keys, and a realm that keeps versions then lists them in a second table.
 const VERY_LONG_KEY_BYTES: usize = 512;
 
 /// A record of this size has a leaf of its own.
@@ -62,8 +62,13 @@ impl Table {
         }
     }
 
-    /// The memory that a checkpoint of all leaves would take for their long keys. The checkpoint
-    /// holds each key in its index, in its list of changes, and in its undo log.
+    /// The memory that the first keys of all leaves take once a checkpoint has them.
+    pub fn long_key_bytes(&self) -> u64 {
+        self.long_key_bytes
+    }
+
+    /// The memory that a checkpoint of all leaves would take for their long keys, at most. It holds
+    /// each key in its index, and may hold it in its list of changes and in its undo log.
     pub fn checkpoint_key_bytes(&self) -> u64 {
         3 * self.long_key_bytes
     }

@@ -9,6 +9,7 @@ use crate::checkpoint::index::{
 use crate::checkpoint::manifest::Manifest;
 use crate::checkpoint::runs::{RunWriter, distinct_runs};
 use crate::checkpoint::stream::Appender;
+use crate::checkpoint::undo::{UndoLog, distinguishing_prefix};
 use crate::checkpoint::usage::ExtentUsage;
 use crate::checkpoint::{CheckpointIndex, Location};
 use crate::{Table, TableKey};
@@ -28,10 +29,7 @@ pub struct IndexWriter {
     log_index: u64,
     /// The changed entries, which form the new run unless `is_full_run` is set.
     changes: Table,
-    /// The undo log, with one chunk of former entries per step. `step_undo` collects the current
-    /// step's chunk.
-    undo: Vec<Vec<u8>>,
-    step_undo: RecordEncoder,
+    undo: UndoLog,
     /// Whether the new run holds the whole index and replaces all earlier runs.
     is_full_run: bool,
     run: RunWriter,
@@ -46,8 +44,7 @@ impl IndexWriter {
         IndexWriter { log_index, changes: Table::for_index(), ..IndexWriter::default() }
     }
 
-    /// Sets an entry, or removes it if `value` is empty. A step must set each key at most once,
-    /// because an undo chunk is replayed in forward order. The step must then call `end_step`.
+    /// Sets an entry, or removes it if `value` is empty. The step must then call `end_step`.
     pub fn set_entry(
         &mut self,
         index: &mut Table,
@@ -59,14 +56,16 @@ impl IndexWriter {
             *value = short_value;
         }
 
+        let is_removal = value.is_empty();
+        let undo_key = if is_removal { key } else { distinguishing_prefix(index, key) };
         let mut record_undo = |old: Option<&[u8]>| {
-            self.step_undo.push(key, old.unwrap_or_default());
+            self.undo.push(undo_key, is_removal, old.unwrap_or_default());
             if let Some(old) = old {
                 usage.remove(Entry::decode_trusted(old).leaf_ref.location);
             }
         };
 
-        if !value.is_empty() {
+        if !is_removal {
             index.raw_put_with(TableKey::for_index(key), value, |old, _| record_undo(old));
         } else if let Some(old) = index.raw_get(key) {
             record_undo(Some(old));
@@ -87,8 +86,8 @@ impl IndexWriter {
     }
 
     /// Switches to a full run if `changes` would grow beyond an eighth of the index, with
-    /// `added_bytes` more. The undo log has the same keys, and the memory quota allows for no third
-    /// copy. Call this only before `plan`.
+    /// `added_bytes` more. The memory quota allows for no second copy of the keys.
+    /// Call this only before `plan`.
     pub fn limit_changes(&mut self, index: &Table, added_bytes: u64) {
         if self.changes.size_bytes() + added_bytes > CHANGED_BYTES_MIN.max(index.size_bytes() / 8) {
             self.is_full_run = true;
@@ -123,11 +122,10 @@ impl IndexWriter {
     }
 
     pub fn end_step(&mut self) {
-        self.undo.push(self.step_undo.bytes.clone());
-        self.step_undo.clear();
+        self.undo.end_chunk();
     }
 
-    pub fn into_undo_log(self) -> Vec<Vec<u8>> {
+    pub fn into_undo_log(self) -> UndoLog {
         self.undo
     }
 
