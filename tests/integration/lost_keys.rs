@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use quorate_api::level::FEATURE_LEVEL;
 use quorate_client::{Error, Status};
-use quorate_kv::ops::{Delete, Grant, Op, Put, Range};
+use quorate_kv::ops::{Delete, Grant, Op, Put, Range, flag};
 use testkit::etcd::{EtcdClient, RANGE, encode_pair};
 use testkit::zk::{self, ZkClient};
 use testkit::{
@@ -12,7 +13,7 @@ use testkit::{
 };
 
 use crate::checkpoints::checkpoint_counter;
-use crate::storage::{call_consul, damage_values, recycle_log, value, write_values};
+use crate::storage::{call_consul, damage_pages, damage_values, recycle_log, value, write_values};
 
 /// A value of this size has a leaf of its own.
 const VALUE_BYTES: usize = 4096;
@@ -122,6 +123,36 @@ fn a_single_node_serves_all_other_keys() {
     server.kill();
     server.start();
     assert!(missing_keys(&server).is_empty());
+    verify_backup(&server);
+}
+
+/// The table of deleted keys only repeats what the table of keys says.
+#[test]
+fn a_drop_restores_the_list_of_deleted_keys() {
+    let dir = temp_dir();
+    let mut server = start_server(&dir);
+    let mut client = server.client();
+    wait_until("the level is current", || server.status()["level"] == FEATURE_LEVEL);
+    for key in ["k/first", "k/live", "k/second of the deleted keys"] {
+        client.put(key.as_bytes(), b"value").unwrap();
+    }
+    for key in ["k/first", "k/second of the deleted keys"] {
+        client.delete_range(Delete { key: key.into(), ..Delete::default() }).unwrap();
+    }
+    save_state(&server);
+
+    // Only there, a key without the common prefix follows a value length of 0.
+    server.kill();
+    damage_pages(&server, b"\0second of the deleted keys");
+    server.spawn();
+    wait_until("the loss is found", || server.status()["checkpoint"]["lost_ranges"] == 1);
+    drop_lost(&server, "k/first");
+
+    let flags = flag::COUNT | flag::COUNT_ONLY;
+    let all_keys = Range { key: "k/".into(), end: "k0".into(), flags, ..Range::default() };
+    let mut client = server.client();
+    assert_eq!(client.range(all_keys).unwrap().count, 1);
+    assert!(client.get(b"k/live").unwrap().is_some());
     verify_backup(&server);
 }
 

@@ -50,6 +50,20 @@ pub fn damage_values(node: &Node, keys: &[u32]) {
     assert!(missed_keys.is_empty(), "no page file has {missed_keys:?}");
 }
 
+/// Flips a bit in every copy of `needle` in the page files.
+pub fn damage_pages(node: &Node, needle: &[u8]) {
+    let mut copy_count = 0;
+    for mut file in page_files(&node.data) {
+        let mut bytes = Vec::new();
+        std::io::Read::read_to_end(&mut file, &mut bytes).unwrap();
+        for end in (needle.len()..=bytes.len()).filter(|end| bytes[..*end].ends_with(needle)) {
+            file.write_all_at(&[bytes[end - 1] ^ 1], end as u64 - 1).unwrap();
+            copy_count += 1;
+        }
+    }
+    assert!(copy_count > 0, "no page file has these bytes");
+}
+
 pub fn page_files(data: &std::path::Path) -> Vec<fs::File> {
     let open = |number| {
         fs::File::options()

@@ -13,6 +13,7 @@ mod auto_compaction;
 mod changes;
 mod compaction;
 mod current_keys;
+mod deleted_keys;
 mod deletion;
 mod events;
 mod execution;
@@ -86,14 +87,14 @@ use quorate_base::Nanos;
 use quorate_frames::fast_path;
 use quorate_frames::reply::{self, Status};
 use quorate_tables::access::Fallible;
-use quorate_tables::checkpoint::SummaryFn;
+use quorate_tables::checkpoint::{NO_SUMMARY, SummaryFn};
 use quorate_tables::table::PREFETCH_KEYS_MAX;
 use quorate_tables::{Command, History, PagedTable, PrefetchSet, Table, Timers};
 pub use read::{continuation_key, remaining_range};
 pub use read_view::ReadView;
 pub use spec::Settings;
 pub use status::KvStatus;
-use store::{KEYS, LEASES, META, Store};
+use store::{DELETED_KEYS, KEYS, LEASES, META, Store};
 pub(crate) use tombstones::shorten_bound;
 pub use unordered::UnorderedCursor;
 
@@ -372,8 +373,7 @@ impl Realm for Kv {
         self.applied_at = ctx.ticks;
         self.level = ctx.level;
         self.limits = ctx.limits;
-        self.store.tables[KEYS].trim_read_cache();
-        self.store.history.trim_read_cache();
+        self.store.trim_read_caches();
         self.auto_compactor.advance(ctx.ticks, self.store.revision);
         let start_revision = self.command_start_revision.take().unwrap_or(self.store.revision);
         let mut progress = Progress::Done;
@@ -460,9 +460,13 @@ impl Realm for Kv {
         &mut self.store.tables
     }
 
+    fn is_optional_table(&self, table: usize) -> bool {
+        table == DELETED_KEYS.position()
+    }
+
     fn derived_bytes(&self) -> u64 {
         let timer_bytes = lease::TIMER_BYTES * self.timers.len() as u64;
-        self.deleted_key_bytes() + timer_bytes + self.auth.size_bytes()
+        self.old_deleted_key_bytes() + timer_bytes + self.auth.size_bytes()
     }
 
     fn history(&self) -> Option<&History> {
@@ -632,10 +636,20 @@ impl LeaderTasks for Kv {
 
 impl Paging for Kv {
     fn summary_fn(&self, table: usize) -> Option<SummaryFn> {
-        // `rebuild` needs only the keys of deletion records, so it asks for 0 bytes of their values
-        // and for no other records.
-        (table == KEYS.position())
-            .then_some(|_, record| (!version::split_record(record).1.is_live()).then_some(0))
+        // `rebuild` needs only the keys of old deletions, so it asks for 0 bytes of their values and
+        // for no other records.
+        let old_deletion: SummaryFn =
+            |_, record| deleted_keys::is_old_deletion(version::split_record(record).1).then_some(0);
+        match table {
+            _ if table == KEYS.position() => Some(old_deletion),
+            _ if table == DELETED_KEYS.position() => Some(NO_SUMMARY),
+            _ => None,
+        }
+    }
+
+    /// The table holds no values, but a drop must remove the same keys from it.
+    fn value_table(&self, table: usize) -> Option<usize> {
+        (table == KEYS.position()).then_some(DELETED_KEYS.position())
     }
 
     fn request_leaves(
@@ -660,7 +674,7 @@ impl Paging for Kv {
     }
 
     fn trim_read_cache(&mut self) -> bool {
-        self.store.tables[KEYS].trim_read_cache() | self.store.history.trim_read_cache()
+        self.store.trim_read_caches()
     }
 
     fn holds_views(&self) -> bool {
@@ -684,7 +698,8 @@ impl Paging for Kv {
         if is_new {
             let attachments = self.attachments_in(&loss.range.keys, meter);
             loss.owners = attachments.map(|(lease, _)| lease).collect();
-            loss.blocks_cleanup = self.has_tombstone_in(&loss.range.keys, meter);
+            loss.blocks_cleanup = loss::is_deleted_keys(&loss.range)
+                || self.store.may_have_deleted_key_in(&loss.range.keys, meter);
         }
         loss.blocks_cleanup =
             loss.blocks_cleanup || self.has_range_tombstone_in(&loss.neighbourhood);

@@ -5,8 +5,9 @@ use quorate_base::Nanos;
 use quorate_frames::reply::Status;
 use quorate_tables::access::AlwaysOk;
 
+use super::deleted_keys::remove_deleted_key;
 use super::maintenance::{Retention, alarm};
-use super::store::{KEYS, Store};
+use super::store::{DELETED_KEYS, KEYS, Store};
 use super::tombstones::TOMBSTONES_MAX;
 use super::version::{Change, entry_revision, split_record};
 use super::{FREES_PER_STEP, Kv};
@@ -70,8 +71,15 @@ impl Store {
             let change = Change::parse(entry);
             is_done = change.revision >= *below_revision;
             if !is_done {
+                if change.is_deletion
+                    && is_paged
+                    && !self.tables[DELETED_KEYS].cache_key(change.key, meter)
+                {
+                    return None;
+                }
+
                 let is_deleted =
-                    change.is_deletion && self.deleted_keys.contains(change.key, meter);
+                    change.is_deletion && self.is_deleted(change.key, access).always_ok();
                 if is_deleted && is_paged && !self.tables[KEYS].cache_key(change.key, meter) {
                     return None;
                 }
@@ -82,7 +90,12 @@ impl Store {
                         .is_some_and(|record| split_record(record).0 == number)
                 {
                     self.tables[KEYS].remove(change.key, meter);
-                    self.deleted_keys.remove(change.key, meter);
+                    remove_deleted_key(
+                        &mut self.old_deleted_keys,
+                        &mut self.tables,
+                        change.key,
+                        meter,
+                    );
                 }
 
                 *remaining = remaining.saturating_sub(if change.is_deletion { *weight } else { 1 });
@@ -216,18 +229,19 @@ impl Kv {
             + if is_unknown { self.store.live_bytes } else { self.store.covered_bytes() }
     }
 
-    /// The memory that deleted keys take until their compaction. The checkpoint's index has the same
-    /// keys as summaries.
-    pub(super) fn deleted_key_bytes(&self) -> u64 {
-        2 * self.store.deleted_keys.unevictable_bytes()
+    /// The memory that old deleted keys take until their compaction. The checkpoint's index has the
+    /// same keys as summaries.
+    pub(super) fn old_deleted_key_bytes(&self) -> u64 {
+        2 * self.store.old_deleted_keys.unevictable_bytes()
     }
 
     /// Long deleted keys take several times more memory than history, and count towards the memory
     /// quota of the client that has deleted them. Their records also keep a leaf each.
     fn has_large_deleted_keys(&self) -> bool {
         let limit = self.leader.auto_compact_limit.unwrap_or(u64::MAX);
-        let leaf_key_bytes = self.store.deleted_keys.checkpoint_key_bytes();
-        self.deleted_key_bytes() + leaf_key_bytes > limit.saturating_mul(2)
+        let leaf_key_bytes = self.store.old_deleted_keys.checkpoint_key_bytes()
+            + self.store.tables[DELETED_KEYS.position()].checkpoint_key_bytes();
+        self.old_deleted_key_bytes() + leaf_key_bytes > limit.saturating_mul(2)
     }
 
     /// Whether the history holds only the changes of the current revision. No compaction can free

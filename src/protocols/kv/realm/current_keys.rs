@@ -82,7 +82,7 @@ impl CurrentView for CurrentKeys {
     fn read(&self, query: &quorate_api::Query<'_>, out: &mut Vec<u8>) -> bool {
         let Some(range) = self.permitted_range(query) else { return false };
         let keys = &self.store.tables[KEYS];
-        if keys.evicted_count() > 0
+        if self.store.has_evicted_leaves()
             && (!range.end.is_empty() || keys.get_resident(&range.key, query.meter).is_none())
         {
             return false;

@@ -178,7 +178,7 @@ impl Kv {
     ) {
         let access = self.store.required(meter);
         let revision = self.store.revision + 1;
-        let Some(previous) = self.store.delete(revision, key, meter) else { return };
+        let Some(previous) = self.store.delete(self.level, revision, key, meter) else { return };
         self.attach(key, previous.lease, 0, meter);
         execution.sub_revision += 1;
         if let Some(scan) = &mut execution.scan {

@@ -110,7 +110,7 @@ impl Kv {
         let lease = if change.is_deletion { 0 } else { record.lease };
         let metadata = Some((record.create_revision, record.version));
         let previous_ref = match change.is_deletion {
-            true => self.store.delete(change.revision.0, record.key, meter),
+            true => self.store.delete(self.level, change.revision.0, record.key, meter),
             false => {
                 self.store.put(change.revision, record.key, record.value, lease, metadata, meter)
             }

@@ -3,13 +3,12 @@
 //! `PARTIAL` flag. They never change the command's effect on the keys.
 
 use quorate_api::Meter;
-use quorate_tables::Table;
-use quorate_tables::access::{Access, AlwaysOk, Required};
+use quorate_tables::access::{AlwaysOk, Required};
 use quorate_tables::table::ScanRange;
 
 use super::ops::{ArchivedRange, ArchivedSort, GROUP_BYTES, TXN_STEPS_MAX, flag};
 use super::scan_limit::ScanLimit;
-use super::store::{KEYS, Store};
+use super::store::{DELETED_KEYS, KEYS, Store};
 use super::tombstones::scan_range;
 use super::{Kv, SCAN_RECORDS_MAX};
 
@@ -42,22 +41,31 @@ impl Default for PageSizes {
     }
 }
 
-/// Counts the records in `key..end`. An `end` of `[0]` means that the range has no upper bound.
-/// `end` must not be empty.
-pub(super) fn count_records(table: &Table, (key, end): (&[u8], &[u8]), meter: &Meter) -> u64 {
-    table.count_range(key, (end != [0]).then_some(end), meter)
-}
-
 impl Store {
     /// See `Table::should_pause`.
     #[inline]
     pub fn should_pause(&self) -> bool {
-        self.tables[KEYS].should_pause() || self.history.should_pause()
+        self.tables[KEYS].should_pause()
+            || self.tables[DELETED_KEYS].should_pause()
+            || self.history.should_pause()
     }
 
     /// Whether some keys or changes are on disk only.
     pub fn is_paged(&self) -> bool {
-        self.tables[KEYS].evicted_count() > 0 || self.history.evicted_bytes() > 0
+        self.has_evicted_leaves() || self.history.evicted_bytes() > 0
+    }
+
+    #[inline]
+    pub fn has_evicted_leaves(&self) -> bool {
+        self.tables[KEYS].evicted_count() > 0 || self.tables[DELETED_KEYS].evicted_count() > 0
+    }
+
+    /// See `Table::trim_read_cache`.
+    #[inline]
+    pub fn trim_read_caches(&mut self) -> bool {
+        self.tables[KEYS].trim_read_cache()
+            | self.tables[DELETED_KEYS].trim_read_cache()
+            | self.history.trim_read_cache()
     }
 
     /// Whether a command that has made progress should continue in the next turn.
@@ -96,7 +104,8 @@ impl Kv {
             || range.flags.to_native() & flag::COUNT_ONLY != 0;
         match stops_early && !range.has_filters() && range.revision == 0 {
             true => {
-                let deleted_count = count_records(&self.store.deleted_keys, bounds, access.meter());
+                let deleted_count =
+                    self.store.count_deleted_keys(scan_range(bounds), access).always_ok();
                 record_count.min(u64::from(limit) + deleted_count)
             }
             false => record_count,

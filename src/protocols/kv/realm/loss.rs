@@ -7,13 +7,22 @@ use quorate_tables::table::ScanRange;
 use quorate_tables::{Command, Table};
 
 use super::Kv;
+use super::deleted_keys::is_old_deletion;
 use super::ops::{self, ArchivedOp, ArchivedStep, GuardedPut, Write};
-use super::store::{KEYS, table_key};
+use super::store::{DELETED_KEYS, KEYS, table_key};
 use super::version::split_record;
+
+/// Whether the lost leaf only lists deleted keys. A drop of such a leaf loses no data.
+pub(super) fn is_deleted_keys(range: &LostRange) -> bool {
+    usize::from(range.table[1]) == DELETED_KEYS.position()
+}
 
 pub(super) fn is_blocked_by(command: &Command<'_>, loss: &Loss) -> bool {
     let is_history = loss.range.is_history();
-    let has_key = |key: &[u8]| !is_history && loss.range.keys.contains(key);
+    // The range of a leaf of `DELETED_KEYS` names only its first key.
+    let lost_keys =
+        if is_deleted_keys(&loss.range) { &loss.neighbourhood } else { &loss.range.keys };
+    let has_key = |key: &[u8]| !is_history && lost_keys.contains(key);
     let has_range = |key: &[u8], end: &[u8]| match end {
         _ if is_history => false,
         [] => has_key(key),
@@ -61,13 +70,6 @@ pub(super) fn is_blocked_by(command: &Command<'_>, loss: &Loss) -> bool {
 }
 
 impl Kv {
-    pub(super) fn has_tombstone_in(&self, keys: &KeyRange, meter: &Meter) -> bool {
-        self.store
-            .deleted_keys
-            .first_from(&keys.start, meter)
-            .is_some_and(|(key, _)| keys.contains(&key.to_vec()))
-    }
-
     /// Whether the cleanup of a range tombstone reads a leaf in this range.
     pub(super) fn has_range_tombstone_in(&self, keys: &KeyRange) -> bool {
         let mut ranges = self.store.tombstones.iter().map(|tombstone| tombstone.range());
@@ -110,15 +112,19 @@ impl Kv {
 
         store.live_keys = 0;
         store.live_bytes = 0;
-        store.deleted_keys = Table::for_index();
+        store.old_deleted_keys = Table::for_index();
 
-        store.tables[KEYS]
+        let keys = store.tables[KEYS.position()].view();
+        keys.as_paged()
             .for_each_record(access, |key, record| match split_record(record) {
                 (change, version) if version.is_live() => {
                     store.live_keys += u64::from(store.tombstones.covering(key, change).is_none());
                     store.live_bytes += (key.len() + record.len()) as u64;
                 }
-                _ => _ = store.deleted_keys.put(table_key(key), &[], meter),
+                (_, version) if is_old_deletion(version) => {
+                    store.old_deleted_keys.put(table_key(key), &[], meter);
+                }
+                _ => _ = store.tables[DELETED_KEYS].put(table_key(key), &[], meter),
             })
             .always_ok();
     }
@@ -139,13 +145,6 @@ impl Kv {
         self.store.change_bytes = 0;
         self.store.compact_revision = self.store.revision;
         self.is_freeing_history = self.store.needs_cleanup(meter);
-
-        let access = self.store.required(meter);
-        let keys = &mut self.store.tables[KEYS];
-        let deleted_keys = std::mem::replace(&mut self.store.deleted_keys, Table::for_index());
-        let Ok(()) = deleted_keys.for_each_record(access, |key, _| {
-            keys.remove(key, meter);
-            keys.trim_read_cache();
-        });
+        self.store.purge_deleted_keys(meter);
     }
 }

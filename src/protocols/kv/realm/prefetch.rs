@@ -1,4 +1,4 @@
-//! Determines which evicted leaves of the `KEYS` table a command or query needs, so that they can
+//! Determines which evicted leaves of `KEYS` and `DELETED_KEYS` a command or query needs, so that they can
 //! be loaded before it runs.
 
 use quorate_api::{Meter, Rate};
@@ -9,13 +9,12 @@ use quorate_tables::{Command, PrefetchSet};
 
 use super::guarded_put::GuardedPut;
 
-use super::limits::count_records;
 use super::move_state::{MOVE, MoveOp};
 use super::ops::{
     self, ArchivedHistoryQuery, ArchivedOp, ArchivedQuery, ArchivedRange, ArchivedSort,
     ArchivedStep, Query, WriteOps, flag,
 };
-use super::store::KEYS;
+use super::store::{DELETED_KEYS, KEYS};
 use super::tombstones::{Tombstone, scan_range};
 use super::version::Change;
 use super::{Kv, SCAN_RECORDS_MAX, STEP_DELETIONS_MAX, follow, remaining_range};
@@ -31,6 +30,8 @@ struct Prefetcher<'a> {
     /// Whether the requested leaves are certain to be all that is needed. This holds as long as
     /// only single keys have been requested.
     is_exact: bool,
+    /// Whether a requested key may be deleted or created, which also changes `DELETED_KEYS`.
+    may_write: bool,
 }
 
 impl<'a> Prefetcher<'a> {
@@ -45,6 +46,7 @@ impl<'a> Prefetcher<'a> {
             work_end: meter.work().saturating_add(TURN_BUDGET),
             remaining_records: RECORDS_PER_TURN,
             is_exact,
+            may_write: false,
         }
     }
 
@@ -55,6 +57,23 @@ impl<'a> Prefetcher<'a> {
     fn add_key(&mut self, key: &[u8]) {
         self.meter.charge(Rate::ITEM.cost(1) + search_cost(key));
         self.leaves.add_key(key);
+        if self.may_write {
+            self.add_deleted_key(key);
+        }
+    }
+
+    /// The prefetcher for `DELETED_KEYS`, unless that table is in memory.
+    fn deleted_leaves(&mut self) -> Option<LeafPrefetcher<'_>> {
+        let table = &self.kv.store.tables[DELETED_KEYS];
+        (table.evicted_count() > 0).then(|| self.leaves.for_table(table))
+    }
+
+    fn add_deleted_key(&mut self, key: &[u8]) {
+        let meter = self.meter;
+        if let Some(mut leaves) = self.deleted_leaves() {
+            meter.charge(Rate::ITEM.cost(1) + search_cost(key));
+            leaves.add_key(key);
+        }
     }
 
     /// Reserves up to `record_count` of the records that may still be prefetched. Returns the
@@ -105,8 +124,17 @@ impl<'a> Prefetcher<'a> {
     /// Like `add_range`, but includes the records that tombstones cover.
     fn add_records(&mut self, range: ScanRange<'_>, record_count: usize) {
         // Counting reads the leaves at both ends.
-        range.end.into_iter().chain([range.from]).for_each(|key| self.add_key(key));
+        for key in range.end.into_iter().chain([range.from]) {
+            self.add_key(key);
+            self.add_deleted_key(key);
+        }
+
         let granted_records = self.reserve_records(record_count);
+        if self.may_write
+            && let Some(mut leaves) = self.deleted_leaves()
+        {
+            leaves.add_range(range, granted_records);
+        }
         self.remaining_records +=
             granted_records.saturating_sub(self.leaves.add_range(range, granted_records));
     }
@@ -122,9 +150,7 @@ impl<'a> Prefetcher<'a> {
         let reverse = is_sorted_by_key && range.flags.to_native() & flag::DESCEND != 0;
         // The scan may visit more than `limit` records, because it skips keys that are deleted,
         // filtered out or newer than its revision.
-        let deleted_count =
-            count_records(&self.kv.store.deleted_keys, (&range.key, &range.end), self.meter)
-                as usize;
+        let deleted_count = self.deleted_count_max(scan_range((&range.key, &range.end)));
         let is_limited =
             limit > 0 && is_sorted_by_key && !range.has_filters() && range.revision == 0;
         let record_count = if is_limited {
@@ -138,6 +164,17 @@ impl<'a> Prefetcher<'a> {
             true => self.add_range(bounds, reverse, record_count),
             false => self.add_records(ScanRange { reverse, ..scan_range(bounds) }, record_count),
         }
+    }
+
+    /// The number of deleted keys in a range, or an upper bound if counting would read from the disk.
+    fn deleted_count_max(&self, range: ScanRange<'_>) -> usize {
+        let store = &self.kv.store;
+        let is_in_memory = |key| store.is_deleted_in_memory(key, self.meter).is_some();
+        let can_count = store.tables[DELETED_KEYS].evicted_count() == 0
+            || range.end.into_iter().chain([range.from]).all(is_in_memory);
+
+        let count = can_count.then(|| store.count_deleted_keys(range, Fallible::retry(self.meter)));
+        count.and_then(Result::ok).unwrap_or(store.deleted_key_count()) as usize
     }
 
     fn add_step(&mut self, step: &ArchivedStep, next_key: Option<&[u8]>) {
@@ -187,25 +224,35 @@ impl<'a> Prefetcher<'a> {
                 .evicted_run_len(first)
                 .map_or(usize::MAX, |len| if has_deletions() { len } else { 0 });
             let change_count = self.reserve_records(change_count.min(limit));
-            self.add_changed_keys(first, change_count, |change| {
-                change.is_deletion && kv.store.deleted_keys.contains(change.key, meter)
+            self.for_each_change(first, change_count, |prefetcher, change| {
+                if change.is_deletion {
+                    prefetcher.add_compacted_key(change.key);
+                }
             });
         }
     }
 
-    /// Requests the leaves for the keys of some of the `count` changes from number `first` on.
-    fn add_changed_keys(
+    /// Compaction reads the record of a key only if that key is still deleted.
+    fn add_compacted_key(&mut self, key: &[u8]) {
+        match self.kv.store.is_deleted_in_memory(key, self.meter) {
+            Some(true) => self.add_key(key),
+            Some(false) => {}
+            None => self.add_deleted_key(key),
+        }
+    }
+
+    /// Visits the `count` changes from number `first` on.
+    fn for_each_change(
         &mut self,
         first: u64,
         count: usize,
-        is_needed: impl Fn(&Change<'_>) -> bool,
+        visit: impl Fn(&mut Self, &Change<'_>),
     ) {
         let kv = self.kv;
         let mut changes = kv.store.changes(first, Fallible::retry(self.meter));
         for _ in 0..count {
             match changes.try_next() {
-                Ok(Some((_, change))) if is_needed(&change) => self.add_key(change.key),
-                Ok(Some(_)) => {}
+                Ok(Some((_, change))) => visit(self, &change),
                 // After an error, the command or query meets the same block itself.
                 Ok(None) | Err(_) => break,
             }
@@ -229,8 +276,10 @@ impl<'a> Prefetcher<'a> {
             return self
                 .add_records(ScanRange { from: &from, ..tombstone.range() }, SCAN_RECORDS_MAX);
         }
-        self.add_changed_keys(first_change, SCAN_RECORDS_MAX, |change| {
-            ops::in_range(change.key, &request.key, &request.end)
+        self.for_each_change(first_change, SCAN_RECORDS_MAX, |prefetcher, change| {
+            if ops::in_range(change.key, &request.key, &request.end) {
+                prefetcher.add_key(change.key);
+            }
         });
     }
 
@@ -342,7 +391,8 @@ impl Kv {
         prefetch: &mut PrefetchSet,
         meter: &Meter,
     ) -> bool {
-        let mut prefetcher = Prefetcher::new(self, prefetch, meter);
+        let mut prefetcher =
+            Prefetcher { may_write: true, ..Prefetcher::new(self, prefetch, meter) };
         let payload = command.payload;
         let user = command.envelope.principal;
         match command.envelope.kind {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use quorate_api::Meter;
 use quorate_base::work::RECORDS_PER_TURN;
 use quorate_frames::reply::Status;
+use quorate_tables::PagedTable;
 use quorate_tables::access::{Access, Cursor, Fallible, ReadError};
 use quorate_tables::table::ScanRange;
 
@@ -18,7 +19,7 @@ use super::auth::Auth;
 use super::lease::LeaseRecord;
 use super::ops::{RangeParams, Record, flag};
 use super::scan_limit::ScanLimit;
-use super::store::{KEYS, LEASES, ResumeKey, Store};
+use super::store::{DELETED_KEYS, KEYS, LEASES, ResumeKey, Store};
 use super::version::Version;
 
 /// A call that scans does about one slice of work, whatever the limits of its meter are.
@@ -192,8 +193,10 @@ impl ReadView {
         let access = Fallible::retry(meter);
 
         self.store.run_step(|store| {
-            let keys = &store.tables[KEYS];
-            if !keys.cache_key(range.0, meter) || !keys.cache_key(range.1, meter) {
+            let cache_ends = |table: &PagedTable| {
+                table.cache_key(range.0, meter) && table.cache_key(range.1, meter)
+            };
+            if !cache_ends(&store.tables[KEYS]) || !cache_ends(&store.tables[DELETED_KEYS]) {
                 return Ok((0, retry_later(range, reverse)));
             }
 

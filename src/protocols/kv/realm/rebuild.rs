@@ -93,12 +93,12 @@ impl Kv {
     /// Finds the deleted keys and the range tombstones, and checks their counts.
     fn load_deletions(&mut self, meter: &Meter) -> LoadResult {
         let store = &mut self.store;
-        store.rebuild_deleted_keys(meter);
+        store.rebuild_old_deleted_keys(meter);
         let access = store.required(meter);
         store.tombstones =
             Tombstones::load(&store.tables[META], access).ok_or("its range tombstones")?;
 
-        let uncovered_count = store.deleted_keys.len() + store.live_keys;
+        let uncovered_count = store.deleted_key_count() + store.live_keys;
         let covered_max = store.tombstones.iter().map(|tombstone| tombstone.key_count).sum();
         match store.tables[KEYS].len().checked_sub(uncovered_count) {
             Some(covered_count) if covered_count <= covered_max => Ok(()),

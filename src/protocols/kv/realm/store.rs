@@ -22,12 +22,13 @@ use super::version::{
     entry_revision, split_record, version_header,
 };
 
-/// The position of the keys in `Store::tables`. The other tables follow, and stay in memory.
+/// The position of the keys in `Store::tables`. The tables with a plain position stay in memory.
 pub const KEYS: Paged = Paged::at(0);
 pub const LEASES: usize = 1;
 pub const LEASE_KEYS: usize = 2;
 pub const META: usize = 3;
-pub const TABLE_COUNT: usize = 4;
+pub const DELETED_KEYS: Paged = Paged::at(4);
+pub const TABLE_COUNT: usize = 5;
 
 /// Converts a validated key, optionally prefixed with a lease id, to a `TableKey`.
 pub(super) fn table_key(key: &[u8]) -> TableKey<'_> {
@@ -58,12 +59,12 @@ pub struct Store {
     /// - `LEASES` maps a lease (u64 BE) to its `LeaseRecord`.
     /// - `LEASE_KEYS` lists the keys of each lease; see `attachments`.
     /// - `META` holds the realm's counters, settings, users, roles and range tombstones.
+    /// - `DELETED_KEYS` lists the deletions in `KEYS`; see `deleted_keys`.
     pub tables: [Table; TABLE_COUNT],
     /// One entry for each `Change`, linked to the previous change of the same key.
     pub history: History,
-    /// The set of keys whose record is a deletion. This derived index allows counting a range
-    /// without a scan.
-    pub deleted_keys: Table,
+    /// A derived index of the deletions that `DELETED_KEYS` lacks.
+    pub old_deleted_keys: Table,
     /// A decoded copy of the range tombstones.
     pub tombstones: Arc<Tombstones>,
     /// The revision of the last completed operation.
@@ -135,7 +136,7 @@ impl ReadPoint {
 
 impl Store {
     pub fn new() -> Store {
-        Store { revision: 1, deleted_keys: Table::for_index(), ..Store::default() }
+        Store { revision: 1, old_deleted_keys: Table::for_index(), ..Store::default() }
     }
 
     /// The access with which a command reads the keys and the history.
@@ -154,7 +155,7 @@ impl Store {
         Store {
             tables: self.tables.each_ref().map(Table::view),
             history: History::default(),
-            deleted_keys: self.deleted_keys.view(),
+            old_deleted_keys: self.old_deleted_keys.view(),
             tombstones: self.tombstones.clone(),
             record_buf: Vec::new(),
 
@@ -296,7 +297,7 @@ impl Store {
             self.index_key(key, true, meter);
         }
         if was_deleted {
-            self.deleted_keys.remove(key, meter);
+            self.remove_deleted_key(key, meter);
         }
         self.change_bytes += entry_bytes;
 
@@ -310,7 +311,13 @@ impl Store {
 
     /// Marks a key as deleted and returns the previous version. Does nothing if the key does not
     /// exist.
-    pub fn delete(&mut self, revision: u64, key: &[u8], meter: &Meter) -> Option<PreviousRef> {
+    pub fn delete(
+        &mut self,
+        level: u16,
+        revision: u64,
+        key: &[u8],
+        meter: &Meter,
+    ) -> Option<PreviousRef> {
         let access = self.required(meter);
         let record = self.tables[KEYS].get(key, access).always_ok()?;
         let version = self.current_version(key, record)?;
@@ -322,11 +329,13 @@ impl Store {
             append_change(&mut self.history, revision, key, true, Some(record), meter);
         self.change_bytes += entry_bytes;
 
-        self.record_buf.clear();
-        self.record_buf.extend_from_slice(&previous.change.to_le_bytes());
-        self.record_buf.extend_from_slice(&version_header(revision, 0, 0, 0));
-        self.tables[KEYS].put(table_key(key), &self.record_buf, meter);
-        self.deleted_keys.put(table_key(key), &[], meter);
+        let mut record = std::mem::take(&mut self.record_buf);
+        record.clear();
+        record.extend_from_slice(&previous.change.to_le_bytes());
+        self.add_deleted_key(level, revision, key, &mut record, meter);
+        self.tables[KEYS].put(table_key(key), &record, meter);
+        self.record_buf = record;
+
         self.index_key(key, false, meter);
         Some(previous)
     }
@@ -639,29 +648,5 @@ impl Store {
 
         limit.phase.add(change_count, bytes as usize);
         Ok(Some(first_change))
-    }
-
-    /// Rebuilds `deleted_keys` after the tables and the history have been loaded.
-    pub fn rebuild_deleted_keys(&mut self, meter: &Meter) {
-        if let Some(summaries) = self.tables[KEYS].take_summaries() {
-            self.deleted_keys = summaries;
-            return;
-        }
-
-        let access = self.required(meter);
-        let expected_count = self.tables[KEYS].len() - self.live_keys;
-        let mut deleted_keys = Table::for_index();
-        for (number, change) in self.changes(self.first_unfreed_change, access).into_items() {
-            if deleted_keys.len() == expected_count {
-                break;
-            }
-            let is_latest = |record: &[u8]| split_record(record).0 == number;
-            if change.is_deletion
-                && self.tables[KEYS].get(change.key, access).always_ok().is_some_and(is_latest)
-            {
-                deleted_keys.put(table_key(change.key), &[], meter);
-            }
-        }
-        self.deleted_keys = deleted_keys;
     }
 }

@@ -1,4 +1,5 @@
 mod costs;
+mod deleted_keys;
 mod eviction;
 mod large;
 mod machine;
@@ -74,8 +75,13 @@ fn work_of(kv: &mut Kv, command: Command<'_>) -> usize {
 
 /// Applies a command as a replica without a waiting client does.
 fn apply_without_reply(kv: &mut Kv, kind: u8, payload: &[u8]) -> Effects {
+    apply_without_reply_at(kv, ApplyContext::default(), command(kind, payload))
+}
+
+fn apply_without_reply_at(kv: &mut Kv, ctx: ApplyContext, command: Command<'_>) -> Effects {
     let mut effects = Effects::default();
-    while apply_turn(kv, &command(kind, payload), &mut effects) == Progress::Pending {}
+    let meter = || Meter::for_turn(TURN_BUDGET);
+    while kv.apply(&ctx, &command, &mut effects, &meter()) == Progress::Pending {}
     effects
 }
 
@@ -232,7 +238,11 @@ fn compare_with_model(seeds: std::ops::Range<u64>) {
             let revision = model.revision;
             let old_model = model.clone();
             let expected = model.apply(&op);
-            let effects = apply(&mut kv, &op);
+
+            // The feature level rises at the start, in the middle, or never.
+            let ctx = at_level(if step >= seed % 3 * 200 { FEATURE_LEVEL } else { 0 });
+            let payload = op.clone().encode();
+            let (effects, _) = apply_all_turns(&mut kv, ctx, command(WRITE, &payload));
             let (result, reply_revision) = decode_result(&op, &effects.reply);
             assert_eq!(result, expected, "seed {seed}, step {step}: {op:?}");
             assert_eq!(
@@ -252,7 +262,9 @@ fn compare_with_model(seeds: std::ops::Range<u64>) {
                 );
             }
             assert!(
-                apply_without_reply(&mut replica, WRITE, &op.clone().encode()).changes.is_empty()
+                apply_without_reply_at(&mut replica, ctx, command(WRITE, &payload))
+                    .changes
+                    .is_empty()
             );
             if rng.chance(0.02) {
                 replica = reload(&mut replica);

@@ -269,7 +269,7 @@ impl Store {
 
     /// The average size of a record that is not a deletion.
     pub fn average_record_bytes(&self) -> u64 {
-        self.live_bytes / (self.tables[KEYS].len() - self.deleted_keys.len()).max(1)
+        self.live_bytes / (self.tables[KEYS].len() - self.deleted_key_count()).max(1)
     }
 
     /// Estimates the part of `live_bytes` that tombstones cover.
@@ -364,7 +364,7 @@ impl Store {
                 self.live_keys -= u64::from(self.current_version(key, record).is_some());
                 self.live_bytes -= (key.len() + record.len()) as u64;
             }
-            None => _ = self.deleted_keys.remove(key, meter),
+            None => self.remove_deleted_key(key, meter),
         }
         self.tables[KEYS].remove(key, meter);
     }

@@ -12,7 +12,7 @@ pub const CHANGE_NUMBER_BYTES: usize = 8;
 /// u64`. A record in a reply starts with the same fields.
 const VERSION_HEADER_BYTES: usize = 32;
 /// This flag in a header's `version` field means that a u32 sub-revision follows the header. A
-/// sub-revision of 0 is not stored.
+/// sub-revision of 0 is not stored, except in the deletions of `DELETED_KEYS`.
 pub const HAS_SUB_REVISION: u64 = 1 << 63;
 const SUB_REVISION_BYTES: usize = 4;
 /// The size of a history entry's header: revision u64 | key length u16. The length may include the
@@ -99,7 +99,7 @@ impl<'a> Version<'a> {
         self.read_u64(16) & !HAS_SUB_REVISION
     }
 
-    fn has_sub_revision(&self) -> bool {
+    pub fn has_sub_revision(&self) -> bool {
         self.read_u64(16) & HAS_SUB_REVISION != 0
     }
 

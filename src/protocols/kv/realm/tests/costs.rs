@@ -338,5 +338,5 @@ fn a_long_leased_key_gets_a_short_table_key() {
     let expiry = LEASE.to_le_bytes();
     let result = measure(&mut kv, at_level(METER_LEVEL), command(EXPIRE, &expiry), TURN_BUDGET);
     assert_eq!((kv.counts(), kv.store.tables[LEASE_KEYS].len()), ((2, 0), 0));
-    assert!(result.largest_turn < 2 * TURN_BUDGET, "{}", result.largest_turn);
+    assert!(result.largest_turn < 3 * TURN_BUDGET, "{}", result.largest_turn);
 }

@@ -163,7 +163,7 @@ impl Store {
                 continue;
             }
             let all = self.tables[KEYS].count_range(range.from, range.end, access)?;
-            let deleted = self.deleted_keys.count_range(range.from, range.end, meter);
+            let deleted = self.count_deleted_keys(range, access)?;
             count.live += all.saturating_sub(deleted);
             count.deleted += deleted;
         }
