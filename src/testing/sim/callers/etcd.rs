@@ -425,6 +425,11 @@ impl EtcdClient {
         match (code, pending) {
             (UNAVAILABLE, _)
             | (RESOURCE_EXHAUSTED, PendingCall::Write { .. } | PendingCall::Lease { .. }) => Ok(()),
+            (RESOURCE_EXHAUSTED, PendingCall::Read { .. })
+                if text.contains("too many requests") =>
+            {
+                Ok(())
+            }
             (0, PendingCall::Read { range, min_revision, response, .. }) => {
                 let response: RangeResponse = decode(&response)?;
                 let revision = response.header.unwrap_or_default().revision;

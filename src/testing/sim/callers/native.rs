@@ -265,7 +265,7 @@ impl NativeClient {
 
     /// Handles an error response, and fails the run if the request must not get this error.
     fn on_error(&mut self, request_id: u64, code: u16) -> Result<()> {
-        use ErrorCode::{BadRequestId, ServerBehind, Unconfirmed, UnknownOutcome};
+        use ErrorCode::{BadRequestId, Overloaded, ServerBehind, Unconfirmed, UnknownOutcome};
         let pending = self.pending_requests.remove(&request_id);
         let was_pending = pending.is_some();
         let error = ErrorCode::from_code(code);
@@ -290,6 +290,8 @@ impl NativeClient {
                 {}
             (Some(PendingRequest::Write { write, .. }), _, Some(status))
                 if Write::open(&write).is_some_and(|write| write.check() == Err(status)) => {}
+            // A stalled disk can keep a request waiting for its share for more than a second.
+            (Some(_), Some(Overloaded), _) => {}
             (None, Some(BadRequestId), _) => {} // A watch ended before it was cancelled.
             (_, error, status) => {
                 bail!("12: request {request_id} (pending: {was_pending}) failed with {error:?}, \
