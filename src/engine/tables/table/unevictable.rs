@@ -12,7 +12,7 @@ pub(crate) const SHORT_KEY_BYTES: usize = 128;
 
 /// The bytes of a key beyond this length count twice. One command that cannot be rejected may delete
 /// all such keys, and a realm that keeps versions then lists them in a second table.
-const VERY_LONG_KEY_BYTES: usize = 512;
+const VERY_LONG_KEY_BYTES: usize = 256;
 
 /// A record of this size has a leaf of its own.
 const SOLE_RECORD_BYTES: usize = PAGE_MAX / 2;
@@ -102,7 +102,7 @@ mod tests {
 
         table.put(b"short", &[0; 10_000], &meter);
         table.put(&long_key, &[0; 10_000], &meter);
-        assert_eq!((table.unevictable_bytes(), meter.cost().unevictable_bytes), (10_128, 10_128));
+        assert_eq!((table.unevictable_bytes(), meter.cost().unevictable_bytes), (10_384, 10_384));
 
         table.remove(&long_key, &meter);
         assert_eq!((table.unevictable_bytes(), meter.cost().unevictable_bytes), (0, 0));
@@ -130,9 +130,9 @@ mod tests {
         let key = [b'k'; SHORT_KEY_BYTES + 500];
 
         table.put(&key, b"", &meter);
-        assert!(table.unevictable_bytes() < 400);
+        assert!(table.unevictable_bytes() < 500);
         table.put(&key, &[0; 1500], &meter);
-        assert_eq!(table.unevictable_bytes(), 1128);
+        assert_eq!(table.unevictable_bytes(), 1384);
 
         table.remove(&key, &meter);
         assert_eq!(table.unevictable_bytes(), 0);
