@@ -10,7 +10,7 @@ use super::page::PAGE_MAX;
 /// share a leaf.
 pub(crate) const SHORT_KEY_BYTES: usize = 128;
 
-/// The bytes of a key beyond this length count twice. One command that cannot be rejected may delete
+/// A key above this length also counts for its deletion. A command that cannot be rejected may delete
 /// all such keys, and a realm that keeps versions then lists them in a second table.
 const VERY_LONG_KEY_BYTES: usize = 256;
 
@@ -45,7 +45,11 @@ impl Table {
     pub fn unevictable_key_bytes_max(key_len: usize) -> usize {
         let counted_bytes = key_len.saturating_sub(SHORT_KEY_BYTES);
         let overhead_bytes = (2 * counted_bytes).min(KEY_OVERHEAD_MAX);
-        counted_bytes + overhead_bytes + key_len.saturating_sub(VERY_LONG_KEY_BYTES)
+
+        // Half of the longest keys suffices, because a client's quota is half of the memory.
+        let excess_bytes = key_len.saturating_sub(VERY_LONG_KEY_BYTES);
+        let deletion_bytes = excess_bytes.min(KEY_OVERHEAD_MAX).max(excess_bytes / 2);
+        counted_bytes + overhead_bytes + deletion_bytes
     }
 
     /// The most that a record adds to `unevictable_bytes` in another table, besides its value.
@@ -102,7 +106,7 @@ mod tests {
 
         table.put(b"short", &[0; 10_000], &meter);
         table.put(&long_key, &[0; 10_000], &meter);
-        assert_eq!((table.unevictable_bytes(), meter.cost().unevictable_bytes), (10_384, 10_384));
+        assert_eq!((table.unevictable_bytes(), meter.cost().unevictable_bytes), (7948, 7948));
 
         table.remove(&long_key, &meter);
         assert_eq!((table.unevictable_bytes(), meter.cost().unevictable_bytes), (0, 0));
