@@ -211,13 +211,16 @@ impl RangeOptions {
 
     /// Returns the value by which `record` is sorted. Numeric fields use the first element, and
     /// keys and values use the second.
-    pub fn sort_key<'a>(&self, record: &Record<'a>) -> (u64, &'a [u8]) {
+    ///
+    /// `None` stands for an empty value. An empty slice may point to unmapped memory, and glibc's
+    /// `memcmp` for AVX-512 is very slow with such a pointer.
+    pub fn sort_key<'a>(&self, record: &Record<'a>) -> (u64, Option<&'a [u8]>) {
         match self.sort_target {
-            SortTarget::Version => (record.version, &[]),
-            SortTarget::Create => (record.create_revision, &[]),
-            SortTarget::Mod => (record.mod_revision, &[]),
-            SortTarget::Value => (0, record.value),
-            _ => (0, record.key),
+            SortTarget::Version => (record.version, None),
+            SortTarget::Create => (record.create_revision, None),
+            SortTarget::Mod => (record.mod_revision, None),
+            SortTarget::Value => (0, Some(record.value).filter(|value| !value.is_empty())),
+            _ => (0, Some(record.key)),
         }
     }
 }

@@ -13,7 +13,7 @@ const ENTRY_BYTES: usize = 128;
 
 /// The two values of `RangeOptions::sort_key`, and a sequence number that keeps records with equal
 /// values in key order.
-type SortKey = (u64, Box<[u8]>, u64);
+type SortKey = (u64, Option<Box<[u8]>>, u64);
 
 #[derive(Debug, Default)]
 pub struct SortedRecords {
@@ -47,18 +47,19 @@ impl SortedRecords {
         meter: &Meter,
     ) -> usize {
         let (number, bytes) = options.sort_key(record);
+        let sort_key_len = bytes.map_or(0, <[u8]>::len);
         let comparison_count = self.records.len().max(1).ilog2() as usize + 1;
-        meter.charge(Rate::RECORD.cost(2) + comparison_count * Rate::STORE.cost(bytes.len()));
+        meter.charge(Rate::RECORD.cost(2) + comparison_count * Rate::STORE.cost(sort_key_len));
 
         let sequence = if options.is_descending() { !self.added_count } else { self.added_count };
-        self.records.insert((number, bytes.into(), sequence), kv_bytes.into());
+        self.records.insert((number, bytes.map(Box::from), sequence), kv_bytes.into());
         self.added_count += 1;
         self.encoded_len += kv_bytes.len();
-        self.sort_key_bytes += bytes.len();
+        self.sort_key_bytes += sort_key_len;
         if self.added_count > options.records_max() {
             self.pop(!options.is_descending());
         }
-        ENTRY_BYTES + bytes.len() + kv_bytes.len()
+        ENTRY_BYTES + sort_key_len + kv_bytes.len()
     }
 
     /// Removes and returns the record with the greatest sort key if `from_back` is true, and
@@ -67,7 +68,7 @@ impl SortedRecords {
         let (sort_key, kv_bytes) =
             if from_back { self.records.pop_last() } else { self.records.pop_first() }?;
         self.encoded_len -= kv_bytes.len();
-        self.sort_key_bytes -= sort_key.1.len();
+        self.sort_key_bytes -= sort_key.1.map_or(0, |bytes| bytes.len());
         Some(kv_bytes)
     }
 }
