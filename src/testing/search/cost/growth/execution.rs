@@ -278,16 +278,24 @@ impl<'a> Execution<'a> {
         let slot = self.open_slot(Protocol::Consul, false);
         self.gauge.cost.requests += 1;
         self.send(slot, [head.as_bytes(), body].concat());
-        self.gauge.play_event(Event::Run { millis: SETTLE_MILLIS });
-        if self.has_ended() {
-            return None;
-        }
 
-        let output = self.gauge.host.node.output.remove(&slot).unwrap_or_default();
+        // The node pauses between the steps of a large scan while the other client writes.
         let mut reader = ResponseReader::default();
         let mut response = Vec::new();
-        let is_accepted =
-            reader.read(&output, &mut response).is_ok() && reader.counts.accepted == 1;
+        for _ in 0..IDLE_MILLIS / SETTLE_MILLIS {
+            self.gauge.play_event(Event::Run { millis: SETTLE_MILLIS });
+            if self.has_ended() {
+                return None;
+            }
+
+            let output = self.gauge.host.node.output.remove(&slot).unwrap_or_default();
+            let is_malformed = reader.read(&output, &mut response).is_err();
+            if is_malformed || reader.counts.accepted + reader.counts.rejected > 0 {
+                break;
+            }
+        }
+
+        let is_accepted = reader.counts.accepted == 1;
         let refusals = ["the cluster has no disk space", "the snapshot does not fit"];
         let is_too_large =
             method == "PUT" && refusals.iter().any(|text| response.starts_with(text.as_bytes()));
