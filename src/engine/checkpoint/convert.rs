@@ -1,7 +1,8 @@
 //! Writes a checkpoint from a snapshot with blocking calls, before a node runs. Restores and
 //! imports use this module.
 //!
-//! Leaves go to the disk as soon as they are built, so the snapshot may be larger than the memory.
+//! Leaves and history blocks go to the disk as soon as they are built, so the snapshot may be larger
+//! than the memory.
 
 use std::collections::BTreeSet;
 
@@ -65,7 +66,7 @@ impl Conversion {
 
     pub fn feed(&mut self, disk: &mut impl BlockingDisk, bytes: &[u8]) -> Result<(), ConvertError> {
         self.loader.feed(bytes)?;
-        self.writer.write(disk, self.converter.take_leaves(&mut self.loader))
+        self.writer.write(disk, self.converter.convert(&mut self.loader))
     }
 
     /// Feeds all data of a snapshot file. `read` fills a buffer from an offset in that file.
@@ -95,7 +96,7 @@ impl Conversion {
     ) -> Result<(), ConvertError> {
         let Conversion { loader, converter, mut writer } = self;
 
-        converter.finish(loader.finish()?, |part| writer.write(disk, part))?;
+        writer.write(disk, converter.finish(loader.finish()?))?;
         let root = writer.root.encode_twice(cluster, &base);
         snapshot::write(disk, cluster, file, std::iter::once(root), base)?;
         Ok(())

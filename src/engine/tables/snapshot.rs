@@ -23,6 +23,7 @@ mod measure;
 
 pub use measure::SizeCalculator;
 use quorate_base::{Block, BlockMut, Index, PAGE, checksum};
+use triomphe::Arc;
 
 use super::access::{AlwaysOk, PageAccess, REQUIRED};
 use super::history::{self, FrozenHistory, History};
@@ -601,11 +602,21 @@ impl Loader {
         Some(([*realm, *table_number], table.take_leaves()))
     }
 
-    /// Discards the completed leaves of the table that is being loaded, to save memory when the
-    /// caller only verifies the snapshot. The tables of the core realm keep their leaves.
-    pub fn drop_leaves(&mut self) {
+    /// Like `take_leaves`, for the history that is being loaded. That history keeps its last block.
+    pub(crate) fn take_blocks(&mut self) -> Option<(PartId, Vec<Arc<history::Block>>)> {
+        let Some((realm, table_number, PartBuilder::History(history))) = &mut self.current_part
+        else {
+            return None;
+        };
+        Some(([*realm, *table_number], history.take_blocks()))
+    }
+
+    /// Discards the completed leaves or blocks of the part that is being loaded, to save memory when
+    /// the caller only verifies the snapshot. The tables of the core realm keep their leaves.
+    pub fn drop_data(&mut self) {
         if self.current_part.as_ref().is_some_and(|(realm, ..)| *realm > 0) {
             self.take_leaves();
+            self.take_blocks();
         }
     }
 

@@ -148,7 +148,8 @@ pub fn load(realms: &Realms, path: &Path) -> Result<Machine> {
 }
 
 /// Like `load`, but also describes the file. If the snapshot is larger than `max_bytes`, its tables
-/// are verified against their digests but not kept, and the `Machine` holds only the `core` realm.
+/// and histories are verified against their digests but not kept. The `Machine` then holds only the
+/// `core` realm.
 pub fn read(realms: &Realms, path: &Path, max_bytes: u64) -> Result<Loaded> {
     let (mut standalone, trailer) = open(path)?;
     let is_large = trailer.length > max_bytes;
@@ -160,7 +161,7 @@ pub fn read(realms: &Realms, path: &Path, max_bytes: u64) -> Result<Loaded> {
             load_error = loader.feed(bytes).err();
         }
         if is_large {
-            loader.drop_leaves();
+            loader.drop_data();
         }
     })?;
 

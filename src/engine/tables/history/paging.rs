@@ -311,6 +311,20 @@ impl History {
         true
     }
 
+    /// The blocks that are in memory, oldest first.
+    pub(crate) fn resident_blocks(&self) -> Vec<triomphe::Arc<Block>> {
+        self.blocks.range(self.paging.evicted_count..).cloned().collect()
+    }
+
+    /// Evicts all blocks but the last, and returns them. The history can no longer read them.
+    pub(crate) fn take_blocks(&mut self) -> Vec<triomphe::Arc<Block>> {
+        let mut blocks = self.resident_blocks();
+        blocks.pop();
+
+        while self.evict_oldest() {}
+        blocks
+    }
+
     /// Like `load`, for a lost block. Evicts all earlier blocks, which must be on disk. The history
     /// has no valid digest afterwards.
     pub(crate) fn load_lost(&mut self, first: u64, entry_count: usize, entry_bytes: u32) {

@@ -53,6 +53,26 @@ fn load(bytes: &[u8]) -> Result<Vec<(u8, u8, LoadedPart)>, SnapshotError> {
 }
 
 #[test]
+fn a_history_is_verified_without_keeping_its_blocks() {
+    let mut history = History::default();
+    for _ in 0..100 {
+        history.raw_push(None, ChangeKind::Created, &[&[7; 100_000]]);
+    }
+    let encoder =
+        SnapshotEncoder::new(Index(7), vec![(1, HISTORY_TABLE, Part::History(history.freeze()))]);
+
+    let mut loader = Loader::new(Index(7));
+    for chunk in encode_chunks(encoder, usize::MAX) {
+        loader.feed(&chunk).unwrap();
+        loader.drop_data();
+    }
+
+    let [(.., LoadedPart::History(loaded))] = &loader.finish().unwrap()[..] else { panic!() };
+    assert_eq!((loaded.size_bytes(), loaded.digest()), (history.size_bytes(), history.digest()));
+    assert!(loaded.resident_bytes() < 1 << 20);
+}
+
+#[test]
 fn history_round_trips_with_numbers_and_chains() {
     let mut rng = Rng::new(9);
     for start in [0, 77] {

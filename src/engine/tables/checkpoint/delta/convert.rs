@@ -1,9 +1,11 @@
-//! Converts a snapshot into a delta while the snapshot is being read. Leaves go to a checkpoint as
-//! soon as they are built, so a backup that is larger than the memory can be restored.
+//! Converts a snapshot into a delta while the snapshot is being read. Leaves and history blocks go
+//! to a checkpoint as soon as they are built, so a backup that is larger than the memory can be
+//! restored.
 
 use std::collections::BTreeMap;
 
 use quorate_base::checksum::hash64;
+use triomphe::Arc;
 
 use super::Item;
 use crate::checkpoint::index::{Entry, RecordEncoder};
@@ -11,6 +13,7 @@ use crate::checkpoint::manifest::{HistoryBlock, Manifest, Part};
 use crate::checkpoint::{
     COPIED_TABLE_BYTES_MAX, Location, PartId, SummaryFn, WHOLE_RECORD, summary_fn_of,
 };
+use crate::history;
 use crate::snapshot::{LoadedPart, Loader};
 use crate::table::{LeafImage, LeafRef, Table};
 
@@ -21,8 +24,8 @@ pub struct SnapshotConverter {
     tables: Vec<(PartId, Option<SummaryFn>)>,
     /// The tables that every checkpoint lists.
     required_tables: Vec<PartId>,
-    /// The id of the last table that `take_leaves` has converted completely.
-    last_finished_table: Option<PartId>,
+    /// The id of the last table or history that `convert` has converted completely.
+    last_finished_part: Option<PartId>,
     /// The bytes of each table that are converted.
     table_bytes: BTreeMap<PartId, u64>,
 }
@@ -34,28 +37,37 @@ impl SnapshotConverter {
         required_tables: Vec<PartId>,
     ) -> SnapshotConverter {
         let table_bytes = BTreeMap::new();
-        SnapshotConverter { index, tables, required_tables, last_finished_table: None, table_bytes }
+        SnapshotConverter { index, tables, required_tables, last_finished_part: None, table_bytes }
     }
 
     fn summary_fn(&self, id: PartId) -> Option<SummaryFn> {
         summary_fn_of(&self.tables, id)
     }
 
-    /// Returns a delta part with the leaves that the loader has built since the last call.
-    pub fn take_leaves(&mut self, loader: &mut Loader) -> Vec<u8> {
+    /// Returns a delta part with the leaves and history blocks that the loader has built since the
+    /// last call, and frees their memory in the loader.
+    pub fn convert(&mut self, loader: &mut Loader) -> Vec<u8> {
         let mut part = Vec::new();
         for (realm, table_number, loaded_part) in loader.parts() {
             let id = [*realm, *table_number];
-            if let LoadedPart::Table(table) = loaded_part
-                && self.last_finished_table < Some(id)
-            {
-                self.last_finished_table = Some(id);
-                self.encode_leaves(id, table.images(), &mut part);
+            if self.last_finished_part >= Some(id) {
+                continue;
+            }
+
+            self.last_finished_part = Some(id);
+            match loaded_part {
+                LoadedPart::Table(table) => self.encode_leaves(id, table.images(), &mut part),
+                LoadedPart::History(history) => {
+                    self.encode_blocks(id, history.resident_blocks(), &mut part);
+                }
             }
         }
 
         if let Some((id, images)) = loader.take_leaves() {
             self.encode_leaves(id, images, &mut part);
+        }
+        if let Some((id, blocks)) = loader.take_blocks() {
+            self.encode_blocks(id, blocks, &mut part);
         }
         part
     }
@@ -81,24 +93,24 @@ impl SnapshotConverter {
         }
     }
 
-    /// Passes the remaining delta parts to `on_part`. `loaded_parts` holds the tables and histories
-    /// that the snapshot's `Loader` returned after the last call of `take_leaves`.
-    pub fn finish<E>(
-        &self,
-        mut loaded_parts: Vec<(u8, u8, LoadedPart)>,
-        mut on_part: impl FnMut(Vec<u8>) -> Result<(), E>,
-    ) -> Result<(), E> {
+    fn encode_blocks(&self, id: PartId, blocks: Vec<Arc<history::Block>>, out: &mut Vec<u8>) {
+        let mut bytes = Vec::new();
+        for block in blocks {
+            block.store(&mut bytes);
+            let checksum = hash64(&bytes);
+            let location = Location { offset: 0, len: bytes.len() as u32, checksum };
+            Item::Block(HistoryBlock::new(id, &block, self.index, location), &bytes).encode(out);
+        }
+    }
+
+    /// Returns the last delta part. `loaded_parts` holds the tables and histories that the snapshot's
+    /// `Loader` returned after the last call of `convert`.
+    pub fn finish(&self, mut loaded_parts: Vec<(u8, u8, LoadedPart)>) -> Vec<u8> {
         self.add_missing_tables(&mut loaded_parts);
 
         let mut manifest = Manifest::default();
         for (realm, table_number, contents) in &loaded_parts {
             let id = [*realm, *table_number];
-            if let LoadedPart::History(history) = contents {
-                for block in history.freeze() {
-                    on_part(self.encode_block(id, &block))?;
-                }
-            }
-
             let has_summaries = self.summary_fn(id).is_some();
             let (count, digest) = contents.count_and_digest();
             let bytes = contents.size_bytes();
@@ -108,7 +120,7 @@ impl SnapshotConverter {
         let mut last_part = Vec::new();
         Item::Header(&manifest.encode()).encode(&mut last_part);
         Item::End.encode(&mut last_part);
-        on_part(last_part)
+        last_part
     }
 
     /// A snapshot taken near the start of the log lacks some realms.
@@ -121,15 +133,5 @@ impl SnapshotConverter {
                 loaded_parts.insert(position, (realm, number, LoadedPart::Table(Table::new())));
             }
         }
-    }
-
-    /// Returns a delta part that holds one history block.
-    fn encode_block(&self, id: PartId, block: &crate::history::Block) -> Vec<u8> {
-        let bytes = [block.ends.as_flattened(), &block.bytes].concat();
-        let location = Location { offset: 0, len: bytes.len() as u32, checksum: hash64(&bytes) };
-
-        let mut part = Vec::new();
-        Item::Block(HistoryBlock::new(id, block, self.index, location), &bytes).encode(&mut part);
-        part
     }
 }
