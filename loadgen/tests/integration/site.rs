@@ -224,6 +224,31 @@ fn a_chart_names_storage_that_is_not_the_disk() {
 }
 
 #[test]
+fn the_overview_prefers_latencies_on_the_disk_to_newer_ones_in_memory() {
+    let project = project();
+    let systems = ["quorate", "etcd"];
+    for (folder, storage) in [("4-disk", "disk"), ("5-memory", "memory")] {
+        let dir = project.path().join("results").join(folder);
+        let workloads = [json!({ "name": "open", "what": "writes" })];
+        let series =
+            json!({ "title": "T", "command": "c", "systems": systems, "workloads": workloads });
+        write(&dir.join("series.json"), series);
+        write(&dir.join("env.json"), json!({ "storage": storage }));
+        write(&dir.join("versions.json"), json!({}));
+
+        for system in systems {
+            let run = dir.join(format!("runs/open/{system}/1"));
+            write(&run.join("result.json"), json!({ "plan": { "rate": 10 }, "ops_per_s": 10 }));
+            write(&run.join("lat-write.hgrm"), "1 0 1 1\n2 0.99 99 100\n");
+        }
+    }
+
+    assert!(report(project.path(), &["--claims", "results"]).status.success());
+    let chart = fs::read_to_string(project.path().join("results/latency.svg")).expect("made");
+    assert!(chart.contains("4-disk"), "{chart}");
+}
+
+#[test]
 fn usage_errors_are_explained() {
     let project = project();
     assert_output(&report(project.path(), &["--site", "results"]), 2, &["name another folder"]);
