@@ -11,7 +11,7 @@ use quorate_tables::table::LeafRequest;
 use quorate_tables::{Command, PrefetchSet};
 
 use super::context::Context;
-use super::read_ahead::ReadAhead;
+use super::read_ahead::{Load, ReadAhead};
 use super::replay_forecast::ReplayForecast;
 use crate::message::{ReadItem, Reads};
 
@@ -128,6 +128,10 @@ impl Paging {
             return Some(CommandLeaves { is_exact });
         }
 
+        self.read_ahead.on_miss(cx.batches.position(), |offset| {
+            !self.requests.contains(offset)
+                && self.leaves.iter().any(|leaf| leaf.offset() == offset)
+        });
         self.last_miss_index = self.last_miss_index.max(cx.batches.applied());
         self.prefetch_for_batch(cx.batches.position().index);
         self.requests.request_urgent(Some(Waiter::Command), &self.leaves);
@@ -152,10 +156,10 @@ impl Paging {
 
             self.leaves.clear();
             cx.machine.request_leaves(&command, &mut self.leaves, meter);
-            if !self.leaves.is_empty() {
+            if let Some(leaf_offset) = self.leaves.first().map(LeafRequest::offset) {
                 self.last_miss_index = position.index;
                 let bytes = self.prefetch_for_batch(position.index);
-                self.read_ahead.add_load(position, bytes);
+                self.read_ahead.add_load(Load { position, leaf_offset, bytes });
             }
         }
         has_advanced
@@ -334,6 +338,10 @@ struct LeafRequests {
 impl LeafRequests {
     fn awaited(&self, waiter: Waiter) -> &BTreeSet<u64> {
         &self.awaited_offsets[waiter as usize]
+    }
+
+    fn contains(&self, offset: u64) -> bool {
+        self.offsets.contains(&offset)
     }
 
     fn is_awaited(&self, offset: u64) -> bool {
