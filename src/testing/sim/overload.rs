@@ -47,6 +47,8 @@ const MEASURED_TIME: Nanos = Nanos(800_000_000);
 const SHARING_TIME: Nanos = Nanos(5_000_000_000);
 /// The wait that invariant 53 allows besides two commands.
 const WAIT_MAX: Nanos = Nanos(15_000_000);
+/// With this weight, each of 100 connections waits for seconds beside another heavy client.
+const LOWEST_WEIGHT: f64 = 0.01;
 
 /// A surge offers this multiple of the capacity for `SURGE_TIME`. Its requests time out after
 /// `SURGE_TIMEOUT`, and the cluster has `RECOVERY_TIME` afterwards.
@@ -204,23 +206,33 @@ impl Script<'_> {
         let narrow = ClientConfig { connection_count: 1, ..neighbour.config.clone() };
         let wide = ClientConfig { connection_count: 100, machine: 2, ..neighbour.config };
         let weight = *self.rng.pick(&[1, 1, 3]);
-        self.set_weight(&wide, weight);
+        self.set_weight(&wide, weight as f64);
 
-        let clients = [self.connect(narrow)?, self.connect(wide)?];
+        let clients = [self.connect(narrow)?, self.connect(wide.clone())?];
         self.set_pace(clients[0], Pace::Closed { depth: 100 });
         self.set_pace(clients[1], Pace::Closed { depth: 4 });
 
         self.sleep(ADAPTATION_TIME)?;
         let period = self.sleep(if kind == Kind::Scans { SHARING_TIME } else { MEASURED_TIME })?;
-        let [narrow, wide] = clients.map(|index| self.client(index).completed_in(&period));
+        let counts = clients.map(|index| self.client(index).completed_in(&period));
 
         let figures = format!(
-            "1 connection completes {narrow} {kind:?}, and 100 of weight {weight} complete {wide}"
+            "1 connection completes {} {kind:?}, and 100 of weight {weight} complete {}",
+            counts[0], counts[1]
         );
         self.report(&figures);
-        let narrow = weight * narrow;
-        ensure!(5 * narrow.abs_diff(wide) < narrow.max(wide), "54: {figures}");
+        let shares = [weight * counts[0], counts[1]];
+        ensure!(5 * shares[0].abs_diff(shares[1]) < shares[0].max(shares[1]), "54: {figures}");
         self.world.env.stats.shared_nodes += 1;
+
+        self.check_long_waits(&wide)
+    }
+
+    /// Invariant 55: connections keep their sessions and leases while they wait for longer than the
+    /// timeout. The clients check that themselves.
+    fn check_long_waits(&mut self, client: &ClientConfig) -> Result<()> {
+        self.set_weight(client, LOWEST_WEIGHT);
+        self.sleep(Nanos(2 * TTL.0))?;
         Ok(())
     }
 
@@ -438,7 +450,7 @@ impl Script<'_> {
         Ok(index)
     }
 
-    fn set_weight(&mut self, client: &ClientConfig, weight: usize) {
+    fn set_weight(&mut self, client: &ClientConfig, weight: f64) {
         let name = address(client.address()).ip().to_string();
         let weight = weight.to_string().parse().expect("the weight is in range");
 
