@@ -187,6 +187,25 @@ fn deletions_keep_the_memory_budget_and_free_the_disk() {
 }
 
 #[test]
+#[ignore = "slow: writes a state of 400 MiB"]
+fn large_values_after_small_ones_keep_the_memory_budget() {
+    let dir = temp_dir();
+    let mut server = Server::new(&dir.join("node"));
+    server.set("memory", "256M").start();
+    let mut client = server.client();
+
+    // Evicting the small values leaves holes in the heap, into which no large value fits.
+    for first in (1000..150_000u32).step_by(100) {
+        let puts = (first..first + 100).map(|key| put_op(key.to_be_bytes(), value(key, 1024)));
+        client.batch(&puts.collect::<Vec<_>>()).unwrap();
+    }
+    write_values(&mut client, 250, 1_000_000);
+
+    let peak_mib = server.memory_kib("VmHWM") >> 10;
+    assert!(peak_mib <= 282, "{peak_mib} MiB were resident");
+}
+
+#[test]
 #[ignore = "slow: writes a state of 250 MiB"]
 fn a_follower_that_cannot_write_checkpoints_keeps_the_memory_budget() {
     let cluster = Cluster::start_with(quorate(&[]), &["--memory", "128M"]);

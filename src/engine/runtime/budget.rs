@@ -7,11 +7,13 @@
 
 mod heap;
 mod padded;
+mod trim;
 
 use std::path::Path;
 
 pub use heap::{CountingAllocator, count_in_batches, decay_peak};
 use quorate_pipeline::node::Tuning;
+pub use trim::start_trim_thread;
 
 /// The smallest memory budget, in bytes, with which a node can work.
 pub const BUDGET_MIN: u64 = 128 << 20;
@@ -75,6 +77,7 @@ pub fn apply(budget_bytes: u64, tuning: &mut Tuning) {
     // Reserve a tenth for fragmentation, and for allocations made while leaves are being evicted.
     let heap_bytes = (budget_bytes - FIXED_OVERHEAD) / 10 * 9;
     heap::configure(heap_bytes, budget_bytes / 128);
+    trim::configure(budget_bytes);
 
     let limits = &mut tuning.checkpoints;
     limits.memory_budget = heap_bytes;

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::padded::{self, is_padded};
+use super::trim;
 
 /// An event loop adds its thread-local count of allocated bytes to `SMALL_BYTES` once that count
 /// has changed by this much.
@@ -98,8 +99,13 @@ fn block_cache() -> MutexGuard<'static, BlockCache> {
 }
 
 #[inline]
+pub(super) fn is_compact() -> bool {
+    IS_COMPACT.load(Ordering::Relaxed)
+}
+
+#[inline]
 fn is_cacheable(size: usize) -> bool {
-    (LARGE_ALLOC_BYTES..=CACHED_SIZE_MAX).contains(&size) && IS_COMPACT.load(Ordering::Relaxed)
+    (LARGE_ALLOC_BYTES..=CACHED_SIZE_MAX).contains(&size) && is_compact()
 }
 
 /// Adds the memory that glibc uses for a block of `size` bytes to the counts (`sign` is 1), or
@@ -252,6 +258,7 @@ pub fn allocated() -> u64 {
     if used_bytes > COMPACT_THRESHOLD.load(Ordering::Relaxed) {
         COMPACT_THRESHOLD.store(i64::MAX, Ordering::Relaxed);
         enable_compact_mode();
+        trim::wake();
     }
 
     let estimate = (small_bytes + peak).min(ESTIMATE_MAX.load(Ordering::Relaxed));

@@ -222,7 +222,7 @@ impl<'a> Node<'a> {
         Ok(threads)
     }
 
-    /// Starts the doors' workers, the setup hooks' threads, and the one that prefaults memory.
+    /// Starts the doors' workers, the setup hooks' threads, and those that manage the heap.
     fn start_helper_threads(&mut self) -> io::Result<()> {
         let edge_wakers: Vec<_> =
             (0..self.edges.len()).map(|index| self.waker(Endpoint::Edge(index))).collect();
@@ -245,7 +245,8 @@ impl<'a> Node<'a> {
         for HelperThread { name, run } in self.helper_threads.drain(..) {
             threads::spawn(name, run)?;
         }
-        memory::start_prefault_thread()
+        memory::start_prefault_thread()?;
+        budget::start_trim_thread()
     }
 
     fn loop_setup(
