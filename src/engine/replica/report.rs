@@ -30,6 +30,13 @@ impl LogReport {
         self.first_unknown.is_none() && !self.is_stateless
     }
 
+    /// Whether the voter would be intact once a leader has sent it the batches after `base`.
+    pub fn is_intact_up_to(&self, base: Index) -> bool {
+        !self.is_stateless
+            && self.last_entry.index >= base
+            && self.first_unknown.is_none_or(|lost_index| lost_index > base)
+    }
+
     /// The state of the voter's slot at `lost_index`, or `None` if the report does not determine
     /// it. The voter rejects leaders of earlier epochs, so an absent batch stays absent. The voter
     /// knows the end of its log even if it has lost earlier batches.

@@ -73,11 +73,10 @@ impl Replica {
         }
 
         // A node that has lost its snapshot must lead if the only node with an intact snapshot
-        // cannot be elected because its log is too short (simulator seed 5100002789).
+        // cannot be elected because it lacks batches that this log has.
         let base = self.log.base().index;
-        let has_intact_voter =
-            received_reports().any(|report| report.is_intact() && report.last_entry.index >= base);
-        let must_lead = self.is_stateless() && has_intact_voter;
+        let has_successor = received_reports().any(|report| report.is_intact_up_to(base));
+        let must_lead = self.is_stateless() && has_successor;
         self.election.data_loss_mut().allow_stateless_leader(must_lead);
 
         let details: Vec<String> =

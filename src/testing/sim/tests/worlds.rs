@@ -157,6 +157,11 @@ fn a_voter_that_repairs_its_own_removal_does_not_campaign() {
 }
 
 #[test]
+fn a_node_without_a_state_leads_to_repair_the_log_of_the_only_node_with_one() {
+    assert_eq!(run(Scenario::Plain, 74_000_657, false).failure, None);
+}
+
+#[test]
 fn heavy_neighbour() {
     check(Scenario::Overload, 24..=24);
 }
