@@ -175,14 +175,14 @@ fn unloadable_snapshot_is_requested_again() {
 }
 
 /// Creates one replica of a cluster with three voters. `slots` has the state of each log slot after
-/// `base`. If `base` is not 0, the snapshot at `base` is lost.
+/// `base`. If `base` is not 0, the snapshot at `base` is lost. A torn slot has lost its header too.
 fn replica_with_losses(id: u8, base: usize, slots: &[SlotState]) -> Replica {
     let batches = batch_chain(8);
-    let headers = batches[base..]
-        .iter()
-        .map(|batch| Some(*batch.header()))
-        .zip(slots.iter().copied())
-        .collect();
+    let recover = |(batch, &slot): (&Batch, &SlotState)| {
+        let has_header = slot != SlotState::Unknown { torn: true };
+        (has_header.then(|| *batch.header()), slot)
+    };
+    let headers = batches[base..].iter().zip(slots).map(recover).collect();
     let mut recovered = recovered_state(id, 3, headers);
     if base > 0 {
         recovered.hard_state.base = Base::from_header(batches[base - 1].header());
@@ -209,6 +209,30 @@ fn a_stateless_node_leads_until_a_node_with_a_state_has_the_log() {
     let index = cluster.propose(NodeId(2));
     cluster.run(1_000);
     assert!(index > Index(8) && cluster.nodes.iter().all(|node| node.commit() >= index));
+}
+
+/// Tries each length of that third log, with each damaged batch that another log still has.
+#[test]
+fn a_stateless_node_repairs_the_log_of_the_only_node_with_a_state() {
+    let present = SlotState::Present;
+    for (len, lost_index) in (4..=8).flat_map(|len| (4..=len).map(move |index| (len, index))) {
+        for torn in [false, true] {
+            let mut slots = vec![present; len];
+            slots[lost_index - 1] = SlotState::Unknown { torn };
+
+            let mut cluster = Cluster::new(3);
+            cluster.nodes = vec![
+                replica_with_losses(1, 4, &[present; 4]),
+                replica_with_losses(2, 0, &slots),
+                replica_with_losses(3, 3, &[present; 5]),
+            ];
+            cluster.disk = batch_chain(8);
+            cluster.run(20_000);
+
+            let has_leader = cluster.node(NodeId(2)).is_leader();
+            assert!(has_leader, "batch {lost_index} of {len} is lost, torn: {torn}");
+        }
+    }
 }
 
 /// Checks that a node that cannot lead grants the pre-vote of an electable node, even if their logs
