@@ -54,7 +54,8 @@ pub type TlsConfig = Arc<rustls::ClientConfig>;
 /// The directory of the running test's build profile, such as `target/debug`.
 fn build_dir() -> PathBuf {
     let test_program = std::env::current_exe().unwrap();
-    test_program.ancestors().nth(2).unwrap().to_owned()
+    let artifacts = test_program.ancestors().find(|dir| dir.ends_with("build"));
+    artifacts.and_then(Path::parent).expect("Cargo keeps tests in PROFILE/build").to_owned()
 }
 
 /// The `quorate` binary that Cargo has built with the running test, unless `QUORATE_PROGRAM` names

@@ -124,7 +124,7 @@ fn speaks_tls(server: SocketAddr) -> Option<bool> {
 /// Builds a TLS ClientHello. The message does not depend on the trusted roots, so the root store is
 /// empty.
 fn client_hello() -> Option<Vec<u8>> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = quorate_tls::provider();
     let config =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().ok()?;
     let config = config.with_root_certificates(RootCertStore::empty()).with_no_client_auth();

@@ -51,7 +51,7 @@ impl DatagramSockets {
     pub fn receive(&mut self, index: usize) -> Datagrams {
         self.receive_buffer.resize(BATCH_MAX * DATAGRAM_BYTES_MAX, 0);
         let mut batch = MessageBatch::new();
-        for buf in self.receive_buffer.chunks_exact_mut(DATAGRAM_BYTES_MAX) {
+        for buf in self.receive_buffer.as_chunks_mut::<DATAGRAM_BYTES_MAX>().0 {
             batch.add(RawAddr::EMPTY, LocalAddr::for_receive(), buf.as_mut_ptr(), buf.len());
         }
 
@@ -68,8 +68,8 @@ impl DatagramSockets {
         let count = result.max(0) as usize;
 
         let mut received = std::mem::take(&mut self.spare_list);
-        let buffers = self.receive_buffer.chunks_exact(DATAGRAM_BYTES_MAX);
-        for (batch_index, buf) in buffers.take(count).enumerate() {
+        let (buffers, _) = self.receive_buffer.as_chunks::<DATAGRAM_BYTES_MAX>();
+        for (batch_index, buf) in buffers.iter().take(count).enumerate() {
             if let Some((endpoints, len)) = batch.received(batch_index) {
                 received.push(endpoints, |out| out.extend_from_slice(&buf[..len]));
             }

@@ -50,7 +50,9 @@ pub struct TlsError {
     pub reason: String,
 }
 
-fn provider() -> Arc<CryptoProvider> {
+/// Returns the cryptographic algorithms of all TLS connections.
+#[expect(deprecated, reason = "ring has no post-quantum key exchange; see src/decisions.md")]
+pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 

@@ -188,7 +188,7 @@ impl Frame {
         page: &'a [u8],
     ) -> impl Iterator<Item = (BatchHeader, BatchLocation)> + 'a {
         let entries = &page[FIXED_BYTES..FIXED_BYTES + self.count as usize * ENTRY_BYTES];
-        entries.chunks_exact(ENTRY_BYTES).filter_map(|entry| {
+        entries.as_chunks::<ENTRY_BYTES>().0.iter().filter_map(|entry| {
             let header = BatchHeader::decode(entry).ok()?;
             let location = BatchLocation {
                 file: u32_at(entry, BATCH_HEADER_BYTES),

@@ -193,7 +193,7 @@ class World:
         ]
         subprocess.run(
             [
-                packages.need("javac", "a JDK, 17 or newer"),
+                packages.need("javac", "a JDK, 25 or newer"),
                 *options,
                 *(HERE / name for name in sources),
             ],

@@ -261,7 +261,7 @@ impl GrpcConnection {
     }
 
     fn on_settings(&mut self, frame: &Frame<'_>, out: &mut Vec<u8>) -> Result<(), DecodeError> {
-        for entry in frame.body.chunks_exact(6) {
+        for entry in frame.body.as_chunks::<6>().0 {
             let value = u32::from_be_bytes([entry[2], entry[3], entry[4], entry[5]]);
             match u16::from_be_bytes([entry[0], entry[1]]) {
                 setting::INITIAL_WINDOW_SIZE if self.max_message_len > value as usize => {

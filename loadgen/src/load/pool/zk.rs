@@ -120,7 +120,8 @@ fn put_multi_header(kind: i32, is_last: bool, out: &mut Vec<u8>) {
 /// have code 0.
 fn first_error(body: &[u8]) -> i32 {
     const RESULT_LEN: usize = 4 + 1 + 4 + 4;
-    let errors = body.chunks_exact(RESULT_LEN).take_while(|op| i32_at(op, 0) == -1);
+    let (results, _) = body.as_chunks::<RESULT_LEN>();
+    let errors = results.iter().take_while(|&op| i32_at(op, 0) == -1);
     errors.map(|op| i32_at(op, RESULT_LEN - 4)).find(|code| *code != 0).unwrap_or(0)
 }
 

@@ -64,7 +64,7 @@ impl Charge {
         };
 
         let fits = extra_bytes == 0
-            || used_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, try_add).is_ok();
+            || used_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, try_add).is_ok();
         if fits {
             self.bytes += extra_bytes;
         }

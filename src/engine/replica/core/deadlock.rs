@@ -42,7 +42,7 @@ impl Replica {
     fn report_of(&self, member: &Member) -> Option<LogReport> {
         let ballot = self.election.as_candidate()?;
         if member.id == self.options.node_id {
-            return Some(self.log_report()).filter(|_| member.has_incarnation(self.incarnation()));
+            return member.has_incarnation(self.incarnation()).then(|| self.log_report());
         }
         ballot.report_of(member)
     }

@@ -93,9 +93,9 @@ pub fn merge<'a>(heatmaps: impl Iterator<Item = &'a Value>, wall_s: u64) -> Valu
         let Some(column_id) = column[0].as_u64() else { continue };
         let rows = totals.entry(column_id).or_insert_with(|| vec![0; ROWS]);
         let pairs: Vec<u64> = super::json::items(&column[1]).filter_map(Value::as_u64).collect();
-        for pair in pairs.chunks_exact(2) {
-            if let Some(cell) = rows.get_mut(pair[0] as usize) {
-                *cell += pair[1];
+        for &[row, count] in pairs.as_chunks().0 {
+            if let Some(cell) = rows.get_mut(row as usize) {
+                *cell += count;
             }
         }
     }

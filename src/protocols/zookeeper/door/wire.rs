@@ -167,9 +167,9 @@ pub fn password(session: u64) -> [u8; 16] {
     const MASK: u64 = (1 << 48) - 1;
     let mut seed = (session ^ 0xb341_5c00 ^ MULTIPLIER) & MASK;
     let mut password = [0; 16];
-    for chunk in password.chunks_exact_mut(4) {
+    for chunk in password.as_chunks_mut().0 {
         seed = (seed.wrapping_mul(MULTIPLIER).wrapping_add(0xb)) & MASK;
-        chunk.copy_from_slice(&((seed >> 16) as u32).to_le_bytes());
+        *chunk = ((seed >> 16) as u32).to_le_bytes();
     }
     password
 }

@@ -3,6 +3,6 @@
   <groupId>quorate</groupId><artifactId>interop-etcd</artifactId><version>1</version>
   <dependencies>
     <dependency><groupId>io.etcd</groupId><artifactId>jetcd-core</artifactId>
-      <version>0.8.5</version></dependency>
+      <version>0.8.7</version></dependency>
   </dependencies>
 </project>

@@ -371,7 +371,7 @@ fn check_power_losses(seed_count: u64, min_events: usize) {
                 let offset =
                     if corrupts_body { location.body_offset() } else { location.frame_offset() };
                 corrupt_page(&mut disk, location.file, offset, &mut rng);
-                corrupted_index = Some(world.acked).filter(|_| corrupts_body);
+                corrupted_index = corrupts_body.then_some(world.acked);
             }
             if rng.chance(0.3) {
                 let copy = rng.below(COPIES as u64) as usize;

@@ -80,7 +80,7 @@ fn branches_have_two_children_or_more() {
         let pairs =
             (0..count).map(|n| ([&n.to_be_bytes()[..], &[0; 1000]].concat(), vec![0; 2500]));
         let file = write_database(&[bucket("a", pairs)]);
-        for page in file.chunks_exact(PAGE_BYTES) {
+        for page in file.as_chunks::<PAGE_BYTES>().0 {
             let header = format::Header::decode(page).unwrap();
             let is_valid = header.count >= 2 && header.overflow == 0;
             assert!(header.kind != format::BRANCH_PAGE || is_valid, "{count} keys: {header:?}");
