@@ -61,7 +61,7 @@ pub use adapter::{AnyDoor, EdgeAccess, SessionKey};
 pub use addresses::ConnectionCounts;
 pub use admission::{
     Admission, CONTENTION_TIME, Choice, Conditions, ContentionDetector, DELAY_MAX, NodeAdmission,
-    Resource, Weight, Weights, WriteCost,
+    Payer, Resource, Weight, Weights, WriteCost,
 };
 pub use budget::{Budget, Charge};
 pub use cluster_view::ClusterView;

@@ -49,6 +49,9 @@ const SHARING_TIME: Nanos = Nanos(5_000_000_000);
 const WAIT_MAX: Nanos = Nanos(15_000_000);
 /// With this weight, each of 100 connections waits for seconds beside another heavy client.
 const LOWEST_WEIGHT: f64 = 0.01;
+/// The connections of a client that opens a new session for each request. With more, a session could
+/// wait for so long that the node rejects it.
+const SHORT_CONNECTION_COUNT: usize = 25;
 
 /// A surge offers this multiple of the capacity for `SURGE_TIME`. Its requests time out after
 /// `SURGE_TIMEOUT`, and the cluster has `RECOVERY_TIME` afterwards.
@@ -155,7 +158,12 @@ impl Script<'_> {
 
     /// Invariant 53: a heavy client delays a light one by at most two commands and `WAIT_MAX`.
     fn check_neighbour(&mut self, kind: Kind) -> Result<()> {
-        let neighbour = Neighbour::random(kind, &mut self.rng, &self.nodes);
+        let mut neighbour = Neighbour::random(kind, &mut self.rng, &self.nodes);
+        if self.has_short_connections() && kind != Kind::Reconnects {
+            let count = &mut neighbour.config.connection_count;
+            *count = SHORT_CONNECTION_COUNT.min(*count);
+            neighbour.pace = Pace::Reconnect;
+        }
         self.prepare(&neighbour)?;
         let lone_latency = self.lone_latency(&neighbour)?;
         let heavy = self.connect(neighbour.config.clone())?;
@@ -204,28 +212,36 @@ impl Script<'_> {
         self.prepare(&neighbour)?;
 
         let narrow = ClientConfig { connection_count: 1, ..neighbour.config.clone() };
-        let wide = ClientConfig { connection_count: 100, machine: 2, ..neighbour.config };
+        let reconnects = self.has_short_connections();
+        let connection_count = if reconnects { SHORT_CONNECTION_COUNT } else { 100 };
+        let wide = ClientConfig { connection_count, machine: 2, ..neighbour.config };
         let weight = *self.rng.pick(&[1, 1, 3]);
         self.set_weight(&wide, weight as f64);
 
         let clients = [self.connect(narrow)?, self.connect(wide.clone())?];
         self.set_pace(clients[0], Pace::Closed { depth: 100 });
-        self.set_pace(clients[1], Pace::Closed { depth: 4 });
+        self.set_pace(
+            clients[1],
+            if reconnects { Pace::Reconnect } else { Pace::Closed { depth: 4 } },
+        );
 
         self.sleep(ADAPTATION_TIME)?;
         let period = self.sleep(if kind == Kind::Scans { SHARING_TIME } else { MEASURED_TIME })?;
         let counts = clients.map(|index| self.client(index).completed_in(&period));
 
         let figures = format!(
-            "1 connection completes {} {kind:?}, and 100 of weight {weight} complete {}",
+            "1 connection completes {} {kind:?}, and {connection_count} of weight {weight} complete {}",
             counts[0], counts[1]
         );
         self.report(&figures);
         let shares = [weight * counts[0], counts[1]];
-        ensure!(5 * shares[0].abs_diff(shares[1]) < shares[0].max(shares[1]), "54: {figures}");
+        let is_equal = 5 * shares[0].abs_diff(shares[1]) < shares[0].max(shares[1]);
+        let pays_for_reconnects = reconnects && (shares[0] / 5..shares[0]).contains(&shares[1]);
+        ensure!(is_equal || pays_for_reconnects, "54: {figures}");
         self.world.env.stats.shared_nodes += 1;
 
-        self.check_long_waits(&wide)
+        // A node may reject the new sessions of a client that waits so long.
+        if reconnects { Ok(()) } else { self.check_long_waits(&wide) }
     }
 
     /// Invariant 55: connections keep their sessions and leases while they wait for longer than the
@@ -304,6 +320,11 @@ impl Script<'_> {
 
 /// The steps that the experiments share.
 impl Script<'_> {
+    /// Whether the heavy client connects anew for each request.
+    fn has_short_connections(&self) -> bool {
+        self.world.env.seed / 10 % 10 >= 8
+    }
+
     /// Writes the keys, starts the light clients, and measures them alone.
     fn prepare(&mut self, neighbour: &Neighbour) -> Result<()> {
         self.world.env.log(|| format!("{neighbour:?}"));

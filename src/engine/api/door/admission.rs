@@ -18,6 +18,7 @@
 mod arrivals;
 mod contention;
 mod estimate;
+mod first_writes;
 mod node;
 mod order;
 mod share;
@@ -27,6 +28,7 @@ mod weights;
 mod window;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
 pub use contention::{Activity, CONTENTION_TIME, ContentionDetector};
@@ -39,7 +41,7 @@ pub use share::Share;
 use share::{Grant, Position};
 pub use weights::{Weight, Weights};
 
-use crate::accounts::{AccountTable, ClientId, ConnectionAccounts};
+use crate::accounts::{Account, AccountTable, ClientId, ConnectionAccounts, Ledger, Ticket};
 
 /// A door rejects a request that has waited this long for its turn, if its protocol allows that.
 pub const DELAY_MAX: Nanos = Nanos(1_000_000_000);
@@ -53,6 +55,13 @@ const LARGE_WORK: u64 = TURN / 4;
 /// A grant for small requests covers this much work, so that a pipeline is not scheduled request by
 /// request.
 const GRANT_WORK: u64 = TURN / 8;
+
+/// A connection is *new* until it has issued this many requests for a resource. It pays for the
+/// expensive requests of its client's other connections, because those may have closed.
+const NEW_REQUEST_COUNT: u8 = 4;
+
+/// The number of clients whose expensive requests a node remembers.
+const CLIENTS_MAX: usize = 1024;
 
 /// The least work assumed for a read of a watch's history. The sizes of these reads vary widely, so
 /// only a few dozen may be pending on a contended node.
@@ -137,6 +146,14 @@ impl Estimate {
     }
 }
 
+/// A write that has been issued.
+#[derive(Clone, Copy, Debug)]
+struct IssuedWrite {
+    estimate: Estimate,
+    /// For a new connection, the estimate without the history of its client.
+    first_write_work: Option<NonZeroU32>,
+}
+
 /// A connection whose next request waits.
 #[derive(Clone, Copy, Debug)]
 struct Waiter {
@@ -176,6 +193,21 @@ pub(super) struct Applicant<'a> {
     pub connection_accounts: &'a ConnectionAccounts,
 }
 
+impl<'a> Applicant<'a> {
+    fn account(&self) -> &'a Account {
+        self.accounts.get(self.accounts.of_connection(self.connection_accounts))
+    }
+}
+
+/// The connection whose request has completed.
+pub struct Payer<'a> {
+    pub now: Nanos,
+    /// `None` if the connection has closed.
+    pub share: Option<&'a mut Share>,
+    pub ledger: &'a Ledger,
+    pub ticket: Ticket,
+}
+
 /// What a write has really taken, apart from the work of its edge.
 #[derive(Clone, Copy, Debug)]
 pub struct WriteCost {
@@ -208,8 +240,8 @@ pub struct Admission {
     /// Whether the node's view of this edge is out of date.
     has_changed: bool,
 
-    /// The estimate for each pending write, oldest first.
-    pending_writes: VecDeque<Estimate>,
+    /// Oldest first.
+    pending_writes: VecDeque<IssuedWrite>,
     completed_write_count: u64,
     /// The end of the pause after a large write, as of the last report.
     large_writes_resume_at: Nanos,
@@ -225,12 +257,13 @@ pub struct Admission {
 impl Admission {
     #[inline]
     pub(super) fn admit_write(&mut self, applicant: Applicant<'_>, size_bytes: usize) -> bool {
-        let share = &mut *applicant.share;
-        if share.is_waiting_for(Resource::Writes) {
+        if applicant.share.is_waiting_for(Resource::Writes) {
             return false;
         }
 
-        let estimate = share.writes.estimate(size_bytes, self.completed_write_count);
+        let client = || *applicant.account().client();
+        let estimate = self.estimate_write(applicant.now, client, applicant.share, size_bytes);
+        let share = &mut *applicant.share;
         let class = Class::of_write(estimate.work());
         let has_grant = share
             .grant
@@ -242,6 +275,22 @@ impl Admission {
         }
         self.enqueue(applicant, class, estimate);
         false
+    }
+
+    #[inline]
+    fn estimate_write(
+        &self,
+        now: Nanos,
+        client: impl FnOnce() -> ClientId,
+        share: &Share,
+        size_bytes: usize,
+    ) -> Estimate {
+        let mut estimate = share.writes.estimate(size_bytes, self.completed_write_count);
+        if share.is_new(Resource::Writes) && self.conditions.is_contended {
+            let work_min = self.node.lock().first_writes.work_min(now, &client());
+            estimate.work = estimate.work.max(work_min);
+        }
+        estimate
     }
 
     #[inline]
@@ -299,16 +348,20 @@ impl Admission {
     /// Does nothing if the connection already waits for this resource.
     #[cold]
     fn enqueue(&mut self, applicant: Applicant<'_>, class: Class, estimate: Estimate) {
-        let Applicant { now, conn, share, accounts, connection_accounts } = applicant;
+        let account = applicant.account();
+        let Applicant { now, conn, share, .. } = applicant;
         let resource = class.resource();
         if share.is_waiting_for(resource) {
             return;
         }
 
-        let account = accounts.get(accounts.of_connection(connection_accounts));
         let mut node = self.node.lock();
         let factor = node.add_waiter(resource, account);
-        share.begin_wait(resource, node.virtual_time(resource), factor);
+        let start_time = match share.is_new(resource) {
+            true => node.start_time(resource, account.client()),
+            false => node.virtual_time(resource),
+        };
+        share.begin_wait(resource, start_time, factor);
         drop(node);
 
         let is_backlogged = share.grant_for(resource).is_some();
@@ -325,7 +378,12 @@ impl Admission {
             Some(estimate) => estimate,
             None => share.writes.estimate(command_bytes, self.completed_write_count),
         };
-        self.pending_writes.push_back(estimate);
+        let first_write_work = share.is_new(Resource::Writes).then(|| {
+            share.writes.estimate(estimate.size_bytes as usize, self.completed_write_count).work
+        });
+        let first_write_work = first_write_work.and_then(NonZeroU32::new);
+        self.pending_writes.push_back(IssuedWrite { estimate, first_write_work });
+
         let number = self.completed_write_count + self.pending_writes.len() as u64;
         share.writes.on_write(number, kind, estimate.size_bytes);
 
@@ -356,49 +414,79 @@ impl Admission {
     }
 }
 
-/// Methods with which the edge reports costs. A `share` is `None` if its connection has closed.
+/// Methods with which the edge reports costs.
 impl Admission {
     /// Ends the oldest pending write. `cost` is `None` if its outcome is unknown.
     #[inline]
     pub fn on_write_completed(
         &mut self,
         conn: ConnId,
-        share: Option<&mut Share>,
+        mut payer: Payer<'_>,
         cost: Option<WriteCost>,
     ) {
-        let estimate = self.pending_writes.pop_front().expect("each pending write has one");
+        let write = self.pending_writes.pop_front().expect("each pending write has one");
+        let estimate = write.estimate;
         self.load.remove_write(estimate.work());
         self.completed_write_count += 1;
         self.has_changed = true;
 
         let Some(cost) = cost else { return };
         self.completions.add_write(cost);
-        let Some(share) = share else { return };
 
-        let work = share.writes.settle(estimate.size_bytes, cost.work);
+        let work = match &mut payer.share {
+            Some(share) => share.writes.settle(estimate.size_bytes, cost.work),
+            None => cost.work as u64,
+        };
+        if work >= LARGE_WORK || write.first_write_work.is_some() {
+            self.charge_client(&payer, write, work);
+        }
+
+        let Some(share) = payer.share else { return };
         share.charge(Resource::Writes, work.cast_signed() - i64::from(estimate.work));
         if share.position(Resource::Writes).is_some_and(|place| place.class == Class::LargeWrite) {
-            self.estimate_again(conn, share);
+            self.estimate_again(payer.now, conn, share);
+        }
+    }
+
+    /// Charges the client for a write that is large, or that a new connection has sent.
+    #[cold]
+    fn charge_client(&self, payer: &Payer<'_>, write: IssuedWrite, work: u64) {
+        self.add_debt(payer, Resource::Writes, work.saturating_sub(write.estimate.work()));
+
+        if write.first_write_work.is_some_and(|own| work >= u64::from(own.get()) + LARGE_WORK) {
+            let client = *payer.ledger.account(payer.ticket).client();
+            let work = work.try_into().unwrap_or(u32::MAX);
+            self.node.lock().first_writes.record(payer.now, client, work);
+        }
+    }
+
+    /// Lets the client's new connections wait for work that a request has taken beyond its estimate.
+    fn add_debt(&self, payer: &Payer<'_>, resource: Resource, work: u64) {
+        if work > 0 && self.conditions.is_contended {
+            self.node.lock().add_debt(resource, payer.ledger.account(payer.ticket), work);
         }
     }
 
     /// A waiting write may have looked large only because its connection's costs were unknown.
     #[cold]
-    fn estimate_again(&mut self, conn: ConnId, share: &mut Share) {
+    fn estimate_again(&mut self, now: Nanos, conn: ConnId, share: &mut Share) {
         let waiter = self.remove(conn, share, Resource::Writes).expect("the connection waits");
         let size_bytes = waiter.estimate.size_bytes as usize;
-        let estimate = share.writes.estimate(size_bytes, self.completed_write_count);
+        let estimate = self.estimate_write(now, || waiter.client, share, size_bytes);
         self.insert(conn, share, Class::of_write(estimate.work()), Waiter { estimate, ..waiter });
     }
 
     /// Ends a read for which `on_read` has returned `estimated_work`.
-    pub fn on_scan_completed(
-        &mut self,
-        now: Nanos,
-        share: Option<&mut Share>,
-        estimated_work: u32,
-        work: usize,
-    ) {
+    pub fn on_scan_completed(&mut self, payer: Payer<'_>, estimated_work: u32, work: usize) {
+        if work as u64 >= GRANT_WORK {
+            self.add_debt(
+                &payer,
+                Resource::Scans,
+                (work as u64).saturating_sub(estimated_work.into()),
+            );
+        }
+
+        let Payer { now, share, .. } = payer;
         self.load.scan_work = self.load.scan_work.saturating_sub(estimated_work.into());
         self.scan_progress_at = now;
         self.add_scan_work(now, work as u64, Nanos(work as u64 * READ_INTERVAL.0 / TURN));
@@ -571,7 +659,12 @@ impl Admission {
 
         let start_time = share.virtual_time(resource);
         let work = waiter.estimate.work();
-        self.node.lock().on_grant(resource, waiter.client, start_time, work);
+        let mut node = self.node.lock();
+        if share.is_new(resource) {
+            node.on_new_connection_grant(resource, waiter.client, work);
+        }
+        node.on_grant(resource, waiter.client, start_time, work);
+        drop(node);
 
         let free_work = if class == Class::LargeWrite { 1 } else { GRANT_WORK };
         share.grant = Some(Grant { class, free_work: [free_work; 2], may_step: true });

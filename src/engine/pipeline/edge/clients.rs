@@ -98,7 +98,7 @@ impl Clients {
         });
         if scan_work > 0 {
             let call_work = connections.work.total() - work_before;
-            connections.settle_scan(conn, scan_work, cost.work, call_work);
+            connections.settle_scan(conn, ticket, scan_work, cost.work, call_work);
         }
     }
 

@@ -4,6 +4,7 @@ use std::sync::{Mutex, MutexGuard};
 
 use quorate_base::{ConnId, Nanos};
 
+use super::first_writes::FirstWrites;
 use super::order::{FairOrder, VirtualTime};
 use super::weights::{TooManyWeights, Weight, Weights};
 use super::window::{LIMIT_MIN, Latencies, Window};
@@ -148,6 +149,7 @@ pub(super) struct State {
     /// The order for each `Resource`.
     orders: [FairOrder; 2],
     weights: Weights,
+    pub first_writes: FirstWrites,
 
     is_contended: bool,
     window: Window,
@@ -166,9 +168,29 @@ impl State {
         self.orders[resource as usize].virtual_time()
     }
 
+    pub fn start_time(&self, resource: Resource, client: &ClientId) -> VirtualTime {
+        self.orders[resource as usize].start_time(client)
+    }
+
+    pub fn add_debt(&mut self, resource: Resource, account: &Account, work: u64) {
+        let weight = self.weight(account);
+        self.orders[resource as usize].add_debt(*account.client(), weight, work);
+    }
+
+    /// Charges the work of a new connection to its client too. Call this before `on_grant`.
+    pub fn on_new_connection_grant(&mut self, resource: Resource, client: ClientId, work: u64) {
+        let order = &mut self.orders[resource as usize];
+        order.add_debt(client, order.weight_of_waiter(&client), work);
+    }
+
+    fn weight(&self, account: &Account) -> Weight {
+        self.weights.get(account.name())
+    }
+
     /// Returns the waiter's factor.
     pub fn add_waiter(&mut self, resource: Resource, account: &Account) -> f32 {
-        self.orders[resource as usize].add(*account.client(), self.weights.get(account.name()))
+        let weight = self.weight(account);
+        self.orders[resource as usize].add(*account.client(), weight)
     }
 
     pub fn remove_waiter(&mut self, resource: Resource, client: ClientId) {
@@ -270,8 +292,11 @@ impl State {
 
         let is_only_large_write =
             class == Class::LargeWrite && large_work == 0 && now >= self.large_writes_resume_at;
-        (fits || is_only_large_write)
-            && waiter.finish_time <= self.earliest_finish_time(resource).plus(ORDER_TOLERANCE)
+
+        // A connection may lag far behind the node, if its estimate was too high. It must not hold
+        // up the requests that are within their shares while it catches up.
+        let due_time = self.earliest_finish_time(resource).max(self.virtual_time(resource));
+        (fits || is_only_large_write) && waiter.finish_time <= due_time.plus(ORDER_TOLERANCE)
     }
 
     fn limit(&self, resource: Resource) -> u64 {

@@ -7,6 +7,7 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
+use super::CLIENTS_MAX;
 use super::weights::Weight;
 use crate::accounts::ClientId;
 
@@ -37,10 +38,10 @@ impl PartialOrd for VirtualTime {
     }
 }
 
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 struct WaitingClient {
     connection_count: u32,
-    weight: f64,
+    weight: Weight,
 }
 
 #[derive(Debug, Default)]
@@ -49,11 +50,33 @@ pub(super) struct FairOrder {
     weight_sum: f64,
     /// The time of a connection that has been waiting all along.
     virtual_time: VirtualTime,
+    /// The time at which each client has paid for its new connections, and for the estimates that
+    /// were too low.
+    debts: BTreeMap<ClientId, VirtualTime>,
 }
 
 impl FairOrder {
     pub fn virtual_time(&self) -> VirtualTime {
         self.virtual_time
+    }
+
+    /// The time at which a new connection of this client begins.
+    pub fn start_time(&self, id: &ClientId) -> VirtualTime {
+        self.debts.get(id).map_or(self.virtual_time, |time| self.virtual_time.max(*time))
+    }
+
+    /// Work is free while nobody waits.
+    pub fn add_debt(&mut self, id: ClientId, weight: Weight, work: u64) {
+        if self.is_empty() {
+            return;
+        }
+        if self.debts.len() >= CLIENTS_MAX {
+            self.debts.retain(|_, time| *time > self.virtual_time);
+        }
+
+        if self.debts.len() < CLIENTS_MAX || self.debts.contains_key(&id) {
+            self.debts.insert(id, self.start_time(&id).plus(work as f64 / weight.get()));
+        }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -62,11 +85,17 @@ impl FairOrder {
 
     /// Returns the factor of the new waiter.
     pub fn add(&mut self, id: ClientId, weight: Weight) -> f32 {
-        let client = self.clients.entry(id).or_default();
-        self.weight_sum += weight.get() - client.weight;
-        *client =
-            WaitingClient { connection_count: client.connection_count + 1, weight: weight.get() };
-        (f64::from(client.connection_count) / client.weight) as f32
+        let client = self.clients.entry(id).or_insert_with(|| {
+            self.weight_sum += weight.get();
+            WaitingClient { connection_count: 0, weight }
+        });
+        self.weight_sum += weight.get() - client.weight.get();
+        *client = WaitingClient { connection_count: client.connection_count + 1, weight };
+        (f64::from(client.connection_count) / weight.get()) as f32
+    }
+
+    pub fn weight_of_waiter(&self, id: &ClientId) -> Weight {
+        self.clients[id].weight
     }
 
     pub fn remove(&mut self, id: ClientId) {
@@ -74,7 +103,7 @@ impl FairOrder {
         client.connection_count -= 1;
 
         if client.connection_count == 0 {
-            self.weight_sum -= client.weight;
+            self.weight_sum -= client.weight.get();
             self.clients.remove(&id);
         }
         if self.clients.is_empty() {

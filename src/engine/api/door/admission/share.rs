@@ -3,7 +3,7 @@
 use super::arrivals::Arrivals;
 use super::estimate::{ScanEstimator, WriteEstimator};
 use super::order::VirtualTime;
-use super::{Class, Estimate, Purpose, Resource, TURN};
+use super::{Class, Estimate, NEW_REQUEST_COUNT, Purpose, Resource, TURN};
 
 /// A connection that has waited before may lag this far behind the virtual time of each `Resource`.
 /// It thus keeps its share although it leaves the queue between two requests, or while its client
@@ -33,6 +33,8 @@ struct Flow {
     factor: f32,
     /// Set while the connection waits.
     position: Option<Position>,
+    /// The number of issued requests. It saturates.
+    request_count: u8,
 }
 
 /// A connection's place in the queues of its edge.
@@ -73,6 +75,11 @@ impl Share {
     /// Returns whether the grant was used for a step.
     pub fn end_grant(&mut self) -> bool {
         self.grant.take().is_some_and(|grant| !grant.may_step)
+    }
+
+    #[inline]
+    pub(super) fn is_new(&self, resource: Resource) -> bool {
+        self.flows[resource as usize].request_count < NEW_REQUEST_COUNT
     }
 
     #[inline]
@@ -127,6 +134,9 @@ impl Share {
             self.flows[resource as usize].factor = 0.0;
         }
         self.charge(resource, work.cast_signed());
+
+        let count = &mut self.flows[resource as usize].request_count;
+        *count = count.saturating_add(1);
     }
 
     /// Advances the virtual time. `work` is negative if an estimate was too high.

@@ -4,9 +4,9 @@
 use std::net::IpAddr;
 
 use super::arrivals::Arrivals;
+use super::order::FairOrder;
 use super::window::{LIMIT_MIN, Latencies, Window};
 use super::*;
-use crate::accounts::Ledger;
 
 const WRITE_BYTES: usize = 100;
 const LATENCY: Nanos = Nanos(1_000_000);
@@ -26,6 +26,15 @@ struct Connection {
     work: usize,
     share: Share,
     completed_work: usize,
+    /// If set, the connection is replaced by a new one after this many writes.
+    writes_max: Option<usize>,
+    write_count: usize,
+}
+
+impl Connection {
+    fn has_write(&self) -> bool {
+        self.writes_max != Some(self.write_count)
+    }
 }
 
 /// An edge whose connections always have another request.
@@ -47,6 +56,8 @@ impl BusyEdge {
             work,
             share: Share::default(),
             completed_work: 0,
+            writes_max: None,
+            write_count: 0,
         };
         let connections = connections.into_iter().map(connect).collect();
 
@@ -80,8 +91,10 @@ impl BusyEdge {
     }
 
     fn write_while_admitted(&mut self, index: usize) {
-        while self.ask(index, |admission, applicant| admission.admit_write(applicant, WRITE_BYTES))
+        while self.connections[index].has_write()
+            && self.ask(index, |admission, applicant| admission.admit_write(applicant, WRITE_BYTES))
         {
+            self.connections[index].write_count += 1;
             self.admission.on_write(&mut self.connections[index].share, 1, WRITE_BYTES);
             self.pending.push_back(index);
         }
@@ -94,10 +107,18 @@ impl BusyEdge {
 
     fn complete_writes(&mut self, latency: Nanos) {
         while let Some(index) = self.pending.pop_front() {
-            let Connection { share, work, completed_work, .. } = &mut self.connections[index];
+            let Connection { accounts, share, work, completed_work, .. } =
+                &mut self.connections[index];
             let cost = WriteCost { latency, work: *work };
-            self.admission.on_write_completed(conn(index), Some(share), Some(cost));
+            let ticket = self.ledger.accounts.of_connection(accounts).into();
+            let payer = Payer { now: self.now, share: Some(share), ledger: &self.ledger, ticket };
+
+            self.admission.on_write_completed(conn(index), payer, Some(cost));
             *completed_work += *work;
+        }
+
+        for connection in self.connections.iter_mut().filter(|connection| !connection.has_write()) {
+            (connection.share, connection.write_count) = Default::default();
         }
     }
 
@@ -136,6 +157,46 @@ fn many_connections_get_one_share() {
 fn clients_share_work_and_not_requests() {
     let edge = BusyEdge::new([(1, 20_000), (2, 3_000_000)]);
     assert!((0.45..0.55).contains(&edge.first_share_of_writes()));
+}
+
+/// A client with one connection, and one whose 50 connections each close after a large write.
+fn edge_with_reconnects() -> BusyEdge {
+    let mut edge = BusyEdge::new([(1, 20_000)].into_iter().chain([(2, 3_000_000); 50]));
+    edge.connections[1..].iter_mut().for_each(|connection| connection.writes_max = Some(1));
+    edge
+}
+
+#[test]
+fn a_client_gains_nothing_by_connecting_anew_for_each_write() {
+    let share = edge_with_reconnects().first_share_of_writes();
+    assert!((0.45..0.6).contains(&share), "{share}");
+}
+
+#[test]
+fn new_connections_are_expected_to_be_as_expensive_as_recent_ones() {
+    let mut edge = edge_with_reconnects();
+    edge.connections[0].writes_max = Some(0);
+    let mut pending_count_at = |millis| {
+        edge.now = Nanos::from_millis(millis);
+        edge.complete_writes(LATENCY);
+        edge.fill_window();
+        edge.pending.len()
+    };
+
+    assert!(pending_count_at(0) >= 16);
+    assert_eq!([1, 1500, 3000].map(&mut pending_count_at), [1, 1, 1]);
+}
+
+#[test]
+fn a_new_connection_waits_for_the_debt_of_its_client() {
+    let mut order = FairOrder::default();
+    let [debtor, other] = [1, 2].map(|host| ClientId::Address(address(host)));
+    order.add_debt(debtor, Weight::DEFAULT, TURN);
+    assert_eq!(order.start_time(&debtor), VirtualTime::default(), "nobody has waited");
+
+    order.add(other, Weight::DEFAULT);
+    (0..2).for_each(|_| order.add_debt(debtor, Weight::DEFAULT, TURN));
+    assert_eq!(order.start_time(&debtor), order.start_time(&other).plus(2.0 * TURN as f64));
 }
 
 #[test]

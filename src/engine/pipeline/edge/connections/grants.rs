@@ -2,9 +2,9 @@
 
 use std::ops::ControlFlow;
 
-use quorate_api::accounts::Tally;
+use quorate_api::accounts::{Tally, Ticket};
 use quorate_api::door::{
-    CONTENTION_TIME, Choice, Conditions, DELAY_MAX, Doors, PendingWrite, Resource, WriteCost,
+    CONTENTION_TIME, Choice, Conditions, DELAY_MAX, Doors, Payer, PendingWrite, Resource, WriteCost,
 };
 use quorate_base::ports::Net;
 use quorate_base::{ConnId, Nanos};
@@ -174,15 +174,25 @@ impl Connections {
             self.contention.add_work(&mut link.activity, cost.map_or(0, |cost| cost.work));
             link.share.as_deref_mut()
         });
-        self.pending.admission.on_write_completed(write.conn, share, cost);
+        let payer =
+            Payer { now: self.now, share, ledger: &self.pending.ledger, ticket: write.ticket };
+        self.pending.admission.on_write_completed(write.conn, payer, cost);
     }
 
     /// Tells the admission what a scan has cost, in the realm and in the call with its result.
-    pub fn settle_scan(&mut self, conn: ConnId, estimate: u32, read_work: usize, call_work: usize) {
+    pub fn settle_scan(
+        &mut self,
+        conn: ConnId,
+        ticket: Ticket,
+        estimate: u32,
+        read_work: usize,
+        call_work: usize,
+    ) {
         let share = self.table.get_mut(conn).and_then(|Connection { link, .. }| {
             self.contention.add_work(&mut link.activity, read_work);
             link.share.as_deref_mut()
         });
-        self.pending.admission.on_scan_completed(self.now, share, estimate, read_work + call_work);
+        let payer = Payer { now: self.now, share, ledger: &self.pending.ledger, ticket };
+        self.pending.admission.on_scan_completed(payer, estimate, read_work + call_work);
     }
 }
