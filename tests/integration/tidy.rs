@@ -79,7 +79,10 @@ fn crate_folders() -> BTreeMap<String, String> {
     let to_entry = |(name, spec): (&String, &toml::Value)| {
         Some((name.clone(), spec.get("path")?.as_str()?.to_owned()))
     };
-    dependencies.iter().filter_map(to_entry).collect()
+
+    // The example names this crate by its path, as a user's project does.
+    let facade = ("quorate-engine".to_owned(), "src/engine/facade".to_owned());
+    dependencies.iter().filter_map(to_entry).chain([facade]).collect()
 }
 
 /// The folders of the crates below `src` that these sections of a folder's manifest name.
