@@ -94,7 +94,7 @@ func (t *test) openAt(resource string, endpoints ...string) storage.Interface {
 		newObject = func() kruntime.Object { return &corev1.Event{} }
 		newList = func() kruntime.Object { return &corev1.EventList{} }
 	}
-	store, destroy, err := factory.Create(*config.ForResource(group), newObject, newList, resource)
+	store, destroy, err := factory.Create(*config.ForResource(group), newObject, newList, nil, resource)
 	t.ok(err)
 	t.cleanups = append(t.cleanups, destroy)
 	return store
