@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"path"
 	"path/filepath"
 	"runtime"
 	"strings"
@@ -94,7 +95,7 @@ func (t *test) openAt(resource string, endpoints ...string) storage.Interface {
 		newObject = func() kruntime.Object { return &corev1.Event{} }
 		newList = func() kruntime.Object { return &corev1.EventList{} }
 	}
-	store, destroy, err := factory.Create(*config.ForResource(group), newObject, newList, nil, resource)
+	store, destroy, err := factory.Create(*config.ForResource(group), newObject, newList, parseKey, resource)
 	t.ok(err)
 	t.cleanups = append(t.cleanups, destroy)
 	return store
@@ -137,6 +138,11 @@ func newConfigMap() kruntime.Object     { return &corev1.ConfigMap{} }
 func newConfigMapList() kruntime.Object { return &corev1.ConfigMapList{} }
 
 func key(name string) string { return configMaps + "/default/" + name }
+
+// parseKey returns the name and the namespace in a key. The watch cache needs them for deletions.
+func parseKey(key string) (name, namespace string, err error) {
+	return path.Base(key), path.Base(path.Dir(key)), nil
+}
 
 func configMap(name, value string) *corev1.ConfigMap {
 	return &corev1.ConfigMap{
