@@ -65,7 +65,7 @@ impl FairOrder {
         self.debts.get(id).map_or(self.virtual_time, |time| self.virtual_time.max(*time))
     }
 
-    /// Work is free while nobody waits.
+    /// Delays the start of the client's new connections. Does nothing if no connection waits.
     pub fn add_debt(&mut self, id: ClientId, weight: Weight, work: u64) {
         if self.is_empty() {
             return;

@@ -334,6 +334,7 @@ fn check_power_losses(seed_count: u64, min_events: usize) {
     let mut torn_slots = 0;
     let mut reused_segment_count = 0;
     let mut repairs = 0;
+
     for seed in 0..seed_count {
         let params = Params::tiny();
         let mut harness = Harness::format(params);
@@ -348,9 +349,11 @@ fn check_power_losses(seed_count: u64, min_events: usize) {
             hard_state,
             epoch: 1,
         };
+
         for _ in 0..6 {
             let step_count = world.rng.between(1, 120);
             world.run_random_steps(&mut harness, step_count);
+
             let crash_model = CrashModel {
                 loss_probability: world.rng.next_f64() / 2.0,
                 tear_probability: world.rng.next_f64() / 2.0,
@@ -364,6 +367,7 @@ fn check_power_losses(seed_count: u64, min_events: usize) {
                 harness.wal.log().entry(world.acked).and_then(|acked_entry| acked_entry.location);
             let mut disk = harness.disk;
             disk.crash(&mut rng, crash_model);
+
             let mut corrupted_index = None;
             if let Some(location) = acked_entry.filter(|_| rng.chance(0.3)) {
                 // Damage either the batch's body or its frame, but not both.
@@ -378,6 +382,7 @@ fn check_power_losses(seed_count: u64, min_events: usize) {
                 disk.files.get_mut(&File::Superblock).unwrap()[copy * COPY_BYTES..][..COPY_BYTES]
                     .fill(0xff);
             }
+
             let recovered = examine(&mut disk, &params, ExpectedOwner::default()).unwrap();
             assert!(
                 recovered.superblock.hard_state.promised >= promised.unwrap_or_default(),
@@ -388,10 +393,12 @@ fn check_power_losses(seed_count: u64, min_events: usize) {
             reused_segment_count +=
                 usize::from(recovered.files.iter().any(|file| file.sequence > 8));
             repairs += usize::from(corrupted_index.is_some());
+
             assert_recovery_survives_crashes(&disk, &params, seed);
             harness = world.reopen(disk, corrupted_index, seed);
         }
     }
+
     // The runs must have covered each kind of event often enough.
     assert!(
         truncations > min_events && torn_slots > min_events,
