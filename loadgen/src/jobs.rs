@@ -27,7 +27,6 @@ mod result;
 mod storm;
 mod watch_latency;
 
-use fairness::Kind;
 use mix::catalog::CatalogWorkload;
 use mix::events::EventsWorkload;
 use mix::keeper::KeeperWorkload;
@@ -88,13 +87,9 @@ fn run_with<T: ClientProtocol>(plan: &Plan, job: Job) -> Result<JobResult, RunEr
         Job::Deregistration => health::run_deregistrations::<T>(plan),
         Job::BulkRegistration => health::run_registrations::<T>(plan),
         Job::ServiceDiscovery => discover::run::<T>(plan),
-        Job::NeighbourLists => fairness::run_neighbour::<T>(plan, Kind::Lists),
-        Job::NeighbourTxns => fairness::run_neighbour::<T>(plan, Kind::Transactions),
-        Job::NeighbourFlood => fairness::run_neighbour::<T>(plan, Kind::Flood),
-        Job::NeighbourWatchers => fairness::run_neighbour::<T>(plan, Kind::Watchers),
-        Job::NeighbourReconnects => fairness::run_neighbour::<T>(plan, Kind::Reconnects),
-        Job::SharedLists => fairness::run_shares::<T>(plan, Kind::Lists),
-        Job::SharedTxns => fairness::run_shares::<T>(plan, Kind::Transactions),
+        Job::Neighbour(load) => fairness::run_neighbour::<T>(plan, load),
+        Job::Heavy(load) => fairness::run_heavy::<T>(plan, load),
+        Job::Shared(load) => fairness::run_shares::<T>(plan, load),
         Job::Surge => fairness::run_surge::<T>(plan),
     }
 }

@@ -204,16 +204,35 @@ pub enum Job {
     BulkRegistration,
     ServiceDiscovery,
     /// Light clients write beside a heavy one.
-    NeighbourLists,
-    NeighbourTxns,
-    NeighbourFlood,
-    NeighbourWatchers,
-    NeighbourReconnects,
+    Neighbour(HeavyLoad),
+    /// The same heavy client has the servers to itself.
+    Heavy(HeavyLoad),
     /// Two heavy clients share a server, with one connection and with many.
-    SharedLists,
-    SharedTxns,
+    Shared(HeavyLoad),
     /// Clients with timeouts and retries send five times what the servers can do.
     Surge,
+}
+
+/// What the heavy client of a job sends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum HeavyLoad {
+    Lists,
+    Transactions,
+    Flood,
+    /// One more connection writes the key that the others watch.
+    Watchers,
+    Reconnects,
+}
+
+impl HeavyLoad {
+    fn value_size(self) -> usize {
+        match self {
+            HeavyLoad::Lists => 256,
+            HeavyLoad::Transactions => 32,
+            HeavyLoad::Flood | HeavyLoad::Watchers | HeavyLoad::Reconnects => 100,
+        }
+    }
 }
 
 impl Job {
@@ -235,9 +254,8 @@ impl Job {
             Job::Catalog | Job::CatalogWithChecks | Job::BulkRegistration => 0,
             Job::CheckRenewal | Job::ConsulFailover | Job::CheckFailure | Job::Deregistration => 0,
             Job::ServiceDiscovery => 128,
-            Job::NeighbourLists | Job::SharedLists => 256,
-            Job::NeighbourTxns | Job::SharedTxns | Job::Surge => 32,
-            Job::NeighbourFlood | Job::NeighbourWatchers | Job::NeighbourReconnects => 100,
+            Job::Neighbour(load) | Job::Heavy(load) | Job::Shared(load) => load.value_size(),
+            Job::Surge => HeavyLoad::Transactions.value_size(),
         }
     }
 
@@ -286,12 +304,12 @@ impl Job {
                 target == Protocol::Etcd,
                 "this workload uses requests that only etcd has: --target etcd",
             ),
-            Job::NeighbourWatchers => (
+            Job::Neighbour(HeavyLoad::Watchers) | Job::Heavy(HeavyLoad::Watchers) => (
                 matches!(target, Protocol::Etcd | Protocol::Native),
                 "this workload needs many watches of one key on a connection: --target etcd or \
                  native",
             ),
-            Job::SharedTxns | Job::SharedLists | Job::Surge => (
+            Job::Shared(_) | Job::Surge => (
                 target != Protocol::Consul,
                 "this workload needs several requests at once on a connection, unlike Consul",
             ),

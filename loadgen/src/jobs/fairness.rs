@@ -10,7 +10,6 @@ mod surge;
 use std::net::{IpAddr, Ipv4Addr};
 use std::thread;
 
-pub use heavy::Kind;
 use heavy::{Dataset, HeavyClient};
 use light::{LightClients, LightStats};
 pub use surge::run as run_surge;
@@ -22,6 +21,7 @@ use crate::load::pool::ClientProtocol;
 use crate::load::record::OpStats;
 use crate::plan::Plan;
 use crate::results::metrics::{Metrics, round};
+use crate::types::HeavyLoad;
 
 const OTHER_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2));
 
@@ -32,9 +32,12 @@ const RAMP_TIME: u64 = SECOND / 2;
 const REST_TIME: u64 = 5 * SECOND / 2;
 
 /// Runs the light clients alone, then the heavy client alone, and then all of them.
-pub fn run_neighbour<T: ClientProtocol>(plan: &Plan, kind: Kind) -> Result<JobResult, RunError> {
+pub fn run_neighbour<T: ClientProtocol>(
+    plan: &Plan,
+    load: HeavyLoad,
+) -> Result<JobResult, RunError> {
     let duration = plan.schedule().secs() * SECOND;
-    let dataset = Dataset::create::<T>(plan, kind)?;
+    let dataset = Dataset::create::<T>(plan, load)?;
     let servers = plan.servers().addresses();
     let mut heavy = HeavyClient::<T>::connect(&dataset, servers, plan.clients().conns(), None)?;
 
@@ -70,6 +73,21 @@ pub fn run_neighbour<T: ClientProtocol>(plan: &Plan, kind: Kind) -> Result<JobRe
     Ok(JobResult { metrics, latency, problems: Vec::new() })
 }
 
+/// Runs the heavy client alone.
+pub fn run_heavy<T: ClientProtocol>(plan: &Plan, load: HeavyLoad) -> Result<JobResult, RunError> {
+    let dataset = Dataset::create::<T>(plan, load)?;
+    let servers = plan.servers().addresses();
+    let mut heavy = HeavyClient::<T>::connect(&dataset, servers, plan.clients().conns(), None)?;
+    let throughput = heavy.run(plan.schedule().secs() * SECOND)?;
+
+    let mut metrics = Metrics::default();
+    metrics.set("ops_per_s", round(throughput.rate));
+    metrics.set("errors", throughput.errors);
+
+    let latency = OpStats::default().latency;
+    Ok(JobResult { metrics, latency, problems: Vec::new() })
+}
+
 /// The goal for the p99 of a light client.
 fn allowed_latency(quiet_p99: u64, command_time: u64) -> u64 {
     let latency = quiet_p99 + 2 * command_time + 15 * MILLI;
@@ -90,9 +108,9 @@ fn beside_light_clients<T: ClientProtocol, R>(
 }
 
 /// Runs two heavy clients at one server. One has a single connection.
-pub fn run_shares<T: ClientProtocol>(plan: &Plan, kind: Kind) -> Result<JobResult, RunError> {
+pub fn run_shares<T: ClientProtocol>(plan: &Plan, load: HeavyLoad) -> Result<JobResult, RunError> {
     let duration = plan.schedule().secs() * SECOND;
-    let dataset = Dataset::create::<T>(plan, kind)?;
+    let dataset = Dataset::create::<T>(plan, load)?;
     let server = &plan.servers().addresses()[..1];
 
     let run = |connection_count, source, depth| {

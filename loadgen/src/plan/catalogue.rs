@@ -5,7 +5,7 @@ use anyhow::{Context, Result};
 
 use crate::plan::keys::Distribution;
 use crate::plan::workload::{LoadSpec, Workload, WorkloadKind};
-use crate::types::{FaultKind, Job, ReadMode, ServerSelection, WriteKind};
+use crate::types::{FaultKind, HeavyLoad, Job, ReadMode, ServerSelection, WriteKind};
 
 const fn load(conns: usize, depth: usize, keys: u64, value_size: usize) -> LoadSpec {
     LoadSpec {
@@ -388,25 +388,35 @@ const WORKLOADS: &[Workload] = &[
         "--clients sessions or leases over all servers, a follower is killed (--cluster): \
              the time until 99 % have reconnected",
     ),
-    job("neighbour-lists", SOURCE_QUORATE, Job::NeighbourLists, 30).description(
+    job("neighbour-lists", SOURCE_QUORATE, Job::Neighbour(HeavyLoad::Lists), 30).description(
         "two light clients send 200 writes/s each, alone and beside --clients connections that \
              list 10,000 keys",
     ),
-    job("neighbour-txns", SOURCE_QUORATE, Job::NeighbourTxns, 30).description(
+    job("neighbour-txns", SOURCE_QUORATE, Job::Neighbour(HeavyLoad::Transactions), 30).description(
         "the same beside the largest transactions: 10,000 writes for ZooKeeper, 128 for etcd \
              and the native protocol, and 64 for Consul",
     ),
-    job("neighbour-flood", SOURCE_QUORATE, Job::NeighbourFlood, 30)
+    job("neighbour-flood", SOURCE_QUORATE, Job::Neighbour(HeavyLoad::Flood), 30)
         .description("the same beside 512 pending small writes on each connection"),
-    job("neighbour-watchers", SOURCE_QUORATE, Job::NeighbourWatchers, 100).description(
+    job("neighbour-watchers", SOURCE_QUORATE, Job::Neighbour(HeavyLoad::Watchers), 100).description(
         "the same beside writes to a key that each connection watches 1,000 times (etcd, native)",
     ),
-    job("neighbour-reconnects", SOURCE_QUORATE, Job::NeighbourReconnects, 300)
+    job("neighbour-reconnects", SOURCE_QUORATE, Job::Neighbour(HeavyLoad::Reconnects), 300)
         .description("the same beside connections that write once, close, and connect again"),
-    job("shared-lists", SOURCE_QUORATE, Job::SharedLists, 100).description(
+    job("heavy-lists", SOURCE_QUORATE, Job::Heavy(HeavyLoad::Lists), 30)
+        .description("the heavy client of neighbour-lists alone"),
+    job("heavy-txns", SOURCE_QUORATE, Job::Heavy(HeavyLoad::Transactions), 30)
+        .description("the heavy client of neighbour-txns alone"),
+    job("heavy-flood", SOURCE_QUORATE, Job::Heavy(HeavyLoad::Flood), 30)
+        .description("the heavy client of neighbour-flood alone"),
+    job("heavy-watchers", SOURCE_QUORATE, Job::Heavy(HeavyLoad::Watchers), 100)
+        .description("the heavy client of neighbour-watchers alone"),
+    job("heavy-reconnects", SOURCE_QUORATE, Job::Heavy(HeavyLoad::Reconnects), 300)
+        .description("the heavy client of neighbour-reconnects alone"),
+    job("shared-lists", SOURCE_QUORATE, Job::Shared(HeavyLoad::Lists), 100).description(
         "two clients of one server send lists, with one connection and with --clients (not Consul)",
     ),
-    job("shared-txns", SOURCE_QUORATE, Job::SharedTxns, 100)
+    job("shared-txns", SOURCE_QUORATE, Job::Shared(HeavyLoad::Transactions), 100)
         .description("the same with transactions"),
     job("surge", SOURCE_QUORATE, Job::Surge, 30).description(
         "five times as many expensive transactions as the servers can do, with a timeout of 2 s \

@@ -73,6 +73,7 @@ const fn fault_case(
 }
 
 const HAS_NEIGHBOUR: Condition = Within("lone_ops_per_s", 1.0, f64::INFINITY);
+const HAS_RATE: Condition = Within("ops_per_s", 1.0, f64::INFINITY);
 const ALL_READS: Condition = Shares(&[("read", 100.0), ("write", 0.0)]);
 const ALL_WRITES: Condition = Shares(&[("read", 0.0), ("write", 100.0)]);
 const HALF_READS: Condition = Shares(&[("read", 50.0), ("write", 50.0)]);
@@ -247,6 +248,11 @@ const CASES: &[Case] = &[
     fault_case("neighbour-flood", Native, "--clients 1", &[HAS_SAMPLES, HAS_NEIGHBOUR]),
     fault_case("neighbour-watchers", Etcd, "--clients 2", &[HAS_SAMPLES, HAS_NEIGHBOUR]),
     fault_case("neighbour-reconnects", Zk, "--clients 3", &[HAS_SAMPLES, HAS_NEIGHBOUR]),
+    fault_case("heavy-lists", Zk, "--clients 3", &[HAS_RATE]),
+    fault_case("heavy-txns", Native, "--clients 1", &[HAS_RATE]),
+    fault_case("heavy-flood", Etcd, "--clients 1", &[HAS_RATE]),
+    fault_case("heavy-watchers", Native, "--clients 2", &[HAS_RATE]),
+    fault_case("heavy-reconnects", Etcd, "--clients 3", &[HAS_RATE]),
     fault_case("shared-lists", Native, "--clients 3", &[Within("lesser_over_greater", 0.01, 1.0)]),
     fault_case("shared-txns", Etcd, "--clients 3", &[Within("lesser_over_greater", 0.01, 1.0)]),
     fault_case("surge", Etcd, "--clients 3", &[HAS_SAMPLES, Within("sessions_lost", 0.0, 0.0)]),

@@ -8,7 +8,7 @@ use crate::jobs::result::median;
 use crate::load::error::RunError;
 use crate::load::pool::{ClientEvent, ClientProtocol, Event, MultiOp, Request};
 use crate::plan::Plan;
-use crate::types::Protocol;
+use crate::types::{HeavyLoad, Protocol};
 
 /// A session that a reconnecting client leaves behind expires after this time.
 const SESSION_MS: u32 = 10_000;
@@ -18,20 +18,10 @@ const WATCHES_PER_CONNECTION: usize = 1000;
 const COMMAND_SAMPLES: usize = 9;
 const TAG: u32 = 1;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    Lists,
-    Transactions,
-    Flood,
-    /// One more connection writes the key that the others watch.
-    Watchers,
-    Reconnects,
-}
-
 /// The keys of a job.
 pub struct Dataset<'a> {
     pub plan: &'a Plan,
-    kind: Kind,
+    load: HeavyLoad,
     pub light_key: String,
     pub heavy_key: String,
     /// The parent of `keys`, which lists and transactions use.
@@ -40,7 +30,10 @@ pub struct Dataset<'a> {
 }
 
 impl Dataset<'_> {
-    pub fn create<T: ClientProtocol>(plan: &Plan, kind: Kind) -> Result<Dataset<'_>, RunError> {
+    pub fn create<T: ClientProtocol>(
+        plan: &Plan,
+        load: HeavyLoad,
+    ) -> Result<Dataset<'_>, RunError> {
         if plan.servers().addresses().iter().any(|server| !server.ip().is_loopback()) {
             let reason = "this workload needs servers at loopback addresses, because its clients \
                           connect from two such addresses";
@@ -55,10 +48,11 @@ impl Dataset<'_> {
             ctx.call(0, Request::create(key), "create a key")?;
         }
 
-        let count = if matches!(kind, Kind::Lists | Kind::Transactions) { KEY_COUNT } else { 0 };
+        let count =
+            if matches!(load, HeavyLoad::Lists | HeavyLoad::Transactions) { KEY_COUNT } else { 0 };
         let keys = Vec::from_iter((0..count).map(|number| format!("{folder}/{number:06}")));
         ctx.create_keys(count, 8, |index| keys[index].clone())?;
-        Ok(Dataset { plan, kind, light_key, heavy_key, folder, keys })
+        Ok(Dataset { plan, load, light_key, heavy_key, folder, keys })
     }
 
     /// The writes of the largest transaction that the protocol's original server accepts.
@@ -74,7 +68,7 @@ impl Dataset<'_> {
 
 /// What a heavy client has achieved.
 pub struct Throughput {
-    /// The successful requests per second, or the events for `Kind::Watchers`.
+    /// The successful requests per second, or the events for `HeavyLoad::Watchers`.
     pub rate: f64,
     pub errors: u64,
 }
@@ -99,7 +93,7 @@ impl<'a, T: ClientProtocol> HeavyClient<'a, T> {
         ctx.pool.source = source;
         let mut senders = ctx.connect_to(servers.iter().copied().cycle().take(connection_count))?;
 
-        if dataset.kind == Kind::Watchers {
+        if dataset.load == HeavyLoad::Watchers {
             let count = connection_count * WATCHES_PER_CONNECTION;
             let first_client = senders.start;
             ctx.run_batch(senders, count, 64, |pool, _, index| {
@@ -109,10 +103,10 @@ impl<'a, T: ClientProtocol> HeavyClient<'a, T> {
             senders = ctx.connect_clients(1)?;
         }
 
-        let depth = match (dataset.kind, dataset.plan.protocol()) {
+        let depth = match (dataset.load, dataset.plan.protocol()) {
             (_, Protocol::Consul) => 1,
-            (Kind::Flood, _) => 512,
-            (Kind::Transactions, Protocol::Etcd | Protocol::Native) => 16,
+            (HeavyLoad::Flood, _) => 512,
+            (HeavyLoad::Transactions, Protocol::Etcd | Protocol::Native) => 16,
             _ => 1,
         };
         let transaction = dataset.largest_transaction();
@@ -120,11 +114,11 @@ impl<'a, T: ClientProtocol> HeavyClient<'a, T> {
     }
 
     fn send(&mut self, client: usize, count: usize) {
-        let request = match self.dataset.kind {
-            Kind::Lists => {
+        let request = match self.dataset.load {
+            HeavyLoad::Lists => {
                 Request::List { prefix: &self.dataset.folder, limit: 0, is_stale: false }
             }
-            Kind::Transactions => Request::Multi(&self.transaction),
+            HeavyLoad::Transactions => Request::Multi(&self.transaction),
             _ => Request::Put(&self.dataset.heavy_key),
         };
         self.ctx.pool.send_repeated(client, request, std::iter::repeat_n(TAG, count));
@@ -133,7 +127,7 @@ impl<'a, T: ClientProtocol> HeavyClient<'a, T> {
     /// The median latency of a request on idle servers. It is 0 for a list, which is no atomic
     /// command: other requests can run in the middle of it.
     pub fn time_of_one_command(&mut self) -> Result<u64, RunError> {
-        if self.dataset.kind == Kind::Lists {
+        if self.dataset.load == HeavyLoad::Lists {
             return Ok(0);
         }
 
@@ -150,7 +144,7 @@ impl<'a, T: ClientProtocol> HeavyClient<'a, T> {
 
     /// Runs a closed loop, and measures the `duration` after `RAMP_TIME`.
     pub fn run(&mut self, duration: u64) -> Result<Throughput, RunError> {
-        let kind = self.dataset.kind;
+        let load = self.dataset.load;
         let start = self.ctx.clock.now() + RAMP_TIME;
         let end = start + duration;
         self.senders.clone().into_iter().for_each(|client| self.send(client, self.depth));
@@ -163,11 +157,11 @@ impl<'a, T: ClientProtocol> HeavyClient<'a, T> {
                 let is_progress = match event {
                     Event::Done { tag: TAG, code, .. } => {
                         errors += u64::from(code != 0);
-                        match kind {
-                            Kind::Reconnects => self.ctx.pool.reset_session(client),
+                        match load {
+                            HeavyLoad::Reconnects => self.ctx.pool.reset_session(client),
                             _ => idle_clients.push(client),
                         }
-                        code == 0 && kind != Kind::Watchers
+                        code == 0 && load != HeavyLoad::Watchers
                     }
                     Event::Ready => {
                         idle_clients.push(client);

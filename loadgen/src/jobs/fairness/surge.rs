@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 
-use super::heavy::{Dataset, Kind};
+use super::heavy::Dataset;
 use super::{RAMP_TIME, beside_light_clients};
 use crate::clock::{MILLI, SECOND};
 use crate::jobs::context::JobContext;
@@ -14,14 +14,16 @@ use crate::load::pool::{ClientEvent, ClientProtocol, Event, MultiOp, Request};
 use crate::load::record::OpStats;
 use crate::plan::Plan;
 use crate::results::metrics::{Metrics, round};
-use crate::types::Protocol;
+use crate::types::{HeavyLoad, Protocol};
 
 const LOAD_FACTOR: f64 = 5.0;
 const TIMEOUT: u64 = 2 * SECOND;
 const SESSION_MS: u32 = 4000;
 const RENEWAL_INTERVAL: u64 = SECOND;
-/// How long the capacity is measured, and the latencies afterwards.
+/// How long the capacity is measured.
 const SAMPLE_TIME: u64 = 4 * SECOND;
+/// How long the latency is measured before any load, and after the surge.
+const QUIET_TIME: u64 = SECOND;
 const RECOVERY_TIME: u64 = 2 * SECOND;
 /// A connection with this many pending requests sends no more, like one of a real client.
 const PENDING_MAX: usize = 500;
@@ -31,9 +33,10 @@ const RENEWAL_TAG: u32 = 1;
 
 pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let duration = plan.schedule().secs() * SECOND;
-    let dataset = Dataset::create::<T>(plan, Kind::Transactions)?;
+    let dataset = Dataset::create::<T>(plan, HeavyLoad::Transactions)?;
     let mut client = SurgeClient::<T>::connect(&dataset)?;
 
+    let quiet = client.measure_light_clients()?;
     let (before, capacity) =
         beside_light_clients::<T, _>(&dataset, SAMPLE_TIME, || client.measure(None, SAMPLE_TIME))?;
     client.wait(RECOVERY_TIME)?;
@@ -44,12 +47,12 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     })?;
 
     client.wait(RECOVERY_TIME - RAMP_TIME)?;
-    let (after, ()) =
-        beside_light_clients::<T, _>(&dataset, SECOND, || client.wait(RAMP_TIME + SECOND))?;
+    let after = client.measure_light_clients()?;
 
     let mut metrics = Metrics::default();
+    metrics.set("quiet", Metrics::from_op_stats(&quiet, QUIET_TIME / SECOND));
     metrics.set("before", Metrics::from_op_stats(&before.combined(), SAMPLE_TIME / SECOND));
-    metrics.set("after", Metrics::from_op_stats(&after.combined(), 1));
+    metrics.set("after", Metrics::from_op_stats(&after, QUIET_TIME / SECOND));
     metrics.set("capacity_per_s", round(capacity));
     metrics.set("ops_per_s", round(rate));
     metrics.set("rate_over_capacity", round(rate / capacity));
@@ -131,6 +134,14 @@ impl<'a, T: ClientProtocol> SurgeClient<'a, T> {
 
         let count = self.success_count - first_count.unwrap_or(0);
         Ok(count.max(1) as f64 * 1e9 / duration as f64)
+    }
+
+    /// Measures the light clients, while this client sends nothing but renewals.
+    fn measure_light_clients(&mut self) -> Result<OpStats, RunError> {
+        let dataset = self.dataset;
+        let wait = || self.wait(RAMP_TIME + QUIET_TIME);
+        let (stats, ()) = beside_light_clients::<T, _>(dataset, QUIET_TIME, wait)?;
+        Ok(stats.combined())
     }
 
     /// Sends nothing but renewals.
