@@ -78,6 +78,7 @@ pub fn run_heavy<T: ClientProtocol>(plan: &Plan, load: HeavyLoad) -> Result<JobR
     let dataset = Dataset::create::<T>(plan, load)?;
     let servers = plan.servers().addresses();
     let mut heavy = HeavyClient::<T>::connect(&dataset, servers, plan.clients().conns(), None)?;
+    heavy.ctx.pause(REST_TIME);
     let throughput = heavy.run(plan.schedule().secs() * SECOND)?;
 
     let mut metrics = Metrics::default();
