@@ -123,9 +123,10 @@ impl CompareArgs {
         }
 
         let plan = Plan::from_args(&target, &self.measure.load_args())?;
+        let is_steady = matches!(plan.job(), None | Some(Job::Heavy(_)));
         ensure!(
-            !self.together || plan.job().is_none() && plan.faults().default_kind().is_none(),
-            "--together supports only read/write workloads without faults"
+            !self.together || is_steady && plan.faults().default_kind().is_none(),
+            "--together supports only read/write workloads without faults, and heavy-*"
         );
         if let Some((_, file)) = running {
             ensure!(
@@ -230,7 +231,8 @@ pub fn run_command(args: &CompareArgs) -> Result<Exit, Failure> {
     let sides = args.sides().or_exit(Exit::Usage)?;
     let mut inventory =
         Inventory::connect(&args.hosts, sides.iter().any(|side| side.target.system.is_some()))?;
-    if args.together && matches!(inventory.load, LoadHosts::Local) {
+    let is_scripted = sides[0].plan.job().is_some();
+    if args.together && !is_scripted && matches!(inventory.load, LoadHosts::Local) {
         // Each load gets a process of its own, so that its CPU time can be measured.
         inventory.load = LoadHosts::Listed(vec![Host::local()]);
     }
