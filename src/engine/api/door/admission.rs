@@ -70,10 +70,8 @@ const HISTORY_READ_WORK: u64 = TURN / 16;
 /// How often an edge checks for room that other edges have freed, while connections wait.
 const POLL_INTERVAL: Nanos = Nanos(100_000);
 
-/// While the cluster is contended, an edge spaces its large scans. It may save up this much time.
-const SCAN_BURST: Nanos = Nanos(10_000_000);
-
-/// The intervals for each turn of work in a read and in a step.
+/// While the cluster is contended, an edge spaces its large scans. These are the intervals for each
+/// turn of work in a read and in a step.
 const READ_INTERVAL: Nanos = Nanos(900_000);
 const STEP_INTERVAL: Nanos = Nanos(600_000);
 
@@ -520,8 +518,8 @@ impl Admission {
         self.completions.has_large_scan |= work >= LARGE_WORK;
 
         if self.conditions.is_contended && work >= GRANT_WORK {
-            let start = self.scans_resume_at.max(now.since(SCAN_BURST));
-            self.scans_resume_at = start.plus(interval);
+            // A late edge does not make up for lost time, because it may be short of CPU time.
+            self.scans_resume_at = self.scans_resume_at.max(now).plus(interval);
         }
     }
 }

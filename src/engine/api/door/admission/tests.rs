@@ -296,6 +296,19 @@ fn clients_share_the_steps_of_scans_and_leave_time_for_others() {
 }
 
 #[test]
+fn a_late_edge_takes_no_burst_of_steps() {
+    let mut edge = BusyEdge::new([(1, TURN_BUDGET)]);
+    let step = |edge: &mut BusyEdge, index| edge.step(index, false);
+    step(&mut edge, 0);
+
+    for _ in 0..3 {
+        edge.now = edge.now.plus(Nanos::from_millis(20));
+        assert_eq!(edge.grant(step), Some(0));
+        assert_eq!(edge.grant(step), None);
+    }
+}
+
+#[test]
 fn an_exclusive_scan_blocks_only_other_exclusive_scans() {
     let mut edge = BusyEdge::new([1, 2, 3].map(|host| (host, TURN_BUDGET)));
     edge.admission.set_conditions(Conditions { is_contended: false, ..CONTENDED });
