@@ -83,6 +83,7 @@ pub fn run_heavy<T: ClientProtocol>(plan: &Plan, load: HeavyLoad) -> Result<JobR
 
     let mut metrics = Metrics::default();
     metrics.set("ops_per_s", round(throughput.rate));
+    metrics.set("responses_per_s", round(throughput.response_rate));
     metrics.set("errors", throughput.errors);
 
     let latency = OpStats::default().latency;

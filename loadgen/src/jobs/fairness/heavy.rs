@@ -70,6 +70,9 @@ impl Dataset<'_> {
 pub struct Throughput {
     /// The successful requests per second, or the events for `HeavyLoad::Watchers`.
     pub rate: f64,
+    /// The responses per second. For `HeavyLoad::Watchers`, it shows how far the writer outruns
+    /// the events.
+    pub response_rate: f64,
     pub errors: u64,
 }
 
@@ -150,12 +153,14 @@ impl<'a, T: ClientProtocol> HeavyClient<'a, T> {
         self.senders.clone().into_iter().for_each(|client| self.send(client, self.depth));
 
         let mut count = 0_u64;
+        let mut response_count = 0_u64;
         let mut errors = 0;
         while self.ctx.clock.now() < end {
             let mut idle_clients = Vec::new();
             for ClientEvent { client, event, time } in self.ctx.poll(end)? {
                 let is_progress = match event {
                     Event::Done { tag: TAG, code, .. } => {
+                        response_count += u64::from(time >= start);
                         errors += u64::from(code != 0);
                         match load {
                             HeavyLoad::Reconnects => self.ctx.pool.reset_session(client),
@@ -181,7 +186,12 @@ impl<'a, T: ClientProtocol> HeavyClient<'a, T> {
         }
 
         self.await_responses(self.senders.len() * self.depth)?;
-        Ok(Throughput { rate: count as f64 * 1e9 / duration as f64, errors })
+        let per_second = |count| count as f64 * 1e9 / duration as f64;
+        Ok(Throughput {
+            rate: per_second(count),
+            response_rate: per_second(response_count),
+            errors,
+        })
     }
 
     /// A connection that has just reconnected counts as a response.

@@ -20,8 +20,9 @@ const LOAD_FACTOR: f64 = 5.0;
 const TIMEOUT: u64 = 2 * SECOND;
 const SESSION_MS: u32 = 4000;
 const RENEWAL_INTERVAL: u64 = SECOND;
-/// How long the capacity is measured.
-const SAMPLE_TIME: u64 = 4 * SECOND;
+/// How long the capacity is measured at most, before the surge and again after it. The speed of a
+/// virtual machine can change by a quarter within that minute.
+const SAMPLE_TIME_MAX: u64 = 8 * SECOND;
 /// How long the latency is measured before any load, and after the surge.
 const QUIET_TIME: u64 = SECOND;
 const RECOVERY_TIME: u64 = 2 * SECOND;
@@ -37,22 +38,30 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let mut client = SurgeClient::<T>::connect(&dataset)?;
 
     let quiet = client.measure_light_clients()?;
-    let (before, capacity) =
-        beside_light_clients::<T, _>(&dataset, SAMPLE_TIME, || client.measure(None, SAMPLE_TIME))?;
+    let sample_time = duration.min(SAMPLE_TIME_MAX);
+    let (before, capacity_before) = client.measure_capacity(sample_time)?;
     client.wait(RECOVERY_TIME)?;
 
-    let interval = (1e9 / capacity / LOAD_FACTOR) as u64;
+    let interval = (1e9 / capacity_before / LOAD_FACTOR) as u64;
     let (during, rate) = beside_light_clients::<T, _>(&dataset, duration, || {
         client.measure(Some(interval), duration)
     })?;
 
     client.wait(RECOVERY_TIME - RAMP_TIME)?;
     let after = client.measure_light_clients()?;
+    let (_, capacity_after) = client.measure_capacity(sample_time)?;
+
+    // Servers that are still busy with the surge must not lower the capacity that judges them.
+    let has_recovered = capacity_after >= capacity_before / 2.0;
+    let capacity =
+        if has_recovered { capacity_before.midpoint(capacity_after) } else { capacity_before };
 
     let mut metrics = Metrics::default();
     metrics.set("quiet", Metrics::from_op_stats(&quiet, QUIET_TIME / SECOND));
-    metrics.set("before", Metrics::from_op_stats(&before.combined(), SAMPLE_TIME / SECOND));
+    metrics.set("before", Metrics::from_op_stats(&before, sample_time / SECOND));
     metrics.set("after", Metrics::from_op_stats(&after, QUIET_TIME / SECOND));
+    metrics.set("capacity_before_per_s", round(capacity_before));
+    metrics.set("capacity_after_per_s", round(capacity_after));
     metrics.set("capacity_per_s", round(capacity));
     metrics.set("ops_per_s", round(rate));
     metrics.set("rate_over_capacity", round(rate / capacity));
@@ -134,6 +143,14 @@ impl<'a, T: ClientProtocol> SurgeClient<'a, T> {
 
         let count = self.success_count - first_count.unwrap_or(0);
         Ok(count.max(1) as f64 * 1e9 / duration as f64)
+    }
+
+    /// Returns the latencies of the light clients at full load, and the rate of that load.
+    fn measure_capacity(&mut self, duration: u64) -> Result<(OpStats, f64), RunError> {
+        let dataset = self.dataset;
+        let measure = || self.measure(None, duration);
+        let (stats, rate) = beside_light_clients::<T, _>(dataset, duration, measure)?;
+        Ok((stats.combined(), rate))
     }
 
     /// Measures the light clients, while this client sends nothing but renewals.
