@@ -113,8 +113,19 @@ pub enum FaultKind {
     Kill,
     /// Send SIGSTOP to the leader, and SIGCONT after --pause-secs
     Pause,
-    /// Cut the leader off from the other servers for --pause-secs. Needs root and nft on its host
+    /// For --pause-secs, stop the leader for 400 ms of every 800 ms
+    Stutter,
+    /// For --pause-secs, stop the leader for 90 ms of every 100 ms, as a small CPU quota does
+    Starve,
+    /// Cut the leader off from the other servers for --pause-secs. Like the next three faults, this
+    /// needs a host for each server, with root and nft
     Partition,
+    /// Cut the leader off from the other servers and from its clients for --pause-secs
+    Unplug,
+    /// For --pause-secs, drop a tenth of the packets between the leader and the other servers
+    Loss,
+    /// Cut only the link between the leader and one follower for --pause-secs
+    CutLink,
     /// Kill, pause and cut off the leader in turn, until the window ends. Faults and breaks last
     /// --pause-secs
     Mixed,
@@ -130,8 +141,27 @@ pub enum FaultKind {
 
 impl FaultKind {
     pub fn needs_restart(self) -> bool {
-        !matches!(self, FaultKind::Kill | FaultKind::Pause | FaultKind::Partition)
+        use FaultKind::{FollowerOutage, Mixed, RollingKill, RollingRestart};
+        matches!(self, Mixed | RollingRestart | RollingKill | FollowerOutage)
     }
+
+    pub fn kills_servers(self) -> bool {
+        self == FaultKind::Kill || self.needs_restart()
+    }
+
+    /// Whether `--fault-on` can choose the server.
+    pub fn can_hit_any_server(self) -> bool {
+        use FaultKind::{CutLink, FollowerOutage, RollingKill, RollingRestart};
+        !matches!(self, CutLink | RollingRestart | RollingKill | FollowerOutage)
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    #[default]
+    Leader,
+    Follower,
 }
 
 /// A scripted workload. The `jobs` module has the implementations.

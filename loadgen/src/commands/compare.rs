@@ -151,7 +151,7 @@ impl CompareArgs {
     }
 
     fn kills_servers(&self, plan: &Plan) -> bool {
-        !matches!(self.fault_kind(plan), None | Some(FaultKind::Pause | FaultKind::Partition))
+        self.fault_kind(plan).is_some_and(FaultKind::kills_servers)
             || matches!(plan.job(), Some(Job::Restart | Job::ReconnectStorm))
     }
 

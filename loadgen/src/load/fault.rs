@@ -1,5 +1,7 @@
 //! Injects faults. At a given time in the measurement window, loadgen kills, pauses or restarts
-//! servers, or runs a user-supplied command.
+//! servers, drops their packets, or runs a user-supplied command.
+
+mod network;
 
 use std::process::{Command, Stdio};
 use std::thread;
@@ -13,17 +15,23 @@ use serde::Serialize;
 use crate::clock::wall_time;
 use crate::cluster::leader::Node;
 use crate::drivers::{Op, OpKind};
-use crate::hosts::agent::Request;
 use crate::hosts::{Process, in_parallel};
 use crate::load::probe;
 use crate::load::shared::is_interrupted;
 use crate::plan::Plan;
 use crate::plan::faults::Fault;
-use crate::types::FaultKind;
+use crate::types::{FaultKind, Role};
 
 /// How long to wait for a restarted server to serve requests. Loading some gigabytes can take
 /// minutes.
 pub const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// How long a process stands still, and how long it then runs.
+type Rhythm = (Duration, Duration);
+
+const STUTTER: Rhythm = (Duration::from_millis(400), Duration::from_millis(400));
+/// A container that exceeds a CPU quota of 10 % runs like this.
+const STARVATION: Rhythm = (Duration::from_millis(90), Duration::from_millis(10));
 
 /// The injected fault and its timing.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -67,28 +75,35 @@ fn apply_fault(fault: &Fault, plan: &Plan) -> Result<FaultReport> {
     let kind = fault.kind.expect("a fault has a kind or a command");
     report.kind = kind.to_possible_value().expect("no variant is skipped").get_name().into();
     let leader = plan.servers().find_leader()?;
-    let mut followers = plan.servers().nodes().iter().filter(|node| node.id != leader.id);
+    let followers = other_nodes(plan, &leader);
+    let first_follower = || followers.first().copied().context("there is no follower");
+    let victim = match fault.role {
+        Role::Follower => first_follower()?,
+        Role::Leader => &leader,
+    };
+    let peers = other_nodes(plan, victim);
     let pause = Duration::from_secs_f64(fault.pause_secs);
 
     let start = Instant::now();
     match kind {
-        FaultKind::Kill => send_signal(&leader, Signal::KILL)?,
-        FaultKind::Pause => {
-            send_signal(&leader, Signal::STOP)?;
-            thread::sleep(pause);
-            send_signal(&leader, Signal::CONT)?;
-        }
-        FaultKind::Partition => partition(&leader, plan.servers().nodes(), pause)?,
+        FaultKind::Kill => send_signal(victim, Signal::KILL)?,
+        FaultKind::Pause => pause_node(victim, pause)?,
+        FaultKind::Stutter => pause_repeatedly(victim, STUTTER, pause)?,
+        FaultKind::Starve => pause_repeatedly(victim, STARVATION, pause)?,
+        FaultKind::Partition => network::cut_links(victim, &peers, pause)?,
+        FaultKind::Unplug => network::unplug(victim, &peers, pause)?,
+        FaultKind::Loss => network::lose_packets(victim, &peers, pause)?,
+        FaultKind::CutLink => network::cut_links(&leader, &[first_follower()?], pause)?,
         FaultKind::Mixed => report.count = Some(inject_in_turn(fault, plan)?),
         FaultKind::RollingRestart | FaultKind::RollingKill => {
             let signal = if kind == FaultKind::RollingKill { Signal::KILL } else { Signal::TERM };
-            for node in followers.chain([&leader]) {
+            for node in followers.iter().copied().chain([&leader]) {
                 send_signal(node, signal)?;
                 restart_node(plan, node)?;
             }
         }
         FaultKind::FollowerOutage => {
-            let node = followers.next().context("there is no follower")?;
+            let node = first_follower()?;
             send_signal(node, Signal::KILL)?;
             thread::sleep(pause);
             report.catch_up_ms = Some(measure_catch_up(plan, node)?);
@@ -99,9 +114,30 @@ fn apply_fault(fault: &Fault, plan: &Plan) -> Result<FaultReport> {
     if kind.needs_restart() {
         report.recovery_ms = Some(start.elapsed().as_secs_f64() * 1e3);
     } else {
-        report.node = Some(leader.id);
+        report.node = Some(victim.id);
     }
     Ok(report)
+}
+
+fn other_nodes<'a>(plan: &'a Plan, node: &Node) -> Vec<&'a Node> {
+    plan.servers().nodes().iter().filter(|other| other.id != node.id).collect()
+}
+
+fn pause_node(node: &Node, duration: Duration) -> Result<()> {
+    send_signal(node, Signal::STOP)?;
+    thread::sleep(duration);
+    send_signal(node, Signal::CONT)
+}
+
+fn pause_repeatedly(node: &Node, (pause, run_time): Rhythm, duration: Duration) -> Result<()> {
+    let end = Instant::now() + duration;
+    let at_most = |time: Duration| time.min(end.saturating_duration_since(Instant::now()));
+
+    while Instant::now() < end && !is_interrupted() {
+        pause_node(node, at_most(pause))?;
+        thread::sleep(at_most(run_time));
+    }
+    Ok(())
 }
 
 /// Runs a shell command, with `$LOADGEN_NODE` set if `node` is given. `flag` names the command in
@@ -183,34 +219,6 @@ fn inject_in_turn(fault: &Fault, plan: &Plan) -> Result<usize> {
         count += 1;
     }
     Ok(count)
-}
-
-/// Drops all packets between a node and the others. The kernel removes the rules when `nft` exits,
-/// so they cannot stay behind.
-fn partition(node: &Node, nodes: &[Node], duration: Duration) -> Result<()> {
-    let ip = node.address.ip();
-    let others = nodes.iter().filter(|other| other.id != node.id);
-    let other_ips = Vec::from_iter(others.map(|other| other.address.ip().to_string()));
-    let is_alone = !other_ips.contains(&ip.to_string()) && !ip.is_loopback();
-    ensure!(is_alone, "a partition needs a host for each server; see scripts/lab");
-
-    let set = other_ips.join(", ");
-    let chain = |hook, field| {
-        format!(
-            "chain {hook} {{ type filter hook {hook} priority 0; ip {field} {{ {set} }} drop; }};"
-        )
-    };
-    let input_chain = chain("input", "saddr");
-    let output_chain = chain("output", "daddr");
-    let rules = format!("table ip loadgen {{ flags owner; {input_chain} {output_chain} }}");
-
-    let host = &node.process()?.host;
-    let pid =
-        host.call(Request::Spawn(format!("{{ echo '{rules}'; sleep infinity; }} | nft -i"), None))?;
-    thread::sleep(duration);
-
-    let result = host.call::<String>(Request::Run("nft list table ip loadgen".into()));
-    result.context("a partition needs root and nft").and(host.call(Request::Stop(pid)))
 }
 
 /// Starts a killed node again, with the user's command if there is one.

@@ -15,7 +15,7 @@ use crate::hosts::SshArgs;
 use crate::hosts::inventory::LoadHosts;
 use crate::plan::keys::Distribution;
 use crate::plan::workload::{LoadSpec, Scale};
-use crate::types::{DnsRecordType, FaultKind, Job, Protocol, ReadMode, ServerSelection};
+use crate::types::{DnsRecordType, FaultKind, Job, Protocol, ReadMode, Role, ServerSelection};
 
 /// The error if one of these flags is 0.
 pub(super) const ZERO_FLAG_ERROR: &str = "--keys, --secs and --timeout-ms must be at least 1";
@@ -47,13 +47,16 @@ pub struct FaultArgs {
     /// Fault to inject into the servers
     #[arg(long, value_enum, requires = "fault_at")]
     pub fault: Option<FaultKind>,
+    /// The server that the fault hits
+    #[arg(long, value_enum, value_name = "ROLE", default_value_t, requires = "fault")]
+    pub fault_on: Role,
     /// A shell command that injects the fault, instead of --fault
     #[arg(long, value_name = "CMD", conflicts_with = "fault", requires = "fault_at")]
     pub fault_cmd: Option<String>,
     /// When to inject the fault, in seconds from the start of the measurement window
     #[arg(long, value_name = "S")]
     pub fault_at: Option<f64>,
-    /// How long a pause lasts, in seconds
+    /// How long a pause or another fault lasts, in seconds
     #[arg(long, value_name = "S", default_value_t = 3.0)]
     pub pause_secs: f64,
     /// For the workload restart-snap: a command that makes every server take a snapshot and waits

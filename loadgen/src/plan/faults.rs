@@ -4,7 +4,7 @@ use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
 
 use crate::plan::args::FaultArgs;
-use crate::types::FaultKind;
+use crate::types::{FaultKind, Role};
 
 const PAUSE_SECS_MAX: f64 = 86_400.0;
 
@@ -12,6 +12,8 @@ const PAUSE_SECS_MAX: f64 = 86_400.0;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Fault {
     pub kind: Option<FaultKind>,
+    #[serde(default)]
+    pub role: Role,
     /// The time of the injection, in seconds since the start of the window.
     #[serde(rename = "at")]
     pub at_secs: f64,
@@ -56,6 +58,7 @@ impl Faults {
 
         let default_fault = self.default_kind.map(|kind| Fault {
             kind: Some(kind),
+            role: Role::Leader,
             at_secs: secs as f64 / 10.0,
             pause_secs: args.pause_secs,
             command: None,
@@ -89,7 +92,7 @@ impl Faults {
 }
 
 fn requested_fault(args: &FaultArgs, secs: u64, node_count: usize) -> Result<Option<Fault>> {
-    let &FaultArgs { fault: kind, pause_secs, .. } = args;
+    let &FaultArgs { fault: kind, fault_on: role, pause_secs, .. } = args;
     if !(0.0..=PAUSE_SECS_MAX).contains(&pause_secs) {
         bail!("--pause-secs {pause_secs} is not between 0 and a day");
     }
@@ -104,6 +107,9 @@ fn requested_fault(args: &FaultArgs, secs: u64, node_count: usize) -> Result<Opt
     if kind.is_some() && node_count == 0 {
         bail!("--fault needs the pids from --cluster; otherwise use --fault-cmd");
     }
+    if role == Role::Follower && !kind.is_some_and(FaultKind::can_hit_any_server) {
+        bail!("this fault chooses its servers itself; remove --fault-on");
+    }
 
-    Ok(Some(Fault { kind, at_secs, pause_secs, command: args.fault_cmd.clone() }))
+    Ok(Some(Fault { kind, role, at_secs, pause_secs, command: args.fault_cmd.clone() }))
 }

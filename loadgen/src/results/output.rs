@@ -12,6 +12,9 @@ use crate::plan::args::Phase;
 use crate::results::metrics::{Metrics, millis, per_op, quantile_us, round};
 use crate::results::problems::{find_problems, is_client_bound};
 
+/// The time that servers get to adapt to a lasting fault.
+const SETTLING_SECS: u64 = 2;
+
 pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>) -> Value {
     let result = RunResult { plan, measurement };
     let mut metrics = result.op_metrics();
@@ -160,6 +163,11 @@ impl RunResult<'_> {
         metrics.set("p999_during_us", quantile_us(&ops.latency_in(start..=end), 0.999));
         metrics.set("p999_after_us", quantile_us(&ops.latency_in(start..), 0.999));
         metrics.set("unavailable_ms", millis(self.measurement.write_gaps.unavailable()));
+
+        metrics.set("p99_before_us", quantile_us(&ops.latency_in(..start), 0.99));
+        metrics.set("p99_during_us", quantile_us(&ops.latency_in(start..=end), 0.99));
+        let settled = ops.latency_in(start + SETTLING_SECS..=end);
+        metrics.set("p99_settled_us", quantile_us(&settled, 0.99));
     }
 
     fn add_problems(&self, metrics: &mut Metrics) {

@@ -4,6 +4,7 @@
 mod abuse;
 mod coordinated_omission;
 mod errors;
+mod faults;
 mod hosts;
 mod published;
 mod repeats;

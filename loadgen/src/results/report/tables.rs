@@ -13,13 +13,22 @@ use crate::results::report::folder::Run;
 
 /// The table columns, as (field in `result.json`, heading, divisor that converts the value to the
 /// heading's unit). A column is shown only if some run has that field.
-const COLUMNS: [(&str, &str, f64); 40] = [
+const COLUMNS: [(&str, &str, f64); 49] = [
     ("closed_ops_per_s", "highest ops/s", 1.0),
     ("within_per_s", "ops/s within the objective", 1.0),
     ("ops_per_s", "ops/s", 1.0),
+    ("responses_per_s", "responses/s", 1.0),
+    ("lone_ops_per_s", "ops/s alone", 1.0),
+    ("lesser_over_greater", "lesser rate over greater", 1.0),
+    ("rate_over_capacity", "rate over capacity", 1.0),
+    ("sessions_lost", "sessions lost", 1.0),
     ("p50_us", "p50 us", 1.0),
     ("p99_us", "p99 us", 1.0),
+    ("allowed_p99_us", "allowed p99 us", 1.0),
+    ("after/p99_us", "p99 2 s later us", 1.0),
     ("p999_us", "p99.9 us", 1.0),
+    ("p99_during_us", "p99 during the fault us", 1.0),
+    ("p99_settled_us", "p99 from 2 s into it us", 1.0),
     ("p999_during_us", "p99.9 during it us", 1.0),
     ("service_p99_us", "service p99 us", 1.0),
     ("last_ms", "last told ms", 1.0),
