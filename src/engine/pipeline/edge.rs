@@ -200,10 +200,11 @@ impl Edge {
         self.connections().work.total()
     }
 
-    /// Whether any client is waiting for a response.
+    /// Whether any client is waiting for a response, or for its turn. A long read has no pending
+    /// request between its steps.
     pub fn has_pending_requests(&self) -> bool {
         let pending = &self.connections().pending;
-        pending.writes.count() + pending.reads.count() > 0
+        pending.writes.count() + pending.reads.count() + pending.admission.waiter_count() > 0
     }
 
     /// Describes the client that caused the most work in this round of the event loop, to help
