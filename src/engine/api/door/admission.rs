@@ -649,11 +649,21 @@ impl Admission {
     }
 
     /// Admits the requests of the chosen connection, until `Share::end_grant`. Returns how long it
-    /// has waited.
-    pub fn begin_grant(&mut self, now: Nanos, choice: Choice, share: &mut Share) -> Nanos {
+    /// has waited, or `None` if it must wait longer.
+    pub fn begin_grant(&mut self, now: Nanos, choice: Choice, share: &mut Share) -> Option<Nanos> {
         let Choice { conn, class } = choice;
         let resource = class.resource();
         let waiter = self.remove(conn, share, resource).expect("the connection waits");
+
+        // Other new connections of the client may have shown meanwhile what such a write costs.
+        if class == Class::LargeWrite && share.is_new(resource) {
+            let size_bytes = waiter.estimate.size_bytes as usize;
+            let estimate = self.estimate_write(now, || waiter.client, share, size_bytes);
+            if estimate.work() >= waiter.estimate.work() + LARGE_WORK {
+                self.insert(conn, share, class, Waiter { estimate, ..waiter });
+                return None;
+            }
+        }
 
         let start_time = share.virtual_time(resource);
         let work = waiter.estimate.work();
@@ -666,7 +676,7 @@ impl Admission {
 
         let free_work = if class == Class::LargeWrite { 1 } else { GRANT_WORK };
         share.grant = Some(Grant { class, free_work: [free_work; 2], may_step: true });
-        now.since(waiter.since)
+        Some(now.since(waiter.since))
     }
 
     /// When to call `next` again, even if nothing happens on this edge.

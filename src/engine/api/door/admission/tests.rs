@@ -45,6 +45,7 @@ struct BusyEdge {
     connections: Vec<Connection>,
     /// The connection of each pending write.
     pending: VecDeque<usize>,
+    write_bytes: usize,
 }
 
 impl BusyEdge {
@@ -64,7 +65,15 @@ impl BusyEdge {
         let mut admission = Admission::new(Arc::new(NodeAdmission::new(1)), 0);
         admission.set_conditions(CONTENDED);
         admission.next(Nanos(0), Nanos(0));
-        BusyEdge { now: Nanos(0), admission, ledger, connections, pending: VecDeque::new() }
+        let pending = VecDeque::new();
+        BusyEdge {
+            now: Nanos(0),
+            admission,
+            ledger,
+            connections,
+            pending,
+            write_bytes: WRITE_BYTES,
+        }
     }
 
     fn ask<R>(&mut self, index: usize, ask: impl FnOnce(&mut Admission, Applicant<'_>) -> R) -> R {
@@ -84,18 +93,22 @@ impl BusyEdge {
         let choice = self.admission.next(self.now, Nanos(0))?;
         let index = choice.conn.slot as usize;
 
-        self.admission.begin_grant(self.now, choice, &mut self.connections[index].share);
+        let share = &mut self.connections[index].share;
+        if self.admission.begin_grant(self.now, choice, share).is_none() {
+            return self.grant(use_grant);
+        }
         use_grant(self, index);
         self.connections[index].share.end_grant();
         Some(index)
     }
 
     fn write_while_admitted(&mut self, index: usize) {
+        let size_bytes = self.write_bytes;
         while self.connections[index].has_write()
-            && self.ask(index, |admission, applicant| admission.admit_write(applicant, WRITE_BYTES))
+            && self.ask(index, |admission, applicant| admission.admit_write(applicant, size_bytes))
         {
             self.connections[index].write_count += 1;
-            self.admission.on_write(&mut self.connections[index].share, 1, WRITE_BYTES);
+            self.admission.on_write(&mut self.connections[index].share, 1, size_bytes);
             self.pending.push_back(index);
         }
     }
@@ -151,6 +164,19 @@ impl BusyEdge {
 fn many_connections_get_one_share() {
     let edge = BusyEdge::new([(1, 20_000)].into_iter().chain([(2, 20_000); 50]));
     assert!((0.45..0.55).contains(&edge.first_share_of_writes()));
+}
+
+/// All 50 connections begin to wait before the node knows that their writes cost four times the
+/// estimate.
+#[test]
+fn many_new_connections_get_one_share_from_their_first_writes_on() {
+    let mut edge = BusyEdge::new([(1, 13_000_000)].into_iter().chain([(2, 13_000_000); 50]));
+    edge.write_bytes = 100_000;
+    for _ in 0..50 {
+        edge.fill_window();
+        edge.complete_writes(LATENCY);
+    }
+    assert!((0.4..0.6).contains(&edge.first_share()), "{}", edge.first_share());
 }
 
 #[test]

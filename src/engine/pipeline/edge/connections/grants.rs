@@ -88,7 +88,9 @@ impl Connections {
         let link =
             &mut self.table.get_mut(conn).expect("a closed connection leaves the queue").link;
         let share = link.share.as_mut().expect("a waiting connection has a share");
-        let wait = self.pending.admission.begin_grant(self.now, choice, share);
+        let Some(wait) = self.pending.admission.begin_grant(self.now, choice, share) else {
+            return ControlFlow::Continue(());
+        };
 
         let cost = Tally { wait_ns: wait.0, ..Tally::default() };
         self.pending.ledger.accounts.charge_connection(&link.accounts, cost);
