@@ -76,6 +76,25 @@ fn the_gateway_sends_a_long_range_in_parts() {
     }
 }
 
+/// The event loop may sleep for milliseconds after rounds without pending requests.
+#[test]
+fn a_long_range_is_pending_between_its_steps() {
+    let mut world = populated_world();
+    let conn = world.connect_to(0, CLIENT_LISTENER);
+    world.send_bytes(conn, &post("/v3/kv/range", &range_request("")));
+    while world.take_bytes(conn).is_empty() {
+        world.run_rounds(1);
+    }
+
+    // The query has completed, and only steps on the edge remain.
+    let mut is_pending = || {
+        world.turn();
+        world.edge.has_pending_requests()
+    };
+    assert!((0..100).any(|_| is_pending()));
+    assert!((0..100).any(|_| !is_pending()));
+}
+
 #[test]
 fn a_sorted_range_counts_only_the_records_within_its_limit() {
     let mut world = populated_world();
