@@ -21,7 +21,8 @@ pub struct Config {
     pub timeout: Duration,
     /// How soon the client leaves a server that has vanished or has lost its peers. The client
     /// pings after half of this time, and asks the other servers after the other half. It leaves
-    /// only if one of them responds.
+    /// only if one of them responds. Requests that are safe to repeat move to another server
+    /// sooner, once their server has been silent for a tenth of this time.
     pub failover_timeout: Duration,
     /// If set, writes use an exactly-once session with these parameters.
     pub session: Option<Session>,

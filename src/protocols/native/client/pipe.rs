@@ -2,6 +2,7 @@
 
 mod failover;
 mod health;
+mod hedge;
 mod ranges;
 mod search;
 mod watching;
@@ -20,6 +21,7 @@ use quorate_frames::wire::{
 };
 
 use self::health::Health;
+use self::hedge::Hedge;
 use self::search::Search;
 use super::config::{Config, deadline_after};
 use super::connection::{Connection, PING_ID};
@@ -47,6 +49,7 @@ pub struct Pipe {
     /// The search for a server, while there is no connection.
     search: Option<Search>,
     health: Health,
+    hedge: Hedge,
     session: Option<ActiveSession>,
     /// The request id for the next write in the exactly-once session. It is not reset for a new
     /// session, so that request ids stay unique.
@@ -113,6 +116,7 @@ impl Pipe {
             server_index: 0,
             search: None,
             health: Health::new(),
+            hedge: Hedge::default(),
             session: None,
             next_write_id: 1,
             last_sessionless_id: SESSIONLESS_ID_BASE,
@@ -414,7 +418,7 @@ impl Pipe {
             return Ok(());
         }
         self.check_health();
-        if self.exchange(deadline.min(self.health.next_check_at)).is_err() {
+        if self.exchange(deadline.min(self.next_check_at())).is_err() {
             // The caller retries until its deadline, and the next call reconnects.
             self.disconnect();
         }
@@ -534,6 +538,8 @@ impl Pipe {
 
     fn complete(&mut self, id: u64, result: Result<Vec<u8>, Error>) {
         let Some(pending) = self.pending_requests.remove(&id) else { return };
+        self.hedge.reset();
+
         let is_expired = match &result {
             Ok(bytes) => Reply::decode(&mut &bytes[..])
                 .is_some_and(|reply| reply.status == Status::SessionExpired),

@@ -72,25 +72,57 @@ impl Pipe {
     /// Pings the server, and leaves it if it has failed.
     pub(crate) fn check_health(&mut self) {
         let now = Instant::now();
-        let Some(conn) = self.conn.as_mut().filter(|_| now >= self.health.next_check_at) else {
+        self.hedge_late_requests(now);
+        if now < self.health.next_check_at {
             return;
-        };
+        }
 
         // The server may only be slow to accept this connection's writes, and a new connection
         // would lose their outcomes.
-        let may_rejoin = self.pending_requests.values().all(|pending| pending.retry == Retry::Yes);
+        let may_rejoin = self.can_repeat_requests();
+        let Some(conn) = &mut self.conn else { return };
         let situation =
             Situation { config: &self.config, server_index: self.server_index, may_rejoin };
         if let Some(server_index) = self.health.check(conn, &situation, now) {
-            self.disconnect();
-            self.server_index = server_index;
+            self.move_to(server_index);
         }
+    }
+
+    fn hedge_late_requests(&mut self, now: Instant) {
+        let config = &self.config;
+        let is_waiting = !self.pending_requests.is_empty() && config.servers.len() > 1;
+        let Some(conn) = self.conn.as_ref().filter(|_| is_waiting) else {
+            return self.hedge.reset();
+        };
+        if !self.hedge.is_due(config, now) {
+            return;
+        }
+
+        if !self.can_repeat_requests() {
+            self.hedge.postpone(config, now);
+        } else if let Some(server_index) = self.hedge.check(conn, config, self.server_index, now) {
+            self.move_to(server_index);
+        }
+    }
+
+    fn can_repeat_requests(&self) -> bool {
+        self.pending_requests.values().all(|pending| pending.retry == Retry::Yes)
+    }
+
+    fn move_to(&mut self, server_index: usize) {
+        self.disconnect();
+        self.server_index = server_index;
+    }
+
+    pub(super) fn next_check_at(&self) -> Instant {
+        let ping_check_at = self.health.next_check_at;
+        self.hedge.next_check_at().map_or(ping_check_at, |time| time.min(ping_check_at))
     }
 
     /// When `check_health` is due, or `None` if no request or watch depends on the server.
     pub(crate) fn next_health_check(&self) -> Option<Instant> {
         let is_idle = self.pending_requests.is_empty() && self.watches.is_empty();
-        (!is_idle).then_some(self.health.next_check_at)
+        (!is_idle).then(|| self.next_check_at())
     }
 
     /// Handles the response to a ping. `progress` is the revision up to which the server has served
@@ -119,6 +151,7 @@ impl Pipe {
 
     pub(super) fn disconnect(&mut self) {
         self.conn = None;
+        self.hedge.reset();
         self.server_index += 1;
 
         // An abandoned write of the session must still complete, to free its place in the window.

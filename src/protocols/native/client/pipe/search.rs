@@ -48,7 +48,8 @@ pub(super) struct Search {
     candidates: Vec<Candidate>,
     /// The number of servers at which no attempt has failed yet.
     untried_count: usize,
-    /// The next attempt waits until this time, to give the running ones a head start.
+    /// How long the next attempt waits after the start of another one, and when it may start.
+    pub head_start: Duration,
     next_start_at: Instant,
     started_at: Instant,
     last_error: String,
@@ -70,6 +71,7 @@ impl Search {
             goal,
             candidates: (first_index..first_index + count).map(candidate).collect(),
             untried_count: count,
+            head_start: config.failover_part(5),
             next_start_at: now,
             started_at: now,
             last_error: "the list of servers is empty".into(),
@@ -112,7 +114,7 @@ impl Search {
 
     fn start_attempt(&mut self, config: &Config) {
         let candidate = self.candidates.remove(0);
-        self.next_start_at = Instant::now() + config.failover_part(5);
+        self.next_start_at = Instant::now() + self.head_start;
 
         let goal = self.goal;
         let config = config.clone();
