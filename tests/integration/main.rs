@@ -30,6 +30,7 @@ mod operator;
 mod partitions;
 mod peer_auth;
 mod placement;
+mod slow_members;
 mod stalled_watchers;
 mod startup;
 mod storage;

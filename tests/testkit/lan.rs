@@ -48,6 +48,7 @@ impl Lan {
                 server.listen_at(listener, format!("{subnet}.{id}:{port}").parse().unwrap());
             }
             server.set("disk", "300M").set("plaintext", true);
+            server.set("suspicion-margin-ms", 60);
             server.set("peer-secret", "secret").set("admin-viewers", "anybody");
             server.launcher = Box::new(move || {
                 let mut command = ip(&format!("netns exec {namespace}"));

@@ -67,9 +67,11 @@ pub fn program() -> PathBuf {
     program
 }
 
+/// Builds a command whose nodes replace a leader only after the election timeout. The tests run many
+/// clusters on a few cores, so leaders really stall, and most tests need a leader that stays.
 pub fn quorate(args: &[&str]) -> Command {
     let mut command = Command::new(program());
-    command.args(args);
+    command.args(args).env("QUORATE_SUSPICION_MARGIN_MS", "0");
     command
 }
 

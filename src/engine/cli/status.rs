@@ -62,7 +62,8 @@ fn to_json(cluster: &Value) -> Value {
 
     let mut output =
         json!({ "nodes": json::items(&cluster["members"]).map(node).collect::<Vec<_>>() });
-    for key in ["cluster", "leader", "epoch", "commit", "queried_node", "findings"] {
+    for key in ["cluster", "leader", "leader_change", "epoch", "commit", "queried_node", "findings"]
+    {
         output[key] = cluster[key].clone();
     }
     output
@@ -82,9 +83,11 @@ pub fn headline(cluster: &Value) -> String {
     let name = cluster["cluster"].as_str().unwrap_or("unknown");
     let [epoch, commit, queried_node] =
         ["epoch", "commit", "queried_node"].map(|key| &cluster[key]);
+    let change = cluster["leader_change"].as_str();
+    let change = change.map_or(String::new(), |text| format!(" It was elected because {text}."));
     format!(
-        "{leader_text}{state}\nCluster {name}, epoch {epoch}, batch {commit}, as seen by node \
-         {queried_node}.\n"
+        "{leader_text}{state}{change}\nCluster {name}, epoch {epoch}, batch {commit}, as seen by \
+         node {queried_node}.\n"
     )
 }
 
@@ -153,6 +156,7 @@ mod tests {
         let finding = |level| json!({ "severity": level, "message": "So.", "remedy": "Do this." });
         json!({
             "cluster": "c0ffee", "leader": 1, "epoch": 7, "commit": 9, "queried_node": 2,
+            "leader_change": "node 2 stopped",
             "findings": severities.iter().map(finding).collect::<Vec<_>>(),
             "members": [
                 {
@@ -180,7 +184,13 @@ mod tests {
         let leader_row = "12  2.0 KiB  1.0 MiB of 1.0 GiB  25 % of 4.0 KiB";
         testkit::assert_contains(
             &text,
-            &["Node 1 leads, and the cluster", leader_row, "unreachable", "  Do this."],
+            &[
+                "Node 1 leads, and the cluster",
+                "because node 2 stopped.",
+                leader_row,
+                "unreachable",
+                "  Do this.",
+            ],
         );
         let json = to_json(&overview);
         assert_eq!(json["nodes"][0]["certificates"][0]["expires_at"], "2027");

@@ -550,7 +550,67 @@ pub struct Status {
     pub unwritten_bytes: u64,
     /// How long the oldest unwritten batch has waited.
     pub disk_lag: Nanos,
+    /// Why the last leader was replaced or lost.
+    pub leader_change: Option<quorate_replica::LeaderChange>,
+    /// How late a message from the leader may be before this node suspects the leader.
+    pub margin: Nanos,
+    /// Empty unless this node leads.
+    pub slow_members: Vec<SlowMember>,
     pub replica_stats: quorate_replica::ReplicaStats,
+}
+
+/// A member that the leader finds slow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SlowMember {
+    pub node: NodeId,
+    pub slowness: Slowness,
+}
+
+/// In what a member is slow, with the measured time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Slowness {
+    Unreachable,
+    Responses(Nanos),
+    Disk(Nanos),
+    Apply(Nanos),
+}
+
+impl Slowness {
+    pub fn name(self) -> &'static str {
+        match self {
+            Slowness::Unreachable => "unreachable",
+            Slowness::Responses(_) => "responses",
+            Slowness::Disk(_) => "disk",
+            Slowness::Apply(_) => "apply",
+        }
+    }
+}
+
+impl SlowMember {
+    /// Says in a sentence what the leader has seen.
+    pub fn message(self) -> String {
+        let node = self.node;
+        let (activity, time) = match self.slowness {
+            Slowness::Unreachable => return format!("Node {node} does not respond to the leader."),
+            Slowness::Responses(time) => ("respond to other members", time),
+            Slowness::Disk(time) => ("write a batch", time),
+            Slowness::Apply(time) => ("apply a batch", time),
+        };
+        format!("Node {node} is slow: it takes {} ms to {activity}.", time.as_millis())
+    }
+
+    pub fn remedy(self) -> &'static str {
+        match self.slowness {
+            Slowness::Unreachable => {
+                "Check that it runs, and that both reach each other's peer port."
+            }
+            Slowness::Responses(_) => "Check its network for delays and losses, and its CPU quota.",
+            Slowness::Disk(_) => {
+                "Check whether other programs use the device of its data directory."
+            }
+            Slowness::Apply(_) => "Check its CPU quota, and whether its data fits into --memory.",
+        }
+    }
 }
 
 impl Status {

@@ -27,6 +27,7 @@ mod batch_budget;
 mod channels;
 mod digests;
 mod disk_space;
+mod handover;
 mod health;
 mod lease_requests;
 mod level;
@@ -34,11 +35,14 @@ mod limits;
 mod loader;
 mod losses;
 mod member_changes;
+mod member_reports;
+mod pinger;
 mod proposer;
 mod queue;
 mod reads;
 mod reclaim;
 mod repair;
+mod round_trips;
 mod shutdown;
 mod snapshots;
 mod timings;
@@ -53,7 +57,7 @@ use quorate_checkpoint::LoadError;
 use quorate_checkpoint::message::{CheckpointIn, CheckpointOut};
 use quorate_checkpoint::volume::VolumeStats;
 use quorate_observe::SharedHistogram;
-use quorate_replica::{Effect, Msg, PART_BYTES, Replica};
+use quorate_replica::{Effect, Msg, PART_BYTES, Ping, Replica};
 use quorate_wal::message::{Base, WalIn, WalOut};
 use quorate_wal::pages::Root;
 use quorate_wal::{Batch, BatchBuilder, flag};
@@ -64,10 +68,13 @@ use self::batch_budget::Pacing;
 use self::channels::Channels;
 pub use self::channels::{ChannelPair, OrderChannels};
 use self::disk_space::SpaceMonitor;
+use self::handover::Handover;
 use self::health::Health;
 pub use self::limits::OrderLimits;
 use self::loader::{Load, StateLoader};
 use self::member_changes::{MemberChanges, Requester};
+use self::member_reports::SLOW_LAG;
+use self::pinger::Pinger;
 use self::proposer::Proposer;
 use self::queue::Proposal;
 use self::reads::LinearizableReads;
@@ -103,6 +110,10 @@ pub struct Order {
     loader: StateLoader,
     disk_space: SpaceMonitor,
 
+    // The condition of the other members.
+    pinger: Pinger,
+    handover: Handover,
+
     // The condition of the node.
     announcer: Announcer,
     timings: BatchTimings,
@@ -134,6 +145,8 @@ impl Order {
             snapshots: SnapshotTracker::new(&checkpoints, log.last_index(), log_bytes),
             loader: StateLoader::new(&checkpoints),
             disk_space: SpaceMonitor::new(),
+            pinger: Pinger::default(),
+            handover: Handover::default(),
             announcer: Announcer::new(replica.commit()),
             timings: BatchTimings::new(log.last_index()),
             health: Health::new(replica.node_id()),
@@ -207,7 +220,8 @@ impl Order {
 
         // A batch that is overdue waits for something else than time.
         let batch_at = Some(self.batch_due_at()).filter(|time| *time > now).unwrap_or(Nanos::MAX);
-        self.replica.deadline().min(check_at).min(batch_at).min(self.reads.lease_deadline())
+        let request_deadline = check_at.min(batch_at).min(self.reads.lease_deadline());
+        self.replica.deadline().min(self.pinger.deadline()).min(request_deadline)
     }
 
     /// Whether there is anything to do in the next turn.
@@ -548,6 +562,7 @@ impl Order {
                 }
                 self.on_message(now, from, msg);
             }
+            PeerOut::PartialMessage(from) => self.replica.on_partial_message(now, from),
             PeerOut::Keys(report) => self.replica.on_key_report(now, report),
             PeerOut::Up(id) => self.on_link_up(now, id),
             PeerOut::Down { id, refused } => self.replica.on_link_down(now, id, refused),
@@ -571,8 +586,12 @@ impl Order {
 
     /// Passes a message to the replica, which returns those that are not about consensus.
     fn on_message(&mut self, now: Nanos, sender: MemberId, msg: Msg) {
-        if let Msg::AppendResponse { durable, .. } = msg {
-            self.timings.on_follower_ack(now, sender.id, durable);
+        match &msg {
+            Msg::Append(append) => self.pinger.on_append(sender.id, append),
+            Msg::AppendResponse { durable, .. } => {
+                self.timings.on_follower_ack(now, sender.id, *durable);
+            }
+            _ => {}
         }
 
         if let Some(msg) = self.replica.on_message(now, sender, msg) {
@@ -602,6 +621,14 @@ impl Order {
                 self.reads.on_lease_reply(id, reply, work, channels);
             }
 
+            Msg::Ping(ping) => self.on_ping(now, from, ping),
+            Msg::Pong { ping_sent_at, seeks_successor } => {
+                self.pinger.on_pong(now, from, ping_sent_at, replica);
+                if seeks_successor {
+                    self.pinger.ping_all(now);
+                }
+            }
+
             Msg::MemberChange { id, change } => {
                 self.member_changes.on_request(now, Requester::Node { node: from, id }, change);
             }
@@ -621,6 +648,18 @@ impl Order {
                 channels.send_to_checkpoint(CheckpointIn::LeafResponse { from, id, bytes });
             }
             msg => unreachable!("the replica handles {msg:?}"),
+        }
+    }
+
+    fn on_ping(&mut self, now: Nanos, from: NodeId, ping: Ping) {
+        let lags = self.timings.lags(now);
+        let seeks_successor = self.replica.is_leader() && lags.apply >= SLOW_LAG;
+        self.channels.send_to_node(from, Msg::Pong { ping_sent_at: ping.sent_at, seeks_successor });
+
+        if self.replica.is_leader() && self.replica.timing().margin_min.is_some() {
+            self.handover.on_ping(now, from, ping, lags, &mut self.replica);
+        } else if ping.lacks_leader {
+            self.pinger.ping_all(now);
         }
     }
 
@@ -857,14 +896,18 @@ impl Order {
 
     // Maintenance.
 
-    /// Runs at the end of each turn. Announces changes of the cluster to the other stages, checks
-    /// the disk space, requests a checkpoint if one is due, and compacts the log.
+    /// Runs at the end of each turn. Announces changes of the cluster to the other stages, pings
+    /// other members, checks the disk space, requests a checkpoint if one is due, and compacts the
+    /// log.
     fn maintain(&mut self, now: Nanos) {
         let Order { replica, channels, announcer, disk_space, .. } = self;
         announcer.announce_commit(now, replica, channels);
         announcer.announce_serving(now, replica, channels);
         announcer.announce_contention(replica, channels);
         announcer.announce_cluster_view(self.proposer.level(), replica, channels);
+
+        self.handover.track_leader(now, replica);
+        self.pinger.advance(now, self.timings.lags(now), replica, channels);
 
         replica.set_capacity(disk_space.capacity());
         if now >= disk_space.next_check_at() {
@@ -1056,6 +1099,9 @@ impl Order {
             loss_report: self.proposer.loss_report().clone(),
             unwritten_bytes: self.replica.unwritten_bytes() as u64,
             disk_lag: self.timings.disk_lag(now),
+            leader_change: self.replica.leader_change(),
+            margin: self.replica.margin(),
+            slow_members: self.handover.slow_members(now, self.timings.lags(now), &self.replica),
             replica_stats: self.replica.stats,
         }
     }

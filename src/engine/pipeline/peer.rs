@@ -384,12 +384,19 @@ impl Peers {
 
         loop {
             let bytes_before = input.len();
-            let Some(msg) = Msg::decode(input)? else { return Ok(()) };
+            let Some(msg) = Msg::decode(input)? else { break };
             if is_non_member {
                 self.reporter.charge_non_member(&msg, bytes_before - input.len())?;
             }
+            inbound.on_message(now);
             self.reporter.deliver(now, member, key, msg);
         }
+
+        // A large batch on a slow link must not make its leader look silent.
+        if !input.is_empty() && !is_non_member && inbound.report_partial_message(now) {
+            self.reporter.notify_order(PeerOut::PartialMessage(member.id));
+        }
+        Ok(())
     }
 
     /// Consumes what precedes the messages: at most one query, and then a hello. Sets the sender of

@@ -1,8 +1,9 @@
 //! Encodes the fields of a message as little-endian bytes, and decodes them.
 
-use quorate_base::{Chain, Epoch, Index, Membership, Nanos};
+use quorate_base::{Chain, Epoch, Index, Membership, Nanos, NodeId};
 use quorate_wal::message::Base;
 
+use crate::leader_change::{ChangeReason, LeaderChange};
 use crate::report::{LastEntry, LogReport, SlotReport};
 
 pub struct Writer<'a>(pub &'a mut Vec<u8>);
@@ -38,6 +39,14 @@ impl Writer<'_> {
         match report.slot {
             Some((index, slot_report)) => self.u64(index.0).u8(slot_report as u8),
             None => self,
+        }
+    }
+
+    /// Writes the id 0 for `None`.
+    pub fn leader_change(&mut self, change: Option<LeaderChange>) -> &mut Self {
+        match change {
+            Some(change) => self.u8(change.previous_leader.0).u8(change.reason as u8),
+            None => self.u8(0).u8(0),
         }
     }
 
@@ -101,6 +110,16 @@ impl<'a> Reader<'a> {
 
     pub fn epoch(&mut self) -> Option<Epoch> {
         self.u64().map(Epoch)
+    }
+
+    pub fn nanos(&mut self) -> Option<Nanos> {
+        self.u64().map(Nanos)
+    }
+
+    pub fn leader_change(&mut self) -> Option<LeaderChange> {
+        let [id, reason] = self.take()?;
+        let reason = ChangeReason::from_byte(reason);
+        (id > 0).then_some(LeaderChange { previous_leader: NodeId(id), reason })
     }
 
     pub fn last_entry(&mut self) -> Option<LastEntry> {

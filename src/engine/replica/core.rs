@@ -22,6 +22,7 @@ mod plan;
 mod reads;
 mod replication;
 mod snapshots;
+mod suspicion;
 #[cfg(test)]
 pub(crate) mod tests;
 mod transfer;
@@ -33,12 +34,14 @@ use quorate_wal::{Batch, BatchHeader, SlotState, flag};
 pub use self::plan::PlanProgress;
 use self::replication::Ack;
 use crate::effect::Effect;
+use crate::leader_change::{ChangeReason, LeaderChange};
 use crate::log::Log;
 use crate::msg::Msg;
 use crate::options::{Options, RecoveredState};
 use crate::parts::{
-    Admission, ConfigPosition, DiskState, Election, FollowerState, Incarnations, LeaderState,
-    Output, Peers, Promise, SnapshotInstall, SnapshotOffer, Snapshots, State, SuperblockState,
+    Admission, ConfigPosition, Detector, DiskState, Election, FollowerState, Incarnations,
+    LeaderState, Output, Peers, Promise, SnapshotInstall, SnapshotOffer, Snapshots, State,
+    SuperblockState,
 };
 use crate::stats::ReplicaStats;
 use crate::trace::TraceEvent;
@@ -51,6 +54,7 @@ pub struct Replica {
     options: Options,
     election: Election,
     follower: FollowerState,
+    detector: Detector,
 
     // The log and its storage.
     log: Log,
@@ -94,6 +98,7 @@ impl Replica {
         let mut replica = Replica {
             election: Election::new(promise, options.seed),
             follower: FollowerState::new(lease_contact),
+            detector: Detector::new(options.timing),
             log,
             disk,
             superblock,
@@ -182,7 +187,7 @@ impl Replica {
             Msg::VoteResponse { epoch, granted, report } => {
                 self.on_vote_response(now, sender, epoch, granted, report)
             }
-            Msg::TimeoutNow { epoch } => self.on_timeout_now(now, from, epoch),
+            Msg::TimeoutNow { epoch, reason } => self.on_timeout_now(now, from, epoch, reason),
             Msg::ShuttingDown => self.on_peer_exited(now, from),
 
             // Replication.
@@ -247,6 +252,8 @@ impl Replica {
             | Msg::LeaseRequest { .. }
             | Msg::LeaseReply { .. }
             | Msg::Contention
+            | Msg::Ping(_)
+            | Msg::Pong { .. }
             | Msg::FetchDelta { .. }
             | Msg::FetchSnapshot { .. } => unreachable!("`on_message` returns it to the caller"),
         }
@@ -258,6 +265,7 @@ impl Replica {
         match self.election.as_leader() {
             Some(leader) if now >= leader.tick_at() => self.tick_leader(now),
             None if now >= self.election.deadline() => self.on_election_timeout(now),
+            None if now >= self.detector.deadline() => self.on_leader_late(now),
             _ => {}
         }
         self.finish_step(now);
@@ -268,9 +276,13 @@ impl Replica {
             Some(leader) => {
                 let request_deadline =
                     self.reads_deadline(leader).min(self.commit_notice_deadline());
-                leader.tick_at().min(self.lease_deadline(leader)).min(request_deadline)
+                let timer_deadline = leader.tick_at().min(self.heartbeat_deadline());
+                timer_deadline.min(self.lease_deadline(leader)).min(request_deadline)
             }
-            None => self.election.deadline().min(self.lease_contact_deadline()),
+            None => {
+                let leader_deadline = self.election.deadline().min(self.detector.deadline());
+                leader_deadline.min(self.lease_contact_deadline())
+            }
         }
     }
 
@@ -331,6 +343,10 @@ impl Replica {
 
     /// Promises a higher epoch, and becomes a follower without a leader.
     fn advance_epoch(&mut self, now: Nanos, epoch: Epoch) {
+        if self.leader().is_some() {
+            self.detector.back_off(now);
+        }
+
         self.election.advance_epoch(now, epoch);
         self.output.trace(|| TraceEvent::Promised(epoch));
         self.superblock.set_dirty();
@@ -345,6 +361,13 @@ impl Replica {
             _ => self.reset_election_timer(now),
         }
 
+        if let Some(previous_leader) = self.leader() {
+            let has_exited = self.follower.dead_leader().is_some();
+            let reason = if has_exited { ChangeReason::Exit } else { ChangeReason::Silence };
+            self.election.leader_change = Some(LeaderChange { previous_leader, reason });
+        }
+
+        self.detector.stop();
         if let State::Leader(former_state) = self.election.become_follower(leader) {
             self.fail_leader_reads(&former_state);
         }
@@ -364,8 +387,15 @@ impl Replica {
         }
     }
 
+    /// Restarts the election timer. After a refused vote the election has probably failed, so the
+    /// timer is short at first, and doubles with each such election.
     fn reset_election_timer(&mut self, now: Nanos) {
-        self.election.reset_timer(now, self.options.timing.election_timeout);
+        let timeout_max = self.options.timing.election_timeout;
+        let timeout = match self.election.retry_count() {
+            Some(count) => Nanos(self.detector.retry_delay().0 << count.min(10)).min(timeout_max),
+            None => timeout_max,
+        };
+        self.election.reset_timer(now, timeout);
     }
 
     // Changes to the log.

@@ -32,14 +32,16 @@
 //! | InstallSnapshot, log compaction | `install`, `snapshots` | `install`, `snapshots` |
 //! | membership changes | [`log`] | `plan`, `peers` |
 //!
-//! Raft has no counterpart for the other handlers. `lost_slots` and `deadlock` deal with damaged
-//! disks, and `admission`, `claims`, `keys` and `incarnations` decide which nodes to trust.
+//! Raft has no counterpart for the other handlers. `suspicion` replaces a silent leader early,
+//! `lost_slots` and `deadlock` deal with damaged disks, and `admission`, `claims`, `keys` and
+//! `incarnations` decide which nodes to trust.
 
 mod codec;
 mod core;
 mod effect;
 mod error;
 mod hello;
+mod leader_change;
 pub mod log;
 mod member;
 mod msg;
@@ -52,8 +54,9 @@ mod trace;
 pub use effect::Effect;
 pub use error::ProposeError;
 pub use hello::{HELLO_MAX, Hello, KeySignature, PeerState};
+pub use leader_change::{ChangeReason, LeaderChange};
 pub use member::CONFIG_KIND;
-pub use msg::{Append, DELTA_LENGTH, FRAME_MAX, LogPosition, Msg, PART_BYTES, Vote};
+pub use msg::{Append, DELTA_LENGTH, FRAME_MAX, LogPosition, Msg, PART_BYTES, Ping, Vote};
 pub use options::{Options, RecoveredState, Timing};
 pub use parts::{ConfigVersion, DiskRolledBack, KeyReport};
 pub use report::{LastEntry, LogReport, SlotReport};

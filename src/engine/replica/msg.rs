@@ -16,12 +16,14 @@
 use std::sync::Arc;
 
 use quorate_base::{
-    Block, Chain, ChangeOutcome, Epoch, Index, MemberChange, Membership, Origin, checksum,
+    Block, Chain, ChangeOutcome, Epoch, Index, MemberChange, Membership, Nanos, NodeId, Origin,
+    checksum,
 };
 use quorate_wal::message::Base;
 use quorate_wal::{BATCH_HEADER_BYTES, Batch, BatchHeader};
 
 use crate::codec::{Reader, Writer};
+use crate::leader_change::{ChangeReason, LeaderChange};
 use crate::report::{LastEntry, LogReport};
 
 /// The maximum size of a frame in bytes.
@@ -61,7 +63,27 @@ pub struct Append {
     /// Whether the follower must respond immediately, without waiting for its disk. Set for
     /// heartbeats, probes and reads, but not for a mere update of the commit index.
     pub needs_response: bool,
+    /// The longest time until the leader sends its next append. It is `None` from releases up to
+    /// 0.4, and from a leader whose failure detector is off.
+    pub next_within: Option<Nanos>,
+    /// Why the sender was elected. Releases up to 0.4 omit it.
+    pub leader_change: Option<LeaderChange>,
     pub batches: Vec<Batch>,
+}
+
+/// Measures the round trip to the receiver, and reports what the sender has measured so far.
+#[derive(Clone, Debug, Default)]
+pub struct Ping {
+    /// The sender's clock, which `Msg::Pong` echoes.
+    pub sent_at: Nanos,
+    /// Whether the sender has no leader, or cannot reach it. The receiver should then measure its
+    /// own round trips to all voters.
+    pub lacks_leader: bool,
+    /// How long the oldest batch has waited for the sender's disk, and for its apply stage.
+    pub disk_lag: Nanos,
+    pub apply_lag: Nanos,
+    /// The sender's recent round trips to other members. `Nanos::MAX` means no response.
+    pub round_trips: Vec<(NodeId, Nanos)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -168,6 +190,8 @@ pub enum Msg {
     /// Transfers leadership. The receiver has the complete log and should campaign immediately.
     TimeoutNow {
         epoch: Epoch,
+        /// Releases up to 0.4 omit it.
+        reason: ChangeReason,
     },
     /// Requests a snapshot newer than `newer_than`, even if the receiver could send batches
     /// instead. The sender has lost data, or its log is full.
@@ -259,11 +283,19 @@ pub enum Msg {
     },
     /// The sender has clients that long queues would delay. Releases up to 0.4 skip this message.
     Contention,
+    /// Releases up to 0.4 skip this message, and send no `Pong`.
+    Ping(Ping),
+    Pong {
+        ping_sent_at: Nanos,
+        /// Whether the sender leads, and its apply stage lags. The receiver should then measure its
+        /// round trips to all voters.
+        seeks_successor: bool,
+    },
 }
 
 /// The highest message kind that this build knows. Kinds are numbered from 1, in the order in which
 /// they were added.
-const KIND_MAX: u8 = 32;
+const KIND_MAX: u8 = 34;
 
 /// The size of the four `u32` fields at the start of a frame.
 const HEADER_BYTES: usize = 16;
@@ -291,6 +323,8 @@ impl Msg {
                 | Msg::LeafResponse { .. }
                 | Msg::LeaseReply { .. }
                 | Msg::Contention
+                | Msg::Ping(_)
+                | Msg::Pong { .. }
         )
     }
 
@@ -341,7 +375,7 @@ impl Msg {
             | Msg::SnapshotPart { epoch, .. }
             | Msg::ReadIndex { epoch, .. }
             | Msg::ReadIndexResponse { epoch, .. }
-            | Msg::TimeoutNow { epoch }
+            | Msg::TimeoutNow { epoch, .. }
             | Msg::SnapshotRequest { epoch, .. }
             | Msg::HeartbeatResponse { epoch, .. }
             | Msg::Forward { epoch, .. }
@@ -359,6 +393,8 @@ impl Msg {
             | Msg::MemberChangeResult { .. }
             | Msg::MembershipRequest
             | Msg::Contention
+            | Msg::Ping(_)
+            | Msg::Pong { .. }
             | Msg::ShuttingDown => None,
         }
     }
@@ -426,7 +462,7 @@ impl Msg {
             Msg::ReadIndexResponse { epoch, id, index } => {
                 writer.u8(14).u64(epoch.0).u64(*id).u64(index.0)
             }
-            Msg::TimeoutNow { epoch } => writer.u8(15).u64(epoch.0),
+            Msg::TimeoutNow { epoch, reason } => writer.u8(15).u64(epoch.0).u8(*reason as u8),
             Msg::Forward { epoch, origin, first_sequence, count, commands } => {
                 writer.u8(16).u64(epoch.0).u64(origin.0).u64(*first_sequence);
                 writer.u32(*count).bytes(commands)
@@ -457,6 +493,10 @@ impl Msg {
             }
             Msg::LeaseReply { id, reply, work } => writer.u8(31).u64(*id).bytes(reply).u64(*work),
             Msg::Contention => writer.u8(32),
+            Msg::Ping(ping) => ping.encode(writer.u8(33)),
+            Msg::Pong { ping_sent_at, seeks_successor } => {
+                writer.u8(34).u64(ping_sent_at.0).u8(*seeks_successor as u8)
+            }
         };
     }
 
@@ -556,7 +596,10 @@ impl Msg {
                 id: reader.u64()?,
                 index: reader.index()?,
             },
-            15 => Msg::TimeoutNow { epoch: reader.epoch()? },
+            15 => Msg::TimeoutNow {
+                epoch: reader.epoch()?,
+                reason: reader.u8().map(ChangeReason::from_byte).unwrap_or_default(),
+            },
             16 => Msg::Forward {
                 epoch: reader.epoch()?,
                 origin: Origin(reader.u64()?),
@@ -601,12 +644,14 @@ impl Msg {
                 id: reader.u64()?,
                 request: reader.bytes()?,
             },
-            32 => Msg::Contention,
             31 => Msg::LeaseReply {
                 id: reader.u64()?,
                 reply: reader.bytes()?,
                 work: reader.u64().unwrap_or(0),
             },
+            32 => Msg::Contention,
+            33 => Msg::Ping(Ping::decode(reader)?),
+            34 => Msg::Pong { ping_sent_at: reader.nanos()?, seeks_successor: reader.bool()? },
             _ => return None,
         };
         batches.is_empty().then_some(msg)
@@ -635,7 +680,8 @@ impl Append {
     fn encode<'a, 'b>(&self, writer: &'a mut Writer<'b>) -> &'a mut Writer<'b> {
         writer.u64(self.epoch.0).u64(self.read_round).u64(self.commit.0);
         writer.u64(self.prev.index.0).u64(self.prev.epoch.0).u128(self.prev.chain.0);
-        writer.u64(self.recyclable.0).u64(self.min_match.0).u8(self.needs_response as u8)
+        writer.u64(self.recyclable.0).u64(self.min_match.0).u8(self.needs_response as u8);
+        writer.u64(self.next_within.map_or(0, |time| time.0)).leader_change(self.leader_change)
     }
 
     fn decode(reader: &mut Reader, batches: Vec<Batch>) -> Option<Append> {
@@ -651,7 +697,29 @@ impl Append {
             recyclable: reader.index()?,
             min_match: reader.index()?,
             needs_response: reader.bool()?,
+            next_within: reader.nanos().filter(|time| time.0 > 0),
+            leader_change: reader.leader_change(),
             batches,
+        })
+    }
+}
+
+impl Ping {
+    fn encode<'a, 'b>(&self, writer: &'a mut Writer<'b>) -> &'a mut Writer<'b> {
+        writer.u64(self.sent_at.0).u8(self.lacks_leader as u8);
+        writer.u64(self.disk_lag.0).u64(self.apply_lag.0).u8(self.round_trips.len() as u8);
+        self.round_trips.iter().fold(writer, |writer, (id, time)| writer.u8(id.0).u64(time.0))
+    }
+
+    fn decode(reader: &mut Reader) -> Option<Ping> {
+        Some(Ping {
+            sent_at: reader.nanos()?,
+            lacks_leader: reader.bool()?,
+            disk_lag: reader.nanos()?,
+            apply_lag: reader.nanos()?,
+            round_trips: (0..reader.u8()?)
+                .map(|_| Some((NodeId(reader.u8()?), reader.nanos()?)))
+                .collect::<Option<_>>()?,
         })
     }
 }

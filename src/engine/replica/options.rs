@@ -10,11 +10,19 @@ use quorate_wal::{Batch, BatchHeader, SlotState};
 pub struct Timing {
     pub heartbeat: Nanos,
     pub election_timeout: Nanos,
+    /// The smallest margin of the failure detector, or `None` to turn the detector off. See the
+    /// `detector` module.
+    pub margin_min: Option<Nanos>,
     /// Whether the leader may serve reads under its lease. See the `lease` module.
     pub lease: bool,
 }
 
 impl Timing {
+    /// The time between two runs of the leader's timer.
+    pub(crate) fn tick_interval(&self) -> Nanos {
+        Nanos(self.heartbeat.0 / 2)
+    }
+
     /// The duration of `count` election timeouts.
     pub(crate) fn election_timeouts(&self, count: u64) -> Nanos {
         Nanos(count * self.election_timeout.0)
@@ -26,6 +34,7 @@ impl Default for Timing {
         Timing {
             heartbeat: Nanos::from_millis(100),
             election_timeout: Nanos::from_millis(900),
+            margin_min: Some(Nanos::from_millis(60)),
             lease: false,
         }
     }

@@ -5,6 +5,7 @@
 mod admission;
 mod ballot;
 mod data_loss;
+mod detector;
 mod disk;
 mod election;
 mod follower;
@@ -23,6 +24,7 @@ mod superblock;
 
 pub use admission::{AcceptedLeader, Admission, ConfigPosition, KeyReport, MembershipQuery};
 pub use ballot::Ballot;
+pub use detector::Detector;
 pub use disk::DiskState;
 pub use election::{Election, State};
 pub use follower::FollowerState;

@@ -5,6 +5,8 @@ use quorate_base::Epoch;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReplicaStats {
     pub elections: u64,
+    /// The pre-votes that this node has started while it still followed a suspected leader.
+    pub suspicions: u64,
     /// The last epoch that this node has led.
     pub last_led_epoch: Epoch,
     pub truncations: u64,

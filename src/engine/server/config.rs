@@ -132,9 +132,14 @@ keys! {
         pub client_weights: Vec<String>,
         /// Milliseconds between a leader's heartbeats [default: 100]
         pub heartbeat_ms: u64,
-        /// Milliseconds that a follower waits for a heartbeat before it starts an election
-        /// [default: 900]
+        /// The longest time in milliseconds that a follower waits for a heartbeat before it starts
+        /// an election [default: 900]
         pub election_timeout_ms: u64,
+        /// A majority replaces a leader whose heartbeat is this many milliseconds late. The nodes
+        /// raise the margin by themselves on a slow or uneven network. With 0, only the election
+        /// timeout applies, and a slow leader does not hand over [default:
+        /// $QUORATE_SUSPICION_MARGIN_MS, or else 60]
+        pub suspicion_margin_ms: u64,
         /// Serve linearizable reads under a leader lease, without contacting the other members.
         /// This requires that no node's clock runs a third faster than another's, or stops. After a
         /// leader fails, the others wait until its lease expires. Before you switch this off, keep
@@ -210,6 +215,7 @@ pub struct Config {
     pub weights: Weights,
     pub heartbeat: Nanos,
     pub election_timeout: Nanos,
+    pub suspicion_margin: Option<Nanos>,
     pub lease_reads: bool,
     pub hold_feature_level: Option<u16>,
     /// Whether the process exits once its node has been removed from the cluster.
@@ -377,6 +383,7 @@ impl RawConfig {
             weights: args.weights()?,
             heartbeat,
             election_timeout,
+            suspicion_margin: args.suspicion_margin()?,
             lease_reads: args.lease_reads.unwrap_or(false),
             hold_feature_level: args.hold_feature_level,
             exit_on_removal: args.exit_on_removal.unwrap_or(false),
@@ -577,6 +584,20 @@ impl Args {
             heartbeat: Nanos::from_millis(heartbeat_ms),
             election_timeout: Nanos::from_millis(timeout_ms),
         })
+    }
+
+    fn suspicion_margin(&self) -> Result<Option<Nanos>, ConfigError> {
+        const VARIABLE: &str = "QUORATE_SUSPICION_MARGIN_MS";
+        let default_ms = || std::env::var(VARIABLE).map_or(Some(60), |text| text.parse().ok());
+
+        match self.suspicion_margin_ms.or_else(default_ms) {
+            Some(0) => Ok(None),
+            Some(margin_ms @ ..=TIMEOUT_MS_MAX) => Ok(Some(Nanos::from_millis(margin_ms))),
+            _ => {
+                let reason = format!("from 0 to {TIMEOUT_MS_MAX}, here and in ${VARIABLE}");
+                Err(config_error("suspicion-margin-ms", reason))
+            }
+        }
     }
 
     fn check_io(&self) -> Result<(), ConfigError> {

@@ -146,6 +146,8 @@ pub struct SwarmConfig {
     pub net_options: NetOptions,
     pub heartbeat_ms: u64,
     pub election_timeout_ms: u64,
+    /// See `Timing::margin_min`. With the smallest margins, most suspicions are wrong.
+    pub margin_ms: Option<u64>,
     /// Whether the leader serves reads under a lease.
     pub uses_lease: bool,
     pub batch_bytes: usize,
@@ -349,6 +351,7 @@ impl SwarmConfig {
             net_options,
             heartbeat_ms: (election_timeout_ms / rng.between(4, 9)).max(10),
             election_timeout_ms,
+            margin_ms: [None, Some(2), Some(10), Some(30)][election_timeout_ms as usize % 4],
             batch_bytes,
             in_flight_max,
             snapshot_bytes: 1 << rng.between(13, 18),

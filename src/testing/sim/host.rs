@@ -225,6 +225,7 @@ pub fn tuning(swarm: &SwarmConfig, seed: u64) -> Tuning {
 
     tuning.timing.heartbeat = Nanos::from_millis(swarm.heartbeat_ms);
     tuning.timing.election_timeout = Nanos::from_millis(swarm.election_timeout_ms);
+    tuning.timing.margin_min = swarm.margin_ms.map(Nanos::from_millis);
     tuning.timing.lease = swarm.uses_lease;
 
     tuning.order.batch_bytes = swarm.batch_bytes;
@@ -483,6 +484,11 @@ impl Process {
     /// The number of sends to clients that the real edges have started.
     pub fn send_count(&self) -> u64 {
         self.real_edges.iter().map(|edge| edge.counters().sends.read()).sum()
+    }
+
+    /// In a timed world, keeps the thread of a stage busy until this time of the host's clock.
+    pub fn stall(&mut self, stage: Stage, until: Nanos) {
+        self.threads.as_mut().expect("a timed process has threads").stall(stage, until);
     }
 
     /// Wakes stages that have received an external event.

@@ -107,8 +107,12 @@ struct Model {
     can_wipe: bool,
 }
 
-const TIMING: Timing =
-    Timing { heartbeat: Nanos(100), election_timeout: Nanos(1_000), lease: false };
+const TIMING: Timing = Timing {
+    heartbeat: Nanos(100),
+    election_timeout: Nanos(1_000),
+    margin_min: None,
+    lease: false,
+};
 
 fn options(index: usize) -> Options {
     Options {

@@ -139,6 +139,8 @@ struct Link {
     is_cut: bool,
     /// The link delays all bytes until this time.
     stalled_until: Nanos,
+    /// The time that all bytes take on this link, besides the usual delay.
+    delay: Nanos,
     /// Counts how often the link was cut or restored, so that the timeout of an earlier cut does
     /// not end a connection.
     generation: u64,
@@ -311,6 +313,14 @@ impl VirtualNet {
         self.record_disturbance(to);
     }
 
+    pub fn set_delay(&mut self, from: NodeId, to: NodeId, delay: Nanos) {
+        self.links.entry((from, to)).or_default().delay = delay;
+    }
+
+    pub fn clear_delays(&mut self) {
+        self.links.values_mut().for_each(|link| link.delay = Nanos(0));
+    }
+
     /// Restores all links and turns off network faults.
     pub fn heal(&mut self) {
         let links: Vec<(NodeId, NodeId)> = self.links.keys().copied().collect();
@@ -318,6 +328,7 @@ impl VirtualNet {
             self.set_cut(from, to, false);
             self.stall(from, to, Nanos(0));
         }
+        self.clear_delays();
         self.options.loss_chance = 0.0;
         self.options.reset_chance = 0.0;
         self.options.bit_flip_chance = 0.0;
@@ -654,6 +665,8 @@ impl Net for NodeNet<'_> {
         if !remote_end.is_open || remote_end.is_broken {
             return; // The event that ends the connection is already scheduled.
         }
+        let link = self.net.links.get(&(self.node, remote_end.node)).copied().unwrap_or_default();
+        let delay = delay.plus(link.delay);
         let earliest_arrival = remote_end.inbound.back().map_or(now, |(due_at, _)| *due_at);
         let due_at = earliest_arrival.max(now.plus(delay).plus(stall)).plus(transfer_time);
         let queued_bytes: usize = remote_end.inbound.iter().map(|(_, bytes)| bytes.len()).sum();

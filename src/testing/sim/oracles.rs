@@ -83,6 +83,11 @@ impl Oracles {
         Index(self.committed_batches.len() as u64)
     }
 
+    /// The number of epochs that have had a leader.
+    pub fn leader_count(&self) -> usize {
+        self.elections.leaders.len()
+    }
+
     pub fn epoch(&self, index: Index) -> Option<Epoch> {
         self.committed_batches.get((index.0 as usize).checked_sub(1)?).map(|(_, epoch)| *epoch)
     }

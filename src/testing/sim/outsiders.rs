@@ -223,7 +223,7 @@ fn random_message(rng: &mut Rng, sender: MemberId, promised: Epoch, last_index: 
             recyclable: index,
             min_match: index,
             needs_response: granted,
-            batches: vec![],
+            ..Append::default()
         }),
         7 => {
             let received = last_index;
@@ -250,7 +250,7 @@ fn random_message(rng: &mut Rng, sender: MemberId, promised: Epoch, last_index: 
             config_index: Index(1),
         },
         10 => Msg::BatchRequest { index },
-        11 => Msg::TimeoutNow { epoch },
+        11 => Msg::TimeoutNow { epoch, reason: Default::default() },
         12 => Msg::SnapshotRequest { epoch, newer_than: Index(0) },
         13 => Msg::Expired { ids },
         14 => Msg::KeepAlives { ids },

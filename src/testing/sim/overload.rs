@@ -8,6 +8,7 @@
 mod client;
 mod load;
 mod neighbour;
+pub mod slow;
 mod wire;
 
 use std::ops::Range;
@@ -31,6 +32,7 @@ use crate::disk::DiskOptions;
 use crate::faults::SwarmConfig;
 use crate::net::{NetOptions, address};
 use crate::phases::Phase;
+use crate::scenario::Scenario;
 use crate::setup::make_calm;
 use crate::world::World;
 
@@ -64,14 +66,17 @@ const RECOVERY_TIME: Nanos = Nanos(2_000_000_000);
 const STEP_TIMEOUT: Nanos = Nanos(20_000_000_000);
 
 pub fn new_world(seed: u64) -> World {
-    let mut rng = Rng::new(seed ^ 0x10ad << 32);
+    // Only the links between members limit the bytes that the virtual disks must store.
+    timed_world(seed, 3, Rng::new(seed ^ 0x10ad << 32))
+}
+
+fn timed_world(seed: u64, voter_count: u8, mut rng: Rng) -> World {
     let mut swarm = SwarmConfig::random(&mut rng);
     make_calm(&mut swarm);
 
     let swarm = SwarmConfig {
         is_timed: true,
-        // Only the links between members limit the bytes that the virtual disks must store.
-        voter_count: 3,
+        voter_count,
         cores: *rng.pick(&[1, 1, 2, 4, 8]),
         params: Params {
             segment_bytes: 8 << 20,
@@ -102,7 +107,7 @@ pub fn new_world(seed: u64) -> World {
 }
 
 /// Runs the script in place of the fault phase. Returns the figures of its experiment.
-pub fn run_script(world: &mut World) -> String {
+pub fn run_script(world: &mut World, scenario: Scenario) -> String {
     world.env.enter_phase(Phase::Script);
 
     let rng = world.env.fault_rng.fork();
@@ -115,7 +120,7 @@ pub fn run_script(world: &mut World) -> String {
         quiet_latency: Nanos(0),
         figures: String::new(),
     };
-    let result = script.run();
+    let result = if scenario == Scenario::Slow { script.run_slow_member() } else { script.run() };
 
     script.world.env.fail_on_error(result);
     script.world.env.enter_phase(Phase::Healing);
@@ -136,11 +141,7 @@ struct Script<'a> {
 /// The experiments.
 impl Script<'_> {
     fn run(&mut self) -> Result<()> {
-        self.wait("the feature level is raised", |world| {
-            let mut processes = world.env.cluster.processes().peekable();
-            processes.peek().is_some()
-                && processes.all(|(_, process)| process.core.order.level() == FEATURE_LEVEL)
-        })?;
+        self.await_feature_level()?;
         let first_epoch = self.highest_epoch();
 
         match self.world.env.seed % 10 {
@@ -320,6 +321,14 @@ impl Script<'_> {
 
 /// The steps that the experiments share.
 impl Script<'_> {
+    fn await_feature_level(&mut self) -> Result<()> {
+        self.wait("the feature level is raised", |world| {
+            let mut processes = world.env.cluster.processes().peekable();
+            processes.peek().is_some()
+                && processes.all(|(_, process)| process.core.order.level() == FEATURE_LEVEL)
+        })
+    }
+
     /// Whether the heavy client connects anew for each request.
     fn has_short_connections(&self) -> bool {
         self.world.env.seed / 10 % 10 >= 8
@@ -328,8 +337,9 @@ impl Script<'_> {
     /// Writes the keys, starts the light clients, and measures them alone.
     fn prepare(&mut self, neighbour: &Neighbour) -> Result<()> {
         self.world.env.log(|| format!("{neighbour:?}"));
+        let nodes = self.nodes.clone();
         for door in Door::ALL {
-            self.send_once(door, 1, vec![Request::Prepare])?;
+            self.send_once(door, &nodes, 1, vec![Request::Prepare])?;
         }
 
         let door = neighbour.config.door;
@@ -337,11 +347,11 @@ impl Script<'_> {
             // Short transactions keep the longest command short.
             let groups =
                 (0..KEY_COUNT).step_by(125).map(|first| Request::Create(first..first + 125));
-            self.send_once(door, 1, groups.collect())?;
+            self.send_once(door, &nodes, 1, groups.collect())?;
         }
         if neighbour.kind == Kind::Watchers {
             let watch_count = *self.rng.pick(&[10, 100, 1_000]);
-            self.send_once(door, 100, vec![Request::Watch(watch_count)])?;
+            self.send_once(door, &nodes, 100, vec![Request::Watch(watch_count)])?;
         }
 
         self.start_light_clients(door)?;
@@ -370,10 +380,11 @@ impl Script<'_> {
     fn send_once(
         &mut self,
         door: Door,
+        nodes: &[NodeId],
         connection_count: usize,
         requests: Vec<Request>,
     ) -> Result<()> {
-        let nodes = self.nodes.clone();
+        let nodes = nodes.to_vec();
         let config = ClientConfig { door, machine: 3, nodes, connection_count, requests };
         let index = self.connect(config)?;
 
@@ -387,7 +398,6 @@ impl Script<'_> {
 
     /// Starts a client of each door, and another one at the address of the heavy client.
     fn start_light_clients(&mut self, heavy_door: Door) -> Result<()> {
-        let first_index = self.load().clients.len();
         let machines = Door::ALL.map(|door| (door, 1)).into_iter().chain([(heavy_door, 0)]);
 
         // The heavy client's node may have to learn of them from another node.
@@ -396,10 +406,20 @@ impl Script<'_> {
             nodes = vec![*self.rng.pick(&nodes)];
         }
 
+        self.connect_light_clients(machines, &nodes)
+    }
+
+    /// Starts a light client for each pair of a door and a machine.
+    fn connect_light_clients(
+        &mut self,
+        machines: impl Iterator<Item = (Door, usize)>,
+        nodes: &[NodeId],
+    ) -> Result<()> {
+        let first_index = self.load().clients.len();
         for (door, machine) in machines {
             let put = Request::Put { key: LIGHT_KEY, value_bytes: 64 };
             let requests = vec![put, Request::Get { key: LIGHT_KEY }];
-            let nodes = nodes.clone();
+            let nodes = nodes.to_vec();
             // A connection of Consul serves one request at a time.
             let connection_count = if door == Door::Consul { 12 } else { 3 };
 

@@ -47,6 +47,7 @@ impl Playground {
             },
             heartbeat_ms: 200,
             election_timeout_ms: 700,
+            margin_ms: None,
             snapshot_bytes: 1 << 20,
             checkpoints: CheckpointLimits::default(),
             feature_level: FEATURE_LEVEL,

@@ -26,7 +26,9 @@ pub fn run(scenario: Scenario, seed: u64, prints_trace: bool) -> RunResult {
     let mut figures = None;
     match scenario {
         Scenario::Storage | Scenario::LongCommands => storage::run_script(&mut world),
-        Scenario::Overload => figures = Some(overload::run_script(&mut world)),
+        Scenario::Overload | Scenario::Slow => {
+            figures = Some(overload::run_script(&mut world, scenario));
+        }
         _ => {}
     }
     world.run();

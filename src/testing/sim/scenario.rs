@@ -42,4 +42,6 @@ pub enum Scenario {
     StateMachine,
     /// Measures light clients beside heavy ones, on nodes whose work takes time.
     Overload,
+    /// Like `Overload`, with one slow, frozen or half-connected member instead of heavy clients.
+    Slow,
 }

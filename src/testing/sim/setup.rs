@@ -38,6 +38,7 @@ pub fn new_world(scenario: Scenario, seed: u64) -> World {
         Scenario::FirstSeconds => first_seconds(seed),
         Scenario::StateMachine => state_machine(seed),
         Scenario::Overload => overload::new_world(seed),
+        Scenario::Slow => overload::slow::new_world(seed),
     }
 }
 
@@ -293,6 +294,7 @@ fn elections(seed: u64) -> World {
 /// Removes all faults. Clients can then rely on prompt responses.
 pub fn make_calm(swarm: &mut SwarmConfig) {
     swarm.is_calm = true;
+    swarm.margin_ms = Some(60);
     swarm.fault_phase_max = Nanos::from_millis(2_500);
     swarm.fault_interval_us = NO_FAULTS_US;
     swarm.disk_options = DiskOptions::default();

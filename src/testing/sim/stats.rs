@@ -32,6 +32,8 @@ stats! {
     heavy_neighbours,
     shared_nodes,
     surges,
+    /// The experiments of `overload::slow` that have passed.
+    slow_members,
     /// This counter and the next two are for etcd's Lock and Election services.
     locks_granted,
     lock_timeouts,
@@ -246,6 +248,7 @@ impl Stats {
                 ("member changes", self.member_changes),
                 ("snapshot installs", self.installs),
             ],
+            Scenario::Slow => vec![("experiments with a slow member", self.slow_members)],
             Scenario::Overload => vec![
                 ("heavy neighbours that light clients did not notice", self.heavy_neighbours),
                 ("nodes that two heavy clients shared equally", self.shared_nodes),
@@ -363,6 +366,7 @@ impl fmt::Display for Stats {
             _ if self.leaderless_native_reads > 0 => Scenario::FirstSeconds,
             _ if self.state_machine_commands > 0 => Scenario::StateMachine,
             _ if self.heavy_neighbours > 0 => Scenario::Overload,
+            _ if self.slow_members > 0 => Scenario::Slow,
             _ if self.damage_rounds > 0 => Scenario::Storage,
             _ if self.keeper_replies > 0 => Scenario::Keeper,
             _ if self.leaders_observed > 0 => Scenario::Elections,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use quorate_base::Nanos;
 use quorate_checkpoint::volume::VolumeStats;
 use quorate_observe::IoPacer;
-use quorate_replica::Replica;
+use quorate_replica::{ChangeReason, Replica};
 use quorate_wal::DiskSpace;
 use quorate_wal::message::WalIn;
 
@@ -276,7 +276,7 @@ impl SpaceMonitor {
                 node = %replica.node_id(),
                 "this disk is full: transferring leadership to node {transferee}"
             );
-            let _ = replica.transfer_leadership(now, transferee);
+            let _ = replica.transfer_leadership(now, transferee, ChangeReason::FullDisk);
         }
     }
 

@@ -8,7 +8,7 @@ use quorate_base::{
     ChangeOutcome, Incarnation, Index, Member, MemberChange, MemberInfo, Membership, Nanos, NodeId,
     Role, Step,
 };
-use quorate_replica::{Msg, PlanProgress, ProposeError, Replica};
+use quorate_replica::{ChangeReason, Msg, PlanProgress, ProposeError, Replica};
 
 use super::announcer::member_infos;
 use super::channels::Channels;
@@ -229,7 +229,7 @@ pub fn transfer_leadership(now: Nanos, to: Option<NodeId>, replica: &mut Replica
         return AdminResponse::Rejected("no follower is ready to become the leader".into());
     };
 
-    match replica.transfer_leadership(now, transferee) {
+    match replica.transfer_leadership(now, transferee, ChangeReason::Requested) {
         Ok(()) => AdminResponse::Done,
         Err(error) => AdminResponse::Rejected(error.to_string()),
     }
@@ -297,7 +297,7 @@ fn begin_transfer(now: Nanos, node: NodeId, replica: &mut Replica) -> Progress {
         return Progress::Finished(ChangeOutcome::Done);
     }
 
-    match replica.transfer_leadership(now, node) {
+    match replica.transfer_leadership(now, node, ChangeReason::Requested) {
         Ok(()) => Progress::Advanced(ChangeState::TransferringTo(node)),
         Err(_) => Progress::Finished(ChangeOutcome::CannotLead),
     }
@@ -313,7 +313,7 @@ fn transfer_if_leaving(now: Nanos, target: &[MemberInfo], replica: &mut Replica)
     }
 
     let transferee = replica.best_transferee().filter(|transferee| will_vote(*transferee));
-    transferee.is_some_and(|transferee| replica.transfer_leadership(now, transferee).is_ok())
+    transferee.is_some_and(|id| replica.transfer_leadership(now, id, ChangeReason::Removal).is_ok())
 }
 
 fn propose_steps(now: Nanos, wall_ms: u64, steps: Vec<Step>, replica: &mut Replica) -> Progress {

@@ -2,7 +2,7 @@
 
 use quorate_base::{Index, Nanos};
 use quorate_checkpoint::message::CheckpointIn;
-use quorate_replica::Replica;
+use quorate_replica::{ChangeReason, Replica};
 
 use super::channels::Channels;
 
@@ -34,7 +34,7 @@ impl Shutdown {
         if replica.is_leader()
             && let Some(transferee) = replica.best_transferee()
         {
-            let _ = replica.transfer_leadership(now, transferee);
+            let _ = replica.transfer_leadership(now, transferee, ChangeReason::Exit);
         }
         Shutdown { started_at: now, checkpoint_target }
     }

@@ -4,6 +4,7 @@ use quorate_base::{Index, Nanos, NodeId};
 use quorate_observe::{IoPacer, LatencyTracker, SharedHistogram, Trace, TraceQuery, Traces};
 use quorate_wal::{Batch, BatchHeader};
 
+use super::member_reports::Lags;
 use super::window::Window;
 
 /// Times the progress of batches. Each event is recorded in both the histograms and the traces, so
@@ -111,5 +112,10 @@ impl BatchTimings {
     /// How long the oldest unwritten batch has waited.
     pub fn disk_lag(&self, now: Nanos) -> Nanos {
         self.oldest_unwritten(now).map_or(Nanos(0), |(_, lag)| lag)
+    }
+
+    pub fn lags(&self, now: Nanos) -> Lags {
+        let apply = self.apply.oldest().map_or(Nanos(0), |(_, sent_at)| now.since(sent_at));
+        Lags { disk: self.disk_lag(now), apply }
     }
 }

@@ -11,6 +11,9 @@ use super::auth::{Authenticator, Challenge, VerifiedHello};
 use super::members::Members;
 use super::query_server::{AdminQuery, QueryProgress, QueryState};
 
+/// How often the order stage hears of a message that is still arriving.
+const PARTIAL_MESSAGE_INTERVAL: Nanos = Nanos(10_000_000);
+
 /// What the transport knows about a caller.
 #[derive(Debug, Default)]
 pub struct Remote {
@@ -52,6 +55,8 @@ pub struct Inbound {
     accepted_at: Nanos,
     sender: Option<Sender>,
     partial_frame: Vec<u8>,
+    /// When the order stage last heard of this connection's bytes.
+    reported_at: Nanos,
     /// The challenge that the caller must respond to.
     challenge: Option<Challenge>,
     /// The state of the `PeerQuery`, if the peer has sent one instead of a hello.
@@ -117,6 +122,19 @@ impl Inbound {
             return Err("a frame exceeds the size limit");
         }
         Ok(())
+    }
+
+    pub fn on_message(&mut self, now: Nanos) {
+        self.reported_at = now;
+    }
+
+    /// Returns true if the order stage should hear now that a message is still arriving.
+    pub fn report_partial_message(&mut self, now: Nanos) -> bool {
+        let is_due = now.since(self.reported_at) >= PARTIAL_MESSAGE_INTERVAL;
+        if is_due {
+            self.reported_at = now;
+        }
+        is_due
     }
 
     /// Reads and authenticates a query, if the caller sends one before its hello.

@@ -44,6 +44,8 @@ pub enum PeerOut {
         key: Option<Fingerprint>,
         msg: Msg,
     },
+    /// This member is in the middle of a long message.
+    PartialMessage(NodeId),
     Keys(KeyReport),
     /// A node of this cluster has connected to this node; its messages follow.
     Hello {

@@ -221,12 +221,10 @@ fn a_new_connection_replaces_earlier_ones() {
     }
     assert_eq!(node.net.closed, [conn(1)]);
     for slot in 1..=3 {
-        node.receive(slot, &encode(Msg::TimeoutNow { epoch: Epoch(slot.into()) }));
+        node.receive(slot, &encode(Msg::ReadIndex { epoch: Epoch(1), id: slot.into() }));
     }
-    let [
-        (first, Msg::TimeoutNow { epoch: Epoch(2) }),
-        (second, Msg::TimeoutNow { epoch: Epoch(3) }),
-    ] = node.take_messages()[..]
+    let [(first, Msg::ReadIndex { id: 2, .. }), (second, Msg::ReadIndex { id: 3, .. })] =
+        node.take_messages()[..]
     else {
         panic!("expected only the messages of the two open connections");
     };

@@ -6,7 +6,9 @@ use quorate_base::{
 use quorate_wal::Batch;
 
 use super::Replica;
+use crate::leader_change::LeaderChange;
 use crate::log::Log;
+use crate::options::Timing;
 use crate::parts::{Peer, State};
 
 impl Replica {
@@ -144,6 +146,20 @@ impl Replica {
             State::Follower { leader } => *leader,
             _ => None,
         }
+    }
+
+    /// Why the last leader was replaced or lost, if this node knows of one.
+    pub fn leader_change(&self) -> Option<LeaderChange> {
+        self.election.leader_change
+    }
+
+    pub fn timing(&self) -> Timing {
+        self.options.timing
+    }
+
+    /// Whether a member has responded to an append within `timeout`. Meaningful only on the leader.
+    pub fn has_responded(&self, now: Nanos, id: NodeId, timeout: Nanos) -> bool {
+        self.peers.find(id).is_some_and(|peer| peer.is_active(now, timeout))
     }
 
     /// The batch at `index`, if it is cached in memory.

@@ -1,15 +1,18 @@
 //! Elections: a node first collects pre-votes, which do not bind the voters, and then votes.
 //!
 //! A node campaigns when its election timeout expires, or immediately when the leader's port
-//! refuses connections. Voters compare the last log entries (epoch and index), never the promised
-//! epochs. A node with unknown slots votes as if it still had those batches, but never leads. It
-//! runs a *resolve-only* election instead, which collects promises in order to recover the slots or
-//! to prove that no node has them.
+//! refuses connections. The module `suspicion` starts elections earlier than that timeout.
+//!
+//! Voters compare the last log entries (epoch and index), never the promised epochs. A node with
+//! unknown slots votes as if it still had those batches, but never leads. It runs a *resolve-only*
+//! election instead, which collects promises in order to recover the slots or to prove that no node
+//! has them.
 
 use quorate_base::{Epoch, Index, MemberId, Nanos, NodeId};
 
 use super::Replica;
 use crate::effect::Effect;
+use crate::leader_change::{ChangeReason, LeaderChange};
 use crate::msg::{Msg, Vote};
 use crate::parts::State;
 use crate::report::{LastEntry, LogReport};
@@ -54,6 +57,7 @@ impl Replica {
 
     /// Starts a pre-vote, if this node may campaign.
     pub(super) fn on_election_timeout(&mut self, now: Nanos) {
+        self.election.on_timeout();
         self.reset_election_timer(now);
         self.check_deadlock(now);
         if let Some(until) = self.lease_bound_until(now) {
@@ -77,7 +81,7 @@ impl Replica {
         }
     }
 
-    fn is_ready_to_campaign(&self) -> bool {
+    pub(super) fn is_ready_to_campaign(&self) -> bool {
         // Only a voter campaigns, and only while its log and state are not being replaced.
         let is_replacing_log = self.disk.is_truncating() || self.is_finishing_install();
         // The snapshot that is being loaded may cover the lost batch.
@@ -88,7 +92,7 @@ impl Replica {
         self.can_campaign() && !is_replacing_log && !may_recover_loss && !is_saving_promise
     }
 
-    fn request_votes(&mut self) {
+    pub(super) fn request_votes(&mut self) {
         for peer_index in 0..self.peers.len() {
             self.request_vote(self.peers[peer_index].id());
         }
@@ -102,7 +106,6 @@ impl Replica {
 
         let last_entry = self.last_entry();
         let request = match self.election.state() {
-            State::PreCandidate(ballot) => Msg::PreVote { epoch: ballot.epoch(), last_entry },
             State::Candidate(ballot) => Msg::Vote(Vote {
                 epoch: ballot.epoch(),
                 last_entry,
@@ -110,7 +113,10 @@ impl Replica {
                 is_transfer: ballot.is_transfer(),
                 lost_index: self.log.first_unknown(),
             }),
-            State::Follower { .. } | State::Leader(_) => return,
+            _ if self.election.is_holding_pre_vote() => {
+                Msg::PreVote { epoch: self.election.next_epoch(), last_entry }
+            }
+            _ => return,
         };
 
         self.send_membership(to);
@@ -130,27 +136,40 @@ impl Replica {
             return self.send(from, msg);
         }
 
-        let own_rank = (self.last_entry(), self.options.node_id);
-        let sender_rank = (last_entry, from);
-        let is_campaigning = self.is_campaigning();
+        let is_acceptable = self.can_vote()
+            && self.is_up_to_date(last_entry)
+            && !self.trusts_leader(now)
+            && self.lease_bound_until(now).is_none();
+
         // If two nodes campaign at once, the node with the lower last entry yields, or on a tie the
         // node with the lower id. This avoids a split vote. A node that cannot lead always yields.
-        let should_yield = !is_campaigning || sender_rank > own_rank || !self.is_eligible();
-        let granted = self.can_vote()
-            && self.is_up_to_date(last_entry)
-            && !self.is_leader_alive(now)
-            && self.lease_bound_until(now).is_none()
-            && should_yield;
+        // So does a node that is asked a second time, because it may not reach a majority itself.
+        let is_campaigning = self.is_campaigning() || self.election.is_holding_pre_vote();
+        let is_better_candidate =
+            is_campaigning && (last_entry, from) < (self.last_entry(), self.options.node_id);
+        let granted = is_acceptable
+            && !(is_better_candidate && self.is_eligible() && self.election.outrank(from));
 
-        if granted && matches!(self.election.state(), State::PreCandidate(_)) {
-            self.become_follower(now, None);
+        if granted {
+            self.yield_to(now, from);
         }
         self.send(from, Msg::PreVoteResponse { epoch, granted });
 
-        if !granted && sender_rank < own_rank && is_campaigning {
+        if !granted && is_better_candidate {
             // This node is the better candidate, so request the sender's vote again. The sender may
             // have rejected the earlier request while it still followed a leader.
             self.request_vote(from);
+        }
+    }
+
+    /// Ends this node's own pre-vote in favour of `candidate`.
+    fn yield_to(&mut self, now: Nanos, candidate: NodeId) {
+        match self.election.state() {
+            State::PreCandidate(_) => self.become_follower(now, None),
+            State::Follower { leader: Some(_) } if self.suspects_leader() => {
+                self.election.grant_early_pre_vote(candidate, now.plus(self.margin()));
+            }
+            _ => {}
         }
     }
 
@@ -161,7 +180,7 @@ impl Replica {
         epoch: Epoch,
         granted: bool,
     ) {
-        let Some(ballot) = self.election.as_pre_candidate_mut() else { return };
+        let Some(ballot) = self.election.pre_vote_mut() else { return };
         let is_new_vote = granted && epoch == ballot.epoch() && ballot.grant(from);
         if !is_new_vote || !ballot.has_majority(self.log.config()) {
             return;
@@ -240,7 +259,10 @@ impl Replica {
 
         let is_lease_bound = self.lease_bound_until(now).is_some() && !is_transfer;
         if epoch > self.promised() {
-            if is_lease_bound || self.is_leader_alive(now) && !is_transfer {
+            // The leader may have resumed since an early pre-vote. That comes too late, because the
+            // candidate's new epoch will depose it.
+            let is_expected = is_transfer || self.election.has_granted_early_pre_vote(from.id);
+            if is_lease_bound || self.trusts_leader(now) && !is_expected {
                 return; // A node that cannot reach a live leader must not depose it.
             }
             self.advance_epoch(now, epoch);
@@ -259,9 +281,21 @@ impl Replica {
             self.superblock.set_dirty();
             self.reset_election_timer(now);
         }
+        if !granted && epoch == self.promised() && !is_resolve_only && self.vote().is_none() {
+            self.on_vote_refused(now);
+        }
 
         let msg = self.vote_response(granted, lost_index);
         self.send(from.id, msg);
+    }
+
+    /// Shortens the election timer of a node without a leader, after it has refused a vote or was
+    /// refused one.
+    fn on_vote_refused(&mut self, now: Nanos) {
+        let is_enabled = self.options.timing.margin_min.is_some();
+        if is_enabled && self.leader().is_none() && self.election.on_vote_refused() {
+            self.reset_election_timer(now);
+        }
     }
 
     /// Builds a vote response with the promised epoch and a report on the local log.
@@ -290,6 +324,10 @@ impl Replica {
             return;
         }
 
+        if !granted && !ballot.is_resolve_only() {
+            self.on_vote_refused(now);
+        }
+
         // Recording the report may move the log's base past the lost batch, so read both first. A
         // voter whose log ends before the local base cannot rebuild that state either.
         let lost_index = self.log.first_unknown();
@@ -309,7 +347,13 @@ impl Replica {
     }
 
     /// Handles a leadership transfer by campaigning immediately, without a pre-vote.
-    pub(super) fn on_timeout_now(&mut self, now: Nanos, from: NodeId, epoch: Epoch) {
+    pub(super) fn on_timeout_now(
+        &mut self,
+        now: Nanos,
+        from: NodeId,
+        epoch: Epoch,
+        reason: ChangeReason,
+    ) {
         let is_from_leader = self.election.followed_leader() == Some(from);
         let is_eligible = self.can_campaign() && self.can_lead() && !self.is_loading_state();
         if epoch == self.promised()
@@ -319,6 +363,7 @@ impl Replica {
             && !self.is_finishing_install()
         {
             self.campaign(now, true);
+            self.election.leader_change = Some(LeaderChange { previous_leader: from, reason });
         }
     }
 }

@@ -44,6 +44,7 @@ impl Replica {
     /// Records a message from the leader and resets the election timer.
     pub(super) fn on_leader_contact(&mut self, now: Nanos) {
         self.follower.on_contact(now);
+        self.end_suspicion(now);
         self.record_lease_contact(now);
         self.reset_election_timer(now);
 
@@ -54,8 +55,7 @@ impl Replica {
         }
     }
 
-    /// Whether this node believes that a leader is alive. A node with a live leader rejects
-    /// candidates.
+    /// Whether this node leads, or has heard from its leader within the election timeout.
     pub(super) fn is_leader_alive(&self, now: Nanos) -> bool {
         match self.election.state() {
             // A leader steps down by itself when it loses contact with its quorum.
@@ -97,6 +97,8 @@ impl Replica {
             return;
         }
         self.follower.on_leader_commit(commit);
+        self.detector.on_append(now, append.next_within);
+        self.election.leader_change = append.leader_change;
 
         // A node that has lost its state requests a snapshot. It asks again if the installation has
         // stalled, because the sending node may have deleted the snapshot that it offered.

@@ -95,6 +95,7 @@ impl Replica {
             self.snapshots.on_proposed();
         }
         self.append(batch);
+        self.shorten_heartbeats(now);
 
         self.finish_step(now);
         Ok(index)
@@ -159,7 +160,7 @@ impl Replica {
 
         let timing = self.options.timing;
         let Some(leader) = self.election.as_leader_mut() else { return };
-        leader.schedule_tick(now.plus(Nanos(timing.heartbeat.0 / 2)));
+        leader.schedule_tick(now, timing.tick_interval());
         if timing.lease {
             leader.next_read_round(); // The responses to the new round renew the lease.
         }

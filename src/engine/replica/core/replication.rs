@@ -8,12 +8,15 @@ use quorate_wal::message::WalIn;
 use super::Replica;
 use crate::effect::Effect;
 use crate::msg::{Append, LogPosition, Msg};
-use crate::parts::{Progress, ReplicationMode};
+use crate::parts::{LeaderState, Progress, ReplicationMode};
 
 /// The maximum total size of the batches in one message. A larger batch is sent alone.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// How long the commit index for a follower without clients waits for the next batch.
 const COMMIT_NOTICE_DELAY: Nanos = Nanos(10_000_000);
+/// The interval between heartbeats for as long after a proposal. It lets the followers notice a
+/// silent leader sooner while clients are writing, and costs one message at the end of a burst.
+const ACTIVE_HEARTBEAT: Nanos = Nanos(20_000_000);
 
 /// The positions that a follower reports in a `Msg::AppendResponse`.
 pub(super) struct Ack {
@@ -49,7 +52,7 @@ impl Replica {
         let Some(leader) = self.election.as_leader() else { return };
         let needed_round = leader.pending_reads().back().map_or(0, |read| read.read_round);
         let peer = &self.peers[peer_index];
-        let is_heartbeat_due = peer.progress().is_heartbeat_due(now, self.options.timing.heartbeat);
+        let is_heartbeat_due = now >= peer.progress().heartbeat_at();
         let needs_read_ack = peer.read_round_sent() < needed_round
             && !has_lease
             && self.is_in_read_quorum(now, leader, peer);
@@ -68,11 +71,33 @@ impl Replica {
         // Send an empty append if the follower lacks a heartbeat, a read round or the commit index.
         let lacks_commit = self.is_commit_notice_due(now, peer_index);
         let peer = &self.peers[peer_index];
-        let lacks_heartbeat = is_heartbeat_due && peer.progress().sent_at() != now;
+        let lacks_heartbeat = now >= peer.progress().heartbeat_at();
         let lacks_read_round = needs_read_ack && peer.read_round_sent() < needed_round;
         if lacks_heartbeat || lacks_read_round || lacks_commit {
             self.send_append(now, peer_index, Vec::new(), needs_response);
         }
+    }
+
+    pub(super) fn shorten_heartbeats(&mut self, now: Nanos) {
+        if self.options.timing.margin_min.is_some()
+            && let Some(leader) = self.election.as_leader_mut()
+        {
+            leader.active_until = now.plus(ACTIVE_HEARTBEAT);
+        }
+    }
+
+    /// When the first follower needs a heartbeat.
+    pub(super) fn heartbeat_deadline(&self) -> Nanos {
+        let deadlines = self.peers.connected().map(|peer| peer.progress().heartbeat_at());
+        deadlines.min().unwrap_or(Nanos::MAX)
+    }
+
+    /// When the append after one that is sent now is due. Without proposals, that is the tick after
+    /// the next one.
+    fn next_heartbeat_at(&self, now: Nanos, leader: &LeaderState) -> Nanos {
+        let idle_time = leader.tick_at().max(now).plus(self.options.timing.tick_interval());
+        let is_active = now < leader.active_until;
+        if is_active { idle_time.min(now.plus(ACTIVE_HEARTBEAT)) } else { idle_time }
     }
 
     /// Whether a follower needs a message only for the commit index. Without clients it can wait
@@ -187,6 +212,8 @@ impl Replica {
         batches: Vec<Batch>,
         needs_response: bool,
     ) {
+        let Some(leader) = self.election.as_leader() else { return };
+        let heartbeat_at = self.next_heartbeat_at(now, leader);
         let Some(leader) = self.election.as_leader_mut() else { return };
         let read_round = leader.send_read_round(now, self.options.timing.lease);
         let commit = self.commit();
@@ -200,12 +227,14 @@ impl Replica {
             recyclable: self.recyclable(),
             min_match: self.min_match(),
             needs_response,
+            next_within: self.options.timing.margin_min.map(|_| heartbeat_at.since(now)),
+            leader_change: self.election.leader_change,
             batches,
         };
         self.send(peer.id(), Msg::Append(append));
 
         let peer = &mut self.peers[peer_index];
-        peer.progress_mut().on_append_sent(now, commit);
+        peer.progress_mut().on_append_sent(commit, heartbeat_at);
         if needs_response {
             peer.on_read_round_sent(now, read_round);
         }

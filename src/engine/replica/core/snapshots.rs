@@ -6,6 +6,7 @@ use quorate_wal::message::Base;
 
 use super::Replica;
 use crate::effect::Effect;
+use crate::leader_change::ChangeReason;
 use crate::msg::{DELTA_LENGTH, Msg};
 use crate::parts::{Peer, ReplicationMode, SnapshotInstall};
 use crate::trace::TraceEvent;
@@ -286,7 +287,7 @@ impl Replica {
             "the checkpoint at {index} cannot be read for a peer; transferring leadership to node \
              {transferee}, which has one"
         )));
-        let _ = self.transfer_leadership(now, transferee);
+        let _ = self.transfer_leadership(now, transferee, ChangeReason::DamagedCheckpoint);
     }
 
     fn send_snapshot_offer(&mut self, to: NodeId, base: Base) {

@@ -12,6 +12,7 @@ mod lease;
 mod members;
 mod reads;
 mod stories;
+mod suspicion;
 mod unknown_slots;
 
 use quorate_base::{
@@ -29,6 +30,10 @@ const NODE_1: MemberId = member_id(1);
 struct Cluster {
     nodes: Vec<Replica>,
     now: Nanos,
+    /// See `Timing::margin_min`. The failure detector is off by default.
+    margin_min: Option<Nanos>,
+    /// The directions in which messages are dropped.
+    cut_links: Vec<(NodeId, NodeId)>,
     /// Nodes whose messages are dropped in both directions.
     isolated_nodes: Vec<NodeId>,
     stalled_disk: Option<NodeId>,
@@ -78,7 +83,9 @@ impl Cluster {
     ) -> Replica {
         let hard_state = HardState { config, incarnation, ..HardState::default() };
         let recovered = RecoveredState { hard_state, ..RecoveredState::default() };
-        let mut node = Replica::new(options(node_id), recovered, self.now);
+        let mut options = options(node_id);
+        options.timing.margin_min = self.margin_min;
+        let mut node = Replica::new(options, recovered, self.now);
         if self.trusted_peer.is_none() {
             let members = Membership::with_voters(count); // The cluster records no keys yet.
             node.on_key_report(
@@ -112,7 +119,8 @@ impl Cluster {
                 match effect {
                     Effect::Send { to, msg }
                         if !self.isolated_nodes.contains(&node_id)
-                            && !self.isolated_nodes.contains(&to) =>
+                            && !self.isolated_nodes.contains(&to)
+                            && !self.cut_links.contains(&(node_id, to)) =>
                     {
                         let mut bytes = Vec::new();
                         msg.encode(&mut bytes);
@@ -250,7 +258,7 @@ impl Cluster {
         transferee: NodeId,
     ) -> Result<(), ProposeError> {
         let (node, now) = self.node_and_time(leader);
-        node.transfer_leadership(now, transferee)
+        node.transfer_leadership(now, transferee, ChangeReason::Requested)
     }
 
     fn read(&mut self, id: NodeId, read_id: u64) {
@@ -315,7 +323,7 @@ fn options(node_id: NodeId) -> Options {
     Options {
         node_id,
         cluster: CLUSTER,
-        timing: Timing::default(),
+        timing: Timing { margin_min: None, ..Timing::default() },
         window_bytes: 1 << 20,
         window_count: 8,
         unwritten_bytes_max: 1 << 20,

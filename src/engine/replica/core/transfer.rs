@@ -6,6 +6,7 @@ use quorate_base::{Index, Nanos, NodeId};
 use super::Replica;
 use crate::effect::Effect;
 use crate::error::ProposeError;
+use crate::leader_change::ChangeReason;
 use crate::msg::Msg;
 use crate::parts::{LeaderState, Peer};
 
@@ -19,14 +20,16 @@ impl Replica {
         &mut self,
         now: Nanos,
         transferee: NodeId,
+        reason: ChangeReason,
     ) -> Result<(), ProposeError> {
         let is_ready = self.voter_peers().any(|peer| peer.id() == transferee && peer.can_lead());
+        let deadline = now.plus(self.options.timing.election_timeout);
         let leader = self.election.as_leader_mut().ok_or(ProposeError::NotLeader)?;
         if !is_ready {
             return Err(ProposeError::MemberNotReady);
         }
 
-        leader.begin_transfer(transferee, now.plus(self.options.timing.election_timeout));
+        leader.begin_transfer(transferee, reason, deadline);
         self.finish_step(now);
         Ok(())
     }
@@ -34,12 +37,12 @@ impl Replica {
     /// Sends `TimeoutNow` once the transferee has the whole log, at most once for each transfer.
     pub(super) fn maybe_send_timeout_now(&mut self, now: Nanos) {
         let Some(leader) = self.election.as_leader_mut() else { return };
-        let Some(transferee) = leader.transferee() else { return };
+        let Some((transferee, reason)) = leader.transferee() else { return };
         let Some(peer) = self.peers.find(transferee) else { return };
 
         if peer.is_connected() && peer.match_index() == self.log.last_index() {
             leader.on_timeout_now_sent(now.plus(self.options.timing.election_timeout));
-            self.send(transferee, Msg::TimeoutNow { epoch: self.promised() });
+            self.send(transferee, Msg::TimeoutNow { epoch: self.promised(), reason });
         }
     }
 
@@ -50,8 +53,8 @@ impl Replica {
 
     // Choosing the transferee.
 
-    /// The best target for a leadership transfer. Voters with free disk space are preferred, and
-    /// among them the one with the highest match index.
+    /// The best target for a leadership transfer. Voters that still respond are preferred, then
+    /// those with free disk space, and among them the one with the highest match index.
     pub fn best_transferee(&self) -> Option<NodeId> {
         self.pick_transferee(|_| true).map(Peer::id)
     }
@@ -64,10 +67,20 @@ impl Replica {
         self.pick_transferee(has_room).map(Peer::id)
     }
 
+    /// Whether a voter could take over at once.
+    pub fn is_ready_to_lead(&self, id: NodeId) -> bool {
+        let is_ready = |peer: &Peer| peer.id() == id && peer.can_lead() && peer.capacity() > 0;
+        self.voter_peers().any(is_ready) && self.is_caught_up(id)
+    }
+
     fn pick_transferee(&self, is_suitable: impl Fn(&Peer) -> bool) -> Option<&Peer> {
+        let last_response_at = self.voter_peers().map(Peer::last_contact).max()?;
+        let timeout = Nanos(2 * self.options.timing.heartbeat.0);
+        let responds = |peer: &Peer| peer.is_active(last_response_at, timeout);
+
         self.voter_peers()
             .filter(|peer| peer.can_lead() && is_suitable(peer))
-            .max_by_key(|peer| (peer.capacity() > 0, peer.match_index(), peer.id()))
+            .max_by_key(|peer| (responds(peer), peer.capacity() > 0, peer.match_index(), peer.id()))
     }
 
     fn voter_peers(&self) -> impl Iterator<Item = &Peer> {
@@ -99,7 +112,7 @@ impl Replica {
             waited.as_millis(),
             timeout.as_millis()
         )));
-        let _ = self.transfer_leadership(now, transferee);
+        let _ = self.transfer_leadership(now, transferee, ChangeReason::SlowDisk);
     }
 
     /// On a leader that has lost its snapshot, transfers leadership to another voter once that
@@ -122,7 +135,7 @@ impl Replica {
                 "the checkpoint at the start of this log is damaged; transferring leadership to \
                  node {transferee}, which has both the state and the log"
             )));
-            let _ = self.transfer_leadership(now, transferee);
+            let _ = self.transfer_leadership(now, transferee, ChangeReason::DamagedCheckpoint);
         }
         true
     }

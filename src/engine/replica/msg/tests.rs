@@ -1,7 +1,5 @@
-use quorate_base::{ClusterId, NodeId, Rng};
+use quorate_base::{ClusterId, Rng};
 use quorate_wal::BatchBuilder;
-
-use quorate_base::Nanos;
 
 use super::*;
 use crate::report::SlotReport;
@@ -41,6 +39,11 @@ fn sample_messages() -> Vec<Msg> {
             recyclable: Index(1),
             min_match: Index(1),
             needs_response: true,
+            next_within: Some(Nanos(20)),
+            leader_change: Some(LeaderChange {
+                previous_leader: NodeId(3),
+                reason: ChangeReason::Partition,
+            }),
             batches: vec![batch.clone(), batch.clone()],
         }),
         Msg::AppendResponse {
@@ -81,6 +84,15 @@ fn sample_messages() -> Vec<Msg> {
         Msg::HeartbeatResponse { epoch: Epoch(3), read_round: 4, lease_ms: 900 },
         Msg::ShuttingDown,
         Msg::Contention,
+        Msg::TimeoutNow { epoch: Epoch(3), reason: ChangeReason::SlowApply },
+        Msg::Ping(Ping {
+            sent_at: Nanos(1),
+            lacks_leader: true,
+            disk_lag: Nanos(2),
+            apply_lag: Nanos(3),
+            round_trips: vec![(NodeId(1), Nanos(4)), (NodeId(3), Nanos::MAX)],
+        }),
+        Msg::Pong { ping_sent_at: Nanos(1), seeks_successor: true },
         Msg::MembershipRequest,
         Msg::FetchDelta { epoch: Epoch(5), index: Index(9), since: Index(3), offset: 7 },
         Msg::LeafRequest { id: 8, request: vec![1, 2] },
@@ -146,6 +158,15 @@ fn a_follower_of_an_earlier_release_may_have_clients() {
 
     let old_msg = Msg::decode_fields(&bytes[HEADER_BYTES..bytes.len() - 1], Vec::new());
     assert!(matches!(old_msg, Some(Msg::AppendResponse { has_clients: true, .. })));
+}
+
+#[test]
+fn a_leader_of_an_earlier_release_announces_no_heartbeat() {
+    let mut bytes = Vec::new();
+    Msg::Append(Append { next_within: Some(Nanos(1)), ..Append::default() }).encode(&mut bytes);
+
+    let old_msg = Msg::decode_fields(&bytes[HEADER_BYTES..bytes.len() - 10], Vec::new());
+    assert!(matches!(old_msg, Some(Msg::Append(Append { next_within: None, .. }))));
 }
 
 #[test]

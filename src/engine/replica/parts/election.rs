@@ -7,6 +7,7 @@ use super::ballot::Ballot;
 use super::data_loss::DataLoss;
 use super::leader::LeaderState;
 use super::promise::Promise;
+use crate::leader_change::LeaderChange;
 use crate::msg::Msg;
 
 #[derive(Clone, Debug)]
@@ -31,9 +32,28 @@ pub struct Election {
     promise: Promise,
     /// When the election timer expires.
     deadline: Nanos,
+    /// The candidates that this node has granted a pre-vote while it followed this epoch's leader.
+    early_pre_votes: Vec<NodeId>,
     /// Randomises the election timer, which is the replica's only use of random numbers.
     rng: Rng,
     data_loss: DataLoss,
+    attempts: Attempts,
+    /// See `Replica::leader_change`.
+    pub leader_change: Option<LeaderChange>,
+}
+
+/// What has happened in elections since this node last heard from a leader.
+#[derive(Clone, Debug, Default)]
+struct Attempts {
+    /// The pre-vote of a node that still follows the leader that it suspects.
+    early_ballot: Option<Ballot>,
+    /// The earliest time for the next such pre-vote.
+    early_pre_vote_at: Nanos,
+    /// The candidates that were refused a pre-vote only because this node ranks higher.
+    outranked: Vec<NodeId>,
+    /// The number of elections in which a vote was refused, and the epoch of the last one.
+    contested_count: u32,
+    contested_epoch: Epoch,
 }
 
 impl Election {
@@ -43,8 +63,11 @@ impl Election {
             state: State::Follower { leader: None },
             promise,
             deadline: Nanos(0),
+            early_pre_votes: Vec::new(),
             rng: Rng::new(seed),
             data_loss: DataLoss::default(),
+            attempts: Attempts::default(),
+            leader_change: None,
         }
     }
 
@@ -80,21 +103,33 @@ impl Election {
         Some(ballot)
     }
 
-    pub fn as_pre_candidate_mut(&mut self) -> Option<&mut Ballot> {
-        let State::PreCandidate(ballot) = &mut self.state else { return None };
-        Some(ballot)
+    /// The ballot of the pre-vote that this node is holding, with or without a leader.
+    pub fn pre_vote_mut(&mut self) -> Option<&mut Ballot> {
+        match &mut self.state {
+            State::PreCandidate(ballot) => Some(ballot),
+            _ => self.attempts.early_ballot.as_mut(),
+        }
+    }
+
+    pub fn is_holding_pre_vote(&self) -> bool {
+        matches!(self.state, State::PreCandidate(_)) || self.attempts.early_ballot.is_some()
     }
 
     /// Returns the previous state.
     pub fn become_follower(&mut self, leader: Option<NodeId>) -> State {
+        self.attempts.early_ballot = None;
         std::mem::replace(&mut self.state, State::Follower { leader })
     }
 
     /// Starts a pre-vote, in which this node supports itself.
     pub fn become_pre_candidate(&mut self, self_id: MemberId) {
+        self.state = State::PreCandidate(self.new_pre_vote(self_id));
+    }
+
+    fn new_pre_vote(&self, self_id: MemberId) -> Ballot {
         let mut ballot = Ballot::for_pre_vote(self.next_epoch());
         ballot.grant(self_id);
-        self.state = State::PreCandidate(ballot);
+        ballot
     }
 
     pub fn become_candidate(&mut self, is_resolve_only: bool, is_transfer: bool) {
@@ -109,6 +144,69 @@ impl Election {
             "a node leads before its own vote is durable"
         );
         self.state = State::Leader(leader);
+        self.attempts = Attempts::default();
+    }
+
+    // Attempts to elect a leader.
+
+    pub fn on_leader_contact(&mut self) {
+        self.attempts = Attempts::default();
+    }
+
+    pub fn early_pre_vote_at(&self) -> Nanos {
+        self.attempts.early_pre_vote_at
+    }
+
+    /// Starts a pre-vote without leaving the leader. The next one may start at `retry_at`.
+    pub fn begin_early_pre_vote(&mut self, self_id: MemberId, retry_at: Nanos) {
+        self.attempts.early_ballot = Some(self.new_pre_vote(self_id));
+        self.attempts.early_pre_vote_at = retry_at;
+    }
+
+    /// Records a pre-vote that this node grants as a follower, and gives the candidate until
+    /// `retry_at` to win.
+    pub fn grant_early_pre_vote(&mut self, candidate: NodeId, retry_at: Nanos) {
+        self.attempts.early_ballot = None;
+        self.attempts.early_pre_vote_at = retry_at;
+        if !self.has_granted_early_pre_vote(candidate) {
+            self.early_pre_votes.push(candidate);
+        }
+    }
+
+    pub fn has_granted_early_pre_vote(&self, candidate: NodeId) -> bool {
+        self.early_pre_votes.contains(&candidate)
+    }
+
+    /// Records that this node puts itself before `candidate`. Returns false if it has done so
+    /// before.
+    pub fn outrank(&mut self, candidate: NodeId) -> bool {
+        let is_first_time = !self.attempts.outranked.contains(&candidate);
+        if is_first_time {
+            self.attempts.outranked.push(candidate);
+        }
+        is_first_time
+    }
+
+    /// Records a refused vote. Returns false unless it is the first one in this epoch.
+    pub fn on_vote_refused(&mut self) -> bool {
+        let is_first = !self.is_contested();
+        self.attempts.contested_count += u32::from(is_first);
+        self.attempts.contested_epoch = self.promise.epoch();
+        is_first
+    }
+
+    fn is_contested(&self) -> bool {
+        self.attempts.contested_count > 0 && self.attempts.contested_epoch == self.promise.epoch()
+    }
+
+    /// If a vote was refused in this epoch, the number of earlier elections that failed that way.
+    pub fn retry_count(&self) -> Option<u32> {
+        self.is_contested().then(|| self.attempts.contested_count - 1)
+    }
+
+    /// Ends the effect of a refused vote on the timer.
+    pub fn on_timeout(&mut self) {
+        self.attempts.contested_epoch = Epoch(0);
     }
 
     // The promise.
@@ -125,6 +223,8 @@ impl Election {
     /// Promises a higher epoch. The caller must then make this node a follower.
     pub fn advance_epoch(&mut self, now: Nanos, epoch: Epoch) {
         self.promise.advance_epoch(now, epoch);
+        self.early_pre_votes.clear();
+        self.attempts.outranked.clear();
     }
 
     /// Returns false if this node has already voted in the epoch.

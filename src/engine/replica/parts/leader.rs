@@ -6,6 +6,7 @@ use quorate_base::{Index, Nanos, NodeId};
 
 use super::lease::Lease;
 use super::read_index::{PendingRead, ReadId, ReadQueue};
+use crate::leader_change::ChangeReason;
 
 /// The state of a leader in its epoch.
 ///
@@ -19,6 +20,8 @@ pub struct LeaderState {
     /// The cluster time at the start of the epoch.
     start_cluster_time: Nanos,
     tick_at: Nanos,
+    /// Until this time, heartbeats have the short interval.
+    pub active_until: Nanos,
     reads: ReadQueue,
     lease: Lease,
     transfer: Option<Transfer>,
@@ -38,7 +41,7 @@ struct Transfer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TransferPhase {
     /// The leader waits until this node has the whole log.
-    CatchingUp(NodeId),
+    CatchingUp(NodeId, ChangeReason),
     TimeoutNowSent,
 }
 
@@ -56,6 +59,7 @@ impl LeaderState {
             elected_at: now,
             start_cluster_time,
             tick_at: now,
+            active_until: Nanos(0),
             reads: ReadQueue::default(),
             lease: Lease::default(),
             transfer: None,
@@ -82,8 +86,11 @@ impl LeaderState {
         self.tick_at
     }
 
-    pub fn schedule_tick(&mut self, time: Nanos) {
-        self.tick_at = time;
+    /// Schedules the next tick. Late ticks do not shift the schedule, so that an idle leader's
+    /// heartbeats fall on its ticks.
+    pub fn schedule_tick(&mut self, now: Nanos, interval: Nanos) {
+        let planned_at = self.tick_at.plus(interval);
+        self.tick_at = if planned_at > now { planned_at } else { now.plus(interval) };
     }
 
     // Reads.
@@ -163,18 +170,19 @@ impl LeaderState {
         self.transfer.is_some()
     }
 
-    /// The target of the transfer, until `TimeoutNow` has been sent.
-    pub fn transferee(&self) -> Option<NodeId> {
-        let TransferPhase::CatchingUp(transferee) = self.transfer?.phase else { return None };
-        Some(transferee)
+    /// The target and the reason of the transfer, until `TimeoutNow` has been sent.
+    pub fn transferee(&self) -> Option<(NodeId, ChangeReason)> {
+        let TransferPhase::CatchingUp(target, reason) = self.transfer?.phase else { return None };
+        Some((target, reason))
     }
 
     pub fn has_sent_timeout_now(&self) -> bool {
         self.transfer.is_some_and(|transfer| transfer.phase == TransferPhase::TimeoutNowSent)
     }
 
-    pub fn begin_transfer(&mut self, transferee: NodeId, deadline: Nanos) {
-        self.transfer = Some(Transfer { phase: TransferPhase::CatchingUp(transferee), deadline });
+    pub fn begin_transfer(&mut self, transferee: NodeId, reason: ChangeReason, deadline: Nanos) {
+        let phase = TransferPhase::CatchingUp(transferee, reason);
+        self.transfer = Some(Transfer { phase, deadline });
     }
 
     /// Records that `TimeoutNow` is being sent. The transfer ends at `deadline` at the latest.

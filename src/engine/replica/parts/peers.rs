@@ -88,6 +88,10 @@ impl Peer {
         self.is_connected
     }
 
+    pub fn last_contact(&self) -> Nanos {
+        self.last_contact
+    }
+
     /// Whether the peer has responded within `timeout`.
     pub fn is_active(&self, now: Nanos, timeout: Nanos) -> bool {
         now.since(self.last_contact) < timeout

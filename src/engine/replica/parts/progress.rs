@@ -33,7 +33,8 @@ pub struct Progress {
     commit_notice_at: Option<Nanos>,
     /// See `Msg::AppendResponse`.
     has_clients: bool,
-    sent_at: Nanos,
+    /// When the next append is due, as the last one has announced.
+    heartbeat_at: Nanos,
     /// When the follower last made progress, or last had nothing to acknowledge.
     progress_at: Nanos,
     /// Whether batches for this follower are being read from disk.
@@ -54,7 +55,7 @@ impl Progress {
             commit_sent: Index(0),
             commit_notice_at: None,
             has_clients: true,
-            sent_at: Nanos(0),
+            heartbeat_at: Nanos(0),
             progress_at: now,
             is_prefetching: false,
             prefetched: VecDeque::new(),
@@ -111,17 +112,12 @@ impl Progress {
         self.commit_notice_at.filter(|_| self.mode == ReplicationMode::Streaming)
     }
 
-    /// When the last append or heartbeat was sent.
-    pub fn sent_at(&self) -> Nanos {
-        self.sent_at
+    pub fn heartbeat_at(&self) -> Nanos {
+        self.heartbeat_at
     }
 
-    pub fn is_heartbeat_due(&self, now: Nanos, interval: Nanos) -> bool {
-        now.since(self.sent_at) >= interval || self.sent_at == Nanos(0)
-    }
-
-    pub fn on_append_sent(&mut self, now: Nanos, commit: Index) {
-        self.sent_at = now;
+    pub fn on_append_sent(&mut self, commit: Index, heartbeat_at: Nanos) {
+        self.heartbeat_at = heartbeat_at;
         self.commit_sent = commit;
         self.commit_notice_at = None;
     }
@@ -191,7 +187,7 @@ impl Progress {
         self.continue_from(next_index);
         self.received = next_index.prev();
         self.commit_sent = Index(0);
-        self.sent_at = Nanos(0); // Makes the next heartbeat due immediately.
+        self.heartbeat_at = Nanos(0);
     }
 
     /// Switches to streaming, because the follower's log matches up to `received`.

@@ -50,6 +50,7 @@ pub fn diagnose(
         None => findings.check_quorum(members, leader),
     }
     members.iter().for_each(|node| findings.check_member(node, max_commit, expiry_cutoff));
+    findings.check_slow_members(members, leader);
     findings.check_doors(members);
     findings.check_versions(members);
 
@@ -357,6 +358,21 @@ impl Findings {
         }
     }
 
+    /// Adds what only the leader knows. Slow disks, and members that do not respond at all, have
+    /// findings of their own.
+    fn check_slow_members(&mut self, members: &[MemberStatus], leader: Option<u64>) {
+        let status_of = |id: Option<u64>| {
+            members.iter().find(|node| id == Some(node.id().into())).and_then(MemberStatus::status)
+        };
+        let Some(leader_status) = status_of(leader) else { return };
+
+        for entry in json::items(&leader_status["slow_members"]) {
+            if entry["kind"] != "disk" && status_of(entry["id"].as_u64()).is_some() {
+                self.warn(json::text(&entry["message"]), json::text(&entry["remedy"]));
+            }
+        }
+    }
+
     fn check_versions(&mut self, members: &[MemberStatus]) {
         let versions: BTreeSet<&str> =
             members.iter().filter_map(|node| node.status()?["version"].as_str()).collect();
@@ -403,6 +419,22 @@ mod tests {
             |finding: &Finding| finding.remedy.ends_with('.') && finding.message.ends_with('.');
         assert!(findings.iter().all(is_punctuated), "{findings:?}");
         findings.into_iter().map(|finding| (finding.severity, finding.message)).collect()
+    }
+
+    #[test]
+    fn the_leader_names_slow_members() {
+        let entry =
+            |id, kind| json!({ "id": id, "kind": kind, "message": "Slow.", "remedy": "Fix." });
+        let members = || {
+            let entries = json!([entry(1, "disk"), entry(2, "responses"), entry(3, "unreachable")]);
+            let leader = healthy_member(1, |report| report["status"]["slow_members"] = entries);
+            [leader, healthy_member(2, |_| {}), unreachable_member(3)]
+        };
+
+        for (leader, count) in [(1, 1), (2, 0)] {
+            let findings = findings_for(&members(), Some(leader));
+            assert_eq!(findings.iter().filter(|(_, message)| message == "Slow.").count(), count);
+        }
     }
 
     #[test]

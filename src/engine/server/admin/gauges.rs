@@ -83,6 +83,11 @@ fn write_replica_counters(text: &mut MetricsWriter, status: &Status) {
     let stats = &status.replica_stats;
     for (name, help, value) in [
         ("elections", "Elections that this node has started.", stats.elections),
+        (
+            "leader_suspicions",
+            "Pre-votes that this node has started because its leader was late.",
+            stats.suspicions,
+        ),
         ("repaired_batches", "Damaged batches that were repaired from peers.", stats.repairs),
         (
             "state_transfers",

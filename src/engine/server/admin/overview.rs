@@ -164,17 +164,18 @@ fn cluster_json(queried_node: NodeId, statuses: &[MemberStatus], expiry_cutoff: 
 
     let members: Vec<Value> =
         statuses.iter().map(|node| member_json(node, leader, max_commit)).collect();
-    let leader_status = find_leader(statuses, leader);
+    let leader_status = find_leader(statuses, leader).and_then(MemberStatus::status);
     let cluster = statuses.iter().find_map(|node| node.status()?["cluster"].as_str());
 
     json!({
         "queried_node": queried_node.0,
         "cluster": cluster,
         "leader": leader,
+        "leader_change": leader_status.map(|status| &status["leader_change"]),
         "epoch": epoch,
         "commit": max_commit,
         "members": members,
-        "plan": leader_status.and_then(MemberStatus::status).map(|status| &status["plan"]),
+        "plan": leader_status.map(|status| &status["plan"]),
         "findings": findings::diagnose(statuses, leader, max_commit, expiry_cutoff),
         "operations": operation_stats(statuses),
         "write_breakdown": write_latency_breakdown(statuses, leader),

@@ -1,7 +1,7 @@
 //! This node's status, as `/readyz` and `/status` show it.
 
 use quorate_base::{Incarnation, Member, Role, Step};
-use quorate_pipeline::message::Status;
+use quorate_pipeline::message::{SlowMember, Status};
 use quorate_tls::CertInfo;
 use serde_json::{Map, Value, json};
 
@@ -84,6 +84,9 @@ pub fn status_json(status: &Status, files: &FileStatus) -> Value {
         "version": env!("CARGO_PKG_VERSION"),
         "leader": status.leader.map(|id| id.0),
         "epoch": status.epoch.0,
+        "leader_change": status.leader_change.map(|change| change.to_string()),
+        "suspicion_margin_ms": status.margin.as_millis(),
+        "slow_members": Vec::from_iter(status.slow_members.iter().map(slow_member_json)),
         "commit": status.commit.0,
         "applied": status.applied.0,
         "lag": apply_lag(status),
@@ -122,6 +125,15 @@ fn disk_json(status: &Status) -> Value {
         "full": status.disk.is_full,
         "pending_bytes": status.unwritten_bytes,
         "lag_ms": status.disk_lag.as_millis(),
+    })
+}
+
+fn slow_member_json(member: &SlowMember) -> Value {
+    json!({
+        "id": member.node.0,
+        "kind": member.slowness.name(),
+        "message": member.message(),
+        "remedy": member.remedy(),
     })
 }
 

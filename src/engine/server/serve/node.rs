@@ -333,6 +333,7 @@ fn tuning(config: &Config, params: &Params, memory_budget: u64) -> Tuning {
         Tuning { seed: random(), order: OrderLimits::from_params(params), ..Tuning::default() };
     tuning.timing.heartbeat = config.heartbeat;
     tuning.timing.election_timeout = config.election_timeout;
+    tuning.timing.margin_min = config.suspicion_margin;
     // A write must outlast an election that needs several rounds.
     tuning.order.proposal_timeout.0 =
         tuning.order.proposal_timeout.0.max(3 * config.election_timeout.0);

@@ -78,6 +78,9 @@ pub struct Args {
     /// Run worlds that check the latencies of light clients beside heavy ones.
     #[arg(long, group = "scenario")]
     pub overload: bool,
+    /// Run worlds with one slow, frozen or half-connected member.
+    #[arg(long, group = "scenario")]
+    pub slow: bool,
     /// Print every event; needs --seed.
     #[arg(long, requires = "seed")]
     pub trace: bool,
@@ -141,6 +144,7 @@ impl Args {
             (self.first_seconds, Scenario::FirstSeconds),
             (self.state_machine, Scenario::StateMachine),
             (self.overload, Scenario::Overload),
+            (self.slow, Scenario::Slow),
         ];
         flags
             .into_iter()
@@ -218,6 +222,7 @@ fn report_failure(scenario: Scenario, seed: u64, result: &Result<RunResult>) -> 
             Scenario::FirstSeconds => " --first-seconds",
             Scenario::StateMachine => " --state-machine",
             Scenario::Overload => " --overload",
+            Scenario::Slow => " --slow",
         };
         println!("seed {seed} failed: {failure}\n  quorate-sim{flag} --seed {seed} --trace");
     }

@@ -165,6 +165,11 @@ impl SimThreads {
         self.threads[index].inbox.push(event);
     }
 
+    pub fn stall(&mut self, stage: Stage, until: Nanos) {
+        let index = self.thread_of(stage);
+        self.threads[index].busy_until = until;
+    }
+
     fn thread_of(&self, stage: Stage) -> usize {
         self.thread_index(Endpoint::Stage(stage)).expect("the layout places every stage")
     }

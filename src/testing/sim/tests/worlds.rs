@@ -170,3 +170,19 @@ fn heavy_neighbour() {
 fn neighbour_with_long_lists() {
     check(Scenario::Overload, 15..=15);
 }
+
+#[test]
+fn silent_and_slow_leaders() {
+    check(Scenario::Slow, 12..=17);
+}
+
+#[test]
+fn slow_followers_and_partial_partitions() {
+    check(Scenario::Slow, 18..=21);
+}
+
+#[test]
+#[ignore = "extended: simulates a minute and a half"]
+fn the_leadership_does_not_flap() {
+    check(Scenario::Slow, 22..=23);
+}

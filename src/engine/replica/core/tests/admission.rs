@@ -58,7 +58,7 @@ fn epoch_raising_messages(epoch: Epoch) -> Vec<Msg> {
             config: Membership::with_voters(3),
             config_index: Index(1),
         },
-        Msg::TimeoutNow { epoch },
+        Msg::TimeoutNow { epoch, reason: ChangeReason::Requested },
     ]
 }
 

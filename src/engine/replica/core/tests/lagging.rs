@@ -88,7 +88,10 @@ fn a_follower_has_one_timeout_to_fetch_a_requested_snapshot() {
     );
     // A node that needs a snapshot cannot take over as leader, and each attempted transfer would
     // block writes.
-    assert_eq!(node.transfer_leadership(now, lagging_follower), Err(ProposeError::MemberNotReady));
+    assert_eq!(
+        node.transfer_leadership(now, lagging_follower, ChangeReason::Requested),
+        Err(ProposeError::MemberNotReady)
+    );
 }
 
 #[test]

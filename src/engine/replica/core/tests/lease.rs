@@ -125,7 +125,7 @@ fn lease_blocks_vote_even_in_promised_epoch() {
 fn a_transfer_ends_the_lease() {
     let (mut cluster, leader, [transferee, _]) = Cluster::with_lease();
     let (node, now) = cluster.node_and_time(leader);
-    node.transfer_leadership(now, transferee).unwrap();
+    node.transfer_leadership(now, transferee, ChangeReason::Requested).unwrap();
     node.flush(now);
     assert!(
         node.poll_effects()
