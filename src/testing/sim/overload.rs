@@ -24,6 +24,7 @@ use quorate_checkpoint::CheckpointLimits;
 use quorate_frames::reply::Reply;
 use quorate_kv::Kv;
 use quorate_kv::ops::{self, Query, RangeResult};
+use quorate_pipeline::order::OrderLimits;
 use quorate_wal::Params;
 use wire::{Door, HEAVY_KEY, LIGHT_KEY, Request, TTL};
 
@@ -91,6 +92,7 @@ fn timed_world(seed: u64, voter_count: u8, mut rng: Rng) -> World {
         net_options: NetOptions { bytes_per_us: Some(125), ..NetOptions::default() },
         checkpoints: CheckpointLimits::default(),
         page_sizes: Default::default(),
+        proposal_timeout: OrderLimits::default().proposal_timeout,
         client_count: Some(1),
         ops_min: 5,
         edge_count: 1,
