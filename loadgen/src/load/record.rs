@@ -85,10 +85,38 @@ impl OpStats {
     }
 }
 
+/// The operations of one kind that began in the measurement window.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct KindStats {
+    #[serde(with = "hex_histogram")]
+    pub latency: Histogram<u64>,
+    pub errors: u64,
+    /// The number of replayed operations whose outcome differs from the recorded one.
+    pub differing: u64,
+}
+
+impl Default for KindStats {
+    fn default() -> KindStats {
+        KindStats { latency: histogram(), errors: 0, differing: 0 }
+    }
+}
+
+impl KindStats {
+    fn merge(&mut self, other: &KindStats) {
+        self.latency.add(&other.latency).expect("same bounds");
+        self.errors += other.errors;
+        self.differing += other.differing;
+    }
+}
+
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Stats {
     pub read: OpStats,
     pub write: OpStats,
+    /// The same operations by name, if the workload names them.
+    pub by_kind: BTreeMap<String, KindStats>,
+    /// The watch events that arrived within the measurement window.
+    pub events: u64,
     /// The number of open-loop operations that were sent more than 1 ms late although a request
     /// slot was free. They indicate a slow client.
     pub late_sends: u64,
@@ -146,6 +174,11 @@ impl Stats {
         self.read.merge(&other.read);
         self.write.merge(&other.write);
 
+        for (name, kind_stats) in &other.by_kind {
+            self.kind(name).merge(kind_stats);
+        }
+
+        self.events += other.events;
         self.late_sends += other.late_sends;
         self.queued_sends += other.queued_sends;
         self.sends += other.sends;
@@ -159,6 +192,13 @@ impl Stats {
         for (&code, &count) in &other.error_codes {
             *self.error_codes.entry(code).or_default() += count;
         }
+    }
+
+    pub fn kind(&mut self, name: &str) -> &mut KindStats {
+        if !self.by_kind.contains_key(name) {
+            self.by_kind.insert(name.into(), KindStats::default());
+        }
+        self.by_kind.get_mut(name).expect("it was inserted")
     }
 
     pub fn combined(&self) -> OpStats {

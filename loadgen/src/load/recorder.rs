@@ -160,6 +160,26 @@ impl Recorder {
         }
     }
 
+    /// Like `on_end`, and also counts the operation under the name of its kind. `differs` is set
+    /// if a replayed operation had another outcome than the recorded one.
+    pub fn on_named_end(&mut self, name: &str, finished_op: &FinishedOp, differs: bool) {
+        self.on_end(finished_op);
+
+        let &FinishedOp { intended_at, finished_at, verdict, .. } = finished_op;
+        if self.in_window(intended_at) {
+            let kind_stats = self.stats.kind(name);
+            record(&mut kind_stats.latency, finished_at.saturating_sub(intended_at));
+            kind_stats.errors += u64::from(verdict != Verdict::Ok);
+            kind_stats.differing += u64::from(differs);
+        }
+    }
+
+    pub fn on_events(&mut self, now: u64, count: u64) {
+        if self.in_window(now) {
+            self.stats.events += count;
+        }
+    }
+
     /// Records the latency, the retries and the error of an operation that began in the window.
     fn measure(&mut self, finished_op: &FinishedOp) {
         let &FinishedOp { op, intended_at, sent_at, finished_at, .. } = finished_op;

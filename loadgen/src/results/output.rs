@@ -6,7 +6,7 @@ use crate::check::verify::Report;
 use crate::load::aggregator::SecondStats;
 use crate::load::conditions::Conditions;
 use crate::load::measurement::Measurement;
-use crate::load::record::{OpStats, Stats, code_name};
+use crate::load::record::{KindStats, OpStats, Stats, code_name};
 use crate::plan::Plan;
 use crate::plan::args::Phase;
 use crate::results::metrics::{Metrics, millis, per_op, quantile_us, round};
@@ -21,6 +21,7 @@ const SETTLED_MARGIN_NS: u64 = 15_000_000;
 pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>) -> Value {
     let result = RunResult { plan, measurement };
     let mut metrics = result.op_metrics();
+    result.add_kinds(&mut metrics);
     result.add_client(&mut metrics);
     result.add_servers(&mut metrics);
     result.add_fault(&mut metrics);
@@ -97,6 +98,27 @@ impl RunResult<'_> {
         metrics.set("server_cpu_us_per_op", server_cpu);
         metrics.set("client_cpu_us_per_op", per_op(*client_cpu_us, cost_ops));
         metrics
+    }
+
+    /// Adds the figures of each kind of operation, if the workload names its operations.
+    fn add_kinds(&self, metrics: &mut Metrics) {
+        let Stats { by_kind, events, .. } = self.total();
+        if by_kind.is_empty() {
+            return;
+        }
+
+        let secs = self.measurement.secs;
+        let mut kinds = Metrics::default();
+        for (name, KindStats { latency, errors, .. }) in by_kind {
+            let mut kind = Metrics::from_latency(latency);
+            kind.set("ops", latency.len() - errors);
+            kind.set("ops_per_s", round((latency.len() - errors) as f64 / secs));
+            kind.set("errors", *errors);
+            kinds.set(name, kind);
+        }
+
+        metrics.set("kinds", kinds);
+        metrics.set("events_per_s", round(*events as f64 / secs));
     }
 
     fn add_client(&self, metrics: &mut Metrics) {
