@@ -4,11 +4,13 @@ mod abuse;
 mod args;
 mod cluster;
 mod compare;
+mod describe;
 mod folder;
 mod kubernetes;
 mod ladder;
 mod measure;
 mod outcome;
+mod record;
 mod repeat;
 mod start;
 mod suite;
@@ -52,6 +54,10 @@ const EXIT_CODES: &str = "Exit codes: 0 success, 1 a check failed, 2 usage error
 pub enum Command {
     /// Run a workload against a cluster and measure it
     Run(Box<RunArgs>),
+    /// Stand between clients and their servers, and write a trace of the traffic
+    Record(Box<record::RecordArgs>),
+    /// Summarize a trace: its mix, sizes, hot prefixes, bursts and watchers
+    Describe(describe::DescribeArgs),
     /// List the named workloads, with their sources and published results
     List,
     /// Compare two systems, or two versions of one, in interleaved runs, with a confidence interval
@@ -88,6 +94,8 @@ pub fn main(command: Command) -> Result<Exit, Failure> {
             let _cluster = connect(&mut args.target, &args.hosts)?;
             return abuse::run_command(&args);
         }
+        Command::Record(args) => return record::run_command(&args),
+        Command::Describe(args) => return describe::run_command(&args),
         Command::Suite(args) => return suite::run_command(&args),
         Command::Compare(args) => return compare::run_command(&args),
         Command::Start(args) => return start::run_command(&args),

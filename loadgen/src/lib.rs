@@ -5,7 +5,9 @@
 //! them with a protocol from `drivers`, and records their outcomes. `jobs` contains the multi-step
 //! workloads. `hosts` reaches other machines, `cluster` starts the servers, `check` verifies
 //! histories, and `results` stores measurements and renders reports. `null` contains servers that
-//! return constant responses. `tidy.rs` lists the modules in layers, and checks that each module
+//! return constant responses. `record` is the proxy that writes traces, and `load::replay` replays
+//! them; the crate `loadgen-trace` has their format and protocols.
+//! `tidy.rs` lists the modules in layers, and checks that each module
 //! imports only modules that are listed before it.
 
 mod check;
@@ -18,6 +20,7 @@ mod jobs;
 mod load;
 mod null;
 mod plan;
+mod record;
 mod results;
 #[cfg(test)]
 mod tidy;

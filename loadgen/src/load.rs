@@ -18,6 +18,7 @@ pub mod probe;
 pub mod progress;
 pub mod record;
 pub mod recorder;
+pub mod replay;
 pub mod run;
 pub mod shared;
 pub mod slowest;

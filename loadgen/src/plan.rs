@@ -10,6 +10,7 @@ pub mod faults;
 mod key_space;
 pub mod keys;
 mod operations;
+pub mod replay;
 pub mod schedule;
 mod servers;
 pub mod workload;
@@ -25,6 +26,7 @@ use faults::Faults;
 use key_space::KeySpace;
 use operations::Operations;
 use quorate_base::Rng;
+use replay::Replay;
 use schedule::Schedule;
 use serde::{Deserialize, Serialize};
 use servers::Servers;
@@ -46,6 +48,8 @@ pub struct Plan {
     workload: Option<String>,
     scale: Option<Scale>,
     job: Option<Job>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    replay: Option<Replay>,
     #[serde(flatten)]
     servers: Servers,
     #[serde(flatten)]
@@ -107,6 +111,11 @@ impl Plan {
             args.reads = 100.0;
         }
 
+        let replay = load.trace.as_ref().map(|path| Replay::new(path, load, target)).transpose()?;
+        if let Some(replay) = &replay {
+            replay.apply_to(&mut args);
+        }
+
         let workload = args.workload.as_deref().map(catalogue::find).transpose()?;
         let (job, default_fault, write_kind) = match workload.map(|workload| workload.kind) {
             Some(WorkloadKind::LoadSpec(load)) => {
@@ -138,6 +147,7 @@ impl Plan {
             workload: args.workload.clone(),
             scale: args.workload.is_some().then_some(args.scale),
             job,
+            replay,
             servers,
             clients,
             schedule: Schedule::new(&args)?,
@@ -221,6 +231,11 @@ impl Plan {
     /// The scripted workload that replaces the plain reads and writes, if there is one.
     pub fn job(&self) -> Option<Job> {
         self.job
+    }
+
+    /// The trace that replaces the plain reads and writes, if there is one.
+    pub fn replay(&self) -> Option<&Replay> {
+        self.replay.as_ref()
     }
 
     pub fn protocol(&self) -> Protocol {
@@ -326,9 +341,22 @@ impl Plan {
 
     /// The same load as an open loop, on keys that already exist.
     pub fn at_rate(&self, rate: f64) -> Plan {
+        if let Some(replay) = &self.replay {
+            return self.with_replay(replay.at_rate(rate));
+        }
+
         let mut plan = self.without_preload();
         plan.schedule.set_rate(rate);
         plan
+    }
+
+    /// The same trace with other settings. The schedule follows them.
+    pub fn with_replay(&self, replay: Replay) -> Plan {
+        let mut plan = self.clone();
+        if self.replay.as_ref().is_some_and(|old| old.times() != replay.times()) {
+            plan.schedule.set_window(replay.rate(), replay.secs());
+        }
+        Plan { replay: Some(replay), ..plan }
     }
 
     /// A plan that contacts only `server`, and reads that server's local state.
@@ -343,6 +371,7 @@ impl Plan {
     pub fn for_null_server(&self, address: SocketAddr, process: Process, secs: u64) -> Plan {
         let mut plan = Plan {
             job: None,
+            replay: None,
             schedule: Schedule::closed_loop(secs),
             faults: Faults::default(),
             explain: false,
@@ -376,6 +405,9 @@ impl Plan {
 }
 
 fn check_history_flags(load: &LoadArgs) -> Result<()> {
+    if load.trace.is_some() {
+        bail!("--check and --trace cannot be combined: a replay compares outcomes instead");
+    }
     if load.value_size < STAMP_LEN {
         bail!("--check needs --value-size {STAMP_LEN} or more: each value carries a unique number");
     }

@@ -6,9 +6,9 @@ use std::path::Path;
 
 /// Each module may import only the modules that precede it in this list, so that there is no cycle.
 /// Tests may import anything.
-const LAYERS: [&str; 12] = [
+const LAYERS: [&str; 13] = [
     "types", "clock", "drivers", "null", "check", "hosts", "cluster", "plan", "load", "results",
-    "jobs", "commands",
+    "jobs", "record", "commands",
 ];
 
 fn check_imports(path: &Path, layer: usize, violations: &mut Vec<String>) {

@@ -48,6 +48,16 @@ impl Protocol {
         }
     }
 
+    /// `None` if traffic in this protocol cannot be recorded.
+    pub fn traced(self) -> Option<loadgen_trace::Protocol> {
+        match self {
+            Protocol::Zk => Some(loadgen_trace::Protocol::Zk),
+            Protocol::Etcd => Some(loadgen_trace::Protocol::Etcd),
+            Protocol::Consul => Some(loadgen_trace::Protocol::Consul),
+            _ => None,
+        }
+    }
+
     /// The default for `--prefix`, the text with which all keys begin.
     pub fn default_prefix(self) -> &'static str {
         match self {

@@ -2,6 +2,8 @@
 //! throughput. A series of open-loop runs at increasing fractions of that throughput, the "ladder",
 //! then gives the latency curve. Finally, a few bisection steps narrow the interval between the
 //! highest passing rate and the failing rate above it.
+//!
+//! A trace has no closed loop. Its ladder doubles the number of copies instead.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -18,6 +20,7 @@ use crate::load::measurement::Measurement;
 use crate::load::observer::RunObserver;
 use crate::load::run;
 use crate::plan::Plan;
+use crate::plan::replay::Replay;
 use crate::results;
 use crate::results::metrics::round;
 use crate::results::output::run_json;
@@ -144,21 +147,55 @@ pub fn find_max_rate(
     dir: Option<&Path>,
     observer: &mut dyn RunObserver,
 ) -> Result<Outcome, RunError> {
+    if let Some(replay) = plan.replay() {
+        return Ok(find_max_copies(Ladder::new(plan, objective, dir), replay, observer));
+    }
+
     let closed_loop = run::run(plan, None, observer)?;
     let max_rate = closed_loop.ops.total().successes() as f64 * plan.ops().batch_size() as f64
         / closed_loop.secs;
 
     let partial_reasons = find_problems(plan, &closed_loop).partial_reasons;
-    let mut ladder =
-        Ladder { plan, objective, dir, run_count: 0, steps: Vec::new(), partial_reasons };
+    let mut ladder = Ladder { partial_reasons, ..Ladder::new(plan, objective, dir) };
     let closed_loop_json = ladder.save("closed", plan, &closed_loop);
 
     let passing_rate = search(max_rate, |rate| ladder.try_rate(rate, observer));
-    ladder.steps.sort_by(|a, b| a.rate.total_cmp(&b.rate));
-    Ok(ladder.report(max_rate, passing_rate, closed_loop_json))
+    let mut outcome = ladder.report(&format!("closed loop: {max_rate:.0} ops/s"), passing_rate);
+    outcome.json["closed_ops_per_s"] = round(max_rate);
+    outcome.json["closed"] = closed_loop_json;
+    Ok(outcome)
 }
 
-impl Ladder<'_> {
+fn find_max_copies(
+    mut ladder: Ladder<'_>,
+    replay: &Replay,
+    observer: &mut dyn RunObserver,
+) -> Outcome {
+    let copies_max = replay.copies_max(ladder.plan.clients().procs());
+    let copies = search_copies(copies_max, |copies| {
+        ladder.try_plan(&ladder.plan.with_replay(replay.with_copies(copies)), observer)
+    });
+
+    let passing = (copies > 0).then(|| replay.with_copies(copies));
+    let heading = format!("copies of {} at speed {}", replay.name(), replay.speed());
+    let mut outcome = ladder.report(&heading, passing.as_ref().map_or(0.0, Replay::rate));
+    outcome.json["times_recorded"] = json!(passing.as_ref().map(|replay| round(replay.times())));
+    outcome.json["is_lower_bound"] = json!(copies == copies_max);
+
+    if let Some(passing) = passing {
+        outcome.text += &format!("the recorded traffic fits {} times\n", round(passing.times()));
+    }
+    if copies == copies_max {
+        outcome.text += "more copies would need too many connections; raise --speed to go on\n";
+    }
+    outcome
+}
+
+impl<'a> Ladder<'a> {
+    fn new(plan: &'a Plan, objective: &'a Objective, dir: Option<&'a Path>) -> Ladder<'a> {
+        Ladder { plan, objective, dir, run_count: 0, steps: Vec::new(), partial_reasons: Vec::new() }
+    }
+
     /// Writes the files of a run if there is a results directory, and returns the run's result.
     fn save(&mut self, name: &str, plan: &Plan, measurement: &Measurement) -> Value {
         let json = run_json(plan, measurement, None);
@@ -175,12 +212,16 @@ impl Ladder<'_> {
 
     /// Returns whether an open loop at `rate` meets the objective, or `None` to end the search.
     fn try_rate(&mut self, rate: f64, observer: &mut dyn RunObserver) -> Option<bool> {
-        if !self.partial_reasons.is_empty() || rate == 0.0 {
+        if rate == 0.0 { None } else { self.try_plan(&self.plan.at_rate(rate), observer) }
+    }
+
+    fn try_plan(&mut self, plan: &Plan, observer: &mut dyn RunObserver) -> Option<bool> {
+        if !self.partial_reasons.is_empty() {
             return None;
         }
 
-        let plan = self.plan.at_rate(rate);
-        let measurement = match run::run(&plan, None, observer) {
+        let rate = plan.schedule().rate();
+        let measurement = match run::run(plan, None, observer) {
             Ok(measurement) => measurement,
             Err(error) => {
                 self.partial_reasons.push(format!("at {rate:.0}/s: {error}"));
@@ -188,8 +229,8 @@ impl Ladder<'_> {
             }
         };
 
-        let json = self.save(&format!("{rate:.0}"), &plan, &measurement);
-        let problems = find_problems(&plan, &measurement);
+        let json = self.save(&format!("{rate:.0}"), plan, &measurement);
+        let problems = find_problems(plan, &measurement);
         self.partial_reasons.extend(problems.partial_reasons);
 
         let misses = self.objective.misses(rate, &measurement);
@@ -199,33 +240,34 @@ impl Ladder<'_> {
         measurement.incidents.notes().is_empty().then_some(meets_objective)
     }
 
-    fn report(&self, max_rate: f64, passing_rate: f64, closed_loop_json: Value) -> Outcome {
+    fn report(mut self, heading: &str, passing_rate: f64) -> Outcome {
+        let first_rate = self.steps.first().map_or(0.0, |step| step.rate);
+        self.steps.sort_by(|a, b| a.rate.total_cmp(&b.rate));
+
         // A run in which loadgen itself was too slow invalidates the result only if the result
         // depends on that run.
-        let deciding_rate = passing_rate.max(max_rate * LADDER_FRACTIONS[0]);
+        let deciding_rate = passing_rate.max(first_rate);
         let is_invalid =
             self.steps.iter().any(|step| step.is_invalid && step.rate <= deciding_rate);
         let invalid_reasons = Vec::from_iter(is_invalid.then(|| INVALID_REASON.to_string()));
 
-        let text = self.format_table(max_rate, passing_rate)
+        let text = self.format_table(heading, passing_rate)
             + &format_reasons("INVALID", &invalid_reasons)
             + &format_reasons("PARTIAL", &self.partial_reasons);
         let json = json!({
             "objective": self.objective,
-            "closed_ops_per_s": round(max_rate),
             "within_per_s": (passing_rate > 0.0).then(|| round(passing_rate)),
             "invalid": invalid_reasons,
             "partial": self.partial_reasons,
             "steps": Vec::from_iter(self.steps.iter().map(RateStep::to_json)),
-            "closed": closed_loop_json,
             "plan": self.plan,
         });
         Outcome { json, text, exit: Exit::for_run(!self.partial_reasons.is_empty(), is_invalid) }
     }
 
-    fn format_table(&self, max_rate: f64, passing_rate: f64) -> String {
+    fn format_table(&self, heading: &str, passing_rate: f64) -> String {
         let secs = self.plan.schedule().secs();
-        let mut text = format!("closed loop: {max_rate:.0} ops/s; open loops of {secs} s each:\n");
+        let mut text = format!("{heading}; open loops of {secs} s each:\n");
         let _ = writeln!(
             text,
             "{:>12} {:>12} {:>10} {:>10} {:>10}",
@@ -267,6 +309,32 @@ fn search(max_rate: f64, mut try_rate: impl FnMut(f64) -> Option<bool>) -> f64 {
         }
     }
     passing_rate
+}
+
+/// Like `search`, for a number of copies up to `copies_max`.
+fn search_copies(copies_max: usize, mut try_copies: impl FnMut(usize) -> Option<bool>) -> usize {
+    let mut passing = 0;
+    let mut failing = None;
+    let doubled = |copies: &usize| (*copies < copies_max).then(|| copies_max.min(2 * copies));
+    for copies in std::iter::successors(Some(1), doubled) {
+        match try_copies(copies) {
+            Some(true) => (passing, failing) = (copies, None),
+            Some(false) if failing.is_none() => failing = Some(copies),
+            Some(false) => break,
+            None => return passing,
+        }
+    }
+
+    let mut failing = failing.unwrap_or(passing);
+    for _ in 0..BISECTION_STEPS {
+        let copies = usize::midpoint(passing, failing);
+        match (copies > passing).then(|| try_copies(copies)).flatten() {
+            Some(true) => passing = copies,
+            Some(false) => failing = copies,
+            None => break,
+        }
+    }
+    passing
 }
 
 /// Rounds a rate before it is tried, so that the reported rate equals the tested rate.

@@ -50,6 +50,9 @@ pub fn measure_window(
     if let Some(objective) = &args.ladder {
         return run_ladder(dir, &plan, objective);
     }
+    if plan.replay().is_some() && args.ceiling > 0 {
+        return Err(anyhow!("--ceiling and --trace cannot be combined")).or_exit(Exit::Usage);
+    }
     let ceiling = ceiling::measure(&plan, args.ceiling)?;
     match plan.job() {
         Some(_) if args.check || args.fault.fault_at.is_some() => {

@@ -7,6 +7,7 @@ use std::os::fd::{AsFd, OwnedFd};
 
 use rustix::event::{Timespec, epoll};
 use rustix::io::Errno;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The maximum number of events that one wait returns. It is small, so that the last of these
 /// events is handled soon after its arrival.
@@ -18,6 +19,12 @@ pub struct ReadyEvent {
     pub token: usize,
     pub is_readable: bool,
     pub is_writable: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Interest {
+    pub read: bool,
+    pub write: bool,
 }
 
 pub struct Poll {
@@ -44,6 +51,22 @@ impl Poll {
     pub fn modify(&self, socket: impl AsFd, token: usize, wants_write: bool) -> io::Result<()> {
         let data = epoll::EventData::new_u64(token as u64);
         Ok(epoll::modify(&self.epoll, socket, data, interest_flags(wants_write))?)
+    }
+
+    /// Registers a socket for the events of `new`, in place of those of `old`. A socket without an
+    /// interest is not registered at all, because epoll would still report its hang-up.
+    pub fn change(&self, socket: impl AsFd, token: usize, old: Interest, new: Interest) -> io::Result<()> {
+        let data = epoll::EventData::new_u64(token as u64);
+        let mut flags = epoll::EventFlags::empty();
+        flags.set(epoll::EventFlags::IN, new.read);
+        flags.set(epoll::EventFlags::OUT, new.write);
+
+        Ok(match (old == Interest::default(), flags.is_empty()) {
+            _ if old == new => {}
+            (true, _) => epoll::add(&self.epoll, socket, data, flags)?,
+            (_, true) => epoll::delete(&self.epoll, socket)?,
+            _ => epoll::modify(&self.epoll, socket, data, flags)?,
+        })
     }
 
     /// Changes the socket's registration so that only hang-ups and errors are reported.
@@ -85,6 +108,13 @@ impl Poll {
         }
         Ok(())
     }
+}
+
+/// Raises the limit on open files as far as an ordinary user can, and returns it.
+pub fn raise_file_limit() -> u64 {
+    let limit = getrlimit(Resource::Nofile);
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
 fn interest_flags(wants_write: bool) -> epoll::EventFlags {

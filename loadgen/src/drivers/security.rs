@@ -83,6 +83,10 @@ pub struct TlsConfig {
 }
 
 impl SecurityConfig {
+    pub fn login(&self) -> loadgen_trace::Login {
+        loadgen_trace::Login { user: self.user.clone(), token: self.token.clone() }
+    }
+
     /// Builds the configuration from flags and environment variables. `servers` pairs each name
     /// from the command line with its resolved address.
     pub fn load(
@@ -148,6 +152,13 @@ impl TlsConfig {
             self.server_names.iter().find(|(address, _)| *address == server).map(|(_, name)| name);
         let name = self.name_override.as_ref().or(listed_name);
         name.cloned().unwrap_or_else(|| ServerName::from(server.ip()))
+    }
+
+    /// The same configuration, but it offers only this protocol, or none.
+    pub fn with_alpn(&self, protocol: Option<&[u8]>) -> TlsConfig {
+        let mut config = ClientConfig::clone(&self.config);
+        config.alpn_protocols = Vec::from_iter(protocol.map(<[u8]>::to_vec));
+        TlsConfig { config: Arc::new(config), ..self.clone() }
     }
 
     pub fn new_session(&self, server: SocketAddr) -> io::Result<ClientConnection> {

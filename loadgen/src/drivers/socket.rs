@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::os::fd::OwnedFd;
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
-use rustls::ClientConnection;
+use rustls::Connection;
 
 use crate::drivers::dns::RESPONSE_BYTES_MAX;
 use crate::drivers::poll::Poll;
@@ -25,7 +25,7 @@ pub struct BufferedSocket {
     /// Whether each message is one datagram. In both buffers, each datagram is preceded by its
     /// length.
     is_datagram: bool,
-    tls: Option<Box<ClientConnection>>,
+    tls: Option<Box<Connection>>,
     input: Vec<u8>,
     read_pos: usize,
     write_pos: usize,
@@ -103,8 +103,24 @@ impl BufferedSocket {
             }
             Err(other) => return Err(other.into()),
         };
-        socket.tls = tls.map(|tls| tls.new_session(address)).transpose()?.map(Box::new);
+        if let Some(tls) = tls {
+            socket.start_tls(tls.new_session(address)?.into());
+        }
         Ok(socket)
+    }
+
+    /// Call this before any bytes are sent or received.
+    pub fn start_tls(&mut self, session: Connection) {
+        self.tls = Some(Box::new(session));
+    }
+
+    pub fn tls(&self) -> Option<&Connection> {
+        self.tls.as_deref()
+    }
+
+    /// Tells a TLS peer that nothing more will be sent. `flush` sends this notice.
+    pub fn end_tls(&mut self) {
+        self.tls.iter_mut().for_each(|tls| tls.send_close_notify());
     }
 
     /// Registers a connecting socket with `poll`, which reports it as writable once the connection
@@ -237,6 +253,14 @@ impl BufferedSocket {
     pub fn consume(&mut self, count: usize) {
         self.read_pos += count;
         assert!(self.read_pos <= self.write_pos, "a decoder consumed bytes that had not arrived");
+    }
+
+    /// Lets `take` remove bytes from the front of the input, and append to the output.
+    pub fn decode<T>(&mut self, take: impl FnOnce(&mut &[u8], &mut Vec<u8>) -> T) -> T {
+        let mut input = &self.input[self.read_pos..self.write_pos];
+        let result = take(&mut input, &mut self.out);
+        self.read_pos = self.write_pos - input.len();
+        result
     }
 
     pub fn has_output(&self) -> bool {

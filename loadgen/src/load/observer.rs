@@ -8,6 +8,9 @@ pub trait RunObserver {
     /// Called when the keys are preloaded. The load begins when this returns.
     fn on_ready(&mut self) {}
 
+    /// Called before `on_ready` if the run replays a trace.
+    fn on_replay_start(&mut self, _plan: &Plan) {}
+
     fn on_second(&mut self, plan: &Plan, elapsed_secs: u64, stats: &Stats);
 }
 

@@ -39,6 +39,11 @@ impl Drop for Progress {
 }
 
 impl RunObserver for Progress {
+    fn on_replay_start(&mut self, plan: &Plan) {
+        let secs = plan.schedule().warmup_secs() + plan.schedule().secs();
+        eprintln!("loadgen: the starting state is built; replaying for {secs} s");
+    }
+
     fn on_second(&mut self, plan: &Plan, elapsed_secs: u64, stats: &Stats) {
         if elapsed_secs == 1 {
             // A new run has begun, so forget the statistics of the previous one.

@@ -91,13 +91,11 @@ pub struct KindStats {
     #[serde(with = "hex_histogram")]
     pub latency: Histogram<u64>,
     pub errors: u64,
-    /// The number of replayed operations whose outcome differs from the recorded one.
-    pub differing: u64,
 }
 
 impl Default for KindStats {
     fn default() -> KindStats {
-        KindStats { latency: histogram(), errors: 0, differing: 0 }
+        KindStats { latency: histogram(), errors: 0 }
     }
 }
 
@@ -105,7 +103,24 @@ impl KindStats {
     fn merge(&mut self, other: &KindStats) {
         self.latency.add(&other.latency).expect("same bounds");
         self.errors += other.errors;
+    }
+}
+
+/// How many replayed requests had the recorded outcome.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct Agreement {
+    pub compared: u64,
+    pub differing: u64,
+}
+
+impl Agreement {
+    pub fn merge(&mut self, other: Agreement) {
+        self.compared += other.compared;
         self.differing += other.differing;
+    }
+
+    pub fn differing_percent(self) -> Option<f64> {
+        (self.compared > 0).then(|| 100.0 * self.differing as f64 / self.compared as f64)
     }
 }
 
@@ -115,6 +130,9 @@ pub struct Stats {
     pub write: OpStats,
     /// The same operations by name, if the workload names them.
     pub by_kind: BTreeMap<String, KindStats>,
+    /// For a replay, the agreement of each kind of request, and that of all conditional writes.
+    pub agreements: BTreeMap<String, Agreement>,
+    pub conditional_agreement: Agreement,
     /// The watch events that arrived within the measurement window.
     pub events: u64,
     /// The number of open-loop operations that were sent more than 1 ms late although a request
@@ -177,6 +195,11 @@ impl Stats {
         for (name, kind_stats) in &other.by_kind {
             self.kind(name).merge(kind_stats);
         }
+
+        for (name, agreement) in &other.agreements {
+            self.agreements.entry(name.clone()).or_default().merge(*agreement);
+        }
+        self.conditional_agreement.merge(other.conditional_agreement);
 
         self.events += other.events;
         self.late_sends += other.late_sends;

@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
+use loadgen_trace::Class;
 use serde::{Deserialize, Serialize};
 
 use crate::check::history::HistoryWriter;
@@ -15,7 +16,7 @@ use crate::clock::periods::length;
 use crate::clock::{MILLI, SECOND};
 use crate::drivers::{FinishedOp, Op, OpKind, Verdict};
 use crate::load::gaps::GapTracker;
-use crate::load::record::{CODE_UNSENT, OpStats, Stats, record};
+use crate::load::record::{Agreement, CODE_UNSENT, OpStats, Stats, record};
 use crate::load::slowest::SlowestWrites;
 
 /// A send counts as late if loadgen delays it by more than this time. Late sends mean that the
@@ -160,9 +161,8 @@ impl Recorder {
         }
     }
 
-    /// Like `on_end`, and also counts the operation under the name of its kind. `differs` is set
-    /// if a replayed operation had another outcome than the recorded one.
-    pub fn on_named_end(&mut self, name: &str, finished_op: &FinishedOp, differs: bool) {
+    /// Like `on_end`, and also counts the operation under the name of its kind.
+    pub fn on_named_end(&mut self, name: &str, finished_op: &FinishedOp) {
         self.on_end(finished_op);
 
         let &FinishedOp { intended_at, finished_at, verdict, .. } = finished_op;
@@ -170,7 +170,22 @@ impl Recorder {
             let kind_stats = self.stats.kind(name);
             record(&mut kind_stats.latency, finished_at.saturating_sub(intended_at));
             kind_stats.errors += u64::from(verdict != Verdict::Ok);
-            kind_stats.differing += u64::from(differs);
+        }
+    }
+
+    /// Records whether a replayed request had the recorded outcome.
+    pub fn on_compared(&mut self, name: &str, class: Class, intended_at: u64, differs: bool) {
+        if !self.in_window(intended_at) {
+            return;
+        }
+
+        let agreement = Agreement { compared: 1, differing: differs.into() };
+        match self.stats.agreements.get_mut(name) {
+            Some(total) => total.merge(agreement),
+            None => _ = self.stats.agreements.insert(name.into(), agreement),
+        }
+        if class == Class::ConditionalWrite {
+            self.stats.conditional_agreement.merge(agreement);
         }
     }
 

@@ -20,6 +20,7 @@ use crate::load::measurement::Measurement;
 use crate::load::observer::RunObserver;
 use crate::load::probe;
 use crate::load::recorder::SecondReport;
+use crate::load::replay;
 use crate::load::shared::{SharedState, is_interrupted, stop_flag};
 use crate::load::subprocess::ProcessPool;
 use crate::load::tail::{self, StealSample};
@@ -45,6 +46,10 @@ pub fn run(
     if plan.protocol() == Protocol::Dns && plan.keys().needs_preload() {
         probe::register_instances(plan)?;
         return run(&plan.without_preload(), history_path, observer);
+    }
+
+    if plan.replay().is_some_and(|replay| replay.root().is_none()) {
+        return replay::with_root(plan, |plan| run(plan, history_path, observer));
     }
 
     let clock = Clock::start();
@@ -93,6 +98,9 @@ fn coordinate(
         Ok(watchers) => (watchers, Ok(())),
         Err(error) => (None, Err(error)),
     };
+    if plan.replay().is_some() {
+        observer.on_replay_start(plan);
+    }
     observer.on_ready();
 
     let lead_time =

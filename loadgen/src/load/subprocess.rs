@@ -52,6 +52,7 @@ struct Proxy {
     index: usize,
     link: Link,
     credentials: Option<Credentials>,
+    trace_path: Option<String>,
     /// See `ChildConfig::epoch`.
     epoch: u64,
     report: WorkerReport,
@@ -68,6 +69,8 @@ struct Connection {
     host: String,
     link: Link,
     credentials: Option<Credentials>,
+    /// Where the worker finds the trace to replay, unless the plan says so.
+    trace_path: Option<String>,
 }
 
 fn start_workers(plan: &Plan, hosts: &[Arc<Host>]) -> Result<Vec<Connection>> {
@@ -90,8 +93,9 @@ fn start_worker(plan: &Plan, host: &Host) -> Result<Connection> {
     credentials.user = security.user.as_ref().map(|(name, password)| format!("{name}:{password}"));
     credentials.token = security.token.clone();
 
+    let trace_path = plan.replay().map(|replay| host.upload(replay.path())).transpose()?;
     let link = host.start_subcommand("worker")?;
-    Ok(Connection { host: host.name.clone(), link, credentials: Some(credentials) })
+    Ok(Connection { host: host.name.clone(), link, credentials: Some(credentials), trace_path })
 }
 
 fn accept_pods(listener: &TcpListener, count: usize) -> Result<Vec<Connection>> {
@@ -113,7 +117,8 @@ fn accept_pods(listener: &TcpListener, count: usize) -> Result<Vec<Connection>> 
         };
         match Link::over_tcp(stream)?.await_greeting() {
             Ok(link) => {
-                pods.push(Connection { host: address.ip().to_string(), link, credentials: None })
+                let host = address.ip().to_string();
+                pods.push(Connection { host, link, credentials: None, trace_path: None })
             }
             Err(error) => eprintln!("loadgen: ignoring {address}: {error:#}"),
         }
@@ -132,9 +137,10 @@ impl ProcessPool {
         };
 
         let mut proxies = Vec::new();
-        for (index, Connection { host, link, credentials }) in connections.into_iter().enumerate() {
+        for (index, connection) in connections.into_iter().enumerate() {
+            let Connection { host, link, credentials, trace_path } = connection;
             let report = WorkerReport { host, ..WorkerReport::default() };
-            let mut proxy = Proxy { index, link, credentials, epoch: 0, report };
+            let mut proxy = Proxy { index, link, credentials, trace_path, epoch: 0, report };
             let epoch = proxy.compare_clocks(clock);
             proxy.epoch = epoch.with_context(|| format!("the worker on {}", proxy.report.host))?;
             proxies.push(proxy);
@@ -205,8 +211,10 @@ impl Proxy {
 
     /// Returns false if this or another worker has failed.
     fn set_up(&mut self, RunContext { plan, history_path, shared, .. }: RunContext<'_>) -> bool {
+        let replay = plan.replay().zip(self.trace_path.take());
+        let replay = replay.map(|(replay, path)| replay.at_path(path.into()));
         self.link.send(&ParentMessage::Configure(Box::new(ChildConfig {
-            plan: plan.clone(),
+            plan: replay.map_or_else(|| plan.clone(), |replay| plan.with_replay(replay)),
             credentials: self.credentials.take(),
             server_names: plan.servers().names().to_vec(),
             records_history: history_path.is_some(),

@@ -63,6 +63,7 @@ pub fn spawn_workers<'a>(
     reports: &Sender<SecondReport>,
 ) {
     let run_thread = match run.plan.protocol() {
+        _ if run.plan.replay().is_some() => crate::load::replay::run_worker,
         Protocol::Zk => run_worker::<zk::ZkDriver>,
         Protocol::Native => run_worker::<native::NativeDriver>,
         Protocol::Etcd => run_worker::<etcd::EtcdDriver>,

@@ -6,6 +6,7 @@ use std::str::FromStr;
 use anyhow::Context;
 use anyhow::Result;
 use clap::Args;
+use clap::builder::ArgPredicate;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::leader::Node;
@@ -118,6 +119,21 @@ pub struct LoadArgs {
     #[arg(long, value_name = "NAME")]
     #[arg(conflicts_with_all = ["conns", "depth", "keys", "value_size", "dist"])]
     pub workload: Option<String>,
+    /// Replay a trace of `loadgen record`, instead of a workload
+    #[arg(long, value_name = "FILE")]
+    #[arg(conflicts_with_all = ["workload", "conns", "depth", "keys", "key_size", "value_size"])]
+    #[arg(conflicts_with_all = ["dist", "reads", "read_mode", "watchers", "batch", "phases"])]
+    #[arg(conflicts_with_all = ["poisson", "explain", "no_preload"])]
+    pub trace: Option<PathBuf>,
+    /// Replay the trace this many times as fast
+    #[arg(long, value_name = "X", default_value_t = 1.0, requires = "trace")]
+    pub speed: f64,
+    /// Replay this many copies of the trace at once, each with its own connections and keys
+    #[arg(long, value_name = "N", default_value_t = 1, requires = "trace", conflicts_with = "rate")]
+    pub copies: usize,
+    /// Leave the data of the replay on the servers
+    #[arg(long, requires = "trace")]
+    pub keep_data: bool,
     /// Size of the workload
     #[arg(long, value_enum, default_value_t = Scale::Small, requires = "workload")]
     pub scale: Scale,
@@ -210,11 +226,12 @@ pub struct LoadArgs {
     #[arg(long)]
     pub no_preload: bool,
 
-    /// Length of the measured window in seconds
-    #[arg(long, default_value_t = 10)]
+    /// Length of the measured window in seconds. With --trace, the default is the whole trace, or
+    /// 20 s for each step of --ladder
+    #[arg(long, default_value_t = 10, default_value_if("trace", ArgPredicate::IsPresent, "0"))]
     pub secs: u64,
-    /// Seconds of unmeasured load before the measurement window
-    #[arg(long, default_value_t = 2)]
+    /// Seconds of unmeasured load before the measurement window. With --trace, the default is 0
+    #[arg(long, default_value_t = 2, default_value_if("trace", ArgPredicate::IsPresent, "0"))]
     pub warmup: u64,
     /// Timeout of an operation in milliseconds
     #[arg(long, default_value_t = 10_000)]

@@ -65,6 +65,12 @@ impl Schedule {
         self.rate = rate;
     }
 
+    pub(super) fn set_window(&mut self, rate: f64, secs: u64) {
+        assert!(secs > 0);
+        self.set_rate(rate);
+        self.secs = secs;
+    }
+
     /// The length of the measurement window.
     pub fn secs(&self) -> u64 {
         self.secs

@@ -6,7 +6,7 @@ use crate::check::verify::Report;
 use crate::load::aggregator::SecondStats;
 use crate::load::conditions::Conditions;
 use crate::load::measurement::Measurement;
-use crate::load::record::{KindStats, OpStats, Stats, code_name};
+use crate::load::record::{Agreement, KindStats, OpStats, Stats, code_name};
 use crate::plan::Plan;
 use crate::plan::args::Phase;
 use crate::results::metrics::{Metrics, millis, per_op, quantile_us, round};
@@ -22,6 +22,7 @@ pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>)
     let result = RunResult { plan, measurement };
     let mut metrics = result.op_metrics();
     result.add_kinds(&mut metrics);
+    result.add_replay(&mut metrics);
     result.add_client(&mut metrics);
     result.add_servers(&mut metrics);
     result.add_fault(&mut metrics);
@@ -119,6 +120,32 @@ impl RunResult<'_> {
 
         metrics.set("kinds", kinds);
         metrics.set("events_per_s", round(*events as f64 / secs));
+    }
+
+    fn add_replay(&self, metrics: &mut Metrics) {
+        let Some(replay) = self.plan.replay() else { return };
+        let Stats { agreements, conditional_agreement, events, .. } = self.total();
+        let percent = |agreement: Agreement| agreement.differing_percent().map(round);
+
+        let mut all = Agreement::default();
+        agreements.values().for_each(|agreement| all.merge(*agreement));
+        metrics.set(
+            "replay",
+            json!({
+                "trace": replay.name(),
+                "speed": round(replay.speed()),
+                "copies": replay.copies(),
+                "recorded_ops_per_s": round(replay.recorded_rate()),
+                "differing_percent": percent(all),
+                "conditional_differing_percent": percent(*conditional_agreement),
+                "outcomes": agreements,
+                "conditional_outcomes": conditional_agreement,
+                "events": events,
+                "recorded_events": replay.recorded().events * replay.copies() as u64,
+                "skipped": replay.recorded().skipped * replay.copies() as u64,
+                "dropped_records": replay.recorded().dropped,
+            }),
+        );
     }
 
     fn add_client(&self, metrics: &mut Metrics) {

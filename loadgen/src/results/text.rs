@@ -12,6 +12,7 @@ use crate::load::measurement::{Ceiling, Measurement};
 use crate::load::subprocess::WorkerReport;
 use crate::plan::Plan;
 use crate::plan::schedule::Schedule;
+use crate::results::metrics::round;
 use crate::results::output::run_json;
 use crate::results::problems::{find_problems, is_client_bound};
 
@@ -20,6 +21,7 @@ pub fn format_table(plan: &Plan, measurement: &Measurement, report: Option<&Repo
     let mut text = format_heading(plan);
     write_latencies(&json, &mut text);
     write_phases(&json, &mut text);
+    write_replay(&json, &mut text);
     write_costs_and_errors(&json, &mut text);
     write_client_notes(plan, measurement, &mut text);
     if let Some(conditions) = &measurement.conditions {
@@ -39,6 +41,19 @@ pub fn format_table(plan: &Plan, measurement: &Measurement, report: Option<&Repo
 }
 
 fn format_heading(plan: &Plan) -> String {
+    if let Some(replay) = plan.replay() {
+        return format!(
+            "{:?}, {} x {} at speed {} on {} server(s), {} s; open loop at {:.0}/s on average\n",
+            plan.protocol(),
+            replay.copies(),
+            replay.name(),
+            round(replay.speed()),
+            plan.servers().addresses().len(),
+            plan.schedule().secs(),
+            plan.schedule().rate()
+        );
+    }
+
     format!(
         "{:?}, {} x {} on {} server(s), {} keys, {} B values, {} % reads ({:?}), {} s; {}\n",
         plan.protocol(),
@@ -101,6 +116,33 @@ fn write_phases(json: &Value, text: &mut String) {
             "{secs:>3} s at {rate:>9}/s: {ops:>9} ops/s, p50 {p50} us, p99 {p99} us, {errors} \
              errors"
         );
+    }
+}
+
+fn write_replay(json: &Value, text: &mut String) {
+    let replay = &json["replay"];
+    let Some(outcomes) = replay["outcomes"].as_object() else { return };
+
+    let mut write_row = |name: &str, [compared, differing, p50, p99]: [&str; 4]| {
+        let _ = writeln!(text, "{name:<16} {compared:>10} {differing:>10} {p50:>10} {p99:>10}");
+    };
+    write_row("", ["requests", "differ", "p50 us", "p99 us"]);
+    for (name, outcome) in outcomes {
+        let [compared, differing] = format_cells(outcome, ["compared", "differing"]);
+        let [p50, p99] = format_cells(&json["kinds"][name], ["p50_us", "p99_us"]);
+        write_row(name, [&compared, &differing, &p50, &p99]);
+    }
+
+    let fields = ["differing_percent", "conditional_differing_percent", "events", "recorded_events"];
+    let [all, conditional, events, recorded_events] = format_cells(replay, fields);
+    let _ = writeln!(
+        text,
+        "outcomes that differ from the recording: {all} %, and {conditional} % of the conditional \
+         writes\nwatch events: {events}, and {recorded_events} in the recording"
+    );
+    if replay["skipped"] != 0 || replay["dropped_records"] != 0 {
+        let [skipped, dropped] = format_cells(replay, ["skipped", "dropped_records"]);
+        let _ = writeln!(text, "left out: {skipped} other requests, and {dropped} dropped records");
     }
 }
 

@@ -12,6 +12,7 @@ import packages
 from harness import Product
 from world import http, until
 
+COMPONENTS = ["kube-scheduler", "kube-controller-manager"]
 HEADERS = {"Authorization": "Bearer secret"}
 CONTEXT = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 CONTEXT.check_hostname, CONTEXT.verify_mode = False, ssl.CERT_NONE
@@ -52,6 +53,18 @@ def start_apiserver(world):
 
     until(lambda: api("/readyz") and api("/api/v1/namespaces/default"))
     return base, api
+
+
+def start_components(world, url):
+    config = {
+        "current-context": "test",
+        "contexts": [{"name": "test", "context": {"cluster": "test", "user": "admin"}}],
+        "clusters": [{"name": "test", "cluster": {"server": url, "insecure-skip-tls-verify": True}}],
+        "users": [{"name": "admin", "user": {"token": "secret"}}],
+    }
+    path = world.file("kubeconfig", json.dumps(config))
+    for name in COMPONENTS:
+        world.spawn(name, program(name), f"--kubeconfig={path}", "--secure-port=0")
 
 
 def start(world):
