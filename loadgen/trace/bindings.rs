@@ -181,7 +181,8 @@ impl Bindings {
 
         let slashes = (1..path.len()).rev().filter(|&end| path[end] == b'/');
         let mut ends = std::iter::once(path.len()).chain(slashes).take(LEVELS_MAX);
-        let resolved = ends.find_map(|end| Some([self.alias(&path[..end])?, &path[end..]].concat()));
+        let resolved =
+            ends.find_map(|end| Some([self.alias(&path[..end])?, &path[end..]].concat()));
         resolved.unwrap_or_else(|| path.to_vec())
     }
 
@@ -250,7 +251,8 @@ mod tests {
     #[test]
     fn a_current_revision_stays_current_and_a_stale_one_stays_stale() {
         let mut bindings = Bindings::new("r", 0, 1);
-        let [recorded, live] = [900, 20].map(|revision| written(Field::Modified, revision, revision));
+        let [recorded, live] =
+            [900, 20].map(|revision| written(Field::Modified, revision, revision));
         bindings.learn(Some(&recorded), Some(&live));
 
         let position = |number| bindings.position(b"k", Field::Modified, number);

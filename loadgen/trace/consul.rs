@@ -37,17 +37,30 @@ enum Call {
     Write(KeyOp),
     Txn(Vec<KeyOp>),
     /// The session belongs to the node of the agent that gets the request.
-    CreateSession { ttl_ms: u64, lock_delay_ms: Option<u64>, deletes_keys: bool, has_checks: bool },
+    CreateSession {
+        ttl_ms: u64,
+        lock_delay_ms: Option<u64>,
+        deletes_keys: bool,
+        has_checks: bool,
+    },
     RenewSession(Name),
     DestroySession(Name),
     RegisterService(Service),
     DeregisterService(Name),
     RegisterCheck(Check),
     DeregisterCheck(Name),
-    UpdateCheck { id: Name, status: Status, output: Value },
+    UpdateCheck {
+        id: Name,
+        status: Status,
+        output: Value,
+    },
     Register(Registration),
     /// An empty name is absent.
-    Deregister { node: Name, service: Name, check: Name },
+    Deregister {
+        node: Name,
+        service: Name,
+        check: Name,
+    },
 }
 
 /// A GET request.
@@ -216,7 +229,8 @@ impl Query {
         }
 
         for entry in reply.json().as_array().into_iter().flatten() {
-            if let (Some(key), Some(index)) = (entry["Key"].as_str(), entry["ModifyIndex"].as_u64()) {
+            if let (Some(key), Some(index)) = (entry["Key"].as_str(), entry["ModifyIndex"].as_u64())
+            {
                 response.versions.push(version(names.key(key.as_bytes()), Field::Modified, index));
             }
         }
@@ -279,7 +293,9 @@ impl Request {
             Call::Txn(ops) if ops.iter().all(|op| op.class() == Class::Read) => {
                 ("txn-read", Class::Read)
             }
-            Call::Txn(ops) if ops.iter().all(|op| op.class() == Class::Write) => ("txn", Class::Write),
+            Call::Txn(ops) if ops.iter().all(|op| op.class() == Class::Write) => {
+                ("txn", Class::Write)
+            }
             Call::Txn(_) => ("txn-if", Class::ConditionalWrite),
             Call::CreateSession { .. } => ("session-create", Class::Write),
             Call::RenewSession(_) => ("session-renew", Class::Read),
@@ -353,12 +369,19 @@ impl Request {
                     {
                         let name = names.key(key.as_bytes());
                         let field = Field::Modified;
-                        response.versions.push(Version { name, field, order: index, number: index });
+                        response.versions.push(Version {
+                            name,
+                            field,
+                            order: index,
+                            number: index,
+                        });
                     }
                 }
             }
             Call::CreateSession { .. } => {
-                response.assigned.extend(reply.json()["ID"].as_str().map(|id| names.id(id.as_bytes())));
+                response
+                    .assigned
+                    .extend(reply.json()["ID"].as_str().map(|id| names.id(id.as_bytes())));
             }
             _ => {}
         }
@@ -369,7 +392,8 @@ impl Reply {
     /// Returns null if the body is not JSON, or too long.
     fn json(&self) -> Json {
         let meter = quorate_base::meter::Meter::unlimited();
-        let unpack = || quorate_codecs::gzip::decompress(&self.body, PARSED_BYTES_MAX, &meter).ok()?;
+        let unpack =
+            || quorate_codecs::gzip::decompress(&self.body, PARSED_BYTES_MAX, &meter).ok()?;
         let unpacked = if self.is_gzip { unpack() } else { None };
 
         let text = unpacked.as_ref().unwrap_or(&self.body);

@@ -30,20 +30,47 @@ pub(crate) fn is_failure(code: i32) -> bool {
 pub enum Request {
     Single(Op),
     RangeStream(Range),
-    Txn { compares: Vec<Compare>, success: Vec<Op>, failure: Vec<Op> },
-    Compact { revision: u64, is_physical: bool },
-    Grant { ttl_s: u64 },
-    Revoke { lease: Name },
-    TimeToLive { lease: Name, wants_keys: bool },
+    Txn {
+        compares: Vec<Compare>,
+        success: Vec<Op>,
+        failure: Vec<Op>,
+    },
+    Compact {
+        revision: u64,
+        is_physical: bool,
+    },
+    Grant {
+        ttl_s: u64,
+    },
+    Revoke {
+        lease: Name,
+    },
+    TimeToLive {
+        lease: Name,
+        wants_keys: bool,
+    },
     Leases,
     Status,
     Members,
-    KeepAlive { stream: u32, lease: Name },
-    Watch { stream: u32, watch: Watch },
+    KeepAlive {
+        stream: u32,
+        lease: Name,
+    },
+    Watch {
+        stream: u32,
+        watch: Watch,
+    },
     /// Servers number the watches of a stream in order, so the id needs no translation.
-    CancelWatch { stream: u32, watch_id: i64 },
-    Progress { stream: u32 },
-    EndStream { stream: u32 },
+    CancelWatch {
+        stream: u32,
+        watch_id: i64,
+    },
+    Progress {
+        stream: u32,
+    },
+    EndStream {
+        stream: u32,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -214,7 +241,9 @@ const KEY_FIELDS: [(Field, u64); 3] = [
 impl Request {
     pub(crate) fn kind(&self) -> (&'static str, Class) {
         match self {
-            Request::Single(Op::Range(range)) if range.span.end == End::None => ("get", Class::Read),
+            Request::Single(Op::Range(range)) if range.span.end == End::None => {
+                ("get", Class::Read)
+            }
             Request::Single(Op::Range(range)) if range.wants_count_only => ("count", Class::Read),
             Request::Single(Op::Range(_)) | Request::RangeStream(_) => ("list", Class::Read),
             Request::Single(Op::Put(_)) => ("put", Class::Write),
@@ -286,7 +315,9 @@ impl Request {
 
     pub(crate) fn interpret(&self, reply: &Reply, names: &dyn Names, response: &mut Response) {
         let message = match self {
-            Request::RangeStream(_) => bytes_field(&reply.body, RangeStreamResponse::RANGE_RESPONSE),
+            Request::RangeStream(_) => {
+                bytes_field(&reply.body, RangeStreamResponse::RANGE_RESPONSE)
+            }
             _ => &reply.body,
         };
         if reply.code != 0 || message.is_empty() {
@@ -297,7 +328,8 @@ impl Request {
         let is_positive = match self {
             Request::Single(op) => {
                 if matches!(op, Op::Range(_)) && number_in(message, RangeResponse::MORE) != 0 {
-                    let last = repeated_field(message, RangeResponse::KVS).last().unwrap_or_default();
+                    let last =
+                        repeated_field(message, RangeResponse::KVS).last().unwrap_or_default();
                     response.assigned.push(page_end(&names.key(bytes_field(last, KeyValue::KEY))));
                 }
                 op.interpret(message, response)
@@ -305,8 +337,12 @@ impl Request {
             Request::Txn { success, failure, .. } => {
                 let has_succeeded = number_in(message, TxnResponse::SUCCEEDED) != 0;
                 let ops = if has_succeeded { success } else { failure };
-                for (op, result) in ops.iter().zip(repeated_field(message, TxnResponse::RESPONSES)) {
-                    op.interpret(fields(result).next().map_or(&[], |(_, one)| one.bytes()), response);
+                for (op, result) in ops.iter().zip(repeated_field(message, TxnResponse::RESPONSES))
+                {
+                    op.interpret(
+                        fields(result).next().map_or(&[], |(_, one)| one.bytes()),
+                        response,
+                    );
                 }
                 has_succeeded
             }

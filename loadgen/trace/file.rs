@@ -86,7 +86,9 @@ pub(crate) fn frame(records: &[u8]) -> Vec<u8> {
 pub enum ReadError {
     #[error("it is not a trace; `loadgen record` makes one")]
     NotATrace,
-    #[error("it has format {0}, but this loadgen reads format {VERSION}; use the loadgen that recorded it")]
+    #[error(
+        "it has format {0}, but this loadgen reads format {VERSION}; use the loadgen that recorded it"
+    )]
     Version(u8),
     #[error("it is truncated at byte {offset}, so its recording or its copy did not finish; {}", advice(*.intact_us))]
     Truncated { offset: u64, intact_us: u64 },

@@ -23,7 +23,8 @@ pub fn proxy(input: &[u8]) {
     let mut tap = Tap::open(protocol, 0, &mut recording);
     let mut replies = Vec::new();
     while let Some(&head) = input.split_off_first() {
-        let piece = input.split_off(..input.len().min(usize::from(head & 0x7f))).unwrap_or_default();
+        let piece =
+            input.split_off(..input.len().min(usize::from(head & 0x7f))).unwrap_or_default();
         if head < 0x80 {
             tap.feed(Direction::ToServer, piece, &mut recording);
         } else {

@@ -74,17 +74,35 @@ pub enum Event<R = Request> {
     /// The records before this one create the starting state. The recorded traffic follows.
     Start,
     /// A client has connected to the server with this index.
-    Open { conn: u32, server: u16 },
-    Close { conn: u32 },
-    Request { conn: u32, id: u64, request: R },
+    Open {
+        conn: u32,
+        server: u16,
+    },
+    Close {
+        conn: u32,
+    },
+    Request {
+        conn: u32,
+        id: u64,
+        request: R,
+    },
     /// `None` if the client or the connection went away before the response.
-    Response { id: u64, response: Option<Response> },
+    Response {
+        id: u64,
+        response: Option<Response>,
+    },
     /// Watch events have reached a client.
-    Notified { count: u32 },
+    Notified {
+        count: u32,
+    },
     /// The rest of a connection is in another protocol, and has passed through unrecorded.
-    Unparsed { conn: u32 },
+    Unparsed {
+        conn: u32,
+    },
     /// Records are missing here, because the disk was slow or full.
-    Dropped { count: u64 },
+    Dropped {
+        count: u64,
+    },
     End,
 }
 

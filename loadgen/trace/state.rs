@@ -69,7 +69,12 @@ impl StartingState<'_> {
     }
 
     /// `response` tells the versions and ids that the recorded server has.
-    pub(crate) fn add(&mut self, server: usize, request: Request, response: Response) -> Result<()> {
+    pub(crate) fn add(
+        &mut self,
+        server: usize,
+        request: Request,
+        response: Response,
+    ) -> Result<()> {
         let conn = self.conns[server][self.recording.request_count() as usize % CONNS_PER_SERVER];
         let id = self.recording.add_request(conn, &request);
         self.recording.add_response(id, Some(response));
@@ -108,8 +113,7 @@ impl Claim {
             );
         }
 
-        let has_foreign_keys =
-            protocol == Protocol::Etcd && etcd::state::has_foreign_keys(caller);
+        let has_foreign_keys = protocol == Protocol::Etcd && etcd::state::has_foreign_keys(caller);
         Ok(Claim { protocol, root: root.into(), has_foreign_keys })
     }
 

@@ -30,12 +30,21 @@ pub(crate) fn is_failure(code: i32) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
     /// Opens a session, or resumes one.
-    Connect { timeout_ms: i32, session: Option<Name> },
+    Connect {
+        timeout_ms: i32,
+        session: Option<Name>,
+    },
     Single(Op),
-    Multi { is_read: bool, ops: Vec<Op> },
+    Multi {
+        is_read: bool,
+        ops: Vec<Op>,
+    },
     /// The paths of the watches for data, existence and children, and of the persistent and the
     /// recursive watches.
-    SetWatches { zxid: u64, paths: [Vec<Name>; 5] },
+    SetWatches {
+        zxid: u64,
+        paths: [Vec<Name>; 5],
+    },
     Ping,
     Close,
 }
@@ -169,7 +178,9 @@ impl Op {
                 accesses.push(Access::other(AccessKind::Needs, &path[..parent_len]));
                 accesses.push(Access::AFTER_SESSION_ENDS);
             }
-            _ if self.kind == OpKind::Delete => accesses.push(Access::other(AccessKind::List, path)),
+            _ if self.kind == OpKind::Delete => {
+                accesses.push(Access::other(AccessKind::List, path))
+            }
             _ => {}
         }
     }

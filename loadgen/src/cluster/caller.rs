@@ -30,13 +30,19 @@ impl<'a> BlockingCaller<'a> {
         servers: &'a [SocketAddr],
         security: &'a SecurityConfig,
     ) -> BlockingCaller<'a> {
-        BlockingCaller { protocol, servers, security, conns: servers.iter().map(|_| None).collect() }
+        BlockingCaller {
+            protocol,
+            servers,
+            security,
+            conns: servers.iter().map(|_| None).collect(),
+        }
     }
 
     fn connect(&self, address: SocketAddr) -> Result<Connection> {
         let poll = Poll::open()?;
         let tls = self.security.tls.as_ref();
-        let mut socket = BufferedSocket::connect(address, tls, DEFAULT_BUFFER_BYTES)?.register(&poll, 0)?;
+        let mut socket =
+            BufferedSocket::connect(address, tls, DEFAULT_BUFFER_BYTES)?.register(&poll, 0)?;
 
         let protocol = self.protocol.traced().expect("the caller has checked it");
         let mut client = protocol.new_client(&self.security.login());

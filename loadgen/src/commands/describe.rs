@@ -40,7 +40,9 @@ fn summarize(args: &DescribeArgs) -> Result<Value> {
     let mut summary = Summary::new(args.levels);
     let end_us = args.secs.map_or(u64::MAX, |secs| u64::from(secs.max(1)) * 1_000_000);
 
-    'blocks: while let Some(records) = reader.next_block().with_context(|| read_error(&args.file))? {
+    'blocks: while let Some(records) =
+        reader.next_block().with_context(|| read_error(&args.file))?
+    {
         for record in records {
             if record.time_us >= end_us {
                 break 'blocks;
@@ -65,7 +67,9 @@ fn fill(template: &str, json: &Value) -> String {
     let mut text = String::new();
     while let Some(literal) = parts.next() {
         text += literal;
-        text.extend(parts.next().map(|pointer| cell(json.pointer(pointer).unwrap_or(&Value::Null))));
+        text.extend(
+            parts.next().map(|pointer| cell(json.pointer(pointer).unwrap_or(&Value::Null))),
+        );
     }
     text
 }
@@ -81,7 +85,10 @@ fn write_table(text: &mut String, title: &str, rows: &Value, columns: &[(&str, &
 
     write_row(title, columns.iter().map(|(heading, _)| heading.to_string()).collect());
     for row in rows {
-        write_row(&cell(&row["name"]), columns.iter().map(|(_, field)| cell(&row[field])).collect());
+        write_row(
+            &cell(&row["name"]),
+            columns.iter().map(|(_, field)| cell(&row[field])).collect(),
+        );
     }
     text.push('\n');
 }
@@ -105,7 +112,8 @@ fn format_text(json: &Value) -> String {
     write_table(&mut text, "mix", &json["mix"], &mix_columns);
     let size_columns = [("p50 B", "p50"), ("p90 B", "p90"), ("p99 B", "p99"), ("max B", "max")];
     write_table(&mut text, "sizes", &json["sizes"], &size_columns);
-    let prefix_columns = [("%", "percent"), ("reads", "reads"), ("writes", "writes"), ("watches", "watches")];
+    let prefix_columns =
+        [("%", "percent"), ("reads", "reads"), ("writes", "writes"), ("watches", "watches")];
     write_table(&mut text, "hot prefixes", &json["hot_prefixes"], &prefix_columns);
     let burst_columns = [("requests", "count"), ("x the mean", "over_mean"), ("at s", "at_s")];
     write_table(&mut text, "busiest", &json["bursts"], &burst_columns);
@@ -116,7 +124,8 @@ fn format_text(json: &Value) -> String {
         json,
     );
     if json["unparsed_conns"] != 0 {
-        text += &fill("{/unparsed_conns} connections used another protocol, and are missing\n", json);
+        text +=
+            &fill("{/unparsed_conns} connections used another protocol, and are missing\n", json);
     }
     if json["dropped_records"] != 0 {
         text += &fill("{/dropped_records} records were dropped during the recording\n", json);

@@ -193,7 +193,14 @@ fn find_max_copies(
 
 impl<'a> Ladder<'a> {
     fn new(plan: &'a Plan, objective: &'a Objective, dir: Option<&'a Path>) -> Ladder<'a> {
-        Ladder { plan, objective, dir, run_count: 0, steps: Vec::new(), partial_reasons: Vec::new() }
+        Ladder {
+            plan,
+            objective,
+            dir,
+            run_count: 0,
+            steps: Vec::new(),
+            partial_reasons: Vec::new(),
+        }
     }
 
     /// Writes the files of a run if there is a results directory, and returns the run's result.

@@ -103,7 +103,11 @@ fn prepare(args: &RecordArgs) -> Result<(ProxySettings, SecurityConfig)> {
     Ok((settings, security))
 }
 
-fn check_addresses(args: &RecordArgs, addresses: &[SocketAddr], servers: &[SocketAddr]) -> Result<()> {
+fn check_addresses(
+    args: &RecordArgs,
+    addresses: &[SocketAddr],
+    servers: &[SocketAddr],
+) -> Result<()> {
     ensure!(
         addresses.len() == 1 || addresses.len() == servers.len(),
         "--listen needs one address, or one for each of the {} servers",
@@ -124,7 +128,8 @@ fn check_addresses(args: &RecordArgs, addresses: &[SocketAddr], servers: &[Socke
 }
 
 fn listen(address: SocketAddr) -> Result<TcpListener> {
-    let listener = TcpListener::bind(address).with_context(|| format!("cannot listen on {address}"))?;
+    let listener =
+        TcpListener::bind(address).with_context(|| format!("cannot listen on {address}"))?;
     rustix::net::listen(&listener, LISTEN_BACKLOG)?;
     Ok(listener)
 }
@@ -189,10 +194,13 @@ fn record_traffic(
     let clock = Clock::start();
     let end = args.secs.map_or(u64::MAX, |secs| u64::from(secs) * SECOND);
 
-    let report = Proxy::new(settings, &mut recording).and_then(|proxy| proxy.run(&mut writer, clock, end));
+    let report =
+        Proxy::new(settings, &mut recording).and_then(|proxy| proxy.run(&mut writer, clock, end));
     let time_us = clock.now() / 1_000;
-    let (len, dropped_count) = writer.finish(time_us).with_context(|| format!("cannot write {path}"))?;
-    let ProxyReport { conn_count, failure_count, last_failure } = report.context("the proxy has failed")?;
+    let (len, dropped_count) =
+        writer.finish(time_us).with_context(|| format!("cannot write {path}"))?;
+    let ProxyReport { conn_count, failure_count, last_failure } =
+        report.context("the proxy has failed")?;
 
     println!(
         "{path}: {} requests of {conn_count} connections in {:.1} s, {len} bytes",
@@ -203,7 +211,9 @@ fn record_traffic(
         println!("{failure_count} connections reached no server; the last reason: {reason}");
     }
     if dropped_count > 0 {
-        println!("PARTIAL: {dropped_count} records were dropped, because the disk was slow or full");
+        println!(
+            "PARTIAL: {dropped_count} records were dropped, because the disk was slow or full"
+        );
     }
     Ok(Exit::for_run(dropped_count > 0, false))
 }

@@ -55,7 +55,13 @@ impl Poll {
 
     /// Registers a socket for the events of `new`, in place of those of `old`. A socket without an
     /// interest is not registered at all, because epoll would still report its hang-up.
-    pub fn change(&self, socket: impl AsFd, token: usize, old: Interest, new: Interest) -> io::Result<()> {
+    pub fn change(
+        &self,
+        socket: impl AsFd,
+        token: usize,
+        old: Interest,
+        new: Interest,
+    ) -> io::Result<()> {
         let data = epoll::EventData::new_u64(token as u64);
         let mut flags = epoll::EventFlags::empty();
         flags.set(epoll::EventFlags::IN, new.read);

@@ -57,9 +57,9 @@ pub fn run_worker(run: RunContext<'_>, thread: usize, reports: Sender<SecondRepo
     let mut player = match player.and_then(Player::build_starting_state) {
         Ok(player) => player,
         Err(error) => {
- shared.finish_step(Err(error));
- return;
- }
+            shared.finish_step(Err(error));
+            return;
+        }
     };
 
     // The last step ends when the main thread has chosen the start time.

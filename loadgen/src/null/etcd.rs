@@ -124,7 +124,14 @@ impl EtcdResponder {
         let mut request_fields = fields(message.get(5..).unwrap_or_default());
         let is_range = matches!(request_fields.next(), Some((RangeRequest::KEY, Value::Bytes(_))))
             && !matches!(request_fields.next(), Some((PutRequest::VALUE, _)));
-        let message = if is_range { &self.range_response } else { &self.put_response };
+
+        // A count of the keys finds none, so that a replay can claim its root.
+        let is_count = is_range && request_fields.any(|field| field.0 == RangeRequest::COUNT_ONLY);
+        let message = match (is_count, is_range) {
+            (true, _) => &[0; 5][..],
+            (_, true) => &self.range_response,
+            _ => &self.put_response,
+        };
 
         put_frame_header(out, RESPONSE_HEADERS.len(), frame::HEADERS, frame::END_HEADERS, stream);
         out.extend_from_slice(RESPONSE_HEADERS);

@@ -129,7 +129,13 @@ pub struct LoadArgs {
     #[arg(long, value_name = "X", default_value_t = 1.0, requires = "trace")]
     pub speed: f64,
     /// Replay this many copies of the trace at once, each with its own connections and keys
-    #[arg(long, value_name = "N", default_value_t = 1, requires = "trace", conflicts_with = "rate")]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1,
+        requires = "trace",
+        conflicts_with = "rate"
+    )]
     pub copies: usize,
     /// Leave the data of the replay on the servers
     #[arg(long, requires = "trace")]

@@ -79,7 +79,11 @@ impl Replay {
             speed,
             copies,
             recorded: Recorded::read(path, span_us, target.protocol())?,
-            prefix: args.prefix.as_deref().map(|prefix| check_prefix(prefix, target)).transpose()?,
+            prefix: args
+                .prefix
+                .as_deref()
+                .map(|prefix| check_prefix(prefix, target))
+                .transpose()?,
             keeps_data: args.keep_data,
             root: None,
             owns_servers: !target.nodes.is_empty(),
@@ -247,8 +251,12 @@ impl Recorded {
 
     fn add(&mut self, event: &Event) {
         match event {
-            Event::Request { request, .. } if request.class() == Class::Skipped => self.skipped += 1,
-            Event::Request { request, .. } if request.class().is_timed() && !request.is_global() => {
+            Event::Request { request, .. } if request.class() == Class::Skipped => {
+                self.skipped += 1
+            }
+            Event::Request { request, .. }
+                if request.class().is_timed() && !request.is_global() =>
+            {
                 self.requests += 1;
             }
             Event::Notified { count } => self.events += u64::from(*count),

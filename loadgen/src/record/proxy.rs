@@ -84,7 +84,8 @@ impl<'a> Proxy<'a> {
                 block_ends_at = now + BLOCK_INTERVAL;
                 self.recording.end_block();
             }
-            std::iter::from_fn(|| self.recording.take_block()).for_each(|block| writer.write(block));
+            std::iter::from_fn(|| self.recording.take_block())
+                .for_each(|block| writer.write(block));
 
             self.free_slots.append(&mut self.freed_slots);
             self.poll.wait(Some(wake_at.min(end).saturating_sub(now)), &mut events)?;
@@ -123,7 +124,11 @@ impl<'a> Proxy<'a> {
         };
 
         let ProxySettings { listeners, servers, .. } = &self.settings;
-        let server = if listeners.len() > 1 { listener } else { self.report.conn_count as usize % servers.len() };
+        let server = if listeners.len() > 1 {
+            listener
+        } else {
+            self.report.conn_count as usize % servers.len()
+        };
         self.report.conn_count += 1;
 
         let slot = self.free_slots.pop().unwrap_or(self.tunnels.len());
@@ -191,7 +196,11 @@ impl<'a> Proxy<'a> {
         });
 
         let address = self.settings.servers[tunnel.server];
-        tunnel.set_upstream(Some(BufferedSocket::connect(address, tls.as_ref(), DEFAULT_BUFFER_BYTES)?));
+        tunnel.set_upstream(Some(BufferedSocket::connect(
+            address,
+            tls.as_ref(),
+            DEFAULT_BUFFER_BYTES,
+        )?));
         Ok(())
     }
 

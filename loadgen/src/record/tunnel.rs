@@ -124,7 +124,10 @@ impl Tunnel {
     pub fn register(&mut self, poll: &Poll, token: usize) -> io::Result<()> {
         let is_connecting = self.connecting_socket().is_some();
         let has_output = |end: &End| !end.is_shut_down && end.socket.has_output();
-        let is_blocked = [has_output(&self.client), is_connecting || self.upstream.as_ref().is_some_and(has_output)];
+        let is_blocked = [
+            has_output(&self.client),
+            is_connecting || self.upstream.as_ref().is_some_and(has_output),
+        ];
 
         let ends = std::iter::once(&mut self.client).chain(&mut self.upstream);
         for (side, end) in ends.enumerate() {

@@ -66,7 +66,10 @@ impl<S: Storage> TraceFile<S> {
 enum Message {
     /// A block, and the number of records that were dropped before it.
     Block(Block, u64),
-    End { time_us: u64, dropped_count: u64 },
+    End {
+        time_us: u64,
+        dropped_count: u64,
+    },
 }
 
 pub struct Writer {
@@ -88,7 +91,9 @@ impl Writer {
             loop {
                 match messages.recv().map_err(io::Error::other)? {
                     Message::Block(block, dropped_count) => disk.write(&block, dropped_count),
-                    Message::End { time_us, dropped_count } => return disk.end(time_us, dropped_count),
+                    Message::End { time_us, dropped_count } => {
+                        return disk.end(time_us, dropped_count);
+                    }
                 }
             }
         });

@@ -116,7 +116,8 @@ fn partial_reasons(plan: &Plan, measurement: &Measurement) -> Vec<String> {
     let ends_without_ops = measurement.ops.seconds().last().is_some_and(|second| second.ops == 0);
     if measurement.ops.total().successes() == 0 {
         reasons.push("no operation succeeded".into());
-    } else if ends_without_ops && plan.schedule().has_ops_every_second() && plan.replay().is_none() {
+    } else if ends_without_ops && plan.schedule().has_ops_every_second() && plan.replay().is_none()
+    {
         reasons.push("nothing succeeded in the last second".into());
     }
 

@@ -133,7 +133,8 @@ fn write_replay(json: &Value, text: &mut String) {
         write_row(name, [&compared, &differing, &p50, &p99]);
     }
 
-    let fields = ["differing_percent", "conditional_differing_percent", "events", "recorded_events"];
+    let fields =
+        ["differing_percent", "conditional_differing_percent", "events", "recorded_events"];
     let [all, conditional, events, recorded_events] = format_cells(replay, fields);
     let _ = writeln!(
         text,

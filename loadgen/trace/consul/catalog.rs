@@ -54,7 +54,8 @@ pub struct Registration {
 /// Consul ignores the case of field names, and its agent also their underscores.
 pub fn field<'a>(object: &'a Json, name: &str) -> &'a Json {
     let matches = |key: &str| {
-        let letters = key.bytes().filter(|&byte| byte != b'_').map(|byte| byte.to_ascii_lowercase());
+        let letters =
+            key.bytes().filter(|&byte| byte != b'_').map(|byte| byte.to_ascii_lowercase());
         letters.eq(name.bytes().map(|byte| byte.to_ascii_lowercase()))
     };
     let found = object.as_object().and_then(|object| object.iter().find(|(key, _)| matches(key)));
@@ -76,8 +77,15 @@ pub fn items(array: &Json) -> impl Iterator<Item = &Json> {
 
 /// Parses a duration in Go's notation, such as `1m30s`, into milliseconds. It rounds up.
 pub fn parse_duration(mut text: &str) -> Option<u64> {
-    const UNITS: [(&str, f64); 7] =
-        [("ns", 1e-6), ("us", 1e-3), ("µs", 1e-3), ("ms", 1.0), ("s", 1e3), ("m", 6e4), ("h", 3.6e6)];
+    const UNITS: [(&str, f64); 7] = [
+        ("ns", 1e-6),
+        ("us", 1e-3),
+        ("µs", 1e-3),
+        ("ms", 1.0),
+        ("s", 1e3),
+        ("m", 6e4),
+        ("h", 3.6e6),
+    ];
 
     let mut millis = 0.0;
     while !text.is_empty() {
@@ -99,7 +107,11 @@ pub fn duration_ms(duration: &Json) -> Option<u64> {
 /// Returns the service's id and that suffix.
 pub fn split_check_id(id: &[u8]) -> Option<(&[u8], &[u8])> {
     let rest = id.strip_prefix(b"service:")?;
-    Some(rest.split_at(if matches!(rest, [.., b':', b'1'..=b'9']) { rest.len() - 2 } else { rest.len() }))
+    Some(rest.split_at(if matches!(rest, [.., b':', b'1'..=b'9']) {
+        rest.len() - 2
+    } else {
+        rest.len()
+    }))
 }
 
 /// Applies `map` to the part of a name that a client has chosen.
@@ -113,7 +125,9 @@ fn map_label(label: &[u8], map: impl Fn(&[u8]) -> Name) -> Name {
 /// A service's own id may end like the suffix of a check, so the mask keeps such an end everywhere.
 pub fn mask_label(label: &[u8], masker: &Masker) -> Name {
     map_label(label, |label| match label {
-        [rest @ .., b':', digit @ b'1'..=b'9'] => [&masker.label(rest)[..], &[b':', *digit]].concat(),
+        [rest @ .., b':', digit @ b'1'..=b'9'] => {
+            [&masker.label(rest)[..], &[b':', *digit]].concat()
+        }
         _ => masker.label(label),
     })
 }
@@ -148,7 +162,8 @@ impl Status {
 
 impl Service {
     pub fn parse(json: &Json, masker: &Masker) -> Service {
-        let details = ["Address", "Port", "Meta"].map(|name| field(json, name).to_string()).concat();
+        let details =
+            ["Address", "Port", "Meta"].map(|name| field(json, name).to_string()).concat();
         let tags = items(field(json, "Tags")).filter_map(Json::as_str);
 
         Service {
@@ -209,7 +224,8 @@ impl Check {
 
     fn parse_all(parent: &Json, id_fields: &[&str], masker: &Masker) -> Vec<Check> {
         let checks = std::iter::once(field(parent, "Check")).chain(items(field(parent, "Checks")));
-        let checks = checks.filter(|check| check.as_object().is_some_and(|check| !check.is_empty()));
+        let checks =
+            checks.filter(|check| check.as_object().is_some_and(|check| !check.is_empty()));
         checks.map(|check| Check::parse(check, id_fields, masker)).collect()
     }
 

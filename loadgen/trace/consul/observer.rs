@@ -31,21 +31,23 @@ impl Observer for ConsulObserver {
     fn on_requests(&mut self, input: &mut &[u8], log: &mut Log<'_>) -> Result<(), DecodeError> {
         while !input.is_empty() {
             let mut headers = EMPTY_HEADERS;
-            let request = match self.requests.take(input, &mut headers, BUFFER_BYTES_MAX, &mut Vec::new()) {
-                ParseResult::Incomplete(_) => break,
-                ParseResult::Complete(request) => request,
-                ParseResult::Invalid(_, reason) => return Err(DecodeError(reason.into())),
-            };
+            let request =
+                match self.requests.take(input, &mut headers, BUFFER_BYTES_MAX, &mut Vec::new()) {
+                    ParseResult::Incomplete(_) => break,
+                    ParseResult::Complete(request) => request,
+                    ParseResult::Invalid(_, reason) => return Err(DecodeError(reason.into())),
+                };
             // The response to HEAD has a length but no body.
             if request.method == "HEAD" || self.pending.len() == PIPELINE_MAX {
                 return Err(DecodeError("the responses cannot be matched".into()));
             }
 
             let accepts_gzip = accepts_gzip(request.headers);
-            let request = match wire::parse(request.method, request.target, &request.body, log.masker()) {
-                Some(call) => record::Request::Consul(Request { call, accepts_gzip }),
-                None => record::Request::Other,
-            };
+            let request =
+                match wire::parse(request.method, request.target, &request.body, log.masker()) {
+                    Some(call) => record::Request::Consul(Request { call, accepts_gzip }),
+                    None => record::Request::Other,
+                };
             let is_poll = request.class() == Class::LongPoll;
             self.pending.push_back((log.request(request), is_poll));
         }

@@ -154,7 +154,8 @@ fn removals(caller: &mut dyn Caller, root: &str) -> Result<Vec<(usize, Call)>> {
     }
 
     for node in items(&get(caller, 0, "catalog/nodes", b"")?) {
-        let deregister = |node| (0, Call::Deregister { node, service: Name::new(), check: Name::new() });
+        let deregister =
+            |node| (0, Call::Deregister { node, service: Name::new(), check: Name::new() });
         calls.extend(own_name(node, "Node").map(deregister));
     }
     Ok(calls)

@@ -65,18 +65,20 @@ impl Parser<'_> {
     }
 
     fn query(&self, path: &[u8]) -> Option<Query> {
-        let (endpoint, name) = ENDPOINTS.iter().enumerate().find_map(|(index, (prefix, subject))| {
-            let rest = path.strip_prefix(prefix.as_bytes())?;
-            let name = match subject {
-                Subject::Nothing => rest.is_empty().then(Vec::new)?,
-                Subject::Key => self.masker.key(rest),
-                Subject::Label => mask_label(rest, self.masker),
-                Subject::Session => self.masker.id(rest),
-            };
-            Some((index as u8, name))
-        })?;
+        let (endpoint, name) =
+            ENDPOINTS.iter().enumerate().find_map(|(index, (prefix, subject))| {
+                let rest = path.strip_prefix(prefix.as_bytes())?;
+                let name = match subject {
+                    Subject::Nothing => rest.is_empty().then(Vec::new)?,
+                    Subject::Key => self.masker.key(rest),
+                    Subject::Label => mask_label(rest, self.masker),
+                    Subject::Session => self.masker.id(rest),
+                };
+                Some((index as u8, name))
+            })?;
 
-        let is_set = |flag| self.get(flag).is_some_and(|value| flag != "passing" || value != "false");
+        let is_set =
+            |flag| self.get(flag).is_some_and(|value| flag != "passing" || value != "false");
         let flags = QUERY_FLAGS.into_iter().enumerate();
         Some(Query {
             endpoint,
@@ -98,7 +100,13 @@ impl Parser<'_> {
         };
 
         let index = self.number("cas").unwrap_or(0);
-        KeyOp { verb, key: self.masker.key(key), value: self.masker.value(self.body), index, session }
+        KeyOp {
+            verb,
+            key: self.masker.key(key),
+            value: self.masker.value(self.body),
+            index,
+            session,
+        }
     }
 
     fn delete(&self, key: &[u8]) -> KeyOp {
@@ -117,15 +125,17 @@ impl Parser<'_> {
         let parts = Vec::from_iter(path.splitn(4, '/'));
 
         Some(match parts[..] {
-            ["txn"] => Call::Txn(items(&self.json()?).map(|op| self.txn_op(op)).collect::<Option<_>>()?),
+            ["txn"] => {
+                Call::Txn(items(&self.json()?).map(|op| self.txn_op(op)).collect::<Option<_>>()?)
+            }
             ["session", "create"] => parse_session(&self.json()?),
             ["session", "renew", id] => Call::RenewSession(masker.id(id.as_bytes())),
             ["session", "destroy", id] => Call::DestroySession(masker.id(id.as_bytes())),
             ["catalog", "register"] => Call::Register(Registration::parse(&self.json()?, masker)),
             ["catalog", "deregister"] => {
                 let json = self.json()?;
-                let [node, service, check] =
-                    ["Node", "ServiceID", "CheckID"].map(|name| mask_label(text(&json, name), masker));
+                let [node, service, check] = ["Node", "ServiceID", "CheckID"]
+                    .map(|name| mask_label(text(&json, name), masker));
                 Call::Deregister { node, service, check }
             }
             ["agent", "service", "register"] => {
@@ -139,11 +149,19 @@ impl Parser<'_> {
             ["agent", "check", "update", id] => {
                 let json = self.json()?;
                 let output = masker.value(text(&json, "Output"));
-                Call::UpdateCheck { id: label(id), status: Status::parse(text(&json, "Status")), output }
+                Call::UpdateCheck {
+                    id: label(id),
+                    status: Status::parse(text(&json, "Status")),
+                    output,
+                }
             }
             ["agent", "check", status @ ("pass" | "warn" | "fail"), id] => {
                 let output = masker.value(self.all("note").next().unwrap_or_default());
-                Call::UpdateCheck { id: label(id), status: Status::parse(status.as_bytes()), output }
+                Call::UpdateCheck {
+                    id: label(id),
+                    status: Status::parse(status.as_bytes()),
+                    output,
+                }
             }
             _ => return None,
         })
@@ -206,7 +224,9 @@ pub fn encode(call: &Call, bindings: &Bindings) -> HttpRequest {
             HttpRequest { method: "GET", target: query_target(query, bindings), body: Vec::new() }
         }
         Call::Write(op) => encode_write(op, bindings),
-        Call::Txn(ops) => put("txn".into(), Some(ops.iter().map(|op| txn_op(op, bindings)).collect())),
+        Call::Txn(ops) => {
+            put("txn".into(), Some(ops.iter().map(|op| txn_op(op, bindings)).collect()))
+        }
         Call::CreateSession { ttl_ms, lock_delay_ms, deletes_keys, has_checks } => {
             let mut json = json!({
                 "Name": live_label(b"", bindings),
@@ -221,7 +241,9 @@ pub fn encode(call: &Call, bindings: &Bindings) -> HttpRequest {
             }
             put("session/create".into(), Some(json))
         }
-        Call::RenewSession(id) => put(format!("session/renew/{}", live_session(id, bindings)), None),
+        Call::RenewSession(id) => {
+            put(format!("session/renew/{}", live_session(id, bindings)), None)
+        }
         Call::DestroySession(id) => {
             put(format!("session/destroy/{}", live_session(id, bindings)), None)
         }

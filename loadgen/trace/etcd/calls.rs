@@ -49,7 +49,12 @@ impl Calls {
     }
 
     /// `body` is empty if the message was too large to keep.
-    pub fn on_message(&mut self, stream: u32, body: Vec<u8>, size_bytes: usize) -> Option<Received> {
+    pub fn on_message(
+        &mut self,
+        stream: u32,
+        body: Vec<u8>,
+        size_bytes: usize,
+    ) -> Option<Received> {
         let mut code = 0;
         let tags = match self.0.get_mut(&stream)? {
             Call::Unary(_, reply) => {
@@ -69,7 +74,10 @@ impl Calls {
                 return (count > 0).then_some(Received::Events(count));
             }
         };
-        Some(Received::Reply(tags.pop_front()?, Reply { code, body, size_bytes, ..Reply::default() }))
+        Some(Received::Reply(
+            tags.pop_front()?,
+            Reply { code, body, size_bytes, ..Reply::default() },
+        ))
     }
 
     /// Returns the tags and replies of the requests that end with the call.

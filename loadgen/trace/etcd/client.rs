@@ -78,7 +78,8 @@ impl EtcdClient {
             }
             (GrpcEvent::Ended(stream, code, _), _) => {
                 let replies = self.calls.on_end(stream, code.into());
-                received.extend(replies.into_iter().map(|(tag, reply)| Received::Reply(tag, reply)));
+                received
+                    .extend(replies.into_iter().map(|(tag, reply)| Received::Reply(tag, reply)));
             }
         }
         Ok(())
@@ -104,7 +105,13 @@ impl Client for EtcdClient {
         }
     }
 
-    fn send(&mut self, tag: u64, request: &record::Request, bindings: &Bindings, out: &mut Vec<u8>) {
+    fn send(
+        &mut self,
+        tag: u64,
+        request: &record::Request,
+        bindings: &Bindings,
+        out: &mut Vec<u8>,
+    ) {
         let record::Request::Etcd(request) = request else { return };
         if let Request::EndStream { stream } = request {
             if let Some(stream) = self.streams.remove(stream) {

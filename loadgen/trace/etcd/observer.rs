@@ -155,7 +155,11 @@ impl Observer for EtcdObserver {
                     if let Some(status) = reader.on_frame(&frame, b"grpc-status")?
                         && reader.ends_stream
                     {
-                        self.end_call(frame.stream, Some(status.parse().unwrap_or(UNAVAILABLE)), log);
+                        self.end_call(
+                            frame.stream,
+                            Some(status.parse().unwrap_or(UNAVAILABLE)),
+                            log,
+                        );
                     }
                 }
                 frame::DATA => self.on_data(Direction::ToClient, &frame, log)?,
@@ -196,7 +200,8 @@ impl EtcdObserver {
                 continue;
             }
 
-            let parse = |message: Vec<u8>| wire::parse(&stream.path, frame.stream, &message, log.masker());
+            let parse =
+                |message: Vec<u8>| wire::parse(&stream.path, frame.stream, &message, log.masker());
             match message.and_then(parse) {
                 Some(request) => {
                     stream.is_shared |= request.stream().is_some();

@@ -70,8 +70,11 @@ fn add_key(record: &KeyValue, lease: Option<Name>, state: &mut StartingState<'_>
         order: record.mod_revision,
         number,
     });
-    let response =
-        Response { revision: record.mod_revision, versions: versions.collect(), ..Response::default() };
+    let response = Response {
+        revision: record.mod_revision,
+        versions: versions.collect(),
+        ..Response::default()
+    };
 
     let span = Span { key: key.clone(), ..Span::default() };
     let success = vec![

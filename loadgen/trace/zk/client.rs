@@ -38,7 +38,9 @@ impl ZkClient {
     }
 
     fn send_connect(&mut self, tag: u64, out: &mut Vec<u8>) {
-        put_frame(out, |out| wire::put_connect(out, self.last_zxid, self.timeout_ms, &self.session));
+        put_frame(out, |out| {
+            wire::put_connect(out, self.last_zxid, self.timeout_ms, &self.session)
+        });
         self.has_sent_connect = true;
         self.replies.connect = Some(tag);
 
@@ -73,7 +75,13 @@ impl Client for ZkClient {
         self.replies.connect.is_none()
     }
 
-    fn send(&mut self, tag: u64, request: &record::Request, bindings: &Bindings, out: &mut Vec<u8>) {
+    fn send(
+        &mut self,
+        tag: u64,
+        request: &record::Request,
+        bindings: &Bindings,
+        out: &mut Vec<u8>,
+    ) {
         let record::Request::Zk(request) = request else { return };
         if let Request::Connect { timeout_ms, session } = request
             && !self.has_sent_connect

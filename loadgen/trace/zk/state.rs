@@ -30,7 +30,8 @@ fn walk(
                 visit(path, None)?;
             } else if reply.code == 0 {
                 let input = &mut Input(&reply.body);
-                let (children, stat) = input.strings().zip(Stat::take(input)).ok_or_else(malformed)?;
+                let (children, stat) =
+                    input.strings().zip(Stat::take(input)).ok_or_else(malformed)?;
                 visit(path, Some(stat))?;
 
                 let parent = path.strip_suffix(b"/").unwrap_or(path);

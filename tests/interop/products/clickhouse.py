@@ -10,7 +10,7 @@ import packages
 from harness import Product
 from world import HERE
 
-VERSION = "26.11.1"
+VERSION = "26.12.0"
 
 
 def start(world):

@@ -14,7 +14,8 @@ const HOT_PREFIX_COUNT: usize = 10;
 /// With more prefixes than this, the summary forgets the less used half.
 const PREFIXES_MAX: usize = 100_000;
 const PREFIX_BYTES_MAX: usize = 200;
-const BURST_PERIODS: [(&str, u64); 3] = [("1 s", 1_000_000), ("100 ms", 100_000), ("10 ms", 10_000)];
+const BURST_PERIODS: [(&str, u64); 3] =
+    [("1 s", 1_000_000), ("100 ms", 100_000), ("10 ms", 10_000)];
 
 struct Kind {
     count: u64,
@@ -140,7 +141,8 @@ impl Summary {
 
     fn add_request(&mut self, id: u64, request: &Request) {
         let (name, class) = request.kind();
-        let new_kind = || Kind { count: 0, response_count: 0, negative_count: 0, latency: histogram() };
+        let new_kind =
+            || Kind { count: 0, response_count: 0, negative_count: 0, latency: histogram() };
         self.kinds.entry(name).or_insert_with(new_kind).count += 1;
         self.write_count += u64::from(matches!(class, Class::Write | Class::ConditionalWrite));
         if !matches!(class, Class::OneWay | Class::Skipped) {
@@ -149,7 +151,8 @@ impl Summary {
 
         for ((current, busiest), (_, len_us)) in self.periods.iter_mut().zip(BURST_PERIODS) {
             let index = self.time_us / len_us;
-            *current = Period { index, count: if current.index == index { current.count + 1 } else { 1 } };
+            *current =
+                Period { index, count: if current.index == index { current.count + 1 } else { 1 } };
             if current.count > busiest.count {
                 *busiest = *current;
             }
@@ -162,7 +165,9 @@ impl Summary {
         for access in request.accesses() {
             let column = match access.kind {
                 AccessKind::Write(value) | AccessKind::Append(value) => {
-                    value.into_iter().for_each(|value| self.sizes[1].saturating_record(value.len.into()));
+                    value
+                        .into_iter()
+                        .for_each(|value| self.sizes[1].saturating_record(value.len.into()));
                     1
                 }
                 AccessKind::Watch => {
@@ -173,7 +178,10 @@ impl Summary {
                 _ => 0,
             };
             if access.is_key {
-                columns.entry(access.name).and_modify(|old| *old = column.max(*old)).or_insert(column);
+                columns
+                    .entry(access.name)
+                    .and_modify(|old| *old = column.max(*old))
+                    .or_insert(column);
             }
         }
 
@@ -188,7 +196,9 @@ impl Summary {
     }
 
     fn add_response(&mut self, id: u64, response: Option<&Response>) {
-        let Some(((name, sent_at_us), response)) = self.pending.remove(&id).zip(response) else { return };
+        let Some(((name, sent_at_us), response)) = self.pending.remove(&id).zip(response) else {
+            return;
+        };
         let kind = self.kinds.get_mut(name).expect("its request was counted");
 
         kind.response_count += 1;
@@ -258,28 +268,33 @@ impl Summary {
     }
 
     fn prefix_rows(&self) -> Value {
-        Value::from_iter(self.hottest_prefixes(HOT_PREFIX_COUNT).into_iter().map(|(prefix, uses)| {
-            let [reads, writes, watches] = uses.0;
-            json!({
-                "name": prefix.escape_ascii().to_string(),
-                "percent": percent(uses.total(), self.access_count),
-                "reads": reads,
-                "writes": writes,
-                "watches": watches,
-            })
-        }))
+        Value::from_iter(self.hottest_prefixes(HOT_PREFIX_COUNT).into_iter().map(
+            |(prefix, uses)| {
+                let [reads, writes, watches] = uses.0;
+                json!({
+                    "name": prefix.escape_ascii().to_string(),
+                    "percent": percent(uses.total(), self.access_count),
+                    "reads": reads,
+                    "writes": writes,
+                    "watches": watches,
+                })
+            },
+        ))
     }
 
     fn bursts(&self) -> Value {
-        Value::from_iter(BURST_PERIODS.iter().zip(self.periods).map(|((name, len_us), (_, busiest))| {
-            let mean = self.request_count() as f64 * *len_us as f64 / self.time_us.max(*len_us) as f64;
-            json!({
-                "name": name,
-                "count": busiest.count,
-                "over_mean": (mean > 0.0).then(|| round(busiest.count as f64 / mean)),
-                "at_s": round((busiest.index * len_us) as f64 / 1e6),
-            })
-        }))
+        Value::from_iter(BURST_PERIODS.iter().zip(self.periods).map(
+            |((name, len_us), (_, busiest))| {
+                let mean =
+                    self.request_count() as f64 * *len_us as f64 / self.time_us.max(*len_us) as f64;
+                json!({
+                    "name": name,
+                    "count": busiest.count,
+                    "over_mean": (mean > 0.0).then(|| round(busiest.count as f64 / mean)),
+                    "at_s": round((busiest.index * len_us) as f64 / 1e6),
+                })
+            },
+        ))
     }
 }
 

@@ -84,7 +84,11 @@ pub struct Player<'a> {
 }
 
 impl<'a> Player<'a> {
-    pub fn new(run: RunContext<'a>, thread: usize, recorder: Recorder) -> Result<Player<'a>, RunError> {
+    pub fn new(
+        run: RunContext<'a>,
+        thread: usize,
+        recorder: Recorder,
+    ) -> Result<Player<'a>, RunError> {
         let replay = run.plan.replay().expect("the plan has a trace");
         let root = replay.root().expect("the run has claimed it");
         let numbers = (thread..replay.copies()).step_by(run.plan.clients().total_threads());
@@ -152,7 +156,8 @@ impl<'a> Player<'a> {
         (0..self.copies.len()).try_for_each(|copy| self.schedule(copy, position))?;
 
         let give_up_at = window.end + plan.clients().timeout_ns();
-        let has_work = |player: &Player<'_>, now| now < window.end || !player.is_done() && now < give_up_at;
+        let has_work =
+            |player: &Player<'_>, now| now < window.end || !player.is_done() && now < give_up_at;
         while has_work(self, clock.now()) && !shared.is_stopped() {
             self.turn()?;
         }
@@ -188,7 +193,11 @@ impl<'a> Player<'a> {
 
         let tick = (1_000 * self.run.plan.schedule().tick_us()).max(1);
         let wake_at = read_at.min(self.next_sweep_at).min(self.recorder.next_tick());
-        let timeout = if read_at <= now { 0 } else { wake_at.next_multiple_of(tick).saturating_sub(clock.now()) };
+        let timeout = if read_at <= now {
+            0
+        } else {
+            wake_at.next_multiple_of(tick).saturating_sub(clock.now())
+        };
 
         let mut events = Vec::new();
         self.poll.wait(Some(timeout), &mut events).map_err(RunError::epoll)?;
@@ -198,10 +207,12 @@ impl<'a> Player<'a> {
 
     /// Returns when the player can read the next record.
     fn read_due_records(&mut self, now: u64) -> Result<u64, RunError> {
-        let backlog_max = if self.started_at.is_some() { BACKLOG_BYTES_MAX } else { SETUP_BACKLOG_BYTES_MAX };
+        let backlog_max =
+            if self.started_at.is_some() { BACKLOG_BYTES_MAX } else { SETUP_BACKLOG_BYTES_MAX };
 
         for _ in 0..RECORDS_PER_TURN {
-            let Some(Reverse(Cursor { due_at, position, copy })) = self.cursors.peek().cloned() else {
+            let Some(Reverse(Cursor { due_at, position, copy })) = self.cursors.peek().cloned()
+            else {
                 return Ok(u64::MAX);
             };
             if due_at > now {

@@ -38,8 +38,11 @@ impl Player<'_> {
 
         // A pool of HTTP connections sends no request behind a long poll.
         let link = self.link(index);
-        let (last_tag, server) = (link.queue.back().or(link.in_flight.last()).copied(), link.server);
-        if class.is_timed() && last_tag.is_some_and(|tag| self.requests[&tag].class == Class::LongPoll) {
+        let (last_tag, server) =
+            (link.queue.back().or(link.in_flight.last()).copied(), link.server);
+        if class.is_timed()
+            && last_tag.is_some_and(|tag| self.requests[&tag].class == Class::LongPoll)
+        {
             self.close_link(copy, conn);
             return self.open_link(copy, conn, server - self.copies[copy].number, now);
         }

@@ -138,12 +138,14 @@ impl Player<'_> {
 
     /// Ends a request with its reply, or with one of loadgen's own error codes.
     pub(super) fn finish(&mut self, tag: u64, reply: Result<&Reply, i32>, now: u64) {
-        let Some(request) = self.requests.get_mut(&tag).filter(|request| !request.is_finished()) else {
+        let Some(request) = self.requests.get_mut(&tag).filter(|request| !request.is_finished())
+        else {
             return;
         };
         let copy = &mut self.copies[request.copy];
         copy.dependencies.remove(tag);
-        self.backlog_bytes -= if request.class == Class::LongPoll { 0 } else { request.size_bytes() };
+        self.backlog_bytes -=
+            if request.class == Class::LongPoll { 0 } else { request.size_bytes() };
         self.finished_at = now;
 
         let response = reply.map(|reply| request.request().interpret(reply, &copy.bindings));
@@ -186,10 +188,14 @@ impl Player<'_> {
         let differs = request.differs();
         if let Some(code) = self.failure_of(request) {
             if self.started_at.is_none() {
-                let (kind, code) = (request.request().kind().0, code_name(self.run.plan.protocol(), code));
+                let (kind, code) =
+                    (request.request().kind().0, code_name(self.run.plan.protocol(), code));
                 self.setup_error = Some(format!("a request of the kind {kind} has failed: {code}"));
             }
-            self.measure(tag, if differs == Some(false) { Verdict::Ok } else { Verdict::Unknown(code) });
+            self.measure(
+                tag,
+                if differs == Some(false) { Verdict::Ok } else { Verdict::Unknown(code) },
+            );
         }
 
         let request = self.requests.remove(&tag).expect("it was found above");
