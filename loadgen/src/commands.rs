@@ -58,7 +58,7 @@ pub enum Command {
     Compare(Box<compare::CompareArgs>),
     /// Run the systems, workloads and rounds of a TOML file, and write a report
     Suite(Box<suite::SuiteArgs>),
-    /// Generate tables, charts or a static site from raw result files
+    /// Generate the page and the tables of a results folder, or a static site, from raw files
     Report(results::report::ReportArgs),
     /// Print this machine's properties, in the format of env.json in a results directory
     Env(EnvArgs),

@@ -7,6 +7,7 @@ pub mod problems;
 pub mod redact;
 pub mod report;
 pub mod text;
+pub mod verdict;
 
 use std::fmt::Write as _;
 use std::path::Path;

@@ -2,8 +2,8 @@
 //! runs gives a ratio A/B for each metric. A system that loadgen starts gets empty data directories
 //! for every run.
 
+mod full;
 mod start_gate;
-mod verdict;
 
 use std::path::PathBuf;
 
@@ -11,11 +11,11 @@ use anyhow::{Result, anyhow, ensure};
 use clap::ValueEnum;
 use serde_json::{Value, json};
 use start_gate::StartGate;
-use verdict::{Ratio, Verdict};
 
 use super::args::MeasureArgs;
 use super::cluster;
-use super::folder::{ResultsDir, write_text};
+use super::folder::{ResultsDir, announcement, write_text};
+use super::ladder::Objective;
 use super::measure::{measure, measure_window};
 use super::outcome::{Outcome, print_result};
 use crate::cluster::deployment::Deployment;
@@ -26,10 +26,10 @@ use crate::hosts::inventory::{HostArgs, Inventory, LoadHosts};
 use crate::plan::args::TargetArgs;
 use crate::plan::{Plan, catalogue};
 use crate::results::report::{self, Summary, VERDICTS_FILE};
+use crate::results::verdict::{Ratio, TOLERANCE_PERCENT, Verdict};
 use crate::types::{Exit, Failure, FaultKind, Job, OrExit, Protocol};
 
-/// Without `--max-regression`, smaller changes count as no difference.
-const DEFAULT_TOLERANCE_PERCENT: f64 = 5.0;
+const DEFAULT_PAIRS: u16 = 10;
 
 /// The compared metrics. Each has `Some(true)` if a higher value is better, `Some(false)` if a
 /// lower value is better, and `None` if it is reported without a verdict.
@@ -63,9 +63,15 @@ pub struct CompareArgs {
     /// The baseline, in the same format as --a
     #[arg(long)]
     b: String,
-    /// Pairs of runs, in the order A B B A
-    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..))]
-    pairs: u16,
+    /// Measure everything for the page: the load at one rate, the highest rate that meets this
+    /// objective [default: p99<=10ms], and a killed and a frozen leader. It takes about ten minutes
+    #[arg(long, value_name = "OBJECTIVE", num_args = 0..=1, default_missing_value = "p99<=10ms")]
+    #[arg(conflicts_with_all = ["ladder", "phases", "fault", "fault_at", "history", "together"])]
+    #[arg(conflicts_with_all = ["max_regression", "summary"])]
+    full: Option<Objective>,
+    /// Pairs of runs, in the order A B B A [default: 10; with --full 5, and 3 for its ladder]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+    pairs: Option<u16>,
     /// Run A and B at the same time, so that a noisy machine disturbs both alike. This suits two
     /// builds of one system
     #[arg(long, conflicts_with_all = ["ladder", "history", "fault", "fault_at", "repeatable"])]
@@ -91,7 +97,8 @@ pub struct CompareArgs {
     credentials: Credentials,
     #[command(flatten)]
     measure: MeasureArgs,
-    /// Store the runs and a report in this directory
+    /// Store the runs, a report and the page index.html in this directory. Without it, only the
+    /// page is kept, in ~/.cache/loadgen, until the next comparison
     #[arg(long, value_name = "DIR")]
     results: Option<PathBuf>,
     /// Print one JSON object instead of a table
@@ -109,7 +116,7 @@ struct Side {
 }
 
 impl CompareArgs {
-    fn side(&self, text: &str) -> Result<Side> {
+    fn side(&self, text: &str, measure: &MeasureArgs) -> Result<Side> {
         let mut target =
             TargetArgs { credentials: self.credentials.clone(), ..TargetArgs::default() };
         let running = text.split_once('=').filter(|(name, _)| !name.contains('@'));
@@ -122,7 +129,7 @@ impl CompareArgs {
             target.system = Some(System { tls: self.tls, nodes, ..system });
         }
 
-        let plan = Plan::from_args(&target, &self.measure.load_args())?;
+        let plan = Plan::from_args(&target, &measure.load_args())?;
         let is_steady = matches!(plan.job(), None | Some(Job::Heavy(_)));
         ensure!(
             !self.together || is_steady && plan.faults().default_kind().is_none(),
@@ -155,7 +162,7 @@ impl CompareArgs {
             || matches!(plan.job(), Some(Job::Restart | Job::ReconnectStorm))
     }
 
-    fn sides(&self) -> Result<[Side; 2]> {
+    fn sides(&self, measure: &MeasureArgs) -> Result<[Side; 2]> {
         let names =
             Vec::from_iter(METRICS.iter().filter_map(|(name, direction)| direction.map(|_| *name)));
         ensure!(
@@ -175,7 +182,7 @@ impl CompareArgs {
             );
         }
 
-        let [mut a, mut b] = [self.side(&self.a)?, self.side(&self.b)?];
+        let [mut a, mut b] = [self.side(&self.a, measure)?, self.side(&self.b, measure)?];
         if a.label == b.label {
             a.label += "-a";
             b.label += "-b";
@@ -191,18 +198,19 @@ impl CompareArgs {
         self.measure.load.workload.as_deref().unwrap_or("load")
     }
 
-    /// The contents of `series.json`.
-    fn series(&self, [a, b]: &[Side; 2]) -> Value {
+    /// The contents of `series.json`, for the stages with these names.
+    fn series(&self, [a, b]: &[Side; 2], stages: &[&str]) -> Value {
         let [a, b] = [&a.label, &b.label];
         let name = self.workload();
         let description =
             catalogue::find(name).map_or("custom workload", |workload| workload.description);
+        let describe = |stage| json!({ "name": stage, "of": name, "what": description });
 
         json!({
             "title": format!("{a} against {b}: {name}"),
             "about": format!("A is {a}, B is {b}; runs {}.", self.order()),
             "systems": [a, b],
-            "workloads": [{ "name": name, "of": name, "what": description }],
+            "workloads": Vec::from_iter(stages.iter().map(describe)),
         })
     }
 
@@ -218,31 +226,38 @@ impl CompareArgs {
     }
 }
 
+/// One measurement that both systems repeat.
+struct Stage {
+    /// The name of its folder.
+    name: String,
+    measure: MeasureArgs,
+    pair_count: u16,
+}
+
 struct Comparison<'a> {
     args: &'a CompareArgs,
     sides: [Side; 2],
     inventory: Inventory,
-    folder: Option<ResultsDir>,
+    folder: ResultsDir,
+    /// The pairs of the current stage.
     pairs: Vec<[Value; 2]>,
     exit: Exit,
 }
 
 pub fn run_command(args: &CompareArgs) -> Result<Exit, Failure> {
-    let sides = args.sides().or_exit(Exit::Usage)?;
-    let mut inventory =
-        Inventory::connect(&args.hosts, sides.iter().any(|side| side.target.system.is_some()))?;
-    let is_scripted = sides[0].plan.job().is_some();
-    if args.together && !is_scripted && matches!(inventory.load, LoadHosts::Local) {
-        // Each load gets a process of its own, so that its CPU time can be measured.
-        inventory.load = LoadHosts::Listed(vec![Host::local()]);
+    if let Some(objective) = &args.full {
+        return full::run(args, objective);
     }
 
-    let open_folder = |dir| ResultsDir::open(dir, args.series(&sides), &inventory);
-    let folder = args.results.as_deref().map(open_folder).transpose().or_exit(Exit::Usage)?;
+    let stage = Stage {
+        name: args.workload().into(),
+        measure: args.measure.clone(),
+        pair_count: args.pairs.unwrap_or(DEFAULT_PAIRS),
+    };
+    let sides = args.sides(&stage.measure).or_exit(Exit::Usage)?;
+    let mut comparison = Comparison::open(args, sides, &[&stage.name])?;
 
-    let mut comparison =
-        Comparison { args, sides, inventory, folder, pairs: Vec::new(), exit: Exit::Success };
-    let abort_reason = match (0..args.pairs).try_for_each(|_| comparison.run_pair()) {
+    let abort_reason = match (0..stage.pair_count).try_for_each(|_| comparison.run_pair(&stage)) {
         Err(failure) if comparison.pairs.is_empty() => return Err(failure),
         result => result.err().map(|failure| format!("{:#}", failure.error)),
     };
@@ -259,18 +274,37 @@ struct Figure {
 /// A side whose servers are running.
 struct PreparedRun {
     target: TargetArgs,
-    dir: Option<PathBuf>,
+    dir: PathBuf,
     _cluster: Option<Deployment>,
 }
 
-impl Comparison<'_> {
-    fn run_pair(&mut self) -> Result<(), Failure> {
+impl<'a> Comparison<'a> {
+    /// Connects to the hosts, and creates the folder for the stages with these names.
+    fn open(args: &'a CompareArgs, sides: [Side; 2], stages: &[&str]) -> Result<Self, Failure> {
+        let starts_servers = sides.iter().any(|side| side.target.system.is_some());
+        let mut inventory = Inventory::connect(&args.hosts, starts_servers)?;
+        let is_scripted = sides[0].plan.job().is_some();
+        if args.together && !is_scripted && matches!(inventory.load, LoadHosts::Local) {
+            // Each load gets a process of its own, so that its CPU time can be measured.
+            inventory.load = LoadHosts::Listed(vec![Host::local()]);
+        }
+
+        let series = args.series(&sides, stages);
+        let folder = match &args.results {
+            Some(dir) => ResultsDir::open(dir, series, &inventory),
+            None => ResultsDir::temporary(series, &inventory),
+        };
+        let folder = folder.or_exit(Exit::Usage)?;
+        Ok(Comparison { args, sides, inventory, folder, pairs: Vec::new(), exit: Exit::Success })
+    }
+
+    fn run_pair(&mut self, stage: &Stage) -> Result<(), Failure> {
         // The order alternates, so that a gradual change in the machine's speed favours neither
         // system.
         let first = self.pairs.len() % 2;
         let mut outcomes = match self.args.together {
-            true => self.run_together(first, 1 - first)?,
-            false => [self.run_alone(first)?, self.run_alone(1 - first)?],
+            true => self.run_together(stage, first, 1 - first)?,
+            false => [self.run_alone(stage, first)?, self.run_alone(stage, 1 - first)?],
         };
         cluster::check_interrupt()?;
 
@@ -280,7 +314,12 @@ impl Comparison<'_> {
         Ok(())
     }
 
-    fn prepare(&mut self, index: usize, port_offset: u16) -> Result<PreparedRun, Failure> {
+    fn prepare(
+        &mut self,
+        stage: &Stage,
+        index: usize,
+        port_offset: u16,
+    ) -> Result<PreparedRun, Failure> {
         cluster::check_interrupt()?;
         let Side { label, target, .. } = &self.sides[index];
         let inventory = Inventory {
@@ -290,30 +329,33 @@ impl Comparison<'_> {
 
         let cluster =
             target.system.as_ref().map(|system| cluster::start(system, &inventory)).transpose()?;
-        if let Some((folder, cluster)) = self.folder.as_mut().zip(cluster.as_ref()) {
-            folder.add_version(label, cluster).or_exit(Exit::Partial)?;
+        if let Some(cluster) = &cluster {
+            self.folder.add_version(label, cluster).or_exit(Exit::Partial)?;
         }
 
         let target = cluster::attach(target, &inventory, cluster.as_ref()).or_exit(Exit::Usage)?;
         let round = self.pairs.len() + 1;
-        let dir =
-            self.folder.as_ref().map(|folder| folder.run_dir(self.args.workload(), label, round));
+        let dir = self.folder.run_dir(&stage.name, label, round);
         Ok(PreparedRun { target, dir, _cluster: cluster })
     }
 
-    fn run_alone(&mut self, index: usize) -> Result<Outcome, Failure> {
-        let run = self.prepare(index, 0)?;
-        measure(&run.target, &self.args.measure, run.dir.as_deref())
+    fn run_alone(&mut self, stage: &Stage, index: usize) -> Result<Outcome, Failure> {
+        let run = self.prepare(stage, index, 0)?;
+        measure(&run.target, &stage.measure, Some(&run.dir))
     }
 
-    fn run_together(&mut self, first: usize, second: usize) -> Result<[Outcome; 2], Failure> {
+    fn run_together(
+        &mut self,
+        stage: &Stage,
+        first: usize,
+        second: usize,
+    ) -> Result<[Outcome; 2], Failure> {
         let first_system = self.sides[first].target.system.as_ref();
         let port_offset = first_system.map_or(0, |system| system.nodes * PORTS_PER_NODE);
-        let runs = [self.prepare(first, 0)?, self.prepare(second, port_offset)?];
+        let runs = [self.prepare(stage, first, 0)?, self.prepare(stage, second, port_offset)?];
 
-        let args = &self.args.measure;
         let measure = |run: &PreparedRun, mut gate: StartGate| {
-            measure_window(&run.target, args, run.dir.as_deref(), &mut gate)
+            measure_window(&run.target, &stage.measure, Some(&run.dir), &mut gate)
         };
         let [first_gate, second_gate] = StartGate::pair();
         std::thread::scope(|scope| {
@@ -329,7 +371,7 @@ impl Comparison<'_> {
         let ratios = Vec::from_iter(a.iter().zip(&b).map(|(a, b)| a / b));
         let ratio = Ratio::from_pairs(&ratios);
 
-        let tolerance = self.args.max_regression.unwrap_or(DEFAULT_TOLERANCE_PERCENT);
+        let tolerance = self.args.max_regression.unwrap_or(TOLERANCE_PERCENT);
         // The runs without a value may have been the worst ones.
         let is_complete = ratios.len() == self.pairs.len();
         let verdict = is_higher_better.map(|is_higher_better| {
@@ -411,11 +453,19 @@ impl Comparison<'_> {
         if let Some(path) = &args.summary {
             write_text(path, &text)?;
         }
-        if let Some(folder) = &self.folder {
-            folder.write(VERDICTS_FILE, verdicts)?;
-            report::write_folder(&folder.dir)?;
-        }
+        self.folder.write(VERDICTS_FILE, verdicts)?;
+        report::write_folder(&self.folder.dir)?;
+        self.announce_page();
         Ok(())
+    }
+
+    /// Prints the path of the page. With `--json`, standard output has only the JSON object.
+    fn announce_page(&self) {
+        match self.folder.keep_page() {
+            Ok(path) if self.args.json => eprintln!("{}", announcement(&path)),
+            Ok(path) => println!("\n{}", announcement(&path)),
+            Err(error) => eprintln!("loadgen: {error:#}; pass --results to get the page"),
+        }
     }
 }
 

@@ -1,10 +1,11 @@
 //! Writes the results folder of a comparison or a suite, in the form that `loadgen report` reads.
 
-use std::fs;
 use std::path::{Path, PathBuf};
+use std::{env, fs};
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
+use tempfile::TempDir;
 
 use crate::cluster::deployment::Deployment;
 use crate::cluster::system::expand_dirs;
@@ -12,11 +13,13 @@ use crate::hosts::inventory::Inventory;
 use crate::hosts::quote;
 use crate::results;
 use crate::results::redact::PathRedactor;
-use crate::results::report::read_json;
+use crate::results::report::{PAGE_FILE, read_json};
 
 pub struct ResultsDir {
     pub dir: PathBuf,
     versions: Value,
+    /// Removes a temporary folder.
+    temp_dir: Option<TempDir>,
 }
 
 impl ResultsDir {
@@ -36,10 +39,32 @@ impl ResultsDir {
             .map(|word| if word.contains(' ') { quote(&word) } else { word });
         series["command"] = format!("loadgen {}", Vec::from_iter(words).join(" ")).into();
 
-        let folder = ResultsDir { dir: dir.into(), versions };
+        let folder = ResultsDir { dir: dir.into(), versions, temp_dir: None };
         folder.write("series.json", &series)?;
         folder.write("env.json", &inventory.describe()?)?;
         folder.write("versions.json", &folder.versions).map(|()| folder)
+    }
+
+    /// Creates a folder that lasts only as long as the returned value.
+    pub fn temporary(series: Value, inventory: &Inventory) -> Result<ResultsDir> {
+        let temp_dir = TempDir::with_prefix("loadgen-compare-")
+            .context("cannot create a temporary folder; pass --results")?;
+        let folder = ResultsDir::open(temp_dir.path(), series, inventory)?;
+        Ok(ResultsDir { temp_dir: Some(temp_dir), ..folder })
+    }
+
+    /// Returns the path of the page. That of a temporary folder replaces the previous one in the
+    /// user's cache.
+    pub fn keep_page(&self) -> Result<PathBuf> {
+        let page = self.dir.join(PAGE_FILE);
+        if self.temp_dir.is_none() {
+            return Ok(page);
+        }
+
+        let cache = env::var_os("XDG_CACHE_HOME").filter(|dir| !dir.is_empty()).map(PathBuf::from);
+        let cache = cache.or_else(|| Some(env::home_dir()?.join(".cache")));
+        let path = cache.context("there is no home directory")?.join("loadgen/comparison.html");
+        write_text(&path, &fs::read_to_string(page)?).map(|()| path)
     }
 
     pub fn add_version(&mut self, label: &str, cluster: &Deployment) -> Result<()> {
@@ -57,6 +82,10 @@ impl ResultsDir {
         let value = PathRedactor::from_env().redact_json(value);
         write_text(&self.dir.join(name), &format!("{value:#}\n"))
     }
+}
+
+pub fn announcement(page: &Path) -> String {
+    format!("The page with the answer is {}", page.display())
 }
 
 /// The folder of one run in the results folder `dir`.

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use super::args::{MeasureArgs, parse_flags};
 use super::cluster::{self, check_interrupt};
-use super::folder::{ResultsDir, run_dir, write_text};
+use super::folder::{ResultsDir, announcement, run_dir, write_text};
 use super::measure::measure_window;
 use super::outcome::Outcome;
 use super::{abuse, repeat};
@@ -164,11 +164,12 @@ pub fn run_command(args: &SuiteArgs) -> Result<Exit, Failure> {
         Runner { args, suite: &suite, programs, inventory, folder, exit: Exit::Success };
     let result = runner.run_rounds().and(runner.set_network(&Variant::default()));
     let summary = report::write_folder(&args.results).or_exit(Exit::Partial);
-    let (targets, exit) = result.and(summary)?;
+    let report::Conclusion { targets, exit, .. } = result.and(summary)?;
 
     print!("{targets}");
     reused_runs.iter().for_each(|label| println!("Reused from an earlier command: {label}"));
     println!("The report is {}.", args.results.join("README.md").display());
+    println!("{}", announcement(&args.results.join(report::PAGE_FILE)));
     Ok(runner.exit.or_worse(exit))
 }
 

@@ -243,7 +243,7 @@ impl LoadArgs {
         self.watchers = self.watchers.or(load.watchers);
         self.read_mode = self.read_mode.or(load.read_mode);
         self.spread = self.spread.or(Some(load.spread));
-        if self.rate == 0.0 && self.phases.is_empty() {
+        if self.rate == 0.0 && self.phases.is_empty() && !self.is_ladder {
             self.rate = load.rate;
         }
     }

@@ -1,12 +1,13 @@
 //! Generates tables and pages from raw result files. The module `folder` reads a results folder,
-//! and `tables` writes that folder's README.md. `index` writes the overview of all folders, and
-//! `site` writes the static site with the charts from `plot`.
+//! `tables` writes that folder's README.md, and `page` its index.html. `index` writes the
+//! overview of all folders, and `site` writes the static site with the charts from `plot`.
 
 mod axis;
 mod files;
 mod folder;
 mod headlines;
 mod index;
+mod page;
 mod plot;
 mod site;
 mod tables;
@@ -19,10 +20,12 @@ use clap::Args;
 use clap::builder::ArgPredicate;
 use files::ReportFiles;
 use folder::ResultsFolder;
+use page::Page;
 
 use crate::types::{Exit, Failure, OrExit};
 
 pub use folder::{Claim, Summary, VERDICTS_FILE, read_json};
+pub use page::PAGE_FILE;
 pub use tables::verdicts_table;
 
 #[derive(Args, Debug)]
@@ -61,7 +64,7 @@ pub fn run_command(args: &ReportArgs) -> Result<Exit, Failure> {
     let output = match &args.site {
         Some(out) => site::generate(dir, out),
         None if args.claims => index::generate(dir),
-        None => generate(dir),
+        None => generate(dir, !args.check),
     };
     let ReportFiles { files, read_errors } = output.or_exit(Exit::Usage)?;
 
@@ -95,25 +98,36 @@ fn write_file(path: &Path, contents: &[u8]) -> Result<()> {
     result.with_context(|| format!("cannot write {}", path.display()))
 }
 
-fn generate(dir: &Path) -> Result<ReportFiles> {
+fn generate(dir: &Path, creates_page: bool) -> Result<ReportFiles> {
     let mut output = ReportFiles::default();
-    index::add_folder(&ResultsFolder::read(dir)?, &mut output);
+    index::add_folder(&ResultsFolder::read(dir)?, creates_page, &mut output);
     Ok(output)
 }
 
-/// Writes the report of a folder. Returns the table of its targets, and the exit code that its runs
-/// and targets deserve.
-pub fn write_folder(dir: &Path) -> Result<(String, Exit)> {
+/// What a command prints about the folder that it has written.
+pub struct Conclusion {
+    /// The sentences with which the page begins, as plain text.
+    pub sentences: Vec<String>,
+    /// The table of the targets, if there are any.
+    pub targets: String,
+    /// The exit code that the runs and the targets deserve.
+    pub exit: Exit,
+}
+
+/// Writes the README and the page of a folder.
+pub fn write_folder(dir: &Path) -> Result<Conclusion> {
     let folder = ResultsFolder::read(dir)?;
     let mut output = ReportFiles::default();
-    index::add_folder(&folder, &mut output);
+    index::add_folder(&folder, true, &mut output);
     for (path, contents) in output.files {
         write_file(&path, &contents)?;
     }
 
     let has_targets = !folder.series.claims.is_empty();
     let targets = if has_targets { tables::claims_table(&folder) + "\n" } else { String::new() };
-    Ok((targets, deserved_exit(&folder)))
+    let to_plain_text = |sentence: &String| sentence.replace("**", "").replace('\u{a0}', " ");
+    let sentences = Page::new(&folder).sentences().iter().map(to_plain_text).collect();
+    Ok(Conclusion { sentences, targets, exit: deserved_exit(&folder) })
 }
 
 fn deserved_exit(folder: &ResultsFolder) -> Exit {

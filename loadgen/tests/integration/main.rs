@@ -6,6 +6,7 @@ mod coordinated_omission;
 mod errors;
 mod faults;
 mod hosts;
+mod page;
 mod published;
 mod repeats;
 mod run_modes;

@@ -26,7 +26,8 @@ fn a_suite_reports_a_missed_target_and_repeats_no_run() {
     };
     for is_first in [true, false] {
         let output = run("");
-        assert_output(&output, 6, &["**missed**"]);
+        assert_output(&output, 6, &["**missed**", "out/index.html"]);
+        assert!(dir.path().join("out/index.html").exists());
         assert_eq!(stderr_of(&output).contains("txn, a, round 1"), is_first);
     }
     assert_output(&run("-- --secs 2"), 2, &["other flags"]);

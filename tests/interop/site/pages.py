@@ -1,6 +1,8 @@
-"""Opens each page of the site from the disk, in three widths, in light and dark mode."""
+"""Opens each page of the site, and the answers of some results folders, from the disk, in three
+widths, in light and dark mode."""
 
 import pathlib
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -8,6 +10,16 @@ import tempfile
 from world import DOCS, Browser
 
 PAGES = ["index", "latency", "connections", "state", "failover"]
+
+# Folders with two and with many systems, and with fixed rates, closed loops and faults.
+ANSWERS = ["20270101-0.4.0-etcd", "20270105-speed", "20270108-fairness", "20270109-faults-compared"]
+
+# Returns the cells of tables whose contents do not fit.
+OVERFLOWING = """
+return [...document.querySelectorAll("td, th")]
+  .filter(cell => cell.scrollWidth > cell.clientWidth + 1)
+  .map(cell => `"${cell.textContent}" leaves its cell`);
+"""
 
 # The charts ask for Arial. A Linux without it, and without a substitute, takes DejaVu Sans, which
 # is much wider.
@@ -51,6 +63,20 @@ def inspect(driver, scheme):
     return wrong
 
 
+def inspect_answer(driver, scheme):
+    return inspect(driver, scheme) + driver.execute_script(OVERFLOWING)
+
+
+def look(browser, path, name, inspect):
+    """Looks at a page as it opens, and with all its details open."""
+    browser.driver.get(path.as_uri())
+    browser.look(name)
+    browser.driver.execute_script(
+        "document.querySelectorAll('details').forEach(one => one.open = true)"
+    )
+    browser.look(f"{name}-open", inspect)
+
+
 def main(loadgen, shots=None):
     for font in FONTS:
         if not subprocess.check_output(["fc-list", font]):
@@ -66,17 +92,16 @@ def main(loadgen, shots=None):
         browser = Browser(shots)
         try:
             for page in PAGES:
-                browser.driver.get(pathlib.Path(site, f"{page}.html").as_uri())
-                browser.look(f"site-{page}")
-                browser.driver.execute_script(
-                    "document.querySelectorAll('details').forEach(one => one.open = true)"
-                )
-                browser.look(f"site-{page}-open", inspect)
+                look(browser, pathlib.Path(site, f"{page}.html"), f"site-{page}", inspect)
+            for name in ANSWERS:
+                folder = shutil.copytree(DOCS.parent / "results" / name, pathlib.Path(site, name))
+                subprocess.run([loadgen, "report", folder], check=True, stdout=subprocess.DEVNULL)
+                look(browser, folder / "index.html", f"answer-{name}", inspect_answer)
         finally:
             browser.driver.quit()
     if browser.wrong:
         raise SystemExit("\n".join(browser.wrong))
-    print(f"{len(PAGES)} pages are readable in all widths")
+    print(f"{len(PAGES) + len(ANSWERS)} pages are readable in all widths")
 
 
 main(*sys.argv[1:])

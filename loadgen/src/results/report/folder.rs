@@ -170,6 +170,12 @@ impl ResultsFolder {
             .collect()
     }
 
+    /// The messages of `read_errors`, without the folder's own path.
+    pub fn relative_read_errors(&self) -> impl Iterator<Item = String> {
+        let prefix = self.file_path("").display().to_string();
+        self.read_errors.iter().map(move |error| error.replace(&prefix, ""))
+    }
+
     pub fn cell(&self, workload: &str, system: &str) -> Option<&Cell> {
         self.cells.iter().find(|cell| cell.workload == workload && cell.system == system)
     }

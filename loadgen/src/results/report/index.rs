@@ -11,6 +11,7 @@ use super::axis::escape;
 use super::files::ReportFiles;
 use super::folder::ResultsFolder;
 use super::headlines::Headlines;
+use super::page::{PAGE_FILE, Page};
 use super::site::{self, ChartFile};
 use super::tables;
 
@@ -49,12 +50,13 @@ pub fn generate(dir: &Path) -> Result<ReportFiles> {
         }
     }
 
-    folders.iter().for_each(|folder| add_folder(folder, &mut output));
+    folders.iter().for_each(|folder| add_folder(folder, false, &mut output));
     Ok(output)
 }
 
-/// Adds the README of a folder, the charts of its ladders, and its errors.
-pub fn add_folder(folder: &ResultsFolder, output: &mut ReportFiles) {
+/// Adds the README of a folder, the charts of its ladders, its page, and its errors. A folder that
+/// was published without a page gets one only with `creates_page`.
+pub fn add_folder(folder: &ResultsFolder, creates_page: bool, output: &mut ReportFiles) {
     let mut readme = tables::readme(folder);
     for ChartFile { name, title, svg } in site::ladder_charts(folder) {
         readme += &format!("\n![{title}]({name})\n");
@@ -62,6 +64,10 @@ pub fn add_folder(folder: &ResultsFolder, output: &mut ReportFiles) {
     }
 
     output.add(folder.path.join("README.md"), readme);
+    let page_path = folder.path.join(PAGE_FILE);
+    if creates_page || page_path.exists() {
+        output.add(page_path, Page::new(folder).html());
+    }
     output.read_errors.extend_from_slice(&folder.read_errors);
 }
 

@@ -2,9 +2,9 @@
 //! raw files. It uses no scripts or external resources. The module `runs` builds the charts,
 //! `figure` adds titles and notes, and `html` arranges the charts in pages.
 
-mod figure;
-mod html;
-mod runs;
+pub mod figure;
+pub mod html;
+pub mod runs;
 mod section;
 
 use std::collections::BTreeSet;

@@ -90,9 +90,8 @@ pub fn readme(folder: &ResultsFolder) -> String {
 
     if !folder.read_errors.is_empty() {
         text.push_str("\n## Files that could not be read\n\n");
-        let folder_prefix = format!("{}/", folder.path.display());
-        for error in &folder.read_errors {
-            let _ = writeln!(text, "- {}", error.replace(&folder_prefix, ""));
+        for error in folder.relative_read_errors() {
+            let _ = writeln!(text, "- {error}");
         }
     }
     text
@@ -343,20 +342,40 @@ pub fn misses_target(folder: &ResultsFolder) -> bool {
     })
 }
 
-/// Formats a table of the performance targets whose workloads were measured in this folder.
+/// A performance target with its outcome, formatted for a report.
+pub struct ClaimRow<'a> {
+    pub claim: &'a Claim,
+    pub wanted: String,
+    pub measured: String,
+    pub is_met: Option<bool>,
+    pub flags: String,
+}
+
+impl ClaimRow<'_> {
+    pub fn verdict(&self) -> &'static str {
+        self.is_met.map_or("-", |is_met| if is_met { "reached" } else { "**missed**" })
+    }
+}
+
+/// The performance targets whose workloads were measured in this folder.
+pub fn claim_rows(folder: &ResultsFolder) -> Vec<ClaimRow<'_>> {
+    let is_measured = |claim: &&Claim| cells_with_runs(folder, &claim.workload).next().is_some();
+    let to_row = |claim| {
+        let ClaimOutcome { ratio, is_met, flags } = evaluate_claim(folder, claim);
+        let measured = ratio.map_or("not measured".into(), format_ratio);
+        ClaimRow { claim, wanted: format_target(claim), measured, is_met, flags }
+    };
+    folder.series.claims.iter().filter(is_measured).map(to_row).collect()
+}
+
 pub fn claims_table(folder: &ResultsFolder) -> String {
     let mut text =
         "| what | wanted | measured (least to greatest) | | marks |\n|---|---|---|---|---|\n"
             .to_string();
 
-    let is_measured = |claim: &&Claim| cells_with_runs(folder, &claim.workload).next().is_some();
-    for claim in folder.series.claims.iter().filter(is_measured) {
-        let ClaimOutcome { ratio, is_met, flags } = evaluate_claim(folder, claim);
-        let target = format_target(claim);
-        let ratio = ratio.map_or("not measured".into(), format_ratio);
-        let verdict = is_met.map_or("-", |is_met| if is_met { "reached" } else { "**missed**" });
-        let _ =
-            writeln!(text, "| {} | {target} | {ratio} | {verdict} | {flags} |", claim.description);
+    for row @ ClaimRow { claim, wanted, measured, flags, .. } in &claim_rows(folder) {
+        let what = &claim.description;
+        let _ = writeln!(text, "| {what} | {wanted} | {measured} | {} | {flags} |", row.verdict());
     }
     text
 }
@@ -470,7 +489,7 @@ pub fn describe_hardware(env: &Value) -> String {
     )
 }
 
-fn format_versions(versions: &Value) -> String {
+pub fn format_versions(versions: &Value) -> String {
     let Some(entries) = versions.as_object() else { return String::new() };
     let format_entry = |(name, value): (&String, &Value)| match value {
         Value::String(version) => Some(format!("{name} {version}")),

@@ -27,6 +27,10 @@ pub const STYLE: &str = ".chart{--card:#f6f7f7;--ink:#1b2324;--soft:#5a6769;\
     .note{font-size:11px;fill:var(--soft)}";
 
 /// These colours are readable on both light and dark backgrounds.
+const COLOURS: [&str; 9] = [
+    "#b660cd", "#17a2b8", "#d9730d", "#2f81f7", "#6a9f1f", "#e5487a", "#7d8590", "#b08800",
+    "#a0604a",
+];
 const QUORATE_COLOURS: [&str; 4] = ["#2f81f7", "#2da44e", "#7d8590", "#17a2b8"];
 const PEER_COLOURS: [(&str, &str); 3] =
     [("zookeeper", "#b660cd"), ("etcd", "#d9730d"), ("consul", "#e5487a")];
@@ -91,37 +95,51 @@ pub struct Row {
 impl Figure {
     /// Renders the chart for embedding in a page that includes `STYLE`.
     pub fn svg(&self) -> String {
-        self.render("", "")
+        inline_svg(&self.title, &self.drawing, &self.notes)
     }
 
     /// Renders the chart as a standalone SVG file.
     pub fn standalone_svg(&self) -> String {
-        self.render(
+        render(
+            &self.title,
+            &self.drawing,
+            &self.notes,
             " xmlns=\"http://www.w3.org/2000/svg\" width=\"400\"",
             &format!("<style>{STYLE}</style>\n"),
         )
     }
+}
 
-    fn render(&self, attributes: &str, style: &str) -> String {
-        let mut body = String::new();
-        let mut top = 6.0;
-        draw_paragraph(&self.title, "title", (TITLE_LINE_CHARS, 18.0), &mut top, &mut body);
-        top += 8.0;
-        let _ = writeln!(body, "<g transform=\"translate(0 {top})\">\n{}</g>", self.drawing.body);
-        top += self.drawing.height;
-        for note in self.notes.iter().filter(|note| !note.is_empty()) {
-            draw_paragraph(note, "note", (NOTE_LINE_CHARS, 14.0), &mut top, &mut body);
-        }
+/// Renders a drawing with its title and notes, for a page that includes `STYLE`.
+pub fn inline_svg(title: &str, drawing: &Drawing, notes: &[String]) -> String {
+    render(title, drawing, notes, "", "")
+}
 
-        let height = top + 12.0;
-        let title = escape(&self.title);
-        format!(
-            "<svg{attributes} class=\"chart\" viewBox=\"0 0 {WIDTH} {height}\" role=\"img\" \
-             aria-label=\"{title}\">\n\
-             {style}<rect class=\"card\" width=\"{WIDTH}\" height=\"{height}\" rx=\"8\"/>\n\
-             {body}</svg>\n"
-        )
+fn render(
+    title: &str,
+    drawing: &Drawing,
+    notes: &[String],
+    attributes: &str,
+    style: &str,
+) -> String {
+    let mut body = String::new();
+    let mut top = 6.0;
+    draw_paragraph(title, "title", (TITLE_LINE_CHARS, 18.0), &mut top, &mut body);
+    top += 8.0;
+    let _ = writeln!(body, "<g transform=\"translate(0 {top})\">\n{}</g>", drawing.body);
+    top += drawing.height;
+    for note in notes.iter().filter(|note| !note.is_empty()) {
+        draw_paragraph(note, "note", (NOTE_LINE_CHARS, 14.0), &mut top, &mut body);
     }
+
+    let height = top + 12.0;
+    let title = escape(title);
+    format!(
+        "<svg{attributes} class=\"chart\" viewBox=\"0 0 {WIDTH} {height}\" role=\"img\" \
+         aria-label=\"{title}\">\n\
+         {style}<rect class=\"card\" width=\"{WIDTH}\" height=\"{height}\" rx=\"8\"/>\n\
+         {body}</svg>\n"
+    )
 }
 
 /// Draws word-wrapped text, because SVG does not wrap lines itself. Advances `top` past the text.
@@ -194,6 +212,13 @@ pub fn style(systems: &[String], system: &str) -> (&'static str, LineStyle) {
     }
 }
 
+/// Returns a colour and a style that depend only on the system's position in the list.
+pub fn style_by_position(systems: &[String], system: &str) -> (&'static str, LineStyle) {
+    let index = systems.iter().position(|name| name == system).unwrap_or(0);
+    let line_style = if index < COLOURS.len() { LineStyle::Solid } else { LineStyle::Dashed };
+    (COLOURS[index % COLOURS.len()], line_style)
+}
+
 /// Draws lines over a logarithmic x axis.
 pub fn draw_curves(
     x_label: &'static str,
@@ -211,13 +236,12 @@ pub struct DotRow {
     pub values: Vec<f64>,
 }
 
-/// Draws one dot for each value of each row. All rows share a logarithmic x axis with the label
-/// `axis_label`.
-pub fn dot_plot(axis_label: &str, rows: &[DotRow]) -> Option<Drawing> {
+/// Draws one dot for each value of each row. All rows share the x axis.
+pub fn dot_plot((axis_label, scale): (&str, Scale), rows: &[DotRow]) -> Option<Drawing> {
     const ROW_HEIGHT: f64 = 58.0;
     const BAND_HEIGHT: f64 = 30.0;
     let values = rows.iter().flat_map(|row| row.values.iter().copied());
-    let x_axis = Axis::fit(Scale::Log, values, 2.0 * MARGIN, WIDTH - 2.0 * MARGIN)?;
+    let x_axis = Axis::fit(scale, values, 2.0 * MARGIN, WIDTH - 2.0 * MARGIN)?;
 
     let mut body = String::new();
     let bottom = rows.len() as f64 * ROW_HEIGHT;

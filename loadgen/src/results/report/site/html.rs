@@ -95,17 +95,24 @@ fn render_page(
     };
     let menu = menu.iter().map(link).collect::<String>();
 
+    let body = format!(
+        "<nav>{menu}</nav>\n<main id=\"{slug}\">\n<h1>{heading}</h1>\n<p>{description}</p>\n\
+         {main}</main>\n<footer><code>loadgen report --site</code> made this page from the raw \
+         files.</footer>\n"
+    );
+    (format!("{slug}.html"), document(heading, "", &body))
+}
+
+/// Makes a whole HTML file, with the styles of the site and of its charts.
+pub fn document(title: &str, more_style: &str, body: &str) -> String {
     let chart_style = figure::STYLE;
-    let html = format!(
+    format!(
         "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
-         <title>{heading}</title>\n\
-         <style>\n{STYLE}{chart_style}\n</style>\n</head>\n<body>\n<nav>{menu}</nav>\n<main \
-         id=\"{slug}\">\n<h1>{heading}</h1>\n<p>{description}</p>\n\
-         {main}</main>\n<footer><code>loadgen report --site</code> made this page from the raw \
-         files.</footer>\n</body>\n</html>\n"
-    );
-    (format!("{slug}.html"), html)
+         <title>{title}</title>\n\
+         <style>\n{STYLE}{chart_style}\n{more_style}</style>\n</head>\n<body>\n{body}</body>\n\
+         </html>\n"
+    )
 }
 
 fn render_overview(sections: &[Section], featured_figures: &[(&Section, &Figure)]) -> String {
@@ -126,14 +133,17 @@ fn render_overview(sections: &[Section], featured_figures: &[(&Section, &Figure)
 }
 
 /// Converts Markdown's bold text and code spans to HTML.
-fn inline_to_html(text: &str) -> String {
+pub fn inline_to_html(text: &str) -> String {
     let wrap_pairs = |text: &str, delimiter: &str, tag: &str| {
-        let mut parts = text.split(delimiter);
-        let mut out = parts.next().unwrap_or_default().to_string();
-        for (index, part) in parts.enumerate() {
-            let _ = write!(out, "<{}{tag}>{part}", if index % 2 == 0 { "" } else { "/" });
+        let mut out = String::new();
+        let mut rest = text;
+        while let Some((before, after)) = rest.split_once(delimiter)
+            && let Some((inner, after)) = after.split_once(delimiter)
+        {
+            let _ = write!(out, "{before}<{tag}>{inner}</{tag}>");
+            rest = after;
         }
-        out
+        out + rest
     };
     wrap_pairs(&wrap_pairs(&escape(text), "**", "b"), "`", "code")
 }

@@ -27,7 +27,7 @@ const SWEEP_KEY_FIELDS: [&str; 9] = [
 
 pub fn figures(folder: &ResultsFolder, name: &str) -> Vec<Figure> {
     let provenance = figure::provenance(name, folder.versions["commit"].as_str(), &folder.env);
-    let builder = ChartBuilder { folder, provenance };
+    let builder = ChartBuilder { folder, provenance, style: figure::style };
     let workloads = folder.series.workloads.iter();
     let rows = Vec::from_iter(workloads.filter_map(|workload| WorkloadRuns::new(folder, workload)));
 
@@ -53,6 +53,18 @@ pub fn figures(folder: &ResultsFolder, name: &str) -> Vec<Figure> {
         ));
     }
     figures
+}
+
+/// The latency spectra or the ladder of one workload. They omit the provenance, and draw all systems
+/// alike.
+pub fn page_figures(folder: &ResultsFolder, workload: &Workload) -> Vec<Figure> {
+    let builder =
+        ChartBuilder { folder, provenance: String::new(), style: figure::style_by_position };
+    let Some(row) = WorkloadRuns::new(folder, workload) else { return Vec::new() };
+
+    let spectra =
+        ["write", "read"].into_iter().filter_map(|name| builder.latency_chart(&row, name));
+    spectra.chain(builder.ladder_chart(&row)).collect()
 }
 
 /// Whether the workloads of a sweep only write, and all have the same clients.
@@ -180,6 +192,7 @@ struct ChartData {
 struct ChartBuilder<'a> {
     folder: &'a ResultsFolder,
     provenance: String,
+    style: fn(&[String], &str) -> (&'static str, LineStyle),
 }
 
 impl ChartBuilder<'_> {
@@ -195,7 +208,7 @@ impl ChartBuilder<'_> {
     }
 
     fn style(&self, system: &str) -> (&'static str, LineStyle) {
-        figure::style(&self.folder.series.systems, system)
+        (self.style)(&self.folder.series.systems, system)
     }
 
     /// The paragraphs below a chart.
@@ -435,6 +448,7 @@ impl ChartBuilder<'_> {
             flags += &system_flags;
         }
 
+        let x_axis = ("longest time without an acknowledged write, ms", Scale::Log);
         let writers = format_number(row.plan_number("conns"));
         let timeout_ms = format_number(row.plan_number("timeout_ms"));
         let description = format!(
@@ -446,7 +460,7 @@ impl ChartBuilder<'_> {
             title: format!("Gap in writes after {signal} of the leader"),
             is_representative: signal == "SIGKILL"
                 && dot_rows.iter().filter(|row| row.values.len() > 1).count() > 1,
-            drawing: figure::dot_plot("longest time without an acknowledged write, ms", &dot_rows)?,
+            drawing: figure::dot_plot(x_axis, &dot_rows)?,
             notes: self.notes(description, &flags),
             columns: vec!["system", "gap, ms"],
             rows,

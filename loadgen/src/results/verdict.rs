@@ -3,7 +3,10 @@
 use serde::Serialize;
 
 /// Fewer pairs say too little about the noise.
-const PAIRS_MIN: usize = 3;
+pub const PAIRS_MIN: usize = 3;
+
+/// Without `--max-regression`, smaller changes count as no difference.
+pub const TOLERANCE_PERCENT: f64 = 5.0;
 
 /// The geometric mean of the ratios A/B, with its 99 % confidence interval.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
