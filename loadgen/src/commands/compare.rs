@@ -64,12 +64,12 @@ pub struct CompareArgs {
     #[arg(long)]
     b: String,
     /// Measure everything for the page: the load at one rate, the highest rate that meets this
-    /// objective [default: p99<=10ms], and a killed and a frozen leader. It takes about ten minutes
+    /// objective [default: p99<=10ms], and a killed and a frozen leader. It takes 10 to 15 minutes
     #[arg(long, value_name = "OBJECTIVE", num_args = 0..=1, default_missing_value = "p99<=10ms")]
     #[arg(conflicts_with_all = ["ladder", "phases", "fault", "fault_at", "history", "together"])]
     #[arg(conflicts_with_all = ["max_regression", "summary"])]
     full: Option<Objective>,
-    /// Pairs of runs, in the order A B B A [default: 10; with --full 5, and 3 for its ladder]
+    /// Pairs of runs, in the order A B B A [default: 10, or 4 for each stage of --full]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     pairs: Option<u16>,
     /// Run A and B at the same time, so that a noisy machine disturbs both alike. This suits two

@@ -5,6 +5,7 @@ use anyhow::{Context, Result, anyhow};
 use serde_json::{Value, json};
 
 use super::{CompareArgs, Comparison, Side, Stage};
+use crate::commands::args::MeasureArgs;
 use crate::commands::ladder::Objective;
 use crate::commands::outcome::print_result;
 use crate::plan::Plan;
@@ -16,10 +17,13 @@ const LADDER: &str = "ladder";
 const STEADY: &str = "steady";
 const FAULTS: [(&str, FaultKind); 2] = [("kill", FaultKind::Kill), ("pause", FaultKind::Pause)];
 
-const PAIRS: u16 = 5;
-/// A ladder has about ten steps, so it gets fewer pairs, and each step a part of `--secs`.
-const LADDER_PAIRS: u16 = 3;
-const STEPS_PER_WINDOW: u64 = 3;
+/// Three pairs would give intervals twice as wide, and no verdict after one invalid run.
+const PAIRS: u16 = 4;
+/// A ladder has about ten steps, so each gets only a part of `--secs`.
+const STEPS_PER_WINDOW: u64 = 4;
+
+/// Replaces a `--secs` of 0, which stands for the whole of a trace.
+const TRACE_SECS: u64 = 15;
 
 const SECS_BEFORE_FAULT: u64 = 2;
 const SECS_AFTER_FAULT: u64 = 5;
@@ -50,7 +54,7 @@ pub fn run(args: &CompareArgs, objective: &Objective) -> Result<Exit, Failure> {
 
 /// Whether the flags or the workload set a rate. `--poisson` and `--tick-us` may still await one.
 fn has_own_rate(args: &CompareArgs, side: &Side) -> Result<bool> {
-    let load = LoadArgs { poisson: false, tick_us: 0, ..args.measure.load_args() };
+    let load = LoadArgs { poisson: false, tick_us: 0, ..base_flags(args).load };
     Ok(Plan::from_args(&side.target, &load)?.schedule().is_open_loop())
 }
 
@@ -58,14 +62,23 @@ fn survives_its_leader(side: &Side) -> bool {
     side.target.system.as_ref().is_some_and(|system| system.nodes >= 3)
 }
 
-fn ladder_stage(args: &CompareArgs, objective: &Objective) -> Stage {
+/// The flags of the command line, with a window of limited length.
+fn base_flags(args: &CompareArgs) -> MeasureArgs {
     let mut measure = args.measure.clone();
+    if measure.load.secs == 0 {
+        measure.load.secs = TRACE_SECS;
+    }
+    measure
+}
+
+fn ladder_stage(args: &CompareArgs, objective: &Objective) -> Stage {
+    let mut measure = base_flags(args);
     measure.ladder = Some(objective.clone());
     measure.check = false;
     measure.load.rate = 0.0;
     measure.load.secs = measure.load.secs.div_ceil(STEPS_PER_WINDOW);
     measure.load.warmup = measure.load.warmup.min(1);
-    Stage { name: LADDER.into(), measure, pair_count: args.pairs.unwrap_or(LADDER_PAIRS) }
+    Stage { name: LADDER.into(), measure, pair_count: args.pairs.unwrap_or(PAIRS) }
 }
 
 fn fault_stage(steady: &Stage, (name, kind): (&str, FaultKind)) -> Stage {
@@ -102,14 +115,13 @@ impl Comparison<'_> {
     ) -> Result<(), Failure> {
         self.run_stage(ladder)?;
 
-        let mut measure = self.args.measure.clone();
+        let mut measure = base_flags(self.args);
         if !has_own_rate {
             let rate = common_rate(&self.pairs).context("the ladders found no rate; pass --rate");
             measure.load.rate = rate.or_exit(Exit::Partial)?;
         }
 
-        let pair_count = self.args.pairs.unwrap_or(PAIRS);
-        let steady = Stage { name: STEADY.into(), measure, pair_count };
+        let steady = Stage { name: STEADY.into(), measure, pair_count: ladder.pair_count };
         self.run_stage(&steady)?;
         faults.iter().try_for_each(|fault| self.run_stage(&fault_stage(&steady, *fault)))
     }

@@ -141,13 +141,13 @@ fn bar(row: &Row, sample: &Sample, colour: &str) -> String {
     format!("<i style=\"width:{percent:.0}%;background:{colour}\"></i>")
 }
 
-fn value(row: &Row, Sample { summary, values, .. }: &Sample) -> String {
+fn value(row: &Row, sample @ Sample { summary, values, .. }: &Sample) -> String {
     let range = match summary.min == summary.max {
         true => String::new(),
         false => format!("{} to {}, ", format_number(summary.min), format_number(summary.max)),
     };
     let rounds = count(values.len(), "round").replace(' ', "\u{a0}");
-    format!("<span>{}</span> <small>{range}{rounds}</small>", row.metric.format(summary.median))
+    format!("<span>{}</span> <small>{range}{rounds}</small>", sample.format_median(&row.metric))
 }
 
 fn flaws(entry: &Entry) -> String {
@@ -244,7 +244,7 @@ fn rounds_chart(page: &Page, group: &Group) -> Option<String> {
     let row = Row::all(group).into_iter().find(is_compared)?;
 
     let dot_row = |sample: &Sample| DotRow {
-        label: format!("{}: {}", sample.system(), row.metric.format(sample.summary.median)),
+        label: format!("{}: {}", sample.system(), sample.format_median(&row.metric)),
         colour: colour(page, sample.system()),
         values: sample.values.iter().map(|(_, value)| *value).collect(),
     };
@@ -318,7 +318,8 @@ fn describe_plan(Group { workload, sample, kind, .. }: &Group) -> Option<String>
         number("/plan/warmup")?
     );
 
-    let replay = ["/replay", "/closed/replay"].iter().find_map(|pointer| sample.pointer(pointer));
+    let replay =
+        ["/replay", "/steps/0/result/replay"].iter().find_map(|pointer| sample.pointer(pointer));
     let load = match replay.and_then(|replay| replay["trace"].as_str().map(|name| (replay, name))) {
         Some((replay, name)) => {
             let rate = format_number(replay["recorded_ops_per_s"].as_f64()?);

@@ -57,10 +57,6 @@ impl Metric {
         COSTS.iter().any(|(field, ..)| *field == self.field)
     }
 
-    pub fn format(&self, value: f64) -> String {
-        format!("{}\u{a0}{}", format_number(value), self.unit).trim_end().into()
-    }
-
     fn value(&self, run: &Run) -> Option<f64> {
         // A ladder stores null if no rate has met its objective.
         let is_ladder_rate = run.result.get(&self.field).is_some() && self.is_ladder_rate();
@@ -116,7 +112,7 @@ fn metrics(group: &Group) -> Vec<Metric> {
             Metric::new("last_ms", "time until the last client knows", "ms"),
             Metric::new("gone_after_due_ms", "delay of the expiry", "ms"),
             Metric::new("writes_after_ms", "time until the first write", "ms"),
-            p99.compared_if(false),
+            p99.compared_if(group.has_fixed_rate()),
         ],
         Kind::Fault => vec![
             Metric::new("max_gap_ms", "longest write gap", "ms").compared_if(group.has_one_rate),
@@ -133,6 +129,8 @@ pub struct Sample<'a> {
     /// The value of each round that counts. If none counts, those of all rounds.
     pub values: Vec<(&'a str, f64)>,
     pub summary: Summary,
+    /// Whether a ladder has ended before it reached the system's limit.
+    is_lower_bound: bool,
 }
 
 impl<'a> Sample<'a> {
@@ -141,15 +139,22 @@ impl<'a> Sample<'a> {
             [] => entry.cell.rounds().collect(),
             runs => runs.to_vec(),
         };
+        let is_lower_bound = runs.iter().any(|run| run.result["is_lower_bound"] == true);
         let value_of = |run: &'a Run| Some((run.round.as_str(), metric.value(run)?));
         let values = Vec::from_iter(runs.into_iter().filter_map(value_of));
 
         let summary = Summary::from_values(&Vec::from_iter(values.iter().map(|pair| pair.1)))?;
-        Some(Sample { entry, values, summary })
+        Some(Sample { entry, values, summary, is_lower_bound })
     }
 
     pub fn system(&self) -> &'a str {
         self.entry.system()
+    }
+
+    pub fn format_median(&self, metric: &Metric) -> String {
+        let prefix = if self.is_lower_bound { "at least " } else { "" };
+        let text = format!("{prefix}{}\u{a0}{}", format_number(self.summary.median), metric.unit);
+        text.trim_end().into()
     }
 
     pub fn counts(&self) -> bool {
@@ -269,6 +274,10 @@ impl<'a> Row<'a> {
             [only] => return Finding::Alone(only),
             [best, rivals @ ..] => (*best, rivals.to_vec()),
         };
+
+        if rivals.iter().any(|rival| rival.is_lower_bound) {
+            return Finding::NotCompared("the ladder ended before it reached the limits");
+        }
 
         let is_higher_better = self.metric.is_higher_better;
         let duels = rivals.into_iter().map(|rival| Duel::new(best, rival, is_higher_better));

@@ -94,7 +94,7 @@ fn compare(rows: &[Row]) -> Vec<String> {
 
 /// Returns the start of a clause, and the words for this figure.
 fn describe(metric: &Metric, finding: &Finding) -> Option<(String, String)> {
-    let median = |sample: &Sample| metric.format(sample.summary.median);
+    let median = |sample: &Sample| sample.format_median(metric);
     let figure = metric.name.clone();
 
     Some(match finding {
@@ -127,7 +127,7 @@ fn rivals(beaten: &[Duel], level: &[Duel]) -> String {
 fn capacity(row: &Row) -> Vec<String> {
     let ranking = row.ranking();
     let carries = |sample: &&Sample| {
-        let amount = row.metric.format(sample.summary.median);
+        let amount = sample.format_median(&row.metric);
         match &*row.metric.field {
             _ if sample.summary.median == 0.0 => format!("{} carries no tested rate", name(sample)),
             "times_recorded" => format!("{} carries {amount} the recorded traffic", name(sample)),
@@ -137,8 +137,8 @@ fn capacity(row: &Row) -> Vec<String> {
     let amounts = list(ranking.iter().take(NAMES_MAX).map(carries)) + ".";
 
     let verdict = match row.finding() {
-        Finding::NotCompared(_) => return Vec::new(),
-        Finding::Alone(_) => return vec![amounts],
+        _ if ranking.is_empty() => return Vec::new(),
+        Finding::NotCompared(_) | Finding::Alone(_) => return vec![amounts],
         Finding::Ahead { best, beaten, level } => {
             format!("{} is ahead of {}.", name(best), rivals(&beaten, &level))
         }

@@ -242,6 +242,18 @@ fn a_replay_reports_its_multiple_and_its_differences() {
 }
 
 #[test]
+fn a_ladder_that_ends_early_gives_only_lower_bounds() {
+    let Text { sentences, html } = render_changed("ladder", |result, _, _| {
+        let step = |rate| json!({ "rate": rate, "result": { "ops_per_s": rate, "p99_us": 900 } });
+        result["steps"] = json!([step(50), step(100)]);
+        result["is_lower_bound"] = json!(true);
+    });
+    testkit::assert_contains(&sentences, &["y carries at least 3,000 ops/s"]);
+    testkit::assert_contains(&html, &["Latency over throughput"]);
+    assert_lacks(&sentences, &["ahead"]);
+}
+
+#[test]
 fn a_big_suite_opens_with_a_few_sentences_and_one_table() {
     let kinds = ["steady", "closed", "ladder", "fault-"];
     let names = Vec::from_iter((0..40).map(|number| format!("{}{number}", kinds[number % 4])));

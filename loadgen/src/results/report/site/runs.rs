@@ -115,11 +115,27 @@ impl<'a> WorkloadRuns<'a> {
     }
 }
 
+/// The points of a ladder's curve. With a closed loop, a step is a fraction of its throughput.
+/// Without one, as for a trace, all rounds try the same rates.
+fn ladder_points(runs: &[&Run]) -> Vec<(f64, f64)> {
+    if runs.iter().any(|run| run.metric("closed_ops_per_s").is_some()) {
+        let point =
+            |fraction| median_step(runs, |run| Some(run.metric("closed_ops_per_s")? * fraction));
+        return LADDER_FRACTIONS.into_iter().filter_map(point).collect();
+    }
+
+    let steps = runs.iter().filter_map(|run| run.result["steps"].as_array()).flatten();
+    let mut rates = Vec::from_iter(steps.filter_map(|step| step["rate"].as_f64()));
+    rates.sort_by(f64::total_cmp);
+    rates.dedup();
+    rates.into_iter().filter_map(|rate| median_step(runs, |_| Some(rate))).collect()
+}
+
 /// The throughput and the p99 in milliseconds at one step of a ladder, if most rounds have reached
 /// that step.
-fn median_step(runs: &[&Run], fraction: f64) -> Option<(f64, f64)> {
+fn median_step(runs: &[&Run], rate_of: impl Fn(&Run) -> Option<f64>) -> Option<(f64, f64)> {
     let steps = Vec::from_iter(runs.iter().filter_map(|run| {
-        let rate = run.metric("closed_ops_per_s")? * fraction;
+        let rate = rate_of(run)?;
         let has_rate =
             |step: &&Value| step["rate"].as_f64().is_some_and(|other| (other - rate).abs() < 0.01);
         run.result["steps"].as_array()?.iter().find(has_rate)
@@ -295,11 +311,9 @@ impl ChartBuilder<'_> {
             let cells = vec![cell.system.clone(), format_number(best_rate(runs[runs.len() / 2]))];
             rows.push(Row { cells, files: result_files(cell) });
 
-            let points =
-                LADDER_FRACTIONS.iter().filter_map(|fraction| median_step(&runs, *fraction));
             let name = self.system_label(&cell.system, &tables::cell_flags(cell));
             let (colour, line_style) = self.style(&cell.system);
-            lines.push(Line { name, colour, points: points.collect(), line_style });
+            lines.push(Line { name, colour, points: ladder_points(&runs), line_style });
             flags += &tables::cell_flags(cell);
         }
 
