@@ -27,7 +27,7 @@ const SWEEP_KEY_FIELDS: [&str; 9] = [
 
 pub fn figures(folder: &ResultsFolder, name: &str) -> Vec<Figure> {
     let provenance = figure::provenance(name, folder.versions["commit"].as_str(), &folder.env);
-    let builder = ChartBuilder { folder, provenance };
+    let builder = ChartBuilder { folder, provenance, style: figure::style };
     let workloads = folder.series.workloads.iter();
     let rows = Vec::from_iter(workloads.filter_map(|workload| WorkloadRuns::new(folder, workload)));
 
@@ -53,6 +53,18 @@ pub fn figures(folder: &ResultsFolder, name: &str) -> Vec<Figure> {
         ));
     }
     figures
+}
+
+/// The latency spectra or the ladder of one workload. They omit the provenance, and draw all systems
+/// alike.
+pub fn page_figures(folder: &ResultsFolder, workload: &Workload) -> Vec<Figure> {
+    let builder =
+        ChartBuilder { folder, provenance: String::new(), style: figure::style_by_position };
+    let Some(row) = WorkloadRuns::new(folder, workload) else { return Vec::new() };
+
+    let spectra =
+        ["write", "read"].into_iter().filter_map(|name| builder.latency_chart(&row, name));
+    spectra.chain(builder.ladder_chart(&row)).collect()
 }
 
 /// Whether the workloads of a sweep only write, and all have the same clients.
@@ -103,11 +115,27 @@ impl<'a> WorkloadRuns<'a> {
     }
 }
 
+/// The points of a ladder's curve. With a closed loop, a step is a fraction of its throughput.
+/// Without one, as for a trace, all rounds try the same rates.
+fn ladder_points(runs: &[&Run]) -> Vec<(f64, f64)> {
+    if runs.iter().any(|run| run.metric("closed_ops_per_s").is_some()) {
+        let point =
+            |fraction| median_step(runs, |run| Some(run.metric("closed_ops_per_s")? * fraction));
+        return LADDER_FRACTIONS.into_iter().filter_map(point).collect();
+    }
+
+    let steps = runs.iter().filter_map(|run| run.result["steps"].as_array()).flatten();
+    let mut rates = Vec::from_iter(steps.filter_map(|step| step["rate"].as_f64()));
+    rates.sort_by(f64::total_cmp);
+    rates.dedup();
+    rates.into_iter().filter_map(|rate| median_step(runs, |_| Some(rate))).collect()
+}
+
 /// The throughput and the p99 in milliseconds at one step of a ladder, if most rounds have reached
 /// that step.
-fn median_step(runs: &[&Run], fraction: f64) -> Option<(f64, f64)> {
+fn median_step(runs: &[&Run], rate_of: impl Fn(&Run) -> Option<f64>) -> Option<(f64, f64)> {
     let steps = Vec::from_iter(runs.iter().filter_map(|run| {
-        let rate = run.metric("closed_ops_per_s")? * fraction;
+        let rate = rate_of(run)?;
         let has_rate =
             |step: &&Value| step["rate"].as_f64().is_some_and(|other| (other - rate).abs() < 0.01);
         run.result["steps"].as_array()?.iter().find(has_rate)
@@ -180,6 +208,7 @@ struct ChartData {
 struct ChartBuilder<'a> {
     folder: &'a ResultsFolder,
     provenance: String,
+    style: fn(&[String], &str) -> (&'static str, LineStyle),
 }
 
 impl ChartBuilder<'_> {
@@ -195,7 +224,7 @@ impl ChartBuilder<'_> {
     }
 
     fn style(&self, system: &str) -> (&'static str, LineStyle) {
-        figure::style(&self.folder.series.systems, system)
+        (self.style)(&self.folder.series.systems, system)
     }
 
     /// The paragraphs below a chart.
@@ -282,11 +311,9 @@ impl ChartBuilder<'_> {
             let cells = vec![cell.system.clone(), format_number(best_rate(runs[runs.len() / 2]))];
             rows.push(Row { cells, files: result_files(cell) });
 
-            let points =
-                LADDER_FRACTIONS.iter().filter_map(|fraction| median_step(&runs, *fraction));
             let name = self.system_label(&cell.system, &tables::cell_flags(cell));
             let (colour, line_style) = self.style(&cell.system);
-            lines.push(Line { name, colour, points: points.collect(), line_style });
+            lines.push(Line { name, colour, points: ladder_points(&runs), line_style });
             flags += &tables::cell_flags(cell);
         }
 
@@ -435,6 +462,7 @@ impl ChartBuilder<'_> {
             flags += &system_flags;
         }
 
+        let x_axis = ("longest time without an acknowledged write, ms", Scale::Log);
         let writers = format_number(row.plan_number("conns"));
         let timeout_ms = format_number(row.plan_number("timeout_ms"));
         let description = format!(
@@ -446,7 +474,7 @@ impl ChartBuilder<'_> {
             title: format!("Gap in writes after {signal} of the leader"),
             is_representative: signal == "SIGKILL"
                 && dot_rows.iter().filter(|row| row.values.len() > 1).count() > 1,
-            drawing: figure::dot_plot("longest time without an acknowledged write, ms", &dot_rows)?,
+            drawing: figure::dot_plot(x_axis, &dot_rows)?,
             notes: self.notes(description, &flags),
             columns: vec!["system", "gap, ms"],
             rows,
