@@ -18,10 +18,11 @@ pub mod zk;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use quorate_base::Rng;
 pub use quorate_codecs::{DecodeError, http2, protobuf};
 
 use crate::drivers::security::SecurityConfig;
-use crate::types::{DnsRecordType, Protocol, ReadMode};
+use crate::types::{DnsRecordType, Protocol, ReadMode, Sizes};
 
 pub type DecodeResult<T> = Result<T, DecodeError>;
 
@@ -136,7 +137,9 @@ pub struct RequestSpec {
     /// The width of the zero-padded key number, which gives all keys the same length.
     pub key_digits: usize,
     pub key_count: u64,
+    /// The longest value. The others are prefixes of it.
     pub value: Vec<u8>,
+    pub value_sizes: Sizes,
     pub read_mode: ReadMode,
     pub dns_record_type: DnsRecordType,
     /// Whether a history is recorded, in which case completions must include revisions and stamps.
@@ -179,10 +182,17 @@ impl RequestSpec {
         }
     }
 
-    pub fn push_value(&self, stamp: u64, out: &mut Vec<u8>) {
+    /// The length of the value of a write. It is the same for each attempt.
+    pub fn value_len(&self, key: u64, stamp: u64) -> usize {
+        let sample = || self.value_sizes.sample(&mut Rng::new(key ^ stamp.rotate_left(32)));
+        self.value_sizes.as_fixed().unwrap_or_else(sample)
+    }
+
+    pub fn push_value(&self, key: u64, stamp: u64, out: &mut Vec<u8>) {
         let start = out.len();
-        out.extend_from_slice(&self.value);
-        if self.value.len() >= STAMP_LEN {
+        let len = self.value_len(key, stamp);
+        out.extend_from_slice(&self.value[..len]);
+        if len >= STAMP_LEN {
             out[start..start + STAMP_LEN].copy_from_slice(&stamp.to_le_bytes());
         }
     }
@@ -257,6 +267,7 @@ pub mod tests {
                 key_digits,
                 key_count: 1000,
                 value: vec![b'v'; value_size],
+                value_sizes: Sizes::fixed(value_size),
                 read_mode: ReadMode::Local,
                 dns_record_type: DnsRecordType::A,
                 records_history: true,
@@ -275,7 +286,7 @@ pub mod tests {
         spec.push_key(7_040, &mut out);
         assert_eq!(out, b"/p/000000/p/007040");
         out.clear();
-        spec.push_value(0x0102_0304, &mut out);
+        spec.push_value(0, 0x0102_0304, &mut out);
         assert_eq!(out.len(), 12);
         assert_eq!(stamp_of(&out), 0x0102_0304);
         assert_eq!(stamp_of(b"short"), 0);

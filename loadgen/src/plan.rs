@@ -114,7 +114,7 @@ impl Plan {
                 (None, load.fault_kind, load.writes)
             }
             Some(WorkloadKind::Job(job, default_clients)) => {
-                args.apply_job(job, default_clients);
+                args.apply_job(job, default_clients)?;
                 (Some(job), None, WriteKind::Update)
             }
             None => (None, None, WriteKind::Update),
@@ -291,6 +291,7 @@ impl Plan {
             key_digits: self.keys.digits(),
             key_count: self.keys.count(),
             value,
+            value_sizes: self.keys.value_sizes().clone(),
             read_mode: self.ops.read_mode(),
             dns_record_type: self.ops.dns_record_type(),
             records_history,
@@ -376,7 +377,7 @@ impl Plan {
 }
 
 fn check_history_flags(load: &LoadArgs) -> Result<()> {
-    if load.value_size < STAMP_LEN {
+    if load.value_size.as_ref().is_some_and(|sizes| sizes.smallest() < STAMP_LEN) {
         bail!("--check needs --value-size {STAMP_LEN} or more: each value carries a unique number");
     }
     if load.batch != 1 {

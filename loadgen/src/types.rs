@@ -1,7 +1,10 @@
 //! Types that all modules use: protocols, read consistency, server faults and scripted workloads.
 
+mod sizes;
+
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
+pub use sizes::Sizes;
 
 /// The rates that `--ladder` tries before it bisects, as fractions of the highest throughput.
 pub const LADDER_FRACTIONS: [f64; 7] = [0.1, 0.25, 0.5, 0.7, 0.8, 0.9, 0.95];

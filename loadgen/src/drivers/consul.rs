@@ -107,8 +107,9 @@ impl ConsulDriver {
         if let Some(cas_index) = cas_index {
             let _ = write!(out, "?cas={cas_index}");
         }
-        self.agent.finish_request((tag, op.kind), Some(self.spec.value.len()), out);
-        self.spec.push_value(op.stamp, out);
+        let value_len = self.spec.value_len(op.key, op.stamp);
+        self.agent.finish_request((tag, op.kind), Some(value_len), out);
+        self.spec.push_value(op.key, op.stamp, out);
     }
 
     /// Handles a response within a read-modify-write. Returns true if the key is now written, and

@@ -198,7 +198,7 @@ impl EtcdDriver {
         let mut key_bytes = Vec::new();
         let mut value = Vec::new();
         self.spec.push_key(key, &mut key_bytes);
-        self.spec.push_value(stamp, &mut value);
+        self.spec.push_value(key, stamp, &mut value);
 
         let mut get_op = Vec::new();
         let mut put_op = Vec::new();
@@ -222,8 +222,8 @@ impl EtcdDriver {
         self.spec.push_key(op.key, message);
 
         if !op.kind.is_read() && op.kind != OpKind::Rmw {
-            put_prefix(message, PutRequest::VALUE, self.spec.value.len());
-            self.spec.push_value(op.stamp, message);
+            put_prefix(message, PutRequest::VALUE, self.spec.value_len(op.key, op.stamp));
+            self.spec.push_value(op.key, op.stamp, message);
         } else {
             if op.kind == OpKind::Scan {
                 put_field(message, RangeRequest::RANGE_END, &[0]); // The range has no upper bound.

@@ -164,6 +164,9 @@ impl Driver for NativeDriver {
             OpKind::Scan => return self.encode_scan(op, tag, out),
         };
         self.rmw_states[tag as usize] = RmwState::new(op);
+        if !template.value_offsets.is_empty() && self.spec.value_sizes.as_fixed().is_none() {
+            return self.encode_without_template(op, tag, out);
+        }
 
         let start = out.len();
         out.extend_from_slice(&template.frame);
@@ -175,13 +178,7 @@ impl Driver for NativeDriver {
 
         for (index, &offset) in template.key_offsets.iter().enumerate() {
             self.key_buffer.clear();
-            // In a batch of writes, the key numbers after the first wrap around at
-            // `spec.key_count`. The first must not wrap, because inserts use higher numbers. A
-            // compare-and-swap has the same key at every offset.
-            let uses_op_key = index == 0 || op.kind == OpKind::CompareAndSwap;
-            let key =
-                if uses_op_key { op.key } else { (op.key + index as u64) % self.spec.key_count };
-            self.spec.push_key(key, &mut self.key_buffer);
+            self.spec.push_key(self.batch_key(op, index), &mut self.key_buffer);
             frame[offset..offset + self.key_buffer.len()].copy_from_slice(&self.key_buffer);
         }
 
@@ -215,6 +212,35 @@ impl Driver for NativeDriver {
 }
 
 impl NativeDriver {
+    /// Encodes a write whose values vary in size. A template fits only one size.
+    fn encode_without_template(&self, op: &Op, tag: u32, out: &mut Vec<u8>) {
+        let spec = &self.spec;
+        let put = |key| {
+            let mut put = Put::default();
+            spec.push_key(key, &mut put.key);
+            spec.push_value(key, op.stamp, &mut put.value);
+            put
+        };
+
+        let body = if op.kind == OpKind::CompareAndSwap {
+            let Put { key, value, .. } = put(op.key);
+            let seen_revision = spec.seen_revisions[op.key as usize].load(Ordering::Relaxed);
+            encode_cas(key, value, seen_revision, true)
+        } else {
+            let keys = (0..spec.batch_size).map(|index| self.batch_key(op, index));
+            Write { ops: keys.map(|key| KvOp::Put(put(key))).collect() }.encode()
+        };
+        wire::put_frame(out, RequestKind::Write as u8, u64::from(tag), &body);
+    }
+
+    /// In a batch of writes, the key numbers after the first wrap around at `spec.key_count`. The
+    /// first must not wrap, because inserts use higher numbers. A compare-and-swap has the same key
+    /// at every index.
+    fn batch_key(&self, op: &Op, index: usize) -> u64 {
+        let uses_op_key = index == 0 || op.kind == OpKind::CompareAndSwap;
+        if uses_op_key { op.key } else { (op.key + index as u64) % self.spec.key_count }
+    }
+
     /// A scan has no template, because its limit varies.
     fn encode_scan(&self, op: &Op, tag: u32, out: &mut Vec<u8>) {
         let mut range = Range { end: vec![0], limit: op.stamp as u32, ..Range::default() };
@@ -311,7 +337,7 @@ impl NativeDriver {
         let mut key = Vec::new();
         let mut value = Vec::new();
         self.spec.push_key(rmw.key, &mut key);
-        self.spec.push_value(rmw.stamp, &mut value);
+        self.spec.push_value(rmw.key, rmw.stamp, &mut value);
 
         let revision = first_record(reply.body).map_or(0, |record| record.mod_revision);
         let body = encode_cas(key, value, revision, false);

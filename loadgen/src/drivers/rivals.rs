@@ -30,7 +30,7 @@ impl Driver for FrameDriver {
     fn encode(&mut self, op: &Op, tag: u32, out: &mut Vec<u8>) {
         out.extend_from_slice(&u64::from(tag).to_le_bytes());
         self.0.push_key(op.key, out);
-        self.0.push_value(op.stamp, out);
+        self.0.push_value(op.key, op.stamp, out);
     }
 
     fn decode(
@@ -74,8 +74,8 @@ impl Driver for NatsDriver {
     fn encode(&mut self, op: &Op, tag: u32, out: &mut Vec<u8>) {
         out.extend_from_slice(b"PUB $KV.loadgen.");
         self.spec.push_key(op.key, out);
-        _ = write!(out, " {}.{tag} {}\r\n", self.inbox, self.spec.value.len());
-        self.spec.push_value(op.stamp, out);
+        _ = write!(out, " {}.{tag} {}\r\n", self.inbox, self.spec.value_len(op.key, op.stamp));
+        self.spec.push_value(op.key, op.stamp, out);
         out.extend_from_slice(b"\r\n");
     }
 

@@ -93,14 +93,14 @@ impl Driver for ZkDriver {
             OpKind::Create => {
                 let frame = begin_frame(out, xid, CREATE2);
                 self.put_path(op.key, out);
-                self.put_value(op.stamp, out);
+                self.put_value(op.key, op.stamp, out);
                 put_acl(out, &self.spec.security, PERSISTENT);
                 frame
             }
             OpKind::Write => {
                 let frame = begin_frame(out, xid, SET_DATA);
                 self.put_path(op.key, out);
-                self.put_value(op.stamp, out);
+                self.put_value(op.key, op.stamp, out);
                 put_i32(out, -1);
                 frame
             }
@@ -147,9 +147,9 @@ impl ZkDriver {
         self.spec.push_key(key, out);
     }
 
-    fn put_value(&self, stamp: u64, out: &mut Vec<u8>) {
-        put_i32(out, self.spec.value.len() as i32);
-        self.spec.push_value(stamp, out);
+    fn put_value(&self, key: u64, stamp: u64, out: &mut Vec<u8>) {
+        put_i32(out, self.spec.value_len(key, stamp) as i32);
+        self.spec.push_value(key, stamp, out);
     }
 
     fn put_sync(&self, key: u64, read_xid: i32, out: &mut Vec<u8>) {
@@ -244,7 +244,7 @@ impl ZkDriver {
 
             let frame = begin_frame(out, xid, SET_DATA);
             self.put_path(rmw.key, out);
-            self.put_value(rmw.stamp, out);
+            self.put_value(rmw.key, rmw.stamp, out);
             put_i32(out, i32_at(stat, VERSION_OFFSET));
             end_frame(out, frame);
             self.rmw_states[xid as usize].is_writing = true;

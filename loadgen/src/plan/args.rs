@@ -3,8 +3,7 @@
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use anyhow::Context;
-use anyhow::Result;
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +14,9 @@ use crate::hosts::SshArgs;
 use crate::hosts::inventory::LoadHosts;
 use crate::plan::keys::Distribution;
 use crate::plan::workload::{LoadSpec, Scale};
-use crate::types::{DnsRecordType, FaultKind, Job, Protocol, ReadMode, Role, ServerSelection};
+use crate::types::{
+    DnsRecordType, FaultKind, Job, Protocol, ReadMode, Role, ServerSelection, Sizes,
+};
 
 /// The error if one of these flags is 0.
 pub(super) const ZERO_FLAG_ERROR: &str = "--keys, --secs and --timeout-ms must be at least 1";
@@ -116,7 +117,7 @@ impl TargetArgs {
 pub struct LoadArgs {
     /// A predefined workload, instead of the individual load flags (see `loadgen list`)
     #[arg(long, value_name = "NAME")]
-    #[arg(conflicts_with_all = ["conns", "depth", "keys", "value_size", "dist"])]
+    #[arg(conflicts_with_all = ["conns", "depth", "keys", "dist"])]
     pub workload: Option<String>,
     /// Size of the workload
     #[arg(long, value_enum, default_value_t = Scale::Small, requires = "workload")]
@@ -186,9 +187,10 @@ pub struct LoadArgs {
     /// Length of a key in bytes, prefix included [default: prefix and 8 digits]
     #[arg(long)]
     pub key_size: Option<usize>,
-    /// Length of a value in bytes
-    #[arg(long, default_value_t = 100)]
-    pub value_size: usize,
+    /// Length of a value in bytes, a range such as 100-4000, or several of them with weights, such
+    /// as 100:9,1000-4000:1 [default: 100, or that of the workload]
+    #[arg(long, value_name = "BYTES")]
+    pub value_size: Option<Sizes>,
     /// How keys are chosen
     #[arg(long, value_enum, default_value_t = Distribution::Uniform)]
     pub dist: Distribution,
@@ -233,12 +235,12 @@ impl LoadArgs {
         let load = load.scaled(self.scale);
         self.depth = load.depth;
         self.keys = load.keys;
-        self.value_size = load.value_size;
         self.dist = load.dist;
         self.reads = load.reads.unwrap_or(self.reads);
 
         // For the other settings, the command line takes precedence.
         self.conns = self.clients.unwrap_or(load.conns);
+        self.value_size.get_or_insert(Sizes::fixed(load.value_size));
         self.key_size = self.key_size.or(load.key_size);
         self.watchers = self.watchers.or(load.watchers);
         self.read_mode = self.read_mode.or(load.read_mode);
@@ -249,10 +251,13 @@ impl LoadArgs {
     }
 
     /// Replaces the flags that a scripted workload determines.
-    pub(super) fn apply_job(&mut self, job: Job, default_clients: usize) {
+    pub(super) fn apply_job(&mut self, job: Job, default_clients: usize) -> Result<()> {
+        ensure!(self.value_size.is_none(), "this workload is scripted and accepts no --value-size");
+
         let clients = self.clients.unwrap_or(default_clients);
         self.conns = self.connections.unwrap_or(job.default_connections(clients)).max(1);
         self.depth = clients.div_ceil(self.conns);
-        self.value_size = job.value_size();
+        self.value_size = Some(Sizes::fixed(job.value_size()));
+        Ok(())
     }
 }

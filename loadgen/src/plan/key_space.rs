@@ -7,7 +7,7 @@ use crate::clock::unique_run_id;
 use crate::drivers::rivals::FRAME_SIZES;
 use crate::plan::args::{LoadArgs, ZERO_FLAG_ERROR};
 use crate::plan::keys::{Distribution, KeyPicker};
-use crate::types::Protocol;
+use crate::types::{Protocol, Sizes};
 
 /// The default number of digits in a key.
 const KEY_DIGITS: usize = 8;
@@ -20,7 +20,7 @@ pub struct KeySpace {
     count: u64,
     prefix: String,
     key_size: usize,
-    value_size: usize,
+    value_size: Sizes,
     dist: Distribution,
     preload: bool,
 }
@@ -31,7 +31,8 @@ impl KeySpace {
         protocol: Protocol,
         needs_new_keys: bool,
     ) -> Result<KeySpace> {
-        let &LoadArgs { keys: count, value_size, dist, .. } = args;
+        let &LoadArgs { keys: count, dist, .. } = args;
+        let value_size = args.value_size.clone().unwrap_or_default();
         let mut prefix = args.prefix.clone().unwrap_or_else(|| protocol.default_prefix().into());
         if needs_new_keys {
             // Give the run its own prefix. Shorten the run id to whole seconds, because longer keys
@@ -42,7 +43,8 @@ impl KeySpace {
         let digits_min = count.saturating_sub(1).max(1).ilog10() as usize + 1;
         let key_size = args.key_size.unwrap_or(prefix.len() + KEY_DIGITS.max(digits_min));
 
-        if protocol == Protocol::Frames && (key_size, value_size) != FRAME_SIZES {
+        let sizes = value_size.as_fixed().map(|value_size| (key_size, value_size));
+        if protocol == Protocol::Frames && sizes != Some(FRAME_SIZES) {
             bail!("--target frames needs --key-size 16 --value-size 100");
         }
         ensure!(count > 0, ZERO_FLAG_ERROR);
@@ -77,8 +79,13 @@ impl KeySpace {
         self.key_size - self.prefix.len()
     }
 
+    pub fn value_sizes(&self) -> &Sizes {
+        &self.value_size
+    }
+
+    /// The size of the largest value.
     pub fn value_size(&self) -> usize {
-        self.value_size
+        self.value_size.largest()
     }
 
     /// Returns the picker for one of `thread_count` threads.

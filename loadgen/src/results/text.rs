@@ -46,7 +46,7 @@ fn format_heading(plan: &Plan) -> String {
         plan.clients().depth(),
         plan.servers().addresses().len(),
         plan.keys().count(),
-        plan.keys().value_size(),
+        plan.keys().value_sizes(),
         plan.ops().read_percent(),
         plan.ops().read_mode(),
         plan.schedule().secs(),

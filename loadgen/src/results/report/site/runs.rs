@@ -99,7 +99,10 @@ impl<'a> WorkloadRuns<'a> {
             0.0 => "writes".into(),
             percent => format!("{} % reads", format_number(percent)),
         };
-        format!("{kind} of {} B", format_number(self.plan_number("value_size")))
+        match self.plan("value_size").as_str() {
+            Some(sizes) => format!("{kind} of {sizes} B"),
+            None => format!("{kind} of {} B", format_number(self.plan_number("value_size"))),
+        }
     }
 }
 
