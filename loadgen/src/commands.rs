@@ -53,7 +53,10 @@ pub enum Command {
     /// Run a workload against a cluster and measure it
     Run(Box<RunArgs>),
     /// List the named workloads, with their sources and published results
-    List,
+    List {
+        /// Print the file of this workload instead, as a starting point for your own
+        name: Option<String>,
+    },
     /// Compare two systems, or two versions of one, in interleaved runs, with a confidence interval
     Compare(Box<compare::CompareArgs>),
     /// Run the systems, workloads and rounds of a TOML file, and write a report
@@ -94,7 +97,8 @@ pub fn main(command: Command) -> Result<Exit, Failure> {
         Command::Report(args) => return results::report::run_command(&args),
         Command::Verify(args) => return verify_command(&args),
         Command::Null(args) => return null_command(&args),
-        Command::List => print!("{}", catalogue::list()),
+        Command::List { name: None } => print!("{}", catalogue::list()),
+        Command::List { name: Some(name) } => print_workload_file(&name).or_exit(Exit::Usage)?,
         Command::Env(args) => println!("{:#}", crate::hosts::env::describe(&args.data)),
         Command::Worker => {
             let link = Link::new(io::stdin(), io::stdout());
@@ -142,6 +146,13 @@ fn print_job(image: &str, args: &RunArgs) -> Result<Exit, Failure> {
     let worker_count = if plan.job().is_some() { 0 } else { plan.clients().procs() };
     println!("{:#}", kubernetes::manifest(image, worker_count));
     Ok(Exit::Success)
+}
+
+fn print_workload_file(name: &str) -> Result<()> {
+    let file = catalogue::file(name)?;
+    let file = file.with_context(|| format!("{name} is not a workload file; try k8s-mix"))?;
+    print!("{}", file.text);
+    Ok(())
 }
 
 fn verify_command(args: &VerifyArgs) -> Result<Exit, Failure> {

@@ -14,24 +14,16 @@ mod failover;
 mod fairness;
 mod fanout;
 mod health;
-mod keep_alive;
 mod leases;
 mod lists;
 mod lock;
 mod meter;
-mod mix;
 mod phases;
-mod renewals;
 mod restart;
 mod result;
 mod storm;
 mod watch_latency;
 
-use mix::catalog::CatalogWorkload;
-use mix::events::EventsWorkload;
-use mix::keeper::KeeperWorkload;
-use mix::kube::KubeWorkload;
-use mix::txn::TxnWorkload;
 use result::JobResult;
 
 use crate::load::error::RunError;
@@ -60,10 +52,8 @@ fn run_with<T: ClientProtocol>(plan: &Plan, job: Job) -> Result<JobResult, RunEr
         Job::Create => create::run::<T>(plan),
         Job::Fanout => fanout::run::<T>(plan),
         Job::SessionChurn => churn::run::<T>(plan),
-        Job::IdleSessions => keep_alive::run_idle::<T>(plan),
         Job::SessionExpiry => expire::run::<T>(plan),
         Job::Restart => restart::run(plan),
-        Job::KeepAlive => keep_alive::run::<T>(plan),
         Job::LockChain => lock::run_chain::<T>(plan),
         Job::LockHerd => lock::run_herd::<T>(plan),
         Job::WatchLatency => watch_latency::run::<T>(plan),
@@ -71,17 +61,10 @@ fn run_with<T: ClientProtocol>(plan: &Plan, job: Job) -> Result<JobResult, RunEr
         Job::ReconnectStorm => storm::run::<T>(plan),
         Job::ZkLatencySync => phases::run::<T>(plan, false),
         Job::ZkLatencyAsync => phases::run::<T>(plan, true),
-        Job::KeeperRead | Job::KeeperWrite => mix::run::<T, KeeperWorkload>(plan),
-        Job::TxnMixed | Job::TxnPut => mix::run::<T, TxnWorkload>(plan),
-        Job::Kube | Job::KubeChurn => mix::run::<T, KubeWorkload>(plan),
-        Job::KubeEvents => mix::run::<T, EventsWorkload>(plan),
         Job::KubeLists => lists::run::<T>(plan),
-        Job::LeaseRenewal => leases::run_renewals::<T>(plan),
         Job::LeaseExpiry => leases::run_expiry::<T>(plan, 10),
         Job::LeaseExpiryLarge => leases::run_expiry::<T>(plan, 1000),
         Job::EtcdFailover => failover::run::<T>(plan),
-        Job::Catalog | Job::CatalogWithChecks => mix::run::<T, CatalogWorkload>(plan),
-        Job::CheckRenewal => checks::run_renewals::<T>(plan),
         Job::ConsulFailover => checks::run_failover::<T>(plan),
         Job::CheckFailure => health::run_check_failures::<T>(plan),
         Job::Deregistration => health::run_deregistrations::<T>(plan),

@@ -11,6 +11,7 @@ pub mod fault;
 pub mod gaps;
 pub mod incidents;
 pub mod measurement;
+mod mix;
 pub mod observer;
 pub mod packed;
 pub mod pool;

@@ -9,6 +9,7 @@ mod clients;
 pub mod faults;
 mod key_space;
 pub mod keys;
+pub mod mix;
 mod operations;
 pub mod schedule;
 mod servers;
@@ -23,6 +24,7 @@ use args::{FaultArgs, LoadArgs, TargetArgs};
 use clients::Clients;
 use faults::Faults;
 use key_space::KeySpace;
+use mix::Mix;
 use operations::Operations;
 use quorate_base::Rng;
 use schedule::Schedule;
@@ -46,6 +48,8 @@ pub struct Plan {
     workload: Option<String>,
     scale: Option<Scale>,
     job: Option<Job>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    mix: Option<Mix>,
     #[serde(flatten)]
     servers: Servers,
     #[serde(flatten)]
@@ -77,8 +81,9 @@ impl Plan {
         }
 
         let mut plan = Plan::from_args(target, load)?;
-        let has_plain_ops =
-            plan.ops.write_kind() == WriteKind::Update && plan.protocol().has_reads();
+        let has_plain_ops = plan.ops.write_kind() == WriteKind::Update
+            && plan.protocol().has_reads()
+            && plan.mix.is_none();
         if checks_history && !has_plain_ops {
             bail!(
                 "--check supports only plain writes and reads, which this workload or target does \
@@ -107,7 +112,12 @@ impl Plan {
             args.reads = 100.0;
         }
 
-        let workload = args.workload.as_deref().map(catalogue::find).transpose()?;
+        let file = args.workload.as_deref().map(catalogue::file).transpose()?.flatten();
+        let mix = file.map(|file| file.parse_for(protocol)?.with_flags(&mut args, protocol));
+        let mix = mix.transpose()?;
+
+        let name = args.workload.as_deref().filter(|_| mix.is_none());
+        let workload = name.map(catalogue::find).transpose()?;
         let (job, default_fault, write_kind) = match workload.map(|workload| workload.kind) {
             Some(WorkloadKind::LoadSpec(load)) => {
                 args.apply_load(load);
@@ -117,7 +127,7 @@ impl Plan {
                 args.apply_job(job, default_clients)?;
                 (Some(job), None, WriteKind::Update)
             }
-            None => (None, None, WriteKind::Update),
+            Some(WorkloadKind::File(_)) | None => (None, None, WriteKind::Update),
         };
 
         let servers = Servers::new(target, args.spread.unwrap_or_default())?;
@@ -135,9 +145,10 @@ impl Plan {
         let clients = Clients::new(&args, hosts)?;
         let ops = Operations::new(&args, write_kind, protocol)?;
         let plan = Plan {
-            workload: args.workload.clone(),
+            workload: args.workload_name().map(String::from),
             scale: args.workload.is_some().then_some(args.scale),
             job,
+            mix,
             servers,
             clients,
             schedule: Schedule::new(&args)?,
@@ -157,9 +168,13 @@ impl Plan {
     fn check_job(&self) -> Result<()> {
         let Some(job) = self.job else { return Ok(()) };
 
-        if self.clients.total_threads() > 1 || self.schedule.is_open_loop() {
+        let schedule = &self.schedule;
+        let is_uneven =
+            !schedule.phases().is_empty() || schedule.is_poisson() || schedule.tick_us() > 0;
+        if self.clients.total_threads() > 1 || is_uneven {
             bail!(
-                "this workload is scripted and accepts no --threads, --procs, --rate or --phases"
+                "this workload is scripted and accepts no --threads, --procs, --phases, --poisson \
+                 or --tick-us"
             );
         }
         if self.clients.depth() > 1 && !job.can_share_connections(self.protocol()) {
@@ -213,7 +228,7 @@ impl Plan {
         Ok(())
     }
 
-    /// The name of the predefined workload, if the run uses one.
+    /// The name of the predefined workload or of the workload file, if the run uses one.
     pub fn workload(&self) -> Option<&str> {
         self.workload.as_deref()
     }
@@ -221,6 +236,11 @@ impl Plan {
     /// The scripted workload that replaces the plain reads and writes, if there is one.
     pub fn job(&self) -> Option<Job> {
         self.job
+    }
+
+    /// The contents of the workload file that replaces the plain reads and writes, if there is one.
+    pub fn mix(&self) -> Option<&Mix> {
+        self.mix.as_ref()
     }
 
     pub fn protocol(&self) -> Protocol {
@@ -457,7 +477,11 @@ pub mod tests {
             ("--phases 5x100", "SECONDS@RATE"),
             ("--phases 5@0", "SECONDS@RATE"),
             ("--workload fanout --procs 2", "is scripted"),
+            ("--workload lock-chain --rate 5", "has no rate"),
+            ("--workload fanout --rate 5", "between 0.01 and 3"),
+            ("--workload discover --poisson", "is scripted"),
             ("--workload k8s-mix", "--target etcd"),
+            ("--value-size 4-100 --check", "--value-size 8 or more"),
             ("--workload reconnect-storm", "--cluster with several nodes"),
         ] {
             let error = plan(flags).expect_err(flags).to_string();

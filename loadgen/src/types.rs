@@ -4,7 +4,7 @@ mod sizes;
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
-pub use sizes::Sizes;
+pub use sizes::{Sizes, pick_weighted};
 
 /// The rates that `--ladder` tries before it bisects, as fractions of the highest throughput.
 pub const LADDER_FRACTIONS: [f64; 7] = [0.1, 0.25, 0.5, 0.7, 0.8, 0.9, 0.95];
@@ -180,14 +180,10 @@ pub enum Job {
     /// Measures the time until all watchers of one key are notified.
     Fanout,
     SessionChurn,
-    /// Many sessions that send nothing but keep-alives.
-    IdleSessions,
     /// Simultaneous expiry of many ZooKeeper sessions.
     SessionExpiry,
     /// A cold start of all servers.
     Restart,
-    /// Keep-alives of leases or sessions in a closed loop.
-    KeepAlive,
     /// Lock contention in which each contender watches its predecessor.
     LockChain,
     /// Lock contention in which all contenders watch one key.
@@ -203,32 +199,13 @@ pub enum Job {
     ZkLatencySync,
     /// Like `ZkLatencySync`, with as many requests in flight as possible.
     ZkLatencyAsync,
-    /// The read-heavy request mix of ClickHouse's keeper-bench.
-    KeeperRead,
-    /// The write-heavy request mix of ClickHouse's keeper-bench.
-    KeeperWrite,
-    /// Read and write transactions, as in etcd's txn-mixed benchmark.
-    TxnMixed,
-    /// Like `TxnMixed`, without reads.
-    TxnPut,
-    Kube,
-    KubeChurn,
-    KubeEvents,
     KubeLists,
-    /// Renewal of many leases at a fixed rate.
-    LeaseRenewal,
     /// Simultaneous expiry of many leases.
     LeaseExpiry,
     /// Like `LeaseExpiry`, with many keys on each lease.
     LeaseExpiryLarge,
     /// Checks watches and leases during a failover.
     EtcdFailover,
-    /// Registration and deregistration of service instances in Consul's catalog.
-    Catalog,
-    /// Like `Catalog`, with a health check for each instance.
-    CatalogWithChecks,
-    /// Renewal of many Consul TTL checks at a fixed rate.
-    CheckRenewal,
     /// Verifies that Consul's health checks and sessions survive a failover while clients keep
     /// renewing them.
     ConsulFailover,
@@ -278,33 +255,41 @@ impl Job {
             Job::Create | Job::Restart => 1024,
             Job::Fanout => 256,
             Job::WatchLatency => 32,
-            Job::SessionChurn | Job::IdleSessions | Job::SessionExpiry => 0,
-            Job::KeepAlive | Job::ReconnectStorm => 0,
-            Job::LockChain | Job::LockHerd | Job::Election | Job::KeeperRead | Job::KeeperWrite => {
-                16
-            }
+            Job::SessionChurn | Job::SessionExpiry | Job::ReconnectStorm => 0,
+            Job::LockChain | Job::LockHerd | Job::Election => 16,
             Job::ZkLatencySync | Job::ZkLatencyAsync => 25,
-            Job::TxnMixed | Job::TxnPut => 256,
-            Job::Kube | Job::KubeChurn | Job::KubeLists => 2048,
-            Job::KubeEvents => 1024,
-            Job::LeaseRenewal | Job::LeaseExpiry | Job::LeaseExpiryLarge | Job::EtcdFailover => 100,
-            Job::Catalog | Job::CatalogWithChecks | Job::BulkRegistration => 0,
-            Job::CheckRenewal | Job::ConsulFailover | Job::CheckFailure | Job::Deregistration => 0,
+            Job::KubeLists => 2048,
+            Job::LeaseExpiry | Job::LeaseExpiryLarge | Job::EtcdFailover => 100,
+            Job::BulkRegistration | Job::ConsulFailover => 0,
+            Job::CheckFailure | Job::Deregistration => 0,
             Job::ServiceDiscovery => 128,
             Job::Neighbour(load) | Job::Heavy(load) | Job::Shared(load) => load.value_size(),
             Job::Surge => HeavyLoad::Transactions.value_size(),
         }
     }
 
+    /// The default of `--rate` and its maximum, if the job sends something on a schedule.
+    pub fn rates(self) -> Option<(f64, f64)> {
+        let default_rate = match self {
+            // The watches need 300 ms to settle before each write.
+            Job::Fanout | Job::CheckFailure | Job::Deregistration => return Some((1.0, 3.0)),
+            Job::KubeLists => 1.0,
+            Job::ServiceDiscovery => 10.0,
+            Job::WatchLatency => 100.0,
+            Job::EtcdFailover => 200.0,
+            Job::Neighbour(_) => 400.0,
+            Job::SessionExpiry | Job::LeaseExpiry | Job::LeaseExpiryLarge => 1000.0,
+            _ => return None,
+        };
+        Some((default_rate, 100_000.0))
+    }
+
     fn needs_etcd_leases(self) -> bool {
-        matches!(
-            self,
-            Job::LeaseRenewal | Job::LeaseExpiry | Job::LeaseExpiryLarge | Job::EtcdFailover
-        )
+        matches!(self, Job::LeaseExpiry | Job::LeaseExpiryLarge | Job::EtcdFailover)
     }
 
     fn registers_many_services(self) -> bool {
-        matches!(self, Job::CheckRenewal | Job::ConsulFailover | Job::BulkRegistration)
+        matches!(self, Job::ConsulFailover | Job::BulkRegistration)
     }
 
     /// The default number of connections. Jobs that hold many etcd leases or Consul services use at
@@ -333,11 +318,7 @@ impl Job {
             Job::SessionChurn | Job::SessionExpiry => {
                 (target == Protocol::Zk, "this workload needs ZooKeeper sessions: --target zk")
             }
-            Job::TxnMixed | Job::TxnPut | Job::Kube | Job::KubeChurn => (
-                matches!(target, Protocol::Etcd | Protocol::Native),
-                "this workload needs transactions on revisions: --target etcd or native",
-            ),
-            _ if matches!(self, Job::KubeEvents | Job::KubeLists) || self.needs_etcd_leases() => (
+            _ if self == Job::KubeLists || self.needs_etcd_leases() => (
                 target == Protocol::Etcd,
                 "this workload uses requests that only etcd has: --target etcd",
             ),
@@ -350,10 +331,7 @@ impl Job {
                 target != Protocol::Consul,
                 "this workload needs several requests at once on a connection, unlike Consul",
             ),
-            Job::Catalog
-            | Job::CatalogWithChecks
-            | Job::CheckRenewal
-            | Job::ConsulFailover
+            Job::ConsulFailover
             | Job::CheckFailure
             | Job::Deregistration
             | Job::BulkRegistration => (

@@ -188,15 +188,15 @@ impl CompareArgs {
     }
 
     fn workload(&self) -> &str {
-        self.measure.load.workload.as_deref().unwrap_or("load")
+        self.measure.load.workload_name().unwrap_or("load")
     }
 
     /// The contents of `series.json`.
     fn series(&self, [a, b]: &[Side; 2]) -> Value {
         let [a, b] = [&a.label, &b.label];
         let name = self.workload();
-        let description =
-            catalogue::find(name).map_or("custom workload", |workload| workload.description);
+        let description = self.measure.load.workload.as_deref().and_then(catalogue::description);
+        let description = description.as_deref().unwrap_or("custom workload");
 
         json!({
             "title": format!("{a} against {b}: {name}"),

@@ -12,6 +12,7 @@ use super::outcome::save_results;
 use super::{ladder, repeat};
 use crate::check::verify;
 use crate::commands::outcome::Outcome;
+use crate::hosts::inventory::LoadHosts;
 use crate::jobs;
 use crate::load::measurement::{Ceiling, Measurement};
 use crate::load::observer::RunObserver;
@@ -56,7 +57,15 @@ pub fn measure_window(
             Err(anyhow!("this workload supports neither --check nor --fault-at"))
                 .or_exit(Exit::Usage)
         }
-        Some(job) => run_job(dir, &plan, job, ceiling),
+        Some(job) => {
+            if !matches!(target.load_hosts, LoadHosts::Local) {
+                eprintln!(
+                    "loadgen: this workload is scripted, so it runs on this machine instead of the \
+                     load hosts"
+                );
+            }
+            run_job(dir, &plan, job, ceiling)
+        }
         None => run_load(dir, &plan, args, ceiling, observer),
     }
 }
@@ -104,7 +113,7 @@ fn run_ladder(
     objective: &ladder::Objective,
 ) -> Result<Outcome, Failure> {
     if plan.job().is_some() {
-        return Err(anyhow!("--ladder supports only read/write workloads")).or_exit(Exit::Usage);
+        return Err(anyhow!("--ladder does not support scripted workloads")).or_exit(Exit::Usage);
     }
 
     let result = ladder::find_max_rate(plan, objective, dir, &mut Progress::new())?;

@@ -1,16 +1,15 @@
-//! Sends 1,000 writes per second alongside a job. Their latency shows how the job affects other
+//! Sends writes at a fixed rate alongside a job. Their latency shows how the job affects other
 //! clients.
 
 use hdrhistogram::Histogram;
 
 use super::context::JobContext;
 use super::result::JobResult;
-use crate::clock::MILLI;
 use crate::load::pool::{ClientEvent, ClientPool, ClientProtocol, Event, Request};
 use crate::load::record::{histogram, record};
+use crate::plan::Plan;
 use crate::results::metrics::{Metrics, millis};
 
-const WRITE_INTERVAL: u64 = MILLI;
 /// The request tag of the first background write. Jobs must use lower tags for their own requests.
 const FIRST_TAG: u32 = 1 << 24;
 
@@ -18,6 +17,7 @@ pub struct BackgroundWriter {
     client: usize,
     key: String,
     start: u64,
+    interval: u64,
     sent_count: u64,
     completed_count: u64,
     /// Writes that were due before this time are not measured.
@@ -27,11 +27,18 @@ pub struct BackgroundWriter {
 }
 
 impl BackgroundWriter {
-    pub fn new(client: usize, key: &str, start: u64, measure_from: u64) -> BackgroundWriter {
+    pub fn new(
+        plan: &Plan,
+        client: usize,
+        key: &str,
+        start: u64,
+        measure_from: u64,
+    ) -> BackgroundWriter {
         BackgroundWriter {
             client,
             key: key.into(),
             start,
+            interval: plan.schedule().interval(),
             sent_count: 0,
             completed_count: 0,
             measure_from,
@@ -41,7 +48,7 @@ impl BackgroundWriter {
     }
 
     fn due_time(&self, index: u64) -> u64 {
-        self.start + index * WRITE_INTERVAL
+        self.start + index * self.interval
     }
 
     /// Sends the writes that are due. Returns the due time of the next write.

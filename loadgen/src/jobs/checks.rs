@@ -1,5 +1,4 @@
-//! Jobs for Consul's TTL checks. They measure the cost of thousands of checks, and detect checks or
-//! sessions that expire although their owner renews them.
+//! A job that detects Consul's TTL checks or sessions that expire although their owner renews them.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -7,7 +6,6 @@ use std::ops::Range;
 use hdrhistogram::Histogram;
 
 use super::context::{CONNECT_TIMEOUT, JobContext, SESSION_MS};
-use super::renewals::{Renewal, renew_on_schedule};
 use super::result::JobResult;
 use crate::clock::{MILLI, SECOND, unique_run_id};
 use crate::load::error::RunError;
@@ -16,9 +14,6 @@ use crate::load::record::{histogram, record};
 use crate::plan::Plan;
 use crate::results::metrics::Metrics;
 
-/// The TTL of a check. A check is renewed three times per TTL.
-const TTL_S: u64 = 30;
-const RENEW_INTERVAL: u64 = 10 * SECOND;
 /// The number of registrations in flight on each connection.
 const IN_FLIGHT_MAX: usize = 4;
 const CATALOG_TIMEOUT: u64 = 60 * SECOND;
@@ -63,32 +58,6 @@ impl Checks {
         pool.send(self.clients[index], Request::Consul(request), tag);
     }
 
-    /// Asks the server of client 0 for the number of passing checks.
-    fn count_passing<T: ClientProtocol>(
-        &self,
-        ctx: &mut JobContext<'_, T>,
-    ) -> Result<i64, RunError> {
-        ctx.query_number(0, Request::Consul(ConsulRequest::CountPassing(&self.service)))
-    }
-
-    /// Waits until the catalog shows all checks as passing. Agents sync their checks to the catalog
-    /// with a delay.
-    fn wait_until_passing(
-        &self,
-        ctx: &mut JobContext<'_, impl ClientProtocol>,
-    ) -> Result<(), RunError> {
-        let deadline = ctx.clock.now() + CATALOG_TIMEOUT;
-        while self.count_passing(ctx)? < self.clients.len() as i64 {
-            if ctx.clock.now() > deadline {
-                return Err(RunError::Prepare(
-                    "the catalog does not show all checks in time".into(),
-                ));
-            }
-            ctx.pause(100 * MILLI);
-        }
-        Ok(())
-    }
-
     /// Removes the instances, so that they do not affect later measurements.
     fn deregister<T: ClientProtocol>(&self, ctx: &mut JobContext<'_, T>) {
         for (index, &client) in self.clients.iter().enumerate() {
@@ -102,22 +71,6 @@ impl Checks {
             Ok(remaining_responses == 0)
         });
     }
-}
-
-pub fn run_renewals<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
-    let mut ctx = JobContext::<T>::connect(plan, SESSION_MS)?;
-    let checks = Checks::register(&mut ctx, 0..plan.clients().conns(), TTL_S)?;
-    checks.wait_until_passing(&mut ctx)?;
-
-    let send = |pool: &mut ClientPool<T>, index| checks.renew(pool, index, index as u32);
-    let mut result = renew_on_schedule(&mut ctx, RENEW_INTERVAL, send, Renewal::from_tag)?;
-
-    if result.problems.is_empty() {
-        let critical_count = checks.clients.len() as i64 - checks.count_passing(&mut ctx)?;
-        result.metrics.set("critical", critical_count);
-        checks.deregister(&mut ctx);
-    }
-    Ok(result)
 }
 
 /// The shortest TTL that Consul accepts for a session.

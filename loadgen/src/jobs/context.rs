@@ -7,16 +7,15 @@ use hdrhistogram::Histogram;
 
 use crate::clock::{Clock, MILLI, SECOND};
 use crate::load::error::RunError;
-use crate::load::pool::{ClientEvent, ClientPool, ClientProtocol, ClientSettings, Event, Request};
+use crate::load::pool::{
+    ClientEvent, ClientPool, ClientProtocol, ClientSettings, Event, NODE_EXISTS, Request,
+};
 use crate::load::record::{code_name, histogram, record};
 use crate::plan::Plan;
 use crate::types::Protocol;
 
 pub const CONNECT_TIMEOUT: u64 = 120 * SECOND;
 pub const SESSION_MS: u32 = 30_000;
-/// ZooKeeper's error code for a znode that already exists. Jobs accept it as a success when they
-/// create their keys.
-pub const NODE_EXISTS: i32 = -110;
 
 /// The maximum number of attempts for a request that must succeed.
 const ATTEMPTS_MAX: usize = 10;
@@ -366,7 +365,7 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
     /// Returns the parent path of the job's keys. With ZooKeeper, client 0 also creates the znode
     /// at that path.
     pub fn create_root(&mut self) -> Result<String, RunError> {
-        let root = self.plan.keys().parent().unwrap_or("loadgen").to_string();
+        let root = self.plan.keys().root().to_string();
         if self.plan.protocol() == Protocol::Zk {
             self.call(0, Request::create(&root), "create the parent of the keys")?;
         }

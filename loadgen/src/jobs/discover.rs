@@ -18,9 +18,6 @@ use crate::types::Protocol;
 const INSTANCES_PER_SERVICE: usize = 10;
 const TTL_MS: u32 = 10_000;
 const HEARTBEAT_INTERVAL: u64 = 3 * SECOND;
-/// The rate at which instances leave or rejoin. It is unrealistically high, so that a short run
-/// yields enough samples.
-const CHANGES_PER_S: u64 = 10;
 const SETTLE_TIME: u64 = SECOND / 3;
 
 const TAG_JOIN: u32 = 1;
@@ -119,7 +116,8 @@ impl Heartbeats {
 }
 
 /// The instances leave and rejoin in turn: the first instance of every service, then the second of
-/// every service, and so on.
+/// every service, and so on. The default rate is unrealistically high, so that a short run yields
+/// enough samples.
 struct Changes {
     is_registered: Vec<bool>,
     /// For each service, the time of the oldest change that its subscriber has not yet been
@@ -127,18 +125,20 @@ struct Changes {
     unnotified_since: Vec<Option<u64>>,
     count: usize,
     merged_count: u64,
+    interval: u64,
     next_at: u64,
     /// The times from a change to its notification.
     latency: Histogram<u64>,
 }
 
 impl Changes {
-    fn new(instance_count: usize, service_count: usize, start: u64) -> Changes {
+    fn new(plan: &Plan, service_count: usize, start: u64) -> Changes {
         Changes {
-            is_registered: vec![true; instance_count],
+            is_registered: vec![true; plan.clients().conns()],
             unnotified_since: vec![None; service_count],
             count: 0,
             merged_count: 0,
+            interval: plan.schedule().interval(),
             next_at: start,
             latency: histogram(),
         }
@@ -166,7 +166,7 @@ impl Changes {
 
             self.is_registered[instance] = !self.is_registered[instance];
             self.count += 1;
-            self.next_at += SECOND / CHANGES_PER_S;
+            self.next_at += self.interval;
         }
         self.next_at
     }
@@ -200,8 +200,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
 
     let mut window = Window::new(plan, ctx.clock);
     let mut heartbeats = Heartbeats::new(plan.clients().conns(), window.warmup_start);
-    let mut changes =
-        Changes::new(plan.clients().conns(), registry.service_count, window.warmup_start);
+    let mut changes = Changes::new(plan, registry.service_count, window.warmup_start);
     let mut errors = 0u64;
     let mut problem = None;
     'window: while ctx.clock.now() < window.end {
@@ -255,7 +254,7 @@ fn metrics(
     let mut metrics = window.finish(changes.latency.len() + heartbeats.latency.len(), errors);
     metrics.set("ops_per_s", rate(&changes.latency));
     metrics.set("heartbeat", heartbeat_metrics);
-    metrics.set("changes_per_s", CHANGES_PER_S);
+    metrics.set("changes_per_s", plan.schedule().rate());
     metrics.set("services", changes.unnotified_since.len());
     metrics.set("merged", changes.merged_count);
     metrics

@@ -92,7 +92,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
 
     let meter = UsageMeter::start(plan, ctx.clock);
     let start = ctx.clock.now();
-    let mut background_writer = BackgroundWriter::new(writer, &root, start, start);
+    let mut background_writer = BackgroundWriter::new(plan, writer, &root, start, start);
     let mut counter = KeyCounter::new(writer + 1, &root, clients.len(), expiries.len());
     while counter.all_deleted_at.is_none() && ctx.clock.now() < last_expiry + DELETION_TIMEOUT {
         let now = ctx.clock.now();

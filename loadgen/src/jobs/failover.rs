@@ -9,7 +9,6 @@ use hdrhistogram::Histogram;
 
 use super::context::{JobContext, SESSION_MS};
 use super::leases::Leases;
-use super::renewals::Renewal;
 use super::result::JobResult;
 use crate::clock::{MILLI, SECOND, unique_run_id};
 use crate::load::error::RunError;
@@ -20,7 +19,6 @@ use crate::results::metrics::Metrics;
 
 const TTL_S: u64 = 5;
 const RENEW_INTERVAL: u64 = SECOND;
-const WRITE_INTERVAL: u64 = 5 * MILLI;
 /// How long to wait for outstanding events after the last write.
 const DRAIN_TIMEOUT: u64 = 10 * SECOND;
 /// The number in the name of the first key that the writing client puts. Keys with lower numbers
@@ -62,6 +60,7 @@ struct Failover<'a> {
     prefix: String,
     start: u64,
     writer: usize,
+    write_interval: u64,
     write_count: u64,
     acked_keys: HashSet<u64>,
     first_watcher: usize,
@@ -101,7 +100,7 @@ impl Renewer {
     }
 
     fn on_event(&mut self, event: Event) {
-        if let Some(Renewal { index, is_alive: true }) = self.leases.parse_renewal(event)
+        if let Some(index) = self.leases.renewed_index(event)
             && let Some(sent_at) = self.sent_at[index].take()
         {
             self.valid_until[index] = sent_at + TTL_S * SECOND;
@@ -144,6 +143,7 @@ impl<'a> Failover<'a> {
             prefix,
             start,
             writer,
+            write_interval: plan.schedule().interval(),
             write_count: 0,
             acked_keys: HashSet::new(),
             first_watcher: watching_clients.start,
@@ -156,7 +156,7 @@ impl<'a> Failover<'a> {
     }
 
     fn send_due_writes<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, now: u64) {
-        while self.start + self.write_count * WRITE_INTERVAL <= now {
+        while self.start + self.write_count * self.write_interval <= now {
             let key_number = FIRST_WRITE_KEY + self.write_count;
             let key = format!("{}/{key_number:010}", self.prefix);
             pool.send(self.writer, Request::Put(&key), key_number as u32);
@@ -187,7 +187,7 @@ impl<'a> Failover<'a> {
                 } else if !watcher.seen_keys.insert(key_number) {
                     watcher.duplicates += 1;
                 } else if let Some(index) = key_number.checked_sub(FIRST_WRITE_KEY) {
-                    let due_at = self.start + index * WRITE_INTERVAL;
+                    let due_at = self.start + index * self.write_interval;
                     record(&mut self.latency, time.saturating_sub(due_at));
                 }
             }

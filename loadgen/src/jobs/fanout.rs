@@ -1,5 +1,5 @@
-//! Watch fan-out. Many clients watch one key that is written once a second. The job measures the
-//! time until the last watcher is notified.
+//! Watch fan-out. Many clients watch one key that is written at a fixed rate. The job measures
+//! the time until the last watcher is notified.
 
 use std::ops::Range;
 
@@ -48,7 +48,7 @@ pub(super) fn measure_fanout<'a, T: ClientProtocol>(
     rounds.metrics.set("connect_ms", millis(ctx.clock.now() - start));
 
     let warmup_rounds = plan.schedule().warmup_secs().min(WARMUP_ROUNDS_MAX);
-    for index in 0..warmup_rounds + plan.schedule().secs() {
+    for index in 0..warmup_rounds + plan.schedule().op_count() {
         if index == 0 || T::HAS_ONE_SHOT_WATCHES {
             set_watches(ctx, watchers.clone(), watch)?;
         }
@@ -66,7 +66,8 @@ pub(super) fn measure_fanout<'a, T: ClientProtocol>(
             rounds.add(notifications.last_at - write_time, notifications.count, meter);
         }
 
-        ctx.pause((write_time + SECOND).saturating_sub(ctx.clock.now()));
+        let next_write_time = write_time + plan.schedule().interval();
+        ctx.pause(next_write_time.saturating_sub(ctx.clock.now() + SETTLE_TIME));
     }
     Ok(rounds.into_result(plan))
 }

@@ -1,12 +1,10 @@
-//! Jobs that hold many etcd leases per connection and either renew them on schedule or let them all
-//! expire at once.
+//! Jobs that hold many etcd leases per connection and let them all expire at once.
 
 use std::ops::Range;
 
 use super::background::BackgroundWriter;
 use super::context::{JobContext, SESSION_MS};
 use super::meter::UsageMeter;
-use super::renewals::{Renewal, renew_on_schedule};
 use super::result::JobResult;
 use crate::clock::{SECOND, unique_run_id};
 use crate::load::error::RunError;
@@ -47,15 +45,6 @@ impl Leases {
         Ok(Leases { requested_at, ..leases })
     }
 
-    /// Revokes all leases, so that they do not affect later measurements. Failures are ignored,
-    /// because a lease may already have expired.
-    pub fn revoke<T: ClientProtocol>(&self, ctx: &mut JobContext<'_, T>) {
-        let revoke = |pool: &mut ClientPool<T>, client, index: usize| {
-            pool.send(client, Request::Etcd(EtcdRequest::Revoke(self.id(index))), index as u32);
-        };
-        let _ = ctx.run_batch(self.clients.clone(), self.requested_at.len(), IN_FLIGHT_MAX, revoke);
-    }
-
     /// Sends `make_request(index)` for each lease, on any connection that is free. `description` is
     /// the error message if requests keep failing.
     pub fn request_each<'b, T: ClientProtocol>(
@@ -85,11 +74,11 @@ impl Leases {
         pool.send(client, Request::Etcd(EtcdRequest::Renew(self.id(index))), TAG_RENEW);
     }
 
-    /// Returns `None` unless `event` is the response to the renewal of one of these leases.
-    pub fn parse_renewal(&self, event: Event) -> Option<Renewal> {
-        let Event::Done { tag: TAG_RENEW, code, value: id } = event else { return None };
+    /// Returns the index of a lease, if `event` confirms its renewal.
+    pub fn renewed_index(&self, event: Event) -> Option<usize> {
+        let Event::Done { tag: TAG_RENEW, code: 0, value: id } = event else { return None };
         let index = (id as u64).checked_sub(self.base_id)? as usize;
-        (index < self.requested_at.len()).then_some(Renewal { index, is_alive: code == 0 })
+        (index < self.requested_at.len()).then_some(index)
     }
 
     /// Attaches `keys_per_lease` keys below `prefix` to each lease. The keys are numbered in the
@@ -111,25 +100,6 @@ impl Leases {
         }
         Ok(())
     }
-}
-
-/// Leases are renewed after a third of their TTL, as in etcd's own client.
-const RENEW_INTERVAL: u64 = 3 * SECOND;
-const RENEWAL_TTL_S: u64 = 9;
-
-pub fn run_renewals<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
-    let mut ctx = JobContext::<T>::connect(plan, SESSION_MS)?;
-    let leases = Leases::grant(&mut ctx, 0..plan.clients().conns(), RENEWAL_TTL_S)?;
-
-    let send = |pool: &mut ClientPool<T>, index| leases.renew(pool, index);
-    let mut result =
-        renew_on_schedule(&mut ctx, RENEW_INTERVAL, send, |event| leases.parse_renewal(event))?;
-    result.metrics.set("leases", plan.clients().count());
-
-    if result.problems.is_empty() {
-        leases.revoke(&mut ctx);
-    }
-    Ok(result)
 }
 
 /// The number of keys that one transaction attaches to a lease. By default, etcd accepts at most
@@ -213,7 +183,8 @@ pub fn run_expiry<T: ClientProtocol>(
     ctx.pause(first_expiry.saturating_sub(clock.now() + SECOND));
 
     let key = format!("{root}/background");
-    let mut background_writer = BackgroundWriter::new(writer, &key, clock.now(), first_expiry);
+    let mut background_writer =
+        BackgroundWriter::new(plan, writer, &key, clock.now(), first_expiry);
     let meter = UsageMeter::start(plan, clock);
     while deletions.remaining_keys() > 0 && clock.now() < last_expiry + DELETION_TIMEOUT {
         let next_write_at = background_writer.send_due(&mut ctx.pool, clock.now());

@@ -1,11 +1,10 @@
-//! Imitates the load of restarting Kubernetes API servers. One client lists all objects once a
-//! second, alternating between streaming and pagination. A second client requests all objects but
+//! Imitates the load of restarting Kubernetes API servers. One client lists all objects at a
+//! fixed rate, alternating between streaming and pagination. A second client requests all objects but
 //! never reads the response.
 
 use super::context::{JobContext, SESSION_MS};
 use super::meter::UsageMeter;
 use super::result::JobResult;
-use crate::clock::SECOND;
 use crate::load::error::RunError;
 use crate::load::pool::{ClientEvent, ClientProtocol, EtcdRequest, Event, Request};
 use crate::load::record::OpStats;
@@ -76,8 +75,8 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let mut streamed = OpStats::default();
     let mut paginated = OpStats::default();
     let mut was_disconnected = false;
-    for index in 0..plan.schedule().secs() {
-        let due_time = start + index * SECOND;
+    for index in 0..plan.schedule().op_count() {
+        let due_time = start + index * plan.schedule().interval();
         let _ =
             ctx.run_until(due_time.max(clock.now()), |_, ClientEvent { client, event, .. }| {
                 was_disconnected |= client == stalled_client && event == Event::Disconnected;

@@ -10,14 +10,15 @@ use crate::load::error::RunError;
 use crate::load::pool::{ClientEvent, ClientProtocol, Event, Request};
 use crate::load::record::OpStats;
 use crate::plan::Plan;
+use crate::results::metrics::round;
 
-const WRITES_PER_S: u64 = 100;
 const SETTLE_TIME: u64 = SECOND / 3;
 const TAG_WATCH: u32 = 1;
 const TAG_WRITE: u32 = 2;
 
 /// Matches the notifications with the writes that caused them.
 struct Deliveries {
+    write_interval: u64,
     /// The due time of each write so far.
     write_times: Vec<u64>,
     /// For each watcher, the number of writes that it has been notified of.
@@ -30,8 +31,7 @@ impl Deliveries {
     /// Sends the writes that are due. Returns the due time of the next, if the window has one more.
     fn send_due(&mut self, window: &Window<'_>, now: u64, mut write: impl FnMut()) -> Option<u64> {
         loop {
-            let due_at =
-                window.warmup_start + self.write_times.len() as u64 * SECOND / WRITES_PER_S;
+            let due_at = window.warmup_start + self.write_times.len() as u64 * self.write_interval;
             if due_at >= window.end {
                 return None;
             }
@@ -78,7 +78,7 @@ impl Deliveries {
         }
 
         let mut result = window.into_result(self.stats, problems);
-        result.metrics.set("writes_per_s", WRITES_PER_S);
+        result.metrics.set("writes_per_s", round(1e9 / self.write_interval as f64));
         result.metrics.set("merged", self.merged_writes);
         result
     }
@@ -97,6 +97,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let mut window = Window::new(plan, ctx.clock);
     let end = window.end + SECOND;
     let mut deliveries = Deliveries {
+        write_interval: plan.schedule().interval(),
         write_times: Vec::new(),
         seen_writes: vec![0; watchers.len()],
         merged_writes: 0,

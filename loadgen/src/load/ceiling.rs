@@ -54,6 +54,8 @@ pub fn measure(plan: &Plan, secs: u64) -> Result<Option<Ceiling>, RunError> {
     // The null server is local, and has neither TLS nor the rivals' protocols.
     let is_local = matches!(plan.clients().hosts(), LoadHosts::Local);
     let is_supported = is_local && plan.protocol().has_reads() && !plan.servers().uses_tls();
+    // The null server has no watches or leases, which a workload file may need.
+    let is_supported = is_supported && plan.mix().is_none();
     if secs == 0 || !is_supported || plan.job().is_some_and(|job| job != Job::Create) {
         return Ok(None);
     }

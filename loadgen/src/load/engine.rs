@@ -33,7 +33,7 @@ use crate::load::source::{NextOp, Source};
 /// creation of its keys.
 const SLOTS_MIN: usize = 64;
 /// How long an interrupted run waits for outstanding operations.
-const STOP_TIMEOUT: u64 = SECOND;
+pub const STOP_TIMEOUT: u64 = SECOND;
 
 pub struct EngineSettings {
     pub servers: Vec<SocketAddr>,

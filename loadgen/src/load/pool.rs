@@ -14,8 +14,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use protocol::NO_TAG;
 pub use protocol::{
-    ClientProtocol, ClientSettings, ConsulRequest, EtcdRequest, Event, LOCK_HELD, MultiOp,
-    REVISION_MISMATCH, Request, WATCH_KEY_MISSING,
+    ClientProtocol, ClientSettings, ConsulRequest, EtcdRequest, Event, LOCK_HELD, MultiOp, NO_NODE,
+    NODE_EXISTS, NOT_FOUND, REVISION_MISMATCH, Request, WATCH_KEY_MISSING,
 };
 
 use crate::clock::{Clock, MILLI, SECOND};
@@ -69,6 +69,8 @@ pub struct ClientPool<T> {
     ready_events: Vec<ReadyEvent>,
     events: Vec<Event>,
     last_error: Option<String>,
+    /// The bytes that closed sockets have received and sent since `take_byte_counts`.
+    closed_byte_counts: (u64, u64),
 }
 
 impl<T: ClientProtocol> ClientPool<T> {
@@ -85,15 +87,21 @@ impl<T: ClientProtocol> ClientPool<T> {
             ready_events: Vec::new(),
             events: Vec::new(),
             last_error: None,
+            closed_byte_counts: (0, 0),
         })
     }
 
     /// Adds a client and returns its index. The client connects to `server` during a later call of
     /// `turn`.
     pub fn add(&mut self, server: SocketAddr) -> usize {
+        self.add_with(server, &self.settings.clone())
+    }
+
+    /// Like `add`, for a client whose session has other settings than the pool.
+    pub fn add_with(&mut self, server: SocketAddr, settings: &ClientSettings) -> usize {
         let index = self.clients.len();
         self.clients.push(Client {
-            protocol: T::new(&self.settings),
+            protocol: T::new(settings),
             socket: None,
             state: State::Waiting,
             server,
@@ -125,7 +133,10 @@ impl<T: ClientProtocol> ClientPool<T> {
     /// Drops a connection without ending its session.
     pub fn disconnect(&mut self, index: usize) {
         self.end_handshake(index);
-        self.clients[index].socket = None;
+        if let Some(socket) = self.clients[index].socket.take() {
+            self.closed_byte_counts.0 += socket.bytes_in;
+            self.closed_byte_counts.1 += socket.bytes_out;
+        }
         self.clients[index].state = State::Closed;
     }
 
@@ -137,13 +148,42 @@ impl<T: ClientProtocol> ClientPool<T> {
         }
     }
 
-    /// The time of the client's last send.
+    /// Whether the client can send requests.
+    pub fn is_ready(&self, index: usize) -> bool {
+        self.clients[index].state == State::Ready
+    }
+
+    /// Whether the client has dialled, and has not yet finished its handshake.
+    pub fn is_connecting(&self, index: usize) -> bool {
+        matches!(self.clients[index].state, State::Connecting | State::Handshaking)
+    }
+
+    /// Sets the value of the client's next writes.
+    pub fn set_value(&mut self, index: usize, value: &[u8]) {
+        value.clone_into(self.clients[index].protocol.value_mut());
+    }
+
+    /// Returns the bytes that all clients have received and sent since the last call.
+    pub fn take_byte_counts(&mut self) -> (u64, u64) {
+        let (mut bytes_in, mut bytes_out) = std::mem::take(&mut self.closed_byte_counts);
+        for socket in self.clients.iter_mut().filter_map(|client| client.socket.as_mut()) {
+            bytes_in += std::mem::take(&mut socket.bytes_in);
+            bytes_out += std::mem::take(&mut socket.bytes_out);
+        }
+        (bytes_in, bytes_out)
+    }
+
+    /// The time at which the client last dialled or sent.
     pub fn last_send_at(&self, index: usize) -> u64 {
         self.clients[index].last_send_at
     }
 
+    pub fn take_last_error(&mut self) -> Option<String> {
+        self.last_error.take()
+    }
+
     pub fn take_error(&mut self) -> String {
-        self.last_error.take().unwrap_or_else(|| "no response".into())
+        self.take_last_error().unwrap_or_else(|| "no response".into())
     }
 
     /// Sends a request, or drops it if the client is not connected.
@@ -198,6 +238,7 @@ impl<T: ClientProtocol> ClientPool<T> {
                 BufferedSocket::connect_from(self.source, client.server, tls, BUFFER_BYTES);
             self.handshake_count += 1;
             client.state = State::Connecting;
+            client.last_send_at = self.clock.now();
 
             match result.and_then(|socket| socket.register(&self.poll, index)) {
                 Ok(socket) => client.socket = Some(socket),
@@ -307,7 +348,7 @@ impl<T: ClientProtocol> ClientPool<T> {
     }
 
     fn end_handshake(&mut self, index: usize) {
-        if matches!(self.clients[index].state, State::Connecting | State::Handshaking) {
+        if self.is_connecting(index) {
             self.handshake_count -= 1;
         }
     }

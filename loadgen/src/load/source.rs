@@ -5,7 +5,7 @@ use quorate_base::Rng;
 
 use crate::drivers::{Op, OpKind};
 use crate::plan::keys::KeyPicker;
-use crate::plan::schedule::RateSegment;
+use crate::plan::schedule::{RateSegment, Schedule};
 use crate::types::WriteKind;
 
 #[derive(Clone, Copy, Debug)]
@@ -170,10 +170,16 @@ impl Source for ClosedLoop {
     }
 }
 
-/// An open-loop source. Operations become due on schedule even if the server is slow, and no
-/// operation is skipped.
-pub struct OpenLoop {
-    generator: OpGenerator,
+pub enum Arrival {
+    /// An operation is due. It has this intended start time.
+    Due(u64),
+    WaitUntil(u64),
+    Exhausted,
+}
+
+/// The start times of an open loop. Operations become due on schedule even if the server is slow,
+/// and no operation is skipped.
+pub struct Arrivals {
     pacing_rng: Rng,
     /// The remaining segments of the schedule, in reverse order.
     rate_segments: Vec<RateSegment>,
@@ -183,41 +189,43 @@ pub struct OpenLoop {
     tick: u64,
 }
 
-impl OpenLoop {
-    /// Creates a source that schedules operations from `start` until the end of the last segment.
-    /// `rate_segments` contains the rates of this thread alone.
-    pub fn new(
-        generator: OpGenerator,
+impl Arrivals {
+    /// Schedules the fraction `share` of a run's operations. The first is due after the fraction
+    /// `turn` of an interval, so that several senders take turns in one common schedule.
+    pub fn of_share(
+        schedule: &Schedule,
+        warmup_start: u64,
+        share: f64,
+        turn: f64,
+        pacing_rng: Rng,
+    ) -> Arrivals {
+        let segments = schedule.rate_segments(warmup_start, share);
+        let start = warmup_start.saturating_add((segments[0].interval * turn) as u64);
+        let arrivals = Arrivals::new(pacing_rng, segments, schedule.is_poisson(), start);
+        arrivals.with_tick(1_000 * schedule.tick_us())
+    }
+
+    /// Schedules operations from `start` until the end of the last segment.
+    fn new(
         pacing_rng: Rng,
         mut rate_segments: Vec<RateSegment>,
         is_poisson: bool,
         start: u64,
-    ) -> OpenLoop {
+    ) -> Arrivals {
         rate_segments.reverse();
-        OpenLoop {
-            generator,
-            pacing_rng,
-            rate_segments,
-            is_poisson,
-            next_start: start as f64,
-            tick: 1,
-        }
+        Arrivals { pacing_rng, rate_segments, is_poisson, next_start: start as f64, tick: 1 }
     }
 
     /// Delays each operation until the next multiple of `nanos`, and includes the delay in its
     /// latency. A value of 0 disables the delay.
-    pub fn with_tick(self, nanos: u64) -> OpenLoop {
-        OpenLoop { tick: nanos.max(1), ..self }
+    fn with_tick(self, nanos: u64) -> Arrivals {
+        Arrivals { tick: nanos.max(1), ..self }
     }
-}
 
-impl Source for OpenLoop {
-    const IS_OPEN_LOOP: bool = true;
-
-    fn next(&mut self, now: u64) -> NextOp {
+    pub fn next(&mut self, now: u64) -> Arrival {
         let mut intended_at = self.next_start as u64;
         let interval = loop {
-            let Some(segment) = self.rate_segments.last() else { return NextOp::Exhausted };
+            let Some(segment) = self.rate_segments.last() else { return Arrival::Exhausted };
             if intended_at < segment.until {
                 break segment.interval;
             }
@@ -226,13 +234,13 @@ impl Source for OpenLoop {
             // segment.
             let next_interval =
                 self.rate_segments.iter().rev().nth(1).map_or(0, |next| next.interval as u64);
-            intended_at = intended_at.min(segment.until + next_interval);
+            intended_at = intended_at.min(segment.until.saturating_add(next_interval));
             self.next_start = self.next_start.min(intended_at as f64);
             self.rate_segments.pop();
         };
 
         if self.due_at(intended_at) > now {
-            return NextOp::WaitUntil(self.due_at(intended_at));
+            return Arrival::WaitUntil(self.due_at(intended_at));
         }
 
         self.next_start += if self.is_poisson {
@@ -240,11 +248,33 @@ impl Source for OpenLoop {
         } else {
             interval
         };
-        NextOp::Op(self.generator.generate(), intended_at)
+        Arrival::Due(intended_at)
+    }
+
+    /// Returns the time at which an operation that is scheduled for `intended_at` may be sent.
+    pub fn due_at(&self, intended_at: u64) -> u64 {
+        intended_at.next_multiple_of(self.tick)
+    }
+}
+
+pub struct OpenLoop {
+    pub generator: OpGenerator,
+    pub arrivals: Arrivals,
+}
+
+impl Source for OpenLoop {
+    const IS_OPEN_LOOP: bool = true;
+
+    fn next(&mut self, now: u64) -> NextOp {
+        match self.arrivals.next(now) {
+            Arrival::Due(intended_at) => NextOp::Op(self.generator.generate(), intended_at),
+            Arrival::WaitUntil(time) => NextOp::WaitUntil(time),
+            Arrival::Exhausted => NextOp::Exhausted,
+        }
     }
 
     fn due_at(&self, intended_at: u64) -> u64 {
-        intended_at.next_multiple_of(self.tick)
+        self.arrivals.due_at(intended_at)
     }
 }
 
@@ -310,9 +340,9 @@ mod tests {
             segment(500.0, 3_000_000_000),
         ]
         .concat();
-        let mut source = OpenLoop::new(generator(0.0), Rng::new(9), rate_segments, false, 0);
+        let mut source = Arrivals::new(Rng::new(9), rate_segments, false, 0);
         let mut counts = [0; 3];
-        while let NextOp::Op(_, time) = source.next(u64::MAX) {
+        while let Arrival::Due(time) = source.next(u64::MAX) {
             counts[(time / 1_000_000_000) as usize] += 1;
         }
         assert!((999..=1000).contains(&counts[0]) && (9..=10).contains(&counts[1]), "{counts:?}");
@@ -320,15 +350,10 @@ mod tests {
     }
 
     fn start_times(is_poisson: bool) -> Vec<u64> {
-        let mut source = OpenLoop::new(
-            generator(0.0),
-            Rng::new(9),
-            segment(1000.0, 15_000_000_000),
-            is_poisson,
-            5_000_000_000,
-        );
+        let mut source =
+            Arrivals::new(Rng::new(9), segment(1000.0, 15_000_000_000), is_poisson, 5_000_000_000);
         let mut times = Vec::new();
-        while let NextOp::Op(_, time) = source.next(u64::MAX) {
+        while let Arrival::Due(time) = source.next(u64::MAX) {
             times.push(time);
         }
         times
@@ -357,35 +382,29 @@ mod tests {
 
     #[test]
     fn an_early_caller_gets_the_next_due_time() {
-        let mut source =
-            OpenLoop::new(generator(0.0), Rng::new(9), segment(10.0, 1_000_000_000), false, 1_000);
-        let NextOp::WaitUntil(time) = source.next(0) else { panic!("too early for an operation") };
-        assert!(matches!(source.next(time), NextOp::Op(_, intended_at) if intended_at == time));
+        let mut source = Arrivals::new(Rng::new(9), segment(10.0, 1_000_000_000), false, 1_000);
+        let Arrival::WaitUntil(time) = source.next(0) else { panic!("too early for an operation") };
+        assert!(matches!(source.next(time), Arrival::Due(intended_at) if intended_at == time));
     }
 
     #[test]
     fn ticks_delay_operations_but_not_their_intended_starts() {
-        let source = OpenLoop::new(
-            generator(0.0),
-            Rng::new(9),
-            segment(1000.0, 15_000_000_000),
-            true,
-            5_000_000_000,
-        );
+        let source =
+            Arrivals::new(Rng::new(9), segment(1000.0, 15_000_000_000), true, 5_000_000_000);
         let mut source = source.with_tick(10_000_000);
         let mut now = 0;
         let mut times = Vec::new();
         loop {
             match source.next(now) {
-                NextOp::WaitUntil(time) => now = time,
-                NextOp::Op(_, intended_at) => {
+                Arrival::WaitUntil(time) => now = time,
+                Arrival::Due(intended_at) => {
                     assert!(
                         now % 10_000_000 == 0 && now - intended_at < 10_000_000,
                         "{intended_at} at {now}"
                     );
                     times.push(intended_at);
                 }
-                NextOp::Exhausted => return assert_eq!(times, start_times(true)),
+                Arrival::Exhausted => return assert_eq!(times, start_times(true)),
             }
         }
     }

@@ -19,18 +19,19 @@ use crate::hosts::raise_priority;
 use crate::load::engine::{Engine, EngineSettings};
 use crate::load::error::RunError;
 use crate::load::gaps::GapTracker;
+use crate::load::mix;
 use crate::load::record::code_name;
 use crate::load::recorder::{FailedOp, Recorder, SecondReport};
 use crate::load::shared::SharedState;
 use crate::load::source::{
-    ClosedLoop, NextOp, OpGenerator, OpList, OpenLoop, Source, StampGenerator,
+    Arrivals, ClosedLoop, NextOp, OpGenerator, OpList, OpenLoop, Source, StampGenerator,
 };
 use crate::plan::Plan;
 use crate::types::Protocol;
 
 const CONNECT_TIMEOUT: u64 = 5 * SECOND;
 /// How long after the end of the measurement window an overdue operation may still be sent.
-const UNSENT_GRACE_PERIOD: u64 = SECOND;
+pub const UNSENT_GRACE_PERIOD: u64 = SECOND;
 /// The maximum number of attempts for an unmeasured operation, such as the creation of a key before
 /// the run.
 const PREPARE_ATTEMPTS_MAX: usize = 5;
@@ -63,6 +64,7 @@ pub fn spawn_workers<'a>(
     reports: &Sender<SecondReport>,
 ) {
     let run_thread = match run.plan.protocol() {
+        _ if run.plan.mix().is_some() => mix::run_worker,
         Protocol::Zk => run_worker::<zk::ZkDriver>,
         Protocol::Native => run_worker::<native::NativeDriver>,
         Protocol::Etcd => run_worker::<etcd::EtcdDriver>,
@@ -98,6 +100,27 @@ fn run_worker<D: Driver>(run: RunContext<'_>, thread: usize, reports: Sender<Sec
         && let Err(error) = worker.measure(shared)
     {
         shared.set_error(error);
+    }
+}
+
+/// Derives a thread's random numbers from the seed of the run.
+pub fn thread_rng(plan: &Plan, thread: usize) -> Rng {
+    let mut seed_rng = Rng::new(plan.seed());
+    (0..=thread).map(|_| seed_rng.fork()).last().expect("at least one")
+}
+
+/// Prepares the calling thread and its recorder for the warm-up.
+pub fn start_recording(plan: &Plan, shared: &SharedState, recorder: &mut Recorder) {
+    if plan.explains_tail() {
+        recorder.keep_slowest_writes();
+    }
+    recorder.begin(shared.warmup_start(), plan.schedule().window(shared.warmup_start()));
+
+    if plan.clients().wants_realtime()
+        && plan.schedule().is_open_loop()
+        && let Err(error) = raise_priority(1)
+    {
+        shared.incidents().on_realtime_error(error);
     }
 }
 
@@ -248,22 +271,13 @@ impl<'a, D: Driver> Worker<'a, D> {
         let warmup_start = shared.warmup_start();
         let window = plan.schedule().window(warmup_start);
 
-        let mut rng = self.thread_rng();
+        let mut rng = thread_rng(plan, self.thread);
         let pacing_rng = rng.fork();
         let generator = self.generator(rng);
 
         self.engine.set_depth(Some(clients.depth()));
         self.engine.set_busy_poll(clients.busy_poll_ns());
-        if plan.explains_tail() {
-            self.engine.recorder().keep_slowest_writes();
-        }
-        self.engine.recorder().begin(warmup_start, window.clone());
-        if clients.wants_realtime()
-            && plan.schedule().is_open_loop()
-            && let Err(error) = raise_priority(1)
-        {
-            shared.incidents().on_realtime_error(error);
-        }
+        start_recording(plan, shared, self.engine.recorder());
 
         self.clock.sleep_until(warmup_start);
         if plan.schedule().is_open_loop() {
@@ -281,12 +295,6 @@ impl<'a, D: Driver> Worker<'a, D> {
         }
         self.finish_history(shared);
         Ok(())
-    }
-
-    /// Derives this thread's random numbers from the seed of the run.
-    fn thread_rng(&self) -> Rng {
-        let mut seed_rng = Rng::new(self.plan.seed());
-        (0..=self.thread).map(|_| seed_rng.fork()).last().expect("at least one")
     }
 
     fn generator(&self, rng: Rng) -> OpGenerator {
@@ -310,15 +318,11 @@ impl<'a, D: Driver> Worker<'a, D> {
     }
 
     fn open_loop(&self, generator: OpGenerator, pacing_rng: Rng, warmup_start: u64) -> OpenLoop {
-        let schedule = self.plan.schedule();
-        let thread_count = self.plan.clients().total_threads();
-        let segments = schedule.rate_segments(warmup_start, thread_count);
-
-        // The threads take turns in one common schedule.
-        let offset = segments[0].interval * (self.thread as f64 + 0.5) / thread_count as f64;
-        let start = warmup_start + offset as u64;
-        let source = OpenLoop::new(generator, pacing_rng, segments, schedule.is_poisson(), start);
-        source.with_tick(1_000 * schedule.tick_us())
+        let share = 1.0 / self.plan.clients().total_threads() as f64;
+        let turn = (self.thread as f64 + 0.5) * share;
+        let arrivals =
+            Arrivals::of_share(self.plan.schedule(), warmup_start, share, turn, pacing_rng);
+        OpenLoop { generator, arrivals }
     }
 
     /// Reads all keys back to expose lost writes, and closes the history. A failure only adds a

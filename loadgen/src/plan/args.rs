@@ -115,8 +115,9 @@ impl TargetArgs {
 /// Flags that describe the load.
 #[derive(Args, Clone, Debug)]
 pub struct LoadArgs {
-    /// A predefined workload, instead of the individual load flags (see `loadgen list`)
-    #[arg(long, value_name = "NAME")]
+    /// A predefined workload (see `loadgen list`) or a workload file, instead of the individual
+    /// load flags
+    #[arg(long, value_name = "NAME|FILE.toml")]
     #[arg(conflicts_with_all = ["conns", "depth", "keys", "dist"])]
     pub workload: Option<String>,
     /// Size of the workload
@@ -230,6 +231,11 @@ pub struct LoadArgs {
 }
 
 impl LoadArgs {
+    /// The name of the workload. That of a file has no directory.
+    pub fn workload_name(&self) -> Option<&str> {
+        self.workload.as_deref()?.rsplit('/').next()
+    }
+
     /// Replaces the flags that a predefined read/write workload determines.
     pub(super) fn apply_load(&mut self, load: LoadSpec) {
         let load = load.scaled(self.scale);
@@ -253,11 +259,32 @@ impl LoadArgs {
     /// Replaces the flags that a scripted workload determines.
     pub(super) fn apply_job(&mut self, job: Job, default_clients: usize) -> Result<()> {
         ensure!(self.value_size.is_none(), "this workload is scripted and accepts no --value-size");
+        self.apply_job_rate(job)?;
 
         let clients = self.clients.unwrap_or(default_clients);
         self.conns = self.connections.unwrap_or(job.default_connections(clients)).max(1);
         self.depth = clients.div_ceil(self.conns);
         self.value_size = Some(Sizes::fixed(job.value_size()));
+        Ok(())
+    }
+
+    fn apply_job_rate(&mut self, job: Job) -> Result<()> {
+        const RATE_MIN: f64 = 0.01;
+        let Some((default_rate, rate_max)) = job.rates() else {
+            ensure!(
+                self.rate == 0.0,
+                "this workload is scripted and has no rate; leave --rate out"
+            );
+            return Ok(());
+        };
+
+        if self.rate == 0.0 {
+            self.rate = default_rate;
+        }
+        ensure!(
+            (RATE_MIN..=rate_max).contains(&self.rate),
+            "this workload needs a --rate between {RATE_MIN} and {rate_max}"
+        );
         Ok(())
     }
 }

@@ -4,6 +4,7 @@
 use anyhow::{Context, Result};
 
 use crate::plan::keys::Distribution;
+use crate::plan::mix::MixFile;
 use crate::plan::workload::{LoadSpec, Workload, WorkloadKind};
 use crate::types::{FaultKind, HeavyLoad, Job, ReadMode, ServerSelection, WriteKind};
 
@@ -56,6 +57,19 @@ const fn job(name: &'static str, source: &'static str, job: Job, clients: usize)
         published_results: None,
         kind: WorkloadKind::Job(job, clients),
     }
+}
+
+/// The workload that `loadgen/workloads/NAME.toml` defines.
+macro_rules! workload_file {
+    ($name:literal, $source:expr) => {
+        Workload {
+            name: $name,
+            description: "",
+            source: $source,
+            published_results: None,
+            kind: WorkloadKind::File(include_str!(concat!("../../workloads/", $name, ".toml"))),
+        }
+    };
 }
 
 /// Returns a load in which every operation creates a new key with a value of 1 KB, as in etcd's
@@ -177,18 +191,8 @@ const WORKLOADS: &[Workload] = &[
         "updates as Kubernetes writes them, 100 B: one transaction that puts if the \
              revision is unchanged, and otherwise gets (etcd, native)",
     ),
-    job(
-        "etcd-txn-mixed",
-        "etcd-io/etcd, tools/benchmark and tools/rw-heatmaps",
-        Job::TxnMixed,
-        100,
-    )
-    .description(
-        "transactions that read 100 records or write one, 50 % reads by default (--reads); \
-             keys and values of 256 B",
-    ),
-    job("etcd-txn-put", SOURCE_ETCD_BENCH, Job::TxnPut, 100)
-        .description("transactions that write one record; keys and values of 256 B (etcd, native)"),
+    workload_file!("etcd-txn-mixed", "etcd-io/etcd, tools/benchmark and tools/rw-heatmaps"),
+    workload_file!("etcd-txn-put", SOURCE_ETCD_BENCH),
     read_write(
         "etcd-stm",
         SOURCE_ETCD_BENCH,
@@ -207,8 +211,7 @@ const WORKLOADS: &[Workload] = &[
         "100 watchers of one key, 100 puts/s of 32 B: the latency from each put to each \
              notification",
     ),
-    job("etcd-lease-keepalive", SOURCE_ETCD_BENCH, Job::KeepAlive, 100)
-        .description("one lease (zk: session) per client, kept alive in a loop, by --clients"),
+    workload_file!("etcd-lease-keepalive", SOURCE_ETCD_BENCH),
     read_write("dbt-write-sweep", SOURCE_DBTESTER, insert_load(1000, 1_000_000))
         .description(
             "creates (zk) or puts of new keys, each key once, 1 KB, by --clients 1 to 1,000",
@@ -253,11 +256,8 @@ const WORKLOADS: &[Workload] = &[
         load(1000, 1, 1, 1024).reads(100.0).read_mode(LINEARIZABLE),
     )
     .description("1,000 clients read one key, linearizable"),
-    job("kb-read", SOURCE_KEEPER, Job::KeeperRead, 30)
-        .description("20 lists, 2 creates, 2 sets, 75 multis of ten gets (of 99); small nodes"),
-    job("kb-write70", SOURCE_KEEPER, Job::KeeperWrite, 30).description(
-        "20 lists, 5 creates, 5 sets, 70 multis of two writes, creates and sets alike",
-    ),
+    workload_file!("kb-read", SOURCE_KEEPER),
+    workload_file!("kb-write70", SOURCE_KEEPER),
     read_write("ycsb-a", SOURCE_YCSB, YCSB_LOAD.reads(50.0))
         .description("50 % reads, zipfian, 1 KB"),
     read_write("ycsb-b", SOURCE_YCSB, YCSB_LOAD.reads(95.0))
@@ -284,14 +284,9 @@ const WORKLOADS: &[Workload] = &[
     )
     .description("64 connections, one key, 36 B; puts, or gets with --reads 100")
     .published("put 3,780/s, p99 48.9 ms; get 7,525/s, p99 22.8 ms"),
-    job("consul-catalog", "hashicorp/consul, docs, architecture/scale", Job::Catalog, 100)
-        .description("--clients instances that register and deregister, each in turn (consul)"),
-    job("consul-register", SOURCE_QUORATE, Job::CatalogWithChecks, 100)
-        .description("like consul-catalog, with a health check for each instance (consul)"),
-    job("consul-ttl", SOURCE_QUORATE, Job::CheckRenewal, 10_000).description(
-        "--clients checks with a TTL of 30 s on 100 connections, each renewed every 10 s \
-             on schedule (consul)",
-    ),
+    workload_file!("consul-catalog", "hashicorp/consul, docs, architecture/scale"),
+    workload_file!("consul-register", SOURCE_QUORATE),
+    workload_file!("consul-ttl", SOURCE_QUORATE),
     job("consul-fanout", SOURCE_QUORATE, Job::CheckFailure, 10_000).description(
         "--clients blocking queries for one service's health, spread over the servers; one \
              of ten instances fails or recovers each second (consul)",
@@ -320,16 +315,9 @@ const WORKLOADS: &[Workload] = &[
         "--clients blocking queries (watches) of one key, 100 puts/s: the latency from the \
              oldest unreported put to the notification",
     ),
-    job("k8s-mix", SOURCE_K8S, Job::Kube, 100).description(
-        "2 kB objects; half of the clients write conditionally on the last seen revision \
-             (90 updates, 5 deletes, 5 creates), half list, watch and get (etcd, native)",
-    ),
-    job("k8s-churn", SOURCE_K8S, Job::KubeChurn, 100).description(
-        "60 creates and 40 deletes of 2 kB objects, conditional on the last seen revision \
-             (etcd, native)",
-    ),
-    job("k8s-events", SOURCE_K8S, Job::KubeEvents, 100)
-        .description("creates of 1 kB, with up to 1,000 keys on each lease (etcd)"),
+    workload_file!("k8s-mix", SOURCE_K8S),
+    workload_file!("k8s-churn", SOURCE_K8S),
+    workload_file!("k8s-events", SOURCE_K8S),
     read_write("k8s-leases", SOURCE_K8S, cas_load(1_000_000, 350).key_size(60).watchers(1))
         .description(
             "a million nodes renew their Lease objects: keys of 60 B, values of 350 B, put if \
@@ -362,17 +350,12 @@ const WORKLOADS: &[Workload] = &[
     ),
     job("session-churn", SOURCE_QUORATE, Job::SessionChurn, 100)
         .description("connect, one ephemeral, close, by --clients at a time (zk)"),
-    job("idle-sessions", SOURCE_QUORATE, Job::IdleSessions, 10_000).description(
-        "--clients sessions or leases of 10 s, each on its own connection, that send only \
-             a keep-alive every 3 s: see server_cpu_percent",
-    ),
+    workload_file!("idle-sessions", SOURCE_QUORATE),
     job("expire-mass", SOURCE_QUORATE, Job::SessionExpiry, 10_000).description(
         "--clients sessions x 10 ephemerals, half of them disconnected at once; another \
              client writes 1,000/s (zk)",
     ),
-    job("lease-renew", SOURCE_QUORATE, Job::LeaseRenewal, 10_000).description(
-        "--clients leases on 100 connections, each renewed every 3 s on schedule (etcd)",
-    ),
+    workload_file!("lease-renew", SOURCE_QUORATE),
     job("lease-expiry", SOURCE_QUORATE, Job::LeaseExpiry, 10_000).description(
         "--clients leases with 10 keys each expire at once; another client writes 1,000/s \
              (etcd)",
@@ -463,13 +446,37 @@ const WORKLOADS: &[Workload] = &[
 
 pub fn find(name: &str) -> Result<&'static Workload> {
     let workload = WORKLOADS.iter().find(|workload| workload.name == name);
-    workload
-        .with_context(|| format!("there is no workload {name}; `loadgen list` shows all workloads"))
+    workload.with_context(|| {
+        format!(
+            "there is no workload {name}; `loadgen list` shows all workloads, and the name of a \
+             workload file ends in .toml"
+        )
+    })
+}
+
+/// Returns the file that a value of `--workload` stands for, unless the workload is not a file.
+pub fn file(workload: &str) -> Result<Option<MixFile>> {
+    if MixFile::is_path(workload) {
+        return MixFile::read(workload).map(Some);
+    }
+
+    let WorkloadKind::File(text) = find(workload)?.kind else { return Ok(None) };
+    Ok(Some(MixFile { name: format!("workloads/{workload}.toml"), text: text.into() }))
+}
+
+/// Returns the description of a value of `--workload`, if it has one.
+pub fn description(workload: &str) -> Option<String> {
+    let description = match file(workload).ok()? {
+        Some(file) => file.parse().ok()?.description,
+        None => find(workload).ok()?.description.into(),
+    };
+    Some(description).filter(|text| !text.is_empty())
 }
 
 pub fn list() -> String {
     let describe = |workload: &Workload| {
-        let Workload { name, description, source, .. } = workload;
+        let Workload { name, source, .. } = workload;
+        let description = description(name).unwrap_or_default();
         let size = workload.kind.describe_size();
         let results = workload.published_results.unwrap_or("-");
         format!(

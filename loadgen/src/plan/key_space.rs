@@ -74,6 +74,11 @@ impl KeySpace {
         self.prefix.rsplit_once('/').map(|(parent, _)| parent)
     }
 
+    /// The path below which workload files and scripted workloads keep their keys.
+    pub fn root(&self) -> &str {
+        self.parent().unwrap_or("loadgen")
+    }
+
     /// The width of the number that follows the prefix.
     pub fn digits(&self) -> usize {
         self.key_size - self.prefix.len()

@@ -89,6 +89,16 @@ impl Schedule {
         self.rate
     }
 
+    /// The time between two operations at `rate`, for a scripted workload.
+    pub fn interval(&self) -> u64 {
+        (1e9 / self.rate) as u64
+    }
+
+    /// The number of operations that begin in the window at `rate`, for a scripted workload.
+    pub fn op_count(&self) -> u64 {
+        (self.secs as f64 * self.rate).ceil() as u64
+    }
+
     pub fn phases(&self) -> &[Phase] {
         &self.phases
     }
@@ -118,10 +128,10 @@ impl Schedule {
         })
     }
 
-    /// Returns the open-loop schedule of one thread, which sends an equal share of the total rate.
+    /// Returns the open-loop schedule of a sender that has the fraction `share` of the total rate.
     /// The warm-up runs at the rate of the first phase.
-    pub fn rate_segments(&self, warmup_start: u64, thread_count: usize) -> Vec<RateSegment> {
-        let interval = |rate: f64| 1e9 * thread_count as f64 / rate;
+    pub fn rate_segments(&self, warmup_start: u64, share: f64) -> Vec<RateSegment> {
+        let interval = |rate: f64| 1e9 / (share * rate);
         let window = self.window(warmup_start);
         if self.phases.is_empty() {
             return vec![RateSegment { interval: interval(self.rate), until: window.end }];

@@ -6,6 +6,7 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
 use crate::plan::keys::Distribution;
+use crate::plan::mix::Mix;
 use crate::types::{FaultKind, Job, ReadMode, ServerSelection, WriteKind};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
@@ -47,6 +48,8 @@ pub enum WorkloadKind {
     LoadSpec(LoadSpec),
     /// A scripted workload, and its default number of clients.
     Job(Job, usize),
+    /// The text of a workload file.
+    File(&'static str),
 }
 
 impl WorkloadKind {
@@ -56,6 +59,10 @@ impl WorkloadKind {
             WorkloadKind::LoadSpec(load) => load,
             WorkloadKind::Job(_, clients) => {
                 return format!("{clients} clients by default (--clients)");
+            }
+            WorkloadKind::File(text) => {
+                let clients = toml::from_str(text).map_or(0, |mix: Mix| mix.client_count());
+                return format!("{clients} clients by default (--clients); a workload file");
             }
         };
         let small = full.scaled(Scale::Small);
@@ -78,6 +85,7 @@ impl WorkloadKind {
 
 pub struct Workload {
     pub name: &'static str,
+    /// Empty for a workload file, which has its own.
     pub description: &'static str,
     pub source: &'static str,
     /// The results that the authors of the original benchmark have published, if any.

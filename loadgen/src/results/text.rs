@@ -39,6 +39,19 @@ pub fn format_table(plan: &Plan, measurement: &Measurement, report: Option<&Repo
 }
 
 fn format_heading(plan: &Plan) -> String {
+    if let Some(mix) = plan.mix() {
+        return format!(
+            "{:?}, {}, {} clients on {} connections to {} server(s), {} s; {}\n",
+            plan.protocol(),
+            plan.workload().unwrap_or_default(),
+            mix.client_count(),
+            mix.connection_count(),
+            plan.servers().addresses().len(),
+            plan.schedule().secs(),
+            describe_schedule(plan.schedule())
+        );
+    }
+
     format!(
         "{:?}, {} x {} on {} server(s), {} keys, {} B values, {} % reads ({:?}), {} s; {}\n",
         plan.protocol(),
@@ -74,11 +87,13 @@ fn describe_schedule(schedule: &Schedule) -> String {
 }
 
 fn write_latencies(json: &Value, text: &mut String) {
+    let kinds = Vec::from_iter(json["kinds"].as_object().into_iter().flatten());
+    let width = kinds.iter().map(|(name, _)| 2 + name.len()).fold(6, usize::max);
     let mut write_row =
         |name: &str, [rate, p50, p99, p999, max, service_p99, errors]: [&str; 7]| {
             let _ = writeln!(
                 text,
-                "{name:<6} {rate:>12} {p50:>10} {p99:>10} {p999:>10} {max:>10} {service_p99:>10} \
+                "{name:<width$} {rate:>12} {p50:>10} {p99:>10} {p999:>10} {max:>10} {service_p99:>10} \
              {errors:>8}"
             );
         };
@@ -89,6 +104,13 @@ fn write_latencies(json: &Value, text: &mut String) {
         if name == "all" || row["samples"] != 0 {
             write_row(name, format_cells(row, fields).each_ref().map(String::as_str));
         }
+    }
+    for (name, row) in kinds {
+        write_row(&format!("  {name}"), format_cells(row, fields).each_ref().map(String::as_str));
+    }
+
+    if let Some(rate) = json["events_per_s"].as_f64().filter(|rate| *rate > 0.0) {
+        let _ = writeln!(text, "watch events: {rate:.0}/s");
     }
 }
 

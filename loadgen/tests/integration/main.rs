@@ -12,6 +12,7 @@ mod run_modes;
 mod site;
 mod suites;
 mod tls;
+mod workload_files;
 mod workloads;
 
 use std::io::{BufRead, BufReader};

@@ -230,5 +230,5 @@ fn two_versions_are_started_from_their_own_programs() {
         &["ops_per_s, with a limit of 5 %: **cannot tell**"],
     );
     testkit::assert_contains(&read("out/README.md"), &["etcd-a new, etcd-b old"]);
-    assert!(file("out/runs/etcd-txn-put/etcd-b/1/lat-job.hgrm").exists());
+    assert!(file("out/runs/etcd-txn-put/etcd-b/1/lat-write.hgrm").exists());
 }

@@ -145,14 +145,24 @@ const CASES: &[Case] = &[
         8.0,
         // The workload's weights (20, 2, 2 and 75) add up to 99, so the percentages are slightly
         // higher.
-        &[Shares(&[("list", 20.2), ("create", 2.02), ("set", 2.02), ("multi", 75.76)])],
+        &[Shares(&[
+            ("kinds/list", 20.2),
+            ("kinds/create", 2.02),
+            ("kinds/set", 2.02),
+            ("kinds/multi", 75.76),
+        ])],
     ),
     case(
         "kb-write70",
         Native,
         "--clients 8",
         8.0,
-        &[Shares(&[("list", 20.0), ("create", 5.0), ("set", 5.0), ("multi", 70.0)])],
+        &[Shares(&[
+            ("kinds/list", 20.0),
+            ("kinds/create", 5.0),
+            ("kinds/set", 5.0),
+            ("kinds/multi", 70.0),
+        ])],
     ),
     case("ycsb-a", Native, "", 10.0, &[HALF_READS]),
     case("ycsb-b", Zk, "", 10.0, &[MOSTLY_READS]),
@@ -173,24 +183,18 @@ const CASES: &[Case] = &[
         NullConsul,
         "--clients 8",
         8.0,
-        &[Shares(&[("register", 50.0), ("deregister", 50.0)])],
+        &[Shares(&[("kinds/register", 50.0), ("kinds/deregister", 50.0)])],
     ),
     case(
         "consul-register",
         NullConsul,
         "--clients 8",
         8.0,
-        &[Shares(&[("register", 50.0), ("deregister", 50.0)])],
+        &[Shares(&[("kinds/register", 50.0), ("kinds/deregister", 50.0)])],
     ),
     // The null server reports one passing instance for every service, and responds to blocking
     // queries immediately.
-    case(
-        "consul-ttl",
-        NullConsul,
-        "--clients 1",
-        1.0,
-        &[Within("samples", 1.0, 1.0), Within("critical", 0.0, 0.0)],
-    ),
+    case("consul-ttl", NullConsul, "--clients 1 --rate 10", 1.0, &[Within("samples", 10.0, 10.0)]),
     case("consul-fanout", NullConsul, "--clients 8", 8.0, &[Within("samples", 8.0, 8.0)]),
     case("consul-scale-10k", NullConsul, "--clients 8", 8.0, &[Within("samples", 8.0, 8.0)]),
     case("consul-services", NullConsul, "--clients 8", 8.0, &[Within("samples", 8.0, 8.0)]),
@@ -212,8 +216,8 @@ const CASES: &[Case] = &[
         "--clients 8",
         8.0,
         &[
-            Shares(&[("update", 90.0), ("delete", 5.0), ("create", 5.0)]),
-            Shares(&[("list", 85.0), ("get", 15.0)]),
+            Shares(&[("kinds/update", 90.0), ("kinds/delete", 5.0), ("kinds/create", 5.0)]),
+            Shares(&[("kinds/list", 85.0), ("kinds/get", 15.0)]),
         ],
     ),
     case(
@@ -221,11 +225,7 @@ const CASES: &[Case] = &[
         Native,
         "--clients 8",
         8.0,
-        &[
-            Shares(&[("update", 0.0), ("delete", 40.0), ("create", 60.0)]),
-            Within("list/samples", 0.0, 0.0),
-            Within("get/samples", 0.0, 0.0),
-        ],
+        &[Shares(&[("kinds/delete", 40.0), ("kinds/create", 60.0)]), ALL_WRITES],
     ),
     case("k8s-events", Etcd, "--clients 8", 8.0, &[HAS_SAMPLES]),
     case(

@@ -2,7 +2,7 @@
 //! `loadgen/suites/README.md` describes the format.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use serde::Deserialize;
@@ -14,6 +14,7 @@ use crate::commands::args::{LoadLine, MeasureArgs, parse_flags};
 use crate::hosts::inventory::read_toml;
 use crate::hosts::storage::Storage;
 use crate::plan::args::TargetArgs;
+use crate::plan::mix::MixFile;
 use crate::plan::{Plan, catalogue};
 use crate::results::report::Claim;
 
@@ -42,6 +43,9 @@ pub struct Suite {
     /// The flags from the command line, which override all others.
     #[serde(skip)]
     overrides: String,
+    /// The directory of the file.
+    #[serde(skip)]
+    dir: PathBuf,
 }
 
 #[derive(Deserialize)]
@@ -153,11 +157,11 @@ impl<'a> Names<'a> {
 
 impl Suite {
     pub fn read(path: &Path, overrides: String) -> Result<Suite> {
-        let mut suite = Suite { overrides, ..read_toml(path)? };
+        let mut suite = Suite { overrides, dir: path.with_file_name(""), ..read_toml(path)? };
         let mut catalogue = Catalogue::built_in();
         for table in std::mem::take(&mut suite.system_tables) {
             let system = catalogue.add(table).with_context(|| path.display().to_string())?;
-            let program = path.with_file_name("").join(&system.program);
+            let program = suite.dir.join(&system.program);
             suite.systems.push(System { program, ..system });
         }
         if suite.variants.is_empty() {
@@ -169,10 +173,13 @@ impl Suite {
 
     /// Combines a workload's flags with those of the suite, the system and the command line.
     pub fn load(&self, system: &System, flags: &str) -> Result<(TargetArgs, MeasureArgs)> {
-        LoadLine::parse_for(
-            system.protocol,
-            &[&self.flags, flags, &system.flags, &self.overrides].join(" "),
-        )
+        let flags = [&self.flags, flags, &system.flags, &self.overrides].join(" ");
+        let (target, mut args) = LoadLine::parse_for(system.protocol, &flags)?;
+
+        if let Some(path) = args.load.workload.as_mut().filter(|name| MixFile::is_path(name)) {
+            *path = self.dir.join(&path).to_string_lossy().into_owned();
+        }
+        Ok((target, args))
     }
 
     pub fn storage_of(&self, variant: &Variant) -> Storage {
@@ -279,10 +286,12 @@ impl Suite {
 
     fn describe_row(&self, name: &str, Workload { what, flags, .. }: &Workload) -> Value {
         let load = self.load(&self.systems[0], flags).ok();
-        let base = load.and_then(|(_, args)| args.load.workload).unwrap_or_default();
-        let base_description = catalogue::find(&base).ok().map(|base| base.description);
+        let load = load.map(|(_, args)| args.load);
+        let base = load.as_ref().and_then(|load| load.workload_name()).unwrap_or_default();
+        let path = load.as_ref().and_then(|load| load.workload.as_deref());
+        let base_description = path.and_then(catalogue::description);
 
-        let what = what.as_deref().or(base_description).unwrap_or(flags);
+        let what = what.as_ref().or(base_description.as_ref()).unwrap_or(flags);
         json!({ "name": name, "of": base, "what": what })
     }
 }

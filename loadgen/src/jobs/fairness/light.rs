@@ -5,15 +5,11 @@ use std::collections::BTreeSet;
 
 use super::heavy::Dataset;
 use super::{OTHER_ADDRESS, RAMP_TIME};
-use crate::clock::SECOND;
 use crate::hosts::raise_priority;
 use crate::jobs::context::{JobContext, SESSION_MS};
 use crate::load::error::RunError;
 use crate::load::pool::{ClientEvent, ClientProtocol, Event, Request};
 use crate::load::record::OpStats;
-
-/// The interval between two writes. Each client sends 200 a second.
-const INTERVAL: u64 = SECOND / 400;
 
 #[derive(Default)]
 pub struct LightStats {
@@ -54,8 +50,9 @@ impl<'a, T: ClientProtocol> LightClients<'a, T> {
         }
 
         let start = self.ctx.clock.now();
-        let due_time = |number: u32| start + u64::from(number) * INTERVAL;
-        let count = ((RAMP_TIME + duration) / INTERVAL) as u32;
+        let interval = self.ctx.plan.schedule().interval();
+        let due_time = |number: u32| start + u64::from(number) * interval;
+        let count = ((RAMP_TIME + duration) / interval) as u32;
         let deadline = due_time(count) + self.ctx.plan.clients().timeout_ns();
 
         let mut stats = LightStats::default();

@@ -133,6 +133,10 @@ impl ClientProtocol for ConsulClient {
         ConsulClient { value: settings.value.clone(), session: String::new(), agent }
     }
 
+    fn value_mut(&mut self) -> &mut Vec<u8> {
+        &mut self.value
+    }
+
     fn handshake(&mut self, out: &mut Vec<u8>) {
         self.agent.handshake(out);
     }

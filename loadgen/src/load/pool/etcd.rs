@@ -12,17 +12,14 @@ use quorate_codecs::etcd::{
 };
 
 use super::protocol::{
-    ClientProtocol, ClientSettings, EtcdRequest, Event, LOCK_HELD, NO_TAG, REVISION_MISMATCH,
-    Request, prefix_range,
+    ClientProtocol, ClientSettings, EtcdRequest, Event, LOCK_HELD, NO_TAG, NOT_FOUND,
+    REVISION_MISMATCH, Request, prefix_range,
 };
 use crate::drivers::etcd::connection::{GrpcConnection, StreamEvent};
 use crate::drivers::etcd::txn::{self, ExpectedRevision};
 use crate::drivers::headers::HeaderField;
 use crate::drivers::protobuf::{bytes_field, number_in, repeated_field};
 use crate::drivers::{DecodeError, DecodeResult};
-
-/// The gRPC status code NOT_FOUND. It is also reported for the renewal of an expired lease.
-const NOT_FOUND: i32 = 5;
 
 /// Selects how the response to a call is parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,6 +102,10 @@ impl ClientProtocol for EtcdClient {
             lease: 0,
             page_revision: 0,
         }
+    }
+
+    fn value_mut(&mut self) -> &mut Vec<u8> {
+        &mut self.settings.value
     }
 
     fn handshake(&mut self, out: &mut Vec<u8>) {

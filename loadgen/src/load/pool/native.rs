@@ -57,6 +57,10 @@ impl ClientProtocol for NativeClient {
         }
     }
 
+    fn value_mut(&mut self) -> &mut Vec<u8> {
+        &mut self.settings.value
+    }
+
     fn handshake(&mut self, out: &mut Vec<u8>) {
         self.watches.clear();
         self.grant_tags.clear();

@@ -184,6 +184,13 @@ pub fn prefix_range(key: &str) -> Range<Vec<u8>> {
 /// that `Event::Done` returns.
 pub const NO_TAG: u32 = u32::MAX;
 
+/// ZooKeeper's error codes for a missing znode, and for one that already exists.
+pub const NO_NODE: i32 = -101;
+pub const NODE_EXISTS: i32 = -110;
+
+/// The gRPC status code NOT_FOUND. It is also reported for the renewal of an expired lease.
+pub const NOT_FOUND: i32 = 5;
+
 /// The error code of an `Acquire` if another client holds the lock.
 pub const LOCK_HELD: i32 = -110;
 
@@ -227,6 +234,9 @@ pub trait ClientProtocol {
     const REPORTS_EVERY_CHANGE: bool;
 
     fn new(settings: &ClientSettings) -> Self;
+
+    /// The value that the client writes.
+    fn value_mut(&mut self) -> &mut Vec<u8>;
 
     fn handshake(&mut self, out: &mut Vec<u8>);
 

@@ -38,6 +38,10 @@ impl ClientProtocol for ZkClient {
         }
     }
 
+    fn value_mut(&mut self) -> &mut Vec<u8> {
+        &mut self.settings.value
+    }
+
     fn handshake(&mut self, out: &mut Vec<u8>) {
         self.pending_requests.clear();
         self.pings.clear();

@@ -130,7 +130,7 @@ fn median_step(runs: &[&Run], fraction: f64) -> Option<(f64, f64)> {
 fn sweeps<'a>(rows: &'a [WorkloadRuns<'a>], axis: &str) -> Vec<Vec<&'a WorkloadRuns<'a>>> {
     let mut sweeps: Vec<Vec<&WorkloadRuns>> = Vec::new();
     let is_plain = |row: &&WorkloadRuns| {
-        row.plan("job").is_null() && row.plan("fault").is_null() && !row.is_open_loop()
+        ["job", "mix", "fault"].iter().all(|field| row.plan(field).is_null()) && !row.is_open_loop()
     };
 
     for row in rows.iter().filter(is_plain).filter(|row| row.plan_number(axis) > 0.0) {
