@@ -76,6 +76,9 @@ pub enum Command {
     /// Run as a child process of a run with --procs or --hosts
     #[command(hide = true)]
     Worker,
+    /// Run a scripted workload for a loadgen on another host
+    #[command(hide = true)]
+    Job,
     /// Start and watch servers for a loadgen on another host
     #[command(hide = true)]
     Agent,
@@ -103,6 +106,9 @@ pub fn main(command: Command) -> Result<Exit, Failure> {
         Command::Worker => {
             let link = Link::new(io::stdin(), io::stdout());
             child::serve(link, &Default::default()).or_exit(Exit::Usage)?;
+        }
+        Command::Job => {
+            crate::jobs::remote::serve(Link::new(io::stdin(), io::stdout())).or_exit(Exit::Usage)?
         }
         Command::Agent => crate::hosts::agent::serve(),
         Command::PauseProbe => crate::hosts::pause_probe::serve(),

@@ -19,6 +19,7 @@ mod lists;
 mod lock;
 mod meter;
 mod phases;
+pub mod remote;
 mod restart;
 mod result;
 mod storm;
@@ -26,6 +27,7 @@ mod watch_latency;
 
 use result::JobResult;
 
+use crate::hosts::inventory::LoadHosts;
 use crate::load::error::RunError;
 use crate::load::pool::ClientProtocol;
 use crate::load::pool::consul::ConsulClient;
@@ -36,6 +38,13 @@ use crate::plan::Plan;
 use crate::types::{Job, Protocol};
 
 pub fn run(plan: &Plan, job: Job) -> Result<JobResult, RunError> {
+    match plan.clients().hosts() {
+        LoadHosts::Listed(hosts) => remote::run_on(&hosts[0], plan),
+        _ => run_here(plan, job),
+    }
+}
+
+fn run_here(plan: &Plan, job: Job) -> Result<JobResult, RunError> {
     match plan.protocol() {
         Protocol::Zk => run_with::<ZkClient>(plan, job),
         Protocol::Native => run_with::<NativeClient>(plan, job),

@@ -140,8 +140,14 @@ impl Plan {
             );
         }
 
-        // A scripted workload runs in this process.
-        let hosts = if job.is_some() { LoadHosts::Local } else { target.load_hosts.clone() };
+        // A scripted workload runs in one process.
+        let hosts = match (job, &target.load_hosts) {
+            (None, hosts) => hosts.clone(),
+            (Some(job), LoadHosts::Listed(hosts)) if !job.needs_coordinator() => {
+                LoadHosts::Listed(hosts[..1].to_vec())
+            }
+            (Some(_), _) => LoadHosts::Local,
+        };
         let clients = Clients::new(&args, hosts)?;
         let ops = Operations::new(&args, write_kind, protocol)?;
         let plan = Plan {
@@ -337,6 +343,11 @@ impl Plan {
         server_names: &[(String, SocketAddr)],
     ) -> Result<()> {
         self.servers.reload_security(credentials, server_names)
+    }
+
+    /// Names the servers' processes on a load host, because a serialized plan omits them.
+    pub fn set_processes(&mut self, processes: Vec<Process>) {
+        self.servers.set_processes(processes);
     }
 
     pub fn without_preload(&self) -> Plan {

@@ -284,6 +284,12 @@ impl Job {
         Some((default_rate, 100_000.0))
     }
 
+    /// Whether the job controls the servers, or needs them on its own machine.
+    pub fn needs_coordinator(self) -> bool {
+        use Job::{Heavy, Neighbour, ReconnectStorm, Restart, Shared, Surge};
+        matches!(self, Restart | ReconnectStorm | Neighbour(_) | Heavy(_) | Shared(_) | Surge)
+    }
+
     fn needs_etcd_leases(self) -> bool {
         matches!(self, Job::LeaseExpiry | Job::LeaseExpiryLarge | Job::EtcdFailover)
     }

@@ -58,15 +58,22 @@ pub fn measure_window(
                 .or_exit(Exit::Usage)
         }
         Some(job) => {
-            if !matches!(target.load_hosts, LoadHosts::Local) {
-                eprintln!(
-                    "loadgen: this workload is scripted, so it runs on this machine instead of the \
-                     load hosts"
-                );
-            }
+            warn_about_unused_hosts(target, job);
             run_job(dir, &plan, job, ceiling)
         }
         None => run_load(dir, &plan, args, ceiling, observer),
+    }
+}
+
+fn warn_about_unused_hosts(target: &TargetArgs, job: Job) {
+    match &target.load_hosts {
+        LoadHosts::Listed(_) if job.needs_coordinator() => {
+            eprintln!("loadgen: this workload runs on this machine instead of the load hosts")
+        }
+        LoadHosts::Listed(hosts) if hosts.len() > 1 => {
+            eprintln!("loadgen: this workload is scripted, so it runs on {} alone", hosts[0].name)
+        }
+        _ => {}
     }
 }
 

@@ -33,14 +33,21 @@ pub struct SshArgs {
     pub data: Option<String>,
 }
 
+/// What serves the requests for a host.
+enum Channel {
+    ThisProcess,
+    Agent(Mutex<Link>),
+    /// Returns the response to a `Request::Sample`, by way of another process.
+    Relay(Box<dyn Fn() -> Result<Value> + Send + Sync>),
+}
+
 pub struct Host {
     pub name: String,
     pub facts: Facts,
     /// The command that runs a script on the host.
     shell: Vec<String>,
     is_remote: bool,
-    /// `None` if this process serves the requests itself.
-    agent: Option<Mutex<Link>>,
+    channel: Channel,
     /// The remote path of each file that was copied.
     copies: Mutex<BTreeMap<PathBuf, String>>,
 }
@@ -60,7 +67,7 @@ impl Host {
             shell,
             facts: Facts::default(),
             is_remote: false,
-            agent: None,
+            channel: Channel::ThisProcess,
             copies: Mutex::default(),
         };
         host.facts = host.call(Request::Facts).unwrap_or_default();
@@ -70,6 +77,15 @@ impl Host {
     /// This machine, for watching servers that already run. It cannot start any.
     pub fn local() -> Arc<Host> {
         Arc::new(Host::without_agent())
+    }
+
+    /// The host of one server, whose resource usage `sample` obtains from another process.
+    pub fn relayed(
+        boot_id: String,
+        sample: impl Fn() -> Result<Value> + Send + Sync + 'static,
+    ) -> Arc<Host> {
+        let facts = Facts { boot_id, ..Facts::default() };
+        Arc::new(Host { facts, channel: Channel::Relay(Box::new(sample)), ..Host::without_agent() })
     }
 
     /// Starts an agent at an ssh destination, or else on this machine.
@@ -88,7 +104,7 @@ impl Host {
 
         let link = host.start_agent(installed_program, args.data.as_deref().unwrap_or("."));
         let link = link.with_context(|| format!("cannot start loadgen on {}", host.name))?;
-        host.agent = Some(Mutex::new(link));
+        host.channel = Channel::Agent(Mutex::new(link));
         host.facts = host.call(Request::Facts)?;
         Ok(Arc::new(host))
     }
@@ -126,9 +142,11 @@ impl Host {
     }
 
     pub fn call<T: DeserializeOwned>(&self, request: Request) -> Result<T> {
-        let response = match &self.agent {
-            None => Agent::default().handle(request, || false),
-            Some(agent) => {
+        let response = match &self.channel {
+            Channel::Relay(sample) if matches!(request, Request::Sample(..)) => sample(),
+            Channel::Relay(_) => Err(anyhow!("a load host cannot control the servers")),
+            Channel::ThisProcess => Agent::default().handle(request, || false),
+            Channel::Agent(agent) => {
                 let mut agent = agent.lock().expect("not poisoned");
                 agent.send(&request);
                 let response = agent.receive::<Result<Value, String>>();

@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// The first line of the started process. Raise the last number whenever a message changes.
-const GREETING: &str = concat!("loadgen ", env!("CARGO_PKG_VERSION"), ", protocol 2");
+const GREETING: &str = concat!("loadgen ", env!("CARGO_PKG_VERSION"), ", protocol 3");
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// After this long without a line, the other side counts as dead.
 const SILENCE_MAX: Duration = Duration::from_secs(30);

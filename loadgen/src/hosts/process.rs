@@ -87,7 +87,7 @@ impl Process {
         usage
     }
 
-    fn sample(&self) -> Result<(Option<Usage>, MachineStats)> {
+    pub fn sample(&self) -> Result<(Option<Usage>, MachineStats)> {
         self.host.call(Request::Sample(self.pid(), self.data_dir.clone()))
     }
 }

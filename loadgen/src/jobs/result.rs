@@ -1,14 +1,18 @@
 //! The result of a job, as JSON and as text.
 
 use hdrhistogram::Histogram;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::load::record::hex_histogram;
 use crate::plan::Plan;
 use crate::results::metrics::Metrics;
 use crate::results::text::format_reasons;
 
+#[derive(Serialize, Deserialize)]
 pub struct JobResult {
     pub metrics: Metrics,
+    #[serde(with = "hex_histogram")]
     pub latency: Histogram<u64>,
     pub problems: Vec<String>,
 }

@@ -215,7 +215,7 @@ impl Stats {
 }
 
 /// Serializes a histogram as a hex string, for the messages of child processes.
-mod hex_histogram {
+pub mod hex_histogram {
     use hdrhistogram::Histogram;
     use serde::{Deserialize, Deserializer, Serializer, de};
 

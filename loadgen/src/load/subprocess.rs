@@ -79,6 +79,12 @@ fn start_workers(plan: &Plan, hosts: &[Arc<Host>]) -> Result<Vec<Connection>> {
 }
 
 fn start_worker(plan: &Plan, host: &Host) -> Result<Connection> {
+    let credentials = Some(credentials_on(host, plan)?);
+    Ok(Connection { host: host.name.clone(), link: host.start_subcommand("worker")?, credentials })
+}
+
+/// Copies the certificates to `host`, and returns the credentials for a process there.
+pub fn credentials_on(host: &Host, plan: &Plan) -> Result<Credentials> {
     let mut credentials = plan.servers().credentials().clone();
     let files = [&mut credentials.tls_ca, &mut credentials.tls_cert, &mut credentials.tls_key];
     for path in files.into_iter().flatten() {
@@ -89,9 +95,7 @@ fn start_worker(plan: &Plan, host: &Host) -> Result<Connection> {
     let security = plan.servers().security();
     credentials.user = security.user.as_ref().map(|(name, password)| format!("{name}:{password}"));
     credentials.token = security.token.clone();
-
-    let link = host.start_subcommand("worker")?;
-    Ok(Connection { host: host.name.clone(), link, credentials: Some(credentials) })
+    Ok(credentials)
 }
 
 fn accept_pods(listener: &TcpListener, count: usize) -> Result<Vec<Connection>> {

@@ -143,6 +143,10 @@ impl Servers {
         Ok(())
     }
 
+    pub(super) fn set_processes(&mut self, processes: Vec<Process>) {
+        self.processes = processes;
+    }
+
     pub(super) fn restrict_to(&mut self, address: SocketAddr) {
         self.addresses = vec![address];
     }

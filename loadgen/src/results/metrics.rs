@@ -1,6 +1,7 @@
 //! The named figures of a result, and the units and precision in which they are stored.
 
 use hdrhistogram::Histogram;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use crate::clock::MILLI;
@@ -18,7 +19,7 @@ const QUANTILES: [(&str, f64); 6] = [
 ];
 
 /// A JSON object in `result.json`.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Metrics(Map<String, Value>);
 
 impl Metrics {

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Output};
 use std::thread;
 
 use quorate_frames::ops::Range;
@@ -137,7 +137,7 @@ fn groups_share_the_rate_and_latency_counts_from_the_schedule() {
 fn clients_leave_a_server_that_dies_or_freezes() {
     let dir = tempfile::tempdir().unwrap();
     let text = "keys.a.count = 9\ngroups = [{ clients = 1, operations = [{ op = 'put' }] }]";
-    let flags = format!("{} --secs 2 --timeout-ms 400", write_workload(dir.path(), text));
+    let flags = format!("{} --secs 100 --timeout-ms 400", write_workload(dir.path(), text));
 
     let check = |signal| {
         let servers = ["etcd"; 2].map(NullServer::start);
@@ -147,6 +147,7 @@ fn clients_leave_a_server_that_dies_or_freezes() {
         servers[0].process.signal(signal);
 
         servers[1].await_load();
+        testkit::signal(load.id() as i32, Signal::INT);
         let result = json(&load.wait_with_output().unwrap());
         assert!(result["reconnects"].as_u64() > Some(0), "{result}");
     };
@@ -207,12 +208,33 @@ fn a_printed_workload_is_a_file_whose_errors_name_the_line() {
     assert_output(&loadgen_in(dir.path(), "list fanout"), 2, &["not a workload file"]);
 }
 
-#[test]
-fn a_scripted_workload_follows_the_rate_and_says_that_it_ignores_the_hosts() {
-    let server = NullServer::start("consul");
-    let flags = "--workload consul-fanout --clients 2 --rate 3 --secs 1 --hosts localhost";
-    let output = run("consul", &server.address, flags);
+/// Runs a load with `--hosts one,two`. A script stands in for ssh, and runs its command here.
+fn run_on_two_hosts(dir: &Path, target: &str, server: &NullServer, flags: &str) -> Output {
+    fs::write(dir.join("ssh"), "until [ $1 = -- ]; do shift; done; shift 2; eval \"$*\"").unwrap();
+    let mut command = run_command(target, &server.address, flags);
+    command.args(["--hosts", "one,two", "--ssh", "sh ssh", "--remote-loadgen", LOADGEN]);
+    command.args(["--pids", &server.process.pid().to_string()]).current_dir(dir).output().unwrap()
+}
 
-    assert_output(&output, 0, &["runs on this machine instead of the load hosts"]);
-    assert_eq!(json(&output)["writes"], 3);
+#[test]
+fn the_hosts_divide_the_clients_of_a_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let flags = format!("{} --secs 1 --rate 120", write_workload(dir.path(), TWO_GROUPS));
+    let result = json(&run_on_two_hosts(dir.path(), "zk", &NullServer::start("zk"), &flags));
+
+    // The first host has two of the three readers.
+    let sends = [0, 1].map(|worker| result["workers"][worker]["sends"].as_u64());
+    assert_eq!(sends, [Some(60), Some(60)], "{result}");
+}
+
+#[test]
+fn a_scripted_workload_follows_the_rate_on_the_first_host() {
+    let dir = tempfile::tempdir().unwrap();
+    let flags = "--workload consul-fanout --clients 2 --rate 3 --secs 1";
+    let output = run_on_two_hosts(dir.path(), "consul", &NullServer::start("consul"), flags);
+    assert_output(&output, 0, &["runs on one alone"]);
+
+    let result = json(&output);
+    assert_eq!((&result["writes"], &result["load_host"]), (&3.into(), &"one".into()));
+    assert!(result["servers"][0]["rss_kb"].as_u64() > Some(0), "{result}");
 }
