@@ -9,7 +9,7 @@ use crate::clock::MILLI;
 use crate::hosts::inventory::LoadHosts;
 use crate::plan::args::{LoadArgs, ZERO_FLAG_ERROR};
 
-const CONNS_MAX: usize = 100_000;
+pub(super) const CONNS_MAX: usize = 100_000;
 const DEPTH_MAX: usize = 1 << 20;
 
 /// There is at least one thread, and each thread has at least one connection. All load hosts run

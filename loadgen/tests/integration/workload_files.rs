@@ -80,7 +80,7 @@ fn the_documented_example_runs_on_each_protocol_and_restores_the_starting_state(
         assert_no_errors(&result);
         assert_eq!(result["samples"], 410, "{result}");
         assert!(result["events_per_s"].as_f64() > Some(1.0), "{result}");
-        for kind in ["get", "list", "log-in", "log-out", "put"] {
+        for kind in ["get", "list", "log-in", "log-out", "update"] {
             assert!(result["kinds"][kind]["ops"].as_u64() > Some(0), "{kind}: {result}");
         }
     }
@@ -106,17 +106,18 @@ fn updates_conflict_within_a_process_but_not_between_processes() {
     let text = "keys.a.count = 2\ngroups = [{ clients = 2, operations = [{ op = 'update' }] }]";
     let workload = write_workload(cluster.dir.path(), text);
 
-    let run = |target, flags| run_on(&cluster, target, &format!("{workload} --secs 1 {flags}"));
-    let (apart, together) = thread::scope(|scope| {
-        let apart = scope.spawn(|| run("etcd", "--procs 2 --rate 100"));
-        let together = run("native", "--clients 8 --rate 400 --tick-us 50000");
-        (apart.join().unwrap(), together)
-    });
+    let apart = format!("{workload} --secs 1 --procs 2 --rate 100");
+    for result in run_on_each_protocol(&cluster, &apart) {
+        assert_no_errors(&result);
+        assert_eq!((&result["samples"], &result["retries"]), (&100.into(), &0.into()), "{result}");
+    }
 
-    assert_no_errors(&apart);
-    assert_no_errors(&together);
-    assert_eq!((&apart["samples"], &apart["retries"]), (&100.into(), &0.into()), "{apart}");
-    assert!(together["retries"].as_u64() > Some(0), "{together}");
+    // At least three updates of the two keys are due at once.
+    let together = format!("{workload} --secs 1 --clients 5 --rate 50 --tick-us 65000");
+    for result in run_on_each_protocol(&cluster, &together) {
+        assert_no_errors(&result);
+        assert!(result["retries"].as_u64() > Some(0), "{result}");
+    }
 }
 
 #[test]
@@ -200,7 +201,7 @@ fn a_suite_and_a_comparison_find_the_file_and_use_its_description() {
 fn a_printed_workload_is_a_file_whose_errors_name_the_line() {
     let dir = tempfile::tempdir().unwrap();
     let text = testkit::run_ok(Command::new(LOADGEN).args(["list", "k8s-mix"]));
-    let line = 1 + text.lines().position(|line| line.contains("\"update\"")).unwrap();
+    let line = 1 + text.lines().position(|line| line.contains("limit")).unwrap();
 
     let output = run("zk", "127.0.0.1:1", &write_workload(dir.path(), &text));
     assert_output(&output, 2, &[&format!("w.toml:{line}: "), "--target etcd or native"]);

@@ -35,6 +35,9 @@ impl Scenario {
         if plan.job().is_some() || plan.faults().default_kind().is_some() {
             bail!("this workload is scripted; choose a plain read/write workload");
         }
+        if plan.mix().is_some() {
+            bail!("the attacks do not know the keys of a workload file; choose a plain workload");
+        }
         if !args.allow_remote
             && let Some(server) =
                 plan.servers().addresses().iter().find(|server| !server.ip().is_loopback())

@@ -10,7 +10,7 @@ use crate::plan::Plan;
 
 /// The session timeout of a client without a lease.
 const SESSION_MS: u32 = 30_000;
-/// How long a server may fail to complete any handshake before the run.
+/// How long the thread waits for each connection before the run.
 const CONNECT_TIMEOUT: u64 = 5 * SECOND;
 const BACKOFF_MAX: u64 = 100 * MILLI;
 pub const TIMEOUT_CHECK_INTERVAL: u64 = 100 * MILLI;
@@ -60,24 +60,21 @@ impl<'a, T: ClientProtocol> Connections<'a, T> {
         self.pool.add_with(servers[server_index], &settings(self.plan, session_ms))
     }
 
-    /// Waits until all connections are open. It gives up if none has opened for some time.
+    /// Waits until all connections are open.
     pub fn open_all(&mut self, is_stopped: impl Fn() -> bool) -> Result<(), RunError> {
         let clock = self.pool.clock;
         let mut deadline = clock.now() + CONNECT_TIMEOUT;
         let mut events = Vec::new();
-        let mut open_count = 0;
 
-        while let Some(index) = (0..self.count()).find(|index| !self.pool.is_ready(*index)) {
-            if clock.now() >= deadline || is_stopped() {
-                return Err(self.connect_error(self.pool.server(index)));
+        for index in 0..self.count() {
+            while !self.pool.is_ready(index) {
+                if clock.now() >= deadline || is_stopped() {
+                    return Err(self.connect_error(self.pool.server(index)));
+                }
+                self.turn(deadline, &mut events)?;
+                events.clear();
             }
-
-            self.turn(deadline, &mut events)?;
-            let new_count = events.drain(..).filter(|event| event.event == Event::Ready).count();
-            if new_count > 0 && open_count < self.count() {
-                open_count += new_count;
-                deadline = clock.now() + CONNECT_TIMEOUT;
-            }
+            deadline = clock.now() + CONNECT_TIMEOUT;
         }
         Ok(())
     }

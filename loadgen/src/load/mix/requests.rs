@@ -367,9 +367,7 @@ impl<'a> Requests<'a> {
     }
 
     pub fn note_revision(&mut self, set: &str, number: u64, revision: u64) {
-        // Responses on different connections can arrive out of order. 0 means that the key is gone.
-        let seen_revision = self.keys_mut(set).revisions.entry(number).or_default();
-        *seen_revision = if revision == 0 { 0 } else { revision.max(*seen_revision) };
+        self.keys_mut(set).revisions.insert(number, revision);
         self.latest_revision = self.latest_revision.max(revision);
     }
 

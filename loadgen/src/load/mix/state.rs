@@ -131,11 +131,11 @@ impl<'a, T: ClientProtocol> Worker<'a, T> {
         }
 
         let mut next_connection = self.usable_connections(false);
-        let (batch, requests) = self.batch("read the revisions", &[REVISION_MISMATCH]);
+        let (batch, requests) = self.batch("read the revisions", &[REVISION_MISMATCH, NO_NODE]);
         let responses = batch.run(&keys, |pool, &(set, number), tag| {
             let connection = next_connection();
             let key = &requests.keys[set].numbered(number);
-            let request = Request::CompareAndSwap { key, revision: 1 << 62, is_put: false };
+            let request = Request::CompareAndSwap { key, revision: u32::MAX.into(), is_put: false };
             pool.send(connection, request, tag.into());
             connection
         })?;
@@ -193,6 +193,9 @@ impl<'a, T: ClientProtocol> Worker<'a, T> {
 
     /// Restores the starting state, so that the next run meets the same.
     pub(super) fn clean_up(&mut self) -> Result<(), RunError> {
+        // The main thread samples the servers' usage at the end of the window.
+        self.batch("clean up", &[]).0.pause()?;
+
         self.delete_created_keys()?;
         match self.run.plan.protocol() {
             Protocol::Etcd => self.revoke_leases(),

@@ -10,8 +10,8 @@ use quorate_codecs::response::Response;
 use serde_json::{Value, json};
 
 use super::protocol::{
-    ClientProtocol, ClientSettings, ConsulRequest, Event, LOCK_HELD, MultiOp, Request,
-    WATCH_KEY_MISSING,
+    ClientProtocol, ClientSettings, ConsulRequest, Event, LOCK_HELD, MultiOp, REVISION_MISMATCH,
+    Request, WATCH_KEY_MISSING,
 };
 use crate::drivers::DecodeError;
 use crate::drivers::consul::agent::AgentConnection;
@@ -31,6 +31,10 @@ enum ResponseKind {
     Session,
     /// The body is `true` or `false`, depending on whether the request succeeded.
     Boolean,
+    /// The response to a transaction that changes this key if it has the expected index.
+    CompareAndSwap(String),
+    /// The key after a conflict.
+    Conflict,
     /// The response provides the `X-Consul-Index` with which a blocking query of the same path
     /// starts.
     InitialQuery {
@@ -158,7 +162,14 @@ impl ClientProtocol for ConsulClient {
         let mut rest = input;
         let was_ready = self.agent.is_ready;
         while let Some(((tag, kind), response)) = self.agent.next_response(&mut rest)? {
-            events.push(self.on_response(tag, kind, &response, out)?);
+            match kind {
+                // The response to a conflict does not contain the current index.
+                ResponseKind::CompareAndSwap(key) if response.status == 409 => {
+                    let _ = write!(out, "GET /v1/kv/{key}");
+                    self.agent.finish_request((tag, ResponseKind::Conflict), None, out);
+                }
+                _ => events.push(self.on_response(tag, kind, &response, out)?),
+            }
         }
 
         if !was_ready && self.agent.is_ready {
@@ -203,11 +214,19 @@ impl ConsulClient {
                 Call::get(format!("kv/{prefix}/{query}"), ResponseKind::Plain)
             }
             Request::Multi(ops) => Call::put_json("txn", self.txn_body(ops)),
+            Request::CompareAndSwap { key, revision, is_put } => {
+                let mut op = json!({ "Verb": "delete-cas", "Key": key, "Index": revision });
+                if is_put {
+                    op["Verb"] = "cas".into();
+                    op["Value"] = BASE64_STANDARD.encode(&self.value).into();
+                }
+                let kind = ResponseKind::CompareAndSwap(key.into());
+                Call { kind, ..Call::put_json("txn", json!([{ "KV": op }])) }
+            }
             Request::Consul(request) => Call::for_consul_request(request),
             // This client does not support these requests. The validation of the plan rejects jobs
             // that need them.
-            Request::CompareAndSwap { .. }
-            | Request::CheckAllAndPut { .. }
+            Request::CheckAllAndPut { .. }
             | Request::Count(_)
             | Request::CloseSession
             | Request::Etcd(_) => return None,
@@ -263,6 +282,15 @@ impl ConsulClient {
                 done(LOCK_HELD)
             }
             ResponseKind::Boolean => done(code),
+            ResponseKind::CompareAndSwap(_) => {
+                let value = json_body()["Results"][0]["KV"]["ModifyIndex"].as_i64().unwrap_or(0);
+                Event::Done { tag, code, value }
+            }
+            ResponseKind::Conflict if code == 0 => {
+                let value = json_body()[0]["ModifyIndex"].as_i64().unwrap_or(0);
+                Event::Done { tag, code: REVISION_MISMATCH, value }
+            }
+            ResponseKind::Conflict => done(code),
             ResponseKind::InitialQuery { path, .. } | ResponseKind::BlockingQuery { path, .. }
                 if code != 0 =>
             {

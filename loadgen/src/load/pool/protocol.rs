@@ -49,8 +49,9 @@ pub enum Request<'a> {
     /// Several operations in one request.
     Multi(&'a [MultiOp<'a>]),
     /// Puts or deletes a key if it is still at `revision`, where 0 means that the key must not
-    /// exist. Otherwise fails with `REVISION_MISMATCH` and reports the key's current revision. Only
-    /// etcd and the native protocol support this request.
+    /// exist. Otherwise fails with `REVISION_MISMATCH` and reports the key's current revision.
+    /// ZooKeeper and Consul need a second request for that. A znode's revision is its version plus
+    /// one, and deleting a missing znode fails with `NO_NODE`.
     CompareAndSwap {
         key: &'a str,
         revision: u64,

@@ -3,7 +3,10 @@
 
 use std::collections::VecDeque;
 
-use super::protocol::{ClientProtocol, ClientSettings, Event, MultiOp, Request};
+use super::protocol::{
+    ClientProtocol, ClientSettings, Event, MultiOp, NO_NODE, NODE_EXISTS, REVISION_MISMATCH,
+    Request,
+};
 use crate::drivers::DecodeError;
 use crate::drivers::zk::session::{
     CLOSE, CREATE, DELETE, EPHEMERAL, EXISTS, GET_CHILDREN, GET_DATA, MULTI, MULTI_READ,
@@ -11,16 +14,25 @@ use crate::drivers::zk::session::{
     i32_at, put_acl, put_bytes, put_i32,
 };
 
-/// The byte offset of `numChildren` within a Stat.
+/// The byte offsets of `version` and `numChildren` within a Stat.
+const VERSION_OFFSET: usize = 32;
 const NUM_CHILDREN_OFFSET: usize = 56;
 /// The expected version that makes a write unconditional.
 const ANY_VERSION: i32 = -1;
 
+/// A request that awaits its reply.
+struct PendingRequest {
+    tag: u32,
+    kind: i32,
+    /// The key, if the request is part of a compare-and-swap.
+    swapped_key: Option<String>,
+}
+
 pub struct ZkClient {
     settings: ClientSettings,
     session: Session,
-    /// The tag and the opcode of each request that awaits its reply, oldest first.
-    pending_requests: VecDeque<(u32, i32)>,
+    /// Oldest first.
+    pending_requests: VecDeque<PendingRequest>,
     /// The outstanding pings. A ping has a tag if its reply must be reported as an event.
     pings: VecDeque<Option<u32>>,
 }
@@ -54,31 +66,30 @@ impl ClientProtocol for ZkClient {
             Request::OpenSession | Request::KeepAlive => return self.ping(Some(tag), out),
             Request::Create { .. } | Request::Acquire(_) => CREATE,
             Request::Put(_) => SET_DATA,
-            Request::Delete(_) => DELETE,
+            Request::Delete(_) | Request::CompareAndSwap { is_put: false, .. } => DELETE,
+            Request::CompareAndSwap { revision: 0, .. } => CREATE,
+            Request::CompareAndSwap { .. } => SET_DATA,
             Request::Watch(_) | Request::Get { .. } => GET_DATA,
             Request::WatchPrefix { .. } | Request::List { .. } => GET_CHILDREN,
             Request::Multi(ops) if ops.iter().all(|op| matches!(op, MultiOp::Get(_))) => MULTI_READ,
             Request::Multi(_) => MULTI,
             // This client does not support these requests. The validation of the plan rejects jobs
             // that need them.
-            Request::CompareAndSwap { .. }
-            | Request::CheckAllAndPut { .. }
-            | Request::Consul(_)
-            | Request::Etcd(_) => return,
+            Request::CheckAllAndPut { .. } | Request::Consul(_) | Request::Etcd(_) => return,
             Request::Count(_) | Request::WatchOnce(_) => EXISTS,
             Request::CloseSession => CLOSE,
         };
-        self.pending_requests.push_back((tag, kind));
-
-        let frame = begin_frame(out, tag as i32, kind);
-        self.put_body(request, out);
-        end_frame(out, frame);
+        let swapped_key = match request {
+            Request::CompareAndSwap { key, .. } => Some(key.into()),
+            _ => None,
+        };
+        self.send(request, PendingRequest { tag, kind, swapped_key }, out);
     }
 
     fn decode(
         &mut self,
         input: &[u8],
-        _out: &mut Vec<u8>,
+        out: &mut Vec<u8>,
         events: &mut Vec<Event>,
     ) -> Result<usize, DecodeError> {
         let mut rest = input;
@@ -91,7 +102,7 @@ impl ClientProtocol for ZkClient {
                     }
                 }
                 XID_NOTIFICATION => events.push(Event::WatchFired),
-                _ => events.push(self.on_reply(&reply)?),
+                _ => events.extend(self.on_reply(&reply, out)?),
             }
         }
 
@@ -112,6 +123,11 @@ fn put_read(path: &str, sets_watch: bool, out: &mut Vec<u8>) {
     out.push(u8::from(sets_watch));
 }
 
+fn put_delete(path: &str, version: i32, out: &mut Vec<u8>) {
+    put_bytes(out, path.as_bytes());
+    put_i32(out, version);
+}
+
 /// Writes the MultiHeader that precedes an operation or, with `is_last`, terminates the multi.
 fn put_multi_header(kind: i32, is_last: bool, out: &mut Vec<u8>) {
     put_i32(out, kind);
@@ -130,14 +146,40 @@ fn first_error(body: &[u8]) -> i32 {
 }
 
 impl ZkClient {
-    fn on_reply(&mut self, &Reply { err, body, .. }: &Reply<'_>) -> Result<Event, DecodeError> {
-        let request = self.pending_requests.pop_front();
-        let (tag, kind) = request.ok_or_else(|| DecodeError("an unexpected reply".into()))?;
+    fn send(&mut self, request: Request<'_>, pending_request: PendingRequest, out: &mut Vec<u8>) {
+        let frame = begin_frame(out, pending_request.tag as i32, pending_request.kind);
+        self.put_body(request, out);
+        end_frame(out, frame);
+        self.pending_requests.push_back(pending_request);
+    }
 
-        let code = if err == 0 && kind == MULTI { first_error(body) } else { err };
-        let has_stat = kind == EXISTS && body.len() >= NUM_CHILDREN_OFFSET + 4;
-        let value = if has_stat { i64::from(i32_at(body, NUM_CHILDREN_OFFSET)) } else { 0 };
-        Ok(Event::Done { tag, code, value })
+    fn on_reply(
+        &mut self,
+        &Reply { err, body, .. }: &Reply<'_>,
+        out: &mut Vec<u8>,
+    ) -> Result<Option<Event>, DecodeError> {
+        let request = self.pending_requests.pop_front();
+        let PendingRequest { tag, kind, swapped_key } =
+            request.ok_or_else(|| DecodeError("an unexpected reply".into()))?;
+        let stat_field =
+            |offset| (body.len() >= offset + 4).then(|| i64::from(i32_at(body, offset)));
+        let revision = || stat_field(VERSION_OFFSET).map_or(0, |version| version + 1);
+
+        let (code, value) = match (kind, err, swapped_key) {
+            (MULTI, 0, _) => (first_error(body), 0),
+            (CREATE, 0, _) => (0, 1),
+            (SET_DATA, 0, _) => (0, revision()),
+            (EXISTS, _, None) => (err, stat_field(NUM_CHILDREN_OFFSET).unwrap_or(0)),
+            (EXISTS | SET_DATA, 0 | NO_NODE, Some(_)) => (REVISION_MISMATCH, revision()),
+            // The reply to a conflict does not contain the current version.
+            (_, REVISION_MISMATCH | NODE_EXISTS, Some(key)) => {
+                let exists = PendingRequest { tag, kind: EXISTS, swapped_key: Some(key.clone()) };
+                self.send(Request::Count(&key), exists, out);
+                return Ok(None);
+            }
+            _ => (err, 0),
+        };
+        Ok(Some(Event::Done { tag, code, value }))
     }
 
     fn put_body(&self, request: Request<'_>, out: &mut Vec<u8>) {
@@ -145,11 +187,18 @@ impl ZkClient {
             Request::Acquire(key) | Request::Create { key, is_ephemeral: true } => {
                 self.put_create(key, EPHEMERAL, out)
             }
-            Request::Create { key, is_ephemeral: false } => self.put_create(key, PERSISTENT, out),
-            Request::Put(key) => self.put_set_data(key, out),
-            Request::Delete(key) => {
-                put_bytes(out, key.as_bytes());
-                put_i32(out, ANY_VERSION);
+            Request::Create { key, is_ephemeral: false }
+            | Request::CompareAndSwap { key, revision: 0, is_put: true } => {
+                self.put_create(key, PERSISTENT, out)
+            }
+            Request::Put(key) => self.put_set_data(key, ANY_VERSION, out),
+            Request::Delete(key) => put_delete(key, ANY_VERSION, out),
+            Request::CompareAndSwap { key, revision, is_put } => {
+                let version = i32::try_from(revision).unwrap_or(i32::MAX) - 1;
+                match is_put {
+                    true => self.put_set_data(key, version, out),
+                    false => put_delete(key, version, out),
+                }
             }
             Request::Watch(key) | Request::WatchOnce(key) | Request::WatchPrefix { key, .. } => {
                 put_read(key, true, out)
@@ -175,7 +224,7 @@ impl ZkClient {
         match kind {
             GET_DATA => put_read(key, false, out),
             CREATE => self.put_create(key, PERSISTENT, out),
-            _ => self.put_set_data(key, out),
+            _ => self.put_set_data(key, ANY_VERSION, out),
         }
     }
 
@@ -185,10 +234,10 @@ impl ZkClient {
         put_acl(out, &self.settings.security, flags);
     }
 
-    fn put_set_data(&self, path: &str, out: &mut Vec<u8>) {
+    fn put_set_data(&self, path: &str, version: i32, out: &mut Vec<u8>) {
         put_bytes(out, path.as_bytes());
         put_bytes(out, &self.settings.value);
-        put_i32(out, ANY_VERSION);
+        put_i32(out, version);
     }
 
     fn ping(&mut self, tag: Option<u32>, out: &mut Vec<u8>) {

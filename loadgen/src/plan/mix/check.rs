@@ -1,20 +1,25 @@
 //! Finds the mistakes in a workload file that its types cannot express, and the operations that a
 //! protocol lacks.
 
+use std::fmt::Display;
+use std::ops::RangeInclusive;
+
 use anyhow::anyhow;
 use toml::de::{DeTable, DeValue};
 
-use super::{Action, Group, KeySet, Lease, Mix, MixFile, Operation, Step, StepAction};
-use super::{Watch, WatchScope};
+use super::{
+    Action, Group, KeySet, Lease, Mix, MixFile, Operation, Step, StepAction, Watch, WatchScope,
+};
+use crate::plan::clients::CONNS_MAX;
 use crate::types::Protocol::{self, Consul, Etcd, Native, Zk};
 
-pub const CLIENTS_MAX: usize = 10_000_000;
+pub const CLIENTS_MAX: usize = 1_000_000;
 const KEYS_MAX: u64 = 100_000_000;
 const DIRECTORIES_MAX: u64 = 1_000_000;
 const KEY_SIZE_MAX: usize = 4096;
 const TTL_SECS_MAX: u32 = 86_400;
 /// The range of weights, rates and intervals.
-const NUMBER_RANGE: std::ops::RangeInclusive<f64> = 1e-9..=1e9;
+const NUMBER_RANGE: RangeInclusive<f64> = 1e-9..=1e9;
 /// A request must fit HTTP/2's initial stream window of 64 KiB.
 const ETCD_VALUE_BYTES_MAX: usize = 60_000;
 
@@ -89,9 +94,9 @@ impl<'a> Checker<'a> {
         if holds { Ok(()) } else { Err(self.mistake(field, message)) }
     }
 
-    fn within<T>(&self, field: &str, value: T, range: std::ops::RangeInclusive<T>) -> Checked
+    fn within<T>(&self, field: &str, value: T, range: RangeInclusive<T>) -> Checked
     where
-        T: PartialOrd + std::fmt::Display,
+        T: PartialOrd + Display,
     {
         let message = format!("`{field}` must be between {} and {}", range.start(), range.end());
         self.require(range.contains(&value), field, message)
@@ -153,7 +158,7 @@ impl<'a> Checker<'a> {
 
     fn group(&self, group: &Group) -> Checked {
         self.within("clients", group.clients, 1..=CLIENTS_MAX)?;
-        self.within("connections", group.connections(), 1..=group.clients)?;
+        self.within("connections", group.connections(), 1..=group.clients.min(CONNS_MAX))?;
         self.require(
             !group.operations.is_empty() || group.watch.is_some() || group.lease.is_some(),
             "operations",
@@ -237,13 +242,9 @@ impl<'a> Checker<'a> {
         self.options(operation, group)?;
 
         match operation.action {
-            Action::Get | Action::Put => self.find_numbered_keys(&operation.keys).map(drop),
+            Action::Get | Action::Put | Action::Update => self.find_numbered_keys(&operation.keys).map(drop),
             Action::List | Action::Create | Action::Delete => {
                 self.find_keys(&operation.keys).map(drop)
-            }
-            Action::Update => {
-                self.needs(&[Etcd, Native], "op", "the operation `update`")?;
-                self.find_numbered_keys(&operation.keys).map(drop)
             }
             Action::Multi => self.multi(&operation.steps),
             Action::Renew => self.require(
@@ -266,7 +267,7 @@ impl<'a> Checker<'a> {
             ("at_revision", operation.at_revision, &[Get], &[Etcd, Native]),
             ("limit", operation.limit > 0, &[List], &[Etcd, Native]),
             ("then_watch", operation.then_watch, &[List], &[Zk, Etcd, Native]),
-            ("conditional", operation.conditional, &[Create, Delete], &[Etcd, Native]),
+            ("conditional", operation.conditional, &[Create, Delete], ANY),
             ("leased", operation.leased, &[Create, Delete], ANY),
             ("checks", operation.checks > 0, &[Register], ANY),
             ("steps", !operation.steps.is_empty(), &[Multi], ANY),

@@ -60,10 +60,10 @@ fn a_mistake_is_reported_with_its_line() {
 fn what_a_protocol_lacks_is_reported_with_the_protocols_that_have_it() {
     use Protocol::{Consul, Dns, Etcd, Native, Zk};
 
-    let update = ":9: the target zk does not support the operation `update`; use --target etcd or";
+    let register =
+        ":9: the target etcd does not support the operation `register`; use --target consul";
     for (protocol, right, wrong, expected) in [
-        (Zk, "\"put\"", "\"update\"", update),
-        (Etcd, "\"put\"", "\"register\"", "use --target consul"),
+        (Etcd, "\"put\"", "\"register\"", register),
         (Consul, "\"list\"", "\"list\", limit = 5", ":15: the target consul does not support"),
         (Zk, "\"put\"", "\"multi\", steps = [{ op = 'get' }, { op = 'put' }]", "in one `multi`"),
         (Consul, "rate = 30", "rate = 30\nwatch = {}", ":7: a watch occupies its connection"),
