@@ -75,7 +75,7 @@ impl SuiteArgs {
         self.check_selection(&suite)?;
 
         let text = format!("# Overriding flags: {flags}\n{}", fs::read_to_string(&self.file)?);
-        let text = PathRedactor::from_env().redact_text(&text);
+        let text = PathRedactor::from_env().redact_text(&(text + &suite.quote_workload_files()));
         self.check_results_dir(&text)?;
         Ok((suite, text))
     }

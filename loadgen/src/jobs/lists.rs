@@ -1,6 +1,6 @@
 //! Imitates the load of restarting Kubernetes API servers. One client lists all objects at a
-//! fixed rate, alternating between streaming and pagination. A second client requests all objects but
-//! never reads the response.
+//! fixed rate, alternating between streaming and pagination. A second client requests all objects
+//! but never reads the response.
 
 use super::context::{JobContext, SESSION_MS};
 use super::meter::UsageMeter;

@@ -168,10 +168,9 @@ impl RunResult<'_> {
         // the clients send.
         metrics.set("write_amplification", per_op(written_bytes, total.bytes_out * server_count));
 
-        metrics.set(
-            "server_cpu_percent",
-            round(usage.server_cpu_us() as f64 / 1e4 / self.measurement.secs),
-        );
+        let cpu_percent = usage.server_cpu_us() as f64 / 1e4 / self.measurement.secs;
+        let knows_cpu = !self.plan.faults().restarts_servers();
+        metrics.set("server_cpu_percent", knows_cpu.then(|| round(cpu_percent)));
 
         let rss_mb = usage.at_end().rss_kb as f64 / 1024.0;
         metrics.set("server_rss_mb", round(rss_mb));

@@ -185,7 +185,8 @@ fn a_suite_and_a_comparison_find_the_file_and_use_its_description() {
     let commands = [
         ("suite sub/s.toml --results a --first-port 26100 --", "a/runs/w/null/1"),
         (
-            "compare --a null --b null --pairs 1 --workload sub/w.toml --results b --first-port 26100",
+            "compare --a null --b null --pairs 1 --workload sub/w.toml --results b \
+             --first-port 26100",
             "b/runs/w.toml/null-a/1",
         ),
     ];
@@ -195,6 +196,11 @@ fn a_suite_and_a_comparison_find_the_file_and_use_its_description() {
         testkit::assert_contains(&read(format!("{run_dir}/result.json")), &["\"kinds\""]);
         testkit::assert_contains(&read(format!("{}/README.md", &run_dir[..1])), &["Two groups"]);
     }
+
+    // A suite does not continue with another workload.
+    write_workload(&dir.path().join("sub"), &TWO_GROUPS.replace("30", "31"));
+    let command = format!("{} --secs 1 --warmup 0", commands[0].0);
+    assert_output(&loadgen_in(dir.path(), &command), 2, &["results of another suite"]);
 }
 
 #[test]

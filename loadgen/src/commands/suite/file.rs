@@ -182,6 +182,21 @@ impl Suite {
         Ok((target, args))
     }
 
+    /// The files of the measured workloads as TOML comments. They are part of the suite's identity.
+    pub fn quote_workload_files(&self) -> String {
+        let mut paths = BTreeSet::new();
+        for workload in &self.workloads {
+            let loads = self.systems.iter().flat_map(|system| self.load(system, &workload.flags));
+            paths.extend(loads.filter_map(|(_, args)| args.load.workload));
+        }
+
+        let files =
+            paths.iter().filter(|path| MixFile::is_path(path)).flat_map(|path| MixFile::read(path));
+        files
+            .map(|file| format!("\n# A workload file:\n# {}\n", file.text.replace('\n', "\n# ")))
+            .collect()
+    }
+
     pub fn storage_of(&self, variant: &Variant) -> Storage {
         variant.storage.unwrap_or(self.storage)
     }

@@ -115,7 +115,7 @@ impl<'a> Checker<'a> {
         self.require(
             set.path.as_deref().unwrap_or(name).split('/').all(is_plain_name),
             "path",
-            "a path consists of names with letters, digits, '-', '_' and '.', with a / between them",
+            "a path consists of names with letters, digits, '-', '_' and '.', separated by /",
         )?;
         self.within("count", set.count, 0..=KEYS_MAX)?;
         self.within("full_count", set.full_count.unwrap_or(1), 1..=KEYS_MAX)?;
@@ -242,7 +242,9 @@ impl<'a> Checker<'a> {
         self.options(operation, group)?;
 
         match operation.action {
-            Action::Get | Action::Put | Action::Update => self.find_numbered_keys(&operation.keys).map(drop),
+            Action::Get | Action::Put | Action::Update => {
+                self.find_numbered_keys(&operation.keys).map(drop)
+            }
             Action::List | Action::Create | Action::Delete => {
                 self.find_keys(&operation.keys).map(drop)
             }
@@ -250,7 +252,7 @@ impl<'a> Checker<'a> {
             Action::Renew => self.require(
                 group.lease.is_some_and(|lease| lease.max_keys.is_none()),
                 "op",
-                "`renew` needs a lease for each client; add `lease = { ttl_secs = 10 }` to the group",
+                "`renew` needs a lease for each client; add `lease = { ttl_secs = 10 }`",
             ),
             Action::Register => self.needs(&[Consul], "op", "the operation `register`"),
         }
