@@ -93,8 +93,8 @@ fn write_latencies(json: &Value, text: &mut String) {
         |name: &str, [rate, p50, p99, p999, max, service_p99, errors]: [&str; 7]| {
             let _ = writeln!(
                 text,
-                "{name:<width$} {rate:>12} {p50:>10} {p99:>10} {p999:>10} {max:>10} {service_p99:>10} \
-             {errors:>8}"
+                "{name:<width$} {rate:>12} {p50:>10} {p99:>10} {p999:>10} {max:>10} \
+                 {service_p99:>10} {errors:>8}"
             );
         };
     write_row("", ["ops/s", "p50 us", "p99 us", "p99.9 us", "max us", "svc p99 us", "errors"]);

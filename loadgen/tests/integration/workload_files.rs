@@ -1,5 +1,6 @@
 //! Runs workload files against quorate and against null servers.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Output};
@@ -7,7 +8,7 @@ use std::thread;
 
 use quorate_frames::ops::Range;
 use serde_json::Value;
-use testkit::{Cluster, Signal};
+use testkit::{Cluster, Process, Signal};
 
 use crate::{LOADGEN, NullServer, assert_output, json, loadgen_in, run, run_command};
 
@@ -48,14 +49,13 @@ fn run_on_each_protocol(cluster: &Cluster, flags: &str) -> [Value; 4] {
     })
 }
 
+fn range_below(path: &str) -> Range {
+    Range { key: format!("{path}/").into(), end: format!("{path}0").into(), ..Range::default() }
+}
+
 /// The sizes of the values below a path of the native protocol or of etcd.
 fn value_sizes(cluster: &Cluster, path: &str) -> Vec<usize> {
-    let range = Range {
-        key: format!("{path}/").into(),
-        end: format!("{path}0").into(),
-        ..Range::default()
-    };
-    let found = cluster.node(1).client().range(range).unwrap();
+    let found = cluster.node(1).client().range(range_below(path)).unwrap();
     found.kvs.iter().map(|record| record.value.len()).collect()
 }
 
@@ -118,6 +118,24 @@ fn updates_conflict_within_a_process_but_not_between_processes() {
         assert_no_errors(&result);
         assert!(result["retries"].as_u64() > Some(0), "{result}");
     }
+}
+
+#[test]
+fn a_shared_lease_is_replaced_when_it_is_full() {
+    let cluster = Cluster::start();
+    let text = "keys.a = {}\ngroups = [{ clients = 2, rate = 100, operations = [{ op = 'create', \
+        leased = true }], lease = { ttl_secs = 600, max_keys = 10 } }]";
+    let flags = format!("{} --secs 100", write_workload(cluster.dir.path(), text));
+    let address = cluster.node(1).address("etcd").to_string();
+    let _load = Process::spawn(&mut run_command("etcd", &address, &flags));
+
+    let records = testkit::wait_for("100 keys exist", || {
+        let records = cluster.node(1).client().range(range_below("loadgen")).ok()?.kvs;
+        (records.len() >= 100).then_some(records)
+    });
+    let leases = BTreeSet::from_iter(records.iter().map(|record| record.lease));
+    assert!((5..=1 + records.len() / 10).contains(&leases.len()), "{leases:?}");
+    assert!(!leases.contains(&0));
 }
 
 #[test]

@@ -53,7 +53,9 @@ impl<T: ClientProtocol> Batch<'_, '_, T> {
         }
 
         let code = code_name(self.run.plan.protocol(), responses[indexes[0]].code);
-        Err(self.error(&format!("the last attempt ended with {code}")))
+        let cause =
+            self.connections.last_error.as_ref().map(|error| format!("; last error: {error}"));
+        Err(self.error(&format!("the last attempt ended with {code}{}", cause.unwrap_or_default())))
     }
 
     fn is_success(&self, code: i32) -> bool {
