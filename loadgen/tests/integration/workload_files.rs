@@ -176,7 +176,7 @@ fn clients_leave_a_server_that_dies_or_freezes() {
 
 #[test]
 #[ignore = "extended: fails if the machine stalls"]
-fn leases_and_watches_outlast_their_ttl_and_the_leader() {
+fn leases_and_watches_outlast_their_ttl_and_a_server() {
     let cluster = Cluster::start();
     let text = "keys.a = {}\ngroups = [{ clients = 1, watch = {} }, { clients = 3, rate = 20, \
         lease.ttl_secs = 2, operations = [{ op = 'create', leased = true }] }]";
