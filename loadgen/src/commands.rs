@@ -59,7 +59,10 @@ pub enum Command {
     /// Summarize a trace: its mix, sizes, hot prefixes, bursts and watchers
     Describe(describe::DescribeArgs),
     /// List the named workloads, with their sources and published results
-    List,
+    List {
+        /// Print the file of this workload instead, as a starting point for your own
+        name: Option<String>,
+    },
     /// Compare two systems, or two versions of one, in interleaved runs, with a confidence interval
     Compare(Box<compare::CompareArgs>),
     /// Run the systems, workloads and rounds of a TOML file, and write a report
@@ -79,6 +82,9 @@ pub enum Command {
     /// Run as a child process of a run with --procs or --hosts
     #[command(hide = true)]
     Worker,
+    /// Run a scripted workload for a loadgen on another host
+    #[command(hide = true)]
+    Job,
     /// Start and watch servers for a loadgen on another host
     #[command(hide = true)]
     Agent,
@@ -102,11 +108,15 @@ pub fn main(command: Command) -> Result<Exit, Failure> {
         Command::Report(args) => return results::report::run_command(&args),
         Command::Verify(args) => return verify_command(&args),
         Command::Null(args) => return null_command(&args),
-        Command::List => print!("{}", catalogue::list()),
+        Command::List { name: None } => print!("{}", catalogue::list()),
+        Command::List { name: Some(name) } => print_workload_file(&name).or_exit(Exit::Usage)?,
         Command::Env(args) => println!("{:#}", crate::hosts::env::describe(&args.data)),
         Command::Worker => {
             let link = Link::new(io::stdin(), io::stdout());
             child::serve(link, &Default::default()).or_exit(Exit::Usage)?;
+        }
+        Command::Job => {
+            crate::jobs::remote::serve(Link::new(io::stdin(), io::stdout())).or_exit(Exit::Usage)?
         }
         Command::Agent => crate::hosts::agent::serve(),
         Command::PauseProbe => crate::hosts::pause_probe::serve(),
@@ -150,6 +160,13 @@ fn print_job(image: &str, args: &RunArgs) -> Result<Exit, Failure> {
     let worker_count = if plan.job().is_some() { 0 } else { plan.clients().procs() };
     println!("{:#}", kubernetes::manifest(image, worker_count));
     Ok(Exit::Success)
+}
+
+fn print_workload_file(name: &str) -> Result<()> {
+    let file = catalogue::file(name)?;
+    let file = file.with_context(|| format!("{name} is not a workload file; try k8s-mix"))?;
+    print!("{}", file.text);
+    Ok(())
 }
 
 fn verify_command(args: &VerifyArgs) -> Result<Exit, Failure> {

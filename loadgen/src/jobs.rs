@@ -14,26 +14,20 @@ mod failover;
 mod fairness;
 mod fanout;
 mod health;
-mod keep_alive;
 mod leases;
 mod lists;
 mod lock;
 mod meter;
-mod mix;
 mod phases;
-mod renewals;
+pub mod remote;
 mod restart;
 mod result;
 mod storm;
 mod watch_latency;
 
-use mix::catalog::CatalogWorkload;
-use mix::events::EventsWorkload;
-use mix::keeper::KeeperWorkload;
-use mix::kube::KubeWorkload;
-use mix::txn::TxnWorkload;
 use result::JobResult;
 
+use crate::hosts::inventory::LoadHosts;
 use crate::load::error::RunError;
 use crate::load::pool::ClientProtocol;
 use crate::load::pool::consul::ConsulClient;
@@ -44,6 +38,13 @@ use crate::plan::Plan;
 use crate::types::{Job, Protocol};
 
 pub fn run(plan: &Plan, job: Job) -> Result<JobResult, RunError> {
+    match plan.clients().hosts() {
+        LoadHosts::Listed(hosts) => remote::run_on(&hosts[0], plan),
+        _ => run_here(plan, job),
+    }
+}
+
+fn run_here(plan: &Plan, job: Job) -> Result<JobResult, RunError> {
     match plan.protocol() {
         Protocol::Zk => run_with::<ZkClient>(plan, job),
         Protocol::Native => run_with::<NativeClient>(plan, job),
@@ -60,10 +61,8 @@ fn run_with<T: ClientProtocol>(plan: &Plan, job: Job) -> Result<JobResult, RunEr
         Job::Create => create::run::<T>(plan),
         Job::Fanout => fanout::run::<T>(plan),
         Job::SessionChurn => churn::run::<T>(plan),
-        Job::IdleSessions => keep_alive::run_idle::<T>(plan),
         Job::SessionExpiry => expire::run::<T>(plan),
         Job::Restart => restart::run(plan),
-        Job::KeepAlive => keep_alive::run::<T>(plan),
         Job::LockChain => lock::run_chain::<T>(plan),
         Job::LockHerd => lock::run_herd::<T>(plan),
         Job::WatchLatency => watch_latency::run::<T>(plan),
@@ -71,17 +70,10 @@ fn run_with<T: ClientProtocol>(plan: &Plan, job: Job) -> Result<JobResult, RunEr
         Job::ReconnectStorm => storm::run::<T>(plan),
         Job::ZkLatencySync => phases::run::<T>(plan, false),
         Job::ZkLatencyAsync => phases::run::<T>(plan, true),
-        Job::KeeperRead | Job::KeeperWrite => mix::run::<T, KeeperWorkload>(plan),
-        Job::TxnMixed | Job::TxnPut => mix::run::<T, TxnWorkload>(plan),
-        Job::Kube | Job::KubeChurn => mix::run::<T, KubeWorkload>(plan),
-        Job::KubeEvents => mix::run::<T, EventsWorkload>(plan),
         Job::KubeLists => lists::run::<T>(plan),
-        Job::LeaseRenewal => leases::run_renewals::<T>(plan),
         Job::LeaseExpiry => leases::run_expiry::<T>(plan, 10),
         Job::LeaseExpiryLarge => leases::run_expiry::<T>(plan, 1000),
         Job::EtcdFailover => failover::run::<T>(plan),
-        Job::Catalog | Job::CatalogWithChecks => mix::run::<T, CatalogWorkload>(plan),
-        Job::CheckRenewal => checks::run_renewals::<T>(plan),
         Job::ConsulFailover => checks::run_failover::<T>(plan),
         Job::CheckFailure => health::run_check_failures::<T>(plan),
         Job::Deregistration => health::run_deregistrations::<T>(plan),

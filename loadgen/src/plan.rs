@@ -9,6 +9,7 @@ mod clients;
 pub mod faults;
 mod key_space;
 pub mod keys;
+pub mod mix;
 mod operations;
 pub mod replay;
 pub mod schedule;
@@ -24,6 +25,7 @@ use args::{FaultArgs, LoadArgs, TargetArgs};
 use clients::Clients;
 use faults::Faults;
 use key_space::KeySpace;
+use mix::Mix;
 use operations::Operations;
 use quorate_base::Rng;
 use replay::Replay;
@@ -50,6 +52,8 @@ pub struct Plan {
     job: Option<Job>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     replay: Option<Replay>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    mix: Option<Mix>,
     #[serde(flatten)]
     servers: Servers,
     #[serde(flatten)]
@@ -81,8 +85,9 @@ impl Plan {
         }
 
         let mut plan = Plan::from_args(target, load)?;
-        let has_plain_ops =
-            plan.ops.write_kind() == WriteKind::Update && plan.protocol().has_reads();
+        let has_plain_ops = plan.ops.write_kind() == WriteKind::Update
+            && plan.protocol().has_reads()
+            && plan.mix.is_none();
         if checks_history && !has_plain_ops {
             bail!(
                 "--check supports only plain writes and reads, which this workload or target does \
@@ -116,17 +121,22 @@ impl Plan {
             replay.apply_to(&mut args);
         }
 
-        let workload = args.workload.as_deref().map(catalogue::find).transpose()?;
+        let file = args.workload.as_deref().map(catalogue::file).transpose()?.flatten();
+        let mix = file.map(|file| file.parse_for(protocol)?.with_flags(&mut args, protocol));
+        let mix = mix.transpose()?;
+
+        let name = args.workload.as_deref().filter(|_| mix.is_none());
+        let workload = name.map(catalogue::find).transpose()?;
         let (job, default_fault, write_kind) = match workload.map(|workload| workload.kind) {
             Some(WorkloadKind::LoadSpec(load)) => {
                 args.apply_load(load);
                 (None, load.fault_kind, load.writes)
             }
             Some(WorkloadKind::Job(job, default_clients)) => {
-                args.apply_job(job, default_clients);
+                args.apply_job(job, default_clients)?;
                 (Some(job), None, WriteKind::Update)
             }
-            None => (None, None, WriteKind::Update),
+            Some(WorkloadKind::File(_)) | None => (None, None, WriteKind::Update),
         };
 
         let servers = Servers::new(target, args.spread.unwrap_or_default())?;
@@ -139,15 +149,22 @@ impl Plan {
             );
         }
 
-        // A scripted workload runs in this process.
-        let hosts = if job.is_some() { LoadHosts::Local } else { target.load_hosts.clone() };
+        // A scripted workload runs in one process.
+        let hosts = match (job, &target.load_hosts) {
+            (None, hosts) => hosts.clone(),
+            (Some(job), LoadHosts::Listed(hosts)) if !job.needs_coordinator() => {
+                LoadHosts::Listed(hosts[..1].to_vec())
+            }
+            (Some(_), _) => LoadHosts::Local,
+        };
         let clients = Clients::new(&args, hosts)?;
         let ops = Operations::new(&args, write_kind, protocol)?;
         let plan = Plan {
-            workload: args.workload.clone(),
+            workload: args.workload_name().map(String::from),
             scale: args.workload.is_some().then_some(args.scale),
             job,
             replay,
+            mix,
             servers,
             clients,
             schedule: Schedule::new(&args)?,
@@ -167,9 +184,13 @@ impl Plan {
     fn check_job(&self) -> Result<()> {
         let Some(job) = self.job else { return Ok(()) };
 
-        if self.clients.total_threads() > 1 || self.schedule.is_open_loop() {
+        let schedule = &self.schedule;
+        let is_uneven =
+            !schedule.phases().is_empty() || schedule.is_poisson() || schedule.tick_us() > 0;
+        if self.clients.total_threads() > 1 || is_uneven {
             bail!(
-                "this workload is scripted and accepts no --threads, --procs, --rate or --phases"
+                "this workload is scripted and accepts no --threads, --procs, --phases, --poisson \
+                 or --tick-us"
             );
         }
         if self.clients.depth() > 1 && !job.can_share_connections(self.protocol()) {
@@ -223,7 +244,7 @@ impl Plan {
         Ok(())
     }
 
-    /// The name of the predefined workload, if the run uses one.
+    /// The name of the predefined workload or of the workload file, if the run uses one.
     pub fn workload(&self) -> Option<&str> {
         self.workload.as_deref()
     }
@@ -236,6 +257,11 @@ impl Plan {
     /// The trace that replaces the plain reads and writes, if there is one.
     pub fn replay(&self) -> Option<&Replay> {
         self.replay.as_ref()
+    }
+
+    /// The contents of the workload file that replaces the plain reads and writes, if there is one.
+    pub fn mix(&self) -> Option<&Mix> {
+        self.mix.as_ref()
     }
 
     pub fn protocol(&self) -> Protocol {
@@ -306,6 +332,7 @@ impl Plan {
             key_digits: self.keys.digits(),
             key_count: self.keys.count(),
             value,
+            value_sizes: self.keys.value_sizes().clone(),
             read_mode: self.ops.read_mode(),
             dns_record_type: self.ops.dns_record_type(),
             records_history,
@@ -331,6 +358,11 @@ impl Plan {
         server_names: &[(String, SocketAddr)],
     ) -> Result<()> {
         self.servers.reload_security(credentials, server_names)
+    }
+
+    /// Names the servers' processes on a load host, because a serialized plan omits them.
+    pub fn set_processes(&mut self, processes: Vec<Process>) {
+        self.servers.set_processes(processes);
     }
 
     pub fn without_preload(&self) -> Plan {
@@ -408,7 +440,7 @@ fn check_history_flags(load: &LoadArgs) -> Result<()> {
     if load.trace.is_some() {
         bail!("--check and --trace cannot be combined: a replay compares outcomes instead");
     }
-    if load.value_size < STAMP_LEN {
+    if load.value_size.as_ref().is_some_and(|sizes| sizes.smallest() < STAMP_LEN) {
         bail!("--check needs --value-size {STAMP_LEN} or more: each value carries a unique number");
     }
     if load.batch != 1 {
@@ -488,7 +520,11 @@ pub mod tests {
             ("--phases 5x100", "SECONDS@RATE"),
             ("--phases 5@0", "SECONDS@RATE"),
             ("--workload fanout --procs 2", "is scripted"),
+            ("--workload lock-chain --rate 5", "has no rate"),
+            ("--workload fanout --rate 5", "between 0.01 and 3"),
+            ("--workload discover --poisson", "is scripted"),
             ("--workload k8s-mix", "--target etcd"),
+            ("--value-size 4-100 --check", "--value-size 8 or more"),
             ("--workload reconnect-storm", "--cluster with several nodes"),
         ] {
             let error = plan(flags).expect_err(flags).to_string();

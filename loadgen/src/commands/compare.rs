@@ -195,15 +195,17 @@ impl CompareArgs {
     }
 
     fn workload(&self) -> &str {
-        self.measure.load.workload.as_deref().unwrap_or("load")
+        self.measure.load.workload_name().unwrap_or("load")
     }
 
     /// The contents of `series.json`, for the stages with these names.
     fn series(&self, [a, b]: &[Side; 2], stages: &[&str]) -> Value {
         let [a, b] = [&a.label, &b.label];
         let name = self.workload();
-        let description =
-            catalogue::find(name).map_or("custom workload", |workload| workload.description);
+        let description = self.measure.load.workload.as_deref().and_then(catalogue::description);
+        let is_trace = self.measure.load.trace.is_some();
+        let fallback = if is_trace { "recorded traffic" } else { "custom workload" };
+        let description = description.as_deref().unwrap_or(fallback);
         let describe = |stage| json!({ "name": stage, "of": name, "what": description });
 
         json!({

@@ -12,6 +12,7 @@ use super::outcome::save_results;
 use super::{ladder, repeat};
 use crate::check::verify;
 use crate::commands::outcome::Outcome;
+use crate::hosts::inventory::LoadHosts;
 use crate::jobs;
 use crate::load::measurement::{Ceiling, Measurement};
 use crate::load::observer::RunObserver;
@@ -59,8 +60,23 @@ pub fn measure_window(
             Err(anyhow!("this workload supports neither --check nor --fault-at"))
                 .or_exit(Exit::Usage)
         }
-        Some(job) => run_job(dir, &plan, job, ceiling),
+        Some(job) => {
+            warn_about_unused_hosts(target, job);
+            run_job(dir, &plan, job, ceiling)
+        }
         None => run_load(dir, &plan, args, ceiling, observer),
+    }
+}
+
+fn warn_about_unused_hosts(target: &TargetArgs, job: Job) {
+    match &target.load_hosts {
+        LoadHosts::Listed(_) if job.needs_coordinator() => {
+            eprintln!("loadgen: this workload runs on this machine instead of the load hosts")
+        }
+        LoadHosts::Listed(hosts) if hosts.len() > 1 => {
+            eprintln!("loadgen: this workload is scripted, so it runs on {} alone", hosts[0].name)
+        }
+        _ => {}
     }
 }
 
@@ -107,7 +123,7 @@ fn run_ladder(
     objective: &ladder::Objective,
 ) -> Result<Outcome, Failure> {
     if plan.job().is_some() {
-        return Err(anyhow!("--ladder supports only read/write workloads")).or_exit(Exit::Usage);
+        return Err(anyhow!("--ladder does not support scripted workloads")).or_exit(Exit::Usage);
     }
 
     let result = ladder::find_max_rate(plan, objective, dir, &mut Progress::new())?;

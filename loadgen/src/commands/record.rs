@@ -194,13 +194,12 @@ fn record_traffic(
     let clock = Clock::start();
     let end = args.secs.map_or(u64::MAX, |secs| u64::from(secs) * SECOND);
 
+    let run = |proxy: Proxy<'_>| proxy.run(&mut writer, clock, end);
     let report =
-        Proxy::new(settings, &mut recording).and_then(|proxy| proxy.run(&mut writer, clock, end));
-    let time_us = clock.now() / 1_000;
+        Proxy::new(settings, &mut recording).and_then(run).context("the proxy has failed")?;
+    let ProxyReport { conn_count, time_us, failure_count, last_failure } = report;
     let (len, dropped_count) =
         writer.finish(time_us).with_context(|| format!("cannot write {path}"))?;
-    let ProxyReport { conn_count, failure_count, last_failure } =
-        report.context("the proxy has failed")?;
 
     println!(
         "{path}: {} requests of {conn_count} connections in {:.1} s, {len} bytes",

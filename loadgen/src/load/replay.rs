@@ -12,7 +12,6 @@ use player::Player;
 
 use crate::cluster::caller::BlockingCaller;
 use crate::drivers::poll::raise_file_limit;
-use crate::hosts::raise_priority;
 use crate::load::error::RunError;
 use crate::load::measurement::Measurement;
 use crate::load::recorder::{Recorder, SecondReport};
@@ -49,7 +48,7 @@ pub fn with_root(
 }
 
 pub fn run_worker(run: RunContext<'_>, thread: usize, reports: Sender<SecondReport>) {
-    let RunContext { plan, clock, gap_tracker, shared, .. } = run;
+    let RunContext { gap_tracker, shared, .. } = run;
     raise_file_limit();
 
     let recorder = Recorder::new(true, reports, gap_tracker.clone(), None);
@@ -66,14 +65,7 @@ pub fn run_worker(run: RunContext<'_>, thread: usize, reports: Sender<SecondRepo
     if !(0..=SETUP_STEPS).all(|_| shared.finish_step(Ok(()))) {
         return;
     }
-    if plan.clients().wants_realtime()
-        && let Err(error) = raise_priority(1)
-    {
-        shared.incidents().on_realtime_error(error);
-    }
-
-    clock.sleep_until(shared.warmup_start());
-    if let Err(error) = player.play(shared.warmup_start()) {
+    if let Err(error) = player.play() {
         shared.set_error(error);
     }
 }

@@ -37,6 +37,8 @@ pub struct ProxySettings {
 #[derive(Default)]
 pub struct ProxyReport {
     pub conn_count: u64,
+    /// The length of the trace.
+    pub time_us: u64,
     /// The connections that ended before they had reached a server, and the last reason.
     pub failure_count: u64,
     pub last_failure: Option<String>,
@@ -51,6 +53,8 @@ pub struct Proxy<'a> {
     free_slots: Vec<usize>,
     /// A slot is not reused in the turn that has freed it, which may have more of its events.
     freed_slots: Vec<usize>,
+    /// The trace begins with the first client, because pointing the clients here takes a while.
+    started_at: Option<u64>,
     report: ProxyReport,
 }
 
@@ -65,6 +69,7 @@ impl<'a> Proxy<'a> {
             tunnels: Vec::new(),
             free_slots: Vec::new(),
             freed_slots: Vec::new(),
+            started_at: None,
             report: ProxyReport::default(),
         })
     }
@@ -90,7 +95,7 @@ impl<'a> Proxy<'a> {
             self.free_slots.append(&mut self.freed_slots);
             self.poll.wait(Some(wake_at.min(end).saturating_sub(now)), &mut events)?;
             for event in events.drain(..) {
-                self.recording.set_time(clock.now() / 1_000);
+                self.set_time(clock.now());
                 match event.token.checked_sub(FIRST_LISTENER_TOKEN) {
                     Some(listener) => self.accept(listener)?,
                     None => self.serve(event),
@@ -98,10 +103,16 @@ impl<'a> Proxy<'a> {
             }
         }
 
+        self.set_time(clock.now());
         self.tunnels.drain(..).flatten().for_each(|tunnel| tunnel.close(self.recording));
         self.recording.end_block();
         std::iter::from_fn(|| self.recording.take_block()).for_each(|block| writer.write(block));
         Ok(self.report)
+    }
+
+    fn set_time(&mut self, now: u64) {
+        self.report.time_us = (now - *self.started_at.get_or_insert(now)) / 1_000;
+        self.recording.set_time(self.report.time_us);
     }
 
     fn set_listener_interest(&mut self, interest: Interest) -> io::Result<()> {

@@ -53,6 +53,18 @@ fn format_heading(plan: &Plan) -> String {
             plan.schedule().rate()
         );
     }
+    if let Some(mix) = plan.mix() {
+        return format!(
+            "{:?}, {}, {} clients on {} connections to {} server(s), {} s; {}\n",
+            plan.protocol(),
+            plan.workload().unwrap_or_default(),
+            mix.client_count(),
+            mix.connection_count(),
+            plan.servers().addresses().len(),
+            plan.schedule().secs(),
+            describe_schedule(plan.schedule())
+        );
+    }
 
     format!(
         "{:?}, {} x {} on {} server(s), {} keys, {} B values, {} % reads ({:?}), {} s; {}\n",
@@ -61,7 +73,7 @@ fn format_heading(plan: &Plan) -> String {
         plan.clients().depth(),
         plan.servers().addresses().len(),
         plan.keys().count(),
-        plan.keys().value_size(),
+        plan.keys().value_sizes(),
         plan.ops().read_percent(),
         plan.ops().read_mode(),
         plan.schedule().secs(),
@@ -89,12 +101,14 @@ fn describe_schedule(schedule: &Schedule) -> String {
 }
 
 fn write_latencies(json: &Value, text: &mut String) {
+    let kinds = Vec::from_iter(json["kinds"].as_object().into_iter().flatten());
+    let width = kinds.iter().map(|(name, _)| 2 + name.len()).fold(6, usize::max);
     let mut write_row =
         |name: &str, [rate, p50, p99, p999, max, service_p99, errors]: [&str; 7]| {
             let _ = writeln!(
                 text,
-                "{name:<6} {rate:>12} {p50:>10} {p99:>10} {p999:>10} {max:>10} {service_p99:>10} \
-             {errors:>8}"
+                "{name:<width$} {rate:>12} {p50:>10} {p99:>10} {p999:>10} {max:>10} \
+                 {service_p99:>10} {errors:>8}"
             );
         };
     write_row("", ["ops/s", "p50 us", "p99 us", "p99.9 us", "max us", "svc p99 us", "errors"]);
@@ -104,6 +118,13 @@ fn write_latencies(json: &Value, text: &mut String) {
         if name == "all" || row["samples"] != 0 {
             write_row(name, format_cells(row, fields).each_ref().map(String::as_str));
         }
+    }
+    for (name, row) in kinds {
+        write_row(&format!("  {name}"), format_cells(row, fields).each_ref().map(String::as_str));
+    }
+
+    if let Some(rate) = json["events_per_s"].as_f64().filter(|rate| *rate > 0.0) {
+        let _ = writeln!(text, "watch events: {rate:.0}/s");
     }
 }
 
@@ -123,14 +144,9 @@ fn write_replay(json: &Value, text: &mut String) {
     let replay = &json["replay"];
     let Some(outcomes) = replay["outcomes"].as_object() else { return };
 
-    let mut write_row = |name: &str, [compared, differing, p50, p99]: [&str; 4]| {
-        let _ = writeln!(text, "{name:<16} {compared:>10} {differing:>10} {p50:>10} {p99:>10}");
-    };
-    write_row("", ["requests", "differ", "p50 us", "p99 us"]);
-    for (name, outcome) in outcomes {
+    for (name, outcome) in outcomes.iter().filter(|(_, outcome)| outcome["differing"] != 0) {
         let [compared, differing] = format_cells(outcome, ["compared", "differing"]);
-        let [p50, p99] = format_cells(&json["kinds"][name], ["p50_us", "p99_us"]);
-        write_row(name, [&compared, &differing, &p50, &p99]);
+        let _ = writeln!(text, "{name}: {differing} of {compared} outcomes differ");
     }
 
     let fields =
@@ -139,7 +155,7 @@ fn write_replay(json: &Value, text: &mut String) {
     let _ = writeln!(
         text,
         "outcomes that differ from the recording: {all} %, and {conditional} % of the conditional \
-         writes\nwatch events: {events}, and {recorded_events} in the recording"
+         writes\nwatch events in all: {events}, and {recorded_events} in the recording"
     );
     if replay["skipped"] != 0 || replay["dropped_records"] != 0 {
         let [skipped, dropped] = format_cells(replay, ["skipped", "dropped_records"]);

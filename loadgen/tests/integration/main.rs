@@ -14,6 +14,7 @@ mod site;
 mod suites;
 mod tls;
 mod traces;
+mod workload_files;
 mod workloads;
 
 use std::io::{BufRead, BufReader};

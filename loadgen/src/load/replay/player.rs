@@ -20,7 +20,7 @@ use crate::drivers::poll::Poll;
 use crate::load::error::RunError;
 use crate::load::record::CODE_UNANSWERED;
 use crate::load::recorder::Recorder;
-use crate::load::worker::RunContext;
+use crate::load::worker::{RunContext, start_recording};
 use crate::plan::replay::Replay;
 
 /// The player stops reading while its unfinished requests take this much memory. Their latencies
@@ -145,10 +145,11 @@ impl<'a> Player<'a> {
         Ok(self)
     }
 
-    pub fn play(&mut self, started_at: u64) -> Result<(), RunError> {
+    pub fn play(&mut self) -> Result<(), RunError> {
         let RunContext { plan, clock, shared, .. } = self.run;
+        let started_at = shared.warmup_start();
         let window = plan.schedule().window(started_at);
-        self.recorder.begin(started_at, window.clone());
+        start_recording(plan, shared, &mut self.recorder);
         self.started_at = Some(started_at);
         self.end_at = window.end;
 

@@ -111,7 +111,10 @@ impl<'a> WorkloadRuns<'a> {
             0.0 => "writes".into(),
             percent => format!("{} % reads", format_number(percent)),
         };
-        format!("{kind} of {} B", format_number(self.plan_number("value_size")))
+        match self.plan("value_size").as_str() {
+            Some(sizes) => format!("{kind} of {sizes} B"),
+            None => format!("{kind} of {} B", format_number(self.plan_number("value_size"))),
+        }
     }
 }
 
@@ -155,7 +158,7 @@ fn median_step(runs: &[&Run], rate_of: impl Fn(&Run) -> Option<f64>) -> Option<(
 fn sweeps<'a>(rows: &'a [WorkloadRuns<'a>], axis: &str) -> Vec<Vec<&'a WorkloadRuns<'a>>> {
     let mut sweeps: Vec<Vec<&WorkloadRuns>> = Vec::new();
     let is_plain = |row: &&WorkloadRuns| {
-        row.plan("job").is_null() && row.plan("fault").is_null() && !row.is_open_loop()
+        ["job", "mix", "fault"].iter().all(|field| row.plan(field).is_null()) && !row.is_open_loop()
     };
 
     for row in rows.iter().filter(is_plain).filter(|row| row.plan_number(axis) > 0.0) {
