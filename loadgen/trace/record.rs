@@ -132,7 +132,11 @@ pub enum Class {
 impl Class {
     /// Whether such requests count in rates and latencies.
     pub fn is_timed(self) -> bool {
-        matches!(self, Class::Read | Class::Write | Class::ConditionalWrite)
+        self == Class::Read || self.is_write()
+    }
+
+    pub fn is_write(self) -> bool {
+        matches!(self, Class::Write | Class::ConditionalWrite)
     }
 }
 

@@ -189,6 +189,13 @@ impl Recorder {
         }
     }
 
+    /// Tells that no write is due, so that a pause of the load does not count as a gap.
+    pub fn on_idle(&mut self, now: u64) {
+        if self.in_window(now) {
+            self.gap_tracker.on_write(now);
+        }
+    }
+
     pub fn on_events(&mut self, now: u64, count: u64) {
         if self.in_window(now) {
             self.stats.events += count;

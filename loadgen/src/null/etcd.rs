@@ -126,7 +126,7 @@ impl EtcdResponder {
             && !matches!(request_fields.next(), Some((PutRequest::VALUE, _)));
 
         // A count of the keys finds none, so that a replay can claim its root.
-        let is_count = is_range && request_fields.any(|field| field.0 == RangeRequest::COUNT_ONLY);
+        let is_count = request_fields.eq([(RangeRequest::COUNT_ONLY, Value::Varint(1))]);
         let message = match (is_count, is_range) {
             (true, _) => &[0; 5][..],
             (_, true) => &self.range_response,

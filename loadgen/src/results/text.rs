@@ -149,9 +149,9 @@ fn write_replay(json: &Value, text: &mut String) {
         let _ = writeln!(text, "{name}: {differing} of {compared} outcomes differ");
     }
 
-    let fields =
-        ["differing_percent", "conditional_differing_percent", "events", "recorded_events"];
-    let [all, conditional, events, recorded_events] = format_cells(replay, fields);
+    let percents = ["differing_percent", "conditional_differing_percent"];
+    let [all, conditional] = percents.map(|field| format_metric(&replay[field]));
+    let [events, recorded_events] = format_cells(replay, ["events", "recorded_events"]);
     let _ = writeln!(
         text,
         "outcomes that differ from the recording: {all} %, and {conditional} % of the conditional \

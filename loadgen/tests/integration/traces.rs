@@ -289,3 +289,34 @@ fn each_mistake_has_a_clear_error() {
     assert!(!dir.path().join("new").exists());
     assert_output(&loadgen_in(dir.path(), "describe short --secs 1"), 0, &["hot prefixes"]);
 }
+
+#[test]
+fn a_suite_replays_a_trace_whose_pauses_are_no_gaps() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::create_dir(dir.path().join("suites")).unwrap();
+    let fixture = Fixture::start();
+    let args = format!("suites/t.trace --target etcd --servers {}", fixture.address("etcd"));
+    let recorder = Recorder::start(dir.path(), &args);
+
+    let mut client =
+        testkit::etcd::EtcdClient::connect(recorder.address.parse().unwrap(), None).unwrap();
+    client.put(b"key", b"value").unwrap();
+    std::thread::sleep(std::time::Duration::from_secs(2));
+    client.put(b"key", b"value").unwrap();
+    recorder.stop();
+
+    let suite = r#"title = "t"
+        rounds = 1
+        systems = [{ name = "null", base = "null", protocol = "etcd" }]
+        workloads = [{ name = "w", flags = "--trace t.trace" }]"#;
+    fs::write(dir.path().join("suites/suite.toml"), suite).unwrap();
+    assert_output(
+        &loadgen_in(dir.path(), "suite suites/suite.toml --results out --first-port 26510"),
+        0,
+        &[],
+    );
+
+    let result = fs::read(dir.path().join("out/runs/w/null/1/result.json")).unwrap();
+    let result: Value = serde_json::from_slice(&result).unwrap();
+    assert!(result["ops"] == 2 && result["max_gap_ms"].as_f64() < Some(1900.0), "{result}");
+}

@@ -144,7 +144,7 @@ impl Summary {
         let new_kind =
             || Kind { count: 0, response_count: 0, negative_count: 0, latency: histogram() };
         self.kinds.entry(name).or_insert_with(new_kind).count += 1;
-        self.write_count += u64::from(matches!(class, Class::Write | Class::ConditionalWrite));
+        self.write_count += u64::from(class.is_write());
         if !matches!(class, Class::OneWay | Class::Skipped) {
             self.pending.insert(id, (name, self.time_us));
         }

@@ -80,6 +80,8 @@ pub struct Player<'a> {
     /// When the backlog has last stopped the reading.
     paused_at: u64,
     finished_at: u64,
+    unfinished_write_count: usize,
+    has_last_write_failed: bool,
     setup_error: Option<String>,
 }
 
@@ -121,6 +123,8 @@ impl<'a> Player<'a> {
             backlog_bytes: 0,
             paused_at: 0,
             finished_at: run.clock.now(),
+            unfinished_write_count: 0,
+            has_last_write_failed: false,
             setup_error: None,
         })
     }
@@ -187,6 +191,13 @@ impl<'a> Player<'a> {
         if now >= self.next_sweep_at {
             self.next_sweep_at = now + SWEEP_INTERVAL;
             self.sweep_links(now);
+        }
+
+        if self.unfinished_write_count == 0
+            && !self.has_last_write_failed
+            && !self.copies.is_empty()
+        {
+            self.recorder.on_idle(now);
         }
 
         let read_at = self.read_due_records(now)?;

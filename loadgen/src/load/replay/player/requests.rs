@@ -121,6 +121,7 @@ impl Player<'_> {
         };
         // Long polls wait for later requests, so they must not keep those from being read.
         self.backlog_bytes += if class == Class::LongPoll { 0 } else { request.size_bytes() };
+        self.unfinished_write_count += usize::from(class.is_write());
         self.requests.insert(tag, request);
         self.enqueue(link, tag);
     }
@@ -153,8 +154,14 @@ impl Player<'_> {
         let waiting_links = std::mem::take(&mut request.waiting_links);
         let is_settled = request.recorded.is_some();
 
+        let has_failed = self.failure_of(&self.requests[&tag]).is_some();
+        if self.requests[&tag].class.is_write() {
+            self.unfinished_write_count -= 1;
+            self.has_last_write_failed = has_failed;
+        }
+
         // Whether a failure counts as an error depends on the recorded response.
-        if self.failure_of(&self.requests[&tag]).is_none() {
+        if !has_failed {
             self.measure(tag, Verdict::Ok);
         }
         if is_settled {
