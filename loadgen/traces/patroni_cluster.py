@@ -1,11 +1,10 @@
-"""Patroni with three PostgreSQL servers. It registers them as services, and Prometheus finds its
-targets there. The script changes the cluster's settings, and switches the primary over."""
+"""Patroni with three PostgreSQL servers. The script changes the cluster's settings, and switches
+the primary over."""
 
 import json
 import os
 
 import packages
-import prometheus
 from harness import Product
 from world import http, until
 
@@ -15,14 +14,17 @@ AS_USER = ["unshare", "--map-user=1000", "--map-group=1000"] if os.getuid() == 0
 
 
 def start_member(world, name, consul):
-    python = packages.python(f"patroni-consul-{VERSION}", f"patroni[consul]=={VERSION}", "psycopg[binary]")
+    requirements = [f"patroni[consul]=={VERSION}", "psycopg[binary]"]
+    python = packages.python(f"patroni-consul-{VERSION}", *requirements)
     api, database = (f"127.0.0.1:{world.port()}" for _ in range(2))
+    cluster = {"ttl": 20, "loop_wait": 3, "retry_timeout": 5, "synchronous_mode": True}
+    user = {"username": "postgres"}
     settings = {
         "scope": "db",
         "name": name,
         "restapi": {"listen": api, "connect_address": api},
-        "consul": {"host": consul, "register_service": True},
-        "bootstrap": {"dcs": {"ttl": 20, "loop_wait": 1, "retry_timeout": 5, "synchronous_mode": True}},
+        "consul": {"host": consul},
+        "bootstrap": {"dcs": cluster},
         "postgresql": {
             "listen": database,
             "connect_address": database,
@@ -30,7 +32,7 @@ def start_member(world, name, consul):
             "bin_dir": str(packages.conda("postgresql-17", "postgresql=17")),
             "pgpass": str(world.directory / f"{name}.pgpass"),
             "parameters": {"unix_socket_directories": ""},
-            "authentication": {"superuser": {"username": "postgres"}, "replication": {"username": "postgres"}},
+            "authentication": {"superuser": user, "replication": user},
         },
     }
     path = world.file(f"{name}.yml", json.dumps(settings))
@@ -41,7 +43,6 @@ def start_member(world, name, consul):
 def start(world):
     addresses = enumerate(world.addresses("consul"))
     url = [start_member(world, f"pg-{number}", address) for number, address in addresses][0]
-    prometheus.spawn(world, "db")
 
     def roles():
         members = json.loads(http(f"{url}/cluster"))["members"]

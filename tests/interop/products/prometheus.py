@@ -10,16 +10,15 @@ from world import http, until
 VERSION = "2.34.0"  # From conda-forge. Debian 12 builds its Prometheus without consul_sd_configs.
 
 
-def spawn(world, service):
-    """Starts a Prometheus that scrapes the instances of the service, and returns its port."""
+def start(world):
     program, port = (
         packages.conda(f"prometheus-{VERSION}", f"prometheus={VERSION}") / "prometheus",
         world.port(),
     )
-    discovery = {"server": world.consul_address(), "services": [service], "refresh_interval": "1s"}
+    discovery = {"server": world.consul_address(), "services": ["web"], "refresh_interval": "1s"}
     labels = [{"source_labels": ["__meta_consul_service_id"], "target_label": "instance"}]
     job = {
-        "job_name": service,
+        "job_name": "web",
         "scrape_interval": "5s",
         "consul_sd_configs": [discovery],
         "relabel_configs": labels,
@@ -31,11 +30,6 @@ def spawn(world, service):
         f"--config.file={configuration}",
         f"--web.listen-address=127.0.0.1:{port}",
     )
-    return port
-
-
-def start(world):
-    port = spawn(world, "web")
 
     def targets():
         active = json.loads(http(f"http://127.0.0.1:{port}/api/v1/targets"))["data"][
