@@ -277,7 +277,7 @@ impl Job {
             Job::ServiceDiscovery => 10.0,
             Job::WatchLatency => 100.0,
             Job::EtcdFailover => 200.0,
-            Job::Neighbour(_) => 400.0,
+            Job::Neighbour(_) | Job::Surge => 400.0,
             Job::SessionExpiry | Job::LeaseExpiry | Job::LeaseExpiryLarge => 1000.0,
             _ => return None,
         };

@@ -91,6 +91,7 @@ impl Schedule {
 
     /// The time between two operations at `rate`, for a scripted workload.
     pub fn interval(&self) -> u64 {
+        assert!(self.rate > 0.0, "`Job::rates` has no rate for this job");
         (1e9 / self.rate) as u64
     }
 
