@@ -196,6 +196,13 @@ impl Plan {
         if self.clients.depth() > 1 && !job.can_share_connections(self.protocol()) {
             bail!("--connections applies only to etcd watches and leases, and to Consul checks");
         }
+        let is_remote = self.servers.addresses().iter().any(|server| !server.ip().is_loopback());
+        if job.needs_second_address() && is_remote && self.clients.second_address().is_loopback() {
+            bail!(
+                "the clients of this workload connect from two addresses; give the load host \
+                 another one, and pass it as --second-address"
+            );
+        }
         if let Some(reason) = job.unsupported_reason(self.protocol()) {
             bail!(reason);
         }

@@ -294,10 +294,13 @@ impl Job {
         Some((default_rate, 100_000.0))
     }
 
-    /// Whether the job controls the servers, or needs them on its own machine.
+    /// Whether the job controls the servers.
     pub fn needs_coordinator(self) -> bool {
-        use Job::{Heavy, Neighbour, ReconnectStorm, Restart, Shared, Surge};
-        matches!(self, Restart | ReconnectStorm | Neighbour(_) | Heavy(_) | Shared(_) | Surge)
+        matches!(self, Job::Restart | Job::ReconnectStorm)
+    }
+
+    pub fn needs_second_address(self) -> bool {
+        matches!(self, Job::Neighbour(_) | Job::Shared(_) | Job::Surge)
     }
 
     fn needs_etcd_leases(self) -> bool {

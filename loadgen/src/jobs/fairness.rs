@@ -1,13 +1,12 @@
 //! Measures how servers share their capacity between clients.
 //!
-//! A server tells clients apart by their addresses, so some connections come from a second loopback
-//! address. The servers must therefore run on this machine.
+//! A server tells clients apart by their addresses, so some connections come from a second address
+//! of the load host.
 
 mod heavy;
 mod light;
 mod surge;
 
-use std::net::{IpAddr, Ipv4Addr};
 use std::thread;
 
 use heavy::{Dataset, HeavyClient};
@@ -22,8 +21,6 @@ use crate::load::record::OpStats;
 use crate::plan::Plan;
 use crate::results::metrics::{Metrics, round};
 use crate::types::HeavyLoad;
-
-const OTHER_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2));
 
 /// The time after a change of the load in which nothing is measured.
 const RAMP_TIME: u64 = SECOND / 2;
@@ -121,7 +118,7 @@ pub fn run_shares<T: ClientProtocol>(plan: &Plan, load: HeavyLoad) -> Result<Job
         client.run(duration)
     };
     let (narrow, wide) = thread::scope(|scope| {
-        let narrow = scope.spawn(|| run(1, Some(OTHER_ADDRESS), 32));
+        let narrow = scope.spawn(|| run(1, Some(plan.clients().second_address()), 32));
         let wide = run(plan.clients().conns(), None, 1);
         (narrow.join().expect("a client does not panic"), wide)
     });

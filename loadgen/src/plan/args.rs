@@ -1,5 +1,6 @@
 //! The command-line flags from which a `Plan` is built.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
@@ -151,6 +152,9 @@ pub struct LoadArgs {
     /// Number of connections that the clients share (etcd: watches and leases)
     #[arg(long, value_name = "N", requires = "workload")]
     pub connections: Option<usize>,
+    /// Another address of the load host, for the workloads on fairness [default: 127.0.0.2]
+    #[arg(long, value_name = "IP", requires = "workload")]
+    pub second_address: Option<IpAddr>,
     /// Which servers the clients connect to
     #[arg(long, value_enum)]
     pub spread: Option<ServerSelection>,

@@ -1,5 +1,6 @@
 //! The clients of a run: their connections, and the threads, processes and hosts that serve them.
 
+use std::net::{IpAddr, Ipv4Addr};
 use std::ops::Range;
 
 use anyhow::{Result, bail, ensure};
@@ -23,6 +24,8 @@ pub struct Clients {
     procs: usize,
     #[serde(skip)]
     hosts: LoadHosts,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    second_address: Option<IpAddr>,
     realtime: bool,
     busy_poll_us: u32,
     timeout_ms: u64,
@@ -56,6 +59,7 @@ impl Clients {
             threads,
             procs,
             hosts,
+            second_address: args.second_address,
             realtime: args.realtime,
             busy_poll_us: args.busy_poll_us,
             timeout_ms: args.timeout_ms,
@@ -103,6 +107,11 @@ impl Clients {
 
     pub fn hosts(&self) -> &LoadHosts {
         &self.hosts
+    }
+
+    /// The local address of clients that a server must tell apart from the others.
+    pub fn second_address(&self) -> IpAddr {
+        self.second_address.unwrap_or(Ipv4Addr::new(127, 0, 0, 2).into())
     }
 
     pub fn wants_realtime(&self) -> bool {

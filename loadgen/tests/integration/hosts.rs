@@ -121,3 +121,21 @@ fn the_pods_of_a_printed_job_give_one_result() {
     );
     assert!(outputs[1..].iter().all(|output| output.status.success()));
 }
+
+#[test]
+#[ignore = "needs root"]
+fn traces_and_neighbours_run_on_load_hosts() {
+    let trace = concat!(env!("CARGO_MANIFEST_DIR"), "/traces/kubernetes.trace");
+    let run = "$0 run --json --inventory /run/lab/inventory.toml --system quorate-etcd";
+    let result = json(&in_lab(&format!("{run} --trace {trace} --secs 2 --copies 3")));
+    let has_sent = |worker: &serde_json::Value| worker["sends"].as_u64() > Some(0);
+    assert_eq!(result["workers"].as_array().unwrap().iter().filter(|w| has_sent(w)).count(), 3);
+
+    let output = in_lab(&format!(
+        r#"neighbour="{run} --workload neighbour-flood --clients 1 --secs 1"
+        $neighbour
+        ssh -F /run/lab/ssh load-1 ip address add 10.77.0.200/24 dev eth0
+        $neighbour --second-address 10.77.0.200"#
+    ));
+    assert_output(&output, 0, &["pass it as --second-address", r#""load_host":"load-1""#]);
+}

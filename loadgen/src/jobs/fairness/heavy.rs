@@ -34,12 +34,6 @@ impl Dataset<'_> {
         plan: &Plan,
         load: HeavyLoad,
     ) -> Result<Dataset<'_>, RunError> {
-        if plan.servers().addresses().iter().any(|server| !server.ip().is_loopback()) {
-            let reason = "this workload needs servers at loopback addresses, because its clients \
-                          connect from two such addresses";
-            return Err(RunError::Prepare(reason.into()));
-        }
-
         let mut ctx = JobContext::<T>::connect(plan, SESSION_MS)?;
         let root = ctx.create_root()?;
         let [light_key, heavy_key, folder] =

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
+use super::RAMP_TIME;
 use super::heavy::Dataset;
-use super::{OTHER_ADDRESS, RAMP_TIME};
 use crate::hosts::raise_priority;
 use crate::jobs::context::{JobContext, SESSION_MS};
 use crate::load::error::RunError;
@@ -35,7 +35,7 @@ impl<'a, T: ClientProtocol> LightClients<'a, T> {
     pub fn connect(dataset: &'a Dataset<'_>) -> Result<LightClients<'a, T>, RunError> {
         let mut ctx = JobContext::new(dataset.plan, SESSION_MS)?;
         let server_count = dataset.plan.servers().addresses().len();
-        for source in [None, Some(OTHER_ADDRESS)] {
+        for source in [None, Some(dataset.plan.clients().second_address())] {
             ctx.pool.source = source;
             ctx.connect_clients(server_count)?;
         }
