@@ -67,12 +67,13 @@ impl Poll {
         flags.set(epoll::EventFlags::IN, new.read);
         flags.set(epoll::EventFlags::OUT, new.write);
 
-        Ok(match (old == Interest::default(), flags.is_empty()) {
+        match (old == Interest::default(), flags.is_empty()) {
             _ if old == new => {}
             (true, _) => epoll::add(&self.epoll, socket, data, flags)?,
             (_, true) => epoll::delete(&self.epoll, socket)?,
             _ => epoll::modify(&self.epoll, socket, data, flags)?,
-        })
+        }
+        Ok(())
     }
 
     /// Changes the socket's registration so that only hang-ups and errors are reported.
