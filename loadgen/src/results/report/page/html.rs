@@ -173,11 +173,13 @@ fn verdict(finding: &Finding) -> (String, String) {
                 factor.map_or(String::new(), |factor| format!(", by a factor of {factor}"));
 
             let mut certainty = certainty(&beaten[0]);
+            let mut verdict = format!("**{}**{factor}", best.system());
             if !level.is_empty() {
+                verdict = format!("**{}**, but not against all", best.system());
                 let names = list(level.iter().map(|duel| duel.rival.system()));
                 certainty += &format!("; not shown to be ahead of {names}");
             }
-            (format!("**{}**{factor}", best.system()), certainty)
+            (verdict, certainty)
         }
     }
 }

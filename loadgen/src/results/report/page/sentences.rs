@@ -106,7 +106,12 @@ fn describe(metric: &Metric, finding: &Finding) -> Option<(String, String)> {
             let closest = beaten[0].rival;
             let owner =
                 if beaten.len() > 1 { format!(" for {}", closest.system()) } else { String::new() };
-            let values = format!("{} against {}{owner}", median(best), median(closest));
+            let mut values = format!("{} against {}{owner}", median(best), median(closest));
+            // Without the closest undecided rival, the lead would look larger than it is.
+            if let Some(Duel { rival, .. }) = level.first() {
+                values += &format!("; undecided against {} for {}", median(rival), rival.system());
+            }
+
             let subject = format!("{} is ahead of {} in", name(best), rivals(beaten, level));
             (subject, format!("{figure} ({values})"))
         }

@@ -143,7 +143,7 @@ fn closed_loops_compare_only_throughput() {
         &["in throughput (900 ops/s against", "only closed loops"],
     );
     testkit::assert_contains(&html, &["--rate N", "--ladder", "--fault kill", "compare --full"]);
-    assert_lacks(&html, &["µs", " MB", "in p99 latency"]);
+    assert_lacks(&html, &["µs", " MB", "p99 latency ("]);
 }
 
 #[test]
@@ -275,6 +275,14 @@ fn a_big_suite_opens_with_a_few_sentences_and_one_table() {
             && rest.contains("fault-39</code>:")
     );
     testkit::assert_contains(&sentences, &["a is ahead of the 5 other systems", "3 ms for b"]);
+}
+
+#[test]
+fn a_lead_names_the_rival_that_it_has_not_beaten() {
+    let results = |workload: &str, position, round| result(workload, position / 2, round);
+    let Text { sentences, html } = render(&["x", "y", "z"], &["closed"], &results);
+    testkit::assert_contains(&sentences, &["300 ops/s; undecided against 900 ops/s for y"]);
+    assert_lacks(&html, &["by a factor"]);
 }
 
 #[test]
