@@ -1,8 +1,9 @@
 //! Generates `index.html`, the page with the answer of one comparison or suite.
 //!
 //! `group` decides what each workload measures and which runs count, and `row` compares the systems
-//! in one figure. `sentences` and `caveats` put the outcome into words, and `html` lays it out. None
-//! of them looks at a system's name, and the order of the systems decides only columns and colours.
+//! in one figure. `sentences` and `caveats` put the outcome into words, and `html` lays it out.
+//! None of them looks at a system's name, and the order of the systems decides only columns and
+//! colours.
 
 mod caveats;
 mod group;

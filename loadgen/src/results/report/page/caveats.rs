@@ -91,14 +91,14 @@ pub fn general(page: &Page) -> Vec<String> {
         ),
         (
             is_suite && page.has(Kind::SameRate) && page.groups().count() > 1,
-            "The workloads of a suite share a cluster unless they set `new_cluster`. The memory may \
-             then include what earlier workloads have left.",
+            "The workloads of a suite share a cluster unless they set `new_cluster`. The memory \
+             may then include what earlier workloads have left.",
         ),
         (
             page.has(Kind::Fault),
-            "A write gap is a time in which no client has a write acknowledged, and a single client \
-             may wait longer. The gap depends on each system's election timeout, and is never \
-             shorter than the interval between the load's writes.",
+            "A write gap is a time in which no client has a write acknowledged, and a single \
+             client may wait longer. The gap depends on each system's election timeout, and is \
+             never shorter than the interval between the load's writes.",
         ),
     ];
     let applicable = conditional_caveats.into_iter().filter(|(applies, _)| *applies);

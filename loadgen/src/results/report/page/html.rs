@@ -67,8 +67,8 @@ fn table<'a>(page: &Page, groups: impl Iterator<Item = (&'a Group<'a>, Vec<Row<'
     let headings: String =
         systems.iter().map(|system| format!("<th scope=\"col\">{}</th>", escape(system))).collect();
     let mut html = format!(
-        "<table class=\"{layout}\">\n<thead><tr><td></td>{headings}<th scope=\"col\">Which is ahead, \
-         and how sure that is</th></tr></thead>\n"
+        "<table class=\"{layout}\">\n<thead><tr><td></td>{headings}<th scope=\"col\">Which is \
+         ahead, and how sure that is</th></tr></thead>\n"
     );
 
     for (group, rows) in &groups {
@@ -199,8 +199,8 @@ fn certainty(Duel { rival, pair_count, factor, .. }: &Duel) -> String {
 
 fn legend(page: &Page) -> String {
     let mut text = format!(
-        "Each value is the median of its rounds, with their range below it. A system is ahead if the \
-         ratios of the rounds show it with 99\u{a0}% confidence, and it leads by more than \
+        "Each value is the median of its rounds, with their range below it. A system is ahead if \
+         the ratios of the rounds show it with 99\u{a0}% confidence, and it leads by more than \
          {TOLERANCE_PERCENT}\u{a0}%. More rounds narrow the intervals. CPU time and disk traffic \
          (the bytes written) are the sums of all servers."
     );
@@ -349,9 +349,9 @@ fn flawed_runs(page: &Page) -> String {
         return String::new();
     }
 
-    let rule = "<p>A run that is invalid, disturbed or interrupted does not count. If a system fell \
-        behind the rate, or had a failed, partial or inconsistent run, none of its rounds of that \
-        workload counts. The curves of the charts show all runs.</p>\n";
+    let rule = "<p>A run that is invalid, disturbed or interrupted does not count. If a system \
+        fell behind the rate, or had a failed, partial or inconsistent run, none of its rounds of \
+        that workload counts. The curves of the charts show all runs.</p>\n";
     let body = rule.to_string() + &bullets("notes", &items);
     match items.len() {
         ..=OPEN_ITEMS_MAX => body,

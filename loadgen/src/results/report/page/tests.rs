@@ -102,9 +102,9 @@ fn the_sentences_state_who_is_ahead_and_what_is_undecided() {
     let expected = [
         "At 1,000 operations per second, x is ahead of y in median latency (1 ms against 3 ms) and \
          p99 latency (2 ms against 6 ms).",
-        "At that rate, x is ahead of y in CPU time per operation (100 µs against 302 µs). y is ahead \
-         of x in memory use per node (20 MB against 60 MB). The runs cannot tell which is ahead in disk \
-         traffic per operation.",
+        "At that rate, x is ahead of y in CPU time per operation (100 µs against 302 µs). y is \
+         ahead of x in memory use per node (20 MB against 60 MB). The runs cannot tell which is \
+         ahead in disk traffic per operation.",
         "Within p99 ≤ 10 ms, x carries 9,000 ops/s and y carries 3,000 ops/s. x is ahead of y.",
         "When the leader is killed, y is ahead of x in longest write gap (200 ms against \
          600 ms).",

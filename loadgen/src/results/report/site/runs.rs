@@ -55,8 +55,8 @@ pub fn figures(folder: &ResultsFolder, name: &str) -> Vec<Figure> {
     figures
 }
 
-/// The latency spectra or the ladder of one workload. They omit the provenance, and draw all systems
-/// alike.
+/// The latency spectra or the ladder of one workload. They omit the provenance, and draw all
+/// systems alike.
 pub fn page_figures(folder: &ResultsFolder, workload: &Workload) -> Vec<Figure> {
     let builder =
         ChartBuilder { folder, provenance: String::new(), style: figure::style_by_position };
