@@ -102,9 +102,9 @@ fn the_sentences_state_who_is_ahead_and_what_is_undecided() {
     let expected = [
         "At 1,000 operations per second, x is ahead of y in median latency (1 ms against 3 ms) and \
          p99 latency (2 ms against 6 ms).",
-        "At that rate, x is ahead of y in CPU time per operation (100 µs against 302 µs). y is ahead \
-         of x in memory use per node (20 MB against 60 MB). The runs cannot tell which is ahead in disk \
-         traffic per operation.",
+        "At that rate, x is ahead of y in CPU time per operation (100 µs against 302 µs). y is \
+         ahead of x in memory use per node (20 MB against 60 MB). The runs cannot tell which is \
+         ahead in disk traffic per operation.",
         "Within p99 ≤ 10 ms, x carries 9,000 ops/s and y carries 3,000 ops/s. x is ahead of y.",
         "When the leader is killed, y is ahead of x in longest write gap (200 ms against \
          600 ms).",
@@ -143,7 +143,7 @@ fn closed_loops_compare_only_throughput() {
         &["in throughput (900 ops/s against", "only closed loops"],
     );
     testkit::assert_contains(&html, &["--rate N", "--ladder", "--fault kill", "compare --full"]);
-    assert_lacks(&html, &["µs", " MB", "in p99 latency"]);
+    assert_lacks(&html, &["µs", " MB", "p99 latency ("]);
 }
 
 #[test]
@@ -275,6 +275,14 @@ fn a_big_suite_opens_with_a_few_sentences_and_one_table() {
             && rest.contains("fault-39</code>:")
     );
     testkit::assert_contains(&sentences, &["a is ahead of the 5 other systems", "3 ms for b"]);
+}
+
+#[test]
+fn a_lead_names_the_rival_that_it_has_not_beaten() {
+    let results = |workload: &str, position, round| result(workload, position / 2, round);
+    let Text { sentences, html } = render(&["x", "y", "z"], &["closed"], &results);
+    testkit::assert_contains(&sentences, &["300 ops/s; undecided against 900 ops/s for y"]);
+    assert_lacks(&html, &["by a factor"]);
 }
 
 #[test]
