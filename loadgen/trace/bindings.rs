@@ -77,6 +77,7 @@ pub struct Bindings {
     /// The live revision at which the replay had reached each recorded one.
     revisions: BTreeMap<u64, u64>,
     revisions_max: usize,
+    newest_live_revision: u64,
 }
 
 impl Bindings {
@@ -90,6 +91,7 @@ impl Bindings {
             versions: RecentMap::new(share(VERSIONS_MAX)),
             revisions: BTreeMap::new(),
             revisions_max: share(REVISIONS_MAX),
+            newest_live_revision: 0,
         }
     }
 
@@ -110,12 +112,19 @@ impl Bindings {
         }
 
         let Some((recorded, live)) = recorded.zip(live) else { return };
+        self.newest_live_revision = self.newest_live_revision.max(live.revision);
         for (name, live_name) in recorded.assigned.iter().zip(&live.assigned) {
             self.aliases.insert(hash_of(&name[..]), live_name[..].into());
         }
         if recorded.revision > 0 && live.revision > 0 {
             self.learn_revision(recorded, live);
         }
+    }
+
+    /// The starting state is written in the order of its keys, not in that of their revisions. So
+    /// each revision from before the recording must stand for the complete state.
+    pub fn end_starting_state(&mut self) {
+        self.revisions = BTreeMap::from([(1, self.newest_live_revision.max(1))]);
     }
 
     fn learn_version(&mut self, side: usize, version: &Version) {
@@ -268,6 +277,21 @@ mod tests {
 
         bindings.learn(Some(&written(Field::Counter, 2, 58)), Some(&Response::default()));
         assert_eq!(bindings.counter(b"k", 58), 0);
+    }
+
+    /// Otherwise a watch would get a part of the starting state as events.
+    #[test]
+    fn a_revision_from_before_the_recording_stands_for_the_whole_starting_state() {
+        let mut bindings = Bindings::new("r", 0, 1);
+        for (recorded, live) in [(900, 2), (40, 3)] {
+            let [recorded, live] =
+                [recorded, live].map(|number| written(Field::Modified, number, number));
+            bindings.learn(Some(&recorded), Some(&live));
+        }
+        assert_eq!(bindings.revision(900), 2);
+
+        bindings.end_starting_state();
+        assert_eq!([40, 900].map(|revision| bindings.revision(revision)), [3, 3]);
     }
 
     #[test]

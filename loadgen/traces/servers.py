@@ -65,7 +65,7 @@ class Servers(World):
         """Patroni and loadgen stop their own children."""
         process = self.processes.pop(name)
         is_parent = name in ("servers", "proxy") or name.startswith("patroni")
-        process.send_signal(signal.SIGINT if is_parent else signal.SIGKILL)
+        process.send_signal(signal.SIGTERM if is_parent else signal.SIGKILL)
         return process.wait()
 
     def nodes(self):

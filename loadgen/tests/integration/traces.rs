@@ -6,10 +6,13 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{ChildStdout, Command, Stdio};
 
+use quorate_codecs::client::GrpcClient;
+use quorate_codecs::etcd::{WatchCreateRequest, WatchRequest, header_revision, rpc};
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 use testkit::certificates::Authority;
+use testkit::etcd::EtcdClient;
 use testkit::{Process, Server, http};
 
 use crate::{LOADGEN, NullServer, assert_output, json, loadgen_in, run};
@@ -166,6 +169,42 @@ fn a_replay_maps_leases_and_gets_the_recorded_events() {
 }
 
 #[test]
+fn a_watch_gets_no_events_for_the_starting_state() {
+    let fixture = Fixture::start();
+    let connect = |address: &str| EtcdClient::connect(address.parse().unwrap(), None).unwrap();
+    let mut client = connect(&fixture.address("etcd"));
+    for number in (0..20).rev() {
+        client.put(format!("key/{number:02}").as_bytes(), b"value").unwrap();
+    }
+
+    let args = format!("trace --target etcd --servers {}", fixture.address("etcd"));
+    let recorder = Recorder::start(fixture.dir.path(), &args);
+    let mut client = connect(&recorder.address);
+    let list = client.call(rpc::RANGE.path, b"\x0a\x01k").unwrap();
+
+    let create = WatchCreateRequest {
+        key: "key/".into(),
+        range_end: "key0".into(),
+        start_revision: header_revision(&list) + 1,
+        ..Default::default()
+    };
+    let (path, watch) =
+        rpc::WATCH.encode(&WatchRequest { create: Some(create), ..Default::default() });
+    let mut grpc = GrpcClient::default();
+    let mut bytes = grpc.connect();
+    grpc.call(&mut bytes, path, &watch);
+    let mut watcher = TcpStream::connect(&recorder.address).unwrap();
+    watcher.write_all(&bytes).unwrap();
+
+    for _ in 0..5 {
+        client.put(b"other", b"value").unwrap();
+    }
+    recorder.stop();
+    let result = assert_same_outcomes(&fixture.replay("etcd", ""), &["watch"]);
+    assert_eq!(result["replay"]["events"], 0);
+}
+
+#[test]
 fn a_replay_maps_sessions_and_leaves_other_data_alone() {
     let fixture = Fixture::start();
     fixture.consul("PUT /v1/agent/service/register", r#"{"Name": "web", "Check": {"TTL": "1h"}}"#);
@@ -298,8 +337,7 @@ fn a_suite_replays_a_trace_whose_pauses_are_no_gaps() {
     let args = format!("suites/t.trace --target etcd --servers {}", fixture.address("etcd"));
     let recorder = Recorder::start(dir.path(), &args);
 
-    let mut client =
-        testkit::etcd::EtcdClient::connect(recorder.address.parse().unwrap(), None).unwrap();
+    let mut client = EtcdClient::connect(recorder.address.parse().unwrap(), None).unwrap();
     client.put(b"key", b"value").unwrap();
     std::thread::sleep(std::time::Duration::from_secs(2));
     client.put(b"key", b"value").unwrap();

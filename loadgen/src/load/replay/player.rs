@@ -146,6 +146,8 @@ impl<'a> Player<'a> {
             };
             return Err(RunError::Prepare(format!("cannot build the starting state: {reason}")));
         }
+
+        self.copies.iter_mut().for_each(|copy| copy.bindings.end_starting_state());
         Ok(self)
     }
 

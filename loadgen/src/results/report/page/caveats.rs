@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::group::{Group, Kind};
+use super::group::{Flaw, Group, Kind};
 use super::row::Row;
 use super::{Page, count, list};
 use crate::results::report::tables::{self, format_number};
@@ -69,6 +69,8 @@ pub fn general(page: &Page) -> Vec<String> {
 
     let entries = || page.groups().flat_map(|group| &group.entries);
     let has_few_rounds = entries().any(|entry| (1..PAIRS_MIN).contains(&entry.counted_runs.len()));
+    let has_late_runs =
+        entries().flat_map(|entry| &entry.flaws).any(|(flaw, _)| *flaw == Flaw::Late);
     let is_client_bound = entries().any(|entry| tables::cell_flags(entry.cell).contains('c'));
     let is_one_machine = page.folder.env["machines"].as_u64().is_none_or(|count| count < 2);
     let is_suite = page.folder.path.join("suite.toml").exists();
@@ -78,6 +80,13 @@ pub fn general(page: &Page) -> Vec<String> {
             has_few_rounds,
             "Some figures have fewer than three rounds that count, which is too few for a verdict. \
              Raise `--pairs`, or `rounds` in a suite.",
+        ),
+        (
+            has_late_runs,
+            "In the runs marked late, the client sent more than 0.1\u{a0}% of its requests over \
+             1\u{a0}ms late. Such a run counts for the p99 if that share is at most 1\u{a0}%, for the \
+             median up to 5\u{a0}%, and for the other figures up to 25\u{a0}%. Its ladder is a lower \
+             bound. `--realtime` or `--hosts` avoid late sends.",
         ),
         (
             is_client_bound,

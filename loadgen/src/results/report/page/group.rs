@@ -8,6 +8,9 @@ use crate::results::report::tables::format_number;
 /// A higher p99 before a fault shows that requests were already queueing.
 const P99_BEFORE_FAULT_US_MAX: f64 = 500_000.0;
 
+/// With more late sends, the servers saw another load than the planned one.
+pub const LATE_PERCENT_MAX: f64 = 25.0;
+
 /// What a workload can show. The table has this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
@@ -31,6 +34,8 @@ pub enum Flaw {
     Interrupted,
     Invalid,
     Disturbed,
+    /// The run is invalid only for late sends. It counts for the figures that these cannot move.
+    Late,
 }
 
 impl Flaw {
@@ -43,6 +48,7 @@ impl Flaw {
             Flaw::Interrupted => "interrupted",
             Flaw::Invalid => "invalid",
             Flaw::Disturbed => "disturbed",
+            Flaw::Late => "late",
         }
     }
 
@@ -71,10 +77,19 @@ impl Flaw {
         // kept up until the fault.
         let kept_up = run.metric("p99_before_us").is_some_and(|us| us <= P99_BEFORE_FAULT_US_MAX);
         reason(Flaw::Partial, "/partial/0")
-            .or(reason(Flaw::Invalid, "/invalid/0"))
+            .or(reason(Flaw::Invalid, "/invalid/0").filter(|_| !is_only_late(run)))
             .or(reason(Flaw::Behind, "/behind/0").filter(|_| !kept_up))
             .or(reason(Flaw::Disturbed, "/machine/disturbed"))
+            .or(reason(Flaw::Late, "/invalid/0"))
     }
+}
+
+/// A ladder's step that has met the objective in spite of late sends proves a lower bound.
+fn is_only_late(run: &Run) -> bool {
+    let mut reasons = run.result["invalid"].as_array().into_iter().flatten();
+    let is_late = |reason: &Value| reason.as_str().is_some_and(|text| text.contains(" late"));
+    let has_few = run.metric("late_percent").is_some_and(|percent| percent <= LATE_PERCENT_MAX);
+    has_few && reasons.all(is_late) || run.metric("within_per_s").is_some()
 }
 
 /// The rounds of one system.
@@ -93,7 +108,8 @@ impl<'a> Entry<'a> {
         flaws.sort_by_key(|(flaw, _)| *flaw);
 
         let is_disqualified = flaws.iter().any(|(flaw, _)| flaw.disqualifies());
-        let counts = |run: &&Run| !is_disqualified && Flaw::of(run).is_none();
+        let is_sound = |run: &Run| Flaw::of(run).is_none_or(|(flaw, _)| flaw == Flaw::Late);
+        let counts = |run: &&Run| !is_disqualified && is_sound(run);
         Entry { cell, flaws, counted_runs: cell.rounds().filter(counts).collect() }
     }
 

@@ -118,11 +118,11 @@ fn table_row(page: &Page, group: &Group, row: &Row, systems: &[&str]) -> String 
                 (if is_best { "best" } else { "plain" }, bar + &value(row, sample))
             }
         };
+        let flaws = flaws(entry, row.sample(system));
         let system = escape(system);
         let _ = write!(
             html,
-            "<td class=\"value {class}\" data-system=\"{system}\">{value}{}</td>",
-            flaws(entry)
+            "<td class=\"value {class}\" data-system=\"{system}\">{value}{flaws}</td>"
         );
     }
 
@@ -150,12 +150,18 @@ fn value(row: &Row, sample @ Sample { summary, values, .. }: &Sample) -> String 
     format!("<span>{}</span> <small>{range}{rounds}</small>", sample.format_median(&row.metric))
 }
 
-fn flaws(entry: &Entry) -> String {
-    match entry.counted_runs.len() {
-        _ if entry.flaws.is_empty() => String::new(),
-        0 => format!(" <mark>does not count: {}</mark>", entry.describe_flaws()),
-        _ => format!(" <mark>without {}</mark>", entry.describe_flaws()),
-    }
+fn flaws(entry: &Entry, sample: Option<&Sample>) -> String {
+    let flaws = entry.describe_flaws();
+    let counted = sample.filter(|sample| sample.counts()).map(|sample| sample.values.len());
+
+    let text = match counted.map(|count| entry.round_count() - count) {
+        _ if entry.flaws.is_empty() => return String::new(),
+        None => format!("does not count: {flaws}"),
+        Some(0) => flaws,
+        Some(omitted) if omitted == entry.flaws.len() => format!("without {flaws}"),
+        Some(omitted) => format!("{flaws}; without {omitted}"),
+    };
+    format!(" <mark>{text}</mark>")
 }
 
 /// Returns the verdict of a row, and how sure it is.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::group::{Entry, Group, Kind};
+use super::group::{Entry, Group, Kind, LATE_PERCENT_MAX};
 use crate::results::report::folder::{Run, Summary};
 use crate::results::report::tables::format_number;
 use crate::results::verdict::{PAIRS_MIN, Ratio, TOLERANCE_PERCENT, Verdict};
@@ -21,6 +21,8 @@ pub struct Metric {
     pub is_detail: bool,
     /// The reason why the figure is shown, but not compared.
     obstacle: Option<&'static str>,
+    /// A larger share of late sends could move the figure.
+    late_percent_max: f64,
 }
 
 impl Metric {
@@ -33,11 +35,17 @@ impl Metric {
             is_higher_better: false,
             is_detail: false,
             obstacle: None,
+            late_percent_max: LATE_PERCENT_MAX,
         }
     }
 
     fn latency(field: &str, name: &str) -> Metric {
-        Metric { divisor: 1e3, ..Metric::new(field, name, "ms") }
+        let late_percent_max = match field.rsplit('/').next() {
+            Some("p50_us") => 5.0,
+            Some("p999_us") => 0.1,
+            _ => 1.0,
+        };
+        Metric { divisor: 1e3, late_percent_max, ..Metric::new(field, name, "ms") }
     }
 
     fn rate(field: &str, name: &str, unit: &'static str) -> Metric {
@@ -129,22 +137,32 @@ pub struct Sample<'a> {
     /// The value of each round that counts. If none counts, those of all rounds.
     pub values: Vec<(&'a str, f64)>,
     pub summary: Summary,
-    /// Whether a ladder has ended before it reached the system's limit.
+    /// Whether a ladder may have ended before it reached the system's limit.
     is_lower_bound: bool,
+    counts: bool,
 }
 
 impl<'a> Sample<'a> {
     fn new(entry: &'a Entry<'a>, metric: &Metric) -> Option<Sample<'a>> {
-        let runs = match &entry.counted_runs[..] {
-            [] => entry.cell.rounds().collect(),
-            runs => runs.to_vec(),
+        let is_invalid = |run: &Run| run.result["invalid"][0].is_string();
+        let is_too_late = |run: &Run| {
+            is_invalid(run) && run.metric("late_percent") > Some(metric.late_percent_max)
         };
-        let is_lower_bound = runs.iter().any(|run| run.result["is_lower_bound"] == true);
+
+        let mut runs = entry.counted_runs.clone();
+        runs.retain(|run| !is_too_late(run));
+        let counts = !runs.is_empty();
+        if !counts {
+            runs.extend(entry.cell.rounds());
+        }
+
+        let is_cut_short = |run: &&Run| run.result["is_lower_bound"] == true || is_invalid(run);
+        let is_lower_bound = metric.is_ladder_rate() && runs.iter().any(is_cut_short);
         let value_of = |run: &'a Run| Some((run.round.as_str(), metric.value(run)?));
         let values = Vec::from_iter(runs.into_iter().filter_map(value_of));
 
         let summary = Summary::from_values(&Vec::from_iter(values.iter().map(|pair| pair.1)))?;
-        Some(Sample { entry, values, summary, is_lower_bound })
+        Some(Sample { entry, values, summary, is_lower_bound, counts })
     }
 
     pub fn system(&self) -> &'a str {
@@ -158,7 +176,7 @@ impl<'a> Sample<'a> {
     }
 
     pub fn counts(&self) -> bool {
-        !self.entry.counted_runs.is_empty()
+        self.counts
     }
 }
 
@@ -276,7 +294,9 @@ impl<'a> Row<'a> {
         };
 
         if rivals.iter().any(|rival| rival.is_lower_bound) {
-            return Finding::NotCompared("the ladder ended before it reached the limits");
+            return Finding::NotCompared(
+                "the client may have ended the ladder before the servers did",
+            );
         }
 
         let is_higher_better = self.metric.is_higher_better;

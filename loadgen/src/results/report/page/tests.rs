@@ -315,3 +315,30 @@ fn odd_results_give_a_page() {
         assert_lacks(&render(&["é", "y"], &["ü"], &|_, _, _| result.clone()).html, &["NaN"]);
     }
 }
+
+#[test]
+fn late_sends_exclude_only_the_figures_that_they_can_move() {
+    let with_late_sends = |workload, percent: f64| {
+        let make_late = |result: &mut Value, _, _| {
+            result["invalid"] = json!(["some sends were more than 1 ms late"]);
+            result["late_percent"] = json!(percent);
+        };
+        render_changed(workload, make_late).sentences
+    };
+
+    for (percent, expected) in [
+        (0.9, [true; 3]),
+        (2.0, [false, true, true]),
+        (9.0, [false, false, true]),
+        (30.0, [false; 3]),
+    ] {
+        let sentences = with_late_sends("steady", percent);
+        let found =
+            ["p99 latency", "median latency", "CPU time"].map(|name| sentences.contains(name));
+        assert_eq!(found, expected, "{sentences}");
+    }
+
+    let sentences = with_late_sends("ladder", 0.0);
+    testkit::assert_contains(&sentences, &["x carries at least 9,000 ops/s"]);
+    assert_lacks(&sentences, &["ahead"]);
+}
