@@ -15,6 +15,9 @@ const REVISIONS_MAX: usize = 500_000;
 /// What each copy remembers at least.
 const ENTRIES_MIN: usize = 2_000;
 
+/// A client may know of this many writes that no response in the trace has shown yet.
+const UNSEEN_WRITES_MAX: u64 = 1_000_000;
+
 pub(crate) fn hash_of(value: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);
@@ -78,6 +81,8 @@ pub struct Bindings {
     revisions: BTreeMap<u64, u64>,
     revisions_max: usize,
     newest_live_revision: u64,
+    /// The highest revision or index in any recorded response.
+    newest_recorded_position: u64,
 }
 
 impl Bindings {
@@ -92,6 +97,7 @@ impl Bindings {
             revisions: BTreeMap::new(),
             revisions_max: share(REVISIONS_MAX),
             newest_live_revision: 0,
+            newest_recorded_position: 0,
         }
     }
 
@@ -108,6 +114,7 @@ impl Bindings {
             }
         }
         for version in recorded.iter().flat_map(|response| &response.versions) {
+            self.newest_recorded_position = self.newest_recorded_position.max(version.order);
             self.forget_if_equal(version);
         }
 
@@ -212,15 +219,23 @@ impl Bindings {
         number.saturating_add(live).checked_sub(recorded).unwrap_or(i32::MAX as u64)
     }
 
-    /// Translates a position in the history. A current one stays current, and a stale one stale.
+    /// Translates a position in the history. A current one stays current, a stale one stale, and
+    /// one that the server has never reached stays out of reach.
     pub(crate) fn position(&self, name: &[u8], field: Field, number: u64) -> u64 {
         match self.latest(name, field) {
             _ if number == 0 => 0,
+            Some([recorded, _]) if recorded > 0 && number > self.reachable_position() => {
+                i64::MAX as u64
+            }
             Some([recorded, live]) if recorded > 0 => {
                 live.saturating_sub(recorded.saturating_sub(number)).max(1)
             }
             _ => self.revision(number),
         }
+    }
+
+    fn reachable_position(&self) -> u64 {
+        self.newest_recorded_position.saturating_add(UNSEEN_WRITES_MAX)
     }
 
     /// Translates a revision of the whole store. The result is 0 only for 0.
@@ -266,6 +281,9 @@ mod tests {
 
         let position = |number| bindings.position(b"k", Field::Modified, number);
         assert_eq!([900, 899, 5, 0].map(position), [20, 19, 1, 0]);
+
+        // A client can ask for the current revision with one that cannot match.
+        assert_eq!([901, u32::MAX.into()].map(position), [20, i64::MAX as u64]);
     }
 
     #[test]

@@ -128,6 +128,22 @@ fn conditional_writes_keep_their_outcomes_at_any_speed() {
     });
 }
 
+/// The workload learns revisions from deletes that must fail, and it cancels watches.
+#[test]
+fn a_workload_file_replays_with_its_outcomes() {
+    let fixture = Fixture::start();
+    let path = fixture.dir.path().join("workload.toml");
+    let workload = r#"keys.a.count = 5
+        groups = [
+          { clients = 1, rate = 50, operations = [{ op = "update" }] },
+          { clients = 1, rate = 50, operations = [{ op = "list", then_watch = true }] },
+        ]"#;
+    fs::write(&path, workload).unwrap();
+
+    fixture.record("etcd", &[&format!("--workload {}", path.display())]);
+    assert_same_outcomes(&fixture.replay("etcd", "--speed 100"), &["txn-if", "list", "watch"]);
+}
+
 #[test]
 fn a_replay_maps_sequential_names_and_removes_its_znodes() {
     let fixture = Fixture::start();

@@ -97,7 +97,8 @@ impl Client for EtcdClient {
     fn prepare(&mut self, request: &record::Request, _out: &mut Vec<u8>) -> bool {
         let record::Request::Etcd(request) = request else { return true };
         match (request, self.live_stream(request)) {
-            (Request::EndStream { .. }, stream) => {
+            // A client learns the id of a watch from the response.
+            (Request::EndStream { .. } | Request::CancelWatch { .. }, stream) => {
                 !stream.is_some_and(|stream| self.calls.awaits_reply(stream))
             }
             (_, Some(_)) => true,
