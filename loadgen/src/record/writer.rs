@@ -84,8 +84,13 @@ impl Writer {
     pub fn start<S: Storage>(file: TraceFile<S>) -> Writer {
         let (queue, messages) = sync_channel(QUEUE_LEN);
         let dropped_count = Arc::new(AtomicU64::new(0));
-        let mut disk =
-            Disk { file, last_time_us: 0, gap_len: 0, dropped_count: dropped_count.clone() };
+        let mut disk = Disk {
+            file,
+            last_time_us: 0,
+            gap_len: 0,
+            was_too_slow: false,
+            dropped_count: dropped_count.clone(),
+        };
 
         let thread = thread::spawn(move || {
             loop {
@@ -125,13 +130,14 @@ struct Disk<S> {
     last_time_us: u64,
     /// The number of records that are missing after the last block of the file.
     gap_len: u64,
+    was_too_slow: bool,
     dropped_count: Arc<AtomicU64>,
 }
 
 impl<S: Storage> Disk<S> {
     fn write(&mut self, block: &Block, dropped_count: u64) {
-        if dropped_count > 0 {
-            eprintln!("loadgen: the disk is too slow; {dropped_count} records were dropped");
+        if dropped_count > 0 && !std::mem::replace(&mut self.was_too_slow, true) {
+            eprintln!("loadgen: dropping records, because the trace cannot be written fast enough");
         }
         let was_writing = self.gap_len == 0;
         self.gap_len += dropped_count;
