@@ -6,8 +6,11 @@ use loadgen_trace::{Class, Received, Reply};
 
 use super::{Player, SWEEP_INTERVAL};
 use crate::drivers::poll::ReadyEvent;
-use crate::load::record::{CODE_CONNECTION_LOST, CODE_TIMEOUT};
+use crate::load::record::{CODE_CONNECTION_LOST, CODE_TIMEOUT, code_name};
 use crate::load::replay::link::Link;
+
+/// gRPC's `RESOURCE_EXHAUSTED`, and HTTP's statuses for too many requests.
+const OVERLOAD_CODES: [i32; 3] = [8, 429, 503];
 
 impl Player<'_> {
     /// The copies rotate the servers, so that they spread even if the recording used only one.
@@ -160,7 +163,7 @@ impl Player<'_> {
         for message in received {
             match message {
                 Received::Reply(tag, reply) if self.link(index).in_flight.remove(&tag) => {
-                    self.finish(tag, Ok(&reply), now);
+                    self.on_reply(index, tag, &reply, now);
                 }
                 Received::Reply(..) => {}
                 Received::Events(count) => self.recorder.on_events(now, count.into()),
@@ -170,6 +173,16 @@ impl Player<'_> {
             Ok(()) => self.touch(index),
             Err(error) => self.on_failure(index, &error, CODE_CONNECTION_LOST, now),
         }
+    }
+
+    /// The starting state must be complete, so the player repeats what a busy server has rejected.
+    fn on_reply(&mut self, index: usize, tag: u64, reply: &Reply, now: u64) {
+        if self.started_at.is_some() || !OVERLOAD_CODES.contains(&reply.code) {
+            return self.finish(tag, Ok(reply), now);
+        }
+
+        self.last_error = Some(code_name(self.run.plan.protocol(), reply.code));
+        self.link(index).queue.push_front(tag);
     }
 
     /// A server may close an idle connection. After any other failure, the link moves on.
