@@ -5,6 +5,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{ChildStdout, Command, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use quorate_codecs::client::GrpcClient;
 use quorate_codecs::etcd::{WatchCreateRequest, WatchRequest, header_revision, rpc};
@@ -373,4 +374,38 @@ fn a_suite_replays_a_trace_whose_pauses_are_no_gaps() {
     let result = fs::read(dir.path().join("out/runs/w/null/1/result.json")).unwrap();
     let result: Value = serde_json::from_slice(&result).unwrap();
     assert!(result["ops"] == 2 && result["max_gap_ms"].as_f64() < Some(1900.0), "{result}");
+}
+
+/// Responds to each request of one connection with the status that `status_of` gives its first line.
+fn serve_http(stream: TcpStream, status_of: impl Fn(&str) -> u16) {
+    for line in BufReader::new(&stream).lines().map_while(Result::ok) {
+        if line.contains(" /v1/") {
+            let _ = write!(&stream, "HTTP/1.1 {} X\r\nContent-Length: 0\r\n\r\n", status_of(&line));
+        }
+    }
+}
+
+#[test]
+fn a_replay_repeats_a_rejected_write_of_the_starting_state() {
+    let fixture = Fixture::start();
+    fixture.consul("PUT /v1/kv/key", "");
+    fixture.record("consul", &["--keys 1 --no-preload --conns 1 --rate 5 --value-size 0"]);
+
+    static PUT_COUNT: AtomicUsize = AtomicUsize::new(0);
+    let status_of = |line: &str| match line.contains("PUT /v1/") {
+        true if PUT_COUNT.fetch_add(1, Ordering::Relaxed) == 0 => 429,
+        true => 200,
+        false if line.contains("/v1/status/") => 200,
+        false => 404,
+    };
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    std::thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            std::thread::spawn(move || serve_http(stream, status_of));
+        }
+    });
+
+    let args = format!("run --json --trace trace --speed 10 --target consul --servers {address}");
+    assert_same_outcomes(&loadgen_in(fixture.dir.path(), &args), &["kv-put"]);
 }
