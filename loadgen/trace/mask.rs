@@ -21,7 +21,7 @@ pub trait Names {
     }
 }
 
-/// The secret is never stored, so nobody can test a guess against a trace.
+/// The trace does not contain the secret, so its readers cannot compute the hash of a name.
 pub struct Masker {
     secret: hmac::Key,
     /// The number of leading segments of each key that stay readable.
