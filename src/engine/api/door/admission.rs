@@ -38,7 +38,7 @@ use order::VirtualTime;
 use quorate_base::work::TURN_BUDGET;
 use quorate_base::{ConnId, Nanos};
 pub use share::Share;
-use share::{Grant, Position};
+use share::{Grant, Position, Prepayment};
 pub use weights::{Weight, Weights};
 
 use crate::accounts::{Account, AccountTable, ClientId, ConnectionAccounts, Ledger, Ticket};
@@ -150,6 +150,7 @@ struct IssuedWrite {
     estimate: Estimate,
     /// For a new connection, the estimate without the history of its client.
     first_write_work: Option<NonZeroU32>,
+    prepayment: Prepayment,
 }
 
 /// A connection whose next request waits.
@@ -380,13 +381,14 @@ impl Admission {
             share.writes.estimate(estimate.size_bytes as usize, self.completed_write_count).work
         });
         let first_write_work = first_write_work.and_then(NonZeroU32::new);
-        self.pending_writes.push_back(IssuedWrite { estimate, first_write_work });
-
-        let number = self.completed_write_count + self.pending_writes.len() as u64;
-        share.writes.on_write(number, kind, estimate.size_bytes);
 
         self.load.add_write(estimate.work());
         self.on_issued(share, Resource::Writes, Purpose::Request, estimate.work());
+        let prepayment = share.prepay_write(estimate);
+        self.pending_writes.push_back(IssuedWrite { estimate, first_write_work, prepayment });
+
+        let number = self.completed_write_count + self.pending_writes.len() as u64;
+        share.writes.on_write(number, kind, estimate.size_bytes);
         estimate.work
     }
 
@@ -400,6 +402,7 @@ impl Admission {
 
         self.load.scan_work += estimate.work();
         self.on_issued(share, Resource::Scans, purpose, estimate.work());
+        share.charge(Resource::Scans, estimate.work.into());
         estimate.work
     }
 
@@ -440,8 +443,10 @@ impl Admission {
         }
 
         let Some(share) = payer.share else { return };
-        share.charge(Resource::Writes, work.cast_signed() - i64::from(estimate.work));
-        if share.position(Resource::Writes).is_some_and(|place| place.class == Class::LargeWrite) {
+        share.settle_write(write.prepayment, work);
+        if let Some(position) = share.position(Resource::Writes)
+            && (position.class == Class::LargeWrite || estimate.work() >= LARGE_WORK)
+        {
             self.estimate_again(payer.now, conn, share);
         }
     }
@@ -449,7 +454,7 @@ impl Admission {
     /// Charges the client for a write that is large, or that a new connection has sent.
     #[cold]
     fn charge_client(&self, payer: &Payer<'_>, write: IssuedWrite, work: u64) {
-        self.add_debt(payer, Resource::Writes, work.saturating_sub(write.estimate.work()));
+        self.add_debt(payer, Resource::Writes, work.saturating_sub(write.prepayment.work.into()));
 
         if write.first_write_work.is_some_and(|own| work >= u64::from(own.get()) + LARGE_WORK) {
             let client = *payer.ledger.account(payer.ticket).client();
@@ -465,7 +470,8 @@ impl Admission {
         }
     }
 
-    /// A waiting write may have looked large only because its connection's costs were unknown.
+    /// A waiting write, or the one before it, may have looked large only because its connection's
+    /// costs were unknown.
     #[cold]
     fn estimate_again(&mut self, now: Nanos, conn: ConnId, share: &mut Share) {
         let waiter = self.remove(conn, share, Resource::Writes).expect("the connection waits");
@@ -666,7 +672,7 @@ impl Admission {
         }
 
         let start_time = share.virtual_time(resource);
-        let work = waiter.estimate.work();
+        let work = share.ordered_work(resource, waiter.estimate).into();
         let mut node = self.node.lock();
         if share.is_new(resource) {
             node.on_new_connection_grant(resource, waiter.client, work);
@@ -694,7 +700,7 @@ impl Admission {
     }
 
     fn insert(&mut self, conn: ConnId, share: &mut Share, class: Class, waiter: Waiter) {
-        let finish_time = share.finish_time(class.resource(), waiter.estimate.work());
+        let finish_time = share.finish_time(class.resource(), waiter.estimate);
         share.set_position(Position { class, finish_time });
         self.queues[class as usize].insert((finish_time, conn), waiter);
         self.has_changed = true;

@@ -47,6 +47,12 @@ impl WriteEstimator {
         Estimate { work, size_bytes: size_bytes as u32 }
     }
 
+    /// The part of an estimate that only guards against an expensive first write.
+    #[inline]
+    pub fn margin(&self) -> u32 {
+        if self.average_bytes > 0.0 { 0 } else { UNKNOWN_WRITE_WORK as u32 }
+    }
+
     #[inline]
     pub fn on_write(&mut self, number: u64, kind: u8, size_bytes: u32) {
         let shape = 1 << ((u32::from(kind) * 11 + size_bytes.ilog2()) % u64::BITS);

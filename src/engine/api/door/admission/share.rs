@@ -37,6 +37,13 @@ struct Flow {
     request_count: u8,
 }
 
+/// What a connection has paid in advance for a write.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Prepayment {
+    pub work: u32,
+    factor: f32,
+}
+
 /// A connection's place in the queues of its edge.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Position {
@@ -109,9 +116,18 @@ impl Share {
         self.flows[resource as usize].virtual_time
     }
 
-    pub(super) fn finish_time(&self, resource: Resource, work: u64) -> VirtualTime {
+    /// The margin of a first write takes room in the window, but does not count for the order.
+    /// Otherwise that write would wait while each other connection completes twenty.
+    #[inline]
+    pub(super) fn ordered_work(&self, resource: Resource, estimate: Estimate) -> u32 {
+        let margin = if resource == Resource::Writes { self.writes.margin() } else { 0 };
+        estimate.work.saturating_sub(margin)
+    }
+
+    pub(super) fn finish_time(&self, resource: Resource, estimate: Estimate) -> VirtualTime {
+        let work = self.ordered_work(resource, estimate);
         let flow = &self.flows[resource as usize];
-        flow.virtual_time.plus(work as f64 * f64::from(flow.factor))
+        flow.virtual_time.plus(f64::from(work) * f64::from(flow.factor))
     }
 
     /// Only a connection that has been waiting all along may lag far behind `node_time`.
@@ -133,10 +149,26 @@ impl Share {
         } else if !self.is_waiting_for(resource) {
             self.flows[resource as usize].factor = 0.0;
         }
-        self.charge(resource, work.cast_signed());
 
         let count = &mut self.flows[resource as usize].request_count;
         *count = count.saturating_add(1);
+    }
+
+    #[inline]
+    pub(super) fn prepay_write(&mut self, estimate: Estimate) -> Prepayment {
+        let work = self.ordered_work(Resource::Writes, estimate);
+        self.charge(Resource::Writes, work.into());
+        Prepayment { work, factor: self.flows[Resource::Writes as usize].factor }
+    }
+
+    /// A refund has the factor of the payment. With another factor, an estimate that was far too
+    /// high would move the connection far ahead of the others, or far behind them.
+    #[inline]
+    pub(super) fn settle_write(&mut self, prepayment: Prepayment, work: u64) {
+        let flow = &mut self.flows[Resource::Writes as usize];
+        let excess = work.cast_signed() - i64::from(prepayment.work);
+        let factor = if excess < 0 { prepayment.factor } else { flow.factor };
+        flow.virtual_time = flow.virtual_time.plus(excess as f64 * f64::from(factor));
     }
 
     /// Advances the virtual time. `work` is negative if an estimate was too high.

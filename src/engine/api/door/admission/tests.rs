@@ -29,11 +29,17 @@ struct Connection {
     /// If set, the connection is replaced by a new one after this many writes.
     writes_max: Option<usize>,
     write_count: usize,
+    /// How many more writes may be pending.
+    free_depth: usize,
 }
 
 impl Connection {
     fn has_write(&self) -> bool {
         self.writes_max != Some(self.write_count)
+    }
+
+    fn can_write(&self) -> bool {
+        self.has_write() && self.free_depth > 0
     }
 }
 
@@ -59,6 +65,7 @@ impl BusyEdge {
             completed_work: 0,
             writes_max: None,
             write_count: 0,
+            free_depth: usize::MAX,
         };
         let connections = connections.into_iter().map(connect).collect();
 
@@ -104,10 +111,11 @@ impl BusyEdge {
 
     fn write_while_admitted(&mut self, index: usize) {
         let size_bytes = self.write_bytes;
-        while self.connections[index].has_write()
+        while self.connections[index].can_write()
             && self.ask(index, |admission, applicant| admission.admit_write(applicant, size_bytes))
         {
             self.connections[index].write_count += 1;
+            self.connections[index].free_depth -= 1;
             self.admission.on_write(&mut self.connections[index].share, 1, size_bytes);
             self.pending.push_back(index);
         }
@@ -120,7 +128,7 @@ impl BusyEdge {
 
     fn complete_writes(&mut self, latency: Nanos) {
         while let Some(index) = self.pending.pop_front() {
-            let Connection { accounts, share, work, completed_work, .. } =
+            let Connection { accounts, share, work, completed_work, free_depth, .. } =
                 &mut self.connections[index];
             let cost = WriteCost { latency, work: *work };
             let ticket = self.ledger.accounts.of_connection(accounts).into();
@@ -128,6 +136,7 @@ impl BusyEdge {
 
             self.admission.on_write_completed(conn(index), payer, Some(cost));
             *completed_work += *work;
+            *free_depth += 1;
         }
 
         for connection in self.connections.iter_mut().filter(|connection| !connection.has_write()) {
@@ -177,6 +186,57 @@ fn many_new_connections_get_one_share_from_their_first_writes_on() {
         edge.complete_writes(LATENCY);
     }
     assert!((0.4..0.6).contains(&edge.first_share()), "{}", edge.first_share());
+}
+
+/// The longest wait of any of 300 equal connections, as the number of writes that the average
+/// connection completes meanwhile. `joins_at` gives the round in which a connection begins.
+fn longest_wait(depth: usize, joins_at: impl Fn(usize) -> usize) -> usize {
+    const WORK: usize = 3_000;
+    let mut edge = BusyEdge::new([(1, WORK); 300]);
+    edge.connections.iter_mut().for_each(|connection| connection.free_depth = 0);
+
+    let mut waits = [0; 300];
+    let mut longest_wait = 0;
+    for round in 0..400 {
+        for index in (0..300).filter(|&index| joins_at(index) == round) {
+            edge.connections[index].free_depth = depth;
+            waits[index] = 0;
+        }
+
+        edge.fill_window();
+        waits.iter_mut().for_each(|wait| *wait += edge.pending.len());
+        edge.pending.iter().for_each(|&index| waits[index] = 0);
+        edge.complete_writes(LATENCY);
+
+        let joined = (0..300).filter(|&index| joins_at(index) <= round);
+        longest_wait = joined.map(|index| waits[index]).fold(longest_wait, usize::max);
+    }
+    longest_wait / 300
+}
+
+/// The estimates of first writes are far too high. That must not put a connection at the back.
+#[test]
+fn equal_connections_wait_about_equally_long() {
+    let waits = [2, 4].map(|depth| {
+        [
+            longest_wait(depth, |_| 0),
+            longest_wait(depth, |index| index / 3),
+            longest_wait(depth, |index| if index == 0 { 200 } else { 0 }),
+            longest_wait(depth, |index| if index < 150 { 200 } else { 0 }),
+        ]
+    });
+    assert!(waits.as_flattened().iter().all(|&wait| wait <= 8), "{waits:?}");
+}
+
+#[test]
+fn a_refund_is_complete_although_other_connections_have_stopped_waiting() {
+    let mut share = Share::default();
+    share.begin_wait(Resource::Writes, VirtualTime::default(), 300.0);
+    let prepayment = share.prepay_write(Estimate { work: TURN as u32, size_bytes: 100 });
+
+    share.begin_wait(Resource::Writes, VirtualTime::default(), 1.0);
+    share.settle_write(prepayment, 0);
+    assert_eq!(share.virtual_time(Resource::Writes), VirtualTime::default());
 }
 
 #[test]
