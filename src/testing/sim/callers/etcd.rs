@@ -42,6 +42,8 @@ const NOT_FOUND: u8 = 5;
 /// The name of the lock for which all clients compete.
 const LOCK_NAME: &[u8] = b"lock";
 const WATCHES_MAX: usize = 6;
+/// The ids that clients choose lie above those that servers assign.
+const CHOSEN_WATCH_ID_MIN: i64 = 1 << 40;
 /// Clients renew a lease up to this long after its deadline, so that the renewal races with the
 /// expiry.
 const RENEW_RACE_WINDOW: Nanos = Nanos(16_000_000);
@@ -168,7 +170,11 @@ impl EtcdClient {
             }
             66..72 if self.watches.len() + self.pending_watches.len() < WATCHES_MAX => {
                 let watch = random_watch(&mut generator, shared);
-                self.watch(now, watch, out);
+                if unique_id.is_multiple_of(8) {
+                    self.watch_and_cancel(now, watch, unique_id, out);
+                } else {
+                    self.watch(now, watch, out);
+                }
             }
             72..74 => self.cancel_watch(out),
             74..80 if self.watch_stream != 0 => self.request_progress(out),
@@ -195,6 +201,24 @@ impl EtcdClient {
             return;
         };
         watch.is_cancelling = true;
+        self.send_cancel(id, out);
+    }
+
+    /// A client that chooses the id of a watch can cancel it before the server has confirmed it.
+    fn watch_and_cancel(
+        &mut self,
+        now: Nanos,
+        mut watch: Watch,
+        unique_id: u64,
+        out: &mut Vec<u8>,
+    ) {
+        let id = CHOSEN_WATCH_ID_MIN + unique_id as i64;
+        (watch.chosen_id, watch.is_cancelling) = (id, true);
+        self.watch(now, watch, out);
+        self.send_cancel(id, out);
+    }
+
+    fn send_cancel(&mut self, id: i64, out: &mut Vec<u8>) {
         let request = WatchRequest {
             cancel: Some(WatchCancelRequest { watch_id: id }),
             ..WatchRequest::default()
@@ -513,6 +537,8 @@ impl EtcdClient {
                 .pop_front()
                 .context("30: a watch was created without a request")?;
             if !canceled {
+                let is_its_own = watch.chosen_id == if id < CHOSEN_WATCH_ID_MIN { 0 } else { id };
+                ensure!(is_its_own, "30: watch {id} was confirmed out of order");
                 watch.on_created(oracle, revision);
                 self.watches.insert(id, watch);
             }
@@ -583,10 +609,10 @@ impl ProtocolClient for EtcdClient {
     fn on_disconnect(&mut self, _shared: &mut SharedState) {
         self.pending_calls.clear();
         self.pending_renewals.clear();
-        let watches =
-            std::mem::take(&mut self.watches).into_values().filter(|watch| !watch.is_cancelling);
+        let watches = std::mem::take(&mut self.watches).into_values();
+        let watches = watches.chain(self.pending_watches.drain(..));
         self.watches_to_resume
-            .extend(watches.chain(self.pending_watches.drain(..)).map(Watch::rewind));
+            .extend(watches.filter(|watch| !watch.is_cancelling).map(Watch::rewind));
     }
 
     fn next_requests(&mut self, now: Nanos, shared: &mut SharedState, is_active: bool) -> Vec<u8> {

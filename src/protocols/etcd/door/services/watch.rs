@@ -93,18 +93,7 @@ impl Session {
             }
             Some((etcd::WatchRequest::CANCEL, cancel)) => {
                 let id = number_in(cancel.bytes(), WatchCancelRequest::WATCH_ID) as i64;
-                if let Some(&watch_number) = self.conn().watches.numbers_by_id.get(&(stream, id)) {
-                    self.cancel_watch(door, cx, watch_number);
-                    self.defer_response(
-                        cx,
-                        DeferredResponse::Canceled {
-                            stream,
-                            id,
-                            created: false,
-                            reason: "".into(),
-                        },
-                    );
-                }
+                self.on_cancel_request(door, cx, stream, id);
             }
             Some(_) if self.conn().watches.any_watch(stream).is_some() => {
                 let last_number = self.conn().watches.last_number;
@@ -114,6 +103,20 @@ impl Session {
             }
             _ => {}
         }
+    }
+
+    fn on_cancel_request(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, id: i64) {
+        let watches = &self.conn().watches;
+        let Some(&watch_number) = watches.numbers_by_id.get(&(stream, id)) else { return };
+
+        // Clients match `created` responses to their requests by order, so none may be missing.
+        if !watches.by_number[&watch_number].is_created {
+            self.defer_response(cx, DeferredResponse::Created { stream, id });
+        }
+
+        self.cancel_watch(door, cx, watch_number);
+        let response = DeferredResponse::Canceled { stream, id, created: false, reason: "".into() };
+        self.defer_response(cx, response);
     }
 
     fn ended_watch_count(&mut self, stream: u32) -> u32 {
@@ -324,6 +327,11 @@ impl Session {
 
     fn send_deferred_response(&mut self, door: &Etcd, cx: &mut Cx<'_>, revision: u64) {
         match self.conn().watches.deferred_responses.pop_front() {
+            Some(DeferredResponse::Created { stream, id }) => {
+                self.send_watch_response(cx, stream, revision, id, |out| {
+                    put_number(out, WatchResponse::CREATED, 1);
+                });
+            }
             Some(DeferredResponse::Canceled { stream, id, created, reason }) => {
                 self.send_watch_response(cx, stream, revision, id, |out| {
                     put_number(out, WatchResponse::CREATED, u64::from(created));

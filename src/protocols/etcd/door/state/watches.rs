@@ -40,6 +40,8 @@ pub(crate) struct WatchTable {
 
 #[derive(Debug)]
 pub enum DeferredResponse {
+    /// Confirms a watch that its client has cancelled before the usual confirmation.
+    Created { stream: u32, id: i64 },
     /// A watch was cancelled or rejected.
     Canceled { stream: u32, id: i64, created: bool, reason: Cow<'static, str> },
     /// The response to a progress request. `last_number` is the number of the newest watch at the

@@ -15,6 +15,8 @@ use crate::callers::oracle::{ModelOracle, abbreviate};
 pub struct Watch {
     pub key: Vec<u8>,
     pub end: Vec<u8>,
+    /// The id that the client has chosen, or 0.
+    pub chosen_id: i64,
     /// The original start revision, or 0 if not known yet.
     start_revision: u64,
     /// The revision at which to resume after a reconnect.
@@ -50,6 +52,7 @@ impl Watch {
         Watch {
             key,
             end,
+            chosen_id: 0,
             start_revision,
             resume_revision: start_revision,
             next_change,
@@ -83,6 +86,7 @@ impl Watch {
             filters: Vec::from_iter(filter.map(i32::from)),
             prev_kv: self.wants_prev_kv,
             fragment: self.allows_fragments,
+            watch_id: self.chosen_id,
             ..WatchCreateRequest::default()
         };
         WatchRequest { create: Some(create), ..WatchRequest::default() }
