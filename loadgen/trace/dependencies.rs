@@ -22,6 +22,7 @@ enum Mark {
     WrittenBelow,
     Read,
     Listed,
+    WatchedBelow,
     /// A long poll has read or listed it. Only a request that needs its version waits for that.
     Polled,
 }
@@ -104,15 +105,18 @@ fn awaited_marks(Access { kind, name, .. }: Access<'_>) -> Vec<u64> {
         AccessKind::List => &[Mark::Written, Mark::WrittenBelow],
         AccessKind::Write(_) => &[Mark::Written, Mark::Read],
         AccessKind::Watch => &[Mark::Written, Mark::Read, Mark::Listed],
+        AccessKind::WatchBelow => &[Mark::WrittenBelow],
         AccessKind::Compare => &[Mark::Read, Mark::Listed, Mark::Polled],
     };
 
-    let mut awaited = Vec::from_iter(marks.iter().map(|mark| mark.on(name)));
-    if kind == AccessKind::Compare {
-        let of_ancestor = |ancestor| [Mark::Listed.on(ancestor), Mark::Polled.on(ancestor)];
-        awaited.extend(ancestors(name).flat_map(of_ancestor));
-    }
-    awaited
+    let marks_above: &[Mark] = match kind {
+        AccessKind::Compare => &[Mark::Listed, Mark::Polled],
+        AccessKind::Write(_) | AccessKind::Append(_) => &[Mark::WatchedBelow],
+        _ => &[],
+    };
+
+    let above = marks_above.iter().flat_map(|mark| ancestors(name).map(|name| mark.on(name)));
+    marks.iter().map(|mark| mark.on(name)).chain(above).collect()
 }
 
 fn add_own_marks(Access { kind, name, .. }: Access<'_>, is_poll: bool, marks: &mut Vec<u64>) {
@@ -120,6 +124,7 @@ fn add_own_marks(Access { kind, name, .. }: Access<'_>, is_poll: bool, marks: &m
     match kind {
         AccessKind::Watch if is_poll => marks.push(Mark::Polled.on(name)),
         AccessKind::Read | AccessKind::Watch => marks.push(Mark::Read.on(name)),
+        AccessKind::WatchBelow => marks.push(Mark::WatchedBelow.on(name)),
         AccessKind::List => marks.push(Mark::Listed.on(name)),
         AccessKind::Write(_) => marks.extend(above.chain([Mark::Written.on(name)])),
         AccessKind::Append(_) => marks.extend(above),

@@ -308,6 +308,9 @@ impl Request {
             }
             Request::Watch { watch, .. } => {
                 accesses.push(Access::key(AccessKind::Watch, watch.span.scope()));
+                if watch.span.end != End::None {
+                    accesses.push(Access::other(AccessKind::WatchBelow, watch.span.scope()));
+                }
             }
             _ => {}
         }

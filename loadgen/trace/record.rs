@@ -6,6 +6,10 @@ use crate::client::Reply;
 use crate::mask::Names;
 use crate::{consul, etcd, zk};
 
+/// The memory of a replayed request and of each name in it, apart from names and values.
+const REQUEST_BYTES: u64 = 1 << 10;
+const ACCESS_BYTES: usize = 128;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Protocol {
     Zk,
@@ -147,6 +151,8 @@ pub enum AccessKind {
     /// Reads what is below the name.
     List,
     Watch,
+    /// A write below the name is an event for the watch only if it comes later.
+    WatchBelow,
     Write(Option<Value>),
     /// Creates a key whose name the server completes.
     Append(Option<Value>),
@@ -232,6 +238,12 @@ impl Request {
             Request::Consul(request) => request.values().into_iter().map(len).sum(),
             Request::Other => 0,
         }
+    }
+
+    /// About how much memory a replay needs until the response, with the encoded request.
+    pub fn memory_bytes(&self) -> u64 {
+        let names = self.accesses().into_iter().map(|access| ACCESS_BYTES + access.name.len());
+        REQUEST_BYTES + self.value_bytes() + names.sum::<usize>() as u64
     }
 
     /// Extracts what a trace keeps from the reply to this request.

@@ -315,3 +315,30 @@ fn no_input_of_the_corpus_causes_a_panic() {
         }
     }
 }
+
+/// Otherwise the watch would get an event too many, or one too few.
+#[test]
+fn a_watch_on_a_range_keeps_its_order_with_the_writes_in_that_range() {
+    let records = read_all(&record(Protocol::Etcd, &etcd_sample(), 0, usize::MAX)).unwrap();
+    let requests = records.iter().filter_map(|record| match &record.event {
+        Event::Request { request, .. } => Some(request),
+        _ => None,
+    });
+    let find = |name| requests.clone().find(|request| request.kind().0 == name).unwrap();
+
+    for (first, second) in [("put", "watch"), ("watch", "put")] {
+        let mut dependencies = Dependencies::default();
+        dependencies.add(1, find(first), &Response::default());
+        assert_eq!(dependencies.of(find(second)), [1], "{second} after {first}");
+    }
+}
+
+#[test]
+fn the_memory_of_a_request_includes_its_names() {
+    let memory_bytes = |path_count, path_len| {
+        let paths = std::array::from_fn(|_| vec![vec![b'a'; path_len]; path_count]);
+        Request::Zk(zk::Request::SetWatches { zxid: 0, paths }).memory_bytes()
+    };
+    assert!(memory_bytes(1, 100_000) > 500_000);
+    assert!(memory_bytes(10_000, 1) > 500_000);
+}

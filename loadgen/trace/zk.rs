@@ -9,6 +9,7 @@ pub(crate) use client::ZkClient;
 pub(crate) use observer::ZkObserver;
 use serde::{Deserialize, Serialize};
 use wire::{Input, Stat};
+pub use wire::{put_bytes, put_i32};
 
 use crate::client::Reply;
 use crate::mask::Names;
@@ -172,6 +173,9 @@ impl Op {
         match self.kind.layout() {
             Layout::WatchFlag if self.number != 0 => {
                 accesses.push(Access::key(AccessKind::Watch, path));
+            }
+            _ if self.kind == OpKind::AddWatch => {
+                accesses.push(Access::other(AccessKind::WatchBelow, path));
             }
             Layout::Create => {
                 let parent_len = path.iter().rposition(|&byte| byte == b'/').unwrap_or(0);

@@ -183,6 +183,10 @@ fn a_replay_maps_leases_and_gets_the_recorded_events() {
         ["events", "recorded_events"].map(|name| result["replay"][name].as_u64().unwrap());
     // On a busy machine, the last events arrive after the window.
     assert!(events > 0 && events <= 100 && recorded > 0, "{events} of {recorded}");
+
+    // The watches are due together with the writes that create their keys, but must not see them.
+    let result = json(&fixture.replay("etcd", "--speed 10000"));
+    assert!(result["replay"]["events"].as_u64() <= Some(100), "{:#}", result["replay"]);
 }
 
 #[test]
@@ -239,6 +243,7 @@ fn a_replay_maps_sessions_and_leaves_other_data_alone() {
     recorder.stop();
 
     fixture.consul("PUT /v1/kv/mine/key", "value");
+    fixture.consul("PUT /v1/agent/service/register", r#"{"Name": "web-cache"}"#);
     let state = || {
         ["kv/?recurse", "session/list", "agent/services"]
             .map(|path| fixture.consul(&format!("GET /v1/{path}"), ""))
@@ -248,6 +253,7 @@ fn a_replay_maps_sessions_and_leaves_other_data_alone() {
         &fixture.replay("consul", ""),
         &["kv-acquire", "check-update", "kv-delete"],
     );
+    assert_same_outcomes(&fixture.replay("consul", "--prefix web"), &["kv-acquire"]);
     assert_output(&fixture.replay("consul", "--prefix mine"), 3, &["already has data under mine"]);
     assert_eq!(state(), state_before);
 }

@@ -133,7 +133,7 @@ fn removals(caller: &mut dyn Caller, root: &str) -> Result<Vec<(usize, Call)>> {
     let own_name = |json: &Json, field| {
         let name = text(json, field);
         let label = split_check_id(name).map_or(name, |(service, _)| service);
-        label.starts_with(prefix.as_bytes()).then(|| Name::from(name))
+        is_label_of_copy(label, &prefix).then(|| Name::from(name))
     };
 
     let mut calls = Vec::new();
@@ -159,4 +159,11 @@ fn removals(caller: &mut dyn Caller, root: &str) -> Result<Vec<(usize, Call)>> {
         calls.extend(own_name(node, "Node").map(deregister));
     }
     Ok(calls)
+}
+
+/// Whether `prefix` is followed by the number of a copy and a hyphen.
+fn is_label_of_copy(label: &[u8], prefix: &str) -> bool {
+    let rest = label.strip_prefix(prefix.as_bytes()).unwrap_or_default();
+    let digit_count = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
+    digit_count > 0 && rest.get(digit_count) == Some(&b'-')
 }

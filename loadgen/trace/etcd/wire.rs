@@ -1,5 +1,6 @@
 //! Converts between recorded requests and etcd's messages.
 
+use quorate_base::prefix_range_end;
 use quorate_codecs::etcd::{self as pb, CompareTarget, rpc};
 use quorate_codecs::protobuf::{Message, fields, repeated_field};
 
@@ -10,14 +11,6 @@ use crate::record::{Field, Name};
 
 /// etcd's default limit is 128 in each of the three lists.
 const TXN_FIELDS_MAX: usize = 10_000;
-
-/// The first key after all that begin with `prefix`. One zero byte stands for the end of all keys.
-fn prefix_end(prefix: &[u8]) -> Vec<u8> {
-    match prefix.iter().rposition(|&byte| byte < 0xff) {
-        Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),
-        None => vec![0],
-    }
-}
 
 /// Returns `None` if the message is unknown or malformed.
 pub fn parse(path: &str, stream: u32, message: &[u8], masker: &Masker) -> Option<Request> {
@@ -67,11 +60,12 @@ impl Parser<'_> {
         }
 
         let key = if key == [0] { &[] } else { key };
-        if range_end == prefix_end(key) {
+        if range_end == prefix_range_end(key) {
             return Span::prefix(mask(key));
         }
 
-        let prefix = key.get(..range_end.len()).filter(|prefix| prefix_end(prefix) == range_end);
+        let prefix =
+            key.get(..range_end.len()).filter(|prefix| prefix_range_end(prefix) == range_end);
         let end = match prefix {
             Some(prefix) => End::PrefixOf(mask(prefix)),
             None if range_end == [0] => End::PrefixOf(Name::new()),
@@ -251,8 +245,8 @@ impl Encoder<'_> {
 
         let mut end = match &span.end {
             End::None => Vec::new(),
-            End::Prefix => prefix_end(&key),
-            End::PrefixOf(prefix) => prefix_end(&live_key(prefix)),
+            End::Prefix => prefix_range_end(&key),
+            End::PrefixOf(prefix) => prefix_range_end(&live_key(prefix)),
             End::Key(end) => live_key(end),
         };
         if matches!(span.end, End::Key(_)) && end < key {

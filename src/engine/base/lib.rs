@@ -20,6 +20,7 @@ mod members;
 pub mod meter;
 pub mod permissions;
 pub mod ports;
+mod prefix;
 mod rng;
 mod send_buffer;
 pub mod tar;
@@ -37,5 +38,6 @@ pub use ids::{
 pub use local_path::{UrlAsPath, local_path};
 pub use members::{MEMBERS_MAX, Member, Membership, Plan, Role, STEPS_MAX, Step, host_of};
 pub use permissions::{ANYBODY, Permission, Permissions};
+pub use prefix::{prefix_end, prefix_range_end};
 pub use rng::Rng;
 pub use send_buffer::{SendBuffer, SharedBytes};

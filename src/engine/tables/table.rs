@@ -65,6 +65,7 @@ pub(crate) use prefetch::prefetch_line;
 pub use prefetch::prefetch_lines;
 use quorate_base::checksum::{hash64, hash128_seeded};
 use quorate_base::meter::Rate;
+use quorate_base::prefix_end;
 use quorate_base::work::RECORD_COST;
 pub(crate) use spilling::ChangedLeaf;
 pub(crate) use stale_keys::StaleChunk;
@@ -112,12 +113,6 @@ pub struct Table {
 #[inline]
 fn record_hash(key_hash: u64, value: &[u8]) -> u128 {
     hash128_seeded(value, key_hash)
-}
-
-/// The lowest key above all keys that start with `prefix`, if there is one.
-fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
-    let last = prefix.iter().rposition(|byte| *byte < u8::MAX)?;
-    Some([&prefix[..last], &[prefix[last] + 1]].concat())
 }
 
 /// The path to a key, as the child index at each level and the slot in the leaf. `Err` holds the

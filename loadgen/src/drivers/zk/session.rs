@@ -1,6 +1,8 @@
 //! ZooKeeper's framing, and a session that can resume on a new connection. Both the driver and the
 //! client pool use them.
 
+pub use loadgen_trace::zk::{put_bytes, put_i32};
+
 use crate::drivers::DecodeError;
 use crate::drivers::security::SecurityConfig;
 
@@ -180,17 +182,8 @@ pub fn put_acl(out: &mut Vec<u8>, security: &SecurityConfig, flags: i32) {
     put_i32(out, flags);
 }
 
-pub fn put_i32(out: &mut Vec<u8>, value: i32) {
-    out.extend_from_slice(&value.to_be_bytes());
-}
-
 pub fn put_i64(out: &mut Vec<u8>, value: i64) {
     out.extend_from_slice(&value.to_be_bytes());
-}
-
-pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
-    put_i32(out, bytes.len() as i32);
-    out.extend_from_slice(bytes);
 }
 
 pub fn i32_at(bytes: &[u8], offset: usize) -> i32 {

@@ -268,12 +268,7 @@ impl RowWriter<'_> {
 /// Returns the smallest key above all keys that start with `prefix`, or an empty key if there is
 /// none.
 pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
-    let mut end = prefix.to_vec();
-    while end.last() == Some(&0xff) {
-        end.pop();
-    }
-    end.last_mut().into_iter().for_each(|last| *last += 1);
-    end
+    quorate_base::prefix_end(prefix).unwrap_or_default()
 }
 
 impl Reply {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use quorate_base::prefix_range_end;
 use quorate_client::{Client, Config, Error, Kv, Tls};
 use serde_json::{Map, Value, json};
 
@@ -77,23 +78,10 @@ impl ConnectArgs {
     }
 }
 
-/// Returns the exclusive end of the range of keys with `prefix`. A single zero byte means that the
-/// range has no upper bound.
-fn prefix_end(prefix: &[u8]) -> Vec<u8> {
-    let mut end = prefix.to_vec();
-    while let Some(last) = end.pop() {
-        if last < u8::MAX {
-            end.push(last + 1);
-            return end;
-        }
-    }
-    vec![0]
-}
-
 pub fn key_range(key: &str, is_prefix: bool) -> (Vec<u8>, Vec<u8>) {
     match (key, is_prefix) {
         ("", true) => (vec![0], vec![0]),
-        (key, true) => (key.into(), prefix_end(key.as_bytes())),
+        (key, true) => (key.into(), prefix_range_end(key.as_bytes())),
         (key, false) => (key.into(), Vec::new()),
     }
 }
@@ -138,10 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_a_prefix_range_follows_all_keys_with_that_prefix() {
-        assert_eq!(prefix_end(b"a/"), b"a0");
-        assert_eq!(prefix_end(b"a\xff\xff"), b"b");
-        assert_eq!(prefix_end(b"\xff"), [0]);
+    fn the_empty_prefix_selects_all_keys() {
         assert_eq!(key_range("", true), (vec![0], vec![0]));
     }
 

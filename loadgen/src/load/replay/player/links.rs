@@ -127,6 +127,11 @@ impl Player<'_> {
             self.recorder.on_send(request.intended_at, has_waited, free_at..now);
         }
 
+        // A long poll waits for later requests, so it must not keep those from being read.
+        if request.class == Class::LongPoll {
+            self.backlog_bytes -= std::mem::take(&mut request.backlog_bytes);
+        }
+
         if request.class == Class::OneWay {
             self.finish(tag, Ok(&Reply::default()), now);
         } else {

@@ -9,8 +9,6 @@ use crate::clock::SECOND;
 use crate::drivers::{FinishedOp, Op, OpKind, Verdict};
 use crate::load::record::code_name;
 
-/// The memory of a request, apart from its values.
-const REQUEST_BYTES: u64 = 1 << 10;
 /// How long after its recorded response a long poll may still return.
 const POLL_GRACE_PERIOD: u64 = SECOND;
 
@@ -21,6 +19,8 @@ pub(super) struct PendingRequest {
     pub link: usize,
     pub intended_at: u64,
     pub sent_at: Option<u64>,
+    /// Its part of the player's backlog.
+    pub backlog_bytes: u64,
     /// The tags of the requests that must finish first.
     pub dependencies: Vec<u64>,
     /// The links whose first request waits for this one.
@@ -61,10 +61,6 @@ impl PendingRequest {
         Some(self.recorded.as_ref()?.read_at.max(self.sent_at?) + grace_period)
     }
 
-    fn size_bytes(&self) -> u64 {
-        REQUEST_BYTES + self.request().value_bytes()
-    }
-
     /// `None` if there is nothing to compare.
     fn differs(&self) -> Option<bool> {
         let recorded = self.recorded_response()?.outcome;
@@ -102,6 +98,7 @@ impl Player<'_> {
         let tag = self.last_tag;
 
         let dependencies = self.copies[copy].dependencies.of(request);
+        let backlog_bytes = request.memory_bytes();
         let is_one_way = class == Class::OneWay;
         if !is_one_way && let Some(replaced_tag) = self.copies[copy].tags.insert(*id, tag) {
             self.on_recorded_response(replaced_tag, None, now);
@@ -114,13 +111,13 @@ impl Player<'_> {
             link,
             intended_at,
             sent_at: None,
+            backlog_bytes,
             dependencies,
             waiting_links: Vec::new(),
             recorded: is_one_way.then_some(Recorded { read_at: now, record: None }),
             live: None,
         };
-        // Long polls wait for later requests, so they must not keep those from being read.
-        self.backlog_bytes += if class == Class::LongPoll { 0 } else { request.size_bytes() };
+        self.backlog_bytes += backlog_bytes;
         self.unfinished_write_count += usize::from(class.is_write());
         self.requests.insert(tag, request);
         self.enqueue(link, tag);
@@ -145,8 +142,7 @@ impl Player<'_> {
         };
         let copy = &mut self.copies[request.copy];
         copy.dependencies.remove(tag);
-        self.backlog_bytes -=
-            if request.class == Class::LongPoll { 0 } else { request.size_bytes() };
+        self.backlog_bytes -= std::mem::take(&mut request.backlog_bytes);
         self.finished_at = now;
 
         let response = reply.map(|reply| request.request().interpret(reply, &copy.bindings));
