@@ -184,8 +184,8 @@ fn a_replay_maps_leases_and_gets_the_recorded_events() {
     // On a busy machine, the last events arrive after the window.
     assert!(events > 0 && events <= 100 && recorded > 0, "{events} of {recorded}");
 
-    // The watches are due together with the writes that create their keys, but must not see them.
-    let result = json(&fixture.replay("etcd", "--speed 10000"));
+    // The watches are now due before the server has created their keys, but must not see that.
+    let result = json(&fixture.replay("etcd", "--speed 10"));
     assert!(result["replay"]["events"].as_u64() <= Some(100), "{:#}", result["replay"]);
 }
 

@@ -170,11 +170,7 @@ impl EtcdClient {
             }
             66..72 if self.watches.len() + self.pending_watches.len() < WATCHES_MAX => {
                 let watch = random_watch(&mut generator, shared);
-                if unique_id.is_multiple_of(8) {
-                    self.watch_and_cancel(now, watch, unique_id, out);
-                } else {
-                    self.watch(now, watch, out);
-                }
+                self.watch(now, watch, out);
             }
             72..74 => self.cancel_watch(out),
             74..80 if self.watch_stream != 0 => self.request_progress(out),
@@ -187,6 +183,10 @@ impl EtcdClient {
             86..89 if shared.workload.has_compactions => {
                 let put = Op::Put(generator.put());
                 self.delete_and_compact(now, shared, out, &put);
+            }
+            89 => {
+                let watch = random_watch(&mut generator, shared);
+                self.watch_and_cancel(now, watch, unique_id, out);
             }
             _ => {
                 let range = random_range(&mut generator);
