@@ -83,6 +83,7 @@ pub struct Bindings {
     newest_live_revision: u64,
     /// The highest revision or index in any recorded response.
     newest_recorded_position: u64,
+    speed: f64,
 }
 
 impl Bindings {
@@ -98,7 +99,14 @@ impl Bindings {
             revisions_max: share(REVISIONS_MAX),
             newest_live_revision: 0,
             newest_recorded_position: 0,
+            speed: 1.0,
         }
+    }
+
+    /// For a replay that is this many times as fast as the recording.
+    #[must_use]
+    pub fn at_speed(self, speed: f64) -> Bindings {
+        Bindings { speed, ..self }
     }
 
     /// Bindings that change no name. Only requests that do not come from a trace may use them.
@@ -209,6 +217,11 @@ impl Bindings {
             return Ok(name);
         }
         self.alias(name).ok_or_else(|| hash_of((&self.key_prefix, name)) >> 1)
+    }
+
+    /// Translates the timeout of a long poll. The result is never 0, which would mean the default.
+    pub(crate) fn wait_ms(&self, recorded_ms: u64) -> u64 {
+        ((recorded_ms as f64 / self.speed) as u64).max(1)
     }
 
     /// Translates a number of writes. It differs by the writes before the recording.

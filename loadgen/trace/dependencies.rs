@@ -67,6 +67,11 @@ impl Dependencies {
     /// Lets later requests wait for this one, until `remove`.
     pub fn add(&mut self, tag: u64, request: &Request, recorded: &Response) {
         let is_poll = request.class() == Class::LongPoll;
+        // A poll that has timed out has told its client nothing new.
+        if is_poll && recorded.outcome.is_negative {
+            return;
+        }
+
         let assigned = recorded.assigned.iter();
         let assigned = assigned.map(|name| Access::other(AccessKind::Write(None), name));
 

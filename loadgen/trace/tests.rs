@@ -98,7 +98,7 @@ fn consul_sample() -> Conversation {
         ),
         ("PUT /v1/kv/../../hunter2?acquire=hunter2&token=hunter2", SECRET, "true"),
         (
-            "GET /v1/kv/hunter2?recurse&index=4&dc=hunter2",
+            "GET /v1/kv/hunter2?recurse&index=4&wait=3s&dc=hunter2",
             "",
             r#"[{"Key": "hunter2", "ModifyIndex": 5}]"#,
         ),
@@ -316,21 +316,47 @@ fn no_input_of_the_corpus_causes_a_panic() {
     }
 }
 
+/// The first request of this kind in the conversation.
+fn find_request(protocol: Protocol, conversation: &Conversation, kind: &str) -> Request {
+    let records = read_all(&record(protocol, conversation, 0, usize::MAX)).unwrap();
+    let request = records.into_iter().find_map(|record| match record.event {
+        Event::Request { request, .. } if request.kind().0 == kind => Some(request),
+        _ => None,
+    });
+    request.unwrap()
+}
+
 /// Otherwise the watch would get an event too many, or one too few.
 #[test]
 fn a_watch_on_a_range_keeps_its_order_with_the_writes_in_that_range() {
-    let records = read_all(&record(Protocol::Etcd, &etcd_sample(), 0, usize::MAX)).unwrap();
-    let requests = records.iter().filter_map(|record| match &record.event {
-        Event::Request { request, .. } => Some(request),
-        _ => None,
-    });
-    let find = |name| requests.clone().find(|request| request.kind().0 == name).unwrap();
-
+    let find = |kind| find_request(Protocol::Etcd, &etcd_sample(), kind);
     for (first, second) in [("put", "watch"), ("watch", "put")] {
         let mut dependencies = Dependencies::default();
-        dependencies.add(1, find(first), &Response::default());
-        assert_eq!(dependencies.of(find(second)), [1], "{second} after {first}");
+        dependencies.add(1, &find(first), &Response::default());
+        assert_eq!(dependencies.of(&find(second)), [1], "{second} after {first}");
     }
+}
+
+#[test]
+fn the_timeout_of_a_long_poll_follows_the_speed() {
+    let poll = find_request(Protocol::Consul, &consul_sample(), "kv-watch");
+    let mut out = Vec::new();
+    let mut client = Protocol::Consul.new_client(&Login::default());
+    client.send(1, &poll, &Bindings::new("root", 0, 1).at_speed(10.0), &mut out);
+    assert!(String::from_utf8_lossy(&out).contains("wait=300ms"));
+}
+
+#[test]
+fn no_request_waits_for_a_long_poll_that_has_timed_out() {
+    let poll = find_request(Protocol::Consul, &consul_sample(), "kv-watch");
+    let awaited_tags = [false, true].map(|is_negative| {
+        let recorded =
+            Response { outcome: Outcome { code: 0, is_negative }, ..Response::default() };
+        let mut dependencies = Dependencies::default();
+        dependencies.add(1, &poll, &recorded);
+        dependencies.of(&poll)
+    });
+    assert_eq!(awaited_tags, [vec![1], vec![]]);
 }
 
 #[test]

@@ -296,7 +296,7 @@ fn query_target(query: &Query, bindings: &Bindings) -> String {
         parameters.push(format!("index={index}"));
     }
     if query.wait_ms > 0 {
-        parameters.push(format!("wait={}ms", query.wait_ms));
+        parameters.push(format!("wait={}ms", bindings.wait_ms(query.wait_ms)));
     }
 
     let separator = if parameters.is_empty() { "" } else { "?" };

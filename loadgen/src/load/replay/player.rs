@@ -96,7 +96,7 @@ impl<'a> Player<'a> {
         let numbers = (thread..replay.copies()).step_by(run.plan.clients().total_threads());
         let new_copy = |number| Copy {
             number,
-            bindings: Bindings::new(root, number, replay.copies()),
+            bindings: Bindings::new(root, number, replay.copies()).at_speed(replay.speed()),
             dependencies: Dependencies::default(),
             links: HashMap::new(),
             tags: HashMap::new(),
