@@ -90,6 +90,17 @@ pub fn describe(protocol: Protocol, code: i32) -> Option<String> {
     }
 }
 
+/// Whether a server responds with this code if it is too busy. The request may succeed later.
+pub fn is_overload(protocol: Protocol, code: i32) -> bool {
+    match protocol {
+        Protocol::Zk => code == -127,
+        Protocol::Etcd => code == 8,
+        Protocol::Consul => matches!(code, 429 | 503),
+        Protocol::Native => code == ErrorCode::Overloaded as i32,
+        Protocol::Nats | Protocol::Frames | Protocol::Dns => false,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -12,6 +12,7 @@ use quorate_base::Rng;
 use crate::check::history::HistoryWriter;
 use crate::clock::{Clock, SECOND};
 use crate::cluster::detect;
+use crate::drivers::codes::is_overload;
 use crate::drivers::{
     Driver, Op, OpKind, RequestSpec, Verdict, consul, dns, etcd, native, rivals, zk,
 };
@@ -210,17 +211,21 @@ impl<'a, D: Driver> Worker<'a, D> {
     }
 
     /// Runs unmeasured operations that must all succeed. Operations with an unknown outcome are
-    /// retried.
+    /// retried. Those that a busy server has rejected are retried as long as others succeed.
     fn run_ops(&mut self, mut ops: Vec<Op>) -> Result<(), RunError> {
         self.engine.set_depth(None);
-        for _ in 0..PREPARE_ATTEMPTS_MAX {
+        let mut attempt_count = 0;
+        while attempt_count < PREPARE_ATTEMPTS_MAX {
+            let op_count = ops.len();
             let failures = self.attempt(OpList::new(ops))?;
             match failures.first() {
                 None => return Ok(()),
                 Some(&FailedOp { op, verdict: Verdict::Failed(code) }) => {
-                    return Err(self.rejection_error(op, code));
+                    if !is_overload(self.plan.protocol(), code) || failures.len() == op_count {
+                        return Err(self.rejection_error(op, code));
+                    }
                 }
-                Some(_) => {}
+                Some(_) => attempt_count += 1,
             }
             ops = failures.iter().map(|failure| StampGenerator::restamp(failure.op)).collect();
         }

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{ChildStdout, Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -391,19 +391,16 @@ fn serve_http(stream: TcpStream, status_of: impl Fn(&str) -> u16) {
     }
 }
 
-#[test]
-fn a_replay_repeats_a_rejected_write_of_the_starting_state() {
-    let fixture = Fixture::start();
-    fixture.consul("PUT /v1/kv/key", "");
-    fixture.record("consul", &["--keys 1 --no-preload --conns 1 --rate 5 --value-size 0"]);
-
-    static PUT_COUNT: AtomicUsize = AtomicUsize::new(0);
-    let status_of = |line: &str| match line.contains("PUT /v1/") {
-        true if PUT_COUNT.fetch_add(1, Ordering::Relaxed) == 0 => 429,
+/// Starts an HTTP server that rejects the first write of a key.
+fn start_busy_server() -> SocketAddr {
+    let put_count = &*Box::leak(Box::new(AtomicUsize::new(0)));
+    let status_of = move |line: &str| match line.contains("PUT /v1/") {
+        true if put_count.fetch_add(1, Ordering::Relaxed) == 0 => 429,
         true => 200,
         false if line.contains("/v1/status/") => 200,
         false => 404,
     };
+
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
@@ -411,7 +408,20 @@ fn a_replay_repeats_a_rejected_write_of_the_starting_state() {
             std::thread::spawn(move || serve_http(stream, status_of));
         }
     });
+    address
+}
 
-    let args = format!("run --json --trace trace --speed 10 --target consul --servers {address}");
+#[test]
+fn a_rejected_write_of_the_starting_state_is_repeated() {
+    let fixture = Fixture::start();
+    fixture.consul("PUT /v1/kv/key", "");
+    let flags = "--conns 1 --rate 5 --value-size 0";
+    fixture.record("consul", &[&format!("--keys 1 --no-preload {flags}")]);
+
+    let target = format!("--target consul --servers {}", start_busy_server());
+    let args = format!("run --json --trace trace --speed 10 {target}");
     assert_same_outcomes(&loadgen_in(fixture.dir.path(), &args), &["kv-put"]);
+
+    let address = start_busy_server().to_string();
+    assert_output(&run("consul", &address, &format!("--keys 2 --secs 1 {flags}")), 0, &[]);
 }

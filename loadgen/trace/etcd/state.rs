@@ -12,7 +12,10 @@ use crate::record::{self, Name, Response, Version};
 use crate::state::{Caller, StartingState, check};
 
 /// etcd counts all remaining keys for each page, so small pages cost it more.
-const PAGE_LEN: i64 = 2_000;
+const PAGE_LEN_MAX: usize = 2_000;
+const FIRST_PAGE_LEN: usize = 16;
+/// The server holds a whole page in its memory.
+const PAGE_BYTES: usize = 8 << 20;
 
 fn call(caller: &mut dyn Caller, request: Request, action: &str) -> Result<Vec<u8>> {
     Ok(check(caller.call(0, record::Request::Etcd(request))?, &[], action)?.body)
@@ -31,8 +34,9 @@ fn count(caller: &mut dyn Caller, prefix: &str) -> Result<u64> {
 pub fn scan(caller: &mut dyn Caller, state: &mut StartingState<'_>) -> Result<()> {
     let mut leases = BTreeMap::new();
     let mut span = Span::prefix(Name::new());
+    let mut page_len = FIRST_PAGE_LEN;
     loop {
-        let page = read(caller, Range { span, limit: PAGE_LEN, ..Range::default() })?;
+        let page = read(caller, Range { span, limit: page_len as i64, ..Range::default() })?;
         for record in &page.kvs {
             if record.lease != 0 && !leases.contains_key(&record.lease) {
                 leases.insert(record.lease, add_lease(caller, record.lease, state)?);
@@ -43,7 +47,14 @@ pub fn scan(caller: &mut dyn Caller, state: &mut StartingState<'_>) -> Result<()
         let Some(last) = page.kvs.last().filter(|_| page.more) else { return Ok(()) };
         let end = End::PrefixOf(Name::new());
         span = Span { key: page_end(&last.key), is_next_page: true, end };
+        page_len = next_page_len(&page.kvs);
     }
+}
+
+/// Assumes that the next keys are as large as the largest of this page, and grows gradually.
+fn next_page_len(page: &[KeyValue]) -> usize {
+    let size_bytes = page.iter().map(|record| record.key.len() + record.value.len()).max();
+    (PAGE_BYTES / size_bytes.unwrap_or(0).max(1)).min(2 * page.len()).clamp(1, PAGE_LEN_MAX)
 }
 
 /// The lease gets its full time to live, because its client may go on renewing it.
@@ -99,4 +110,16 @@ pub fn remove(caller: &mut dyn Caller, root: &str) -> Result<()> {
     let span = Span::prefix(format!("{root}/").into());
     call(caller, Request::Single(Op::Delete { span, wants_previous: false }), "delete the keys")?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pages_of_large_values_are_short() {
+        let page = |len, size| vec![KeyValue { value: vec![0; size], ..KeyValue::default() }; len];
+        let pages = [page(16, 100), page(2_000, 100), page(16, 1 << 20)];
+        assert_eq!(pages.map(|page| next_page_len(&page)), [32, 2_000, 8]);
+    }
 }

@@ -5,12 +5,10 @@ use std::io;
 use loadgen_trace::{Class, Received, Reply};
 
 use super::{Player, SWEEP_INTERVAL};
+use crate::drivers::codes::is_overload;
 use crate::drivers::poll::ReadyEvent;
 use crate::load::record::{CODE_CONNECTION_LOST, CODE_TIMEOUT, code_name};
 use crate::load::replay::link::Link;
-
-/// gRPC's `RESOURCE_EXHAUSTED`, and HTTP's statuses for too many requests.
-const OVERLOAD_CODES: [i32; 3] = [8, 429, 503];
 
 impl Player<'_> {
     /// The copies rotate the servers, so that they spread even if the recording used only one.
@@ -182,7 +180,7 @@ impl Player<'_> {
 
     /// The starting state must be complete, so the player repeats what a busy server has rejected.
     fn on_reply(&mut self, index: usize, tag: u64, reply: &Reply, now: u64) {
-        if self.started_at.is_some() || !OVERLOAD_CODES.contains(&reply.code) {
+        if self.started_at.is_some() || !is_overload(self.run.plan.protocol(), reply.code) {
             return self.finish(tag, Ok(reply), now);
         }
 
