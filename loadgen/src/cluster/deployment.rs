@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::Read;
+use std::io::{self, Read};
 use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -144,6 +145,15 @@ impl<'a> Layout<'a> {
     }
 }
 
+/// Gives a program on this machine other pages of memory. Its speed depends on these pages, which
+/// would otherwise stay the same for all runs of a comparison.
+fn reload_into_page_cache(program: &Path) -> io::Result<()> {
+    let mut file = File::open(program)?;
+    file.sync_data()?; // The kernel keeps dirty pages.
+    rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
+    io::copy(&mut file, &mut io::sink()).map(drop)
+}
+
 fn random_hex() -> Result<String> {
     let mut bytes = [0; 16];
     File::open("/dev/urandom")?.read_exact(&mut bytes)?;
@@ -181,6 +191,9 @@ impl Deployment {
     /// Returns before the nodes serve. If there are fewer hosts than nodes, several nodes share a
     /// host.
     pub fn start(system: &System, inventory: &Inventory) -> Result<Deployment> {
+        // Without this step, the run is still valid.
+        let _ = reload_into_page_cache(&system.program);
+
         let layout = Layout::new(system, inventory)?;
         let scripts = in_parallel(&layout.places, |place| layout.prepare(place));
 
