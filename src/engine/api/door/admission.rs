@@ -456,10 +456,13 @@ impl Admission {
     fn charge_client(&self, payer: &Payer<'_>, write: IssuedWrite, work: u64) {
         self.add_debt(payer, Resource::Writes, work.saturating_sub(write.prepayment.work.into()));
 
-        if write.first_write_work.is_some_and(|own| work >= u64::from(own.get()) + LARGE_WORK) {
-            let client = *payer.ledger.account(payer.ticket).client();
+        let Some(own_work) = write.first_write_work.map(NonZeroU32::get) else { return };
+        let client = *payer.ledger.account(payer.ticket).client();
+        if work >= u64::from(own_work) + LARGE_WORK {
             let work = work.try_into().unwrap_or(u32::MAX);
             self.node.lock().first_writes.record(payer.now, client, work);
+        } else if work < LARGE_WORK && write.estimate.work > own_work {
+            self.node.lock().first_writes.on_cheap_write(&client);
         }
     }
 
@@ -665,7 +668,8 @@ impl Admission {
         if class == Class::LargeWrite && share.is_new(resource) {
             let size_bytes = waiter.estimate.size_bytes as usize;
             let estimate = self.estimate_write(now, || waiter.client, share, size_bytes);
-            if estimate.work() >= waiter.estimate.work() + LARGE_WORK {
+            if estimate.work().abs_diff(waiter.estimate.work()) >= LARGE_WORK {
+                let class = Class::of_write(estimate.work());
                 self.insert(conn, share, class, Waiter { estimate, ..waiter });
                 return None;
             }

@@ -28,6 +28,11 @@ impl FirstWrites {
         self.0.get(client).filter(|record| now < record.expires_at).map_or(0, |record| record.work)
     }
 
+    /// Lowers the record after a write for which it was too high.
+    pub fn on_cheap_write(&mut self, client: &ClientId) {
+        self.0.entry(*client).and_modify(|record| record.work /= 2);
+    }
+
     /// Records a write that has taken much more work than its new connection expected.
     pub fn record(&mut self, now: Nanos, client: ClientId, work: u32) {
         if self.0.len() >= CLIENTS_MAX {

@@ -273,6 +273,28 @@ fn new_connections_are_expected_to_be_as_expensive_as_recent_ones() {
     assert_eq!([1, 1500, 3000].map(&mut pending_count_at), [1, 1, 1]);
 }
 
+/// For example, a script deletes a prefix, and then a service on the same host connects.
+#[test]
+fn cheap_first_writes_soon_outweigh_one_expensive_write() {
+    let mut edge = BusyEdge::new([(1, 24_000_000)].into_iter().chain([(1, 3_000); 100]));
+    let mut write_once = |indexes: std::ops::Range<usize>| {
+        let mut round_count = 0;
+        while edge.connections[indexes.clone()].iter().any(|conn| conn.completed_work == 0) {
+            for (index, conn) in edge.connections.iter_mut().enumerate() {
+                conn.free_depth = usize::from(indexes.contains(&index) && conn.completed_work == 0);
+            }
+            edge.fill_window();
+            edge.complete_writes(LATENCY);
+            round_count += 1;
+        }
+        round_count
+    };
+
+    write_once(0..1);
+    let round_count = write_once(1..101);
+    assert!(round_count <= 20, "{round_count}");
+}
+
 #[test]
 fn a_new_connection_waits_for_the_debt_of_its_client() {
     let mut order = FairOrder::default();
