@@ -145,8 +145,8 @@ impl<'a> Layout<'a> {
     }
 }
 
-/// Gives a program on this machine other pages of memory. Its speed depends on these pages, which
-/// would otherwise stay the same for all runs of a comparison.
+/// Reads a program on this machine into new pages of memory. Without this step, two copies of one
+/// file have differed by 3 to 5 % in CPU time, over all runs of a comparison.
 fn reload_into_page_cache(program: &Path) -> io::Result<()> {
     let mut file = File::open(program)?;
     file.sync_data()?; // The kernel keeps dirty pages.
