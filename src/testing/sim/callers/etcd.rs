@@ -443,9 +443,11 @@ impl EtcdClient {
             ensure!(code == UNAVAILABLE, "a stream ends with {code}: {text}");
             return Ok(());
         }
+
         let pending = self.pending_calls.remove(&stream).context("an unknown stream has ended")?;
         let unexpected_status = |call: &str| Err(anyhow!("12: {call} ends with {code}: {text}"));
         shared.stats.etcd_replies += 1;
+
         match (code, pending) {
             (UNAVAILABLE, _)
             | (RESOURCE_EXHAUSTED, PendingCall::Write { .. } | PendingCall::Lease { .. }) => Ok(()),
@@ -463,6 +465,7 @@ impl EtcdClient {
                 if range.flags & flag::KEYS_ONLY != 0 {
                     codec::clear_leases(&mut expected);
                 }
+
                 let response = codec::range_result(response);
                 if response != expected || revision < min_revision {
                     bail!(
