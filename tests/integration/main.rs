@@ -6,6 +6,7 @@
 //! the test has its own command. `scripts/test-system ignored` runs all other ignored tests.
 
 mod admin_port;
+mod archive;
 mod attacks;
 mod checkpoints;
 mod configuration;

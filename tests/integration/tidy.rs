@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 const NONDETERMINISTIC_APIS: &[&str] =
     &["Instant::now", "SystemTime::now", "std::fs::", "std::thread::", "std::net::Tcp", "HashMap"];
 const IO_PATHS: &[&str] = &[
+    "engine/archive/",
     "engine/cli/",
     "engine/runtime/",
     "engine/server/",

@@ -21,6 +21,7 @@ pub mod lan;
 pub mod node;
 mod ports;
 mod process;
+pub mod s3;
 pub mod seccomp;
 mod server;
 pub mod slow_disk;

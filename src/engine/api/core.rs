@@ -338,6 +338,10 @@ impl Realm for Core {
         self.origins.flush(&mut self.table, meter);
     }
 
+    fn bump_revisions(&mut self, distance: u64, meter: &Meter) {
+        sessions::take_ids(&mut self.table, distance, meter);
+    }
+
     fn rebuild(&mut self, meter: &Meter) -> Result<(), InconsistentState> {
         self.load(meter)
             .map_err(|reason| InconsistentState { realm: "core", reason: reason.into() })

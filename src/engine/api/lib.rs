@@ -33,6 +33,7 @@ pub mod browse;
 mod cache;
 pub mod core;
 pub mod door;
+pub mod keyspace;
 pub mod level;
 pub mod loss;
 mod machine;

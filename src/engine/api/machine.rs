@@ -232,6 +232,13 @@ impl Machine {
         realm.apply(&ctx, command, effects, meter)
     }
 
+    /// See `Realm::bump_revisions`.
+    pub fn bump_revisions(&mut self, distance: u64) {
+        for (_, realm) in self.realms.iter_mut() {
+            realm.bump_revisions(distance, &Meter::unlimited());
+        }
+    }
+
     /// Tells the `core` realm that a batch has ended.
     pub fn end_batch(&mut self) {
         self.realms.core_mut().end_batch();

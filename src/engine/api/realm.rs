@@ -117,6 +117,11 @@ pub trait Realm: Any + Send {
         Ok(())
     }
 
+    /// Raises each counter from which clients get revisions or ids by `distance`, and forgets the
+    /// history before it. A restore calls this method, because clients may have seen later values.
+    /// Each founding member does so on its own, so the result must be deterministic.
+    fn bump_revisions(&mut self, distance: u64, meter: &Meter) {}
+
     // Commands that are not executed.
 
     /// Writes the error reply for a command that was replaced with a rejection (see the module

@@ -12,11 +12,12 @@ use quorate_api::RealmId;
 use quorate_server::Registry;
 use quorate_state_machine::StateMachine;
 
+use crate::archive::live::KeyProtocol;
 use crate::config_file::{self, ConfigArgs, ConfigFormat};
 use crate::plugin::{CommandKind, Commands, HelperProgram, Plugin};
 use crate::{
-    dev, doctor, error, format, inspect, lost, manual, member, serve, snapshot, state_machine,
-    status, top, trace, transfer, weight,
+    archive, dev, doctor, error, format, inspect, lost, manual, member, serve, snapshot,
+    state_machine, status, top, trace, transfer, weight,
 };
 
 #[derive(Subcommand)]
@@ -47,6 +48,9 @@ enum Command {
     /// Save, check and restore the whole state; make regular backups.
     #[command(subcommand)]
     Snapshot(snapshot::Action),
+    /// Back up continuously; look into the past, and restore a cluster or one prefix.
+    #[command(subcommand)]
+    Archive(archive::Action),
     /// List the keys of which no member has an intact copy, or drop them; exit status 3 if keys are
     /// lost.
     Lost(lost::Args),
@@ -78,6 +82,7 @@ pub struct App {
     registry: Registry,
     commands: Vec<Commands>,
     config_formats: Vec<ConfigFormat>,
+    key_protocols: Vec<KeyProtocol>,
     dev_settings: dev::PluginSettings,
     exit_status_help: String,
     helper_programs: Vec<HelperProgram>,
@@ -91,6 +96,7 @@ impl App {
             registry: Registry::default(),
             commands: Vec::new(),
             config_formats: Vec::new(),
+            key_protocols: Vec::new(),
             dev_settings: dev::PluginSettings::default(),
             exit_status_help: String::new(),
             helper_programs: Vec::new(),
@@ -110,6 +116,7 @@ impl App {
 
         self.commands.extend(plugin.commands);
         self.config_formats.extend(plugin.config_format);
+        self.key_protocols.extend(plugin.keys);
         self.dev_settings.config += plugin.dev_config;
         self.dev_settings.flags.extend(plugin.dev_flags);
         self.exit_status_help += plugin.exit_status_help;
@@ -259,6 +266,7 @@ impl App {
             Command::Lost(args) => return lost::run(&args),
             Command::Salvage(args) => return snapshot::salvage::run(&realms(), &args),
             Command::Doctor(args) => return doctor::run(registry, &args),
+            Command::Archive(action) => return archive::run(registry, &self.key_protocols, action),
             Command::Serve(args) => {
                 serve::run(registry, formats, *args).map_err(serve::add_exit_status)
             }

@@ -7,6 +7,7 @@
 //! The public modules hold what the commands of plug-ins share with those of the engine.
 
 mod app;
+pub mod archive;
 pub mod config_file;
 mod dev;
 pub mod discovery;
@@ -21,6 +22,7 @@ mod lost;
 mod manual;
 mod member;
 pub mod nodes;
+pub mod output;
 mod plugin;
 pub mod private_file;
 pub mod serve;

@@ -1,5 +1,6 @@
 //! Locates the admin ports of the cluster's nodes, and finds the leader.
 
+use std::io::Read;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -87,7 +88,7 @@ pub fn read_cluster_file(file: &Path, door: &str) -> Result<Vec<String>> {
 }
 
 impl AdminTargets {
-    fn addresses(&self) -> Result<Vec<String>> {
+    pub(crate) fn addresses(&self) -> Result<Vec<String>> {
         match &self.cluster {
             None if self.admin.is_empty() => Ok(vec!["127.0.0.1:7470".to_owned()]),
             None => Ok(self.admin.clone()),
@@ -96,24 +97,18 @@ impl AdminTargets {
     }
 
     pub fn endpoints(&self) -> Result<Vec<AdminEndpoint>> {
-        let addresses = self.addresses()?;
-        let tls = self
-            .tls
-            .files()
-            .map(|(ca, client_cert)| tls::client_config(ca, client_cert))
-            .transpose()?;
+        self.addresses()?.iter().map(|name| self.endpoint(name)).collect()
+    }
 
-        let to_endpoint = |name: &String| {
-            let endpoint = resolve(name).map(|address| AdminEndpoint {
-                address,
-                host: host_of(name).into(),
-                tls: tls.clone(),
-            });
-            endpoint.with_context(|| {
-                format!("--admin {name}: not an ADDRESS:PORT, such as 127.0.0.1:7470")
-            })
-        };
-        addresses.iter().map(to_endpoint).collect()
+    /// Resolves an address, and loads the TLS files anew.
+    pub(crate) fn endpoint(&self, name: &str) -> Result<AdminEndpoint> {
+        let tls = self.tls.files().map(|(ca, client_cert)| tls::client_config(ca, client_cert));
+        let tls = tls.transpose()?;
+
+        let address = resolve(name).with_context(|| {
+            format!("--admin {name}: not an ADDRESS:PORT, such as 127.0.0.1:7470")
+        })?;
+        Ok(AdminEndpoint { address, host: host_of(name).into(), tls })
     }
 
     /// Fetches the status of all nodes in parallel, so that a hung node does not delay the others.
@@ -225,7 +220,11 @@ fn resolve(name: &str) -> Option<SocketAddr> {
 }
 
 /// Appends the new admin addresses in `cluster`, the overview that the node at `source` has sent.
-fn add_member_addresses(addresses: &mut Vec<String>, cluster: &Value, source: SocketAddr) {
+pub(crate) fn add_member_addresses(
+    addresses: &mut Vec<String>,
+    cluster: &Value,
+    source: SocketAddr,
+) {
     // Another host's loopback address cannot be reached from here.
     let is_reachable =
         |address: SocketAddr| source.ip().is_loopback() || !address.ip().is_loopback();
@@ -242,14 +241,9 @@ fn add_member_addresses(addresses: &mut Vec<String>, cluster: &Value, source: So
 pub fn send_command(endpoint: &AdminEndpoint, method: &str, target: &str) -> Result<Value> {
     let result = http::request(endpoint, method, target, REQUEST_TIMEOUT);
     let (code, body) = result.map_err(|e| unreachable_error(endpoint.address, &e))?;
-    let value: Value = serde_json::from_str(&body).unwrap_or_default();
     match code {
-        200 => Ok(value),
-        _ => bail!(
-            "{} rejected the request: {}",
-            endpoint.address,
-            value["error"].as_str().unwrap_or(body.trim())
-        ),
+        200 => Ok(serde_json::from_str(&body).unwrap_or_default()),
+        _ => Err(rejection_error(endpoint.address, body.as_bytes())),
     }
 }
 
@@ -281,6 +275,13 @@ pub fn fetch_json(endpoint: &AdminEndpoint, path: &str, required_key: &str) -> R
              7470)"
         ),
     }
+}
+
+/// Reads the reason from the body of a failed request.
+pub(crate) fn rejection_error(address: SocketAddr, body: impl Read) -> anyhow::Error {
+    let text = std::io::read_to_string(body.take(64 << 10)).unwrap_or_default();
+    let value: Value = serde_json::from_str(&text).unwrap_or_default();
+    anyhow!("{address} rejected the request: {}", value["error"].as_str().unwrap_or(text.trim()))
 }
 
 pub fn unreachable_error(address: SocketAddr, error: &std::io::Error) -> anyhow::Error {

@@ -7,6 +7,7 @@ use clap::{ArgMatches, Subcommand};
 use quorate_api::Protocols;
 use quorate_server::{Registry, SetupHook};
 
+use crate::archive::live::KeyProtocol;
 use crate::config_file::ConfigFormat;
 
 /// A protocol with its commands, files and threads. Only `add_protocols` is needed; take the rest
@@ -20,6 +21,8 @@ pub struct Plugin {
     pub commands: Vec<Commands>,
     /// Adds services for the protocols, threads, admin routes and dashboard pages to a node.
     pub set_up_node: Option<SetupHook>,
+    /// Lets `archive` show and restore the protocol's keys.
+    pub keys: Option<KeyProtocol>,
 
     /// The configuration file of the server that this protocol replaces.
     pub config_format: Option<ConfigFormat>,
@@ -43,6 +46,7 @@ impl Default for Plugin {
             add_protocols: |protocols| protocols,
             commands: Vec::new(),
             set_up_node: None,
+            keys: None,
             config_format: None,
             blocker_file: None,
             dev_config: "",

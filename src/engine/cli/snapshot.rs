@@ -17,6 +17,7 @@ use quorate_server::Registry;
 use quorate_server::config::Config;
 
 pub use replay::replay_all;
+pub(crate) use replay::write_snapshot;
 pub use save::{publish, temp_path_for};
 pub use standalone::load;
 

@@ -435,6 +435,22 @@ pub enum AdminRequest {
     /// Drop these ranges before a command that waits for them, or else at the end of the log.
     Drop(Vec<LostRange>, Option<CommandPosition>),
     Freeze(ResultSlot),
+    /// Return applied batches from this index on, or else from the next batch that is applied.
+    ReadLog(Option<Index>),
+}
+
+/// The response to `AdminRequest::ReadLog`.
+#[derive(Clone, Debug)]
+pub struct LogRead {
+    pub cluster: ClusterId,
+    pub from: Index,
+    /// Consecutive batches. Some come with the digest of the state after them.
+    pub batches: Vec<(Batch, Option<u128>)>,
+    pub applied: Index,
+    /// This node follows a leader with a quorum, and does not lag.
+    pub is_healthy: bool,
+    /// This node has applied all batches that it knows to be committed.
+    pub is_current: bool,
 }
 
 /// An immutable copy of the state as it was after one batch. Any thread may write it as a snapshot.
@@ -473,6 +489,9 @@ impl std::fmt::Debug for ResultSlot {
 pub enum AdminResponse {
     Status(Box<Status>),
     Traces(Vec<Trace>),
+    Log(LogRead),
+    /// The log no longer has the requested batch.
+    LogCompacted,
     Done,
     /// The request was proposed at this log index.
     ProposedAt(Index),

@@ -34,6 +34,7 @@ mod lease_requests;
 mod level;
 mod limits;
 mod loader;
+mod log_reads;
 mod losses;
 mod member_changes;
 mod member_reports;
@@ -75,6 +76,7 @@ use self::health::Health;
 use self::lag_tracker::LagTracker;
 pub use self::limits::OrderLimits;
 use self::loader::{Load, StateLoader};
+use self::log_reads::{LOG_READ_REQUEST_ID, LogReads, LogSource};
 use self::member_changes::{MemberChanges, Requester};
 use self::member_reports::SLOW_LAG;
 use self::outage::OutageTracker;
@@ -107,6 +109,7 @@ pub struct Order {
     proposer: Proposer,
     reads: LinearizableReads,
     member_changes: MemberChanges,
+    log_reads: LogReads,
 
     // The state machine and the disk.
     apply_feed: ApplyFeed,
@@ -147,6 +150,7 @@ impl Order {
             proposer: Proposer::new(realms, &limits),
             reads: LinearizableReads::new(realms, replica.boot(), limits.read_timeout),
             member_changes: MemberChanges::new(limits.read_timeout),
+            log_reads: LogReads::default(),
             apply_feed: ApplyFeed::new(base.index),
             snapshots: SnapshotTracker::new(&checkpoints, log.last_index(), log_bytes),
             loader: StateLoader::new(&checkpoints),
@@ -389,9 +393,11 @@ impl Order {
     }
 
     fn send_committed_batches(&mut self, now: Nanos) {
-        let Order { apply_feed, replica, limits, channels, timings, snapshots, .. } = self;
+        let Order { apply_feed, replica, limits, channels, timings, snapshots, log_reads, .. } =
+            self;
         apply_feed.send_committed(replica, limits, channels, |batch, log| {
             timings.on_sent_to_apply(now, batch.index());
+            log_reads.on_committed(now, batch, limits.read_ahead_bytes);
             if batch.has_flag(flag::SNAPSHOT) {
                 snapshots.on_started(batch.index(), log.bytes_above(batch.index()));
             }
@@ -550,6 +556,10 @@ impl Order {
         }
 
         self.replica.on_fetched(now, request_id, batches);
+        if request_id == LOG_READ_REQUEST_ID {
+            let (log_reads, source, channels) = self.borrow_log_reads();
+            log_reads.on_fetched(&source, channels);
+        }
     }
 
     // Input from the peer stage.
@@ -903,6 +913,10 @@ impl Order {
                 self.channels.send_to_apply(ApplyIn::Freeze(result_slot));
                 AdminResponse::Done
             }
+            AdminRequest::ReadLog(from) => {
+                let (log_reads, source, channels) = self.borrow_log_reads();
+                log_reads.on_request(now, id, from, &source, channels)?
+            }
             AdminRequest::Drop(ranges, before) => {
                 losses::propose_drop(now, wall_ms, ranges, before, replica)
             }
@@ -916,6 +930,16 @@ impl Order {
                 }
             }
         })
+    }
+
+    fn borrow_log_reads(&mut self) -> (&mut LogReads, LogSource<'_>, &mut Channels) {
+        let source = LogSource {
+            replica: &self.replica,
+            digests: self.health.digests(),
+            applied: self.apply_feed.applied(),
+            is_healthy: self.announcer.is_serving() && self.outages.outage().is_none(),
+        };
+        (&mut self.log_reads, source, &mut self.channels)
     }
 
     // Maintenance.
@@ -961,6 +985,7 @@ impl Order {
         }
         repair::forward_damage_reports(disk_space.volume(), channels);
         self.reclaim_space(now);
+        self.log_reads.expire(now);
 
         self.proposer.raise_level(now, &self.limits, &self.replica);
         let unsaved_bytes = self.disk_space.volume().unsaved_bytes.read();

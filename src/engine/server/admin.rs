@@ -15,6 +15,7 @@ mod heatmap;
 mod http;
 pub mod json;
 mod latencies;
+mod log_stream;
 mod lost;
 mod member_status;
 mod members;

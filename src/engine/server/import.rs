@@ -50,11 +50,28 @@ pub fn format_from_snapshot(
         let file = File::Snapshot(old_base.index);
         conversion
             .feed_file(disk, &backup.trailer, |_, offset, buf| source.read(file, offset, buf))?;
-        // All founding members derive the same chain hash without communicating. The cluster id
-        // makes that hash unique to this cluster.
-        let chain_seed = [cluster.0.to_le_bytes(), old_base.chain.0.to_le_bytes()].concat();
-        Ok(Base { chain: Chain(hash128(&chain_seed)), ..old_base })
+        Ok(restored_base(cluster, old_base))
     })
+}
+
+/// Like `format_from_snapshot`. `chunks` are the consecutive parts of the snapshot at `old_base`.
+pub fn format_from_chunks(
+    config: &Config,
+    old_base: Base,
+    max_boot: BootCount,
+    mut chunks: impl Iterator<Item = Block>,
+) -> Result<ClusterId, StartError> {
+    format_with_checkpoint(config, old_base.index, max_boot, |conversion, disk, cluster| {
+        chunks.try_for_each(|chunk| conversion.feed(disk, &chunk))?;
+        Ok(restored_base(cluster, old_base))
+    })
+}
+
+/// All founding members derive the same chain hash without communicating. The cluster id makes that
+/// hash unique to this cluster.
+fn restored_base(cluster: ClusterId, old_base: Base) -> Base {
+    let chain_seed = [cluster.0.to_le_bytes(), old_base.chain.0.to_le_bytes()].concat();
+    Base { chain: Chain(hash128(&chain_seed)), ..old_base }
 }
 
 /// Writes the checkpoint at `index`, and then the log and the superblock. The directory is valid

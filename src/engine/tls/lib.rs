@@ -56,6 +56,16 @@ pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
+/// Finds the file with the CA certificates that this system trusts.
+pub fn system_ca_file() -> Option<&'static Path> {
+    let paths = [
+        "/etc/ssl/certs/ca-certificates.crt",
+        "/etc/pki/tls/certs/ca-bundle.crt",
+        "/etc/ssl/cert.pem",
+    ];
+    paths.map(Path::new).into_iter().find(|path| path.exists())
+}
+
 fn tls_error(file: &Path, reason: impl Into<String>) -> TlsError {
     TlsError { file: file.to_owned(), reason: reason.into() }
 }

@@ -12,6 +12,7 @@
 //! | `ops` | commands, operations and replies |
 //! | `execution` | executes a command over several turns |
 //! | `keys`, `sessions`, `nodes`, `services`, `queries`, `events` | their operations |
+//! | `keyspace` | the keys, for the commands on an archive |
 //! | `limits` | the limits of a command |
 //! | `paging` | evicted and lost keys |
 //! | `key_ttl` | keys with a TTL |
@@ -38,6 +39,7 @@ pub mod fields;
 mod heartbeats;
 mod key_ttl;
 mod keys;
+mod keyspace;
 mod limits;
 mod lock_delays;
 mod nodes;
@@ -68,6 +70,7 @@ use std::sync::Arc;
 use acl::AclKind;
 pub use errors::{ACL_NOT_FOUND, format_uuid};
 use execution::{Execution, Executor, KeyExpiry};
+pub use keyspace::CatalogKeyspace;
 use quorate_api::loss::{KeyStyle, Loss, LostRange};
 use quorate_api::{
     ApplyContext, Effects, InconsistentState, LeaderTasks, Paging, Progress, Query, QueryCursor,
@@ -280,6 +283,11 @@ impl Realm for Catalog {
         executor.rebuild_heartbeats();
         executor.update_key_expiry();
         Ok(())
+    }
+
+    fn bump_revisions(&mut self, distance: u64, meter: &Meter) {
+        self.view.take();
+        self.state.bump_indexes(distance, meter);
     }
 
     fn leader_tasks(&mut self) -> Option<&mut dyn LeaderTasks> {

@@ -223,6 +223,13 @@ impl Realm for V2 {
         Ok(())
     }
 
+    /// The index is that of the newest event, so one empty event replaces the history.
+    fn bump_revisions(&mut self, distance: u64, meter: &Meter) {
+        self.index += distance;
+        self.tables[EVENTS] = Table::new();
+        self.tables[EVENTS].put(&self.index.to_be_bytes(), &[], meter);
+    }
+
     fn leader_tasks(&mut self) -> Option<&mut dyn LeaderTasks> {
         Some(self)
     }

@@ -21,6 +21,7 @@ mod follow;
 mod forward;
 mod guarded_put;
 mod import;
+mod keyspace;
 mod lease;
 pub mod lease_requests;
 mod limits;
@@ -73,12 +74,13 @@ pub use current_keys::FoundReply;
 pub use follow::put_change;
 use guarded_put::GuardedPut;
 pub use import::KvImporter;
+pub use keyspace::KvKeyspace;
 pub use limits::PageSizes;
 use maintenance::{Maintenance, Retention};
 use move_state::{Comparison, MOVE, MoveState};
 pub use precheck::PrecheckResult;
 use quorate_api::core::{self, RequestState};
-use quorate_api::loss::{Loss, LostRange, ReadError};
+use quorate_api::loss::{Loss, LostRange, REVISION_JUMP, ReadError};
 use quorate_api::{
     ApplyContext, CurrentView, Effects, Gauges, InconsistentState, LeaderTasks, Meter, NodeEvent,
     Paging, Progress, Query, QueryCursor, QueryStep, Rate, Realm, View, WorkLimits, reject,
@@ -505,6 +507,11 @@ impl Realm for Kv {
             .map_err(|reason| InconsistentState { realm: "kv", reason: reason.into() })
     }
 
+    fn bump_revisions(&mut self, distance: u64, _: &Meter) {
+        self.lease_id_counter = self.lease_id_counter.wrapping_add(distance);
+        self.bump_and_compact(distance);
+    }
+
     fn on_event(&mut self, event: NodeEvent<'_>) {
         match event {
             NodeEvent::Size { state_bytes, limit_bytes } => {
@@ -714,6 +721,7 @@ impl Paging for Kv {
     }
 
     fn end_drop(&mut self, _: &Meter) {
-        self.compact_after_drop();
+        // The history has no events for the dropped keys.
+        self.bump_and_compact(REVISION_JUMP);
     }
 }

@@ -22,6 +22,7 @@ mod failure;
 pub mod import;
 pub mod jute;
 pub mod keeper;
+mod keyspace;
 mod loss;
 #[cfg(any(test, feature = "testing"))]
 pub mod model;
@@ -46,6 +47,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use current_nodes::CurrentNodes;
+pub use keyspace::TreeKeyspace;
 pub use node::{Node, NodeKind};
 use ops::{code, kind};
 use quorate_api::loss::{KeyStyle, Loss, LostRange, ReadError};
@@ -454,6 +456,12 @@ impl Realm for Tree {
         self.zxid = u64_at(0);
         self.settings = Settings::from_byte(record[16]);
         self.store.rebuild(meter).map_err(inconsistency_error)
+    }
+
+    /// Session ids must not repeat either, because a session's password follows from its id.
+    fn bump_revisions(&mut self, distance: u64, _: &Meter) {
+        self.zxid += distance;
+        self.sessions.skip_ids(distance);
     }
 
     fn on_event(&mut self, event: NodeEvent<'_>) {

@@ -36,6 +36,13 @@ const HEADER_BYTES: usize = 16;
 /// that has a record of its own.
 const LOST_RESULT_LEN: u32 = u32::MAX;
 
+/// Allocates `count` consecutive session ids, and returns the first.
+pub(super) fn take_ids(table: &mut Table, count: u64, meter: &Meter) -> u64 {
+    let id = table.get(&[tag::NEXT_SESSION_ID], meter).and_then(decode_u64).unwrap_or(1);
+    table.put(&[tag::NEXT_SESSION_ID], &(id + count).to_le_bytes(), meter);
+    id
+}
+
 /// The result of looking up a request in its session.
 #[derive(Debug, PartialEq, Eq)]
 pub enum RequestState<'a> {
@@ -122,9 +129,7 @@ impl Sessions {
             return None;
         }
 
-        let id = table.get(&[tag::NEXT_SESSION_ID], meter).and_then(decode_u64).unwrap_or(1);
-        table.put(&[tag::NEXT_SESSION_ID], &(id + 1).to_le_bytes(), meter);
-
+        let id = take_ids(table, 1, meter);
         let session = Session::new(options);
         table.put(&tagged_key(tag::SESSION, id), &session.encode(), meter);
         self.timers.set(id, options.ttl(), now);

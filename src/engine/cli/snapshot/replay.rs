@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow, bail};
-use quorate_api::loss::{CommandPosition, DropCommand};
-use quorate_api::{ApplyContext, ApplyResult, Effects, Machine, Realms};
-use quorate_base::meter::Meter;
+use quorate_api::loss::DropCommand;
+use quorate_api::{Machine, Realms};
+use quorate_archive::apply_batch;
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{Block, BlockMut, ClusterId, Index};
 use quorate_checkpoint::snapshot_files;
@@ -113,7 +113,7 @@ fn print_summary(args: &Args, cluster: ClusterId, start: Base, end: ReplayPositi
     );
 }
 
-pub(super) fn write_snapshot(
+pub(crate) fn write_snapshot(
     machine: &mut Machine,
     cluster: ClusterId,
     base: Base,
@@ -224,7 +224,7 @@ fn replay(
             );
         }
 
-        apply(machine, &batch, &drops)?;
+        apply_batch(machine, &batch, &drops, &mut |_| Ok(()))?;
         position =
             ReplayPosition { base: Base::from_header(header), wall_ms: Some(header.wall_ms) };
     }
@@ -303,34 +303,4 @@ pub(super) fn read_batch(
     disk.read(File::Segment(location.file), location.body_offset(), bytes.bytes_mut())?;
     Batch::from_block(Block::from_slice(&bytes.bytes()[..header.length as usize]))
         .map_err(|_| damage_error())
-}
-
-/// Applies a batch exactly as a node does. All inputs, including the time, come from the batch.
-pub(super) fn apply(machine: &mut Machine, batch: &Batch, drops: &[DropCommand]) -> Result<()> {
-    let header = batch.header();
-    let ctx = ApplyContext {
-        index: header.index,
-        wall_ms: header.wall_ms,
-        ticks: header.ticks,
-        ..ApplyContext::default()
-    };
-    machine.refuse_obsolete_levels();
-
-    let mut rest = batch.body();
-    let effects = &mut Effects::default();
-    loop {
-        let position = CommandPosition {
-            index: header.index,
-            offset: (batch.body().len() - rest.len()) as u64,
-        };
-        let Some(command) = Command::decode(&mut rest) else { break };
-
-        let due_drops = drops.iter().filter(|drop| drop.position == position);
-        machine.drop_ranges(&Vec::from_iter(due_drops.flat_map(|drop| drop.ranges.clone())))?;
-        while machine.apply(&ctx, &command, false, effects, &Meter::unlimited())?
-            == ApplyResult::Pending
-        {}
-    }
-    machine.end_batch();
-    Ok(())
 }

@@ -93,7 +93,7 @@ fn replay_log(
         {
             first_affected_index.get_or_insert(index);
         }
-        replay::apply(machine, &batch, &drops)?;
+        quorate_archive::apply_batch(machine, &batch, &drops, &mut |_| Ok(()))?;
         base = Base::from_header(batch.header());
     }
 

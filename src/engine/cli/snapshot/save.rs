@@ -118,10 +118,7 @@ fn fetch(endpoint: &AdminEndpoint, temp_path: &Path) -> Result<()> {
     let result = http::open(endpoint, "GET", "/snapshot", SNAPSHOT_TIMEOUT);
     let (code, mut body) = result.map_err(|e| nodes::unreachable_error(source, &e))?;
     if code != 200 {
-        let mut text = String::new();
-        body.take(64 << 10).read_to_string(&mut text).map_err(read_error)?;
-        let value: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
-        bail!("{source} rejected the request: {}", value["error"].as_str().unwrap_or(text.trim()));
+        return Err(nodes::rejection_error(source, body));
     }
 
     let mut out = private_file::create(temp_path).with_context(error_context)?;

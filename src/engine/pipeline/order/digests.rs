@@ -21,6 +21,12 @@ pub enum DigestVerdict {
 }
 
 impl Digests {
+    /// The digest that a node has reported for `index`.
+    pub fn get(&self, node_id: NodeId, index: Index) -> Option<u128> {
+        let reports = self.0.get(&index)?;
+        reports.iter().find(|(id, _)| *id == node_id).map(|(_, digest)| *digest)
+    }
+
     pub fn compare(
         &mut self,
         node_id: NodeId,

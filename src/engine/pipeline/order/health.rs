@@ -40,6 +40,10 @@ impl Health {
         self.halt_reason.as_deref()
     }
 
+    pub fn digests(&self) -> &Digests {
+        &self.digests
+    }
+
     pub fn is_data_damaged(&self) -> bool {
         self.is_data_damaged
     }

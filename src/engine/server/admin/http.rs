@@ -172,9 +172,7 @@ pub fn command_reply(response: Result<AdminResponse, NodeError>) -> Reply {
             Reply::json(200, json!({ "done": true, "index": index.0 }))
         }
         Ok(AdminResponse::Rejected(reason)) => Reply::error(409, reason),
-        Ok(AdminResponse::Status(_) | AdminResponse::Traces(_)) => {
-            NodeError::UnexpectedResponse.into()
-        }
+        Ok(_) => NodeError::UnexpectedResponse.into(),
         Err(error) => error.into(),
     }
 }

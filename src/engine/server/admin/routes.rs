@@ -2,7 +2,7 @@
 
 use quorate_api::Servers;
 use quorate_api::browse::{Browser, SessionRef};
-use quorate_base::{NodeId, Permission, Step};
+use quorate_base::{Index, NodeId, Permission, Step};
 use quorate_pipeline::edge::SortKey;
 use quorate_pipeline::message::AdminRequest;
 
@@ -32,6 +32,8 @@ pub enum Route {
     Log,
     /// Downloads a snapshot of the current state.
     Download,
+    /// Streams the applied batches from this index on, or else from the next one.
+    Batches(Option<Index>),
     /// An operator command that the node executes.
     Command(AdminRequest),
     /// A door's admin page. Holds the door's id and the page's name.
@@ -104,6 +106,14 @@ const ENDPOINTS: &[(Endpoint, Parse)] = &[
     // `View` is not enough, because the log may contain names of keys and clients.
     endpoint("GET /log", Some(Permission::Operate), |_| Ok(Route::Log)),
     endpoint("GET /snapshot", Some(Permission::ReadAll), |_| Ok(Route::Download)),
+    endpoint("GET /batches", Some(Permission::ReadAll), |Call { query, .. }| {
+        let from = query_param(query, "from").unwrap_or_default();
+        match from.parse() {
+            Ok(index @ 1..) => Ok(Route::Batches(Some(Index(index)))),
+            _ if from == "next" => Ok(Route::Batches(None)),
+            _ => Err("from: the number of a batch, or next".into()),
+        }
+    }),
     endpoint("GET /data/ID", Some(Permission::ReadAll), |call| {
         Ok(Route::Data(call.id.into(), call.query.into()))
     }),
@@ -351,6 +361,9 @@ mod tests {
             ("POST /member/4?address=127.0.0.1:7403&incarnation=x", "400"),
             ("POST /member/x?address=127.0.0.1:1", "400"),
             ("GET /snapshot", "Download"),
+            ("GET /batches?from=7", "Batches(Some(Index(7)))"),
+            ("GET /batches?from=next", "Batches(None)"),
+            ("GET /batches?from=0", "400"),
             ("GET /log", "Log"),
             ("GET /toy/report", "Plugin(LeaderReport)"),
             ("GET /toy/other", "400"),

@@ -23,6 +23,7 @@ use super::connections::{self, Edges};
 use super::download::{Download, Downloads};
 use super::extensions::{Action, Extensions, MetricsSource};
 use super::http::{Reply, Request};
+use super::log_stream::{LogStream, LogStreams};
 use super::node_client::NodeError;
 use super::overview::Reporter;
 use super::pages::Pages;
@@ -60,6 +61,7 @@ pub struct Server {
     /// The cluster status, which all open dashboards share.
     cluster_cache: ResponseCache<Result<Value, NodeError>>,
     top: Top,
+    log_streams: LogStreams,
 }
 
 /// An authorized request.
@@ -76,6 +78,7 @@ pub struct Job {
 pub enum Outcome {
     Reply(Reply),
     Download(Box<Download>),
+    LogStream(LogStream),
 }
 
 impl Job {
@@ -87,7 +90,12 @@ impl Job {
 
 impl Server {
     pub fn new(backend: Backend) -> Server {
-        Server { backend, cluster_cache: ResponseCache::new(CLUSTER_CACHE_TTL), top: Top::new() }
+        Server {
+            backend,
+            cluster_cache: ResponseCache::new(CLUSTER_CACHE_TTL),
+            top: Top::new(),
+            log_streams: LogStreams::default(),
+        }
     }
 
     /// Samples latencies once per second and serves peer queries, until the process exits.
@@ -217,9 +225,13 @@ impl Server {
         let result = self.execute(job.route, &job.request_line, client).instrument(span).await;
         let outcome = result.unwrap_or_else(Outcome::Reply);
 
-        if is_privileged && let Outcome::Reply(reply) = &outcome {
-            let event = client.audit_event(&job.request_line);
-            event.log(audit_result(reply.code.into()), &reply.error_text());
+        let event = client.audit_event(&job.request_line);
+        match &outcome {
+            Outcome::Reply(reply) if is_privileged => {
+                event.log(audit_result(reply.code.into()), &reply.error_text());
+            }
+            Outcome::LogStream(_) => event.log("done", "the stream has begun"),
+            Outcome::Reply(_) | Outcome::Download(_) => {}
         }
         outcome
     }
@@ -276,6 +288,9 @@ impl Server {
             Route::Download => {
                 let download = self.backend.downloads.prepare(&cluster.node).await?;
                 return Ok(Outcome::Download(Box::new(download)));
+            }
+            Route::Batches(from) => {
+                return self.log_streams.open(&cluster.node, from).await.map(Outcome::LogStream);
             }
         };
         Ok(Outcome::Reply(reply))
@@ -360,7 +375,7 @@ fn log_forwarded_command(query: &AdminQuery, request_line: &str, response: &Valu
 fn audit_result(code: u64) -> &'static str {
     match code {
         200 | 202 => "done",
-        404 | 409 => "failed",
+        404 | 409 | 410 => "failed",
         _ => "unknown", // The node did not respond in time.
     }
 }

@@ -12,6 +12,7 @@ use hyper::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use quorate_base::Permission;
 use quorate_tls as tls;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -22,7 +23,8 @@ use super::access::Client;
 use super::admission::Permit;
 use super::download::Download;
 use super::http::{Reply, Request};
-use super::server::{Job, Outcome, Server};
+use super::log_stream::LogStream;
+use super::server::{Backend, Job, Outcome, Server};
 
 /// The size limit for the head of a request. The same limit applies separately to the body.
 const REQUEST_BYTES_MAX: usize = 8 << 10;
@@ -160,6 +162,7 @@ impl Connection {
                 self.download.replace(Some(DownloadRecord { client, request_line, length }));
                 self.download_response(download)
             }
+            Outcome::LogStream(stream) => self.log_response(stream, client),
         }
     }
 
@@ -172,11 +175,25 @@ impl Connection {
                 Some((Ok(Frame::data(chunk)), (download, connection)))
             });
 
-        let mut response = Response::new(Either::Right(StreamBody::new(chunks.boxed_local())));
-        let headers = response.headers_mut();
-        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
-        headers.insert(CONTENT_LENGTH, length.into());
+        let mut response = binary_response(StreamBody::new(chunks.boxed_local()));
+        response.headers_mut().insert(CONTENT_LENGTH, length.into());
         response
+    }
+
+    /// The response ends if a reload of the configuration takes the client's permission away.
+    fn log_response(self: &Rc<Self>, stream: LogStream, client: Client) -> Response {
+        let state = (stream, client, self.clone());
+        let chunks = stream::unfold(state, |(mut stream, client, connection)| async move {
+            let Backend { access, cluster, .. } = &connection.server.backend;
+            let chunk = stream.next_chunk(&cluster.node).await?;
+            if !access.is_allowed(&client, Permission::ReadAll) {
+                return None;
+            }
+
+            connection.permit.renew();
+            Some((Ok(Frame::data(chunk)), (stream, client, connection)))
+        });
+        binary_response(StreamBody::new(chunks.boxed_local()))
     }
 
     /// hyper polls for a chunk only after it has sent the previous one, so each chunk means that
@@ -198,6 +215,13 @@ async fn discard_body(body: Incoming) -> io::Result<Option<Reply>> {
         }
         Some(_) => body.collect().await.map(|_| None).map_err(io::Error::other),
     }
+}
+
+fn binary_response(body: DownloadBody) -> Response {
+    let mut response = Response::new(Either::Right(body));
+    let content_type = HeaderValue::from_static("application/octet-stream");
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
+    response
 }
 
 fn to_response(reply: Reply) -> Response {

@@ -4,6 +4,7 @@
 
 mod agent;
 mod import;
+mod live_keys;
 mod probes;
 
 use quorate_cli::{CommandKind, Commands, Plugin};
@@ -39,6 +40,7 @@ pub fn plugin() -> Plugin {
             }),
         ],
         set_up_node: Some(set_up_node),
+        keys: Some(live_keys::PROTOCOL),
         blocker_file: Some("raft"),
         dev_flags: &["--consul-loopback-checks=true"],
         ..Plugin::default()

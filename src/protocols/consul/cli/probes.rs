@@ -5,7 +5,6 @@ use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs, UdpSocket};
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -349,14 +348,8 @@ fn system_tls_config() -> io::Result<Arc<ClientConfig>> {
     if let Some(config) = CACHE.get() {
         return Ok(config.clone());
     }
-    let ca_paths = [
-        "/etc/ssl/certs/ca-certificates.crt",
-        "/etc/pki/tls/certs/ca-bundle.crt",
-        "/etc/ssl/cert.pem",
-    ];
-    let path = ca_paths.map(Path::new).into_iter().find(|path| path.exists());
-    let path =
-        path.ok_or_else(|| io::Error::other("this system has no list of certificate authorities"))?;
+    let path = tls::system_ca_file()
+        .ok_or_else(|| io::Error::other("this system has no list of certificate authorities"))?;
     let config = tls::client_config(path, None).map_err(io::Error::other)?;
     Ok(CACHE.get_or_init(|| config).clone())
 }

@@ -2,7 +2,8 @@
 //! copies. Records are read through a `Reader`, and changed through a `Writer`.
 
 use quorate_base::meter::Meter;
-use quorate_tables::{KeyTooLong, PagedTable, Table};
+use quorate_tables::access::AlwaysOk;
+use quorate_tables::{KeyTooLong, PagedTable, Table, TableKey};
 
 use super::fields::FieldReader;
 use super::tables::{KEYS, TABLE_COUNT, TableId, VALUES, key};
@@ -122,6 +123,26 @@ impl State {
     /// The index of the topic's last change.
     pub fn topic_index(&self, topic: Topic) -> u64 {
         self.topic_indexes[topic as usize]
+    }
+
+    /// Raises the index, and that of every topic, so that all blocking queries return.
+    pub(super) fn bump_indexes(&mut self, distance: u64, meter: &Meter) {
+        self.index += distance;
+        self.reaped_index = self.index;
+
+        // An index of 0 says that the ACLs have never been bootstrapped.
+        let bootstrap_index = self.topic_index(Topic::Bootstrap);
+        self.topic_indexes.fill(self.index);
+        self.topic_indexes[Topic::Bootstrap as usize] = bootstrap_index;
+
+        let index = self.index.to_le_bytes();
+        let topics = self.table_mut(TableId::Topics);
+        let access = topics.required(meter);
+        let old_topics = topics.view();
+        let raise = |topic: &[u8], _: &[u8]| {
+            topics.put(TableKey::new(topic).expect("the table has this key"), &index, meter);
+        };
+        old_topics.for_each_record(access, raise).always_ok();
     }
 
     /// Copies `index`, `reaped_index` and `topic_indexes` into the `Meta` table, under the key `m`.

@@ -1,21 +1,16 @@
-//! Fetches a snapshot over etcd's protocol, from etcd or from quorate.
+//! A blocking client of etcd's protocol, for etcd or for quorate.
 
-use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::io::{Read, Write};
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
-use quorate_base::host_of;
+use quorate_cli::archive::live::open_socket;
 use quorate_cli::nodes::TlsFiles;
 use quorate_codecs::client::{GrpcClient, GrpcEvent};
 use quorate_codecs::etcd::{AuthenticateRequest, EmptyRequest, Rpc, SnapshotResponse, rpc};
 use quorate_codecs::protobuf::Message;
 use quorate_etcd::mover::snapshot::ChecksumVerifier;
 use quorate_tls::{self as tls, Socket};
-
-/// The timeout for connecting and for each read.
-const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct EtcdClient {
     socket: Socket,
@@ -35,17 +30,7 @@ impl EtcdClient {
             tls.map(|(ca, client_cert)| tls::client_config(ca, client_cert)).transpose()?;
         tls.iter_mut().for_each(|tls| Arc::make_mut(tls).alpn_protocols = vec![b"h2".to_vec()]);
 
-        let open = || {
-            let address = endpoint.to_socket_addrs()?.min_by_key(SocketAddr::is_ipv6);
-            let stream =
-                TcpStream::connect_timeout(&address.ok_or(io::ErrorKind::NotFound)?, IO_TIMEOUT)?;
-            stream.set_read_timeout(Some(IO_TIMEOUT))?;
-            Socket::new(stream, host_of(endpoint), tls.as_ref())
-        };
-        let socket = open().map_err(|error| {
-            anyhow!("{endpoint}: {error}; check the address, and whether it needs TLS")
-        })?;
-
+        let socket = open_socket(endpoint, tls.as_ref())?;
         let mut client =
             EtcdClient { socket, grpc: GrpcClient::default(), endpoint: endpoint.to_owned() };
         client.grpc.authority = endpoint.to_owned();
@@ -54,18 +39,27 @@ impl EtcdClient {
 
         if let Some((name, password)) = user {
             let request = AuthenticateRequest { name: name.into(), password: password.into() };
-            let mut token = Vec::new();
-            client.call(rpc::AUTHENTICATE, &request, |response| {
-                token = response.token.into();
-                Ok(())
-            })?;
-            client.grpc.token = token;
+            client.grpc.token = client.call_once(rpc::AUTHENTICATE, &request)?.token.into();
         }
         Ok(client)
     }
 
     fn send(&mut self, bytes: &[u8]) -> Result<()> {
         self.socket.write_all(bytes).with_context(|| self.endpoint.to_string())
+    }
+
+    /// Makes a gRPC call that has one response.
+    pub fn call_once<Request: Message, Response: Message + Default>(
+        &mut self,
+        rpc: Rpc<Request, Response>,
+        request: &Request,
+    ) -> Result<Response> {
+        let mut response = None;
+        self.call(rpc, request, |message| {
+            response = Some(message);
+            Ok(())
+        })?;
+        response.with_context(|| format!("{} sent no response", self.endpoint))
     }
 
     /// Makes a gRPC call and passes each response message to `on_message`.

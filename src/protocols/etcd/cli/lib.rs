@@ -5,6 +5,7 @@ mod admin;
 mod client;
 mod export;
 mod import;
+mod live_keys;
 mod live_move;
 mod mover;
 mod serve;
@@ -58,6 +59,7 @@ pub fn plugin() -> Plugin {
             Commands::new(CommandKind::Export, |_, Export::Etcd(args)| export::run(&args)),
         ],
         set_up_node: Some(set_up_node),
+        keys: Some(live_keys::PROTOCOL),
         blocker_file: Some("member"),
         ..Plugin::default()
     }

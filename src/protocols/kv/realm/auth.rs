@@ -273,6 +273,10 @@ impl Auth {
         self.users.iter().map(|(name, user)| (&name[..], &user.hash[..], &user.roles[..]))
     }
 
+    pub(super) fn user_name(&self, user: u32) -> Option<&[u8]> {
+        self.users_by_id.get(&user).map(|(name, _)| &name[..])
+    }
+
     pub fn roles(&self) -> impl Iterator<Item = (&[u8], &[Permission])> {
         self.roles.iter().map(|(name, role)| (&name[..], &role.permissions[..]))
     }

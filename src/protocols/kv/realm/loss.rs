@@ -1,7 +1,7 @@
 //! Handles lost keys. See `quorate_api::loss`.
 
 use quorate_api::Meter;
-use quorate_api::loss::{KeyRange, Loss, LostRange, REVISION_JUMP};
+use quorate_api::loss::{KeyRange, Loss, LostRange};
 use quorate_tables::access::{AlwaysOk, Cursor};
 use quorate_tables::table::ScanRange;
 use quorate_tables::{Command, Table};
@@ -129,11 +129,11 @@ impl Kv {
             .always_ok();
     }
 
-    /// Compacts the whole history, which has no events for the dropped keys. During a move, the
-    /// revisions must remain etcd's.
-    pub(super) fn compact_after_drop(&mut self) {
+    /// Raises the revision, and compacts the whole history. During a move, the revisions must
+    /// remain etcd's.
+    pub(super) fn bump_and_compact(&mut self, distance: u64) {
         if self.move_state.is_primary() && !self.move_state.is_reverse_replicating() {
-            self.store.revision += REVISION_JUMP;
+            self.store.revision += distance;
             self.compact(self.store.revision).expect("the revision is new");
         }
     }

@@ -5,13 +5,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use quorate_base::prefix_range_end;
 use quorate_client::{Client, Config, Error, Kv, Tls};
 use serde_json::{Map, Value, json};
 
 use quorate_cli::nodes::{TlsArgs, read_cluster_file};
+use quorate_cli::output::insert_bytes;
 
 /// The exit status if there is no such key, or a condition does not hold.
 pub const EXIT_NO_MATCH: u8 = 3;
@@ -91,13 +90,6 @@ pub fn print_line(bytes: &[u8]) -> io::Result<()> {
     let mut out = io::stdout().lock();
     out.write_all(bytes)?;
     out.write_all(b"\n")
-}
-
-fn insert_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => object.insert(name.into(), text.into()),
-        Err(_) => object.insert(format!("{name}_base64"), STANDARD.encode(bytes).into()),
-    };
 }
 
 pub fn kv_to_json(kv: &Kv, with_value: bool) -> Value {

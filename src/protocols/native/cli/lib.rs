@@ -3,6 +3,7 @@
 
 mod keys;
 mod lease;
+mod live_keys;
 mod lock;
 mod read;
 mod txn;
@@ -24,6 +25,7 @@ pub fn plugin() -> Plugin {
         commands: vec![Commands::new(CommandKind::Client, |_, command| {
             run(command).map_err(add_exit_status)
         })],
+        keys: Some(live_keys::PROTOCOL),
         exit_status_help: "Commands on keys: 3 there is no such key, or a condition does not hold; \
             4 the outcome is unknown.\n",
         helper_program: Some(HelperProgram { name: supervisor::NAME, run: supervisor::run }),

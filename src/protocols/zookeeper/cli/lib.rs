@@ -3,6 +3,7 @@
 
 mod export;
 mod import;
+mod live_keys;
 mod zoo_cfg;
 
 use quorate_cli::{CommandKind, Commands, Plugin};
@@ -32,6 +33,7 @@ pub fn plugin() -> Plugin {
                 export::run(registry, &args)
             }),
         ],
+        keys: Some(live_keys::PROTOCOL),
         config_format: Some(zoo_cfg::format()),
         blocker_file: Some("version-2"),
         // In a development cluster, allow all four-letter commands. Disable the limit of

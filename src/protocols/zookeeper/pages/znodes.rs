@@ -7,7 +7,7 @@ use quorate_api::browse::{PageQuery, PageResult, PageSize, page_json, to_latin1,
 use quorate_observe::date;
 use serde_json::{Value, json};
 
-use crate::realm::acl::{entries, perm};
+use crate::realm::acl::{describe_entry, entries};
 use crate::realm::jute::AclEntry;
 use crate::realm::{NodeKind, ReadView};
 
@@ -72,29 +72,7 @@ fn kind_name(kind: NodeKind) -> String {
     }
 }
 
-/// Formats an ACL entry. For the `digest` scheme, omits the password hash, because it would allow
-/// offline password guessing.
 fn acl_entry_json(entry: AclEntry<'_>) -> Value {
-    let to_text =
-        |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
-    let scheme = to_text(entry.scheme);
-    let mut id = to_text(entry.id);
-    if scheme == "digest" {
-        id.truncate(id.find(':').unwrap_or(id.len()));
-    }
-
-    let perms = [
-        (perm::CREATE, 'c'),
-        (perm::DELETE, 'd'),
-        (perm::READ, 'r'),
-        (perm::WRITE, 'w'),
-        (perm::ADMIN, 'a'),
-    ];
-    let perms: String = perms
-        .iter()
-        .filter(|(perm, _)| entry.perms & perm != 0)
-        .map(|(_, letter)| letter)
-        .collect();
-
+    let [scheme, id, perms] = describe_entry(entry);
     json!({ "scheme": scheme, "id": id, "perms": perms })
 }

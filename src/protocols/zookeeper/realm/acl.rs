@@ -154,6 +154,32 @@ pub fn entries(acl: &[u8]) -> impl Iterator<Item = AclEntry<'_>> {
     (0..count).map_while(move |_| reader.acl().ok())
 }
 
+/// Formats an id for an operator. Omits the password hash of the `digest` scheme, because it would
+/// allow offline password guessing.
+pub fn public_id(scheme: &str, id: &[u8]) -> String {
+    let mut id = String::from_utf8_lossy(id).into_owned();
+    if scheme == "digest" {
+        id.truncate(id.find(':').unwrap_or(id.len()));
+    }
+    id
+}
+
+/// Formats the scheme, the id and the permissions of an ACL entry for an operator.
+pub fn describe_entry(entry: AclEntry<'_>) -> [String; 3] {
+    const LETTERS: [(i32, char); 5] = [
+        (perm::CREATE, 'c'),
+        (perm::DELETE, 'd'),
+        (perm::READ, 'r'),
+        (perm::WRITE, 'w'),
+        (perm::ADMIN, 'a'),
+    ];
+
+    let scheme = String::from_utf8_lossy(entry.scheme.unwrap_or_default()).into_owned();
+    let id = public_id(&scheme, entry.id.unwrap_or_default());
+    let granted = LETTERS.iter().filter(|(perm, _)| entry.perms & perm != 0);
+    [scheme, id, granted.map(|(_, letter)| letter).collect()]
+}
+
 /// Whether this ACL grants `ids` at least one of `perms`.
 #[inline]
 pub fn allows(acl: &[u8], perms: i32, ids: AuthIds<'_>, meter: &Meter) -> bool {

@@ -44,6 +44,9 @@ pub struct Sessions {
 /// a TTL.
 const TTL_MARKER: u8 = 0xff;
 
+/// The bits of a session id that hold the counter.
+const COUNTER_MASK: u64 = (1 << 56) - 1;
+
 impl Sessions {
     /// Loads the sessions from their table. Returns `None` if a record is malformed.
     pub fn from_table(table: &mut Table, meter: &Meter) -> Option<Sessions> {
@@ -83,7 +86,6 @@ impl Sessions {
     /// Allocates a session id. Its low seven bytes are a counter whose first value comes from the
     /// wall clock, so that a recreated cluster does not reuse the ids of its old clients.
     pub fn next_id(&mut self, owner: Origin, wall_ms: u64) -> u64 {
-        const COUNTER_MASK: u64 = (1 << 56) - 1;
         let counter = if self.last_id == 0 {
             (wall_ms << 16) & COUNTER_MASK
         } else {
@@ -95,6 +97,13 @@ impl Sessions {
         let node = if node == TTL_MARKER { 0 } else { node };
         self.last_id = u64::from(node) << 56 | counter.max(1);
         self.last_id
+    }
+
+    /// Advances the counter of ids. Before the first session, the wall clock does that.
+    pub fn skip_ids(&mut self, count: u64) {
+        if self.last_id != 0 {
+            self.last_id = (self.last_id.wrapping_add(count) & COUNTER_MASK).max(1);
+        }
     }
 
     /// Adds or updates a session, and restarts its timer.

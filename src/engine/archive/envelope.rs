@@ -1,0 +1,168 @@
+//! Compresses an object, and protects it with a checksum or with encryption.
+//!
+//! ```text
+//! object    = "QARC", the archive's id u128, plain | encrypted
+//! plain     = content, XXH3-128 of the context and the content
+//! encrypted = salt of 32 bytes, content under AES-256-GCM, tag
+//! content   = length u32, an LZ4 block
+//! ```
+//! The context consists of the archive's id and the object's name, so an object is valid in one
+//! place only. Each object has its own key, which HKDF derives from the operator's key, the salt
+//! and the context.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use quorate_base::checksum::Hasher;
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use ring::hkdf::{HKDF_SHA256, Salt};
+use ring::hmac;
+
+const MAGIC: &[u8; 4] = b"QARC";
+const SALT_BYTES: usize = 32;
+const KEY_BYTES_MIN: usize = 32;
+
+/// No object is larger than this, before or after its compression.
+pub const OBJECT_BYTES_MAX: usize = 16 << 20;
+
+/// The secret that encrypts an archive.
+#[derive(Clone)]
+pub struct Key(Vec<u8>);
+
+impl Key {
+    /// Reads a file, and ignores white space at its ends.
+    pub fn read(path: &Path) -> Result<Key> {
+        let bytes =
+            std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let secret = bytes.trim_ascii();
+        ensure!(
+            secret.len() >= KEY_BYTES_MIN,
+            "{}: a key needs at least {KEY_BYTES_MIN} random bytes; create one with `openssl rand \
+             -hex 32`",
+            path.display()
+        );
+        Ok(Key(secret.to_vec()))
+    }
+
+    /// A value by which an archive recognizes this key.
+    pub(crate) fn fingerprint(&self, archive_id: u128) -> String {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &self.0);
+        let tag = hmac::sign(&key, &archive_id.to_le_bytes());
+        tag.as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
+    fn for_object(&self, salt: &[u8], context: &[&[u8]]) -> LessSafeKey {
+        let secret = Salt::new(HKDF_SHA256, salt).extract(&self.0);
+        let key = secret.expand(context, &AES_256_GCM).expect("HKDF can produce one key");
+        LessSafeKey::new(UnboundKey::from(key))
+    }
+}
+
+/// Each key encrypts a single object, so the nonce can be constant.
+fn nonce() -> Nonce {
+    Nonce::assume_unique_for_key([0; 12])
+}
+
+/// Why an object cannot be used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Defect {
+    #[error("is missing")]
+    Missing,
+    #[error("is damaged, or was renamed")]
+    Damaged,
+    #[error("does not belong to this archive")]
+    Foreign,
+}
+
+#[derive(Clone)]
+pub struct Envelope {
+    pub archive_id: u128,
+    pub key: Option<Key>,
+}
+
+impl Envelope {
+    pub fn seal(&self, name: &str, bytes: &[u8]) -> Vec<u8> {
+        let id = self.archive_id.to_le_bytes();
+        let context = [&id, name.as_bytes()];
+        let mut content = lz4_flex::block::compress_prepend_size(bytes);
+
+        let Some(key) = &self.key else {
+            return [MAGIC, &id[..], &content, &checksum(&context, &content)].concat();
+        };
+        let salt: [u8; SALT_BYTES] = quorate_runtime::random_bytes();
+        let tag = key
+            .for_object(&salt, &context)
+            .seal_in_place_separate_tag(nonce(), Aad::empty(), &mut content)
+            .expect("an object is small enough for AES-GCM");
+        [MAGIC, &id[..], &salt, &content, tag.as_ref()].concat()
+    }
+
+    pub fn open(&self, name: &str, object: &mut [u8]) -> Result<Vec<u8>, Defect> {
+        let id = self.archive_id.to_le_bytes();
+        let context = [&id, name.as_bytes()];
+        let expected_header = [&MAGIC[..], &id].concat();
+
+        let (header, body) =
+            object.split_at_mut_checked(expected_header.len()).ok_or(Defect::Damaged)?;
+        if *header != *expected_header {
+            return Err(Defect::Foreign);
+        }
+
+        let content = match &self.key {
+            Some(key) => decrypt(key, &context, body),
+            None => verify_checksum(&context, body),
+        };
+        content.and_then(decompress).ok_or(Defect::Damaged)
+    }
+}
+
+fn checksum(context: &[&[u8]], content: &[u8]) -> [u8; 16] {
+    let mut hasher = Hasher::default();
+    context.iter().for_each(|part| hasher.update(part));
+    hasher.update(content);
+    hasher.digest().to_le_bytes()
+}
+
+fn verify_checksum<'a>(context: &[&[u8]], body: &'a [u8]) -> Option<&'a [u8]> {
+    let (content, sum) = body.split_last_chunk()?;
+    (checksum(context, content) == *sum).then_some(content)
+}
+
+fn decrypt<'a>(key: &Key, context: &[&[u8]], body: &'a mut [u8]) -> Option<&'a [u8]> {
+    let (salt, ciphertext) = body.split_at_mut_checked(SALT_BYTES)?;
+    let content = key.for_object(salt, context).open_in_place(nonce(), Aad::empty(), ciphertext);
+    Some(content.ok()?)
+}
+
+fn decompress(content: &[u8]) -> Option<Vec<u8>> {
+    let (length, block) = lz4_flex::block::uncompressed_size(content).ok()?;
+    let mut bytes = (length <= OBJECT_BYTES_MAX).then(|| vec![0; length])?;
+    (lz4_flex::block::decompress_into(block, &mut bytes).ok()? == length).then_some(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_change_of_an_object_or_of_its_place_is_detected() {
+        let text = b"a secret value, a secret value";
+        for key in [None, Some(Key(vec![7; 32]))] {
+            let envelope = Envelope { archive_id: 1, key: key.clone() };
+            let object = envelope.seal("log/1", text);
+            assert_eq!(envelope.open("log/1", &mut object.clone()).unwrap(), text);
+            assert_eq!(object.windows(6).any(|bytes| bytes == b"secret"), key.is_none());
+
+            assert_eq!(envelope.open("log/2", &mut object.clone()), Err(Defect::Damaged));
+            let other = Envelope { archive_id: 2, key };
+            assert_eq!(other.open("log/1", &mut object.clone()), Err(Defect::Foreign));
+
+            for position in 0..object.len() {
+                let mut changed = object.clone();
+                assert!(envelope.open("log/1", &mut changed.clone()[..position]).is_err());
+                changed[position] ^= 1;
+                assert!(envelope.open("log/1", &mut changed).is_err());
+            }
+        }
+    }
+}
