@@ -119,3 +119,21 @@ groups:
         annotations:
           summary: "{{ $labels.file }} of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           runbook: docs/alarms.md#quoratecertificateexpiring
+
+      # Each archiver must have a `job` of its own.
+      - alert: QuorateArchiveStale
+        expr: >-
+          max by (job) (quorate_archive_age_seconds) > 60
+          or group by (job) (last_over_time(quorate_archive_age_seconds[7d])) unless group by (job) (quorate_archive_age_seconds)
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "the archive of {{ $labels.job }} lacks the newest writes"
+          runbook: docs/alarms.md#quoratearchivestale
+
+      - alert: QuorateArchiveGap
+        expr: time() - (quorate_archive_gap_time_seconds > 0) < 3600
+        labels: { severity: warning }
+        annotations:
+          summary: "the archive of {{ $labels.job }} has a gap"
+          runbook: docs/alarms.md#quoratearchivegap

@@ -117,6 +117,18 @@ disasterRecovery:
     storageClassName: ""
     accessModes: [ReadWriteMany]  # All founders of a restored cluster mount this volume.
 
+# Continuous backup (docs/archive.md). Set `bucket` or `existingClaim`.
+archive:
+  enabled: false
+  bucket: ""             # s3://BUCKET/PREFIX
+  credentialsSecret: ""  # Its keys become variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT_URL.
+  existingClaim: ""
+  keySecret: ""          # Its key `key` encrypts the archive.
+  retention: 168h
+  snapshotInterval: 6h
+  resources:
+    requests: { cpu: 100m, memory: 384Mi }
+
 # Founds the cluster from a backup. It has no effect on a cluster that exists.
 startFromSnapshot:
   enabled: false

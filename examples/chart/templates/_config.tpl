@@ -26,7 +26,7 @@
 {{- $_ := set $config "plaintext" (not (and $tls $v.auth.client.enableAuthentication $v.service.disableBaseClientPort)) }}
 {{- $_ = set $config "admin-viewers" $viewers }}
 {{- $_ = set $config "admin-operators" (concat $own $v.admin.operators) }}
-{{- $_ = set $config "admin-readers" ($v.disasterRecovery.enabled | ternary (concat $own $v.admin.readers) $v.admin.readers) }}
+{{- $_ = set $config "admin-readers" (or $v.disasterRecovery.enabled $v.archive.enabled | ternary (concat $own $v.admin.readers) $v.admin.readers) }}
 
 {{- if and $v.auth.rbac.create (not $ports.etcd) }}
   {{- fail "auth.rbac.create needs the etcd port; add etcd to protocols" }}

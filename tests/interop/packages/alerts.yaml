@@ -50,6 +50,12 @@ tests:
       - { series: 'quorate_loop_connections{job="well",instance="crowded",loop="core"}', values: '950x120' }
       - { series: 'quorate_loop_connections_max{job="well",instance="crowded",loop="core"}', values: '1000x120' }
       - { series: 'quorate_certificate_expiry_seconds{job="well",instance="late",kind="certificate",file="b.pem"}', values: '88200x120' }
+      - { series: 'quorate_archive_age_seconds{job="archiver",instance="old pod"}', values: '1x20' }
+      - { series: 'quorate_archive_age_seconds{job="archiver",instance="new pod"}', values: '_x22 1x100' }
+      - { series: 'quorate_archive_gap_time_seconds{job="archiver",instance="new pod"}', values: '0x120' }
+      - { series: 'quorate_archive_age_seconds{job="stuck",instance="a"}', values: '0+15x120' }
+      - { series: 'quorate_archive_gap_time_seconds{job="stuck",instance="a"}', values: '600x120' }
+      - { series: 'quorate_archive_age_seconds{job="dead",instance="a"}', values: '1x40' }
 
     alert_rule_test:
       - { eval_time: 24m, alertname: QuorateNoLeader, exp_alerts: [] }
@@ -158,3 +164,21 @@ tests:
             exp_annotations:
               summary: "batch waits for its share of a"
               runbook: docs/alarms.md#quorateclientthrottled
+      - eval_time: 30m
+        alertname: QuorateArchiveStale
+        exp_alerts:
+          - exp_labels: { job: stuck, severity: critical }
+            exp_annotations:
+              summary: "the archive of stuck lacks the newest writes"
+              runbook: docs/alarms.md#quoratearchivestale
+          - exp_labels: { job: dead, severity: critical }
+            exp_annotations:
+              summary: "the archive of dead lacks the newest writes"
+              runbook: docs/alarms.md#quoratearchivestale
+      - eval_time: 30m
+        alertname: QuorateArchiveGap
+        exp_alerts:
+          - exp_labels: { job: stuck, instance: a, severity: warning }
+            exp_annotations:
+              summary: "the archive of stuck has a gap"
+              runbook: docs/alarms.md#quoratearchivegap

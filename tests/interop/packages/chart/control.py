@@ -16,7 +16,8 @@ HOME = pathlib.Path("/mnt/control")
 ADDRESS, PORT = "10.0.0.254", "6443"
 AUTHORITY = HOME / "server.pem"
 CONTROLLERS = (
-    "statefulset,job,cronjob,serviceaccount,root-ca-cert-publisher,garbagecollector,pvc-protection"
+    "statefulset,deployment,replicaset,job,cronjob,serviceaccount,root-ca-cert-publisher,"
+    "garbagecollector,pvc-protection"
 )
 
 
