@@ -124,7 +124,7 @@ archive:
   credentialsSecret: ""  # Its keys become variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT_URL.
   existingClaim: ""
   keySecret: ""          # Its key `key` encrypts the archive.
-  retention: 168h
+  retention: 7d
   snapshotInterval: 6h
   resources:
     requests: { cpu: 100m, memory: 384Mi }

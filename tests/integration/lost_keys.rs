@@ -16,7 +16,7 @@ use crate::checkpoints::checkpoint_counter;
 use crate::storage::{call_consul, damage_pages, damage_values, recycle_log, value, write_values};
 
 /// A value of this size has a leaf of its own.
-const VALUE_BYTES: usize = 4096;
+pub const VALUE_BYTES: usize = 4096;
 
 fn key(number: u32) -> Vec<u8> {
     number.to_be_bytes().into()
@@ -29,7 +29,7 @@ fn start_server(dir: &TempDir) -> Server {
 }
 
 /// Recycles the log, and waits until no further checkpoint follows.
-fn save_state(node: &Node) {
+pub fn save_state(node: &Node) {
     recycle_log(node);
     wait_until("the checkpoints end", || {
         let last_index = node.status()["last"].as_u64();
@@ -38,7 +38,7 @@ fn save_state(node: &Node) {
     });
 }
 
-fn restart_with_damage(server: &mut Server, keys: &[u32]) {
+pub fn restart_with_damage(server: &mut Server, keys: &[u32]) {
     server.kill();
     damage_values(server, keys);
     server.spawn();
@@ -47,7 +47,7 @@ fn restart_with_damage(server: &mut Server, keys: &[u32]) {
 
 /// Waits until the listing of `quorate lost` has this text and permits a drop, and then drops the
 /// ranges.
-fn drop_lost(node: &Node, text: &str) {
+pub fn drop_lost(node: &Node, text: &str) {
     let id = wait_for("the listing", || {
         let listing = run(&mut quorate(&["lost", "--admin", &node.admin_address()])).stdout;
         Some(listing.split_once("--drop ").filter(|_| listing.contains(text))?.1.trim().to_owned())

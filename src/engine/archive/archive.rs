@@ -111,6 +111,19 @@ impl Archive {
         Ok(Archive { location: location.clone(), store, envelope, cluster })
     }
 
+    /// Fails if the archive was removed or replaced since it was opened. A failure of the store
+    /// proves nothing.
+    pub(crate) fn check_is_present(&self) -> Result<()> {
+        let Ok(json) = self.store.get(IDENTITY) else { return Ok(()) };
+        let identity = json.and_then(|json| serde_json::from_slice::<Identity>(&json).ok());
+        ensure!(
+            identity.is_some_and(|identity| identity.id == format_id(self.envelope.archive_id)),
+            "{}/{IDENTITY} was removed or replaced; check the store, or name a new archive",
+            self.location
+        );
+        Ok(())
+    }
+
     pub fn location(&self) -> &Location {
         &self.location
     }
@@ -219,12 +232,16 @@ impl Archive {
     }
 }
 
+fn format_id(id: u128) -> String {
+    format!("{id:032x}")
+}
+
 fn new_identity(cluster: ClusterId, key: Option<&Key>) -> Vec<u8> {
     let id = u128::from_le_bytes(quorate_runtime::random_bytes());
     objects::to_json(&Identity {
         format: FORMAT_VERSION,
-        id: format!("{id:032x}"),
-        cluster: format!("{:032x}", cluster.0),
+        id: format_id(id),
+        cluster: format_id(cluster.0),
         key_fingerprint: key.map(|key| key.fingerprint(id)),
     })
 }

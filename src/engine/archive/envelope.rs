@@ -1,18 +1,17 @@
 //! Compresses an object, and protects it with a checksum or with encryption.
 //!
 //! ```text
-//! object    = "QARC", the archive's id u128, plain | encrypted
-//! plain     = content, XXH3-128 of the context and the content
-//! encrypted = salt of 32 bytes, content under AES-256-GCM, tag
-//! content   = length u32, an LZ4 block
+//! object  = "QARC", the archive's id u128, a salt of 32 bytes, content, a tag of 16 bytes
+//! content = length u32, an LZ4 block
 //! ```
-//! The context consists of the archive's id and the object's name, so an object is valid in one
-//! place only. Each object has its own key, which HKDF derives from the operator's key, the salt
-//! and the context.
+//! Without a key, the tag is an XXH3 checksum. With a key, the content is encrypted with
+//! AES-256-GCM, under a key that HKDF derives for this object. Either tag also covers the id and
+//! the object's name, so an object is valid in one place only. The salt is random, so an archiver
+//! can tell its own object from another one with the same content.
 
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use quorate_base::checksum::Hasher;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Salt};
@@ -20,6 +19,7 @@ use ring::hmac;
 
 const MAGIC: &[u8; 4] = b"QARC";
 const SALT_BYTES: usize = 32;
+const TAG_BYTES: usize = 16;
 const KEY_BYTES_MIN: usize = 32;
 
 /// No object is larger than this, before or after its compression.
@@ -50,17 +50,6 @@ impl Key {
         let tag = hmac::sign(&key, &archive_id.to_le_bytes());
         tag.as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect()
     }
-
-    fn for_object(&self, salt: &[u8], context: &[&[u8]]) -> LessSafeKey {
-        let secret = Salt::new(HKDF_SHA256, salt).extract(&self.0);
-        let key = secret.expand(context, &AES_256_GCM).expect("HKDF can produce one key");
-        LessSafeKey::new(UnboundKey::from(key))
-    }
-}
-
-/// Each key encrypts a single object, so the nonce can be constant.
-fn nonce() -> Nonce {
-    Nonce::assume_unique_for_key([0; 12])
 }
 
 /// Why an object cannot be used.
@@ -83,55 +72,75 @@ pub struct Envelope {
 impl Envelope {
     pub fn seal(&self, name: &str, bytes: &[u8]) -> Vec<u8> {
         let id = self.archive_id.to_le_bytes();
-        let context = [&id, name.as_bytes()];
-        let mut content = lz4_flex::block::compress_prepend_size(bytes);
-
-        let Some(key) = &self.key else {
-            return [MAGIC, &id[..], &content, &checksum(&context, &content)].concat();
-        };
         let salt: [u8; SALT_BYTES] = quorate_runtime::random_bytes();
-        let tag = key
-            .for_object(&salt, &context)
-            .seal_in_place_separate_tag(nonce(), Aad::empty(), &mut content)
-            .expect("an object is small enough for AES-GCM");
-        [MAGIC, &id[..], &salt, &content, tag.as_ref()].concat()
+        let context = Context { id, salt, name };
+
+        let mut content = lz4_flex::block::compress_prepend_size(bytes);
+        let tag = match &self.key {
+            Some(key) => context.encrypt(key, &mut content),
+            None => context.checksum(&content),
+        };
+        [MAGIC, &id[..], &salt, &content, &tag].concat()
     }
 
     pub fn open(&self, name: &str, object: &mut [u8]) -> Result<Vec<u8>, Defect> {
         let id = self.archive_id.to_le_bytes();
-        let context = [&id, name.as_bytes()];
         let expected_header = [&MAGIC[..], &id].concat();
-
-        let (header, body) =
+        let (header, rest) =
             object.split_at_mut_checked(expected_header.len()).ok_or(Defect::Damaged)?;
         if *header != *expected_header {
             return Err(Defect::Foreign);
         }
 
+        let (&mut salt, body) = rest.split_first_chunk_mut().ok_or(Defect::Damaged)?;
+        let context = Context { id, salt, name };
         let content = match &self.key {
-            Some(key) => decrypt(key, &context, body),
-            None => verify_checksum(&context, body),
+            Some(key) => context.decrypt(key, body),
+            None => context.verify(body),
         };
         content.and_then(decompress).ok_or(Defect::Damaged)
     }
 }
 
-fn checksum(context: &[&[u8]], content: &[u8]) -> [u8; 16] {
-    let mut hasher = Hasher::default();
-    context.iter().for_each(|part| hasher.update(part));
-    hasher.update(content);
-    hasher.digest().to_le_bytes()
+/// What the tag of an object covers beside its content.
+struct Context<'a> {
+    id: [u8; 16],
+    salt: [u8; SALT_BYTES],
+    name: &'a str,
 }
 
-fn verify_checksum<'a>(context: &[&[u8]], body: &'a [u8]) -> Option<&'a [u8]> {
-    let (content, sum) = body.split_last_chunk()?;
-    (checksum(context, content) == *sum).then_some(content)
-}
+impl Context<'_> {
+    fn checksum(&self, content: &[u8]) -> [u8; TAG_BYTES] {
+        let mut hasher = Hasher::default();
+        for part in [&self.id[..], &self.salt, self.name.as_bytes(), content] {
+            hasher.update(part);
+        }
+        hasher.digest().to_le_bytes()
+    }
 
-fn decrypt<'a>(key: &Key, context: &[&[u8]], body: &'a mut [u8]) -> Option<&'a [u8]> {
-    let (salt, ciphertext) = body.split_at_mut_checked(SALT_BYTES)?;
-    let content = key.for_object(salt, context).open_in_place(nonce(), Aad::empty(), ciphertext);
-    Some(content.ok()?)
+    fn verify<'b>(&self, body: &'b [u8]) -> Option<&'b [u8]> {
+        let (content, tag) = body.split_last_chunk()?;
+        (self.checksum(content) == *tag).then_some(content)
+    }
+
+    /// The key encrypts a single object, so the nonce can be constant.
+    fn key_and_nonce(&self, key: &Key) -> (LessSafeKey, Nonce) {
+        let secret = Salt::new(HKDF_SHA256, &self.salt).extract(&key.0);
+        let info = [&self.id, self.name.as_bytes()];
+        let key = secret.expand(&info, &AES_256_GCM).expect("HKDF can produce one key");
+        (LessSafeKey::new(UnboundKey::from(key)), Nonce::assume_unique_for_key([0; 12]))
+    }
+
+    fn encrypt(&self, key: &Key, content: &mut [u8]) -> [u8; TAG_BYTES] {
+        let (key, nonce) = self.key_and_nonce(key);
+        let tag = key.seal_in_place_separate_tag(nonce, Aad::empty(), content);
+        tag.expect("an object is small enough").as_ref().try_into().expect("GCM's tags are as long")
+    }
+
+    fn decrypt<'b>(&self, key: &Key, body: &'b mut [u8]) -> Option<&'b [u8]> {
+        let (key, nonce) = self.key_and_nonce(key);
+        Some(key.open_in_place(nonce, Aad::empty(), body).ok()?)
+    }
 }
 
 fn decompress(content: &[u8]) -> Option<Vec<u8>> {

@@ -9,12 +9,14 @@ mod restore;
 mod restore_prefix;
 
 use std::io;
+use std::num::NonZeroU16;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use quorate_archive::{Archive, Catalog, Key, Location, Target};
-use quorate_base::{Index, Nanos, parse_duration};
+use quorate_base::{Index, parse_duration};
 use quorate_observe::date;
 use quorate_server::Registry;
 
@@ -105,6 +107,15 @@ fn parse_target(text: &str) -> Result<Target> {
 
 /// Like `parse_target`, but also accepts a duration, which means that long ago.
 fn parse_relative_target(text: &str) -> Result<Target> {
-    let Ok(duration) = parse_duration(text) else { return parse_target(text) };
-    Ok(Target::Time(quorate_runtime::wall_ms().saturating_sub(Nanos::as_millis(duration))))
+    let Ok(span) = parse_span(text) else { return parse_target(text) };
+    Ok(Target::Time(quorate_runtime::wall_ms().saturating_sub(span.as_millis() as u64)))
+}
+
+/// Parses a duration such as `90s` or `1h30m`, or a number of days such as `7d`.
+fn parse_span(text: &str) -> Result<Duration> {
+    let days = text.strip_suffix('d').and_then(|days| days.parse::<NonZeroU16>().ok());
+    match days {
+        Some(days) => Ok(Duration::from_hours(24 * u64::from(days.get()))),
+        None => Ok(Duration::from_nanos(parse_duration(text)?.0)),
+    }
 }

@@ -1,5 +1,6 @@
 //! Tests of single failure scenarios, in worlds without other faults.
 
+mod log_reads;
 mod repair;
 mod snapshots;
 mod worlds;

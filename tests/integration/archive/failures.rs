@@ -11,7 +11,8 @@ use testkit::small_disk::SmallDisk;
 use testkit::{Node, Signal, assert_contains, run, run_failing, temp_dir, wait_for, wait_until};
 
 use super::{Archive, Setup, new_server};
-use crate::storage::recycle_log;
+use crate::lost_keys;
+use crate::storage::{recycle_log, write_values};
 
 fn put(node: &Node, key: &str) {
     node.client().put(key.as_bytes(), b"planted value").unwrap();
@@ -211,6 +212,40 @@ fn an_attached_archiver_misses_nothing_when_the_log_is_recycled() {
 
     archive.await_state(&server);
     assert_eq!(archive.periods().len(), 1, "{}", archiver.log());
+}
+
+#[test]
+fn the_archive_has_dropped_keys_and_continues_after_the_drop() {
+    let Setup { archive, mut server, archiver } = Setup::start(Archive::in_folder());
+    write_values(&mut server.client(), 20, lost_keys::VALUE_BYTES);
+    lost_keys::save_state(&server);
+    let before = archive.await_state(&server);
+
+    lost_keys::restart_with_damage(&mut server, &[10]);
+    server.await_ready();
+    lost_keys::drop_lost(&server, "");
+    archiver.await_log("drops lost keys");
+    archive.await_state(&server);
+
+    let key_count = |point: &str| {
+        let mut command = archive.command(&format!("show --protocol native --at {point}"));
+        testkit::run_ok(command.arg("")).lines().count()
+    };
+    assert_eq!([key_count(&before.to_string()), key_count("latest")], [20, 19]);
+    assert_contains(&archive.run("verify"), &["gap", "intact"]);
+}
+
+#[test]
+fn the_archiver_exits_if_its_archive_is_removed() {
+    let Setup { archive, server, mut archiver } = Setup::start(Archive::in_folder());
+    fs::rename(&archive.location, archive.dir.join("moved")).unwrap();
+
+    wait_until("the archiver exits", || {
+        put(&server, "key");
+        archiver.process.exit_status().is_some()
+    });
+    assert_contains(&archiver.log(), &["archive.json was removed"]);
+    assert_contains(&archive.error("follow"), &["has objects, but no archive.json"]);
 }
 
 #[test]

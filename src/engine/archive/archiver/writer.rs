@@ -15,6 +15,10 @@ use crate::objects::{self, Manifest, Position, Segment};
 /// An idle cluster gets an empty segment at this interval, which proves that nothing was written.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The number of segments between two checks that the archive still exists. Writes to an emptied
+/// folder or bucket would succeed, but be useless.
+const PRESENCE_CHECK_SEGMENTS: u64 = 32;
+
 /// The pause after a failed write or snapshot. It doubles with each further failure.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 const WRITE_DELAY_MAX: Duration = Duration::from_secs(2);
@@ -110,6 +114,10 @@ impl<'a> Writer<'a> {
     }
 
     fn store_segment(&mut self, segment: &Segment) -> Result<()> {
+        if self.last_segment.is_multiple_of(PRESENCE_CHECK_SEGMENTS) {
+            self.shared.archive.check_is_present()?;
+        }
+
         self.stored_at = Some(Instant::now());
         self.store(&objects::segment_name(self.last_segment + 1), &segment.encode())?;
         self.last_segment += 1;

@@ -17,6 +17,7 @@ use crate::prefetch;
 const SIGNATURE_LIFETIME: Duration = Duration::from_secs(900);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The pauses before a request is repeated after an error of the network or of the server.
@@ -192,6 +193,8 @@ fn new_agent(uses_tls: bool) -> Result<Agent> {
         .max_redirects(0)
         .max_idle_connections_per_host(prefetch::DEPTH)
         .timeout_connect(Some(CONNECT_TIMEOUT))
+        .timeout_per_read(Some(STALL_TIMEOUT))
+        .timeout_per_write(Some(STALL_TIMEOUT))
         .timeout_global(Some(REQUEST_TIMEOUT))
         .user_agent("quorate");
     if uses_tls {

@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use quorate_archive::archiver::{self, Archiver, Members, Metrics, Options};
-use quorate_base::{Nanos, parse_duration};
 
-use super::ArchiveArgs;
+use super::{ArchiveArgs, parse_span};
 use crate::nodes::{self, AdminTargets};
 use crate::{http, signals};
 
@@ -25,14 +24,14 @@ pub struct Args {
     #[command(flatten)]
     archive: ArchiveArgs,
     /// How far back the archive reaches. Older objects are removed.
-    #[arg(long, value_name = "SPAN", default_value = "168h", value_parser = parse_duration)]
-    retention: Nanos,
+    #[arg(long, value_name = "SPAN", default_value = "7d", value_parser = parse_span)]
+    retention: Duration,
     /// The time between two snapshots. A restore replays the log of at most this time.
-    #[arg(long, value_name = "SPAN", default_value = "6h", value_parser = parse_duration)]
-    snapshot_interval: Nanos,
+    #[arg(long, value_name = "SPAN", default_value = "6h", value_parser = parse_span)]
+    snapshot_interval: Duration,
     /// The time between two writes of the log. A restore can lack the writes of about this time.
-    #[arg(long, value_name = "SPAN", default_value = "1s", value_parser = parse_duration)]
-    sync_interval: Nanos,
+    #[arg(long, value_name = "SPAN", default_value = "1s", value_parser = parse_span)]
+    sync_interval: Duration,
     /// Serve metrics for Prometheus at this address, over plain HTTP.
     #[arg(long, value_name = "ADDRESS:PORT")]
     metrics: Option<SocketAddr>,
@@ -49,13 +48,12 @@ pub fn run(args: Args) -> Result<()> {
         std::thread::spawn(move || serve_metrics(&listener, &metrics));
     }
 
-    let to_duration = |Nanos(nanos)| Duration::from_nanos(nanos);
     let archiver = Archiver {
         members: AdminPorts::discover(args.nodes)?,
         options: Options {
-            sync_interval: to_duration(args.sync_interval),
-            snapshot_interval: to_duration(args.snapshot_interval),
-            retention: to_duration(args.retention),
+            sync_interval: args.sync_interval,
+            snapshot_interval: args.snapshot_interval,
+            retention: args.retention,
         },
         metrics,
         should_stop: signals::register_flag(&[libc::SIGTERM, libc::SIGINT])?,

@@ -107,8 +107,11 @@ impl LogReads {
     /// Call this after the replica has cached the fetched batches.
     pub fn on_fetched(&mut self, source: &LogSource<'_>, channels: &mut Channels) {
         let (id, from) = self.waiting.pop_front().expect("a request has started the read");
-        let response = self.read_from_memory(from, source);
-        channels.respond_to_admin(id, response.unwrap_or_else(|| unreadable(from)));
+        // If the channel is full, the request times out.
+        if channels.can_respond_to_admin() {
+            let response = self.read_from_memory(from, source);
+            channels.respond_to_admin(id, response.unwrap_or_else(|| unreadable(from)));
+        }
 
         if let Some(&(_, from)) = self.waiting.front() {
             fetch(from, channels);
