@@ -106,7 +106,7 @@ impl AdminTargets {
         let tls = tls.transpose()?;
 
         let address = resolve(name).with_context(|| {
-            format!("--admin {name}: not an ADDRESS:PORT, such as 127.0.0.1:7470")
+            format!("--admin {name}: unknown host, or not an ADDRESS:PORT such as 127.0.0.1:7470")
         })?;
         Ok(AdminEndpoint { address, host: host_of(name).into(), tls })
     }

@@ -67,6 +67,19 @@ pub fn format_from_chunks(
     })
 }
 
+/// Fails if the data directory is in use or has data. Call this before a long preparation.
+pub fn check_can_format(config: &Config) -> Result<(), StartError> {
+    open_empty(config).map(drop)
+}
+
+fn open_empty(config: &Config) -> Result<Arc<DataDir>, StartError> {
+    let dir = Arc::new(DataDir::open(&config.data_dir)?);
+    match FileDisk::new(dir.clone()).files()?.first() {
+        Some(&(file, _)) => Err(wal_error(config, OpenError::Exists { file })),
+        None => Ok(dir),
+    }
+}
+
 /// All founding members derive the same chain hash without communicating. The cluster id makes that
 /// hash unique to this cluster.
 fn restored_base(cluster: ClusterId, old_base: Base) -> Base {
@@ -83,11 +96,8 @@ fn format_with_checkpoint(
     max_boot: BootCount,
     feed: impl FnOnce(&mut Conversion, &mut FileDisk, ClusterId) -> Result<Base, ConvertError>,
 ) -> Result<ClusterId, StartError> {
-    let dir = Arc::new(DataDir::open(&config.data_dir)?);
+    let dir = open_empty(config)?;
     let mut disk = FileDisk::new(dir.clone());
-    if let Some((file, _)) = disk.files()?.first() {
-        return Err(wal_error(config, OpenError::Exists { file: *file }));
-    }
 
     let Bootstrap { cluster, member_id, founders, first_boot } = Bootstrap::new(config, false);
     let params = disk_space::for_new_directory(config)?.params();

@@ -23,7 +23,7 @@ mod start_error;
 mod topology;
 
 pub use exit::ServeError;
-pub use import::{format_from_chunks, format_from_snapshot, import};
+pub use import::{check_can_format, format_from_chunks, format_from_snapshot, import};
 pub use peer_query::{QueryTarget, query_peer};
 pub use registry::{HelperThread, NodeSetup, Registry, SetupHook};
 pub use reload::Reloader;

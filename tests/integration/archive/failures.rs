@@ -6,9 +6,12 @@ use std::time::Duration;
 
 use quorate_base::Rng;
 use quorate_observe::date;
+use testkit::certificates::Authority;
 use testkit::s3::S3Server;
 use testkit::small_disk::SmallDisk;
-use testkit::{Node, Signal, assert_contains, run, run_failing, temp_dir, wait_for, wait_until};
+use testkit::{
+    Node, Signal, assert_contains, path_str, run, run_failing, temp_dir, wait_for, wait_until,
+};
 
 use super::{Archive, Setup, new_server};
 use crate::lost_keys;
@@ -117,6 +120,29 @@ fn an_encrypted_archive_needs_its_key_and_shows_no_data() {
 
     archive.key_file = None;
     assert_contains(&archive.error("status"), &["name its key with --key-file"]);
+}
+
+#[test]
+fn the_archiver_needs_the_permission_for_snapshots() {
+    let archive = Archive::in_folder();
+    let authority = Authority::new(&archive.dir, "ours");
+    let mut server = new_server(&archive.dir.join("node"));
+    server.set("admin-operators", "CN=operator").set("admin-readers", "CN=backup");
+    server.set_tls(&authority.issue_node("server", 1), &authority.ca).spawn();
+    server.await_log("ready to serve");
+
+    let flags_of = |name: &str| {
+        let credentials = authority.issue(name, &format!("/CN={name}"), &["x.example"], 10);
+        let [ca, cert, key] =
+            [&authority.ca, &credentials.cert, &credentials.key].map(|file| path_str(file));
+        format!("--tls-ca {ca} --tls-cert {cert} --tls-key {key}")
+    };
+
+    let line = format!("follow --admin {} {}", server.admin_address(), flags_of("operator"));
+    assert_contains(&archive.error(&line), &["admin-readers"]);
+    server.await_log("action=\"GET /batches?from=next\" result=denied");
+
+    archive.follow(&[server.node()], &flags_of("backup")).await_log("stored a snapshot");
 }
 
 #[test]

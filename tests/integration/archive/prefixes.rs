@@ -267,3 +267,34 @@ fn consul_keys_come_back_with_their_flags() {
     assert!(new_keys.lines().eq(show(before).lines().filter(|line| !line.contains("app/lock"))));
     assert_contains(&new_keys, &["flags 18446744073709551615", r#""value_base64":"/wo=""#]);
 }
+
+/// The batch does not exist, so these errors must come before the replay.
+#[test]
+fn a_wrong_port_is_reported_before_the_replay() {
+    let Setup { archive, server, .. } = &Setup::start(Archive::in_folder());
+
+    for (protocol, listener) in [("etcd", "zk"), ("zookeeper", "etcd"), ("consul", "admin")] {
+        let address = server.address(listener).to_string();
+        let flags = format!("--protocol {protocol} --server {address} --at 999999");
+        assert_contains(&archive.error(&format!("restore-prefix /k {flags}")), &[&address]);
+    }
+}
+
+/// A conditional write is a little longer than the plain write of the same key.
+#[test]
+fn a_key_that_the_server_refuses_does_not_stop_the_others() {
+    let Setup { archive, server, .. } = &Setup::start(Archive::in_folder());
+    let mut etcd = EtcdClient::connect(server.address("etcd"), None).unwrap();
+    let value = vec![b'x'; 3 << 19];
+    let long_key = format!("p/{}", "a".repeat(1000));
+
+    etcd.put(long_key.as_bytes(), &value[1100..]).unwrap();
+    etcd.put(b"p/large", &value[1100..]).unwrap();
+    let before = archive.await_state(server);
+    delete_prefix(&mut server.client(), "p/");
+
+    let flags = format!("--protocol etcd --server {} --at {before}", server.address("etcd"));
+    let output = run(&mut archive.command(&format!("restore-prefix p/ {flags} --yes")));
+    assert_contains(&output.stdout, &["aaa\tetcdserver: request is too large", "1 of 2 keys"]);
+    assert_eq!(etcd.get(b"p/large").unwrap(), value[1100..]);
+}

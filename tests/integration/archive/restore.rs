@@ -44,6 +44,8 @@ fn a_restored_cluster_repeats_no_revision_and_no_id() {
         assert_contains(&error, &["all members need the same state; pass --at"]);
 
         archive.restore(member, &format!("--at {batch}"));
+        let error = run_failing(&mut member.command(&archive.args("restore --at 999999")));
+        assert_contains(&error, &["already"]);
         member.spawn();
     }
     members.iter_mut().for_each(Server::await_ready);

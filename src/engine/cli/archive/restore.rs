@@ -90,6 +90,7 @@ pub fn restore(registry: &Registry, args: &RestoreArgs) -> Result<()> {
     if args.state.at == Target::Latest && config.members.len() > 1 {
         check_has_ended(&archive, &catalog)?;
     }
+    quorate_server::check_can_format(&config)?;
 
     let PastState { mut machine, base, summary } =
         args.state.rebuild(&archive, &catalog, &registry.protocols.realms())?;

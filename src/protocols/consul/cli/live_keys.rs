@@ -34,11 +34,15 @@ fn connect(server: &Server<'_>) -> Result<Box<dyn LiveKeys>> {
 
     let token = std::env::var("CONSUL_HTTP_TOKEN").ok();
     let keys = ConsulKeys { address: server.address.into(), tls: server.tls_config()?, token };
-    keys.request("GET", "/v1/status/leader", Vec::new())?;
+    keys.request("GET", "/v1/status/leader", Vec::new())?.with_context(|| keys.wrong_port())?;
     Ok(Box::new(keys))
 }
 
 impl ConsulKeys {
+    fn wrong_port(&self) -> String {
+        format!("{} does not speak Consul's protocol; check --server", self.address)
+    }
+
     /// Returns the body of the response, or `None` for status 404.
     fn request(&self, method: &str, target: &str, body: Vec<u8>) -> Result<Option<Vec<u8>>> {
         let address = &self.address;
@@ -83,8 +87,7 @@ fn parse_entry(body: &[u8]) -> Option<LiveKey> {
 impl LiveKeys for ConsulKeys {
     fn get(&mut self, key: &[u8]) -> Result<Option<LiveKey>> {
         let body = self.request("GET", &key_path(key), Vec::new())?;
-        let error = || format!("{} does not speak Consul's protocol; check --server", self.address);
-        body.map(|body| parse_entry(&body).with_context(error)).transpose()
+        body.map(|body| parse_entry(&body).with_context(|| self.wrong_port())).transpose()
     }
 
     fn put(&mut self, entry: &Entry, expected: Option<&LiveKey>) -> Result<PutOutcome> {

@@ -18,6 +18,15 @@ pub struct EtcdClient {
     endpoint: String,
 }
 
+/// A call has ended with a gRPC status other than OK.
+#[derive(Debug, thiserror::Error)]
+#[error("{endpoint} rejected the request: {text} (code {code})")]
+pub struct Rejection {
+    endpoint: String,
+    pub code: u8,
+    pub text: String,
+}
+
 impl EtcdClient {
     /// Connects to `endpoint`, which is `HOST:PORT`. If `user` gives a name and a password, also
     /// logs in.
@@ -96,7 +105,7 @@ impl EtcdClient {
                     )?,
                     GrpcEvent::Ended(_, 0, _) => return Ok(()),
                     GrpcEvent::Ended(_, code, text) => {
-                        bail!("{} rejected the request: {text} (code {code})", self.endpoint);
+                        bail!(Rejection { endpoint: self.endpoint.clone(), code, text });
                     }
                 }
             }

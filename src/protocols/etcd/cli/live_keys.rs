@@ -1,14 +1,17 @@
 //! Restores keys from an archive over etcd's protocol.
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use quorate_api::keyspace::{Content, Entry};
 use quorate_cli::archive::live::{KeyProtocol, LiveKey, LiveKeys, PutOutcome, Server};
 use quorate_codecs::etcd::{
-    Compare, CompareTarget, PutRequest, RangeRequest, RequestOp, TxnRequest, rpc,
+    Compare, CompareTarget, MemberListRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, rpc,
 };
 use quorate_kv::KvKeyspace;
 
-use crate::client::EtcdClient;
+use crate::client::{EtcdClient, Rejection};
+
+/// The gRPC statuses that concern one key: `INVALID_ARGUMENT` and `PERMISSION_DENIED`.
+const KEY_REJECTIONS: [u8; 2] = [3, 7];
 
 pub const PROTOCOL: KeyProtocol = KeyProtocol {
     name: "etcd",
@@ -19,7 +22,11 @@ pub const PROTOCOL: KeyProtocol = KeyProtocol {
 };
 
 fn connect(server: &Server<'_>) -> Result<Box<dyn LiveKeys>> {
-    Ok(Box::new(EtcdClient::connect(server.address, server.tls, server.user)?))
+    let mut client = EtcdClient::connect(server.address, server.tls, server.user)?;
+    client
+        .call_once(rpc::MEMBER_LIST, &MemberListRequest::default())
+        .context("cannot use etcd's protocol; check --server, --user and the TLS flags")?;
+    Ok(Box::new(client))
 }
 
 impl LiveKeys for EtcdClient {
@@ -47,6 +54,14 @@ impl LiveKeys for EtcdClient {
 
         let success = vec![RequestOp { put: Some(put), ..RequestOp::default() }];
         let request = TxnRequest { compare: vec![compare], success, failure: Vec::new() };
-        Ok(PutOutcome::from_condition(self.call_once(rpc::TXN, &request)?.succeeded))
+        match self.call_once(rpc::TXN, &request) {
+            Ok(response) => Ok(PutOutcome::from_condition(response.succeeded)),
+            Err(error) => match error.downcast_ref() {
+                Some(Rejection { code, text, .. }) if KEY_REJECTIONS.contains(code) => {
+                    Ok(PutOutcome::Refused(text.clone()))
+                }
+                _ => Err(error),
+            },
+        }
     }
 }

@@ -1,9 +1,13 @@
 //! Restores keys from an archive over the native protocol.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use quorate_api::keyspace::{Content, Entry};
-use quorate_cli::archive::live::{IO_TIMEOUT, KeyProtocol, LiveKey, LiveKeys, PutOutcome, Server};
-use quorate_client::{Client, Compare, CompareOp, Config, Node, Put, Step, Target, Tls, Txn};
+use quorate_cli::archive::live::{KeyProtocol, LiveKey, LiveKeys, PutOutcome, Server};
+use quorate_client::{
+    Client, Compare, CompareOp, Config, Error, Node, Put, Step, Target, Tls, Txn,
+};
 use quorate_kv::KvKeyspace;
 
 pub const PROTOCOL: KeyProtocol = KeyProtocol {
@@ -14,12 +18,15 @@ pub const PROTOCOL: KeyProtocol = KeyProtocol {
     connect,
 };
 
+/// The client tries a wrong address again for this long, without a message.
+const TIMEOUT: Duration = Duration::from_secs(8);
+
 struct NativeKeys(Client);
 
 fn connect(server: &Server<'_>) -> Result<Box<dyn LiveKeys>> {
     ensure!(server.user.is_none(), "the native protocol has no passwords; use --protocol etcd");
 
-    let mut config = Config::new([server.address.to_owned()]).timeout(IO_TIMEOUT);
+    let mut config = Config::new([server.address.to_owned()]).timeout(TIMEOUT);
     if let Some((ca, client_cert)) = server.tls {
         config = config.tls(Tls::load(ca, client_cert)?);
     }
@@ -44,7 +51,12 @@ impl LiveKeys for NativeKeys {
         let then = vec![Step::Put(Put { key, value, ..Put::default() })];
         let nodes = vec![Node { compares: vec![compare], then, otherwise: Vec::new() }];
 
-        let (has_succeeded, _) = self.0.txn(Txn { nodes })?;
-        Ok(PutOutcome::from_condition(has_succeeded))
+        match self.0.txn(Txn { nodes }) {
+            Ok((has_succeeded, _)) => Ok(PutOutcome::from_condition(has_succeeded)),
+            Err(error @ (Error::Rejected(_) | Error::TooLong { .. })) => {
+                Ok(PutOutcome::Refused(error.to_string()))
+            }
+            Err(error) => Err(error.into()),
+        }
     }
 }
