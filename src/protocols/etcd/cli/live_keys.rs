@@ -31,9 +31,9 @@ fn connect(server: &Server<'_>) -> Result<Box<dyn LiveKeys>> {
 
 impl LiveKeys for EtcdClient {
     fn get(&mut self, key: &[u8]) -> Result<Option<LiveKey>> {
-        let request = RangeRequest { key: key.to_vec().into(), ..RangeRequest::default() };
+        let request = RangeRequest { key: key.to_vec(), ..RangeRequest::default() };
         Ok(self.call_once(rpc::RANGE, &request)?.kvs.pop().map(|kv| LiveKey {
-            content: Content { value: Some(kv.value.into()), metadata: Vec::new() },
+            content: Content { value: Some(kv.value), metadata: Vec::new() },
             version: [kv.mod_revision, 0],
             protection: (kv.lease != 0).then_some("it has a lease now"),
         }))
@@ -41,14 +41,14 @@ impl LiveKeys for EtcdClient {
 
     fn put(&mut self, entry: &Entry, expected: Option<&LiveKey>) -> Result<PutOutcome> {
         let compare = Compare {
-            key: entry.key.clone().into(),
+            key: entry.key.clone(),
             target: CompareTarget::Mod as i32,
             mod_revision: Some(expected.map_or(0, |live_key| live_key.version[0])),
             ..Compare::default()
         };
         let put = PutRequest {
-            key: entry.key.clone().into(),
-            value: entry.content.value.clone().unwrap_or_default().into(),
+            key: entry.key.clone(),
+            value: entry.content.value.clone().unwrap_or_default(),
             ..PutRequest::default()
         };
 
