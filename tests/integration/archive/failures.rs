@@ -293,11 +293,13 @@ fn check_retention(archive: &Archive) {
     const RETENTION_MS: u64 = 1500;
     let mut server = new_server(&archive.dir.join("node"));
     server.start();
+    let mut client = server.client();
+    client.put(b"key", b"").unwrap();
+
     let archiver = archive.follow(&[server.node()], "--retention 1500ms --snapshot-interval 400ms");
     archive.await_state(&server);
     let first_ms = wait_for("a period", || archive.periods().pop()).from_ms;
 
-    let mut client = server.client();
     wait_until("the first snapshots are gone", || {
         client.put(b"key", b"").unwrap();
         archive.periods().first().is_some_and(|period| period.from_ms > first_ms + RETENTION_MS)
