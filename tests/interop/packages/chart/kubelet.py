@@ -44,7 +44,7 @@ def unpack(file):
         (manifest,) = json.load(image.extractfile("manifest.json"))
         for layer in manifest["Layers"]:
             with tarfile.open(fileobj=image.extractfile(layer)) as content:
-                content.extractall(IMAGE)
+                content.extractall(IMAGE, filter="fully_trusted")
 
 
 def network(address):
