@@ -125,7 +125,7 @@ impl State {
         self.topic_indexes[topic as usize]
     }
 
-    /// Raises the index, and that of every topic, so that all blocking queries return.
+    /// Raises the index, and that of every topic, so that the blocking queries on topics return.
     pub(super) fn bump_indexes(&mut self, distance: u64, meter: &Meter) {
         self.index += distance;
         self.reaped_index = self.index;
