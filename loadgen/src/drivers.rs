@@ -8,6 +8,7 @@ pub mod dns;
 pub mod etcd;
 pub mod grpc;
 pub mod headers;
+pub mod map;
 pub mod native;
 pub mod poll;
 pub mod rivals;

@@ -62,7 +62,7 @@ pub fn serve(
         Protocol::Native => serve_with::<native::NativeResponder>(listener, value_size, stall),
         Protocol::Etcd => serve_with::<etcd::EtcdResponder>(listener, value_size, stall),
         Protocol::Consul => serve_with::<consul::ConsulResponder>(listener, value_size, stall),
-        Protocol::Nats | Protocol::Frames => {
+        Protocol::Nats | Protocol::Frames | Protocol::Map => {
             Err(io::Error::other("this protocol has no null server"))
         }
         Protocol::Dns => Err(io::Error::other("DNS is served over datagrams")),

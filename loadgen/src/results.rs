@@ -1,6 +1,7 @@
 //! Writes the results directory of a run: `result.json`, HdrHistogram logs, percentile tables for
 //! plotting, and a per-second time series. Files are written once and never edited.
 
+pub mod flaw;
 pub mod metrics;
 pub mod output;
 pub mod problems;

@@ -26,11 +26,13 @@ pub enum Protocol {
     Nats,
     /// Writes to the front ends of Dragonboat and Aeron Cluster in loadgen/rivals
     Frames,
+    /// Writes to examples/map
+    Map,
 }
 
 impl Protocol {
     pub fn has_reads(self) -> bool {
-        !matches!(self, Protocol::Nats | Protocol::Frames)
+        !matches!(self, Protocol::Nats | Protocol::Frames | Protocol::Map)
     }
 
     /// The key under which `cluster.json` stores a server's address for this protocol.
@@ -48,6 +50,7 @@ impl Protocol {
             Protocol::Dns => "dns",
             Protocol::Nats => "nats",
             Protocol::Frames => "frames",
+            Protocol::Map => "map",
         }
     }
 
@@ -69,7 +72,8 @@ impl Protocol {
             | Protocol::Etcd
             | Protocol::Consul
             | Protocol::Nats
-            | Protocol::Frames => "loadgen/k",
+            | Protocol::Frames
+            | Protocol::Map => "loadgen/k",
             Protocol::Dns => "loadgen",
         }
     }
@@ -77,7 +81,9 @@ impl Protocol {
     /// The default for `--read-mode`, which matches the system's own clients.
     pub fn default_read_mode(self) -> ReadMode {
         match self {
-            Protocol::Zk | Protocol::Dns | Protocol::Nats | Protocol::Frames => ReadMode::Local,
+            Protocol::Zk | Protocol::Dns | Protocol::Nats | Protocol::Frames | Protocol::Map => {
+                ReadMode::Local
+            }
             Protocol::Native | Protocol::Etcd => ReadMode::Linearizable,
             Protocol::Consul => ReadMode::Leased,
         }

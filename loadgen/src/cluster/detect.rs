@@ -53,7 +53,7 @@ fn protocol_name(protocol: Protocol) -> &'static str {
         Protocol::Etcd => "etcd",
         Protocol::Consul => "Consul",
         Protocol::Dns => "DNS",
-        Protocol::Nats | Protocol::Frames => protocol.name(),
+        Protocol::Nats | Protocol::Frames | Protocol::Map => protocol.name(),
     }
 }
 

@@ -79,7 +79,7 @@ pub fn is_leader(target: Protocol, node: &Node, security: &SecurityConfig) -> bo
             .is_some_and(|text| text.contains("\netcd_server_is_leader 1\n")),
         Protocol::Consul => is_consul_leader(node.address),
         Protocol::Dns => node.agent.is_some_and(is_consul_leader),
-        Protocol::Native | Protocol::Nats | Protocol::Frames => false,
+        Protocol::Native | Protocol::Nats | Protocol::Frames | Protocol::Map => false,
     }
 }
 

@@ -19,6 +19,7 @@ use crate::load::shared::is_interrupted;
 use crate::plan::Plan;
 use crate::plan::args::TargetArgs;
 use crate::results;
+use crate::results::flaw::harmless_disturbance;
 use crate::results::metrics::round;
 use crate::types::{Exit, Failure, OrExit, WriteKind};
 
@@ -48,7 +49,7 @@ pub fn measure(
         args.load.no_preload |= !args.check;
     }
 
-    let can_repeat = leaves_state_unchanged(&plan) && plan.faults().fault().is_none();
+    let can_repeat = leaves_state_unchanged(&plan);
     let mut log = RepeatLog::default();
     loop {
         log.wait_until_quiet(plan.servers().processes(), Duration::from_secs(args.max_wait_secs));
@@ -71,10 +72,7 @@ fn leaves_state_unchanged(plan: &Plan) -> bool {
 }
 
 fn reason_to_repeat(Outcome { json, exit, .. }: &Outcome) -> Option<&str> {
-    let has_servers_failed = !matches!(exit, Exit::Success | Exit::Invalid)
-        || json["errors"] != 0
-        || json["machine"]["server_stall_ms"].is_number();
-    json["machine"]["disturbed"].as_str().filter(|_| !has_servers_failed)
+    harmless_disturbance(json).filter(|_| matches!(exit, Exit::Success | Exit::Invalid))
 }
 
 /// What has happened before the window that counts.

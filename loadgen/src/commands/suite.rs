@@ -28,7 +28,9 @@ use crate::hosts::{in_parallel, quote};
 use crate::load::fault::{run_on_servers, run_shell};
 use crate::load::progress::Progress;
 use crate::plan::args::TargetArgs;
+use crate::results::flaw::Attempt;
 use crate::results::redact::PathRedactor;
+use crate::results::report::Rounds;
 use crate::results::text::format_cells;
 use crate::results::{self, report};
 use crate::types::{Exit, Failure, OrExit};
@@ -50,6 +52,9 @@ pub struct SuiteArgs {
     /// Run only the workloads whose names contain one of these words
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     workloads: Vec<String>,
+    /// Also run the variants that need root, and an --inventory with a host for each node
+    #[arg(long, requires = "inventory")]
+    privileged: bool,
     /// Flags of `loadgen run` that override those of the file, as in `-- --secs 3`
     #[arg(last = true)]
     flags: Vec<String>,
@@ -115,7 +120,7 @@ impl SuiteArgs {
     fn find_reusable_runs(&self, suite: &Suite, programs: &Programs) -> Result<Vec<String>> {
         let mut labels = Vec::new();
         for (name, workload) in suite.rows() {
-            for round in 1..=workload.rounds.unwrap_or(suite.rounds) {
+            for round in 1..=suite.rounds(Some(workload), None).attempts {
                 for system in &suite.systems {
                     let dir = run_dir(&self.results, &name, &system.name, round);
                     let Some(result) = finished_result(&dir) else { continue };
@@ -156,8 +161,9 @@ pub fn run_command(args: &SuiteArgs) -> Result<Exit, Failure> {
         return Err(anyhow!(reason)).or_exit(Exit::Usage);
     }
 
-    let folder =
-        ResultsDir::open(&args.results, suite.series(), &inventory).or_exit(Exit::Usage)?;
+    check_same_machine(&args.results, &inventory).or_exit(Exit::Usage)?;
+    let series = suite.series(args.max_rounds);
+    let folder = ResultsDir::open(&args.results, series, &inventory).or_exit(Exit::Usage)?;
     write_text(&args.results.join("suite.toml"), &text).or_exit(Exit::Usage)?;
 
     let mut runner =
@@ -171,6 +177,22 @@ pub fn run_command(args: &SuiteArgs) -> Result<Exit, Failure> {
     println!("The report is {}.", args.results.join("README.md").display());
     println!("{}", announcement(&args.results.join(report::PAGE_FILE)));
     Ok(runner.exit.or_worse(exit))
+}
+
+/// The runs of one folder are compared with each other, so they need the same processors.
+fn check_same_machine(results: &Path, inventory: &Inventory) -> Result<()> {
+    let Ok(old_env) = report::read_json(&results.join("env.json")) else { return Ok(()) };
+    let new_env = inventory.describe()?;
+
+    let is_same = ["model", "online"].iter().all(|key| old_env["cpu"][key] == new_env["cpu"][key]);
+    ensure!(
+        is_same || !results.join("runs").exists(),
+        "{} has results from {} cores of {}; pass another --results",
+        results.display(),
+        old_env["cpu"]["online"],
+        old_env["cpu"]["model"]
+    );
+    Ok(())
 }
 
 /// The largest number that a script prints on any node.
@@ -201,19 +223,30 @@ struct Runner<'a> {
 }
 
 impl Runner<'_> {
-    fn rounds_of(&self, workload: &Workload) -> usize {
-        workload.rounds.unwrap_or(self.suite.rounds).min(self.args.max_rounds.unwrap_or(usize::MAX))
+    fn rounds_of(&self, workload: &Workload) -> Rounds {
+        self.suite.rounds(Some(workload), self.args.max_rounds)
+    }
+
+    /// Whether a system lacks a result for this round, and its earlier rounds leave a need for one.
+    fn is_due(&self, workload: &Workload, row_name: &str, system: &System, round: usize) -> bool {
+        let result = |round| finished_result(&self.folder.run_dir(row_name, &system.name, round));
+        let is_spoiled = |result: &Value| Attempt::of(result) == Attempt::Spoiled;
+        let spoiled_count = (1..round).filter_map(result).filter(is_spoiled).count();
+
+        let Rounds { valid, attempts } = self.rounds_of(workload);
+        round <= attempts.min(valid + spoiled_count) && result(round).is_none()
     }
 
     fn run_rounds(&mut self) -> Result<(), Failure> {
         let mut systems = Vec::from_iter(
             self.suite.systems.iter().filter(|system| self.args.selects_system(system)),
         );
-        let round_counts = self.suite.workloads.iter().map(|workload| self.rounds_of(workload));
-        let round_count = round_counts.max().unwrap_or(0);
+        let rounds = self.suite.workloads.iter().map(|workload| self.rounds_of(workload));
+        let round_count = rounds.map(|rounds| rounds.attempts).max().unwrap_or(0);
+        let is_allowed = |variant: &&Variant| self.args.privileged || !variant.privileged;
 
         for round in 1..=round_count {
-            for variant in &self.suite.variants {
+            for variant in self.suite.variants.iter().filter(is_allowed) {
                 systems.iter().try_for_each(|system| self.run_system(system, variant, round))?;
             }
             systems.rotate_left(1);
@@ -237,15 +270,11 @@ impl Runner<'_> {
         round: usize,
     ) -> Result<(), Failure> {
         let mut reusable_cluster = None;
-        let is_wanted =
-            |workload: &&Workload| workload.runs_on(system) && variant.includes(workload);
+        let is_wanted = |workload: &&Workload| variant.runs(workload, system);
         for workload in self.suite.workloads.iter().filter(is_wanted) {
             let name = variant.row_name(&workload.name);
             let dir = self.folder.run_dir(&name, &system.name, round);
-            if round > self.rounds_of(workload)
-                || !self.args.selects_row(&name)
-                || finished_result(&dir).is_some()
-            {
+            if !self.args.selects_row(&name) || !self.is_due(workload, &name, system, round) {
                 continue;
             }
 
@@ -285,7 +314,8 @@ impl Runner<'_> {
         let warmup_secs = if workload.new_cluster { 0 } else { system.warmup_secs };
         let inventory =
             Inventory { storage: self.suite.storage_of(variant), ..self.inventory.clone() };
-        cluster::start(&System { nodes, warmup_secs, ..system.clone() }, &inventory)
+        let tls = system.tls || variant.tls;
+        cluster::start(&System { nodes, warmup_secs, tls, ..system.clone() }, &inventory)
     }
 
     fn run_workload(&self, run: &Run<'_>, is_new_cluster: bool) -> Result<Outcome> {
@@ -361,7 +391,7 @@ impl Runner<'_> {
 
     fn parse_load(&self, run: &Run<'_>, flags: &str) -> Result<(TargetArgs, MeasureArgs)> {
         let flags = flags.replace("{run}", &quote(&run.dir.to_string_lossy()));
-        let flags = format!("{} {flags}", run.variant.flags);
+        let flags = run.variant.flags(&run.cluster.system, &flags);
         let (target, args) = self.suite.load(&run.cluster.system, &flags)?;
         Ok((cluster::attach(&target, &self.inventory, Some(run.cluster))?, args))
     }

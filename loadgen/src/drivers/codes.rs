@@ -82,7 +82,7 @@ pub fn describe(protocol: Protocol, code: i32) -> Option<String> {
             GRPC_CODES.get(usize::try_from(code - 1).ok()?).map(|description| (*description).into())
         }
         Protocol::Consul => look_up(&HTTP_CODES),
-        Protocol::Nats | Protocol::Frames => Some("not acknowledged".into()),
+        Protocol::Nats | Protocol::Frames | Protocol::Map => Some("not acknowledged".into()),
         Protocol::Dns => look_up(&DNS_CODES),
         Protocol::Native => {
             ErrorCode::from_code(u16::try_from(code).ok()?).map(|error_code| error_code.to_string())
@@ -97,7 +97,7 @@ pub fn is_overload(protocol: Protocol, code: i32) -> bool {
         Protocol::Etcd => code == 8,
         Protocol::Consul => matches!(code, 429 | 503),
         Protocol::Native => code == ErrorCode::Overloaded as i32,
-        Protocol::Nats | Protocol::Frames | Protocol::Dns => false,
+        Protocol::Nats | Protocol::Frames | Protocol::Map | Protocol::Dns => false,
     }
 }
 

@@ -11,6 +11,7 @@ use crate::cluster::leader::exchange;
 use crate::drivers::consul::ConsulDriver;
 use crate::drivers::dns::DnsDriver;
 use crate::drivers::etcd::EtcdDriver;
+use crate::drivers::map::MapDriver;
 use crate::drivers::native::NativeDriver;
 use crate::drivers::rivals::{FrameDriver, NatsDriver};
 use crate::drivers::zk::ZkDriver;
@@ -40,6 +41,7 @@ pub fn run_op(plan: &Plan, op: Op) -> Option<u64> {
         Protocol::Dns => run_op_with::<DnsDriver>(plan, op),
         Protocol::Nats => run_op_with::<NatsDriver>(plan, op),
         Protocol::Frames => run_op_with::<FrameDriver>(plan, op),
+        Protocol::Map => run_op_with::<MapDriver>(plan, op),
     }
 }
 

@@ -14,7 +14,7 @@ use crate::clock::{Clock, SECOND};
 use crate::cluster::detect;
 use crate::drivers::codes::is_overload;
 use crate::drivers::{
-    Driver, Op, OpKind, RequestSpec, Verdict, consul, dns, etcd, native, rivals, zk,
+    Driver, Op, OpKind, RequestSpec, Verdict, consul, dns, etcd, map, native, rivals, zk,
 };
 use crate::hosts::raise_priority;
 use crate::load::engine::{Engine, EngineSettings};
@@ -75,6 +75,7 @@ pub fn spawn_workers<'a>(
         Protocol::Dns => run_worker::<dns::DnsDriver>,
         Protocol::Nats => run_worker::<rivals::NatsDriver>,
         Protocol::Frames => run_worker::<rivals::FrameDriver>,
+        Protocol::Map => run_worker::<map::MapDriver>,
     };
 
     for thread in threads {

@@ -1,8 +1,10 @@
 //! Generates tables and pages from raw result files. The module `folder` reads a results folder,
-//! `tables` writes that folder's README.md, and `page` its index.html. `index` writes the
+//! `tables` writes that folder's README.md, with the sections from `conclusions`, and `page` its
+//! index.html. `index` writes the
 //! overview of all folders, and `site` writes the static site with the charts from `plot`.
 
 mod axis;
+mod conclusions;
 mod files;
 mod folder;
 mod headlines;
@@ -24,7 +26,8 @@ use page::Page;
 
 use crate::types::{Exit, Failure, OrExit};
 
-pub use folder::{Claim, Summary, VERDICTS_FILE, read_json};
+pub use conclusions::Conclusions;
+pub use folder::{Claim, Rounds, Summary, VERDICTS_FILE, read_json};
 pub use page::PAGE_FILE;
 pub use tables::verdicts_table;
 

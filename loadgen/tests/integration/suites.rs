@@ -5,6 +5,7 @@ use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
+use serde_json::{Value, json};
 use testkit::{Process, wait_until};
 
 use crate::{LOADGEN, assert_output, loadgen_in, stderr_of};
@@ -147,4 +148,54 @@ fn a_url_is_not_taken_for_a_local_path() {
         2,
         &["is a URL"],
     );
+}
+
+/// The test plants spoiled results, and continues the suite.
+#[test]
+fn spoiled_runs_are_repeated_up_to_the_limit() {
+    let dir = tempfile::tempdir().unwrap();
+    let suite = r#"title = "Test"
+rounds = 2
+attempts = 5
+flags = "--secs 1 --warmup 0 --rate 1"
+systems = [{ name = "null" }]
+workloads = [{ name = "twice" }, { name = "always" }, { name = "root" }]
+variants = [{ workloads = ["twice", "always"] }, { privileged = true, workloads = ["root"] }]"#;
+    fs::write(dir.path().join("s.toml"), suite).unwrap();
+    let run = || loadgen_in(dir.path(), "suite s.toml --results out --first-port 25850");
+    let result_path =
+        |row, round| dir.path().join(format!("out/runs/{row}/null/{round}/result.json"));
+    let count = |row| (1..=9).filter(|round| result_path(row, *round).exists()).count();
+    run();
+
+    let mut result: Value =
+        serde_json::from_slice(&fs::read(result_path("twice", 1)).unwrap()).unwrap();
+    let mut plant = |row, round, reasons: &[&str]| {
+        (result["invalid"], result["behind"], result["exit"]) =
+            (json!(reasons), json!([]), json!(0));
+        fs::create_dir_all(result_path(row, round).parent().unwrap()).unwrap();
+        fs::write(result_path(row, round), result.to_string()).unwrap();
+    };
+    fs::remove_dir_all(dir.path().join("out/runs")).unwrap();
+    plant("twice", 1, &["late"]);
+    plant("twice", 2, &["late"]);
+    plant("twice", 3, &[]);
+    (1..=4).for_each(|round| plant("always", round, &["late"]));
+
+    // Whether the fourth run of `twice` is valid depends on this machine.
+    let output = run();
+    assert!(stderr_of(&output).contains("twice, null, round 4"), "{}", stderr_of(&output));
+    assert_eq!([count("always"), count("root")], [5, 0]);
+
+    plant("twice", 4, &[]);
+    _ = fs::remove_file(result_path("twice", 5));
+    assert!(!stderr_of(&run()).contains("round"));
+}
+
+#[test]
+fn the_example_map_takes_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let flags = "--keys 100 --conns 2 --depth 2 --secs 1 --warmup 0 --first-port 25860 --json";
+    let result = crate::json(&loadgen_in(dir.path(), &format!("run --system map {flags}")));
+    assert!(result["ops_per_s"].as_f64() > Some(0.0) && result["errors"] == 0, "{result}");
 }

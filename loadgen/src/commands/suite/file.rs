@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
+use clap::ValueEnum;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -16,7 +17,8 @@ use crate::hosts::storage::Storage;
 use crate::plan::args::TargetArgs;
 use crate::plan::mix::MixFile;
 use crate::plan::{Plan, catalogue};
-use crate::results::report::Claim;
+use crate::results::report::{Claim, Conclusions, Rounds};
+use crate::types::Protocol;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -24,7 +26,9 @@ pub struct Suite {
     title: String,
     #[serde(default)]
     about: String,
-    pub rounds: usize,
+    rounds: usize,
+    /// Spoiled runs are repeated until `rounds` are valid, but only this many runs are made.
+    attempts: Option<usize>,
     #[serde(default)]
     pub flags: String,
     #[serde(default)]
@@ -40,6 +44,7 @@ pub struct Suite {
     pub variants: Vec<Variant>,
     #[serde(default)]
     targets: Vec<Claim>,
+    conclusions: Option<Conclusions>,
     /// The flags from the command line, which override all others.
     #[serde(skip)]
     overrides: String,
@@ -56,7 +61,7 @@ pub struct Workload {
     #[serde(default)]
     pub flags: String,
     systems: Option<Vec<String>>,
-    pub rounds: Option<usize>,
+    rounds: Option<usize>,
     #[serde(default)]
     pub new_cluster: bool,
     #[serde(default)]
@@ -85,22 +90,42 @@ pub struct Variant {
     pub name: String,
     /// The workloads that run in this variant. The default is all.
     workloads: Option<Vec<String>>,
+    /// The same for the systems.
+    systems: Option<Vec<String>>,
     pub nodes: Option<u16>,
     storage: Option<Storage>,
     pub rtt_ms: f64,
     /// Each packet's delay varies by up to this much, upwards and downwards.
     pub jitter_ms: f64,
     pub loss_percent: f64,
-    pub flags: String,
+    pub tls: bool,
+    /// Whether the variant needs root, and a host for each node.
+    pub privileged: bool,
+    flags: String,
+    /// Further flags for the systems of one protocol, by its name.
+    flags_for: BTreeMap<String, String>,
 }
 
 impl Variant {
+    /// The variant's flags, followed by those of a load.
+    pub fn flags(&self, system: &System, load_flags: &str) -> String {
+        let protocol_flags = self.flags_for.get(system.protocol.name()).map_or("", String::as_str);
+        [&self.flags, protocol_flags, load_flags].join(" ")
+    }
+
     pub fn sets_network(&self) -> bool {
         self.rtt_ms + self.loss_percent > 0.0
     }
 
-    pub fn includes(&self, workload: &Workload) -> bool {
+    fn includes(&self, workload: &Workload) -> bool {
         self.workloads.as_ref().is_none_or(|names| names.contains(&workload.name))
+    }
+
+    pub fn runs(&self, workload: &Workload, system: &System) -> bool {
+        let is_listed = |names: &Option<Vec<String>>| {
+            names.as_ref().is_none_or(|names| names.contains(&system.name))
+        };
+        self.includes(workload) && is_listed(&self.systems) && is_listed(&workload.systems)
     }
 
     fn is_valid(&self) -> bool {
@@ -111,12 +136,6 @@ impl Variant {
 
     pub fn row_name(&self, workload: &str) -> String {
         if self.name.is_empty() { workload.into() } else { format!("{workload}-{}", self.name) }
-    }
-}
-
-impl Workload {
-    pub fn runs_on(&self, system: &System) -> bool {
-        self.systems.as_ref().is_none_or(|names| names.contains(&system.name))
     }
 }
 
@@ -198,6 +217,14 @@ impl Suite {
             .collect()
     }
 
+    /// The rounds of a workload, or of the suite. `--max-rounds` reduces the attempts in proportion.
+    pub fn rounds(&self, workload: Option<&Workload>, rounds_max: Option<usize>) -> Rounds {
+        let planned = workload.and_then(|workload| workload.rounds).unwrap_or(self.rounds);
+        let valid = planned.min(rounds_max.unwrap_or(usize::MAX));
+        let attempts = self.attempts.map_or(valid, |count| (count * valid).div_ceil(self.rounds));
+        Rounds { valid, attempts }
+    }
+
     pub fn storage_of(&self, variant: &Variant) -> Storage {
         variant.storage.unwrap_or(self.storage)
     }
@@ -216,10 +243,21 @@ impl Suite {
         workloads.check_known(
             self.variants.iter().flat_map(|variant| variant.workloads.iter().flatten()),
         )?;
+        systems.check_known(
+            self.variants.iter().flat_map(|variant| variant.systems.iter().flatten()),
+        )?;
         let row_names = Vec::from_iter(self.rows().map(|(name, _)| name));
         let rows = Names::new("workload", row_names.iter())?;
 
         ensure!(self.rounds > 0, "rounds must be at least 1");
+        ensure!(
+            self.attempts.is_none_or(|count| count >= self.rounds),
+            "attempts must be at least rounds"
+        );
+        for name in self.variants.iter().flat_map(|variant| variant.flags_for.keys()) {
+            let is_known = Protocol::from_str(name, false).is_ok();
+            ensure!(is_known, "flags_for: {name:?} is no value of --target");
+        }
         if let Some(Variant { name, .. }) = self.variants.iter().find(|variant| !variant.is_valid())
         {
             bail!("variant {name:?}: nodes, rtt_ms, jitter_ms or loss_percent is out of range");
@@ -227,7 +265,10 @@ impl Suite {
 
         for workload in &self.workloads {
             systems.check_known(workload.systems.iter().flatten())?;
-            for system in self.systems.iter().filter(|system| workload.runs_on(system)) {
+            let is_run = |system: &&System| {
+                self.variants.iter().any(|variant| variant.runs(workload, system))
+            };
+            for system in self.systems.iter().filter(is_run) {
                 let context = || format!("workload {:?} on {}", workload.name, system.name);
                 if let Some(rate) = &workload.rate {
                     // A system runs all its workloads before the next system begins.
@@ -250,18 +291,24 @@ impl Suite {
             systems.check_known(target.baseline_system.iter().chain([&target.system]))?;
             rows.check_known(target.baseline_workload.iter().chain([&target.workload]))?;
         }
+        if let Some(conclusions) = &self.conclusions {
+            let has_own_rounds = self.workloads.iter().any(|workload| workload.rounds.is_some());
+            ensure!(!has_own_rounds, "with conclusions, all workloads have the suite's rounds");
+            systems.check_known(conclusions.systems())?;
+            rows.check_known(conclusions.workloads())?;
+        }
         Ok(())
     }
 
-    /// Checks the flags of everything that a workload runs, in all variants.
+    /// Checks the flags of everything that a workload runs, in all its variants.
     fn check_loads(&self, workload: &Workload, system: &System) -> Result<()> {
         let main_flags =
             workload.flags.clone() + workload.rate.as_ref().map_or("", |_| " --rate 1");
         let steps =
             self.prepare.iter().chain(&workload.before).filter(|step| !step.starts_with('@'));
         for flags in steps.chain(&workload.beside).chain([&main_flags]) {
-            for variant in &self.variants {
-                self.check_flags(system, &format!("{} {flags}", variant.flags))?;
+            for variant in self.variants.iter().filter(|variant| variant.runs(workload, system)) {
+                self.check_flags(system, &variant.flags(system, flags))?;
             }
         }
 
@@ -289,7 +336,7 @@ impl Suite {
     }
 
     /// The contents of `series.json`.
-    pub fn series(&self) -> Value {
+    pub fn series(&self, rounds_max: Option<usize>) -> Value {
         let workloads = self.rows().map(|(name, workload)| self.describe_row(&name, workload));
         json!({
             "title": self.title,
@@ -297,6 +344,8 @@ impl Suite {
             "systems": Vec::from_iter(self.systems.iter().map(|system| &system.name)),
             "workloads": Vec::from_iter(workloads),
             "claims": self.targets,
+            "rounds": self.rounds(None, rounds_max),
+            "conclusions": self.conclusions,
         })
     }
 

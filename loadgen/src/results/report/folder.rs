@@ -12,6 +12,8 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::conclusions::Conclusions;
+
 /// The contents of `series.json`, which the benchmark script writes before the first run.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Series {
@@ -26,6 +28,17 @@ pub struct Series {
     pub workloads: Vec<Workload>,
     #[serde(default)]
     pub claims: Vec<Claim>,
+    #[serde(default)]
+    pub rounds: Rounds,
+    pub conclusions: Option<Conclusions>,
+}
+
+/// How often a suite measures each system in a row.
+#[derive(Clone, Copy, Debug, Default, Deserialize, serde::Serialize)]
+pub struct Rounds {
+    pub valid: usize,
+    /// The limit on all runs, including the spoiled ones.
+    pub attempts: usize,
 }
 
 #[derive(Clone, Debug, Deserialize)]

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 
 use super::axis::escape;
+use super::conclusions;
 use super::files::ReportFiles;
 use super::folder::ResultsFolder;
 use super::headlines::Headlines;
@@ -60,6 +61,10 @@ pub fn add_folder(folder: &ResultsFolder, creates_page: bool, output: &mut Repor
     let mut readme = tables::readme(folder);
     for ChartFile { name, title, svg } in site::ladder_charts(folder) {
         readme += &format!("\n![{title}]({name})\n");
+        output.add(folder.path.join(name), svg);
+    }
+
+    for ChartFile { name, svg, .. } in conclusions::charts(folder) {
         output.add(folder.path.join(name), svg);
     }
 

@@ -6,6 +6,7 @@ use std::fmt::Write;
 
 use serde_json::Value;
 
+use super::conclusions;
 use super::folder::{Cell, Claim, NOISE_ROUNDS, ResultsFolder, Series, Summary, Workload};
 use crate::load::ceiling::CLIENT_BOUND_FRACTION;
 use crate::plan::{catalogue, workload};
@@ -68,7 +69,7 @@ const COLUMNS: [(&str, &str, f64); 51] = [
 ];
 
 pub fn readme(folder: &ResultsFolder) -> String {
-    let mut text = format_intro(folder);
+    let mut text = format_intro(folder) + &conclusions::markdown(folder);
     if !folder.series.claims.is_empty() {
         let _ = writeln!(text, "## Wanted and measured\n\n{}", claims_table(folder));
     }

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::group::{Flaw, Group, Kind};
+use super::group::{Group, Kind};
 use super::row::Row;
 use super::{Page, count, list};
+use crate::results::flaw::Flaw;
 use crate::results::report::tables::{self, format_number};
 use crate::results::verdict::PAIRS_MIN;
 

@@ -2,14 +2,9 @@
 
 use serde_json::Value;
 
+use crate::results::flaw::Flaw;
 use crate::results::report::folder::{Cell, ResultsFolder, Run, Workload};
 use crate::results::report::tables::format_number;
-
-/// A higher p99 before a fault shows that requests were already queueing.
-const P99_BEFORE_FAULT_US_MAX: f64 = 500_000.0;
-
-/// With more late sends, the servers saw another load than the planned one.
-pub const LATE_PERCENT_MAX: f64 = 25.0;
 
 /// What a workload can show. The table has this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,74 +19,6 @@ pub enum Kind {
     Fault,
 }
 
-/// The reason why a run does not count.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Flaw {
-    Failed,
-    Inconsistent,
-    Partial,
-    Behind,
-    Interrupted,
-    Invalid,
-    Disturbed,
-    /// The run is invalid only for late sends. It counts for the figures that these cannot move.
-    Late,
-}
-
-impl Flaw {
-    pub fn name(self) -> &'static str {
-        match self {
-            Flaw::Failed => "failed",
-            Flaw::Inconsistent => "inconsistent",
-            Flaw::Partial => "partial",
-            Flaw::Behind => "behind",
-            Flaw::Interrupted => "interrupted",
-            Flaw::Invalid => "invalid",
-            Flaw::Disturbed => "disturbed",
-            Flaw::Late => "late",
-        }
-    }
-
-    /// Whether the system itself may have caused the flaw. Its other rounds then do not count
-    /// either, because dropping only its bad rounds would favour it.
-    fn disqualifies(self) -> bool {
-        self <= Flaw::Behind
-    }
-
-    /// Returns the flaw of a run, with the run's own explanation.
-    fn of(run: &Run) -> Option<(Flaw, &str)> {
-        let result = &run.result;
-        let reason = |flaw, pointer| Some((flaw, result.pointer(pointer)?.as_str()?));
-
-        if result["check"]["passed"] == false {
-            return Some((Flaw::Inconsistent, "the history failed its check"));
-        }
-        let mut partial_reasons = result["partial"].as_array().into_iter().flatten();
-        if partial_reasons
-            .any(|text| text.as_str().is_some_and(|text| text.contains("interrupted")))
-        {
-            return Some((Flaw::Interrupted, "the user ended the run"));
-        }
-
-        // The operations that a fault costs are the result of its run, provided that the system
-        // kept up until the fault.
-        let kept_up = run.metric("p99_before_us").is_some_and(|us| us <= P99_BEFORE_FAULT_US_MAX);
-        reason(Flaw::Partial, "/partial/0")
-            .or(reason(Flaw::Invalid, "/invalid/0").filter(|_| !is_only_late(run)))
-            .or(reason(Flaw::Behind, "/behind/0").filter(|_| !kept_up))
-            .or(reason(Flaw::Disturbed, "/machine/disturbed"))
-            .or(reason(Flaw::Late, "/invalid/0"))
-    }
-}
-
-/// A ladder's step that has met the objective in spite of late sends proves a lower bound.
-fn is_only_late(run: &Run) -> bool {
-    let mut reasons = run.result["invalid"].as_array().into_iter().flatten();
-    let is_late = |reason: &Value| reason.as_str().is_some_and(|text| text.contains(" late"));
-    let has_few = run.metric("late_percent").is_some_and(|percent| percent <= LATE_PERCENT_MAX);
-    has_few && reasons.all(is_late) || run.metric("within_per_s").is_some()
-}
-
 /// The rounds of one system.
 pub struct Entry<'a> {
     pub cell: &'a Cell,
@@ -104,11 +31,12 @@ pub struct Entry<'a> {
 impl<'a> Entry<'a> {
     fn new(cell: &'a Cell) -> Entry<'a> {
         let failures = cell.failed_rounds.iter().map(|(_, reason)| (Flaw::Failed, reason.as_str()));
-        let mut flaws = Vec::from_iter(cell.rounds().filter_map(Flaw::of).chain(failures));
+        let flaws = cell.rounds().filter_map(|run| Flaw::of(&run.result));
+        let mut flaws = Vec::from_iter(flaws.chain(failures));
         flaws.sort_by_key(|(flaw, _)| *flaw);
 
         let is_disqualified = flaws.iter().any(|(flaw, _)| flaw.disqualifies());
-        let is_sound = |run: &Run| Flaw::of(run).is_none_or(|(flaw, _)| flaw == Flaw::Late);
+        let is_sound = |run: &Run| Flaw::of(&run.result).is_none_or(|(flaw, _)| flaw == Flaw::Late);
         let counts = |run: &&Run| !is_disqualified && is_sound(run);
         Entry { cell, flaws, counted_runs: cell.rounds().filter(counts).collect() }
     }

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::group::{Entry, Group, Kind, LATE_PERCENT_MAX};
+use super::group::{Entry, Group, Kind};
+use crate::results::flaw::LATE_PERCENT_MAX;
 use crate::results::report::folder::{Run, Summary};
 use crate::results::report::tables::format_number;
 use crate::results::verdict::{PAIRS_MIN, Ratio, TOLERANCE_PERCENT, Verdict};

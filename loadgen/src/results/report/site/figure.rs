@@ -100,14 +100,14 @@ impl Figure {
 
     /// Renders the chart as a standalone SVG file.
     pub fn standalone_svg(&self) -> String {
-        render(
-            &self.title,
-            &self.drawing,
-            &self.notes,
-            " xmlns=\"http://www.w3.org/2000/svg\" width=\"400\"",
-            &format!("<style>{STYLE}</style>\n"),
-        )
+        standalone_svg(&self.title, &self.drawing, &self.notes)
     }
+}
+
+/// Renders a drawing with its title and notes, as a file of its own.
+pub fn standalone_svg(title: &str, drawing: &Drawing, notes: &[String]) -> String {
+    let attributes = " xmlns=\"http://www.w3.org/2000/svg\" width=\"400\"";
+    render(title, drawing, notes, attributes, &format!("<style>{STYLE}</style>\n"))
 }
 
 /// Renders a drawing with its title and notes, for a page that includes `STYLE`.

@@ -1,0 +1,46 @@
+//! The figures of `result.json` on which conclusions can rest.
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Figure {
+    OpsPerS,
+    P50Us,
+    P99Us,
+    P99DuringUs,
+    MaxGapMs,
+    ServerCpuUsPerOp,
+    RssMbPerNode,
+    DiskBytesPerOp,
+}
+
+impl Figure {
+    pub fn heading(self) -> &'static str {
+        match self {
+            Figure::OpsPerS => "operations/s",
+            Figure::P50Us => "median, ms",
+            Figure::P99Us => "p99, ms",
+            Figure::P99DuringUs => "p99 during the fault, ms",
+            Figure::MaxGapMs => "longest gap between writes, ms",
+            Figure::ServerCpuUsPerOp => "CPU time per operation, µs",
+            Figure::RssMbPerNode => "memory per node, MB",
+            Figure::DiskBytesPerOp => "disk writes per operation, kB",
+        }
+    }
+
+    /// The figure's value in a run's result, in the unit of its heading.
+    pub fn value(self, result: &Value) -> Option<f64> {
+        let divisor = match self {
+            Figure::P50Us | Figure::P99Us | Figure::P99DuringUs | Figure::DiskBytesPerOp => 1e3,
+            _ => 1.0,
+        };
+        let field = serde_json::to_value(self).ok()?;
+        Some(result[field.as_str()?].as_f64()? / divisor)
+    }
+
+    pub fn is_better(self, first: f64, second: f64) -> bool {
+        if self == Figure::OpsPerS { first > second } else { first < second }
+    }
+}

@@ -1,0 +1,90 @@
+use std::fs;
+
+use serde_json::{Value, json};
+
+use super::*;
+
+/// Renders one row with the runs of `ours` and of `theirs`. Five rounds may take ten attempts.
+fn render(figure: &str, runs: [Vec<Value>; 2]) -> String {
+    let dir = tempfile::tempdir().unwrap();
+    let write = |name: &str, value: &Value| {
+        let path = dir.path().join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, value.to_string()).unwrap();
+    };
+
+    let systems = ["ours", "theirs"];
+    let rows =
+        ["load", "skipped"].map(|name| json!({ "what": name, "workload": name, "figure": figure }));
+    let series = json!({
+        "title": "T", "command": "c", "systems": systems,
+        "workloads": [{ "name": "load", "what": "" }],
+        "rounds": { "valid": 5, "attempts": 10 },
+        "conclusions": {
+            "subject": "it", "pairs": [systems], "questions": [{ "title": "Q?", "rows": rows }],
+        },
+    });
+    write("series.json", &series);
+    write("env.json", &json!({}));
+    write("versions.json", &json!({}));
+
+    for (system, results) in systems.iter().zip(runs) {
+        for (round, result) in (1..).zip(results) {
+            write(&format!("runs/load/{system}/{round}/result.json"), &result);
+        }
+    }
+    markdown(&ResultsFolder::read(dir.path()).unwrap())
+}
+
+fn valid(values: impl IntoIterator<Item = u64>) -> Vec<Value> {
+    let to_result = |value| json!({ "ops_per_s": value, "max_gap_ms": value, "errors": 0 });
+    values.into_iter().map(to_result).collect()
+}
+
+fn with(field: &str, mut results: Vec<Value>) -> Vec<Value> {
+    results.iter_mut().for_each(|result| result[field] = json!(["a reason"]));
+    results
+}
+
+#[track_caller]
+fn assert_has(text: &str, fragments: &[&str]) {
+    assert!(fragments.iter().all(|fragment| text.contains(fragment)), "{text}");
+}
+
+#[test]
+fn the_figure_decides_which_system_is_ahead() {
+    let runs = || [valid(600..605), valid(200..205)];
+    assert_has(
+        &render("ops_per_s", runs()),
+        &["1 of 1 comparisons, by a factor of 3.0.**", "| **602** | 202 |", "None of those"],
+    );
+    assert_has(
+        &render("max_gap_ms", runs()),
+        &["0 of 1 comparisons.**", "| 602 | **202** |", "ours: 602; theirs: 202.\n", "skipped."],
+    );
+}
+
+#[test]
+fn overlapping_runs_give_no_clear_lead() {
+    let text = render("ops_per_s", [valid(103..108), valid(100..105)]);
+    assert_has(&text, &["Noise could explain that.**", "| 105 | 102 |"]);
+}
+
+#[test]
+fn a_spoiled_run_supports_nothing() {
+    let spoiled = |count| with("invalid", valid(vec![9000; count]));
+    for (runs, cell) in [
+        ([spoiled(5), valid(200..205)], "| **602** | 202 |"),
+        ([spoiled(6), valid(200..204)], "| 602 | *not measurable* |"),
+        ([spoiled(5), valid(200..204)], "| 602 | *unfinished* |"),
+    ] {
+        assert_has(&render("ops_per_s", [valid(600..605), runs.concat()]), &[cell]);
+    }
+}
+
+#[test]
+fn one_failed_run_loses_the_row() {
+    let ours = [valid(600..604), with("behind", valid([600]))].concat();
+    let text = render("ops_per_s", [ours, valid(200..205)]);
+    assert_has(&text, &["0 of 1 comparisons", "ours: *behind in 1 of 5*; theirs: 202."]);
+}
