@@ -162,7 +162,7 @@ systems = [{ name = "null" }]
 workloads = [{ name = "twice" }, { name = "always" }, { name = "root" }]
 variants = [{ workloads = ["twice", "always"] }, { privileged = true, workloads = ["root"] }]"#;
     fs::write(dir.path().join("s.toml"), suite).unwrap();
-    let run = || loadgen_in(dir.path(), "suite s.toml --results out --first-port 25850");
+    let run = || loadgen_in(dir.path(), "suite s.toml --results out --first-port 26600");
     let result_path =
         |row, round| dir.path().join(format!("out/runs/{row}/null/{round}/result.json"));
     let count = |row| (1..=9).filter(|round| result_path(row, *round).exists()).count();
@@ -195,7 +195,7 @@ variants = [{ workloads = ["twice", "always"] }, { privileged = true, workloads 
 #[test]
 fn the_example_map_takes_writes() {
     let dir = tempfile::tempdir().unwrap();
-    let flags = "--keys 100 --conns 2 --depth 2 --secs 1 --warmup 0 --first-port 25860 --json";
+    let flags = "--keys 100 --conns 2 --depth 2 --secs 1 --warmup 0 --first-port 26610 --json";
     let result = crate::json(&loadgen_in(dir.path(), &format!("run --system map {flags}")));
     assert!(result["ops_per_s"].as_f64() > Some(0.0) && result["errors"] == 0, "{result}");
 }

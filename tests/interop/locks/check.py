@@ -171,8 +171,17 @@ def check_lock(lock, events, start, verdict):
         verdict.violations.append(f"{lock}: nobody got the lock for {standstill / SECOND:.0f} s")
 
 
+def read_client(folder, client, locks):
+    """Returns the events that a client has printed for each lock."""
+    events = {lock: [] for lock in locks}
+    with lzma.open(folder / f"{client}.txt.xz", "rt") as file:
+        for time, number, kind, *fields in map(str.split, file):
+            events[locks[int(number)]].append(Event(int(time), kind, int(number), tuple(fields)))
+    return events
+
+
 def read_events(folder, run, client):
-    """Returns the events of each lock of a client."""
+    """Returns the events of each lock of a client, with the faults and the owners."""
     locks = run["clients"][client]["locks"]
     until = run["clients"][client]["until"]
 
@@ -183,10 +192,7 @@ def read_events(folder, run, client):
             Event(fault["until"], "faulty"),
         ]
 
-    events = {lock: list(common) for lock in locks}
-    with lzma.open(folder / f"{client}.txt.xz", "rt") as file:
-        for time, number, kind, *fields in map(str.split, file):
-            events[locks[int(number)]].append(Event(int(time), kind, int(number), tuple(fields)))
+    events = {lock: common + own for lock, own in read_client(folder, client, locks).items()}
 
     for time, lock, owner in map(str.split, (folder / "owners.txt").read_text().splitlines()):
         if lock in events:

@@ -139,6 +139,9 @@ class Cluster:
             member.start()
         self.leader()
 
+    def addresses(self, listener):
+        return [member.address(listener) for member in self.members]
+
     def leader(self):
         for _ in range(300):
             for member in self.members:
