@@ -228,7 +228,7 @@ pub struct Admission {
     node: Arc<NodeAdmission>,
     edge_index: usize,
     conditions: Conditions,
-    /// The waiting connections of each `Class`, by the virtual time at which their request ends.
+    /// The waiting connections of each `Class`, by `Position::time`.
     queues: [BTreeMap<(VirtualTime, ConnId), Waiter>; 4],
     /// For each `Resource`, the work that may be admitted without a grant.
     free_work: [u64; 2],
@@ -244,6 +244,8 @@ pub struct Admission {
     completed_write_count: u64,
     /// The end of the pause after a large write, as of the last report.
     large_writes_resume_at: Nanos,
+    /// See `State::postpone_large_writes`. This is the sum as of the last report.
+    large_write_postponement: f64,
 
     /// The connection whose exclusive scan is running.
     exclusive_scanner: Option<ConnId>,
@@ -286,7 +288,7 @@ impl Admission {
     ) -> Estimate {
         let mut estimate = share.writes.estimate(size_bytes, self.completed_write_count);
         if share.is_new(Resource::Writes) && self.conditions.is_contended {
-            let work_min = self.node.lock().first_writes.work_min(now, &client());
+            let work_min = self.node.lock().first_writes.work_min(now, &client(), size_bytes);
             estimate.work = estimate.work.max(work_min);
         }
         estimate
@@ -361,6 +363,7 @@ impl Admission {
             false => node.virtual_time(resource),
         };
         share.begin_wait(resource, start_time, factor);
+        self.large_write_postponement = node.large_write_postponement();
         drop(node);
 
         let is_backlogged = share.grant_for(resource).is_some();
@@ -459,8 +462,8 @@ impl Admission {
         let Some(own_work) = write.first_write_work.map(NonZeroU32::get) else { return };
         let client = *payer.ledger.account(payer.ticket).client();
         if work >= u64::from(own_work) + LARGE_WORK {
-            let work = work.try_into().unwrap_or(u32::MAX);
-            self.node.lock().first_writes.record(payer.now, client, work);
+            let cost = Estimate { work: work.try_into().unwrap_or(u32::MAX), ..write.estimate };
+            self.node.lock().first_writes.record(payer.now, client, cost);
         } else if work < LARGE_WORK && write.estimate.work > own_work {
             self.node.lock().first_writes.on_cheap_write(&client);
         }
@@ -549,6 +552,7 @@ impl Admission {
             pending_writes: VecDeque::new(),
             completed_write_count: 0,
             large_writes_resume_at: Nanos(0),
+            large_write_postponement: 0.0,
             exclusive_scanner: None,
             scans_resume_at: Nanos(0),
             scan_progress_at: Nanos(0),
@@ -614,14 +618,17 @@ impl Admission {
             self.progress[Resource::Writes as usize].on_completion(now);
         }
 
-        let first_waiters = Class::ALL.map(|class| self.first_waiter(class));
         let Conditions { has_leader, is_contended } = self.conditions;
         let are_scans_paused = is_contended && now < self.scans_resume_at;
 
         let mut node = self.node.lock();
+        self.large_write_postponement = node.large_write_postponement();
+        let first_waiters = Class::ALL.map(|class| self.first_waiter(class));
+
         node.set_contended(is_contended);
         node.set_report(self.edge_index, EdgeReport { load: self.load, first_waiters });
         node.on_completions(now, log_time, std::mem::take(&mut self.completions));
+        node.postpone_large_writes(now);
 
         self.large_writes_resume_at = node.large_writes_resume_at();
         self.free_work = node.free_work();
@@ -652,7 +659,8 @@ impl Admission {
         if class == Class::ExclusiveScan && self.exclusive_scanner.is_some() {
             return None;
         }
-        let (&(finish_time, conn), waiter) = self.queues[class as usize].first_key_value()?;
+        let (&(time, conn), waiter) = self.queues[class as usize].first_key_value()?;
+        let finish_time = time.plus(self.postponement(class));
         let Waiter { estimate, is_backlogged, .. } = *waiter;
         Some(FirstWaiter { conn, finish_time, work: estimate.work(), is_backlogged })
     }
@@ -703,17 +711,25 @@ impl Admission {
         times.into_iter().filter(|time| *time > now).min().unwrap_or(Nanos::MAX)
     }
 
+    fn postponement(&self, class: Class) -> f64 {
+        if class == Class::LargeWrite { self.large_write_postponement } else { 0.0 }
+    }
+
     fn insert(&mut self, conn: ConnId, share: &mut Share, class: Class, waiter: Waiter) {
-        let finish_time = share.finish_time(class.resource(), waiter.estimate);
-        share.set_position(Position { class, finish_time });
-        self.queues[class as usize].insert((finish_time, conn), waiter);
+        let postponement = self.postponement(class);
+        let time = share.finish_time(class.resource(), waiter.estimate).plus(-postponement);
+
+        share.set_position(Position { class, time, postponement });
+        self.queues[class as usize].insert((time, conn), waiter);
         self.has_changed = true;
     }
 
     fn remove(&mut self, conn: ConnId, share: &mut Share, resource: Resource) -> Option<Waiter> {
-        let Position { class, finish_time } = share.take_position(resource)?;
+        let Position { class, time, postponement } = share.take_position(resource)?;
+        share.postpone(resource, self.postponement(class) - postponement);
+
         self.has_changed = true;
-        self.queues[class as usize].remove(&(finish_time, conn))
+        self.queues[class as usize].remove(&(time, conn))
     }
 }
 

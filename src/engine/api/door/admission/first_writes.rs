@@ -7,15 +7,17 @@ use std::collections::BTreeMap;
 
 use quorate_base::Nanos;
 
-use super::CLIENTS_MAX;
+use super::{CLIENTS_MAX, Estimate};
 use crate::accounts::ClientId;
 
 /// How long a record lasts after the client's last expensive first write.
 const RECORD_TIME: Nanos = Nanos(2_000_000_000);
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Record {
     work: u32,
+    /// A write that was expensive because of its size says nothing about much smaller ones.
+    work_per_byte: u32,
     expires_at: Nanos,
 }
 
@@ -23,9 +25,14 @@ struct Record {
 pub(super) struct FirstWrites(BTreeMap<ClientId, Record>);
 
 impl FirstWrites {
+    fn get(&self, now: Nanos, client: &ClientId) -> Record {
+        self.0.get(client).copied().filter(|record| now < record.expires_at).unwrap_or_default()
+    }
+
     /// The least work to assume for a write of a new connection of this client.
-    pub fn work_min(&self, now: Nanos, client: &ClientId) -> u32 {
-        self.0.get(client).filter(|record| now < record.expires_at).map_or(0, |record| record.work)
+    pub fn work_min(&self, now: Nanos, client: &ClientId, size_bytes: usize) -> u32 {
+        let record = self.get(now, client);
+        record.work.min(record.work_per_byte.saturating_mul(size_bytes as u32))
     }
 
     /// Lowers the record after a write for which it was too high.
@@ -34,15 +41,21 @@ impl FirstWrites {
     }
 
     /// Records a write that has taken much more work than its new connection expected.
-    pub fn record(&mut self, now: Nanos, client: ClientId, work: u32) {
+    pub fn record(&mut self, now: Nanos, client: ClientId, cost: Estimate) {
         if self.0.len() >= CLIENTS_MAX {
             self.0.retain(|_, record| now < record.expires_at);
         }
 
         if self.0.len() < CLIENTS_MAX || self.0.contains_key(&client) {
-            // The estimate rises at once, and falls slowly.
-            let work = work.max(self.work_min(now, &client) / 4 * 3);
-            self.0.insert(client, Record { work, expires_at: now.plus(RECORD_TIME) });
+            // The estimates rise at once, and fall slowly.
+            let old = self.get(now, &client);
+            let work_per_byte = cost.work.div_ceil(cost.size_bytes.max(1));
+            let record = Record {
+                work: cost.work.max(old.work / 4 * 3),
+                work_per_byte: work_per_byte.max(old.work_per_byte / 4 * 3),
+                expires_at: now.plus(RECORD_TIME),
+            };
+            self.0.insert(client, record);
         }
     }
 }

@@ -24,9 +24,12 @@ const SCAN_LIMIT: u64 = 2 * TURN;
 /// A node that has completed no write for this long is stalled rather than busy.
 const STALL_TIME: Nanos = Nanos(1_000_000_000);
 
+/// The pause after a large write is this multiple of its excess latency.
+const PAUSE_FACTOR: u64 = 4;
+
 /// The longest pause after a large write, and after each turn of its work. A write that took longer
 /// has met a stall or a slow disk.
-const PAUSE_MAX: Nanos = Nanos(200_000_000);
+const PAUSE_MAX: Nanos = Nanos(400_000_000);
 const PAUSE_PER_TURN_MAX: Nanos = Nanos(16_000_000);
 
 /// Two clients count as concurrent if their requests are at most this far apart.
@@ -154,6 +157,8 @@ pub(super) struct State {
     is_contended: bool,
     window: Window,
     large_writes_resume_at: Nanos,
+    /// The sum of the virtual times by which the large writes have been postponed.
+    large_write_postponement: f64,
     last_write_at: Nanos,
 
     /// When the node last had enough work to delay others.
@@ -210,10 +215,38 @@ impl State {
         self.remove_waiter(resource, client);
     }
 
+    /// Small writes may use the time in which the first large write must wait anyway. This moves all
+    /// waiting large writes back as far as that requires, so their order stays the same. The small
+    /// writes run up no debt, which a new client could later hold against them.
+    pub fn postpone_large_writes(&mut self, now: Nanos) {
+        let Some(large) = self.first_waiter(Class::LargeWrite) else { return };
+        let Some(small) = self.first_waiter(Class::SmallWrite) else { return };
+        let postponement = small.finish_time.since(large.finish_time);
+        let must_wait = large.work >= self.limit(Resource::Writes) && !self.is_ready_for_large(now);
+        if postponement <= 0.0 || !must_wait {
+            return;
+        }
+
+        self.large_write_postponement += postponement;
+        for edge in &mut self.edges {
+            if let Some(waiter) = &mut edge.first_waiters[Class::LargeWrite as usize] {
+                waiter.finish_time = waiter.finish_time.plus(postponement);
+            }
+        }
+    }
+
+    pub fn large_write_postponement(&self) -> f64 {
+        self.large_write_postponement
+    }
+
+    fn first_waiter(&self, class: Class) -> Option<FirstWaiter> {
+        let waiters = self.edges.iter().filter_map(|edge| edge.first_waiters[class as usize]);
+        waiters.min_by_key(|waiter| waiter.finish_time)
+    }
+
     fn earliest_finish_time(&self, resource: Resource) -> VirtualTime {
-        let waiters = self.edges.iter().flat_map(|edge| Class::ALL.iter().zip(edge.first_waiters));
-        let waiters = waiters.filter(|(class, _)| class.resource() == resource);
-        let times = waiters.filter_map(|(_, waiter)| Some(waiter?.finish_time));
+        let classes = Class::ALL.into_iter().filter(|class| class.resource() == resource);
+        let times = classes.filter_map(|class| Some(self.first_waiter(class)?.finish_time));
         times.min().unwrap_or(VirtualTime::MAX)
     }
 }
@@ -252,7 +285,7 @@ impl State {
         let excess = large_latency.since(self.window.target_latency());
         let pause_max =
             Nanos(large_work.saturating_mul(PAUSE_PER_TURN_MAX.0) / TURN).min(PAUSE_MAX);
-        let pause = Nanos(2 * excess.0).min(pause_max);
+        let pause = Nanos(PAUSE_FACTOR * excess.0).min(pause_max);
         self.large_writes_resume_at = self.large_writes_resume_at.max(now.plus(pause));
     }
 
@@ -290,13 +323,17 @@ impl State {
             self.window.on_full();
         }
 
-        let is_only_large_write =
-            class == Class::LargeWrite && large_work == 0 && now >= self.large_writes_resume_at;
+        let is_only_large_write = class == Class::LargeWrite && self.is_ready_for_large(now);
 
         // A connection may lag far behind the node, if its estimate was too high. It must not hold
         // up the requests that are within their shares while it catches up.
         let due_time = self.earliest_finish_time(resource).max(self.virtual_time(resource));
         (fits || is_only_large_write) && waiter.finish_time <= due_time.plus(ORDER_TOLERANCE)
+    }
+
+    /// Whether a write that does not fit into the window may go.
+    fn is_ready_for_large(&self, now: Nanos) -> bool {
+        self.load().large_work == 0 && now >= self.large_writes_resume_at
     }
 
     fn limit(&self, resource: Resource) -> u64 {

@@ -22,6 +22,10 @@ impl VirtualTime {
     pub fn plus(self, work: f64) -> VirtualTime {
         VirtualTime(self.0 + work)
     }
+
+    pub fn since(self, earlier: VirtualTime) -> f64 {
+        self.0 - earlier.0
+    }
 }
 
 impl Eq for VirtualTime {}

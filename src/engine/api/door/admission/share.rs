@@ -48,7 +48,10 @@ pub(super) struct Prepayment {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Position {
     pub class: Class,
-    pub finish_time: VirtualTime,
+    /// The time at which the request ends, less `postponement`. It thus stays valid as a key.
+    pub time: VirtualTime,
+    /// The postponement of the class when the request joined the queue.
+    pub postponement: f64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -128,6 +131,11 @@ impl Share {
         let work = self.ordered_work(resource, estimate);
         let flow = &self.flows[resource as usize];
         flow.virtual_time.plus(f64::from(work) * f64::from(flow.factor))
+    }
+
+    pub(super) fn postpone(&mut self, resource: Resource, postponement: f64) {
+        let flow = &mut self.flows[resource as usize];
+        flow.virtual_time = flow.virtual_time.plus(postponement);
     }
 
     /// Only a connection that has been waiting all along may lag far behind `node_time`.

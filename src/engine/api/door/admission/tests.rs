@@ -10,6 +10,8 @@ use super::*;
 
 const WRITE_BYTES: usize = 100;
 const LATENCY: Nanos = Nanos(1_000_000);
+const LARGE_LATENCY: Nanos = Nanos(100_000_000);
+const TICK: Nanos = Nanos(5_000_000);
 const CONTENDED: Conditions = Conditions { has_leader: true, is_contended: true };
 
 fn conn(slot: usize) -> ConnId {
@@ -29,6 +31,7 @@ struct Connection {
     /// If set, the connection is replaced by a new one after this many writes.
     writes_max: Option<usize>,
     write_count: usize,
+    write_bytes: usize,
     /// How many more writes may be pending.
     free_depth: usize,
 }
@@ -51,7 +54,6 @@ struct BusyEdge {
     connections: Vec<Connection>,
     /// The connection of each pending write.
     pending: VecDeque<usize>,
-    write_bytes: usize,
 }
 
 impl BusyEdge {
@@ -65,6 +67,7 @@ impl BusyEdge {
             completed_work: 0,
             writes_max: None,
             write_count: 0,
+            write_bytes: WRITE_BYTES,
             free_depth: usize::MAX,
         };
         let connections = connections.into_iter().map(connect).collect();
@@ -72,15 +75,7 @@ impl BusyEdge {
         let mut admission = Admission::new(Arc::new(NodeAdmission::new(1)), 0);
         admission.set_conditions(CONTENDED);
         admission.next(Nanos(0), Nanos(0));
-        let pending = VecDeque::new();
-        BusyEdge {
-            now: Nanos(0),
-            admission,
-            ledger,
-            connections,
-            pending,
-            write_bytes: WRITE_BYTES,
-        }
+        BusyEdge { now: Nanos(0), admission, ledger, connections, pending: VecDeque::new() }
     }
 
     fn ask<R>(&mut self, index: usize, ask: impl FnOnce(&mut Admission, Applicant<'_>) -> R) -> R {
@@ -110,7 +105,7 @@ impl BusyEdge {
     }
 
     fn write_while_admitted(&mut self, index: usize) {
-        let size_bytes = self.write_bytes;
+        let size_bytes = self.connections[index].write_bytes;
         while self.connections[index].can_write()
             && self.ask(index, |admission, applicant| admission.admit_write(applicant, size_bytes))
         {
@@ -142,6 +137,15 @@ impl BusyEdge {
         for connection in self.connections.iter_mut().filter(|connection| !connection.has_write()) {
             (connection.share, connection.write_count) = Default::default();
         }
+    }
+
+    /// Completes the pending writes after `TICK`. Large ones seem slow, so a pause follows them.
+    fn tick(&mut self) {
+        let is_large = |&index: &usize| self.connections[index].work as u64 >= LARGE_WORK;
+        let latency = if self.pending.iter().any(is_large) { LARGE_LATENCY } else { LATENCY };
+
+        self.now = self.now.plus(TICK);
+        self.complete_writes(latency);
     }
 
     /// Takes a step if it is admitted, and asks for the next one.
@@ -180,7 +184,7 @@ fn many_connections_get_one_share() {
 #[test]
 fn many_new_connections_get_one_share_from_their_first_writes_on() {
     let mut edge = BusyEdge::new([(1, 13_000_000)].into_iter().chain([(2, 13_000_000); 50]));
-    edge.write_bytes = 100_000;
+    edge.connections.iter_mut().for_each(|connection| connection.write_bytes = 100_000);
     for _ in 0..50 {
         edge.fill_window();
         edge.complete_writes(LATENCY);
@@ -226,6 +230,68 @@ fn equal_connections_wait_about_equally_long() {
         ]
     });
     assert!(waits.as_flattened().iter().all(|&wait| wait <= 8), "{waits:?}");
+}
+
+/// A client sends large writes on many connections from tick 10 on. From `first_tick` on, another of
+/// its connections sends a small write in each tick. Returns the most small writes that wait at once.
+fn longest_backlog(connection_count: usize, large_work: usize, first_tick: usize) -> usize {
+    let large_writers = std::iter::repeat_n((1, large_work), connection_count);
+    let mut edge = BusyEdge::new([(2, 5_000), (1, 5_000)].into_iter().chain(large_writers));
+    for connection in &mut edge.connections[2..] {
+        (connection.free_depth, connection.write_bytes) = (0, large_work / 100);
+    }
+
+    let mut longest_backlog = 0;
+    for tick in 0..4_000usize {
+        if tick == 10 {
+            edge.connections[2..].iter_mut().for_each(|connection| connection.free_depth = 1);
+        }
+
+        // The other client lets the node learn the latency of an idle cluster.
+        edge.connections[0].free_depth = usize::from(tick == 0);
+        let sent_count = tick.saturating_sub(first_tick);
+        edge.connections[1].free_depth = sent_count - edge.connections[1].write_count;
+
+        edge.fill_window();
+        longest_backlog = longest_backlog.max(edge.connections[1].free_depth);
+        edge.tick();
+    }
+    longest_backlog
+}
+
+/// The light connection may be new, and it may need more than the part of one large writer.
+#[test]
+fn small_writes_do_not_wait_for_the_pauses_between_large_ones() {
+    for (connection_count, turn_count) in [(3, 100), (10, 30), (30, 10), (100, 10), (100, 100)] {
+        let backlogs = [0, 12, 100, 300, 1000].map(|first_tick| {
+            longest_backlog(connection_count, turn_count * TURN_BUDGET, first_tick)
+        });
+        let is_short = backlogs.iter().all(|&backlog| backlog <= 2);
+        assert!(is_short, "{backlogs:?} beside {connection_count} writers of {turn_count} turns");
+    }
+}
+
+#[test]
+fn a_flood_in_the_pauses_changes_no_shares() {
+    let large_work = 10 * TURN_BUDGET;
+    let floods = [(1, 20_000), (2, 20_000)];
+    let large_writers = [(3, large_work)].into_iter().chain([(4, large_work); 20]);
+    let mut edge = BusyEdge::new(floods.into_iter().chain(large_writers));
+
+    // The second flood begins late.
+    edge.connections[1].free_depth = 0;
+    for tick in 0..20_000 {
+        if tick == 10_000 {
+            edge.connections.iter_mut().for_each(|connection| connection.completed_work = 0);
+            edge.connections[1].free_depth = usize::MAX;
+        }
+        edge.fill_window();
+        edge.tick();
+    }
+
+    let work = Vec::from_iter(edge.connections.iter().map(|conn| conn.completed_work as f64));
+    let ratios = [work[0] / work[1], work[2] / work[3..].iter().sum::<f64>()];
+    assert!(ratios.iter().all(|ratio| (0.8..1.25).contains(ratio)), "{ratios:?}");
 }
 
 #[test]
@@ -349,7 +415,7 @@ fn a_pause_follows_a_slow_large_write() {
 
     edge.now = edge.admission.deadline(edge.now);
     edge.fill_window();
-    assert_eq!((edge.now, edge.pending.len()), (Nanos::from_millis(20), 1));
+    assert_eq!((edge.now, edge.pending.len()), (Nanos::from_millis(40), 1));
 }
 
 #[test]
