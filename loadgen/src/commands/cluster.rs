@@ -1,6 +1,6 @@
 //! Starts a cluster for a command, and waits until it serves.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -84,12 +84,12 @@ fn wait_until_ready(cluster: &Deployment, plan: &Plan) -> Result<Duration> {
     let System { name, protocol, .. } = &cluster.system;
     let write = if *protocol == Protocol::Zk { OpKind::CreateRoot } else { OpKind::Create };
     let accepts_writes = |server: &SocketAddr| probe::is_serving(&plan.for_server(*server), write);
+    let has_leader = || {
+        let servers = plan.servers();
+        servers.nodes().iter().any(|node| is_leader(*protocol, node, servers.security()))
+    };
     let is_ready = || match cluster.system.is_leader {
-        Some(_) => plan
-            .servers()
-            .nodes()
-            .iter()
-            .any(|node| is_leader(*protocol, node, plan.servers().security())),
+        Some(_) => has_leader() && do_chosen_servers_listen(plan),
         None => plan.servers().addresses().iter().all(accepts_writes),
     };
 
@@ -108,4 +108,10 @@ fn wait_until_ready(cluster: &Deployment, plan: &Plan) -> Result<Duration> {
         std::thread::sleep(pause.clamp(Duration::from_millis(5), Duration::from_millis(200)));
     }
     Ok(start.elapsed())
+}
+
+/// A client that a server refuses would move to the next one, and stay there for the whole run.
+fn do_chosen_servers_listen(plan: &Plan) -> bool {
+    let listens = |server: &_| TcpStream::connect_timeout(server, Duration::from_secs(1)).is_ok();
+    plan.clone().choose_servers().is_ok_and(|plan| plan.servers().addresses().iter().all(listens))
 }

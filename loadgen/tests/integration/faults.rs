@@ -4,13 +4,18 @@ use std::process::Command;
 
 use crate::{LOADGEN, assert_output, json, loadgen_in, stderr_of};
 
-/// Node 1 counts as the leader.
+/// Node 1 counts as the leader. Node 2 starts late, and the load must wait for it.
 const SUITE: &str = r#"
 title = "A fault"
 rounds = 1
 flags = "--warmup 0 --keys 10 --conns 3 --rate 100 --secs 3 --fault-at 0"
-systems = [{ name = "null", nodes = 3, is_leader = '[ "$NODE" = 1 ]' }]
 workloads = [{ name = "fault", flags = "" }]
+
+[[systems]]
+name = "null"
+nodes = 3
+is_leader = '[ "$NODE" = 1 ]'
+start = '[ "$NODE" != 2 ] || sleep 0.5; exec "$PROGRAM" null --protocol native --listen "$ADDRESS:$PORT"'
 "#;
 
 /// Returns the result of a run with these flags.
