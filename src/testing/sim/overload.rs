@@ -50,6 +50,8 @@ const MEASURED_TIME: Nanos = Nanos(800_000_000);
 const SHARING_TIME: Nanos = Nanos(5_000_000_000);
 /// The wait that invariant 53 allows besides two commands.
 const WAIT_MAX: Nanos = Nanos(15_000_000);
+/// The writes of a light connection that opens beside a heavy client.
+const LATE_WRITE_COUNT: usize = 2;
 /// With this weight, each of 100 connections waits for seconds beside another heavy client.
 const LOWEST_WEIGHT: f64 = 0.01;
 /// The connections of a client that opens a new session for each request. With more, a session could
@@ -162,6 +164,9 @@ impl Script<'_> {
     /// Invariant 53: a heavy client delays a light one by at most two commands and `WAIT_MAX`.
     fn check_neighbour(&mut self, kind: Kind) -> Result<()> {
         let mut neighbour = Neighbour::random(kind, &mut self.rng, &self.nodes);
+        if kind == Kind::Transactions && self.world.env.seed / 10 % 10 == 7 {
+            neighbour = Neighbour::batch_job(&mut self.rng, &self.nodes);
+        }
         if self.has_short_connections() && kind != Kind::Reconnects {
             let count = &mut neighbour.config.connection_count;
             *count = SHORT_CONNECTION_COUNT.min(*count);
@@ -196,6 +201,32 @@ impl Script<'_> {
             bail!("54: a request of the heavy client fails: {error}");
         }
         self.world.env.stats.heavy_neighbours += 1;
+
+        // The node cannot tell a new connection's cheap writes from expensive ones of the same size.
+        let looks_different = matches!(kind, Kind::Transactions | Kind::LargeValues | Kind::Lists);
+        if looks_different { self.check_late_client(&neighbour, latency_max) } else { Ok(()) }
+    }
+
+    /// Invariant 53 also holds for a connection that the heavy client opens in the middle of its load.
+    fn check_late_client(&mut self, neighbour: &Neighbour, latency_max: Nanos) -> Result<()> {
+        let requests = vec![Request::Put { key: LIGHT_KEY, value_bytes: 64 }; LATE_WRITE_COUNT];
+        let start = self.world.env.now();
+        let index = self.connect(ClientConfig {
+            connection_count: 1,
+            requests,
+            ..neighbour.config.clone()
+        })?;
+        self.set_pace(index, Pace::Once);
+        self.await_settled(index)?;
+
+        // The session or the lease takes one more write.
+        let time = self.world.env.now().since(start);
+        ensure!(
+            time.0 <= (LATE_WRITE_COUNT as u64 + 1) * latency_max.0,
+            "53: a new light connection takes {} for {LATE_WRITE_COUNT} writes; one may take {}",
+            millis(time),
+            millis(latency_max)
+        );
         Ok(())
     }
 

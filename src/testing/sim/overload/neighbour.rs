@@ -81,4 +81,17 @@ impl Neighbour {
         let config = ClientConfig { door, machine: 0, nodes, connection_count, requests };
         Neighbour { kind, config, pace }
     }
+
+    /// Many connections to one node send the largest transactions, each one at a time. They complete
+    /// so few that they stay new to the node for seconds.
+    pub fn batch_job(rng: &mut Rng, nodes: &[NodeId]) -> Neighbour {
+        let config = ClientConfig {
+            door: Door::ZooKeeper,
+            machine: 0,
+            nodes: vec![*rng.pick(nodes)],
+            connection_count: *rng.pick(&[10, 30, 50]),
+            requests: vec![Request::Update(0..8_000)],
+        };
+        Neighbour { kind: Kind::Transactions, config, pace: Pace::Closed { depth: 1 } }
+    }
 }
