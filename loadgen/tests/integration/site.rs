@@ -199,7 +199,7 @@ fn generated_site_is_self_contained() {
 fn a_check_finds_a_stale_chart_of_the_readme() {
     let project = project();
     let dir = project.path();
-    let readme = project.path().join("results/README.md");
+    let readme = project.path().join("results/targets.md");
     assert!(report(dir, &["--claims", "results"]).status.success());
     let text = fs::read_to_string(&readme).expect("there");
     assert_eq!(between(&text, "src=\"", "\""), ["latency.svg", "failover.svg"]);

@@ -8,8 +8,9 @@ mod tests;
 
 use std::fmt::Write;
 
-use answer::{Answer, Contest, Entry, Line, Score};
-use figure::Figure;
+pub use answer::Score;
+use answer::{Answer, Comparison, Entry, RowResult};
+pub use figure::Figure;
 use serde::{Deserialize, Serialize};
 
 use super::axis::Scale;
@@ -67,9 +68,14 @@ impl Conclusions {
         self.questions.iter().flat_map(|question| &question.rows).map(|row| &row.workload)
     }
 
-    fn answers<'a>(&'a self, folder: &'a ResultsFolder) -> Vec<Answer<'a>> {
+    /// Answers each question from the first of the folders that has runs for it.
+    fn answers<'a>(&'a self, folders: &[&'a ResultsFolder]) -> Vec<Answer<'a>> {
         let answer = |question: &'a Question| {
-            Answer::new(folder, question, question.pairs.as_ref().unwrap_or(&self.pairs))
+            let pairs = question.pairs.as_ref().unwrap_or(&self.pairs);
+            let answer_from = |folder: &&'a ResultsFolder| Answer::new(folder, question, pairs);
+            let answer =
+                folders.iter().map(answer_from).find(|answer| !answer.systems().is_empty());
+            answer.unwrap_or_else(|| answer_from(&folders[0]))
         };
         self.questions.iter().map(answer).collect()
     }
@@ -77,17 +83,28 @@ impl Conclusions {
 
 /// The sections for the folder's README.md, or nothing if its suite has no conclusions.
 pub fn markdown(folder: &ResultsFolder) -> String {
-    let Some(conclusions) = &folder.series.conclusions else { return String::new() };
-    let subject = &conclusions.subject;
-    let answers = conclusions.answers(folder);
+    sections(&[folder], |_| String::new())
+}
 
-    let mut text = legend(folder.series.rounds);
+/// The sections for a page in the parent of several folders, which hold parts of one suite.
+pub fn markdown_for_parent(folders: &[&ResultsFolder]) -> String {
+    sections(folders, |folder| format!("{}/", folder.name()))
+}
+
+/// `link_prefix` leads from the page to the files of a folder.
+fn sections(folders: &[&ResultsFolder], link_prefix: fn(&ResultsFolder) -> String) -> String {
+    let series = &folders[0].series;
+    let Some(conclusions) = &series.conclusions else { return String::new() };
+    let subject = &conclusions.subject;
+    let answers = conclusions.answers(folders);
+
+    let mut text = legend(series.rounds);
     for (number, answer) in (1..).zip(&answers) {
         let Question { title, about, .. } = answer.question;
         let _ = writeln!(text, "## {title}\n\n**{}** {about}\n", sentence(subject, answer));
         text += &table(answer);
-        if let Some(ChartFile { name, title, .. }) = chart(folder, number, answer) {
-            let _ = writeln!(text, "![{title}]({name})\n");
+        if let Some(ChartFile { name, title, .. }) = chart(number, answer) {
+            let _ = writeln!(text, "![{title}]({}{name})\n", link_prefix(answer.folder));
         }
     }
 
@@ -99,8 +116,8 @@ pub fn markdown(folder: &ResultsFolder) -> String {
 }
 
 pub fn charts(folder: &ResultsFolder) -> Vec<ChartFile> {
-    let answers = folder.series.conclusions.iter().flat_map(|all| all.answers(folder));
-    (1..).zip(answers).filter_map(|(number, answer)| chart(folder, number, &answer)).collect()
+    let answers = folder.series.conclusions.iter().flat_map(|all| all.answers(&[folder]));
+    (1..).zip(answers).filter_map(|(number, answer)| chart(number, &answer)).collect()
 }
 
 fn legend(Rounds { valid, attempts }: Rounds) -> String {
@@ -109,7 +126,7 @@ fn legend(Rounds { valid, attempts }: Rounds) -> String {
         _ => format!("the median of {valid} valid runs"),
     };
     let certainty = match valid {
-        ..answer::CLEAR_ROUNDS_MIN => "That is too few to tell a difference from noise.",
+        ..answer::CLEAR_ROUNDS_MIN => "That is too few to tell a small difference from noise.",
         _ => "A **bold** figure is better than its rivals' in every run.",
     };
     format!(
@@ -120,16 +137,16 @@ fn legend(Rounds { valid, attempts }: Rounds) -> String {
 
 /// Counts the comparisons that the subject wins, and names the range of its leads.
 fn sentence(subject: &str, answer: &Answer<'_>) -> String {
-    let contests = Vec::from_iter(answer.lines.iter().flat_map(|line| &line.contests));
-    if contests.is_empty() {
+    let comparisons = Vec::from_iter(answer.results.iter().flat_map(|result| &result.comparisons));
+    if comparisons.is_empty() {
         return "No row has figures to compare.".into();
     }
 
-    let wins = Vec::from_iter(contests.iter().filter(|contest| contest.is_won));
+    let wins = Vec::from_iter(comparisons.iter().filter(|comparison| comparison.is_won));
     let mut text =
-        format!("{subject} is ahead in {} of {} comparisons", wins.len(), contests.len());
+        format!("{subject} is ahead in {} of {} comparisons", wins.len(), comparisons.len());
 
-    let factors = || wins.iter().filter_map(|contest| contest.factor);
+    let factors = || wins.iter().filter_map(|comparison| comparison.factor);
     let range = factors().reduce(f64::min).zip(factors().reduce(f64::max));
     match range.map(|(least, most)| (format_factor(least), format_factor(most))) {
         Some((least, most)) if least == most => text += &format!(", by a factor of {most}"),
@@ -137,8 +154,9 @@ fn sentence(subject: &str, answer: &Answer<'_>) -> String {
         None => {}
     }
 
-    match wins.iter().filter(|contest| !contest.is_clear).count() {
+    match wins.iter().filter(|comparison| !comparison.is_clear).count() {
         0 => text + ".",
+        _ if !answer.can_rule_out_noise() => text + ".",
         count if count == wins.len() => text + ". Noise could explain that.",
         count => format!("{text}. Noise could explain {count} of these leads."),
     }
@@ -150,31 +168,35 @@ fn format_factor(factor: f64) -> String {
 
 fn table(answer: &Answer<'_>) -> String {
     let systems = answer.systems();
-    let (lines, unmeasured): (Vec<_>, Vec<_>) =
-        answer.lines.iter().partition(|line| !line.entries.is_empty());
+    let (results, unmeasured): (Vec<_>, Vec<_>) =
+        answer.results.iter().partition(|result| !result.entries.is_empty());
 
     let mut text = String::new();
-    if !lines.is_empty() {
+    if !results.is_empty() {
         let _ =
             writeln!(text, "| | {} |\n|---|{}", systems.join(" | "), "--:|".repeat(systems.len()));
-        for line in lines {
-            let cells = systems.iter().map(|system| table_cell(line, system));
-            let _ =
-                writeln!(text, "| {} | {} |", line.row.label(), Vec::from_iter(cells).join(" | "));
+        for result in results {
+            let cells = systems.iter().map(|system| table_cell(result, system));
+            let _ = writeln!(
+                text,
+                "| {} | {} |",
+                result.row.label(),
+                Vec::from_iter(cells).join(" | ")
+            );
         }
         text.push('\n');
     }
 
     if !unmeasured.is_empty() {
-        let names = Vec::from_iter(unmeasured.iter().map(|line| line.row.what.as_str()));
+        let names = Vec::from_iter(unmeasured.iter().map(|result| result.row.what.as_str()));
         let _ = writeln!(text, "Not measured: {}.\n", names.join("; "));
     }
     text
 }
 
-fn table_cell(line: &Line<'_>, system: &str) -> String {
-    match line.entry(system) {
-        Some(Entry { score, .. }) if line.is_clear_winner(system) => format!("**{score}**"),
+fn table_cell(result: &RowResult<'_>, system: &str) -> String {
+    match result.entry(system) {
+        Some(Entry { score, .. }) if result.is_clear_winner(system) => format!("**{score}**"),
         Some(Entry { score, .. }) => score.to_string(),
         None => String::new(),
     }
@@ -182,23 +204,28 @@ fn table_cell(line: &Line<'_>, system: &str) -> String {
 
 fn losses(answers: &[Answer<'_>]) -> String {
     let mut text = String::new();
-    for line in answers.iter().flat_map(|answer| &answer.lines) {
-        for contest in line.contests.iter().filter(|contest| !contest.is_won) {
-            let Contest { pair: [own, rival], is_clear, .. } = contest;
-            let [own_score, rival_score] =
-                [own, rival].map(|system| &line.entry(system).expect("both have competed").score);
-
-            let remark = if *is_clear { "" } else { " Noise could explain that." };
-            let label = line.row.label();
-            let _ =
-                writeln!(text, "- {label}. {own}: {own_score}; {rival}: {rival_score}.{remark}");
+    for answer in answers {
+        for result in &answer.results {
+            for comparison in result.comparisons.iter().filter(|comparison| !comparison.is_won) {
+                let may_be_noise = answer.can_rule_out_noise() && !comparison.is_clear;
+                let remark = if may_be_noise { " Noise could explain that." } else { "" };
+                let _ = writeln!(text, "- {}{remark}", describe(result, comparison));
+            }
         }
     }
     if text.is_empty() { "None of those above.\n".into() } else { text }
 }
 
+fn describe(result: &RowResult<'_>, comparison: &Comparison<'_>) -> String {
+    let [own, rival] = comparison.pair.each_ref().map(|system| {
+        format!("{system}: {}", result.entry(system).expect("both were compared").score)
+    });
+    format!("{}. {own}; {rival}.", result.row.label())
+}
+
 /// Draws the valid runs of the first row that has any.
-fn chart(folder: &ResultsFolder, number: usize, answer: &Answer<'_>) -> Option<ChartFile> {
+fn chart(number: usize, answer: &Answer<'_>) -> Option<ChartFile> {
+    let folder = answer.folder;
     let to_dots = |Entry { system, score }: &Entry<'_>| DotRow {
         label: format!("{system}: {}", score.to_string().replace('*', "")),
         colour: drawing::style(&folder.series.systems, system).0,
@@ -209,11 +236,12 @@ fn chart(folder: &ResultsFolder, number: usize, answer: &Answer<'_>) -> Option<C
         },
     };
 
-    answer.lines.iter().find_map(|line| {
-        let axis = (line.row.figure.heading(), Scale::Log);
-        let dots = drawing::dot_plot(axis, &Vec::from_iter(line.entries.iter().map(to_dots)))?;
+    answer.results.iter().find_map(|result| {
+        let heading = result.row.figure.heading();
+        let axis = (heading.as_str(), Scale::Log);
+        let dots = drawing::dot_plot(axis, &Vec::from_iter(result.entries.iter().map(to_dots)))?;
 
-        let title = format!("{} {}", answer.question.title, line.row.what);
+        let title = format!("{} {}", answer.question.title, result.row.what);
         let source =
             drawing::provenance(&folder.name(), folder.versions["commit"].as_str(), &folder.env);
         let notes = ["Each dot is a valid run. The scale is logarithmic.".into(), source];

@@ -1,5 +1,6 @@
-//! The table of headline results in the project's README.md. `headlines.json`, in the parent of all
-//! results folders, selects its rows.
+//! `headlines.json`, in the parent of all results folders, selects the results that readers see first.
+//! It names the folders of the standard comparison, and the rows of the table in the project's
+//! README.md.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -9,18 +10,21 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use serde::Deserialize;
 
-use super::folder::{ResultsFolder, Summary};
-use super::tables::{describe_hardware, format_number};
+use super::conclusions::{Figure, Score};
+use super::folder::ResultsFolder;
+use super::tables::describe_hardware;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Headlines {
-    /// The sentences that follow the charts at the top of `results/README.md`.
+    /// The folders that answer the questions of `results/README.md`.
+    comparison: Vec<String>,
+    /// The sentences that follow the charts at the top of `results/targets.md`.
     pub notes: Vec<String>,
     rows: Vec<Row>,
 }
 
-/// One metric of one workload, for quorate and for the first other system that has run it.
+/// One figure of one workload, for quorate and for a rival.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Row {
@@ -28,11 +32,9 @@ struct Row {
     description: String,
     folder: String,
     workload: String,
-    /// The metric's field in `result.json`.
-    metric: String,
-    unit: String,
-    /// Dividing the metric by this number converts it to `unit`.
-    divisor: Option<f64>,
+    figure: Figure,
+    systems: [String; 2],
+    /// The rival's name for readers.
     rival: String,
 }
 
@@ -48,27 +50,30 @@ impl Headlines {
         serde_json::from_str(&text).with_context(|| format!("cannot parse {}", path.display()))
     }
 
+    pub fn comparison<'a>(&self, folders: &'a [ResultsFolder]) -> Result<Vec<&'a ResultsFolder>> {
+        self.comparison.iter().map(|name| find_folder(folders, name)).collect()
+    }
+
     /// Formats the medians as a table, followed by the machines on which they were measured.
     pub fn table(&self, folders: &[ResultsFolder]) -> Result<String> {
         let mut text = "| measurement | quorate | rival | |\n|---|--:|--:|---|\n".to_string();
         let mut machines = BTreeSet::new();
         for row in &self.rows {
-            let folder = folders.iter().find(|folder| folder.path.ends_with(&row.folder));
-            let folder = folder.with_context(|| {
-                format!("headlines.json names {}, which does not exist", row.folder)
-            })?;
+            let folder = find_folder(folders, &row.folder)?;
+            let [own, rival] = row.systems.each_ref().map(|system| row.median(folder, system));
 
-            let quorate_median = row.median(folder, true)?;
-            let rival_median = row.median(folder, false)?;
             let link = format!("results/{}/README.md#{}", row.folder, row.workload);
             writeln!(
                 text,
-                "| [{}]({link}) | {quorate_median} | {rival_median} | {} |",
-                row.description, row.rival
+                "| [{}]({link}) | {} | {} | {} |",
+                row.description, own?, rival?, row.rival
             )?;
             machines.insert(describe_hardware(&folder.env));
         }
 
+        if text.contains('†') {
+            text += "\n† Some operations failed in these runs.\n";
+        }
         for machine in machines {
             writeln!(text, "\nMachine: {machine}.")?;
         }
@@ -76,24 +81,24 @@ impl Headlines {
     }
 }
 
-impl Row {
-    /// Formats the median over all rounds, of quorate or of its rival.
-    fn median(&self, folder: &ResultsFolder, is_quorate: bool) -> Result<String> {
-        let mut systems = folder
-            .series
-            .systems
-            .iter()
-            .filter(|system| system.starts_with("quorate") == is_quorate);
-        let summary = systems.find_map(|system| {
-            Summary::from_values(&folder.cell(&self.workload, system)?.metric_values(&self.metric))
-        });
+fn find_folder<'a>(folders: &'a [ResultsFolder], name: &str) -> Result<&'a ResultsFolder> {
+    let folder = folders.iter().find(|folder| folder.path.ends_with(name));
+    folder.with_context(|| format!("headlines.json names {name}, which does not exist"))
+}
 
-        let summary = summary.with_context(|| {
-            let Row { folder, metric, workload, .. } = self;
-            format!(
-                "{folder} has no `{metric}` of `{workload}` for two systems; correct headlines.json"
-            )
+impl Row {
+    /// Formats the median of the system's valid runs, or the reason why it has none.
+    fn median(&self, folder: &ResultsFolder, system: &str) -> Result<String> {
+        let cell = folder.cell(&self.workload, system);
+        let score = cell.and_then(|cell| Score::new(cell, self.figure, folder.series.rounds));
+        let score = score.with_context(|| {
+            let Row { folder, workload, .. } = self;
+            format!("{folder} has no run of `{workload}` for {system}; correct headlines.json")
         })?;
-        Ok(format!("{} {}", format_number(summary.median / self.divisor.unwrap_or(1.0)), self.unit))
+
+        Ok(match score {
+            Score::Measured(_) => format!("{score} {}", self.figure.unit()),
+            _ => score.to_string(),
+        })
     }
 }

@@ -1,5 +1,5 @@
 //! Generates the README.md of each results folder. From all folders, it also generates
-//! `results/README.md` and the table in the project's README.md.
+//! `results/README.md`, `results/targets.md` and the table in the project's README.md.
 
 use std::fmt::Write;
 use std::fs;
@@ -16,6 +16,7 @@ use super::page::{PAGE_FILE, Page};
 use super::site::{self, ChartFile};
 use super::tables;
 
+const TARGETS_FILE: &str = "targets.md";
 const FIGURES_BEGIN: &str = "<!-- figures: made by `loadgen report --claims results` -->";
 const FIGURES_END: &str = "<!-- end of figures -->";
 
@@ -38,8 +39,9 @@ pub fn generate(dir: &Path) -> Result<ReportFiles> {
     if !headlines.notes.is_empty() {
         writeln!(intro, "\n{}", headlines.notes.join("\n"))?;
     }
-    output
-        .add(dir.join("README.md"), overview(&intro, &folders) + &list_other_folders(&other_paths));
+    let targets = targets_page(&intro, &folders) + &list_other_folders(&other_paths);
+    output.add(dir.join(TARGETS_FILE), targets);
+    output.add(dir.join("README.md"), first_page(&headlines.comparison(&folders)?));
 
     let parent_readme =
         fs::canonicalize(dir).ok().and_then(|dir| Some(dir.parent()?.join("README.md")));
@@ -82,9 +84,33 @@ fn provenance(folder: &ResultsFolder) -> String {
     format!("Commit {commit}, on {}.", tables::describe_hardware(&folder.env))
 }
 
-fn overview(intro: &str, folders: &[ResultsFolder]) -> String {
+/// The conclusions of the standard comparison, which these folders hold.
+fn first_page(folders: &[&ResultsFolder]) -> String {
+    let mut text = String::from("# Results\n\n");
+    if let Some(folder) = folders.first() {
+        let _ = writeln!(text, "{}\n", folder.series.description);
+        text += &conclusions::markdown_for_parent(folders);
+    } else {
+        text += "The standard comparison is not published yet.\n\n";
+    }
+
+    text += "## Sources\n\n";
+    for folder in folders {
+        let _ = writeln!(
+            text,
+            "- [{0}]({0}/README.md) has all runs. {1}",
+            folder.name(),
+            provenance(folder)
+        );
+    }
+    text + &format!("- [Our own targets, and all other measurements]({TARGETS_FILE}).\n")
+}
+
+fn targets_page(intro: &str, folders: &[ResultsFolder]) -> String {
     let mut text = format!(
-        "# Results\n\n{intro}\nEach folder holds the raw files of one measurement: `env.json`, \
+        "# Our own targets, and all measurements\n\n\
+         We set these targets ourselves. **Missed** does not mean that a rival was better: a target \
+         may ask for ten times its rate.\n\n{intro}\nEach folder holds the raw files of one measurement: `env.json`, \
          `versions.json`, `suite.toml`, and in `runs.tar.gz` each run's `result.json`, percentile \
          spectra (`*.hgrm`) and time series. `loadgen report --claims results` generates the \
          tables from them, and a test fails if a table is stale.\n"

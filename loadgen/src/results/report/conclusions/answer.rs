@@ -13,20 +13,27 @@ use crate::results::report::tables::format_number;
 pub const CLEAR_ROUNDS_MIN: usize = 5;
 
 pub struct Answer<'a> {
+    pub folder: &'a ResultsFolder,
     pub question: &'a Question,
     pairs: &'a [Pair],
-    pub lines: Vec<Line<'a>>,
+    pub results: Vec<RowResult<'a>>,
 }
 
 impl<'a> Answer<'a> {
     pub fn new(folder: &'a ResultsFolder, question: &'a Question, pairs: &'a [Pair]) -> Answer<'a> {
-        let lines = question.rows.iter().map(|row| Line::new(folder, row, pairs)).collect();
-        Answer { question, pairs, lines }
+        let results = question.rows.iter().map(|row| RowResult::new(folder, row, pairs)).collect();
+        Answer { folder, question, pairs, results }
+    }
+
+    /// With fewer rounds, the legend warns of noise once for all rows.
+    pub fn can_rule_out_noise(&self) -> bool {
+        self.folder.series.rounds.valid >= CLEAR_ROUNDS_MIN
     }
 
     /// The systems that have runs in any row.
     pub fn systems(&self) -> Vec<&'a str> {
-        let has_runs = |system: &&str| self.lines.iter().any(|line| line.entry(system).is_some());
+        let has_runs =
+            |system: &&str| self.results.iter().any(|result| result.entry(system).is_some());
         systems_of(self.pairs).into_iter().filter(has_runs).collect()
     }
 }
@@ -43,10 +50,10 @@ fn systems_of(pairs: &[Pair]) -> Vec<&str> {
 }
 
 /// The results of one row.
-pub struct Line<'a> {
+pub struct RowResult<'a> {
     pub row: &'a Row,
     pub entries: Vec<Entry<'a>>,
-    pub contests: Vec<Contest<'a>>,
+    pub comparisons: Vec<Comparison<'a>>,
 }
 
 pub struct Entry<'a> {
@@ -54,32 +61,39 @@ pub struct Entry<'a> {
     pub score: Score,
 }
 
-impl<'a> Line<'a> {
-    fn new(folder: &'a ResultsFolder, row: &'a Row, pairs: &'a [Pair]) -> Line<'a> {
+impl<'a> RowResult<'a> {
+    fn new(folder: &'a ResultsFolder, row: &'a Row, pairs: &'a [Pair]) -> RowResult<'a> {
         let to_entry = |system| {
             let cell = folder.cell(&row.workload, system)?;
             Some(Entry { system, score: Score::new(cell, row.figure, folder.series.rounds)? })
         };
         let entries = systems_of(pairs).into_iter().filter_map(to_entry).collect();
 
-        let line = Line { row, entries, contests: Vec::new() };
-        let to_contest = |pair @ [own, rival]: &'a Pair| {
-            Contest::new(pair, row.figure, &line.entry(own)?.score, &line.entry(rival)?.score)
+        let result = RowResult { row, entries, comparisons: Vec::new() };
+        let to_comparison = |pair @ [own, rival]: &'a Pair| {
+            Comparison::new(
+                pair,
+                row.figure,
+                &result.entry(own)?.score,
+                &result.entry(rival)?.score,
+            )
         };
-        Line { contests: pairs.iter().filter_map(to_contest).collect(), ..line }
+        RowResult { comparisons: pairs.iter().filter_map(to_comparison).collect(), ..result }
     }
 
     pub fn entry(&self, system: &str) -> Option<&Entry<'a>> {
         self.entries.iter().find(|entry| entry.system == system)
     }
 
-    /// Whether a system has competed, and has clearly won each time.
+    /// Whether a system was compared, and has clearly won each time.
     pub fn is_clear_winner(&self, system: &str) -> bool {
-        let is_own = |contest: &&Contest<'_>| contest.pair.iter().any(|name| name == system);
-        let mut contests = self.contests.iter().filter(is_own).peekable();
-        contests.peek().is_some()
-            && contests
-                .all(|contest| contest.is_clear && contest.is_won == (contest.pair[0] == system))
+        let is_own =
+            |comparison: &&Comparison<'_>| comparison.pair.iter().any(|name| name == system);
+        let mut comparisons = self.comparisons.iter().filter(is_own).peekable();
+        comparisons.peek().is_some()
+            && comparisons.all(|comparison| {
+                comparison.is_clear && comparison.is_won == (comparison.pair[0] == system)
+            })
     }
 }
 
@@ -107,7 +121,7 @@ pub enum Score {
 
 impl Score {
     /// Returns `None` if the system has not run.
-    fn new(cell: &Cell, figure: Figure, rounds: Rounds) -> Option<Score> {
+    pub fn new(cell: &Cell, figure: Figure, rounds: Rounds) -> Option<Score> {
         let attempts = cell.rounds().map(|run| (Attempt::of(&run.result), &run.result));
         let mut flaws = vec![Flaw::Failed; cell.failed_rounds.len()];
         let mut valid_results = Vec::new();
@@ -155,7 +169,7 @@ impl fmt::Display for Score {
 }
 
 /// The comparison of a pair in one row.
-pub struct Contest<'a> {
+pub struct Comparison<'a> {
     pub pair: &'a Pair,
     /// Whether the first system is better. A tie counts against it.
     pub is_won: bool,
@@ -165,17 +179,17 @@ pub struct Contest<'a> {
     pub factor: Option<f64>,
 }
 
-impl<'a> Contest<'a> {
+impl<'a> Comparison<'a> {
     /// Returns `None` if the scores allow no comparison.
-    fn new(pair: &'a Pair, figure: Figure, own: &Score, rival: &Score) -> Option<Contest<'a>> {
+    fn new(pair: &'a Pair, figure: Figure, own: &Score, rival: &Score) -> Option<Comparison<'a>> {
         let by_failure = |is_won, winner: &Sample| {
             let is_clear = winner.values.len() >= CLEAR_ROUNDS_MIN;
-            Contest { pair, is_won, is_clear, factor: None }
+            Comparison { pair, is_won, is_clear, factor: None }
         };
 
         match (own, rival) {
             (Score::Measured(own), Score::Measured(rival)) => {
-                Some(Contest::by_figure(pair, figure, own, rival))
+                Some(Comparison::by_figure(pair, figure, own, rival))
             }
             (Score::Measured(own), Score::Failed { .. }) => Some(by_failure(true, own)),
             (Score::Failed { .. }, Score::Measured(rival)) => Some(by_failure(false, rival)),
@@ -183,7 +197,7 @@ impl<'a> Contest<'a> {
         }
     }
 
-    fn by_figure(pair: &'a Pair, figure: Figure, own: &Sample, rival: &Sample) -> Contest<'a> {
+    fn by_figure(pair: &'a Pair, figure: Figure, own: &Sample, rival: &Sample) -> Comparison<'a> {
         let is_won = figure.is_better(own.summary.median, rival.summary.median);
         let (winner, loser) = if is_won { (own, rival) } else { (rival, own) };
 
@@ -194,6 +208,6 @@ impl<'a> Contest<'a> {
 
         let ratio = own.summary.median / rival.summary.median;
         let factor = Some(ratio.max(1.0 / ratio)).filter(|factor| factor.is_finite());
-        Contest { pair, is_won, is_clear, factor }
+        Comparison { pair, is_won, is_clear, factor }
     }
 }

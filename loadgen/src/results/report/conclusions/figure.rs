@@ -17,20 +17,31 @@ pub enum Figure {
 }
 
 impl Figure {
-    pub fn heading(self) -> &'static str {
+    pub fn heading(self) -> String {
+        let name = match self {
+            Figure::OpsPerS => return "operations/s".into(),
+            Figure::P50Us => "median",
+            Figure::P99Us => "p99",
+            Figure::P99DuringUs => "p99 during the fault",
+            Figure::MaxGapMs => "longest gap between writes",
+            Figure::ServerCpuUsPerOp => "CPU time per operation",
+            Figure::RssMbPerNode => "memory per node",
+            Figure::DiskBytesPerOp => "disk writes per operation",
+        };
+        format!("{name}, {}", self.unit())
+    }
+
+    pub fn unit(self) -> &'static str {
         match self {
-            Figure::OpsPerS => "operations/s",
-            Figure::P50Us => "median, ms",
-            Figure::P99Us => "p99, ms",
-            Figure::P99DuringUs => "p99 during the fault, ms",
-            Figure::MaxGapMs => "longest gap between writes, ms",
-            Figure::ServerCpuUsPerOp => "CPU time per operation, µs",
-            Figure::RssMbPerNode => "memory per node, MB",
-            Figure::DiskBytesPerOp => "disk writes per operation, kB",
+            Figure::OpsPerS => "/s",
+            Figure::P50Us | Figure::P99Us | Figure::P99DuringUs | Figure::MaxGapMs => "ms",
+            Figure::ServerCpuUsPerOp => "µs",
+            Figure::RssMbPerNode => "MB",
+            Figure::DiskBytesPerOp => "kB",
         }
     }
 
-    /// The figure's value in a run's result, in the unit of its heading.
+    /// The figure's value in a run's result, in its unit.
     pub fn value(self, result: &Value) -> Option<f64> {
         let divisor = match self {
             Figure::P50Us | Figure::P99Us | Figure::P99DuringUs | Figure::DiskBytesPerOp => 1e3,

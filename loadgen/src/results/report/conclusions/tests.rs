@@ -1,4 +1,5 @@
 use std::fs;
+use std::path::Path;
 
 use serde_json::{Value, json};
 
@@ -6,9 +7,12 @@ use super::*;
 
 /// Renders one row with the runs of `ours` and of `theirs`. Five rounds may take ten attempts.
 fn render(figure: &str, runs: [Vec<Value>; 2]) -> String {
-    let dir = tempfile::tempdir().unwrap();
+    markdown(&write_folder(tempfile::tempdir().unwrap().path(), figure, 5, runs))
+}
+
+fn write_folder(dir: &Path, figure: &str, rounds: usize, runs: [Vec<Value>; 2]) -> ResultsFolder {
     let write = |name: &str, value: &Value| {
-        let path = dir.path().join(name);
+        let path = dir.join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, value.to_string()).unwrap();
     };
@@ -19,7 +23,7 @@ fn render(figure: &str, runs: [Vec<Value>; 2]) -> String {
     let series = json!({
         "title": "T", "command": "c", "systems": systems,
         "workloads": [{ "name": "load", "what": "" }],
-        "rounds": { "valid": 5, "attempts": 10 },
+        "rounds": { "valid": rounds, "attempts": 2 * rounds },
         "conclusions": {
             "subject": "it", "pairs": [systems], "questions": [{ "title": "Q?", "rows": rows }],
         },
@@ -33,7 +37,7 @@ fn render(figure: &str, runs: [Vec<Value>; 2]) -> String {
             write(&format!("runs/load/{system}/{round}/result.json"), &result);
         }
     }
-    markdown(&ResultsFolder::read(dir.path()).unwrap())
+    ResultsFolder::read(dir).unwrap()
 }
 
 fn valid(values: impl IntoIterator<Item = u64>) -> Vec<Value> {
@@ -87,4 +91,24 @@ fn one_failed_run_loses_the_row() {
     let ours = [valid(600..604), with("behind", valid([600]))].concat();
     let text = render("ops_per_s", [ours, valid(200..205)]);
     assert_has(&text, &["0 of 1 comparisons", "ours: *behind in 1 of 5*; theirs: 202."]);
+}
+
+#[test]
+fn only_the_legend_mentions_noise_after_one_round() {
+    let dir = tempfile::tempdir().unwrap();
+    for figure in ["ops_per_s", "max_gap_ms"] {
+        let text = markdown(&write_folder(dir.path(), figure, 1, [valid([900]), valid([3])]));
+        assert_eq!(text.to_lowercase().matches("noise").count(), 1, "{text}");
+    }
+}
+
+#[test]
+fn the_folder_with_the_runs_answers_a_question() {
+    let dir = tempfile::tempdir().unwrap();
+    let folder = |name, runs| write_folder(&dir.path().join(name), "ops_per_s", 5, runs);
+    let empty = folder("empty", Default::default());
+    let full = folder("full", [valid(600..605), valid(200..205)]);
+
+    let text = markdown_for_parent(&[&empty, &full]);
+    assert_has(&text, &["| **602** | 202 |", "(full/question-1.svg)"]);
 }
