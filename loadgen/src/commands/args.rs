@@ -102,6 +102,10 @@ pub struct MeasureArgs {
     #[arg(conflicts_with_all = ["rate", "phases", "check", "fault", "fault_cmd", "ceiling"])]
     pub ladder: Option<Objective>,
 
+    /// With --repeatable: run the load for this long before the first wait for quiet machines
+    #[arg(long, value_name = "S", default_value_t = 5, requires = "repeatable")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+    pub first_warmup_secs: u64,
     /// With --repeatable: repeat a disturbed window at most this many times
     #[arg(long, value_name = "N", default_value_t = 4, requires = "repeatable")]
     pub max_repeats: usize,

@@ -23,7 +23,6 @@ use crate::results::flaw::harmless_disturbance;
 use crate::results::metrics::round;
 use crate::types::{Exit, Failure, OrExit, WriteKind};
 
-const WARMUP_SECS: u64 = 5;
 /// The kernel reports freed memory after two seconds, and continues every two seconds.
 const QUIET_TIME: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -45,7 +44,7 @@ pub fn measure(
     dir.map(results::prepare_dir).transpose().or_exit(Exit::Usage)?;
     let mut args = args.clone();
     if leaves_state_unchanged(&plan) {
-        run::run(&plan.for_warmup(WARMUP_SECS), None, &mut NoopObserver)?;
+        run::run(&plan.for_warmup(args.first_warmup_secs), None, &mut NoopObserver)?;
         args.load.no_preload |= !args.check;
     }
 
