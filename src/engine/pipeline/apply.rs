@@ -89,6 +89,9 @@ use crate::account::{AbandonedReads, MemoryAccount};
 use crate::message::{ApplyError, ApplyIn, ApplyOut, ClusterView};
 use crate::read_barrier::ReadBarrier;
 
+/// A command of this many turns takes about 4 ms. See `LiveStatus::long_command_at`.
+const LONG_COMMAND_TURNS: usize = 8;
+
 /// The maximum number of commands that one turn applies. Their meters may end the turn earlier.
 pub const COMMANDS_PER_TURN: usize = work::TURN_BUDGET / work::COMMAND_COST;
 /// A batch of at least this many bytes counts as large. A batch of this size takes about twenty
@@ -601,6 +604,9 @@ impl Apply {
         if result == ApplyResult::Pending {
             let turn_count = self.cx.batches.pause_command();
             self.stats.on_long_command(turn_count + 1);
+            if turn_count >= LONG_COMMAND_TURNS {
+                self.cx.cluster_view.live.long_command_at.set(self.cx.now.0);
+            }
             self.outcomes.limit_changes(&mut self.cx);
             return Ok(CommandStep::Pending);
         }

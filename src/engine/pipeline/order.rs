@@ -683,6 +683,7 @@ impl Order {
         self.channels.send_to_node(from, pong);
 
         if self.replica.is_leader() && self.replica.timing().margin_min.is_some() {
+            self.handover.set_long_command_at(self.announcer.long_command_at());
             self.handover.on_ping(now, from, ping, lags, &mut self.replica);
         } else if ping.lacks_leader {
             self.pinger.ping_all(now);

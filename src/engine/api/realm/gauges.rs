@@ -38,6 +38,8 @@ pub struct LiveStatus {
     /// reported it. Each is 0 if that has never happened.
     pub contention_at: Counter,
     pub peer_contention_at: Counter,
+    /// When this node has last worked on a command that takes several milliseconds, or 0.
+    pub long_command_at: Counter,
     realms: [Gauges; 1 << u8::BITS],
     /// Whether each edge has a client's connection.
     edges_with_clients: [AtomicBool; 1 << u8::BITS],
@@ -51,6 +53,7 @@ impl Default for LiveStatus {
             log_time: Counter::default(),
             contention_at: Counter::default(),
             peer_contention_at: Counter::default(),
+            long_command_at: Counter::default(),
             realms: std::array::from_fn(|_| Gauges::default()),
             edges_with_clients: std::array::from_fn(|_| false.into()),
         }

@@ -110,6 +110,10 @@ impl Announcer {
         }
     }
 
+    pub fn long_command_at(&self) -> Nanos {
+        Nanos(self.cluster_view.live.long_command_at.read())
+    }
+
     pub fn on_peer_contention(&self, now: Nanos) {
         self.cluster_view.live.peer_contention_at.set(now.0);
     }

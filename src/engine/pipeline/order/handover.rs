@@ -17,6 +17,10 @@ const SECOND: u64 = 1_000_000_000;
 /// A better leader must exist for this long. After a pause of its own, the leader first reads old
 /// reports.
 const CONFIRMATION_TIME: Nanos = Nanos(SECOND / 4);
+/// Long commands make all members respond late at random, and the one with their clients most often.
+/// For `BUSY_TIME` after such a command, a slow leader needs more evidence.
+const BUSY_CONFIRMATION_TIME: Nanos = Nanos(5 * SECOND);
+const BUSY_TIME: Nanos = Nanos(2 * SECOND);
 /// The time between two hand-overs doubles within these limits, because the load that makes a
 /// leader slow may follow the leadership. It starts again after a quiet `INTERVAL_MAX`.
 const INTERVAL_MIN: Nanos = Nanos(10 * SECOND);
@@ -34,6 +38,8 @@ pub struct Handover {
     reports: MemberReports,
     /// Since when a better leader has existed.
     flawed_since: Option<Nanos>,
+    /// Until when long commands may explain a slow leader.
+    busy_until: Nanos,
     limits: Limits,
     /// The epoch of the last leader that this node has known.
     epoch: Epoch,
@@ -109,6 +115,13 @@ impl Handover {
         }
     }
 
+    /// The time is 0 if this node has applied no long command.
+    pub fn set_long_command_at(&mut self, time: Nanos) {
+        if time > Nanos(0) {
+            self.busy_until = time.plus(BUSY_TIME);
+        }
+    }
+
     /// Leader only: records a member's report, and hands over if that is due.
     pub fn on_ping(
         &mut self,
@@ -123,17 +136,21 @@ impl Handover {
 
         let successors = self.reports.view(now, lags, replica).successors();
         self.flawed_since = self.flawed_since.or(Some(now)).filter(|_| !successors.is_empty());
-        let is_confirmed =
-            self.flawed_since.is_some_and(|time| now.since(time) >= CONFIRMATION_TIME);
 
-        let mut successors = successors.into_iter();
-        if is_confirmed
-            && replica.can_propose()
-            && let Some((successor, reason)) =
-                successors.find(|(id, reason)| self.limits.allows(now, *id, *reason))
+        let is_due = |(id, reason): &(NodeId, ChangeReason)| {
+            self.is_confirmed(now, *reason) && self.limits.allows(now, *id, *reason)
+        };
+        if replica.can_propose()
+            && let Some((successor, reason)) = successors.into_iter().find(is_due)
         {
             self.transfer(now, successor, reason, replica);
         }
+    }
+
+    fn is_confirmed(&self, now: Nanos, reason: ChangeReason) -> bool {
+        let may_be_busy = now < self.busy_until && reason != ChangeReason::Partition;
+        let time_min = if may_be_busy { BUSY_CONFIRMATION_TIME } else { CONFIRMATION_TIME };
+        self.flawed_since.is_some_and(|time| now.since(time) >= time_min)
     }
 
     fn transfer(&mut self, now: Nanos, to: NodeId, reason: ChangeReason, replica: &mut Replica) {
@@ -200,6 +217,26 @@ mod tests {
         replace_node_1(&mut limits, 3000, ChangeReason::SlowResponses);
         assert_eq!(allowed_at(&limits, 3000, NODE_2, ChangeReason::SlowResponses), 3010);
         assert_eq!(allowed_at(&limits, 3000, NODE_1, ChangeReason::SlowResponses), 3060);
+    }
+
+    #[test]
+    fn long_commands_delay_a_hand_over_but_do_not_prevent_it() {
+        use ChangeReason::{Partition, SlowApply, SlowResponses};
+
+        // The leader has a flaw from second 10 on, and applies long commands until `load_end_s`.
+        let confirmed_at = |load_end_s: u64, reason| {
+            let mut handover =
+                Handover { flawed_since: Some(Nanos(10 * SECOND)), ..Handover::default() };
+            (10..).find(|time_s| {
+                handover.set_long_command_at(Nanos(load_end_s.min(*time_s) * SECOND));
+                handover.is_confirmed(Nanos(time_s * SECOND), reason)
+            })
+        };
+
+        assert_eq!(confirmed_at(0, SlowResponses), Some(11));
+        assert_eq!(confirmed_at(11, SlowResponses), Some(13));
+        assert_eq!(confirmed_at(99, SlowApply), Some(15));
+        assert_eq!(confirmed_at(99, Partition), Some(11));
     }
 
     #[test]
