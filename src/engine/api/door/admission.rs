@@ -86,6 +86,10 @@ const SCAN_STALL_TIME: Nanos = Nanos(100_000_000);
 /// The writes or the scans of an edge have stalled if none completes for this long.
 const COMPLETION_GAP_MAX: Nanos = Nanos(500_000_000);
 
+/// The limits outlast a change of the leader that takes at most this long. Otherwise all waiting
+/// writes would reach the new leader at once.
+const ELECTION_TIME: Nanos = Nanos(500_000_000);
+
 /// What a connection can wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resource {
@@ -217,7 +221,8 @@ pub struct WriteCost {
 /// What the edge knows about its cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Conditions {
-    /// Without a leader, all writes are admitted. The doors then decide how long they wait.
+    /// After `ELECTION_TIME` without a leader, all writes are admitted. The doors then decide how
+    /// long they wait.
     pub has_leader: bool,
     pub is_contended: bool,
 }
@@ -228,6 +233,8 @@ pub struct Admission {
     node: Arc<NodeAdmission>,
     edge_index: usize,
     conditions: Conditions,
+    /// From when on all writes are admitted. It is `Nanos::MAX` while the cluster has a leader.
+    write_limit_ends_at: Nanos,
     /// The waiting connections of each `Class`, by `Position::time`.
     queues: [BTreeMap<(VirtualTime, ConnId), Waiter>; 4],
     /// For each `Resource`, the work that may be admitted without a grant.
@@ -543,6 +550,7 @@ impl Admission {
             node,
             edge_index,
             conditions: Conditions::default(),
+            write_limit_ends_at: Nanos(0),
             queues: Default::default(),
             free_work: [u64::MAX; 2],
             progress: Default::default(),
@@ -619,6 +627,11 @@ impl Admission {
         }
 
         let Conditions { has_leader, is_contended } = self.conditions;
+        self.write_limit_ends_at = match has_leader {
+            true => Nanos::MAX,
+            false => self.write_limit_ends_at.min(now.plus(ELECTION_TIME)),
+        };
+        let admits_all_writes = now >= self.write_limit_ends_at;
         let are_scans_paused = is_contended && now < self.scans_resume_at;
 
         let mut node = self.node.lock();
@@ -632,7 +645,7 @@ impl Admission {
 
         self.large_writes_resume_at = node.large_writes_resume_at();
         self.free_work = node.free_work();
-        if !has_leader {
+        if admits_all_writes {
             self.free_work[Resource::Writes as usize] = u64::MAX;
         }
         if are_scans_paused {
@@ -641,7 +654,7 @@ impl Admission {
 
         let mut may_go = |class: Class, waiter: FirstWaiter| match class.resource() {
             Resource::Scans if are_scans_paused => false,
-            Resource::Writes if !has_leader => true,
+            Resource::Writes if admits_all_writes => true,
             _ => node.may_go(now, class, waiter),
         };
         let mut first_of = |classes: [Class; 2]| {
@@ -707,7 +720,12 @@ impl Admission {
         }
 
         let scan_stall_at = self.scan_progress_at.plus(SCAN_STALL_TIME);
-        let times = [self.large_writes_resume_at, self.scans_resume_at, scan_stall_at];
+        let times = [
+            self.large_writes_resume_at,
+            self.write_limit_ends_at,
+            self.scans_resume_at,
+            scan_stall_at,
+        ];
         times.into_iter().filter(|time| *time > now).min().unwrap_or(Nanos::MAX)
     }
 

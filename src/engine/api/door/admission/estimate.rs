@@ -7,6 +7,9 @@ use super::{Estimate, TURN};
 const UNKNOWN_WRITE_WORK: u64 = TURN / 16;
 const UNKNOWN_WORK_PER_BYTE: u64 = 32;
 
+/// The completed writes predict the cost of a write that is at most this many times as large.
+const KNOWN_SIZE_FACTOR: usize = 4;
+
 /// The least work assumed for a write while a write of a new shape is pending on its connection.
 /// On a contended node, a pipeline of such writes therefore waits until the first has completed.
 const UNPROVEN_WORK: u64 = TURN;
@@ -21,6 +24,8 @@ pub(super) struct WriteEstimator {
     /// The moving averages of the completed writes. Both are 0 until the first has completed.
     average_work: f32,
     average_bytes: f32,
+    /// The size of the largest completed write.
+    largest_bytes: u32,
     /// The edge's own work for each byte of the latest writes.
     edge_work_per_byte: f32,
     /// The size of the writes in the current call.
@@ -41,6 +46,11 @@ impl WriteEstimator {
         } else {
             UNKNOWN_WRITE_WORK + size_bytes as u64 * UNKNOWN_WORK_PER_BYTE
         };
+
+        // The start of a session, for example, says little about a transaction of a megabyte.
+        let unknown_bytes =
+            size_bytes.saturating_sub(KNOWN_SIZE_FACTOR * self.largest_bytes as usize);
+        let work = work.max(unknown_bytes as u64 * UNKNOWN_WORK_PER_BYTE);
 
         let work_min = if self.unproven_write > completed_count { UNPROVEN_WORK } else { 1 };
         let work = work.clamp(work_min, u32::MAX.into()) as u32;
@@ -74,6 +84,7 @@ impl WriteEstimator {
     /// Learns from the work of a completed write. Returns that work with the edge's part.
     #[inline]
     pub fn settle(&mut self, size_bytes: u32, work: usize) -> u64 {
+        self.largest_bytes = self.largest_bytes.max(size_bytes);
         self.average_work += NEW_WEIGHT * (work as f32 - self.average_work);
         self.average_bytes += NEW_WEIGHT * (size_bytes as f32 - self.average_bytes);
         work as u64 + (size_bytes as f32 * self.edge_work_per_byte) as u64

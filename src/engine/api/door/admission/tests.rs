@@ -278,6 +278,8 @@ fn a_flood_in_the_pauses_changes_no_shares() {
     let large_writers = [(3, large_work)].into_iter().chain([(4, large_work); 20]);
     let mut edge = BusyEdge::new(floods.into_iter().chain(large_writers));
 
+    edge.connections[3..].iter_mut().for_each(|connection| connection.free_depth = 1);
+
     // The second flood begins late.
     edge.connections[1].free_depth = 0;
     for tick in 0..20_000 {
@@ -403,6 +405,20 @@ fn a_lone_client_gets_a_wide_window() {
 }
 
 #[test]
+fn a_cheap_small_write_does_not_vouch_for_a_large_one() {
+    let mut edge = BusyEdge::new([(1, 500); 100]);
+    edge.admission.set_conditions(Conditions { is_contended: false, ..CONTENDED });
+    edge.connections.iter_mut().for_each(|connection| connection.free_depth = 1);
+    edge.fill_window();
+    edge.complete_writes(LATENCY);
+
+    edge.connections.iter_mut().for_each(|connection| connection.write_bytes = 600_000);
+    edge.admission.next(edge.now, Nanos(0));
+    edge.fill_window();
+    assert!(edge.pending.len() <= 8, "{}", edge.pending.len());
+}
+
+#[test]
 fn a_pause_follows_a_slow_large_write() {
     let mut edge = BusyEdge::new([(1, 30_000_000)]);
     for latency in [LATENCY, Nanos::from_millis(13)] {
@@ -440,6 +456,23 @@ fn a_stall_does_not_count_as_a_delay() {
         edge.admission.delay_since(edge.now, Resource::Writes, Nanos(0)).as_millis()
     };
     assert_eq!([0, 400, 800, 2000, 2100].map(&mut delay_at), [0, 400, 800, 0, 100]);
+}
+
+#[test]
+fn the_limits_outlast_a_short_election() {
+    let mut edge = BusyEdge::new([(1, 30_000_000); 50]);
+    edge.connections.iter_mut().for_each(|connection| connection.free_depth = 1);
+    edge.connections.iter_mut().for_each(|connection| connection.write_bytes = 300_000);
+    edge.fill_window();
+
+    edge.admission.set_conditions(Conditions { has_leader: false, ..CONTENDED });
+    edge.fill_window();
+    assert_eq!(edge.pending.len(), 1);
+
+    edge.now = Nanos::from_millis(400);
+    edge.now = edge.admission.deadline(edge.now);
+    edge.fill_window();
+    assert_eq!((edge.now, edge.pending.len()), (ELECTION_TIME, 50));
 }
 
 #[test]
