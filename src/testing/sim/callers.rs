@@ -204,8 +204,9 @@ pub struct Callers {
     slots: BTreeMap<usize, ClientSlot>,
     shared: SharedState,
     think_time_us: u64,
-    /// When the model of the key-value store or of the ZooKeeper tree last changed.
-    changed_at: Nanos,
+    /// When a model last changed, or a watch of keys last received events. With small pages, a
+    /// watch can take longer than `EVENT_DELAY_MAX` to catch up.
+    progress_at: Nanos,
     /// Whether `stop_one_server` has made its single attempt.
     has_tried_outage: bool,
     /// The server that `stop_one_server` stopped, and when.
@@ -272,6 +273,9 @@ impl Callers {
         let now = env.now();
         let Callers { slots, shared, .. } = self;
         let slot = slots.get_mut(&client_id).expect("each caller's host has a client");
+        let event_count =
+            |shared: &SharedState| shared.stats.etcd_events + shared.stats.native_events;
+        let event_count_before = event_count(shared);
 
         match slot.socket.on_event(&mut env.net, event) {
             Some(SocketEvent::Connected) => {
@@ -289,6 +293,10 @@ impl Callers {
                 slot.disconnect(&mut env.net, shared);
             }
             None => {}
+        }
+
+        if event_count(shared) > event_count_before {
+            self.progress_at = now;
         }
     }
 
@@ -330,7 +338,7 @@ impl Callers {
         let position_before = (oracle.model.revision, oracle.tree.zxid);
         let result = batches.iter().try_for_each(|batch| oracle.apply_batch(batch));
         if (oracle.model.revision, oracle.tree.zxid) > position_before {
-            self.changed_at = env.now();
+            self.progress_at = env.now();
         }
         env.fail_on_error(result);
     }
@@ -392,7 +400,7 @@ impl Callers {
 
         // After `EVENT_DELAY_MAX`, an undelivered event counts as lost, and the run stops waiting
         // for it.
-        let is_in_grace_period = env.now().since(self.changed_at) < EVENT_DELAY_MAX;
+        let is_in_grace_period = env.now().since(self.progress_at) < EVENT_DELAY_MAX;
         reason.or_else(|| self.missed_event().filter(|_| is_in_grace_period))
     }
 
